@@ -32,10 +32,10 @@ test: $(if $(TORCH),$(INSTALLED),lint docs)
 test-gpu: $(INSTALLED)
 	GPU_TESTS_ON=$(or $(ON),cuda) $(RUN) pytest tests/gpu
 
-QUICK := composition public_names error_feedback partition_piecewise value ranks gloo_groups gloo_agreement
+QUICK := stages step support package/test_public_names.py package/test_value.py transforms/test_error_feedback.py runtime/test_groups.py
 
 check: lint
-	$(TEST) -q $(QUICK:%=tests/test_%.py)
+	$(TEST) -q $(QUICK:%=tests/%)
 
 docs: $(INSTALLED)
 	NO_MKDOCS_2_WARNING=1 $(RUN) mkdocs build --strict

@@ -72,7 +72,7 @@ plugins:
             extensions:
               - docs/docstrings.py
             docstring_style: google
-            docstring_options: {warnings: false}  # tests/test_public_names.py looks at docstrings; here links count
+            docstring_options: {warnings: false}  # tests/package/test_public_names.py looks at docstrings; here links count
             docstring_section_style: list
             heading_level: 2
             members_order: source

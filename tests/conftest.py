@@ -1,4 +1,4 @@
-"""Runs tests under `on_ranks` on real ranks; see ranks.py."""
+"""Runs tests under `on_ranks` on real ranks; see support/ranks.py."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ os.environ.setdefault("KINETO_LOG_LEVEL", "99")  # the profiler of builds with C
 # Tensors here are tiny, and a second thread only waits: a QR of 6 x 2 took 0.02 ms on one, 3 ms on two busy cores.
 os.environ["OMP_NUM_THREADS"] = "1"
 
-import ranks
+from tests.support import ranks
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    config.addinivalue_line("markers", "on_ranks: see `on_ranks` in ranks.py")
+    config.addinivalue_line("markers", "on_ranks: see `on_ranks` in support/ranks.py")
 
 
 def pytest_collection_finish(session: pytest.Session) -> None:

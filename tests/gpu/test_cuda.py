@@ -11,17 +11,17 @@ from collections.abc import Callable
 from typing import Any
 
 import optree
-import oracle
 import pytest
-import test_setups
 import torch
 import torch.distributed as dist
-from ranks import on_ranks
-from tables import PIPELINES, STATEFUL, make
 from torch import nn
-from ways_to_synchronise import Plain
 
 import ptcollect as pc
+from tests.adapters import test_setups
+from tests.support import oracle
+from tests.support.ranks import on_ranks
+from tests.support.tables import PIPELINES, STATEFUL, make
+from tests.support.ways_to_synchronise import Plain
 
 DEVICE = os.environ.get("GPU_TESTS_ON", "cuda")
 os.environ.setdefault("PYTORCH_NVML_BASED_CUDA_CHECK", "1")  # the other way to look begins CUDA, which no fork survives

@@ -1,0 +1,207 @@
+"""`as_ddp_hook` over many steps: its state, several models at once, uneven batches, and the end."""
+
+from __future__ import annotations
+
+import copy
+import gc
+import io
+import time
+import weakref
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.distributed._composable.replicate import replicate
+from torch.nn.parallel import DistributedDataParallel
+
+import ptcollect as pc
+from tests.support.ddp_and_loop import (
+    CAP,
+    LEAFWISE,
+    MODES,
+    MOMENTUM,
+    RING,
+    ROWS,
+    STATEFUL,
+    Branches,
+    Crossed,
+    Trio,
+    batch,
+    gradients,
+    same,
+    seeded,
+    squares,
+)
+from tests.support.oracle import same_state
+from tests.support.ranks import on_ranks
+
+# State --------------------------------------------------------------------------------------------------------------
+
+
+def bytes_of(value: Any) -> io.BytesIO:
+    file = io.BytesIO()
+    torch.save(value, file)
+    file.seek(0)
+    return file
+
+
+@on_ranks(row=("residuals", "low rank"), mode=("plain", "view", "find unused", "static"))
+def test_state_equals_the_loops(rank: int, n: int, row: str, mode: str):
+    # Residuals by bucket index were mixed up when DDP rebuilt its buckets: pytorch#48867, #51427, #55271.
+    trio = Trio(seeded(Crossed), STATEFUL[row], watch=True, **MODES[mode])
+    for step in range(5):
+        trio.step(squares(batch(step, rank, 3, 4)))
+    assert len(trio.calls) > 5, f"{trio.calls}"
+    residuals: list[Any] = [None] * n
+    dist.all_gather_object(residuals, trio.hook.state["error_feedback"]["residual"]["first.weight"])
+    assert all(bool(residual.any()) for residual in residuals), f"{residuals}"
+    assert not torch.equal(residuals[0], residuals[1])
+
+
+@on_ranks(row=STATEFUL)
+def test_a_checkpoint_goes_on_with_other_buckets(rank: int, n: int, row: str):
+    # pytorch#75666, #102721: state by bucket index did not survive.
+    view = [*STATEFUL].index(row) % 2 == 1
+    trio = Trio(seeded(Crossed), STATEFUL[row], watch=True)
+    for step in range(3):
+        trio.step(squares(batch(step, rank, 3, 4)))
+    saved = bytes_of((trio.ddp.module.state_dict(), trio.hook.state_dict()))
+    before = len(trio.calls)
+    for step in range(3, 6):
+        trio.step(squares(batch(step, rank, 3, 4)))
+    assert len(trio.calls) - before > 6
+    params, state = torch.load(saved, weights_only=True)
+    model = seeded(Crossed)
+    model.load_state_dict(params)
+    again = Trio(model, STATEFUL[row], cap=3 * CAP, gradient_as_bucket_view=view, find_unused_parameters=view)
+    again.hook.load_state_dict(state)
+    assert again.hook.state["step"] == 3
+    again.state = state
+    for step in range(3, 6):
+        again.step(squares(batch(step, rank, 3, 4)))
+    same(gradients(model), gradients(trio.ddp.module), "gradients")
+    same(dict(model.named_parameters()), dict(trio.ddp.module.named_parameters()), "parameters")
+    same_state(again.hook.state, trio.hook.state, "state")
+    assert trio.hook.state["step"] == 6
+
+
+@on_ranks()
+def test_states_are_left_as_they_were(rank: int, n: int):
+    ddp = DistributedDataParallel(seeded(Crossed), bucket_cap_mb=CAP)
+    hook = pc.as_ddp_hook(MOMENTUM.pipeline, ddp)
+    ddp.register_comm_hook(None, hook)
+    squares(batch(0, rank, 3, 4))(ddp)
+    before = hook.state
+    kept = copy.deepcopy(before)
+    squares(batch(1, rank, 3, 4))(ddp)
+    assert before["step"] == 1
+    assert hook.state["step"] == 2
+    same_state(before, kept, "the state of the step before")
+
+
+# Several at once, and the end ---------------------------------------------------------------------------------------
+
+
+@on_ranks(row=("ring", "momentum"))
+def test_two_models_in_turn(rank: int, n: int, row: str):
+    one, other = Trio(seeded(Crossed), ROWS[row]), Trio(seeded(Branches), RING, static_graph=True)
+    for step in range(4):
+        one.step(squares(batch(step, rank, 3, 4)))
+        other.step(squares(batch(step, rank, 3, 4), range(5)))
+
+
+@on_ranks(row=("clipped", "momentum"), mode=("plain", "view", "find unused"))
+def test_two_models_in_one_backward(rank: int, n: int, row: str, mode: str):
+    one, other = Trio(seeded(Branches), ROWS[row], **MODES[mode]), Trio(seeded(Crossed), ROWS[row], **MODES[mode])
+    for step in range(4):
+        x = batch(step, rank, 3, 4)
+        for first, second in zip(one.models, other.models, strict=True):
+            first.zero_grad()
+            second.zero_grad()
+            (first(x, range(5)).pow(2).sum() + second(first(x * 2, range(5))).sum()).backward()
+        for trio in (one, other):
+            trio.compare()
+            trio.descend()
+
+
+@on_ranks(2, row=("ring", "residuals"))
+def test_a_replicated_module_takes_the_hook(rank: int, n: int, row: str):
+    # torch's composable replicate is DDP behind a module of the same kind.
+    pipeline = {**ROWS, **STATEFUL}[row].pipeline
+    loop = seeded(Crossed)
+    model = replicate(copy.deepcopy(loop), bucket_cap_mb=CAP)
+    hook = pc.as_ddp_hook(pipeline, model)
+    model.register_comm_hook(None, hook)
+    state: Any = None
+    for step in range(4):
+        for each in (model, loop):
+            each.zero_grad()
+            squares(batch(step, rank, 3, 4))(each)
+        state = pc.sync_grads(pipeline, loop, state)
+        same(gradients(model), gradients(loop), f"step {step}")
+        same_state(hook.state, state, f"step {step}, state")
+
+
+@on_ranks(row=("clipped", "momentum"), mode=("plain", "static"))
+def test_ddp_is_freed_with_its_hook(rank: int, n: int, row: str, mode: str):
+    # DDP and the hook's state kept each other alive: pytorch#63211.
+    ddp = DistributedDataParallel(seeded(Crossed), bucket_cap_mb=CAP, **MODES[mode])
+    hook = pc.as_ddp_hook(ROWS[row].pipeline, ddp)
+    ddp.register_comm_hook(None, hook)
+    for step in range(3):
+        squares(batch(step, rank, 3, 4))(ddp)
+    parameter = weakref.ref(ddp.module.scale)
+    alive = {"ddp": weakref.ref(ddp), "module": weakref.ref(ddp.module), "hook": weakref.ref(hook)}
+    gc.collect()  # of what DDP's constructor leaves, with any hook or none
+    gc.disable()
+    try:
+        del ddp, hook
+        for _ in range(100):  # the communication thread may still be putting its things away
+            left = [name for name, ref in {**alive, "parameter": parameter}.items() if ref() is not None]
+            time.sleep(0.01 * bool(left))
+        assert not left, f"still alive: {left}"
+    finally:
+        gc.enable()
+
+
+@on_ranks(row=("ring", "clipped", "leafwise", "residuals", "low rank"), mode=("plain", "find unused"))
+def test_joining_with_uneven_batches(rank: int, n: int, row: str, mode: str):
+    # Collectives did not match: pytorch#61020.
+    pipeline = {**ROWS, **STATEFUL, "leafwise": LEAFWISE}[row].pipeline
+    batches = (3, 5, 4, 1)[rank]
+    loop = seeded(Crossed)
+    plain, ddp = (DistributedDataParallel(copy.deepcopy(loop), bucket_cap_mb=CAP, **MODES[mode]) for _ in range(2))
+    hook = pc.as_ddp_hook(pipeline, None if row == "leafwise" else ddp)
+    ddp.register_comm_hook(None, hook)
+    state: Any = None
+
+    def descend(model: nn.Module) -> None:
+        with torch.no_grad():
+            for p in model.parameters():
+                p -= 0.01 * p.grad
+
+    for model in (ddp, plain):
+        with model.join():
+            for step in range(batches):
+                model.zero_grad()
+                squares(batch(step, rank, 3, 4))(model)
+                descend(model)
+    for step in range(5):  # one that has joined adds zeros, and keeps what it had still to add
+        loop.zero_grad()
+        kept = {}
+        if step < batches:
+            squares(batch(step, rank, 3, 4))(loop)
+        elif "error_feedback" in (state or {}):
+            kept = state["error_feedback"]["residual"]
+            zeros = {name: torch.zeros_like(e) for name, e in kept.items()}
+            state = {**state, "error_feedback": {"residual": zeros}}
+        state = pc.sync_grads(pipeline, loop, state)
+        for name, e in kept.items():
+            state["error_feedback"]["residual"][name] += e
+        descend(loop)
+    same_state(hook.state, state, "state")
+    same(dict(ddp.module.named_parameters()), dict(loop.named_parameters()), "hook and loop")
+    if row == "ring":
+        for p, q in zip(ddp.module.parameters(), plain.module.parameters(), strict=True):
+            assert torch.allclose(p, q, rtol=1e-4, atol=1e-5), f"{p}, plain DDP {q}"

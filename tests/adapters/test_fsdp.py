@@ -1,0 +1,551 @@
+"""Two replicas of a model that two ranks share by FSDP2, against one process on all the data and `simulate`."""
+
+from __future__ import annotations
+
+import copy
+import functools
+import re
+import tempfile
+from contextlib import nullcontext
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+import torch.distributed as dist
+import torch.distributed.checkpoint as dcp
+from torch import Tensor, nn
+from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
+from torch.distributed.fsdp import FullyShardedDataParallel, MixedPrecisionPolicy, fully_shard
+from torch.distributed.tensor import DTensor
+from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
+from torch.utils.checkpoint import checkpoint
+
+import ptcollect as pc
+from tests.support import oracle
+from tests.support.ranks import on_ranks
+
+RING = pc.chain(pc.bucketize(64), pc.ring_reduce())
+RESIDUALS = pc.chain(pc.error_feedback(), pc.bucketize(64), pc.compress("int8"), pc.ring_reduce())
+BY_NAME = {
+    "*.bias": RING,
+    "layers.1.*": pc.chain(pc.error_feedback(), pc.low_rank(1), pc.ring_reduce()),
+    "*": pc.chain(pc.error_feedback(), pc.compress("int8"), pc.all_to_all_avg()),
+}
+PIPELINES = (RESIDUALS, pc.chain(pc.skip_nonfinite(), pc.partition(BY_NAME)))
+
+
+class Net(nn.Module):
+    """Layers of sizes that two ranks cannot share evenly, and parameters of the root's own."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.layers = nn.ModuleList([nn.Linear(5, 7), nn.Linear(7, 7, bias=False), nn.Linear(7, 3)])
+        self.shift = nn.Parameter(torch.zeros(3))
+        self.unused = nn.Linear(3, 2)
+
+    def forward(self, x: Tensor, *, more: bool = False) -> Tensor:
+        for layer in self.layers:
+            x = torch.tanh(layer(x))
+        return self.unused(x + self.shift) if more else x + self.shift
+
+
+def seeded(dtype: torch.dtype = torch.float32) -> Net:
+    torch.manual_seed(3)
+    return Net().to(dtype)
+
+
+def batch(step: int, rank: int) -> Tensor:
+    return torch.randn(3, 5, generator=torch.Generator().manual_seed(10 * step + rank)) * (rank + 1)
+
+
+def loss_of(model: nn.Module, x: Tensor, **options: Any) -> Tensor:
+    return model(x, **options).square().mean()
+
+
+def meshed() -> DeviceMesh:
+    return init_device_mesh("cpu", (2, 2), mesh_dim_names=("replicate", "shard"))
+
+
+def sharded(mesh: DeviceMesh, dtype: torch.dtype = torch.float32, **options: Any) -> Net:
+    """A replica of the model, cut up over the ranks of ``mesh["shard"]``."""
+    model = seeded(dtype)
+    for layer in model.layers:
+        fully_shard(layer, mesh=mesh["shard"], **options)
+    return fully_shard(model, mesh=mesh["shard"], **options)
+
+
+def step(model: nn.Module) -> None:
+    """Plain SGD."""
+    with torch.no_grad():
+        for p in model.parameters():
+            if p.grad is not None:
+                p -= 0.1 * p.grad
+    model.zero_grad()
+
+
+def locals_of(tensors: Any) -> list[Tensor | None]:
+    return [None if each is None else each.to_local().clone() for each in tensors]
+
+
+def equal_gradients(model: nn.Module, alone: nn.Module, tolerance: float) -> None:
+    """Those of `model` are those of `alone`, to so many times the largest number."""
+    for (name, p), q in zip(model.named_parameters(), alone.parameters(), strict=True):
+        if q.grad is None:
+            continue
+        error = (p.grad.full_tensor().double() - q.grad.double()).abs().max()
+        assert error <= tolerance * q.grad.abs().max(), f"{name}: off by {error}"
+
+
+def alone_on_all(dtype: torch.dtype, *steps: int) -> Net:
+    """One process in float64 on the batches of all ranks, that of each step added."""
+    model = seeded(dtype).double()
+    for step in steps:
+        loss_of(model, torch.cat([batch(step, rank) for rank in range(4)]).double()).backward()
+    return model
+
+
+def same(got: Any, wanted: Any) -> None:
+    if isinstance(wanted, dict):
+        assert got.keys() == wanted.keys()
+        for key, value in wanted.items():
+            same(got[key], value)
+    elif isinstance(wanted, Tensor):
+        assert oracle.same_bits(got, wanted), f"got {got}, expected {wanted}"
+    else:
+        assert got == wanted
+
+
+def gathered(value: Any, group: Any = None) -> list[Any]:
+    values: list[Any] = [None] * dist.get_world_size(group)
+    dist.all_gather_object(values, value, group)
+    return values
+
+
+@on_ranks(4, dtype=(torch.float32, torch.float64, torch.bfloat16), group=("mesh", "group"))
+def test_the_mean_is_exact(rank: int, n: int, dtype: torch.dtype, group: str):
+    mesh = meshed()
+    replicas = mesh["replicate"] if group == "mesh" else mesh["replicate"].get_group()
+    options = {}
+    if dtype == torch.bfloat16:  # bf16 reduces, on float32 parameters
+        options["mp_policy"] = MixedPrecisionPolicy(reduce_dtype=dtype)
+        dtype = torch.float32
+    model = sharded(mesh, dtype, **options)
+    pc.sync_fsdp(RING, model, replicas)
+    loss_of(model, batch(0, rank).to(dtype)).backward()
+    equal_gradients(model, alone_on_all(dtype, 0), 2.0**-7 if options else 4 * torch.finfo(dtype).eps)
+    mine = locals_of(p.grad for p in model.parameters())
+    for other in gathered(mine, mesh["replicate"].get_group()):
+        same(dict(enumerate(other)), dict(enumerate(mine)))
+
+
+@on_ranks(4, sync=range(len(PIPELINES)))
+def test_steps_are_those_of_the_simulation(rank: int, n: int, sync: int):
+    mesh, pipeline = meshed(), PIPELINES[sync]
+    model, twin = sharded(mesh), sharded(mesh)
+    handle = pc.sync_fsdp(pipeline, model, mesh["replicate"])
+    states, replicas, mine = None, mesh["replicate"].get_group(), mesh["replicate"].get_local_rank()
+    names = [name for name, p in model.named_parameters() if not name.startswith("unused")]
+    for number in range(4):
+        loss_of(model, batch(number, rank)).backward()
+        loss_of(twin, batch(number, rank)).backward()
+        own = {name: p.grad.to_local() for name, p in twin.named_parameters() if p.grad is not None}
+        run = pc.simulate(pipeline, gathered(own, replicas), states or [pipeline.init(model)] * 2, missing="zeros")
+        states = run.states
+        for name, p in twin.named_parameters():
+            got = dict(model.named_parameters())[name].grad
+            if name in names:
+                same(got.to_local(), run.trees[mine][name])
+                p.grad = got.clone()
+            else:
+                assert got is None
+        same(handle.state, {"shard": handle.state["shard"], **states[mine]})
+        step(model)
+        step(twin)
+
+
+@on_ranks(4)
+def test_accumulated_gradients_are_synchronised_once(rank: int, n: int):
+    mesh = meshed()
+    for way in ("FSDP", "no_sync"):
+        model = sharded(mesh)
+        handle = pc.sync_fsdp(RING, model, mesh["replicate"])
+        with pc.traffic() as nothing, handle.no_sync() if way == "no_sync" else nullcontext():
+            model.set_requires_gradient_sync(way == "no_sync")
+            loss_of(model, batch(0, rank)).backward()
+        assert nothing.messages == 0
+        model.set_requires_gradient_sync(True)
+        loss_of(model, batch(1, rank)).backward()
+        equal_gradients(model, alone_on_all(torch.float32, 0, 1), 4 * torch.finfo(torch.float32).eps)
+
+
+@on_ranks(4, reentrant=(False, True))
+def test_checkpointed_activations(rank: int, n: int, reentrant: bool):
+    mesh = meshed()
+    model = sharded(mesh)
+    for layer in model.layers:
+        layer.forward = functools.partial(checkpoint, layer.forward, use_reentrant=reentrant)
+    pc.sync_fsdp(RING, model, mesh["replicate"])
+    with pc.traffic() as sent:
+        loss_of(model, batch(0, rank).requires_grad_()).backward()
+    equal_gradients(model, alone_on_all(torch.float32, 0), 4 * torch.finfo(torch.float32).eps)
+    once = 4 * sum(p.grad.to_local().numel() for p in model.parameters() if p.grad is not None)
+    assert sent.bytes == once, f"{sent} instead of {once} bytes"
+
+
+@on_ranks(4, over=("replicas", "mesh"))
+def test_a_checkpoint_goes_on_with_the_same_bits(rank: int, n: int, over: str):
+    # State exists before the first step, so that there is something to load into.
+    mesh, folder = meshed(), gathered(tempfile.mkdtemp())[0]
+    pipeline, group = RESIDUALS, mesh["replicate"]
+    if over == "mesh":
+        reducer = pc.ring_reduce(axis="replicate")
+        pipeline = pc.chain(
+            pc.error_feedback(), pc.low_rank(1), pc.compress("int8"), reducer, pc.clip_by_global_norm(0.1)
+        )
+        group = mesh
+    model = sharded(mesh)
+    handle = pc.sync_fsdp(pipeline, model, group)
+    for number in range(4):
+        if number == 2:
+            dcp.save({"model": model.state_dict(), "sync": handle}, checkpoint_id=folder)
+            owed = handle.state["error_feedback"]["residual"]
+        loss_of(model, batch(number, rank)).backward()
+        step(model)
+    other = sharded(mesh)
+    resumed = pc.sync_fsdp(pipeline, other, group)
+    saved = {"model": other.state_dict(), "sync": resumed}
+    dcp.load(saved, checkpoint_id=folder)
+    other.load_state_dict(saved["model"])
+    same(resumed.state["error_feedback"]["residual"], owed)
+    assert resumed.state["step"] == 2
+    assert any(leaf.any() for leaf in owed.values())
+    for number in (2, 3):
+        loss_of(other, batch(number, rank)).backward()
+        step(other)
+    same(dict(enumerate(locals_of(other.parameters()))), dict(enumerate(locals_of(model.parameters()))))
+    same(resumed.state, handle.state)
+    resumed.load_state_dict(handle.state)  # this rank's own will do too
+
+    fewer = DeviceMesh("cpu", [[0, 1]], mesh_dim_names=("replicate", "shard"))  # one replica is left
+    everyones = gathered(owed)
+    if rank < 2:
+        last = pc.sync_fsdp(pipeline, sharded(fewer), fewer if over == "mesh" else fewer["replicate"])
+        dcp.load({"sync": last}, checkpoint_id=folder, process_group=fewer["shard"].get_group())
+        for name, leaf in last.state["error_feedback"]["residual"].items():
+            torch.testing.assert_close(leaf, (everyones[rank][name] + everyones[rank + 2][name]) / 2)
+        with pytest.raises(
+            pc.PipelineError, match=r"expected the state of shard \d of 2 \(shard\), got that of shard 0 of 3"
+        ):
+            last.load_state_dict({"shard 0 of 3": {}})
+
+
+@on_ranks(4)
+def test_a_model_clipped_by_the_norm_of_the_whole(rank: int, n: int):
+    mesh = meshed()
+    model, alone = sharded(mesh), alone_on_all(torch.float32, 0)
+    pc.sync_fsdp(pc.chain(pc.ring_reduce(axis="replicate"), pc.clip_by_global_norm(0.1)), model, mesh)
+    loss_of(model, batch(0, rank)).backward()
+    assert torch.nn.utils.clip_grad_norm_(alone.parameters(), 0.1) > 0.2
+    equal_gradients(model, alone, 2e-5)  # torch adds 1e-6 to the norm
+
+
+@on_ranks(4)
+def test_tensor_parallel_replicas_are_clipped_by_the_norm_of_the_whole(rank: int, n: int):
+    mesh = meshed()
+    for clip in (pc.clip_by_global_norm(0.1), pc.clip_by_global_norm(0.1, axis="shard")):
+        torch.manual_seed(3)
+        model = nn.Sequential(nn.Linear(5, 8), nn.Linear(8, 3), nn.Linear(3, 3))  # the last is whole on every rank
+        alone = copy.deepcopy(model).double()
+        parallelize_module(model, mesh["shard"], {"0": ColwiseParallel(), "1": RowwiseParallel()})
+        for replica in range(2):
+            (loss_of(alone, batch(0, replica).double()) / 2).backward()
+        loss_of(model, batch(0, rank // 2)).backward()
+        pc.sync_grads(pc.chain(pc.ring_reduce(axis="replicate"), clip), model, group=mesh)
+        assert torch.nn.utils.clip_grad_norm_(alone.parameters(), 0.1) > 0.2
+        for p, q in zip(model.parameters(), alone.parameters(), strict=True):
+            grad = p.grad.full_tensor() if isinstance(p.grad, DTensor) else p.grad
+            torch.testing.assert_close(grad.double(), q.grad, rtol=2e-5, atol=1e-7)
+
+
+@on_ranks(4)
+def test_parameters_used_in_some_steps_or_on_some_replicas(rank: int, n: int):
+    mesh = meshed()
+    for pipeline, tolerance in ((RING, 1e-6), (RESIDUALS, 0.1)):
+        model = sharded(mesh)
+        pc.sync_fsdp(pipeline, model, mesh["replicate"])
+        for used in ((), (0, 1), (1,), ()):
+            alone = seeded().double()
+            for other in range(4):
+                (loss_of(alone, batch(0, other).double(), more=other // 2 in used) / 4).backward()
+            loss_of(model, batch(0, rank), more=rank // 2 in used).backward()
+            assert (model.unused.weight.grad is None) == (not used)
+            equal_gradients(model, alone, tolerance)
+            model.zero_grad()
+
+
+class Boom(Exception):  # noqa: N818
+    pass
+
+
+ARMED: list[bool] = []
+
+
+@dataclass(frozen=True, repr=False)
+class raising(pc.Transform):
+    """Raises on one rank while `ARMED`, before or after the reducer."""
+
+    rank: int
+    late: bool = False
+
+    async def update(self, inner: pc.Pipeline, tree: Any, state: Any, comm: pc.Comm) -> Any:
+        mine = dist.get_rank() == self.rank and ARMED
+        if mine and not self.late:
+            raise Boom("of the stage")
+        out, inner_state = await inner.apply(tree, state["inner"], comm)
+        if mine:
+            raise Boom("of the stage")
+        return out, {"inner": inner_state}
+
+
+@on_ranks(4, late=(False, True))
+def test_a_raising_stage_is_an_error_on_its_replicas_and_the_next_step_works(rank: int, n: int, late: bool):
+    mesh, culprit, replica = meshed(), 2, 0
+    pipeline = pc.chain(raising(culprit, late=late), RESIDUALS)
+    model, good = sharded(mesh), sharded(mesh)
+    handles = [pc.sync_fsdp(pipeline, each, mesh["replicate"]) for each in (model, good)]
+    for each in (model, good):
+        loss_of(each, batch(0, rank)).backward()
+        step(each)
+    before = handles[0].state
+    ARMED.append(True)
+    caught: Exception | None = None
+    try:
+        loss_of(model, batch(1, rank)).backward()
+    except (Boom, pc.PeerLostError) as error:
+        caught = error
+    ARMED.clear()
+    if late and rank == replica:  # it has finished that call, and learns of it by the next
+        assert caught is None
+    else:
+        assert isinstance(caught, {culprit: Boom, replica: pc.PeerLostError}.get(rank, type(None))), repr(caught)
+    model.zero_grad()
+    handles[0].load_state_dict(before)
+    if late and rank in (culprit, replica):
+        with pytest.raises(pc.PeerLostError, match="the previous call failed on rank 1"):
+            loss_of(model, batch(1, rank)).backward()
+    else:
+        loss_of(model, batch(1, rank)).backward()
+    if not late:
+        loss_of(good, batch(1, rank)).backward()
+        same(
+            dict(enumerate(locals_of(p.grad for p in model.parameters()))),
+            dict(enumerate(locals_of(p.grad for p in good.parameters()))),
+        )
+        same(handles[0].state, handles[1].state)
+
+
+@on_ranks(4)
+def test_what_cannot_be_right_is_refused_before_the_first_step(rank: int, n: int):
+    mesh = meshed()
+    model = sharded(mesh)
+    for group in (None, mesh["shard"]):
+        with pytest.raises(pc.PipelineError, match=r"cut up along 'shard'.*group=mesh\[\"replicate\"\]"):
+            pc.sync_fsdp(RING, model, group)  # type: ignore[arg-type]
+    with pytest.raises(
+        pc.PipelineError,
+        match=r"FSDP itself averages .* along 'replicate'.*fully_shard\(module, mesh=mesh\[\"shard\"\]\)",
+    ):
+        pc.sync_fsdp(RING, fully_shard(seeded(), mesh=mesh), mesh["replicate"])
+    with pytest.raises(pc.PipelineError, match="a mesh with the dims 'replicate', 'shard'"):
+        pc.sync_fsdp(RING, model, mesh)
+    with torch.no_grad():
+        model.shift += rank // 2
+    with pytest.raises(pc.TreeMismatchError, match="replicas differ: 'shift'"):
+        pc.sync_fsdp(RING, model, mesh["replicate"])
+
+
+# Without a hook: DTensors in a loop of one's own ----------------------------------------------------------------------
+
+
+@on_ranks(4, over=("replicas", "mesh"))
+def test_gradients_of_shards_are_synchronised_after_backward(rank: int, n: int, over: str):
+    mesh = meshed()
+    group, axis = (mesh, "replicate") if over == "mesh" else (mesh["replicate"], None)
+    model, alone = sharded(mesh), alone_on_all(torch.float32, 0)
+    loss_of(model, batch(0, rank)).backward()
+    before = [p.grad for p in model.parameters()]
+    pc.sync_grads(pc.chain(pc.bucketize(64), pc.ring_reduce(axis=axis)), model, group=group)
+    equal_gradients(model, alone, 4 * torch.finfo(torch.float32).eps)
+    assert all(p.grad is grad for p, grad in zip(model.parameters(), before, strict=True))
+    if over == "mesh":  # the norm of the whole, as torch takes it of the whole model
+        limit = float(torch.nn.utils.clip_grad_norm_(alone.parameters(), 0.1)) / 2
+        assert limit > 0.1
+        for sync in (
+            pc.clip_by_global_norm(0.1, axis="shard"),
+            pc.chain(pc.ring_reduce(axis="replicate"), pc.clip_by_global_norm(0.1)),
+        ):
+            loss_of(model := sharded(mesh), batch(0, rank)).backward()
+            pc.sync_grads(pc.ring_reduce(axis="replicate"), model, group=mesh)
+            pc.sync_grads(sync, model, group=mesh)
+            equal_gradients(model, alone, 2e-5)  # torch adds 1e-6 to the norm
+
+
+@on_ranks(4)
+def test_what_ranks_hold_different_parts_of_is_not_averaged(rank: int, n: int):
+    mesh = meshed()
+    model = sharded(mesh)
+    loss_of(model, batch(0, rank)).backward()
+    for group in (None, mesh["shard"]):
+        with pytest.raises(
+            pc.PipelineError, match=r"'layers.0.bias' is a DTensor cut up .*group=mesh\[\"replicate\"\]"
+        ):
+            pc.sync_grads(RING, model, group=group)
+    with pytest.raises(pc.PipelineError, match=r"ring_reduce\(axis=\"shard\"\) would average"):
+        pc.sync_grads(pc.ring_reduce(axis="shard"), model, group=mesh)
+    for sync in (pc.clip_by_global_norm(1.0), pc.chain(RING, pc.clip_by_global_norm(1.0))):
+        with pytest.raises(pc.PipelineError, match=r"the norm needs all its parts.*axis=\"shard\""):
+            pc.sync_grads(sync, model, group=mesh["replicate"])
+
+
+@on_ranks(4)
+def test_a_missing_gradient_of_a_shard(rank: int, n: int):
+    mesh = meshed()
+    model = sharded(mesh)
+    loss_of(model, batch(0, rank)).backward()
+    wanted = {name: p.grad.full_tensor() / 2 for name, p in model.named_parameters() if p.grad is not None}
+    if rank >= 2:
+        model.zero_grad()
+    pc.sync_grads(RING, model, group=mesh["replicate"])
+    for name, p in model.named_parameters():
+        assert (p.grad is None) == (name not in wanted)
+        if p.grad is not None:
+            halves = gathered(wanted[name], mesh["replicate"].get_group())
+            same(p.grad.full_tensor(), halves[0])
+
+
+@on_ranks(4)
+def test_diloco_on_a_sharded_model(rank: int, n: int):
+    """As on the shards by hand, in float64 in one process."""
+    mesh = meshed()
+    model = sharded(mesh)
+    sync = pc.chain(pc.diloco(2, outer=pc.sgd(0.5)), pc.bucketize(), pc.ring_reduce())
+    start, state = {name: p.full_tensor().detach().clone() for name, p in model.named_parameters()}, None
+    state = sync.init(model)
+    for step in range(2):
+        loss_of(model, batch(step, rank)).backward()
+        with torch.no_grad():
+            for p in model.parameters():
+                if p.grad is not None:
+                    p -= 0.1 * p.grad
+                    p.grad = None
+            ended = {name: p.full_tensor().double() for name, p in model.named_parameters()}
+            loss_of(model, batch(step, rank))  # an evaluation leaves the root gathered
+        state = pc.sync_params(sync, model, state, group=mesh["replicate"])
+    for name, p in model.named_parameters():
+        ends = gathered(ended[name], mesh["replicate"].get_group())
+        wanted = start[name] + 0.5 * (sum(ends) / 2 - start[name])
+        torch.testing.assert_close(p.full_tensor().double(), wanted, rtol=1e-6, atol=1e-7)
+
+    folder, replicas = gathered(tempfile.mkdtemp())[0], mesh["replicate"]  # each rank finds its own shards again
+    dcp.save({"sync": pc.consolidate(sync, state, replicas)}, checkpoint_id=folder)
+    saved = {"sync": pc.consolidate(sync, sync.init(sharded(mesh)), replicas)}
+    dcp.load(saved, checkpoint_id=folder)
+    same(pc.consolidate(sync, saved["sync"], replicas), saved["sync"])  # saved again before the next step
+    again = pc.sync_params(sync, model, saved["sync"], group=replicas)
+    same(again, pc.sync_params(sync, model, state, group=replicas))
+    others = gathered(saved["sync"])[1 - rank % 2]
+    with pytest.raises(
+        pc.PipelineError, match=rf"expected the state of shard {rank % 2} of 2 \(shard\), got that of shard"
+    ):
+        pc.sync_params(sync, model, others, group=replicas)
+
+
+PAGE = Path(__file__).parents[2] / "docs" / "meshes.md"
+
+
+@on_ranks(4)
+def test_the_page_trains_as_one_process(rank: int, n: int):
+    parts = re.split(r"^###? (.*)\n", PAGE.read_text(), flags=re.MULTILINE)[1:]
+    code = {
+        title: "\n".join(re.findall(r"^```python\n(.*?)^```$", body, flags=re.MULTILINE | re.DOTALL))
+        for title, body in zip(parts[::2], parts[1::2], strict=True)
+    }
+    page: dict[str, Any] = {"torch": torch, "dist": dist, "pc": pc, "init_device_mesh": init_device_mesh}
+
+    def run(title: str) -> None:
+        source = code[title].replace("(1, 1)", "(2, 2)").replace("dist.destroy_process_group()", "")
+        exec(compile(source.replace('"checkpoint"', repr(folder)), str(PAGE), "exec"), page)
+
+    def apart() -> float:
+        return max(
+            float((p.full_tensor() - q).detach().abs().max())
+            for p, q in zip(page["model"].parameters(), alone.parameters(), strict=True)
+        )
+
+    folder = gathered(tempfile.mkdtemp())[0]
+    run("Hybrid sharding (HSDP) with FSDP2")
+    everything = gathered((page["inputs"], page["targets"]))
+    torch.manual_seed(0)
+    alone = nn.Sequential(nn.Linear(8, 16), nn.Tanh(), nn.Linear(16, 1)).double()
+    optimizer = torch.optim.SGD(alone.parameters(), lr=0.1)
+    inputs, targets = (torch.cat(numbers).double() for numbers in zip(*everything, strict=True))
+
+    def step_alone(times: int) -> None:
+        optimizer.zero_grad()
+        (times * nn.functional.mse_loss(alone(inputs), targets)).backward()
+        optimizer.step()
+
+    step_alone(1)
+    assert apart() < 1e-3, apart()  # what int8 rounds in a step of 0.1
+    run("Accumulation")
+    step_alone(2)
+    assert apart() < 2e-3, apart()
+    before = page["handle"].state
+    run("Checkpoints")
+    same(page["handle"].state, before)
+    run("DiLoCo between sharded replicas")
+    assert apart() < 2e-3, apart()  # replicas that are alike stay where they are
+
+
+@pytest.mark.parametrize(
+    ("pipeline", "message"),
+    [
+        (pc.gather_avg(), "leaves ranks with different gradients.*ring_reduce"),
+        (pc.clip_by_value(1.0), "leaves ranks with different gradients"),
+        (pc.chain(pc.local_sgd(2), pc.ring_reduce()), "works on parameters.*sync_params"),
+        (pc.bucketize(), "expected a pipeline, got Bucketize"),
+    ],
+)
+def test_pipelines_that_leave_replicas_apart(pipeline: Any, message: str):
+    with pytest.raises(pc.PipelineError, match=message):
+        pc.sync_fsdp(pipeline, nn.Linear(1, 1), None)  # type: ignore[arg-type]  # told before the rest
+
+
+def test_models_and_groups():
+    with pytest.raises(TypeError, match=r"Linear is not sharded by FSDP2; call fully_shard\(module, mesh=mesh"):
+        pc.sync_fsdp(RING, nn.Linear(1, 1), None)  # type: ignore[arg-type]
+    with pytest.raises(TypeError, match="group: expected a ProcessGroup"):
+        pc.sync_fsdp(RING, nn.Linear(1, 1), "replicate")  # type: ignore[arg-type]
+
+
+@pytest.mark.filterwarnings("ignore::FutureWarning", "ignore::UserWarning")  # torch's about FSDP1
+def test_other_adapters_name_the_one_for_fsdp(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
+    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    try:
+        older = FullyShardedDataParallel(nn.Linear(2, 2), device_id=torch.device("cpu"))
+        older.register_comm_hook(None, pc.as_ddp_hook(RING))
+        with pytest.raises(TypeError, match=r"registered with FullyShardedDataParallel; .*sync_fsdp\(chain"):
+            older(torch.ones(1, 2)).sum().backward()
+        with pytest.raises(TypeError, match="the older FullyShardedDataParallel is not supported"):
+            pc.sync_fsdp(RING, older, dist.group.WORLD)
+        with pytest.raises(pc.PipelineError, match=r"'weight' is a DTensor; .*sync_fsdp"):
+            pc.overlap(RING, fully_shard(nn.Linear(2, 2)))
+        with torch.device("meta"):
+            empty = nn.Linear(2, 2)
+        with pytest.raises(pc.PipelineError, match=r"'weight' has no values yet; .*to_empty"):
+            pc.sync_fsdp(RING, fully_shard(empty), dist.group.WORLD)
+    finally:
+        dist.destroy_process_group()

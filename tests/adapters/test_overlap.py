@@ -1,0 +1,564 @@
+"""`overlap` on real ranks: after every step gradients and state equal those of `sync_grads`, bit for bit."""
+
+from __future__ import annotations
+
+import copy
+import gc
+import random
+import shutil
+import tempfile
+import time
+import weakref
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import pytest
+import torch
+import torch.distributed as dist
+import torch.distributed.checkpoint as dcp
+from torch import Tensor, nn
+from torch.distributed.device_mesh import init_device_mesh
+from torch.nn.parallel import DistributedDataParallel
+
+import ptcollect as pc
+from tests.support import oracle
+from tests.support.ranks import on_ranks
+
+PIPELINES = {
+    "ring": pc.chain(pc.bucketize(256), pc.ring_reduce()),
+    "without buckets": pc.ring_reduce(),
+    "native": pc.chain(pc.bucketize(128), pc.all_reduce()),
+    "scaled": pc.chain(pc.scale(0.5), pc.clip_by_value(0.1), pc.bucketize(200), pc.all_to_all_avg(), pc.scale(2.0)),
+    "clipped after": pc.chain(pc.bucketize(256), pc.ring_reduce(), pc.clip_by_global_norm(0.1)),
+    "clipped before": pc.chain(pc.clip_by_global_norm(0.1), pc.bucketize(256), pc.ring_reduce()),
+    "residuals": pc.chain(pc.error_feedback(), pc.bucketize(256), pc.compress("int8"), pc.ring_reduce()),
+    "random": pc.chain(pc.error_feedback(), pc.compress(pc.codecs.randk(0.3)), pc.all_to_all_avg()),
+    "low rank": pc.chain(pc.error_feedback(), pc.low_rank(1), pc.ring_reduce()),
+    "finite": pc.chain(pc.skip_nonfinite(), pc.error_feedback(), pc.compress("bf16"), pc.all_gather_avg()),
+    "partition": pc.partition(
+        {
+            "*.bias": pc.all_to_all_avg(),
+            "*": pc.chain(pc.error_feedback(), pc.bucketize(128), pc.compress("sign"), pc.all_to_all_avg()),
+        }
+    ),
+    "pieces": pc.piecewise(
+        {
+            0: pc.chain(pc.bucketize(), pc.ring_reduce()),
+            2: pc.chain(pc.error_feedback(), pc.bucketize(), pc.compress("int4"), pc.ring_reduce()),
+        }
+    ),
+    "pieces that owe": pc.piecewise(
+        {
+            0: pc.chain(pc.error_feedback(), pc.compress("int4"), pc.ring_reduce()),
+            2: pc.chain(pc.error_feedback(), pc.compress("sign"), pc.all_to_all_avg()),
+        }
+    ),
+}
+
+
+class Net(nn.Module):
+    """Layers whose forward order is not that of registration, a tied weight, a frozen one, and optional branches."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.last = nn.Linear(6, 2)
+        self.first = nn.Linear(4, 6)
+        self.branches = nn.ModuleList(nn.Linear(6, 6, bias=i % 2 == 0) for i in range(4))
+        self.branches[2].weight = self.branches[0].weight
+        self.frozen = nn.Parameter(torch.ones(6), requires_grad=False)
+        self.register_buffer("shift", torch.zeros(6))
+
+    def forward(self, x: Tensor, used: Sequence[int] = range(4)) -> Tensor:
+        x = self.first(x) * self.frozen + self.shift
+        for i in used:
+            layer = self.branches[i]
+            x = torch.tanh(layer(x))
+        return self.last(x)
+
+
+def seeded() -> Net:
+    torch.manual_seed(5)
+    return Net()
+
+
+def batch(step: int, rank: int) -> Tensor:
+    return torch.randn(3, 4, generator=torch.Generator().manual_seed(10 * step + rank + 1))
+
+
+class Pair:
+    """Two copies of a model: one under `overlap`, one under `sync_grads`."""
+
+    def __init__(self, pipeline: pc.Pipeline, **options: Any) -> None:
+        self.pipeline = pipeline
+        self.model, self.loop = seeded(), seeded()
+        self.handle = pc.overlap(pipeline, self.model, **options)
+        self.group = options.get("group")
+        self.state: Any = None
+
+    def backward(self, run: Callable[[Net], Tensor]) -> None:
+        for model in (self.model, self.loop):
+            run(model).square().sum().backward()
+
+    def compare(self) -> None:
+        self.handle.wait()
+        self.state = pc.sync_grads(self.pipeline, self.loop, self.state, group=self.group)
+        same(
+            {n: p.grad for n, p in self.model.named_parameters()}, {n: p.grad for n, p in self.loop.named_parameters()}
+        )
+        same(self.handle.state, self.state)
+        with torch.no_grad():
+            for model in (self.model, self.loop):
+                for p in model.parameters():
+                    if p.grad is not None:
+                        p -= 0.05 * p.grad
+        for model in (self.model, self.loop):
+            model.zero_grad()
+
+
+def same(got: Any, wanted: Any) -> None:
+    if isinstance(wanted, dict):
+        assert got.keys() == wanted.keys()
+        for key, value in wanted.items():
+            same(got[key], value)
+    elif isinstance(wanted, Tensor):
+        assert oracle.same_bits(got, wanted), f"got {got}, expected {wanted}"
+    else:
+        assert got == wanted
+
+
+@on_ranks(2, 4, name=PIPELINES)
+def test_every_pipeline_equals_the_loop(rank: int, n: int, name: str):
+    pair = Pair(PIPELINES[name])
+    for step in range(4):
+        pair.backward(lambda net, step=step: net(batch(step, rank)))
+        pair.compare()
+
+
+@on_ranks(2)
+def test_a_layer_that_was_replaced_is_not_passed_over(rank: int, n: int):
+    model = nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 4))
+    sync = pc.chain(pc.error_feedback(), pc.compress("int8"), pc.ring_reduce())
+    handle = pc.overlap(sync, model, replicas="broadcast")
+    for replaced in (False, True):
+        if replaced:
+            torch.manual_seed(0)
+            model[0] = nn.Linear(4, 4)
+            with pytest.raises(pc.PipelineError, match=r"new parameter '0.weight'.*\n.*remove.*\n.*handle.state"):
+                model(batch(0, rank)).sum().backward()
+            handle.remove()
+            handle = pc.overlap(sync, model, handle.state)
+        model.zero_grad()
+        model(batch(1, rank)).sum().backward()
+        handle.wait()
+        grads = [torch.zeros(4, 4) for _ in range(n)]
+        dist.all_gather(grads, model[0].weight.grad)
+        assert torch.equal(*grads)
+
+
+@on_ranks(2, 4)
+def test_layers_are_frozen_and_unfrozen(rank: int, n: int):
+    # A layer that is unfrozen later was never synchronised, and replicas drifted apart: Lightning#20340.
+    pair = Pair(PIPELINES["residuals"])
+    pair.state = pair.handle.state
+    for step in range(8):
+        for model in (pair.model, pair.loop):
+            model.first.requires_grad_(step >= 3)
+            model.branches[3].requires_grad_(step < 5)
+        pair.backward(lambda net, step=step: net(batch(step, rank)))
+        assert (pair.model.first.weight.grad is None) == (step < 3)
+        pair.compare()
+    replicas: list[Any] = [None] * n
+    dist.all_gather_object(replicas, dict(pair.model.state_dict()))
+    same(replicas[0], replicas[1])
+
+
+@on_ranks(2)
+def test_a_checkpoint_keeps_every_ranks_own(rank: int, n: int):
+    pair = Pair(PIPELINES["residuals"])
+    for step in range(3):
+        pair.backward(lambda net, step=step: net(batch(step, rank)))
+        pair.compare()
+    folder = [tempfile.mkdtemp() if rank == 0 else ""]
+    dist.broadcast_object_list(folder)
+    handle, hook = pair.handle, pc.as_ddp_hook(PIPELINES["residuals"], seeded())
+    dcp.save({"model": pair.model, "sync": handle}, checkpoint_id=folder[0])
+    dcp.load({"model": seeded(), "sync": hook}, checkpoint_id=folder[0])
+    same(hook.state, handle.state)
+    whole: list[Any] = [handle.state_dict() if rank == 0 else handle.state_dict()["step"]]
+    dist.broadcast_object_list(whole)  # as a file that the first rank wrote
+    again = pc.overlap(PIPELINES["residuals"], seeded(), whole[0])
+    same(again.state, handle.state)
+    dist.barrier()
+    if rank == 0:
+        shutil.rmtree(folder[0])
+
+
+@on_ranks(2, 4)
+def test_the_result_is_the_mean(rank: int, n: int):
+    model = seeded()
+    handle = pc.overlap(PIPELINES["ring"], model)
+    model(batch(0, rank)).sum().backward()
+    handle.wait()
+    wanted = []
+    for other in range(n):
+        alone = seeded()
+        alone(batch(0, other)).sum().backward()
+        wanted.append([p.grad for p in alone.parameters() if p.grad is not None])
+    for mine, *theirs in zip([p for p in model.parameters() if p.requires_grad], *wanted, strict=True):
+        mean = torch.stack([t.double() for t in theirs]).mean(0)
+        assert torch.allclose(mine.grad.double(), mean, rtol=1e-6, atol=1e-7)
+
+
+USES: dict[str, Callable[[int, int], Sequence[int]]] = {
+    "the same on all ranks": lambda step, rank: (0, 3),
+    "others at every step": lambda step, rank: (step % 4,),
+    "others on every rank": lambda step, rank: (rank % 4, (rank + step) % 4),
+    "first few, then all": lambda step, rank: range(4) if step > 1 else (1,),
+    "none on rank 1": lambda step, rank: () if rank == 1 else (1, 2),
+}
+
+
+@on_ranks(2, 2, 2, 3, use=USES, name=("ring", "residuals", "clipped before", "low rank", "native"))
+def test_unused_parameters_follow_the_loop(rank: int, n: int, use: str, name: str):
+    pair = Pair(PIPELINES[name])
+    for step in range(5):
+        pair.backward(lambda net, step=step: net(batch(step, rank), USES[use](step, rank)))
+        pair.compare()
+
+
+@on_ranks(2, name=("ring", "residuals"))
+def test_one_rank_has_no_gradient_at_all(rank: int, n: int, name: str):
+    pair = Pair(PIPELINES[name])
+    for step in range(3):
+        if rank == 0 or step == 1:
+            pair.backward(lambda net, step=step: net(batch(step, rank)))
+        pair.compare()
+
+
+@on_ranks(2, 4, name=("ring", "residuals"))
+def test_accumulation_is_synchronised_once(rank: int, n: int, name: str):
+    pair = Pair(PIPELINES[name])
+    for step in range(3):
+        with pc.traffic() as nothing, pair.handle.no_sync():
+            # A branch that only the first micro-batch uses counts too.
+            pair.backward(lambda net, step=step: net(batch(step, rank), (0, 1)))
+            pair.backward(lambda net, step=step: net(batch(step + 50, rank), (0,)))
+        assert nothing.bytes == 0
+        pair.backward(lambda net, step=step: net(batch(step + 99, rank), (0, 3)))
+        pair.compare()
+
+
+@on_ranks(2)
+def test_a_second_backward_without_wait_is_an_error(rank: int, n: int):
+    model = seeded()
+    handle = pc.overlap(PIPELINES["ring"], model)
+    model(batch(0, rank)).sum().backward()
+    with pytest.raises(
+        pc.PipelineError, match=r"gradient of '.*' was added to while it is being synchronised.*no_sync"
+    ):
+        model(batch(1, rank)).sum().backward()
+    dist.barrier()
+    handle.remove()
+
+
+@on_ranks(2)
+def test_a_call_before_wait_is_an_error_and_not_a_wait(rank: int, n: int):
+    # The call would wait for the unused branch, which only handle.wait() can declare missing.
+    pair = Pair(PIPELINES["ring"])
+    pair.backward(lambda net: net(batch(0, rank), (0,)))
+    total = pc.ring_reduce(op="sum")
+    started = total.start(torch.ones(1))
+    for wait in (started.wait, lambda: total(torch.ones(1))):
+        with pytest.raises(pc.PipelineError, match=r"still expected from backward.*call handle.wait\(\)"):
+            wait()
+    pair.compare()
+    assert started.wait()[0].item() == total(torch.ones(1)).item() == n
+
+
+class Boom(Exception):  # noqa: N818
+    pass
+
+
+def explode(*_: Any) -> None:
+    raise Boom("no gradient")
+
+
+@on_ranks(2, 4, name=("ring", "residuals", "native"))
+def test_a_backward_that_breaks_off_and_a_good_one(rank: int, n: int, name: str):
+    pair = Pair(PIPELINES[name])
+    for step in range(4):
+        if step in (1, 2):
+            hook = pair.model.branches[1].register_full_backward_hook(explode)
+            with pytest.raises(Boom, match="no gradient"):
+                pair.model(batch(9, rank).requires_grad_()).sum().backward()
+            hook.remove()
+            pair.model.zero_grad()
+        pair.backward(lambda net, step=step: net(batch(step, rank)))
+        pair.compare()
+
+
+@on_ranks(2, 4)
+def test_a_backward_that_breaks_off_on_one_rank(rank: int, n: int):
+    model = seeded()
+    handle = pc.overlap(PIPELINES["residuals"], model)
+    culprit = n - 1
+    before = copy.deepcopy(handle.state)
+    if rank == culprit:
+        model.branches[1].register_full_backward_hook(explode)
+    with pytest.raises(Boom if rank == culprit else pc.PeerLostError) as caught, handle:
+        model(batch(0, rank).requires_grad_()).sum().backward()
+    assert rank == culprit or f"rank {culprit} failed" in str(caught.value), str(caught.value)
+    same(handle.state, before)
+
+
+@on_ranks(2)
+def test_a_raising_stage_leaves_gradients_and_state(rank: int, n: int):
+    def raising(tree: Any) -> Any:
+        if rank == 0:
+            raise Boom("stage")
+        return tree
+
+    model = seeded()
+    handle = pc.overlap(pc.chain(pc.ring_reduce(), pc.stateless(raising)), model)
+    model(batch(0, rank)).sum().backward()
+    raw = [p.grad.clone() for p in model.parameters() if p.grad is not None]
+    with pytest.raises(Boom if rank == 0 else pc.PeerLostError, match="stage"):
+        handle.wait()
+    same(dict(enumerate(p.grad for p in model.parameters() if p.grad is not None)), dict(enumerate(raw)))
+
+
+@on_ranks(2, 4)
+def test_replicas_that_start_different_are_named(rank: int, n: int):
+    model = seeded()
+    if rank == n - 1:
+        with torch.no_grad():
+            model.branches[1].weight[2, 3] += 1e-6
+            model.last.weight[0, 0] += 1
+    with pytest.raises(
+        pc.TreeMismatchError, match=rf"'branches.1.weight' has other values on rank {n - 1} than on rank 0"
+    ):
+        pc.overlap(PIPELINES["ring"], model)
+    pc.overlap(PIPELINES["ring"], model, replicas="trust").remove()
+    handle = pc.overlap(PIPELINES["ring"], model, replicas="broadcast")
+    same(dict(model.named_parameters()), dict(seeded().named_parameters()))
+    handle.remove()
+    other = seeded()
+    other.shift += rank
+    with pytest.raises(pc.TreeMismatchError, match="'shift' has other values on rank 1"):
+        pc.overlap(PIPELINES["ring"], other)
+
+
+def equal_to_the_loop(sync: pc.Pipeline, model: nn.ModuleDict, rank: int, **options: Any) -> None:
+    """Steps in which other layers are used on some ranks, the first ones everywhere."""
+    handle, loop = pc.overlap(sync, model, **options), copy.deepcopy(model)
+    for step, used in enumerate((3, 3, 2 + rank % 3, 1, 3)):
+        for each in (model, loop):
+            sum(layer(batch(step, rank)).square().sum() for layer in list(each.values())[:used]).backward()
+        handle.wait()
+        pc.sync_grads(sync, loop, group=options.get("group"))
+        same(dict(enumerate(p.grad for p in model.parameters())), dict(enumerate(p.grad for p in loop.parameters())))
+        model.zero_grad()
+        loop.zero_grad()
+
+
+@on_ranks(4, replicas=("check", "broadcast"))
+def test_replicas_of_the_stages_of_a_model(rank: int, n: int, replicas: str):
+    mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("pipe", "data"))
+    clip = pc.clip_by_global_norm(0.1, axis="pipe")
+    torch.manual_seed(rank if replicas == "broadcast" else rank // 2)
+    model = nn.ModuleDict({f"{rank // 2}{i}": nn.Linear(4, 2 + 40 * (rank // 2)) for i in range(3 + rank // 2)})
+    first = copy.deepcopy(model)
+    equal_to_the_loop(
+        pc.chain(pc.bucketize(256), pc.ring_reduce(axis="data"), clip), model, rank, group=mesh, replicas=replicas
+    )
+    assert rank % 2 or all(map(torch.equal, first.parameters(), model.parameters())), "that of the first replica"
+
+
+@on_ranks(4)
+def test_experts_with_replicas_of_their_own(rank: int, n: int):
+    mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("copy", "expert"))
+    torch.manual_seed(rank % 2)
+    experts = {f"expert{i}": nn.Linear(4, 3 + i) for i in range(2)}
+    torch.manual_seed(2)
+    everywhere = pc.chain(pc.ring_reduce(axis="copy"), pc.ring_reduce(axis="expert"))
+    sync = pc.partition({"expert*": pc.ring_reduce(axis="copy"), "*": everywhere})
+    equal_to_the_loop(sync, nn.ModuleDict({"router": nn.Linear(4, 2), **experts}), rank, group=mesh)
+
+
+@dataclass(frozen=True)
+class OnlyNew(pc.Transform):
+    """Momentum whose state has the leaves of this step, as in the docstring of `Transform`."""
+
+    stateful = True
+
+    def init(self, inner: pc.Pipeline, params: Any) -> Any:
+        return {"m": {path: torch.zeros_like(leaf) for path, leaf in params.items()}, "inner": inner.begin(params)}
+
+    async def update(self, inner: pc.Pipeline, tree: Any, state: Any, comm: Any) -> Any:
+        m = {path: 0.5 * state["m"][path] + leaf for path, leaf in tree.items()}
+        out, after = await inner.apply(m, state["inner"], comm)
+        return out, {"m": m, "inner": after}
+
+
+@on_ranks(2)
+def test_state_of_parameters_without_a_gradient_is_kept(rank: int, n: int):
+    a, b = (nn.Parameter(torch.ones(3)) for _ in range(2))
+    handle = pc.overlap(pc.chain(OnlyNew(), pc.ring_reduce()), {"a": a, "b": b})
+    for used in (a, b, a):
+        a.grad = b.grad = None
+        (used * 10.0**rank).sum().backward()
+        handle.wait()
+    assert a.grad is not None
+    assert torch.equal(a.grad, torch.full((3,), 5.5 * 1.5))  # half of the first step is left
+
+
+@on_ranks(2)
+def test_state_goes_on_in_a_new_handle(rank: int, n: int):
+    pair = Pair(PIPELINES["residuals"])
+    for step in range(4):
+        if step == 2:
+            pair.handle.remove()
+            pair.handle = pc.overlap(pair.pipeline, pair.model, pair.handle.state)
+        pair.backward(lambda net, step=step: net(batch(step, rank)))
+        pair.compare()
+
+
+@on_ranks(4)
+def test_a_subgroup(rank: int, n: int):
+    groups = [dist.new_group([0, 2]), dist.new_group([1, 3])]
+    pair = Pair(PIPELINES["residuals"], group=groups[rank % 2])
+    for step in range(3):
+        pair.backward(lambda net, step=step: net(batch(step, rank)))
+        pair.compare()
+
+
+@on_ranks(2)
+def test_it_works_while_backward_goes_on(rank: int, n: int):
+    # The last layer's bucket has been sent before the first layer's gradient is made.
+    model = nn.Sequential(*(nn.Linear(8, 8, bias=False) for _ in range(4)))
+    for i, layer in enumerate(model):
+        nn.init.constant_(layer.weight, 0.1 * (i + 1))
+    handle = pc.overlap(pc.chain(pc.bucketize(8 * 8 * 4), pc.ring_reduce()), model)
+    sent: list[int] = []
+
+    def look(*_: Any) -> None:
+        end = time.monotonic() + 60
+        while t.messages < 2 * (n - 1) and time.monotonic() < end:
+            time.sleep(0.01)
+        sent.append(t.messages)
+
+    model[0].register_full_backward_pre_hook(look)
+    with pc.traffic() as t:
+        model(batch(0, rank).repeat(1, 2).requires_grad_()).sum().backward()
+        handle.wait()
+    assert sent[0] >= 2 * (n - 1), f"{sent} messages had been sent"
+    assert t.messages == 4 * 2 * (n - 1)
+
+
+class Dawdle(torch.autograd.Function):
+    """Its backward takes a while, another one on every rank."""
+
+    @staticmethod
+    def forward(ctx: Any, x: Tensor, seconds: float) -> Tensor:
+        ctx.seconds = seconds
+        return x.clone()
+
+    @staticmethod
+    def backward(ctx: Any, grad: Tensor) -> tuple[Tensor, None]:
+        time.sleep(ctx.seconds)
+        return grad, None
+
+
+@on_ranks(4, name=("ring", "without buckets", "residuals"))
+def test_ranks_at_different_paces_never_wait_in_a_circle(rank: int, n: int, name: str):
+    # Two earlier versions of the schedule did, within a few steps.
+    pipeline = PIPELINES[name]
+    mine = random.Random(rank)
+    torch.manual_seed(1)
+    layers = nn.ModuleList(nn.Linear(60, 60) for _ in range(12))
+    handle = pc.overlap(pipeline, layers)
+    for step in range(7):
+        order = random.Random(step).sample(range(12), 12)
+        if step % 3 == 1:
+            mine.shuffle(order)  # even in another order
+        x = torch.full((2, 60), float(rank + 1))
+        for i in order:
+            x = Dawdle.apply(torch.tanh(layers[i](x)), mine.choice([0.0, 0.001, 0.01]) * mine.random())
+        x.sum().backward()
+        raw = {name: p.grad.clone() for name, p in layers.named_parameters()}
+        handle.wait()
+        if name == "ring":
+            for path, p in layers.named_parameters():
+                total = raw[path].double()
+                dist.all_reduce(total)
+                assert torch.allclose(p.grad.double(), total / n, rtol=1e-5, atol=1e-6), f"step {step}, {path}"
+        layers.zero_grad()
+
+
+@on_ranks(2)
+def test_a_forward_pass_that_fails_is_told_to_the_others(rank: int, n: int):
+    pair, skipped = Pair(PIPELINES["ring"]), 0
+    for step in range(4):
+        try:
+            with pair.handle:
+                if rank == 1 and step == 2:
+                    raise Boom("no memory")
+                pair.model(batch(step, rank)).sum().backward()
+        except (Boom, pc.PeerLostError) as error:
+            skipped += "no memory" in str(error)
+        pair.model.zero_grad()
+    assert skipped == 1
+    pair.backward(lambda net: net(batch(9, rank)))
+    pair.compare()
+
+
+@on_ranks(3)
+def test_leaves_with_fewer_numbers_than_ranks_in_other_orders(rank: int, n: int):
+    model = nn.Module()
+    model.a, model.b = nn.Parameter(torch.ones(1)), nn.Parameter(torch.ones(1))
+    handle = pc.overlap(pc.ring_reduce(), model)
+    (model.a + 2 * model.b, 3 * model.b, 4 * model.a)[rank].sum().backward()
+    time.sleep(0.5)  # what still has no gradient begins when the handle is waited for
+    handle.wait()
+    assert [model.a.grad.item(), model.b.grad.item()] == pytest.approx([5 / 3, 5 / 3])
+
+
+@on_ranks(2)
+def test_a_handle_is_freed(rank: int, n: int):
+    model = seeded()
+    handle = pc.overlap(PIPELINES["ring"], model)
+    model(batch(0, rank)).sum().backward()
+    handle.wait()
+    alive = weakref.ref(handle)
+    gc.collect()
+    gc.disable()
+    try:
+        del handle
+        for _ in range(100):
+            time.sleep(0.01 * (alive() is not None))
+        assert alive() is None
+    finally:
+        gc.enable()
+    model(batch(0, rank)).sum().backward()  # nobody listens any more
+
+
+def test_what_cannot_be_overlapped_is_refused():
+    model = seeded()
+    with pytest.raises(pc.PipelineError, match="ranks would end with different bits"):
+        pc.overlap(pc.gather_avg(), model)
+    ddp = DistributedDataParallel.__new__(DistributedDataParallel)  # needs no group like this
+    nn.Module.__init__(ddp)
+    for wrapped in (ddp, nn.Sequential(ddp), nn.Sequential(nn.Linear(1, 1), ddp)):
+        with pytest.raises(pc.PipelineError, match=r"DDP averages these gradients itself.*\n.*as_ddp_hook"):
+            pc.overlap(pc.ring_reduce(), wrapped)
+    with pytest.raises(pc.PipelineError, match="expected a pipeline, got Bucketize"):
+        pc.overlap(pc.bucketize(), model)  # type: ignore[arg-type]
+    with pytest.raises(ValueError, match='replicas: expected "check"'):
+        pc.overlap(pc.ring_reduce(), model, replicas="yes")  # type: ignore[arg-type]
+    with pytest.raises(ValueError, match="check: expected"):
+        pc.overlap(pc.ring_reduce(), model, check="yes")  # type: ignore[arg-type]
+    handle = pc.overlap(pc.ring_reduce(), model, replicas="trust")
+    handle.remove()
+    with pytest.raises(pc.PipelineError, match="the handle was removed"):
+        handle.wait()

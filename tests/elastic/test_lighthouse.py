@@ -1,0 +1,145 @@
+"""Rounds with a lighthouse that is real: it dies and returns, one process cannot reach it, or one is frozen."""
+
+from __future__ import annotations
+
+import itertools
+import os
+import signal
+import socket
+import subprocess
+import sys
+import time
+from typing import Any
+
+import pytest
+import torch
+import torch.distributed as dist
+
+import ptcollect as pc
+from tests.support.ranks import run
+
+LIGHTHOUSE = """
+from torchft.coordination import LighthouseServer
+server = LighthouseServer("127.0.0.1:{0}", 1, join_timeout_ms=3000, heartbeat_timeout_ms=1500, quorum_tick_ms=50)
+input()
+"""
+RELAY = """
+import asyncio
+
+async def pass_on(reader, writer):
+    while data := await reader.read(65536):
+        writer.write(data)
+    writer.close()
+
+async def connected(reader, writer):
+    far_reader, far_writer = await asyncio.open_connection("127.0.0.1", {0})
+    await asyncio.gather(pass_on(reader, far_writer), pass_on(far_reader, writer))
+
+async def serve():
+    await (await asyncio.start_server(connected, "127.0.0.1", {1})).serve_forever()
+
+asyncio.run(serve())
+"""
+
+
+def started(program: str, *ports: int) -> subprocess.Popen[bytes]:
+    """A process that listens on the last of `ports`."""
+    command = [sys.executable, "-c", program.format(*ports)]
+    process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+    while True:
+        with socket.socket() as probe:
+            if not probe.connect_ex(("127.0.0.1", ports[-1])):
+                return process
+        assert process.poll() is None, f"ended with {process.returncode}"
+        time.sleep(0.05)
+
+
+def free_ports() -> list[int]:
+    """Two that nobody listens on."""
+    with socket.socket() as one, socket.socket() as other:
+        one.bind(("127.0.0.1", 0))
+        other.bind(("127.0.0.1", 0))
+        return [each.getsockname()[1] for each in (one, other)]
+
+
+def ended(outage: str, told: list[dict[str, Any]], begun: float) -> bool:
+    """Without a lighthouse nobody can have a round; without one process the others must."""
+    if outage == "the lighthouse dies":
+        return time.monotonic() > begun + 2
+    return bool(told[-1].get("peers") == 2)
+
+
+def trains_on(rank: int, n: int, outage: str) -> dict[str, Any]:
+    """Until all have been in a round of all after the outage; returns what it was told, and its anchors by round."""
+    store: Any = dist.TCPStore("127.0.0.1", int(os.environ["MASTER_PORT"]), is_master=False, wait_for_workers=False)
+    store = dist.PrefixStore(outage, store)
+    if rank == 0:
+        ports = free_ports()
+        lighthouse, relay = started(LIGHTHOUSE, ports[0]), started(RELAY, *ports)
+        store.set("ports", f"{ports[0]} {ports[1]}")
+    port = store.get("ports").decode().split()[rank == 2]  # the last one reaches it through the relay
+    if rank == 2:
+        store.set("frozen", str(os.getpid()))
+
+    def note(event: dict[str, Any]) -> None:
+        told.append({**event, "in the outage": store.check(["begun"]) and not store.check(["over"])})
+
+    told: list[dict[str, Any]] = []
+    model = torch.nn.Linear(2, 1)
+    torch.nn.init.zeros_(model.weight)
+    torch.nn.init.zeros_(model.bias)
+    crew = pc.lighthouse(f"http://127.0.0.1:{port}", name="abc"[rank], host="127.0.0.1")
+    sync = pc.chain(pc.diloco(1, outer=pc.sgd(1.0)), pc.all_to_all_avg())
+    rounds = pc.rounds(sync, model, crew, every=0.2, new=True, log=note)
+    bits, steps, begun, over = {}, 0, 0.0, False
+    while not store.check([f"done {each}" for each in range(n)]):
+        with torch.no_grad():
+            model.weight += 1.0 + rank
+        rounds.step()
+        steps += 1
+        time.sleep(0.01)
+        together = bool(told) and told[-1].get("peers") == n
+        if not store.check([f"done {rank}"]):
+            bits[rounds.state["step"]] = rounds.state["diloco"]["anchor"]["weight"].tolist()
+            if together and store.check(["over"]) and not told[-1]["in the outage"]:
+                store.set(f"done {rank}", "")
+        if rank == 0 and together and not begun:
+            begun = time.monotonic()
+            store.set("begun", "")
+            if outage == "the lighthouse dies":
+                lighthouse.kill()
+                lighthouse.wait()
+            elif outage == "one cannot reach it":
+                relay.send_signal(signal.SIGSTOP)
+        if rank == 2 and outage == "one is frozen" and store.check(["begun"]) and not over and not rounds._under_way:
+            over = True
+            os.kill(os.getpid(), signal.SIGSTOP)
+        if rank == 0 and begun and not over and ended(outage, told, begun):
+            over = True
+            if outage == "the lighthouse dies":
+                lighthouse = started(LIGHTHOUSE, ports[0])
+            relay.send_signal(signal.SIGCONT)
+            os.kill(int(store.get("frozen")), signal.SIGCONT)
+            store.set("over", "")
+    rounds.close()
+    if rank == 0:
+        lighthouse.kill()
+        relay.kill()
+        lighthouse.wait()
+        relay.wait()
+    merged = sum(event["weight"] for event in told if event["event"] == "round")
+    return {"told": told, "bits": bits, "lost": steps - merged - rounds._weight}
+
+
+@pytest.mark.parametrize("outage", ["the lighthouse dies", "one cannot reach it", "one is frozen"])
+def test_an_outage_costs_nobody_a_step(outage):
+    pytest.importorskip("torchft")
+    ranks = run(3, trains_on, {"outage": outage}, group=False)
+    for one, other in itertools.pairwise(ranks):
+        common = one["bits"].keys() & other["bits"].keys()
+        assert len(common) > 1
+        assert all(one["bits"][each] == other["bits"][each] for each in common)
+    assert [each["lost"] for each in ranks] == [0, 0, 0]
+    if outage == "the lighthouse dies":
+        without = [[event["event"] for event in each["told"] if event["in the outage"]] for each in ranks]
+        assert all(events.count("round") <= 1 for events in without), without  # one was under way

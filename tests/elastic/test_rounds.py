@@ -1,0 +1,734 @@
+"""Calls among peers that are no group of torch.distributed, and rounds among whoever is there."""
+
+from __future__ import annotations
+
+import atexit
+import io
+import json
+import math
+import os
+import socket
+import threading
+import time
+from collections.abc import Callable, Sequence
+from concurrent.futures import Future
+from datetime import timedelta
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+import torch
+import torch.distributed as dist
+
+import ptcollect as pc
+from ptcollect.elastic.crew import Gathering, newest
+from ptcollect.elastic.rounds import placed
+from ptcollect.elastic.state_server import StateServer, fetched
+from ptcollect.runtime.threads import in_thread
+from ptcollect.torch_internals import PatientStore
+from tests.support.ranks import run
+
+SYNC = pc.chain(pc.diloco(1), pc.error_feedback(), pc.bucketize(), pc.compress("int8"), pc.all_to_all_avg())
+
+
+class Scripted:
+    """A crew whose members are known beforehand: ``"ab"`` in the first round, ``"abc"`` in the second ..."""
+
+    def __init__(self, rank: int, members: Sequence[str], first: int, test: str) -> None:
+        self.me, self.members, self.epoch = "abcd"[rank], members, first
+        self.place = f"127.0.0.1:{os.environ['MASTER_PORT']}"
+        store = dist.TCPStore("127.0.0.1", int(os.environ["MASTER_PORT"]), is_master=False, wait_for_workers=False)
+        self.test, self.store = test, dist.PrefixStore(test, store)  # the store stays for the next test
+        self.server = StateServer("127.0.0.1")
+
+    def ask(self, rounds: int, made_at: str, failures: int, delay: float) -> Future[Gathering]:
+        here, names = self.epoch, self.members[self.epoch]
+        self.epoch += 1
+
+        def ask() -> Gathering:
+            if not names:
+                raise OSError("nobody is there to tell")
+            self.store.set(f"{here}/{self.me}", json.dumps([rounds, made_at, self.server.address]))
+            while not self.store.check([f"{here}/{name}" for name in names]):
+                time.sleep(0.01)
+            said = {name: json.loads(self.store.get(f"{here}/{name}")) for name in names}
+            best = newest([(rounds, place) for rounds, place, _ in said.values()])
+            holders = tuple(name for name in names if tuple(said[name][:2]) == best)
+            meets = self.me in holders and best[0] >= 0
+            peers = pc.Peers(holders, self.me, f"{self.place}/{self.test} {here} {holders}") if meets else None
+            return Gathering(peers, best[0], said[holders[0]][2])
+
+        return in_thread(ask, "ask")
+
+    def serve(self, payload: dict[str, Any]) -> str:
+        self.server.payload = payload
+        return self.server.address
+
+    def fetch(self, source: str, rounds: int, part: int) -> Future[dict[str, Any]]:
+        return in_thread(lambda: fetched(source, rounds, part, 30.0), "fetch")
+
+    def close(self) -> None:
+        self.server.close()
+
+
+def company(rank: int, names: str, prefix: str, **options: float) -> pc.Peers:
+    """Those of rank a, b, c ... whose letters are in `names`."""
+    return pc.Peers(tuple(names), "abcd"[rank], f"127.0.0.1:{os.environ['MASTER_PORT']}/{prefix}", **options)
+
+
+def meets_in_turn(rank: int, n: int) -> list[float]:
+    """All, then two of them, then all again."""
+    assert not dist.is_initialized()
+    mean, found = pc.chain(pc.bucketize(), pc.ring_reduce()), []
+    for names, prefix in (("abc", "1"), ("ac", "2"), ("abc", "3")):
+        if "abcd"[rank] in names:
+            found.append(float(mean({"w": torch.tensor([10.0**rank])}, group=company(rank, names, prefix))["w"]))
+    return found
+
+
+def test_membership_is_an_input():
+    everyone, two = 111 / 3, 101 / 2
+    assert run(3, meets_in_turn, group=False) == [
+        pytest.approx([everyone, two, everyone]),
+        pytest.approx([everyone, everyone]),
+        pytest.approx([everyone, two, everyone]),
+    ]
+
+
+class Reconfigured(dist.ProcessGroup):
+    """Stands for another group after each change of members, as torchft's do."""
+
+    def __init__(self) -> None:
+        super().__init__(0, 1)
+
+    def configure(self, prefix: str, rank: int, n: int) -> None:
+        store = dist.TCPStore("127.0.0.1", int(os.environ["MASTER_PORT"]), is_master=False, wait_for_workers=False)
+        self.parent = dist.ProcessGroup(dist.PrefixStore(prefix, store), rank, n)
+        gloo = dist.ProcessGroupGloo(dist.PrefixStore(f"gloo {prefix}", store), rank, n, timedelta(seconds=60))
+        self.parent._set_default_backend(dist.ProcessGroup.BackendType.GLOO)
+        self.parent._register_backend(torch.device("cpu"), dist.ProcessGroup.BackendType.GLOO, gloo)
+
+
+def asks_groups_that_torch_does_not_know(rank: int, n: int) -> list[float]:
+    group, found = Reconfigured(), []
+    for members in ((0, 1, 2), (0, 1)):
+        if rank in members:
+            group.configure(str(members), rank, len(members))
+            found.append(float(pc.ring_reduce()(torch.tensor(10.0**rank), group=group)))
+    return found
+
+
+def test_groups_outside_of_torchs_world():
+    both = [pytest.approx(37.0), pytest.approx(5.5)]
+    assert run(3, asks_groups_that_torch_does_not_know, group=False) == [both, both, both[:1]]
+
+
+def loses_one(rank: int, n: int) -> str:
+    peers = company(rank, "abc", "lost", timeout=60.0, connect=60.0)
+    pc.ring_reduce()(torch.ones(2), group=peers)
+    if rank == 2:
+        os._exit(3)
+    try:
+        for _ in range(2):
+            pc.ring_reduce()(torch.ones(2), group=peers)
+    except pc.PeerLostError as error:
+        rest = company(rank, "ab", "rest")
+        assert pc.ring_reduce()(torch.tensor([float(rank)]), group=rest).tolist() == [0.5]
+        return str(error)
+    return "nothing"
+
+
+def test_who_is_left_goes_on_with_other_peers():
+    for told in run(3, loses_one, group=False, ends={2: 3})[:2]:
+        assert "rank" in told
+        assert "(c)" in told or "(a)" in told or "(b)" in told
+
+
+def waits_for_one_who_never_comes(rank: int, n: int) -> str:
+    peers = company(rank, "abc", "alone", timeout=60.0, connect=0.5 if rank == 0 else 60.0)
+    with pytest.raises(pc.PeerLostError, match="found no connection to all 3 ranks") as caught:
+        pc.ring_reduce()(torch.ones(2), group=peers)
+    return str(caught.value)
+
+
+def test_who_gives_up_is_heard_by_those_who_still_wait():
+    patient = run(2, waits_for_one_who_never_comes, group=False)[1]
+    assert "rank 0 (a) has given up" in patient
+
+
+@pytest.mark.parametrize("toward", ["127.0.0.1", "192.0.2.1"])
+def test_peers_listen_where_they_reach_their_store(toward, monkeypatch):
+    # Gloo took the address of the host's name, which is 127.0.1.1 on Debian.
+    monkeypatch.delenv("GLOO_SOCKET_IFNAME", raising=False)
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as way:
+        if way.connect_ex((toward, 9)):
+            pytest.skip("this machine has no network")
+        address = way.getsockname()[0]
+    store, told, write = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False), [], PatientStore.set
+    monkeypatch.setattr(PatientStore, "set", lambda its, key, value: [told.append(value), write(its, key, value)])
+    place = f"{address}:{store.port}/where"
+    both = [pc.ring_reduce().start(torch.ones(1), group=pc.Peers("ab", me, place)) for me in "ab"]
+    assert [each.wait()[0].tolist() for each in both] == [[1.0], [1.0]]
+    assert len(told) == 2
+    assert all(socket.inet_aton(address) in each for each in told)
+
+
+@pytest.mark.parametrize(
+    ("names", "me", "store", "message"),
+    [
+        (("a", "b"), "c", "h:1/x", "'c' among them"),
+        (("a", "a"), "a", "h:1/x", "different names"),
+        (("a", "b"), "a", "h:1", "host:port/prefix"),
+    ],
+)
+def test_peers_that_cannot_be(names, me, store, message):
+    with pytest.raises(ValueError, match=message):
+        pc.Peers(names, me, store)
+
+
+@pytest.mark.parametrize(
+    "rounds", [pc.diloco(1, outer=pc.sgd(1.0)), pc.local_sgd(1), pc.streaming_diloco(1, fragments=1, outer=pc.sgd(1.0))]
+)
+def test_weights_count_for_what_ranks_moved_by(rounds):
+    sync, start = pc.chain(rounds, pc.all_to_all_avg()), {"w": torch.tensor([5.0, 7.0])}
+    steps = [10.0, 30.0, 0.0]
+    moved = [torch.tensor([1.0, -1.0]), torch.tensor([2.0, 4.0]), torch.tensor([100.0, 100.0])]
+    trees = [{"w": start["w"] + each} for each in moved]
+    run = pc.simulate(sync, trees, [sync.init(start)] * 3, weights=steps)
+    right = start["w"] + sum(w * m for w, m in zip(steps, moved, strict=True)) / 40
+    for tree in run.trees:
+        torch.testing.assert_close(tree["w"], right)
+
+
+MEMBERS = ("ab", "ab", "abc", "", "abc", "bc", "bc")
+"""Rank c joins in the third round; then nobody can tell who is there; rank a leaves after the fourth round."""
+
+
+def trains(rank: int, n: int) -> dict[str, Any]:
+    """Until its last round has ended; returns what it was told, and the bits of its anchor by round."""
+    mine = [i for i, names in enumerate(MEMBERS) if "abc"[rank] in names]
+    last = sum(map(bool, MEMBERS[: mine[-1] + 1]))
+    torch.manual_seed(0)
+    model = torch.nn.Sequential(torch.nn.Linear(4, 8), torch.nn.BatchNorm1d(8), torch.nn.Linear(8, 1))
+    told: list[dict[str, Any]] = []
+    rounds = pc.rounds(
+        SYNC,
+        model,
+        Scripted(rank, MEMBERS, mine[0], "trains"),
+        every=0.0,
+        new=rank != 2,
+        log=told.append,
+        patience=60.0,
+    )
+    optimiser, bits, steps = torch.optim.SGD(model.parameters(), lr=0.01), {}, 0
+    random = torch.Generator().manual_seed(rank)
+    while True:
+        bits[rounds.state["step"]] = b"".join(x.numpy().tobytes() for x in rounds.state["diloco"]["anchor"].values())
+        if rounds.state["step"] == last:
+            break
+        x = torch.randn(16, 4, generator=random)
+        optimiser.zero_grad()
+        (model(x) - x.sum(1, keepdim=True)).square().mean().backward()
+        optimiser.step()
+        rounds.step(weight=16)
+        steps += 1
+    merged = sum(event["weight"] for event in told if event["event"] == "round")
+    assert merged + rounds._weight == 16 * steps, "work was lost or counted twice"
+    return {"told": told, "bits": bits}
+
+
+def test_rounds_go_on_while_processes_join_and_leave():
+    a, b, c = run(3, trains, group=False)
+    for one, other in ((a, b), (b, c)):
+        common = one["bits"].keys() & other["bits"].keys()
+        assert len(common) > 2
+        assert all(one["bits"][each] == other["bits"][each] for each in common)
+    assert [event["event"] for event in c["told"]][:3] == ["joined", "nobody tells who is there", "round"]
+    assert [event["peers"] for event in b["told"] if event["event"] == "round"] == [2, 2, 2, 3, 2, 2]
+
+
+def begins_anywhere(rank: int, n: int) -> str:
+    model = torch.nn.Linear(2, 1)
+    torch.nn.init.constant_(model.weight, float(rank))
+    sync = pc.chain(pc.diloco(1), pc.all_to_all_avg())
+    with pytest.raises(pc.TreeMismatchError, match="begin with the same seed") as caught:
+        pc.rounds(sync, model, Scripted(rank, ["ab"] * 3, 0, "anywhere"), every=0.0, new=True, patience=20.0)
+    return str(caught.value)
+
+
+def test_who_begins_a_run_together_begins_alike():
+    assert all("'weight' has other values" in told for told in run(2, begins_anywhere, group=False))
+
+
+def test_a_state_goes_where_the_model_is():
+    saved = {"step": 3, "diloco": {"anchor": {"w": torch.ones(2)}}}
+    there = placed(saved, {"step": 0, "diloco": {"anchor": {"w": torch.ones(2, device="meta")}}})
+    assert there["diloco"]["anchor"]["w"].is_meta
+    assert there["step"] == 3
+
+
+class Unlucky:
+    """A crew that names this process alone, then somebody who has died, then others who have made a round since."""
+
+    def __init__(self) -> None:
+        self.store = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
+        place, self.served = f"127.0.0.1:{self.store.port}", {}
+        with_a_ghost = pc.Peers(("me", "ghost"), "me", f"{place}/two", connect=0.2)
+        alone = pc.Peers(("me",), "me", f"{place}/one")
+        self.answers = [Gathering(alone, 0, ""), Gathering(with_a_ghost, 1, ""), Gathering(None, 2, "theirs")]
+
+    def ask(self, rounds: int, made_at: str, failures: int, delay: float) -> Future[Gathering]:
+        return in_thread(lambda: self.answers.pop(0), "ask")
+
+    def serve(self, payload: dict[str, Any]) -> str:
+        self.served = payload
+        return ""
+
+    def fetch(self, source: str, rounds: int, part: int) -> Future[dict[str, Any]]:
+        state = self.served["state"]
+        anchor = {name: torch.full_like(each, 100.0) for name, each in state["diloco"]["anchor"].items()}
+        newer = {**state, "step": rounds, "diloco": {**state["diloco"], "anchor": anchor}}
+        return in_thread(lambda: {**self.served, "state": newer, "made at": "elsewhere"}, "fetch")
+
+    def close(self) -> None:
+        self.answers.clear()
+
+
+def test_what_was_learnt_outlives_a_round_that_nobody_can_have():
+    model, told = torch.nn.Linear(1, 1), []
+    torch.nn.init.zeros_(model.weight)
+    torch.nn.init.zeros_(model.bias)
+    sync = pc.chain(pc.diloco(1), pc.all_to_all_avg())
+    rounds = pc.rounds(sync, model, Unlucky(), every=0.0, new=True, patience=10.0, log=told.append)
+    with torch.no_grad():
+        model.weight += 10
+    end = time.monotonic() + 60
+    while (not told or told[-1]["event"] != "joined") and time.monotonic() < end:
+        rounds.step()
+        time.sleep(0.01)
+    assert [event["event"] for event in told] == ["round", "failed", "joined"]
+    assert told[-1]["dropped"] == 0
+    assert (model.weight.item(), model.bias.item()) == (110.0, 100.0)
+
+
+class Others(Unlucky):
+    """Those have something else."""
+
+    def __init__(self, changed: Callable[[dict[str, Any]], dict[str, Any]]) -> None:
+        super().__init__()
+        self.changed = changed
+
+    def fetch(self, source: str, rounds: int, part: int) -> Future[dict[str, Any]]:
+        theirs = super().fetch(source, rounds, part).result()
+        return in_thread(lambda: self.changed(theirs), "fetch")
+
+
+def with_a_layer_more(theirs: dict[str, Any]) -> dict[str, Any]:
+    diloco = theirs["state"]["diloco"]
+    anchor = {**diloco["anchor"], "more": torch.ones(1)}
+    return {**theirs, "state": {**theirs["state"], "diloco": {**diloco, "anchor": anchor}}}
+
+
+@pytest.mark.parametrize(
+    ("changed", "message"),
+    [
+        (lambda theirs: {**theirs, "pipeline": "another"}, "the others run another pipeline"),
+        (with_a_layer_more, "'more' takes part here or with the others"),
+    ],
+)
+def test_who_runs_something_else_does_not_join(changed, message):
+    # Once in, every round of everybody would fail.
+    sync = pc.chain(pc.diloco(1), pc.all_to_all_avg())
+    rounds = pc.rounds(sync, torch.nn.Linear(1, 1), Others(changed), every=0.0, new=True, patience=10.0)
+    with pytest.raises(pc.PipelineError, match=message):
+        until(rounds, [], 1)
+
+
+class Alone:
+    """A crew of this process."""
+
+    def __init__(self) -> None:
+        self.store = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
+        self.asked, self.closed = 0.0, False
+
+    def ask(self, rounds: int, made_at: str, failures: int, delay: float) -> Future[Gathering]:
+        self.asked = time.monotonic()
+        peers = pc.Peers(("me",), "me", f"127.0.0.1:{self.store.port}/{rounds} {failures}")
+        return in_thread(lambda: Gathering(peers, rounds, ""), "ask")
+
+    def serve(self, payload: dict[str, Any]) -> str:
+        return ""
+
+    def fetch(self, source: str, rounds: int, part: int) -> Future[dict[str, Any]]:
+        raise AssertionError("nobody has more")
+
+    def close(self) -> None:
+        self.closed = True
+
+
+class Useless(Alone):
+    """A crew with which no round begins: it says that, fails with that, or never answers."""
+
+    def __init__(self, answer: Gathering | OSError | None) -> None:
+        super().__init__()
+        self.answer = answer
+
+    def ask(self, rounds: int, made_at: str, failures: int, delay: float) -> Future[Gathering]:
+        answer: Future[Gathering] = Future()
+        if isinstance(self.answer, OSError):
+            answer.set_exception(self.answer)
+        elif self.answer is not None:
+            answer.set_result(self.answer)
+        return answer
+
+    def fetch(self, source: str, rounds: int, part: int) -> Future[dict[str, Any]]:
+        return in_thread(lambda: fetched(source, rounds, part, 1.0), "fetch")
+
+
+@pytest.mark.parametrize(
+    ("answer", "why"),
+    [
+        (None, "nobody told who is there"),
+        (OSError("the lighthouse is away"), "the lighthouse is away"),
+        (Gathering(None, -1, ""), "nobody had a state to begin with; give new=True"),
+        (Gathering(None, 3, "http://127.0.0.1:1/"), "Connection refused"),
+    ],
+)
+def test_who_cannot_begin_is_told_why_and_leaves(answer, why):
+    sync, crew = pc.chain(pc.diloco(1), pc.all_to_all_avg()), Useless(answer)
+    with pytest.raises(TimeoutError, match=why):
+        pc.rounds(sync, torch.nn.Linear(1, 1), crew, every=0.0, patience=0.5)
+    assert crew.closed, "the others would wait for it"
+
+
+def test_waiting_to_join_is_no_step():
+    # The others wait for so long for whoever is in a step.
+    crew = Alone()
+    rounds = pc.rounds(pc.chain(pc.diloco(1), pc.all_to_all_avg()), torch.nn.Linear(1, 1), crew, every=1e9, new=True)
+    assert rounds._stepped > crew.asked
+
+
+@pytest.mark.parametrize("size", [0, 1000])
+def test_a_source_that_dies_in_its_answer_is_gone(size, monkeypatch):
+    payload = {"state": {"step": 1, "w": torch.ones(1000)}, "others": []}
+    whole, server = io.BytesIO(), StateServer("127.0.0.1")
+    torch.save(payload, whole)
+    server.payload = payload
+    monkeypatch.setattr(torch, "save", lambda _, file: file.write(whole.getvalue()[:size]))
+    with pytest.raises(OSError, match="broke off"):
+        fetched(server.address, 1, 0, 10.0)
+    server.close()
+
+
+def until(rounds: Any, told: list[dict[str, Any]], count: int) -> None:
+    """Take steps until so many things have happened."""
+    end = time.monotonic() + 60
+    while len(told) < count and time.monotonic() < end:
+        rounds.step()
+        time.sleep(0.005)
+
+
+def test_who_has_nan_ends_and_gives_it_to_nobody():
+    model, crew = torch.nn.Linear(2, 1), Alone()
+    rounds = pc.rounds(pc.chain(pc.diloco(1), pc.all_to_all_avg()), model, crew, every=0.0, new=True)
+    with torch.no_grad():
+        model.bias.fill_(math.nan)
+    with pytest.raises(pc.NonFiniteError, match=r"'bias' is not finite after 1 rounds.*without new=True"):
+        until(rounds, [], 1)
+    rounds.step()  # has no meaning any more, and does no harm
+    assert all(torch.isfinite(each).all() for each in rounds.state["diloco"]["anchor"].values())
+    assert crew.closed, "the others would wait for it"
+
+
+def test_a_bad_batch_spoils_no_statistics():
+    model, told = torch.nn.BatchNorm1d(2), []
+    model.register_buffer("mask", torch.tensor([0.0, -math.inf]))
+    rounds = pc.rounds(
+        pc.chain(pc.diloco(1), pc.all_to_all_avg()), model, Alone(), every=0.0, new=True, log=told.append
+    )
+    model(torch.tensor([[1.0, 2.0], [3.0, math.inf]]))  # one of the means is infinite now, and its variance NaN
+    until(rounds, told, 3)
+    for buffers in (dict(model.named_buffers()), rounds.state["buffers"]):
+        assert buffers["running_mean"].tolist() == [0.0, 0.0]
+        assert buffers["running_var"].tolist() == [1.0, 1.0]
+        assert buffers["mask"].tolist() == [0.0, -math.inf]
+
+
+def test_nan_that_was_always_there_is_no_damage():
+    model, told = torch.nn.BatchNorm1d(2), []
+    model.register_buffer("not_yet", torch.tensor(math.nan))
+    sync = pc.chain(pc.diloco(1), pc.all_to_all_avg())
+    rounds = pc.rounds(sync, model, Alone(), every=0.0, new=True, log=told.append)
+    model(torch.tensor([[1.0, 2.0], [3.0, 8.0]]))
+    until(rounds, told, 3)
+    assert model.running_mean.tolist() == [pytest.approx(0.2), pytest.approx(0.5)]
+
+
+def test_layers_may_be_frozen_and_unfrozen():
+    model, told = torch.nn.Linear(2, 1), []
+    sync = pc.chain(pc.diloco(1), pc.all_to_all_avg())
+    rounds = pc.rounds(sync, model, Alone(), every=0.0, new=True, log=told.append)
+    for trains in (False, True):
+        model.bias.requires_grad_(trains)
+        until(rounds, told, len(told) + 2)
+    assert [event["event"] for event in told] == ["round"] * 5
+
+
+def test_who_trains_what_is_in_no_round_is_told_so():
+    model = torch.nn.Linear(2, 1)
+    model.bias.requires_grad_(False)
+    rounds = pc.rounds(pc.chain(pc.diloco(1), pc.all_to_all_avg()), model, Alone(), every=0.0, new=True)
+    model.bias.requires_grad_(True)
+    with pytest.raises(pc.PipelineError, match=r"'bias' was frozen when rounds began.* unfreeze it before pc.rounds"):
+        until(rounds, [], 1)
+
+
+def test_who_has_left_asks_no_more():
+    model, told = torch.nn.Linear(2, 1), []
+    sync = pc.chain(pc.diloco(1), pc.all_to_all_avg())
+    rounds = pc.rounds(sync, model, Alone(), every=0.0, new=True, log=told.append)
+    rounds.close()
+    for _ in range(20):
+        rounds.step()
+        time.sleep(0.01)
+    assert [event["event"] for event in told] == ["round"]
+
+
+def leaves_in_a_round(rank: int, n: int) -> tuple[list[str], list[str]]:
+    """Rank a, which then has no thread left; rank b has the round all the same."""
+    model, told, before = torch.nn.Linear(2, 1), [], threading.enumerate()
+    torch.nn.init.zeros_(model.weight)
+    torch.nn.init.zeros_(model.bias)
+    crew = Scripted(rank, ["ab", "ab", "b"], 0, "leaves")
+    rounds = pc.rounds(
+        pc.chain(pc.diloco(1), pc.all_to_all_avg()), model, crew, every=0.0, new=True, patience=60.0, log=told.append
+    )
+    end = time.monotonic() + 60
+    if rank == 0:
+        while rounds._under_way in (None, rounds._question):
+            rounds.step()
+        rounds.close()
+    while (len(told) < 2 if rank else set(threading.enumerate()) - set(before)) and time.monotonic() < end:
+        if rank:
+            rounds.step()
+        time.sleep(0.01)
+    left = [thread.name for thread in threading.enumerate() if thread not in before]
+    return [event["event"] for event in told], left if rank == 0 else []
+
+
+def test_who_leaves_in_a_round_ends_its_connections_after_it():
+    assert run(2, leaves_in_a_round, group=False) == [(["round"], []), (["round", "round"], [])]
+
+
+def test_a_round_that_comes_to_infinity_does_not_count():
+    model, told = torch.nn.Linear(2, 1), []
+    sync = pc.chain(pc.diloco(1, outer=pc.sgd(1e30)), pc.all_to_all_avg())
+    rounds = pc.rounds(sync, model, Alone(), every=0.0, new=True, log=told.append)
+    with torch.no_grad():
+        model.weight.fill_(1e20)
+    until(rounds, told, 3)
+    assert [event["event"] for event in told] == ["round", "failed", "failed"]
+    assert model.weight.tolist() == [[pytest.approx(1e20)] * 2]
+
+
+def test_a_checkpoint_has_buffers_in_it():
+    model, told = torch.nn.BatchNorm1d(2), []
+    sync = pc.chain(pc.diloco(1), pc.all_to_all_avg())
+    rounds = pc.rounds(sync, model, Alone(), every=0.0, new=True, log=told.append)
+    model(torch.tensor([[1.0, 2.0], [3.0, 8.0]]))
+    mean = model.running_mean.clone()
+    until(rounds, told, 3)
+    file = io.BytesIO()
+    torch.save({"sync": rounds.state}, file)
+    file.seek(0)
+    saved, again = torch.load(file, weights_only=True)["sync"], torch.nn.BatchNorm1d(2)
+    restarted = pc.rounds(sync, again, Alone(), every=1e9, state=saved)
+    assert mean.tolist() == again.running_mean.tolist() == [pytest.approx(0.2), pytest.approx(0.5)]
+    assert restarted.state["step"] == saved["step"] + 1
+
+
+MISSED = {"a": ["abc", "abc", "ac", "abc"], "b": ["abc", "abc", "", "abc"], "c": ["abc", "abc", "ac", "abc"]}
+"""Nobody tells rank b of the third round."""
+
+
+def misses_a_round(rank: int, n: int) -> tuple[list[str], list[float], list[float]]:
+    def owed() -> list[float]:
+        return rounds.state["error_feedback"]["residual"]["weight"].flatten().tolist()
+
+    model, told, before = torch.nn.Linear(4, 1, bias=False), [], []
+    torch.nn.init.zeros_(model.weight)
+    sync = pc.chain(pc.diloco(1), pc.error_feedback(), pc.compress(pc.codecs.topk(0.25)), pc.all_to_all_avg())
+    crew = Scripted(rank, MISSED["abc"[rank]], 0, "misses")
+    rounds = pc.rounds(sync, model, crew, every=0.0, new=True, patience=60.0, log=told.append)
+    steps = torch.tensor([[1.0, 2.0, 3.0, 4.0]]) * (rank + 1)
+    while len(told) < 4:
+        if rounds._under_way is None:
+            with torch.no_grad():
+                model.weight += steps
+            before = owed()
+        rounds.step()
+    return [event["event"] for event in told], before, owed()
+
+
+def test_who_misses_a_round_still_owes_what_it_owed():
+    events, before, after = run(3, misses_a_round, group=False)[1]
+    assert events == ["round", "round", "nobody tells who is there", "joined"]
+    assert any(before)
+    assert after == before
+
+
+def fails_in_its_second_round(rank: int, n: int, dies: bool) -> dict[str, Any]:
+    """Rank c dies before it confirms the round, or does not hear that all have it."""
+
+    def fails(pending: Any, group: pc.Peers) -> None:
+        del rounds._confirmed  # only once
+        if dies:
+            pending.wait()
+            os._exit(3)
+        rounds._confirmed(pending, group)
+        raise pc.PeerLostError("planted")
+
+    def note(event: dict[str, Any]) -> None:
+        told.append(event)
+        if event["event"] == "joined":
+            assert torch.equal(model.weight, rounds.state["diloco"]["anchor"]["weight"])
+
+    model, told, steps = torch.nn.Linear(2, 1), [], 0
+    torch.nn.init.zeros_(model.weight)
+    torch.nn.init.zeros_(model.bias)
+    crew = Scripted(rank, ["abc", "abc", "ab", "ab"] if dies else ["abc"] * 4, 0, f"fails {dies}")
+    sync = pc.chain(pc.diloco(1), pc.all_to_all_avg())
+    rounds = pc.rounds(sync, model, crew, every=0.0, new=True, patience=60.0, log=note)
+    if rank == 2:
+        rounds._confirmed = fails
+    while len(told) < 4:
+        with torch.no_grad():
+            model.weight += 1.0 + rank
+        rounds.step()
+        steps += 1
+    counted = sum(event["weight"] for event in told if event["event"] == "round")
+    dropped = sum(event.get("dropped", 0.0) for event in told)
+    assert counted + dropped + rounds._weight == steps, "work was lost or counted twice"
+    return {
+        "events": [event["event"] for event in told],
+        "dropped": dropped,
+        "anchor": rounds.state["diloco"]["anchor"],
+    }
+
+
+def test_a_death_in_a_round_costs_the_others_nothing():
+    a, b, _ = run(3, fails_in_its_second_round, {"dies": True}, group=False, ends={2: 3})
+    assert a["events"] == b["events"] == ["round", "failed", "round", "round"]
+    assert a["dropped"] == b["dropped"] == 0
+    assert torch.equal(a["anchor"]["weight"], b["anchor"]["weight"])
+
+
+def test_who_does_not_know_of_a_round_takes_it_from_the_others():
+    a, b, c = run(3, fails_in_its_second_round, {"dies": False}, group=False)
+    assert a["events"] == b["events"] == ["round"] * 4
+    assert c["events"] == ["round", "failed", "joined", "round"]
+    assert c["dropped"] > 0, "the others have counted it"
+    assert torch.equal(a["anchor"]["weight"], c["anchor"]["weight"])
+
+
+SPLIT = ("abc", "a bc", "a bc", "abc", "abc")
+"""For two rounds rank a does not hear of the others, and makes rounds of its own."""
+
+
+def parts_and_meets(rank: int, n: int) -> list[Any]:
+    me = "abc"[rank]
+    members = [next(group for group in groups.split() if me in group) for groups in SPLIT]
+    sync, model = pc.chain(pc.diloco(1), pc.all_to_all_avg()), torch.nn.Linear(2, 1)
+    with torch.no_grad():
+        for p in model.parameters():
+            p.fill_(0.0)
+    told: list[str] = []
+    crew = Scripted(rank, members, 0, "parts")
+    rounds = pc.rounds(
+        sync, model, crew, every=0.0, new=True, patience=60.0, log=lambda event: told.append(event["event"])
+    )
+    while crew.epoch < len(SPLIT) or rounds._under_way is not None:
+        with torch.no_grad():
+            for p in model.parameters():
+                p.add_(1.0 + rank)
+        rounds.step()
+        if crew.epoch == len(SPLIT):
+            rounds._next = float("inf")
+    return [told, rounds.state["step"], float(rounds.state["diloco"]["anchor"]["bias"])]
+
+
+def test_of_two_histories_one_remains():
+    # A network that splits may leave both sides with as many rounds, and other parameters.
+    a, b, c = run(3, parts_and_meets, group=False)
+    assert a[0] == ["round"] * 3 + ["joined", "round"]
+    assert b[0] == c[0] == ["round"] * 5
+    assert a[1:] == b[1:] == c[1:]
+    assert a[1] == 5
+
+
+def returns(rank: int, n: int) -> tuple[int, bytes]:
+    """Goes on from a checkpoint of its own: rank a has a newer one than rank b."""
+    sync, model = pc.chain(pc.diloco(1), pc.all_to_all_avg()), torch.nn.Linear(2, 1)
+    state = sync.init({name: torch.full_like(p, 3.0 - rank) for name, p in model.named_parameters()})
+    saved = {**state, "step": 5 - rank}
+    rounds = pc.rounds(
+        sync, model, Scripted(rank, ["ab", "ab", "ab"], 0, "returns"), every=0.0, state=saved, patience=60.0
+    )
+    while rounds.state["step"] < 7:
+        rounds.step()
+    return rounds.state["step"], b"".join(p.detach().numpy().tobytes() for p in model.parameters())
+
+
+def test_the_newest_checkpoint_wins():
+    one, other = run(2, returns, group=False)
+    assert one == other == (7, torch.full((3,), 3.0).numpy().tobytes())
+
+
+def test_members_wait_for_a_step_to_end(monkeypatch):
+    there = {}
+
+    def quorum(name: str, **about: Any) -> SimpleNamespace:
+        there[name] = SimpleNamespace(replica_id=name, **about)
+        return SimpleNamespace(quorum_id=1, participants=list(there.values()))
+
+    monkeypatch.setattr("ptcollect.elastic.lighthouse._client", lambda _: SimpleNamespace(quorum=quorum))
+    one, other = (pc.lighthouse("http://127.0.0.1:1") for _ in "ab")
+
+    def peers(*delays: float) -> pc.Peers:
+        return [crew.ask(0, "", 0, delay).result() for crew, delay in zip((other, one), delays, strict=True)][1].peers
+
+    first, same, slow, again = peers(0.0, 0.0), peers(0.5, 7.5), peers(600.0, 0.0), peers(0.0, 0.0)
+    assert [first.connect, same.connect, slow.connect] == [3.0, 10.5, 603.0]
+    assert first == same, "the connection is to be kept"
+    assert slow.timeout > 600, "who has kept it waits as well"
+    assert len({first.store, slow.store, again.store}) == 3, "at an old place are old addresses"
+    one.close()
+    other.close()
+
+
+def test_no_heartbeat_outlives_its_process(monkeypatch):
+    # One process in twelve was aborted at its end.
+    ends, client = [], SimpleNamespace(quorum=lambda *_, **__: None, heartbeat=lambda *_, **__: time.sleep(0.5))
+    monkeypatch.setattr("ptcollect.elastic.lighthouse._client", lambda _: client)
+    monkeypatch.setattr(atexit, "register", ends.append)
+    crew = pc.lighthouse("http://127.0.0.1:1")
+    crew.ask(0, "", 0, 0.0).exception()
+    time.sleep(0.3)
+    ends[0]()
+    assert "ptcollect heartbeat" not in [thread.name for thread in threading.enumerate()]
+
+
+def test_what_is_nearly_right():
+    assert pc.Peers(["a", "b"], "a", "h:1/x") == pc.Peers(("a", "b"), "a", "h:1/x")
+    with pytest.raises(ValueError, match="expected seconds, got '60s'"):
+        pc.rounds(SYNC, torch.nn.Linear(1, 1), None, every="60s")
+    with pytest.raises(TypeError, match=r"pc.lighthouse\(.*ask, serve, fetch and close, got 'http://head:29510'"):
+        pc.rounds(SYNC, torch.nn.Linear(1, 1), "http://head:29510")
+    with pytest.raises(ValueError, match=r'expected one such as "http://head:29510", got \'head:29510\''):
+        pc.lighthouse("head:29510")
+
+
+def test_rounds_want_a_call_to_be_a_round():
+    for sync in (pc.chain(pc.diloco(500), pc.ring_reduce()), pc.ring_reduce()):
+        with pytest.raises(pc.PipelineError, match=r"each call is a round with.* write chain\(diloco\(1\), ...\)"):
+            pc.rounds(sync, torch.nn.Linear(1, 1), None)

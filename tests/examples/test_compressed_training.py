@@ -1,0 +1,88 @@
+"""Compressed training on digits: as accurate as dense within one point with error feedback, and not without.
+
+One point is 3.57 of the 357 test images. Measured with these seeds: dense and all trainings with error feedback
+recognise 345, without it sign and low_rank(2) 337, topk(1 %) 308.
+"""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+
+import compressed_digits
+import pytest
+from compressed_digits import PIPELINES, Digits, Simulated, Training, train
+
+from tests.support.scripts import example
+
+STEPS = 200
+ONE_POINT = 0.01
+LOSING_MUCH = ["sign", "topk(1 %)", "low_rank(2)"]  # what int8 and int4 lose is too little to see
+FAILING = ["sign", "topk(1 %)"]  # without error feedback
+
+
+@pytest.fixture(scope="module")
+def trained() -> dict[str, Training]:
+    digits = Digits.load()
+    names = ["dense", *(f"{name} + EF" for name in LOSING_MUCH), *FAILING]
+    return {name: train(PIPELINES[name], digits, STEPS, Simulated) for name in names}
+
+
+def test_dense_learns(trained: dict[str, Training]):
+    assert trained["dense"].accuracy > 0.95
+
+
+@pytest.mark.parametrize("name", LOSING_MUCH)
+def test_with_error_feedback_it_is_as_accurate_as_dense(trained: dict[str, Training], name: str):
+    assert trained[f"{name} + EF"].accuracy >= trained["dense"].accuracy - ONE_POINT
+    assert trained[f"{name} + EF"].curve[-1] <= 1.1 * trained["dense"].curve[-1]
+
+
+@pytest.mark.parametrize("name", FAILING)
+def test_without_error_feedback_it_is_not(trained: dict[str, Training], name: str):
+    assert trained[name].accuracy < trained["dense"].accuracy - ONE_POINT
+    assert trained[name].curve[-1] > 1.5 * trained["dense"].curve[-1]
+
+
+def test_topk_without_error_feedback_fails_visibly(trained: dict[str, Training]):
+    assert trained["topk(1 %)"].accuracy < trained["dense"].accuracy - 5 * ONE_POINT
+    assert trained["topk(1 %)"].curve[-1] > 5 * trained["dense"].curve[-1]
+
+
+@pytest.mark.parametrize(
+    ("name", "share"), [("int8", 0.26), ("int4", 0.15), ("sign", 0.04), ("topk(1 %)", 0.02), ("low_rank(2)", 0.11)]
+)
+def test_it_sends_less(name: str, share: float):
+    sent, dense = (train(PIPELINES[each], Digits.load(), 1, Simulated) for each in (f"{name} + EF", "dense"))
+    assert 0 < sent.bytes_per_step <= share * dense.bytes_per_step
+
+
+def test_processes_print_the_table_that_the_simulation_prints():
+    options = ("--steps", "12", "--only", "sign + EF", "low_rank(2) + EF")
+    one, four = (example("compressed_digits.py", *options, *more, n=n) for n, more in ((1, ()), (4, ("--gloo",))))
+    assert "12 steps of 96 images on 4 simulated ranks" in one
+    assert "12 steps of 96 images on 4 processes over gloo" in four
+    assert one.splitlines()[1:] == four.splitlines()[1:]
+    assert len(one.splitlines()) == 6
+
+
+def test_it_draws_the_picture_of_the_documentation(tmp_path: Path):
+    output = example("compressed_digits.py", "--steps", "6", "--output", tmp_path / "curves.png", n=1)
+    assert f"Picture: {tmp_path / 'curves.png'}" in output
+    drawn = (tmp_path / "curves.png").read_bytes()
+    assert drawn.startswith(b"\x89PNG")
+
+
+@pytest.mark.parametrize(
+    ("options", "reason"),
+    [
+        (("--steps", "0"), "--steps: at least 1"),
+        (("--output", "/nowhere/curves.png"), "--output: no folder /nowhere"),
+        (("--output", "curves.png", "--only", "sign"), "--output: needs all trainings"),
+    ],
+)
+def test_it_refuses_what_cannot_work_before_it_starts(options, reason, monkeypatch, capsys):
+    monkeypatch.setattr(sys, "argv", ["compressed_digits.py", *options])
+    with pytest.raises(SystemExit, match="2"):
+        compressed_digits.main()
+    assert reason in capsys.readouterr().err

@@ -1,0 +1,226 @@
+"""Every example runs and prints what it says. Warnings are errors in there too.
+
+A few are commands, as a user types them. The others run on ranks that are there already, which they find by the same
+environment variables as under torchrun.
+"""
+
+from __future__ import annotations
+
+import re
+import signal
+import subprocess
+import sys
+
+import digits_demo
+import numpy as np
+import pytest
+import torch.distributed as dist
+from digits_report import STYLES
+from launch import launch
+from matplotlib.colors import to_rgb
+from matplotlib.image import imread
+from torch.multiprocessing import ProcessRaisedException
+
+from tests.elastic.test_lighthouse import LIGHTHOUSE, free_ports, started
+from tests.support.scripts import EXAMPLES, example, run, start
+
+# The small ones -----------------------------------------------------------------------------------------------------
+
+
+def test_custom_loop():
+    torchrun = ("-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2")
+    output = run(*torchrun, EXAMPLES / "custom_loop.py", GLOO_SOCKET_IFNAME="lo")
+    losses = [float(loss) for loss in re.findall(r"step +\d+   loss on rank 0: (\S+)", output)]
+    assert len(losses) == 5
+    assert losses == sorted(losses, reverse=True)
+    assert output.splitlines()[-1] == (
+        'chain(bucketize("25MiB"), ring_reduce(), clip_by_global_norm(5.0)) on 2 ranks found [1.0, -2.0, 3.0] and 0.5'
+    )
+
+
+def test_ddp_hook():
+    output = example("ddp_hook.py")
+    losses = re.findall(r"loss on rank 0 after 50 steps (\d\.\d+)", output)
+    assert len(losses) == 2
+    assert losses[0] == losses[1]
+    assert float(re.findall(r"any two parameters: (\S+)", output)[0]) <= 1e-5
+
+
+def test_overlap():
+    output = example("overlap.py")
+    losses = [float(loss) for loss in re.findall(r"step \d+   loss on rank 0: (\S+)", output)]
+    assert len(losses) == 3
+    assert losses[-1] < losses[0]
+    assert "the same bits as sync_grads" in output
+
+
+def test_torch_func():
+    output = example("torch_func.py")
+    assert 'chain(bucketize("25MiB"), all_to_all_avg()) on 2 ranks: loss on rank 0 0.0' in output
+    assert float(re.findall(r"one process on the whole data: (\S+)", output)[0]) <= 1e-5
+
+
+def test_torch_func_torchopt():
+    pytest.importorskip("torchopt")
+    output = example("torch_func_torchopt.py")
+    assert 'chain(bucketize("25MiB"), all_to_all_avg()) on 2 ranks, TorchOpt' in output
+    first, last = map(float, re.findall(r"from (\S+) to (\S+) in 30 steps", output)[0])
+    assert 0 < last < first / 2
+    assert float(re.findall(r"samples and torch\.optim: (\S+)", output)[0]) <= 1e-9
+
+
+def test_token_weights():
+    output = example("token_weights.py")
+    assert "weights 1 and 3, gradients 1 and 5: both ranks get 4.0" in output
+    assert float(re.findall(r"one process on all tokens: (\S+)", output)[0]) <= 1e-5
+    assert float(re.findall(r"a mean of the ranks' means: +(\S+)", output)[0]) > 0.01  # so that weights matter here
+    assert "sent in each step: 816 bytes" in output  # 12 * 8 + 8 * 12 + 12 numbers of 4 bytes: half of them twice
+
+
+def test_hsdp_mesh():
+    output = example("hsdp_mesh.py", n=4)
+    assert output.count("one process on all the data") == 1
+    assert "chain(bucketize(), ring_reduce()) on 2 replicas of 2 shards" in output
+    dense, compressed = map(float, re.findall(r"any two parameters: (\S+)", output))
+    assert dense <= 1e-5
+    assert 1e-5 < compressed <= 5e-3
+    # The first rank has half of 32 * 16 + 32 numbers, and all 32 + 1 of the last layer, whose only row is not shared.
+    # It sends half of them twice. In int8 one byte each, and a scale of 4 bytes for either half.
+    assert re.findall(r"in each step: (\d+) bytes", output) == ["1220", "313"]
+
+
+def test_experts():
+    output = example("experts.py")
+    assert "rank 0 with the experts 0, 1: loss" in output
+    assert "rank 1 with the experts 2, 3, 4: loss" in output
+    assert all(float(each) <= 1e-5 for each in re.findall(r"(\S+) from one process", output))
+
+
+def test_lightning_ddp():
+    pytest.importorskip("lightning")
+    # Lightning 2.6 uses a class of torch's pytrees that 2.13 deprecates.
+    output = run(
+        EXAMPLES / "lightning_ddp.py",
+        GLOO_SOCKET_IFNAME="lo",
+        PYTHONWARNINGS="error,ignore:`isinstance(treespec",
+    )
+    assert 'chain(bucketize("25MiB"), ring_reduce(), clip_by_global_norm(1.0)) under Lightning on 2 ranks' in output
+    assert float(re.findall(r"one process on all samples: (\S+)", output)[0]) <= 1e-5
+    # 4 numbers of 4 bytes, half of them twice, in 12 steps; a ddp_comm_hook is never called on CPU, as the docs say.
+    assert "bytes sent by the pipeline: with the callback 192, with ddp_comm_hook 0" in output
+    assert "resumed from a checkpoint ends with the same bits" in output
+
+
+def test_batch_isend_irecv():
+    output = example("batch_isend_irecv.py", n=3)
+    assert "5 simulated ranks end with the same bits" in output
+    assert "rounds  recursive doubling [4, 2, 2, 2, 2], ring [8, 8, 8, 8, 8]" in output
+    assert 'chain(bucketize("25MiB"), compress("bf16"), recursive_doubling_avg()) on 3 processes:' in output
+    # 110 numbers in bf16, once to its partner and once beyond.
+    assert "the bits and the bytes of the simulation; rank 0 sent 440 bytes" in output
+
+
+def test_sparse_loco():
+    output = example("sparse_loco.py")
+    dense = int(re.findall(r"a dense average: (\S+) bytes", output)[0].replace(",", ""))
+    steps = re.findall(r"step +(\d+): (\S+)% of the test images, (\S+) bytes", output)
+    assert [int(step) for step, _, _ in steps] == [150, 300, 450, 600]
+    assert float(steps[-1][1]) > 90
+    assert int(steps[-1][2].replace(",", "")) < dense / 1000
+
+
+def test_elastic_diloco():
+    pytest.importorskip("torchft")
+    port = free_ports()[0]
+    lighthouse = started(LIGHTHOUSE, port)
+    options = (EXAMPLES / "elastic_diloco.py", "--lighthouse", f"http://127.0.0.1:{port}", "--every", "1")
+    with lighthouse, start(*options, "--new") as first, start(*options) as second:
+        try:
+            read_until("'peers': 2", second)
+            read_until("'peers': 2", first)
+            second.kill()
+            read_until("'peers': 1", first)  # it goes on alone
+        finally:
+            for process in (first, second, lighthouse):
+                process.kill()
+
+
+def read_until(text: str, process: subprocess.Popen[str]) -> None:
+    printed = []
+    for line in process.stdout or ():
+        printed.append(line)
+        if text in line:
+            return
+    pytest.fail(f"{process.args} ended without {text}:\n{''.join(printed)}")
+
+
+# The demo -----------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("n", [1, 2])
+def test_digits_demo(n, tmp_path):
+    picture = tmp_path / "curves.png"
+    output = example("digits_demo.py", "--steps", "20", "--output", picture, n=n)
+
+    ranks = "1 rank x 96 images" if n == 1 else "2 ranks x 48 images"
+    assert output.count(f"Digits: 38,282 parameters, 20 steps of {ranks}") == 1  # from one rank only
+    assert f"Loss curves: {picture}" in output
+    assert max(map(len, output.splitlines())) <= 100
+
+    number = r"(\S+)"
+    way = r"(plain DDP|custom loop, ring|DDP hook, ring|custom loop, bf16 ring)"
+    rows = {
+        title: (accuracy, loss, float(sent), difference)
+        for title, accuracy, loss, sent, difference in re.findall(
+            rf"^  {way} +{number}% +{number} +{number} kB \*? +{number} *$", output, flags=re.MULTILINE
+        )
+    }
+    assert list(rows) == ["plain DDP", "custom loop, ring", "DDP hook, ring", "custom loop, bf16 ring"]
+    assert rows["DDP hook, ring"] == rows["custom loop, ring"]
+    assert rows["plain DDP"] == (*rows["DDP hook, ring"][:3], "-")
+    assert rows["DDP hook, ring"][3] == "0"  # two numbers have one sum, whoever forms it
+    ring, bf16 = rows["custom loop, ring"][2], rows["custom loop, bf16 ring"][2]
+    assert ring == (0 if n == 1 else 153.1)  # 38,282 * 4 B, half of it twice
+    assert bf16 == pytest.approx(ring / 2, abs=0.1)
+    assert (float(rows["custom loop, bf16 ring"][3]) > 0) == (n > 1)
+
+    pixels = imread(picture)[..., :3]
+    assert pixels.shape[0] > 800
+    assert pixels.shape[1] > 1000
+    for style in STYLES:
+        drawn = (np.abs(pixels - to_rgb(style["color"])) < 0.01).all(axis=-1).sum()
+        assert drawn > 100, style["color"]
+
+
+@pytest.mark.parametrize(
+    ("option", "value", "reason"),
+    [
+        ("--output", "/nowhere/curves.png", "--output: there is no folder /nowhere"),
+        ("--ranks", "0", "--ranks: from 1 to 96, the number of images in a batch"),
+        ("--steps", "0", "--steps: at least 1"),
+    ],
+)
+def test_the_demo_refuses_what_cannot_work_before_it_starts(option, value, reason, monkeypatch, capsys):
+    monkeypatch.setattr(sys, "argv", ["digits_demo.py", option, value])
+    with pytest.raises(SystemExit, match="2"):
+        digits_demo.main()
+    assert reason in capsys.readouterr().err
+
+
+# The launcher -------------------------------------------------------------------------------------------------------
+
+
+def rank_1_raises() -> None:
+    if dist.get_rank() == 1:
+        raise ValueError("rank 1 has had enough")
+    signal.pause()
+
+
+def test_a_rank_that_raises_ends_the_launch_with_its_traceback():
+    with pytest.raises(ProcessRaisedException, match="rank 1 has had enough"):
+        launch(rank_1_raises, ranks=2, timeout=100)
+
+
+def test_ranks_that_never_end_are_killed():
+    with pytest.raises(TimeoutError, match=r"not all of the 2 ranks ended within 0\.5 s"):
+        launch(rank_1_raises, ranks=2, timeout=0.5)

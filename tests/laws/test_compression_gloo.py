@@ -1,0 +1,169 @@
+"""Compression on real ranks over gloo equals the simulator bit for bit: trees, states, bytes on the wire."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+from torch.nn.parallel import DistributedDataParallel
+
+import ptcollect as pc
+from tests.support.checks import at_rank_0
+from tests.support.codec_table import CODECS, REDUCERS, feedback, gradients, same_data
+from tests.support.ranks import on_ranks
+
+# The table of pipelines ---------------------------------------------------------------------------------------------
+
+
+def signs(tree: dict[str, Tensor]) -> dict[str, Tensor]:
+    return {path: leaf.sign() for path, leaf in tree.items()}
+
+
+PIPELINES: tuple[pc.Pipeline, ...] = (
+    *(pc.chain(pc.compress(codec), REDUCERS[i % 3]) for i, codec in enumerate(CODECS[::2])),
+    *(feedback(pc.bucketize(200), pc.compress(codec), REDUCERS[i % 4]) for i, codec in enumerate(CODECS)),
+    *(feedback(pc.low_rank(2), pc.bucketize(), pc.compress(codec), REDUCERS[0]) for codec in CODECS[::3]),
+    *(feedback(pc.low_rank(1), reducer) for reducer in REDUCERS),
+    pc.chain(pc.low_rank(2), REDUCERS[1]),
+    pc.partition(
+        {
+            "m*": feedback(pc.low_rank(2), pc.compress("int8"), pc.ring_reduce()),
+            "s*": feedback(pc.bucketize(), pc.compress("sign"), pc.all_to_all_avg()),
+            "nothing": feedback(pc.bucketize(), pc.compress("int4"), pc.ring_reduce()),
+            "*": pc.all_gather_avg(),
+        }
+    ),
+    pc.piecewise(
+        {
+            0: pc.ring_reduce(),
+            1: feedback(pc.compress("sign"), pc.all_to_all_avg()),
+            2: feedback(pc.low_rank(2), pc.compress("int4"), pc.ring_reduce()),
+        }
+    ),
+    pc.chain(pc.error_feedback(0.9, mix=0.5, keep=0.2, store="int8"), pc.compress("int4"), pc.all_to_all_avg()),
+    pc.chain(pc.error_feedback(keep=0.9), pc.low_rank(2, update="orthonormal"), pc.ring_reduce()),
+    pc.chain(
+        pc.error_feedback(0.999),
+        pc.tiles(4, basis="dct"),
+        pc.compress(pc.codecs.topk(0.25, chunk=16, values=None)),
+        pc.senders_avg(),
+        pc.stateless(signs),
+    ),
+    pc.chain(pc.momentum(), feedback(pc.compress("sign"), pc.all_to_all_avg())),
+    pc.chain(pc.skip_nonfinite(), feedback(pc.bucketize(), pc.compress("int8"), pc.ring_reduce())),
+    pc.chain(pc.skip_nonfinite(), feedback(pc.low_rank(2), pc.all_to_all_avg())),
+)
+
+
+def steps(pipeline: pc.Pipeline) -> int:
+    """Three where something changes with the step, and else two, so that the first one's state is used."""
+    return 3 if pipeline.uses_step or "skip_nonfinite" in pipeline.state_names else 2
+
+
+def one_spoilt(pipeline: pc.Pipeline, rank: int, n: int, step: int) -> dict[str, Tensor]:
+    """The last rank's gradients have a NaN in step 1, where the pipeline is made for that."""
+    tree = gradients(rank, step)
+    if step == 1 and rank == n - 1 and "skip_nonfinite" in pipeline.state_names:
+        tree["matrix"][1, 1] = float("nan")
+    return tree
+
+
+@on_ranks(2, 3, 4, row=range(len(PIPELINES)))
+def test_gloo_is_the_simulator(rank: int, n: int, row: int):
+    pipeline = PIPELINES[row]
+    state, states = pipeline.init(gradients(rank, 0)) if pipeline.stateful else None, None
+    for step in range(steps(pipeline)):
+        trees = [one_spoilt(pipeline, each, n, step) for each in range(n)]
+        with pc.traffic() as sent:
+            tree, state = pipeline.update(trees[rank], state)
+        run = at_rank_0(lambda trees=trees, states=states: pc.simulate(pipeline, trees, states))
+        states = run.states if pipeline.stateful else None
+        assert same_data(tree, run.trees[rank]), (pipeline, step)
+        assert same_data(state or {}, run.states[rank]), (pipeline, step)
+        assert (sent.bytes, sent.messages, sent.rounds) == (run.bytes[rank], run.messages[rank], run.rounds[rank])
+
+
+SKIPPING = [pipeline for pipeline in PIPELINES if "skip_nonfinite" in pipeline.state_names]
+
+
+@on_ranks(2, 3, 4, pipeline=SKIPPING)
+def test_one_rank_with_nan_makes_all_skip(rank: int, n: int, pipeline: pc.Pipeline):
+    _, before = pipeline.update(one_spoilt(pipeline, rank, n, 0), pipeline.init(gradients(rank, 0)))
+    with pc.traffic() as sent:
+        skipped, state = pipeline.update(one_spoilt(pipeline, rank, n, 1), before)
+    assert all(leaf.isnan().all() for leaf in skipped.values() if leaf.dtype.is_floating_point)
+    assert sent.messages > 0  # they hear of it by what they send anyway
+    assert state["skip_nonfinite"] == {"skipped": 1, "in_a_row": 1}
+    for key in before.keys() - {"step", "skip_nonfinite"}:
+        assert same_data(before[key], state[key]), key
+    tree, state = pipeline.update(one_spoilt(pipeline, rank, n, 2), state)
+    assert state["skip_nonfinite"] == {"skipped": 1, "in_a_row": 0}
+    assert all(torch.isfinite(leaf).all() for leaf in tree.values())
+
+
+def test_two_pipelines_skip():
+    assert len(SKIPPING) == 2
+
+
+# DDP ----------------------------------------------------------------------------------------------------------------
+
+HOOKED = pc.chain(pc.error_feedback(), pc.low_rank(2), pc.bucketize(), pc.compress("bf16"), pc.ring_reduce())
+DDP_STEPS = 20
+
+
+def model() -> nn.Module:
+    torch.manual_seed(0)
+    hidden = [layer for _ in range(4) for layer in (nn.Linear(32, 32), nn.Tanh())]
+    return nn.Sequential(nn.Linear(16, 32), nn.Tanh(), *hidden, nn.Linear(32, 4))
+
+
+def batch(rank: int, step: int) -> tuple[Tensor, Tensor]:
+    generator = torch.Generator().manual_seed(100 * step + rank)
+    return torch.randn(8, 16, generator=generator), torch.randn(8, 4, generator=generator)
+
+
+@on_ranks(4)
+def test_low_rank_as_a_hook_on_4_ranks_and_4_buckets(rank: int, n: int):
+    # Where torch's own PowerSGD hook aborts: 20 steps end, and equal the same pipeline without DDP.
+    ddp = DistributedDataParallel(model(), bucket_cap_mb=0.002)
+    made = pc.as_ddp_hook(HOOKED, ddp)
+    buckets: set[int] = set()
+
+    def counted(state: object, bucket: dist.GradBucket) -> torch.futures.Future[torch.Tensor]:
+        buckets.add(bucket.index())
+        return made(state, bucket)
+
+    counted.__annotations__ = {"bucket": dist.GradBucket, "return": torch.futures.Future[torch.Tensor]}
+    ddp.register_comm_hook(None, counted)
+    plain = model()
+    state = HOOKED.init(dict(plain.named_parameters()))
+    for step in range(DDP_STEPS):
+        data, target = batch(rank, step)
+        for net in (ddp, plain):
+            net.zero_grad()
+            nn.functional.mse_loss(net(data), target).backward()
+        mean, state = HOOKED.update({name: p.grad for name, p in plain.named_parameters()}, state)
+        for name, p in plain.named_parameters():
+            p.grad = mean[name]
+        for net in (ddp, plain):
+            for p in net.parameters():
+                p.data -= 0.1 * p.grad
+    assert len(buckets) >= 4
+    assert same_data(made.state, state)
+    assert same_data(dict(ddp.module.state_dict()), dict(plain.state_dict()))
+    everyone: list[Any] = [None] * n
+    dist.all_gather_object(everyone, (dict(plain.state_dict()), state["error_feedback"]["residual"]))
+    assert all(same_data(params, everyone[0][0]) for params, _ in everyone)
+    assert all(torch.isfinite(leaf).all() for leaf in everyone[0][0].values())
+    assert any(leaf.any() for leaf in everyone[0][1].values())
+    assert not same_data(everyone[0][1], everyone[1][1])
+
+
+def test_the_table_has_every_leaf_kind():
+    leaves = gradients(0, 0).values()
+    assert {leaf.dim() for leaf in leaves} == {0, 1, 2, 3}
+    assert any(leaf.numel() == 0 for leaf in leaves)
+    assert any(not leaf.is_contiguous() for leaf in leaves)
+    assert len({leaf.dtype for leaf in leaves}) == 4

@@ -1,0 +1,283 @@
+"""Real ranks give, send and keep what the simulator says: the whole table, over gloo."""
+
+from __future__ import annotations
+
+import functools
+import gc
+import random
+import threading
+import time
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+import ptcollect as pc
+from tests.support import oracle
+from tests.support.checks import RING, SYNC, all_of, complaining, equal, trace_work
+from tests.support.codec_table import same_data
+from tests.support.ddp_and_loop import momentum
+from tests.support.ranks import on_ranks
+from tests.support.tables import PIPELINES, STATEFUL, TREES, make
+
+ROWS = PIPELINES + STATEFUL
+
+
+def strides(tree: Any) -> list[Any]:
+    return [None if leaf is None else leaf.stride() for leaf in oracle.leaves(tree)]
+
+
+@functools.cache
+def simulated(row: int, tree: str, n: int) -> pc.Simulation:
+    return ROWS[row].simulate([make(tree, rank) for rank in range(n)], begin(row, tree, n))
+
+
+def begin(row: int, tree: str, n: int) -> list[Any]:
+    return ROWS[row].begin([make(tree, rank) for rank in range(n)])
+
+
+ALL_TREES = {"chain(bucketize(64), ring_reduce())", 'chain(compress("fp16"), all_to_all_avg())', "all_reduce()"}
+"""Pipelines that meet every tree here; in the simulator all do, and what takes trees apart is the same."""
+
+
+def table(n: int, *trees: str) -> Iterator[tuple[int, str]]:
+    """Rows that run on `n` ranks: each on 2, 3 or 4, and on a mesh where there are enough for two nodes of two."""
+    for row, each in enumerate(ROWS):
+        if n == (4 if each.mesh else max(2 + row % 3, each.ranks)):
+            for tree in trees or (TREES if each.id in ALL_TREES else ("mixed", "strided", "complex")):
+                yield row, tree
+
+
+def test_pipelines_meet_every_tree():
+    assert {row.id for row in ROWS} >= ALL_TREES
+
+
+def agrees(got: Any, row: int, tree: str, rank: int, n: int) -> None:
+    """Bit-equal to the simulator; where the backend's own sum is in it, right to rounding."""
+    where = f"{ROWS[row].id} on tree {tree!r}"
+    want = simulated(row, tree, n).trees[rank]
+    if "all_reduce" in ROWS[row].id:
+        right = oracle.expected(ROWS[row].steps, [make(tree, each) for each in range(n)])[rank]
+        assert oracle.structure(got) == oracle.structure(want), f"{where}: another structure"
+        for i, (leaf, bound) in enumerate(zip(oracle.leaves(got), right, strict=True)):
+            wrong = oracle.complaint(leaf, bound) if leaf is not None and bound is not None else None
+            assert wrong is None, f"{where}, leaf {i}: {wrong}"
+        if tree == "expanded":
+            return  # whether elements that were summed apart still repeat is up to the backend
+    else:
+        equal(got, want, where)
+    assert strides(got) == strides(want), f"{where}: strides {strides(got)}, simulated {strides(want)}"
+
+
+@on_ranks(2, 3, 4)
+def test_the_table_equals_the_simulator(rank: int, n: int):
+    threads, rng = torch.get_num_threads(), torch.get_rng_state()
+    complaints: list[str] = []
+    for row, tree in table(n):
+        mine = make(tree, rank)
+        before = [None if leaf is None else oracle.bits(leaf) for leaf in oracle.leaves(mine)]
+        with pc.traffic() as sent:
+            got, state = ROWS[row].pipeline.update(mine, begin(row, tree, n)[rank], group=ROWS[row].group(n))
+        with complaining(complaints):
+            agrees(got, row, tree, rank, n)
+            assert same_data(state, simulated(row, tree, n).states[rank]), f"{ROWS[row].id}: another state"
+        where = f"{ROWS[row].id} on tree {tree!r}"
+        for count in ("bytes", "messages", "rounds", "agreement_bytes"):
+            want = getattr(simulated(row, tree, n), count)[rank]
+            with complaining(complaints):
+                assert getattr(sent, count) == want, f"{where}: {getattr(sent, count)} {count}, simulated {want}"
+        after = [None if leaf is None else oracle.bits(leaf) for leaf in oracle.leaves(mine)]
+        owners = {leaf.untyped_storage().data_ptr() for leaf in oracle.leaves(mine) if leaf is not None}
+        with complaining(complaints):
+            assert before == after, f"{where}: the input changed"
+            for leaf in oracle.leaves(got):
+                own = leaf is None or not leaf.numel() or leaf.untyped_storage().data_ptr() not in owners
+                assert own, f"{where}: the result shares storage with the input"
+    assert not complaints, f"{len(complaints)} complaints, the first ones:\n" + "\n".join(complaints[:5])
+    assert torch.get_num_threads() == threads, "the thread count changed"
+    assert torch.equal(torch.get_rng_state(), rng), "the RNG state changed"
+    assert torch.is_grad_enabled(), "the grad mode changed"
+
+
+@on_ranks(2, 3, 4)
+def test_donated_trees_give_the_same(rank: int, n: int):
+    complaints: list[str] = []
+    for row, tree in table(n, "mixed", "expanded"):
+        state, group = begin(row, tree, n)[rank], ROWS[row].group(n)
+        got, _ = ROWS[row].pipeline.update(make(tree, rank), state, donate=True, group=group)
+        with complaining(complaints):
+            agrees(got, row, tree, rank, n)
+    assert not complaints, f"{len(complaints)} complaints, the first ones:\n" + "\n".join(complaints[:5])
+
+
+@on_ranks(2, 3, 4)
+def test_several_in_flight_give_the_same(rank: int, n: int):
+    work = list(table(n, "mixed", "complex", "numel_7"))
+    for backwards in (False, True):
+        for first in range(backwards, len(work), 32):
+            batch = work[first : first + 16]
+            with pc.traffic() as sent:
+                pending = [
+                    ROWS[row].pipeline.start(make(tree, rank), begin(row, tree, n)[rank], group=ROWS[row].group(n))
+                    for row, tree in batch
+                ]
+                trace_work(n)  # a plain call takes its turn after those started
+                order = list(zip(pending, batch, strict=True))
+                for each, (row, tree) in reversed(order) if backwards else order:
+                    got, state = each.wait()
+                    assert each.done(), "done() after wait()"
+                    assert same_data(state, simulated(row, tree, n).states[rank]), f"{ROWS[row].id}: another state"
+                    agrees(got, row, tree, rank, n)
+            own = pc.simulate(RING, [{"w": torch.ones(3)}] * n).bytes[rank]
+            want = own + sum(simulated(row, tree, n).bytes[rank] for row, tree in batch)
+            assert sent.bytes == want, f"{sent.bytes} bytes, simulated {want}"
+
+
+@on_ranks(2, 3)
+def test_exchanges_survive_gc_pressure(rank: int, n: int):
+    # Work handles that were garbage-collected hung: gloo#308.
+    stop = threading.Event()
+
+    def collect() -> None:
+        while not stop.is_set():
+            gc.collect()
+            time.sleep(0.001)
+
+    thread, thresholds = threading.Thread(target=collect), gc.get_threshold()
+    gc.set_threshold(10, 2, 2)
+    thread.start()
+    try:
+        trees = [[torch.full((50,), float(r + i)) for i in range(20)] for r in range(n)]
+        for pipeline in (pc.ring_reduce(), pc.chain(pc.bucketize(400), pc.all_to_all_avg())):
+            want = pc.simulate(pipeline, trees).trees[rank]
+            pending = [pipeline.start(trees[rank]) for _ in range(3)]
+            for each in pending:
+                equal(each.wait()[0], want, repr(pipeline))
+    finally:
+        stop.set()
+        thread.join()
+        gc.set_threshold(*thresholds)
+
+
+@on_ranks(2, 3, 4)
+def test_results_do_not_depend_on_timing(rank: int, n: int):
+    chance = random.Random(rank)
+
+    def dawdle(tree: Any) -> Any:
+        time.sleep(chance.random() * 0.01)
+        return tree
+
+    pipeline = pc.chain(
+        pc.stateless(dawdle), pc.bucketize(32), pc.ring_reduce(), pc.stateless(dawdle), pc.all_to_all_avg()
+    )
+    trees = [make("mixed", r) for r in range(n)]
+    want = pc.simulate(pipeline, trees).trees[rank]
+    for _ in range(5):
+        pending = [pipeline.start(trees[rank]) for _ in range(3)]
+        for each in pending:
+            equal(each.wait()[0], want, "with delays")
+
+
+@on_ranks(2, 3, 4)
+def test_the_users_group_can_be_used_beside_it(rank: int, n: int):
+    for _ in range(5):
+        pending = SYNC.start(make("mixed", rank))
+        mine = torch.tensor([float(rank)])
+        dist.all_reduce(mine)
+        assert mine.item() == n * (n - 1) / 2, f"the user's all_reduce gave {mine}"
+        equal(pending.wait()[0], pc.simulate(SYNC, [make("mixed", r) for r in range(n)]).trees[rank], "beside it")
+
+
+@on_ranks(2, 3, 4)
+def test_states_equal_the_simulators(rank: int, n: int):
+    pipeline = pc.chain(momentum(0.5), pc.bucketize(64), pc.compress("bf16"), pc.ring_reduce(), pc.scale(2.0))
+    trees = [make("one_leaf", r) for r in range(n)]
+    simulation = pc.simulate(pipeline, trees)
+    state = pipeline.init(trees[rank])
+    for step in (1, 2, 3):
+        before = state
+        tree, state = pipeline.update(trees[rank], state)
+        equal(tree, simulation.trees[rank], f"step {step}")
+        equal(state["momentum"], simulation.states[rank]["momentum"], f"state of step {step}")
+        assert state["step"] == step, f"step {state['step']}"
+        assert before["step"] == step - 1, "the old state changed"
+        simulation = pc.simulate(pipeline, trees, simulation.states)
+
+
+@on_ranks(2, 3, 4)
+def test_weights_and_missing_leaves_equal_the_simulators(rank: int, n: int):
+    trees = [make("mixed", r) for r in range(n)]
+    for tree in trees:
+        del tree["steps"]  # integers have no weighted mean
+    weights = [float(r + 1) for r in range(n)]
+    want = pc.simulate(SYNC, trees, weights=weights).trees[rank]
+    equal(SYNC(trees[rank], weight=weights[rank]), want, "weights")
+    equal(SYNC(trees[rank], weight=weights[rank], donate=True), want, "weights, donated")
+    trees = [{"w": make("numel_7", r) if r == 1 else None, "x": None, "y": make("numel_8", r)} for r in range(n)]
+    equal(SYNC(trees[rank], missing="zeros"), pc.simulate(SYNC, trees, missing="zeros").trees[rank], "missing leaves")
+    with pytest.raises(pc.TreeMismatchError, match=all_of("'w'", "None", "rank 0", "rank 1", 'missing="zeros"')):
+        SYNC(trees[rank])
+    with pytest.raises(ValueError, match=all_of("weight", "zero")):
+        SYNC({"w": torch.ones(1)}, weight=0.0)
+    trace_work(n)
+
+
+@on_ranks(2, 3, 4)
+def test_batches_pair_up(rank: int, n: int):
+    # Batch order differed between ranks: pytorch#161324.
+    from ptcollect.runtime import transfers
+
+    batches: list[list[tuple[str, int, int, int]]] = []
+    gloo, post = dist.ProcessGroupGloo, transfers.Transfer.post
+    send, receive = gloo.send, gloo.recv
+    posting = threading.local()  # what other threads do, who close connections of an earlier test, is no batch
+
+    def recorded(transfer: Any) -> None:
+        posting.batch = []
+        batches.append(posting.batch)
+        post(transfer)
+        del posting.batch
+
+    def sent(self: Any, tensors: list[Tensor], peer: int, tag: int) -> Any:
+        if hasattr(posting, "batch"):
+            posting.batch.append(("send", peer, tag, tensors[0].nbytes))
+        return send(self, tensors, peer, tag)
+
+    def received(self: Any, tensors: list[Tensor], peer: int, tag: int) -> Any:
+        if hasattr(posting, "batch"):
+            posting.batch.append(("recv", peer, tag, tensors[0].nbytes))
+        return receive(self, tensors, peer, tag)
+
+    transfers.Transfer.post, gloo.send, gloo.recv = recorded, sent, received
+    try:
+        records = []
+        for _ in range(2):
+            for row, tree in table(n, "mixed", "numel_1"):
+                if not ROWS[row].mesh:  # there peers have other numbers
+                    time.sleep(0.002 * random.Random(rank).random())
+                    ROWS[row].pipeline.update(make(tree, rank), begin(row, tree, n)[rank])
+            records.append(batches)
+            batches = []
+    finally:
+        transfers.Transfer.post, gloo.send, gloo.recv = post, send, receive
+    assert records[0] == records[1], "the order of operations depends on timing"
+    assert len(records[0]) > 100, f"only {len(records[0])} batches were recorded"
+    for batch in records[0]:
+        for kind in ("send", "recv"):
+            peers = [peer for what, peer, _, _ in batch if what == kind]
+            assert len(peers) == len(set(peers)), f"two {kind}s with one peer in one batch: {batch}"
+        assert all(size > 0 for *_, size in batch), f"an empty transfer in {batch}"
+        assert all(peer != rank for _, peer, _, _ in batch), f"a transfer to itself in {batch}"
+    everyone: list[Any] = [None] * n
+    dist.all_gather_object(everyone, [operation for batch in records[0] for operation in batch])
+    for peer in range(n):
+        tags = {tag for operation in everyone[peer] for tag in operation[2:3]}
+        for tag in tags | {operation[2] for operation in everyone[rank]}:
+            mine = [size for kind, to, t, size in everyone[rank] if (kind, to, t) == ("send", peer, tag)]
+            theirs = [size for kind, source, t, size in everyone[peer] if (kind, source, t) == ("recv", rank, tag)]
+            assert mine == theirs, (
+                f"rank {rank} sends {mine[:9]} to rank {peer} on tag {tag}, which expects {theirs[:9]}"
+            )

@@ -1,0 +1,202 @@
+"""Processes that fork, end, or have groups of other kinds: calls go on, and nobody is left waiting."""
+
+from __future__ import annotations
+
+import atexit
+import ctypes
+import gc
+import os
+import signal
+import threading
+import time
+import traceback
+from contextlib import suppress
+from datetime import timedelta
+from typing import Any
+from unittest import mock
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch.nn.parallel import DistributedDataParallel
+
+import ptcollect as pc
+from ptcollect import torch_internals
+from ptcollect.runtime.process_groups import Members
+from tests.support.checks import RING, equal, new_group, trace_work
+from tests.support.ranks import on_ranks, run
+
+
+def exit_code(child: int) -> int:
+    return os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
+
+
+@on_ranks(2)
+def test_ranks_may_be_forked_from_processes_that_made_calls(rank: int, n: int):
+    # accelerate's notebook_launcher does.
+    trace_work(n)
+    pc.scale(2.0).start(torch.ones(2)).wait()
+    dist.destroy_process_group()
+    child = os.fork()
+    if not child:
+        try:
+            store = dist.TCPStore("127.0.0.1", int(os.environ["MASTER_PORT"]), is_master=False, wait_for_workers=False)
+            dist.init_process_group("gloo", store=dist.PrefixStore("children", store), rank=rank, world_size=n)
+            trace_work(n)
+            pc.scale(2.0).start(torch.ones(2)).wait()
+            os._exit(0)
+        except BaseException:
+            traceback.print_exc()
+        finally:
+            os._exit(1)
+    assert exit_code(child) == 0, "the child failed"
+
+
+@on_ranks(2)
+def test_a_forked_child_that_ends_harms_nobody(rank: int, n: int):
+    trace_work(n)
+    child = os.fork()
+    if not child:
+        atexit._run_exitfuncs()
+        os._exit(0)
+    assert exit_code(child) == 0, "the child failed"
+    trace_work(n)
+
+
+@on_ranks(2)
+def test_a_forked_child_leaves_connections_alone_that_were_garbage(rank: int, n: int):
+    gc.disable()
+    circle: list[Any] = [new_group()]
+    dist.all_reduce(torch.ones(1), group=circle[0])
+    dist.destroy_process_group(circle[0])
+    circle.append(circle)
+    del circle
+    child = os.fork()
+    if not child:
+        signal.alarm(60)
+        gc.collect()
+        os._exit(0)
+    gc.enable()
+    assert exit_code(child) == 0, "the child failed"
+
+
+@on_ranks(2, ends={0: 0, 1: 0}, how=("calls", "fragments", "backward"))
+def test_a_process_may_end_while_calls_are_under_way(rank: int, n: int, how: str):
+    trace_work(n)
+    if how == "calls":
+        for _ in range(2):
+            pc.chain(pc.bucketize("1MiB"), RING).start([torch.ones(500_000) for _ in range(40)])
+    elif how == "fragments":
+        sync = pc.chain(pc.streaming_diloco(9, fragments=9, delay=8), RING)
+        params = {str(i): torch.ones(1_000_000) for i in range(9)}
+        state = sync.init(params)
+        for _ in range(6):
+            _, state = sync.update(params, state)
+    else:
+        model = torch.nn.Linear(1000, 1000)
+        pc.overlap(RING, model, replicas="trust")
+        model(torch.ones(1, 1000)).sum().backward()
+    ctypes.pythonapi.Py_Exit(0)  # as a script ends
+
+
+@on_ranks(2)
+def test_whatever_a_stage_raises_comes_out_of_backward(rank: int, n: int):
+    def stopped(tree: Any) -> Any:
+        if dist.get_rank() == 0:
+            raise KeyboardInterrupt("stopped")
+        return tree
+
+    model = DistributedDataParallel(torch.nn.Linear(2, 2))
+    model.register_comm_hook(None, pc.as_ddp_hook(pc.chain(pc.stateless(stopped), RING), model))
+    with pytest.raises(KeyboardInterrupt if rank == 0 else pc.PeerLostError, match="stopped"):
+        model(torch.ones(1, 2)).sum().backward()
+
+
+@on_ranks(2)
+def test_a_silent_store_does_not_hide_the_cause(rank: int, n: int):
+    def fails(tree: Any) -> Any:
+        if dist.get_rank() == 0:
+            raise ZeroDivisionError("cannot")
+        return tree
+
+    def occupy() -> None:  # a connection to the store is taken while somebody waits for a key
+        with suppress(RuntimeError):
+            group.get_group_store().wait(["nobody sets it"], timedelta(seconds=3))
+
+    group = new_group()
+    trace_work(n, group)
+    occupant = threading.Thread(target=occupy)
+    occupant.start()
+    time.sleep(0.2)
+    with pytest.raises(ZeroDivisionError if rank == 0 else pc.PeerLostError, match="cannot"):
+        pc.chain(pc.stateless(fails), RING)([torch.ones(1)], group=group)
+    occupant.join()
+
+
+def wait_for_a_slow_peer(rank: int, n: int) -> None:
+    def slow(tree: Any) -> Any:
+        if rank == 0:
+            time.sleep(0.7)
+        return tree
+
+    dist.init_process_group()
+    assert dist.get_backend() != "gloo", "torch now names the backend; this test is about groups made without one"
+    tree = [torch.full((3,), float(rank))]
+    equal(pc.chain(pc.stateless(slow), RING, pc.stateless(slow), RING)(tree), [torch.full((3,), 0.5)], "the mean")
+
+
+def test_groups_made_without_a_backend_wait_for_slow_ranks():
+    run(2, wait_for_a_slow_peer, group=False)
+
+
+class Batching:
+    """Gloo behind the interface of NCCL: a batch is sent as one, and its one Work is waited for without a timeout."""
+
+    def __init__(self, gloo: Any) -> None:
+        self.gloo = gloo
+        self.batch: list[Any] | None = None
+
+    def _start_coalescing(self) -> None:
+        self.batch = []
+
+    def _end_coalescing(self) -> Batching | None:
+        return self if self.batch else None
+
+    def send(self, tensors: list[torch.Tensor], peer: int, tag: int) -> None:
+        assert self.batch is not None
+        self.batch.append(self.gloo.send(tensors, peer, tag))
+
+    def recv(self, tensors: list[torch.Tensor], peer: int, tag: int) -> None:
+        assert self.batch is not None
+        self.batch.append(self.gloo.recv(tensors, peer, tag))
+
+    def allreduce(self, tensors: list[torch.Tensor], options: Any) -> Batching:
+        self.batch = [self.gloo.allreduce(tensors, options)]
+        return self
+
+    def wait(self) -> None:
+        for work in self.batch or ():
+            work.wait()
+
+    def abort(self) -> None:
+        self.gloo = None
+
+
+@on_ranks(2, 4)
+def test_other_backends_get_messages_in_batches(rank: int, n: int):
+    made: list[str] = []
+
+    def connect(name: str, *arguments: Any) -> Any:
+        made.append(name)
+        gloo = original("gloo", *arguments)
+        return gloo if name == "gloo" else Batching(gloo)
+
+    original, group = torch_internals.connect, new_group()
+    with (
+        mock.patch.object(Members, "backend", return_value="nccl"),
+        mock.patch.object(torch_internals, "connect", connect),
+    ):
+        for pipeline in (RING, pc.all_to_all_avg(), pc.all_reduce(), pc.chain(pc.compress("int8"), pc.ring_reduce())):
+            got = pipeline([torch.full((5,), float(rank)), torch.zeros(0)], group=group)
+            equal(got, [torch.full((5,), (n - 1) / 2), torch.zeros(0)], repr(pipeline))
+    assert made == ["gloo", "nccl"], f"connections were made of {made}"

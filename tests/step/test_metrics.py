@@ -1,0 +1,71 @@
+"""`metrics`: what a logger is told, whatever way gradients are synchronised."""
+
+from __future__ import annotations
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+
+import ptcollect as pc
+from tests.support.ranks import on_ranks
+from tests.support.ways_to_synchronise import Hook, Loop, Overlap
+
+SYNC = pc.chain(pc.error_feedback(), pc.compress("int8"), pc.ring_reduce())
+
+
+def norm(leaves: list[Tensor]) -> float:
+    return float(torch.cat([leaf.double().flatten() for leaf in leaves]).norm())
+
+
+@on_ranks(2, way=(Loop, Hook, Overlap), scaled=(False, True))
+def test_every_way_tells_the_same(rank: int, n: int, way: type[Hook], scaled: bool):
+    torch.manual_seed(0)
+    scale = 1024.0 if scaled else 1.0
+    model = nn.Linear(6, 300)
+    synchronised = way(SYNC)
+    net = synchronised.begin(model, limit=1e-3, scale=(lambda: scale) if scaled else None)
+    pc.metrics()
+    for step in range(5):
+        x = torch.randn(4, 6, generator=torch.Generator().manual_seed(2 * step + rank))
+        if step == 3 and rank == 1:
+            x[0] = torch.inf
+        model.zero_grad()
+        with pc.traffic() as sent:
+            (net(x).square().mean() * scale).backward()
+            synchronised.finish()
+        told = pc.metrics(synchronised.state())
+        assert told["bytes"] == sent.bytes > 0
+        assert told["skipped"] == (step == 3)
+        assert told["seconds_waited"] > 0
+        residual = synchronised.state()["error_feedback"]["residual"]
+        assert told["owed_norm"] == pytest.approx(norm(list(residual.values())))
+        assert told["owed_norm"] > 0
+        if step == 3:
+            assert told["grad_norm"] != told["grad_norm"], "NaN"
+            continue
+        mean = local_gradients(model, x)
+        for grad in mean:
+            dist.all_reduce(grad)
+        assert told["grad_norm"] == pytest.approx(norm(mean) / n, rel=0.02)  # int8
+    nothing = pc.metrics()
+    assert {name: nothing[name] for name in ("bytes", "seconds_waited", "skipped", "owed_norm")} == dict.fromkeys(
+        ("bytes", "seconds_waited", "skipped", "owed_norm"), 0.0
+    )
+
+
+def local_gradients(model: nn.Module, x: Tensor) -> list[Tensor]:
+    return list(torch.autograd.grad(model(x).square().mean(), list(model.parameters())))
+
+
+def test_a_handle_is_no_state():
+    with pytest.raises(TypeError, match=r"expected a pipeline's state, such as hook.state, got object"):
+        pc.metrics(object())  # type: ignore[arg-type]
+
+
+def test_simulated_ranks_are_not_counted():
+    pc.metrics()
+    before = pc.metrics()
+    clipped = pc.chain(pc.ring_reduce(), pc.clip_by_global_norm(1.0))
+    pc.simulate(clipped, [torch.full((3,), 7.0)] * 2)
+    assert pc.metrics() == before

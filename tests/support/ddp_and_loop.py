@@ -1,0 +1,304 @@
+"""One model in DDP with the hook, in plain DDP, and in a loop with `sync_grads`: what tests of either compare.
+
+The hook must equal the loop bit for bit, and all must equal what `oracle` computes in float64.
+"""
+
+from __future__ import annotations
+
+import copy
+import dataclasses
+import inspect
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+from torch.nn.parallel import DistributedDataParallel
+
+import ptcollect as pc
+from tests.support import oracle
+from tests.support.oracle import same_state
+from tests.support.tables import Row
+
+
+def batch(step: int, rank: int, *shape: int, dtype: torch.dtype = torch.float32) -> Tensor:
+    """Numbers that differ between steps and ranks, of different size on each rank."""
+    generator = torch.Generator().manual_seed(1000 * step + rank)
+    return torch.randn(shape, generator=generator, dtype=torch.float64).to(dtype) * (rank + 1)
+
+
+class Crossed(nn.Module):
+    """Used in another order than registered, with a 0-d parameter; 380 bytes of gradients."""
+
+    width = 4
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.last = nn.Linear(6, 3)
+        self.scale = nn.Parameter(torch.tensor(1.5))
+        self.first = nn.Linear(4, 5)
+        self.norm = nn.LayerNorm(6)
+        self.middle = nn.Linear(5, 6)
+
+    def forward(self, x: Tensor) -> Tensor:
+        return self.last(self.norm(self.middle(torch.tanh(self.first(x))) * self.scale))
+
+
+class Branches(nn.Module):
+    """Uses only the branches that it is told to, in order."""
+
+    width = 4
+
+    def __init__(self, n: int = 5) -> None:
+        super().__init__()
+        self.branches = nn.ModuleList(nn.Linear(4, 4) for _ in range(n))
+
+    def forward(self, x: Tensor, used: Sequence[int]) -> Tensor:
+        for i in used:
+            x = torch.tanh(self.branches[i](x))
+        return x
+
+
+def seeded(model: type[nn.Module], *args: Any) -> nn.Module:
+    """The same model on every rank."""
+    torch.manual_seed(0)
+    return model(*args)
+
+
+CAP = 100 / 2**20
+"""A bucket_cap_mb: three buckets or more in each model."""
+
+
+# Pipelines and what they mean ---------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, repr=False)
+class momentum(pc.Transform):
+    """Sends m = decay * m + g instead of g."""
+
+    decay: float = 0.5
+    stateful = True
+
+    def init(self, inner: pc.Pipeline, params: Any) -> Any:
+        return {"m": {path: torch.zeros_like(p) for path, p in params.items()}, "inner": inner.begin(params)}
+
+    async def update(self, inner: pc.Pipeline, tree: Any, state: Any, comm: pc.Comm) -> Any:
+        m = {path: self.decay * state["m"][path] + g for path, g in tree.items()}
+        out, inner_state = await inner.apply(m, state["inner"], comm)
+        return out, {"m": {**state["m"], **m}, "inner": inner_state}
+
+
+def twice(n: int) -> int:
+    return 2
+
+
+MEAN = (oracle.mean(),)
+# The ring's bits depend on what is in a bucket together, so they show a tree that was not whole.
+RING = Row(pc.chain(pc.bucketize(256), pc.ring_reduce()), MEAN)
+# Bits that do not depend on buckets, DDP's included.
+LEAFWISE = Row(
+    pc.chain(pc.scale(2.0), pc.bucketize(256), pc.compress("bf16"), pc.all_to_all_avg(), pc.scale(0.5)),
+    (oracle.scaled(2.0), oracle.mean(torch.bfloat16, twice), oracle.scaled(0.5)),
+)
+CLIPPED = Row(
+    pc.chain(pc.bucketize(256), pc.ring_reduce(), pc.clip_by_global_norm(0.5)), (oracle.mean(), oracle.clipped(0.5))
+)
+CLIPPED_FIRST = Row(
+    pc.chain(pc.clip_by_global_norm(0.5), pc.bucketize(256), pc.ring_reduce()), (oracle.clipped(0.5), oracle.mean())
+)
+MOMENTUM = Row(pc.chain(momentum(), pc.bucketize(256), pc.ring_reduce()), ())
+RESIDUALS = Row(pc.chain(pc.error_feedback(), pc.bucketize(256), pc.compress("int8"), pc.ring_reduce()), ())
+FADING = pc.error_feedback(0.9, mix=0.5, keep=0.2, store="int8")
+FADES = Row(pc.chain(FADING, pc.bucketize(256), pc.compress("int4"), pc.all_to_all_avg()), ())
+DEMO = Row(
+    pc.chain(
+        pc.error_feedback(0.999),
+        pc.tiles(4, basis="dct"),
+        pc.compress(pc.codecs.topk(0.25, chunk=16)),
+        pc.senders_avg(),
+    ),
+    (),
+)
+DION = Row(pc.chain(pc.error_feedback(keep=0.9), pc.low_rank(1, update="orthonormal"), pc.all_to_all_avg()), ())
+LOW_RANK = Row(pc.chain(pc.error_feedback(), pc.low_rank(1), pc.bucketize(64), pc.ring_reduce()), ())
+STATEFUL = {
+    "momentum": MOMENTUM,
+    "residuals": RESIDUALS,
+    "low rank": LOW_RANK,
+    "fades": FADES,
+    "dion": DION,
+    "demo": DEMO,
+}
+ROWS = {"ring": RING, "clipped": CLIPPED, "clipped first": CLIPPED_FIRST, "momentum": MOMENTUM}
+
+
+# One model, three ways ----------------------------------------------------------------------------------------------
+
+Grads = dict[str, "Tensor | None"]
+Run = Callable[[nn.Module], Any]
+
+
+def gradients(params: nn.Module | Mapping[str, Tensor]) -> Grads:
+    """Copies of the gradients by name."""
+    named = dict(params.named_parameters()) if isinstance(params, nn.Module) else params
+    return {name: None if p.grad is None else p.grad.detach().clone() for name, p in named.items()}
+
+
+def same(got: Mapping[str, Any], wanted: Mapping[str, Any], what: str) -> None:
+    """Bit for bit, leaf by leaf."""
+    assert got.keys() == wanted.keys(), f"{what}: {list(got)}, expected {list(wanted)}"
+    for name, leaf in got.items():
+        assert oracle.same_bits(leaf, wanted[name]), f"{what}, {name!r}: got {leaf}, expected {wanted[name]}"
+
+
+def right(got: Grads, row: Row, raw: Grads, what: str, group: dist.ProcessGroup | None = None, slack: int = 1) -> None:
+    """Within the oracle's bound, times `slack`, of what `row` makes of all ranks' raw gradients.
+
+    One that some ranks lack is zeros there.
+    """
+    n, rank = dist.get_world_size(group), dist.get_rank(group)
+    everyone: list[Any] = [None] * n
+    dist.all_gather_object(everyone, raw, group=group)
+    filled = {name: next((torch.zeros_like(g[name]) for g in everyone if g[name] is not None), None) for name in raw}
+    trees = [{name: filled[name] if leaf is None else leaf for name, leaf in tree.items()} for tree in everyone]
+    expected = oracle.expected(row.steps, trees)[rank]
+    for name, leaf in zip(sorted(raw), expected, strict=True):  # optree sorts keys
+        assert (got[name] is None) == (leaf is None), f"{what}, {name!r}: {got[name]}, expected {leaf}"
+        if leaf is not None:
+            complaint = oracle.complaint(got[name], dataclasses.replace(leaf, bound=leaf.bound * slack))
+            assert complaint is None, f"{what}, {name!r}: {complaint}"
+
+
+class Trio:
+    """One model in DDP with the hook, in plain DDP, and in a loop with `sync_grads`."""
+
+    def __init__(
+        self,
+        model: nn.Module,
+        row: Row,
+        *,
+        given: str = "ddp",
+        cap: float = CAP,
+        ignored: Sequence[str] = (),
+        group: dist.ProcessGroup | None = None,
+        watch: bool = False,
+        **options: Any,
+    ) -> None:
+        options = {"bucket_cap_mb": cap, "process_group": group, **options}
+        self.row, self.group, self.ignored = row, group, set(ignored)
+        self.loop = copy.deepcopy(model)
+        self.plain = DistributedDataParallel(copy.deepcopy(model), **options) if row.steps == MEAN else None
+        self.ddp = DistributedDataParallel(model, **options)
+        module = {"ddp": self.ddp, "module": model, "nothing": None}[given]
+        self.hook = pc.as_ddp_hook(row.pipeline, module, group=None if given == "ddp" else group)
+        self.calls: list[tuple[int, bool, int]] = []
+        self.ddp.register_comm_hook(None, self.watching() if watch else self.hook)
+        self.state: Any = None
+        self.steps = 0
+
+    def watching(self) -> Callable[..., Any]:
+        """The hook, noting its calls: index, is_last and number of parameters of the bucket."""
+
+        def noting(state: object, bucket: dist.GradBucket) -> torch.futures.Future[Tensor]:
+            self.calls.append((bucket.index(), bucket.is_last(), len(bucket.parameters())))
+            return self.hook(state, bucket)
+
+        # DDP refuses annotations that are text.
+        noting.__annotations__ = {"bucket": dist.GradBucket, "return": torch.futures.Future[Tensor]}
+        return noting
+
+    @property
+    def models(self) -> tuple[nn.Module, ...]:
+        return tuple(model for model in (self.ddp, self.plain, self.loop) if model is not None)
+
+    @property
+    def params(self) -> dict[str, Tensor]:
+        """Those of the loop that are synchronised."""
+        return {name: p for name, p in self.loop.named_parameters() if name not in self.ignored}
+
+    def step(self, run: Run, *, to_none: bool = True, zero: bool = True) -> None:
+        """`run` makes gradients in the model that it is given."""
+        for model in self.models:
+            if zero:
+                model.zero_grad(set_to_none=to_none)
+            run(model)
+        self.compare()
+        self.descend()
+
+    def compare(self) -> None:
+        """Synchronise the loop's gradients, and compare the hook's with them, with the oracle and with plain DDP."""
+        what = f"step {self.steps}"
+        raw = gradients(self.params)
+        self.state = pc.sync_grads(self.row.pipeline, self.params, self.state, group=self.group)
+        hooked = gradients(self.ddp.module)
+        same(hooked, gradients(self.loop), f"{what}, hook and loop")
+        hooked = {name: grad for name, grad in hooked.items() if name in raw}
+        if self.row.steps:
+            right(hooked, self.row, raw, f"{what}, hook and oracle", self.group)
+        if self.plain is not None:
+            plain = {name: grad for name, grad in gradients(self.plain.module).items() if name in raw}
+            right(plain, self.row, raw, f"{what}, plain DDP and oracle", self.group, slack=4)  # it divides first
+        same_state(self.hook.state, self.state, f"{what}, state")
+        self.steps += 1
+
+    def descend(self) -> None:
+        """A step of SGD in the model with the hook and in the loop; plain DDP gets the same parameters."""
+        with torch.no_grad():
+            for model in (self.ddp.module, self.loop):
+                for p in model.parameters():
+                    if p.grad is not None:
+                        p -= 0.1 * p.grad
+            if self.plain is not None:
+                for p, q in zip(self.plain.module.parameters(), self.ddp.module.parameters(), strict=True):
+                    p.copy_(q)
+
+
+def squares(x: Tensor, *args: Any) -> Run:
+    """Backward of the sum of squares of the model's output for `x`."""
+    return lambda model: model(x, *args).pow(2).sum().backward()
+
+
+MODES: dict[str, dict[str, Any]] = {
+    "plain": {},
+    "view": {"gradient_as_bucket_view": True},
+    "find unused": {"find_unused_parameters": True},
+    "find unused, view": {"find_unused_parameters": True, "gradient_as_bucket_view": True},
+    "static": {"static_graph": True},
+    "static, view": {"static_graph": True, "gradient_as_bucket_view": True},
+    "batched copy": {"batched_grad_copy": True},
+    "list of caps": {"bucket_cap_mb": None, "bucket_cap_mb_list": [CAP, 2 * CAP]},
+    "skip unused": {"find_unused_parameters": True, "skip_all_reduce_unused_params": True},
+}
+if "batched_grad_copy" not in inspect.signature(DistributedDataParallel).parameters:  # torch 2.11
+    del MODES["batched copy"]
+
+
+# What goes wrong on purpose -------------------------------------------------------------------------------------------
+
+
+class Boom(Exception):  # noqa: N818
+    """What the checks raise."""
+
+
+FUSE: dict[str, int] = {}
+"""``{"left": k}``: the k-th next `fused` raises."""
+
+
+def fused(value: Any) -> Any:
+    if "left" in FUSE:
+        FUSE["left"] -= 1
+        if FUSE["left"] == 0:
+            FUSE.clear()
+            raise Boom("the fuse blew")
+    return value
+
+
+@dataclass(frozen=True, repr=False)
+class averaging(pc.Pipeline):
+    """Meant for parameters."""
+
+    works_on = "parameters"
+    consensus = True
+    communicates = True

@@ -1,0 +1,66 @@
+"""What `ranks.py` makes of ranks that fail, hang, print and end."""
+
+from __future__ import annotations
+
+import os
+import time
+
+import pytest
+import torch
+import torch.distributed as dist
+
+from tests.support import ranks
+from tests.support.ranks import on_ranks, run
+
+
+@on_ranks(2, 3, 4)
+def test_ranks_have_a_group(rank: int, n: int):
+    total = torch.tensor([10.0**rank])
+    dist.all_reduce(total)
+    assert total.item() == sum(10.0**r for r in range(n))
+
+
+def ten_times(rank: int, n: int, more: int = 0) -> torch.Tensor:
+    return torch.tensor(10 * rank + more)
+
+
+def test_results_come_back():
+    assert [x.item() for x in run(3, ten_times, {"more": 1})] == [1, 11, 21]
+
+
+def rank_1(rank: int, n: int, does: str) -> None:
+    if rank == 1:
+        {
+            "raises": lambda: (_ for _ in ()).throw(ValueError("enough")),
+            "prints": lambda: print("hello"),
+            "waits": lambda: time.sleep(1000),
+            "ends": lambda: os._exit(3),
+        }[does]()
+    elif does in ("raises", "ends"):
+        dist.barrier()
+
+
+@pytest.mark.parametrize(
+    ("does", "told"),
+    [
+        (
+            "raises",
+            r"--- rank 0\nstill waiting here:[\s\S]*in barrier[\s\S]*--- rank 1[\s\S]*ValueError: enough",
+        ),
+        ("prints", r"--- rank 1\nprinted:\nhello"),
+        ("waits", r"--- rank 1\nstill waiting here:[\s\S]*rank_1"),
+        ("ends", r"--- rank 1\nended, exit code 3"),
+    ],
+    ids=["raises", "prints", "waits", "ends"],
+)
+def test_what_goes_wrong_is_told_and_the_next_ranks_are_well(does: str, told: str, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(ranks, "ASLEEP", 3.0)
+    with pytest.raises(pytest.fail.Exception, match=told):
+        run(2, rank_1, {"does": does})
+    assert [x.item() for x in run(2, ten_times)] == [0, 10]
+
+
+@on_ranks(2, ends={1: 5})
+def test_a_rank_that_is_expected_to_end(rank: int, n: int):
+    if rank == 1:
+        os._exit(5)
