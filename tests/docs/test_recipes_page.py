@@ -8,17 +8,17 @@ from statistics import mean
 from typing import Any
 
 import pytest
-from recipe_page import page, picture
 
 import ptcollect as pc
+from benchmarks.pages.recipe_page import page, picture
 
 ROOT = Path(__file__).parents[2]
-ROWS: list[dict[str, Any]] = json.loads((ROOT / "benchmarks" / "recipes.json").read_text())
+ROWS: list[dict[str, Any]] = json.loads((ROOT / "benchmarks" / "results" / "recipes.json").read_text())
 FLOAT32 = 4 * 150_144  # bytes of the model
 
 
 def test_the_page_is_made_from_the_results():
-    assert (ROOT / "docs" / "recipes.md").read_text() == page(ROWS), "run python benchmarks/recipes.py --page"
+    assert (ROOT / "docs" / "recipes.md").read_text() == page(ROWS), "run python -m benchmarks recipes --page"
 
 
 def test_the_picture_has_every_point():

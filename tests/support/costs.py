@@ -1,6 +1,6 @@
 """Counts what a call costs, with no clock: bytes allocated, bytes copied, function calls.
 
-The calls run on rank 0 of a group whose peers are an echo (benchmarks/echo_transport.py): everything of the library
+The calls run on rank 0 of a group whose peers are an echo (`echo_transport`): everything of the library
 runs, no socket is there, and nothing depends on timing.
 """
 
@@ -13,10 +13,11 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any
 
-from echo_transport import Posted, echo_group
 from torch import Tensor
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
+
+from benchmarks.harness.echo_transport import Posted, echo_group
 
 __all__ = ["Memory", "Posted", "calls", "echo_group", "memory"]
 

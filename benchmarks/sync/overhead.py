@@ -9,10 +9,10 @@ from dataclasses import asdict
 from pathlib import Path
 
 import torch
-from echo_transport import echo_group
-from ranks import Carried, Measured
 
 import ptcollect as pc
+from benchmarks.harness.echo_transport import echo_group
+from benchmarks.harness.ranks import Carried, Measured
 
 WORLD = 4
 CALLS = 50

@@ -1,4 +1,4 @@
-"""How long it takes to reach a loss: `python benchmarks/time_to_loss.py`, as root, writes docs/time_to_loss.md.
+"""How long it takes to reach a loss: `python -m benchmarks time_to_loss`, as root, writes docs/time_to_loss.md.
 
 Four ranks train a language model of a million parameters. The target is what DDP has after 400 steps. Time is steps to
 the target, from the curves that `loss_curves.py` has made, times the seconds of a step, which are measured here: four
@@ -22,15 +22,16 @@ from typing import Any, TypeAlias
 
 import torch
 import torch.distributed as dist
-from contenders import CONTENDERS
-from distant import LINKS, network
-from loss_curves import CURVES, kept, target_of
 from torch import Tensor, nn
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook
 from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import PowerSGDState, powerSGD_hook
-from transformer_task import start_parameters
 
 import ptcollect as pc
+from benchmarks import ROOT
+from benchmarks.convergence.contenders import CONTENDERS
+from benchmarks.convergence.loss_curves import CURVES, kept, target_of
+from benchmarks.convergence.transformer_task import start_parameters
+from benchmarks.harness.distant import LINKS, network
 
 RESULTS = CURVES / "seconds_a_step.json"
 COMPUTE = (0.05, 0.2)
@@ -265,12 +266,12 @@ def main() -> None:
         out, before = RESULTS.with_suffix(".new"), found.setdefault(link, {})
         for compute in COMPUTE:
             with network(4, LINKS[link]) as net:
-                command = [sys.executable, "-W", "ignore", __file__, "--rank", f"{compute:g}", str(out)]
+                command = [sys.executable, "-W", "ignore", "-m", __spec__.name, "--rank", f"{compute:g}", str(out)]
                 net.run([*command, "--only", *options.only], 900)
             before.setdefault(f"{compute:g}", {}).update(json.loads(out.read_text()))
             out.unlink()
         RESULTS.write_text(json.dumps(found, indent=1) + "\n")
-    docs = Path(__file__).parents[1] / "docs"
+    docs = ROOT / "docs"
     (docs / "time_to_loss.md").write_text(page(found))
     draw(found, COMPUTE[0], docs / "images" / "time_to_loss.png")
     return None

@@ -1,6 +1,6 @@
 """Training while processes die: what share of all steps ends up in the common parameters.
 
-`python benchmarks/chaos.py --out docs/images/chaos.png` trains on digits with 8 processes, one of them at a fifth of
+`python -m benchmarks chaos --out docs/images/chaos.png` trains on digits with 8 processes, one of them at a fifth of
 the speed. Every 15 seconds one is killed; a new one comes 3 seconds later. First with `rounds`, and beside it the same
 where nobody dies; then in step: gradients averaged at every step, and all begin again from a checkpoint when one dies.
 Steps are sleeps, as if accelerators computed. `--outages` instead takes the lighthouse away for 20 seconds, and later

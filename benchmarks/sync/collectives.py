@@ -1,12 +1,12 @@
 """How fast ptcollect is, beside what else one would use and beside what the machine and the link allow.
 
-    sudo python benchmarks/run.py --json benchmarks/results/NAME.json     # everything, about 16 minutes
-    sudo python benchmarks/run.py --quick                                 # less of everything, 3 minutes
-    python benchmarks/run.py --links loopback                             # without root
-    sudo python benchmarks/run.py --only dense training --links 200mbit
-    python benchmarks/run.py --only tuning --links loopback               # bucket sizes and buckets in flight
+    sudo python -m benchmarks collectives --json benchmarks/results/NAME.json     # everything, about 16 minutes
+    sudo python -m benchmarks collectives --quick                                 # less of everything, 3 minutes
+    python -m benchmarks collectives --links loopback                             # without root
+    sudo python -m benchmarks collectives --only dense training --links 200mbit
+    python -m benchmarks collectives --only tuning --links loopback               # bucket sizes and buckets in flight
 
-See README.md beside this file for what is measured and how; `report.py` makes docs/performance.md from the JSON.
+benchmarks/README.md describes the method.
 """
 
 from __future__ import annotations
@@ -24,11 +24,9 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
-import netlab
-from figures import Results, Row, in_unit, machine, ratio
-from goals import judge
+from benchmarks import netlab
+from benchmarks.harness.figures import Results, Row, in_unit, machine, ratio
 
-HERE = Path(__file__).parent
 SHAPED_BYTES = 1e6
 """What is sent behind a link below this passes as a burst, so that its rate says little."""
 KIB, MIB = 2**10, 2**20
@@ -142,7 +140,7 @@ def overhead(choice: Choice) -> Iterator[list[Row]]:
     """Python's share of a call: a transport that answers at once."""
     with tempfile.TemporaryDirectory() as folder:
         out = Path(folder) / "measured.json"
-        command = [sys.executable, str(HERE / "overhead.py"), str(choice.seconds(12)), str(out)]
+        command = [sys.executable, "-m", "benchmarks.sync.overhead", str(choice.seconds(12)), str(out)]
         _run_alone(command, choice)
         yield [_row("overhead", "", 4, each) for each in json.loads(out.read_text())]
 
@@ -154,7 +152,7 @@ def codecs(choice: Choice) -> Iterator[list[Row]]:
         out = Path(folder) / "rows.json"
         names = ["--only", "bf16", "int8", "sign", "topk(1 %)"] if choice.quick else []
         repeats = ["--repeats", "5" if choice.quick else "11"]
-        _run_alone([sys.executable, str(HERE / "codec_speed.py"), *names, *repeats, "--json", str(out)], choice)
+        _run_alone([sys.executable, "-m", "benchmarks.sync.codec_speed", *names, *repeats, "--json", str(out)], choice)
         measured = json.loads(out.read_text())["rows"]
     for each in measured:
         moved = _moved(each["codec"], each["operation"])
@@ -223,7 +221,7 @@ def hooks(choice: Choice) -> Iterator[list[Row]]:
     """Which PowerSGD hooks survive 20 steps under DDP on 4 ranks."""
     if choice.quick:
         return
-    from surviving_hooks import CASES, HOOKS, STEPS, outcome
+    from benchmarks.faults.surviving_hooks import CASES, HOOKS, STEPS, outcome
 
     rows = []
     for case in CASES:
@@ -280,7 +278,7 @@ def _on_ranks(scenario: str, link: str, world: int, choice: Choice, **settings: 
     with tempfile.TemporaryDirectory() as folder:
         out = Path(folder) / "measured.json"
         chosen = json.dumps({"link": link, **settings})
-        command = [sys.executable, str(HERE / "rank_main.py"), scenario, chosen, str(out)]
+        command = [sys.executable, "-m", "benchmarks.sync.rank_main", scenario, chosen, str(out)]
         try:
             with _network(scenario, link, world, choice.tcp) as net:
                 net.run(command, min(200.0, choice.left()), env)
@@ -359,7 +357,7 @@ def measure(names: Sequence[str], choice: Choice, tcp: str) -> Results:
 
 
 def show(results: Results) -> None:
-    """Print every row, then every goal."""
+    """Print every row."""
     for (scenario, link, world, size), rows in results.groups().items():
         what = f", {size} bytes" if size else ""
         print(f"\n{scenario}{f', {link}' if link else ''}{f', {world} ranks' if world > 1 else ''}{what}")
@@ -369,10 +367,6 @@ def show(results: Results) -> None:
             quotient = str(ratio(row.samples, base.samples)) if base is not None and base is not row else ""
             used = "" if row.reached is None else f"{row.reached:.1%} of the limit"
             print(f"  {in_unit(row.median, row.unit):>10}  {quotient:>20}  {used:>20}  {row.note or row.title}")
-    verdicts = judge(results)
-    print(f"\ngoals: {sum(v.met for v in verdicts)} of {len(verdicts)} met")
-    for verdict in verdicts:
-        print(f"  {'met   ' if verdict.met else 'MISSED'}  {verdict.got:6.3f}  {verdict.goal.text}")
     for what in results.skipped:
         print(f"not measured: {what}")
 

@@ -17,12 +17,12 @@ import tempfile
 from datetime import timedelta
 from pathlib import Path
 
-import netlab
 import torch
 import torch.distributed as dist
 from torch import nn
 
 import ptcollect as pc
+from benchmarks import netlab
 
 WORLD_SIZE = 4
 STEPS = 20
@@ -77,7 +77,7 @@ def outcome(hook: str, case: str, limit: float) -> tuple[int, str]:
     """Run one case on all ranks, for `limit` seconds at most: steps made by all ranks, and how it ended."""
     with tempfile.TemporaryDirectory() as folder:
         out = Path(folder) / "rank"
-        command = [sys.executable, __file__, hook, case, str(out)]
+        command = [sys.executable, "-m", __spec__.name, hook, case, str(out)]
         try:
             netlab.run_ranks(command, WORLD_SIZE, None, limit, {"TORCH_CPP_LOG_LEVEL": "FATAL"})
             ended = "finishes"

@@ -1,4 +1,4 @@
-"""Whether `time_to_loss.py` tells the truth: `python benchmarks/end_to_end.py`, as root, trains one contender for real.
+"""Whether `time_to_loss.py` tells the truth: `python -m benchmarks end_to_end`, as root, trains one contender for real.
 
 Four processes behind a link of `distant.py` train the model together until the loss that DDP has after 400 steps. A
 step takes 200 ms: what is left after computing is a sleep. Prints seconds and steps beside those on the page.
@@ -14,13 +14,13 @@ from pathlib import Path
 
 import torch
 import torch.distributed as dist
-from contenders import CONTENDERS
-from distant import LINKS, network
-from loss_curves import EVERY, WARM_UP, Run, rates, target_of
-from time_to_loss import RESULTS, to_target
-from transformer_task import ROWS, batch, losses
 
 import ptcollect as pc
+from benchmarks.convergence.contenders import CONTENDERS
+from benchmarks.convergence.loss_curves import EVERY, WARM_UP, Run, rates, target_of
+from benchmarks.convergence.time_to_loss import RESULTS, to_target
+from benchmarks.convergence.transformer_task import ROWS, batch, losses
+from benchmarks.harness.distant import LINKS, network
 
 COMPUTE = 0.2
 
@@ -77,7 +77,17 @@ def main() -> None:
         return rank_main(options.contender, options.rank)
     out = Path("end_to_end.json").resolve()
     with network(4, LINKS[options.link]) as net:
-        command = [sys.executable, "-W", "ignore", __file__, "--contender", options.contender, "--rank", str(out)]
+        command = [
+            sys.executable,
+            "-W",
+            "ignore",
+            "-m",
+            __spec__.name,
+            "--contender",
+            options.contender,
+            "--rank",
+            str(out),
+        ]
         net.run(command, 900)
     found = json.loads(out.read_text())
     out.unlink()

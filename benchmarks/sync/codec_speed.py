@@ -1,7 +1,7 @@
 """How fast each codec packs and unpacks on one core, as ratios to copying the same float32 numbers.
 
-    python benchmarks/codec_speed.py                       # all codecs, 32 MB, about a minute
-    python benchmarks/codec_speed.py --only int8 sign --repeats 31 --json out.json
+    python -m benchmarks codec_speed                       # all codecs, 32 MB, about a minute
+    python -m benchmarks codec_speed --only int8 sign --repeats 31 --json out.json
 
 See README.md beside this file for what is measured and how.
 """

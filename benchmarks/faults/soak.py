@@ -1,6 +1,6 @@
 """Does anything grow or slow down over a long time? Mixed pipelines on real ranks, with errors in between.
 
-    python benchmarks/soak.py --minutes 30 --ranks 4 --json benchmarks/results/soak.json
+    python -m benchmarks soak --minutes 30 --ranks 4 --json benchmarks/results/soak.json
 
 Every round runs each pipeline once on every rank. After every tenth round one rank brings another tree, or raises in
 the middle of a call, which is an error on all ranks, and the next call works again. Now and then each rank notes its
@@ -25,15 +25,15 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
-import netlab
 import torch
 import torch.distributed as dist
-from figures import machine
-from ranks import Carried, Tree, gradients, transformer
 from torch import nn
-from trend import growth, slope
 
 import ptcollect as pc
+from benchmarks import netlab
+from benchmarks.harness.figures import machine
+from benchmarks.harness.ranks import Carried, Tree, gradients, transformer
+from benchmarks.harness.trend import growth, slope
 
 ERROR_EVERY = 10
 
@@ -211,7 +211,7 @@ def main() -> None:
     about = machine("machine")
     with tempfile.TemporaryDirectory() as folder:
         out = f"{folder}/rank"
-        command = [sys.executable, __file__, "--minutes", str(args.minutes), "--on-rank", out]
+        command = [sys.executable, "-m", __spec__.name, "--minutes", str(args.minutes), "--on-rank", out]
         try:
             netlab.run_ranks(command, args.ranks, None, 60 * args.minutes + 120)
         except netlab.NetlabError as error:

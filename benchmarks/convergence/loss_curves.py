@@ -1,4 +1,4 @@
-"""Loss by step of the contenders of `time_to_loss.py`, off the clock: `python benchmarks/loss_curves.py --minutes 60`.
+"""Loss by step of the contenders of `time_to_loss.py`, off the clock: `python -m benchmarks loss_curves --minutes 60`.
 
 All ranks train in one process, and what travels between them goes through `ptcollect.simulate`, with the bits of a real
 run. The learning rate is constant after a warm-up, and a running mean of the weights is judged: there is no schedule,
@@ -15,13 +15,14 @@ from collections.abc import Mapping
 from pathlib import Path
 
 import torch
-from contenders import CONTENDERS, Contender
 from torch import Tensor
-from transformer_task import ROWS, batch, losses, sources, start_parameters
 
 import ptcollect as pc
+from benchmarks import RESULTS_DIR
+from benchmarks.convergence.contenders import CONTENDERS, Contender
+from benchmarks.convergence.transformer_task import ROWS, batch, losses, sources, start_parameters
 
-CURVES = Path(__file__).parent / "results" / "loss_curves"
+CURVES = RESULTS_DIR / "loss_curves"
 RANKS, WARM_UP, EVERY, MEAN_OF = 4, 30, 40, 12
 TARGET_STEPS, MOST_STEPS = 400, 1600  # the target is what DDP has after so many steps; who needs more gives up
 

@@ -1,7 +1,7 @@
 """Gossip on parameters: the decent-dp package beside `gossip_avg`, on the topologies that both have.
 
-    sudo .venv/bin/python benchmarks/decent_dp_speed.py             # 4 ranks behind links of 1 Gbit/s
-    .venv/bin/python benchmarks/decent_dp_speed.py --rate loopback  # without root; bytes on the wire are not counted
+    sudo .venv/bin/python -m benchmarks decent_dp_speed             # 4 ranks behind links of 1 Gbit/s
+    .venv/bin/python -m benchmarks decent_dp_speed --rate loopback  # without root; bytes on the wire are not counted
 
 Every contender trains the same 25 MB of parameters: backward, a step of SGD, and the average of its topology. First
 both must come to the same mean of parameters that differ from rank to rank. Then contenders run in turn, blocks of
@@ -25,13 +25,13 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
-import netlab
-import ranks
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
 import ptcollect as pc
+from benchmarks import netlab
+from benchmarks.harness import ranks
 
 WORLD_SIZE = 4
 STEPS = 4  # in a block
@@ -239,7 +239,7 @@ def launched(what: str, n: int, rate: str | None, rounds: int) -> Any:
     """What `on_rank` found."""
     with tempfile.TemporaryDirectory() as folder:
         out = Path(folder) / "out.json"
-        command = [sys.executable, __file__, "--on-rank", what, "--repeats", str(rounds), "--out", str(out)]
+        command = [sys.executable, "-m", __spec__.name, "--on-rank", what, "--repeats", str(rounds), "--out", str(out)]
         netlab.run_ranks(command, n, rate, timeout=200)
         return json.loads(out.read_text())
 

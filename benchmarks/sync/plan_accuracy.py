@@ -1,7 +1,7 @@
 """How well `plan` predicts: link and codecs are measured first, then pipelines are predicted, then timed.
 
-    python benchmarks/plan_accuracy.py                                   # 1 Gbit/s, 200 and 50 Mbit/s; needs root
-    python benchmarks/plan_accuracy.py --rates 200mbit --repeats 5 --json out.json
+    python -m benchmarks plan_accuracy                                   # 1 Gbit/s, 200 and 50 Mbit/s; needs root
+    python -m benchmarks plan_accuracy --rates 200mbit --repeats 5 --json out.json
 
 Four ranks behind shaped links of netlab.py synchronise the 25 MB of sync_speed.py; for hierarchical sync they are two
 nodes of two that share an uplink. Nothing that a prediction rests on comes from a timed pipeline: messages between all
@@ -24,8 +24,6 @@ from statistics import median
 from time import perf_counter
 from typing import Any
 
-import netlab
-import ranks
 import torch
 import torch.distributed as dist
 from rich.box import MARKDOWN
@@ -35,6 +33,8 @@ from torch import Tensor
 from torch.distributed.device_mesh import init_device_mesh
 
 import ptcollect as pc
+from benchmarks import netlab
+from benchmarks.harness import ranks
 from ptcollect.transforms import low_rank
 
 NODES, LOCAL = 2, 2
@@ -226,7 +226,7 @@ def measure(rate: str, tcp: str | None, rounds: int) -> list[Row]:
 def _on_network(kind: str, network: AbstractContextManager[netlab.Network], rounds: int) -> dict[str, Any]:
     with tempfile.TemporaryDirectory() as folder, network as net:
         out = Path(folder) / "found.json"
-        command = [sys.executable, __file__, "--repeats", str(rounds), "--on-rank", kind, "--out", str(out)]
+        command = [sys.executable, "-m", __spec__.name, "--repeats", str(rounds), "--on-rank", kind, "--out", str(out)]
         net.run(command, TIMEOUT_SECONDS)
         found: dict[str, Any] = json.loads(out.read_text())
     return found

@@ -14,6 +14,8 @@ from pathlib import Path
 from statistics import median, quantiles
 from typing import Any
 
+from benchmarks import ROOT
+
 
 @dataclass(frozen=True)
 class Row:
@@ -179,9 +181,8 @@ def _cpu() -> str:
 
 
 def _revision() -> str:
-    folder = Path(__file__).parent
     # The owner of the files need not be who runs this, which is root behind shaped links.
-    git = ["git", "-c", f"safe.directory={folder.parent}", "-C", str(folder)]
+    git = ["git", "-c", f"safe.directory={ROOT}", "-C", str(ROOT)]
     revision = subprocess.run([*git, "rev-parse", "--short=10", "HEAD"], capture_output=True, text=True, check=False)
     changed = subprocess.run(
         [*git, "status", "--porcelain", "--untracked-files=no"], capture_output=True, text=True, check=False

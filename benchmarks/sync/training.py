@@ -11,13 +11,13 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from ranks import Measured, slowest
-from sync import Settings
 from torch import Tensor, nn
 from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_hook
 from torch.nn.parallel import DistributedDataParallel
 
 import ptcollect as pc
+from benchmarks.harness.ranks import Measured, slowest
+from benchmarks.sync.trees import Settings
 
 BATCH = 16
 ROUNDS = 25

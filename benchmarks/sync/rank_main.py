@@ -11,11 +11,12 @@ from pathlib import Path
 
 import torch
 import torch.distributed as dist
-from hierarchical import hierarchical
-from memory import memory
-from ranks import Measured
-from sync import Settings, calls, compression, dense, sizes, small, tuning
-from training import training
+
+from benchmarks.harness.ranks import Measured
+from benchmarks.sync.hierarchical import hierarchical
+from benchmarks.sync.memory import memory
+from benchmarks.sync.training import training
+from benchmarks.sync.trees import Settings, calls, compression, dense, sizes, small, tuning
 
 SCENARIOS: dict[str, Callable[[Settings], list[Measured]]] = {
     "sizes": sizes,

@@ -1,7 +1,7 @@
 """Links as they are: a rate each way, a delay that varies, frames that get lost, and one rank slower than the others.
 
-    python benchmarks/distant.py -n 4 --link home -- python -m ptcollect bench
-    python benchmarks/distant.py --rate 10mbit --down 50mbit --round-trip 60 --jitter 20 --loss 0.1 -- python x.py
+    python -m benchmarks distant -n 4 --link home -- python -m ptcollect bench
+    python -m benchmarks distant --rate 10mbit --down 50mbit --round-trip 60 --jitter 20 --loss 0.1 -- python x.py
 
 Kernels without netem know no delay. So each rank's namespace gets two taps: the first has the rank's address, and vde's
 `wirefilter` carries frames from it to the second, late; that one is bridged with the port that netlab shapes. Needs
@@ -21,7 +21,7 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-import netlab
+from benchmarks import netlab
 
 NEAR, FAR, BRIDGE = "wan0", "wan1", "wan"
 

@@ -1,8 +1,8 @@
 """Train a small language model with every recipe, and make docs/recipes.md and its picture of the results.
 
-    python benchmarks/recipes.py                      # everything: about 15 minutes of one core
-    python benchmarks/recipes.py --only sparse_loco   # those recipes again, and the page
-    python benchmarks/recipes.py --page               # the page alone, from recipes.json
+    python -m benchmarks recipes                      # everything: about 15 minutes of one core
+    python -m benchmarks recipes --only sparse_loco   # those recipes again, and the page
+    python -m benchmarks recipes --page               # the page alone, from recipes.json
 
 The page says nothing of losses and bytes that is not in recipes.json; a test compares it with what this makes of it.
 """
@@ -13,18 +13,17 @@ import argparse
 import json
 import time
 from collections.abc import Mapping
-from pathlib import Path
 from typing import Any, NamedTuple
 
 import torch
-from byte_model import RANKS, Optimisers, train
-from recipe_optimisers import adam, dion, muon, one_bit_adam, signs, slow_adam
-from recipe_page import page, picture
 
 import ptcollect as pc
+from benchmarks import RESULTS_DIR, ROOT
+from benchmarks.convergence.byte_model import RANKS, Optimisers, train
+from benchmarks.convergence.recipe_optimizers import adam, dion, muon, one_bit_adam, signs, slow_adam
+from benchmarks.pages.recipe_page import page, picture
 
-ROOT = Path(__file__).parents[1]
-RESULTS = Path(__file__).with_name("recipes.json")
+RESULTS = RESULTS_DIR / "recipes.json"
 STEPS = 1000
 
 

@@ -10,10 +10,10 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from ranks import Carried, Measured, Tree, flat_all_reduce, gradients, nbytes, transformer
-from sync import Settings
 
 import ptcollect as pc
+from benchmarks.harness.ranks import Carried, Measured, Tree, flat_all_reduce, gradients, nbytes, transformer
+from benchmarks.sync.trees import Settings
 from ptcollect.step import schedule
 
 # MALLOC_MMAP_THRESHOLD_ must be set: malloc would keep freed tensors, and the next would not show in resident memory.

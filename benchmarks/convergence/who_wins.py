@@ -1,4 +1,4 @@
-"""Who comes to a loss first, by model, ranks, link and compute: `python benchmarks/who_wins.py` draws the map.
+"""Who comes to a loss first, by model, ranks, link and compute: `python -m benchmarks who_wins` draws the map.
 
 `plan` names the winner in 200 cells. In twelve of them it is told how fast link and codecs are there, and then it is
 measured who wins, behind the links of `distant.py`: `--measure` does that, as root, but for eight cells that
@@ -20,18 +20,19 @@ from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
-from distant import LINKS, Distant, network
-from plan_accuracy import measure_codecs, measure_link
-from time_to_loss import RESULTS as OF_FOUR
-from time_to_loss import rank_main
 
 import ptcollect as pc
+from benchmarks import RESULTS_DIR, ROOT
+from benchmarks.convergence.time_to_loss import RESULTS as OF_FOUR
+from benchmarks.convergence.time_to_loss import rank_main
+from benchmarks.harness.distant import LINKS, Distant, network
+from benchmarks.sync.plan_accuracy import measure_codecs, measure_link
 from ptcollect.commands.arguments import read_pipeline
 from ptcollect.commands.candidates import Row, compare, one_rank_alone, soonest
 from ptcollect.planning.shapes import count, of_size
 from ptcollect.plotting import figure
 
-RESULTS = Path(__file__).with_name("results") / "who_wins.json"
+RESULTS = RESULTS_DIR / "who_wins.json"
 CONTENDERS = {
     # What plan calls it: what time_to_loss does, and in the legend.
     "dense": ("DDP float32", "DDP as it is"),
@@ -112,7 +113,7 @@ def on_all(link: str, ranks: int, *what: str) -> Any:
     """Run this file on all ranks behind a link, and read what the first one writes."""
     out = RESULTS.with_suffix(".new")
     with network(ranks, BEHIND[link]) as net:
-        command = [sys.executable, "-W", "ignore", __file__, "--rank", str(out), *what]
+        command = [sys.executable, "-W", "ignore", "-m", __spec__.name, "--rank", str(out), *what]
         net.run(command, 900)
     found = json.loads(out.read_text())
     out.unlink()
@@ -201,7 +202,7 @@ def main() -> None:
         right[cell] = ratio <= 1.1  # below that `plan` does not care either
         print(f"{' '.join(map(str, cell)):25} named: {named:15} best: {best:15} {ratio:.2f} times as long")
     print(f"the winner, or within a tenth of it, in {sum(right.values())} of {len(right)}")
-    draw(winners, right, Path(__file__).parents[1] / "docs" / "images" / "who_wins.svg")
+    draw(winners, right, ROOT / "docs" / "images" / "who_wins.svg")
     return None
 
 

@@ -7,11 +7,11 @@ from functools import partial
 from typing import Any
 
 import torch
-from ranks import BF16, Contender, Measured, Tree, compare, gradients, leaves, rebuild, transformer
-from sync import Settings
 from torch.distributed.device_mesh import init_device_mesh
 
 import ptcollect as pc
+from benchmarks.harness.ranks import BF16, Contender, Measured, Tree, compare, gradients, leaves, rebuild, transformer
+from benchmarks.sync.trees import Settings
 
 NODES, LOCAL = 2, 2
 

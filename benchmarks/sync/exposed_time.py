@@ -1,6 +1,6 @@
 """How long ranks wait for messages that travel while they train, drawn from torch's profiler.
 
-As root, on Linux: `python benchmarks/exposed_time.py --out docs/images/exposed_time.png`. Four ranks behind 20 Mbit/s
+As root, on Linux: `python -m benchmarks exposed_time --out docs/images/exposed_time.png`. Four ranks behind 20 Mbit/s
 train 2 million parameters; a step is a sleep, as if an accelerator computed. `streaming_diloco` sends a quarter of them
 every 5 steps, and uses what has arrived at once, or 5 steps later.
 """
@@ -16,12 +16,12 @@ import time
 from pathlib import Path
 from typing import Any
 
-import netlab
 import torch
 import torch.distributed as dist
 from torch.profiler import ProfilerActivity, _ExperimentalConfig, profile
 
 import ptcollect as pc
+from benchmarks import netlab
 
 STEP, STEPS, EVERY, FRAGMENTS = 0.2, 60, 20, 4
 DELAYS = {"used at once": 0, "used 5 steps later": 5}
@@ -94,7 +94,7 @@ def main() -> None:
     for name, delay in DELAYS.items():
         with tempfile.TemporaryDirectory() as folder:
             out = Path(folder, "run.json")
-            command = [sys.executable, __file__, "--rank", str(delay), str(out)]
+            command = [sys.executable, "-m", __spec__.name, "--rank", str(delay), str(out)]
             netlab.run_ranks(command, 4, netlab.link_rate(options.rate), timeout=200)
             found[name] = json.loads(out.read_text())
         waited, wall = [end - start for start, end in found[name]["calls"]], found[name]["wall"]

@@ -8,7 +8,9 @@ from functools import partial
 
 import torch
 import torch.distributed as dist
-from ranks import (
+
+import ptcollect as pc
+from benchmarks.harness.ranks import (
     BF16,
     Carried,
     Contender,
@@ -23,9 +25,7 @@ from ranks import (
     nbytes,
     transformer,
 )
-from raw_ring import RawRing
-
-import ptcollect as pc
+from benchmarks.harness.raw_ring import RawRing
 from ptcollect.step import schedule
 
 KIB, MIB = 2**10, 2**20

@@ -1,0 +1,1 @@
+"""Loss reached by training with each pipeline."""

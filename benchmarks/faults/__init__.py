@@ -1,0 +1,1 @@
+"""Behavior under failures and over long runs."""

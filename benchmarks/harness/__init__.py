@@ -1,0 +1,1 @@
+"""Shared by the benchmarks: emulated links, timing on ranks, statistics."""
