@@ -1,0 +1,37 @@
+"""`python -m benchmarks NAME` and the scripts that are aliases of it."""
+
+import importlib
+import sys
+
+import pytest
+
+from benchmarks import ROOT
+from benchmarks.__main__ import find_benchmarks, main
+from tests.support.scripts import run
+
+
+@pytest.mark.parametrize("name", find_benchmarks())
+def test_every_benchmark_imports_and_has_a_summary(name):
+    module = importlib.import_module(".".join(find_benchmarks()[name].relative_to(ROOT).with_suffix("").parts))
+    assert module.__doc__
+
+
+def test_an_unknown_name_lists_the_known_ones(monkeypatch):
+    monkeypatch.setattr(sys, "argv", ["benchmarks", "choas"])
+    with pytest.raises(SystemExit, match=r"(?s)no benchmark is named 'choas'.*\n  chaos "):
+        main()
+
+
+def test_two_benchmarks_cannot_share_a_name(tmp_path):
+    for folder in ("a", "b"):
+        (tmp_path / folder).mkdir()
+        (tmp_path / folder / "speed.py").write_text("def main(): ...\n")
+    with pytest.raises(ValueError, match="are both named speed"):
+        find_benchmarks(tmp_path)
+
+
+@pytest.mark.parametrize(("script", "option"), [("netlab.py", "--rate"), ("distant.py", "--link")])
+def test_scripts_start_ranks_from_any_directory(script, option, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    run(ROOT / "benchmarks" / script, "-n", "2", option, "loopback", "--", "sh", "-c", "touch $RANK", PYTHONPATH="")
+    assert sorted(path.name for path in tmp_path.iterdir()) == ["0", "1"]
