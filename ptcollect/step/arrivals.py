@@ -36,6 +36,7 @@ class Arrivals:
         self.used = self.expected
         """The leaves that came on some rank, once the call has ended."""
         self._here: Leaves = {}
+        self._unused: set[str] = set()
         self._ready: dict[str, torch.Event] = {}
         self._over = False
         self.failure: Exception | None = None
@@ -52,8 +53,10 @@ class Arrivals:
         if number not in self._graph_tasks and number != -1:
             self._graph_tasks[number] = _GraphTask()
 
-    def deliver(self, leaves: Mapping[str, Tensor]) -> None:
+    def deliver(self, leaves: Mapping[str, Tensor], unused: Iterable[str] = ()) -> None:
         """`leaves` have their values; they stay as they are until the call has ended.
+
+        `unused` names those that this pass did not add to. Their values count only if another rank used them.
 
         Raises:
             TypeError: one is sparse; the pass has failed then.
@@ -70,6 +73,7 @@ class Arrivals:
         }
         with self._changed:
             self._ready |= ready
+            self._unused.update(unused)
             self._here |= leaves
             self._news += 1
             self._changed.notify_all()
@@ -90,9 +94,9 @@ class Arrivals:
 
     @property
     def delivered(self) -> frozenset[str]:
-        """The leaves that have arrived."""
+        """The leaves that have arrived and that this rank used."""
         with self._changed:
-            return frozenset(self._here)
+            return frozenset(self._here.keys() - self._unused)
 
     @property
     def broke_off(self) -> bool:
