@@ -19,7 +19,7 @@ from ptcollect.comm.context import Context
 from ptcollect.leaves.tree import Leaves
 from ptcollect.stages.pipeline import Pipeline
 from ptcollect.state.layout import StageStates
-from tests.elastic.test_rounds import Scripted
+from tests.elastic.scripted_crew import Scripted
 from tests.support.ranks import on_ranks, run
 
 MEMBERS = ("a", "ab", "ab", "ab", "ab", "ab")

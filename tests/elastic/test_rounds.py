@@ -1,18 +1,14 @@
-"""Calls among peers that are no group of torch.distributed, and rounds among whoever is there."""
+"""`rounds`: starting, joining, leaving and non-finite parameters."""
 
 from __future__ import annotations
 
 import atexit
 import io
-import json
 import math
-import os
-import socket
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from concurrent.futures import Future
-from datetime import timedelta
 from types import SimpleNamespace
 from typing import Any
 
@@ -21,169 +17,14 @@ import torch
 import torch.distributed as dist
 
 import ptcollect as pc
-from ptcollect.elastic.crew import Gathering, newest
+from ptcollect.elastic.crew import Gathering
 from ptcollect.elastic.rounds import placed
 from ptcollect.elastic.state_server import StateServer, fetched
 from ptcollect.runtime.threads import in_thread
-from ptcollect.torch_internals import PatientStore
+from tests.elastic.scripted_crew import Scripted
 from tests.support.ranks import run
 
 SYNC = pc.chain(pc.diloco(1), pc.error_feedback(), pc.bucketize(), pc.compress("int8"), pc.all_to_all_avg())
-
-
-class Scripted:
-    """A crew whose members are known beforehand: ``"ab"`` in the first round, ``"abc"`` in the second ..."""
-
-    def __init__(self, rank: int, members: Sequence[str], first: int, test: str) -> None:
-        self.me, self.members, self.epoch = "abcd"[rank], members, first
-        self.place = f"127.0.0.1:{os.environ['MASTER_PORT']}"
-        store = dist.TCPStore("127.0.0.1", int(os.environ["MASTER_PORT"]), is_master=False, wait_for_workers=False)
-        self.test, self.store = test, dist.PrefixStore(test, store)  # the store stays for the next test
-        self.server = StateServer("127.0.0.1")
-
-    def ask(self, rounds: int, made_at: str, failures: int, delay: float) -> Future[Gathering]:
-        here, names = self.epoch, self.members[self.epoch]
-        self.epoch += 1
-
-        def ask() -> Gathering:
-            if not names:
-                raise OSError("nobody is there to tell")
-            self.store.set(f"{here}/{self.me}", json.dumps([rounds, made_at, self.server.address]))
-            while not self.store.check([f"{here}/{name}" for name in names]):
-                time.sleep(0.01)
-            said = {name: json.loads(self.store.get(f"{here}/{name}")) for name in names}
-            best = newest([(rounds, place) for rounds, place, _ in said.values()])
-            holders = tuple(name for name in names if tuple(said[name][:2]) == best)
-            meets = self.me in holders and best[0] >= 0
-            peers = pc.Peers(holders, self.me, f"{self.place}/{self.test} {here} {holders}") if meets else None
-            return Gathering(peers, best[0], said[holders[0]][2])
-
-        return in_thread(ask, "ask")
-
-    def serve(self, payload: dict[str, Any]) -> str:
-        self.server.payload = payload
-        return self.server.address
-
-    def fetch(self, source: str, rounds: int, part: int) -> Future[dict[str, Any]]:
-        return in_thread(lambda: fetched(source, rounds, part, 30.0), "fetch")
-
-    def close(self) -> None:
-        self.server.close()
-
-
-def company(rank: int, names: str, prefix: str, **options: float) -> pc.Peers:
-    """Those of rank a, b, c ... whose letters are in `names`."""
-    return pc.Peers(tuple(names), "abcd"[rank], f"127.0.0.1:{os.environ['MASTER_PORT']}/{prefix}", **options)
-
-
-def meets_in_turn(rank: int, n: int) -> list[float]:
-    """All, then two of them, then all again."""
-    assert not dist.is_initialized()
-    mean, found = pc.chain(pc.bucketize(), pc.ring_reduce()), []
-    for names, prefix in (("abc", "1"), ("ac", "2"), ("abc", "3")):
-        if "abcd"[rank] in names:
-            found.append(float(mean({"w": torch.tensor([10.0**rank])}, group=company(rank, names, prefix))["w"]))
-    return found
-
-
-def test_membership_is_an_input():
-    everyone, two = 111 / 3, 101 / 2
-    assert run(3, meets_in_turn, group=False) == [
-        pytest.approx([everyone, two, everyone]),
-        pytest.approx([everyone, everyone]),
-        pytest.approx([everyone, two, everyone]),
-    ]
-
-
-class Reconfigured(dist.ProcessGroup):
-    """Stands for another group after each change of members, as torchft's do."""
-
-    def __init__(self) -> None:
-        super().__init__(0, 1)
-
-    def configure(self, prefix: str, rank: int, n: int) -> None:
-        store = dist.TCPStore("127.0.0.1", int(os.environ["MASTER_PORT"]), is_master=False, wait_for_workers=False)
-        self.parent = dist.ProcessGroup(dist.PrefixStore(prefix, store), rank, n)
-        gloo = dist.ProcessGroupGloo(dist.PrefixStore(f"gloo {prefix}", store), rank, n, timedelta(seconds=60))
-        self.parent._set_default_backend(dist.ProcessGroup.BackendType.GLOO)
-        self.parent._register_backend(torch.device("cpu"), dist.ProcessGroup.BackendType.GLOO, gloo)
-
-
-def asks_groups_that_torch_does_not_know(rank: int, n: int) -> list[float]:
-    group, found = Reconfigured(), []
-    for members in ((0, 1, 2), (0, 1)):
-        if rank in members:
-            group.configure(str(members), rank, len(members))
-            found.append(float(pc.ring_reduce()(torch.tensor(10.0**rank), group=group)))
-    return found
-
-
-def test_groups_outside_of_torchs_world():
-    both = [pytest.approx(37.0), pytest.approx(5.5)]
-    assert run(3, asks_groups_that_torch_does_not_know, group=False) == [both, both, both[:1]]
-
-
-def loses_one(rank: int, n: int) -> str:
-    peers = company(rank, "abc", "lost", timeout=60.0, connect=60.0)
-    pc.ring_reduce()(torch.ones(2), group=peers)
-    if rank == 2:
-        os._exit(3)
-    try:
-        for _ in range(2):
-            pc.ring_reduce()(torch.ones(2), group=peers)
-    except pc.PeerLostError as error:
-        rest = company(rank, "ab", "rest")
-        assert pc.ring_reduce()(torch.tensor([float(rank)]), group=rest).tolist() == [0.5]
-        return str(error)
-    return "nothing"
-
-
-def test_who_is_left_goes_on_with_other_peers():
-    for told in run(3, loses_one, group=False, ends={2: 3})[:2]:
-        assert "rank" in told
-        assert "(c)" in told or "(a)" in told or "(b)" in told
-
-
-def waits_for_one_who_never_comes(rank: int, n: int) -> str:
-    peers = company(rank, "abc", "alone", timeout=60.0, connect=0.5 if rank == 0 else 60.0)
-    with pytest.raises(pc.PeerLostError, match="found no connection to all 3 ranks") as caught:
-        pc.ring_reduce()(torch.ones(2), group=peers)
-    return str(caught.value)
-
-
-def test_who_gives_up_is_heard_by_those_who_still_wait():
-    patient = run(2, waits_for_one_who_never_comes, group=False)[1]
-    assert "rank 0 (a) has given up" in patient
-
-
-@pytest.mark.parametrize("toward", ["127.0.0.1", "192.0.2.1"])
-def test_peers_listen_where_they_reach_their_store(toward, monkeypatch):
-    # Gloo took the address of the host's name, which is 127.0.1.1 on Debian.
-    monkeypatch.delenv("GLOO_SOCKET_IFNAME", raising=False)
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as way:
-        if way.connect_ex((toward, 9)):
-            pytest.skip("this machine has no network")
-        address = way.getsockname()[0]
-    store, told, write = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False), [], PatientStore.set
-    monkeypatch.setattr(PatientStore, "set", lambda its, key, value: [told.append(value), write(its, key, value)])
-    place = f"{address}:{store.port}/where"
-    both = [pc.ring_reduce().start(torch.ones(1), group=pc.Peers("ab", me, place)) for me in "ab"]
-    assert [each.wait()[0].tolist() for each in both] == [[1.0], [1.0]]
-    assert len(told) == 2
-    assert all(socket.inet_aton(address) in each for each in told)
-
-
-@pytest.mark.parametrize(
-    ("names", "me", "store", "message"),
-    [
-        (("a", "b"), "c", "h:1/x", "'c' among them"),
-        (("a", "a"), "a", "h:1/x", "different names"),
-        (("a", "b"), "a", "h:1", "host:port/prefix"),
-    ],
-)
-def test_peers_that_cannot_be(names, me, store, message):
-    with pytest.raises(ValueError, match=message):
-        pc.Peers(names, me, store)
 
 
 @pytest.mark.parametrize(
@@ -545,143 +386,6 @@ def test_a_checkpoint_has_buffers_in_it():
     restarted = pc.rounds(sync, again, Alone(), every=1e9, state=saved)
     assert mean.tolist() == again.running_mean.tolist() == [pytest.approx(0.2), pytest.approx(0.5)]
     assert restarted.state["step"] == saved["step"] + 1
-
-
-MISSED = {"a": ["abc", "abc", "ac", "abc"], "b": ["abc", "abc", "", "abc"], "c": ["abc", "abc", "ac", "abc"]}
-"""Nobody tells rank b of the third round."""
-
-
-def misses_a_round(rank: int, n: int) -> tuple[list[str], list[float], list[float]]:
-    def owed() -> list[float]:
-        return rounds.state["error_feedback"]["residual"]["weight"].flatten().tolist()
-
-    model, told, before = torch.nn.Linear(4, 1, bias=False), [], []
-    torch.nn.init.zeros_(model.weight)
-    sync = pc.chain(pc.diloco(1), pc.error_feedback(), pc.compress(pc.codecs.topk(0.25)), pc.all_to_all_avg())
-    crew = Scripted(rank, MISSED["abc"[rank]], 0, "misses")
-    rounds = pc.rounds(sync, model, crew, every=0.0, new=True, patience=60.0, log=told.append)
-    steps = torch.tensor([[1.0, 2.0, 3.0, 4.0]]) * (rank + 1)
-    while len(told) < 4:
-        if rounds._under_way is None:
-            with torch.no_grad():
-                model.weight += steps
-            before = owed()
-        rounds.step()
-    return [event["event"] for event in told], before, owed()
-
-
-def test_who_misses_a_round_still_owes_what_it_owed():
-    events, before, after = run(3, misses_a_round, group=False)[1]
-    assert events == ["round", "round", "nobody tells who is there", "joined"]
-    assert any(before)
-    assert after == before
-
-
-def fails_in_its_second_round(rank: int, n: int, dies: bool) -> dict[str, Any]:
-    """Rank c dies before it confirms the round, or does not hear that all have it."""
-
-    def fails(pending: Any, group: pc.Peers) -> None:
-        del rounds._confirmed  # only once
-        if dies:
-            pending.wait()
-            os._exit(3)
-        rounds._confirmed(pending, group)
-        raise pc.PeerLostError("planted")
-
-    def note(event: dict[str, Any]) -> None:
-        told.append(event)
-        if event["event"] == "joined":
-            assert torch.equal(model.weight, rounds.state["diloco"]["anchor"]["weight"])
-
-    model, told, steps = torch.nn.Linear(2, 1), [], 0
-    torch.nn.init.zeros_(model.weight)
-    torch.nn.init.zeros_(model.bias)
-    crew = Scripted(rank, ["abc", "abc", "ab", "ab"] if dies else ["abc"] * 4, 0, f"fails {dies}")
-    sync = pc.chain(pc.diloco(1), pc.all_to_all_avg())
-    rounds = pc.rounds(sync, model, crew, every=0.0, new=True, patience=60.0, log=note)
-    if rank == 2:
-        rounds._confirmed = fails
-    while len(told) < 4:
-        with torch.no_grad():
-            model.weight += 1.0 + rank
-        rounds.step()
-        steps += 1
-    counted = sum(event["weight"] for event in told if event["event"] == "round")
-    dropped = sum(event.get("dropped", 0.0) for event in told)
-    assert counted + dropped + rounds._weight == steps, "work was lost or counted twice"
-    return {
-        "events": [event["event"] for event in told],
-        "dropped": dropped,
-        "anchor": rounds.state["diloco"]["anchor"],
-    }
-
-
-def test_a_death_in_a_round_costs_the_others_nothing():
-    a, b, _ = run(3, fails_in_its_second_round, {"dies": True}, group=False, ends={2: 3})
-    assert a["events"] == b["events"] == ["round", "failed", "round", "round"]
-    assert a["dropped"] == b["dropped"] == 0
-    assert torch.equal(a["anchor"]["weight"], b["anchor"]["weight"])
-
-
-def test_who_does_not_know_of_a_round_takes_it_from_the_others():
-    a, b, c = run(3, fails_in_its_second_round, {"dies": False}, group=False)
-    assert a["events"] == b["events"] == ["round"] * 4
-    assert c["events"] == ["round", "failed", "joined", "round"]
-    assert c["dropped"] > 0, "the others have counted it"
-    assert torch.equal(a["anchor"]["weight"], c["anchor"]["weight"])
-
-
-SPLIT = ("abc", "a bc", "a bc", "abc", "abc")
-"""For two rounds rank a does not hear of the others, and makes rounds of its own."""
-
-
-def parts_and_meets(rank: int, n: int) -> list[Any]:
-    me = "abc"[rank]
-    members = [next(group for group in groups.split() if me in group) for groups in SPLIT]
-    sync, model = pc.chain(pc.diloco(1), pc.all_to_all_avg()), torch.nn.Linear(2, 1)
-    with torch.no_grad():
-        for p in model.parameters():
-            p.fill_(0.0)
-    told: list[str] = []
-    crew = Scripted(rank, members, 0, "parts")
-    rounds = pc.rounds(
-        sync, model, crew, every=0.0, new=True, patience=60.0, log=lambda event: told.append(event["event"])
-    )
-    while crew.epoch < len(SPLIT) or rounds._under_way is not None:
-        with torch.no_grad():
-            for p in model.parameters():
-                p.add_(1.0 + rank)
-        rounds.step()
-        if crew.epoch == len(SPLIT):
-            rounds._next = float("inf")
-    return [told, rounds.state["step"], float(rounds.state["diloco"]["anchor"]["bias"])]
-
-
-def test_of_two_histories_one_remains():
-    # A network that splits may leave both sides with as many rounds, and other parameters.
-    a, b, c = run(3, parts_and_meets, group=False)
-    assert a[0] == ["round"] * 3 + ["joined", "round"]
-    assert b[0] == c[0] == ["round"] * 5
-    assert a[1:] == b[1:] == c[1:]
-    assert a[1] == 5
-
-
-def returns(rank: int, n: int) -> tuple[int, bytes]:
-    """Goes on from a checkpoint of its own: rank a has a newer one than rank b."""
-    sync, model = pc.chain(pc.diloco(1), pc.all_to_all_avg()), torch.nn.Linear(2, 1)
-    state = sync.init({name: torch.full_like(p, 3.0 - rank) for name, p in model.named_parameters()})
-    saved = {**state, "step": 5 - rank}
-    rounds = pc.rounds(
-        sync, model, Scripted(rank, ["ab", "ab", "ab"], 0, "returns"), every=0.0, state=saved, patience=60.0
-    )
-    while rounds.state["step"] < 7:
-        rounds.step()
-    return rounds.state["step"], b"".join(p.detach().numpy().tobytes() for p in model.parameters())
-
-
-def test_the_newest_checkpoint_wins():
-    one, other = run(2, returns, group=False)
-    assert one == other == (7, torch.full((3,), 3.0).numpy().tobytes())
 
 
 def test_members_wait_for_a_step_to_end(monkeypatch):

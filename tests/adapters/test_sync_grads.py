@@ -1,12 +1,11 @@
-"""`sync_grads` and `sync_params` on real ranks, against a loop over a list of ranks in float64."""
+"""`sync_grads` on real ranks, against a float64 loop over ranks."""
 
 from __future__ import annotations
 
 import copy
 import itertools
 import math
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Mapping
 from typing import Any
 
 import pytest
@@ -19,17 +18,15 @@ from torch.testing._internal.two_tensor import TwoTensor
 
 import ptcollect as pc
 from ptcollect.parameters.buffers import with_buffers
+from tests.adapters.loop_models import FORMS, SYNCS, everyone, parameters
 from tests.support import oracle
 from tests.support.ddp_and_loop import (
     CLIPPED,
     FUSE,
     MOMENTUM,
-    RESIDUALS,
     RING,
     Boom,
-    Branches,
     Crossed,
-    averaging,
     batch,
     fused,
     gradients,
@@ -41,65 +38,10 @@ from tests.support.ddp_and_loop import (
 from tests.support.ranks import on_ranks
 from tests.support.tables import PIPELINES
 
-SYNCS: Sequence[Callable[..., Any]] = (pc.sync_grads, pc.sync_params)
-
-
-# Parameters ---------------------------------------------------------------------------------------------------------
-
-
-def parameters(rank: int, step: int = 0, dtype: torch.dtype = torch.float32) -> dict[str, nn.Parameter]:
-    """The same values on every rank, with gradients that differ; one is strided, one has no dims."""
-    params = {
-        "b.10": nn.Parameter(batch(1, 0, 3, 4, dtype=dtype)),
-        "b.2": nn.Parameter(batch(2, 0, 5, dtype=dtype)),
-        "a": nn.Parameter(batch(3, 0, dtype=dtype)),
-        "t": nn.Parameter(batch(4, 0, 2, 3, dtype=dtype).T),
-    }
-    for i, p in enumerate(params.values()):
-        p.grad = torch.empty_like(p).copy_(batch(10 * step + i + 5, rank, *p.shape, dtype=dtype))
-    return params
-
 
 def places(params: Mapping[str, Tensor]) -> dict[str, Any]:
     """Which tensor objects and memory the gradients are."""
     return {name: p.grad is not None and (id(p.grad), p.grad.data_ptr(), p.grad.stride()) for name, p in params.items()}
-
-
-class Net(nn.Module):
-    """Parameters and buffers of several dtypes, one frozen."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.linear = nn.Linear(4, 6)
-        self.norm = nn.BatchNorm1d(6)  # has an integer buffer without dims
-        self.frozen = nn.Parameter(torch.ones(3), requires_grad=False)
-        self.low = nn.Parameter(torch.ones(5, dtype=torch.bfloat16))
-
-    def forward(self, x: Tensor) -> Tensor:
-        return self.norm(self.linear(x)) * self.low.float().sum()
-
-
-def everyone(value: Any) -> list[Any]:
-    """`value` of every rank."""
-    values: list[Any] = [None] * dist.get_world_size()
-    dist.all_gather_object(values, value)
-    return values
-
-
-FORMS: dict[str, Callable[[dict[str, Any]], Any]] = {
-    "dict": lambda params: params,
-    "list": lambda params: list(params.values()),
-    "tuple": lambda params: tuple(params.values()),
-    "iterator": lambda params: iter(params.values()),
-    "pairs": lambda params: list(params.items()),
-    "iterator of pairs": lambda params: iter(params.items()),
-    "module": lambda params: nn.ParameterDict({name.replace(".", "-"): p for name, p in params.items()}),
-    "named_parameters": lambda params: nn.ParameterList(params.values()).named_parameters(),
-    "parameters": lambda params: nn.ParameterList(params.values()).parameters(),
-}
-
-
-# sync_grads ---------------------------------------------------------------------------------------------------------
 
 
 @on_ranks(form=FORMS, donate=(False, True))
@@ -477,272 +419,3 @@ def test_training_equals_one_process_on_all_data(rank: int, n: int, dtype: torch
     values = everyone({name: p.detach() for name, p in model.named_parameters()})
     for other in values:
         same(other, values[0], "replicas")
-
-
-# sync_params --------------------------------------------------------------------------------------------------------
-
-
-def diverged(rank: int) -> Net:
-    """A model that differs from rank to rank, buffers too."""
-    torch.manual_seed(rank)
-    net = Net()
-    net(batch(0, rank, 8, 4))
-    for _ in range(rank):
-        net(batch(1, rank, 8, 4))
-    with torch.no_grad():
-        for i, p in enumerate(net.parameters()):
-            p += batch(20 + i, rank, *p.shape).to(p.dtype)
-    return net
-
-
-@on_ranks(root=(0, 1), donate=(False, True))
-def test_broadcast_makes_replicas_equal(rank: int, n: int, root: int, donate: bool):
-    net = diverged(rank)
-    net.linear.weight.grad = torch.full((6, 4), float(rank))
-    before = {name: (id(p), p.data_ptr(), p.requires_grad) for name, p in net.named_parameters()}
-    net.register_buffer("mask", torch.arange(4) > rank)
-    sources = everyone(copy.deepcopy(net.state_dict()))
-    assert pc.sync_params(pc.broadcast(root), net, donate=donate) == {}
-    for name, value in net.state_dict().items():  # frozen ones and counters too
-        assert oracle.same_bits(value, sources[root][name]), f"{name!r}: {value}, expected {sources[root][name]}"
-    assert before == {name: (id(p), p.data_ptr(), p.requires_grad) for name, p in net.named_parameters()}
-    assert bool((net.linear.weight.grad == rank).all()), "gradients are no parameters"
-    with torch.no_grad():
-        net.norm.weight += rank != root
-    pc.sync_params(pc.broadcast(root), net.state_dict(), donate=donate)
-    for name, value in net.state_dict().items():
-        assert oracle.same_bits(value, sources[root][name]), f"{name!r}: {value}, expected {sources[root][name]}"
-    assert int(net.norm.num_batches_tracked) == root + 1
-    net(batch(0, rank, 8, 4)).sum().backward()  # still a model that trains
-
-
-@on_ranks(donate=(False, True))
-def test_parameters_are_averaged_in_place(rank: int, n: int, donate: bool):
-    net = diverged(rank)
-    del net.low
-    start = copy.deepcopy(net.state_dict())
-    raw = {name: value for name, value in start.items() if name not in ("frozen", "norm.num_batches_tracked")}
-    before = {name: (id(p), p.data_ptr(), p.requires_grad) for name, p in net.named_parameters()}
-    pc.sync_params(RING.pipeline, net, donate=donate)
-    right({name: net.state_dict()[name] for name in raw}, RING, raw, "average")  # running statistics are among them
-    for name in start.keys() - raw.keys():
-        assert oracle.same_bits(net.state_dict()[name], start[name]), f"{name!r} is not trained"
-    assert before == {name: (id(p), p.data_ptr(), p.requires_grad) for name, p in net.named_parameters()}
-    assert not net.frozen.requires_grad
-
-
-@on_ranks()
-def test_parameters_are_averaged_by_every_consensus_pipeline(rank: int, n: int):
-    rows = [row for row in PIPELINES if row.pipeline.consensus and row.ranks <= n and not row.mesh]
-    for part in ("compress", "bucketize", "ring_reduce", "all_to_all_avg", "all_gather_avg", "all_reduce", "clip"):
-        assert any(part in row.id for row in rows), f"the table has lost {part}"
-    for row, donate in zip(rows, itertools.cycle((False, True)), strict=False):
-        params = {name: p.detach() + batch(40, rank, *p.shape) for name, p in parameters(0).items()}
-        raw = {name: p.clone() for name, p in params.items()}
-        before = {name: (p.data_ptr(), p.stride()) for name, p in params.items()}
-        assert pc.sync_params(row.pipeline, params, donate=donate) == {}
-        right(params, row, raw, row.id)
-        assert before == {name: (p.data_ptr(), p.stride()) for name, p in params.items()}, f"{row.id}: not in place"
-        for other in everyone(params):
-            same(other, params, f"{row.id}: replicas")
-
-
-@on_ranks()
-def test_what_int8_drops_of_parameters_is_booked(rank: int, n: int):
-    params = {"w": batch(41, rank, 300)}
-    total = torch.stack([other["w"].double() for other in everyone(params)]).sum(0)
-    state = pc.sync_params(RESIDUALS.pipeline, params, None)
-    kept_back = torch.stack(everyone(state["error_feedback"]["residual"]["w"].double())).sum(0)
-    assert float(kept_back.abs().max()) > 1e-3, "int8 drops something of these"
-    assert float((n * params["w"].double() + kept_back - total).abs().max()) <= 1e-5
-
-
-@on_ranks()
-def test_forms_of_parameters(rank: int, n: int):
-    for form, make in FORMS.items():
-        params = parameters(rank)
-        with torch.no_grad():
-            for p in params.values():
-                p += rank
-        raw = {name: p.detach().clone() for name, p in params.items()}
-        pc.sync_params(RING.pipeline, make(params))
-        right({name: p.detach() for name, p in params.items()}, RING, raw, form)
-
-
-@on_ranks()
-def test_state_of_parameters_is_threaded(rank: int, n: int):
-    state: Any = None
-    for step in range(3):
-        params = {"w": torch.full((3,), float(rank + step))}
-        state = pc.sync_params(MOMENTUM.pipeline, params, state)
-        assert state["step"] == step + 1
-    start = (n - 1) / 2
-    expected = 0.5 * (0.5 * start + start + 1) + start + 2
-    assert torch.allclose(params["w"], torch.full((3,), expected)), params
-
-
-@on_ranks()
-def test_running_statistics_have_no_momentum(rank: int, n: int):
-    # An outer momentum drove variances below zero, and every evaluation after a round was NaN: flower#1060.
-    sync = pc.chain(pc.diloco(3), pc.error_feedback(), pc.compress("int4"), pc.ring_reduce())
-    torch.manual_seed(0)
-    net = nn.Sequential(nn.Linear(4, 6), nn.BatchNorm1d(6), nn.Linear(6, 1))
-    net[0].requires_grad_(False)
-    optimizer = torch.optim.SGD(net.parameters(), 0.1)
-    state = pc.sync_params(sync, net, None)
-    assert state["step"] == 0
-    assert state["diloco"]["anchor"].keys() == {"1.weight", "1.bias", "2.weight", "2.bias"}
-    for step in range(9):
-        optimizer.zero_grad()
-        (net((1 + rank) * batch(step, rank, 8, 4)) - 1).square().mean().backward()
-        optimizer.step()
-        mean = torch.stack(everyone(net[1].running_var.double())).mean(0)
-        state = pc.sync_params(sync, net, state)
-        if step % 3 == 2:
-            assert torch.allclose(net[1].running_var.double(), mean), f"step {step}"
-            for other in everyone(net.state_dict()):
-                same(other, net.state_dict(), "replicas after a round")
-
-
-def test_a_list_of_modules_is_told_how_to_become_one():
-    with pytest.raises(TypeError, match=r"got list with a Linear; for several modules write torch\.nn\.ModuleList"):
-        pc.sync_grads(RING.pipeline, [nn.Linear(1, 1)])  # type: ignore[arg-type]
-
-
-@on_ranks(2)
-def test_a_child_may_hold_its_parent(rank: int, n: int):
-    layer = nn.Linear(2, 1, bias=False)
-    net = nn.Sequential(nn.Sequential(layer))
-    net[0].insert(0, net)
-    pc.overlap(RING.pipeline, net).remove()
-    (layer(torch.ones(1, 2)) * 10.0**rank).backward()
-    pc.sync_grads(RING.pipeline, net)
-    assert layer.weight.grad.tolist() == [[5.5, 5.5]]
-
-
-@on_ranks()
-def test_what_a_first_call_finds_out(rank: int, n: int):
-    torch.manual_seed(0)
-    net = nn.Linear(4, 2)
-    ddp = nn.parallel.DistributedDataParallel(net)
-    ddp(batch(0, rank, 3, 4)).sum().backward()
-    for model in (ddp, nn.Sequential(ddp)):  # as it is, and as trainers wrap it
-        with pytest.raises(pc.PipelineError, match=r"(?s)DDP has averaged.*as_ddp_hook\(pipeline, ddp\)"):
-            pc.sync_grads(RING.pipeline, model)
-    with ddp.no_sync():
-        ddp(batch(0, rank, 3, 4)).sum().backward()
-    pc.sync_grads(RING.pipeline, ddp)
-    for sync in SYNCS:
-        with pytest.raises(pc.PipelineError, match=rf"(?s)was given no state.*state = {sync.__name__}\(pipeline"):
-            sync(RESIDUALS.pipeline, net)
-    with torch.no_grad():
-        net.weight += rank  # ranks drift apart: found at the first call only, for it takes time
-    pc.sync_grads(RING.pipeline, net)
-    seeds = nn.Linear(4, 2)
-    with torch.no_grad():
-        seeds.bias += rank
-    seeds(batch(0, rank, 3, 4)).sum().backward()
-    with pytest.raises(pc.TreeMismatchError, match=r"'bias' has other values on rank 1.*broadcast\(\).*before opt"):
-        pc.sync_grads(RING.pipeline, seeds)
-    with pytest.raises(pc.TreeMismatchError, match=r"(?s)state = pc.sync_params\(pipeline, module, None\).*'bias' has"):
-        pc.sync_params(pc.chain(pc.diloco(2), pc.ring_reduce()), seeds, None)
-    pc.sync_params(pc.broadcast(), seeds)
-    pc.sync_grads(RING.pipeline, seeds)
-
-
-@on_ranks()
-def test_parameters_are_what_they_were_after_an_error(rank: int, n: int):
-    net = diverged(rank)
-    before = copy.deepcopy(net.state_dict())
-    if rank == 0:
-        FUSE["left"] = 1
-    with pytest.raises(Boom if rank == 0 else pc.PeerLostError, match="the fuse blew"):
-        pc.sync_params(pc.chain(pc.stateless(fused), pc.broadcast()), net)
-    same(net.state_dict(), before, "after the error")
-    other = nn.Linear(3, 2 + (rank == 1))
-    kept = copy.deepcopy(other.state_dict())
-    with pytest.raises(pc.TreeMismatchError, match=r"'bias'.*\(2,\).*\(3,\)"):
-        pc.sync_params(pc.broadcast(), other)
-    same(other.state_dict(), kept, "after the mismatch")
-    pc.sync_params(pc.broadcast(), net)
-    replicas = everyone({name: p.detach() for name, p in net.named_parameters()})
-    for replica in replicas:
-        same(replica, replicas[0], "replicas")
-
-
-@on_ranks()
-def test_a_loop_that_starts_from_one_ranks_parameters(rank: int, n: int):
-    torch.manual_seed(rank)
-    model = Branches()
-    pc.sync_params(pc.chain(pc.bucketize(), pc.broadcast(n - 1)), model)
-    state: Any = None
-    for step in range(4):
-        model.zero_grad()
-        squares(batch(step, rank, 3, 4), [0, 1 + (rank + step) % 3])(model)
-        state = pc.sync_grads(CLIPPED.pipeline, model, state)
-        with torch.no_grad():
-            for p in model.parameters():
-                if p.grad is not None:
-                    p -= 0.1 * p.grad
-    replicas = everyone({name: p.detach() for name, p in model.named_parameters()})
-    torch.manual_seed(n - 1)
-    start = dict(Branches().named_parameters())
-    for replica in replicas:
-        same(replica, replicas[0], "replicas")
-        assert oracle.same_bits(replica["branches.4.weight"], start["branches.4.weight"].detach())
-        assert not torch.equal(replica["branches.0.weight"], start["branches.0.weight"])
-
-
-# Tests --------------------------------------------------------------------------------------------------------------
-
-
-LOCAL = pc.clip_by_value(1.0)  # sends nothing, and so needs no ranks
-
-
-@pytest.mark.parametrize("sync", SYNCS)
-@pytest.mark.parametrize("params", [torch.ones(2), nn.Parameter(torch.ones(2)), None, 3])
-def test_what_are_no_parameters_is_refused(sync: Callable[..., Any], params: Any):
-    with pytest.raises(TypeError, match=rf"module\.parameters\(\).*got {type(params).__name__}"):
-        sync(LOCAL, params)
-
-
-@pytest.mark.parametrize("sync", SYNCS)
-def test_options_are_checked(sync: Callable[..., Any]):
-    with pytest.raises(TypeError, match="unknown option 'grop'"):
-        sync(LOCAL, nn.Linear(1, 1), grop=None)
-    with pytest.raises(ValueError, match='missing: expected "error" or "zeros"'):
-        sync(LOCAL, nn.Linear(1, 1), missing="skip")
-
-
-@dataclass(frozen=True, repr=False)
-class descending(pc.Pipeline):
-    """Meant for gradients."""
-
-    works_on = "gradients"
-
-
-def test_pipelines_for_the_other_are_refused():
-    with pytest.raises(pc.PipelineError, match=r"averaging\(\).*works on parameters.*use sync_params"):
-        pc.sync_grads(pc.chain(LOCAL, averaging()), nn.Linear(1, 1))
-    with pytest.raises(pc.PipelineError, match=r"descending\(\).*works on gradients.*use sync_grads"):
-        pc.sync_params(pc.chain(LOCAL, descending()), nn.Linear(1, 1))
-
-
-@pytest.mark.parametrize("sync", SYNCS)
-def test_state_of_another_pipeline_is_refused(sync: Callable[..., Any]):
-    model = nn.Linear(1, 1)
-    with pytest.raises(pc.PipelineError, match=r"expected the keys \[\]"):
-        sync(LOCAL, model, {"step": 1})
-
-
-def test_local_pipelines_need_no_group():
-    model = nn.Linear(2, 1)
-    model(torch.tensor([[3.0, 0.5]])).sum().backward()
-    grad = model.weight.grad
-    assert pc.sync_grads(LOCAL, model) == {}
-    assert model.weight.grad is grad
-    assert grad.tolist() == [[1.0, 0.5]]
-    weight = model.weight
-    assert pc.sync_params(pc.scale(0.0), model) == {}
-    assert model.weight is weight
-    assert weight.tolist() == [[0.0, 0.0]]

@@ -1,0 +1,76 @@
+"""Cached simulations of the table of pipelines, shared by the tests of the laws."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any
+
+import pytest
+from torch import Tensor
+
+import ptcollect as pc
+from tests.support import codec_table, oracle
+from tests.support.tables import Row
+
+
+@dataclass(frozen=True, repr=False)
+class counting(pc.Transform):
+    """Keeps nothing but a step count."""
+
+    stateful = True
+
+    def init(self, inner, params):
+        return {"calls": 0, "inner": inner.begin(params)}
+
+    async def update(self, inner, tree, state, comm):
+        out, inner_state = await inner.apply(tree, state["inner"], comm)
+        return out, {"calls": state["calls"] + 1, "inner": inner_state}
+
+
+def none_of(complaints: list[str]) -> None:
+    assert not complaints, f"{len(complaints)} complaints, the first ones:\n" + "\n".join(complaints[:5])
+
+
+CODED = [
+    Row(pc.chain(pc.error_feedback(), pc.compress(codec), pc.all_gather_avg()), ()) for codec in codec_table.CODECS
+]
+
+
+MEANS = (pc.ring_reduce(), pc.all_to_all_avg(), pc.all_gather_avg(), pc.all_reduce())
+every_mean = pytest.mark.parametrize(
+    "mean", [*MEANS, *(pc.chain(pc.bucketize(16), reducer) for reducer in MEANS)], ids=repr
+)
+
+
+def reduced(pipeline: pc.Pipeline, inputs: list[Tensor], **options: Any) -> Tensor:
+    """The result of a consensus pipeline, the same on every rank."""
+    results = pc.simulate(pipeline, inputs, **options).trees
+    assert all(oracle.same_bits(each, results[0]) for each in results)
+    return results[0]
+
+
+RING = pc.chain(pc.bucketize(), pc.ring_reduce())
+every_reducer = pytest.mark.parametrize("pipeline", [*MEANS, pc.gather_avg(), pc.broadcast(), RING], ids=repr)
+
+
+EF = pc.error_feedback()
+KEEPS_STATE = (
+    *(pc.chain(EF, pc.bucketize(), pc.compress(codec), pc.ring_reduce()) for codec in codec_table.CODECS),
+    *(pc.chain(EF, pc.compress(codec), pc.all_to_all_avg()) for codec in codec_table.CODECS),
+    *(pc.chain(EF, pc.compress("int8"), reducer) for reducer in codec_table.REDUCERS),
+    pc.chain(EF, pc.low_rank(2), pc.bucketize(), pc.compress("int8"), pc.ring_reduce()),
+    pc.chain(pc.error_feedback(0.9, mix=0.5, keep=0.2, store="int8"), pc.compress("int4"), pc.all_to_all_avg()),
+    pc.chain(pc.low_rank(2), pc.all_gather_avg()),
+    pc.chain(counting(), pc.all_reduce()),
+    pc.chain(pc.clip_by_value(1.0), EF, pc.compress("int8"), pc.ring_reduce(), pc.clip_by_global_norm(1.0)),
+    pc.partition({"a": pc.chain(), "*": pc.chain(EF, pc.compress("sign"), pc.ring_reduce())}),
+    pc.piecewise(
+        {0: pc.chain(EF, pc.compress("int4"), pc.ring_reduce()), 2: pc.chain(EF, pc.low_rank(1), pc.ring_reduce())}
+    ),
+    pc.chain(pc.error_feedback(keep=0.9), pc.low_rank(2, update="orthonormal"), pc.all_to_all_avg()),
+    pc.chain(pc.momentum(), EF, pc.compress("sign"), pc.all_to_all_avg()),
+    pc.chain(EF, pc.compress("int8"), pc.gossip_avg("ring")),
+    pc.push_sum("exponential"),
+    pc.chain(pc.diloco(1), pc.ring_reduce()),
+    pc.chain(pc.streaming_diloco(3, fragments=3), EF, pc.compress("int8"), pc.ring_reduce()),  # c, b and then a
+)

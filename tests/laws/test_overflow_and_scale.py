@@ -1,0 +1,165 @@
+"""Laws 12 and 13: non-finite gradients and loss scaling."""
+
+from __future__ import annotations
+
+import itertools
+import math
+from typing import Any
+
+import optree
+import pytest
+import torch
+from torch import Tensor
+
+import ptcollect as pc
+from tests.laws.runs import (
+    EF,
+    KEEPS_STATE,
+    MEANS,
+    none_of,
+    reduced,
+)
+from tests.support import codec_table, oracle
+from tests.support.checks import all_of
+from tests.support.oracle import leaves
+from tests.support.tables import PIPELINES, STATEFUL, Row, make
+
+# 12. Non-finite is heard by all and remembered by none --------------------------------------------------------------
+
+BAD = (math.nan, math.inf, -math.inf)
+every_bad = pytest.mark.parametrize("bad", BAD)
+
+
+def spoilt(tree: Any, number: int, bad: float) -> Any:
+    """`tree` with one number of its leaf `number` replaced."""
+    found = [None if leaf is None else leaf.clone() for leaf in leaves(tree)]
+    found[number].view(-1)[-1] = bad
+    return optree.tree_unflatten(oracle.structure(tree), found)
+
+
+@pytest.mark.parametrize("row", [row for row in PIPELINES if "gossip" not in row.id], ids=lambda row: row.id)
+def test_law_12_non_finite_is_heard_by_all(row: Row):
+    for turn, (n, culprit, bad) in enumerate(zip((2, 3, 4), (0, 2, 1), BAD, strict=True)):
+        inputs = [make("mixed", rank) for rank in range(max(n, row.ranks))]
+        several = [i for i, leaf in enumerate(leaves(inputs[0])) if leaf is not None and leaf.numel() > 1]
+        floating = [i for i in several if leaves(inputs[0])[i].is_floating_point()]
+        for number in floating[turn % 2 :: 2]:
+            trees = [spoilt(tree, number, bad) if r == culprit else tree for r, tree in enumerate(inputs)]
+            # The oracle gives NaN to whoever a number is sent to, be it the mean of all or a copy of one.
+            nan = [spoilt(tree, number, math.nan) if r == culprit else tree for r, tree in enumerate(inputs)]
+            right, run = oracle.expected(row.steps, nan), row.simulate(trees)
+            for rank, result in enumerate(run.trees):
+                if right[rank][number].value.isnan().any():
+                    assert not torch.isfinite(leaves(result)[number]).all(), f"leaf {number}, {culprit} to {rank}"
+
+
+@pytest.mark.parametrize(("pipeline", "n"), list(zip(KEEPS_STATE, itertools.cycle((2, 5)))), ids=str)  # either in turn
+def test_law_12_no_state_remembers_it(pipeline: pc.Pipeline, n: int):
+    # pytorch#136009, fairscale#179: a scaler finds its scale by overflowing, and a NaN in a residual is there for good.
+    def trees(step: int) -> list[Any]:
+        numbers = [torch.Generator().manual_seed(10 * step + rank) for rank in range(n)]
+        shapes = {"a": (5,), "b": (7, 9), "c": (30,)}
+        return [{p: torch.randn(shape, generator=new) for p, shape in shapes.items()} for new in numbers]
+
+    start = trees(0)[0]
+    states = [pipeline.init(start)] * n
+    states = pc.simulate(pipeline, trees(1), states).states
+    for step, (culprit, path) in enumerate([(0, "c"), (n - 1, "b"), (n // 2, "a")], 2):
+        given = trees(step)
+        given[culprit][path].view(-1)[3] = (math.nan, math.inf, -math.inf)[step - 2]
+        run = pc.simulate(pipeline, given, states)
+        for rank, tree in enumerate(run.trees):
+            assert all(bool(leaf.isnan().all()) for leaf in tree.values()), f"{path} of rank {culprit} to {rank}"
+        kept = [{**state, "step": before["step"]} for state, before in zip(run.states, states, strict=True)]
+        assert codec_table.same_data(kept, states), f"{path} of rank {culprit}"
+        assert [state["step"] for state in run.states] == [step] * n
+        states = run.states
+
+
+def test_law_12_who_asks_whom():
+    # What all ranks get has it on all of them alike: a message only where ranks may not hear of it.
+    tree = {"w": torch.ones(8)}
+
+    def asked(pipeline: pc.Pipeline, plain: pc.Pipeline, **options: Any) -> int:
+        records = [pc.simulate(each, [tree] * 4, **options).agreement_bytes[0] for each in (pipeline, plain)]
+        return records[0] - records[1]
+
+    feedback, mesh = (EF, pc.compress("int8")), {"node": 2, "local": 2}
+    assert asked(pc.chain(*feedback, pc.ring_reduce()), pc.ring_reduce()) == 0
+    assert asked(pc.chain(*feedback, pc.gossip_avg("ring")), pc.gossip_avg("ring")) == 2 * 8
+    one = pc.ring_reduce(axis="node")
+    assert asked(pc.chain(*feedback, one), one, axes=mesh) == 8
+    assert (
+        asked(pc.chain(EF, pc.shard("local"), pc.compress("int8"), one), pc.chain(pc.shard("local"), one), axes=mesh)
+        == 0
+    )
+
+
+# 13. Scale does not matter ------------------------------------------------------------------------------------------
+
+
+def times(tree: Any, scale: float) -> Any:
+    """The tree of a loss times `scale`."""
+    return optree.tree_map(
+        lambda leaf: leaf and None if leaf is None else leaf * scale if has_fractions(leaf) else leaf,
+        tree,
+        none_is_leaf=True,
+        namespace="ptcollect",
+    )
+
+
+def has_fractions(leaf: Tensor) -> bool:
+    return leaf.is_floating_point() or leaf.is_complex()
+
+
+@pytest.mark.parametrize(
+    "row", [row for row in PIPELINES + STATEFUL if row.pipeline.works_on != "parameters"], ids=lambda row: row.id
+)
+def test_law_13_scale_does_not_matter(row: Row):
+    # Powers of two change no bits; but in fp16 small numbers have fewer of them, so that scaled ones travel better.
+    for tree in ("mixed", "complex"):
+        for n, scale in ((max(3, row.ranks), 2.0**16), (max(4, row.ranks), 2.0**-3)):
+            inputs = [make(tree, rank) for rank in range(n)]
+            axes = row.mesh and row.mesh(n)
+            run = pc.simulate(row.pipeline, [times(each, scale) for each in inputs], axes=axes, loss_scale=scale)
+            true = pc.simulate(row.pipeline, inputs, axes=axes)
+            back = [times(each, 1 / scale) for each in run.trees]
+            assert (run.bytes, run.messages, run.rounds) == (true.bytes, true.messages, true.rounds)
+            if "fp16" not in row.id:
+                assert all(map(oracle.same_bits, back, true.trees)), f"tree {tree!r} on {n} ranks"
+                continue
+            right = oracle.expected(row.steps, inputs)
+            none_of(
+                [
+                    f"{tree} on {n} ranks: leaf {i}: {wrong}"
+                    for i, (got, leaf) in enumerate(zip(leaves(back[0]), right[0], strict=True))
+                    if got is not None and leaf is not None and (wrong := oracle.complaint(got, leaf))
+                ]
+            )
+
+
+def test_law_13_small_gradients_travel_scaled():
+    # What loss scaling is for: 1e-8 is nothing in fp16, times 65536 it is a number like others.
+    tiny = torch.full((3,), 1e-8)
+    for codec, dtype in (
+        ("fp16", torch.float32),
+        (pc.codecs.topk(1.0, values="fp16"), torch.float32),
+        (None, torch.float16),
+    ):
+        wire = () if codec is None else (pc.compress(codec),)
+        for reducer in MEANS if codec != pc.codecs.topk(1.0, values="fp16") else MEANS[:3]:
+            got = reduced(pc.chain(*wire, reducer), [(tiny * 65536).to(dtype)] * 2, loss_scale=65536.0)
+            assert got.double().div(65536).tolist() == pytest.approx([1e-8] * 3, rel=2**-8)
+
+
+def test_law_13_ranks_with_other_scales_are_told():
+    scales = iter([65536.0, 65536.0, 32768.0])
+    with pytest.raises(
+        pc.TreeMismatchError, match=all_of("loss scales", "rank 0 has 65536", "rank 2 has 32768", "GradScaler")
+    ):
+        pc.simulate(pc.ring_reduce(), [torch.ones(2)] * 3, loss_scale=scales.__next__)
+    for scale in (0.0, -1.0, math.inf, math.nan, "65536", True):
+        with pytest.raises(ValueError, match=all_of("loss_scale", "scaler.get_scale()", repr(scale))):
+            pc.simulate(pc.ring_reduce(), [torch.ones(2)] * 2, loss_scale=scale)
+    with pytest.raises(ValueError, match=all_of("loss_scale", "local_sgd", "parameters")):
+        pc.simulate(pc.chain(pc.local_sgd(2), pc.ring_reduce()), [torch.ones(2)] * 2, loss_scale=2.0)

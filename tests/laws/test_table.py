@@ -1,0 +1,48 @@
+"""Every public stage and codec has a row in the tables that the laws are tested over."""
+
+from __future__ import annotations
+
+import re
+import sys
+import types
+from typing import Any
+
+import ptcollect as pc
+from tests.support import codec_table
+from tests.support.tables import PIPELINES, STATEFUL
+
+
+def stages(module: types.ModuleType, kinds: tuple[type, ...]) -> list[str]:
+    """Public names of `module` that make one of `kinds` (or are one)."""
+    found = []
+    for name in module.__all__:
+        value = getattr(module, name)
+        if isinstance(value, type):
+            made: tuple[Any, ...] = (value,) if value not in kinds else ()
+        elif isinstance(value, type(pc.ring_reduce)):
+            made = (pc.Pipeline,)
+        elif isinstance(value, types.FunctionType):
+            kind_names = re.split(r"\s*\|\s*", value.__annotations__.get("return", ""))
+            made = tuple(vars(sys.modules[value.__module__]).get(kind) for kind in kind_names)
+        else:
+            continue
+        if any(isinstance(kind, type) and issubclass(kind, kinds) for kind in made):
+            found.append(name)
+    return found
+
+
+def test_every_public_stage_is_in_the_table():
+    table = "\n".join(row.id for row in PIPELINES + STATEFUL)
+    names = stages(pc, (pc.Pipeline, pc.Transform))
+    assert {"ring_reduce", "broadcast", "bucketize", "compress", "chain", "stateless", "scale"} <= set(names)
+    missing = [name for name in names if not re.search(rf"\b{name}\(", table)]
+    assert not missing, f"add rows with {missing} to tables.PIPELINES or tables.STATEFUL"
+
+
+def test_every_public_codec_is_in_the_table():
+    table = "\n".join(row.id for row in PIPELINES)
+    names = [name for name in stages(pc.codecs, (pc.Codec,)) if name not in ("by_name", "BlockCodec")]
+    assert {"bf16", "fp16"} <= set(names)
+    table += repr(codec_table.CODECS)  # codecs that lose much have a table, and laws, of their own
+    missing = [name for name in names if not re.search(rf'\b{name}\(|"{name}"', table)]
+    assert not missing, f"add rows with {missing} to tables.PIPELINES or codec_table.CODECS"
