@@ -22,8 +22,6 @@ def lines_of(function: Callable[..., Any]) -> str:
     lines, first = inspect.getsourcelines(function)
     numbers = "|".join(str(first + i) for i in range(len(lines)))
     return rf"{re.escape(inspect.getsourcefile(function))}:({numbers})\b"
-        re.escape(inspect.getsourcefile(function)) + ":(" + "|".join(str(first + i) for i in range(len(lines))) + r")\b"
-    )
 
 
 @dataclass(frozen=True, repr=False)
