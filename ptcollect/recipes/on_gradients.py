@@ -2,10 +2,23 @@
 
 from __future__ import annotations
 
-import ptcollect as pc  # what a user has, and nothing else
+from ptcollect.codecs import int4, int8, rotated, topk
+from ptcollect.reducers.all_to_all import all_to_all_avg
+from ptcollect.reducers.ring import ring_reduce
+from ptcollect.reducers.senders_avg import senders_avg
+from ptcollect.stages.chain import chain
+from ptcollect.stages.piecewise import piecewise
+from ptcollect.stages.pipeline import Pipeline
+from ptcollect.transforms.bucketize import bucketize
+from ptcollect.transforms.compress import compress
+from ptcollect.transforms.error_feedback import error_feedback
+from ptcollect.transforms.low_rank import low_rank
+from ptcollect.transforms.momentum import momentum
+from ptcollect.transforms.shard import shard
+from ptcollect.transforms.tiles import tiles
 
 
-def power_sgd(rank: int = 4) -> pc.Pipeline:
+def power_sgd(rank: int = 4) -> Pipeline:
     """PowerSGD: matrices travel as two thin ones, and what those miss is added to the next gradient.
 
     A matrix of 1024 x 1024 takes 128 times fewer bytes with rank 4. Leaves of one dimension travel whole.
@@ -23,10 +36,10 @@ def power_sgd(rank: int = 4) -> pc.Pipeline:
     >>> pc.recipes.power_sgd(2)
     chain(error_feedback(), low_rank(2), bucketize(), ring_reduce())
     """
-    return pc.chain(pc.error_feedback(), pc.low_rank(rank), pc.bucketize(), pc.ring_reduce())
+    return chain(error_feedback(), low_rank(rank), bucketize(), ring_reduce())
 
 
-def loco() -> pc.Pipeline:
+def loco() -> Pipeline:
     """LoCo: gradients in 4 bits a number, with a running mean of what rounding dropped, which waits in 8 bits.
 
     In place of a mean over about 20 steps, ``error_feedback()`` keeps all and loses nothing.
@@ -41,10 +54,10 @@ def loco() -> pc.Pipeline:
     chain(error_feedback(mix=0.05, store="int8"), bucketize(), compress("int4"),
           all_to_all_avg())
     """
-    return pc.chain(pc.error_feedback(mix=0.05, store="int8"), pc.bucketize(), pc.compress("int4"), pc.all_to_all_avg())
+    return chain(error_feedback(mix=0.05, store="int8"), bucketize(), compress("int4"), all_to_all_avg())
 
 
-def demo(decay: float = 0.999) -> pc.Pipeline:
+def demo(decay: float = 0.999) -> Pipeline:
     """DeMo: of every 64 x 64 numbers of the momentum, as cosine waves, the 32 strongest travel and leave it.
 
     The paper sends their values; here their signs and one size go, half the bytes.
@@ -63,15 +76,15 @@ def demo(decay: float = 0.999) -> pc.Pipeline:
     chain(error_feedback(0.999), tiles(basis="dct"),
           compress(topk(0.0078125, chunk=4096, values="sign")), senders_avg())
     """
-    return pc.chain(
-        pc.error_feedback(decay),
-        pc.tiles(64, basis="dct"),
-        pc.compress(pc.codecs.topk(1 / 128, chunk=4096, values="sign")),
-        pc.senders_avg(),
+    return chain(
+        error_feedback(decay),
+        tiles(64, basis="dct"),
+        compress(topk(1 / 128, chunk=4096, values="sign")),
+        senders_avg(),
     )
 
 
-def dion(rank: int = 32, *, keep: float = 0.95) -> pc.Pipeline:
+def dion(rank: int = 32, *, keep: float = 0.95) -> Pipeline:
     """Dion: Muon's step of one size in every direction, from two thin matrices in place of the whole momentum.
 
     Args:
@@ -90,12 +103,10 @@ def dion(rank: int = 32, *, keep: float = 0.95) -> pc.Pipeline:
     chain(error_feedback(keep=0.95), low_rank(32, update="orthonormal"), bucketize(),
           ring_reduce())
     """
-    return pc.chain(
-        pc.error_feedback(keep=keep), pc.low_rank(rank, update="orthonormal"), pc.bucketize(), pc.ring_reduce()
-    )
+    return chain(error_feedback(keep=keep), low_rank(rank, update="orthonormal"), bucketize(), ring_reduce())
 
 
-def one_bit_adam(warm_up: int = 1000) -> pc.Pipeline:
+def one_bit_adam(warm_up: int = 1000) -> Pipeline:
     """1-bit Adam: after a dense beginning the momentum travels as signs, with error feedback.
 
     Args:
@@ -116,11 +127,11 @@ def one_bit_adam(warm_up: int = 1000) -> pc.Pipeline:
                100: chain(momentum(), error_feedback(), bucketize(), compress("sign"),
                           all_to_all_avg())})
     """
-    signs = pc.chain(pc.momentum(0.9), pc.error_feedback(), pc.bucketize(), pc.compress("sign"), pc.all_to_all_avg())
-    return pc.piecewise({0: pc.chain(pc.bucketize(), pc.ring_reduce()), warm_up: signs})
+    signs = chain(momentum(0.9), error_feedback(), bucketize(), compress("sign"), all_to_all_avg())
+    return piecewise({0: chain(bucketize(), ring_reduce()), warm_up: signs})
 
 
-def sdp4bit(local: str = "local", *, node: str = "node") -> pc.Pipeline:
+def sdp4bit(local: str = "local", *, node: str = "node") -> Pipeline:
     """SDP4Bit: 8 bits a number between the ranks of a node and 4 between nodes, rotated before they are rounded.
 
     This is the paper's half for gradients. The other one, weights as differences of 4 bits, belongs to the all-gather
@@ -141,16 +152,16 @@ def sdp4bit(local: str = "local", *, node: str = "node") -> pc.Pipeline:
     chain(bucketize(), compress(rotated(int8(128), block=32)), shard("local"),
           compress(rotated(int4(128), block=32)), all_to_all_avg(axis="node"))
     """
-    return pc.chain(
-        pc.bucketize(),
-        pc.compress(pc.codecs.rotated(pc.codecs.int8(128), block=32)),
-        pc.shard(local),
-        pc.compress(pc.codecs.rotated(pc.codecs.int4(128), block=32)),
-        pc.all_to_all_avg(axis=node),
+    return chain(
+        bucketize(),
+        compress(rotated(int8(128), block=32)),
+        shard(local),
+        compress(rotated(int4(128), block=32)),
+        all_to_all_avg(axis=node),
     )
 
 
-def qgz(local: str = "local", *, node: str = "node") -> pc.Pipeline:
+def qgz(local: str = "local", *, node: str = "node") -> Pipeline:
     """ZeRO++'s qgZ: gradients in 4 bits a number, first summed within each node and then between nodes.
 
     The paper ends with each rank's part of the mean, for an optimiser that is cut up as well; here every rank gets all
@@ -171,6 +182,4 @@ def qgz(local: str = "local", *, node: str = "node") -> pc.Pipeline:
     chain(bucketize(), compress("int4"), shard("local"), compress("int4"),
           all_to_all_avg(axis="node"))
     """
-    return pc.chain(
-        pc.bucketize(), pc.compress("int4"), pc.shard(local), pc.compress("int4"), pc.all_to_all_avg(axis=node)
-    )
+    return chain(bucketize(), compress("int4"), shard(local), compress("int4"), all_to_all_avg(axis=node))

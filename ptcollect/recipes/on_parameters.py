@@ -2,10 +2,23 @@
 
 from __future__ import annotations
 
-import ptcollect as pc  # what a user has, and nothing else
+from ptcollect.codecs import topk
+from ptcollect.parameters.diloco import diloco as diloco_stage
+from ptcollect.parameters.local_sgd import local_sgd as local_sgd_stage
+from ptcollect.parameters.outer import nesterov, sgd
+from ptcollect.parameters.streaming_diloco import streaming_diloco as streaming_diloco_stage
+from ptcollect.reducers.all_gather import all_gather_avg
+from ptcollect.reducers.all_to_all import all_to_all_avg
+from ptcollect.reducers.gossip import gossip_avg
+from ptcollect.reducers.ring import ring_reduce
+from ptcollect.stages.chain import chain
+from ptcollect.stages.pipeline import Pipeline
+from ptcollect.transforms.bucketize import bucketize
+from ptcollect.transforms.compress import compress
+from ptcollect.transforms.error_feedback import error_feedback
 
 
-def local_sgd(every: int = 8) -> pc.Pipeline:
+def local_sgd(every: int = 8) -> Pipeline:
     """Local SGD: ranks train by themselves and average their parameters every few steps.
 
     Args:
@@ -20,10 +33,10 @@ def local_sgd(every: int = 8) -> pc.Pipeline:
     >>> pc.recipes.local_sgd()
     chain(local_sgd(8), bucketize(), ring_reduce())
     """
-    return pc.chain(pc.local_sgd(every), pc.bucketize(), pc.ring_reduce())
+    return chain(local_sgd_stage(every), bucketize(), ring_reduce())
 
 
-def diloco(every: int = 500, *, lr: float = 0.7, momentum: float = 0.5) -> pc.Pipeline:
+def diloco(every: int = 500, *, lr: float = 0.7, momentum: float = 0.5) -> Pipeline:
     """DiLoCo: the mean of what ranks moved by in many steps of their own is a gradient for an outer optimiser.
 
     It travels as int8, as for INTELLECT-1, where the paper sends float32. The paper's momentum of 0.9 goes with a model
@@ -44,11 +57,11 @@ def diloco(every: int = 500, *, lr: float = 0.7, momentum: float = 0.5) -> pc.Pi
     chain(diloco(100, outer=nesterov(momentum=0.5)), bucketize(), compress("int8"),
           ring_reduce())
     """
-    outer = pc.nesterov(lr, momentum=momentum)
-    return pc.chain(pc.diloco(every, outer=outer), pc.bucketize(), pc.compress("int8"), pc.ring_reduce())
+    outer = nesterov(lr, momentum=momentum)
+    return chain(diloco_stage(every, outer=outer), bucketize(), compress("int8"), ring_reduce())
 
 
-def streaming_diloco(every: int = 100, *, fragments: int = 4, delay: int = 5) -> pc.Pipeline:
+def streaming_diloco(every: int = 100, *, fragments: int = 4, delay: int = 5) -> Pipeline:
     """Streaming DiLoCo: DiLoCo in 4 bits a number, one part of the model after the other, while training goes on.
 
     The paper's 4 bits are ``fp4("e3m0")``; ``"e2m1"``, the format of hardware, loses a third of what that does.
@@ -70,16 +83,16 @@ def streaming_diloco(every: int = 100, *, fragments: int = 4, delay: int = 5) ->
                            outer=nesterov(momentum=0.5)),
           bucketize(), compress("fp4"), all_to_all_avg())
     """
-    outer = pc.nesterov(0.7, momentum=0.5)  # as for `diloco`
-    return pc.chain(
-        pc.streaming_diloco(every, fragments=fragments, delay=delay, alpha=0.5, outer=outer),
-        pc.bucketize(),
-        pc.compress("fp4"),
-        pc.all_to_all_avg(),
+    outer = nesterov(0.7, momentum=0.5)  # as for `diloco`
+    return chain(
+        streaming_diloco_stage(every, fragments=fragments, delay=delay, alpha=0.5, outer=outer),
+        bucketize(),
+        compress("fp4"),
+        all_to_all_avg(),
     )
 
 
-def muloco(every: int = 30) -> pc.Pipeline:
+def muloco(every: int = 30) -> Pipeline:
     """MuLoCo: DiLoCo with Muon inside, whose steps bear 2 bits a number with error feedback.
 
     Args:
@@ -95,13 +108,11 @@ def muloco(every: int = 30) -> pc.Pipeline:
     chain(diloco(30, outer=nesterov(momentum=0.5)), error_feedback(), bucketize(),
           compress("int2"), all_to_all_avg())
     """
-    outer = pc.nesterov(0.7, momentum=0.5)  # as for `diloco`
-    return pc.chain(
-        pc.diloco(every, outer=outer), pc.error_feedback(), pc.bucketize(), pc.compress("int2"), pc.all_to_all_avg()
-    )
+    outer = nesterov(0.7, momentum=0.5)  # as for `diloco`
+    return chain(diloco_stage(every, outer=outer), error_feedback(), bucketize(), compress("int2"), all_to_all_avg())
 
 
-def sparse_loco(every: int = 30, *, lr: float = 1.0, decay: float = 1.0) -> pc.Pipeline:
+def sparse_loco(every: int = 30, *, lr: float = 1.0, decay: float = 1.0) -> Pipeline:
     """SparseLoCo: of what a rank moved by it sends the largest 64th, in 2 bits each, and the rest in later rounds.
 
     A packet has 200 times fewer bytes than the parameters in float32. Each rank sends it to all others.
@@ -124,16 +135,16 @@ def sparse_loco(every: int = 30, *, lr: float = 1.0, decay: float = 1.0) -> pc.P
     chain(diloco(30, outer=sgd()), error_feedback(), bucketize(),
           compress(topk(0.015625, chunk=4096, values="int2")), all_gather_avg())
     """
-    return pc.chain(
-        pc.diloco(every, outer=pc.sgd(lr)),
-        pc.error_feedback(decay),
-        pc.bucketize(),
-        pc.compress(pc.codecs.topk(1 / 64, chunk=4096, values="int2")),
-        pc.all_gather_avg(),
+    return chain(
+        diloco_stage(every, outer=sgd(lr)),
+        error_feedback(decay),
+        bucketize(),
+        compress(topk(1 / 64, chunk=4096, values="int2")),
+        all_gather_avg(),
     )
 
 
-def noloco(every: int = 50) -> pc.Pipeline:
+def noloco(every: int = 50) -> Pipeline:
     """NoLoCo: DiLoCo without a common mean: in each round a rank meets one other, and both are pulled together.
 
     Args:
@@ -150,11 +161,11 @@ def noloco(every: int = 50) -> pc.Pipeline:
     chain(diloco(50, outer=sgd(0.7, momentum=0.5)), bucketize(),
           gossip_avg("random_matching"))
     """
-    outer = pc.sgd(0.7, momentum=0.5)
-    return pc.chain(pc.diloco(every, outer=outer), pc.bucketize(), pc.gossip_avg("random_matching"))
+    outer = sgd(0.7, momentum=0.5)
+    return chain(diloco_stage(every, outer=outer), bucketize(), gossip_avg("random_matching"))
 
 
-def choco(topology: str = "ring", *, step_size: float = 0.2) -> pc.Pipeline:
+def choco(topology: str = "ring", *, step_size: float = 0.2) -> Pipeline:
     """CHOCO-SGD: after every step ranks move towards their neighbours, and send what has changed since they last did.
 
     Args:
@@ -172,10 +183,10 @@ def choco(topology: str = "ring", *, step_size: float = 0.2) -> pc.Pipeline:
     chain(local_sgd(1), error_feedback(), bucketize(), compress(topk(0.1)),
           gossip_avg("ring", step_size=0.2))
     """
-    return pc.chain(
-        pc.local_sgd(1),
-        pc.error_feedback(),
-        pc.bucketize(),
-        pc.compress(pc.codecs.topk(0.1)),
-        pc.gossip_avg(topology, step_size=step_size),
+    return chain(
+        local_sgd_stage(1),
+        error_feedback(),
+        bucketize(),
+        compress(topk(0.1)),
+        gossip_avg(topology, step_size=step_size),
     )
