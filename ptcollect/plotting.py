@@ -16,3 +16,8 @@ def figure(width: float, height: float) -> Any:
     except ImportError:
         raise ImportError("pictures need matplotlib: pip install 'ptcollect[plot]'") from None
     return Figure(figsize=(width, height), dpi=150, layout="constrained")
+
+
+def escape_label(text: str) -> str:
+    """Return `text` so that matplotlib draws it literally and not as mathematics."""
+    return text.replace("$", r"\$")

@@ -29,8 +29,9 @@ from benchmarks.harness.distant import LINKS, Distant, network
 from benchmarks.sync.plan_accuracy import measure_codecs, measure_link
 from ptcollect.commands.arguments import read_pipeline
 from ptcollect.commands.candidates import Row, compare, one_rank_alone, soonest
-from ptcollect.planning.shapes import count, of_size
+from ptcollect.planning.shapes import of_size
 from ptcollect.plotting import figure
+from ptcollect.sizes import parse_count
 
 RESULTS = RESULTS_DIR / "who_wins.json"
 CONTENDERS = {
@@ -84,7 +85,7 @@ def planned(model: str, ranks: int, link: str, found: Mapping[str, Any] | None =
     """What `plan` says of all contenders: on the link as described, or as `on_rank` has found it."""
     chosen = [(name, read_pipeline(name)) for name in CONTENDERS if name != "one rank alone"]
     between, speed = (pc.Link(**found["link"]), found["codec_speed"]) if found else (described(link, ranks), None)
-    rows = compare(chosen, count(model), world=ranks, link=between, codec_speed=speed, warn=False)
+    rows = compare(chosen, parse_count(model, "model"), world=ranks, link=between, codec_speed=speed, warn=False)
     return [*rows, one_rank_alone(ranks)]
 
 

@@ -26,7 +26,7 @@ MARK = "[bold red]FAILED[/bold red]"
 
 def show(measured: Row) -> None:
     """Print what was measured, one table a subject."""
-    console = Console(width=None if sys.stdout.isatty() else 120, highlight=False)
+    console = Console(width=None if sys.stdout.isatty() else 120, highlight=False, emoji=False)
     hosts = len(set(measured["hosts"]))
     console.print(
         f"{measured['world_size']} ranks on {hosts} host{'s' if hosts > 1 else ''} of {measured['cores']} cores, "
@@ -49,7 +49,7 @@ def show(measured: Row) -> None:
 
 
 def _table(title: str, *headings: str) -> Table:
-    table = Table(title=title, title_justify="left", box=None, pad_edge=False)
+    table = Table(title=escape(title), title_justify="left", box=None, pad_edge=False)
     for index, heading in enumerate(headings):
         table.add_column(heading, justify="left" if index == 0 else "right")
     return table
@@ -77,7 +77,7 @@ def _codecs(rows: Sequence[Row]) -> Table:
     table.add_row("copy", "100 %", *_speed(copy))
     for encode, decode in zip(others[::2], others[1::2], strict=True):
         wire = f"{encode['wire_bytes'] / encode['bytes']:.1%}"
-        table.add_row(encode["codec"], wire, *_speed(encode), *_speed(decode))
+        table.add_row(escape(encode["codec"]), wire, *_speed(encode), *_speed(decode))
     return table
 
 

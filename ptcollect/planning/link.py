@@ -4,64 +4,49 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Mapping, Sequence
+import re
+import warnings
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from ptcollect.sizes import quantity
+from ptcollect.planning.json_files import find_similar, read_json
+from ptcollect.sizes import parse_rate, parse_seconds
 from ptcollect.value import whole_number
 
 Table = tuple[tuple[float, ...], ...]
 """One number per pair of ranks: ``table[source][destination]``."""
 
 
-_BITS = {
-    prefix + unit: size / 8
-    for prefix, size in {"": 1, "k": 1e3, "m": 1e6, "g": 1e9, "t": 1e12}.items()
-    for unit in ("bit", "bit/s", "bps")
-}
-_TIMES = {"s": 1.0, "ms": 1e-3, "us": 1e-6, "µs": 1e-6, "ns": 1e-9}
+_LINK_KEYS = ("bandwidth", "latency", "message_overhead")
+_TWO_LEVEL_KEYS = ("inside", "between", "ranks_per_node", "shared_uplink")
 
 
-def _quantity(name: str, value: Any, units: Mapping[str, float]) -> float | Table:
-    """`value` as a float in bytes per second or seconds, or a matrix of such."""
-    if isinstance(value, Sequence) and not isinstance(value, str):
-        rows = tuple(
-            tuple(_number(name, each, units, diagonal=i == j) for j, each in enumerate(row))
-            for i, row in enumerate(value)
-        )
-        if any(len(row) != len(rows) for row in rows):
-            raise ValueError(f"Link({name}): expected a square matrix, got rows of {[len(row) for row in rows]}")
-        return rows
-    return _number(name, value, units)
-
-
-def _number(name: str, value: Any, units: Mapping[str, float], *, diagonal: bool = False) -> float:
-    if diagonal and value is None:
-        return math.nan
-    if isinstance(value, str):
-        number = None if value.rstrip().endswith("Bps") else quantity(value, units)  # bytes, not bits
-    else:
-        number = float(value) if isinstance(value, (int, float)) and not isinstance(value, bool) else None
-    if number is not None and (diagonal or number > 0 or (number == 0 and units is _TIMES)):
-        return number
-    wanted = (
-        'bytes per second above 0, or text such as "1gbit"' if units is _BITS else 'seconds, or text such as "20ms"'
+def _parse_field(name: str, value: Any, parse: Callable[[object, str], float]) -> float | Table:
+    """Return `value` in bytes per second or seconds, or as a matrix of these."""
+    if not _is_row(value):
+        return parse(value, f"Link({name})")
+    if not all(map(_is_row, value)):
+        raise ValueError(f"Link({name}): expected one value or a square matrix, got {str(value)[:200]}")
+    if any(len(row) != len(value) for row in value):
+        raise ValueError(f"Link({name}): expected a square matrix, got rows of {[len(row) for row in value]}")
+    return tuple(
+        tuple(_parse_entry(name, entry, i, j, parse) for j, entry in enumerate(row)) for i, row in enumerate(value)
     )
-    raise ValueError(f"Link({name}): expected {wanted}, got {value!r}")
 
 
-def seconds_of(text: str) -> float:
-    """A time such as ``"50ms"``.
+def _is_row(value: Any) -> bool:
+    return isinstance(value, Sequence) and not isinstance(value, str)
 
-    Raises:
-        ValueError: it is none.
 
-    >>> seconds_of("50ms")
-    0.05
-    """
-    return _number("latency", text, _TIMES)
+def _parse_entry(name: str, entry: Any, row: int, column: int, parse: Callable[[object, str], float]) -> float:
+    try:
+        return parse(entry, f"Link({name})[{row}][{column}]")
+    except ValueError:
+        if row != column:
+            raise
+        return float(entry) if isinstance(entry, (int, float)) else math.nan  # no message uses the diagonal
 
 
 class Route(NamedTuple):
@@ -92,10 +77,10 @@ class Link:
     `save` and `load` keep it as JSON: ``{"bandwidth": bytes per second, "latency": seconds, "message_overhead":
     seconds}``, where each may be a matrix, a list of rows indexed ``[source][destination]``; and for `two_level`
     ``{"inside": {...}, "between": {...}, "ranks_per_node": int, "shared_uplink": bool}``, with a link as above in
-    either place. Other keys are left alone.
+    either place. A misspelled key raises, any other unknown key that holds a number warns, and notes are ignored.
 
     Args:
-        bandwidth: bytes per second, or text in bits per second such as ``"1gbit"`` or ``"200mbit"``; or a matrix of
+        bandwidth: bytes per second, or text such as ``"1gbit"``, ``"940 Mbits/sec"``, ``"117 MB/s"``; or a matrix of
             either, ``bandwidth[source][destination]``, whose diagonal is not looked at.
         latency: seconds, or text such as ``"20ms"``; or a matrix. What the backend does before the bytes of a message
             may leave, when both sides are ready, belongs to it: gloo asks first, so there it is the time there and
@@ -118,9 +103,11 @@ class Link:
     message_overhead: Any = 0.0
 
     def __post_init__(self) -> None:
-        object.__setattr__(self, "bandwidth", _quantity("bandwidth", self.bandwidth, _BITS))
-        object.__setattr__(self, "latency", _quantity("latency", self.latency, _TIMES))
-        object.__setattr__(self, "message_overhead", _quantity("message_overhead", self.message_overhead, _TIMES))
+        object.__setattr__(self, "bandwidth", _parse_field("bandwidth", self.bandwidth, parse_rate))
+        object.__setattr__(self, "latency", _parse_field("latency", self.latency, parse_seconds))
+        object.__setattr__(
+            self, "message_overhead", _parse_field("message_overhead", self.message_overhead, parse_seconds)
+        )
         sizes = {len(each) for each in self._quantities() if isinstance(each, tuple)}
         if len(sizes) > 1:
             raise ValueError(f"Link: expected matrices for one number of ranks, got some for {sorted(sizes)}")
@@ -163,7 +150,7 @@ class Link:
         Raises:
             ValueError: the file has another format; the message says what is expected.
         """
-        return _from_json(json.loads(Path(path).read_text()), str(path))
+        return read_json(path, lambda content: _from_json(content, str(path)))
 
     def _json(self) -> dict[str, Any]:
         return {"bandwidth": self.bandwidth, "latency": self.latency, "message_overhead": self.message_overhead}
@@ -254,17 +241,27 @@ def two_level(inside: Link, between: Link, ranks_per_node: int, *, shared_uplink
     return TwoLevel(inside=inside, between=between, ranks_per_node=ranks_per_node, shared_uplink=shared_uplink)
 
 
-def _from_json(found: Any, where: str) -> Link:
-    if isinstance(found, dict) and "inside" in found:
-        known = {"inside", "between", "ranks_per_node"}
-        if known <= found.keys():
-            inside, between = _from_json(found["inside"], where), _from_json(found["between"], where)
-            return two_level(
-                inside, between, found["ranks_per_node"], shared_uplink=bool(found.get("shared_uplink", True))
-            )
-    elif isinstance(found, dict) and "bandwidth" in found:
-        return Link(found["bandwidth"], found.get("latency", 0.0), found.get("message_overhead", 0.0))
-    raise ValueError(
-        f'{where}: expected {{"bandwidth": bytes per second, "latency": seconds, "message_overhead": seconds}}, or '
-        f'{{"inside": ..., "between": ..., "ranks_per_node": ...}}, got {str(found)[:200]}'
-    )
+def _from_json(content: Any, file: str) -> Link:
+    entries = content if isinstance(content, dict) else {}
+    keys = _TWO_LEVEL_KEYS if entries.keys() & {"inside", "between"} else _LINK_KEYS
+    unknown = [key for key in entries if key not in keys]
+    for key in unknown:
+        if meant := find_similar(key, [name for name in keys if name not in entries]):
+            raise ValueError(f"unknown key {key!r}; did you mean {meant!r}?")
+    if keys is _LINK_KEYS and "bandwidth" in entries:
+        link = Link(**{key: entries[key] for key in keys if key in entries})
+    elif entries.keys() >= {"inside", "between", "ranks_per_node"}:
+        shared = entries.get("shared_uplink", True)
+        if shared not in (True, False):
+            raise ValueError(f"shared_uplink: expected true or false without quotes, got {shared!r}")
+        inside, between = _from_json(entries["inside"], file), _from_json(entries["between"], file)
+        link = two_level(inside, between, entries["ranks_per_node"], shared_uplink=bool(shared))
+    else:
+        raise ValueError(
+            'expected {"bandwidth": bytes per second, "latency": seconds, "message_overhead": seconds}, or '
+            f'{{"inside": ..., "between": ..., "ranks_per_node": ...}}, got {str(content)[:200]}'
+        )
+    unused = [key for key in unknown if re.match(r"\W*(\d|None|True|False)", str(entries[key]))]
+    if unused and "ptcollect" not in entries:  # `bench --json` writes its other results beside the link
+        warnings.warn(f"{file}: the keys {unused} have no effect; a link has {list(keys)}", stacklevel=5)
+    return link

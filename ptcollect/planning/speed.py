@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import functools
-import json
+import warnings
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
 import torch
 
-from ptcollect.codecs import by_name
+from ptcollect.codecs import Codec, by_name
+from ptcollect.parsing import parse
+from ptcollect.planning.json_files import find_similar, read_json
 
 CodecSpeed = Mapping[str, "tuple[float, float] | float"]
 """Codec -> numbers per second that it encodes, and decodes (or adds)."""
@@ -26,7 +28,7 @@ class Speeds:
     """
 
     def __init__(self, speed: CodecSpeed | str | Path | None) -> None:
-        self.table = _read(speed) if isinstance(speed, (str, Path)) else _checked(speed or {})
+        self.table = read_json(speed, _from_json) if isinstance(speed, (str, Path)) else _checked(speed or {})
         self._rate = functools.cache(self._seconds_per_number)
 
     def seconds(self, what: str, numbers: int) -> float:
@@ -50,26 +52,42 @@ def _checked(speed: Mapping[str, Any]) -> dict[str, tuple[float, float]]:
             raise ValueError(
                 f"codec_speed[{name!r}]: expected (numbers encoded per second, numbers decoded), got {rates!r}"
             )
-        if "(" not in name and name not in ("copy", "multiply", "orthonormal") and not _is_dtype(name):
-            by_name(name)  # raises, with the names that exist
-        table[name] = (float(pair[0]), float(pair[1]))
+        table[_normalize_name(name)] = (float(pair[0]), float(pair[1]))
     return table
+
+
+def _normalize_name(name: str) -> str:
+    """Return `name` as the codec prints itself, since speeds are looked up by that text."""
+    factory, called, _ = name.partition("(")
+    if not called:
+        if name not in ("copy", "multiply", "orthonormal") and not _is_dtype(name):
+            by_name(name)  # raises, with the names that exist
+        return name
+    try:
+        return repr(parse(name))
+    except ValueError as error:
+        if find_similar(factory, Codec.known):
+            warnings.warn(f"codec_speed[{name!r}] applies only to a custom codec that prints so: {error}", stacklevel=2)
+        return name
 
 
 def _is_dtype(name: str) -> bool:
     return isinstance(getattr(torch, name, None), torch.dtype)
 
 
-def _read(path: str | Path) -> dict[str, tuple[float, float]]:
+def _from_json(found: Any) -> dict[str, tuple[float, float]]:
     """A mapping as JSON, or what ``bench --json`` has written."""
-    found: Any = json.loads(Path(path).read_text())
     if not isinstance(found, dict):
         kind = type(found).__name__
-        raise TypeError(f"{path}: expected a mapping from codec to numbers per second, got a {kind}")
+        raise TypeError(f"expected a mapping from codec to numbers per second, got a {kind}")
     if "codecs" not in found:
         return _checked(found)
     # Gigabytes of float32 a second; none where a codec failed.
-    rates = {(row["codec"], row["operation"]): (row["gigabytes_per_second"] or 0) * 1e9 / 4 for row in found["codecs"]}
-    pairs = {name: (rate, rates[name, "decode"]) for (name, kind), rate in rates.items() if kind == "encode" and rate}
+    try:
+        rows = found["codecs"]
+        rates = {(row["codec"], row["operation"]): (row["gigabytes_per_second"] or 0) * 1e9 / 4 for row in rows}
+        pairs = {name: (rate, rates[name, "decode"]) for (name, op), rate in rates.items() if op == "encode" and rate}
+    except (KeyError, TypeError) as error:
+        raise ValueError(f'"codecs": expected the rows that bench --json writes ({error!r})') from None
     copied = rates.get(("none", "copy"))
     return pairs | ({"copy": (copied, copied)} if copied else {})

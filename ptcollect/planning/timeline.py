@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from ptcollect.plotting import figure
+from ptcollect.plotting import escape_label, figure
 
 
 class Message(NamedTuple):
@@ -96,14 +96,14 @@ class Timeline:
             arrow = {"arrowstyle": "-|>", "color": f"C{stages.index(message.stage) % 10}", "lw": 0.9, "alpha": 0.8}
             axes.annotate("", xy=ends[1], xytext=ends[0], arrowprops=arrow)
         for index, stage in enumerate(stages):
-            axes.plot([], [], color=f"C{index % 10}", label=stage)
+            axes.plot([], [], color=f"C{index % 10}", label=escape_label(stage))
         axes.set(
             xlim=(0, (self.seconds or 1.0) * scale * 1.01),
             ylim=(self.ranks - 0.5, -0.5),
             yticks=range(self.ranks),
             xlabel=f"time in {unit}",
             ylabel="rank",
-            title=title,
+            title=escape_label(title),
         )
         axes.grid(axis="y", alpha=0.3)
         if stages:

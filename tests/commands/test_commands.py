@@ -97,9 +97,9 @@ def test_pipelines(text: str, pipeline: pc.Pipeline):
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        ("dens", "'dens' is not a public name of ptcollect; short names of pipelines are dense, bf16"),
+        ("dens", "'dens' is not a public name of a stage.*; short names of pipelines are dense, bf16"),
         ("ring_reduce(", "not a Python expression"),
-        ("ring_reduce", "expected a pipeline, got ReducerFactory; call it"),
+        ("ring_reduce", "ring_reduce is a factory; call it"),
         ("bucketize()", r"expected a pipeline, got Bucketize; add a reducer: chain\(..., ring_reduce\(\)\)"),
         ("chain(ring_reduce(), bucketize())", "has no reducer after it"),
         ("ring_reduce(ops='sum')", "ops"),

@@ -13,7 +13,8 @@ ROOT = Path(pc.__file__).parent
 LAYERS = (
     *("errors", "value", "options", "sizes", "compiling", "torch_internals", "profiling", "plotting"),
     *("leaves", "state", "pending", "codecs", "comm", "stages", "topologies", "reducers", "transforms", "parameters"),
-    *("recipes", "step", "planning", "runtime", "adapters", "elastic", "measure", "doctor", "commands", "__main__"),
+    *("recipes", "parsing", "step", "planning", "runtime", "adapters", "elastic"),
+    *("__init__", "measure", "doctor", "commands", "__main__"),
 )
 """From the lowest to the highest; docs/design.md has the same list."""
 MODULES = {
@@ -27,15 +28,15 @@ def imports(module: str) -> set[str]:
     nodes = list(ast.walk(ast.parse(MODULES[module].read_text())))
     named = {f"{node.module}.{name.name}" for node in nodes if isinstance(node, ast.ImportFrom) for name in node.names}
     named |= {name.name for node in nodes if isinstance(node, ast.Import) for name in node.names}
-    return {name if name in MODULES else name.rpartition(".")[0] for name in named} & MODULES.keys() - {"ptcollect"}
+    return {name if name in MODULES else name.rpartition(".")[0] for name in named} & MODULES.keys()
 
 
 def layer(module: str) -> int:
-    return LAYERS.index(module.split(".")[1])
+    return LAYERS.index(f"{module}.__init__".split(".")[1])
 
 
 def test_every_import_points_to_a_lower_layer():
-    arrows = {(module, name) for module in MODULES.keys() - {"ptcollect"} for name in imports(module)}
+    arrows = {(module, name) for module in MODULES for name in imports(module)}
     assert not sorted((module, name) for module, name in arrows if layer(name) > layer(module))
 
 

@@ -10,11 +10,13 @@ import torch
 from typer.testing import CliRunner
 
 import ptcollect as pc
-from ptcollect.commands.arguments import SHORT_NAMES, read_pipeline
+from ptcollect.commands.arguments import read_pipeline
 from ptcollect.commands.candidates import cycle_of
 from ptcollect.commands.plan import as_code
 from ptcollect.commands.steps_to_loss import steps_to_loss
+from ptcollect.parsing import SHORT_NAMES
 from ptcollect.planning import shapes
+from ptcollect.sizes import parse_count
 from tests.support import tables
 
 MILLI = pc.Link("1gbit", latency="1ms")
@@ -285,7 +287,7 @@ def test_parameters_in_every_form():
         assert sum(pc.plan(RING, params, world=2, link=MILLI).bytes) == 2 * 20 * 4
     for text in ("1K", "999999", "1M", "7.5M", "124M", "1B", "70B"):
         sizes = shapes.of_size(text).values()
-        assert sum(math.prod(size) for size in sizes) == shapes.count(text)
+        assert sum(math.prod(size) for size in sizes) == parse_count(text, "params")
     with pytest.raises(ValueError, match='such as 124_000_000, "124M" or "1B", got \'12 many\''):
         pc.plan(RING, "12 many", world=2, link=MILLI)
     with pytest.raises(TypeError, match=r"expected tensors or shapes such as \(768, 768\), got str"):

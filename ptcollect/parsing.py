@@ -1,0 +1,207 @@
+"""`parse`: builds stages from text, for command lines and configuration files."""
+
+from __future__ import annotations
+
+import ast
+import difflib
+import math
+import operator
+import reprlib
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from ptcollect import codecs, recipes, topologies
+from ptcollect.errors import PipelineError
+from ptcollect.parameters.diloco import diloco
+from ptcollect.parameters.local_sgd import local_sgd, post_local_sgd
+from ptcollect.parameters.outer import nesterov, sgd
+from ptcollect.parameters.streaming_diloco import streaming_diloco
+from ptcollect.reducers.all_gather import all_gather_avg
+from ptcollect.reducers.all_to_all import all_to_all_avg
+from ptcollect.reducers.auto import auto_reduce
+from ptcollect.reducers.broadcast import broadcast
+from ptcollect.reducers.capped_avg import capped_avg
+from ptcollect.reducers.gather import gather_avg
+from ptcollect.reducers.gossip import gossip_avg
+from ptcollect.reducers.native import all_reduce
+from ptcollect.reducers.push_sum import push_sum
+from ptcollect.reducers.ring import ring_reduce
+from ptcollect.reducers.senders_avg import senders_avg
+from ptcollect.reducers.trimmed_mean import median_avg, trimmed_mean
+from ptcollect.stages.chain import chain
+from ptcollect.stages.global_norm import clip_by_global_norm
+from ptcollect.stages.maps import clip_by_value, scale
+from ptcollect.stages.partition import partition
+from ptcollect.stages.piecewise import piecewise
+from ptcollect.stages.transform import Transform
+from ptcollect.transforms.bucketize import bucketize
+from ptcollect.transforms.compress import compress
+from ptcollect.transforms.error_feedback import error_feedback
+from ptcollect.transforms.low_rank import low_rank
+from ptcollect.transforms.momentum import momentum
+from ptcollect.transforms.shard import shard
+from ptcollect.transforms.skip_nonfinite import skip_nonfinite
+from ptcollect.transforms.tiles import tiles
+from ptcollect.value import Value
+
+MAX_LENGTH = 20_000
+MAX_DEPTH = 32
+
+SHORT_NAMES: Mapping[str, str] = {
+    "dense": "chain(bucketize(), ring_reduce())",
+    "bf16": 'chain(bucketize(), compress("bf16"), ring_reduce())',
+    "int8": 'chain(error_feedback(), bucketize(), compress("int8"), ring_reduce())',
+    "topk": "chain(error_feedback(), bucketize(), compress(codecs.topk(0.01)), all_to_all_avg())",
+    "low_rank": "chain(error_feedback(), low_rank(4), bucketize(), ring_reduce())",
+    "hierarchical": 'chain(bucketize(), shard("local"), ring_reduce(axis="node"))',
+    "rounds": 'chain(diloco(20), error_feedback(), bucketize(), compress("int8"), ring_reduce())',
+    "sparse_rounds": "chain(diloco(10, outer=sgd(1.0)), error_feedback(), bucketize(), "
+    'compress(codecs.topk(0.0625, chunk=4096, values="int2")), all_gather_avg())',
+    "diloco": "chain(diloco(500), bucketize(), ring_reduce())",
+}
+"""Common pipelines by name."""
+
+_STAGES: tuple[Any, ...] = (
+    *(all_gather_avg, all_reduce, all_to_all_avg, auto_reduce, broadcast, capped_avg, gather_avg, gossip_avg),
+    *(median_avg, push_sum, ring_reduce, senders_avg, trimmed_mean),
+    *(bucketize, compress, error_feedback, low_rank, momentum, shard, skip_nonfinite, tiles),
+    *(diloco, local_sgd, post_local_sgd, streaming_diloco, nesterov, sgd),
+    *(chain, partition, piecewise, clip_by_global_norm, clip_by_value, scale),
+)
+FACTORIES: Mapping[str, Mapping[str, Callable[..., Any]]] = {
+    "": {factory.__name__: factory for factory in _STAGES},
+    "codecs.": {name: getattr(codecs, name) for name in (*codecs.Codec.known, "by_name")},
+    "topologies.": {
+        name: getattr(topologies, name)
+        for name in (*topologies.Topology.known, "by_name", "digraph", "graph", "matrix")
+    },
+    "recipes.": {name: getattr(recipes, name) for name in recipes.__all__},
+}
+"""Everything that text may call, by namespace. A name without a namespace is looked up in this order."""
+
+_OPERATORS: Mapping[type, Callable[..., Any]] = {
+    ast.USub: operator.neg,
+    ast.Mult: operator.mul,
+    ast.Div: operator.truediv,
+}
+
+
+def parse(text: str) -> Any:
+    """Build a pipeline, transform, codec, topology or outer optimizer from the code that it prints as.
+
+    ``parse(repr(value)) == value`` for every built-in value, except `stateless` and `linear`, which hold functions.
+    The text is not executed. It may contain literals, products and quotients such as ``1/64``, and calls of the
+    built-in factories, with or without ``pc.``, ``codecs.``, ``topologies.`` or ``recipes.``. Where a stage and a
+    recipe share a name, as ``diloco`` does, the bare call is the stage.
+
+    Args:
+        text: an expression of at most 20,000 characters and 32 levels, or the short name of a pipeline: ``dense``,
+            ``bf16``, ``int8``, ``topk``, ``low_rank``, ``hierarchical``, ``rounds``, ``sparse_rounds`` or ``diloco``.
+
+    Returns:
+        The value that the same expression gives in Python.
+
+    Raises:
+        ValueError: `text` is no such expression, or a factory rejects its arguments.
+        TypeError: `text` is not a string.
+
+    >>> import ptcollect as pc
+    >>> pc.parse("chain(error_feedback(), compress(topk(1/64)), all_gather_avg())")
+    chain(error_feedback(), compress(topk(0.015625)), all_gather_avg())
+    >>> pc.parse("recipes.power_sgd(2)") == pc.recipes.power_sgd(2)
+    True
+    >>> pc.parse("bf16")
+    chain(bucketize(), compress("bf16"), ring_reduce())
+    """
+    if not isinstance(text, str):
+        raise TypeError(f"parse(text): expected a string, got {type(text).__name__}: {reprlib.repr(text)}")
+    if len(text) > MAX_LENGTH:
+        raise ValueError(f"parse(text): expected at most {MAX_LENGTH:,} characters, got {len(text):,}")
+    source = text.lstrip("\N{BYTE ORDER MARK}").strip()
+    try:
+        value = _evaluate(_read_expression(SHORT_NAMES.get(source, source)))
+        if not isinstance(value, Value):
+            raise TypeError(f"expected a call such as {SHORT_NAMES['dense']}, got a {type(value).__name__}")
+    except (PipelineError, TypeError, ValueError, ArithmeticError) as error:
+        excerpt = source if len(source) <= 200 else f"{source[:200]}..."
+        raise ValueError(f"cannot parse {excerpt!r}: {error}") from None
+    return value
+
+
+def _read_expression(source: str) -> ast.expr:
+    """Return the syntax tree of `source`, after checking its depth."""
+    too_deep = ValueError(f"expected at most {MAX_DEPTH} levels of nesting")
+    try:
+        expression = ast.parse(source, mode="eval").body
+    except SyntaxError as error:
+        raise ValueError(f"not a Python expression: {error.msg}") from None
+    except (RecursionError, MemoryError):  # how Python's parser reports its own limits
+        raise too_deep from None
+    level: list[ast.AST] = [expression]
+    for _ in range(MAX_DEPTH):
+        level = [child for node in level for child in ast.iter_child_nodes(node)]
+    if level:
+        raise too_deep
+    return expression
+
+
+def _evaluate(node: ast.expr) -> Any:
+    match node:
+        case ast.Constant(value):
+            return value
+        case ast.Name("inf"):
+            return math.inf
+        case ast.UnaryOp(op, operand) if type(op) in _OPERATORS:
+            return _OPERATORS[type(op)](_evaluate_number(operand))
+        case ast.BinOp(left, op, right) if type(op) in _OPERATORS:
+            return _OPERATORS[type(op)](_evaluate_number(left), _evaluate_number(right))
+        case ast.List(items) | ast.Tuple(items):
+            return tuple(map(_evaluate, items))
+        case ast.Dict(keys, values) if None not in keys:
+            return _evaluate_entries([_evaluate(key) for key in keys if key is not None], values)
+        case ast.Call(function, arguments, keywords) if all(keyword.arg for keyword in keywords):
+            factory = _find_factory(function)
+            options = _evaluate_entries([each.arg for each in keywords], [each.value for each in keywords])
+            return factory(*map(_evaluate, arguments), **options)
+        case ast.Name() | ast.Attribute():
+            _find_factory(node)
+            raise ValueError(f"{ast.unparse(node)} is a factory; call it: {ast.unparse(node)}()")
+    raise ValueError(f"{ast.unparse(node)!r} is not a call, a public name or a literal")
+
+
+def _evaluate_number(node: ast.expr) -> float:
+    value = _evaluate(node)
+    if not isinstance(value, (int, float)):
+        raise TypeError(f"expected a number in arithmetic, got {ast.unparse(node)}")
+    return value
+
+
+def _evaluate_entries(keys: list[Any], values: list[ast.expr]) -> dict[Any, Any]:
+    entries = {}
+    for key, value in zip(keys, values, strict=True):
+        if key in entries:
+            raise ValueError(f"{key!r} is given twice")
+        entries[key] = _evaluate(value)
+    return entries
+
+
+def _find_factory(node: ast.expr) -> Callable[..., Any]:
+    """Return the factory that `node` names, or the transform in ``compress("bf16")(ring_reduce())``."""
+    if isinstance(node, ast.Call):
+        transform = _evaluate(node)
+        if not isinstance(transform, Transform):  # calling a pipeline would communicate
+            raise TypeError(f"only a transform can be applied to a pipeline, got {transform!r}")
+        return transform
+    path = ast.unparse(node).removeprefix("ptcollect.").removeprefix("pc.")
+    head, dot, name = path.rpartition(".")
+    for namespace, factories in FACTORIES.items():
+        if name in factories and head + dot in ("", namespace):
+            return factories[name]
+    if path in ("stateless", "linear"):
+        raise ValueError(f"{path} takes a function, which text cannot name; build this pipeline in Python")
+    paths = {known: namespace + known for namespace, factories in FACTORIES.items() for known in factories}
+    hint = "".join(f" (did you mean {paths[known]}?)" for known in difflib.get_close_matches(name, paths, 1, 0.75))
+    raise ValueError(
+        f"{path!r} is not a public name of a stage, codec, topology or recipe{hint}; short names of pipelines are "
+        f"{', '.join(SHORT_NAMES)}; write anything else as in Python, with strings in quotes: {SHORT_NAMES['int8']}"
+    )

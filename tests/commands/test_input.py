@@ -1,0 +1,104 @@
+"""Files and options as users write them."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+import typer
+from hypothesis import given, settings
+from hypothesis import strategies as st
+from typer.testing import CliRunner
+
+import ptcollect as pc
+from ptcollect.commands.arguments import read_shapes
+from ptcollect.commands.bench import bench
+from ptcollect.commands.plan import as_code, plan
+from ptcollect.planning.speed import Speeds
+
+NODES = {"inside": {"bandwidth": 2}, "between": {"bandwidth": 1}, "ranks_per_node": 2}
+
+
+@pytest.fixture(scope="module")
+def file(tmp_path_factory):
+    return tmp_path_factory.mktemp("input") / "mine.json"
+
+
+def invoke(command, *arguments):
+    app = typer.Typer()
+    app.command()(command)
+    return CliRunner().invoke(app, [*map(str, arguments)], env={"COLUMNS": "250"})
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-be"])
+def test_json_in_any_encoding(file, encoding):
+    file.write_text('{"bandwidth": "1gbit",\r\n"latency": "50 µs"}', encoding)
+    assert pc.Link.load(file) == pc.Link(125e6, 50e-6)
+    file.write_text('{"größe": [2, 3]}', encoding)
+    assert read_shapes(file) == {"größe": (2, 3)}
+    file.write_text('{"int8(block=64)": 4}', encoding)
+    assert Speeds(file).seconds(f"encode {pc.codecs.int8(64)!r}", 8) == 2
+
+
+@pytest.mark.parametrize(
+    ("content", "message"),
+    [
+        ('{"bandwidth": 1, "Latency": 1}', "'Latency'; did you mean 'latency'"),
+        ('{"bandwidth": 1, "overhead": 1}', "did you mean 'message_overhead'"),
+        ('{"bandwith": 1}', "did you mean 'bandwidth'"),
+        ('{"bandwidth": 1, "bandwidth": 2}', "appears twice"),
+        ('{"bandwidth": [1, 2]}', "square matrix"),
+        ('{"bandwidth": 1,}', "line 1 column"),
+        (json.dumps(NODES | {"sharedUplink": False}), "did you mean 'shared_uplink'"),
+        (json.dumps(NODES | {"shared_uplink": "false"}), "without quotes"),
+    ],
+)
+def test_mistakes_in_a_link_name_the_file(file, content, message):
+    file.write_text(content)
+    with pytest.raises(ValueError, match=f"mine.json: .*{message}"):
+        pc.Link.load(file)
+
+
+def test_unknown_quantities_warn(file):
+    file.write_text('{"bandwidth": 1, "rtt": "20ms", "note": "office"}')
+    with pytest.warns(UserWarning, match=r"mine.json: the keys \['rtt'\] have no effect"):
+        pc.Link.load(file)
+    with pytest.warns(UserWarning, match="did you mean codecs.topk"):
+        Speeds({"top_k(0.1)": 1.0})
+
+
+KEYS = st.sampled_from([*NODES, "bandwidth", "latency", "codecs", "codec", "int8"])
+CONTENTS = st.recursive(
+    st.sampled_from([None, True, 0, 2, -1.5, "1gbit", ""]),
+    lambda inner: st.lists(inner, max_size=2) | st.dictionaries(KEYS, inner, max_size=3),
+    max_leaves=6,
+)
+
+
+@pytest.mark.filterwarnings("ignore:.*have no effect")
+@settings(derandomize=True, database=None, deadline=None)
+@given(CONTENTS)
+def test_any_json_is_read_or_the_error_names_the_file(file, content):
+    file.write_text(json.dumps(content))
+    messages = []
+    for read in (pc.Link.load, Speeds, read_shapes):
+        try:
+            read(file)
+        except (ValueError, TypeError) as error:
+            messages.append(str(error))
+    assert all(message.startswith(str(file)) for message in messages)
+
+
+def test_patterns_stay_text(tmp_path):
+    pattern = "*.[qkv][/.]$a_$:smile:scale("
+    pipeline = pc.partition({pattern: pc.ring_reduce(), "*": pc.ring_reduce()})
+    result = invoke(plan, "--params", "1k", "--world", 2, "--pipelines", pipeline, "--plot", tmp_path / "p.svg")
+    assert result.exit_code == 0
+    assert any(pattern in line and "│" in line for line in result.output.splitlines())
+    assert eval(as_code(pipeline)) == pipeline
+
+
+def test_errors_name_the_option():
+    assert "--compute: expected" in invoke(plan, "--params", "1k", "--world", 2, "--compute", "soon").output
+    assert "at most 10T" in invoke(plan, "--params", "124000000B", "--world", 2).output
+    assert "this machine has" in invoke(bench, "--params", "10T").output

@@ -1,0 +1,95 @@
+"""`parse` inverts `repr`, and calls nothing but factories."""
+
+from __future__ import annotations
+
+import inspect
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+import ptcollect as pc
+from ptcollect.parsing import FACTORIES, SHORT_NAMES
+from ptcollect.value import Value
+from tests.support.tables import PIPELINES
+
+seeded = settings(derandomize=True, database=None, deadline=None, max_examples=150)
+
+
+def test_every_built_in_value_is_rebuilt_from_its_repr():
+    pipelines = [row.pipeline for row in PIPELINES if "stateless(" not in row.id and "linear(" not in row.id]
+    pipelines += [getattr(pc.recipes, name)() for name in pc.recipes.__all__]
+    values = [*pipelines, *(stage for pipeline in pipelines for stage in pipeline.all_stages())]
+    values += [make() for make in (*pc.Codec.known.values(), *pc.topologies.Topology.known.values())]
+    values += [pc.push_sum({0: [1], 1: [0]}), pc.topologies.graph([(0, 1)]), pc.topologies.matrix([[0.5, 0.5]] * 2)]
+    values += [pc.post_local_sgd(3, every=2), pc.sgd(momentum=0.5), pc.chain(), pc.compress("bf16")(pc.ring_reduce())]
+    assert [pc.parse(repr(value)) for value in values] == values
+
+
+def test_every_public_factory_can_be_parsed():
+    folders = tuple(f"ptcollect.{name}." for name in ("reducers", "transforms", "stages", "parameters"))
+    public = {name: getattr(pc, name) for name in pc.__all__ if not inspect.isclass(getattr(pc, name))}
+    factories = {name for name, value in public.items() if getattr(value, "__module__", "").startswith(folders)}
+    assert factories - {"reducer", "stateless", "linear"} == FACTORIES[""].keys()
+    assert all(f"``{name}``" in pc.parse.__doc__ for name in SHORT_NAMES)
+
+
+@pytest.mark.parametrize(
+    ("text", "value"),
+    [
+        ("topk(1/64)", pc.codecs.topk(0.015625)),
+        ("bucketize(4 * 1_024)", pc.bucketize(4096)),
+        ("diloco(5)", pc.diloco(5)),
+        ("ptcollect.recipes.diloco(5)", pc.recipes.diloco(5)),
+        (
+            "\ufeff  chain(\r\n  scale(-1/2),  # halve\r\n  ring_reduce(),\r\n)\n",
+            pc.chain(pc.scale(-0.5), pc.ring_reduce()),
+        ),
+    ],
+)
+def test_text_as_people_write_it(text, value):
+    assert pc.parse(text) == value
+
+
+REJECTED = {
+    "draw_topology('ring', 2, 'ring.svg')": "not a public name of a stage",
+    "ring_reduce()({})": "only a transform can be applied",
+    "ring_reduse()": "did you mean ring_reduce",
+    "stateless(f)": "takes a function",
+    "scale(1/0)": "division by zero",
+    "scale('a' * 3)": "expected a number in arithmetic",
+    "scale(9**9)": "not a call, a public name or a literal",
+    "diloco(every=1, every=2)": "'every' is given twice",
+    "piecewise({0: ring_reduce(), 0: all_reduce()})": "0 is given twice",
+    "3": "expected a call such as",
+    "": "not a Python expression",
+    "chain(" * 40 + ")" * 40: "at most 32 levels",
+    "-" * 19_000 + "1": "at most 32 levels",
+    "1*" * 9_000 + "1": "at most 32 levels",
+    " " * 20_001: "at most 20,000 characters",
+}
+
+
+@pytest.mark.parametrize("text", REJECTED, ids=lambda text: text[:20])
+def test_other_text_is_rejected_with_the_reason(text):
+    with pytest.raises(ValueError, match=REJECTED[text]):
+        pc.parse(text)
+
+
+def write_calls(arguments):
+    names = st.sampled_from([namespace + name for namespace, known in FACTORIES.items() for name in known])
+    return st.builds(lambda name, given: f"{name}({', '.join(given)})", names, st.lists(arguments, max_size=2))
+
+
+LITERALS = st.sampled_from(["0", "2", "-1", "1/3", "inf", "None", '"int8"', '"ring"', "()", "{}", "[(0, 1)]"])
+
+
+@seeded
+@given(write_calls(st.recursive(LITERALS, write_calls, max_leaves=3)))
+def test_any_call_gives_a_value_that_round_trips_or_a_value_error(text):
+    try:
+        value = pc.parse(text)
+    except ValueError:
+        return
+    assert isinstance(value, Value)
+    assert pc.parse(repr(value)) == value
