@@ -37,6 +37,10 @@ class TreeMismatchError(PtcollectError):
     """
 
 
+class OutOfTurnError(TreeMismatchError):
+    """Calls of `overlap` handles did not match, perhaps only because backward reached them in different orders."""
+
+
 class PeerLostError(PtcollectError):
     """A peer died, raised, or stayed silent past the timeout, so this call cannot finish on any rank.
 

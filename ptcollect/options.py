@@ -92,6 +92,10 @@ class Options:
     donate: bool = False
     like: Mapping[str, Any] = field(default_factory=dict)
     """What `sync_grads` knows of leaves that may be missing: path -> parameter."""
+    meter: Any = None
+    """The `Meter` of the handle that makes the call."""
+    role: str = ""
+    """``"early"`` for a call that `overlap` may repeat, ``"vote"`` for the call in which the ranks decide that."""
 
     @staticmethod
     def read(options: Mapping[str, Any]) -> Options:

@@ -55,10 +55,11 @@ class Structure:
         return optree.tree_unflatten(self.spec, map({**leaves, **wholes}.get, self.written))
 
 
-def flatten(tree: Any) -> tuple[Leaves, Structure]:
+def flatten(tree: Any, *, sparse: bool = False) -> tuple[Leaves, Structure]:
     """Split `tree` into its tensors by path and its structure.
 
     ``None`` leaves are in the structure's paths but not among the leaves. Of a DTensor, the leaf is this rank's part.
+    `sparse` admits sparse COO leaves.
 
     Raises:
         TypeError: a leaf is not a plain dense tensor; the message names its path and the fix.
@@ -71,7 +72,7 @@ def flatten(tree: Any) -> tuple[Leaves, Structure]:
     dtensors: Leaves = {}
     for path, leaf in leaves.items():
         if type(leaf) not in _PLAIN or leaf.layout is not torch.strided or leaf.is_quantized or leaf.is_nested:
-            leaves[path] = _checked(leaf, path)
+            leaves[path] = leaf if sparse and leaf.is_sparse else _checked(leaf, path)
             if is_dtensor(leaf):
                 dtensors[path] = leaf
     return leaves, Structure(spec, paths, written, dtensors)
@@ -139,7 +140,7 @@ def refuse_sparse(path: str, leaf: Tensor) -> None:
     if leaf.layout is not torch.strided:
         raise TypeError(
             f"leaf {path!r}: expected a dense tensor, got layout {leaf.layout}; call .to_dense() on it first "
-            "(for Embedding gradients: sparse=False)"
+            "(sync_grads and the other adapters take the sparse gradients of embeddings)"
         )
 
 

@@ -25,7 +25,8 @@ from torch import Tensor
 
 from ptcollect.comm.context import Axis, Context, Prefetcher
 from ptcollect.comm.control import allreduce_record, any_rank, for_control, gather_bytes
-from ptcollect.errors import PeerLostError, TreeMismatchError
+from ptcollect.errors import OutOfTurnError, PeerLostError, TreeMismatchError
+from ptcollect.leaves.sparse import sparse_zeros
 from ptcollect.leaves.tree import Leaves, sorted_paths
 from ptcollect.options import Options
 from ptcollect.stages.pipeline import Pipeline
@@ -70,6 +71,8 @@ class Description:
     """Whether this rank's previous call on the group failed."""
     rank: str = ""
     """Which rank this is, for messages."""
+    role: str = ""
+    """See `Options.role`."""
 
 
 @dataclass(frozen=True)
@@ -105,7 +108,7 @@ class Proposal:
             return fingerprint(f"{self.endpoint.name} failed: {self.failure}")
         paths = self.sent if axis in self.axes else ()
         found = map(self.leaves.get, paths)
-        kinds = tuple([None if leaf is None else (leaf.shape, leaf.dtype) for leaf in found])
+        kinds = tuple([None if leaf is None else (leaf.shape, leaf.dtype, leaf.is_sparse) for leaf in found])
         return fingerprint(f"{self.facts()} {_leaves_print(paths, kinds).hex()} {self.endpoint.last_failed}")
 
     def describe(self) -> Description:
@@ -118,6 +121,7 @@ class Proposal:
             failure=None if self.failure is None else f"{type(self.failure).__name__}: {self.failure}",
             last_failed=self.endpoint.last_failed,
             rank=self.endpoint.name,
+            role=self.options.role,
         )
 
 
@@ -132,16 +136,22 @@ async def agree(mine: Proposal, comm: Context) -> Leaves:
             raise mine.failure
         wanted = settle(everyone, mine.describe())
     except Exception as error:
+        roles = {each.role for each in everyone}
+        if isinstance(error, TreeMismatchError) and "early" in roles and "" not in roles:
+            mine.endpoint.unanimous = OutOfTurnError(str(error))
+            raise mine.endpoint.unanimous from None
         mine.endpoint.unanimous = error
         raise
     device = next((leaf.device for leaf in mine.leaves.values()), torch.device("cpu"))
     where = {path: mine.options.like[path].device if path in mine.options.like else device for path in wanted}
-    zeros = {
-        path: torch.zeros(shape, dtype=getattr(torch, dtype), device=where[path])
-        for path, (shape, dtype) in wanted.items()
-    }
+    zeros = {path: _make_zeros(shape, dtype, where[path]) for path, (shape, dtype) in wanted.items()}
     found = mine.leaves | zeros
     return {path: found[path] for path in sorted_paths(found)} if zeros else found
+
+
+def _make_zeros(shape: list[int], kind: str, device: torch.device) -> Tensor:
+    sparse, _, dtype = kind.rpartition(" ")
+    return (sparse_zeros if sparse else torch.zeros)(shape, dtype=getattr(torch, dtype), device=device)
 
 
 async def _agreed(mine: Proposal, comm: Context) -> bool:
@@ -255,9 +265,11 @@ def canonical_once(pipeline: Pipeline) -> str:
 
 
 @functools.lru_cache(maxsize=256)
-def _leaves_print(paths: tuple[str, ...], kinds: tuple[tuple[torch.Size, torch.dtype] | None, ...]) -> bytes:
+def _leaves_print(paths: tuple[str, ...], kinds: tuple[tuple[torch.Size, torch.dtype, bool] | None, ...]) -> bytes:
     return fingerprint(repr((paths, kinds)))
 
 
 def _described(path: str, leaf: Tensor | None) -> tuple[str, list[int] | None, str]:
-    return (path, None, "") if leaf is None else (path, list(leaf.shape), str(leaf.dtype).removeprefix("torch."))
+    if leaf is None:
+        return path, None, ""
+    return path, list(leaf.shape), str(leaf.dtype).replace("torch.", "sparse " if leaf.is_sparse else "")

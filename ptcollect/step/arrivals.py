@@ -18,23 +18,23 @@ import torch
 from torch import Tensor
 
 from ptcollect.errors import PeerLostError, PipelineError
-from ptcollect.leaves.dtypes import with_strides
-from ptcollect.leaves.tree import Leaves, refuse_sparse, sorted_paths
+from ptcollect.leaves.tree import Leaves, sorted_paths
+from ptcollect.step.usage import Usage
 from ptcollect.torch_internals import at_end_of_backward, graph_task
 
 
 class Arrivals:
     """What one backward pass has delivered so far."""
 
-    def __init__(self, like: Leaves, expected: Iterable[str], *, certain: bool) -> None:
+    def __init__(self, like: Leaves, expected: Usage, *, certain: bool, early: bool = True) -> None:
+        self.early = early
+        """Whether the call may send before it knows which leaves were used; the same on all ranks."""
         self.like = like
         """Path -> a tensor of the shape, dtype, device and strides of the leaf to come, for every leaf there may be."""
-        self.expected = frozenset(expected)
-        """The leaves that the call sets out with, the same on all ranks."""
+        self.usage = expected
+        """The leaves that the call starts with, the same on all ranks; when it has ended, those that any rank used."""
         self.certain = certain
         """Whether all of them come on every rank; else the ranks compare at the end which ones did."""
-        self.used = self.expected
-        """The leaves that came on some rank, once the call has ended."""
         self._here: Leaves = {}
         self._unused: set[str] = set()
         self._ready: dict[str, torch.Event] = {}
@@ -47,26 +47,19 @@ class Arrivals:
 
     # On the backward thread.
 
-    def watch(self) -> None:
-        """Notice if the autograd graph task that runs now breaks off; with reentrant checkpoints a pass has several."""
+    def watch(self) -> bool:
+        """Watch the running autograd graph task, and return whether it is new; reentrant checkpoints make several."""
         number = graph_task()
-        if number not in self._graph_tasks and number != -1:
+        new = number not in self._graph_tasks and number != -1
+        if new:
             self._graph_tasks[number] = _GraphTask()
+        return new
 
     def deliver(self, leaves: Mapping[str, Tensor], unused: Iterable[str] = ()) -> None:
         """`leaves` have their values; they stay as they are until the call has ended.
 
         `unused` names those that this pass did not add to. Their values count only if another rank used them.
-
-        Raises:
-            TypeError: one is sparse; the pass has failed then.
         """
-        for path, leaf in leaves.items():
-            try:
-                refuse_sparse(path, leaf)
-            except TypeError as error:
-                self.abort(error)
-                raise
         # Backward may run in other streams than the one it began in; who takes a leaf waits for that.
         ready = {
             p: torch.accelerator.current_stream(x.device).record_event() for p, x in leaves.items() if not x.is_cpu
@@ -93,10 +86,10 @@ class Arrivals:
             self._changed.notify_all()
 
     @property
-    def delivered(self) -> frozenset[str]:
+    def delivered(self) -> Leaves:
         """The leaves that have arrived and that this rank used."""
         with self._changed:
-            return frozenset(self._here.keys() - self._unused)
+            return {path: leaf for path, leaf in self._here.items() if path not in self._unused}
 
     @property
     def broke_off(self) -> bool:
@@ -113,7 +106,7 @@ class Arrivals:
         """Block until `paths` have arrived or the pass is over.
 
         Returns:
-            Path -> leaf, zeros for one that did not arrive.
+            Path -> leaf for those that take part, zeros for one that did not arrive.
 
         Raises:
             PipelineError: the pass broke off.
@@ -129,7 +122,7 @@ class Arrivals:
                     raise self._late(wanted, timeout)
             if self.failure is not None:
                 raise self.failure
-        return {path: self._value(path) for path in wanted}
+        return {path: self._value(path) for path in wanted if path in self.usage.paths}
 
     @property
     def open(self) -> bool:
@@ -155,12 +148,9 @@ class Arrivals:
         return {path: self._value(path) for path in sorted_paths(used)}
 
     def _value(self, path: str) -> Tensor:
-        like, here = self.like[path], self._here.get(path)
-        if here is None:
-            return with_strides(torch.zeros(like.shape, dtype=like.dtype, device=like.device), like)
         if path in self._ready:
             self._ready[path].synchronize()
-        return here
+        return self.usage.conform(path, self._here.get(path), self.like[path])
 
     def _late(self, wanted: list[str], timeout: timedelta) -> PeerLostError:
         absent = [path for path in wanted if path not in self._here]
@@ -180,7 +170,7 @@ def refuse_to_wait(passes: Sequence[Arrivals]) -> None:
     if any(arrivals.open and not arrivals.broke_off for arrivals in list(passes)):
         raise PipelineError(
             "this call waits for gradients of the same group that are still expected from backward, and would do so "
-            "forever; call handle.wait() of overlap first, or use another group"
+            "forever; make it after backward, or on another group"
         )
 
 

@@ -166,7 +166,7 @@ def test_a_stage_that_gives_something_else_back_is_named(rank: int, n: int, whic
 
 
 @on_ranks(given=("ddp", "nothing"))
-def test_sparse_gradients_are_right_or_one_clear_error(rank: int, n: int, given: str):
+def test_sparse_gradients_are_those_of_plain_ddp(rank: int, n: int, given: str):
     class Words(nn.Module):
         def __init__(self) -> None:
             super().__init__()
@@ -182,10 +182,12 @@ def test_sparse_gradients_are_right_or_one_clear_error(rank: int, n: int, given:
     words = torch.tensor([rank, rank + 1])
     squares(words)(plain)
     ddp.register_comm_hook(None, pc.as_ddp_hook(pc.ring_reduce(), ddp if given == "ddp" else None))
-    for _ in range(3):  # not poisoned by the error before
-        with pytest.raises(TypeError, match="sparse") as caught:
-            squares(words)(ddp)
-        assert given == "nothing" or "embedding.weight" in str(caught.value), str(caught.value)
+    for _ in range(3):  # across the rebuild of the buckets
+        ddp.zero_grad()
+        squares(words)(ddp)
+        assert model.embedding.weight.grad.is_sparse
+        for got, expected in zip(ddp.parameters(), plain.parameters(), strict=True):
+            torch.testing.assert_close(got.grad.to_dense(), expected.grad.to_dense())
 
 
 # A rank that raises ---------------------------------------------------------------------------------------------------

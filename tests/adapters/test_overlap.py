@@ -249,31 +249,21 @@ def test_accumulation_is_synchronised_once(rank: int, n: int, name: str):
         pair.compare()
 
 
-@on_ranks(2)
-def test_a_second_backward_without_wait_is_an_error(rank: int, n: int):
-    model = seeded()
-    handle = pc.overlap(PIPELINES["ring"], model)
-    model(batch(0, rank)).sum().backward()
-    with pytest.raises(
-        pc.PipelineError, match=r"gradient of '.*' was added to while it is being synchronised.*no_sync"
-    ):
-        model(batch(1, rank)).sum().backward()
-    dist.barrier()
-    handle.remove()
+@on_ranks(2, name=("ring", "residuals"))
+def test_several_backward_passes_before_wait(rank: int, n: int, name: str):
+    pair = Pair(PIPELINES[name])
+    for step, passes in enumerate((2, 2, 1, 1 + rank, 3, 3)):
+        for i in range(passes):
+            pair.backward(lambda net, x=batch(step + 10 * i, rank): net(x))  # noqa: B008
+        pair.compare()
 
 
 @on_ranks(2)
-def test_a_call_before_wait_is_an_error_and_not_a_wait(rank: int, n: int):
-    # The call would wait for the unused branch, which only handle.wait() can declare missing.
+def test_another_call_between_backward_and_wait(rank: int, n: int):
     pair = Pair(PIPELINES["ring"])
-    pair.backward(lambda net: net(batch(0, rank), (0,)))
-    total = pc.ring_reduce(op="sum")
-    started = total.start(torch.ones(1))
-    for wait in (started.wait, lambda: total(torch.ones(1))):
-        with pytest.raises(pc.PipelineError, match=r"still expected from backward.*call handle.wait\(\)"):
-            wait()
+    pair.backward(lambda net: net(batch(0, rank), (0,)))  # leaves parameters unused
+    assert pc.ring_reduce(op="sum")(torch.ones(1)).item() == n
     pair.compare()
-    assert started.wait()[0].item() == total(torch.ones(1)).item() == n
 
 
 class Boom(Exception):  # noqa: N818

@@ -12,7 +12,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Any
 
-import pytest
 import torch
 import torch.distributed as dist
 import torch.nn.functional as F
@@ -323,12 +322,6 @@ def test_fsdp2_trains_as_plain_ddp(rank: int, n: int, row: Callable[[Plain], nn.
     near(plain, wanted, ended, TOLERANCE[sync])
     assert oracle.same_bits(trained(row, hooked), ended)
     oracle.same_state(hooked.state(), loop.state(), "state")
-
-
-@on_ranks(2, way=(Loop, Hook, Overlap))
-def test_sparse_gradients_are_refused(rank: int, n: int, way: type[Plain]):
-    with pytest.raises(TypeError, match=r"words.weight.*sparse.*sparse=False"):
-        train(way(SYNCS["dense"]), Words(sparse=True))
 
 
 def trained(row: Callable[[Plain], nn.Module], way: Plain) -> dict[str, Tensor]:

@@ -327,15 +327,15 @@ def test_gradients_are_what_they_were_after_a_mismatch(rank: int, n: int):
 
 
 @on_ranks()
-def test_a_sparse_gradient_is_named(rank: int, n: int):
+def test_a_sparse_gradient_that_a_stage_cannot_take_is_named(rank: int, n: int):
     torch.manual_seed(0)
     embedding = nn.Embedding(4, 2, sparse=True)
     linear = nn.Linear(2, 2)
     linear(embedding(torch.tensor([rank % 4]))).sum().backward()
     params = {**{f"linear.{name}": p for name, p in linear.named_parameters()}, "embedding.weight": embedding.weight}
     raw = gradients(linear)
-    with pytest.raises(TypeError, match=r"'embedding\.weight'.*sparse"):
-        pc.sync_grads(RING.pipeline, params)
+    with pytest.raises(pc.PipelineError, match=r"'embedding\.weight' is sparse.*partition"):
+        pc.sync_grads(pc.chain(pc.momentum(0.9), pc.ring_reduce()), params, None)
     same(gradients(linear), raw, "after the error")
     assert embedding.weight.grad.is_sparse
     pc.sync_grads(RING.pipeline, linear)

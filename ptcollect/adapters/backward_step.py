@@ -1,0 +1,104 @@
+"""One step of `overlap`: its backward passes, and the call that starts during the last of them.
+
+Nothing announces which pass is the last, or when a gradient is final. A step assumes that it repeats the previous one
+and records whether that held. The call only reads gradients, so its result can be discarded if it did not.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Mapping
+from concurrent.futures import Future
+from dataclasses import dataclass, field
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from ptcollect.step.arrivals import Arrivals
+from ptcollect.torch_internals import is_view, tensor_version
+
+
+@dataclass(frozen=True)
+class Forecast:
+    """What the previous step did."""
+
+    passes: int = 1
+    """Number of backward passes outside of ``no_sync``."""
+    accumulations: Mapping[str, int] = field(default_factory=dict)
+    """How often the last pass added to each gradient."""
+    edited: bool = False
+    """Whether any rank changed a gradient between backward and ``wait``. Then nothing is sent before ``wait``."""
+
+
+class BackwardStep:
+    """Delivers the gradients of `params` to `arrivals` as soon as `forecast` says that they are final."""
+
+    def __init__(self, params: Mapping[str, Tensor], arrivals: Arrivals, forecast: Forecast) -> None:
+        self.params = params
+        self.arrivals = arrivals
+        self.forecast = forecast
+        self.job: Future[Any] | None = None
+        self.outdated = False
+        """Whether a gradient changed after it was delivered."""
+        self.in_pass = False
+        self.passes = 0
+        self.accumulations: Counter[str] = Counter()
+        self._versions: dict[str, tuple[Tensor, int]] = {}
+        self._snapshot: Snapshot | None = None
+
+    def record(self, name: str, start: Callable[[Arrivals], Future[Any]]) -> None:
+        """Note that backward has added to the gradient of `name`."""
+        if not self.in_pass:
+            self.in_pass = True
+            self.passes += 1
+            self.accumulations.clear()
+            self.outdated = self.job is not None
+            if self.passes == self.forecast.passes and not self.forecast.edited:
+                self.job = start(self.arrivals)
+        self.accumulations[name] += 1
+        self.outdated |= name in self._versions or name not in self.params
+        final = self.accumulations[name] == self.forecast.accumulations.get(name, 1)
+        if self.job is not None and final and not self.outdated and (grad := self.params[name].grad) is not None:
+            self._versions[name] = (grad, tensor_version(grad))
+            self.arrivals.deliver({name: grad.detach()})
+
+    def end_pass(self, *, snapshot: bool) -> None:
+        """Let the call finish. With `snapshot`, `was_edited` detects later changes to the gradients."""
+        self.in_pass = False
+        for name, (grad, version) in self._versions.items():  # other hooks run after ours
+            # Views of one buffer share a version counter, which the accumulation into any of them advances.
+            self.outdated |= self.params[name].grad is not grad or (
+                not is_view(grad) and tensor_version(grad) != version
+            )
+        if self.job is not None:
+            self.deliver_rest()
+        self._snapshot = Snapshot(self.params) if snapshot else None
+
+    def deliver_rest(self) -> None:
+        """Deliver all remaining gradients, including those that earlier passes left."""
+        if self.arrivals.open:
+            rest = {name: param.grad for name, param in self.params.items() if name not in self._versions}
+            self.arrivals.deliver({name: grad.detach() for name, grad in rest.items() if grad is not None})
+        self.arrivals.finish()
+
+    def was_edited(self) -> bool:
+        """Whether a gradient has changed since the last pass ended."""
+        return self._snapshot is not None and not self._snapshot.matches(Snapshot(self.params))
+
+
+class Snapshot:
+    """Enough about the gradients of `params` to notice a change, without a copy."""
+
+    @torch.no_grad()
+    def __init__(self, params: Mapping[str, Tensor]) -> None:
+        self._grads = [param.grad for param in params.values()]  # keeps their ids from being reused
+        grads = [grad for grad in self._grads if grad is not None]
+        self._versions = [(id(grad), tensor_version(grad)) for grad in grads]
+        # Writes through .data leave the version alone. Reading a norm on an accelerator would stall the host.
+        readable = [grad for grad in grads if grad.is_cpu and not grad.is_sparse and grad.itemsize > 1]
+        self._norms = [float(torch.linalg.vector_norm(grad)).hex() for grad in readable]  # as text, NaN equals NaN
+
+    def matches(self, other: Snapshot) -> bool:
+        """Whether no difference from `other` shows."""
+        return (self._versions, self._norms) == (other._versions, other._norms)

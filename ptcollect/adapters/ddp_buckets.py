@@ -1,0 +1,31 @@
+"""The gradients in a bucket of DistributedDataParallel."""
+
+from __future__ import annotations
+
+import torch
+from torch import Tensor
+from torch.distributed import GradBucket  # type: ignore[attr-defined]  # public, but not in its __all__
+
+
+def split_bucket(bucket: GradBucket) -> list[Tensor]:
+    """Each parameter's gradient, as a view of the bucket's buffer.
+
+    Not by ``bucket.gradients()``: torch 2.13 cuts it as if every parameter were real and row-major, and is wrong for
+    complex ones (the buffer holds real numbers, twice as many) and for channels_last.
+    """
+    if bucket.buffer().is_sparse:  # the gradient of one parameter
+        return [bucket.buffer()]
+    params = bucket.parameters()
+    numbers = bucket.buffer().detach()
+    if params[0].is_complex():
+        numbers = torch.view_as_complex(numbers.view(-1, 2))
+    rows = torch.split(numbers, [param.numel() for param in params])
+    return [
+        row.as_strided(p.shape, _bucket_strides(p), row.storage_offset()) for row, p in zip(rows, params, strict=True)
+    ]
+
+
+def _bucket_strides(param: Tensor) -> tuple[int, ...]:
+    """Strides of a gradient in DDP's bucket: the parameter's own if it is dense, row-major otherwise."""
+    extent = 1 + sum((size - 1) * stride for size, stride in zip(param.shape, param.stride(), strict=True))
+    return param.stride() if extent == param.numel() else torch.empty(param.shape, device="meta").stride()

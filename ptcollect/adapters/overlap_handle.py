@@ -1,0 +1,294 @@
+"""`Overlap`: the handle that `overlap` returns."""
+
+from __future__ import annotations
+
+import threading
+import weakref
+from collections import Counter
+from collections.abc import Callable, Iterator
+from concurrent import futures
+from concurrent.futures import Future
+from contextlib import contextmanager, suppress
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+from torch.distributed.algorithms.join import Join, Joinable, JoinHook
+from torch.distributed.device_mesh import DeviceMesh
+
+from ptcollect.adapters.backward_step import BackwardStep, Forecast
+from ptcollect.adapters.drift import check_drift
+from ptcollect.adapters.handle import Handle
+from ptcollect.adapters.join import CallbackJoinHook, active_rank_weight
+from ptcollect.adapters.loop import sync_params
+from ptcollect.adapters.start import comparable
+from ptcollect.compiling import eager
+from ptcollect.errors import OutOfTurnError, PipelineError
+from ptcollect.leaves.gradients import gradient_template, on_gradient, write_gradients
+from ptcollect.leaves.modules import buffers_of
+from ptcollect.leaves.sparse import predict_sparse
+from ptcollect.leaves.tree import Leaves, flatten
+from ptcollect.reducers.broadcast import broadcast
+from ptcollect.runtime.engine import start_in_backward
+from ptcollect.runtime.streams import lend
+from ptcollect.stages.pipeline import Pipeline
+from ptcollect.state.checkpoint import merged, quiet
+from ptcollect.state.layout import State
+from ptcollect.step.arrivals import Arrivals
+from ptcollect.step.usage import Usage
+from ptcollect.step.vote import Vote, encode_flags
+from ptcollect.torch_internals import when_backward_is_over
+
+_calls: Counter[int] = Counter()  # made by handles, by the id of their group
+
+
+class Overlap(Handle, Joinable):
+    """Synchronizes the gradients of some parameters during backward; made by `overlap`.
+
+    It is a `Joinable`: under ``with Join([handle])`` ranks may take different numbers of steps, as with DDP.
+
+    >>> import torch, ptcollect as pc, torch.distributed as dist
+    >>> dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    >>> model = torch.nn.Linear(2, 1, bias=False)
+    >>> with pc.overlap(pc.ring_reduce(), model) as handle:
+    ...     model(torch.ones(1, 2)).sum().backward()
+    >>> model.weight.grad, handle.state
+    (tensor([[1., 1.]]), {})
+    >>> handle.remove()
+    >>> dist.destroy_process_group()
+    """
+
+    def __init__(
+        self,
+        pipeline: Pipeline,
+        params: dict[str, Tensor],
+        state: State | None,
+        options: dict[str, Any],
+        module: torch.nn.Module | None = None,
+        *,
+        checks_drift: bool = True,
+    ) -> None:
+        Handle.__init__(self, pipeline, options)
+        Joinable.__init__(self)
+        self._module = module
+        self._params = {name: params[name] for name in flatten(params)[0]}
+        self._known = {id(param): param for param in (() if module is None else module.parameters())}
+        self._like: Leaves = {name: gradient_template(param) for name, param in self._find_trained().items()}
+        self._expected = Usage(frozenset(self._like), predict_sparse(module, self._params))
+        self.state: State = pipeline.init(self._like)
+        """This rank's state after the last `wait`; ``overlap(..., state)`` resumes from it."""
+        if state is not None:
+            self.load_state_dict(state)
+        self._checks_drift = checks_drift
+        self._paused = self._removed = self._in_join = self._divides_by_active = False
+        self._steps = self._turn = self._skipped = 0
+        self._forecast = Forecast()
+        self._step: BackwardStep | None = None
+        self._lock = threading.Lock()  # autograd has a thread per device
+        # Frozen parameters get a hook too: they may be unfrozen later.
+        self._hooks = [on_gradient(param, _make_hook(name, weakref.ref(self))) for name, param in self._params.items()]
+
+    def __getstate__(self) -> dict[str, Any]:
+        """Copy and pickle as a removed handle: the copy of a model has no hooks."""
+        return {"pipeline": self.pipeline, "_removed": True, "_hooks": [], "_step": None}
+
+    @eager
+    def wait(self) -> None:
+        """Finish the step and write the results to ``.grad``, in place. Any number of backward passes may precede it.
+
+        Raises:
+            PtcollectError: as for `Pipeline.update`, or a backward pass raised. Gradients and state are unchanged.
+        """
+        self._refuse_removed()
+        step = self._current_step()
+        if self._in_join:
+            Join.notify_join_context(self)
+        if step.arrivals.broke_off:
+            self._abandon("the backward pass on this rank broke off before its end")
+            raise PipelineError("overlap: the backward pass on this rank broke off before its end; skip this step")
+        self._step = None
+        grads, self.state = self._finish(step, self._start)
+        lend([grad for grad in grads.values() if grad is not None])
+        write_gradients(self._params, grads)
+        if self._checks_drift and not self._in_join:
+            self._steps += 1
+            check_drift(self.pipeline, self._params, self._options["group"], self._steps)
+
+    @contextmanager
+    def no_sync(self) -> Iterator[None]:
+        """Within it, backward only adds to ``p.grad``; the next backward outside synchronizes the sum, once."""
+        before, self._paused = self._paused, True
+        try:
+            yield
+        finally:
+            self._paused = before
+
+    def remove(self) -> None:
+        """Remove the hooks from the parameters."""
+        self._removed = True
+        for hook in filter(None, self._hooks):
+            hook.remove()
+        self._abandon("handle.remove() was called before handle.wait()")
+
+    def __enter__(self) -> Overlap:
+        self._refuse_removed()
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: object) -> None:
+        if error is None:
+            self.wait()
+            return
+        if not self._paused:
+            with suppress(PipelineError):
+                self._current_step()  # also before the first gradient: the peers' calls have begun, or will
+        self._abandon(f"{type(error).__name__}: {error}")
+
+    # During backward.
+
+    @eager
+    def _record(self, name: str) -> None:
+        if self._paused:
+            return
+        if self._step is not None and self._step.arrivals.broke_off:
+            self._abandon("the backward pass before this one broke off")
+        step = self._current_step()
+        if step.arrivals.watch():
+            when_backward_is_over(self._end_pass)
+        step.record(name, self._start)
+
+    @eager
+    def _end_pass(self) -> None:
+        if self._step is not None and self._step.in_pass:
+            self._step.end_pass(snapshot=True)
+
+    def _current_step(self) -> BackwardStep:
+        if self._step is None:
+            params = self._find_trained()
+            self._like = {name: gradient_template(param) for name, param in params.items()}
+            self._step = BackwardStep(params, Arrivals(self._like, self._expected, certain=False), self._forecast)
+        return self._step
+
+    def _find_trained(self) -> dict[str, Tensor]:
+        for name, param in () if self._module is None else self._module.named_parameters():
+            if id(param) not in self._known:
+                raise PipelineError(self._describe_new_parameter(name))
+        return {name: param for name, param in self._params.items() if param.requires_grad}
+
+    def _describe_new_parameter(self, name: str) -> str:
+        return (
+            f"overlap: the module has got a new parameter {name!r}, which would not be synchronised; after "
+            "adding or replacing layers write\n"
+            "    handle.remove()\n"
+            '    handle = pc.overlap(pipeline, module, handle.state, replicas="broadcast")'
+        )
+
+    def _start(self, arrivals: Arrivals, *, joined: bool = False) -> Future[Any]:
+        state = quiet(self.state, self.pipeline.by_state_key) if joined else self.state
+        weight = active_rank_weight(self.pipeline, joined=joined) if self._divides_by_active else None
+        self._turn, self._skipped = self._count_call(), self._meter.skipped
+        return start_in_backward(self.pipeline, arrivals, state, {**self._options, "weight": weight, "role": "early"})
+
+    # After backward.
+
+    def _finish(self, step: BackwardStep, start: Callable[[Arrivals], Future[Any]]) -> Any:
+        """Return the result of the step's call, or of a second call if any rank cannot vouch for the first."""
+        edited = step.was_edited()
+        outdated = step.outdated or (edited and step.job is not None)
+        job = step.job or start(step.arrivals)
+        step.deliver_rest()
+        try:
+            job.result()
+        except OutOfTurnError:
+            outdated = True
+        flags = self._vote(outdated=outdated, edited=edited)
+        self._forecast = Forecast(step.passes or self._forecast.passes, step.accumulations, "edited" in flags)
+        # With several handles, a call may have been paired with that of another handle with the same shapes.
+        if "outdated" in flags or sum(flag.startswith("age") for flag in flags) > 1:
+            self._meter.skipped = self._skipped
+            arrivals = Arrivals(self._like, Usage(frozenset(self._like)), certain=False, early=False)
+            step = BackwardStep(step.params, arrivals, self._forecast)
+            step.deliver_rest()
+            job = start(step.arrivals)
+        result = job.result()
+        self._expected = step.arrivals.usage
+        return result
+
+    def _vote(self, **flags: bool) -> set[str]:
+        """Return the `flags` that any rank has set, and each rank's count of calls since it started this step's."""
+        options: Any = {"group": self._options["group"], "missing": "zeros", "role": "vote"}
+        while True:
+            age = self._count_call() - self._turn
+            tree = encode_flags(flags | {f"age{i}": i == age % 16 for i in range(16)})
+            with suppress(OutOfTurnError):  # a peer had started the call of another handle; that has failed now
+                result = Vote("handle.wait()")(tree, **options)
+                return {flag for flag, value in result.items() if value is not None}
+
+    def _count_call(self) -> int:
+        group = self._options["group"]
+        key = id(dist.group.WORLD if group is None else group)
+        _calls[key] += 1
+        return _calls[key]
+
+    def _abandon(self, reason: str) -> None:
+        """Make the current step fail on all ranks."""
+        step, self._step = self._step, None
+        if step is None:
+            return
+        job = step.job or self._start(step.arrivals)
+        if step.arrivals.open:
+            step.arrivals.abort(PipelineError(f"overlap: {reason}"))
+        elif not futures.wait([job], timeout=1).done or job.exception() is None:
+            # The call has all it needs, so the peers will come to the vote.
+            self._count_call()
+            Vote("handle.wait()", f"overlap: {reason}").start({"failed": None}, group=self._options["group"])
+        futures.wait([job], timeout=1)  # so that the peers are told before this thread does anything else
+
+    def _refuse_removed(self) -> None:
+        if self._removed:
+            raise PipelineError("overlap: the handle was removed; make a new one with overlap(pipeline, module, state)")
+
+    # Uneven inputs.
+
+    def join_hook(self, **kwargs: Any) -> JoinHook:
+        """Return the hook for `Join`. ``divide_by_initial_world_size`` means what it means for DDP."""
+        self._in_join = True
+        self._divides_by_active = not kwargs.get("divide_by_initial_world_size", True)
+        return CallbackJoinHook(self._shadow_step, self._leave_join)
+
+    @property
+    def join_device(self) -> torch.device:
+        """The device of the parameters."""
+        return next(iter(self._params.values())).device
+
+    @property
+    def join_process_group(self) -> Any:
+        """The process group on which `Join` counts the ranks that still have inputs."""
+        group = self._options["group"]
+        return group.get_group() if isinstance(group, DeviceMesh) else group or dist.group.WORLD
+
+    def _shadow_step(self) -> None:
+        """Take part in a step of the other ranks with zeros. This rank's residual is not sent."""
+        step = BackwardStep({}, Arrivals(self._like, self._expected, certain=False), self._forecast)
+        _, state = self._finish(step, lambda arrivals: self._start(arrivals, joined=True))
+        self.state = merged(self.state, state, self.pipeline.by_state_key)
+
+    def _leave_join(self, is_last_joiner: bool) -> None:
+        """Give all ranks the model of a rank that took every step."""
+        self._in_join = self._divides_by_active = False
+        group = self.join_process_group
+        root = torch.tensor(dist.get_rank(group) if is_last_joiner else -1, device=self.join_device)
+        dist.all_reduce(root, dist.ReduceOp.MAX, group)
+        buffers = {} if self._module is None else buffers_of(self._module)
+        sync_params(broadcast(root=int(root)), comparable(self._params) | buffers, group=group)
+
+
+def _make_hook(name: str, reference: weakref.ref[Overlap]) -> Callable[[Tensor], None]:
+    # A parameter that held its handle, which holds the parameter, would never be freed.
+    def record_gradient(_: Tensor) -> None:
+        handle = reference()
+        if handle is not None:
+            with handle._lock:
+                handle._record(name)
+
+    return record_gradient

@@ -1,0 +1,57 @@
+"""Describing and writing the ``.grad`` of parameters."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+
+import torch
+from torch import Tensor
+from torch.utils.hooks import RemovableHandle
+
+from ptcollect.leaves.dtensors import local, whole
+from ptcollect.leaves.dtypes import overwrite
+
+
+def gradient_dtype(param: Tensor) -> torch.dtype:
+    """Return the dtype in which autograd accumulates the gradient of `param`."""
+    return (getattr(param, "grad_dtype", None) if param.is_leaf else None) or param.dtype
+
+
+def gradient_template(param: Tensor) -> Tensor:
+    """Return a tensor with the shape, dtype and device of the gradient of `param`, without allocating one."""
+    data, dtype = local(param).detach(), gradient_dtype(param)
+    return data if dtype == data.dtype else data.new_zeros((), dtype=dtype).expand(data.shape)
+
+
+def on_gradient(param: Tensor, hook: Callable[[Tensor], None]) -> RemovableHandle | None:
+    """Call `hook` after each accumulation into ``param.grad``, even if `param` is frozen now.
+
+    Returns:
+        The handle of the hook; None if `param` can never have a gradient.
+    """
+    trained = param.requires_grad
+    if not trained and (param.is_inference() or not (param.is_floating_point() or param.is_complex())):
+        return None
+    param.requires_grad_()
+    handle: RemovableHandle = param.register_post_accumulate_grad_hook(hook)  # type: ignore[no-untyped-call]  # torch's own
+    param.requires_grad_(trained)
+    return handle
+
+
+@torch.no_grad()
+def write_gradients(params: Mapping[str, Tensor], grads: Mapping[str, Tensor | None]) -> None:
+    """Store `grads` in `params`. Dense gradients are overwritten in place, so that views of them stay valid."""
+    updates = []
+    for name, new in grads.items():
+        param = params[name]
+        old = param.grad
+        if new is None or new is old:
+            continue
+        if old is None or old.is_sparse or new.is_sparse:
+            param.grad = whole(local(new), param)
+        else:
+            updates.append((param, old, local(new)))
+    written = overwrite([local(old) for _, old, _ in updates], [new for _, _, new in updates])
+    for (param, old, _), data in zip(updates, written, strict=True):
+        if data is not old:
+            param.grad = whole(data, old)
