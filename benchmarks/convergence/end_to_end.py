@@ -1,7 +1,7 @@
-"""Whether `time_to_loss.py` tells the truth: `python -m benchmarks end_to_end`, as root, trains one contender for real.
+"""Check an estimate of `time_to_loss` by training one contender on real ranks; needs root.
 
 Four processes behind a link of `distant.py` train the model together until the loss that DDP has after 400 steps. A
-step takes 200 ms: what is left after computing is a sleep. Prints seconds and steps beside those on the page.
+step takes 200 ms: what is left after computing is a sleep. Prints seconds and steps beside the estimate.
 """
 
 from __future__ import annotations
@@ -93,7 +93,7 @@ def main() -> None:
     out.unlink()
     _, a_step, _ = to_target(json.loads(RESULTS.read_text())[options.link], COMPUTE)[options.contender]
     said, took = a_step * found["steps"], found["seconds"]
-    print(f"{options.contender}, {options.link}: {found['steps']} steps in {took:.0f} s; the page says {said:.0f} s")
+    print(f"{options.contender}, {options.link}: {found['steps']} steps in {took:.0f} s; estimated {said:.0f} s")
     return None
 
 

@@ -1,4 +1,4 @@
-"""Loss by step of the contenders of `time_to_loss.py`, off the clock: `python -m benchmarks loss_curves --minutes 60`.
+"""Loss by step of the contenders of `time_to_loss`, on simulated ranks.
 
 All ranks train in one process, and what travels between them goes through `ptcollect.simulate`, with the bits of a real
 run. The learning rate is constant after a warm-up, and a running mean of the weights is judged: there is no schedule,

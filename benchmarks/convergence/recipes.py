@@ -1,10 +1,6 @@
-"""Train a small language model with every recipe, and make docs/recipes.md and its picture of the results.
+"""Bytes and loss of every recipe on a small language model; about 15 minutes on one core.
 
-    python -m benchmarks recipes                      # everything: about 15 minutes of one core
-    python -m benchmarks recipes --only sparse_loco   # those recipes again, and the page
-    python -m benchmarks recipes --page               # the page alone, from recipes.json
-
-The page says nothing of losses and bytes that is not in recipes.json; a test compares it with what this makes of it.
+Writes results/recipes.json and updates the tables of docs/benchmarks.md.
 """
 
 from __future__ import annotations
@@ -18,10 +14,10 @@ from typing import Any, NamedTuple
 import torch
 
 import ptcollect as pc
-from benchmarks import RESULTS_DIR, ROOT
+from benchmarks import RESULTS_DIR
 from benchmarks.convergence.byte_model import RANKS, Optimisers, train
 from benchmarks.convergence.recipe_optimizers import adam, dion, muon, one_bit_adam, signs, slow_adam
-from benchmarks.pages.recipe_page import page, picture
+from benchmarks.pages.page import update_tables
 
 RESULTS = RESULTS_DIR / "recipes.json"
 STEPS = 1000
@@ -91,9 +87,7 @@ def main() -> None:
             results[_key(run._asdict())] = row = measure(run)
             print(row, flush=True)
             RESULTS.write_text("[\n" + ",\n".join(map(json.dumps, _in_order(results))) + "\n]\n")
-    rows = _in_order(results)
-    (ROOT / "docs/recipes.md").write_text(page(rows))
-    (ROOT / "docs/images/recipes.svg").write_text(picture(rows))
+    update_tables()
 
 
 def _key(run: Mapping[str, Any]) -> tuple[Any, ...]:

@@ -1,4 +1,4 @@
-"""How long it takes to reach a loss: `python -m benchmarks time_to_loss`, as root, writes docs/time_to_loss.md.
+"""Step times behind emulated links, for estimates of the time to a target loss; needs root.
 
 Four ranks train a language model of a million parameters. The target is what DDP has after 400 steps. Time is steps to
 the target, from the curves that `loss_curves.py` has made, times the seconds of a step, which are measured here: four
@@ -14,7 +14,6 @@ import json
 import math
 import statistics
 import sys
-import textwrap
 import time
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
@@ -27,7 +26,6 @@ from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compr
 from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import PowerSGDState, powerSGD_hook
 
 import ptcollect as pc
-from benchmarks import ROOT
 from benchmarks.convergence.contenders import CONTENDERS
 from benchmarks.convergence.loss_curves import CURVES, kept, target_of
 from benchmarks.convergence.transformer_task import start_parameters
@@ -159,99 +157,15 @@ def to_target(seconds_by_compute: Exposed, compute: float) -> dict[str, tuple[li
     return dict(sorted(found.items(), key=lambda row: row[1][2]))
 
 
-def page(exposed: dict[str, Exposed]) -> str:
-    """docs/time_to_loss.md."""
-    links = "\n".join(f"* **{name}**: {link.about}" for name, link in LINKS.items() if name in exposed)
-    tables = []
-    for link, seconds in exposed.items():
-        for compute in COMPUTE:
-            rows = to_target(seconds, compute)
-            tables.append(f"### {link}, {1000 * compute:g} ms of compute\n\n| | steps | seconds a step | seconds |")
-            tables[-1] += "\n|:--|--:|--:|--:|\n" + "\n".join(
-                f"| {'**' * ours(title)}{title}{'**' * ours(title)} | {shown(steps)} | {a_step:.3f} | {total:.0f} |"
-                for title, (steps, a_step, total) in rows.items()
-            )
-    tried = {name: [f"{rate:g}" for rate in kept(name, 0)] for name in CONTENDERS}
-    rates = "; ".join(f"{name} {' and '.join(each)}" for name, each in tried.items() if each)
-    curves = textwrap.fill(CURVES_ARE.format(rates=rates, seeds=len(SEEDS)), 120)
-    return PAGE.format(target=target_of(0), links=links, tables="\n\n".join(tables), curves=curves, turns=TURNS)
-
-
-def shown(steps: list[float]) -> str:
-    """The median, and the range."""
-    return f"{statistics.median(steps):.0f} ({min(steps):.0f} to {max(steps):.0f})"
-
-
 def ours(title: str) -> bool:
     """Whether it takes this package."""
     return not title.startswith("DDP") and title != "one rank alone"
 
 
-CURVES_ARE = """Steps come from curves off the clock, of {seeds} seeds: the median, and the range. Of the learning rates
-that were tried with the first seed the best counts: {rates}. DeMo has one seed, and spends its time on cosine
-transforms, on a CPU. DiLoCo has an outer rate of 0.7 and momentum 0.5,
-SparseLoCo a rate of 1 and none. So a difference of a tenth says nothing.
-"""
-
-PAGE = """# Does it pay?
-
-How long four ranks take to the same loss, which is what counts; and whether they come there sooner than by plain DDP,
-in 16 bits or with accumulated gradients, and sooner than **one rank alone** with the cable pulled. Rows that use
-ptcollect are bold.
-
-Not always: without a network between ranks DDP is all one needs. Behind slow links rounds pay: they come there 1.4 to
-1.7 times as fast as the best way without them, which is one rank alone more often than DDP. Averaging at every step
-is never the fastest there, however small the messages.
-
-![Seconds to the target, by link](images/time_to_loss.png)
-
-For your own model and link, `python -m ptcollect plan --params 124M --world 8 --bandwidth 100mbit --latency 20ms
---compute 200ms` says what to expect, and says so where DDP or one machine does as well. [The map](planning.md#who-wins)
-shows 200 such answers.
-
-{links}
-
-A language model of a million parameters on the sources of Python's own library, four ranks, Adam. The target is
-{target:.3f} nats a byte on files that were held out: what DDP has after 400 steps.
-
-{tables}
-
-## How it was measured
-
-{curves}
-
-Seconds a step are the median of {turns} measurements in turn, with four processes behind shaped links. Computing is a
-sleep, as on an accelerator, and while backward sleeps DDP sends the buckets that are ready. A larger model sends more
-for each second that it computes, a better link less: there the order differs. `benchmarks/loss_curves.py` makes the
-curves, `benchmarks/time_to_loss.py` this page. `benchmarks/end_to_end.py` trained SparseLoCo 10 behind `home` for real:
-it took 680 steps, as its curve does, in 158 s, where these figures make 159.
-"""
-
-
-def draw(exposed: dict[str, Exposed], compute: float, path: Path) -> None:
-    """Bars: seconds to the target by link."""
-    from ptcollect.plotting import figure
-
-    picture = figure(10, 3.2)
-    for axes, (link, seconds) in zip(
-        picture.subplots(1, len(exposed), squeeze=False, sharex="all")[0], exposed.items(), strict=True
-    ):
-        rows = to_target(seconds, compute)
-        titles = [title for title in ROWS if title in rows]
-        totals = [rows[title][2] for title in titles]
-        axes.barh(titles, totals, color=["tab:blue" if ours(title) else "lightgray" for title in titles])
-        axes.set(title=link, xscale="log", xlabel="seconds")
-        axes.invert_yaxis()
-        if link != next(iter(exposed)):
-            axes.set_yticks([])
-    picture.savefig(path)
-
-
 def main() -> None:
-    """Measure steps behind every link, print the tables, and draw them."""
+    """Measure steps behind every link and write the results."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--links", nargs="+", choices=LINKS, default=list(LINKS))
-    parser.add_argument("--kept", action="store_true", help="write the page from what was measured last")
     names = list(dict.fromkeys(timed for _, timed, _ in ROWS.values()))
     parser.add_argument(
         "--only", nargs="+", choices=names, default=names, help="time these; of the others keep what is"
@@ -262,7 +176,7 @@ def main() -> None:
         return rank_main(float(options.rank[0]), options.only, Path(options.rank[1]), [*start_parameters(0).values()])
     kept = json.loads(RESULTS.read_text()) if RESULTS.exists() else {}
     found = {link: kept[link] for link in LINKS if link in kept}
-    for link in () if options.kept else options.links:
+    for link in options.links:
         out, before = RESULTS.with_suffix(".new"), found.setdefault(link, {})
         for compute in COMPUTE:
             with network(4, LINKS[link]) as net:
@@ -271,9 +185,6 @@ def main() -> None:
             before.setdefault(f"{compute:g}", {}).update(json.loads(out.read_text()))
             out.unlink()
         RESULTS.write_text(json.dumps(found, indent=1) + "\n")
-    docs = ROOT / "docs"
-    (docs / "time_to_loss.md").write_text(page(found))
-    draw(found, COMPUTE[0], docs / "images" / "time_to_loss.png")
     return None
 
 

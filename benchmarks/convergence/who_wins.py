@@ -1,6 +1,6 @@
-"""Who comes to a loss first, by model, ranks, link and compute: `python -m benchmarks who_wins` draws the map.
+"""Map of the method that `plan` recommends, by model, ranks, link and compute time.
 
-`plan` names the winner in 200 cells. In twelve of them it is told how fast link and codecs are there, and then it is
+`plan` names the winner in 80 cells. In twelve of them it is told how fast link and codecs are there, and then it is
 measured who wins, behind the links of `distant.py`: `--measure` does that, as root, but for eight cells that
 `time_to_loss.py` has measured. Steps to the loss are those of `plan` in both. The table printed says what the named one
 costs beside the best; docs/images/who_wins.svg is the map.
@@ -36,12 +36,12 @@ from ptcollect.sizes import parse_count
 RESULTS = RESULTS_DIR / "who_wins.json"
 CONTENDERS = {
     # What plan calls it: what time_to_loss does, and in the legend.
-    "dense": ("DDP float32", "DDP as it is"),
+    "dense": ("DDP float32", "plain DDP"),
     "bf16": ("DDP float16", "DDP in 16 bits"),
     "int8": ("int8 at every step", "int8 at every step"),
     "low_rank": ("PowerSGD 4", "PowerSGD, rank 4"),
-    "rounds": ("DiLoCo 20, int8", "DiLoCo, rounds of 20, int8"),
-    "sparse_rounds": ("SparseLoCo 10", "SparseLoCo, rounds of 10"),
+    "rounds": ("DiLoCo 20, int8", "DiLoCo, every 20 steps, int8"),
+    "sparse_rounds": ("SparseLoCo 10", "SparseLoCo, every 10 steps"),
     "one rank alone": ("one rank alone", "one rank alone"),
 }
 SPARSE = pc.codecs.topk(1 / 16, chunk=4096, values="int2")
@@ -58,8 +58,15 @@ class Cell(NamedTuple):
     """Seconds that a rank computes in a step."""
 
 
-MODELS, RANKS, COMPUTE = ("1M", "10M", "100M", "1B", "10B"), (2, 4, 8, 16), (0.05, 0.2)
-PLACES = ("home", "mixed", "office", "campus", "loopback")
+MODELS, RANKS, COMPUTE = ("1M", "10M"), (2, 4, 8, 16), (0.05, 0.2)
+RATES = {
+    "home": "20 Mbit/s",
+    "mixed": "200 Mbit/s,\none at 20",
+    "office": "200 Mbit/s",
+    "campus": "1 Gbit/s",
+    "loopback": "loopback",
+}
+PLACES = tuple(RATES)
 ELSEWHERE = (
     Cell("1M", 8, "home", 0.2),
     Cell("1M", 2, "office", 0.05),
@@ -153,17 +160,20 @@ def draw(winners: Mapping[Cell, str], right: Mapping[Cell, bool], path: Path) ->
     )
     rows, columns = list(product(MODELS, RANKS)), list(product(PLACES, COMPUTE))
     names = [[winners[Cell(*row, *column)] for column in columns] for row in rows]
-    picture = figure(8, 7)
+    picture = figure(9, 4)
     axes = picture.subplots()
     numbers = [[list(CONTENDERS).index(name) for name in line] for line in names]
     axes.imshow(numbers, cmap=ListedColormap([*colours.values()]), vmin=-0.5, vmax=len(colours) - 0.5, aspect="auto")
     for cell, good in right.items():
         place = columns.index((cell.link, cell.compute)), rows.index((cell.model, cell.ranks))
         axes.text(*place, "●" if good else "✗", ha="center", va="center", color="white")
-    axes.set_xticks(range(len(columns)), [f"{link}\n{1000 * compute:g} ms" for link, compute in columns], fontsize=8)
+    axes.set_xticks(
+        range(len(columns)), [f"{RATES[link]}\n{1000 * compute:g} ms" for link, compute in columns], fontsize=8
+    )
     axes.set_yticks(range(len(rows)), [f"{model} parameters, {n} ranks" for model, n in rows])
     axes.set_xticks([i - 0.5 for i in range(1, len(columns))], minor=True)
     axes.set_yticks([i - 0.5 for i in range(1, len(rows))], minor=True)
+    axes.set_xlabel("link, and compute time per step")
     axes.grid(which="minor", color="white")
     axes.tick_params(which="minor", length=0)
     used = {name for line in names for name in line}
@@ -173,7 +183,7 @@ def draw(winners: Mapping[Cell, str], right: Mapping[Cell, bool], path: Path) ->
 
 
 def main() -> None:
-    """Plan 200 cells, compare twelve with measurement, and draw."""
+    """Plan 80 cells, compare twelve with measurement, and draw."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--measure", action="store_true", help="measure the cells that time_to_loss.py does not")
     parser.add_argument("--rank", nargs="+", help=argparse.SUPPRESS)

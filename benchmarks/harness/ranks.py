@@ -1,8 +1,4 @@
-"""What every rank of a scenario shares: trees, contenders, the check that they agree, and the clock.
-
-Scenarios are in `sync.py`, `memory.py`, `training.py` and `hierarchical.py`; each needs the environment that
-`netlab.py` gives.
-"""
+"""Pytrees, contenders, result checks and timing, for scenarios that `netlab.py` runs on ranks."""
 
 from __future__ import annotations
 
@@ -13,7 +9,6 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from torch._utils import _flatten_dense_tensors, _unflatten_dense_tensors
 
 import ptcollect as pc
 from ptcollect.measure.pipelines import Carried
@@ -129,17 +124,6 @@ def flat_all_reduce(tree: Tree) -> Tree:
     dist.all_reduce(flat)
     flat /= dist.get_world_size()
     return unflatten(flat, tree)
-
-
-def in_place(tree: Tree) -> Tree:
-    """The same with the means written over the leaves, by torch's own functions for many small tensors."""
-    own = leaves(tree)
-    flat = _flatten_dense_tensors(own)
-    dist.all_reduce(flat)
-    flat /= dist.get_world_size()
-    for leaf, mean in zip(own, _unflatten_dense_tensors(flat, own), strict=True):
-        leaf.copy_(mean)
-    return tree
 
 
 # Check --------------------------------------------------------------------------------------------------------------

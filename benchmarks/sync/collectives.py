@@ -1,10 +1,7 @@
-"""How fast ptcollect is, beside what else one would use and beside what the machine and the link allow.
+"""Time of reducers and DDP steps beside torch's own, by size and link.
 
-    sudo python -m benchmarks collectives --json benchmarks/results/NAME.json     # everything, about 16 minutes
-    sudo python -m benchmarks collectives --quick                                 # less of everything, 3 minutes
-    python -m benchmarks collectives --links loopback                             # without root
-    sudo python -m benchmarks collectives --only dense training --links 200mbit
-    python -m benchmarks collectives --only tuning --links loopback               # bucket sizes and buckets in flight
+    sudo python -m benchmarks collectives --json benchmarks/results/collectives.json
+    python -m benchmarks collectives --links loopback --quick    # without root
 
 benchmarks/README.md describes the method.
 """
@@ -14,7 +11,6 @@ from __future__ import annotations
 import argparse
 import contextlib
 import json
-import os
 import subprocess
 import sys
 import tempfile
@@ -30,15 +26,6 @@ from benchmarks.harness.figures import Results, Row, in_unit, machine, ratio
 SHAPED_BYTES = 1e6
 """What is sent behind a link below this passes as a burst, so that its rate says little."""
 KIB, MIB = 2**10, 2**20
-
-IMPORT_TIMER = """
-from time import perf_counter
-start = perf_counter()
-import torch
-middle = perf_counter()
-import ptcollect
-print(middle - start, perf_counter() - middle)
-"""
 
 
 @dataclass(frozen=True)
@@ -78,40 +65,6 @@ def sizes(choice: Choice) -> Iterator[list[Row]]:
         yield _on_ranks("sizes", link, 4, choice, seconds=seconds, sizes=quick if choice.quick else whole)
 
 
-def dense(choice: Choice) -> Iterator[list[Row]]:
-    """25 MB of a transformer's gradients."""
-    for link in choice.links:
-        yield _on_ranks("dense", link, 4, choice, seconds=choice.seconds(25 if link == "200mbit" else 10))
-
-
-def worlds(choice: Choice) -> Iterator[list[Row]]:
-    """The same on other numbers of ranks."""
-    for world in (2, 8):
-        for link in choice.links:
-            if link != "1gbit" and not (choice.quick and (link != "loopback" or world == 8)):
-                yield _on_ranks("dense", link, world, choice, seconds=choice.seconds(10))
-
-
-def small(choice: Choice) -> Iterator[list[Row]]:
-    """200 leaves of 1 KB."""
-    for link in choice.links:
-        if link != "1gbit":
-            yield _on_ranks("small", link, 4, choice, seconds=choice.seconds(8))
-
-
-def calls(choice: Choice) -> Iterator[list[Row]]:
-    """What a call costs beside its bytes, where a link takes none of the time."""
-    if "loopback" in choice.links:
-        yield _on_ranks("calls", "loopback", 2, choice, seconds=choice.seconds(12))
-
-
-def compression(choice: Choice) -> Iterator[list[Row]]:
-    """Error feedback around codecs and low rank, behind the slowest link."""
-    link = _slowest(choice.links)
-    if not choice.quick and (link != "loopback" or len(choice.links) == 1):
-        yield _on_ranks("compression", link, 4, choice, seconds=choice.seconds(12))
-
-
 def training(choice: Choice) -> Iterator[list[Row]]:
     """Whole steps of DDP and without it."""
     for link in [_slowest(choice.links)] if choice.quick else choice.links:
@@ -124,97 +77,10 @@ def hierarchical(choice: Choice) -> Iterator[list[Row]]:
         yield _on_ranks("hierarchical", "100mbit", 4, choice, seconds=choice.seconds(12))
 
 
-def memory(choice: Choice) -> Iterator[list[Row]]:
-    """Peak memory per pipeline."""
-    if not choice.quick:
-        yield _on_ranks("memory", "loopback", 4, choice, seconds=0)
-
-
 def tuning(choice: Choice) -> Iterator[list[Row]]:
     """Every choice of bucket size and number of buckets in flight; only when asked for."""
     for link in choice.links:
         yield _on_ranks("tuning", link, 4, choice, seconds=choice.seconds(40))
-
-
-def overhead(choice: Choice) -> Iterator[list[Row]]:
-    """Python's share of a call: a transport that answers at once."""
-    with tempfile.TemporaryDirectory() as folder:
-        out = Path(folder) / "measured.json"
-        command = [sys.executable, "-m", "benchmarks.sync.overhead", str(choice.seconds(12)), str(out)]
-        _run_alone(command, choice)
-        yield [_row("overhead", "", 4, each) for each in json.loads(out.read_text())]
-
-
-def codecs(choice: Choice) -> Iterator[list[Row]]:
-    """The codecs alone, in copies of what they pack."""
-    rows = []
-    with tempfile.TemporaryDirectory() as folder:
-        out = Path(folder) / "rows.json"
-        names = ["--only", "bf16", "int8", "sign", "topk(1 %)"] if choice.quick else []
-        repeats = ["--repeats", "5" if choice.quick else "11"]
-        _run_alone([sys.executable, "-m", "benchmarks.sync.codec_speed", *names, *repeats, "--json", str(out)], choice)
-        measured = json.loads(out.read_text())["rows"]
-    for each in measured:
-        moved = _moved(each["codec"], each["operation"])
-        key = f"{each['codec']} {each['operation']}"
-        rows.append(
-            Row(
-                "codecs",
-                "",
-                1,
-                32 * MIB,
-                key,
-                key,
-                "copies",
-                each["samples"],
-                "",
-                moved,
-                "bytes moved / memory bandwidth",
-            )
-        )
-    yield rows
-
-
-def _moved(codec: str, operation: str) -> float | None:
-    """Bytes that must be read and written, over those of a copy of the numbers; None for codecs not known here."""
-    share = WIRE_SHARE.get(codec)
-    if share is None:
-        return None
-    if operation == "add":  # what it adds to is read too, as far as the packet reaches
-        return share / 2 + (0.01 if "(1 %" in codec else 1.0)
-    return (1 + share) / 2
-
-
-WIRE_SHARE = {
-    "bf16": 1 / 2,
-    "fp16": 1 / 2,
-    "fp8": 1 / 4,
-    "int8": 1 / 4 + 1 / 256,
-    "int8 stochastic": 1 / 4 + 1 / 256,
-    "int4": 1 / 8 + 1 / 256,
-    "int4 stochastic": 1 / 8 + 1 / 256,
-    "sign": 1 / 32,
-    "ternary": 1 / 16,
-    "ternary stochastic": 1 / 16,
-    "topk(1 %)": 0.02,
-    "topk(1 %, int8)": 0.0125,
-    "randk(1 %)": 0.01,
-}
-"""Bytes of a packet over those of the float32 numbers in it, to the precision of a limit."""
-
-
-def import_time(choice: Choice) -> Iterator[list[Row]]:
-    """What `import ptcollect` adds to `import torch`, each time in a new process."""
-    env = {name: value for name, value in os.environ.items() if name != "PYTHONDONTWRITEBYTECODE"}
-    pairs = [
-        tuple(map(float, subprocess.check_output([sys.executable, "-c", IMPORT_TIMER], text=True, env=env).split()))
-        for _ in range(4 if choice.quick else 8)
-    ][1:]  # the first one may compile
-    torch_seconds, ours = map(list, zip(*pairs, strict=True))
-    yield [
-        Row("import", "", 1, 0, "torch", "import torch", "s", torch_seconds, "torch"),
-        Row("import", "", 1, 0, "ptcollect", "import ptcollect, after torch", "s", ours, "torch"),
-    ]
 
 
 def hooks(choice: Choice) -> Iterator[list[Row]]:
@@ -245,19 +111,10 @@ def hooks(choice: Choice) -> Iterator[list[Row]]:
 
 # Those without a time of their own to keep to come first: what is late is at the cost of the longest.
 SCENARIOS: dict[str, Callable[[Choice], Iterator[list[Row]]]] = {
-    "import": import_time,
-    "overhead": overhead,
-    "codecs": codecs,
-    "memory": memory,
     "hooks": hooks,
-    "small": small,
-    "calls": calls,
-    "dense": dense,
     "training": training,
-    "compression": compression,
     "hierarchical": hierarchical,
     "sizes": sizes,
-    "worlds": worlds,
     "tuning": tuning,
 }
 
@@ -272,16 +129,13 @@ def _on_ranks(scenario: str, link: str, world: int, choice: Choice, **settings: 
     shown = f"{scenario}, {link}, {world} ranks"
     print(f"{shown} ...", end=" ", flush=True)
     begin = time.monotonic()
-    env = {}
-    if scenario == "memory":
-        env["MALLOC_MMAP_THRESHOLD_"] = "65536"  # see memory.py
     with tempfile.TemporaryDirectory() as folder:
         out = Path(folder) / "measured.json"
         chosen = json.dumps({"link": link, **settings})
         command = [sys.executable, "-m", "benchmarks.sync.rank_main", scenario, chosen, str(out)]
         try:
             with _network(scenario, link, world, choice.tcp) as net:
-                net.run(command, min(200.0, choice.left()), env)
+                net.run(command, min(200.0, choice.left()))
         except netlab.NetlabError as error:
             print("failed", flush=True)
             choice.skipped.append(f"{shown}: {error}")
@@ -299,15 +153,8 @@ def _network(
     return netlab.shaped_network(world, netlab.link_rate(link), tcp)
 
 
-def _run_alone(command: Sequence[str], choice: Choice) -> None:
-    """Run one process without a network."""
-    env = {**os.environ, "OMP_NUM_THREADS": "1"}
-    subprocess.run(command, env=env, check=True, stdout=subprocess.DEVNULL, timeout=max(1.0, choice.left()))
-
-
 def _row(scenario: str, link: str, world: int, each: dict[str, Any]) -> Row:
-    unit = "B" if scenario == "memory" else "s"
-    return Row(scenario, link, world, each["size"], each["key"], each["title"], unit, each["samples"], each["baseline"])
+    return Row(scenario, link, world, each["size"], each["key"], each["title"], "s", each["samples"], each["baseline"])
 
 
 def _limited(rows: list[Row], measured: list[dict[str, Any]]) -> list[Row]:
@@ -344,7 +191,7 @@ def measure(names: Sequence[str], choice: Choice, tcp: str) -> Results:
         try:
             if choice.left() < 10:
                 raise OutOfTimeError
-            if name in ("overhead", "codecs", "import", "hooks"):
+            if name == "hooks":
                 print(f"{name} ...", flush=True)
             for rows in SCENARIOS[name](choice):
                 results.rows.extend(rows)

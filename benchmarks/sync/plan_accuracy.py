@@ -3,7 +3,7 @@
     python -m benchmarks plan_accuracy                                   # 1 Gbit/s, 200 and 50 Mbit/s; needs root
     python -m benchmarks plan_accuracy --rates 200mbit --repeats 5 --json out.json
 
-Four ranks behind shaped links of netlab.py synchronise the 25 MB of sync_speed.py; for hierarchical sync they are two
+Four ranks behind shaped links of netlab.py synchronise 25 MB of gradients; for hierarchical sync they are two
 nodes of two that share an uplink. Nothing that a prediction rests on comes from a timed pipeline: messages between all
 neighbours at once give bandwidth, latency and overhead, and codecs are timed on all ranks at once.
 """

@@ -1,4 +1,4 @@
-"""One rank of a scenario: `run.py` starts as many as the scenario has ranks; rank 0 writes what was measured."""
+"""One rank of a scenario: `collectives` starts as many as the scenario has ranks; rank 0 writes what was measured."""
 
 from __future__ import annotations
 
@@ -14,19 +14,13 @@ import torch.distributed as dist
 
 from benchmarks.harness.ranks import Measured
 from benchmarks.sync.hierarchical import hierarchical
-from benchmarks.sync.memory import memory
 from benchmarks.sync.training import training
-from benchmarks.sync.trees import Settings, calls, compression, dense, sizes, small, tuning
+from benchmarks.sync.trees import Settings, sizes, tuning
 
 SCENARIOS: dict[str, Callable[[Settings], list[Measured]]] = {
     "sizes": sizes,
-    "dense": dense,
-    "small": small,
-    "calls": calls,
-    "compression": compression,
     "tuning": tuning,
     "training": training,
-    "memory": memory,
     "hierarchical": hierarchical,
 }
 

@@ -1,4 +1,4 @@
-"""Scenarios on real ranks that synchronise trees: by size and world size, small leaves, compressed, other tunings."""
+"""Scenarios that synchronize pytrees on real ranks: by size, and by bucket settings."""
 
 from __future__ import annotations
 
@@ -11,8 +11,6 @@ import torch.distributed as dist
 
 import ptcollect as pc
 from benchmarks.harness.ranks import (
-    BF16,
-    Carried,
     Contender,
     Measured,
     Tree,
@@ -21,7 +19,6 @@ from benchmarks.harness.ranks import (
     flat_all_reduce,
     flatten,
     gradients,
-    in_place,
     nbytes,
     transformer,
 )
@@ -87,80 +84,6 @@ def _of_size(size: int, settings: Settings) -> list[Measured]:
 
 
 # Whole trees --------------------------------------------------------------------------------------------------------
-
-
-def dense(settings: Settings) -> list[Measured]:
-    """25 MB of a transformer's gradients: pipelines against flatten, all_reduce, divide, unflatten."""
-    bf16 = pc.chain(pc.bucketize(), pc.compress("bf16"), pc.ring_reduce())
-    pipelines = {
-        "ring": pc.chain(pc.bucketize(), pc.ring_reduce()),
-        "direct": pc.chain(pc.bucketize(), pc.all_to_all_avg()),
-    }
-    contenders = [Contender("all_reduce", BASELINE, flat_all_reduce)]
-    contenders += [Contender(key, repr(pipe), pipe) for key, pipe in pipelines.items()]
-    tree = gradients(transformer(blocks=6))
-    if dist.get_world_size() != 4 and settings.link != "loopback":  # enough to see how it grows with the ranks
-        return compare(contenders, tree, seconds=settings.seconds)
-    contenders.append(Contender("ring_bf16", repr(bf16), bf16, tolerance=BF16))
-    return _with_limits(contenders, tree, settings, settings.seconds, calls=1)
-
-
-def small(settings: Settings) -> list[Measured]:
-    """200 leaves of 1 KB: pipelines against one all_reduce of a tensor that is already flat."""
-    tree = gradients({f"leaf{i}": (256,) for i in range(200)})
-    ring, direct = pc.chain(pc.bucketize(), pc.ring_reduce()), pc.chain(pc.bucketize(), pc.all_to_all_avg())
-    contenders = [
-        Contender("all_reduce", "one flat dist.all_reduce", dist.all_reduce, prepare=flatten, tolerance=None),
-        Contender("ring", repr(ring), ring),
-        Contender("direct", repr(direct), direct),
-        Contender("direct unchecked", f'{direct!r}, check="first"', partial(direct, check="first")),
-    ]
-    if hasattr(pc, "auto_reduce"):
-        auto = pc.chain(pc.bucketize(), pc.auto_reduce())
-        contenders.append(Contender("auto", repr(auto), auto))
-    return _with_limits(contenders, tree, settings, settings.seconds, calls=10)
-
-
-def calls(settings: Settings) -> list[Measured]:
-    """What a call costs beside its bytes: 1000 leaves of 128 numbers against torch's own way, and then a single one."""
-    reducers = {"ring": pc.ring_reduce(), "auto": pc.auto_reduce(), "native": pc.all_reduce()}
-    thousand = gradients({f"leaf{i}": (128,) for i in range(1000)})
-    contenders = [Contender("all_reduce", "flatten, dist.all_reduce, divide, unflatten, copy back", in_place)]
-    for key, reducer in reducers.items():
-        pipeline = pc.chain(pc.bucketize(), reducer)
-        contenders.append(Contender(key, repr(pipeline), pipeline))
-    int8 = pc.chain(pc.error_feedback(), pc.bucketize(), pc.compress("int8"), pc.ring_reduce())
-    contenders.append(Contender("int8", repr(int8), Carried(int8, thousand)))
-    rows = compare(contenders, thousand, seconds=settings.seconds / 2, calls=3)
-
-    alone = gradients({"leaf": (16,)})
-    contenders = [Contender("all_reduce", "dist.all_reduce of one tensor", dist.all_reduce, flatten, None)]
-    for key, reducer in reducers.items():
-        unchecked = partial(reducer, check="first")
-        contenders.append(Contender(key, repr(reducer), reducer))
-        contenders.append(Contender(f"{key} unchecked", f'{reducer!r}, check="first"', unchecked))
-    return rows + compare(contenders, alone, seconds=settings.seconds / 2, calls=20)
-
-
-def compression(settings: Settings) -> list[Measured]:
-    """The dense tree through error feedback and compression, with the state carried from call to call."""
-    tree = gradients(transformer(blocks=6))
-    feedback, codecs = pc.error_feedback(), pc.codecs
-    int8, int4, top = pc.compress("int8"), pc.compress("int4"), pc.compress(codecs.topk(0.01))
-    pipelines = {
-        "int8": pc.chain(feedback, pc.bucketize("4MiB"), int8, pc.ring_reduce()),
-        "int8_direct": pc.chain(feedback, pc.bucketize("4MiB"), int8, pc.all_to_all_avg()),
-        "int4": pc.chain(feedback, pc.bucketize("4MiB"), int4, pc.ring_reduce()),
-        "int4_direct": pc.chain(feedback, pc.bucketize("4MiB"), int4, pc.all_to_all_avg()),
-        "low_rank": pc.chain(feedback, pc.low_rank(4), pc.bucketize(), pc.ring_reduce()),
-        "low_rank_direct": pc.chain(feedback, pc.low_rank(4), pc.bucketize(), pc.all_to_all_avg()),
-        "topk": pc.chain(feedback, pc.bucketize("4MiB"), top, pc.all_gather_avg()),
-        "topk_direct": pc.chain(feedback, pc.bucketize("4MiB"), top, pc.all_to_all_avg()),
-        "topk_ring": pc.chain(feedback, pc.bucketize("4MiB"), top, pc.ring_reduce()),
-    }
-    contenders = [Contender("all_reduce", BASELINE, flat_all_reduce)]
-    contenders += [Contender(key, repr(pipe), Carried(pipe, tree)) for key, pipe in pipelines.items()]
-    return compare(contenders, tree, seconds=settings.seconds)
 
 
 def tuning(settings: Settings) -> list[Measured]:

@@ -17,7 +17,7 @@ from torch import Tensor
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
-from benchmarks.harness.echo_transport import Posted, echo_group
+from tests.support.echo_transport import Posted, echo_group
 
 __all__ = ["Memory", "Posted", "calls", "echo_group", "memory"]
 

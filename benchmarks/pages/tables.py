@@ -1,0 +1,117 @@
+"""The Markdown tables of docs/benchmarks.md, made from benchmarks/results/."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Sequence
+from statistics import median
+from typing import Any
+
+from benchmarks import RESULTS_DIR
+from benchmarks.convergence.contenders import CONTENDERS
+from benchmarks.convergence.time_to_loss import COMPUTE, to_target
+from benchmarks.harness.figures import Results, byte_size, ratio
+
+RATES = {"loopback": "Loopback", "1gbit": "1 Gbit/s", "200mbit": "200 Mbit/s"}
+LINKS = {"home": "20 Mbit/s, 40 ms RTT", "office": "200 Mbit/s, 5 ms RTT", "loopback": "Loopback"}
+METHODS = (
+    "streaming SparseLoCo 10",
+    "SparseLoCo 10",
+    "DiLoCo 20, int8",
+    "one rank alone",
+    "DDP float32",
+    "DDP float16",
+    "DDP float16, accumulated 4 times",
+    "DDP float16, accumulated 8 times",
+    "DDP PowerSGD 4",
+)
+"""Three of ours and every alternative; results/time_to_loss.md has all."""
+
+
+def read_results(name: str) -> Any:
+    return json.loads((RESULTS_DIR / f"{name}.json").read_text())
+
+
+def format_table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
+    """A table with one column of text, followed by right-aligned numbers."""
+    first, *rest = (f"| {' | '.join(cells)} |" for cells in (header, *rows))
+    return "\n".join([first, "|:--|" + "--:|" * (len(header) - 1), *rest])
+
+
+def estimate_seconds(link: str) -> dict[str, float]:
+    """Seconds to the target loss for each of `METHODS`."""
+    estimates = to_target(read_results("loss_curves/seconds_a_step")[link], COMPUTE[0])
+    return {method: estimates[method][-1] for method in METHODS}
+
+
+def format_training_step() -> str:
+    results, rows = Results.from_json(read_results("collectives")), []
+    for key in ("ddp", "ddp_fp16", "ddp_power_sgd", "hook_ring", "hook_bf16", "hook_int8", "hook_low_rank"):
+        runs = [results.find("training", link, 4, 0, key) for link in RATES]
+        title = runs[0].title
+        if key.startswith("hook"):
+            title = f"`{title.removeprefix('DDP, as_ddp_hook(chain(').removesuffix('))')}`"
+        rows.append([title, *(f"{1000 * run.median:.0f}" for run in runs)])
+    return format_table(["Hook", *RATES.values()], rows)
+
+
+def format_collectives() -> str:
+    results, rows = Results.from_json(read_results("collectives")), []
+    for size in (2**12, 2**25):
+        for key in ("ring", "auto"):
+            pairs = [[results.find("sizes", link, 4, size, k).samples for k in (key, "all_reduce")] for link in RATES]
+            rows.append([f"`{key}_reduce()`, {byte_size(size)}", *(f"{ratio(*pair).median:.2f}" for pair in pairs)])
+    return format_table(["Reducer", *RATES.values()], rows)
+
+
+def format_hierarchical() -> str:
+    results = Results.from_json(read_results("collectives"))
+    runs = [results.find("hierarchical", "100mbit", 4, 0, key) for key in ("flat", "dense", "int8")]
+    return format_table(["Pipeline", "Seconds"], ([f"`{run.title}`", f"{run.median:.2f}"] for run in runs))
+
+
+def format_time_to_loss() -> str:
+    columns, rows = [estimate_seconds(link) for link in LINKS], []
+    for method in sorted(METHODS, key=columns[0].__getitem__):
+        pipeline = CONTENDERS[method].sync if method in CONTENDERS else None
+        title = method if pipeline is None else f"{method}<br>`{pipeline!r}`"
+        rows.append([title, *(f"{seconds[method]:.0f}" for seconds in columns)])
+    return format_table(["Estimated seconds", *LINKS.values()], rows)
+
+
+def format_all_estimates() -> str:
+    """Every contender of `time_to_loss`, on every link and with both compute times."""
+    columns = {
+        f"{link}, {1000 * compute:g} ms": to_target(step_times, compute)
+        for link, step_times in read_results("loss_curves/seconds_a_step").items()
+        for compute in COMPUTE
+    }
+    rows = []
+    for method, (steps, _, _) in next(iter(columns.values())).items():
+        spread = f"{median(steps):.0f} ({min(steps):.0f} to {max(steps):.0f})"
+        rows.append([method, spread, *(f"{column[method][-1]:.0f}" for column in columns.values())])
+    return format_table(["Method", "Steps", *columns], rows)
+
+
+def format_recipes(steps: int) -> str:
+    """Bytes and loss after `steps` steps, with one loss per seed."""
+    runs_by_title: dict[str, list[dict[str, Any]]] = {}
+    for run in sorted(read_results("recipes"), key=lambda run: -run["sent"]):
+        if run["steps"] == steps:
+            runs_by_title.setdefault("one rank alone" if run["ranks"] == 1 else f"`{run['call']}`", []).append(run)
+    rows = [
+        [title, f"{runs[0]['sent']:,.0f}", ", ".join(f"{run['loss']:.2f}" for run in runs)]
+        for title, runs in runs_by_title.items()
+    ]
+    return format_table(["Recipe", "Bytes per rank and step", "Loss"], rows)
+
+
+TABLES = {
+    "training_step": format_training_step,
+    "collectives": format_collectives,
+    "hierarchical": format_hierarchical,
+    "time_to_loss": format_time_to_loss,
+    "all_estimates": format_all_estimates,
+    "recipes": lambda: format_recipes(1000),
+    "long_recipes": lambda: format_recipes(3000),
+}

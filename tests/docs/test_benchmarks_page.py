@@ -1,0 +1,58 @@
+"""docs/benchmarks.md and the README agree with the committed results."""
+
+from __future__ import annotations
+
+import json
+import re
+from pathlib import Path
+from statistics import mean
+from typing import Any
+
+import pytest
+
+import ptcollect as pc
+from benchmarks.pages.page import PAGE, fill_tables
+
+ROOT = Path(__file__).parents[2]
+ROWS: list[dict[str, Any]] = json.loads((ROOT / "benchmarks" / "results" / "recipes.json").read_text())
+FLOAT32 = 4 * 150_144  # bytes of the model
+
+
+def test_the_tables_are_made_from_the_results():
+    assert PAGE.read_text() == fill_tables(PAGE.read_text()), "run python -m benchmarks page"
+
+
+def read_sections() -> dict[str, str]:
+    """The text of each section, by its anchor."""
+    sections = [section.partition("\n") for section in PAGE.read_text().split("\n## ")[1:]]
+    return {re.sub(r"[^\w-]", "", title.lower().replace(" ", "-")): text for title, _, text in sections}
+
+
+def test_every_section_names_a_command_and_a_commit():
+    for anchor, text in read_sections().items():
+        assert re.search(r"\b(python|pytest|make) ", text), anchor
+        assert re.search(r"`[0-9a-f]{7,10}`", text), anchor
+
+
+def test_the_readme_quotes_the_section_that_it_links_to():
+    rows = re.findall(r"^(\| .*docs/benchmarks\.md#([\w-]+).*)$", (ROOT / "README.md").read_text(), re.MULTILINE)
+    assert rows
+    number = re.compile(r"\d+(?:[.,]\d+)*")
+    for row, anchor in rows:
+        assert set(number.findall(row)) <= set(number.findall(read_sections()[anchor])), row
+
+
+def test_every_recipe_is_in_the_table():
+    assert {row["call"].partition("(")[0] for row in ROWS} == {*pc.recipes.__all__, "chain"}
+
+
+def long(call: str) -> list[dict[str, Any]]:
+    return [row for row in ROWS if row["call"] == call and row["steps"] == 3000]
+
+
+def test_sparse_loco_is_near_diloco_with_a_199th_of_the_bytes_of_float32():
+    sparse, dense = long("sparse_loco(10)"), long("diloco(10)")
+    assert len(sparse) == len(dense) == 3
+    assert mean(row["loss"] for row in sparse) <= 1.05 * mean(row["loss"] for row in dense)
+    for row in sparse:  # a packet to each of three peers, every ten steps
+        assert 3 * FLOAT32 / (10 * row["sent"]) == pytest.approx(199.7, abs=0.1)
