@@ -2,40 +2,43 @@ site_name: ptcollect
 site_description: Composable gradient synchronization for PyTorch
 
 nav:
-  - Home: index.md
-  - Quickstart: quickstart.md
-  - Gallery: gallery.md
-  - Training: training.md
-  - Meshes, FSDP2 and experts: meshes.md
-  - Recipes: recipes.md
-  - Compression: compression.md
-  - Decentralised averaging: decentralised.md
-  - Local SGD and DiLoCo: local_sgd.md
-  - Processes that come and go: elastic.md
-  - Ranks that cannot be trusted: untrusted_ranks.md
-  - Planning: planning.md
-  - At scale: scale.md
-  - Commands: commands.md
-  - Does it pay?: time_to_loss.md
-  - Performance: performance.md
-  - Pitfalls: pitfalls.md
-  - Coming from another library: migration.md
-  - API:
-      - Running pipelines: api/running.md
-      - Reducers: api/reducers.md
-      - Transforms: api/transforms.md
-      - Averaging parameters: api/parameters.md
-      - Recipes: api/recipes.md
-      - Codecs: api/codecs.md
-      - Topologies: api/topologies.md
-      - Maps: api/maps.md
-      - State: api/state.md
-      - Training loops: api/training.md
-      - Processes that come and go: api/elastic.md
-      - Simulation: api/simulation.md
-      - Writing your own: api/extending.md
-      - Errors: api/errors.md
-  - Design: design.md
+  - Start:
+      - Overview: index.md
+      - Quickstart: quickstart.md
+  - Guides:
+      - Training: training.md
+      - Compression: compression.md
+      - Recipes: recipes.md
+      - Local SGD and DiLoCo: local_sgd.md
+      - Meshes and FSDP2: meshes.md
+      - Fault tolerance: elastic.md
+      - Gossip: gossip.md
+      - Byzantine-robust aggregation: byzantine.md
+      - Planning: planning.md
+      - Troubleshooting: troubleshooting.md
+  - Reference:
+      - Benchmarks: benchmarks.md
+      - Limits: limits.md
+      - Commands: commands.md
+      - Migration: migration.md
+      - Gallery: gallery.md
+      - API:
+          - Pipelines: api/running.md
+          - Training loops: api/training.md
+          - Reducers: api/reducers.md
+          - Transforms: api/transforms.md
+          - Maps: api/maps.md
+          - Codecs: api/codecs.md
+          - Parameter averaging: api/parameters.md
+          - Recipes: api/recipes.md
+          - Topologies: api/topologies.md
+          - State: api/state.md
+          - Fault tolerance: api/elastic.md
+          - Simulation: api/simulation.md
+          - Custom stages: api/extending.md
+          - Errors: api/errors.md
+  - Project:
+      - Design: design.md
 
 theme:
   name: material
@@ -60,7 +63,9 @@ theme:
         icon: material/weather-sunny
         name: Light
 
-exclude_docs: '*.py'
+exclude_docs: |
+  *.py
+  ruff.toml
 extra_css: [site.css]
 
 plugins:

@@ -11,7 +11,7 @@ COMMANDS = ("doctor", "bench", "plan")
 def main() -> None:
     """Run the command named in the arguments."""
     if any(importlib.util.find_spec(package) is None for package in ("typer", "rich")):
-        raise SystemExit("python -m ptcollect needs the packages typer and rich: pip install 'ptcollect[cli]'")
+        raise SystemExit("python -m ptcollect needs the packages typer and rich: pip install typer rich")
     import typer
 
     app = typer.Typer(

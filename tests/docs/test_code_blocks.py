@@ -1,7 +1,4 @@
-"""Every ```python block of the documentation runs as it stands, those of a page in order and in one namespace.
-
-On one process, that is: a page that communicates makes itself a group of one. Blocks marked ```py are not run.
-"""
+"""Run the code blocks of the documentation; CONTRIBUTING.md explains what each block language means."""
 
 from __future__ import annotations
 
@@ -15,18 +12,13 @@ import pytest
 import torch
 import torch.distributed as dist
 
-ROOT = Path(__file__).parents[2]
-PAGES = [page for page in (ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))) if page.exists()]
+from benchmarks.__main__ import find_benchmarks
+from tests.support.pages import PAGES, ROOT, read_blocks
 
 
-def blocks(page: Path) -> list[str]:
-    """The page's blocks, each behind as many empty lines as put it where it is in the page."""
-    text = page.read_text()
-    found = re.finditer(r"^( *)```python\n(.*?)^ *```$", text, flags=re.MULTILINE | re.DOTALL)
-    return [
-        "\n" * text.count("\n", 0, match.start(2)) + re.sub(f"^{match[1]}", "", match[2], flags=re.MULTILINE)
-        for match in found
-    ]
+def pages_with(*languages: str) -> pytest.MarkDecorator:
+    pages = [page for page in PAGES if read_blocks(page, *languages)]
+    return pytest.mark.parametrize("page", pages, ids=lambda page: page.relative_to(ROOT).as_posix())
 
 
 @pytest.fixture
@@ -42,9 +34,30 @@ def namespace(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[dict[
         dist.destroy_process_group()
 
 
-@pytest.mark.parametrize(
-    "page", [page for page in PAGES if blocks(page)], ids=lambda page: page.relative_to(ROOT).as_posix()
-)
-def test_the_page_runs(page: Path, namespace: dict[str, object]):
-    for block in blocks(page):
-        exec(compile(block, str(page), "exec"), namespace)
+@pages_with("python")
+def test_the_page_runs(page: Path, namespace: dict[str, object], capsys: pytest.CaptureFixture[str]):
+    printed = None
+    for block in read_blocks(page, "python", "py", "sh", "bash", "output"):
+        if block.language == "python":
+            exec(compile("\n" * block.line + block.text, str(page), "exec"), namespace)
+        elif block.language == "output" and printed is not None:
+            assert printed == block.text, f"{page.name}:{block.line}"
+        printed = capsys.readouterr().out if block.language == "python" else None
+
+
+@pages_with("py")
+def test_a_page_with_blocks_for_several_processes_has_its_own_test(page: Path):
+    if page.name == "elastic.md":
+        pytest.xfail("its blocks need a lighthouse, and no test runs them")
+    assert any(f'/ "{page.name}"' in path.read_text() for path in (ROOT / "tests").rglob("test_*.py"))
+
+
+@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.relative_to(ROOT).as_posix())
+def test_commands_and_files_exist(page: Path):
+    text = page.read_text()
+    shell = "".join(block.text for block in read_blocks(page, "sh", "bash"))
+    for target in re.findall(r"^make ([a-z-]+)", shell, re.MULTILINE) + re.findall(r"`make ([a-z-]+)", text):
+        assert f"\n{target}:" in (ROOT / "Makefile").read_text()
+    assert set(re.findall(r"-m benchmarks ([a-z]\w*)", text)) <= set(find_benchmarks())
+    for path in re.findall(r"\b(?:benchmarks|examples|tests|ptcollect)/[\w/]+\.(?:py|md|json)\b", text):
+        assert (ROOT / path).exists()

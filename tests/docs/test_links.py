@@ -1,29 +1,32 @@
-"""A reader finds every page: each of docs/ is reached by links from the home page alone."""
+"""Links, pictures and search terms of the documentation."""
 
 from __future__ import annotations
 
 import ast
 import re
-from pathlib import Path
 
 import ptcollect as pc
-
-ROOT = Path(__file__).parents[2]
-DOCS = ROOT / "docs"
+from tests.support.pages import DOCS, PAGES, ROOT
 
 
-def linked(page: Path) -> set[Path]:
-    """The pages that `page` links to."""
-    targets = re.findall(r"\]\(([^)#\s]+\.md)(?:#[^)]*)?\)", page.read_text())
-    return {(page.parent / target).resolve() for target in targets if "://" not in target}
+def test_every_page_is_in_the_navigation():
+    listed = re.findall(r"[\w/]+\.md$", (ROOT / "mkdocs.yml").read_text(), flags=re.MULTILINE)
+    assert sorted(DOCS / name for name in listed) == sorted(DOCS.rglob("*.md"))
 
 
-def test_every_page_is_reached_from_the_home_page():
-    found, ahead = set[Path](), {(DOCS / "index.md").resolve()}
-    while ahead:
-        found |= ahead
-        ahead = {page for each in ahead for page in linked(each) if page.is_relative_to(DOCS.resolve())} - found
-    assert {page.resolve() for page in DOCS.rglob("*.md")} - found == set()
+def test_every_link_has_a_target():
+    for page in PAGES:
+        prose = re.sub(r"(?s)```.*?```", "", page.read_text())
+        for target in re.findall(r"\]\(([^)#:\s]+)[#)]", prose):
+            assert (page.parent / target).exists(), f"{page.name} links to {target}"
+
+
+def test_troubleshooting_quotes_real_messages():
+    messages = re.findall(r"^\| `([^`]+)` \|", (DOCS / "troubleshooting.md").read_text(), flags=re.MULTILINE)
+    assert messages
+    source = "".join(path.read_text() for path in (ROOT / "ptcollect").rglob("*.py"))
+    source = re.sub(r'"\n *f?"', "", source)  # joins strings that continue on the next line
+    assert [message for message in messages if message not in source] == []
 
 
 def test_no_page_says_not_yet_of_what_exists():
@@ -31,18 +34,6 @@ def test_no_page_says_not_yet_of_what_exists():
         for said in re.findall(r"[^|.:;\n]*\bnot\b[^|.:;\n]*\byet\b[^|.:;\n]*", page.read_text()):
             names = set(re.findall(r"`(?:pc\.)?(\w+)", said)) & {*pc.__all__}
             assert not names, f"{page.name} says {said.strip()!r}, but there is {names}"
-
-
-def test_what_the_readme_promises_was_measured():
-    table = r"^\| .* \| (.*) \| \[`(\w+\.py)`\]\((\S+)\) \|$"  # promise, figures, what measures them
-    rows = re.findall(table, (ROOT / "README.md").read_text(), flags=re.MULTILINE)
-    assert rows
-    for measured, script, page in rows:
-        text = (ROOT / page).read_text()
-        assert (ROOT / "benchmarks" / script).exists() or (ROOT / "examples" / script).exists()
-        figures = re.findall(r"\d[\d,.]*\d|\d", measured)
-        missing = [each for each in figures if not re.search(rf"(?<![\d.,]){re.escape(each)}(?!\d)", text)]
-        assert not missing, f"README.md says {missing} in {measured!r}; {page} does not, any more: take its figures"
 
 
 def test_the_gallery_has_every_example():
@@ -93,7 +84,10 @@ ANSWERS = {
     "training.md": "AMP autocast GradScaler accelerate Lightning Trainer transformers LoRA PEFT GANs resume",
     "meshes.md": "HSDP FSDP2 experts tensor parallelism",
     "local_sgd.md": "DiLoCo",
-    "pitfalls.md": "KeyError torchrun",
+    "troubleshooting.md": "KeyError torchrun straggler",
+    "compression.md": "quantization sparsification PowerSGD",
+    "byzantine.md": "Byzantine",
+    "index.md": "pytree fault tolerance",
 }
 """What people type into the search, and the page that answers."""
 

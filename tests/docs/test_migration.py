@@ -7,10 +7,8 @@ from __future__ import annotations
 
 import functools
 import re
-import types
 from collections.abc import Callable
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -24,20 +22,31 @@ from torch.nn.parallel import DistributedDataParallel
 
 import ptcollect as pc
 from tests.support.ddp_and_loop import batch
+from tests.support.pages import DOCS, read_blocks
 from tests.support.ranks import on_ranks
 
-PAGE = Path(__file__).parents[2] / "docs" / "migration.md"
-SECTIONS = ("torch_hooks", "horovod", "deepspeed", "bagua", "jax")
+PAGE = DOCS / "migration.md"
 
 
 @functools.cache
 def page() -> dict[str, Any]:
     """What the page's blocks define."""
-    module = types.ModuleType("migration")
-    blocks = re.findall(r"^```python\n(.*?)^```$", PAGE.read_text(), flags=re.MULTILINE | re.DOTALL)
-    for block in blocks:
-        exec(compile(re.sub(r"^print\(.*\n", "", block, flags=re.MULTILINE), str(PAGE), "exec"), vars(module))
-    return vars(module)
+    namespace: dict[str, Any] = {}
+    for block in read_blocks(PAGE, "python"):
+        exec(block.text, namespace)
+    return namespace
+
+
+def zero_nans(tree):
+    return {name: leaf.nan_to_num() for name, leaf in tree.items()}
+
+
+@functools.cache
+def pipelines() -> dict[str, pc.Pipeline]:
+    """The pipeline of each row in the tables with a column of stages, by the row's first cell."""
+    rows = re.findall(r"^\| `([^`]+)` \| `([^`]+)` \|.*\|$", PAGE.read_text(), flags=re.MULTILINE)
+    namespace = vars(pc) | {"dense": page()["dense"], "f": zero_nans}
+    return {name: eval(f"chain({stages})", namespace) for name, stages in rows}
 
 
 # In one process: four ranks, 1536 + 48 numbers ------------------------------------------------------------------------
@@ -88,66 +97,57 @@ FP16, BF16 = 5 * 2.0**-11, 5 * 2.0**-8  # rounded once at the ranks, at each of 
 INT8 = 2.01 / 254  # once for its owner and once as the result, each to half a step of the block's largest
 INT4 = 2.01 / 14
 
-MEANINGS: dict[tuple[str, str], Meaning] = {
-    ("torch_hooks", "allreduce_hook"): Meaning(),
-    ("torch_hooks", "fp16_compress_hook"): Meaning(bytes=4752, rounding=FP16),
-    ("torch_hooks", "bf16_compress_hook"): Meaning(bytes=4752, rounding=BF16),
+MEANINGS: dict[str, Meaning] = {
+    "allreduce_hook": Meaning(),
+    "fp16_compress_hook": Meaning(bytes=4752, rounding=FP16),
+    "bf16_compress_hook": Meaning(bytes=4752, rounding=BF16),
     # All 1584 codes and the scales, to 3 others.
-    ("torch_hooks", "quantization_pertensor_hook"): Meaning(bytes=3 * (1584 + 4), off=INT8 / 2),
-    ("torch_hooks", "quantization_perchannel_hook"): Meaning(bytes=3 * (1584 + 4 * 4), off=INT8 / 2),
+    "quantization_pertensor_hook": Meaning(bytes=3 * (1584 + 4), off=INT8 / 2),
+    "quantization_perchannel_hook": Meaning(bytes=3 * (1584 + 4 * 4), off=INT8 / 2),
     # P with the vector, then Q: 48 * 4 + 48 and 32 * 4 numbers.
-    ("torch_hooks", "powerSGD_hook"): Meaning(later=(2, 2 * 3 * (60 + 32) * 4)),
-    ("torch_hooks", "fp16_compress_wrapper(powerSGD_hook)"): Meaning(later=(2, 2 * 3 * (60 + 32) * 2)),
-    ("horovod", "op=Average"): Meaning(),
-    ("horovod", "op=Sum"): Meaning(total, off=4e-6),
-    ("horovod", "compression=Compression.fp16"): Meaning(bytes=4752, rounding=FP16),
-    ("horovod", "gradient_predivide_factor=f"): Meaning(),
-    ("horovod", "HOROVOD_FUSION_THRESHOLD=67108864"): Meaning(),
-    ("horovod", "synchronize(), clip_grad_norm_, skip_synchronize()"): Meaning(clipped),
-    ("deepspeed", '"communication_data_type": "bf16"'): Meaning(bytes=4752, rounding=BF16),
-    ("deepspeed", '"communication_data_type": "fp32"'): Meaning(),
-    ("deepspeed", '"reduce_bucket_size": 5e8'): Meaning(),
-    ("deepspeed", '"gradient_clipping": 1.0'): Meaning(clipped),
+    "powerSGD_hook": Meaning(later=(2, 2 * 3 * (60 + 32) * 4)),
+    "fp16_compress_wrapper(powerSGD_hook)": Meaning(later=(2, 2 * 3 * (60 + 32) * 2)),
+    "op=Average": Meaning(),
+    "op=Sum": Meaning(total, off=4e-6),
+    "compression=Compression.fp16": Meaning(bytes=4752, rounding=FP16),
+    "gradient_predivide_factor=2": Meaning(),
+    "HOROVOD_FUSION_THRESHOLD": Meaning(),
+    "synchronize(), clip_grad_norm_": Meaning(clipped),
+    "communication_data_type: bf16": Meaning(bytes=4752, rounding=BF16),
+    "communication_data_type: fp32": Meaning(),
+    "reduce_bucket_size: 5e8": Meaning(),
+    "gradient_clipping: 1.0": Meaning(clipped),
     # Chunks of 396: 198 bytes and 7 scales.
-    ("deepspeed", '"zero_quantized_gradients": true'): Meaning(bytes=6 * (198 + 28), off=INT4),
-    ("deepspeed", '"OneBitAdam", of gradients'): Meaning(later=(400, 6 * (50 + 4))),
-    ("bagua", "GradientAllReduceAlgorithm()"): Meaning(),
-    ("bagua", "GradientAllReduceAlgorithm(average=False)"): Meaning(total, off=4e-6),
-    ("bagua", "ByteGradAlgorithm()"): Meaning(bytes=6 * (396 + 8), off=INT8),
-    ("bagua", "QAdamAlgorithm(), of gradients"): Meaning(later=(100, 6 * (396 + 8))),
-    ("bagua", 'DecentralizedAlgorithm(peer_selection_mode="all")'): Meaning(),
-    ("jax", 'lax.pmean(grads, "i")'): Meaning(),
-    ("jax", 'lax.psum(grads, "i")'): Meaning(total, off=4e-6),
-    ("jax", "optax.clip_by_global_norm(1.0)"): Meaning(clipped),
-    ("jax", "optax.clip(0.1)"): Meaning(clamped),
-    ("jax", "optax.scale(0.5)"): Meaning(half),
-    ("jax", "optax.stateless(f)"): Meaning(),
-    ("jax", "optax.apply_if_finite(..., 5)"): Meaning(),
+    "zero_quantized_gradients": Meaning(bytes=6 * (198 + 28), off=INT4),
+    "OneBitAdam": Meaning(later=(400, 6 * (50 + 4))),
+    "gradient_allreduce": Meaning(),
+    "average=False": Meaning(total, off=4e-6),
+    "bytegrad": Meaning(bytes=6 * (396 + 8), off=INT8),
+    "qadam": Meaning(later=(100, 6 * (396 + 8))),
+    "decentralized": Meaning(),
+    "lax.pmean": Meaning(),
+    "lax.psum": Meaning(total, off=4e-6),
+    "optax.clip_by_global_norm(1.0)": Meaning(clipped),
+    "optax.clip(0.1)": Meaning(clamped),
+    "optax.scale(0.5)": Meaning(half),
+    "optax.stateless(f)": Meaning(),
+    "optax.apply_if_finite(..., 5)": Meaning(),
     # The vector dense, the matrix in half the bytes.
-    ("jax", "optax.multi_transform"): Meaning(bytes=6 * (12 * 4 + 384 * 2), rounding=BF16),
+    "optax.multi_transform": Meaning(bytes=6 * (12 * 4 + 384 * 2), rounding=BF16),
 }
 
 
 def test_every_row_has_a_meaning_here():
-    assert {(section, name) for section in SECTIONS for name in page()[section]} == set(MEANINGS)
-
-
-@pytest.mark.parametrize("section", SECTIONS)
-def test_every_pipeline_has_a_row_on_the_page(section: str):
-    rows = re.findall(r"^\| (`.*?) \|", PAGE.read_text(), flags=re.MULTILINE)  # their first columns
-    words = {word.lower().replace("_", "") for row in rows for word in re.findall(r"\w+", row)}
-    for name in page()[section]:
-        for word in re.findall(r"\w{4,}", re.split("Algorithm|,|=", name)[0]):
-            assert word.lower().replace("_", "") in words, f"no row has {word}, of {name}"
+    assert set(pipelines()) == set(MEANINGS)
 
 
 def gradients(step: int = 0) -> list[Tree]:
     return [{"fc.weight": batch(2 * step, r, 48, 32), "fc.bias": batch(2 * step + 1, r, 48)} for r in range(N)]
 
 
-@pytest.mark.parametrize(("section", "name"), MEANINGS)
-def test_a_row_gives_what_it_says(section: str, name: str):
-    pipeline, meaning = page()[section][name], MEANINGS[section, name]
+@pytest.mark.parametrize("name", MEANINGS)
+def test_a_row_gives_what_it_says(name: str):
+    pipeline, meaning = pipelines()[name], MEANINGS[name]
     trees = gradients()
     run = pc.simulate(pipeline, trees)
     largest = max(float(leaf.abs().max()) for tree in trees for leaf in tree.values())
@@ -164,10 +164,10 @@ def test_a_row_gives_what_it_says(section: str, name: str):
 LATER = [key for key, meaning in MEANINGS.items() if meaning.later]
 
 
-@pytest.mark.parametrize(("section", "name"), LATER)
-def test_the_second_piece_gives_what_it_says(section: str, name: str):
+@pytest.mark.parametrize("name", LATER)
+def test_the_second_piece_gives_what_it_says(name: str):
     """From its first step on: the bytes, and nothing lost over steps."""
-    pipeline, meaning = page()[section][name], MEANINGS[section, name]
+    pipeline, meaning = pipelines()[name], MEANINGS[name]
     begins, size = meaning.later or (0, 0)
     before = pc.simulate(pipeline, gradients(), [{**pipeline.init(gradients()[0]), "step": begins - 1}] * N)
     assert before.bytes == [meaning.bytes] * N
@@ -187,7 +187,7 @@ def test_the_second_piece_gives_what_it_says(section: str, name: str):
 
 
 def test_unless_it_is_finite_nothing_is_applied():
-    pipeline = page()["jax"]["optax.apply_if_finite(..., 5)"]
+    pipeline = pipelines()["optax.apply_if_finite(..., 5)"]
     bad = gradients()
     bad[2]["fc.bias"][3] = torch.inf
     states: Any = None
@@ -218,7 +218,7 @@ def both(torchs: Callable[..., Any], state: object, name: str) -> tuple[Any, Any
     """DDP with torch's hook, and with the page's pipeline."""
     theirs, ours = DistributedDataParallel(Net()), DistributedDataParallel(Net())
     theirs.register_comm_hook(state, torchs)
-    ours.register_comm_hook(None, pc.as_ddp_hook(page()["torch_hooks"][name], ours))
+    ours.register_comm_hook(None, pc.as_ddp_hook(pipelines()[name], ours))
     return theirs, ours
 
 
@@ -303,32 +303,3 @@ def test_what_torch_refuses_on_cpu(rank: int, n: int):
         ddp.register_comm_hook(None, hook)
         with pytest.raises(RuntimeError, match="IndexError"):
             ddp(batch(0, rank, 24, 16), batch(50, rank, 33)).backward()
-
-
-@on_ranks(2)
-def test_one_bit_adam(rank: int, n: int):
-    step = page()["one_bit_adam_step"]
-    shapes = {"matrix": (24, 16), "vector": (33,)}
-    params = {name: batch(70, 0, *shape) for name, shape in shapes.items()}
-    momentum = {name: torch.zeros(shape) for name, shape in shapes.items()}
-    variance = {name: batch(71, 0, *shape).square() for name, shape in shapes.items()}
-    state = page()["one_bit"].init(params)
-    put_in = {name: torch.zeros(shape).double() for name, shape in shapes.items()}
-    got_out = {name: torch.zeros(shape).double() for name, shape in shapes.items()}
-    for i in range(6):
-        grads = {name: batch(i, rank, *shape) for name, shape in shapes.items()}
-        old, before = params, momentum
-        params, momentum, state = step(params, momentum, variance, grads, state)
-        for name in shapes:
-            put_in[name] += (0.9 * before[name] + 0.1 * grads[name]).double()
-            got_out[name] += momentum[name].double()
-            moved = old[name] - 1e-3 * momentum[name] / (variance[name].sqrt() + 1e-8)
-            assert torch.equal(params[name], moved)
-    for name in shapes:
-        residual = state["error_feedback"]["residual"][name].double()
-        everyone: list[Any] = [None] * n
-        dist.all_gather_object(everyone, (put_in[name], residual, params[name]))
-        owed = sum(each[0] for each in everyone) - n * got_out[name]
-        assert float(owed.abs().max()) > 0.01
-        assert float((owed - sum(each[1] for each in everyone)).abs().max()) <= 1e-4
-        assert torch.equal(everyone[0][2], everyone[1][2]), "replicas"

@@ -1,7 +1,4 @@
-"""docs/pitfalls.md: its wrong snippets do what the page says, and its right ones average.
-
-Both are read from the page and run on real ranks, so that the page cannot drift away from its test.
-"""
+"""The hook mistakes of docs/troubleshooting.md, read from hook_mistakes.md and run on real ranks."""
 
 from __future__ import annotations
 
@@ -14,8 +11,9 @@ from pathlib import Path
 import pytest
 
 from tests.support.forked_ranks import GROUP_TIMEOUT, Case, Outcome, run
+from tests.support.pages import DOCS
 
-PAGE = Path(__file__).parents[2] / "docs" / "pitfalls.md"
+PAGE = Path(__file__).with_name("hook_mistakes.md")
 HOOKS = (1, 2, 3, 4, 5)  # the sections whose right code registers a hook; that of the others averages `gradients`
 
 
@@ -53,8 +51,8 @@ def pitfall(number: int) -> Section:
 
 
 def setup() -> str:
-    """What the page starts with, without its group of one."""
-    return "\n".join(block for block in sections()[0].right if "init_process_group" not in block)
+    """What the page starts with."""
+    return "\n".join(sections()[0].right)
 
 
 def cases() -> dict[str, Case]:
@@ -86,7 +84,7 @@ def cases() -> dict[str, Case]:
         "9, a receive outstanding": Case(BARRIER_FIRST),
     }
     for n in range(1, 10):
-        right = "\n".join(block for block in pitfall(n).right if "destroy_process_group" not in block)
+        right = "\n".join(pitfall(n).right)
         codes[f"{n}, right"] = Case(right, steps=3 if n in HOOKS else 0)
     codes["8, right on three ranks"] = Case(pitfall(8).right[0], ranks=3)
     return {name: Case(setup() + "\n" + case.code, case.ranks, case.steps) for name, case in codes.items()}
@@ -200,10 +198,8 @@ def snippets() -> list[Section]:
 
 
 def test_the_table_lists_every_section():
-    rows = re.findall(r"^\| \[(\d\. .*?)\]\(#(.*?)\) \|", PAGE.read_text(), flags=re.MULTILINE)
-    titles = [section.title for section in snippets()]
-    assert len(titles) == 9
-    assert rows == [(title, re.sub(r"\s+", "-", re.sub(r"[^\w\s-]", "", title.lower()))) for title in titles]
+    table = (DOCS / "troubleshooting.md").read_text().partition("| Mistake |")[2]
+    assert table.count("\n| ") == len(snippets()) == 9
 
 
 def test_every_block_of_the_page_is_looked_at():

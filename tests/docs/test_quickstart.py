@@ -1,0 +1,26 @@
+"""The quickstart's train.py, as a loop and with DDP, prints what the page shows."""
+
+import shlex
+
+from tests.support import ranks
+from tests.support.pages import DOCS, read_blocks
+from tests.support.scripts import run, script
+
+PAGE = DOCS / "quickstart.md"
+TRAIN, DDP_LINES = (block.text for block in read_blocks(PAGE, "py"))
+OUTPUT = read_blocks(PAGE, "output")[0].text
+
+
+def test_the_script_runs_with_the_command_on_the_page(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "train.py").write_text(TRAIN)
+    (command,) = (block.text for block in read_blocks(PAGE, "sh") if block.text.startswith("torchrun"))
+    assert OUTPUT in run("-m", "torch.distributed.run", *shlex.split(command)[1:], GLOO_SOCKET_IFNAME="lo")
+
+
+def test_the_script_runs_after_the_edits_for_ddp(tmp_path):
+    deleted = ("sync_params", "sync.init", "sync_grads")
+    source = "\n".join(line for line in TRAIN.splitlines() if not any(name in line for name in deleted))
+    path = tmp_path / "train.py"
+    path.write_text(source.replace("for _ in", DDP_LINES + "for _ in").replace("model.weight", "model.module.weight"))
+    assert ranks.run(2, script, {"path": path, "options": ()}, group=False, new=True) == [OUTPUT, ""]

@@ -1,0 +1,27 @@
+"""The pages of the documentation and their fenced code blocks."""
+
+import re
+import textwrap
+from pathlib import Path
+from typing import NamedTuple
+
+ROOT = Path(__file__).parents[2]
+DOCS = ROOT / "docs"
+PAGES = [*sorted(ROOT.glob("*.md")), ROOT / "benchmarks" / "README.md", *sorted(DOCS.rglob("*.md"))]
+
+
+class Block(NamedTuple):
+    language: str
+    text: str
+    line: int
+    """Number of the line with the opening fence."""
+
+
+def read_blocks(page: Path, *languages: str) -> list[Block]:
+    """The blocks of `page` in these languages, in order."""
+    text = page.read_text()
+    return [
+        Block(match[1], textwrap.dedent(match[2]), text.count("\n", 0, match.start(2)))
+        for match in re.finditer(r"^ *```(\w*)[^\n]*\n(.*?)^ *```$", text, flags=re.MULTILINE | re.DOTALL)
+        if match[1] in languages
+    ]
