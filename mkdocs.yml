@@ -77,7 +77,9 @@ plugins:
             extensions:
               - docs/docstrings.py
             docstring_style: google
-            docstring_options: {warnings: false}  # tests/package/test_public_names.py looks at docstrings; here links count
+            docstring_options:
+              returns_multiple_items: false
+              warnings: false  # tests/package/test_public_names.py checks docstrings
             docstring_section_style: list
             heading_level: 2
             members_order: source

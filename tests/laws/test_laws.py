@@ -1,4 +1,4 @@
-"""The laws of docs/design.md, section 5, in the simulator, each over the whole table of pipelines.
+"""The laws of docs/design.md in the simulator, each over the whole table of pipelines.
 
 Every pipeline runs on every tree and with every world size, and all of them together on every pair of these. What a law
 needs to know of a run is kept in a `Run`. `test_gloo.py` compares real processes with the same table.

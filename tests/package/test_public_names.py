@@ -59,7 +59,8 @@ def test_it_documents_every_argument(name: str):
 @pytest.mark.parametrize("name", [name for name in NAMES if not inspect.ismodule(NAMES[name])])
 def test_it_is_on_an_api_page(name: str):
     pages = "\n".join(page.read_text() for page in API.glob("*.md"))
-    assert re.search(rf"^::: ptcollect\.((codecs|topologies)\.)?{re.escape(name)}$", pages, flags=re.MULTILINE), (
+    path = rf"{re.escape(name)}(\.{name.rpartition('.')[2]})?"  # codecs.sign.sign, where codecs.sign is a module too
+    assert re.search(rf"^::: ptcollect\.((codecs|topologies)\.)?{path}$", pages, flags=re.MULTILINE), (
         f"ptcollect.{name} is on no API page"
     )
 
