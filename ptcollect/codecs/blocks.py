@@ -88,7 +88,7 @@ class BlockCodec(Placing):
     def _encoded(self, x: Tensor, packet: Tensor, key: Key, *, careful: bool = False) -> Tensor:
         """Fill `packet`, and return the scales in it."""
         scales, places = self._parts(packet, x.numel())
-        generator, done = key.generator(x.device) if self.draws else None, 0
+        generator, done = self._make_generator(key, x.device) if self.draws else None, 0
         for group, place in zip(parts(x, self._group), places, strict=True):
             codes = place.view(torch.int8) if self.bits == 8 else torch.empty_like(group, dtype=torch.int8)
             for rows, room in zip(self._rows(group), self._rows(codes), strict=True):
@@ -100,6 +100,9 @@ class BlockCodec(Placing):
             if self.bits < 8:
                 place.copy_(pack(codes, self.bits))
         return scales
+
+    def _make_generator(self, key: Key, device: torch.device) -> torch.Generator:
+        return key.generator(device)
 
     def accumulate(self, packet: Tensor, into: Tensor, keep: float, alpha: float) -> None:
         places = parts(into, self._group)

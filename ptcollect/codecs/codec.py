@@ -10,6 +10,7 @@ from typing import ClassVar
 import torch
 from torch import Tensor
 
+from ptcollect import deprecated
 from ptcollect.leaves.finite import all_finite
 from ptcollect.value import Named
 
@@ -40,9 +41,11 @@ class Key:
     hop: int
     """How many packets this rank encoded for this leaf before in this call."""
 
-    def generator(self, device: torch.device) -> torch.Generator:
-        """A generator of its own for this encoding; the global one is never touched."""
-        text = f"{self.step}/{self.path}/{self.rank}/{self.hop}".encode()
+    @deprecated.accept_seed_first
+    def generator(self, device: torch.device, *, seed: int | None = None) -> torch.Generator:
+        """A generator of its own for this encoding, and another for each `seed`; the global one is never touched."""
+        prefix = "" if seed is None else f"{seed}/"
+        text = f"{prefix}{self.step}/{self.path}/{self.rank}/{self.hop}".encode()
         number = int.from_bytes(hashlib.blake2b(text, digest_size=8).digest(), "little") >> 1
         return torch.Generator(device).manual_seed(number)
 
@@ -84,6 +87,8 @@ class Codec(Named):
     """The dtype in which packets may be summed as they are, for native collectives; None: they may not."""
     draws: ClassVar[bool] = False
     """Whether `encode` draws at random from its key, so that the pipeline must count steps to draw afresh in each."""
+
+    book = deprecated.book
 
     def scaled(self, scale: float) -> Codec:
         """The same for gradients of a loss times `scale`; override where numbers too small for a dtype are lost."""

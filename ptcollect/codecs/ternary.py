@@ -7,11 +7,12 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
+from ptcollect import deprecated
 from ptcollect.codecs.codec import BLOCK, Codec, totals
 from ptcollect.codecs.uniform import Integer
 
 
-def ternary(block: int = 65536, *, stochastic: bool = False) -> Codec:
+def ternary(block: int = 65536, *, stochastic: bool = False, seed: int | None = None) -> Codec:
     r"""2 bits per element and one float32 scale per block.
 
     .. math:: C(x)_i = s \, \text{sign}(x_i) \, [\, |x_i| > \tau \,], \qquad \tau = \tfrac{0.7}{d} \|x\|_1
@@ -23,6 +24,7 @@ def ternary(block: int = 65536, *, stochastic: bool = False) -> Codec:
     Args:
         block: elements per scale; packets are ceil(numel / 4) + 4 ceil(numel / block) bytes.
         stochastic: TernGrad's unbiased rounding, by a generator of its own for each packet.
+        seed: deprecated; selects another random stream.
 
     Returns:
         A codec for `compress`; also known as ``"ternary"``.
@@ -40,7 +42,7 @@ def ternary(block: int = 65536, *, stochastic: bool = False) -> Codec:
     >>> codec.decode(packet, 3, torch.float32), codec.wire_bytes(3)
     (tensor([ 4., -4.,  0.]), 5)
     """
-    return _Ternary(block, stochastic)
+    return _Ternary(block, stochastic, deprecated.read_seed("ternary", seed))
 
 
 @dataclass(frozen=True, repr=False)

@@ -7,11 +7,12 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
+from ptcollect import deprecated
 from ptcollect.codecs.blocks import BlockCodec
-from ptcollect.codecs.codec import Codec, random_fractions
+from ptcollect.codecs.codec import Codec, Key, random_fractions
 
 
-def int8(block: int = 256, *, stochastic: bool = False) -> Codec:
+def int8(block: int = 256, *, stochastic: bool = False, seed: int | None = None) -> Codec:
     r"""8 bits per element: integers from -127 to 127 times one float32 scale per block.
 
     .. math::
@@ -24,6 +25,7 @@ def int8(block: int = 256, *, stochastic: bool = False) -> Codec:
     Args:
         block: elements per scale; packets are numel + 4 ceil(numel / block) bytes.
         stochastic: round at random, unbiased, by a generator of its own for each packet.
+        seed: deprecated; selects another random stream.
 
     Returns:
         A codec for `compress`; also known as ``"int8"``.
@@ -41,10 +43,10 @@ def int8(block: int = 256, *, stochastic: bool = False) -> Codec:
     >>> codec.decode(packet, 3, torch.float32), codec.wire_bytes(3)
     (tensor([127.,  -1.,   0.]), 7)
     """
-    return _Int8(block, stochastic)
+    return _Int8(block, stochastic, deprecated.read_seed("int8", seed))
 
 
-def int4(block: int = 64, *, stochastic: bool = False) -> Codec:
+def int4(block: int = 64, *, stochastic: bool = False, seed: int | None = None) -> Codec:
     r"""4 bits per element: integers from -7 to 7 times one float32 scale per block, two to the byte.
 
     .. math:: C(x)_i = \frac{s}{7} \, \text{round}\Big(\frac{7 x_i}{s}\Big), \qquad s = \max_{j \in \text{block}} |x_j|
@@ -52,6 +54,7 @@ def int4(block: int = 64, *, stochastic: bool = False) -> Codec:
     Args:
         block: elements per scale; packets are ceil(numel / 2) + 4 ceil(numel / block) bytes.
         stochastic: round at random, unbiased, as for `int8`.
+        seed: deprecated; selects another random stream.
 
     Returns:
         A codec for `compress`; also known as ``"int4"``.
@@ -69,7 +72,7 @@ def int4(block: int = 64, *, stochastic: bool = False) -> Codec:
     >>> codec.decode(packet, 3, torch.float32), codec.wire_bytes(3)
     (tensor([ 7., -1.,  0.]), 6)
     """
-    return _Int4(block, stochastic)
+    return _Int4(block, stochastic, deprecated.read_seed("int4", seed))
 
 
 def fp8(block: int = 256) -> Codec:
@@ -121,6 +124,7 @@ class Integer(_Scaled):
 
     block: int
     stochastic: bool = False
+    seed: int = 0
 
     @property
     def draws(self) -> bool:  # type: ignore[override]
@@ -130,6 +134,9 @@ class Integer(_Scaled):
     def quantised(self, rows: Tensor) -> tuple[Tensor, Tensor]:
         scale, numbers = self.divided(rows)
         return scale, numbers.round_()
+
+    def _make_generator(self, key: Key, device: torch.device) -> torch.Generator:
+        return key.generator(device, seed=self.seed or None)
 
     def drawn(self, rows: Tensor, generator: torch.Generator) -> tuple[Tensor, Tensor]:
         scale, numbers = self.divided(rows)

@@ -44,6 +44,9 @@ class Keeper(Protocol):
     def closed(self, own: State) -> State:
         """Undo `opened`."""
 
+    def migrate(self, saved: State, expected: State) -> State:
+        """Return what an earlier release saved for this stage, in today's layout."""
+
 
 Keepers: TypeAlias = "Mapping[str, Keeper]"
 """Key in the state -> the stage that keeps what is there."""

@@ -14,6 +14,7 @@ from typing import Any, TypeAlias
 
 from torch import Tensor
 
+from ptcollect.deprecated import Part, Turn  # noqa: F401
 from ptcollect.errors import PipelineError
 from ptcollect.topologies.base_k import base_k
 from ptcollect.topologies.fixed import complete, exponential, hypercube, ring, torus

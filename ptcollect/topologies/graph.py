@@ -11,6 +11,7 @@ from typing import Any
 
 from torch import Tensor
 
+from ptcollect import deprecated
 from ptcollect.topologies.topology import Neighbours, Topology, both_ways
 
 Edge = tuple[int, int]
@@ -73,6 +74,7 @@ def _not_one(what: str, totals: Sequence[float]) -> str | None:
     return None if odd is None else f"{what} {odd} of the mixing matrix sums to {totals[odd]:.6g}, not 1"
 
 
+@deprecated.accept_rows
 @dataclass(frozen=True, repr=False)
 class matrix(_Given):
     r"""A mixing matrix: row i has the weights with which rank i takes its own tensor and its neighbours'.

@@ -7,6 +7,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from typing import ClassVar, NamedTuple
 
+from ptcollect import deprecated
 from ptcollect.value import Named
 
 
@@ -79,7 +80,11 @@ class Topology(Named):
 
     def neighbours(self, n: int, step: int, rank: int) -> Neighbours:
         """Whom `rank` of `n` meets in `step`."""
+        if type(self).part is not Topology.part:
+            return Neighbours(*deprecated.read_part(self, n, step, rank))
         raise NotImplementedError(f"{type(self).__qualname__}.neighbours")
+
+    part = deprecated.part
 
     @property
     def leaks(self) -> str | None:

@@ -12,8 +12,9 @@ import ptcollect as pc
 ROOT = Path(pc.__file__).parent
 LAYERS = (
     *("errors", "value", "options", "sizes", "compiling", "torch_internals", "profiling", "plotting"),
-    *("leaves", "state", "pending", "codecs", "comm", "stages", "topologies", "reducers", "transforms", "parameters"),
-    *("recipes", "parsing", "step", "planning", "runtime", "adapters", "elastic"),
+    *("leaves", "state", "deprecated"),
+    *("pending", "codecs", "comm", "stages", "topologies", "reducers", "transforms", "parameters"),
+    *("recipes", "parsing", "pickling", "step", "planning", "runtime", "adapters", "elastic"),
     *("__init__", "measure", "doctor", "commands", "__main__"),
 )
 """From the lowest to the highest; docs/design.md has the same list."""

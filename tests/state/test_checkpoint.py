@@ -17,7 +17,7 @@ import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
 
 import ptcollect as pc
-from ptcollect.state.checkpoint import own_part, packed
+from ptcollect.state.checkpoint import own_part, pack_checkpoint
 from ptcollect.step.resume import resumed as resumed_state
 from tests.support.codec_table import CODECS, feedback, gradients, residuals, run, same_data
 from tests.support.ranks import on_ranks
@@ -276,7 +276,7 @@ def test_new_ranks_find_anchors_in_one_file():
     for step in range(3):
         run = pc.simulate(sync, [{"w": torch.full((3,), float(step + rank))} for rank in range(2)], states)
         states = run.states
-    saved = packed(states[0], sync.by_state_key, 0, 2, {1: own_part(states[1], sync.by_state_key)})
+    saved = pack_checkpoint(states[0], sync.by_state_key, 0, 2, {1: own_part(states[1], sync.by_state_key)})
     run = pc.simulate(sync, [start] * 5, [through_a_file(saved)] * 5)
     assert all(bool(tree["w"].isfinite().all()) for tree in run.trees)
     for rank in range(5):
@@ -290,7 +290,7 @@ def test_a_layer_is_unfrozen_after_a_restart():
     states = [sync.init(head)] * 2
     for _ in range(3):
         states = pc.simulate(sync, [{"head": torch.tensor([0.1, 0.5, r])} for r in (1.0, 2.0)], states).states
-    saved = packed(states[0], sync.by_state_key, 0, 2, {1: own_part(states[1], sync.by_state_key)})
+    saved = pack_checkpoint(states[0], sync.by_state_key, 0, 2, {1: own_part(states[1], sync.by_state_key)})
     moved = [{path: leaf + r for path, leaf in both.items()} for r in (0.3, 0.7)]
     run = pc.simulate(sync, moved, [sync.init(both, through_a_file(saved))] * 2)
     uncut = pc.simulate(sync, moved, [sync.init(both, state) for state in states])

@@ -1,0 +1,140 @@
+"""Pickles of stages, codecs and topologies that outlive a release.
+
+A built-in value is pickled as the public call that builds it, such as ``ptcollect:codecs.int8`` with its arguments,
+so classes and modules are free to move. Earlier releases pickled classes by module and fields; those names are mapped
+to today's here.
+"""
+
+from __future__ import annotations
+
+import copyreg
+import dataclasses
+import inspect
+import pkgutil
+import sys
+import types
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import Any
+
+import torch
+
+from ptcollect import deprecated
+from ptcollect.codecs.cast import Cast, Saturating
+from ptcollect.codecs.sign import Sign
+from ptcollect.parameters.local_sgd import LocalSgd
+from ptcollect.reducers.reducer import Reducer
+from ptcollect.stages import maps
+from ptcollect.stages.chain import Chain, Prefix
+from ptcollect.stages.global_norm import ClipByGlobalNorm
+from ptcollect.stages.partition import Cases, Partition
+from ptcollect.stages.piecewise import Piecewise
+from ptcollect.stages.transform import Wrapped
+from ptcollect.topologies.graph import matrix
+from ptcollect.value import Value
+
+_MOVED: dict[str, dict[str, type]] = {
+    "ptcollect.chain": {"Chain": Chain, "Prefix": Prefix},
+    "ptcollect.pipeline": {"Wrapped": Wrapped},
+    "ptcollect.partition": {"Partition": Partition},
+    "ptcollect.piecewise": {"Piecewise": Piecewise},
+    "ptcollect.maps": {
+        "_ClipByGlobalNorm": ClipByGlobalNorm,
+        "_ClipByValue": maps._ClipByValue,
+        "_Scale": maps._Scale,
+        "_Stateless": maps._Stateless,
+    },
+    "ptcollect.codecs.sign": {"_Sign": Sign},
+    "ptcollect.parameters.local_sgd": {"PostLocalSgd": LocalSgd},
+    "ptcollect.topologies.topology": {"Part": deprecated.Part, "Turn": deprecated.Turn},
+}
+"""Module and name in old pickles -> today's class."""
+_RENAMED_FIELDS: dict[type, tuple[str, str]] = {
+    Partition: ("rules", "cases"),
+    Piecewise: ("pieces", "cases"),
+    matrix: ("rows", "weights"),
+}
+
+
+def register() -> None:
+    """Tell pickle about the built-in values. The package calls this once its public names exist."""
+    for kind in _list_subclasses(Value):
+        if kind in (Chain, Prefix, Wrapped, Reducer) or (kind.name.islower() and _find_factory(kind.name)):
+            copyreg.pickle(kind, _reduce)
+            kind.__setstate__ = _restore_fields
+    for name, classes in _MOVED.items():
+        vars(sys.modules.setdefault(name, types.ModuleType(name))).update(classes)
+
+
+@dataclasses.dataclass(frozen=True)
+class _Public:
+    """Stands for a public callable, which pickle would name by the module that defines it."""
+
+    path: str
+
+    def resolve(self) -> Any:
+        return pkgutil.resolve_name(f"ptcollect:{self.path}")
+
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        return self.resolve()(*args, **kwargs)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return pkgutil.resolve_name, (f"ptcollect:{self.path}",)
+
+
+def _list_subclasses(base: type) -> Iterator[Any]:
+    for kind in base.__subclasses__():
+        yield kind
+        yield from _list_subclasses(kind)
+
+
+def _find_factory(name: str) -> _Public | None:
+    for prefix in ("", "codecs.", "topologies."):
+        if name in sys.modules[f"ptcollect.{prefix}".rstrip(".")].__all__:
+            return _Public(prefix + name)
+    return None
+
+
+def _reduce(value: Any) -> Any:
+    if isinstance(value, Wrapped):
+        return _Public("Transform.__call__"), (value.transform, value.inner)
+    if isinstance(value, (Chain, Prefix)):
+        return _Public("chain"), value.stages
+    if isinstance(value, Cases):
+        return _Public(value.name), (dict(value.cases),)
+    if isinstance(value, LocalSgd):
+        return partial(_Public("post_local_sgd"), value.dense, every=value.every), ()
+    factory = _find_factory(value.name)
+    if isinstance(value, Reducer):
+        build: Callable[..., Any] = factory if factory and factory.resolve() is value.factory else value.factory
+        return partial(build, **dict(value.options)), ()
+    # Defaults are left out only where they are internal, so that a later change of a default changes no pickle.
+    parameters = inspect.signature(factory.resolve()).parameters if factory else {}
+    options = {}
+    for field in dataclasses.fields(value):
+        name, option = field.name.rstrip("_"), getattr(value, field.name)
+        is_public = name in parameters and parameters[name].default is not None
+        if field.init and (is_public or option != field.default):
+            options[name] = option
+    if factory is None or not options.keys() <= parameters.keys():  # an internal variant, which no user holds
+        return object.__reduce_ex__(value, 2)
+    return partial(factory, **options), ()
+
+
+def _restore_fields(value: Any, saved: dict[str, Any]) -> None:
+    """Initialize `value` from the attributes in an old pickle; cached ones are dropped."""
+    kind, saved = type(value), dict(saved)
+    if not kind.__module__.startswith("ptcollect."):  # a user's subclass
+        vars(value).update(saved)
+        return
+    if kind in _RENAMED_FIELDS:
+        old, new = _RENAMED_FIELDS[kind]
+        saved.setdefault(new, saved.get(old))
+    if kind is LocalSgd:
+        saved.setdefault("dense", 0)
+    if kind is Reducer:
+        saved["options"] = tuple((saved["factory"].defaults | dict(saved["options"])).items())
+    if saved.get("values") == Cast(torch.float32):  # the default of topk and randk
+        saved["values"] = Saturating(torch.float32)
+    names = {field.name for field in dataclasses.fields(value) if field.init}
+    kind.__init__(value, **{name: saved[name] for name in names & saved.keys()})
