@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
@@ -91,7 +92,7 @@ SKIPPING = [pipeline for pipeline in PIPELINES if "skip_nonfinite" in pipeline.s
 @on_ranks(2, 3, 4, pipeline=SKIPPING)
 def test_one_rank_with_nan_makes_all_skip(rank: int, n: int, pipeline: pc.Pipeline):
     _, before = pipeline.update(one_spoilt(pipeline, rank, n, 0), pipeline.init(gradients(rank, 0)))
-    with pc.traffic() as sent:
+    with pc.traffic() as sent, pytest.warns(RuntimeWarning, match="zeros=True"):
         skipped, state = pipeline.update(one_spoilt(pipeline, rank, n, 1), before)
     assert all(leaf.isnan().all() for leaf in skipped.values() if leaf.dtype.is_floating_point)
     assert sent.messages > 0  # they hear of it by what they send anyway

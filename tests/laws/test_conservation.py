@@ -408,7 +408,8 @@ def test_a_skipped_step_changes_nothing(inner, bad):
     states, books = run(pipeline, n, 2, Books(n, 2))
     for who in range(n):
         trees = [spoilt(r, 2, bad) if r == who else gradients(r, 2) for r in range(n)]
-        ran = pc.simulate(pipeline, trees, states)
+        with pytest.warns(RuntimeWarning, match="zeros=True"):
+            ran = pc.simulate(pipeline, trees, states)
         for before, after, tree in zip(states, ran.states, ran.trees, strict=True):
             assert all(leaf.isnan().all() for leaf in tree.values() if leaf.dtype.is_floating_point)
             assert after["step"] == before["step"] + 1
@@ -425,7 +426,8 @@ def test_a_piece_whose_first_step_is_skipped_still_takes_over_the_residuals():
     pieces = {0: feedback(pc.compress("int4"), pc.ring_reduce()), 2: feedback(pc.compress("int8"), pc.ring_reduce())}
     pipeline = pc.chain(pc.skip_nonfinite(), pc.piecewise(pieces))
     states, books = run(pipeline, 2, 2)
-    states = pc.simulate(pipeline, [spoilt(r, 2, float("nan")) for r in range(2)], states).states
+    with pytest.warns(RuntimeWarning, match="zeros=True"):
+        states = pc.simulate(pipeline, [spoilt(r, 2, float("nan")) for r in range(2)], states).states
     states, books = run(pipeline, 2, 1, books, states, first=3)
     books.check(states, gradients(0, 0))
     assert not any(leaf.any() for leaf in states[0]["error_feedback"]["residual"].values()), "left behind"
