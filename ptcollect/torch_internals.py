@@ -174,6 +174,29 @@ def copy_each(places: Sequence[Tensor], values: Sequence[Tensor]) -> None:
         place.copy_(value)
 
 
+def add_each(places: Sequence[Tensor], values: Sequence[Tensor]) -> None:
+    """Add each of `values` to the tensor beside it, in one launch where torch can."""
+    together = getattr(torch, "_foreach_add_", None)
+    if together is not None and len(places) > 1:
+        together(places, values)
+        return
+    for place, value in zip(places, values, strict=True):
+        place.add_(value)
+
+
+def is_tracing() -> bool:
+    """Return whether torch records or transforms operations now, and so would miss work done through raw pointers."""
+    try:
+        return bool(
+            torch.compiler.is_compiling()
+            or torch._C._len_torch_dispatch_stack()
+            or torch._C._are_functorch_transforms_active()
+            or torch._C._get_tracing_state()
+        )
+    except AttributeError:
+        return True
+
+
 # Process groups -----------------------------------------------------------------------------------------------------
 
 
