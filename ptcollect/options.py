@@ -17,8 +17,8 @@ from typing_extensions import TypedDict
 class Peers:
     """Who takes part in a call, as a value: for processes that are in no group of torch.distributed.
 
-    All members pass the same but for `me`. A process is in one company at a time: a call with other peers ends the
-    connections to the earlier ones.
+    All members pass the same but for `me`, `host` and `port`. A process is in one company at a time: a call with other
+    peers ends the connections to the earlier ones.
 
     Args:
         names: the members in rank order.
@@ -26,6 +26,10 @@ class Peers:
         store: ``host:port/prefix``: the TCPStore where they meet, and a prefix under which nobody has met before.
         timeout: seconds after which a silent member counts as lost.
         connect: seconds that members wait for one another at first; None: `timeout`.
+        host: the address on which this process listens; "": the one from which it reaches the store.
+        port: the port on which it listens, 0 for any. Either all members give one or none does.
+        token: a secret that members prove to each other when they connect. With a port or a token, members use plain
+            TCP in place of gloo, which supports neither.
 
     Raises:
         ValueError: `me` is not among the names, one of which is there twice, or `store` is no such text.
@@ -41,6 +45,9 @@ class Peers:
     store: str
     timeout: float = 30.0
     connect: float | None = field(default=None, compare=False)
+    host: str = ""
+    port: int | None = None
+    token: str = field(default="", repr=False)
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "names", tuple(self.names))  # a list will do

@@ -28,6 +28,7 @@ from ptcollect.comm.context import Axis
 from ptcollect.errors import PeerLostError, PipelineError
 from ptcollect.options import Group, Peers
 from ptcollect.runtime.notes import Note, Notes, Silence
+from ptcollect.runtime.sockets import SocketGroup
 from ptcollect.runtime.threads import in_thread
 
 _UNUSED_TAG = 2**31 - 1
@@ -105,7 +106,7 @@ class Invited(Members):
     @property
     def host(self) -> str:  # torch takes that of the host's name, which is 127.0.1.1 on Debian
         store: Any = self.store
-        return own_address(store.underlying_store.host)
+        return self.group.host or own_address(store.underlying_store.host)
 
     @property
     def exist(self) -> bool:
@@ -251,6 +252,8 @@ class PrivateGroup:
     def _connect(self, backend: str, device: torch.device) -> Any:
         store = self.store if backend == "gloo" else PrefixStore(f"{backend}/{device.type}", self.store)
         its = self.members
+        if isinstance(its.group, Peers) and (its.group.port is not None or its.group.token):
+            return SocketGroup(its.group, its.host, store, its.patience, self.ended)
         return torch_internals.connect(backend, store, its.rank, its.size, its.patience, device, self.ended, its.host)
 
     def backend(self, device: torch.device) -> Any:
