@@ -6,6 +6,7 @@ from collections.abc import Collection
 from concurrent.futures import Future
 from typing import Any, NamedTuple, Protocol, runtime_checkable
 
+from ptcollect.elastic.identity import select_run
 from ptcollect.options import Peers
 
 
@@ -20,13 +21,22 @@ class Gathering(NamedTuple):
     """Where it can be had."""
 
 
+class Download(Future[dict[str, Any]]):
+    """A result of `Crew.fetch` whose progress `rounds` logs."""
+
+    progress = (0, 0)
+    """Bytes received, and bytes in all."""
+
+
 def newest(states: Collection[tuple[int, str]]) -> tuple[int, str]:
     """Which of the states that processes have, as `Crew.ask` is told them, they all go on from.
+
+    A run that is under way takes precedence over any that arrives. Within a run, the most rounds win.
 
     >>> newest([(6, "a"), (7, "b"), (7, "c"), (7, "c")])
     (7, 'c')
     """
-    return max(states, key=lambda state: (state[0], list(states).count(state), state[1]))
+    return max(select_run(states), key=lambda state: (state[0], list(states).count(state), state[1]))
 
 
 @runtime_checkable
@@ -42,8 +52,8 @@ class Crew(Protocol):
 
         Args:
             rounds: how many are in the state that this process has; -1: it has none.
-            made_at: where the last of them was made. Of states with as many rounds from different places, for
-                processes may not know of each other for a while, one is the newest: that which most have.
+            made_at: opaque text that identifies the state and its run. Choose among the pairs ``(rounds, made_at)``
+                of all processes with `ptcollect.elastic.crew.newest`.
             failures: of its rounds so far. After one, the same peers need a new place to meet.
             delay: seconds that it may take to come once it has the answer, for a step must end first.
         """

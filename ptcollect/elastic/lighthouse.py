@@ -3,73 +3,154 @@
 from __future__ import annotations
 
 import atexit
-import hashlib
+import logging
 import math
+import os
 import socket
 import threading
+import time
 import uuid
+from collections.abc import Sequence
 from concurrent.futures import Future
 from contextlib import suppress
+from dataclasses import replace
 from datetime import timedelta
-from functools import partial
 from typing import Any
 from urllib.parse import urlsplit
 
 import torch.distributed as dist
 
-from ptcollect.elastic.crew import Gathering, newest
-from ptcollect.elastic.state_server import StateServer, fetched
+from ptcollect.elastic.announcements import Announcement, read_announcements
+from ptcollect.elastic.crew import Download, Gathering, newest
+from ptcollect.elastic.leases import LEASE_SECONDS, RENEW_SECONDS, Leases
+from ptcollect.elastic.state_server import DESCRIPTION, StateServer, build_address, fetched, renew
+from ptcollect.errors import PipelineError
 from ptcollect.options import Peers
 from ptcollect.runtime.process_groups import own_address
-from ptcollect.runtime.threads import in_thread
+from ptcollect.runtime.sockets import listen, sign
+from ptcollect.runtime.threads import fulfil, in_thread
+from ptcollect.sizes import parse_seconds
 
+logger = logging.getLogger("ptcollect.elastic")
+
+TOKEN_VARIABLE = "PTCOLLECT_TOKEN"
 CONNECT_SECONDS = 3.0
 """Those in an answer have been seen a moment ago: who does not connect so long after its step has died since."""
 
 
-def lighthouse(address: str, *, name: str = "", host: str = "", timeout: float = 30.0) -> Lighthouse:
+def lighthouse(
+    address: str,
+    *,
+    name: str = "",
+    host: str = "",
+    timeout: float | str = 30.0,
+    ports: Sequence[int] | None = None,
+    token: str | None = None,
+    download_timeout: float | str = 1800.0,
+) -> Lighthouse:
     """Take part in the rounds of all who ask the same lighthouse, the membership service of torchft.
 
-    Start one on a machine that all can reach: ``torchft_lighthouse --bind 0.0.0.0:29510 --min_replicas 1``. It hears a
-    heartbeat from every process, and names in one answer all who are there. Needs ``pip install 'ptcollect[elastic]'``.
+    Start one on a private network that all can reach: ``torchft_lighthouse --bind 10.0.0.1:29510 --min_replicas 1``.
+    Nothing is encrypted. Needs the ``elastic`` extra.
 
     Args:
         address: of the lighthouse, such as ``"http://head:29510"``.
         name: what messages call this process; a restart is somebody new all the same.
-        host: the address at which the others reach this machine; "": the one it reaches the lighthouse from. On the
+        host: the only address on which this process listens; "": the one it reaches the lighthouse from. On the
             lighthouse's own machine that may be 127.0.0.1, where only its own processes find it.
         timeout: seconds after which a peer that is silent in a round counts as lost; more where steps last longer.
+        ports: TCP ports to listen on, three for each process of this machine, such as ``range(29600, 29624)`` for
+            eight. A process takes the first free three. None: any.
+        token: a secret that all members share. A process without it gets no weights and takes no part in a round.
+            None: the environment variable ``PTCOLLECT_TOKEN``, if it is set.
+        download_timeout: the most seconds by which a round is postponed while a joiner downloads this process's state.
 
     Returns:
         A `Crew` for `rounds`.
 
     Raises:
-        ValueError: `address` is no such address.
+        ValueError: `address` is no such address, `ports` are fewer than three, or the token is empty.
         ImportError: torchft is not installed.
-        OSError: the lighthouse cannot be reached.
+        OSError: the lighthouse cannot be reached, or this process cannot listen on `host` and `ports`.
 
     >>> crew = pc.lighthouse("http://head:29510", name="b")  # doctest: +SKIP
     """
     head = urlsplit(address).hostname
     if head is None:
         raise ValueError(f'lighthouse(address): expected one such as "http://head:29510", got {address!r}')
-    return Lighthouse(address, name or socket.gethostname(), host or own_address(head), timeout)
+    token = os.environ.get(TOKEN_VARIABLE) if token is None else token
+    if token is not None and not (isinstance(token, str) and token.strip()):
+        raise ValueError(f"lighthouse(token=...) or {TOKEN_VARIABLE}: expected a string that is not empty")
+    if not (seconds := parse_seconds(timeout, "lighthouse(timeout=...)")):
+        raise ValueError(f"lighthouse(timeout=...): expected seconds above 0, got {timeout!r}")
+    return Lighthouse(
+        address,
+        name or socket.gethostname(),
+        host or own_address(head),
+        seconds,
+        ports=(0, 0, 0) if ports is None else _check_ports(ports),
+        token=(token or "").strip(),  # one that was read from a file ends in a newline
+        download_timeout=parse_seconds(download_timeout, "lighthouse(download_timeout=...)"),
+    )
+
+
+def _check_ports(ports: object) -> Sequence[int]:
+    valid = isinstance(ports, Sequence) and all(isinstance(port, int) and 0 < port < 2**16 for port in ports)
+    if not isinstance(ports, Sequence) or not valid or not 3 <= len(ports) == len(set(ports)):
+        raise ValueError(
+            "lighthouse(ports=...): expected three different ports for each process of this machine, such as "
+            f"range(29600, 29603), got {ports!r}"
+        )
+    return ports
 
 
 class Lighthouse:
     """See `lighthouse`."""
 
-    def __init__(self, address: str, name: str, host: str, timeout: float) -> None:
+    def __init__(
+        self,
+        address: str,
+        name: str,
+        host: str,
+        timeout: float,
+        *,
+        ports: Sequence[int],
+        token: str,
+        download_timeout: float,
+    ) -> None:
         self.name = f"{name}:{uuid.uuid4().hex[:8]}"
         self._client = _client(address)
-        self._host, self._timeout = host, timeout
-        self._patience, self._moves = timeout, 0
-        self._store: Any = dist.TCPStore(host, 0, is_master=True, wait_for_workers=False)  # type: ignore[attr-defined]
-        self._server = StateServer(host)
-        self._fetching = False
-        self._closed = threading.Event()
         beats = _client(address)  # of its own: a question may wait for long
+        self._timeout, self._token = timeout, token
+        self._patience, self._moves = timeout, 0
+        self._leases = Leases(download_timeout)
+        self._listen(host, ports)
+        self._fetching = False
+        self._download: Download | None = None  # until this process is back in a quorum
+        self._refused: set[str] = set()
+        self._closed = threading.Event()
         self._heart = threading.Thread(target=self._beat, args=(beats,), name="ptcollect heartbeat", daemon=True)
+
+    def _listen(self, host: str, ports: Sequence[int]) -> None:
+        """Start the store and the state server. Holding their ports reserves the third, for the rounds."""
+        for store_port, state_port, round_port in zip(ports[::3], ports[1::3], ports[2::3], strict=False):
+            try:
+                with listen(host, store_port) as listener, listen(host, round_port):
+                    self._server = StateServer(host, state_port, self._token, self._leases.renew)
+                    port = listener.getsockname()[1]
+                    # Left to itself, a TCPStore listens on every interface.
+                    self._store: Any = dist.TCPStore(  # type: ignore[attr-defined]
+                        host, port, is_master=True, wait_for_workers=False, master_listen_fd=listener.detach()
+                    )
+            except OSError as error:
+                problem = str(error)
+            else:
+                self._store_address, self.round_address = f"{host}:{port}", (host, round_port)
+                return
+        raise OSError(
+            f"lighthouse: cannot listen on {host}: {problem}; host= must be an address of this machine, and ports= "
+            "needs three free ports for each process"
+        )
 
     def _beat(self, client: Any) -> None:
         while not self._closed.wait(0.2):
@@ -90,33 +171,85 @@ class Lighthouse:
         # In whole timeouts, so that it is seldom another: connections go with it, and the same peers meet elsewhere.
         patience = self._timeout * math.ceil((CONNECT_SECONDS + delay) / self._timeout)
         self._patience, self._moves = patience, self._moves + (patience != self._patience)
-        about = {"made at": made_at, "failures": failures + self._moves, "delay": delay, "patience": patience}
-        question = partial(
-            self._client.quorum,
+        own = Announcement(
+            rounds,
+            made_at,
+            failures + self._moves,
+            delay,
+            name=self.name,
+            timeout=patience,
+            store=self._store_address,
+            origin=self._server.origin,
+            nonce=self._server.nonce,
+            fixed_ports=bool(self.round_address[1]),
+            awaited=[],
+        )
+        return in_thread(lambda: self._gather(own), "ptcollect quorum")
+
+    def _gather(self, own: Announcement) -> Gathering:
+        """Ask until no joiner is awaited. Every decision follows from the answer alone, so all members agree."""
+        while True:
+            quorum_id, present = self._request_quorum(replace(own, awaited=self._leases.list_awaited(own.rounds)))
+            best = newest([(each.rounds, each.made_at) for each in present])
+            holders = [each for each in present if (each.rounds, each.made_at) == best]
+            source, names = holders[0], {each.name for each in present}
+            address = build_address(source.origin, source.nonce, self._token)
+            self._leases.release(names)
+            if (own.rounds, own.made_at) != best or own.rounds < 0:
+                refused = own.identity.find_conflict(source.identity)
+                return Gathering(None, source.rounds, address + DESCRIPTION if refused else address)
+            for joiner in (each for each in present if each not in holders):
+                if conflict := joiner.identity.find_conflict(source.identity):
+                    self._log_refusal(joiner.name, conflict)
+                elif source.name == self.name:
+                    self._leases.grant(joiner.name, own.rounds + 1, joiner.delay)
+            if all(names.issuperset(each.awaited) for each in holders):
+                return Gathering(self._build_peers(quorum_id, holders), own.rounds, address)
+            if self._closed.wait(0.2):
+                raise OSError("this process has left")
+
+    def _request_quorum(self, own: Announcement) -> tuple[int, list[Announcement]]:
+        quorum = self._client.quorum(
             self.name,
             timeout=timedelta(days=1),  # who stops asking would be named in the answer all the same
-            address=self._server.address,
-            store_address=f"{self._host}:{self._store.port}",
-            step=rounds,
+            address=own.origin,
+            store_address=own.store,
+            step=own.rounds,
             world_size=1,
-            data=about,
+            data=own.encode(self._token),
         )
-        return in_thread(lambda: self._gathering(question()), "ptcollect quorum")
+        self._download = None
+        present, others = read_announcements(quorum.participants, self._token)
+        protected = [name for name, runs in others.items() if runs]
+        if protected and not any(each.identity.since for each in present):
+            raise PipelineError(
+                f"rounds: {self.name!r} is refused: it lacks the token of {protected[0]!r}; pass "
+                f"pc.lighthouse(..., token=...) or set {TOKEN_VARIABLE}"
+            )
+        for name in others:
+            self._log_refusal(name, "it has another token, or another version of ptcollect")
+        return quorum.quorum_id, present
 
-    def _gathering(self, quorum: Any) -> Gathering:
-        states = {each.replica_id: (each.step, each.data["made at"]) for each in quorum.participants}
-        best = newest(list(states.values()))
-        holders = [each for each in quorum.participants if states[each.replica_id] == best]
-        holders.sort(key=lambda each: str(each.replica_id))
-        names = tuple(each.replica_id for each in holders)
-        peers = None
-        if self.name in names and best[0] >= 0:
-            # From the answer alone, so that all have the same; ids begin at 1 again with a new lighthouse.
-            place = repr((quorum.quorum_id, names, sum(each.data["failures"] for each in holders))).encode()
-            store = f"{holders[0].store_address}/{hashlib.blake2b(place, digest_size=8).hexdigest()}"
-            connect = CONNECT_SECONDS + max(each.data["delay"] for each in holders)
-            peers = Peers(names, self.name, store, max(each.data["patience"] for each in holders), connect)
-        return Gathering(peers, best[0], holders[0].address)
+    def _log_refusal(self, name: str, reason: str) -> None:
+        if name not in self._refused:
+            self._refused.add(name)
+            logger.warning("rounds: %r is refused: %s", name, reason)
+
+    def _build_peers(self, quorum_id: int, holders: Sequence[Announcement]) -> Peers:
+        names = tuple(each.name for each in holders)
+        # Quorum ids alone would not do: they begin at 1 again with a new lighthouse.
+        place = sign("", quorum_id, *names, sum(each.failures for each in holders))[:16]
+        host, port = self.round_address
+        return Peers(
+            names,
+            self.name,
+            f"{holders[0].store}/{place}",
+            timeout=max(each.timeout for each in holders),
+            connect=CONNECT_SECONDS + max(each.delay for each in holders),
+            host=host,
+            port=port if any(each.fixed_ports for each in holders) else None,
+            token=self._token and sign(self._token, "round", place),  # an island sends this to its ranks
+        )
 
     def serve(self, payload: dict[str, Any]) -> str:
         """See `Crew.serve`."""
@@ -125,20 +258,42 @@ class Lighthouse:
 
     def fetch(self, source: str, rounds: int, part: int) -> Future[dict[str, Any]]:
         """See `Crew.fetch`."""
-        self._fetching = True
+        self._fetching, self._download = True, (download := Download())
+
+        def report(received: int, total: int) -> None:
+            if self._closed.is_set():
+                raise OSError("this process has left")
+            download.progress = received, total
 
         def fetch() -> dict[str, Any]:
             try:
-                return fetched(source, rounds, part, self._timeout)
+                return fetched(source, rounds, part, self._timeout, report)
             finally:
                 self._fetching = False
 
-        return in_thread(fetch, "ptcollect fetch")
+        in_thread(lambda: fulfil(download, fetch), "ptcollect fetch")
+        if part == 0 and not source.endswith(DESCRIPTION):
+            in_thread(lambda: self._keep_lease(source, download), "ptcollect lease")
+        return download
+
+    def _keep_lease(self, source: str, download: Download) -> None:
+        """Renew the lease during `download`, and then while other shards arrive and the first step runs."""
+        began = time.monotonic()
+        deadline = began + self._timeout
+        while not self._closed.wait(RENEW_SECONDS) and self._download is download:
+            now = time.monotonic()
+            if not download.done():
+                deadline = now + max(self._timeout, now - began)
+            elif download.exception() or now > deadline:
+                return
+            renew(source, self.name, LEASE_SECONDS)
 
     def close(self) -> None:
         """See `Crew.close`."""
         self._closed.set()
         self._server.close()
+        if self.round_address[1]:  # free it for the next crew; otherwise a round under way may still need it
+            self._store = None
         if self._heart.ident is not None:
             self._heart.join()  # a thread that comes back from torchft when Python has ended aborts the process
         atexit.unregister(self.close)

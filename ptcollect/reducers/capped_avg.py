@@ -40,8 +40,7 @@ async def capped_avg(x: Tensor, comm: Comm, times: float = 1.0) -> Tensor:
         axis: name of the mesh dim to reduce over; ``None`` where the group has one dimension.
 
     Returns:
-        A Pipeline; all ranks end with the same bits. Leaves of integers get their plain mean. It takes no weights, and
-        so has no place in `rounds`.
+        A Pipeline; all ranks end with the same bits. Leaves of integers get their plain mean. It takes no weights.
 
     Raises:
         ValueError: `times` is not a positive finite number.

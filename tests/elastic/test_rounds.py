@@ -18,7 +18,7 @@ import torch.distributed as dist
 
 import ptcollect as pc
 from ptcollect.elastic.crew import Gathering
-from ptcollect.elastic.rounds import placed
+from ptcollect.elastic.handover import placed
 from ptcollect.elastic.state_server import StateServer, fetched
 from ptcollect.runtime.threads import in_thread
 from tests.elastic.scripted_crew import Scripted
@@ -129,7 +129,7 @@ class Unlucky:
         state = self.served["state"]
         anchor = {name: torch.full_like(each, 100.0) for name, each in state["diloco"]["anchor"].items()}
         newer = {**state, "step": rounds, "diloco": {**state["diloco"], "anchor": anchor}}
-        return in_thread(lambda: {**self.served, "state": newer, "made at": "elsewhere"}, "fetch")
+        return in_thread(lambda: {**self.served, "state": newer}, "fetch")
 
     def close(self) -> None:
         self.answers.clear()
@@ -165,15 +165,16 @@ class Others(Unlucky):
 
 
 def with_a_layer_more(theirs: dict[str, Any]) -> dict[str, Any]:
-    diloco = theirs["state"]["diloco"]
-    anchor = {**diloco["anchor"], "more": torch.ones(1)}
-    return {**theirs, "state": {**theirs["state"], "diloco": {**diloco, "anchor": anchor}}}
+    return {**theirs, "model": {**theirs["model"], "more": "(1,) torch.float32"}}
 
 
 @pytest.mark.parametrize(
     ("changed", "message"),
     [
-        (lambda theirs: {**theirs, "pipeline": "another"}, "the others run another pipeline"),
+        (
+            lambda theirs: {**theirs, "made at": theirs["made at"].replace('"pipeline": "', '"pipeline": "x')},
+            "the others run another pipeline",
+        ),
         (with_a_layer_more, "'more' takes part here or with the others"),
     ],
 )
@@ -424,8 +425,8 @@ def test_no_heartbeat_outlives_its_process(monkeypatch):
 
 def test_what_is_nearly_right():
     assert pc.Peers(["a", "b"], "a", "h:1/x") == pc.Peers(("a", "b"), "a", "h:1/x")
-    with pytest.raises(ValueError, match="expected seconds, got '60s'"):
-        pc.rounds(SYNC, torch.nn.Linear(1, 1), None, every="60s")
+    with pytest.raises(ValueError, match=r"expected seconds, .*got '60 steps'"):
+        pc.rounds(SYNC, torch.nn.Linear(1, 1), None, every="60 steps")
     with pytest.raises(TypeError, match=r"pc.lighthouse\(.*ask, serve, fetch and close, got 'http://head:29510'"):
         pc.rounds(SYNC, torch.nn.Linear(1, 1), "http://head:29510")
     with pytest.raises(ValueError, match=r'expected one such as "http://head:29510", got \'head:29510\''):

@@ -1,0 +1,55 @@
+"""What processes tell each other through the lighthouse, signed with their token."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable
+from dataclasses import asdict, dataclass
+from typing import Any
+
+from ptcollect.elastic.identity import Identity
+from ptcollect.runtime.sockets import sign, verify
+
+
+@dataclass(frozen=True)
+class Announcement:
+    """One process's request for a round. The first fields are the arguments of `Crew.ask`."""
+
+    rounds: int
+    made_at: str
+    failures: int
+    delay: float
+    name: str
+    timeout: float
+    store: str
+    """Address of its TCPStore."""
+    origin: str
+    """Address of its state server, without the secret."""
+    nonce: str
+    """Gives that secret, together with the token."""
+    fixed_ports: bool
+    awaited: list[str]
+    """The joiners that download its state now."""
+
+    @property
+    def identity(self) -> Identity:
+        """The identity of its state."""
+        return Identity.decode(self.made_at)
+
+    def encode(self, token: str) -> dict[str, Any]:
+        """Return the `data` of a quorum request, which the lighthouse's status page does not show."""
+        text = json.dumps(asdict(self))
+        return {"text": text, "signature": sign(token, text), "protected": bool(token and self.identity.since)}
+
+
+def read_announcements(participants: Iterable[Any], token: str) -> tuple[list[Announcement], dict[str, bool]]:
+    """Return the announcements signed with `token`, and for each other process whether it runs under another token."""
+    accepted, others = [], {}
+    for participant in sorted(participants, key=lambda each: str(each.replica_id)):
+        data = participant.data if isinstance(participant.data, dict) else {}
+        fields = json.loads(data["text"]) if verify(str(data.get("signature")), token, data.get("text")) else {}
+        if fields.get("name") == participant.replica_id:
+            accepted.append(Announcement(**fields))
+        else:
+            others[participant.replica_id] = bool(data.get("protected"))
+    return accepted, others

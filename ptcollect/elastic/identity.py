@@ -1,0 +1,101 @@
+"""The identity of a run: which run continues when several meet, and who may join it."""
+
+from __future__ import annotations
+
+import json
+from collections import defaultdict
+from collections.abc import Collection, Mapping
+from dataclasses import asdict, dataclass, replace
+
+from ptcollect.value import fingerprint
+
+UNKNOWN_ID = "unknown"
+"""The id of every run whose checkpoint was written without one."""
+
+
+@dataclass(frozen=True)
+class Identity:
+    """Describes a state; equal on all members that hold it. A crew receives it as the text `made_at`."""
+
+    id: str = ""
+    """Drawn in the first round and kept in checkpoints; empty before."""
+    name: str = ""
+    pipeline: str = ""
+    """Fingerprint of the pipeline."""
+    model: str = ""
+    """Fingerprint of the names, shapes and dtypes of the model."""
+    parts: int = 1
+    """Number of shards."""
+    place: str = ""
+    """Where the last round took place. It tells apart the two sides of a network partition."""
+    since: float = 0.0
+    """Unix time of the first round after the run started or resumed; 0 before."""
+    trained: bool = False
+    """Whether the state came from a checkpoint, or a round has changed the parameters."""
+
+    def __str__(self) -> str:
+        return f"run {self.name!r} ({self.id or 'new'})" if self.name else f"run {self.id or '(new)'}"
+
+    def encode(self) -> str:
+        """Return the text that `decode` reads."""
+        return json.dumps(asdict(self))
+
+    @staticmethod
+    def decode(text: str) -> Identity:
+        """Invert `encode`; any other text names only a place."""
+        return Identity(**json.loads(text)) if text.startswith("{") else Identity(place=text)
+
+    def advance(self, place: str, time: float, *, moved: bool) -> Identity:
+        """Return the identity after a round; all its members pass the same arguments."""
+        run_id = self.id or fingerprint(f"{place} {time!r}").hex()[:12]
+        return replace(self, id=run_id, place=place, since=self.since or time, trained=self.trained or moved)
+
+    def find_conflict(self, running: Identity) -> str | None:
+        """Return why a process with this identity must not adopt the state of `running`, or None if it may."""
+        if (self.name and self.name != running.name) or (self.trained and self.id != running.id):
+            return (
+                f"it belongs to {self}, the members to {running}; give each run its own lighthouse, or start without "
+                "state= and run= to join theirs"
+            )
+        if self.pipeline != running.pipeline:
+            return "the others run another pipeline, or another version of ptcollect; start with theirs"
+        if self.parts != running.parts:
+            return (
+                f"this island holds the model in {self.parts} parts, the others in {running.parts}; FSDP2 shards are "
+                "averaged one by one, so start every island with as many ranks"
+            )
+        return "the others train another model" if self.model != running.model else None
+
+
+def select_run(states: Collection[tuple[int, str]]) -> list[tuple[int, str]]:
+    """Return those of `states`, pairs of a round count and an encoded identity, whose run continues."""
+    identities = {text: Identity.decode(text) for _, text in states}
+    named = [each for each in identities.values() if each.trained and each.name]
+    runs = defaultdict(list)
+    for rounds, text in states:
+        each = identities[text]
+        # A process that restarted a named run from scratch gives way to that run's checkpoint.
+        gives_way = each.name and not each.trained and any(each.find_conflict(other) is None for other in named)
+        if rounds >= 0 and not gives_way:
+            runs[each.parts, each.name, each.id, each.pipeline, each.model].append((rounds, text))
+
+    def rank_run(members: list[tuple[int, str]]) -> tuple[object, ...]:
+        """Running before starting, then trained before untrained, older before younger, larger before smaller."""
+        running = [identities[text].since for _, text in members if identities[text].since]
+        trained = any(identities[text].trained for _, text in members)
+        return bool(running), trained, -min(running, default=0.0), len(members), max(members)[0]
+
+    return runs[max(runs, key=lambda run: (rank_run(runs[run]), run))] if runs else list(states)
+
+
+def find_difference(here: Mapping[str, str], there: Mapping[str, str]) -> str | None:
+    """Return the first difference between two models, each given as name -> shape and dtype."""
+    if names := here.keys() ^ there.keys():
+        return (
+            f"{min(names)!r} takes part here or with the others, not with both; build the same model and freeze the "
+            "same parameters on all processes before pc.rounds(...)"
+        )
+    for name, kind in here.items():
+        if kind != there[name]:
+            return f"{name!r} is {kind} here and {there[name]} on the others; build the same model"
+    return None

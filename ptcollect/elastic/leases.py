@@ -1,0 +1,50 @@
+"""Leases: members postpone a round while a joiner downloads the state that the round would outdate."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Collection
+from dataclasses import dataclass
+
+RENEW_SECONDS = 0.5
+LEASE_SECONDS = 5.0
+
+
+@dataclass
+class _Lease:
+    rounds: int
+    """Round count of the state that the joiner fetches."""
+    expires: float
+    first_wait: float | None = None
+
+
+class Leases:
+    """The joiners that one member serves. None of them postpones rounds for more than `limit` seconds."""
+
+    def __init__(self, limit: float) -> None:
+        self._limit = limit
+        self._leases: dict[str, _Lease] = {}
+
+    def grant(self, name: str, rounds: int, delay: float) -> None:
+        """Reserve the state after `rounds` rounds for a joiner that starts its download within `delay` seconds."""
+        self._leases[name] = _Lease(rounds, time.monotonic() + LEASE_SECONDS + delay)
+
+    def renew(self, name: str) -> None:
+        """Extend the lease of `name`, if it has one."""
+        if lease := self._leases.get(name):
+            lease.expires = time.monotonic() + LEASE_SECONDS
+
+    def release(self, names: Collection[str]) -> None:
+        """End the leases of `names`."""
+        self._leases = {name: lease for name, lease in self._leases.items() if name not in names}
+
+    def list_awaited(self, rounds: int) -> list[str]:
+        """Return the joiners to wait for before the state with `rounds` rounds changes."""
+        now, awaited = time.monotonic(), []
+        self.release([name for name, lease in self._leases.items() if lease.rounds < rounds])
+        for name, lease in self._leases.items():
+            if lease.rounds == rounds:
+                lease.first_wait = lease.first_wait or now
+                if now < min(lease.expires, lease.first_wait + self._limit):
+                    awaited.append(name)
+        return awaited

@@ -1,0 +1,353 @@
+"""`Rounds`: one member of an elastic run, which asks who is there and then averages or catches up."""
+
+from __future__ import annotations
+
+import logging
+import math
+import secrets
+import time
+from collections.abc import Callable, Generator, Mapping
+from concurrent.futures import Future
+from dataclasses import replace
+from typing import Any, TypeAlias
+
+from torch import Tensor
+
+from ptcollect.elastic import handover
+from ptcollect.elastic.crew import Download
+from ptcollect.elastic.identity import UNKNOWN_ID, Identity, find_difference
+from ptcollect.elastic.island import Island, done, of_nothing
+from ptcollect.elastic.outliers import (
+    Report,
+    exchange_reports,
+    is_outlier,
+    is_typical,
+    limit_trimming,
+    sum_squared_update,
+)
+from ptcollect.errors import NonFiniteError, PeerLostError, PipelineError, TreeMismatchError
+from ptcollect.leaves.dtensors import local
+from ptcollect.leaves.finite import all_finite
+from ptcollect.leaves.tree import Leaves
+from ptcollect.options import Peers
+from ptcollect.parameters.buffers import with_buffers
+from ptcollect.parameters.offload import move_to_cpu
+from ptcollect.pending import Pending
+from ptcollect.reducers.replicas import SameEverywhere
+from ptcollect.runtime.engine import leave
+from ptcollect.runtime.threads import in_thread
+from ptcollect.stages.pipeline import Pipeline
+from ptcollect.state.checkpoint import quiet
+from ptcollect.state.layout import State
+from ptcollect.step.agreement import canonical_once
+from ptcollect.value import fingerprint
+
+Program: TypeAlias = "Generator[Future[Any] | None, Any, None]"
+
+logger = logging.getLogger("ptcollect.elastic")
+
+_MAX_CONTRIBUTORS = 4096
+_PROGRESS_SECONDS = 2.0
+
+
+class Rounds:
+    """What `rounds` returns: `step` after each step of training, `state` for checkpoints, `close` at the end."""
+
+    def __init__(
+        self,
+        pipeline: Pipeline,
+        island: Island,
+        every: float,
+        *,
+        run: str,
+        limit: float,
+        offload: bool,
+        log: Callable[[dict[str, Any]], None],
+    ) -> None:
+        self._island, self._every, self._limit, self._offload, self._callback = island, every, limit, offload, log
+        params, buffers = island.brings()
+        self._pipeline = with_buffers(pipeline, buffers)
+        self._identity = Identity(
+            name=run,
+            pipeline=fingerprint(canonical_once(pipeline)).hex(),
+            model=fingerprint(repr(island.describe_model())).hex(),
+            parts=island.parts,
+        )
+        self._buffers: Mapping[str, Tensor] = self._snapshot(buffers)
+        self._state: State = pipeline.init(move_to_cpu(params) if offload else params) if params else of_nothing(0)
+        self._member = secrets.randbits(48)
+        self._contributors: dict[str, int] = {}  # member -> its last round
+        self._weight, self._steps = 0.0, 0  # of the local work that is in no round yet
+        self._baseline = (0.0, 0.0)  # norm and steps of the last typical update
+        self._progress_due = 0.0
+        self._in_doubt = False  # whether the others may have a round that this process has not
+        self._failures = 0
+        self._longest = 0.0  # seconds of a step since the last question
+        self._next = 0.0  # when to ask again
+        self._program = self._take_part()
+        self._under_way: Future[Any] | None = None  # what the program waits for
+        self._question: Future[Any] | None = None
+        self._me = ""  # among peers
+        # Why there is no round yet; not the error itself, which would keep copies of the parameters alive.
+        self._hindrance = "nobody told who is there; a lighthouse waits for its min_replicas"
+
+    def _start(self, state: State | None, *, new: bool, patience: float) -> None:
+        try:
+            if state is not None:
+                self._resume(dict(state))
+            elif not new:
+                self._state["step"] = -1  # until it has a state from the others
+            self._join(patience)
+        except BaseException:  # the others would wait for who still counts as there
+            self.close()
+            raise
+        self._stepped = time.monotonic()  # what it waited until now was no step
+
+    def _resume(self, saved: State) -> None:
+        """Continue from a checkpoint, with the local work in the module if it holds the weights that were saved."""
+        run, work = saved.pop("run", {"id": UNKNOWN_ID, "name": "", "contributors": {}}), saved.pop("local", None)
+        name = self._identity.name or run["name"]
+        if run["name"] not in ("", name):
+            raise PipelineError(f"rounds(run={name!r}): the state belongs to run {run['name']!r}; load another one")
+        self._identity = replace(self._identity, id=run["id"], name=name, place=saved.pop("made at", ""), trained=True)
+        self._contributors, self._buffers = run["contributors"], saved.pop("buffers", self._buffers)
+        params, buffers = self._island.brings()
+        if params:
+            handover.check_saved_shapes(self._pipeline.checked_state(saved)["diloco"]["anchor"], params)
+        self._state = handover.placed(saved, self._state) if params else of_nothing(saved["step"])
+        start = {**self._buffers, **self._anchor}
+        if work is not None:
+            self._member, checksums = work["member"], work["checksums"]
+            gain = handover.measure_distance(self._anchor, checksums) - handover.measure_distance(params, checksums)
+            if self._island.sum(gain) > 0:
+                start, self._weight, self._steps = {**params, **buffers}, work["weight"], work["steps"]
+            elif work["steps"]:
+                logger.warning(
+                    "rounds: resuming without the %d local steps after round %d; to keep them, save the model with "
+                    "rounds.state and load it before pc.rounds(...)",
+                    work["steps"],
+                    saved["step"],
+                )
+        self._island.move(start, None)
+
+    def _snapshot(self, leaves: Leaves) -> Leaves:
+        return move_to_cpu(leaves, copy=True) if self._offload else {name: x.clone() for name, x in leaves.items()}
+
+    def _log(self, event: dict[str, Any], level: int = logging.INFO) -> None:
+        logger.log(level, "rounds: %s", event)
+        self._callback(event)
+
+    @property
+    def _anchor(self) -> Mapping[str, Tensor]:
+        """The parameters after the newest round."""
+        anchor: Mapping[str, Tensor] = self._state["diloco"]["anchor"]
+        return anchor
+
+    @property
+    def state(self) -> State:
+        """The state after this member's last round, to save beside the model. Reading it passes over the weights."""
+        run = {"id": self._identity.id, "name": self._identity.name, "contributors": self._contributors}
+        checksums = handover.compute_checksums(self._island.list_parameters(self._anchor))
+        work = {"member": self._member, "weight": float(self._weight), "steps": self._steps, "checksums": checksums}
+        return {**self._state, "buffers": self._buffers, "made at": self._identity.place, "run": run, "local": work}
+
+    def close(self) -> None:
+        """Leave: from now on the others no longer count on this process, which may live on and train alone."""
+        self._next = math.inf
+        self._island.close()
+        if self._under_way is self._question:
+            self._under_way = None
+        # Others need this process to the end of a round.
+        (self._under_way or done(None)).add_done_callback(lambda _: leave(self._me))
+
+    def step(self, weight: float = 1.0) -> None:
+        """Say that a step was taken, and begin or end a round if it is time.
+
+        Args:
+            weight: how much this step counts, such as its number of tokens; those of an island's ranks add up.
+
+        Raises:
+            NonFiniteError: there is NaN or infinity in the parameters. The others go on without this process.
+            PeerLostError: another rank of this island has ended.
+        """
+        self._weight, self._steps = self._weight + weight, self._steps + 1
+        now = time.monotonic()
+        self._longest, self._stepped = max(self._longest, now - self._stepped), now
+        try:
+            self._advance()
+        except Exception:  # as in `_start`
+            self.close()
+            raise
+
+    def _join(self, patience: float) -> None:
+        """Take part in a round, or take the state of one."""
+        deadline, begun = time.monotonic() + self._every + patience, self._state
+        while self._state is begun:
+            if self._under_way in (None, self._question) and self._island.sum(time.monotonic() > deadline):
+                raise TimeoutError(f"rounds: no beginning for {self._every + patience:g} s: {self._hindrance}")
+            if self._under_way is None:
+                self._next = 0.0
+            self._advance()
+            time.sleep(0.02)
+
+    def _advance(self) -> None:
+        """Let the program go on if what it waits for has come, on all ranks of this island."""
+        awaited = self._under_way
+        if isinstance(awaited, Download) and awaited.progress[1] and time.monotonic() >= self._progress_due:
+            self._progress_due = time.monotonic() + _PROGRESS_SECONDS
+            self._log({"event": "downloading", "bytes": awaited.progress[0], "total": awaited.progress[1]})
+        if self._island.agrees(time.monotonic() >= self._next if awaited is None else awaited.done()):
+            self._under_way = None  # also if the program ends with an error
+            self._under_way = self._program.send(None if awaited is None else self._island.outcome(awaited))
+
+    def _take_part(self) -> Program:
+        """Round after round; yields what it waits for, None until it is time to ask again."""
+        while True:
+            self._question = self._island.ask(
+                self._state["step"], self._identity.encode(), self._failures, self._longest
+            )
+            self._longest = 0.0
+            answer = yield self._question
+            self._next = time.monotonic() + self._every
+            try:
+                told = answer.result()
+            except PipelineError:  # refused
+                raise
+            except Exception as error:  # who tells is away for a while: train on
+                self._hindrance = repr(error)
+                self._log({"event": "nobody tells who is there", "error": str(error)})
+            else:
+                peers, newest, source = self._island.told(told)
+                if peers is not None:
+                    yield from self._round(peers)
+                elif newest >= 0:  # they make the next round now, and this process is in the one after it
+                    yield from self._catch_up(source, newest + 1)
+                else:
+                    self._hindrance = (
+                        "nobody had a state to begin with; give new=True to the processes of a new run, or state= from "
+                        "a checkpoint"
+                    )
+            yield None
+
+    def _round(self, peers: Peers) -> Program:
+        """Average parameters as they are now with those who are there."""
+        began, self._me = time.monotonic(), peers.me
+        params, buffers = self._island.brings()
+        odd = next((name for name, p in params.items() if not all_finite(local(p))), None)
+        if self._island.sum(odd is not None):
+            raise NonFiniteError(
+                f"rounds: {'a parameter of another rank' if odd is None else repr(odd)} is not finite after "
+                f"{self._state['step']} rounds, so this process has nothing to give; start it again, without new=True, "
+                "and it goes on from what the others have"
+            )
+        sent = self._snapshot({**params, **self._sound(buffers)})
+        own, steps = self._weight, self._steps
+        weight, norm = self._island.sum(own), math.sqrt(self._island.sum(sum_squared_update(sent, self._anchor)))
+        report = Report(*self._island.share([self._member, time.time(), self._limit, norm, steps, *self._baseline]))
+        event = {"round": self._state["step"] + 1, "peers": len(peers.names), "weight": weight}
+        call: Future[Any] = done(([], {}, of_nothing(event["round"])))
+        if sent:
+            group = replace(peers, store=f"{peers.store}/{self._island.rank}")  # of other islands those with this part
+            call = in_thread(lambda: self._average(sent, weight, report, group), "ptcollect round")
+        call = yield call
+        try:
+            reports, new, state = call.result()
+        except (PeerLostError, TreeMismatchError, NonFiniteError) as error:
+            # Nothing has changed: the next round has it all. It comes at the time that was set, not at once: others may
+            # have this round, and ask only then.
+            self._failures, self._hindrance = self._failures + 1, repr(error)
+            self._in_doubt = self._island.sum(self._in_doubt) > 0
+            if isinstance(error, TreeMismatchError) and self._state["step"] == 0:
+                raise  # processes that begin a run begin with other parameters
+            self._log({"event": "failed", **event, "seconds": time.monotonic() - began, "error": str(error)})
+            return
+        # Whose it is says nothing where members change.
+        self._state = {key: value for key, value in state.items() if key not in ("rank", "ranks")}
+        reports, index = [Report(*row) for row in self._island.share(reports)], peers.names.index(peers.me)
+        self._record_round(reports, peers.store)
+        outliers = [i for i in range(len(reports)) if is_outlier(reports, i)]
+        if index in outliers:  # the steps since the snapshot started from bad weights too
+            own, steps = self._weight, self._steps
+            event |= {"weight": 0.0, "dropped": self._island.sum(own)}
+        elif is_typical(reports, index):
+            self._baseline = norm, steps
+        self._weight, self._steps, self._in_doubt = self._weight - own, self._steps - steps, False
+        self._island.move(new, None if index in outliers else sent)
+        if new:
+            self._buffers = {name: new[name] for name in self._buffers}
+            self._serve()
+        for i in outliers:
+            about = {"member": peers.names[i], "reset": i == index, "norm": reports[i].norm}
+            self._log({"event": "left out", "round": event["round"], **about}, logging.WARNING)
+        self._log({"event": "round", **event, "seconds": time.monotonic() - began})
+
+    def _average(self, sent: Leaves, weight: float, report: Report, group: Peers) -> tuple[list[Report], Any, State]:
+        """Perform the communication of a round, in the background; an outlier takes part with an update of zero."""
+        reports = exchange_reports(report, group)
+        weight = max(weight, 1e-9)  # if nobody has trained yet, all count alike
+        if is_outlier(reports, group.names.index(group.me)):
+            weight, last = 0.0, {**self._buffers, **self._anchor}
+            for name, leaf in sent.items():
+                local(leaf).copy_(local(last[name]))
+        pipeline = limit_trimming(self._pipeline, len(reports))
+        weighted = all(reducer.result == "mean" for reducer in pipeline.reducers())
+        pending = pipeline.start(sent, self._state, group=group, weight=weight if weighted else None)
+        return reports, *self._confirmed(pending, group)
+
+    def _record_round(self, reports: list[Report], place: str) -> None:
+        self._identity = self._identity.advance(place, reports[0].time, moved=any(each.norm for each in reports))
+        rounds = self._contributors | {str(int(each.member)): self._state["step"] for each in reports}
+        self._contributors = dict(sorted(rounds.items(), key=lambda entry: entry[1])[-_MAX_CONTRIBUTORS:])
+
+    def _serve(self) -> None:
+        state = handover.drop_residuals(self._state, self._pipeline.by_state_key)
+        about = {"made at": self._identity.encode(), "model": self._island.describe_model()}
+        self._island.serve({"state": state, "buffers": self._buffers, "contributors": self._contributors, **about})
+
+    def _sound(self, buffers: Leaves) -> Leaves:
+        """`buffers`, or those of the last round if a bad batch has put NaN where there was none.
+
+        All of them, for it leaves infinity in others, and that alone proves nothing: masks have it too.
+        """
+        last = {name: self._buffers[name].to(buffer) for name, buffer in buffers.items()}
+        spoilt = any(bool((buffer.isnan() & ~last[name].isnan()).any()) for name, buffer in buffers.items())
+        return last if spoilt else buffers
+
+    def _confirmed(self, pending: Pending, group: Peers) -> tuple[Any, State]:
+        """The result of a round that all of its members have."""
+        new, state = pending.wait()
+        self._in_doubt = True  # until here nobody can have this round if one of them has not
+        SameEverywhere().update(new, None, group=group)
+        if not all(all_finite(local(new[name])) for name in self._anchor):
+            raise NonFiniteError("the round came to numbers that are not finite")
+        return new, state
+
+    def _catch_up(self, source: str, rounds: int) -> Program:
+        """Take the state after so many rounds from one who has it."""
+        began, before = time.monotonic(), self._anchor
+        self._progress_due = began + _PROGRESS_SECONDS
+        payload = yield self._island.fetch(source, rounds)
+        try:
+            newest = self._island.fetched(payload)
+        except OSError as error:  # gone as well
+            self._hindrance = repr(error)
+            self._log({"event": "no state", "error": str(error)})
+            return
+        running = Identity.decode(newest["made at"])
+        conflict = find_difference(self._island.describe_model(), newest["model"])
+        if conflict := conflict or self._identity.find_conflict(running):
+            raise PipelineError(f"rounds: this process is refused: {conflict}")
+        # Local work and residuals come along, unless a round that this process does not know of has counted them.
+        counted = newest["contributors"].get(str(self._member), -1) > self._state["step"]
+        lost = self._island.sum(counted or self._in_doubt or self._state["step"] < 0) > 0
+        state, keepers = handover.placed(newest["state"], self._state), self._pipeline.by_state_key
+        if before:
+            state = handover.restore_residuals(state, quiet(self._state, keepers) if lost else self._state, keepers)
+        self._state, self._identity = state, running
+        self._buffers, self._contributors = newest["buffers"], newest["contributors"]
+        self._island.move({**self._anchor, **self._buffers}, None if lost else before)
+        dropped, self._in_doubt = 0.0, False
+        if lost:
+            dropped, self._weight, self._steps = self._weight, 0.0, 0
+        event = {"event": "joined", "round": self._state["step"], "dropped": dropped}
+        self._log({**event, "seconds": time.monotonic() - began})

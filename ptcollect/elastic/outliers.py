@@ -1,0 +1,105 @@
+"""Finds the members of a round whose update is far out of line, before it is averaged."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from statistics import median_low
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from ptcollect.codecs.codec import STEP
+from ptcollect.comm.context import Context
+from ptcollect.comm.control import for_control, gather_numbers
+from ptcollect.leaves.dtensors import local
+from ptcollect.leaves.dtypes import flat_values
+from ptcollect.leaves.tree import Leaves
+from ptcollect.options import Peers
+from ptcollect.reducers.reducer import Reducer
+from ptcollect.reducers.trimmed_mean import median_avg, trimmed_mean
+from ptcollect.stages.pipeline import Pipeline
+from ptcollect.state.layout import StageStates
+
+_TYPICAL = 2.0  # an update of up to so many times its peers' becomes the member's baseline
+
+
+class Report(NamedTuple):
+    """What a member tells its peers before a round."""
+
+    member: float
+    """A random whole number that identifies the member across restarts."""
+    time: float
+    limit: float
+    """The member's `outlier_factor`."""
+    norm: float
+    """L2 norm of its pseudo-gradient."""
+    steps: float
+    """Local steps in its pseudo-gradient."""
+    baseline_norm: float = 0.0
+    """`norm` of its last typical update."""
+    baseline_steps: float = 0.0
+
+    def compare(self, norm: float, steps: float) -> float:
+        """Return the ratio of this update to another, allowing it to grow linearly with additional steps."""
+        return self.norm / norm / max(1.0, self.steps / max(steps, 1.0)) if norm else math.inf
+
+
+def is_outlier(reports: Sequence[Report], index: int) -> bool:
+    """Return whether a member's update exceeds its limit against both its peers and its own baseline.
+
+    The baseline protects a healthy member from peers that barely move, as during a learning rate warmup.
+    """
+    own = reports[index]
+    return min(_compare_to_peers(reports, index), own.compare(own.baseline_norm, own.baseline_steps)) > own.limit
+
+
+def is_typical(reports: Sequence[Report], index: int) -> bool:
+    """Return whether an update may become the member's baseline, which must not follow a gradual divergence."""
+    return reports[index].norm > 0 and _compare_to_peers(reports, index) <= _TYPICAL
+
+
+def _compare_to_peers(reports: Sequence[Report], index: int) -> float:
+    moved = [peer for i, peer in enumerate(reports) if i != index and peer.norm > 0]
+    return median_low([reports[index].compare(peer.norm, peer.steps) for peer in moved] or [0.0])
+
+
+def sum_squared_update(params: Leaves, anchor: Mapping[str, Tensor]) -> float:
+    """Return the squared distance from the global parameters; in float64, since diverged weights overflow float32."""
+    total = 0.0
+    for name, start in anchor.items():
+        now = local(params[name])
+        update = flat_values([now.to(start.dtype) - start.to(now.dtype)])
+        total += float(sum(block.double().square().sum() for block in torch.split(update, STEP)))
+    return total
+
+
+def exchange_reports(own: Report, peers: Peers) -> list[Report]:
+    """Return the reports of all `peers`, in rank order."""
+    table = torch.tensor([own] * len(peers.names), dtype=torch.float64, device="cpu")
+    return [Report(*row) for row in _GatherRows()({"reports": table}, group=peers)["reports"].tolist()]
+
+
+@dataclass(frozen=True, repr=False)
+class _GatherRows(Pipeline):
+    """Fills a table with the first row of each rank."""
+
+    name = "exchange_reports"
+    sends = True
+    same_peers = False
+    result = "other"
+    consensus = True
+
+    async def apply(self, tree: Leaves, state: StageStates, comm: Context) -> tuple[Leaves, StageStates]:
+        rows = await gather_numbers(tree["reports"][0].tolist(), for_control(comm, None, self.name))
+        return {"reports": tree["reports"].new_tensor(rows)}, state
+
+
+def limit_trimming(pipeline: Pipeline, members: int) -> Pipeline:
+    """Return `pipeline` with the median in place of any `trimmed_mean` that would trim all `members`."""
+    if isinstance(pipeline, Reducer) and pipeline.factory is trimmed_mean:
+        return median_avg() if members <= 2 * dict(pipeline.options)["f"] else pipeline
+    children = tuple(limit_trimming(child, members) for child in pipeline.children())
+    return pipeline if children == pipeline.children() else pipeline.with_children(children)

@@ -1,0 +1,124 @@
+"""Where members listen, and what a process without the token gets."""
+
+from __future__ import annotations
+
+import socket
+import sys
+import threading
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from urllib.request import ProxyHandler, build_opener
+
+import pytest
+import torch
+import torch.distributed as dist
+
+import ptcollect as pc
+from ptcollect.elastic.state_server import build_address, fetched
+from ptcollect.runtime import sockets
+from ptcollect.runtime.engine import leave
+from ptcollect.runtime.threads import in_thread
+from tests.elastic.cluster import make_layer
+
+linux = pytest.mark.skipif(sys.platform != "linux", reason="reads /proc and uses 127.0.0.2")
+
+
+def list_listeners():
+    """Return the addresses on which this process listens."""
+    links, found = set(), set()
+    for descriptor in Path("/proc/self/fd").iterdir():
+        with suppress(OSError):
+            links.add(str(descriptor.readlink()))
+    for table in Path("/proc/self/net").glob("tcp*"):
+        for row in map(str.split, table.read_text().splitlines()[1:]):
+            if row[3] == "0A" and f"socket:[{row[9]}]" in links:
+                host, port = row[1].split(":")
+                found.add((".".join(map(str, bytes.fromhex(host)[::-1])), int(port, 16)))
+    return found
+
+
+@linux
+def test_members_listen_only_on_their_host(cluster, monkeypatch):
+    monkeypatch.delenv("GLOO_SOCKET_IFNAME", raising=False)
+    before = list_listeners()
+    for _ in range(2):
+        cluster.add(make_layer(), crew={"host": "127.0.0.2"})
+    assert cluster.train_round(1.0, 3.0) == [2.0, 2.0]
+    assert {host for host, _ in list_listeners() - before} == {"127.0.0.2"}
+
+
+@linux
+def test_members_use_only_the_given_ports_and_free_them(cluster, monkeypatch):
+    with ExitStack() as stack:
+        ports = [stack.enter_context(socket.create_server(("127.0.0.3", 0))).getsockname()[1] for _ in range(6)]
+    options, before, opened, listen = {"host": "127.0.0.3", "ports": ports}, list_listeners(), set(), sockets.listen
+    monkeypatch.setattr(sockets, "listen", lambda *address: opened.add(address) or listen(*address))
+    for _ in range(2):
+        cluster.add(make_layer(), crew=options)
+    assert cluster.train_round(1.0, 3.0) == [2.0, 2.0]
+    assert {port for _, port in opened | list_listeners() - before} == set(ports)
+    with pytest.raises(OSError, match="three free ports"):
+        pc.lighthouse(cluster.address, **options)
+    cluster.members.pop().rounds.close()
+    cluster.add(make_layer(), crew=options)
+    cluster.add(make_layer())  # one without a firewall
+    assert cluster.train_round(1.0, 2.0, 3.0) == pytest.approx([4.0] * 3)
+
+
+def test_a_process_without_the_token_gets_nothing(cluster, monkeypatch):
+    server = cluster.add(make_layer(1.0), crew={"token": "sesame"}).crew._server
+    for token in (None, "barley"):
+        with pytest.raises(pc.PipelineError, match=r"'outsider:.*lacks the token"):
+            cluster.add(make_layer(), crew={"name": "outsider", "token": token}, new=True)
+        with pytest.raises(OSError, match="404"):
+            fetched(build_address(server.origin, server.nonce, token or ""), 1, 0, 60.0)
+    with build_opener(ProxyHandler({})).open(f"{cluster.address}/status") as answer:
+        page = answer.read().decode()
+    assert server.origin.rpartition(":")[2] in page
+    assert not [secret for secret in ("sesame", server.nonce, server.address.split("/")[3]) if secret in page]
+    monkeypatch.setenv("PTCOLLECT_TOKEN", "sesame\n")
+    cluster.add(make_layer())
+    assert cluster.train_round(1.0, 3.0) == [3.0, 3.0]
+
+
+@pytest.mark.parametrize("options", [{"ports": 29600}, {"ports": (29600, 29610)}, {"token": ""}, {"timeout": 0}])
+def test_bad_options_are_named(options):
+    with pytest.raises(ValueError, match=rf"lighthouse\({next(iter(options))}="):
+        pc.lighthouse("http://127.0.0.1:1", host="127.0.0.1", **options)
+
+
+@pytest.fixture
+def start_calls():
+    """Starts one call for each token, among peers that are threads of this process."""
+    store = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
+    before = set(threading.enumerate())
+
+    def start(pipeline, trees, tokens):
+        names, place = "abc"[: len(tokens)], f"127.0.0.1:{store.port}/test"
+        groups = [pc.Peers(names, me, place, 60.0, token=token) for me, token in zip(names, tokens, strict=True)]
+        return [in_thread(pipeline.start(x, group=group).wait, "call") for x, group in zip(trees, groups, strict=False)]
+
+    yield start
+    for name in "abc":
+        leave(name)
+    for thread in set(threading.enumerate()) - before:
+        if thread.name in ("ptcollect send", "ptcollect receive"):
+            thread.join(60)
+            assert not thread.is_alive()
+
+
+@pytest.mark.parametrize("reducer", [pc.ring_reduce(), pc.all_to_all_avg(), pc.all_reduce()], ids=repr)
+def test_tcp_carries_the_mean_and_reports_a_lost_peer(start_calls, reducer):
+    sizes = (1, 0, 7, 2**20)
+    trees = [[torch.arange(float(size)) * factor for size in sizes] for factor in (1, 2, 6)]
+    for call in start_calls(reducer, trees, "xxx"):
+        torch.testing.assert_close(call.result()[0], [torch.arange(float(size)) * 3 for size in sizes])
+    calls = start_calls(reducer, trees[:2], "xxx")
+    leave("c")
+    assert [type(call.exception()) for call in calls] == [pc.PeerLostError] * 2
+
+
+def test_peers_with_different_tokens_do_not_connect(start_calls):
+    errors = [call.exception() for call in start_calls(pc.ring_reduce(), [torch.ones(2)] * 2, "xy")]
+    assert [type(error) for error in errors] == [pc.PeerLostError] * 2
+    assert "a has another token" in str(errors[1])

@@ -1,0 +1,96 @@
+"""Joining over a slow link, and resuming with the work since the last round."""
+
+from __future__ import annotations
+
+import io
+import time
+from types import SimpleNamespace
+
+import pytest
+import torch
+
+import ptcollect as pc
+from ptcollect.elastic import leases
+from ptcollect.elastic.state_server import fetched
+from tests.elastic.cluster import MEAN, list_events, make_layer
+from tests.elastic.test_rounds import Alone
+
+
+def test_a_slow_joiner_downloads_once_and_reports_progress(cluster, monkeypatch):
+    cluster.add(make_layer(1.0))
+    load = torch.load
+    monkeypatch.setattr(torch, "load", lambda *a, **k: time.sleep(leases.LEASE_SECONDS + 1) or load(*a, **k))
+    joiner = cluster.add(make_layer())
+    assert cluster.train_round(1.0, 3.0) == [3.0, 3.0]
+    assert len(list_events(joiner, "joined")) == 1
+    assert list_events(joiner, "downloading")[-1] == {"event": "downloading", "bytes": 64, "total": 64}
+
+
+def test_a_dead_or_endless_download_stops_postponing_rounds(monkeypatch):
+    now = 1
+    monkeypatch.setattr(leases, "time", SimpleNamespace(monotonic=lambda: now))
+    granted, awaited = leases.Leases(limit=20), {}
+    granted.grant("dead", 7, 0.0)
+    granted.grant("endless", 7, 0.0)
+    assert granted.list_awaited(6) == [], "they wait for this very round"
+    for now in (2, 10, 30):
+        granted.renew("endless")
+        awaited[now] = granted.list_awaited(7)
+    assert awaited == {2: ["dead", "endless"], 10: ["endless"], 30: []}
+
+
+def test_a_joiner_fetches_neither_residuals_nor_zeros(cluster, monkeypatch):
+    member, sizes, load = cluster.add(make_layer(1.0, 2**14), pc.recipes.muloco(1)), [], torch.load
+    monkeypatch.setattr(torch, "load", lambda file, **k: sizes.append(len(file.getvalue())) or load(file, **k))
+    for _ in range(2):
+        state = fetched(member.crew._server.address, 1, 0, 60.0)["state"]
+        torch.testing.assert_close(state["diloco"], member.rounds.state["diloco"], rtol=0, atol=0, check_stride=True)
+        cluster.train_round(torch.linspace(0, 1, 2**14))
+    assert [size / member.model.weight.nbytes for size in sizes] == pytest.approx([1, 2], abs=0.02)  # then momentum
+
+
+def save(rounds):
+    torch.save(rounds.state, file := io.BytesIO())
+    return torch.load(io.BytesIO(file.getvalue()), weights_only=True)
+
+
+@pytest.fixture
+def saved():
+    """The last round ended at 1, and a local step led to 3."""
+    model = make_layer(1.0)
+    rounds = pc.rounds(MEAN, model, Alone(), every="1h", new=True, run="ours")
+    model.weight.data += 2
+    rounds.step(weight=512)
+    rounds.close()
+    return save(rounds)
+
+
+@pytest.mark.parametrize(("loaded", "expected", "weight"), [(3.0, 3.0, 512), (0.0, 1.0, 0), (9.0, 1.0, 0)])
+def test_resuming_keeps_saved_work_or_says_that_it_is_lost(saved, caplog, loaded, expected, weight):
+    model, events = make_layer(loaded), []
+    rounds = pc.rounds(MEAN, model, Alone(), state=saved, log=events.append)
+    assert (model.weight.mean().item(), events[0]["weight"]) == (expected, weight)
+    assert ("resuming without the 1 local steps" in caplog.text) == (not weight)
+    assert rounds.state["run"]["id"] == saved["run"]["id"]
+
+
+def test_a_state_of_another_run_or_model_leaves_the_weights_alone(saved):
+    for model, run, message in ((make_layer(), "new", "to run 'ours'"), (make_layer(width=6), None, r"\(4, 6\) among")):
+        with pytest.raises(pc.PipelineError, match=message):
+            pc.rounds(MEAN, model, Alone(), state=saved, run=run)
+        assert not model.weight.any()
+
+
+@pytest.mark.parametrize("counted", [False, True])
+def test_saved_work_enters_the_run_exactly_once(cluster, counted):
+    cluster.add(make_layer())
+    leaving = cluster.add(make_layer())
+    cluster.finish_round()
+    leaving.model.weight.data += 2
+    leaving.rounds._weight = 1.0  # a step would already ask for the next round
+    state = save(leaving.rounds)
+    if counted:
+        cluster.finish_round()
+    cluster.members.pop().rounds.close()
+    cluster.add(make_layer(2.0), state=state)
+    assert cluster.train_round(0.0, 0.0) == pytest.approx([2.0, 2.0])

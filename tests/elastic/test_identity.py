@@ -1,0 +1,59 @@
+"""A run keeps its model when a process of another run, pipeline or model arrives."""
+
+from __future__ import annotations
+
+import itertools
+from dataclasses import replace
+
+import pytest
+
+import ptcollect as pc
+from ptcollect.elastic.crew import newest
+from ptcollect.elastic.identity import Identity
+from tests.elastic.cluster import MEAN, list_events, make_layer
+
+RUNNING = Identity(id="a", since=100.0, trained=True)
+SAVED = Identity(id="b", trained=True)
+
+
+@pytest.mark.parametrize(
+    ("winner", "loser"),
+    [
+        pytest.param((1, replace(RUNNING, trained=False)), (50, SAVED), id="another run's checkpoint"),
+        pytest.param((5, RUNNING), (50, Identity(id="b", since=200.0, trained=True)), id="a younger run"),
+        pytest.param((5, RUNNING), (50, Identity(id="b", since=1.0)), id="an untrained run"),
+        pytest.param((5, SAVED), (0, Identity()), id="fresh processes"),
+        pytest.param((0, Identity()), (-1, Identity(model="x")), id="joiners"),
+        pytest.param((9, replace(SAVED, id="a")), (5, RUNNING), id="an older checkpoint of the same run"),
+        pytest.param((5, RUNNING), (9, replace(SAVED, id="a", pipeline="x")), id="the same run, another pipeline"),
+        pytest.param((5, replace(SAVED, name="x")), (9, Identity("c", "x", since=1.0)), id="a named run from scratch"),
+    ],
+)
+def test_one_process_prevails_over_a_majority(winner, loser):
+    states = [(rounds, identity.encode()) for rounds, identity in (winner, loser, loser)]
+    assert {newest(order) for order in itertools.permutations(states)} == {states[0]}
+
+
+def test_only_an_untrained_run_merges_into_another():
+    assert Identity(id="b", since=200.0).find_conflict(RUNNING) is None
+    assert "run b, the members to run a" in Identity(id="b", since=200.0, trained=True).find_conflict(RUNNING)
+
+
+def test_strangers_are_refused_by_name_and_the_run_continues(cluster, caplog):
+    member = cluster.add(make_layer(1.0), run="ours")
+    theirs = MEAN.init(make_layer(-5.0)) | {"step": 10**6}
+    strangers = [
+        ("belongs to run unknown, the members to run 'ours'", make_layer(), MEAN, {"state": theirs}),
+        ("belongs to run 'theirs'", make_layer(), MEAN, {"run": "theirs", "new": True}),
+        ("another pipeline", make_layer(), pc.recipes.diloco(1), {"new": True}),
+        (r"'weight' is \(4, 6\) torch.float32 here and \(4, 4\)", make_layer(width=6), MEAN, {}),
+        ("torch.bfloat16 here", make_layer().bfloat16(), MEAN, {}),
+    ]
+    for number, (message, model, pipeline, options) in enumerate(strangers):
+        with pytest.raises(pc.PipelineError, match=message):
+            cluster.add(model, pipeline, crew={"name": f"stranger{number}"}, **options)
+        assert f"stranger{number}" in caplog.text
+    late = cluster.add(make_layer(7.0), new=True)
+    assert cluster.train_round(1.0, 3.0) == [3.0, 3.0]
+    assert late.rounds.state["run"] == member.rounds.state["run"]
+    assert not list_events(member, "failed")
