@@ -82,7 +82,7 @@ class _Public:
         return pkgutil.resolve_name, (f"ptcollect:{self.path}",)
 
 
-def _list_subclasses(base: type) -> Iterator[Any]:
+def _list_subclasses(base: type[Value]) -> Iterator[Any]:
     for kind in base.__subclasses__():
         yield kind
         yield from _list_subclasses(kind)
