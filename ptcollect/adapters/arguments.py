@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, TypeAlias
 
 import torch
@@ -11,10 +11,11 @@ from torch import Tensor
 from ptcollect.adapters.fsdp_modules import reshard
 from ptcollect.errors import PipelineError
 from ptcollect.leaves.modules import parameters_of, without_wrappers
+from ptcollect.leaves.tree import ROOT, name_leaves
 from ptcollect.stages.pipeline import check_pipeline
 
-Parameters: TypeAlias = "torch.nn.Module | Mapping[str, Tensor] | Iterable[Tensor] | Iterable[tuple[str, Tensor]]"
-"""A module, a dict by name, parameters, or what ``named_parameters()`` gives."""
+Parameters: TypeAlias = "torch.nn.Module | Mapping[str, Any] | Iterable[Any]"
+"""A module, a tree of parameters, an optimizer's ``param_groups``, or ``parameters()`` or ``named_parameters()``."""
 
 
 def check_for_gradients(adapter: str, pipeline: Any, second: Any, *, takes: str = "pipeline, module") -> None:
@@ -27,7 +28,7 @@ def check_for_gradients(adapter: str, pipeline: Any, second: Any, *, takes: str 
     if pipeline.works_on == "parameters":
         raise PipelineError(
             f"{adapter}: {pipeline!r} works on parameters, not on gradients; use sync_params(pipeline, module, state), "
-            "with state=None before the first step"
+            "with state=None before the first step, or under DDP attach(pipeline, ddp, optimizer)"
         )
 
 
@@ -41,13 +42,37 @@ def named(module_or_params: Parameters) -> dict[str, Tensor]:
         reshard(module_or_params)
         return parameters_of(module_or_params)
     got = type(module_or_params).__name__
-    if not isinstance(module_or_params, (Tensor, str)) and isinstance(module_or_params, Iterable):
-        given: Iterable[Any] = module_or_params.items() if isinstance(module_or_params, Mapping) else module_or_params
-        pairs = [each if isinstance(each, tuple) else (i, each) for i, each in enumerate(given)]
-        module = next((each for _, each in pairs if isinstance(each, torch.nn.Module)), None)
-        if module is None:
-            return {without_wrappers(str(name)): tensor for name, tensor in pairs}  # as in state and messages
-        got += f" with a {type(module).__name__}; for several modules write torch.nn.ModuleList(modules)"
+    params = _name_items(module_or_params)
+    if not all(isinstance(each, Tensor) for each in params.values()):
+        params = name_leaves(params)
+    odd = next((name for name, each in params.items() if not isinstance(each, Tensor)), None)
+    if ROOT not in params and module_or_params is not None:  # type: ignore[redundant-expr]  # callers may be untyped
+        if odd is None:
+            return params
+        got += f" with a {type(params[odd]).__name__}"
+        is_module = isinstance(params[odd], torch.nn.Module)
+        got += "; for several modules write torch.nn.ModuleList(modules)" if is_module else f" at {odd!r}"
     raise TypeError(
         f"expected a module, a dict of parameters, module.parameters() or module.named_parameters(), got {got}"
     )
+
+
+def _name_items(given: Any) -> dict[str, Any]:
+    if isinstance(given, (Tensor, str)) or not isinstance(given, Iterable):
+        return name_leaves(given)
+    items = list(given.items() if isinstance(given, Mapping) else given)
+    if all(isinstance(item, dict) and "params" in item for item in items):
+        items = [item for param_group in items for item in _list_param_group(param_group)]
+    pairs = [item if _is_named(item) else (index, item) for index, item in enumerate(items)]
+    return {without_wrappers(str(name)): value for name, value in pairs}  # as in state and messages
+
+
+def _list_param_group(param_group: dict[str, Any]) -> list[Any]:
+    params = [param_group["params"]] if isinstance(param_group["params"], Tensor) else param_group["params"]
+    if isinstance(params, Iterator):  # it would be empty at the next step
+        params = param_group["params"] = list(params)
+    return list(params)  # by position: "param_names" may repeat between groups
+
+
+def _is_named(item: object) -> bool:
+    return isinstance(item, tuple) and len(item) == 2 and not isinstance(item[0], Tensor)

@@ -7,10 +7,22 @@ from typing import Any
 
 import torch
 
+from ptcollect.torch_internals.models import FSDPUnit, fsdp_units
+
 
 def fsdp_modules(module: torch.nn.Module) -> dict[str, Any]:
     """The modules in `module` that ``fully_shard`` was called on, by name."""
     return {name: each for name, each in module.named_modules() if _is_sharded(type(each).__mro__)}
+
+
+def find_units(model: torch.nn.Module) -> dict[str, FSDPUnit]:
+    """Return the groups of parameters that FSDP2 communicates together, each once, by the name of its module."""
+    units = {
+        unit.key: ((name or "<root>") + "'" * index, unit)
+        for name, module in fsdp_modules(model).items()
+        for index, unit in enumerate(fsdp_units(module))
+    }
+    return dict(units.values())
 
 
 @cache

@@ -18,15 +18,15 @@ from torch.distributed.algorithms.join import Join, Joinable, JoinHook
 from torch.distributed.device_mesh import DeviceMesh
 
 from ptcollect.adapters.backward_step import BackwardStep, Forecast
-from ptcollect.adapters.drift import check_drift
+from ptcollect.adapters.conflicts import check_conflicts
 from ptcollect.adapters.handle import Handle
 from ptcollect.adapters.join import CallbackJoinHook, active_rank_weight
 from ptcollect.adapters.loop import sync_params
-from ptcollect.adapters.start import comparable
+from ptcollect.adapters.start import check_drift, comparable
 from ptcollect.compiling import eager
 from ptcollect.errors import OutOfTurnError, PipelineError
+from ptcollect.leaves.buffers import select_replicated_buffers
 from ptcollect.leaves.gradients import gradient_template, on_gradient, write_gradients
-from ptcollect.leaves.modules import buffers_of
 from ptcollect.leaves.sparse import predict_sparse
 from ptcollect.leaves.tree import Leaves, flatten
 from ptcollect.reducers.broadcast import broadcast
@@ -111,6 +111,7 @@ class Overlap(Handle, Joinable):
         grads, self.state = self._finish(step, self._start)
         lend([grad for grad in grads.values() if grad is not None])
         write_gradients(self._params, grads)
+        check_conflicts("overlap", self.pipeline, None, step.params, self._options["group"])
         if self._checks_drift and not self._in_join:
             self._steps += 1
             check_drift(self.pipeline, self._params, self._options["group"], self._steps)
@@ -279,7 +280,7 @@ class Overlap(Handle, Joinable):
         group = self.join_process_group
         root = torch.tensor(dist.get_rank(group) if is_last_joiner else -1, device=self.join_device)
         dist.all_reduce(root, dist.ReduceOp.MAX, group)
-        buffers = {} if self._module is None else buffers_of(self._module)
+        buffers = select_replicated_buffers(self._module)
         sync_params(broadcast(root=int(root)), comparable(self._params) | buffers, group=group)
 
 

@@ -1,7 +1,8 @@
 """Trees of tensors behind one door: `flatten` to `{path: leaf}`, `Structure.unflatten` back.
 
 A tree is whatever optree understands: dicts, lists, tuples, NamedTuples, dataclasses registered with optree (globally
-or in the namespace ``"ptcollect"``), or one bare tensor. Leaves are tensors or ``None`` (a missing gradient).
+or in the namespace ``"ptcollect"``), or one bare tensor. Types that are registered with torch's pytree, such as
+TensorDict, are added to that namespace when they are first seen. Leaves are tensors or ``None`` (no gradient).
 Everything inside a pipeline works on the flat form: a plain ``dict`` from dotted path to tensor, in *natural order* of
 the paths (``layers.2`` before ``layers.10``), so that the order never depends on how a dict was filled.
 """
@@ -12,6 +13,7 @@ import functools
 import itertools
 import re
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, TypeAlias
 
@@ -21,6 +23,7 @@ from torch import Tensor
 
 from ptcollect.leaves.dtensors import is_dtensor, local, whole
 from ptcollect.leaves.modules import without_wrappers
+from ptcollect.torch_internals.models import pytree_node
 
 Leaves: TypeAlias = "dict[str, Tensor]"
 """A flat tree: dotted path -> tensor, in natural order."""
@@ -72,10 +75,44 @@ def flatten(tree: Any, *, sparse: bool = False) -> tuple[Leaves, Structure]:
     dtensors: Leaves = {}
     for path, leaf in leaves.items():
         if type(leaf) not in _PLAIN or leaf.layout is not torch.strided or leaf.is_quantized or leaf.is_nested:
+            if _adopt_torch_node(type(leaf)):
+                return flatten(tree, sparse=sparse)
             leaves[path] = leaf if sparse and leaf.is_sparse else _checked(leaf, path)
             if is_dtensor(leaf):
                 dtensors[path] = leaf
     return leaves, Structure(spec, paths, written, dtensors)
+
+
+def name_leaves(tree: Any) -> dict[str, Any]:
+    """Return the leaves of `tree` by path, as they are and whatever they are."""
+    flat, spec = optree.tree_flatten(tree, namespace=NAMESPACE)
+    if any(_adopt_torch_node(type(leaf)) for leaf in flat):
+        return name_leaves(tree)
+    return dict(zip(_layout(spec)[1], flat, strict=True))
+
+
+def _adopt_torch_node(kind: type) -> bool:
+    """Register `kind` with optree if torch knows it as a container, and return whether it does."""
+    node = None if issubclass(kind, Tensor) else pytree_node(kind)
+    if node is None:
+        return False
+
+    def split(container: Any) -> Any:
+        children, context = node.flatten_fn(container)  # for dataclasses, the keyed variant gives another context
+        if node.flatten_with_keys_fn is None:
+            return children, context
+        keys = [key for key, _ in node.flatten_with_keys_fn(container)[0]]
+        return children, context, [getattr(key, "name", getattr(key, "key", index)) for index, key in enumerate(keys)]
+
+    with suppress(ValueError):  # another thread was first
+        optree.register_pytree_node(
+            kind,
+            split,
+            lambda context, children: node.unflatten_fn(list(children), context),
+            path_entry_type=optree.GetItemEntry,
+            namespace=NAMESPACE,
+        )
+    return True
 
 
 def refuse_empty(structure: Structure) -> None:
@@ -150,7 +187,7 @@ def _unwrapped(leaf: Any, path: str) -> Tensor:
     if not isinstance(leaf, Tensor):
         raise TypeError(
             f"leaf {path!r}: expected a torch.Tensor or None, got {type(leaf).__module__}.{kind}; wrap numbers as "
-            "torch.tensor(x), and register your own containers with optree"
+            "torch.tensor(x), and register your own containers with optree or torch's pytree"
         )
     if is_dtensor(leaf) and any(placement.is_partial() for placement in leaf.placements):  # type: ignore[attr-defined]
         raise TypeError(

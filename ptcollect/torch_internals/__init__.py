@@ -93,45 +93,6 @@ def is_view(tensor: Tensor) -> bool:
     return tensor._base is not None
 
 
-# DistributedDataParallel --------------------------------------------------------------------------------------------
-
-
-def ddp_parameters(ddp: Any) -> Sequence[Tensor]:
-    """Return the parameters, trained or frozen, that `ddp` was built with and does not ignore."""
-    return getattr(ddp, "_module_parameters", ()) if hasattr(ddp, "reducer") else ()
-
-
-def ddp_bucketed_parameters(ddp: Any) -> list[Tensor]:
-    """Return the parameters in the buckets of `ddp`: those that required a gradient when it was built."""
-    params = list(ddp_parameters(ddp))
-    if not params or ddp._get_ddp_logging_data().get("num_parameter_tensors") == len(params):
-        return params
-    try:
-        return [param for bucket in ddp.reducer._get_zeros_like_grad_buckets() for param in bucket.parameters()]
-    except RuntimeError:  # a sparse bucket has no tensor before the first backward pass
-        return [param for param in params if param.requires_grad]
-
-
-def ddp_divides_by_active_ranks(ddp: Any) -> bool:
-    """Whether `ddp` has entered ``join(divide_by_initial_world_size=False)``."""
-    return not getattr(ddp, "_divide_by_initial_world_size", True) and ddp._join_config.enable
-
-
-def ddp_has_run(ddp: Any) -> bool:
-    """Whether a forward pass has gone through `ddp`."""
-    return getattr(ddp, "_lazy_init_ran", True)
-
-
-def ddp_hooks(ddp: Any) -> list[Any]:
-    """Return the communication hooks of `ddp`."""
-    return [hook for hook, _ in getattr(ddp, "_comm_hooks", ())]
-
-
-def ddp_ignored_names(module: Any) -> Sequence[str]:
-    """Return the names of the parameters and buffers that `module` asks DDP to leave alone."""
-    return getattr(module, "_ddp_params_and_buffers_to_ignore", ())
-
-
 # Profiler -----------------------------------------------------------------------------------------------------------
 
 

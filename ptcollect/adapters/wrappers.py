@@ -1,0 +1,46 @@
+"""Finding the DDP or FSDP1 wrapper around a module or its parameters, which hold no reference to it."""
+
+from __future__ import annotations
+
+import functools
+import gc
+from collections.abc import Iterable
+from typing import Any
+from weakref import WeakKeyDictionary
+
+from torch import Tensor, nn
+from torch.nn.parallel import DistributedDataParallel
+
+from ptcollect.torch_internals.models import ddp_parameters, is_flattened_by_fsdp1
+
+
+def find_ddps(params: Iterable[Tensor]) -> list[DistributedDataParallel]:
+    """Return the DDP modules that hold any of `params` and do not ignore it, the newest first."""
+    ddps = [each for each in _live_wrappers() if isinstance(each, DistributedDataParallel)]
+    ids = {id(param) for param in params} if ddps else set()
+    return [ddp for ddp in reversed(ddps) if not ids.isdisjoint(map(id, ddp_parameters(ddp)))]
+
+
+def find_fsdp1(params: Iterable[Tensor]) -> list[Any]:
+    """Return the FullyShardedDataParallel modules that have flattened any of `params`."""
+    wrappers = [each for each in _live_wrappers() if not isinstance(each, DistributedDataParallel)]
+    ids = {id(param) for param in params if is_flattened_by_fsdp1(param)} if wrappers else set()
+    return [each for each in wrappers if ids and not ids.isdisjoint(map(id, each.parameters()))]
+
+
+def register_wrapper(module: Any, *_: object) -> None:
+    """Remember `module` if it is a wrapper. Copies and unpickled modules are not noticed otherwise."""
+    if _is_wrapper(type(module)):
+        _live_wrappers()[module] = None
+
+
+def _is_wrapper(kind: type) -> bool:
+    names = ("DistributedDataParallel", "FullyShardedDataParallel")  # by name: importing FSDP takes a second
+    return issubclass(kind, nn.Module) and any(base.__name__ in names for base in kind.__mro__)
+
+
+@functools.cache
+def _live_wrappers() -> WeakKeyDictionary[nn.Module, None]:
+    """Search the heap once, then watch for new modules. Importing the package installs no global hook."""
+    nn.modules.module.register_module_module_registration_hook(register_wrapper)
+    return WeakKeyDictionary({each: None for each in gc.get_objects() if _is_wrapper(type(each))})
