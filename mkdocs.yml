@@ -7,6 +7,7 @@ nav:
       - Quickstart: quickstart.md
   - Guides:
       - Training: training.md
+      - Checkpoints: checkpoints.md
       - Compression: compression.md
       - Recipes: recipes.md
       - Local SGD and DiLoCo: local_sgd.md
@@ -38,6 +39,7 @@ nav:
           - Custom stages: api/extending.md
           - Errors: api/errors.md
   - Project:
+      - Upgrading: upgrading.md
       - Design: design.md
 
 theme:

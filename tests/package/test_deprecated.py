@@ -1,0 +1,138 @@
+"""Programs written for earlier releases run, and are told what to write instead."""
+
+import copy
+from dataclasses import dataclass
+
+import pytest
+import torch
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
+
+import ptcollect as pc
+from ptcollect.topologies import Part, Turn
+from tests.support.ranks import on_ranks
+
+KEY, CPU = pc.codecs.Key(3, "w", 1, 0), torch.device("cpu")
+RANKS = [torch.tensor([float(rank)]) for rank in range(4)]
+
+
+def deprecated(advice):
+    return pytest.warns(DeprecationWarning, match=advice)
+
+
+@pytest.mark.parametrize("name", ["int8", "int4", "ternary", "randk"])
+def test_a_seed_selects_the_random_stream(name):
+    make, options = getattr(pc.codecs, name), {} if name == "randk" else {"stochastic": True}
+    with deprecated(f"call {name} without it") as caught:
+        codecs = [make(seed=seed, **options) for seed in (0, 1, 1, 2)]
+    assert caught[0].filename == __file__
+    assert codecs[0] == make(**options)
+    packets = [codec.encode(torch.linspace(-1, 2, 500), KEY).tolist() for codec in codecs]
+    assert packets[0] != packets[1] == packets[2] != packets[3]
+
+
+def test_codec_members():
+    with deprecated("seed=seed"):
+        seeds = {KEY.generator(7, CPU).initial_seed(), KEY.generator(7, device=CPU).initial_seed()}
+    assert seeds == {KEY.generator(CPU, seed=7).initial_seed()} != {KEY.generator(CPU).initial_seed()}
+    codec, x, residual = pc.codecs.bf16(), torch.tensor([1.001]), torch.empty(1)
+    with deprecated("add_residual"):
+        codec.book(codec.encode(x, KEY), x, residual, 0.0, 1.0)
+    assert residual == x - 1
+
+
+def test_reducer_members():
+    @pc.reducer(native=True)
+    async def old(x, comm):
+        await comm.exchange(send={}, recv={}, paired=True)
+        return await comm.all_reduce(x * comm.wire_bytes(1), op="sum")
+
+    with deprecated("paired|codec.wire_bytes|which sums") as caught:
+        assert pc.simulate(old(), RANKS).trees[0].item() == 24
+    assert len({str(each.message) for each in caught}) == 3
+
+
+@dataclass(frozen=True, repr=False)
+class reads_comm(pc.Transform):
+    async def update(self, inner, tree, state, comm):
+        total = await comm.all_reduce(torch.tensor(float(comm.rank)))
+        inside = comm.replace(codec=pc.codecs.bf16())
+        assert (comm.codec, inside.codec) == (None, pc.codecs.bf16())
+        out, rest = await inner.apply(tree, state["inner"], inside)
+        return {path: x * torch.tensor([comm.rank, comm.size, total]) for path, x in out.items()}, {"inner": rest}
+
+
+@on_ranks(1, 3)
+def test_a_transform_reads_its_comm_without_a_warning(rank, n):
+    result = pc.chain(reads_comm(), pc.all_gather_avg())(torch.full((3,), 1.001 if n > 1 else 1.0))
+    assert result.tolist() == [rank, n, sum(range(n))]
+
+
+def test_the_comm_of_a_transform_spans_a_mesh():
+    sync = pc.chain(reads_comm(), pc.ring_reduce(axis="b"))
+    assert pc.simulate(sync, [torch.ones(3)] * 6, axes={"a": 3, "b": 2}).trees[4].tolist() == [4, 6, 15]
+
+
+@dataclass(frozen=True, repr=False)
+class star(pc.topologies.Topology):
+    def part(self, n, step, rank):
+        meets = [(r if rank == 0 else 0) if rank in (0, r) else None for r in range(1, n)]
+        turns = tuple(Turn(peer, peer, 0.0 if peer is None else 1 / n) for peer in meets)
+        return Part(1 - sum(turn.weight for turn in turns), turns)
+
+
+def test_topologies():
+    with deprecated("define neighbours"):
+        assert torch.cat(pc.simulate(pc.gossip_avg(star()), RANKS).trees).tolist() == [1.5, 0.75, 1.5, 2.25]
+    with deprecated("weights="):
+        topology = pc.topologies.matrix(rows=[[0.75, 0.25], [0.25, 0.75]])
+    with deprecated("Topology.neighbours"):
+        assert topology.part(2, 0, rank=1) == Part(0.75, (Turn(0, 0, 0.25),))
+
+
+@pytest.mark.parametrize(("ranks", "expected"), [(2, [2, 4]), (4, [0, 1, 2, 3]), (5, [0, 1, 2, 3, 0])])
+def test_reshard_without_a_pipeline_keeps_the_sum(ranks, expected):
+    states = [{"step": 2, "error_feedback": {"residual": {"w": x}}} for x in RANKS]
+    with deprecated(r"reshard\(pipeline, states, ranks\)"):
+        states = pc.reshard(states, ranks=ranks)
+    assert [state["error_feedback"]["residual"]["w"].item() for state in states] == expected
+
+
+def test_reshard_without_a_pipeline_restarts_push_sum():
+    sync = pc.push_sum("ring")
+    with deprecated("reshard"):
+        states = pc.reshard(pc.simulate(sync, RANKS).states, 2)
+    assert torch.cat(pc.simulate(sync, RANKS[:2], states).trees).tolist() == [0.5, 0.5]
+
+
+def test_from_rank_local_refuses_another_rank():
+    with deprecated("read_checkpoint"), pytest.raises(ValueError, match="rank1/"):
+        pc.from_rank_local({"error_feedback": {"residual": {"rank3/w": torch.zeros(1)}}}, rank=1)
+
+
+@on_ranks(4)
+def test_the_fsdp_hook_averages_replicas(rank, n):
+    mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("replicate", "shard"))
+    torch.manual_seed(0)
+    reference, inputs = torch.nn.Linear(3, 5), torch.randn(n, 2, 3)
+    model = fully_shard(copy.deepcopy(reference), mesh=mesh["shard"])
+    with deprecated("sync_fsdp"):
+        hook = pc.as_fsdp_hook(pc.chain(pc.error_feedback(), pc.compress("fp16"), pc.ring_reduce()), mesh["replicate"])
+    model.set_all_reduce_hook(hook)
+    for _ in range(2):
+        model(inputs[rank]).square().mean().backward()
+        reference(inputs).square().mean().backward()
+        hook.load_state_dict(hook.state_dict())
+    torch.testing.assert_close(model.weight.grad.full_tensor(), reference.weight.grad, rtol=0, atol=1e-3)
+    assert hook.state["step"] == 2
+    for stage in (pc.low_rank(2), pc.clip_by_global_norm(1.0)):
+        with deprecated("sync_fsdp"), pytest.raises(pc.PipelineError, match="a flat part"):
+            pc.as_fsdp_hook(pc.chain(stage, pc.ring_reduce()), mesh["replicate"])
+
+
+def test_skip_nonfinite_warns_only_of_nan_that_no_scaler_sees():
+    trees, sync = [torch.tensor([torch.inf]), torch.ones(1)], pc.chain(pc.skip_nonfinite(), pc.ring_reduce())
+    with pytest.warns(RuntimeWarning, match="zeros=True"):
+        pc.simulate(sync, trees)
+    assert pc.simulate(sync, trees, loss_scale=1.0).trees[1].isnan()
+    assert pc.simulate(pc.chain(pc.skip_nonfinite(zeros=True), pc.ring_reduce()), trees).trees[1] == 0

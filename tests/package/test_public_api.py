@@ -1,0 +1,108 @@
+"""No public name, member or argument breaks. Additions pass; record them before a release with
+
+python -m tests.package.test_public_api
+"""
+
+import inspect
+import json
+import pkgutil
+from pathlib import Path
+
+import pytest
+
+import ptcollect as pc
+
+SNAPSHOT = Path(__file__).with_name("public_api.json")
+DEPRECATED = ["as_fsdp_hook", "rank_local", "from_rank_local", "topologies.Part", "topologies.Turn"]
+MEMBERS = {
+    "Pipeline": "init update start __call__ begin apply quiet communicates consensus stateful works_on",
+    "Transform": "init update check quiet migrate __call__ stateful merges uses_step leafwise works_on",
+    "Comm": "rank size codec dtype device step plain encode decode accumulate exchange all_reduce fork wire_bytes",
+    "comm.context.Context": "rank size codec step axes axis all_reduce fork replace",
+    "adapters.checkpoint.Checkpointed": "state state_dict load_state_dict",
+}
+"""Of classes that have internal members too; of the others, all without an underscore are public."""
+CONSTRUCTED = ("Link", "Packet", "Peers", "Key", "Neighbours", "Part", "Turn")
+
+
+def describe_call(value):
+    """Return the parameters as text, such as ``"tree, state=None, *, axis=..."``; None if users do not call it."""
+    if not callable(value) or value is pc.State:
+        return None
+    if inspect.isclass(value) and not (value.__name__.islower() or value.__name__ in CONSTRUCTED):
+        return None
+    parts = []
+    for name, parameter in inspect.signature(value).parameters.items():
+        if parameter.kind is parameter.KEYWORD_ONLY and not any(part.startswith("*") for part in parts):
+            parts.append("*")
+        stars = {parameter.VAR_POSITIONAL: "*", parameter.VAR_KEYWORD: "**"}.get(parameter.kind, "")
+        default = repr(parameter.default) if isinstance(parameter.default, (int, float, str, type(None))) else "..."
+        parts.append(stars + name + ("" if parameter.default is parameter.empty else f"={default}"))
+    return ", ".join(parts)
+
+
+def list_members(kind):
+    bases = [base for base in kind.__mro__ if base.__module__.startswith("ptcollect")]
+    return {name for base in bases for name in (*vars(base), *inspect.get_annotations(base))}
+
+
+def describe_api():
+    names = [*pc.__all__, *DEPRECATED, *MEMBERS]
+    for module in pc.__all__:
+        names += [f"{module}.{name}" for name in getattr(getattr(pc, module), "__all__", ())]
+    api = {}
+    for name in names:
+        value = pkgutil.resolve_name(f"ptcollect:{name}")
+        api[name] = describe_call(value)
+        if inspect.isclass(value) and not value.__name__.islower():
+            for member in list_members(value):
+                if member in MEMBERS[name].split() if name in MEMBERS else not member.startswith("_"):
+                    method = getattr(value, member, None)
+                    api[f"{name}.{member}"] = describe_call(method) if inspect.isroutine(method) else None
+    return api
+
+
+def parse(text):
+    """Return the names of the positional parameters, and the default of every parameter ("" if it has none)."""
+    defaults = dict(part.partition("=")[::2] for part in text.split(", ") if part)
+    end = next((index for index, name in enumerate(defaults) if name.startswith("*")), None)
+    return list(defaults)[:end], {name: default for name, default in defaults.items() if name != "*"}
+
+
+def is_compatible(before, now):
+    if before is None or now is None:
+        return before is None
+    (old_order, old), (new_order, new) = parse(before), parse(now)
+    return (
+        new_order[: len(old_order)] == old_order
+        and all(name in new and default in ("", new[name]) for name, default in old.items())
+        and all(default or name in old or name.startswith("*") for name, default in new.items())
+    )
+
+
+def find_breaks():
+    before, now = json.loads(SNAPSHOT.read_text()), describe_api()
+    broken = [name for name in before if name not in now or not is_compatible(before[name], now[name])]
+    return [f"{name}({before[name]}) -> {now.get(name, 'gone')}" for name in broken]
+
+
+def test_nothing_public_breaks():
+    assert not find_breaks(), "keep the old spelling in ptcollect/deprecated.py"
+
+
+@pytest.mark.parametrize("now", ["a, b=1, d=0, *, c=2", "a=0, b=1, c=2", "a, b=1, *, d=0, c=2, **options"])
+def test_additions_pass(now):
+    assert is_compatible("a, b=1, *, c=2", now)
+
+
+@pytest.mark.parametrize(
+    "now", ["a, b=1", "x, b=1, *, c=2", "a, *, b=1, c=2", "a, b, *, c=2", "a, b=3, *, c=2", "a, b=1, *, c=2, d", None]
+)
+def test_breaks_fail(now):
+    assert not is_compatible("a, b=1, *, c=2", now)
+
+
+if __name__ == "__main__":
+    if SNAPSHOT.exists() and (breaks := find_breaks()):
+        raise SystemExit("\n".join(breaks))
+    SNAPSHOT.write_text(json.dumps(describe_api(), indent=0, sort_keys=True) + "\n")
