@@ -1,4 +1,4 @@
-# Every target works in .venv, made on first use and brought up to date when pyproject.toml or constraints.txt changed.
+# Every target works in .venv, made on first use and brought up to date when the dependencies or the C kernels change.
 # `make PYTHON=python3.12 test` takes another interpreter for a new .venv.
 # `make TORCH=2.14.1 test` runs the tests alone, on that torch, in .venv-2.14.1.
 PYTHON ?= python3
@@ -7,14 +7,18 @@ VENV := .venv$(TORCH:%=-%)
 RUN := $(VENV)/bin/python -m
 # Each file of tests stays on one worker, which keeps what its tests share.
 TEST := $(RUN) pytest -n auto --maxprocesses 4 --dist loadfile
-INSTALLED := $(VENV)/.installed
+# A stamp for each extra of pyproject.toml, so that the demo does not install what only the tests need.
+INSTALLED := $(VENV)/.installed-test
+SANITIZE := -fsanitize=address,undefined -fno-sanitize-recover=all
 
 .DEFAULT_GOAL := help
-.PHONY: help demo check test test-gpu docs pictures lint format clean
+.PHONY: help demo check test test-eager test-sanitize test-gpu docs pictures lint format clean
 
 help:
 	@echo "make demo    train on digits with several ranks in this machine and show what travelled"
 	@echo "make test    lint, types, documentation and the test suite: what CI runs"
+	@echo "make test-eager  the laws and failure tests without the fused kernels"
+	@echo "make test-sanitize  the C kernels under ASan and UBSan"
 	@echo "make test-gpu  the tests that need a GPU; ON=cpu runs them without one"
 	@echo "make check   lint, types and the tests that find most: for the loop of writing"
 	@echo "make docs    build the documentation into site/"
@@ -23,11 +27,23 @@ help:
 	@echo "make format  let ruff fix and format the code"
 	@echo "make clean   remove .venv and everything built"
 
-demo: $(INSTALLED)
+demo: $(VENV)/.installed-demo
 	$(VENV)/bin/python examples/digits_demo.py
 
 test: $(if $(TORCH),$(INSTALLED),lint docs)
 	$(TEST)
+
+test-eager: $(INSTALLED)
+	PTCOLLECT_KERNELS=0 $(TEST) tests/laws tests/codecs tests/transforms tests/runtime tests/adapters/test_ddp*.py
+
+# In a copy of the package, because a sanitized library only loads behind libasan. Needs gcc.
+test-sanitize: $(INSTALLED)
+	rm -rf build/sanitize
+	CC=gcc CFLAGS="$(SANITIZE) -DBASELINE_ONLY" $(VENV)/bin/python setup.py -q build --force --build-lib build/sanitize
+	cp -r tests pyproject.toml build/sanitize
+	cd build/sanitize && ASAN_OPTIONS=detect_leaks=0 EXAMPLES_FACTOR=5 \
+		LD_PRELOAD="$$(gcc -print-file-name=libasan.so) $$(gcc -print-file-name=libstdc++.so)" \
+		../../$(RUN) pytest -qs tests/kernels/test_cpu_kernels.py
 
 test-gpu: $(INSTALLED)
 	GPU_TESTS_ON=$(or $(ON),cuda) $(RUN) pytest tests/gpu
@@ -53,14 +69,14 @@ format: $(INSTALLED)
 	$(RUN) ruff format
 
 clean:
-	rm -rf .venv .venv-* site build dist *.egg-info .pytest_cache .mypy_cache .ruff_cache
+	rm -rf .venv .venv-* site build dist *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis ptcollect/kernels/*.so
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +
 
 # pip's own settings (PIP_INDEX_URL, PIP_EXTRA_INDEX_URL, PIP_FIND_LINKS, pip.conf) are respected. The pin is plain
 # torch==2.13.0, so the CPU build is taken wherever one of those indexes offers it; nothing here needs a GPU.
-$(INSTALLED): pyproject.toml constraints.txt
+$(VENV)/.installed-%: pyproject.toml constraints.txt setup.py $(wildcard ptcollect/kernels/*.[ch])
 	@$(PYTHON) -c 'import sys; v = sys.version_info; v >= (3, 10) or sys.exit("ptcollect needs Python 3.10 or newer; $(PYTHON) is %d.%d. Name another one: make PYTHON=python3.12" % v[:2])'
 	test -x $(VENV)/bin/python || $(PYTHON) -m venv --clear $(VENV)
 	sed 's/^torch==.*/$(if $(TORCH),torch==$(TORCH),&)/$(if $(TORCH),; /^setuptools==/d)' constraints.txt > $(VENV)/constraints.txt
-	$(RUN) pip install -qq --disable-pip-version-check -c $(VENV)/constraints.txt -e '.[test]'
+	$(RUN) pip install -qq --disable-pip-version-check -c $(VENV)/constraints.txt -e '.[$*]'
 	@touch $@

@@ -13,7 +13,7 @@ ROOT = Path(pc.__file__).parent
 LAYERS = (
     *("errors", "value", "options", "sizes", "compiling", "torch_internals", "profiling", "plotting"),
     *("leaves", "state", "deprecated"),
-    *("pending", "codecs", "comm", "stages", "topologies", "reducers", "transforms", "parameters"),
+    *("pending", "kernels", "codecs", "comm", "stages", "topologies", "reducers", "transforms", "parameters"),
     *("recipes", "parsing", "pickling", "step", "planning", "runtime", "adapters", "elastic"),
     *("__init__", "measure", "doctor", "commands", "__main__"),
 )

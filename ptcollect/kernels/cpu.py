@@ -1,0 +1,102 @@
+"""The bindings of hop.c and topk.c."""
+
+from __future__ import annotations
+
+from ctypes import Structure, c_double, c_int64, c_void_p
+from typing import Any, Protocol
+
+import torch
+from torch import Tensor
+
+from ptcollect.kernels import library
+from ptcollect.kernels.hop import Format, Hop
+from ptcollect.kernels.row import Row, Segments
+from ptcollect.torch_internals import is_tracing
+
+
+def _declare(kind: Any, names: str) -> list[tuple[str, Any]]:
+    return [(name, kind) for name in names.split()]
+
+
+class _Row(Structure):
+    _fields_ = (*_declare(c_void_p, "addresses bounds"), *_declare(c_int64, "start is_bf16"))
+
+
+class _Hop(Structure):
+    _fields_ = (
+        *_declare(_Row, "x carried residual out"),
+        *_declare(c_void_p, "received packet"),
+        *_declare(c_int64, "numel kind block group saturates adds_residual"),
+        *_declare(c_double, "keep alpha divisor unit scale"),
+    )
+
+
+class _TopK(Structure):
+    _fields_ = (
+        *_declare(c_void_p, "x values indices head"),
+        *_declare(c_int64, "rows width kept low low_bytes high_bytes"),
+    )
+
+
+def run_hop(form: Format, hop: Hop, packet: Tensor | None) -> None:
+    """Run a hop whose operands `dispatch` has checked."""
+    numel = hop.x.numel
+    inputs = (hop.x, hop.carried) if hop.received is None or hop.keep else (None, None)
+    rows = map(_describe_row, (*inputs, hop.residual, hop.out))
+    packets = [None if data is None else data.data_ptr() for data in (hop.received, packet)]
+    layout = numel, form.kind, min(form.block, numel), min(form.group, numel), form.saturates
+    factors = hop.keep, hop.alpha, hop.divisor, hop.unit, form.scale
+    library.run_kernel("hop", _Hop(*rows, *packets, *layout, hop.adds_residual, *factors), numel, form.group)
+
+
+def _describe_row(row: Row | None) -> tuple[int, ...]:
+    if row is None or row.segments.addresses is None:
+        return ()
+    addresses, bounds = row.segments.addresses.buffer_info()[0], row.segments.bounds.buffer_info()[0]
+    return addresses, bounds, row.start, row.segments.dtype == torch.bfloat16
+
+
+class Chunks(Protocol):
+    """Top-k chunks of one width; see `codecs.chunks.Part`."""
+
+    @property
+    def rows(self) -> int: ...
+    @property
+    def width(self) -> int: ...
+    @property
+    def kept(self) -> int: ...
+    @property
+    def low(self) -> int: ...
+    @property
+    def sizes(self) -> tuple[int, int]: ...
+
+
+def try_select(x: Tensor, chunks: Chunks) -> tuple[Tensor, Tensor] | None:
+    """Return the encoded indices and the values of each chunk's largest elements, or None without a kernel."""
+    if not _accepts(x, torch.float32, chunks.rows * chunks.width, chunks):
+        return None
+    head = x.new_empty(chunks.rows * sum(chunks.sizes), dtype=torch.uint8)
+    values = x.new_empty(chunks.rows * chunks.kept)
+    _run_topk("topk_encode", chunks, x.data_ptr(), values.data_ptr(), None, head.data_ptr())
+    return head, values
+
+
+def try_decode_indices(head: Tensor, chunks: Chunks) -> Tensor | None:
+    """Return the indices within each chunk, or None without a kernel or if `head` is corrupt."""
+    if not _accepts(head, torch.uint8, chunks.rows * sum(chunks.sizes), chunks):
+        return None
+    indices = head.new_empty((chunks.rows, chunks.kept), dtype=torch.int64)
+    return indices if _run_topk("topk_decode", chunks, None, None, indices.data_ptr(), head.data_ptr()) else None
+
+
+def _accepts(x: Tensor, dtype: torch.dtype, numel: int, chunks: Chunks) -> bool:
+    fits = x.is_cpu and x.dtype == dtype and x.numel() == numel and chunks.width < 2**29  # indices are int32
+    return fits and not is_tracing() and library.is_available() and Segments([x]).addresses is not None
+
+
+def _run_topk(name: str, chunks: Chunks, *pointers: int | None) -> bool:
+    job = _TopK(*pointers, chunks.rows, chunks.width, chunks.kept, chunks.low, *chunks.sizes)
+    return library.run_kernel(name, job, chunks.rows, max(1, _GRAIN // chunks.width))
+
+
+_GRAIN = 1 << 19  # elements that are worth a thread

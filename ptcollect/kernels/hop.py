@@ -1,0 +1,108 @@
+"""`Hop`: all that a rank does to a chunk between receiving one packet and sending the next."""
+
+from __future__ import annotations
+
+import enum
+from dataclasses import dataclass
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from ptcollect.kernels.row import Row
+
+
+@dataclass(slots=True)
+class Hop:
+    r"""The operands of `Codec.hop`. All rows have the same length.
+
+    .. math::
+        v = \frac{\text{keep} \, (x + \text{carried}) + \alpha \, D(\text{received})}{\text{divisor}}, \qquad
+        \text{out} = D(C(v)), \qquad \text{residual} = \text{unit} \, (v - \text{out})
+
+    where C encodes and D decodes. Either `out` or `residual` may be the same memory as `x`.
+
+    >>> import torch, ptcollect as pc
+    >>> from ptcollect.codecs import Hop, Key, Row
+    >>> x, residual = torch.tensor([127.0, 1.25]), torch.empty(2)
+    >>> hop = Hop(Row.over(x), residual=Row.over(residual), out=Row.over(x))
+    >>> packet = pc.codecs.int8().hop(hop, Key(0, "w", 0, 0))
+    >>> x, residual
+    (tensor([127.,   1.]), tensor([0.0000, 0.2500]))
+    """
+
+    x: Row
+    dtype: torch.dtype = torch.float32
+    """The accumulation dtype."""
+    carried: Row | None = None
+    """The residual of the previous step."""
+    received: Tensor | None = None
+    """A peer's packet. Without one, `keep` and `alpha` are ignored."""
+    keep: float = 1.0
+    """With 0, `x` and `carried` are not read."""
+    alpha: float = 1.0
+    divisor: float = 1.0
+    """Quotients of integers are rounded to nearest even."""
+    residual: Row | None = None
+    unit: float = 1.0
+    adds_residual: bool = False
+    """Whether to add to `residual` instead of overwriting it."""
+    out: Row | None = None
+    donated: bool = False
+    """Whether `x` may be used as scratch space."""
+
+
+class Kind(enum.IntEnum):
+    """The wire formats that have fused kernels, numbered as in hop.c."""
+
+    INT8, INT4, SIGN, BF16, FP16 = range(5)
+
+
+class Format(NamedTuple):
+    """A packet's layout: 16-bit floats, or a float32 scale for each block followed by the codes of each group."""
+
+    kind: Kind
+    group: int
+    """Elements whose codes are packed together; a multiple of 8 blocks."""
+    block: int = 1
+    scale: float = 1.0
+    """The factor with which float16 values are sent."""
+    saturates: bool = True
+
+    @property
+    def bits(self) -> int:
+        """Bits per code."""
+        return (8, 4, 1, 16, 16)[self.kind]
+
+    def count_head_bytes(self, numel: int) -> int:
+        """Return the size of the scales."""
+        return 0 if self.kind >= Kind.BF16 else 4 * -(-numel // self.block)
+
+    def count_bytes(self, numel: int) -> int:
+        """Return the size of a packet."""
+        return self.count_head_bytes(numel) + -(-numel * self.bits // 8)
+
+    def view_floats(self, packet: Tensor, numel: int) -> Tensor:
+        """Return the floats in a packet. They are all finite exactly if the decoded elements are."""
+        if self.kind >= Kind.BF16:
+            return packet.view(torch.bfloat16 if self.kind is Kind.BF16 else torch.float16)
+        return packet[: self.count_head_bytes(numel)].view(torch.float32)
+
+
+def check_packet(packet: Tensor, size: int, numel: int) -> None:
+    """Raise a ValueError unless `packet` is a flat tensor of `size` bytes."""
+    if packet.dtype != torch.uint8 or packet.shape != (size,):
+        raise ValueError(
+            f"expected a packet of {size} x torch.uint8 for {numel} elements, got {tuple(packet.shape)} "
+            f"{packet.dtype}; decode with the codec and the element count that it was encoded with"
+        )
+
+
+def check_rows(hop: Hop) -> None:
+    """Raise a ValueError unless all rows of `hop` have the same length and lie within their tensors."""
+    for name, row in (("x", hop.x), ("carried", hop.carried), ("residual", hop.residual), ("out", hop.out)):
+        if row is not None and not (row.numel == hop.x.numel and 0 <= row.start <= row.segments.bounds[-1] - row.numel):
+            raise ValueError(
+                f"Hop({name}=...): expected {hop.x.numel} elements, got {row.numel} from position {row.start} of "
+                f"{row.segments.bounds[-1]}; slice all rows alike"
+            )

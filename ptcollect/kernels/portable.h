@@ -1,0 +1,67 @@
+/* Shared by the kernels: plain C99 without intrinsics, and without headers of Python or torch.
+ * Build with -ffp-contract=off: a fused multiply-add rounds differently from torch's separate operations. */
+#include <float.h>
+#include <math.h>
+#include <stdint.h>
+#include <stdlib.h>
+#include <string.h>
+
+#ifdef _MSC_VER
+#define EXPORT __declspec(dllexport)
+#define INLINE static __forceinline
+#define PREFETCH(address)
+#else
+#define EXPORT __attribute__((visibility("default")))
+#define INLINE static inline __attribute__((always_inline))
+#define PREFETCH(address) __builtin_prefetch((const void *)(address))
+#endif
+
+/* A loop whose arrays are identical or disjoint, so that it can be vectorized without alias checks. */
+#if defined(__GNUC__) && !defined(__clang__)
+#define EACH(n) _Pragma("GCC ivdep") for (int64_t i = 0; i < (n); i++)
+#else
+#define EACH(n) for (int64_t i = 0; i < (n); i++)
+#endif
+
+/* Export `body` as `name`. On x86-64 it is compiled twice, and AVX2 is chosen at run time. */
+#if defined(__x86_64__) && defined(__GNUC__) && !defined(BASELINE_ONLY)
+#define KERNEL(name, body, Job)                                                                                   \
+    __attribute__((target("avx2"))) static int name##_avx2(const Job *j, int64_t a, int64_t b) { return body(j, a, b); } \
+    EXPORT int name(const Job *j, int64_t a, int64_t b) {                                                         \
+        return __builtin_cpu_supports("avx2") ? name##_avx2(j, a, b) : body(j, a, b);                             \
+    }
+#else
+#define KERNEL(name, body, Job) EXPORT int name(const Job *j, int64_t a, int64_t b) { return body(j, a, b); }
+#endif
+
+#define MIN(a, b) ((a) < (b) ? (a) : (b))
+#define MAX(a, b) ((a) > (b) ? (a) : (b))
+
+enum { OK, OUT_OF_MEMORY, CORRUPT_PACKET };
+
+INLINE uint32_t to_bits(float x) { uint32_t u; memcpy(&u, &x, 4); return u; }
+INLINE float from_bits(uint32_t u) { float x; memcpy(&x, &u, 4); return x; }
+/* An integer that is ordered as |x| is, with NaN last. */
+INLINE int32_t magnitude(float x) { return (int32_t)(to_bits(x) & 0x7fffffff); }
+
+/* The layout of codecs.pack: code `at` of a row of `size` bytes is field at / size of byte at % size.
+ * Codes must be packed in ascending order, because field 0 initializes its byte. */
+INLINE void pack_codes(uint8_t *bytes, int64_t size, int bits, int64_t at, const int8_t *codes, int64_t count) {
+    for (int64_t shift = at / size * bits, first = at % size; count; shift += bits, first = 0) {
+        int64_t n = MIN(count, size - first);
+        uint8_t mask = (uint8_t)((1 << bits) - 1), factor = (uint8_t)(1 << shift), *to = bytes + first;
+        if (shift) { EACH(n) to[i] |= (uint8_t)((codes[i] & mask) * factor); }
+        else { EACH(n) to[i] = codes[i] & mask; }
+        codes += n, count -= n;
+    }
+}
+
+/* The inverse, with the top bit of each field as its sign. */
+INLINE void unpack_codes(const uint8_t *bytes, int64_t size, int bits, int64_t at, int8_t *codes, int64_t count) {
+    for (int64_t shift = at / size * bits, first = at % size; count; shift += bits, first = 0) {
+        int64_t n = MIN(count, size - first);
+        uint8_t factor = (uint8_t)(1 << (8 - bits - shift));
+        EACH(n) codes[i] = (int8_t)((int8_t)(bytes[first + i] * factor) >> (8 - bits));
+        codes += n, count -= n;
+    }
+}

@@ -1,0 +1,36 @@
+"""Pooled memory is reused, but never while anything refers to it."""
+
+import io
+
+import pytest
+import torch
+
+from ptcollect.kernels import pool
+
+CPU, NUMEL = torch.device("cpu"), 100_001
+
+
+@pytest.fixture(autouse=True)
+def _empty_pool(monkeypatch):
+    monkeypatch.setattr(pool, "_idle", {})
+
+
+@pytest.mark.parametrize("refer", [lambda x: x[5:9], torch.Tensor.numpy, torch.Tensor.untyped_storage])
+def test_a_block_is_reused_only_after_its_last_reference(refer):
+    reference = refer(pool.allocate(NUMEL, torch.float32, CPU).fill_(7))
+    other = pool.allocate(NUMEL, torch.float32, CPU)
+    assert not other.any()
+    del reference
+    assert pool.allocate(NUMEL, torch.float32, CPU).eq(7).all()
+
+
+def test_a_saved_buffer_has_its_own_size():
+    torch.save(pool.allocate(NUMEL, torch.float32, CPU), file := io.BytesIO())
+    assert torch.load(io.BytesIO(file.getvalue())).untyped_storage().nbytes() == 4 * NUMEL
+
+
+def test_idle_memory_is_bounded(monkeypatch):
+    monkeypatch.setattr(pool, "MAX_IDLE_BYTES", 3 << 20)
+    buffers = [pool.allocate(1 << 20, torch.uint8, CPU) for _ in range(8)]
+    buffers.clear()
+    assert sum(map(len, pool._idle.values())) == 3 << 20
