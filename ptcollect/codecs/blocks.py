@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Sequence
 from typing import ClassVar
 
 import torch
 from torch import Tensor
 
+from ptcollect.codecs.arithmetic import STEP, book_block, get_step, parts
 from ptcollect.codecs.bits import pack, packed_bytes, unpack
-from ptcollect.codecs.codec import STEP, Key, Placing, book_block, parts
+from ptcollect.codecs.codec import Key, Placing
+from ptcollect.kernels.dispatch import try_accumulate, try_encode
+from ptcollect.kernels.hop import check_packet
 from ptcollect.value import whole_number
 
 
@@ -48,6 +52,8 @@ class BlockCodec(Placing):
     """The largest number that a code stands for: times its scale it must not overflow."""
     unit: ClassVar[float] = 1
     """What `numbers` must be multiplied by, beside their scale."""
+    _sums_blocks: ClassVar[bool] = True
+    """Whether computing a scale can overflow for finite elements."""
 
     def __post_init__(self) -> None:
         whole_number(f"{self.name}(block)", self.block)
@@ -79,57 +85,74 @@ class BlockCodec(Placing):
         return most.to(self.scale_dtype).to(scale.dtype)
 
     def encode(self, x: Tensor, key: Key) -> Tensor:
+        if (fused := try_encode(self.fused_format, x)) is not None:
+            return fused
         packet = torch.empty(self.wire_bytes(x.numel()), dtype=torch.uint8, device=x.device)
-        scales = self._encoded(x, packet, key)
-        if x.numel() and not float(scales.amax()) < 2.0**100:  # some sum, or a code times its scale, may overflow
-            self._encoded(x, packet, key, careful=True)
-        return packet
-
-    def _encoded(self, x: Tensor, packet: Tensor, key: Key, *, careful: bool = False) -> Tensor:
-        """Fill `packet`, and return the scales in it."""
-        scales, places = self._parts(packet, x.numel())
+        scales, places = self._parts(packet, x)
         generator, done = self._make_generator(key, x.device) if self.draws else None, 0
-        for group, place in zip(parts(x, self._group), places, strict=True):
-            codes = place.view(torch.int8) if self.bits == 8 else torch.empty_like(group, dtype=torch.int8)
-            for rows, room in zip(self._rows(group), self._rows(codes), strict=True):
-                rows = rows * 2.0**-20 if careful else rows
-                scale, found = self.drawn(rows, generator) if generator else self.quantised(rows)
-                scales[done : done + len(rows)] = self.rounded(scale.double() * 2.0**20) if careful else scale
+        for span, place in zip(self._split(x), places, strict=True):
+            codes = place.view(torch.int8) if self.bits == 8 else torch.empty_like(span, dtype=torch.int8)
+            for rows, room in zip(self._rows(span), self._rows(codes), strict=True):
+                scale, found = self._quantise_safely(rows, generator)
+                scales[done : done + len(rows)] = scale
                 room.copy_(found)
                 done += len(rows)
             if self.bits < 8:
-                place.copy_(pack(codes, self.bits))
-        return scales
+                place.copy_(pack(codes.view(-1, min(len(codes), self._group)), self.bits).view(-1))
+        return packet
 
     def _make_generator(self, key: Key, device: torch.device) -> torch.Generator:
         return key.generator(device)
 
+    def _quantise_safely(self, rows: Tensor, generator: torch.Generator | None) -> tuple[Tensor, Tensor]:
+        """Quantise so that neither a block's sum nor a code times its scale overflows."""
+        quantise = self.quantised if generator is None else lambda rows: self.drawn(rows, generator)
+        scale, codes = quantise(rows)
+        if rows.is_cpu and float(scale.amax()) < 2.0**100:  # on a device this would block the host
+            return scale, codes
+        enlarged = scale
+        if self._sums_blocks:
+            factor = torch.where(scale < 2.0**100, 1.0, 2.0**-20).to(rows.dtype)
+            scale, codes = quantise(rows * factor.unsqueeze(1))
+            enlarged = scale / factor
+        info = torch.finfo(self.scale_dtype)
+        bounded = enlarged.clamp(max=info.max / self.levels * (1 - info.eps)).add_(scale, alpha=0)  # 0 * inf is NaN
+        return bounded.nan_to_num_(torch.nan), codes  # one bit pattern for all NaNs
+
     def accumulate(self, packet: Tensor, into: Tensor, keep: float, alpha: float) -> None:
-        places = parts(into, self._group)
+        if try_accumulate(self.fused_format, packet, into, into.dtype, keep, alpha):
+            return
+        places = self._split(into)
         decoded = self._decoded(places if keep == 0 else _rooms(places), packet, into, alpha)
         for place, values in zip(places, decoded, strict=True):
             if keep != 0:
                 (place if keep == 1 else place.mul_(keep)).add_(values)
 
     def add_residual(self, packet: Tensor, x: Tensor, into: Tensor, keep: float, alpha: float) -> None:
-        places = parts(into, self._group)
+        places = self._split(into)
         decoded = self._decoded(_rooms(places), packet, into, 1.0)
-        for place, numbers, values in zip(places, parts(x, self._group), decoded, strict=True):
+        for place, numbers, values in zip(places, self._split(x), decoded, strict=True):
             book_block(values, numbers, place, keep, alpha)
 
     def _decoded(self, rooms: Sequence[Tensor], packet: Tensor, like: Tensor, alpha: float) -> Iterator[Tensor]:
         """`alpha` times the numbers in `packet`, as many as in `like`: one group after the other, each in its room."""
-        scales, places = self._parts(packet, like.numel())
+        scales, places = self._parts(packet, like)
         # In float64 and then rounded: what a tensor times the float ``alpha * scale`` would be.
         by = alpha * self.unit
-        factors = (scales.to(like.dtype) if by == 1 else scales.double().mul_(by).to(like.dtype)).unsqueeze(1)
+        exact = abs(math.frexp(by)[0]) == 0.5  # a power of two needs no float64, which some devices lack
+        factors = scales.to(like.dtype if exact else torch.float64)
+        factors = (factors if by == 1 else factors * by).to(like.dtype).unsqueeze(1)
         as_they_are = self.bits == 8 and type(self).numbers is BlockCodec.numbers  # so that nobody overwrites them
         done = 0
         for room, place in zip(rooms, places, strict=True):
-            codes = place.view(torch.int8) if as_they_are else unpack(place, self.bits, len(room))
-            room.copy_(self.numbers(codes))
-            for rows in self._rows(room):
-                rows.mul_(factors[done : done + len(rows)])
+            width = min(len(room), self._group)
+            groups = place.view(-1, packed_bytes(width, self.bits))
+            codes = place.view(torch.int8) if as_they_are else unpack(groups, self.bits, width).reshape(-1)
+            numbers = self.numbers(codes)
+            if room.is_cpu or numbers.dtype != torch.int8:  # only devices multiply mixed dtypes without a copy
+                numbers = room.copy_(numbers)
+            for given, rows in zip(self._rows(numbers), self._rows(room), strict=True):
+                torch.mul(given, factors[done : done + len(rows)], out=rows)
                 done += len(rows)
             yield room
 
@@ -146,10 +169,19 @@ class BlockCodec(Placing):
         whole, last = group[:-rest], group[-rest:].unsqueeze(0)
         return [whole.view(-1, self.block), last] if len(whole) else [last]
 
-    def _parts(self, packet: Tensor, numel: int) -> tuple[Tensor, Sequence[Tensor]]:
-        """The scales in a packet of `numel` numbers, and the codes of each group."""
-        head = self._head_bytes(numel)
-        return packet[:head].view(self.scale_dtype), parts(packet[head:], packed_bytes(self._group, self.bits))
+    def _measure_span(self, x: Tensor) -> int:
+        """Return how many elements to process at a time: a group on a CPU, and all whole groups on a device."""
+        step = get_step(x, self._group)
+        return step if self.bits == 8 else max(1, step // self._group) * self._group
+
+    def _split(self, x: Tensor) -> Sequence[Tensor]:
+        return parts(x, self._measure_span(x))
+
+    def _parts(self, packet: Tensor, like: Tensor) -> tuple[Tensor, Sequence[Tensor]]:
+        """The scales in the packet of a tensor such as `like`, and the codes of each span."""
+        check_packet(packet, self.wire_bytes(like.numel()), like.numel())
+        head, span = self._head_bytes(like.numel()), packed_bytes(self._measure_span(like), self.bits)
+        return packet[:head].view(self.scale_dtype), parts(packet[head:], span)
 
     def wire_bytes(self, numel: int) -> int:
         return self._head_bytes(numel) + packed_bytes(numel, self.bits)

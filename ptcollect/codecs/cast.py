@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import functools
 from dataclasses import dataclass, replace
 
 import torch
 from torch import Tensor
 
-from ptcollect.codecs.codec import Codec, Key, accumulate, add_residual
+from ptcollect.codecs.arithmetic import STEP, accumulate, add_residual
+from ptcollect.codecs.codec import Codec, Key
+from ptcollect.kernels.dispatch import try_accumulate, try_encode
+from ptcollect.kernels.hop import Format, Kind, check_packet
 from ptcollect.leaves.dtypes import has_little_range
 from ptcollect.leaves.finite import all_finite
 
@@ -32,7 +36,16 @@ class Cast(Codec):
     def wire_bytes(self, numel: int) -> int:
         return numel * self.dtype.itemsize
 
+    @functools.cached_property
+    def fused_format(self) -> Format | None:
+        kind = _KINDS.get(self.dtype) if type(self) in (Cast, Saturating, _Bf16, _Fp16) else None
+        if kind is None or (kind is Kind.BF16 and self.scale != 1):
+            return None
+        return Format(kind, STEP, scale=self.scale, saturates=isinstance(self, Saturating))
+
     def encode(self, x: Tensor, key: Key) -> Tensor:
+        if (fused := try_encode(self.fused_format, x)) is not None:
+            return fused
         return self.cast(x if self.scale == 1 else x * self.scale).view(torch.uint8)
 
     def cast(self, x: Tensor) -> Tensor:
@@ -40,11 +53,14 @@ class Cast(Codec):
         return saturated(x, self.dtype) if self.dtype.itemsize == 1 and x.is_floating_point() else x.to(self.dtype)
 
     def decode(self, packet: Tensor, numel: int, dtype: torch.dtype) -> Tensor:
+        check_packet(packet, self.wire_bytes(numel), numel)
         numbers = packet.view(self.dtype).to(dtype)
         return numbers if self.scale == 1 else numbers / self.scale
 
     def accumulate(self, packet: Tensor, into: Tensor, keep: float, alpha: float) -> None:
-        accumulate(packet.view(self.dtype), into, keep, alpha / self.scale)
+        check_packet(packet, self.wire_bytes(into.numel()), into.numel())
+        if not try_accumulate(self.fused_format, packet, into, into.dtype, keep, alpha):
+            accumulate(packet.view(self.dtype), into, keep, alpha / self.scale)
 
     def add_residual(self, packet: Tensor, x: Tensor, into: Tensor, keep: float, alpha: float) -> None:
         if self.scale == 1:
@@ -53,20 +69,39 @@ class Cast(Codec):
             super().add_residual(packet, x, into, keep, alpha)
 
 
+_KINDS = {torch.bfloat16: Kind.BF16, torch.float16: Kind.FP16}
+
+
 class Saturating(Cast):
     """A cast that somebody chose: finite numbers stay finite."""
 
     def cast(self, x: Tensor) -> Tensor:
-        return saturated(x, self.dtype)
+        if x.is_cpu or x.dtype != torch.float32 or not x.numel():
+            return saturated(x, self.dtype)
+        # Two passes and no host read. The bounds become infinite if an element is not finite, so it stays that way.
+        largest = torch.linalg.vector_norm(x, torch.inf).nan_to_num_(torch.inf, torch.inf)
+        limits = _make_limits(self.dtype, x.device)
+        low, high = torch.addcmul(limits[0], limits[1], largest)
+        return torch.clamp(x, low, high, out=torch.empty_like(x, dtype=self.dtype))
+
+
+@functools.cache
+def _make_limits(dtype: torch.dtype, device: torch.device) -> Tensor:
+    """Return the finite range of `dtype`, and slopes too small for a finite float32 to move it by a rounding step."""
+    most, slope = torch.finfo(dtype).max, 2.0**-126
+    return torch.tensor([[[-most], [most]], [[-slope], [slope]]], dtype=torch.float32, device="cpu").to(device)
 
 
 def saturated(x: Tensor, dtype: torch.dtype) -> Tensor:
     """`x` in a narrower `dtype`, whose largest number stands for finite ones beyond it; NaN and infinity stay."""
-    narrow = x.to(dtype)
-    if narrow is x or (x.is_cpu and all_finite(narrow)):  # elsewhere a look at a value would hold up the program
+    if x.dtype == dtype:
+        return x
+    if x.is_cpu and all_finite(narrow := x.to(dtype)):  # on a device this would block the host
         return narrow
     most = torch.finfo(dtype).max
-    return x.clamp(-most, most).add_(x, alpha=0).to(dtype)  # 0 times infinity is NaN
+    narrow = x.clamp(-most, most).add_(x, alpha=0).to(dtype)  # 0 times infinity is NaN
+    # The bits of a converted NaN depend on its position in the tensor.
+    return narrow.masked_fill_(narrow.isnan(), torch.nan) if x.is_cpu and dtype.itemsize == 2 else narrow
 
 
 @dataclass(frozen=True, repr=False)

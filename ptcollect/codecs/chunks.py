@@ -9,11 +9,14 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
+from ptcollect.codecs.arithmetic import add_at, get_step
 from ptcollect.codecs.bits import pack, packed_bytes, unpack
-from ptcollect.codecs.codec import STEP, Codec, Key, Placing, add_at
+from ptcollect.codecs.codec import Codec, Key, Placing
 from ptcollect.codecs.levels import Int2
 from ptcollect.codecs.names import value_codec
 from ptcollect.codecs.sign import ShortSign
+from ptcollect.kernels.cpu import try_decode_indices, try_select
+from ptcollect.kernels.hop import check_packet
 
 try:
     import numpy
@@ -97,14 +100,15 @@ class ChunkedTopK(Placing):
         heads, values = [], []
         for part in self.parts(x.numel()):
             rows = x[part.start : part.start + part.rows * part.width].view(part.rows, part.width)
-            places, chosen = largest(rows, part.kept)
-            heads.append(_pack_places(places, part))
-            values.append(chosen.view(-1))
+            head, chosen = try_select(rows, part) or _select(rows, part)
+            heads.append(head)
+            values.append(chosen)
         if not heads:
             return torch.empty(0, dtype=torch.uint8, device=x.device)
         return torch.cat([*heads, self.codec.encode(torch.cat(values), key)])
 
     def accumulate(self, packet: Tensor, into: Tensor, keep: float, alpha: float) -> None:
+        check_packet(packet, self.wire_bytes(into.numel()), into.numel())
         parts = self.parts(into.numel())
         if not parts:
             return
@@ -123,6 +127,11 @@ class ChunkedTopK(Placing):
         add_at(torch.cat(found), values, into, keep, alpha)
 
 
+def _select(rows: Tensor, part: Part) -> tuple[Tensor, Tensor]:
+    places, chosen = largest(rows, part.kept)
+    return _pack_places(places, part), chosen.view(-1)
+
+
 def largest(rows: Tensor, k: int) -> tuple[Tensor, Tensor]:
     """The `k` largest magnitudes of each row: their places, ascending, as int64, and the numbers there.
 
@@ -134,13 +143,14 @@ def largest(rows: Tensor, k: int) -> tuple[Tensor, Tensor]:
     mask = (1 << (width - 1).bit_length()) - 1
     last = torch.arange(width - 1, -1, -1, dtype=torch.int32, device=rows.device)
     found = []
-    room = torch.empty_like(rows[: max(1, STEP // width)], dtype=torch.int32)  # fresh memory costs more than the work
+    # Fresh memory costs more than the work.
+    room = torch.empty_like(rows[: max(1, get_step(rows) // width)], dtype=torch.int32)
     for part in torch.split(rows, len(room)):
         bits = part.to(torch.float32).view(torch.int32)
         keys = torch.bitwise_and(bits, 0x7FFFFFFF & ~mask, out=room[: len(part)]).bitwise_or_(last)
         places = _sorted((width - 1) - _largest(keys, k, mask).bitwise_and_(mask)).long()
         values = part.gather(1, places)
-        if not bool(values.all()):
+        if not (rows.is_cpu and bool(values.all())):
             places = _without_zeros(places, values)
             values = part.gather(1, places)
         found.append((places, values))
@@ -202,12 +212,31 @@ def _pack_places(places: Tensor, part: Part) -> Tensor:
 
 
 def _unpack_places(packed: Tensor, part: Part) -> Tensor:
+    """Return the indices within each chunk.
+
+    Raises:
+        ValueError: they are corrupt. A device cannot tell without blocking the host, and clamps them instead.
+    """
+    if (fused := try_decode_indices(packed, part)) is not None:
+        return fused
     low, high = part.sizes
     lows, highs = torch.split(packed, [part.rows * low, part.rows * high])
     marks = unpack(highs.view(part.rows, high), 1, 8 * high)
-    hits = torch.from_numpy(numpy.flatnonzero(marks.numpy())) if _by_numpy(marks) else marks.view(-1).nonzero()
-    hits = hits.view(part.rows, part.kept) - torch.arange(part.rows, device=packed.device).mul_(8 * high).unsqueeze(1)
+    if not packed.is_cpu:
+        hits = marks.argsort(dim=1, stable=True)[:, : part.kept].contiguous()  # a mark is -1
+    elif bool((marks.sum(1, dtype=torch.int32) != -part.kept).any()):
+        raise ValueError(f"corrupt top-k packet: expected {part.kept} indices in every chunk; {_SAME_CODEC}")
+    else:
+        hits = torch.from_numpy(numpy.flatnonzero(marks.numpy())) if _by_numpy(marks) else marks.view(-1).nonzero()
+        hits = hits.view(part.rows, part.kept) - torch.arange(part.rows, device="cpu").mul_(8 * high).unsqueeze(1)
     places = hits.sub_(torch.arange(part.kept, device=packed.device)) << part.low
-    if not part.low:
-        return places
-    return places.add_(unpack(lows.view(part.rows, low), part.low, part.kept).long().bitwise_and_((1 << part.low) - 1))
+    if part.low:
+        places.add_(unpack(lows.view(part.rows, low), part.low, part.kept).long().bitwise_and_((1 << part.low) - 1))
+    if not packed.is_cpu:
+        return places.clamp_(0, part.width - 1)
+    if (last := int(places.amax())) >= part.width:
+        raise ValueError(f"corrupt top-k packet: expected indices below {part.width}, got {last}; {_SAME_CODEC}")
+    return places
+
+
+_SAME_CODEC = "decode with the codec and the element count that it was encoded with"

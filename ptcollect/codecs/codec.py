@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+import functools
 import hashlib
-from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import ClassVar
 
@@ -11,11 +11,14 @@ import torch
 from torch import Tensor
 
 from ptcollect import deprecated
-from ptcollect.leaves.finite import all_finite
+from ptcollect.codecs.arithmetic import accumulate, divide, record_residual
+from ptcollect.kernels.dispatch import try_accumulate, try_hop
+from ptcollect.kernels.hop import Format, Hop, check_packet, check_rows
+from ptcollect.kernels.pool import allocate
+from ptcollect.kernels.row import Row
 from ptcollect.value import Named
 
 BLOCK = 1 << 16  # elements in a block of the wire formats
-STEP = 1 << 19  # elements worked on at a time: 2 MiB of float32 stay in a cache, and calls cost little beside it
 
 
 @dataclass(frozen=True)
@@ -120,7 +123,81 @@ class Codec(Named):
         """
         lost = into.copy_(x) if keep == 0 else x.clone()
         self.accumulate(packet, lost, 1.0, -1.0)
-        _booked(lost, into, keep, alpha)
+        record_residual(lost, into, keep, alpha)
+
+    @functools.cached_property
+    def fused_format(self) -> Format | None:
+        """The wire format, if fused kernels implement exactly this codec."""
+        return None
+
+    def hop(self, hop: Hop, key: Key) -> Tensor:
+        """Add a received packet to a chunk, encode the sum, and write its residual and its decoded value.
+
+        Reducers encode through this method. By default it is composed of `accumulate`, `encode` and `add_residual`;
+        override it to do all of that in one pass over memory.
+
+        Args:
+            hop: the operands; see `Hop` for the formula.
+            key: the source of randomness.
+
+        Returns:
+            The packet.
+
+        Raises:
+            ValueError: the received packet or a row has the wrong size.
+        """
+        if self.fused_format is not None and (fused := try_hop(self.fused_format, hop)) is not None:
+            return fused
+        check_rows(hop)
+        value = _sum_operands(self, hop)
+        packet = self.encode(value, key)
+        if packet.dtype != torch.uint8 or packet.numel() != self.wire_bytes(hop.x.numel):
+            return packet  # it cannot be decoded; the caller reports it with the leaf's name
+        if hop.residual is not None:
+            view = hop.residual.view(hop.dtype)
+            if view is not None:
+                self.add_residual(packet, value, view, float(hop.adds_residual), hop.unit)
+            else:
+                residual = allocate(hop.x.numel, hop.dtype, value.device)
+                self.add_residual(packet, value, residual, 0.0, hop.unit)
+                (hop.residual.add if hop.adds_residual else hop.residual.write)(residual)
+        if hop.out is not None:
+            accumulate_row(self, packet, hop.out, hop.dtype)
+        return packet
+
+
+def _sum_operands(codec: Codec, hop: Hop) -> Tensor:
+    """Return the value that `hop` encodes."""
+    value, carried = hop.x.view(hop.dtype), hop.carried
+    if value is None:
+        value = hop.x.read().to(hop.dtype)
+    elif not hop.donated and carried is not None:
+        value, carried = value + carried.read(), None
+    elif not hop.donated and (hop.received is not None or hop.divisor != 1):
+        value = value.clone()
+    if carried is not None:
+        carried.add_to(value)
+    if hop.received is not None:
+        check_packet(hop.received, codec.wire_bytes(hop.x.numel), hop.x.numel)
+        codec.accumulate(hop.received, value, hop.keep, hop.alpha)
+    return divide(value, hop.divisor)
+
+
+def accumulate_row(
+    codec: Codec, packet: Tensor, into: Row, dtype: torch.dtype, keep: float = 0.0, alpha: float = 1.0
+) -> None:
+    """Run `Codec.accumulate` on a row, computing in `dtype`."""
+    form = codec.fused_format
+    if try_accumulate(form, packet, into, dtype, keep, alpha):
+        return
+    if (view := into.view(dtype)) is not None:
+        codec.accumulate(packet, view, keep, alpha)
+    elif form is not None and form.bits == 16 and (keep, alpha, form.scale) == (0, 1, 1):
+        into.write(form.view_floats(packet, into.numel))
+    else:
+        value = into.read().to(dtype) if keep else allocate(into.numel, dtype, packet.device)
+        codec.accumulate(packet, value, keep, alpha)
+        into.write(value)
 
 
 class Placing(Codec):
@@ -130,61 +207,6 @@ class Placing(Codec):
         out = torch.empty(numel, dtype=dtype, device=packet.device)
         self.accumulate(packet, out, 0.0, 1.0)
         return out
-
-
-def accumulate(numbers: Tensor, into: Tensor, keep: float, alpha: float) -> None:
-    """``into = keep * into + alpha * numbers`` in blocks that stay in cache, so that memory is passed over once."""
-    if keep == alpha == 1 and numbers.dtype == into.dtype:
-        into.add_(numbers)
-        return
-    if keep == 0:
-        into.copy_(numbers)
-        if alpha != 1:
-            into.mul_(alpha)
-        return
-    # Mixed dtypes make torch convert the operand first; here that copy is small, and into the same place each time.
-    room = None if numbers.dtype == into.dtype else into.new_empty(min(into.numel(), STEP))
-    for block, part in zip(parts(into, STEP), parts(numbers, STEP), strict=True):
-        if keep != 1:
-            block.mul_(keep)
-        same = part if room is None else room[: len(part)].copy_(part)
-        block.add_(same, alpha=alpha if alpha != 1 else 1)  # ints: no float
-
-
-def add_residual(numbers: Tensor, x: Tensor, into: Tensor, keep: float, alpha: float) -> None:
-    """``into = keep * into + alpha * (x - numbers)`` in blocks that stay in cache."""
-    room = x.new_empty(min(x.numel(), STEP))
-    for part, given, place in zip(parts(numbers, STEP), parts(x, STEP), parts(into, STEP), strict=True):
-        book_block(room[: len(part)].copy_(part), given, place, keep, alpha)
-
-
-def book_block(decoded: Tensor, x: Tensor, into: Tensor, keep: float, alpha: float) -> None:
-    """``into = keep * into + alpha * (x - decoded)``, with `keep` 0 or 1; overwrites `decoded`."""
-    _booked(torch.sub(x, decoded, out=into if keep == 0 else decoded), into, keep, alpha)
-
-
-def _booked(lost: Tensor, into: Tensor, keep: float, alpha: float) -> None:
-    if keep != 0:
-        into.add_(lost, alpha=alpha)
-    elif alpha != 1:
-        into.mul_(alpha)  # it is `lost` itself
-
-
-def add_at(positions: Tensor, values: Tensor, into: Tensor, keep: float, alpha: float) -> None:
-    """``into = keep * into``, and `alpha` times `values` more at some positions."""
-    if not all_finite(values):  # others that are not may have stayed behind
-        into.fill_(torch.nan)
-        return
-    if keep == 0:
-        into.zero_()
-    elif keep != 1:
-        into.mul_(keep)
-    into.index_add_(0, positions, values, alpha=alpha)
-
-
-def parts(row: Tensor, size: int) -> Sequence[Tensor]:
-    """A flat tensor in parts of `size` and what is left."""
-    return torch.split(row, size) if row.numel() > size else (row,) if row.numel() else ()
 
 
 def totals(rows: Tensor) -> Tensor:

@@ -10,6 +10,7 @@ from dataclasses import dataclass, replace
 import torch
 from torch import Tensor
 
+from ptcollect.codecs.arithmetic import get_step
 from ptcollect.codecs.codec import Codec, Key, Placing
 from ptcollect.codecs.names import read
 from ptcollect.value import whole_number
@@ -102,7 +103,7 @@ class _Rotated(Placing):
                 count -= 1
             if count:
                 columns = x[start : start + size * count].view(size, count)
-                yield from columns.tensor_split(-(-columns.numel() // _ROOM), dim=1)
+                yield from columns.tensor_split(-(-columns.numel() // get_step(x, _ROOM)), dim=1)
                 start += size * count
             if x.numel() - start < size:
                 size //= 2
@@ -110,6 +111,9 @@ class _Rotated(Placing):
 
 def _bounded(out: Tensor, before: Callable[[], Tensor]) -> Tensor:
     """`out` without infinity, unless what it was made of, `before`, has some."""
+    if not out.is_cpu:  # the same without reading a value on the host
+        most = torch.finfo(out.dtype).max
+        return torch.where(before().isfinite().all(), out.clamp(-most, most), out, out=out)
     if not bool(out.sum().isfinite()) and bool(before().isfinite().all()):
         most = torch.finfo(out.dtype).max
         out.clamp_(-most, most)

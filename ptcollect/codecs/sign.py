@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import functools
 from dataclasses import dataclass
 
 import torch
 from torch import Tensor
 
 from ptcollect.codecs.blocks import BlockCodec
-from ptcollect.codecs.codec import BLOCK, Codec, totals
+from ptcollect.codecs.codec import BLOCK, Codec
+from ptcollect.kernels.hop import Format, Kind
 
 
 def sign(block: int = 65536) -> Codec:
@@ -49,9 +51,13 @@ class Sign(BlockCodec):
     unit = -1
     block: int = BLOCK
 
+    @functools.cached_property
+    def fused_format(self) -> Format | None:
+        return Format(Kind.SIGN, self._group, self.block) if type(self) is Sign else None
+
     def quantised(self, rows: Tensor) -> tuple[Tensor, Tensor]:
         size = rows.abs()
-        scale = totals(size) / rows.shape[1]
+        scale = fold_rows(size) / rows.shape[1]
         # Comparisons into a float tensor are vectorised; into a bool tensor they are not.
         return scale, torch.ge(rows, 0, out=size)
 
@@ -63,3 +69,13 @@ class ShortSign(Sign):
     """The same with half the bytes for the scale."""
 
     scale_dtype = torch.bfloat16
+
+
+def fold_rows(rows: Tensor) -> Tensor:
+    """Sum each row in place by adding its second half to its first repeatedly, in the same order on any CPU."""
+    width = rows.shape[1]
+    while width > 1:
+        half = (width + 1) // 2
+        rows[:, : width - half].add_(rows[:, half:width])
+        width = half
+    return rows[:, 0]

@@ -50,6 +50,7 @@ class _Ternary(Integer):
     name = "ternary"
     bits = 2
     levels = 1
+    _sums_blocks = True
     block: int = BLOCK
 
     def quantised(self, rows: Tensor) -> tuple[Tensor, Tensor]:

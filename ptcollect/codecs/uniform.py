@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 from dataclasses import dataclass
 
 import torch
@@ -10,6 +11,7 @@ from torch import Tensor
 from ptcollect import deprecated
 from ptcollect.codecs.blocks import BlockCodec
 from ptcollect.codecs.codec import Codec, Key, random_fractions
+from ptcollect.kernels.hop import Format, Kind
 
 
 def int8(block: int = 256, *, stochastic: bool = False, seed: int | None = None) -> Codec:
@@ -109,13 +111,22 @@ class _Scaled(BlockCodec):
     """A codec whose largest code is for the largest number of each block."""
 
     scale_dtype = torch.float32
+    _sums_blocks = False
 
     def divided(self, rows: Tensor) -> tuple[Tensor, Tensor]:
         """The scale of each block, and its numbers in units of that, from -levels to levels."""
-        # Not the largest magnitude: all magnitudes would be written first, which takes longer.
-        scale = torch.maximum(rows.amax(1), -rows.amin(1)) / self.levels
-        # Smaller ones would be rounded by more than half a code: such blocks become zeros.
-        return scale, rows / torch.where(scale <= 2.0**-141, torch.inf, scale).unsqueeze(1)
+        scale, divisor = self.find_scales(rows)
+        return scale, rows / divisor
+
+    def find_scales(self, rows: Tensor) -> tuple[Tensor, Tensor]:
+        """Return the scale of each block, and a column of what its elements are divided by."""
+        if rows.is_cpu:  # several times faster there than the norm
+            largest = torch.maximum(rows.amax(1), -rows.amin(1)).abs_()  # a block of zeros gets +0.0
+        else:
+            largest = torch.linalg.vector_norm(rows, torch.inf, 1)
+        scale = largest.div_(self.levels)
+        # Smaller scales would be rounded by more than half a code: such blocks become zeros.
+        return scale, torch.threshold(scale.nan_to_num(0.0, 0.0), 2.0**-141, torch.inf).unsqueeze(1)
 
 
 @dataclass(frozen=True, repr=False)
@@ -132,8 +143,17 @@ class Integer(_Scaled):
         return self.stochastic
 
     def quantised(self, rows: Tensor) -> tuple[Tensor, Tensor]:
-        scale, numbers = self.divided(rows)
-        return scale, numbers.round_()
+        scale, divisor = self.find_scales(rows)
+        if rows.dtype != torch.float32:
+            return scale, (rows / divisor).round_()
+        # Divide and round in one pass: floats near 1.5 * 2**23 are whole, and the code is the low byte of the sum.
+        shifted = torch.addcdiv(rows.new_full((), 1.5 * 2**23), rows, divisor)
+        return scale, shifted.view(torch.int32)
+
+    @functools.cached_property
+    def fused_format(self) -> Format | None:
+        kind = None if self.stochastic else _KINDS.get(type(self))
+        return None if kind is None else Format(kind, self._group, self.block)
 
     def _make_generator(self, key: Key, device: torch.device) -> torch.Generator:
         return key.generator(device, seed=self.seed or None)
@@ -158,6 +178,9 @@ class _Int4(Integer):
     bits = 4
     levels = 7
     block: int = 64
+
+
+_KINDS: dict[type[Integer], Kind] = {_Int8: Kind.INT8, _Int4: Kind.INT4}
 
 
 @dataclass(frozen=True, repr=False)

@@ -2,21 +2,27 @@
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable, Coroutine
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 import torch
 from torch import Tensor
 
-from ptcollect.codecs.cast import Cast
-from ptcollect.codecs.codec import Codec
+from ptcollect.codecs.cast import Cast, Saturating
+from ptcollect.codecs.codec import Codec, Key
+from ptcollect.comm.chunk import Chunk
 from ptcollect.comm.comm import Comm
 from ptcollect.comm.context import Context
 from ptcollect.comm.nonfinite import NonFinite
 from ptcollect.comm.requests import About
-from ptcollect.comm.residual import Residual, Residuals
+from ptcollect.comm.residual import Residual, Residuals, allocate_residuals
 from ptcollect.comm.wire import BucketSpec
+from ptcollect.kernels.dispatch import has_kernels
+from ptcollect.kernels.hop import Hop
+from ptcollect.kernels.pool import allocate
+from ptcollect.kernels.row import Row, are_addressable
 from ptcollect.leaves.dtypes import (
     accumulation_dtype,
     flat_copy,
@@ -25,11 +31,11 @@ from ptcollect.leaves.dtypes import (
     fresh_copy,
     from_flat,
     overwrite,
-    shaped,
     split_flat,
 )
 from ptcollect.leaves.tree import Donated, Leaves
 from ptcollect.profiling import span, trace_work
+from ptcollect.torch_internals import copy_each, cut
 
 
 @dataclass(eq=False)
@@ -47,11 +53,49 @@ class Bucket:
     """Where what encoding drops is kept; ``None``: nobody asked."""
     nonfinite: NonFinite | None
     """Who looks for NaN and infinity in the result; ``None``: nobody."""
+    _new_residuals: list[Tensor] = field(default_factory=list)
+
+    async def reduce_chunk(self, reduce: Callable[[Chunk], Coroutine[Any, Any, None]]) -> Leaves:
+        """Run `reduce` on the bucket. With a fused codec, leaves are read and written where they lie."""
+        leaves, comm = list(self.leaves.values()), self.comm
+        fusable = comm.codec.fused_format is not None and leaves[0].dtype in _IN_PLACE and are_addressable(leaves)
+        if not fusable or not (self.donated or has_kernels(comm.device)):  # eager code needs memory to work in
+            x = self.packed()
+            await reduce(Chunk.over(x, comm))
+            return self.unpacked(x)
+
+        source = Row.over(*leaves)
+        old = [] if self.residuals is None else self.residuals.take(self.leaves)
+        chunk = Chunk(comm, source, source, Row.over(*map(Tensor.contiguous, old)) if old else None, self.donated)
+        if self.nonfinite is not None:
+            chunk.check = functools.partial(self.nonfinite.look, self.leaves)
+        reuse = None if self.residuals is None else self.residuals.reuse
+        if reuse is not None and self.donated and leaves[0].dtype == comm.dtype and reuse.owns(old):
+            comm.residual, self._new_residuals = Residual(source.pad(comm.size)), old
+            chunk.deferred, chunk.donated = [functools.partial(copy_each, old, leaves)], False
+        else:
+            self._allocate_residuals(old)
+        flat = None if self.donated else leaves[0].new_empty(source.numel)
+        out = source if flat is None else Row.over(flat)
+        chunk.result = Row.over(allocate(source.numel, comm.dtype, comm.device)) if self._rounds_result else out
+
+        await reduce(chunk)
+
+        if reuse is not None and chunk.deferred is not None:
+            reuse.deferred += chunk.deferred
+        if chunk.result is not out:
+            self._round_result(chunk.result, out)
+        self._store_residuals()
+        if flat is None:
+            torch.autograd.graph.increment_version(leaves)  # kernels write behind autograd's back
+            return self.leaves
+        return dict(zip(self.leaves, cut(flat, leaves), strict=True))
 
     def packed(self) -> Tensor:
         """A flat tensor in the accumulation dtype that may be overwritten; what earlier steps owe is in it."""
         leaves, dtype = list(self.leaves.values()), self.comm.dtype
         owed = [] if self.residuals is None else self.residuals.take(self.leaves)
+        self._allocate_residuals(owed)
         view = flat_view(leaves[0]) if self.donated and len(leaves) == 1 else None
         with span("pack {}", self.comm.about.leaf):
             if view is not None and view.dtype == dtype:
@@ -70,19 +114,50 @@ class Bucket:
         x = x[: sum(sizes)]
         if self.nonfinite is not None:
             self.nonfinite.look(self.leaves, x)
-        if self.comm.residual is not None and self.residuals is not None:
-            rows: Any = [self.comm.residual.close()[: sum(sizes)]]
-            self.comm.residual = None  # or its memory would be held until all buckets have arrived
-            if len(like) > 1:  # in storage of their own, for they become state
-                rows = torch.split_with_sizes_copy(rows[0], sizes)  # type: ignore[func-returns-value]  # says torch's stub
-                trace_work("copy", x.numel())
-            self.residuals.drop(zip(self.leaves, shaped(rows, like), strict=True))
+        if self._rounds_result:
+            wide, x = x, x.new_empty(len(x), dtype=like[0].dtype)
+            self._round_result(Row.over(wide.contiguous()), Row.over(x))
+        if self._new_residuals and len(like) > 1:
+            trace_work("copy", x.numel())
+        self._store_residuals()
         with span("unpack {}", self.comm.about.leaf):
             results = [from_flat(x, like[0])] if len(like) == 1 else split_flat(x.to(like[0].dtype.to_real()), like)
             if self.donated:
                 results = overwrite(like, results)
                 trace_work("copy", x.numel() if len(like) > 1 else 0)
         return dict(zip(self.leaves, results, strict=True))
+
+    def _allocate_residuals(self, old: list[Tensor]) -> None:
+        if self.residuals is not None and self.comm.dtype.is_floating_point:
+            in_place = self.residuals.owed_is_temporary and old and are_addressable(old)
+            new = self._new_residuals = old if in_place else allocate_residuals(list(self.leaves.values()))
+            row = Row.over(*(map(torch.view_as_real, new) if new[0].is_complex() else new))
+            self.comm.residual = Residual(row.pad(self.comm.size))
+            if self.residuals.reuse is not None:
+                self.residuals.reuse.adopt(new)
+
+    def _store_residuals(self) -> None:
+        if self.residuals is not None and self.comm.residual is not None:
+            self.comm.residual.close()
+            self.residuals.drop(zip(self.leaves, self._new_residuals, strict=True))
+            self.comm.residual, self._new_residuals = None, []  # or they would live until all buckets are done
+
+    @property
+    def _rounds_result(self) -> bool:
+        asked = self.residuals is not None and self.residuals.records_rounding is not None
+        return asked and next(iter(self.leaves.values())).dtype in HALVES
+
+    def _round_result(self, wide: Row, out: Row) -> None:
+        """Write a float32 result to 16-bit leaves. That is one more lossy encoding, with its own residual."""
+        hop = Hop(wide, out=out)
+        if self.residuals is not None and self.residuals.records_rounding and self.comm.residual is not None:
+            hop.residual, hop.adds_residual = self.comm.residual.claim(0, wide.numel)
+        if self.comm.device.type != "meta":
+            Saturating(out.segments.dtype).hop(hop, Key(0, "", 0, 0))
+
+
+HALVES = (torch.bfloat16, torch.float16)
+_IN_PLACE = (torch.float32, torch.bfloat16)
 
 
 async def reduce_buckets(
@@ -91,8 +166,11 @@ async def reduce_buckets(
     axis: str | None,
     stage: str,
     reduce: Callable[[Bucket], Coroutine[Any, Any, Leaves]],
+    alone: int | None = None,
 ) -> Leaves:
     """`tree` after `reduce` on all that travels for `stage` along `axis`, buckets side by side, and on nothing else.
+
+    `alone` is as for `Wire.buckets`.
 
     Raises:
         PipelineError: a leaf has a dtype without a mean; of all leaves, before any traffic.
@@ -103,7 +181,7 @@ async def reduce_buckets(
     out: Leaves = {}
     if comm.axes[comm.axis(axis, stage)].size > 1:
         buckets = []
-        for spec in comm.wire.buckets(tree):
+        for spec in comm.wire.buckets(tree, alone):
             leaves = {path: tree[path] for path in spec.paths}
             inside = comm_for(spec, tree[spec.paths[0]], comm, axis, stage)
             buckets.append(Bucket(leaves, spec.sizes, inside, donated, comm.residuals, comm.nonfinite))
@@ -125,15 +203,13 @@ def comm_for(bucket: BucketSpec, like: Tensor, comm: Context, axis: str | None, 
     total = accumulation_dtype(like.dtype, bucket.label)
     # Integers travel as the int64 they are summed in, exactly; codecs are for floating numbers.
     codec: Codec = Cast(wire.dtype(bucket.paths[0], like) if total.is_floating_point else total).scaled(wire.loss_scale)
-    residual = summed_in = None
+    summed_in = None
     if total.is_floating_point and wire.codec is not None:
         codec, summed_in = wire.codec, wire.codec.sum_dtype
         if wire.loss_scale > _ROOM:  # which was chosen so that float16 just holds gradients
             codec = codec.scaled(wire.loss_scale / _ROOM)
-    if total.is_floating_point and comm.residuals is not None:
-        residual = Residual(max(size, sum(bucket.sizes)), total, like.device)  # see `filled`
     about = About(axis, stage, bucket.label)
-    return Comm(about, rank, size, codec, total, like.device, summed_in, comm.step, wire.draw, residual)
+    return Comm(about, rank, size, codec, total, like.device, summed_in, comm.step, wire.draw)
 
 
 _ROOM = 16

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection
 
 import torch
@@ -15,7 +16,7 @@ class NonFinite:
 
     def __init__(self) -> None:
         self._found: list[str] = []
-        self._unread: list[tuple[Collection[str], Tensor, Tensor]] = []
+        self._unread: list[tuple[Collection[str], Tensor]] = []
 
     def look(self, paths: Collection[str], x: Tensor) -> None:
         """Look at `x`, the numbers of the leaves `paths`, without waiting for a device."""
@@ -25,11 +26,15 @@ class NonFinite:
         if x.is_complex():
             x = torch.view_as_real(x.resolve_conj())
         if x.is_floating_point() and x.numel():
-            self._unread.append((paths, *torch.aminmax(x)))
+            values = x if x.itemsize > 1 else x.float()  # float8 has no reductions
+            self._unread.append((paths, torch.linalg.vector_norm(values, torch.inf)))
 
     def found(self) -> list[str]:
         """The leaves, as far as this rank knows; others of the same bucket may be among them."""
-        for paths, least, most in self._unread:
-            self._found += () if all_finite(torch.stack((least, most))) else paths
+        for device in dict.fromkeys(largest.device for _, largest in self._unread):  # one host read for each
+            unread = [entry for entry in self._unread if entry[1].device == device]
+            values = torch.stack([largest for _, largest in unread]).cpu().tolist()
+            for (paths, _), value in zip(unread, values, strict=True):
+                self._found += () if math.isfinite(value) else paths
         self._unread.clear()
-        return self._found
+        return list(dict.fromkeys(self._found))

@@ -9,8 +9,10 @@ from dataclasses import dataclass, field
 import torch
 from torch import Tensor
 
-from ptcollect.codecs.codec import Codec
-from ptcollect.leaves.dtypes import restrided
+from ptcollect.comm.reuse import ResidualReuse
+from ptcollect.kernels.pool import MIN_BYTES, allocate
+from ptcollect.kernels.row import Row
+from ptcollect.leaves.dtypes import restrided, wide_dtype
 from ptcollect.leaves.tree import Leaves
 
 
@@ -26,6 +28,12 @@ class Residuals:
     """What makes of each residual what is kept of it, as soon as it is known; ``None``: it is kept as it is."""
     resized: set[str] = field(default_factory=set)
     """Leaves whose results are of another size than the mean: nobody owes what a narrow dtype cannot hold of them."""
+    records_rounding: bool | None = None
+    """Whether this rank's residuals take the rounding of 16-bit results; None: the caller sees to that rounding."""
+    owed_is_temporary: bool = False
+    """Whether `take` computes new tensors, which may be overwritten."""
+    reuse: ResidualReuse | None = None
+    """Set where `owed` may be updated in place."""
 
     def drop(self, leaves: Iterable[tuple[str, Tensor]]) -> None:
         """Write down what this step drops."""
@@ -44,39 +52,42 @@ class Residuals:
         return {p: restrided(leaf + self.owed.pop(p), leaf) if p in self.owed else leaf for p, leaf in tree.items()}
 
 
-class Residual:
-    """What has been dropped of a leaf so far: `flat`, flat, in units of this rank's input.
+def allocate_residuals(leaves: list[Tensor]) -> list[Tensor]:
+    """Return an uninitialized residual for each of `leaves`, which have one dtype, each in its own storage."""
+    dtype, device = wide_dtype(leaves[0].dtype), leaves[0].device
+    empty = functools.partial(torch.empty_like, dtype=dtype, memory_format=torch.contiguous_format)
+    return [
+        empty(leaf) if leaf.nbytes < MIN_BYTES else allocate(leaf.numel(), dtype, device).view(leaf.shape)
+        for leaf in leaves
+    ]
 
-    It is not filled with zeros first: most positions are booked once, and memory is what booking costs.
+
+class Residual:
+    """The residual of a bucket so far, in units of this rank's input.
+
+    It is not zeroed first: most elements are written exactly once.
     """
 
-    def __init__(self, numel: int, dtype: torch.dtype, device: torch.device) -> None:
-        self._like = numel, dtype, device
+    def __init__(self, row: Row) -> None:
+        self.row = row
         self._written: list[tuple[int, int]] = []
 
-    @functools.cached_property
-    def flat(self) -> Tensor:
-        """The numbers; no memory is taken before the first of them is known."""
-        numel, dtype, device = self._like
-        return torch.empty(numel, dtype=dtype, device=device)
+    def claim(self, start: int, stop: int) -> tuple[Row, bool]:
+        """Return the elements that an encoder is about to write, and whether it must add to them."""
+        adds = any(begin < stop and start < end for begin, end in self._written)
+        if adds:
+            self.close(start, stop)
+        else:
+            self._written.append((start, stop))
+        return self.row[start:stop], adds
 
-    def add(self, codec: Codec, data: Tensor, x: Tensor, at: int, scale: float) -> None:
-        """Add what `codec` dropped when it packed `x`, the leaf's numbers from `at` on, times `scale`."""
-        stop = at + x.numel()
-        new = all(stop <= begin or end <= at for begin, end in self._written)
-        if not new:
-            self.close(at, stop)
-        codec.add_residual(data, x, self.flat[at:stop], 0.0 if new else 1.0, 1 / scale)
-        if new:
-            self._written.append((at, stop))
-
-    def close(self, start: int = 0, stop: int | None = None) -> Tensor:
-        """Write zeros where nothing has been booked between two positions."""
-        stop = len(self.flat) if stop is None else stop
+    def close(self, start: int = 0, stop: int | None = None) -> None:
+        """Zero the elements of a range that nothing has been written to."""
+        stop = self.row.numel if stop is None else stop
         done = start
         for begin, end in sorted([*self._written, (stop, stop)]):
-            if begin > done and begin <= stop:
-                self.flat[done:begin].zero_()
+            if done < begin <= stop and self.row.segments.device.type != "meta":
+                for piece in self.row[done:begin].split():
+                    piece.zero_()
             done = max(done, end)
         self._written.append((start, stop))
-        return self.flat

@@ -11,7 +11,7 @@ from torch import Tensor
 
 from ptcollect.codecs.codec import Codec
 from ptcollect.leaves.dtypes import flat_numel
-from ptcollect.leaves.tree import Leaves
+from ptcollect.leaves.tree import Leaves, Parts
 
 
 class BucketSpec(NamedTuple):
@@ -30,7 +30,7 @@ class Wire:
 
     codec: Codec | None = None
     """What an enclosing `compress` chose."""
-    bucketize: Callable[[Leaves], Sequence[BucketSpec]] | None = None
+    bucketize: Callable[[Leaves, int | None], Sequence[BucketSpec]] | None = None
     """What an enclosing `bucketize` puts together."""
     dtypes: Mapping[str, torch.dtype] = field(default_factory=dict)
     """Path -> the dtype that a leaf travels in without `compress`, where a stage outside made it wider."""
@@ -47,13 +47,23 @@ class Wire:
         """The same for a stage that puts wider leaves in the place of these: they travel as these would."""
         return replace(self, dtypes={**self.dtypes, **{path: self.dtype(path, leaf) for path, leaf in leaves.items()}})
 
-    def buckets(self, tree: Leaves) -> Sequence[BucketSpec]:
-        """The leaves that are not empty, each by itself or in buckets."""
+    def buckets(self, tree: Leaves, alone: int | None = None) -> Sequence[BucketSpec]:
+        """The leaves that are not empty, each by itself or in buckets.
+
+        An uncompressed leaf of `alone` bytes or more gets its own bucket, so that it is sent without a copy.
+        """
         if self.bucketize is None:
             return [BucketSpec(path, (path,), [flat_numel(leaf)]) for path, leaf in tree.items() if leaf.numel()]
         if not self.dtypes:
-            return self.bucketize(tree)
+            return self.bucketize(tree, alone if self.codec is None else None)
         alike: dict[torch.dtype, Leaves] = {}  # in a bucket all travel in one dtype
         for path, leaf in tree.items():
             alike.setdefault(self.dtype(path, leaf), {})[path] = leaf
-        return [bucket for leaves in alike.values() for bucket in self.bucketize(leaves)]
+        return [bucket for leaves in alike.values() for bucket in self.bucketize(leaves, None)]
+
+    def group_paths(self, tree: Leaves, alone: int | None = None) -> Parts | None:
+        """Return the paths of each bucket and each empty leaf, or None without `bucketize`."""
+        if self.bucketize is None:
+            return None
+        empty = [(path,) for path, leaf in tree.items() if not leaf.numel()]
+        return [bucket.paths for bucket in self.buckets(tree, alone)] + empty

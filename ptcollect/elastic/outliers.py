@@ -11,7 +11,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from ptcollect.codecs.codec import STEP
+from ptcollect.codecs.arithmetic import STEP
 from ptcollect.comm.context import Context
 from ptcollect.comm.control import for_control, gather_numbers
 from ptcollect.leaves.dtensors import local

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from torch import Tensor
 
+from ptcollect.comm.chunk import Chunk, on_chunks
 from ptcollect.comm.comm import Comm
 from ptcollect.comm.requests import Packet
 from ptcollect.reducers.all_to_all import mean_in_rank_order
@@ -11,7 +12,8 @@ from ptcollect.reducers.reducer import reducer
 
 
 @reducer(same_peers=True)
-async def all_gather_avg(x: Tensor, comm: Comm) -> Tensor:
+@on_chunks
+async def all_gather_avg(x: Chunk, comm: Comm) -> None:
     r"""Mean over the ranks from whole copies of every rank's tensor: one round, and each input is encoded exactly once.
 
     .. math:: y = \frac{1}{n} \sum_{r=0}^{n-1} D(C(x_r))
@@ -33,12 +35,16 @@ async def all_gather_avg(x: Tensor, comm: Comm) -> Tensor:
     >>> run.trees[0], run.bytes, run.rounds
     (tensor([ 2., 20.]), [8, 8], [1, 1])
     """
-    return mean_in_rank_order(await gathered(x, comm), comm)
+    packets = await _gather_packets(x.hop(), comm)
+    x.store_computed(lambda out: mean_in_rank_order(packets, comm, out))
 
 
 async def gathered(x: Tensor, comm: Comm) -> dict[int, Packet]:
     """What every rank has sent to all others, this one included, by rank."""
+    return await _gather_packets(comm.encode(x), comm)
+
+
+async def _gather_packets(packet: Packet, comm: Comm) -> dict[int, Packet]:
     others = [peer for peer in range(comm.size) if peer != comm.rank]
-    packet = comm.encode(x)
-    received = await comm.exchange(send=dict.fromkeys(others, packet), recv=dict.fromkeys(others, x.numel()))
+    received = await comm.exchange(send=dict.fromkeys(others, packet), recv=dict.fromkeys(others, packet.numel))
     return {**received, comm.rank: packet}

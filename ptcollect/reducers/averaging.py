@@ -13,6 +13,9 @@ import itertools
 import torch
 from torch import Tensor
 
+from ptcollect.codecs.arithmetic import divide
+from ptcollect.comm.chunk import Chunk
+
 
 def partial_scale(dtype: torch.dtype, ranks: int) -> float:
     """The factor at which a partial sum over `ranks` ranks is kept on the way; 1 for integers."""
@@ -25,13 +28,7 @@ def finish_mean(total: Tensor, ranks: int) -> Tensor:
     Integers: the exact sum in int64, divided and rounded to the nearest integer, halves to the even one (1 and 2 -> 2,
     2 and 3 -> 2). Only int64 leaves can have a sum that int64 does not hold; it wraps.
     """
-    if total.dtype.is_floating_point:
-        divisor = ranks * partial_scale(total.dtype, ranks)  # exact: ranks / a power of two
-        return total if divisor == 1 else total.div_(divisor)
-    quotient = total.div(ranks, rounding_mode="floor")
-    twice_rest = (total - quotient * ranks) * 2
-    round_up = (twice_rest > ranks) | ((twice_rest == ranks) & (quotient % 2 == 1))
-    return total.copy_(quotient).add_(round_up)
+    return divide(total, ranks * partial_scale(total.dtype, ranks))  # exact: ranks / a power of two
 
 
 def finish_sum(total: Tensor, ranks: int) -> Tensor:
@@ -40,13 +37,9 @@ def finish_sum(total: Tensor, ranks: int) -> Tensor:
     return total if scale == 1 else total.div_(scale)
 
 
-def filled(x: Tensor, parts: int) -> Tensor:
-    """`x`, with zeros at its end where it has too few numbers for so many parts.
-
-    A rank whose part is empty would make fewer requests than the others: where several leaves are on their way at a
-    time, ranks would wait for each other for ever.
-    """
-    return x if x.numel() >= parts else torch.cat((x, x.new_zeros(parts - x.numel())))
+def split_among_ranks(x: Chunk) -> list[Chunk]:
+    """Split `x` into one chunk for each rank."""
+    return [x[start:stop] for start, stop in split_evenly(x.numel, x.comm.size)]
 
 
 def split_evenly(numel: int, parts: int) -> list[tuple[int, int]]:

@@ -9,7 +9,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from ptcollect.codecs.codec import STEP, totals
+from ptcollect.codecs.arithmetic import STEP
+from ptcollect.codecs.codec import totals
 from ptcollect.comm.comm import Comm
 from ptcollect.reducers.all_gather import gathered
 from ptcollect.reducers.all_to_all import mean_in_rank_order

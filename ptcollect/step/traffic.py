@@ -38,7 +38,7 @@ class Traffic:
     def count(self, request: Request[object], rank: int, size: int) -> None:
         """Add what `rank` of `size` sends for one request."""
         if isinstance(request, Exchange):
-            sizes = [packet.data.numel() for packet in request.send.values() if packet.data.numel()]
+            sizes = [packet.data.nbytes for packet in request.send.values() if packet.data.nbytes]
             if request.control:
                 self.agreement_bytes += sum(sizes)
             else:

@@ -96,9 +96,8 @@ def is_view(tensor: Tensor) -> bool:
 # Profiler -----------------------------------------------------------------------------------------------------------
 
 
-def profiling() -> bool:
-    """Whether a profile is being taken, on whichever threads; True where torch does not tell, which costs some time."""
-    return bool(getattr(torch.autograd.profiler, "_is_profiler_enabled", True))
+profiling: Callable[[], bool] = functools.partial(getattr, torch.autograd.profiler, "_is_profiler_enabled", True)
+"""Whether a profile is being taken, on any thread; True where torch does not tell. It is asked for every message."""
 
 
 # Many tensors in one call -------------------------------------------------------------------------------------------

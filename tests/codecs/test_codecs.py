@@ -19,7 +19,7 @@ from tests.support.codec_table import CODECS, KEY, round_trip
 # Every codec --------------------------------------------------------------------------------------------------------
 
 
-TOOLS = {"BlockCodec", "Codec", "Key", "by_name", "pack", "packed_bytes", "unpack"}
+TOOLS = {"BlockCodec", "Codec", "Hop", "Key", "Row", "by_name", "pack", "packed_bytes", "unpack"}
 """Public names beside the codecs themselves."""
 
 

@@ -80,12 +80,12 @@ def test_a_profile_names_stages_and_rounds(rank: int, n: int):
     for wanted in (
         "scale(2.0)",
         "agreement, round 1",
-        "pack bucket (b to a)",
+        "pack <tensor>",
         "encode int8(), bucket (b to a)",
         "ring_reduce, round 1 of bucket (b to a)",
         "ring_reduce, round 2 of bucket (b to a)",
         "decode and add int8(), bucket (b to a)",
-        "unpack bucket (b to a)",
+        "unpack <tensor>",
         "clip_by_global_norm(1.0)",
     ):
         assert wanted in names, f"{wanted!r} is not in {sorted(names)}"

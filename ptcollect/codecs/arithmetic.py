@@ -1,0 +1,93 @@
+"""In-place arithmetic on flat tensors for the eager codecs, in pieces that stay in a CPU's cache."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import torch
+from torch import Tensor
+
+from ptcollect.leaves.finite import all_finite
+
+STEP = 1 << 19  # elements worked on at a time: 2 MiB of float32 stay in a cache, and calls cost little beside it
+
+
+def accumulate(numbers: Tensor, into: Tensor, keep: float, alpha: float) -> None:
+    """``into = keep * into + alpha * numbers`` in blocks that stay in cache, so that memory is passed over once."""
+    if keep == 0:
+        into.copy_(numbers)
+        if alpha != 1:
+            into.mul_(alpha)
+        return
+    if numbers.dtype == into.dtype and (keep == 1 or into.numel() <= STEP):
+        (into if keep == 1 else into.mul_(keep)).add_(numbers, alpha=alpha if alpha != 1 else 1)  # ints: no float
+        return
+    # Mixed dtypes make torch convert the operand first; here that copy is small, and into the same place each time.
+    # A device converts inside its kernel, except for float8.
+    step, direct = get_step(into), numbers.dtype == into.dtype or (not into.is_cpu and numbers.itemsize > 1)
+    room = None if direct else into.new_empty(min(into.numel(), step))
+    for block, part in zip(parts(into, step), parts(numbers, step), strict=True):
+        if keep != 1:
+            block.mul_(keep)
+        same = part if room is None else room[: len(part)].copy_(part)
+        block.add_(same, alpha=alpha if alpha != 1 else 1)  # ints: no float
+
+
+def add_residual(numbers: Tensor, x: Tensor, into: Tensor, keep: float, alpha: float) -> None:
+    """``into = keep * into + alpha * (x - numbers)`` in blocks that stay in cache."""
+    step = get_step(x)
+    room = x.new_empty(min(x.numel(), step))
+    for part, given, place in zip(parts(numbers, step), parts(x, step), parts(into, step), strict=True):
+        book_block(room[: len(part)].copy_(part), given, place, keep, alpha)
+
+
+def book_block(decoded: Tensor, x: Tensor, into: Tensor, keep: float, alpha: float) -> None:
+    """``into = keep * into + alpha * (x - decoded)``, with `keep` 0 or 1; overwrites `decoded`."""
+    record_residual(torch.sub(x, decoded, out=into if keep == 0 else decoded), into, keep, alpha)
+
+
+def record_residual(lost: Tensor, into: Tensor, keep: float, alpha: float) -> None:
+    """``into = keep * into + alpha * lost``, with `keep` 0 or 1; overwrites `lost`."""
+    if alpha != 1:
+        lost.mul_(alpha)  # not add_(alpha=), which rounds once or twice depending on the CPU
+    if keep != 0:  # otherwise `lost` is `into`
+        into.add_(lost)
+
+
+def add_at(positions: Tensor, values: Tensor, into: Tensor, keep: float, alpha: float) -> None:
+    """``into = keep * into``, and `alpha` times `values` more at some positions."""
+    if not into.is_cpu:  # the same without reading a value on the host
+        factor = torch.where(values.isfinite().all(), values.new_full((), keep), torch.nan)
+        (into.mul_ if keep else into.copy_)(factor).index_add_(0, positions, values, alpha=alpha)
+        return
+    if not all_finite(values):  # others that are not may have stayed behind
+        into.fill_(torch.nan)
+        return
+    if keep == 0:
+        into.zero_()
+    elif keep != 1:
+        into.mul_(keep)
+    into.index_add_(0, positions, values, alpha=alpha)
+
+
+def divide(total: Tensor, divisor: float) -> Tensor:
+    """Divide `total` in place; integers are rounded to nearest even."""
+    if divisor == 1:
+        return total
+    if total.dtype.is_floating_point:
+        return total.div_(divisor)
+    whole = int(divisor)
+    quotient = total.div(whole, rounding_mode="floor")
+    twice_rest = (total - quotient * whole) * 2
+    round_up = (twice_rest > whole) | ((twice_rest == whole) & (quotient % 2 == 1))
+    return total.copy_(quotient).add_(round_up)
+
+
+def get_step(x: Tensor, cached: int = STEP) -> int:
+    """Return how many elements to process at a time: `cached` on a CPU, and all on a device, where launches cost."""
+    return cached if x.is_cpu else max(1, x.numel())
+
+
+def parts(row: Tensor, size: int) -> Sequence[Tensor]:
+    """A flat tensor in parts of `size` and what is left."""
+    return torch.split(row, size) if row.numel() > size else (row,) if row.numel() else ()

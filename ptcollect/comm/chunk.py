@@ -1,0 +1,148 @@
+"""`Chunk`: a range of a bucket that a reducer encodes and overwrites where it lies."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Coroutine
+from dataclasses import dataclass
+from typing import Any, Concatenate, ParamSpec
+
+from torch import Tensor
+
+from ptcollect.comm.comm import Comm
+from ptcollect.comm.requests import Packet
+from ptcollect.kernels.hop import Hop
+from ptcollect.kernels.pool import allocate
+from ptcollect.kernels.row import Row
+
+P = ParamSpec("P")
+
+
+@dataclass(slots=True)
+class Chunk:
+    """The input and the result of a reducer. Each element is read by one `hop` and then gets its result once."""
+
+    comm: Comm
+    source: Row
+    result: Row
+    carried: Row | None = None
+    """The previous residual, which has yet to be added to `source`."""
+    donated: bool = True
+    """Whether `source` may be used as scratch space."""
+    check: Callable[[Tensor], None] | None = None
+    """Is given tensors that are finite exactly if the result is."""
+    deferred: list[Callable[[], None]] | None = None
+    """Collects the writes to `result` instead of running them; see `ResidualReuse`."""
+
+    @classmethod
+    def over(cls, x: Tensor, comm: Comm) -> Chunk:
+        """Return the chunk that reduces the flat tensor `x` in place."""
+        row = Row.over(x)
+        return cls(comm, row, row)
+
+    @property
+    def numel(self) -> int:
+        """The number of elements."""
+        return self.source.numel
+
+    def __getitem__(self, window: slice) -> Chunk:
+        return self._map_rows(lambda row: row[window])
+
+    def pad(self, numel: int) -> Chunk:
+        """Return this chunk followed by zeros, up to `numel` elements.
+
+        A rank with an empty chunk would post fewer requests than its peers, and deadlock with several in flight.
+        """
+        return self if numel <= self.numel else self._map_rows(lambda row: row.pad(numel))
+
+    def _map_rows(self, change: Callable[[Row], Row]) -> Chunk:
+        source = change(self.source)
+        result = source if self.result is self.source else change(self.result)
+        carried = None if self.carried is None else change(self.carried)
+        return Chunk(self.comm, source, result, carried, self.donated, self.check, self.deferred)
+
+    def hop(
+        self,
+        received: Packet | None = None,
+        *,
+        keep: float = 1.0,
+        alpha: float = 1.0,
+        divisor: float = 1.0,
+        scale: float = 1.0,
+        final: bool = False,
+    ) -> Packet:
+        """Encode ``(keep * input + alpha * received) / divisor``; if `final`, the packet is also the result.
+
+        `scale` is the size of that value in units of this rank's input, as in `Comm.encode`.
+        """
+        data = None if received is None else received.data
+        hop = Hop(self.source, self.comm.dtype, self.carried, data, keep, alpha, divisor, donated=self.donated)
+        return self._finish(hop, scale) if final else self.comm.hop(hop, at=self.source.start, scale=scale)
+
+    def encode_result(self, value: Tensor, *, scale: float) -> Packet:
+        """Encode `value`, and store the decoded packet as the result, as every peer will."""
+        return self._finish(Hop(Row.over(value.contiguous()), self.comm.dtype), scale)
+
+    def _finish(self, hop: Hop, scale: float) -> Packet:
+        in_place = self.comm.plain and hop.x is self.result
+        hop.out = self.result if self.deferred is None and not in_place else None
+        packet = self.comm.hop(hop, at=self.source.start, scale=scale)
+        if self.deferred is None:
+            self._check_packet(packet)
+        else:
+            self.store(packet)
+        return packet
+
+    def allocate_scratch(self) -> Tensor | None:
+        """Return a buffer that can receive uncompressed partial sums in round after round."""
+        return allocate(self.numel, self.comm.dtype, self.comm.device) if self.comm.plain else None
+
+    @property
+    def inbox(self) -> int | Tensor:
+        """The ``recv`` entry for a peer's result: uncompressed values are received in place."""
+        return self.result.read() if self.comm.plain else self.numel
+
+    def store(self, packet: Packet) -> None:
+        """Make a packet that was received by `inbox` the result."""
+        if not self.comm.plain:
+            self._check_packet(packet)
+            self._write(functools.partial(self.comm.accumulate, packet, self.result, keep=0.0))
+
+    def store_computed(self, compute: Callable[[Tensor | None], Tensor]) -> None:
+        """Make ``compute(out)`` the result; `out` is the result's own memory if that can be written now."""
+        writable = self.deferred is None and not self.comm.plain  # a plain packet is a view of that memory
+        out = self.result.view(self.comm.dtype) if writable else None
+        value = compute(out)
+        if self.check is not None:
+            self.check(value)
+        if value is not out:
+            self._write(functools.partial(self.result.write, value))
+
+    def _write(self, write: Callable[[], None]) -> None:
+        if self.deferred is None:
+            write()
+        else:
+            self.deferred.append(write)
+
+    def _check_packet(self, packet: Packet) -> None:
+        if self.check is not None and (form := self.comm.codec.fused_format) is not None:
+            self.check(form.view_floats(packet.data, packet.numel))
+
+
+ChunkFunction = Callable[Concatenate[Chunk, Comm, P], Coroutine[Any, Any, None]]
+
+CHUNK_FUNCTIONS: dict[Callable[..., Any], ChunkFunction[...]] = {}
+"""Reducer function -> its form on chunks. Not an attribute, which `functools.wraps` would copy to other functions."""
+
+
+def on_chunks(function: ChunkFunction[P]) -> Callable[Concatenate[Tensor, Comm, P], Coroutine[Any, Any, Tensor]]:
+    """Make a reducer function of one that works on a `Chunk`. Its buckets need not be concatenated."""
+
+    @functools.wraps(function)
+    async def reduce_tensor(x: Tensor, comm: Comm, /, *args: P.args, **options: P.kwargs) -> Tensor:
+        x = x.contiguous()
+        await function(Chunk.over(x, comm), comm, *args, **options)
+        return x
+
+    CHUNK_FUNCTIONS[reduce_tensor] = function
+    return reduce_tensor

@@ -1,0 +1,184 @@
+"""The C kernels give the bytes of the eager code, and never touch memory that they were not given."""
+
+import contextlib
+
+import pytest
+import torch
+from hypothesis import given
+from hypothesis import strategies as st
+
+from ptcollect import codecs
+from ptcollect.codecs import Hop, Row
+from ptcollect.codecs.cast import Cast
+from ptcollect.kernels.cpu import try_select
+from ptcollect.kernels.dispatch import try_hop
+from ptcollect.kernels.library import describe_kernels
+from ptcollect.kernels.row import Segments
+from tests.support.hops import (
+    KEY,
+    KINDS,
+    Case,
+    assert_matches_eager,
+    assert_same_bits,
+    cases,
+    draw_values,
+    kernels_off,
+    seeded,
+)
+
+BLOCKS = st.sampled_from([64, 256, 65536, 2**40]) | st.integers(1, 1500)
+CODECS = {
+    "int8": st.builds(codecs.int8, BLOCKS),
+    "int4": st.builds(codecs.int4, BLOCKS),
+    "sign": st.builds(codecs.sign, BLOCKS),
+    "bf16": st.sampled_from([codecs.bf16(), Cast(torch.bfloat16)]),
+    "fp16": st.sampled_from([codecs.fp16(), codecs.fp16().scaled(1024.0), Cast(torch.float16)]),
+}
+TOPK = st.builds(
+    codecs.topk,
+    st.sampled_from([1 / 1000, 1 / 64, 0.03, 0.1, 0.5, 1.0]),
+    chunk=st.just(4096) | st.integers(1, 3000),
+    values=st.sampled_from([None, "sign", "bf16"]),
+)
+either_way = pytest.mark.parametrize("mode", [contextlib.nullcontext, kernels_off], ids=["fused", "eager"])
+
+
+@pytest.fixture(autouse=True)
+def _enable_kernels(monkeypatch):
+    monkeypatch.delenv("PTCOLLECT_KERNELS", raising=False)
+
+
+@pytest.fixture
+def _three_threads():
+    before = torch.get_num_threads()
+    torch.set_num_threads(3)
+    yield
+    torch.set_num_threads(before)
+
+
+def test_the_kernels_are_loaded_and_can_be_turned_off():
+    assert describe_kernels() == "fused C kernels"
+    with kernels_off():
+        assert "PTCOLLECT_KERNELS" in describe_kernels()
+        assert try_hop(codecs.int8().fused_format, Hop(Row.over(torch.ones(4)))) is None
+
+
+@pytest.mark.parametrize("name", CODECS)
+@seeded(100)
+@given(data=st.data())
+def test_a_hop_gives_the_eager_bytes(name, data):
+    assert_matches_eager(data.draw(cases(CODECS[name])), try_hop)
+
+
+@seeded(150)
+@given(cases(st.one_of(*CODECS.values(), TOPK)), st.sampled_from([1.0, -0.5, 1 / 3]))
+def test_accumulate_gives_the_eager_bytes(case, alpha):
+    packet = case.codec.encode(draw_values(case.kind, case.numel, case.seed), KEY)
+    fused, eager = (draw_values(case.kind, case.numel, case.seed + 1) for _ in range(2))
+    case.codec.accumulate(packet, fused, case.keep, alpha)
+    with kernels_off():
+        case.codec.accumulate(packet, eager, case.keep, alpha)
+    assert_same_bits([fused], [eager])
+
+
+@seeded(150)
+@given(TOPK, st.integers(1, 13000), st.sampled_from(KINDS), st.integers(0, 1000))
+def test_chunked_topk_gives_the_eager_bytes(codec, numel, kind, seed):
+    x = draw_values(kind, numel + 1, seed)[1:]
+    part = codec.parts(numel)[0]
+    assert try_select(x[: part.rows * part.width], part) is not None
+    with kernels_off():
+        eager = codec.encode(x, KEY)
+    assert_same_bits([codec.encode(x, KEY)], [eager])
+
+
+@pytest.mark.parametrize("codec", [codecs.bf16(), codecs.fp16()], ids=repr)
+def test_casts_round_like_torch_around_every_16_bit_float(codec):
+    halves = torch.arange(-(2**15), 2**15, dtype=torch.int16).view(codec.dtype)
+    assert_same_bits(
+        [codec.decode(codec.encode(halves.float().nan_to_num(0, 0, 0), KEY), 2**16, codec.dtype)],
+        [halves.nan_to_num(0, 0, 0)],
+    )
+    codec.accumulate(halves.view(torch.uint8), decoded := torch.empty(2**16), 0.0, 1.0)
+    assert_same_bits([decoded], [halves.float()])
+    exact = halves[halves.isfinite()].double().sort().values
+    middles = ((exact[1:] + exact[:-1]) / 2).float()
+    x = torch.cat([middles, middles.nextafter(middles * 2), middles.nextafter(middles * 0)])
+    assert_same_bits([codec.encode(x, KEY)], [x.to(codec.dtype)])
+
+
+@pytest.mark.usefixtures("_three_threads")
+@pytest.mark.parametrize("codec", [codecs.int8(), codecs.int4(37), codecs.sign(), codecs.fp16()], ids=repr)
+def test_threads_and_several_groups_give_the_same_bytes(codec):
+    assert_matches_eager(Case(codec, 3 * 2**19 + 1235, cuts=(5, 2**19, 2**20 + 3)), try_hop)
+
+
+@pytest.mark.usefixtures("_three_threads")
+def test_threads_select_the_same_elements():
+    codec, x = codecs.topk(1 / 64, chunk=4096), draw_values("normal", 3 * 2**19 + 77, 0)
+    with kernels_off():
+        eager = codec.decode(codec.encode(x, KEY), len(x), x.dtype)
+    assert_same_bits([codec.decode(codec.encode(x, KEY), len(x), x.dtype)], [eager])
+
+
+@either_way
+@pytest.mark.parametrize("codec", [*map(codecs.by_name, [*CODECS, "topk"]), codecs.topk(0.1, chunk=50)], ids=repr)
+@pytest.mark.parametrize("excess", [-4, 4])
+def test_a_packet_of_the_wrong_size_is_an_error(codec, excess, mode):
+    packet, into = torch.zeros(codec.wire_bytes(300) + excess, dtype=torch.uint8), torch.ones(300)
+    with mode():
+        with pytest.raises(
+            ValueError, match=rf"expected a packet of {codec.wire_bytes(300)} .* got \({len(packet)},\)"
+        ):
+            codec.accumulate(packet, into, 0.0, 1.0)
+        with pytest.raises(ValueError, match="expected a packet"):
+            codec.hop(Hop(Row.over(into), received=packet, out=Row.over(into)), KEY)
+    assert into.eq(1).all()
+
+
+@either_way
+@pytest.mark.parametrize("name", ["carried", "residual", "out"])
+def test_a_short_row_is_an_error(name, mode):
+    with mode(), pytest.raises(ValueError, match=rf"Hop\({name}=...\): expected 9 elements, got 8"):
+        codecs.int8().hop(Hop(Row.over(torch.ones(9)), **{name: Row.over(torch.ones(8))}), KEY)
+
+
+@either_way
+def test_an_index_out_of_range_is_an_error(mode):
+    codec = codecs.topk(0.01, chunk=100)
+    packet = codec.encode(torch.arange(100.0), KEY)
+    packet[:2] = 255  # the low bits of index 99
+    with mode(), pytest.raises(ValueError, match="expected indices below 100, got 127"):
+        codec.decode(packet, 100, torch.float32)
+
+
+@seeded(100)
+@given(TOPK, st.integers(1, 5000), st.integers(0, 200), st.integers(1, 255))
+def test_a_damaged_topk_packet_decodes_or_fails_as_in_eager(codec, numel, position, damage):
+    packet, outcomes = codec.encode(draw_values("normal", numel, 0), KEY), []
+    packet[position % len(packet)] ^= damage
+    for mode in (contextlib.nullcontext, kernels_off):
+        try:
+            with mode():
+                outcomes.append(codec.decode(packet, numel, torch.float32).nan_to_num().tolist())
+        except ValueError as error:
+            outcomes.append(str(error))
+    assert outcomes[0] == outcomes[1]
+
+
+@pytest.mark.parametrize(
+    "tensors",
+    [
+        [torch.ones(8)[::2]],
+        [torch.ones(1).expand(4)],
+        [torch.ones(4, dtype=torch.float16)],
+        [torch.ones(4, device="meta")],
+        [torch.ones(2), torch.ones(2, dtype=torch.bfloat16)],
+        [torch.ones(3), torch.ones(1, dtype=torch.complex64).conj().imag],
+    ],
+    ids=["strided", "expanded", "float16", "meta", "mixed", "negated"],
+)
+def test_other_memory_is_never_passed_to_a_kernel(tensors):
+    form, odd, plain = codecs.int8().fused_format, Row(Segments(tensors), 0, 4), Row.over(torch.ones(4))
+    assert try_hop(form, Hop(odd)) is None
+    assert try_hop(form, Hop(plain, out=odd)) is None

@@ -1,0 +1,128 @@
+"""Random hops for comparing fused kernels with the eager code."""
+
+import itertools
+import os
+from dataclasses import dataclass
+from unittest import mock
+
+import torch
+from hypothesis import HealthCheck, settings
+from hypothesis import strategies as st
+
+from ptcollect.codecs import Codec, Hop, Key, Row
+
+KEY = Key(0, "w", 0, 0)
+GUARD = 24576.0  # surrounds every tensor, to catch writes out of bounds
+LARGEST = torch.finfo(torch.float32).max
+KINDS = ("normal", "ties", "subnormal", "huge", "zeros", "sparse", "any bits", "nonfinite")
+
+
+def seeded(examples):
+    examples *= int(os.environ.get("EXAMPLES_FACTOR", "1"))
+    return settings(
+        max_examples=examples, derandomize=True, database=None, deadline=None, suppress_health_check=list(HealthCheck)
+    )
+
+
+def kernels_off():
+    return mock.patch.dict(os.environ, PTCOLLECT_KERNELS="0")
+
+
+def draw_values(kind, numel, seed):
+    generator = torch.Generator().manual_seed(seed)
+    x = torch.randn(numel, generator=generator)
+    whole = torch.randint(-(2**31), 2**31, (numel,), generator=generator, dtype=torch.int32)
+    if kind == "ties":  # halfway between the codes of int4, int8, bf16 or fp16
+        levels = (7, 127, 256, 2048)[seed % 4]
+        return (x * levels).round().div(2).clamp(-levels, levels)
+    if kind == "nonfinite":
+        x[whole[:3] % numel] = torch.tensor([torch.nan, torch.inf, -torch.inf, 1e5]).roll(seed)[: min(3, numel)]
+    return {
+        "subnormal": lambda: x * 2.0 ** -(126 + seed % 22),
+        "huge": lambda: torch.where(torch.arange(numel) < numel / 2, (x * LARGEST).clamp(-LARGEST, LARGEST), x * 1e-38),
+        "zeros": lambda: x * 0,
+        "sparse": lambda: x * (whole % 50 == 0),
+        "any bits": lambda: whole.view(torch.float32).nan_to_num(),
+    }.get(kind, lambda: x)()
+
+
+@dataclass(frozen=True)
+class Case:
+    codec: Codec
+    numel: int
+    kind: str = "normal"
+    seed: int = 0
+    cuts: tuple[int, ...] = ()
+    offset: int = 0
+    dtype: torch.dtype = torch.float32
+    carried: bool = True
+    received: bool = True
+    residual: str | None = "new"
+    out: str | None = "new"
+    keep: float = 0.5
+    alpha: float = 0.5
+    divisor: float = 0.75
+    unit: float = 3.0
+
+    def build(self):
+        """Return the hop, and the buffers that hold its rows between guard elements."""
+        buffers = []
+
+        def scatter(seed, dtype=torch.float32):
+            values = draw_values(self.kind, self.numel + self.offset, self.seed + seed).to(dtype)
+            bounds = sorted({0, len(values), *((cut + seed) % len(values) for cut in self.cuts)})
+            padded = [torch.nn.functional.pad(values[a:b], (1, 1), value=GUARD) for a, b in itertools.pairwise(bounds)]
+            buffers.extend(padded)
+            return Row.over(*(each[1:-1] for each in padded))[self.offset :]
+
+        hop = Hop(scatter(0, self.dtype), keep=self.keep, alpha=self.alpha, divisor=self.divisor, unit=self.unit)
+        hop.carried = scatter(1) if self.carried else None
+        if self.received:
+            with kernels_off():
+                hop.received = self.codec.encode(draw_values(self.kind, self.numel, self.seed + 2), KEY)
+        parked = self.residual == "over x" and self.dtype == torch.float32 and self.carried
+        hop.residual = hop.x if parked else scatter(3) if self.residual else None
+        hop.adds_residual = self.residual == "added"
+        hop.out = hop.x if self.out == "over x" and not parked else scatter(4, self.dtype) if self.out else None
+        return hop, buffers
+
+
+def cases(codecs, max_numel=5000):
+    return st.builds(
+        Case,
+        codecs,
+        st.integers(1, 40) | st.integers(500, max_numel),
+        st.sampled_from(KINDS),
+        st.integers(0, 1000),
+        st.lists(st.integers(0, max_numel), max_size=5).map(tuple),
+        st.integers(0, 9),
+        st.sampled_from([torch.float32, torch.bfloat16]),
+        st.booleans(),
+        st.booleans(),
+        st.sampled_from([None, "new", "added", "over x"]),
+        st.sampled_from([None, "new", "over x"]),
+        st.sampled_from([1.0, 0.5, 0.3, 0.0]),
+        st.sampled_from([1.0, 0.5, -0.125]),
+        st.sampled_from([1.0, 0.75, 0.25]),
+        st.sampled_from([1.0, 3.0]),
+    )
+
+
+def assert_same_bits(got, expected):
+    """All NaNs count as equal outside of packets."""
+    for a, b in zip(got, expected, strict=True):
+        a, b = (x.masked_fill(x.isnan(), torch.nan) if x.is_floating_point() else x for x in (a, b))
+        torch.testing.assert_close(a.view(torch.uint8), b.view(torch.uint8), rtol=0, atol=0)
+
+
+def assert_matches_eager(case, run_kernel):
+    hop, buffers = case.build()
+    packet = run_kernel(case.codec.fused_format, hop)
+    assert packet is not None, "no kernel ran"
+    hop, expected = case.build()
+    with kernels_off():
+        eager = case.codec.hop(hop, KEY)
+    if not case.codec.fused_format.saturates:  # torch's plain casts have several NaNs
+        packet, eager = (each.view(case.codec.dtype) for each in (packet, eager))
+    assert_same_bits([packet, *buffers], [eager, *expected])
+    assert all(each[0] == GUARD == each[-1] for each in buffers)
