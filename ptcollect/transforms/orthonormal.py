@@ -10,40 +10,75 @@ transformations of matrix multiplication.
 
 from __future__ import annotations
 
+import functools
+from collections.abc import Callable, Hashable
+
 import torch
 from torch import Tensor
 
+from ptcollect.codecs.arithmetic import get_step
 from ptcollect.codecs.codec import Key, random_fractions
 from ptcollect.leaves.tree import Leaves
 from ptcollect.profiling import trace_work
 
 
+def group_paths(tree: Leaves, key: Callable[[Tensor], Hashable] = lambda _: None) -> list[list[str]]:
+    """Group paths by dtype, device and `key`, so that each group takes one batched operation."""
+    groups: dict[Hashable, list[str]] = {}
+    for path, leaf in tree.items():
+        groups.setdefault((leaf.dtype, leaf.device, key(leaf)), []).append(path)
+    return list(groups.values())
+
+
 def orthonormal(matrices: Leaves) -> Leaves:
     """Orthonormal columns that span those of each tall matrix, in its dtype; others where columns are dependent."""
-    alike: dict[tuple[torch.Size, torch.dtype, torch.device], list[str]] = {}
-    for path, matrix in matrices.items():
-        alike.setdefault((matrix.shape, matrix.dtype, matrix.device), []).append(path)
     found: Leaves = {}
-    for (_, dtype, _), paths in alike.items():  # all of a shape together
-        rows = _orthonormal(torch.stack([matrices[path].t() for path in paths]).double())
-        found |= zip(paths, rows.mT.to(dtype).contiguous().unbind(), strict=True)
+    for alike in group_paths(matrices, lambda matrix: matrix.shape[-1]):
+        groups = group_paths({path: matrices[path] for path in alike}, Tensor.size)
+        batches = [torch.stack([matrices[path].mT for path in paths]).double().flatten(0, -3) for paths in groups]
+        for paths, rows in zip(groups, _orthonormalize(batches), strict=True):
+            like = matrices[paths[0]]
+            found |= zip(paths, rows.mT.to(like.dtype).contiguous().view(-1, *like.shape).unbind(), strict=True)
     return {path: found[path] for path in matrices}
 
 
-def _orthonormal(rows: Tensor) -> Tensor:
-    """The same for the rows of each matrix in a batch of float64."""
-    count, length = rows.shape[-2:]
-    bits = (_EXACT - _log2(length)) // 2
-    while not rows.is_meta:
-        rows = _cut(rows / _power(rows).clamp_(min=2.0**-1022), 1.0, bits)
-        inverse, dependent = _inverse_factor(rows @ rows.mT)
-        rows = _cut(inverse, _power(inverse), _EXACT - _log2(count) - bits) @ rows
-        if not bool(dependent.any()):
-            break
-        generator = Key(0, "basis", 0, 0).generator(torch.device("cpu"))
-        others = random_fractions(torch.empty(rows.shape, dtype=torch.float64, device="cpu"), generator).sub_(0.5)
-        rows = torch.where(dependent.unsqueeze(-1), others.to(rows.device), rows)
-    return rows
+def _orthonormalize(batches: list[Tensor]) -> list[Tensor]:
+    """The same for the rows of float64 matrices that have equally many. Dependent rows are replaced by random ones."""
+    if batches[0].is_meta:
+        return batches
+    first = _apply_cholesky(batches)
+    if batches[0].is_cpu and not any(bool(dependent.any()) for _, dependent in first):  # a device does not ask
+        return [rows for rows, _ in first]
+    refilled = [
+        torch.where(dependent.unsqueeze(-1), _draw_rows(rows.shape, rows.device), rows) for rows, dependent in first
+    ]
+    pairs = zip(first, _apply_cholesky(refilled), strict=True)
+    return [torch.where(dependent.any(), again, rows) for (rows, dependent), (again, _) in pairs]
+
+
+def _apply_cholesky(batches: list[Tensor]) -> list[tuple[Tensor, Tensor]]:
+    """Return the orthonormal rows of each batch by Cholesky QR, and which rows were dependent."""
+    precisions = [(_EXACT - _log2(rows.shape[-1])) // 2 for rows in batches]
+    batches = [
+        _cut(x / _power(x).clamp_(min=2.0**-1022), 1.0, bits) for x, bits in zip(batches, precisions, strict=True)
+    ]
+    factors = _inverse_factor(torch.cat([rows @ rows.mT for rows in batches]))
+    inverses, flags = (torch.split(each, list(map(len, batches))) for each in factors)
+    return [
+        (_cut(inverse, _power(inverse), _EXACT - _log2(rows.shape[-2]) - bits) @ rows, dependent)
+        for rows, bits, inverse, dependent in zip(batches, precisions, inverses, flags, strict=True)
+    ]
+
+
+@functools.lru_cache(maxsize=32)
+def _draw_on_cpu(shape: torch.Size) -> Tensor:
+    generator = Key(0, "basis", 0, 0).generator(torch.device("cpu"))
+    return random_fractions(torch.empty(shape, dtype=torch.float32, device="cpu"), generator).sub_(0.5)
+
+
+def _draw_rows(shape: torch.Size, device: torch.device) -> Tensor:
+    """Return the same random rows on every rank and device."""
+    return _draw_on_cpu(shape).to(device, non_blocking=True)
 
 
 def _inverse_factor(gram: Tensor) -> tuple[Tensor, Tensor]:
@@ -97,7 +132,7 @@ def product(x: Tensor, matrix: Tensor) -> Tensor:
     right = _cut(matrix, _power(matrix.reshape(1, -1)), bits)
     rows = x.reshape(-1, len(matrix))
     out = rows.new_empty(len(rows), matrix.shape[1])
-    step = max(1, _BLOCK // len(matrix))  # stays in a cache
+    step = max(1, get_step(rows, _BLOCK) // len(matrix))  # stays in a cache
     for part, place in zip(torch.split(rows, step), torch.split(out, step), strict=True):
         left = part.double()
         place.copy_(_cut(left, _power(left), bits) @ right)
@@ -108,30 +143,42 @@ def unit_columns(matrix: Tensor) -> Tensor:
     """The columns of a thin matrix divided by their lengths; those of zeros, or of rounding errors, become zeros."""
     if matrix.is_meta:
         return matrix
-    rows = matrix.t().double()
+    rows = matrix.mT.double()
     power = _power(rows)
-    rows = rows / torch.where(power <= power.amax() * _ROUNDING, torch.inf, power)
-    squares = _cut(rows, 1.0, (_EXACT - _log2(rows.shape[1])) // 2).square_().sum(1, keepdim=True)
-    return rows.div_(torch.where(squares == 0, 1.0, squares).sqrt_()).t().to(matrix.dtype).contiguous()
+    rows = rows / torch.where(power <= power.amax(-2, keepdim=True) * _ROUNDING, torch.inf, power)
+    squares = _cut(rows, 1.0, (_EXACT - _log2(rows.shape[-1])) // 2).square_().sum(-1, keepdim=True)
+    return rows.div_(torch.where(squares == 0, 1.0, squares).sqrt_()).mT.to(matrix.dtype).contiguous()
 
 
-def outer(p: Tensor, q: Tensor) -> Tensor:
-    """``p @ q.t()`` for thin matrices of float32 or float64, in their dtype."""
-    out = p.new_empty(len(p), len(q))
-    if p.is_meta:
-        return out
-    if p.dtype == torch.float64:  # there are no wider numbers in which sums would be exact
-        torch.mul(p[:, :1], q[:, 0], out=out)
-        for i in range(1, p.shape[1]):
-            out += p[:, i : i + 1] * q[:, i]
-        return out
-    bits = (_EXACT - _log2(p.shape[1])) // 2
-    left, right = (_cut(x, _power(x), bits) for x in (p.double(), q.double()))
-    right = right.t().contiguous()
-    room = torch.empty(max(1, _BLOCK // len(q)), len(q), dtype=torch.float64, device=p.device)  # stays in a cache
-    for part, place in zip(torch.split(left, len(room)), torch.split(out, len(room)), strict=True):
-        place.copy_(torch.mm(part, right, out=room[: len(part)]))
-    return out
+def round_factors(factors: Leaves) -> Leaves:
+    """Round thin float32 matrices so that float64 holds their outer products exactly."""
+    rounded = dict(factors)
+    for paths in group_paths(factors, lambda factor: factor.shape[-1]):
+        rows = [factors[path].flatten(0, -2) for path in paths]
+        if rows[0].dtype != torch.float64 and not rows[0].is_meta:
+            x = torch.cat(rows).double()
+            pieces = torch.split(_cut(x, _power(x), (_EXACT - _log2(x.shape[1])) // 2), list(map(len, rows)))
+            rounded |= {path: piece.view(factors[path].shape) for path, piece in zip(paths, pieces, strict=True)}
+    return rounded
+
+
+def write_outer(p: Tensor, q: Tensor, out: Tensor) -> None:
+    """Write ``p @ q.mT`` to `out`, for factors from `round_factors`."""
+    if out.is_meta:
+        return
+    if out.dtype == torch.float64:  # there are no wider numbers in which sums would be exact
+        torch.mul(p[..., :1], q.mT[..., :1, :], out=out)
+        for i in range(1, p.shape[-1]):
+            out += p[..., i : i + 1] * q.mT[..., i : i + 1, :]
+    elif not out.is_cpu:
+        out.copy_(p @ q.mT)
+    elif out.dim() == 3:
+        for operands in zip(p, q, out, strict=True):
+            write_outer(*operands)
+    else:
+        right, room = q.t().contiguous(), q.new_empty(max(1, _BLOCK // len(q)), len(q))  # stays in a cache
+        for part, place in zip(torch.split(p, len(room)), torch.split(out, len(room)), strict=True):
+            place.copy_(torch.mm(part, right, out=room[: len(part)]))
 
 
 _BLOCK = 1 << 16  # numbers

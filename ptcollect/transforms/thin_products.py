@@ -1,0 +1,55 @@
+"""Products of gradient matrices, or stacks of them, with the thin factors of `low_rank`."""
+
+from __future__ import annotations
+
+import torch
+from torch import Tensor
+
+from ptcollect.kernels.pool import allocate
+from ptcollect.leaves.finite import all_finite
+from ptcollect.leaves.tree import Leaves
+from ptcollect.torch_internals import cut, joined
+from ptcollect.transforms.orthonormal import group_paths
+
+_ALIGNMENT = 64  # bytes
+_SHRINK = 2.0**-20  # keeps the product with a unit vector of up to 2**40 elements finite
+
+
+def project(matrices: Leaves, bases: Leaves, *, transposed: bool = False) -> Leaves:
+    """Return ``M @ B`` or ``M.mT @ B`` for orthonormal bases B. Products of finite matrices saturate."""
+
+    def multiply(paths: list[str], factor: float) -> tuple[Tensor, list[Tensor]]:
+        products = [_multiply(matrices[path], bases[path], factor, transposed=transposed) for path in paths]
+        return joined(products), products
+
+    out: Leaves = {}
+    for paths in group_paths(matrices):
+        # On a device, finding out whether there is an overflow would block the host.
+        careful = matrices[paths[0]].device.type not in ("cpu", "meta")
+        if not careful:
+            flat, products = multiply(paths, 1.0)
+        if careful or not all_finite(flat):
+            flat, products = multiply(paths, _SHRINK)
+            limit = torch.finfo(flat.dtype).max * _SHRINK
+            flat = flat.clamp(-limit, limit).add_(flat, alpha=0).div_(_SHRINK)  # 0 times infinity is NaN
+        out |= zip(paths, cut(flat, products), strict=True)
+    return {path: out[path] for path in matrices}
+
+
+def _multiply(matrix: Tensor, basis: Tensor, factor: float, *, transposed: bool) -> Tensor:
+    # MKL is 4 to 12 times faster with the basis stored by columns, and on the left of a transposed product.
+    rows = torch.mul(basis.mT, factor, out=basis.new_empty(basis.mT.shape))
+    return (rows @ _align(matrix)).mT if transposed else _align(matrix) @ rows.mT
+
+
+def subtract_outer(matrix: Tensor, p: Tensor, q: Tensor, out: Tensor) -> None:
+    """Write ``matrix - p @ q.mT`` to `out`. Its last bits may differ between machines."""
+    add_product = torch.addmm if matrix.dim() == 2 else torch.baddbmm
+    add_product(matrix, _align(p), _align(q).mT, alpha=-1, out=out.view(matrix.shape))
+
+
+def _align(x: Tensor) -> Tensor:
+    """The last bits of a product depend on the alignment of its factors, and a view of DDP's bucket lies anywhere."""
+    if x.is_meta or x.storage_offset() * x.itemsize % _ALIGNMENT == 0:
+        return x
+    return allocate(x.numel(), x.dtype, x.device).view(x.shape).copy_(x)
