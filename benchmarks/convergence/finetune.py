@@ -1,0 +1,87 @@
+"""Fine-tune distilbert/distilgpt2 under DDP on 2 ranks: step time and held-out loss by hook. Shaped links need root.
+
+The text is Python's language reference, which ships with Python as `pydoc_data`.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import time
+from pydoc_data.topics import topics
+from statistics import median
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+
+import ptcollect as pc
+from benchmarks.harness.hooks import PIPELINES, TORCH_HOOKS, launch, reduce_max, save_result, wrap_in_ddp
+
+MODEL = "distilbert/distilgpt2"
+LENGTH = 64
+HELD_OUT = 16  # sequences
+
+
+def load_model() -> nn.Module:
+    """Return the pretrained model without dropout, so that runs differ by their synchronization alone."""
+    from transformers import AutoModelForCausalLM
+
+    return AutoModelForCausalLM.from_pretrained(MODEL, resid_pdrop=0.0, embd_pdrop=0.0, attn_pdrop=0.0).train()
+
+
+def load_sequences() -> tuple[Tensor, Tensor]:
+    """Return shuffled training and held-out sequences. Repeated paragraphs are kept once."""
+    from transformers import AutoTokenizer
+
+    paragraphs = dict.fromkeys(" ".join(part.split()) for name in sorted(topics) for part in topics[name].split("\n\n"))
+    tokens = torch.tensor(AutoTokenizer.from_pretrained(MODEL)("\n".join(paragraphs), verbose=False).input_ids)
+    sequences = tokens.unfold(0, LENGTH, LENGTH)
+    sequences = sequences[torch.randperm(len(sequences), generator=torch.Generator().manual_seed(0))]
+    return sequences[HELD_OUT:], sequences[:HELD_OUT]
+
+
+def download_model() -> None:
+    """Fill the cache for the ranks, whose network namespaces have no route to the hub."""
+    load_model()
+    load_sequences()
+    os.environ["HF_HUB_OFFLINE"] = "1"
+
+
+@torch.no_grad()
+def evaluate(model: nn.Module, held_out: Tensor) -> float:
+    """Return the held-out loss; each rank computes an equal share."""
+    share = held_out[dist.get_rank() :: dist.get_world_size()]
+    dist.all_reduce(loss := model(share, labels=share).loss)
+    return loss.item() / dist.get_world_size()
+
+
+def train(hook: str, steps: int, batch_size: int) -> dict[str, Any]:
+    model, (training, held_out) = load_model(), load_sequences()
+    ddp, optimizer = wrap_in_ddp(model, hook), torch.optim.AdamW(model.parameters(), 1e-4, fused=True)
+    seconds, initial_loss = [], evaluate(model, held_out)
+    for batch in training[dist.get_rank() :: dist.get_world_size()].split(batch_size)[:steps]:
+        start = time.perf_counter()
+        optimizer.zero_grad()
+        ddp(batch, labels=batch).loss.backward()
+        optimizer.step()
+        seconds.append(round(reduce_max(time.perf_counter() - start), 4))
+    installed = "site-packages" in pc.__file__
+    return {"seconds": seconds, "initial_loss": initial_loss, "loss": evaluate(model, held_out), "installed": installed}
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--hooks", nargs="+", choices=[*TORCH_HOOKS, *PIPELINES], default=["ddp", "fp16", "int8"])
+    parser.add_argument("--link", default="1gbit", help="a rate as tc writes it, or loopback")
+    parser.add_argument("--steps", type=int, default=20)
+    parser.add_argument("--batch-size", type=int, default=2, help="sequences per rank")
+    parser.add_argument("--save", action="store_true", help="update results/finetune.json")
+    args = parser.parse_args()
+    download_model()
+    for hook in args.hooks:
+        run = launch(train, hook, args.steps, args.batch_size, link=args.link)
+        print(f"{hook:10}{median(run['seconds']):6.2f} s a step, loss {run['initial_loss']:.4f} -> {run['loss']:.4f}")
+        if args.save:
+            save_result("finetune", hook, {**run, "link": args.link, "batch_size": args.batch_size})

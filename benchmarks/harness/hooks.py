@@ -1,0 +1,87 @@
+"""The DDP hooks that benchmarks compare, and a launcher that collects what the ranks measured."""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+import tempfile
+from collections.abc import Callable
+from importlib import import_module
+from pathlib import Path
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_hook
+
+import ptcollect as pc
+from benchmarks import RESULTS_DIR, netlab
+from benchmarks.harness.figures import machine
+from ptcollect.kernels.library import describe_kernels
+
+TORCH_HOOKS = {"ddp": "plain DDP", "fp16": "torch's fp16 hook", "powersgd": "torch's PowerSGD hook, rank 4"}
+_BUCKETS, _RING, _FEEDBACK = pc.bucketize("25MiB"), pc.ring_reduce(), pc.error_feedback()
+PIPELINES = {
+    "ring": pc.chain(_BUCKETS, _RING),
+    "bf16": pc.chain(_BUCKETS, pc.compress("bf16"), _RING),
+    "int8": pc.chain(_FEEDBACK, _BUCKETS, pc.compress("int8"), _RING),
+    "int4": pc.chain(_FEEDBACK, _BUCKETS, pc.compress("int4"), _RING),
+    "low_rank": pc.chain(_FEEDBACK, pc.low_rank(4), _BUCKETS, _RING),
+}
+
+
+def wrap_in_ddp(model: nn.Module, hook: str, *, bucket_view: bool = True) -> nn.parallel.DistributedDataParallel:
+    """Wrap a model that is equal on all ranks, and register a key of `TORCH_HOOKS` or `PIPELINES`."""
+    one_bucket = hook == "powersgd" and dist.get_backend() == "gloo"  # with several, that hook hangs on gloo
+    ddp = nn.parallel.DistributedDataParallel(
+        model, gradient_as_bucket_view=bucket_view, init_sync=False, bucket_cap_mb=10_000 if one_bucket else None
+    )
+    if hook == "fp16":
+        ddp.register_comm_hook(None, default_hooks.fp16_compress_hook)
+    elif hook == "powersgd":
+        ddp.register_comm_hook(powerSGD_hook.PowerSGDState(None, 4, start_powerSGD_iter=2), powerSGD_hook.powerSGD_hook)
+    elif hook != "ddp":
+        ddp.register_comm_hook(None, pc.as_ddp_hook(PIPELINES[hook], ddp))
+    return ddp
+
+
+def reduce_max(value: float) -> float:
+    """Return the largest `value` of all ranks; also a barrier."""
+    dist.all_reduce(largest := torch.tensor(float(value)), dist.ReduceOp.MAX)
+    return largest.item()
+
+
+def launch(function: Callable[..., Any], *args: Any, ranks: int = 2, link: str = "loopback", threads: int = 1) -> Any:
+    """Call a module-level function on gloo ranks behind `link`, and return rank 0's result. Values must be JSON."""
+    with tempfile.TemporaryDirectory() as folder:
+        result, module = Path(folder, "result"), sys.modules[function.__module__].__spec__.name
+        job = json.dumps([module, function.__name__, args, threads, str(result)])
+        rate = None if link == "loopback" else link
+        netlab.run_ranks([sys.executable, "-m", __spec__.name, job], ranks, rate, 3600, tcp="reno")
+        return json.loads(result.read_text())
+
+
+def save_result(benchmark: str, key: str, result: dict[str, Any]) -> None:
+    """Add one scenario to a file in results/, with the machine and the commit."""
+    path = RESULTS_DIR / f"{benchmark}.json"
+    results = json.loads(path.read_text()) if path.exists() else {}
+    results[key] = {**result, "machine": machine("reno"), "kernels": describe_kernels()}
+    path.write_text(json.dumps(results) + "\n")
+
+
+def _run_rank(module: str, name: str, args: list[Any], threads: int, path: str) -> None:
+    rank, cores = int(os.environ["RANK"]), sorted(os.sched_getaffinity(0))
+    os.sched_setaffinity(0, {cores[(rank * threads + i) % len(cores)] for i in range(threads)})
+    torch.set_num_threads(threads)
+    dist.init_process_group("gloo")
+    result = getattr(import_module(module), name)(*args)
+    dist.barrier()
+    if rank == 0:
+        Path(path).write_text(json.dumps(result))
+    dist.destroy_process_group()
+
+
+if __name__ == "__main__":
+    _run_rank(*json.loads(sys.argv[1]))

@@ -1,0 +1,121 @@
+"""DDP step time on fast links, codec speed and peak memory, beside torch's own hooks. Shaped links need root.
+
+The model is a transformer with 101 MB of gradients and a batch of 16 tokens, so synchronization dominates the step.
+Contenders take turns, and a ratio is the median of the ratios within repetitions.
+"""
+
+from __future__ import annotations
+
+import argparse
+import re
+import time
+from collections.abc import Callable, Mapping
+from functools import partial
+from pathlib import Path
+from statistics import median
+
+import torch
+import torch.distributed as dist
+from torch import nn
+
+import ptcollect as pc
+from benchmarks.harness.figures import ratio
+from benchmarks.harness.hooks import PIPELINES, TORCH_HOOKS, launch, reduce_max, save_result, wrap_in_ddp
+
+STEPS = {
+    "loopback": {},
+    "2500mbit": {"link": "2500mbit"},
+    "1gbit": {"link": "1gbit"},
+    "4ranks": {"ranks": 4},
+    "4ranks_1gbit": {"ranks": 4, "link": "1gbit"},
+    "2threads": {"threads": 2},
+}
+CODECS = (*map(pc.codecs.by_name, ("int8", "int4", "bf16", "fp16", "sign")), pc.codecs.topk(1 / 64, chunk=4096))
+WARMUP = 3  # DDP rebuilds its buckets, and torch's PowerSGD starts at the third step
+
+
+def build_step(hook: str, device: str = "cpu") -> tuple[Callable[[], None], int]:
+    """Return a function that takes one SGD step, and the size of its gradients in bytes."""
+    torch.manual_seed(0)
+    layers = [nn.TransformerEncoderLayer(512, 8, 2048, 0.0, norm_first=True) for _ in range(8)]
+    ddp = wrap_in_ddp(nn.Sequential(*layers).to(device), hook)
+    batch = torch.randn(dist.get_world_size(), 16, 1, 512)[dist.get_rank()].to(device)
+    optimizer = torch.optim.SGD(ddp.parameters(), 1e-4)
+
+    def step() -> None:
+        optimizer.zero_grad()
+        ddp(batch).square().mean().backward()
+        optimizer.step()
+        if device != "cpu":
+            torch.accelerator.synchronize()
+
+    return step, sum(param.nbytes for param in ddp.parameters())
+
+
+def time_in_turns(calls: Mapping[str, Callable[[], object]], repetitions: int) -> dict[str, list[float]]:
+    """Return the seconds of each call on the slowest rank."""
+    seconds: dict[str, list[float]] = {name: [] for name in calls}
+    for _ in range(WARMUP + repetitions):
+        for name, call in calls.items():
+            start = time.perf_counter()
+            call()
+            seconds[name].append(round(reduce_max(time.perf_counter() - start), 6))
+    return {name: samples[WARMUP:] for name, samples in seconds.items()}
+
+
+def time_steps(hooks: list[str], repetitions: int, device: str = "cpu") -> dict[str, list[float]]:
+    return time_in_turns({hook: build_step(hook, device)[0] for hook in hooks}, repetitions)
+
+
+def time_codecs(repetitions: int) -> dict[str, list[float]]:
+    """Encode 96 MiB in pieces of 4 MiB, beside a copy and torch's own 8-bit packing."""
+    pieces, copies, key = torch.randn(24, 1 << 20), torch.zeros(24, 1 << 20), pc.codecs.Key(0, "", 0, 0)
+
+    def apply_to_pieces(function: Callable[[torch.Tensor], object]) -> None:
+        for piece in pieces:
+            function(piece)
+
+    encoders = {repr(codec): partial(codec.encode, key=key) for codec in CODECS}
+    encoders["embedding_bag_byte_prepack"] = lambda x: torch.ops.quantized.embedding_bag_byte_prepack(x.view(-1, 256))
+    calls = {name: partial(apply_to_pieces, encode) for name, encode in encoders.items()}
+    return time_in_turns({"copy": lambda: list(map(torch.Tensor.copy_, copies, pieces)), **calls}, repetitions)
+
+
+def measure_peak(hook: str) -> float:
+    """Return the peak resident memory of five warm steps, in sizes of the gradients."""
+    step, size = build_step(hook)
+    for i in range(WARMUP + 5):
+        if i == WARMUP:
+            Path("/proc/self/clear_refs").write_text("5")  # resets the peak
+        step()
+    return reduce_max(1024 * int(re.findall(r"VmHWM:\s*(\d+)", Path("/proc/self/status").read_text())[0]) / size)
+
+
+def format_times(seconds: Mapping[str, list[float]]) -> str:
+    baselines = [name for name in ("copy", *TORCH_HOOKS) if name in seconds]
+    return "\n".join(
+        f"{name:32}{1000 * median(samples):8.1f} ms"
+        + "".join(f"{ratio(samples, seconds[other]).median:8.2f} x {other}" for other in baselines)
+        for name, samples in seconds.items()
+    )
+
+
+def main() -> None:
+    scenarios, hooks = [*STEPS, "codecs", "memory"], [*TORCH_HOOKS, *PIPELINES]
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--only", nargs="+", choices=scenarios, default=scenarios)
+    parser.add_argument("--hooks", nargs="+", choices=hooks, default=hooks)
+    parser.add_argument("--repetitions", type=int, default=11)
+    parser.add_argument("--save", action="store_true", help="update results/fast_links.json")
+    args = parser.parse_args()
+    for scenario in args.only:
+        if scenario == "memory":
+            peaks = {hook: launch(measure_peak, hook) for hook in dict.fromkeys(["ddp", *args.hooks])}
+            result = {"above_ddp": {hook: round(peak - peaks["ddp"], 2) for hook, peak in peaks.items()}}
+        elif scenario == "codecs":
+            result = {"seconds": launch(time_codecs, args.repetitions, ranks=1)}
+        else:
+            result = {"seconds": launch(time_steps, args.hooks, args.repetitions, **STEPS[scenario])}
+        print(scenario, format_times(result["seconds"]) if "seconds" in result else result, sep="\n")
+        if args.save:
+            save_result("fast_links", scenario, result)
