@@ -3,6 +3,7 @@
 `python -m benchmarks chaos --out docs/images/chaos.png` trains on digits with 8 processes, one of them at a fifth of
 the speed. Every 15 seconds one is killed; a new one comes 3 seconds later. First with `rounds`, and beside it the same
 where nobody dies; then in step: gradients averaged at every step, and all begin again from a checkpoint when one dies.
+With `rounds`, one replacement also downloads for five rounds, one diverges, and a process of another run arrives.
 Steps are sleeps, as if accelerators computed. `--outages` instead takes the lighthouse away for 20 seconds, and later
 freezes a process for as long. Needs `pip install 'ptcollect[elastic,demo]'`.
 """
@@ -14,15 +15,12 @@ import functools
 import hashlib
 import json
 import os
-import random
 import signal
-import socket
 import statistics
 import subprocess
 import sys
 import tempfile
 import time
-import traceback
 from collections import defaultdict
 from collections.abc import Callable
 from datetime import timedelta
@@ -38,9 +36,13 @@ from torch.func import functional_call
 from torch.nn.functional import cross_entropy
 
 import ptcollect as pc
+from benchmarks import RESULTS_DIR
+from benchmarks.harness.figures import machine
+from benchmarks.harness.processes import forked, free_port, kill, victims
 
 PACE, SLOW, RESTART = 0.1, 5, 3.0  # seconds of a step; how much slower one process is; seconds until a new one comes
 AWAY = 20.0  # seconds of an outage
+MISHAPS = {2: "slow download", 4: "diverges", 6: "stranger"}  # by the number of deaths so far
 SYNC = pc.chain(
     pc.diloco(1, outer=pc.nesterov(0.7, momentum=0.5)),
     pc.error_feedback(),
@@ -130,7 +132,7 @@ class Watched:
         return self._crew.serve(payload)
 
 
-def in_rounds(who: int, n: int, address: str, every: float, end: float, log: Path, *, new: bool) -> None:
+def in_rounds(who: int, n: int, address: str, every: float, end: float, log: Path, *, new: bool, mishap: str) -> None:
     """Train until `end`, in a round every so many seconds."""
 
     def note(**event: Any) -> None:
@@ -142,9 +144,19 @@ def in_rounds(who: int, n: int, address: str, every: float, end: float, log: Pat
     if not new and kept.exists():
         training.optimiser.load_state_dict(torch.load(kept, weights_only=True))
     crew = Watched(pc.lighthouse(address, name=str(who), host="127.0.0.1"), training, note)
+    if mishap == "slow download":
+        load = torch.load
+        torch.load = lambda *args, **options: time.sleep(5 * every) or load(*args, **options)
+    if mishap == "stranger":  # resumed from the wrong checkpoint, and then started again without it
+        foreign = SYNC.init(training.model) | {"step": 10**6}
+        try:
+            pc.rounds(SYNC, training.model, pc.lighthouse(address, name="stranger", host="127.0.0.1"), state=foreign)
+        except pc.PipelineError:
+            note(event="refused")
     rounds = pc.rounds(SYNC, training.model, crew, every=every, new=new, log=lambda event: note(**event))
     while time.time() < end:
         training.gradient()
+        training.optimiser.param_groups[0]["lr"] = 1.0 if mishap == "diverges" and 50 <= steps < 60 else 1e-3
         training.optimiser.step()
         rounds.step()
         steps += 1
@@ -170,8 +182,8 @@ def chaos_with_rounds(
     begin = time.time() + 2
     end = begin + seconds
 
-    def start(who: int, *, new: bool, wait: float = 0.0) -> int:
-        return forked(lambda: in_rounds(who, n, address, every, end, log, new=new), wait)
+    def start(who: int, *, new: bool, wait: float = 0.0, mishap: str = "") -> int:
+        return forked(lambda: in_rounds(who, n, address, every, end, log, new=new, mishap=mishap), wait)
 
     processes = [start(who, new=True) for who in range(n)]
     killed = []
@@ -188,7 +200,7 @@ def chaos_with_rounds(
     for who in victims(n, begin, end, kill_every):
         kill(processes[who])
         killed.append((time.time() - begin, who))
-        processes[who] = start(who, new=False, wait=RESTART)
+        processes[who] = start(who, new=False, wait=RESTART, mishap=MISHAPS.get(len(killed), ""))
     time.sleep(max(0.0, end + 5 - time.time()))
     for process in processes:
         kill(process)
@@ -208,6 +220,9 @@ def chaos_with_rounds(
         "with other bits": sum(len(each) > 1 for each in bits.values()),
         "hung": n - sum(event["event"] == "end" for event in events),
         "rounds until a newcomer is in one": max(waits(events), default=0),
+        "strangers refused": sum(event["event"] == "refused" for event in events),
+        "updates left out": sum(event.get("reset", False) for event in events),
+        "longest download": max((event["seconds"] for event in events if event["event"] == "joined"), default=0),
         "killed": killed,
         "events": [{**event, "at": event["at"] - begin} for event in events],
     }
@@ -269,47 +284,6 @@ def chaos_in_step(n: int, seconds: float, kill_every: float, folder: Path) -> di
     return {"goodput": n * steps / sum(seconds / pace for pace in paces(n))}
 
 
-# Processes ----------------------------------------------------------------------------------------------------------
-
-
-def victims(n: int, begin: float, end: float, every: float) -> Any:
-    """Who is to be killed, when it is time; nobody in the last 15 seconds."""
-    chance, at = random.Random(1), begin + every
-    while every and at < end - 15:
-        time.sleep(max(0.0, at - time.time()))
-        yield chance.randrange(n)
-        at += every
-
-
-def forked(function: Callable[[], None], wait: float) -> int:
-    """A process that runs `function` after `wait` seconds."""
-    process = os.fork()
-    if not process:
-        try:
-            time.sleep(wait)
-            torch.set_num_threads(1)
-            function()
-        except BaseException:
-            traceback.print_exc()
-        finally:
-            sys.stdout.flush()
-            os._exit(0)
-    return process
-
-
-def kill(process: int) -> None:
-    """As an outage would."""
-    os.kill(process, signal.SIGKILL)
-    os.waitpid(process, 0)
-
-
-def free_port() -> int:
-    """One that nobody listens on."""
-    with socket.socket() as taken:
-        taken.bind(("127.0.0.1", 0))
-        return int(taken.getsockname()[1])
-
-
 # Picture ------------------------------------------------------------------------------------------------------------
 
 
@@ -346,8 +320,9 @@ def main() -> None:
     parser.add_argument("--kill-every", type=float, default=15.0, help="seconds; 0: nobody dies")
     parser.add_argument("--outages", action="store_true", help="in place of deaths; only with rounds")
     parser.add_argument("--only-rounds", action="store_true", help="leave out the run in step")
-    parser.add_argument("--out", type=Path, help="where to draw it")
+    parser.add_argument("--out", type=Path, help="where to draw it; also records results/chaos.json")
     options = parser.parse_args()
+    result = {"machine": machine("machine"), "pipeline": repr(SYNC)}
     warm_up()
     with tempfile.TemporaryDirectory() as name, tempfile.TemporaryDirectory() as calm:
         shape = options.processes, options.seconds, options.kill_every, Path(name)
@@ -365,6 +340,9 @@ def main() -> None:
             "rounds",
             "with other bits",
             "hung",
+            "strangers refused",
+            "updates left out",
+            "longest download",
             "rounds until a newcomer is in one",
             "loss over that of the undisturbed run",
         )
@@ -373,8 +351,11 @@ def main() -> None:
             f"{len(found['killed'])} deaths, " + ", ".join(f"{key} {found[key]:.4g}" for key in shown)
         )
         if not options.only_rounds and not options.outages:
-            print(f"in step  {chaos_in_step(*shape)['goodput']:6.1%}")
+            result["goodput in step"] = chaos_in_step(*shape)["goodput"]
+            print(f"in step  {result['goodput in step']:6.1%}")
     if options.out:
+        result |= {key: value for key, value in found.items() if key != "events"}
+        (RESULTS_DIR / "chaos.json").write_text(json.dumps(result, indent=1) + "\n")
         draw(found, options.processes, options.seconds, options.out)
 
 

@@ -79,7 +79,7 @@ def lighthouse(
     if head is None:
         raise ValueError(f'lighthouse(address): expected one such as "http://head:29510", got {address!r}')
     token = os.environ.get(TOKEN_VARIABLE) if token is None else token
-    if token is not None and not (isinstance(token, str) and token.strip()):
+    if token is not None and not str(token).strip():
         raise ValueError(f"lighthouse(token=...) or {TOKEN_VARIABLE}: expected a string that is not empty")
     if not (seconds := parse_seconds(timeout, "lighthouse(timeout=...)")):
         raise ValueError(f"lighthouse(timeout=...): expected seconds above 0, got {timeout!r}")
@@ -89,7 +89,7 @@ def lighthouse(
         host or own_address(head),
         seconds,
         ports=(0, 0, 0) if ports is None else _check_ports(ports),
-        token=(token or "").strip(),  # one that was read from a file ends in a newline
+        token="" if token is None else str(token).strip(),  # a token read from a file ends in a newline
         download_timeout=parse_seconds(download_timeout, "lighthouse(download_timeout=...)"),
     )
 

@@ -38,6 +38,7 @@ from ptcollect.runtime.engine import leave
 from ptcollect.runtime.threads import in_thread
 from ptcollect.stages.pipeline import Pipeline
 from ptcollect.state.checkpoint import quiet
+from ptcollect.state.formats import drop_owner
 from ptcollect.state.layout import State
 from ptcollect.step.agreement import canonical_once
 from ptcollect.value import fingerprint
@@ -262,7 +263,7 @@ class Rounds:
             self._log({"event": "failed", **event, "seconds": time.monotonic() - began, "error": str(error)})
             return
         # Whose it is says nothing where members change.
-        self._state = {key: value for key, value in state.items() if key not in ("rank", "ranks")}
+        self._state = drop_owner(state)
         reports, index = [Report(*row) for row in self._island.share(reports)], peers.names.index(peers.me)
         self._record_round(reports, peers.store)
         outliers = [i for i in range(len(reports)) if is_outlier(reports, i)]
