@@ -47,8 +47,6 @@ def test_the_page_runs(page: Path, namespace: dict[str, object], capsys: pytest.
 
 @pages_with("py")
 def test_a_page_with_blocks_for_several_processes_has_its_own_test(page: Path):
-    if page.name == "elastic.md":
-        pytest.xfail("its blocks need a lighthouse, and no test runs them")
     assert any(f'/ "{page.name}"' in path.read_text() for path in (ROOT / "tests").rglob("test_*.py"))
 
 

@@ -178,3 +178,25 @@ def test_an_island_that_loses_a_rank_is_told_and_the_others_go_on():
 def test_ranks_that_torch_knows_say_whether_they_are_one(rank: int, n: int):
     with pytest.raises(pc.PipelineError, match=r"one of 2 that torch.distributed knows; pass island="):
         pc.rounds(pc.chain(pc.diloco(1), pc.ring_reduce()), Line(), None)  # type: ignore[arg-type]
+
+
+def diverge_in_one_shard(rank: int, n: int, address: str) -> tuple[list[bool], bool]:
+    island, _ = joined_world(rank, n, "diverges")
+    model, events = Line(), []
+    fully_shard(model, mesh=init_device_mesh("cpu", (2,)))
+    sync, shard = pc.chain(pc.diloco(1, outer=pc.sgd(1.0)), pc.ring_reduce()), model.second.detach().to_local()
+    options = {"every": 0.0, "island": dist.group.WORLD, "offload": True, "log": events.append}
+    rounds = pc.rounds(sync, model, pc.lighthouse(address, token="sesame"), new=island == 0, **options)
+    while events[-1].get("peers") != 2 or events[-1]["event"] != "round":
+        rounds.step()
+    shard += 1e9 if rank == 3 else 2.0
+    events.clear()
+    while not events:
+        rounds.step()
+    rounds.close()
+    return [event["reset"] for event in events if event["event"] == "left out"], shard.tolist() == [3.0, 3.0]
+
+
+def test_a_sharded_island_is_reset_as_a_whole(cluster):
+    ranks = run(4, diverge_in_one_shard, {"address": cluster.address}, group=False)
+    assert ranks == [([False], True)] * 2 + [([True], True)] * 2

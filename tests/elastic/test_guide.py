@@ -1,0 +1,43 @@
+"""The code of docs/elastic.md runs, with loopback for the host `head`."""
+
+from __future__ import annotations
+
+import os
+
+import torch
+import torch.distributed as dist
+
+import ptcollect as pc
+from tests.elastic.cluster import make_layer
+from tests.support.pages import DOCS, read_blocks
+from tests.support.ranks import run
+
+LOOP, RESUME, ISLAND, PEERS = (block.text for block in read_blocks(DOCS / "elastic.md", "py"))
+
+
+def execute(code, address, **names):
+    names |= {"pc": pc, "torch": torch, "sync": pc.recipes.diloco(1)}
+    exec(code.replace("http://head:29510", address).replace("head:4711", address), names)
+    return names
+
+
+def test_the_loop_saves_and_resumes(cluster, tmp_path):
+    models = make_layer(1.0), make_layer()
+    for code, model in zip((LOOP, RESUME), models, strict=True):
+        names = {"model": model, "optimizer": torch.optim.SGD(model.parameters(), 0.1), "data": [torch.ones(2, 4)]}
+        execute(code, cluster.address, path=tmp_path / "saved.pt", **names)["rounds"].close()
+    # One SGD step of 0.2, then Nesterov's first outer step on it.
+    torch.testing.assert_close(models[1].weight, torch.full((4, 4), 1 - 0.2 * 0.7 * 1.5))
+
+
+def run_island_and_peers(rank, n, address):
+    rounds = execute(ISLAND, address, model=make_layer())["rounds"]
+    rounds.close()
+    store = f"127.0.0.1:{os.environ['MASTER_PORT']}"
+    mean = execute(PEERS, store, me="ab"[rank], grads=torch.tensor(float(rank)))["grads"]
+    dist.barrier()
+    return rounds.state["step"], mean.item()
+
+
+def test_an_island_and_named_peers(cluster):
+    assert run(2, run_island_and_peers, {"address": cluster.address}) == [(1, 0.5)] * 2
