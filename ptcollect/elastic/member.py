@@ -111,7 +111,8 @@ class Rounds:
         if run["name"] not in ("", name):
             raise PipelineError(f"rounds(run={name!r}): the state belongs to run {run['name']!r}; load another one")
         self._identity = replace(self._identity, id=run["id"], name=name, place=saved.pop("made at", ""), trained=True)
-        self._contributors, self._buffers = run["contributors"], saved.pop("buffers", self._buffers)
+        self._contributors, averaged = run["contributors"], saved.pop("buffers", {})
+        self._buffers = {name: averaged.get(name, buffer) for name, buffer in self._buffers.items()}
         params, buffers = self._island.brings()
         if params:
             handover.check_saved_shapes(self._pipeline.checked_state(saved)["diloco"]["anchor"], params)
