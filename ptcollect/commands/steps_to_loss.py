@@ -11,6 +11,9 @@ import math
 
 from ptcollect.stages.pipeline import Pipeline
 
+MAX_PARAMETERS, MAX_RANKS = 10**7, 16
+"""How far from the measured task its convergence is assumed to hold."""
+
 ROUNDS = {1: 1.0, 10: 1.38, 20: 1.54, 100: 2.4}
 """Steps from one round to the next -> steps to the loss, in those of DDP."""
 ALONE = math.log(3.12, 4)
