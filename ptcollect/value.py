@@ -7,7 +7,9 @@ import dataclasses
 import enum
 import functools
 import hashlib
+import json
 import math
+import sys
 from collections.abc import Callable
 from typing import Any, ClassVar
 
@@ -15,6 +17,9 @@ import optree
 from torch import Tensor
 
 from ptcollect.errors import PipelineError
+
+OPAQUE = {"omegaconf_ignore": True}
+"""Metadata of fields whose type makes OmegaConf raise an obscure error before `refuse_config` can name the fix."""
 
 
 class Value:
@@ -53,7 +58,9 @@ class Value:
         """How one option reads in source code."""
         if isinstance(value, Value):
             return value.as_option()
-        return f'"{value}"' if isinstance(value, str) else getattr(value, "__qualname__", None) or repr(value)
+        if isinstance(value, str):
+            return json.dumps(value, ensure_ascii=False)
+        return getattr(value, "__qualname__", None) or repr(value)
 
 
 class Named(Value):
@@ -153,6 +160,24 @@ def refuse_factory(stage: str, value: Any) -> None:
         raise PipelineError(f"{stage}(...) was given {name} itself; call it: {name}()")
 
 
+def refuse_config(stage: str, value: Any) -> None:
+    """Raise for stages that Hydra built and then converted back into configuration, as it does with any dataclass.
+
+    Raises:
+        PipelineError: `value` is or holds such a stage; the message names the setting that prevents it.
+    """
+    omegaconf = sys.modules.get("omegaconf")
+    if omegaconf is None or not isinstance(value, omegaconf.DictConfig):
+        return
+    if issubclass(omegaconf.OmegaConf.get_type(value), Value):
+        raise PipelineError(
+            f"{stage}(...) got a stage that Hydra converted to a DictConfig; add `_convert_: all` beside the outermost "
+            '`_target_`, or give the pipeline as text: {_target_: ptcollect.parse, text: "chain(...)"}'
+        )
+    for entry in value.values():
+        refuse_config(stage, entry)
+
+
 def refuse_tree(stage: str, option: str, value: Any) -> None:
     """Raise the error for `value` being a tree or a function where the option of a stage was meant.
 
@@ -167,6 +192,7 @@ def refuse_tree(stage: str, option: str, value: Any) -> None:
             f"{stage}()(grads) for a reducer, chain({stage}(), ring_reduce())(grads) for a transform"
         )
     refuse_factory(stage, value)
+    refuse_config(stage, value)
     if callable(value) and not isinstance(value, Value):
         raise PipelineError(
             f"{stage}(...) was given the function {getattr(value, '__qualname__', value)} as its option {option!r}; "

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import functools
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
 import torch
@@ -17,6 +17,7 @@ from ptcollect.codecs.names import value_codec
 from ptcollect.codecs.sign import ShortSign
 from ptcollect.kernels.cpu import try_decode_indices, try_select
 from ptcollect.kernels.hop import check_packet
+from ptcollect.value import OPAQUE
 
 try:
     import numpy
@@ -56,7 +57,7 @@ class ChunkedTopK(Placing):
     name = "topk"
     ratio: float
     chunk: int
-    values: str | Codec | None = None
+    values: str | Codec | None = field(default=None, metadata=OPAQUE)
 
     def __post_init__(self) -> None:
         _ = self.codec  # a name that does not exist is an error now

@@ -6,13 +6,14 @@ import functools
 import math
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 from torch import Tensor
 
 from ptcollect import deprecated
 from ptcollect.topologies.topology import Neighbours, Topology, both_ways
+from ptcollect.value import OPAQUE
 
 Edge = tuple[int, int]
 Rows = Sequence[Mapping[int, float]]
@@ -95,7 +96,7 @@ class matrix(_Given):
     Neighbours(weights={1: 0.75, 0: 0.25}, receivers=(0,))
     """
 
-    weights: Tensor | Sequence[Sequence[float]]
+    weights: Tensor | Sequence[Sequence[float]] = field(metadata=OPAQUE)
 
     def __post_init__(self) -> None:
         given: Any = self.weights
@@ -219,6 +220,10 @@ def _checked_edges(name: str, edges: Any, *, loops: bool = False) -> list[Edge]:
             raise ValueError(f"{name}(edges): the edge {edge!r} joins rank {pair[0]} with itself; leave it out")
     if not checked:
         raise ValueError(f"{name}(edges): expected pairs of ranks, got none")
+    if (highest := max(map(max, checked))) > max(2 * len(checked), 2**16):  # before a row is allocated for each
+        raise ValueError(
+            f"{name}(edges): {len(checked)} edges cannot connect ranks 0 to {highest}; number ranks from 0"
+        )
     return checked
 
 

@@ -5,6 +5,8 @@ from __future__ import annotations
 import inspect
 
 import pytest
+from hydra.errors import InstantiationException
+from hydra.utils import instantiate
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -61,6 +63,7 @@ REJECTED = {
     "scale(9**9)": "not a call, a public name or a literal",
     "diloco(every=1, every=2)": "'every' is given twice",
     "piecewise({0: ring_reduce(), 0: all_reduce()})": "0 is given twice",
+    "graph([(0, 1_000_000)])": "cannot connect ranks 0 to 1000000",
     "3": "expected a call such as",
     "": "not a Python expression",
     "chain(" * 40 + ")" * 40: "at most 32 levels",
@@ -93,3 +96,30 @@ def test_any_call_gives_a_value_that_round_trips_or_a_value_error(text):
         return
     assert isinstance(value, Value)
     assert pc.parse(repr(value)) == value
+
+
+@seeded
+@given(st.text(min_size=1))
+def test_any_string_option_round_trips(name):
+    pipeline = pc.partition({name: pc.ring_reduce(axis=name)})
+    assert pc.parse(repr(pipeline)) == pipeline
+
+
+def target(name, *arguments):
+    return {"_target_": f"ptcollect.{name}", "_args_": list(arguments)}
+
+
+@pytest.mark.parametrize(
+    ("config", "value"),
+    [
+        (target("chain", target("bucketize"), target("ring_reduce")), pc.chain(pc.bucketize(), pc.ring_reduce())),
+        (target("partition", {"*": target("recipes.demo")}), pc.partition({"*": pc.recipes.demo()})),
+        (target("compress", target("parse", "topk(chunk=8)")), pc.compress(pc.codecs.topk(chunk=8))),
+        (target("gossip_avg", target("topologies.ring")), pc.gossip_avg("ring")),
+    ],
+)
+def test_hydra_names_the_setting_with_which_it_builds_stages(config, value):
+    with pytest.raises(InstantiationException, match="_convert_: all"):
+        instantiate(config)
+    assert instantiate(config | {"_convert_": "all"}) == value
+    assert instantiate({"_target_": "ptcollect.parse", "text": repr(value)}) == value
