@@ -79,7 +79,8 @@ class BackwardStep:
         """Deliver all remaining gradients, including those that earlier passes left."""
         if self.arrivals.open:
             rest = {name: param.grad for name, param in self.params.items() if name not in self._versions}
-            self.arrivals.deliver({name: grad.detach() for name, grad in rest.items() if grad is not None})
+            frozen = [name for name in rest if not self.params[name].requires_grad]
+            self.arrivals.deliver({name: grad.detach() for name, grad in rest.items() if grad is not None}, frozen)
         self.arrivals.finish()
 
     def was_edited(self) -> bool:

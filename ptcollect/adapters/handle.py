@@ -25,3 +25,7 @@ class Handle(Checkpointed):
         Reading resets nothing and needs no communication.
         """
         return self._meter.read(self.state)
+
+    def reset(self) -> None:
+        """Start again from a fresh state, for the parameters as they are now."""
+        self.state = self.pipeline.init(self._like) if self._like else {}

@@ -74,7 +74,8 @@ class Overlap(Handle, Joinable):
         self._module = module
         self._params = {name: params[name] for name in flatten(params)[0]}
         self._known = {id(param): param for param in (() if module is None else module.parameters())}
-        self._like: Leaves = {name: gradient_template(param) for name, param in self._find_trained().items()}
+        self._like: Leaves = {}
+        self._like = {name: gradient_template(param) for name, param in self._find_trained().items()}
         self._expected = Usage(frozenset(self._like), predict_sparse(module, self._params))
         self.state: State = pipeline.init(self._like)
         """This rank's state after the last `wait`; ``overlap(..., state)`` resumes from it."""
@@ -114,7 +115,7 @@ class Overlap(Handle, Joinable):
         check_conflicts("overlap", self.pipeline, None, step.params, self._options["group"])
         if self._checks_drift and not self._in_join:
             self._steps += 1
-            check_drift(self.pipeline, self._params, self._options["group"], self._steps)
+            check_drift(self.pipeline, step.params, self._options["group"], self._steps)
 
     @contextmanager
     def no_sync(self) -> Iterator[None]:
@@ -174,7 +175,8 @@ class Overlap(Handle, Joinable):
         for name, param in () if self._module is None else self._module.named_parameters():
             if id(param) not in self._known:
                 raise PipelineError(self._describe_new_parameter(name))
-        return {name: param for name, param in self._params.items() if param.requires_grad}
+        # As under DDP, a parameter that was trained once stays in the call: other ranks may not have frozen it.
+        return {name: param for name, param in self._params.items() if param.requires_grad or name in self._like}
 
     def _describe_new_parameter(self, name: str) -> str:
         return (
