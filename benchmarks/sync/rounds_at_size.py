@@ -1,7 +1,7 @@
-"""What rounds cost on large models: peak memory, the local step, and the time to plan Llama 8B.
+"""What rounds cost on large models: peak memory, the local step, bytes of stacked experts, and planning Llama 8B.
 
 Memory is the rise of rank 0's resident set above parameters and state, over the first two rounds on 2 ranks, in units
-of a float32 model of 201 MB in 96 leaves. Each recipe gets fresh processes, so reused buffers count. Linux only.
+of a model of 50M parameters in 96 leaves. Each recipe gets fresh processes, so reused buffers count. Linux only.
 """
 
 from __future__ import annotations
@@ -10,21 +10,20 @@ import argparse
 import json
 import os
 import re
-import sys
-import tempfile
 import time
 from collections.abc import Callable
 from pathlib import Path
 from statistics import median
 
 import torch
-import torch.distributed as dist
 
 import ptcollect as pc
-from benchmarks import RESULTS_DIR, netlab
+from benchmarks import RESULTS_DIR
 from benchmarks.harness.figures import machine
+from benchmarks.harness.hooks import launch
 
 RECIPES = ("diloco(2)", "muloco(2)", "sparse_loco(2)", "noloco(2)", "streaming_diloco(8, delay=1)", "choco()")
+CASES = [*((f"recipes.{each}", "float32") for each in RECIPES), ("int8", "bfloat16"), ("recipes.loco()", "bfloat16")]
 LAYER = [(4096, 4096), (1024, 4096), (4096,), (14336, 4096)] * 2 + [(4096, 14336)]
 LLAMA = {"embedding": (128256, 4096), "head": (128256, 4096), "norm": (4096,), "layers": [LAYER] * 32}
 
@@ -33,11 +32,10 @@ def read_resident(field: str) -> int:
     return int(re.search(rf"{field}:\s+(\d+)", Path("/proc/self/status").read_text())[1]) * 1024
 
 
-def measure_memory(recipe: str, out: Path) -> None:
-    dist.init_process_group("gloo")
-    pipeline = pc.parse(f"recipes.{recipe}")
+def measure_memory(text: str, dtype: str) -> dict[str, float]:
+    pipeline = pc.parse(text)
     for side in (8, 1024):  # the small model loads the code
-        params = {f"w{i}": torch.ones(side, side // 2) for i in range(96)}
+        params = {f"w{i}": torch.ones(side, side // 2, dtype=getattr(torch, dtype)) for i in range(96)}
         state, update = pipeline.init(params), torch.randn(side, side // 2)
         Path("/proc/self/clear_refs").write_text("5")  # resets VmHWM
         before = read_resident("VmRSS")
@@ -46,11 +44,15 @@ def measure_memory(recipe: str, out: Path) -> None:
                 leaf += update
             state = pc.sync_params(pipeline, params, state)
     peak, model = read_resident("VmHWM") - before, sum(leaf.nbytes for leaf in params.values())
-    if dist.get_rank() == 0:
-        plan = pc.plan(pipeline, params, world=2, link=pc.Link("1gbit"))
-        sizes = {"state": plan.state_bytes, "peak": peak, "planned peak": plan.peak_bytes}
-        out.write_text(json.dumps({name: size / model for name, size in sizes.items()}))
-    dist.destroy_process_group()
+    plan = pc.plan(pipeline, params, world=2, link=pc.Link("1gbit"))
+    return {"state": plan.state_bytes / model, "peak": peak / model, "planned peak": plan.peak_bytes / model}
+
+
+def compare_experts() -> float:
+    """Return PowerSGD's bytes for 8 experts in one tensor, over those for 8 separate matrices."""
+    experts = torch.randn(8, 256, 512)
+    stacked, separate = (pc.simulate(pc.recipes.power_sgd(), [tree] * 2).bytes[0] for tree in (experts, list(experts)))
+    return stacked / separate
 
 
 def compare_times(ours: Callable[[], object], baseline: Callable[[], object], repeats: int) -> dict[str, float]:
@@ -81,19 +83,15 @@ def time_plans() -> dict[str, float]:
 
 
 def main() -> None:
-    if "RANK" in os.environ:
-        measure_memory(sys.argv[1], Path(sys.argv[2]))
-        return
     argparse.ArgumentParser(description=__doc__).parse_args()
     results = {"machine": machine("machine"), "memory": {}}
-    for recipe in RECIPES:
-        with tempfile.NamedTemporaryFile() as file:
-            command = [sys.executable, "-m", __spec__.name, recipe, file.name]
-            netlab.run_ranks(command, 2, None, 200, {"MALLOC_MMAP_THRESHOLD_": "65536"})  # freed memory is returned
-            results["memory"][recipe] = json.load(file)
-        print(recipe, results["memory"][recipe], flush=True)
+    os.environ["MALLOC_MMAP_THRESHOLD_"] = "65536"  # so that freed tensors leave the resident set
+    for text, dtype in CASES:
+        row = results["memory"][f"{text}, {dtype}"] = launch(measure_memory, text, dtype)
+        print(text, dtype, row, flush=True)
+    results["stacked over separate experts"] = compare_experts()
     times = {"local step over one walk": time_local_step(), "plan for 64 over 1024 ranks": time_plans()}
-    print(times)
+    print(times, "experts:", results["stacked over separate experts"])
     (RESULTS_DIR / "rounds_at_size.json").write_text(json.dumps(results | times, indent=1) + "\n")
 
 

@@ -81,6 +81,9 @@ class ChunkedTopK(Placing):
         values = self.codec.scaled(scale)
         return self if values is self.codec else replace(self, values=values)
 
+    def limit_chunk(self, numel: int) -> Codec:
+        return replace(self, chunk=numel) if numel < self.chunk else self
+
     def parts(self, numel: int) -> list[Part]:
         """The whole chunks, then what is left."""
         whole = numel // self.chunk

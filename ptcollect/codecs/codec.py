@@ -97,6 +97,10 @@ class Codec(Named):
         """The same for gradients of a loss times `scale`; override where numbers too small for a dtype are lost."""
         return self
 
+    def limit_chunk(self, numel: int) -> Codec:
+        """Return the codec for a bucket of leaves of `numel` elements each, which must not share a top-k chunk."""
+        return self
+
     def wire_bytes(self, numel: int) -> int:
         """Exact size in bytes of the packet of `numel` numbers."""
         raise NotImplementedError(f"{type(self).__qualname__}.wire_bytes")

@@ -206,6 +206,8 @@ def comm_for(bucket: BucketSpec, like: Tensor, comm: Context, axis: str | None, 
     summed_in = None
     if total.is_floating_point and wire.codec is not None:
         codec, summed_in = wire.codec, wire.codec.sum_dtype
+        if bucket.chunk is not None:
+            codec = codec.limit_chunk(bucket.chunk)
         if wire.loss_scale > _ROOM:  # which was chosen so that float16 just holds gradients
             codec = codec.scaled(wire.loss_scale / _ROOM)
     about = About(axis, stage, bucket.label)

@@ -22,6 +22,8 @@ class BucketSpec(NamedTuple):
     paths: tuple[str, ...]
     sizes: list[int]
     """Real numbers in each leaf."""
+    chunk: int | None = None
+    """The longest chunk that spans no two leaves; ``None``: chunks may span leaves."""
 
 
 @dataclass(frozen=True)

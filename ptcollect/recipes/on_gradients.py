@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from ptcollect.codecs import int4, int8, rotated, topk
 from ptcollect.reducers.all_to_all import all_to_all_avg
 from ptcollect.reducers.ring import ring_reduce
 from ptcollect.reducers.senders_avg import senders_avg
 from ptcollect.stages.chain import chain
+from ptcollect.stages.partition import partition
 from ptcollect.stages.piecewise import piecewise
 from ptcollect.stages.pipeline import Pipeline
 from ptcollect.transforms.bucketize import bucketize
@@ -39,10 +42,15 @@ def power_sgd(rank: int = 4) -> Pipeline:
     return chain(error_feedback(), low_rank(rank), bucketize(), ring_reduce())
 
 
-def loco() -> Pipeline:
+def loco(mix: float = 0.05) -> Pipeline:
     """LoCo: gradients in 4 bits a number, with a running mean of what rounding dropped, which waits in 8 bits.
 
     In place of a mean over about 20 steps, ``error_feedback()`` keeps all and loses nothing.
+    DeepSpeed's version has ``mix=0.2``, clears the residual every 1024 steps, and sends vectors uncompressed; here the
+    residual is never cleared, and vectors are compressed unless a `partition` excludes them.
+
+    Args:
+        mix: weight of the latest error in the running mean.
 
     Returns:
         A Pipeline for gradients, with any optimiser after it.
@@ -54,16 +62,19 @@ def loco() -> Pipeline:
     chain(error_feedback(mix=0.05, store="int8"), bucketize(), compress("int4"),
           all_to_all_avg())
     """
-    return chain(error_feedback(mix=0.05, store="int8"), bucketize(), compress("int4"), all_to_all_avg())
+    return chain(error_feedback(mix=mix, store="int8"), bucketize(), compress("int4"), all_to_all_avg())
 
 
-def demo(decay: float = 0.999) -> Pipeline:
+def demo(decay: float = 0.999, *, vectors: str | Sequence[str] = ()) -> Pipeline:
     """DeMo: of every 64 x 64 numbers of the momentum, as cosine waves, the 32 strongest travel and leave it.
 
-    The paper sends their values; here their signs and one size go, half the bytes.
+    The paper sends their values; here their signs and one size go, half the bytes. The authors add the gradient
+    times the learning rate to the momentum, which differs from this under a schedule. They also send 32 of every 64
+    elements of a vector, where the default sends 1 of 128, so that most of a bias or norm weight is updated late.
 
     Args:
         decay: how much of the momentum stays from step to step.
+        vectors: shell patterns such as ``["*.bias", "*norm*"]``; leaves that match send 32 of every 64 elements.
 
     Returns:
         A Pipeline for gradients. After it the parameters take a step of one length everywhere, by the sign:
@@ -73,19 +84,23 @@ def demo(decay: float = 0.999) -> Pipeline:
 
     >>> import ptcollect as pc
     >>> pc.recipes.demo()
-    chain(error_feedback(0.999), tiles(basis="dct"),
+    chain(error_feedback(0.999), tiles(basis="dct"), bucketize(chunk=4096),
           compress(topk(0.0078125, chunk=4096, values="sign")), senders_avg())
     """
-    return chain(
-        error_feedback(decay),
-        tiles(64, basis="dct"),
-        compress(topk(1 / 128, chunk=4096, values="sign")),
-        senders_avg(),
-    )
+
+    def send_largest(chunk: int) -> Pipeline:
+        return chain(bucketize(chunk=chunk), compress(topk(32 / chunk, chunk=chunk, values="sign")), senders_avg())
+
+    prefix = chain(error_feedback(decay), tiles(64, basis="dct"))
+    rules = dict.fromkeys([vectors] if isinstance(vectors, str) else vectors, send_largest(64))
+    rules.setdefault("*", send_largest(4096))
+    return chain(prefix, partition(rules) if vectors else rules["*"])
 
 
 def dion(rank: int = 32, *, keep: float = 0.95) -> Pipeline:
     """Dion: Muon's step of one size in every direction, from two thin matrices in place of the whole momentum.
+
+    The next basis Q is orthonormalized, where the authors' code only normalizes its columns.
 
     Args:
         rank: columns of the thin matrices; the paper takes a quarter to a sixteenth of the smaller side.
@@ -108,6 +123,9 @@ def dion(rank: int = 32, *, keep: float = 0.95) -> Pipeline:
 
 def one_bit_adam(warm_up: int = 1000) -> Pipeline:
     """1-bit Adam: after a dense beginning the momentum travels as signs, with error feedback.
+
+    Each rank keeps its own momentum, where DeepSpeed replaces it with the compressed mean. One residual covers both
+    compressions, where DeepSpeed keeps a second one for the mean.
 
     Args:
         warm_up: steps of dense averaging; the paper takes 15 to 20 % of all.
@@ -133,6 +151,9 @@ def one_bit_adam(warm_up: int = 1000) -> Pipeline:
 
 def sdp4bit(local: str = "local", *, node: str = "node") -> Pipeline:
     """SDP4Bit: 8 bits a number between the ranks of a node and 4 between nodes, rotated before they are rounded.
+
+    Between replicas the mean is quantized again on its way back, which adds error; the paper ends with each rank's
+    shard of it.
 
     This is the paper's half for gradients. The other one, weights as differences of 4 bits, belongs to the all-gather
     of a sharded model and has no place here.
@@ -165,7 +186,7 @@ def qgz(local: str = "local", *, node: str = "node") -> Pipeline:
     """ZeRO++'s qgZ: gradients in 4 bits a number, first summed within each node and then between nodes.
 
     The paper ends with each rank's part of the mean, for an optimiser that is cut up as well; here every rank gets all
-    of it, on the way back in 4 bits too.
+    of it, on the way back in 4 bits too. DeepSpeed sends vectors uncompressed; here a `partition` does that.
 
     Args:
         local: the dim of the DeviceMesh whose ranks share a node.

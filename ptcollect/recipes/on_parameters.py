@@ -11,11 +11,13 @@ from ptcollect.reducers.all_gather import all_gather_avg
 from ptcollect.reducers.all_to_all import all_to_all_avg
 from ptcollect.reducers.gossip import gossip_avg
 from ptcollect.reducers.ring import ring_reduce
+from ptcollect.reducers.senders_avg import senders_avg
 from ptcollect.stages.chain import chain
 from ptcollect.stages.pipeline import Pipeline
 from ptcollect.transforms.bucketize import bucketize
 from ptcollect.transforms.compress import compress
 from ptcollect.transforms.error_feedback import error_feedback
+from ptcollect.transforms.tiles import tiles
 
 
 def local_sgd(every: int = 8) -> Pipeline:
@@ -36,7 +38,7 @@ def local_sgd(every: int = 8) -> Pipeline:
     return chain(local_sgd_stage(every), bucketize(), ring_reduce())
 
 
-def diloco(every: int = 500, *, lr: float = 0.7, momentum: float = 0.5) -> Pipeline:
+def diloco(every: int = 500, *, lr: float = 0.7, momentum: float = 0.5, reducer: Pipeline | None = None) -> Pipeline:
     """DiLoCo: the mean of what ranks moved by in many steps of their own is a gradient for an outer optimiser.
 
     It travels as int8, as for INTELLECT-1, where the paper sends float32. The paper's momentum of 0.9 goes with a model
@@ -46,6 +48,8 @@ def diloco(every: int = 500, *, lr: float = 0.7, momentum: float = 0.5) -> Pipel
         every: inner steps from one round to the next.
         lr: rate of the outer optimiser.
         momentum: Nesterov momentum of the outer optimiser, from 0 to below 1.
+        reducer: None: `ring_reduce`, which rounds to int8 again at every hop, so that its error grows with the number
+            of ranks. `all_to_all_avg` sends the same bytes and rounds twice; prefer it from about 8 ranks.
 
     Returns:
         A Pipeline for parameters; inside runs AdamW with its usual rate and schedule.
@@ -58,13 +62,17 @@ def diloco(every: int = 500, *, lr: float = 0.7, momentum: float = 0.5) -> Pipel
           ring_reduce())
     """
     outer = nesterov(lr, momentum=momentum)
-    return chain(diloco_stage(every, outer=outer), bucketize(), compress("int8"), ring_reduce())
+    return chain(
+        diloco_stage(every, outer=outer), bucketize(), compress("int8"), ring_reduce() if reducer is None else reducer
+    )
 
 
 def streaming_diloco(every: int = 100, *, fragments: int = 4, delay: int = 5) -> Pipeline:
     """Streaming DiLoCo: DiLoCo in 4 bits a number, one part of the model after the other, while training goes on.
 
     The paper's 4 bits are ``fp4("e3m0")``; ``"e2m1"``, the format of hardware, loses a third of what that does.
+    Fragments are balanced by size, where the paper assigns layers in strides.
+    The outer momentum is 0.5, as in `diloco`.
 
     Args:
         every: inner steps from one round of a part to its next.
@@ -92,11 +100,17 @@ def streaming_diloco(every: int = 100, *, fragments: int = 4, delay: int = 5) ->
     )
 
 
-def muloco(every: int = 30) -> Pipeline:
+def muloco(every: int = 30, *, lr: float = 0.7, momentum: float = 0.5, decay: float = 1.0) -> Pipeline:
     """MuLoCo: DiLoCo with Muon inside, whose steps bear 2 bits a number with error feedback.
+
+    The defaults follow `diloco` and keep the whole residual. The authors' example has
+    ``lr=0.8, momentum=0.9, decay=0.9``.
 
     Args:
         every: inner steps from one round to the next.
+        lr: learning rate of the outer optimizer.
+        momentum: its Nesterov momentum.
+        decay: the share of the residual that is carried into the next round.
 
     Returns:
         A Pipeline for parameters; inside runs Muon for matrices, and AdamW for the rest.
@@ -108,11 +122,15 @@ def muloco(every: int = 30) -> Pipeline:
     chain(diloco(30, outer=nesterov(momentum=0.5)), error_feedback(), bucketize(),
           compress("int2"), all_to_all_avg())
     """
-    outer = nesterov(0.7, momentum=0.5)  # as for `diloco`
-    return chain(diloco_stage(every, outer=outer), error_feedback(), bucketize(), compress("int2"), all_to_all_avg())
+    outer = nesterov(lr, momentum=momentum)
+    return chain(
+        diloco_stage(every, outer=outer), error_feedback(decay), bucketize(), compress("int2"), all_to_all_avg()
+    )
 
 
-def sparse_loco(every: int = 30, *, lr: float = 1.0, decay: float = 1.0) -> Pipeline:
+def sparse_loco(
+    every: int = 30, *, lr: float = 1.0, decay: float = 1.0, over_senders: bool = False, tiled: bool = False
+) -> Pipeline:
     """SparseLoCo: of what a rank moved by it sends the largest 64th, in 2 bits each, and the rest in later rounds.
 
     A packet has 200 times fewer bytes than the parameters in float32. Each rank sends it to all others.
@@ -120,10 +138,16 @@ def sparse_loco(every: int = 30, *, lr: float = 1.0, decay: float = 1.0) -> Pipe
     The paper's decay of 0.95 forgets 5 % of what waits in every round, where a number may wait for 64 of them; here
     nothing is forgotten.
 
+    Public implementations select within 64 x 64 tiles and average each element over the ranks that sent it. The default
+    here averages over all n ranks, so its steps are up to n times shorter, and published learning rates apply only with
+    ``decay=0.95, over_senders=True, tiled=True``.
+
     Args:
         every: inner steps from one round to the next.
         lr: rate of the outer optimiser, which has no momentum: what waits does its work.
         decay: how much of what waits is still there in the next round.
+        over_senders: average with `senders_avg`, which takes no weights.
+        tiled: select within 64 x 64 tiles instead of 4096 consecutive elements.
 
     Returns:
         A Pipeline for parameters; inside runs AdamW with its usual rate and schedule.
@@ -138,9 +162,9 @@ def sparse_loco(every: int = 30, *, lr: float = 1.0, decay: float = 1.0) -> Pipe
     return chain(
         diloco_stage(every, outer=sgd(lr)),
         error_feedback(decay),
-        bucketize(),
+        chain(tiles(64), bucketize(chunk=4096)) if tiled else bucketize(),
         compress(topk(1 / 64, chunk=4096, values="int2")),
-        all_gather_avg(),
+        senders_avg() if over_senders else all_gather_avg(),
     )
 
 

@@ -23,7 +23,7 @@ def tiles(side: int = 64, *, basis: Literal["dct"] | None = None) -> Transform:
 
     A tile has the largest height and width up to `side` that divide those of the matrix. With sides of 64 it has the
     4096 numbers of a chunk of ``topk(..., chunk=4096)``. A leaf of more than two dims is seen as out x rest, a vector
-    as one row. Leave `bucketize` out: a bias before a matrix would shift all that follows.
+    as one row. Use ``bucketize(chunk=4096)``: in a plain bucket a bias would shift the tiles that follow it.
 
     Args:
         side: largest height and width of a tile, from 1.

@@ -81,3 +81,36 @@ def test_it_trains_and_sends_what_it_says(name: str):
     assert steps == rounds * expected.every + expected.delay
     before, after = wanted.square().mean(), (torch.stack(params).mean(0) - wanted).square().mean()
     assert after < 0.9 * before
+
+
+def test_demo_has_the_same_bits_as_without_buckets_in_fewer_messages():
+    shapes = [(64, 64), (64,), (128, 64), (16, 16), (70, 70), (768,)] * 3
+    bucketed = pc.recipes.demo()
+    plain = pc.chain(*(stage for stage in bucketed.all_stages() if stage.name != "bucketize"))
+    random = torch.Generator().manual_seed(0)
+    trees = [[torch.randn(shape, generator=random) for shape in shapes] for _ in range(3)]
+    got, expected = (pc.simulate(each, trees, pc.simulate(each, trees).states) for each in (bucketed, plain))
+    torch.testing.assert_close((got.trees, got.states), (expected.trees, expected.states), rtol=0, atol=0)
+    assert got.bytes[0] == expected.bytes[0] - 8  # the signs of small leaves share bytes
+    assert (got.messages[0], expected.messages[0]) == (2 * 7, 2 * 18)  # leaves of 70 x 70 stay alone
+
+
+def test_demo_can_update_all_of_a_vector():
+    trees = [{"norm": torch.randn(768, generator=torch.Generator().manual_seed(0))}] * 2
+    default, authors = (pc.simulate(pc.recipes.demo(vectors=each), trees).trees[0]["norm"] for each in ((), "norm"))
+    assert default.count_nonzero() <= 6 * 64
+    assert authors.view(-1, 64).any(1).all()
+
+
+@pytest.mark.parametrize(("options", "share"), [({}, 1 / 4), ({"over_senders": True, "tiled": True}, 1)])
+def test_sparse_loco_can_average_over_senders(options, share):
+    pipeline, start = pc.recipes.sparse_loco(1, **options), torch.zeros(64, 64)
+    trees = [start.index_fill(0, torch.tensor(rank), 1.0) for rank in range(4)]  # each moves a row of its own
+    result = pc.simulate(pipeline, trees, [pipeline.init(start)] * 4).trees[0]
+    torch.testing.assert_close(result, share * sum(trees), rtol=0.01, atol=0)
+
+
+def test_the_authors_settings_reach_their_stages():
+    assert "nesterov(0.8)), error_feedback(0.9)" in repr(pc.recipes.muloco(lr=0.8, momentum=0.9, decay=0.9))
+    assert "mix=0.2" in repr(pc.recipes.loco(0.2))
+    assert list(pc.recipes.diloco(reducer=pc.all_to_all_avg()).reducers()) == [pc.all_to_all_avg()]
