@@ -74,12 +74,13 @@ def one_spoilt(pipeline: pc.Pipeline, rank: int, n: int, step: int) -> dict[str,
 @on_ranks(2, 3, 4, row=range(len(PIPELINES)))
 def test_gloo_is_the_simulator(rank: int, n: int, row: int):
     pipeline = PIPELINES[row]
+    scale = 1.0 if "skip_nonfinite" in pipeline.state_names else None  # its NaN is expected
     state, states = pipeline.init(gradients(rank, 0)) if pipeline.stateful else None, None
     for step in range(steps(pipeline)):
         trees = [one_spoilt(pipeline, each, n, step) for each in range(n)]
         with pc.traffic() as sent:
-            tree, state = pipeline.update(trees[rank], state)
-        run = at_rank_0(lambda trees=trees, states=states: pc.simulate(pipeline, trees, states))
+            tree, state = pipeline.update(trees[rank], state, loss_scale=scale)
+        run = at_rank_0(lambda trees=trees, states=states: pc.simulate(pipeline, trees, states, loss_scale=scale))
         states = run.states if pipeline.stateful else None
         assert same_data(tree, run.trees[rank]), (pipeline, step)
         assert same_data(state or {}, run.states[rank]), (pipeline, step)
