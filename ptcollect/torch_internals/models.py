@@ -91,6 +91,10 @@ def fsdp1_replicate_group(wrapper: Any) -> Any:
 class ShardedParameter(NamedTuple):
     """A parameter that FSDP2 manages."""
 
+    key: int
+    """Its identity, which survives ``to_empty`` and ``load_state_dict(assign=True)``."""
+    device: torch.device
+    """Where its gradient is reduced."""
     shard: Tensor
     shape: tuple[int, ...]
     """The shape of all shards, concatenated along dim 0."""
@@ -111,6 +115,11 @@ class FSDPUnit:
     def divide_factor(self) -> float:
         """What ``set_gradient_divide_factor`` has set."""
         return float(self._param_group.gradient_divide_factor)
+
+    @property
+    def has_replica_hook(self) -> bool:
+        """Whether ``set_all_reduce_hook`` has set a hook."""
+        return self._param_group._all_reduce_hook is not None
 
     def parameters(self) -> list[ShardedParameter]:
         """Return all of them."""
@@ -143,10 +152,9 @@ class FSDPUnit:
         return lambda: vars(group).update(before)
 
     def _describe(self, param: Any) -> ShardedParameter:
-        if param.fsdp_placement.dim == 0:
-            return ShardedParameter(param.sharded_param, tuple(param._orig_size))
         rows, *rest = param.sharded_size
-        return ShardedParameter(param.sharded_param, (rows * param.mesh_info.shard_mesh_size, *rest))
+        shape = param._orig_size if param.fsdp_placement.dim == 0 else (rows * param.mesh_info.shard_mesh_size, *rest)
+        return ShardedParameter(id(param), param.device, param.sharded_param, tuple(shape))
 
 
 def fsdp_units(module: Any) -> list[FSDPUnit]:
