@@ -45,6 +45,8 @@ def check_conflicts(
     Raises:
         PipelineError: it would mix shards, or `sync_grads` was given the very DDP module that has averaged.
     """
+    if not pipeline.communicates:
+        return
     register_wrapper(given_ddp := ddp_of(source))
     refuse_fsdp1_shards(adapter, pipeline, params, group)
     if adapter == "sync_params" and pipeline.works_on != "parameters":

@@ -1,0 +1,124 @@
+"""A pipeline under accelerate: ``attach(pipeline, accelerator)`` after ``accelerator.prepare``."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import torch
+from accelerate import Accelerator
+
+from ptcollect.adapters.attach import read_pipeline
+from ptcollect.adapters.attachment import Attachment
+from ptcollect.adapters.wrappers import find_ddps
+from ptcollect.integrations.binding import SUBFOLDER, bind, read_metrics, resume, save_folder
+from ptcollect.stages.pipeline import Pipeline
+
+__all__ = ["attach"]
+
+
+def attach(
+    pipeline: Pipeline | str, accelerator: Accelerator, model: torch.nn.Module | None = None, **options: Any
+) -> Attachment:
+    """Synchronize a prepared model with a pipeline, as `ptcollect.attach` does.
+
+    It finds the optimizers and the GradScaler. From then on the accelerator's ``log`` adds ``ptcollect/*``,
+    ``save_state`` and ``load_state`` include the pipeline's state, and ``save_model`` and ``end_training`` first call
+    `Attachment.finish`. Call those four on all ranks.
+
+    Args:
+        pipeline: a pipeline, or its text for `parse`.
+        accelerator: the Accelerator that has prepared the model and its optimizer.
+        model: the prepared model; needed only if several are trained.
+        **options: the keyword arguments of `ptcollect.attach`.
+
+    Returns:
+        The handle.
+
+    Raises:
+        TypeError: `accelerator` is no Accelerator.
+        ValueError: the model is not prepared, or it is not clear which one is meant.
+    """
+    pipeline = read_pipeline("attach", pipeline, accelerator)
+    if not isinstance(accelerator, Accelerator):
+        raise TypeError(f"attach(pipeline, accelerator): expected an Accelerator, got {type(accelerator).__name__}")
+    index = _find_model(accelerator, model)
+    model = _wrap_as_prepared(accelerator._models[index])
+    ids = {id(param) for param in model.parameters()}
+    optimizers = [
+        optimizer
+        for optimizer in accelerator._optimizers
+        if any(id(param) in ids for group in optimizer.param_groups for param in group["params"])
+    ]
+    handle = bind(
+        pipeline,
+        model,
+        optimizers,
+        options,
+        scaler=accelerator.scaler,
+        schedulers=accelerator._schedulers,
+        is_accumulating=lambda: not accelerator.sync_gradients,
+    )
+    _Hooks(handle, accelerator, f"{SUBFOLDER}_{index}" if index else SUBFOLDER)
+    return handle
+
+
+def _find_model(accelerator: Any, model: torch.nn.Module | None) -> int:
+    given = None if model is None else {id(param) for param in model.parameters()}
+    found = [
+        index
+        for index, prepared in enumerate(accelerator._models)
+        if any(param.requires_grad and (given is None or id(param) in given) for param in prepared.parameters())
+    ]
+    if len(found) != 1:
+        fix = "name it: attach(pipeline, accelerator, model)" if found else "call accelerator.prepare(model) first"
+        raise ValueError(f"attach: expected one prepared model that is trained, found {len(found)}; {fix}")
+    return found[0]
+
+
+def _wrap_as_prepared(model: torch.nn.Module) -> torch.nn.Module:
+    """Return the DDP around `model`, if there is one: accelerate records a model before it wraps it."""
+    return next(iter(find_ddps(model.parameters())), model)
+
+
+class _Hooks:
+    """Connects a handle to the methods of an Accelerator, until the handle is removed."""
+
+    def __init__(self, handle: Attachment, accelerator: Any, name: str) -> None:
+        self._handle, self._name, self._checkpoint, self._active = handle, name, "", True
+        handle._undo.callback(accelerator.register_save_state_pre_hook(self._save).remove)
+        handle._undo.callback(accelerator.register_load_state_pre_hook(self._note_checkpoint).remove)
+        handle._undo.callback(setattr, self, "_active", False)
+        # accelerate has no hooks at these points.
+        accelerator.load_state = self._wrap(accelerator.load_state, self._load_state)
+        accelerator.log = self._wrap(accelerator.log, self._log)
+        accelerator.save_model = self._wrap(accelerator.save_model, self._finish_first)
+        accelerator.end_training = self._wrap(accelerator.end_training, self._finish_first)
+
+    def _wrap(self, method: Callable[..., Any], around: Callable[..., Any]) -> Callable[..., Any]:
+        @functools.wraps(method)
+        def wrapper(*args: Any, **kwargs: Any) -> Any:
+            return around(method, *args, **kwargs) if self._active else method(*args, **kwargs)
+
+        return wrapper
+
+    def _save(self, models: object, weights: object, folder: str) -> None:
+        save_folder(self._handle, Path(folder, self._name))
+
+    def _note_checkpoint(self, models: object, folder: str) -> None:
+        self._checkpoint = folder
+
+    def _load_state(self, method: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
+        method(*args, **kwargs)  # gives every rank the weights of the first
+        self._handle._adapter.reset()
+        resume(self._handle, self._checkpoint, self._name)
+
+    def _log(self, method: Callable[..., Any], values: dict[str, Any], *args: Any, **kwargs: Any) -> None:
+        method({**read_metrics(self._handle, self._name), **values}, *args, **kwargs)
+
+    def _finish_first(self, method: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
+        if torch.distributed.is_initialized():  # end_training destroys the group
+            self._handle.finish()
+        method(*args, **kwargs)

@@ -1,0 +1,148 @@
+"""The integrations in the real frameworks, on two ranks and in one process.
+
+Importing the frameworks takes seconds and changes global state. So one subprocess imports them, forks the ranks and
+runs every `check_*` function; the tests report the outcomes.
+"""
+
+import gc
+import multiprocessing
+import os
+import shutil
+import subprocess
+import sys
+import traceback
+import warnings
+from datetime import timedelta
+from pathlib import Path
+
+import pytest
+import torch
+import torch.distributed as dist
+
+import ptcollect as pc
+from benchmarks.harness.trainers import FRAMEWORKS, PIPELINES, SAVE_AT, Job, Net, distance, rank, train
+from tests.support.scripts import ROOT
+
+DENSE, INT8, DILOCO = PIPELINES.values()
+
+
+def assert_resumes(setup, pipeline, folder, **options):
+    whole = train(setup, Job(pipeline, folder / "whole", **options))
+    resumed = train(setup, Job(pipeline, folder / "elsewhere", folder / "whole", **options))
+    assert distance(whole.weights, resumed.weights) == 0
+    assert whole.handle.state["step"] == resumed.handle.state["step"] == 8
+    return whole
+
+
+def read_final_model(setup, folder):
+    from safetensors.torch import load_file
+
+    if setup == "Lightning":
+        return {name[4:]: x for name, x in torch.load(folder / "step=8.ckpt")["state_dict"].items()}
+    return load_file(folder / ("checkpoint-8" if setup == "Trainer" else "") / "model.safetensors")
+
+
+def check_dense_equals_plain_ddp(setup, folder):
+    plain, dense = train(setup, Job(None, folder / "plain")), train(setup, Job(DENSE, folder / "dense"))
+    assert distance(plain.weights, dense.weights) == 0
+    assert distance(plain.weights, Net(plain).state_dict()) > 0.01
+    if rank() == 0:
+        assert max(log.get("ptcollect/bytes", 0) for log in dense.logs) == 8 * 4 * 2 * (64 + 8)
+
+
+def check_a_checkpoint_without_state_starts_fresh(setup, folder):
+    plain = train(setup, Job(None, folder / "plain"))
+    resumed = train(setup, Job(DILOCO, folder / "resumed", plain.folder))
+    assert resumed.handle.state["step"] == 8 - SAVE_AT
+
+
+def check_feedback_resumes_under_a_scaler(setup, folder):
+    metrics = assert_resumes(setup, INT8, folder, scaler=True).handle.metrics()
+    assert metrics["skipped"] == 1
+    assert 0 < metrics["owed_norm"] < 0.1, "in units of the unscaled loss"
+
+
+def check_diloco_resumes_when_one_rank_skips_a_step(setup, folder):
+    whole = assert_resumes(setup, DILOCO, folder, scaler=True)
+    assert distance(whole.weights, read_final_model(setup, whole.folder)) == 0
+    assert whole.handle.metrics()["bytes"] > 4 * 2 * (64 + 8), "the replicas differed, so finish() averaged them"
+
+
+def check_state_in_a_folder(setup, folder):
+    assert_resumes(setup, DILOCO, folder, options={"gather": False})
+    if rank() == 0:
+        shutil.rmtree(folder / "whole" / f"step={SAVE_AT}.ckpt.ptcollect")
+    dist.barrier()
+    with pytest.raises(pc.PipelineError, match="copy that folder with the checkpoint"):
+        train(setup, Job(DILOCO, folder / "again", folder / "whole"))
+
+
+def check_one_device(setup, folder):
+    assert_resumes(setup, INT8, folder / "gradients")
+    assert_resumes(setup, DILOCO, folder / "parameters")
+
+
+def check_one_device_resumes_two_ranks(setup, folder):
+    saved = folder.with_name(f"{setup} diloco_resumes_when_one_rank_skips_a_step") / "whole"
+    assert train(setup, Job(DILOCO, folder, saved, scaler=True)).handle.state["step"] == 8
+
+
+CASES = {
+    f"{setup} {name.removeprefix('check_')}": (check, setup)
+    for name, check in list(globals().items())
+    if name.startswith("check_")
+    for setup in (["Lightning"] if check is check_state_in_a_folder else FRAMEWORKS)
+}
+
+
+def run_rank(index, size, folder):
+    os.chdir(folder)
+    if size > 1:
+        os.environ.update(RANK=str(index), LOCAL_RANK=str(index), WORLD_SIZE=str(size), LOCAL_WORLD_SIZE=str(size))
+        os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT="0")  # accelerate insists; the group exists already
+        store = dist.FileStore(str(folder / "store"), size)
+        dist.init_process_group("gloo", store=store, rank=index, world_size=size, timeout=timedelta(seconds=60))
+    warnings.filterwarnings("error", ".*averages the gradients over the same ranks")
+    for name, (check, setup) in CASES.items():
+        if ("one_device" in name) == (size == 1):
+            try:
+                check(setup, folder / name)
+                outcome = "passed"
+            except (Exception, pytest.fail.Exception):
+                outcome = traceback.format_exc()
+            (folder / f"{name}.{index}").write_text(outcome)
+
+
+def main(folder):
+    for name in ("accelerate", "lightning", "transformers"):
+        assert name == "transformers" or name not in sys.modules
+        getattr(pc.integrations, name)
+    gc.freeze()  # the frameworks collect garbage often
+    for size in (2, 1):
+        context = multiprocessing.get_context("fork")
+        processes = [context.Process(target=run_rank, args=(index, size, folder)) for index in range(size)]
+        for process in processes:
+            process.start()
+        for process in processes:
+            process.join(170)
+            process.kill()
+
+
+@pytest.fixture(scope="module")
+def outcomes(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("frameworks")
+    environment = {**os.environ, "GLOO_SOCKET_IFNAME": "lo", "OMP_NUM_THREADS": "1", "HF_HUB_OFFLINE": "1"}
+    subprocess.run([sys.executable, "-m", __name__, folder], cwd=ROOT, env=environment, check=True)
+    return folder
+
+
+def test_frameworks(outcomes):
+    files = [outcomes / f"{name}.{index}" for name in CASES for index in range(1 if "one_device" in name else 2)]
+    texts = {file.name: file.read_text() if file.exists() else "did not finish" for file in files}
+    failures = [f"--- {name}\n{text}" for name, text in texts.items() if text != "passed"]
+    if failures:
+        pytest.fail("\n".join(failures), pytrace=False)
+
+
+if __name__ == "__main__":
+    main(Path(sys.argv[1]))
