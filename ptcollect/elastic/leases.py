@@ -15,14 +15,14 @@ class _Lease:
     rounds: int
     """Round count of the state that the joiner fetches."""
     expires: float
-    first_wait: float | None = None
 
 
 class Leases:
-    """The joiners that one member serves. None of them postpones rounds for more than `limit` seconds."""
+    """The joiners that one member serves. Together they postpone a round by at most `limit` seconds."""
 
     def __init__(self, limit: float) -> None:
         self._limit = limit
+        self._rounds, self._deadline = -1, 0.0  # of the round that is due
         self._leases: dict[str, _Lease] = {}
 
     def grant(self, name: str, rounds: int, delay: float) -> None:
@@ -40,11 +40,9 @@ class Leases:
 
     def list_awaited(self, rounds: int) -> list[str]:
         """Return the joiners to wait for before the state with `rounds` rounds changes."""
-        now, awaited = time.monotonic(), []
-        self.release([name for name, lease in self._leases.items() if lease.rounds < rounds])
-        for name, lease in self._leases.items():
-            if lease.rounds == rounds:
-                lease.first_wait = lease.first_wait or now
-                if now < min(lease.expires, lease.first_wait + self._limit):
-                    awaited.append(name)
-        return awaited
+        now = time.monotonic()
+        if rounds != self._rounds:
+            self._rounds, self._deadline = rounds, now + self._limit
+            self.release([name for name, lease in self._leases.items() if lease.rounds < rounds])
+        awaited = [name for name, lease in self._leases.items() if lease.rounds == rounds and now < lease.expires]
+        return awaited if now < self._deadline else []

@@ -192,18 +192,22 @@ class Lighthouse:
             quorum_id, present = self._request_quorum(replace(own, awaited=self._leases.list_awaited(own.rounds)))
             best = newest([(each.rounds, each.made_at) for each in present])
             holders = [each for each in present if (each.rounds, each.made_at) == best]
-            source, names = holders[0], {each.name for each in present}
+            names = {each.name for each in present}
+            serving = [each for each in holders if not names.issuperset(each.awaited)]
+            source = (serving or holders)[0]
+            # A joiner fetches the result of the next round; while that is postponed, the result of the last.
+            wanted = source.rounds if serving else source.rounds + 1
             address = build_address(source.origin, source.nonce, self._token)
             self._leases.release(names)
             if (own.rounds, own.made_at) != best or own.rounds < 0:
                 refused = own.identity.find_conflict(source.identity)
-                return Gathering(None, source.rounds, address + DESCRIPTION if refused else address)
+                return Gathering(None, wanted - 1, address + DESCRIPTION if refused else address)
             for joiner in (each for each in present if each not in holders):
                 if conflict := joiner.identity.find_conflict(source.identity):
                     self._log_refusal(joiner.name, conflict)
                 elif source.name == self.name:
-                    self._leases.grant(joiner.name, own.rounds + 1, joiner.delay)
-            if all(names.issuperset(each.awaited) for each in holders):
+                    self._leases.grant(joiner.name, wanted, joiner.delay)
+            if not serving:
                 return Gathering(self._build_peers(quorum_id, holders), own.rounds, address)
             if self._closed.wait(0.2):
                 raise OSError("this process has left")

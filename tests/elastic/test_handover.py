@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import threading
 import time
 from types import SimpleNamespace
 
@@ -12,6 +13,7 @@ import torch
 import ptcollect as pc
 from ptcollect.elastic import leases
 from ptcollect.elastic.state_server import fetched
+from ptcollect.runtime.threads import in_thread
 from tests.elastic.cluster import MEAN, list_events, make_layer
 from tests.elastic.test_rounds import Alone
 
@@ -24,6 +26,20 @@ def test_a_slow_joiner_downloads_once_and_reports_progress(cluster, monkeypatch)
     assert cluster.train_round(1.0, 3.0) == [3.0, 3.0]
     assert len(list_events(joiner, "joined")) == 1
     assert list_events(joiner, "downloading")[-1] == {"event": "downloading", "bytes": 64, "total": 64}
+
+
+def test_a_second_joiner_does_not_wait_for_the_first(cluster, monkeypatch):
+    cluster.add(make_layer(1.0))
+    load, started, proceed = torch.load, threading.Event(), threading.Event()
+    with monkeypatch.context() as patch:
+        patch.setattr(torch, "load", lambda *a, **k: started.set() or (proceed.wait(120) and load(*a, **k)))
+        first = in_thread(lambda: pc.rounds(MEAN, make_layer(), pc.lighthouse(cluster.address)), "join")
+        cluster.step_until(started.is_set)
+    second = cluster.add(make_layer())
+    proceed.set()
+    first.result().close()
+    assert second.rounds.state["step"] == first.result().state["step"]
+    assert cluster.train_round(1.0, 3.0) == [3.0, 3.0], "a joiner that left postpones nothing"
 
 
 def test_a_dead_or_endless_download_stops_postponing_rounds(monkeypatch):
