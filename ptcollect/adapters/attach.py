@@ -57,6 +57,7 @@ def attach(
     replicas: Literal["broadcast", "check", "trust"] = "broadcast",
     buffers: BufferChoice = None,
     weights: str | Codec | None = None,
+    offload: bool = False,
 ) -> Attachment:
     """Synchronize `model` with `pipeline` from now on; the training loop stays as it is.
 
@@ -78,6 +79,7 @@ def attach(
         replicas: ``"broadcast"`` starts all ranks from the first one's model, as DDP does; see `overlap`.
         buffers: the buffers that parameter pipelines and `Attachment.finish` average; see `sync_params`.
         weights: a codec for FSDP2's all-gather; see `sync_fsdp`.
+        offload: keep a parameter pipeline's state on the CPU; see `sync_params`.
 
     Returns:
         The handle. The pipeline stays attached until `Attachment.remove`, whether or not the handle is kept.
@@ -104,6 +106,8 @@ def attach(
         raise ValueError(f'replicas: expected "broadcast", "check" or "trust", got {replicas!r}')
     select_buffers(model, buffers)  # report a wrong pattern now
     on_parameters, is_sharded = works_on_parameters(pipeline), bool(fsdp_modules(model))
+    if offload and not on_parameters:
+        raise TypeError(f"attach(offload=True) needs a parameter pipeline such as recipes.diloco(), got {pipeline!r}")
     if weights is not None and (on_parameters or not is_sharded or group is not None):
         raise TypeError("attach(weights=...) compresses FSDP2's all-gather: it needs a gradient pipeline and no group")
     with ExitStack() as undo:
@@ -115,7 +119,8 @@ def attach(
         adapter: Handle
         controller: Any = None
         if on_parameters:
-            adapter = _attach_to_optimizer(pipeline, model, optimizer, options, {"buffers": buffers}, replicas, undo)
+            settings = {"buffers": buffers, "offload": offload}
+            adapter = _attach_to_optimizer(pipeline, model, optimizer, options, settings, replicas, undo)
         elif is_sharded:
             if group is None:
                 del options["group"]

@@ -28,4 +28,4 @@ class Handle(Checkpointed):
 
     def reset(self) -> None:
         """Start again from a fresh state, for the parameters as they are now."""
-        self.state = self.pipeline.init(self._like) if self._like else {}
+        self.state = self._init_state() if self._like else {}

@@ -23,6 +23,7 @@ from ptcollect.leaves.buffers import select_replicated_buffers
 from ptcollect.leaves.dtensors import is_dtensor, local, shard_of, whole
 from ptcollect.leaves.modules import trained
 from ptcollect.leaves.tree import Leaves
+from ptcollect.parameters.offload import move_to_cpu
 from ptcollect.runtime.process_groups import axes_of
 from ptcollect.stages.pipeline import Pipeline
 from ptcollect.stages.stage import Stage
@@ -51,7 +52,7 @@ class ParameterSync(Handle):
         self._like = trained(named(model))
         self._local_weights: Leaves | None = None
         self._steps, self._is_fresh = 0, True
-        self.state = pipeline.init(self._like)
+        self.state = self._init_state()
         self._listener = StepListener(optimizers[-1], self._step)
         self._hooks = [optimizer.register_step_pre_hook(self._prepare_state) for optimizer in optimizers]
 
@@ -65,6 +66,10 @@ class ParameterSync(Handle):
         super().reset()
         self._steps, self._local_weights = 0, None
 
+    def _init_state(self, state: State | None = None) -> State:
+        params = move_to_cpu(trained(self._like)) if self._settings["offload"] else self._like
+        return self.pipeline.init(params, state)
+
     def _step(self) -> None:
         self._prepare_state()  # a skipped step runs no hook
         self._local_weights = None
@@ -76,12 +81,12 @@ class ParameterSync(Handle):
         """Record parameters in the state just before their first update, while they are equal on all ranks."""
         if self._is_fresh:  # weights may have been loaded since attach
             self._like = trained(named(self._model))
-            self.state, self._is_fresh = self.pipeline.init(self._like), False
+            self.state, self._is_fresh = self._init_state(), False
         flags = [param.requires_grad for param in self._params]
         if flags != self._trained:
             self._trained = flags
             self._like |= trained(named(self._model))
-            self.state = self.pipeline.init(self._like, self.state)
+            self.state = self._init_state(self.state)
 
     def tensors_ever_trained(self) -> Leaves:
         """Return the parameters that may differ between ranks, including those that have been frozen since."""

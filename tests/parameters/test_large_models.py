@@ -107,6 +107,18 @@ def offload_from_the_lazy_device(rank, n):
     assert list_devices(rounds.state["diloco"]) == {"cpu"}
     assert model[0].cpu().tolist() == pytest.approx([1 + 0.7 * 1.5] * 2)
 
+    model = torch.nn.ParameterList([torch.ones(2).to("lazy")])
+    optimizer = torch.optim.SGD(model.parameters(), 1.0)
+    with pytest.raises(TypeError, match="needs a parameter pipeline"):
+        pc.attach("dense", model, optimizer, offload=True)
+    handle = pc.attach("chain(diloco(2, outer=sgd()), ring_reduce())", model, optimizer, offload=True, replicas="trust")
+    for _ in range(2):
+        assert list_devices(handle.state) == {"cpu"}
+        model[0].grad = torch.full((2,), float(rank)).to("lazy")
+        optimizer.step()
+        handle.load_state_dict(handle.state_dict())
+    assert model[0].cpu().tolist() == [1 - 2 * 1.5] * 2
+
 
 def test_offloading_keeps_the_state_on_the_cpu_with_the_same_bits():
     run(4, offload_from_the_lazy_device)
