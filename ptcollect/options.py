@@ -57,7 +57,7 @@ class Peers:
             raise ValueError(f'Peers(store=...): expected "host:port/prefix", got {self.store!r}')
 
 
-Group: TypeAlias = "dist.ProcessGroup | DeviceMesh | Peers"
+Group: TypeAlias = "dist.ProcessGroup | dist.ProcessGroupGloo | DeviceMesh | Peers"
 """Whom a call may be made with."""
 
 
@@ -134,5 +134,5 @@ class Options:
 def _check_group(group: Any) -> None:
     if group is dist.GroupMember.NON_GROUP_MEMBER:  # what new_group gives to ranks outside
         raise ValueError("group: this rank is not in the group it was given; call the pipeline on the members only")
-    if group is not None and not isinstance(group, (dist.ProcessGroup, DeviceMesh, Peers)):
+    if group is not None and not isinstance(group, (dist.ProcessGroup, dist.ProcessGroupGloo, DeviceMesh, Peers)):
         raise TypeError(f"group: expected a ProcessGroup, a DeviceMesh, Peers or None, got {type(group).__name__}")

@@ -31,7 +31,6 @@ from ptcollect.leaves.sparse import predict_sparse
 from ptcollect.leaves.tree import Leaves, flatten
 from ptcollect.reducers.broadcast import broadcast
 from ptcollect.runtime.engine import start_in_backward
-from ptcollect.runtime.streams import lend
 from ptcollect.stages.pipeline import Pipeline
 from ptcollect.state.checkpoint import merged, quiet
 from ptcollect.state.layout import State
@@ -110,7 +109,6 @@ class Overlap(Handle, Joinable):
             raise PipelineError("overlap: the backward pass on this rank broke off before its end; skip this step")
         self._step = None
         grads, self.state = self._finish(step, self._start)
-        lend([grad for grad in grads.values() if grad is not None])
         write_gradients(self._params, grads)
         check_conflicts("overlap", self.pipeline, None, step.params, self._options["group"])
         if self._checks_drift and not self._in_join:

@@ -7,10 +7,14 @@ whole step has proved finite, `ResidualReuse.commit` moves the residuals into th
 
 from __future__ import annotations
 
+import copy
+import threading
 from collections.abc import Callable, Iterable
 from weakref import WeakValueDictionary
 
 from torch import Tensor
+
+from ptcollect.state.layout import State
 
 
 class ResidualReuse:
@@ -19,23 +23,40 @@ class ResidualReuse:
     def __init__(self) -> None:
         self._owned: WeakValueDictionary[int, Tensor] = WeakValueDictionary()
         self.deferred: list[Callable[[], None]] = []
-
-    def __reduce__(self) -> tuple[type[ResidualReuse], tuple[()]]:
-        return ResidualReuse, ()  # a copy owns nothing
+        self._overwriting = False  # whether the step under way relies on `owns`
+        self._idle = threading.Event()  # cleared from the commit until the adapter has the new state
+        self._idle.set()
+        self._lock = threading.Lock()
 
     def adopt(self, residuals: Iterable[Tensor]) -> None:
         """Record residuals that a step has just allocated."""
-        self._owned.update((id(residual), residual) for residual in residuals if residual.is_cpu)
+        with self._lock:
+            self._owned.update((id(residual), residual) for residual in residuals if residual.is_cpu)
 
     def owns(self, residuals: Iterable[Tensor]) -> bool:
         """Return whether all of `residuals` may be overwritten."""
-        return all(id(residual) in self._owned for residual in residuals)
+        with self._lock:
+            owned = all(id(residual) in self._owned for residual in residuals)
+            self._overwriting |= owned
+        return owned
 
-    def disown(self) -> None:
-        """Record that the user has been given the current state, which must never change."""
-        self._owned = WeakValueDictionary()
+    def hand_out(self, get_state: Callable[[], State]) -> State:
+        """Return the adapter's state such that it never changes afterwards."""
+        with self._lock:
+            self._idle.wait()
+            if self._overwriting:  # asked for during backward
+                return copy.deepcopy(get_state())
+            self._owned.clear()
+            return get_state()
 
     def commit(self) -> None:
         """Run the deferred writes in order."""
+        with self._lock:
+            self._idle.clear()
         for write in self.deferred:
             write()
+
+    def end_step(self) -> None:
+        """Record that the adapter has stored the outcome of the step."""
+        self._overwriting = False
+        self._idle.set()

@@ -1,17 +1,8 @@
-"""The user's groups, and the private ones beside them.
-
-The engine talks over a group of its own, made by the members of the user's group when it is first needed. It can be
-dropped when something fails: the peers' transfers then fail at once instead of waiting for a timeout, the user's own
-group stays whole, and the next call makes another. A private group always has gloo, which carries the agreement and
-whatever lies on the CPU; tensors elsewhere go by the backend that the user's group has for their device.
-"""
+"""The user's groups, as the members of each of their dimensions see them."""
 
 from __future__ import annotations
 
 import socket
-from collections.abc import Callable
-from concurrent.futures import wait
-from contextlib import suppress
 from dataclasses import dataclass
 from datetime import timedelta
 from functools import cached_property
@@ -19,20 +10,14 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from torch.distributed import TCPStore  # type: ignore[attr-defined]
+from torch.distributed import HashStore, TCPStore  # type: ignore[attr-defined]
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.distributed_c10d import PrefixStore, Store
 
-from ptcollect import torch_internals
 from ptcollect.comm.context import Axis
-from ptcollect.errors import PeerLostError, PipelineError
+from ptcollect.errors import PipelineError
 from ptcollect.options import Group, Peers
-from ptcollect.runtime.notes import Note, Notes, Silence
-from ptcollect.runtime.sockets import SocketGroup
-from ptcollect.runtime.threads import in_thread
-
-_UNUSED_TAG = 2**31 - 1
-_LOOK = 0.25  # seconds
+from ptcollect.torch_internals import exists, groups
 
 
 @dataclass(frozen=True)
@@ -49,10 +34,14 @@ class Members:
         """Number of ranks."""
         return len(self.global_ranks)
 
-    @cached_property
+    @property
     def timeout(self) -> timedelta:
-        """The group's own timeout."""
-        return torch_internals.timeout_of(self.group)
+        """The group's current timeout."""
+        return groups.get_timeout(self._options)
+
+    @cached_property
+    def _options(self) -> Any:
+        return groups.get_options(self.group, next(iter(self.backends)))
 
     @property
     def patience(self) -> timedelta:
@@ -67,7 +56,7 @@ class Members:
     @property
     def exist(self) -> bool:
         """Whether the group has not been destroyed."""
-        return torch_internals.exists(self.group)
+        return exists(self.group)
 
     @cached_property
     def store(self) -> Store:
@@ -76,13 +65,14 @@ class Members:
         return store
 
     @cached_property
-    def _backends(self) -> dict[str, str]:
-        return torch_internals.backends(self.group)
+    def backends(self) -> dict[str, str]:
+        """Device type -> the name of the group's backend for it."""
+        return groups.backends(self.group)
 
     def backend(self, device: torch.device) -> str:
         """What carries tensors on `device`: gloo, through the CPU, wherever the group has nothing better."""
-        name = self._backends.get(device.type, "gloo")
-        return name if device.type != "cpu" and torch_internals.connects(name) else "gloo"
+        name = self.backends.get(device.type, "gloo")
+        return name if device.type != "cpu" and groups.connects(name) else "gloo"
 
     def named(self, rank: int) -> str:
         """Group rank `rank` as messages call it."""
@@ -95,7 +85,7 @@ class Invited(Members):
 
     group: Peers
 
-    @cached_property
+    @property
     def timeout(self) -> timedelta:
         return timedelta(seconds=self.group.timeout)
 
@@ -117,8 +107,9 @@ class Invited(Members):
         address, _, prefix = self.group.store.partition("/")
         return PrefixStore(prefix, _connected(address, self.patience))
 
-    def backend(self, device: torch.device) -> str:
-        return "gloo"
+    @cached_property
+    def backends(self) -> dict[str, str]:
+        return {"cpu": "gloo"}
 
     def named(self, rank: int) -> str:
         return f"rank {rank} ({self.group.names[rank]})"
@@ -132,7 +123,23 @@ class Unregistered(Members):
 
     @property
     def exist(self) -> bool:
-        return torch_internals.unregistered(self.given) is self.group
+        return groups.unregistered(self.given) is self.group
+
+
+class BareGloo(Members):
+    """The members of a `ProcessGroupGloo` that no ProcessGroup wraps. It has no store, so it is used directly."""
+
+    @property
+    def exist(self) -> bool:
+        return True
+
+    @cached_property
+    def store(self) -> Store:
+        return HashStore()
+
+    @cached_property
+    def backends(self) -> dict[str, str]:
+        return {"cpu": "gloo"}
 
 
 def own_address(host: str) -> str:
@@ -165,7 +172,9 @@ def members_of(group: Group | None) -> list[Members]:
     if isinstance(group, Peers):
         # Their global ranks are none of torch.distributed's, over which a DTensor may be cut up.
         return [Invited(None, group, group.names.index(group.me), tuple(range(-len(group.names), 0)))]
-    own = None if group is None else torch_internals.unregistered(group)
+    if isinstance(group, dist.ProcessGroupGloo):
+        return [BareGloo(None, group, group.rank(), tuple(range(-group.size(), 0)))]
+    own = None if group is None else groups.unregistered(group)
     if own is not None and group is not None:
         return [Unregistered(None, own, own.rank(), tuple(range(own.size())), group)]
     if not dist.is_initialized():
@@ -198,85 +207,3 @@ def _dims(mesh: DeviceMesh) -> list[Members]:
 
 def _members(axis: str | None, group: dist.ProcessGroup) -> Members:
     return Members(axis, group, group.rank(), tuple(dist.get_process_group_ranks(group)))
-
-
-class PrivateGroup:
-    """A group of the engine's own among the members of one dimension of the user's group."""
-
-    def __init__(self, members: Members, owner: str, generation: int, ended: Callable[[], bool]) -> None:
-        self.members = members
-        self.ended = ended  # whether nobody needs the group any more
-        self.timeout = members.timeout
-        self.generation = generation
-        self._meet(owner)
-        try:
-            self.gloo = self._first_connections()
-        except RuntimeError as error:
-            self.notes.leave(Note(0, members.named(members.rank), "found no connection"))
-            raise PeerLostError(
-                f"{members.named(members.rank)} found no connection to all {members.size} ranks of the group, for "
-                f"which it waits {members.patience.total_seconds():g} s: {str(error).splitlines()[0]}; did every rank "
-                "make this call?",
-                gone=True,
-            ) from None
-        self._others: dict[str, Any] = {}  # type of device -> what carries its tensors
-
-    def _meet(self, owner: str) -> None:
-        """Find the first generation that no member has given up, perhaps before this rank ever tried it."""
-        patience = self.timeout.total_seconds()
-        try:
-            while True:
-                name = f"ptcollect/{owner}/{self.members.axis or ''}/{self.generation}"
-                self.store = PrefixStore(name, self.members.store)
-                self.notes = Notes(self.store, patience)
-                if self.notes.surely_read(patience) is None:
-                    return
-                self.generation += 1
-        except (RuntimeError, Silence) as error:
-            raise PeerLostError(
-                f"{self.members.named(self.members.rank)} cannot ask the store where the ranks meet: "
-                f"{str(error) or f'no answer within {patience:g} s'}; its host, rank 0 or torchrun, may have ended",
-                gone=True,
-            ) from None
-
-    def _first_connections(self) -> Any:
-        """Those by gloo. Left alone, it waits for each peer in turn, also for those that have given up."""
-        connecting = in_thread(lambda: self._connect("gloo", torch.device("cpu")), "ptcollect connect")
-        while not wait([connecting], _LOOK).done:
-            if self.ended():
-                raise RuntimeError("this process ends")
-            if (note := self.notes.read(_LOOK)) is not None:
-                raise RuntimeError(f"{note.who} has given up")
-        return connecting.result()
-
-    def _connect(self, backend: str, device: torch.device) -> Any:
-        store = self.store if backend == "gloo" else PrefixStore(f"{backend}/{device.type}", self.store)
-        its = self.members
-        if isinstance(its.group, Peers) and (its.group.port is not None or its.group.token):
-            return SocketGroup(its.group, its.host, store, its.patience, self.ended)
-        return torch_internals.connect(backend, store, its.rank, its.size, its.patience, device, self.ended, its.host)
-
-    def backend(self, device: torch.device) -> Any:
-        """What carries tensors on `device`: `gloo`, or another that is made now; ranks make the same requests."""
-        name = self.members.backend(device)
-        if name == "gloo":
-            return self.gloo
-        if device.type not in self._others:
-            self._others[device.type] = self._connect(name, device)
-        return self._others[device.type]
-
-    def drop(self) -> None:
-        """Close every connection, so that peers fail at once, and let go."""
-        gloo, self.gloo = self.gloo, None
-        # A wait that times out closes all pairs. Letting go alone does not while anything holds the group, a traceback,
-        # say, and with a collective under way blocks until its timeout. On a pair that is closed there is no wait: try
-        # them all.
-        for other in range(self.members.size):
-            if gloo is not None and other != self.members.rank:
-                with suppress(RuntimeError):
-                    gloo.recv([torch.empty(1, dtype=torch.uint8, device="cpu")], other, _UNUSED_TAG).wait(
-                        timedelta(milliseconds=1)
-                    )
-        for backend in self._others.values():
-            backend.abort()
-        self._others.clear()

@@ -1,14 +1,14 @@
 """Gradients that arrive while the call that synchronises them is already under way.
 
-A backward pass delivers leaves on its own thread; the call waits for them on the communication thread, and only for
-those it needs next. So the first buckets travel while later gradients are still being computed.
+A backward pass delivers leaves, and the call waits only for those that it needs next. So the first buckets are sent
+while later gradients are still being computed.
 """
 
 from __future__ import annotations
 
 import threading
 import weakref
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import Future
 from datetime import timedelta
 from time import monotonic
@@ -17,6 +17,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from ptcollect.comm.reuse import ResidualReuse
 from ptcollect.errors import PeerLostError, PipelineError
 from ptcollect.leaves.tree import Leaves, sorted_paths
 from ptcollect.step.usage import Usage
@@ -35,6 +36,10 @@ class Arrivals:
         """The leaves that the call starts with, the same on all ranks; when it has ended, those that any rank used."""
         self.certain = certain
         """Whether all of them come on every rank; else the ranks compare at the end which ones did."""
+        self.reuse: ResidualReuse | None = None
+        """Set by an adapter whose residuals may be updated in place."""
+        self.listener: Callable[[], None] = lambda: None
+        """Called after every change, on the thread that made it."""
         self._here: Leaves = {}
         self._unused: set[str] = set()
         self._ready: dict[str, torch.Event] = {}
@@ -61,15 +66,16 @@ class Arrivals:
         `unused` names those that this pass did not add to. Their values count only if another rank used them.
         """
         # Backward may run in other streams than the one it began in; who takes a leaf waits for that.
-        ready = {
-            p: torch.accelerator.current_stream(x.device).record_event() for p, x in leaves.items() if not x.is_cpu
-        }
+        devices = {leaf.device for leaf in leaves.values() if not leaf.is_cpu}
+        events = {device: torch.accelerator.current_stream(device).record_event() for device in devices}
+        ready = {path: events[leaf.device] for path, leaf in leaves.items() if not leaf.is_cpu}
         with self._changed:
             self._ready |= ready
             self._unused.update(unused)
             self._here |= leaves
             self._news += 1
             self._changed.notify_all()
+        self.listener()
 
     def finish(self) -> None:
         """Nothing more comes: what has not arrived counts as zeros here."""
@@ -77,6 +83,7 @@ class Arrivals:
             self._over = True
             self._news += 1
             self._changed.notify_all()
+        self.listener()
 
     def abort(self, failure: Exception) -> None:
         """The pass has failed: whoever waits for leaves gets `failure`."""
@@ -84,6 +91,12 @@ class Arrivals:
             self.failure = self.failure or failure
             self._news += 1
             self._changed.notify_all()
+        self.listener()
+
+    def abort_if_broken(self) -> None:
+        """Abort if leaves are still missing and autograd has given the pass up."""
+        if self.open and self.broke_off:
+            self.abort(PipelineError(_BROKEN))
 
     @property
     def delivered(self) -> Leaves:
@@ -96,7 +109,7 @@ class Arrivals:
         """Whether autograd has given the pass up, because something in it raised."""
         return any(task.broke_off for task in list(self._graph_tasks.values()))
 
-    # On the communication thread.
+    # On the thread that runs the call.
 
     def there(self, paths: Iterable[str]) -> bool:
         """Whether `wait` would return at once."""
@@ -117,7 +130,7 @@ class Arrivals:
         with self._changed:
             while not self._changed.wait_for(lambda: self.there(wanted), _LOOK_AGAIN):
                 if self.broke_off:
-                    self.failure = PipelineError("the backward pass on this rank broke off before its end")
+                    self.failure = PipelineError(_BROKEN)
                 elif monotonic() > end:
                     raise self._late(wanted, timeout)
             if self.failure is not None:
@@ -148,8 +161,8 @@ class Arrivals:
         return {path: self._value(path) for path in sorted_paths(used)}
 
     def _value(self, path: str) -> Tensor:
-        if path in self._ready:
-            self._ready[path].synchronize()
+        if (ready := self._ready.pop(path, None)) is not None:
+            torch.accelerator.current_stream(self._here[path].device).wait_event(ready)
         return self.usage.conform(path, self._here.get(path), self.like[path])
 
     def _late(self, wanted: list[str], timeout: timedelta) -> PeerLostError:
@@ -162,6 +175,7 @@ class Arrivals:
         )
 
 
+_BROKEN = "the backward pass on this rank broke off before its end"
 _LOOK_AGAIN = 0.2  # seconds
 
 

@@ -4,7 +4,7 @@
 yields the handle it must wait for: always the oldest. The order in which requests are posted is therefore a function of
 the program alone, never of timing, which is what NCCL demands and gloo forgives until it deadlocks.
 
-The one exception is asked for by name: with `by_tag` a task that waits for backward does not hold up the others, so
+The one exception is `Order.BY_TAG`: a task that waits for backward does not hold up the others, so
 ranks may take tasks in different orders. That needs messages matched by tag, and more: a rank that waits for an answer
 must still post what has become ready, and a task must exchange with the same peers in all its rounds. Then whatever a
 rank waits for was posted before what its peer waits for, on and on, and there can be no circle.
@@ -12,6 +12,7 @@ rank waits for was posted before what its peer waits for, on and on, and there c
 
 from __future__ import annotations
 
+import enum
 from collections import deque
 from collections.abc import Callable, Coroutine, Generator
 from dataclasses import dataclass, field
@@ -23,6 +24,17 @@ from ptcollect.errors import PipelineError
 
 IN_FLIGHT = 4
 """How many children of a fork run at a time (benchmarks/run.py --only tuning)."""
+
+
+class Order(enum.Enum):
+    """Which posted request is waited for next."""
+
+    OLDEST_FIRST = enum.auto()
+    TRANSFERS_FIRST = enum.auto()
+    """The oldest transfer, before any wait for backward. Where waiting only orders streams, all rounds of a bucket are
+    then launched at once. This too is a function of the program alone."""
+    BY_TAG = enum.auto()
+    """The same, but leaves that have arrived come first."""
 
 
 class Handle(Protocol):
@@ -63,7 +75,9 @@ class _Join:
 Post = Callable[[Request[Any], Task], Handle]
 
 
-def drive(main: Coroutine[Any, Any, Any], post: Post, *, by_tag: bool = False) -> Generator[Handle, bool | None, Any]:
+def drive(
+    main: Coroutine[Any, Any, Any], post: Post, order: Order = Order.OLDEST_FIRST
+) -> Generator[Handle, bool | None, Any]:
     """Run `main` to its end; yields each posted handle when it is that handle's turn to be waited for.
 
     Sent ``False``, it is told that leaves have arrived and that the handle has not been waited for yet.
@@ -71,8 +85,7 @@ def drive(main: Coroutine[Any, Any, Any], post: Post, *, by_tag: bool = False) -
     Args:
         main: the program.
         post: makes a request and returns its handle.
-        by_tag: messages find their receiver by tag and not by order, so that others may go on while a task waits for
-            leaves from backward. Those waits still end in order.
+        order: matters only where tasks wait for backward.
 
     Returns:
         What `main` returned.
@@ -80,14 +93,14 @@ def drive(main: Coroutine[Any, Any, Any], post: Post, *, by_tag: bool = False) -
     Raises:
         PipelineError: a coroutine awaited something that is not a request of `Comm`.
     """
-    return (yield from _Driver(main, post, by_tag).run())
+    return (yield from _Driver(main, post, order).run())
 
 
 class _Driver:
-    def __init__(self, main: Coroutine[Any, Any, Any], post: Post, by_tag: bool) -> None:
+    def __init__(self, main: Coroutine[Any, Any, Any], post: Post, order: Order) -> None:
         self.main = Task(main, tag=0)
         self.post = post
-        self.by_tag = by_tag
+        self.order = order
         self.tags = 1
         self.ready: list[tuple[Task, Any, BaseException | None]] = [(self.main, None, None)]  # a stack: depth first
         self.posted: deque[tuple[Handle, Task]] = deque()
@@ -120,12 +133,13 @@ class _Driver:
 
     def _turn(self) -> int:
         """Whose turn it is to be waited for: a position in `posted`."""
-        if self.by_tag:
-            requests = [task.request for _, task in self.posted]
-            arrived = (isinstance(each, Arrival) and each.arrivals.there(each.paths) for each in requests)
-            sent = (not isinstance(each, Arrival) for each in requests)
-            return next((i for flags in (arrived, sent) for i, flag in enumerate(flags) if flag), 0)
-        return 0
+        if self.order is Order.OLDEST_FIRST:
+            return 0
+        requests = [task.request for _, task in self.posted]
+        for i, request in enumerate(requests if self.order is Order.BY_TAG else ()):
+            if isinstance(request, Arrival) and request.arrivals.there(request.paths):
+                return i
+        return next((i for i, request in enumerate(requests) if not isinstance(request, Arrival)), 0)
 
     def _advance(self, task: Task, answer: Any, error: BaseException | None) -> None:
         try:

@@ -8,16 +8,12 @@ from __future__ import annotations
 
 import functools
 import operator
-import os
-import time
 from collections.abc import Callable, Sequence
-from datetime import timedelta
 from typing import Any
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
-from torch.distributed.distributed_c10d import Store
 
 from ptcollect.errors import PipelineError
 
@@ -144,6 +140,11 @@ def add_each(places: Sequence[Tensor], values: Sequence[Tensor]) -> None:
         place.add_(value)
 
 
+def get_sparse_parts(x: Tensor) -> tuple[Tensor, Tensor]:
+    """Return the indices and values of a sparse tensor, coalesced or not."""
+    return x._indices(), x._values()
+
+
 def is_tracing() -> bool:
     """Return whether torch records or transforms operations now, and so would miss work done through raw pointers."""
     try:
@@ -167,127 +168,6 @@ def exists(group: dist.ProcessGroup) -> bool:
     except (KeyError, ValueError):
         return False
     return True
-
-
-def unregistered(group: dist.ProcessGroup) -> Any:
-    """The group that `group` is or stands for, if torch.distributed was never told of it; None if it was.
-
-    torchft wraps one like that, another after each change of members.
-    """
-    own = getattr(group, "parent", group)
-    try:
-        return None if own.group_name else own
-    except RuntimeError:  # it has no name
-        return own
-
-
-def backends(group: dist.ProcessGroup) -> dict[str, str]:
-    """Type of device -> name of the backend that `group` has for tensors there, such as ``{"cpu": "gloo"}``."""
-    if unregistered(group) is not None:
-        return {device.type: group._get_backend(device).name() for device in group._device_types}
-    # Not `get_backend`: it says "undefined" for a group that was made without naming one, as torchrun's users do.
-    return dict(entry.split(":", 1) for entry in dist.get_backend_config(group).split(","))
-
-
-def timeout_of(group: dist.ProcessGroup) -> timedelta:
-    """How long `group` waits for its ranks; torch's default where it does not tell."""
-    try:
-        timeout: timedelta = group._get_backend(torch.device(next(iter(backends(group))))).options._timeout
-    except AttributeError:
-        return dist.default_pg_timeout
-    return timeout
-
-
-_BACKENDS = {"gloo": "ProcessGroupGloo", "nccl": "ProcessGroupNCCL", "xccl": "ProcessGroupXCCL"}
-
-
-def connects(name: str) -> bool:
-    """Whether `connect` knows the backend `name`."""
-    return name in _BACKENDS
-
-
-class PatientStore(Store):
-    """A store whose waits leave its connection free for other threads, by asking again and again.
-
-    A thread that waits for a key keeps all others of its connection waiting. So a rank whose main thread was about to
-    tell its address, in `torch.distributed.new_group`, never came to it, and all ranks waited in a circle.
-    """
-
-    def __init__(self, store: Any, patience: timedelta, ended: Callable[[], bool]) -> None:
-        super().__init__()
-        self._store = store
-        self._patience = patience
-        self._ended = ended
-
-    def set(self, key: str, value: Any) -> None:
-        """As `torch.distributed.Store` has it."""
-        self._store.set(key, value)
-
-    def get(self, key: str) -> bytes:
-        """As `torch.distributed.Store` has it."""
-        self.wait([key])
-        value: bytes = self._store.get(key)
-        return value
-
-    def check(self, keys: list[str]) -> bool:
-        """As `torch.distributed.Store` has it."""
-        return bool(self._store.check(keys))
-
-    def wait(self, keys: list[str], timeout: timedelta | None = None) -> None:
-        """As `torch.distributed.Store` has it."""
-        begin = time.monotonic()
-        end = begin + (timeout or self._patience).total_seconds()
-        while not self._store.check(keys):
-            if self._ended() or time.monotonic() > end:
-                raise RuntimeError(f"wait timeout, {keys[0]} did not come")
-            time.sleep(min(0.1, 0.002 + (time.monotonic() - begin) / 10))  # who starts late finds a store at rest
-
-
-def connect(
-    name: str,
-    store: Store,
-    rank: int,
-    size: int,
-    timeout: timedelta,
-    device: torch.device,
-    ended: Callable[[], bool] = lambda: False,
-    host: str = "",
-) -> Any:
-    """Connect the `size` ranks that meet in `store` by the backend `name`; torch.distributed does not hear of it.
-
-    Gloo waits for them until `ended`, and listens at `host`; "", or with GLOO_SOCKET_IFNAME set: where torch has it do.
-
-    `dist.new_group` wants all ranks of the world to come, or all members to have made the same groups before, sorts
-    the ranks, and on NCCL may split a communicator, for which again all must come.
-
-    Raises:
-        PipelineError: this torch has no such backend.
-        RuntimeError: not all ranks came.
-    """
-    kind = _part(f"distributed.{_BACKENDS[name]}", 'make the group with backend="gloo"')
-    if name == "gloo":
-        store = PatientStore(store, timeout, ended)
-        if not host or os.environ.get("GLOO_SOCKET_IFNAME"):
-            return kind(store, rank, size, timeout)
-        options = _part(f"distributed.{_BACKENDS[name]}._Options", "set GLOO_SOCKET_IFNAME")()
-        options._timeout, options._devices = timeout, [kind.create_device(hostname=host)]
-        return kind(store, rank, size, options)
-    _part(f"distributed.{_BACKENDS[name]}._start_coalescing", 'make the group with backend="gloo"')
-    options = kind.Options()
-    options._timeout = timeout
-    backend = kind(store, rank, size, options)
-    backend.eager_connect_single_device(device)  # while all ranks are here: the first batch may be between two of them
-    return backend
-
-
-def start_batch(backend: Any) -> None:
-    """Hold back what is sent and received by `backend`, which is not gloo, until `end_batch`."""
-    backend._start_coalescing()
-
-
-def end_batch(backend: Any) -> Any:
-    """Send and receive it all at once, in any order; returns the Work to wait for, None if there was nothing."""
-    return backend._end_coalescing()
 
 
 # DTensor ------------------------------------------------------------------------------------------------------------

@@ -11,7 +11,7 @@ import torch
 import torch.distributed as dist
 
 import ptcollect as pc
-from ptcollect.torch_internals import PatientStore
+from ptcollect.torch_internals.groups import PatientStore
 from tests.support.ranks import run
 
 

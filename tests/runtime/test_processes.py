@@ -21,8 +21,8 @@ import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
 import ptcollect as pc
-from ptcollect import torch_internals
 from ptcollect.runtime.process_groups import Members
+from ptcollect.torch_internals import groups
 from tests.support.checks import RING, equal, new_group, trace_work
 from tests.support.ranks import on_ranks, run
 
@@ -191,10 +191,10 @@ def test_other_backends_get_messages_in_batches(rank: int, n: int):
         gloo = original("gloo", *arguments)
         return gloo if name == "gloo" else Batching(gloo)
 
-    original, group = torch_internals.connect, new_group()
+    original, group = groups.connect_gloo, new_group()
     with (
         mock.patch.object(Members, "backend", return_value="nccl"),
-        mock.patch.object(torch_internals, "connect", connect),
+        mock.patch.object(groups, "connect_gloo", connect),
     ):
         for pipeline in (RING, pc.all_to_all_avg(), pc.all_reduce(), pc.chain(pc.compress("int8"), pc.ring_reduce())):
             got = pipeline([torch.full((5,), float(rank)), torch.zeros(0)], group=group)

@@ -18,7 +18,7 @@ import torch.distributed as dist
 import torch.testing._internal.distributed.fake_pg  # noqa: F401  (it makes the backend "fake" known)
 from torch import Tensor
 
-from ptcollect import torch_internals
+from ptcollect.torch_internals import groups
 
 
 @dataclass
@@ -73,8 +73,8 @@ def echo_group(n: int) -> Iterator[Posted]:
     dist.init_process_group("fake", store=dist.HashStore(), rank=0, world_size=n)
     try:
         with (
-            mock.patch.object(torch_internals, "connect", return_value=_Echo(posted)),
-            mock.patch.object(torch_internals, "backends", return_value={"cpu": "gloo"}),
+            mock.patch.object(groups, "connect_gloo", return_value=_Echo(posted)),
+            mock.patch.object(groups, "backends", return_value={"cpu": "gloo"}),
         ):
             yield posted
     finally:

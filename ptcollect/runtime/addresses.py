@@ -1,0 +1,65 @@
+"""Where the private gloo group listens.
+
+By default gloo listens where the host name resolves, which is loopback on Debian. A job that only uses NCCL has had no
+reason to correct that, so the address is derived from what such a job does have.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+import os
+import socket
+from typing import Any
+
+import torch.distributed as dist
+from torch.distributed.distributed_c10d import Store
+
+from ptcollect.runtime.process_groups import Members, own_address
+
+
+def choose_address(members: Members, store: Store) -> dict[str, str]:
+    """Return the arguments of gloo's ``create_device``, or none for torch's choice. All members must call this."""
+    if "gloo" in members.backends.values():
+        return {"hostname": members.host} if members.host and not os.environ.get("GLOO_SOCKET_IFNAME") else {}
+    address = _find_route_to_store(members.store)
+    store.set(f"address/{members.rank}", address)
+    if os.environ.get("GLOO_SOCKET_IFNAME"):
+        return {}
+    if interface := match_interface(os.environ.get("NCCL_SOCKET_IFNAME", "")):
+        return {"interface": interface}
+    if not _is_loopback(address):
+        return {"hostname": address}
+    # The store is on this host. Take the address from which a member on another host is reached, if there is one.
+    for rank in reversed(range(members.size)):
+        if not _is_loopback(other := store.get(f"address/{rank}").decode()):
+            return {"hostname": own_address(other)}
+    return {}
+
+
+def match_interface(pattern: str) -> str | None:
+    """Return the first usable interface that NCCL's `pattern` selects: prefixes, ``=`` exact, ``^`` negated."""
+    negated, exact = pattern.startswith("^"), pattern.removeprefix("^").startswith("=")
+    names = tuple(filter(None, pattern.lstrip("^=").split(",")))
+    for _, interface in socket.if_nameindex() if names else ():
+        matches = interface in names if exact else interface.startswith(names)
+        if matches != negated and not (negated and interface == "lo") and _has_address(interface):
+            return interface
+    return None
+
+
+def _has_address(interface: str) -> bool:
+    try:
+        dist.ProcessGroupGloo.create_device(interface=interface)
+    except RuntimeError:
+        return False
+    return True
+
+
+def _find_route_to_store(store: Any) -> str:
+    while hasattr(store, "underlying_store"):
+        store = store.underlying_store
+    return own_address(store.host) if hasattr(store, "host") else "127.0.0.1"  # a file has no address
+
+
+def _is_loopback(address: str) -> bool:
+    return ipaddress.ip_address(address).is_loopback

@@ -1,0 +1,146 @@
+"""The private names of torch.distributed that private groups need."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Mapping
+from datetime import timedelta
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch.distributed.distributed_c10d import Store
+
+from ptcollect.torch_internals import _part
+
+
+def unregistered(group: dist.ProcessGroup) -> Any:
+    """The group that `group` is or stands for, if torch.distributed was never told of it; None if it was.
+
+    torchft wraps one like that, another after each change of members.
+    """
+    own = getattr(group, "parent", group)
+    try:
+        return None if own.group_name else own
+    except RuntimeError:  # it has no name
+        return own
+
+
+def backends(group: dist.ProcessGroup) -> dict[str, str]:
+    """Type of device -> name of the backend that `group` has for tensors there, such as ``{"cpu": "gloo"}``."""
+    if unregistered(group) is not None:
+        return {device.type: group._get_backend(device).name() for device in group._device_types}
+    # Not `get_backend`: it says "undefined" for a group that was made without naming one, as torchrun's users do.
+    return dict(entry.split(":", 1) for entry in dist.get_backend_config(group).split(","))
+
+
+def get_options(group: Any, device_type: str) -> Any:
+    """Return the live options of a bare backend, or of the one that `group` has for a device; None if it has none."""
+    try:
+        backend = group._get_backend(torch.device(device_type)) if isinstance(group, dist.ProcessGroup) else group
+        return backend.options
+    except AttributeError:
+        return None
+
+
+def get_timeout(options: Any) -> timedelta:
+    """Return the timeout in `options`, or torch's default."""
+    return getattr(options, "_timeout", dist.default_pg_timeout)
+
+
+def set_timeout(backend: Any, timeout: timedelta) -> None:
+    """Change how long the operations of `backend` may take."""
+    backend.options._timeout = timeout
+
+
+_BACKENDS = {"gloo": "ProcessGroupGloo", "nccl": "ProcessGroupNCCL", "xccl": "ProcessGroupXCCL"}
+
+
+def connects(name: str) -> bool:
+    """Whether a private group can use the backend `name`."""
+    return name in _BACKENDS
+
+
+class PatientStore(Store):
+    """A store whose waits leave its connection free for other threads, by asking again and again.
+
+    A thread that waits for a key keeps all others of its connection waiting. So a rank whose main thread was about to
+    tell its address, in `torch.distributed.new_group`, never came to it, and all ranks waited in a circle.
+    """
+
+    def __init__(self, store: Any, patience: timedelta, ended: Callable[[], bool]) -> None:
+        super().__init__()
+        self._store = store
+        self._patience = patience
+        self._ended = ended
+
+    def set(self, key: str, value: Any) -> None:
+        """As `torch.distributed.Store` has it."""
+        self._store.set(key, value)
+
+    def get(self, key: str) -> bytes:
+        """As `torch.distributed.Store` has it."""
+        self.wait([key])
+        value: bytes = self._store.get(key)
+        return value
+
+    def check(self, keys: list[str]) -> bool:
+        """As `torch.distributed.Store` has it."""
+        return bool(self._store.check(keys))
+
+    def wait(self, keys: list[str], timeout: timedelta | None = None) -> None:
+        """As `torch.distributed.Store` has it."""
+        begin = time.monotonic()
+        end = begin + (timeout or self._patience).total_seconds()
+        while not self._store.check(keys):
+            if self._ended() or time.monotonic() > end:
+                raise RuntimeError(f"wait timeout, {keys[0]} did not come")
+            time.sleep(min(0.1, 0.002 + (time.monotonic() - begin) / 10))  # who starts late finds a store at rest
+
+
+def connect_gloo(store: Store, rank: int, size: int, timeout: timedelta, listen: Mapping[str, str]) -> Any:
+    """Connect the ranks that meet in `store`, without registering a group in torch.distributed.
+
+    `listen` has a ``hostname``, an ``interface``, or nothing for torch's choice. `dist.new_group` is no alternative: it
+    needs all ranks of the world, or members that have made the same groups before, and it sorts the ranks.
+
+    Raises:
+        RuntimeError: not all ranks came.
+    """
+    kind = _part("distributed.ProcessGroupGloo", "use a build of torch that has gloo")
+    if not listen:
+        return kind(store, rank, size, timeout)
+    options = _part("distributed.ProcessGroupGloo._Options", "set GLOO_SOCKET_IFNAME")()
+    options._timeout, options._devices = timeout, [kind.create_device(**listen)]
+    return kind(store, rank, size, options)
+
+
+def connect_device(
+    name: str, store: Store, rank: int, size: int, timeout: timedelta, device: torch.device, inherited: Any
+) -> Any:
+    """The same for NCCL or XCCL, with the `inherited` options of the user's group.
+
+    Its ``split_from`` is left out, because all ranks of the world would have to take part in a split.
+    """
+    _part(f"distributed.{_BACKENDS[name]}._start_coalescing", 'make the group with backend="gloo"')
+    kind = getattr(dist, _BACKENDS[name])
+    options = kind.Options()
+    for option in ("is_high_priority_stream", "config", "global_ranks_in_group"):
+        if hasattr(inherited, option):
+            setattr(options, option, getattr(inherited, option))
+    if hasattr(inherited, "group_name"):
+        options.group_name = f"{inherited.group_name}:ptcollect"
+    options._timeout = timeout
+    backend = kind(store, rank, size, options)
+    backend.eager_connect_single_device(device)  # while all ranks are here: the first batch may be between two of them
+    return backend
+
+
+def start_batch(backend: Any) -> None:
+    """Hold back what is sent and received by `backend`, which is not gloo, until `end_batch`."""
+    backend._start_coalescing()
+
+
+def end_batch(backend: Any) -> Any:
+    """Send and receive it all at once, in any order; returns the Work to wait for, None if there was nothing."""
+    return backend._end_coalescing()
