@@ -1,0 +1,47 @@
+"""When a call may update its residuals in place, and where it commits them; see `comm/reuse.py`."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from ptcollect.comm.context import Context
+from ptcollect.comm.reuse import ResidualReuse
+from ptcollect.leaves.tree import Leaves
+from ptcollect.reducers.reducer import Reducer
+from ptcollect.stages.global_norm import ClipByGlobalNorm
+from ptcollect.stages.maps import LeafMap
+from ptcollect.stages.pipeline import Pipeline
+from ptcollect.stages.transform import Setting
+from ptcollect.state.layout import StageStates
+from ptcollect.transforms.error_feedback import ErrorFeedback
+from ptcollect.transforms.low_rank import LowRank
+
+
+def can_commit_after(sender: Pipeline, rest: Sequence[Pipeline], comm: Context) -> bool:
+    """Return whether no stage of `sender` reads its results, and nothing after it can fail or skip the step."""
+    return (
+        comm.nonfinite is not None
+        and len(comm.axes) == 1
+        and sender.consensus
+        and all(isinstance(stage, (ErrorFeedback, LowRank, Setting, Reducer)) for stage in sender.all_stages())
+        and all(len(each.sequence()) == 1 for each in sender.walk())
+        and all(isinstance(stage, (LeafMap, ClipByGlobalNorm)) for stage in rest)
+    )
+
+
+@dataclass(frozen=True, repr=False)
+class Committing(Pipeline):
+    """Runs the pipeline inside with deferred writes, and commits them if its whole result is finite."""
+
+    inner: Pipeline
+    reuse: ResidualReuse
+
+    async def apply(self, tree: Leaves, state: StageStates, comm: Context) -> tuple[Leaves, StageStates]:
+        try:
+            result = await self.inner.apply(tree, state, comm.replace(reuse=self.reuse))
+            if comm.nonfinite is not None and not comm.nonfinite.found():
+                self.reuse.commit()
+            return result
+        finally:
+            self.reuse.deferred.clear()
