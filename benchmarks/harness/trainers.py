@@ -33,6 +33,7 @@ class Job:
     folder: Path
     resume_from: Path | None = None
     steps: int = 8
+    save_every: int = SAVE_AT
     width: int = 8
     scaler: bool = False
     """Whether to scale the loss; the last rank then overflows in its second step."""
@@ -126,7 +127,7 @@ def train_transformers(job: Job) -> None:
         gradient_accumulation_steps=MICRO_BATCHES,
         learning_rate=0.01,
         optim="adamw_torch",
-        save_steps=SAVE_AT,
+        save_steps=job.save_every,
         logging_steps=2,
         report_to=[],
         disable_tqdm=True,
@@ -167,7 +168,10 @@ def train_lightning(job: Job) -> None:
         devices=world_size(),
         max_epochs=job.steps // SAVE_AT,
         accumulate_grad_batches=MICRO_BATCHES,
-        callbacks=[*callbacks, pl.callbacks.ModelCheckpoint(job.folder, "{step}", save_top_k=-1)],
+        callbacks=[
+            *callbacks,
+            pl.callbacks.ModelCheckpoint(job.folder, "{step}", save_top_k=-1, every_n_epochs=job.save_every // SAVE_AT),
+        ],
         plugins=[pl.plugins.MixedPrecision("16-mixed", "cpu", torch.amp.GradScaler("cpu"))] if job.scaler else [],
         logger=Reporter(),
         log_every_n_steps=2,
@@ -208,7 +212,10 @@ def train_accelerate(job: Job) -> None:
         accelerator.log({}, step=step)
         if step + 1 == SAVE_AT:
             accelerator.save_state(str(job.folder / "state"))
+            accelerator.save_model(model, job.folder)
     accelerator.save_model(model, job.folder)
+    if job.handle:
+        job.handle.finish()
     job.weights = net.state_dict()
 
 

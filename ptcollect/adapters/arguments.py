@@ -46,7 +46,7 @@ def named(module_or_params: Parameters) -> dict[str, Tensor]:
     if not all(isinstance(each, Tensor) for each in params.values()):
         params = name_leaves(params)
     odd = next((name for name, each in params.items() if not isinstance(each, Tensor)), None)
-    if ROOT not in params and module_or_params is not None:  # type: ignore[redundant-expr]  # callers may be untyped
+    if ROOT not in params and module_or_params is not None:
         if odd is None:
             return params
         got += f" with a {type(params[odd]).__name__}"

@@ -271,6 +271,9 @@ def _register(handle: Attachment, model: nn.Module) -> None:
     handles = vars(model).setdefault("_ptcollect_handles", [])  # keeps the handle alive as long as the model
     handles.append(handle)
     _attachments.add(handle)
+    for each in filter(None, handles):
+        if isinstance(each._adapter, ShardSync) and len(handles) > 1:
+            each._adapter.expect_replicas()
     handle._undo.callback(handles.remove, handle)
     handle._undo.callback(_attachments.discard, handle)
 

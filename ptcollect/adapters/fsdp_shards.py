@@ -93,6 +93,10 @@ class ShardSync(Handle):
         self._warning.remove()
         self._undo.close()
 
+    def expect_replicas(self) -> None:
+        """Do not warn of replicas: another pipeline synchronizes them."""
+        self._warning.remove()
+
     def _update(self, pipeline: Pipeline, tree: dict[str, Tensor], group: dist.ProcessGroup) -> Any:
         """Reduce the gradients of one unit. All units of a backward pass are one step of the state."""
         state, self._next_state = self._next_state or drop_owner(self.state), None
@@ -156,10 +160,10 @@ class _Gradients(_Collective):
         widths = [-(-shape[0] // len(rows)) * math.prod(shape[1:]) for shape in shapes.values()]  # with padding
         tree = {
             name: columns.to(wide_dtype(rows.dtype)).reshape(-1)[: math.prod(shape)].view(shape)
-            for (name, shape), columns in zip(shapes.items(), rows.split(widths, 1), strict=True)
+            for (name, shape), columns in zip(shapes.items(), torch.split(rows, widths, 1), strict=True)
         }
         tree = self.handle._update(self.pipeline, tree, group)
-        for name, place in zip(shapes, output.split(widths), strict=True):
+        for name, place in zip(shapes, torch.split(output, widths), strict=True):
             shard = tree[name].reshape(-1)[group.rank() * len(place) :][: len(place)]
             place[: len(shard)] = shard
             place[len(shard) :] = 0

@@ -97,6 +97,12 @@ class ParameterSync(Handle):
         if self._local_weights is None:
             self._local_weights = {name: x.to("cpu", copy=True) for name, x in self._list_weights().items()}
 
+    def restore_local_weights(self) -> None:
+        """Undo what has happened to the model since `keep_local_weights`."""
+        weights, saved, self._local_weights = self._list_weights(), self._local_weights or {}, None
+        for name, weight in saved.items():
+            weights[name].copy_(weight)
+
     def _list_weights(self) -> Leaves:
         tensors = self.tensors_ever_trained() | select_replicated_buffers(self._model)
         return {name: local(tensor).detach() for name, tensor in tensors.items()}

@@ -12,6 +12,7 @@ from accelerate import Accelerator
 
 from ptcollect.adapters.attach import read_pipeline
 from ptcollect.adapters.attachment import Attachment
+from ptcollect.adapters.parameter_sync import ParameterSync
 from ptcollect.adapters.wrappers import find_ddps
 from ptcollect.integrations.binding import SUBFOLDER, bind, read_metrics, resume, save_folder
 from ptcollect.stages.pipeline import Pipeline
@@ -25,8 +26,8 @@ def attach(
     """Synchronize a prepared model with a pipeline, as `ptcollect.attach` does.
 
     It finds the optimizers and the GradScaler. From then on the accelerator's ``log`` adds ``ptcollect/*``,
-    ``save_state`` and ``load_state`` include the pipeline's state, and ``save_model`` and ``end_training`` first call
-    `Attachment.finish`. Call those four on all ranks.
+    ``save_state`` and ``load_state`` include the pipeline's state, ``save_model`` saves the average of the replicas,
+    and ``end_training`` calls `Attachment.finish`. Call those four on all ranks.
 
     Args:
         pipeline: a pipeline, or its text for `parse`.
@@ -94,7 +95,7 @@ class _Hooks:
         # accelerate has no hooks at these points.
         accelerator.load_state = self._wrap(accelerator.load_state, self._load_state)
         accelerator.log = self._wrap(accelerator.log, self._log)
-        accelerator.save_model = self._wrap(accelerator.save_model, self._finish_first)
+        accelerator.save_model = self._wrap(accelerator.save_model, self._save_model)
         accelerator.end_training = self._wrap(accelerator.end_training, self._finish_first)
 
     def _wrap(self, method: Callable[..., Any], around: Callable[..., Any]) -> Callable[..., Any]:
@@ -117,6 +118,15 @@ class _Hooks:
 
     def _log(self, method: Callable[..., Any], values: dict[str, Any], *args: Any, **kwargs: Any) -> None:
         method({**read_metrics(self._handle, self._name), **values}, *args, **kwargs)
+
+    def _save_model(self, method: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
+        adapter = self._handle._adapter
+        was_local = isinstance(adapter, ParameterSync) and adapter._local_weights is None
+        try:
+            self._finish_first(method, *args, **kwargs)
+        finally:
+            if isinstance(adapter, ParameterSync) and was_local:  # saving must not change the course of training
+                adapter.restore_local_weights()
 
     def _finish_first(self, method: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
         if torch.distributed.is_initialized():  # end_training destroys the group

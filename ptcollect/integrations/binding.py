@@ -85,7 +85,7 @@ def resume(handle: Attachment, checkpoint: str | Path, subfolder: str = SUBFOLDE
         dist.all_gather_object(found, found[0])
     if any(found):
         load_folder(handle, folder)
-    elif single_file.exists():  # written by the callback in the manual of 0.1.0
+    elif single_file.exists():  # written by the callback that earlier manuals showed
         handle.load_state_dict(torch.load(single_file, map_location="cpu", weights_only=True))
     else:
         report_fresh_state(handle, checkpoint)

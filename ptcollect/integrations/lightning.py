@@ -128,7 +128,7 @@ class SyncCallback(Callback):
         self._loaded = {}
 
     def on_load_checkpoint(self, trainer: Any, pl_module: Any, checkpoint: dict[str, Any]) -> None:
-        # Written by the callback in the manual of 0.1.0. Lightning calls load_state_dict after this.
+        # Written by the callback that earlier manuals showed. Lightning calls load_state_dict after this.
         self._loaded = checkpoint.get("callbacks", {}).get("Synchronise", {})
 
 

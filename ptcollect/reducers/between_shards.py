@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
+import torch
 from torch import Tensor
 
 from ptcollect.comm.buckets import Bucket, comm_for, reduce_buckets
@@ -85,7 +86,7 @@ class WithinNodes(Pipeline):
     async def apply(self, tree: Leaves, state: StageStates, comm: Context) -> tuple[Leaves, StageStates]:
         node, local = divmod(comm.rank, self.node_size)
         # Local rank i takes the rows of local rank i of every node.
-        by_local = {path: x.unflatten(0, (-1, self.node_size)).transpose(0, 1) for path, x in tree.items()}
+        by_local = {path: torch.unflatten(x, 0, (-1, self.node_size)).transpose(0, 1) for path, x in tree.items()}
         partial, _ = await ReduceScatter(count=self.node_size).apply(by_local, (), comm)
         means, state = await self.inner.apply(Donated({path: x[local] for path, x in partial.items()}), state, comm)
         out = tree if isinstance(tree, Donated) else Donated({path: x.clone() for path, x in tree.items()})
@@ -104,7 +105,9 @@ class AllGather(Pipeline):
     axis = None
 
     async def apply(self, tree: Leaves, state: StageStates, comm: Context) -> tuple[Leaves, StageStates]:
-        await comm.fork([self._gather(path, piece, comm) for path, x in tree.items() for piece in x.split(_PIECE, 1)])
+        await comm.fork(
+            [self._gather(path, piece, comm) for path, x in tree.items() for piece in torch.split(x, _PIECE, 1)]
+        )
         return tree, state
 
     async def _gather(self, path: str, rows: Tensor, context: Context) -> None:

@@ -45,12 +45,15 @@ def ddp_parameters(ddp: Any) -> Sequence[Tensor]:
 def ddp_bucketed_parameters(ddp: Any) -> list[Tensor]:
     """Return the parameters in the buckets of `ddp`: those that required a gradient when it was built."""
     params = list(ddp_parameters(ddp))
-    if not params or ddp._get_ddp_logging_data().get("num_parameter_tensors") == len(params):
+    count = ddp._get_ddp_logging_data().get("num_parameter_tensors") if params else 0
+    if count == len(params):
         return params
     try:
         return [param for bucket in ddp.reducer._get_zeros_like_grad_buckets() for param in bucket.parameters()]
     except RuntimeError:  # a sparse bucket has no tensor before the first backward pass
-        return [param for param in params if param.requires_grad]
+        trained = [param for param in params if param.requires_grad]
+        # Too many do no harm: those that DDP never delivers count as unused.
+        return trained if len(trained) == count else [p for p in params if p.is_floating_point() or p.is_complex()]
 
 
 def ddp_divides_by_active_ranks(ddp: Any) -> bool:

@@ -214,3 +214,14 @@ def test_replicas_that_drift_get_a_warning(rank, n, adapter):
 
     with pytest.warns(RuntimeWarning, match="replicas differ: 'weight'"):
         train()
+
+
+@on_ranks(2)
+def test_freezing_before_and_after_ddp_beside_a_sparse_embedding(rank, n):
+    net = nn.Sequential(nn.Embedding.from_pretrained(torch.tensor([[2.0], [4.0]]), freeze=False, sparse=True), Sum())
+    net[1].terms[0].requires_grad_(False)
+    ddp = DistributedDataParallel(net, find_unused_parameters=True)
+    net[1].terms[1].requires_grad_(False)
+    pc.attach(MEAN, ddp)
+    ddp(torch.tensor([rank])).sum().backward()
+    assert gradients(net[1]) == [None, None, 3]
