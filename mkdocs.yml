@@ -7,6 +7,7 @@ nav:
       - Quickstart: quickstart.md
   - Guides:
       - Training: training.md
+      - Frameworks: frameworks.md
       - Checkpoints: checkpoints.md
       - Compression: compression.md
       - Recipes: recipes.md

@@ -10,7 +10,6 @@ Needs `pip install lightning`, which starts the ranks itself: `python examples/l
 import os
 import tempfile
 from pathlib import Path
-from typing import Any
 
 import lightning
 import torch
@@ -21,36 +20,10 @@ from torch.utils.data import DataLoader, TensorDataset
 from torch.utils.data.distributed import DistributedSampler
 
 import ptcollect as pc
+from ptcollect.integrations.lightning import SyncCallback
 
 RANKS = int(os.environ.get("WORLD_SIZE", "2"))  # Lightning sets it in the processes that it starts, as torchrun does
 BATCH, STEPS, RATE, LIMIT = 8, 12, 0.1, 1.0
-
-
-class Synchronise(lightning.Callback):
-    """Average gradients by a pipeline."""
-
-    state, hook = None, None  # state: of the pipeline, from a checkpoint
-
-    def __init__(self, pipeline: pc.Pipeline) -> None:
-        self.pipeline = pipeline
-
-    def on_train_start(
-        self,
-        trainer: lightning.Trainer,
-        pl_module: lightning.LightningModule,
-    ) -> None:
-        """By now the model is in DDP, and no backward pass has run."""
-        state = self.hook.state if self.hook else self.state  # of an earlier fit
-        self.hook = pc.as_ddp_hook(self.pipeline, trainer.model, state)
-        trainer.model.register_comm_hook(None, self.hook)
-
-    def state_dict(self) -> dict[str, Any]:
-        """Lightning asks all ranks, and saves what the first one says."""
-        return self.hook.state_dict() if self.hook else self.state or {}
-
-    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Before `on_train_start`."""
-        self.state, self.hook = state_dict, None
 
 
 class Line(lightning.LightningModule):
@@ -114,10 +87,10 @@ def fit(
 def resumed(pipeline: pc.Pipeline, folder: Path) -> bool:
     """Whether two epochs with a checkpoint between them end with the bits of two in one piece."""
     whole, halves = Line(), Line()
-    fit(whole, DDPStrategy(process_group_backend="gloo"), Synchronise(pipeline), epochs=2)
+    fit(whole, DDPStrategy(process_group_backend="gloo"), SyncCallback(pipeline), epochs=2)
     for epochs in (1, 2):
         strategy = DDPStrategy(process_group_backend="gloo")
-        fit(halves, strategy, Synchronise(pipeline), epochs=epochs, checkpoint=folder / "epoch.ckpt")
+        fit(halves, strategy, SyncCallback(pipeline), epochs=epochs, checkpoint=folder / "epoch.ckpt")
     return all(torch.equal(p, q) for p, q in zip(whole.parameters(), halves.parameters(), strict=True))
 
 
@@ -137,7 +110,7 @@ def main() -> None:
     """Train by either way of giving Lightning a pipeline, and once more alone."""
     pipeline = pc.chain(pc.bucketize("25MiB"), pc.ring_reduce(), pc.clip_by_global_norm(LIMIT))
     model, other = Line(), Line()
-    sent = fit(model, DDPStrategy(process_group_backend="gloo"), Synchronise(pipeline))
+    sent = fit(model, DDPStrategy(process_group_backend="gloo"), SyncCallback(pipeline))
     ignored = fit(other, DDPStrategy(process_group_backend="gloo", ddp_comm_hook=pc.as_ddp_hook(pipeline, other)))
 
     rank = model.global_rank

@@ -5,10 +5,8 @@ from __future__ import annotations
 import copy
 import functools
 import re
-import tempfile
 from collections.abc import Sequence
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import torch
@@ -100,11 +98,11 @@ def test_while_gradients_travel_and_parameters(rank: int, n: int):
     run("Micro-batches", page)
     for p in page["model"].parameters():
         p.grad = torch.full_like(p, 1.0 + 2 * rank)
-    run("While gradients travel", page)
+    run("Overlapping communication", page)
     assert all(bool((grad == 2).all()) for grad in page["grads"].values())
     with torch.no_grad():
         page["model"].weight += rank
-    run("Parameters", page)
+    run("Parameters and buffers", page)
     replicas = everyone(page["model"].weight.detach())
     assert torch.equal(replicas[0], replicas[1])
 
@@ -117,46 +115,3 @@ def test_what_a_rank_kept_back_is_sent_after_it_ran_out():
     )
     assert [tree.tolist() for tree in first.trees] == [[1.5, 0.0]] * 2
     assert [tree.tolist() for tree in second.trees] == [[0.0, 0.5]] * 2
-
-
-def test_the_callback_is_that_of_the_example():
-    callback, trainer = blocks("py")["Lightning"]
-    assert callback in (ROOT / "examples" / "lightning_ddp.py").read_text()
-    assert "callbacks=[Synchronise(sync)]" in trainer
-
-
-class Trainer:
-    """That of transformers, as far as a callback sees it: one step at each call of `train`, and a checkpoint."""
-
-    def __init__(self, model: nn.Module, args: SimpleNamespace, train_dataset: Tensor):
-        self.model_wrapped, self.args, self.data = nn.parallel.DistributedDataParallel(model), args, train_dataset
-
-    def add_callback(self, callback: Any) -> None:
-        self.callback = callback
-
-    def train(self, step: int = 0) -> None:
-        state = SimpleNamespace(global_step=step, is_world_process_zero=dist.get_rank() == 0)
-        self.callback.on_train_begin(self.args, state, None)
-        self.model_wrapped(self.data).square().sum().backward()
-        state.global_step += 1
-        self.callback.on_save(self.args, state, None)
-        dist.barrier()
-
-
-@on_ranks(2)
-def test_the_hugging_face_callback_trains_twice_and_resumes(rank: int, n: int):
-    with tempfile.TemporaryDirectory() as own:
-        args = SimpleNamespace(output_dir=everyone(own)[0])
-        Path(args.output_dir, "checkpoint-1").mkdir(exist_ok=True)
-        page = {"torch": torch, "pc": pc, "args": args, "data": torch.randn(3, 5) + rank, "model": nn.Linear(5, 2)}
-        page["transformers"] = SimpleNamespace(TrainerCallback=object, Trainer=Trainer)
-        page["sync"] = pc.chain(pc.error_feedback(), pc.compress("int4"), pc.ring_reduce())
-        code = blocks("py")["Hugging Face Trainer"][0]
-        exec(code, page)
-        page["trainer"].train()  # DDP is the one that has the hook
-        owed = page["synchronise"].hook.state["error_feedback"]["residual"]["weight"]
-        assert owed.any()
-        exec(code.replace("trainer.train()", ""), page)
-        page["synchronise"].on_train_begin(args, SimpleNamespace(global_step=1), None)
-        assert torch.equal(page["synchronise"].hook.state["error_feedback"]["residual"]["weight"], owed)
-        dist.barrier()  # the folder goes with rank 0
