@@ -9,17 +9,21 @@ RUN := $(VENV)/bin/python -m
 TEST := $(RUN) pytest -n auto --maxprocesses 4 --dist loadfile
 # A stamp for each extra of pyproject.toml, so that the demo does not install what only the tests need.
 INSTALLED := $(VENV)/.installed-test
+TRITON_VERSION := 3.9.0
+TRITON := $(VENV)/triton-$(TRITON_VERSION)
 SANITIZE := -fsanitize=address,undefined -fno-sanitize-recover=all
 
 .DEFAULT_GOAL := help
-.PHONY: help demo check test test-eager test-sanitize test-gpu docs pictures lint format clean
+.PHONY: help demo check test test-eager test-sanitize test-triton gpu-report test-gpu docs pictures lint format clean
 
 help:
 	@echo "make demo    train on digits with several ranks in this machine and show what travelled"
 	@echo "make test    lint, types, documentation and the test suite: what CI runs"
 	@echo "make test-eager  the laws and failure tests without the fused kernels"
 	@echo "make test-sanitize  the C kernels under ASan and UBSan"
-	@echo "make test-gpu  the tests that need a GPU; ON=cpu runs them without one"
+	@echo "make test-gpu  the device tests on real GPUs; make test runs them on an emulated one"
+	@echo "make gpu-report  those tests and a benchmark on real GPUs, written to gpu-report.md"
+	@echo "make test-triton  the Triton kernels, interpreted and compiled; needs no GPU"
 	@echo "make check   lint, types and the tests that find most: for the loop of writing"
 	@echo "make docs    build the documentation into site/"
 	@echo "make pictures  draw the gallery and the reducers again, a few minutes"
@@ -47,6 +51,18 @@ test-sanitize: $(INSTALLED)
 
 test-gpu: $(INSTALLED)
 	GPU_TESTS_ON=$(or $(ON),cuda) $(RUN) pytest tests/gpu
+
+gpu-report: $(INSTALLED)
+	$(RUN) benchmarks gpu_report --device $(or $(ON),cuda)
+
+test-triton: $(INSTALLED) $(TRITON)/.installed
+	PYTHONPATH=$(TRITON) TRITON_INTERPRET=1 $(RUN) pytest -q tests/triton_kernels/test_interpreted.py
+	PYTHONPATH=$(TRITON) $(RUN) pytest -q -n 2 tests/triton_kernels/test_compiled.py
+
+# Outside site-packages, so that all other tests run without it.
+$(TRITON)/.installed: | $(INSTALLED)
+	$(RUN) pip install -qq --disable-pip-version-check --no-deps --target $(TRITON) triton==$(TRITON_VERSION)
+	@touch $@
 
 QUICK := stages step support package/test_public_names.py package/test_value.py transforms/test_error_feedback.py runtime/test_groups.py
 

@@ -104,7 +104,7 @@ def _unpack_piece(packed: Tensor, bits: int, count: int) -> Tensor:
     if bits == 8:
         return packed.view(torch.int8).clone()  # like all others, it may be overwritten
     # Shifted to the top by a multiplication, and down by an arithmetic shift, which carries the sign.
-    top = packed.view(torch.int8).unsqueeze(-2) * _shifts(bits, packed.device)
+    top = packed.view(torch.int8).unsqueeze(-2) * (_cached_shifts if packed.is_cpu else _shifts)(bits, packed.device)
     return top.bitwise_right_shift_(8 - bits).flatten(-2)[..., :count]
 
 
@@ -117,8 +117,10 @@ def _pieces(bits: int) -> tuple[tuple[int, int], ...]:
     return tuple((width, sum(widths[:i])) for i, width in enumerate(widths))
 
 
-@functools.lru_cache(maxsize=32)
 def _shifts(bits: int, device: torch.device) -> Tensor:
     """What each code of a byte must be multiplied by to stand at the top of it, as int8, in a column."""
-    values = [1 << shift for shift in range(0, 8, bits)]
-    return torch.tensor(values, dtype=torch.uint8, device=device).view(torch.int8).unsqueeze(1).flip(0)
+    shifts = torch.arange(8 - bits, -1, -bits, device=device)  # a copy from the host would block it
+    return (torch.ones_like(shifts) << shifts).to(torch.int8).unsqueeze(1)
+
+
+_cached_shifts = functools.lru_cache(maxsize=8)(_shifts)  # not on a device, where another stream could read too early

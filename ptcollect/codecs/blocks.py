@@ -85,7 +85,7 @@ class BlockCodec(Placing):
         return most.to(self.scale_dtype).to(scale.dtype)
 
     def encode(self, x: Tensor, key: Key) -> Tensor:
-        if (fused := try_encode(self.fused_format, x)) is not None:
+        if (fused := try_encode(self, x)) is not None:
             return fused
         packet = torch.empty(self.wire_bytes(x.numel()), dtype=torch.uint8, device=x.device)
         scales, places = self._parts(packet, x)
@@ -120,12 +120,14 @@ class BlockCodec(Placing):
         return bounded.nan_to_num_(torch.nan), codes  # one bit pattern for all NaNs
 
     def accumulate(self, packet: Tensor, into: Tensor, keep: float, alpha: float) -> None:
-        if try_accumulate(self.fused_format, packet, into, into.dtype, keep, alpha):
+        if try_accumulate(self, packet, into, into.dtype, keep, alpha):
             return
         places = self._split(into)
         decoded = self._decoded(places if keep == 0 else _rooms(places), packet, into, alpha)
         for place, values in zip(places, decoded, strict=True):
-            if keep != 0:
+            if keep != 0 and not into.is_cpu:  # one pass, where no cache holds the operands
+                torch.add(values, place, alpha=keep, out=place)
+            elif keep != 0:
                 (place if keep == 1 else place.mul_(keep)).add_(values)
 
     def add_residual(self, packet: Tensor, x: Tensor, into: Tensor, keep: float, alpha: float) -> None:
@@ -145,7 +147,7 @@ class BlockCodec(Placing):
         as_they_are = self.bits == 8 and type(self).numbers is BlockCodec.numbers  # so that nobody overwrites them
         done = 0
         for room, place in zip(rooms, places, strict=True):
-            width = min(len(room), self._group)
+            width = len(room) if self.bits == 8 else min(len(room), self._group)
             groups = place.view(-1, packed_bytes(width, self.bits))
             codes = place.view(torch.int8) if as_they_are else unpack(groups, self.bits, width).reshape(-1)
             numbers = self.numbers(codes)

@@ -44,7 +44,7 @@ class Cast(Codec):
         return Format(kind, STEP, scale=self.scale, saturates=isinstance(self, Saturating))
 
     def encode(self, x: Tensor, key: Key) -> Tensor:
-        if (fused := try_encode(self.fused_format, x)) is not None:
+        if (fused := try_encode(self, x)) is not None:
             return fused
         return self.cast(x if self.scale == 1 else x * self.scale).view(torch.uint8)
 
@@ -59,7 +59,7 @@ class Cast(Codec):
 
     def accumulate(self, packet: Tensor, into: Tensor, keep: float, alpha: float) -> None:
         check_packet(packet, self.wire_bytes(into.numel()), into.numel())
-        if not try_accumulate(self.fused_format, packet, into, into.dtype, keep, alpha):
+        if not try_accumulate(self, packet, into, into.dtype, keep, alpha):
             accumulate(packet.view(self.dtype), into, keep, alpha / self.scale)
 
     def add_residual(self, packet: Tensor, x: Tensor, into: Tensor, keep: float, alpha: float) -> None:

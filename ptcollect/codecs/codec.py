@@ -150,7 +150,7 @@ class Codec(Named):
         Raises:
             ValueError: the received packet or a row has the wrong size.
         """
-        if self.fused_format is not None and (fused := try_hop(self.fused_format, hop)) is not None:
+        if self.fused_format is not None and (fused := try_hop(self, hop)) is not None:
             return fused
         check_rows(hop)
         value = _sum_operands(self, hop)
@@ -168,6 +168,13 @@ class Codec(Named):
         if hop.out is not None:
             accumulate_row(self, packet, hop.out, hop.dtype)
         return packet
+
+    def _run_reference(self, hop: Hop, encodes: bool) -> Tensor | None:
+        """Compute what a kernel is checked against: the hop, or only its sum."""
+        if encodes or hop.out is None:
+            return self.hop(hop, Key(0, "", 0, 0))
+        hop.out.write(_sum_operands(self, hop))
+        return None
 
 
 def _sum_operands(codec: Codec, hop: Hop) -> Tensor:
@@ -192,7 +199,7 @@ def accumulate_row(
 ) -> None:
     """Run `Codec.accumulate` on a row, computing in `dtype`."""
     form = codec.fused_format
-    if try_accumulate(form, packet, into, dtype, keep, alpha):
+    if try_accumulate(codec, packet, into, dtype, keep, alpha):
         return
     if (view := into.view(dtype)) is not None:
         codec.accumulate(packet, view, keep, alpha)

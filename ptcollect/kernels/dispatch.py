@@ -3,45 +3,66 @@
 from __future__ import annotations
 
 import math
+import threading
 from collections.abc import Callable
-from typing import TypeAlias
+from functools import partial
+from typing import Protocol, TypeAlias
 
 import torch
 from torch import Tensor
 
-from ptcollect.kernels import cpu, library
+from ptcollect.kernels import cpu, gpu, library
 from ptcollect.kernels.hop import Format, Hop, Kind, check_packet, check_rows
 from ptcollect.kernels.pool import allocate
 from ptcollect.kernels.row import Row, are_addressable
+from ptcollect.kernels.self_check import passes_check
 from ptcollect.torch_internals import is_tracing
 
 Kernel: TypeAlias = Callable[[Format, Hop, Tensor | None], None]
 """Runs a hop into the given packet. Without a packet it encodes nothing, and `out` gets the sum itself."""
 
 
-def try_hop(form: Format | None, hop: Hop) -> Tensor | None:
+class Fusable(Protocol):
+    """What kernels need of a codec."""
+
+    @property
+    def fused_format(self) -> Format | None: ...
+
+    def _run_reference(self, hop: Hop, encodes: bool) -> Tensor | None: ...
+
+
+class _Mode(threading.local):
+    eager = False
+
+
+_mode = _Mode()
+
+
+def try_hop(codec: Fusable, hop: Hop) -> Tensor | None:
     """Run `hop` and return its packet, or do nothing and return None."""
-    if form is None or (kernel := _find_kernel(form, hop)) is None:
+    form = codec.fused_format
+    if form is None or (kernel := _find_kernel(codec, form, hop, encodes=True)) is None:
         return None
     packet = allocate(form.count_bytes(hop.x.numel), torch.uint8, hop.x.segments.device)
     kernel(form, hop, packet)
     return packet
 
 
-def try_encode(form: Format | None, x: Tensor) -> Tensor | None:
+def try_encode(codec: Fusable, x: Tensor) -> Tensor | None:
     """Return the packet of `x`, or None."""
-    return None if form is None or not x.is_contiguous() else try_hop(form, Hop(Row.over(x), x.dtype))
+    return None if codec.fused_format is None or not x.is_contiguous() else try_hop(codec, Hop(Row.over(x), x.dtype))
 
 
 def try_accumulate(
-    form: Format | None, packet: Tensor, into: Row | Tensor, dtype: torch.dtype, keep: float, alpha: float
+    codec: Fusable, packet: Tensor, into: Row | Tensor, dtype: torch.dtype, keep: float, alpha: float
 ) -> bool:
     """Compute ``into = keep * into + alpha * decode(packet)`` in `dtype`, or do nothing and return False."""
+    form = codec.fused_format
     if form is None or (isinstance(into, Tensor) and not into.is_contiguous()):
         return False
     row = into if isinstance(into, Row) else Row.over(into)
     hop = Hop(row, dtype, received=packet, keep=keep, alpha=alpha, out=row)
-    if (kernel := _find_kernel(form, hop)) is None:
+    if (kernel := _find_kernel(codec, form, hop, encodes=False)) is None:
         return False
     kernel(form, hop, None)
     return True
@@ -49,14 +70,37 @@ def try_accumulate(
 
 def has_kernels(device: torch.device) -> bool:
     """Return whether fused kernels may run on `device` now."""
-    return not is_tracing() and device.type == "cpu" and library.is_available()
+    if is_tracing() or _mode.eager:
+        return False
+    return library.is_available() if device.type == "cpu" else gpu.is_available(device)
 
 
-def _find_kernel(form: Format, hop: Hop) -> Kernel | None:
+def _find_kernel(codec: Fusable, form: Format, hop: Hop, *, encodes: bool) -> Kernel | None:
     device = hop.x.segments.device
     if hop.dtype != torch.float32 or hop.x.numel <= 0 or not has_kernels(device) or not _accepts_operands(form, hop):
         return None
-    return cpu.run_hop
+    if device.type == "cpu":
+        return cpu.run_hop
+    variant, reference = gpu.Variant.of(form, hop, encodes=encodes), partial(run_eagerly, codec)
+    return gpu.run_hop if gpu.supports(form, hop) and passes_check(form, variant, device, reference) else None
+
+
+def run_eagerly(codec: Fusable, hop: Hop, encodes: bool) -> Tensor | None:
+    """Compute what a `Kernel` must, with all kernels turned off on this thread."""
+    _mode.eager = True
+    try:
+        return codec._run_reference(hop, encodes)
+    finally:
+        _mode.eager = False
+
+
+def describe_kernels(device: torch.device) -> str:
+    """Return which implementation codecs use on `device`."""
+    if device.type == "cpu":
+        return library.describe_kernels()
+    if gpu.is_available(device):
+        return "fused Triton kernels, checked at first use"
+    return "eager PyTorch (kernels need CUDA or ROCm, Triton, and PTCOLLECT_KERNELS not 0)"
 
 
 def _accepts_operands(form: Format, hop: Hop) -> bool:

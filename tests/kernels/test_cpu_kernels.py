@@ -60,7 +60,7 @@ def test_the_kernels_are_loaded_and_can_be_turned_off():
     assert describe_kernels() == "fused C kernels"
     with kernels_off():
         assert "PTCOLLECT_KERNELS" in describe_kernels()
-        assert try_hop(codecs.int8().fused_format, Hop(Row.over(torch.ones(4)))) is None
+        assert try_hop(codecs.int8(), Hop(Row.over(torch.ones(4)))) is None
 
 
 @pytest.mark.parametrize("name", CODECS)
@@ -179,6 +179,6 @@ def test_a_damaged_topk_packet_decodes_or_fails_as_in_eager(codec, numel, positi
     ids=["strided", "expanded", "float16", "meta", "mixed", "negated"],
 )
 def test_other_memory_is_never_passed_to_a_kernel(tensors):
-    form, odd, plain = codecs.int8().fused_format, Row(Segments(tensors), 0, 4), Row.over(torch.ones(4))
-    assert try_hop(form, Hop(odd)) is None
-    assert try_hop(form, Hop(plain, out=odd)) is None
+    codec, odd, plain = codecs.int8(), Row(Segments(tensors), 0, 4), Row.over(torch.ones(4))
+    assert try_hop(codec, Hop(odd)) is None
+    assert try_hop(codec, Hop(plain, out=odd)) is None

@@ -117,7 +117,7 @@ def assert_same_bits(got, expected):
 
 def assert_matches_eager(case, run_kernel):
     hop, buffers = case.build()
-    packet = run_kernel(case.codec.fused_format, hop)
+    packet = run_kernel(case.codec, hop)
     assert packet is not None, "no kernel ran"
     hop, expected = case.build()
     with kernels_off():

@@ -1,0 +1,121 @@
+"""Launches the Triton hop on GPUs."""
+
+from __future__ import annotations
+
+import ctypes
+import functools
+import importlib.util
+from array import array
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+
+from ptcollect.kernels import library
+from ptcollect.kernels.hop import Format, Hop, Kind
+from ptcollect.kernels.row import Row
+
+DEVICE_TYPES = ("cuda",)  # ROCm included
+TILE = 2048
+MAX_BLOCK = 8192  # a block is held in registers
+
+
+class Variant(NamedTuple):
+    """All that selects one compiled kernel. A dtype of None stands for an absent operand."""
+
+    form: Format
+    x: torch.dtype | None
+    carried: bool
+    received: bool
+    encodes: bool
+    residual: bool
+    adds_residual: bool
+    out: torch.dtype | None
+
+    @classmethod
+    def of(cls, form: Format, hop: Hop, *, encodes: bool) -> Variant:
+        """Return the variant that runs `hop`."""
+        reads, residual = hop.received is None or bool(hop.keep), hop.residual is not None
+        return cls(
+            form._replace(scale=1.0),  # an argument: a loss scale changes during training
+            hop.x.segments.dtype if reads else None,
+            reads and hop.carried is not None,
+            hop.received is not None,
+            encodes,
+            residual,
+            residual and hop.adds_residual,
+            None if hop.out is None else hop.out.segments.dtype,
+        )
+
+
+def is_available(device: torch.device) -> bool:
+    """Return whether Triton is installed, enabled, and compiles for `device`."""
+    return device.type in DEVICE_TYPES and library.is_enabled() and _has_triton()
+
+
+@functools.cache
+def _has_triton() -> bool:
+    return importlib.util.find_spec("triton") is not None
+
+
+def supports(form: Format, hop: Hop) -> bool:
+    """Return whether the kernel gives the eager bits for this format, with its float32 arguments."""
+    return form.kind is not Kind.SIGN and form.block <= MAX_BLOCK and ctypes.c_float(hop.alpha).value == hop.alpha
+
+
+def run_hop(form: Format, hop: Hop, packet: Tensor | None) -> None:
+    """Queue a hop whose operands `dispatch` has checked, in the current stream."""
+    variant, numel = Variant.of(form, hop, encodes=packet is not None), hop.x.numel
+    block = TILE if form.bits == 16 else form.block
+    width = 1 << (block - 1).bit_length()
+    rows = max(1, TILE // width)
+    scales, packed = _split_packet(form, packet, numel)
+    codes = packed.new_empty(numel) if packed is not None and form.bits == 4 else packed
+    operands = (hop.x if variant.x else None, hop.carried if variant.carried else None, hop.residual, hop.out)
+    launch(
+        "run_hop",
+        hop.x.segments.device,
+        -(-numel // (rows * block)),
+        *(part for row in operands for part in _describe_row(row)),
+        *_split_packet(form, hop.received, numel),
+        *(scales, codes, numel),
+        *map(float, (hop.keep, hop.alpha, hop.divisor, hop.unit, form.scale)),
+        KIND=int(form.kind),
+        BLOCK=block,
+        GROUP=form.group,
+        SATURATES=form.saturates,
+        X_BYTES=(variant.x or torch.float32).itemsize,
+        OUT_BYTES=(variant.out or torch.float32).itemsize,
+        ADDS=variant.adds_residual,
+        ROWS=rows,
+        WIDTH=width,
+    )
+    if packed is not None and codes is not packed:
+        launch(
+            "pack_nibbles", packed.device, -(-len(packed) // TILE), codes, packed, numel, GROUP=form.group, WIDTH=TILE
+        )
+
+
+def launch(name: str, device: torch.device, programs: int, *args: Any, **constants: Any) -> None:
+    """Launch a kernel of `triton_hop`, without fused multiply-adds."""
+    kernel = getattr(importlib.import_module("ptcollect.kernels.triton_hop"), name)
+    with torch.cuda.device(device if device.type == "cuda" else -1):
+        kernel[programs,](*args, **constants, enable_fp_fusion=False)
+
+
+def _split_packet(form: Format, packet: Tensor | None, numel: int) -> tuple[Tensor | None, Tensor | None]:
+    if packet is None:
+        return None, None
+    if form.bits == 16:
+        return None, packet.view(torch.int16)
+    return form.view_floats(packet, numel), packet[form.count_head_bytes(numel) :].view(torch.int8)
+
+
+def _describe_row(row: Row | None) -> tuple[Tensor | None, int]:
+    if row is None:
+        return None, 0
+    segments = row.segments
+    if segments.device_table is None:
+        table = array("q", [len(segments.tensors), *segments.bounds, *(segments.addresses or ())])
+        segments.device_table = torch.frombuffer(table, dtype=torch.int64).to(segments.device, non_blocking=True)
+    return segments.device_table, row.start

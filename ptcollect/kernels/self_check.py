@@ -1,0 +1,79 @@
+"""Compares each Triton kernel with the eager code at its first use on a device.
+
+They are tested in Triton's interpreter only. One that fails or differs on real hardware must not touch gradients.
+"""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Callable
+
+import torch
+from torch import Tensor
+
+from ptcollect.kernels import gpu
+from ptcollect.kernels.hop import Format, Hop
+from ptcollect.kernels.row import Row
+
+Reference = Callable[[Hop, bool], Tensor | None]
+"""Runs a hop eagerly, with or without encoding, and returns its packet."""
+
+verdicts: dict[tuple[torch.device, gpu.Variant], bool] = {}
+
+
+def passes_check(form: Format, variant: gpu.Variant, device: torch.device, reference: Reference) -> bool:
+    """Return whether `variant` gives the eager bits on `device`; warn once if it does not."""
+    if (device, variant) not in verdicts:
+        try:
+            problem = "" if _compare(form, variant, device, reference) else "its result differs from the eager code"
+        except Exception as error:  # compilers and drivers raise many kinds
+            problem = f"{type(error).__name__}: {error}"
+        verdicts[device, variant] = not problem
+        if problem:
+            warnings.warn(
+                f"the Triton kernel for {form.kind.name.lower()} failed its check on {device} ({problem}); the slower "
+                "eager code runs instead, and PTCOLLECT_KERNELS=0 skips the check",
+                RuntimeWarning,
+                stacklevel=1,
+            )
+    return verdicts[device, variant]
+
+
+def _compare(form: Format, variant: gpu.Variant, device: torch.device, reference: Reference) -> bool:
+    # The reference runs on the CPU: CUDA divides by a scalar through its reciprocal, which rounds differently.
+    samples = _draw_samples(8 * max(form.block, 512) + 3)
+    received = reference(Hop(Row.over(samples[-1])), True) if variant.received else None
+    eager, fused = (_build_hop(variant, samples, received, each) for each in (torch.device("cpu"), device))
+    expected = reference(eager, variant.encodes)
+    packet = None if expected is None else torch.empty_like(expected, device=device)
+    gpu.run_hop(form, fused, packet)
+    pairs = [(a.read(), b.read()) for a, b in ((eager.residual, fused.residual), (eager.out, fused.out)) if a and b]
+    if expected is not None and packet is not None:
+        pairs.append(
+            (expected, packet) if form.bits < 16 else (form.view_floats(expected, 0), form.view_floats(packet, 0))
+        )
+    return all(torch.allclose(a.float(), b.cpu().float(), rtol=0, atol=0, equal_nan=True) for a, b in pairs)
+
+
+def _draw_samples(numel: int) -> Tensor:
+    """Return rows with stretches of ordinary, subnormal, huge, zero, tied and non-finite values."""
+    samples = torch.randn(5, numel, generator=torch.Generator("cpu").manual_seed(0), dtype=torch.float32, device="cpu")
+    _, tiny, huge, zeros, ties, infinite, nan, *_ = samples.split_with_sizes([numel // 8] * 8 + [numel % 8], 1)
+    tiny.mul_(1e-39)
+    huge.mul_(1e37)
+    zeros.zero_()
+    ties.mul_(254).round_().div_(2).clamp_(-127, 127)
+    infinite[:, 0], nan[:, 0] = torch.inf, torch.nan
+    return samples
+
+
+def _build_hop(variant: gpu.Variant, samples: Tensor, received: Tensor | None, device: torch.device) -> Hop:
+    def scatter(index: int, dtype: torch.dtype = torch.float32) -> Row:
+        return Row.over(*(piece.to(dtype, copy=True).to(device) for piece in samples[index].tensor_split([1, 700])))
+
+    hop = Hop(scatter(0, variant.x or torch.float32), keep=0.5 if variant.x else 0.0, alpha=0.5, divisor=0.75, unit=3.0)
+    hop.received = None if received is None else received.to(device)
+    hop.carried = scatter(1) if variant.carried else None
+    hop.residual, hop.adds_residual = scatter(2) if variant.residual else None, variant.adds_residual
+    hop.out = scatter(3, variant.out) if variant.out else None
+    return hop

@@ -1,0 +1,153 @@
+"""The fused hop in Triton, for int8, int4, bf16 and fp16. It mirrors hop.c; only `gpu.py` imports it.
+
+A program handles a tile of ROWS blocks, each padded to WIDTH. A row operand is a table (the number of tensors, their
+bounds, their addresses) and the position of the row's first element.
+"""
+
+import triton
+import triton.language as tl
+
+from ptcollect.kernels.hop import Kind
+
+INT8, INT4, BF16, FP16 = (tl.constexpr(int(kind)) for kind in (Kind.INT8, Kind.INT4, Kind.BF16, Kind.FP16))
+
+
+@triton.jit
+def _magnitude(x: tl.tensor) -> tl.tensor:
+    """An integer that is ordered as |x| is, with NaN last."""
+    return x.to(tl.int32, bitcast=True) & 0x7FFFFFFF
+
+
+@triton.jit
+def _widen(half: tl.tensor, KIND: tl.constexpr) -> tl.tensor:
+    if KIND == BF16:
+        wide = (half.to(tl.int32) << 16).to(tl.float32, bitcast=True)
+    else:
+        wide = half.to(tl.float16, bitcast=True).to(tl.float32)
+    return wide
+
+
+@triton.jit
+def _narrow(x: tl.tensor, KIND: tl.constexpr, SATURATES: tl.constexpr) -> tl.tensor:
+    if KIND == BF16:
+        bits = x.to(tl.int32, bitcast=True)
+        half, infinity, nan = (bits + 0x7FFF + (bits >> 16 & 1)) >> 16, 0x7F80, 0x7FC0
+    else:
+        half, infinity, nan = x.to(tl.float16).to(tl.int16, bitcast=True).to(tl.int32), 0x7C00, 0x7E00
+    if SATURATES:
+        half = tl.where(_magnitude(x) == 0x7F800000, nan, tl.where(half & 0x7FFF == infinity, half - 1, half))
+    return tl.where(_magnitude(x) > 0x7F800000, nan, half).to(tl.int16)
+
+
+@triton.jit
+def _access(
+    table: tl.tensor, start: tl.tensor, tile: tl.tuple, values: tl.tensor, BYTES: tl.constexpr, STORES: tl.constexpr
+) -> tl.tensor:
+    """Store `values` in a row, or return them with the row's elements loaded; one tensor at a time."""
+    first, stop, index, inside = tile
+    count = tl.load(table)
+    leaf, beyond = count * 0, count
+    while beyond - leaf > 1:
+        middle = (leaf + beyond) // 2
+        reached = tl.load(table + 1 + middle) <= start + first
+        leaf, beyond = tl.where(reached, middle, leaf), tl.where(reached, beyond, middle)
+    begin = tl.load(table + 1 + leaf) - start
+    while begin < stop:
+        end, address = tl.load(table + 2 + leaf) - start, tl.load(table + 2 + count + leaf)
+        mask = inside & (index >= begin) & (index < end)
+        pointers = address.to(tl.pointer_type(tl.float32 if BYTES == 4 else tl.int16)) + (index - begin)
+        if STORES:
+            tl.store(pointers, values if BYTES == 4 else _narrow(values, BF16, False), mask)
+        else:
+            loaded = tl.load(pointers, mask, 0)
+            values = tl.where(mask, loaded if BYTES == 4 else _widen(loaded, BF16), values)
+        leaf, begin = leaf + 1, end
+    return values
+
+
+@triton.jit
+def _load_nibbles(
+    codes: tl.tensor, index: tl.tensor, inside: tl.tensor, numel: tl.tensor, GROUP: tl.constexpr
+) -> tl.tensor:
+    """The first half of a group is in the low nibbles of its bytes, and the second half in the high ones."""
+    group = index // GROUP * GROUP
+    half = (tl.minimum(numel - group, GROUP) + 1) // 2
+    high = index - group >= half
+    byte = tl.load(codes + index - group // 2 - tl.where(high, half, 0), inside, 0).to(tl.int32)
+    return tl.where(high, byte >> 4, byte << 28 >> 28)
+
+
+@triton.jit(do_not_specialize=["numel"])
+def pack_nibbles(
+    codes: tl.tensor, packed: tl.tensor, numel: tl.tensor, GROUP: tl.constexpr, WIDTH: tl.constexpr
+) -> None:
+    """Pack int4 codes. The two halves of a byte come from different tiles, so this is a launch of its own."""
+    byte = tl.program_id(0).to(tl.int64) * WIDTH + tl.arange(0, WIDTH)
+    group, inside = 2 * byte // GROUP * GROUP, 2 * byte < numel
+    low = byte + group // 2
+    high = low + (tl.minimum(numel - group, GROUP) + 1) // 2
+    both = tl.load(codes + low, inside, 0) & 15 | tl.load(codes + high, inside & (high < numel), 0) << 4
+    tl.store(packed + byte, both, inside)
+
+
+# Nothing is specialized on its value or alignment, so that the binary that was checked is the one that runs.
+@triton.jit(do_not_specialize=range(18))
+def run_hop(
+    x: tl.tensor, x_start: tl.tensor, carried: tl.tensor, carried_start: tl.tensor,
+    residual: tl.tensor, residual_start: tl.tensor, out: tl.tensor, out_start: tl.tensor,
+    received_scales: tl.tensor, received_codes: tl.tensor, scales: tl.tensor, codes: tl.tensor,
+    numel: tl.tensor, keep: tl.tensor, alpha: tl.tensor, divisor: tl.tensor, unit: tl.tensor, wire_scale: tl.tensor,
+    KIND: tl.constexpr, BLOCK: tl.constexpr, GROUP: tl.constexpr, SATURATES: tl.constexpr,
+    X_BYTES: tl.constexpr, OUT_BYTES: tl.constexpr, ADDS: tl.constexpr, ROWS: tl.constexpr, WIDTH: tl.constexpr,
+) -> None:  # fmt: skip
+    """Run one tile of a hop. Absent operands are None."""
+    first = tl.program_id(0).to(tl.int64) * ROWS
+    block, column = first + tl.arange(0, ROWS)[:, None], tl.arange(0, WIDTH)[None, :]
+    index, exists = block * BLOCK + column, block * BLOCK < numel
+    inside = (column < BLOCK) & (index < numel)
+    tile = first * BLOCK, tl.minimum((first + ROWS) * BLOCK, numel), index, inside
+    value = tl.zeros((ROWS, WIDTH), tl.float32)
+    one = tl.full((1, 1), 1.0, tl.float32)
+
+    if x is not None:
+        value = _access(x, x_start, tile, value, X_BYTES, False)
+    if carried is not None:
+        value += _access(carried, carried_start, tile, value, 4, False)
+    if received_codes is not None:
+        if KIND == INT4:
+            theirs = _load_nibbles(received_codes, index, inside, numel, GROUP)
+        else:
+            theirs = tl.load(received_codes + index, inside, 0)
+        if KIND >= BF16:
+            theirs = _widen(theirs, KIND) * tl.div_rn(one * alpha, one * wire_scale)
+        else:
+            theirs = theirs.to(tl.float32) * (tl.load(received_scales + block, exists, 0.0) * alpha)
+        value = theirs if x is None else value * keep + theirs
+    value = tl.div_rn(value, one * divisor)  # the operator is approximate
+
+    decoded = value
+    if codes is not None:
+        if KIND >= BF16:
+            mine = _narrow(value * wire_scale, KIND, SATURATES)
+            decoded = _widen(mine, KIND) * tl.div_rn(one, one * wire_scale)
+        else:
+            largest = tl.max(tl.where(inside, _magnitude(value), 0), 1, keep_dims=True)
+            scale = tl.div_rn(largest.to(tl.float32, bitcast=True), one * (127.0 if KIND == INT8 else 7.0))
+            size, finite = _magnitude(scale), largest < 0x7F800000
+            step = tl.where(finite & (size > 256), size, 0x7F800000).to(tl.float32, bitcast=True)
+            mine = (tl.div_rn(value, step) + 12582912.0).to(tl.int32, bitcast=True).to(tl.int8)
+            mine = tl.where(finite, mine, 0).to(tl.int8)  # a GPU's NaN has other low bits than a CPU's
+            limit = 0x7C010203 if KIND == INT8 else 0x7E124923  # the largest scale that no code overflows
+            scale = tl.where(finite, tl.minimum(size, limit), 0x7FC00000).to(tl.float32, bitcast=True)
+            tl.store(scales + block, scale, exists)
+            decoded = mine.to(tl.float32) * scale
+        tl.store(codes + index, mine, inside)
+
+    error = (value - decoded) * unit
+    if ADDS:
+        error += _access(residual, residual_start, tile, error, 4, False)
+    tl.debug_barrier()  # outputs may be the memory of inputs
+    if residual is not None:
+        _access(residual, residual_start, tile, error, 4, True)
+    if out is not None:
+        _access(out, out_start, tile, decoded, OUT_BYTES, True)
