@@ -77,7 +77,7 @@ def _run_rank(module: str, name: str, args: list[Any], threads: int, path: str) 
     torch.set_num_threads(threads)
     dist.init_process_group("gloo")
     result = getattr(import_module(module), name)(*args)
-    dist.barrier()
+    reduce_max(0)
     if rank == 0:
         Path(path).write_text(json.dumps(result))
     dist.destroy_process_group()

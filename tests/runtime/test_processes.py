@@ -13,7 +13,6 @@ import traceback
 from contextlib import suppress
 from datetime import timedelta
 from typing import Any
-from unittest import mock
 
 import pytest
 import torch
@@ -21,8 +20,6 @@ import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
 import ptcollect as pc
-from ptcollect.runtime.process_groups import Members
-from ptcollect.torch_internals import groups
 from tests.support.checks import RING, equal, new_group, trace_work
 from tests.support.ranks import on_ranks, run
 
@@ -147,56 +144,3 @@ def wait_for_a_slow_peer(rank: int, n: int) -> None:
 
 def test_groups_made_without_a_backend_wait_for_slow_ranks():
     run(2, wait_for_a_slow_peer, group=False)
-
-
-class Batching:
-    """Gloo behind the interface of NCCL: a batch is sent as one, and its one Work is waited for without a timeout."""
-
-    def __init__(self, gloo: Any) -> None:
-        self.gloo = gloo
-        self.batch: list[Any] | None = None
-
-    def _start_coalescing(self) -> None:
-        self.batch = []
-
-    def _end_coalescing(self) -> Batching | None:
-        return self if self.batch else None
-
-    def send(self, tensors: list[torch.Tensor], peer: int, tag: int) -> None:
-        assert self.batch is not None
-        self.batch.append(self.gloo.send(tensors, peer, tag))
-
-    def recv(self, tensors: list[torch.Tensor], peer: int, tag: int) -> None:
-        assert self.batch is not None
-        self.batch.append(self.gloo.recv(tensors, peer, tag))
-
-    def allreduce(self, tensors: list[torch.Tensor], options: Any) -> Batching:
-        self.batch = [self.gloo.allreduce(tensors, options)]
-        return self
-
-    def wait(self) -> None:
-        for work in self.batch or ():
-            work.wait()
-
-    def abort(self) -> None:
-        self.gloo = None
-
-
-@on_ranks(2, 4)
-def test_other_backends_get_messages_in_batches(rank: int, n: int):
-    made: list[str] = []
-
-    def connect(name: str, *arguments: Any) -> Any:
-        made.append(name)
-        gloo = original("gloo", *arguments)
-        return gloo if name == "gloo" else Batching(gloo)
-
-    original, group = groups.connect_gloo, new_group()
-    with (
-        mock.patch.object(Members, "backend", return_value="nccl"),
-        mock.patch.object(groups, "connect_gloo", connect),
-    ):
-        for pipeline in (RING, pc.all_to_all_avg(), pc.all_reduce(), pc.chain(pc.compress("int8"), pc.ring_reduce())):
-            got = pipeline([torch.full((5,), float(rank)), torch.zeros(0)], group=group)
-            equal(got, [torch.full((5,), (n - 1) / 2), torch.zeros(0)], repr(pipeline))
-    assert made == ["gloo", "nccl"], f"connections were made of {made}"

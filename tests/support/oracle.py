@@ -331,7 +331,7 @@ def strides(leaf: Tensor) -> list[int]:
 
 def bits(leaf: Tensor) -> bytes:
     """The leaf's elements as bytes in row-major order."""
-    plain = leaf.detach().resolve_conj().resolve_neg().clone(memory_format=torch.contiguous_format)
+    plain = leaf.detach().cpu().resolve_conj().resolve_neg().clone(memory_format=torch.contiguous_format)
     return plain.reshape(-1).view(torch.uint8).numpy().tobytes()
 
 

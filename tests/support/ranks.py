@@ -230,6 +230,12 @@ def prepare() -> None:
     _warm_process.append(ours)
 
 
+def discard(n: int) -> None:
+    """End the `n` ranks after a test that has changed their processes for good."""
+    if n in _ready:
+        _ready.pop(n).kill()
+
+
 def close() -> None:
     """End the ranks and the warm process."""
     while _ready:

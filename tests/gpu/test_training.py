@@ -1,0 +1,60 @@
+"""Training setups on a device, against plain DDP."""
+
+import contextlib
+import copy
+
+import pytest
+import torch
+from torch import nn
+
+import ptcollect as pc
+from tests.adapters import test_setups as setups
+from tests.gpu.devices import DEVICE, EMULATED, enter_new_stream, run_on_device
+
+# The emulation has no pinned memory for find_unused_parameters, and cannot pickle its storages.
+SELECTION = (setups.accumulation, setups.fp16_with_a_loss_scaler, setups.checkpointed_activations)
+CASES = [(row, sync) for row in setups.ROWS for sync in setups.SYNCS]
+
+
+def check_setup(rank, n, row, sync):
+    setups.DEVICE = DEVICE
+    setups.test_every_way_trains_as_plain_ddp(rank, n, row, sync)
+
+
+@pytest.mark.parametrize(
+    ("row", "sync"), list(zip(SELECTION, [*setups.SYNCS] * 2, strict=False)) if EMULATED else CASES
+)
+def test_the_table_of_setups(row, sync):
+    run_on_device(2, check_setup, row=row, sync=sync)
+
+
+def check_adapters(rank, n):
+    torch.manual_seed(0)
+    width = 1000 if DEVICE == "cuda" else 8
+    model = nn.Sequential(*[nn.Linear(width, width) for _ in range(4)])
+    mean, results = pc.chain(pc.bucketize(4 * width**2), pc.ring_reduce()), []
+    x = torch.randn(16, width, generator=torch.Generator().manual_seed(rank)).to(DEVICE)
+    if DEVICE == "cuda":  # it communicates inside backward
+        model.append(nn.SyncBatchNorm(width))
+    for adapter in ("plain", "hook", "hook without module", "attach"):
+        net = copy.deepcopy(model).to(DEVICE)
+        optimizer = torch.optim.SGD(net.parameters(), lr=0.1)
+        if adapter == "attach":
+            pc.attach(mean, net, optimizer)
+        else:
+            # As Lightning does. The emulation would see DDP's own buckets change streams.
+            with contextlib.nullcontext() if EMULATED else enter_new_stream():
+                net = nn.parallel.DistributedDataParallel(net, bucket_cap_mb=4e-6 * width**2)
+                torch.zeros(1, device=DEVICE).item()  # waits for the stream
+        if adapter.startswith("hook"):
+            net.register_comm_hook(None, pc.as_ddp_hook(mean, net if adapter == "hook" else None))
+        for _ in range(3):
+            optimizer.zero_grad()
+            net(x).square().mean().backward()
+            optimizer.step()
+        results.append([param.detach().cpu() for param in net.parameters()])
+        torch.testing.assert_close(results[-1], results[0], rtol=1e-4, atol=1e-5)
+
+
+def test_adapters_train_as_a_ddp_that_was_built_in_another_stream():
+    run_on_device(2, check_adapters)

@@ -1,0 +1,178 @@
+"""NCCL's rules: one launch order, no host waits, aborts on failure and a flush at exit."""
+
+import threading
+import types
+from unittest import mock
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch import nn
+
+import ptcollect as pc
+from ptcollect.runtime import engine
+from ptcollect.torch_internals import groups
+from tests.gpu.devices import DEVICE, emulated_only, run_on_device
+from tests.support import emulated_gpu, emulated_nccl
+
+RING = pc.ring_reduce()
+
+
+def build_ddp(pipeline, before_gradient=lambda layer: None):
+    """Four layers, each a bucket of its own; `before_gradient` runs inside backward."""
+    torch.manual_seed(0)
+    model = nn.Sequential(*[nn.Linear(64, 64, bias=False) for _ in range(4)]).to(DEVICE)
+    for i, layer in enumerate(model):
+        layer.register_forward_hook(lambda _, x, y, i=i: y.register_hook(lambda _: before_gradient(i)) and None)
+    ddp = nn.parallel.DistributedDataParallel(model, bucket_cap_mb=0.01)
+    ddp.register_comm_hook(None, pc.as_ddp_hook(pipeline, ddp))
+    take_step(ddp)  # DDP rebuilds its buckets after it
+    return ddp
+
+
+def take_step(ddp):
+    loss = ddp(torch.full((1, 64), dist.get_rank() + 1.0, device=DEVICE)).sum()
+    emulated_nccl.launches.clear()
+    emulated_gpu.syncs.clear()
+    loss.backward()
+
+
+def assert_mean_works(rank, n, pipeline=RING):
+    assert pipeline(torch.full((4,), float(rank), device=DEVICE)).cpu().tolist() == [(n - 1) / 2] * 4
+
+
+def check_launch_order(rank, n):
+    take_step(build_ddp(RING, lambda _: dist.all_reduce(torch.ones(1, device=DEVICE))))
+    assert [owner for owner, _ in emulated_nccl.launches] == ["user's", *["private"] * 2 * (n - 1)] * 4
+
+
+@emulated_only
+def test_each_bucket_is_launched_whole_before_the_next_collective_of_backward():
+    run_on_device(3, check_launch_order)
+
+
+def check_host_waits(rank, n):
+    lossy = [*map(pc.compress, ("int8", "sign", "topk", "rotated", pc.codecs.topk(1 / 64, chunk=256))), pc.low_rank(4)]
+    stateless = [RING, pc.all_reduce(), pc.chain(pc.compress("bf16"), RING)]
+    for pipeline in (*stateless, *(pc.chain(pc.error_feedback(), each, pc.bucketize(), RING) for each in lossy)):
+        take_step(build_ddp(pipeline))
+        assert emulated_gpu.syncs.total() == pipeline.stateful, (pipeline, emulated_gpu.syncs)
+
+
+@emulated_only
+def test_the_host_waits_only_for_the_finite_flag_of_a_stateful_pipeline():
+    run_on_device(2, check_host_waits)
+
+
+def check_background(rank, n):
+    pipeline = pc.chain(pc.streaming_diloco(2, fragments=1, delay=1), RING)
+    results = []
+    for device in ("cpu", DEVICE):
+        params = {"w": torch.zeros(4, device=device)}
+        state = pipeline.init(params)
+        for _ in range(5):
+            params, state = pipeline.update({"w": params["w"] + rank}, state)
+        results.append(params["w"].cpu())
+    torch.testing.assert_close(*results)
+    assert not emulated_nccl.launches
+
+
+def test_delayed_rounds_go_over_gloo():
+    run_on_device(2, check_background)
+
+
+def fail_on_rank_1(tree):
+    if dist.get_rank() == 1:
+        raise MemoryError("out of memory")
+    return tree
+
+
+def check_failed_peer(rank, n, host):
+    aborted = threading.Event()
+
+    class Deaf(emulated_nccl.Nccl):
+        """As NCCL, it does not notice that a peer has aborted."""
+
+        def _end_coalescing(self):
+            try:
+                return super()._end_coalescing()
+            except RuntimeError:
+                if host == "blocked":
+                    aborted.wait()
+                return self.stream.record_event()
+
+        def abort(self):
+            aborted.set()
+            self.gloo = None
+
+    if DEVICE == emulated_gpu.DEVICE:
+        dist.ProcessGroupNCCL = Deaf
+    with pytest.raises(MemoryError if rank else pc.PeerLostError, match="out of memory"):
+        pc.chain(RING, pc.stateless(fail_on_rank_1), pc.all_gather_avg())(torch.ones(4, device=DEVICE))
+    assert aborted.is_set() == (DEVICE == emulated_gpu.DEVICE)
+    assert_mean_works(rank, n)
+
+
+@pytest.mark.parametrize("host", ["blocked", "runs ahead"])
+def test_ranks_abort_and_raise_in_the_call_in_which_a_peer_fails(host):
+    run_on_device(2, check_failed_peer, host=host)
+
+
+def check_broken_backward(rank, n):
+    def break_backward(layer, x, y):
+        on_cpu = y.cpu()  # an exception in a node of the emulated device ends the process
+        on_cpu.register_hook(fail_on_rank_1)
+        return on_cpu.to(DEVICE)
+
+    ddp = build_ddp(RING)
+    ddp.module[1].register_forward_hook(break_backward)
+    with pytest.raises(MemoryError if rank else pc.PeerLostError, match=r"out of memory|broke off"):
+        take_step(ddp)
+    dist.all_reduce(torch.zeros(1))
+    assert_mean_works(rank, n)
+    emulated_gpu.hazards.clear()  # of the aborts
+
+
+def test_a_backward_pass_that_raises_on_one_rank_releases_the_others():
+    run_on_device(2, check_broken_backward)
+
+
+def check_exit(rank, n):
+    inherited = types.SimpleNamespace(is_high_priority_stream=True, config="theirs", split_from="parent")
+    with (
+        mock.patch.object(groups, "get_options", return_value=inherited),
+        mock.patch.object(emulated_nccl.Nccl, "shutdown", autospec=True) as shutdown,
+    ):
+        RING(torch.ones(4, device=DEVICE))
+        engine._end_all()
+    options = shutdown.call_args.args[0].options
+    assert (options.is_high_priority_stream, options.config, hasattr(options, "split_from")) == (True, "theirs", False)
+
+
+@emulated_only
+def test_the_private_group_inherits_options_and_is_flushed_at_exit():
+    run_on_device(2, check_exit)
+
+
+def check_fallback(rank, n):
+    with pytest.warns(RuntimeWarning, match="'ucc' backend.* through host memory"):
+        assert_mean_works(rank, n)
+    assert_mean_works(rank, n, pc.all_reduce())  # a second warning would be an error
+    take_step(build_ddp(RING))
+
+
+@emulated_only
+def test_an_unknown_backend_falls_back_to_gloo_and_warns_once():
+    run_on_device(2, check_fallback, backend="ucc")
+
+
+def check_hazards(rank, n):
+    with mock.patch.object(emulated_gpu.Stream, "wait_event"):
+        RING.start(torch.ones(4, device=DEVICE)).wait()
+    assert any("does not wait for" in hazard for hazard in emulated_gpu.hazards)
+    emulated_gpu.hazards.clear()
+
+
+@emulated_only
+def test_the_emulation_sees_a_missing_wait():
+    run_on_device(2, check_hazards)

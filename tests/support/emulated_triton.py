@@ -1,0 +1,25 @@
+"""Stands in for the Triton hop on the emulated device, where the interpreter would be too slow.
+
+The real launch code runs and is counted. The C kernel computes the values, on the same addresses, and each operand
+counts as read or written once.
+"""
+
+from unittest import mock
+
+from ptcollect.kernels import cpu, gpu
+from ptcollect.kernels.gpu import run_hop as launch_hop
+from tests.support import emulated_gpu
+
+
+def run_hop(form, hop, packet):
+    with mock.patch.object(
+        gpu, "launch", side_effect=lambda *args, **constants: emulated_gpu.kernels.update(["triton"])
+    ):
+        launch_hop(form, hop, packet)
+    cpu.run_hop(form, hop, packet)
+    variant = gpu.Variant.of(form, hop, encodes=packet is not None)
+    rows = variant.x and hop.x, variant.carried and hop.carried, variant.adds_residual and hop.residual
+    reads = emulated_gpu.find_tensors([hop.received, *(row.split() for row in rows if row)])
+    writes = emulated_gpu.find_tensors([packet, *(row.split() for row in (hop.residual, hop.out) if row)])
+    emulated_gpu.current_stream().use(reads, writes)
+    emulated_gpu.moved["triton"] += sum(x.nbytes for x in reads + writes)
