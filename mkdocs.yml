@@ -17,6 +17,8 @@ nav:
       - Gossip: gossip.md
       - Byzantine-robust aggregation: byzantine.md
       - Planning: planning.md
+      - Derivatives and virtual ranks: functional.md
+      - Custom stages: extending.md
       - Troubleshooting: troubleshooting.md
   - Reference:
       - Benchmarks: benchmarks.md

@@ -12,6 +12,8 @@ import torch
 P = ParamSpec("P")
 R = TypeVar("R")
 
+_REASON = "a call of ptcollect is always a graph break; use fullgraph=False, or compile the code around it separately"
+
 
 def eager(function: Callable[P, R]) -> Callable[P, R]:
     """Keep the compiler out of `function` and all that it calls.
@@ -25,10 +27,10 @@ def eager(function: Callable[P, R]) -> Callable[P, R]:
     def call(*args: P.args, **kwargs: P.kwargs) -> R:
         nonlocal disabled
         if disabled is None and "torch._dynamo" in sys.modules:
-            disabled = torch.compiler.disable(function)  # type: ignore[no-untyped-call]
+            disabled = torch.compiler.disable(function, reason=_REASON)  # type: ignore[no-untyped-call]
         return (disabled or function)(*args, **kwargs)
 
     seen_by_compiler: Any = call
     seen_by_compiler._torchdynamo_disable = True
-    seen_by_compiler._torchdynamo_disable_msg = "ptcollect communicates, which no graph holds"
+    seen_by_compiler._torchdynamo_disable_msg = _REASON
     return call

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import functools
 import itertools
-import sys
-import warnings
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple, TypeVar, cast
 
@@ -13,7 +11,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from ptcollect.errors import PipelineError
+from ptcollect.errors import PipelineError, warn_caller
 from ptcollect.options import Group, Options
 from ptcollect.state.checkpoint import added
 from ptcollect.state.formats import drop_owner, read_step
@@ -26,10 +24,7 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 def warn(old: str, advice: str) -> None:
     """Issue a DeprecationWarning at the user's line, where Python's default filter shows it."""
-    frame, level = sys._getframe(), 1
-    while frame.f_back is not None and frame.f_globals.get("__name__", "").startswith("ptcollect."):
-        frame, level = frame.f_back, level + 1
-    warnings.warn(f"{old} is deprecated; {advice}", DeprecationWarning, stacklevel=level)
+    warn_caller(f"{old} is deprecated; {advice}", DeprecationWarning)
 
 
 # Codecs and requests

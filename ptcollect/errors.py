@@ -2,6 +2,17 @@
 
 from __future__ import annotations
 
+import sys
+import warnings
+
+
+def warn_caller(message: str, category: type[Warning] = UserWarning) -> None:
+    """Issue a warning at the nearest line outside ptcollect and torch."""
+    frame, level = sys._getframe(), 1
+    while frame.f_back is not None and frame.f_globals.get("__name__", "").startswith(("ptcollect.", "torch.")):
+        frame, level = frame.f_back, level + 1
+    warnings.warn(message, category, stacklevel=level)
+
 
 class PtcollectError(Exception):
     """Root of every error that ptcollect raises by name.

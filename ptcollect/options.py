@@ -7,10 +7,13 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Literal, TypeAlias
 
+import torch
 import torch.distributed as dist
 from torch import Tensor
 from torch.distributed.device_mesh import DeviceMesh
 from typing_extensions import TypedDict
+
+from ptcollect.errors import warn_caller
 
 
 @dataclass(frozen=True)
@@ -85,6 +88,9 @@ class RunOptions(TypedDict, total=False):
     first call on the group, or never. Without it a mismatch can abort the process."""
     donate: bool
     """The tree may be overwritten and returned, which saves memory and a copy. Default False: it is left unchanged."""
+    differentiable: bool
+    """Whether derivatives pass through a call or `update`; then all ranks must run backward. By default they do under
+    `torch.func`, `vmap` and forward-mode AD, and otherwise a non-scalar leaf with a ``grad_fn`` gives a warning."""
 
 
 @dataclass(frozen=True)
@@ -97,6 +103,8 @@ class Options:
     missing: str = "error"
     check: str = "every_step"
     donate: bool = False
+    differentiable: bool | None = False
+    """None: autograd is recording and the caller has not chosen, so a cut of the graph gets a warning."""
     like: Mapping[str, Any] = field(default_factory=dict)
     """What `sync_grads` knows of leaves that may be missing: path -> parameter."""
     meter: Any = None
@@ -118,9 +126,15 @@ class Options:
                 raise TypeError(f"unknown option {name!r}; a call takes {', '.join(RunOptions.__annotations__)}")
         scale = options.get("loss_scale")
         weight: Any = options.get("weight")
+        differentiable = options.get("differentiable") if torch.is_grad_enabled() else False
+        if isinstance(weight, Tensor) and weight.requires_grad:
+            weight = weight.detach()
+            if differentiable is None:
+                warn_of_cut("weight")
         if getattr(weight, "ndim", None) == 0:  # such as mask.sum()
             weight = weight.item()
-        read = Options(**{**options, "loss_scale": scale() if callable(scale) else scale, "weight": weight})
+        scale = scale() if callable(scale) else scale
+        read = Options(**{**options, "loss_scale": scale, "weight": weight, "differentiable": differentiable})
         if read.missing not in ("error", "zeros"):
             raise ValueError(f'missing: expected "error" or "zeros", got {read.missing!r}')
         if read.check not in ("every_step", "first", "off"):
@@ -129,6 +143,14 @@ class Options:
             raise TypeError(f"donate: expected True or False, got {read.donate!r}")
         _check_group(read.group)
         return read
+
+
+def warn_of_cut(what: str) -> None:
+    """Warn that derivatives with respect to `what` do not pass through a call."""
+    warn_caller(
+        f"derivatives of {what} end at this call of ptcollect; to keep them pass differentiable=True (in place of "
+        "simulate, use pc.vmap); to drop them, detach it"
+    )
 
 
 def _check_group(group: Any) -> None:

@@ -9,6 +9,7 @@ from torch import Tensor
 
 from ptcollect.errors import PipelineError
 from ptcollect.torch_internals import copy_each, cut, joined
+from ptcollect.torch_internals.func import in_transform
 
 _ACCUMULATION = {
     **dict.fromkeys((torch.float64, torch.complex128), torch.float64),
@@ -142,6 +143,8 @@ def fresh_copy(leaf: Tensor) -> Tensor:
 
 def with_strides(value: Tensor, like: Tensor) -> Tensor:
     """Copy `value` to fresh storage with `like`'s strides; `value` itself where separate elements cannot have them."""
+    if in_transform():  # a new tensor could not hold a batch
+        return value.clone()
     if value.numel() <= 1 or not _may_repeat(like):
         out = torch.empty_strided(like.shape, like.stride(), dtype=value.dtype, device=value.device)
         return out.copy_(value) if _elements_are_apart(like) else value

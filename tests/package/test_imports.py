@@ -14,7 +14,8 @@ LAYERS = (
     *("errors", "value", "options", "sizes", "compiling", "torch_internals", "profiling", "plotting"),
     *("leaves", "state", "deprecated"),
     *("pending", "kernels", "codecs", "comm", "stages", "topologies", "reducers", "transforms", "parameters"),
-    *("recipes", "parsing", "pickling", "step", "planning", "runtime", "adapters", "integrations", "elastic"),
+    *("recipes", "parsing", "pickling", "step", "planning", "runtime"),
+    *("functional", "testing", "adapters", "integrations", "elastic"),
     *("__init__", "measure", "doctor", "commands", "__main__"),
 )
 """From the lowest to the highest; docs/design.md has the same list."""

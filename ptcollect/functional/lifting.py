@@ -1,0 +1,169 @@
+"""Rewrite a pipeline so that autograd and `torch.func` can follow it.
+
+Most stages are torch code already. Those that send become `Opaque`, and the few that read values or work on raw
+memory are replaced by an equivalent here.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Any, cast
+
+import torch
+from torch import Tensor
+
+from ptcollect.comm.context import Context
+from ptcollect.errors import PipelineError
+from ptcollect.functional.context import TracedContext
+from ptcollect.functional.straight_through import attach_feedback_derivative
+from ptcollect.leaves.dtypes import fractional, has_fractions, has_little_range, wide_dtype
+from ptcollect.leaves.traced import inspect_values, map_tensors, may_have_derivative, split_tensors
+from ptcollect.leaves.tree import Leaves
+from ptcollect.reducers.broadcast import broadcast
+from ptcollect.reducers.push_sum import PushSum
+from ptcollect.reducers.replicas import SameEverywhere
+from ptcollect.stages.global_norm import ClipByGlobalNorm
+from ptcollect.stages.maps import scaled
+from ptcollect.stages.piecewise import Piecewise
+from ptcollect.stages.pipeline import Pipeline
+from ptcollect.stages.stage import Stage, by_axes
+from ptcollect.stages.transform import Wrapped
+from ptcollect.state.layout import StageStates
+from ptcollect.step.weights import Weighted
+from ptcollect.torch_internals.func import suspend_transforms
+from ptcollect.transforms.error_feedback import ErrorFeedback
+from ptcollect.transforms.tiles import Tiles, _cosines
+
+
+def lift(pipeline: Pipeline) -> Pipeline:
+    """Return the equivalent of `pipeline` for a `TracedContext`, with the same state."""
+    stage = pipeline.transform if isinstance(pipeline, Wrapped) else pipeline
+    if isinstance(stage, Opaque):
+        return pipeline
+    if isinstance(stage, ClipByGlobalNorm):
+        return _TracedClip(stage.max_norm, stage.axis, stage.parts)
+    if isinstance(stage, PushSum):
+        return _TracedPushSum(stage.topology, stage.axis)
+    if isinstance(stage, ErrorFeedback):
+        return _TracedFeedback(pipeline)
+    moves_packed_residuals = isinstance(stage, Piecewise) and any(
+        getattr(each, "store", None) for each in stage.keepers
+    )
+    if stage.sends or not stage.traceable or moves_packed_residuals:
+        return Opaque(pipeline)
+    children = [lift(child) for child in pipeline.children()]
+    if isinstance(stage, Weighted):
+        return _TracedWeighted(children[0], stage.weight, stage.along)
+    if isinstance(stage, Tiles):
+        return _TracedTiles(**dataclasses.asdict(stage))(children[0])
+    return pipeline.with_children(children) if children else pipeline
+
+
+@dataclass(frozen=True, repr=False)
+class Opaque(Pipeline):
+    """The pipeline inside as one operation of torch."""
+
+    inner: Pipeline
+
+    def __repr__(self) -> str:
+        return repr(self.inner)
+
+    def all_stages(self, until: type[Stage] | None = None) -> Iterator[Stage]:
+        return self.inner.all_stages(until)
+
+    async def apply(self, tree: Leaves, state: StageStates, comm: Context) -> tuple[Leaves, StageStates]:
+        comm = cast("TracedContext", comm)
+        if isinstance(self.inner, SameEverywhere):  # a check, whose result is its input
+            comm.communicate(self.inner, map_tensors(torch.detach, tree), state)
+            return tree, state
+        results, state = comm.communicate(self.inner, tree, state)
+        if comm.nonfinite is not None:
+            for path, leaf in results.items():
+                comm.nonfinite.look([path], leaf)
+        return results, state
+
+
+class _TracedFeedback(Opaque):
+    """Error feedback: its true values, with the derivative that it would have if codecs lost nothing."""
+
+    async def apply(self, tree: Leaves, state: StageStates, comm: Context) -> tuple[Leaves, StageStates]:
+        inputs = dict(tree), state
+        constant_tree, constant_state = map_tensors(torch.detach, inputs)
+        values = await super().apply(constant_tree, constant_state, comm)
+        if not any(map(may_have_derivative, split_tensors(inputs)[0])):
+            return values
+        return await attach_feedback_derivative(cast("Wrapped", self.inner), inputs, values, comm)
+
+
+class _TracedPushSum(PushSum):
+    name = PushSum.name
+
+    async def _numerators(self, given: Leaves, comm: Context) -> Any:
+        return (await comm.apply(self.push, given, ()))[0]
+
+    async def _weight(self, weight: Tensor, comm: Context) -> Any:
+        return cast("TracedContext", comm).reduce_exactly(self.push, weight)
+
+
+class _TracedTiles(Tiles):
+    name = Tiles.name
+
+    def _turned(self, cut: Tensor, *, back: bool) -> Tensor:
+        for _ in range(2) if self.basis else ():
+            size, device = cut.shape[-1], cut.device
+            with suspend_transforms():  # the matrix is cached
+                matrix = _cosines(size, torch.float64, device)
+            cut = (cut.double() @ (matrix if back else matrix.t())).to(cut.dtype).mT
+        return cut
+
+
+class _TracedClip(ClipByGlobalNorm):
+    name = ClipByGlobalNorm.name
+
+    async def apply(self, tree: Leaves, state: StageStates, comm: Context) -> tuple[Leaves, StageStates]:
+        comm, floating = cast("TracedContext", comm), fractional(tree)
+        common = self._common(tree, comm)
+        device = next((leaf.device for leaf in floating.values()), torch.device("cpu"))
+        # Squared norms by the axes along which their leaves are parts: bit i stands for the i-th axis.
+        squares = [torch.zeros((), dtype=torch.float64, device=device)] * 2 ** len(common)
+        for path, leaf in floating.items():
+            index = sum(1 << bit for bit, shared in enumerate(common.values()) if path not in shared)
+            real = torch.view_as_real(leaf.resolve_conj()) if leaf.is_complex() else leaf
+            squares[index] = squares[index] + real.double().square().sum().to(device)
+        total = torch.stack(squares)
+        for axis in common:
+            total = comm.reduce_exactly(broadcast(axis=axis), total[::2]) + comm.sum_over([axis], total[1::2])
+        factor = self.max_norm / total[0].clamp(min=self.max_norm**2).sqrt()  # its derivative at 0 is finite
+        return tree | {path: scaled(leaf, factor.to(leaf.device), path) for path, leaf in floating.items()}, state
+
+
+class _TracedWeighted(Weighted):
+    async def apply(self, tree: Leaves, state: StageStates, comm: Context) -> tuple[Leaves, StageStates]:
+        inputs = dict(tree)
+        for axes, paths in by_axes(self.along, tree, comm.axes).items():
+            if axes:
+                share = self._compute_share(axes, cast("TracedContext", comm))
+                inputs |= {path: self._weigh(tree[path], share, path) for path in paths}
+        results, state = await self.inner.apply(inputs, state, comm)
+        return {path: leaf.to(tree[path].dtype) for path, leaf in results.items()}, state
+
+    def _compute_share(self, axes: tuple[str | None, ...], comm: TracedContext) -> Tensor:
+        weight = torch.as_tensor(self.weight, dtype=torch.float64)
+        total = comm.sum_over(axes, weight)
+        if not inspect_values(torch.all, total):
+            raise ValueError("weight: the weights of all ranks are zero, so there is no mean; skip the call")
+        return comm.along(axes).size * weight / total
+
+    def _weigh(self, leaf: Tensor, share: Tensor, path: str) -> Tensor:
+        share = share.to(leaf.device)
+        if not has_fractions(leaf):
+            if inspect_values(torch.any, share.frac()):
+                raise PipelineError(
+                    f"leaf {path!r} is {leaf.dtype} and cannot be weighted; convert it to a float dtype"
+                )
+            return leaf * share.to(leaf.dtype)
+        wide = leaf.to(wide_dtype(leaf.dtype))
+        weighted = scaled(torch.where((share == 0) & ~wide.isfinite(), 0, wide), share, path)  # no samples give NaN
+        return weighted if has_little_range(leaf.dtype) else weighted.to(leaf.dtype)  # float16 could overflow

@@ -1,0 +1,46 @@
+"""Which of torch's program transforms are active, and how to step outside them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+import torch
+from torch import Tensor
+from torch._functorch.pyfunctorch import temporarily_clear_interpreter_stack
+from torch.autograd import forward_ad
+
+_functorch = torch._C._functorch
+
+in_transform = torch._C._are_functorch_transforms_active
+"""Return whether a transform of `torch.func` is active."""
+
+
+def may_be_traced() -> bool:
+    """Return whether a transform, forward-mode AD or a dispatch mode is active; asked at every call."""
+    return in_transform() or forward_ad._current_level >= 0 or torch._C._len_torch_dispatch_stack() > 0
+
+
+def in_forward_ad() -> bool:
+    """Return whether tensors may carry tangents."""
+    return forward_ad._current_level >= 0
+
+
+def in_make_fx() -> bool:
+    """Return whether `make_fx` is recording a graph."""
+    return torch._C._get_dispatch_mode(torch._C._TorchDispatchModeKey.PROXY) is not None
+
+
+@contextmanager
+def suspend_transforms() -> Iterator[None]:
+    """Within it, operations on plain tensors are hidden from `torch.func`."""
+    with temporarily_clear_interpreter_stack():
+        yield
+
+
+def list_layers(tensor: Tensor) -> list[Tensor]:
+    """Return `tensor` as each active transform sees it; the last is the plain tensor, with all batch dims."""
+    layers = [tensor]
+    while _functorch.is_functorch_wrapped_tensor(layers[-1]):
+        layers.append(_functorch.get_unwrapped(layers[-1]))
+    return layers

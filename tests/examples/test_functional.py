@@ -1,0 +1,47 @@
+"""The examples of derivatives and virtual ranks show what they say."""
+
+import re
+
+import learned_weights
+import pytest
+import torch
+import virtual_gossip
+
+from tests.support.scripts import example
+
+
+@pytest.fixture
+def run_main(monkeypatch, capsys):
+    def run(module, *options):
+        monkeypatch.setattr("sys.argv", [module.__name__, *map(str, options)])
+        monkeypatch.delenv("RANK", raising=False)
+        monkeypatch.delenv("WORLD_SIZE", raising=False)
+        with torch.random.fork_rng():
+            module.main()
+        return read_numbers(capsys.readouterr().out)
+
+    return run
+
+
+def read_numbers(text):
+    return [float(number) for number in re.findall(r"\d+\.\d+", text)]
+
+
+def test_the_corrupted_rank_loses_its_weight(run_main, tmp_path):
+    *shares, equal, learned = run_main(learned_weights, "--output", tmp_path / "weights.png")
+    corrupted = shares.pop(learned_weights.CORRUPTED)
+    assert corrupted < 0.005 < min(shares)
+    assert learned < 0.75 * equal
+    assert (tmp_path / "weights.png").exists()
+
+
+def test_better_connected_topologies_learn_faster(run_main):
+    exact, exponential, torus, ring = run_main(virtual_gossip, "--steps", 40)
+    assert exact > exponential > ring
+    assert exact > torus > ring
+
+
+def test_real_ranks_give_what_virtual_ranks_give(run_main):
+    real = read_numbers(example("virtual_gossip.py", "--steps", "10", n=4))
+    assert len(real) == 4
+    assert real == pytest.approx(run_main(virtual_gossip, "--ranks", 4, "--steps", 10), abs=0.2)

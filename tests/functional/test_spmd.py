@@ -1,0 +1,120 @@
+"""`spmd` returns what ranks return or raise, and leaves no process behind."""
+
+import os
+import signal
+import subprocess
+import sys
+import threading
+import time
+from pathlib import Path
+
+import pytest
+import torch
+import torch.distributed as dist
+
+import ptcollect as pc
+from tests.support.scripts import start
+
+
+def wait_until_gone(pids):
+    def is_running(pid):
+        try:
+            return Path(f"/proc/{pid}/stat").read_text().rpartition(") ")[2][0] != "Z"
+        except OSError:
+            return False
+
+    assert pids
+    while any(map(is_running, pids)):  # the test's timeout ends this
+        time.sleep(0.05)
+
+
+def test_a_closure_trains_after_the_parent_ran_backward():
+    model, inputs = torch.nn.Linear(3, 1), torch.randn(8, 3)
+    (expected,) = torch.autograd.grad(model(inputs).square().mean(), model.weight)
+
+    def step(data, *, sync):
+        model(data[dist.get_rank()]).square().mean().backward()
+        pc.sync_grads(sync, model)
+        return int(os.environ["RANK"]), model.weight.grad
+
+    results = pc.spmd(step, 8)(inputs, sync=pc.ring_reduce())
+    torch.testing.assert_close(results, [(rank, expected) for rank in range(8)])
+    assert model.weight.grad is None
+
+
+class TwoPartError(Exception):
+    def __init__(self, first, second):
+        super().__init__(f"{first} {second}")
+
+
+def fail_with_key():
+    raise KeyError("no such batch")
+
+
+def fail_unpicklably():
+    raise TwoPartError("two", "parts")
+
+
+@pytest.mark.parametrize(
+    ("failure", "error", "message"),
+    [
+        (fail_with_key, KeyError, "no such batch"),
+        (fail_unpicklably, RuntimeError, "two parts"),
+        (lambda: pc.ring_reduce()("text"), TypeError, "expected a torch.Tensor"),
+        (threading.Lock, TypeError, "cannot pickle"),
+        (lambda: sys.exit(3), RuntimeError, r"SystemExit\(3\)"),
+        (lambda: os._exit(7), pc.PeerLostError, "rank 1 died with exit code 7"),
+    ],
+)
+def test_the_cause_comes_back_and_nothing_is_left(failure, error, message, tmp_path):
+    def step():
+        child = subprocess.Popen(["sleep", "1000"])
+        for pid in (os.getpid(), child.pid):
+            (tmp_path / str(pid)).touch()
+        dist.barrier()
+        return failure() if dist.get_rank() == 1 else pc.ring_reduce()(torch.ones(2))
+
+    with pytest.raises(error, match=message) as caught:
+        pc.spmd(step, 2)()
+    if error is not pc.PeerLostError:
+        assert str(caught.value.__cause__).startswith("on rank 1\nTraceback")
+    wait_until_gone([path.name for path in tmp_path.iterdir()])
+
+
+def test_a_rank_that_skips_backward_and_returns_is_reported():
+    def step():
+        loss = pc.ring_reduce()(torch.ones((), requires_grad=True), differentiable=True)
+        return loss.backward() if dist.get_rank() else None
+
+    with pytest.raises(pc.PeerLostError, match="in the backward pass of ring_reduce"):
+        pc.spmd(step, 2)()
+
+
+def test_a_timeout_names_the_ranks():
+    with pytest.raises(TimeoutError, match=r"ranks \[0, 1\] had not returned after timeout=0.5 s"):
+        pc.spmd(signal.pause, 2, timeout=0.5)()
+
+
+def test_ranks_end_with_a_killed_parent():
+    code = "import os, signal, ptcollect as pc; "
+    code += "pc.spmd(lambda: (os.write(1, b'%d\\n' % os.getpid()), signal.pause()), 2)()"
+    with start("-c", code) as parent:
+        pids = [int(parent.stdout.readline()) for _ in range(2)]
+        parent.kill()
+    wait_until_gone(pids)
+
+
+def test_a_process_that_is_a_rank_spawns():
+    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    try:
+        assert pc.spmd(dist.get_rank, 2, timeout=None)() == [0, 1]
+        with pytest.raises(pc.PipelineError, match="cannot fork because this process has a process group"):
+            pc.spmd(print, 2)(threading.Lock())
+    finally:
+        dist.destroy_process_group()
+
+
+@pytest.mark.parametrize("ranks", [0, 2.0, 1000])
+def test_bad_counts_are_refused(ranks):
+    with pytest.raises(ValueError, match=r"spmd\(ranks\)"):
+        pc.spmd(print, ranks)

@@ -1,0 +1,123 @@
+"""`check_pipeline` passes every built-in pipeline, and names the law that a faulty stage breaks."""
+
+import itertools
+from dataclasses import dataclass
+from fractions import Fraction
+from typing import Any, ClassVar
+
+import pytest
+import torch
+
+import ptcollect as pc
+from ptcollect.testing import check_pipeline
+from tests.functional.test_derivatives import shift_right
+from tests.functional.test_vmap import OVER_STEPS, find_mesh
+from tests.support.ranks import on_ranks
+from tests.support.tables import PIPELINES, STATEFUL
+
+RING = pc.ring_reduce()
+
+
+@pytest.mark.parametrize("row", [*PIPELINES, *STATEFUL], ids=lambda row: row.id)
+def test_the_table_keeps_the_laws(row):
+    steps = None if row.pipeline.stateful else 1
+    check_pipeline(row.pipeline, ranks=max(2, row.ranks), axes=row.mesh and row.mesh(4), steps=steps)
+
+
+@pytest.mark.parametrize("sync", [*OVER_STEPS, shift_right()])
+def test_recipes_keep_the_laws(sync):
+    check_pipeline(sync, axes=find_mesh(sync))
+
+
+@dataclass(frozen=True, repr=False)
+class eager(pc.Transform):
+    """The last round's mean, with this rank's share replaced by its new one."""
+
+    stateful = True
+
+    def init(self, inner, params):
+        return {"others": {path: torch.zeros_like(p) for path, p in params.items()}, "inner": inner.begin(params)}
+
+    async def update(self, inner, tree, state, comm):
+        mean, rest = await inner.apply(tree, state["inner"], comm)
+        out = {path: state["others"][path] + x / comm.size for path, x in tree.items()}
+        return out, {"others": {path: mean[path] - x / comm.size for path, x in tree.items()}, "inner": rest}
+
+
+class declared(eager):
+    consensus = False
+
+
+class shares_state(declared):
+    merges: ClassVar = {"others": "same"}
+
+
+@on_ranks(3, stage=(eager(), declared()))
+def test_a_transform_that_makes_ranks_differ_resumes_exactly(rank, n, stage):
+    sync = pc.chain(pc.diloco(1, outer=pc.sgd(0.5)), stage, RING)
+    moves = torch.randn(4, n, 2, generator=torch.Generator().manual_seed(0))
+    expected = previous = torch.zeros(n, 2)
+    x, state = expected[rank], sync.init(expected[rank])
+    for move in moves:
+        torch.distributed.broadcast_object_list(saved := [pc.consolidate(sync, state)])
+        x, state = sync.update(x - move[rank], saved[0])
+        expected, previous = expected - 0.5 * (previous.mean(0) + (move - previous) / n), move
+    torch.testing.assert_close(x, expected[rank])
+
+
+def test_a_declaration_reaches_the_pipeline_and_the_hooks():
+    check_pipeline(sync := pc.chain(pc.diloco(2), declared(), RING))
+    assert not sync.consensus
+    with pytest.raises(pc.PipelineError, match="consensus"):
+        pc.as_ddp_hook(pc.chain(declared(), RING), torch.nn.Linear(1, 1))
+
+
+@dataclass(frozen=True, repr=False)
+class remembers(pc.Transform):
+    stateful = True
+    keep: Any
+
+    def init(self, inner, params):
+        return {"last": {p: self.keep(torch.zeros_like(x)) for p, x in params.items()}, "inner": inner.begin(params)}
+
+    async def update(self, inner, tree, state, comm):
+        out, rest = await inner.apply(tree, state["inner"], comm)
+        return out, {"last": {path: self.keep(x) for path, x in tree.items()}, "inner": rest}
+
+
+class hides_nan(pc.Codec):
+    def wire_bytes(self, numel):
+        return numel
+
+    def encode(self, x, key):
+        return (x > 0).view(torch.uint8)
+
+    def decode(self, packet, numel, dtype):
+        return packet.to(dtype)
+
+
+@pc.reducer
+async def misplaces_residual(x, comm):
+    comm.encode(x)
+    return await pc.all_gather_avg.function(x, comm)
+
+
+CALLS = itertools.count()
+FAULTS = {
+    "agreement.*declare consensus=False": pc.chain(pc.diloco(2), eager(), RING),
+    "agreement.*`merges` says": pc.chain(shares_state(), RING),
+    "purity.*in place": pc.chain(remembers(lambda x: x.mul_(2).clone()), RING),
+    "purity.*global random": pc.chain(remembers(torch.rand_like), RING),
+    "purity.*shares memory": pc.chain(remembers(torch.detach), RING),
+    "determinism": pc.chain(remembers(lambda x: x + next(CALLS)), RING),
+    "exact resume.*plain data": pc.chain(remembers(lambda x: Fraction(1)), RING),
+    "NaN propagation": pc.chain(pc.compress(hides_nan()), RING),
+    "conservation": pc.chain(pc.error_feedback(), pc.compress("int4"), misplaces_residual()),
+    "derivatives": pc.reducer(consensus=False, averages=False, transpose="self")(shift_right.function)(),
+}
+
+
+@pytest.mark.parametrize("law", FAULTS)
+def test_a_fault_is_named(law):
+    with pytest.raises(AssertionError, match=f"breaks the law of {law}"):
+        check_pipeline(FAULTS[law])
