@@ -25,7 +25,6 @@ import ptcollect as pc
 from ptcollect.commands import arguments
 from ptcollect.commands.bench import bench
 from ptcollect.commands.doctor import doctor
-from ptcollect.commands.local_ranks import host_store, run_local_ranks
 from ptcollect.doctor import agreement, network
 from ptcollect.doctor.examine import examine
 from ptcollect.doctor.facts import Facts, gather_facts
@@ -521,18 +520,10 @@ def test_the_limit_is_that_of_the_slowest_rank():
     assert link.limit([80, 100, 20]) == 10.0
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="elsewhere loopback has one address only")
-def test_the_store_of_local_ranks_is_closed_to_the_network():
-    store = host_store()
-    socket.create_connection(("127.0.0.1", store.port), 5).close()
-    with pytest.raises(ConnectionRefusedError, match="refused"):
-        socket.create_connection(("127.0.0.2", store.port), 5)
-
-
-def test_local_ranks_that_hang_are_killed(monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]):
-    monkeypatch.setenv("PYTHONPATH", str(ROOT))
-    assert run_local_ranks(2, ["bench"], 0.3) == 1  # they import torch for longer
-    assert "killed after 0 s" in capfd.readouterr().err
+def test_local_ranks_that_take_too_long_are_killed():
+    done = command("bench", "--local", "2", "--limit", "1", "--repeats", "1000")
+    assert done.returncode == 1
+    assert "all ranks were killed" in done.stderr
 
 
 @pytest.mark.parametrize(

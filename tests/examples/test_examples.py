@@ -19,7 +19,6 @@ from digits_report import STYLES
 from launch import launch
 from matplotlib.colors import to_rgb
 from matplotlib.image import imread
-from torch.multiprocessing import ProcessRaisedException
 
 from tests.elastic.test_lighthouse import LIGHTHOUSE, free_ports, started
 from tests.support.scripts import EXAMPLES, example, run, start
@@ -217,10 +216,10 @@ def rank_1_raises() -> None:
 
 
 def test_a_rank_that_raises_ends_the_launch_with_its_traceback():
-    with pytest.raises(ProcessRaisedException, match="rank 1 has had enough"):
+    with pytest.raises(ValueError, match="rank 1 has had enough"):
         launch(rank_1_raises, ranks=2, timeout=100)
 
 
 def test_ranks_that_never_end_are_killed():
-    with pytest.raises(TimeoutError, match=r"not all of the 2 ranks ended within 0\.5 s"):
-        launch(rank_1_raises, ranks=2, timeout=0.5)
+    with pytest.raises(TimeoutError, match=r"ranks \[0, 1\] had not returned after timeout=0\.5 s"):
+        launch(signal.pause, ranks=2, timeout=0.5)

@@ -90,6 +90,23 @@ def test_a_rank_that_skips_backward_and_returns_is_reported():
         pc.spmd(step, 2)()
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+def test_ranks_listen_on_loopback_only():
+    def list_listeners():
+        own = {path.resolve().name for path in Path("/proc/self/fd").iterdir()}
+        rows = [
+            line.split() for table in Path("/proc/self/net").glob("tcp*") for line in table.read_text().splitlines()
+        ]
+        return {row[1] for row in rows if row[3] == "0A" and f"socket:[{row[9]}]" in own}
+
+    def step():
+        pc.ring_reduce()(torch.ones(2))
+        return {address.partition(":")[0] for address in list_listeners() - inherited}
+
+    inherited = list_listeners()
+    assert pc.spmd(step, 2)() == [{"0100007F"}] * 2  # 127.0.0.1
+
+
 def test_a_timeout_names_the_ranks():
     with pytest.raises(TimeoutError, match=r"ranks \[0, 1\] had not returned after timeout=0.5 s"):
         pc.spmd(signal.pause, 2, timeout=0.5)()
