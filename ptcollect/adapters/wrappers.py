@@ -11,6 +11,7 @@ from weakref import WeakKeyDictionary
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
+from ptcollect.compiling import eager
 from ptcollect.torch_internals.models import ddp_parameters, is_flattened_by_fsdp1
 
 
@@ -39,6 +40,7 @@ def _is_wrapper(kind: type) -> bool:
     return issubclass(kind, nn.Module) and any(base.__name__ in names for base in kind.__mro__)
 
 
+@eager
 @functools.cache
 def _live_wrappers() -> WeakKeyDictionary[nn.Module, None]:
     """Search the heap once, then watch for new modules. Importing the package installs no global hook."""
