@@ -137,7 +137,7 @@ def compare_stacked(stage: Pipeline, leaves: Mapping[str, Tensor], comm: Context
     sizes = [axis.size for axis in comm.axes.values()]
     for axis, paths in stage.sent(frozenset(leaves), comm).items():
         for path in sorted(paths & leaves.keys()):
-            rows = leaves[path].unflatten(0, sizes).movedim(list(comm.axes).index(axis), 0)
+            rows = torch.unflatten(leaves[path], 0, sizes).movedim(list(comm.axes).index(axis), 0)
             if not torch.allclose(rows, rows[0], rtol=0, atol=0, equal_nan=True):
                 raise TreeMismatchError(f"the replicas differ in {path!r}; give init the same parameters on all ranks")
 

@@ -137,6 +137,8 @@ def overwrite(leaves: list[Tensor], results: list[Tensor]) -> list[Tensor]:
 
 def fresh_copy(leaf: Tensor) -> Tensor:
     """A copy of `leaf` in storage of its own, with its strides."""
+    if leaf.is_contiguous():
+        return leaf.clone()
     out = with_strides(leaf, leaf)
     return leaf.clone() if out is leaf else out
 

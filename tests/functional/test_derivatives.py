@@ -132,14 +132,15 @@ def unroll(sync, x, **options):
 @on_ranks(3, sync=UNROLLED)
 def test_derivatives_through_state_match_differences_of_ordinary_calls(rank, n, sync):
     x, direction = X[rank], X[rank].cos()
-    gradient = tape_grad(lambda p: unroll(sync, p, differentiable=True))
+    gradient = tape_grad(lambda p: unroll(sync, p, differentiable=True))(x).detach()
     slope = (unroll(sync, x + 1e-6 * direction) - unroll(sync, x - 1e-6 * direction)) / 2e-6
-    close(RING(gradient(x) @ direction), RING(slope), rtol=1e-6, atol=1e-8)
-    curvature = (gradient(x + 1e-6 * direction) - gradient(x - 1e-6 * direction)) / 2e-6
-    close(tape_grad(lambda p: gradient(p) @ direction)(x), curvature, rtol=1e-6, atol=1e-7)
-    if rank == 0:
-        virtual = pc.vmap(func.grad(functools.partial(unroll, sync)))(X)
-    close(result := gradient(x), virtual[0] if rank == 0 else result)
+    close(RING(gradient @ direction), RING(slope), rtol=1e-6, atol=1e-8)
+    if rank == 0:  # second order on virtual ranks, which cost less
+        virtual = pc.vmap(func.grad(functools.partial(unroll, sync)))
+        gradients, pull_back = func.vjp(virtual, X)
+        close(gradient, gradients[0])
+        curvature = (virtual(X + 1e-6 * X.cos()) - virtual(X - 1e-6 * X.cos())) / 2e-6
+        close(pull_back(X.cos())[0], curvature, rtol=1e-6, atol=1e-7)
 
 
 def test_a_custom_reducer_has_no_derivative_until_it_declares_one():

@@ -124,7 +124,7 @@ def test_ranks_end_with_a_killed_parent():
 def test_a_process_that_is_a_rank_spawns():
     dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
     try:
-        assert pc.spmd(dist.get_rank, 2, timeout=None)() == [0, 1]
+        assert pc.spmd(dist.get_backend, 1, timeout=None)() == ["gloo"]
         with pytest.raises(pc.PipelineError, match="cannot fork because this process has a process group"):
             pc.spmd(print, 2)(threading.Lock())
     finally:

@@ -6,6 +6,7 @@ python -m tests.package.test_public_api
 import inspect
 import json
 import pkgutil
+import re
 from pathlib import Path
 
 import pytest
@@ -16,7 +17,8 @@ SNAPSHOT = Path(__file__).with_name("public_api.json")
 DEPRECATED = ["as_fsdp_hook", "rank_local", "from_rank_local", "topologies.Part", "topologies.Turn"]
 MEMBERS = {
     "Pipeline": "init update start __call__ begin apply quiet communicates consensus stateful works_on",
-    "Transform": "init update check quiet migrate __call__ stateful merges uses_step leafwise works_on",
+    "Transform": "init update check migrate quiet consensus __call__ stateful merges uses_step leafwise works_on "
+    "traceable",
     "Comm": "rank size codec dtype device step plain encode decode accumulate exchange all_reduce fork wire_bytes",
     "comm.context.Context": "rank size codec step axes axis all_reduce fork replace",
     "adapters.checkpoint.Checkpointed": "state state_dict load_state_dict",
@@ -84,6 +86,12 @@ def find_breaks():
     before, now = json.loads(SNAPSHOT.read_text()), describe_api()
     broken = [name for name in before if name not in now or not is_compatible(before[name], now[name])]
     return [f"{name}({before[name]}) -> {now.get(name, 'gone')}" for name in broken]
+
+
+def test_the_version_is_the_latest_release_in_the_changelog():
+    root = Path(__file__).parents[2]
+    assert re.search(r"^## \[(\d.*)\]", (root / "CHANGELOG.md").read_text(), re.MULTILINE)[1] == pc.__version__
+    assert f'\nversion = "{pc.__version__}"' in (root / "pyproject.toml").read_text()
 
 
 def test_nothing_public_breaks():
