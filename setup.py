@@ -22,7 +22,7 @@ class BuildLibrary(build_ext):
 
     def build_extension(self, ext: Extension) -> None:
         # The kernels must round as torch does, whatever CFLAGS ask for.
-        flags = ["-O3", "-g0", "-fno-wrapv", "-fno-fast-math", "-ffp-contract=off"]
+        flags = ["-O3", "-g0", "-fno-wrapv", "-fno-fast-math", "-fno-trapping-math", "-ffp-contract=off"]
         ext.extra_compile_args = ["/O2", "/fp:precise", "/std:c11"] if self.compiler.compiler_type == "msvc" else flags
         super().build_extension(ext)
 

@@ -72,6 +72,17 @@ class Cast(Codec):
 _KINDS = {torch.bfloat16: Kind.BF16, torch.float16: Kind.FP16}
 
 
+class Gathering(Cast):
+    """float32 in a packet of its own. It lets a kernel read a dense bucket's leaves where they lie."""
+
+    @functools.cached_property
+    def fused_format(self) -> Format | None:
+        return Format(Kind.FP32, STEP, saturates=False)
+
+    def cast(self, x: Tensor) -> Tensor:
+        return x.clone()
+
+
 class Saturating(Cast):
     """A cast that somebody chose: finite numbers stay finite."""
 

@@ -10,7 +10,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from ptcollect.codecs.cast import Cast, Saturating
+from ptcollect.codecs.cast import Cast, Gathering, Saturating
 from ptcollect.codecs.codec import Codec, Key
 from ptcollect.comm.chunk import Chunk
 from ptcollect.comm.comm import Comm
@@ -35,7 +35,7 @@ from ptcollect.leaves.dtypes import (
 )
 from ptcollect.leaves.tree import Donated, Leaves
 from ptcollect.profiling import span, trace_work
-from ptcollect.torch_internals import copy_each, cut
+from ptcollect.torch_internals import cut
 
 
 @dataclass(eq=False)
@@ -58,6 +58,9 @@ class Bucket:
     async def reduce_chunk(self, reduce: Callable[[Chunk], Coroutine[Any, Any, None]]) -> Leaves:
         """Run `reduce` on the bucket. With a fused codec, leaves are read and written where they lie."""
         leaves, comm = list(self.leaves.values()), self.comm
+        scattered = len(leaves) > 1 and leaves[0].is_cpu and sum(self.sizes) >= _MIN_GATHERED
+        if scattered and comm.codec == Cast(torch.float32) and has_kernels(comm.device) and are_addressable(leaves):
+            comm = self.comm = comm.replace(codec=Gathering(torch.float32))
         fusable = comm.codec.fused_format is not None and leaves[0].dtype in _IN_PLACE and are_addressable(leaves)
         if not fusable or not (self.donated or has_kernels(comm.device)):  # eager code needs memory to work in
             x = self.packed()
@@ -72,7 +75,7 @@ class Bucket:
         reuse = None if self.residuals is None else self.residuals.reuse
         if reuse is not None and self.donated and leaves[0].dtype == comm.dtype and reuse.owns(old):
             comm.residual, self._new_residuals = Residual(source.pad(comm.size)), old
-            chunk.deferred, chunk.donated = [functools.partial(copy_each, old, leaves)], False
+            chunk.deferred, chunk.donated = reuse.deferred, False
         else:
             self._allocate_residuals(old)
         flat = None if self.donated else leaves[0].new_empty(source.numel)
@@ -81,8 +84,6 @@ class Bucket:
 
         await reduce(chunk)
 
-        if reuse is not None and chunk.deferred is not None:
-            reuse.deferred += chunk.deferred
         if chunk.result is not out:
             self._round_result(chunk.result, out)
         self._store_residuals()
@@ -157,6 +158,7 @@ class Bucket:
 
 
 HALVES = (torch.bfloat16, torch.float16)
+_MIN_GATHERED = 1 << 18  # elements; a smaller dense bucket is concatenated within a cache
 _IN_PLACE = (torch.float32, torch.bfloat16)
 
 

@@ -11,6 +11,7 @@ from torch import Tensor
 
 from ptcollect.comm.comm import Comm
 from ptcollect.comm.requests import Packet
+from ptcollect.kernels.dispatch import try_move_and_decode
 from ptcollect.kernels.hop import Hop
 from ptcollect.kernels.pool import allocate
 from ptcollect.kernels.row import Row
@@ -106,7 +107,7 @@ class Chunk:
         """Make a packet that was received by `inbox` the result."""
         if not self.comm.plain:
             self._check_packet(packet)
-            self._write(functools.partial(self.comm.accumulate, packet, self.result, keep=0.0))
+            self._write(packet)
 
     def store_computed(self, compute: Callable[[Tensor | None], Tensor]) -> None:
         """Make ``compute(out)`` the result; `out` is the result's own memory if that can be written now."""
@@ -116,13 +117,21 @@ class Chunk:
         if self.check is not None:
             self.check(value)
         if value is not out:
-            self._write(functools.partial(self.result.write, value))
+            self._write(value)
 
-    def _write(self, write: Callable[[], None]) -> None:
-        if self.deferred is None:
-            write()
+    def _write(self, value: Packet | Tensor) -> None:
+        if self.deferred is not None and self.carried is not None:
+            self.deferred.append(functools.partial(self._commit, value, self.carried))
+        elif isinstance(value, Packet):
+            self.comm.accumulate(value, self.result, keep=0.0)
         else:
-            self.deferred.append(write)
+            self.result.write(value)
+
+    def _commit(self, value: Packet | Tensor, residual: Row) -> None:
+        """Move the new residual out of the result's memory, and write the result there."""
+        if not (isinstance(value, Packet) and try_move_and_decode(self.comm.codec, value.data, self.result, residual)):
+            residual.write(self.result.read())
+            Chunk(self.comm, self.source, self.result)._write(value)
 
     def _check_packet(self, packet: Packet) -> None:
         if self.check is not None and (form := self.comm.codec.fused_format) is not None:

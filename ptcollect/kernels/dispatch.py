@@ -68,6 +68,15 @@ def try_accumulate(
     return True
 
 
+def try_move_and_decode(codec: Fusable, packet: Tensor, into: Row, move_to: Row) -> bool:
+    """Copy `into` to `move_to` and decode `packet` over it in one pass, or do nothing and return False."""
+    form, hop = codec.fused_format, Hop(into, received=packet, keep=0.0, residual=move_to, out=into)
+    if form is None or into.segments.device.type != "cpu" or _find_kernel(codec, form, hop, encodes=False) is None:
+        return False
+    cpu.run_hop(form, hop, None)
+    return True
+
+
 def has_kernels(device: torch.device) -> bool:
     """Return whether fused kernels may run on `device` now."""
     if is_tracing() or _mode.eager:
@@ -109,7 +118,8 @@ def _accepts_operands(form: Format, hop: Hop) -> bool:
     device, packet, is_cast = hop.x.segments.device, hop.received, form.kind >= Kind.BF16
     if packet is not None:
         check_packet(packet, form.count_bytes(hop.x.numel), hop.x.numel)
-        if packet.device != device or not are_addressable([packet]) or packet.data_ptr() % (2 if is_cast else 4):
+        alignment = 2 if form.bits == 16 else 4
+        if packet.device != device or not are_addressable([packet]) or packet.data_ptr() % alignment:
             return False
     # torch may fuse the multiply-add of a cast, so the bits are only defined where the product is exact.
     if is_cast and not (_is_exact_factor(hop.alpha, 16) and _is_exact_factor(form.scale, 64)):

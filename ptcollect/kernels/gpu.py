@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 
 from ptcollect.kernels import library
-from ptcollect.kernels.hop import Format, Hop, Kind
+from ptcollect.kernels.hop import Format, Hop
 from ptcollect.kernels.row import Row
 
 DEVICE_TYPES = ("cuda",)  # ROCm included
@@ -60,7 +60,7 @@ def _has_triton() -> bool:
 
 def supports(form: Format, hop: Hop) -> bool:
     """Return whether the kernel gives the eager bits for this format, with its float32 arguments."""
-    return form.kind is not Kind.SIGN and form.block <= MAX_BLOCK and ctypes.c_float(hop.alpha).value == hop.alpha
+    return form.bits in (4, 8, 16) and form.block <= MAX_BLOCK and ctypes.c_float(hop.alpha).value == hop.alpha
 
 
 def run_hop(form: Format, hop: Hop, packet: Tensor | None) -> None:

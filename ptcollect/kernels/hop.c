@@ -2,7 +2,7 @@
  * cpu.py checks every pointer and size. */
 #include "portable.h"
 
-enum { INT8, INT4, SIGN, BF16, FP16 };
+enum { INT8, INT4, SIGN, BF16, FP16, FP32 };
 enum { TILE = 512, AHEAD = 4096 /* bytes to prefetch */, INFINITE = 0x7f800000, QUIET_NAN = 0x7fc00000 };
 
 /* A vector stored in several tensors. Tensor k holds the elements from bounds[k] to bounds[k + 1]. */
@@ -14,7 +14,7 @@ typedef struct {
 typedef struct {
     Row x, carried, residual, out;
     const uint8_t *received;
-    uint8_t *packet; /* NULL: nothing is encoded, and `out` gets the sum itself */
+    uint8_t *packet; /* NULL: `out` gets the sum itself, after its old content has moved to `residual` */
     int64_t numel, kind, block, group, saturates, adds_residual;
     double keep, alpha, divisor, unit, scale;
 } Hop;
@@ -55,6 +55,10 @@ INLINE void narrow(const float *v, uint16_t *halves, int64_t n, const int kind, 
 
 /* Rows ---------------------------------------------------------------------------------------------------------- */
 
+INLINE void prefetch(const void *tile, int64_t bytes) {
+    for (int64_t i = 0; i < MIN(bytes, AHEAD); i += 64) PREFETCH((uintptr_t)tile + AHEAD + i);
+}
+
 /* Advance `row` to element `at` and return its address; `n` is cut to what that tensor holds. */
 INLINE void *seek(Row *row, int64_t at, int64_t *n) {
     at += row->start;
@@ -67,7 +71,7 @@ INLINE void *seek(Row *row, int64_t at, int64_t *n) {
 INLINE float *locate(Row *row, int64_t at, int64_t count, float *buffer) {
     int64_t n = count;
     void *address = seek(row, at, &n);
-    for (int64_t i = 0; i < 4 * MIN(n, TILE); i += 64) PREFETCH((uintptr_t)address + AHEAD + i);
+    prefetch(address, 4 * n);
     return n == count && !row->is_bf16 ? address : buffer;
 }
 
@@ -129,6 +133,7 @@ INLINE float encode_block(const float *v, int8_t *codes, int64_t n, const int ki
 
 /* Element `i` of the codes, in units of its scale. */
 INLINE float decode(const void *codes, int64_t i, const int kind) {
+    if (kind == FP32) return ((const float *)codes)[i];
     if (kind >= BF16) return (kind == BF16 ? from_bf16 : from_fp16)(((const uint16_t *)codes)[i]);
     return (float)(kind == SIGN ? -(((const int8_t *)codes)[i] | 1) : ((const int8_t *)codes)[i]);
 }
@@ -142,7 +147,7 @@ INLINE float decode(const void *codes, int64_t i, const int kind) {
 /* The hop ------------------------------------------------------------------------------------------------------- */
 
 INLINE int run_tiles(Hop h, int64_t begin, int64_t end, const int kind, const int64_t block) {
-    const int bits = kind == INT8 ? 8 : kind == INT4 ? 4 : kind == SIGN ? 1 : 16;
+    const int bits = kind == INT8 ? 8 : kind == INT4 ? 4 : kind == SIGN ? 1 : kind == FP32 ? 32 : 16;
     const int64_t head = kind >= BF16 ? 0 : (h.numel + block - 1) / block * 4;
     const int64_t tile = MIN(MAX(1, TILE / block) * block, end - begin);
     const float keep = (float)h.keep, divisor = (float)h.divisor, unit = (float)h.unit;
@@ -156,6 +161,12 @@ INLINE int run_tiles(Hop h, int64_t begin, int64_t end, const int kind, const in
         const int64_t stop = MIN(group + h.group, end), bytes = ((stop - group) * bits + 7) / 8;
         for (int64_t at = group; at < stop; at += tile) {
             const int64_t count = MIN(tile, stop - at), offset = head + (bits < 8 ? group : at) * bits / 8;
+            if (!h.packet && h.residual.addresses) {
+                const float *old = load(&h.out, at, count, spare);
+                float *to = locate(&h.residual, at, count, spare);
+                EACH(count) to[i] = old[i];
+                store(&h.residual, at, count, to);
+            }
             float *sum = h.packet ? buffer : locate(&h.out, at, count, buffer);
             const float *v = h.x.addresses ? load(&h.x, at, count, buffer) : NULL;
             if (h.carried.addresses) {
@@ -166,7 +177,10 @@ INLINE int run_tiles(Hop h, int64_t begin, int64_t end, const int kind, const in
             if (h.received) {
                 const void *codes = bits < 8 ? (const void *)unpacked : h.received + offset;
                 if (bits < 8) unpack_codes(h.received + offset, bytes, bits, at - group, unpacked, count);
-                if (v) EACH_VALUE(h.received, codes, h.alpha, sum[k] = v[k] * keep + value)
+                if (bits >= 8) prefetch(codes, count * bits / 8);
+                if (v && kind == FP32) { /* rounded once, as by torch's add with alpha */
+                    EACH(count) sum[i] = (float)(v[i] * keep + ((const float *)codes)[i] * h.alpha);
+                } else if (v) EACH_VALUE(h.received, codes, h.alpha, sum[k] = v[k] * keep + value)
                 else EACH_VALUE(h.received, codes, h.alpha, sum[k] = value)
                 v = sum;
             }
@@ -180,7 +194,9 @@ INLINE int run_tiles(Hop h, int64_t begin, int64_t end, const int kind, const in
             }
 
             int8_t *codes = bits < 8 ? unpacked : (int8_t *)h.packet + offset;
-            if (kind >= BF16) narrow(v, (uint16_t *)codes, count, kind, (float)h.scale, h.saturates);
+            if (bits >= 16) prefetch(codes, count * bits / 8);
+            if (kind == FP32) { EACH(count) ((float *)codes)[i] = v[i]; }
+            else if (kind >= BF16) narrow(v, (uint16_t *)codes, count, kind, (float)h.scale, h.saturates);
             else EACH_BLOCK(((float *)h.packet)[at / block + b] = encode_block(v + first, codes + first, n, kind, spare))
             if (bits < 8) pack_codes(h.packet + offset, bytes, bits, at - group, codes, count);
 
@@ -210,7 +226,8 @@ INLINE int run_hop(const Hop *h, int64_t begin, int64_t end) {
     case INT4: return run_tiles(*h, begin, end, INT4, h->block);
     case SIGN: return run_tiles(*h, begin, end, SIGN, h->block);
     case BF16: return run_tiles(*h, begin, end, BF16, TILE);
-    default: return run_tiles(*h, begin, end, FP16, TILE);
+    case FP16: return run_tiles(*h, begin, end, FP16, TILE);
+    default: return run_tiles(*h, begin, end, FP32, TILE);
     }
 }
 

@@ -55,11 +55,11 @@ class Hop:
 class Kind(enum.IntEnum):
     """The wire formats that have fused kernels, numbered as in hop.c."""
 
-    INT8, INT4, SIGN, BF16, FP16 = range(5)
+    INT8, INT4, SIGN, BF16, FP16, FP32 = range(6)
 
 
 class Format(NamedTuple):
-    """A packet's layout: 16-bit floats, or a float32 scale for each block followed by the codes of each group."""
+    """A packet's layout: plain floats, or a float32 scale for each block followed by the codes of each group."""
 
     kind: Kind
     group: int
@@ -72,7 +72,7 @@ class Format(NamedTuple):
     @property
     def bits(self) -> int:
         """Bits per code."""
-        return (8, 4, 1, 16, 16)[self.kind]
+        return (8, 4, 1, 16, 16, 32)[self.kind]
 
     def count_head_bytes(self, numel: int) -> int:
         """Return the size of the scales."""
@@ -85,7 +85,7 @@ class Format(NamedTuple):
     def view_floats(self, packet: Tensor, numel: int) -> Tensor:
         """Return the floats in a packet. They are all finite exactly if the decoded elements are."""
         if self.kind >= Kind.BF16:
-            return packet.view(torch.bfloat16 if self.kind is Kind.BF16 else torch.float16)
+            return packet.view((torch.bfloat16, torch.float16, torch.float32)[self.kind - Kind.BF16])
         return packet[: self.count_head_bytes(numel)].view(torch.float32)
 
 

@@ -39,7 +39,9 @@ def project(matrices: Leaves, bases: Leaves, *, transposed: bool = False) -> Lea
 def _multiply(matrix: Tensor, basis: Tensor, factor: float, *, transposed: bool) -> Tensor:
     # MKL is 4 to 12 times faster with the basis stored by columns, and on the left of a transposed product.
     rows = torch.mul(basis.mT, factor, out=basis.new_empty(basis.mT.shape))
-    return (rows @ _align(matrix)).mT if transposed else _align(matrix) @ rows.mT
+    left, right = (rows, _align(matrix)) if transposed else (_align(matrix), rows.mT)
+    product = torch.matmul(left, right, out=left.new_empty(*left.shape[:-1], right.shape[-1]))  # `out` avoids autocast
+    return product.mT if transposed else product
 
 
 def subtract_outer(matrix: Tensor, p: Tensor, q: Tensor, out: Tensor) -> None:

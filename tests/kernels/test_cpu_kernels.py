@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from ptcollect import codecs
 from ptcollect.codecs import Hop, Row
-from ptcollect.codecs.cast import Cast
+from ptcollect.codecs.cast import Cast, Gathering
 from ptcollect.kernels.cpu import try_select
 from ptcollect.kernels.dispatch import try_hop
 from ptcollect.kernels.library import describe_kernels
@@ -68,6 +68,13 @@ def test_the_kernels_are_loaded_and_can_be_turned_off():
 @given(data=st.data())
 def test_a_hop_gives_the_eager_bytes(name, data):
     assert_matches_eager(data.draw(cases(CODECS[name])), try_hop)
+
+
+@pytest.mark.skipif(torch.backends.cpu.get_cpu_capability() == "DEFAULT", reason="torch rounds subnormals twice here")
+@seeded(100)
+@given(cases(st.just(Gathering(torch.float32))))
+def test_a_dense_hop_gives_the_eager_bytes(case):
+    assert_matches_eager(case, try_hop)
 
 
 @seeded(150)

@@ -1,0 +1,99 @@
+"""The hook updates residuals in place, and nothing but its memory shows that."""
+
+import copy
+
+import pytest
+import torch
+from torch import nn
+
+import ptcollect as pc
+from ptcollect.runtime.transfers import Transfer
+from tests.support import oracle
+from tests.support.ddp_and_loop import batch
+from tests.support.hops import kernels_off
+from tests.support.ranks import on_ranks
+
+FEEDBACK = pc.chain(pc.error_feedback(), pc.bucketize(600))
+PIPELINES = {
+    "int8 ring": pc.chain(FEEDBACK, pc.compress("int8"), pc.ring_reduce()),
+    "sign, clipped": pc.chain(FEEDBACK, pc.compress("sign"), pc.all_to_all_avg(), pc.clip_by_global_norm(0.5)),
+    "bf16 gather": pc.chain(FEEDBACK, pc.compress("bf16"), pc.all_gather_avg()),
+    "no buckets": pc.chain(pc.error_feedback(), pc.compress("int4"), pc.ring_reduce()),
+    "low rank": pc.chain(FEEDBACK, pc.low_rank(2), pc.ring_reduce()),
+}
+
+
+class Trainer:
+    """Takes each step through the hook, and through the pure eager `update` as the oracle."""
+
+    def __init__(self, pipeline, rank):
+        torch.manual_seed(0)
+        self.model = nn.Sequential(nn.Linear(9, 11), nn.Linear(11, 7), nn.Linear(7, 1))
+        self.ddp = nn.parallel.DistributedDataParallel(copy.deepcopy(self.model), bucket_cap_mb=1e-4)
+        self.hook = pc.as_ddp_hook(pipeline, self.ddp)
+        self.ddp.register_comm_hook(None, self.hook)
+        self.pipeline, self.rank, self.state = pipeline, rank, pipeline.init(self.model)
+
+    def step(self):
+        for net in (self.ddp, self.model):
+            net.zero_grad()
+            net(batch(self.state["step"], self.rank, 4, 9)).square().mean().backward()
+        got, own = ({name: p.grad for name, p in net.named_parameters()} for net in (self.ddp.module, self.model))
+        with kernels_off():
+            expected, self.state = self.pipeline.update(own, self.state)
+        assert oracle.same_bits(got, expected)
+        return self.hook._state["error_feedback"]["residual"]["0.weight"]
+
+
+@on_ranks(2, 3, name=PIPELINES)
+def test_residuals_are_reused_until_the_state_is_read(rank, n, name):
+    trainer = Trainer(PIPELINES[name], rank)
+    for read in (lambda: trainer.hook.state, trainer.hook.state_dict, lambda: copy.copy(trainer.hook).state):
+        assert trainer.step() is trainer.step()
+        state = read()
+        snapshot = copy.deepcopy(state)
+        trainer.step()
+        trainer.step()
+        assert repr(state) == repr(snapshot)
+    oracle.same_state(trainer.hook.state, trainer.state, "state")
+
+
+@on_ranks(2, name=("int8 ring", "low rank"))
+def test_a_state_read_during_backward_stays_unchanged(rank, n, name):
+    trainer, seen = Trainer(PIPELINES[name], rank), []
+    trainer.step()
+    trainer.step()
+    before = trainer.state
+    trainer.ddp.module[0].weight.register_hook(lambda _: seen.append(trainer.hook.state))
+    trainer.step()
+    oracle.same_state(seen[0], before, "state")
+
+
+@on_ranks(2, 3, name=PIPELINES)
+def test_infinity_in_the_last_bucket_leaves_all_residuals_unchanged(rank, n, name):
+    trainer = Trainer(PIPELINES[name], rank)
+    trainer.step()
+    nets = (trainer.model, trainer.ddp.module) if rank else ()
+    hooks = [net[0].bias.register_hook(lambda grad: grad * torch.inf) for net in nets]
+    trainer.step()
+    for hook in hooks:
+        hook.remove()
+    trainer.step()
+    oracle.same_state(trainer.hook.state, trainer.state, "state")
+
+
+@on_ranks(2)
+def test_a_failure_in_the_last_bucket_leaves_all_residuals_unchanged(rank, n):
+    trainer, post = Trainer(PIPELINES["no buckets"], rank), Transfer.post
+    trainer.step()
+
+    def fail_late(transfer):
+        if transfer.request.about.leaf == "0.bias":
+            raise MemoryError("out of memory")
+        post(transfer)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Transfer, "post", fail_late)
+        with pytest.raises((MemoryError, pc.PeerLostError), match="out of memory"):
+            trainer.step()
+    oracle.same_state(trainer.hook.state, trainer.state, "state")

@@ -1,0 +1,59 @@
+"""Whole pipelines give the same bits with kernels and without, so ranks need not agree on having them."""
+
+import contextlib
+
+import pytest
+import torch
+
+import ptcollect as pc
+from tests.support import oracle
+from tests.support.hops import draw_values, kernels_off
+from tests.support.ranks import on_ranks
+
+REDUCERS = [pc.ring_reduce(), pc.ring_reduce("sum"), pc.all_to_all_avg(), pc.all_gather_avg()]
+SHARDED = pc.chain(pc.shard("local"), pc.ring_reduce(axis="node"))
+
+
+def draw_tree(seed, sizes=(1, 700, 33, 2049), dtype=torch.float32):
+    return {f"leaf{i}": draw_values("normal", size, 10 * seed + i).to(dtype) for i, size in enumerate(sizes)}
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+@pytest.mark.parametrize("reducer", [*REDUCERS, SHARDED], ids=repr)
+@pytest.mark.parametrize("codec", ["int8", "int4", "sign", "fp16", pc.codecs.topk(1 / 16, chunk=128)], ids=str)
+def test_results_and_residuals_do_not_depend_on_kernels(codec, reducer, dtype):
+    pipeline = pc.chain(pc.error_feedback(), pc.bucketize(), pc.compress(codec), reducer)
+    axes, n = ({"node": 2, "local": 2}, 4) if reducer is SHARDED else (None, 3)
+    trees = [draw_tree(rank, dtype=dtype) for rank in range(n)]
+    states = pc.simulate(pipeline, trees, axes=axes).states
+    fused = pc.simulate(pipeline, trees, states, axes=axes)
+    with kernels_off():
+        eager = pc.simulate(pipeline, trees, states, axes=axes)
+    assert oracle.same_bits(fused.trees, eager.trees)
+    assert oracle.same_bits(*([state["error_feedback"] for state in run.states] for run in (fused, eager)))
+
+
+@on_ranks(2, 3, reducer=(REDUCERS[0], *REDUCERS[2:]), donate=(False, True))
+def test_a_large_dense_bucket_with_kernels_on_one_rank_only(rank, n, reducer, donate):
+    pipeline, trees = pc.chain(pc.bucketize(), reducer), [draw_tree(each, (5, 200_001, 100_000)) for each in range(n)]
+    mean = {path: (sum(tree[path].double() for tree in trees) / n).float() for path in trees[0]}
+    simulated = pc.simulate(pipeline, trees).trees[rank]
+    with kernels_off() if rank else contextlib.nullcontext():
+        got = pipeline(trees[rank], donate=donate)
+    torch.testing.assert_close(got, mean)
+    assert oracle.same_bits(got, simulated)
+
+
+def test_large_dense_leaves_get_their_own_messages():
+    leaves = {name: torch.empty(size, device="meta") for name, size in {"a": 5, "b": 2**21, "c": 7}.items()}
+    dense, halves = (pc.chain(pc.bucketize("25MiB"), *codec, pc.ring_reduce()) for codec in ([], [pc.compress("bf16")]))
+    assert (pc.plan(dense, leaves, world=2).messages, pc.plan(halves, leaves, world=2).messages) == ([4, 4], [2, 2])
+
+
+@on_ranks(2)
+def test_autograd_notices_that_a_kernel_overwrote_a_donated_leaf(rank, n):
+    leaf = draw_values("normal", 9, rank)
+    loss = (torch.ones(9, requires_grad=True) * leaf).sum()
+    pc.chain(pc.compress("int8"), pc.ring_reduce())(leaf, donate=True)
+    with pytest.raises(RuntimeError, match="modified by an inplace operation"):
+        loss.backward()
