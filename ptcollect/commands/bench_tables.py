@@ -31,6 +31,7 @@ def show(measured: Row) -> None:
     console.print(
         f"{measured['world_size']} ranks on {hosts} host{'s' if hosts > 1 else ''} of {measured['cores']} cores, "
         f"torch {measured['torch']}, ptcollect {measured['ptcollect']}, medians of {measured['repeats']}\n"
+        + escape(f"{measured['device']} over {measured['backend']}; codecs use {measured['kernels']}\n")
     )
     console.print(_link(measured))
     if measured["codecs"]:

@@ -16,6 +16,7 @@ from rich.console import Console
 from rich.markup import escape
 from rich.table import Table
 
+from ptcollect.commands.device_options import BackendOption, DeviceOption, read_device
 from ptcollect.doctor.examine import STEPS, Examination, examine
 from ptcollect.doctor.facts import gather_facts
 from ptcollect.doctor.launch import LaunchError, read_launch
@@ -30,6 +31,8 @@ def doctor(
     json_file: Annotated[
         Path | None, typer.Option("--json", metavar="FILE", help="Also write everything found to FILE (rank 0).")
     ] = None,
+    device_name: DeviceOption = "",
+    backend: BackendOption = "",
 ) -> None:
     """Check a launch before training: run it with the launcher and the environment that training will have.
 
@@ -39,6 +42,7 @@ def doctor(
     ranks; times the first collectives; and makes a call of ptcollect. Rank 0 prints one table. The exit code is 1 if
     any check failed. Alone, without a launcher, it checks what one process can.
     """
+    device, backend = read_device(device_name, backend)
     first = os.environ.get("RANK", "0") == "0"
     if first and sys.stderr.isatty():
         sys.stderr.write("looking at all ranks, and at what is between them\n")
@@ -47,7 +51,7 @@ def doctor(
     examination: Examination | None
     try:
         launch = read_launch(os.environ)
-        meeting, examination = examine(launch, gather_facts(launch, os.environ), timeout)
+        meeting, examination = examine(launch, gather_facts(launch, os.environ, device, backend), timeout)
     except LaunchError as error:  # this rank cannot reach the others, so nobody else can say so
         examination = Examination([error.finding])
         if not first:

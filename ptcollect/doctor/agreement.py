@@ -82,6 +82,15 @@ def backends(facts: Sequence[Facts]) -> list[Finding]:
     return [Finding("backends", "ok", f"{', '.join(facts[0].backends)} on all ranks")]
 
 
+def check_devices(facts: Sequence[Facts]) -> list[Finding]:
+    """Report the device, backend and codec kernels, and fail if ranks have selected different backends."""
+    groups = _grouped(facts, lambda each: f"{each.device.partition(':')[0]} over {each.backend}, {each.kernels}")
+    found = "; ".join(f"{setup} on {ranks(each.rank for each in group)}" for setup, group in groups.items())
+    if len({each.backend for each in facts}) > 1:
+        return [Finding("device", "failed", found, "make a GPU visible to every rank, or pass --device", fatal=True)]
+    return [Finding("device", "ok", found)]
+
+
 def interfaces(facts: Sequence[Facts]) -> list[Finding]:
     """Gloo will listen where the other ranks can reach it."""
     findings = []
@@ -102,12 +111,14 @@ def interfaces(facts: Sequence[Facts]) -> list[Finding]:
         elif chosen and not bound:
             what = f"{who}: interface {chosen} has no IPv4 address"
             findings.append(Finding("interfaces", "warning", what, f"it may be down (ip addr show {chosen}); {export}"))
-        elif several and _loopback(bound):
+        elif several and _loopback(bound) and (chosen or "gloo" in one.backend):
             cause = f"GLOO_SOCKET_IFNAME={chosen}" if chosen else f"the name {host} stands for {bound} in /etc/hosts"
             if not chosen and not one.resolved:
                 cause = f"the name {host} stands for no address"
             what = f"{who}: gloo would listen on {bound}, which other hosts cannot reach ({cause})"
             findings.append(Finding("interfaces", "failed", what, export, fatal=True))
+    if not any(each.chosen or "gloo" in each.backend for each in facts):
+        return [Finding("interfaces", "ok", "gloo follows NCCL_SOCKET_IFNAME, or the route to the store")]
     used = sorted({each.bound for each in facts})
     shared = "" if several else "; all ranks share one network"
     if not several and all(_loopback(address) for address in used):
@@ -150,6 +161,7 @@ CHECKS: tuple[Callable[[Sequence[Facts]], list[Finding]], ...] = (
     world,
     versions,
     backends,
+    check_devices,
     interfaces,
     threads,
     restarts,

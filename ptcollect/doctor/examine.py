@@ -49,7 +49,7 @@ def examine(launch: Launch, facts: Facts, timeout: float) -> tuple[Meeting, Exam
     meeting.arrive(facts)
     if launch.rank != 0:
         if meeting.decision():
-            meeting.report(_network(meeting))
+            meeting.report(_network(meeting, facts))
         return meeting, None
     everyone = sorted(meeting.roll_call(), key=lambda each: each.rank)
     findings = [finding for check in CHECKS for finding in check(everyone)]
@@ -59,21 +59,22 @@ def examine(launch: Launch, facts: Facts, timeout: float) -> tuple[Meeting, Exam
     meeting.decide(go)
     if not go:
         return meeting, Examination(findings, everyone)
-    meeting.report(_network(meeting))
+    meeting.report(_network(meeting, facts))
     reports, silent = meeting.reports(timeout)
     return meeting, Examination([*findings, *silent, *_summary(everyone, reports)], everyone, reports)
 
 
-def _network(meeting: Meeting) -> Report:
+def _network(meeting: Meeting, facts: Facts) -> Report:
     report = Report()
     meeting.at("pairs")
-    check_pairs(meeting, report)
+    if "gloo" in facts.backend:  # otherwise the private group finds its own address, which ring_reduce checks
+        check_pairs(meeting, report)
     well = not report.broken_pairs and not report.findings
     # A rank that knows already that something is wrong is counted, and waits for nobody.
     if meeting.together("after pairs", meeting.timeout if well else POLL_SECONDS) and not meeting.store.add(
         "broken", 0
     ):
-        check_group(meeting, report)
+        check_group(meeting, report, facts.device, facts.backend)
     if dist.is_initialized():
         with suppress(RuntimeError):
             dist.destroy_process_group()

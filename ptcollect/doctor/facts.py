@@ -15,6 +15,8 @@ import torch.distributed as dist
 
 import ptcollect
 from ptcollect.doctor.launch import Launch
+from ptcollect.kernels.dispatch import describe_kernels
+from ptcollect.measure.devices import CPU
 
 SIOCGIFADDR = 0x8915  # Linux: an interface's IPv4 address
 
@@ -48,6 +50,11 @@ class Facts:
     """That torch uses in one operation."""
     restarts: int = 0
     """How often torchrun will start all ranks again with the store, and so the addresses, of those that failed."""
+    device: str = "cpu"
+    backend: str = "gloo"
+    """The backend that the job will use."""
+    kernels: str = ""
+    """The implementation of codecs on that device."""
 
     @property
     def bound(self) -> str:
@@ -57,7 +64,9 @@ class Facts:
         return self.resolved or "127.0.0.1"
 
 
-def gather_facts(launch: Launch, environment: Mapping[str, str]) -> Facts:
+def gather_facts(
+    launch: Launch, environment: Mapping[str, str], device: torch.device = CPU, backend: str = "gloo"
+) -> Facts:
     """What this process can say about itself."""
     host = socket.gethostname()
     machine = f"{host} {_told(Path('/proc/sys/kernel/random/boot_id').read_text).strip()}"
@@ -77,6 +86,9 @@ def gather_facts(launch: Launch, environment: Mapping[str, str]) -> Facts:
         cores=sorted(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else [*range(os.cpu_count() or 1)],
         threads=torch.get_num_threads(),
         restarts=int(environment.get("TORCHELASTIC_MAX_RESTARTS", "0")) if launch.agents_store else 0,
+        device=str(device),
+        backend=backend,
+        kernels=describe_kernels(device),
     )
 
 

@@ -95,14 +95,14 @@ def _try_pair(meeting: Meeting, peer: int, pair: str, patience: float) -> dict[s
 # All ranks ----------------------------------------------------------------------------------------------------------
 
 
-def check_group(meeting: Meeting, report: Report) -> None:
+def check_group(meeting: Meeting, report: Report, device: str, backend: str) -> None:
     """Make a group of all ranks, time its first collectives, and a call of ptcollect, each against known values."""
     rank, n = meeting.launch.rank, meeting.launch.world_size
     total = float(n * (n + 1) // 2)
 
     def create() -> None:
         dist.init_process_group(
-            "gloo",
+            backend,
             store=meeting.below("group"),
             rank=rank,
             world_size=n,
@@ -110,14 +110,14 @@ def check_group(meeting: Meeting, report: Report) -> None:
         )
 
     def all_reduce() -> None:
-        numbers = torch.full((1000,), rank + 1.0)
+        numbers = torch.full((1000,), rank + 1.0, device=device)
         dist.all_reduce(numbers)
-        assert_close(numbers, torch.full((1000,), total))
+        assert_close(numbers.cpu(), torch.full((1000,), total))
 
     def ring_reduce() -> None:
         mine = {"w": torch.arange(1000.0) + rank, "b": torch.tensor(rank + 1.0)}
-        mean = pc.ring_reduce()(mine)
-        assert_close(mean, {"w": torch.arange(1000.0) + (n - 1) / 2, "b": torch.tensor(total / n)})
+        mean = pc.ring_reduce()({path: leaf.to(device) for path, leaf in mine.items()})
+        assert_close(mean, {"w": torch.arange(1000.0) + (n - 1) / 2, "b": torch.tensor(total / n)}, check_device=False)
 
     steps: list[tuple[str, Callable[[], None]]] = [
         ("group", create),

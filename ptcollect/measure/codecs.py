@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
-from time import perf_counter
 from typing import Any
 
 import torch
 from torch import Tensor
 
 import ptcollect as pc
+from ptcollect.measure.devices import CPU, read_clock
 from ptcollect.measure.spread import Spread, ratios, spread_of
 
 KEY = pc.codecs.Key(step=0, path="bench", rank=0, hop=0)
@@ -40,7 +40,11 @@ class CodecSpeed:
 
 
 def measure_codecs(
-    codecs: Iterable[pc.Codec], size: int, repeats: int, track: Callable[[Sequence[Any], str], Iterable[Any]]
+    codecs: Iterable[pc.Codec],
+    size: int,
+    repeats: int,
+    track: Callable[[Sequence[Any], str], Iterable[Any]],
+    device: torch.device = CPU,
 ) -> list[CodecSpeed]:
     """Time each codec on this process alone, in turn, round after round, each with a copy just before it.
 
@@ -49,11 +53,12 @@ def measure_codecs(
         size: bytes of float32 numbers to work on.
         repeats: rounds that count, after one that warms up.
         track: gives back what it is given, and shows how far that is.
+        device: where the tensors are.
 
     Returns:
         The copy first, then encode and decode of each codec; a codec that fails says why.
     """
-    numbers = torch.randn(max(1, size // 4), generator=torch.Generator().manual_seed(0))
+    numbers = torch.randn(max(1, size // 4), generator=torch.Generator().manual_seed(0)).to(device)
     into = torch.zeros_like(numbers)
     size = numbers.nbytes
     taken: dict[pc.Codec, list[tuple[float, ...]]] = {codec: [] for codec in codecs}
@@ -79,15 +84,15 @@ def _round(codec: pc.Codec, numbers: Tensor, into: Tensor) -> tuple[float, float
     """Seconds of a copy, of encoding, and of decoding."""
     packet = codec.encode(numbers, KEY)
     return (
-        _seconds(lambda: into.copy_(numbers)),
-        _seconds(lambda: codec.encode(numbers, KEY)),
-        _seconds(lambda: codec.accumulate(packet, into, 0.0, 1.0)),
+        _seconds(into.device, lambda: into.copy_(numbers)),
+        _seconds(into.device, lambda: codec.encode(numbers, KEY)),
+        _seconds(into.device, lambda: codec.accumulate(packet, into, 0.0, 1.0)),
     )
 
 
-def _seconds(run: Callable[[], object]) -> float:
-    start = perf_counter()
+def _seconds(device: torch.device, run: Callable[[], object]) -> float:
+    start = read_clock(device)
     result = run()
-    seconds = perf_counter() - start
+    seconds = read_clock(device) - start
     del result  # giving memory back is not timed
     return seconds

@@ -7,7 +7,6 @@ all of that but the latency.
 from __future__ import annotations
 
 import itertools
-import time
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from statistics import median
@@ -17,6 +16,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from ptcollect.measure.devices import CPU, read_clock
 from ptcollect.measure.tournament import opponents
 
 SMALL = 8  # bytes
@@ -46,12 +46,15 @@ class MeasuredLink:
         return max(sent / rate for sent, rate in zip(rank_bytes, rates, strict=True))
 
 
-def measure_link(repeats: int, track: Callable[[Sequence[Any], str], Iterable[Any]]) -> MeasuredLink:
+def measure_link(
+    repeats: int, track: Callable[[Sequence[Any], str], Iterable[Any]], device: torch.device = CPU
+) -> MeasuredLink:
     """Measure every pair of ranks of the default group, two at least; all ranks call this, and all get the result.
 
     Args:
         repeats: how many times large messages are timed, and a quarter of how many times small ones are.
         track: gives back what it is given, and shows how far that is.
+        device: where the tensors are.
 
     Returns:
         A `MeasuredLink`.
@@ -62,9 +65,9 @@ def measure_link(repeats: int, track: Callable[[Sequence[Any], str], Iterable[An
     for peer in track(_peers(rank, n), "links"):
         dist.barrier()
         if peer is not None:
-            tables[:, rank, peer] = torch.tensor(_measure_pair(peer, repeats), dtype=torch.float64)
-    dist.all_reduce(tables)
-    bandwidth, latency, overheads = tables
+            tables[:, rank, peer] = torch.tensor(_measure_pair(peer, repeats, device), dtype=torch.float64)
+    dist.all_reduce(tables := tables.to(device))
+    bandwidth, latency, overheads = tables.cpu()
     off_diagonal = ~torch.eye(n, dtype=torch.bool)
     return MeasuredLink(_matrix(bandwidth), _matrix(latency), float(overheads[off_diagonal].median()))
 
@@ -83,75 +86,78 @@ def _matrix(table: Tensor) -> Matrix:
 # One pair -----------------------------------------------------------------------------------------------------------
 
 
-def _measure_pair(peer: int, repeats: int) -> tuple[float, float, float]:
+def _measure_pair(peer: int, repeats: int, device: torch.device) -> tuple[float, float, float]:
     """Bandwidth, latency and overhead of messages from this rank to `peer`, who calls this at the same time."""
-    swaps = [_swap(peer) for _ in range(4 * repeats + 1)][1:]  # the first one wakes both sides up
+    swaps = [_swap(peer, device) for _ in range(4 * repeats + 1)][1:]  # the first one wakes both sides up
     first = dist.get_rank() < peer
     bandwidth = overhead = 0.0
     for mine in (first, not first):
         if mine:
-            bandwidth, overhead = _lead(peer, repeats)
+            bandwidth, overhead = _lead(peer, repeats, device)
         else:
-            _follow(peer)
+            _follow(peer, device)
     return bandwidth, max(0.0, median(swaps) - overhead), overhead
 
 
-def _swap(peer: int) -> float:
+def _swap(peer: int, device: torch.device) -> float:
     """Seconds of a small message each way at once, as reducers send them.
 
     Gloo sends when it has heard that the message is expected, so this is the time there and back.
     """
-    content, into = torch.ones(SMALL, dtype=torch.uint8), torch.empty(SMALL, dtype=torch.uint8)
-    start = time.perf_counter()
-    for work in filter(None, (dist.irecv(into, peer), dist.isend(content, peer))):
+    content, into = (
+        torch.ones(SMALL, dtype=torch.uint8, device=device),
+        torch.empty(SMALL, dtype=torch.uint8, device=device),
+    )
+    start = read_clock(device)
+    for work in dist.batch_isend_irecv([dist.P2POp(dist.irecv, into, peer), dist.P2POp(dist.isend, content, peer)]):
         work.wait()
-    return time.perf_counter() - start
+    return read_clock(device) - start
 
 
-def _lead(peer: int, repeats: int) -> tuple[float, float]:
+def _lead(peer: int, repeats: int, device: torch.device) -> tuple[float, float]:
     """Bandwidth and overhead: say what comes, send it, and wait for the answer."""
-    _ask(peer, SMALL, 1)  # the first one wakes both sides up
-    singles = [_ask(peer, SMALL, 1) for _ in range(4 * repeats)]
-    bursts = [_ask(peer, SMALL, BURST) for _ in range(4 * repeats)]
+    _ask(peer, SMALL, 1, device)  # the first one wakes both sides up
+    singles = [_ask(peer, SMALL, 1, device) for _ in range(4 * repeats)]
+    bursts = [_ask(peer, SMALL, BURST, device) for _ in range(4 * repeats)]
     size = FIRST_LARGE
-    while (seconds := _ask(peer, size, 1)) < LONG_ENOUGH and size < LAST_LARGE:
+    while (seconds := _ask(peer, size, 1, device)) < LONG_ENOUGH and size < LAST_LARGE:
         size *= 4
-    seconds = median([seconds, *(_ask(peer, size, 1) for _ in range(repeats - 1))])
-    _announce(peer, 0, 0)
+    seconds = median([seconds, *(_ask(peer, size, 1, device) for _ in range(repeats - 1))])
+    _announce(peer, 0, 0, device)
     # Differences of the least: a wake-up that takes a millisecond now and then would drown a message's microseconds.
     overhead = max(0.0, (min(bursts) - min(singles)) / (BURST - 1))
     return size / max(seconds - min(singles), 1e-9), overhead
 
 
-def _ask(peer: int, size: int, count: int) -> float:
+def _ask(peer: int, size: int, count: int, device: torch.device) -> float:
     """Seconds from sending `count` messages of `size` bytes until the answer is there."""
-    _announce(peer, size, count)
-    content = torch.ones(size, dtype=torch.uint8)
-    answer = torch.empty(SMALL, dtype=torch.uint8)
+    _announce(peer, size, count, device)
+    content = torch.ones(size, dtype=torch.uint8, device=device)
+    answer = torch.empty(SMALL, dtype=torch.uint8, device=device)
     dist.recv(answer, peer)  # the receiver is ready
-    start = time.perf_counter()
+    start = read_clock(device)
     works = [dist.isend(content, peer) for _ in range(count)]
     for work in filter(None, works):
         work.wait()
     dist.recv(answer, peer)
-    return time.perf_counter() - start
+    return read_clock(device) - start
 
 
-def _announce(peer: int, size: int, count: int) -> None:
-    dist.send(torch.tensor([size, count]), peer)
+def _announce(peer: int, size: int, count: int, device: torch.device) -> None:
+    dist.send(torch.tensor([size, count], device=device), peer)
 
 
-def _follow(peer: int) -> None:
+def _follow(peer: int, device: torch.device) -> None:
     """Receive what is announced, and answer, until nothing more is."""
-    told = torch.zeros(2, dtype=torch.int64)
-    answer = torch.zeros(SMALL, dtype=torch.uint8)
+    told = torch.zeros(2, dtype=torch.int64, device=device)
+    answer = torch.zeros(SMALL, dtype=torch.uint8, device=device)
     while True:
         dist.recv(told, peer)
         size, count = told.tolist()
         if count == 0:
             return
         # Written to before, as the engine's scratch is: page faults on fresh memory cost more than a fast link.
-        buffers = [torch.ones(size, dtype=torch.uint8) for _ in range(count)]
+        buffers = [torch.ones(size, dtype=torch.uint8, device=device) for _ in range(count)]
         works = [dist.irecv(buffer, peer) for buffer in buffers]
         dist.send(answer, peer)
         for work in filter(None, works):

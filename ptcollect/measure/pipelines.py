@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from time import perf_counter
 from typing import Any
 
 import torch
@@ -12,6 +11,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 import ptcollect as pc
+from ptcollect.measure.devices import CPU, read_clock
 from ptcollect.measure.gather import gather_json
 from ptcollect.measure.spread import Spread, ratios, spread_of
 
@@ -62,6 +62,7 @@ def measure_pipelines(
     shapes: Mapping[str, Sequence[int]],
     repeats: int,
     track: Callable[[Sequence[Any], str], Iterable[Any]],
+    device: torch.device = CPU,
 ) -> list[PipelineTime]:
     """Time each pipeline in turn, round after round, on random gradients of these shapes; all ranks call this.
 
@@ -73,13 +74,14 @@ def measure_pipelines(
         shapes: of the tree's leaves, by path.
         repeats: rounds that count, after one that warms up and is checked.
         track: gives back what it is given, and shows how far that is.
+        device: where the tensors are.
 
     Returns:
         The baseline first, then the pipelines in order.
     """
     rank, n = dist.get_rank(), dist.get_world_size()
     generator = torch.Generator().manual_seed(rank)
-    tree = {path: torch.randn(tuple(shape), generator=generator) for path, shape in shapes.items()}
+    tree = {path: torch.randn(tuple(shape), generator=generator).to(device) for path, shape in shapes.items()}
     flat = torch.cat([leaf.reshape(-1) for leaf in tree.values()])
     mean = flat.clone()
     _all_reduce(mean)
@@ -91,18 +93,18 @@ def measure_pipelines(
     places = range(len(contenders))
     turns = [(number, contenders[(number + place) % len(places)]) for number in range(-1, repeats) for place in places]
     for number, contender in track(turns, f"{flat.nbytes / 2**20:.3g} MiB"):
-        if _failed_anywhere(contender):
+        if _failed_anywhere(contender, device):
             continue
         try:
             if number >= 0:
-                contender.samples.append(_time(contender, calls))
+                contender.samples.append(_time(contender, calls, device))
             elif contender.name == BASELINE:
-                _time(contender, calls)
+                _time(contender, calls, device)
             else:
                 _first_call(contender, tree, mean)
         except Exception as error:  # whatever one pipeline raises, the others are still worth measuring
             contender.failed = f"rank {rank}: {type(error).__name__}: {error}"
-    return _results(contenders, flat.nbytes)
+    return _results(contenders, flat.nbytes, device)
 
 
 class Carried:
@@ -130,15 +132,15 @@ def _all_reduce(flat: Tensor) -> None:
     flat /= dist.get_world_size()
 
 
-def _time(contender: _Contender, calls: int) -> float:
+def _time(contender: _Contender, calls: int, device: torch.device) -> float:
     """Seconds of one of so many calls, each from a barrier on."""
     total = 0.0
     for _ in range(calls):
         given = contender.given()
         dist.barrier()
-        start = perf_counter()
+        start = read_clock(device)
         result = contender.run(given)
-        total += perf_counter() - start
+        total += read_clock(device) - start
         del result  # freeing it is not part of the call
     return total / calls
 
@@ -157,16 +159,16 @@ def _first_call(contender: _Contender, tree: dict[str, Tensor], mean: Tensor) ->
     contender.off = float((got - mean).norm() / mean.norm())
 
 
-def _failed_anywhere(contender: _Contender) -> bool:
+def _failed_anywhere(contender: _Contender, device: torch.device) -> bool:
     """Whether it failed on any rank: all ranks leave it out together. Waits for all ranks, as a barrier does."""
-    flag = torch.tensor([float(bool(contender.failed))])
+    flag = torch.tensor([float(bool(contender.failed))], device=device)
     dist.all_reduce(flag, op=dist.ReduceOp.MAX)
     return bool(flag)
 
 
-def _results(contenders: Sequence[_Contender], size: int) -> list[PipelineTime]:
+def _results(contenders: Sequence[_Contender], size: int, device: torch.device) -> list[PipelineTime]:
     """What all ranks measured: the longest time of each round, and the first error that is not about another rank's."""
-    everyone = gather_json([(each.samples, vars(each.traffic), each.off, each.failed) for each in contenders])
+    everyone = gather_json([(each.samples, vars(each.traffic), each.off, each.failed) for each in contenders], device)
     baseline: list[float] = []
     results = []
     for contender, said in zip(contenders, zip(*everyone, strict=True), strict=True):

@@ -8,6 +8,8 @@ import torch
 from torch import nn
 
 import ptcollect as pc
+from ptcollect.measure.codecs import measure_codecs
+from ptcollect.measure.pipelines import measure_pipelines
 from tests.adapters import test_setups as setups
 from tests.gpu.devices import DEVICE, EMULATED, enter_new_stream, run_on_device
 
@@ -58,3 +60,14 @@ def check_adapters(rank, n):
 
 def test_adapters_train_as_a_ddp_that_was_built_in_another_stream():
     run_on_device(2, check_adapters)
+
+
+def check_bench(rank, n):
+    arguments = 1, lambda turns, _: turns, torch.device(DEVICE)
+    _, ring = measure_pipelines({"ring": pc.ring_reduce()}, {"w": (6,)}, *arguments)
+    assert (ring.failed, ring.sent_bytes, ring.off) == ("", [24, 24], 0)
+    assert [speed.failed for speed in measure_codecs([pc.codecs.int8()], 1024, *arguments)] == [""] * 3
+
+
+def test_bench_measures_on_the_device():
+    run_on_device(2, check_bench)

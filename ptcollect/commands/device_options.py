@@ -1,0 +1,25 @@
+"""The options by which `doctor` and `bench` use the training job's device and backend."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import torch
+import typer
+
+from ptcollect.measure.devices import select_device
+
+DeviceOption = Annotated[
+    str, typer.Option("--device", metavar="TYPE", help="cpu, cuda ... Default: a GPU if every local rank can have one.")
+]
+BackendOption = Annotated[
+    str, typer.Option("--backend", metavar="NAME", help="As for init_process_group. Default: the device's.")
+]
+
+
+def read_device(name: str, backend: str) -> tuple[torch.device, str]:
+    """Select the device, and report a wrong choice as a usage error."""
+    try:
+        return select_device(name, backend)
+    except ValueError as error:
+        raise typer.BadParameter(str(error)) from None

@@ -1,0 +1,45 @@
+"""The device and backend that a training job would use, and a clock that waits for the device."""
+
+from __future__ import annotations
+
+import os
+import time
+
+import torch
+import torch.distributed as dist
+
+CPU = torch.device("cpu")
+
+
+def select_device(name: str, backend: str) -> tuple[torch.device, str]:
+    """Make this rank's device current, and return it with its backend.
+
+    An empty `name` selects the accelerator if every local rank can have its own. An empty `backend` selects
+    torch's default.
+
+    Raises:
+        ValueError: the device or the backend is not available.
+    """
+    accelerator = None if name == "cpu" else torch.accelerator.current_accelerator(check_available=True)
+    if accelerator is not None and not name:
+        enough = torch.accelerator.device_count() >= int(os.environ.get("LOCAL_WORLD_SIZE", "1"))
+        name = accelerator.type if enough and accelerator.type in ("cuda", "xpu") else "cpu"
+    device = CPU
+    if name not in ("", "cpu"):
+        if accelerator is None or name != accelerator.type:
+            raise ValueError(
+                f"--device: expected cpu{f' or {accelerator.type}' if accelerator else ''} here, got {name!r}"
+            )
+        device = torch.device(name, int(os.environ.get("LOCAL_RANK", "0")) % torch.accelerator.device_count())
+        torch.accelerator.set_device_index(device)
+    backend = backend or dist.get_default_backend_for_device(device)
+    if not all(dist.is_backend_available(part.rpartition(":")[2]) for part in backend.split(",")):
+        raise ValueError(f"--backend: this build of torch has no {backend!r}; leave the option out for the default")
+    return device, backend
+
+
+def read_clock(device: torch.device) -> float:
+    """Return `time.perf_counter` once the work queued in the device's current stream has finished."""
+    if device.type != "cpu":
+        torch.accelerator.current_stream(device).synchronize()
+    return time.perf_counter()
