@@ -1,4 +1,4 @@
-"""Train a small network on scikit-learn's digits with several ranks, four ways, and compare what came of it.
+"""Train a small network on scikit-learn's digits with several ranks, five ways, and compare what came of it.
 
     python examples/digits_demo.py                             # starts 4 ranks on this machine
     torchrun --nproc-per-node 2 examples/digits_demo.py
@@ -31,12 +31,13 @@ TEST = 357  # of the 1797 images; 1440 are left, 15 steps an epoch
 
 ring = pc.chain(pc.bucketize(), pc.ring_reduce())
 bf16 = pc.chain(pc.bucketize(), pc.compress("bf16"), pc.ring_reduce())
+int8 = pc.chain(pc.error_feedback(), pc.bucketize(), pc.compress("int8"), pc.ring_reduce())
 
 Backward = Callable[[Tensor, Tensor], Tensor]
 """Images and labels of this rank's share -> its loss; leaves the averaged gradients in ``.grad``."""
 
 
-# Four ways to average gradients -------------------------------------------------------------------------------------
+# Five ways to average gradients -------------------------------------------------------------------------------------
 
 
 def plain_ddp(model: nn.Module) -> Backward:
@@ -82,6 +83,7 @@ WAYS: dict[str, Callable[[nn.Module], Backward]] = {
     "custom loop, ring": lambda model: custom_loop(model, ring),
     "DDP hook, ring": lambda model: ddp_hook(model, ring),
     "custom loop, bf16 ring": lambda model: custom_loop(model, bf16),
+    "DDP hook, int8 ring": lambda model: ddp_hook(model, int8),
 }
 
 
@@ -203,7 +205,7 @@ def demo(steps: int, output: Path) -> None:
         test_images=len(digits.test[1]),
         parameters=reference.parameters[-1].numel(),
         largest_parameter=reference.parameters[-1].abs().max().item(),
-        pipelines={"ring": ring, "bf16 ring": bf16},
+        pipelines={"ring": ring, "bf16 ring": bf16, "int8 ring": int8},
     )
     if dist.get_rank() == 0:
         print_table(outcomes, setting)

@@ -118,6 +118,7 @@ STYLES = (
     {"color": "#1f6fb2", "linewidth": 1.6},
     {"color": "#e08214", "linewidth": 1.6, "dashes": (3, 2.5)},
     {"color": "#5a3d8f", "linewidth": 1.2},
+    {"color": "#1b9e77", "linewidth": 1.6, "dashes": (1, 2)},
 )
 
 
@@ -138,7 +139,7 @@ def draw_curves(outcomes: list[Outcome], setting: Setting, output: Path) -> None
                 label = outcome.title if any(outcome.differences) else f"{outcome.title}: 0 at every step"
                 differences.plot(steps, seen, label=label, **style)
         losses.set(ylabel="training loss of the batch (cross-entropy)", xlim=(0, 1.02 * setting.steps))
-        losses.set_title(f"Digits, {setting.shares} a step: the same training four ways", loc="left", weight="bold")
+        losses.set_title(f"Digits, {setting.shares} a step: the same training five ways", loc="left", weight="bold")
         reference = outcomes[0].losses
         if max(reference) > 10 * min(reference):
             losses.set_yscale("log")

@@ -167,19 +167,26 @@ def test_digits_demo(n, tmp_path):
     assert max(map(len, output.splitlines())) <= 100
 
     number = r"(\S+)"
-    way = r"(plain DDP|custom loop, ring|DDP hook, ring|custom loop, bf16 ring)"
+    way = r"(plain DDP|custom loop, ring|DDP hook, ring|custom loop, bf16 ring|DDP hook, int8 ring)"
     rows = {
         title: (accuracy, loss, float(sent), difference)
         for title, accuracy, loss, sent, difference in re.findall(
             rf"^  {way} +{number}% +{number} +{number} kB \*? +{number} *$", output, flags=re.MULTILINE
         )
     }
-    assert list(rows) == ["plain DDP", "custom loop, ring", "DDP hook, ring", "custom loop, bf16 ring"]
+    assert list(rows) == [
+        "plain DDP",
+        "custom loop, ring",
+        "DDP hook, ring",
+        "custom loop, bf16 ring",
+        "DDP hook, int8 ring",
+    ]
     assert rows["DDP hook, ring"] == rows["custom loop, ring"]
     assert rows["plain DDP"] == (*rows["DDP hook, ring"][:3], "-")
     assert rows["DDP hook, ring"][3] == "0"  # two numbers have one sum, whoever forms it
     ring, bf16 = rows["custom loop, ring"][2], rows["custom loop, bf16 ring"][2]
     assert ring == (0 if n == 1 else 153.1)  # 38,282 * 4 B, half of it twice
+    assert rows["DDP hook, int8 ring"][2] == pytest.approx(ring * (1 / 4 + 1 / 256), abs=0.1)
     assert bf16 == pytest.approx(ring / 2, abs=0.1)
     assert (float(rows["custom loop, bf16 ring"][3]) > 0) == (n > 1)
 
