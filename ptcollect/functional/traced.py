@@ -8,6 +8,7 @@ from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, NoReturn, cast
+from weakref import WeakKeyDictionary
 
 import optree
 import torch
@@ -22,7 +23,7 @@ from ptcollect.functional.vmap import VirtualRanks, active_ranks
 from ptcollect.leaves.dtypes import fractional, fresh_copy
 from ptcollect.leaves.traced import inspect_values, is_batched, make_placeholder, map_tensors
 from ptcollect.leaves.tree import Donated, Leaves
-from ptcollect.options import Options, Peers
+from ptcollect.options import Options
 from ptcollect.runtime import engine
 from ptcollect.runtime.process_groups import axes_of, members_of
 from ptcollect.stages.pipeline import Pipeline
@@ -35,8 +36,8 @@ from ptcollect.step.schedule import Task, drive
 from ptcollect.step.void_steps import void, warn_of_nan
 from ptcollect.torch_internals.func import list_layers, suspend_transforms
 
-_call_counts: Counter[Any] = Counter()
-"""Members of a group -> the traced calls that they have agreed on."""
+_call_counts: WeakKeyDictionary[Any, Counter[Any]] = WeakKeyDictionary()
+"""A group, or the first dim of a mesh -> all members -> their traced calls. A new group counts from zero."""
 
 
 def run(pipeline: Pipeline, tree: Any, state: State | None, options: Mapping[str, Any]) -> tuple[Any, State]:
@@ -134,10 +135,10 @@ class _TracedSteps(CallSteps):
             if len(inputs.leaves) > len(own) and inputs.stage_states:
                 inputs.stage_states = self.pipeline.follow(inputs.stage_states, inputs.leaves)
         if self.sends and self.virtual is None:
-            group = self.options.group
-            members = group if isinstance(group, Peers) else tuple(dim.global_ranks for dim in members_of(group))
-            _call_counts[members] += 1
-            inputs.comm = inputs.comm.replace(call_number=_call_counts[members])
+            dims = members_of(self.options.group)
+            counts, members = _call_counts.setdefault(dims[0].group, Counter()), tuple(d.global_ranks for d in dims)
+            counts[members] += 1
+            inputs.comm = inputs.comm.replace(call_number=counts[members])
 
     async def guard(self, inputs: Inputs, outputs: Leaves, stage_states: StageStates) -> tuple[Leaves, StageStates]:
         comm, found = cast("TracedContext", inputs.comm), cast("TracedNonFinite | None", inputs.comm.nonfinite)
