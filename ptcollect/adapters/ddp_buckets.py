@@ -1,10 +1,26 @@
-"""The gradients in a bucket of DistributedDataParallel."""
+"""The parameters and gradients in the buckets of DistributedDataParallel."""
 
 from __future__ import annotations
 
 import torch
 from torch import Tensor
 from torch.distributed import GradBucket  # type: ignore[attr-defined]  # public, but not in its __all__
+
+from ptcollect.adapters.arguments import named
+from ptcollect.adapters.wrappers import find_ddps
+from ptcollect.leaves.modules import without_wrappers
+from ptcollect.torch_internals.models import ddp_bucketed_parameters, ddp_ignored_names
+
+
+def find_managed(module: torch.nn.Module) -> dict[str, Tensor]:
+    """Return the parameters whose gradients DDP delivers, whatever was frozen or unfrozen since it was built."""
+    params = named(module)
+    for ddp in find_ddps(params.values()):
+        if module in (ddp, ddp.module):
+            managed = {id(param) for param in ddp_bucketed_parameters(ddp)}
+            return {name: param for name, param in params.items() if id(param) in managed}
+    ignored = {without_wrappers(name) for name in ddp_ignored_names(module)}
+    return {name: param for name, param in params.items() if param.requires_grad and name not in ignored}
 
 
 def split_bucket(bucket: GradBucket) -> list[Tensor]:
