@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import argparse
 import math
+import os
 import re
 import time
 from collections.abc import Iterator
@@ -100,6 +101,8 @@ def main() -> None:
     parser.add_argument("--limit", type=float, default=75.0, help="seconds")
     args = parser.parse_args()
     download_model()
+    # Every contender reuses freed memory, as on a GPU; otherwise page faults take much of each step.
+    os.environ.update(MALLOC_MMAP_MAX_="0", MALLOC_TRIM_THRESHOLD_=str(2**34))
     for name in args.only:
         contender = CONTENDERS[name]
         rate = args.rate * math.sqrt(contender.accumulation)
