@@ -84,17 +84,16 @@ def demo(decay: float = 0.999, *, vectors: str | Sequence[str] = ()) -> Pipeline
 
     >>> import ptcollect as pc
     >>> pc.recipes.demo()
-    chain(error_feedback(0.999), tiles(basis="dct"), bucketize(chunk=4096),
+    chain(error_feedback(0.999), tiles(basis="dct"),
           compress(topk(0.0078125, chunk=4096, values="sign")), senders_avg())
     """
 
     def send_largest(chunk: int) -> Pipeline:
-        return chain(bucketize(chunk=chunk), compress(topk(32 / chunk, chunk=chunk, values="sign")), senders_avg())
+        return chain(tiles(64, basis="dct"), compress(topk(32 / chunk, chunk=chunk, values="sign")), senders_avg())
 
-    prefix = chain(error_feedback(decay), tiles(64, basis="dct"))
     rules = dict.fromkeys([vectors] if isinstance(vectors, str) else vectors, send_largest(64))
     rules.setdefault("*", send_largest(4096))
-    return chain(prefix, partition(rules) if vectors else rules["*"])
+    return chain(error_feedback(decay), partition(rules) if vectors else rules["*"])
 
 
 def dion(rank: int = 32, *, keep: float = 0.95) -> Pipeline:

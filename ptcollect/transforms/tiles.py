@@ -10,7 +10,16 @@ from typing import Literal
 import torch
 from torch import Tensor
 
+from ptcollect.codecs.chunks import ChunkedTopK
+from ptcollect.comm.context import Context
+from ptcollect.leaves.tree import Leaves, Parts
+from ptcollect.reducers.reducer import Reducer
+from ptcollect.reducers.senders_avg import senders_avg
+from ptcollect.stages.pipeline import Pipeline
 from ptcollect.stages.transform import Transform
+from ptcollect.state.layout import State
+from ptcollect.transforms.bucketize import Bucketize
+from ptcollect.transforms.compress import Compress
 from ptcollect.transforms.linear import Linear
 from ptcollect.transforms.orthonormal import product
 from ptcollect.value import refuse_tree, whole_number
@@ -24,6 +33,7 @@ def tiles(side: int = 64, *, basis: Literal["dct"] | None = None) -> Transform:
     A tile has the largest height and width up to `side` that divide those of the matrix. With sides of 64 it has the
     4096 numbers of a chunk of ``topk(..., chunk=4096)``. A leaf of more than two dims is seen as out x rest, a vector
     as one row. Use ``bucketize(chunk=4096)``: in a plain bucket a bias would shift the tiles that follow it.
+    Such buckets are the default before chunked signs into `senders_avg`, as in `recipes.demo`; they change no result.
 
     Args:
         side: largest height and width of a tile, from 1.
@@ -64,6 +74,12 @@ class Tiles(Linear):
     side: int = 64
     basis: str | None = None
 
+    def together(self, inner: Pipeline, tree: Leaves, comm: Context) -> Parts | None:
+        return super().together(inner, tree, _add_default_buckets(inner, comm))
+
+    async def update(self, inner: Pipeline, tree: Leaves, state: State, comm: Context) -> tuple[Leaves, State]:
+        return await super().update(inner, tree, state, _add_default_buckets(inner, comm))
+
     def there(self, leaf: Tensor) -> Tensor:
         if not leaf.numel():
             return leaf
@@ -100,3 +116,12 @@ def _cosines(size: int, dtype: torch.dtype, device: torch.device) -> Tensor:
     rows = torch.cos(math.pi / size * (place + 0.5) * place.unsqueeze(1)) * math.sqrt(2 / size)
     rows[0] /= math.sqrt(2)
     return rows.to(device, dtype)
+
+
+def _add_default_buckets(inner: Pipeline, comm: Context) -> Context:
+    """Return `comm` with buckets, if none were chosen and `inner` treats each chunk on its own."""
+    match list(inner.all_stages()):
+        case [Compress(codec=ChunkedTopK(chunk=chunk, values="sign")), Reducer(factory=factory)]:
+            if factory is senders_avg and comm.wire.bucketize is None:
+                return Bucketize(chunk=chunk).inside(comm)
+    return comm

@@ -86,7 +86,7 @@ def test_it_trains_and_sends_what_it_says(name: str):
 def test_demo_has_the_same_bits_as_without_buckets_in_fewer_messages():
     shapes = [(64, 64), (64,), (128, 64), (16, 16), (70, 70), (768,)] * 3
     bucketed = pc.recipes.demo()
-    plain = pc.chain(*(stage for stage in bucketed.all_stages() if stage.name != "bucketize"))
+    plain = pc.chain(pc.bucketize(1), bucketed)  # every leaf alone
     random = torch.Generator().manual_seed(0)
     trees = [[torch.randn(shape, generator=random) for shape in shapes] for _ in range(3)]
     got, expected = (pc.simulate(each, trees, pc.simulate(each, trees).states) for each in (bucketed, plain))
