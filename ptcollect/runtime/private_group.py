@@ -7,6 +7,7 @@ kind that the user's group has for their device.
 
 from __future__ import annotations
 
+import itertools
 import time
 import warnings
 from collections.abc import Callable
@@ -26,6 +27,7 @@ from ptcollect.runtime.threads import disable_preemption, in_thread
 from ptcollect.torch_internals import groups
 
 _UNUSED_TAG = 2**31 - 1
+_MAX_DUPLEX_RANKS = 16  # gloo connects every pair of ranks
 _LOOK = 0.25  # seconds
 _SETTLE_SECONDS = 10.0
 _warned: set[tuple[str, str]] = set()
@@ -40,6 +42,9 @@ class PrivateGroup:
         self.timeout = members.timeout
         self.generation = generation
         self.first_tag = 2**30 if isinstance(members, BareGloo) else 0  # clear of the user's own messages
+        self.lanes = 2 if members.size <= _MAX_DUPLEX_RANKS else 1
+        """With 2, each direction has its own connection. On a shared one, gloo's I/O thread spins while a send holds
+        the lock, and the notice that a receive is ready queues behind payloads."""
         self.launched = False
         """Whether the call under way has used a stream-ordered backend."""
         self.last_work: Any = None
@@ -90,7 +95,9 @@ class PrivateGroup:
         disable_preemption()
         members = self.members
         store = groups.PatientStore(self.store, members.patience, self.ended)
-        return groups.connect_gloo(store, members.rank, members.size, members.patience, choose_address(members, store))
+        return groups.connect_gloo(
+            store, members.rank, members.size, members.patience, choose_address(members, store), self.lanes
+        )
 
     def _connect_device(self, device: torch.device) -> Any:
         # Ranks have different device indices, but use their devices in the same order.
@@ -175,10 +182,10 @@ class PrivateGroup:
         # A wait that times out closes all pairs. Letting go alone does not while anything holds the group, a traceback,
         # say, and with a collective under way blocks until its timeout. On a pair that is closed there is no wait: try
         # them all.
-        for other in range(self.members.size):
+        for other, lane in itertools.product(range(self.members.size), range(groups.count_connections(gloo))):
             if gloo is not None and other != self.members.rank:
                 with suppress(RuntimeError):
-                    gloo.recv([torch.empty(1, dtype=torch.uint8, device="cpu")], other, _UNUSED_TAG).wait(
+                    gloo.recv([torch.empty(1, dtype=torch.uint8, device="cpu")], other, _UNUSED_TAG - lane).wait(
                         timedelta(milliseconds=1)
                     )
         self._abort_backends()

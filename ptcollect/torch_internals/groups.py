@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import time
 from collections.abc import Callable, Mapping
 from datetime import timedelta
@@ -98,21 +99,29 @@ class PatientStore(Store):
             time.sleep(min(0.1, 0.002 + (time.monotonic() - begin) / 10))  # who starts late finds a store at rest
 
 
-def connect_gloo(store: Store, rank: int, size: int, timeout: timedelta, listen: Mapping[str, str]) -> Any:
+def connect_gloo(store: Store, rank: int, size: int, timeout: timedelta, listen: Mapping[str, str], copies: int) -> Any:
     """Connect the ranks that meet in `store`, without registering a group in torch.distributed.
 
     `listen` has a ``hostname``, an ``interface``, or nothing for torch's choice. `dist.new_group` is no alternative: it
     needs all ranks of the world, or members that have made the same groups before, and it sorts the ranks.
 
+    Each pair of ranks gets `copies` connections per interface. A message takes the one at its tag modulo their number.
+
     Raises:
         RuntimeError: not all ranks came.
     """
     kind = _part("distributed.ProcessGroupGloo", "use a build of torch that has gloo")
-    if not listen:
-        return kind(store, rank, size, timeout)
-    options = _part("distributed.ProcessGroupGloo._Options", "set GLOO_SOCKET_IFNAME")()
-    options._timeout, options._devices = timeout, [kind.create_device(**listen)]
+    interfaces = filter(None, os.environ.get("GLOO_SOCKET_IFNAME", "").split(","))
+    places = [listen] if listen else [{"interface": name} for name in interfaces]
+    devices = [kind.create_device(**place) for place in places] or [kind.create_default_device()]
+    options = _part("distributed.ProcessGroupGloo._Options", "use a build of torch that has gloo")()
+    options._timeout, options._devices = timeout, [device for device in devices for _ in range(copies)]
     return kind(store, rank, size, options)
+
+
+def count_connections(gloo: Any) -> int:
+    """Return how many connections each pair of ranks of a gloo backend has."""
+    return len(getattr(get_options(gloo, "cpu"), "_devices", [None]))
 
 
 def connect_device(
