@@ -43,7 +43,9 @@ def try_hop(codec: Fusable, hop: Hop) -> Tensor | None:
     form = codec.fused_format
     if form is None or (kernel := _find_kernel(codec, form, hop, encodes=True)) is None:
         return None
-    packet = allocate(form.count_bytes(hop.x.numel), torch.uint8, hop.x.segments.device)
+    packet = hop.received  # overwriting it saves fetching other memory into the cache
+    if packet is None or not (hop.donated and packet.is_cpu and form.bits >= 16):
+        packet = allocate(form.count_bytes(hop.x.numel), torch.uint8, hop.x.segments.device)
     kernel(form, hop, packet)
     return packet
 

@@ -3,7 +3,7 @@
 #include "portable.h"
 
 enum { INT8, INT4, SIGN, BF16, FP16, FP32 };
-enum { TILE = 512, AHEAD = 4096 /* bytes to prefetch */, INFINITE = 0x7f800000, QUIET_NAN = 0x7fc00000 };
+enum { TILE = 256, AHEAD = 2048 /* bytes to prefetch */, INFINITE = 0x7f800000, QUIET_NAN = 0x7fc00000 };
 
 /* A vector stored in several tensors. Tensor k holds the elements from bounds[k] to bounds[k + 1]. */
 typedef struct {
@@ -217,8 +217,22 @@ INLINE int run_tiles(Hop h, int64_t begin, int64_t end, const int kind, const in
     return OK;
 }
 
+/* A dense hop without arithmetic copies whole tensors, which memcpy does faster than tiles. */
+INLINE int try_copy(Hop h, int64_t begin, int64_t end) {
+    if (h.carried.addresses || h.residual.addresses || h.divisor != 1) return 0;
+    if (h.packet && !h.received && !h.out.addresses) {
+        float *to = (float *)h.packet + begin, *from = load(&h.x, begin, end - begin, to);
+        if (from != to) memcpy(to, from, 4 * (end - begin));
+        return 1;
+    }
+    if (h.packet || h.x.addresses || h.alpha != 1) return 0;
+    store(&h.out, begin, end - begin, (const float *)h.received + begin);
+    return 1;
+}
+
 /* Elements from `begin`, the start of a group, to `end`. The default block sizes are compiled as constants. */
 INLINE int run_hop(const Hop *h, int64_t begin, int64_t end) {
+    if (h->kind == FP32 && try_copy(*h, begin, end)) return OK;
     if (h->kind == INT8 && h->block == 256) return run_tiles(*h, begin, end, INT8, 256);
     if (h->kind == INT4 && h->block == 64) return run_tiles(*h, begin, end, INT4, 64);
     switch (h->kind) {

@@ -49,7 +49,7 @@ class Hop:
     """Whether to add to `residual` instead of overwriting it."""
     out: Row | None = None
     donated: bool = False
-    """Whether `x` may be used as scratch space."""
+    """Whether `x` and `received` may be used as scratch space."""
 
 
 class Kind(enum.IntEnum):
