@@ -10,6 +10,8 @@ nav:
       - Frameworks: frameworks.md
       - Checkpoints: checkpoints.md
       - Compression: compression.md
+      - Fused kernels: kernels.md
+      - GPUs and NCCL: gpu.md
       - Recipes: recipes.md
       - Local SGD and DiLoCo: local_sgd.md
       - Meshes and FSDP2: meshes.md
