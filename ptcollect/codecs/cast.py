@@ -87,7 +87,7 @@ class Saturating(Cast):
     """A cast that somebody chose: finite numbers stay finite."""
 
     def cast(self, x: Tensor) -> Tensor:
-        if x.is_cpu or x.dtype != torch.float32 or not x.numel():
+        if x.is_cpu or x.dtype != torch.float32 or self.dtype not in _KINDS or not x.numel():
             return saturated(x, self.dtype)
         # Two passes and no host read. The bounds become infinite if an element is not finite, so it stays that way.
         largest = torch.linalg.vector_norm(x, torch.inf).nan_to_num_(torch.inf, torch.inf)

@@ -153,3 +153,9 @@ def test_randk_chooses_evenly():
     together = sum(float(round_trip(C.randk(k / d), x, C.Key(i, "w", 0, 0))[:2].prod()) for i in range(N))
     p = k / d * (k - 1) / (d - 1)
     assert abs(together - N * p) <= 5 * math.sqrt(N * p * (1 - p))
+
+
+def test_topk_indices_beyond_int32_take_eight_bytes():
+    codec, numel = pc.codecs.topk(1e-12), 2**31 + 9
+    assert (codec.wire_bytes(2**31), codec.wire_bytes(numel)) == (4 + 4, 8 + 4)
+    assert codec.positions(torch.tensor([numel - 1]).view(torch.uint8), numel).tolist() == [numel - 1]
