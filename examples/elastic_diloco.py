@@ -1,6 +1,6 @@
 """Processes that come and go train one model: start them, pull one out, put it back.
 
-Needs ``pip install 'ptcollect[elastic]'``. In three terminals:
+Needs ``pip install '.[elastic]'``. In three terminals:
 
     torchft_lighthouse --bind 127.0.0.1:29510 --min_replicas 1
     python examples/elastic_diloco.py --new

@@ -5,7 +5,7 @@ the speed. Every 15 seconds one is killed; a new one comes 3 seconds later. Firs
 where nobody dies; then in step: gradients averaged at every step, and all begin again from a checkpoint when one dies.
 With `rounds`, one replacement also downloads for five rounds, one diverges, and a process of another run arrives.
 Steps are sleeps, as if accelerators computed. `--outages` instead takes the lighthouse away for 20 seconds, and later
-freezes a process for as long. Needs `pip install 'ptcollect[elastic,demo]'`.
+freezes a process for as long. Needs `pip install '.[elastic,demo]'`.
 """
 
 from __future__ import annotations

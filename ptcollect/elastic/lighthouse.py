@@ -307,7 +307,7 @@ def _client(address: str) -> Any:
     try:
         from torchft.coordination import LighthouseClient  # type: ignore[import-not-found, import-untyped, unused-ignore]
     except ImportError as error:
-        raise ImportError(f"lighthouse needs torchft: pip install 'ptcollect[elastic]' ({error})") from None
+        raise ImportError(f"lighthouse needs torchft: pip install '.[elastic]' in a clone ({error})") from None
     try:
         return LighthouseClient(address, connect_timeout=timedelta(seconds=10))
     except Exception as error:

@@ -466,7 +466,7 @@ def test_the_command_says_what_pays(bandwidth, latency, compute, advice):
 
 def test_what_nobody_has_measured_has_no_price():
     sparse = read_pipeline("sparse_rounds")
-    assert steps_to_loss(sparse, 10, 4) == pytest.approx(655 / 400, rel=0.01)  # as docs/time_to_loss.md has it
+    assert steps_to_loss(sparse, 10, 4) == pytest.approx(655 / 400, rel=0.01)  # benchmarks/results/time_to_loss.md
     assert steps_to_loss(sparse, 1, 4) is None
     assert steps_to_loss(read_pipeline("topk"), 1, 4) is None
 

@@ -107,7 +107,7 @@ def test_work_is_drawn_where_it_was(monkeypatch, tmp_path):
 
 def test_pictures_without_matplotlib(monkeypatch, tmp_path):
     monkeypatch.setitem(sys.modules, "matplotlib.figure", None)
-    with pytest.raises(ImportError, match=r"pip install 'ptcollect\[plot\]'"):
+    with pytest.raises(ImportError, match="pip install matplotlib"):
         timeline().draw(tmp_path / "x.png")
 
 

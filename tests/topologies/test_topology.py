@@ -368,5 +368,5 @@ def test_pictures_show_steps_and_weights(tmp_path):
 
 def test_without_matplotlib_the_message_says_what_to_install(monkeypatch, tmp_path):
     monkeypatch.setitem(sys.modules, "matplotlib.figure", None)
-    with pytest.raises(ImportError, match=re.escape("pip install 'ptcollect[plot]'")):
+    with pytest.raises(ImportError, match="pip install matplotlib"):
         pc.draw_topology("ring", 4, tmp_path / "ring.png")
