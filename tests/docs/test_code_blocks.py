@@ -45,9 +45,25 @@ def test_the_page_runs(page: Path, namespace: dict[str, object], capsys: pytest.
         printed = capsys.readouterr().out if block.language == "python" else None
 
 
+RUN_ELSEWHERE = {
+    "quickstart.md": ("docs/test_quickstart.py", 2),
+    "frameworks.md": ("integrations/test_frameworks.py", 3),
+    "elastic.md": ("elastic/test_guide.py", 4),
+}
+"""The test that runs a page's `py` blocks, and how many it runs."""
+
+
 @pages_with("py")
-def test_a_page_with_blocks_for_several_processes_has_its_own_test(page: Path):
-    assert any(f'/ "{page.name}"' in path.read_text() for path in (ROOT / "tests").rglob("test_*.py"))
+def test_every_block_for_several_processes_has_a_test(page: Path):
+    test, count = RUN_ELSEWHERE[page.name]
+    assert len(read_blocks(page, "py")) == count, f"run the new block in tests/{test}"
+    assert f'/ "{page.name}"' in (ROOT / "tests" / test).read_text()
+
+
+def test_no_block_escapes_under_another_language():
+    for page in PAGES:
+        known = read_blocks(page, "python", "py", "output", "sh", "bash", "text")
+        assert 2 * len(known) == len(re.findall(r"^ *```", page.read_text(), re.MULTILINE)), page.name
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.relative_to(ROOT).as_posix())

@@ -19,8 +19,7 @@ def test_the_script_runs_with_the_command_on_the_page(tmp_path, monkeypatch):
 
 
 def test_the_script_runs_after_the_edits_for_ddp(tmp_path):
-    deleted = ("sync_params", "sync.init", "sync_grads")
-    source = "\n".join(line for line in TRAIN.splitlines() if not any(name in line for name in deleted))
+    source = "\n".join(line for line in TRAIN.splitlines() if "pc.attach" not in line)
     path = tmp_path / "train.py"
     path.write_text(source.replace("for _ in", DDP_LINES + "for _ in").replace("model.weight", "model.module.weight"))
     assert ranks.run(2, script, {"path": path, "options": ()}, group=False, new=True) == [OUTPUT, ""]

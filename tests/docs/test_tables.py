@@ -3,7 +3,14 @@
 import re
 
 import ptcollect as pc
+from ptcollect.parsing import SHORT_NAMES
 from tests.support.pages import DOCS
+
+
+def test_short_names_stand_for_the_listed_stages():
+    rows = re.findall(r"^\| `(\w+)` \| `(.+)` \|$", (DOCS / "frameworks.md").read_text(), re.MULTILINE)
+    listed = {name: pc.parse(f"chain({stages})") for name, stages in rows}
+    assert listed == {name: pc.parse(name) for name in SHORT_NAMES}
 
 
 def test_steps_to_consensus():

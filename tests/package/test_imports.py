@@ -47,7 +47,7 @@ def test_there_are_no_circles():
 
 
 def test_the_design_page_lists_the_same_layers():
-    listed = re.search(r"```\n(errors.*?)\n```", (ROOT.parent / "docs/design.md").read_text(), flags=re.DOTALL)
+    listed = re.search(r"```text\n(errors.*?)\n```", (ROOT.parent / "docs/design.md").read_text(), flags=re.DOTALL)
     assert listed is not None
     assert tuple(line.split()[0].rstrip("/") for line in listed[1].splitlines()) == LAYERS
 
