@@ -89,6 +89,7 @@ plugins:
               warnings: false  # tests/package/test_public_names.py checks docstrings
             docstring_section_style: list
             heading_level: 2
+            line_length: 84
             members_order: source
             separate_signature: true
             show_root_heading: true
