@@ -27,7 +27,8 @@ def count_bytes(state: State) -> int:
 
 def estimate_peak(pipeline: Pipeline, tree: Any, states: Sequence[State], shape: Mapping[Any, int]) -> int | None:
     """Return the most bytes that one rank allocates in a step from any of `states`; None if ranks are not alike."""
-    with torch.no_grad(), _AllocationTracker((flatten(tree)[0], states)) as tracker:
+    tracker = _AllocationTracker((flatten(tree)[0], states))
+    with torch.no_grad(), tracker:
         try:
             for state in states:
                 OneRank(shape, 0, Link(math.inf), Speeds(None), replays=1).run(pipeline, tree, state, "off")
