@@ -535,7 +535,7 @@ def test_local_ranks_that_take_too_long_are_killed():
         (["bench", "--local", "2", "--pipelines", "dens"], "'dens' is not a public name"),
         (["bench", "--local", "2", "--sizes", "25MB,x"], "expected bytes as an int or a size such as"),
         (["bench", "--local", "2", "--codecs", "int9"], "unknown codec 'int9'"),
-        (["bench", "--local", "2", "--codecs", "int8(9, 9)"], "codec 'int8(9, 9)'"),
+        (["bench", "--local", "2", "--codecs", "int8(9, 9)"], "cannot parse 'int8(9, 9)'"),
         (["bench", "--local", "2", "--codecs", "ring_reduce()"], "expected a codec, got"),
     ],
 )

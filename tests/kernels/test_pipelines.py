@@ -45,9 +45,9 @@ def test_a_large_dense_bucket_with_kernels_on_one_rank_only(rank, n, reducer, do
 
 
 def test_large_dense_leaves_get_their_own_messages():
-    leaves = {name: torch.empty(size, device="meta") for name, size in {"a": 5, "b": 2**21, "c": 7}.items()}
+    leaves = {name: torch.zeros(size) for name, size in {"a": 5, "b": 2**21, "c": 7}.items()}
     dense, halves = (pc.chain(pc.bucketize("25MiB"), *codec, pc.ring_reduce()) for codec in ([], [pc.compress("bf16")]))
-    assert (pc.plan(dense, leaves, world=2).messages, pc.plan(halves, leaves, world=2).messages) == ([4, 4], [2, 2])
+    assert [pc.simulate(each, [leaves] * 2).messages for each in (dense, halves)] == [[4, 4], [2, 2]]
 
 
 @on_ranks(2)

@@ -49,14 +49,14 @@ class _Echo:
         (tensor,) = tensors
         self.posted.receives.append(tensor.nbytes)
         ctypes.memset(tensor.data_ptr(), 0, tensor.nbytes)
-        self.waiting.setdefault(tag, []).append(tensor)
+        self.waiting.setdefault(tag // 2, []).append(tensor)  # the lowest bit is the direction
         return _Done()
 
     def send(self, tensors: Sequence[Tensor], peer: int, tag: int) -> _Done:
         (tensor,) = tensors
         self.posted.sends.append(tensor.nbytes)
-        if self.waiting.get(tag):
-            place = self.waiting[tag].pop(0)
+        if self.waiting.get(tag // 2):
+            place = self.waiting[tag // 2].pop(0)
             # Not by torch, so that nothing of this shows when torch's operations are counted.
             ctypes.memmove(place.data_ptr(), tensor.data_ptr(), min(place.nbytes, tensor.nbytes))
         return _Done()
