@@ -20,9 +20,11 @@ import torch
 from torch.distributed.distributed_c10d import PrefixStore
 
 from ptcollect.errors import PeerLostError
+from ptcollect.options import Peers
 from ptcollect.runtime.addresses import choose_address
 from ptcollect.runtime.notes import Note, Notes, Silence
 from ptcollect.runtime.process_groups import BareGloo, Members
+from ptcollect.runtime.sockets import SocketGroup
 from ptcollect.runtime.threads import disable_preemption, in_thread
 from ptcollect.torch_internals import groups
 
@@ -92,8 +94,10 @@ class PrivateGroup:
         return connecting.result()
 
     def _connect_gloo(self) -> Any:
-        disable_preemption()
         members = self.members
+        if isinstance(members.group, Peers) and (members.group.port is not None or members.group.token):
+            return SocketGroup(members.group, members.host, self.store, members.patience, self.ended)
+        disable_preemption()
         store = groups.PatientStore(self.store, members.patience, self.ended)
         return groups.connect_gloo(
             store, members.rank, members.size, members.patience, choose_address(members, store), self.lanes
