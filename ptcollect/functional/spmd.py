@@ -215,7 +215,7 @@ def _serve(job: Any, rank: int, ranks: int, store: Path, sender: Connection) -> 
         torch.set_rng_state(random_state)
         dist.init_process_group("gloo", init_method=store.as_uri(), rank=rank, world_size=ranks)
         answer = pickle.dumps(("", function()))  # by value: shared memory would end with this process
-        engine.end_all()  # as at a normal exit: a peer that still waits for this rank gets an error
+        engine._end_all()  # as at a normal exit: a peer that still waits for this rank gets an error
     except BaseException as error:
         answer = _pickle_error(error)
     sys.stdout.flush()

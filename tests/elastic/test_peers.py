@@ -113,7 +113,7 @@ def test_peers_listen_where_they_reach_their_store(toward, monkeypatch):
     place = f"{address}:{store.port}/where"
     both = [pc.ring_reduce().start(torch.ones(1), group=pc.Peers("ab", me, place)) for me in "ab"]
     assert [each.wait()[0].tolist() for each in both] == [[1.0], [1.0]]
-    assert len(told) == 2
+    assert len(told) == 2 * 2  # an address for each peer and direction
     assert all(socket.inet_aton(address) in each for each in told)
 
 

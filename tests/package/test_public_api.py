@@ -90,7 +90,7 @@ def find_breaks():
 
 def test_the_version_is_the_latest_release_in_the_changelog():
     root = Path(__file__).parents[2]
-    assert re.search(r"^## \[(\d.*)\]", (root / "CHANGELOG.md").read_text(), re.MULTILINE)[1] == pc.__version__
+    assert re.search(r"^## ([\d.]+)", (root / "CHANGELOG.md").read_text(), re.MULTILINE)[1] == pc.__version__
     assert f'\nversion = "{pc.__version__}"' in (root / "pyproject.toml").read_text()
 
 
