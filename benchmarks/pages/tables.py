@@ -11,7 +11,15 @@ from benchmarks import RESULTS_DIR
 from benchmarks.convergence.contenders import CONTENDERS
 from benchmarks.convergence.time_to_loss import COMPUTE, to_target
 from benchmarks.harness.figures import Results, byte_size, ratio
+from benchmarks.harness.hooks import PIPELINES, TORCH_HOOKS
 
+STEP_SCENARIOS = {
+    "loopback": "Loopback",
+    "2500mbit": "2.5 Gbit/s",
+    "1gbit": "1 Gbit/s",
+    "4ranks": "Loopback, 4 ranks",
+    "2threads": "Loopback, 2 threads",
+}
 RATES = {"loopback": "Loopback", "1gbit": "1 Gbit/s", "200mbit": "200 Mbit/s"}
 LINKS = {"home": "20 Mbit/s, 40 ms RTT", "office": "200 Mbit/s, 5 ms RTT", "loopback": "Loopback"}
 METHODS = (
@@ -44,15 +52,48 @@ def estimate_seconds(link: str) -> dict[str, float]:
     return {method: estimates[method][-1] for method in METHODS}
 
 
+def describe_hook(hook: str) -> str:
+    return TORCH_HOOKS.get(hook) or f"`{repr(PIPELINES[hook]).removeprefix('chain(').removesuffix(')')}`"
+
+
 def format_training_step() -> str:
-    results, rows = Results.from_json(read_results("collectives")), []
-    for key in ("ddp", "ddp_fp16", "ddp_power_sgd", "hook_ring", "hook_bf16", "hook_int8", "hook_low_rank"):
-        runs = [results.find("training", link, 4, 0, key) for link in RATES]
-        title = runs[0].title
-        if key.startswith("hook"):
-            title = f"`{title.removeprefix('DDP, as_ddp_hook(chain(').removesuffix('))')}`"
-        rows.append([title, *(f"{1000 * run.median:.0f}" for run in runs)])
-    return format_table(["Hook", *RATES.values()], rows)
+    results, rows = read_results("fast_links"), []
+    for hook in (*TORCH_HOOKS, *PIPELINES):
+        cells = []
+        for seconds in (results[scenario]["seconds"] for scenario in STEP_SCENARIOS):
+            if hook == "ddp":
+                cells.append(f"{1000 * median(seconds[hook]):.0f} ms")
+            else:
+                cells.append(f"{ratio(seconds[hook], seconds['ddp']).median:.2f}")
+        rows.append([describe_hook(hook), *cells, f"{results['memory']['above_ddp'][hook]:.2f}"])
+    return format_table(["Hook", *STEP_SCENARIOS.values(), "Memory"], rows)
+
+
+def format_codecs() -> str:
+    seconds = read_results("fast_links")["codecs"]["seconds"]
+    copies = {name: ratio(samples, seconds["copy"]).median for name, samples in seconds.items() if name != "copy"}
+    return format_table(
+        ["Encoder", "Copies"], ([f"`{name}`", f"{copies[name]:.2f}"] for name in sorted(copies, key=copies.get))
+    )
+
+
+def format_finetune_steps() -> str:
+    runs = read_results("finetune").items()
+    rows = ([describe_hook(hook), f"{median(run['seconds']):.2f}", f"{run['loss']:.4f}"] for hook, run in runs)
+    return format_table(["Hook", "Seconds per step", "Held-out loss"], rows)
+
+
+def format_device_work() -> str:
+    rows = (
+        [
+            TORCH_HOOKS.get(name, name.replace("+triton", ", Triton")),
+            str(row["syncs"]),
+            f"{row['launches']:,}",
+            f"{row['traffic']:.1f}",
+        ]
+        for name, row in read_results("device_work").items()
+    )
+    return format_table(["Hook", "Host waits", "Launches", "Memory traffic"], rows)
 
 
 def format_collectives() -> str:
@@ -108,6 +149,9 @@ def format_recipes(steps: int) -> str:
 
 TABLES = {
     "training_step": format_training_step,
+    "codecs": format_codecs,
+    "finetune_steps": format_finetune_steps,
+    "device_work": format_device_work,
     "collectives": format_collectives,
     "hierarchical": format_hierarchical,
     "time_to_loss": format_time_to_loss,

@@ -27,7 +27,6 @@ STEPS = {
     "2500mbit": {"link": "2500mbit"},
     "1gbit": {"link": "1gbit"},
     "4ranks": {"ranks": 4},
-    "4ranks_1gbit": {"ranks": 4, "link": "1gbit"},
     "2threads": {"threads": 2},
 }
 CODECS = (*map(pc.codecs.by_name, ("int8", "int4", "bf16", "fp16", "sign")), pc.codecs.topk(1 / 64, chunk=4096))
