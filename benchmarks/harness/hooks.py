@@ -63,6 +63,10 @@ def launch(function: Callable[..., Any], *args: Any, ranks: int = 2, link: str =
         return json.loads(result.read_text())
 
 
+def read_results(benchmark: str) -> Any:
+    return json.loads((RESULTS_DIR / f"{benchmark}.json").read_text())
+
+
 def save_result(benchmark: str, key: str, result: dict[str, Any]) -> None:
     """Add one scenario to a file in results/, with the machine and the commit."""
     path = RESULTS_DIR / f"{benchmark}.json"

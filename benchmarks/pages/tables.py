@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterable, Sequence
 from statistics import median
 from typing import Any
 
-from benchmarks import RESULTS_DIR
 from benchmarks.convergence.contenders import CONTENDERS
 from benchmarks.convergence.time_to_loss import COMPUTE, to_target
 from benchmarks.harness.figures import Results, byte_size, ratio
-from benchmarks.harness.hooks import PIPELINES, TORCH_HOOKS
+from benchmarks.harness.hooks import PIPELINES, TORCH_HOOKS, read_results
 
 STEP_SCENARIOS = {
     "loopback": "Loopback",
@@ -34,10 +32,6 @@ METHODS = (
     "DDP PowerSGD 4",
 )
 """Three of ours and every alternative; results/time_to_loss.md has all."""
-
-
-def read_results(name: str) -> Any:
-    return json.loads((RESULTS_DIR / f"{name}.json").read_text())
 
 
 def format_table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
