@@ -5,6 +5,8 @@ Each function trains on an initialized process group, or alone. Without a pipeli
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -37,6 +39,8 @@ class Job:
     width: int = 8
     scaler: bool = False
     """Whether to scale the loss; the last rank then overflows in its second step."""
+    sharded: bool = False
+    """Whether a framework applies FSDP2 instead of DDP."""
     options: dict[str, Any] = field(default_factory=dict)
     handle: Any = None
     logs: list[dict[str, float]] = field(default_factory=list)
@@ -107,7 +111,7 @@ def train_loop(job: Job, wrapper: str) -> None:
             torch.save([part.state_dict() for part in parts], job.folder / f"{rank()}.pt")
     if job.handle:
         job.handle.finish()
-    job.weights = {name: x.full_tensor() if hasattr(x, "full_tensor") else x for name, x in net.state_dict().items()}
+    job.weights = net.state_dict()
 
 
 def train_transformers(job: Job) -> None:
@@ -144,6 +148,7 @@ def train_transformers(job: Job) -> None:
 
 def train_lightning(job: Job) -> None:
     import lightning.pytorch as pl
+    from torch.distributed.fsdp import fully_shard
 
     from ptcollect.integrations.lightning import SyncCallback
 
@@ -151,6 +156,11 @@ def train_lightning(job: Job) -> None:
         def __init__(self) -> None:
             super().__init__()
             self.net = Net(job)
+
+        def configure_model(self) -> None:
+            if job.sharded:
+                for module in (self.net.layers[0], self.net):
+                    fully_shard(module, mesh=self.device_mesh["data_parallel"])
 
         def training_step(self, batch: Tensor) -> Tensor:
             return self.net(batch)["loss"]
@@ -166,6 +176,7 @@ def train_lightning(job: Job) -> None:
     trainer = pl.Trainer(
         accelerator="cpu",
         devices=world_size(),
+        strategy=pl.strategies.ModelParallelStrategy(world_size(), 1) if job.sharded else "auto",
         max_epochs=job.steps // SAVE_AT,
         accumulate_grad_batches=MICRO_BATCHES,
         callbacks=[
@@ -219,6 +230,30 @@ def train_accelerate(job: Job) -> None:
     job.weights = net.state_dict()
 
 
+@contextmanager
+def enable_fsdp2_in_accelerate(**options: Any) -> Iterator[None]:
+    """Put accelerate, and so the Trainer, in the state that a launch with FSDP2 gives it. On CPUs it would use DDP."""
+    import accelerate
+
+    plugin = accelerate.FullyShardedDataParallelPlugin(fsdp_version=2, **options)
+    initialize = accelerate.state.AcceleratorState.__init__
+
+    def initialize_with_fsdp(state: Any, *args: Any, **kwargs: Any) -> None:
+        initialize(state, *args, **kwargs)
+        state.distributed_type, state.fsdp_plugin = accelerate.DistributedType.FSDP, plugin
+
+    accelerate.state.AcceleratorState.__init__ = initialize_with_fsdp
+    try:
+        yield
+    finally:
+        accelerate.state.AcceleratorState.__init__ = initialize
+        accelerate.state.AcceleratorState._reset_state(reset_partial_state=True)
+
+
+def gather_weights(weights: dict[str, Any]) -> dict[str, Tensor]:
+    return {name: x.full_tensor() if hasattr(x, "full_tensor") else x for name, x in weights.items()}
+
+
 FRAMEWORKS = {"Trainer": train_transformers, "Lightning": train_lightning, "accelerate": train_accelerate}
 SETUPS = ("custom loop", "DDP", "FSDP2", *FRAMEWORKS)
 
@@ -226,9 +261,11 @@ SETUPS = ("custom loop", "DDP", "FSDP2", *FRAMEWORKS)
 def train(setup: str, job: Job) -> Job:
     """Run `job` in one of `SETUPS`, and return it when all ranks have written their files."""
     if setup in FRAMEWORKS:
-        FRAMEWORKS[setup](job)
+        with enable_fsdp2_in_accelerate() if job.sharded else nullcontext():
+            FRAMEWORKS[setup](job)
     else:
         train_loop(job, setup)
+    job.weights = gather_weights(job.weights)
     if dist.is_initialized():
         dist.barrier()
     return job

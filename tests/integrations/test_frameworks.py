@@ -20,17 +20,33 @@ import torch
 import torch.distributed as dist
 
 import ptcollect as pc
-from benchmarks.harness.trainers import FRAMEWORKS, PIPELINES, SAVE_AT, Job, Net, distance, rank, train
+from benchmarks.harness.trainers import (
+    FRAMEWORKS,
+    PIPELINES,
+    SAVE_AT,
+    Job,
+    Net,
+    distance,
+    enable_fsdp2_in_accelerate,
+    gather_weights,
+    rank,
+    train,
+)
 from tests.support.pages import DOCS, ROOT, read_blocks
 
 DENSE, INT8, DILOCO = PIPELINES.values()
+
+
+def count_calls(setup, job):
+    """Lightning's strategy for FSDP2 reduces both micro-batches of a step."""
+    return 16 if job.sharded and setup == "Lightning" else 8
 
 
 def assert_resumes(setup, pipeline, folder, **options):
     whole = train(setup, Job(pipeline, folder / "whole", **options))
     resumed = train(setup, Job(pipeline, folder / "elsewhere", folder / "whole", **options))
     assert distance(whole.weights, resumed.weights) == 0
-    assert whole.handle.state["step"] == resumed.handle.state["step"] == 8
+    assert whole.handle.state["step"] == resumed.handle.state["step"] == count_calls(setup, whole)
     return whole
 
 
@@ -75,6 +91,49 @@ def check_state_in_a_folder(setup, folder):
     dist.barrier()
     with pytest.raises(pc.PipelineError, match="copy that folder with the checkpoint"):
         train(setup, Job(DILOCO, folder / "again", folder / "whole"))
+
+
+def check_dense_equals_plain_fsdp2(setup, folder):
+    plain = train(setup, Job(None, folder / "plain", sharded=True))
+    dense = train(setup, Job(DENSE, folder / "dense", sharded=True))
+    assert distance(plain.weights, dense.weights) == 0
+    assert distance(plain.weights, Net(plain).state_dict()) > 0.01
+    assert dense.handle.metrics()["bytes"] == count_calls(setup, dense) * 4 * (64 + 8), "half of the gradients"
+
+
+def check_compressed_shards_resume(setup, folder):
+    whole = assert_resumes(setup, INT8, folder, sharded=True, options={"weights": "int8"})
+    assert 0 < distance(whole.weights, train(setup, Job(None, folder / "plain")).weights) < 0.02
+
+
+def check_diloco_between_shards_is_refused(setup, folder):
+    with pytest.raises(pc.PipelineError, match="hold different parts"):
+        train(setup, Job(DILOCO, folder, sharded=True))
+
+
+def check_sharded_gpt2_with_evaluation(setup, folder):
+    """accelerate puts tied weights in one unit of several modules, and evaluation leaves some units gathered."""
+    import transformers
+
+    def fit(name, *callbacks, resume=None):
+        torch.manual_seed(0)
+        net = transformers.GPT2LMHeadModel(transformers.GPT2Config(vocab_size=9, n_embd=8, n_layer=2, n_head=1))
+        data = [{"input_ids": ids, "labels": ids} for ids in torch.randint(9, (32, 4))]
+        every = {"eval_strategy": "epoch", "save_strategy": "epoch", "num_train_epochs": 2, "learning_rate": 0.01}
+        with enable_fsdp2_in_accelerate(auto_wrap_policy="transformer_based_wrap", activation_checkpointing=True):
+            arguments = transformers.TrainingArguments(str(folder / name), use_cpu=True, report_to=[], **every)
+            trainer = transformers.Trainer(net, arguments, None, data, data, callbacks=list(callbacks))
+            trainer.evaluate()
+            trainer.train(resume)
+        dist.barrier()
+        return gather_weights(net.state_dict())
+
+    callback = pc.integrations.transformers.SyncCallback
+    plain, compressed = fit("plain"), fit("int8", callback(INT8, weights="int8"))
+    assert distance(plain, fit("dense", callback(DENSE))) == 0
+    assert 0 < distance(plain, compressed) < 0.05
+    checkpoint = str(folder / "int8" / "checkpoint-2")
+    assert distance(compressed, fit("resumed", callback(INT8, weights="int8"), resume=checkpoint)) == 0
 
 
 def check_one_device(setup, folder):
@@ -143,11 +202,12 @@ def check_the_page_with_other_features(setup, folder):
     assert distance(*replicas) == 0
 
 
+ONLY_IN = {check_state_in_a_folder: ["Lightning"], check_sharded_gpt2_with_evaluation: ["Trainer"]}
 CASES = {
     f"{setup} {name.removeprefix('check_')}": (check, setup)
     for name, check in list(globals().items())
     if name.startswith("check_")
-    for setup in (["Lightning"] if check is check_state_in_a_folder else FRAMEWORKS)
+    for setup in ONLY_IN.get(check, FRAMEWORKS)
 }
 
 
