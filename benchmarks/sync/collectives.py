@@ -1,4 +1,4 @@
-"""Time of reducers and DDP steps beside torch's own, by size and link.
+"""Time of reducers beside torch's own, by size and link.
 
     sudo python -m benchmarks collectives --json benchmarks/results/collectives.json
     python -m benchmarks collectives --links loopback --quick    # without root
@@ -65,12 +65,6 @@ def sizes(choice: Choice) -> Iterator[list[Row]]:
         yield _on_ranks("sizes", link, 4, choice, seconds=seconds, sizes=quick if choice.quick else whole)
 
 
-def training(choice: Choice) -> Iterator[list[Row]]:
-    """Whole steps of DDP and without it."""
-    for link in [_slowest(choice.links)] if choice.quick else choice.links:
-        yield _on_ranks("training", link, 4, choice, seconds=choice.seconds(30 if link == "200mbit" else 12))
-
-
 def hierarchical(choice: Choice) -> Iterator[list[Row]]:
     """Two nodes with one uplink each, where links are shaped at all."""
     if any(link != "loopback" for link in choice.links) and not choice.quick:
@@ -112,7 +106,6 @@ def hooks(choice: Choice) -> Iterator[list[Row]]:
 # Those without a time of their own to keep to come first: what is late is at the cost of the longest.
 SCENARIOS: dict[str, Callable[[Choice], Iterator[list[Row]]]] = {
     "hooks": hooks,
-    "training": training,
     "hierarchical": hierarchical,
     "sizes": sizes,
     "tuning": tuning,
@@ -171,14 +164,8 @@ def _limited(rows: list[Row], measured: list[dict[str, Any]]) -> list[Row]:
                 limit, what = 2 * crossing / row.size * same["copy"].median, "bytes sent, copied twice in memory"
         elif crossing and crossing >= SHAPED_BYTES:
             limit, what = crossing * 8 / netlab.bits_per_second(row.link), "bytes sent / link rate"
-        if "alone" in same and row.key != "alone" and (limit or 0) < same["alone"].median:
-            limit, what = same["alone"].median, "computing alone"
         out.append(replace(row, limit=limit, limit_is=what))
     return out
-
-
-def _slowest(links: Sequence[str]) -> str:
-    return min(links, key=lambda link: netlab.bits_per_second(link) if link != "loopback" else float("inf"))
 
 
 # Run ----------------------------------------------------------------------------------------------------------------

@@ -14,13 +14,11 @@ import torch.distributed as dist
 
 from benchmarks.harness.ranks import Measured
 from benchmarks.sync.hierarchical import hierarchical
-from benchmarks.sync.training import training
 from benchmarks.sync.trees import Settings, sizes, tuning
 
 SCENARIOS: dict[str, Callable[[Settings], list[Measured]]] = {
     "sizes": sizes,
     "tuning": tuning,
-    "training": training,
     "hierarchical": hierarchical,
 }
 
