@@ -35,7 +35,9 @@ from torch.distributed.device_mesh import init_device_mesh
 import ptcollect as pc
 from benchmarks import netlab
 from benchmarks.harness import ranks
-from ptcollect.transforms import low_rank
+from benchmarks.harness.hooks import save_result
+from ptcollect.transforms.orthonormal import orthonormal
+from ptcollect.transforms.thin_products import project
 
 NODES, LOCAL = 2, 2
 TIMEOUT_SECONDS = 230.0
@@ -172,14 +174,11 @@ def measure_codecs(
     add = rate(24 * ROW, lambda: [row.mul_(0.5).add_(other) for row, other in zip(into, rows, strict=True)])
     speed["float32"] = (1e15, add)  # what travels as it is needs no encoding
     copy = rate(24 * ROW, lambda: [row.clone() for row in rows])
-    thin, other = torch.randn(256, 4), torch.randn(1024, 4)
-    matrices = [row.view(1024, 256) for row in rows]
-    multiply = rate(
-        2 * 24 * ROW * 4,
-        lambda: [(low_rank._times(each, thin), low_rank._transposed_times(each, other)) for each in matrices],
-    )
-    orthonormal = rate(24 * other.numel(), lambda: [torch.linalg.qr(other).Q.contiguous() for _ in rows])
-    for name, each in (("copy", copy), ("multiply", multiply), ("orthonormal", orthonormal)):
+    matrices = {str(index): row.view(1024, 256) for index, row in enumerate(rows)}
+    right, left = ({path: torch.randn(side, 4) for path in matrices} for side in (256, 1024))
+    multiply = rate(2 * 24 * ROW * 4, lambda: (project(matrices, right), project(matrices, left, transposed=True)))
+    orthonormalize = rate(24 * 1024 * 4, lambda: orthonormal(left))
+    for name, each in (("copy", copy), ("multiply", multiply), ("orthonormal", orthonormalize)):
         speed[name] = (each, each)
     return speed
 
@@ -273,6 +272,7 @@ def main() -> None:
     )
     parser.add_argument("--repeats", type=int, default=5, help="rounds after the warm-up (default 5)")
     parser.add_argument("--json", type=Path, help="also write the rows and all samples here")
+    parser.add_argument("--save", action="store_true", help="update results/plan_accuracy.json")
     parser.add_argument("--on-rank", choices=("flat", "nodes"), help=argparse.SUPPRESS)
     parser.add_argument("--out", type=Path, help=argparse.SUPPRESS)
     args = parser.parse_args()
@@ -288,6 +288,9 @@ def main() -> None:
     except KeyboardInterrupt:
         sys.exit(130)
     Console(width=160).print(format_table(rows))
+    if args.save:
+        for rate in args.rates:
+            save_result("plan_accuracy", rate, {row.pipeline: asdict(row) for row in rows if row.rate == rate})
     if args.json:
         args.json.write_text(json.dumps([asdict(row) for row in rows], indent=1))
 
