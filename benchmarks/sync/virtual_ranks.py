@@ -1,5 +1,6 @@
 """Time of a step under pc.vmap against the memory floor (one mean, copied to all ranks), and the start of pc.spmd."""
 
+import ctypes
 import json
 import time
 from functools import partial
@@ -11,6 +12,7 @@ import ptcollect as pc
 from benchmarks import RESULTS_DIR
 from benchmarks.harness.figures import machine, ratio, table
 
+M_TRIM_THRESHOLD, M_MMAP_MAX = -1, -4  # glibc's malloc.h
 INT8 = pc.compress("int8")
 CASES = [  # pipeline, ranks, repetitions
     (pc.ring_reduce(), 1000, 31),
@@ -41,6 +43,9 @@ def main():
     torch.set_num_threads(1)
     results = {"machine": machine("machine")}
     results["spmd"] = {n: measure(partial(pc.spmd(pc.ring_reduce(), n), torch.ones(100))) for n in (8, 32)}
+    # Reuse freed memory. Otherwise page faults are most of the floor, and hide the overhead above it.
+    ctypes.CDLL(None).mallopt(M_MMAP_MAX, 0)
+    ctypes.CDLL(None).mallopt(M_TRIM_THRESHOLD, 2**31 - 1)
     results["vmap"] = rows = [compare_with_floor(*case) for case in CASES]
     lines = [(r["pipeline"], str(r["ranks"]), f"{1e3 * r['seconds']:.0f}", f"{r['floors']:.2f}") for r in rows]
     print(table(("pipeline", "ranks", "ms", "times the floor"), lines))
