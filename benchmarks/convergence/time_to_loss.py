@@ -32,11 +32,12 @@ from benchmarks.convergence.transformer_task import start_parameters
 from benchmarks.harness.distant import LINKS, network
 
 RESULTS = CURVES / "seconds_a_step.json"
-COMPUTE = (0.05, 0.2)
+COMPUTE = 0.05
 """Seconds that a step computes: a third of them forward."""
+MEASURED_LINKS = ("home", "office", "loopback")
 SEEDS = [seed for seed in range(3) if kept("DDP", seed)]
-Exposed: TypeAlias = dict[str, dict[str, list[float]]]
-"""Seconds of a step beyond its own compute -> contender -> one number a turn."""
+Exposed: TypeAlias = dict[str, list[float]]
+"""Contender -> seconds of a step beyond its compute, in each repetition."""
 TURNS = 3
 """How often each contender is timed, one after the other; the median counts."""
 ROWS = {
@@ -118,7 +119,6 @@ def rank_main(compute: float, names: Sequence[str], out: Path, start: Sequence[T
     exposed: dict[str, list[float]] = {name: [] for name in names}
     for turn in range(TURNS + 1):
         for name, (step, steps) in steppers.items():
-            time.sleep(1)  # what the last one still sent in the background has arrived
             step()
             dist.barrier()
             begin = time.perf_counter()
@@ -127,6 +127,8 @@ def rank_main(compute: float, names: Sequence[str], out: Path, start: Sequence[T
             dist.barrier()
             if turn:  # at first connections are made, DDP makes its buckets anew, and first rounds compare anchors
                 exposed[name].append((time.perf_counter() - begin) / steps - compute)
+            if name.startswith("streaming"):
+                time.sleep(1)  # until its last fragment has arrived
     if dist.get_rank() == 0:
         out.write_text(json.dumps(exposed))
     dist.barrier()
@@ -147,9 +149,9 @@ def steps_to(name: str) -> list[float]:
     return [steps for steps in found if steps < math.inf]
 
 
-def to_target(seconds_by_compute: Exposed, compute: float) -> dict[str, tuple[list[float], float, float]]:
+def to_target(seconds: Exposed, compute: float = COMPUTE) -> dict[str, tuple[list[float], float, float]]:
     """By contender: steps with each seed, seconds a step, and seconds to the target; who misses it is left out."""
-    found, seconds = {}, seconds_by_compute[f"{compute:g}"]
+    found = {}
     for title, (curve, timed, shared) in ROWS.items():
         steps, a_step = steps_to(curve), compute + statistics.median(seconds[timed]) / shared
         if steps:
@@ -165,25 +167,24 @@ def ours(title: str) -> bool:
 def main() -> None:
     """Measure steps behind every link and write the results."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--links", nargs="+", choices=LINKS, default=list(LINKS))
+    parser.add_argument("--links", nargs="+", choices=LINKS, default=MEASURED_LINKS)
     names = list(dict.fromkeys(timed for _, timed, _ in ROWS.values()))
     parser.add_argument(
         "--only", nargs="+", choices=names, default=names, help="time these; of the others keep what is"
     )
-    parser.add_argument("--rank", nargs=2, help=argparse.SUPPRESS)
+    parser.add_argument("--rank", type=Path, help=argparse.SUPPRESS)
     options = parser.parse_args()
     if options.rank:
-        return rank_main(float(options.rank[0]), options.only, Path(options.rank[1]), [*start_parameters(0).values()])
+        return rank_main(COMPUTE, options.only, options.rank, [*start_parameters(0).values()])
     kept = json.loads(RESULTS.read_text()) if RESULTS.exists() else {}
     found = {link: kept[link] for link in LINKS if link in kept}
     for link in options.links:
         out, before = RESULTS.with_suffix(".new"), found.setdefault(link, {})
-        for compute in COMPUTE:
-            with network(4, LINKS[link]) as net:
-                command = [sys.executable, "-W", "ignore", "-m", __spec__.name, "--rank", f"{compute:g}", str(out)]
-                net.run([*command, "--only", *options.only], 900)
-            before.setdefault(f"{compute:g}", {}).update(json.loads(out.read_text()))
-            out.unlink()
+        with network(4, LINKS[link]) as net:
+            command = [sys.executable, "-W", "ignore", "-m", __spec__.name, "--rank", str(out)]
+            net.run([*command, "--only", *options.only], 900)
+        before.update(json.loads(out.read_text()))
+        out.unlink()
         RESULTS.write_text(json.dumps(found, indent=1) + "\n")
     return None
 

@@ -1,7 +1,7 @@
 """Map of the method that `plan` recommends, by model, ranks, link and compute time.
 
-`plan` names the winner in 80 cells. In twelve of them it is told how fast link and codecs are there, and then it is
-measured who wins, behind the links of `distant.py`: `--measure` does that, as root, but for eight cells that
+`plan` names the winner in 80 cells. In seven of them it is told how fast link and codecs are there, and then it is
+measured who wins, behind the links of `distant.py`: `--measure` does that, as root, but for three cells that
 `time_to_loss.py` has measured. Steps to the loss are those of `plan` in both. The table printed says what the named one
 costs beside the best; docs/images/who_wins.svg is the map.
 """
@@ -23,8 +23,9 @@ import torch.distributed as dist
 
 import ptcollect as pc
 from benchmarks import RESULTS_DIR, ROOT
+from benchmarks.convergence.time_to_loss import COMPUTE as STEP_COMPUTE
+from benchmarks.convergence.time_to_loss import MEASURED_LINKS, rank_main
 from benchmarks.convergence.time_to_loss import RESULTS as OF_FOUR
-from benchmarks.convergence.time_to_loss import rank_main
 from benchmarks.harness.distant import LINKS, Distant, network
 from benchmarks.sync.plan_accuracy import measure_codecs, measure_link
 from ptcollect.commands.arguments import read_pipeline
@@ -131,7 +132,7 @@ def on_all(link: str, ranks: int, *what: str) -> Any:
 def measured() -> dict[Cell, Mapping[str, list[float]]]:
     """Seconds a step beyond its own compute, by cell and contender."""
     of_four = json.loads(OF_FOUR.read_text())
-    found = {Cell("1M", 4, link, c): of_four[link][f"{c:g}"] for link in LINKS for c in COMPUTE}
+    found = {Cell("1M", 4, link, STEP_COMPUTE): of_four[link] for link in MEASURED_LINKS}
     return found | {Cell(*cell): seconds for cell, seconds in json.loads(RESULTS.read_text())["cells"]}
 
 
@@ -183,7 +184,7 @@ def draw(winners: Mapping[Cell, str], right: Mapping[Cell, bool], path: Path) ->
 
 
 def main() -> None:
-    """Plan 80 cells, compare twelve with measurement, and draw."""
+    """Plan 80 cells, compare seven with measurement, and draw."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--measure", action="store_true", help="measure the cells that time_to_loss.py does not")
     parser.add_argument("--rank", nargs="+", help=argparse.SUPPRESS)
@@ -197,7 +198,9 @@ def main() -> None:
         start = [torch.randn(tuple(shape)) for shape in of_size(model).values()]
         return rank_main(float(compute), names, Path(out), start)
     if options.measure:
-        where = dict.fromkeys([*((link, 4) for link in LINKS), *((cell.link, cell.ranks) for cell in ELSEWHERE)])
+        where = dict.fromkeys(
+            [*((link, 4) for link in MEASURED_LINKS), *((cell.link, cell.ranks) for cell in ELSEWHERE)]
+        )
         machines = {f"{link} {ranks}": on_all(link, ranks) for link, ranks in where}
         cells = [(cell, measure(cell, machines[f"{cell.link} {cell.ranks}"])) for cell in ELSEWHERE]
         RESULTS.write_text(json.dumps({"machines": machines, "cells": cells}, indent=1) + "\n")

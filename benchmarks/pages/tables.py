@@ -7,7 +7,7 @@ from statistics import median
 from typing import Any
 
 from benchmarks.convergence.contenders import CONTENDERS
-from benchmarks.convergence.time_to_loss import COMPUTE, to_target
+from benchmarks.convergence.time_to_loss import to_target
 from benchmarks.harness.figures import Results, byte_size, ratio
 from benchmarks.harness.hooks import PIPELINES, TORCH_HOOKS, read_results
 
@@ -42,7 +42,7 @@ def format_table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
 
 def estimate_seconds(link: str) -> dict[str, float]:
     """Seconds to the target loss for each of `METHODS`."""
-    estimates = to_target(read_results("loss_curves/seconds_a_step")[link], COMPUTE[0])
+    estimates = to_target(read_results("loss_curves/seconds_a_step")[link])
     return {method: estimates[method][-1] for method in METHODS}
 
 
@@ -115,12 +115,8 @@ def format_time_to_loss() -> str:
 
 
 def format_all_estimates() -> str:
-    """Every contender of `time_to_loss`, on every link and with both compute times."""
-    columns = {
-        f"{link}, {1000 * compute:g} ms": to_target(step_times, compute)
-        for link, step_times in read_results("loss_curves/seconds_a_step").items()
-        for compute in COMPUTE
-    }
+    """Every contender of `time_to_loss`, on every link."""
+    columns = {link: to_target(seconds) for link, seconds in read_results("loss_curves/seconds_a_step").items()}
     rows = []
     for method, (steps, _, _) in next(iter(columns.values())).items():
         spread = f"{median(steps):.0f} ({min(steps):.0f} to {max(steps):.0f})"

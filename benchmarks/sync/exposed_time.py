@@ -72,7 +72,7 @@ def draw(found: dict[str, Any], path: Path) -> None:
     picture = figure(9, 2.6)
     rows = picture.subplots(len(found), sharex=True)
     for axes, (name, run) in zip(rows, found.items(), strict=True):
-        axes.broken_barh([(a, b - a) for a, b in run["messages"]], (0, 0.9), color="tab:blue", label="messages travel")
+        axes.broken_barh([(a, b - a) for a, b in run["messages"]], (0, 0.9), color="tab:blue", label="transfers")
         axes.broken_barh([(0, run["wall"])], (1, 0.9), color="lightgray", label="trains")
         axes.broken_barh([(a, b - a) for a, b in run["calls"]], (1, 0.9), color="tab:red", label="waits")
         axes.set(yticks=[], title=name, xlim=(0, max(each["wall"] for each in found.values())))

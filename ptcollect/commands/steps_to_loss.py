@@ -1,6 +1,6 @@
 """How many steps a way of training takes to the same loss, beside the mean of gradients at every step.
 
-Measured by benchmarks/loss_curves.py: a language model of a million parameters on 4 ranks, until the loss that DDP has
+Measured by the loss_curves benchmark: a language model of a million parameters on 4 ranks, until the loss that DDP has
 after 400 steps. Other tasks differ, and longer runs bear rarer rounds: this ranks, and does not promise.
 """
 
