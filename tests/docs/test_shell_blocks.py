@@ -1,0 +1,81 @@
+"""Run the commands of the documentation's shell blocks, with options appended that make them short."""
+
+import os
+import runpy
+import shlex
+import subprocess
+import sys
+from importlib.metadata import metadata
+
+import pytest
+
+from tests.support import ranks
+from tests.support.pages import PAGES, ROOT, read_blocks
+
+COMMANDS = sorted(
+    {
+        shlex.join(shlex.split(line, comments=True))
+        for page in PAGES
+        if page.parent.name != "benchmarks"  # those take minutes, or need root
+        for block in read_blocks(page, "sh", "bash")
+        for line in block.text.replace("\\\n", "").splitlines()
+    }
+)
+RUN_ELSEWHERE = {
+    "torchrun --standalone --nproc-per-node 2 train.py",  # test_quickstart.py
+    "torchft_lighthouse --bind 127.0.0.1:29510 --min_replicas 1",  # these three on a free port, in test_examples.py
+    "python examples/elastic_diloco.py --new",
+    "python examples/elastic_diloco.py",
+}
+PROGRAMS = {  # appended options, and a part of the output
+    "doctor": ("", "ring_reduce"),
+    "bench": ("--params 10K --repeats 1 --pipelines int8 --codecs int8 --codec-size 4KiB", "int8"),
+    "plan": ("--pipelines dense,int8", "int8"),
+    "digits_demo.py": ("--steps 2", "Loss curves: docs/images/"),
+    "compressed_digits.py": ("--steps 2", "Picture: docs/images/"),
+    "gossip_digits.py": ("--steps 2", "one_peer_exponential"),
+}
+
+
+def run_python(rank, n, arguments, folder):
+    """Do what `python *arguments` does in `folder`, in a process that has already imported torch."""
+    os.chdir(folder)
+    os.environ["COLUMNS"] = "200"
+    if "--local" in arguments:  # starts its own ranks
+        for name in ("RANK", "WORLD_SIZE", "TORCHELASTIC_USE_AGENT_STORE"):
+            del os.environ[name]
+    is_module = arguments[0] == "-m"
+    sys.argv = arguments[1:] if is_module else [str(ROOT / arguments[0]), *arguments[1:]]
+    with (folder / f"output{rank}").open("w") as output:
+        os.dup2(output.fileno(), 1)
+        os.dup2(output.fileno(), 2)
+    try:
+        (runpy.run_module if is_module else runpy.run_path)(sys.argv[0], run_name="__main__")
+    except SystemExit as error:
+        return error.code
+    return 0
+
+
+@pytest.mark.parametrize("command", [each for each in COMMANDS if each not in RUN_ELSEWHERE])
+def test_the_command_runs(command, tmp_path):
+    match shlex.split(command):
+        case ["make", target]:
+            subprocess.run(["make", "--dry-run", target], cwd=ROOT, check=True, capture_output=True)
+            return
+        case ["pip", "install", requirement]:
+            assert requirement in [".", *(f".[{extra}]" for extra in metadata("ptcollect").get_all("Provides-Extra"))]
+            return
+        case ["torchrun", "--nproc-per-node", count, *arguments]:
+            n = int(count)
+        case ["python", *arguments]:
+            n = 1
+        case _:
+            pytest.fail(f"no test runs {command!r}")
+    options, expected = PROGRAMS[arguments[2] if arguments[0] == "-m" else arguments[0].removeprefix("examples/")]
+    (tmp_path / "docs" / "images").mkdir(parents=True)
+    job = {"arguments": [*arguments, *options.split()], "folder": tmp_path}
+    codes = ranks.run(n, run_python, job, group=False, new=True)
+    ranks.discard(n)
+    output = (tmp_path / "output0").read_text()
+    assert not any(codes), output
+    assert expected in output
