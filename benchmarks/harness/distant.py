@@ -47,8 +47,8 @@ class Distant:
 
 
 LINKS = {
-    "home": Distant("20mbit", round_trip=40.0, about="20 Mbit/s, 40 ms there and back"),
-    "office": Distant("200mbit", round_trip=5.0, about="200 Mbit/s, 5 ms there and back"),
+    "home": Distant("20mbit", round_trip=40.0, about="20 Mbit/s, 40 ms round trip"),
+    "office": Distant("200mbit", round_trip=5.0, about="200 Mbit/s, 5 ms round trip"),
     "mixed": Distant(
         "200mbit", round_trip=5.0, slowest="20mbit", about="the same, and one rank sends at a tenth of the rate"
     ),

@@ -240,7 +240,7 @@ class Rounds:
             raise NonFiniteError(
                 f"rounds: {'a parameter of another rank' if odd is None else repr(odd)} is not finite after "
                 f"{self._state['step']} rounds, so this process has nothing to give; start it again, without new=True, "
-                "and it goes on from what the others have"
+                "to resume from the other workers' parameters"
             )
         sent = self._snapshot({**params, **self._sound(buffers)})
         own, steps = self._weight, self._steps

@@ -99,8 +99,8 @@ def check_keys(state: State, expected: list[str], pipeline: object) -> None:
         check_format(state)
     if is_consolidated(state):
         raise PipelineError(
-            "expected a per-rank state, got what consolidate makes for checkpoints; take a step with it, and use the "
-            "state that update() returns"
+            "expected a per-rank state, got a consolidated checkpoint; pass it to update() and use the state that "
+            "update() returns"
         )
     raise PipelineError(
         f"state is not that of {pipeline!r}: expected the keys {expected}, got {list(state)}; make it with "

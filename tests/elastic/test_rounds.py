@@ -435,5 +435,5 @@ def test_what_is_nearly_right():
 
 def test_rounds_want_a_call_to_be_a_round():
     for sync in (pc.chain(pc.diloco(500), pc.ring_reduce()), pc.ring_reduce()):
-        with pytest.raises(pc.PipelineError, match=r"each call is a round with.* write chain\(diloco\(1\), ...\)"):
+        with pytest.raises(pc.PipelineError, match=r"expected chain\(diloco\(1\), ..., reducer\)"):
             pc.rounds(sync, torch.nn.Linear(1, 1), None)
