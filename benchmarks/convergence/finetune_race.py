@@ -57,10 +57,12 @@ BASELINES = {
 }
 CONTENDERS = BASELINES | {
     "fp16 hook": Contender("fp16"),
+    "fp16 hook, 2 batches a step": Contender("fp16", accumulation=2),
     "fp16 hook, 4 batches a step": Contender("fp16", accumulation=4),
     "fp16 hook, 8 batches a step": Contender("fp16", accumulation=8),
     "PowerSGD hook, rank 4": Contender("powersgd"),
-    "int4, 4 batches a step": Contender(pipeline=_INT4, accumulation=4),
+    "int4 at every step": Contender(pipeline=_INT4),
+    "DiLoCo, int4, every 4": Contender(pipeline=_DILOCO.format(4, "int4")),
     "DiLoCo, int4": Contender(pipeline=_DILOCO.format(8, "int4")),
     "DiLoCo, int2": Contender(pipeline=_DILOCO.format(8, "int2")),
 }
@@ -70,14 +72,13 @@ def train(contender: Contender, model: nn.Module, sequences: Tensor, rate: float
     """Yield 0 after the setup, then the number of batches whenever the replicas are equal."""
     optimizer, period = torch.optim.AdamW(model.parameters(), rate, fused=True), contender.accumulation
     if contender.hook:
-        model = handle = wrap_in_ddp(model, contender.hook)
+        model = wrap_in_ddp(model, contender.hook)
     elif contender.pipeline:
-        handle = pc.attach(contender.pipeline, model, optimizer)
-        period *= handle.pipeline.period
+        period = pc.attach(contender.pipeline, model, optimizer).pipeline.period
     yield 0
     for number, batch in enumerate(sequences[dist.get_rank() :: contender.ranks].split(BATCH_SIZE), 1):
         steps = number % contender.accumulation == 0
-        with nullcontext() if steps else handle.no_sync():
+        with nullcontext() if steps else model.no_sync():
             (model(batch, labels=batch).loss / contender.accumulation).backward()
         if steps:
             optimizer.step()
