@@ -3,7 +3,7 @@
 Three phases, of about 20 minutes each, add to results/finetune_race.json:
 
   tune    searches each contender's learning rate, for the lowest loss after 128 sequences. Nothing is timed.
-  screen  times each contender on each link, with the data order used for tuning.
+  screen  times each contender with the data order used for tuning. One that exceeds the limit skips slower links.
   final   times the baselines and each link's fastest contender with and without ptcollect, on new data orders.
 
 The clock starts at the first step and pauses for evaluation, which happens only when the replicas are equal.
@@ -19,6 +19,7 @@ import re
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import nullcontext
+from itertools import product
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -144,7 +145,7 @@ def select_finalists(results: Mapping[str, Any]) -> list[tuple[str, str]]:
     """Return (name, link) of the baselines, and of each link's fastest hook and pipeline, if one reached the target."""
     finalists = [(name, "loopback") for name in BASELINES]
     for link in LINKS:
-        runs = {name: results[name_run(name, link, 0)] for name in CONTENDERS if name not in BASELINES}
+        runs = {name: results[key] for name in CONTENDERS if (key := name_run(name, link, 0)) in results}
         ranking = sorted((name for name in runs if runs[name]["reached"]), key=lambda name: runs[name]["seconds"])
         for is_ours in (False, True):
             finalists += [(name, link) for name in ranking if bool(CONTENDERS[name].pipeline) == is_ours][:1]
@@ -157,13 +158,20 @@ def run_phase(phase: str, names: list[str]) -> Iterator[tuple[str, dict[str, Any
         yield from ((name, launch(tune, name, ranks=CONTENDERS[name].ranks)) for name in names)
         return
     results = read_results("finetune_race")
-    if phase == "screen":
-        runs = [(name, link, 0) for name in names for link in CONTENDERS[name].links]
-    else:
-        runs = [(name, link, seed) for seed in FINAL_SEEDS for name, link in select_finalists(results) if name in names]
-    for name, link, seed in runs:
-        result = launch(race, name, results[name]["rate"], seed, LIMITS[phase], ranks=CONTENDERS[name].ranks, link=link)
-        yield name_run(name, link, seed), result
+
+    def run(name: str, link: str, seed: int) -> dict[str, Any]:
+        return launch(race, name, results[name]["rate"], seed, LIMITS[phase], ranks=CONTENDERS[name].ranks, link=link)
+
+    if phase == "final":
+        for seed, (name, link) in product(FINAL_SEEDS, select_finalists(results)):
+            if name in names:
+                yield name_run(name, link, seed), run(name, link, seed)
+        return
+    for name in names:
+        for link in CONTENDERS[name].links:
+            yield name_run(name, link, 0), (result := run(name, link, 0))
+            if not result["reached"]:
+                break
 
 
 def main() -> None:
