@@ -1,5 +1,6 @@
 """Checkpoints that each rank writes for itself, on any number of ranks."""
 
+import threading
 from dataclasses import dataclass
 
 import pytest
@@ -10,7 +11,7 @@ from torch.distributed.tensor import DTensor, Shard
 
 import ptcollect as pc
 from ptcollect.state.checkpoint import SLOTS, pack_checkpoint
-from tests.support.ranks import run
+from tests.support.ranks import on_ranks, run
 
 SYNC = pc.chain(pc.error_feedback(), pc.compress("bf16"), pc.all_gather_avg())
 GOSSIP = pc.chain(pc.diloco(9), pc.gossip_avg("ring"))
@@ -107,3 +108,34 @@ def test_loaded_entries_return_to_the_device_where_they_began():
     assert state["error_feedback"]["residual"]["w"].is_meta
     assert state["scalars"]["norm"].is_meta
     assert state["scalars"]["count"].is_cpu
+
+
+@on_ranks(2, pipeline=("int8", "recipes.muloco(3)"))
+def test_training_continues_during_an_asynchronous_save(rank, n, pipeline, tmp_path):
+    """The hook updates residuals in place, and DiLoCo's checkpoint refers to the live weights."""
+    has_trained = threading.Event()
+
+    class LateWriter(dcp.FileSystemWriter):
+        def write_data(self, plan, planner):
+            has_trained.wait()
+            return super().write_data(plan, planner)
+
+    def train(batches):
+        for batch in batches:
+            optimizer.zero_grad()
+            model(batch).square().mean().backward()
+            optimizer.step()
+        return model.module.weight.clone()
+
+    torch.manual_seed(rank)
+    model, (early, late) = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(32, 32)), torch.randn(2, 4, 32)
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    handle = pc.attach(pipeline, model, optimizer)
+    train(early)
+    saved, group = {"model": model, "sync": handle.state_dict(gather=False)}, torch.distributed.new_group()
+    saving = dcp.async_save(saved, storage_writer=LateWriter(tmp_path), process_group=group)
+    expected = train(late)
+    has_trained.set()
+    saving.result()
+    dcp.load({"model": model, "sync": handle}, checkpoint_id=tmp_path)
+    assert torch.equal(train(late), expected)
