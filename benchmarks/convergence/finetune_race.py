@@ -67,6 +67,7 @@ CONTENDERS = BASELINES | {
     "DiLoCo, int4": Contender(pipeline=_DILOCO.format(8, "int4")),
     "DiLoCo, int2": Contender(pipeline=_DILOCO.format(8, "int2")),
 }
+TUNED_AS = {"fp16 hook": "DDP on loopback"}  # the same updates, up to rounding
 
 
 def train(contender: Contender, model: nn.Module, sequences: Tensor, rate: float) -> Iterator[int]:
@@ -155,12 +156,13 @@ def select_finalists(results: Mapping[str, Any]) -> list[tuple[str, str]]:
 def run_phase(phase: str, names: list[str]) -> Iterator[tuple[str, dict[str, Any]]]:
     """Yield each result with its key."""
     if phase == "tune":
-        yield from ((name, launch(tune, name, ranks=CONTENDERS[name].ranks)) for name in names)
+        yield from ((name, launch(tune, name, ranks=CONTENDERS[name].ranks)) for name in names if name not in TUNED_AS)
         return
     results = read_results("finetune_race")
 
     def run(name: str, link: str, seed: int) -> dict[str, Any]:
-        return launch(race, name, results[name]["rate"], seed, LIMITS[phase], ranks=CONTENDERS[name].ranks, link=link)
+        rate = results[TUNED_AS.get(name, name)]["rate"]
+        return launch(race, name, rate, seed, LIMITS[phase], ranks=CONTENDERS[name].ranks, link=link)
 
     if phase == "final":
         for seed, (name, link) in product(FINAL_SEEDS, select_finalists(results)):

@@ -85,6 +85,8 @@ def _run_rank(module: str, name: str, args: list[Any], threads: int, path: str) 
     if rank == 0:
         Path(path).write_text(json.dumps(result))
     dist.destroy_process_group()
+    sys.stdout.flush()
+    os._exit(0)  # after torch's PowerSGD hook, a rank may abort while the interpreter shuts down
 
 
 if __name__ == "__main__":
