@@ -47,6 +47,7 @@ def check_conflicts(
     """
     if not pipeline.communicates:
         return
+    register_wrapper(source)
     register_wrapper(given_ddp := ddp_of(source))
     refuse_fsdp1_shards(adapter, pipeline, params, group)
     if adapter == "sync_params" and pipeline.works_on != "parameters":

@@ -30,7 +30,7 @@ def find_fsdp1(params: Iterable[Tensor]) -> list[Any]:
 
 
 def register_wrapper(module: Any, *_: object) -> None:
-    """Remember `module` if it is a wrapper. Copies and unpickled modules are not noticed otherwise."""
+    """Remember `module` if it is a wrapper. Copies, unpickled modules and those under gc.freeze go unnoticed."""
     if _is_wrapper(type(module)):
         _live_wrappers()[module] = None
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import gc
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -13,8 +14,9 @@ from accelerate import Accelerator
 from ptcollect.adapters.attach import read_pipeline
 from ptcollect.adapters.attachment import Attachment
 from ptcollect.adapters.parameter_sync import ParameterSync
-from ptcollect.adapters.wrappers import find_ddps
+from ptcollect.adapters.wrappers import find_ddps, register_wrapper
 from ptcollect.integrations.binding import SUBFOLDER, bind, read_metrics, resume, save_folder
+from ptcollect.leaves.modules import ddp_of
 from ptcollect.stages.pipeline import Pipeline
 
 __all__ = ["attach"]
@@ -32,7 +34,7 @@ def attach(
     Args:
         pipeline: a pipeline, or its text for `parse`.
         accelerator: the Accelerator that has prepared the model and its optimizer.
-        model: the prepared model; needed only if several are trained.
+        model: the prepared model; needed only if several are trained, or after ``gc.freeze()``.
         **options: the keyword arguments of `ptcollect.attach`.
 
     Returns:
@@ -46,7 +48,7 @@ def attach(
     if not isinstance(accelerator, Accelerator):
         raise TypeError(f"attach(pipeline, accelerator): expected an Accelerator, got {type(accelerator).__name__}")
     index = _find_model(accelerator, model)
-    model = _wrap_as_prepared(accelerator._models[index])
+    model = _wrap_as_prepared(accelerator, accelerator._models[index], model)
     ids = {id(param) for param in model.parameters()}
     optimizers = [
         optimizer
@@ -79,9 +81,17 @@ def _find_model(accelerator: Any, model: torch.nn.Module | None) -> int:
     return found[0]
 
 
-def _wrap_as_prepared(model: torch.nn.Module) -> torch.nn.Module:
+def _wrap_as_prepared(accelerator: Any, model: torch.nn.Module, given: torch.nn.Module | None) -> torch.nn.Module:
     """Return the DDP around `model`, if there is one: accelerate records a model before it wraps it."""
-    return next(iter(find_ddps(model.parameters())), model)
+    register_wrapper(ddp_of(given))
+    if ddps := find_ddps(model.parameters()):
+        return ddps[0]
+    if given is None and accelerator.distributed_type.value.startswith("MULTI_") and gc.get_freeze_count():
+        raise ValueError(
+            "attach: cannot find the DDP around the prepared model after gc.freeze(); pass the model that prepare() "
+            "returned: attach(pipeline, accelerator, model)"
+        )
+    return model
 
 
 class _Hooks:

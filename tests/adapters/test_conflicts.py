@@ -1,6 +1,7 @@
 """Wrappers that average or shard beside a pipeline, the choice of buffers, and containers of parameters."""
 
 import dataclasses
+import gc
 import warnings
 
 import pytest
@@ -12,7 +13,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 import ptcollect as pc
 from tests.adapters.test_like_ddp import MEAN, Sum, gradients
-from tests.support.ranks import on_ranks
+from tests.support.ranks import on_ranks, run
 
 LOCAL = pc.chain(pc.local_sgd(1), MEAN)
 
@@ -64,6 +65,19 @@ def test_shards_of_fsdp1_are_not_mixed(rank, n, original):
     for adapter in (pc.sync_params, pc.sync_grads, pc.overlap, pc.attach):
         with pytest.raises(pc.PipelineError, match=r"ranks \[0, 1\] different shards"):
             adapter(MEAN, model.module)
+
+
+def synchronize_fsdp1_after_gc_freeze(rank, n):
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore")
+        model = FullyShardedDataParallel(nn.Linear(4, 4), device_id=torch.device("cpu"))
+    gc.freeze()
+    with pytest.raises(pc.PipelineError, match="different shards"):
+        pc.sync_params(MEAN, model)
+
+
+def test_shards_of_fsdp1_are_not_mixed_after_gc_freeze():
+    run(2, synchronize_fsdp1_after_gc_freeze, new=True)
 
 
 @on_ranks(2)

@@ -58,6 +58,20 @@ def read_final_model(setup, folder):
     return load_file(folder / ("checkpoint-8" if setup == "Trainer" else "") / "model.safetensors")
 
 
+def check_ddp_is_switched_off_after_gc_freeze(setup, folder):
+    """Must run first: after one call, ptcollect notices each DDP as it is built."""
+    import accelerate
+
+    accelerator, net = accelerate.Accelerator(cpu=True), torch.nn.Linear(1, 1)
+    model, _ = accelerator.prepare(net, torch.optim.SGD(net.parameters()))
+    gc.freeze()
+    with pytest.raises(ValueError, match=r"after gc.freeze\(\); pass the model"):
+        pc.integrations.accelerate.attach(DILOCO, accelerator)
+    pc.integrations.accelerate.attach(DILOCO, accelerator, model)
+    model(torch.tensor([1.0 + rank()])).backward()
+    assert net.weight.grad == 1 + rank()
+
+
 def check_dense_equals_plain_ddp(setup, folder):
     plain, dense = train(setup, Job(None, folder / "plain")), train(setup, Job(DENSE, folder / "dense"))
     assert distance(plain.weights, dense.weights) == 0
@@ -202,7 +216,11 @@ def check_the_page_with_other_features(setup, folder):
     assert distance(*replicas) == 0
 
 
-ONLY_IN = {check_state_in_a_folder: ["Lightning"], check_sharded_gpt2_with_evaluation: ["Trainer"]}
+ONLY_IN = {
+    check_ddp_is_switched_off_after_gc_freeze: ["accelerate"],
+    check_state_in_a_folder: ["Lightning"],
+    check_sharded_gpt2_with_evaluation: ["Trainer"],
+}
 CASES = {
     f"{setup} {name.removeprefix('check_')}": (check, setup)
     for name, check in list(globals().items())
