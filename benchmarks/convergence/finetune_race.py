@@ -1,6 +1,6 @@
 """Wall-clock time to a held-out loss: distilbert/distilgpt2 on 2 ranks with real compute. Shaped links need root.
 
-Three phases, of about 20 minutes each, add to results/finetune_race.json:
+Three phases, of 20 to 40 minutes each, add to results/finetune_race.json:
 
   tune    searches each contender's learning rate, for the lowest loss after 128 sequences. Nothing is timed.
   screen  times each contender with the data order used for tuning. One that exceeds the limit skips slower links.

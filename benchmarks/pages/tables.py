@@ -10,6 +10,8 @@ from benchmarks.convergence.contenders import CONTENDERS
 from benchmarks.convergence.time_to_loss import to_target
 from benchmarks.harness.figures import Results, byte_size, ratio
 from benchmarks.harness.hooks import PIPELINES, TORCH_HOOKS, read_results
+from benchmarks.pages.race import list_final_rows, list_screening_rows
+from benchmarks.sync.plan_accuracy import FLAT, HIERARCHICAL
 
 STEP_SCENARIOS = {
     "loopback": "Loopback",
@@ -46,8 +48,13 @@ def estimate_seconds(link: str) -> dict[str, float]:
     return {method: estimates[method][-1] for method in METHODS}
 
 
+def list_stages(code: str) -> str:
+    """Return the code of a pipeline in backticks, without an outer `chain`."""
+    return f"`{code[len('chain(') : -1] if code.startswith('chain(') else code}`"
+
+
 def describe_hook(hook: str) -> str:
-    return TORCH_HOOKS.get(hook) or f"`{repr(PIPELINES[hook]).removeprefix('chain(').removesuffix(')')}`"
+    return TORCH_HOOKS.get(hook) or list_stages(repr(PIPELINES[hook]))
 
 
 def format_training_step() -> str:
@@ -137,7 +144,52 @@ def format_recipes(steps: int) -> str:
     return format_table(["Recipe", "Bytes per rank and step", "Loss"], rows)
 
 
+def format_shards() -> str:
+    results, rows = read_results("shards"), []
+    for name in ("stock", "bf16", "int8 / int8", "int4 / int8"):
+        times = [f"{1000 * median(results[link][name]['seconds']):,.0f} ms" for link in ("1gbit", "loopback")]
+        losses = [f"{run[name]:.3f}" for key, run in results.items() if key.startswith("loss") and name in run]
+        rows.append([name, f"{median(results['1gbit'][name]['bytes']) / 1e6:.1f}", *times, ", ".join(losses)])
+    return format_table(["Gradients / weights", "MB per rank", "1 Gbit/s", "Loopback", "Loss"], rows)
+
+
+def format_plan_accuracy() -> str:
+    results, rates = (
+        read_results("plan_accuracy"),
+        {"50mbit": "50 Mbit/s", "200mbit": "200 Mbit/s", "1gbit": "1 Gbit/s"},
+    )
+    rows = (
+        [list_stages(repr(pipeline)), *(f"{100 * results[rate][name]['off']:+.1f} %" for rate in rates)]
+        for name, pipeline in (FLAT | HIERARCHICAL).items()
+    )
+    return format_table(["Stages", *rates.values()], rows)
+
+
+def format_virtual_ranks() -> str:
+    rows = (
+        [list_stages(row["pipeline"]), f"{row['ranks']:,}", f"{1000 * row['seconds']:,.0f}", f"{row['floors']:,.1f}"]
+        for row in read_results("virtual_ranks")["vmap"]
+    )
+    return format_table(["Stages", "Ranks", "Median ms", "Times the floor"], rows)
+
+
+def format_round_memory() -> str:
+    rows = (
+        ["`{}`, {}".format(*case.rsplit(", ", 1)), *(f"{models:.2f}" for models in row.values())]
+        for case, row in read_results("rounds_at_size")["memory"].items()
+    )
+    return format_table(["Pipeline and model", "State", "Peak", "Peak by `plan`"], rows)
+
+
 TABLES = {
+    "race_final": lambda: format_table(["Finalist", "Batches", "Seconds", "Mean", "Speed"], list_final_rows(RATES)),
+    "race_screening": lambda: format_table(
+        ["Contender", "Learning rate", "1 Gbit/s", "200 Mbit/s", "Peak GB per rank"], list_screening_rows()
+    ),
+    "shards": format_shards,
+    "plan_accuracy": format_plan_accuracy,
+    "virtual_ranks": format_virtual_ranks,
+    "round_memory": format_round_memory,
     "training_step": format_training_step,
     "codecs": format_codecs,
     "finetune_steps": format_finetune_steps,
