@@ -153,7 +153,7 @@ def select_finalists(results: Mapping[str, Any]) -> list[tuple[str, str]]:
     return finalists
 
 
-def run_phase(phase: str, names: list[str]) -> Iterator[tuple[str, dict[str, Any]]]:
+def run_phase(phase: str, names: list[str], seeds: list[int]) -> Iterator[tuple[str, dict[str, Any]]]:
     """Yield each result with its key."""
     if phase == "tune":
         yield from ((name, launch(tune, name, ranks=CONTENDERS[name].ranks)) for name in names if name not in TUNED_AS)
@@ -165,7 +165,7 @@ def run_phase(phase: str, names: list[str]) -> Iterator[tuple[str, dict[str, Any
         return launch(race, name, rate, seed, LIMITS[phase], ranks=CONTENDERS[name].ranks, link=link)
 
     if phase == "final":
-        for seed, (name, link) in product(FINAL_SEEDS, select_finalists(results)):
+        for seed, (name, link) in product(seeds, select_finalists(results)):
             if name in names:
                 yield name_run(name, link, seed), run(name, link, seed)
         return
@@ -181,11 +181,12 @@ def main() -> None:
     phases = ["tune", *LIMITS]
     parser.add_argument("--phases", nargs="+", choices=phases, default=phases)
     parser.add_argument("--only", nargs="+", choices=CONTENDERS, default=list(CONTENDERS), metavar="CONTENDER")
+    parser.add_argument("--seeds", nargs="+", type=int, default=FINAL_SEEDS, help="data orders of the final")
     args = parser.parse_args()
     download_model()
     # Every contender reuses freed memory, as on a GPU; otherwise page faults take much of each step.
     os.environ.update(MALLOC_MMAP_MAX_="0", MALLOC_TRIM_THRESHOLD_=str(2**34), GLIBC_TUNABLES="glibc.malloc.hugetlb=1")
     for phase in args.phases:
-        for key, result in run_phase(phase, args.only):
+        for key, result in run_phase(phase, args.only, args.seeds):
             print(key, result, flush=True)
             save_result("finetune_race", key, result)
