@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import warnings
+import weakref
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
@@ -29,6 +30,15 @@ from ptcollect.state.layout import State
 from ptcollect.torch_internals import when_backward_is_over
 from ptcollect.torch_internals.models import FSDPUnit
 from ptcollect.transforms.compress import compress
+
+
+@dataclass
+class _BackwardPass:
+    """A step in progress. Only autograd's callbacks keep it alive, so a pass that fails leaves no state behind."""
+
+    state: State
+    skipped: int
+    """The handle's count when the pass began."""
 
 
 class ShardSync(Handle):
@@ -65,8 +75,7 @@ class ShardSync(Handle):
         """This rank's state after the last backward pass."""
         if state is not None:
             self.load_state_dict(state)
-        self._next_state: State | None = None
-        self._skipped = 0
+        self._pass: weakref.ref[_BackwardPass] | None = None
         self._undo = ExitStack()
         for name, unit in self._units.items():
             if unit.shard_group is None:
@@ -99,20 +108,21 @@ class ShardSync(Handle):
 
     def _update(self, pipeline: Pipeline, tree: dict[str, Tensor], group: dist.ProcessGroup) -> Any:
         """Reduce the gradients of one unit. All units of a backward pass are one step of the state."""
-        state, self._next_state = self._next_state or drop_owner(self.state), None
+        running, self._pass = self._pass() if self._pass else None, None
+        current = running or _BackwardPass(drop_owner(self.state), self._meter.skipped)
         options: Any = {**self._options, "group": group, "donate": True}
-        tree, after = pipeline.update(tree, state, **options)
+        tree, after = pipeline.update(tree, current.state, **options)
         if pipeline.stateful:
-            self._next_state = drop_owner(after) | {"step": state["step"]}
-            when_backward_is_over(self._end_step)
+            current.state, self._pass = drop_owner(after) | {"step": current.state["step"]}, weakref.ref(current)
+            when_backward_is_over(lambda: self._end_step(current))
         return tree
 
-    def _end_step(self) -> None:
-        state, self._next_state = self._next_state, None
-        if state is None:  # every unit asks for this call
+    def _end_step(self, ended: _BackwardPass) -> None:
+        if self._pass is None:  # every unit asks for this call
             return
-        if self._meter.skipped > self._skipped:  # a unit was not finite, so the optimizer will skip all of them
-            self._meter.skipped = self._skipped = self._skipped + 1
+        state, self._pass = ended.state, None
+        if self._meter.skipped > ended.skipped:  # a unit was not finite, so the optimizer will skip all of them
+            self._meter.skipped = ended.skipped + 1
             state = self.state
         self.state = state | {"step": state["step"] + 1}
 

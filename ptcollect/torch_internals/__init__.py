@@ -66,7 +66,8 @@ def at_end_of_backward(function: Callable[[], Any]) -> None:
 def when_backward_is_over(function: Callable[[], Any]) -> None:
     """Have the autograd engine call `function` when the outermost backward pass on this thread has ended.
 
-    A reentrant checkpoint runs a pass of its own within a node of another.
+    A reentrant checkpoint runs a pass of its own within a node of another. If the pass fails, the reference to
+    `function` is dropped.
     """
 
     def ended() -> None:
@@ -74,7 +75,12 @@ def when_backward_is_over(function: Callable[[], Any]) -> None:
         if node is None:
             function()
         else:
-            node.register_hook(lambda *_: when_backward_is_over(function))
+
+            def queue_in_outer_pass(*_: object) -> None:
+                hook.remove()
+                when_backward_is_over(function)
+
+            hook = node.register_hook(queue_in_outer_pass)
 
     at_end_of_backward(ended)
 

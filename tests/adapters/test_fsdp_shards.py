@@ -9,8 +9,9 @@ import torch
 import torch.distributed as dist
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
-from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
+from torch.distributed.fsdp import FSDPModule, MixedPrecisionPolicy, fully_shard
 from torch.distributed.tensor import Shard
+from torch.utils.checkpoint import checkpoint
 
 import ptcollect as pc
 from ptcollect.reducers import between_shards
@@ -101,6 +102,34 @@ def test_an_overflow_in_one_unit_leaves_all_residuals(rank, n):
     assert backward(model, factor=4.0)["trunk.weight"].isnan().all()
     torch.testing.assert_close(handle.state["error_feedback"], before, rtol=0, atol=0)
     assert handle.metrics()["skipped"] == 1
+
+
+@pytest.mark.skipif(not hasattr(FSDPModule, "reset_iter_state"), reason="this FSDP cannot continue after an error")
+@on_ranks(2, reentrant=(False, True), reload=(False, True))
+def test_a_failed_backward_pass_leaves_no_residual(rank, n, reentrant, reload):
+    class Layers(nn.ModuleList):
+        def forward(self, x):
+            for layer in self:
+                x = checkpoint(layer, x, use_reentrant=True) if reentrant else layer(x)
+            return x.square().sum()
+
+    def train(fails):
+        torch.manual_seed(0)
+        model = fully_shard(Layers(fully_shard(nn.Linear(6, 6)) for _ in range(2)))
+        handle, x = pc.sync_fsdp(FEEDBACK, model), torch.randn(n, 4, 6)[rank].requires_grad_()
+        saved = handle.state_dict(gather=False)
+        model(x).backward()
+        if fails:
+            loss = model(x)  # keeps the graph alive
+            with x.register_hook(lambda _: 1 / 0), pytest.raises(ZeroDivisionError):
+                loss.backward()
+            model.reset_iter_state()
+        if reload:
+            handle.load_state_dict(saved)
+        model(x).backward()
+        return handle.state["step"], handle.state["error_feedback"]
+
+    torch.testing.assert_close(train(fails=True), train(fails=False), rtol=0, atol=0)
 
 
 @on_ranks(4, source=("mesh", "launcher"))
