@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from typing import Any
 
@@ -23,6 +24,7 @@ from ptcollect.leaves.buffers import select_replicated_buffers
 from ptcollect.leaves.dtensors import is_dtensor, local, shard_of, whole
 from ptcollect.leaves.modules import trained
 from ptcollect.leaves.tree import Leaves
+from ptcollect.parameters.local_steps import count_steps_to_sync
 from ptcollect.parameters.offload import move_to_cpu
 from ptcollect.runtime.process_groups import axes_of
 from ptcollect.stages.pipeline import Pipeline
@@ -47,9 +49,10 @@ class ParameterSync(Handle):
         self._model, self._optimizers, self._settings = model, optimizers, settings
         self.companions: dict[str, Any] = {}
         """Other objects with a ``state_dict`` that differs between ranks: the scaler, learning rate schedulers."""
-        self._params = list(model.parameters())
-        self._trained = [param.requires_grad for param in self._params]
-        self._like = trained(named(model))
+        self._params = named(model)
+        self._like = trained(self._params)
+        self._last_trained: dict[str, int] = {}
+        """The last step in which each parameter required a gradient."""
         self._local_weights: Leaves | None = None
         self._steps, self._is_fresh = 0, True
         self.state = self._init_state()
@@ -64,7 +67,7 @@ class ParameterSync(Handle):
 
     def reset(self) -> None:
         super().reset()
-        self._steps, self._local_weights = 0, None
+        self._steps, self._local_weights, self._last_trained = 0, None, {}
 
     def _init_state(self, state: State | None = None) -> State:
         params = move_to_cpu(trained(self._like)) if self._settings["offload"] else self._like
@@ -73,20 +76,34 @@ class ParameterSync(Handle):
     def _step(self) -> None:
         self._prepare_state()  # a skipped step runs no hook
         self._local_weights = None
-        self.state = sync_params(self.pipeline, self._model, self.state, **self._settings, **self._options)
+        with self._unfreeze_unsynchronized():
+            self.state = sync_params(self.pipeline, self._model, self.state, **self._settings, **self._options)
         self._steps += 1
+
+    @contextmanager
+    def _unfreeze_unsynchronized(self) -> Iterator[None]:
+        """Include frozen parameters until their last update is averaged; later the outer momentum would move them."""
+        synchronized = self._steps - count_steps_to_sync(self.pipeline)
+        with ExitStack() as refreeze:
+            for name, step in self._last_trained.items():
+                if step > synchronized and not (param := self._params[name]).requires_grad:
+                    param.requires_grad_(True)
+                    refreeze.callback(param.requires_grad_, False)
+            yield
 
     @eager
     def _prepare_state(self, *_: object) -> None:
         """Record parameters in the state just before their first update, while they are equal on all ranks."""
         if self._is_fresh:  # weights may have been loaded since attach
-            self._like = trained(named(self._model))
+            self._params = named(self._model)
+            self._like = trained(self._params)
             self.state, self._is_fresh = self._init_state(), False
-        flags = [param.requires_grad for param in self._params]
-        if flags != self._trained:
-            self._trained = flags
+            self._last_trained = dict.fromkeys(self._like, self._steps)
+        current = {name: self._steps for name, param in self._params.items() if param.requires_grad}
+        if not current.keys() <= self._last_trained.keys():
             self._like |= trained(named(self._model))
             self.state = self._init_state(self.state)
+        self._last_trained |= current
 
     def tensors_ever_trained(self) -> Leaves:
         """Return the parameters that may differ between ranks, including those that have been frozen since."""
@@ -113,6 +130,7 @@ class ParameterSync(Handle):
             "weights": self._local_weights or self._list_weights(),
             "optimizers": [_save_optimizer(optimizer) for optimizer in self._optimizers],
             "companions": {name: each.state_dict() for name, each in self.companions.items()},
+            "last_trained": dict(self._last_trained),
         }
         state = make_state(self._steps, {_Replica.name: replica}, shard_of(self._like.values()))
         return {
@@ -124,7 +142,7 @@ class ParameterSync(Handle):
         """Resume from what `state_dict` returned, or from the state of the pipeline alone."""
         if "replicas" not in state:
             super().load_state_dict(state)
-            self._steps, self._is_fresh = self.state.get("step", 0), False
+            self._steps, self._is_fresh, self._last_trained = self.state.get("step", 0), False, {}
             return
         rank, ranks = position(axes_of(self._options["group"]))
         saved = resumed(_Replica(), state["replicas"], rank, ranks, shard_of(self._like.values()))
@@ -139,6 +157,7 @@ class ParameterSync(Handle):
         for name in self.companions.keys() & replica["companions"].keys():
             self.companions[name].load_state_dict(replica["companions"][name])
         self._like |= {name: param for name, param in params.items() if name in replica["weights"]}
+        self._params, self._last_trained = params, dict(replica.get("last_trained", {}))
         self._steps, self._local_weights, self._is_fresh = saved["step"], None, False
 
     def _check_replica(self, replica: State, tensors: Leaves) -> None:

@@ -23,6 +23,12 @@ def is_idle(pipeline: Pipeline, step: int) -> bool:
     return False
 
 
+def count_steps_to_sync(pipeline: Pipeline) -> int:
+    """Return within how many steps a local update has gone through a round, including its own step."""
+    delays = (stage.delay for stage in pipeline.all_stages() if isinstance(stage, StreamingDiLoCo))
+    return pipeline.period + max(delays, default=0)
+
+
 def count_anchors(pipeline: Pipeline, state: State) -> int | None:
     """Return for how many leaves `state` holds global parameters; None if the pipeline keeps none."""
     stages = [state[key] for key, stage in pipeline.by_state_key.items() if isinstance(stage, StreamingDiLoCo)]
