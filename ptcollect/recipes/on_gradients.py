@@ -154,8 +154,8 @@ def sdp4bit(local: str = "local", *, node: str = "node") -> Pipeline:
     Between replicas the mean is quantized again on its way back, which adds error; the paper ends with each rank's
     shard of it.
 
-    This is the paper's half for gradients. The other one, weights as differences of 4 bits, belongs to the all-gather
-    of a sharded model and has no place here.
+    This is the paper's half for gradients. The other one, weights as differences of 4 bits, is not provided, because
+    every rank would keep the whole model; ``sync_fsdp(weights="int8")`` compresses the all-gather instead.
 
     Args:
         local: the dim of the DeviceMesh whose ranks share a node.
@@ -184,8 +184,8 @@ def sdp4bit(local: str = "local", *, node: str = "node") -> Pipeline:
 def qgz(local: str = "local", *, node: str = "node") -> Pipeline:
     """ZeRO++'s qgZ: gradients in 4 bits a number, first summed within each node and then between nodes.
 
-    The paper ends with each rank's part of the mean, for an optimiser that is cut up as well; here every rank gets all
-    of it, on the way back in 4 bits too. DeepSpeed sends vectors uncompressed; here a `partition` does that.
+    The paper ends with each rank's shard of the mean, as `sync_fsdp` does between shards. Between replicas the mean
+    is sent back in 4 bits too. DeepSpeed sends vectors uncompressed; between replicas a `partition` does that.
 
     Args:
         local: the dim of the DeviceMesh whose ranks share a node.
