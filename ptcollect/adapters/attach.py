@@ -18,7 +18,13 @@ from torch.optim import Optimizer
 from ptcollect.adapters.after_backward import AutomaticOverlap
 from ptcollect.adapters.arguments import named
 from ptcollect.adapters.attachment import Attachment
-from ptcollect.adapters.conflicts import find_peers, ranks_of, refuse_fsdp1_shards, refuse_hsdp
+from ptcollect.adapters.conflicts import (
+    find_peers,
+    ranks_of,
+    refuse_fsdp1_shards,
+    refuse_hsdp,
+    refuse_sharded_optimizer,
+)
 from ptcollect.adapters.ddp import as_ddp_hook
 from ptcollect.adapters.ddp_control import disable_all_reduce, replace_all_reduce
 from ptcollect.adapters.fsdp import sync_fsdp
@@ -169,6 +175,8 @@ def _attach_to_optimizer(
             f"attach({pipeline!r}, model, optimizer): the pipeline runs after optimizer.step(); expected a "
             f"torch.optim.Optimizer, got {type(optimizer).__name__}"
         )
+    for each in optimizers:
+        refuse_sharded_optimizer(pipeline, each, options["group"])
     refuse_hsdp("attach", pipeline, model, options["group"])
     _align(pipeline, model, options["group"], replicas)
     _disable_ddps(pipeline, model, options["group"], undo)

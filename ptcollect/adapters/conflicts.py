@@ -7,6 +7,7 @@ The shards of DTensors are checked in each call, by `refuse_to_mix`.
 
 from __future__ import annotations
 
+import sys
 import warnings
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
@@ -71,6 +72,19 @@ def check_conflicts(
                 stacklevel=5,
             )
             return
+
+
+def refuse_sharded_optimizer(pipeline: Pipeline, optimizer: Any, group: Group | None) -> None:
+    """Raise a PipelineError if ZeRO shards `optimizer` over ranks that are to take local steps."""
+    zero = getattr(sys.modules.get("torch.distributed.optim"), "ZeroRedundancyOptimizer", ())  # slow to import
+    if isinstance(optimizer, zero):
+        shared = ranks_of(optimizer.process_group) & find_peers(pipeline, group)
+        if len(shared) > 1:
+            raise PipelineError(
+                f"attach({pipeline!r}, ...): ZeroRedundancyOptimizer expects equal gradients on ranks "
+                f"{sorted(shared)}, and with local steps each parameter would learn from one rank's data; use a plain "
+                'optimizer, or a gradient pipeline such as "int8"'
+            )
 
 
 def refuse_fsdp1_shards(adapter: str, pipeline: Pipeline, params: Mapping[str, Tensor], group: Group | None) -> None:
