@@ -15,6 +15,7 @@ import torch
 from torch.optim import Optimizer
 
 from ptcollect.compiling import eager
+from ptcollect.torch_internals.models import is_dummy_step
 
 
 def unwrap_optimizer(optimizer: Any) -> Any:
@@ -42,7 +43,7 @@ class StepListener:
 
     @eager
     def _begin(self, *_: object) -> None:
-        self._due = True
+        self._due = not is_dummy_step()
 
     @eager
     def _end(self, *_: object) -> None:

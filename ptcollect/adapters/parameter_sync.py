@@ -24,14 +24,15 @@ from ptcollect.leaves.buffers import select_replicated_buffers
 from ptcollect.leaves.dtensors import is_dtensor, local, shard_of, whole
 from ptcollect.leaves.modules import trained
 from ptcollect.leaves.tree import Leaves
-from ptcollect.parameters.local_steps import count_steps_to_sync
+from ptcollect.parameters.local_steps import count_steps_to_sync, is_idle
 from ptcollect.parameters.offload import move_to_cpu
 from ptcollect.runtime.process_groups import axes_of
 from ptcollect.stages.pipeline import Pipeline
 from ptcollect.stages.stage import Stage
-from ptcollect.state.formats import make_state
+from ptcollect.state.formats import make_state, read_step
 from ptcollect.state.layout import StageStates, State
 from ptcollect.step.resume import resumed
+from ptcollect.torch_internals.models import is_dummy_step
 
 
 class ParameterSync(Handle):
@@ -76,8 +77,12 @@ class ParameterSync(Handle):
     def _step(self) -> None:
         self._prepare_state()  # a skipped step runs no hook
         self._local_weights = None
-        with self._unfreeze_unsynchronized():
-            self.state = sync_params(self.pipeline, self._model, self.state, **self._settings, **self._options)
+        step = read_step(self.state)
+        if step and is_idle(self.pipeline, step):  # spares sync_params a walk over the model
+            self.state = self.state | {"step": step + 1}
+        else:
+            with self._unfreeze_unsynchronized():
+                self.state = sync_params(self.pipeline, self._model, self.state, **self._settings, **self._options)
         self._steps += 1
 
     @contextmanager
@@ -94,6 +99,8 @@ class ParameterSync(Handle):
     @eager
     def _prepare_state(self, *_: object) -> None:
         """Record parameters in the state just before their first update, while they are equal on all ranks."""
+        if is_dummy_step():  # weights are about to be loaded
+            return
         if self._is_fresh:  # weights may have been loaded since attach
             self._params = named(self._model)
             self._like = trained(self._params)
@@ -147,6 +154,11 @@ class ParameterSync(Handle):
         rank, ranks = position(axes_of(self._options["group"]))
         saved = resumed(_Replica(), state["replicas"], rank, ranks, shard_of(self._like.values()))
         replica, params = saved[_Replica.name], named(self._model)
+        if not replica:
+            raise PipelineError(
+                f"the checkpoint is from fewer ranks and has no weights for rank {rank} of {ranks}; load it into a "
+                "handle that has not taken a step, which also reads the first rank's"
+            )
         tensors = params | select_replicated_buffers(self._model)
         self._check_replica(replica, tensors)
         super().load_state_dict(state.get("pipeline", {}))

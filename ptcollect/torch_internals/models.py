@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Collection, Sequence
+from types import FrameType
 from typing import Any, NamedTuple
 
 import torch
@@ -130,9 +131,7 @@ class FSDPUnit:
 
     def parameters_being_reduced(self) -> list[ShardedParameter]:
         """Return those in the running reduce-scatter. FSDP leaves out unused ones, and passes only a flat tensor."""
-        frame = inspect.currentframe()
-        while frame is not None and frame.f_code.co_name != "foreach_reduce":
-            frame = frame.f_back
+        frame = _find_caller("foreach_reduce")
         if frame is None or "fsdp_params" not in frame.f_locals:
             raise PipelineError(
                 f"torch {torch.__version__} does not show which parameters FSDP reduces; use a pipeline without "
@@ -165,3 +164,15 @@ def fsdp_units(module: Any) -> list[FSDPUnit]:
     state = module._get_fsdp_state()
     groups = state._fsdp_param_groups if hasattr(state, "_fsdp_param_groups") else [state._fsdp_param_group]
     return [FSDPUnit(group) for group in groups if group is not None]
+
+
+def is_dummy_step() -> bool:
+    """Whether torch's ``get_state_dict`` or ``set_state_dict`` is stepping an optimizer, only to create its state."""
+    return _find_caller("_init_optim_state") is not None
+
+
+def _find_caller(name: str) -> FrameType | None:
+    frame = inspect.currentframe()
+    while frame is not None and frame.f_code.co_name != name:
+        frame = frame.f_back
+    return frame

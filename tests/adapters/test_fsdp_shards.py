@@ -121,7 +121,7 @@ def test_a_failed_backward_pass_leaves_no_residual(rank, n, reentrant, reload):
         model(x).backward()
         if fails:
             loss = model(x)  # keeps the graph alive
-            with x.register_hook(lambda _: 1 / 0), pytest.raises(ZeroDivisionError):
+            with x.register_hook(lambda _: 1 / 0), pytest.raises(ZeroDivisionError, match="by zero"):
                 loss.backward()
             model.reset_iter_state()
         if reload:

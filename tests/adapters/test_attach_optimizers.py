@@ -1,0 +1,66 @@
+"""Parameter pipelines under `attach`, beside torch's distributed tools for optimizers."""
+
+import warnings
+
+import pytest
+import torch
+import torch.distributed as dist
+import torch.distributed.checkpoint as dcp
+from torch.distributed.checkpoint.state_dict import get_state_dict
+
+import ptcollect as pc
+from tests.adapters.test_attach import LOCAL, take_step
+from tests.adapters.test_like_ddp import MEAN, Sum
+from tests.support import ranks
+from tests.support.ranks import on_ranks
+
+
+def start(pipeline=LOCAL):
+    model = Sum()
+    optimizer = torch.optim.SGD(model.parameters(), 1.0)
+    return model, optimizer, pc.attach(pipeline, model, optimizer)
+
+
+@on_ranks(2)
+def test_the_dummy_step_of_get_state_dict_is_ignored(rank, n):
+    model, optimizer, _ = start(pc.chain(pc.diloco(2, outer=pc.sgd(0.5)), MEAN))
+    weights, _ = get_state_dict(model, optimizer)
+    model.load_state_dict({name: weight + 10 for name, weight in weights.items()})
+    assert [take_step(model, optimizer, 1.0 + 2 * rank) for _ in range(2)] == [9 - 2 * rank, 8]
+
+
+def save(rank, n, folder):
+    model, optimizer, handle = start()
+    take_step(model, optimizer, 3.0 + 3 * rank)
+    dcp.save({"sync": handle.state_dict(gather=False)}, checkpoint_id=folder)
+
+
+def resume(rank, n, folder):
+    model, optimizer, handle = start()
+    get_state_dict(model, optimizer)
+    dcp.load({"sync": handle}, checkpoint_id=folder)
+    weight = take_step(model, optimizer, 1.0)
+    dcp.load(again := {"sync": handle.state_dict(gather=False)}, checkpoint_id=folder)
+    if rank == 2:
+        with pytest.raises(pc.PipelineError, match="no weights for rank 2 of 3"):
+            handle.load_state_dict(again["sync"])
+    return weight
+
+
+def test_a_folder_resumes_on_more_ranks_after_get_state_dict(tmp_path):
+    ranks.run(2, save, {"folder": tmp_path})
+    assert ranks.run(3, resume, {"folder": tmp_path}) == pytest.approx([-(3 + 6 + 3) / 3 - 1] * 3)
+
+
+@on_ranks(2)
+def test_zero_may_not_shard_the_optimizer_over_the_replicas(rank, n):
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore")  # it uses the deprecated torch.jit
+        from torch.distributed.optim import ZeroRedundancyOptimizer
+
+    model = Sum()
+    with pytest.raises(pc.PipelineError, match=r"ZeroRedundancyOptimizer .* ranks \[0, 1\]"):
+        pc.attach(LOCAL, model, ZeroRedundancyOptimizer(model.parameters(), torch.optim.SGD, lr=1.0))
+    optimizer = ZeroRedundancyOptimizer(model.parameters(), torch.optim.SGD, dist.new_subgroups(1)[0], lr=1.0)
+    pc.attach(LOCAL, model, optimizer)
+    assert [take_step(model, optimizer, 1.0 + 2 * rank) for _ in range(2)] == [-1 - 2 * rank, -4]
