@@ -15,10 +15,10 @@ from tests.support import ranks
 from tests.support.ranks import on_ranks
 
 
-def start(pipeline=LOCAL):
+def start(pipeline=LOCAL, **options):
     model = Sum()
     optimizer = torch.optim.SGD(model.parameters(), 1.0)
-    return model, optimizer, pc.attach(pipeline, model, optimizer)
+    return model, optimizer, pc.attach(pipeline, model, optimizer, **options)
 
 
 @on_ranks(2)
@@ -64,3 +64,17 @@ def test_zero_may_not_shard_the_optimizer_over_the_replicas(rank, n):
     optimizer = ZeroRedundancyOptimizer(model.parameters(), torch.optim.SGD, dist.new_subgroups(1)[0], lr=1.0)
     pc.attach(LOCAL, model, optimizer)
     assert [take_step(model, optimizer, 1.0 + 2 * rank) for _ in range(2)] == [-1 - 2 * rank, -4]
+
+
+def resume_in_groups(rank, n, folder):
+    group, key = dist.new_subgroups(2)[0], f"sync{rank // 2}"
+    model, optimizer, handle = start(group=group)
+    take_step(model, optimizer, 2.0 * rank)
+    dcp.save({key: handle.state_dict(gather=False)}, checkpoint_id=folder)
+    model, optimizer, handle = start(group=group)
+    dcp.load({key: handle}, checkpoint_id=folder)
+    return take_step(model, optimizer, 1.0)
+
+
+def test_groups_share_a_folder_under_their_own_keys(tmp_path):
+    assert ranks.run(4, resume_in_groups, {"folder": tmp_path}) == [-2, -2, -6, -6]
