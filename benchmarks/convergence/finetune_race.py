@@ -37,7 +37,7 @@ TARGET = 3.50  # plain DDP's loss after those sequences, at a learning rate of 1
 FIRST_EVALUATION = 20  # batches
 MAX_PROGRESS = 0.01  # loss per batch after that; spaces the evaluations
 LINKS = ("1gbit", "200mbit")
-FINAL_SEEDS = (1, 2, 3)
+FINAL_SEEDS = (1, 2, 3, 4, 5, 6)
 LIMITS = {"screen": 75.0, "final": 150.0}  # seconds
 
 
