@@ -2,6 +2,7 @@
 
 import copy
 import gc
+import logging
 import tempfile
 import warnings
 from pathlib import Path
@@ -54,6 +55,7 @@ def test_steps_are_local_under_ddp_until_the_handle_is_removed(rank, n, kind):
     module.count += rank
     x = 1.0 + 2 * rank
     warnings.filterwarnings("ignore", "The .grad attribute")  # dynamo looks at it after a graph break
+    logging.getLogger("torch._dynamo.variables.ctx_manager").setLevel(logging.ERROR)  # 2.14 warns for any DDP
     assert [take_step(model, optimizer, x) for _ in range(3)] == [-x, -4, -4 - x]
     assert (module.count, handle.metrics()["bytes"]) == (rank, 24)
     handle.finish()
