@@ -3,15 +3,30 @@
 from __future__ import annotations
 
 import sys
+import threading
 import warnings
+from types import FrameType
+
+_LIBRARIES = frozenset(
+    {"ptcollect", "torch", "accelerate", "transformers", "lightning", "pytorch_lightning", "contextlib", "threading"}
+)
 
 
 def warn_caller(message: str, category: type[Warning] = UserWarning) -> None:
-    """Issue a warning at the nearest line outside ptcollect and torch."""
-    frame, level = sys._getframe(), 1
-    while frame.f_back is not None and frame.f_globals.get("__name__", "").startswith(("ptcollect.", "torch.")):
-        frame, level = frame.f_back, level + 1
-    warnings.warn(message, category, stacklevel=level)
+    """Issue a warning at the user's line: the nearest one outside ptcollect, torch and the training frameworks.
+
+    On a thread without such a line, such as autograd's for a device, it is the line where the main thread waits.
+    """
+    here, main = sys._getframe(), threading.main_thread().ident or 0
+    frame = _find_user_frame(here) or _find_user_frame(sys._current_frames().get(main)) or here
+    module, registry = frame.f_globals.get("__name__", ""), frame.f_globals.setdefault("__warningregistry__", {})
+    warnings.warn_explicit(message, category, frame.f_code.co_filename, frame.f_lineno, module, registry)
+
+
+def _find_user_frame(frame: FrameType | None) -> FrameType | None:
+    while frame is not None and frame.f_globals.get("__name__", "").partition(".")[0] in _LIBRARIES:
+        frame = frame.f_back
+    return frame
 
 
 class PtcollectError(Exception):

@@ -109,6 +109,8 @@ class Options:
     """What `sync_grads` knows of leaves that may be missing: path -> parameter."""
     meter: Any = None
     """The `Meter` of the handle that makes the call."""
+    on_weights: bool = False
+    """Whether the tree holds weights, as in `sync_params`, even if the pipeline would take gradients too."""
     role: str = ""
     """``"early"`` for a call that `overlap` may repeat, ``"vote"`` for the call in which the ranks decide that."""
 

@@ -12,7 +12,7 @@ from ptcollect.reducers.averaging import partial_scale
 from ptcollect.reducers.reducer import reducer
 
 
-@reducer(same_peers=True, averages="unweighted")
+@reducer(same_peers=True, averages="unweighted", robust=False)
 async def senders_avg(x: Tensor, comm: Comm) -> Tensor:
     r"""At each place the mean over the ranks that sent something there, for codecs that send a few numbers only.
 

@@ -8,14 +8,8 @@ from dataclasses import dataclass
 from ptcollect.comm.context import Context
 from ptcollect.comm.reuse import ResidualReuse
 from ptcollect.leaves.tree import Leaves
-from ptcollect.reducers.reducer import Reducer
-from ptcollect.stages.global_norm import ClipByGlobalNorm
-from ptcollect.stages.maps import LeafMap
 from ptcollect.stages.pipeline import Pipeline
-from ptcollect.stages.transform import Setting
 from ptcollect.state.layout import StageStates
-from ptcollect.transforms.error_feedback import ErrorFeedback
-from ptcollect.transforms.low_rank import LowRank
 
 
 def can_commit_after(sender: Pipeline, rest: Sequence[Pipeline], comm: Context) -> bool:
@@ -24,9 +18,9 @@ def can_commit_after(sender: Pipeline, rest: Sequence[Pipeline], comm: Context) 
         comm.nonfinite is not None
         and len(comm.axes) == 1
         and sender.consensus
-        and all(isinstance(stage, (ErrorFeedback, LowRank, Setting, Reducer)) for stage in sender.all_stages())
+        and all(stage.defers_writes for stage in sender.all_stages())
         and all(len(each.sequence()) == 1 for each in sender.walk())
-        and all(isinstance(stage, (LeafMap, ClipByGlobalNorm)) for stage in rest)
+        and all(stage.never_fails for stage in rest)
     )
 
 

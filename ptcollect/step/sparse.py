@@ -19,10 +19,7 @@ from ptcollect.errors import PipelineError
 from ptcollect.leaves.sparse import build_sparse, split_sparse
 from ptcollect.leaves.tree import Leaves
 from ptcollect.stages.pipeline import Pipeline
-from ptcollect.stages.transform import Wrapped
 from ptcollect.state.layout import StageStates
-from ptcollect.transforms.error_feedback import ErrorFeedback
-from ptcollect.transforms.skip_nonfinite import SkipNonfinite
 
 
 @dataclass(frozen=True, repr=False)
@@ -63,7 +60,7 @@ async def _unite_rows(rows: Tensor, control: Comm) -> Tensor:
 
 
 def _insert_bypasses(pipeline: Pipeline, paths: frozenset[str]) -> Pipeline:
-    if isinstance(pipeline, Wrapped):
+    if pipeline.wrapper is not None:
         return _Bypass(pipeline, paths)
     children = [_insert_bypasses(child, paths) for child in pipeline.children()]
     return pipeline.with_children(children) if children else pipeline
@@ -89,9 +86,8 @@ class _Bypass(Pipeline):
 
 def _strip_compression(pipeline: Pipeline, path: str) -> Pipeline:
     children = [_strip_compression(child, path) for child in pipeline.children()]
-    if isinstance(pipeline, Wrapped):
-        stage = pipeline.transform
-        if isinstance(stage, (ErrorFeedback, SkipNonfinite)) or (stage.reports_residuals and not stage.sends):
+    if (stage := pipeline.wrapper) is not None:
+        if stage.skips_sparse or (stage.reports_residuals and not stage.sends):
             return children[0]
         supported = not stage.stateful
     else:
