@@ -132,6 +132,10 @@ class Link:
         """Ranks in a node; 1 where nothing is said about nodes."""
         return 1
 
+    def node(self, rank: int) -> int:
+        """Return the node of `rank`; all ranks are in node 0 unless the link is from `two_level`."""
+        return 0
+
     def route(self, source: int, destination: int) -> Route:
         """What a message between two ranks meets."""
         bandwidth, latency, overhead = (
@@ -181,8 +185,11 @@ class TwoLevel(Link):
     def node_size(self) -> int:
         return self.ranks_per_node
 
+    def node(self, rank: int) -> int:
+        return rank // self.ranks_per_node
+
     def route(self, source: int, destination: int) -> Route:
-        here, there = source // self.ranks_per_node, destination // self.ranks_per_node
+        here, there = self.node(source), self.node(destination)
         if here == there:
             return self.inside.route(source, destination)
         # A port of its own: what goes out does not hold up what stays in the node.
