@@ -40,6 +40,9 @@ class Wire:
     """What gradients are multiplied by where they travel as numbers of little range, see `Codec.scaled`."""
     draw: str = ""
     """Tells apart several packets of one leaf in a call, for codecs that draw random numbers."""
+    sharding: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
+    """Path -> the mesh dims along which a leaf is sharded. Only leaves with the same dims share a bucket: beside
+    different shards, a codec would round the copies of a replicated leaf differently, and they would drift apart."""
 
     def dtype(self, path: str, leaf: Tensor) -> torch.dtype:
         """The dtype in which the numbers of a floating or complex leaf travel without `compress`."""
@@ -56,12 +59,14 @@ class Wire:
         """
         if self.bucketize is None:
             return [BucketSpec(path, (path,), [flat_numel(leaf)]) for path, leaf in tree.items() if leaf.numel()]
-        if not self.dtypes:
-            return self.bucketize(tree, alone if self.codec is None else None)
-        alike: dict[torch.dtype, Leaves] = {}  # in a bucket all travel in one dtype
+        alone = alone if self.codec is None and not self.dtypes else None
+        if not self.dtypes and not self.sharding:
+            return self.bucketize(tree, alone)
+        alike: dict[tuple[torch.dtype | None, tuple[str, ...]], Leaves] = {}
         for path, leaf in tree.items():
-            alike.setdefault(self.dtype(path, leaf), {})[path] = leaf
-        return [bucket for leaves in alike.values() for bucket in self.bucketize(leaves, None)]
+            dtype = self.dtype(path, leaf) if self.dtypes else None  # a bucket has one wire dtype
+            alike.setdefault((dtype, self.sharding.get(path, ())), {})[path] = leaf
+        return [bucket for leaves in alike.values() for bucket in self.bucketize(leaves, alone)]
 
     def group_paths(self, tree: Leaves, alone: int | None = None) -> Parts | None:
         """Return the paths of each bucket and each empty leaf, or None without `bucketize`."""

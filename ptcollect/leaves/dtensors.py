@@ -40,6 +40,11 @@ def shards(leaf: Any) -> Mapping[str, frozenset[int]]:
     return _lines(leaf.device_mesh, leaf.placements)[0]
 
 
+def list_shard_dims(leaves: Mapping[str, Any]) -> dict[str, tuple[str, ...]]:
+    """Return the mesh dims along which each DTensor among `leaves` is sharded."""
+    return {path: tuple(shards(leaf)) for path, leaf in leaves.items() if is_dtensor(leaf)}
+
+
 def copies(leaf: Any) -> Mapping[str, frozenset[int]]:
     """The mesh dims along which a DTensor is replicated -> the global ranks that hold the same."""
     return _lines(leaf.device_mesh, leaf.placements)[1]
