@@ -49,6 +49,13 @@ _MOVED: dict[str, dict[str, type]] = {
     "ptcollect.topologies.topology": {"Part": deprecated.Part, "Turn": deprecated.Turn},
 }
 """Module and name in old pickles -> today's class."""
+_MOVED_ADAPTERS = {
+    "ptcollect.adapters.ddp": {"DDPHook": "ddp.hook"},
+    "ptcollect.adapters.ddp_control": {"_clear_flags": "ddp.control", "_restore_flags": "ddp.control"},
+    "ptcollect.adapters.overlap": {"Overlap": "plain.overlap_handle"},
+    "ptcollect.adapters.overlap_handle": {"Overlap": "plain.overlap_handle"},
+}
+"""Module and name in old pickles of models -> today's module in `ptcollect.adapters`."""
 _RENAMED_FIELDS: dict[type, tuple[str, str]] = {
     Partition: ("rules", "cases"),
     Piecewise: ("pieces", "cases"),
@@ -64,6 +71,9 @@ def register() -> None:
             kind.__setstate__ = _restore_fields
     for name, classes in _MOVED.items():
         vars(sys.modules.setdefault(name, types.ModuleType(name))).update(classes)
+    for name, moved in _MOVED_ADAPTERS.items():
+        found = {each: pkgutil.resolve_name(f"ptcollect.adapters.{module}:{each}") for each, module in moved.items()}
+        vars(sys.modules.setdefault(name, types.ModuleType(name))).update(found)
 
 
 @dataclasses.dataclass(frozen=True)

@@ -1,23 +1,50 @@
-"""The base class of adapters that own their pipeline's state."""
+"""`Handle`: a pipeline that is bound to a model and owns its state."""
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import Any
 
-from ptcollect.adapters.checkpoint import Checkpointed
-from ptcollect.options import Options
+import torch
+
+from ptcollect.adapters.checkpoint import consolidate, find_position
+from ptcollect.adapters.model.ranks import find_peers
+from ptcollect.errors import PeerLostError, PipelineError
+from ptcollect.leaves.dtensors import shard_of
+from ptcollect.leaves.tree import Leaves
+from ptcollect.options import Options, RunOptions
 from ptcollect.stages.pipeline import Pipeline
+from ptcollect.state.layout import State
 from ptcollect.step.metrics import Meter
+from ptcollect.step.resume import resumed
+
+NO_STATE: State = {}
+"""That of a pipeline that keeps none."""
 
 
-class Handle(Checkpointed):
+class Handle:
     """A pipeline bound to a model, with its state, its options and its own counters."""
+
+    state: State
+    steps = 0
+    """How many steps it has synchronized."""
+    _like: Leaves
 
     def __init__(self, pipeline: Pipeline, options: dict[str, Any]) -> None:
         Options.read(options)
         self.pipeline = pipeline
         self._meter = Meter()
         self._options = {**options, "meter": self._meter}
+
+    @property
+    def peers(self) -> frozenset[int]:
+        """The global ranks that it synchronizes."""
+        return find_peers(self.pipeline, self._options["group"])
+
+    @property
+    def run_options(self) -> dict[str, Any]:
+        """The options for a further call on its group that counts in its metrics."""
+        return {"group": self._options["group"], "meter": self._meter}
 
     def metrics(self) -> dict[str, float]:
         """Return this handle's totals on this rank since it was created, with the keys of `ptcollect.metrics`.
@@ -28,4 +55,48 @@ class Handle(Checkpointed):
 
     def reset(self) -> None:
         """Start again from a fresh state, for the parameters as they are now."""
-        self.state = self._init_state() if self._like else {}
+        self.state = self._init_state()
+
+    def state_dict(self, *, gather: bool = True) -> State:
+        """Return the state as a checkpoint, as `consolidate` does; call it on all ranks."""
+        return consolidate(self.pipeline, self.state, self._options["group"], gather=gather)
+
+    def load_state_dict(self, state: State) -> None:
+        """Resume from `state`: what `state_dict` returned, at any world size, or this rank's own ``.state``.
+
+        Raises:
+            PipelineError: it is not a state of this pipeline, or does not fit its parameters.
+        """
+        state = resumed(self.pipeline, state, *find_position(self._options["group"]), shard_of(self._like.values()))
+        self.state = self._init_state(state) if self._like else state
+
+    def _init_state(self, state: State | None = None) -> State:
+        return init_state(self.pipeline, self._like, state)
+
+
+def init_state(pipeline: Pipeline, like: Leaves, state: State | None = None) -> State:
+    """Return ``pipeline.init(like, state)``, also for a model in which everything is frozen."""
+    return pipeline.init(like or {"frozen": torch.nn.Parameter(torch.empty(0), requires_grad=False)}, state)
+
+
+def require_state(caller: str, pipeline: Pipeline, params: Leaves, state: State | None, options: RunOptions) -> State:
+    """Return `state`, or the initial state for None.
+
+    Raises:
+        PipelineError: it was left out, and the pipeline keeps state.
+    """
+    if state is None:
+        return pipeline.init(params)
+    if not state and pipeline.stateful:
+        with suppress(PipelineError, PeerLostError):
+            pipeline.update({"state": None}, state, **options)  # other ranks may have one, and must be notified
+        kept = ", ".join(pipeline.state_names) or "a count of steps"
+        first = "None" if caller == "sync_grads" else "sync_params(pipeline, module, None)  # before the first step"
+        raise PipelineError(
+            f"{caller}({pipeline!r}, ...) was given no state, and would begin anew at every step ({kept}); write\n"
+            f"    state = {first}\n"
+            "    for batch in data:\n"
+            "        ...\n"
+            f"        state = {caller}(pipeline, module, state)"
+        )
+    return state

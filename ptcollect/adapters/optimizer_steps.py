@@ -1,21 +1,27 @@
-"""A callback after every optimizer step, including the steps that a GradScaler skips.
+"""Notifications of the steps of all optimizers in the process, including those that a GradScaler skips.
 
-With local steps each rank's scaler decides alone. A rank that did not count a skipped step would reach the next outer
-step later than its peers. GradScaler has no hook, so its ``step`` method is wrapped when the first callback is added.
+With local steps each rank's scaler decides alone, and a rank that did not count a skipped step would reach the next
+round late. torch has no hook for that, nor for a new optimizer, so the first listener wraps ``GradScaler.step`` and
+``Optimizer.add_param_group``.
 """
 
 from __future__ import annotations
 
 import functools
+import itertools
 from collections.abc import Callable
 from typing import Any
-from weakref import WeakSet
+from weakref import WeakValueDictionary
 
 import torch
+from torch import Tensor
 from torch.optim import Optimizer
+from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
+from torch.utils.hooks import RemovableHandle
 
 from ptcollect.compiling import eager
-from ptcollect.torch_internals.models import is_dummy_step
+from ptcollect.torch_internals.methods import wrap_method
+from ptcollect.torch_internals.optimizers import list_running_steps, runs_step_hooks
 
 
 def unwrap_optimizer(optimizer: Any) -> Any:
@@ -25,48 +31,127 @@ def unwrap_optimizer(optimizer: Any) -> Any:
     return optimizer
 
 
+def list_parameters(optimizer: Any) -> list[Tensor]:
+    """Return the parameters of all groups of `optimizer`."""
+    return [param for group in optimizer.param_groups for param in group["params"]]
+
+
 class StepListener:
-    """Calls `callback` once after each step of `optimizer`, taken or skipped."""
+    """Is notified once per outermost step of the optimizers that it `follows`, while something else keeps it alive."""
 
-    def __init__(self, optimizer: Optimizer, callback: Callable[[], None]) -> None:
-        self.optimizer = optimizer
-        self._callback = callback
-        self._due = False
-        self._hooks = optimizer.register_step_pre_hook(self._begin), optimizer.register_step_post_hook(self._end)
-        _watch_scalers().add(self)
+    def __init__(self) -> None:
+        _install_hooks()
+        self._number = next(_serial_numbers)
+        self._stepping: Any = None
+        self._has_stepped = False
+        _listeners[self._number] = self
 
-    def remove(self) -> None:
+    def follows(self, optimizer: Any) -> bool:
+        """Return whether the steps of `optimizer` concern this listener."""
+        raise NotImplementedError(f"{type(self).__qualname__}.follows")
+
+    def before_step(self, optimizer: Any) -> None:
+        """Handle the start of a step."""
+
+    def after_step(self, optimizer: Any) -> None:
+        """Handle the end of a step."""
+
+    def note_inner(self, optimizer: Optimizer) -> None:
+        """Handle an optimizer that steps inside another."""
+
+    def note_new(self, optimizer: Optimizer) -> None:
+        """Handle any optimizer that gets a parameter group; it may be under construction."""
+
+    def listen_to(self, optimizer: Any) -> Callable[[], None]:
+        """Cover what the global hooks miss of `optimizer`, and return a function that undoes that."""
+        if runs_step_hooks(optimizer):  # hooks that the user adds later see the weights after the round
+            hook: RemovableHandle = optimizer.register_step_post_hook(_end_step)
+            return hook.remove
+        return wrap_method(optimizer, "step", functools.partial(_run_step_without_hooks, optimizer))
+
+    def stop(self) -> None:
         """Stop listening."""
-        _watch_scalers().discard(self)
-        for hook in self._hooks:
-            hook.remove()
+        _listeners.pop(self._number, None)
 
-    @eager
-    def _begin(self, *_: object) -> None:
-        self._due = not is_dummy_step()
 
-    @eager
-    def _end(self, *_: object) -> None:
-        if self._due:  # steps nest: a scaler's, the optimizer's, that of its base class
-            self._due = False
-            self._callback()
+_serial_numbers = itertools.count()
+_listeners: WeakValueDictionary[int, StepListener] = WeakValueDictionary()
+_without_hooks: list[Any] = []  # wrappers whose step is running
+
+
+@eager
+def _begin_step(optimizer: Any, *hook_arguments: object) -> None:
+    for listener in _find_listeners(optimizer, in_hook=bool(hook_arguments)):
+        listener._has_stepped = True
+        listener.before_step(optimizer)
+        listener._stepping = optimizer
+
+
+@eager
+def _end_step(optimizer: Any, *hook_arguments: object) -> None:
+    if any(listener._stepping is optimizer for listener in _listeners.values()):
+        for listener in _find_listeners(optimizer, in_hook=bool(hook_arguments)):
+            if listener._stepping is optimizer:
+                listener._stepping = None
+                listener.after_step(optimizer)
+
+
+def _find_listeners(optimizer: Any, *, in_hook: bool) -> list[StepListener]:
+    """Return the listeners for which this is an outermost step."""
+    listeners = [listener for listener in _listeners.values() if listener.follows(optimizer)]
+    running = list_running_steps() if listeners else None
+    if running is None:
+        return []
+    enclosing = [*running[in_hook:], *_without_hooks]
+    nested = [listener for listener in listeners if any(map(listener.follows, enclosing))]
+    for listener in nested:
+        listener.note_inner(optimizer)
+    return [listener for listener in listeners if listener not in nested]
+
+
+def _run_step_without_hooks(optimizer: Any, step: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    _begin_step(optimizer)
+    _without_hooks.append(optimizer)
+    try:
+        result = step(*args, **kwargs)
+    finally:
+        _without_hooks.pop()
+    _end_step(optimizer)
+    return result
 
 
 @functools.cache
-def _watch_scalers() -> WeakSet[StepListener]:
-    listeners: WeakSet[StepListener] = WeakSet()
-    original = torch.amp.GradScaler.step
+def _install_hooks() -> None:
+    register_optimizer_step_pre_hook(_begin_step)
+    register_optimizer_step_post_hook(_end_step)
+    scaler_step, add_param_group = torch.amp.GradScaler.step, Optimizer.add_param_group
 
-    @functools.wraps(original)
+    @functools.wraps(scaler_step)
     def step(self: torch.amp.GradScaler, optimizer: Optimizer, *args: Any, **kwargs: Any) -> Any:
-        concerned = [listener for listener in listeners if listener.optimizer is unwrap_optimizer(optimizer)]
-        concerned.sort(key=lambda listener: listener._hooks[0].id)  # as the optimizer would call them
-        for listener in concerned:
-            listener._begin()
-        result = original(self, optimizer, *args, **kwargs)
-        for listener in concerned:
-            listener._end()
+        _expect_step()
+        result = scaler_step(self, optimizer, *args, **kwargs)
+        _report_skipped_step(unwrap_optimizer(optimizer))
         return result
 
+    @functools.wraps(add_param_group)
+    def add_group(self: Optimizer, param_group: dict[str, Any]) -> None:
+        add_param_group(self, param_group)
+        for listener in list(_listeners.values()):
+            listener.note_new(self)
+
     torch.amp.GradScaler.step = step  # type: ignore[method-assign]  # see the module's docstring
-    return listeners
+    Optimizer.add_param_group = add_group  # type: ignore[method-assign]
+
+
+@eager
+def _expect_step() -> None:
+    for listener in _listeners.values():
+        listener._has_stepped = False
+
+
+@eager
+def _report_skipped_step(optimizer: Any) -> None:
+    for listener in _find_listeners(optimizer, in_hook=False):
+        if not listener._has_stepped:
+            listener.before_step(optimizer)
+            listener.after_step(optimizer)

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import functools
 import gc
 from collections.abc import Callable
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -13,11 +13,11 @@ from accelerate import Accelerator
 
 from ptcollect.adapters.attach import read_pipeline
 from ptcollect.adapters.attachment import Attachment
-from ptcollect.adapters.parameter_sync import ParameterSync
-from ptcollect.adapters.wrappers import find_ddps, register_wrapper
+from ptcollect.adapters.model.wrappers import find_ddps, register_wrapper
 from ptcollect.integrations.binding import SUBFOLDER, bind, read_metrics, resume, save_folder
 from ptcollect.leaves.modules import ddp_of
 from ptcollect.stages.pipeline import Pipeline
+from ptcollect.torch_internals.methods import wrap_method
 
 __all__ = ["attach"]
 
@@ -98,22 +98,14 @@ class _Hooks:
     """Connects a handle to the methods of an Accelerator, until the handle is removed."""
 
     def __init__(self, handle: Attachment, accelerator: Any, name: str) -> None:
-        self._handle, self._name, self._checkpoint, self._active = handle, name, "", True
-        handle._undo.callback(accelerator.register_save_state_pre_hook(self._save).remove)
-        handle._undo.callback(accelerator.register_load_state_pre_hook(self._note_checkpoint).remove)
-        handle._undo.callback(setattr, self, "_active", False)
+        self._handle, self._name, self._checkpoint = handle, name, ""
+        handle.on_remove(accelerator.register_save_state_pre_hook(self._save).remove)
+        handle.on_remove(accelerator.register_load_state_pre_hook(self._note_checkpoint).remove)
         # accelerate has no hooks at these points.
-        accelerator.load_state = self._wrap(accelerator.load_state, self._load_state)
-        accelerator.log = self._wrap(accelerator.log, self._log)
-        accelerator.save_model = self._wrap(accelerator.save_model, self._save_model)
-        accelerator.end_training = self._wrap(accelerator.end_training, self._finish_first)
-
-    def _wrap(self, method: Callable[..., Any], around: Callable[..., Any]) -> Callable[..., Any]:
-        @functools.wraps(method)
-        def wrapper(*args: Any, **kwargs: Any) -> Any:
-            return around(method, *args, **kwargs) if self._active else method(*args, **kwargs)
-
-        return wrapper
+        handle.on_remove(wrap_method(accelerator, "load_state", self._load_state))
+        handle.on_remove(wrap_method(accelerator, "log", self._log))
+        handle.on_remove(wrap_method(accelerator, "save_model", self._save_model))
+        handle.on_remove(wrap_method(accelerator, "end_training", self._finish_first))
 
     def _save(self, models: object, weights: object, folder: str) -> None:
         save_folder(self._handle, Path(folder, self._name))
@@ -123,20 +115,15 @@ class _Hooks:
 
     def _load_state(self, method: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
         method(*args, **kwargs)  # gives every rank the weights of the first
-        self._handle._adapter.reset()
+        self._handle.reset()
         resume(self._handle, self._checkpoint, self._name)
 
     def _log(self, method: Callable[..., Any], values: dict[str, Any], *args: Any, **kwargs: Any) -> None:
         method({**read_metrics(self._handle, self._name), **values}, *args, **kwargs)
 
     def _save_model(self, method: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
-        adapter = self._handle._adapter
-        was_local = isinstance(adapter, ParameterSync) and adapter._local_weights is None
-        try:
-            self._finish_first(method, *args, **kwargs)
-        finally:
-            if isinstance(adapter, ParameterSync) and was_local:  # saving must not change the course of training
-                adapter.restore_local_weights()
+        with self._handle.averaged() if torch.distributed.is_initialized() else nullcontext():
+            method(*args, **kwargs)
 
     def _finish_first(self, method: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
         if torch.distributed.is_initialized():  # end_training destroys the group

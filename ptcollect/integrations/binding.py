@@ -16,10 +16,8 @@ from torch.distributed.checkpoint.api import CheckpointException
 from torch.distributed.checkpoint.state_dict_loader import load
 from torch.distributed.checkpoint.state_dict_saver import save
 
-from ptcollect.adapters.after_backward import AutomaticOverlap
 from ptcollect.adapters.attach import attach
 from ptcollect.adapters.attachment import Attachment
-from ptcollect.adapters.parameter_sync import ParameterSync
 from ptcollect.errors import PipelineError
 from ptcollect.stages.pipeline import Pipeline
 
@@ -46,11 +44,9 @@ def bind(
     """Attach `pipeline` with what the framework knows about the run."""
     defaults: dict[str, Any] = {} if scaler is None else {"loss_scale": scaler.get_scale}
     handle = attach(pipeline, model, optimizers, **(defaults | options))
-    adapter = handle._adapter
-    if isinstance(adapter, AutomaticOverlap):  # on one device there is no DDP whose no_sync the framework would call
-        adapter.is_accumulating = is_accumulating
-    if isinstance(adapter, ParameterSync) and scaler is not None:  # a skipped step holds back that rank's scheduler
-        adapter.companions |= {f"scheduler{index}": scheduler for index, scheduler in enumerate(schedulers)}
+    # A step that the scaler skips holds back that rank's scheduler.
+    companions = {} if scaler is None else {f"scheduler{index}": each for index, each in enumerate(schedulers)}
+    handle.follow_loop(is_accumulating, companions)
     return handle
 
 

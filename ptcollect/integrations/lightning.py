@@ -10,9 +10,9 @@ from typing import Any
 from lightning.fabric.utilities.cloud_io import get_filesystem
 from lightning.pytorch import Callback
 
-from ptcollect.adapters.attach import ALONE, read_pipeline, works_on_parameters
+from ptcollect.adapters.attach import ALONE, read_pipeline
 from ptcollect.adapters.attachment import Attachment
-from ptcollect.adapters.fsdp_modules import fsdp_modules
+from ptcollect.adapters.model.fsdp_modules import fsdp_modules
 from ptcollect.errors import PipelineError
 from ptcollect.integrations.binding import (
     bind,
@@ -22,6 +22,7 @@ from ptcollect.integrations.binding import (
     report_fresh_state,
     save_folder,
 )
+from ptcollect.stages.inputs import runs_on_weights
 from ptcollect.stages.pipeline import Pipeline
 
 __all__ = ["SyncCallback"]
@@ -76,7 +77,7 @@ class SyncCallback(Callback):
         self._loaded, self._step = {}, trainer.global_step
         size = trainer.world_size * sum(param.nbytes for param in pl_module.parameters() if param.requires_grad)
         gathers = (size <= _GATHER_LIMIT or trainer.world_size == 1) if self._gather is None else self._gather
-        has_state = self.pipeline.stateful or works_on_parameters(self.pipeline)
+        has_state = self.pipeline.stateful or runs_on_weights(self.pipeline)
         self._uses_folder = has_state and (is_sharded or not gathers)
         if self._uses_folder:
             folders = _CheckpointFolders(self, trainer.strategy)

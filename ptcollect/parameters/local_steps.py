@@ -8,6 +8,7 @@ from ptcollect.stages.chain import Chain
 from ptcollect.stages.partition import Partition
 from ptcollect.stages.pipeline import Pipeline
 from ptcollect.stages.transform import Setting, Wrapped
+from ptcollect.state.formats import is_consolidated, read_step
 from ptcollect.state.layout import State
 
 
@@ -21,6 +22,14 @@ def is_idle(pipeline: Pipeline, step: int) -> bool:
         case Chain() | Partition() | Wrapped(transform=Setting()):
             return all(is_idle(child, step) for child in pipeline.children())
     return False
+
+
+def skip_idle_step(pipeline: Pipeline, state: State | None) -> State | None:
+    """Return the next state if this step only counts, and otherwise None. The first step checks its input."""
+    step = read_step(state)
+    if state is None or not step or not is_idle(pipeline, step) or is_consolidated(state):
+        return None
+    return {**state, "step": step + 1}
 
 
 def count_steps_to_sync(pipeline: Pipeline) -> int:

@@ -17,8 +17,9 @@ from typing import Any
 from ptcollect.errors import PipelineError
 from ptcollect.state.layout import State
 
-FORMAT = 2
-"""The format that is written. Formats 0 (rank states only) and 1 (checkpoints without a header) are read too."""
+FORMAT = 3
+"""The format that is written. Earlier ones are read too: 0 has rank states only, 1 has no header, and 2 has no options
+in the header and another layout of replicas (see `replicas.py`)."""
 
 _SHARD_PREFIX = "shard "
 
@@ -38,10 +39,15 @@ def is_consolidated(state: State | None) -> bool:
     return isinstance(state, Mapping) and (is_checkpoint(state) or bool(list_shards(state)))
 
 
+def read_header(checkpoint: State) -> State:
+    """Return the format of a checkpoint and the options of its stages; empty for format 1."""
+    header: State = checkpoint["common"][1] if len(checkpoint["common"]) > 1 else {}
+    return header
+
+
 def check_format(state: State) -> None:
     """Raise a PipelineError if a newer release wrote `state`."""
-    header = state["common"][1] if is_checkpoint(state) and len(state["common"]) > 1 else state
-    version = header.get("format")
+    version = (read_header(state) if is_checkpoint(state) else state).get("format")
     if isinstance(version, int) and version > FORMAT:
         raise PipelineError(
             f"the state has format {version}, and this release of ptcollect reads formats 0 to {FORMAT}; upgrade "

@@ -38,6 +38,9 @@ class Keeper(Protocol):
     def works_on(self) -> str:
         """``"parameters"`` where it begins from those that a step begins with."""
 
+    def list_state_options(self, step: int) -> Mapping[str, int | str]:
+        """Return the options that give its state its meaning."""
+
     def opened(self, own: State) -> State:
         """What it keeps, in numbers that can be added up."""
 
@@ -79,6 +82,24 @@ def named(names: Sequence[str], kept: StageStates) -> State:
 def unnamed(names: Sequence[str], state: State) -> StageStates:
     """Undo `named`."""
     return tuple([state[key] for key in numbered(names)])
+
+
+def rename_leaves(state: State, names: Mapping[str, str | None]) -> State:
+    """Return a rank state with the entries of some leaves under new paths; None drops them.
+
+    >>> rename_leaves({"a": {"residual": {"w": 1, "b": 2}}}, {"w": "v", "b": None})
+    {'a': {'residual': {'v': 1}}}
+    """
+
+    def rename(entry: Any, depth: int) -> Any:
+        if not isinstance(entry, dict):
+            return entry
+        is_by_path = depth >= 2 and not any(isinstance(value, dict) for value in entry.values())
+        items = ((names.get(key, key) if is_by_path else key, value) for key, value in entry.items())
+        return {key: rename(value, depth + 1) for key, value in items if key is not None}
+
+    renamed: State = rename(state, 0)
+    return renamed
 
 
 def updated(kept: Any, after: Any, paths: Collection[str]) -> Any:

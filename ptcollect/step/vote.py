@@ -11,6 +11,7 @@ from torch import Tensor
 from ptcollect.comm.context import Context
 from ptcollect.errors import PipelineError
 from ptcollect.leaves.tree import Leaves
+from ptcollect.options import Group
 from ptcollect.stages.pipeline import Pipeline
 from ptcollect.stages.stage import Sent
 from ptcollect.state.layout import StageStates
@@ -19,6 +20,12 @@ from ptcollect.state.layout import StageStates
 def encode_flags(flags: Mapping[str, bool]) -> dict[str, Tensor | None]:
     """Build the tree for `Vote`: an empty tensor for each flag that is set, and None for the others."""
     return {name: torch.empty(0, device="cpu") if value else None for name, value in flags.items()}
+
+
+def find_flags(caller: str, flags: Mapping[str, bool], group: Group | None) -> list[str]:
+    """Return the `flags` that any rank of `group` has set."""
+    result = Vote(caller)(encode_flags(flags), group=group, missing="zeros")
+    return [name for name in flags if result[name] is not None]
 
 
 @dataclass(frozen=True, repr=False)

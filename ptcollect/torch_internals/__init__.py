@@ -9,6 +9,7 @@ from __future__ import annotations
 import functools
 import operator
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import Any
 
 import torch
@@ -83,6 +84,12 @@ def when_backward_is_over(function: Callable[[], Any]) -> None:
             hook = node.register_hook(queue_in_outer_pass)
 
     at_end_of_backward(ended)
+
+
+def count_autograd_nodes() -> int:
+    """Return a number that changes with every forward pass that autograd records on this thread."""
+    number: int = _part("autograd._get_sequence_nr", "call sync_params after optimizer.step() instead of attach")()
+    return number
 
 
 def tensor_version(tensor: Tensor) -> int:
@@ -174,6 +181,16 @@ def exists(group: dist.ProcessGroup) -> bool:
     except (KeyError, ValueError):
         return False
     return True
+
+
+def count_collectives(ranks: frozenset[int]) -> int:
+    """Return how many collectives this rank has issued on the groups of torch.distributed that include `ranks`."""
+    total = 0
+    for group, members in list(dist.distributed_c10d._world.pg_group_ranks.items()):
+        if len(members) >= len(ranks) and members.keys() >= ranks:
+            with suppress(AttributeError, RuntimeError):  # not every backend counts
+                total += group._get_sequence_number_for_group()  # type: ignore[attr-defined]
+    return total
 
 
 # DTensor ------------------------------------------------------------------------------------------------------------

@@ -1,16 +1,13 @@
-"""The private names that adapters use of DDP and FSDP, of modules and of torch's pytree registry."""
+"""The private names that adapters use of DDP, of modules and of torch's pytree registry."""
 
 from __future__ import annotations
 
-import inspect
-from collections.abc import Callable, Collection, Sequence
-from types import FrameType
-from typing import Any, NamedTuple
+from collections.abc import Collection, Sequence
+from contextlib import ExitStack
+from typing import Any
 
 import torch
 from torch import Tensor
-
-from ptcollect.errors import PipelineError
 
 
 def pytree_node(kind: type) -> Any:
@@ -62,6 +59,34 @@ def ddp_divides_by_active_ranks(ddp: Any) -> bool:
     return not getattr(ddp, "_divide_by_initial_world_size", True) and ddp._join_config.enable
 
 
+def rebuild_ddp_reducer(ddp: Any, without: Any = None) -> None:
+    """Give `ddp` a new reducer, as at its construction, with all communication hooks but `without`.
+
+    A reducer never releases its hook, and under ``static_graph`` it counts even the passes that it does not reduce.
+    """
+    if not hasattr(ddp, "reducer"):  # all parameters have a delayed all-reduce
+        return
+    managed = {id(param) for param in ddp_bucketed_parameters(ddp)}
+    changed = [param for param in ddp.module.parameters() if param.requires_grad != (id(param) in managed)]
+    hooks = [(hook, state) for hook, state in ddp._comm_hooks if hook is not without]
+    with ExitStack() as restore:
+        for param in changed:  # it manages those that were trained when it was built
+            restore.callback(param.requires_grad_, param.requires_grad)
+            param.requires_grad_(not param.requires_grad)
+        params, sparse = ddp._build_params_for_reducer()
+        if not params:  # all were replaced
+            return
+        ddp._remove_autograd_hooks()
+        ddp._ddp_init_helper(params, sparse, ddp._build_debug_param_to_name_mapping(params), ddp.static_graph)
+    ddp._comm_hooks, ddp._has_rebuilt_buckets, ddp.require_forward_param_sync = [], False, True
+    if ddp.static_graph:
+        ddp._static_graph_delay_allreduce_enqueued = False
+        ddp.reducer._set_static_graph()
+        ddp.logger._set_static_graph()
+    for hook, state in hooks:
+        ddp.register_comm_hook(state, hook)
+
+
 def ddp_has_run(ddp: Any) -> bool:
     """Whether a forward pass has gone through `ddp`."""
     return getattr(ddp, "_lazy_init_ran", True)
@@ -75,104 +100,3 @@ def ddp_hooks(ddp: Any) -> list[Any]:
 def ddp_ignored_names(module: Any) -> Sequence[str]:
     """Return the names of the parameters and buffers that `module` asks DDP to leave alone."""
     return getattr(module, "_ddp_params_and_buffers_to_ignore", ())
-
-
-# FSDP ---------------------------------------------------------------------------------------------------------------
-
-
-def is_flattened_by_fsdp1(param: Tensor) -> bool:
-    """Whether `param` is a flat parameter of FullyShardedDataParallel, or a view into one."""
-    return getattr(param, "_is_flat_param", False) or getattr(param, "_fsdp_flattened", False)
-
-
-def fsdp1_replicate_group(wrapper: Any) -> Any:
-    """Return the process group of the replicas that a FullyShardedDataParallel averages, or None."""
-    if wrapper.sharding_strategy.name == "NO_SHARD":
-        return wrapper.process_group
-    return getattr(wrapper, "_inter_node_pg", None)
-
-
-class ShardedParameter(NamedTuple):
-    """A parameter that FSDP2 manages."""
-
-    key: int
-    """Its identity, which survives ``to_empty`` and ``load_state_dict(assign=True)``."""
-    device: torch.device
-    """Where its gradient is reduced."""
-    shard: Tensor
-    shape: tuple[int, ...]
-    """The shape of all shards, concatenated along dim 0."""
-
-
-class FSDPUnit:
-    """Parameters that FSDP2 gathers and reduces together."""
-
-    def __init__(self, param_group: Any) -> None:
-        self._param_group = param_group
-        self.key = id(param_group)
-        """Equal for the modules of ``fully_shard([a, b])``."""
-        self.mesh = param_group.mesh_info.mesh
-        self.shard_group = getattr(param_group.mesh_info, "shard_process_group", None)
-        self.replicate_group = getattr(param_group.mesh_info, "replicate_process_group", None)
-
-    @property
-    def divide_factor(self) -> float:
-        """What ``set_gradient_divide_factor`` has set."""
-        return float(self._param_group.gradient_divide_factor)
-
-    @property
-    def has_replica_hook(self) -> bool:
-        """Whether ``set_all_reduce_hook`` has set a hook."""
-        return self._param_group._all_reduce_hook is not None
-
-    def parameters(self) -> list[ShardedParameter]:
-        """Return all of them."""
-        return [self._describe(param) for param in self._param_group.fsdp_params]
-
-    def parameters_being_reduced(self) -> list[ShardedParameter]:
-        """Return those in the running reduce-scatter. FSDP leaves out unused ones, and passes only a flat tensor."""
-        frame = _find_caller("foreach_reduce")
-        if frame is None or "fsdp_params" not in frame.f_locals:
-            raise PipelineError(
-                f"torch {torch.__version__} does not show which parameters FSDP reduces; use a pipeline without "
-                "error_feedback, partition and piecewise between shards"
-            )
-        return [self._describe(param) for param in frame.f_locals["fsdp_params"]]
-
-    def replace_collectives(self, reduce_scatter: Any, all_gather: Any | None) -> Callable[[], None]:
-        """Install custom collectives and return a function that restores the previous ones, which have no getter."""
-        group = self._param_group
-        before = {name: getattr(group, name) for name in ("_reduce_scatter_comm", "_all_gather_comm")}
-        group._reduce_scatter_comm, group._all_gather_comm = reduce_scatter, all_gather or group._all_gather_comm
-        return lambda: vars(group).update(before)
-
-    def pause_reduction(self) -> Callable[[], None]:
-        """Do what ``set_requires_gradient_sync(False)`` does, and return a function that undoes it."""
-        group = self._param_group
-        before = {name: getattr(group, name) for name in ("reduce_grads", "all_reduce_grads")}
-        vars(group).update(dict.fromkeys(before, False))
-        return lambda: vars(group).update(before)
-
-    def _describe(self, param: Any) -> ShardedParameter:
-        rows, *rest = param.sharded_size
-        shape = param._orig_size if param.fsdp_placement.dim == 0 else (rows * param.mesh_info.shard_mesh_size, *rest)
-        return ShardedParameter(id(param), param.device, param.sharded_param, tuple(shape))
-
-
-def fsdp_units(module: Any) -> list[FSDPUnit]:
-    """Return the units of a module that ``fully_shard`` was called on, without those of its children."""
-    state = module._get_fsdp_state()
-    groups = state._fsdp_param_groups if hasattr(state, "_fsdp_param_groups") else [state._fsdp_param_group]
-    return [FSDPUnit(group) for group in groups if group is not None]
-
-
-def is_dummy_step() -> bool:
-    """Whether torch's ``get_state_dict`` or ``set_state_dict`` is stepping an optimizer, only to create its state."""
-    return _find_caller("_init_optim_state") is not None
-
-
-def _find_caller(name: str) -> FrameType | None:
-    frame = inspect.currentframe()
-    while frame is not None and frame.f_code.co_name != name:
-        frame = frame.f_back
-    return frame

@@ -21,7 +21,7 @@ MEMBERS = {
     "traceable",
     "Comm": "rank size codec dtype device step plain encode decode accumulate exchange all_reduce fork wire_bytes",
     "comm.context.Context": "rank size codec step axes axis all_reduce fork replace",
-    "adapters.checkpoint.Checkpointed": "state state_dict load_state_dict",
+    "adapters.handle.Handle": "state state_dict load_state_dict",
 }
 """Of classes that have internal members too; of the others, all without an underscore are public."""
 CONSTRUCTED = ("Link", "Packet", "Peers", "Key", "Neighbours", "Part", "Turn")

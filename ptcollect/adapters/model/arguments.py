@@ -8,10 +8,12 @@ from typing import Any, TypeAlias
 import torch
 from torch import Tensor
 
-from ptcollect.adapters.fsdp_modules import reshard
+from ptcollect.adapters.model.fsdp_modules import reshard
 from ptcollect.errors import PipelineError
+from ptcollect.functional.vmap import active_ranks
 from ptcollect.leaves.modules import parameters_of, without_wrappers
 from ptcollect.leaves.tree import ROOT, name_leaves
+from ptcollect.options import RunOptions
 from ptcollect.stages.pipeline import check_pipeline
 
 Parameters: TypeAlias = "torch.nn.Module | Mapping[str, Any] | Iterable[Any]"
@@ -30,6 +32,12 @@ def check_for_gradients(adapter: str, pipeline: Any, second: Any, *, takes: str 
             f"{adapter}: {pipeline!r} works on parameters, not on gradients; use sync_params(pipeline, module, state), "
             "with state=None before the first step, or under DDP attach(pipeline, ddp, optimizer)"
         )
+
+
+def refuse_derivatives(caller: str, options: RunOptions) -> None:
+    """Raise a PipelineError if `caller`, which works in place, is asked for derivatives or runs under `vmap`."""
+    if options.get("differentiable") or active_ranks.get():
+        raise PipelineError(f"{caller} works in place; for derivatives or pc.vmap, use pipeline.update(tree, state)")
 
 
 def named(module_or_params: Parameters) -> dict[str, Tensor]:

@@ -23,11 +23,11 @@ from torch.distributed import GradBucket  # type: ignore[attr-defined]  # public
 from torch.distributed.device_mesh import DeviceMesh
 from torch.futures import Future
 
-from ptcollect.adapters.arguments import check_for_gradients
-from ptcollect.adapters.ddp_buckets import find_managed, split_bucket
+from ptcollect.adapters.ddp.buckets import find_managed, split_bucket
 from ptcollect.adapters.handle import Handle
 from ptcollect.adapters.join import active_rank_weight
-from ptcollect.adapters.wrappers import find_ddps, register_wrapper
+from ptcollect.adapters.model.arguments import check_for_gradients
+from ptcollect.adapters.model.wrappers import find_ddps, register_wrapper
 from ptcollect.comm.reuse import ResidualReuse
 from ptcollect.compiling import eager
 from ptcollect.errors import PipelineError
@@ -36,7 +36,6 @@ from ptcollect.leaves.sparse import predict_sparse
 from ptcollect.leaves.tree import flatten
 from ptcollect.runtime.engine import start_in_backward
 from ptcollect.stages.pipeline import Pipeline
-from ptcollect.stages.transform import Setting
 from ptcollect.state.checkpoint import merged, quiet
 from ptcollect.state.layout import State
 from ptcollect.step.arrivals import Arrivals
@@ -93,6 +92,16 @@ def as_ddp_hook(
     Traceback (most recent call last):
     ptcollect.errors.PipelineError: as_ddp_hook(gather_avg()): ranks would end with...
     """
+    hook = build_hook(DDPHook, pipeline, module, {"group": group, "check": check, "loss_scale": loss_scale})
+    if state is not None:
+        hook.load_state_dict(state)
+    return hook
+
+
+def build_hook(
+    kind: "type[DDPHook]", pipeline: Pipeline, module: "torch.nn.Module | None", options: "dict[str, Any]"
+) -> "DDPHook":
+    """Check the arguments of `as_ddp_hook`, and return a hook of class `kind` with a fresh state."""
     check_for_gradients("as_ddp_hook", pipeline, module)
     if not pipeline.consensus:
         raise PipelineError(
@@ -104,18 +113,15 @@ def as_ddp_hook(
             f"as_ddp_hook({pipeline!r}): it keeps state or looks at the whole tree, so it needs the names of all "
             f"parameters; write as_ddp_hook(pipeline, module)"
         )
-    options = {"group": group, "check": check, "loss_scale": loss_scale, "missing": "zeros"}
+    options = {**options, "missing": "zeros"}
     module = getattr(module, "_orig_mod", module)  # compiled
     certain = False
     if isinstance(module, torch.nn.parallel.DistributedDataParallel):
         register_wrapper(module)
-        options["group"] = module.process_group if group is None else group
+        options["group"] = module.process_group if options["group"] is None else options["group"]
         certain = not (module.find_unused_parameters or module.static_graph or module.skip_all_reduce_unused_params)
     params = None if module is None else find_managed(module)
-    hook = DDPHook(pipeline, params, options, certain=certain, sparse=predict_sparse(module, params or {}))
-    if state is not None:
-        hook.load_state_dict(state)
-    return hook
+    return kind(pipeline, params, options, certain=certain, sparse=predict_sparse(module, params or {}))
 
 
 class DDPHook(Handle):
@@ -136,7 +142,9 @@ class DDPHook(Handle):
         self._state: State = {}
         self._certain = certain or params is None
         # Reducers, and what tells them how to send, need not know where in a bucket a parameter ends.
-        self._any_flat = all(stage.sends or isinstance(stage, Setting) for stage in pipeline.all_stages())
+        self._any_flat = all(each.communicates for each in pipeline.walk()) and not any(
+            stage.reads_paths for stage in pipeline.all_stages()
+        )
         self._names: dict[Tensor, str] | None = None
         if params is not None:
             self._names = {params[name]: name for name in flatten(dict(params))[0]}
@@ -151,19 +159,23 @@ class DDPHook(Handle):
         self._like = {name: param.detach() for param, name in (self._names or {}).items()}
         self._used: set[str] = set()
         """Parameters that got a gradient and whose bucket has not come yet; DDP delivers all others too."""
-        if not self._certain:
-            for param, name in (self._names or {}).items():
-                on_gradient(param, _note(name, self._used))
+        watched = {} if self._certain else self._names or {}
+        self._hooks = [on_gradient(param, _note(name, self._used)) for param, name in watched.items()]
         self._pass: _Pass | None = None
         self._reuse = ResidualReuse()
         self._postponed: list[Callable[[], None]] = []
         self._ddps: weakref.WeakSet[torch.nn.Module] | None = None
 
+    def remove(self) -> None:
+        """Stop watching the gradients, once DDP has released the hook."""
+        for hook in filter(None, self._hooks):
+            hook.remove()
+
     def __getstate__(self) -> dict[str, Any]:
         """Support copying and saving a DDP module, which holds its hook but does not register the copy."""
         options = {name: None if value is dist.group.WORLD else value for name, value in self._options.items()}
         unsaved = [name for name in ("group", "loss_scale") if not _can_pickle(options.get(name))]
-        unbound = dict.fromkeys(("_like", "_used", "_pass", "_ddps", "_reuse", "_postponed"))
+        unbound = dict.fromkeys(("_like", "_used", "_hooks", "_pass", "_ddps", "_reuse", "_postponed"))
         return (
             vars(self)
             | unbound
@@ -339,6 +351,7 @@ class _Pass:
             if self._joined:
                 state = merged(self.hook.state, state, self.hook.pipeline.by_state_key)
             self.hook.state = state
+            self.hook.steps += 1
             if self.hook._names is not None:
                 self.hook._expected = self.arrivals.usage
         except BaseException as error:  # whatever it is, DDP waits for the futures

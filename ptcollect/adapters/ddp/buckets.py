@@ -6,8 +6,8 @@ import torch
 from torch import Tensor
 from torch.distributed import GradBucket  # type: ignore[attr-defined]  # public, but not in its __all__
 
-from ptcollect.adapters.arguments import named
-from ptcollect.adapters.wrappers import find_ddps
+from ptcollect.adapters.model.arguments import named
+from ptcollect.adapters.model.wrappers import find_ddps
 from ptcollect.leaves.modules import without_wrappers
 from ptcollect.torch_internals.models import ddp_bucketed_parameters, ddp_ignored_names
 

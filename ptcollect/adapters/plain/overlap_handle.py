@@ -17,12 +17,12 @@ from torch import Tensor
 from torch.distributed.algorithms.join import Join, Joinable, JoinHook
 from torch.distributed.device_mesh import DeviceMesh
 
-from ptcollect.adapters.backward_step import BackwardStep, Forecast
-from ptcollect.adapters.conflicts import check_conflicts
 from ptcollect.adapters.handle import Handle
 from ptcollect.adapters.join import CallbackJoinHook, active_rank_weight
-from ptcollect.adapters.loop import sync_params
-from ptcollect.adapters.start import check_drift, comparable
+from ptcollect.adapters.model.conflicts import check_conflicts
+from ptcollect.adapters.model.layout import ModelLayout
+from ptcollect.adapters.model.replicas import check_drift, combine_tensors
+from ptcollect.adapters.plain.backward_step import BackwardStep, Forecast
 from ptcollect.compiling import eager
 from ptcollect.errors import OutOfTurnError, PipelineError
 from ptcollect.leaves.buffers import select_replicated_buffers
@@ -76,13 +76,13 @@ class Overlap(Handle, Joinable):
         self._like: Leaves = {}
         self._like = {name: gradient_template(param) for name, param in self._find_trained().items()}
         self._expected = Usage(frozenset(self._like), predict_sparse(module, self._params))
-        self.state: State = pipeline.init(self._like)
+        self.state: State = self._init_state()
         """This rank's state after the last `wait`; ``overlap(..., state)`` resumes from it."""
         if state is not None:
             self.load_state_dict(state)
         self._checks_drift = checks_drift
         self._paused = self._removed = self._in_join = self._divides_by_active = False
-        self._steps = self._turn = self._skipped = 0
+        self._even_steps = self._turn = self._skipped = 0
         self._forecast = Forecast()
         self._step: BackwardStep | None = None
         self._lock = threading.Lock()  # autograd has a thread per device
@@ -110,10 +110,11 @@ class Overlap(Handle, Joinable):
         self._step = None
         grads, self.state = self._finish(step, self._start)
         write_gradients(self._params, grads)
-        check_conflicts("overlap", self.pipeline, None, step.params, self._options["group"])
+        self.steps += 1
+        check_conflicts("overlap", self.pipeline, ModelLayout(dict(step.params)), self._options["group"])
         if self._checks_drift and not self._in_join:
-            self._steps += 1
-            check_drift(self.pipeline, step.params, self._options["group"], self._steps)
+            self._even_steps += 1
+            check_drift(self.pipeline, dict(step.params), self._options["group"], self._even_steps)
 
     @contextmanager
     def no_sync(self) -> Iterator[None]:
@@ -281,7 +282,8 @@ class Overlap(Handle, Joinable):
         root = torch.tensor(dist.get_rank(group) if is_last_joiner else -1, device=self.join_device)
         dist.all_reduce(root, dist.ReduceOp.MAX, group)
         buffers = select_replicated_buffers(self._module)
-        sync_params(broadcast(root=int(root)), comparable(self._params) | buffers, group=group)
+        tensors = ModelLayout(self._params).plain_parameters | buffers
+        combine_tensors(broadcast(root=int(root)), tensors, {"group": group})
 
 
 def _make_hook(name: str, reference: weakref.ref[Overlap]) -> Callable[[Tensor], None]:

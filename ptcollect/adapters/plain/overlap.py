@@ -5,23 +5,17 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Literal
 
-import torch
-from torch import Tensor
-
-from ptcollect.adapters.arguments import Parameters, check_for_gradients, named
-from ptcollect.adapters.conflicts import refuse_fsdp1_shards, refuse_inner_ddp
-from ptcollect.adapters.loop import sync_params
-from ptcollect.adapters.overlap_handle import Overlap
-from ptcollect.adapters.start import comparable, compare, replicated
+from ptcollect.adapters.model.arguments import Parameters, check_for_gradients
+from ptcollect.adapters.model.conflicts import refuse_fsdp1_shards, refuse_inner_ddp
+from ptcollect.adapters.model.layout import describe_model
+from ptcollect.adapters.model.replicas import align_replicas
+from ptcollect.adapters.plain.overlap_handle import Overlap
 from ptcollect.errors import PipelineError
 from ptcollect.leaves.buffers import select_buffers, select_replicated_buffers
 from ptcollect.leaves.dtensors import is_dtensor
 from ptcollect.options import Group, Options
-from ptcollect.reducers.broadcast import broadcast
 from ptcollect.stages.pipeline import Pipeline
 from ptcollect.state.layout import State
-
-__all__ = ["Overlap", "align_replicas", "overlap"]
 
 
 def overlap(
@@ -79,9 +73,9 @@ def overlap(
     >>> dist.destroy_process_group()
     """
     check_for_gradients("overlap", pipeline, module_or_params)
-    module = module_or_params if isinstance(module_or_params, torch.nn.Module) else None
-    if module is not None:
-        refuse_inner_ddp(pipeline, module, group)
+    layout = describe_model(module_or_params)
+    module, params = layout.module, layout.parameters
+    refuse_inner_ddp(pipeline, layout, group)
     if not pipeline.consensus:
         raise PipelineError(
             f"overlap({pipeline!r}, ...): ranks would end with different bits, and replicas need the same gradients on "
@@ -89,29 +83,16 @@ def overlap(
         )
     options = {"group": group, "check": check, "loss_scale": loss_scale, "missing": "zeros"}
     Options.read(options)
-    params = named(module_or_params)
-    refuse_fsdp1_shards("overlap", pipeline, params, group)
+    refuse_fsdp1_shards("overlap", pipeline, layout, group)
     copies = replicas == "broadcast"
     buffers = (
         select_buffers(module, copies=True) if module is not None and copies else select_replicated_buffers(module)
     )
-    align_replicas(pipeline, comparable(params) | buffers, group, replicas)
     cut = next((name for name, p in params.items() if is_dtensor(p)), None)
     if cut is not None:
         raise PipelineError(
             f"overlap({pipeline!r}, ...): parameter {cut!r} is a DTensor; where FSDP2 shards the model write "
             'sync_fsdp(pipeline, model, mesh["replicate"]), elsewhere sync_grads after backward'
         )
+    align_replicas(pipeline, layout.plain_parameters | buffers, group, replicas)
     return Overlap(pipeline, params, state, options, module, checks_drift=replicas != "trust" and check != "off")
-
-
-def align_replicas(pipeline: Pipeline, tensors: dict[str, Tensor], group: Group | None, replicas: str) -> None:
-    """Compare or broadcast the `tensors` that ranks share under `pipeline`, as the option `replicas` says."""
-    if replicas == "check":
-        compare(replicated(pipeline, tensors, group), tensors, group)
-    elif replicas == "broadcast":
-        for axis, names in replicated(pipeline, tensors, group).items():
-            if names:
-                sync_params(broadcast(axis=axis), {name: tensors[name] for name in names}, group=group)
-    elif replicas != "trust":
-        raise ValueError(f'replicas: expected "check", "broadcast" or "trust", got {replicas!r}')

@@ -12,7 +12,8 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
 from ptcollect.compiling import eager
-from ptcollect.torch_internals.models import ddp_parameters, is_flattened_by_fsdp1
+from ptcollect.torch_internals.fsdp import is_flattened_by_fsdp1
+from ptcollect.torch_internals.models import ddp_parameters
 
 
 def find_ddps(params: Iterable[Tensor]) -> list[DistributedDataParallel]:

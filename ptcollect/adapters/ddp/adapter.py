@@ -1,0 +1,48 @@
+"""`attach` on DistributedDataParallel: the pipeline is its communication hook."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import AbstractContextManager, ExitStack
+from typing import Any
+
+from torch.nn.parallel import DistributedDataParallel
+
+from ptcollect.adapters.attachment import AttachArguments, Attachment
+from ptcollect.adapters.ddp.buckets import find_managed
+from ptcollect.adapters.ddp.control import replace_all_reduce
+from ptcollect.adapters.ddp.hook import DDPHook, build_hook
+from ptcollect.adapters.model.layout import ModelLayout
+from ptcollect.adapters.model.ranks import find_peers, ranks_of
+
+
+def find_whole_ddp(arguments: AttachArguments, layout: ModelLayout) -> DistributedDataParallel | None:
+    """Return the DDP module inside the model whose hook can do all the work, if there is one."""
+    ddp = next((each for each in arguments.model.modules() if isinstance(each, DistributedDataParallel)), None)
+    if ddp is None or not {*map(id, layout.parameters.values())} <= {*map(id, ddp.parameters())}:
+        return None
+    is_within = arguments.group is None or ranks_of(ddp.process_group) <= find_peers(
+        arguments.pipeline, arguments.group
+    )
+    return ddp if is_within else None
+
+
+class DDPAttachment(Attachment):
+    """The adapter for a gradient pipeline on a model that `find_whole_ddp` accepts."""
+
+    def _install(self, layout: ModelLayout, undo: ExitStack) -> DDPHook:
+        ddp: Any = find_whole_ddp(self._arguments, layout)
+        hook = build_hook(_AttachedHook, self._arguments.pipeline, ddp, self._arguments.run_options)
+        undo.callback(hook.remove)
+        undo.callback(replace_all_reduce(ddp, hook))
+        self._joinable, self._claim.ranks, self._claim.parameters = ddp, hook.peers, find_managed(ddp)
+        return hook
+
+    def no_sync(self) -> AbstractContextManager[Any]:
+        context: AbstractContextManager[Any] = self._joinable.no_sync()
+        return context
+
+
+class _AttachedHook(DDPHook):
+    def __reduce__(self) -> tuple[Callable[[], None], tuple[()]]:
+        return type(None), ()  # the copy of a DDP module is not attached, and needs no residuals

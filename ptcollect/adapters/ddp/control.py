@@ -1,0 +1,132 @@
+"""Replacing or switching off the all-reduce of DDP modules, in ways that can be undone."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import ExitStack
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any
+from weakref import WeakKeyDictionary
+
+import torch
+import torch.distributed as dist
+from torch.distributed.algorithms.join import JoinHook
+from torch.nn.parallel import DistributedDataParallel
+
+from ptcollect.adapters.join import CallbackJoinHook
+from ptcollect.adapters.model.layout import ModelLayout
+from ptcollect.adapters.model.ranks import ranks_of
+from ptcollect.compiling import eager
+from ptcollect.errors import PipelineError
+from ptcollect.torch_internals import exists
+from ptcollect.torch_internals.methods import wrap_method
+from ptcollect.torch_internals.models import rebuild_ddp_reducer
+
+
+def replace_all_reduce(ddp: DistributedDataParallel, hook: Any) -> Callable[[], None]:
+    """Make `hook` the communication hook of `ddp`, and return a function that restores the all-reduce.
+
+    Raises:
+        PipelineError: `ddp` has another hook.
+    """
+    others = list(ddp._comm_hooks)
+    try:
+        ddp.register_comm_hook(None, hook)
+    except RuntimeError as error:
+        ddp._comm_hooks = others
+        raise PipelineError(
+            "attach: this DDP module has a communication hook already, and DDP accepts only one; leave the other "
+            'out (compress("fp16") and low_rank() do what the hooks of torch do)'
+        ) from error
+    return partial(_restore_reducer, ddp, hook)
+
+
+def disable_all_reduces(
+    layout: ModelLayout, ranks: frozenset[int], undo: ExitStack, before_join_ends: Callable[[], None]
+) -> int:
+    """Switch off the DDP modules that average over exactly `ranks`, and return their number.
+
+    Their forward passes run as under ``no_sync()``. A no-op communication hook would not do: DDP would still broadcast
+    buffers and reduce its map of used parameters.
+
+    Raises:
+        PipelineError: one of them also manages parameters outside the model.
+    """
+    ddps = [ddp for ddp in layout.ddps if ranks_of(ddp.process_group) == ranks]
+    own = {*map(id, layout.parameters.values())}
+    for ddp in ddps:
+        outside = next((name for name, p in ddp.named_parameters() if p.requires_grad and id(p) not in own), None)
+        if outside is not None:
+            raise PipelineError(f"attach: the DDP around this model also averages {outside!r}; pass the DDP module")
+    for ddp in ddps:
+        undo.callback(_restore_reducer, ddp)
+        _disabled[ddp] = _Pause()
+        undo.callback(_disabled.pop, ddp)
+        ddp.require_forward_param_sync = False
+        undo.callback(ddp.register_forward_pre_hook(_clear_flags).remove)
+        undo.callback(ddp.register_forward_hook(_restore_flags, always_call=True).remove)
+        undo.callback(wrap_method(ddp, "join_hook", partial(_make_join_hook, ddp, before_join_ends)))
+    return len(ddps)
+
+
+def _restore_reducer(ddp: DistributedDataParallel, without: Any = None) -> None:
+    if exists(ddp.process_group):
+        rebuild_ddp_reducer(ddp, without)
+
+
+@dataclass
+class _Pause:
+    flags: dict[str, bool] = field(default_factory=dict)
+    """The user's values during a forward pass."""
+    in_join: bool = False
+
+
+_FLAGS = ("require_backward_grad_sync", "static_graph")
+_disabled: WeakKeyDictionary[torch.nn.Module, _Pause] = WeakKeyDictionary()
+
+
+@eager
+def _clear_flags(ddp: Any, *_: object) -> None:
+    if ddp in _disabled:  # a copy has these hooks too
+        _disabled[ddp].flags = {name: getattr(ddp, name) for name in _FLAGS}
+        vars(ddp).update(dict.fromkeys(_FLAGS, False))
+
+
+@eager
+def _restore_flags(ddp: Any, inputs: object, output: object) -> None:
+    if ddp in _disabled:
+        vars(ddp).update(_disabled[ddp].flags)
+        if _disabled[ddp].in_join and output is not None:
+            _refuse_uneven_inputs(ddp, has_joined=False)
+
+
+def _make_join_hook(
+    ddp: DistributedDataParallel, before_end: Callable[[], None], make_hook: Callable[..., JoinHook], **options: Any
+) -> JoinHook:
+    """Return DDP's hook for ``join()``, extended so that all ranks raise where they would wait for each other."""
+    hook, pause = make_hook(**options), _disabled[ddp]
+    pause.in_join = True
+
+    def shadow_step() -> None:
+        hook.main_hook()
+        _refuse_uneven_inputs(ddp, has_joined=True)
+
+    def end_join(is_last_joiner: bool) -> None:
+        pause.in_join = False
+        before_end()  # DDP is about to give all ranks the model of one
+        hook.post_hook(is_last_joiner)
+
+    return CallbackJoinHook(shadow_step, end_join)
+
+
+def _refuse_uneven_inputs(ddp: Any, *, has_joined: bool) -> None:
+    joined = torch.tensor([float(has_joined)], device=ddp.device)
+    dist.all_reduce(joined, group=ddp.process_group)
+    if count := int(joined):
+        _disabled[ddp].in_join = False
+        raise PipelineError(
+            f"ddp.join(): {count} of the ranks ran out of inputs, and DDP cannot stand in for them while attach has "
+            "switched off its all-reduce; pad or drop the last batches, so that all ranks take the same number of "
+            "steps. With a gradient pipeline, Join([handle]) works"
+        )

@@ -1,0 +1,1 @@
+"""Pipelines inside FSDP2: between its shards, and between sharded replicas."""

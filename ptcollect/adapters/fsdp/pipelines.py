@@ -1,0 +1,106 @@
+"""Rewriting a pipeline that averages whole gradients as one that gives each rank its shard of the mean."""
+
+from __future__ import annotations
+
+import math
+import os
+from collections import Counter
+from typing import NoReturn
+
+from ptcollect.adapters.model.ranks import ranks_of
+from ptcollect.errors import PipelineError
+from ptcollect.reducers.between_shards import ReduceScatter, WithinNodes
+from ptcollect.reducers.ring import ring_reduce
+from ptcollect.stages.chain import Chain
+from ptcollect.stages.pipeline import Pipeline
+from ptcollect.torch_internals.fsdp import FSDPUnit
+from ptcollect.torch_internals.models import root_mesh
+
+
+def check_for_shards(pipeline: Pipeline) -> None:
+    """Raise a PipelineError that names the stage of `pipeline` which cannot run between shards."""
+    for stage in pipeline.all_stages():
+        if not stage.elementwise and not getattr(stage, "communicates", True):
+            _refuse(stage, "it needs all gradients at once (torch's clip_grad_norm_ handles shards)")
+        if not stage.elementwise:
+            _refuse(stage, "each rank gets only its shard of the mean, one module at a time")
+    levels = [part.wrapper for part in pipeline.walk() if _adds_level(part)]
+    if levels and needs_parameters(pipeline):
+        _refuse(levels[0], "two levels do not combine with error_feedback, partition or piecewise")
+    if len(levels) > 1:
+        _refuse(pipeline, "there are at most two levels")
+    repeats = any(sum(step.communicates for step in part.sequence()) > 1 for part in pipeline.walk())
+    if repeats or not pipeline.consensus:
+        _refuse(pipeline, "every gradient needs exactly one reducer")
+
+
+def _refuse(stage: object, reason: str) -> NoReturn:
+    raise PipelineError(
+        f'sync_fsdp: {stage!r} cannot run between shards: {reason}; use chain(compress("int8"), all_to_all_avg()), or '
+        'run it between replicas with group=mesh["replicate"]'
+    )
+
+
+def needs_parameters(pipeline: Pipeline) -> bool:
+    """Whether `pipeline` needs a leaf per parameter; otherwise it runs on FSDP's flat tensor, without a copy."""
+    return any(stage.reads_paths for stage in pipeline.all_stages())
+
+
+def has_maps(pipeline: Pipeline) -> bool:
+    """Whether `pipeline` has a stage that changes gradients locally."""
+    return any(part.sequence() == (part,) and not (part.sends or part.children()) for part in pipeline.walk())
+
+
+def split_after_reducers(pipeline: Pipeline) -> tuple[Pipeline, Pipeline]:
+    """Return `pipeline` up to its reducers, with all its state, and the maps after them.
+
+    The reduce-scatter is not FSDP's whole reduction: a division and an all-reduce between replicas may follow.
+    """
+    if pipeline.sends:
+        return pipeline, Chain(())
+    if (steps := pipeline.sequence()) != (pipeline,):
+        index = next(index for index, step in enumerate(steps) if step.communicates)
+        head, tail = split_after_reducers(steps[index])
+        return Chain((*steps[:index], head)), Chain((tail, *steps[index + 1 :]))
+    heads, tails = zip(*map(split_after_reducers, pipeline.children()), strict=True)
+    return pipeline.with_children(heads), tails[0] if pipeline.wrapper else pipeline.with_children(tails)
+
+
+def keep_maps(pipeline: Pipeline) -> Pipeline:
+    """Return what `pipeline` does on one rank: its maps."""
+    if pipeline.sends:
+        return Chain(())
+    children = [keep_maps(child) for child in pipeline.children()]
+    return children[0] if pipeline.wrapper else pipeline.with_children(children) if children else pipeline
+
+
+def rewrite_for_shards(pipeline: Pipeline, unit: FSDPUnit, stride: int = 1) -> Pipeline:
+    """Return `pipeline` with a reduce-scatter in place of each reducer; its state keeps its layout."""
+    if pipeline.sends:
+        return ReduceScatter(stride)
+    if _adds_level(pipeline):
+        node_size = _find_node_size(unit, pipeline.wrapper.axis)
+        return WithinNodes(rewrite_for_shards(pipeline.children()[0], unit, node_size), node_size)
+    children = [rewrite_for_shards(child, unit, stride) for child in pipeline.children()]
+    return pipeline.with_children(children) if children else pipeline
+
+
+def rewrite_for_whole(pipeline: Pipeline) -> Pipeline:
+    """Return `pipeline` for parameters that are not sharded, with one level on a group without named dims."""
+    if pipeline.sends or _adds_level(pipeline):
+        return ring_reduce()
+    children = [rewrite_for_whole(child) for child in pipeline.children()]
+    return pipeline.with_children(children) if children else pipeline
+
+
+def _adds_level(pipeline: Pipeline) -> bool:
+    return pipeline.wrapper is not None and pipeline.wrapper.sends
+
+
+def _find_node_size(unit: FSDPUnit, axis: str | None) -> int:
+    """Count the consecutive shards on a node, from the mesh dim `axis` or else from the launcher."""
+    mesh, ranks = root_mesh(unit.mesh), ranks_of(unit.shard_group)
+    if axis in (mesh.mesh_dim_names or ()):
+        return math.gcd(len(ranks_of(mesh.get_group(axis)) & ranks), len(ranks))
+    per_node = int(os.environ.get("LOCAL_WORLD_SIZE", "1"))
+    return math.gcd(*Counter(rank // per_node for rank in ranks).values())

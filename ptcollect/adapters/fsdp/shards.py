@@ -1,0 +1,225 @@
+"""`sync_fsdp` without a group: a pipeline as FSDP2's reduce-scatter, and a codec for its all-gather."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from ptcollect.adapters.checkpoint import find_position, make_checkpoint
+from ptcollect.adapters.fsdp import pipelines
+from ptcollect.adapters.fsdp.collectives import GatherWeights, ReduceGradients, count_padded
+from ptcollect.adapters.fsdp.steps import StepWatcher
+from ptcollect.adapters.fsdp.unmanaged import DENSE, Unmanaged
+from ptcollect.adapters.handle import Handle, init_state
+from ptcollect.adapters.model.fsdp_modules import fsdp_modules
+from ptcollect.adapters.model.layout import ModelLayout
+from ptcollect.adapters.plain.sync_grads import reduce_gradients
+from ptcollect.codecs.codec import Codec
+from ptcollect.codecs.names import read
+from ptcollect.errors import PipelineError, warn_caller
+from ptcollect.leaves.dtensors import local
+from ptcollect.leaves.dtypes import wide_dtype
+from ptcollect.leaves.gradients import gradient_template
+from ptcollect.leaves.modules import trained
+from ptcollect.leaves.tree import Leaves
+from ptcollect.options import Options
+from ptcollect.reducers.between_shards import AllGather
+from ptcollect.stages.pipeline import Pipeline
+from ptcollect.state.formats import drop_owner
+from ptcollect.state.layout import State
+from ptcollect.torch_internals.fsdp import FSDPUnit, read_divisors
+from ptcollect.torch_internals.models import root_mesh
+from ptcollect.transforms.compress import compress
+
+
+@dataclass
+class _Step:
+    """All reductions of one backward pass, which are one step of the state."""
+
+    state: State
+    skipped: int
+    """The handle's count when the step began."""
+    is_finite: bool = True
+    """False if FSDP's all-reduce has brought NaN or Inf from another replica."""
+
+
+class ShardSync(Handle):
+    """See `sync_fsdp`. State is kept by parameter in its unsharded shape, so it loads on any number of shards."""
+
+    def __init__(
+        self,
+        pipeline: Pipeline,
+        layout: ModelLayout,
+        weights: str | Codec | None,
+        options: dict[str, Any],
+        unmanaged: Unmanaged | None = None,
+    ) -> None:
+        pipelines.check_for_shards(pipeline)
+        super().__init__(pipeline, options)
+        self._layout, self._unmanaged = layout, unmanaged
+        self._head, self._tail = pipelines.split_after_reducers(pipeline)
+        gather = _build_all_gather(weights)
+        for name, unit in layout.units.items():
+            self._check_unit(name, unit)
+        names = {id(param): name for name, param in layout.parameters.items()}
+        params = [param for unit in layout.units.values() for param in unit.parameters()]
+        self._names = {param.key: names[id(param.shard)] for param in params}
+        others = {} if unmanaged is None else unmanaged.parameters
+        self._like = {name: gradient_template(param) for name, param in trained(others).items()}
+        for param in (param for param in params if param.shard.requires_grad):
+            zero = torch.zeros((), dtype=wide_dtype(param.shard.dtype), device=param.device)
+            self._like[self._names[param.key]] = zero.expand(param.shape)
+        self.state = self._init_state()
+        """This rank's state after the last backward pass."""
+        self._undo = ExitStack()
+        self._watcher = StepWatcher(layout, self._undo, self._begin_step, self._end_step)
+        self._watcher.watch_gradients(others.values())
+        for name, unit in layout.units.items():
+            self._install(name, unit, gather)
+        # Not now: a second handle for the replicas may follow.
+        root = next(iter(fsdp_modules(layout.module).values()))  # type: ignore[arg-type]  # it has units
+        self._warning = root.register_forward_pre_hook(self._warn_of_replicas)
+        self._undo.callback(self._warning.remove)
+
+    def _check_unit(self, name: str, unit: FSDPUnit) -> None:
+        if unit.shard_group is None:
+            raise PipelineError(f"sync_fsdp: FSDP replicates {name!r} and does not shard it; use DDP or overlap")
+        if unit.shard_group.size() == 1 and unit.mesh.size() > 1 and pipelines.has_maps(self._head):
+            raise PipelineError(
+                f"sync_fsdp: {name!r} has one shard, so FSDP averages it without the stages before the reducer in "
+                f'{self.pipeline!r}; give fully_shard only mesh["shard"], and pass group=mesh["replicate"]'
+            )
+
+    def _install(self, name: str, unit: FSDPUnit, gather: Pipeline | None) -> None:
+        head = pipelines.rewrite_for_shards(self._head, unit)
+        run = partial(self._reduce, head, unit, pipelines.has_maps(head))
+        reduce = ReduceGradients(unit, name, self._names, run, pipelines.needs_parameters(self._head))
+        options = self._options | {"group": unit.shard_group, "loss_scale": None, "donate": True}
+        weights = gather and GatherWeights(unit, name, self._names, partial(gather, **options))
+        self._undo.callback(unit.replace_collectives(reduce, weights))
+        is_alone = unit.shard_group.size() == 1  # then FSDP calls no collective
+        maps = pipelines.keep_maps(self.pipeline) if is_alone else self._tail
+        checks = self.pipeline.stateful and unit.replicate_group is not None
+        if is_alone or checks or pipelines.has_maps(maps):
+            finish = partial(self._finish_unit, unit, maps if pipelines.has_maps(maps) else None, checks)
+            self._undo.callback(unit.on_reduced(finish))
+
+    def __repr__(self) -> str:
+        return f"sync_fsdp({self.pipeline!r})"
+
+    @contextmanager
+    def no_sync(self) -> Iterator[None]:
+        """Within it, backward accumulates unsharded gradients, as under ``set_requires_gradient_sync(False)``."""
+        with ExitStack() as resume:
+            for unit in self._layout.units.values():
+                resume.callback(unit.pause_reduction())
+            yield
+
+    def remove(self) -> None:
+        """Give FSDP its previous collectives back."""
+        self._undo.close()
+
+    def state_dict(self, *, gather: bool = True) -> State:
+        """Return the state as a checkpoint, as `consolidate` does; call it on all ranks that hold the model."""
+        mesh = max((root_mesh(unit.mesh) for unit in self._layout.units.values()), key=lambda each: int(each.size()))
+        holders = mesh if mesh.size() < dist.get_world_size() and not self._has_replicas() else None
+        # Slots are numbered by global rank, so that other meshes can share a folder.
+        return make_checkpoint(self.pipeline, self.state, find_position(None), holders, gather=gather)
+
+    # One step.
+
+    def _begin_step(self) -> _Step:
+        return _Step(drop_owner(self.state), self._meter.skipped)
+
+    def _reduce(self, head: Pipeline, unit: FSDPUnit, has_maps: bool, tree: Leaves) -> Leaves:
+        """Run the pipeline up to its reducer on the gradients of one unit."""
+        step = self._watcher.enter()
+        options = self._scale_options(1 / read_divisors()[0] if has_maps else 1.0) | {"group": unit.shard_group}
+        try:
+            means, after = head.update(tree, step.state, **options)
+        except BaseException:
+            self._watcher.abandon()
+            raise
+        step.state = _keep_step(after, step.state)
+        return dict(means)
+
+    def _finish_unit(self, unit: FSDPUnit, maps: Pipeline | None, checks: bool, output: Tensor) -> None:
+        """Handle this rank's shards of one unit, which FSDP has averaged over all its ranks."""
+        step = self._watcher.enter()
+        if checks:
+            step.is_finite = step.is_finite and bool(output.isfinite().all())
+        if maps is not None:
+            params = unit.parameters_being_reduced()
+            pieces = torch.split(output, [count_padded(param, unit.shard_group.size()) for param in params])
+            tree = {self._names[p.key]: x[: local(p.shard).numel()] for p, x in zip(params, pieces, strict=True)}
+            options = self._scale_options(read_divisors()[1]) | {"meter": None}
+            results, _ = maps.update(tree, _start_at(maps, tree, step.state), **options)
+            for name, leaf in tree.items():
+                leaf.copy_(results[name])
+
+    def _reduce_unmanaged(self, step: _Step, params: Leaves, groups: list[Any]) -> None:
+        options = self._scale_options(1.0)
+        after = reduce_gradients(
+            pipelines.rewrite_for_whole(self._head), params, step.state, options | {"group": groups[0]}
+        )
+        step.state = _keep_step(after, step.state)
+        for group in groups[1:]:
+            reduce_gradients(DENSE, params, {}, {"group": group, "donate": True})
+            grads = [local(param.grad) for param in params.values() if param.grad is not None]
+            step.is_finite = step.is_finite and all(grad.is_sparse or grad.isfinite().all() for grad in grads)
+        reduce_gradients(self._tail, params, _start_at(self._tail, params, step.state), options | {"meter": None})
+
+    def _end_step(self, step: _Step) -> None:
+        if self._unmanaged is not None and (params := self._unmanaged.select()):
+            self._reduce_unmanaged(step, params, self._unmanaged.groups)
+        self.steps += 1
+        if self.pipeline.stateful:
+            is_skipped = self._meter.skipped > step.skipped or not step.is_finite  # the optimizer skips all units
+            self._meter.skipped = step.skipped + is_skipped
+            self.state = (self.state if is_skipped else step.state) | {"step": step.state["step"] + 1}
+
+    def _scale_options(self, factor: float) -> dict[str, Any]:
+        """Return the options of a call on gradients that FSDP has left multiplied by `factor`."""
+        scale = {} if factor == 1 else {"loss_scale": (Options.read(self._options).loss_scale or 1.0) * factor}
+        return self._options | scale | {"donate": True}
+
+    def _has_replicas(self) -> bool:
+        has_hook = any(unit.has_replicas for unit in self._layout.units.values())
+        return has_hook or any(claim.level != "shards" for claim in self._layout.claims)
+
+    def _warn_of_replicas(self, *_: object) -> None:
+        self._warning.remove()
+        covered = max(shard.device_mesh.size() for unit in self._layout.units.values() for shard in unit.list_shards())  # type: ignore[attr-defined]  # a DTensor
+        if self._like and covered < dist.get_world_size() and not self._has_replicas():
+            warn_caller(
+                f"{self!r}: FSDP's mesh has {covered} of {dist.get_world_size()} ranks, and no hook averages gradients "
+                'with the others. If they hold replicas, add sync_fsdp(pipeline, model, mesh["replicate"]); pipeline '
+                "stages and replicas under sync_params need nothing",
+                RuntimeWarning,
+            )
+
+
+def _build_all_gather(weights: str | Codec | None) -> Pipeline | None:
+    gather = None if weights is None else compress(read("sync_fsdp(weights=...)", weights))(AllGather())
+    if gather is not None and gather.stateful:
+        raise PipelineError(
+            f"sync_fsdp(weights={weights!r}): the codec is random, and forward and backward must see the same "
+            'weights; use weights="int8"'
+        )
+    return gather
+
+
+def _keep_step(after: State, before: State) -> State:
+    return drop_owner(after) | {"step": before["step"]} if before else {}
+
+
+def _start_at(maps: Pipeline, tree: Leaves, state: State) -> State:
+    """Return a state for `maps`, which keep none but may follow a `piecewise`, at the step of `state`."""
+    return init_state(maps, tree) | {"step": state["step"]} if maps.stateful else {}

@@ -1,0 +1,86 @@
+"""Where a step of an FSDP2 model ends: after its last root has finalized, with or without autograd."""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Callable, Iterable
+from contextlib import ExitStack
+from functools import partial
+from typing import Generic, TypeVar
+
+from torch import Tensor
+
+from ptcollect.adapters.after_backward import Turn
+from ptcollect.adapters.model.fsdp_modules import fsdp_modules
+from ptcollect.adapters.model.layout import ModelLayout
+from ptcollect.compiling import eager
+from ptcollect.leaves.gradients import on_gradient
+from ptcollect.torch_internals import graph_task, when_backward_is_over
+from ptcollect.torch_internals.fsdp import after_fsdp_backward
+
+T = TypeVar("T")
+
+
+class Step:
+    """A step that carries no data."""
+
+
+class StepWatcher(Generic[T]):
+    """Calls `begin` at the first reduction of a step, and `end` with its result after the last.
+
+    Only autograd's callbacks keep a running step alive, so a backward pass that fails leaves nothing behind.
+    """
+
+    def __init__(self, layout: ModelLayout, undo: ExitStack, begin: Callable[[], T], end: Callable[[T], None]) -> None:
+        self._units, self._undo, self._begin, self._end = list(layout.units.values()), undo, begin, end
+        self._turn = Turn()
+        self._running: weakref.ref[T] | None = None
+        self._outside_autograd: T | None = None  # a pipeline schedule reduces after its last backward pass
+        for module in () if layout.module is None else fsdp_modules(layout.module).values():
+            undo.callback(after_fsdp_backward(module, self._end_root))
+
+    def watch_reductions(self) -> None:
+        """Begin a step whenever FSDP has reduced gradients."""
+        for unit in self._units:
+            self._undo.callback(unit.on_reduced(lambda _: self.enter()))
+
+    def watch_gradients(self, params: Iterable[Tensor]) -> None:
+        """Begin a step at a gradient of `params`, which FSDP does not manage; backward may reach no others."""
+        hook = partial(_report_gradient, weakref.ref(self))  # a parameter that held the watcher would never be freed
+        for handle in filter(None, [on_gradient(param, hook) for param in params]):
+            self._undo.callback(handle.remove)
+
+    def enter(self) -> T:
+        """Return the running step, after beginning one if there is none."""
+        step = self._running() if self._running else None
+        if step is None:
+            step = self._begin()
+            self._running = weakref.ref(step)
+            if graph_task() == -1:
+                self._outside_autograd = step
+            else:  # each root has a callback of its own, which may reduce too
+                when_backward_is_over(partial(self._turn.queue, partial(self._finish, step)))
+        return step
+
+    def abandon(self) -> None:
+        """Forget the running step, which has failed."""
+        self._running = self._outside_autograd = None
+
+    def _end_root(self) -> None:
+        if self._outside_autograd is not None and not any(unit.awaits_backward for unit in self._units):
+            self._finish(self._outside_autograd)
+
+    def _finish(self, step: T) -> None:
+        if self._running is not None and self._running() is step:
+            self.abandon()
+            self._end(step)
+
+    def _note_gradient(self) -> None:
+        if any(unit.reduces for unit in self._units):
+            self.enter()
+
+
+@eager
+def _report_gradient(reference: weakref.ref[StepWatcher[T]], _: Tensor) -> None:
+    if (watcher := reference()) is not None:
+        watcher._note_gradient()

@@ -1,0 +1,117 @@
+"""`sync_fsdp`: a pipeline between the shards or between the replicas of an FSDP2 model."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from types import EllipsisType
+from typing import Literal
+
+import torch
+import torch.distributed as dist
+from torch.distributed.device_mesh import DeviceMesh
+
+from ptcollect.adapters.fsdp.replicas import FSDPSync
+from ptcollect.adapters.fsdp.shards import ShardSync
+from ptcollect.adapters.model.arguments import check_for_gradients
+from ptcollect.adapters.model.fsdp_modules import fsdp_modules
+from ptcollect.adapters.model.layout import describe_model
+from ptcollect.codecs.codec import Codec
+from ptcollect.errors import PipelineError
+from ptcollect.options import Options
+from ptcollect.stages.pipeline import Pipeline
+from ptcollect.state.layout import State
+
+
+def sync_fsdp(
+    pipeline: Pipeline,
+    model: torch.nn.Module,
+    group: dist.ProcessGroup | DeviceMesh | EllipsisType | None = ...,
+    state: State | None = None,
+    *,
+    weights: str | Codec | None = None,
+    check: Literal["every_step", "first", "off"] = "every_step",
+    loss_scale: float | Callable[[], float] | None = None,
+) -> FSDPSync | ShardSync:
+    r"""Run a pipeline on the gradients of an FSDP2 model, between its shards or between its replicas.
+
+    .. math:: \text{grad}_p \leftarrow \text{pipeline}(\text{grad})_p
+
+    Call it once, after ``fully_shard`` and when the parameters have their values; the training loop stays as it is.
+    One model can take both forms.
+
+    **Without a group** the pipeline is FSDP's reduce-scatter. Any reducer that takes the plain mean becomes one direct
+    exchange. `compress`, `error_feedback`, `partition`, `piecewise`, `shard` and elementwise maps are supported. A
+    residual has the size of the unsharded model on every rank.
+
+    **With a group** FSDP averages within a replica, and at the end of backward the pipeline averages this rank's shards
+    between the replicas. Stages compose as for `sync_grads`.
+
+    Unlike `attach`, it leaves parameters that FSDP does not manage alone. Backward passes under
+    ``set_requires_gradient_sync(False)`` and in the handle's ``no_sync()`` only add up.
+
+    Args:
+        pipeline: what to do with the gradients; must end with the same bits on all replicas.
+        model: a module with ``fully_shard(module, mesh=mesh["shard"])`` on it or on modules inside.
+        group: the replicas of this rank's shards, as in ``mesh["replicate"]``; None: all ranks.
+        state: the pipeline's state to go on from; None: a fresh one.
+        weights: between shards, a codec for the all-gather. The optimizer keeps the exact weights.
+        check: see `RunOptions`.
+        loss_scale: see `RunOptions`; with `torch.amp.GradScaler`, ``scaler.get_scale``.
+
+    Returns:
+        A handle with ``.state``, ``.state_dict()``, ``.load_state_dict()``, ``.no_sync()``, ``.metrics()`` and
+        ``.remove()``.
+
+    Raises:
+        TypeError: `model` is not one that FSDP2 shards, or `weights` comes with a group.
+        PipelineError: FSDP itself averages between the replicas, `group` are ranks with different shards, or the
+            pipeline reaches no consensus or works on parameters, or a stage cannot run between shards. Errors of the
+            pipeline come out of ``backward()``; between replicas the next step can still be taken.
+        TreeMismatchError: the replicas do not start from the same parameters.
+
+    Source: Zhao et al. 2023, PyTorch FSDP: experiences on scaling fully sharded data parallel, section 3.2.2 (hybrid
+    sharding).
+
+    >>> import torch, torch.distributed as dist, ptcollect as pc
+    >>> from torch.distributed.device_mesh import init_device_mesh
+    >>> from torch.distributed.fsdp import fully_shard
+    >>> dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    >>> mesh = init_device_mesh("cpu", (1, 1), mesh_dim_names=("replicate", "shard"))
+    >>> model = fully_shard(torch.nn.Linear(2, 1, bias=False), mesh=mesh["shard"])
+    >>> sync = pc.chain(pc.bucketize(), pc.ring_reduce())
+    >>> handle = pc.sync_fsdp(sync, model, mesh["replicate"])
+    >>> model(torch.ones(3, 2)).sum().backward()  # gradients: the mean of all ranks
+    >>> model.weight.grad.to_local()
+    tensor([[3., 3.]])
+    >>> dist.destroy_process_group()
+    """
+    check_for_fsdp(pipeline, model)
+    options = {"group": None if group is ... else group, "check": check, "loss_scale": loss_scale}
+    Options.read(options)
+    if group is not ... and weights is not None:
+        raise TypeError("sync_fsdp(weights=...): replicas exchange no weights; pass it to a call without a group")
+    layout = describe_model(model)
+    handle = ShardSync(pipeline, layout, weights, options) if group is ... else FSDPSync(pipeline, layout, options, {})
+    try:
+        if state is not None:
+            handle.load_state_dict(state)
+    except BaseException:
+        handle.remove()
+        raise
+    return handle
+
+
+def check_for_fsdp(pipeline: Pipeline, model: torch.nn.Module) -> None:
+    """Raise unless `pipeline` gives all ranks the same gradients, and FSDP2 shards `model`."""
+    check_for_gradients("sync_fsdp", pipeline, model, takes="pipeline, model, group")
+    if not pipeline.communicates or not all(reducer.consensus for reducer in pipeline.reducers()):
+        raise PipelineError(
+            f"sync_fsdp({pipeline!r}, ...): it leaves ranks with different gradients, and replicas need the same on "
+            "all; use a pipeline that reaches consensus, such as ring_reduce()"
+        )
+    if not fsdp_modules(model):
+        raise TypeError(
+            f"sync_fsdp(pipeline, model, group): {type(model).__name__} is not sharded by FSDP2; call "
+            'fully_shard(module, mesh=mesh["shard"]) on its layers and on itself first (the older '
+            "FullyShardedDataParallel is not supported)"
+        )

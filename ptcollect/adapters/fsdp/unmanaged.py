@@ -1,0 +1,50 @@
+"""Parameters outside of all FSDP2 modules, such as a plain head. Stock FSDP2 lets their copies drift apart."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack
+from typing import Any
+
+from ptcollect.adapters.fsdp.steps import Step, StepWatcher
+from ptcollect.adapters.model.layout import Claim, ModelLayout
+from ptcollect.adapters.model.ranks import ranks_of
+from ptcollect.adapters.model.replicas import align_replicas
+from ptcollect.adapters.plain.sync_grads import reduce_gradients
+from ptcollect.leaves.modules import trained
+from ptcollect.leaves.tree import Leaves
+from ptcollect.reducers.ring import ring_reduce
+from ptcollect.stages.chain import chain
+from ptcollect.transforms.bucketize import bucketize
+
+DENSE = chain(bucketize(), ring_reduce())
+
+
+class Unmanaged:
+    """The parameters of `layout` that no wrapper manages, and FSDP's groups, over which they are to be averaged."""
+
+    def __init__(self, layout: ModelLayout, claim: Claim, replicas: str) -> None:
+        unit = max(layout.units.values(), key=lambda unit: int(unit.mesh.size()))
+        self.parameters: Leaves = layout.unmanaged
+        self.groups: list[Any] = [group for group in (unit.shard_group, unit.replicate_group) if group is not None]
+        self._claim = claim
+        for group in self.groups if trained(self.parameters) else ():
+            align_replicas(DENSE, trained(self.parameters), group, replicas)
+
+    def select(self) -> Leaves:
+        """Return those that are trained, unless another attachment averages their gradients over the shards."""
+        params, ranks = trained(self.parameters), ranks_of(self.groups[0])
+        others = [each for each in ModelLayout(params).claims if each is not self._claim and each.level != "weights"]
+        covered = {id(param) for each in others if ranks <= each.ranks for param in each.parameters.values()}
+        return {name: param for name, param in params.items() if id(param) not in covered}
+
+    def average_over_shards(self, layout: ModelLayout, undo: ExitStack) -> None:
+        """From now on average their gradients uncompressed, as FSDP does for the others."""
+
+        def average(_: Step) -> None:
+            for group in self.groups if (params := self.select()) else ():
+                reduce_gradients(DENSE, params, {}, {"group": group, "donate": True})
+
+        if self.parameters and any(group.size() > 1 for group in self.groups):
+            watcher = StepWatcher(layout, undo, Step, average)
+            watcher.watch_reductions()
+            watcher.watch_gradients(self.parameters.values())

@@ -1,0 +1,125 @@
+"""Whether a pipeline conflicts with what already averages or shards a model.
+
+The answer depends on process groups. A wrapper that averages over other ranks is part of a hierarchy. One that averages
+over the pipeline's ranks wastes traffic, and one that shards over them corrupts the model.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from ptcollect.adapters.model.layout import Claim, ModelLayout, find_routes
+from ptcollect.adapters.model.ranks import find_peers, ranks_of
+from ptcollect.errors import PipelineError, warn_caller
+from ptcollect.leaves.dtensors import is_dtensor
+from ptcollect.leaves.modules import ddp_of
+from ptcollect.leaves.tree import Leaves
+from ptcollect.options import Group
+from ptcollect.runtime.process_groups import members_of
+from ptcollect.stages.pipeline import Pipeline
+from ptcollect.step.shards import refuse_to_mix
+from ptcollect.torch_internals.optimizers import is_zero
+
+_USE_THE_HOOK = "give it the pipeline instead,\n    ddp.register_comm_hook(None, pc.as_ddp_hook(pipeline, ddp))\n"
+_SHARD_ONLY = 'give it the shards alone: fully_shard(module, mesh=mesh["shard"]) on every module'
+
+
+def check_conflicts(caller: str, pipeline: Pipeline, layout: ModelLayout, group: Group | None) -> None:
+    """Warn if `pipeline` repeats what a wrapper has done in this step.
+
+    Raises:
+        PipelineError: it would mix shards, or `sync_grads` was given the very DDP module that has averaged.
+    """
+    if not pipeline.communicates:
+        return
+    refuse_fsdp1_shards(caller, pipeline, layout, group)
+    if caller == "sync_params" and pipeline.works_on != "parameters":
+        return  # a broadcast or a single average does not try to save traffic
+    averagers = [wrapper for wrapper in layout.wrappers if wrapper.is_running and wrapper.averages]
+    ranks = find_peers(pipeline, group) if averagers else frozenset()
+    for wrapper in averagers:
+        if not ranks or not ranks <= wrapper.averages:
+            continue
+        if caller == "sync_grads" and wrapper.module is ddp_of(layout.module):
+            raise PipelineError(
+                f"sync_grads({pipeline!r}, ddp): DDP has averaged these gradients already; {_USE_THE_HOOK}"
+                "or run forward and backward within ddp.no_sync()"
+            )
+        if len(ranks) > 1:
+            cost = (
+                "they are sent twice"
+                if pipeline.works_on != "parameters"
+                else "no step is local and no traffic is saved"
+            )
+            fix = (
+                "use pc.attach(pipeline, ddp, optimizer), which replaces that" if wrapper.kind == "DDP" else _SHARD_ONLY
+            )
+            warn_caller(
+                f"{caller}({pipeline!r}, ...): {wrapper.kind} averages the gradients over the same ranks at every "
+                f"step, so {cost}; {fix}",
+                RuntimeWarning,
+            )
+            return
+
+
+def refuse_second_attachment(claim: Claim, layout: ModelLayout) -> None:
+    """Raise a PipelineError if an attachment already does what `claim` describes."""
+    for other in layout.claims:
+        levels = {claim.level, other.level}
+        if len(levels) == 1 if "weights" not in levels else "shards" not in levels and claim.ranks == other.ranks:
+            raise PipelineError(
+                f"attach: {other.owner} already synchronizes this model; call remove() on its handle first"
+            )
+
+
+def refuse_sharded_optimizer(pipeline: Pipeline, optimizer: Any, group: Group | None) -> None:
+    """Raise a PipelineError if ZeRO shards `optimizer` over ranks that are to take local steps."""
+    if is_zero(optimizer) and len(shared := ranks_of(optimizer.process_group) & find_peers(pipeline, group)) > 1:
+        raise PipelineError(
+            f"attach({pipeline!r}, ...): ZeroRedundancyOptimizer expects equal gradients on ranks "
+            f"{sorted(shared)}, and with local steps each parameter would learn from one rank's data; use a plain "
+            'optimizer, or a gradient pipeline such as "int8"'
+        )
+
+
+def refuse_dtensor_shards(pipeline: Pipeline, tensors: Leaves, group: Group | None) -> None:
+    """Raise a PipelineError if `pipeline` would combine different shards of a DTensor. Each call checks this too."""
+    dtensors = {name: each for name, each in tensors.items() if is_dtensor(each)}
+    ranks = {dim.axis: dim.global_ranks for dim in members_of(group)}
+    refuse_to_mix(pipeline, dtensors, find_routes(pipeline, tensors, group), ranks)
+
+
+def refuse_fsdp1_shards(caller: str, pipeline: Pipeline, layout: ModelLayout, group: Group | None) -> None:
+    """Raise a PipelineError if `pipeline` would combine different shards of an FSDP1 model."""
+    for wrapper in layout.wrappers:
+        if (
+            wrapper.kind == "FullyShardedDataParallel"
+            and len(mixed := find_peers(pipeline, group) & wrapper.shards) > 1
+        ):
+            raise PipelineError(
+                f"{caller}({pipeline!r}, ...): FullyShardedDataParallel gives the ranks {sorted(mixed)} different "
+                "shards, and the pipeline would mix them; pass the ranks that hold the same shard, as in "
+                'group=mesh["replicate"]'
+            )
+
+
+def refuse_inner_ddp(pipeline: Pipeline, layout: ModelLayout, group: Group | None) -> None:
+    """Raise a PipelineError if `overlap` is given a module with a DDP that averages over the same ranks."""
+    inside = set() if layout.module is None else set(layout.module.modules())
+    for wrapper in layout.wrappers:
+        if wrapper.kind == "DDP" and wrapper.module in inside and find_peers(pipeline, group) <= wrapper.averages:
+            raise PipelineError(
+                f"overlap({pipeline!r}, ddp): DDP averages these gradients itself; {_USE_THE_HOOK}or leave DDP out"
+            )
+
+
+def refuse_hsdp(caller: str, pipeline: Pipeline, layout: ModelLayout, group: Group | None) -> None:
+    """Raise a PipelineError if FSDP2 itself averages between replicas that `pipeline` is meant for."""
+    peers = find_peers(pipeline, group)
+    for name, unit in layout.units.items():
+        if len(peers & ranks_of(unit.replicate_group)) > 1:
+            dim = (unit.mesh.mesh_dim_names or ["0"])[0]
+            raise PipelineError(
+                f"{caller}: FSDP itself averages the gradient of {name!r} along {dim!r}, uncompressed, as its mesh "
+                f"has that dim; {_SHARD_ONLY}"
+            )

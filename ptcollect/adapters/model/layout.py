@@ -1,0 +1,179 @@
+"""`ModelLayout`: for each tensor of a model, which ranks hold the same values, and who averages or shards it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import cached_property, partial
+from typing import Any, Literal
+from weakref import WeakSet
+
+from torch import Tensor, nn
+from torch.nn.parallel import DistributedDataParallel
+
+from ptcollect.adapters.model.arguments import Parameters, named
+from ptcollect.adapters.model.fsdp_modules import find_units, fsdp_modules
+from ptcollect.adapters.model.ranks import find_ranks_along, ranks_of
+from ptcollect.adapters.model.wrappers import find_ddps, find_fsdp1, register_wrapper
+from ptcollect.comm.context import Context
+from ptcollect.errors import PipelineError
+from ptcollect.leaves.buffers import find_ignored
+from ptcollect.leaves.dtensors import is_dtensor
+from ptcollect.leaves.modules import ddp_of
+from ptcollect.leaves.tree import Leaves
+from ptcollect.options import Group
+from ptcollect.runtime.process_groups import axes_of
+from ptcollect.stages.pipeline import Pipeline
+from ptcollect.stages.stage import Sent
+from ptcollect.torch_internals.fsdp import FSDPUnit, fsdp1_replicate_group
+from ptcollect.torch_internals.models import ddp_bucketed_parameters, ddp_has_run, ddp_hooks
+
+
+@dataclass(frozen=True, eq=False)
+class Wrapper:
+    """A wrapper of torch that manages some parameters. DTensors also record their own shards."""
+
+    kind: Literal["DDP", "FSDP", "FullyShardedDataParallel"]
+    module: Any
+    """The wrapping module; for FSDP2, the `FSDPUnit`."""
+    list_parameters: Callable[[], Iterable[Tensor]]
+    averages: frozenset[int]
+    """The ranks that hold the same values, and whose gradients it averages."""
+    shards: frozenset[int] = frozenset()
+    """The ranks to which it gives different parts."""
+    is_running: bool = True
+    """False for a DDP whose latest forward pass did not prepare an all-reduce."""
+
+
+@dataclass(eq=False)
+class Claim:
+    """What an attachment synchronizes. It is in force from `publish` until `withdraw`."""
+
+    owner: str
+    level: Literal["shards", "gradients", "weights"]
+    ranks: frozenset[int]
+    parameters: Leaves
+
+    def publish(self) -> None:
+        """Make the claim visible in every layout of its parameters."""
+        _claims.add(self)
+
+    def withdraw(self) -> None:
+        """Undo `publish`."""
+        _claims.discard(self)
+
+
+_claims: WeakSet[Claim] = WeakSet()
+
+
+@dataclass(frozen=True, eq=False)
+class ModelLayout:
+    """A description of a model at one moment. Its parts are computed when first needed, and nothing is sent."""
+
+    parameters: Leaves
+    module: nn.Module | None = None
+
+    @cached_property
+    def plain_parameters(self) -> Leaves:
+        """The parameters without frozen ones in custom formats, such as 4 bits, which cannot be compared or sent."""
+        plain = (Tensor, nn.Parameter)
+        return {name: p for name, p in self.parameters.items() if p.requires_grad or type(p) in plain or is_dtensor(p)}
+
+    @cached_property
+    def ddps(self) -> list[DistributedDataParallel]:
+        """The DDP modules around or inside the model, the newest first."""
+        return find_ddps(self.parameters.values())
+
+    @cached_property
+    def units(self) -> dict[str, FSDPUnit]:
+        """The units of FSDP2, by the name of their module."""
+        return {} if self.module is None else find_units(self.module)
+
+    @cached_property
+    def wrappers(self) -> list[Wrapper]:
+        """Everything of torch that averages or shards some of the parameters."""
+        return list(self._find_wrappers())
+
+    def _find_wrappers(self) -> Iterator[Wrapper]:
+        for ddp in self.ddps:
+            is_running = ddp_has_run(ddp) and ddp.require_forward_param_sync
+            yield Wrapper(
+                "DDP", ddp, partial(ddp_bucketed_parameters, ddp), _find_ddp_ranks(ddp), is_running=is_running
+            )
+        for fsdp in find_fsdp1(self.parameters.values()):
+            shards = ranks_of(None if fsdp.sharding_strategy.name == "NO_SHARD" else fsdp.process_group)
+            yield Wrapper(
+                "FullyShardedDataParallel", fsdp, fsdp.parameters, ranks_of(fsdp1_replicate_group(fsdp)), shards
+            )
+        for unit in self.units.values() if any(map(is_dtensor, self.parameters.values())) else ():
+            yield Wrapper("FSDP", unit, unit.list_shards, ranks_of(unit.replicate_group), ranks_of(unit.shard_group))
+
+    @property
+    def claims(self) -> list[Claim]:
+        """What attachments currently synchronize of the trained parameters."""
+        ids = {id(param) for param in self.parameters.values() if param.requires_grad}
+        return [claim for claim in list(_claims) if not ids.isdisjoint(map(id, claim.parameters.values()))]
+
+    @cached_property
+    def ignored(self) -> frozenset[str]:
+        """The parameters that the user has excluded from DDP or FSDP2, because they differ between its ranks."""
+        if self.module is None:
+            return frozenset()
+        ids = find_ignored(self.module)
+        if self.units:
+            ids |= {id(param) for each in fsdp_modules(self.module).values() for param in each.parameters()}
+            ids -= {id(shard) for unit in self.units.values() for shard in unit.list_shards()}
+        return frozenset(name for name, param in self.parameters.items() if id(param) in ids)
+
+    @cached_property
+    def unmanaged(self) -> Leaves:
+        """The parameters that no wrapper manages, and that the user has not excluded."""
+        ids = {id(param) for wrapper in self.wrappers for param in wrapper.list_parameters()}
+        return {name: p for name, p in self.plain_parameters.items() if id(p) not in ids and name not in self.ignored}
+
+    def find_rank_local(self, pipeline: Pipeline, group: Group | None) -> frozenset[str]:
+        """Return the ignored parameters that `pipeline` would combine over all ranks of the wrapper that ignores them.
+
+        A pipeline that sends them to other ranks, such as experts between nodes, is taken to mean that.
+        """
+        if not self.ignored or not pipeline.communicates:
+            return frozenset()
+        groups = [ranks_of(ddp.process_group) for ddp in self.ddps] + [each.shards for each in self.wrappers]
+        groups = [ranks for ranks in groups if ranks] or [frozenset()]
+        sent = find_routes(pipeline, {name: self.parameters[name] for name in self.ignored}, group)
+        peers = {name: find_ranks_along([axis for axis in sent if name in sent[axis]], group) for name in self.ignored}
+        return frozenset(name for name in peers if any(len(each) != 1 and each <= peers[name] for each in groups))
+
+
+def describe_model(source: Parameters) -> ModelLayout:
+    """Return the layout of a module, or of parameters in any form that adapters take.
+
+    Raises:
+        TypeError: `source` is neither.
+    """
+    register_wrapper(source)
+    register_wrapper(ddp_of(source))
+    return ModelLayout(named(source), source if isinstance(source, nn.Module) else None)
+
+
+def find_routes(pipeline: Pipeline, tensors: Mapping[str, Tensor], group: Group | None) -> Sent:
+    """Return, by mesh dim, which of `tensors` the ranks along it have in common, because `pipeline` sends them there.
+
+    Raises:
+        PipelineError: it cannot send them.
+    """
+    comm = Context(axes_of(group))
+    with suppress(PipelineError):  # a partition needs no rule for what is not trained
+        return pipeline.sent(frozenset(tensors), comm)
+    return pipeline.sent(frozenset(name for name, each in tensors.items() if each.requires_grad), comm)
+
+
+def _find_ddp_ranks(ddp: DistributedDataParallel) -> frozenset[int]:
+    """Return the ranks over which `ddp` is known to average."""
+    for hook in ddp_hooks(ddp):
+        if isinstance(peers := getattr(hook, "peers", None), frozenset):  # a pipeline
+            return peers
+        if hook is not None and not hook.__module__.endswith(("default_hooks", "powerSGD_hook", "quantization_hooks")):
+            return frozenset()
+    return ranks_of(getattr(ddp, "process_group", None))

@@ -1,0 +1,36 @@
+"""The global ranks that a process group holds, and that a pipeline combines."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import Any
+
+import torch.distributed as dist
+from torch.distributed.device_mesh import DeviceMesh
+
+from ptcollect.options import Group
+from ptcollect.runtime.process_groups import Members, members_of
+from ptcollect.stages.pipeline import Pipeline
+from ptcollect.torch_internals import exists
+
+
+def ranks_of(group: Any) -> frozenset[int]:
+    """Return the global ranks of a process group; none if it is None or was destroyed."""
+    return frozenset(dist.get_process_group_ranks(group) if group is not None and exists(group) else ())
+
+
+def find_peers(pipeline: Pipeline, group: Group | None) -> frozenset[int]:
+    """Return the global ranks whose tensors `pipeline` combines with this rank's, directly or through others."""
+    return find_ranks_along({stage.axis for stage in pipeline.all_stages() if stage.sends}, group)
+
+
+def find_ranks_along(axes: Collection[str | None], group: Group | None) -> frozenset[int]:
+    """Return the global ranks that the mesh dims `axes` span, as far as torch.distributed knows them."""
+    dims = members_of(group) if axes and dist.is_initialized() else []
+    used = [dim for dim in dims if type(dim) is Members and (None in axes or dim.axis in axes)]
+    if isinstance(group, DeviceMesh) and len(used) > 1:
+        position = zip(dims, group.get_coordinate() or (), strict=True)
+        return frozenset(
+            group.mesh[tuple(slice(None) if dim in used else at for dim, at in position)].flatten().tolist()
+        )
+    return frozenset(rank for dim in used for rank in dim.global_ranks)

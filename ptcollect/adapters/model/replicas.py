@@ -1,0 +1,127 @@
+"""Comparing, broadcasting and averaging the tensors that ranks are to have in common."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Any, TypeAlias
+
+import torch
+from torch import Tensor
+
+from ptcollect.adapters.model.conflicts import refuse_dtensor_shards
+from ptcollect.adapters.model.layout import find_routes
+from ptcollect.errors import warn_caller
+from ptcollect.leaves.dtensors import local
+from ptcollect.leaves.tree import Leaves
+from ptcollect.options import Group
+from ptcollect.reducers.all_to_all import all_to_all_avg
+from ptcollect.reducers.broadcast import broadcast
+from ptcollect.reducers.replicas import FindDifferences, SameEverywhere
+from ptcollect.reducers.trimmed_mean import median_avg
+from ptcollect.stages.chain import chain
+from ptcollect.stages.pipeline import Pipeline
+from ptcollect.stages.stage import Sent
+from ptcollect.transforms.bucketize import bucketize
+
+BeforeWrite: TypeAlias = Callable[[str, Tensor, Tensor], None]
+"""Called with the name, the local tensor and its new value, before that is written."""
+
+_SAMPLE = 1024  # elements of each parameter
+
+
+def compare_replicas(pipeline: Pipeline, tensors: Leaves, group: Group | None) -> None:
+    """Raise a TreeMismatchError if the `tensors` that `pipeline` sends differ between ranks."""
+    if any((routes := find_routes(pipeline, tensors, group)).values()):
+        SameEverywhere(routes).update(dict(tensors), None, group=group, donate=True)
+
+
+def find_differences(caller: str, pipeline: Pipeline, tensors: Leaves, group: Group | None) -> dict[str, str]:
+    """Return a description of each of `tensors` that `pipeline` sends and that differs between ranks, by name.
+
+    Raises:
+        TreeMismatchError: another rank makes a different call.
+    """
+    search = FindDifferences(find_routes(pipeline, tensors, group), caller)
+    if any((search.replicas or {}).values()):
+        search.update({name: each.detach() for name, each in tensors.items()}, None, group=group, donate=True)
+    return search.found
+
+
+def align_replicas(pipeline: Pipeline, tensors: Leaves, group: Group | None, mode: str) -> None:
+    """Compare or broadcast the `tensors` that `pipeline` sends, as the option ``replicas=mode`` says."""
+    if mode not in ("check", "broadcast", "trust"):
+        raise ValueError(f'replicas: expected "check", "broadcast" or "trust", got {mode!r}')
+    refuse_dtensor_shards(pipeline, tensors, group)
+    if mode == "check":
+        compare_replicas(pipeline, tensors, group)
+    elif mode == "broadcast":  # comparing first is far cheaper on a slow link, and DDP has broadcast already
+        differing = {
+            name: tensors[name] for name in find_differences("the initial broadcast", pipeline, tensors, group)
+        }
+        for axis, names in _keep_routes(pipeline, tensors, group, differing).items():
+            combine_tensors(broadcast(axis=axis), {name: differing[name] for name in names}, {"group": group})
+
+
+def average_replicas(
+    pipeline: Pipeline,
+    tensors: Mapping[str, Any],
+    options: dict[str, Any],
+    before_write: BeforeWrite | None = None,
+    *,
+    robust: bool = True,
+) -> None:
+    """Replace `tensors` with their uncompressed mean over the ranks of `pipeline`, or a `robust` one's median."""
+    reducer = median_avg if robust and any(stage.robust for stage in pipeline.all_stages()) else all_to_all_avg
+    for axis, names in find_routes(pipeline, tensors, options["group"]).items():
+        average = chain(bucketize(), reducer(axis=axis))
+        combine_tensors(average, {name: tensors[name] for name in names}, options, before_write)
+
+
+def combine_tensors(
+    pipeline: Pipeline,
+    tensors: Mapping[str, Tensor | None],
+    options: dict[str, Any],
+    before_write: BeforeWrite | None = None,
+    step: int = 0,
+) -> None:
+    """Run `pipeline` on `tensors` in place, from a fresh state. None counts as zeros."""
+    # Never empty: ranks that hold other shards may have something to send, and all ranks of a mesh make the call.
+    tree: dict[str, Any] = {name: None if each is None else each.detach() for name, each in tensors.items()}
+    tree = tree or {"nothing": torch.empty(0, device="cpu")}
+    state = pipeline.init(tree) | {"step": step} if pipeline.stateful else None
+    values, _ = pipeline.update(tree, state, **options | {"missing": "zeros", "check": "every_step"})
+    write_tensors({name: tree[name] for name in tensors if tree[name] is not None}, values, before_write)
+
+
+def write_tensors(targets: Leaves, values: Leaves, before_write: BeforeWrite | None = None) -> None:
+    """Copy `values` into the detached `targets`."""
+    for name, target in targets.items():
+        if values[name] is not target:
+            if before_write is not None:
+                before_write(name, local(target), local(values[name]))
+            local(target).copy_(local(values[name]))
+
+
+def check_drift(pipeline: Pipeline, params: Leaves, group: Group | None, step: int) -> None:
+    """Warn if a sample of `params` differs between ranks. Only steps 8, 65 and the multiples of 511 communicate."""
+    # Even and odd steps, for two models that take turns.
+    if (step not in (8, 65) and step % 511) or not all(reducer.consensus for reducer in pipeline.reducers()):
+        return
+    samples = {name: _sample(param) for name, param in params.items()}
+    if differences := find_differences("the check for drift", pipeline, samples, group):
+        warn_caller(
+            f"ptcollect: after {step} steps with equal gradients, {next(iter(differences.values()))}. Something "
+            "updates the parameters from local data, such as an optimizer that steps during backward or computes its "
+            "own gradients (Opacus), or Embedding(max_norm=); step on .grad after it is synchronized",
+            RuntimeWarning,
+        )
+
+
+def _keep_routes(pipeline: Pipeline, tensors: Leaves, group: Group | None, chosen: Leaves) -> Sent:
+    return {axis: names & chosen.keys() for axis, names in find_routes(pipeline, tensors, group).items() if names}
+
+
+def _sample(param: Tensor) -> Tensor:
+    data = local(param).detach()
+    stride = data.numel() // _SAMPLE | 1  # odd, to reach all columns of a matrix
+    return data.reshape(-1)[::stride].clone(memory_format=torch.contiguous_format)

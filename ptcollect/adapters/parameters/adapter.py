@@ -1,0 +1,174 @@
+"""`attach` with a parameter pipeline: rounds follow whichever optimizers update the model."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from ptcollect.adapters.attachment import Attachment
+from ptcollect.adapters.checkpoint import find_position
+from ptcollect.adapters.ddp.control import disable_all_reduces
+from ptcollect.adapters.fsdp.unmanaged import Unmanaged
+from ptcollect.adapters.model.conflicts import refuse_hsdp, refuse_sharded_optimizer
+from ptcollect.adapters.model.layout import ModelLayout
+from ptcollect.adapters.model.replicas import BeforeWrite, average_replicas
+from ptcollect.adapters.optimizer_steps import unwrap_optimizer
+from ptcollect.adapters.parameters import checkpoint
+from ptcollect.adapters.parameters.leftovers import watch_leftover_state
+from ptcollect.adapters.parameters.rounds import Rounds
+from ptcollect.adapters.parameters.weights import WeightSync
+from ptcollect.adapters.transfer import gather_entries
+from ptcollect.errors import PipelineError
+from ptcollect.leaves.buffers import select_replicated_buffers
+from ptcollect.leaves.dtensors import local
+from ptcollect.stages.inputs import check_inputs
+from ptcollect.state.layout import State
+from ptcollect.state.replicas import Replicas, pack_replicas, read_replicas
+
+
+class ParameterAttachment(Attachment):
+    """The adapter for a pipeline on the weights, on any kind of model."""
+
+    _level = "weights"
+    _handle: WeightSync
+
+    def _install(self, layout: ModelLayout, undo: ExitStack) -> WeightSync:
+        arguments = self._arguments
+        pipeline, group = arguments.pipeline, arguments.group
+        optimizers = _read_optimizers(arguments.optimizer, self._claim.owner)
+        for optimizer in optimizers:
+            refuse_sharded_optimizer(pipeline, optimizer, group)
+        refuse_hsdp("attach", pipeline, layout, group)
+        check_inputs(pipeline)
+        if layout.units:
+            Unmanaged(layout, self._claim, arguments.replicas).average_over_shards(layout, undo)
+        handle = WeightSync(arguments, layout)
+        undo.callback(handle.release)
+        disable_all_reduces(layout, self._claim.ranks, undo, self.finish)
+        self._rounds = Rounds(handle, self._claim, arguments, optimizers, self._refuse_step_within_average)
+        undo.callback(self._rounds.stop)
+        scaler = getattr(arguments.loss_scale, "__self__", None)  # weights are not scaled
+        self._companions: dict[str, Any] = {"scaler": scaler} if isinstance(scaler, torch.amp.GradScaler) else {}
+        return handle
+
+    def _start_guard(self) -> Any:
+        return self._rounds.guard
+
+    def follow_loop(self, is_accumulating: Callable[[], bool], companions: Mapping[str, Any]) -> None:
+        self._companions |= companions
+
+    def _refuse_step_within_average(self) -> None:
+        if self._local_values is not None:
+            raise PipelineError(
+                f"{self!r}: an optimizer steps within handle.averaged(), and leaving it would undo that step; to "
+                "train on from the average, call handle.finish()"
+            )
+
+    def _average_model(self, caller: str, before_write: BeforeWrite | None = None) -> None:
+        self._rounds.follow_model(aligns=False)
+        with self._rounds.explain_mismatch():
+            average_replicas(self.pipeline, self._handle.find_diverged(caller), self._handle.run_options, before_write)
+
+    def finish(self) -> None:
+        self._restore_local_values()
+        self._rounds.flush()
+        self._average_model("handle.finish()", self._rounds.read_optimizer_state().move_copies)
+        self._rounds.average_optimizer_state()
+
+    def remove(self) -> None:
+        if self._rounds.is_listening and self._handle.has_started and len(self._claim.ranks) > 1:
+            for optimizer in self._rounds.counter.in_use:
+                watch_leftover_state(optimizer, repr(self), self._claim.ranks, self._arguments.optimizer_state)
+        super().remove()
+
+    def reset(self) -> None:
+        self._local_values = None
+        self._rounds.follow_model(aligns=False)
+        self._rounds.restart([])
+        super().reset()
+
+    # Checkpoints.
+
+    def state_dict(self, *, gather: bool = True) -> State:
+        self._rounds.follow_model(aligns=False)
+        handle, group = self._handle, self._arguments.group
+        pipeline, (rank, ranks) = handle.state_dict(gather=gather), find_position(group)
+        own = self._describe_replica()
+        others = gather_entries(own, rank, handle.steps, group) if gather and ranks > 1 else {}
+        return {
+            "pipeline": pipeline,
+            "replicas": pack_replicas(others | {rank: own}, handle.steps, (rank, ranks), handle.shard),
+        }
+
+    def _describe_replica(self) -> State:
+        handle, counter = self._handle, self._rounds.counter
+        weights = {name: local(tensor).detach() for name, tensor in handle.select_own().items()}
+        weights |= {name: value for name, (_, value) in (self._local_values or {}).items()}
+        optimizers = self._rounds.list_optimizers()
+        return {
+            "weights": weights,
+            "last_trained": dict(handle.last_trained),
+            "optimizers": [
+                checkpoint.save_optimizer(each, handle.params) | counter.describe(each) for each in optimizers
+            ],
+            "companions": {name: each.state_dict() for name, each in self._companions.items()},
+        }
+
+    def load_state_dict(self, state: State) -> None:
+        self._rounds.follow_model(aligns=False)
+        handle, group = self._handle, self._arguments.group
+        if "replicas" not in state:  # the state of the pipeline alone
+            handle.load_state_dict(state)
+            self._rounds.restart([])
+            return
+        owner = find_position(group)
+        replicas = read_replicas(state["replicas"], owner, handle.shard)
+        replica = checkpoint.choose_replica(replicas, owner[1], group, self._describe_replica)
+        tensors = handle.params | select_replicated_buffers(self._arguments.model)
+        checkpoint.check_weights(replica["weights"], tensors)
+        pairs = checkpoint.match_optimizers(replica["optimizers"], self._rounds.list_optimizers(), handle.params)
+        handle.load_state_dict(state.get("pipeline", {}))  # the last thing that can refuse
+        self._local_values = None
+        for optimizer, entry in pairs:
+            checkpoint.load_optimizer(optimizer, entry)
+        for name, weight in replica["weights"].items():
+            local(tensors[name]).detach().copy_(weight)
+        for name in self._companions.keys() & replica["companions"].keys():
+            self._companions[name].load_state_dict(replica["companions"][name])
+        handle.resume_at(replicas.step, replica["last_trained"], frozenset(replica["weights"]))
+        self._rounds.restart(pairs)
+        if replicas.ranks != owner[1]:
+            self._start_from_mean(replicas, owner[1])
+
+    def _start_from_mean(self, replicas: Replicas, ranks: int) -> None:
+        """At another world size, give all ranks the mean of the saved replicas, which the next round depends on."""
+        move_copies = self._rounds.read_optimizer_state().move_copies
+
+        def assign(name: str, tensor: Tensor, value: Tensor) -> None:
+            move_copies(name, tensor, value)
+            tensor.copy_(value)
+
+        for name, tensor in self._handle.select_averaged().items() if len(replicas.entries) > 1 else ():
+            if all(name in each["weights"] for each in replicas.entries):
+                assign(name, local(tensor).detach(), checkpoint.fold_weights(replicas.entries, name))
+        diverged = self._handle.find_diverged("handle.load_state_dict()")
+        for name, tensor in diverged.items():  # ranks stand for different numbers of saved ones
+            assign(
+                name, local(tensor).detach(), local(tensor).detach() * (len(replicas.entries) * ranks / replicas.ranks)
+            )
+        average_replicas(self.pipeline, diverged, self._handle.run_options, move_copies, robust=False)
+
+
+def _read_optimizers(given: Any, owner: str) -> list[Any]:
+    optimizers = [unwrap_optimizer(each) for each in (given if isinstance(given, Sequence) else [given])]
+    for each in optimizers or [given]:
+        if not (hasattr(each, "param_groups") and callable(getattr(each, "step", None))):
+            raise TypeError(
+                f"{owner[:-1]}, model, optimizer): the pipeline runs after optimizer.step(); expected a "
+                f"torch.optim.Optimizer, got {type(each).__name__}"
+            )
+    return optimizers

@@ -1,0 +1,134 @@
+"""Saving and restoring each rank's replica between rounds: its weights and its optimizers."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import optree
+import torch
+from torch import Tensor
+
+from ptcollect.adapters.optimizer_steps import list_parameters
+from ptcollect.adapters.transfer import broadcast_entries
+from ptcollect.errors import PipelineError
+from ptcollect.leaves.dtensors import is_dtensor, local, whole
+from ptcollect.leaves.tree import Leaves
+from ptcollect.options import Group
+from ptcollect.state.layout import State
+from ptcollect.state.replicas import Replicas, is_dtensor_mark, mark_dtensor
+from ptcollect.step.vote import find_flags
+from ptcollect.torch_internals.optimizers import get_local_optimizer, load_local_state
+
+
+def save_optimizer(optimizer: Any, params: Leaves) -> State:
+    """Return the state dict of `optimizer`, in whatever layout it has, and what identifies the optimizer."""
+    own = list_parameters(get_local_optimizer(optimizer))
+    state_dict = optree.tree_map(
+        lambda x: _mark(x, own) if is_dtensor(x) else x, get_local_optimizer(optimizer).state_dict()
+    )
+    return {"state_dict": state_dict, **_identify(optimizer, params)}
+
+
+def load_optimizer(optimizer: Any, saved: State) -> None:
+    """Undo `save_optimizer`; the optimizer shares no storage with `saved`."""
+    own = list_parameters(get_local_optimizer(optimizer))
+
+    def restore(value: Any) -> Any:
+        if is_dtensor_mark(value):
+            return _rebuild(value, own[value["like"]])
+        return value.clone() if isinstance(value, Tensor) else value
+
+    load_local_state(optimizer, optree.tree_map(restore, saved["state_dict"], is_leaf=is_dtensor_mark))
+
+
+def match_optimizers(saved: Sequence[State], optimizers: Sequence[Any], params: Leaves) -> list[tuple[Any, State]]:
+    """Pair saved optimizers with today's, the newest of each kind first.
+
+    Raises:
+        PipelineError: one that was in use has no counterpart, and no successor that has.
+    """
+    free = {optimizer: _identify(optimizer, params) for optimizer in optimizers}
+    pairs, covered = [], set[str]()
+    for entry in reversed(saved):
+        names = {name for group in entry.get("parameters", ()) for name in group}
+        fitting = [each for each, identity in free.items() if _has_same_parameters(entry, identity)]
+        same_kind = [each for each in fitting if entry.get("class", free[each]["class"]) == free[each]["class"]]
+        if chosen := same_kind or [each for each in fitting if entry["options"] == free[each]["options"]]:
+            pairs.append((chosen[-1], entry))
+            del free[chosen[-1]]
+            covered |= names
+        elif entry["in_use"] and not (names and names <= covered):
+            given = ", ".join(f"{each['class']} {each['sizes']}" for each in free.values()) or "no other"
+            raise PipelineError(
+                f"the checkpoint has the state of {entry.get('class', 'an optimizer')} with parameter groups of sizes "
+                f"{entry['sizes']}, and attach knows {given}; build the optimizers that were in use and pass them to "
+                'attach before loading, or load only state["pipeline"]'
+            )
+    return pairs[::-1]
+
+
+def check_weights(weights: Leaves, tensors: Leaves) -> None:
+    """Raise a PipelineError unless the model's `tensors` can take the saved `weights`."""
+    for name, weight in weights.items():
+        shape = tuple(local(tensors[name]).shape) if name in tensors else None
+        if shape != weight.shape:
+            raise PipelineError(
+                f"the checkpoint has {name!r} with shape {tuple(weight.shape)}, and the model has {shape}; load it "
+                "into the model that it was saved from"
+            )
+
+
+def choose_replica(replicas: Replicas, ranks: int, group: Group | None, describe_own: Callable[[], State]) -> State:
+    """Return the saved replica that this rank continues. If the world has grown, all ranks must call it."""
+    own = replicas.entries[0] if replicas.entries else replicas.stand_in
+    if ranks > replicas.ranks and find_flags("handle.load_state_dict()", {"lacks": not own}, group):
+        first = broadcast_entries(own or describe_own(), group)  # from a folder, a new rank has read nothing
+        return own or first
+    return own
+
+
+def fold_weights(replicas: Sequence[State], name: str) -> Tensor:
+    """Return the mean of a tensor over the saved `replicas`; exactly their value if they agree."""
+    values = torch.stack([each["weights"][name] for each in replicas])
+    return values.sum(0, dtype=torch.promote_types(values.dtype, torch.float64)).div_(len(values)).to(values.dtype)
+
+
+def _identify(optimizer: Any, params: Leaves) -> State:
+    names = {id(param): name for name, param in params.items()}
+    groups = [[names.get(id(param), "") for param in group["params"]] for group in optimizer.param_groups]
+    options = sorted(map(str, getattr(optimizer, "defaults", ())))
+    return {
+        "class": type(optimizer).__name__,
+        "options": options,
+        "parameters": groups,
+        "sizes": list(map(len, groups)),
+    }
+
+
+def _has_same_parameters(saved: State, identity: State) -> bool:
+    key = "parameters" if "parameters" in saved else "sizes"  # format 2 has no names
+    return bool(saved[key] == identity[key])
+
+
+def _mark(value: Any, params: list[Any]) -> State:
+    on_mesh = [index for index, p in enumerate(params) if is_dtensor(p) and p.device_mesh == value.device_mesh]
+    layout = value.placements, tuple(value.shape), value.stride()
+    for index in on_mesh:
+        if (params[index].placements, tuple(params[index].shape), params[index].stride()) == layout:
+            return mark_dtensor(local(value), index)
+    if not on_mesh:
+        raise PipelineError(
+            f"the optimizer's state holds a DTensor on {value.device_mesh}, where it has no parameter; save each "
+            "rank's model and optimizer yourself, beside consolidate(handle.pipeline, handle.state)"
+        )
+    return mark_dtensor(local(value), on_mesh[0], layout)
+
+
+def _rebuild(mark: State, like: Any) -> Tensor:
+    shard = mark["dtensor"].to(like.device, copy=True)
+    if not mark["layout"]:
+        return whole(shard, like)
+    placements, shape, stride = mark["layout"]
+    rebuilt: Tensor = like.from_local(shard, like.device_mesh, placements, shape=torch.Size(shape), stride=stride)
+    return rebuilt

@@ -1,0 +1,138 @@
+"""Which optimizers are in use, and which of their steps are steps of the pipeline.
+
+The steps of one optimizer, the leader, are counted; at first that is the last one given. Three rules cover the others:
+
+* A new optimizer replaces those whose parameters it holds, the leader included.
+* A step ends only after the optimizers that regularly step on the same gradients as the leader.
+* An optimizer that takes a whole round of steps while the leader is idle becomes the leader, and those steps count.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import asdict, dataclass
+from typing import Any
+from weakref import WeakKeyDictionary
+
+from ptcollect.adapters.optimizer_steps import list_parameters
+from ptcollect.state.layout import State
+from ptcollect.torch_internals import count_autograd_nodes
+
+_REGULAR = 2  # steps in a row in which an optimizer must have taken part to be waited for
+_COMEBACKS = 2  # after which an optimizer is taken to alternate with the one that replaced it
+
+
+@dataclass
+class _Record:
+    uncounted: int = 0
+    """Its steps since the leader's last."""
+    took_part: bool = True
+    """Whether it stepped in the leader's last step, before or after the leader."""
+    streak: int = _REGULAR
+
+
+class StepCounter:
+    """Turns steps of optimizers into steps of a pipeline whose rounds have `period` steps."""
+
+    def __init__(self, optimizers: Sequence[Any], period: int) -> None:
+        self._records = {optimizer: _Record() for optimizer in optimizers}
+        self._leader = optimizers[-1]
+        self._patience = max(period, 2)  # an optimizer may precede the leader in every step
+        self._due = 0
+        self._awaited: set[Any] = set()
+        self._nodes: int | None = None  # autograd's count at the leader's last step
+        self._replacements: WeakKeyDictionary[Any, int] = WeakKeyDictionary()
+        self.spare: WeakKeyDictionary[Any, None] = WeakKeyDictionary()
+        """The optimizers that were built since `attach` and have not stepped, the newest last."""
+
+    @property
+    def in_use(self) -> list[Any]:
+        """The optimizers that were given or have stepped, and have not been replaced."""
+        return list(self._records)
+
+    def uses(self, optimizer: Any) -> bool:
+        """Return whether `optimizer` is in use."""
+        return optimizer in self._records
+
+    def admit(self, optimizer: Any) -> None:
+        """Put `optimizer` in use, with spare ones that take over the rest of what it replaces."""
+        replaced = self._replace(optimizer)
+        vacant = {id(param) for each in replaced for param in list_parameters(each)} - _list_ids(optimizer)
+        for sibling in reversed(list(self.spare)):
+            if (ids := _list_ids(sibling)) and ids <= vacant:
+                self._replace(sibling)
+                vacant -= ids
+
+    def _replace(self, optimizer: Any) -> list[Any]:
+        self.spare.pop(optimizer, None)
+        ids = _list_ids(optimizer)
+        overlapping = [each for each in self._records if each is not optimizer and not ids.isdisjoint(_list_ids(each))]
+        if self._leader in overlapping:
+            self._leader = optimizer
+        replaced = overlapping if self._replacements.get(optimizer, 0) < _COMEBACKS else []
+        records = [self._records.pop(each) for each in replaced]
+        for each in replaced:
+            self._replacements[each] = self._replacements.get(each, 0) + 1
+            self._awaited.discard(each)
+        self._records.setdefault(optimizer, records[-1] if records else _Record())
+        return replaced
+
+    def record_step(self, optimizer: Any) -> int:
+        """Note a step of `optimizer`, and return how many steps the pipeline takes now."""
+        record = self._records[optimizer]
+        if optimizer is self._leader:
+            self._count(1)
+        elif count_autograd_nodes() == self._nodes and not record.took_part:  # no forward pass since the leader's step
+            record.took_part = True
+            self._awaited.discard(optimizer)
+        else:
+            self._awaited.clear()
+            record.uncounted += 1
+            if record.uncounted >= self._patience:
+                self._leader = optimizer
+                self._count(record.uncounted)
+                self._awaited.clear()
+        return 0 if self._awaited and self._due == 1 else self.flush()
+
+    def _count(self, steps: int) -> None:
+        self._due += steps
+        self._nodes = count_autograd_nodes()
+        self._awaited.clear()
+        for optimizer, record in self._records.items():
+            record.streak = min(record.streak + 1, _REGULAR) if record.took_part else 0
+            record.took_part, record.uncounted = optimizer is self._leader or record.uncounted > 0, 0
+            if record.streak == _REGULAR and not record.took_part and _has_gradients(optimizer):
+                self._awaited.add(optimizer)
+
+    def flush(self) -> int:
+        """Stop waiting for other optimizers, and return how many steps the pipeline takes now."""
+        due, self._due = self._due, 0
+        self._awaited.clear()
+        return due
+
+    def describe(self, optimizer: Any) -> State:
+        """Return what a checkpoint holds of `optimizer`, besides its state."""
+        if optimizer not in self._records:
+            return {"in_use": False}
+        leads = {"due": self._due} if optimizer is self._leader else {}
+        return {"in_use": True, "record": asdict(self._records[optimizer]), **leads}
+
+    def restore(self, saved: Sequence[tuple[Any, State]]) -> None:
+        """Continue counting as in a checkpoint; `saved` pairs optimizers with what `describe` returned."""
+        self.flush()
+        self._nodes = None
+        for optimizer, entry in saved:
+            if entry["in_use"]:
+                if optimizer not in self._records:
+                    self._replace(optimizer)
+                self._records[optimizer] = _Record(**entry.get("record", {}))
+            if "due" in entry:
+                self._leader, self._due = optimizer, entry["due"]
+
+
+def _list_ids(optimizer: Any) -> set[int]:
+    return set(map(id, list_parameters(optimizer)))
+
+
+def _has_gradients(optimizer: Any) -> bool:
+    return any(param.grad is not None for param in list_parameters(optimizer))

@@ -1,0 +1,47 @@
+"""After a parameter pipeline is removed, each rank's optimizer still has the state of its own local steps."""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Collection
+from typing import Any
+
+from ptcollect.adapters.model.layout import ModelLayout
+from ptcollect.adapters.optimizer_steps import StepListener, list_parameters
+from ptcollect.adapters.parameters.optimizer_state import iterate_state
+from ptcollect.errors import warn_caller
+from ptcollect.torch_internals.optimizers import get_local_optimizer
+
+_listeners: weakref.WeakKeyDictionary[Any, _Leftover] = weakref.WeakKeyDictionary()
+
+
+def watch_leftover_state(optimizer: Any, owner: str, ranks: frozenset[int], averaged: Collection[str]) -> None:
+    """Warn at the next step of `optimizer` if its state, apart from the keys `averaged`, meets averaged gradients."""
+    state = iterate_state(get_local_optimizer(optimizer))
+    if entries := {key: value for _, key, value in state if value.dim() and key not in averaged}:
+        _listeners[optimizer] = _Leftover(optimizer, owner, ranks, entries)
+
+
+class _Leftover(StepListener):
+    def __init__(self, optimizer: Any, owner: str, ranks: frozenset[int], entries: dict[str, Any]) -> None:
+        super().__init__()
+        self._optimizer, self._owner, self._ranks = weakref.ref(optimizer), owner, ranks
+        self._keys, self._entry = sorted(entries), weakref.ref(next(iter(entries.values())))
+
+    def follows(self, optimizer: Any) -> bool:
+        return optimizer is self._optimizer()
+
+    def before_step(self, optimizer: Any) -> None:
+        self.stop()
+        if not any(value is self._entry() for _, _, value in iterate_state(get_local_optimizer(optimizer))):
+            return  # the state was cleared or loaded
+        layout = ModelLayout({str(index): param for index, param in enumerate(list_parameters(optimizer))})
+        averagers = [wrapper.averages for wrapper in layout.wrappers if wrapper.is_running]
+        averagers += [claim.ranks for claim in layout.claims if claim.level != "weights"]
+        if any(self._ranks <= ranks for ranks in averagers):
+            warn_caller(
+                f"the optimizer state differs between ranks since {self._owner}, so the replicas will drift apart "
+                f"although their gradients are averaged; build a new optimizer after remove(), or pass "
+                f"optimizer_state={self._keys} to attach and call finish() before remove()",
+                RuntimeWarning,
+            )

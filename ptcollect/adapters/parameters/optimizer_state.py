@@ -1,0 +1,81 @@
+"""The entries of optimizer state that rounds touch: copies of the weights, and those that the user names.
+
+An optimizer that computes the weights from a copy would undo every round, so the copy moves by as much as its
+parameter. All other state is opaque.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from ptcollect.leaves.dtensors import local
+from ptcollect.leaves.dtypes import wide_dtype
+from ptcollect.leaves.tree import Leaves
+from ptcollect.torch_internals.optimizers import get_local_optimizer
+
+ITERATES = {"z": "weight_sum", "x0": "lr", "lookahead_slow_buff": "lr", "slow_buffer": "lr", "slow_param": "lr"}
+"""Keys of copies that differ from the weights -> a hyperparameter that the optimizer must have. They are those of
+schedule-free optimizers (FTRL's ``z`` is no copy), of MADGRAD and D-Adaptation, and of Lookahead."""
+
+_COMPARED = 256  # elements of each parameter, to recognize master weights
+
+
+class OptimizerState:
+    """The per-parameter state of `optimizers`, by key and parameter name.
+
+    `masters` holds the keys that were recognized as master weights; this adds to it.
+    """
+
+    def __init__(self, optimizers: Iterable[Any], params: Leaves, masters: set[str]) -> None:
+        self._params = params
+        self.entries: dict[str, Leaves] = {}
+        self.iterates: set[str] = set()
+        names = {id(param): name for name, param in params.items()}
+        for optimizer in map(get_local_optimizer, optimizers):
+            for param, key, value in iterate_state(optimizer):
+                if id(param) in names:
+                    self.entries.setdefault(key, {})[names[id(param)]] = value
+                    if key in ITERATES and ITERATES[key] in optimizer.param_groups[0] and value.shape == param.shape:
+                        self.iterates.add(key)
+        masters.update(key for key in self.entries.keys() - self.iterates - masters if self._holds_masters(key))
+        self._copies = [self.entries[key] for key in self.entries.keys() & (masters | self.iterates)]
+
+    def _holds_masters(self, key: str) -> bool:
+        """Return whether the entries under `key` equal the weights up to rounding, and not by a trivial chance."""
+        is_varied = False
+        for name, entry in self.entries[key].items():
+            param = self._params[name]
+            if entry.shape != param.shape or not (entry.is_floating_point() and param.is_floating_point()):
+                return False
+            if "master" not in key:
+                copy, weight = (local(each).detach().reshape(-1)[:_COMPARED].cpu().double() for each in (entry, param))
+                rounding = 0.0 if entry.dtype == param.dtype else torch.finfo(param.dtype).eps
+                if not torch.allclose(weight, copy, rounding, rounding and torch.finfo(param.dtype).tiny):
+                    return False
+                is_varied = is_varied or bool((weight != weight[:1]).any())
+        return is_varied or "master" in key
+
+    def move_copies(self, name: str, old: Tensor, new: Tensor) -> None:
+        """Move the copies of parameter `name`, whose local tensor is about to change from `old` to `new`."""
+        for copies in self._copies:
+            if name in copies and (copy := local(copies[name])).shape == old.shape:
+                before, after = (each.to(copy.device, wide_dtype(copy.dtype)) for each in (old, new))
+                # A round may replace weights that are not finite.
+                copy.copy_(torch.where(after == before, copy, (copy - before).nan_to_num_(0.0, 0.0, 0.0) + after))
+
+    def list_entries(self, key: str, names: Iterable[str]) -> dict[str, Tensor | None]:
+        """Return the entries under `key`; None for parameters that have none on this rank."""
+        return {name: self.entries.get(key, {}).get(name) for name in names}
+
+
+def iterate_state(optimizer: Any) -> Iterator[tuple[Tensor, str, Tensor]]:
+    """Yield the parameter, key and value of each tensor in ``optimizer.state``, as far as that has torch's layout."""
+    state = getattr(optimizer, "state", None)
+    for param, entries in state.items() if isinstance(state, Mapping) else ():
+        for key, value in entries.items() if isinstance(entries, Mapping) else ():
+            if isinstance(value, Tensor) and isinstance(key, str) and not value.is_sparse:
+                yield param, key, value

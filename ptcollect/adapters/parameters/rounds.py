@@ -1,0 +1,185 @@
+"""`Rounds`: runs a parameter pipeline after the steps of all optimizers that update a model."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from typing import Any
+from weakref import WeakKeyDictionary, WeakSet
+
+from torch.optim import Optimizer
+
+from ptcollect.adapters.attachment import AttachArguments
+from ptcollect.adapters.model.conflicts import refuse_sharded_optimizer
+from ptcollect.adapters.model.layout import Claim, ModelLayout
+from ptcollect.adapters.model.replicas import average_replicas, combine_tensors
+from ptcollect.adapters.optimizer_steps import StepListener, list_parameters
+from ptcollect.adapters.parameters.counter import StepCounter
+from ptcollect.adapters.parameters.guard import RoundGuard
+from ptcollect.adapters.parameters.optimizer_state import ITERATES, OptimizerState
+from ptcollect.adapters.parameters.weights import WeightSync
+from ptcollect.comm.context import Context
+from ptcollect.errors import TreeMismatchError
+from ptcollect.leaves.modules import parameters_of
+from ptcollect.parameters.buffers import choose_averages
+from ptcollect.runtime.process_groups import axes_of
+from ptcollect.state.layout import State
+from ptcollect.step.vote import find_flags
+
+
+class Rounds(StepListener):
+    """Connects optimizer steps to `weights`, the optimizers' state and the guard. `check_step` may refuse a step."""
+
+    def __init__(
+        self,
+        weights: WeightSync,
+        claim: Claim,
+        arguments: AttachArguments,
+        optimizers: Sequence[Any],
+        check_step: Callable[[], None],
+    ) -> None:
+        super().__init__()
+        self._weights, self._claim, self._arguments, self._check_step = weights, claim, arguments, check_step
+        self.counter = StepCounter(optimizers, weights.pipeline.period)
+        self.guard = RoundGuard(claim, arguments.model)
+        self.is_listening = True
+        self._inner: WeakSet[Any] = WeakSet()
+        self._masters: set[str] = set()
+        self._held: WeakKeyDictionary[Any, list[int]] = WeakKeyDictionary()
+        """The ids of the parameters that each optimizer held at its last step."""
+        self._is_indirect = False
+        self._undo = ExitStack()
+        for optimizer in optimizers:
+            self._undo.callback(self.listen_to(optimizer))
+
+    def stop(self) -> None:
+        super().stop()
+        self.is_listening = False
+        self._undo.close()
+
+    # Optimizers.
+
+    def follows(self, optimizer: Any) -> bool:
+        if self.counter.uses(optimizer):
+            return True
+        ids = [id(param) for param in list_parameters(optimizer)]
+        if self._held.get(optimizer) == ids:  # that of another model, as last time
+            return False
+        known = (*self._weights.params.values(), *parameters_of(self._arguments.model).values())
+        if is_other := set(ids).isdisjoint(map(id, known)):
+            self._held[optimizer] = ids
+        return not is_other
+
+    def note_new(self, optimizer: Optimizer) -> None:
+        if not self.counter.uses(optimizer):
+            self.counter.spare[optimizer] = None
+
+    def note_inner(self, optimizer: Optimizer) -> None:
+        self._inner.add(optimizer)
+        self.counter.spare.pop(optimizer, None)
+
+    def list_optimizers(self) -> list[Any]:
+        """Return those in use, and those that were built for the model and may be about to replace them."""
+        return self.counter.in_use + [each for each in list(self.counter.spare) if self.follows(each)]
+
+    def follow_model(self, *, aligns: bool) -> ModelLayout:
+        """Follow parameters that were renamed, replaced or added; see `WeightSync.follow_model`."""
+        layout = self._weights.follow_model(aligns=aligns)
+        if list(map(id, layout.parameters.values())) != list(map(id, self._claim.parameters.values())):
+            self._claim.parameters = layout.parameters
+            self.guard.choose_witnesses()
+        return layout
+
+    def restart(self, saved: Sequence[tuple[Any, State]]) -> None:
+        """Continue after the weights were loaded; see `StepCounter.restore`."""
+        self.counter.restore(saved)
+        self.guard.forget()
+
+    # Steps.
+
+    def before_step(self, optimizer: Any) -> None:
+        self._check_step()
+        if not self.counter.uses(optimizer):
+            refuse_sharded_optimizer(self._weights.pipeline, optimizer, self._arguments.group)
+            self.counter.admit(optimizer)
+        if self._held.get(optimizer) != (ids := [id(param) for param in list_parameters(optimizer)]):
+            self._follow_optimizer(optimizer, ids)
+        self.guard.begin_update(lambda: self._weights.has_started and self._weights.keeps_global_weights)
+        self._weights.prepare_update()
+
+    def _follow_optimizer(self, optimizer: Any, ids: list[int]) -> None:
+        own = set(map(id, self.follow_model(aligns=True).parameters.values()))
+        self._held[optimizer] = ids
+        self._is_indirect = self._is_indirect or not own.issuperset(ids)
+        if all(own.isdisjoint(map(id, list_parameters(each))) for each in self.counter.in_use):
+            self.guard.warn(
+                "undone",
+                "the optimizer holds none of the model's parameters. If it holds master weights, copying them into the "
+                "model undoes every round; attach to a module that holds the master weights",
+            )
+
+    def after_step(self, optimizer: Any) -> None:
+        self.guard.end_update()
+        self._take_steps(self.counter.record_step(optimizer))
+
+    def flush(self) -> None:
+        """Take the step that is waiting for further optimizers, if one is."""
+        self._take_steps(self.counter.flush())
+        self.guard.forget()
+
+    def _take_steps(self, count: int) -> None:
+        weights, pipeline = self._weights, self._weights.pipeline
+        for _ in range(count):
+            step, skipped = weights.steps, weights.skipped_rounds
+            is_round = not pipeline.quiet(step)
+            self.guard.begin_step(
+                is_round=is_round, precedes_round=not pipeline.quiet(step + 1), is_indirect=self._is_indirect
+            )
+            if weights.skip_idle_step():
+                continue
+            with self.explain_mismatch():
+                layout = self.follow_model(aligns=True)
+                state = self.read_optimizer_state()
+                names = frozenset(weights.select_for_round())
+                weights.take_step(layout, state.move_copies)
+                if is_round:
+                    self._average_named_state(state, names, step)
+                    self.guard.end_round(was_skipped=weights.skipped_rounds > skipped)
+
+    @contextmanager
+    def explain_mismatch(self) -> Iterator[None]:
+        """Add to the error of ranks that make different calls what that means under `attach`."""
+        try:
+            yield
+        except TreeMismatchError as error:
+            if not str(error).startswith("ranks brought different"):
+                raise
+            raise TreeMismatchError(
+                f"{error}. Under attach, all ranks must take the same number of optimizer steps before finish() or "
+                "state_dict(); pad or drop the last batches"
+            ) from None
+
+    # The optimizers' state.
+
+    def read_optimizer_state(self) -> OptimizerState:
+        """Return the per-parameter state of the optimizers in use, including those inside wrappers."""
+        return OptimizerState([*self._inner, *self.counter.in_use], self._weights.params, self._masters)
+
+    def _average_named_state(self, state: OptimizerState, names: frozenset[str], step: int) -> None:
+        """Average the entries that ``optimizer_state=`` names as a round averages buffers."""
+        keys, pipeline, options = self._arguments.optimizer_state, self._weights.pipeline, self._weights.run_options
+        if keys and state.entries and (unknown := [key for key in keys if key not in state.entries]):
+            self.guard.warn("keys", f"optimizer_state names {unknown}, and the optimizers have {sorted(state.entries)}")
+        for key in keys:
+            for average, paths in choose_averages(pipeline, names, Context(axes_of(options["group"]), step)):
+                combine_tensors(average, state.list_entries(key, sorted(paths)), options, step=step // pipeline.period)
+
+    def average_optimizer_state(self) -> None:
+        """Average the named entries and the iterates, from which the optimizer may compute the final weights."""
+        state, options, params = self.read_optimizer_state(), self._weights.run_options, self._weights.select_shared()
+        found = find_flags("handle.finish()", {key: key in state.iterates for key in ITERATES}, options["group"])
+        for key in dict.fromkeys([*self._arguments.optimizer_state, *found]):
+            entries = state.list_entries(key, params)
+            if key in found:  # a rank that has not used a parameter has no iterate apart from it
+                entries = {name: params[name].detach().clone() if x is None else x for name, x in entries.items()}
+            average_replicas(self._weights.pipeline, entries, options)

@@ -1,0 +1,144 @@
+"""`sync_params`: a pipeline on the weights, in place."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+from typing_extensions import Unpack
+
+from ptcollect.adapters.handle import NO_STATE, require_state
+from ptcollect.adapters.model.arguments import Parameters, named, refuse_derivatives
+from ptcollect.adapters.model.conflicts import check_conflicts
+from ptcollect.adapters.model.layout import describe_model
+from ptcollect.adapters.model.replicas import BeforeWrite, compare_replicas, write_tensors
+from ptcollect.compiling import eager
+from ptcollect.errors import PipelineError, TreeMismatchError
+from ptcollect.leaves.buffers import BufferChoice, select_buffers
+from ptcollect.leaves.modules import trained
+from ptcollect.leaves.tree import Leaves
+from ptcollect.options import Group, RunOptions
+from ptcollect.parameters.buffers import with_buffers
+from ptcollect.parameters.local_steps import count_anchors, skip_idle_step
+from ptcollect.parameters.offload import move_to_cpu
+from ptcollect.stages.inputs import check_inputs
+from ptcollect.stages.pipeline import Pipeline, check_pipeline
+from ptcollect.state.fit import has_start
+from ptcollect.state.formats import read_step
+from ptcollect.state.layout import State
+
+
+@eager
+def sync_params(
+    pipeline: Pipeline,
+    module_or_params: Parameters,
+    state: State | None = NO_STATE,
+    *,
+    buffers: BufferChoice = None,
+    offload: bool = False,
+    **options: Unpack[RunOptions],
+) -> State:
+    r"""Synchronise parameters themselves with the other ranks, in place: broadcast at the start, average at the end.
+
+    .. math:: p \leftarrow \text{pipeline}(p)
+
+    Of a module that is what is trained, and `buffers`, such as running statistics: frozen parameters and
+    counters stay as they are, unless all are frozen, as in a copy to evaluate. Pipelines that work in rounds, such as
+    `diloco`, keep no state for buffers and average them uncompressed. `broadcast` sends everything, of any dtype.
+    Parameters on DDP's ignore list are left alone, unless `pipeline` sends them to other ranks than DDP's.
+
+    Args:
+        pipeline: what to do with the parameters, such as ``broadcast(root=0)``.
+        module_or_params: as for `sync_grads`; tensors that are no parameters, as in ``module.state_dict()``, all count.
+        state: what the previous call returned, None before the first; needed where the pipeline keeps state. `diloco`
+            keeps the parameters that a round begins with: there the first call comes before the first step, and does
+            nothing but compare and keep them.
+        buffers: which buffers of a module take part: True, False, or shell patterns over their names. By default all
+            but those on DDP's ignore list; averages also skip non-persistent buffers and the vectors of spectral norm.
+        offload: keep the state on the CPU and run rounds there, so that the device holds only the parameters.
+        **options: see `RunOptions`.
+
+    Returns:
+        The state for the next call; ``{}`` where the pipeline is stateless.
+
+    Raises:
+        PipelineError: `pipeline` works on gradients, not on parameters, or it keeps state and was given none.
+        TreeMismatchError: the ranks' parameters differ where a first round is to begin.
+        PtcollectError: as for `Pipeline.update`.
+
+    >>> import torch, ptcollect as pc
+    >>> model = torch.nn.Linear(1, 1, bias=False)
+    >>> _ = pc.sync_params(pc.clip_by_value(1e-3), model)  # a reducer: on every rank
+    >>> bool(model.weight.abs() <= 1e-3)
+    True
+    """
+    refuse_derivatives("sync_params", options)
+    check_pipeline("sync_params", pipeline, module_or_params)
+    if pipeline.works_on == "gradients":
+        raise PipelineError(
+            f"{pipeline!r} works on gradients, not on parameters; use sync_grads(pipeline, module, state), with "
+            "state=None before the first step"
+        )
+    step, group, source = read_step(state), options.get("group"), module_or_params
+    if not isinstance(source, torch.nn.Module):
+        source = named(source)  # it may be an iterator
+    if (after := skip_idle_step(pipeline, state)) is not None and _covers_parameters(pipeline, after, source):
+        return after
+    layout, chosen = describe_model(source), {}
+    if layout.module is not None:
+        chosen = select_buffers(layout.module, buffers, copies=pipeline.copies)
+    elif buffers:
+        raise TypeError(f"sync_params(buffers={buffers!r}): expected a module, got {type(module_or_params).__name__}")
+    # A copy to evaluate may be frozen as a whole.
+    params = layout.parameters if pipeline.copies else trained(layout.parameters) or layout.plain_parameters
+    if rank_local := layout.find_rank_local(pipeline, group):
+        params = {name: param for name, param in params.items() if name not in rank_local}
+    if not step or not pipeline.quiet(step):
+        check_conflicts("sync_params", pipeline, layout, group)
+    if state is None and pipeline.works_on == "parameters":
+        check_inputs(pipeline)
+    return sync_tensors(pipeline, params, chosen, state, options, offload=offload)
+
+
+def sync_tensors(
+    pipeline: Pipeline,
+    params: Leaves,
+    buffers: Leaves,
+    state: State | None,
+    options: Any,
+    *,
+    offload: bool,
+    before_write: BeforeWrite | None = None,
+) -> State:
+    """Take one step of `pipeline` on exactly `params` and `buffers`, in place, and return the next state."""
+    targets = {name: each.detach() for name, each in (params | buffers).items()}
+    tree = move_to_cpu(targets) if offload else targets
+    running, is_first_call = with_buffers(pipeline, buffers), state is None
+    state = require_state("sync_params", running, tree, state, options)
+    if is_first_call and has_start(state, running.by_state_key):
+        _compare_start(running, tree, options.get("group"))
+        return state
+    options = {**options, "on_weights": True}
+    if pipeline.quiet(state.get("step", 0)):
+        options["donate"] = True  # nothing is sent, and most often nothing is changed: no copies to and fro
+    values, state = running.update(tree, state, **options)
+    write_tensors(targets, values, before_write)
+    return state
+
+
+def _compare_start(pipeline: Pipeline, params: Leaves, group: Group | None) -> None:
+    try:
+        compare_replicas(pipeline, params, group)
+    except TreeMismatchError as error:
+        raise TreeMismatchError(
+            f"{pipeline!r} keeps the parameters that its first round begins with: before the first step write\n"
+            "    state = pc.sync_params(pipeline, module, None)\n"
+            f"Now {error}"
+        ) from None
+
+
+def _covers_parameters(pipeline: Pipeline, state: State, source: torch.nn.Module | Leaves) -> bool:
+    """Return whether the checks of a call can wait until the next round; a layer that was just unfrozen cannot."""
+    anchors = count_anchors(pipeline, pipeline.checked_state(state))
+    params = source.parameters() if isinstance(source, torch.nn.Module) else source.values()
+    return anchors is None or sum(p.requires_grad for p in params) <= anchors

@@ -1,0 +1,246 @@
+"""`WeightSync`: the state of a parameter pipeline, kept in line with a model whose parameters change."""
+
+from __future__ import annotations
+
+from typing import TypeVar
+
+import torch
+from torch import Tensor
+
+from ptcollect.adapters.attachment import AttachArguments
+from ptcollect.adapters.handle import Handle, init_state
+from ptcollect.adapters.model.conflicts import check_conflicts
+from ptcollect.adapters.model.layout import ModelLayout, describe_model
+from ptcollect.adapters.model.replicas import BeforeWrite, align_replicas, find_differences
+from ptcollect.adapters.parameters.sync_params import sync_tensors
+from ptcollect.leaves.buffers import select_buffers, select_replicated_buffers
+from ptcollect.leaves.dtensors import local, shard_of
+from ptcollect.leaves.dtypes import has_fractions
+from ptcollect.leaves.modules import trained
+from ptcollect.leaves.tree import Leaves
+from ptcollect.parameters.local_steps import count_steps_to_sync, skip_idle_step
+from ptcollect.parameters.offload import move_to_cpu
+from ptcollect.runtime.engine import release_prefetched
+from ptcollect.state.formats import read_step
+from ptcollect.state.layout import State, rename_leaves, unnamed
+
+T = TypeVar("T")
+
+_INTEGERS = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
+
+
+class WeightSync(Handle):
+    """Takes the steps of a parameter pipeline on the parameters that the ranks share and that training has changed."""
+
+    def __init__(self, arguments: AttachArguments, layout: ModelLayout) -> None:
+        super().__init__(arguments.pipeline, {"group": arguments.group, "check": arguments.check})
+        self._arguments = arguments
+        self.params = layout.plain_parameters
+        self._rank_local = self._find_rank_local(layout)
+        self.last_trained: dict[str, int] = {}
+        """The last step in which each parameter required a gradient."""
+        self._checksums: dict[str, Tensor] = {}
+        """Of the parameters that have never been trained; one without a checksum counts as changed."""
+        tensors = self._drop_rank_local(self.params) | select_replicated_buffers(arguments.model)
+        align_replicas(self.pipeline, tensors, arguments.group, arguments.replicas)
+        self.state = self._init_state()
+
+    def _find_rank_local(self, layout: ModelLayout) -> set[int]:
+        """Return the ids of the ignored parameters, unless the pipeline's ranks hold replicas of them."""
+        group, names = self._options["group"], layout.find_rank_local(self.pipeline, self._options["group"])
+        others = {name: self.params[name] for name in layout.ignored & self.params.keys() - names}
+        differing = find_differences("attach", self.pipeline, others, group) if others else {}
+        return {id(layout.parameters[name]) for name in (*names, *differing)}
+
+    def _drop_rank_local(self, params: Leaves) -> Leaves:
+        return {name: param for name, param in params.items() if id(param) not in self._rank_local}
+
+    def _select_ever_trained(self) -> Leaves:
+        return {name: param for name, param in self.params.items() if param.requires_grad or name in self.last_trained}
+
+    def select_shared(self) -> Leaves:
+        """Return the parameters that the ranks share and that are or were trained."""
+        return self._drop_rank_local(self._select_ever_trained())
+
+    _like = property(select_shared)
+
+    @property
+    def shard(self) -> str:
+        """Which part of the model this rank holds."""
+        return shard_of(self._like.values())
+
+    @property
+    def has_started(self) -> bool:
+        """Whether an optimizer has updated the weights, which may differ between ranks from then on."""
+        return bool(self.steps or self.last_trained)
+
+    @property
+    def keeps_global_weights(self) -> bool:
+        """Whether the next round measures the change of the weights from a copy in the state."""
+        states = unnamed(self.pipeline.state_names, self.state)
+        return bool(self.pipeline.find_global_weights(states, self.steps))
+
+    @property
+    def skipped_rounds(self) -> int:
+        """How many rounds met NaN or Inf."""
+        return self._meter.skipped
+
+    # Following the model.
+
+    def follow_model(self, *, aligns: bool) -> ModelLayout:
+        """Follow parameters that were renamed, replaced or added. With `aligns`, new ones start as in `attach`."""
+        layout = describe_model(self._arguments.model)
+        before, self.params = self.params, layout.plain_parameters
+        names, known = {id(param): name for name, param in self.params.items()}, set(map(id, before.values()))
+        moved = {name: names.get(id(param)) for name, param in before.items() if names.get(id(param)) != name}
+        new = {name: param for name, param in self.params.items() if id(param) not in known}
+        if moved:
+            self.state = rename_leaves(self.state, moved)
+            self.last_trained, self._checksums = _rename(self.last_trained, moved), _rename(self._checksums, moved)
+        if new:
+            self._rank_local |= {id(new[name]) for name in layout.ignored & new.keys()}
+            # Before training, a parameter may be replaced by loading or materializing it, which all ranks do alike.
+            added = self._drop_rank_local(
+                {name: p for name, p in new.items() if self.has_started or name not in before}
+            )
+            if aligns and added:
+                align_replicas(self.pipeline, added, self._options["group"], self._arguments.replicas)
+            self._checksums |= _compute_checksums(new)
+        if (moved or new) and self.has_started:
+            self.state = self._init_state(self.state)
+        return layout
+
+    def start_from_weights(self) -> None:
+        """Until training starts, the state follows the weights, which may be loaded at any time."""
+        if not self.has_started:
+            self.state = self._init_state()
+
+    def prepare_update(self) -> None:
+        """Record parameters in the state just before their first update, while they are equal on all ranks."""
+        if not self.has_started:
+            self.follow_model(aligns=True)
+            self.start_from_weights()
+            self._checksums = _compute_checksums(self.params)
+        current = {name: self.steps for name, param in self.params.items() if param.requires_grad}
+        if self.has_started and not current.keys() <= self.last_trained.keys():
+            self.state = self._init_state(self.state)
+        self.last_trained |= current
+
+    def _init_state(self, state: State | None = None) -> State:
+        params = trained(self._like)
+        return init_state(self.pipeline, move_to_cpu(params) if self._arguments.offload else params, state)
+
+    # Steps.
+
+    def skip_idle_step(self) -> bool:
+        """Take the next step if it only counts, and return whether it did."""
+        if (after := skip_idle_step(self.pipeline, self.state)) is not None:
+            self.state, self.steps = after, self.steps + 1
+        return after is not None
+
+    def select_for_round(self) -> Leaves:
+        """Return the trained parameters, and frozen ones until their last update is averaged.
+
+        Later the outer momentum would move them.
+        """
+        synchronized = self.steps - count_steps_to_sync(self.pipeline)
+        params = self._drop_rank_local(self.params).items()
+        return {
+            name: p for name, p in params if p.requires_grad or self.last_trained.get(name, synchronized) > synchronized
+        }
+
+    def take_step(self, layout: ModelLayout, before_write: BeforeWrite) -> None:
+        """Run the pipeline on the model, in place."""
+        arguments, params = self._arguments, self.select_for_round()
+        if not self.steps or not self.pipeline.quiet(self.steps):
+            check_conflicts("sync_params", self.pipeline, layout, arguments.group)
+        if params:
+            buffers = select_buffers(arguments.model, arguments.buffers, copies=self.pipeline.copies)
+            self.state = sync_tensors(
+                self.pipeline,
+                params,
+                buffers,
+                self.state,
+                self._options,
+                offload=arguments.offload,
+                before_write=before_write,
+            )
+        elif self.state:
+            self.state = self.state | {"step": self.steps + 1}
+        self.steps += 1
+
+    # What differs between ranks.
+
+    def select_own(self) -> Leaves:
+        """Return the tensors that may differ between ranks, as a checkpoint must hold them."""
+        tensors = self._select_ever_trained() | self._select_changed_frozen()
+        return tensors | select_replicated_buffers(self._arguments.model)
+
+    def select_averaged(self) -> Leaves:
+        """Return the shared parameters and the buffers that `finish` may average."""
+        params = {name: p for name, p in self._drop_rank_local(self.params).items() if has_fractions(p)}
+        return params | select_buffers(self._arguments.model, self._arguments.buffers)
+
+    def find_diverged(self, caller: str) -> Leaves:
+        """Return the shared tensors that training has made differ between ranks; all ranks must call it."""
+        tensors, changed = self.select_averaged(), self._select_changed_frozen()
+        # A frozen parameter, such as that of an EMA teacher, takes part only if some rank has changed it.
+        marks = {
+            name: _compute_checksum(tensors[name]).cpu() if name in changed else _NO_CHANGE
+            for name in tensors.keys() & self.params.keys() - self._select_ever_trained().keys()
+        }
+        differing = find_differences(caller, self.pipeline, tensors | marks, self._options["group"])
+        return {name: tensors[name] for name in differing}
+
+    def _select_changed_frozen(self) -> Leaves:
+        frozen = {name: p for name, p in self.params.items() if not p.requires_grad and name not in self.last_trained}
+        sums = _compute_checksums(frozen) if self.has_started else {}
+        return {
+            name: frozen[name]
+            for name in sums
+            if name not in self._checksums or int(sums[name]) != int(self._checksums[name])
+        }
+
+    # Checkpoints.
+
+    def state_dict(self, *, gather: bool = True) -> State:
+        self.start_from_weights()
+        return super().state_dict(gather=gather)
+
+    def load_state_dict(self, state: State) -> None:
+        super().load_state_dict(state)
+        self.resume_at(read_step(self.state) or 0, {}, frozenset())
+
+    def resume_at(self, steps: int, last_trained: dict[str, int], saved: frozenset[str]) -> None:
+        """Continue after `steps` steps, from a checkpoint that held the tensors `saved` for each rank."""
+        self.release()
+        self.steps = steps
+        self.last_trained = {name: step for name, step in last_trained.items() if name in self.params}
+        self._checksums = _compute_checksums({name: p for name, p in self.params.items() if name not in saved})
+
+    def reset(self) -> None:
+        self.follow_model(aligns=False)
+        self.resume_at(0, {}, frozenset())
+        super().reset()
+
+    def release(self) -> None:
+        """Drop the fragments in flight; a state that still needs them sends them again."""
+        release_prefetched(self._meter)
+
+
+_NO_CHANGE = torch.zeros((), dtype=torch.int64, device="cpu")
+
+
+def _rename(entries: dict[str, T], names: dict[str, str | None]) -> dict[str, T]:
+    return {name: value for old, value in entries.items() if (name := names.get(old, old)) is not None}
+
+
+def _compute_checksums(params: Leaves) -> dict[str, Tensor]:
+    frozen = {name: p for name, p in params.items() if not p.requires_grad and p.is_floating_point() and not p.is_meta}
+    return {name: _compute_checksum(param) for name, param in frozen.items()}
+
+
+def _compute_checksum(param: Tensor) -> Tensor:
+    """Return the sum of its bits, on its device. Version counters miss writes through ``.data``."""
+    data = local(param).detach()
+    return data.view(_INTEGERS[data.itemsize]).sum(dtype=torch.int64)

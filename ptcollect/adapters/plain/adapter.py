@@ -1,0 +1,101 @@
+"""`attach` on a module without a wrapper: `overlap` that finishes by itself when ``backward()`` returns."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager, ExitStack
+from typing import Any
+
+from ptcollect.adapters.after_backward import Turn
+from ptcollect.adapters.attachment import Attachment
+from ptcollect.adapters.ddp.control import disable_all_reduces
+from ptcollect.adapters.model.layout import ModelLayout
+from ptcollect.adapters.model.replicas import BeforeWrite, align_replicas, average_replicas, find_differences
+from ptcollect.adapters.plain.overlap_handle import Overlap
+from ptcollect.compiling import eager
+from ptcollect.errors import PipelineError
+from ptcollect.leaves.buffers import select_buffers, select_replicated_buffers
+from ptcollect.leaves.dtensors import is_dtensor
+
+
+class PlainAttachment(Attachment):
+    """The adapter for a gradient pipeline where no wrapper can run it. DDP may still average over other ranks."""
+
+    _handle: _AutomaticOverlap
+
+    def _install(self, layout: ModelLayout, undo: ExitStack) -> _AutomaticOverlap:
+        arguments = self._arguments
+        pipeline, model = arguments.pipeline, arguments.model
+        params = {name: param for name, param in layout.plain_parameters.items() if name not in layout.ignored}
+        if not pipeline.consensus:
+            raise PipelineError(
+                f"attach({pipeline!r}, ...): ranks would end with different gradients; use a pipeline that reaches "
+                "consensus, such as ring_reduce(), or sync_grads if some parameters belong to one rank"
+            )
+        if any(map(is_dtensor, params.values())) or any(wrapper.kind != "DDP" for wrapper in layout.wrappers):
+            raise PipelineError(
+                "attach: under tensor parallelism or FSDP1, call sync_grads(pipeline, model) after backward"
+            )
+        align_replicas(pipeline, params | select_replicated_buffers(model), arguments.group, arguments.replicas)
+        ddps = layout.ddps
+        handle = self._joinable = _AutomaticOverlap(
+            pipeline,
+            params,
+            None,
+            arguments.run_options | {"missing": "zeros"},
+            model,
+            after_ddp=disable_all_reduces(layout, self._claim.ranks, undo, self.finish) < len(ddps),
+            checks_drift=arguments.replicas != "trust" and arguments.check != "off",
+        )
+        undo.callback(handle.remove)
+        handle.is_accumulating = lambda: not all(ddp.require_backward_grad_sync for ddp in ddps)
+        self._claim.parameters = params
+        return handle
+
+    def no_sync(self) -> AbstractContextManager[Any]:
+        return self._handle.no_sync()
+
+    def follow_loop(self, is_accumulating: Callable[[], bool], companions: Mapping[str, Any]) -> None:
+        self._handle.is_accumulating = is_accumulating
+
+    def _average_model(self, caller: str, before_write: BeforeWrite | None = None) -> None:
+        buffers = select_buffers(self._arguments.model, self._arguments.buffers)
+        if buffers:
+            differing = find_differences(caller, self.pipeline, buffers, self._arguments.group)
+            chosen = {name: buffers[name] for name in differing}
+            average_replicas(self.pipeline, chosen, self._handle.run_options, before_write)
+
+
+class _AutomaticOverlap(Overlap):
+    """Waits at the end of each backward pass.
+
+    `after_ddp` says that a DDP over other ranks rewrites the gradients at the end of backward.
+    """
+
+    def __init__(self, *args: Any, after_ddp: bool, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        self.is_accumulating: Callable[[], bool] = lambda: False
+        """Whether the running pass is followed by another, as under ``no_sync``."""
+        self._after_ddp = after_ddp
+        self._last_turn = Turn()
+
+    @eager
+    def _record(self, name: str) -> None:
+        if not self.is_accumulating():
+            super()._record(name)
+
+    @eager
+    def _end_pass(self) -> None:
+        if self._step is not None and self._step.in_pass:
+            self._step.end_pass(snapshot=self._after_ddp)
+            self._last_turn.queue(self._end_step)  # the calls of DDP and of other handles may be ahead in the queue
+
+    def _end_step(self) -> None:
+        if self._step is not None:
+            self.wait()
+
+    def _describe_new_parameter(self, name: str) -> str:
+        return (
+            f"attach: the model has a new parameter {name!r}, which would not be synchronized; after adding or "
+            "replacing layers call handle.remove() and attach again"
+        )

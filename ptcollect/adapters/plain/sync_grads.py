@@ -1,0 +1,105 @@
+"""`sync_grads`: a pipeline on the gradients, after ``backward()``."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from torch import nn
+from torch.utils.weak import WeakIdKeyDictionary
+from typing_extensions import Unpack
+
+from ptcollect.adapters.handle import NO_STATE, require_state
+from ptcollect.adapters.model.arguments import Parameters, check_for_gradients, refuse_derivatives
+from ptcollect.adapters.model.conflicts import check_conflicts
+from ptcollect.adapters.model.layout import ModelLayout, describe_model
+from ptcollect.adapters.model.replicas import check_drift, compare_replicas
+from ptcollect.compiling import eager
+from ptcollect.errors import PipelineError, TreeMismatchError
+from ptcollect.leaves.gradients import write_gradients
+from ptcollect.leaves.modules import trained
+from ptcollect.leaves.tree import Leaves
+from ptcollect.options import Group, RunOptions
+from ptcollect.runtime.engine import compared_in
+from ptcollect.stages.pipeline import Pipeline
+from ptcollect.state.layout import State
+
+_steps: Any = WeakIdKeyDictionary()  # calls on a group since its last comparison
+
+
+@eager
+def sync_grads(
+    pipeline: Pipeline, module_or_params: Parameters, state: State | None = NO_STATE, **options: Unpack[RunOptions]
+) -> State:
+    r"""Synchronise ``p.grad`` of every parameter with the other ranks, in place; call it between backward and step.
+
+    .. math:: \text{grad}_p \leftarrow \text{pipeline}(\text{grad})_p
+
+    A parameter that has a gradient on some ranks only counts as zeros on the others, and gets the mean on all, as in
+    DDP; one that has none on any rank keeps ``None``. Sparse gradients stay sparse and are not compressed.
+    After an error gradients are what they were (unless ``donate=True``). The first call for a parameter compares the
+    replicas, for ranks that began differently stay so; a few later calls compare a sample and warn of drift.
+
+    Args:
+        pipeline: what to do with the gradients.
+        module_or_params: a module, a tree of parameters, (name, parameter) pairs, or parameters or ``param_groups``
+            (named ``"0"``, ``"1"`` ... in state and messages). Those that do not require a gradient are left out.
+        state: what the previous call returned, None before the first step; needed where the pipeline keeps state.
+        **options: see `RunOptions`; `missing` is ``"zeros"`` unless given.
+
+    Returns:
+        The state for the next call; ``{}`` where the pipeline is stateless.
+
+    Raises:
+        PipelineError: `pipeline` works on parameters, not on gradients; it keeps state and was given none; or DDP has
+            averaged the gradients already.
+        TreeMismatchError: the replicas differ; the message names the first parameter that does.
+        PtcollectError: as for `Pipeline.update`.
+
+    >>> import torch, ptcollect as pc
+    >>> model = torch.nn.Linear(1, 1, bias=False)
+    >>> model(torch.ones(3, 1)).sum().backward()
+    >>> state = pc.sync_grads(pc.clip_by_value(2.0), model)  # a reducer: on every rank
+    >>> model.weight.grad
+    tensor([[2.]])
+    """
+    refuse_derivatives("sync_grads", options)
+    check_for_gradients("sync_grads", pipeline, module_or_params)
+    layout = describe_model(module_or_params)
+    params = {name: p for name, p in layout.parameters.items() if p.requires_grad}
+    check_conflicts("sync_grads", pipeline, layout, options.get("group"))
+    if options.get("check") != "off" and pipeline.communicates:
+        _compare_new_parameters(pipeline, layout, options.get("group"))
+    return reduce_gradients(pipeline, params, require_state("sync_grads", pipeline, params, state, options), options)
+
+
+def reduce_gradients(pipeline: Pipeline, params: Leaves, state: State, options: Any) -> State:
+    """Replace the gradients of `params` with the result of `pipeline`, and return the next state."""
+    given = {name: p.grad for name, p in params.items()}
+    grads, state = pipeline.update(given, state, **{"missing": "zeros", **options, "like": params})
+    write_gradients(params, grads)
+    return state
+
+
+def _compare_new_parameters(pipeline: Pipeline, layout: ModelLayout, group: Group | None) -> None:
+    """Compare the parameters whose gradients the ranks share for the first time; later, check for drift."""
+    known = compared_in(group)
+    # Other tensors may be new at every step.
+    new = {name: p for name, p in layout.plain_parameters.items() if isinstance(p, nn.Parameter) and id(p) not in known}
+    if not new:
+        if all(isinstance(param, nn.Parameter) for param in layout.parameters.values()):
+            _steps[known] = _steps.get(known, 0) + 1
+            check_drift(pipeline, trained(layout.parameters), group, _steps[known])
+        return
+    if not all(reducer.consensus for reducer in pipeline.reducers()):
+        return
+    _steps[known] = 0
+    # The forward pass has rescaled the rows that this rank looked up, as it does under DDP.
+    layers = () if layout.module is None else layout.module.modules()
+    rescaled = {id(x.weight) for x in layers if isinstance(x, (nn.Embedding, nn.EmbeddingBag)) and x.max_norm}
+    try:
+        compare_replicas(pipeline, {name: param for name, param in new.items() if id(param) not in rescaled}, group)
+    except PipelineError:
+        pass  # what cannot be sent is for the call to explain
+    except TreeMismatchError as error:
+        raise TreeMismatchError(f"{error}; and call sync_grads before optimizer.step(), not after it") from None
+    known.update({id(p): p for p in new.values()})

@@ -1,0 +1,47 @@
+"""Small samples of weights, taken without waiting for the device."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+import torch
+from torch import Tensor
+
+from ptcollect.leaves.dtensors import is_dtensor, local
+
+_ELEMENTS = 256  # of each tensor
+
+
+def choose_witnesses(params: Iterable[Tensor], count: int) -> list[Tensor]:
+    """Return up to `count` of the trained `params`, spread evenly from the last one."""
+    plain = [p for p in params if p.requires_grad and (type(p) in (Tensor, torch.nn.Parameter) or is_dtensor(p))]
+    usable = [p for p in plain if p.is_leaf and p.is_floating_point() and not p.is_meta and local(p).numel()]
+    return usable[:: -max(-(-len(usable) // count), 1)]
+
+
+class Sample:
+    """Some elements of `tensors`, as they are now, on their way to the host."""
+
+    def __init__(self, tensors: Sequence[Tensor]) -> None:
+        parts = [_pick_elements(local(tensor).detach()) for tensor in tensors] or [torch.empty(0, device="cpu")]
+        device, accelerator = parts[0].device, torch.accelerator.current_accelerator()
+        has_streams = accelerator is not None and device.type == accelerator.type
+        values = torch.cat([part.to(device, torch.float32, non_blocking=has_streams) for part in parts])
+        self._values = values.nan_to_num_(0.0, 0.0, 0.0).to("cpu", non_blocking=has_streams)
+        self._copied = torch.accelerator.current_stream(device).record_event() if has_streams else None
+
+    @property
+    def has_arrived(self) -> bool:
+        """Whether `read` would return at once."""
+        return self._copied is None or bool(self._copied.query())
+
+    def read(self) -> Tensor:
+        """Return the elements as one float32 vector on the CPU."""
+        if not self.has_arrived and self._copied is not None:
+            self._copied.synchronize()
+        return self._values
+
+
+def _pick_elements(data: Tensor) -> Tensor:
+    stride = data.numel() // _ELEMENTS | 1  # odd, to reach all columns of a matrix
+    return data.as_strided((data.numel() // stride,), (stride,))  # in memory order: reshape could copy everything

@@ -1,0 +1,91 @@
+"""Checkpoints of replicas that differ between rounds.
+
+They have the slots of any checkpoint. That of a rank holds:
+
+* ``"weights"``: local tensors by name, of all parameters and buffers that training may have changed;
+* ``"last_trained"``: the last step in which each parameter required a gradient;
+* ``"optimizers"``: for each optimizer its ``"state_dict"``, what identifies it, and how its steps are counted;
+* ``"companions"``: the state dicts of the scaler and of schedulers.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+from torch import Tensor
+
+from ptcollect.state.checkpoint import name_slot, pack_slots, read_slot
+from ptcollect.state.formats import read_common, read_header, select_shard
+from ptcollect.state.layout import State
+
+LONG_AGO = -(1 << 30)
+"""In ``"last_trained"``: the parameter has been trained, and has gone through a round since."""
+
+_KEY = "replica"
+
+
+class Replicas(NamedTuple):
+    """The part of a checkpoint that one rank loads."""
+
+    step: int
+    ranks: int
+    """The world size that saved it."""
+    entries: list[State]
+    """Those of the saved ranks that this rank replaces; none if the world has grown and this rank is new."""
+    stand_in: State
+    """For a new rank, those of another rank, if the checkpoint at hand has them."""
+
+
+def pack_replicas(entries: Mapping[int, State], step: int, owner: tuple[int, int], shard: str) -> State:
+    """Return the checkpoint of `owner` (rank, world size), which holds `entries` by rank."""
+    return pack_slots(step, owner, shard, {_KEY: {}}, {rank: {_KEY: each} for rank, each in entries.items()}, {})
+
+
+def read_replicas(checkpoint: State, owner: tuple[int, int], shard: str) -> Replicas:
+    """Return what `owner` (rank, world size) loads, in today's layout.
+
+    Raises:
+        PipelineError: its entries are missing, or the checkpoint is of another shard.
+    """
+    (rank, ranks), saved = owner, select_shard(checkpoint, shard)
+    shared = read_common(saved)[_KEY]  # format 2 kept only the first rank's at step 0
+
+    def read(slot: int) -> State:
+        entries: State = shared or read_slot(saved, slot)[_KEY]
+        return _migrate(entries) if read_header(saved)["format"] < 3 else entries
+
+    own, other = range(rank, saved["ranks"], ranks), rank % saved["ranks"]
+    stand_in = read(other) if not own and (shared or saved.get(name_slot(other))) else {}
+    return Replicas(saved["step"], saved["ranks"], list(map(read, own)), stand_in)
+
+
+def mark_dtensor(shard: Tensor, index: int, layout: tuple[Any, ...] = ()) -> State:
+    """Return the stand-in for a DTensor in optimizer state, since a mesh cannot be sent to another rank.
+
+    It is on the mesh of the optimizer's parameter `index`. `layout` holds its placements, shape and strides, unless
+    they are the parameter's.
+    """
+    return {"dtensor": shard, "like": index, "layout": layout}
+
+
+def is_dtensor_mark(value: object) -> bool:
+    """Return whether `value` is from `mark_dtensor`."""
+    return isinstance(value, dict) and value.keys() == {"dtensor", "like", "layout"}
+
+
+def _migrate(replica: State) -> State:
+    last_trained = replica.get("last_trained", dict.fromkeys(replica["weights"], LONG_AGO))
+    optimizers = [_migrate_optimizer(each) for each in replica["optimizers"]]
+    return replica | {"last_trained": last_trained, "optimizers": optimizers}
+
+
+def _migrate_optimizer(saved: State) -> State:
+    state = {index: dict(entries) for index, entries in saved["state"].items()}
+    for index, key in saved["sharded"]:
+        state[index][key] = mark_dtensor(state[index][key], index)
+    return {
+        "state_dict": {key: value for key, value in saved.items() if key != "sharded"} | {"state": state},
+        "sizes": [len(group["params"]) for group in saved["param_groups"]],
+        "in_use": True,
+    }

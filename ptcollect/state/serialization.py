@@ -1,0 +1,67 @@
+"""State as bytes, for sending it to another rank."""
+
+from __future__ import annotations
+
+import ctypes
+import io
+import pickle
+import sys
+from collections import OrderedDict
+from types import BuiltinFunctionType, FunctionType, SimpleNamespace
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from ptcollect.errors import PipelineError
+
+
+def serialize(value: Any) -> Tensor:
+    """Return `value` as a tensor of bytes."""
+    file = io.BytesIO()
+    torch.save(value, file)
+    return torch.frombuffer(file.getbuffer(), dtype=torch.uint8)
+
+
+def deserialize(data: Tensor, like: Any) -> Any:
+    """Undo `serialize` for the bytes of another rank.
+
+    Optimizer state may hold any object, such as a numpy scalar. Beyond plain data, only the classes and functions that
+    occur in `like`, this rank's own state, are unpickled.
+
+    Raises:
+        PipelineError: the bytes need another class or function.
+    """
+    view = (ctypes.c_char * data.numel()).from_address(data.data_ptr())  # numpy may not be installed
+    try:
+        return torch.load(io.BytesIO(view), map_location="cpu", weights_only=True)
+    except pickle.UnpicklingError:
+        allowed = _find_globals((like, torch.empty(0, device="cpu"), OrderedDict(), torch.Size()))
+
+    class Unpickler(pickle.Unpickler):
+        def find_class(self, module: str, name: str) -> Any:
+            is_imported = module in sys.modules or module in ("__builtin__", "copy_reg")  # protocol 2's names
+            found = super().find_class(module, name) if is_imported else None
+            if not (isinstance(found, torch.dtype) or any(found is each for each in allowed)):
+                raise PipelineError(
+                    f"another rank's state holds {module}.{name}, and this rank's does not; keep the same types in "
+                    "the optimizers of all ranks, or save with gather=False"
+                )
+            return found
+
+    restricted = SimpleNamespace(__name__="pickle", Unpickler=Unpickler)
+    return torch.load(io.BytesIO(view), map_location="cpu", pickle_module=restricted, weights_only=False)
+
+
+def _find_globals(value: Any) -> list[Any]:
+    """Return the classes and functions that a pickle of `value` refers to."""
+    found = []
+
+    class Pickler(pickle.Pickler):
+        def persistent_id(self, obj: Any) -> int | None:
+            if isinstance(obj, (type, FunctionType, BuiltinFunctionType)):
+                found.append(obj)
+            return 0 if torch.is_storage(obj) else None  # spares a copy of the data
+
+    Pickler(io.BytesIO(), torch.serialization.DEFAULT_PROTOCOL).dump(value)
+    return found

@@ -1,0 +1,53 @@
+"""The private names that adapters use of optimizers."""
+
+from __future__ import annotations
+
+import sys
+from types import FrameType
+from typing import Any
+
+from torch.optim import Optimizer
+
+_OPTIMIZER_FILE = Optimizer.__init__.__code__.co_filename
+
+
+def list_running_steps() -> list[Any] | None:
+    """Return the optimizers whose ``step`` is running on this thread, innermost first.
+
+    Returns None within torch's ``get_state_dict`` and ``set_state_dict``, which step only to create the state.
+    """
+    running = []
+    frame: FrameType | None = sys._getframe()
+    while frame is not None:
+        code = frame.f_code
+        if code.co_name == "_init_optim_state":
+            return None
+        if code.co_name == "wrapper" and code.co_filename == _OPTIMIZER_FILE:  # it runs the hooks
+            running.append(frame.f_locals.get("self"))
+        frame = frame.f_back
+    return running
+
+
+def runs_step_hooks(optimizer: Any) -> bool:
+    """Return whether its ``step`` runs torch's hooks. That of a wrapper that skips ``Optimizer.__init__`` does not."""
+    return getattr(getattr(type(optimizer), "step", None), "hooked", False)
+
+
+def is_zero(optimizer: Any) -> bool:
+    """Return whether it is a ZeroRedundancyOptimizer, without the slow import."""
+    return isinstance(optimizer, getattr(sys.modules.get("torch.distributed.optim"), "ZeroRedundancyOptimizer", ()))
+
+
+def get_local_optimizer(optimizer: Any) -> Any:
+    """Return the optimizer with this rank's state, and ZeRO's current hyperparameters. ZeRO's own state is empty."""
+    if not is_zero(optimizer):
+        return optimizer
+    optimizer._sync_param_groups(optimizer.param_groups, optimizer.optim.param_groups)
+    return optimizer.optim
+
+
+def load_local_state(optimizer: Any, state_dict: Any) -> None:
+    """Load the state dict of `get_local_optimizer` into `optimizer`."""
+    get_local_optimizer(optimizer).load_state_dict(state_dict)
+    if is_zero(optimizer):
+        optimizer._sync_param_groups(optimizer.optim.param_groups, optimizer.param_groups)
