@@ -32,6 +32,7 @@ from benchmarks.harness.trainers import (
     rank,
     train,
 )
+from tests.state.fixtures import write_runs
 from tests.support.pages import DOCS, ROOT, read_blocks
 
 DENSE, INT8, DILOCO = PIPELINES.values()
@@ -105,6 +106,13 @@ def check_state_in_a_folder(setup, folder):
     dist.barrier()
     with pytest.raises(pc.PipelineError, match="copy that folder with the checkpoint"):
         train(setup, Job(DILOCO, folder / "again", folder / "whole"))
+
+
+def check_checkpoints_of_every_release_continue(setup, folder):
+    names = write_runs.list_saved_runs(setup)
+    assert names
+    for index, name in enumerate(names):
+        write_runs.assert_run_continues(name, folder / f"{index}.{rank()}")
 
 
 def check_dense_equals_plain_fsdp2(setup, folder):
