@@ -1,0 +1,92 @@
+"""Over the life of a training run, `attach` gives each rank the weights of a reference that uses only torch.
+
+Every error or warning is a failure, except those that the reference predicts, which must occur.
+
+``PTCOLLECT_LIFECYCLES=5000 PTCOLLECT_SEED=1 pytest tests/adapters/test_lifecycles.py`` runs more random programs, and
+prints what they covered. A failure prints a ``Program(...)`` that can be added to `EXAMPLES`.
+"""
+
+import os
+
+import pytest
+
+from tests.support.lifecycles import strategies
+from tests.support.lifecycles.program import STEP, Event, Program, Setup
+from tests.support.lifecycles.search import Summary, check_programs, check_random_programs
+
+COUNT = int(os.environ.get("PTCOLLECT_LIFECYCLES", "60"))
+SEED = int(os.environ.get("PTCOLLECT_SEED", "0"))
+BATCH = 250
+
+pytestmark = pytest.mark.timeout(900)  # Hypothesis shrinks for up to 300 s, and a rank that hangs takes 30 s each time
+
+RESTART, FINISH, REMOVE, LOAD = Event("restart"), Event("finish"), Event("remove"), Event("load_weights")
+NEW_OPTIMIZER, NAN_STEP = Event("replace_optimizer"), Event("step", nan_rank=1)
+SWAPS = [Event("swap_weights", by="load_state_dict"), STEP, Event("swap_weights", by="copy_")]
+
+# One program for each guarantee, so that a short run covers all of them whatever it draws.
+EXAMPLES = {
+    "new_optimizer": Program(Setup("diloco"), [STEP, NEW_OPTIMIZER]),
+    "restart_with_new_optimizer": Program(Setup("diloco"), [STEP, NEW_OPTIMIZER, RESTART]),
+    "optimizers_in_reverse": Program(Setup("diloco", layout="two_reversed"), []),
+    "dropped_handle": Program(Setup("gradients", "list"), [Event("drop_handle")]),
+    "load_before_first_step": Program(Setup("diloco"), [LOAD, RESTART]),
+    "load_after_first_step": Program(Setup("diloco"), [STEP, LOAD]),
+    "swap_and_clip": Program(Setup("diloco"), [STEP, *SWAPS, Event("clip_weights")]),
+    "restart_after_finish": Program(Setup("diloco"), [STEP, FINISH, RESTART]),
+    "restart_at_step_zero": Program(Setup("local_sgd"), [STEP, Event("reattach"), RESTART]),
+    "numpy_schedule": Program(Setup("local_sgd"), [STEP, Event("schedule"), RESTART]),
+    "other_period": Program(Setup("diloco"), [STEP, Event("restart", every=3)]),
+    "other_fragments": Program(Setup("streaming_diloco", every=4), [STEP, Event("restart", fragments=3)]),
+    "fewer_ranks": Program(Setup("diloco", replicas=3), [STEP, Event("restart", replicas=2)]),
+    "more_ranks": Program(Setup("diloco"), [STEP, Event("restart", replicas=3)]),
+    "teacher": Program(Setup("diloco", teacher=True), [STEP, Event("update_teacher"), RESTART, FINISH]),
+    "new_layer": Program(Setup("diloco"), [STEP, Event("add_layer", has_new_layer=True), RESTART]),
+    "pruning": Program(Setup("diloco"), [STEP, Event("prune", pruned="before_attach"), RESTART]),
+    "ignore_list": Program(Setup("local_sgd", "ddp_ignore"), [RESTART, STEP, FINISH]),
+    "static_graph_after_remove": Program(Setup("diloco", "ddp_static", optimizer="sgd"), [STEP, REMOVE, STEP]),
+    "optimizer_state_after_remove": Program(Setup("diloco", "ddp"), [STEP, REMOVE]),
+    "optimizer_state_after_reattach": Program(Setup("diloco", "ddp"), [STEP, Event("reattach", method="gradients")]),
+    "fsdp_without_root": Program(Setup("gradients", "fsdp_no_root"), []),
+    "fsdp_in_part": Program(Setup("gradients", "fsdp_in_part"), []),
+    "fsdp_in_part_between_shards": Program(Setup("gradients", "fsdp_in_part", between_shards=True), []),
+    "nan_step": Program(Setup("diloco_skip_nonfinite", optimizer="sgd"), [STEP, STEP, NAN_STEP]),
+    "three_skipped_rounds": Program(Setup("diloco_skip_nonfinite", optimizer="sgd"), [NAN_STEP] * 3),
+    "uneven_steps": Program(Setup("diloco"), [Event("finish_early", rank=0)]),
+    "tensor_parallel": Program(Setup("diloco", "tensor_parallel", optimizer="adam"), [STEP] * 4),
+    "gpipe_between_replicas": Program(Setup("gradients", "gpipe"), []),
+    "gpipe_between_shards": Program(Setup("gradients", "gpipe", between_shards=True), []),
+}
+
+
+@pytest.fixture(scope="module")
+def summary(pytestconfig):
+    summary = Summary()
+    yield summary
+    if "PTCOLLECT_LIFECYCLES" in os.environ:
+        with pytestconfig.pluginmanager.getplugin("capturemanager").global_and_fixture_disabled():
+            print(f"\nseed {SEED}: {summary}")
+
+
+def split_batches(count):
+    return [pytest.param(index, min(BATCH, count - index), id=str(index)) for index in range(0, count, BATCH)]
+
+
+@pytest.mark.parametrize("name", EXAMPLES)
+def test_example(name, summary):
+    check_programs([EXAMPLES[name]], summary)
+
+
+@pytest.mark.parametrize(("start", "count"), split_batches(COUNT))
+def test_random_programs(start, count, summary):
+    check_random_programs(strategies.PROGRAMS, count, f"{SEED} {start}", summary)
+
+
+@pytest.mark.parametrize(("start", "count"), split_batches(max(COUNT // 50, 3)))
+def test_random_programs_with_tensor_parallelism(start, count, summary):
+    check_random_programs(strategies.TENSOR_PARALLEL_PROGRAMS, count, f"{SEED} {start}", summary)
+
+
+@pytest.mark.parametrize(("start", "count"), split_batches(max(COUNT // 50, 3)))
+def test_random_programs_with_gpipe(start, count, summary):
+    check_random_programs(strategies.GPIPE_PROGRAMS, count, f"{SEED} {start}", summary)

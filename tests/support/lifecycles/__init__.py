@@ -1,0 +1,8 @@
+"""Random lives of a training run under `attach`, compared after every event with a reference that uses only torch.
+
+- `program`: what a run consists of. `strategies` draws programs.
+- `replica`: one rank's model and optimizers, and the events that need no other rank.
+- `reference`: all ranks in one process. `plan` uses it to select the events that apply and to predict their outcome.
+- `subject` and `mesh_subjects`: the same run under `attach`, on one real rank.
+- `comparison`: runs plans on the ranks and compares the outcomes. `search` shrinks a program that fails.
+"""

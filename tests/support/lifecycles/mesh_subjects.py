@@ -1,0 +1,86 @@
+"""Subjects on four ranks: two replicas of a model that is split between two ranks."""
+
+from __future__ import annotations
+
+import warnings
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.distributed.fsdp import fully_shard
+from torch.distributed.pipelining import PipelineStage, ScheduleGPipe
+from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
+
+import ptcollect as pc
+from tests.support.lifecycles.program import SCALE
+from tests.support.lifecycles.replica import BATCH, HIDDEN, INPUTS, OUTPUTS, Model
+from tests.support.lifecycles.subject import Subject
+
+MICROBATCHES = 2
+
+
+class MeshSubject(Subject):
+    @property
+    def rank(self) -> int:
+        return self.groups.grid.get_local_rank("data")
+
+    @property
+    def group(self) -> dist.ProcessGroup:
+        return self.groups.grid.get_group("data")
+
+
+class TensorParallelSubject(MeshSubject):
+    """DiLoCo with a lossy codec. The norm and the bias of the head are replicated between tensor-parallel ranks."""
+
+    def build_pipeline(self) -> pc.Pipeline:
+        lossy = pc.error_feedback(), pc.bucketize(), pc.compress("int8")
+        return pc.chain(pc.diloco(self.setup.every), *lossy, pc.ring_reduce(axis="data"))
+
+    def wrap_model(self, model: Model) -> nn.Module:
+        styles = {"encoder": ColwiseParallel(), "head": RowwiseParallel()}
+        return parallelize_module(model, self.groups.grid["model"], styles)
+
+    def select_group(self) -> Any:
+        return self.groups.grid["data"]
+
+
+class GPipeSubject(MeshSubject):
+    """One FSDP2 module per stage. The schedule reduces its gradients outside of backward."""
+
+    def build_pipeline(self) -> pc.Pipeline:
+        if (
+            self.setup.between_shards
+        ):  # only a pipeline with state needs to know where a step ends; this one loses nothing
+            return pc.chain(pc.error_feedback(), pc.compress(pc.codecs.topk(1.0)), pc.ring_reduce(), pc.scale(SCALE))
+        return super().build_pipeline()
+
+    def wrap_model(self, model: Model) -> nn.Module:
+        grid = self.groups.grid
+        index = grid.get_local_rank("model")
+        setattr(model, "encoder" if index else "head", None)
+        fully_shard(model, mesh=grid["data"] if self.setup.between_shards else self.groups.unsharded)
+        rows, widths = BATCH // MICROBATCHES, (INPUTS, HIDDEN, OUTPUTS)
+        stage = PipelineStage(
+            model,
+            index,
+            2,
+            torch.device("cpu"),
+            input_args=torch.zeros(rows, widths[index], requires_grad=index > 0),
+            output_args=torch.zeros(rows, widths[index + 1], requires_grad=True),
+            group=grid.get_group("model"),
+        )
+        self._schedule = ScheduleGPipe(stage, MICROBATCHES, nn.MSELoss())
+        return model
+
+    def step(self) -> None:
+        self.replica.model.zero_grad()
+        x, y = self.replica.draw_batch()
+        with warnings.catch_warnings():
+            if self.setup.between_shards:  # `attach` cannot tell the other stage from a replica that nothing averages
+                warnings.filterwarnings("ignore", ".*FSDP's mesh has 2 of 4 ranks", RuntimeWarning)
+            if self.replica.model.head is None:
+                self._schedule.step(x)
+            else:
+                self._schedule.step(target=y)
+        self.replica.step_optimizers()

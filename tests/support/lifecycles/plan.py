@@ -1,0 +1,151 @@
+"""Selects the events of a program that have a defined outcome where they occur, and predicts that outcome."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from tests.support.lifecycles.program import STEP, Event, Program, Setup
+from tests.support.lifecycles.reference import STATE_DIFFERS, Reference
+
+
+@dataclass
+class Prediction:
+    """The weights of each replica after an event, and the warnings or the error that every rank must get."""
+
+    weights: list[dict[str, np.ndarray]]
+    warnings: list[str]
+    error: tuple[str, str] | None = None
+    """The name of the exception's class and a part of its message. An error ends the program."""
+
+
+@dataclass
+class Plan:
+    setup: Setup
+    events: list[Event]
+    predictions: list[Prediction]
+    world_size: int
+
+
+def make_plan(program: Program) -> Plan:
+    reference = Reference(program.setup)
+    plan = Plan(program.setup, [], [], program.setup.world_size)
+    for event in _list_events(program, reference):
+        plan.events.append(event)
+        if error := _predict_error(event):
+            plan.predictions.append(Prediction([], [], error))
+            break
+        reference.apply_event(event, seed=len(plan.events))
+        weights = [replica.read_weights() for replica in reference.replicas]
+        plan.predictions.append(Prediction(weights, reference.warnings))
+        plan.world_size = max(plan.world_size, reference.setup.world_size)
+    return plan
+
+
+def _predict_error(event: Event) -> tuple[str, str] | None:
+    if event.name == "finish_early":
+        return "TreeMismatchError", ""
+    return ("PipelineError", "fragments") if "fragments" in event.changes else None
+
+
+def _list_events(program: Program, reference: Reference) -> Iterator[Event]:
+    """Yield the events to run. The caller applies each one to `reference` before it asks for the next."""
+    for event in program.events:
+        if _is_defined(event, reference):
+            yield from _expand_event(event, reference)
+        elif event.name == "roll_back" and _is_defined(save := Event("save"), reference):
+            yield from [save, STEP, event]  # no earlier checkpoint fits
+    # Wrong state shows in the weights only at the next round.
+    yield from [STEP] * (reference.setup.every if reference.has_rounds else 2)
+
+
+def _expand_event(event: Event, reference: Reference) -> Iterator[Event]:
+    """Yield `event` with the steps that it needs before or after it."""
+    if event.name == "finish_early":
+        yield STEP  # gives the warnings that are due, which the rank that finishes would miss
+        while not reference.list_due_parameters(reference.rounds.steps + 1):
+            yield STEP
+    yield event
+    if event.name == "add_layer":
+        yield STEP  # the layer is unknown to the handle until then
+    if "nan_rank" in event.arguments:
+        while not reference.list_due_parameters(reference.rounds.steps):
+            yield STEP
+        if reference.setup.optimizer != "sgd":
+            yield Event("replace_optimizer")  # its state has NaN
+
+
+def _is_defined(event: Event, reference: Reference) -> bool:
+    """Return whether torch supports `event` at this point, and the documentation of `attach` says what it does."""
+    setup, has_rounds, has_handle = reference.setup, reference.has_rounds, reference.has_handle
+    # Checkpoints do not hold the warnings that are due, or the count of skipped rounds that leads to one.
+    can_save = has_handle and not reference.due_warnings and not reference.rounds.skipped_in_a_row
+    match event.name, event.options:
+        case "step", {"nan_rank": _}:
+            # No round repairs an ignored parameter.
+            can_skip = has_rounds and setup.method == "diloco_skip_nonfinite" and not setup.ignored
+            return can_skip and reference.rounds.skipped_in_a_row < 3
+        case "step", {"batches": _} if reference.is_attached and not has_rounds:
+            return has_handle and setup.wrapper != "ddp_static"  # torch fails if a static graph begins with no_sync
+        case "restart", {"fragments": fragments}:
+            return can_save and setup.method == "streaming_diloco" and fragments <= setup.every
+        case "restart", {"every": every}:
+            return can_save and has_rounds and setup.method != "streaming_diloco" and every != setup.every
+        case "restart", {"replicas": replicas}:
+            return can_save and has_rounds and not setup.ignored and replicas != setup.replicas
+        case "restart" | "save", _:
+            return can_save
+        case "roll_back", _:
+            fits = reference.saved is not None and reference.saved[0] == setup and not reference.is_optimizer_new
+            is_settled = STATE_DIFFERS not in reference.due_warnings and not reference.rounds.skipped_in_a_row
+            return has_handle and fits and is_settled
+        case "finish", _:
+            return _can_finish(reference)
+        case "finish_early", _:
+            return has_handle and has_rounds
+        case "remove", _:
+            return _can_remove(reference)
+        case "reattach", _:
+            return _can_reattach(reference, event.change_setup(setup))
+        case "drop_handle", _:
+            return has_handle
+        case "clip_weights", _:
+            return reference.rounds.steps > 0
+        case "update_teacher", _:
+            return setup.teacher
+        case "prune", _:
+            return not setup.pruned and not setup.is_fsdp
+        case "add_layer", _:
+            # The reference does not model the fragment of a new layer.
+            is_supported = has_rounds and setup.method != "streaming_diloco" and setup.wrapper in ("plain", "list")
+            return is_supported and not setup.has_new_layer
+    return True
+
+
+def _can_finish(reference: Reference) -> bool:
+    """Under a gradient pipeline, replicas drift apart if their optimizer states differ; `finish` is not for that."""
+    return reference.has_handle and (reference.has_rounds or _are_equal(reference.list_shared(frozen=True).values()))
+
+
+def _can_remove(reference: Reference) -> bool:
+    """Optimizer state that is still equal on all ranks may or may not get a warning."""
+    states = reference.list_optimizer_states()
+    return _can_finish(reference) and not (reference.has_rounds and states and _are_equal(states))
+
+
+def _can_reattach(reference: Reference, setup: Setup) -> bool:
+    if reference.is_attached and not _can_remove(reference):
+        return False
+    if setup.method != "gradients":
+        return not setup.between_shards and not (setup.has_new_layer and setup.method == "streaming_diloco")
+    # The warning about optimizer state is defined for DDP only, and `attach` leaves the broadcast to DDP and FSDP2.
+    is_state_defined = setup.is_ddp or _are_equal(reference.list_optimizer_states())
+    return is_state_defined and (reference.is_attached or _are_equal(reference.list_shared(frozen=True).values()))
+
+
+def _are_equal(tensors: Iterable[list[Tensor]]) -> bool:
+    return all(torch.equal(copies[0], other) for copies in tensors for other in copies[1:])

@@ -1,0 +1,85 @@
+"""A program: the setup of a training run and the events in its life."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, fields, replace
+from typing import Any
+
+METHODS = ("gradients", "local_sgd", "diloco", "diloco_skip_nonfinite", "streaming_diloco")
+WRAPPERS = ("plain", "list", "ddp", "ddp_static", "ddp_ignore", "fsdp", "fsdp_no_root", "fsdp_in_part")
+OPTIMIZERS = ("momentum", "sgd", "adam")
+LAYOUTS = ("one", "two", "two_reversed")
+
+SCALE = 0.5
+"""Ends the gradient pipeline, so that a pipeline that runs twice gives another result."""
+OUTER_LR, OUTER_MOMENTUM = 0.7, 0.9
+
+
+@dataclass(frozen=True, repr=False)
+class Setup:
+    """Everything that a training script needs to build its objects."""
+
+    method: str
+    wrapper: str = "plain"
+    every: int = 2
+    fragments: int = 2
+    replicas: int = 2
+    optimizer: str = "momentum"
+    layout: str = "one"
+    """Two optimizers split the parameters. Reversed ones step in the opposite order of the list given to `attach`."""
+    teacher: bool = False
+    between_shards: bool = False
+    """Whether a gradient pipeline replaces FSDP2's reduce-scatter. Otherwise each replica consists of one shard."""
+    pruned: str = ""
+    """When a restart prunes the model: "before_attach" or "after_attach". Empty if the model is not pruned."""
+    has_new_layer: bool = False
+
+    def __repr__(self) -> str:
+        changed = [field.name for field in fields(self) if getattr(self, field.name) != field.default]
+        return f"Setup({', '.join(f'{name}={getattr(self, name)!r}' for name in changed)})"
+
+    @property
+    def is_ddp(self) -> bool:
+        return self.wrapper.startswith("ddp")
+
+    @property
+    def is_fsdp(self) -> bool:
+        return self.wrapper.startswith("fsdp")
+
+    @property
+    def ignored(self) -> list[str]:
+        """DDP's ignore list."""
+        return ["head.bias"] if self.wrapper == "ddp_ignore" else []
+
+    @property
+    def world_size(self) -> int:
+        return self.replicas * (2 if self.wrapper in ("tensor_parallel", "gpipe") else 1)
+
+
+_SETUP_FIELDS = {field.name for field in fields(Setup)}
+
+
+class Event:
+    """Options that are fields of `Setup` change the setup. The others go to the methods called `name`."""
+
+    def __init__(self, name: str, **options: Any) -> None:
+        self.name, self.options = name, options
+        self.changes = {key: value for key, value in options.items() if key in _SETUP_FIELDS}
+        self.arguments = {key: value for key, value in options.items() if key not in _SETUP_FIELDS}
+
+    def __repr__(self) -> str:
+        return f"Event({', '.join([repr(self.name), *(f'{key}={value!r}' for key, value in self.options.items())])})"
+
+    def change_setup(self, setup: Setup) -> Setup:
+        return replace(setup, **self.changes) if self.changes else setup
+
+
+STEP = Event("step")
+
+
+@dataclass(frozen=True)
+class Program:
+    """Its ``repr`` is code that can be added to the examples in the test."""
+
+    setup: Setup
+    events: list[Event]

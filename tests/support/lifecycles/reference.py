@@ -1,0 +1,208 @@
+"""What `attach` must compute: all replicas in one process, without a process group and without ptcollect."""
+
+from __future__ import annotations
+
+import copy
+import math
+from dataclasses import dataclass, field
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from tests.support.lifecycles.program import OUTER_LR, OUTER_MOMENTUM, SCALE, Event, Setup
+from tests.support.lifecycles.replica import Replica
+
+WEIGHTS_LOADED = "weights were loaded"
+STATE_DIFFERS = "optimizer state differs"
+ROUNDS_SKIPPED = ""  # any text
+
+
+@dataclass
+class Rounds:
+    """The state of a parameter pipeline."""
+
+    steps: int = 0
+    global_weights: dict[str, Tensor] = field(default_factory=dict)
+    momenta: dict[str, Tensor] = field(default_factory=dict)
+    skipped_in_a_row: int = 0
+
+
+class Reference:
+    def __init__(self, setup: Setup) -> None:
+        self.setup = setup
+        self.replicas = [Replica(setup, rank, seed=0) for rank in range(setup.replicas)]
+        self.rounds = Rounds()
+        self.is_attached = self.has_handle = True
+        self.is_optimizer_new = False
+        """Whether the optimizer has neither been given to `attach` nor taken a step."""
+        self.due_warnings: set[str] = set()
+        """Warnings that a later step must give."""
+        self.warnings: list[str] = []
+        """Warnings that the last event must give."""
+        self.saved: tuple[Setup, Rounds, list[dict[str, Any]]] | None = None
+
+    def apply_event(self, event: Event, seed: int) -> None:
+        self.warnings = []
+        if event.name == "reattach" and self.is_attached:
+            self.remove()  # under the old method
+        self.setup = event.change_setup(self.setup)
+        for replica in self.replicas:
+            replica.apply_event(event, self.setup, seed)
+        if hasattr(self, event.name):
+            getattr(self, event.name)(**event.arguments)
+
+    @property
+    def has_rounds(self) -> bool:
+        return self.is_attached and self.setup.method != "gradients"
+
+    @property
+    def has_outer_optimizer(self) -> bool:
+        return self.is_attached and "diloco" in self.setup.method
+
+    def list_shared(self, *, frozen: bool = False) -> dict[str, list[Tensor]]:
+        """Return all ranks' copies of each parameter that is not on the ignore list."""
+        params = [replica.list_parameters() for replica in self.replicas]
+        names = [name for name, param in params[0].items() if frozen or param.requires_grad]
+        return {name: [own[name] for own in params] for name in names if name not in self.setup.ignored}
+
+    def list_due_parameters(self, steps: int) -> list[str]:
+        """Return the parameters that have a round after `steps` steps."""
+        names, every = list(self.list_shared()), self.setup.every
+        if self.setup.method != "streaming_diloco":
+            return names if steps % every == 0 else []
+        # The encoder's weight is larger than all other parameters together, so it is fragment 0 of 2.
+        return [name for name in names if (steps + (name != "encoder.weight") * (every // 2)) % every == 0]
+
+    def list_optimizer_states(self) -> list[list[Tensor]]:
+        """Return all ranks' copies of each tensor of optimizer state for the shared parameters."""
+        states = [
+            {param: own for optimizer in replica.optimizers for param, own in optimizer.state.items()}
+            for replica in self.replicas
+        ]
+        return [
+            [state[param][key] for state, param in zip(states, copies, strict=True)]
+            for copies in self.list_shared().values()
+            for key in states[0].get(copies[0], ())
+        ]
+
+    def _average_gradients(self) -> None:
+        for name, copies in self.list_shared().items():
+            is_sharded = self.setup.between_shards and not (self.setup.wrapper == "fsdp_in_part" and "head" in name)
+            if self.is_attached or self.setup.is_ddp or is_sharded:
+                mean = _compute_mean([param.grad for param in copies]) * (SCALE if self.is_attached else 1)
+                _assign_value([param.grad for param in copies], mean)
+
+    def _add_global_weights(self) -> None:
+        """Start every parameter from the value that rank 0 has just before its first update."""
+        for name, copies in self.list_shared().items():
+            if name not in self.rounds.global_weights:
+                self.rounds.global_weights[name] = value = copies[0].detach().clone()
+                self.rounds.momenta[name] = torch.zeros_like(value)
+                _assign_value(copies, value)
+
+    def _run_round(self, names: list[str]) -> None:
+        shared, rounds = self.list_shared(), self.rounds
+        means = {name: _compute_mean(shared[name]) for name in names}
+        is_finite = all(mean.isfinite().all() for mean in means.values())
+        rounds.skipped_in_a_row = 0 if is_finite else rounds.skipped_in_a_row + 1
+        if rounds.skipped_in_a_row == 3:
+            self.warnings.append(ROUNDS_SKIPPED)
+        for name, mean in means.items():
+            weight, momentum = rounds.global_weights[name], rounds.momenta[name]
+            if not self.has_outer_optimizer:
+                weight.copy_(mean)
+            elif is_finite:
+                delta = weight - mean
+                momentum.mul_(OUTER_MOMENTUM).add_(delta)
+                weight.sub_(OUTER_LR * (delta + OUTER_MOMENTUM * momentum))
+            _assign_value(shared[name], weight)
+
+    def _give_warning(self, text: str) -> None:
+        if text in self.due_warnings:
+            self.due_warnings.remove(text)
+            self.warnings.append(text)
+
+    def _average_weights(self) -> None:
+        for copies in self.list_shared(frozen=True).values():
+            _assign_value(copies, _compute_mean(copies))
+
+    # Events. Those without a method here must not affect synchronization.
+
+    def step(self, batches: int = 1, nan_rank: int | None = None) -> None:
+        for replica in self.replicas:
+            replica.compute_gradients(batches, math.nan if replica.rank == nan_rank else 1.0)
+        if self.has_rounds:
+            self._add_global_weights()
+            self._give_warning(WEIGHTS_LOADED)
+        else:
+            self._average_gradients()
+            if self.setup.is_ddp:
+                self._give_warning(STATE_DIFFERS)
+        for replica in self.replicas:
+            replica.step_optimizers()
+        self.is_optimizer_new = False
+        self.rounds.steps += 1
+        if self.has_rounds and (names := self.list_due_parameters(self.rounds.steps)):
+            self._run_round(names)
+
+    def load_weights(self) -> None:
+        if self.has_outer_optimizer and self.rounds.steps:
+            self.due_warnings.add(WEIGHTS_LOADED)
+
+    def replace_optimizer(self) -> None:
+        self.is_optimizer_new = True
+        self.due_warnings.discard(STATE_DIFFERS)
+
+    def finish(self) -> None:
+        if self.has_rounds:
+            self._average_weights()
+
+    def save(self) -> None:
+        self.saved = self.setup, copy.deepcopy(self.rounds), [replica.save_state() for replica in self.replicas]
+
+    def roll_back(self) -> None:
+        _, rounds, states = self.saved
+        self.rounds = copy.deepcopy(rounds)
+        for replica, state in zip(self.replicas, states, strict=True):
+            replica.load_state(state)
+        self.due_warnings.discard(WEIGHTS_LOADED)
+
+    def restart(self) -> None:
+        self.is_optimizer_new = False
+        if self.setup.replicas == len(self.replicas):
+            return
+        self._average_weights()
+        del self.replicas[self.setup.replicas :]
+        for rank in range(len(self.replicas), self.setup.replicas):
+            self.replicas.append(replica := Replica(self.setup, rank, seed=0))
+            if self.setup.pruned == "after_attach":
+                replica.prune()
+            replica.load_state(self.replicas[0].save_state())
+
+    def drop_handle(self) -> None:
+        self.has_handle = False
+
+    def remove(self) -> None:
+        self.finish()
+        if self.has_rounds and self.list_optimizer_states():
+            self.due_warnings.add(STATE_DIFFERS)
+        self.due_warnings.discard(WEIGHTS_LOADED)
+        self.is_attached = self.has_handle = False
+
+    def reattach(self) -> None:
+        for copies in self.list_shared(frozen=True).values():
+            _assign_value(copies, copies[0].detach().clone())
+        self.rounds, self.is_optimizer_new = Rounds(), False
+        self.is_attached = self.has_handle = True
+        if self.has_rounds:
+            self.due_warnings.discard(STATE_DIFFERS)
+
+
+def _compute_mean(copies: list[Tensor]) -> Tensor:
+    return torch.stack([tensor.detach() for tensor in copies]).mean(0)
+
+
+def _assign_value(copies: list[Tensor], value: Tensor) -> None:
+    for tensor in copies:
+        tensor.detach().copy_(value)

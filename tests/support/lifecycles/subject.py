@@ -1,0 +1,212 @@
+"""A training run under `attach`, on one real rank. It uses only the public interface."""
+
+from __future__ import annotations
+
+import gc
+import io
+import math
+import weakref
+from contextlib import nullcontext
+from functools import cached_property
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
+from torch.distributed.fsdp import fully_shard
+from torch.nn.parallel import DistributedDataParallel
+
+import ptcollect as pc
+from tests.support.lifecycles.program import OUTER_LR, OUTER_MOMENTUM, SCALE, Event, Setup
+from tests.support.lifecycles.replica import Model, Replica
+
+
+class Groups:
+    """Process groups and meshes, which take longer to create than a program takes to run."""
+
+    def __init__(self) -> None:
+        self.pair = dist.new_group([0, 1]) if dist.get_world_size() == 3 else None
+        """The group of two replicas; None is the default group."""
+        self.unsharded = self._make_mesh(replicate=dist.get_world_size(), shard=1)["shard"]
+
+    @cached_property
+    def sharded(self) -> DeviceMesh:
+        return self._make_mesh(shard=dist.get_world_size())
+
+    @cached_property
+    def grid(self) -> DeviceMesh:
+        """Two replicas of a model in two parts."""
+        return self._make_mesh(data=2, model=2)
+
+    @staticmethod
+    def _make_mesh(**sizes: int) -> DeviceMesh:
+        return init_device_mesh("cpu", tuple(sizes.values()), mesh_dim_names=tuple(sizes))
+
+
+class Subject:
+    """A rank beyond the number of replicas has no replica, and waits for a restart that includes it."""
+
+    def __init__(self, setup: Setup, groups: Groups) -> None:
+        self.setup, self.groups = setup, groups
+        self.replica: Replica | None = None
+        self.handle: pc.Attachment | None = None
+        self._find_handle = lambda: None
+        self._build_run(seed=0)
+
+    def apply_event(self, event: Event, seed: int) -> None:
+        if event.name == "restart":
+            self._restart(event.change_setup(self.setup), seed)
+            return
+        self.setup = event.change_setup(self.setup)
+        if self.replica is not None:
+            self.replica.apply_event(event, self.setup, seed)
+            if hasattr(self, event.name):
+                getattr(self, event.name)(**event.arguments)
+
+    def close(self) -> None:
+        """Detach the pipeline as the end of the process would, even if the handle was dropped."""
+        if (handle := self._find_handle()) is not None:
+            handle.remove()
+        self.replica, self.handle, self._find_handle = None, None, lambda: None
+
+    @property
+    def rank(self) -> int:
+        """The index of this rank's replica."""
+        return dist.get_rank()
+
+    @property
+    def group(self) -> dist.ProcessGroup | None:
+        return self.groups.pair if self.setup.replicas == 2 else None
+
+    def build_pipeline(self) -> pc.Pipeline:
+        every, outer = self.setup.every, pc.nesterov(OUTER_LR, momentum=OUTER_MOMENTUM)
+        average = pc.bucketize(), pc.ring_reduce()
+        match self.setup.method:
+            case "gradients":
+                return pc.chain(*average, pc.scale(SCALE))
+            case "local_sgd":
+                return pc.chain(pc.local_sgd(every), *average)
+            case "diloco":
+                return pc.chain(pc.diloco(every, outer=outer), *average)
+            case "diloco_skip_nonfinite":
+                return pc.chain(pc.diloco(every, outer=outer), pc.skip_nonfinite(zeros=True), *average)
+        return pc.chain(pc.streaming_diloco(every, fragments=self.setup.fragments, outer=outer), *average)
+
+    def wrap_model(self, model: Model) -> nn.Module:
+        setup = self.setup
+        if setup.is_ddp:
+            if setup.ignored:
+                DistributedDataParallel._set_params_and_buffers_to_ignore_for_model(model, setup.ignored)
+            return DistributedDataParallel(model, process_group=self.group, static_graph=setup.wrapper == "ddp_static")
+        if setup.is_fsdp:
+            mesh = self.groups.sharded if setup.between_shards else self.groups.unsharded
+            others = {"fsdp": [model.head, model], "fsdp_no_root": [model.head], "fsdp_in_part": []}[setup.wrapper]
+            for module in (model.encoder, model.teacher, *others):
+                if module is not None:
+                    fully_shard(module, mesh=mesh, reshard_after_forward=True)
+        return model
+
+    def select_group(self) -> Any:
+        """Return the `group` argument of `attach`."""
+        if self.setup.between_shards:
+            return None
+        # Under FSDP2, None would select the ranks that share the shards.
+        return dist.group.WORLD if self.setup.is_fsdp and self.group is None else self.group
+
+    def _attach_pipeline(self) -> None:
+        replica = self.replica
+        model = nn.ModuleList(replica.model.children()) if self.setup.wrapper == "list" else replica.wrapped
+        optimizer = replica.optimizers[0] if self.setup.layout == "one" else list(replica.optimizers)
+        self.handle = pc.attach(self.build_pipeline(), model, optimizer, group=self.select_group())
+        self._find_handle = weakref.ref(self.handle)
+
+    def _build_run(self, seed: int) -> None:
+        if self.rank < self.setup.replicas:
+            self.replica = Replica(self.setup, self.rank, seed, self.wrap_model)
+            self._attach_pipeline()
+            if self.setup.pruned == "after_attach":
+                self.replica.prune()
+
+    def _write_checkpoint(self) -> bytes:
+        file = io.BytesIO()
+        torch.save({**self.replica.save_state(), "handle": self.handle.state_dict()}, file)
+        return file.getvalue()
+
+    def _share_checkpoint(self, group: dist.ProcessGroup | None) -> bytes:
+        """Return the first rank's file. A gradient pipeline does not restore replicas, so each rank keeps its own."""
+        files = [self._write_checkpoint() if self.replica else None]
+        if self.setup.method != "gradients":
+            dist.broadcast_object_list(files, group=group, group_src=0)
+        return files[0]
+
+    def _load_checkpoint(self, file: bytes) -> None:
+        state = torch.load(io.BytesIO(file), weights_only=False)
+        self.replica.load_state(state)
+        self.handle.load_state_dict(state["handle"])
+
+    def _restart(self, setup: Setup, seed: int) -> None:
+        saved_replicas, is_resized = self.setup.replicas, setup.replicas != self.setup.replicas
+        if self.replica is None and not is_resized:
+            self.setup = setup
+            return
+        file = self._share_checkpoint(None if is_resized else self.group)
+        optimizers = [None] * dist.get_world_size()
+        if is_resized:
+            dist.all_gather_object(optimizers, self.replica and self.replica.save_state()["optimizers"])
+        self.close()
+        self.setup = setup
+        self._build_run(seed)
+        if self.replica is not None:
+            self._load_checkpoint(file)
+            if self.rank >= saved_replicas:
+                self._adopt_optimizers(optimizers[:saved_replicas])
+
+    def _adopt_optimizers(self, candidates: list[list[dict[str, Any]]]) -> None:
+        """Check that a new rank has some saved rank's optimizer state. Continue with rank 0's, like the reference."""
+        loaded = _list_values(self.replica.save_state()["optimizers"])
+        assert loaded in map(_list_values, candidates), "a new rank has the optimizer state of no saved rank"
+        self.replica.load_optimizers(candidates[0])
+
+    # Events.
+
+    def step(self, batches: int = 1, nan_rank: int | None = None) -> None:
+        no_sync = self.handle.no_sync if self.handle and self.setup.method == "gradients" else nullcontext
+        self.replica.compute_gradients(batches, math.nan if self.rank == nan_rank else 1.0, no_sync)
+        self.replica.step_optimizers()
+
+    def collect_garbage(self) -> None:
+        gc.collect()
+
+    def drop_handle(self) -> None:
+        self.handle = None
+        gc.collect()
+
+    def finish(self) -> None:
+        self.handle.finish()
+
+    def finish_early(self, rank: int) -> None:
+        if self.rank == rank:
+            self.finish()
+        else:
+            self.step()
+
+    def save(self) -> None:
+        self._saved = self._share_checkpoint(self.group)
+
+    def roll_back(self) -> None:
+        self._load_checkpoint(self._saved)
+
+    def remove(self) -> None:
+        self.handle.finish()
+        self.handle.remove()
+        self.handle, self._find_handle = None, lambda: None
+
+    def reattach(self) -> None:
+        if self.handle is not None:
+            self.remove()
+        self._attach_pipeline()
+
+
+def _list_values(optimizers: list[dict[str, Any]]) -> list[dict[Any, Any]]:
+    return [{(i, key): x.tolist() for i, own in each["state"].items() for key, x in own.items()} for each in optimizers]
