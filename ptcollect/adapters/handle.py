@@ -25,6 +25,7 @@ NO_STATE: State = {}
 class Handle:
     """A pipeline bound to a model, with its state, its options and its own counters."""
 
+    pipeline: Pipeline
     state: State
     steps = 0
     """How many steps it has synchronized."""

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 from torch import Tensor
 
 from ptcollect.state.checkpoint import name_slot, pack_slots, read_slot
-from ptcollect.state.formats import read_common, read_header, select_shard
+from ptcollect.state.formats import read_common, select_shard
 from ptcollect.state.layout import State
 
 LONG_AGO = -(1 << 30)
@@ -52,8 +52,7 @@ def read_replicas(checkpoint: State, owner: tuple[int, int], shard: str) -> Repl
     shared = read_common(saved)[_KEY]  # format 2 kept only the first rank's at step 0
 
     def read(slot: int) -> State:
-        entries: State = shared or read_slot(saved, slot)[_KEY]
-        return _migrate(entries) if read_header(saved)["format"] < 3 else entries
+        return _migrate(shared or read_slot(saved, slot)[_KEY])
 
     own, other = range(rank, saved["ranks"], ranks), rank % saved["ranks"]
     stand_in = read(other) if not own and (shared or saved.get(name_slot(other))) else {}
@@ -75,8 +74,9 @@ def is_dtensor_mark(value: object) -> bool:
 
 
 def _migrate(replica: State) -> State:
+    """Return a replica in today's layout. Format 2 held each optimizer's state dict in torch's layout only."""
     last_trained = replica.get("last_trained", dict.fromkeys(replica["weights"], LONG_AGO))
-    optimizers = [_migrate_optimizer(each) for each in replica["optimizers"]]
+    optimizers = [each if "state_dict" in each else _migrate_optimizer(each) for each in replica["optimizers"]]
     return replica | {"last_trained": last_trained, "optimizers": optimizers}
 
 

@@ -90,7 +90,7 @@ def test_weights_are_loaded_and_unfrozen_after_attach(rank, n):
 
 
 @on_ranks(2)
-def test_one_file_restores_each_ranks_weights_even_after_finish(rank, n):
+def test_one_file_after_finish_has_the_finished_model_and_each_ranks_optimizer(rank, n):
     def start():
         model = Sum()
         optimizer = torch.optim.SGD(model.parameters(), 1.0, momentum=0.5)
@@ -103,7 +103,7 @@ def test_one_file_restores_each_ranks_weights_even_after_finish(rank, n):
     dist.broadcast_object_list(saved)
     model, optimizer, handle = start()
     handle.load_state_dict(saved[0])
-    assert -model.terms[0][0] == optimizer.state[model.terms[0]]["momentum_buffer"][0] == 1 + rank
+    assert (model.terms[0][0], optimizer.state[model.terms[0]]["momentum_buffer"][0]) == (-1.5, 1 + rank)
     other = Sum(2)
     with pytest.raises(pc.PipelineError, match=r"has 'terms\.2' with shape"):
         pc.attach(LOCAL, other, torch.optim.SGD(other.parameters())).load_state_dict(saved[0])

@@ -41,15 +41,14 @@ def resume(rank, n, folder):
     dcp.load({"sync": handle}, checkpoint_id=folder)
     weight = take_step(model, optimizer, 1.0)
     dcp.load(again := {"sync": handle.state_dict(gather=False)}, checkpoint_id=folder)
-    if rank == 2:
-        with pytest.raises(pc.PipelineError, match="no weights for rank 2 of 3"):
-            handle.load_state_dict(again["sync"])
+    handle.load_state_dict(again["sync"])  # a handle that has taken a step is a template too
+    assert model.terms[0][0].item() == pytest.approx(-4.5)
     return weight
 
 
 def test_a_folder_resumes_on_more_ranks_after_get_state_dict(tmp_path):
     ranks.run(2, save, {"folder": tmp_path})
-    assert ranks.run(3, resume, {"folder": tmp_path}) == pytest.approx([-(3 + 6 + 3) / 3 - 1] * 3)
+    assert ranks.run(3, resume, {"folder": tmp_path}) == pytest.approx([-(3 + 6) / 2 - 1] * 3)
 
 
 @on_ranks(2)

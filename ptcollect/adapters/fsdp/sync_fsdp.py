@@ -85,9 +85,9 @@ def sync_fsdp(
     tensor([[3., 3.]])
     >>> dist.destroy_process_group()
     """
-    check_for_fsdp(pipeline, model)
     options = {"group": None if group is ... else group, "check": check, "loss_scale": loss_scale}
     Options.read(options)
+    check_for_fsdp(pipeline, model)
     if group is not ... and weights is not None:
         raise TypeError("sync_fsdp(weights=...): replicas exchange no weights; pass it to a call without a group")
     layout = describe_model(model)

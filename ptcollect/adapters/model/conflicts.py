@@ -8,7 +8,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from ptcollect.adapters.model.layout import Claim, ModelLayout, find_routes
+from torch.nn.parallel import DistributedDataParallel
+
+from ptcollect.adapters.model.layout import Claim, ModelLayout, find_ddp_ranks, find_routes
 from ptcollect.adapters.model.ranks import find_peers, ranks_of
 from ptcollect.errors import PipelineError, warn_caller
 from ptcollect.leaves.dtensors import is_dtensor
@@ -66,7 +68,9 @@ def refuse_second_attachment(claim: Claim, layout: ModelLayout) -> None:
     """Raise a PipelineError if an attachment already does what `claim` describes."""
     for other in layout.claims:
         levels = {claim.level, other.level}
-        if len(levels) == 1 if "weights" not in levels else "shards" not in levels and claim.ranks == other.ranks:
+        # One pipeline at each level of gradients; local steps may be nested in anything over other ranks.
+        repeats = "shards" not in levels and claim.ranks == other.ranks if "weights" in levels else len(levels) == 1
+        if repeats:
             raise PipelineError(
                 f"attach: {other.owner} already synchronizes this model; call remove() on its handle first"
             )
@@ -105,9 +109,8 @@ def refuse_fsdp1_shards(caller: str, pipeline: Pipeline, layout: ModelLayout, gr
 
 def refuse_inner_ddp(pipeline: Pipeline, layout: ModelLayout, group: Group | None) -> None:
     """Raise a PipelineError if `overlap` is given a module with a DDP that averages over the same ranks."""
-    inside = set() if layout.module is None else set(layout.module.modules())
-    for wrapper in layout.wrappers:
-        if wrapper.kind == "DDP" and wrapper.module in inside and find_peers(pipeline, group) <= wrapper.averages:
+    for ddp in () if layout.module is None else layout.module.modules():
+        if isinstance(ddp, DistributedDataParallel) and find_peers(pipeline, group) <= find_ddp_ranks(ddp):
             raise PipelineError(
                 f"overlap({pipeline!r}, ddp): DDP averages these gradients itself; {_USE_THE_HOOK}or leave DDP out"
             )

@@ -98,9 +98,7 @@ class ModelLayout:
     def _find_wrappers(self) -> Iterator[Wrapper]:
         for ddp in self.ddps:
             is_running = ddp_has_run(ddp) and ddp.require_forward_param_sync
-            yield Wrapper(
-                "DDP", ddp, partial(ddp_bucketed_parameters, ddp), _find_ddp_ranks(ddp), is_running=is_running
-            )
+            yield Wrapper("DDP", ddp, partial(ddp_bucketed_parameters, ddp), find_ddp_ranks(ddp), is_running=is_running)
         for fsdp in find_fsdp1(self.parameters.values()):
             shards = ranks_of(None if fsdp.sharding_strategy.name == "NO_SHARD" else fsdp.process_group)
             yield Wrapper(
@@ -169,7 +167,7 @@ def find_routes(pipeline: Pipeline, tensors: Mapping[str, Tensor], group: Group 
     return pipeline.sent(frozenset(name for name, each in tensors.items() if each.requires_grad), comm)
 
 
-def _find_ddp_ranks(ddp: DistributedDataParallel) -> frozenset[int]:
+def find_ddp_ranks(ddp: DistributedDataParallel) -> frozenset[int]:
     """Return the ranks over which `ddp` is known to average."""
     for hook in ddp_hooks(ddp):
         if isinstance(peers := getattr(hook, "peers", None), frozenset):  # a pipeline

@@ -69,32 +69,33 @@ class ParameterAttachment(Attachment):
             )
 
     def _average_model(self, caller: str, before_write: BeforeWrite | None = None) -> None:
-        self._rounds.follow_model(aligns=False)
+        self._rounds.follow_model("defer")
         with self._rounds.explain_mismatch():
             average_replicas(self.pipeline, self._handle.find_diverged(caller), self._handle.run_options, before_write)
 
     def finish(self) -> None:
         self._restore_local_values()
+        self._rounds.follow_model("align")
         self._rounds.flush()
         self._average_model("handle.finish()", self._rounds.read_optimizer_state().move_copies)
         self._rounds.average_optimizer_state()
 
     def remove(self) -> None:
         if self._rounds.is_listening and self._handle.has_started and len(self._claim.ranks) > 1:
-            for optimizer in self._rounds.counter.in_use:
-                watch_leftover_state(optimizer, repr(self), self._claim.ranks, self._arguments.optimizer_state)
+            optimizers = self._rounds.counter.in_use
+            watch_leftover_state(optimizers, repr(self), self._claim.ranks, self._arguments.optimizer_state)
         super().remove()
 
     def reset(self) -> None:
         self._local_values = None
-        self._rounds.follow_model(aligns=False)
+        self._rounds.follow_model("adopt")
         self._rounds.restart([])
         super().reset()
 
     # Checkpoints.
 
     def state_dict(self, *, gather: bool = True) -> State:
-        self._rounds.follow_model(aligns=False)
+        self._rounds.follow_model("defer")
         handle, group = self._handle, self._arguments.group
         pipeline, (rank, ranks) = handle.state_dict(gather=gather), find_position(group)
         own = self._describe_replica()
@@ -113,13 +114,13 @@ class ParameterAttachment(Attachment):
             "weights": weights,
             "last_trained": dict(handle.last_trained),
             "optimizers": [
-                checkpoint.save_optimizer(each, handle.params) | counter.describe(each) for each in optimizers
+                checkpoint.save_optimizer(each, self._claim.parameters) | counter.describe(each) for each in optimizers
             ],
             "companions": {name: each.state_dict() for name, each in self._companions.items()},
         }
 
     def load_state_dict(self, state: State) -> None:
-        self._rounds.follow_model(aligns=False)
+        self._rounds.follow_model("adopt")
         handle, group = self._handle, self._arguments.group
         if "replicas" not in state:  # the state of the pipeline alone
             handle.load_state_dict(state)
@@ -130,7 +131,9 @@ class ParameterAttachment(Attachment):
         replica = checkpoint.choose_replica(replicas, owner[1], group, self._describe_replica)
         tensors = handle.params | select_replicated_buffers(self._arguments.model)
         checkpoint.check_weights(replica["weights"], tensors)
-        pairs = checkpoint.match_optimizers(replica["optimizers"], self._rounds.list_optimizers(), handle.params)
+        pairs = checkpoint.match_optimizers(
+            replica["optimizers"], self._rounds.list_optimizers(), self._claim.parameters
+        )
         handle.load_state_dict(state.get("pipeline", {}))  # the last thing that can refuse
         self._local_values = None
         for optimizer, entry in pairs:

@@ -57,9 +57,9 @@ class RoundGuard(Guard):
         super().stop()
         self._load_hooks.close()
 
-    def forget(self) -> None:
-        """Drop all samples, after the weights were changed with the attachment's knowledge."""
-        self._samples, self._loads = {}, {}
+    def forget(self, *, loads: bool = True) -> None:
+        """Drop the samples around the last round, and those of `loads`, after the attachment changed the weights."""
+        self._samples, self._loads = {}, {} if loads else self._loads
 
     def _tally(self, kind: str, has_occurred: bool, message: str) -> None:
         self._streaks[kind] = self._streaks[kind] + 1 if has_occurred else 0
@@ -126,7 +126,7 @@ class RoundGuard(Guard):
 
     def end_round(self, *, was_skipped: bool) -> None:
         """Handle the result of a round."""
-        if "before round" in self._samples:
+        if "before round" in self._samples and not was_skipped:
             self._samples["after round"] = Sample(self._witnesses)
         self._tally(
             "skipped",

@@ -6,6 +6,8 @@ import weakref
 from collections.abc import Collection
 from typing import Any
 
+from torch import Tensor
+
 from ptcollect.adapters.model.layout import ModelLayout
 from ptcollect.adapters.optimizer_steps import StepListener, list_parameters
 from ptcollect.adapters.parameters.optimizer_state import iterate_state
@@ -15,26 +17,29 @@ from ptcollect.torch_internals.optimizers import get_local_optimizer
 _listeners: weakref.WeakKeyDictionary[Any, _Leftover] = weakref.WeakKeyDictionary()
 
 
-def watch_leftover_state(optimizer: Any, owner: str, ranks: frozenset[int], averaged: Collection[str]) -> None:
-    """Warn at the next step of `optimizer` if its state, apart from the keys `averaged`, meets averaged gradients."""
-    state = iterate_state(get_local_optimizer(optimizer))
-    if entries := {key: value for _, key, value in state if value.dim() and key not in averaged}:
-        _listeners[optimizer] = _Leftover(optimizer, owner, ranks, entries)
+def watch_leftover_state(
+    optimizers: Collection[Any], owner: str, ranks: frozenset[int], averaged: Collection[str]
+) -> None:
+    """Warn at the next step of `optimizers` if their state, except the keys `averaged`, meets averaged gradients."""
+    state = (each for optimizer in optimizers for each in iterate_state(get_local_optimizer(optimizer)))
+    if entries := [(key, value) for _, key, value in state if value.dim() and key not in averaged]:
+        _listeners.update(dict.fromkeys(optimizers, _Leftover(owner, ranks, entries)))
 
 
 class _Leftover(StepListener):
-    def __init__(self, optimizer: Any, owner: str, ranks: frozenset[int], entries: dict[str, Any]) -> None:
+    def __init__(self, owner: str, ranks: frozenset[int], entries: list[tuple[str, Tensor]]) -> None:
         super().__init__()
-        self._optimizer, self._owner, self._ranks = weakref.ref(optimizer), owner, ranks
-        self._keys, self._entry = sorted(entries), weakref.ref(next(iter(entries.values())))
+        self._owner, self._ranks, self._keys = owner, ranks, sorted({key for key, _ in entries})
+        self._entries = weakref.WeakValueDictionary({id(value): value for _, value in entries})
 
     def follows(self, optimizer: Any) -> bool:
-        return optimizer is self._optimizer()
+        return _listeners.get(optimizer) is self
 
     def before_step(self, optimizer: Any) -> None:
-        self.stop()
-        if not any(value is self._entry() for _, _, value in iterate_state(get_local_optimizer(optimizer))):
+        del _listeners[optimizer]
+        if not any(id(value) in self._entries for _, _, value in iterate_state(get_local_optimizer(optimizer))):
             return  # the state was cleared or loaded
+        self.stop()
         layout = ModelLayout({str(index): param for index, param in enumerate(list_parameters(optimizer))})
         averagers = [wrapper.averages for wrapper in layout.wrappers if wrapper.is_running]
         averagers += [claim.ranks for claim in layout.claims if claim.level != "weights"]

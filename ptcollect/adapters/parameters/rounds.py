@@ -17,7 +17,7 @@ from ptcollect.adapters.optimizer_steps import StepListener, list_parameters
 from ptcollect.adapters.parameters.counter import StepCounter
 from ptcollect.adapters.parameters.guard import RoundGuard
 from ptcollect.adapters.parameters.optimizer_state import ITERATES, OptimizerState
-from ptcollect.adapters.parameters.weights import WeightSync
+from ptcollect.adapters.parameters.weights import NewParameters, WeightSync
 from ptcollect.comm.context import Context
 from ptcollect.errors import TreeMismatchError
 from ptcollect.leaves.modules import parameters_of
@@ -82,9 +82,9 @@ class Rounds(StepListener):
         """Return those in use, and those that were built for the model and may be about to replace them."""
         return self.counter.in_use + [each for each in list(self.counter.spare) if self.follows(each)]
 
-    def follow_model(self, *, aligns: bool) -> ModelLayout:
+    def follow_model(self, new: NewParameters) -> ModelLayout:
         """Follow parameters that were renamed, replaced or added; see `WeightSync.follow_model`."""
-        layout = self._weights.follow_model(aligns=aligns)
+        layout = self._weights.follow_model(new)
         if list(map(id, layout.parameters.values())) != list(map(id, self._claim.parameters.values())):
             self._claim.parameters = layout.parameters
             self.guard.choose_witnesses()
@@ -108,7 +108,7 @@ class Rounds(StepListener):
         self._weights.prepare_update()
 
     def _follow_optimizer(self, optimizer: Any, ids: list[int]) -> None:
-        own = set(map(id, self.follow_model(aligns=True).parameters.values()))
+        own = set(map(id, self.follow_model("align").parameters.values()))
         self._held[optimizer] = ids
         self._is_indirect = self._is_indirect or not own.issuperset(ids)
         if all(own.isdisjoint(map(id, list_parameters(each))) for each in self.counter.in_use):
@@ -125,7 +125,7 @@ class Rounds(StepListener):
     def flush(self) -> None:
         """Take the step that is waiting for further optimizers, if one is."""
         self._take_steps(self.counter.flush())
-        self.guard.forget()
+        self.guard.forget(loads=False)
 
     def _take_steps(self, count: int) -> None:
         weights, pipeline = self._weights, self._weights.pipeline
@@ -138,7 +138,7 @@ class Rounds(StepListener):
             if weights.skip_idle_step():
                 continue
             with self.explain_mismatch():
-                layout = self.follow_model(aligns=True)
+                layout = self.follow_model("align")
                 state = self.read_optimizer_state()
                 names = frozenset(weights.select_for_round())
                 weights.take_step(layout, state.move_copies)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TypeVar
+from typing import Literal, TypeAlias, TypeVar
 
 import torch
 from torch import Tensor
@@ -25,6 +25,9 @@ from ptcollect.state.formats import read_step
 from ptcollect.state.layout import State, rename_leaves, unnamed
 
 T = TypeVar("T")
+NewParameters: TypeAlias = Literal["align", "adopt", "defer"]
+"""What becomes of new parameters: they start as in `attach`, which communicates; they are taken as they are, because
+they are being loaded; or they are left for a later call."""
 
 _INTEGERS = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 
@@ -87,27 +90,24 @@ class WeightSync(Handle):
 
     # Following the model.
 
-    def follow_model(self, *, aligns: bool) -> ModelLayout:
-        """Follow parameters that were renamed, replaced or added. With `aligns`, new ones start as in `attach`."""
+    def follow_model(self, treatment: NewParameters) -> ModelLayout:
+        """Follow parameters that were renamed, replaced or added."""
         layout = describe_model(self._arguments.model)
-        before, self.params = self.params, layout.plain_parameters
-        names, known = {id(param): name for name, param in self.params.items()}, set(map(id, before.values()))
-        moved = {name: names.get(id(param)) for name, param in before.items() if names.get(id(param)) != name}
-        new = {name: param for name, param in self.params.items() if id(param) not in known}
-        if moved:
+        before, params = self.params, layout.plain_parameters
+        names, known = {id(param): name for name, param in params.items()}, set(map(id, before.values()))
+        if moved := {name: names.get(id(param)) for name, param in before.items() if names.get(id(param)) != name}:
             self.state = rename_leaves(self.state, moved)
             self.last_trained, self._checksums = _rename(self.last_trained, moved), _rename(self._checksums, moved)
-        if new:
-            self._rank_local |= {id(new[name]) for name in layout.ignored & new.keys()}
-            # Before training, a parameter may be replaced by loading or materializing it, which all ranks do alike.
-            added = self._drop_rank_local(
-                {name: p for name, p in new.items() if self.has_started or name not in before}
-            )
-            if aligns and added:
-                align_replicas(self.pipeline, added, self._options["group"], self._arguments.replicas)
+        new = {name: param for name, param in params.items() if id(param) not in known}
+        self._rank_local |= {id(new[name]) for name in layout.ignored & new.keys()} if new else set()
+        # Before training, a parameter may be replaced by loading or materializing it, which all ranks do alike.
+        added = self._drop_rank_local({name: p for name, p in new.items() if self.has_started or name not in before})
+        if added and treatment == "align":
+            align_replicas(self.pipeline, added, self._options["group"], self._arguments.replicas)
+        self.params = {name: p for name, p in params.items() if treatment != "defer" or name not in added}
+        if moved or new:
             self._checksums |= _compute_checksums(new)
-        if (moved or new) and self.has_started:
-            self.state = self._init_state(self.state)
+            self.state = self._init_state(self.state if self.has_started else None)
         return layout
 
     def start_from_weights(self) -> None:
@@ -118,7 +118,7 @@ class WeightSync(Handle):
     def prepare_update(self) -> None:
         """Record parameters in the state just before their first update, while they are equal on all ranks."""
         if not self.has_started:
-            self.follow_model(aligns=True)
+            self.follow_model("align")
             self.start_from_weights()
             self._checksums = _compute_checksums(self.params)
         current = {name: self.steps for name, param in self.params.items() if param.requires_grad}
@@ -219,7 +219,6 @@ class WeightSync(Handle):
         self._checksums = _compute_checksums({name: p for name, p in self.params.items() if name not in saved})
 
     def reset(self) -> None:
-        self.follow_model(aligns=False)
         self.resume_at(0, {}, frozenset())
         super().reset()
 

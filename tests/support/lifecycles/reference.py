@@ -15,7 +15,7 @@ from tests.support.lifecycles.replica import Replica
 
 WEIGHTS_LOADED = "weights were loaded"
 STATE_DIFFERS = "optimizer state differs"
-ROUNDS_SKIPPED = ""  # any text
+ROUNDS_SKIPPED = "every round meets NaN or Inf"
 
 
 @dataclass

@@ -27,7 +27,7 @@ class Summary:
         self.programs += 1
         for event, prediction in zip(plan.events, plan.predictions, strict=True):
             self.events[f"{event.name}({', '.join(event.options)})"] += 1
-            self.warnings.update(text or "three skipped rounds" for text in prediction.warnings)
+            self.warnings.update(prediction.warnings)
             self.errors.update([" ".join(prediction.error).strip()] if prediction.error else [])
 
     def __str__(self) -> str:
