@@ -30,6 +30,7 @@ from ptcollect.stages.pipeline import Pipeline
 from ptcollect.stages.transform import Wrapped
 from ptcollect.state.checkpoint import common_part, own_part, pack_checkpoint
 from ptcollect.state.layout import State
+from ptcollect.state.slots import Slot
 from ptcollect.step.resume import find_keepers
 from ptcollect.transforms.error_feedback import ErrorFeedback
 from ptcollect.value import whole_number
@@ -160,7 +161,7 @@ class _Trial:
         keepers, file = find_keepers(self.pipeline), io.BytesIO()
         others = {rank: own_part(state, keepers) for rank, state in enumerate(states)}
         try:
-            torch.save(pack_checkpoint(states[0], keepers, 0, self.ranks, others), file)
+            torch.save(pack_checkpoint(states[0], keepers, Slot(0, self.ranks), others), file)
             checkpoint = torch.load(io.BytesIO(file.getvalue()), weights_only=True)
         except (pickle.PickleError, AttributeError, TypeError):
             checkpoint = None

@@ -7,7 +7,7 @@ from typing import Any
 
 import torch
 
-from ptcollect.adapters.checkpoint import consolidate, find_position
+from ptcollect.adapters.checkpoint import find_position, find_slot, make_checkpoint
 from ptcollect.adapters.model.ranks import find_peers
 from ptcollect.errors import PeerLostError, PipelineError
 from ptcollect.leaves.dtensors import shard_of
@@ -15,6 +15,7 @@ from ptcollect.leaves.tree import Leaves
 from ptcollect.options import Options, RunOptions
 from ptcollect.stages.pipeline import Pipeline
 from ptcollect.state.layout import State
+from ptcollect.state.slots import Slot
 from ptcollect.step.metrics import Meter
 from ptcollect.step.resume import resumed
 
@@ -29,6 +30,8 @@ class Handle:
     state: State
     steps = 0
     """How many steps it has synchronized."""
+    twins = 1
+    """How many groups hold the same state, because DDP averages their gradients."""
     _like: Leaves
 
     def __init__(self, pipeline: Pipeline, options: dict[str, Any]) -> None:
@@ -47,6 +50,15 @@ class Handle:
         """The options for a further call on its group that counts in its metrics."""
         return {"group": self._options["group"], "meter": self._meter}
 
+    @property
+    def shard(self) -> str:
+        """Which part of the model this rank's state belongs to."""
+        return shard_of(self._like.values())
+
+    def find_slot(self, shard: str) -> Slot:
+        """Return this rank's place in a checkpoint of `shard`."""
+        return find_slot(self._options["group"], shard, self.twins)
+
     def metrics(self) -> dict[str, float]:
         """Return this handle's totals on this rank since it was created, with the keys of `ptcollect.metrics`.
 
@@ -60,7 +72,7 @@ class Handle:
 
     def state_dict(self, *, gather: bool = True) -> State:
         """Return the state as a checkpoint, as `consolidate` does; call it on all ranks."""
-        return consolidate(self.pipeline, self.state, self._options["group"], gather=gather)
+        return make_checkpoint(self.pipeline, self.state, self.find_slot, self._options["group"], gather=gather)
 
     def load_state_dict(self, state: State) -> None:
         """Resume from `state`: what `state_dict` returned, at any world size, or this rank's own ``.state``.
@@ -68,7 +80,10 @@ class Handle:
         Raises:
             PipelineError: it is not a state of this pipeline, or does not fit its parameters.
         """
-        state = resumed(self.pipeline, state, *find_position(self._options["group"]), shard_of(self._like.values()))
+        self._load(state, warns=True)
+
+    def _load(self, state: State, *, warns: bool) -> None:
+        state = resumed(self.pipeline, state, *find_position(self._options["group"]), self.shard, warns=warns)
         self.state = self._init_state(state) if self._like else state
 
     def _init_state(self, state: State | None = None) -> State:

@@ -31,7 +31,7 @@ _ABANDONED_CALLS = 3  # that an interrupt can leave on a rank: a step, its vote,
 _PATIENCE = 30.0  # seconds
 _REMINDER = (
     "ptcollect waits for other ranks to save their state too: call state_dict() or consolidate() on all ranks, and "
-    "write the file on one of them"
+    "write the file on one of them; to save on one rank alone, use state_dict(gather=False)"
 )
 
 
@@ -81,7 +81,7 @@ class _Gathered(Pipeline):
     slot: int = field(compare=False)
 
     def __repr__(self) -> str:
-        return "state_dict() or consolidate()"
+        return "state_dict() or consolidate() (to save on one rank alone, use state_dict(gather=False))"
 
     @property
     def keepers(self) -> tuple[Stage, ...]:

@@ -14,7 +14,8 @@ from accelerate import Accelerator
 from ptcollect.adapters.attach import read_pipeline
 from ptcollect.adapters.attachment import Attachment
 from ptcollect.adapters.model.wrappers import find_ddps, register_wrapper
-from ptcollect.integrations.binding import SUBFOLDER, bind, read_metrics, resume, save_folder
+from ptcollect.integrations.binding import bind, read_metrics
+from ptcollect.integrations.parts import SUBFOLDER, resume, save_part
 from ptcollect.leaves.modules import ddp_of
 from ptcollect.stages.pipeline import Pipeline
 from ptcollect.torch_internals.methods import wrap_method
@@ -29,7 +30,8 @@ def attach(
 
     It finds the optimizers and the GradScaler. From then on the accelerator's ``log`` adds ``ptcollect/*``,
     ``save_state`` and ``load_state`` include the pipeline's state, ``save_model`` saves the average of the replicas,
-    and ``end_training`` calls `Attachment.finish`. Call those four on all ranks.
+    and ``end_training`` calls `Attachment.finish`. Call the last three on all ranks. ``save_state`` needs no other
+    rank, but resumes exactly only if all have called it.
 
     Args:
         pipeline: a pipeline, or its text for `parse`.
@@ -63,6 +65,7 @@ def attach(
         scaler=accelerator.scaler,
         schedulers=accelerator._schedulers,
         is_accumulating=lambda: not accelerator.sync_gradients,
+        companions={f"custom{index}": each for index, each in enumerate(accelerator._custom_objects)},
     )
     _Hooks(handle, accelerator, f"{SUBFOLDER}_{index}" if index else SUBFOLDER)
     return handle
@@ -108,7 +111,7 @@ class _Hooks:
         handle.on_remove(wrap_method(accelerator, "end_training", self._finish_first))
 
     def _save(self, models: object, weights: object, folder: str) -> None:
-        save_folder(self._handle, Path(folder, self._name))
+        save_part(self._handle, Path(folder, self._name))
 
     def _note_checkpoint(self, models: object, folder: str) -> None:
         self._checkpoint = folder

@@ -2,28 +2,28 @@
 
 from __future__ import annotations
 
+import importlib
 import os
-from dataclasses import dataclass
+from collections.abc import Callable
+from contextlib import ExitStack, nullcontext, suppress
+from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
-from lightning.fabric.utilities.cloud_io import get_filesystem
-from lightning.pytorch import Callback
+import fsspec
+from torch import nn
 
 from ptcollect.adapters.attach import ALONE, read_pipeline
 from ptcollect.adapters.attachment import Attachment
 from ptcollect.adapters.model.fsdp_modules import fsdp_modules
+from ptcollect.codecs.codec import Codec
 from ptcollect.errors import PipelineError
-from ptcollect.integrations.binding import (
-    bind,
-    check_options,
-    load_folder,
-    read_metrics,
-    report_fresh_state,
-    save_folder,
-)
+from ptcollect.integrations.binding import bind, check_options, read_metrics
+from ptcollect.integrations.parts import load_parts, report_fresh_state, save_part
+from ptcollect.leaves.modules import parameters_of
 from ptcollect.stages.inputs import runs_on_weights
 from ptcollect.stages.pipeline import Pipeline
+from ptcollect.torch_internals.methods import wrap_method
 
 __all__ = ["SyncCallback"]
 
@@ -31,27 +31,67 @@ _GATHER_LIMIT = 1 << 28  # bytes of trained parameters, summed over the ranks
 _IN_FOLDER = "in_folder"
 
 
-class SyncCallback(Callback):
+def _import_bases() -> list[type]:
+    """Return the Callback class of each distribution that is installed; a Trainer accepts only its own."""
+    bases = []
+    for package in ("lightning.pytorch", "pytorch_lightning"):
+        with suppress(ImportError):
+            bases.append(importlib.import_module(package).Callback)
+    if not bases:
+        raise ModuleNotFoundError("SyncCallback needs lightning or pytorch_lightning; pip install lightning")
+    return list(dict.fromkeys(bases))
+
+
+class SyncCallback(*_import_bases()):  # type: ignore[misc]  # the bases depend on the installation
     """Synchronize the LightningModule with a pipeline, as `attach` does.
 
     The callback finds the GradScaler, logs ``ptcollect/*``, and saves its state with each checkpoint. When training
-    ends, all ranks have the same model.
+    ends, all ranks have the same model. It works with ``lightning`` and with ``pytorch_lightning``.
 
     Args:
         pipeline: a pipeline, or its text for `parse`.
         gather: True puts the state of all ranks into the checkpoint file. False has every rank write its part to the
             folder ``<checkpoint>.ptcollect``. None gathers if the trained parameters of all ranks together take at most
             256 MiB. A sharded model always uses the folder.
-        **options: the keyword arguments of `attach`.
+        average_for_evaluation: validate the average of the replicas, and save it in a checkpoint of the same step. With
+            a parameter pipeline that sends one uncompressed model per validation, and per checkpoint at the end of an
+            epoch. False: each rank uses its own.
+        group: see `attach`, as for the remaining arguments; they are named so that LightningCLI offers them.
+        loss_scale: None: that of the precision plugin.
+        check: see `attach`.
+        replicas: see `attach`.
+        buffers: see `attach`.
+        weights: see `attach`.
+        offload: see `attach`.
+        optimizer_state: see `attach`.
+        **options: any other keyword arguments of `attach`.
     """
 
-    def __init__(self, pipeline: Pipeline | str, *, gather: bool | None = None, **options: Any) -> None:
+    def __init__(
+        self,
+        pipeline: Pipeline | str,
+        *,
+        gather: bool | None = None,
+        average_for_evaluation: bool = True,
+        group: Any = None,
+        loss_scale: float | Callable[[], float] | None = None,
+        check: Literal["every_step", "first", "off"] = "every_step",
+        replicas: Literal["broadcast", "check", "trust"] = "broadcast",
+        buffers: bool | str | list[str] | None = None,
+        weights: str | Codec | None = None,
+        offload: bool = False,
+        optimizer_state: list[str] | None = None,
+        **options: Any,
+    ) -> None:
         self.pipeline = read_pipeline("SyncCallback", pipeline)
         self.handle: Attachment | None = None
         """The handle of the latest ``fit()``."""
-        self._options = check_options(options)
+        options |= {"group": group, "loss_scale": loss_scale, "check": check, "replicas": replicas, "buffers": buffers}
+        options |= {"weights": weights, "offload": offload, "optimizer_state": optimizer_state}
+        self._options = check_options({name: value for name, value in options.items() if value is not None})
+        self._averages, self._validated_step = average_for_evaluation, -1
         self._gather = gather
-        self._uses_folder = False
+        self._uses_folder, self._folder_hooks = False, ExitStack()
         self._loaded: dict[str, Any] = {}
         self._step = 0
 
@@ -61,7 +101,7 @@ class SyncCallback(Callback):
             previous.remove()
         is_sharded = bool(fsdp_modules(pl_module))
         is_alone = trainer.world_size == 1 and trainer.model is pl_module and not is_sharded
-        self.handle = bind(
+        handle = self.handle = bind(
             self.pipeline,
             trainer.model,
             trainer.optimizers,
@@ -69,31 +109,73 @@ class SyncCallback(Callback):
             scaler=getattr(trainer.precision_plugin, "scaler", None),
             schedulers=[],  # Lightning steps them even if the scaler skips
             is_accumulating=lambda: pl_module.automatic_optimization and trainer.fit_loop._should_accumulate(),
+            companions=_find_companions(trainer, pl_module),
+            collectives=trainer.accumulate_grad_batches,  # it broadcasts at every batch whether SIGTERM has arrived
         )
         if trainer.ckpt_path:
-            self._resume(self.handle, trainer.ckpt_path)
+            self._resume(handle, trainer.ckpt_path, trainer.global_step)
         elif previous is not None and trainer.global_step == self._step:  # another fit() continues the run
-            self.handle.load_state_dict(previous.state)
-        self._loaded, self._step = {}, trainer.global_step
+            handle.load_state_dict(previous.state)
+        self._loaded, self._step, self._validated_step = {}, trainer.global_step, -1
         size = trainer.world_size * sum(param.nbytes for param in pl_module.parameters() if param.requires_grad)
         gathers = (size <= _GATHER_LIMIT or trainer.world_size == 1) if self._gather is None else self._gather
         has_state = self.pipeline.stateful or runs_on_weights(self.pipeline)
         self._uses_folder = has_state and (is_sharded or not gathers)
-        if self._uses_folder:
-            folders = _CheckpointFolders(self, trainer.strategy)
-            trainer.strategy.save_checkpoint, trainer.strategy.remove_checkpoint = folders.save, folders.remove
+        self._folder_hooks.close()
+        if self._uses_folder:  # also for saves after training; callbacks are not told a checkpoint's path
+            for name, around in ("save_checkpoint", self._save_with_folder), ("remove_checkpoint", _remove_checkpoint):
+                self._folder_hooks.callback(wrap_method(trainer.strategy, name, partial(around, trainer)))
+        if self._averages:
+            # Around the hooks of all callbacks, some of which swap an EMA in and out.
+            validation = trainer.fit_loop.epoch_loop.val_loop
+            handle.on_remove(wrap_method(validation, "run", partial(self._validate, handle, trainer)))
+            handle.on_remove(wrap_method(trainer, "save_checkpoint", partial(self._save_validated, handle, trainer)))
 
-    def _resume(self, handle: Attachment, path: Any) -> None:
+    def _validate(self, handle: Attachment, trainer: Any, run: Callable[[], Any]) -> Any:
+        self._validated_step = trainer.global_step
+        with handle.averaged():
+            return run()
+
+    def _save_validated(
+        self, handle: Attachment, trainer: Any, save: Callable[..., None], *args: Any, **kwargs: Any
+    ) -> None:
+        with handle.averaged() if self._validated_step == trainer.global_step else nullcontext():
+            save(*args, **kwargs)
+
+    def _save_with_folder(
+        self,
+        trainer: Any,
+        save: Callable[..., None],
+        checkpoint: dict[str, Any],
+        filepath: Any,
+        *args: Any,
+        **kwargs: Any,
+    ) -> None:
+        """Write the parts, then the checkpoint. Until that has replaced an older one, the older parts stay."""
+        if self.handle is None or not self._uses_folder or "callbacks" not in checkpoint:  # as with weights_only
+            save(checkpoint, filepath, *args, **kwargs)
+            return
+        folder, current = _name_folder(trainer.strategy.broadcast(filepath)), f"step-{trainer.global_step}"
+        save_part(self.handle, f"{folder}/{current}")
+        trainer.strategy.barrier()
+        save(checkpoint, filepath, *args, **kwargs)
+        trainer.strategy.barrier()
+        files, root = fsspec.core.url_to_fs(folder)
+        for path in files.ls(root, detail=False) if trainer.local_rank == 0 else ():
+            if not path.endswith(f"/{current}"):
+                _remove_files(files, path)
+
+    def _resume(self, handle: Attachment, path: Any, step: int) -> None:
         if not self._loaded:
             report_fresh_state(handle, path)
         elif _IN_FOLDER not in self._loaded:
             handle.load_state_dict(self._loaded)
-        elif get_filesystem(path).exists(
-            folder := _name_folder(os.path.realpath(path) if Path(path).is_symlink() else path)
-        ):
-            load_folder(handle, folder)
         else:
-            raise PipelineError(f"the state of {handle!r} belongs in {folder}; copy that folder with the checkpoint")
+            folder = _name_folder(os.path.realpath(path) if Path(path).is_symlink() else path)
+            if not (load_parts(handle, f"{folder}/step-{step}") or load_parts(handle, folder)):  # format 2 had no steps
+                raise PipelineError(
+                    f"the state of {handle!r} belongs in {folder}/step-{step}; copy that folder with the checkpoint"
+                )
 
     def on_train_batch_end(self, trainer: Any, pl_module: Any, outputs: Any, batch: Any, batch_idx: int) -> None:
         if self.handle is None or trainer.global_step == self._step:
@@ -117,6 +199,9 @@ class SyncCallback(Callback):
             self.handle.finish()
             self.handle.remove()
 
+    def __getstate__(self) -> dict[str, Any]:
+        return vars(self) | {"_folder_hooks": ExitStack()}
+
     def state_dict(self) -> dict[str, Any]:
         if self.handle is None:
             return self._loaded
@@ -133,23 +218,29 @@ class SyncCallback(Callback):
         self._loaded = checkpoint.get("callbacks", {}).get("Synchronise", {})
 
 
-@dataclass
-class _CheckpointFolders:
-    """Saves and removes a folder with each checkpoint of `strategy`. Callbacks are not told a checkpoint's path."""
+def _find_companions(trainer: Any, pl_module: Any) -> dict[str, Any]:
+    """Return what callbacks derive from this rank's weights: copies of the model, and the state of custom ones."""
+    companions: dict[str, Any] = {}
+    own = parameters_of(pl_module)
+    for callback in trainer.callbacks:
+        for attribute, value in vars(callback).items():
+            params = parameters_of(value) if isinstance(value, nn.Module) else {}
+            if any(own.get(name.removeprefix("module."), param) is not param for name, param in params.items()):
+                companions[f"{callback.state_key}.{attribute}"] = value
+        if not type(callback).state_dict.__module__.startswith(("lightning.", "pytorch_lightning.", "ptcollect.")):
+            companions[callback.state_key] = callback
+    return companions
 
-    callback: SyncCallback
-    strategy: Any
 
-    def save(self, checkpoint: dict[str, Any], filepath: Any, *args: Any, **kwargs: Any) -> None:
-        if self.callback.handle is not None and "callbacks" in checkpoint:  # not with weights_only
-            save_folder(self.callback.handle, _name_folder(self.strategy.broadcast(filepath)))
-        type(self.strategy).save_checkpoint(self.strategy, checkpoint, filepath, *args, **kwargs)
+def _remove_checkpoint(trainer: Any, remove: Callable[[Any], None], filepath: Any) -> None:
+    remove(filepath)
+    if trainer.local_rank == 0:
+        _remove_files(*fsspec.core.url_to_fs(_name_folder(filepath)))
 
-    def remove(self, filepath: Any) -> None:
-        type(self.strategy).remove_checkpoint(self.strategy, filepath)
-        files = get_filesystem(filepath)
-        if self.strategy.is_global_zero and files.exists(_name_folder(filepath)):
-            files.rm(_name_folder(filepath), recursive=True)
+
+def _remove_files(files: Any, path: str) -> None:
+    with suppress(OSError):  # on a shared disk, the first ranks of all nodes try
+        files.rm(path, recursive=True)
 
 
 def _name_folder(checkpoint: Any) -> str:

@@ -2,46 +2,63 @@
 
 from __future__ import annotations
 
+import functools
 import inspect
+from collections.abc import Callable
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
+import transformers.trainer
 from transformers import Trainer, TrainerCallback
 
 from ptcollect.adapters.attach import read_pipeline
 from ptcollect.adapters.attachment import Attachment
 from ptcollect.errors import PipelineError
-from ptcollect.integrations.binding import SUBFOLDER, bind, check_options, read_metrics, resume, save_folder
+from ptcollect.integrations.binding import bind, check_options, read_metrics
+from ptcollect.integrations.parts import resume
+from ptcollect.integrations.trainer_checkpoints import find_checkpoint, save_checkpoint
+from ptcollect.stages.inputs import runs_on_weights
 from ptcollect.stages.pipeline import Pipeline
+from ptcollect.torch_internals.methods import wrap_method
 
-__all__ = ["SyncCallback"]
+__all__ = ["SyncCallback", "find_checkpoint"]
 
 
 class SyncCallback(TrainerCallback):
     """Synchronize the Trainer's model with a pipeline, as `attach` does.
 
     The callback finds the GradScaler, adds ``ptcollect/*`` to the logs, and saves its state in each checkpoint folder.
-    When training ends, all ranks have the same model.
+    When training ends, all ranks have the same model. With a parameter pipeline it turns off
+    ``average_tokens_across_devices``, whose collective would make local steps wait.
 
     Args:
         pipeline: a pipeline, or its text for `parse`.
+        average_for_evaluation: evaluate the average of the replicas, and save it in a checkpoint of the same step. With
+            a parameter pipeline that sends one uncompressed model per evaluation. False: each rank uses its own.
         **options: the keyword arguments of `attach`.
     """
 
-    def __init__(self, pipeline: Pipeline | str, **options: Any) -> None:
+    def __init__(self, pipeline: Pipeline | str, *, average_for_evaluation: bool = True, **options: Any) -> None:
         self.pipeline = read_pipeline("SyncCallback", pipeline)
         self.handle: Attachment | None = None
         """The handle of the latest ``train()``."""
         self._options = check_options(options)
-        self._output_dir = ""
+        self._averages = average_for_evaluation
+        self._joint_save: int | None = None
+        """The step at which all ranks are about to save; a callback or a preemption may make one rank save alone."""
+        _resume_from_complete_checkpoints()
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
-        trainer, checkpoint, trial = _find_train_call()
+        if (call := _find_train_call()) is None:
+            raise PipelineError(
+                "SyncCallback works inside Trainer.train(); in a custom loop use pc.attach(pipeline, model)"
+            )
+        trainer, checkpoint = call
         if self.handle is not None:  # the previous train() may have raised
             self.handle.remove()
-        self._output_dir = args.output_dir if trial is None else trainer._get_output_dir(trial)
         accelerator = trainer.accelerator
-        self.handle = bind(
+        handle = self.handle = bind(
             self.pipeline,
             trainer.model_wrapped,
             trainer.optimizer,
@@ -49,9 +66,19 @@ class SyncCallback(TrainerCallback):
             scaler=accelerator.scaler,
             schedulers=[trainer.lr_scheduler],
             is_accumulating=lambda: not accelerator.sync_gradients,
+            companions={},
         )
         if checkpoint:
-            resume(self.handle, checkpoint)
+            resume(handle, checkpoint)
+        # Callbacks are notified of a save only after older checkpoints are deleted, and of a preemption's not at all.
+        handle.on_remove(wrap_method(trainer, "_save_checkpoint", functools.partial(self._save, handle, trainer)))
+        if self._averages:
+            handle.on_remove(wrap_method(trainer, "evaluate", functools.partial(_run_averaged, handle, lambda: True)))
+            around = functools.partial(_run_averaged, handle, lambda: trainer.control.should_evaluate)
+            handle.on_remove(wrap_method(trainer, "_maybe_log_save_evaluate", around))
+        if runs_on_weights(self.pipeline) and getattr(args, "average_tokens_across_devices", False):
+            args.average_tokens_across_devices = False
+            handle.on_remove(functools.partial(setattr, args, "average_tokens_across_devices", True))
         # After the default flow, which decides when to stop, and before the callbacks that report logs.
         others = [callback for callback in trainer.callback_handler.callbacks if callback is not self]
         trainer.callback_handler.callbacks = [*others[:1], self, *others[1:]]
@@ -63,14 +90,18 @@ class SyncCallback(TrainerCallback):
             state.log_history[-1].update(metrics)
 
     def on_step_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+        if control.should_save or (control.should_evaluate and args.save_strategy == "best"):
+            self._joint_save = state.global_step
         if self.handle is not None and control.should_training_stop:  # before the last evaluation and checkpoint
             self.handle.finish()
 
     on_epoch_end = on_step_end
 
-    def on_save(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
-        if self.handle is not None and not args.save_only_model:
-            save_folder(self.handle, Path(self._output_dir, f"checkpoint-{state.global_step}", SUBFOLDER))
+    def _save(self, handle: Attachment, trainer: Any, method: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+        step, trial = trainer.state.global_step, args[1] if len(args) > 1 else kwargs.get("trial")
+        is_joint, self._joint_save = self._joint_save == step, None
+        folder = Path(trainer._get_output_dir(trial), f"checkpoint-{step}")
+        save_checkpoint(handle, trainer, folder, functools.partial(method, *args, **kwargs), is_joint=is_joint)
 
     def on_train_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         if self.handle is not None:
@@ -78,12 +109,33 @@ class SyncCallback(TrainerCallback):
             self.handle.remove()
 
 
-def _find_train_call() -> tuple[Any, str | None, Any]:
-    """Return the Trainer and the arguments of its running ``train()``. The callback API passes neither."""
+def _run_averaged(
+    handle: Attachment, evaluates: Callable[[], bool], method: Callable[..., Any], *args: Any, **kwargs: Any
+) -> Any:
+    with handle.averaged() if evaluates() else nullcontext():
+        return method(*args, **kwargs)
+
+
+@functools.cache
+def _resume_from_complete_checkpoints() -> None:
+    """Make ``resume_from_checkpoint=True`` use `find_checkpoint`. The Trainer chooses before it notifies callbacks."""
+    get_last_checkpoint = transformers.trainer.get_last_checkpoint
+
+    @functools.wraps(get_last_checkpoint)
+    def choose_checkpoint(folder: str) -> Any:
+        callbacks = call[0].callback_handler.callbacks if (call := _find_train_call()) else ()
+        is_ours = any(isinstance(callback, SyncCallback) for callback in callbacks)
+        return find_checkpoint(folder) if is_ours else get_last_checkpoint(folder)
+
+    transformers.trainer.get_last_checkpoint = choose_checkpoint
+
+
+def _find_train_call() -> tuple[Any, str | None] | None:
+    """Return the Trainer and the checkpoint of its running ``train()``. The callback API passes neither."""
     frame = inspect.currentframe()
     while frame is not None:
         arguments = frame.f_locals
         if isinstance(arguments.get("self"), Trainer) and "resume_from_checkpoint" in arguments:
-            return arguments["self"], arguments["resume_from_checkpoint"], arguments.get("trial")
+            return arguments["self"], arguments["resume_from_checkpoint"]
         frame = frame.f_back
-    raise PipelineError("SyncCallback works inside Trainer.train(); in a custom loop use pc.attach(pipeline, model)")
+    return None

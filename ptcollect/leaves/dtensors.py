@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import re
 from collections.abc import Iterable, Mapping
 from typing import Any
 
@@ -54,6 +55,11 @@ def shard_of(leaves: Iterable[Any]) -> str:
     """Which part of a model this rank holds, such as ``"shard 1 of 4 (fsdp)"``; "" where no leaf is cut up."""
     parts = {part for leaf in leaves if is_dtensor(leaf) for part in _parts(leaf.device_mesh, leaf.placements)}
     return f"shard {', '.join(sorted(parts))}" if parts else ""
+
+
+def count_shards(shard: str) -> dict[str, int]:
+    """Return the number of shards along each mesh dim, from what `shard_of` returned."""
+    return {dim: int(size) for size, dim in re.findall(r"of (\d+) \((.*?)\)(?:, |$)", shard)}
 
 
 @functools.lru_cache(maxsize=256)

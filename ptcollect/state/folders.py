@@ -12,9 +12,9 @@ from typing import Any, TypeAlias
 import torch
 
 from ptcollect.errors import PipelineError
-from ptcollect.state.checkpoint import name_slot
 from ptcollect.state.formats import list_shards, select_shard
 from ptcollect.state.layout import State
+from ptcollect.state.slots import Slot, count_bands, find_band, move_from_band, name_slot
 
 Keys: TypeAlias = "tuple[str, ...]"
 
@@ -46,11 +46,19 @@ class Folder:
         """Whether it holds what `consolidate` made; otherwise it holds rank states."""
         return ("common",) in self._names
 
-    def read_slots(self, rank: int, ranks: int) -> State:
-        """Return the checkpoint, with the slots that `rank` of `ranks` needs."""
+    def read_slots(self, slot: Slot) -> State:
+        """Return the checkpoint, with the slots that the rank of `slot` needs."""
         checkpoint = _nest(self._read([("step",), ("ranks",), ("common",)]))
-        slots = [(name_slot(slot),) for slot in _choose_slots(rank, ranks, checkpoint["ranks"])]
-        return checkpoint | _nest(self._read(keys for keys in slots if keys in self._names))
+        if not (groups := count_bands(checkpoint)):
+            return checkpoint | self._read_slots(_choose_slots(slot.rank, slot.ranks, checkpoint["ranks"]))
+        # With another number of groups, the folder must hold one only.
+        bands = [find_band(group, groups) for group in ([slot.group] if groups == slot.groups else range(groups))]
+        checkpoint |= self._read_slots(band[0] for band in bands)
+        ranks = _choose_slots(slot.rank, slot.ranks, move_from_band(checkpoint)["ranks"])
+        return checkpoint | self._read_slots(band[1 + rank] for band in bands for rank in ranks)
+
+    def _read_slots(self, slots: Iterable[int]) -> State:
+        return _nest(self._read(keys for slot in slots if (keys := (name_slot(slot),)) in self._names))
 
     def read_rank_states(self, rank: int, ranks: int) -> tuple[dict[int, State], int]:
         """Return the saved rank states that `rank` of `ranks` needs, by slot, and how many ranks saved."""

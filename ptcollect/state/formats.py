@@ -16,10 +16,11 @@ from typing import Any
 
 from ptcollect.errors import PipelineError
 from ptcollect.state.layout import State
+from ptcollect.state.slots import move_from_band
 
 FORMAT = 3
 """The format that is written. Earlier ones are read too: 0 has rank states only, 1 has no header, and 2 has no options
-in the header and another layout of replicas (see `replicas.py`)."""
+in the header, no bands (see `slots.py`) and another layout of replicas (see `replicas.py`)."""
 
 _SHARD_PREFIX = "shard "
 
@@ -128,6 +129,15 @@ def select_shard(state: State, shard: str) -> State:
             "it with as many shards as it was saved with, each rank its own, or begin with a fresh state"
         )
     return state[shard] if saved else state
+
+
+def open_checkpoint(state: State, shard: str) -> State:
+    """Return the part of a state in any form that belongs to `shard` and to this rank's group."""
+    state = select_shard(state, shard)
+    if not is_checkpoint(state):
+        return state
+    check_format(state)
+    return move_from_band(state)
 
 
 def claim_state(state: State, rank: int, ranks: int, shard: str) -> State:

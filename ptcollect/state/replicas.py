@@ -15,9 +15,10 @@ from typing import Any, NamedTuple
 
 from torch import Tensor
 
-from ptcollect.state.checkpoint import name_slot, pack_slots, read_slot
-from ptcollect.state.formats import read_common, select_shard
+from ptcollect.state.checkpoint import is_from_first_rank, pack_slots, read_slot, warn_of_first_rank
+from ptcollect.state.formats import open_checkpoint, read_common
 from ptcollect.state.layout import State
+from ptcollect.state.slots import Slot, list_filled
 
 LONG_AGO = -(1 << 30)
 """In ``"last_trained"``: the parameter has been trained, and has gone through a round since."""
@@ -37,26 +38,29 @@ class Replicas(NamedTuple):
     """For a new rank, those of another rank, if the checkpoint at hand has them."""
 
 
-def pack_replicas(entries: Mapping[int, State], step: int, owner: tuple[int, int], shard: str) -> State:
-    """Return the checkpoint of `owner` (rank, world size), which holds `entries` by rank."""
-    return pack_slots(step, owner, shard, {_KEY: {}}, {rank: {_KEY: each} for rank, each in entries.items()}, {})
+def pack_replicas(entries: Mapping[int, State], step: int, slot: Slot, shard: str) -> State:
+    """Return the checkpoint of the rank of `slot`, which holds `entries` by rank."""
+    return pack_slots(step, slot, shard, {_KEY: {}}, {rank: {_KEY: each} for rank, each in entries.items()}, {})
 
 
-def read_replicas(checkpoint: State, owner: tuple[int, int], shard: str) -> Replicas:
-    """Return what `owner` (rank, world size) loads, in today's layout.
+def read_replicas(checkpoint: State, slot: Slot, shard: str) -> Replicas:
+    """Return what the rank of `slot` loads, in today's layout. Warns if only the first rank has saved.
 
     Raises:
         PipelineError: its entries are missing, or the checkpoint is of another shard.
     """
-    (rank, ranks), saved = owner, select_shard(checkpoint, shard)
+    saved = open_checkpoint(checkpoint, shard)
     shared = read_common(saved)[_KEY]  # format 2 kept only the first rank's at step 0
 
-    def read(slot: int) -> State:
-        return _migrate(shared or read_slot(saved, slot)[_KEY])
+    def read(rank: int) -> State:
+        return _migrate(shared or read_slot(saved, rank)[_KEY])
 
-    own, other = range(rank, saved["ranks"], ranks), rank % saved["ranks"]
-    stand_in = read(other) if not own and (shared or saved.get(name_slot(other))) else {}
-    return Replicas(saved["step"], saved["ranks"], list(map(read, own)), stand_in)
+    own, filled = range(slot.rank, saved["ranks"], slot.ranks), [0] if shared else list_filled(saved)
+    if is_from_first_rank(saved, own):
+        warn_of_first_rank(saved)
+        return Replicas(saved["step"], saved["ranks"], [read(0)], {})
+    other = next((rank for rank in (slot.rank % saved["ranks"], 0) if rank in filled), None)
+    return Replicas(saved["step"], saved["ranks"], list(map(read, own)), {} if own or other is None else read(other))
 
 
 def mark_dtensor(shard: Tensor, index: int, layout: tuple[Any, ...] = ()) -> State:

@@ -1,4 +1,4 @@
-"""State as bytes, for sending it to another rank."""
+"""State as bytes, for another rank or a file."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import io
 import pickle
 import sys
 from collections import OrderedDict
+from collections.abc import Callable
 from types import BuiltinFunctionType, FunctionType, SimpleNamespace
 from typing import Any
 
@@ -24,19 +25,24 @@ def serialize(value: Any) -> Tensor:
 
 
 def deserialize(data: Tensor, like: Any) -> Any:
-    """Undo `serialize` for the bytes of another rank.
+    """Undo `serialize` for the bytes of another rank; see `load_restricted`."""
+    view = (ctypes.c_char * data.numel()).from_address(data.data_ptr())  # numpy may not be installed
+    return load_restricted(io.BytesIO(view), lambda: like)
+
+
+def load_restricted(file: Any, get_like: Callable[[], Any]) -> Any:
+    """Return what ``torch.save`` wrote to the open `file`, on the CPU.
 
     Optimizer state may hold any object, such as a numpy scalar. Beyond plain data, only the classes and functions that
-    occur in `like`, this rank's own state, are unpickled.
+    occur in ``get_like()``, this rank's own state, are unpickled.
 
     Raises:
         PipelineError: the bytes need another class or function.
     """
-    view = (ctypes.c_char * data.numel()).from_address(data.data_ptr())  # numpy may not be installed
     try:
-        return torch.load(io.BytesIO(view), map_location="cpu", weights_only=True)
+        return torch.load(file, map_location="cpu", weights_only=True)
     except pickle.UnpicklingError:
-        allowed = _find_globals((like, torch.empty(0, device="cpu"), OrderedDict(), torch.Size()))
+        allowed = _find_globals((get_like(), torch.empty(0, device="cpu"), OrderedDict(), torch.Size()))
 
     class Unpickler(pickle.Unpickler):
         def find_class(self, module: str, name: str) -> Any:
@@ -44,13 +50,14 @@ def deserialize(data: Tensor, like: Any) -> Any:
             found = super().find_class(module, name) if is_imported else None
             if not (isinstance(found, torch.dtype) or any(found is each for each in allowed)):
                 raise PipelineError(
-                    f"another rank's state holds {module}.{name}, and this rank's does not; keep the same types in "
-                    "the optimizers of all ranks, or save with gather=False"
+                    f"the saved state holds {module}.{name}, and this rank's does not; keep the same types in the "
+                    "optimizers of all ranks, or allow it with torch.serialization.add_safe_globals"
                 )
             return found
 
+    file.seek(0)
     restricted = SimpleNamespace(__name__="pickle", Unpickler=Unpickler)
-    return torch.load(io.BytesIO(view), map_location="cpu", pickle_module=restricted, weights_only=False)
+    return torch.load(file, map_location="cpu", pickle_module=restricted, weights_only=False)
 
 
 def _find_globals(value: Any) -> list[Any]:

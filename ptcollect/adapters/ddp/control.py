@@ -1,4 +1,4 @@
-"""Replacing or switching off the all-reduce of DDP modules, in ways that can be undone."""
+"""Replacing, confining or switching off the all-reduce of DDP modules, in ways that can be undone."""
 
 from __future__ import annotations
 
@@ -16,12 +16,13 @@ from torch.nn.parallel import DistributedDataParallel
 
 from ptcollect.adapters.join import CallbackJoinHook
 from ptcollect.adapters.model.layout import ModelLayout
-from ptcollect.adapters.model.ranks import ranks_of
+from ptcollect.adapters.model.ranks import find_twin_groups, ranks_of
+from ptcollect.adapters.nodes import join_subgroup
 from ptcollect.compiling import eager
 from ptcollect.errors import PipelineError
 from ptcollect.torch_internals import exists
 from ptcollect.torch_internals.methods import wrap_method
-from ptcollect.torch_internals.models import rebuild_ddp_reducer
+from ptcollect.torch_internals.models import ddp_hooks, rebuild_ddp_reducer
 
 
 def replace_all_reduce(ddp: DistributedDataParallel, hook: Any) -> Callable[[], None]:
@@ -68,6 +69,26 @@ def disable_all_reduces(
         undo.callback(ddp.register_forward_hook(_restore_flags, always_call=True).remove)
         undo.callback(wrap_method(ddp, "join_hook", partial(_make_join_hook, ddp, before_join_ends)))
     return len(ddps)
+
+
+def confine_all_reduces(layout: ModelLayout, ranks: frozenset[int], undo: ExitStack) -> None:
+    """Keep a DDP over the whole world from averaging between `ranks`, which hold one rank of each node.
+
+    It then averages only within the nodes. All ranks must call this.
+    """
+    for ddp in layout.ddps:
+        is_wider = 1 < len(ranks) < len(ranks_of(ddp.process_group)) == dist.get_world_size()
+        if is_wider and ddp not in _disabled and not ddp_hooks(ddp) and (groups := find_twin_groups(ranks)):
+            undo.callback(_restore_reducer, ddp)
+            undo.callback(setattr, ddp, "process_group", ddp.process_group)
+            ddp.process_group = join_subgroup([list(node) for node in zip(*groups, strict=True)])
+            rebuild_ddp_reducer(ddp)
+
+
+def count_twins(layout: ModelLayout, ranks: frozenset[int]) -> int:
+    """Return over how many ranks DDP averages, if that is across the groups of which `ranks` is one."""
+    across = [members for ddp in layout.ddps if len((members := ranks_of(ddp.process_group)) & ranks) == 1]
+    return max(map(len, across), default=1)
 
 
 def _restore_reducer(ddp: DistributedDataParallel, without: Any = None) -> None:

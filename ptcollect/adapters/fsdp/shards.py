@@ -12,7 +12,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from ptcollect.adapters.checkpoint import find_position, make_checkpoint
+from ptcollect.adapters.checkpoint import make_checkpoint
 from ptcollect.adapters.fsdp import pipelines
 from ptcollect.adapters.fsdp.collectives import GatherWeights, ReduceGradients, count_padded
 from ptcollect.adapters.fsdp.steps import StepWatcher
@@ -131,7 +131,7 @@ class ShardSync(Handle):
         mesh = max((root_mesh(unit.mesh) for unit in self._layout.units.values()), key=lambda each: int(each.size()))
         holders = mesh if mesh.size() < dist.get_world_size() and not self._has_replicas() else None
         # Slots are numbered by global rank, so that other meshes can share a folder.
-        return make_checkpoint(self.pipeline, self.state, find_position(None), holders, gather=gather)
+        return make_checkpoint(self.pipeline, self.state, self.find_slot, holders, gather=gather)
 
     # One step.
 

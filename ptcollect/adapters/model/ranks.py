@@ -8,6 +8,7 @@ from typing import Any
 import torch.distributed as dist
 from torch.distributed.device_mesh import DeviceMesh
 
+from ptcollect.leaves.dtensors import count_shards
 from ptcollect.options import Group
 from ptcollect.runtime.process_groups import Members, members_of
 from ptcollect.stages.pipeline import Pipeline
@@ -17,6 +18,24 @@ from ptcollect.torch_internals import exists
 def ranks_of(group: Any) -> frozenset[int]:
     """Return the global ranks of a process group; none if it is None or was destroyed."""
     return frozenset(dist.get_process_group_ranks(group) if group is not None and exists(group) else ())
+
+
+def find_twin_groups(ranks: Collection[int]) -> list[list[int]]:
+    """Return the groups that tile the world in the pattern of `ranks`, as the slices of a mesh do; none if none do."""
+    world, offsets = dist.get_world_size(), [rank - min(ranks) for rank in sorted(ranks)]
+    groups, covered = [], set[int]()
+    for first in range(world):
+        if first not in covered:
+            groups.append([first + offset for offset in offsets])
+            covered.update(groups[-1])
+    return groups if len(groups) * len(ranks) == len(covered) == world and sorted(ranks) in groups else []
+
+
+def drop_shard_dims(group: Group | None, shard: str) -> Group | None:
+    """Return the dims of `group` along which all ranks hold the part `shard` of the model."""
+    dims = (group.mesh_dim_names or ()) if isinstance(group, DeviceMesh) else ()
+    kept = tuple(dim for dim in dims if dim not in count_shards(shard))
+    return group[kept] if isinstance(group, DeviceMesh) and 0 < len(kept) < len(dims) else group
 
 
 def find_peers(pipeline: Pipeline, group: Group | None) -> frozenset[int]:

@@ -6,16 +6,17 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from typing import Any
 
+import optree
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from ptcollect.adapters.attachment import Attachment
-from ptcollect.adapters.checkpoint import find_position
-from ptcollect.adapters.ddp.control import disable_all_reduces
+from ptcollect.adapters.ddp.control import confine_all_reduces, count_twins, disable_all_reduces
 from ptcollect.adapters.fsdp.unmanaged import Unmanaged
 from ptcollect.adapters.model.conflicts import refuse_hsdp, refuse_sharded_optimizer
 from ptcollect.adapters.model.layout import ModelLayout
-from ptcollect.adapters.model.replicas import BeforeWrite, average_replicas
+from ptcollect.adapters.model.ranks import drop_shard_dims
+from ptcollect.adapters.model.replicas import BeforeWrite, average_replicas, find_differences
 from ptcollect.adapters.optimizer_steps import unwrap_optimizer
 from ptcollect.adapters.parameters import checkpoint
 from ptcollect.adapters.parameters.leftovers import watch_leftover_state
@@ -25,9 +26,11 @@ from ptcollect.adapters.transfer import gather_entries
 from ptcollect.errors import PipelineError
 from ptcollect.leaves.buffers import select_replicated_buffers
 from ptcollect.leaves.dtensors import local
+from ptcollect.leaves.modules import buffers_of, parameters_of
 from ptcollect.stages.inputs import check_inputs
 from ptcollect.state.layout import State
 from ptcollect.state.replicas import Replicas, pack_replicas, read_replicas
+from ptcollect.torch_internals.optimizers import is_zero
 
 
 class ParameterAttachment(Attachment):
@@ -48,6 +51,9 @@ class ParameterAttachment(Attachment):
             Unmanaged(layout, self._claim, arguments.replicas).average_over_shards(layout, undo)
         handle = WeightSync(arguments, layout)
         undo.callback(handle.release)
+        confine_all_reduces(layout, self._claim.ranks, undo)
+        # ZeRO gives each rank of DDP's group another part of the optimizer state.
+        handle.twins = 1 if any(map(is_zero, optimizers)) else count_twins(layout, self._claim.ranks)
         disable_all_reduces(layout, self._claim.ranks, undo, self.finish)
         self._rounds = Rounds(handle, self._claim, arguments, optimizers, self._refuse_step_within_average)
         undo.callback(self._rounds.stop)
@@ -58,8 +64,11 @@ class ParameterAttachment(Attachment):
     def _start_guard(self) -> Any:
         return self._rounds.guard
 
-    def follow_loop(self, is_accumulating: Callable[[], bool], companions: Mapping[str, Any]) -> None:
+    def follow_loop(
+        self, is_accumulating: Callable[[], bool], companions: Mapping[str, Any], collectives: int = 0
+    ) -> None:
         self._companions |= companions
+        self._rounds.guard.allowed_collectives = collectives
 
     def _refuse_step_within_average(self) -> None:
         if self._local_values is not None:
@@ -69,15 +78,33 @@ class ParameterAttachment(Attachment):
             )
 
     def _average_model(self, caller: str, before_write: BeforeWrite | None = None) -> None:
+        self._average_weights(caller, before_write)
+        self._average_copies(caller, before_write)
+
+    def _average_weights(self, caller: str, before_write: BeforeWrite | None) -> None:
         self._rounds.follow_model("defer")
         with self._rounds.explain_mismatch():
             average_replicas(self.pipeline, self._handle.find_diverged(caller), self._handle.run_options, before_write)
+
+    def _average_copies(self, caller: str, before_write: BeforeWrite | None = None) -> None:
+        names = self._handle.select_averaged().keys()
+        for module in (each for each in self._companions.values() if isinstance(each, nn.Module)):
+            # AveragedModel holds its copy as "module".
+            found = {
+                name.removeprefix("module."): x for name, x in (parameters_of(module) | buffers_of(module)).items()
+            }
+            tensors = {name: tensor for name, tensor in found.items() if name in names}
+            differing = find_differences(caller, self.pipeline, tensors, self._arguments.group)
+            average_replicas(
+                self.pipeline, {name: tensors[name] for name in differing}, self._handle.run_options, before_write
+            )
 
     def finish(self) -> None:
         self._restore_local_values()
         self._rounds.follow_model("align")
         self._rounds.flush()
-        self._average_model("handle.finish()", self._rounds.read_optimizer_state().move_copies)
+        self._average_weights("handle.finish()", self._rounds.read_optimizer_state().move_copies)
+        self._average_copies("handle.finish()")
         self._rounds.average_optimizer_state()
 
     def remove(self) -> None:
@@ -96,19 +123,16 @@ class ParameterAttachment(Attachment):
 
     def state_dict(self, *, gather: bool = True) -> State:
         self._rounds.follow_model("defer")
-        handle, group = self._handle, self._arguments.group
-        pipeline, (rank, ranks) = handle.state_dict(gather=gather), find_position(group)
-        own = self._describe_replica()
-        others = gather_entries(own, rank, handle.steps, group) if gather and ranks > 1 else {}
-        return {
-            "pipeline": pipeline,
-            "replicas": pack_replicas(others | {rank: own}, handle.steps, (rank, ranks), handle.shard),
-        }
+        handle, slot = self._handle, self.slot
+        pipeline, own = handle.state_dict(gather=gather), self._describe_replica()
+        group = drop_shard_dims(self._arguments.group, handle.shard)
+        others = gather_entries(own, slot.rank, handle.steps, group) if gather and slot.ranks > 1 else {}
+        replicas = pack_replicas(others | {slot.rank: own}, handle.steps, slot, handle.shard)
+        return {"pipeline": pipeline, "replicas": replicas}
 
     def _describe_replica(self) -> State:
         handle, counter = self._handle, self._rounds.counter
-        weights = {name: local(tensor).detach() for name, tensor in handle.select_own().items()}
-        weights |= {name: value for name, (_, value) in (self._local_values or {}).items()}
+        weights = {name: self._read_local_value(local(x).detach()) for name, x in handle.select_own().items()}
         optimizers = self._rounds.list_optimizers()
         return {
             "weights": weights,
@@ -116,7 +140,10 @@ class ParameterAttachment(Attachment):
             "optimizers": [
                 checkpoint.save_optimizer(each, self._claim.parameters) | counter.describe(each) for each in optimizers
             ],
-            "companions": {name: each.state_dict() for name, each in self._companions.items()},
+            "companions": {
+                name: optree.tree_map(self._read_local_value, each.state_dict())
+                for name, each in self._companions.items()
+            },
         }
 
     def load_state_dict(self, state: State) -> None:
@@ -126,15 +153,15 @@ class ParameterAttachment(Attachment):
             handle.load_state_dict(state)
             self._rounds.restart([])
             return
-        owner = find_position(group)
-        replicas = read_replicas(state["replicas"], owner, handle.shard)
-        replica = checkpoint.choose_replica(replicas, owner[1], group, self._describe_replica)
+        slot = self.slot
+        replicas = read_replicas(state["replicas"], slot, handle.shard)
+        replica = checkpoint.choose_replica(replicas, slot.ranks, group, self._describe_replica)
         tensors = handle.params | select_replicated_buffers(self._arguments.model)
         checkpoint.check_weights(replica["weights"], tensors)
         pairs = checkpoint.match_optimizers(
             replica["optimizers"], self._rounds.list_optimizers(), self._claim.parameters
         )
-        handle.load_state_dict(state.get("pipeline", {}))  # the last thing that can refuse
+        handle.load_state_dict(state.get("pipeline", {}), warns=False)  # the last thing that can refuse
         self._local_values = None
         for optimizer, entry in pairs:
             checkpoint.load_optimizer(optimizer, entry)
@@ -144,8 +171,8 @@ class ParameterAttachment(Attachment):
             self._companions[name].load_state_dict(replica["companions"][name])
         handle.resume_at(replicas.step, replica["last_trained"], frozenset(replica["weights"]))
         self._rounds.restart(pairs)
-        if replicas.ranks != owner[1]:
-            self._start_from_mean(replicas, owner[1])
+        if replicas.ranks != slot.ranks:
+            self._start_from_mean(replicas, slot.ranks)
 
     def _start_from_mean(self, replicas: Replicas, ranks: int) -> None:
         """At another world size, give all ranks the mean of the saved replicas, which the next round depends on."""

@@ -29,6 +29,9 @@ class RoundGuard(Guard):
     def __init__(self, claim: Claim, model: nn.Module) -> None:
         self._updates, self._is_updating = 0, False
         self._collectives, self._has_communicated = 0, False
+        self._collectives_at_step = 0
+        self.allowed_collectives: int | None = None
+        """In a whole step. None: only backward and the optimizer are watched; a custom loop knows its own."""
         self._streaks = dict.fromkeys(_IN_A_ROW, 0)
         self._samples: dict[str, Sample] = {}
         self._loads: dict[str, Sample] = {}
@@ -74,6 +77,7 @@ class RoundGuard(Guard):
         if "after" in loads and keeps_global_weights():
             before, after, now = loads["before"].read(), loads["after"].read(), Sample(self._witnesses).read()
             if not torch.equal(before, after) and torch.equal(after, now):  # a swap for evaluation has been undone
+                self._reported.discard("loaded")  # each load is a problem of its own
                 self.warn(
                     "loaded",
                     "weights were loaded without the handle's checkpoint, so the next round treats the change as "
@@ -104,14 +108,7 @@ class RoundGuard(Guard):
 
     def begin_step(self, *, is_round: bool, precedes_round: bool, is_indirect: bool) -> None:
         """Handle a step of the pipeline. `is_indirect`: an optimizer holds tensors that the model does not."""
-        has_communicated, self._has_communicated = self._has_communicated, False
-        self._tally(
-            "not local",
-            has_communicated,
-            "steps that should be local communicate across its ranks, in backward or in optimizer.step(). They wait "
-            "for each other, and an optimizer that divides its work between ranks trains each parameter on one rank's "
-            "data; use a single-device optimizer, and keep other collectives out of local steps",
-        )
+        self._check_locality(is_round=is_round)
         if "before next" in self._samples and "after next" not in self._samples:
             if is_indirect:  # the loop copies master weights into the model after the step
                 self._samples["before next"] = self._samples["after round"]
@@ -123,6 +120,25 @@ class RoundGuard(Guard):
                 self._samples = {"previous": samples["upcoming"], "before round": Sample(self._witnesses)}
         elif precedes_round:
             self._samples["upcoming"] = Sample(self._witnesses)
+
+    def _check_locality(self, *, is_round: bool) -> None:
+        before, self._collectives_at_step = self._collectives_at_step, self._count_collectives()
+        count, has_communicated, self._has_communicated = (
+            self._collectives_at_step - before,
+            self._has_communicated,
+            False,
+        )
+        if self.allowed_collectives is not None and not is_round:
+            has_communicated = has_communicated or count > self.allowed_collectives
+        elif is_round and not has_communicated and self.allowed_collectives is not None:
+            return  # a round may communicate, and says nothing about the local steps
+        self._tally(
+            "not local",
+            has_communicated,
+            f"steps that should be local communicate across its ranks, with {count} collectives per step. The ranks "
+            "wait for each other, and an optimizer that divides its work between them trains each parameter on one "
+            "rank's data; use a single-device optimizer, and gather metrics less often",
+        )
 
     def end_round(self, *, was_skipped: bool) -> None:
         """Handle the result of a round."""

@@ -14,7 +14,7 @@ from ptcollect.adapters.model.layout import ModelLayout, describe_model
 from ptcollect.adapters.model.replicas import BeforeWrite, align_replicas, find_differences
 from ptcollect.adapters.parameters.sync_params import sync_tensors
 from ptcollect.leaves.buffers import select_buffers, select_replicated_buffers
-from ptcollect.leaves.dtensors import local, shard_of
+from ptcollect.leaves.dtensors import local
 from ptcollect.leaves.dtypes import has_fractions
 from ptcollect.leaves.modules import trained
 from ptcollect.leaves.tree import Leaves
@@ -66,11 +66,6 @@ class WeightSync(Handle):
         return self._drop_rank_local(self._select_ever_trained())
 
     _like = property(select_shared)
-
-    @property
-    def shard(self) -> str:
-        """Which part of the model this rank holds."""
-        return shard_of(self._like.values())
 
     @property
     def has_started(self) -> bool:
@@ -207,8 +202,8 @@ class WeightSync(Handle):
         self.start_from_weights()
         return super().state_dict(gather=gather)
 
-    def load_state_dict(self, state: State) -> None:
-        super().load_state_dict(state)
+    def load_state_dict(self, state: State, *, warns: bool = True) -> None:
+        self._load(state, warns=warns)
         self.resume_at(read_step(self.state) or 0, {}, frozenset())
 
     def resume_at(self, steps: int, last_trained: dict[str, int], saved: frozenset[str]) -> None:

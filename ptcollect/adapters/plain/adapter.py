@@ -8,7 +8,7 @@ from typing import Any
 
 from ptcollect.adapters.after_backward import Turn
 from ptcollect.adapters.attachment import Attachment
-from ptcollect.adapters.ddp.control import disable_all_reduces
+from ptcollect.adapters.ddp.control import confine_all_reduces, count_twins, disable_all_reduces
 from ptcollect.adapters.model.layout import ModelLayout
 from ptcollect.adapters.model.replicas import BeforeWrite, align_replicas, average_replicas, find_differences
 from ptcollect.adapters.plain.overlap_handle import Overlap
@@ -38,6 +38,8 @@ class PlainAttachment(Attachment):
             )
         align_replicas(pipeline, params | select_replicated_buffers(model), arguments.group, arguments.replicas)
         ddps = layout.ddps
+        if arguments.is_between_nodes:
+            confine_all_reduces(layout, self._claim.ranks, undo)
         handle = self._joinable = _AutomaticOverlap(
             pipeline,
             params,
@@ -49,13 +51,15 @@ class PlainAttachment(Attachment):
         )
         undo.callback(handle.remove)
         handle.is_accumulating = lambda: not all(ddp.require_backward_grad_sync for ddp in ddps)
-        self._claim.parameters = params
+        self._claim.parameters, handle.twins = params, count_twins(layout, self._claim.ranks)
         return handle
 
     def no_sync(self) -> AbstractContextManager[Any]:
         return self._handle.no_sync()
 
-    def follow_loop(self, is_accumulating: Callable[[], bool], companions: Mapping[str, Any]) -> None:
+    def follow_loop(
+        self, is_accumulating: Callable[[], bool], companions: Mapping[str, Any], collectives: int = 0
+    ) -> None:
         self._handle.is_accumulating = is_accumulating
 
     def _average_model(self, caller: str, before_write: BeforeWrite | None = None) -> None:

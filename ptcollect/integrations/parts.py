@@ -1,0 +1,166 @@
+"""A handle's state in a framework's checkpoint folder: one file per rank, written without other ranks."""
+
+from __future__ import annotations
+
+import logging
+import re
+import warnings
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import fsspec
+import torch
+import torch.distributed as dist
+
+from ptcollect.adapters.attachment import Attachment
+from ptcollect.errors import PipelineError
+from ptcollect.state.formats import read_step
+from ptcollect.state.layout import State
+from ptcollect.state.serialization import load_restricted
+from ptcollect.state.slots import Slot, merge_parts
+
+SUBFOLDER = "ptcollect"
+"""Where the state is, inside a framework's checkpoint folder."""
+
+_NAME = re.compile(r"group(\d+)-rank(\d+)-of-(\d+)\.pt")
+
+
+class _Report(NamedTuple):
+    """What one rank has found in a folder."""
+
+    group: int
+    steps: dict[str, int | None]
+    """By file."""
+    error: str = ""
+    is_distributed: bool = False
+    """Whether it is a folder of torch.distributed.checkpoint, as formats 1 and 2 had."""
+
+
+def save_part(handle: Attachment, folder: str | Path) -> None:
+    """Write this rank's part into `folder`, which may be a URL. It appears completely or not at all."""
+    if not (state := handle.state_dict(gather=False)):
+        return
+    (files, root), slot = fsspec.core.url_to_fs(str(folder)), handle.slot
+    path = f"{root}/{_name_part(slot.group, slot.rank, slot.ranks)}"
+    try:
+        files.makedirs(root, exist_ok=True)
+        with files.open(f"{path}.tmp", "wb") as file:
+            torch.save(state, file)
+        files.mv(f"{path}.tmp", path)
+    except (OSError, RuntimeError) as error:
+        raise PipelineError(f"cannot write {path} ({error}); check that every rank can write there") from error
+    for key in _list_parts(files, root):
+        if key[2] != slot.ranks:  # an earlier save with another world size
+            with suppress(FileNotFoundError):
+                files.rm(f"{root}/{_name_part(*key)}")
+
+
+def load_parts(handle: Attachment, folder: str | Path) -> bool:
+    """Load what `save_part` wrote, and return whether any rank has found something. All ranks must call this.
+
+    Raises:
+        PipelineError: on all ranks, if a part is missing, truncated or of another step; it names the file.
+    """
+    state, own = _read_parts(handle, str(folder))
+    reports: list[Any] = [own] * (dist.get_world_size() if dist.is_initialized() else 1)
+    if len(reports) > 1:
+        dist.all_gather_object(reports, own)
+    if any(report.steps or report.error for report in reports):
+        _check_reports(handle, reports, folder)
+        handle.load_state_dict(state)
+    elif any(report.is_distributed for report in reports):
+        _load_distributed(handle, folder)
+    else:
+        return False
+    return True
+
+
+def resume(handle: Attachment, checkpoint: str | Path, subfolder: str = SUBFOLDER) -> None:
+    """Load the state from a framework's checkpoint folder, if it has one."""
+    if load_parts(handle, Path(checkpoint, subfolder)):
+        return
+    if (
+        single_file := Path(checkpoint, "ptcollect.pt")
+    ).exists():  # written by the callback that earlier manuals showed
+        handle.load_state_dict(torch.load(single_file, map_location="cpu", weights_only=True))
+    else:
+        report_fresh_state(handle, checkpoint)
+
+
+def report_fresh_state(handle: Attachment, checkpoint: object) -> None:
+    """Log that `checkpoint` was written without ptcollect."""
+    if handle.pipeline.stateful:
+        logging.getLogger("ptcollect").warning("%s has no state of %r: it starts fresh", checkpoint, handle.pipeline)
+
+
+def _name_part(group: int, rank: int, ranks: int) -> str:
+    return f"group{group}-rank{rank}-of-{ranks}.pt"
+
+
+def _list_parts(files: Any, root: str) -> list[tuple[int, int, int]]:
+    names = [path.rpartition("/")[2] for path in files.ls(root, detail=False)] if files.exists(root) else []
+    return sorted((int(m[1]), int(m[2]), int(m[3])) for name in names if (m := _NAME.fullmatch(name)))
+
+
+def _choose_parts(found: list[tuple[int, int, int]], slot: Slot) -> list[tuple[int, int, int]]:
+    """Return the parts of the ranks that this one replaces; without any, the part of the first rank."""
+    for group in (slot.group,) if slot.is_distinct else (slot.group, 0):
+        parts = [key for key in found if key[0] == group]
+        own = [key for key in parts if key[1] % slot.ranks == slot.rank or key[1] == slot.rank % key[2]]
+        if chosen := own or [key for key in parts if key[1] == 0]:
+            return chosen
+    return []
+
+
+def _read_parts(handle: Attachment, folder: str) -> tuple[State, _Report]:
+    (files, root), slot, parts = fsspec.core.url_to_fs(folder), handle.slot, {}
+    for key in _choose_parts(_list_parts(files, root), slot):
+        path = f"{root}/{_name_part(*key)}"
+        try:
+            with files.open(path, "rb") as file:
+                parts[path] = load_restricted(file, lambda: handle.state_dict(gather=False))
+        except Exception as error:  # a truncated file can raise almost anything
+            cause = str(error).partition("\n")[0].partition(". ")[0] or type(error).__name__
+            return {}, _Report(slot.group, {}, f"cannot read {path} ({cause}); resume from an earlier checkpoint")
+    steps = {path: read_step(part.get("replicas", part)) for path, part in parts.items()}
+    return merge_parts(parts.values()), _Report(slot.group, steps, "", files.exists(f"{root}/.metadata"))
+
+
+def _check_reports(handle: Attachment, reports: list[_Report], folder: str | Path) -> None:
+    if error := next((report.error for report in reports if report.error), ""):
+        raise PipelineError(error)
+    first: dict[int, tuple[str, int | None]] = {}
+    for rank, report in enumerate(reports):
+        if not report.steps:
+            missing = _name_part(report.group, 0, handle.slot.ranks)
+            raise PipelineError(
+                f"rank {rank} finds no part of {handle!r} in {folder}, and other ranks do; copy its own part or "
+                f"{missing} there, or delete the folder on all machines for a fresh state"
+            )
+        for path, step in report.steps.items():
+            other, expected = first.setdefault(report.group, (path, step))
+            if step != expected:
+                raise PipelineError(
+                    f"{path} is of step {step}, and {other} is of step {expected}; resume from a checkpoint that all "
+                    "ranks completed, or delete all parts but the first rank's to resume from that"
+                )
+
+
+def _load_distributed(handle: Attachment, folder: str | Path) -> None:
+    from torch.distributed.checkpoint.api import CheckpointException  # slow to import
+    from torch.distributed.checkpoint.state_dict_loader import load
+
+    if not (state := {"sync": handle.state_dict(gather=False)})["sync"]:
+        return
+    with warnings.catch_warnings():
+        warnings.filterwarnings("ignore", "torch.distributed is (disabled|unavailable)")
+        try:
+            load(state, checkpoint_id=folder)
+        except CheckpointException as error:  # not an Exception
+            cause, _ = next(iter(error.failures.values()))
+            raise PipelineError(
+                f"cannot load {folder} into {handle!r} ({cause}); resume with the pipeline that saved it, on a shared "
+                "file system, or delete the folder for a fresh state"
+            ) from error
+    handle.load_state_dict(state["sync"])

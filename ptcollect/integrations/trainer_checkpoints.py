@@ -1,0 +1,79 @@
+"""Checkpoints of the Hugging Face Trainer that are complete on all ranks, or are not resumed from."""
+
+from __future__ import annotations
+
+import functools
+import os
+import re
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import torch.distributed as dist
+
+from ptcollect.adapters.attachment import Attachment
+from ptcollect.integrations.parts import SUBFOLDER, save_part
+from ptcollect.torch_internals.methods import wrap_method
+
+
+def find_checkpoint(output_dir: str | os.PathLike[str]) -> str | None:
+    """Return the newest checkpoint of a Trainer that is complete on the disks of all ranks; call it on all of them.
+
+    Unlike transformers' ``get_last_checkpoint``, it passes over a save that was interrupted. With a `SyncCallback`,
+    ``trainer.train(resume_from_checkpoint=True)`` uses it.
+
+    Args:
+        output_dir: that of the ``TrainingArguments``; it need not exist.
+
+    Returns:
+        The checkpoint's folder, or None if there is none.
+    """
+    folders = [each for each in Path(output_dir).glob("checkpoint-*") if re.fullmatch(r"checkpoint-\d+", each.name)]
+    steps = [{int(folder.name.partition("-")[2]) for folder in folders if _is_complete(folder)}]
+    if dist.is_initialized():
+        steps *= dist.get_world_size()
+        dist.all_gather_object(steps, steps[0])
+    common = set.intersection(*steps)
+    return str(Path(output_dir, f"checkpoint-{max(common)}")) if common else None
+
+
+def save_checkpoint(
+    handle: Attachment, trainer: Any, folder: Path, save: Callable[[], None], *, is_joint: bool
+) -> None:
+    """Write this rank's part into `folder`, and then call `save`, the Trainer's method.
+
+    If all ranks are known to save (`is_joint`), none uploads the folder or deletes an older one before all have ended.
+    """
+    # The Trainer uploads nothing that begins with an underscore.
+    marker = folder.with_name(f"_{folder.name}.incomplete-{trainer.args.process_index}")
+    marker.parent.mkdir(parents=True, exist_ok=True)
+    marker.touch()
+    if not trainer.args.save_only_model:
+        save_part(handle, folder / SUBFOLDER)
+
+    @functools.cache
+    def complete() -> None:
+        wait = trainer.accelerator.wait_for_everyone if is_joint else lambda: None
+        wait()
+        for each in _list_markers(folder) if is_joint else [marker]:  # also those of ranks that no longer exist
+            each.unlink(missing_ok=True)
+        wait()
+
+    def write_last_file(method: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+        method(*args, **kwargs)
+        complete()
+
+    unwrap = wrap_method(trainer.state, "save_to_json", write_last_file)
+    try:
+        save()
+    finally:
+        unwrap()
+    complete()  # on the ranks that do not write that file
+
+
+def _list_markers(folder: Path) -> list[Path]:
+    return list(folder.parent.glob(f"_{folder.name}.incomplete-*"))
+
+
+def _is_complete(folder: Path) -> bool:
+    return (folder / "trainer_state.json").exists() and not _list_markers(folder)
