@@ -21,14 +21,13 @@ def eager(function: Callable[P, R]) -> Callable[P, R]:
     `torch.compiler.disable` does that too, but takes a second to import the compiler. Here that is left to those who
     have imported it.
     """
-    disabled: Callable[P, R] | None = None
+    disabled: list[Callable[P, R]] = []  # not a nonlocal variable, whose assignment the compiler can lose
 
     @functools.wraps(function)
     def call(*args: P.args, **kwargs: P.kwargs) -> R:
-        nonlocal disabled
-        if disabled is None and "torch._dynamo" in sys.modules:
-            disabled = torch.compiler.disable(function, reason=_REASON)  # type: ignore[no-untyped-call]
-        return (disabled or function)(*args, **kwargs)
+        if not disabled and "torch._dynamo" in sys.modules:
+            disabled.append(torch.compiler.disable(function, reason=_REASON))  # type: ignore[no-untyped-call]
+        return (disabled[0] if disabled else function)(*args, **kwargs)
 
     seen_by_compiler: Any = call
     seen_by_compiler._torchdynamo_disable = True

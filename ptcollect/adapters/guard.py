@@ -23,7 +23,7 @@ from ptcollect.adapters.samples import Sample, choose_witnesses
 from ptcollect.compiling import eager
 from ptcollect.errors import warn_caller
 from ptcollect.leaves.gradients import on_gradient
-from ptcollect.leaves.modules import parameters_of
+from ptcollect.leaves.modules import find_rescaled, parameters_of
 
 _WITNESSES = 4  # parameters whose gradients are watched
 _QUIET_SIGNALS = 2  # that pass without a look at the weights
@@ -75,8 +75,10 @@ class Guard(StepListener):
     def choose_witnesses(self) -> None:
         """Watch the gradients of a few of the parameters that are trained now."""
         self._remove_hooks()
+        rescaled = find_rescaled(self._model)
+        params = [param for param in self._claim.parameters.values() if id(param) not in rescaled]
         hook = partial(_report_gradient, weakref.ref(self))  # a parameter that held its guard would never be freed
-        self._hooks = [on_gradient(p, hook) for p in choose_witnesses(self._claim.parameters.values(), _WITNESSES)]
+        self._hooks = [on_gradient(p, hook) for p in choose_witnesses(params, _WITNESSES)]
 
     def stop(self) -> None:
         super().stop()

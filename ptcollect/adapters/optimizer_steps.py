@@ -11,7 +11,7 @@ import functools
 import itertools
 from collections.abc import Callable
 from typing import Any
-from weakref import WeakValueDictionary
+from weakref import WeakValueDictionary, finalize
 
 import torch
 from torch import Tensor
@@ -39,12 +39,15 @@ def list_parameters(optimizer: Any) -> list[Tensor]:
 class StepListener:
     """Is notified once per outermost step of the optimizers that it `follows`, while something else keeps it alive."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, sees_compiled_steps: bool = False) -> None:
         _install_hooks()
         self._number = next(_serial_numbers)
         self._stepping: Any = None
         self._has_stepped = False
         _listeners[self._number] = self
+        if sees_compiled_steps:  # which costs graph breaks
+            _breaking_graphs.add(self._number)
+            finalize(self, _breaking_graphs.discard, self._number)
 
     def follows(self, optimizer: Any) -> bool:
         """Return whether the steps of `optimizer` concern this listener."""
@@ -72,10 +75,12 @@ class StepListener:
     def stop(self) -> None:
         """Stop listening."""
         _listeners.pop(self._number, None)
+        _breaking_graphs.discard(self._number)
 
 
 _serial_numbers = itertools.count()
 _listeners: WeakValueDictionary[int, StepListener] = WeakValueDictionary()
+_breaking_graphs: set[int] = set()
 _without_hooks: list[Any] = []  # wrappers whose step is running
 
 
@@ -120,10 +125,15 @@ def _run_step_without_hooks(optimizer: Any, step: Callable[..., Any], *args: Any
     return result
 
 
+def _call_if_needed(hook: Callable[..., None], *arguments: Any) -> None:
+    if _breaking_graphs or not torch.compiler.is_compiling():
+        hook(*arguments)
+
+
 @functools.cache
 def _install_hooks() -> None:
-    register_optimizer_step_pre_hook(_begin_step)
-    register_optimizer_step_post_hook(_end_step)
+    register_optimizer_step_pre_hook(functools.partial(_call_if_needed, _begin_step))
+    register_optimizer_step_post_hook(functools.partial(_call_if_needed, _end_step))
     scaler_step, add_param_group = torch.amp.GradScaler.step, Optimizer.add_param_group
 
     @functools.wraps(scaler_step)

@@ -47,6 +47,12 @@ def ddp_of(module: object) -> DistributedDataParallel | None:
     return None
 
 
+def find_rescaled(module: torch.nn.Module | None) -> set[int]:
+    """Return the ids of the embeddings that a forward pass changes, by rescaling the rows that it looks up."""
+    layers = () if module is None else module.modules()
+    return {id(x.weight) for x in layers if isinstance(x, (torch.nn.Embedding, torch.nn.EmbeddingBag)) and x.max_norm}
+
+
 def trained(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
     """Those of `tensors` that are not frozen parameters."""
     return {

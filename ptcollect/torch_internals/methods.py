@@ -13,22 +13,22 @@ def wrap_method(owner: Any, name: str, around: Callable[..., Any]) -> Callable[[
 
     Several wrappers can be undone in any order. Copies and pickles of `owner` have the method of their class.
     """
-    method, was_wrapped, is_active = getattr(owner, name), name in vars(owner), True
+    # The closure ends up in deep copies, so it does not hold `owner`.
+    identity, previous, is_active = id(owner), vars(owner).get(name), True
 
-    @functools.wraps(method)
+    @functools.wraps(getattr(previous or getattr(owner, name), "__func__", previous))
     def call(self: Any, *args: Any, **kwargs: Any) -> Any:
-        if self is not owner:
-            return getattr(type(self), name)(self, *args, **kwargs)
-        return around(method, *args, **kwargs) if is_active else method(*args, **kwargs)
+        is_owner = id(self) == identity
+        method = previous if is_owner and previous is not None else MethodType(getattr(type(self), name), self)
+        return around(method, *args, **kwargs) if is_owner and is_active else method(*args, **kwargs)
 
     def unwrap() -> None:
         nonlocal is_active
         is_active = False
         if vars(owner).get(name) is wrapper:
             del vars(owner)[name]
-            vars(owner).update({name: method} if was_wrapped else {})
+            vars(owner).update({} if previous is None else {name: previous})
 
     call.__name__ = name  # a bound method is pickled by its name
-    call.__wrapped__ = getattr(method, "__func__", method)  # for inspect.signature, which drops `self`
     wrapper = vars(owner)[name] = MethodType(call, owner)  # torch's schedulers expect a bound method
     return unwrap

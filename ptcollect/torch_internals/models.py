@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import ExitStack
 from typing import Any
 
 import torch
 from torch import Tensor
+
+from ptcollect.torch_internals.methods import wrap_method
 
 
 def pytree_node(kind: type) -> Any:
@@ -25,6 +27,26 @@ def spectral_norm_buffers(module: torch.nn.Module) -> Collection[str]:
     if type(module).__name__ == "_SpectralNorm":
         return ("_u", "_v")
     return [name[:-4] + side for name in module._parameters if name.endswith("_orig") for side in "uv"]
+
+
+def watch_state_dict(module: torch.nn.Module, before: Callable[[], None], after_load: Callable[[], None]) -> ExitStack:
+    """Call functions around the saving and loading of the tensors of `module` itself, until the result is closed.
+
+    torch's hooks for this would end up in pickles of the module, and scripted modules refuse them.
+    """
+
+    def save(method: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+        before()
+        method(*args, **kwargs)
+
+    def load(method: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+        save(method, *args, **kwargs)
+        after_load()
+
+    undo = ExitStack()
+    undo.callback(wrap_method(module, "_save_to_state_dict", save))
+    undo.callback(wrap_method(module, "_load_from_state_dict", load))
+    return undo
 
 
 def root_mesh(mesh: Any) -> Any:
@@ -69,7 +91,7 @@ def rebuild_ddp_reducer(ddp: Any, without: Any = None) -> None:
     managed = {id(param) for param in ddp_bucketed_parameters(ddp)}
     changed = [param for param in ddp.module.parameters() if param.requires_grad != (id(param) in managed)]
     hooks = [(hook, state) for hook, state in ddp._comm_hooks if hook is not without]
-    with ExitStack() as restore:
+    with torch.inference_mode(False), ExitStack() as restore:
         for param in changed:  # it manages those that were trained when it was built
             restore.callback(param.requires_grad_, param.requires_grad)
             param.requires_grad_(not param.requires_grad)

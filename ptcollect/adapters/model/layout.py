@@ -11,6 +11,7 @@ from weakref import WeakSet
 
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
+from torch.nn.parameter import is_lazy
 
 from ptcollect.adapters.model.arguments import Parameters, named
 from ptcollect.adapters.model.fsdp_modules import find_units, fsdp_modules
@@ -76,9 +77,10 @@ class ModelLayout:
 
     @cached_property
     def plain_parameters(self) -> Leaves:
-        """The parameters without frozen ones in custom formats, such as 4 bits, which cannot be compared or sent."""
+        """The parameters that can be compared and sent: neither lazy ones, nor frozen ones in custom formats."""
+        params = {name: param for name, param in self.parameters.items() if not is_lazy(param)}
         plain = (Tensor, nn.Parameter)
-        return {name: p for name, p in self.parameters.items() if p.requires_grad or type(p) in plain or is_dtensor(p)}
+        return {name: p for name, p in params.items() if p.requires_grad or type(p) in plain or is_dtensor(p)}
 
     @cached_property
     def ddps(self) -> list[DistributedDataParallel]:

@@ -7,6 +7,7 @@ from typing import Any, TypeAlias
 
 import torch
 from torch import Tensor
+from torch.nn.parameter import is_lazy
 
 from ptcollect.adapters.model.conflicts import refuse_dtensor_shards
 from ptcollect.adapters.model.layout import find_routes
@@ -20,7 +21,6 @@ from ptcollect.reducers.replicas import FindDifferences, SameEverywhere
 from ptcollect.reducers.trimmed_mean import median_avg
 from ptcollect.stages.chain import chain
 from ptcollect.stages.pipeline import Pipeline
-from ptcollect.stages.stage import Sent
 from ptcollect.transforms.bucketize import bucketize
 
 BeforeWrite: TypeAlias = Callable[[str, Tensor, Tensor], None]
@@ -51,15 +51,14 @@ def align_replicas(pipeline: Pipeline, tensors: Leaves, group: Group | None, mod
     """Compare or broadcast the `tensors` that `pipeline` sends, as the option ``replicas=mode`` says."""
     if mode not in ("check", "broadcast", "trust"):
         raise ValueError(f'replicas: expected "check", "broadcast" or "trust", got {mode!r}')
+    tensors = {name: each for name, each in tensors.items() if not is_lazy(each)}
     refuse_dtensor_shards(pipeline, tensors, group)
     if mode == "check":
         compare_replicas(pipeline, tensors, group)
     elif mode == "broadcast":  # comparing first is far cheaper on a slow link, and DDP has broadcast already
-        differing = {
-            name: tensors[name] for name in find_differences("the initial broadcast", pipeline, tensors, group)
-        }
-        for axis, names in _keep_routes(pipeline, tensors, group, differing).items():
-            combine_tensors(broadcast(axis=axis), {name: differing[name] for name in names}, {"group": group})
+        differing = frozenset(find_differences("the initial broadcast", pipeline, tensors, group))
+        for axis, names in find_routes(pipeline, tensors, group).items():
+            combine_tensors(broadcast(axis=axis), {name: tensors[name] for name in names & differing}, {"group": group})
 
 
 def average_replicas(
@@ -115,10 +114,6 @@ def check_drift(pipeline: Pipeline, params: Leaves, group: Group | None, step: i
             "own gradients (Opacus), or Embedding(max_norm=); step on .grad after it is synchronized",
             RuntimeWarning,
         )
-
-
-def _keep_routes(pipeline: Pipeline, tensors: Leaves, group: Group | None, chosen: Leaves) -> Sent:
-    return {axis: names & chosen.keys() for axis, names in find_routes(pipeline, tensors, group).items() if names}
 
 
 def _sample(param: Tensor) -> Tensor:

@@ -80,9 +80,15 @@ class ParameterAttachment(Attachment):
     def _average_model(self, caller: str, before_write: BeforeWrite | None = None) -> None:
         self._average_weights(caller, before_write)
         self._average_copies(caller, before_write)
+        self._rounds.average_optimizer_state((), before_write)
+
+    def _restore_local_values(self) -> None:
+        super()._restore_local_values()
+        self._rounds.guard.note_average()
 
     def _average_weights(self, caller: str, before_write: BeforeWrite | None) -> None:
         self._rounds.follow_model("defer")
+        self._rounds.guard.note_average()
         with self._rounds.explain_mismatch():
             average_replicas(self.pipeline, self._handle.find_diverged(caller), self._handle.run_options, before_write)
 
@@ -105,7 +111,7 @@ class ParameterAttachment(Attachment):
         self._rounds.flush()
         self._average_weights("handle.finish()", self._rounds.read_optimizer_state().move_copies)
         self._average_copies("handle.finish()")
-        self._rounds.average_optimizer_state()
+        self._rounds.average_optimizer_state(self._arguments.optimizer_state)
 
     def remove(self) -> None:
         if self._rounds.is_listening and self._handle.has_started and len(self._claim.ranks) > 1:
@@ -116,7 +122,7 @@ class ParameterAttachment(Attachment):
     def reset(self) -> None:
         self._local_values = None
         self._rounds.follow_model("adopt")
-        self._rounds.restart([])
+        self._rounds.restart()
         super().reset()
 
     # Checkpoints.
@@ -131,27 +137,25 @@ class ParameterAttachment(Attachment):
         return {"pipeline": pipeline, "replicas": replicas}
 
     def _describe_replica(self) -> State:
-        handle, counter = self._handle, self._rounds.counter
-        weights = {name: self._read_local_value(local(x).detach()) for name, x in handle.select_own().items()}
-        optimizers = self._rounds.list_optimizers()
-        return {
-            "weights": weights,
+        handle, rounds, params = self._handle, self._rounds, self._claim.parameters
+        known = rounds.list_optimizers()
+        absent = [x for x in rounds.unclaimed if not any(checkpoint.is_state_of(x, each, params) for each in known)]
+        replica: Any = {
+            "weights": {name: local(tensor).detach() for name, tensor in handle.select_own().items()},
             "last_trained": dict(handle.last_trained),
-            "optimizers": [
-                checkpoint.save_optimizer(each, self._claim.parameters) | counter.describe(each) for each in optimizers
-            ],
-            "companions": {
-                name: optree.tree_map(self._read_local_value, each.state_dict())
-                for name, each in self._companions.items()
-            },
+            "optimizers": absent
+            + [checkpoint.save_optimizer(each, params) | rounds.counter.describe(each) for each in known],
+            "companions": {name: each.state_dict() for name, each in self._companions.items()},
         }
+        own: Any = optree.tree_map(self._read_local_value, replica) if self._local_values else replica
+        return dict(own)
 
     def load_state_dict(self, state: State) -> None:
         self._rounds.follow_model("adopt")
         handle, group = self._handle, self._arguments.group
         if "replicas" not in state:  # the state of the pipeline alone
             handle.load_state_dict(state)
-            self._rounds.restart([])
+            self._rounds.restart()
             return
         slot = self.slot
         replicas = read_replicas(state["replicas"], slot, handle.shard)
@@ -170,7 +174,7 @@ class ParameterAttachment(Attachment):
         for name in self._companions.keys() & replica["companions"].keys():
             self._companions[name].load_state_dict(replica["companions"][name])
         handle.resume_at(replicas.step, replica["last_trained"], frozenset(replica["weights"]))
-        self._rounds.restart(pairs)
+        self._rounds.restart(replica["optimizers"], pairs)
         if replicas.ranks != slot.ranks:
             self._start_from_mean(replicas, slot.ranks)
 

@@ -46,7 +46,7 @@ def match_optimizers(saved: Sequence[State], optimizers: Sequence[Any], params: 
     """Pair saved optimizers with today's, the newest of each kind first.
 
     Raises:
-        PipelineError: one that was in use has no counterpart, and no successor that has.
+        PipelineError: one that was given to `attach` has no counterpart, and no successor that has.
     """
     free = {optimizer: _identify(optimizer, params) for optimizer in optimizers}
     pairs, covered = [], set[str]()
@@ -58,7 +58,7 @@ def match_optimizers(saved: Sequence[State], optimizers: Sequence[Any], params: 
             pairs.append((chosen[-1], entry))
             del free[chosen[-1]]
             covered |= names
-        elif entry["in_use"] and not (names and names <= covered):
+        elif entry.get("is_given", entry["in_use"]) and not (names and names <= covered):
             given = ", ".join(f"{each['class']} {each['sizes']}" for each in free.values()) or "no other"
             raise PipelineError(
                 f"the checkpoint has the state of {entry.get('class', 'an optimizer')} with parameter groups of sizes "
@@ -66,6 +66,20 @@ def match_optimizers(saved: Sequence[State], optimizers: Sequence[Any], params: 
                 'attach before loading, or load only state["pipeline"]'
             )
     return pairs[::-1]
+
+
+def load_late(optimizer: Any, saved: State) -> None:
+    """Load `saved` just before a step, keeping hyperparameters that the loop may have set since the checkpoint."""
+    groups = [{key: value for key, value in group.items() if key != "params"} for group in optimizer.param_groups]
+    load_optimizer(optimizer, saved)
+    for group, options in zip(optimizer.param_groups, groups, strict=True):
+        group.update(options)
+
+
+def is_state_of(saved: State, optimizer: Any, params: Leaves) -> bool:
+    """Return whether `saved` is of an optimizer like `optimizer`."""
+    identity = _identify(optimizer, params)
+    return saved["class"] == identity["class"] and _has_same_parameters(saved, identity)
 
 
 def check_weights(weights: Leaves, tensors: Leaves) -> None:

@@ -4,7 +4,8 @@ The steps of one optimizer, the leader, are counted; at first that is the last o
 
 * A new optimizer replaces those whose parameters it holds, the leader included.
 * A step ends only after the optimizers that regularly step on the same gradients as the leader.
-* An optimizer that takes a whole round of steps while the leader is idle becomes the leader, and those steps count.
+* An optimizer that takes a whole round of steps while the leader is idle, and twice as many as it usually does, leads
+  until that one steps again. Those steps count too.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from typing import Any
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, WeakSet
 
 from ptcollect.adapters.optimizer_steps import list_parameters
 from ptcollect.state.layout import State
@@ -29,6 +30,9 @@ class _Record:
     took_part: bool = True
     """Whether it stepped in the leader's last step, before or after the leader."""
     streak: int = _REGULAR
+    run: int = 0
+    """Its steps since the last one of the preferred leader."""
+    usual_run: int = 1
 
 
 class StepCounter:
@@ -36,8 +40,9 @@ class StepCounter:
 
     def __init__(self, optimizers: Sequence[Any], period: int) -> None:
         self._records = {optimizer: _Record() for optimizer in optimizers}
-        self._leader = optimizers[-1]
-        self._patience = max(period, 2)  # an optimizer may precede the leader in every step
+        self._leader = self._preferred = optimizers[-1]
+        self._period = period
+        self._given = WeakSet(optimizers)
         self._due = 0
         self._awaited: set[Any] = set()
         self._nodes: int | None = None  # autograd's count at the leader's last step
@@ -69,6 +74,8 @@ class StepCounter:
         overlapping = [each for each in self._records if each is not optimizer and not ids.isdisjoint(_list_ids(each))]
         if self._leader in overlapping:
             self._leader = optimizer
+        if self._preferred in overlapping:
+            self._preferred = optimizer
         replaced = overlapping if self._replacements.get(optimizer, 0) < _COMEBACKS else []
         records = [self._records.pop(each) for each in replaced]
         for each in replaced:
@@ -80,15 +87,24 @@ class StepCounter:
     def record_step(self, optimizer: Any) -> int:
         """Note a step of `optimizer`, and return how many steps the pipeline takes now."""
         record = self._records[optimizer]
+        follows_leader = count_autograd_nodes() == self._nodes and not record.took_part  # with no forward pass between
+        record.run += 1
+        if optimizer is self._preferred:
+            for each in self._records.values():
+                each.usual_run, each.run = each.run or each.usual_run, 0
+            if optimizer is not self._leader and follows_leader:  # its stand-in has counted this step
+                self._leader, record.took_part = optimizer, True
+                return self.flush()
+            self._leader = optimizer
         if optimizer is self._leader:
             self._count(1)
-        elif count_autograd_nodes() == self._nodes and not record.took_part:  # no forward pass since the leader's step
+        elif follows_leader:
             record.took_part = True
             self._awaited.discard(optimizer)
         else:
             self._awaited.clear()
             record.uncounted += 1
-            if record.uncounted >= self._patience:
+            if record.uncounted >= max(self._period, 2 * record.usual_run):
                 self._leader = optimizer
                 self._count(record.uncounted)
                 self._awaited.clear()
@@ -114,20 +130,27 @@ class StepCounter:
         """Return what a checkpoint holds of `optimizer`, besides its state."""
         if optimizer not in self._records:
             return {"in_use": False}
-        leads = {"due": self._due} if optimizer is self._leader else {}
-        return {"in_use": True, "record": asdict(self._records[optimizer]), **leads}
+        roles = {"is_given": optimizer in self._given, "is_preferred": optimizer is self._preferred}
+        due = {"due": self._due} if optimizer is self._leader else {}
+        return {"in_use": True, "record": asdict(self._records[optimizer]), **roles, **due}
 
     def restore(self, saved: Sequence[tuple[Any, State]]) -> None:
         """Continue counting as in a checkpoint; `saved` pairs optimizers with what `describe` returned."""
         self.flush()
         self._nodes = None
         for optimizer, entry in saved:
-            if entry["in_use"]:
-                if optimizer not in self._records:
-                    self._replace(optimizer)
-                self._records[optimizer] = _Record(**entry.get("record", {}))
-            if "due" in entry:
-                self._leader, self._due = optimizer, entry["due"]
+            self.restore_optimizer(optimizer, entry)
+
+    def restore_optimizer(self, optimizer: Any, entry: State) -> None:
+        """Continue counting the steps of one optimizer as in a checkpoint."""
+        if entry["in_use"]:
+            if optimizer not in self._records:
+                self._replace(optimizer)
+            self._records[optimizer] = _Record(**entry.get("record", {}))
+        if entry.get("is_preferred"):
+            self._preferred = optimizer
+        if "due" in entry:
+            self._leader, self._due = optimizer, entry["due"]
 
 
 def _list_ids(optimizer: Any) -> set[int]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import weakref
 from collections.abc import Callable
 from contextlib import ExitStack
-from typing import Any
+from functools import partial
 
 import torch
 from torch import Tensor, nn
@@ -14,6 +14,7 @@ from ptcollect.adapters.guard import Guard
 from ptcollect.adapters.model.layout import Claim
 from ptcollect.adapters.samples import Sample, choose_witnesses
 from ptcollect.torch_internals import at_end_of_backward, count_collectives, graph_task
+from ptcollect.torch_internals.models import watch_state_dict
 
 _WITNESSES = 8  # parameters whose values are sampled
 _IN_A_ROW = {"not local": 3, "undone": 2, "skipped": 3}  # occurrences before a warning
@@ -46,23 +47,22 @@ class RoundGuard(Guard):
         self.forget()
         self._load_hooks.close()
         ids = set(map(id, self._witnesses))
-        module: Any
+        hooks = [partial(_call_weakly, weakref.WeakMethod(each)) for each in (self._note_access, self._note_load)]
         for module in self._model.modules():
             if not ids.isdisjoint(map(id, module.parameters(recurse=False))):
-                # torch.distributed.checkpoint loads into the result of state_dict().
-                for register in (module.register_state_dict_pre_hook, module.register_load_state_dict_pre_hook):
-                    self._load_hooks.callback(register(_ModuleHook(self._note_access)).remove)
-                self._load_hooks.callback(
-                    module.register_load_state_dict_post_hook(_ModuleHook(self._note_load)).remove
-                )
+                self._load_hooks.push(watch_state_dict(module, *hooks))
 
     def stop(self) -> None:
         super().stop()
         self._load_hooks.close()
 
-    def forget(self, *, loads: bool = True) -> None:
-        """Drop the samples around the last round, and those of `loads`, after the attachment changed the weights."""
-        self._samples, self._loads = {}, {} if loads else self._loads
+    def forget(self) -> None:
+        """Drop all samples, after the attachment has loaded weights."""
+        self._samples, self._loads = {}, {}
+
+    def note_average(self) -> None:
+        """Handle an average of the weights outside of a round, or its end."""
+        self._samples, self._loads = {}, self._loads if "after" in self._loads else {}
 
     def _tally(self, kind: str, has_occurred: bool, message: str) -> None:
         self._streaks[kind] = self._streaks[kind] + 1 if has_occurred else 0
@@ -175,6 +175,7 @@ class RoundGuard(Guard):
     # Loading of weights.
 
     def _note_access(self) -> None:
+        # Also when saving, because torch.distributed.checkpoint loads into the result of state_dict().
         if "before" not in self._loads:
             self._loads["before"] = Sample(self._witnesses)
 
@@ -183,15 +184,6 @@ class RoundGuard(Guard):
             self._loads["after"] = Sample(self._witnesses)
 
 
-class _ModuleHook:
-    """A hook that neither keeps its guard alive nor reaches it from a copy of the module."""
-
-    def __init__(self, method: Callable[[], None] | None = None) -> None:
-        self._method = method and weakref.WeakMethod(method)
-
-    def __call__(self, *_: Any) -> None:
-        if self._method is not None and (method := self._method()) is not None:
-            method()
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return _ModuleHook, ()
+def _call_weakly(reference: weakref.WeakMethod[Callable[[], None]]) -> None:
+    if (method := reference()) is not None:  # a copy of the model must not keep the attachment alive
+        method()

@@ -6,12 +6,13 @@ parameter. All other state is opaque.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Any
 
 import torch
 from torch import Tensor
 
+from ptcollect.adapters.samples import Sample
 from ptcollect.leaves.dtensors import local
 from ptcollect.leaves.dtypes import wide_dtype
 from ptcollect.leaves.tree import Leaves
@@ -21,16 +22,13 @@ ITERATES = {"z": "weight_sum", "x0": "lr", "lookahead_slow_buff": "lr", "slow_bu
 """Keys of copies that differ from the weights -> a hyperparameter that the optimizer must have. They are those of
 schedule-free optimizers (FTRL's ``z`` is no copy), of MADGRAD and D-Adaptation, and of Lookahead."""
 
-_COMPARED = 256  # elements of each parameter, to recognize master weights
+_COMPARED = 8  # parameters, to recognize master weights
 
 
 class OptimizerState:
-    """The per-parameter state of `optimizers`, by key and parameter name.
+    """The per-parameter state of `optimizers`, by key and parameter name; the user has `named` some keys."""
 
-    `masters` holds the keys that were recognized as master weights; this adds to it.
-    """
-
-    def __init__(self, optimizers: Iterable[Any], params: Leaves, masters: set[str]) -> None:
+    def __init__(self, optimizers: Iterable[Any], params: Leaves, named: Collection[str]) -> None:
         self._params = params
         self.entries: dict[str, Leaves] = {}
         self.iterates: set[str] = set()
@@ -41,23 +39,29 @@ class OptimizerState:
                     self.entries.setdefault(key, {})[names[id(param)]] = value
                     if key in ITERATES and ITERATES[key] in optimizer.param_groups[0] and value.shape == param.shape:
                         self.iterates.add(key)
-        masters.update(key for key in self.entries.keys() - self.iterates - masters if self._holds_masters(key))
-        self._copies = [self.entries[key] for key in self.entries.keys() & (masters | self.iterates)]
+        masters = {key for key in self.entries.keys() - self.iterates if self._holds_masters(key, key in named)}
+        self._copies = [self.entries[key] for key in masters | self.iterates]
 
-    def _holds_masters(self, key: str) -> bool:
-        """Return whether the entries under `key` equal the weights up to rounding, and not by a trivial chance."""
-        is_varied = False
-        for name, entry in self.entries[key].items():
-            param = self._params[name]
-            if entry.shape != param.shape or not (entry.is_floating_point() and param.is_floating_point()):
-                return False
-            if "master" not in key:
-                copy, weight = (local(each).detach().reshape(-1)[:_COMPARED].cpu().double() for each in (entry, param))
-                rounding = 0.0 if entry.dtype == param.dtype else torch.finfo(param.dtype).eps
-                if not torch.allclose(weight, copy, rounding, rounding and torch.finfo(param.dtype).tiny):
-                    return False
-                is_varied = is_varied or bool((weight != weight[:1]).any())
-        return is_varied or "master" in key
+    def _holds_masters(self, key: str, is_named: bool) -> bool:
+        """Return whether the entries under `key` are the weights, usually in a wider dtype.
+
+        Equal values alone do not show that: ASGD's running average equals the weights at first.
+        """
+        pairs = [(entry, self._params[name]) for name, entry in self.entries[key].items()]
+        if not all(
+            x.shape == param.shape and x.is_floating_point() and param.is_floating_point() for x, param in pairs
+        ):
+            return False
+        if "master" in key:
+            return True
+        compared = [(x, param) for x, param in pairs if is_named or x.itemsize > param.itemsize][-_COMPARED:]
+        if not compared:
+            return False
+        copies, weights = (Sample(tensors).read() for tensors in zip(*compared, strict=True))
+        rounding = max(torch.finfo(param.dtype).eps for _, param in compared)
+        # Most, not all: a round leaves the rounding error of an old weight in the copy of an unused one.
+        is_close = torch.isclose(copies, weights, rounding, 0.0)[weights != 0].float().mean() > 0.9
+        return bool(is_close and (weights != weights[:1]).any())
 
     def move_copies(self, name: str, old: Tensor, new: Tensor) -> None:
         """Move the copies of parameter `name`, whose local tensor is about to change from `old` to `new`."""

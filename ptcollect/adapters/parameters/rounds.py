@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet
 
@@ -12,11 +13,12 @@ from torch.optim import Optimizer
 from ptcollect.adapters.attachment import AttachArguments
 from ptcollect.adapters.model.conflicts import refuse_sharded_optimizer
 from ptcollect.adapters.model.layout import Claim, ModelLayout
-from ptcollect.adapters.model.replicas import average_replicas, combine_tensors
+from ptcollect.adapters.model.replicas import BeforeWrite, average_replicas, combine_tensors
 from ptcollect.adapters.optimizer_steps import StepListener, list_parameters
+from ptcollect.adapters.parameters.checkpoint import is_state_of, load_late
 from ptcollect.adapters.parameters.counter import StepCounter
 from ptcollect.adapters.parameters.guard import RoundGuard
-from ptcollect.adapters.parameters.optimizer_state import ITERATES, OptimizerState
+from ptcollect.adapters.parameters.optimizer_state import ITERATES, OptimizerState, iterate_state
 from ptcollect.adapters.parameters.weights import NewParameters, WeightSync
 from ptcollect.comm.context import Context
 from ptcollect.errors import TreeMismatchError
@@ -25,6 +27,7 @@ from ptcollect.parameters.buffers import choose_averages
 from ptcollect.runtime.process_groups import axes_of
 from ptcollect.state.layout import State
 from ptcollect.step.vote import find_flags
+from ptcollect.torch_internals import graph_task, when_backward_is_over
 
 
 class Rounds(StepListener):
@@ -38,13 +41,14 @@ class Rounds(StepListener):
         optimizers: Sequence[Any],
         check_step: Callable[[], None],
     ) -> None:
-        super().__init__()
+        super().__init__(sees_compiled_steps=True)
         self._weights, self._claim, self._arguments, self._check_step = weights, claim, arguments, check_step
         self.counter = StepCounter(optimizers, weights.pipeline.period)
         self.guard = RoundGuard(claim, arguments.model)
         self.is_listening = True
         self._inner: WeakSet[Any] = WeakSet()
-        self._masters: set[str] = set()
+        self.unclaimed: list[State] = []
+        """Saved optimizers that `attach` was not given. Their successors may be unknown until they step."""
         self._held: WeakKeyDictionary[Any, list[int]] = WeakKeyDictionary()
         """The ids of the parameters that each optimizer held at its last step."""
         self._is_indirect = False
@@ -90,15 +94,18 @@ class Rounds(StepListener):
             self.guard.choose_witnesses()
         return layout
 
-    def restart(self, saved: Sequence[tuple[Any, State]]) -> None:
-        """Continue after the weights were loaded; see `StepCounter.restore`."""
-        self.counter.restore(saved)
+    def restart(self, saved: Sequence[State] = (), pairs: Sequence[tuple[Any, State]] = ()) -> None:
+        """Continue after loading a checkpoint with the optimizers `saved`, of which `pairs` have been restored."""
+        self.unclaimed = [entry for entry in saved if entry.get("is_given") is False]
+        self.counter.restore(pairs)
         self.guard.forget()
 
     # Steps.
 
     def before_step(self, optimizer: Any) -> None:
         self._check_step()
+        if self.unclaimed:
+            self._claim_saved_state(optimizer)
         if not self.counter.uses(optimizer):
             refuse_sharded_optimizer(self._weights.pipeline, optimizer, self._arguments.group)
             self.counter.admit(optimizer)
@@ -106,6 +113,14 @@ class Rounds(StepListener):
             self._follow_optimizer(optimizer, ids)
         self.guard.begin_update(lambda: self._weights.has_started and self._weights.keeps_global_weights)
         self._weights.prepare_update()
+
+    def _claim_saved_state(self, optimizer: Any) -> None:
+        fitting = [each for each in self.unclaimed if is_state_of(each, optimizer, self._claim.parameters)]
+        self.unclaimed = [each for each in self.unclaimed if not any(each is entry for entry in fitting)]
+        is_fresh = optimizer in self.counter.spare and not any(iterate_state(optimizer))  # built for a later phase
+        if fitting and not self.counter.uses(optimizer) and not is_fresh:
+            load_late(optimizer, fitting[-1])
+            self.counter.restore_optimizer(optimizer, fitting[-1])
 
     def _follow_optimizer(self, optimizer: Any, ids: list[int]) -> None:
         own = set(map(id, self.follow_model("align").parameters.values()))
@@ -120,12 +135,14 @@ class Rounds(StepListener):
 
     def after_step(self, optimizer: Any) -> None:
         self.guard.end_update()
-        self._take_steps(self.counter.record_step(optimizer))
+        if (count := self.counter.record_step(optimizer)) and graph_task() != -1:
+            when_backward_is_over(partial(self._take_steps, count))  # other optimizers step later in backward
+        else:
+            self._take_steps(count)
 
     def flush(self) -> None:
         """Take the step that is waiting for further optimizers, if one is."""
         self._take_steps(self.counter.flush())
-        self.guard.forget(loads=False)
 
     def _take_steps(self, count: int) -> None:
         weights, pipeline = self._weights, self._weights.pipeline
@@ -163,7 +180,9 @@ class Rounds(StepListener):
 
     def read_optimizer_state(self) -> OptimizerState:
         """Return the per-parameter state of the optimizers in use, including those inside wrappers."""
-        return OptimizerState([*self._inner, *self.counter.in_use], self._weights.params, self._masters)
+        return OptimizerState(
+            [*self._inner, *self.counter.in_use], self._weights.params, self._arguments.optimizer_state
+        )
 
     def _average_named_state(self, state: OptimizerState, names: frozenset[str], step: int) -> None:
         """Average the entries that ``optimizer_state=`` names as a round averages buffers."""
@@ -174,12 +193,12 @@ class Rounds(StepListener):
             for average, paths in choose_averages(pipeline, names, Context(axes_of(options["group"]), step)):
                 combine_tensors(average, state.list_entries(key, sorted(paths)), options, step=step // pipeline.period)
 
-    def average_optimizer_state(self) -> None:
-        """Average the named entries and the iterates, from which the optimizer may compute the final weights."""
+    def average_optimizer_state(self, keys: Sequence[str], before_write: BeforeWrite | None = None) -> None:
+        """Average the entries `keys` and the iterates, from which the optimizer may compute the final weights."""
         state, options, params = self.read_optimizer_state(), self._weights.run_options, self._weights.select_shared()
         found = find_flags("handle.finish()", {key: key in state.iterates for key in ITERATES}, options["group"])
-        for key in dict.fromkeys([*self._arguments.optimizer_state, *found]):
+        for key in dict.fromkeys([*keys, *found]):
             entries = state.list_entries(key, params)
             if key in found:  # a rank that has not used a parameter has no iterate apart from it
                 entries = {name: params[name].detach().clone() if x is None else x for name, x in entries.items()}
-            average_replicas(self._weights.pipeline, entries, options)
+            average_replicas(self._weights.pipeline, entries, options, before_write)

@@ -6,6 +6,8 @@ from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, ExitStack
 from typing import Any
 
+from torch.nn.parameter import is_lazy
+
 from ptcollect.adapters.after_backward import Turn
 from ptcollect.adapters.attachment import Attachment
 from ptcollect.adapters.ddp.control import confine_all_reduces, count_twins, disable_all_reduces
@@ -26,7 +28,12 @@ class PlainAttachment(Attachment):
     def _install(self, layout: ModelLayout, undo: ExitStack) -> _AutomaticOverlap:
         arguments = self._arguments
         pipeline, model = arguments.pipeline, arguments.model
-        params = {name: param for name, param in layout.plain_parameters.items() if name not in layout.ignored}
+        params = {
+            name: param
+            for name, param in layout.parameters.items()
+            if name in layout.plain_parameters or is_lazy(param)
+        }
+        params = {name: param for name, param in params.items() if name not in layout.ignored}
         if not pipeline.consensus:
             raise PipelineError(
                 f"attach({pipeline!r}, ...): ranks would end with different gradients; use a pipeline that reaches "

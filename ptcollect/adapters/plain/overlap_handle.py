@@ -70,6 +70,8 @@ class Overlap(Handle, Joinable):
     ) -> None:
         Handle.__init__(self, pipeline, options)
         Joinable.__init__(self)
+        if lazy := next((name for name, param in params.items() if torch.nn.parameter.is_lazy(param)), None):
+            raise PipelineError(f"parameter {lazy!r} is not initialized yet; as for DDP, run a forward pass first")
         self._module = module
         self._params = {name: params[name] for name in flatten(params)[0]}
         self._known = {id(param): param for param in (() if module is None else module.parameters())}

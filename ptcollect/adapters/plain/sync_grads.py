@@ -16,7 +16,7 @@ from ptcollect.adapters.model.replicas import check_drift, compare_replicas
 from ptcollect.compiling import eager
 from ptcollect.errors import PipelineError, TreeMismatchError
 from ptcollect.leaves.gradients import write_gradients
-from ptcollect.leaves.modules import trained
+from ptcollect.leaves.modules import find_rescaled, trained
 from ptcollect.leaves.tree import Leaves
 from ptcollect.options import Group, RunOptions
 from ptcollect.runtime.engine import compared_in
@@ -93,9 +93,7 @@ def _compare_new_parameters(pipeline: Pipeline, layout: ModelLayout, group: Grou
     if not all(reducer.consensus for reducer in pipeline.reducers()):
         return
     _steps[known] = 0
-    # The forward pass has rescaled the rows that this rank looked up, as it does under DDP.
-    layers = () if layout.module is None else layout.module.modules()
-    rescaled = {id(x.weight) for x in layers if isinstance(x, (nn.Embedding, nn.EmbeddingBag)) and x.max_norm}
+    rescaled = find_rescaled(layout.module)  # they differ under DDP too
     try:
         compare_replicas(pipeline, {name: param for name, param in new.items() if id(param) not in rescaled}, group)
     except PipelineError:
