@@ -1,0 +1,246 @@
+"""Each warning of the guard is issued once, at the user's line, and its advice gives the right weights.
+
+The training loops are in this file, because a warning names the nearest line outside the libraries.
+"""
+
+import contextlib
+import copy
+import re
+import warnings
+from unittest import mock
+
+import torch
+import torch.distributed as dist
+import torch.distributed.checkpoint as dcp
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+
+import ptcollect as pc
+from tests.adapters.loop_models import everyone
+from tests.adapters.replicas import (
+    LR,
+    MEAN,
+    OUTER_LR,
+    Reference,
+    assert_close,
+    build_diloco,
+    build_model,
+    build_sgd,
+    compute_loss,
+)
+from tests.adapters.sample_optimizers import BroadcastingSGD, DisplacementSGD
+from tests.support.ranks import on_ranks
+
+SILENT = "the weights keep changing and no synchronization happens"
+UNDONE = "the step after each round undoes that round"
+NOT_LOCAL = "steps that should be local communicate"
+
+
+@contextlib.contextmanager
+def expect_one_warning(pattern, ranks=all):
+    """Expect it on `all` ranks, or on `any` where each rank judges by its own samples of the weights."""
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        yield
+    counts = everyone(len(caught))
+    assert (ranks(counts), max(counts)) == (True, 1), f"{counts} warnings by rank: {[*map(str, caught)]}"
+    for each in caught:
+        assert (each.category, each.filename) == (RuntimeWarning, __file__)
+        assert re.search(pattern, str(each.message)), each.message
+
+
+def train(model, optimizer, steps):
+    for step in range(steps):
+        model.zero_grad()
+        compute_loss(model, step, dist.get_rank()).backward()
+        optimizer.step()
+
+
+def attach_new(pipeline, build_optimizer=build_sgd, wrap=lambda model: model, **options):
+    model = wrap(build_model())
+    optimizer = build_optimizer(model)
+    return model, optimizer, pc.attach(pipeline, model, optimizer, **options)
+
+
+@on_ranks(2, cause=("assigned_gradients", "module_inside_ddp"))
+def test_gradients_that_bypass_the_hooks(rank, n, cause):
+    model, optimizer, handle = attach_new(MEAN, wrap=DistributedDataParallel if "ddp" in cause else lambda x: x)
+    module, params = getattr(model, "module", model), list(model.parameters())
+
+    def run_loop(synchronize):
+        for step in range(20):
+            loss = compute_loss(module, step, rank)
+            if cause == "assigned_gradients":
+                for param, grad in zip(params, torch.autograd.grad(loss, params), strict=True):
+                    param.grad = grad
+            else:
+                loss.backward()
+            synchronize()
+            optimizer.step()
+            optimizer.zero_grad()
+
+    with expect_one_warning(rf"{SILENT}.*call remove\(\), and use sync_grads"):
+        run_loop(lambda: None)
+    handle.remove()
+    module.load_state_dict(build_model().state_dict())
+    run_loop(lambda: pc.sync_grads(MEAN, module))
+    assert_close(module, Reference(n).train(range(20)).models[rank])
+
+
+@on_ranks(2)
+def test_updates_without_an_optimizer(rank, n):
+    pipeline = build_diloco(3)
+    model, _, handle = attach_new(pipeline)
+
+    def update(step):
+        model.zero_grad()
+        compute_loss(model, step, rank).backward()
+        for param in model.parameters():
+            param.data -= LR * param.grad
+
+    with expect_one_warning(f"{SILENT}.*use sync_params after each update"):
+        for step in range(20):
+            update(step)
+    handle.remove()
+    model.load_state_dict(build_model().state_dict())
+    state = pc.sync_params(pipeline, model, None)
+    for step in range(20):
+        update(step)
+        state = pc.sync_params(pipeline, model, state)
+    assert_close(model, Reference(n, 3, OUTER_LR).train(range(20)).models[rank])
+
+
+@on_ranks(2)
+def test_swapped_parameters(rank, n):
+    model, optimizer, handle = attach_new(MEAN)
+    with mock.patch("torch.__future__._swap_module_params_on_conversion", True):
+        model.load_state_dict(build_model(seed=1).state_dict())
+    with expect_one_warning(f"{SILENT}.*Attach again after swapping"):
+        train(model, optimizer, 20)
+    handle.remove()
+    pc.attach(MEAN, model, optimizer)
+    reference = Reference(n, model=model)
+    train(model, optimizer, 10)
+    assert_close(model, reference.train(range(10)).models[rank])
+
+
+@on_ranks(2, steps_before=(0, 5))
+def test_parameter_unfrozen_after_ddp_was_built(rank, n, steps_before):
+    module = build_model()
+    module[2].bias.requires_grad_(False)
+    model, optimizer = DistributedDataParallel(module), build_sgd(module)
+    handle = pc.attach(MEAN, model, optimizer)
+    train(model, optimizer, steps_before)
+    module[2].bias.requires_grad_(True)
+    with expect_one_warning(r"2\.bias' is trained and not synchronized.*wrap the model again, and attach again"):
+        train(model, optimizer, 20)
+    handle.remove()
+    model = DistributedDataParallel(module)
+    pc.attach(MEAN, model, optimizer)
+    module.load_state_dict(build_model().state_dict())
+    train(model, optimizer, 10)
+    assert_close(module, Reference(n).train(range(10)).models[rank])
+
+
+@on_ranks(2, copied=("all", "matrices", "last_layer"))
+def test_separate_master_weights(rank, n, copied):
+    def run_loop(attach_to_masters):
+        model = build_model()
+        params = list(model.parameters())
+        chosen = {"all": range(6), "matrices": (0, 2, 4), "last_layer": (4, 5)}[copied]
+        masters = nn.ParameterList(p.detach().double() if i in chosen else p for i, p in enumerate(params))
+        optimizer = build_sgd(masters)
+        pc.attach(build_diloco(8), masters if attach_to_masters else model, optimizer)
+        for step in range(42):
+            model.zero_grad()
+            compute_loss(model, step, rank).backward()
+            for i in chosen:
+                masters[i].grad = params[i].grad.double()
+            optimizer.step()
+            for i in chosen:
+                params[i].detach().copy_(masters[i].detach())
+        return model
+
+    assert_close(run_loop(attach_to_masters=True), Reference(n, 8, OUTER_LR).train(range(42)).models[rank])
+    with expect_one_warning("attach to a module that holds", all if copied == "all" else any):
+        run_loop(attach_to_masters=False)
+
+
+@on_ranks(2, outer_lr=(1.0, OUTER_LR))
+def test_unrecognized_copy_in_the_optimizer_state(rank, n, outer_lr):
+    model, optimizer, _ = attach_new(build_diloco(8, outer_lr), DisplacementSGD)
+    with expect_one_warning(f"{UNDONE}.*name the key in optimizer_state=", any):
+        train(model, optimizer, 42)
+    model, optimizer, _ = attach_new(build_diloco(8, outer_lr), DisplacementSGD, optimizer_state=["displacement"])
+    train(model, optimizer, 42)
+    assert_close(model, Reference(n, 8, outer_lr).train(range(42)).models[rank])
+
+
+@on_ranks(2)
+def test_optimizer_that_broadcasts(rank, n):
+    model, optimizer, _ = attach_new(build_diloco(4), BroadcastingSGD, DistributedDataParallel)
+    with expect_one_warning(f"{NOT_LOCAL}.*use a single-device optimizer"):
+        train(model, optimizer, 10)
+    model, optimizer, _ = attach_new(build_diloco(4), build_sgd, DistributedDataParallel)
+    train(model, optimizer, 10)
+    assert_close(model, Reference(n, 4, OUTER_LR).train(range(10)).models[rank])
+
+
+@on_ranks(2, layer=(0, 2, 4))
+def test_all_reduce_hidden_in_backward(rank, n, layer):
+    model, optimizer, handle = attach_new(build_diloco(4))
+    hook = model[layer].weight.register_post_accumulate_grad_hook(lambda param: dist.all_reduce(param.grad))
+    with expect_one_warning(f"{NOT_LOCAL}.*keep other collectives out of local steps"):
+        train(model, optimizer, 10)
+    hook.remove()
+    handle.remove()
+    model.load_state_dict(build_model().state_dict())
+    pc.attach(build_diloco(4), model, optimizer)
+    train(model, optimizer, 10)
+    assert_close(model, Reference(n, 4, OUTER_LR).train(range(10)).models[rank])
+
+
+@on_ranks(2, loader=("load_state_dict", "dcp"))
+def test_weights_loaded_without_the_handle(rank, n, loader, tmp_path):
+    pretrained = build_model(seed=1)
+    if loader == "dcp":
+        dcp.save({"model": pretrained}, checkpoint_id=tmp_path)
+
+    def load_weights(model):
+        if loader == "dcp":
+            dcp.load({"model": model}, checkpoint_id=tmp_path)
+        else:
+            model.load_state_dict(pretrained.state_dict())
+
+    model, optimizer, _ = attach_new(build_diloco(3))
+    with expect_one_warning(r"weights were loaded without.*handle.load_state_dict\(\).*handle.reset\(\)"):
+        for _ in range(3):
+            train(model, optimizer, 4)
+            load_weights(model)
+
+    model, optimizer, handle = attach_new(build_diloco(3))
+    train(model, optimizer, 4)
+    load_weights(model)
+    handle.reset()
+    train(model, optimizer, 3)
+    reference = Reference(n, 3, OUTER_LR, model=pretrained).train(range(3))
+    assert_close(model, reference.models[rank])
+
+    saved = copy.deepcopy(handle.state_dict(gather=False))
+    train(model, optimizer, 2)
+    load_weights(model)
+    handle.load_state_dict(saved)
+    train(model, optimizer, 4)
+    assert_close(model, reference.train(range(4)).models[rank])
+
+
+@on_ranks(2)
+def test_drift_of_replicas_with_equal_gradients(rank, n):
+    model, optimizer, _ = attach_new(MEAN)
+    hook = optimizer.register_step_post_hook(lambda *_: model[0].bias.detach().add_(1e-3 * rank))
+    with expect_one_warning(r"after 8 steps with equal gradients.*0\.bias.*step on .grad after it is synchronized"):
+        train(model, optimizer, 20)
+    hook.remove()
+    model, optimizer, _ = attach_new(MEAN)
+    train(model, optimizer, 20)
+    assert_close(model, Reference(n).train(range(20)).models[rank])

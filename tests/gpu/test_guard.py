@@ -1,0 +1,74 @@
+"""The guard does not make the host wait for the device."""
+
+import contextlib
+
+import torch
+from torch.nn.parallel import DistributedDataParallel
+
+import ptcollect as pc
+from tests.adapters.replicas import (
+    MEAN,
+    OUTER_LR,
+    Reference,
+    assert_close,
+    build_diloco,
+    build_model,
+    build_sgd,
+    make_batch,
+)
+from tests.gpu.devices import DEVICE, emulated_only, run_on_device
+from tests.support import emulated_gpu
+
+
+def take_step(model, optimizer, step, rank, no_sync=contextlib.nullcontext):
+    """Take a step, every third with enough micro-batches for the guard to sample; return the host's waits."""
+    device, count = next(model.parameters()).device, 6 if step % 3 == 1 else 1
+    batches = [make_batch(model, 10 * step + index, rank).to(device) for index in range(count)]
+    emulated_gpu.syncs.clear()
+    model.zero_grad()
+    for x in batches:
+        with contextlib.nullcontext() if x is batches[-1] else no_sync():
+            ((model(x) - x).square().mean() / count).backward()
+    optimizer.step()
+    return dict(emulated_gpu.syncs)
+
+
+def emulate_pinned_memory():
+    """Make ``to("cpu", non_blocking=True)`` work, for the rest of this process: the emulation has no pinned memory."""
+    move, copies = torch.Tensor.to, []
+
+    def to(self, *args, **kwargs):
+        if args == ("cpu",) and kwargs == {"non_blocking": True}:
+            copies.append(self.shape)
+            return torch.empty_like(self, device="cpu").copy_(self, non_blocking=True)
+        return move(self, *args, **kwargs)
+
+    torch.Tensor.to = to
+    emulated_gpu.Event.query = emulated_gpu.Event.is_completed
+    return copies
+
+
+def check_host_waits(rank, n):
+    samples = emulate_pinned_memory()
+    for kind, every in (("ddp", 1), ("plain", 1), ("diloco", 4)):
+        model = build_model().to(DEVICE)
+        model = DistributedDataParallel(model) if kind == "ddp" else model
+        optimizer = build_sgd(model)
+        handle = pc.attach(build_diloco(every) if kind == "diloco" else MEAN, model, optimizer)
+        waits = {step: take_step(model, optimizer, step, rank, handle.no_sync) for step in range(10)}
+        # DDP rebuilds its buckets in step 1, the check for drift runs in step 7, and a round votes on NaN.
+        exempt = {"ddp": (0, 1), "plain": (7,), "diloco": (3, 7)}[kind]
+        assert {step: each for step, each in waits.items() if each and step not in exempt} == {}, kind
+        reference = Reference(n, every, OUTER_LR if kind == "diloco" else 1.0).train(range(10), take_step)
+        assert_close([param.detach().cpu() for param in model.parameters()], reference.models[rank])
+        assert samples, "the guard took no sample"
+        samples.clear()
+        handle.remove()
+    emulated_gpu.syncs.clear()
+    torch.zeros(1, device=DEVICE).item()
+    assert emulated_gpu.syncs.total() == 1
+
+
+@emulated_only
+def test_ordinary_steps_and_accumulation_add_no_host_wait():
+    run_on_device(2, check_host_waits)
