@@ -24,6 +24,7 @@ class Sample:
 
     def __init__(self, tensors: Sequence[Tensor]) -> None:
         parts = [_pick_elements(local(tensor).detach()) for tensor in tensors] or [torch.empty(0, device="cpu")]
+        self.sizes = [len(part) for part in parts]
         device, accelerator = parts[0].device, torch.accelerator.current_accelerator()
         has_streams = accelerator is not None and device.type == accelerator.type
         values = torch.cat([part.to(device, torch.float32, non_blocking=has_streams) for part in parts])

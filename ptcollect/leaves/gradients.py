@@ -10,6 +10,7 @@ from torch.utils.hooks import RemovableHandle
 
 from ptcollect.leaves.dtensors import local, whole
 from ptcollect.leaves.dtypes import overwrite
+from ptcollect.torch_internals import reconnect_gradient_hooks
 
 
 def gradient_dtype(param: Tensor) -> torch.dtype:
@@ -34,6 +35,7 @@ def on_gradient(param: Tensor, hook: Callable[[Tensor], None]) -> RemovableHandl
         return None
     param.requires_grad_()
     handle: RemovableHandle = param.register_post_accumulate_grad_hook(hook)  # type: ignore[no-untyped-call]  # torch's own
+    reconnect_gradient_hooks(param)
     param.requires_grad_(trained)
     return handle
 

@@ -4,6 +4,7 @@ They have the slots of any checkpoint. That of a rank holds:
 
 * ``"weights"``: local tensors by name, of all parameters and buffers that training may have changed;
 * ``"last_trained"``: the last step in which each parameter required a gradient;
+* ``"new"``: the parameters that were added and have not taken a step;
 * ``"optimizers"``: for each optimizer its ``"state_dict"``, what identifies it, and how its steps are counted;
 * ``"companions"``: the state dicts of the scaler and of schedulers.
 """
@@ -81,7 +82,7 @@ def _migrate(replica: State) -> State:
     """Return a replica in today's layout. Format 2 held each optimizer's state dict in torch's layout only."""
     last_trained = replica.get("last_trained", dict.fromkeys(replica["weights"], LONG_AGO))
     optimizers = [each if "state_dict" in each else _migrate_optimizer(each) for each in replica["optimizers"]]
-    return replica | {"last_trained": last_trained, "optimizers": optimizers}
+    return {"new": []} | replica | {"last_trained": last_trained, "optimizers": optimizers}
 
 
 def _migrate_optimizer(saved: State) -> State:

@@ -92,6 +92,11 @@ def count_autograd_nodes() -> int:
     return number
 
 
+def reconnect_gradient_hooks(param: Tensor) -> None:
+    """Make autograd run the post-accumulate hooks of `param` again; ``swap_tensors`` disconnects them for good."""
+    param._post_accumulate_grad_hooks = param._post_accumulate_grad_hooks
+
+
 def tensor_version(tensor: Tensor) -> int:
     """Return the number of in-place writes to `tensor` and to the views that share its base."""
     return tensor._version

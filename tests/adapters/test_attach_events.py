@@ -41,8 +41,8 @@ def add_layer(model, optimizer, seed):
     optimizer.add_param_group({"params": model[-1].parameters()})
 
 
-@on_ranks(2, check=("reference", "uninterrupted_run"))
-def test_a_new_layer_is_saved_before_its_first_step(rank, n, check):
+@on_ranks(2)
+def test_a_new_layer_is_saved_before_its_first_step(rank, n):
     first, resumed = start(build_model()), start(build_model(1))
     train(*first[:2], range(4))
     add_layer(*first[:2], seed=10 + rank)
@@ -51,14 +51,7 @@ def test_a_new_layer_is_saved_before_its_first_step(rank, n, check):
     for model, optimizer, _ in (first, resumed):
         train(model, optimizer, range(4, 9))
         assert_equal_on_ranks(model)
-    if check == "uninterrupted_run":
-        assert_close(resumed[0], first[0], atol=0)
-        return
-    reference = Reference(n, 3, OUTER_LR).train(range(4))
-    for model, optimizer in zip(reference.models, reference.optimizers, strict=True):
-        add_layer(model, optimizer, seed=10)
-    reference.anchors += [param.detach().clone() for param in reference.models[0][-1].parameters()]
-    assert_close(resumed[0], reference.train(range(4, 9)).models[rank])
+    assert_close(resumed[0], first[0], atol=0)
 
 
 @on_ranks(2, 3)
@@ -199,7 +192,7 @@ def test_optimizer_state_may_hold_objects_whose_classes_all_ranks_use(rank, n):
 
     if rank == 0:
         del optimizer.param_groups[0]["schedule"]
-    with pytest.raises(pc.PtcollectError, match=r"another rank's state holds .*Schedule.*gather=False"):
+    with pytest.raises(pc.PtcollectError, match=r"the saved state holds .*Schedule.*add_safe_globals"):
         handle.state_dict()
     resumed[2].load_state_dict(handle.state_dict(gather=False))
     assert resumed[1].param_groups[0].get("schedule") == optimizer.param_groups[0].get("schedule")

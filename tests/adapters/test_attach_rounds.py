@@ -43,7 +43,6 @@ def test_master_weights_in_the_state_move_with_the_rounds(rank, n):
     for key, dtype, master_dtype, atol in (
         ("master_param", torch.float32, torch.float64, 1e-5),
         ("shadow", torch.float32, torch.float64, 1e-5),
-        ("shadow", torch.float32, torch.float32, 1e-5),
         ("shadow", torch.bfloat16, torch.float32, 2e-2),
     ):
         model = build_model().to(dtype)

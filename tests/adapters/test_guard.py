@@ -7,6 +7,7 @@ import contextlib
 import copy
 import re
 import warnings
+from functools import partial
 from unittest import mock
 
 import torch
@@ -28,7 +29,7 @@ from tests.adapters.replicas import (
     build_sgd,
     compute_loss,
 )
-from tests.adapters.sample_optimizers import BroadcastingSGD, DisplacementSGD
+from tests.adapters.sample_optimizers import BroadcastingSGD, DisplacementSGD, MasterSGD
 from tests.support.ranks import on_ranks
 
 SILENT = "the weights keep changing and no synchronization happens"
@@ -166,12 +167,16 @@ def test_separate_master_weights(rank, n, copied):
         run_loop(attach_to_masters=False)
 
 
-@on_ranks(2, outer_lr=(1.0, OUTER_LR))
-def test_unrecognized_copy_in_the_optimizer_state(rank, n, outer_lr):
-    model, optimizer, _ = attach_new(build_diloco(8, outer_lr), DisplacementSGD)
+@on_ranks(2, key=("shadow", "displacement"))
+def test_unrecognized_copy_in_the_optimizer_state(rank, n, key):
+    """A named copy follows the outer step. Any other named entry is averaged, which suffices for local SGD."""
+    build, outer_lr = (
+        (partial(MasterSGD, key=key, dtype=torch.float32), OUTER_LR) if key == "shadow" else (DisplacementSGD, 1.0)
+    )
+    model, optimizer, _ = attach_new(build_diloco(8, outer_lr), build)
     with expect_one_warning(f"{UNDONE}.*name the key in optimizer_state=", any):
         train(model, optimizer, 42)
-    model, optimizer, _ = attach_new(build_diloco(8, outer_lr), DisplacementSGD, optimizer_state=["displacement"])
+    model, optimizer, _ = attach_new(build_diloco(8, outer_lr), build, optimizer_state=[key])
     train(model, optimizer, 42)
     assert_close(model, Reference(n, 8, outer_lr).train(range(42)).models[rank])
 
@@ -190,7 +195,7 @@ def test_optimizer_that_broadcasts(rank, n):
 def test_all_reduce_hidden_in_backward(rank, n, layer):
     model, optimizer, handle = attach_new(build_diloco(4))
     hook = model[layer].weight.register_post_accumulate_grad_hook(lambda param: dist.all_reduce(param.grad))
-    with expect_one_warning(f"{NOT_LOCAL}.*keep other collectives out of local steps"):
+    with expect_one_warning(f"{NOT_LOCAL}.*with 1 collectives per step"):
         train(model, optimizer, 10)
     hook.remove()
     handle.remove()
@@ -213,10 +218,11 @@ def test_weights_loaded_without_the_handle(rank, n, loader, tmp_path):
             model.load_state_dict(pretrained.state_dict())
 
     model, optimizer, _ = attach_new(build_diloco(3))
-    with expect_one_warning(r"weights were loaded without.*handle.load_state_dict\(\).*handle.reset\(\)"):
-        for _ in range(3):
-            train(model, optimizer, 4)
+    train(model, optimizer, 4)
+    for _ in range(2):
+        with expect_one_warning(r"weights were loaded without.*handle.load_state_dict\(\).*handle.reset\(\)"):
             load_weights(model)
+            train(model, optimizer, 4)
 
     model, optimizer, handle = attach_new(build_diloco(3))
     train(model, optimizer, 4)

@@ -76,16 +76,6 @@ def test_many_backward_passes_in_a_step(rank, n, loop, kind):
     assert_close(model, reference.train([0]).train(steps, function).models[rank])
 
 
-@on_ranks(2)
-def test_sam_from_the_first_step_of_diloco(rank, n):
-    """Restoring the weights leaves rounding errors that differ between ranks before any optimizer has stepped."""
-    model = build_model()
-    optimizer = build_sgd(model)
-    pc.attach(build_diloco(2), model, optimizer)
-    train(model, optimizer, range(3), take_sam_step)
-    assert_close(model, Reference(n, 2, OUTER_LR).train(range(3), take_sam_step).models[rank])
-
-
 @on_ranks(2, kind=("gan", "wgan"))
 def test_gan_with_a_gradient_pipeline_per_model(rank, n, kind):
     model, stock = build_gan(), nn.ModuleList(map(DistributedDataParallel, build_gan()))

@@ -143,6 +143,7 @@ class ParameterAttachment(Attachment):
         replica: Any = {
             "weights": {name: local(tensor).detach() for name, tensor in handle.select_own().items()},
             "last_trained": dict(handle.last_trained),
+            "new": list(handle.deferred),
             "optimizers": absent
             + [checkpoint.save_optimizer(each, params) | rounds.counter.describe(each) for each in known],
             "companions": {name: each.state_dict() for name, each in self._companions.items()},
@@ -174,6 +175,7 @@ class ParameterAttachment(Attachment):
         for name in self._companions.keys() & replica["companions"].keys():
             self._companions[name].load_state_dict(replica["companions"][name])
         handle.resume_at(replicas.step, replica["last_trained"], frozenset(replica["weights"]))
+        handle.defer(replica["new"])
         self._rounds.restart(replica["optimizers"], pairs)
         if replicas.ranks != slot.ranks:
             self._start_from_mean(replicas, slot.ranks)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import weakref
 from collections.abc import Callable
 from contextlib import ExitStack
+from dataclasses import dataclass, field
 from functools import partial
 
 import torch
@@ -17,11 +18,45 @@ from ptcollect.torch_internals import at_end_of_backward, count_collectives, gra
 from ptcollect.torch_internals.models import watch_state_dict
 
 _WITNESSES = 8  # parameters whose values are sampled
+_LEAST = 12  # elements of a parameter that is judged alone
 _IN_A_ROW = {"not local": 3, "undone": 2, "skipped": 3}  # occurrences before a warning
 _ADVICE = (
     "it has seen no step of a torch.optim.Optimizer that holds them. Pass the object whose step() updates the "
     "weights to attach; if there is none, call remove(), and use sync_params after each update"
 )
+
+
+@dataclass
+class _RoundSamples:
+    """The weights around one round."""
+
+    step_before: Sample
+    before: Sample
+    after: Sample | None = None
+    updates: list[tuple[Sample, Sample]] = field(default_factory=list)
+    """Before and after each optimizer step in the next step. What the loop does between them, as clipping, is right."""
+    step_after: Sample | None = None
+
+    @property
+    def is_in_next_step(self) -> bool:
+        return self.after is not None and self.step_after is None
+
+    def was_undone(self) -> bool | None:
+        """Return whether the next step jumped back to the weights before the round; None if that cannot be told."""
+        if self.after is None or self.step_after is None:
+            return None
+        before, after = self.before.read(), self.after.read()
+        moved = after != before  # streaming moves one fragment
+        jump = sum((end.read() - start.read() for start, end in self.updates), torch.zeros_like(before))
+        # Clipped weights also return to where they were, but not through the optimizer's updates alone.
+        distance = torch.maximum((self.step_after.read() - before).abs(), (after + jump - before).abs())
+        changes = torch.stack([jump, before - self.step_before.read(), distance]) * moved
+        jumped, ordinary, remainder = changes.norm(dim=1).tolist()
+        if remainder <= 3 * ordinary and jumped > 2 * max(ordinary, remainder):
+            return True
+        # Only some parameters may have a copy. One of them alone is less evidence.
+        norms = [each.norm(dim=1) for each in torch.split(changes, self.before.sizes, 1) if each.shape[1] >= _LEAST]
+        return any(bool(each[0] > 4 * each[1:].max()) for each in norms) if moved.any() else None
 
 
 class RoundGuard(Guard):
@@ -34,7 +69,9 @@ class RoundGuard(Guard):
         self.allowed_collectives: int | None = None
         """In a whole step. None: only backward and the optimizer are watched; a custom loop knows its own."""
         self._streaks = dict.fromkeys(_IN_A_ROW, 0)
-        self._samples: dict[str, Sample] = {}
+        self._upcoming: Sample | None = None
+        self._round: _RoundSamples | None = None
+        self._update_start: Sample | None = None
         self._loads: dict[str, Sample] = {}
         self._load_hooks = ExitStack()
         self._witnesses: list[Tensor] = []
@@ -58,11 +95,12 @@ class RoundGuard(Guard):
 
     def forget(self) -> None:
         """Drop all samples, after the attachment has loaded weights."""
-        self._samples, self._loads = {}, {}
+        self._upcoming, self._round, self._loads = None, None, {}
 
     def note_average(self) -> None:
         """Handle an average of the weights outside of a round, or its end."""
-        self._samples, self._loads = {}, self._loads if "after" in self._loads else {}
+        self._upcoming, self._round = None, None
+        self._loads = self._loads if "after" in self._loads else {}
 
     def _tally(self, kind: str, has_occurred: bool, message: str) -> None:
         self._streaks[kind] = self._streaks[kind] + 1 if has_occurred else 0
@@ -83,14 +121,15 @@ class RoundGuard(Guard):
                     "weights were loaded without the handle's checkpoint, so the next round treats the change as "
                     "training and overshoots; call handle.load_state_dict() after loading the model, or handle.reset()",
                 )
-        if "after round" in self._samples and "before next" not in self._samples:
-            self._samples["before next"] = Sample(self._witnesses)
+        self._update_start = Sample(self._witnesses) if self._round and self._round.is_in_next_step else None
         self._is_updating, self._collectives = True, self._count_collectives()
 
     def end_update(self) -> None:
         """Handle the end of an optimizer step."""
         self._updates, self._is_updating, self._loads = self._updates + 1, False, {}
         self._note_collectives(self._collectives)
+        if self._round is not None and self._update_start is not None:
+            self._round.updates.append((self._update_start, Sample(self._witnesses)))
 
     def note_gradient(self, param: Tensor) -> None:
         super().note_gradient(param)
@@ -109,17 +148,14 @@ class RoundGuard(Guard):
     def begin_step(self, *, is_round: bool, precedes_round: bool, is_indirect: bool) -> None:
         """Handle a step of the pipeline. `is_indirect`: an optimizer holds tensors that the model does not."""
         self._check_locality(is_round=is_round)
-        if "before next" in self._samples and "after next" not in self._samples:
-            if is_indirect:  # the loop copies master weights into the model after the step
-                self._samples["before next"] = self._samples["after round"]
-            self._samples["after next"] = Sample(self._witnesses)
+        if (last := self._round) is not None and last.after is not None and last.step_after is None:
+            last.step_after = Sample(self._witnesses)
+            if is_indirect:  # the loop copies master weights into the model, outside of the optimizer's step
+                last.updates = [(last.after, last.step_after)]
         if is_round:
-            samples, self._samples = self._samples, {}
-            self._check_undoing(samples)
-            if "upcoming" in samples:
-                self._samples = {"previous": samples["upcoming"], "before round": Sample(self._witnesses)}
-        elif precedes_round:
-            self._samples["upcoming"] = Sample(self._witnesses)
+            self._check_undoing()
+            self._round = None if self._upcoming is None else _RoundSamples(self._upcoming, Sample(self._witnesses))
+        self._upcoming = Sample(self._witnesses) if precedes_round and not is_round else None
 
     def _check_locality(self, *, is_round: bool) -> None:
         before, self._collectives_at_step = self._collectives_at_step, self._count_collectives()
@@ -142,8 +178,8 @@ class RoundGuard(Guard):
 
     def end_round(self, *, was_skipped: bool) -> None:
         """Handle the result of a round."""
-        if "before round" in self._samples and not was_skipped:
-            self._samples["after round"] = Sample(self._witnesses)
+        if self._round is not None and not was_skipped:
+            self._round.after = Sample(self._witnesses)
         self._tally(
             "skipped",
             was_skipped,
@@ -151,22 +187,11 @@ class RoundGuard(Guard):
             "NaN. Reload a checkpoint on all ranks",
         )
 
-    def _check_undoing(self, samples: dict[str, Sample]) -> None:
-        """Warn if the step after a round jumps back to within an ordinary step of the weights before the round."""
-        if "after next" not in samples:
-            return
-        values = {name: sample.read() for name, sample in samples.items()}
-        moved = values["after round"] != values["before round"]  # streaming moves one fragment
-
-        def measure(start: str, end: str) -> float:
-            return float(torch.dist(values[start][moved], values[end][moved]))
-
-        if moved.any():
-            ordinary, jump = measure("previous", "before round"), measure("before next", "after next")
-            remainder = measure("before round", "after next")
+    def _check_undoing(self) -> None:
+        if self._round is not None and (was_undone := self._round.was_undone()) is not None:
             self._tally(
                 "undone",
-                remainder <= 3 * ordinary and jump > 2 * max(remainder, ordinary),
+                was_undone,
                 "the step after each round undoes that round, so the replicas drift apart; something computes the "
                 "weights from its own copy. If the optimizer holds master weights as its parameters, attach to a "
                 "module that holds those; if the copy is in its state, name the key in optimizer_state=",

@@ -98,6 +98,7 @@ class Rounds(StepListener):
         """Continue after loading a checkpoint with the optimizers `saved`, of which `pairs` have been restored."""
         self.unclaimed = [entry for entry in saved if entry.get("is_given") is False]
         self.counter.restore(pairs)
+        self._held.clear()
         self.guard.forget()
 
     # Steps.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from typing import Literal, TypeAlias, TypeVar
 
 import torch
@@ -39,6 +40,8 @@ class WeightSync(Handle):
         super().__init__(arguments.pipeline, {"group": arguments.group, "check": arguments.check})
         self._arguments = arguments
         self.params = layout.plain_parameters
+        self.deferred: Leaves = {}
+        """New parameters that may differ between ranks, until their first step."""
         self._rank_local = self._find_rank_local(layout)
         self.last_trained: dict[str, int] = {}
         """The last step in which each parameter required a gradient."""
@@ -99,7 +102,8 @@ class WeightSync(Handle):
         added = self._drop_rank_local({name: p for name, p in new.items() if self.has_started or name not in before})
         if added and treatment == "align":
             align_replicas(self.pipeline, added, self._options["group"], self._arguments.replicas)
-        self.params = {name: p for name, p in params.items() if treatment != "defer" or name not in added}
+        self.deferred = added if treatment == "defer" else {}
+        self.params = {name: param for name, param in params.items() if name not in self.deferred}
         if moved or new:
             self._checksums |= _compute_checksums(new)
             self.state = self._init_state(self.state if self.has_started else None)
@@ -168,7 +172,7 @@ class WeightSync(Handle):
 
     def select_own(self) -> Leaves:
         """Return the tensors that may differ between ranks, as a checkpoint must hold them."""
-        tensors = self._select_ever_trained() | self._select_changed_frozen()
+        tensors = self._select_ever_trained() | self._select_changed_frozen() | self.deferred
         return tensors | select_replicated_buffers(self._arguments.model)
 
     def select_averaged(self) -> Leaves:
@@ -212,6 +216,11 @@ class WeightSync(Handle):
         self.steps = steps
         self.last_trained = {name: step for name, step in last_trained.items() if name in self.params}
         self._checksums = _compute_checksums({name: p for name, p in self.params.items() if name not in saved})
+
+    def defer(self, names: Collection[str]) -> None:
+        """Treat the parameters `names` as new again, as they were when a checkpoint was saved."""
+        self.params = {name: param for name, param in self.params.items() if name not in names}
+        self.state = rename_leaves(self.state, dict.fromkeys(names)) if names else self.state
 
     def reset(self) -> None:
         self.resume_at(0, {}, frozenset())
