@@ -47,7 +47,7 @@ def test_the_page_runs(page: Path, namespace: dict[str, object], capsys: pytest.
 
 RUN_ELSEWHERE = {
     "quickstart.md": ("docs/test_quickstart.py", 2),
-    "frameworks.md": ("integrations/test_frameworks.py", 3),
+    "frameworks.md": ("integrations/check_page.py", 3),
     "elastic.md": ("elastic/test_guide.py", 4),
 }
 """The test that runs a page's `py` blocks, and how many it runs."""

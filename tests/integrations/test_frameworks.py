@@ -1,13 +1,16 @@
-"""The integrations in the real frameworks, on two ranks and in one process.
+"""The integrations in the real frameworks, on several ranks and in one process.
 
 Importing the frameworks takes seconds and changes global state. So one subprocess imports them, forks the ranks and
-runs every `check_*` function; the tests report the outcomes.
+runs every `check_*` function of the `check_*.py` files; the test reports the outcomes. To run only some:
+
+    python -m tests.integrations.test_frameworks EMPTY_FOLDER [REGEX]
 """
 
 import gc
+import importlib
 import multiprocessing
 import os
-import shutil
+import re
 import subprocess
 import sys
 import traceback
@@ -16,275 +19,90 @@ from datetime import timedelta
 from pathlib import Path
 
 import pytest
-import torch
 import torch.distributed as dist
 
 import ptcollect as pc
-from benchmarks.harness.trainers import (
-    FRAMEWORKS,
-    PIPELINES,
-    SAVE_AT,
-    Job,
-    Net,
-    distance,
-    enable_fsdp2_in_accelerate,
-    gather_weights,
-    rank,
-    train,
-)
-from tests.state.fixtures import write_runs
-from tests.support.pages import DOCS, ROOT, read_blocks
+from tests.support.pages import ROOT
 
-DENSE, INT8, DILOCO = PIPELINES.values()
+WORLD_SIZES = (2, 4, 1)
+"""In this order: the later ones resume from checkpoints of two ranks."""
+FAILURES = "failures.txt"
 
 
-def count_calls(setup, job):
-    """Lightning's strategy for FSDP2 reduces both micro-batches of a step."""
-    return 16 if job.sharded and setup == "Lightning" else 8
+def find_cases(pattern):
+    """Return the number of ranks, the function and its options by the name of the case."""
+    found = {}
+    for file in sorted(Path(__file__).parent.glob("check_*.py")):
+        module = importlib.import_module(f"tests.integrations.{file.stem}")
+        for name, check in vars(module).items():
+            for options in getattr(check, "combinations", [{}]) if name.startswith("check_") else ():
+                title = f"{file.stem.removeprefix('check_')}.{name.removeprefix('check_')}"
+                title += "".join(f",{key}={value}" for key, value in options.items())
+                found[title] = getattr(check, "ranks", 2), check, options
+    return {name: case for name, case in found.items() if re.search(pattern, name)}
 
 
-def assert_resumes(setup, pipeline, folder, **options):
-    whole = train(setup, Job(pipeline, folder / "whole", **options))
-    resumed = train(setup, Job(pipeline, folder / "elsewhere", folder / "whole", **options))
-    assert distance(whole.weights, resumed.weights) == 0
-    assert whole.handle.state["step"] == resumed.handle.state["step"] == count_calls(setup, whole)
-    return whole
-
-
-def read_final_model(setup, folder):
-    from safetensors.torch import load_file
-
-    if setup == "Lightning":
-        return {name[4:]: x for name, x in torch.load(folder / "step=8.ckpt")["state_dict"].items()}
-    return load_file(folder / ("checkpoint-8" if setup == "Trainer" else "") / "model.safetensors")
-
-
-def check_ddp_is_switched_off_after_gc_freeze(setup, folder):
-    """Must run first: after one call, ptcollect notices each DDP as it is built."""
-    import accelerate
-
-    accelerator, net = accelerate.Accelerator(cpu=True), torch.nn.Linear(1, 1)
-    model, _ = accelerator.prepare(net, torch.optim.SGD(net.parameters()))
-    gc.freeze()
-    with pytest.raises(ValueError, match=r"after gc.freeze\(\); pass the model"):
-        pc.integrations.accelerate.attach(DILOCO, accelerator)
-    pc.integrations.accelerate.attach(DILOCO, accelerator, model)
-    model(torch.tensor([1.0 + rank()])).backward()
-    assert net.weight.grad == 1 + rank()
-
-
-def check_dense_equals_plain_ddp(setup, folder):
-    plain, dense = train(setup, Job(None, folder / "plain")), train(setup, Job(DENSE, folder / "dense"))
-    assert distance(plain.weights, dense.weights) == 0
-    assert distance(plain.weights, Net(plain).state_dict()) > 0.01
-    if rank() == 0:
-        assert max(log.get("ptcollect/bytes", 0) for log in dense.logs) == 8 * 4 * 2 * (64 + 8)
-
-
-def check_a_checkpoint_without_state_starts_fresh(setup, folder):
-    plain = train(setup, Job(None, folder / "plain"))
-    resumed = train(setup, Job(DILOCO, folder / "resumed", plain.folder))
-    assert resumed.handle.state["step"] == 8 - SAVE_AT
-
-
-def check_feedback_resumes_under_a_scaler(setup, folder):
-    metrics = assert_resumes(setup, INT8, folder, scaler=True).handle.metrics()
-    assert metrics["skipped"] == 1
-    assert 0 < metrics["owed_norm"] < 0.1, "in units of the unscaled loss"
-
-
-def check_diloco_resumes_when_one_rank_skips_a_step(setup, folder):
-    whole = assert_resumes(setup, DILOCO, folder, scaler=True)
-    assert distance(whole.weights, read_final_model(setup, whole.folder)) == 0
-    assert whole.handle.metrics()["bytes"] > 4 * 2 * (64 + 8), "the replicas differed, so finish() averaged them"
-
-
-def check_state_in_a_folder(setup, folder):
-    assert_resumes(setup, DILOCO, folder, options={"gather": False})
-    if rank() == 0:
-        shutil.rmtree(folder / "whole" / f"step={SAVE_AT}.ckpt.ptcollect")
-    dist.barrier()
-    with pytest.raises(pc.PipelineError, match="copy that folder with the checkpoint"):
-        train(setup, Job(DILOCO, folder / "again", folder / "whole"))
-
-
-def check_checkpoints_of_every_release_continue(setup, folder):
-    names = write_runs.list_saved_runs(setup)
-    assert names
-    for index, name in enumerate(names):
-        write_runs.assert_run_continues(name, folder / f"{index}.{rank()}")
-
-
-def check_dense_equals_plain_fsdp2(setup, folder):
-    plain = train(setup, Job(None, folder / "plain", sharded=True))
-    dense = train(setup, Job(DENSE, folder / "dense", sharded=True))
-    assert distance(plain.weights, dense.weights) == 0
-    assert distance(plain.weights, Net(plain).state_dict()) > 0.01
-    assert dense.handle.metrics()["bytes"] == count_calls(setup, dense) * 4 * (64 + 8), "half of the gradients"
-
-
-def check_compressed_shards_resume(setup, folder):
-    whole = assert_resumes(setup, INT8, folder, sharded=True, options={"weights": "int8"})
-    assert 0 < distance(whole.weights, train(setup, Job(None, folder / "plain")).weights) < 0.02
-
-
-def check_diloco_between_shards_is_refused(setup, folder):
-    with pytest.raises(pc.PipelineError, match="hold different parts"):
-        train(setup, Job(DILOCO, folder, sharded=True))
-
-
-def check_sharded_gpt2_with_evaluation(setup, folder):
-    """accelerate puts tied weights in one unit of several modules, and evaluation leaves some units gathered."""
-    import transformers
-
-    def fit(name, *callbacks, resume=None):
-        torch.manual_seed(0)
-        net = transformers.GPT2LMHeadModel(transformers.GPT2Config(vocab_size=9, n_embd=8, n_layer=2, n_head=1))
-        data = [{"input_ids": ids, "labels": ids} for ids in torch.randint(9, (32, 4))]
-        every = {"eval_strategy": "epoch", "save_strategy": "epoch", "num_train_epochs": 2, "learning_rate": 0.01}
-        with enable_fsdp2_in_accelerate(auto_wrap_policy="transformer_based_wrap", activation_checkpointing=True):
-            arguments = transformers.TrainingArguments(str(folder / name), use_cpu=True, report_to=[], **every)
-            trainer = transformers.Trainer(net, arguments, None, data, data, callbacks=list(callbacks))
-            trainer.evaluate()
-            trainer.train(resume)
-        dist.barrier()
-        return gather_weights(net.state_dict())
-
-    callback = pc.integrations.transformers.SyncCallback
-    plain, compressed = fit("plain"), fit("int8", callback(INT8, weights="int8"))
-    assert distance(plain, fit("dense", callback(DENSE))) == 0
-    assert 0 < distance(plain, compressed) < 0.05
-    checkpoint = str(folder / "int8" / "checkpoint-2")
-    assert distance(compressed, fit("resumed", callback(INT8, weights="int8"), resume=checkpoint)) == 0
-
-
-def check_one_device(setup, folder):
-    assert_resumes(setup, INT8, folder / "gradients")
-    assert_resumes(setup, DILOCO, folder / "parameters")
-
-
-def check_one_device_resumes_two_ranks(setup, folder):
-    saved = folder.with_name(f"{setup} diloco_resumes_when_one_rank_skips_a_step") / "whole"
-    assert train(setup, Job(DILOCO, folder, saved, scaler=True)).handle.state["step"] == 8
-
-
-def check_the_page_with_other_features(setup, folder):
-    """Run the page's block with DiLoCo: on GPT-2 twice, with two optimizers by hand, and beside a frozen teacher."""
-    import accelerate
-    import lightning
-    import transformers
-
-    blocks = dict(zip(FRAMEWORKS, read_blocks(DOCS / "frameworks.md", "py"), strict=True))
-    page, net = {"sync": "recipes.diloco(3)", "lightning": lightning}, Net(Job(None, folder))
-    batches = torch.randn(5, 2, 8, generator=torch.Generator().manual_seed(rank()))
-    if setup == "Trainer":
-        net = transformers.GPT2LMHeadModel(transformers.GPT2Config(vocab_size=9, n_embd=8, n_layer=1, n_head=1))
-        data = [{"input_ids": ids, "labels": ids} for ids in torch.randint(9, (16, 4))]
-        best = {"eval_strategy": "epoch", "save_strategy": "epoch", "load_best_model_at_end": True}
-        arguments = transformers.TrainingArguments(str(folder), use_cpu=True, num_train_epochs=2, report_to=[], **best)
-        page["trainer"] = transformers.Trainer(net, arguments, train_dataset=data, eval_dataset=data)
-        exec(blocks[setup].text, page)
-        page["trainer"].train()
-        arguments.num_train_epochs = 5
-        page["trainer"].train(resume_from_checkpoint=True)
-        handle = page["trainer"].pop_callback(page["SyncCallback"]).handle
-    elif setup == "Lightning":
-
-        class Manual(lightning.LightningModule):
-            automatic_optimization = False
-
-            def training_step(self, batch):
-                for optimizer in self.optimizers():
-                    optimizer.zero_grad()
-                    self.manual_backward(self.net(batch)["loss"])
-                    optimizer.step()
-
-            def configure_optimizers(self):
-                return [torch.optim.SGD(layer.parameters()) for layer in self.net.layers[::2]]
-
-        exec(blocks[setup].text.replace("Trainer(", "Trainer(accelerator='cpu', devices=2, max_steps=10, "), page)
-        module = Manual()
-        module.net = net
-        page["trainer"].fit(module, batches)
-        handle = page["trainer"].callbacks[0].handle
-    else:
-        accelerator = page["accelerator"] = accelerate.Accelerator(cpu=True)
-        accelerator.prepare_model(torch.nn.Linear(1, 1).requires_grad_(False), evaluation_mode=True)
-        model, optimizer = accelerator.prepare(net, torch.optim.SGD(net.parameters()))
-        exec(blocks[setup].text, page)
-        for batch in batches:
-            accelerator.backward(model(batch)["loss"])
-            optimizer.step()
-        handle = page["handle"]
-        handle.finish()
-    assert handle.state["step"] == 5
-    assert handle.metrics()["bytes"] > sum(param.nbytes for param in net.parameters()), "the last steps were local"
-    replicas = [None, None]
-    dist.all_gather_object(replicas, net.state_dict())
-    assert distance(*replicas) == 0
-
-
-ONLY_IN = {
-    check_ddp_is_switched_off_after_gc_freeze: ["accelerate"],
-    check_state_in_a_folder: ["Lightning"],
-    check_sharded_gpt2_with_evaluation: ["Trainer"],
-}
-CASES = {
-    f"{setup} {name.removeprefix('check_')}": (check, setup)
-    for name, check in list(globals().items())
-    if name.startswith("check_")
-    for setup in ONLY_IN.get(check, FRAMEWORKS)
-}
-
-
-def run_rank(index, size, folder):
+def run_rank(index, size, folder, cases):
+    """Run `cases` until one fails; after that, the ranks' collectives may no longer match."""
     os.chdir(folder)
     if size > 1:
         os.environ.update(RANK=str(index), LOCAL_RANK=str(index), WORLD_SIZE=str(size), LOCAL_WORLD_SIZE=str(size))
         os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT="0")  # accelerate insists; the group exists already
-        store = dist.FileStore(str(folder / "store"), size)
+        store = dist.FileStore(str(folder / f"store-{size}-{len(cases)}"), size)
         dist.init_process_group("gloo", store=store, rank=index, world_size=size, timeout=timedelta(seconds=60))
-    warnings.filterwarnings("error", ".*averages the gradients over the same ranks")
-    for name, (check, setup) in CASES.items():
-        if ("one_device" in name) == (size == 1):
-            try:
-                check(setup, folder / name)
-                outcome = "passed"
-            except (Exception, pytest.fail.Exception):
-                outcome = traceback.format_exc()
-            (folder / f"{name}.{index}").write_text(outcome)
+    # ptcollect attributes its warnings to the caller's line, so only the frameworks' own are ignored.
+    warnings.simplefilter("error")
+    warnings.filterwarnings("ignore", module=r"(accelerate|(pytorch_)?lightning\w*|torch|transformers)\b")
+    for name, (_, check, options) in cases.items():
+        outcome = folder / f"{name}.{index}"
+        outcome.write_text("did not finish")
+        try:
+            check(folder=folder / name, **options)
+            if size > 1:
+                dist.barrier()
+        except BaseException:  # neither pytest's failures nor those of torch.distributed.checkpoint are an Exception
+            outcome.write_text(traceback.format_exc())
+            return
+        outcome.write_text("passed")
 
 
-def main(folder):
-    for name in ("accelerate", "lightning", "transformers"):
-        assert name == "transformers" or name not in sys.modules
-        getattr(pc.integrations, name)
-    gc.freeze()  # the frameworks collect garbage often
-    for size in (2, 1):
-        context = multiprocessing.get_context("fork")
-        processes = [context.Process(target=run_rank, args=(index, size, folder)) for index in range(size)]
+def run_cases(size, folder, cases):
+    """Run `cases` on `size` ranks, which are replaced after a failure."""
+    context = multiprocessing.get_context("fork")
+    while cases:
+        processes = [context.Process(target=run_rank, args=(index, size, folder, cases)) for index in range(size)]
         for process in processes:
             process.start()
         for process in processes:
-            process.join(170)
+            process.join(300)
             process.kill()
+        left = {name: case for name, case in cases.items() if not (folder / f"{name}.0").exists()}
+        cases = left if len(left) < len(cases) else {}
 
 
-@pytest.fixture(scope="module")
-def outcomes(tmp_path_factory):
-    folder = tmp_path_factory.mktemp("frameworks")
-    environment = {**os.environ, "GLOO_SOCKET_IFNAME": "lo", "OMP_NUM_THREADS": "1", "HF_HUB_OFFLINE": "1"}
-    subprocess.run([sys.executable, "-m", __name__, folder], cwd=ROOT, env=environment, check=True)
-    return folder
-
-
-def test_frameworks(outcomes):
-    files = [outcomes / f"{name}.{index}" for name in CASES for index in range(1 if "one_device" in name else 2)]
-    texts = {file.name: file.read_text() if file.exists() else "did not finish" for file in files}
+def main(folder, pattern=""):
+    os.environ.update(GLOO_SOCKET_IFNAME="lo", HF_HUB_OFFLINE="1")
+    for name in ("accelerate", "lightning", "transformers"):
+        assert name == "transformers" or name not in sys.modules
+        getattr(pc.integrations, name)
+    folder, cases = Path(folder).resolve(), find_cases(pattern)
+    assert {size for size, _, _ in cases.values()} <= set(WORLD_SIZES)
+    folder.mkdir(exist_ok=True)
+    gc.freeze()  # the frameworks collect garbage often
+    for size in WORLD_SIZES:
+        run_cases(size, folder, {name: case for name, case in cases.items() if case[0] == size})
+    files = [folder / f"{name}.{index}" for name, (size, _, _) in cases.items() for index in range(size)]
+    texts = {file.name: file.read_text() if file.exists() else "did not start" for file in files}
     failures = [f"--- {name}\n{text}" for name, text in texts.items() if text != "passed"]
-    if failures:
-        pytest.fail("\n".join(failures), pytrace=False)
+    (folder / FAILURES).write_text("\n".join(failures))
+    print(f"{len(cases)} cases, with {len(failures)} failures on their ranks; see {folder / FAILURES}")
+
+
+def test_frameworks(tmp_path):
+    subprocess.run([sys.executable, "-m", __name__, tmp_path], cwd=ROOT, check=True)
+    if failures := (tmp_path / FAILURES).read_text():
+        pytest.fail(failures, pytrace=False)
 
 
 if __name__ == "__main__":
-    main(Path(sys.argv[1]))
+    main(*sys.argv[1:])

@@ -1,6 +1,6 @@
 """The checkpoints of whole training runs that every release saved load here, and training continues as it did there.
 
-Those of the frameworks are resumed in tests/integrations/test_frameworks.py.
+Those of the frameworks are resumed in tests/integrations/check_common.py.
 """
 
 import tempfile

@@ -1,0 +1,147 @@
+"""A pipeline between nodes, on a DDP that was built over all ranks."""
+
+import os
+from statistics import fmean
+from unittest import mock
+
+import pytest
+import torch
+from torch import nn
+from torch.distributed.device_mesh import init_device_mesh
+from torch.nn.parallel import DistributedDataParallel
+
+import ptcollect as pc
+from tests.support.ranks import on_ranks
+
+LOCAL_SGD = pc.chain(pc.local_sgd(3), pc.ring_reduce())
+WIDTH = 12
+
+
+def make_model(wrap=DistributedDataParallel):
+    net = nn.Linear(WIDTH, 1, bias=False)
+    nn.init.zeros_(net.weight)
+    return wrap(net), torch.optim.SGD(net.parameters(), 1.0)
+
+
+def attach_on_node(pipeline, model, optimizer, node):
+    with mock.patch.dict(os.environ, GROUP_RANK=str(node)):
+        return pc.attach(pipeline, model, optimizer, group="nodes")
+
+
+def take_step(model, optimizer, rank):
+    """Return the gradient and the new weight. Before averaging, the gradient is 2 ** rank."""
+    optimizer.zero_grad()
+    model(torch.full((WIDTH,), 2.0**rank)).backward()
+    optimizer.step()
+    (weight,) = model.parameters()
+    return weight.grad.unique().item(), weight.unique().item()
+
+
+def average_gradients(ranks):
+    return fmean(2.0**rank for rank in ranks)
+
+
+def assert_runs_between_nodes(model, optimizer, handle, rank, n, node):
+    """Check two rounds of `LOCAL_SGD` and the step after ``remove()``; `node` holds the ranks of this rank's node."""
+    in_node, in_world, weight = average_gradients(node), average_gradients(range(n)), 0.0
+    for step in range(1, 7):
+        weight = -step * in_world if step % 3 == 0 else weight - in_node
+        assert take_step(model, optimizer, rank) == pytest.approx((in_node, weight))
+    handle.remove()
+    assert take_step(model, optimizer, rank) == pytest.approx((in_world, -7 * in_world))
+
+
+@on_ranks(4, size=(1, 2, 4))
+def test_ddp_averages_within_nodes_and_rounds_between_them(rank, n, size):
+    """With a size of 4 there is one node, and with 1 DDP has nothing to average."""
+    model, optimizer = make_model()
+    handle = attach_on_node(LOCAL_SGD, model, optimizer, rank // size)
+    assert_runs_between_nodes(model, optimizer, handle, rank, n, range(n)[rank // size * size :][:size])
+
+
+@on_ranks(4, 6, names=(("node", "local"), ("local", "node")))
+def test_a_slice_of_a_mesh_confines_ddp_too(rank, n, names):
+    mesh = init_device_mesh("cpu", (2, n // 2), mesh_dim_names=names)
+    model, optimizer = make_model()
+    handle = pc.attach(LOCAL_SGD, model, optimizer, group=mesh["node"])
+    assert_runs_between_nodes(model, optimizer, handle, rank, n, mesh["local"].mesh.tolist())
+
+
+@on_ranks(4, variable=("LOCAL_WORLD_SIZE", "NODE_RANK", "SLURM_NODEID"))
+def test_nodes_of_other_launchers(rank, n, variable):
+    model, optimizer = make_model()
+    with pytest.MonkeyPatch.context() as patch:
+        for name in ("GROUP_RANK", "LOCAL_WORLD_SIZE", "NODE_RANK"):
+            patch.delenv(name, raising=False)
+        patch.setenv(variable, str(2 if variable == "LOCAL_WORLD_SIZE" else rank // 2))
+        handle = pc.attach(LOCAL_SGD, model, optimizer, group="nodes")
+    assert_runs_between_nodes(model, optimizer, handle, rank, n, (rank // 2 * 2, rank // 2 * 2 + 1))
+
+
+@on_ranks(4)
+def test_attaching_again_after_ddp_has_trained(rank, n):
+    """DDP rebuilds its buckets after its first step."""
+    model, optimizer = make_model()
+    for _ in range(2):
+        assert take_step(model, optimizer, rank)[0] == average_gradients(range(n))
+        nn.init.zeros_(model.module.weight)
+        handle = attach_on_node(LOCAL_SGD, model, optimizer, rank // 2)
+        assert_runs_between_nodes(model, optimizer, handle, rank, n, (rank // 2 * 2, rank // 2 * 2 + 1))
+
+
+@on_ranks(4, size=(1, 2, 4))
+def test_a_gradient_pipeline_runs_between_nodes(rank, n, size):
+    model, optimizer = make_model()
+    handle = attach_on_node("ring_reduce()", model, optimizer, rank // size)
+    mean, nodes, totals = average_gradients(range(n)), n // size, []
+    for step in (1, 2, 3):
+        assert take_step(model, optimizer, rank) == (mean, -step * mean)
+        totals.append(handle.metrics()["bytes"])
+    assert totals[2] - totals[1] == 4 * WIDTH * 2 * (nodes - 1) / nodes, "a ring with one rank of each node"
+    handle.remove()
+    assert take_step(model, optimizer, rank) == (mean, -4 * mean)
+
+
+@on_ranks(4)
+def test_a_gradient_pipeline_compresses_the_mean_of_the_node(rank, n):
+    """The gradients are no bfloat16 numbers, but the mean of each node is."""
+    model, optimizer = make_model()
+    attach_on_node(pc.chain(pc.compress("bf16"), pc.all_gather_avg()), model, optimizer, rank // 2)
+    model(torch.full((WIDTH,), (1025.0, -1023.0, 2053.0, -2043.0)[rank])).backward()
+    assert model.module.weight.grad.unique().item() == (1 + 5) / 2
+
+
+@on_ranks(4, nodes=((0, 0, 0, 1), (0, 1, 0, 1)))
+def test_unequal_or_interleaved_nodes_are_refused(rank, n, nodes):
+    model, optimizer = make_model()
+    with pytest.raises(pc.PipelineError, match=r"equally many consecutive ranks, got \[\[0, [12].*--nproc-per-node"):
+        attach_on_node(LOCAL_SGD, model, optimizer, nodes[rank])
+    assert take_step(model, optimizer, rank)[0] == average_gradients(range(n))
+
+
+@on_ranks(4, pipeline=("recipes.local_sgd(3)", "int8"))
+def test_a_model_without_ddp_is_refused(rank, n, pipeline):
+    model, optimizer = make_model(wrap=lambda net: net)
+    with pytest.raises(pc.PipelineError, match=r"nothing averages the gradients within a node.*wrap the model in DDP"):
+        attach_on_node(pipeline, model, optimizer, rank // 2)
+
+
+@on_ranks(2)
+def test_nodes_of_one_rank_need_no_ddp(rank, n):
+    model, optimizer = make_model(wrap=lambda net: net)
+    attach_on_node(LOCAL_SGD, model, optimizer, rank)
+    weights = [take_step(model, optimizer, rank)[1] for _ in range(3)]
+    assert weights == [-(2**rank), -2 * 2**rank, -3 * average_gradients(range(n))]
+
+
+@pytest.mark.parametrize("pipeline", [LOCAL_SGD, "ring_reduce()"], ids=["parameters", "gradients"])
+def test_without_a_process_group(pipeline):
+    model, optimizer = make_model(wrap=lambda net: net)
+    handle = pc.attach(pipeline, model, optimizer, group="nodes")
+    assert [take_step(model, optimizer, 0) for _ in range(4)] == [(1, -step) for step in (1, 2, 3, 4)]
+    handle.remove()
+
+
+def test_other_names_of_groups_are_refused():
+    with pytest.raises(ValueError, match=r"group: expected .*\"nodes\" or None, got 'node'"):
+        pc.attach(LOCAL_SGD, *make_model(wrap=lambda net: net), group="node")

@@ -1,0 +1,96 @@
+"""How a `check_*` function declares its cases, and what the checks of all frameworks share."""
+
+import itertools
+import warnings
+from contextlib import contextmanager
+
+import optree
+import pytest
+import torch
+import torch.distributed as dist
+from torch import nn
+
+from benchmarks.harness.trainers import rank, world_size
+
+PIPELINES = {"int8": "int8", "diloco": "recipes.diloco(3)"}
+TRAINING_SAMPLES, HELD_OUT_SAMPLES = torch.randn(32, 8, generator=torch.Generator().manual_seed(1)).split([24, 8])
+
+
+def cases(ranks=2, **options):
+    """Run a check of ``(folder, **options)`` on so many ranks, with every combination of the options' values."""
+
+    def mark(check):
+        combinations = [dict(zip(options, values, strict=True)) for values in itertools.product(*options.values())]
+        check.ranks, check.combinations = ranks, combinations
+        return check
+
+    return mark
+
+
+class Net(nn.Module):
+    def __init__(self):
+        super().__init__()
+        torch.manual_seed(0)
+        self.layers = nn.Sequential(nn.Linear(8, 8), nn.Tanh(), nn.Linear(8, 8))
+
+    def forward(self, x, labels=None, **kwargs):
+        """With labels and keyword arguments, the Trainer counts the tokens of all ranks."""
+        return {"loss": (self.layers(x) - x.flip(1)).square().mean()}
+
+
+def make_batch(step):
+    """Return this rank's share of a step's samples."""
+    return TRAINING_SAMPLES.view(-1, world_size(), 2, 8)[step % (12 // world_size()), rank()]
+
+
+def flatten(tree):
+    """Return a copy of all tensors in a module or a tree, as one vector."""
+    leaves = tree.parameters() if isinstance(tree, nn.Module) else optree.tree_leaves(tree)
+    return torch.cat([x.detach().flatten() for x in leaves if isinstance(x, torch.Tensor)])
+
+
+def gather(value):
+    values = [None] * world_size()
+    if dist.is_initialized():
+        dist.all_gather_object(values, value)
+        return values
+    return [value]
+
+
+def average(vector):
+    """Return the mean over the ranks in float64."""
+    return torch.stack(gather(vector)).double().mean(0)
+
+
+def is_replicated(vector):
+    return all(torch.equal(vector, each) for each in gather(vector))
+
+
+def score(weights):
+    """Return the loss of a vector of weights on the held-out samples, in float64 and without a framework."""
+    net = Net().double()
+    nn.utils.vector_to_parameters(weights.double(), net.parameters())
+    return net(HELD_OUT_SAMPLES.double())["loss"].item()
+
+
+@contextmanager
+def use_own_disk(folder):
+    """Make each rank the first of a machine, whose relative paths lead to a folder that no other rank reads."""
+    from accelerate.state import AcceleratorState
+
+    disk = folder / f"disk{rank()}"
+    disk.mkdir(parents=True, exist_ok=True)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.chdir(disk)
+        patch.setenv("LOCAL_RANK", "0")
+        AcceleratorState._reset_state(reset_partial_state=True)
+        yield
+    AcceleratorState._reset_state(reset_partial_state=True)
+
+
+@contextmanager
+def record_warnings(pattern):
+    """Yield a list that receives every warning that matches `pattern`; others remain errors."""
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.filterwarnings("always", f".*{pattern}")
+        yield caught

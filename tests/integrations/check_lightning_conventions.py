@@ -1,0 +1,91 @@
+"""The callback and the handle follow Lightning's conventions: both distributions, Fabric, and named options."""
+
+import importlib.util
+import inspect
+import sys
+
+import lightning
+import pytest
+import pytorch_lightning
+import torch
+
+import ptcollect as pc
+from ptcollect.integrations.lightning import SyncCallback
+from tests.integrations.cases import PIPELINES, Net, cases, flatten, is_replicated, make_batch, record_warnings
+from tests.integrations.lightning_runs import fit_weights
+
+
+def import_integration_without(*packages):
+    """Return a new copy of the integration's module, as it is where `packages` are not installed."""
+    spec = importlib.util.find_spec("ptcollect.integrations.lightning")
+    module = importlib.util.module_from_spec(spec)
+    with pytest.MonkeyPatch.context() as patch:
+        for name in [name for name in sys.modules if name.partition(".")[0] in packages]:
+            patch.setitem(sys.modules, name, None)
+        spec.loader.exec_module(module)
+    return module
+
+
+@cases(installed=("alone", "beside_lightning"))
+def check_pytorch_lightning(folder, installed):
+    callback = import_integration_without("lightning").SyncCallback if installed == "alone" else SyncCallback
+    assert issubclass(callback, lightning.Callback) == (installed != "alone")
+    options = {"package": pytorch_lightning}
+    assert torch.equal(fit_weights(callback("dense"), **options), fit_weights(**options))
+    every_epoch = pytorch_lightning.callbacks.ModelCheckpoint(folder, "{step}", save_top_k=-1)
+    whole = fit_weights(callback(PIPELINES["diloco"]), every_epoch, **options)
+    assert torch.equal(fit_weights(callback(PIPELINES["diloco"]), checkpoint=folder / "step=4.ckpt", **options), whole)
+
+
+@cases(1)
+def check_one_distribution_is_needed(folder):
+    assert import_integration_without("pytorch_lightning").SyncCallback.__bases__ == (lightning.Callback,)
+    with pytest.raises(ModuleNotFoundError, match="needs lightning or pytorch_lightning"):
+        import_integration_without("lightning", "pytorch_lightning")
+
+
+@cases(pipeline=("dense", *PIPELINES))
+def check_fabric_saves_and_loads_the_handle(folder, pipeline):
+    fabric = lightning.Fabric(accelerator="cpu", devices=2, strategy="ddp")
+    fabric.launch()
+
+    def make_state():
+        net = Net()
+        model, optimizer = fabric.setup(net, torch.optim.AdamW(net.parameters(), 0.03))
+        handle = pc.attach(PIPELINES.get(pipeline, pipeline), model, optimizer)
+        return {"model": model, "optimizer": optimizer, "sync": handle}
+
+    def train(state, steps):
+        for step in steps:
+            state["optimizer"].zero_grad()
+            fabric.backward(state["model"](make_batch(step))["loss"])
+            state["optimizer"].step()
+        return flatten(state["model"])
+
+    whole, resumed = make_state(), make_state()
+    train(whole, range(4))
+    fabric.save(folder / "run.ckpt", whole)
+    fabric.load(folder / "run.ckpt", resumed)
+    assert torch.equal(train(resumed, range(4, 8)), train(whole, range(4, 8)))
+
+
+@cases(1)
+def check_the_signature_names_every_option_of_attach(folder):
+    """LightningCLI offers only the arguments that the signature names and annotates."""
+    named, options = inspect.signature(SyncCallback).parameters, inspect.signature(pc.attach).parameters
+    for option in (each for each in options.values() if each.kind is each.KEYWORD_ONLY):
+        assert option.name in named
+        assert named[option.name].annotation is not option.empty
+        assert named[option.name].default == (None if option.default == () else option.default)
+    with pytest.raises(TypeError, match="unexpected keyword argument 'of_load'"):
+        SyncCallback("int8", of_load=True)
+
+
+@cases(accumulation=(1, 2))
+def check_a_plain_fit_does_not_warn(folder, accumulation):
+    """Lightning's own collectives, at every batch and around validation and checkpoints, are not the user's."""
+    callbacks = SyncCallback("recipes.diloco(5)"), lightning.pytorch.callbacks.ModelCheckpoint(folder)
+    with record_warnings("attach") as caught:
+        weights = fit_weights(*callbacks, validates=True, max_epochs=4, accumulate_grad_batches=accumulation)
+    assert [str(each.message) for each in caught] == []
+    assert is_replicated(weights)

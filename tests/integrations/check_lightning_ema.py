@@ -1,0 +1,70 @@
+"""Callbacks that average the weights over time. Under DiLoCo each rank has its own average."""
+
+import copy
+
+import lightning.pytorch as pl
+import torch
+
+from ptcollect.integrations.lightning import SyncCallback
+from tests.integrations.cases import PIPELINES, Net, average, cases, flatten, is_replicated
+from tests.integrations.lightning_runs import WeightRecorder, fit
+
+RATE = 0.2
+
+
+class TensorEMA(pl.Callback):
+    """Keeps the average in a list of tensors."""
+
+    def setup(self, trainer, module, stage):
+        self.average = [param.detach().clone() for param in module.parameters()]
+
+    def list_tensors(self):
+        return self.average
+
+    def on_train_batch_end(self, trainer, module, *args):
+        for tensor, param in zip(self.list_tensors(), module.parameters(), strict=True):
+            tensor.lerp_(param.detach(), RATE)
+
+    def state_dict(self):
+        return {"tensors": self.list_tensors()}
+
+    def load_state_dict(self, state):
+        for tensor, saved in zip(self.list_tensors(), state["tensors"], strict=True):
+            tensor.copy_(saved)
+
+
+class ModuleEMA(TensorEMA):
+    """Keeps the average in a copy of the model."""
+
+    def setup(self, trainer, module, stage):
+        self.average = copy.deepcopy(module)
+
+    def list_tensors(self):
+        return [param.detach() for param in self.average.parameters()]
+
+
+def fit_average(kind, order, *callbacks, **options):
+    """Return the final average, which WeightAveraging copies into the model."""
+    ema = {"module": ModuleEMA, "tensors": TensorEMA}[kind]() if kind != "built_in" else pl.callbacks.WeightAveraging()
+    pair = [SyncCallback(PIPELINES["diloco"]), ema]
+    trainer = fit(*(pair if order == "sync_first" else pair[::-1]), *callbacks, validates=True, **options)
+    return flatten(trainer.lightning_module if kind == "built_in" else ema.list_tensors())
+
+
+@cases(kind=("built_in", "module", "tensors"), order=("sync_first", "sync_last"))
+def check_the_average_resumes_exactly(folder, kind, order):
+    whole = fit_average(kind, order, pl.callbacks.ModelCheckpoint(folder, "{step}", save_top_k=-1))
+    assert torch.equal(fit_average(kind, order, checkpoint=folder / "step=4.ckpt"), whole)
+
+
+@cases(kind=("built_in", "module", "tensors"), order=("sync_first", "sync_last"))
+def check_the_average_ends_equal_on_all_ranks(folder, kind, order):
+    """Both averages are linear, so the mean of the ranks' averages is the average of the mean weights."""
+    recorder = WeightRecorder()
+    final = fit_average(kind, order, recorder)
+    means = [average(weights) for weights in recorder.weights.values()]
+    expected = flatten(Net()).double()
+    for step, mean in enumerate(means, 1):
+        expected.lerp_(mean, 1 / step if kind == "built_in" else RATE)
+    torch.testing.assert_close(final, expected.float())
+    assert is_replicated(final)

@@ -1,0 +1,121 @@
+"""The Trainer between rounds: what it evaluates, and what it sends."""
+
+import itertools
+
+import pytest
+import torch
+import torch.distributed as dist
+import transformers
+from safetensors.torch import load_file
+
+from benchmarks.harness.trainers import rank
+from ptcollect.integrations.transformers import SyncCallback
+from tests.integrations.cases import (
+    PIPELINES,
+    Net,
+    average,
+    cases,
+    flatten,
+    gather,
+    is_replicated,
+    record_warnings,
+    score,
+)
+from tests.integrations.trainer_runs import call_on, get_handle, make_trainer, train, train_uninterrupted
+
+EVALUATION = {"eval_strategy": "steps", "eval_steps": 2}
+BETWEEN_NODES = SyncCallback(PIPELINES["diloco"], group="nodes")
+"""Built on import, before there is a process group."""
+
+
+def record_weights(trainer):
+    """Return a dict that receives this rank's weights by step, as they are before evaluation."""
+    weights = {}
+    trainer.add_callback(call_on("on_step_end", lambda step, _: weights.update({step: flatten(trainer.model)})))
+    return weights
+
+
+@cases(strategy=("steps", "best"))
+def check_the_best_model_has_the_reported_score(folder, strategy):
+    """The highest loss counts as best, so that the best checkpoint is an early one between two rounds."""
+    best = {"load_best_model_at_end": True, "metric_for_best_model": "loss", "greater_is_better": True}
+    trainer = make_trainer(folder, "diloco", save_strategy=strategy, save_steps=2, **EVALUATION, **best)
+    weights = record_weights(trainer)
+    returned = train(trainer)
+    assert not is_replicated(weights[2])
+    assert trainer.state.best_metric == pytest.approx(score(average(weights[2])), rel=1e-6)
+    assert trainer.state.best_metric == pytest.approx(score(returned), rel=1e-6)
+    assert is_replicated(returned)
+
+
+def check_evaluation_sees_the_mean_and_leaves_training_unchanged(folder):
+    trainer = make_trainer(folder, "diloco", **EVALUATION)
+    weights = record_weights(trainer)
+    assert torch.equal(train(trainer), train_uninterrupted("diloco"))
+    reported = {log["step"]: log["eval_loss"] for log in trainer.state.log_history if "eval_loss" in log}
+    assert reported == pytest.approx({step: score(average(weights[step])) for step in (2, 4, 6, 8)}, rel=1e-6)
+
+    saved = Net()
+    saved.load_state_dict(load_file(folder / "checkpoint-4" / "model.safetensors"))
+    torch.testing.assert_close(flatten(saved), average(weights[4]).float())
+    resumed = train(make_trainer(folder, "diloco", save_strategy="no"), folder / "checkpoint-4")
+    assert torch.equal(resumed, train_uninterrupted("diloco")), "the parts hold each rank's own weights"
+
+
+def check_evaluation_without_averaging_sends_nothing(folder):
+    def count_bytes(averages, **options):
+        callback = SyncCallback(PIPELINES["diloco"], average_for_evaluation=averages)
+        weights = train(make_trainer(folder, callback, save_strategy="no", **options))
+        assert torch.equal(weights, train_uninterrupted("diloco"))
+        return callback.handle.metrics()["bytes"]
+
+    without_evaluation = count_bytes(True)
+    assert count_bytes(False, **EVALUATION) == without_evaluation
+    # The replicas differ at steps 2 and 4; step 6 is a round, and finish() precedes the last evaluation.
+    assert count_bytes(True, **EVALUATION) == without_evaluation + 2 * flatten(Net()).nbytes
+
+
+def check_local_steps_make_no_collectives(folder):
+    def count_collectives_per_step(pipeline):
+        totals = []
+        listener = call_on("on_step_end", lambda *_: totals.append(dist.group.WORLD._get_sequence_number_for_group()))
+        trainer = make_trainer(folder, pipeline, listener, save_strategy="no", average_tokens_across_devices=True)
+        train(trainer)
+        assert trainer.args.average_tokens_across_devices is True
+        return {step: after - before for step, (before, after) in enumerate(itertools.pairwise(totals), 2)}
+
+    assert count_collectives_per_step("int8")[5] > 0, "the Trainer counts the tokens of all ranks"
+    counts = count_collectives_per_step("diloco")
+    assert [counts[step] for step in (2, 4, 5)] == [0, 0, 0]
+
+
+@cases(gathers=(1, 3))
+def check_a_trainer_that_gathers_in_every_step_warns_once(folder, gathers):
+    class GatheringTrainer(transformers.Trainer):
+        def compute_loss(self, *args, **kwargs):
+            loss = super().compute_loss(*args, **kwargs)
+            for _ in range(gathers):
+                self.accelerator.gather(loss.detach())
+            return loss
+
+    with record_warnings("steps that should be local communicate") as caught:
+        train(make_trainer(folder, "diloco", trainer_class=GatheringTrainer, save_strategy="no", max_steps=14))
+    assert len(caught) == 1
+    assert f"with {gathers} collectives per step" in str(caught[0].message)
+
+
+@cases(4)
+def check_rounds_run_between_nodes(folder):
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("GROUP_RANK", str(rank() // 2))
+        trainer = make_trainer(folder, BETWEEN_NODES)
+        weights = record_weights(trainer)
+        final = train(trainer)
+        resumed = make_trainer(folder, BETWEEN_NODES, save_strategy="no")
+        assert torch.equal(train(resumed, folder / "checkpoint-4"), final)
+    assert get_handle(resumed).state["step"] == 8
+    for step in range(1, 9):
+        replicas = gather(weights[step])
+        is_equal = [torch.equal(each, replicas[0]) for each in replicas]
+        assert is_equal == ([True] * 4 if step in (3, 6, 8) else [True, True, False, False])
+        assert torch.equal(replicas[2], replicas[3])

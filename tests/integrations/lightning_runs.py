@@ -1,0 +1,51 @@
+"""A small run of Lightning, with four steps per epoch."""
+
+import lightning.pytorch as pl
+import torch
+import torch.distributed as dist
+
+from tests.integrations.cases import HELD_OUT_SAMPLES, Net, flatten, make_batch
+
+
+def make_module(package):
+    class Module(package.LightningModule):
+        def __init__(self):
+            super().__init__()
+            self.net = Net()
+
+        def training_step(self, batch):
+            return self.net(batch)["loss"]
+
+        def validation_step(self, batch):
+            self.log("held_out", self.net(batch)["loss"], sync_dist=True)
+
+        def configure_optimizers(self):
+            return torch.optim.AdamW(self.parameters(), 0.03)
+
+    return Module()
+
+
+def fit(*callbacks, checkpoint=None, validates=False, package=pl, **changes):
+    """Return the Trainer, when all ranks have written their files."""
+    options = {"accelerator": "cpu", "devices": 2, "max_epochs": 2, "num_sanity_val_steps": 0, "logger": False}
+    options |= {"enable_progress_bar": False, "enable_model_summary": False}
+    options |= {"enable_checkpointing": any(isinstance(each, package.callbacks.Checkpoint) for each in callbacks)}
+    trainer = package.Trainer(callbacks=list(callbacks), **options | changes)
+    batches = torch.stack([make_batch(step) for step in range(4)])
+    trainer.fit(make_module(package), batches, HELD_OUT_SAMPLES[None] if validates else None, ckpt_path=checkpoint)
+    dist.barrier()
+    return trainer
+
+
+def fit_weights(*callbacks, **options):
+    return flatten(fit(*callbacks, **options).lightning_module)
+
+
+class WeightRecorder(pl.Callback):
+    """Keeps this rank's weights by step, as they are before validation."""
+
+    def __init__(self):
+        self.weights = {}
+
+    def on_train_batch_end(self, trainer, module, *args):
+        self.weights[trainer.global_step] = flatten(module)
