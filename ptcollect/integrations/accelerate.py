@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 from collections.abc import Callable
 from contextlib import nullcontext
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -65,10 +66,16 @@ def attach(
         scaler=accelerator.scaler,
         schedulers=accelerator._schedulers,
         is_accumulating=lambda: not accelerator.sync_gradients,
-        companions={f"custom{index}": each for index, each in enumerate(accelerator._custom_objects)},
+        list_companions=partial(_list_registered, accelerator),
     )
     _Hooks(handle, accelerator, f"{SUBFOLDER}_{index}" if index else SUBFOLDER)
     return handle
+
+
+def _list_registered(accelerator: Any) -> dict[str, Any]:
+    """Return what ``register_for_checkpointing`` was given, apart from handles, which save themselves."""
+    registered = enumerate(accelerator._custom_objects)
+    return {f"custom{index}": each for index, each in registered if not isinstance(each, Attachment)}
 
 
 def _find_model(accelerator: Any, model: torch.nn.Module | None) -> int:

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable
 from typing import Any
 
 import torch
 
 from ptcollect.adapters.attach import attach
-from ptcollect.adapters.attachment import Attachment
+from ptcollect.adapters.attachment import Attachment, ListCompanions
 from ptcollect.stages.pipeline import Pipeline
 
 
@@ -28,7 +28,7 @@ def bind(
     scaler: Any,
     schedulers: Iterable[Any],
     is_accumulating: Callable[[], bool],
-    companions: Mapping[str, Any],
+    list_companions: ListCompanions = dict,
     collectives: int = 0,
 ) -> Attachment:
     """Attach `pipeline` with what the framework knows about the run; see `Attachment.follow_loop`."""
@@ -36,7 +36,7 @@ def bind(
     handle = attach(pipeline, model, optimizers, **(defaults | options))
     # A step that the scaler skips holds back that rank's scheduler.
     held_back = {} if scaler is None else {f"scheduler{index}": each for index, each in enumerate(schedulers)}
-    handle.follow_loop(is_accumulating, {**held_back, **companions}, collectives)
+    handle.follow_loop(is_accumulating, lambda: {**held_back, **list_companions()}, collectives)
     return handle
 
 

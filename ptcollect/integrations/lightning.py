@@ -109,7 +109,7 @@ class SyncCallback(*_import_bases()):  # type: ignore[misc]  # the bases depend 
             scaler=getattr(trainer.precision_plugin, "scaler", None),
             schedulers=[],  # Lightning steps them even if the scaler skips
             is_accumulating=lambda: pl_module.automatic_optimization and trainer.fit_loop._should_accumulate(),
-            companions=_find_companions(trainer, pl_module),
+            list_companions=_find_companions(trainer, pl_module).copy,
             collectives=trainer.accumulate_grad_batches,  # it broadcasts at every batch whether SIGTERM has arrived
         )
         if trainer.ckpt_path:

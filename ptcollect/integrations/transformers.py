@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import inspect
 from collections.abc import Callable
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from pathlib import Path
 from typing import Any
 
@@ -47,6 +47,8 @@ class SyncCallback(TrainerCallback):
         self._averages = average_for_evaluation
         self._joint_save: int | None = None
         """The step at which all ranks are about to save; a callback or a preemption may make one rank save alone."""
+        self._postponed: list[Callable[[], None]] | None = None
+        """The saves that were requested between backward and the end of the step; None at other times."""
         _resume_from_complete_checkpoints()
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
@@ -57,7 +59,7 @@ class SyncCallback(TrainerCallback):
         trainer, checkpoint = call
         if self.handle is not None:  # the previous train() may have raised
             self.handle.remove()
-        accelerator = trainer.accelerator
+        accelerator, self._postponed = trainer.accelerator, None
         handle = self.handle = bind(
             self.pipeline,
             trainer.model_wrapped,
@@ -66,7 +68,6 @@ class SyncCallback(TrainerCallback):
             scaler=accelerator.scaler,
             schedulers=[trainer.lr_scheduler],
             is_accumulating=lambda: not accelerator.sync_gradients,
-            companions={},
         )
         if checkpoint:
             resume(handle, checkpoint)
@@ -89,7 +90,13 @@ class SyncCallback(TrainerCallback):
             logs.update(metrics)
             state.log_history[-1].update(metrics)
 
+    def on_pre_optimizer_step(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+        self._postponed = []
+
     def on_step_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+        saves, self._postponed = self._postponed or [], None
+        for save in saves:
+            save()
         if control.should_save or (control.should_evaluate and args.save_strategy == "best"):
             self._joint_save = state.global_step
         if self.handle is not None and control.should_training_stop:  # before the last evaluation and checkpoint
@@ -99,14 +106,23 @@ class SyncCallback(TrainerCallback):
 
     def _save(self, handle: Attachment, trainer: Any, method: Callable[..., None], *args: Any, **kwargs: Any) -> None:
         step, trial = trainer.state.global_step, args[1] if len(args) > 1 else kwargs.get("trial")
-        is_joint, self._joint_save = self._joint_save == step, None
         folder = Path(trainer._get_output_dir(trial), f"checkpoint-{step}")
+        if self._postponed is not None:  # on preemption: the residuals are already a step ahead of the weights
+            save = functools.partial(self._save, handle, trainer, method, *args, **kwargs)
+            self._postponed += [functools.partial(_remove_if_empty, folder), save]
+            return
+        is_joint, self._joint_save = self._joint_save == step, None
         save_checkpoint(handle, trainer, folder, functools.partial(method, *args, **kwargs), is_joint=is_joint)
 
     def on_train_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         if self.handle is not None:
             self.handle.finish()
             self.handle.remove()
+
+
+def _remove_if_empty(folder: Path) -> None:
+    with suppress(OSError):
+        folder.rmdir()
 
 
 def _run_averaged(

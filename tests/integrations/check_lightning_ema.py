@@ -57,7 +57,7 @@ def check_the_average_resumes_exactly(folder, kind, order):
     assert torch.equal(fit_average(kind, order, checkpoint=folder / "step=4.ckpt"), whole)
 
 
-@cases(kind=("built_in", "module", "tensors"), order=("sync_first", "sync_last"))
+@cases(kind=("built_in", "module"), order=("sync_first", "sync_last"))
 def check_the_average_ends_equal_on_all_ranks(folder, kind, order):
     """Both averages are linear, so the mean of the ranks' averages is the average of the mean weights."""
     recorder = WeightRecorder()

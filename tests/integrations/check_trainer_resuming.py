@@ -74,7 +74,8 @@ def check_the_preemption_checkpoint_resumes_exactly(folder, pipeline, signal):
     event = {"before_step": "on_step_end", "in_backward": "on_step_begin", "in_optimizer": "on_optimizer_step"}[signal]
     trainer.add_callback(call_on(event, request_checkpoint))
     train(trainer)
-    assert [path.name for path in folder.iterdir()] == [f"checkpoint-{5 if signal == 'in_optimizer' else 4}"]
+    is_after_step = signal == "in_optimizer" or (signal == "in_backward" and pipeline is not None)
+    assert [path.name for path in folder.iterdir()] == [f"checkpoint-{5 if is_after_step else 4}"]
     resumed = train(make_trainer(folder, pipeline, save_strategy="no"), True)
     torch.testing.assert_close(resumed, train_uninterrupted(pipeline), rtol=0, atol=0)
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from typing import Any
 
@@ -10,7 +10,7 @@ import optree
 import torch
 from torch import Tensor, nn
 
-from ptcollect.adapters.attachment import Attachment
+from ptcollect.adapters.attachment import Attachment, ListCompanions
 from ptcollect.adapters.ddp.control import confine_all_reduces, count_twins, disable_all_reduces
 from ptcollect.adapters.fsdp.unmanaged import Unmanaged
 from ptcollect.adapters.model.conflicts import refuse_hsdp, refuse_sharded_optimizer
@@ -57,18 +57,22 @@ class ParameterAttachment(Attachment):
         disable_all_reduces(layout, self._claim.ranks, undo, self.finish)
         self._rounds = Rounds(handle, self._claim, arguments, optimizers, self._refuse_step_within_average)
         undo.callback(self._rounds.stop)
-        scaler = getattr(arguments.loss_scale, "__self__", None)  # weights are not scaled
-        self._companions: dict[str, Any] = {"scaler": scaler} if isinstance(scaler, torch.amp.GradScaler) else {}
+        self._list_loop_companions: ListCompanions = dict
         return handle
 
     def _start_guard(self) -> Any:
         return self._rounds.guard
 
     def follow_loop(
-        self, is_accumulating: Callable[[], bool], companions: Mapping[str, Any], collectives: int = 0
+        self, is_accumulating: Callable[[], bool], list_companions: ListCompanions, collectives: int = 0
     ) -> None:
-        self._companions |= companions
+        self._list_loop_companions = list_companions
         self._rounds.guard.allowed_collectives = collectives
+
+    def _list_companions(self) -> dict[str, Any]:
+        scaler = getattr(self._arguments.loss_scale, "__self__", None)  # weights are not scaled
+        own = {"scaler": scaler} if isinstance(scaler, torch.amp.GradScaler) else {}
+        return {**own, **self._list_loop_companions()}
 
     def _refuse_step_within_average(self) -> None:
         if self._local_values is not None:
@@ -94,7 +98,7 @@ class ParameterAttachment(Attachment):
 
     def _average_copies(self, caller: str, before_write: BeforeWrite | None = None) -> None:
         names = self._handle.select_averaged().keys()
-        for module in (each for each in self._companions.values() if isinstance(each, nn.Module)):
+        for module in (each for each in self._list_companions().values() if isinstance(each, nn.Module)):
             # AveragedModel holds its copy as "module".
             found = {
                 name.removeprefix("module."): x for name, x in (parameters_of(module) | buffers_of(module)).items()
@@ -146,7 +150,7 @@ class ParameterAttachment(Attachment):
             "new": list(handle.deferred),
             "optimizers": absent
             + [checkpoint.save_optimizer(each, params) | rounds.counter.describe(each) for each in known],
-            "companions": {name: each.state_dict() for name, each in self._companions.items()},
+            "companions": {name: each.state_dict() for name, each in self._list_companions().items()},
         }
         own: Any = optree.tree_map(self._read_local_value, replica) if self._local_values else replica
         return dict(own)
@@ -172,8 +176,9 @@ class ParameterAttachment(Attachment):
             checkpoint.load_optimizer(optimizer, entry)
         for name, weight in replica["weights"].items():
             local(tensors[name]).detach().copy_(weight)
-        for name in self._companions.keys() & replica["companions"].keys():
-            self._companions[name].load_state_dict(replica["companions"][name])
+        for name, companion in self._list_companions().items():
+            if name in replica["companions"]:
+                companion.load_state_dict(replica["companions"][name])
         handle.resume_at(replicas.step, replica["last_trained"], frozenset(replica["weights"]))
         handle.defer(replica["new"])
         self._rounds.restart(replica["optimizers"], pairs)

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from contextlib import AbstractContextManager, ExitStack
 from typing import Any
 
 from torch.nn.parameter import is_lazy
 
 from ptcollect.adapters.after_backward import Turn
-from ptcollect.adapters.attachment import Attachment
+from ptcollect.adapters.attachment import Attachment, ListCompanions
 from ptcollect.adapters.ddp.control import confine_all_reduces, count_twins, disable_all_reduces
 from ptcollect.adapters.model.layout import ModelLayout
 from ptcollect.adapters.model.replicas import BeforeWrite, align_replicas, average_replicas, find_differences
@@ -65,7 +65,7 @@ class PlainAttachment(Attachment):
         return self._handle.no_sync()
 
     def follow_loop(
-        self, is_accumulating: Callable[[], bool], companions: Mapping[str, Any], collectives: int = 0
+        self, is_accumulating: Callable[[], bool], list_companions: ListCompanions, collectives: int = 0
     ) -> None:
         self._handle.is_accumulating = is_accumulating
 
