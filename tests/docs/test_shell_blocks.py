@@ -26,6 +26,12 @@ RUN_ELSEWHERE = {
     "torchft_lighthouse --bind 127.0.0.1:29510 --min_replicas 1",  # these three on a free port, in test_examples.py
     "python examples/elastic_diloco.py --new",
     "python examples/elastic_diloco.py",
+    # These two with a tiny model, in test_finetune.py and `python -m benchmarks two_nodes`.
+    "torchrun --nproc-per-node 2 examples/finetune.py book.txt --sync int8",
+    (
+        "torchrun --nnodes 2 --node-rank '$NODE' --master-addr '$HOST' --nproc-per-node 2 "
+        "examples/finetune.py book.txt --sync 'recipes.diloco(50)' --nodes"
+    ),
 }
 PROGRAMS = {  # appended options, and a part of the output
     "doctor": ("", "ring_reduce"),

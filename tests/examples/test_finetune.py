@@ -1,0 +1,119 @@
+"""`examples/finetune.py` with a tiny model. Importing transformers takes seconds, so one subprocess forks all runs."""
+
+from __future__ import annotations
+
+import multiprocessing
+import os
+import re
+import runpy
+import shutil
+import sys
+from pathlib import Path
+
+import pytest
+import torch.distributed as dist
+
+from benchmarks.harness.tiny_model import write_model, write_text
+from tests.support.scripts import EXAMPLES, run
+
+TINY = "--model model --length 8 --batch-size 2 --lr 1e-2 --steps 6 --save-steps 4"
+DILOCO = "text.txt --sync recipes.diloco(3) --nodes"
+MISTAKES = {
+    "missing.txt": "there is no text file missing.txt",
+    "short.txt": "short.txt is too short: it has 15 tokens, and one step takes 16",
+    "binary.txt": "binary.txt is not UTF-8 text",
+    "text.txt --sync int9": "error: --sync: ",
+}
+
+
+def run_node(name: str, options: str, node: int, store: dist.Store | None, is_interrupted: bool) -> None:
+    """Run the example as a node of one rank, or without a `store` as a plain process."""
+    with Path(f"{name}-{node}.log").open("w") as log:
+        os.dup2(log.fileno(), 1)
+        os.dup2(log.fileno(), 2)
+    if store is not None:
+        os.environ.update(RANK=str(node), GROUP_RANK=str(node), WORLD_SIZE="2", LOCAL_RANK="0", LOCAL_WORLD_SIZE="1")
+        os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT="0")  # required by accelerate, and never opened
+        dist.init_process_group("gloo", store=store, rank=node, world_size=2)
+    if is_interrupted:
+        from transformers import DefaultFlowCallback
+
+        DefaultFlowCallback.on_save = lambda *_, **__: os._exit(0)
+    sys.argv = ["finetune.py", *TINY.split(), "--output", f"{name}-{node}", *options.split()]
+    runpy.run_path(str(EXAMPLES / "finetune.py"), run_name="__main__")
+
+
+def run_nodes(name: str, options: str, nodes: int, *, is_interrupted: bool = False) -> None:
+    context, path = multiprocessing.get_context("fork"), Path(f"{name}.store")
+    path.unlink(missing_ok=True)
+    processes = [
+        context.Process(
+            target=run_node,
+            args=(name, options, node, dist.FileStore(str(path)) if nodes > 1 else None, is_interrupted),
+        )
+        for node in range(nodes)
+    ]
+    for process in processes:
+        process.start()
+    for process in processes:
+        process.join()
+
+
+def run_cases() -> None:
+    runpy.run_path(str(EXAMPLES / "finetune.py"))  # imports only
+    write_model(Path("model"), width=16)
+    write_text(Path("text.txt"), 400)
+    write_text(Path("short.txt"), 15)
+    Path("binary.txt").write_bytes(b"\xff\xfe")
+    for index, options in enumerate(MISTAKES):
+        run_nodes(f"mistake{index}", options, 1)
+    run_nodes("alone", "text.txt", 1)
+    shutil.copytree("alone-0/checkpoint-6", "finished-0/checkpoint-6")
+    run_nodes("finished", "text.txt", 1)
+    run_nodes("whole", DILOCO, 2)
+    run_nodes("resumed", DILOCO, 2, is_interrupted=True)
+    run_nodes("resumed", DILOCO, 2)
+
+
+@pytest.fixture(scope="module")
+def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    path = tmp_path_factory.mktemp("finetune")
+    run(__file__, path, GLOO_SOCKET_IFNAME="lo", HF_HUB_OFFLINE="1", CUDA_VISIBLE_DEVICES="")
+    return path
+
+
+def read_weights(output: Path) -> bytes:
+    assert (output / "tokenizer.json").exists(), output.with_suffix(".log").read_text()
+    return (output / "model.safetensors").read_bytes()
+
+
+@pytest.mark.parametrize(("name", "sends"), [("alone-0", False), ("whole-0", True), ("whole-1", True)])
+def test_the_last_line_has_loss_bytes_and_time(folder: Path, name: str, sends: bool) -> None:
+    log = (folder / f"{name}.log").read_text()
+    match = re.search(rf"Saved to {name}: loss \d\.\d+, sent ([\d,]+) bytes, waited \d+\.\d s\n\Z", log)
+    assert match, log
+    assert (match[1] != "0") == sends
+    assert read_weights(folder / name) != read_weights(folder / "model")
+
+
+def test_two_nodes_resume_bitwise_without_a_shared_disk(folder: Path) -> None:
+    for node in range(2):
+        assert f"Resuming from resumed-{node}/checkpoint-4" in (folder / f"resumed-{node}.log").read_text()
+        assert read_weights(folder / f"resumed-{node}") == read_weights(folder / "whole-0")
+
+
+def test_a_finished_run_is_saved_without_another_step(folder: Path) -> None:
+    assert "checkpoint-6 needs no more training" in (folder / "finished-0.log").read_text()
+    assert read_weights(folder / "finished-0") == read_weights(folder / "alone-0")
+
+
+@pytest.mark.parametrize(("index", "message"), list(enumerate(MISTAKES.values())))
+def test_a_mistake_gives_a_message_and_no_traceback(folder: Path, index: int, message: str) -> None:
+    log = (folder / f"mistake{index}-0.log").read_text()
+    assert message in log
+    assert "Traceback" not in log
+
+
+if __name__ == "__main__":
+    os.chdir(sys.argv[1])
+    run_cases()
