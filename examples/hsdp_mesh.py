@@ -38,7 +38,7 @@ def main() -> None:
             if isinstance(layer, torch.nn.Linear):
                 fully_shard(layer, mesh=mesh["shard"])
         fully_shard(model, mesh=mesh["shard"])
-        pc.sync_fsdp(pipeline, model, mesh["replicate"])  # the one line that is not FSDP's
+        pc.attach(pipeline, model, group=mesh["replicate"])  # the one line that is not FSDP's
 
         with pc.traffic() as between_replicas:
             train(model, inputs[rank::world_size], targets[rank::world_size])

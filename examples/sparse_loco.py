@@ -48,14 +48,12 @@ def main() -> None:
         print(f"a dense average: {sent.bytes:,} bytes and {time.perf_counter() - began:.2f} s a step", flush=True)
 
     torch.manual_seed(rank)  # other images on each rank
-    sync = pc.recipes.sparse_loco(every=10)
-    state = sync.init(model)
+    pc.attach(pc.recipes.sparse_loco(every=10), model, optimizer)
     began = time.perf_counter()
     with pc.traffic() as sent:
         for step in range(1, STEPS + 1):
             backward()
             optimizer.step()
-            state = pc.sync_params(sync, model, state)
             if rank == 0 and step % 150 == 0:
                 right = (model(images[test]).argmax(dim=1) == labels[test]).double().mean()
                 cost = f"{sent.bytes / step:,.0f} bytes and {(time.perf_counter() - began) / step:.3f} s a step"
