@@ -17,6 +17,7 @@ import json
 import os
 import random
 import re
+import signal
 import subprocess
 import sys
 import tempfile
@@ -27,7 +28,6 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
-import psutil
 import torch
 
 import ptcollect as pc
@@ -77,11 +77,13 @@ class Run:
     def start_node(self, node: int) -> Process:
         # torchrun starts each rank in a session of its own; a PID namespace ends them all at once, also if we die.
         isolation = "setpriv --pdeathsig KILL unshare --pid --mount-proc --kill-child"
+        # The kernel kills the others only after freeing the first process, which for torchrun takes longer than a save.
+        shell = ["sh", "-c", '"$@"; exit $?', "sh"]
         torchrun = (
             f"-m torch.distributed.run --nnodes {len(NODES)} --node-rank {node} --nproc-per-node {self.ranks_per_node} "
             f"--master-addr {self.network.address} --master-port {self.network.port}"
         )
-        command = [*self.network.prefixes[node], *isolation.split(), sys.executable, *torchrun.split()]
+        command = [*self.network.prefixes[node], *isolation.split(), *shell, sys.executable, *torchrun.split()]
         command += [ROOT / "examples" / "finetune.py", self.inputs / "text.txt", "--model", self.inputs / "model"]
         command += ["--output", self.get_output(node), f"--length={LENGTH}", f"--batch-size={BATCH}", "--lr=1e-3"]
         environment = os.environ | {
@@ -147,8 +149,9 @@ def kill_nodes(processes: Sequence[Process]) -> None:
     """Kill the first process of each node's PID namespace, and wait until the kernel has ended the others."""
     for process in processes:
         if process.poll() is None:
-            with suppress(psutil.NoSuchProcess):
-                (psutil.Process(process.pid).children() or [process])[0].kill()
+            child = Path(f"/proc/{process.pid}/task/{process.pid}/children").read_text()
+            with suppress(ProcessLookupError):
+                os.kill(int(child or process.pid), signal.SIGKILL)
     for process in processes:
         process.wait()
 
@@ -166,7 +169,7 @@ def draw_kills(generator: random.Random) -> list[Kill]:
     in_saves, kills = generator.sample(range(KILLS), KILLS_IN_SAVES), []
     for index in range(KILLS):
         step = (index + 1) * STRIDE - generator.choice((0, SAVE_STEPS))
-        delay = generator.uniform(0, 0.025 if index in in_saves else 0.15)
+        delay = generator.uniform(0, 0.015 if index in in_saves else 0.15)
         kills.append(Kill(step, index in in_saves, round(delay, 4), generator.choice((NODES, (0,), (1,)))))
     return kills
 
