@@ -93,8 +93,6 @@ def main() -> None:
     sequences = read_sequences(args.text, tokenizer, args.length, args.batch_size * training_args.world_size)
     checkpoint = find_checkpoint(args.output)  # the newest one that is complete on all machines, or None
     model = AutoModelForCausalLM.from_pretrained(checkpoint or args.model, dtype=torch.float32)
-    # transformers 5.27 writes the weights on the first machine only, even with save_on_each_node.
-    model.should_save_on_this_rank = lambda is_main_process: is_main_process
 
     callback = SyncCallback(args.sync, group="nodes" if args.nodes else None)
     trainer = Trainer(

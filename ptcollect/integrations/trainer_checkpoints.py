@@ -6,6 +6,7 @@ import functools
 import os
 import re
 from collections.abc import Callable
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
@@ -69,6 +70,20 @@ def save_checkpoint(
     finally:
         unwrap()
     complete()  # on the ranks that do not write that file
+
+
+def save_weights_on_each_node(trainer: Any) -> None:
+    """Make ``save_on_each_node`` apply to the weights, also after training; transformers 5.27 writes them on rank 0."""
+
+    def save(method: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+        with ExitStack() as undo:
+            for module in trainer.model.modules():  # it may be inside a PEFT model
+                if hasattr(module, "should_save_on_this_rank"):
+                    undo.callback(wrap_method(module, "should_save_on_this_rank", lambda _, is_main: is_main))
+            method(*args, **kwargs)
+
+    if trainer.args.save_on_each_node and "_save" not in vars(trainer):
+        wrap_method(trainer, "_save", save)
 
 
 def _list_markers(folder: Path) -> list[Path]:

@@ -17,7 +17,7 @@ from ptcollect.adapters.attachment import Attachment
 from ptcollect.errors import PipelineError
 from ptcollect.integrations.binding import bind, check_options, read_metrics
 from ptcollect.integrations.parts import resume
-from ptcollect.integrations.trainer_checkpoints import find_checkpoint, save_checkpoint
+from ptcollect.integrations.trainer_checkpoints import find_checkpoint, save_checkpoint, save_weights_on_each_node
 from ptcollect.stages.inputs import runs_on_weights
 from ptcollect.stages.pipeline import Pipeline
 from ptcollect.torch_internals.methods import wrap_method
@@ -73,6 +73,7 @@ class SyncCallback(TrainerCallback):
             resume(handle, checkpoint)
         # Callbacks are notified of a save only after older checkpoints are deleted, and of a preemption's not at all.
         handle.on_remove(wrap_method(trainer, "_save_checkpoint", functools.partial(self._save, handle, trainer)))
+        save_weights_on_each_node(trainer)
         if self._averages:
             handle.on_remove(wrap_method(trainer, "evaluate", functools.partial(_run_averaged, handle, lambda: True)))
             around = functools.partial(_run_averaged, handle, lambda: trainer.control.should_evaluate)
