@@ -43,7 +43,20 @@ class ScheduleFreeSGD(_Elementwise):
     """The weights interpolate between the iterate ``z`` and its running mean."""
 
     def __init__(self, model):
-        super().__init__(model, weight_sum=0.0)
+        super().__init__(model, weight_sum=0.0, train_mode=True)
+
+    def train(self):
+        self.switch_mode(True, 1 - 0.9)
+
+    def eval(self):
+        self.switch_mode(False, 1 - 1 / 0.9)
+
+    @torch.no_grad()
+    def switch_mode(self, train_mode, weight):
+        if self.param_groups[0]["train_mode"] != train_mode:
+            self.param_groups[0]["train_mode"] = train_mode
+            for param, state in self.state.items():
+                param.lerp_(state["z"], weight)
 
     def step(self):
         self.param_groups[0]["weight_sum"] += 1

@@ -17,6 +17,7 @@ from tests.adapters.replicas import (
     OUTER_LR,
     Reference,
     assert_close,
+    assert_equal_on_ranks,
     build_diloco,
     build_gan,
     build_gan_optimizers,
@@ -182,6 +183,32 @@ def test_averaged_includes_the_iterate_of_a_schedule_free_optimizer(rank, n):
         means = [torch.stack(values).mean(0) for values in zip(*iterates, strict=True)]
         assert_close([state["z"] for state in optimizer.state.values()], means)
     assert_close([state["z"] for state in optimizer.state.values()], iterates[rank])
+
+
+@on_ranks(2, steps=(3, 5), is_saved=(False, True))
+def test_an_optimizer_that_is_left_in_evaluation_mode_by_averaged(rank, n, steps, is_saved):
+    """The Trainer calls ``eval()`` within the context, and ``train()`` at the next step."""
+
+    def start():
+        model = build_model()
+        optimizer = ScheduleFreeSGD(model)
+        return model, optimizer, pc.attach(build_diloco(3), model, optimizer)
+
+    run, twin = start(), start()
+    for each in (run, twin):
+        train(*each[:2], range(steps))
+    twin[1].eval()
+    with run[2].averaged():
+        run[1].eval()
+        saved = save_on_first_rank(*run) if is_saved else None
+        assert_equal_on_ranks(run[0])
+    if is_saved:
+        load(saved, *(run := start()))
+    assert_close(run[0], twin[0], atol=0)
+    for each in (run, twin):
+        each[1].train()
+        train(*each[:2], range(steps, 8))
+    assert_close(run[0], twin[0], atol=0)
 
 
 @on_ranks(2, average=("averaged", "finish"))

@@ -43,9 +43,19 @@ class ModuleEMA(TensorEMA):
         return [param.detach() for param in self.average.parameters()]
 
 
+class DictEMA(TensorEMA):
+    """Keeps the average by name."""
+
+    def setup(self, trainer, module, stage):
+        self.average = {name: param.detach().clone() for name, param in module.named_parameters()}
+
+    def list_tensors(self):
+        return list(self.average.values())
+
+
 def fit_average(kind, order, *callbacks, **options):
     """Return the final average, which WeightAveraging copies into the model."""
-    ema = {"module": ModuleEMA, "tensors": TensorEMA}[kind]() if kind != "built_in" else pl.callbacks.WeightAveraging()
+    ema = {"module": ModuleEMA, "tensors": TensorEMA, "dict": DictEMA}.get(kind, pl.callbacks.WeightAveraging)()
     pair = [SyncCallback(PIPELINES["diloco"]), ema]
     trainer = fit(*(pair if order == "sync_first" else pair[::-1]), *callbacks, validates=True, **options)
     return flatten(trainer.lightning_module if kind == "built_in" else ema.list_tensors())
@@ -57,7 +67,7 @@ def check_the_average_resumes_exactly(folder, kind, order):
     assert torch.equal(fit_average(kind, order, checkpoint=folder / "step=4.ckpt"), whole)
 
 
-@cases(kind=("built_in", "module"), order=("sync_first", "sync_last"))
+@cases(kind=("built_in", "module", "tensors", "dict"), order=("sync_first", "sync_last"))
 def check_the_average_ends_equal_on_all_ranks(folder, kind, order):
     """Both averages are linear, so the mean of the ranks' averages is the average of the mean weights."""
     recorder = WeightRecorder()

@@ -8,7 +8,7 @@ from typing import Any
 
 import optree
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
 from ptcollect.adapters.attachment import Attachment, ListCompanions
 from ptcollect.adapters.ddp.control import confine_all_reduces, count_twins, disable_all_reduces
@@ -17,16 +17,17 @@ from ptcollect.adapters.model.conflicts import refuse_hsdp, refuse_sharded_optim
 from ptcollect.adapters.model.layout import ModelLayout
 from ptcollect.adapters.model.ranks import drop_shard_dims
 from ptcollect.adapters.model.replicas import BeforeWrite, average_replicas, find_differences
-from ptcollect.adapters.optimizer_steps import unwrap_optimizer
+from ptcollect.adapters.optimizer_steps import list_parameters, unwrap_optimizer
 from ptcollect.adapters.parameters import checkpoint
+from ptcollect.adapters.parameters.copies import find_copies
 from ptcollect.adapters.parameters.leftovers import watch_leftover_state
+from ptcollect.adapters.parameters.optimizer_state import read_modes, set_modes
 from ptcollect.adapters.parameters.rounds import Rounds
 from ptcollect.adapters.parameters.weights import WeightSync
 from ptcollect.adapters.transfer import gather_entries
 from ptcollect.errors import PipelineError
 from ptcollect.leaves.buffers import select_replicated_buffers
 from ptcollect.leaves.dtensors import local
-from ptcollect.leaves.modules import buffers_of, parameters_of
 from ptcollect.stages.inputs import check_inputs
 from ptcollect.state.layout import State
 from ptcollect.state.replicas import Replicas, pack_replicas, read_replicas
@@ -58,6 +59,7 @@ class ParameterAttachment(Attachment):
         self._rounds = Rounds(handle, self._claim, arguments, optimizers, self._refuse_step_within_average)
         undo.callback(self._rounds.stop)
         self._list_loop_companions: ListCompanions = dict
+        self._modes: dict[Any, bool] = {}
         return handle
 
     def _start_guard(self) -> Any:
@@ -82,13 +84,32 @@ class ParameterAttachment(Attachment):
             )
 
     def _average_model(self, caller: str, before_write: BeforeWrite | None = None) -> None:
+        self._modes = read_modes(self._rounds.counter.in_use)
+        for param in (param for optimizer in self._modes for param in list_parameters(optimizer)):
+            if before_write is not None:  # a change of mode also writes the weights that ranks agree on
+                before_write("", data := local(param).detach(), data)
         self._average_weights(caller, before_write)
         self._average_copies(caller, before_write)
         self._rounds.average_optimizer_state((), before_write)
 
     def _restore_local_values(self) -> None:
+        self._follow_modes()
         super()._restore_local_values()
         self._rounds.guard.note_average()
+
+    def _follow_modes(self) -> None:
+        """Apply to this rank's own weights an ``optimizer.eval()`` or ``train()`` that ran within `averaged`."""
+        if self._local_values and (modes := read_modes(self._modes)) != self._modes:
+            pairs = list(self._local_values.values())
+            shown = [tensor.to("cpu", copy=True) for tensor, _ in pairs]
+            set_modes(self._modes)
+            for tensor, value in pairs:
+                tensor.copy_(value)
+            set_modes(modes)
+            for (tensor, value), average in zip(pairs, shown, strict=True):
+                value.copy_(tensor)
+                tensor.copy_(average)
+            self._modes = modes
 
     def _average_weights(self, caller: str, before_write: BeforeWrite | None) -> None:
         self._rounds.follow_model("defer")
@@ -97,17 +118,11 @@ class ParameterAttachment(Attachment):
             average_replicas(self.pipeline, self._handle.find_diverged(caller), self._handle.run_options, before_write)
 
     def _average_copies(self, caller: str, before_write: BeforeWrite | None = None) -> None:
-        names = self._handle.select_averaged().keys()
-        for module in (each for each in self._list_companions().values() if isinstance(each, nn.Module)):
-            # AveragedModel holds its copy as "module".
-            found = {
-                name.removeprefix("module."): x for name, x in (parameters_of(module) | buffers_of(module)).items()
-            }
-            tensors = {name: tensor for name, tensor in found.items() if name in names}
-            differing = find_differences(caller, self.pipeline, tensors, self._arguments.group)
-            average_replicas(
-                self.pipeline, {name: tensors[name] for name in differing}, self._handle.run_options, before_write
-            )
+        selected, options = self._handle.select_averaged(), self._handle.run_options
+        for companion in self._list_companions().values():
+            for tensors in find_copies(companion, self._handle.params, selected):
+                differing = find_differences(caller, self.pipeline, tensors, self._arguments.group)
+                average_replicas(self.pipeline, {name: tensors[name] for name in differing}, options, before_write)
 
     def finish(self) -> None:
         self._restore_local_values()
@@ -141,6 +156,7 @@ class ParameterAttachment(Attachment):
         return {"pipeline": pipeline, "replicas": replicas}
 
     def _describe_replica(self) -> State:
+        self._follow_modes()
         handle, rounds, params = self._handle, self._rounds, self._claim.parameters
         known = rounds.list_optimizers()
         absent = [x for x in rounds.unclaimed if not any(checkpoint.is_state_of(x, each, params) for each in known)]

@@ -83,3 +83,15 @@ def iterate_state(optimizer: Any) -> Iterator[tuple[Tensor, str, Tensor]]:
         for key, value in entries.items() if isinstance(entries, Mapping) else ():
             if isinstance(value, Tensor) and isinstance(key, str) and not value.is_sparse:
                 yield param, key, value
+
+
+def read_modes(optimizers: Iterable[Any]) -> dict[Any, bool]:
+    """Return whether each schedule-free optimizer is in training mode. Its ``eval()`` moves the weights."""
+    modes = {each: each.param_groups[0].get("train_mode", getattr(each, "train_mode", None)) for each in optimizers}
+    return {each: mode for each, mode in modes.items() if mode is not None and hasattr(each, "eval")}
+
+
+def set_modes(modes: Mapping[Any, bool]) -> None:
+    """Put optimizers into the `modes` that `read_modes` returned."""
+    for optimizer, is_training in modes.items():
+        (optimizer.train if is_training else optimizer.eval)()

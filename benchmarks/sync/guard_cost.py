@@ -1,0 +1,85 @@
+"""Share of a training step that the guard of attach takes, on 2 ranks.
+
+A difference of two runs cannot resolve a fraction of a percent, so the time within the guard's methods is added up.
+"""
+
+import functools
+import inspect
+import json
+import time
+
+import torch
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+
+import ptcollect as pc
+from benchmarks import RESULTS_DIR
+from benchmarks.harness.figures import machine, table
+from ptcollect.adapters.guard import Guard
+from ptcollect.adapters.parameters.guard import RoundGuard
+
+STEPS, TOKENS = 64, 64
+PIPELINES = ("dense", "int8", "recipes.diloco(8)")
+MODELS = {"transformer, 3.2M": (256, 4), "transformer, 0.1M": (64, 2)}  # width, layers
+
+
+class Stopwatch:
+    """Adds up the time within functions, which may call each other."""
+
+    def __init__(self):
+        self.seconds, self._is_running = 0.0, False
+
+    def wrap(self, function):
+        @functools.wraps(function)
+        def timed(*args, **kwargs):
+            if self._is_running:
+                return function(*args, **kwargs)
+            self._is_running, start = True, time.perf_counter()
+            try:
+                return function(*args, **kwargs)
+            finally:
+                self._is_running, self.seconds = False, self.seconds + time.perf_counter() - start
+
+        return timed
+
+
+def measure_case(model_name, text, stopwatch):
+    width, layers = MODELS[model_name]
+    layer = nn.TransformerEncoderLayer(width, 4, 4 * width, batch_first=True)
+    model = DistributedDataParallel(nn.TransformerEncoder(layer, layers))
+    optimizer = torch.optim.AdamW(model.parameters())
+    handle = pc.attach(text, model, optimizer)
+    stopwatch.seconds, start = 0.0, time.perf_counter()
+    for _ in range(STEPS):
+        optimizer.zero_grad()
+        model(torch.randn(4, TOKENS, width)).square().mean().backward()
+        optimizer.step()
+    step, guard = (time.perf_counter() - start) / STEPS, stopwatch.seconds / STEPS
+    handle.remove()
+    return {"model": model_name, "pipeline": text, "step_seconds": step, "guard_seconds": guard}
+
+
+def measure_cases():
+    torch.set_num_threads(1)
+    stopwatch = Stopwatch()
+    for owner in (Guard, RoundGuard):
+        for name, method in list(vars(owner).items()):
+            if inspect.isfunction(method):
+                setattr(owner, name, stopwatch.wrap(method))
+    return [measure_case(model, text, stopwatch) for model in MODELS for text in PIPELINES]
+
+
+def main():
+    results = {"machine": machine("machine")}
+    results["rows"] = rows = pc.spmd(measure_cases, 2, timeout=600)()[0]
+    lines = [
+        (
+            row["model"],
+            row["pipeline"],
+            f"{1e3 * row['step_seconds']:.1f}",
+            f"{100 * row['guard_seconds'] / row['step_seconds']:.2f}",
+        )
+        for row in rows
+    ]
+    print(table(("model", "pipeline", "step, ms", "guard, %"), lines, left=2))
+    (RESULTS_DIR / "guard_cost.json").write_text(json.dumps(results, indent=1) + "\n")
