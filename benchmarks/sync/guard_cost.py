@@ -18,7 +18,7 @@ from benchmarks.harness.figures import machine, table
 from ptcollect.adapters.guard import Guard
 from ptcollect.adapters.parameters.guard import RoundGuard
 
-STEPS, TOKENS = 64, 64
+STEPS, TOKENS = 192, 64
 PIPELINES = ("dense", "int8", "recipes.diloco(8)")
 MODELS = {"transformer, 3.2M": (256, 4), "transformer, 0.1M": (64, 2)}  # width, layers
 

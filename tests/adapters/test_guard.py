@@ -250,3 +250,16 @@ def test_drift_of_replicas_with_equal_gradients(rank, n):
     model, optimizer, _ = attach_new(MEAN)
     train(model, optimizer, 20)
     assert_close(model, Reference(n).train(range(20)).models[rank])
+
+
+@on_ranks(2, problem=("undone", "not_local"))
+def test_a_problem_that_begins_late_in_a_run(rank, n, problem):
+    """Checks that keep passing become rare, and do not stop."""
+    model, optimizer, _ = attach_new(build_diloco(8))
+    train(model, optimizer, 100)
+    if problem == "undone":
+        optimizer, pattern, steps = MasterSGD(model, key="shadow", dtype=torch.float32), UNDONE, 104
+    else:
+        optimizer, pattern, steps = BroadcastingSGD(model), NOT_LOCAL, 20
+    with expect_one_warning(pattern, any):
+        train(model, optimizer, steps)

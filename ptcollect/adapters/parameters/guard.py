@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import weakref
+from collections import Counter
 from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import dataclass, field
@@ -20,6 +21,8 @@ from ptcollect.torch_internals.models import watch_state_dict
 _WITNESSES = 8  # parameters whose values are sampled
 _LEAST = 12  # elements of a parameter that is judged alone
 _IN_A_ROW = {"not local": 3, "undone": 2, "skipped": 3}  # occurrences before a warning
+_INTERVALS = {"not local": 16, "undone": 64}  # steps between checks, after they have passed often enough
+_PASSES = {"not local": 16, "undone": 3}
 _ADVICE = (
     "it has seen no step of a torch.optim.Optimizer that holds them. Pass the object whose step() updates the "
     "weights to attach; if there is none, call remove(), and use sync_params after each update"
@@ -68,7 +71,9 @@ class RoundGuard(Guard):
         self._collectives_at_step = 0
         self.allowed_collectives: int | None = None
         """In a whole step. None: only backward and the optimizer are watched; a custom loop knows its own."""
-        self._streaks = dict.fromkeys(_IN_A_ROW, 0)
+        self._streaks, self._passes = Counter[str](), Counter[str]()
+        self._steps, self._last_checks = 0, Counter[str]()
+        self._watched_pass = -1
         self._upcoming: Sample | None = None
         self._round: _RoundSamples | None = None
         self._update_start: Sample | None = None
@@ -104,8 +109,13 @@ class RoundGuard(Guard):
 
     def _tally(self, kind: str, has_occurred: bool, message: str) -> None:
         self._streaks[kind] = self._streaks[kind] + 1 if has_occurred else 0
+        self._passes[kind] = 0 if has_occurred else self._passes[kind] + 1
+        self._last_checks[kind] = self._steps
         if self._streaks[kind] >= _IN_A_ROW[kind]:
             self.warn(kind, message)
+
+    def _is_due(self, kind: str) -> bool:
+        return self._passes[kind] < _PASSES[kind] or self._steps - self._last_checks[kind] >= _INTERVALS[kind]
 
     # Steps of optimizers.
 
@@ -133,12 +143,12 @@ class RoundGuard(Guard):
 
     def note_gradient(self, param: Tensor) -> None:
         super().note_gradient(param)
-        if graph_task() != -1 and len(self._claim.ranks) > 1:
-            before = self._count_collectives()
+        if self._is_due("not local") and (task := graph_task()) not in (-1, self._watched_pass):
+            self._watched_pass, before = task, self._count_collectives()
             at_end_of_backward(lambda: self._note_collectives(before))
 
     def _count_collectives(self) -> int:
-        return count_collectives(self._claim.ranks) if len(self._claim.ranks) > 1 else 0
+        return count_collectives(self._claim.ranks) if self._is_due("not local") and len(self._claim.ranks) > 1 else 0
 
     def _note_collectives(self, before: int) -> None:
         self._has_communicated = self._has_communicated or self._count_collectives() != before
@@ -147,7 +157,10 @@ class RoundGuard(Guard):
 
     def begin_step(self, *, is_round: bool, precedes_round: bool, is_indirect: bool) -> None:
         """Handle a step of the pipeline. `is_indirect`: an optimizer holds tensors that the model does not."""
-        self._check_locality(is_round=is_round)
+        if self._is_due("not local"):
+            self._check_locality(is_round=is_round)
+        self._steps += 1
+        self._collectives_at_step = self._count_collectives()
         if (last := self._round) is not None and last.after is not None and last.step_after is None:
             last.step_after = Sample(self._witnesses)
             if is_indirect:  # the loop copies master weights into the model, outside of the optimizer's step
@@ -155,15 +168,12 @@ class RoundGuard(Guard):
         if is_round:
             self._check_undoing()
             self._round = None if self._upcoming is None else _RoundSamples(self._upcoming, Sample(self._witnesses))
-        self._upcoming = Sample(self._witnesses) if precedes_round and not is_round else None
+        is_due = self._is_due("undone")
+        self._upcoming = Sample(self._witnesses) if precedes_round and not is_round and is_due else None
 
     def _check_locality(self, *, is_round: bool) -> None:
-        before, self._collectives_at_step = self._collectives_at_step, self._count_collectives()
-        count, has_communicated, self._has_communicated = (
-            self._collectives_at_step - before,
-            self._has_communicated,
-            False,
-        )
+        count = self._count_collectives() - self._collectives_at_step
+        has_communicated, self._has_communicated = self._has_communicated, False
         if self.allowed_collectives is not None and not is_round:
             has_communicated = has_communicated or count > self.allowed_collectives
         elif is_round and not has_communicated and self.allowed_collectives is not None:
