@@ -35,6 +35,10 @@ class _Report(NamedTuple):
     error: str = ""
     is_distributed: bool = False
     """Whether it is a folder of torch.distributed.checkpoint, as formats 1 and 2 had."""
+    missing: str = ""
+    """A part that this rank takes over because the world has shrunk, and has not found."""
+    has_others: bool = False
+    """Whether it has read a part of any rank but the first."""
 
 
 def save_part(handle: Attachment, folder: str | Path) -> None:
@@ -115,7 +119,8 @@ def _choose_parts(found: list[tuple[int, int, int]], slot: Slot) -> list[tuple[i
 
 def _read_parts(handle: Attachment, folder: str) -> tuple[State, _Report]:
     (files, root), slot, parts = fsspec.core.url_to_fs(folder), handle.slot, {}
-    for key in _choose_parts(_list_parts(files, root), slot):
+    chosen = _choose_parts(_list_parts(files, root), slot)
+    for key in chosen:
         path = f"{root}/{_name_part(*key)}"
         try:
             with files.open(path, "rb") as file:
@@ -124,7 +129,11 @@ def _read_parts(handle: Attachment, folder: str) -> tuple[State, _Report]:
             cause = str(error).partition("\n")[0].partition(". ")[0] or type(error).__name__
             return {}, _Report(slot.group, {}, f"cannot read {path} ({cause}); resume from an earlier checkpoint")
     steps = {path: read_step(part.get("replicas", part)) for path, part in parts.items()}
-    return merge_parts(parts.values()), _Report(slot.group, steps, "", files.exists(f"{root}/.metadata"))
+    needed = [(group, rank, ranks) for group, _, ranks in chosen[:1] for rank in range(slot.rank, ranks, slot.ranks)]
+    missing = [f"{root}/{_name_part(*key)}" for key in needed if key not in chosen and key[2] > slot.ranks]
+    has_others = any(rank for _, rank, _ in chosen)
+    report = _Report(slot.group, steps, "", files.exists(f"{root}/.metadata"), next(iter(missing), ""), has_others)
+    return merge_parts(parts.values()), report
 
 
 def _check_reports(handle: Attachment, reports: list[_Report], folder: str | Path) -> None:
@@ -137,6 +146,11 @@ def _check_reports(handle: Attachment, reports: list[_Report], folder: str | Pat
             raise PipelineError(
                 f"rank {rank} finds no part of {handle!r} in {folder}, and other ranks do; copy its own part or "
                 f"{missing} there, or delete the folder on all machines for a fresh state"
+            )
+        if report.missing and any(each.has_others for each in reports if each.group == report.group):
+            raise PipelineError(
+                f"rank {rank} needs {report.missing} to resume on fewer ranks; copy it to that rank's disk. If it is "
+                "lost, put the first rank's part on all disks and delete the others, to resume from that"
             )
         for path, step in report.steps.items():
             other, expected = first.setdefault(report.group, (path, step))

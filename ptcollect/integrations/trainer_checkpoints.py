@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import os
 import re
+import shutil
 from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
@@ -49,7 +50,9 @@ def save_checkpoint(
     marker = folder.with_name(f"_{folder.name}.incomplete-{trainer.args.process_index}")
     marker.parent.mkdir(parents=True, exist_ok=True)
     marker.touch()
-    if not trainer.args.save_only_model:
+    if trainer.args.save_only_model:
+        shutil.rmtree(folder / SUBFOLDER, ignore_errors=True)  # an earlier run's parts would replace these weights
+    else:
         save_part(handle, folder / SUBFOLDER)
 
     @functools.cache

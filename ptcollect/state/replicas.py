@@ -6,7 +6,8 @@ They have the slots of any checkpoint. That of a rank holds:
 * ``"last_trained"``: the last step in which each parameter required a gradient;
 * ``"new"``: the parameters that were added and have not taken a step;
 * ``"optimizers"``: for each optimizer its ``"state_dict"``, what identifies it, and how its steps are counted;
-* ``"companions"``: the state dicts of the scaler and of schedulers.
+* ``"companions"``: the state dicts of the scaler, schedulers and callbacks;
+* ``"has_leftover_state"``, if so: the optimizers' state differs between ranks since an earlier attachment.
 """
 
 from __future__ import annotations

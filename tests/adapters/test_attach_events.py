@@ -2,11 +2,13 @@
 
 import copy
 import gc
+import warnings
 from dataclasses import dataclass
 from fractions import Fraction
 
 import pytest
 import torch
+import torch.distributed as dist
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
@@ -196,3 +198,18 @@ def test_optimizer_state_may_hold_objects_whose_classes_all_ranks_use(rank, n):
         handle.state_dict()
     resumed[2].load_state_dict(handle.state_dict(gather=False))
     assert resumed[1].param_groups[0].get("schedule") == optimizer.param_groups[0].get("schedule")
+
+
+@on_ranks(3)
+def test_fewer_ranks_that_load_their_own_parts_start_from_the_mean_of_those(rank, n):
+    model, optimizer, handle = start(build_model())
+    train(model, optimizer, range(5))
+    saved, pair = copy.deepcopy(handle.state_dict(gather=False)), dist.new_group([0, 1])
+    if rank < 2:
+        resumed = build_model(1)
+        handle = pc.attach(build_diloco(3), resumed, build_sgd(resumed), group=pair)
+        with warnings.catch_warnings():
+            warnings.filterwarnings("ignore", "only the first of 3 ranks")
+            handle.load_state_dict(saved)
+        reference = Reference(n, 3, OUTER_LR).train(range(5))
+        assert_close(resumed, [(flatten(reference.models[0]) + flatten(reference.models[1])) / 2])

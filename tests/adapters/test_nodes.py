@@ -8,6 +8,7 @@ import pytest
 import torch
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
 import ptcollect as pc
@@ -145,3 +146,21 @@ def test_without_a_process_group(pipeline):
 def test_other_names_of_groups_are_refused():
     with pytest.raises(ValueError, match=r"group: expected .*\"nodes\" or None, got 'node'"):
         pc.attach(LOCAL_SGD, *make_model(wrap=lambda net: net), group="node")
+
+
+@on_ranks(4, wrapper=("ddp", "fsdp"))
+def test_averaged_and_finish_give_the_ranks_of_a_node_the_same_statistics(rank, n, wrapper):
+    norm = nn.BatchNorm1d(1, momentum=1.0)
+    if wrapper == "fsdp":
+        model = fully_shard(norm, mesh=init_device_mesh("cpu", (2, 2), mesh_dim_names=("node", "local"))["local"])
+    else:
+        model = DistributedDataParallel(norm)
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    handle = attach_on_node(LOCAL_SGD, model, optimizer, rank // 2)
+    model(torch.full((2, 1), 2.0**rank)).sum().backward()
+    optimizer.step()
+    with handle.averaged():
+        assert norm.running_mean.item() == fmean([2.0**0, 2.0**2])  # of the first rank of each node
+    assert norm.running_mean.item() == 2.0**rank
+    handle.finish()
+    assert norm.running_mean.item() == fmean([2.0**0, 2.0**2])

@@ -110,3 +110,23 @@ def check_a_disk_without_parts_raises_on_all_ranks(folder):
             shutil.rmtree("out/checkpoint-4/ptcollect")
         with pytest.raises(pc.PipelineError, match=r"rank 1 finds no part .* in out/checkpoint-4/ptcollect"):
             train(make_trainer("out", "diloco", save_on_each_node=True), "out/checkpoint-4")
+
+
+@cases(pipeline=PIPELINES)
+def check_fewer_ranks_name_a_part_that_is_missing(folder, pipeline):
+    train(make_trainer(folder, pipeline))
+    if rank() == 0:  # as if a third rank had saved to a disk that is gone
+        for path in sorted((folder / "checkpoint-4" / "ptcollect").iterdir()):
+            path.rename(path.with_name(path.name.replace("of-2", "of-3")))
+    dist.barrier()
+    with pytest.raises(pc.PipelineError, match=r"rank 0 needs .*group0-rank2-of-3.pt to resume on fewer ranks"):
+        train(make_trainer(folder, pipeline), folder / "checkpoint-4")
+
+
+@cases()
+def check_saving_only_the_model_removes_the_parts_of_an_earlier_run(folder):
+    train(make_trainer(folder, "diloco"))
+    assert (folder / "checkpoint-4" / "ptcollect").exists()
+    dist.barrier()
+    train(make_trainer(folder, "diloco", save_only_model=True))
+    assert not (folder / "checkpoint-4" / "ptcollect").exists()

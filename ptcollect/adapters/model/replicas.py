@@ -10,7 +10,8 @@ from torch import Tensor
 from torch.nn.parameter import is_lazy
 
 from ptcollect.adapters.model.conflicts import refuse_dtensor_shards
-from ptcollect.adapters.model.layout import find_routes
+from ptcollect.adapters.model.layout import ModelLayout, find_routes
+from ptcollect.adapters.model.ranks import ranks_of
 from ptcollect.errors import warn_caller
 from ptcollect.leaves.dtensors import local
 from ptcollect.leaves.tree import Leaves
@@ -74,6 +75,17 @@ def average_replicas(
     for axis, names in find_routes(pipeline, tensors, options["group"]).items():
         average = chain(bucketize(), reducer(axis=axis))
         combine_tensors(average, {name: tensors[name] for name in names}, options, before_write)
+
+
+def broadcast_within_replica(
+    layout: ModelLayout, ranks: frozenset[int], buffers: Leaves, before_write: BeforeWrite | None
+) -> None:
+    """Give the ranks that form one replica its first rank's `buffers`, as DDP does. `ranks` has one of each replica."""
+    groups = [ddp.process_group for ddp in layout.ddps] + [unit.shard_group for unit in layout.units.values()]
+    within = [group for group in groups if len(members := ranks_of(group)) > 1 and len(members & ranks) == 1]
+    if within and buffers:
+        group = max(within, key=lambda group: len(ranks_of(group)))
+        combine_tensors(chain(bucketize(), broadcast()), buffers, {"group": group}, before_write)
 
 
 def combine_tensors(

@@ -16,17 +16,17 @@ from ptcollect.adapters.fsdp.unmanaged import Unmanaged
 from ptcollect.adapters.model.conflicts import refuse_hsdp, refuse_sharded_optimizer
 from ptcollect.adapters.model.layout import ModelLayout
 from ptcollect.adapters.model.ranks import drop_shard_dims
-from ptcollect.adapters.model.replicas import BeforeWrite, average_replicas, find_differences
+from ptcollect.adapters.model.replicas import BeforeWrite, average_replicas, broadcast_within_replica, find_differences
 from ptcollect.adapters.optimizer_steps import list_parameters, unwrap_optimizer
 from ptcollect.adapters.parameters import checkpoint
 from ptcollect.adapters.parameters.copies import find_copies
-from ptcollect.adapters.parameters.leftovers import watch_leftover_state
+from ptcollect.adapters.parameters.leftovers import has_leftover_state, watch_leftover_state
 from ptcollect.adapters.parameters.optimizer_state import read_modes, set_modes
 from ptcollect.adapters.parameters.rounds import Rounds
 from ptcollect.adapters.parameters.weights import WeightSync
 from ptcollect.adapters.transfer import gather_entries
 from ptcollect.errors import PipelineError
-from ptcollect.leaves.buffers import select_replicated_buffers
+from ptcollect.leaves.buffers import select_buffers, select_replicated_buffers
 from ptcollect.leaves.dtensors import local
 from ptcollect.stages.inputs import check_inputs
 from ptcollect.state.layout import State
@@ -112,10 +112,12 @@ class ParameterAttachment(Attachment):
             self._modes = modes
 
     def _average_weights(self, caller: str, before_write: BeforeWrite | None) -> None:
-        self._rounds.follow_model("defer")
+        layout = self._rounds.follow_model("defer")
         self._rounds.guard.note_average()
         with self._rounds.explain_mismatch():
             average_replicas(self.pipeline, self._handle.find_diverged(caller), self._handle.run_options, before_write)
+        buffers = select_buffers(self._arguments.model, self._arguments.buffers)
+        broadcast_within_replica(layout, self._claim.ranks, buffers, before_write)
 
     def _average_copies(self, caller: str, before_write: BeforeWrite | None = None) -> None:
         selected, options = self._handle.select_averaged(), self._handle.run_options
@@ -168,6 +170,8 @@ class ParameterAttachment(Attachment):
             + [checkpoint.save_optimizer(each, params) | rounds.counter.describe(each) for each in known],
             "companions": {name: each.state_dict() for name, each in self._list_companions().items()},
         }
+        if any(map(has_leftover_state, known)):
+            replica["has_leftover_state"] = True
         own: Any = optree.tree_map(self._read_local_value, replica) if self._local_values else replica
         return dict(own)
 
@@ -197,11 +201,13 @@ class ParameterAttachment(Attachment):
                 companion.load_state_dict(replica["companions"][name])
         handle.resume_at(replicas.step, replica["last_trained"], frozenset(replica["weights"]))
         handle.defer(replica["new"])
+        if replica.get("has_leftover_state") and slot.ranks > 1:
+            watch_leftover_state([each for each, _ in pairs], "an earlier attachment", self._claim.ranks, ())
         self._rounds.restart(replica["optimizers"], pairs)
         if replicas.ranks != slot.ranks:
-            self._start_from_mean(replicas, slot.ranks)
+            self._start_from_mean(replicas)
 
-    def _start_from_mean(self, replicas: Replicas, ranks: int) -> None:
+    def _start_from_mean(self, replicas: Replicas) -> None:
         """At another world size, give all ranks the mean of the saved replicas, which the next round depends on."""
         move_copies = self._rounds.read_optimizer_state().move_copies
 
@@ -213,10 +219,9 @@ class ParameterAttachment(Attachment):
             if all(name in each["weights"] for each in replicas.entries):
                 assign(name, local(tensor).detach(), checkpoint.fold_weights(replicas.entries, name))
         diverged = self._handle.find_diverged("handle.load_state_dict()")
-        for name, tensor in diverged.items():  # ranks stand for different numbers of saved ones
-            assign(
-                name, local(tensor).detach(), local(tensor).detach() * (len(replicas.entries) * ranks / replicas.ranks)
-            )
+        share = checkpoint.compute_share(replicas, drop_shard_dims(self._arguments.group, self._handle.shard))
+        for name, tensor in diverged.items():
+            assign(name, local(tensor).detach(), local(tensor).detach() * share)
         average_replicas(self.pipeline, diverged, self._handle.run_options, move_copies, robust=False)
 
 

@@ -15,6 +15,9 @@ from ptcollect.errors import PipelineError
 from ptcollect.leaves.dtensors import is_dtensor, local, whole
 from ptcollect.leaves.tree import Leaves
 from ptcollect.options import Group
+from ptcollect.reducers.ring import ring_reduce
+from ptcollect.runtime.process_groups import axes_of
+from ptcollect.stages.chain import chain
 from ptcollect.state.layout import State
 from ptcollect.state.replicas import Replicas, is_dtensor_mark, mark_dtensor
 from ptcollect.step.vote import find_flags
@@ -106,6 +109,13 @@ def fold_weights(replicas: Sequence[State], name: str) -> Tensor:
     """Return the mean of a tensor over the saved `replicas`; exactly their value if they agree."""
     values = torch.stack([each["weights"][name] for each in replicas])
     return values.sum(0, dtype=torch.promote_types(values.dtype, torch.float64)).div_(len(values)).to(values.dtype)
+
+
+def compute_share(replicas: Replicas, group: Group | None) -> float:
+    """Return how many saved replicas this rank has read, relative to the mean over `group`. All ranks must call it."""
+    count = torch.tensor(len(replicas.entries), dtype=torch.float64, device="cpu")
+    average = chain(*(ring_reduce(axis=axis) for axis in axes_of(group)))
+    return float(count / average(count, group=group))
 
 
 def _identify(optimizer: Any, params: Leaves) -> State:

@@ -78,6 +78,8 @@ class RoundGuard(Guard):
         self._round: _RoundSamples | None = None
         self._update_start: Sample | None = None
         self._loads: dict[str, Sample] = {}
+        self._load_witnesses: list[Tensor] = []
+        """Those of `_loads`; the model may change between a load and the next step."""
         self._load_hooks = ExitStack()
         self._witnesses: list[Tensor] = []
         # Within one step of LBFGS the weights change many times.
@@ -86,7 +88,7 @@ class RoundGuard(Guard):
     def choose_witnesses(self) -> None:
         super().choose_witnesses()
         self._witnesses = choose_witnesses(self._claim.parameters.values(), _WITNESSES)
-        self.forget()
+        self._upcoming, self._round = None, None
         self._load_hooks.close()
         ids = set(map(id, self._witnesses))
         hooks = [partial(_call_weakly, weakref.WeakMethod(each)) for each in (self._note_access, self._note_load)]
@@ -123,8 +125,9 @@ class RoundGuard(Guard):
         """Handle the start of an optimizer step."""
         loads, self._loads = self._loads, {}
         if "after" in loads and keeps_global_weights():
-            before, after, now = loads["before"].read(), loads["after"].read(), Sample(self._witnesses).read()
-            if not torch.equal(before, after) and torch.equal(after, now):  # a swap for evaluation has been undone
+            before, after, now = loads["before"].read(), loads["after"].read(), Sample(self._load_witnesses).read()
+            # A swap for evaluation has been undone by now. Clipping may have changed some elements in either case.
+            if (now == after).sum() > (now == before).sum():
                 self._reported.discard("loaded")  # each load is a problem of its own
                 self.warn(
                     "loaded",
@@ -212,11 +215,12 @@ class RoundGuard(Guard):
     def _note_access(self) -> None:
         # Also when saving, because torch.distributed.checkpoint loads into the result of state_dict().
         if "before" not in self._loads:
-            self._loads["before"] = Sample(self._witnesses)
+            self._load_witnesses = self._witnesses
+            self._loads["before"] = Sample(self._load_witnesses)
 
     def _note_load(self) -> None:
         if "before" in self._loads:
-            self._loads["after"] = Sample(self._witnesses)
+            self._loads["after"] = Sample(self._load_witnesses)
 
 
 def _call_weakly(reference: weakref.WeakMethod[Callable[[], None]]) -> None:

@@ -26,6 +26,11 @@ def watch_leftover_state(
         _listeners.update(dict.fromkeys(optimizers, _Leftover(owner, ranks, entries)))
 
 
+def has_leftover_state(optimizer: Any) -> bool:
+    """Return whether `optimizer` has the state of local steps under an earlier attachment, and no step since."""
+    return optimizer in _listeners and _listeners[optimizer].is_in(optimizer)
+
+
 class _Leftover(StepListener):
     def __init__(self, owner: str, ranks: frozenset[int], entries: list[tuple[str, Tensor]]) -> None:
         super().__init__()
@@ -35,10 +40,14 @@ class _Leftover(StepListener):
     def follows(self, optimizer: Any) -> bool:
         return _listeners.get(optimizer) is self
 
+    def is_in(self, optimizer: Any) -> bool:
+        """Return whether `optimizer` still has the state; it may have been cleared or loaded."""
+        return any(id(value) in self._entries for _, _, value in iterate_state(get_local_optimizer(optimizer)))
+
     def before_step(self, optimizer: Any) -> None:
         del _listeners[optimizer]
-        if not any(id(value) in self._entries for _, _, value in iterate_state(get_local_optimizer(optimizer))):
-            return  # the state was cleared or loaded
+        if not self.is_in(optimizer):
+            return
         self.stop()
         layout = ModelLayout({str(index): param for index, param in enumerate(list_parameters(optimizer))})
         averagers = [wrapper.averages for wrapper in layout.wrappers if wrapper.is_running]
