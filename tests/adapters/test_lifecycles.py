@@ -29,6 +29,10 @@ EXAMPLES = {
     "new_optimizer": Program(Setup("diloco"), [STEP, NEW_OPTIMIZER]),
     "restart_with_new_optimizer": Program(Setup("diloco"), [STEP, NEW_OPTIMIZER, RESTART]),
     "optimizers_in_reverse": Program(Setup("diloco", layout="two_reversed"), []),
+    "two_new_optimizers_and_a_new_layer": Program(
+        Setup("diloco", every=2),
+        [STEP, Event("replace_optimizer", layout="two_reversed"), Event("add_layer", has_new_layer=True)],
+    ),
     "dropped_handle": Program(Setup("gradients", "list"), [Event("drop_handle")]),
     "load_before_first_step": Program(Setup("diloco"), [LOAD, RESTART]),
     "load_after_first_step": Program(Setup("diloco"), [STEP, LOAD]),

@@ -64,7 +64,8 @@ class StepCounter:
         replaced = self._replace(optimizer)
         vacant = {id(param) for each in replaced for param in list_parameters(each)} - _list_ids(optimizer)
         for sibling in reversed(list(self.spare)):
-            if (ids := _list_ids(sibling)) and ids <= vacant:
+            ids = _list_ids(sibling)  # it may also hold a new layer
+            if not ids.isdisjoint(vacant) and all(ids.isdisjoint(_list_ids(each)) for each in self._records):
                 self._replace(sibling)
                 vacant -= ids
 
