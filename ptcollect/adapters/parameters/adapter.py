@@ -135,8 +135,9 @@ class ParameterAttachment(Attachment):
         self._rounds.average_optimizer_state(self._arguments.optimizer_state)
 
     def remove(self) -> None:
-        if self._rounds.is_listening and self._handle.has_started and len(self._claim.ranks) > 1:
-            optimizers = self._rounds.counter.in_use
+        optimizers = self._rounds.counter.in_use
+        may_differ = self._handle.has_started or any(map(has_leftover_state, optimizers))
+        if self._rounds.is_listening and may_differ and len(self._claim.ranks) > 1:
             watch_leftover_state(optimizers, repr(self), self._claim.ranks, self._arguments.optimizer_state)
         super().remove()
 

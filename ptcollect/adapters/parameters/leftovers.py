@@ -24,10 +24,13 @@ def watch_leftover_state(
     state = (each for optimizer in optimizers for each in iterate_state(get_local_optimizer(optimizer)))
     if entries := [(key, value) for _, key, value in state if value.dim() and key not in averaged]:
         _listeners.update(dict.fromkeys(optimizers, _Leftover(owner, ranks, entries)))
+    else:
+        for optimizer in optimizers:
+            _listeners.pop(optimizer, None)
 
 
 def has_leftover_state(optimizer: Any) -> bool:
-    """Return whether `optimizer` has the state of local steps under an earlier attachment, and no step since."""
+    """Return whether `optimizer` has the state of local steps under an earlier attachment."""
     return optimizer in _listeners and _listeners[optimizer].is_in(optimizer)
 
 
@@ -45,8 +48,8 @@ class _Leftover(StepListener):
         return any(id(value) in self._entries for _, _, value in iterate_state(get_local_optimizer(optimizer)))
 
     def before_step(self, optimizer: Any) -> None:
-        del _listeners[optimizer]
         if not self.is_in(optimizer):
+            del _listeners[optimizer]
             return
         self.stop()
         layout = ModelLayout({str(index): param for index, param in enumerate(list_parameters(optimizer))})
