@@ -18,6 +18,7 @@ import torch.distributed.checkpoint as dcp
 
 import ptcollect as pc
 from ptcollect.state.checkpoint import own_part, pack_checkpoint
+from ptcollect.state.slots import Slot
 from ptcollect.step.resume import resumed as resumed_state
 from tests.support.codec_table import CODECS, feedback, gradients, residuals, run, same_data
 from tests.support.ranks import on_ranks
@@ -276,7 +277,7 @@ def test_new_ranks_find_anchors_in_one_file():
     for step in range(3):
         run = pc.simulate(sync, [{"w": torch.full((3,), float(step + rank))} for rank in range(2)], states)
         states = run.states
-    saved = pack_checkpoint(states[0], sync.by_state_key, 0, 2, {1: own_part(states[1], sync.by_state_key)})
+    saved = pack_checkpoint(states[0], sync.by_state_key, Slot(0, 2), {1: own_part(states[1], sync.by_state_key)})
     run = pc.simulate(sync, [start] * 5, [through_a_file(saved)] * 5)
     assert all(bool(tree["w"].isfinite().all()) for tree in run.trees)
     for rank in range(5):
@@ -290,7 +291,7 @@ def test_a_layer_is_unfrozen_after_a_restart():
     states = [sync.init(head)] * 2
     for _ in range(3):
         states = pc.simulate(sync, [{"head": torch.tensor([0.1, 0.5, r])} for r in (1.0, 2.0)], states).states
-    saved = pack_checkpoint(states[0], sync.by_state_key, 0, 2, {1: own_part(states[1], sync.by_state_key)})
+    saved = pack_checkpoint(states[0], sync.by_state_key, Slot(0, 2), {1: own_part(states[1], sync.by_state_key)})
     moved = [{path: leaf + r for path, leaf in both.items()} for r in (0.3, 0.7)]
     run = pc.simulate(sync, moved, [sync.init(both, through_a_file(saved))] * 2)
     uncut = pc.simulate(sync, moved, [sync.init(both, state) for state in states])
@@ -386,5 +387,5 @@ def test_who_has_saved_with_all_others_is_not_reminded_of_them(rank: int, n: int
 def test_a_state_that_one_rank_saves_alone_is_an_error(rank: int, n: int):
     pipeline = feedback(pc.compress("int8"), pc.ring_reduce())
     _, state = pipeline.update(gradients(rank, 0), pipeline.init(gradients(rank, 0)))
-    with pytest.raises(pc.TreeMismatchError, match=r"rank 0 has .*consolidate\(\), rank 1 has chain\(error_feedback"):
+    with pytest.raises(pc.TreeMismatchError, match=r"rank 0 has .*gather=False\)\), rank 1 has chain\(error_feedback"):
         pc.consolidate(pipeline, state) if rank == 0 else pipeline.update(gradients(rank, 1), state)

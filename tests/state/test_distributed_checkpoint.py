@@ -11,6 +11,7 @@ from torch.distributed.tensor import DTensor, Shard
 
 import ptcollect as pc
 from ptcollect.state.checkpoint import SLOTS, pack_checkpoint
+from ptcollect.state.slots import Slot
 from tests.support.ranks import on_ranks, run
 
 SYNC = pc.chain(pc.error_feedback(), pc.compress("bf16"), pc.all_gather_avg())
@@ -64,7 +65,9 @@ def test_each_shard_reads_its_own_part(tmp_path):
 
 
 def pack_parts(states):
-    parts = [pack_checkpoint(state, SYNC.by_state_key, rank, len(states), {}) for rank, state in enumerate(states)]
+    parts = [
+        pack_checkpoint(state, SYNC.by_state_key, Slot(rank, len(states)), {}) for rank, state in enumerate(states)
+    ]
     return {key: value for part in parts for key, value in part.items()}
 
 
@@ -80,8 +83,8 @@ def test_more_ranks_than_slots(tmp_path):
 
 
 def test_incomplete_checkpoints_are_refused():
-    with pytest.raises(pc.PipelineError, match=r"lacks what rank 1 of 2.*gather=True"):
-        pc.simulate(SYNC, [ZEROS], [pack_checkpoint(make_state(1), SYNC.by_state_key, 0, 2, {})])
+    with pytest.raises(pc.PipelineError, match=r"lacks what rank 0 of 2.*gather=True"):
+        pc.simulate(SYNC, [ZEROS], [pack_checkpoint(make_state(1), SYNC.by_state_key, Slot(1, 2), {})])
     with pytest.raises(pc.PipelineError, match="of step 5, but rank 0 saved its part at step 4"):
         pc.simulate(SYNC, [ZEROS], [pack_parts([make_state(1, step=4), make_state(1, step=5)])])
 

@@ -88,9 +88,9 @@ def refuse_sharded_optimizer(pipeline: Pipeline, optimizer: Any, group: Group | 
 
 def refuse_dtensor_shards(pipeline: Pipeline, tensors: Leaves, group: Group | None) -> None:
     """Raise a PipelineError if `pipeline` would combine different shards of a DTensor. Each call checks this too."""
-    dtensors = {name: each for name, each in tensors.items() if is_dtensor(each)}
-    ranks = {dim.axis: dim.global_ranks for dim in members_of(group)}
-    refuse_to_mix(pipeline, dtensors, find_routes(pipeline, tensors, group), ranks)
+    if dtensors := {name: each for name, each in tensors.items() if is_dtensor(each)}:
+        ranks = {dim.axis: dim.global_ranks for dim in members_of(group)}
+        refuse_to_mix(pipeline, dtensors, find_routes(pipeline, tensors, group), ranks)
 
 
 def refuse_fsdp1_shards(caller: str, pipeline: Pipeline, layout: ModelLayout, group: Group | None) -> None:
