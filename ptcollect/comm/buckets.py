@@ -53,12 +53,16 @@ class Bucket:
     """Where what encoding drops is kept; ``None``: nobody asked."""
     nonfinite: NonFinite | None
     """Who looks for NaN and infinity in the result; ``None``: nobody."""
+    allocate_packet: Callable[[int], Tensor] | None = None
+    """See `Context.allocators`."""
     _new_residuals: list[Tensor] = field(default_factory=list)
 
     async def reduce_chunk(self, reduce: Callable[[Chunk], Coroutine[Any, Any, None]]) -> Leaves:
         """Run `reduce` on the bucket. With a fused codec, leaves are read and written where they lie."""
         leaves, comm = list(self.leaves.values()), self.comm
-        scattered = len(leaves) > 1 and leaves[0].is_cpu and sum(self.sizes) >= _MIN_GATHERED
+        comm.allocate_packet = self.allocate_packet if leaves[0].is_cpu else None
+        sends_own_memory = len(leaves) == 1 and self.donated and comm.allocate_packet is None
+        scattered = not sends_own_memory and leaves[0].is_cpu and sum(self.sizes) >= _MIN_GATHERED
         if scattered and comm.codec == Cast(torch.float32) and has_kernels(comm.device) and are_addressable(leaves):
             comm = self.comm = comm.replace(codec=Gathering(torch.float32))
         fusable = comm.codec.fused_format is not None and leaves[0].dtype in _IN_PLACE and are_addressable(leaves)
@@ -78,7 +82,7 @@ class Bucket:
             chunk.deferred, chunk.donated = reuse.deferred, False
         else:
             self._allocate_residuals(old)
-        flat = None if self.donated else leaves[0].new_empty(source.numel)
+        flat = None if self.donated else allocate(source.numel, leaves[0].dtype, comm.device)
         out = source if flat is None else Row.over(flat)
         chunk.result = Row.over(allocate(source.numel, comm.dtype, comm.device)) if self._rounds_result else out
 
@@ -186,7 +190,8 @@ async def reduce_buckets(
         for spec in comm.wire.buckets(tree, alone):
             leaves = {path: tree[path] for path in spec.paths}
             inside = comm_for(spec, tree[spec.paths[0]], comm, axis, stage)
-            buckets.append(Bucket(leaves, spec.sizes, inside, donated, comm.residuals, comm.nonfinite))
+            allocator = comm.allocators.get(inside.about.axis)
+            buckets.append(Bucket(leaves, spec.sizes, inside, donated, comm.residuals, comm.nonfinite, allocator))
         for leaves in await comm.fork([reduce(bucket) for bucket in buckets]):
             out |= leaves
     else:

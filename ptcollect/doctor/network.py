@@ -16,7 +16,7 @@ import ptcollect as pc
 from ptcollect.doctor.finding import Finding
 from ptcollect.doctor.meeting import Meeting, Report
 from ptcollect.measure.tournament import opponents
-from ptcollect.runtime.transfers import first_line
+from ptcollect.runtime.transports.transport import first_line
 
 SMALL, LARGE = 8, 1 << 20  # bytes
 

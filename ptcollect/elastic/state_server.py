@@ -23,7 +23,8 @@ import optree
 import torch
 from torch import Tensor
 
-from ptcollect.runtime.sockets import listen, sign
+from ptcollect.runtime.addresses import listen
+from ptcollect.runtime.signatures import sign
 
 DESCRIPTION = "description/"
 """Appended to a server's address, it selects the payload without its tensors."""

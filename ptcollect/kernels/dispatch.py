@@ -45,7 +45,8 @@ def try_hop(codec: Fusable, hop: Hop) -> Tensor | None:
         return None
     packet = hop.received  # overwriting it saves fetching other memory into the cache
     if packet is None or not (hop.donated and packet.is_cpu and form.bits >= 16):
-        packet = allocate(form.count_bytes(hop.x.numel), torch.uint8, hop.x.segments.device)
+        size, device = form.count_bytes(hop.x.numel), hop.x.segments.device
+        packet = hop.allocate_packet(size) if hop.allocate_packet else allocate(size, torch.uint8, device)
     kernel(form, hop, packet)
     return packet
 

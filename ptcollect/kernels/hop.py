@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import enum
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -50,6 +51,8 @@ class Hop:
     out: Row | None = None
     donated: bool = False
     """Whether `x` and `received` may be used as scratch space."""
+    allocate_packet: Callable[[int], Tensor] | None = None
+    """Returns so many bytes that the transport can send without a copy. Using it is optional."""
 
 
 class Kind(enum.IntEnum):

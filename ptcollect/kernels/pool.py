@@ -22,44 +22,62 @@ MIN_BYTES = 128 << 10
 MAX_IDLE_BYTES = 256 << 20
 """Beyond this, the blocks that have been idle longest go back to the operating system."""
 
-# Finalizers run on any thread and inside any allocation, so a lock could deadlock. Each dict operation is atomic.
-_idle: dict[int, mmap.mmap] = {}
-_tickets = itertools.count()
+
+class Pool:
+    """Hands out blocks of private memory. A subclass may take them from elsewhere."""
+
+    def __init__(self) -> None:
+        # Finalizers run on any thread and inside any allocation, so a lock could deadlock. Dict operations are atomic.
+        self._idle: dict[int, memoryview] = {}
+        self._tickets = itertools.count()
+
+    def allocate(self, numel: int, dtype: torch.dtype) -> Tensor:
+        """Return an uninitialized flat tensor whose storage has exactly its size."""
+        block = self._take_block(numel * dtype.itemsize)
+        lease = memoryview(block)
+        weakref.finalize(lease, self._return_block, block).atexit = False
+        return torch.frombuffer(lease, dtype=dtype, count=numel)
+
+    def _take_block(self, size: int) -> memoryview:
+        step = max(1 << (size.bit_length() - 4), mmap.PAGESIZE)
+        size += -size % step  # eight sizes per power of two, so that similar buffers share blocks
+        for ticket, block in reversed(self._idle.copy().items()):  # the latest is the likeliest to be in a cache
+            if len(block) == size and self._idle.pop(ticket, None) is block:
+                return block
+        return self._create_block(size)
+
+    def _return_block(self, block: memoryview) -> None:
+        if len(block) > MAX_IDLE_BYTES:
+            self._discard_block(block)
+            return
+        self._idle[next(self._tickets)] = block
+        blocks = self._idle.copy()
+        excess = sum(map(len, blocks.values())) - MAX_IDLE_BYTES
+        for ticket in blocks:
+            if excess <= 0:
+                break
+            if (oldest := self._idle.pop(ticket, None)) is not None:
+                excess -= len(oldest)
+                self._discard_block(oldest)
+
+    def _create_block(self, size: int) -> memoryview:
+        try:
+            block = mmap.mmap(-1, size, access=mmap.ACCESS_COPY)  # private: a forked child must not share it
+        except OSError as error:
+            raise MemoryError(f"cannot allocate a buffer of {size} bytes: {error}") from None
+        with suppress(AttributeError, OSError):  # Linux only
+            block.madvise(mmap.MADV_HUGEPAGE)
+        return memoryview(block)
+
+    def _discard_block(self, block: memoryview) -> None:
+        """Give a block back to the operating system; private memory is unmapped with its last reference."""
+
+
+_pool = Pool()
 
 
 def allocate(numel: int, dtype: torch.dtype, device: torch.device) -> Tensor:
     """Return an uninitialized flat tensor whose storage has exactly its size."""
-    size = numel * dtype.itemsize
-    if size < MIN_BYTES or device.type != "cpu" or is_tracing():
+    if numel * dtype.itemsize < MIN_BYTES or device.type != "cpu" or is_tracing():
         return torch.empty(numel, dtype=dtype, device=device)
-    block = _take_block(size)
-    lease = memoryview(block)
-    weakref.finalize(lease, _return_block, block).atexit = False
-    return torch.frombuffer(lease, dtype=dtype, count=numel)
-
-
-def _take_block(size: int) -> mmap.mmap:
-    step = 1 << (size.bit_length() - 4)
-    size += -size % step  # eight sizes per power of two, so that similar buffers share blocks
-    for ticket, block in reversed(_idle.copy().items()):  # the latest is the likeliest to be in a cache
-        if len(block) == size and _idle.pop(ticket, None) is block:
-            return block
-    try:
-        block = mmap.mmap(-1, size, access=mmap.ACCESS_COPY)  # private: a forked child must not share it
-    except OSError as error:
-        raise MemoryError(f"cannot allocate a buffer of {size} bytes: {error}") from None
-    with suppress(AttributeError, OSError):  # Linux only
-        block.madvise(mmap.MADV_HUGEPAGE)
-    return block
-
-
-def _return_block(block: mmap.mmap) -> None:
-    if len(block) > MAX_IDLE_BYTES:
-        return
-    _idle[next(_tickets)] = block
-    blocks = _idle.copy()
-    excess = sum(map(len, blocks.values())) - MAX_IDLE_BYTES
-    for ticket in blocks:
-        if excess <= 0:
-            break
-        excess -= len(_idle.pop(ticket, b""))
+    return _pool.allocate(numel, dtype)

@@ -36,6 +36,11 @@ def choose_address(members: Members, store: Store) -> dict[str, str]:
     return {}
 
 
+def listen(host: str, port: int) -> socket.socket:
+    """Return a socket that listens on `host` alone; port 0 is any free one."""
+    return socket.create_server((host, port), family=socket.AF_INET6 if ":" in host else socket.AF_INET)
+
+
 def match_interface(pattern: str) -> str | None:
     """Return the first usable interface that NCCL's `pattern` selects: prefixes, ``=`` exact, ``^`` negated."""
     negated, exact = pattern.startswith("^"), pattern.removeprefix("^").startswith("=")

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import functools
 import json
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from typing import Any
 
@@ -51,6 +51,8 @@ class Endpoint:
     """Who performs calls while the ranks go on, where a call leaves all that it sends to such calls."""
     checked: set[bytes] = field(default_factory=set)
     """Digests of the pipelines that have been called here with ``check="first"``."""
+    allocators: dict[str | None, Callable[[int], Tensor]] = field(default_factory=dict)
+    """See `Context.allocators`."""
 
 
 @dataclass(frozen=True)

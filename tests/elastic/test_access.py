@@ -15,7 +15,7 @@ import torch.distributed as dist
 
 import ptcollect as pc
 from ptcollect.elastic.state_server import build_address, fetched
-from ptcollect.runtime import sockets
+from ptcollect.runtime import addresses
 from ptcollect.runtime.engine import leave
 from ptcollect.runtime.threads import in_thread
 from tests.elastic.cluster import make_layer
@@ -51,8 +51,8 @@ def test_members_listen_only_on_their_host(cluster, monkeypatch):
 def test_members_use_only_the_given_ports_and_free_them(cluster, monkeypatch):
     with ExitStack() as stack:
         ports = [stack.enter_context(socket.create_server(("127.0.0.3", 0))).getsockname()[1] for _ in range(6)]
-    options, before, opened, listen = {"host": "127.0.0.3", "ports": ports}, list_listeners(), set(), sockets.listen
-    monkeypatch.setattr(sockets, "listen", lambda *address: opened.add(address) or listen(*address))
+    options, before, opened, listen = {"host": "127.0.0.3", "ports": ports}, list_listeners(), set(), addresses.listen
+    monkeypatch.setattr(addresses, "listen", lambda *address: opened.add(address) or listen(*address))
     for _ in range(2):
         cluster.add(make_layer(), crew=options)
     assert cluster.train_round(1.0, 3.0) == [2.0, 2.0]

@@ -12,7 +12,7 @@ CPU, NUMEL = torch.device("cpu"), 100_001
 
 @pytest.fixture(autouse=True)
 def _empty_pool(monkeypatch):
-    monkeypatch.setattr(pool, "_idle", {})
+    monkeypatch.setattr(pool, "_pool", pool.Pool())
 
 
 @pytest.mark.parametrize("refer", [lambda x: x[5:9], torch.Tensor.numpy, torch.Tensor.untyped_storage])
@@ -33,4 +33,4 @@ def test_idle_memory_is_bounded(monkeypatch):
     monkeypatch.setattr(pool, "MAX_IDLE_BYTES", 3 << 20)
     buffers = [pool.allocate(1 << 20, torch.uint8, CPU) for _ in range(8)]
     buffers.clear()
-    assert sum(map(len, pool._idle.values())) == 3 << 20
+    assert sum(map(len, pool._pool._idle.values())) == 3 << 20

@@ -7,6 +7,7 @@ the library itself does, and one copy of what travels.
 from __future__ import annotations
 
 import ctypes
+import os
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -73,6 +74,7 @@ def echo_group(n: int) -> Iterator[Posted]:
     dist.init_process_group("fake", store=dist.HashStore(), rank=0, world_size=n)
     try:
         with (
+            mock.patch.dict(os.environ, PTCOLLECT_SHARED_MEMORY="0"),
             mock.patch.object(groups, "connect_gloo", return_value=_Echo(posted)),
             mock.patch.object(groups, "backends", return_value={"cpu": "gloo"}),
         ):

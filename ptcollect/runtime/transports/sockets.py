@@ -1,22 +1,16 @@
-"""Plain TCP connections among `Peers`, for what gloo cannot do: listen on a given port, and authenticate a peer.
-
-`SocketGroup` has the three methods of a gloo group that transfers use, and fails as gloo does: with a RuntimeError,
-and by closing every connection when a wait times out.
-"""
+"""Plain TCP connections among `Peers`, for what gloo cannot do: listen on a given port, and authenticate a peer."""
 
 from __future__ import annotations
 
 import ctypes
-import hmac
 import secrets
 import socket
 import struct
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from concurrent.futures import Future, wait
 from contextlib import suppress
-from dataclasses import dataclass
 from datetime import timedelta
 from functools import partial
 from queue import SimpleQueue
@@ -25,8 +19,12 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from ptcollect.kernels.pool import allocate
 from ptcollect.options import Peers
+from ptcollect.runtime import addresses
+from ptcollect.runtime.signatures import sign, verify
 from ptcollect.runtime.threads import fulfil, in_thread
+from ptcollect.runtime.transports.transport import CPU, Operation, Transport, TransportError
 
 _HEADER = struct.Struct("<qq")  # tag, bytes
 _HELLO = struct.Struct("<q64s")  # rank, signature
@@ -34,25 +32,13 @@ _ALL_REDUCE_TAG = -1
 _POLL_SECONDS = 0.01
 
 
-def sign(token: str, *fields: object) -> str:
-    """Return the HMAC-SHA256 of `fields`, which are strings and numbers, as 64 hex digits."""
-    return hmac.new(token.encode(), ascii(fields).encode(), "sha256").hexdigest()
-
-
-def verify(signature: str, token: str, *fields: object) -> bool:
-    """Return whether `sign` gives `signature`, in constant time."""
-    return signature.isascii() and hmac.compare_digest(signature, sign(token, *fields))
-
-
-def listen(host: str, port: int) -> socket.socket:
-    """Return a socket that listens on `host` alone; port 0 is any free one."""
-    return socket.create_server((host, port), family=socket.AF_INET6 if ":" in host else socket.AF_INET)
-
-
-class SocketGroup:
+class SocketTransport(Transport):
     """One connection to each of `peers`, who exchange their addresses through `store`."""
 
+    name = "sockets"
+
     def __init__(self, peers: Peers, host: str, store: Any, patience: timedelta, ended: Callable[[], bool]) -> None:
+        super().__init__(timedelta(seconds=peers.timeout))
         self._peers, self._rank, self._ended = peers, peers.names.index(peers.me), ended
         self._deadline = time.monotonic() + patience.total_seconds()
         self._connections: dict[int, _Connection] = {}
@@ -75,7 +61,7 @@ class SocketGroup:
     def _listen(self, host: str) -> socket.socket:
         while True:
             try:
-                return listen(host, self._peers.port or 0)
+                return addresses.listen(host, self._peers.port or 0)
             except OSError as error:  # an abandoned attempt may hold the port a moment longer
                 self._pause(str(error))
 
@@ -101,59 +87,54 @@ class SocketGroup:
                 if peer in missing and verify(signature.decode("latin-1"), self._peers.token, address, peer):
                     self._connections[peer] = _Connection(stream.dup())
 
-    def send(self, tensors: list[Tensor], peer: int, tag: int) -> _Work:
-        """Start sending one contiguous CPU tensor."""
-        return _Work(self, self._connections[peer].send(tensors[0], tag))
+    def exchange(
+        self, send: Mapping[int, Tensor], receive: Mapping[int, int], buffers: dict[int, Tensor], tag: int
+    ) -> list[Operation]:
+        operations = []
+        for peer, size in receive.items():
+            if peer not in buffers:
+                buffers[peer] = allocate(size, torch.uint8, CPU)
+            message = self._connections[peer].match(tag, arrived=False)
+            operations.append(Operation("receiving", size, peer, partial(self._wait, message, buffers[peer])))
+        for peer, data in send.items():
+            sent = self._connections[peer].send(data, tag)
+            operations.append(Operation("sending", data.nbytes, peer, partial(self._wait, sent)))
+        return operations
 
-    def recv(self, tensors: list[Tensor], peer: int, tag: int) -> _Work:
-        """Start receiving into one contiguous CPU tensor."""
-        return _Work(self, self._connections[peer].match(tag, arrived=False), tensors[0])
-
-    def allreduce(self, tensors: list[Tensor], options: object) -> _Work:
-        """Sum one tensor in place, by a reduce-scatter and an all-gather. It is done when this returns."""
-        flat = tensors[0].cpu().contiguous().view(-1)
+    def all_reduce(self, tensor: Tensor) -> list[Operation]:
+        """Sum by a reduce-scatter and an all-gather, which have ended when this returns."""
+        flat = tensor.contiguous().view(-1)
         chunks = dict(enumerate(flat.tensor_split(len(self._peers.names))))
         own = chunks.pop(self._rank)
         received = {peer: torch.empty_like(own) for peer in chunks}
-        self._exchange(chunks, received)
+        self._swap(chunks, received)
         for chunk in received.values():
             own += chunk
-        self._exchange(dict.fromkeys(chunks, own), chunks)
-        tensors[0].copy_(flat.view_as(tensors[0]))
-        finished: Future[None] = Future()
-        finished.set_result(None)
-        return _Work(self, finished)
+        self._swap(dict.fromkeys(chunks, own), chunks)
+        tensor.copy_(flat.view_as(tensor))
+        return []
 
-    def _exchange(self, send: dict[int, Tensor], receive: dict[int, Tensor]) -> None:
-        works = [self.send([tensor], peer, _ALL_REDUCE_TAG) for peer, tensor in send.items()]
-        works += [self.recv([tensor], peer, _ALL_REDUCE_TAG) for peer, tensor in receive.items()]
-        for work in works:
-            work.wait(timedelta(seconds=self._peers.timeout))
+    def _swap(self, send: dict[int, Tensor], buffers: dict[int, Tensor]) -> None:
+        sizes = {peer: buffer.nbytes for peer, buffer in buffers.items()}
+        for operation in self.exchange(send, sizes, buffers, _ALL_REDUCE_TAG):
+            operation.wait()
+
+    def _wait(self, outcome: Future[Any], buffer: Tensor | None = None) -> None:
+        try:
+            if not wait([outcome], self.timeout.total_seconds()).done:
+                raise TimeoutError(f"timed out after {self.timeout.total_seconds():g} s")
+            message = outcome.result()
+            if buffer is not None:
+                _view_bytes(buffer)[:] = message  # a ValueError if the sizes differ
+        except (OSError, ValueError) as error:
+            self.close()
+            raise TransportError(str(error)) from None
 
     def close(self) -> None:
-        """Close every connection, so that all waits fail, here and on the peers."""
         for connection in self._connections.values():
             connection.close()
 
     __del__ = close  # of a group that finished connecting after its caller gave up
-
-
-@dataclass
-class _Work:
-    group: SocketGroup
-    outcome: Future[Any]
-    into: Tensor | None = None
-
-    def wait(self, timeout: timedelta) -> None:
-        try:
-            if not wait([self.outcome], timeout.total_seconds()).done:
-                raise TimeoutError(f"timed out after {timeout.total_seconds():g} s")
-            message = self.outcome.result()
-            if self.into is not None:
-                _view_bytes(self.into)[:] = message  # a ValueError if the sizes differ
-        except (OSError, ValueError) as error:
-            self.group.close()
-            raise RuntimeError(str(error)) from None
 
 
 class _Connection:
@@ -191,7 +172,7 @@ class _Connection:
 
     def _check_open(self) -> None:
         if self._closed:
-            raise RuntimeError("Connection closed by peer")
+            raise TransportError("Connection closed by peer")
 
     def _write(self, tensor: Tensor, tag: int) -> None:
         self._stream.sendall(_HEADER.pack(tag, tensor.nbytes))

@@ -1,0 +1,108 @@
+"""CPU tensors over a gloo backend."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from datetime import timedelta
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from ptcollect.runtime.transports.backend import BackendTransport, wait_for
+from ptcollect.runtime.transports.transport import CPU, Operation, TransportError
+from ptcollect.torch_internals import groups
+
+_MAX_DUPLEX_RANKS = 16  # gloo connects every pair of ranks
+_UNUSED_TAG = 2**31 - 1
+_SLICE = timedelta(seconds=0.25)
+
+
+def count_lanes(size: int) -> int:
+    """Return the number of connections between two ranks of a group of `size`.
+
+    With 2, each direction has its own. On a shared one, gloo's I/O thread spins while a send holds the lock, and the
+    notice that a receive is ready queues behind payloads.
+    """
+    return 2 if size <= _MAX_DUPLEX_RANKS else 1
+
+
+class GlooTransport(BackendTransport):
+    """See `Transport`.
+
+    Args:
+        backend: a ``ProcessGroupGloo``.
+        rank: this rank in it.
+        size: its number of ranks.
+        timeout: of each wait.
+        has_peer_failed: asked while a collective runs, because that does not always notice a closed connection.
+        is_borrowed: whether the user sends on `backend` too, and keeps it after a normal end.
+    """
+
+    name = "gloo"
+
+    def __init__(
+        self,
+        backend: Any,
+        rank: int,
+        size: int,
+        timeout: timedelta,
+        has_peer_failed: Callable[[], bool],
+        *,
+        is_borrowed: bool = False,
+    ) -> None:
+        super().__init__(backend, timeout)
+        self._rank, self._size, self._lanes = rank, size, count_lanes(size)
+        self._has_peer_failed, self._is_borrowed = has_peer_failed, is_borrowed
+        self._first_tag = 2**30 if is_borrowed else 0
+
+    def exchange(
+        self, send: Mapping[int, Tensor], receive: Mapping[int, int], buffers: dict[int, Tensor], tag: int
+    ) -> list[Operation]:
+        self._add_buffers(receive, buffers)
+        backend, rank, lanes, operations = self._get_backend(), self._rank, self._lanes, []
+        tag = self._first_tag + tag * lanes
+        # Each wait takes the whole timeout at once: one that runs out closes every connection of the group.
+        for peer, size in receive.items():
+            work = backend.recv([buffers[peer]], peer, tag + (peer > rank) % lanes)
+            operations += [Operation("receiving", size, peer, partial(wait_for, work, self.timeout))]
+        for peer, data in send.items():
+            work = backend.send([data], peer, tag + (rank > peer) % lanes)
+            operations += [Operation("sending", data.nbytes, peer, partial(wait_for, work, self.timeout))]
+        return operations
+
+    def all_reduce(self, tensor: Tensor) -> list[Operation]:
+        work = self._start_all_reduce(tensor)
+        return [Operation("all-reducing", tensor.nbytes, None, partial(self._wait_for_collective, work))]
+
+    def _wait_for_collective(self, work: Any) -> None:
+        for _ in range(max(1, round(self.timeout / _SLICE))):
+            try:
+                wait_for(work, _SLICE)
+            except TransportError as error:
+                if "timed out" not in str(error).lower():
+                    raise
+            else:
+                return
+            if self._has_peer_failed():
+                raise TransportError("a peer gave up")
+        raise TransportError(f"no end within {self.timeout.total_seconds():g} s")
+
+    def flush(self) -> None:
+        if self._is_borrowed:
+            self._backend = None
+
+    def close(self) -> None:
+        backend, self._backend = self._backend, None
+        if backend is None:
+            return
+        # Only a wait that times out closes all pairs. Releasing the backend does not while a traceback holds it, and
+        # blocks while a collective runs. A closed pair does not wait, so all of them are tried.
+        for peer, lane in itertools.product(range(self._size), range(groups.count_connections(backend))):
+            if peer != self._rank:
+                with suppress(RuntimeError):
+                    buffer = torch.empty(1, dtype=torch.uint8, device=CPU)
+                    backend.recv([buffer], peer, _UNUSED_TAG - lane).wait(timedelta(milliseconds=1))

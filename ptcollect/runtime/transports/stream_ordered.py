@@ -1,0 +1,70 @@
+"""Device tensors over NCCL or XCCL, where waiting only orders streams and the backend watches the time itself."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping
+from datetime import timedelta
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from ptcollect.runtime.transports.backend import BackendTransport, wait_for
+from ptcollect.runtime.transports.transport import Operation
+from ptcollect.torch_internals import groups
+
+_SETTLE_SECONDS = 10.0
+
+
+class StreamOrderedTransport(BackendTransport):
+    """See `Transport`."""
+
+    is_stream_ordered = True
+
+    def __init__(self, name: str, backend: Any, device: torch.device, timeout: timedelta) -> None:
+        super().__init__(backend, timeout)
+        self.name, self.device = name, device
+        self._last_work: Any = None
+        self._committed_work: Any = None
+
+    def exchange(
+        self, send: Mapping[int, Tensor], receive: Mapping[int, int], buffers: dict[int, Tensor], tag: int
+    ) -> list[Operation]:
+        self._add_buffers(receive, buffers)
+        backend = self._get_backend()
+        groups.start_batch(backend)
+        try:
+            for peer in receive:
+                backend.recv([buffers[peer]], peer, 0)
+            for peer, data in send.items():
+                backend.send([data], peer, 0)
+        finally:  # a batch that stays open swallows this thread's later collectives
+            work = groups.end_batch(backend)
+        nbytes = sum(receive.values()) + sum(data.nbytes for data in send.values())
+        return self._track("exchanging", nbytes, work) if work else []
+
+    def all_reduce(self, tensor: Tensor) -> list[Operation]:
+        return self._track("all-reducing", tensor.nbytes, self._start_all_reduce(tensor))
+
+    def _track(self, action: str, nbytes: int, work: Any) -> list[Operation]:
+        self._last_work = work
+        return [Operation(action, nbytes, None, partial(wait_for, work))]
+
+    def commit(self) -> None:
+        """Make `close` wait for all that was launched so far; aborting it would corrupt returned results unnoticed."""
+        self._committed_work = self._last_work
+
+    def flush(self) -> None:
+        backend, self._backend, self._committed_work = self._backend, None, None
+        if backend is not None:
+            backend.shutdown()
+
+    def close(self) -> None:
+        work, deadline = self._committed_work, time.monotonic() + _SETTLE_SECONDS
+        while work is not None and not work.is_completed() and time.monotonic() < deadline:
+            time.sleep(0.01)
+        backend, self._backend = self._backend, None
+        if backend is not None:
+            backend.abort()

@@ -1,0 +1,84 @@
+"""`Transport`: the connections of one rank to the others, as the engine uses them."""
+
+from __future__ import annotations
+
+import re
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from datetime import timedelta
+
+import torch
+from torch import Tensor
+
+CPU = torch.device("cpu")
+
+
+class TransportError(RuntimeError):
+    """A peer is gone, silent or out of step. The transport cannot be used again."""
+
+
+@dataclass(slots=True)
+class Operation:
+    """A send, a receive or a collective that has been started."""
+
+    action: str
+    """What it does, for error messages: ``"sending"``, ``"receiving"`` ..."""
+    nbytes: int
+    peer: int | None
+    """None for a collective or a batch."""
+    wait: Callable[[], object]
+    """Blocks until the operation has ended, or raises a `TransportError`. It is called once."""
+    is_done: Callable[[], bool] | None = None
+    """Returns whether `wait` would end at once; None if the transport cannot tell."""
+
+
+class Transport(ABC):
+    """Moves contiguous tensors of `device` between the ranks of a group.
+
+    Messages with the same peer and tag arrive in order. A send may end only when its receive has been started.
+    """
+
+    name: str
+    device = CPU
+    is_stream_ordered = False
+    """Whether waiting only orders the streams of `device`. Tags are then ignored: all ranks must keep one order."""
+    allocate_packet: Callable[[int], Tensor] | None = None
+    """Returns bytes that peers read where they lie, so they must not change once they are sent; None without such."""
+
+    def __init__(self, timeout: timedelta) -> None:
+        self.timeout = timeout
+
+    @abstractmethod
+    def exchange(
+        self, send: Mapping[int, Tensor], receive: Mapping[int, int], buffers: dict[int, Tensor], tag: int
+    ) -> list[Operation]:
+        """Start one batch of sends and receives, none of which is empty.
+
+        Args:
+            send: peer -> bytes.
+            receive: peer -> the number of bytes that it sends.
+            buffers: peer -> where to receive. For other peers the transport adds a tensor, which may be the sender's.
+            tag: tells concurrent exchanges apart.
+        """
+
+    @abstractmethod
+    def all_reduce(self, tensor: Tensor) -> list[Operation]:
+        """Start summing `tensor` over all ranks, in place."""
+
+    @abstractmethod
+    def close(self) -> None:
+        """Close all connections, so that waits fail at once, here and on the peers."""
+
+    def flush(self) -> None:  # noqa: B027  (most transports queue nothing)
+        """Let queued transfers finish before a normal `close`."""
+
+    def set_timeout(self, timeout: timedelta) -> None:
+        """Change how long a wait may take."""
+        self.timeout = timeout
+
+
+def first_line(error: Exception) -> str:
+    """Return what the network said, without gloo's source positions and advice."""
+    text = str(error).splitlines()[0] if str(error) else type(error).__name__
+    return re.sub(r"^\[\S*\] ", "", text).split(". This is typically")[0]
