@@ -111,6 +111,8 @@ class Options:
     """The `Meter` of the handle that makes the call."""
     on_weights: bool = False
     """Whether the tree holds weights, as in `sync_params`, even if the pipeline would take gradients too."""
+    deferred: list[Callable[[], None]] | None = None
+    """If given, a leaf may be returned unchanged, with a function in this list that writes its result over it."""
     role: str = ""
     """``"early"`` for a call that `overlap` may repeat, ``"vote"`` for the call in which the ranks decide that."""
 

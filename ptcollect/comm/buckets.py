@@ -55,6 +55,8 @@ class Bucket:
     """Who looks for NaN and infinity in the result; ``None``: nobody."""
     allocate_packet: Callable[[int], Tensor] | None = None
     """See `Context.allocators`."""
+    deferred: list[Callable[[], None]] | None = None
+    """See `Context.deferred`."""
     _new_residuals: list[Tensor] = field(default_factory=list)
 
     async def reduce_chunk(self, reduce: Callable[[Chunk], Coroutine[Any, Any, None]]) -> Leaves:
@@ -79,10 +81,14 @@ class Bucket:
         reuse = None if self.residuals is None else self.residuals.reuse
         if reuse is not None and self.donated and leaves[0].dtype == comm.dtype and reuse.owns(old):
             comm.residual, self._new_residuals = Residual(source.pad(comm.size)), old
-            chunk.deferred, chunk.donated = reuse.deferred, False
+            chunk.deferred, chunk.donated, chunk.moves_residual = reuse.deferred, False, True
         else:
             self._allocate_residuals(old)
-        flat = None if self.donated else allocate(source.numel, leaves[0].dtype, comm.device)
+        if self.deferred is not None and not self.donated and leaves[0].is_cpu and not self._rounds_result:
+            chunk.deferred = self.deferred
+        flat = (
+            None if self.donated or chunk.deferred is not None else allocate(source.numel, leaves[0].dtype, comm.device)
+        )
         out = source if flat is None else Row.over(flat)
         chunk.result = Row.over(allocate(source.numel, comm.dtype, comm.device)) if self._rounds_result else out
 
@@ -92,7 +98,8 @@ class Bucket:
             self._round_result(chunk.result, out)
         self._store_residuals()
         if flat is None:
-            torch.autograd.graph.increment_version(leaves)  # kernels write behind autograd's back
+            mark_written = functools.partial(torch.autograd.graph.increment_version, leaves)  # kernels bypass autograd
+            mark_written() if chunk.deferred is None else chunk.deferred.append(mark_written)
             return self.leaves
         return dict(zip(self.leaves, cut(flat, leaves), strict=True))
 
@@ -191,7 +198,9 @@ async def reduce_buckets(
             leaves = {path: tree[path] for path in spec.paths}
             inside = comm_for(spec, tree[spec.paths[0]], comm, axis, stage)
             allocator = comm.allocators.get(inside.about.axis)
-            buckets.append(Bucket(leaves, spec.sizes, inside, donated, comm.residuals, comm.nonfinite, allocator))
+            buckets.append(
+                Bucket(leaves, spec.sizes, inside, donated, comm.residuals, comm.nonfinite, allocator, comm.deferred)
+            )
         for leaves in await comm.fork([reduce(bucket) for bucket in buckets]):
             out |= leaves
     else:

@@ -10,6 +10,7 @@ from typing import Any, Concatenate, ParamSpec
 from torch import Tensor
 
 from ptcollect.comm.comm import Comm
+from ptcollect.comm.pieces import cut_windows, run_pieces
 from ptcollect.comm.requests import Packet
 from ptcollect.kernels.dispatch import try_move_and_decode
 from ptcollect.kernels.hop import Hop
@@ -33,7 +34,9 @@ class Chunk:
     check: Callable[[Tensor], None] | None = None
     """Is given tensors that are finite exactly if the result is."""
     deferred: list[Callable[[], None]] | None = None
-    """Collects the writes to `result` instead of running them; see `ResidualReuse`."""
+    """Collects the writes to `result` instead of running them."""
+    moves_residual: bool = False
+    """Whether the new residual waits in `result` until such a write moves it to `carried`; see `ResidualReuse`."""
 
     @classmethod
     def over(cls, x: Tensor, comm: Comm) -> Chunk:
@@ -60,7 +63,7 @@ class Chunk:
         source = change(self.source)
         result = source if self.result is self.source else change(self.result)
         carried = None if self.carried is None else change(self.carried)
-        return Chunk(self.comm, source, result, carried, self.donated, self.check, self.deferred)
+        return Chunk(self.comm, source, result, carried, self.donated, self.check, self.deferred, self.moves_residual)
 
     def hop(
         self,
@@ -120,38 +123,54 @@ class Chunk:
             self._write(value)
 
     def _write(self, value: Packet | Tensor) -> None:
-        if self.deferred is not None and self.carried is not None:
-            self.deferred.append(functools.partial(self._commit, value, self.carried))
-        elif isinstance(value, Packet):
+        if self.deferred is None:
+            self._write_now(value)
+        else:
+            self.deferred.append(functools.partial(self._write_now, value))
+
+    def _write_now(self, value: Packet | Tensor) -> None:
+        if self.moves_residual and (residual := self.carried) is not None:
+            if isinstance(value, Packet) and try_move_and_decode(self.comm.codec, value.data, self.result, residual):
+                return
+            residual.write(self.result.read())
+        if isinstance(value, Packet):
             self.comm.accumulate(value, self.result, keep=0.0)
         else:
             self.result.write(value)
-
-    def _commit(self, value: Packet | Tensor, residual: Row) -> None:
-        """Move the new residual out of the result's memory, and write the result there."""
-        if not (isinstance(value, Packet) and try_move_and_decode(self.comm.codec, value.data, self.result, residual)):
-            residual.write(self.result.read())
-            Chunk(self.comm, self.source, self.result)._write(value)
 
     def _check_packet(self, packet: Packet) -> None:
         if self.check is not None and (form := self.comm.codec.fused_format) is not None:
             self.check(form.view_floats(packet.data, packet.numel))
 
 
-ChunkFunction = Callable[Concatenate[Chunk, Comm, P], Coroutine[Any, Any, None]]
+Split = Callable[[Chunk], list[Chunk]]
+"""Cuts a bucket into the chunks that a reducer sends; their sizes differ by one at most."""
+ChunkFunction = Callable[Concatenate[list[Chunk], Comm, P], Coroutine[Any, Any, None]]
 
-CHUNK_FUNCTIONS: dict[Callable[..., Any], ChunkFunction[...]] = {}
+CHUNK_FUNCTIONS: dict[Callable[..., Any], tuple[Split, ChunkFunction[...]]] = {}
 """Reducer function -> its form on chunks. Not an attribute, which `functools.wraps` would copy to other functions."""
 
 
-def on_chunks(function: ChunkFunction[P]) -> Callable[Concatenate[Tensor, Comm, P], Coroutine[Any, Any, Tensor]]:
-    """Make a reducer function of one that works on a `Chunk`. Its buckets need not be concatenated."""
+def on_chunks(
+    split: Split,
+) -> Callable[[ChunkFunction[P]], Callable[Concatenate[Tensor, Comm, P], Coroutine[Any, Any, Tensor]]]:
+    """Make a reducer function of one that works on the chunks of `split`. Its buckets need not be concatenated."""
 
-    @functools.wraps(function)
-    async def reduce_tensor(x: Tensor, comm: Comm, /, *args: P.args, **options: P.kwargs) -> Tensor:
-        x = x.contiguous()
-        await function(Chunk.over(x, comm), comm, *args, **options)
-        return x
+    def decorate(function: ChunkFunction[P]) -> Callable[Concatenate[Tensor, Comm, P], Coroutine[Any, Any, Tensor]]:
+        @functools.wraps(function)
+        async def reduce_tensor(x: Tensor, comm: Comm, /, *args: P.args, **options: P.kwargs) -> Tensor:
+            x = x.contiguous()
+            pieces = cut_chunks(split(Chunk.over(x, comm)))
+            await run_pieces([function(chunks, comm, *args, **options) for chunks in pieces], comm)
+            return x
 
-    CHUNK_FUNCTIONS[reduce_tensor] = function
-    return reduce_tensor
+        CHUNK_FUNCTIONS[reduce_tensor] = split, function
+        return reduce_tensor
+
+    return decorate
+
+
+def cut_chunks(chunks: list[Chunk]) -> list[list[Chunk]]:
+    """Return the pieces of a bucket. Each has the same range of every chunk, so no element changes its owner."""
+    windows = cut_windows(chunks[-1].numel, chunks[0].comm.codec)
+    return [chunks] if len(windows) == 1 else [[chunk[window] for chunk in chunks] for window in windows]

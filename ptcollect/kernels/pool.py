@@ -28,7 +28,7 @@ class Pool:
 
     def __init__(self) -> None:
         # Finalizers run on any thread and inside any allocation, so a lock could deadlock. Dict operations are atomic.
-        self._idle: dict[int, memoryview] = {}
+        self._idle: dict[tuple[int, int], memoryview] = {}  # by size and ticket, the longest idle first
         self._tickets = itertools.count()
 
     def allocate(self, numel: int, dtype: torch.dtype) -> Tensor:
@@ -41,8 +41,8 @@ class Pool:
     def _take_block(self, size: int) -> memoryview:
         step = max(1 << (size.bit_length() - 4), mmap.PAGESIZE)
         size += -size % step  # eight sizes per power of two, so that similar buffers share blocks
-        for ticket, block in reversed(self._idle.copy().items()):  # the latest is the likeliest to be in a cache
-            if len(block) == size and self._idle.pop(ticket, None) is block:
+        for key in reversed(self._idle.copy()):  # the latest is the likeliest to be in a cache
+            if key[0] == size and (block := self._idle.pop(key, None)) is not None:
                 return block
         return self._create_block(size)
 
@@ -50,13 +50,13 @@ class Pool:
         if len(block) > MAX_IDLE_BYTES:
             self._discard_block(block)
             return
-        self._idle[next(self._tickets)] = block
+        self._idle[len(block), next(self._tickets)] = block
         blocks = self._idle.copy()
         excess = sum(map(len, blocks.values())) - MAX_IDLE_BYTES
-        for ticket in blocks:
+        for key in blocks:
             if excess <= 0:
                 break
-            if (oldest := self._idle.pop(ticket, None)) is not None:
+            if (oldest := self._idle.pop(key, None)) is not None:
                 excess -= len(oldest)
                 self._discard_block(oldest)
 

@@ -41,6 +41,14 @@ def on_gradient(param: Tensor, hook: Callable[[Tensor], None]) -> RemovableHandl
 
 
 @torch.no_grad()
+def run_deferred(writes: list[Callable[[], None]]) -> None:
+    """Run the `writes` that a call has left to its caller, and release each one's packet at once."""
+    writes.reverse()
+    while writes:
+        writes.pop()()
+
+
+@torch.no_grad()
 def write_gradients(params: Mapping[str, Tensor], grads: Mapping[str, Tensor | None]) -> None:
     """Store `grads` in `params`. Dense gradients are overwritten in place, so that views of them stay valid."""
     updates = []

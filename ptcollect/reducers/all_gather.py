@@ -12,8 +12,8 @@ from ptcollect.reducers.reducer import reducer
 
 
 @reducer(same_peers=True)
-@on_chunks
-async def all_gather_avg(x: Chunk, comm: Comm) -> None:
+@on_chunks(lambda x: [x])
+async def all_gather_avg(chunks: list[Chunk], comm: Comm) -> None:
     r"""Mean over the ranks from whole copies of every rank's tensor: one round, and each input is encoded exactly once.
 
     .. math:: y = \frac{1}{n} \sum_{r=0}^{n-1} D(C(x_r))
@@ -35,6 +35,7 @@ async def all_gather_avg(x: Chunk, comm: Comm) -> None:
     >>> run.trees[0], run.bytes, run.rounds
     (tensor([ 2., 20.]), [8, 8], [1, 1])
     """
+    (x,) = chunks
     packets = await _gather_packets(x.hop(), comm)
     x.store_computed(lambda out: mean_in_rank_order(packets, comm, out))
 

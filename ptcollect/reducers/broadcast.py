@@ -5,10 +5,12 @@ from __future__ import annotations
 from torch import Tensor
 
 from ptcollect.comm.comm import Comm
+from ptcollect.comm.pieces import pointwise
 from ptcollect.reducers.reducer import existing_root, reducer
 
 
 @reducer(averages=False, copies=True, check=existing_root)
+@pointwise
 async def broadcast(x: Tensor, comm: Comm, root: int = 0) -> Tensor:
     r"""The tensor of `root` on every rank, in ceil(log2 n) rounds.
 

@@ -6,6 +6,7 @@ import torch
 from torch import Tensor
 
 from ptcollect.comm.comm import Comm
+from ptcollect.comm.pieces import pointwise
 from ptcollect.reducers.all_gather import gathered
 from ptcollect.reducers.all_to_all import mean_in_rank_order
 from ptcollect.reducers.averaging import partial_scale
@@ -13,6 +14,7 @@ from ptcollect.reducers.reducer import reducer
 
 
 @reducer(same_peers=True, averages="unweighted", robust=False)
+@pointwise
 async def senders_avg(x: Tensor, comm: Comm) -> Tensor:
     r"""At each place the mean over the ranks that sent something there, for codecs that send a few numbers only.
 

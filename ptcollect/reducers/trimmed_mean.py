@@ -10,6 +10,7 @@ from torch import Tensor
 
 from ptcollect.codecs.codec import BLOCK
 from ptcollect.comm.comm import Comm
+from ptcollect.comm.pieces import pointwise
 from ptcollect.comm.requests import Packet
 from ptcollect.profiling import trace_work
 from ptcollect.reducers.all_gather import gathered
@@ -26,6 +27,7 @@ def leaves_some(options: Mapping[str, Any], size: int | None) -> None:
 
 
 @reducer(same_peers=True, averages=False, check=leaves_some)
+@pointwise
 async def trimmed_mean(x: Tensor, comm: Comm, f: int = 1) -> Tensor:
     r"""Mean over the ranks without the f largest and the f smallest, number by number: f ranks may send anything.
 
@@ -59,6 +61,7 @@ async def trimmed_mean(x: Tensor, comm: Comm, f: int = 1) -> Tensor:
 
 
 @reducer(same_peers=True, averages=False)
+@pointwise
 async def median_avg(x: Tensor, comm: Comm) -> Tensor:
     r"""Median over the ranks, number by number: fewer than half of the ranks may send anything.
 

@@ -30,6 +30,7 @@ from ptcollect.leaves.sparse import sparse_zeros
 from ptcollect.leaves.tree import Leaves, sorted_paths
 from ptcollect.options import Options
 from ptcollect.stages.pipeline import Pipeline
+from ptcollect.step.launch_order import LaunchOrders
 from ptcollect.value import canonical, fingerprint
 
 RECORD = 64
@@ -53,6 +54,7 @@ class Endpoint:
     """Digests of the pipelines that have been called here with ``check="first"``."""
     allocators: dict[str | None, Callable[[int], Tensor]] = field(default_factory=dict)
     """See `Context.allocators`."""
+    launch_orders: LaunchOrders = field(default_factory=LaunchOrders)
 
 
 @dataclass(frozen=True)

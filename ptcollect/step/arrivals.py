@@ -40,7 +40,12 @@ class Arrivals:
         """Set by an adapter whose residuals may be updated in place."""
         self.listener: Callable[[], None] = lambda: None
         """Called after every change, on the thread that made it."""
+        self.deferred: list[Callable[[], None]] = []
+        """See `Options.deferred`."""
+        self.delivered_at: dict[str, int] = {}
+        """Path -> the number of leaves that earlier deliveries brought."""
         self._here: Leaves = {}
+        self._awaited: set[str] = set()  # other leaves are not worth waking a thread for
         self._unused: set[str] = set()
         self._ready: dict[str, torch.Event] = {}
         self._over = False
@@ -66,15 +71,16 @@ class Arrivals:
         `unused` names those that this pass did not add to. Their values count only if another rank used them.
         """
         # Backward may run in other streams than the one it began in; who takes a leaf waits for that.
-        devices = {leaf.device for leaf in leaves.values() if not leaf.is_cpu}
-        events = {device: torch.accelerator.current_stream(device).record_event() for device in devices}
-        ready = {path: events[leaf.device] for path, leaf in leaves.items() if not leaf.is_cpu}
+        if devices := {leaf.device for leaf in leaves.values() if not leaf.is_cpu}:
+            events = {device: torch.accelerator.current_stream(device).record_event() for device in devices}
+            self._ready |= {path: events[leaf.device] for path, leaf in leaves.items() if not leaf.is_cpu}
         with self._changed:
-            self._ready |= ready
             self._unused.update(unused)
+            self.delivered_at |= dict.fromkeys(leaves, len(self._here))
             self._here |= leaves
-            self._news += 1
-            self._changed.notify_all()
+            if not self._awaited.isdisjoint(leaves):
+                self._news += 1
+                self._changed.notify_all()
         self.listener()
 
     def finish(self) -> None:
@@ -111,9 +117,14 @@ class Arrivals:
 
     # On the thread that runs the call.
 
-    def there(self, paths: Iterable[str]) -> bool:
-        """Whether `wait` would return at once."""
-        return self._over or self.failure is not None or all(path in self._here for path in paths)
+    def there(self, paths: Sequence[str]) -> bool:
+        """Whether `wait` would return at once. If not, the last missing leaf will count as news when it arrives."""
+        with self._changed:
+            for path in () if self._over or self.failure is not None else reversed(paths):
+                if path not in self._here:
+                    self._awaited.add(path)
+                    return False
+            return True
 
     def wait(self, paths: Iterable[str], timeout: timedelta) -> Leaves:
         """Block until `paths` have arrived or the pass is over.

@@ -1,4 +1,4 @@
-"""When a call may update its residuals in place, and where it commits them; see `comm/reuse.py`."""
+"""When a call may defer its writes, and where it commits those to its residuals; see `comm/reuse.py`."""
 
 from __future__ import annotations
 
@@ -12,14 +12,21 @@ from ptcollect.stages.pipeline import Pipeline
 from ptcollect.state.layout import StageStates
 
 
+def can_defer_results(pipeline: Pipeline) -> bool:
+    """Return whether no stage of `pipeline` reads the results of its reducer."""
+    return (
+        pipeline.consensus
+        and all(stage.defers_writes for stage in pipeline.all_stages())
+        and all(len(each.sequence()) == 1 for each in pipeline.walk())
+    )
+
+
 def can_commit_after(sender: Pipeline, rest: Sequence[Pipeline], comm: Context) -> bool:
     """Return whether no stage of `sender` reads its results, and nothing after it can fail or skip the step."""
     return (
         comm.nonfinite is not None
         and len(comm.axes) == 1
-        and sender.consensus
-        and all(stage.defers_writes for stage in sender.all_stages())
-        and all(len(each.sequence()) == 1 for each in sender.walk())
+        and can_defer_results(sender)
         and all(stage.never_fails for stage in rest)
     )
 

@@ -177,8 +177,9 @@ class _Driver:
         return self.post(request, task)
 
     def _start(self, task: Task, fork: Fork) -> None:
-        children = deque(Task(child, self.tags + i, index=i) for i, child in enumerate(fork.children))
-        self.tags += len(children)
+        first_tag, step = (task.tag, 0) if fork.shares_tag else (self.tags, 1)
+        children = deque(Task(child, first_tag + step * i, index=i) for i, child in enumerate(fork.children))
+        self.tags += step * len(children)
         if not children:
             self.ready.append((task, [], None))
             return

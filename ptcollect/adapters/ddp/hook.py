@@ -31,7 +31,7 @@ from ptcollect.adapters.model.wrappers import find_ddps, register_wrapper
 from ptcollect.comm.reuse import ResidualReuse
 from ptcollect.compiling import eager
 from ptcollect.errors import PipelineError
-from ptcollect.leaves.gradients import on_gradient
+from ptcollect.leaves.gradients import on_gradient, run_deferred
 from ptcollect.leaves.sparse import predict_sparse
 from ptcollect.leaves.tree import flatten
 from ptcollect.runtime.engine import start_in_backward
@@ -332,7 +332,7 @@ class _Pass:
             state = quiet(self.hook.state, self.hook.pipeline.by_state_key) if self._joined else self.hook._state
             if buffer.is_cpu and not self._joined:  # a device would pay with a host read and a copy
                 self.arrivals.reuse = self.hook._reuse
-            options = {**self.hook._options, "donate": self.arrivals.certain}
+            options = {**self.hook._options, "donate": self.arrivals.certain, "deferred": self.arrivals.deferred}
             if any(map(ddp_divides_by_active_ranks, self.hook._ddps or ())):
                 options["weight"] = active_rank_weight(self.hook.pipeline, joined=self._joined)
             job = start_in_backward(self.hook.pipeline, self.arrivals, state, options)
@@ -347,6 +347,7 @@ class _Pass:
         """Write the results and complete the futures, also after an error."""
         try:
             result, state = job.result()
+            run_deferred(self.arrivals.deferred)
             self._write(result)
             if self._joined:
                 state = merged(self.hook.state, state, self.hook.pipeline.by_state_key)

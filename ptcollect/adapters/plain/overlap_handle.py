@@ -26,7 +26,7 @@ from ptcollect.adapters.plain.backward_step import BackwardStep, Forecast
 from ptcollect.compiling import eager
 from ptcollect.errors import OutOfTurnError, PipelineError
 from ptcollect.leaves.buffers import select_replicated_buffers
-from ptcollect.leaves.gradients import gradient_template, on_gradient, write_gradients
+from ptcollect.leaves.gradients import gradient_template, on_gradient, run_deferred, write_gradients
 from ptcollect.leaves.sparse import predict_sparse
 from ptcollect.leaves.tree import Leaves, flatten
 from ptcollect.reducers.broadcast import broadcast
@@ -191,7 +191,8 @@ class Overlap(Handle, Joinable):
         state = quiet(self.state, self.pipeline.by_state_key) if joined else self.state
         weight = active_rank_weight(self.pipeline, joined=joined) if self._divides_by_active else None
         self._turn, self._skipped = self._count_call(), self._meter.skipped
-        return start_in_backward(self.pipeline, arrivals, state, {**self._options, "weight": weight, "role": "early"})
+        options = {**self._options, "weight": weight, "role": "early", "deferred": arrivals.deferred}
+        return start_in_backward(self.pipeline, arrivals, state, options)
 
     # After backward.
 
@@ -210,11 +211,13 @@ class Overlap(Handle, Joinable):
         # With several handles, a call may have been paired with that of another handle with the same shapes.
         if "outdated" in flags or sum(flag.startswith("age") for flag in flags) > 1:
             self._meter.skipped = self._skipped
+            step.arrivals.deferred.clear()
             arrivals = Arrivals(self._like, Usage(frozenset(self._like)), certain=False, early=False)
             step = BackwardStep(step.params, arrivals, self._forecast)
             step.deliver_rest()
             job = start(step.arrivals)
         result = job.result()
+        run_deferred(step.arrivals.deferred)
         self._expected = step.arrivals.usage
         return result
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 
 from torch import nn
@@ -15,7 +16,7 @@ from ptcollect.adapters.model.layout import ModelLayout, describe_model
 from ptcollect.adapters.model.replicas import check_drift, compare_replicas
 from ptcollect.compiling import eager
 from ptcollect.errors import PipelineError, TreeMismatchError
-from ptcollect.leaves.gradients import write_gradients
+from ptcollect.leaves.gradients import run_deferred, write_gradients
 from ptcollect.leaves.modules import find_rescaled, trained
 from ptcollect.leaves.tree import Leaves
 from ptcollect.options import Group, RunOptions
@@ -75,7 +76,9 @@ def sync_grads(
 def reduce_gradients(pipeline: Pipeline, params: Leaves, state: State, options: Any) -> State:
     """Replace the gradients of `params` with the result of `pipeline`, and return the next state."""
     given = {name: p.grad for name, p in params.items()}
-    grads, state = pipeline.update(given, state, **{"missing": "zeros", **options, "like": params})
+    writes: list[Callable[[], None]] = []
+    grads, state = pipeline.update(given, state, **{"missing": "zeros", **options, "like": params, "deferred": writes})
+    run_deferred(writes)
     write_gradients(params, grads)
     return state
 

@@ -1,0 +1,48 @@
+"""Cuts a long leaf into pieces, so that one is encoded or decoded while another is sent.
+
+Cuts lie between the codec's groups, so results, residuals and bytes are those of the whole leaf. They depend on sizes
+alone: ranks with different devices or transports exchange the same messages.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Callable, Coroutine, Sequence
+from typing import Any, TypeVar
+
+from ptcollect.codecs.blocks import BlockCodec
+from ptcollect.codecs.cast import Cast
+from ptcollect.codecs.codec import Codec
+from ptcollect.comm.comm import Comm
+from ptcollect.comm.requests import Fork
+
+F = TypeVar("F", bound=Callable[..., Any])
+
+PIECE = 1 << 21
+"""Elements in a message. Shorter ones cost more in Python than they hide."""
+
+POINTWISE_FUNCTIONS: set[Callable[..., Any]] = set()
+"""See `pointwise`. Not an attribute, which `functools.wraps` would copy to other functions."""
+
+
+def pointwise(function: F) -> F:
+    """Declare that a reducer function treats all elements alike and each alone, so that it can run on pieces."""
+    POINTWISE_FUNCTIONS.add(function)
+    return function
+
+
+def cut_windows(numel: int, codec: Codec) -> list[slice]:
+    """Return the pieces of a message of `numel` elements. The last is open, for messages that are a little longer."""
+    if numel < 2 * PIECE:
+        return [slice(0, None)]
+    if isinstance(codec, BlockCodec) and not codec.draws:
+        step = PIECE + -PIECE % codec._group
+    else:  # other codecs look at the whole message, or draw random numbers for it
+        step = PIECE if isinstance(codec, Cast) else numel
+    starts = range(0, max(1, numel - step // 2), step)
+    return list(itertools.starmap(slice, itertools.pairwise([*starts, None])))
+
+
+async def run_pieces(pieces: Sequence[Coroutine[Any, Any, None]], comm: Comm) -> None:
+    """Run the reductions of the pieces of one leaf, a few at a time."""
+    await (pieces[0] if len(pieces) == 1 else Fork(comm.about, [], pieces, shares_tag=True))
