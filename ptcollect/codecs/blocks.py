@@ -117,6 +117,10 @@ class BlockCodec(Placing):
             enlarged = scale / factor
         info = torch.finfo(self.scale_dtype)
         bounded = enlarged.clamp(max=info.max / self.levels * (1 - info.eps)).add_(scale, alpha=0)  # 0 * inf is NaN
+        if rows.is_cpu and self.scale_dtype == torch.bfloat16:
+            # Kernels must give the same bytes, but torch casts NaN to several bit patterns, and its code is arbitrary.
+            is_nan = bounded.isnan()
+            return bounded.bfloat16().masked_fill_(is_nan, torch.nan), codes.masked_fill(is_nan.unsqueeze(1), 0)
         return bounded.nan_to_num_(torch.nan), codes  # one bit pattern for all NaNs
 
     def accumulate(self, packet: Tensor, into: Tensor, keep: float, alpha: float) -> None:

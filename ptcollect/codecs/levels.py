@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 from dataclasses import dataclass
 
 import torch
@@ -9,6 +10,8 @@ from torch import Tensor
 
 from ptcollect.codecs.blocks import BlockCodec
 from ptcollect.codecs.codec import Codec, totals
+from ptcollect.codecs.sign import fold_rows
+from ptcollect.kernels.hop import Format, Kind
 
 
 def int2(block: int = 128) -> Codec:
@@ -91,14 +94,20 @@ class Int2(BlockCodec):
     threshold: float = 1.25
     """From which magnitude on the larger one is taken, in units of the mean."""
 
+    @functools.cached_property
+    def fused_format(self) -> Format | None:
+        return Format(Kind.INT2, self._group, self.block) if self == Int2(self.block) else None
+
     def quantised(self, rows: Tensor) -> tuple[Tensor, Tensor]:
         size = rows.abs()
-        sums = totals(size)
+        folds = rows.is_cpu and self.fused_format is not None  # the kernel's order; that of sum() depends on the CPU
+        sums = fold_rows(size.clone()) if folds else totals(size)
         mean = (sums / rows.shape[1]).unsqueeze(1)
         large = torch.gt(size, self.threshold * mean, out=torch.empty_like(size))
         # By least squares, with levels 1 and r: sum(size * level) / sum(level**2).
-        squares = large.sum(1) * (self.ratio**2 - 1) + rows.shape[1]
-        scale = (totals(size.mul_(large)) * (self.ratio - 1) + sums) / squares
+        count = large.sum(1) if rows.shape[1] <= 2**24 else large.count_nonzero(1).to(rows.dtype)  # exact in any order
+        squares = count * (self.ratio**2 - 1) + rows.shape[1]
+        scale = ((fold_rows if folds else totals)(size.mul_(large)) * (self.ratio - 1) + sums) / squares
         return scale, large.add_(0.5).copysign_(rows).sub_(0.5)  # 0 and 1 are the levels, -1 and -2 those below zero
 
     def numbers(self, codes: Tensor) -> Tensor:
@@ -118,6 +127,10 @@ class _Fp4(BlockCodec):
     def unit(self) -> float:  # type: ignore[override]
         """The smallest step of e2m1, so that its levels are whole numbers."""
         return 1 / 12 if self.form == "e2m1" else 1
+
+    @functools.cached_property
+    def fused_format(self) -> Format | None:
+        return Format(Kind[self.form.upper()], self._group, self.block) if type(self) is _Fp4 else None
 
     def quantised(self, rows: Tensor) -> tuple[Tensor, Tensor]:
         scale = self.rounded(rows.abs().amax(1))

@@ -121,8 +121,7 @@ def _accepts_operands(form: Format, hop: Hop) -> bool:
     device, packet, is_cast = hop.x.segments.device, hop.received, form.kind >= Kind.BF16
     if packet is not None:
         check_packet(packet, form.count_bytes(hop.x.numel), hop.x.numel)
-        alignment = 2 if form.bits == 16 else 4
-        if packet.device != device or not are_addressable([packet]) or packet.data_ptr() % alignment:
+        if packet.device != device or not are_addressable([packet]) or packet.data_ptr() % form.dtype.itemsize:
             return False
     # torch may fuse the multiply-add of a cast, so the bits are only defined where the product is exact.
     if is_cast and not (_is_exact_factor(hop.alpha, 16) and _is_exact_factor(form.scale, 64)):

@@ -2,7 +2,7 @@
  * cpu.py checks every pointer and size. */
 #include "portable.h"
 
-enum { INT8, INT4, SIGN, BF16, FP16, FP32 };
+enum { INT8, INT4, SIGN, INT2, E2M1, E3M0, BF16, FP16, FP32 };
 enum { TILE = 256, AHEAD = 2048 /* bytes to prefetch */, INFINITE = 0x7f800000, QUIET_NAN = 0x7fc00000 };
 
 /* A vector stored in several tensors. Tensor k holds the elements from bounds[k] to bounds[k + 1]. */
@@ -96,59 +96,148 @@ INLINE void store(Row *row, int64_t at, int64_t count, const float *tile) {
 
 /* Blocks -------------------------------------------------------------------------------------------------------- */
 
-/* The mean magnitude of `factor` times a block, summed in the order of codecs.sign.fold_rows. */
-INLINE float encode_signs(const float *v, int8_t *codes, int64_t n, float factor, float *sums) {
-    EACH(n) { codes[i] = -(v[i] * factor >= 0); sums[i] = fabsf(v[i] * factor); }
+INLINE int count_bits(const int kind) {
+    return kind == FP32 ? 32 : kind >= BF16 ? 16 : kind == INT8 ? 8 : kind == INT2 ? 2 : kind == SIGN ? 1 : 4;
+}
+
+INLINE int has_bf16_scales(const int kind) { return kind == INT2 || kind == E2M1 || kind == E3M0; }
+
+INLINE float read_scale(const uint8_t *packet, int64_t index, const int kind) {
+    return has_bf16_scales(kind) ? from_bf16(((const uint16_t *)packet)[index]) : ((const float *)packet)[index];
+}
+
+INLINE void write_scale(uint8_t *packet, int64_t index, const int kind, float scale) {
+    if (has_bf16_scales(kind)) ((uint16_t *)packet)[index] = (uint16_t)round_bf16(scale);
+    else ((float *)packet)[index] = scale;
+}
+
+/* Bound a scale so that no code times it overflows. */
+INLINE float limit_scale(float scale, const int kind) {
+    const int levels = kind == INT8 ? 127 : kind == INT4 ? 7 : kind == INT2 ? 3 : 1;
+    const double largest = has_bf16_scales(kind) ? 0x1.fep127 : FLT_MAX;
+    return MIN(scale, (float)(largest / levels * (1 - (has_bf16_scales(kind) ? 0x1p-7 : FLT_EPSILON))));
+}
+
+INLINE float find_largest(const float *v, int64_t n) {
+    int32_t largest = 0;
+    EACH(n) largest = MAX(largest, magnitude(v[i]));
+    return from_bits(largest);
+}
+
+/* Sum in place, in the order of codecs.sign.fold_rows. */
+INLINE float fold(float *sums, int64_t n) {
+    if (n == 128) { /* the default block of int2: constant bounds keep the sums in registers */
+        EACH(32) sums[i] = (sums[i] + sums[i + 64]) + (sums[i + 32] + sums[i + 96]);
+        EACH(8) sums[i] = (sums[i] + sums[i + 16]) + (sums[i + 8] + sums[i + 24]);
+        EACH(4) sums[i] += sums[i + 4];
+        return (sums[0] + sums[2]) + (sums[1] + sums[3]);
+    }
     for (int64_t width = n, half; width > 1; width = half) {
         half = (width + 1) / 2;
         EACH(width - half) sums[i] += sums[half + i];
     }
-    return sums[0] / (float)n;
+    return sums[0];
 }
 
-/* Write the codes of a block and return its scale. No code times a finite scale overflows. */
-INLINE float encode_block(const float *v, int8_t *codes, int64_t n, const int kind, float *scratch) {
-    const int levels = kind == INT8 ? 127 : kind == INT4 ? 7 : 1;
-    const float limit = (float)((double)FLT_MAX / levels * (1 - FLT_EPSILON));
-    float scale, factor = 1;
-    if (kind == SIGN) {
-        scale = encode_signs(v, codes, n, 1, scratch);
-        if (!(scale < 0x1p100f)) scale = encode_signs(v, codes, n, 0x1p-20f, scratch), factor = 0x1p20f;
-    } else {
-        int32_t largest = 0;
-        EACH(n) largest = MAX(largest, magnitude(v[i]));
-        scale = from_bits(largest) / levels;
-        float divisor = scale > 0x1p-141f ? scale : INFINITY;
-        EACH(n) codes[i] = (int8_t)to_bits(v[i] / divisor + 0x1.8p23f); /* the sum rounds; its low byte is the code */
+INLINE int32_t spread_sign(float x) { return (int32_t)to_bits(x) >> 31; } /* -1 or 0 */
+
+/* These write the codes of a block, times `factor` if given, and return its scale, as the codecs' `quantised` do. */
+
+INLINE float encode_integers(const float *v, int8_t *codes, int64_t n, const int levels) {
+    float scale = find_largest(v, n) / levels, divisor = scale > 0x1p-141f ? scale : INFINITY;
+    EACH(n) codes[i] = (int8_t)to_bits(v[i] / divisor + 0x1.8p23f); /* the sum rounds; its low byte is the code */
+    return scale;
+}
+
+INLINE float encode_signs(const float *v, int8_t *codes, int64_t n, float factor, float *sums) {
+    EACH(n) { codes[i] = -(v[i] * factor >= 0); sums[i] = fabsf(v[i] * factor); }
+    return fold(sums, n) / (float)n;
+}
+
+INLINE float encode_int2(const float *v, int8_t *codes, int64_t n, float factor, float *sums) {
+    EACH(n) sums[i] = fabsf(v[i] * factor);
+    const float total = fold(sums, n), threshold = 1.25f * (total / (float)n);
+    uint32_t count = 0;
+    EACH(n) {
+        float size = fabsf(v[i] * factor);
+        int32_t is_large = size > threshold;
+        codes[i] = (int8_t)(is_large ^ spread_sign(v[i]));
+        sums[i] = from_bits(choose(is_large, to_bits(size), 0));
+        count += is_large;
     }
-    return magnitude(scale) < INFINITE ? MIN(scale * factor, limit) : from_bits(QUIET_NAN);
+    return (fold(sums, n) * 2 + total) / ((float)count * 8 + (float)n);
 }
 
-/* Run `statement` for each block of a tile of `count`. Whole blocks get a copy with a constant `n`, to be unrolled. */
+INLINE float encode_fp4(const float *v, int8_t *codes, int64_t n, float factor, const int kind) {
+    const float largest = find_largest(v, n) * factor;
+    if (magnitude(largest) >= INFINITE) return largest;
+    const float scale = from_bf16((uint16_t)round_bf16(limit_scale(largest, kind)));
+    const float divisor = scale < 1e-35f ? INFINITY : kind == E2M1 ? scale * (float)(1.0 / 12) : scale;
+    EACH(n) {
+        int32_t size = magnitude(v[i] * factor / divisor), sign = spread_sign(v[i]), code;
+        if (kind == E2M1) {
+            float lines = from_bits(MIN(size, 129 << 23)) * 2 + from_bits(MIN(size, 130 << 23)); /* up to 4 and 8 */
+            code = (int32_t)to_bits((lines + from_bits(size)) * 0.25f + 0x1.8p23f);
+        } else code = choose(size >= 120 << 23, MAX(((size + (1 << 22)) >> 23) - 120, 1), 0); /* 2**(code - 7) */
+        codes[i] = (int8_t)((code ^ sign) - sign);
+    }
+    return scale;
+}
+
+INLINE float quantize(const float *v, int8_t *codes, int64_t n, float factor, const int kind, float *scratch) {
+    if (kind == SIGN) return encode_signs(v, codes, n, factor, scratch);
+    if (kind == INT2) return encode_int2(v, codes, n, factor, scratch);
+    if (kind == E2M1 || kind == E3M0) return encode_fp4(v, codes, n, factor, kind);
+    return encode_integers(v, codes, n, kind == INT8 ? 127 : 7);
+}
+
+/* Huge blocks are rare, so all kinds share one copy of this code. */
+static float quantize_huge(const float *v, int8_t *codes, int64_t n, int kind, float *scratch) {
+    return quantize(v, codes, n, 0x1p-20f, kind, scratch);
+}
+
+/* Write the codes of a block and return its scale, as BlockCodec._quantise_safely does. */
+INLINE float encode_block(const float *v, int8_t *codes, int64_t n, const int kind, float *scratch) {
+    float scale = quantize(v, codes, n, 1, kind, scratch), factor = 1;
+    if (kind > INT4 && !(scale < 0x1p100f)) scale = quantize_huge(v, codes, n, kind, scratch), factor = 0x1p20f;
+    if (magnitude(scale) < INFINITE) return limit_scale(scale * factor, kind);
+    if (has_bf16_scales(kind)) memset(codes, 0, n);
+    return from_bits(QUIET_NAN);
+}
+
+/* Run `statement` for each block of a tile of `count`. Whole blocks of a `fixed` size get a copy to be unrolled. */
 #define EACH_BLOCK(statement)                                                                                     \
     for (int64_t b = 0, first = 0; first < count; b++, first += block) {                                          \
-        if (count - first >= block) { const int64_t n = block; statement; }                                       \
-        else { const int64_t n = count - first; statement; }                                                      \
+        if (fixed && count - first >= block) { const int64_t n = block; statement; }                              \
+        else { const int64_t n = MIN(block, count - first); statement; }                                          \
     }
 
 /* Element `i` of the codes, in units of its scale. */
 INLINE float decode(const void *codes, int64_t i, const int kind) {
     if (kind == FP32) return ((const float *)codes)[i];
     if (kind >= BF16) return (kind == BF16 ? from_bf16 : from_fp16)(((const uint16_t *)codes)[i]);
-    return (float)(kind == SIGN ? -(((const int8_t *)codes)[i] | 1) : ((const int8_t *)codes)[i]);
+    const int8_t code = ((const int8_t *)codes)[i];
+    if (kind == E2M1) {
+        const int8_t to4 = MIN(code, 4), to6 = MIN(code, 6), within4 = MAX(to4, -4), within6 = MAX(to6, -6);
+        return (int8_t)(4 * code - within4 - 2 * within6);
+    }
+    if (kind == E3M0) return from_bits(choose(code != 0, (abs(code) + 120) << 23 | (code & 0x80000000), 0));
+    return (float)(kind == SIGN ? -(code | 1) : kind == INT2 ? (int8_t)(2 * code + 1) : code);
 }
 
 /* Run `statement` for each element `k` of a tile, with `value` as `alpha` times what `packet` holds for it. */
 #define EACH_VALUE(packet, codes, alpha, statement) EACH_BLOCK({                                                  \
-    float factor = (float)((alpha) * (kind >= BF16 ? unscale : ((const float *)(packet))[at / block + b]));       \
+    double scale = kind >= BF16 ? unscale : read_scale(packet, at / block + b, kind);                             \
+    float factor = (float)((alpha) * (kind == E2M1 ? 1.0 / 12 : 1) * scale);                                      \
     EACH(n) { int64_t k = first + i; float value = decode(codes, k, kind) * factor; statement; }                  \
 })
 
 /* The hop ------------------------------------------------------------------------------------------------------- */
 
-INLINE int run_tiles(Hop h, int64_t begin, int64_t end, const int kind, const int64_t block) {
-    const int bits = kind == INT8 ? 8 : kind == INT4 ? 4 : kind == SIGN ? 1 : kind == FP32 ? 32 : 16;
-    const int64_t head = kind >= BF16 ? 0 : (h.numel + block - 1) / block * 4;
+INLINE int run_tiles(Hop h, int64_t begin, int64_t end, const int kind, const int64_t fixed) {
+    const int bits = count_bits(kind);
+    const int64_t block = fixed ? fixed : h.block;
+    const int64_t head = kind >= BF16 ? 0 : (h.numel + block - 1) / block * (has_bf16_scales(kind) ? 2 : 4);
     const int64_t tile = MIN(MAX(1, TILE / block) * block, end - begin);
     const float keep = (float)h.keep, divisor = (float)h.divisor, unit = (float)h.unit;
     const double unscale = 1 / h.scale;
@@ -197,7 +286,10 @@ INLINE int run_tiles(Hop h, int64_t begin, int64_t end, const int kind, const in
             if (bits >= 16) prefetch(codes, count * bits / 8);
             if (kind == FP32) { EACH(count) ((float *)codes)[i] = v[i]; }
             else if (kind >= BF16) narrow(v, (uint16_t *)codes, count, kind, (float)h.scale, h.saturates);
-            else EACH_BLOCK(((float *)h.packet)[at / block + b] = encode_block(v + first, codes + first, n, kind, spare))
+            else EACH_BLOCK({
+                float scale = encode_block(v + first, codes + first, n, kind, spare);
+                write_scale(h.packet, at / block + b, kind, scale);
+            })
             if (bits < 8) pack_codes(h.packet + offset, bytes, bits, at - group, codes, count);
 
             if (h.residual.addresses) {
@@ -230,19 +322,29 @@ INLINE int try_copy(Hop h, int64_t begin, int64_t end) {
     return 1;
 }
 
+/* A function for each format: compile time grows faster than the size of a function. */
+#define VARIANT(kind, fixed)                                                                                      \
+    INLINE int run_##kind##_##fixed(const Hop *h, int64_t begin, int64_t end) {                                   \
+        if (kind == FP32 && try_copy(*h, begin, end)) return OK;                                                  \
+        return run_tiles(*h, begin, end, kind, fixed);                                                            \
+    }                                                                                                             \
+    KERNEL(ptcollect_##kind##_##fixed, run_##kind##_##fixed, Hop)
+
+VARIANT(INT8, 256) VARIANT(INT4, 64) VARIANT(INT2, 128) VARIANT(E2M1, 128)
+VARIANT(INT8, 0) VARIANT(INT4, 0) VARIANT(SIGN, 0) VARIANT(INT2, 0) VARIANT(E2M1, 0) VARIANT(E3M0, 0)
+VARIANT(BF16, TILE) VARIANT(FP16, TILE) VARIANT(FP32, TILE)
+
 /* Elements from `begin`, the start of a group, to `end`. The default block sizes are compiled as constants. */
-INLINE int run_hop(const Hop *h, int64_t begin, int64_t end) {
-    if (h->kind == FP32 && try_copy(*h, begin, end)) return OK;
-    if (h->kind == INT8 && h->block == 256) return run_tiles(*h, begin, end, INT8, 256);
-    if (h->kind == INT4 && h->block == 64) return run_tiles(*h, begin, end, INT4, 64);
+EXPORT int ptcollect_hop(const Hop *h, int64_t begin, int64_t end) {
     switch (h->kind) {
-    case INT8: return run_tiles(*h, begin, end, INT8, h->block);
-    case INT4: return run_tiles(*h, begin, end, INT4, h->block);
-    case SIGN: return run_tiles(*h, begin, end, SIGN, h->block);
-    case BF16: return run_tiles(*h, begin, end, BF16, TILE);
-    case FP16: return run_tiles(*h, begin, end, FP16, TILE);
-    default: return run_tiles(*h, begin, end, FP32, TILE);
+    case INT8: return (h->block == 256 ? ptcollect_INT8_256 : ptcollect_INT8_0)(h, begin, end);
+    case INT4: return (h->block == 64 ? ptcollect_INT4_64 : ptcollect_INT4_0)(h, begin, end);
+    case SIGN: return ptcollect_SIGN_0(h, begin, end);
+    case INT2: return (h->block == 128 ? ptcollect_INT2_128 : ptcollect_INT2_0)(h, begin, end);
+    case E2M1: return (h->block == 128 ? ptcollect_E2M1_128 : ptcollect_E2M1_0)(h, begin, end);
+    case E3M0: return ptcollect_E3M0_0(h, begin, end);
+    case BF16: return ptcollect_BF16_TILE(h, begin, end);
+    case FP16: return ptcollect_FP16_TILE(h, begin, end);
+    default: return ptcollect_FP32_TILE(h, begin, end);
     }
 }
-
-KERNEL(ptcollect_hop, run_hop, Hop)

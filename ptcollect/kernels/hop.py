@@ -58,11 +58,24 @@ class Hop:
 class Kind(enum.IntEnum):
     """The wire formats that have fused kernels, numbered as in hop.c."""
 
-    INT8, INT4, SIGN, BF16, FP16, FP32 = range(6)
+    INT8, INT4, SIGN, INT2, E2M1, E3M0, BF16, FP16, FP32 = range(9)
+
+
+_LAYOUTS = {
+    Kind.INT8: (8, torch.float32),
+    Kind.INT4: (4, torch.float32),
+    Kind.SIGN: (1, torch.float32),
+    Kind.INT2: (2, torch.bfloat16),
+    Kind.E2M1: (4, torch.bfloat16),
+    Kind.E3M0: (4, torch.bfloat16),
+    Kind.BF16: (16, torch.bfloat16),
+    Kind.FP16: (16, torch.float16),
+    Kind.FP32: (32, torch.float32),
+}
 
 
 class Format(NamedTuple):
-    """A packet's layout: plain floats, or a float32 scale for each block followed by the codes of each group."""
+    """A packet's layout: plain floats, or a scale for each block followed by the codes of each group."""
 
     kind: Kind
     group: int
@@ -75,11 +88,16 @@ class Format(NamedTuple):
     @property
     def bits(self) -> int:
         """Bits per code."""
-        return (8, 4, 1, 16, 16, 32)[self.kind]
+        return _LAYOUTS[self.kind][0]
+
+    @property
+    def dtype(self) -> torch.dtype:
+        """The dtype of the floats in a packet: its scales, or its elements."""
+        return _LAYOUTS[self.kind][1]
 
     def count_head_bytes(self, numel: int) -> int:
         """Return the size of the scales."""
-        return 0 if self.kind >= Kind.BF16 else 4 * -(-numel // self.block)
+        return 0 if self.kind >= Kind.BF16 else self.dtype.itemsize * -(-numel // self.block)
 
     def count_bytes(self, numel: int) -> int:
         """Return the size of a packet."""
@@ -87,9 +105,7 @@ class Format(NamedTuple):
 
     def view_floats(self, packet: Tensor, numel: int) -> Tensor:
         """Return the floats in a packet. They are all finite exactly if the decoded elements are."""
-        if self.kind >= Kind.BF16:
-            return packet.view((torch.bfloat16, torch.float16, torch.float32)[self.kind - Kind.BF16])
-        return packet[: self.count_head_bytes(numel)].view(torch.float32)
+        return (packet if self.kind >= Kind.BF16 else packet[: self.count_head_bytes(numel)]).view(self.dtype)
 
 
 def check_packet(packet: Tensor, size: int, numel: int) -> None:

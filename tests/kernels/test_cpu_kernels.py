@@ -17,6 +17,7 @@ from ptcollect.kernels.row import Segments
 from tests.support.hops import (
     KEY,
     KINDS,
+    LARGEST,
     Case,
     assert_matches_eager,
     assert_same_bits,
@@ -26,11 +27,13 @@ from tests.support.hops import (
     seeded,
 )
 
-BLOCKS = st.sampled_from([64, 256, 65536, 2**40]) | st.integers(1, 1500)
+BLOCKS = st.sampled_from([64, 128, 256, 65536, 2**40]) | st.integers(1, 1500)
 CODECS = {
     "int8": st.builds(codecs.int8, BLOCKS),
     "int4": st.builds(codecs.int4, BLOCKS),
     "sign": st.builds(codecs.sign, BLOCKS),
+    "int2": st.builds(codecs.int2, BLOCKS),
+    "fp4": st.builds(codecs.fp4, st.sampled_from(["e2m1", "e3m0"]), BLOCKS),
     "bf16": st.sampled_from([codecs.bf16(), Cast(torch.bfloat16)]),
     "fp16": st.sampled_from([codecs.fp16(), codecs.fp16().scaled(1024.0), Cast(torch.float16)]),
 }
@@ -114,8 +117,38 @@ def test_casts_round_like_torch_around_every_16_bit_float(codec):
     assert_same_bits([codec.encode(x, KEY)], [x.to(codec.dtype)])
 
 
+@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("codec", [codecs.int2(), codecs.fp4(), codecs.fp4("e3m0")], ids=repr)
+def test_default_blocks_with_bfloat16_scales_give_the_eager_bytes(codec, kind):
+    assert_matches_eager(Case(codec, 5001, kind, cuts=(700,)), try_hop)
+
+
+@pytest.mark.parametrize("form", ["e2m1", "e3m0"])
+@pytest.mark.parametrize("scale", [12.0, 1.0, 1.003, 0.9e-35, 1.1e-35, 2.0**100, LARGEST])
+def test_fp4_rounds_like_the_eager_code_around_every_tie(form, scale):
+    ties = (torch.arange(-384, 385, dtype=torch.float64) / 384 * scale).float()
+    x = torch.cat([ties, ties.nextafter(ties * 0), ties[1:-1].nextafter(ties[1:-1] * 2)])
+    codec = codecs.fp4(form, len(x))
+    with kernels_off():
+        eager = codec.encode(x, KEY)
+    assert_same_bits([try_hop(codec, Hop(Row.over(x)))], [eager])
+
+
+def test_int2_sums_in_the_eager_order():
+    # The last element of each block is at the threshold, so the last bit of the sum decides its code.
+    rows = draw_values("normal", 128 * 500, 0).view(-1, 128)
+    rows[:, -1] = rows[:, :-1].double().abs().sum(1) * 1.25 / (128 - 1.25)
+    with kernels_off():
+        eager = codecs.int2().encode(rows.view(-1), KEY)
+    assert_same_bits([try_hop(codecs.int2(), Hop(Row.over(rows)))], [eager])
+
+
 @pytest.mark.usefixtures("_three_threads")
-@pytest.mark.parametrize("codec", [codecs.int8(), codecs.int4(37), codecs.sign(), codecs.fp16()], ids=repr)
+@pytest.mark.parametrize(
+    "codec",
+    [codecs.int8(), codecs.int4(37), codecs.sign(), codecs.int2(), codecs.fp4(block=37), codecs.fp16()],
+    ids=repr,
+)
 def test_threads_and_several_groups_give_the_same_bytes(codec):
     assert_matches_eager(Case(codec, 3 * 2**19 + 1235, cuts=(5, 2**19, 2**20 + 3)), try_hop)
 

@@ -20,7 +20,9 @@ def draw_tree(seed, sizes=(1, 700, 33, 2049), dtype=torch.float32):
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 @pytest.mark.parametrize("reducer", [*REDUCERS, SHARDED], ids=repr)
-@pytest.mark.parametrize("codec", ["int8", "int4", "sign", "fp16", pc.codecs.topk(1 / 16, chunk=128)], ids=str)
+@pytest.mark.parametrize(
+    "codec", ["int8", "int4", "sign", "int2", "fp4", "fp16", pc.codecs.topk(1 / 16, chunk=128)], ids=str
+)
 def test_results_and_residuals_do_not_depend_on_kernels(codec, reducer, dtype):
     pipeline = pc.chain(pc.error_feedback(), pc.bucketize(), pc.compress(codec), reducer)
     axes, n = ({"node": 2, "local": 2}, 4) if reducer is SHARDED else (None, 3)
