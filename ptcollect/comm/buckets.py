@@ -10,9 +10,9 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from ptcollect.codecs.cast import Cast, Gathering, Saturating
-from ptcollect.codecs.codec import Codec, Key
-from ptcollect.comm.chunk import Chunk
+from ptcollect.codecs.cast import Cast, Gathering
+from ptcollect.codecs.codec import Codec
+from ptcollect.comm.chunk import Chunk, round_result
 from ptcollect.comm.comm import Comm
 from ptcollect.comm.context import Context
 from ptcollect.comm.nonfinite import NonFinite
@@ -20,7 +20,6 @@ from ptcollect.comm.requests import About
 from ptcollect.comm.residual import Residual, Residuals, allocate_residuals
 from ptcollect.comm.wire import BucketSpec
 from ptcollect.kernels.dispatch import has_kernels
-from ptcollect.kernels.hop import Hop
 from ptcollect.kernels.pool import allocate
 from ptcollect.kernels.row import Row, are_addressable
 from ptcollect.leaves.dtypes import (
@@ -61,47 +60,68 @@ class Bucket:
 
     async def reduce_chunk(self, reduce: Callable[[Chunk], Coroutine[Any, Any, None]]) -> Leaves:
         """Run `reduce` on the bucket. With a fused codec, leaves are read and written where they lie."""
-        leaves, comm = list(self.leaves.values()), self.comm
-        comm.allocate_packet = self.allocate_packet if leaves[0].is_cpu else None
-        sends_own_memory = len(leaves) == 1 and self.donated and comm.allocate_packet is None
-        scattered = not sends_own_memory and leaves[0].is_cpu and sum(self.sizes) >= _MIN_GATHERED
-        if scattered and comm.codec == Cast(torch.float32) and has_kernels(comm.device) and are_addressable(leaves):
-            comm = self.comm = comm.replace(codec=Gathering(torch.float32))
-        fusable = comm.codec.fused_format is not None and leaves[0].dtype in _IN_PLACE and are_addressable(leaves)
-        if not fusable or not (self.donated or has_kernels(comm.device)):  # eager code needs memory to work in
+        leaves = list(self.leaves.values())
+        self.comm.allocate_packet = self.allocate_packet if leaves[0].is_cpu else None
+        has_cpu_kernels = leaves[0].is_cpu and has_kernels(self.comm.device)
+        if not self._prepare_fusion(leaves, has_cpu_kernels=has_cpu_kernels):
             x = self.packed()
-            await reduce(Chunk.over(x, comm))
+            await reduce(Chunk.over(x, self.comm))
             return self.unpacked(x)
 
-        source = Row.over(*leaves)
-        old = [] if self.residuals is None else self.residuals.take(self.leaves)
-        chunk = Chunk(comm, source, source, Row.over(*map(Tensor.contiguous, old)) if old else None, self.donated)
-        if self.nonfinite is not None:
-            chunk.check = functools.partial(self.nonfinite.look, self.leaves)
-        reuse = None if self.residuals is None else self.residuals.reuse
-        if reuse is not None and self.donated and leaves[0].dtype == comm.dtype and reuse.owns(old):
-            comm.residual, self._new_residuals = Residual(source.pad(comm.size)), old
-            chunk.deferred, chunk.donated, chunk.moves_residual = reuse.deferred, False, True
-        else:
-            self._allocate_residuals(old)
-        if self.deferred is not None and not self.donated and leaves[0].is_cpu and not self._rounds_result:
-            chunk.deferred = self.deferred
-        flat = (
-            None if self.donated or chunk.deferred is not None else allocate(source.numel, leaves[0].dtype, comm.device)
-        )
-        out = source if flat is None else Row.over(flat)
-        chunk.result = Row.over(allocate(source.numel, comm.dtype, comm.device)) if self._rounds_result else out
+        chunk = self._build_chunk(leaves, has_cpu_kernels=has_cpu_kernels)
+        results = leaves
+        if not self.donated and chunk.deferred is None:
+            results, chunk.result = _allocate_results(leaves, chunk.source)
+        out = chunk.result
+        if self._rounds_result and chunk.rounding is None:
+            chunk.result = Row.over(allocate(chunk.numel, self.comm.dtype, self.comm.device))
 
         await reduce(chunk)
 
         if chunk.result is not out:
             self._round_result(chunk.result, out)
         self._store_residuals()
-        if flat is None:
-            mark_written = functools.partial(torch.autograd.graph.increment_version, leaves)  # kernels bypass autograd
-            mark_written() if chunk.deferred is None else chunk.deferred.append(mark_written)
-            return self.leaves
-        return dict(zip(self.leaves, cut(flat, leaves), strict=True))
+        if results is not leaves:
+            return dict(zip(self.leaves, results, strict=True))
+        mark_written = functools.partial(torch.autograd.graph.increment_version, leaves)  # kernels bypass autograd
+        if chunk.deferred is None:
+            mark_written()
+        else:
+            chunk.deferred.append(mark_written)
+        return self.leaves
+
+    def _prepare_fusion(self, leaves: list[Tensor], *, has_cpu_kernels: bool) -> bool:
+        """Return whether the leaves need no flat copy. A large dense bucket gets a codec that gathers them."""
+        comm, tiny = self.comm, sum(self.sizes) < self.comm.size  # that is padded, which needs views
+        if leaves[0].dtype not in _IN_PLACE or not are_addressable(leaves, channels_last=has_cpu_kernels and not tiny):
+            return False
+        if has_cpu_kernels and comm.codec == Cast(torch.float32) and sum(self.sizes) >= _MIN_GATHERED:
+            is_flat = len(leaves) == 1 and leaves[0].is_contiguous()
+            if not (is_flat and self.donated and comm.allocate_packet is None):  # or it is sent from where it lies
+                self.comm = comm.replace(codec=Gathering(torch.float32))
+        # Eager code needs memory to work in.
+        return self.comm.codec.fused_format is not None and (self.donated or has_kernels(comm.device))
+
+    def _build_chunk(self, leaves: list[Tensor], *, has_cpu_kernels: bool) -> Chunk:
+        """Return the chunk that writes its results over `leaves`, and decide when it does and where its residual is."""
+        comm, residuals, source = self.comm, self.residuals, Row.over(*leaves)
+        old = [] if residuals is None else residuals.take(self.leaves)
+        chunk = Chunk(comm, source, source, Row.over(*map(Tensor.contiguous, old)) if old else None, self.donated)
+        if self.nonfinite is not None:
+            chunk.check = functools.partial(self.nonfinite.look, self.leaves)
+        reuse = None if residuals is None else residuals.reuse
+        if reuse is not None and self.donated and leaves[0].dtype == comm.dtype and reuse.owns(old):
+            comm.residual, self._new_residuals = Residual(source.pad(comm.size)), old
+            chunk.deferred, chunk.donated, chunk.moves_residual = reuse.deferred, False, True
+            return chunk
+        self._allocate_residuals(old)
+        can_defer = has_cpu_kernels and not self.donated
+        if residuals is not None and self._rounds_result:
+            if has_cpu_kernels and residuals.records_rounding and comm.residual is not None:
+                chunk.rounding = comm.residual.row
+            can_defer &= chunk.rounding is not None and residuals.kept_as is None  # that needs the residual now
+        chunk.deferred = self.deferred if can_defer else None
+        return chunk
 
     def packed(self) -> Tensor:
         """A flat tensor in the accumulation dtype that may be overwritten; what earlier steps owe is in it."""
@@ -160,12 +180,20 @@ class Bucket:
         return asked and next(iter(self.leaves.values())).dtype in HALVES
 
     def _round_result(self, wide: Row, out: Row) -> None:
-        """Write a float32 result to 16-bit leaves. That is one more lossy encoding, with its own residual."""
-        hop = Hop(wide, out=out)
+        residual, adds = None, False
         if self.residuals is not None and self.residuals.records_rounding and self.comm.residual is not None:
-            hop.residual, hop.adds_residual = self.comm.residual.claim(0, wide.numel)
-        if self.comm.device.type != "meta":
-            Saturating(out.segments.dtype).hop(hop, Key(0, "", 0, 0))
+            residual, adds = self.comm.residual.claim(0, wide.numel)
+        round_result(wide, out, residual, adds=adds)
+
+
+def _allocate_results(leaves: list[Tensor], source: Row) -> tuple[list[Tensor], Row]:
+    """Return uninitialized tensors like `leaves` in one buffer, and the row of their elements."""
+    flat = allocate(source.numel, leaves[0].dtype, leaves[0].device)
+    results = list(cut(flat, leaves))
+    if source.segments.channels_last is None:
+        return results, Row.over(flat)
+    results = [view.as_strided(leaf.shape, leaf.stride()) for view, leaf in zip(results, leaves, strict=True)]
+    return results, Row.over(*results)
 
 
 HALVES = (torch.bfloat16, torch.float16)

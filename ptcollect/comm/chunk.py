@@ -7,12 +7,15 @@ from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
 from typing import Any, Concatenate, ParamSpec
 
+import torch
 from torch import Tensor
 
+from ptcollect.codecs.cast import Gathering, Saturating
+from ptcollect.codecs.codec import Key
 from ptcollect.comm.comm import Comm
 from ptcollect.comm.pieces import cut_windows, run_pieces
 from ptcollect.comm.requests import Packet
-from ptcollect.kernels.dispatch import try_move_and_decode
+from ptcollect.kernels.dispatch import try_decode_and_round, try_move_and_decode
 from ptcollect.kernels.hop import Hop
 from ptcollect.kernels.pool import allocate
 from ptcollect.kernels.row import Row
@@ -37,6 +40,8 @@ class Chunk:
     """Collects the writes to `result` instead of running them."""
     moves_residual: bool = False
     """Whether the new residual waits in `result` until such a write moves it to `carried`; see `ResidualReuse`."""
+    rounding: Row | None = None
+    """The new residual, if it also takes what is lost when a 16-bit `result` is written."""
 
     @classmethod
     def over(cls, x: Tensor, comm: Comm) -> Chunk:
@@ -63,7 +68,9 @@ class Chunk:
         source = change(self.source)
         result = source if self.result is self.source else change(self.result)
         carried = None if self.carried is None else change(self.carried)
-        return Chunk(self.comm, source, result, carried, self.donated, self.check, self.deferred, self.moves_residual)
+        rounding = None if self.rounding is None else change(self.rounding)
+        shared = self.donated, self.check, self.deferred, self.moves_residual
+        return Chunk(self.comm, source, result, carried, *shared, rounding)
 
     def hop(
         self,
@@ -89,9 +96,10 @@ class Chunk:
 
     def _finish(self, hop: Hop, scale: float) -> Packet:
         in_place = self.comm.plain and hop.x is self.result
-        hop.out = self.result if self.deferred is None and not in_place else None
+        writes_now = self.deferred is None and self.rounding is None
+        hop.out = self.result if writes_now and not in_place else None
         packet = self.comm.hop(hop, at=self.source.start, scale=scale)
-        if self.deferred is None:
+        if writes_now:
             self._check_packet(packet)
         else:
             self.store(packet)
@@ -129,18 +137,35 @@ class Chunk:
             self.deferred.append(functools.partial(self._write_now, value))
 
     def _write_now(self, value: Packet | Tensor) -> None:
-        if self.moves_residual and (residual := self.carried) is not None:
-            if isinstance(value, Packet) and try_move_and_decode(self.comm.codec, value.data, self.result, residual):
+        comm, result = self.comm, self.result
+        if isinstance(value, Tensor) and result.segments.channels_last is not None:  # only kernels transpose in passing
+            comm, value = comm.replace(codec=_FLOAT32), Packet(value.view(torch.uint8), value.numel())
+        if self.moves_residual and self.carried is not None:
+            if isinstance(value, Packet) and try_move_and_decode(comm.codec, value.data, result, self.carried):
                 return
-            residual.write(self.result.read())
-        if isinstance(value, Packet):
-            self.comm.accumulate(value, self.result, keep=0.0)
+            self.carried.write(result.read())
+        if self.rounding is not None:
+            if not (isinstance(value, Packet) and try_decode_and_round(comm.codec, value.data, result, self.rounding)):
+                round_result(
+                    Row.over(comm.decode(value) if isinstance(value, Packet) else value), result, self.rounding
+                )
+        elif isinstance(value, Packet):
+            comm.accumulate(value, result, keep=0.0)
         else:
-            self.result.write(value)
+            result.write(value)
 
     def _check_packet(self, packet: Packet) -> None:
         if self.check is not None and (form := self.comm.codec.fused_format) is not None:
             self.check(form.view_floats(packet.data, packet.numel))
+
+
+_FLOAT32 = Gathering(torch.float32)
+
+
+def round_result(wide: Row, out: Row, residual: Row | None, *, adds: bool = True) -> None:
+    """Write a float32 result to 16-bit leaves. That is one more lossy encoding, with its own `residual`."""
+    if out.segments.device.type != "meta":
+        Saturating(out.segments.dtype).hop(Hop(wide, residual=residual, adds_residual=adds, out=out), Key(0, "", 0, 0))
 
 
 Split = Callable[[Chunk], list[Chunk]]

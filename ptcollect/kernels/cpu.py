@@ -19,7 +19,7 @@ def _declare(kind: Any, names: str) -> list[tuple[str, Any]]:
 
 
 class _Row(Structure):
-    _fields_ = (*_declare(c_void_p, "addresses bounds"), *_declare(c_int64, "start is_bf16"))
+    _fields_ = (*_declare(c_void_p, "addresses bounds channels pixels"), *_declare(c_int64, "start is_bf16"))
 
 
 class _Hop(Structure):
@@ -49,11 +49,14 @@ def run_hop(form: Format, hop: Hop, packet: Tensor | None) -> None:
     library.run_kernel("hop", _Hop(*rows, *packets, *layout, hop.adds_residual, *factors), numel, form.group)
 
 
-def _describe_row(row: Row | None) -> tuple[int, ...]:
-    if row is None or row.segments.addresses is None:
+def _describe_row(row: Row | None) -> tuple[int | None, ...]:
+    if row is None or (segments := row.segments).addresses is None:
         return ()
-    addresses, bounds = row.segments.addresses.buffer_info()[0], row.segments.bounds.buffer_info()[0]
-    return addresses, bounds, row.start, row.segments.dtype == torch.bfloat16
+    channels = pixels = None
+    if segments.channels_last is not None:
+        channels, pixels = (table.buffer_info()[0] for table in segments.channels_last)
+    addresses, bounds = segments.addresses.buffer_info()[0], segments.bounds.buffer_info()[0]
+    return addresses, bounds, channels, pixels, row.start, segments.dtype == torch.bfloat16
 
 
 class Chunks(Protocol):

@@ -73,8 +73,18 @@ def try_accumulate(
 
 def try_move_and_decode(codec: Fusable, packet: Tensor, into: Row, move_to: Row) -> bool:
     """Copy `into` to `move_to` and decode `packet` over it in one pass, or do nothing and return False."""
-    form, hop = codec.fused_format, Hop(into, received=packet, keep=0.0, residual=move_to, out=into)
-    if form is None or into.segments.device.type != "cpu" or _find_kernel(codec, form, hop, encodes=False) is None:
+    return _try_on_cpu(codec, Hop(into, received=packet, keep=0.0, residual=move_to, out=into))
+
+
+def try_decode_and_round(codec: Fusable, packet: Tensor, into: Row, residual: Row) -> bool:
+    """Decode `packet` into bfloat16 and add the rounding error to `residual`, or do nothing and return False."""
+    hop = Hop(into, received=packet, keep=0.0, residual=residual, adds_residual=True, out=into)
+    return into.segments.dtype == torch.bfloat16 and _try_on_cpu(codec, hop)
+
+
+def _try_on_cpu(codec: Fusable, hop: Hop) -> bool:
+    form = codec.fused_format
+    if form is None or hop.x.segments.device.type != "cpu" or _find_kernel(codec, form, hop, encodes=False) is None:
         return False
     cpu.run_hop(form, hop, None)
     return True

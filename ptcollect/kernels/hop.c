@@ -8,13 +8,16 @@ enum { TILE = 256, AHEAD = 2048 /* bytes to prefetch */, INFINITE = 0x7f800000, 
 /* A vector stored in several tensors. Tensor k holds the elements from bounds[k] to bounds[k + 1]. */
 typedef struct {
     const int64_t *addresses, *bounds; /* NULL: the operand is absent */
+    const int64_t *channels, *pixels;  /* of tensors in channels_last, and 0 for the others; NULL: there are none */
     int64_t start, is_bf16;
 } Row;
 
 typedef struct {
     Row x, carried, residual, out;
     const uint8_t *received;
-    uint8_t *packet; /* NULL: `out` gets the sum itself, after its old content has moved to `residual` */
+    /* NULL: `out` gets the sum itself. `residual` then takes the old content of `out`, or with `adds_residual` what
+     * is lost when `out` is rounded to bfloat16. */
+    uint8_t *packet;
     int64_t numel, kind, block, group, saturates, adds_residual;
     double keep, alpha, divisor, unit, scale;
 } Hop;
@@ -62,16 +65,60 @@ INLINE void prefetch(const void *tile, int64_t bytes) {
 /* Advance `row` to element `at` and return its address; `n` is cut to what that tensor holds. */
 INLINE void *seek(Row *row, int64_t at, int64_t *n) {
     at += row->start;
-    while (row->bounds[1] <= at) row->bounds++, row->addresses++;
+    while (row->bounds[1] <= at) {
+        row->bounds++, row->addresses++;
+        if (row->channels) row->channels++, row->pixels++;
+    }
     *n = MIN(*n, row->bounds[1] - at);
     return (void *)(uintptr_t)(row->addresses[0] + (at - row->bounds[0]) * (row->is_bf16 ? 2 : 4));
 }
 
-/* The address of a tile if it lies in one float32 tensor, and `buffer` otherwise. */
+INLINE int is_channels_last(const Row *row) { return row->channels && row->channels[0]; }
+
+/* Copy `n` elements of `size` bytes between `tile` and the tensor in channels_last that `row` has advanced to. */
+INLINE void transpose(const Row *row, int64_t at, int64_t n, char *tile, const int size, const int stores) {
+    const int64_t channels = row->channels[0], pixels = row->pixels[0], image = channels * pixels;
+    at += row->start - row->bounds[0];
+    char *first = (char *)(uintptr_t)row->addresses[0] + at / image * image * size;
+    for (int64_t i = 0; i < n * size; i += 64) PREFETCH(row->addresses[0] + (at + image) * size + i); /* the next image */
+    for (int64_t channel = at % image / pixels, pixel = at % pixels; n; pixel = 0) {
+        const int64_t count = MIN(n, pixels - pixel);
+        char *element = first + (pixel * channels + channel) * size;
+        for (int64_t i = 0; i < count; i++, tile += size, element += channels * size)
+            memcpy(stores ? element : tile, stores ? tile : element, size);
+        n -= count;
+        if (++channel == channels) channel = 0, first += image * size;
+    }
+}
+
+/* These copy up to TILE elements, and return how many. They are scalar, so all formats share one copy of them. */
+
+OUTLINE int64_t load_channels_last(const Row *row, int64_t at, int64_t n, float *tile) {
+    uint16_t halves[TILE];
+    n = MIN(n, TILE);
+    if (row->is_bf16) {
+        transpose(row, at, n, (char *)halves, 2, 0);
+        EACH(n) tile[i] = from_bf16(halves[i]);
+    } else transpose(row, at, n, (char *)tile, 4, 0);
+    return n;
+}
+
+OUTLINE int64_t store_channels_last(const Row *row, int64_t at, int64_t n, const float *tile) {
+    uint16_t halves[TILE];
+    n = MIN(n, TILE);
+    if (row->is_bf16) {
+        narrow(tile, halves, n, BF16, 1, 0);
+        transpose(row, at, n, (char *)halves, 2, 1);
+    } else transpose(row, at, n, (char *)tile, 4, 1);
+    return n;
+}
+
+/* The address of a tile if it lies in one row-major float32 tensor, and `buffer` otherwise. */
 INLINE float *locate(Row *row, int64_t at, int64_t count, float *buffer) {
     int64_t n = count;
     void *address = seek(row, at, &n);
-    prefetch(address, 4 * n);
+    if (is_channels_last(row)) return buffer;
+    prefetch(address, (row->is_bf16 ? 2 : 4) * n);
     return n == count && !row->is_bf16 ? address : buffer;
 }
 
@@ -80,7 +127,8 @@ INLINE float *load(Row *row, int64_t at, int64_t count, float *buffer) {
     Row cursor = *row;
     for (int64_t done = 0, n; tile == buffer && (n = count - done); done += n) {
         const void *from = seek(&cursor, at + done, &n);
-        if (row->is_bf16) { EACH(n) buffer[done + i] = from_bf16(((const uint16_t *)from)[i]); }
+        if (is_channels_last(&cursor)) n = load_channels_last(&cursor, at + done, n, buffer + done);
+        else if (row->is_bf16) { EACH(n) buffer[done + i] = from_bf16(((const uint16_t *)from)[i]); }
         else memcpy(buffer + done, from, 4 * n);
     }
     return tile;
@@ -89,9 +137,24 @@ INLINE float *load(Row *row, int64_t at, int64_t count, float *buffer) {
 INLINE void store(Row *row, int64_t at, int64_t count, const float *tile) {
     for (int64_t done = 0, n; (n = count - done); done += n) {
         void *to = seek(row, at + done, &n);
-        if (row->is_bf16) narrow(tile + done, to, n, BF16, 1, 0);
+        if (is_channels_last(row)) n = store_channels_last(row, at + done, n, tile + done);
+        else if (row->is_bf16) narrow(tile + done, to, n, BF16, 1, 0);
         else if (to != tile + done) memmove(to, tile + done, 4 * n);
     }
+}
+
+/* Round a tile as the bf16 codec does, and add what is lost to the residual. */
+INLINE void round_tile(Row *residual, int64_t at, int64_t count, float *tile, float *spare) {
+    uint16_t halves[TILE];
+    float *lost = load(residual, at, count, spare);
+    for (int64_t done = 0, n; (n = MIN(TILE, count - done)); done += n) {
+        narrow(tile + done, halves, n, BF16, 1, 1);
+        EACH(n) {
+            lost[done + i] += tile[done + i] - from_bf16(halves[i]);
+            tile[done + i] = from_bf16(halves[i]);
+        }
+    }
+    store(residual, at, count, lost);
 }
 
 /* Blocks -------------------------------------------------------------------------------------------------------- */
@@ -250,7 +313,7 @@ INLINE int run_tiles(Hop h, int64_t begin, int64_t end, const int kind, const in
         const int64_t stop = MIN(group + h.group, end), bytes = ((stop - group) * bits + 7) / 8;
         for (int64_t at = group; at < stop; at += tile) {
             const int64_t count = MIN(tile, stop - at), offset = head + (bits < 8 ? group : at) * bits / 8;
-            if (!h.packet && h.residual.addresses) {
+            if (!h.packet && h.residual.addresses && !h.adds_residual) {
                 const float *old = load(&h.out, at, count, spare);
                 float *to = locate(&h.residual, at, count, spare);
                 EACH(count) to[i] = old[i];
@@ -278,6 +341,7 @@ INLINE int run_tiles(Hop h, int64_t begin, int64_t end, const int kind, const in
                 v = sum;
             }
             if (!h.packet) {
+                if (h.residual.addresses && h.adds_residual) round_tile(&h.residual, at, count, sum, spare);
                 store(&h.out, at, count, v);
                 continue;
             }

@@ -9,10 +9,12 @@
 #ifdef _MSC_VER
 #define EXPORT __declspec(dllexport)
 #define INLINE static __forceinline
+#define OUTLINE static __declspec(noinline)
 #define PREFETCH(address)
 #else
 #define EXPORT __attribute__((visibility("default")))
 #define INLINE static inline __attribute__((always_inline))
+#define OUTLINE static __attribute__((noinline))
 #define PREFETCH(address) __builtin_prefetch((const void *)(address))
 #endif
 

@@ -7,7 +7,7 @@ import functools
 import itertools
 import operator
 from array import array
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 import torch
@@ -17,12 +17,17 @@ from ptcollect.torch_internals import add_each, copy_each, joined
 
 
 class Segments:
-    """Contiguous real tensors of one dtype and device, in order."""
+    """Real tensors of one dtype and device, in order. They are contiguous, or in channels_last on a CPU."""
 
     def __init__(self, tensors: Sequence[Tensor]) -> None:
         self.tensors = tuple(tensors)
         self.dtype, self.device = tensors[0].dtype, tensors[0].device
         self.bounds = array("q", itertools.accumulate(map(Tensor.numel, tensors), initial=0))
+        self.channels_last: tuple[array[int], array[int]] | None = None
+        """The channels and the pixels of each tensor, with 0 channels for a contiguous one; None if all are."""
+        if not all(map(Tensor.is_contiguous, tensors)):
+            channels = array("q", [0 if each.is_contiguous() else each.shape[1] for each in tensors])
+            self.channels_last = channels, array("q", [each.shape[2:].numel() for each in tensors])
         self.device_table: Tensor | None = None
         """`bounds` and `addresses` on the device, once a kernel there has needed them."""
 
@@ -30,7 +35,9 @@ class Segments:
     def addresses(self) -> array[int] | None:
         """The address of each tensor, or None unless all of them may be passed to a kernel as raw memory."""
         tensors = self.tensors
-        if not are_addressable(tensors) or set(map(_get_kind, tensors)) != {(self.dtype, self.device)}:
+        if not are_addressable(tensors, channels_last=self.channels_last is not None) or set(
+            map(_get_kind, tensors)
+        ) != {(self.dtype, self.device)}:
             return None
         addresses = array("q", map(Tensor.data_ptr, tensors))
         misaligned = functools.reduce(operator.or_, addresses) % self.dtype.itemsize
@@ -40,12 +47,19 @@ class Segments:
 _get_kind = operator.attrgetter("dtype", "device")
 
 
-def are_addressable(tensors: Sequence[Tensor]) -> bool:
-    """Return whether the memory of each tensor holds exactly its elements, in row-major order."""
+def are_addressable(tensors: Sequence[Tensor], *, channels_last: bool = False) -> bool:
+    """Return whether the memory of each tensor holds exactly its elements, row-major or else in `channels_last`."""
     return (
         set(map(type, tensors)) <= {Tensor, torch.nn.Parameter}
-        and all(map(Tensor.is_contiguous, tensors))
+        and (all(map(Tensor.is_contiguous, tensors)) or (channels_last and all(map(_is_dense, tensors))))
         and not any(map(Tensor.is_neg, tensors))
+    )
+
+
+def _is_dense(tensor: Tensor) -> bool:
+    layout = {4: torch.channels_last, 5: torch.channels_last_3d}.get(tensor.ndim)
+    return tensor.is_contiguous() or (
+        tensor.is_cpu and layout is not None and tensor.is_contiguous(memory_format=layout)
     )
 
 
@@ -67,8 +81,8 @@ class Row:
 
     @classmethod
     def over(cls, *tensors: Tensor) -> Row:
-        """Return the row of all elements of `tensors`."""
-        if not all(map(Tensor.is_contiguous, tensors)):
+        """Return the row of all elements of `tensors`, each in row-major order. CPU tensors may be channels_last."""
+        if not (all(map(Tensor.is_contiguous, tensors)) or all(map(_is_dense, tensors))):
             raise ValueError("Row.over: expected contiguous tensors, got a strided one; call .contiguous() on it")
         segments = Segments(tensors)
         return cls(segments, 0, segments.bounds[-1])
@@ -84,21 +98,35 @@ class Row:
         return Row.over(*self.split(), self.segments.tensors[0].new_zeros(numel - self.numel))
 
     def split(self) -> list[Tensor]:
-        """Return views of the elements, one for each tensor; the first and the last are flat."""
+        """Return views of the elements, one for each tensor; the first and the last are flat.
+
+        With tensors in channels_last, they are views of a copy.
+        """
+        if self.segments.channels_last is not None:
+            return self._copy_row_major()[0].split()
         tensors, bounds, stop = self.segments.tensors, self.segments.bounds, self.start + self.numel
-        first = last = 0
-        if stop > bounds[1]:
-            first = min(bisect.bisect_right(bounds, self.start), len(tensors)) - 1
-            last = max(first, bisect.bisect_left(bounds, stop) - 1)
+        first, last = self._find_tensors() if stop > bounds[1] else (0, 0)
         offset = tensors[first].storage_offset() + self.start - bounds[first]
         if first == last:  # not view(-1), which keeps the arbitrary stride of a single element
             return [tensors[first].as_strided((self.numel,), (1,), offset)]
         head = tensors[first].as_strided((bounds[first + 1] - self.start,), (1,), offset)
         return [head, *tensors[first + 1 : last], tensors[last].view(-1)[: stop - bounds[last]]]
 
+    def _find_tensors(self) -> tuple[int, int]:
+        bounds = self.segments.bounds
+        first = min(bisect.bisect_right(bounds, self.start), len(bounds) - 1) - 1
+        return first, max(first, bisect.bisect_left(bounds, self.start + self.numel) - 1)
+
+    def _copy_row_major(self) -> tuple[Row, list[Tensor]]:
+        """Return this row over contiguous tensors, and the tensors that those stand for."""
+        first, last = self._find_tensors()
+        tensors = list(self.segments.tensors[first : last + 1])
+        copies = Segments([tensor.contiguous() for tensor in tensors])
+        return Row(copies, self.start - self.segments.bounds[first], self.numel), tensors
+
     def view(self, dtype: torch.dtype) -> Tensor | None:
         """Return a flat view of the elements if they lie in one tensor of `dtype`."""
-        pieces = self.split() if self.segments.dtype == dtype else []
+        pieces = self.split() if self.segments.dtype == dtype and self.segments.channels_last is None else []
         return pieces[0] if len(pieces) == 1 else None
 
     def read(self) -> Tensor:
@@ -108,13 +136,18 @@ class Row:
 
     def write(self, values: Tensor) -> None:
         """Overwrite the elements with the flat tensor `values`."""
-        pieces = self.split()
-        copy_each(pieces, _split_like(values, pieces))
+        self._update(copy_each, values)
 
     def add(self, values: Tensor) -> None:
         """Add the flat tensor `values` to the elements."""
-        pieces = self.split()
-        add_each(pieces, _split_like(values, pieces))
+        self._update(add_each, values)
+
+    def _update(self, operation: Callable[[list[Tensor], list[Tensor]], None], values: Tensor) -> None:
+        row, originals = (self, []) if self.segments.channels_last is None else self._copy_row_major()
+        pieces = row.split()
+        operation(pieces, _split_like(values, pieces))
+        if originals:
+            copy_each(originals, list(row.segments.tensors))
 
     def add_to(self, values: Tensor) -> None:
         """Add the elements to the flat tensor `values`."""
