@@ -25,7 +25,7 @@ class Segments:
         self.bounds = array("q", itertools.accumulate(map(Tensor.numel, tensors), initial=0))
         self.channels_last: tuple[array[int], array[int]] | None = None
         """The channels and the pixels of each tensor, with 0 channels for a contiguous one; None if all are."""
-        if not all(map(Tensor.is_contiguous, tensors)):
+        if not all(map(Tensor.is_contiguous, tensors)) and all(map(_is_dense, tensors)):
             channels = array("q", [0 if each.is_contiguous() else each.shape[1] for each in tensors])
             self.channels_last = channels, array("q", [each.shape[2:].numel() for each in tensors])
         self.device_table: Tensor | None = None
