@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -58,7 +58,7 @@ class Bucket:
     """See `Context.deferred`."""
     _new_residuals: list[Tensor] = field(default_factory=list)
 
-    async def reduce_chunk(self, reduce: Callable[[Chunk], Coroutine[Any, Any, None]]) -> Leaves:
+    async def reduce_chunk(self, reduce: Callable[[Chunk], Awaitable[Any]]) -> Leaves:
         """Run `reduce` on the bucket. With a fused codec, leaves are read and written where they lie."""
         leaves = list(self.leaves.values())
         self.comm.allocate_packet = self.allocate_packet if leaves[0].is_cpu else None

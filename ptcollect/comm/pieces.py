@@ -7,7 +7,7 @@ alone: ranks with different devices or transports exchange the same messages.
 from __future__ import annotations
 
 import itertools
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from typing import Any, TypeVar
 
 from ptcollect.codecs.blocks import BlockCodec
@@ -43,6 +43,6 @@ def cut_windows(numel: int, codec: Codec) -> list[slice]:
     return list(itertools.starmap(slice, itertools.pairwise([*starts, None])))
 
 
-async def run_pieces(pieces: Sequence[Coroutine[Any, Any, None]], comm: Comm) -> None:
-    """Run the reductions of the pieces of one leaf, a few at a time."""
-    await (pieces[0] if len(pieces) == 1 else Fork(comm.about, [], pieces, shares_tag=True))
+def run_pieces(pieces: Sequence[Coroutine[Any, Any, Any]], comm: Comm) -> Awaitable[Any]:
+    """Return what runs the reductions of the pieces of one leaf, a few at a time."""
+    return pieces[0] if len(pieces) == 1 else Fork(comm.about, [], pieces, shares_tag=True)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+
 import torch
 from torch import Tensor
 
@@ -15,7 +17,7 @@ def all_finite(x: Tensor) -> bool:
     if x.dtype.itemsize == 1:  # float8 has no arithmetic of its own
         x = x.to(torch.float32)
     # A sum takes half the time. That of finite numbers may overflow, but one that is finite had nothing else in it.
-    if bool(torch.isfinite(x.sum())):
+    if math.isfinite(x.sum().item()):
         return True
     least, most = torch.aminmax(x)  # isfinite would take twenty times as long
     return bool((least > -torch.inf) & (most < torch.inf))

@@ -20,7 +20,7 @@ def gradient_dtype(param: Tensor) -> torch.dtype:
 
 def gradient_template(param: Tensor) -> Tensor:
     """Return a tensor with the shape, dtype and device of the gradient of `param`, without allocating one."""
-    data, dtype = local(param).detach(), gradient_dtype(param)
+    data, dtype = (param if type(param) is torch.nn.Parameter else local(param)).detach(), gradient_dtype(param)
     return data if dtype == data.dtype else data.new_zeros((), dtype=dtype).expand(data.shape)
 
 
@@ -59,7 +59,7 @@ def write_gradients(params: Mapping[str, Tensor], grads: Mapping[str, Tensor | N
             continue
         if old is None or old.is_sparse or new.is_sparse:
             param.grad = whole(local(new), param)
-        else:
+        elif not (type(old) is type(new) is Tensor and old.is_cpu and new.is_set_to(old)):
             updates.append((param, old, local(new)))
     written = overwrite([local(old) for _, old, _ in updates], [new for _, _, new in updates])
     for (param, old, _), data in zip(updates, written, strict=True):

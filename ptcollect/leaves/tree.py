@@ -129,9 +129,10 @@ def refuse_empty(structure: Structure) -> None:
         )
 
 
-def natural_order(path: str) -> list[Any]:
+@functools.lru_cache(maxsize=1 << 15)  # adapters sort at every step
+def natural_order(path: str) -> tuple[Any, ...]:
     """Sort key that counts digits as numbers: ``layers.2`` before ``layers.10``."""
-    return [int(part) if part.isdigit() else part for part in re.split(r"([0-9]+)", path)]
+    return tuple([int(part) if part.isdigit() else part for part in re.split(r"([0-9]+)", path)])
 
 
 def sorted_paths(paths: Iterable[str]) -> list[str]:

@@ -133,11 +133,14 @@ def merged(kept: Any, after: Sequence[tuple[Collection[str], Any]]) -> Any:
     """
     changed = [(paths, new) for paths, new in after if new is not kept]
     if isinstance(kept, dict) and changed:
-        out = {}
+        out, owners = {}, {path: new for paths, new in reversed(changed) for path in paths if path in new}
         for key, value in kept.items():
-            having = [(paths, new[key]) for paths, new in changed if key in new]
-            own = [] if isinstance(value, dict) else [part for part in having if key in part[0]]  # it may be a leaf's
-            out[key] = merged(value, own or having)
+            if key in owners and not isinstance(value, (dict, tuple)):
+                out[key] = owners[key][key]
+            else:
+                having = [(paths, new[key]) for paths, new in changed if key in new]
+                own = [] if isinstance(value, dict) else [part for part in having if key in part[0]]
+                out[key] = merged(value, own or having)
         return out
     if isinstance(kept, tuple) and changed:
         return tuple([merged(value, [(paths, new[i]) for paths, new in changed]) for i, value in enumerate(kept)])

@@ -19,7 +19,7 @@ from torch import Tensor
 
 from ptcollect.comm.reuse import ResidualReuse
 from ptcollect.errors import PeerLostError, PipelineError
-from ptcollect.leaves.tree import Leaves, sorted_paths
+from ptcollect.leaves.tree import Leaves
 from ptcollect.step.usage import Usage
 from ptcollect.torch_internals import at_end_of_backward, graph_task
 
@@ -113,7 +113,7 @@ class Arrivals:
     @property
     def broke_off(self) -> bool:
         """Whether autograd has given the pass up, because something in it raised."""
-        return any(task.broke_off for task in list(self._graph_tasks.values()))
+        return any(map(_GraphTask.broke_off, list(self._graph_tasks.values())))
 
     # On the thread that runs the call.
 
@@ -126,27 +126,22 @@ class Arrivals:
                     return False
             return True
 
-    def wait(self, paths: Iterable[str], timeout: timedelta) -> Leaves:
+    def wait(self, paths: Sequence[str], timeout: timedelta) -> None:
         """Block until `paths` have arrived or the pass is over.
-
-        Returns:
-            Path -> leaf for those that take part, zeros for one that did not arrive.
 
         Raises:
             PipelineError: the pass broke off.
             PeerLostError: they did not arrive within `timeout`.
         """
-        wanted = list(paths)
         end = monotonic() + timeout.total_seconds()
         with self._changed:
-            while not self._changed.wait_for(lambda: self.there(wanted), _LOOK_AGAIN):
+            while not self._changed.wait_for(lambda: self.there(paths), _LOOK_AGAIN):
                 if self.broke_off:
                     self.failure = PipelineError(_BROKEN)
                 elif monotonic() > end:
-                    raise self._late(wanted, timeout)
+                    raise self._late(paths, timeout)
             if self.failure is not None:
                 raise self.failure
-        return {path: self._value(path) for path in wanted if path in self.usage.paths}
 
     @property
     def open(self) -> bool:
@@ -167,16 +162,16 @@ class Arrivals:
         with self._changed:
             self._changed.notify_all()
 
-    def exactly(self, used: Iterable[str]) -> Leaves:
-        """The leaves `used` after the pass is over, in natural order."""
-        return {path: self._value(path) for path in sorted_paths(used)}
+    def take(self, paths: Iterable[str]) -> Leaves:
+        """Return the leaves `paths` after waiting for them, with zeros for those that did not arrive."""
+        return {path: self._value(path) for path in paths}
 
     def _value(self, path: str) -> Tensor:
         if (ready := self._ready.pop(path, None)) is not None:
             torch.accelerator.current_stream(self._here[path].device).wait_event(ready)
         return self.usage.conform(path, self._here.get(path), self.like[path])
 
-    def _late(self, wanted: list[str], timeout: timedelta) -> PeerLostError:
+    def _late(self, wanted: Sequence[str], timeout: timedelta) -> PeerLostError:
         absent = [path for path in wanted if path not in self._here]
         others = f" and {len(absent) - 1} more" if len(absent) > 1 else ""
         return PeerLostError(
@@ -211,6 +206,5 @@ class _GraphTask:
         self._callback = weakref.ref(end)
         at_end_of_backward(end)
 
-    @property
     def broke_off(self) -> bool:
         return self._callback() is None and not self._ended.is_set()

@@ -9,6 +9,7 @@ from torch.distributed import GradBucket  # type: ignore[attr-defined]  # public
 from ptcollect.adapters.model.arguments import named
 from ptcollect.adapters.model.wrappers import find_ddps
 from ptcollect.leaves.modules import without_wrappers
+from ptcollect.torch_internals import cut
 from ptcollect.torch_internals.models import ddp_bucketed_parameters, ddp_ignored_names
 
 
@@ -35,9 +36,9 @@ def split_bucket(bucket: GradBucket) -> list[Tensor]:
     numbers = bucket.buffer().detach()
     if params[0].is_complex():
         numbers = torch.view_as_complex(numbers.view(-1, 2))
-    rows = torch.split(numbers, [param.numel() for param in params])
     return [
-        row.as_strided(p.shape, _bucket_strides(p), row.storage_offset()) for row, p in zip(rows, params, strict=True)
+        view if param.is_contiguous() else view.as_strided(param.shape, _bucket_strides(param))
+        for view, param in zip(cut(numbers, params), params, strict=True)
     ]
 
 

@@ -57,7 +57,8 @@ class PlainAttachment(Attachment):
             checks_drift=arguments.replicas != "trust" and arguments.check != "off",
         )
         undo.callback(handle.remove)
-        handle.is_accumulating = lambda: not all(ddp.require_backward_grad_sync for ddp in ddps)
+        if ddps:
+            handle.is_accumulating = lambda: not all(ddp.require_backward_grad_sync for ddp in ddps)
         self._claim.parameters, handle.twins = params, count_twins(layout, self._claim.ranks)
         return handle
 
@@ -85,15 +86,8 @@ class _AutomaticOverlap(Overlap):
 
     def __init__(self, *args: Any, after_ddp: bool, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
-        self.is_accumulating: Callable[[], bool] = lambda: False
-        """Whether the running pass is followed by another, as under ``no_sync``."""
         self._after_ddp = after_ddp
         self._last_turn = Turn()
-
-    @eager
-    def _record(self, name: str) -> None:
-        if not self.is_accumulating():
-            super()._record(name)
 
     @eager
     def _end_pass(self) -> None:

@@ -38,6 +38,7 @@ from ptcollect.step.arrivals import Arrivals
 from ptcollect.step.usage import Usage
 from ptcollect.step.vote import Vote, encode_flags
 from ptcollect.torch_internals import when_backward_is_over
+from ptcollect.torch_internals.models import collect_parameter_ids
 
 _calls: Counter[int] = Counter()  # made by handles, by the id of their group
 
@@ -85,6 +86,8 @@ class Overlap(Handle, Joinable):
         self._checks_drift = checks_drift
         self._paused = self._removed = self._in_join = self._divides_by_active = False
         self._even_steps = self._turn = self._skipped = 0
+        self.is_accumulating: Callable[[], bool] = lambda: False
+        """Whether the running pass is followed by another, as under DDP's ``no_sync``."""
         self._forecast = Forecast()
         self._step: BackwardStep | None = None
         self._lock = threading.Lock()  # autograd has a thread per device
@@ -151,7 +154,7 @@ class Overlap(Handle, Joinable):
 
     @eager
     def _record(self, name: str) -> None:
-        if self._paused:
+        if self._paused or self.is_accumulating():
             return
         if self._step is not None and self._step.arrivals.broke_off:
             self._abandon("the backward pass before this one broke off")
@@ -173,8 +176,9 @@ class Overlap(Handle, Joinable):
         return self._step
 
     def _find_trained(self) -> dict[str, Tensor]:
-        for name, param in () if self._module is None else self._module.named_parameters():
-            if id(param) not in self._known:
+        if self._module is not None and not collect_parameter_ids(self._module) <= self._known.keys():
+            new = (name for name, param in self._module.named_parameters() if id(param) not in self._known)
+            if (name := next(new, None)) is not None:  # a module may hide parameters
                 raise PipelineError(self._describe_new_parameter(name))
         # As under DDP, a parameter that was trained once stays in the call: other ranks may not have frozen it.
         return {name: param for name, param in self._params.items() if param.requires_grad or name in self._like}

@@ -36,8 +36,9 @@ class BackendTransport(Transport):
         return backend
 
     def _add_buffers(self, receive: Mapping[int, int], buffers: dict[int, Tensor]) -> None:
-        for peer in receive.keys() - buffers.keys():
-            buffers[peer] = allocate(receive[peer], torch.uint8, self.device)
+        for peer in receive:
+            if peer not in buffers:
+                buffers[peer] = allocate(receive[peer], torch.uint8, self.device)
 
     def _start_all_reduce(self, tensor: Tensor) -> Any:
         options = dist.AllreduceOptions()
