@@ -1,0 +1,45 @@
+"""The bindings of estimates.c."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from ctypes import c_void_p
+
+import torch
+from torch import Tensor, float32, float64
+
+from ptcollect.kernels.dispatch import has_kernels
+from ptcollect.kernels.library import run_kernel
+from ptcollect.kernels.pool import allocate
+from ptcollect.kernels.row import are_addressable
+
+_GRAIN = 1 << 18  # elements that are worth a thread
+_MIN_NUMEL = 1 << 13  # below this, the eager code is done before the operands are checked
+
+
+def try_subtract(x: Tensor, estimate: Tensor) -> list[Tensor] | None:
+    """Return ``[x - estimate]`` in float64, or None without a kernel."""
+    return _try_elementwise("subtract_estimate", x, [(estimate, float32)], [float64])
+
+
+def try_advance(x: Tensor, estimate: Tensor, pull: Tensor, mixed: Tensor, dropped: Tensor) -> list[Tensor] | None:
+    """Return the float32 result, the next estimate and the next pull, or None without a kernel."""
+    operands = [(estimate, float32), (pull, float64), (mixed, float64), (dropped, float64)]
+    return _try_elementwise("advance_estimate", x, operands, [float32, float32, float64])
+
+
+def _try_elementwise(
+    name: str, x: Tensor, operands: Sequence[tuple[Tensor, torch.dtype]], dtypes: Sequence[torch.dtype]
+) -> list[Tensor] | None:
+    """Run a kernel whose job is the addresses of `x`, of `operands`, and of new outputs of `dtypes`."""
+    if x.numel() < _MIN_NUMEL or not x.is_cpu or x.dtype not in (float32, torch.bfloat16) or not has_kernels(x.device):
+        return None
+    if not all(each.is_cpu and each.dtype == dtype and each.shape == x.shape for each, dtype in operands):
+        return None
+    inputs = [x.float().contiguous(), *(each.contiguous() for each, _ in operands)]
+    if not are_addressable(inputs) or any(each.data_ptr() % each.itemsize for each in inputs):
+        return None
+    outputs = [allocate(x.numel(), dtype, x.device).view(x.shape) for dtype in dtypes]
+    addresses = [each.data_ptr() for each in inputs + outputs]
+    run_kernel(name, (c_void_p * len(addresses))(*addresses), x.numel(), _GRAIN)  # type: ignore[arg-type]  # same layout
+    return outputs
