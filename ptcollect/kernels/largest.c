@@ -36,14 +36,24 @@ INLINE int select_typed(const Largest t, int is_double) {
     int64_t *keys = malloc(8 * samples), found = 0;
     if (!candidates || !keys) return free(candidates), free(keys), OUT_OF_MEMORY;
 
-    /* A sample's threshold leaves few candidates. If it leaves too few, a lower one is tried, and finally zero. */
+    /* A sample's threshold leaves few candidates. If it leaves too few, lower ones are tried, down to all nonzeros. */
     EACH(samples) keys[i] = MIN(read_key(t.x, i * step, is_double), nan);
-    for (int64_t share = t.k * samples / t.numel, margin = 8 + share / 8; found < t.k; margin *= 8) {
-        int64_t least = share + margin < samples ? bisect_keys(keys, samples, share + margin) : 0;
-        found = 0;
-        for (int64_t i = 0; i < t.numel; i++) candidates[found] = (uint32_t)i, found += read_key(t.x, i, is_double) >= least;
+    const int64_t share = t.k * samples / t.numel;
+    for (int64_t margin = 8 + share / 8, least = nan; found < t.k && least > 1; margin *= 8) {
+        least = share + margin < samples ? bisect_keys(keys, samples, share + margin) : 1;
+        least = MAX(least, 1), found = 0;
+        for (int64_t i = 0; i < t.numel; i++) {
+            candidates[found] = (uint32_t)i, found += read_key(t.x, i, is_double) >= least;
+        }
     }
     free(keys);
+    if (found < t.k) {  /* all nonzeros, and the first zeros */
+        for (int64_t i = 0, kept = 0, zeros = t.k - found; kept < t.k; i++) {
+            int is_zero = !read_key(t.x, i, is_double);
+            t.indices[kept] = i, kept += !is_zero | (zeros > 0), zeros -= is_zero;
+        }
+        return free(candidates), OK;
+    }
     if (!(keys = malloc(8 * found))) return free(candidates), OUT_OF_MEMORY;
 
     EACH(found) keys[i] = MIN(read_key(t.x, candidates[i], is_double), nan);
