@@ -11,10 +11,10 @@ from torch import Tensor, float32, float64
 from ptcollect.kernels.dispatch import has_kernels
 from ptcollect.kernels.library import run_kernel
 from ptcollect.kernels.pool import allocate
-from ptcollect.kernels.row import are_addressable
+from ptcollect.kernels.row import Segments
 
 _GRAIN = 1 << 18  # elements that are worth a thread
-_MIN_NUMEL = 1 << 13  # below this, the eager code is done before the operands are checked
+_MIN_NUMEL = 1 << 14  # below this, the eager code is done before the operands are checked
 
 
 def try_subtract(x: Tensor, estimate: Tensor) -> list[Tensor] | None:
@@ -37,7 +37,7 @@ def _try_elementwise(
     if not all(each.is_cpu and each.dtype == dtype and each.shape == x.shape for each, dtype in operands):
         return None
     inputs = [x.float().contiguous(), *(each.contiguous() for each, _ in operands)]
-    if not are_addressable(inputs) or any(each.data_ptr() % each.itemsize for each in inputs):
+    if any(Segments([each]).addresses is None for each in inputs):
         return None
     outputs = [allocate(x.numel(), dtype, x.device).view(x.shape) for dtype in dtypes]
     addresses = [each.data_ptr() for each in inputs + outputs]

@@ -28,7 +28,7 @@ def test_a_step_has_the_eager_bits(kind, dtype, monkeypatch):
 
 
 def test_other_operands_are_left_to_the_eager_code():
-    x = torch.ones(10_000)
+    x = torch.ones(20_000)
     assert try_subtract(x, x[1:]) is None
     assert try_subtract(x, x.double()) is None
     assert try_subtract(x.double(), x) is None
