@@ -128,15 +128,21 @@ def product(x: Tensor, matrix: Tensor) -> Tensor:
         return x.new_empty(*x.shape[:-1], matrix.shape[1])
     if x.dtype == torch.float64:  # there are no wider numbers in which sums would be exact
         return sum((x[..., i : i + 1] * row for i, row in enumerate(matrix)), x.new_zeros(()))
-    bits = (_EXACT - _log2(len(matrix))) // 2
-    right = _cut(matrix, _power(matrix.reshape(1, -1)), bits)
+    right, shift = round_matrix(matrix)
     rows = x.reshape(-1, len(matrix))
     out = rows.new_empty(len(rows), matrix.shape[1])
     step = max(1, get_step(rows, _BLOCK) // len(matrix))  # stays in a cache
     for part, place in zip(torch.split(rows, step), torch.split(out, step), strict=True):
         left = part.double()
-        place.copy_(_cut(left, _power(left), bits) @ right)
+        shifts = _power(left) * shift
+        place.copy_((left + shifts).sub_(shifts) @ right)
     return out.view(*x.shape[:-1], matrix.shape[1])
+
+
+def round_matrix(matrix: Tensor) -> tuple[Tensor, float]:
+    """Return `matrix` as `product` rounds it, and the shift of `_cut` that rounds the rows of the other factor."""
+    bits = (_EXACT - _log2(len(matrix))) // 2
+    return _cut(matrix, _power(matrix.reshape(1, -1)), bits), 1.5 * 2.0 ** (_EXACT - bits)
 
 
 def unit_columns(matrix: Tensor) -> Tensor:

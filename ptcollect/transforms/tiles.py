@@ -12,6 +12,7 @@ from torch import Tensor
 
 from ptcollect.codecs.chunks import ChunkedTopK
 from ptcollect.comm.context import Context
+from ptcollect.kernels.dct import try_dct
 from ptcollect.leaves.tree import Leaves, Parts
 from ptcollect.reducers.reducer import Reducer
 from ptcollect.reducers.senders_avg import senders_avg
@@ -21,7 +22,7 @@ from ptcollect.state.layout import State
 from ptcollect.transforms.bucketize import Bucketize
 from ptcollect.transforms.compress import Compress
 from ptcollect.transforms.linear import Linear
-from ptcollect.transforms.orthonormal import product
+from ptcollect.transforms.orthonormal import product, round_matrix
 from ptcollect.value import refuse_tree, whole_number
 
 
@@ -98,15 +99,22 @@ class Tiles(Linear):
         """Tiles in a column and their height, tiles in a row and their width."""
         down = leaf.shape[0] if leaf.dim() > 1 else 1
         along = leaf.numel() // down
-        height, width = (max(side for side in range(1, self.side + 1) if size % side == 0) for size in (down, along))
+        height, width = _find_divisor(down, self.side), _find_divisor(along, self.side)
         return down // height, height, along // width, width
 
     def _turned(self, cut: Tensor, *, back: bool) -> Tensor:
         """Both directions of each tile in the other basis."""
+        if self.basis and (fused := try_dct(cut, _round_cosines, inverse=back)) is not None:
+            return fused
         for _ in range(2) if self.basis else ():
             matrix = _cosines(cut.shape[-1], torch.float64, cut.device)
             cut = product(cut, matrix if back else matrix.t()).mT
         return cut
+
+
+def _find_divisor(size: int, limit: int) -> int:
+    """Return the largest divisor of `size` up to `limit`."""
+    return next(side for side in range(min(size, limit), 0, -1) if size % side == 0)
 
 
 @functools.lru_cache(maxsize=64)
@@ -116,6 +124,11 @@ def _cosines(size: int, dtype: torch.dtype, device: torch.device) -> Tensor:
     rows = torch.cos(math.pi / size * (place + 0.5) * place.unsqueeze(1)) * math.sqrt(2 / size)
     rows[0] /= math.sqrt(2)
     return rows.to(device, dtype)
+
+
+@functools.lru_cache(maxsize=64)
+def _round_cosines(size: int) -> tuple[Tensor, float]:
+    return round_matrix(_cosines(size, torch.float64, torch.device("cpu")))
 
 
 def _add_default_buckets(inner: Pipeline, comm: Context) -> Context:

@@ -1,0 +1,53 @@
+"""The binding of dct.c."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from ctypes import Structure, c_double, c_int64, c_void_p
+
+import torch
+from torch import Tensor
+
+from ptcollect.kernels.dispatch import has_kernels
+from ptcollect.kernels.library import run_kernel
+from ptcollect.kernels.pool import allocate
+from ptcollect.kernels.row import Segments
+
+_GRAIN = 1 << 17  # elements that are worth a thread
+_MAX_SIDE = 512  # the eager code is faster beyond this, and for tiles of one element
+
+
+class _Basis(Structure):
+    _fields_ = (("matrix", c_void_p), ("size", c_int64), ("shift", c_double))
+
+
+class _Dct(Structure):
+    _fields_ = (
+        ("x", c_void_p),
+        ("out", c_void_p),
+        ("down", _Basis),
+        ("across", _Basis),
+        ("columns", c_int64),
+        ("inverse", c_int64),
+    )
+
+
+def try_dct(tiles: Tensor, get_basis: Callable[[int], tuple[Tensor, float]], *, inverse: bool) -> Tensor | None:
+    """Return the cosine transform of `tiles` (rows x columns x height x width), or None without a kernel.
+
+    `get_basis` gives the result of `round_matrix` for a side. The inverse is laid out as the matrix of the tiles.
+    """
+    rows, columns, height, width = tiles.shape
+    fits = tiles.is_cpu and tiles.dtype == torch.float32 and 1 < max(height, width) <= _MAX_SIDE
+    if not fits or not has_kernels(tiles.device):
+        return None
+    x = (tiles if inverse else tiles.transpose(1, 2)).contiguous()
+    if Segments([x]).addresses is None:
+        return None
+    out = allocate(x.numel(), x.dtype, x.device)
+    bases = get_basis(height), get_basis(width)
+    down, across = (_Basis(matrix.data_ptr(), len(matrix), shift) for matrix, shift in bases)
+    job = _Dct(x.data_ptr(), out.data_ptr(), down, across, columns, inverse)
+    if not run_kernel("dct", job, rows * columns, max(1, _GRAIN // (height * width))):
+        return None
+    return out.view(rows, height, columns, width).transpose(1, 2) if inverse else out.view(tiles.shape)
