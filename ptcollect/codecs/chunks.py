@@ -112,23 +112,29 @@ class ChunkedTopK(Placing):
         return torch.cat([*heads, self.codec.encode(torch.cat(values), key)])
 
     def accumulate(self, packet: Tensor, into: Tensor, keep: float, alpha: float) -> None:
-        check_packet(packet, self.wire_bytes(into.numel()), into.numel())
-        parts = self.parts(into.numel())
+        indices, values = self.decode_sparse(packet, into.numel(), into.dtype)
+        if into.numel():
+            add_at(indices, values, into, keep, alpha)
+
+    def decode_sparse(self, packet: Tensor, numel: int, dtype: torch.dtype) -> tuple[Tensor, Tensor]:
+        """Return the indices and the values in `packet`. Where an index repeats, its further values are zero."""
+        check_packet(packet, self.wire_bytes(numel), numel)
+        parts = self.parts(numel)
         if not parts:
-            return
-        head, counts = self._head_bytes(into.numel()), [part.rows * part.kept for part in parts]
+            return packet.new_empty(0, dtype=torch.int64), packet.new_empty(0, dtype=dtype)
+        head, counts = self._head_bytes(numel), [part.rows * part.kept for part in parts]
         # A copy, since values need not start at a multiple of their size.
-        values = self.codec.decode(packet[head:].clone(), sum(counts), into.dtype)
+        values = self.codec.decode(packet[head:].clone(), sum(counts), dtype)
         start, found = 0, []
         for part, chosen in zip(parts, torch.split(values, counts), strict=True):
             stop = start + part.rows * sum(part.sizes)
             places = _unpack_places(packet[start:stop], part)
             again = places[:, 1:] == places[:, :-1]
             chosen.view(part.rows, part.kept)[:, 1:].masked_fill_(again, 0)  # one that is told again counts once
-            places += torch.arange(part.rows, device=into.device).mul_(part.width).add_(part.start).unsqueeze(1)
+            places += torch.arange(part.rows, device=packet.device).mul_(part.width).add_(part.start).unsqueeze(1)
             found.append(places.view(-1))
             start = stop
-        add_at(torch.cat(found), values, into, keep, alpha)
+        return torch.cat(found), values
 
 
 def _select(rows: Tensor, part: Part) -> tuple[Tensor, Tensor]:
