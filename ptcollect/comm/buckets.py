@@ -109,7 +109,8 @@ class Bucket:
         chunk = Chunk(comm, source, source, Row.over(*map(Tensor.contiguous, old)) if old else None, self.donated)
         if self.nonfinite is not None:
             chunk.check = functools.partial(self.nonfinite.look, self.leaves)
-        reuse = None if residuals is None else residuals.reuse
+        # In channels_last, parking the residual in the gradient would transpose it twice.
+        reuse = None if residuals is None or source.segments.channels_last is not None else residuals.reuse
         if reuse is not None and self.donated and leaves[0].dtype == comm.dtype and reuse.owns(old):
             comm.residual, self._new_residuals = Residual(source.pad(comm.size)), old
             chunk.deferred, chunk.donated, chunk.moves_residual = reuse.deferred, False, True
@@ -132,10 +133,16 @@ class Bucket:
         with span("pack {}", self.comm.about.leaf):
             if view is not None and view.dtype == dtype:
                 x = view
-            else:
-                x = flat_copy(leaves[0], dtype, *owed) if len(leaves) == 1 else flat_values(leaves).to(dtype)
+            elif len(leaves) == 1 or (leaves[0].is_cpu and sum(self.sizes) >= _MIN_MEAN_LEAF * len(leaves)):
+                x = allocate(sum(self.sizes), dtype, self.comm.device)
+                for i, place in enumerate(x.split_with_sizes(self.sizes) if len(leaves) > 1 else [x]):
+                    flat_copy(leaves[i], place, *owed[i : i + 1])
                 trace_work("copy", x.numel())
-            if owed and (x is view or len(leaves) > 1):
+                return x
+            else:
+                x = flat_values(leaves).to(dtype)
+                trace_work("copy", x.numel())
+            if owed:
                 x += flat_values(owed)
                 trace_work("copy", x.numel())
             return x
@@ -153,7 +160,17 @@ class Bucket:
             trace_work("copy", x.numel())
         self._store_residuals()
         with span("unpack {}", self.comm.about.leaf):
-            results = [from_flat(x, like[0])] if len(like) == 1 else split_flat(x.to(like[0].dtype.to_real()), like)
+            if (
+                self.donated
+                and like[0].is_cpu
+                and like[0].dtype in _IN_PLACE
+                and are_addressable(like, channels_last=True)
+            ):
+                results = list(cut(x, like))  # one copy converts and transposes them
+            elif len(like) == 1:
+                results = [from_flat(x, like[0])]
+            else:
+                results = split_flat(x.to(like[0].dtype.to_real()), like)
             if self.donated:
                 results = overwrite(like, results)
                 trace_work("copy", x.numel() if len(like) > 1 else 0)
@@ -198,6 +215,7 @@ def _allocate_results(leaves: list[Tensor], source: Row) -> tuple[list[Tensor], 
 
 HALVES = (torch.bfloat16, torch.float16)
 _MIN_GATHERED = 1 << 18  # elements; a smaller dense bucket is concatenated within a cache
+_MIN_MEAN_LEAF = 1 << 16  # elements; from here on, a copy for each leaf into reused memory beats concatenating
 _IN_PLACE = (torch.float32, torch.bfloat16)
 
 

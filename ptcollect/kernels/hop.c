@@ -75,19 +75,28 @@ INLINE void *seek(Row *row, int64_t at, int64_t *n) {
 
 INLINE int is_channels_last(const Row *row) { return row->channels && row->channels[0]; }
 
+/* Copy `width` pixels of `count` channels between a tile and an image whose pixels are `stride` bytes apart. */
+INLINE void copy_pixels(char *tile, char *image, int64_t count, int64_t width, int64_t stride, int size, int stores) {
+    for (int64_t channel = 0; channel < count; channel++, image += size) {
+        for (int64_t i = 0; i < width; i++, tile += size)
+            memcpy(stores ? image + i * stride : tile, stores ? tile : image + i * stride, size);
+    }
+}
+
 /* Copy `n` elements of `size` bytes between `tile` and the tensor in channels_last that `row` has advanced to. */
 INLINE void transpose(const Row *row, int64_t at, int64_t n, char *tile, const int size, const int stores) {
-    const int64_t channels = row->channels[0], pixels = row->pixels[0], image = channels * pixels;
+    const int64_t channels = row->channels[0], pixels = row->pixels[0], stride = channels * size;
     at += row->start - row->bounds[0];
-    char *first = (char *)(uintptr_t)row->addresses[0] + at / image * image * size;
-    for (int64_t i = 0; i < n * size; i += 64) PREFETCH(row->addresses[0] + (at + image) * size + i); /* the next image */
-    for (int64_t channel = at % image / pixels, pixel = at % pixels; n; pixel = 0) {
-        const int64_t count = MIN(n, pixels - pixel);
-        char *element = first + (pixel * channels + channel) * size;
-        for (int64_t i = 0; i < count; i++, tile += size, element += channels * size)
-            memcpy(stores ? element : tile, stores ? tile : element, size);
-        n -= count;
-        if (++channel == channels) channel = 0, first += image * size;
+    int64_t pixel = at % pixels, channel = at / pixels % channels;
+    char *image = (char *)(uintptr_t)row->addresses[0] + (at - pixel - channel * pixels) * size;
+    for (int64_t i = 0; i < n * size; i += 64) PREFETCH(row->addresses[0] + at * size + pixels * stride + i);
+    while (n) {
+        const int64_t width = MIN(n, pixels - pixel), count = width < pixels ? 1 : MIN(n / pixels, channels - channel);
+        char *first = image + pixel * stride + channel * size;
+        if (width == 9) copy_pixels(tile, first, count, 9, stride, size, stores); /* 3 x 3 filters, unrolled */
+        else copy_pixels(tile, first, count, width, stride, size, stores);
+        n -= count * width, tile += count * width * size, pixel = 0;
+        if ((channel += count) == channels) channel = 0, image += pixels * stride;
     }
 }
 

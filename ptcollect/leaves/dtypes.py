@@ -69,15 +69,13 @@ def flat_view(leaf: Tensor) -> Tensor | None:
     return real.as_strided((real.numel(),), (1,))  # a single number is contiguous whatever its stride says
 
 
-def flat_copy(leaf: Tensor, dtype: torch.dtype, plus: Tensor | None = None) -> Tensor:
-    """A fresh row of real numbers in `dtype` with `leaf`'s values, and those of `plus` added, in row-major order."""
+def flat_copy(leaf: Tensor, flat: Tensor, plus: Tensor | None = None) -> None:
+    """Fill the row of real numbers `flat` with `leaf`'s values, and those of `plus` added, in row-major order."""
     real = _real(leaf)
-    flat = torch.empty(real.numel(), dtype=dtype, device=leaf.device)
     if plus is None:
         flat.view(real.shape).copy_(real)
     else:
         torch.add(real, _real(plus), out=flat.view(real.shape))
-    return flat
 
 
 def _real(leaf: Tensor) -> Tensor:

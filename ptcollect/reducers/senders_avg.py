@@ -5,8 +5,11 @@ from __future__ import annotations
 import torch
 from torch import Tensor
 
+from ptcollect.codecs.arithmetic import add_at
+from ptcollect.codecs.chunks import ChunkedTopK
 from ptcollect.comm.comm import Comm
 from ptcollect.comm.pieces import pointwise
+from ptcollect.kernels.pool import allocate
 from ptcollect.reducers.all_gather import gathered
 from ptcollect.reducers.all_to_all import mean_in_rank_order
 from ptcollect.reducers.averaging import partial_scale
@@ -44,6 +47,13 @@ async def senders_avg(x: Tensor, comm: Comm) -> Tensor:
     if not x.is_floating_point():
         return mean_in_rank_order(packets, comm)
     scale = partial_scale(comm.dtype, comm.size)
+    if isinstance(comm.codec, ChunkedTopK) and x.is_cpu:  # few elements are sent, so work on those alone
+        entries = [comm.codec.decode_sparse(packets[rank].data, len(x), x.dtype) for rank in range(comm.size)]
+        indices, values = map(torch.cat, zip(*entries, strict=True))
+        add_at(indices, values, x, 0.0, scale)
+        count = allocate(len(x), x.dtype, x.device).index_fill_(0, indices, 0)
+        senders = count.index_add_(0, indices, (values != 0).to(x.dtype)).index_select(0, indices)
+        return x.index_copy_(0, indices, x.index_select(0, indices).div_(senders.clamp_(min=1).mul_(scale)))
     total, count = torch.zeros_like(x), torch.zeros_like(x)
     for rank in range(comm.size):
         sent = comm.decode(packets[rank])
