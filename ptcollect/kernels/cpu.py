@@ -19,7 +19,7 @@ def _declare(kind: Any, names: str) -> list[tuple[str, Any]]:
 
 
 class _Row(Structure):
-    _fields_ = (*_declare(c_void_p, "addresses bounds channels pixels"), *_declare(c_int64, "start is_bf16"))
+    _fields_ = (*_declare(c_void_p, "addresses bounds channels pixels"), *_declare(c_int64, "start is_bf16 streams"))
 
 
 class _Hop(Structure):

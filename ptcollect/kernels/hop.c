@@ -3,6 +3,7 @@
 #include "portable.h"
 
 enum { INT8, INT4, SIGN, INT2, E2M1, E3M0, BF16, FP16, FP32 };
+enum { MIN_STREAMED = 1 << 19 /* elements */ };
 enum { TILE = 256, AHEAD = 2048 /* bytes to prefetch */, INFINITE = 0x7f800000, QUIET_NAN = 0x7fc00000 };
 
 /* A vector stored in several tensors. Tensor k holds the elements from bounds[k] to bounds[k + 1]. */
@@ -10,6 +11,7 @@ typedef struct {
     const int64_t *addresses, *bounds; /* NULL: the operand is absent */
     const int64_t *channels, *pixels;  /* of tensors in channels_last, and 0 for the others; NULL: there are none */
     int64_t start, is_bf16;
+    int64_t streams; /* whether it is only written, and too long to stay in a cache; the kernel sets this */
 } Row;
 
 typedef struct {
@@ -126,7 +128,7 @@ OUTLINE int64_t store_channels_last(const Row *row, int64_t at, int64_t n, const
 INLINE float *locate(Row *row, int64_t at, int64_t count, float *buffer) {
     int64_t n = count;
     void *address = seek(row, at, &n);
-    if (is_channels_last(row)) return buffer;
+    if (row->streams || is_channels_last(row)) return buffer;
     prefetch(address, (row->is_bf16 ? 2 : 4) * n);
     return n == count && !row->is_bf16 ? address : buffer;
 }
@@ -148,9 +150,12 @@ INLINE void store(Row *row, int64_t at, int64_t count, const float *tile) {
         void *to = seek(row, at + done, &n);
         if (is_channels_last(row)) n = store_channels_last(row, at + done, n, tile + done);
         else if (row->is_bf16) narrow(tile + done, to, n, BF16, 1, 0);
+        else if (row->streams) stream_floats(to, tile + done, n);
         else if (to != tile + done) memmove(to, tile + done, 4 * n);
     }
 }
+
+INLINE int is_same(Row a, Row b) { return a.addresses && b.addresses && a.addresses[0] == b.addresses[0]; }
 
 /* Round a tile as the bf16 codec does, and add what is lost to the residual. */
 INLINE void round_tile(Row *residual, int64_t at, int64_t count, float *tile, float *spare) {
@@ -313,6 +318,9 @@ INLINE int run_tiles(Hop h, int64_t begin, int64_t end, const int kind, const in
     const int64_t tile = MIN(MAX(1, TILE / block) * block, end - begin);
     const float keep = (float)h.keep, divisor = (float)h.divisor, unit = (float)h.unit;
     const double unscale = 1 / h.scale;
+    const int is_long = CAN_STREAM && h.numel >= MIN_STREAMED, moves = !h.packet && h.residual.addresses;
+    h.out.streams = is_long && !h.out.is_bf16 && !moves && !is_same(h.out, h.x);
+    h.residual.streams = is_long && !h.adds_residual && !is_same(h.residual, h.x) && !is_same(h.residual, h.carried);
     void *memory = malloc(9 * tile + 64);
     if (!memory) return OUT_OF_MEMORY;
     float *buffer = (float *)(((uintptr_t)memory + 63) & ~(uintptr_t)63), *spare = buffer + tile;
@@ -322,11 +330,9 @@ INLINE int run_tiles(Hop h, int64_t begin, int64_t end, const int kind, const in
         const int64_t stop = MIN(group + h.group, end), bytes = ((stop - group) * bits + 7) / 8;
         for (int64_t at = group; at < stop; at += tile) {
             const int64_t count = MIN(tile, stop - at), offset = head + (bits < 8 ? group : at) * bits / 8;
-            if (!h.packet && h.residual.addresses && !h.adds_residual) {
+            if (moves && !h.adds_residual) {
                 const float *old = load(&h.out, at, count, spare);
-                float *to = locate(&h.residual, at, count, spare);
-                EACH(count) to[i] = old[i];
-                store(&h.residual, at, count, to);
+                store(&h.residual, at, count, old);
             }
             float *sum = h.packet ? buffer : locate(&h.out, at, count, buffer);
             const float *v = h.x.addresses ? load(&h.x, at, count, buffer) : NULL;
@@ -350,7 +356,7 @@ INLINE int run_tiles(Hop h, int64_t begin, int64_t end, const int kind, const in
                 v = sum;
             }
             if (!h.packet) {
-                if (h.residual.addresses && h.adds_residual) round_tile(&h.residual, at, count, sum, spare);
+                if (moves && h.adds_residual) round_tile(&h.residual, at, count, sum, spare);
                 store(&h.out, at, count, v);
                 continue;
             }
@@ -378,6 +384,7 @@ INLINE int run_tiles(Hop h, int64_t begin, int64_t end, const int kind, const in
             }
         }
     }
+    END_STREAMING;
     free(memory);
     return OK;
 }

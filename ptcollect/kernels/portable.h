@@ -1,4 +1,4 @@
-/* Shared by the kernels: plain C99 without intrinsics, and without headers of Python or torch.
+/* Shared by the kernels: plain C99, without headers of Python or torch.
  * Build with -ffp-contract=off: a fused multiply-add rounds differently from torch's separate operations. */
 #include <float.h>
 #include <math.h>
@@ -67,3 +67,19 @@ INLINE void unpack_codes(const uint8_t *bytes, int64_t size, int bits, int64_t a
         codes += n, count -= n;
     }
 }
+
+/* Copy past the caches, which saves reading the destination first. Call END_STREAMING before the kernel returns. */
+#if defined(__x86_64__) || defined(_M_X64)
+#include <xmmintrin.h>
+#define CAN_STREAM 1
+#define END_STREAMING _mm_sfence()
+INLINE void stream_floats(float *to, const float *from, int64_t n) {
+    for (; n && (uintptr_t)to % 16; n--) *to++ = *from++;
+    for (; n >= 4; n -= 4, to += 4, from += 4) _mm_stream_ps(to, _mm_loadu_ps(from));
+    while (n--) *to++ = *from++;
+}
+#else
+#define CAN_STREAM 0
+#define END_STREAMING
+INLINE void stream_floats(float *to, const float *from, int64_t n) { memcpy(to, from, 4 * n); }
+#endif
