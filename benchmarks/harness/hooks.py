@@ -22,7 +22,7 @@ from benchmarks.harness.figures import machine
 from ptcollect.kernels.library import describe_kernels
 
 TORCH_HOOKS = {"ddp": "plain DDP", "fp16": "torch's fp16 hook", "powersgd": "torch's PowerSGD hook, rank 4"}
-_BUCKETS, _RING, _FEEDBACK = pc.bucketize("25MiB"), pc.ring_reduce(), pc.error_feedback()
+_BUCKETS, _RING, _FEEDBACK = pc.bucketize(), pc.ring_reduce(), pc.error_feedback()
 PIPELINES = {
     "ring": pc.chain(_BUCKETS, _RING),
     "bf16": pc.chain(_BUCKETS, pc.compress("bf16"), _RING),
@@ -53,11 +53,21 @@ def reduce_max(value: float) -> float:
     return largest.item()
 
 
-def launch(function: Callable[..., Any], *args: Any, ranks: int = 2, link: str = "loopback", threads: int = 1) -> Any:
-    """Call a module-level function on gloo ranks behind `link`, and return rank 0's result. Values must be JSON."""
+def launch(
+    function: Callable[..., Any],
+    *args: Any,
+    ranks: int = 2,
+    link: str = "loopback",
+    threads: int = 1,
+    pins: bool = True,
+) -> Any:
+    """Call a module-level function on gloo ranks behind `link`, and return rank 0's result. Values must be JSON.
+
+    With `pins`, each rank is bound to its own cores.
+    """
     with tempfile.TemporaryDirectory() as folder:
         result, module = Path(folder, "result"), sys.modules[function.__module__].__spec__.name
-        job = json.dumps([module, function.__name__, args, threads, str(result)])
+        job = json.dumps([module, function.__name__, args, threads, pins, str(result)])
         rate = None if link == "loopback" else link
         netlab.run_ranks([sys.executable, "-m", __spec__.name, job], ranks, rate, 3600, tcp="reno")
         return json.loads(result.read_text())
@@ -75,9 +85,10 @@ def save_result(benchmark: str, key: str, result: dict[str, Any]) -> None:
     path.write_text(json.dumps(results) + "\n")
 
 
-def _run_rank(module: str, name: str, args: list[Any], threads: int, path: str) -> None:
+def _run_rank(module: str, name: str, args: list[Any], threads: int, pins: bool, path: str) -> None:
     rank, cores = int(os.environ["RANK"]), sorted(os.sched_getaffinity(0))
-    os.sched_setaffinity(0, {cores[(rank * threads + i) % len(cores)] for i in range(threads)})
+    if pins:
+        os.sched_setaffinity(0, {cores[(rank * threads + i) % len(cores)] for i in range(threads)})
     torch.set_num_threads(threads)
     dist.init_process_group("gloo")
     result = getattr(import_module(module), name)(*args)

@@ -1,18 +1,21 @@
-"""DDP step time on fast links, codec speed and peak memory, beside torch's own hooks. Shaped links need root.
+"""Time and peak memory on fast links with default settings, beside torch's own. Shaped links need root.
 
 The model is a transformer with 101 MB of gradients and a batch of 16 tokens, so synchronization dominates the step.
-Contenders take turns, and a ratio is the median of the ratios within repetitions.
+Contenders take turns, and a ratio is the median of the ratios within repetitions. The exit code is 1 if a figure
+misses its target in `targets.py`.
 """
 
 from __future__ import annotations
 
 import argparse
+import operator
 import re
 import time
 from collections.abc import Callable, Mapping
 from functools import partial
 from pathlib import Path
 from statistics import median
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -21,6 +24,7 @@ from torch import nn
 import ptcollect as pc
 from benchmarks.harness.figures import ratio
 from benchmarks.harness.hooks import PIPELINES, TORCH_HOOKS, launch, reduce_max, save_result, wrap_in_ddp
+from benchmarks.sync import targets
 
 STEPS = {
     "loopback": {},
@@ -81,7 +85,7 @@ def time_codecs(repetitions: int) -> dict[str, list[float]]:
 
 
 def measure_peak(hook: str) -> float:
-    """Return the peak resident memory of five warm steps, in sizes of the gradients."""
+    """Return the peak resident memory of five warm steps, shared pages included, in sizes of the gradients."""
     step, size = build_step(hook)
     for i in range(WARMUP + 5):
         if i == WARMUP:
@@ -99,22 +103,41 @@ def format_times(seconds: Mapping[str, list[float]]) -> str:
     )
 
 
-def main() -> None:
-    scenarios, hooks = [*STEPS, "codecs", "memory"], [*TORCH_HOOKS, *PIPELINES]
+def run_scenario(scenario: str, hooks: list[str], repetitions: int) -> tuple[dict[str, Any], bool]:
+    """Measure and print one scenario; return its results, and whether it meets its targets."""
+    if scenario in targets.RACES:
+        races = targets.RACES[scenario]
+        seconds = [targets.run_race(race, repetitions) for race in races]
+        return {"races": seconds}, all(list(map(targets.report_race, races, seconds)))
+    if scenario == "order":
+        shares = launch(targets.measure_shares_sent)
+        print(*(f"{name:34}{each}" for name, each in shares.items()), sep="\n")
+        return {"shares": shares}, all(all(map(operator.ge, each, targets.LEAST_SHARES)) for each in shares.values())
+    if scenario == "memory":
+        peaks = {hook: launch(measure_peak, hook) for hook in dict.fromkeys(["ddp", *hooks])}
+        print(above_ddp := {hook: round(peak - peaks["ddp"], 2) for hook, peak in peaks.items()})
+        return {"above_ddp": above_ddp}, True
+    if scenario == "codecs":
+        samples = launch(time_codecs, repetitions, ranks=1)
+    else:
+        samples = launch(time_steps, hooks, repetitions, **STEPS[scenario])
+    print(format_times(samples))
+    return {"seconds": samples}, True
+
+
+def main() -> int:
+    scenarios, hooks = [*STEPS, "codecs", "memory", *targets.RACES, "order"], [*TORCH_HOOKS, *PIPELINES]
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--only", nargs="+", choices=scenarios, default=scenarios)
     parser.add_argument("--hooks", nargs="+", choices=hooks, default=hooks)
     parser.add_argument("--repetitions", type=int, default=11)
     parser.add_argument("--save", action="store_true", help="update results/fast_links.json")
     args = parser.parse_args()
+    all_met = True
     for scenario in args.only:
-        if scenario == "memory":
-            peaks = {hook: launch(measure_peak, hook) for hook in dict.fromkeys(["ddp", *args.hooks])}
-            result = {"above_ddp": {hook: round(peak - peaks["ddp"], 2) for hook, peak in peaks.items()}}
-        elif scenario == "codecs":
-            result = {"seconds": launch(time_codecs, args.repetitions, ranks=1)}
-        else:
-            result = {"seconds": launch(time_steps, args.hooks, args.repetitions, **STEPS[scenario])}
-        print(scenario, format_times(result["seconds"]) if "seconds" in result else result, sep="\n")
+        print(scenario, flush=True)
+        result, is_met = run_scenario(scenario, args.hooks, args.repetitions)
+        all_met &= is_met
         if args.save:
             save_result("fast_links", scenario, result)
+    return int(not all_met)
