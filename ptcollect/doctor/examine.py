@@ -90,6 +90,8 @@ def _summary(facts: Sequence[Facts], reports: dict[int, Report]) -> list[Finding
     for name, text in TIMED.items():
         with suppress(KeyError):  # some rank did not come so far
             findings.append(Finding(name, "ok", text.format_map(slowest)))
+    if transport := reports[min(reports)].transport:
+        findings.append(Finding("transport", "ok", f"CPU tensors use {transport}"))
     return findings
 
 

@@ -29,6 +29,8 @@ class Report:
     """What was timed."""
     pairs: dict[str, dict[str, float]] = field(default_factory=dict)
     """``"low-high"`` -> seconds of a small round trip, and of 1 MiB both ways."""
+    transport: str = ""
+    """What ptcollect has chosen for CPU tensors."""
 
 
 @dataclass(frozen=True)

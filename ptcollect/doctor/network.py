@@ -16,6 +16,7 @@ import ptcollect as pc
 from ptcollect.doctor.finding import Finding
 from ptcollect.doctor.meeting import Meeting, Report
 from ptcollect.measure.tournament import opponents
+from ptcollect.runtime.engine import describe_transport
 from ptcollect.runtime.transports.transport import first_line
 
 SMALL, LARGE = 8, 1 << 20  # bytes
@@ -135,6 +136,7 @@ def check_group(meeting: Meeting, report: Report, device: str, backend: str) -> 
             report.findings.append(_failed(name, rank, error))
             return
         report.seconds[name] = time.monotonic() - start
+    report.transport = describe_transport(None)
 
 
 def _failed(step: str, rank: int, error: Exception) -> Finding:

@@ -403,7 +403,7 @@ def test_the_doctor_finds(told: dict[str, Any], name: str, code: int, failures: 
     for expected in failures:
         assert any(expected in what for what in failed), (expected, failed)
     checks = {finding["check"] for finding in found["findings"]}
-    on_the_network = {"pairs", "group", "all_reduce", "ring_reduce"}
+    on_the_network = {"pairs", "group", "all_reduce", "ring_reduce", "transport"}
     assert on_the_network <= checks if name in ("well", "another torch") else not {"ring_reduce"} & checks
 
 
