@@ -34,6 +34,12 @@ def rank() -> None:
     """Each rank has its own."""
 
 
+@pytest.fixture(params=["gloo", "shared memory"])
+def _both_transports(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Ranks of one host would never use gloo otherwise."""
+    monkeypatch.setenv(ranks.SHARED_MEMORY, str(int(request.param != "gloo")))
+
+
 @pytest.hookimpl(tryfirst=True)
 def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
     marker = pyfuncitem.get_closest_marker("on_ranks")

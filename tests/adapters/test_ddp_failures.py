@@ -42,6 +42,8 @@ from tests.support.ddp_and_loop import (
 from tests.support.ranks import on_ranks
 from tests.support.tables import PIPELINES, Row
 
+pytestmark = pytest.mark.usefixtures("_both_transports")
+
 # A backward pass that breaks off --------------------------------------------------------------------------------------
 
 

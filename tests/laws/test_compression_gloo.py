@@ -15,6 +15,8 @@ from tests.support.checks import at_rank_0
 from tests.support.codec_table import CODECS, REDUCERS, feedback, gradients, same_data
 from tests.support.ranks import on_ranks
 
+pytestmark = pytest.mark.usefixtures("_both_transports")
+
 # The table of pipelines ---------------------------------------------------------------------------------------------
 
 

@@ -1,9 +1,10 @@
-"""Real ranks give, send and keep what the simulator says: the whole table, over gloo."""
+"""Real ranks give, send and keep what the simulator says: the whole table, over gloo and shared memory."""
 
 from __future__ import annotations
 
 import functools
 import gc
+import os
 import random
 import threading
 import time
@@ -22,6 +23,8 @@ from tests.support.codec_table import same_data
 from tests.support.ddp_and_loop import momentum
 from tests.support.ranks import on_ranks
 from tests.support.tables import PIPELINES, STATEFUL, TREES, make
+
+pytestmark = pytest.mark.usefixtures("_both_transports")
 
 ROWS = PIPELINES + STATEFUL
 
@@ -230,6 +233,7 @@ def test_batches_pair_up(rank: int, n: int):
     # Batch order differed between ranks: pytorch#161324.
     from ptcollect.runtime import transfers
 
+    os.environ["PTCOLLECT_SHARED_MEMORY"] = "0"  # it watches gloo
     batches: list[list[tuple[str, int, int, int]]] = []
     gloo, post = dist.ProcessGroupGloo, transfers.Transfer.post
     send, receive = gloo.send, gloo.recv

@@ -20,6 +20,8 @@ from ptcollect.runtime.notes import Notes
 from tests.support.checks import RING, SHORT, all_of, equal, new_group, trace_work
 from tests.support.ranks import on_ranks
 
+pytestmark = pytest.mark.usefixtures("_both_transports")
+
 
 @on_ranks(2, 3, 4)
 def test_a_leaf_that_is_no_tensor_on_one_rank(rank: int, n: int):

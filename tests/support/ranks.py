@@ -41,6 +41,8 @@ BUSY = 300.0
 """Seconds after which ranks that are still at work count as hung too; no test takes a tenth on an idle machine."""
 GROUP_TIMEOUT = timedelta(hours=1)
 """So that a rank which hears of a failure only by the group's timeout is one that hung."""
+SHARED_MEMORY = "PTCOLLECT_SHARED_MEMORY"
+"""Ranks get the value that this variable has when they are asked."""
 LOGGED = re.compile(
     r"(\[rank\d\]:)?\[[WE]\d+ [\d:.]+ (socket|ProcessGroupGloo)\.cpp|.*/debug_logger\.cc:\d+\] ERROR failed to connect"
     r"|USDT:.* profiler_|.*\[torchft::"
@@ -138,7 +140,7 @@ class Ranks:
     def ask(self, task: tuple[Any, ...], ends: Mapping[int, int]) -> list[Answer]:
         """What the ranks answer, or why they do not."""
         self.asked += 1
-        message = pickle.dumps((*task, self.store.port, self.asked))
+        message = pickle.dumps((*task, self.store.port, self.asked, os.environ.get(SHARED_MEMORY, "1")))
         for connection in self.connections:
             connection.send_bytes(message)
         answers: dict[int, Answer] = {}
@@ -314,7 +316,7 @@ def one_rank(rank: int, handles: Sequence[int]) -> None:
         }
         store: list[dist.Store] = []
         while True:
-            function, arguments, group, port, asked = pickle.loads(connection.recv_bytes())
+            function, arguments, group, port, asked, os.environ[SHARED_MEMORY] = pickle.loads(connection.recv_bytes())
             os.environ["MASTER_PORT"] = str(port)
             if group and not store:
                 store.append(dist.TCPStore("127.0.0.1", port, is_master=False, wait_for_workers=False))

@@ -92,14 +92,15 @@ class Arena(Pool):
 
     def reclaim(self) -> None:
         """Release the tensors whose borrowers have freed them."""
-        own = self._own
-        for flag in [flag for flag in self._lent if own[flag]]:
-            del self._lent[flag]
+        own, lent = self._own, self._lent
+        for flag in [flag for flag in lent if own[flag]]:
+            del lent[flag]
             self._free_flags.append(flag)
 
     def freeze(self) -> None:
         """Stop giving memory back, here or to a lender: peers may still be reading what this rank has lent."""
         self._pid = None
+        self._lent = {}  # the finalizers of these tensors would keep the arena alive for good
 
     @property
     def _is_frozen(self) -> bool:

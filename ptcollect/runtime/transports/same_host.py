@@ -77,7 +77,7 @@ class _Handshake:
         self._listener.listen()
         self._store.set(f"shared memory/address/{self._rank}", address)
         boot = Path("/proc/sys/kernel/random/boot_id").read_text()
-        return f"{boot} {Path('/proc/self/ns/net').readlink()} {os.geteuid()}"
+        return f"{boot} {Path('/proc/thread-self/ns/net').readlink()} {os.geteuid()}"
 
     def connect(self) -> str:
         for peer in range(self._rank):

@@ -1,0 +1,129 @@
+"""Buckets leave in the order of backward, whatever the layers are called."""
+
+import time
+import warnings
+from collections import OrderedDict
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch import nn
+
+import ptcollect as pc
+from tests.support import ranks
+from tests.support.ranks import on_ranks
+
+PATIENCE = 20.0  # seconds; only a failing test takes them
+
+
+def assert_overlaps(model, compute_loss, reducer, *, ddp=False, check="every_step", cap="16KiB"):
+    """Stop backward at half and at four fifths of the gradients, until most of those have been sent."""
+    params = [param for param in model.parameters() if param.requires_grad]
+    wrapped = nn.parallel.DistributedDataParallel(model, bucket_cap_mb=0.01) if ddp else model
+    handle = pc.attach(pc.chain(pc.bucketize(cap), reducer), wrapped, check=check)
+    for _ in range(2):  # DDP has its final buckets in the second step
+        compute_loss(wrapped).backward()
+    total, delivered, goals, sent = sum(param.nbytes for param in params), [], {0.5: 0.3, 0.8: 0.6}, {}
+
+    def wait_for_traffic(param):
+        delivered.append(param.nbytes)
+        for share in [share for share in goals if share * total <= sum(delivered) < total and share not in sent]:
+            deadline = time.monotonic() + PATIENCE
+            while traffic.bytes < goals[share] * total and time.monotonic() < deadline:
+                time.sleep(0.002)
+            sent[share] = traffic.bytes / total
+
+    hooks = [param.register_post_accumulate_grad_hook(wait_for_traffic) for param in params]
+    with pc.traffic() as traffic:
+        compute_loss(wrapped).backward()
+    assert traffic.bytes == pytest.approx(total, rel=0.01)  # on two ranks
+    assert all(sent[share] >= goal for share, goal in goals.items()), (type(model).__name__, reducer, ddp, sent)
+    for hook in (*hooks, handle):
+        hook.remove()
+
+
+class LoRA(nn.Module):
+    def __init__(self, base, features, outputs):
+        super().__init__()
+        self.base, self.lora_A, self.lora_B = base, nn.Linear(features, 8, False), nn.Linear(8, outputs, False)
+
+    def forward(self, x):
+        return self.base(x) + self.lora_B(self.lora_A(x))
+
+
+def check_architectures(rank, n):
+    import transformers as hf
+
+    hf.logging.set_verbosity_error()
+    warnings.filterwarnings("ignore", "Grad strides")  # DDP's, about ViT's class token
+    tokens, images = torch.full((1, 4), rank + 1), torch.full((1, 3, 16, 16), rank + 1.0)
+    gpt2 = hf.GPT2Config(vocab_size=200, n_positions=100, n_embd=32, n_layer=8, n_head=2)
+    t5 = hf.T5Config(vocab_size=200, d_model=32, d_kv=16, d_ff=64, num_layers=4, num_heads=2, decoder_start_token_id=0)
+    vit = hf.ViTConfig(hidden_size=32, num_hidden_layers=8, num_attention_heads=2, intermediate_size=64)
+    vit.image_size, vit.patch_size = 16, 8
+    tuned = hf.GPT2LMHeadModel(gpt2).requires_grad_(False)
+    for block in tuned.transformer.h:
+        block.attn.c_attn = LoRA(block.attn.c_attn, 32, 96)
+    cases = [
+        (hf.GPT2LMHeadModel(gpt2), lambda model: model(tokens, labels=tokens).loss, "32KiB"),
+        (hf.T5ForConditionalGeneration(t5), lambda model: model(tokens, labels=tokens).loss, "32KiB"),
+        (hf.ViTForImageClassification(vit), lambda model: model(images).logits.sum(), "32KiB"),
+        (tuned, lambda model: model(tokens, labels=tokens).loss, "4KiB"),
+    ]
+    for model, compute_loss, cap in cases:
+        assert_overlaps(model, compute_loss, pc.all_reduce(), check="off", cap=cap)  # in program order, as on NCCL
+        assert_overlaps(model, compute_loss, pc.ring_reduce(), ddp=model is not tuned, cap=cap)
+
+
+def test_real_architectures_send_during_backward():
+    try:
+        ranks.run(2, check_architectures)
+    finally:
+        ranks.discard(2)
+
+
+class Backwards(nn.Sequential):
+    def forward(self, x):
+        for layer in reversed(self):
+            x = layer(x)
+        return x
+
+
+@on_ranks(2, reducer=(pc.ring_reduce(), pc.all_reduce()), ddp=(False, True))
+def test_neither_names_nor_the_order_of_registration_matter(rank, n, reducer, ddp):
+    model = Backwards(OrderedDict((f"layer{i}", nn.Linear(64, 64, False)) for i in range(12)))
+    assert_overlaps(model, lambda model: model(torch.ones(1, 64)).sum(), reducer, ddp=ddp)
+
+
+def fail_on_rank_1(tree):
+    if dist.get_rank() == 1:
+        raise MemoryError("out of memory")
+    return tree
+
+
+@on_ranks(3, reducer=(pc.ring_reduce(), pc.all_reduce()), check=("every_step", "off"))
+def test_ranks_that_see_different_orders_agree_on_one(rank, n, reducer, check):
+    names = ("abc", "cab", "bca")[rank]
+    model = nn.ParameterDict([(name, torch.zeros(4)) for name in names])
+    pc.attach(reducer, model, check=check)
+    for step in range(9):
+        model.zero_grad()
+        sum(ord(name) * rank * model[name].sum() for name in names[step % 3 :] + names[: step % 3]).backward()
+        assert {name: param.grad.tolist() for name, param in model.items()} == {x: [ord(x)] * 4 for x in "abc"}
+        if step == 2:  # the ranks start again from the order of the names
+            with pytest.raises((MemoryError, pc.PeerLostError), match="out of memory"):
+                pc.chain(pc.stateless(fail_on_rank_1), pc.ring_reduce())(torch.ones(9))
+
+
+@pytest.mark.parametrize("layer", ["h.{}", "h{}", "0.body.{}", "{}.dense"])
+def test_an_embedding_shares_no_bucket_with_a_stack_of_layers(layer):
+    first = "1." if layer.startswith("{") else "0." if layer.startswith("0") else ""
+    stack = "0." if layer.startswith("{") else ""
+    leaves = {f"{stack}{layer.format(i)}.weight": torch.zeros(25) for i in range(9)} | {f"{first}wte": torch.ones(25)}
+    buckets, _ = pc.bucketize(400).pack(leaves)
+    assert sorted((len(bucket), int(bucket.sum())) for bucket in buckets.values()) == [
+        (25, 0),
+        (25, 25),
+        (100, 0),
+        (100, 0),
+    ]

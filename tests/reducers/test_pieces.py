@@ -1,0 +1,78 @@
+"""A long leaf is sent in pieces, with the results, residuals and bytes of the whole leaf."""
+
+from unittest import mock
+
+import pytest
+import torch
+
+import ptcollect as pc
+from ptcollect.comm import pieces
+from tests.support import oracle
+from tests.support.hops import draw_values
+from tests.support.ranks import on_ranks
+
+SHORT = 1 << 19  # the group of the default block codecs
+NUMEL = 3 * 2 * SHORT + 40_001  # more pieces than run at a time; a third of it has two
+WITH_FEEDBACK = [pc.ring_reduce(), pc.all_to_all_avg(), pc.all_gather_avg(), pc.auto_reduce(0, direct=0)]
+OTHERS = [pc.gossip_avg("ring"), pc.broadcast(1), pc.gather_avg(), pc.median_avg(), pc.senders_avg()]
+
+
+def build_pipeline(reducer, codec):
+    feedback = [pc.error_feedback()] if reducer in (*WITH_FEEDBACK, OTHERS[0]) else []
+    return reducer if codec is None else pc.chain(*feedback, pc.compress(codec), reducer)
+
+
+def simulate_twice(pipeline, trees, piece):
+    with mock.patch.object(pieces, "PIECE", piece):
+        return pc.simulate(pipeline, trees, pc.simulate(pipeline, trees).states)
+
+
+def assert_same_state(got, expected):
+    assert oracle.same_bits(*([x for x in oracle.leaves(each) if torch.is_tensor(x)] for each in (got, expected)))
+
+
+@pytest.mark.parametrize(
+    ("reducer", "codec"),
+    [(reducer, "int8") for reducer in WITH_FEEDBACK + OTHERS]
+    + [(pc.ring_reduce(), None), (pc.gossip_avg("ring"), None)]
+    + [(pc.all_gather_avg(), codec) for codec in ("fp8", "bf16", pc.codecs.int4(100))],
+    ids=str,
+)
+def test_pieces_change_only_the_number_of_messages(reducer, codec):
+    pipeline, trees = build_pipeline(reducer, codec), [draw_values("normal", NUMEL, rank) for rank in range(3)]
+    cut, whole = (simulate_twice(pipeline, trees, piece) for piece in (SHORT, NUMEL))
+    assert oracle.same_bits(cut.trees, whole.trees)
+    assert_same_state(cut.states, whole.states)
+    assert cut.bytes == whole.bytes
+    assert sum(cut.messages) >= 2 * sum(whole.messages)
+
+
+@pytest.mark.parametrize("codec", ["topk", pc.codecs.int8(stochastic=True)], ids=str)
+def test_a_codec_that_needs_the_whole_leaf_gets_it(codec):
+    pipeline, trees = build_pipeline(pc.all_gather_avg(), codec), [draw_values("normal", NUMEL, r) for r in range(2)]
+    assert simulate_twice(pipeline, trees, SHORT).messages == [1, 1]
+
+
+@pytest.mark.usefixtures("_both_transports")
+@on_ranks(3)
+def test_long_leaves_that_backward_delivers_in_another_order_on_each_rank(rank, n):
+    model = torch.nn.ParameterDict({name: torch.zeros(NUMEL) for name in "abc"})
+    inputs = [{name: draw_values("normal", NUMEL, each + ord(name) * n) for name in "abc"} for each in range(n)]
+    pipeline = pc.chain(pc.compress("int8"), pc.ring_reduce())
+    with mock.patch.object(pieces, "PIECE", SHORT):
+        pc.attach(pipeline, model)
+        sum(model[name] @ inputs[rank][name] for name in ("abc", "cab", "bca")[rank]).backward()
+    assert oracle.same_bits({name: param.grad for name, param in model.items()}, pc.simulate(pipeline, inputs).trees[0])
+
+
+@pytest.mark.parametrize("reducer", [pc.ring_reduce(), pc.all_gather_avg(), pc.gossip_avg("ring")], ids=repr)
+def test_both_planners_count_the_pieces(reducer):
+    pipeline, numel = pc.chain(pc.compress("int8"), reducer), 4 * 3 * pieces.PIECE
+    short = pc.plan(pipeline, {"w": (1024,)}, world=4, link=pc.Link(1e8, latency=0.01))
+    every, one = (
+        pc.plan(pipeline, {"w": (numel,)}, world=4, link=pc.Link(1e8, latency=0.01), every_rank=each)
+        for each in (True, False)
+    )
+    count = 3 if reducer == pc.ring_reduce() else 12
+    assert every.messages == one.messages == [count * each for each in short.messages]
+    assert one.seconds == pytest.approx(every.seconds, rel=0.02)

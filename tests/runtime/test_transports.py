@@ -1,0 +1,146 @@
+"""The contract of `Transport`, as one table over all transports."""
+
+import os
+import time
+from datetime import timedelta
+
+import pytest
+import torch
+import torch.distributed as dist
+
+import ptcollect as pc
+from ptcollect.runtime.process_groups import members_of
+from ptcollect.runtime.transports import choice
+from ptcollect.runtime.transports.transport import CPU, TransportError
+from tests.gpu.devices import DEVICE, run_on_device
+from tests.support import ranks
+
+SIZES = (1, 4096, 4097, 3_000_001)  # around the largest message that fits a notice of shared memory
+
+
+def connect(name, rank, n):
+    os.environ["PTCOLLECT_SHARED_MEMORY"] = str(int(name == "shared memory"))
+    everyone, key = [f"member{each}" for each in range(n)], [time.monotonic_ns()]
+    dist.broadcast_object_list(key)
+    store = dist.PrefixStore(str(key), dist.group.WORLD.get_group_store())
+    peers = pc.Peers(everyone, everyone[rank], f"127.0.0.1:{os.environ['MASTER_PORT']}/{key}", 60, token="sesame")
+    (members,) = members_of(peers if name == "sockets" else None)
+    if name == "nccl":
+        return choice.connect_device(members, store, torch.device(DEVICE), lambda: False)
+    transport = choice.connect_host(members, store, lambda: False, lambda: False)
+    assert transport.name.startswith(name)
+    return transport
+
+
+def draw_message(source, target, size, device=CPU):
+    generator = torch.Generator().manual_seed(1000 * source + 10 * target + size)
+    return torch.randint(256, (size,), dtype=torch.uint8, generator=generator).to(device)
+
+
+def wait(operations):
+    for operation in operations:
+        operation.wait()
+
+
+def check_all_pairs_exchange_every_size(transport, rank, n):
+    peers = [peer for peer in range(n) if peer != rank]
+    for size in SIZES:
+        send = {peer: draw_message(rank, peer, size, transport.device) for peer in peers}
+        own = torch.zeros(size, dtype=torch.uint8, device=transport.device)
+        buffers = {peers[0]: own}
+        wait(transport.exchange(send, dict.fromkeys(peers, size), buffers, 0))
+        assert buffers[peers[0]] is own
+        assert all(torch.equal(buffers[peer].cpu(), draw_message(peer, rank, size)) for peer in peers)
+
+
+def check_a_packet_can_be_forwarded(transport, rank, n):
+    left, right, size = (rank - 1) % n, (rank + 1) % n, 50_000
+    packet = draw_message(rank, 0, size, transport.device)
+    for _ in range(n - 1):
+        buffers = {}
+        wait(transport.exchange({right: packet}, {left: size}, buffers, 1))
+        packet = buffers[left]
+    assert torch.equal(packet.cpu(), draw_message(right, 0, size))
+
+
+def check_sent_memory_may_change_and_received_memory_stays(transport, rank, n):
+    left, right, size = (rank - 1) % n, (rank + 1) % n, 70_000
+    message, received = torch.empty(size, dtype=torch.uint8, device=transport.device), [{} for _ in range(20)]
+    for index, buffers in enumerate(received):
+        wait(transport.exchange({right: message.fill_(10 * index + rank)}, {left: size}, buffers, 0))
+    assert [each[left].cpu().unique().tolist() for each in received] == [[10 * index + left] for index in range(20)]
+
+
+def check_messages_of_one_tag_arrive_in_order(transport, rank, n):
+    left, right, received = (rank - 1) % n, (rank + 1) % n, [{} for _ in SIZES]
+    messages = [draw_message(rank, right, size, transport.device) for size in SIZES]
+    started = [
+        transport.exchange({right: message}, {left: len(message)}, buffers, 5)
+        for message, buffers in zip(messages, received, strict=True)
+    ]
+    for operations, buffers, size in zip(started, received, SIZES, strict=True):
+        wait(operations)
+        assert torch.equal(buffers[left].cpu(), draw_message(left, rank, size))
+
+
+def check_all_reduce_sums_in_place(transport, rank, n):
+    tensor = (torch.arange(1001.0) * (rank + 1)).to(transport.device)
+    wait(transport.all_reduce(tensor))
+    assert torch.equal(tensor.cpu(), torch.arange(1001.0) * n * (n + 1) / 2)
+
+
+def check_tags_match_in_any_order(transport, rank, n):
+    left, right, tags = (rank - 1) % n, (rank + 1) % n, range(300)  # more than a socket holds
+    received, messages = {tag: {} for tag in tags}, [draw_message(rank, tag, 4000) for tag in tags]
+    order = tags if rank % 2 else reversed(tags)
+    for operations in [transport.exchange({right: messages[tag]}, {left: 4000}, received[tag], tag) for tag in order]:
+        wait(operations)
+    assert all(torch.equal(received[tag][left], draw_message(left, tag, 4000)) for tag in tags)
+
+
+def check_closing_fails_the_peers_at_once(transport, rank, n):
+    operations = transport.exchange({}, {0: 5000}, {}, 0) if rank else []
+    dist.barrier()
+    if rank == 0:
+        transport.close()
+    else:
+        with pytest.raises(TransportError, match=r"closed|reset"):
+            wait(operations)
+
+
+def check_silence_ends_at_the_timeout(transport, rank, n):
+    transport.set_timeout(timedelta(seconds=0.2))
+    if rank == 0:
+        with pytest.raises(TransportError, match=r"[Tt]imed out"):
+            wait(transport.exchange({}, {1: 8}, {}, 0))
+
+
+ANY_TRANSPORT = (
+    check_all_pairs_exchange_every_size,
+    check_a_packet_can_be_forwarded,
+    check_sent_memory_may_change_and_received_memory_stays,
+    check_messages_of_one_tag_arrive_in_order,
+    check_all_reduce_sums_in_place,
+)
+ON_THE_HOST = (check_tags_match_in_any_order, check_closing_fails_the_peers_at_once, check_silence_ends_at_the_timeout)
+"""Stream-ordered backends have no tags, and only the engine's watcher notices their failures."""
+
+
+def run_checks(rank, n, name, checks):
+    for check in checks:
+        transport = connect(name, rank, n)
+        check(transport, rank, n)
+        dist.barrier()
+        transport.flush()
+        transport.close()
+
+
+@pytest.mark.parametrize("check", ANY_TRANSPORT + ON_THE_HOST, ids=lambda check: check.__name__)
+@pytest.mark.parametrize("name", ["gloo", "sockets", "shared memory"])
+def test_a_host_transport_keeps_the_contract(name, check):
+    ranks.run(3, run_checks, {"name": name, "checks": [check]})
+
+
+@pytest.mark.skipif(DEVICE == "cpu", reason="needs a device")
+def test_a_stream_ordered_transport_keeps_the_contract():
+    run_on_device(3, run_checks, name="nccl", checks=ANY_TRANSPORT)
