@@ -62,8 +62,9 @@ class Bucket:
         """Run `reduce` on the bucket. With a fused codec, leaves are read and written where they lie."""
         leaves = list(self.leaves.values())
         self.comm.allocate_packet = self.allocate_packet if leaves[0].is_cpu else None
-        has_cpu_kernels = leaves[0].is_cpu and has_kernels(self.comm.device)
-        if not self._prepare_fusion(leaves, has_cpu_kernels=has_cpu_kernels):
+        may_fuse = self.comm.codec.fused_format is not None or sum(self.sizes) >= _MIN_GATHERED
+        has_cpu_kernels = may_fuse and leaves[0].is_cpu and has_kernels(self.comm.device)
+        if not may_fuse or not self._prepare_fusion(leaves, has_cpu_kernels=has_cpu_kernels):
             x = self.packed()
             await reduce(Chunk.over(x, self.comm))
             return self.unpacked(x)
@@ -247,7 +248,8 @@ async def reduce_buckets(
             buckets.append(
                 Bucket(leaves, spec.sizes, inside, donated, comm.residuals, comm.nonfinite, allocator, comm.deferred)
             )
-        for leaves in await comm.fork([reduce(bucket) for bucket in buckets]):
+        sizes = [each.comm.codec.wire_bytes(sum(each.sizes)) for each in buckets] if len(buckets) > 2 else None
+        for leaves in await comm.fork([reduce(bucket) for bucket in buckets], sizes):
             out |= leaves
     else:
         if comm.residuals is not None:

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import enum
 from collections import deque
-from collections.abc import Callable, Coroutine, Generator
+from collections.abc import Callable, Coroutine, Generator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Protocol
@@ -24,6 +24,8 @@ from ptcollect.errors import PipelineError
 
 IN_FLIGHT = 4
 """How many children of a fork run at a time (benchmarks/run.py --only tuning)."""
+BYTES_IN_FLIGHT = 24 << 20
+"""Two children always run, so that one is sent while the other is encoded; more only up to these bytes."""
 
 
 class Order(enum.Enum):
@@ -69,6 +71,7 @@ class _Join:
     parent: Task
     waiting: deque[Task]
     results: list[Any]
+    sizes: Sequence[int] | None
     running: list[Task] = field(default_factory=list)
 
 
@@ -183,16 +186,19 @@ class _Driver:
         if not children:
             self.ready.append((task, [], None))
             return
-        join = _Join(task, children, [None] * len(children))
-        task.join = join
-        first = [self._next(join) for _ in range(min(IN_FLIGHT, len(children)))]
-        self.ready.extend((child, None, None) for child in reversed(first))
+        task.join = _Join(task, children, [None] * len(children), fork.sizes)
+        self._admit(task.join)
 
-    def _next(self, join: _Join) -> Task:
-        child = join.waiting.popleft()
-        child.parent = join
-        join.running.append(child)
-        return child
+    def _admit(self, join: _Join) -> None:
+        """Start as many waiting children as may run."""
+        first, sizes, running = len(self.ready), join.sizes, join.running
+        while join.waiting and len(running) < IN_FLIGHT:
+            child = join.waiting[0]
+            if sizes and len(running) >= 2 and sum([sizes[each.index] for each in (*running, child)]) > BYTES_IN_FLIGHT:
+                break
+            child.parent = join
+            running.append(join.waiting.popleft())
+            self.ready.insert(first, (child, None, None))  # the first child is on top of the stack
 
     def _finish(self, task: Task, value: Any) -> None:
         task.closed, task.request = True, None  # a request holds what was sent
@@ -203,7 +209,7 @@ class _Driver:
         join.results[task.index] = value
         join.running.remove(task)
         if join.waiting:
-            self.ready.append((self._next(join), None, None))
+            self._admit(join)
         elif not join.running:
             join.parent.join = None
             self.ready.append((join.parent, join.results, None))

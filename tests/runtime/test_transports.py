@@ -11,7 +11,7 @@ import torch.distributed as dist
 import ptcollect as pc
 from ptcollect.runtime.process_groups import members_of
 from ptcollect.runtime.transports import choice
-from ptcollect.runtime.transports.transport import CPU, TransportError
+from ptcollect.runtime.transports.transport import CPU
 from tests.gpu.devices import DEVICE, run_on_device
 from tests.support import ranks
 
@@ -104,14 +104,14 @@ def check_closing_fails_the_peers_at_once(transport, rank, n):
     if rank == 0:
         transport.close()
     else:
-        with pytest.raises(TransportError, match=r"closed|reset"):
+        with pytest.raises(RuntimeError, match=r"closed|reset"):
             wait(operations)
 
 
 def check_silence_ends_at_the_timeout(transport, rank, n):
     transport.set_timeout(timedelta(seconds=0.2))
     if rank == 0:
-        with pytest.raises(TransportError, match=r"[Tt]imed out"):
+        with pytest.raises(RuntimeError, match=r"[Tt]imed out"):
             wait(transport.exchange({}, {1: 8}, {}, 0))
 
 

@@ -12,7 +12,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from ptcollect.kernels.pool import allocate
-from ptcollect.runtime.transports.transport import Transport, TransportError, first_line
+from ptcollect.runtime.transports.transport import Transport, TransportError
 from ptcollect.torch_internals import groups
 
 # gloo raises plain RuntimeErrors.
@@ -50,11 +50,3 @@ class BackendTransport(Transport):
 def is_network_error(error: RuntimeError) -> bool:
     """Return whether starting an operation failed for a peer, and not for a lack of memory or a wrong argument."""
     return isinstance(error, (TransportError, dist.DistError)) or bool(_NETWORK.search(str(error)))
-
-
-def wait_for(work: Any, *timeout: timedelta) -> None:
-    """Wait for a ``Work`` of torch.distributed."""
-    try:
-        work.wait(*timeout)
-    except RuntimeError as error:
-        raise TransportError(first_line(error)) from None

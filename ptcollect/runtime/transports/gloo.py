@@ -12,7 +12,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from ptcollect.runtime.transports.backend import BackendTransport, wait_for
+from ptcollect.runtime.transports.backend import BackendTransport
 from ptcollect.runtime.transports.transport import CPU, Operation, TransportError
 from ptcollect.torch_internals import groups
 
@@ -68,10 +68,10 @@ class GlooTransport(BackendTransport):
         # Each wait takes the whole timeout at once: one that runs out closes every connection of the group.
         for peer, size in receive.items():
             work = backend.recv([buffers[peer]], peer, tag + (peer > rank) % lanes)
-            operations += [Operation("receiving", size, peer, partial(wait_for, work, self.timeout))]
+            operations += [Operation("receiving", size, peer, partial(work.wait, self.timeout))]
         for peer, data in send.items():
             work = backend.send([data], peer, tag + (rank > peer) % lanes)
-            operations += [Operation("sending", data.nbytes, peer, partial(wait_for, work, self.timeout))]
+            operations += [Operation("sending", data.nbytes, peer, partial(work.wait, self.timeout))]
         return operations
 
     def all_reduce(self, tensor: Tensor) -> list[Operation]:
@@ -81,8 +81,8 @@ class GlooTransport(BackendTransport):
     def _wait_for_collective(self, work: Any) -> None:
         for _ in range(max(1, round(self.timeout / _SLICE))):
             try:
-                wait_for(work, _SLICE)
-            except TransportError as error:
+                work.wait(_SLICE)
+            except RuntimeError as error:
                 if "timed out" not in str(error).lower():
                     raise
             else:

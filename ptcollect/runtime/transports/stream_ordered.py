@@ -5,13 +5,12 @@ from __future__ import annotations
 import time
 from collections.abc import Mapping
 from datetime import timedelta
-from functools import partial
 from typing import Any
 
 import torch
 from torch import Tensor
 
-from ptcollect.runtime.transports.backend import BackendTransport, wait_for
+from ptcollect.runtime.transports.backend import BackendTransport
 from ptcollect.runtime.transports.transport import Operation
 from ptcollect.torch_internals import groups
 
@@ -50,7 +49,7 @@ class StreamOrderedTransport(BackendTransport):
 
     def _track(self, action: str, nbytes: int, work: Any) -> list[Operation]:
         self._last_work = work
-        return [Operation(action, nbytes, None, partial(wait_for, work))]
+        return [Operation(action, nbytes, None, work.wait)]
 
     def commit(self) -> None:
         """Make `close` wait for all that was launched so far; aborting it would corrupt returned results unnoticed."""

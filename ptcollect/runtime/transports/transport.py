@@ -15,7 +15,7 @@ CPU = torch.device("cpu")
 
 
 class TransportError(RuntimeError):
-    """A peer is gone, silent or out of step. The transport cannot be used again."""
+    """A peer is gone, silent or out of step. Backends of torch.distributed raise their own RuntimeErrors for that."""
 
 
 @dataclass(slots=True)
@@ -28,7 +28,7 @@ class Operation:
     peer: int | None
     """None for a collective or a batch."""
     wait: Callable[[], object]
-    """Blocks until the operation has ended, or raises a `TransportError`. It is called once."""
+    """Blocks until the operation has ended, or raises a RuntimeError. It is called once."""
     is_done: Callable[[], bool] | None = None
     """Returns whether `wait` would end at once; None if the transport cannot tell."""
 
