@@ -20,6 +20,8 @@ typedef struct {
 #if defined(__x86_64__) && defined(__GNUC__) && !defined(BASELINE_ONLY)
 typedef double Vector __attribute__((vector_size(32), may_alias));
 #define IS_SUPPORTED __builtin_cpu_supports("avx2")
+#define MAY_HAVE_AVX512
+#include <immintrin.h>
 #elif defined(__GNUC__)
 typedef double Vector __attribute__((vector_size(16), may_alias));
 #define IS_SUPPORTED 1
@@ -45,9 +47,33 @@ INLINE int count_folds(Basis basis) {
     }
 }
 
+#ifdef MAY_HAVE_AVX512
+/* `multiply` for multiples of 4, in a quarter of the instructions. The sums are exact, so fusing changes no bit. */
+__attribute__((target("avx512f"))) static void multiply_avx512(Lanes *to, int64_t to_step, Lanes *from, int64_t from_step,
+                                                               const double *matrix, int64_t k_step, int64_t j_step, int64_t n) {
+    for (int64_t k = 0; k < n; k += 4) {
+        __m512d sums[4][2] = {{{0}}};
+        for (int64_t j = 0; j < n; j++) {
+            const __m512d *x = (const __m512d *)from[j * from_step];
+            for (int row = 0; row < 4; row++) {
+                const __m512d factor = _mm512_set1_pd(matrix[(k + row) * k_step + j * j_step]);
+                for (int i = 0; i < 2; i++) sums[row][i] = _mm512_fmadd_pd(factor, x[i], sums[row][i]);
+            }
+        }
+        for (int row = 0; row < 4; row++) for (int i = 0; i < 2; i++) ((__m512d *)to[(k + row) * to_step])[i] = sums[row][i];
+    }
+}
+#endif
+
 /* to[k * to_step] = the sum over j of matrix[k * k_step + j * j_step] * from[j * from_step], for k and j below n. */
 INLINE void multiply(Lanes *to, int64_t to_step, Lanes *from, int64_t from_step,
                      const double *matrix, int64_t k_step, int64_t j_step, int64_t n) {
+#ifdef MAY_HAVE_AVX512
+    if (n % 4 == 0 && __builtin_cpu_supports("avx512f")) {
+        multiply_avx512(to, to_step, from, from_step, matrix, k_step, j_step, n);
+        return;
+    }
+#endif
     for (int64_t k = 0; k < n; k += 2) {
         int64_t next = MIN(k + 1, n - 1);
         Lanes a = {0}, b = {0};
