@@ -1,6 +1,6 @@
-"""Fine-tune distilbert/distilgpt2 under DDP on 2 ranks: step time and held-out loss by hook. Shaped links need root.
+"""Fine-tune distilbert/distilgpt2 under DDP on 2 ranks, with default settings: step time and held-out loss.
 
-The text is Python's language reference, which ships with Python as `pydoc_data`.
+Pipelines run under `attach`. Shaped links need root. The text is Python's language reference, from `pydoc_data`.
 """
 
 from __future__ import annotations
@@ -59,7 +59,10 @@ def evaluate(model: nn.Module, held_out: Tensor) -> float:
 
 def train(hook: str, steps: int, batch_size: int) -> dict[str, Any]:
     model, (training, held_out) = load_model(), load_sequences()
-    ddp, optimizer = wrap_in_ddp(model, hook), torch.optim.AdamW(model.parameters(), 1e-4, fused=True)
+    ddp = wrap_in_ddp(model, hook if hook in TORCH_HOOKS else "ddp", bucket_view=False)
+    optimizer = torch.optim.AdamW(model.parameters(), 1e-4, fused=True)
+    if hook in PIPELINES:
+        pc.attach(PIPELINES[hook], ddp, optimizer)
     seconds, initial_loss = [], evaluate(model, held_out)
     for batch in training[dist.get_rank() :: dist.get_world_size()].split(batch_size)[:steps]:
         start = time.perf_counter()
@@ -84,4 +87,4 @@ def main() -> None:
         run = launch(train, hook, args.steps, args.batch_size, link=args.link)
         print(f"{hook:10}{median(run['seconds']):6.2f} s a step, loss {run['initial_loss']:.4f} -> {run['loss']:.4f}")
         if args.save:
-            save_result("finetune", hook, {**run, "link": args.link, "batch_size": args.batch_size})
+            save_result("finetune", f"{hook}, {args.link}", {**run, "link": args.link, "batch_size": args.batch_size})

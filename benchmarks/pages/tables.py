@@ -11,6 +11,7 @@ from benchmarks.convergence.time_to_loss import to_target
 from benchmarks.harness.figures import Results, byte_size, ratio
 from benchmarks.harness.hooks import PIPELINES, TORCH_HOOKS, read_results
 from benchmarks.pages.race import list_final_rows, list_screening_rows
+from benchmarks.sync import targets
 from benchmarks.sync.plan_accuracy import FLAT, HIERARCHICAL
 
 STEP_SCENARIOS = {
@@ -19,6 +20,15 @@ STEP_SCENARIOS = {
     "1gbit": "1 Gbit/s",
     "4ranks": "Loopback, 4 ranks",
     "2threads": "Loopback, 2 threads",
+}
+SHAPES = {
+    ("model", "loopback"): "the transformer",
+    ("deep", "loopback"): "six times as deep",
+    ("bfloat16", "loopback"): "in bfloat16",
+    ("channels_last", "loopback"): "ResNet-18's filters in channels_last",
+    ("adapters", "loopback"): "400 leaves of 24 KiB, as in LoRA",
+    ("tiny", "loopback"): "10,000 parameters",
+    ("named", "1gbit"): "GPT-2's names and 256 tokens, at 1 Gbit/s",
 }
 RATES = {"loopback": "Loopback", "1gbit": "1 Gbit/s", "200mbit": "200 Mbit/s"}
 LINKS = {"home": "20 Mbit/s, 40 ms RTT", "office": "200 Mbit/s, 5 ms RTT", "loopback": "Loopback"}
@@ -79,9 +89,45 @@ def format_codecs() -> str:
 
 
 def format_finetune_steps() -> str:
-    runs = read_results("finetune").items()
-    rows = ([describe_hook(hook), f"{median(run['seconds']):.2f}", f"{run['loss']:.4f}"] for hook, run in runs)
-    return format_table(["Hook", "Seconds per step", "Held-out loss"], rows)
+    runs, rows = read_results("finetune"), []
+    for hook in ("ddp", "fp16", "int8"):
+        seconds = [f"{median(runs[f'{hook}, {link}']['seconds']):.2f}" for link in ("loopback", "1gbit")]
+        rows.append([describe_hook(hook), *seconds, f"{runs[f'{hook}, 1gbit']['loss']:.4f}"])
+    return format_table(["Seconds per step", "Loopback", "1 Gbit/s", "Held-out loss"], rows)
+
+
+def find_ratio(workload: str, row: str, link: str = "loopback") -> str:
+    """Return a figure of the races in `fast_links` on 2 ranks, or nothing if it is not among them."""
+    results = read_results("fast_links")
+    for scenario, races in targets.RACES.items():
+        for race, seconds in zip(races, results[scenario]["races"], strict=True):
+            if (race.workload, race.link, race.ranks) == (workload, link, 2) and row in race.limits:
+                return f"{targets.compute_ratio(seconds, row):.2f}"
+    return ""
+
+
+def format_shapes() -> str:
+    entries = ("ddp dense", "ddp int8", "bare dense", "bare int8")
+    rows = (
+        [title, *(find_ratio(name, f"{entry}/ddp", link) for entry in entries)]
+        for (name, link), title in SHAPES.items()
+    )
+    return format_table(["Model", "DDP, `dense`", "DDP, `int8`", "Plain module, `dense`", "Plain module, `int8`"], rows)
+
+
+def format_calls() -> str:
+    sizes = {"small": "4 KiB", "medium": "1 MiB", "large": "100 MB", "model": "101 MB in 96 leaves"}
+    rows = (
+        [title, *(find_ratio(name, f"call {each}/all_reduce") for each in ("dense", "int8"))]
+        for name, title in sizes.items()
+    )
+    return format_table(["Gradients", "`dense`", "`int8`"], rows)
+
+
+def format_recipe_costs() -> str:
+    names = ("int8", "int2", "fp4", "diloco", "low_rank", "topk", "fp8", "sparse_loco", "choco", "demo")
+    copies = [f"{float(find_ratio('few_layers', f'call {name}/copy')):.1f}" for name in names]
+    return format_table(["Pipeline", *(f"`{name}`" for name in names)], [["Copies", *copies]])
 
 
 def format_device_work() -> str:
@@ -192,6 +238,9 @@ TABLES = {
     "round_memory": format_round_memory,
     "training_step": format_training_step,
     "codecs": format_codecs,
+    "shapes": format_shapes,
+    "calls": format_calls,
+    "recipe_costs": format_recipe_costs,
     "finetune_steps": format_finetune_steps,
     "device_work": format_device_work,
     "collectives": format_collectives,
