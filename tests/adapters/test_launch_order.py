@@ -127,3 +127,10 @@ def test_an_embedding_shares_no_bucket_with_a_stack_of_layers(layer):
         (100, 0),
         (100, 0),
     ]
+
+
+def test_small_leaves_of_another_dtype_share_one_bucket_across_layers():
+    weights = {f"h.{i}.{name}": torch.zeros(40) for i in range(4) for name in "ab"}
+    norms = {f"h.{i}.norm": torch.zeros(1, dtype=torch.float64) for i in range(4)}
+    buckets, _ = pc.bucketize(400).pack(weights | norms)
+    assert sorted(map(len, buckets.values())) == [4, 80, 80, 80, 80]
