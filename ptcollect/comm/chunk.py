@@ -120,10 +120,14 @@ class Chunk:
             self._check_packet(packet)
             self._write(packet)
 
-    def store_computed(self, compute: Callable[[Tensor | None], Tensor]) -> None:
-        """Make ``compute(out)`` the result; `out` is the result's own memory if that can be written now."""
-        writable = self.deferred is None and not self.comm.plain  # a plain packet is a view of that memory
-        out = self.result.view(self.comm.dtype) if writable else None
+    def store_computed(self, compute: Callable[[Tensor | None], Tensor], own: Packet) -> None:
+        """Make ``compute(out)`` the result; `out` is the result's own memory if that can be written now.
+
+        It cannot if `own`, this rank's packet, is a view of it, as a plain one or that of a custom codec may be.
+        """
+        out = self.result.view(self.comm.dtype) if self.deferred is None and not self.comm.plain else None
+        if out is not None and own.data.untyped_storage() is out.untyped_storage():
+            out = None
         value = compute(out)
         if self.check is not None:
             self.check(value)

@@ -17,15 +17,18 @@ from ptcollect.torch_internals import add_each, copy_each, joined
 
 
 class Segments:
-    """Real tensors of one dtype and device, in order. They are contiguous, or in channels_last on a CPU."""
+    """Contiguous real tensors of one dtype and device, in order.
 
-    def __init__(self, tensors: Sequence[Tensor]) -> None:
+    With `channels_last`, they may be in that format instead. Only the hop kernel knows it.
+    """
+
+    def __init__(self, tensors: Sequence[Tensor], *, channels_last: bool = False) -> None:
         self.tensors = tuple(tensors)
         self.dtype, self.device = tensors[0].dtype, tensors[0].device
         self.bounds = array("q", itertools.accumulate(map(Tensor.numel, tensors), initial=0))
         self.channels_last: tuple[array[int], array[int]] | None = None
         """The channels and the pixels of each tensor, with 0 channels for a contiguous one; None if all are."""
-        if not all(map(Tensor.is_contiguous, tensors)) and all(map(_is_dense, tensors)):
+        if channels_last:
             channels = array("q", [0 if each.is_contiguous() else each.shape[1] for each in tensors])
             self.channels_last = channels, array("q", [each.shape[2:].numel() for each in tensors])
         self.device_table: Tensor | None = None
@@ -82,9 +85,10 @@ class Row:
     @classmethod
     def over(cls, *tensors: Tensor) -> Row:
         """Return the row of all elements of `tensors`, each in row-major order. CPU tensors may be channels_last."""
-        if not (all(map(Tensor.is_contiguous, tensors)) or all(map(_is_dense, tensors))):
+        is_strided = not all(map(Tensor.is_contiguous, tensors))
+        if is_strided and not all(map(_is_dense, tensors)):
             raise ValueError("Row.over: expected contiguous tensors, got a strided one; call .contiguous() on it")
-        segments = Segments(tensors)
+        segments = Segments(tensors, channels_last=is_strided)
         return cls(segments, 0, segments.bounds[-1])
 
     def __getitem__(self, window: slice) -> Row:

@@ -37,7 +37,7 @@ async def all_gather_avg(chunks: list[Chunk], comm: Comm) -> None:
     """
     (x,) = chunks
     packets = await _gather_packets(x.hop(), comm)
-    x.store_computed(lambda out: mean_in_rank_order(packets, comm, out))
+    x.store_computed(lambda out: mean_in_rank_order(packets, comm, out), packets[comm.rank])
 
 
 async def gathered(x: Tensor, comm: Comm) -> dict[int, Packet]:

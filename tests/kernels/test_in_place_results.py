@@ -2,6 +2,7 @@
 
 import contextlib
 import copy
+from dataclasses import dataclass
 
 import pytest
 import torch
@@ -145,3 +146,40 @@ def test_pure_results_reuse_memory_once_they_are_freed(rank, n, name):
     second, _ = pipeline.update(x + 2, state)
     torch.testing.assert_close([first[::999], second[::999]], [torch.full((9010,), 0.5), torch.full((9010,), 2.5)])
     assert not first.untyped_storage().resizable()  # it lies in the pool
+
+
+@pytest.mark.parametrize("name", ["diloco", "streaming_diloco", "noloco", "sparse_loco", "choco", "demo"])
+def test_recipes_give_the_eager_bits_in_channels_last(name):
+    pipeline, outcomes = (
+        getattr(pc.recipes, name)(*{"choco": (), "demo": (), "streaming_diloco": (6,)}.get(name, (1,))),
+        [],
+    )
+    for mode in (contextlib.nullcontext, kernels_off):
+        trees, states = [[to_channels_last(x) for x in draw_tensors([(64, 32, 3, 3)], 0)]] * 2, None
+        with mode():
+            for step in range(18):
+                run = pc.simulate(pipeline, trees, states)
+                trees, states = (
+                    [[x * (1 + (step + rank) / 64) for x in run.trees[rank]] for rank in range(2)],
+                    run.states,
+                )
+        outcomes.append(trees)
+    assert oracle.same_bits(*outcomes)
+
+
+@dataclass(frozen=True, repr=False)
+class Viewing(pc.Codec):
+    def wire_bytes(self, numel):
+        return 4 * numel
+
+    def encode(self, x, key):
+        return x.view(torch.uint8)
+
+    def decode(self, packet, numel, dtype):
+        return packet.view(dtype)
+
+
+@pytest.mark.parametrize("reducer", REDUCERS, ids=repr)
+def test_a_custom_packet_may_be_a_view_of_the_leaf(reducer):
+    run = pc.simulate(pc.chain(pc.compress(Viewing()), reducer), [torch.full((6,), value) for value in (1.0, 2.0, 6.0)])
+    assert [tree.tolist() for tree in run.trees] == [[3.0] * 6] * 3
