@@ -202,9 +202,10 @@ def test_a_forwarded_block_is_reused_only_after_its_last_borrower(arenas):
     assert arenas[0].allocate_bytes(9000).eq(7).all()
 
 
+@pytest.mark.parametrize("idle_bytes", [0, 1 << 20])
 @pytest.mark.parametrize("failed", [0, 1])
-def test_a_rank_that_fails_frees_nothing_that_a_peer_reads(arenas, monkeypatch, failed):
-    monkeypatch.setattr(pool, "MAX_IDLE_BYTES", 0)
+def test_a_rank_that_fails_frees_nothing_that_a_peer_reads(arenas, monkeypatch, failed, idle_bytes):
+    monkeypatch.setattr(pool, "MAX_IDLE_BYTES", idle_bytes)
     last = pass_on(arenas, 1, 2, pass_on(arenas, 0, 1, arenas[0].allocate_bytes(9000).fill_(7)))
     arenas[failed].freeze()
     arenas[0].allocate_bytes(9000).zero_()

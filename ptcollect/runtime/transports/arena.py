@@ -124,10 +124,13 @@ class Arena(Pool):
         self._end += size
         return memoryview(self._own)[self._end - size : self._end]
 
-    def _discard_block(self, block: memoryview) -> None:
+    def _return_block(self, block: memoryview) -> None:
         if not self._is_frozen:
-            self._own.madvise(mmap.MADV_REMOVE, _get_address(block) - self._bases[self._rank], len(block))
-            self._emptied[len(block)].append(block)
+            super()._return_block(block)
+
+    def _discard_block(self, block: memoryview) -> None:
+        self._own.madvise(mmap.MADV_REMOVE, _get_address(block) - self._bases[self._rank], len(block))
+        self._emptied[len(block)].append(block)
 
 
 def _get_address(memory: mmap.mmap | memoryview) -> int:
