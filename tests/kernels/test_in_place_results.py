@@ -183,3 +183,22 @@ class Viewing(pc.Codec):
 def test_a_custom_packet_may_be_a_view_of_the_leaf(reducer):
     run = pc.simulate(pc.chain(pc.compress(Viewing()), reducer), [torch.full((6,), value) for value in (1.0, 2.0, 6.0)])
     assert [tree.tolist() for tree in run.trees] == [[3.0] * 6] * 3
+
+
+@pytest.mark.parametrize("op", ["mean", "sum"])
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+def test_shards_that_are_compressed_only_between_nodes_give_the_eager_bits(dtype, op):
+    stages = (
+        pc.error_feedback(),
+        pc.bucketize(),
+        pc.shard("local"),
+        pc.compress("int8"),
+        pc.ring_reduce(op, axis="node"),
+    )
+    pipeline, axes, outcomes = pc.chain(*stages), {"node": 2, "local": 2}, []
+    trees = [[*map(to_channels_last, draw_tensors([(200, 150, 3, 3), (7,)], rank, dtype))] for rank in range(4)]
+    for mode in (contextlib.nullcontext, kernels_off):
+        with mode():
+            run = pc.simulate(pipeline, trees, pc.simulate(pipeline, trees, axes=axes).states, axes=axes)
+        outcomes.append([run.trees, [state["error_feedback"] for state in run.states]])
+    assert oracle.same_bits(*outcomes)

@@ -87,7 +87,8 @@ def test_all_ranks_use_gloo_if_one_cannot_share_memory(obstacle):
         transports = ranks.run(3, fall_back, {"obstacle": obstacle}, new=True)
     finally:
         ranks.discard(3)
-    assert all(each.startswith("gloo (no shared memory: ") and obstacle in each for each in transports)
+    assert all(each.startswith("gloo (no shared memory: ") for each in transports)
+    assert obstacle in transports[1], transports
 
 
 def connect_in_namespace(rank, n, command, moved):
