@@ -275,7 +275,8 @@ def comm_for(bucket: BucketSpec, like: Tensor, comm: Context, axis: str | None, 
         if wire.loss_scale > _ROOM:  # which was chosen so that float16 just holds gradients
             codec = codec.scaled(wire.loss_scale / _ROOM)
     about = About(axis, stage, bucket.label)
-    return Comm(about, rank, size, codec, total, like.device, summed_in, comm.step, wire.draw)
+    in_stream = (axis, like.device.type) in comm.streamed
+    return Comm(about, rank, size, codec, total, like.device, summed_in, comm.step, wire.draw, _in_stream=in_stream)
 
 
 _ROOM = 16

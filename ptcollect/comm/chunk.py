@@ -201,5 +201,5 @@ def on_chunks(
 
 def cut_chunks(chunks: list[Chunk]) -> list[list[Chunk]]:
     """Return the pieces of a bucket. Each has the same range of every chunk, so no element changes its owner."""
-    windows = cut_windows(chunks[-1].numel, chunks[0].comm.codec)
+    windows = cut_windows(chunks[-1].numel, chunks[0].comm)
     return [chunks] if len(windows) == 1 else [[chunk[window] for chunk in chunks] for window in windows]

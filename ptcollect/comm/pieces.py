@@ -1,7 +1,8 @@
 """Cuts a long leaf into pieces, so that one is encoded or decoded while another is sent.
 
-Cuts lie between the codec's groups, so results, residuals and bytes are those of the whole leaf. They depend on sizes
-alone: ranks with different devices or transports exchange the same messages.
+Cuts lie between the codec's groups, so results, residuals and bytes are those of the whole leaf. They do not depend on
+the device, because ranks with and without one may share a group. Only where all work is queued in one stream are there
+none: nothing would overlap, and every piece would add launches.
 """
 
 from __future__ import annotations
@@ -12,7 +13,6 @@ from typing import Any, TypeVar
 
 from ptcollect.codecs.blocks import BlockCodec
 from ptcollect.codecs.cast import Cast
-from ptcollect.codecs.codec import Codec
 from ptcollect.comm.comm import Comm
 from ptcollect.comm.requests import Fork
 
@@ -31,10 +31,11 @@ def pointwise(function: F) -> F:
     return function
 
 
-def cut_windows(numel: int, codec: Codec) -> list[slice]:
+def cut_windows(numel: int, comm: Comm) -> list[slice]:
     """Return the pieces of a message of `numel` elements. The last is open, for messages that are a little longer."""
-    if numel < 2 * PIECE:
+    if numel < 2 * PIECE or comm._in_stream:
         return [slice(0, None)]
+    codec = comm.codec
     if isinstance(codec, BlockCodec) and not codec.draws:
         step = PIECE + -PIECE % codec._group
     else:  # other codecs look at the whole message, or draw random numbers for it

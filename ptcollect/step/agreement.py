@@ -54,6 +54,8 @@ class Endpoint:
     """Digests of the pipelines that have been called here with ``check="first"``."""
     allocators: dict[str | None, Callable[[int], Tensor]] = field(default_factory=dict)
     """See `Context.allocators`."""
+    streamed: frozenset[tuple[str | None, str]] = frozenset()
+    """See `Context.streamed`."""
     launch_orders: LaunchOrders = field(default_factory=LaunchOrders)
 
 

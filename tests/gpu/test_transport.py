@@ -10,6 +10,7 @@ import torch.distributed as dist
 from torch import nn
 
 import ptcollect as pc
+from ptcollect.comm import pieces
 from ptcollect.runtime import engine
 from ptcollect.torch_internals import groups
 from tests.gpu.devices import DEVICE, emulated_only, run_on_device
@@ -79,6 +80,20 @@ def check_background(rank, n):
 
 def test_delayed_rounds_go_over_gloo():
     run_on_device(2, check_background)
+
+
+def check_long_leaf(rank, n):
+    pieces.PIECE, counts = 8, []
+    for device in (DEVICE, "cpu"):
+        with pc.traffic() as sent:
+            assert RING(torch.full((64,), float(rank), device=device)).cpu().eq(0.5).all()
+        counts.append(sent.messages)
+    assert counts == [2, 8]
+
+
+@emulated_only
+def test_a_long_leaf_is_not_cut_where_pieces_would_only_add_launches():
+    run_on_device(2, check_long_leaf)
 
 
 def fail_on_rank_1(tree):
