@@ -48,9 +48,10 @@ MAX_LENGTH = 20_000
 MAX_DEPTH = 32
 
 SHORT_NAMES: Mapping[str, str] = {
-    "dense": "chain(bucketize(), ring_reduce())",
-    "bf16": 'chain(bucketize(), compress("bf16"), ring_reduce())',
-    "int8": 'chain(error_feedback(), bucketize(), compress("int8"), ring_reduce())',
+    # Fused hops copy no bucket, so large ones cost no memory and save Python.
+    "dense": 'chain(bucketize("24MiB"), ring_reduce())',
+    "bf16": 'chain(bucketize("24MiB"), compress("bf16"), ring_reduce())',
+    "int8": 'chain(error_feedback(), bucketize("24MiB"), compress("int8"), ring_reduce())',
     "topk": "chain(error_feedback(), bucketize(), compress(codecs.topk(0.01)), all_to_all_avg())",
     "low_rank": "chain(error_feedback(), low_rank(4), bucketize(), ring_reduce())",
     "hierarchical": 'chain(bucketize(), shard("local"), ring_reduce(axis="node"))',
@@ -111,7 +112,7 @@ def parse(text: str) -> Any:
     >>> pc.parse("recipes.power_sgd(2)") == pc.recipes.power_sgd(2)
     True
     >>> pc.parse("bf16")
-    chain(bucketize(), compress("bf16"), ring_reduce())
+    chain(bucketize("24MiB"), compress("bf16"), ring_reduce())
     """
     if not isinstance(text, str):
         raise TypeError(f"parse(text): expected a string, got {type(text).__name__}: {reprlib.repr(text)}")

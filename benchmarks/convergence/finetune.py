@@ -20,6 +20,7 @@ import ptcollect as pc
 from benchmarks.harness.hooks import PIPELINES, TORCH_HOOKS, launch, reduce_max, save_result, wrap_in_ddp
 
 MODEL = "distilbert/distilgpt2"
+SHORT_NAMES = {"ring": "dense", "bf16": "bf16", "int8": "int8"}
 LENGTH = 64
 HELD_OUT = 16  # sequences
 
@@ -62,7 +63,7 @@ def train(hook: str, steps: int, batch_size: int) -> dict[str, Any]:
     ddp = wrap_in_ddp(model, hook if hook in TORCH_HOOKS else "ddp", bucket_view=False)
     optimizer = torch.optim.AdamW(model.parameters(), 1e-4, fused=True)
     if hook in PIPELINES:
-        pc.attach(PIPELINES[hook], ddp, optimizer)
+        pc.attach(SHORT_NAMES.get(hook, PIPELINES[hook]), ddp, optimizer)
     seconds, initial_loss = [], evaluate(model, held_out)
     for batch in training[dist.get_rank() :: dist.get_world_size()].split(batch_size)[:steps]:
         start = time.perf_counter()

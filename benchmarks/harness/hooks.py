@@ -22,7 +22,7 @@ from benchmarks.harness.figures import machine
 from ptcollect.kernels.library import describe_kernels
 
 TORCH_HOOKS = {"ddp": "plain DDP", "fp16": "torch's fp16 hook", "powersgd": "torch's PowerSGD hook, rank 4"}
-_BUCKETS, _RING, _FEEDBACK = pc.bucketize(), pc.ring_reduce(), pc.error_feedback()
+_BUCKETS, _RING, _FEEDBACK = pc.bucketize("25MiB"), pc.ring_reduce(), pc.error_feedback()
 PIPELINES = {
     "ring": pc.chain(_BUCKETS, _RING),
     "bf16": pc.chain(_BUCKETS, pc.compress("bf16"), _RING),

@@ -92,7 +92,7 @@ def format_finetune_steps() -> str:
     runs, rows = read_results("finetune"), []
     for hook in ("ddp", "fp16", "int8"):
         seconds = [f"{median(runs[f'{hook}, {link}']['seconds']):.2f}" for link in ("loopback", "1gbit")]
-        rows.append([describe_hook(hook), *seconds, f"{runs[f'{hook}, 1gbit']['loss']:.4f}"])
+        rows.append([TORCH_HOOKS.get(hook, f'`attach("{hook}")`'), *seconds, f"{runs[f'{hook}, 1gbit']['loss']:.4f}"])
     return format_table(["Seconds per step", "Loopback", "1 Gbit/s", "Held-out loss"], rows)
 
 

@@ -1,4 +1,4 @@
-"""Time and peak memory on fast links with default settings, beside torch's own. Shaped links need root.
+"""Time and peak memory on fast links, beside torch's own. Shaped links need root.
 
 The model is a transformer with 101 MB of gradients and a batch of 16 tokens, so synchronization dominates the step.
 Contenders take turns, and a ratio is the median of the ratios within repetitions. The exit code is 1 if a figure

@@ -24,7 +24,7 @@ from ptcollect.errors import PipelineError
 
 IN_FLIGHT = 4
 """How many children of a fork run at a time (benchmarks/run.py --only tuning)."""
-BYTES_IN_FLIGHT = 24 << 20
+BYTES_IN_FLIGHT = 32 << 20
 """Two children always run, so that one is sent while the other is encoded; more only up to these bytes."""
 
 

@@ -85,8 +85,7 @@ def test_a_folder_keeps_the_mean_residual_on_one_rank(version, tmp_path):
 
 
 @pytest.mark.parametrize("version", VERSIONS)
-def test_pickled_pipelines_load(version, monkeypatch):
-    monkeypatch.setattr(pc.bucketize, "__defaults__", ("8MiB",))  # a pickle keeps the default of its time
+def test_pickled_pipelines_load(version):
     with open_fixture(version) as archive:
         pickles = pickle.loads(archive.read("pipelines.pickle"))
     assert len(pickles) >= 25
