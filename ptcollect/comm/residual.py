@@ -13,7 +13,9 @@ from ptcollect.comm.reuse import ResidualReuse
 from ptcollect.kernels.pool import MIN_BYTES, allocate
 from ptcollect.kernels.row import Row
 from ptcollect.leaves.dtypes import restrided, wide_dtype
+from ptcollect.leaves.traced import may_have_derivative
 from ptcollect.leaves.tree import Leaves
+from ptcollect.torch_internals import is_tracing
 
 
 @dataclass
@@ -49,7 +51,12 @@ class Residuals:
 
     def added(self, tree: Leaves) -> Leaves:
         """`tree` with what is owed, for those who need the sums before anything is packed."""
-        return {p: restrided(leaf + self.owed.pop(p), leaf) if p in self.owed else leaf for p, leaf in tree.items()}
+        return {p: restrided(self._add(p, leaf), leaf) if p in self.owed else leaf for p, leaf in tree.items()}
+
+    def _add(self, path: str, leaf: Tensor) -> Tensor:
+        residual = self.owed.pop(path)
+        in_place = self.owed_is_temporary and leaf.is_cpu and not (is_tracing() or may_have_derivative(leaf))
+        return residual.add_(leaf) if in_place else leaf + residual
 
 
 def allocate_residuals(leaves: list[Tensor]) -> list[Tensor]:
