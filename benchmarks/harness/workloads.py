@@ -52,7 +52,7 @@ def build_workload(name: str) -> tuple[nn.Module, tuple[int, ...]]:
             layers += [nn.Conv2d(before, width, 3, width // before, 1, bias=False), nn.GroupNorm(1, width), nn.ReLU()]
             before = width
         return nn.Sequential(*layers).to(memory_format=torch.channels_last), (1, 3, 32, 32)
-    depth = {"deep": 48, "model": 8, "named": 6, "bfloat16": 5, "few_layers": 3}[name]  # 12.6 MB each in float32
+    depth = {"deep": 24, "model": 8, "named": 6, "bfloat16": 5, "few_layers": 3}[name]  # 12.6 MB each in float32
     model = nn.Sequential(*[nn.TransformerEncoderLayer(512, 8, 2048, 0.0, norm_first=True) for _ in range(depth)])
     if name == "named":  # as in GPT-2, and with a backward pass long enough to hide transfers
         return nn.Sequential(OrderedDict(wte=nn.Linear(2048, 512), h=model)), (256, 1, 2048)

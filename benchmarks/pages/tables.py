@@ -23,7 +23,7 @@ STEP_SCENARIOS = {
 }
 SHAPES = {
     ("model", "loopback"): "the transformer",
-    ("deep", "loopback"): "six times as deep",
+    ("deep", "loopback"): "three times as deep",
     ("bfloat16", "loopback"): "in bfloat16",
     ("channels_last", "loopback"): "ResNet-18's filters in channels_last",
     ("adapters", "loopback"): "400 leaves of 24 KiB, as in LoRA",
