@@ -248,7 +248,8 @@ async def reduce_buckets(
             buckets.append(
                 Bucket(leaves, spec.sizes, inside, donated, comm.residuals, comm.nonfinite, allocator, comm.deferred)
             )
-        sizes = [each.comm.codec.wire_bytes(sum(each.sizes)) for each in buckets] if len(buckets) > 2 else None
+        # A leaf that is sent alone does not count: fewer of those in flight would leave long links idle.
+        sizes = [each.comm.codec.wire_bytes(sum(each.sizes)) if each.sizes[1:] else 0 for each in buckets]
         for leaves in await comm.fork([reduce(bucket) for bucket in buckets], sizes):
             out |= leaves
     else:
