@@ -79,9 +79,9 @@ def test_what_is_no_size_is_refused(text: str):
 @pytest.mark.parametrize(
     ("text", "pipeline"),
     [
-        ("dense", pc.chain(pc.bucketize(), pc.ring_reduce())),
-        (" bf16 ", pc.chain(pc.bucketize(), pc.compress("bf16"), pc.ring_reduce())),
-        ("int8", pc.chain(pc.error_feedback(), pc.bucketize(), pc.compress("int8"), pc.ring_reduce())),
+        ("dense", pc.chain(pc.bucketize("24MiB"), pc.ring_reduce())),
+        (" bf16 ", pc.chain(pc.bucketize("24MiB"), pc.compress("bf16"), pc.ring_reduce())),
+        ("int8", pc.chain(pc.error_feedback(), pc.bucketize("24MiB"), pc.compress("int8"), pc.ring_reduce())),
         ("low_rank", pc.chain(pc.error_feedback(), pc.low_rank(4), pc.bucketize(), pc.ring_reduce())),
         ("pc.chain(pc.scale(-2.0), pc.all_reduce(op='sum'))", pc.chain(pc.scale(-2.0), pc.all_reduce(op="sum"))),
         ("compress(codecs.topk(0.02))(all_to_all_avg())", pc.compress(pc.codecs.topk(0.02))(pc.all_to_all_avg())),

@@ -376,14 +376,15 @@ def run(*arguments: str):
 def test_the_command_compares_and_warns(tmp_path):
     out = tmp_path / "rows.json"
     options = ("--params", "2M", "--bandwidth", "1gbit", "--json", out)
-    names = [option for name in ("dense", "int8", "topk", "diloco") for option in ("--pipelines", name)]
+    ring = "chain(bucketize(), ring_reduce())"  # what "diloco" sends its rounds with
+    names = [option for name in ("dense", ring, "int8", "topk", "diloco") for option in ("--pipelines", name)]
     done = run(*options, "--world", "16", "--latency", "20ms", *names)
     assert done.exit_code == 0, done.output
     rows = {row["name"]: row for row in json.loads(out.read_text())}
     assert list(rows) == [row["name"] for row in sorted(rows.values(), key=lambda row: row["seconds"])]
     assert rows["dense"]["bytes"] == pytest.approx(2 * 15 / 16 * 8e6, rel=1e-4)
     assert rows["int8"]["loses"] == "int8(): late, not lost"
-    assert rows["diloco"]["seconds"] == pytest.approx(rows["dense"]["seconds"] / 500)
+    assert rows["diloco"]["seconds"] == pytest.approx(rows[ring]["seconds"] / 500)
     assert any("latency decides" in warning for warning in rows["dense"]["warnings"])
     # 1 % of the numbers with 4 bytes of value and 4 of position: 0.64 bits each, which pay below 100 ranks.
     assert not any("times the bytes" in warning for warning in rows["topk"]["warnings"])
