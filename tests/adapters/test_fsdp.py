@@ -186,12 +186,13 @@ def test_checkpointed_activations(rank: int, n: int, reentrant: bool):
     model = sharded(mesh)
     for layer in model.layers:
         layer.forward = functools.partial(checkpoint, layer.forward, use_reentrant=reentrant)
-    pc.sync_fsdp(RING, model, mesh["replicate"])
+    one_bucket = pc.chain(pc.bucketize(), pc.ring_reduce())  # a bucket of one element would be padded
+    pc.sync_fsdp(one_bucket, model, mesh["replicate"])
     with pc.traffic() as sent:
         loss_of(model, batch(0, rank).requires_grad_()).backward()
     equal_gradients(model, alone_on_all(torch.float32, 0), 4 * torch.finfo(torch.float32).eps)
     once = 4 * sum(p.grad.to_local().numel() for p in model.parameters() if p.grad is not None)
-    assert sent.bytes in (once, once + 4), f"{sent} instead of {once} bytes"  # a bucket of one element is padded
+    assert sent.bytes == once, f"{sent} instead of {once} bytes"
 
 
 @on_ranks(4, over=("replicas", "mesh"))
