@@ -20,8 +20,8 @@ from ptcollect.errors import warn_caller
 class Peers:
     """Who takes part in a call, as a value: for processes that are in no group of torch.distributed.
 
-    All members pass the same but for `me`, `host` and `port`. A process is in one company at a time: a call with other
-    peers ends the connections to the earlier ones.
+    All members pass the same but for `me`, `host`, `port` and `advertise`. A process is in one company at a time: a
+    call with other peers ends the connections to the earlier ones.
 
     Args:
         names: the members in rank order.
@@ -30,12 +30,13 @@ class Peers:
         timeout: seconds after which a silent member counts as lost.
         connect: seconds that members wait for one another at first; None: `timeout`.
         host: the address on which this process listens; "": the one from which it reaches the store.
-        port: the port on which it listens, 0 for any. Either all members give one or none does.
-        token: a secret that members prove to each other when they connect. With a port or a token, members use plain
-            TCP in place of gloo, which supports neither.
+        port: the port on which it listens; None or 0: any.
+        token: a secret that members prove to each other when they connect.
+        advertise: ``"host"`` or ``"host:port"`` at which the others reach this process, if that is a public or
+            forwarded address; "": where it listens.
 
     Raises:
-        ValueError: `me` is not among the names, one of which is there twice, or `store` is no such text.
+        ValueError: `me` is not among the names, one of which is there twice, or an address is malformed.
 
     >>> import torch, ptcollect as pc
     >>> alone = pc.Peers(("a",), me="a", store="10.0.0.5:4711/first")
@@ -51,6 +52,7 @@ class Peers:
     host: str = ""
     port: int | None = None
     token: str = field(default="", repr=False)
+    advertise: str = ""
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "names", tuple(self.names))  # a list will do
@@ -58,6 +60,17 @@ class Peers:
             raise ValueError(f"Peers: expected different names with {self.me!r} among them, got {self.names}")
         if not re.fullmatch(r".+:\d+/.+", self.store):
             raise ValueError(f'Peers(store=...): expected "host:port/prefix", got {self.store!r}')
+        if self.advertise:
+            split_address(self.advertise, "Peers(advertise=...)")
+
+
+def split_address(address: str, what: str) -> tuple[str, int | None]:
+    """Return the host and the port, if any, of ``"host"``, ``"host:port"``, ``"::1"`` or ``"[::1]:port"``."""
+    pattern = r"([\w.-]+|\[[\w:.%]+\])(?::(\d+))?|([\w.]*:[\w.]*:[\w:.%]*)"
+    match = re.fullmatch(pattern, address) if isinstance(address, str) else None
+    if match is None or (match[2] and not 0 < int(match[2]) < 2**16):
+        raise ValueError(f'{what}: expected "host" or "host:port", such as "203.0.113.5:41000", got {address!r}')
+    return (match[1] or match[3]).strip("[]"), int(match[2]) if match[2] else None
 
 
 Group: TypeAlias = "dist.ProcessGroup | dist.ProcessGroupGloo | DeviceMesh | Peers"

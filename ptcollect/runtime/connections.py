@@ -1,0 +1,52 @@
+"""TCP connections over long links: how many to open, and how to keep them alive.
+
+One connection halves its rate at each lost packet and needs many round trips to recover. Several share the loss.
+"""
+
+from __future__ import annotations
+
+import os
+import socket
+import struct
+import sys
+import time
+
+from ptcollect.step.window import LONG_ROUND_TRIP
+
+VARIABLE = "PTCOLLECT_CONNECTIONS"
+LONG_LINK_CONNECTIONS = 16
+MAX_CONNECTIONS = 64
+
+_TCP_INFO = struct.Struct("68xI")  # up to tcpi_rtt, in microseconds
+
+
+def read_setting() -> int | None:
+    """Return the number of connections per peer that the user has set, if any."""
+    if not (text := os.environ.get(VARIABLE, "").strip()) or text.lower() == "auto":
+        return None
+    if not text.isdecimal() or not 1 <= int(text) <= MAX_CONNECTIONS:
+        raise ValueError(f"{VARIABLE}: expected a number from 1 to {MAX_CONNECTIONS}, or auto, got {text!r}")
+    return int(text)
+
+
+def count_connections(round_trip: float, setting: int | None) -> int:
+    """Return the number of connections for a link with this round-trip time in seconds."""
+    return setting or (LONG_LINK_CONNECTIONS if round_trip >= LONG_ROUND_TRIP else 1)
+
+
+def dial(host: str, port: int, timeout: float) -> tuple[socket.socket, float]:
+    """Return a connection and its round-trip time in seconds."""
+    began = time.monotonic()
+    stream = socket.create_connection((host, port), timeout)
+    round_trip = time.monotonic() - began
+    if sys.platform == "linux":  # the kernel's figure leaves out name lookups and waits for the GIL
+        round_trip = _TCP_INFO.unpack(stream.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size))[0] / 1e6
+    return stream, round_trip
+
+
+def keep_alive(stream: socket.socket, seconds: float) -> None:
+    """Have the kernel probe `stream` at this interval while it is idle, because NATs forget idle connections."""
+    stream.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    for name in ("TCP_KEEPIDLE", "TCP_KEEPALIVE", "TCP_KEEPINTVL"):  # the second is macOS's name for the first
+        if hasattr(socket, name):
+            stream.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), max(1, int(seconds)))
