@@ -23,7 +23,8 @@ from benchmarks.harness.ranks import (
     transformer,
 )
 from benchmarks.harness.raw_ring import RawRing
-from ptcollect.step import schedule
+from ptcollect.sizes import size_in_bytes
+from ptcollect.step import call
 
 KIB, MIB = 2**10, 2**20
 SIZES = (4 * KIB, 16 * KIB, 64 * KIB, 256 * KIB, MIB, 4 * MIB, 32 * MIB, 128 * MIB)
@@ -39,7 +40,7 @@ class Settings:
     """Time for one list of contenders."""
     sizes: Sequence[int] = SIZES
     caps: Sequence[str] = ("1MiB", "4MiB", "8MiB", "25MiB")
-    in_flight: Sequence[int] = (1, 2, 4, 8)
+    in_flight: Sequence[int] = (2, 4, 8)
 
 
 # By size ------------------------------------------------------------------------------------------------------------
@@ -92,21 +93,25 @@ def tuning(settings: Settings) -> list[Measured]:
     for cap in settings.caps:
         pipeline = pc.chain(pc.bucketize(cap), pc.ring_reduce())
         contenders.extend(
-            Contender(f"{cap} {count}", f"{pipeline!r}, {count} in flight", limited(pipeline, count))
+            Contender(
+                f"{cap} {count}",
+                f"{pipeline!r}, {count} in flight",
+                limited(pipeline, count * size_in_bytes(cap, "cap")),
+            )
             for count in settings.in_flight
         )
     return compare(contenders, gradients(transformer(blocks=6)), seconds=settings.seconds)
 
 
-def limited(pipeline: Callable[[Tree], Tree], in_flight: int) -> Callable[[Tree], Tree]:
-    """The pipeline with another number of buckets in flight; the library has no switch for it on purpose."""
+def limited(pipeline: Callable[[Tree], Tree], window: int) -> Callable[[Tree], Tree]:
+    """The pipeline with another window; the library has no switch for it on purpose."""
 
     def run(tree: Tree) -> Tree:
-        before, schedule.IN_FLIGHT = schedule.IN_FLIGHT, in_flight
+        before, call.choose_window = call.choose_window, lambda *_: window
         try:
             return pipeline(tree)
         finally:
-            schedule.IN_FLIGHT = before
+            call.choose_window = before
 
     return run
 

@@ -227,10 +227,12 @@ async def reduce_buckets(
     stage: str,
     reduce: Callable[[Bucket], Coroutine[Any, Any, Leaves]],
     alone: int | None = None,
+    *,
+    scatters: bool = True,
 ) -> Leaves:
     """`tree` after `reduce` on all that travels for `stage` along `axis`, buckets side by side, and on nothing else.
 
-    `alone` is as for `Wire.buckets`.
+    `alone` is as for `Wire.buckets`. `scatters` says that a rank receives only a share of each peer's bucket.
 
     Raises:
         PipelineError: a leaf has a dtype without a mean; of all leaves, before any traffic.
@@ -248,8 +250,7 @@ async def reduce_buckets(
             buckets.append(
                 Bucket(leaves, spec.sizes, inside, donated, comm.residuals, comm.nonfinite, allocator, comm.deferred)
             )
-        # A leaf that is sent alone does not count: fewer of those in flight would leave long links idle.
-        sizes = [each.comm.codec.wire_bytes(sum(each.sizes)) if each.sizes[1:] else 0 for each in buckets]
+        sizes = [each.comm._count_held_bytes(sum(each.sizes), scatters=scatters) for each in buckets]
         for leaves in await comm.fork([reduce(bucket) for bucket in buckets], sizes):
             out |= leaves
     else:
@@ -277,7 +278,19 @@ def comm_for(bucket: BucketSpec, like: Tensor, comm: Context, axis: str | None, 
             codec = codec.scaled(wire.loss_scale / _ROOM)
     about = About(axis, stage, bucket.label)
     in_stream = (axis, like.device.type) in comm.streamed
-    return Comm(about, rank, size, codec, total, like.device, summed_in, comm.step, wire.draw, _in_stream=in_stream)
+    return Comm(
+        about,
+        rank,
+        size,
+        codec,
+        total,
+        like.device,
+        summed_in,
+        comm.step,
+        wire.draw,
+        _in_stream=in_stream,
+        _window=comm.window,
+    )
 
 
 _ROOM = 16

@@ -180,6 +180,11 @@ CHUNK_FUNCTIONS: dict[Callable[..., Any], tuple[Split, ChunkFunction[...]]] = {}
 """Reducer function -> its form on chunks. Not an attribute, which `functools.wraps` would copy to other functions."""
 
 
+def keep_whole(x: Chunk) -> list[Chunk]:
+    """The `Split` of a reducer that sends whole buckets."""
+    return [x]
+
+
 def on_chunks(
     split: Split,
 ) -> Callable[[ChunkFunction[P]], Callable[Concatenate[Tensor, Comm, P], Coroutine[Any, Any, Tensor]]]:
@@ -190,7 +195,12 @@ def on_chunks(
         async def reduce_tensor(x: Tensor, comm: Comm, /, *args: P.args, **options: P.kwargs) -> Tensor:
             x = x.contiguous()
             pieces = cut_chunks(split(Chunk.over(x, comm)))
-            await run_pieces([function(chunks, comm, *args, **options) for chunks in pieces], comm)
+            await run_pieces(
+                [function(chunks, comm, *args, **options) for chunks in pieces],
+                comm,
+                x.numel(),
+                scatters=split is not keep_whole,
+            )
             return x
 
         CHUNK_FUNCTIONS[reduce_tensor] = split, function

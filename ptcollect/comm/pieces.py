@@ -44,6 +44,9 @@ def cut_windows(numel: int, comm: Comm) -> list[slice]:
     return list(itertools.starmap(slice, itertools.pairwise([*starts, None])))
 
 
-def run_pieces(pieces: Sequence[Coroutine[Any, Any, Any]], comm: Comm) -> Awaitable[Any]:
-    """Return what runs the reductions of the pieces of one leaf, a few at a time."""
-    return pieces[0] if len(pieces) == 1 else Fork(comm.about, [], pieces, shares_tag=True)
+def run_pieces(pieces: Sequence[Coroutine[Any, Any, Any]], comm: Comm, numel: int, *, scatters: bool) -> Awaitable[Any]:
+    """Return what runs the reductions of the pieces of a leaf of `numel` elements, within the window."""
+    if len(pieces) == 1:
+        return pieces[0]
+    sizes = [comm._count_held_bytes(numel // len(pieces), scatters=scatters)] * len(pieces)
+    return Fork(comm.about, [], pieces, shares_tag=True, sizes=sizes, window=comm._window)

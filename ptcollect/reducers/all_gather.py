@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from torch import Tensor
 
-from ptcollect.comm.chunk import Chunk, on_chunks
+from ptcollect.comm.chunk import Chunk, keep_whole, on_chunks
 from ptcollect.comm.comm import Comm
 from ptcollect.comm.requests import Packet
 from ptcollect.reducers.all_to_all import mean_in_rank_order
@@ -12,7 +12,7 @@ from ptcollect.reducers.reducer import reducer
 
 
 @reducer(same_peers=True)
-@on_chunks(lambda x: [x])
+@on_chunks(keep_whole)
 async def all_gather_avg(chunks: list[Chunk], comm: Comm) -> None:
     r"""Mean over the ranks from whole copies of every rank's tensor: one round, and each input is encoded exactly once.
 

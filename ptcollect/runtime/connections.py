@@ -10,14 +10,16 @@ import socket
 import struct
 import sys
 import time
+from contextlib import suppress
 
-from ptcollect.step.window import LONG_ROUND_TRIP
+from ptcollect.comm.window import LONG_ROUND_TRIP
 
 VARIABLE = "PTCOLLECT_CONNECTIONS"
 LONG_LINK_CONNECTIONS = 16
 MAX_CONNECTIONS = 64
 
-_TCP_INFO = struct.Struct("68xI")  # up to tcpi_rtt, in microseconds
+_TCP_INFO = struct.Struct("68xI")  # up to tcpi_rtt
+_KEEPALIVE_PROBES = 120  # so that an idle connection survives an outage
 
 
 def read_setting() -> int | None:
@@ -40,7 +42,9 @@ def dial(host: str, port: int, timeout: float) -> tuple[socket.socket, float]:
     stream = socket.create_connection((host, port), timeout)
     round_trip = time.monotonic() - began
     if sys.platform == "linux":  # the kernel's figure leaves out name lookups and waits for the GIL
-        round_trip = _TCP_INFO.unpack(stream.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size))[0] / 1e6
+        with suppress(OSError, struct.error):
+            (microseconds,) = _TCP_INFO.unpack(stream.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size))
+            round_trip = microseconds / 1e6 or round_trip
     return stream, round_trip
 
 
@@ -50,3 +54,5 @@ def keep_alive(stream: socket.socket, seconds: float) -> None:
     for name in ("TCP_KEEPIDLE", "TCP_KEEPALIVE", "TCP_KEEPINTVL"):  # the second is macOS's name for the first
         if hasattr(socket, name):
             stream.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), max(1, int(seconds)))
+    if hasattr(socket, "TCP_KEEPCNT"):
+        stream.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, _KEEPALIVE_PROBES)

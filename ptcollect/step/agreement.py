@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import functools
 import json
+import struct
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from typing import Any
@@ -24,7 +25,7 @@ import torch
 from torch import Tensor
 
 from ptcollect.comm.context import Axis, Context, Prefetcher
-from ptcollect.comm.control import allreduce_record, any_rank, for_control, gather_bytes
+from ptcollect.comm.control import allreduce_record, for_control, gather_bytes
 from ptcollect.errors import OutOfTurnError, PeerLostError, TreeMismatchError
 from ptcollect.leaves.sparse import sparse_zeros
 from ptcollect.leaves.tree import Leaves, sorted_paths
@@ -34,7 +35,8 @@ from ptcollect.step.launch_order import LaunchOrders
 from ptcollect.value import canonical, fingerprint
 
 RECORD = 64
-"""Bytes of a record: digest and flag; the rest is left for later."""
+"""Bytes of a record: flag, digest and the longest round-trip time; the rest is left for later."""
+_SECONDS = struct.Struct(">f")  # compares as bytes do
 
 
 @dataclass
@@ -56,7 +58,15 @@ class Endpoint:
     """See `Context.allocators`."""
     streamed: frozenset[tuple[str | None, str]] = frozenset()
     """See `Context.streamed`."""
+    round_trips: dict[str | None, float] = field(default_factory=dict)
+    """Axis -> `Transport.round_trip`, which only the ranks along it have in common."""
+    round_trip: float = 0.0
+    """The longest of those on any rank, once all ranks know it. It decides the window."""
     launch_orders: LaunchOrders = field(default_factory=LaunchOrders)
+
+    def assume_round_trip(self, seconds: float) -> None:
+        """Take this round-trip time along every axis, as a virtual rank does."""
+        self.round_trip, self.round_trips = seconds, dict.fromkeys(self.axes, seconds)
 
 
 @dataclass(frozen=True)
@@ -161,17 +171,26 @@ def _make_zeros(shape: list[int], kind: str, device: torch.device) -> Tensor:
 
 
 async def _agreed(mine: Proposal, comm: Context) -> bool:
-    """Whether ranks along every axis have the same digest; the same answer on all of them."""
+    """Whether ranks along every axis have the same digest; the same answer on all of them.
+
+    The records also spread the longest round-trip time over the whole mesh.
+    """
 
     def heard(mine: bytes, theirs: bytes) -> bytes:
-        return mine if mine == theirs else _DIFFERS + mine[len(_DIFFERS) :]
+        if mine == theirs:
+            return mine
+        return (mine[:1] if mine[:-4] == theirs[:-4] else _DIFFERS) + mine[1:-4] + max(mine[-4:], theirs[-4:])
 
-    flag, axes = _AGREES, list(comm.axes)
+    flag, longest, axes = _AGREES, _SECONDS.pack(0), list(comm.axes)
     for axis in axes:
-        record = (flag + mine.digest(axis)).ljust(RECORD, b"\0")
-        flag = (await allreduce_record(record, heard, comm.along([axis]), "agreement"))[:1]
+        record = (flag + mine.digest(axis)).ljust(RECORD - 4, b"\0") + longest
+        record = await allreduce_record(record, heard, comm.along([axis]), "agreement")
+        # The axis has been connected by now.
+        flag, longest = record[:1], max(record[-4:], _SECONDS.pack(mine.endpoint.round_trips.get(axis, 0)))
     # What only ranks along the last axis have seen, they tell those along the others.
-    return not await any_rank(flag == _DIFFERS, comm.along(axes[:-1]))
+    record = await allreduce_record(flag + bytes(3) + longest, heard, comm.along(axes[:-1]), "flags")
+    (mine.endpoint.round_trip,) = _SECONDS.unpack(record[-4:])
+    return record[:1] == _AGREES
 
 
 _AGREES, _DIFFERS = b"\1", b"\0"

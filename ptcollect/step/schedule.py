@@ -14,18 +14,14 @@ from __future__ import annotations
 
 import enum
 from collections import deque
-from collections.abc import Callable, Coroutine, Generator, Sequence
+from collections.abc import Callable, Coroutine, Generator
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Protocol
 
 from ptcollect.comm.requests import AllReduce, Arrival, Exchange, Fork, Request
+from ptcollect.comm.window import MIN_SIZE, UNKNOWN_SIZE
 from ptcollect.errors import PipelineError
-
-IN_FLIGHT = 4
-"""How many children of a fork run at a time (benchmarks/run.py --only tuning)."""
-BYTES_IN_FLIGHT = 32 << 20
-"""Two children always run, so that one is sent while the other is encoded; more only up to these bytes."""
 
 
 class Order(enum.Enum):
@@ -55,6 +51,8 @@ class Task:
     """Distinguishes the messages of concurrent tasks; a function of the program."""
     parent: _Join | None = None
     index: int = 0
+    size: int = 0
+    """The bytes that it takes of its fork's window."""
     round: int = 0
     """How many requests it has made in the present stage, for the present leaf."""
     request: Request[Any] | None = None
@@ -71,7 +69,8 @@ class _Join:
     parent: Task
     waiting: deque[Task]
     results: list[Any]
-    sizes: Sequence[int] | None
+    room: int
+    """The bytes of the window that no running child takes."""
     running: list[Task] = field(default_factory=list)
 
 
@@ -181,23 +180,26 @@ class _Driver:
 
     def _start(self, task: Task, fork: Fork) -> None:
         first_tag, step = (task.tag, 0) if fork.shares_tag else (self.tags, 1)
-        children = deque(Task(child, first_tag + step * i, index=i) for i, child in enumerate(fork.children))
+        sizes = fork.sizes or [UNKNOWN_SIZE] * len(fork.children)
+        children = deque(
+            Task(child, first_tag + step * i, index=i, size=max(sizes[i], MIN_SIZE))
+            for i, child in enumerate(fork.children)
+        )
         self.tags += step * len(children)
         if not children:
             self.ready.append((task, [], None))
             return
-        task.join = _Join(task, children, [None] * len(children), fork.sizes)
+        task.join = _Join(task, children, [None] * len(children), fork.window)
         self._admit(task.join)
 
     def _admit(self, join: _Join) -> None:
-        """Start as many waiting children as may run."""
-        first, sizes, running = len(self.ready), join.sizes, join.running
-        while join.waiting and len(running) < IN_FLIGHT:
-            child = join.waiting[0]
-            if sizes and len(running) >= 2 and sum([sizes[each.index] for each in (*running, child)]) > BYTES_IN_FLIGHT:
-                break
+        """Start the waiting children that fit the window; always two, so that one is sent while another is encoded."""
+        first, waiting = len(self.ready), join.waiting
+        while waiting and (waiting[0].size <= join.room or len(join.running) < 2):
+            child = waiting.popleft()
             child.parent = join
-            running.append(join.waiting.popleft())
+            join.room -= child.size
+            join.running.append(child)
             self.ready.insert(first, (child, None, None))  # the first child is on top of the stack
 
     def _finish(self, task: Task, value: Any) -> None:
@@ -208,6 +210,7 @@ class _Driver:
             return
         join.results[task.index] = value
         join.running.remove(task)
+        join.room += task.size
         if join.waiting:
             self._admit(join)
         elif not join.running:

@@ -43,6 +43,8 @@ class Transport(ABC):
     device = CPU
     is_stream_ordered = False
     """Whether waiting only orders the streams of `device`. Tags are then ignored: all ranks must keep one order."""
+    round_trip = 0.0
+    """Seconds, of the longest link in the group and the same on all ranks; 0 where it is known to be short."""
     allocate_packet: Callable[[int], Tensor] | None = None
     """Returns bytes that peers read where they lie, so they must not change once they are sent; None without such."""
 
