@@ -64,7 +64,7 @@ class Peers:
             split_address(self.advertise, "Peers(advertise=...)")
 
 
-def split_address(address: str, what: str) -> tuple[str, int | None]:
+def split_address(address: object, what: str) -> tuple[str, int | None]:
     """Return the host and the port, if any, of ``"host"``, ``"host:port"``, ``"::1"`` or ``"[::1]:port"``."""
     pattern = r"([\w.-]+|\[[\w:.%]+\])(?::(\d+))?|([\w.]*:[\w.]*:[\w:.%]*)"
     match = re.fullmatch(pattern, address) if isinstance(address, str) else None

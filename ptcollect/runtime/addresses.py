@@ -9,6 +9,10 @@ from __future__ import annotations
 import ipaddress
 import os
 import socket
+import struct
+import sys
+from collections.abc import Mapping
+from contextlib import suppress
 from typing import Any
 
 import torch.distributed as dist
@@ -16,11 +20,13 @@ from torch.distributed.distributed_c10d import Store
 
 from ptcollect.runtime.process_groups import Members, own_address
 
+_SIOCGIFADDR = 0x8915  # see netdevice(7)
+
 
 def choose_address(members: Members, store: Store) -> dict[str, str]:
     """Return the arguments of gloo's ``create_device``, or none for torch's choice. All members must call this."""
     if "gloo" in members.backends.values():
-        return {"hostname": members.host} if members.host and not os.environ.get("GLOO_SOCKET_IFNAME") else {}
+        return {}
     address = _find_route_to_store(members.store)
     store.set(f"address/{members.rank}", address)
     if os.environ.get("GLOO_SOCKET_IFNAME"):
@@ -36,9 +42,25 @@ def choose_address(members: Members, store: Store) -> dict[str, str]:
     return {}
 
 
+def resolve_address(address: Mapping[str, str]) -> str:
+    """Return the IP address on which gloo listens, given the result of `choose_address`; "" if that is unknown."""
+    interface = address.get("interface") or os.environ.get("GLOO_SOCKET_IFNAME", "").split(",")[0]
+    with suppress(OSError):
+        if not interface:
+            name = address.get("hostname") or socket.gethostname()
+            return str(socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)[0][4][0])
+        if sys.platform == "linux":
+            import fcntl
+
+            with socket.socket() as probe:
+                return socket.inet_ntoa(fcntl.ioctl(probe, _SIOCGIFADDR, struct.pack("40s", interface.encode()))[20:24])
+    return ""
+
+
 def listen(host: str, port: int) -> socket.socket:
     """Return a socket that listens on `host` alone; port 0 is any free one."""
-    return socket.create_server((host, port), family=socket.AF_INET6 if ":" in host else socket.AF_INET)
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    return socket.create_server((host, port), family=family, backlog=socket.SOMAXCONN)
 
 
 def match_interface(pattern: str) -> str | None:

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from concurrent.futures import wait
 from functools import partial
+from time import monotonic
 from typing import TypeVar
 
 import torch
@@ -17,15 +18,19 @@ from torch.distributed.distributed_c10d import PrefixStore
 
 from ptcollect.errors import PeerLostError
 from ptcollect.runtime.notes import Note, Notes, Silence
-from ptcollect.runtime.process_groups import Members
+from ptcollect.runtime.process_groups import Invited, Members
 from ptcollect.runtime.threads import in_thread
 from ptcollect.runtime.transports import choice
 from ptcollect.runtime.transports.stream_ordered import StreamOrderedTransport
+from ptcollect.runtime.transports.transport import first_line
 
 T = TypeVar("T")
 
 _LOOK = 0.25  # seconds
 _GLANCE = 1.0  # seconds
+_LONGEST_LOOK = 3.0  # seconds
+_GLOO_ADVICE = "set GLOO_SOCKET_IFNAME to the interface between the hosts"
+_PEERS_ADVICE = "each member's port must be open to the others, at the address in host= or advertise="
 
 
 class PrivateGroup:
@@ -46,12 +51,14 @@ class PrivateGroup:
         try:
             self.host = self._await(partial(choice.connect_host, members, self.store, ended, has_peer_failed))
             """The transport for CPU tensors and control messages."""
-        except (RuntimeError, OSError) as error:
-            self.notes.leave(Note(0, members.named(members.rank), "found no connection"))
+        except Exception as error:
+            self.notes.leave(Note(0, members.named(members.rank), first_line(error)))
+            if not isinstance(error, (RuntimeError, OSError)):
+                raise
             raise PeerLostError(
                 f"{members.named(members.rank)} found no connection to all {members.size} ranks of the group, for "
                 f"which it waits {members.patience.total_seconds():g} s: {str(error).splitlines()[0]}; did every rank "
-                "make this call? If so, set GLOO_SOCKET_IFNAME to the interface between the hosts",
+                f"make this call? If so, {_PEERS_ADVICE if isinstance(members, Invited) else _GLOO_ADVICE}",
                 gone=True,
             ) from None
 
@@ -63,7 +70,10 @@ class PrivateGroup:
                 name = f"ptcollect/{owner}/{self.members.axis or ''}/{self.generation}"
                 self.store = PrefixStore(name, self.members.store)
                 self.notes = Notes(self.store, patience)
+                asked = monotonic()
                 if self.notes.surely_read(patience) is None:
+                    # Looking for notes takes the store's connection, which a distant rank needs for connecting.
+                    self._look = min(max(_LOOK, 10 * (monotonic() - asked)), _LONGEST_LOOK)
                     return
                 self.generation += 1
         except (RuntimeError, Silence) as error:
@@ -76,11 +86,11 @@ class PrivateGroup:
     def _await(self, connect: Callable[[], T]) -> T:
         """Connect on a thread, because a backend keeps waiting for peers that have given up."""
         connecting = in_thread(connect, "ptcollect connect")
-        while not wait([connecting], _LOOK).done:
+        while not wait([connecting], self._look).done:
             if self.ended():
                 raise RuntimeError("this process ends")
-            if (note := self.notes.read(_LOOK)) is not None:
-                raise RuntimeError(f"{note.who} has given up")
+            if (note := self.notes.read(self._look)) is not None:
+                raise RuntimeError(f"{note.who} has given up: {note.why}")
         return connecting.result()
 
     def has_device_transport(self, device: torch.device) -> bool:

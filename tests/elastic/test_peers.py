@@ -11,7 +11,6 @@ import torch
 import torch.distributed as dist
 
 import ptcollect as pc
-from ptcollect.torch_internals.groups import PatientStore
 from tests.support.ranks import run
 
 
@@ -108,13 +107,11 @@ def test_peers_listen_where_they_reach_their_store(toward, monkeypatch):
         if way.connect_ex((toward, 9)):
             pytest.skip("this machine has no network")
         address = way.getsockname()[0]
-    store, told, write = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False), [], PatientStore.set
-    monkeypatch.setattr(PatientStore, "set", lambda its, key, value: [told.append(value), write(its, key, value)])
+    store = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
     place = f"{address}:{store.port}/where"
     both = [pc.ring_reduce().start(torch.ones(1), group=pc.Peers("ab", me, place)) for me in "ab"]
     assert [each.wait()[0].tolist() for each in both] == [[1.0], [1.0]]
-    assert len(told) == 2 * 2  # an address for each peer and direction
-    assert all(socket.inet_aton(address) in each for each in told)
+    assert store.get("where/ptcollect///1/contacts").decode().count(f'"{address}"') == 2
 
 
 @pytest.mark.parametrize(

@@ -18,6 +18,7 @@ import torch.distributed as dist
 import ptcollect as pc
 from ptcollect.kernels import pool
 from ptcollect.runtime.engine import describe_transport
+from ptcollect.runtime.rendezvous import Rendezvous
 from ptcollect.runtime.transports import same_host
 from ptcollect.runtime.transports.arena import Arena, create_file, map_file
 from tests.support import ranks
@@ -98,7 +99,7 @@ def connect_in_namespace(rank, n, command, moved):
         assert ctypes.CDLL(None).unshare(NEW_NETWORK) == 0
         subprocess.run(f"ip link set lo up && {command}", shell=True, check=True)
     with pytest.raises(same_host.UnavailableError, match=r"namespace|link") as error:
-        same_host.connect_ranks(store, rank, n)
+        same_host.connect_ranks(Rendezvous(store, rank, range(n), 60, lambda: False))
     return str(error.value)
 
 
@@ -136,7 +137,7 @@ def connect_beside_another_user(rank, n):
 
     if rank == 1:
         connect_second.__name__, same_host._Handshake.connect = "connect", connect_second
-    _, sockets = same_host.connect_ranks(store, rank, n)
+    _, sockets = same_host.connect_ranks(Rendezvous(store, rank, range(n), 60, lambda: False))
     assert list(sockets) == [1 - rank]
     sockets[1 - rank].close()
     assert [os.waitpid(child, 0)[1] for child in children] == [0] * rank

@@ -2,16 +2,23 @@
 
 from __future__ import annotations
 
+import itertools
+import logging
+import os
 import warnings
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 
 import torch
 from torch.distributed.distributed_c10d import Store
 
-from ptcollect.options import Peers
-from ptcollect.runtime.addresses import choose_address
-from ptcollect.runtime.process_groups import BareGloo, Members
+from ptcollect.comm.window import LONG_ROUND_TRIP
+from ptcollect.runtime.addresses import choose_address, resolve_address
+from ptcollect.runtime.connections import read_setting
+from ptcollect.runtime.process_groups import BareGloo, Invited, Members
+from ptcollect.runtime.rendezvous import Rendezvous
+from ptcollect.runtime.signatures import sign
 from ptcollect.runtime.threads import disable_preemption
+from ptcollect.runtime.transports.dialing import Connections, Place, UnreachableError, connect_peers
 from ptcollect.runtime.transports.gloo import GlooTransport, count_lanes
 from ptcollect.runtime.transports.same_host import UnavailableError, connect_ranks
 from ptcollect.runtime.transports.shared_memory import SharedMemoryTransport
@@ -20,6 +27,11 @@ from ptcollect.runtime.transports.stream_ordered import StreamOrderedTransport
 from ptcollect.runtime.transports.transport import Transport
 from ptcollect.torch_internals import groups
 
+logger = logging.getLogger("ptcollect")
+
+MAX_SOCKET_RANKS = 64  # a larger group could not have two connections per peer
+_DIAL_SECONDS = 20.0
+
 _warned: set[tuple[str, str]] = set()
 
 
@@ -27,23 +39,69 @@ def connect_host(
     members: Members, store: Store, has_ended: Callable[[], bool], has_peer_failed: Callable[[], bool]
 ) -> Transport:
     """Return the transport for CPU tensors and control messages."""
-    rank, size, peers = members.rank, members.size, members.group
+    rank, size = members.rank, members.size
     if isinstance(members, BareGloo):
         return GlooTransport(members.group, rank, size, members.timeout, has_peer_failed, is_borrowed=True)
-    if isinstance(peers, Peers) and (peers.port is not None or peers.token):
-        return SocketTransport(peers, members.host, store, members.patience, has_ended)
     disable_preemption()
-    store = groups.PatientStore(store, members.patience, has_ended)
-    address = choose_address(members, store)
-    backend = groups.connect_gloo(store, rank, size, members.patience, address, count_lanes(size))
-    gloo = GlooTransport(backend, rank, size, members.timeout, has_peer_failed)
-    if isinstance(peers, Peers):  # they connect again after each change of members, usually between hosts
-        return gloo
+    rendezvous = build_rendezvous(members, store, has_ended)
+    if isinstance(members, Invited):
+        return _connect_named_peers(members, rendezvous)
+    address = choose_address(members, groups.PatientStore(store, members.patience, has_ended))
+
+    def connect_gloo(is_closed: Callable[[], bool] = lambda: False) -> GlooTransport:
+        patient = groups.PatientStore(store, members.patience, lambda: has_ended() or is_closed())
+        backend = groups.connect_gloo(patient, rank, size, members.patience, address, count_lanes(size))
+        return GlooTransport(backend, rank, size, members.timeout, has_peer_failed)
+
     try:
-        return SharedMemoryTransport(*connect_ranks(store, rank, size), gloo)
-    except UnavailableError as reason:
-        gloo.name += f" (no shared memory: {reason})"
-        return gloo
+        return SharedMemoryTransport(*connect_ranks(rendezvous), connect_gloo())
+    except UnavailableError as error:
+        reason = str(error)
+    round_trip, connections = _connect_long_links(rendezvous, address)
+    if connections is not None:  # the native all-reduce stays with gloo, whose order of summation defines its bits
+        return SocketTransport(rank, connections, members.timeout, connect_gloo)
+    gloo = connect_gloo()
+    gloo.name, gloo.round_trip = f"gloo (no shared memory: {reason})", round_trip
+    return gloo
+
+
+def build_rendezvous(members: Members, store: Store, has_ended: Callable[[], bool]) -> Rendezvous:
+    """Return this rank's access to `store`."""
+    names = members.group.names if isinstance(members, Invited) else list(map(members.named, range(members.size)))
+    return Rendezvous(store, members.rank, names, members.patience.total_seconds(), has_ended)
+
+
+def _connect_named_peers(members: Invited, rendezvous: Rendezvous) -> SocketTransport:
+    peers = members.group
+    is_default = peers.port is None and not peers.token and not peers.advertise
+    host = resolve_address({}) if is_default and os.environ.get("GLOO_SOCKET_IFNAME") else ""
+    place = Place(host or members.host, peers.port or 0, peers.advertise)
+    secret = sign(peers.token, peers.store.partition("/")[2])  # members may know the store by different addresses
+    return SocketTransport(
+        members.rank, connect_peers(rendezvous, place, rendezvous.patience, secret=secret), members.timeout
+    )
+
+
+def _connect_long_links(rendezvous: Rendezvous, address: Mapping[str, str]) -> tuple[float, Connections | None]:
+    """Return the longest round-trip time, and several connections per peer where they are faster than gloo."""
+    if len(rendezvous.names) > MAX_SOCKET_RANKS:
+        return 0.0, None
+    is_plain = os.environ.get("GLOO_DEVICE_TRANSPORT", "TCP") in ("TCP", "UV")  # TLS must not be bypassed
+    own = rendezvous.measure_round_trip(), read_setting() if is_plain else 1
+    round_trips, settings = zip(*rendezvous.gather("distance", own), strict=True)
+    # Of two distant ranks, one is at least half as far from the store. A busy store only looks distant.
+    if 1 in settings or not (any(settings) or 2 * max(round_trips) >= LONG_ROUND_TRIP):
+        return max(round_trips), None
+    try:
+        connections = connect_peers(rendezvous, Place(resolve_address(address)), _DIAL_SECONDS)
+    except UnreachableError as error:
+        logger.warning("ptcollect uses gloo, with one connection per peer: %s", error)
+        return max(round_trips), None
+    if connections.most > 1:
+        return connections.round_trip, connections
+    for stream in itertools.chain(*connections.streams.values()):
+        stream.close()
+    return connections.round_trip, None
 
 
 def has_device_transport(members: Members, device: torch.device) -> bool:

@@ -17,6 +17,7 @@ from pathlib import Path
 
 from torch.distributed.distributed_c10d import Store
 
+from ptcollect.runtime.rendezvous import Rendezvous
 from ptcollect.runtime.transports.arena import Arena, create_file, map_file
 
 MAX_RANKS = 16  # every rank maps the file of every other
@@ -27,33 +28,32 @@ class UnavailableError(Exception):
     """The ranks cannot share memory; the message says why."""
 
 
-def connect_ranks(store: Store, rank: int, size: int) -> tuple[Arena, dict[int, socket.socket]]:
+def connect_ranks(rendezvous: Rendezvous) -> tuple[Arena, dict[int, socket.socket]]:
     """Return the shared memory of the group and a socket to each peer. Every rank must call this.
 
     Raises:
         UnavailableError: on all ranks or on none.
     """
-    if size > MAX_RANKS:
+    if len(rendezvous.names) > MAX_RANKS:
         raise UnavailableError(f"the group has more than {MAX_RANKS} ranks")
     with ExitStack() as temporary, ExitStack() as on_failure:
-        handshake = _Handshake(store, rank, size, temporary, on_failure)
+        handshake = _Handshake(rendezvous.store, rendezvous.rank, len(rendezvous.names), temporary, on_failure)
         for step in (handshake.listen, handshake.connect, handshake.accept):
-            _run_on_all_ranks(step, store, rank, size)
+            _run_on_all_ranks(step, rendezvous)
         on_failure.pop_all()
-    return Arena(rank, handshake.files), handshake.sockets
+    return Arena(rendezvous.rank, handshake.files), handshake.sockets
 
 
-def _run_on_all_ranks(step: Callable[[], str], store: Store, rank: int, size: int) -> None:
+def _run_on_all_ranks(step: Callable[[], str], rendezvous: Rendezvous) -> None:
     """Run `step`, and raise on every rank unless it succeeded with the same result on all."""
-    prefix = f"shared memory/{step.__name__}"
+    topic = f"shared memory/{step.__name__}"
     try:
         outcome = step()
     except (UnavailableError, OSError, OverflowError, ValueError) as error:
-        store.set(f"{prefix}/{rank}", f"!{error}")
+        rendezvous.publish(topic, f"!{error}")
         raise UnavailableError(str(error)) from None
-    store.set(f"{prefix}/{rank}", outcome)
-    for peer in range(size):
-        if (other := store.get(f"{prefix}/{peer}").decode()) != outcome:
+    for peer, other in enumerate(rendezvous.gather(topic, outcome)):
+        if other != outcome:
             difference = f"rank {peer} has another host, network namespace or user"
             raise UnavailableError(f"rank {peer}: {other[1:]}" if other.startswith("!") else difference)
 

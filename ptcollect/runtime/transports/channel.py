@@ -1,0 +1,200 @@
+"""Tagged messages to and from one peer, striped over any number of TCP connections.
+
+A message is cut into frames, and each connection takes the next frame when it has room. A connection that has lost a
+packet therefore carries less, and holds up little.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import socket
+import struct
+import threading
+from collections import Counter
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from queue import SimpleQueue
+
+import torch
+from torch import Tensor
+
+from ptcollect.kernels.pool import allocate
+from ptcollect.runtime.threads import in_thread
+from ptcollect.runtime.transports.transport import CPU
+
+_HEADER = struct.Struct("<5q")  # tag, index among the messages of that tag, their size, offset, bytes that follow
+_NOTICE = bytes(_HEADER.size)
+_MIN_FRAME, _MAX_FRAME = 32 << 10, 512 << 10
+_FRAMES_PER_CONNECTION = 4
+_CLOSED = "Connection closed by peer"
+
+
+class Message:
+    """A message that is being sent from `data` or received into it."""
+
+    def __init__(self, data: Tensor) -> None:
+        self.data, self.view = data, view_bytes(data)
+        self.remaining = data.nbytes
+        self.is_posted = False
+        """Whether its receive has been started."""
+        self.error = ""
+        self.ended = threading.Event()
+
+    def fail(self, error: str) -> None:
+        """End the wait for the message with `error`."""
+        self.error = self.error or error
+        self.ended.set()
+
+
+class Channel:
+    """The connections to one peer, with a thread for each direction, so that a send never waits for its receive.
+
+    `on_bytes` is called whenever bytes arrive, and told whether they are payload.
+    """
+
+    def __init__(self, streams: Sequence[socket.socket], on_bytes: Callable[[bool], None]) -> None:
+        self._streams, self._on_bytes = streams, on_bytes
+        self._lock = threading.Lock()
+        self._frames: SimpleQueue[tuple[bytes, Message | None, slice] | None] = SimpleQueue()
+        self._sends: Counter[int] = Counter()
+        self._receives: Counter[int] = Counter()
+        self._incoming: dict[tuple[int, int], Message] = {}
+        self.open_streams = len(streams)
+        for stream in streams:
+            stream.settimeout(None)
+            stream.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            if len(streams) > 1 and hasattr(socket, "TCP_NOTSENT_LOWAT"):
+                with suppress(OSError):  # without it, a slow connection takes megabytes into its buffer
+                    stream.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, _MIN_FRAME)
+        self._writers = [in_thread(partial(self._write_frames, stream), "ptcollect send") for stream in streams]
+        self.readers = [in_thread(partial(self._read_frames, stream), "ptcollect receive") for stream in streams]
+
+    def send(self, data: Tensor, tag: int) -> Message:
+        """Start sending `data`. The message ends when the operating system has all of it."""
+        message, size, count = Message(data), data.nbytes, len(self._streams)
+        step = size if count == 1 else min(max(size // (_FRAMES_PER_CONNECTION * count), _MIN_FRAME), _MAX_FRAME)
+        with self._lock:
+            if not self.open_streams:
+                message.fail(_CLOSED)
+                return message
+            self._sends[tag] += 1
+            for offset in range(0, size, step):
+                header = _HEADER.pack(tag, self._sends[tag], size, offset, min(step, size - offset))
+                self._frames.put((header, message, slice(offset, offset + step)))
+        return message
+
+    def receive(self, size: int, buffer: Tensor | None, tag: int) -> Message:
+        """Start receiving the next message of `tag`. If it has begun to arrive, its `data` is not `buffer`."""
+        with self._lock:
+            self._receives[tag] += 1
+            message = self._find_message(key := (tag, self._receives[tag]), size, buffer)
+            message.is_posted = True
+            if message.data.nbytes != size:
+                message.fail(f"it sent {message.data.nbytes} bytes")
+            elif not message.remaining:
+                del self._incoming[key]
+            elif not self.open_streams:
+                message.fail(_CLOSED)
+        return message
+
+    def send_notice(self) -> None:
+        """Tell the peer that this rank is receiving payload."""
+        self._frames.put((_NOTICE, None, slice(0)))
+
+    def shut_down(self, how: int) -> None:
+        """Shut down all connections. A reader ends when its own has been shut down for reading, here or by the peer."""
+        for stream in self._streams:
+            with suppress(OSError):
+                stream.shutdown(how)
+
+    def _find_message(self, key: tuple[int, int], size: int, buffer: Tensor | None = None) -> Message:
+        if key not in self._incoming:
+            self._incoming[key] = Message(allocate(size, torch.uint8, CPU) if buffer is None else buffer)
+        return self._incoming[key]
+
+    def _write_frames(self, stream: socket.socket) -> None:
+        while frame := self._frames.get():
+            self._write_frame(stream, *frame)
+            del frame  # or it would keep its tensor until the next call
+
+    def _write_frame(self, stream: socket.socket, header: bytes, message: Message | None, part: slice) -> None:
+        payload = b"" if message is None else message.view[part]
+        try:
+            for piece in (header + payload,) if len(payload) <= _MIN_FRAME else (header, payload):
+                stream.sendall(piece)
+        except OSError as error:
+            if message is not None:
+                message.fail(f"{_CLOSED}: {error}")
+        else:
+            if message is not None:
+                with self._lock:
+                    message.remaining -= len(payload)
+                    if not message.remaining:
+                        message.ended.set()
+
+    def _read_frames(self, stream: socket.socket) -> None:
+        try:
+            while True:
+                self._read_frame(stream)
+        except OSError:
+            pass  # the frames that the other connections still hold are good
+        except Exception as error:  # no memory for a message, say
+            self._fail_incoming(repr(error))
+        with suppress(OSError):
+            stream.shutdown(socket.SHUT_RDWR)
+        with self._lock:
+            self.open_streams -= 1
+            is_last = not self.open_streams
+        if is_last:
+            self._fail_incoming(_CLOSED)
+            for _ in self._writers:
+                self._frames.put(None)
+            for writer in self._writers:
+                writer.result()
+            for each in self._streams:
+                each.close()
+
+    def _read_frame(self, stream: socket.socket) -> None:
+        header = bytearray(_HEADER.size)
+        self._read_into(stream, memoryview(header), is_payload=False)
+        if header == _NOTICE:
+            return
+        tag, index, size, offset, length = _HEADER.unpack(header)
+        with self._lock:
+            message = self._find_message((tag, index), size)
+        try:
+            if size != message.data.nbytes:
+                raise ConnectionError(f"it sent {size} bytes")
+            self._read_into(stream, message.view[offset : offset + length], is_payload=True)
+        except OSError as error:
+            message.fail(str(error))
+            raise
+        with self._lock:
+            message.remaining -= length
+            if not message.remaining:
+                message.ended.set()
+                if message.is_posted:
+                    del self._incoming[tag, index]
+
+    def _read_into(self, stream: socket.socket, view: memoryview, *, is_payload: bool) -> None:
+        while view:
+            if not (count := stream.recv_into(view)):
+                raise ConnectionError(_CLOSED)
+            view = view[count:]
+            self._on_bytes(is_payload)
+
+    def _fail_incoming(self, error: str) -> None:
+        with self._lock:
+            for key, message in list(self._incoming.items()):
+                if message.remaining:
+                    message.fail(error)
+                    if not self.open_streams:  # a traceback may keep the channel alive
+                        del self._incoming[key]
+
+
+def view_bytes(tensor: Tensor) -> memoryview:
+    """Return the memory of a tensor that is not empty, without numpy, which may be missing."""
+    if not (tensor.is_cpu and tensor.is_contiguous()):
+        raise ValueError(f"expected a contiguous CPU tensor, got strides {tensor.stride()} on {tensor.device}")
+    return memoryview((ctypes.c_ubyte * tensor.nbytes).from_address(tensor.data_ptr())).cast("B")
