@@ -42,6 +42,8 @@ class Distant:
     """Percent of the frames that get lost on their way."""
     slowest: str | None = None
     """What the last rank can send, where that is less."""
+    tcp: str | None = None
+    """The congestion control of the ranks; None: the machine's."""
     about: str = ""
     """In words."""
 
@@ -63,7 +65,7 @@ def network(n: int, link: Distant) -> Iterator[netlab.Network]:
     missing = [tool for tool in ("vde_switch", "wirefilter") if wired and shutil.which(tool) is None]
     if missing:
         raise netlab.NetlabError(f"links with a delay need {' and '.join(missing)}: install vde-switch, vde-wirefilter")
-    with netlab.shaped_network(n, link.rate, down=link.down) as net, ExitStack() as stack:
+    with netlab.shaped_network(n, link.rate, link.tcp, down=link.down) as net, ExitStack() as stack:
         if link.slowest is not None:
             bucket = ("tbf", "rate", link.slowest, "burst", "16000", "latency", "100ms")
             subprocess.run([*net.prefixes[-1], "tc", "qdisc", "replace", "dev", "eth0", "root", *bucket], check=True)

@@ -17,7 +17,8 @@ from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_hook
 
 import ptcollect as pc
-from benchmarks import RESULTS_DIR, netlab
+from benchmarks import RESULTS_DIR
+from benchmarks.harness.distant import Distant, network
 from benchmarks.harness.figures import machine
 from ptcollect.kernels.library import describe_kernels
 
@@ -57,19 +58,21 @@ def launch(
     function: Callable[..., Any],
     *args: Any,
     ranks: int = 2,
-    link: str = "loopback",
+    link: str | Distant = "loopback",
     threads: int = 1,
     pins: bool = True,
+    timeout: float = 3600,
 ) -> Any:
     """Call a module-level function on gloo ranks behind `link`, and return rank 0's result. Values must be JSON.
 
-    With `pins`, each rank is bound to its own cores.
+    With `pins`, each rank is bound to its own cores. `timeout` is in seconds, for the whole run.
     """
-    with tempfile.TemporaryDirectory() as folder:
+    if isinstance(link, str):
+        link = Distant(None if link == "loopback" else link, tcp="reno")
+    with tempfile.TemporaryDirectory() as folder, network(ranks, link) as net:
         result, module = Path(folder, "result"), sys.modules[function.__module__].__spec__.name
         job = json.dumps([module, function.__name__, args, threads, pins, str(result)])
-        rate = None if link == "loopback" else link
-        netlab.run_ranks([sys.executable, "-m", __spec__.name, job], ranks, rate, 3600, tcp="reno")
+        net.run([sys.executable, "-m", __spec__.name, job], timeout)
         return json.loads(result.read_text())
 
 
@@ -77,11 +80,11 @@ def read_results(benchmark: str) -> Any:
     return json.loads((RESULTS_DIR / f"{benchmark}.json").read_text())
 
 
-def save_result(benchmark: str, key: str, result: dict[str, Any]) -> None:
+def save_result(benchmark: str, key: str, result: dict[str, Any], tcp: str = "reno") -> None:
     """Add one scenario to a file in results/, with the machine and the commit."""
     path = RESULTS_DIR / f"{benchmark}.json"
     results = json.loads(path.read_text()) if path.exists() else {}
-    results[key] = {**result, "machine": machine("reno"), "kernels": describe_kernels()}
+    results[key] = {**result, "machine": machine(tcp), "kernels": describe_kernels()}
     path.write_text(json.dumps(results) + "\n")
 
 

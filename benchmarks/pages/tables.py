@@ -10,6 +10,7 @@ from benchmarks.convergence.contenders import CONTENDERS
 from benchmarks.convergence.time_to_loss import to_target
 from benchmarks.harness.figures import Results, byte_size, ratio
 from benchmarks.harness.hooks import PIPELINES, TORCH_HOOKS, read_results
+from benchmarks.pages import distance
 from benchmarks.pages.race import list_final_rows, list_screening_rows
 from benchmarks.sync import targets
 from benchmarks.sync.plan_accuracy import FLAT, HIERARCHICAL
@@ -232,6 +233,9 @@ TABLES = {
     "race_screening": lambda: format_table(
         ["Contender", "Learning rate", "1 Gbit/s", "200 Mbit/s", "Peak GB per rank"], list_screening_rows()
     ),
+    "long_link_calls": lambda: distance.format_calls(read_results("long_links")),
+    "long_link_plan": lambda: distance.format_plan(read_results("long_links")),
+    "long_link_sites": lambda: distance.format_sites(read_results("long_links")),
     "shards": format_shards,
     "plan_accuracy": format_plan_accuracy,
     "virtual_ranks": format_virtual_ranks,
