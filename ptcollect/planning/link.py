@@ -12,7 +12,6 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from ptcollect.comm.window import LONG_ROUND_TRIP
 from ptcollect.planning.json_files import find_similar, read_json
 from ptcollect.sizes import parse_rate, parse_seconds
 from ptcollect.value import whole_number
@@ -85,8 +84,8 @@ class Link:
         bandwidth: bytes per second, or text such as ``"1gbit"``, ``"940 Mbits/sec"``, ``"117 MB/s"``; or a matrix of
             either, ``bandwidth[source][destination]``, whose diagonal is not looked at.
         latency: seconds, or text such as ``"20ms"``; or a matrix. What the backend does before the bytes of a message
-            may leave, when both sides are ready, belongs to it: gloo asks first, so within a cluster it is the
-            round-trip time, as ``ping`` prints it. On links of 10 ms or more ptcollect does not ask, and it is half.
+            may leave, when both sides are ready, belongs to it: gloo asks first, so there it is the time there and
+            back, as ``ping`` prints it.
         message_overhead: seconds that a message costs at its ports beside its bytes; or text, or a matrix.
 
     Raises:
@@ -145,11 +144,9 @@ class Link:
         )
         return Route(("rank", source), ("rank", destination), 1 / bandwidth, latency, overhead)
 
-    def _estimate_round_trip(self, ranks: int) -> float:
-        """Return the longest round-trip time among `ranks` ranks if it is long, and 0 otherwise."""
+    def _find_longest_latency(self, ranks: int) -> float:
         pairs = itertools.permutations(range(ranks), 2) if isinstance(self.latency, tuple) else [(0, ranks - 1)]
-        latency = max((self.route(*pair).latency for pair in pairs), default=0.0)
-        return 2 * latency if latency >= LONG_ROUND_TRIP else 0.0
+        return max((self.route(*pair).latency for pair in pairs), default=0.0)
 
     def save(self, path: str | Path) -> None:
         """Write it as JSON, in the format above."""
