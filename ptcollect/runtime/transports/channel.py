@@ -1,20 +1,23 @@
 """Tagged messages to and from one peer, striped over any number of TCP connections.
 
-A message is cut into frames, and each connection takes the next frame when it has room. A connection that has lost a
-packet therefore carries less, and holds up little.
+Each connection takes the next frame of the oldest message when it has room, and sizes its frames by its own rate. A
+connection that has lost a packet therefore carries less, and delays the end of a message little.
 """
 
 from __future__ import annotations
 
 import ctypes
+import selectors
 import socket
 import struct
+import sys
 import threading
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
-from queue import SimpleQueue
+from time import monotonic
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
@@ -25,8 +28,10 @@ from ptcollect.runtime.transports.transport import CPU
 
 _HEADER = struct.Struct("<5q")  # tag, index among the messages of that tag, their size, offset, bytes that follow
 _NOTICE = bytes(_HEADER.size)
-_MIN_FRAME, _MAX_FRAME = 32 << 10, 512 << 10
-_FRAMES_PER_CONNECTION = 4
+_MIN_FRAME, _MAX_FRAME = 4 << 10, 1 << 20
+_FRAME_SECONDS = 0.02
+_MAX_JOINED = 64 << 10  # bytes of a frame that is copied behind its header, to save a packet
+_Selector = getattr(selectors, "PollSelector", selectors.SelectSelector)  # neither takes a file descriptor
 _CLOSED = "Connection closed by peer"
 
 
@@ -47,6 +52,11 @@ class Message:
         self.ended.set()
 
 
+class _Frame(NamedTuple):
+    length: int
+    began: float
+
+
 class Channel:
     """The connections to one peer, with a thread for each direction, so that a send never waits for its receive.
 
@@ -56,7 +66,8 @@ class Channel:
     def __init__(self, streams: Sequence[socket.socket], on_bytes: Callable[[bool], None]) -> None:
         self._streams, self._on_bytes = streams, on_bytes
         self._lock = threading.Lock()
-        self._frames: SimpleQueue[tuple[bytes, Message | None, slice] | None] = SimpleQueue()
+        self._has_work = threading.Condition(self._lock)
+        self._outgoing: deque[tuple[int, int, int, Message | None]] = deque()  # tag, index, offset; None is a notice
         self._sends: Counter[int] = Counter()
         self._receives: Counter[int] = Counter()
         self._incoming: dict[tuple[int, int], Message] = {}
@@ -64,24 +75,19 @@ class Channel:
         for stream in streams:
             stream.settimeout(None)
             stream.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            if len(streams) > 1 and hasattr(socket, "TCP_NOTSENT_LOWAT"):
-                with suppress(OSError):  # without it, a slow connection takes megabytes into its buffer
-                    stream.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, _MIN_FRAME)
         self._writers = [in_thread(partial(self._write_frames, stream), "ptcollect send") for stream in streams]
         self.readers = [in_thread(partial(self._read_frames, stream), "ptcollect receive") for stream in streams]
 
     def send(self, data: Tensor, tag: int) -> Message:
         """Start sending `data`. The message ends when the operating system has all of it."""
-        message, size, count = Message(data), data.nbytes, len(self._streams)
-        step = size if count == 1 else min(max(size // (_FRAMES_PER_CONNECTION * count), _MIN_FRAME), _MAX_FRAME)
+        message = Message(data)
         with self._lock:
-            if not self.open_streams:
+            if self.open_streams:
+                self._sends[tag] += 1
+                self._outgoing.append((tag, self._sends[tag], 0, message))
+                self._has_work.notify()
+            else:
                 message.fail(_CLOSED)
-                return message
-            self._sends[tag] += 1
-            for offset in range(0, size, step):
-                header = _HEADER.pack(tag, self._sends[tag], size, offset, min(step, size - offset))
-                self._frames.put((header, message, slice(offset, offset + step)))
         return message
 
     def receive(self, size: int, buffer: Tensor | None, tag: int) -> Message:
@@ -100,7 +106,10 @@ class Channel:
 
     def send_notice(self) -> None:
         """Tell the peer that this rank is receiving payload."""
-        self._frames.put((_NOTICE, None, slice(0)))
+        with self._lock:
+            if self.open_streams:
+                self._outgoing.appendleft((0, 0, 0, None))
+                self._has_work.notify()
 
     def shut_down(self, how: int) -> None:
         """Shut down all connections. A reader ends when its own has been shut down for reading, here or by the peer."""
@@ -114,24 +123,47 @@ class Channel:
         return self._incoming[key]
 
     def _write_frames(self, stream: socket.socket) -> None:
-        while frame := self._frames.get():
-            self._write_frame(stream, *frame)
-            del frame  # or it would keep its tensor until the next call
+        if len(self._streams) == 1:
+            while self._write_frame(stream, sys.maxsize):
+                pass
+            return
+        selector, size = _Selector(), _MIN_FRAME
+        selector.register(stream, selectors.EVENT_WRITE)
+        _limit_unsent_bytes(stream, size)
+        while frame := self._write_frame(stream, size):
+            selector.select()
+            seconds = monotonic() - frame.began
+            if seconds > 2 * _FRAME_SECONDS and size > _MIN_FRAME:
+                _limit_unsent_bytes(stream, size := size // 2)
+            elif seconds < _FRAME_SECONDS / 2 and frame.length == size < _MAX_FRAME:
+                _limit_unsent_bytes(stream, size := 2 * size)
 
-    def _write_frame(self, stream: socket.socket, header: bytes, message: Message | None, part: slice) -> None:
-        payload = b"" if message is None else message.view[part]
+    def _write_frame(self, stream: socket.socket, limit: int) -> _Frame | None:
+        """Wait for a message and send up to `limit` bytes of it; return None once the channel has closed."""
+        with self._lock:
+            self._has_work.wait_for(lambda: self._outgoing or not self.open_streams)
+            if not self._outgoing:
+                return None
+            tag, index, offset, message = self._outgoing.popleft()
+            whole = b"" if message is None else message.view
+            payload = whole[offset:][:limit]
+            if offset + len(payload) < len(whole) and self.open_streams:
+                self._outgoing.appendleft((tag, index, offset + len(payload), message))
+            if self._outgoing:
+                self._has_work.notify()
+        frame, header = _Frame(len(payload), monotonic()), _HEADER.pack(tag, index, len(whole), offset, len(payload))
         try:
-            for piece in (header + payload,) if len(payload) <= _MIN_FRAME else (header, payload):
+            for piece in (header + payload,) if len(payload) <= _MAX_JOINED else (header, payload):
                 stream.sendall(piece)
         except OSError as error:
             if message is not None:
                 message.fail(f"{_CLOSED}: {error}")
-        else:
-            if message is not None:
-                with self._lock:
-                    message.remaining -= len(payload)
-                    if not message.remaining:
-                        message.ended.set()
+        if message is not None:
+            with self._lock:
+                message.remaining -= len(payload)
+                if not message.remaining:
+                    message.ended.set()
+        return frame
 
     def _read_frames(self, stream: socket.socket) -> None:
         try:
@@ -145,11 +177,10 @@ class Channel:
             stream.shutdown(socket.SHUT_RDWR)
         with self._lock:
             self.open_streams -= 1
-            is_last = not self.open_streams
+            if is_last := not self.open_streams:
+                self._has_work.notify_all()
         if is_last:
             self._fail_incoming(_CLOSED)
-            for _ in self._writers:
-                self._frames.put(None)
             for writer in self._writers:
                 writer.result()
             for each in self._streams:
@@ -191,6 +222,12 @@ class Channel:
                     message.fail(error)
                     if not self.open_streams:  # a traceback may keep the channel alive
                         del self._incoming[key]
+
+
+def _limit_unsent_bytes(stream: socket.socket, size: int) -> None:
+    """Otherwise a slow connection takes megabytes into its buffer, which the others could have sent."""
+    with suppress(AttributeError, OSError):  # not on Windows
+        stream.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, size)
 
 
 def view_bytes(tensor: Tensor) -> memoryview:
