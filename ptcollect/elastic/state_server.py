@@ -2,35 +2,33 @@
 
 from __future__ import annotations
 
-import io
 import re
 import secrets
 import threading
 import time
 from collections.abc import Callable
-from contextlib import suppress
+from concurrent.futures import Future
+from contextlib import closing, suppress
 from hmac import compare_digest
 from http import HTTPStatus
-from http.client import HTTPException
+from http.client import HTTPException, HTTPResponse
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pickle import UnpicklingError
-from typing import IO, Any, cast
-from urllib.error import HTTPError
+from typing import Any
 from urllib.parse import quote, unquote, urlsplit
-from urllib.request import ProxyHandler, build_opener
+from weakref import WeakValueDictionary
 
-import optree
-import torch
-from torch import Tensor
-
+from ptcollect.elastic.download import KEEPALIVE_SECONDS, Connection, fill_snapshot
+from ptcollect.elastic.endpoint import Endpoint
+from ptcollect.elastic.snapshot import Snapshot, allocate_payload, take_snapshot
 from ptcollect.runtime.addresses import listen
+from ptcollect.runtime.connections import keep_alive
 from ptcollect.runtime.signatures import sign
 
 DESCRIPTION = "description/"
 """Appended to a server's address, it selects the payload without its tensors."""
 
-_OPENER = build_opener(ProxyHandler({}))
-_SIZE_HEADER = "Tensor-Bytes"
+_SNAPSHOT_HEADER, _ROUND_HEADER = "Snapshot", "Running-Round"
 
 
 def build_address(origin: str, nonce: str, token: str) -> str:
@@ -38,22 +36,42 @@ def build_address(origin: str, nonce: str, token: str) -> str:
     return f"{origin}/{sign(token, 'state', origin, nonce)}/"
 
 
+def build_probe_path(nonce: str) -> str:
+    """Return a path that only the server with this nonce answers, and that grants nothing."""
+    return f"/{sign('', 'probe', nonce)}"
+
+
 class StateServer:
     """Serves one payload at a time, to those who know `address`; `on_renew` receives the names given to `renew`."""
 
     def __init__(
-        self, host: str, port: int = 0, token: str = "", on_renew: Callable[[str], None] = lambda name: None
+        self,
+        host: str,
+        port: int = 0,
+        token: str = "",
+        on_renew: Callable[[str], None] = lambda name: None,
+        *,
+        endpoint: Endpoint | None = None,
     ) -> None:
         self.payload: dict[str, Any] | None = None
+        self.running_round = ""
+        """An id of the round that will give the next payload, while it communicates."""
+        self.snapshots: WeakValueDictionary[str, Snapshot] = WeakValueDictionary()
+        """The downloads under way. Each lives as long as its first connection, even if `payload` is replaced."""
         self.on_renew = on_renew
         listener, handler = listen(host, port), type("Handler", (_Handler,), {"serves": self})
         self._server = ThreadingHTTPServer((host, port), handler, bind_and_activate=False)
         self._server.socket.close()
         self._server.socket = listener
-        self.origin = f"http://{f'[{host}]' if ':' in host else host}:{listener.getsockname()[1]}"
+        self.origin = f"http://{(endpoint or Endpoint(host, host, host)).advertise_port(listener.getsockname()[1])}"
         self.nonce = secrets.token_hex(16)
         self.address = build_address(self.origin, self.nonce, token)
         threading.Thread(target=self._server.serve_forever, args=(0.1,), name="ptcollect state", daemon=True).start()
+
+    def watch_round(self, call: Future[Any]) -> None:
+        """Tell the joiners that wait for the next payload that a round is running, until `call` is done."""
+        self.running_round = secrets.token_hex(8)
+        call.add_done_callback(lambda _: setattr(self, "running_round", ""))
 
     def close(self) -> None:
         """Stop serving."""
@@ -64,59 +82,67 @@ class StateServer:
 
 class _Handler(BaseHTTPRequestHandler):
     serves: StateServer
+    protocol_version = "HTTP/1.1"
+    disable_nagle_algorithm = True
+
+    def handle(self) -> None:
+        with suppress(OSError):  # the joiner went away
+            keep_alive(self.connection, KEEPALIVE_SECONDS)  # or a joiner that vanished would hold its snapshot
+            super().handle()
 
     def do_GET(self) -> None:
-        """Answer ``/secret/rounds/part``, ``/secret/description/...`` and ``/secret/renew/name``; 503 is "not yet"."""
-        secret, payload = urlsplit(self.serves.address).path, self.serves.payload
-        request = re.fullmatch(rf"renew/(.+)|({DESCRIPTION})?(\d+)/(\d+)", self.path[len(secret) :])
-        if not compare_digest(self.path[: len(secret)].encode(), secret.encode()) or request is None:
+        """Answer ``[description/]rounds/part``, ``bytes/snapshot/start/stop`` and ``renew/name`` below the secret."""
+        secret = urlsplit(self.serves.address).path
+        path = self.path[len(secret) :] if compare_digest(self.path[: len(secret)].encode(), secret.encode()) else ""
+        if self.path == build_probe_path(self.serves.nonce):
+            self._respond(HTTPStatus.OK)
+        elif request := re.fullmatch(r"renew/(.+)", path):
+            self.serves.on_renew(unquote(request[1]))
+            self._respond(HTTPStatus.OK)
+        elif request := re.fullmatch(rf"({DESCRIPTION})?(\d+)/(\d+)", path):
+            self._send_structure(int(request[2]), int(request[3]), description=bool(request[1]))
+        elif request := re.fullmatch(r"bytes/(\w+)/(\d+)/(\d+)", path):
+            self._send_range(self.serves.snapshots.get(request[1]), int(request[2]), int(request[3]))
+        else:
+            self.send_error(HTTPStatus.NOT_FOUND)
+
+    def _send_structure(self, rounds: int, part: int, *, description: bool) -> None:
+        payload = self.serves.payload
+        if payload is None or payload["state"]["step"] < rounds:
+            self._respond(HTTPStatus.SERVICE_UNAVAILABLE, headers={_ROUND_HEADER: self.serves.running_round})
+        elif not description and 0 < part <= len(payload["others"]):
+            self._respond(HTTPStatus.FOUND, headers={"Location": payload["others"][part - 1]})
+        else:
+            if description:
+                payload = {**payload, "state": {"step": payload["state"]["step"]}, "buffers": {}}
+            key = secrets.token_hex(8)
+            self._snapshot = self.serves.snapshots[key] = take_snapshot(payload)
+            self._respond(HTTPStatus.OK, len(self._snapshot.structure), {_SNAPSHOT_HEADER: key})
+            self.wfile.write(self._snapshot.structure)
+
+    def _send_range(self, snapshot: Snapshot | None, start: int, stop: int) -> None:
+        if snapshot is None or not start <= stop <= snapshot.nbytes:
             self.send_error(HTTPStatus.NOT_FOUND)
             return
-        joiner, description, rounds, part = request.groups()
-        if joiner:
-            self.serves.on_renew(unquote(joiner))
-            self.send_response(HTTPStatus.NO_CONTENT)
-            self.end_headers()
-        elif payload is None or payload["state"]["step"] < int(rounds):
-            self.send_error(HTTPStatus.SERVICE_UNAVAILABLE)
-        elif description:
-            self._send_payload({**payload, "state": {"step": payload["state"]["step"]}, "buffers": {}})
-        elif 0 < int(part) <= len(payload["others"]):
-            self.send_response(HTTPStatus.FOUND)
-            self.send_header("Location", f"{payload['others'][int(part) - 1]}{rounds}/0")
-            self.end_headers()
-        else:
-            self._send_payload(payload)
+        self._respond(HTTPStatus.OK, stop - start)
+        for chunk in snapshot.view_range(start, stop):
+            self.wfile.write(chunk)
 
-    def _send_payload(self, payload: Any) -> None:
-        payload = optree.tree_map(_shrink_zeros, payload)
-        tensors = [leaf for leaf in optree.tree_leaves(payload) if isinstance(leaf, Tensor)]
-        self.send_response(HTTPStatus.OK)
-        self.send_header(_SIZE_HEADER, str(sum(tensor.nbytes for tensor in tensors if all(tensor.stride()))))
+    def _respond(self, status: HTTPStatus, length: int = 0, headers: dict[str, str] | None = None) -> None:
+        self.send_response(status)
+        for name, value in {"Content-Length": str(length), **(headers or {})}.items():
+            self.send_header(name, value)
         self.end_headers()
-        with suppress(OSError, RuntimeError):  # the joiner went away; torch.save reports that as either
-            torch.save(payload, cast("IO[bytes]", self.wfile))  # with no copy of it in memory
 
     def log_message(self, *_: Any) -> None:
         """Say nothing."""
 
 
-def _shrink_zeros(leaf: Any) -> Any:
-    """Return a tensor of zeros as a view of one element, which is all that torch.save writes of it."""
-    if type(leaf) is Tensor and leaf.is_contiguous() and not leaf.view(-1).view(torch.uint8).any():
-        return leaf.new_zeros(()).expand(leaf.shape)
-    return leaf
-
-
-def _expand_zeros(leaf: Any) -> Any:
-    shrunk = isinstance(leaf, Tensor) and not any(leaf.stride())
-    return leaf.clone(memory_format=torch.contiguous_format) if shrunk else leaf
-
-
 def renew(address: str, name: str, timeout: float) -> None:
     """Tell the server at `address` that the joiner `name` is alive. A failure only lets its lease expire."""
-    with suppress(OSError, HTTPException):
-        _OPENER.open(f"{address}renew/{quote(name)}", timeout=timeout).close()
+    with suppress(OSError, HTTPException), closing(Connection(address, timeout)) as connection:
+        connection.request("GET", f"{urlsplit(address).path}renew/{quote(name)}")
+        connection.getresponse().close()
 
 
 def fetched(
@@ -125,23 +151,37 @@ def fetched(
     """Download the payload at `address` once it holds so many rounds; `report` gets the bytes received and due.
 
     Raises:
-        OSError: it is gone, is silent for `timeout` seconds, or has nothing for ten times as long: until a long round
-            of the others has ended, it still answers.
+        OSError: it is gone, is silent for `timeout` seconds, or has nothing for ten times as long. The time for which
+            the awaited round runs does not count, but that of its repetitions does.
     """
-    end = time.monotonic() + 10 * timeout
+    try:
+        with closing(Connection(address, timeout)) as connection:
+            response, body = _await_payload(connection, f"{urlsplit(address).path}{rounds}/{part}", timeout, report)
+            if response.status == HTTPStatus.OK:
+                payload, snapshot = allocate_payload(body)
+                ranges = f"{address.removesuffix(DESCRIPTION)}bytes/{response.headers[_SNAPSHOT_HEADER]}"
+                fill_snapshot(snapshot, ranges, connection, timeout, report)
+                return payload
+            if response.status != HTTPStatus.FOUND:
+                raise OSError(f"HTTP status {response.status} ({response.reason})")
+    except (OSError, HTTPException, RuntimeError, EOFError, UnpicklingError, ValueError) as error:
+        raise OSError(f"cannot download the state from {urlsplit(address).netloc}: {error}") from None
+    return fetched(response.headers["Location"], rounds, 0, timeout, report)
+
+
+def _await_payload(
+    connection: Connection, path: str, timeout: float, report: Callable[[int, int], None]
+) -> tuple[HTTPResponse, bytes]:
+    """Request `path` until the answer is not 503, which means "not yet"."""
+    deadline, awaited = time.monotonic() + 10 * timeout, ""
     while True:
-        try:
-            with _OPENER.open(f"{address}{rounds}/{part}", timeout=timeout) as answer, io.BytesIO() as file:
-                total = int(answer.headers.get(_SIZE_HEADER, 0))
-                while file.write(answer.read1(1 << 20)):
-                    report(min(file.tell(), total), total)
-                file.seek(0)
-                payload = torch.load(file, weights_only=True, map_location="cpu")
-            return cast("dict[str, Any]", optree.tree_map(_expand_zeros, payload))
-        except HTTPError as error:
-            error.close()
-            if error.code != HTTPStatus.SERVICE_UNAVAILABLE or time.monotonic() > end:
-                raise
-            time.sleep(0.05)
-        except (HTTPException, RuntimeError, EOFError, UnpicklingError, ValueError) as error:
-            raise OSError(f"{urlsplit(address).netloc} broke off: {error!r}") from None
+        connection.request("GET", path)
+        with connection.getresponse() as response:
+            body = response.read()
+        running = response.headers.get(_ROUND_HEADER, "")
+        if running and running == (awaited := awaited or running):
+            deadline = time.monotonic() + 10 * timeout
+        if response.status != HTTPStatus.SERVICE_UNAVAILABLE or time.monotonic() > deadline:
+            return response, body
+        report(0, 0)
+        time.sleep(0.05)

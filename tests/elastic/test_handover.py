@@ -11,17 +11,18 @@ import pytest
 import torch
 
 import ptcollect as pc
-from ptcollect.elastic import leases
+from ptcollect.elastic import leases, state_server
 from ptcollect.elastic.state_server import fetched
 from ptcollect.runtime.threads import in_thread
 from tests.elastic.cluster import MEAN, list_events, make_layer
+from tests.elastic.relay import relay_server
 from tests.elastic.test_rounds import Alone
 
 
 def test_a_slow_joiner_downloads_once_and_reports_progress(cluster, monkeypatch):
     cluster.add(make_layer(1.0))
-    load = torch.load
-    monkeypatch.setattr(torch, "load", lambda *a, **k: time.sleep(leases.LEASE_SECONDS + 1) or load(*a, **k))
+    fill = state_server.fill_snapshot
+    monkeypatch.setattr(state_server, "fill_snapshot", lambda *a: fill(*a) or time.sleep(leases.LEASE_SECONDS + 1))
     joiner = cluster.add(make_layer())
     assert cluster.train_round(1.0, 3.0) == [3.0, 3.0]
     assert len(list_events(joiner, "joined")) == 1
@@ -55,11 +56,13 @@ def test_a_dead_or_endless_download_stops_postponing_rounds(monkeypatch):
     assert awaited == {2: ["dead", "endless"], 10: ["endless"], 30: []}
 
 
-def test_a_joiner_fetches_neither_residuals_nor_zeros(cluster, monkeypatch):
-    member, sizes, load = cluster.add(make_layer(1.0, 2**14), pc.recipes.muloco(1)), [], torch.load
-    monkeypatch.setattr(torch, "load", lambda file, **k: sizes.append(len(file.getvalue())) or load(file, **k))
+def test_a_joiner_fetches_neither_residuals_nor_zeros(cluster):
+    member, sizes = cluster.add(make_layer(1.0, 2**14), pc.recipes.muloco(1)), []
     for _ in range(2):
-        state = fetched(member.crew._server.address, 1, 0, 60.0)["state"]
+        relay, address = relay_server(member.crew._server.address)
+        with relay:
+            state = fetched(address, 1, 0, 60.0)["state"]
+        sizes.append(relay.forwarded)
         torch.testing.assert_close(state["diloco"], member.rounds.state["diloco"], rtol=0, atol=0, check_stride=True)
         cluster.train_round(torch.linspace(0, 1, 2**14))
     assert [size / member.model.weight.nbytes for size in sizes] == pytest.approx([1, 2], abs=0.02)  # then momentum

@@ -1,0 +1,49 @@
+"""Where a process listens, and the addresses that it advertises to the others."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from ptcollect.options import split_address
+from ptcollect.runtime.process_groups import own_address
+
+_WILDCARDS = ("0.0.0.0", "::")
+
+
+class Endpoint(NamedTuple):
+    """The addresses of one process."""
+
+    host: str
+    """Where it listens; may be a wildcard."""
+    local: str
+    """Where it reaches itself, since many NATs do not forward connections from the inside."""
+    public: str
+    """Where the others reach it."""
+    offset: int = 0
+    """A forwarded port minus the port that listens."""
+
+    def advertise_port(self, port: int) -> str:
+        """Return the ``"host:port"`` at which the others reach `port`, or only the host for port 0."""
+        host = f"[{self.public}]" if ":" in self.public else self.public
+        return f"{host}:{port + self.offset}" if port else host
+
+
+def choose_endpoint(head: str, host: str, advertise: str, ports: Sequence[int]) -> Endpoint:
+    """Return the endpoint for these options of `lighthouse`, whose own host is `head`."""
+    local = own_address(head) if not host or host in _WILDCARDS else host
+    public, port = (local, None) if advertise in ("", None) else split_address(advertise, "lighthouse(advertise=...)")
+    if public in _WILDCARDS:
+        raise ValueError(f"lighthouse(advertise=...): expected an address that others can dial, got {advertise!r}")
+    if port and not ports[0]:
+        raise ValueError(
+            f"lighthouse(advertise={advertise!r}): a port needs ports=, such as range(29600, 29603); it is forwarded "
+            "to the first of them"
+        )
+    offset = port - ports[0] if port else 0
+    if port and not all(0 < each + offset < 2**16 for each in ports):
+        raise ValueError(
+            f"lighthouse(advertise={advertise!r}): ports= would be forwarded from {min(ports) + offset} to "
+            f"{max(ports) + offset}; expected ports from 1 to 65535"
+        )
+    return Endpoint(host or local, local, public, offset)
