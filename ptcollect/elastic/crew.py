@@ -26,6 +26,8 @@ class Download(Future[dict[str, Any]]):
 
     progress = (0, 0)
     """Bytes received, and bytes in all."""
+    awaits_shards = False
+    """Whether other ranks of this island may still be downloading."""
 
 
 def newest(states: Collection[tuple[int, str]]) -> tuple[int, str]:

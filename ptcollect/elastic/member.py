@@ -49,6 +49,7 @@ logger = logging.getLogger("ptcollect.elastic")
 
 _MAX_CONTRIBUTORS = 4096
 _PROGRESS_SECONDS = 2.0
+_WARNING_SECONDS = 60.0
 
 
 class Rounds:
@@ -83,6 +84,9 @@ class Rounds:
         self._progress_due = 0.0
         self._in_doubt = False  # whether the others may have a round that this process has not
         self._failures = 0
+        self._last_round: float | None = None  # when the last good round ended
+        self._created = time.monotonic()
+        self._failed_attempts, self._warning_due = 0, 0.0  # since that round
         self._longest = 0.0  # seconds of a step since the last question
         self._next = 0.0  # when to ask again
         self._program = self._take_part()
@@ -90,7 +94,10 @@ class Rounds:
         self._question: Future[Any] | None = None
         self._me = ""  # among peers
         # Why there is no round yet; not the error itself, which would keep copies of the parameters alive.
-        self._hindrance = "nobody told who is there; a lighthouse waits for its min_replicas"
+        self._hindrance = (
+            "nobody told who is there; a lighthouse waits for its min_replicas, and for members that are in a round: "
+            "raise patience= if rounds take this long"
+        )
 
     def _start(self, state: State | None, *, new: bool, patience: float) -> None:
         try:
@@ -139,6 +146,21 @@ class Rounds:
         logger.log(level, "rounds: %s", event)
         self._callback(event)
 
+    def _log_failure(self, event: dict[str, Any]) -> None:
+        """Log an attempt that led to no round. From the second in a row, also warn, at most once a minute."""
+        self._failed_attempts, now = self._failed_attempts + 1, time.monotonic()
+        if self._failed_attempts > 1 and now >= self._warning_due:
+            self._warning_due = now + _WARNING_SECONDS
+            logger.warning(
+                "rounds: %d attempts in a row have failed, so this worker has not synchronized in the %.0f s since %s; "
+                "the last cause: %s",
+                self._failed_attempts,
+                now - (self._last_round or self._created),
+                "its last good round" if self._last_round else "it started",
+                event["error"],
+            )
+        self._log(event)
+
     @property
     def _anchor(self) -> Mapping[str, Tensor]:
         """The parameters after the newest round."""
@@ -184,8 +206,11 @@ class Rounds:
     def _join(self, patience: float) -> None:
         """Take part in a round, or take the state of one."""
         deadline, begun = time.monotonic() + self._every + patience, self._state
+        idle, longest = time.monotonic(), 0.0  # a round or download that fails late deserves another attempt
         while self._state is begun:
-            if self._under_way in (None, self._question) and self._island.sum(time.monotonic() > deadline):
+            if self._under_way not in (None, self._question):
+                longest = max(longest, time.monotonic() - idle)
+            elif self._island.sum((idle := time.monotonic()) > deadline + longest):
                 raise TimeoutError(f"rounds: no beginning for {self._every + patience:g} s: {self._hindrance}")
             if self._under_way is None:
                 self._next = 0.0
@@ -217,7 +242,7 @@ class Rounds:
                 raise
             except Exception as error:  # who tells is away for a while: train on
                 self._hindrance = repr(error)
-                self._log({"event": "nobody tells who is there", "error": str(error)})
+                self._log_failure({"event": "nobody tells who is there", "error": str(error)})
             else:
                 peers, newest, source = self._island.told(told)
                 if peers is not None:
@@ -251,6 +276,7 @@ class Rounds:
         if sent:
             group = replace(peers, store=f"{peers.store}/{self._island.rank}")  # of other islands those with this part
             call = in_thread(lambda: self._average(sent, weight, report, group), "ptcollect round")
+            self._island.watch_round(call)
         call = yield call
         try:
             reports, new, state = call.result()
@@ -261,12 +287,14 @@ class Rounds:
             self._in_doubt = self._island.sum(self._in_doubt) > 0
             if isinstance(error, TreeMismatchError) and self._state["step"] == 0:
                 raise  # processes that begin a run begin with other parameters
-            self._log({"event": "failed", **event, "seconds": time.monotonic() - began, "error": str(error)})
+            self._log_failure({"event": "failed", **event, "seconds": time.monotonic() - began, "error": str(error)})
             return
         # Whose it is says nothing where members change.
         self._state = drop_owner(state)
         reports, index = [Report(*row) for row in self._island.share(reports)], peers.names.index(peers.me)
-        self._record_round(reports, peers.store)
+        # Members may reach the store at different addresses.
+        self._record_round(reports, f"{peers.names[0]}/{peers.store.partition('/')[2]}")
+        self._last_round, self._failed_attempts = time.monotonic(), 0
         outliers = [i for i in range(len(reports)) if is_outlier(reports, i)]
         if index in outliers:  # the steps since the snapshot started from bad weights too
             own, steps = self._weight, self._steps
@@ -333,7 +361,7 @@ class Rounds:
             newest = self._island.fetched(payload)
         except OSError as error:  # gone as well
             self._hindrance = repr(error)
-            self._log({"event": "no state", "error": str(error)})
+            self._log_failure({"event": "no state", "error": str(error)})
             return
         running = Identity.decode(newest["made at"])
         conflict = find_difference(self._island.describe_model(), newest["model"])

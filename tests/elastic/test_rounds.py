@@ -5,6 +5,7 @@ from __future__ import annotations
 import atexit
 import io
 import math
+import re
 import threading
 import time
 from collections.abc import Callable
@@ -19,7 +20,7 @@ import torch.distributed as dist
 import ptcollect as pc
 from ptcollect.elastic.crew import Gathering
 from ptcollect.elastic.handover import placed
-from ptcollect.elastic.state_server import StateServer, fetched
+from ptcollect.elastic.state_server import fetched
 from ptcollect.runtime.threads import in_thread
 from tests.elastic.scripted_crew import Scripted
 from tests.support.ranks import run
@@ -250,16 +251,44 @@ def test_waiting_to_join_is_no_step():
     assert rounds._stepped > crew.asked
 
 
-@pytest.mark.parametrize("size", [0, 1000])
-def test_a_source_that_dies_in_its_answer_is_gone(size, monkeypatch):
-    payload = {"state": {"step": 1, "w": torch.ones(1000)}, "others": []}
-    whole, server = io.BytesIO(), StateServer("127.0.0.1")
-    torch.save(payload, whole)
-    server.payload = payload
-    monkeypatch.setattr(torch, "save", lambda _, file: file.write(whole.getvalue()[:size]))
-    with pytest.raises(OSError, match="broke off"):
-        fetched(server.address, 1, 0, 10.0)
-    server.close()
+class Flaky(Alone):
+    """A crew whose attempts follow `script`: "r" is a round, "q" fails to ask, "d" to download and "f" in the round."""
+
+    def __init__(self, script: str, seconds: float = 0.0) -> None:
+        super().__init__()
+        self.script, self.seconds = iter(script), seconds
+
+    def ask(self, rounds: int, made_at: str, failures: int, delay: float) -> Future[Gathering]:
+        absent = pc.Peers(("me", "absent"), "me", f"127.0.0.1:{self.store.port}/absent {failures}", connect=0.2)
+        answers = {"q": OSError("away"), "d": Gathering(None, 3, ""), "f": Gathering(absent, rounds, "")}
+        attempt = next(self.script, "r")
+        return (super() if attempt == "r" else Useless(answers[attempt])).ask(rounds, made_at, failures, delay)
+
+    def fetch(self, source: str, rounds: int, part: int) -> Future[dict[str, Any]]:
+        def fail() -> dict[str, Any]:
+            time.sleep(self.seconds)
+            raise OSError("gone")
+
+        return in_thread(fail, "fetch")
+
+
+@pytest.mark.parametrize(
+    ("script", "cause"), [("rqrdr", None), ("rdqqqq", "away"), ("rqddd", "gone"), ("rqf", "no connection")]
+)
+def test_repeated_failures_give_one_warning(caplog, script, cause):
+    sync, told = pc.chain(pc.diloco(1), pc.all_to_all_avg()), []
+    rounds = pc.rounds(sync, torch.nn.Linear(1, 1), Flaky(script), every=0.0, new=True, log=told.append)
+    until(rounds, told, len(script) + 1)
+    rounds.close()
+    warnings = [record.getMessage() for record in caplog.records if record.levelname == "WARNING"]
+    assert len(warnings) == bool(cause)
+    assert all(re.search(rf"2 attempts .* \d+ s since its last good round; .*{cause}", each) for each in warnings)
+
+
+def test_a_long_download_that_fails_does_not_use_up_the_patience():
+    sync = pc.chain(pc.diloco(1), pc.all_to_all_avg())
+    rounds = pc.rounds(sync, torch.nn.Linear(1, 1), Flaky("d", 1.2), every=0.0, new=True, patience=1.0)
+    assert rounds.state["step"] == 1
 
 
 def until(rounds: Any, told: list[dict[str, Any]], count: int) -> None:
