@@ -27,9 +27,12 @@ class Announcement:
     """Address of its state server, without the secret."""
     nonce: str
     """Gives that secret, together with the token."""
-    fixed_ports: bool
+    round_address: str
+    """Address of its port for rounds; "" if that is any port."""
     awaited: list[str]
     """The joiners that download its state now."""
+    probes: dict[str, str]
+    """For each process that it has probed, the addresses that it cannot reach and why; "" if it reaches all."""
 
     @property
     def identity(self) -> Identity:
@@ -48,7 +51,7 @@ def read_announcements(participants: Iterable[Any], token: str) -> tuple[list[An
     for participant in sorted(participants, key=lambda each: str(each.replica_id)):
         data = participant.data if isinstance(participant.data, dict) else {}
         fields = json.loads(data["text"]) if verify(str(data.get("signature")), token, data.get("text")) else {}
-        if fields.get("name") == participant.replica_id:
+        if fields.get("name") == participant.replica_id and fields.keys() == Announcement.__annotations__.keys():
             accepted.append(Announcement(**fields))
         else:
             others[participant.replica_id] = bool(data.get("protected"))

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+import sys
+from contextlib import ExitStack
 from dataclasses import dataclass
 from typing import Any
 
@@ -20,6 +22,7 @@ from ptcollect.leaves.tree import Leaves
 from ptcollect.stages.pipeline import Pipeline
 from ptcollect.state.layout import StageStates
 from tests.elastic.scripted_crew import Scripted
+from tests.elastic.test_reachability import build_nat
 from tests.support.ranks import on_ranks, run
 
 MEMBERS = ("a", "ab", "ab", "ab", "ab", "ab")
@@ -200,3 +203,25 @@ def diverge_in_one_shard(rank: int, n: int, address: str) -> tuple[list[bool], b
 def test_a_sharded_island_is_reset_as_a_whole(cluster):
     ranks = run(4, diverge_in_one_shard, {"address": cluster.address}, group=False)
     assert ranks == [([False], True)] * 2 + [([True], True)] * 2
+
+
+def join_through_forwarded_ports(rank: int, n: int, address: str) -> tuple[list[bool], list[float]]:
+    island, _ = joined_world(rank, n, "forwarded")
+    model, events = Line(), []
+    fully_shard(model, mesh=init_device_mesh("cpu", (2,)))
+    shard = model.second.detach().to_local().fill_(rank)
+    with ExitStack() as stack:
+        options, relays = build_nat(stack)
+        crew, sync = pc.lighthouse(address, name="ab"[island], **options), pc.chain(pc.diloco(1), pc.ring_reduce())
+        rounds = pc.rounds(sync, model, crew, every=0.0, island=dist.group.WORLD, new=island == 0, log=events.append)
+        while sum(event["event"] == "round" and event["peers"] == 2 for event in events) < 2:
+            rounds.step()
+        rounds.close()
+    return [bool(relay.streams) for relay in relays], shard.tolist()
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="uses 127.0.0.4")
+def test_each_rank_of_a_sharded_island_advertises_its_own_ports(cluster):
+    ranks = run(4, join_through_forwarded_ports, {"address": cluster.address}, group=False)
+    assert [used for used, _ in ranks[:2]] == [[True, True, True], [False, True, True]]
+    assert [shard for _, shard in ranks] == [[0.0, 0.0], [1.0, 1.0]] * 2
