@@ -18,7 +18,7 @@ from ptcollect.elastic.snapshot import Snapshot
 from ptcollect.runtime.connections import count_connections, dial, keep_alive, read_setting
 from ptcollect.runtime.threads import in_thread
 
-KEEPALIVE_SECONDS = 30.0
+KEEPALIVE_SECONDS = 10.0
 
 _MIN_BLOCK_BYTES = 1 << 18
 _BLOCKS_PER_CONNECTION = 8  # more blocks balance the connections better, but each costs a round trip

@@ -84,11 +84,11 @@ def test_a_download_keeps_its_round_when_the_payload_is_replaced(server, link):
 def test_the_timeout_measures_silence(link):
     (relay, address), reports = link, [(0, 0)]
     relay.limit = 50_000
-    download = in_thread(lambda: fetched(address, 1, 0, 1.0, lambda *progress: reports.append(progress)), "fetch")
-    for _ in range(30):
-        relay.limit += 50_000
-        time.sleep(0.05)
-    with pytest.raises(OSError, match=rf"127.0.0.1:{relay.port}: the server was silent for 1 s"):
+    download = in_thread(lambda: fetched(address, 1, 0, 1.5, lambda *progress: reports.append(progress)), "fetch")
+    for _ in range(8):
+        time.sleep(0.25)
+        relay.limit += 200_000
+    with pytest.raises(OSError, match=rf"127.0.0.1:{relay.port}: the server was silent for 1.5 s"):
         download.result()
     assert reports[-1][0] > relay.limit - 100_000
 

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import io
+import sys
 import threading
 import time
+from contextlib import closing
 from types import SimpleNamespace
 
 import pytest
@@ -12,6 +14,7 @@ import torch
 
 import ptcollect as pc
 from ptcollect.elastic import leases, state_server
+from ptcollect.elastic.island import Island
 from ptcollect.elastic.state_server import fetched
 from ptcollect.runtime.threads import in_thread
 from tests.elastic.cluster import MEAN, list_events, make_layer
@@ -41,6 +44,29 @@ def test_a_second_joiner_does_not_wait_for_the_first(cluster, monkeypatch):
     first.result().close()
     assert second.rounds.state["step"] == first.result().state["step"]
     assert cluster.train_round(1.0, 3.0) == [3.0, 3.0], "a joiner that left postpones nothing"
+
+
+def test_a_lease_lasts_while_other_shards_arrive(cluster, monkeypatch):
+    monkeypatch.setattr(sys.modules[pc.lighthouse.__module__], "RENEW_SECONDS", 0.05)
+    server, renewals = cluster.add(make_layer()).crew._server, []
+    server.on_renew = renewals.append
+    with closing(Island(None, make_layer(), pc.lighthouse(cluster.address, timeout=0.5))) as island:
+        island.parts = 2
+        download = island.fetch(server.address, 1)
+        cluster.step_until(lambda: len(renewals) > 20)
+        island.fetched(download)
+        assert not download.awaits_shards
+
+
+def test_a_member_shows_joiners_that_its_round_is_running(cluster):
+    first, second = (cluster.add(make_layer()) for _ in range(2))
+    cluster.finish_round()
+    second.rounds.step()
+    while first.rounds._under_way in (None, first.rounds._question):
+        first.rounds.step()  # into a round that cannot end until the second steps again
+        time.sleep(0.005)
+    assert first.crew._server.running_round
+    cluster.finish_round()
 
 
 def test_a_dead_or_endless_download_stops_postponing_rounds(monkeypatch):

@@ -59,10 +59,10 @@ def list_warnings(caplog):
 def test_members_meet_through_forwarded_ports(cluster, stack):
     options, relays = build_nat(stack)
     first = cluster.add(make_layer(1.0), crew={"name": "a", "token": "sesame", **options})
-    assert not any(relay.streams for relay in relays), "a process does not dial its own public address"
     second = cluster.add(make_layer(), crew={"name": "b", "token": "sesame"})
     assert cluster.train_round(1.0, 3.0) == [3.0, 3.0]
     assert first.rounds.state["made at"] == second.rounds.state["made at"]
+    assert first.rounds._question.result().peers.store.startswith(PRIVATE), "it does not dial its own public address"
     assert all(relay.forwarded for relay in relays)
     connections = [len(relay.streams) for relay in relays]
     cluster.finish_round()
