@@ -20,6 +20,7 @@ import torch.distributed as dist
 import ptcollect as pc
 from ptcollect.elastic.crew import Gathering
 from ptcollect.elastic.handover import placed
+from ptcollect.elastic.identity import Identity
 from ptcollect.elastic.state_server import fetched
 from ptcollect.runtime.threads import in_thread
 from tests.elastic.scripted_crew import Scripted
@@ -429,7 +430,9 @@ def test_members_wait_for_a_step_to_end(monkeypatch):
     one, other = (pc.lighthouse("http://127.0.0.1:1") for _ in "ab")
 
     def peers(*delays: float) -> pc.Peers:
-        return [crew.ask(0, "", 0, delay).result() for crew, delay in zip((other, one), delays, strict=True)][1].peers
+        made_at = Identity(since=1.0).encode()  # members of a running run, which do not probe each other
+        answers = [crew.ask(0, made_at, 0, delay).result() for crew, delay in zip((other, one), delays, strict=True)]
+        return answers[1].peers
 
     first, same, slow, again = peers(0.0, 0.0), peers(0.5, 7.5), peers(600.0, 0.0), peers(0.0, 0.0)
     assert [first.connect, same.connect, slow.connect] == [3.0, 10.5, 603.0]
