@@ -67,6 +67,8 @@ class Channel:
         self._streams, self._on_bytes = streams, on_bytes
         self._lock = threading.Lock()
         self._has_work = threading.Condition(self._lock)
+        self._is_needed = threading.Condition(self._lock)
+        self._senders = len(streams)  # the other connections only receive
         self._outgoing: deque[tuple[int, int, int, Message | None]] = deque()  # tag, index, offset; None is a notice
         self._sends: Counter[int] = Counter()
         self._receives: Counter[int] = Counter()
@@ -75,13 +77,16 @@ class Channel:
         for stream in streams:
             stream.settimeout(None)
             stream.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        self._writers = [in_thread(partial(self._write_frames, stream), "ptcollect send") for stream in streams]
+        self._writers = [in_thread(partial(self._write_frames, i), "ptcollect send") for i in range(len(streams))]
         self.readers = [in_thread(partial(self._read_frames, stream), "ptcollect receive") for stream in streams]
 
-    def send(self, data: Tensor, tag: int) -> Message:
-        """Start sending `data`. The message ends when the operating system has all of it."""
+    def send(self, data: Tensor, tag: int, senders: int) -> Message:
+        """Start sending `data` on up to `senders` connections. The message ends when the kernel has all of it."""
         message = Message(data)
         with self._lock:
+            if senders > self._senders:
+                self._is_needed.notify_all()
+            self._senders = senders
             if self.open_streams:
                 self._sends[tag] += 1
                 self._outgoing.append((tag, self._sends[tag], 0, message))
@@ -122,15 +127,16 @@ class Channel:
             self._incoming[key] = Message(allocate(size, torch.uint8, CPU) if buffer is None else buffer)
         return self._incoming[key]
 
-    def _write_frames(self, stream: socket.socket) -> None:
+    def _write_frames(self, position: int) -> None:
+        stream = self._streams[position]
         if len(self._streams) == 1:
-            while self._write_frame(stream, sys.maxsize):
+            while self._write_frame(position, sys.maxsize):
                 pass
             return
         selector, size = _Selector(), _MIN_FRAME
         selector.register(stream, selectors.EVENT_WRITE)
         _limit_unsent_bytes(stream, size)
-        while frame := self._write_frame(stream, size):
+        while frame := self._write_frame(position, size):
             selector.select()
             seconds = monotonic() - frame.began
             if seconds > 2 * _FRAME_SECONDS and size > _MIN_FRAME:
@@ -138,10 +144,15 @@ class Channel:
             elif seconds < _FRAME_SECONDS / 2 and frame.length == size < _MAX_FRAME:
                 _limit_unsent_bytes(stream, size := 2 * size)
 
-    def _write_frame(self, stream: socket.socket, limit: int) -> _Frame | None:
+    def _write_frame(self, position: int, limit: int) -> _Frame | None:
         """Wait for a message and send up to `limit` bytes of it; return None once the channel has closed."""
         with self._lock:
-            self._has_work.wait_for(lambda: self._outgoing or not self.open_streams)
+            while self.open_streams and not (self._outgoing and position < self._senders):
+                if position < self._senders:
+                    self._has_work.wait()
+                else:
+                    self._has_work.notify()  # this thread may have been woken in place of a sender
+                    self._is_needed.wait()
             if not self._outgoing:
                 return None
             tag, index, offset, message = self._outgoing.popleft()
@@ -154,7 +165,7 @@ class Channel:
         frame, header = _Frame(len(payload), monotonic()), _HEADER.pack(tag, index, len(whole), offset, len(payload))
         try:
             for piece in (header + payload,) if len(payload) <= _MAX_JOINED else (header, payload):
-                stream.sendall(piece)
+                self._streams[position].sendall(piece)
         except OSError as error:
             if message is not None:
                 message.fail(f"{_CLOSED}: {error}")
@@ -179,6 +190,7 @@ class Channel:
             self.open_streams -= 1
             if is_last := not self.open_streams:
                 self._has_work.notify_all()
+                self._is_needed.notify_all()
         if is_last:
             self._fail_incoming(_CLOSED)
             for writer in self._writers:

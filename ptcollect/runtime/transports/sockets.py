@@ -81,8 +81,11 @@ class SocketTransport(Transport):
             message = self._channels[peer].receive(size, buffers.get(peer), tag)
             finish = partial(self._finish_receive, message, buffers.setdefault(peer, message.data))
             operations.append(Operation("receiving", size, peer, finish, message.ended.is_set))
+        # Connections to different peers also share the loss. Too many at once would overflow the link's queue.
+        striped = sum([self._channels[peer].open_streams > 1 for peer in send])
         for peer, data in send.items():
-            message = self._channels[peer].send(data, tag)
+            channel = self._channels[peer]
+            message = channel.send(data, tag, max(1, len(channel.readers) // max(1, striped)))
             operations.append(
                 Operation("sending", data.nbytes, peer, partial(self._wait, message), message.ended.is_set)
             )
