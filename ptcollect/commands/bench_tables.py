@@ -57,16 +57,21 @@ def _table(title: str, *headings: str) -> Table:
 
 
 def _link(measured: Row) -> Table:
-    table = _table("link, one message at a time", "from - to", "latency", "bandwidth")
-    rates, latencies = measured["bandwidth"], measured["latency"]
-    pairs = [(rates[i][j], latencies[i][j], f"{i} - {j}") for i, j in permutations(range(len(rates)), 2)]
+    rates = {"bandwidth": measured["bandwidth"]}
+    if measured.get("one_connection"):
+        rates = {"one connection": measured["one_connection"], measured["transport"]: measured["bandwidth"]}
+    table = _table("link, one message at a time", "from - to", "latency", *rates)
+    pairs = [
+        (f"{i} - {j}", measured["latency"][i][j], *(each[i][j] for each in rates.values()))
+        for i, j in permutations(range(len(measured["latency"])), 2)
+    ]
     if len(pairs) > ALL_PAIRS:
-        typical = (median(pair[0] for pair in pairs), median(pair[1] for pair in pairs), f"median of {len(pairs)}")
-        pairs.sort()
-        pairs = [*((rate, latency, f"{ends} (slow)") for rate, latency, ends in pairs[:3]), typical, pairs[-1]]
-    for rate, latency, ends in pairs:
-        table.add_row(ends, f"{latency * 1e6:.0f} us", f"{rate / 1e6:.0f} MB/s")
-    table.add_row("each further message", f"{measured['message_overhead'] * 1e6:.1f} us", "")
+        typical = (f"median of {len(pairs)}", *map(median, list(zip(*pairs, strict=True))[1:]))
+        pairs.sort(key=lambda pair: pair[-1])
+        pairs = [*((f"{ends} (slow)", *rest) for ends, *rest in pairs[:3]), typical, pairs[-1]]
+    for ends, latency, *speeds in pairs:
+        table.add_row(ends, f"{latency * 1e6:.0f} us", *(f"{x / 1e6:.{0 if x >= 1e8 else 1}f} MB/s" for x in speeds))
+    table.add_row("each further message", f"{measured['message_overhead'] * 1e6:.1f} us")
     return table
 
 

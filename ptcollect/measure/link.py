@@ -62,7 +62,7 @@ def measure_link(
     rank, n = dist.get_rank(), dist.get_world_size()
     # bandwidth, latency and overhead, of this rank's own messages; the other rows stay 0
     tables = torch.zeros(3, n, n, dtype=torch.float64)
-    for peer in track(_peers(rank, n), "links"):
+    for peer in track(list_peers(rank, n), "links"):
         dist.barrier()
         if peer is not None:
             tables[:, rank, peer] = torch.tensor(_measure_pair(peer, repeats, device), dtype=torch.float64)
@@ -72,7 +72,7 @@ def measure_link(
     return MeasuredLink(_matrix(bandwidth), _matrix(latency), float(overheads[off_diagonal].median()))
 
 
-def _peers(rank: int, n: int) -> list[int | None]:
+def list_peers(rank: int, n: int) -> list[int | None]:
     """Whom this rank measures in each round; None: it waits."""
     if n > ALL_AT_A_TIME:
         return list(opponents(rank, n))
