@@ -14,6 +14,7 @@ nav:
       - GPUs and NCCL: gpu.md
       - Recipes: recipes.md
       - Local SGD and DiLoCo: local_sgd.md
+      - Long links: long_links.md
       - Meshes and FSDP2: meshes.md
       - Fault tolerance: elastic.md
       - Gossip: gossip.md

@@ -250,7 +250,10 @@ async def reduce_buckets(
             buckets.append(
                 Bucket(leaves, spec.sizes, inside, donated, comm.residuals, comm.nonfinite, allocator, comm.deferred)
             )
-        sizes = [each.comm._count_held_bytes(sum(each.sizes), scatters=scatters) for each in buckets]
+        sizes = [
+            each.comm._count_held_bytes(sum(each.sizes), scatters=scatters, is_one_leaf=not each.sizes[1:])
+            for each in buckets
+        ]
         for leaves in await comm.fork([reduce(bucket) for bucket in buckets], sizes):
             out |= leaves
     else:

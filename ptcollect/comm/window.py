@@ -1,7 +1,8 @@
 """The window: how many bytes of a call's buckets are in flight at a time.
 
 It decides the order of requests, so it follows only from values that are the same on all ranks. A bucket counts with
-its uncompressed size, which bounds the working copy and the packets that it holds while it waits.
+its uncompressed size, which bounds the working copy and the packets that it holds while it waits. A single leaf, or
+a piece of one, counts as a quarter of the window at most.
 """
 
 from __future__ import annotations

@@ -11,7 +11,7 @@ import torch
 
 from ptcollect.elastic.state_server import StateServer, fetched
 from ptcollect.runtime.threads import in_thread
-from tests.elastic.relay import relay_server
+from tests.support.relay import relay_server
 
 
 def make_payload(step, **tensors):

@@ -18,8 +18,8 @@ from ptcollect.elastic.island import Island
 from ptcollect.elastic.state_server import fetched
 from ptcollect.runtime.threads import in_thread
 from tests.elastic.cluster import MEAN, list_events, make_layer
-from tests.elastic.relay import relay_server
 from tests.elastic.test_rounds import Alone
+from tests.support.relay import relay_server
 
 
 def test_a_slow_joiner_downloads_once_and_reports_progress(cluster, monkeypatch):

@@ -18,7 +18,7 @@ from ptcollect.elastic.reachability import Prober, find_refusals
 from ptcollect.elastic.state_server import StateServer
 from ptcollect.runtime.threads import in_thread
 from tests.elastic.cluster import MEAN, list_events, make_layer
-from tests.elastic.relay import Relay
+from tests.support.relay import Relay
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="uses 127.0.0.4")
 PRIVATE = "127.0.0.4"

@@ -3,6 +3,7 @@
 import os
 import time
 from datetime import timedelta
+from unittest import mock
 
 import pytest
 import torch
@@ -15,6 +16,7 @@ from ptcollect.runtime.transports.transport import CPU
 from tests.gpu.devices import DEVICE, run_on_device
 from tests.support import ranks
 
+STRIPED = "sockets (up to 3 per peer)"
 SIZES = (1, 4096, 4097, 3_000_001)  # around the largest message that fits a notice of shared memory
 
 
@@ -27,7 +29,8 @@ def connect(name, rank, n):
     (members,) = members_of(peers if name == "sockets" else None)
     if name == "nccl":
         return choice.connect_device(members, store, torch.device(DEVICE), lambda: False)
-    transport = choice.connect_host(members, store, lambda: False, lambda: False)
+    with mock.patch.dict(os.environ, PTCOLLECT_CONNECTIONS="3" if name == STRIPED else ""):
+        transport = choice.connect_host(members, store, lambda: False, lambda: False)
     assert transport.name.startswith(name)
     return transport
 
@@ -136,7 +139,7 @@ def run_checks(rank, n, name, checks):
 
 
 @pytest.mark.parametrize("check", ANY_TRANSPORT + ON_THE_HOST, ids=lambda check: check.__name__)
-@pytest.mark.parametrize("name", ["gloo", "sockets", "shared memory"])
+@pytest.mark.parametrize("name", ["gloo", "sockets", STRIPED, "shared memory"])
 def test_a_host_transport_keeps_the_contract(name, check):
     ranks.run(3, run_checks, {"name": name, "checks": [check]})
 
