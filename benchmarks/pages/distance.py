@@ -45,14 +45,7 @@ def format_plan(results: Mapping[str, Any]) -> str:
         measured = median(plan["seconds"][name])
         cells = [f"{seconds:.2f} ({100 * (seconds / measured - 1):+.0f} %)" for seconds in predictions.values()]
         rows.append([f"`{name}`", f"{measured:.2f}", *cells, f"{plan['350M_over_bytes'][name]:.2f}"])
-    header = [
-        "Recipe",
-        "Seconds",
-        "`plan`, 100 ms",
-        "`plan`, 50 ms",
-        "`plan`, 100 ms, nominal rate",
-        "350M: round / bytes",
-    ]
+    header = ["Recipe", "Seconds", "`plan`, measured speeds", "`plan`, nominal rate", "350M: round / bytes"]
     return table(header, rows)
 
 

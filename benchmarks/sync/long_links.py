@@ -101,8 +101,7 @@ def measure_plan(repetitions: int, small: bool) -> dict[str, Any]:
     for name, recipe in RECIPES.items() if rank == 0 else ():
         predict = partial(pc.plan, recipe, shapes, world=world, step=1)  # as timed: without the first round's checks
         predicted[name] = {
-            "round_trip": predict(link=pc.Link(measured["bandwidth"], round_trip), codec_speed=speed).seconds,
-            "one_way": predict(link=pc.Link(measured["bandwidth"], round_trip / 2), codec_speed=speed).seconds,
+            "measured": predict(link=pc.Link(measured["bandwidth"], round_trip), codec_speed=speed).seconds,
             "nominal": predict(link=pc.Link(LINKS["plan"].rate, round_trip)).seconds,
         }
         large = pc.plan(recipe, "10M" if small else "350M", world=8, link=pc.Link("1gbit", latency="100ms"))

@@ -50,6 +50,8 @@ logger = logging.getLogger("ptcollect.elastic")
 _MAX_CONTRIBUTORS = 4096
 _PROGRESS_SECONDS = 2.0
 _WARNING_SECONDS = 60.0
+_ANSWER_SECONDS = 300.0
+_NO_QUORUM = "the lighthouse waits for its min_replicas or a majority, or a joiner is still downloading"
 
 
 class Rounds:
@@ -89,6 +91,7 @@ class Rounds:
         self._failed_attempts, self._warning_due = 0, 0.0  # since that round
         self._longest = 0.0  # seconds of a step since the last question
         self._next = 0.0  # when to ask again
+        self._answer_due = math.inf
         self._program = self._take_part()
         self._under_way: Future[Any] | None = None  # what the program waits for
         self._question: Future[Any] | None = None
@@ -151,15 +154,17 @@ class Rounds:
         self._failed_attempts, now = self._failed_attempts + 1, time.monotonic()
         if self._failed_attempts > 1 and now >= self._warning_due:
             self._warning_due = now + _WARNING_SECONDS
-            logger.warning(
-                "rounds: %d attempts in a row have failed, so this worker has not synchronized in the %.0f s since %s; "
-                "the last cause: %s",
-                self._failed_attempts,
-                now - (self._last_round or self._created),
-                "its last good round" if self._last_round else "it started",
-                event["error"],
-            )
+            self._warn(f"{self._failed_attempts} attempts in a row have failed", event["error"])
         self._log(event)
+
+    def _warn(self, problem: str, cause: str) -> None:
+        logger.warning(
+            "rounds: %s, so this worker has not synchronized in the %.0f s since %s; the last cause: %s",
+            problem,
+            time.monotonic() - (self._last_round or self._created),
+            "its last good round" if self._last_round else "it started",
+            cause,
+        )
 
     @property
     def _anchor(self) -> Mapping[str, Tensor]:
@@ -223,6 +228,9 @@ class Rounds:
         if isinstance(awaited, Download) and awaited.progress[1] and time.monotonic() >= self._progress_due:
             self._progress_due = time.monotonic() + _PROGRESS_SECONDS
             self._log({"event": "downloading", "bytes": awaited.progress[0], "total": awaited.progress[1]})
+        if awaited is not None and awaited is self._question and time.monotonic() >= self._answer_due:
+            self._answer_due = time.monotonic() + _ANSWER_SECONDS
+            self._warn("no quorum has formed", _NO_QUORUM)
         if self._island.agrees(time.monotonic() >= self._next if awaited is None else awaited.done()):
             self._under_way = None  # also if the program ends with an error
             self._under_way = self._program.send(None if awaited is None else self._island.outcome(awaited))
@@ -233,7 +241,7 @@ class Rounds:
             self._question = self._island.ask(
                 self._state["step"], self._identity.encode(), self._failures, self._longest
             )
-            self._longest = 0.0
+            self._longest, self._answer_due = 0.0, time.monotonic() + self._every + _ANSWER_SECONDS
             answer = yield self._question
             self._next = time.monotonic() + self._every
             try:

@@ -26,7 +26,7 @@ _SIOCGIFADDR = 0x8915  # see netdevice(7)
 def choose_address(members: Members, store: Store) -> dict[str, str]:
     """Return the arguments of gloo's ``create_device``, or none for torch's choice. All members must call this."""
     if "gloo" in members.backends.values():
-        return {}
+        return {"hostname": members.host} if members.host and not os.environ.get("GLOO_SOCKET_IFNAME") else {}
     address = _find_route_to_store(members.store)
     store.set(f"address/{members.rank}", address)
     if os.environ.get("GLOO_SOCKET_IFNAME"):

@@ -24,7 +24,12 @@ _KEEPALIVE_PROBES = 120  # so that an idle connection survives an outage
 
 def read_setting() -> int | None:
     """Return the number of connections per peer that the user has set, if any."""
-    if not (text := os.environ.get(VARIABLE, "").strip()) or text.lower() == "auto":
+    return parse_setting(os.environ.get(VARIABLE, ""))
+
+
+def parse_setting(text: str) -> int | None:
+    """Return the number of connections that a value of the variable stands for; None selects it by the link."""
+    if not (text := text.strip()) or text.lower() == "auto":
         return None
     if not text.isdecimal() or not 1 <= int(text) <= MAX_CONNECTIONS:
         raise ValueError(f"{VARIABLE}: expected a number from 1 to {MAX_CONNECTIONS}, or auto, got {text!r}")

@@ -49,6 +49,11 @@ class Members:
         return self.timeout
 
     @property
+    def host(self) -> str:
+        """The address of this machine at which gloo listens; "": that which torch finds."""
+        return ""
+
+    @property
     def exist(self) -> bool:
         """Whether the group has not been destroyed."""
         return exists(self.group)
@@ -89,8 +94,7 @@ class Invited(Members):
         return self.timeout if self.group.connect is None else timedelta(seconds=self.group.connect)
 
     @property
-    def host(self) -> str:
-        """The address on which this process listens. That of the host's name would be 127.0.1.1 on Debian."""
+    def host(self) -> str:  # torch takes that of the host's name, which is 127.0.1.1 on Debian
         store: Any = self.store
         return self.group.host or own_address(store.underlying_store.host)
 

@@ -13,7 +13,8 @@ from typing import Any
 class Rendezvous:
     """One rank's access to the store of its group.
 
-    All entries of a topic share one key, so a gather takes one or two round trips however many ranks there are.
+    Where the store can append, the entries of a topic share one key, so a gather takes one or two round trips however
+    many ranks there are.
     """
 
     store: Any
@@ -26,7 +27,11 @@ class Rendezvous:
 
     def publish(self, topic: str, entry: Any) -> None:
         """Contribute `entry`, which JSON can hold, without waiting for the other ranks."""
-        self.store.append(topic, json.dumps([self.rank, entry]) + "\n")
+        line = json.dumps([self.rank, entry]) + "\n"
+        if self.store.has_extended_api():
+            self.store.append(topic, line)
+        else:
+            self.store.set(f"{topic}/{self.rank}", line)
 
     def gather(self, topic: str, entry: Any) -> list[Any]:
         """Contribute `entry`, and return the entries of all ranks in rank order."""
@@ -34,7 +39,7 @@ class Rendezvous:
         present, since = 0, time.monotonic()
         while True:
             asked = time.monotonic()
-            entries = dict(map(json.loads, self.store.get(topic).splitlines()))
+            entries = dict(map(json.loads, self._read_lines(topic)))
             missing = [name for rank, name in enumerate(self.names) if rank not in entries]
             if not missing:
                 return [entries[rank] for rank in range(len(self.names))]
@@ -43,6 +48,12 @@ class Rendezvous:
             if self.has_ended() or asked - since > self.patience:
                 raise RuntimeError(f"{missing[0]} did not come")
             time.sleep(min(0.1, 0.002 + (time.monotonic() - since) / 10))  # a late rank finds the store at rest
+
+    def _read_lines(self, topic: str) -> list[bytes]:
+        if self.store.has_extended_api():
+            return list(self.store.get(topic).splitlines())
+        keys = [f"{topic}/{rank}" for rank in range(len(self.names))]
+        return [self.store.get(key) for key in keys if self.store.check([key])]
 
     def measure_round_trip(self) -> float:
         """Return the seconds that the store takes to answer."""

@@ -286,6 +286,16 @@ def test_repeated_failures_give_one_warning(caplog, script, cause):
     assert all(re.search(rf"2 attempts .* \d+ s since its last good round; .*{cause}", each) for each in warnings)
 
 
+def test_an_overdue_quorum_gives_a_warning(caplog, monkeypatch):
+    crew = Alone()
+    rounds = pc.rounds(pc.chain(pc.diloco(1), pc.all_to_all_avg()), torch.nn.Linear(1, 1), crew, every=0.0, new=True)
+    monkeypatch.setattr(crew, "ask", lambda *_: Future())
+    monkeypatch.setattr("ptcollect.elastic.member._ANSWER_SECONDS", 0.0)
+    until(rounds, caplog.records, 1)
+    rounds.close()
+    assert re.search(r"no quorum has formed, .* since its last good round; .*min_replicas", caplog.text)
+
+
 def test_a_long_download_that_fails_does_not_use_up_the_patience():
     sync = pc.chain(pc.diloco(1), pc.all_to_all_avg())
     rounds = pc.rounds(sync, torch.nn.Linear(1, 1), Flaky("d", 1.2), every=0.0, new=True, patience=1.0)

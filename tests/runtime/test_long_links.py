@@ -87,9 +87,12 @@ def test_a_process_has_a_bounded_number_of_connections(rank, n):
 
 @on_ranks(2)
 def test_gloo_with_tls_is_not_bypassed(rank, n):
-    rendezvous = Rendezvous(dist.group.WORLD.get_group_store(), rank, "ab", 60, lambda: False)
+    peers = pc.Peers("ab", "ab"[rank], f"127.0.0.1:{os.environ['MASTER_PORT']}/tls")
+    # gloo has read the variable already, so it needs no certificates here.
     with pretend_distance(), mock.patch.dict(os.environ, GLOO_DEVICE_TRANSPORT="TCP_TLS"):
-        assert choice._connect_long_links(rendezvous, {}) == (0.08, None)
+        for group in (None, peers):
+            check_the_mean(rank, n, group)
+            assert describe_transport(group).startswith("gloo")
 
 
 @on_ranks(3, obstacle=("dial", "address"))
@@ -107,8 +110,10 @@ def test_ranks_that_cannot_connect_use_gloo_and_warn(rank, n, obstacle):
 
 @on_ranks(2)
 def test_a_bad_setting_is_named_on_every_rank(rank, n):
-    error = ValueError if rank else pc.PeerLostError
-    with pretend_distance(setting="many" * rank), pytest.raises(error, match=f"{VARIABLE}: expected a number.*'many'"):
+    with (
+        pretend_distance(setting="many" * rank),
+        pytest.raises((ValueError, pc.PeerLostError), match=f"{VARIABLE}: expected a number.*'many'"),
+    ):
         check_the_mean(rank, n)
 
 
@@ -143,3 +148,29 @@ def test_bench_measures_both_directions_of_every_striped_link(rank, n):
     }
     assert columns["one connection"][0] == "1.5 MB/s"
     assert float(columns["sockets (up to 2 per peer)"][0].split()[0]) == pytest.approx(rates[0][1] / 1e6, abs=0.5)
+
+
+class MinimalStore(dist.Store):
+    """A custom store that cannot append or compare."""
+
+    def __init__(self):
+        super().__init__()
+        self.entries = {}
+
+    def set(self, key, value):
+        self.entries[key] = value
+
+    def get(self, key):
+        return self.entries[key]
+
+    def check(self, keys):
+        return all(key in self.entries for key in keys)
+
+
+@pytest.mark.parametrize("kind", [dist.HashStore, MinimalStore])
+def test_ranks_meet_in_any_store(kind):
+    store = kind()
+    first, second = (Rendezvous(dist.PrefixStore("group", store), rank, "ab", 0.0, lambda: False) for rank in (0, 1))
+    with pytest.raises(RuntimeError, match="a did not come"):
+        second.gather("topic", "two")
+    assert first.gather("topic", [1]) == [[1], "two"]

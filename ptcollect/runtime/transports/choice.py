@@ -12,8 +12,9 @@ import torch
 from torch.distributed.distributed_c10d import Store
 
 from ptcollect.comm.window import LONG_ROUND_TRIP
+from ptcollect.options import Peers
 from ptcollect.runtime.addresses import choose_address, resolve_address
-from ptcollect.runtime.connections import read_setting
+from ptcollect.runtime.connections import VARIABLE, parse_setting
 from ptcollect.runtime.process_groups import BareGloo, Invited, Members
 from ptcollect.runtime.rendezvous import Rendezvous
 from ptcollect.runtime.signatures import sign
@@ -44,7 +45,7 @@ def connect_host(
         return GlooTransport(members.group, rank, size, members.timeout, has_peer_failed, is_borrowed=True)
     disable_preemption()
     rendezvous = build_rendezvous(members, store, has_ended)
-    if isinstance(members, Invited):
+    if isinstance(members, Invited) and (_needs_sockets(members.group) or _is_gloo_plain()):
         return _connect_named_peers(members, rendezvous)
     address = choose_address(members, groups.PatientStore(store, members.patience, has_ended))
 
@@ -71,10 +72,18 @@ def build_rendezvous(members: Members, store: Store, has_ended: Callable[[], boo
     return Rendezvous(store, members.rank, names, members.patience.total_seconds(), has_ended)
 
 
+def _is_gloo_plain() -> bool:
+    """Return whether gloo uses plain TCP. A user's choice of TLS or RDMA must not be bypassed."""
+    return os.environ.get("GLOO_DEVICE_TRANSPORT", "TCP") in ("TCP", "UV")
+
+
+def _needs_sockets(peers: Peers) -> bool:
+    return peers.port is not None or bool(peers.token or peers.advertise)
+
+
 def _connect_named_peers(members: Invited, rendezvous: Rendezvous) -> SocketTransport:
     peers = members.group
-    is_default = peers.port is None and not peers.token and not peers.advertise
-    host = resolve_address({}) if is_default and os.environ.get("GLOO_SOCKET_IFNAME") else ""
+    host = resolve_address({}) if not _needs_sockets(peers) and os.environ.get("GLOO_SOCKET_IFNAME") else ""
     place = Place(host or members.host, peers.port or 0, peers.advertise)
     secret = sign(peers.token, peers.store.partition("/")[2])  # members may know the store by different addresses
     return SocketTransport(
@@ -86,9 +95,9 @@ def _connect_long_links(rendezvous: Rendezvous, address: Mapping[str, str]) -> t
     """Return the longest round-trip time, and several connections per peer where they are faster than gloo."""
     if len(rendezvous.names) > MAX_SOCKET_RANKS:
         return 0.0, None
-    is_plain = os.environ.get("GLOO_DEVICE_TRANSPORT", "TCP") in ("TCP", "UV")  # TLS must not be bypassed
-    own = rendezvous.measure_round_trip(), read_setting() if is_plain else 1
-    round_trips, settings = zip(*rendezvous.gather("distance", own), strict=True)
+    own = rendezvous.measure_round_trip(), os.environ.get(VARIABLE, "") if _is_gloo_plain() else "1"
+    round_trips, texts = zip(*rendezvous.gather("distance", own), strict=True)
+    settings = list(map(parse_setting, texts))  # so that a bad one raises on every rank
     # Of two distant ranks, one is at least half as far from the store. A busy store only looks distant.
     if 1 in settings or not (any(settings) or 2 * max(round_trips) >= LONG_ROUND_TRIP):
         return max(round_trips), None
