@@ -60,7 +60,14 @@ def resolve_address(address: Mapping[str, str]) -> str:
 def listen(host: str, port: int) -> socket.socket:
     """Return a socket that listens on `host` alone; port 0 is any free one."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
-    return socket.create_server((host, port), family=family, backlog=socket.SOMAXCONN)
+    is_dual = host == "::" and socket.has_dualstack_ipv6()
+    return socket.create_server((host, port), family=family, backlog=socket.SOMAXCONN, dualstack_ipv6=is_dual)
+
+
+def release_port(listener: socket.socket) -> None:
+    """Stop listening, also in forked DataLoader workers that have inherited the socket."""
+    with listener, suppress(OSError):
+        listener.shutdown(socket.SHUT_RDWR)
 
 
 def match_interface(pattern: str) -> str | None:

@@ -2,6 +2,7 @@
 
 import socket
 import time
+from concurrent.futures import wait
 
 import pytest
 import torch
@@ -10,6 +11,7 @@ import torch.distributed as dist
 import ptcollect as pc
 from ptcollect.options import split_address
 from ptcollect.runtime import engine
+from ptcollect.runtime.addresses import listen, release_port
 from ptcollect.runtime.connections import VARIABLE
 from ptcollect.runtime.threads import in_thread
 from tests.support.relay import Relay
@@ -109,3 +111,30 @@ def test_advertised_addresses(text, parts):
 def test_a_malformed_advertised_address_is_refused(text):
     with pytest.raises(ValueError, match=r"Peers\(advertise=...\): expected"):
         pc.Peers("ab", "a", "head:1/x", advertise=text)
+
+
+def test_a_sender_returns_only_when_its_data_has_been_received(store):
+    groups, x = [make_peers(store, me, "ab", timeout=60.0) for me in "ab"], torch.arange(10_000.0)
+    assert [call.result()[0].item() for call in [start_mean(group) for group in groups]] == [3.0, 3.0]
+    sending = in_thread(pc.broadcast().start(x, group=groups[0], check="off").wait, "call")
+    assert not wait([sending], 0.3).done
+    assert torch.equal(pc.broadcast()(torch.zeros_like(x), group=groups[1], check="off"), x)
+    sending.result()
+    sending = in_thread(pc.broadcast().start(x, group=groups[0], check="off").wait, "call")
+    engine.leave("b")
+    assert isinstance(sending.exception(), pc.PeerLostError)
+
+
+def test_a_port_is_released_even_if_a_forked_process_holds_it():
+    listener = listen("127.0.0.1", find_free_port())
+    with listener.dup() as inherited:
+        port = inherited.getsockname()[1]
+        release_port(listener)
+        with listen("127.0.0.1", port) as again:
+            assert again.getsockname()[1] == port
+
+
+@pytest.mark.skipif(not socket.has_dualstack_ipv6(), reason="needs IPv6")
+def test_the_ipv6_wildcard_accepts_ipv4_too():
+    with listen("::", 0) as listener, socket.create_connection(("127.0.0.1", listener.getsockname()[1])) as stream:
+        assert stream.getpeername()[0] == "127.0.0.1"

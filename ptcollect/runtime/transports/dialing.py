@@ -111,7 +111,7 @@ class _Handshake:
         except OSError as error:
             self._rendezvous.publish("contacts", problem := f"{self._names[self._rank]} cannot listen: {error}")
             raise UnreachableError(problem) from None
-        with listener:
+        try:
             host, port = split_address(place.advertise, "advertise") if place.advertise else (place.host, None)
             own = _Contact(host, port or listener.getsockname()[1], secrets.token_hex(16), setting, self._find_limit())
             self._exchange_contacts(own)
@@ -119,6 +119,8 @@ class _Handshake:
             for peer in range(self._rank):
                 self._start_dial(peer, 0)
             self._accept_all(listener)
+        finally:
+            addresses.release_port(listener)
 
     def abandon(self) -> None:
         with _lock:

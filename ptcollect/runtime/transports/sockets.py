@@ -7,6 +7,7 @@ and authenticate its peers, and times out on silence rather than on the length o
 from __future__ import annotations
 
 import socket
+from collections import Counter
 from collections.abc import Callable, Mapping
 from concurrent.futures import wait
 from datetime import timedelta
@@ -24,7 +25,8 @@ from ptcollect.runtime.transports.transport import CPU, Operation, Transport, Tr
 ConnectCollectives = Callable[[Callable[[], bool]], Transport]
 """Connects a transport for all-reduces, and gives up when its argument returns True."""
 
-_SCATTER_TAG, _GATHER_TAG = -1, -2
+_SCATTER_TAG, _GATHER_TAG, _RECEIPT_TAG = -1, -2, -3
+_UNCONFIRMED_BYTES = 32 << 10  # fewer leave the host at once, and are not worth half a round trip
 _MAX_KEEPALIVE_SECONDS = 30.0
 _FLUSH_SECONDS = 5.0
 _CLOSE_SECONDS = 1.0
@@ -53,6 +55,8 @@ class _Activity:
 class SocketTransport(Transport):
     """See `Transport`. With `connect_collectives`, all-reduces use the transport that it returns at the first one."""
 
+    is_eager = True
+
     def __init__(
         self,
         rank: int,
@@ -67,6 +71,8 @@ class SocketTransport(Transport):
         self._connect_collectives = connect_collectives
         self._collectives: Transport | None = None
         self._channels: dict[int, Channel] = {}
+        self._sent: Counter[int] = Counter()  # bytes by peer since the last receipt; the peer counts the same
+        self._received: Counter[int] = Counter()
         for peer, streams in connections.streams.items():
             for stream in streams:
                 keep_alive(stream, min(timeout.total_seconds() / 4, _MAX_KEEPALIVE_SECONDS))
@@ -77,6 +83,9 @@ class SocketTransport(Transport):
         self, send: Mapping[int, Tensor], receive: Mapping[int, int], buffers: dict[int, Tensor], tag: int
     ) -> list[Operation]:
         operations = []
+        if tag != _RECEIPT_TAG:
+            self._received.update(receive)
+            self._sent.update({peer: data.nbytes for peer, data in send.items()})
         for peer, size in receive.items():
             message = self._channels[peer].receive(size, buffers.get(peer), tag)
             finish = partial(self._finish_receive, message, buffers.setdefault(peer, message.data))
@@ -90,6 +99,12 @@ class SocketTransport(Transport):
                 Operation("sending", data.nbytes, peer, partial(self._wait, message), message.ended.is_set)
             )
         return operations
+
+    def confirm_delivery(self) -> list[Operation]:
+        """Without receipts, a sender could run calls ahead of its receiver, or exit with its data still queued."""
+        receipt = torch.zeros(1, dtype=torch.uint8, device=CPU)
+        send, receive = dict.fromkeys(_pop_due(self._received), receipt), dict.fromkeys(_pop_due(self._sent), 1)
+        return self.exchange(send, receive, {}, _RECEIPT_TAG)
 
     def all_reduce(self, tensor: Tensor) -> list[Operation]:
         """Sum by a reduce-scatter, which starts now, and an all-gather."""
@@ -157,3 +172,11 @@ class SocketTransport(Transport):
 
     def __del__(self) -> None:  # of a group that finished connecting after its caller gave up
         self._shut_down(socket.SHUT_RDWR, 0)
+
+
+def _pop_due(unconfirmed: Counter[int]) -> list[int]:
+    """Return the peers for which a receipt is due, and reset their counts."""
+    peers = [peer for peer, size in unconfirmed.items() if size >= _UNCONFIRMED_BYTES]
+    for peer in peers:
+        del unconfirmed[peer]
+    return peers

@@ -43,6 +43,8 @@ class Transport(ABC):
     device = CPU
     is_stream_ordered = False
     """Whether waiting only orders the streams of `device`. Tags are then ignored: all ranks must keep one order."""
+    is_eager = False
+    """Whether a send can end long before it is received. A call then ends with `confirm_delivery`."""
     round_trip = 0.0
     """Seconds, of the longest link in the group and the same on all ranks; 0 where it is known to be short."""
     allocate_packet: Callable[[int], Tensor] | None = None
@@ -71,6 +73,10 @@ class Transport(ABC):
     @abstractmethod
     def close(self) -> None:
         """Close all connections, so that waits fail at once, here and on the peers."""
+
+    def confirm_delivery(self) -> list[Operation]:
+        """Start confirming what this rank has received, and awaiting the same from the peers that it has sent to."""
+        return []
 
     def flush(self) -> None:  # noqa: B027  (most transports queue nothing)
         """Let queued transfers finish before a normal `close`."""
