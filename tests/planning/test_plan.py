@@ -166,9 +166,9 @@ def test_agreement_is_part_of_the_time_and_told_apart():
     assert cost.seconds == 17.0
 
 
-@pytest.mark.parametrize(("leaves", "turns"), [(1, 1), (4, 1), (5, 2), (8, 2), (9, 3)])
-def test_four_leaves_are_in_flight_at_a_time(leaves, turns):
-    tree = {str(i): (4,) for i in range(leaves)}
+@pytest.mark.parametrize(("leaves", "turns"), [(1, 1), (42, 1), (43, 2), (84, 2), (85, 3)])
+def test_one_window_of_leaves_is_in_flight_at_a_time(leaves, turns):
+    tree = {str(i): (3 << 20,) for i in range(leaves)}  # 42 of these 12 MiB fit 512 MiB
     cost = pc.plan(RING, tree, world=2, link=pc.Link(math.inf, 1.0), check="off")
     assert cost.seconds == 2.0 * turns
 

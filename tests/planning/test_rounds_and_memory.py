@@ -42,7 +42,8 @@ def test_a_plan_covers_a_whole_round(recipe):
         ("recipes.choco()", 3),
     ],
 )
-def test_a_step_allocates_little_beyond_its_result_and_next_state(text, state):
+def test_a_step_allocates_little_beyond_its_result_and_next_state(text, state, monkeypatch):
+    monkeypatch.setattr("ptcollect.step.call.choose_window", lambda *_: 2 << 20)  # scaled down with the model
     pipeline = pc.parse(repr(pc.parse(text)).replace("bucketize()", 'bucketize("256KiB")'))
     cost = pickle.loads(pickle.dumps(pc.plan(pipeline, SHAPES, world=2, link=LINK)))
     assert cost.state_bytes == state * MODEL
