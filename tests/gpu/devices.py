@@ -29,7 +29,7 @@ def _run_rank(rank, n, function, backend, **arguments):
         torch.cuda.set_device(rank % torch.cuda.device_count())
         if n > torch.cuda.device_count():  # NCCL refuses ranks on one GPU unless they seem to be on different hosts
             os.environ |= {"NCCL_HOSTID": f"host {rank}", "NCCL_SOCKET_IFNAME": "lo"}
-    dist.init_process_group({"cuda": "cpu:gloo,cuda:nccl", "cpu": "gloo"}.get(DEVICE, emulated_nccl.BACKEND))
+    dist.init_process_group({"cuda": f"cpu:gloo,cuda:{backend}", "cpu": "gloo"}.get(DEVICE, emulated_nccl.BACKEND))
     result = function(rank, n, **arguments)
     assert not emulated_gpu.hazards, dict(emulated_gpu.hazards)
     return result

@@ -33,23 +33,21 @@ def take_step(model, optimizer, step, rank, no_sync=contextlib.nullcontext):
     return dict(emulated_gpu.syncs)
 
 
-def emulate_pinned_memory():
-    """Make ``to("cpu", non_blocking=True)`` work, for the rest of this process: the emulation has no pinned memory."""
+def record_samples():
+    """Return a list that gets the shape of every later copy to the host that does not wait."""
     move, copies = torch.Tensor.to, []
 
     def to(self, *args, **kwargs):
         if args == ("cpu",) and kwargs == {"non_blocking": True}:
             copies.append(self.shape)
-            return torch.empty_like(self, device="cpu").copy_(self, non_blocking=True)
         return move(self, *args, **kwargs)
 
     torch.Tensor.to = to
-    emulated_gpu.Event.query = emulated_gpu.Event.is_completed
     return copies
 
 
 def check_host_waits(rank, n):
-    samples = emulate_pinned_memory()
+    samples = record_samples()
     for kind, every in (("ddp", 1), ("plain", 1), ("diloco", 4)):
         model = build_model().to(DEVICE)
         model = DistributedDataParallel(model) if kind == "ddp" else model
