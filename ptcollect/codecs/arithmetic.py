@@ -7,6 +7,7 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
+from ptcollect.leaves.dtypes import make_divisor
 from ptcollect.leaves.finite import all_finite
 
 STEP = 1 << 19  # elements worked on at a time: 2 MiB of float32 stay in a cache, and calls cost little beside it
@@ -75,7 +76,7 @@ def divide(total: Tensor, divisor: float) -> Tensor:
     if divisor == 1:
         return total
     if total.dtype.is_floating_point:
-        return total.div_(divisor)
+        return total.div_(make_divisor(divisor, total))
     whole = int(divisor)
     quotient = total.div(whole, rounding_mode="floor")
     twice_rest = (total - quotient * whole) * 2

@@ -12,7 +12,7 @@ from ptcollect.codecs.arithmetic import STEP, accumulate, add_residual
 from ptcollect.codecs.codec import Codec, Key
 from ptcollect.kernels.dispatch import try_accumulate, try_encode
 from ptcollect.kernels.hop import Format, Kind, check_packet
-from ptcollect.leaves.dtypes import has_little_range
+from ptcollect.leaves.dtypes import has_little_range, make_divisor
 from ptcollect.leaves.finite import all_finite
 
 
@@ -55,7 +55,7 @@ class Cast(Codec):
     def decode(self, packet: Tensor, numel: int, dtype: torch.dtype) -> Tensor:
         check_packet(packet, self.wire_bytes(numel), numel)
         numbers = packet.view(self.dtype).to(dtype)
-        return numbers if self.scale == 1 else numbers / self.scale
+        return numbers if self.scale == 1 else numbers / make_divisor(self.scale, numbers)
 
     def accumulate(self, packet: Tensor, into: Tensor, keep: float, alpha: float) -> None:
         check_packet(packet, self.wire_bytes(into.numel()), into.numel())

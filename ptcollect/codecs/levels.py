@@ -12,6 +12,7 @@ from ptcollect.codecs.blocks import BlockCodec
 from ptcollect.codecs.codec import Codec, totals
 from ptcollect.codecs.sign import fold_rows
 from ptcollect.kernels.hop import Format, Kind
+from ptcollect.leaves.dtypes import make_divisor
 
 
 def int2(block: int = 128) -> Codec:
@@ -102,7 +103,7 @@ class Int2(BlockCodec):
         size = rows.abs()
         folds = rows.is_cpu and self.fused_format is not None  # the kernel's order; that of sum() depends on the CPU
         sums = fold_rows(size.clone()) if folds else totals(size)
-        mean = (sums / rows.shape[1]).unsqueeze(1)
+        mean = (sums / make_divisor(rows.shape[1], rows)).unsqueeze(1)
         large = torch.gt(size, self.threshold * mean, out=torch.empty_like(size))
         # By least squares, with levels 1 and r: sum(size * level) / sum(level**2).
         count = large.sum(1) if rows.shape[1] <= 2**24 else large.count_nonzero(1).to(rows.dtype)  # exact in any order
@@ -144,7 +145,7 @@ class _Fp4(BlockCodec):
             return scale, codes
         size = rows.abs().div_(divisor).clamp_(max=1.0)
         # 2**(code - 7); the exponent of two thirds of a number is that of the nearest power below.
-        codes = torch.frexp(size / 1.5).exponent.add(7).clamp_(min=1).mul_(size >= 2.0**-7)
+        codes = torch.frexp(size / make_divisor(1.5, size)).exponent.add(7).clamp_(min=1).mul_(size >= 2.0**-7)
         return scale, torch.copysign(codes, rows)
 
     def numbers(self, codes: Tensor) -> Tensor:

@@ -11,6 +11,7 @@ from torch import Tensor
 from ptcollect.codecs.blocks import BlockCodec
 from ptcollect.codecs.codec import BLOCK, Codec
 from ptcollect.kernels.hop import Format, Kind
+from ptcollect.leaves.dtypes import make_divisor
 
 
 def sign(block: int = 65536) -> Codec:
@@ -57,7 +58,7 @@ class Sign(BlockCodec):
 
     def quantised(self, rows: Tensor) -> tuple[Tensor, Tensor]:
         size = rows.abs()
-        scale = fold_rows(size) / rows.shape[1]
+        scale = fold_rows(size) / make_divisor(rows.shape[1], rows)
         # Comparisons into a float tensor are vectorised; into a bool tensor they are not.
         return scale, torch.ge(rows, 0, out=size)
 

@@ -10,6 +10,7 @@ from torch import Tensor
 from ptcollect import deprecated
 from ptcollect.codecs.codec import BLOCK, Codec, totals
 from ptcollect.codecs.uniform import Integer
+from ptcollect.leaves.dtypes import make_divisor
 
 
 def ternary(block: int = 65536, *, stochastic: bool = False, seed: int | None = None) -> Codec:
@@ -55,7 +56,7 @@ class _Ternary(Integer):
 
     def quantised(self, rows: Tensor) -> tuple[Tensor, Tensor]:
         size = rows.abs()
-        mean = totals(size) / rows.shape[1]
+        mean = totals(size) / make_divisor(rows.shape[1], rows)
         # Comparisons into a float tensor are vectorised; into a bool tensor they are not.
         keep = torch.gt(size, 0.7 * mean.unsqueeze(1), out=torch.empty_like(size))
         scale = totals(size.mul_(keep)) / totals(keep).clamp(min=1)

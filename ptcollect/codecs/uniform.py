@@ -12,6 +12,7 @@ from ptcollect import deprecated
 from ptcollect.codecs.blocks import BlockCodec
 from ptcollect.codecs.codec import Codec, Key, random_fractions
 from ptcollect.kernels.hop import Format, Kind
+from ptcollect.leaves.dtypes import make_divisor
 
 
 def int8(block: int = 256, *, stochastic: bool = False, seed: int | None = None) -> Codec:
@@ -124,7 +125,7 @@ class _Scaled(BlockCodec):
             largest = torch.maximum(rows.amax(1), -rows.amin(1)).abs_()  # a block of zeros gets +0.0
         else:
             largest = torch.linalg.vector_norm(rows, torch.inf, 1)
-        scale = largest.div_(self.levels)
+        scale = largest.div_(make_divisor(self.levels, largest))
         # Smaller scales would be rounded by more than half a code: such blocks become zeros.
         return scale, torch.threshold(scale.nan_to_num(0.0, 0.0), 2.0**-141, torch.inf).unsqueeze(1)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
 
 import torch
@@ -49,6 +50,16 @@ def fractional(tree: Mapping[str, Tensor]) -> dict[str, Tensor]:
 def wide_zeros(tree: Mapping[str, Tensor]) -> dict[str, Tensor]:
     """Zeros in the shapes of such leaves, in the dtypes in which state is kept."""
     return {path: torch.zeros(x.shape, dtype=wide_dtype(x.dtype), device=x.device) for path, x in tree.items()}
+
+
+def make_divisor(number: float, like: Tensor) -> float | Tensor:
+    """Return `number` in a form by which `like` is divided with the same bits on every device.
+
+    CUDA divides by a Python number through its reciprocal, which is exact only for powers of two.
+    """
+    if like.is_cpu or like.dtype not in (torch.float32, torch.float64) or math.frexp(number)[0] == 0.5:
+        return number
+    return like.new_full((), number)
 
 
 def wide_dtype(dtype: torch.dtype) -> torch.dtype:

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import torch
 from torch import Tensor
 
 from ptcollect.codecs.arithmetic import STEP
-from ptcollect.codecs.codec import totals
+from ptcollect.codecs.sign import fold_rows
 from ptcollect.comm.comm import Comm
 from ptcollect.reducers.all_gather import gathered
 from ptcollect.reducers.all_to_all import mean_in_rank_order
@@ -58,18 +58,23 @@ async def capped_avg(x: Tensor, comm: Comm, times: float = 1.0) -> Tensor:
     if not x.is_floating_point():
         return mean_in_rank_order(packets, comm)
     rows = [comm.decode(packets[rank]) for rank in range(comm.size)]
-    norms = [_norm(row) for row in rows]
+    norms = _measure_norms(rows)
     cap = times * sorted(norms)[(comm.size - 1) // 2]
     mean = torch.zeros_like(rows[0]) if cap < math.inf else torch.full_like(rows[0], torch.nan)
     for row, norm in zip(rows, norms, strict=True):
-        if norm < math.inf:
-            mean.add_(row, alpha=partial_scale(comm.dtype, comm.size) * (cap / norm if norm > cap else 1.0))
+        if norm < math.inf:  # not add_(alpha=), which rounds once or twice depending on the CPU
+            mean.add_(row * (partial_scale(comm.dtype, comm.size) * (cap / norm if norm > cap else 1.0)))
     return finish_mean(mean, comm.size)
 
 
-def _norm(x: Tensor) -> float:
-    """The Euclidean norm, the same bits on every rank whatever its number of threads; infinite for NaN as well."""
-    if x.is_meta:
-        return 1.0
-    squares = sum(float(totals(part.double().square().unsqueeze(0))) for part in torch.split(x, STEP))
-    return math.sqrt(squares) if squares < math.inf else math.inf
+def _measure_norms(rows: Sequence[Tensor]) -> list[float]:
+    """Return the Euclidean norms, with the same bits on any device and one host read; infinite for NaN as well."""
+    if rows[0].is_meta or not rows[0].numel():
+        return [1.0] * len(rows)
+    squares = torch.cat([_sum_squares(row) for row in rows]).tolist()
+    return [math.sqrt(square) if square < math.inf else math.inf for square in squares]
+
+
+def _sum_squares(row: Tensor) -> Tensor:
+    sums = [fold_rows(part.double().square().unsqueeze(0)).clone() for part in torch.split(row, STEP)]
+    return fold_rows(torch.stack(sums, 1))

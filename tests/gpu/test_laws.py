@@ -43,7 +43,7 @@ def test_the_table_of_laws(n):
 
 
 def check_codecs(rank, n):
-    cases = [(codec, kind, 1031) for codec in CODECS if not codec.draws for kind in ("sparse", "huge", "nonfinite")]
+    cases = [(codec, kind, 1031) for codec in CODECS for kind in ("sparse", "huge", "nonfinite")]
     cases += [(pc.codecs.by_name(name), "normal", 2**20 + 1031) for name in ("int8", "int4", "sign")]
     for codec, kind, numel in cases:
         x = draw_values(kind, numel, 0)
@@ -51,12 +51,28 @@ def check_codecs(rank, n):
         decoded = codec.decode(packet, numel, x.dtype).cpu()
         assert decoded.isfinite().all() == (kind != "nonfinite"), (codec, kind)
         if kind != "nonfinite":
-            reference = codec.encode(x, KEY) if EMULATED else packet.cpu()
+            reference = codec.encode(x, KEY) if EMULATED and not codec.draws else packet.cpu()
             torch.testing.assert_close(decoded, codec.decode(reference, numel, x.dtype), msg=f"{codec!r}, {kind}")
 
 
 def test_codecs_have_the_wire_format_and_the_range_of_the_cpu():
     run_on_device(1, check_codecs)
+
+
+def check_stochastic_rounding(rank, n):
+    x = draw_values("normal", 512, rank)
+    expected = torch.stack([draw_values("normal", 512, each) for each in range(n)]).double().mean(0)
+    pipeline = pc.chain(pc.compress(pc.codecs.int4(stochastic=True)), pc.all_gather_avg())
+    tree, errors = x.to(DEVICE), []
+    state = pipeline.init(tree)
+    for _ in range(25):
+        out, state = pipeline.update(tree, state)
+        errors.append(out.cpu() - expected)
+    assert torch.stack(errors).mean(0).norm() < 0.3 * errors[0].norm()  # 1 / sqrt(25) without a bias
+
+
+def test_stochastic_rounding_is_unbiased():
+    run_on_device(2, check_stochastic_rounding)
 
 
 def check_nonfinite(rank, n):
