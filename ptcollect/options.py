@@ -126,6 +126,8 @@ class Options:
     """Whether the tree holds weights, as in `sync_params`, even if the pipeline would take gradients too."""
     deferred: list[Callable[[], None]] | None = None
     """If given, a leaf may be returned unchanged, with a function in this list that writes its result over it."""
+    nonfinite: Any = None
+    """If given, a `NonFinite` that several calls share. Their caller reads it once, and skips the step itself."""
     role: str = ""
     """``"early"`` for a call that `overlap` may repeat, ``"vote"`` for the call in which the ranks decide that."""
 

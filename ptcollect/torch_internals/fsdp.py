@@ -47,6 +47,8 @@ class FSDPUnit:
         self._param_group = param_group
         self.key = id(param_group)
         """Equal for the modules of ``fully_shard([a, b])``."""
+        self.device: torch.device = param_group.device
+        """Where its gradients are reduced."""
         self.mesh = param_group.mesh_info.mesh
         self.shard_group: Any = getattr(param_group.mesh_info, "shard_process_group", None)
         self.replicate_group = getattr(param_group.mesh_info, "replicate_process_group", None)
@@ -100,6 +102,9 @@ class FSDPUnit:
             previous = group._all_reduce_hook
 
             def hook(output: Tensor) -> None:
+                # A hook moves FSDP's later reads to this stream, but only under HSDP does it keep the buffer for them.
+                if not output.is_cpu:
+                    output.record_stream(torch.accelerator.current_stream(output.device))
                 if previous is not None:
                     previous(output)
                 function(output)

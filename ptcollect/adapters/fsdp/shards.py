@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
@@ -23,6 +23,7 @@ from ptcollect.adapters.model.layout import ModelLayout
 from ptcollect.adapters.plain.sync_grads import reduce_gradients
 from ptcollect.codecs.codec import Codec
 from ptcollect.codecs.names import read
+from ptcollect.comm.nonfinite import NonFinite
 from ptcollect.errors import PipelineError, warn_caller
 from ptcollect.leaves.dtensors import local
 from ptcollect.leaves.dtypes import wide_dtype
@@ -34,6 +35,8 @@ from ptcollect.reducers.between_shards import AllGather
 from ptcollect.stages.pipeline import Pipeline
 from ptcollect.state.formats import drop_owner
 from ptcollect.state.layout import State
+from ptcollect.step.metrics import called
+from ptcollect.step.vote import find_flags
 from ptcollect.torch_internals.fsdp import FSDPUnit, read_divisors
 from ptcollect.torch_internals.models import root_mesh
 from ptcollect.transforms.compress import compress
@@ -44,10 +47,10 @@ class _Step:
     """All reductions of one backward pass, which are one step of the state."""
 
     state: State
-    skipped: int
-    """The handle's count when the step began."""
-    is_finite: bool = True
-    """False if FSDP's all-reduce has brought NaN or Inf from another replica."""
+    nonfinite: NonFinite = field(default_factory=NonFinite)
+    """Read only at the end, because a read stops backward until the device has finished the reduction."""
+    groups: dict[dist.ProcessGroup, None] = field(default_factory=dict)
+    """The groups of shards that have taken part, in order."""
 
 
 class ShardSync(Handle):
@@ -106,7 +109,7 @@ class ShardSync(Handle):
         self._undo.callback(unit.replace_collectives(reduce, weights))
         is_alone = unit.shard_group.size() == 1  # then FSDP calls no collective
         maps = pipelines.keep_maps(self.pipeline) if is_alone else self._tail
-        checks = self.pipeline.stateful and unit.replicate_group is not None
+        checks = bool(self.pipeline.state_names) and unit.replicate_group is not None
         if is_alone or checks or pipelines.has_maps(maps):
             finish = partial(self._finish_unit, unit, maps if pipelines.has_maps(maps) else None, checks)
             self._undo.callback(unit.on_reduced(finish))
@@ -136,14 +139,15 @@ class ShardSync(Handle):
     # One step.
 
     def _begin_step(self) -> _Step:
-        return _Step(drop_owner(self.state), self._meter.skipped)
+        return _Step(drop_owner(self.state))
 
     def _reduce(self, head: Pipeline, unit: FSDPUnit, has_maps: bool, tree: Leaves) -> Leaves:
         """Run the pipeline up to its reducer on the gradients of one unit."""
         step = self._watcher.enter()
         options = self._scale_options(1 / read_divisors()[0] if has_maps else 1.0) | {"group": unit.shard_group}
+        step.groups[unit.shard_group] = None
         try:
-            means, after = head.update(tree, step.state, **options)
+            means, after = head.update(tree, step.state, **options | {"nonfinite": step.nonfinite})
         except BaseException:
             self._watcher.abandon()
             raise
@@ -153,8 +157,8 @@ class ShardSync(Handle):
     def _finish_unit(self, unit: FSDPUnit, maps: Pipeline | None, checks: bool, output: Tensor) -> None:
         """Handle this rank's shards of one unit, which FSDP has averaged over all its ranks."""
         step = self._watcher.enter()
-        if checks:
-            step.is_finite = step.is_finite and bool(output.isfinite().all())
+        if checks:  # FSDP's all-reduce may have brought NaN or Inf from another replica
+            step.nonfinite.look(["a replica"], output)
         if maps is not None:
             params = unit.parameters_being_reduced()
             pieces = torch.split(output, [count_padded(param, unit.shard_group.size()) for param in params])
@@ -166,23 +170,27 @@ class ShardSync(Handle):
 
     def _reduce_unmanaged(self, step: _Step, params: Leaves, groups: list[Any]) -> None:
         options = self._scale_options(1.0)
-        after = reduce_gradients(
-            pipelines.rewrite_for_whole(self._head), params, step.state, options | {"group": groups[0]}
-        )
+        first = options | {"group": groups[0], "nonfinite": step.nonfinite}
+        after = reduce_gradients(pipelines.rewrite_for_whole(self._head), params, step.state, first)
         step.state = _keep_step(after, step.state)
         for group in groups[1:]:
             reduce_gradients(DENSE, params, {}, {"group": group, "donate": True})
-            grads = [local(param.grad) for param in params.values() if param.grad is not None]
-            step.is_finite = step.is_finite and all(grad.is_sparse or grad.isfinite().all() for grad in grads)
+            for grad in _list_dense_gradients(params.values()) if self.pipeline.state_names else ():
+                step.nonfinite.look(["a replica"], grad)
         reduce_gradients(self._tail, params, _start_at(self._tail, params, step.state), options | {"meter": None})
 
     def _end_step(self, step: _Step) -> None:
-        if self._unmanaged is not None and (params := self._unmanaged.select()):
+        params = {} if self._unmanaged is None else self._unmanaged.select()
+        if self._unmanaged is not None and params:
             self._reduce_unmanaged(step, params, self._unmanaged.groups)
+        is_skipped = bool(self.pipeline.state_names) and _has_nonfinite(step)
+        if is_skipped:
+            called({}, self._meter, skipped=True)
+            shards = [shard for unit in self._layout.units.values() for shard in unit.list_shards()]
+            for grad in _list_dense_gradients([*shards, *params.values()]):
+                grad.fill_(torch.nan)
         self.steps += 1
         if self.pipeline.stateful:
-            is_skipped = self._meter.skipped > step.skipped or not step.is_finite  # the optimizer skips all units
-            self._meter.skipped = step.skipped + is_skipped
             self.state = (self.state if is_skipped else step.state) | {"step": step.state["step"] + 1}
 
     def _scale_options(self, factor: float) -> dict[str, Any]:
@@ -214,6 +222,18 @@ def _build_all_gather(weights: str | Codec | None) -> Pipeline | None:
             'weights; use weights="int8"'
         )
     return gather
+
+
+def _has_nonfinite(step: _Step) -> bool:
+    """Return whether any shard of the step has NaN or Inf."""
+    found = bool(step.nonfinite.found())
+    for group in step.groups:
+        found = bool(find_flags("sync_fsdp", {"nonfinite": found}, group))
+    return found
+
+
+def _list_dense_gradients(params: Iterable[Tensor]) -> list[Tensor]:
+    return [local(param.grad).detach() for param in params if param.grad is not None and not param.grad.is_sparse]
 
 
 def _keep_step(after: State, before: State) -> State:

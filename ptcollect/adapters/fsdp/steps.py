@@ -6,8 +6,9 @@ import weakref
 from collections.abc import Callable, Iterable
 from contextlib import ExitStack
 from functools import partial
-from typing import Generic, TypeVar
+from typing import Any, Generic, TypeVar
 
+import torch
 from torch import Tensor
 
 from ptcollect.adapters.after_backward import Turn
@@ -34,6 +35,8 @@ class StepWatcher(Generic[T]):
     def __init__(self, layout: ModelLayout, undo: ExitStack, begin: Callable[[], T], end: Callable[[T], None]) -> None:
         self._units, self._undo, self._begin, self._end = list(layout.units.values()), undo, begin, end
         self._turn = Turn()
+        self._devices = {unit.device for unit in self._units if unit.device.type != "cpu"}
+        self._streams: set[Any] = set()  # those in which FSDP has reduced gradients
         self._running: weakref.ref[T] | None = None
         self._outside_autograd: T | None = None  # a pipeline schedule reduces after its last backward pass
         for module in () if layout.module is None else fsdp_modules(layout.module).values():
@@ -52,6 +55,7 @@ class StepWatcher(Generic[T]):
 
     def enter(self) -> T:
         """Return the running step, after beginning one if there is none."""
+        self._streams.update(map(torch.accelerator.current_stream, self._devices))
         step = self._running() if self._running else None
         if step is None:
             step = self._begin()
@@ -73,6 +77,9 @@ class StepWatcher(Generic[T]):
     def _finish(self, step: T) -> None:
         if self._running is not None and self._running() is step:
             self.abandon()
+            while self._streams:  # FSDP waits for them itself, but not after set_is_last_backward(False)
+                stream = self._streams.pop()
+                torch.accelerator.current_stream(stream.device).wait_stream(stream)
             self._end(step)
 
     def _note_gradient(self) -> None:

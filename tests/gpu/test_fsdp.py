@@ -1,0 +1,98 @@
+"""FSDP2 on a device: results, stream races and host waits."""
+
+import copy
+
+import pytest
+import torch
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import CPUOffloadPolicy, MixedPrecisionPolicy, fully_shard
+
+import ptcollect as pc
+from ptcollect.leaves.dtensors import local
+from tests.adapters.replicas import MEAN, build_model, make_batch
+from tests.gpu.devices import DEVICE, EMULATED, run_on_device
+from tests.support import emulated_gpu
+
+FEEDBACK = pc.chain(pc.error_feedback(), pc.compress("int8"), pc.all_to_all_avg())
+BF16 = MixedPrecisionPolicy(torch.bfloat16, torch.bfloat16)
+
+
+def shard_model(mesh, **options):
+    model = build_model(width=8).to(DEVICE)
+    for module in (*model[::2], model):
+        fully_shard(module, mesh=mesh, **options)
+    return model
+
+
+def accumulate_gradients(model, rank, passes, factor=1.0):
+    """Return the host's waits during backward."""
+    model.zero_grad()
+    batches = [make_batch(model, index, rank).mul(factor).to(DEVICE) for index in range(passes)]
+    emulated_gpu.syncs.clear()
+    for x in batches:
+        model(x).float().square().mean().backward()
+    return emulated_gpu.syncs.total()
+
+
+def assert_mean_of_ranks(model, mesh, n, passes, tolerance):
+    reference = build_model(width=8).double()
+    for rank in range(n):
+        for index in range(passes):
+            (reference(make_batch(reference, index, rank)).square().mean() / n).backward()
+    for param, expected in zip(model.parameters(), reference.parameters(), strict=True):
+        shard = expected.grad.chunk(mesh.size())[mesh.get_local_rank()]
+        atol = tolerance * float(expected.grad.abs().max())
+        torch.testing.assert_close(local(param.grad).cpu().double(), shard, rtol=0, atol=atol)
+
+
+def check_gradients(rank, n, between):
+    mesh = init_device_mesh(DEVICE, (2, n // 2), mesh_dim_names=("replicate", "shard"))
+    cases = [(MEAN, {}, 3, 1e-5), (MEAN, {"mp_policy": BF16}, 1, 0.05), (FEEDBACK, {"mp_policy": BF16}, 2, 0.05)]
+    cases += [(FEEDBACK, {"offload_policy": CPUOffloadPolicy(pin_memory=False)}, 1, 0.02)]
+    for pipeline, options, passes, tolerance in cases:
+        model = shard_model(mesh["shard"] if between == "replicas" else mesh, **options)
+        pc.sync_fsdp(pipeline, model, mesh["replicate"] if between == "replicas" else ...)
+        accumulate_gradients(model, rank, passes)
+        assert_mean_of_ranks(model, mesh["shard"], n, passes, tolerance)
+
+
+@pytest.mark.parametrize("between", ["shards", "replicas"])
+def test_gradients_are_the_mean_and_no_buffer_is_reused_early(between):
+    run_on_device(4, check_gradients, between=between)
+
+
+def check_unfinalized_backward(rank, n):
+    mesh = init_device_mesh(DEVICE, (n, 1), mesh_dim_names=("replicate", "shard"))
+    for shards, pipeline, group in ((mesh["shard"], MEAN, mesh["replicate"]), (mesh["replicate"], FEEDBACK, ...)):
+        model = shard_model(shards)
+        model.set_is_last_backward(False)
+        pc.sync_fsdp(pipeline, model, group)
+        accumulate_gradients(model, rank, 1)
+        assert_mean_of_ranks(model, shards, n, 1, 0.02)
+
+
+def test_a_step_waits_for_the_reductions_when_fsdp_does_not():
+    run_on_device(2, check_unfinalized_backward)
+
+
+def check_skipped_step(rank, n, replicas):
+    mesh = init_device_mesh(DEVICE, (replicas, n // replicas), mesh_dim_names=("replicate", "shard"))
+    model = shard_model(mesh if replicas > 1 else mesh["shard"])
+    handle = pc.sync_fsdp(FEEDBACK, model)
+    assert accumulate_gradients(model, rank, 1) == EMULATED
+    before = copy.copy(handle.state["error_feedback"]["residual"])
+
+    def overflow(layer, *_):  # one element of one bias, which lies in the last shard
+        mask = torch.tensor([1.0, 1.0, 1.0, torch.inf if rank == 0 else 1.0]).to(DEVICE)
+        layer.bias.register_hook(lambda grad: grad * mask)
+
+    model[4].register_forward_hook(overflow, prepend=True)
+    accumulate_gradients(model, rank, 1)
+    assert all(local(param.grad).cpu().isnan().all() for param in model.parameters())
+    assert all(residual is before[name] for name, residual in handle.state["error_feedback"]["residual"].items())
+    assert (handle.metrics()["skipped"], handle.state["step"]) == (1, 2)
+
+
+@pytest.mark.parametrize("replicas", [1, 2])
+def test_one_host_wait_per_step_finds_an_overflow_in_any_shard(replicas):
+    run_on_device(2 * replicas, check_skipped_step, replicas=replicas)
