@@ -8,7 +8,7 @@ import threading
 
 import torch.distributed as dist
 
-from ptcollect.doctor.facts import address_of
+from ptcollect.runtime.interfaces import find_address
 
 
 class RawRing:
@@ -16,7 +16,7 @@ class RawRing:
 
     def __init__(self, size: int) -> None:
         rank, n = dist.get_rank(), dist.get_world_size()
-        with socket.create_server((address_of(os.environ["GLOO_SOCKET_IFNAME"]), 0)) as server:
+        with socket.create_server((find_address(os.environ["GLOO_SOCKET_IFNAME"]), 0)) as server:
             addresses: list[tuple[str, int] | None] = [None] * n
             dist.all_gather_object(addresses, server.getsockname())
             right = addresses[(rank + 1) % n]

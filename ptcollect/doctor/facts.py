@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import platform
 import socket
-import struct
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -17,8 +16,7 @@ import ptcollect
 from ptcollect.doctor.launch import Launch
 from ptcollect.kernels.dispatch import describe_kernels
 from ptcollect.measure.devices import CPU
-
-SIOCGIFADDR = 0x8915  # Linux: an interface's IPv4 address
+from ptcollect.runtime.interfaces import find_address
 
 
 @dataclass(frozen=True)
@@ -81,7 +79,7 @@ def gather_facts(
         ptcollect=ptcollect.__version__,
         backends=[name for name in ("gloo", "nccl", "mpi", "ucc") if getattr(dist, f"is_{name}_available")()],
         chosen=environment.get("GLOO_SOCKET_IFNAME", ""),
-        interfaces={name: address_of(name) for _, name in socket.if_nameindex()},
+        interfaces={name: find_address(name) for _, name in socket.if_nameindex()},
         resolved=_told(lambda: str(socket.getaddrinfo(host, None, socket.AF_INET)[0][4][0])),
         cores=sorted(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else [*range(os.cpu_count() or 1)],
         threads=torch.get_num_threads(),
@@ -90,18 +88,6 @@ def gather_facts(
         backend=backend,
         kernels=describe_kernels(device),
     )
-
-
-def address_of(interface: str) -> str:
-    """The IPv4 address of an interface, or "" if it has none or the system does not tell."""
-    try:
-        import fcntl
-
-        with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as asked:
-            packed = fcntl.ioctl(asked.fileno(), SIOCGIFADDR, struct.pack("256s", interface.encode()[:15]))
-        return socket.inet_ntoa(packed[20:24])
-    except (ImportError, OSError):
-        return ""
 
 
 def _told(ask: Callable[[], str]) -> str:

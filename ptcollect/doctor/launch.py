@@ -9,9 +9,10 @@ from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any
 
-from torch.distributed import HashStore, PrefixStore, TCPStore  # type: ignore[attr-defined]
+from torch.distributed import PrefixStore  # type: ignore[attr-defined]
 
 from ptcollect.doctor.finding import Finding
+from ptcollect.torch_internals.groups import create_local_store, open_tcp_store
 
 VARIABLES = ("RANK", "WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT")
 HOW_TO_LAUNCH = (
@@ -95,18 +96,13 @@ def connect(launch: Launch, timeout: float) -> Any:
         LaunchError: it cannot be reached within `timeout` seconds.
     """
     if launch.alone:
-        return HashStore()
+        return create_local_store()
     start = time.monotonic()
     try:
         # Asked first, since a TCPStore would try a name that does not resolve until its time is over.
         socket.getaddrinfo(launch.address, launch.port)
-        store = TCPStore(
-            launch.address,
-            launch.port,
-            is_master=launch.hosts_store,
-            timeout=timedelta(seconds=timeout),
-            wait_for_workers=False,
-        )
+        patience = timedelta(seconds=timeout)
+        store = open_tcp_store(launch.address, launch.port, is_master=launch.hosts_store, timeout=patience)
     except (OSError, RuntimeError) as error:
         raise _unreachable(launch, error, time.monotonic() - start) from None
     return PrefixStore(f"ptcollect/doctor/{launch.attempt}", store)

@@ -9,18 +9,14 @@ from __future__ import annotations
 import ipaddress
 import os
 import socket
-import struct
-import sys
 from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any
 
-import torch.distributed as dist
 from torch.distributed.distributed_c10d import Store
 
+from ptcollect.runtime.interfaces import find_address, match_interface
 from ptcollect.runtime.process_groups import Members, own_address
-
-_SIOCGIFADDR = 0x8915  # see netdevice(7)
 
 
 def choose_address(members: Members, store: Store) -> dict[str, str]:
@@ -44,17 +40,15 @@ def choose_address(members: Members, store: Store) -> dict[str, str]:
 
 def resolve_address(address: Mapping[str, str]) -> str:
     """Return the IP address on which gloo listens, given the result of `choose_address`; "" if that is unknown."""
-    interface = address.get("interface") or os.environ.get("GLOO_SOCKET_IFNAME", "").split(",")[0]
+    if interface := address.get("interface") or os.environ.get("GLOO_SOCKET_IFNAME", "").split(",")[0]:
+        return find_address(interface)
     with suppress(OSError):
-        if not interface:
-            name = address.get("hostname") or socket.gethostname()
-            return str(socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)[0][4][0])
-        if sys.platform == "linux":
-            import fcntl
-
-            with socket.socket() as probe:
-                return socket.inet_ntoa(fcntl.ioctl(probe, _SIOCGIFADDR, struct.pack("40s", interface.encode()))[20:24])
-    return ""
+        name = address.get("hostname") or socket.gethostname()
+        for family, kind, _, _, place in socket.getaddrinfo(name, None, type=socket.SOCK_STREAM):
+            with suppress(OSError), socket.socket(family, kind) as probe:
+                probe.bind((place[0], 0))  # fails for a link-local address, which is of no use without its scope
+                return str(place[0])
+    return "127.0.0.1"  # as gloo does; the name of a laptop often does not resolve
 
 
 def listen(host: str, port: int) -> socket.socket:
@@ -68,25 +62,6 @@ def release_port(listener: socket.socket) -> None:
     """Stop listening, also in forked DataLoader workers that have inherited the socket."""
     with listener, suppress(OSError):
         listener.shutdown(socket.SHUT_RDWR)
-
-
-def match_interface(pattern: str) -> str | None:
-    """Return the first usable interface that NCCL's `pattern` selects: prefixes, ``=`` exact, ``^`` negated."""
-    negated, exact = pattern.startswith("^"), pattern.removeprefix("^").startswith("=")
-    names = tuple(filter(None, pattern.lstrip("^=").split(",")))
-    for _, interface in socket.if_nameindex() if names else ():
-        matches = interface in names if exact else interface.startswith(names)
-        if matches != negated and not (negated and interface == "lo") and _has_address(interface):
-            return interface
-    return None
-
-
-def _has_address(interface: str) -> bool:
-    try:
-        dist.ProcessGroupGloo.create_device(interface=interface)
-    except RuntimeError:
-        return False
-    return True
 
 
 def _find_route_to_store(store: Any) -> str:

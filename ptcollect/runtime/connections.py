@@ -50,6 +50,8 @@ def dial(host: str, port: int, timeout: float) -> tuple[socket.socket, float]:
         with suppress(OSError, struct.error):
             (microseconds,) = _TCP_INFO.unpack(stream.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size))
             round_trip = microseconds / 1e6 or round_trip
+    elif stream.getsockname()[0] == stream.getpeername()[0]:  # a busy host would look distant from itself
+        round_trip = 0.0
     return stream, round_trip
 
 

@@ -140,7 +140,10 @@ class PrivateGroup:
 
     def flush(self) -> None:
         """Let queued transfers finish before a normal end."""
-        for transport in (self.host, *self._devices.values()):
+        self.host.flush()
+        if self._devices:
+            self.host.close()  # peers that go on to another call must not wait for this rank's devices
+        for transport in self._devices.values():
             transport.flush()
 
     def drop(self) -> None:

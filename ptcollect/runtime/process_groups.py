@@ -10,7 +10,6 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from torch.distributed import HashStore, TCPStore  # type: ignore[attr-defined]
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.distributed_c10d import PrefixStore, Store
 
@@ -135,7 +134,7 @@ class BareGloo(Members):
 
     @cached_property
     def store(self) -> Store:
-        return HashStore()
+        return groups.create_local_store()
 
     @cached_property
     def backends(self) -> dict[str, str]:
@@ -157,7 +156,7 @@ def _connected(address: str, patience: timedelta) -> Store:
         RuntimeError: it does not answer, for its host has ended, say.
     """
     host, _, port = address.rpartition(":")
-    return TCPStore(host.strip("[]"), int(port), is_master=False, wait_for_workers=False, timeout=patience)
+    return groups.open_tcp_store(host.strip("[]"), int(port), is_master=False, timeout=patience)
 
 
 def members_of(group: Group | None) -> list[Members]:

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import os
+import sys
+import tempfile
 import time
 from collections.abc import Callable, Mapping
 from datetime import timedelta
-from typing import Any
+from typing import Any, cast
 
 import torch
 import torch.distributed as dist
@@ -37,11 +39,15 @@ def backends(group: dist.ProcessGroup) -> dict[str, str]:
 
 def get_options(group: Any, device_type: str) -> Any:
     """Return the live options of a bare backend, or of the one that `group` has for a device; None if it has none."""
+    return getattr(_get_backend(group, device_type), "options", None)
+
+
+def _get_backend(group: Any, device_type: str) -> Any:
     try:
         backend = group._get_backend(torch.device(device_type)) if isinstance(group, dist.ProcessGroup) else group
-        return backend.options
     except AttributeError:
         return None
+    return getattr(backend, "wrapped_pg", backend)  # under TORCH_DISTRIBUTED_DEBUG=DETAIL
 
 
 def get_timeout(options: Any) -> timedelta:
@@ -54,12 +60,36 @@ def set_timeout(backend: Any, timeout: timedelta) -> None:
     backend.options._timeout = timeout
 
 
-_BACKENDS = {"gloo": "ProcessGroupGloo", "nccl": "ProcessGroupNCCL", "xccl": "ProcessGroupXCCL"}
+_BACKENDS = {
+    "gloo": "ProcessGroupGloo",
+    "nccl": "ProcessGroupNCCL",
+    "nccl-legacy": "ProcessGroupNCCL",
+    "nccl2": "ProcessGroupNCCL2",
+    "nccl-lazy": "ProcessGroupNCCLLazy",
+    "xccl": "ProcessGroupXCCL",
+}
 
 
 def connects(name: str) -> bool:
     """Whether a private group can use the backend `name`."""
     return name in _BACKENDS
+
+
+def create_local_store() -> Store:
+    """Return a store that only this process uses."""
+    stores: Any = dist
+    if hasattr(stores, "HashStore"):  # not on Windows
+        return cast("Store", stores.HashStore())
+    descriptor, path = tempfile.mkstemp(prefix="ptcollect")
+    os.close(descriptor)
+    return cast("Store", stores.FileStore(path, 1))  # it deletes its file when it is freed
+
+
+def open_tcp_store(host: str, port: int, **options: Any) -> Store:
+    """Return a ``TCPStore`` that does not wait for its clients. Like torch's own, it uses libuv except on Windows."""
+    use_libuv = os.environ.get("USE_LIBUV", "0" if sys.platform == "win32" else "1") == "1"
+    stores: Any = dist
+    return cast("Store", stores.TCPStore(host, port, wait_for_workers=False, use_libuv=use_libuv, **options))
 
 
 class PatientStore(Store):
@@ -125,15 +155,18 @@ def count_connections(gloo: Any) -> int:
 
 
 def connect_device(
-    name: str, store: Store, rank: int, size: int, timeout: timedelta, device: torch.device, inherited: Any
+    name: str, store: Store, rank: int, size: int, timeout: timedelta, device: torch.device, group: Any
 ) -> Any:
-    """The same for NCCL or XCCL, with the `inherited` options of the user's group.
+    """The same for NCCL or XCCL, with the backend class and the options of the user's `group`.
 
     Its ``split_from`` is left out, because all ranks of the world would have to take part in a split.
     """
     _part(f"distributed.{_BACKENDS[name]}._start_coalescing", 'make the group with backend="gloo"')
-    kind = getattr(dist, _BACKENDS[name])
-    options = kind.Options()
+    kind = type(_get_backend(group, device.type))  # what "nccl" stands for depends on the release and the environment
+    if not any(kind is getattr(dist, known, None) for other, known in _BACKENDS.items() if other != "gloo"):
+        kind = getattr(dist, _BACKENDS[name])  # a wrapper, such as that of torchcomms
+    inherited = get_options(group, device.type)
+    options = getattr(dist, _BACKENDS["xccl" if name == "xccl" else "nccl"]).Options()  # all NCCL classes share theirs
     for option in ("is_high_priority_stream", "config", "global_ranks_in_group"):
         if hasattr(inherited, option):
             setattr(options, option, getattr(inherited, option))

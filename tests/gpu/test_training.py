@@ -8,13 +8,15 @@ import torch
 from torch import nn
 
 import ptcollect as pc
+from ptcollect.leaves.traced import split_tensors
 from ptcollect.measure.codecs import measure_codecs
 from ptcollect.measure.pipelines import measure_pipelines
+from tests.adapters import replicas
 from tests.adapters import test_setups as setups
 from tests.gpu.devices import DEVICE, EMULATED, enter_new_stream, run_on_device
 
-# The emulation has no pinned memory for find_unused_parameters, and cannot pickle its storages.
-SELECTION = (setups.accumulation, setups.fp16_with_a_loss_scaler, setups.checkpointed_activations)
+# The emulation cannot pickle its storages. The last row uses find_unused_parameters.
+SELECTION = (setups.accumulation, setups.fp16_with_a_loss_scaler, setups.checkpointed_activations, setups.experts)
 CASES = [(row, sync) for row in setups.ROWS for sync in setups.SYNCS]
 
 
@@ -60,6 +62,28 @@ def check_adapters(rank, n):
 
 def test_adapters_train_as_a_ddp_that_was_built_in_another_stream():
     run_on_device(2, check_adapters)
+
+
+def take_step(model, optimizer, step, rank):
+    x = replicas.make_batch(model, step, rank).to(next(model.parameters()).device)
+    model.zero_grad()
+    (model(x) - x - rank).square().mean().backward()
+    optimizer.step()
+
+
+def check_offload(rank, n):
+    reference = replicas.Reference(n, 2, replicas.OUTER_LR).train(range(6), take_step)
+    for offload in (True, False):
+        model = replicas.build_model().to(DEVICE)
+        optimizer = replicas.build_sgd(model)
+        handle = pc.attach(replicas.build_diloco(2), model, optimizer, offload=offload)
+        replicas.train(model, optimizer, range(6), take_step)
+        assert {x.device.type for x in split_tensors(handle.state)[0]} == {"cpu" if offload else DEVICE}
+        replicas.assert_close([param.detach().cpu() for param in model.parameters()], reference.models[rank])
+
+
+def test_offloaded_rounds_keep_their_state_on_the_cpu():
+    run_on_device(2, check_offload)
 
 
 def check_bench(rank, n):

@@ -12,7 +12,6 @@ from torch import nn
 import ptcollect as pc
 from ptcollect.comm import pieces
 from ptcollect.runtime import engine
-from ptcollect.torch_internals import groups
 from tests.gpu.devices import DEVICE, emulated_only, run_on_device
 from tests.support import emulated_gpu, emulated_nccl
 
@@ -52,12 +51,32 @@ def test_each_bucket_is_launched_whole_before_the_next_collective_of_backward():
     run_on_device(3, check_launch_order)
 
 
+def check_skipped_layer(rank, n):
+    model = nn.ModuleList(nn.Linear(64, 64, bias=False) for _ in range(3)).to(DEVICE)
+    pc.attach(pc.chain(pc.bucketize("16KiB"), pc.all_reduce()), model)
+    for _ in range(3):
+        emulated_nccl.launches.clear()
+        model.zero_grad()
+        hidden = model[0](torch.ones(2, 64).to(DEVICE))
+        hidden.register_hook(lambda _: emulated_nccl.launches.append(("user's", 0)))
+        model[2](hidden if rank else model[1](hidden)).sum().backward()
+    assert [owner for owner, _ in emulated_nccl.launches] == ["private", "user's", "private", "private"]
+
+
+@emulated_only
+def test_a_layer_that_one_rank_always_skips_is_launched_last_on_all():
+    run_on_device(2, check_skipped_layer)
+
+
 def check_host_waits(rank, n):
-    lossy = [*map(pc.compress, ("int8", "sign", "topk", "rotated", pc.codecs.topk(1 / 64, chunk=256))), pc.low_rank(4)]
+    codecs = "int8", "sign", "topk", "rotated", pc.codecs.topk(1 / 64, chunk=256), pc.codecs.int8(stochastic=True)
+    lossy = [*map(pc.compress, codecs), pc.low_rank(4)]
     stateless = [RING, pc.all_reduce(), pc.chain(pc.compress("bf16"), RING)]
     for pipeline in (*stateless, *(pc.chain(pc.error_feedback(), each, pc.bucketize(), RING) for each in lossy)):
         take_step(build_ddp(pipeline))
         assert emulated_gpu.syncs.total() == pipeline.stateful, (pipeline, emulated_gpu.syncs)
+    take_step(build_ddp(pc.capped_avg()))
+    assert emulated_gpu.syncs.total() == 4  # one for each leaf
 
 
 @emulated_only
@@ -71,7 +90,7 @@ def check_background(rank, n):
     for device in ("cpu", DEVICE):
         params = {"w": torch.zeros(4, device=device)}
         state = pipeline.init(params)
-        for _ in range(5):
+        for _ in range(6):  # the first run leaves a round in flight
             params, state = pipeline.update({"w": params["w"] + rank}, state)
         results.append(params["w"].cpu())
     torch.testing.assert_close(*results)
@@ -153,20 +172,43 @@ def test_a_backward_pass_that_raises_on_one_rank_releases_the_others():
 
 
 def check_exit(rank, n):
-    inherited = types.SimpleNamespace(is_high_priority_stream=True, config="theirs", split_from="parent")
-    with (
-        mock.patch.object(groups, "get_options", return_value=inherited),
-        mock.patch.object(emulated_nccl.Nccl, "shutdown", autospec=True) as shutdown,
-    ):
-        RING(torch.ones(4, device=DEVICE))
-        engine._end_all()
-    options = shutdown.call_args.args[0].options
-    assert (options.is_high_priority_stream, options.config, hasattr(options, "split_from")) == (True, "theirs", False)
+    assert_mean_works(rank, n)
+    if rank:
+        engine._end_all()  # as when an exception ends this process
+    else:
+        with pytest.raises(pc.PeerLostError, match="rank 1"):
+            assert_mean_works(rank, n)
 
 
 @emulated_only
-def test_the_private_group_inherits_options_and_is_flushed_at_exit():
+def test_a_rank_that_exits_between_calls_waits_for_its_transfers_and_not_for_its_peers():
     run_on_device(2, check_exit)
+
+
+def check_backend_classes(rank, n):
+    names = {"nccl-legacy": "ProcessGroupNCCL", "nccl2": "ProcessGroupNCCL2", "nccl-lazy": "ProcessGroupNCCLLazy"}
+    kinds = {name: type(kind, (emulated_nccl.Nccl,), {}) for name, kind in names.items()}
+    vars(dist).update({kind.__name__: kind for kind in kinds.values()})
+    kinds["nccl-lazy"].Options = None  # torch's has only those of its base class
+    inherited = types.SimpleNamespace(
+        is_high_priority_stream=True, config="theirs", split_from="parent", _timeout=dist.default_pg_timeout
+    )
+    for name, kind in [*kinds.items(), *(("nccl", kind) for kind in kinds.values())]:
+        group, theirs = dist.new_group(), kind(None, rank, n, inherited)
+        if name != "nccl":  # a wrapper hides its class
+            theirs = types.SimpleNamespace(options=inherited)
+        dist.get_backend_config = lambda _, name=name: f"cpu:gloo,{DEVICE}:{name}"
+        with mock.patch.object(dist.ProcessGroup, "_get_backend", return_value=theirs):
+            assert RING(torch.full((4,), float(rank), device=DEVICE), group=group).cpu().eq(0.5).all()
+        (transport,) = engine._communicator_of(group).private[None]._devices.values()
+        own = transport._backend.options
+        assert type(transport._backend) is kind
+        assert (own.is_high_priority_stream, own.config, hasattr(own, "split_from")) == (True, "theirs", False)
+
+
+@emulated_only
+def test_the_private_communicator_has_the_class_and_the_options_of_the_users():
+    run_on_device(2, check_backend_classes)
 
 
 def check_fallback(rank, n):

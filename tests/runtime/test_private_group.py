@@ -1,5 +1,7 @@
 """How the private group follows the user's: timeouts, addresses, bare backends and threads."""
 
+import socket
+import sys
 import threading
 import types
 from datetime import timedelta
@@ -11,7 +13,7 @@ import torch.distributed as dist
 from torch import nn
 
 import ptcollect as pc
-from ptcollect.runtime import addresses, engine, transfers
+from ptcollect.runtime import addresses, engine, interfaces, transfers
 from tests.support.checks import RING
 from tests.support.ranks import on_ranks
 
@@ -65,13 +67,44 @@ def test_steps_start_at_most_one_waiter_thread(rank, n):
 
 
 @pytest.mark.parametrize(
-    ("pattern", "interface"),
-    [("", None), ("eth", "eth10"), ("=eth1", "eth1"), ("^docker", "eth10"), ("^=docker0,eth10", "eth1"), ("ib", None)],
+    ("pattern", "family", "interface"),
+    [
+        ("", "", None),
+        ("eth", "", "eth10"),
+        ("=eth1", "", "eth1"),
+        ("^docker", "", "eth10"),
+        ("^=docker0,eth10", "", "eth1"),
+        ("ib", "", None),
+        ("eno,eth1", "", "eth10"),
+        ("eno,eth1", "AF_INET6", "eno1"),
+        ("eno", "AF_INET", None),
+    ],
 )
-def test_nccl_socket_ifname_is_read_as_nccl_reads_it(pattern, interface, monkeypatch):
-    monkeypatch.setattr("socket.if_nameindex", lambda: enumerate(["lo", "docker0", "eth0", "eth10", "eth1"]))
-    monkeypatch.setattr(addresses, "_has_address", lambda name: name != "eth0")
-    assert addresses.match_interface(pattern) == interface
+def test_nccl_socket_ifname_is_read_as_nccl_reads_it(pattern, family, interface, monkeypatch):
+    names = "lo", "docker0", "eth0", "eth10", "eth1"
+    found = [interfaces.Address(name, socket.AF_INET, "", is_running=name != "eth0") for name in names]
+    found.append(interfaces.Address("eno1", socket.AF_INET6, "fe80::1", is_running=True))
+    monkeypatch.setattr(interfaces, "list_addresses", lambda: found)
+    monkeypatch.setenv("NCCL_SOCKET_FAMILY", family)
+    assert interfaces.match_interface(pattern) == interface
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="needs getifaddrs")
+def test_the_addresses_of_this_host_include_a_running_loopback():
+    (loopback,) = [each for each in interfaces.list_addresses() if each.text == "127.0.0.1"]
+    assert loopback.is_running
+    assert socket.if_nametoindex(loopback.interface) == 1
+    assert interfaces.find_address(loopback.interface) == "127.0.0.1"
+
+
+@pytest.mark.parametrize(
+    ("resolved", "expected"), [([], "127.0.0.1"), (["192.0.2.1"], "127.0.0.1"), (["192.0.2.1", "127.1"], "127.1")]
+)
+def test_a_host_name_resolves_to_its_first_address_that_can_be_bound(resolved, expected, monkeypatch):
+    monkeypatch.delenv("GLOO_SOCKET_IFNAME", raising=False)
+    found = [(socket.AF_INET, socket.SOCK_STREAM, 0, "", (address, 0)) for address in resolved]
+    monkeypatch.setattr(socket, "getaddrinfo", mock.Mock(side_effect=[found or socket.gaierror()]))
+    assert addresses.resolve_address({}) == expected
 
 
 def test_the_host_of_the_store_learns_its_address_from_a_peer(monkeypatch):

@@ -10,7 +10,6 @@ import ctypes
 import selectors
 import socket
 import struct
-import sys
 import threading
 from collections import Counter, deque
 from collections.abc import Callable, Sequence
@@ -31,6 +30,7 @@ _NOTICE = bytes(_HEADER.size)
 _MIN_FRAME, _MAX_FRAME = 4 << 10, 1 << 20
 _FRAME_SECONDS = 0.02
 _MAX_JOINED = 64 << 10  # bytes of a frame that is copied behind its header, to save a packet
+_MAX_WRITE = 1 << 30  # macOS refuses a send of 2 GiB
 _Selector = getattr(selectors, "PollSelector", selectors.SelectSelector)  # neither takes a file descriptor
 _CLOSED = "Connection closed by peer"
 
@@ -130,7 +130,7 @@ class Channel:
     def _write_frames(self, position: int) -> None:
         stream = self._streams[position]
         if len(self._streams) == 1:
-            while self._write_frame(position, sys.maxsize):
+            while self._write_frame(position, _MAX_WRITE):
                 pass
             return
         selector, size = _Selector(), _MIN_FRAME

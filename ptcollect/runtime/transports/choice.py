@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import logging
 import os
+import sys
 import warnings
 from collections.abc import Callable, Mapping
 
@@ -18,6 +19,7 @@ from ptcollect.runtime.connections import VARIABLE, parse_setting
 from ptcollect.runtime.process_groups import BareGloo, Invited, Members
 from ptcollect.runtime.rendezvous import Rendezvous
 from ptcollect.runtime.signatures import sign
+from ptcollect.runtime.streams import select_device
 from ptcollect.runtime.threads import disable_preemption
 from ptcollect.runtime.transports.dialing import Connections, Place, UnreachableError, connect_peers
 from ptcollect.runtime.transports.gloo import GlooTransport, count_lanes
@@ -58,9 +60,9 @@ def connect_host(
         return SharedMemoryTransport(*connect_ranks(rendezvous), connect_gloo())
     except UnavailableError as error:
         reason = str(error)
-    round_trip, connections = _connect_long_links(rendezvous, address)
+    round_trip, connections = _connect_sockets(rendezvous, address)
     if connections is not None:  # the native all-reduce stays with gloo, whose order of summation defines its bits
-        return SocketTransport(rank, connections, members.timeout, connect_gloo)
+        return SocketTransport(rank, connections, members.timeout, None if _has_libuv() else connect_gloo)
     gloo = connect_gloo()
     gloo.name, gloo.round_trip = f"gloo (no shared memory: {reason})", round_trip
     return gloo
@@ -77,6 +79,11 @@ def _is_gloo_plain() -> bool:
     return os.environ.get("GLOO_DEVICE_TRANSPORT", "TCP") in ("TCP", "UV")
 
 
+def _has_libuv() -> bool:
+    """Return whether gloo uses libuv, under which a rank learns of a peer's failure only at the timeout."""
+    return os.environ.get("GLOO_DEVICE_TRANSPORT", "TCP" if sys.platform == "linux" else "UV") == "UV"
+
+
 def _needs_sockets(peers: Peers) -> bool:
     return peers.port is not None or bool(peers.token or peers.advertise)
 
@@ -91,22 +98,22 @@ def _connect_named_peers(members: Invited, rendezvous: Rendezvous) -> SocketTran
     )
 
 
-def _connect_long_links(rendezvous: Rendezvous, address: Mapping[str, str]) -> tuple[float, Connections | None]:
-    """Return the longest round-trip time, and several connections per peer where they are faster than gloo."""
+def _connect_sockets(rendezvous: Rendezvous, address: Mapping[str, str]) -> tuple[float, Connections | None]:
+    """Return the longest round-trip time, and connections where gloo is worse: on long links, and under libuv."""
     if len(rendezvous.names) > MAX_SOCKET_RANKS:
         return 0.0, None
     own = rendezvous.measure_round_trip(), os.environ.get(VARIABLE, "") if _is_gloo_plain() else "1"
     round_trips, texts = zip(*rendezvous.gather("distance", own), strict=True)
     settings = list(map(parse_setting, texts))  # so that a bad one raises on every rank
     # Of two distant ranks, one is at least half as far from the store. A busy store only looks distant.
-    if 1 in settings or not (any(settings) or 2 * max(round_trips) >= LONG_ROUND_TRIP):
+    if 1 in settings or not (any(settings) or _has_libuv() or 2 * max(round_trips) >= LONG_ROUND_TRIP):
         return max(round_trips), None
     try:
         connections = connect_peers(rendezvous, Place(resolve_address(address)), _DIAL_SECONDS)
     except UnreachableError as error:
         logger.warning("ptcollect uses gloo, with one connection per peer: %s", error)
         return max(round_trips), None
-    if connections.most > 1:
+    if connections.most > 1 or _has_libuv():
         return connections.round_trip, connections
     for stream in itertools.chain(*connections.streams.values()):
         stream.close()
@@ -139,6 +146,7 @@ def connect_device(
     if members.rank == 0:
         store.set("ready", "1")
     groups.PatientStore(store, members.timeout, has_ended).wait(["ready"])
-    name, options = members.backend(device), groups.get_options(members.group, device.type)
-    backend = groups.connect_device(name, store, members.rank, members.size, members.timeout, device, options)
+    name = members.backend(device)
+    with select_device(device):
+        backend = groups.connect_device(name, store, members.rank, members.size, members.timeout, device, members.group)
     return StreamOrderedTransport(name, backend, device, members.timeout)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import secrets
 import selectors
 import socket
@@ -146,7 +147,9 @@ class _Handshake:
     def _find_limit(self) -> int:
         with _lock:
             in_use = sum(stream.fileno() >= 0 for stream in _streams)
-        return max(1, (MAX_PER_PROCESS - in_use) // 2 // len(self.streams))
+        files = os.sysconf("SC_OPEN_MAX") if hasattr(os, "sysconf") else -1  # 256 by default on macOS
+        most = min(MAX_PER_PROCESS, files // 4) if files > 0 else MAX_PER_PROCESS
+        return max(1, (most - in_use) // 2 // len(self.streams))
 
     def _exchange_contacts(self, own: _Contact) -> None:
         entries = self._rendezvous.gather("contacts", [*own, sign(self._secret, self._rank, *own)])

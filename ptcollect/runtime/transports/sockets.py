@@ -1,4 +1,4 @@
-"""CPU tensors over TCP connections of our own: for `Peers`, and for process groups that span long links.
+"""CPU tensors over TCP connections of our own: for `Peers`, long links, and systems other than Linux.
 
 Unlike gloo, it sends without waiting for the receiver, uses several connections per peer, can listen on a given port
 and authenticate its peers, and times out on silence rather than on the length of a transfer.

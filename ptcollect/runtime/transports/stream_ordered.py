@@ -15,6 +15,7 @@ from ptcollect.runtime.transports.transport import Operation
 from ptcollect.torch_internals import groups
 
 _SETTLE_SECONDS = 10.0
+_LINGER_SECONDS = 1.0  # NCCL's proxy thread may still be sending what a finished kernel has handed to it
 
 
 class StreamOrderedTransport(BackendTransport):
@@ -56,14 +57,21 @@ class StreamOrderedTransport(BackendTransport):
         self._committed_work = self._last_work
 
     def flush(self) -> None:
-        backend, self._backend, self._committed_work = self._backend, None, None
-        if backend is not None:
-            backend.shutdown()
+        """Wait for the launches of finished calls, which all peers make too.
+
+        The backend's own ``shutdown`` is a collective: after an exception it would wait for ranks that still train.
+        """
+        if self._committed_work is not None:
+            self._wait_for_committed(self.timeout.total_seconds())
+            time.sleep(_LINGER_SECONDS)
 
     def close(self) -> None:
-        work, deadline = self._committed_work, time.monotonic() + _SETTLE_SECONDS
-        while work is not None and not work.is_completed() and time.monotonic() < deadline:
-            time.sleep(0.01)
+        self._wait_for_committed(_SETTLE_SECONDS)
         backend, self._backend = self._backend, None
         if backend is not None:
             backend.abort()
+
+    def _wait_for_committed(self, seconds: float) -> None:
+        work, deadline = self._committed_work, time.monotonic() + seconds
+        while work is not None and not work.is_completed() and time.monotonic() < deadline:
+            time.sleep(0.01)
