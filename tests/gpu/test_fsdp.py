@@ -18,7 +18,7 @@ BF16 = MixedPrecisionPolicy(torch.bfloat16, torch.bfloat16)
 
 
 def shard_model(mesh, **options):
-    model = build_model(width=8).to(DEVICE)
+    model = build_model(width=4).to(DEVICE)  # layers of one size reuse the same blocks
     for module in (*model[::2], model):
         fully_shard(module, mesh=mesh, **options)
     return model
@@ -35,7 +35,7 @@ def accumulate_gradients(model, rank, passes, factor=1.0):
 
 
 def assert_mean_of_ranks(model, mesh, n, passes, tolerance):
-    reference = build_model(width=8).double()
+    reference = build_model(width=4).double()
     for rank in range(n):
         for index in range(passes):
             (reference(make_batch(reference, index, rank)).square().mean() / n).backward()
