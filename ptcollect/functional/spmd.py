@@ -26,6 +26,7 @@ import torch
 import torch.distributed as dist
 
 from ptcollect.errors import PeerLostError, PipelineError
+from ptcollect.functional.views import dump_tensors
 from ptcollect.runtime import engine
 from ptcollect.value import positive, whole_number
 
@@ -214,7 +215,7 @@ def _serve(job: Any, rank: int, ranks: int, store: Path, sender: Connection) -> 
         function, random_state = pickle.loads(job) if isinstance(job, bytes) else job
         torch.set_rng_state(random_state)
         dist.init_process_group("gloo", init_method=store.as_uri(), rank=rank, world_size=ranks)
-        answer = pickle.dumps(("", function()))  # by value: shared memory would end with this process
+        answer = dump_tensors(("", function()))  # by value: shared memory would end with this process
         engine._end_all()  # as at a normal exit: a peer that still waits for this rank gets an error
     except BaseException as error:
         answer = _pickle_error(error)
