@@ -12,18 +12,27 @@ from torch import Tensor
 
 from ptcollect import deprecated
 from ptcollect.codecs.arithmetic import accumulate, divide, record_residual
+from ptcollect.errors import PipelineError
 from ptcollect.kernels.dispatch import try_accumulate, try_hop
 from ptcollect.kernels.hop import Format, Hop, check_packet, check_rows
 from ptcollect.kernels.pool import allocate
 from ptcollect.kernels.row import Row
+from ptcollect.leaves.traced import is_batched
 from ptcollect.value import Named
 
 BLOCK = 1 << 16  # elements in a block of the wire formats
 
 
+class KeyGenerator(torch.Generator):
+    """The generator of a `Key`. Its class tells `vmap` that all virtual ranks draw the same from it."""
+
+
 @dataclass(frozen=True)
 class Key:
     """Where one encoding happens: all that a random codec may draw its randomness from.
+
+    A transform draws from one too: ``Key(comm.step, "name", 0, 0)`` gives all ranks the same numbers, and ``comm.rank``
+    as the third field gives each its own.
 
     >>> import torch, ptcollect as pc
     >>> key = pc.codecs.Key(step=3, path="fc.weight", rank=1, hop=0)
@@ -47,10 +56,13 @@ class Key:
     @deprecated.accept_seed_first
     def generator(self, device: torch.device, *, seed: int | None = None) -> torch.Generator:
         """A generator of its own for this encoding, and another for each `seed`; the global one is never touched."""
+        rank: object = self.rank
+        if isinstance(rank, Tensor) and is_batched(rank):
+            raise PipelineError("under pc.vmap a Key cannot hold the rank; draw for all ranks, and index the result")
         prefix = "" if seed is None else f"{seed}/"
         text = f"{prefix}{self.step}/{self.path}/{self.rank}/{self.hop}".encode()
         number = int.from_bytes(hashlib.blake2b(text, digest_size=8).digest(), "little") >> 1
-        return torch.Generator(device).manual_seed(number)
+        return KeyGenerator(device).manual_seed(number)
 
 
 @dataclass(frozen=True, repr=False)

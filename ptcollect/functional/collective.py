@@ -7,18 +7,18 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any
+from typing import Any, cast
 
 import torch
 from torch import Tensor
 
 from ptcollect.comm.context import Context
 from ptcollect.comm.wire import Wire
-from ptcollect.errors import PeerLostError, TreeMismatchError
+from ptcollect.errors import PeerLostError, PipelineError, TreeMismatchError
 from ptcollect.functional.stacked import compare_stacked, is_elementwise, reduce_stacked, simplify
 from ptcollect.functional.transposes import linearize
 from ptcollect.leaves.dtypes import has_fractions
-from ptcollect.leaves.traced import Rebuild, split_tensors
+from ptcollect.leaves.traced import Rebuild, map_tensors, split_tensors
 from ptcollect.leaves.tree import Leaves
 from ptcollect.planning.simulate import simulate
 from ptcollect.reducers.reducer import Reducer
@@ -132,6 +132,7 @@ class Operation:
         trees, states = zip(*(self._unflatten(section, row) for row in zip(*tensors, strict=True)), strict=True)
         axes: Any = {name: axis.size for name, axis in self.comm.axes.items()}
         run = simulate(section, trees, states, axes=axes, check="off")  # one program: the ranks cannot differ
+        _refuse_different_numbers(pipeline, [unnamed(section.state_names, state) for state in run.states])
         rows = [self._flatten(section, *result) for result in zip(run.trees, run.states, strict=True)]
         return [torch.stack(column) for column in zip(*rows, strict=True)]
 
@@ -143,6 +144,16 @@ class Operation:
     def _flatten(self, section: Pipeline, tree: Leaves, state: dict[str, Any]) -> list[Tensor]:
         state_tensors, self.layout.after = split_tensors(unnamed(section.state_names, state))
         return [*(tree[path] for path in self.paths), *state_tensors]
+
+
+def _refuse_different_numbers(pipeline: Pipeline, states: Sequence[StageStates]) -> None:
+    first, *others = (map_tensors(lambda _: cast("Tensor", None), state) for state in states)
+    for rank, other in enumerate(others, 1):
+        if repr(other) != repr(first):  # as text, NaN equals NaN
+            raise PipelineError(
+                f"{pipeline!r} under pc.vmap: only tensors in a state can differ by rank, but rank 0 has {first} "
+                f"and rank {rank} has {other}; keep the number as a tensor"
+            )
 
 
 def run_collective(operation: Operation, rank: Tensor | None, tensors: Sequence[Tensor]) -> tuple[Tensor, ...]:

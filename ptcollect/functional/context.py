@@ -14,9 +14,10 @@ from ptcollect.comm.context import Axis, Context
 from ptcollect.comm.nonfinite import NonFinite
 from ptcollect.comm.wire import Wire
 from ptcollect.functional.collective import Operation, StateLayout, run_collective
+from ptcollect.functional.ranks import differs_by_rank
 from ptcollect.leaves.dtypes import wide_dtype
 from ptcollect.leaves.finite import all_finite
-from ptcollect.leaves.traced import inspect_values, is_batched, split_tensors
+from ptcollect.leaves.traced import inspect_values, may_have_derivative, split_tensors
 from ptcollect.leaves.tree import Leaves
 from ptcollect.reducers.ring import ring_reduce
 from ptcollect.stages.pipeline import Pipeline
@@ -59,9 +60,11 @@ class TracedContext(Context):
     async def all_reduce(self, x: Tensor, op: str | None = None) -> Tensor:
         deprecated.check_op(op)
         total = self.sum_over(self.axes, x)
-        if self.virtual_rank is not None and not is_batched(x):  # all ranks have the same
-            return x.mul_(self.size)
-        return x.copy_(total)
+        if self.virtual_rank is None or differs_by_rank(x, self.virtual_rank):
+            return x.copy_(total)
+        # All ranks have the same `x`, which cannot take a batched value. Only `total` has each rank's derivative.
+        x.mul_(self.size)
+        return total if may_have_derivative(x) else x
 
     def communicate(self, stage: Pipeline, tree: Leaves, state: StageStates) -> tuple[Leaves, StageStates]:
         """Run `stage` as one operation of torch."""

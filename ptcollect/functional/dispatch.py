@@ -10,7 +10,7 @@ import torch
 from ptcollect.comm.context import position
 from ptcollect.errors import PipelineError
 from ptcollect.functional import traced
-from ptcollect.functional.vmap import active_ranks
+from ptcollect.functional.ranks import active_ranks
 from ptcollect.leaves.traced import has_tangent, map_tensors
 from ptcollect.pending import Pending
 from ptcollect.runtime import engine

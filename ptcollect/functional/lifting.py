@@ -7,7 +7,9 @@ memory are replaced by an equivalent here.
 from __future__ import annotations
 
 import dataclasses
+import operator
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, cast
 
@@ -17,6 +19,7 @@ from torch import Tensor
 from ptcollect.comm.context import Context
 from ptcollect.errors import PipelineError
 from ptcollect.functional.context import TracedContext
+from ptcollect.functional.ranks import AsOnRealRanks, copy_to_ranks
 from ptcollect.functional.straight_through import attach_feedback_derivative
 from ptcollect.leaves.dtypes import fractional, has_fractions, has_little_range, wide_dtype
 from ptcollect.leaves.traced import inspect_values, map_tensors, may_have_derivative, split_tensors
@@ -47,18 +50,33 @@ def lift(pipeline: Pipeline) -> Pipeline:
     if isinstance(stage, PushSum):
         return _TracedPushSum(stage.topology, stage.axis)
     if isinstance(stage, ErrorFeedback):
-        return _TracedFeedback(pipeline)
+        return _TracedFeedback(_lower(pipeline))
     moves_packed_residuals = isinstance(stage, Piecewise) and any(
         getattr(each, "store", None) for each in stage.keepers
     )
     if stage.sends or not stage.traceable or moves_packed_residuals:
-        return Opaque(pipeline)
+        return Opaque(_lower(pipeline))
     children = [lift(child) for child in pipeline.children()]
     if isinstance(stage, Weighted):
         return _TracedWeighted(children[0], stage.weight, stage.along)
     if isinstance(stage, Tiles):
         return _TracedTiles(**dataclasses.asdict(stage))(children[0])
-    return pipeline.with_children(children) if children else pipeline
+    lifted = pipeline.with_children(children) if children else pipeline
+    return _TracedUserCode(lifted) if stage.runs_user_code else lifted
+
+
+def _lower(pipeline: Pipeline) -> Pipeline:
+    """Undo `lift`. A custom transform may build a pipeline around its `inner`, which is lifted already."""
+    if isinstance(pipeline, Opaque):
+        return _lower(pipeline.inner)
+    if isinstance(pipeline, _TracedClip):
+        return ClipByGlobalNorm(pipeline.max_norm, pipeline.axis, pipeline.parts)
+    if isinstance(pipeline, _TracedPushSum):
+        return PushSum(pipeline.topology, pipeline.axis)
+    children = [_lower(child) for child in pipeline.children()]
+    if isinstance(pipeline.wrapper, _TracedTiles):
+        return Tiles(**dataclasses.asdict(pipeline.wrapper))(children[0])
+    return pipeline if all(map(operator.is_, children, pipeline.children())) else pipeline.with_children(children)
 
 
 @dataclass(frozen=True, repr=False)
@@ -83,6 +101,19 @@ class Opaque(Pipeline):
             for path, leaf in results.items():
                 comm.nonfinite.look([path], leaf)
         return results, state
+
+
+class _TracedUserCode(Opaque):
+    """A stage that is traced if it can be. One that needs values or a Python rank runs rank by rank under `vmap`."""
+
+    async def apply(self, tree: Leaves, state: StageStates, comm: Context) -> tuple[Leaves, StageStates]:
+        rank = cast("TracedContext", comm).virtual_rank
+        if rank is None:
+            return await self.inner.apply(tree, state, comm)
+        # Stages are pure, so a failed attempt has changed nothing, and an error of the stage's own is raised again.
+        with suppress(Exception), AsOnRealRanks(torch.Generator):
+            return await self.inner.apply({path: copy_to_ranks(x, rank) for path, x in tree.items()}, state, comm)
+        return await Opaque(_lower(self.inner)).apply(tree, state, comm)
 
 
 class _TracedFeedback(Opaque):

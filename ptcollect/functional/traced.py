@@ -19,9 +19,9 @@ from ptcollect.comm.requests import Request
 from ptcollect.errors import PipelineError
 from ptcollect.functional.context import TracedContext, TracedNonFinite
 from ptcollect.functional.lifting import lift
-from ptcollect.functional.vmap import VirtualRanks, active_ranks
+from ptcollect.functional.ranks import active_ranks, copy_to_ranks
 from ptcollect.leaves.dtypes import fractional, fresh_copy
-from ptcollect.leaves.traced import inspect_values, is_batched, make_placeholder, map_tensors
+from ptcollect.leaves.traced import inspect_values, make_placeholder, map_tensors
 from ptcollect.leaves.tree import Donated, Leaves
 from ptcollect.options import Options
 from ptcollect.runtime import engine
@@ -109,9 +109,10 @@ class _TracedSteps(CallSteps):
         # The derivative of an expanded leaf need not repeat where its values do.
         inputs.leaves = {path: x.contiguous() if 0 in x.stride() else x for path, x in inputs.leaves.items()}
         if self.virtual is not None:
-            inputs.stage_states = map_tensors(functools.partial(_copy_to_ranks, self.virtual), inputs.stage_states)
+            batch = functools.partial(copy_to_ranks, rank=self.virtual.rank)
+            inputs.stage_states = map_tensors(batch, inputs.stage_states)
         inputs.comm = TracedContext(
-            self.endpoint.axes if self.virtual is None else _locate_rank(self.virtual),
+            self.endpoint.axes if self.virtual is None else self.virtual.locate_rank(),
             inputs.comm.step,
             inputs.structure,
             nonfinite=None if inputs.comm.nonfinite is None else TracedNonFinite(),
@@ -186,22 +187,6 @@ class _TracedSteps(CallSteps):
             return one
 
         return cast("tuple[Leaves, StageStates]", optree.tree_map(select, if_skipped, otherwise))
-
-
-def _locate_rank(virtual: VirtualRanks) -> dict[str | None, Axis]:
-    """Return a virtual rank's place on each axis, as batched tensors."""
-    axes: dict[str | None, Axis] = {}
-    rest: Any = virtual.rank
-    for name, size in reversed(list(virtual.sizes.items())):
-        axes, rest = {name: Axis(rest % size, size), **axes}, rest // size
-    return axes
-
-
-def _copy_to_ranks(virtual: VirtualRanks, entry: Tensor) -> Tensor:
-    """Batch a shared entry of the state: optimizers add to what they compute from it in place."""
-    if is_batched(entry) or not entry.is_floating_point():
-        return entry
-    return torch.where(virtual.rank.to(entry.device) >= 0, entry, entry)
 
 
 def _find_storage(leaf: Tensor) -> int:

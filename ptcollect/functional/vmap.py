@@ -4,39 +4,31 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping
-from contextvars import ContextVar
-from typing import Any, Literal, NamedTuple
+from typing import Any, Literal, ParamSpec, TypeVar, cast
 
 import optree
 import torch
 from torch import Tensor
 
 from ptcollect.compiling import eager
-from ptcollect.errors import PipelineError
-from ptcollect.leaves.traced import split_tensors
-from ptcollect.leaves.tree import NAMESPACE
+from ptcollect.errors import PipelineError, warn_caller
+from ptcollect.functional.containers import is_container, list_tensors, open_containers, open_object
+from ptcollect.functional.ranks import AsOnRealRanks, VirtualRanks, active_ranks
+from ptcollect.leaves.traced import Rebuild, split_tensors
+from ptcollect.leaves.tree import NAMESPACE, adopt_containers
 from ptcollect.value import whole_number
 
-
-class VirtualRanks(NamedTuple):
-    """The ranks of the `vmap` that is running."""
-
-    rank: Tensor
-    """Batched: each virtual rank sees its own number."""
-    sizes: Mapping[Any, int]
-    """Mesh dim -> its size; ``{None: n}`` without a mesh."""
-
-
-active_ranks: ContextVar[VirtualRanks | None] = ContextVar("virtual ranks", default=None)
+P = ParamSpec("P")
+R = TypeVar("R")
 
 
 def vmap(
-    fn: Callable[..., Any],
+    fn: Callable[P, R],
     in_dims: Any = 0,
     *,
     randomness: Literal["different", "same", "error"] = "different",
     axes: Mapping[str, int] | None = None,
-) -> Callable[..., Any]:
+) -> Callable[P, R]:
     """Run a per-rank function on virtual ranks in this process: the batch dimension is the rank.
 
     Pipelines that `fn` calls communicate across the batch, as collectives do under JAX's ``vmap(axis_name=...)``.
@@ -45,11 +37,12 @@ def vmap(
     no control flow that depends on a tensor's values.
 
     Args:
-        fn: the function of one rank. Its arguments and results are pytrees; what is no tensor in them, such as the
-            step in a state, is the same on all ranks.
+        fn: the function of one rank. Its arguments and results are pytrees, dataclasses or ``UserDict``s; what is no
+            tensor in them, such as the step in a state, is the same on all ranks.
         in_dims: the dimension of the ranks in the positional arguments, or None where all ranks get the same: one
             value for all, or a tuple with a value or a pytree of values per argument. Keyword arguments are shared.
-        randomness: as for `torch.func.vmap`; by default each rank draws its own random numbers.
+        randomness: as for `torch.func.vmap`; by default each rank draws its own random numbers. All ranks draw the
+            same from a `Key`'s generator, and inside a stage from any generator, as real ranks do.
         axes: the dims of a mesh and their sizes, as for `simulate`; ranks are numbered row by row.
 
     Returns:
@@ -73,8 +66,7 @@ def vmap(
     def run_on_all(*args: Any, **kwargs: Any) -> Any:
         if active_ranks.get() is not None:
             raise PipelineError("pc.vmap inside pc.vmap: use axes= for a mesh, or torch.func.vmap for a plain batch")
-        tensors, rebuild = split_tensors(args)
-        dims, ranks = _read_dims(in_dims, args)
+        tensors, rebuild, dims, ranks = _split_arguments(in_dims, adopt_containers(args))
         if axes and math.prod(axes.values()) != ranks:
             raise ValueError(f"vmap: axes {dict(axes)} make {math.prod(axes.values())} ranks, got a batch of {ranks}")
 
@@ -82,7 +74,9 @@ def vmap(
             nonlocal rebuild
             token = active_ranks.set(VirtualRanks(rank, axes or {None: ranks}))
             try:
-                results, rebuild = split_tensors(fn(*rebuild(own), **kwargs))
+                with AsOnRealRanks():
+                    result = cast("Callable[..., R]", fn)(*rebuild(own), **kwargs)
+                results, rebuild = split_tensors(open_containers(result))
             finally:
                 active_ranks.reset(token)
             return [rank, *results]  # torch's vmap needs at least one tensor
@@ -91,29 +85,48 @@ def vmap(
         _, *results = batched(torch.arange(ranks, device=tensors[0].device), *tensors)
         return rebuild(results)
 
-    return run_on_all
+    return cast("Callable[P, R]", run_on_all)
 
 
-def _read_dims(in_dims: Any, args: Any) -> tuple[list[int | None], int]:
-    """Return the dimension of the ranks for each tensor in `args`, and the number of ranks."""
+def _split_arguments(in_dims: Any, args: Any) -> tuple[list[Tensor], Rebuild, list[int | None], int]:
+    """Return the tensors in `args`, a function that replaces them, their dimensions of ranks, and the ranks."""
     try:
         every_dim: list[Any] = optree.broadcast_prefix(in_dims, args, none_is_leaf=True, namespace=NAMESPACE)
     except ValueError:
         raise ValueError(f"vmap: in_dims={in_dims!r} does not match the structure of {len(args)} arguments") from None
-    accessors, values, _ = optree.tree_flatten_with_accessor(args, none_is_leaf=True, namespace=NAMESPACE)
-    dims, ranks = [], None
-    for accessor, value, dim in zip(accessors, values, every_dim, strict=True):
-        if not isinstance(value, Tensor):
-            continue
-        dims.append(dim)
-        if dim is None:
-            continue
-        if not -value.ndim <= dim < value.ndim or ranks not in (None, value.shape[dim]):
-            raise ValueError(
-                f"vmap: expected {ranks or 'the'} ranks in dim {dim} of {accessor.codify('args')}, got the shape "
-                f"{tuple(value.shape)}; use in_dims=None for what ranks share, and pc.vmap(pipeline.init) for a state"
-            )
-        ranks = value.shape[dim]
+    accessors, values, spec = optree.tree_flatten_with_accessor(args, none_is_leaf=True, namespace=NAMESPACE)
+    mapped = [index for index, dim in enumerate(every_dim) if dim is not None]
+    ranks = 0
+    for index in sorted(mapped, key=lambda index: not isinstance(values[index], Tensor)):  # tensors set the ranks
+        name, dim = accessors[index].codify("args"), every_dim[index]
+        if not isinstance(values[index], Tensor):
+            values[index] = _open_batch(values[index], name, dim, ranks)
+        for tensor in list_tensors(values[index]):
+            if not _has_ranks(tensor, dim, ranks):
+                raise ValueError(
+                    f"vmap: expected {ranks or 'the'} ranks in dim {dim} of {name}, got the shape "
+                    f"{tuple(tensor.shape)}; use in_dims=None for what ranks share, and pc.vmap(pipeline.init) for a "
+                    "state"
+                )
+            ranks = tensor.shape[dim]
     if not ranks:
         raise ValueError("vmap: no argument has a dimension of ranks; pass torch.arange(n) as one")
-    return dims, ranks
+    dims = [dim for value, dim in zip(values, every_dim, strict=True) for _ in list_tensors(value)]
+    return *split_tensors(spec.unflatten(values)), dims, ranks
+
+
+def _has_ranks(tensor: Tensor, dim: int, ranks: int) -> bool:
+    return -tensor.ndim <= dim < tensor.ndim and ranks in (0, tensor.shape[dim])
+
+
+def _open_batch(value: Any, name: str, dim: int, ranks: int) -> Any:
+    """Return `value` as a pytree if it is a container of batches, and warn if all ranks get its tensors whole."""
+    if callable(value) or not (tensors := list_tensors(opened := open_object(value))):
+        return value
+    if is_container(value) and any(_has_ranks(tensor, dim, ranks) for tensor in tensors):
+        return opened
+    warn_caller(
+        f"vmap: {name} is a {type(value).__name__}, whose tensors are not split: every rank gets all of them; pass "
+        "in_dims=None for it if that is meant, and otherwise a dict or a dataclass with one row per rank"
+    )
+    return value

@@ -85,10 +85,15 @@ def flatten(tree: Any, *, sparse: bool = False) -> tuple[Leaves, Structure]:
 
 def name_leaves(tree: Any) -> dict[str, Any]:
     """Return the leaves of `tree` by path, as they are and whatever they are."""
-    flat, spec = optree.tree_flatten(tree, namespace=NAMESPACE)
-    if any(_adopt_torch_node(type(leaf)) for leaf in flat):
-        return name_leaves(tree)
+    flat, spec = optree.tree_flatten(adopt_containers(tree), namespace=NAMESPACE)
     return dict(zip(_layout(spec)[1], flat, strict=True))
+
+
+def adopt_containers(tree: Any) -> Any:
+    """Return `tree`, after registering the containers in it that only torch knows."""
+    while any(map(_adopt_torch_node, set(map(type, optree.tree_leaves(tree, namespace=NAMESPACE))))):
+        pass
+    return tree
 
 
 def _adopt_torch_node(kind: type) -> bool:

@@ -44,3 +44,14 @@ def list_layers(tensor: Tensor) -> list[Tensor]:
     while _functorch.is_functorch_wrapped_tensor(layers[-1]):
         layers.append(_functorch.get_unwrapped(layers[-1]))
     return layers
+
+
+def list_batch_levels(tensor: Tensor) -> set[int]:
+    """Return the levels of the vmaps that batch `tensor`."""
+    return {_functorch.maybe_get_level(layer) for layer in list_layers(tensor) if _functorch.is_batchedtensor(layer)}
+
+
+class PlainSubclass(Tensor):
+    """A subclass whose operations return plain tensors."""
+
+    __torch_function__ = torch._C._disabled_torch_function_impl  # type: ignore[assignment]

@@ -10,7 +10,7 @@ from torch import Tensor
 
 from ptcollect.adapters.model.fsdp_modules import reshard
 from ptcollect.errors import PipelineError
-from ptcollect.functional.vmap import active_ranks
+from ptcollect.functional.ranks import active_ranks
 from ptcollect.leaves.modules import parameters_of, without_wrappers
 from ptcollect.leaves.tree import ROOT, name_leaves
 from ptcollect.options import RunOptions

@@ -1,0 +1,84 @@
+"""`deliver`: runs a transform's inner pipeline, and reports how much of the input arrived."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from ptcollect.comm.context import Context
+from ptcollect.errors import PipelineError
+from ptcollect.leaves.dtypes import fractional, fresh_copy, wide_zeros
+from ptcollect.leaves.tree import Leaves
+from ptcollect.stages.pipeline import Pipeline
+from ptcollect.state.layout import StageStates
+from ptcollect.transforms.error_feedback import ErrorFeedback
+
+
+async def deliver(
+    inner: Pipeline, tree: Leaves, state: StageStates, comm: Context
+) -> tuple[Leaves, Leaves, StageStates]:
+    r"""Run `inner` as ``inner.apply`` does, and also return the part of `tree` that was delivered.
+
+    .. math:: s_r = x_r - e_r, \qquad y = \frac{1}{n} \sum_r s_r
+
+    Here :math:`e_r` is what the encodings on rank r dropped, and y is the result of a mean. Where a reducer encodes
+    partial sums again, as a ring does, the error counts against the rank that encoded them. For gossip and the robust
+    reducers, :math:`s_r` is what the other ranks decode. Await it in a `Transform`'s ``update``.
+
+    Args:
+        inner: the pipeline that the transform wraps. It may have buckets, codecs, `low_rank`, `tiles` and `shard`.
+        tree: the leaves to send; they are left unchanged.
+        state: the state of `inner`.
+        comm: the transform's context.
+
+    Returns:
+        The result, the delivered part of each leaf in that leaf's dtype, and the next state of `inner`.
+
+    Raises:
+        PipelineError: `inner` changes the leaves in another way than by compression, has two reducers in a row, or
+            compresses into the native `all_reduce`, which reports no error.
+
+    Source: Richtárik et al. 2021, EF21: a new, simpler, theoretically better, and practically faster error feedback.
+
+    >>> import torch, ptcollect as pc
+    >>> from dataclasses import dataclass
+    >>> @dataclass(frozen=True, repr=False)
+    ... class delivered_part(pc.Transform):
+    ...     async def update(self, inner, tree, state, comm):
+    ...         _, sent, rest = await pc.deliver(inner, tree, state["inner"], comm)
+    ...         return sent, {"inner": rest}
+    >>> top_half = pc.compress(pc.codecs.topk(0.5))
+    >>> sync = pc.chain(delivered_part(), top_half, pc.all_gather_avg())
+    >>> pc.simulate(sync, [torch.tensor([1.0, 4.0]), torch.tensor([3.0, 2.0])]).trees
+    [tensor([0., 4.]), tensor([3., 0.])]
+    """
+    is_lossy = comm.codec is not None or any(stage.loses for stage in inner.all_stages())
+    if is_lossy and (native := next((each for each in inner.reducers() if each.native), None)):
+        raise PipelineError(f"deliver: {native!r} cannot report what a codec loses; use ring_reduce()")
+    zeros = wide_zeros(fractional(tree))
+    stage_states = ({"residual": zeros}, *state)
+    result, (own, *rest) = await comm.replace(reuse=None).apply(_Reporting()(inner), dict(tree), stage_states)
+    delivered = {
+        path: (leaf - own["residual"][path]).to(leaf.dtype) if path in zeros else fresh_copy(leaf)
+        for path, leaf in tree.items()
+    }
+    return result, delivered, tuple(rest)
+
+
+@dataclass(frozen=True, repr=False)
+class _Reporting(ErrorFeedback):
+    """Error feedback that starts from zero, so that its residual is the error of one call."""
+
+    name = "deliver"
+
+    def check(self, inner: Pipeline) -> None:
+        if any(sum(step.communicates for step in each.sequence()) > 1 for each in inner.walk()):
+            raise PipelineError(f"deliver: {inner!r} has two reducers in a row; wrap one of them")
+        for stage in inner.all_stages():
+            if not stage.reports_residuals:
+                raise PipelineError(
+                    f"deliver: {stage!r} changes the leaves before they are sent, so their delivered part is unknown; "
+                    "put it before the transform that calls deliver"
+                )
+
+    def keeps_estimates(self, inner: Pipeline) -> bool:
+        return False
