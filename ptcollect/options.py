@@ -14,6 +14,7 @@ from torch.distributed.device_mesh import DeviceMesh
 from typing_extensions import TypedDict
 
 from ptcollect.errors import warn_caller
+from ptcollect.value import refuse_text
 
 
 @dataclass(frozen=True)
@@ -60,6 +61,8 @@ class Peers:
             raise ValueError(f"Peers: expected different names with {self.me!r} among them, got {self.names}")
         if not re.fullmatch(r".+:\d+/.+", self.store):
             raise ValueError(f'Peers(store=...): expected "host:port/prefix", got {self.store!r}')
+        for name in ("timeout", "connect", "port"):
+            refuse_text(f"Peers({name}=...)", getattr(self, name))
         if self.advertise:
             split_address(self.advertise, "Peers(advertise=...)")
 

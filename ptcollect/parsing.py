@@ -152,6 +152,8 @@ def _evaluate(node: ast.expr) -> Any:
             return value
         case ast.Name("inf"):
             return math.inf
+        case ast.Name("true" | "false" as word):  # as in YAML and JSON
+            return word == "true"
         case ast.UnaryOp(op, operand) if type(op) in _OPERATORS:
             return _OPERATORS[type(op)](_evaluate_number(operand))
         case ast.BinOp(left, op, right) if type(op) in _OPERATORS:

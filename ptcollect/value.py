@@ -11,15 +11,20 @@ import json
 import math
 import sys
 from collections.abc import Callable
-from typing import Any, ClassVar
+from typing import Any, ClassVar, TypeVar
 
 import optree
 from torch import Tensor
 
-from ptcollect.errors import PipelineError
+from ptcollect.errors import PipelineError, warn_caller
 
 OPAQUE = {"omegaconf_ignore": True}
 """Metadata of fields whose type makes OmegaConf raise an obscure error before `refuse_config` can name the fix."""
+
+T = TypeVar("T")
+
+_ON = ("true", "yes", "on", "1", "t", "y", "enable", "enabled")
+_OFF = ("false", "no", "off", "0", "f", "n", "disable", "disabled")
 
 
 class Value:
@@ -198,6 +203,28 @@ def refuse_tree(stage: str, option: str, value: Any) -> None:
             f"{stage}(...) was given the function {getattr(value, '__qualname__', value)} as its option {option!r}; "
             f"a function of the whole tree joins a chain as stateless(f)"
         )
+
+
+def read_boolean(option: str, value: T) -> T | bool:
+    """Return the boolean that text such as ``"no"`` stands for, and any other value unchanged.
+
+    Raises:
+        ValueError: the text means neither on nor off.
+    """
+    if not isinstance(value, str):
+        return value
+    word = value.strip().lower()
+    if word in _OFF:  # Python takes it for true, and so did earlier releases
+        warn_caller(f"{option}: {value!r} is read as False; write False, without quotes")
+    elif value and word not in _ON:
+        raise ValueError(f"{option}: expected True or False, got the text {value!r}; write one of them, without quotes")
+    return word in _ON
+
+
+def refuse_text(option: str, value: object) -> None:
+    """Raise a ValueError for text where a number belongs."""
+    if isinstance(value, str):
+        raise ValueError(f"{option}: expected a number, got the text {value!r}; write it without quotes")  # noqa: TRY004
 
 
 def whole_number(option: str, value: Any, *, least: int = 1) -> int:

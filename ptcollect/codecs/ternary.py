@@ -11,6 +11,7 @@ from ptcollect import deprecated
 from ptcollect.codecs.codec import BLOCK, Codec, totals
 from ptcollect.codecs.uniform import Integer
 from ptcollect.leaves.dtypes import make_divisor
+from ptcollect.value import read_boolean
 
 
 def ternary(block: int = 65536, *, stochastic: bool = False, seed: int | None = None) -> Codec:
@@ -43,6 +44,7 @@ def ternary(block: int = 65536, *, stochastic: bool = False, seed: int | None = 
     >>> codec.decode(packet, 3, torch.float32), codec.wire_bytes(3)
     (tensor([ 4., -4.,  0.]), 5)
     """
+    stochastic = read_boolean("ternary(stochastic=...)", stochastic)
     return _Ternary(block, stochastic, deprecated.read_seed("ternary", seed))
 
 

@@ -13,6 +13,7 @@ from ptcollect.codecs.blocks import BlockCodec
 from ptcollect.codecs.codec import Codec, Key, random_fractions
 from ptcollect.kernels.hop import Format, Kind
 from ptcollect.leaves.dtypes import make_divisor
+from ptcollect.value import read_boolean
 
 
 def int8(block: int = 256, *, stochastic: bool = False, seed: int | None = None) -> Codec:
@@ -46,6 +47,7 @@ def int8(block: int = 256, *, stochastic: bool = False, seed: int | None = None)
     >>> codec.decode(packet, 3, torch.float32), codec.wire_bytes(3)
     (tensor([127.,  -1.,   0.]), 7)
     """
+    stochastic = read_boolean("int8(stochastic=...)", stochastic)
     return _Int8(block, stochastic, deprecated.read_seed("int8", seed))
 
 
@@ -75,6 +77,7 @@ def int4(block: int = 64, *, stochastic: bool = False, seed: int | None = None) 
     >>> codec.decode(packet, 3, torch.float32), codec.wire_bytes(3)
     (tensor([ 7., -1.,  0.]), 6)
     """
+    stochastic = read_boolean("int4(stochastic=...)", stochastic)
     return _Int4(block, stochastic, deprecated.read_seed("int4", seed))
 
 

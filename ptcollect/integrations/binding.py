@@ -11,11 +11,14 @@ import torch
 from ptcollect.adapters.attach import attach
 from ptcollect.adapters.attachment import Attachment, ListCompanions
 from ptcollect.stages.pipeline import Pipeline
+from ptcollect.value import read_boolean
 
 
 def check_options(options: dict[str, Any]) -> dict[str, Any]:
-    """Return `options`, or raise a TypeError now if `attach` would not know one when training starts."""
+    """Return `options`, or raise now if `attach` would reject one when training starts."""
     inspect.signature(attach).bind(None, None, None, **options)
+    if "offload" in options:
+        options["offload"] = read_boolean("SyncCallback(offload=...)", options["offload"])
     return options
 
 

@@ -24,6 +24,7 @@ from ptcollect.leaves.modules import parameters_of
 from ptcollect.stages.inputs import runs_on_weights
 from ptcollect.stages.pipeline import Pipeline
 from ptcollect.torch_internals.methods import wrap_method
+from ptcollect.value import read_boolean
 
 __all__ = ["SyncCallback"]
 
@@ -89,8 +90,8 @@ class SyncCallback(*_import_bases()):  # type: ignore[misc]  # the bases depend 
         options |= {"group": group, "loss_scale": loss_scale, "check": check, "replicas": replicas, "buffers": buffers}
         options |= {"weights": weights, "offload": offload, "optimizer_state": optimizer_state}
         self._options = check_options({name: value for name, value in options.items() if value is not None})
-        self._averages, self._validated_step = average_for_evaluation, -1
-        self._gather = gather
+        self._averages = read_boolean("SyncCallback(average_for_evaluation=...)", average_for_evaluation)
+        self._gather, self._validated_step = read_boolean("SyncCallback(gather=...)", gather), -1
         self._uses_folder, self._folder_hooks = False, ExitStack()
         self._loaded: dict[str, Any] = {}
         self._step = 0

@@ -21,6 +21,7 @@ from ptcollect.integrations.trainer_checkpoints import find_checkpoint, save_che
 from ptcollect.stages.inputs import runs_on_weights
 from ptcollect.stages.pipeline import Pipeline
 from ptcollect.torch_internals.methods import wrap_method
+from ptcollect.value import read_boolean
 
 __all__ = ["SyncCallback", "find_checkpoint"]
 
@@ -44,7 +45,7 @@ class SyncCallback(TrainerCallback):
         self.handle: Attachment | None = None
         """The handle of the latest ``train()``."""
         self._options = check_options(options)
-        self._averages = average_for_evaluation
+        self._averages = read_boolean("SyncCallback(average_for_evaluation=...)", average_for_evaluation)
         self._joint_save: int | None = None
         """The step at which all ranks are about to save; a callback or a preemption may make one rank save alone."""
         self._postponed: list[Callable[[], None]] | None = None

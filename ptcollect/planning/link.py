@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 from ptcollect.planning.json_files import find_similar, read_json
 from ptcollect.sizes import parse_rate, parse_seconds
-from ptcollect.value import whole_number
+from ptcollect.value import read_boolean, whole_number
 
 Table = tuple[tuple[float, ...], ...]
 """One number per pair of ranks: ``table[source][destination]``."""
@@ -246,6 +246,7 @@ def two_level(inside: Link, between: Link, ranks_per_node: int, *, shared_uplink
     (6.0, 4.4)
     """
     whole_number("two_level(ranks_per_node)", ranks_per_node)
+    shared_uplink = read_boolean("two_level(shared_uplink=...)", shared_uplink)
     given: dict[str, Any] = {"inside": inside, "between": between}
     for name, link in given.items():
         if not isinstance(link, Link) or isinstance(link, TwoLevel) or not link.alike:

@@ -18,6 +18,7 @@ from ptcollect.transforms.bucketize import bucketize
 from ptcollect.transforms.compress import compress
 from ptcollect.transforms.error_feedback import error_feedback
 from ptcollect.transforms.tiles import tiles
+from ptcollect.value import read_boolean
 
 
 def local_sgd(every: int = 8) -> Pipeline:
@@ -159,6 +160,8 @@ def sparse_loco(
     chain(diloco(30, outer=sgd()), error_feedback(), bucketize(),
           compress(topk(0.015625, chunk=4096, values="int2")), all_gather_avg())
     """
+    over_senders = read_boolean("sparse_loco(over_senders=...)", over_senders)
+    tiled = read_boolean("sparse_loco(tiled=...)", tiled)
     return chain(
         diloco_stage(every, outer=sgd(lr)),
         error_feedback(decay),

@@ -36,7 +36,7 @@ def check_for_gradients(adapter: str, pipeline: Any, second: Any, *, takes: str 
 
 def refuse_derivatives(caller: str, options: RunOptions) -> None:
     """Raise a PipelineError if `caller`, which works in place, is asked for derivatives or runs under `vmap`."""
-    if options.get("differentiable") or active_ranks.get():
+    if options.get("differentiable") is True or active_ranks.get():
         raise PipelineError(f"{caller} works in place; for derivatives or pc.vmap, use pipeline.update(tree, state)")
 
 

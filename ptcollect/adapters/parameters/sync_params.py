@@ -26,6 +26,7 @@ from ptcollect.stages.pipeline import Pipeline, check_pipeline
 from ptcollect.state.fit import has_start
 from ptcollect.state.formats import read_step
 from ptcollect.state.layout import State
+from ptcollect.value import read_boolean
 
 
 @eager
@@ -72,6 +73,7 @@ def sync_params(
     >>> bool(model.weight.abs() <= 1e-3)
     True
     """
+    offload = read_boolean("sync_params(offload=...)", offload)
     refuse_derivatives("sync_params", options)
     check_pipeline("sync_params", pipeline, module_or_params)
     if pipeline.works_on == "gradients":

@@ -1,0 +1,193 @@
+"""Text never turns a boolean option on by accident, and text in place of a number is an error."""
+
+from __future__ import annotations
+
+import inspect
+import pkgutil
+import re
+import subprocess
+import sys
+import warnings
+from functools import partial
+
+import numpy as np
+import pytest
+import torch
+
+import ptcollect as pc
+from ptcollect.adapters.attach import ALONE
+from ptcollect.parsing import FACTORIES
+from tests.package.test_public_api import describe_api
+from tests.support.pages import ROOT
+
+RING = pc.ring_reduce()
+FEEDBACK = pc.chain(pc.error_feedback(), pc.compress("int8"), RING)
+LINK = pc.Link("1gbit")
+
+
+def make_model():
+    return torch.nn.BatchNorm1d(2)
+
+
+def attach(**options):
+    model = make_model()
+    handle = pc.attach(pc.recipes.diloco(2), model, torch.optim.SGD(model.parameters()), **options)
+    handle.remove()
+    return handle._arguments.offload
+
+
+def sync_params(**options):
+    with pytest.MonkeyPatch.context() as patch:  # on a CPU, offloading has no other effect to observe
+        moved = []
+        patch.setattr("ptcollect.adapters.parameters.sync_params.move_to_cpu", lambda tree: moved.append(1) or tree)
+        pc.sync_params(RING, make_model(), group=ALONE, **options)
+    return bool(moved)
+
+
+def start_rounds(**options):
+    class Recorder:
+        def __init__(self, *_, offload, **__):
+            self.offload = offload
+
+        def _start(self, _, *, new, patience):
+            self.new = new
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("ptcollect.elastic.rounds.Rounds", Recorder)
+        crew = type("Crew", (), dict.fromkeys(["ask", "serve", "fetch", "close"], print))()
+        return vars(pc.rounds(pc.chain(pc.diloco(1), RING), make_model(), crew, **options))
+
+
+def init_state(**options):
+    state = pc.chain(pc.diloco(2), RING).init({"w": torch.ones(2, requires_grad=True)}, **options)
+    return any(getattr(leaf, "requires_grad", False) for leaf in torch.utils._pytree.tree_leaves(state))
+
+
+def save_overlap(**options):
+    return pc.overlap(FEEDBACK, make_model(), group=ALONE).state_dict(**options)
+
+
+def declare_reducer(**options):
+    factory = pc.reducer(pc.all_gather_avg.function, **options)
+    return [getattr(factory, name) for name in (*options, "robust")]
+
+
+def make_callback(framework, **options):
+    callback = getattr(pc.integrations, framework).SyncCallback("dense", **options)
+    return callback._averages, getattr(callback, "_gather", None), callback._options.get("offload")
+
+
+CALLS = {
+    **{namespace + name: factory for namespace, known in FACTORIES.items() for name, factory in known.items()},
+    "attach": attach,
+    "sync_params": sync_params,
+    "rounds": start_rounds,
+    "plan": lambda **options: pc.plan(RING, "1k", world=4, link=LINK, **options).every_rank,
+    "two_level": partial(pc.two_level, LINK, LINK, 2),
+    "reducer": declare_reducer,
+    "consolidate": partial(pc.consolidate, FEEDBACK, {}),
+    "Attachment.state_dict": lambda **options: pc.attach(FEEDBACK, make_model()).state_dict(**options),
+    "adapters.handle.Handle.state_dict": save_overlap,
+    "Overlap.state_dict": save_overlap,
+    "Pipeline.init": init_state,
+    "RunOptions": partial(RING, torch.ones(2), group=ALONE),
+    "integrations.lightning.SyncCallback": partial(make_callback, "lightning"),
+    "integrations.transformers.SyncCallback": partial(make_callback, "transformers"),
+}
+"""Public name -> a call that takes its options and returns something that shows their effect."""
+STRICT = {"zeros", "gather", "donate", "differentiable", "buffers"}
+"""Options that have always rejected such text, except in `LENIENT`."""
+LENIENT = {"Pipeline.init", "integrations.lightning.SyncCallback"}
+EXEMPT = {
+    ("Comm.exchange", "paired"),  # deprecated and ignored
+    ("rounds", "buffers"),  # this and the next reach `select_buffers` when training starts
+    ("integrations.lightning.SyncCallback", "buffers"),
+}
+
+
+def is_boolean(annotation, default=None):
+    return isinstance(default, bool) or bool(re.search(r"(?<!\], )\b(bool|BufferChoice)\b", str(annotation)))
+
+
+def find_boolean_options():
+    names = [name for name, call in describe_api().items() if call is not None]
+    for framework in pc.integrations.FRAMEWORKS:
+        names += [f"integrations.{framework}.{name}" for name in getattr(pc.integrations, framework).__all__]
+    found = [("RunOptions", name) for name, kind in pc.RunOptions.__annotations__.items() if is_boolean(kind)]
+    for name in names:
+        parameters = inspect.signature(pkgutil.resolve_name(f"ptcollect:{name}")).parameters.values()
+        found += [(name, each.name) for each in parameters if is_boolean(each.annotation, each.default)]
+    return found
+
+
+def check_option(name, option):
+    def call(value):
+        return CALLS[name](**{option: value})
+
+    if option in STRICT and name not in LENIENT:
+        with pytest.raises((TypeError, ValueError), match=f"{option}.*True or False"):
+            call("false")
+        return
+    on, off = call(True), call(False)
+    assert on != off
+    with pytest.warns(UserWarning, match=rf"\({option}=...\): 'false' is read as False; write False"):
+        assert call("false") == off
+    assert call("yes") == on
+    with pytest.raises(ValueError, match=rf"\({option}=...\): expected True or False, got the text 'maybe'; write"):
+        call("maybe")
+
+
+def check_all_options():
+    options = set(find_boolean_options())
+    warnings.simplefilter("error")  # only now, because the frameworks warn on import
+    assert options > EXEMPT | {("codecs.int8", "stochastic"), ("RunOptions", "donate")}
+    options.add(("integrations.transformers.SyncCallback", "offload"))  # among its **options
+    assert {name for name, _ in options - EXEMPT} <= CALLS.keys(), "add a call for the new option"
+    for name, option in sorted(options - EXEMPT):
+        print(name, option)  # shown on a failure
+        check_option(name, option)
+
+
+def test_every_public_boolean_reads_or_rejects_text():
+    # In a process of its own, because importing the frameworks changes global state.
+    code = f"import {__name__} as table; table.check_all_options()"
+    done = subprocess.run([sys.executable, "-c", code], cwd=ROOT, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+@pytest.mark.parametrize("text", ["False", "NO", " off ", "0", "n"])
+def test_text_for_off_warns_at_the_callers_line(text):
+    with pytest.warns(UserWarning, match="write False") as caught:
+        assert pc.parse(f"int8(stochastic={text!r})") == pc.codecs.int8()
+    assert [warning.filename for warning in caught] == [__file__]
+
+
+@pytest.mark.parametrize("value", [0, 1, None, np.True_, np.False_, "", "True", "on", "1"], ids=repr)
+def test_values_that_worked_keep_their_meaning(value):
+    assert bool(pc.codecs.int8(stochastic=value).draws) == bool(value)
+
+
+def test_text_may_spell_booleans_as_yaml_does():
+    assert pc.parse("recipes.sparse_loco(tiled=true, over_senders=false)") == pc.recipes.sparse_loco(tiled=True)
+
+
+@pytest.mark.parametrize("adapter", [pc.sync_grads, pc.sync_params])
+def test_adapters_do_not_take_text_for_a_request_for_derivatives(adapter):
+    model = make_model()
+    model(torch.randn(3, 2)).sum().backward()
+    with pytest.raises(TypeError, match="differentiable: expected True or False"):
+        adapter(RING, model, group=ALONE, differentiable="false")
+
+
+@pytest.mark.parametrize(
+    ("call", "option"),
+    [
+        *((partial(pc.Peers, ["a"], "a", "localhost:1/unused"), name) for name in ("timeout", "connect", "port")),
+        (partial(pc.plan, RING, "1k", world=2, link=LINK), "step"),
+        (partial(RING, torch.ones(2), group=ALONE), "weight"),
+        (partial(RING, torch.ones(2), group=ALONE), "loss_scale"),
+    ],
+)
+def test_a_number_as_text_is_an_error_that_names_the_option(call, option):
+    with pytest.raises((TypeError, ValueError), match=f"{option}.*expected.*'2'"):
+        call(**{option: "2"})
