@@ -4,13 +4,17 @@ from __future__ import annotations
 
 import ast
 import difflib
+import inspect
 import math
 import operator
 import reprlib
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from typing import Any
 
 from ptcollect import codecs, recipes, topologies
+from ptcollect.codecs.cast import Cast
+from ptcollect.codecs.rotated import _Rotated
 from ptcollect.errors import PipelineError
 from ptcollect.parameters.diloco import diloco
 from ptcollect.parameters.local_sgd import local_sgd, post_local_sgd
@@ -33,6 +37,7 @@ from ptcollect.stages.global_norm import clip_by_global_norm
 from ptcollect.stages.maps import clip_by_value, scale
 from ptcollect.stages.partition import partition
 from ptcollect.stages.piecewise import piecewise
+from ptcollect.stages.pipeline import Pipeline
 from ptcollect.stages.transform import Transform
 from ptcollect.transforms.bucketize import bucketize
 from ptcollect.transforms.compress import compress
@@ -47,12 +52,10 @@ from ptcollect.value import Value
 MAX_LENGTH = 20_000
 MAX_DEPTH = 32
 
+_RING_CAP = "24MiB"  # fused hops copy no bucket, so large ones cost no memory and save Python
+
 SHORT_NAMES: Mapping[str, str] = {
-    # Fused hops copy no bucket, so large ones cost no memory and save Python.
-    "dense": 'chain(bucketize("24MiB"), ring_reduce())',
-    "bf16": 'chain(bucketize("24MiB"), compress("bf16"), ring_reduce())',
-    "int8": 'chain(error_feedback(), bucketize("24MiB"), compress("int8"), ring_reduce())',
-    "topk": "chain(error_feedback(), bucketize(), compress(codecs.topk(0.01)), all_to_all_avg())",
+    "dense": f'chain(bucketize("{_RING_CAP}"), ring_reduce())',
     "low_rank": "chain(error_feedback(), low_rank(4), bucketize(), ring_reduce())",
     "hierarchical": 'chain(bucketize(), shard("local"), ring_reduce(axis="node"))',
     "rounds": 'chain(diloco(20), error_feedback(), bucketize(), compress("int8"), ring_reduce())',
@@ -60,7 +63,9 @@ SHORT_NAMES: Mapping[str, str] = {
     'compress(codecs.topk(0.0625, chunk=4096, values="int2")), all_gather_avg())',
     "diloco": "chain(diloco(500), bucketize(), ring_reduce())",
 }
-"""Common pipelines by name."""
+"""Common pipelines by name, apart from those that are named after their codec."""
+ALL_SHORT_NAMES = tuple(dict.fromkeys(("dense", *codecs.Codec.known, *SHORT_NAMES)))
+_LIST_OF_NAMES = f"short names of pipelines are {', '.join(ALL_SHORT_NAMES)}"
 
 _STAGES: tuple[Any, ...] = (
     *(all_gather_avg, all_reduce, all_to_all_avg, auto_reduce, broadcast, capped_avg, gather_avg, gossip_avg),
@@ -97,7 +102,7 @@ def parse(text: str) -> Any:
 
     Args:
         text: an expression of at most 20,000 characters and 32 levels, or the short name of a pipeline: ``dense``,
-            ``bf16``, ``int8``, ``topk``, ``low_rank``, ``hierarchical``, ``rounds``, ``sparse_rounds`` or ``diloco``.
+            ``low_rank``, ``hierarchical``, ``rounds``, ``sparse_rounds``, ``diloco``, or the name of any codec.
 
     Returns:
         The value that the same expression gives in Python.
@@ -119,6 +124,8 @@ def parse(text: str) -> Any:
     if len(text) > MAX_LENGTH:
         raise ValueError(f"parse(text): expected at most {MAX_LENGTH:,} characters, got {len(text):,}")
     source = text.lstrip("\N{BYTE ORDER MARK}").strip()
+    if source in codecs.Codec.known:
+        return _build_pipeline(codecs.by_name(source))
     try:
         value = _evaluate(_read_expression(SHORT_NAMES.get(source, source)))
         if not isinstance(value, Value):
@@ -127,6 +134,32 @@ def parse(text: str) -> Any:
         excerpt = source if len(source) <= 200 else f"{source[:200]}..."
         raise ValueError(f"cannot parse {excerpt!r}: {error}") from None
     return value
+
+
+def parse_pipeline(text: str) -> Any:
+    """Parse `text` where only a pipeline will do, so that a codec such as ``topk(0.05)`` stands for its pipeline."""
+    name = text.strip()
+    if name not in ALL_SHORT_NAMES and any(name in factories for factories in FACTORIES.values()):
+        part = None
+        with suppress(ValueError):  # it needs arguments, which `parse` reports
+            part = parse(f"{name}()")
+        if part is not None and not isinstance(part, Pipeline):  # the advice to call it would fail too
+            raise ValueError(f"expected a pipeline, got {name!r}, which is only part of one; {_LIST_OF_NAMES}")
+    value = parse(text)
+    return _build_pipeline(value) if isinstance(value, codecs.Codec) else value
+
+
+def _build_pipeline(codec: codecs.Codec) -> Pipeline:
+    """Return the pipeline that averages gradients with `codec`."""
+    inner = codec.codec if isinstance(codec, _Rotated) else codec
+    # These err by more than the size of their input, so a residual would grow without bound.
+    is_noisy = getattr(inner, "unbiased", False) or (inner.name == "ternary" and inner.draws)
+    feedback = chain() if is_noisy or isinstance(codec, Cast) else error_feedback()
+    if inner.name == "randk":  # a second random choice would drop nearly all of the first
+        return chain(feedback, bucketize(), compress(codec), all_gather_avg())
+    if inner.name == "topk" or is_noisy:  # a ring would lose as much again at every hop
+        return chain(feedback, bucketize(), compress(codec), all_to_all_avg())
+    return chain(feedback, bucketize(_RING_CAP), compress(codec), ring_reduce())
 
 
 def _read_expression(source: str) -> ast.expr:
@@ -167,8 +200,8 @@ def _evaluate(node: ast.expr) -> Any:
             options = _evaluate_entries([each.arg for each in keywords], [each.value for each in keywords])
             return factory(*map(_evaluate, arguments), **options)
         case ast.Name() | ast.Attribute():
-            _find_factory(node)
-            raise ValueError(f"{ast.unparse(node)} is a factory; call it: {ast.unparse(node)}()")
+            path = ast.unparse(node)
+            raise ValueError(f"{path} is a factory; call it: {_show_call(path, _find_factory(node))}")
     raise ValueError(f"{ast.unparse(node)!r} is not a call, a public name or a literal")
 
 
@@ -202,9 +235,17 @@ def _find_factory(node: ast.expr) -> Callable[..., Any]:
             return factories[name]
     if path in ("stateless", "linear"):
         raise ValueError(f"{path} takes a function, which text cannot name; build this pipeline in Python")
-    paths = {known: namespace + known for namespace, factories in FACTORIES.items() for known in factories}
-    hint = "".join(f" (did you mean {paths[known]}?)" for known in difflib.get_close_matches(name, paths, 1, 0.75))
+    calls = {key: _show_call(prefix + key, each) for prefix, known in FACTORIES.items() for key, each in known.items()}
+    similar = difflib.get_close_matches(name.lower(), calls, 1, 0.75)
+    hint = f" (did you mean {calls[similar[0]]}?)" if similar else ""
     raise ValueError(
-        f"{path!r} is not a public name of a stage, codec, topology or recipe{hint}; short names of pipelines are "
-        f"{', '.join(SHORT_NAMES)}; write anything else as in Python, with strings in quotes: {SHORT_NAMES['int8']}"
+        f"{path!r} is not a public name of a stage, codec, topology or recipe{hint}; {_LIST_OF_NAMES}; write anything "
+        f"else as in Python, with strings in quotes: {_build_pipeline(codecs.int8())!r}"
     )
+
+
+def _show_call(path: str, factory: Callable[..., Any]) -> str:
+    """Return a call of `factory`, with ``...`` for each argument that it requires."""
+    parameters = inspect.signature(factory).parameters.values()
+    required = [each.name for each in parameters if each.default is each.empty and each.kind != each.VAR_POSITIONAL]
+    return f"{path}({', '.join(f'{name}=...' for name in required)})"

@@ -1,0 +1,101 @@
+"""Every codec names a pipeline, and the advice in errors of `parse` can be followed."""
+
+from __future__ import annotations
+
+import ast
+import re
+
+import pytest
+import torch
+
+import ptcollect as pc
+from ptcollect.adapters.attach import read_pipeline
+from ptcollect.commands import arguments
+from ptcollect.parsing import ALL_SHORT_NAMES, FACTORIES, parse_pipeline
+from tests.support.ranks import on_ranks
+
+CALLS = [
+    *("topk(0.25)", "topk(0.25, chunk=16)", "randk(0.25)", "rotated(topk(0.25))", "int8(stochastic=True)"),
+    *("randk(0.25, unbiased=True)", "ternary(stochastic=True)", "rotated(randk(0.25, unbiased=True))"),
+]
+
+
+@pytest.mark.parametrize(
+    ("text", "stages"),
+    [
+        ("bf16", 'bucketize("24MiB"), compress("bf16"), ring_reduce()'),
+        ("int8", 'error_feedback(), bucketize("24MiB"), compress("int8"), ring_reduce()'),
+        ("topk", "error_feedback(), bucketize(), compress(topk(0.01)), all_to_all_avg()"),
+        ("fp16", 'bucketize("24MiB"), compress("fp16"), ring_reduce()'),
+        ("int4", 'error_feedback(), bucketize("24MiB"), compress("int4"), ring_reduce()'),
+        ("randk", 'error_feedback(), bucketize(), compress("randk"), all_gather_avg()'),
+        ("topk(0.5, chunk=8)", "error_feedback(), bucketize(), compress(topk(0.5, chunk=8)), all_to_all_avg()"),
+        ("ternary(stochastic=True)", "bucketize(), compress(ternary(stochastic=True)), all_to_all_avg()"),
+    ],
+)
+def test_a_codec_stands_for_these_stages(text, stages):
+    assert parse_pipeline(text) == pc.parse(f"chain({stages})")
+
+
+@pytest.mark.parametrize("name", pc.Codec.known)
+def test_a_codec_means_the_same_pipeline_everywhere(name):
+    for text in (name, f"{name}()", f"pc.codecs.{name}()"):
+        assert read_pipeline("attach", text) == arguments.read_pipeline(text) == pc.parse(name)
+    assert pc.parse(f"{name}()") == pc.codecs.by_name(name)
+
+
+@pytest.mark.parametrize("text", [*pc.Codec.known, *CALLS])
+def test_results_average_to_the_mean_of_the_ranks(text):
+    generator = torch.Generator().manual_seed(0)
+    grads = [torch.randn(64, generator=generator) + rank for rank in range(3)]
+    mean = torch.stack(grads).double().mean(0)
+    pipeline, states, total = parse_pipeline(text), None, torch.zeros_like(mean)
+    steps = 600 if text in ("topk", "randk") else 150  # at 1 %, an element waits for about 64 steps
+    for _ in range(steps):
+        run = pc.simulate(pipeline, grads, states, check="off")
+        states, total = run.states, total + run.trees[0]
+    assert all(torch.equal(tree, run.trees[0]) for tree in run.trees)
+    assert (total / steps - mean).norm() < 0.2 * mean.norm()  # any one rank's gradient is off by 0.6 or more
+
+
+@on_ranks(2, text=[*pc.Codec.known, "topk(0.25)"])
+def test_attach_trains_to_the_optimum_of_all_ranks(rank, n, text):
+    targets = torch.tensor([[1.0, -2.0, 3.0, 0.5], [3.0, 4.0, -1.0, 2.5]])
+    model = torch.nn.ParameterDict({"w": torch.zeros(4)})
+    optimizer = torch.optim.SGD(model.parameters())
+    handle = pc.attach(text, model)
+    for step in range(200):
+        optimizer.param_groups[0]["lr"] = 2 / (20 + step)
+        optimizer.zero_grad()
+        (model["w"] - targets[rank]).square().sum().backward()
+        optimizer.step()
+    handle.remove()
+    torch.testing.assert_close(model["w"].detach(), targets.mean(0), atol=0.3, rtol=0)
+
+
+def read_error(read, text):
+    with pytest.raises(ValueError, match=r"cannot parse|expected a pipeline") as caught:
+        read(text)
+    return str(caught.value)
+
+
+@pytest.mark.parametrize("path", [prefix + name for prefix, known in FACTORIES.items() for name in known])
+def test_advice_parses_or_names_the_missing_arguments(path):
+    message = read_error(pc.parse, f"pc.{path}") + "\n" + read_error(pc.parse, f"{path.upper()}()")
+    calls = re.findall(r"(?:call it:|did you mean|in quotes:) (.+?\))(?:\?|$)", message, re.MULTILINE)
+    assert len(calls) == 3
+    for call in calls:
+        if missing := [keyword.arg for keyword in ast.parse(call, mode="eval").body.keywords]:
+            error = read_error(pc.parse, call.partition("(")[0] + "()")
+            assert re.search(f"missing.*'{missing[0]}'", error)
+        else:
+            assert isinstance(pc.parse(call), pc.value.Value)
+
+
+@pytest.mark.parametrize("text", ["ring", "error_feedback", "sgd", "int9"])
+def test_a_name_that_is_no_pipeline_gets_the_names_that_are(text):
+    message = read_error(parse_pipeline, text)
+    assert "call it" not in message
+    names = re.search(r"short names of pipelines are ([\w, ]+)", message)[1].split(", ")
+    assert names == list(ALL_SHORT_NAMES)
+    assert all(isinstance(pc.parse(name), pc.Pipeline) for name in names)
