@@ -16,6 +16,7 @@ from rich.console import Console
 from rich.markup import escape
 from rich.table import Table
 
+from ptcollect.commands.arguments import check_output
 from ptcollect.commands.device_options import BackendOption, DeviceOption, read_device
 from ptcollect.doctor.examine import STEPS, Examination, examine
 from ptcollect.doctor.facts import gather_facts
@@ -44,6 +45,8 @@ def doctor(
     """
     device, backend = read_device(device_name, backend)
     first = os.environ.get("RANK", "0") == "0"
+    if first:
+        check_output(json_file, "--json")
     if first and sys.stderr.isatty():
         sys.stderr.write("looking at all ranks, and at what is between them\n")
     faulthandler.dump_traceback_later(STEPS * timeout + 10, exit=True)  # a wait inside C++ ends in no other way

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import errno
 import json
+import os
+from pathlib import Path
 
 import pytest
 import typer
@@ -11,8 +14,9 @@ from hypothesis import strategies as st
 from typer.testing import CliRunner
 
 import ptcollect as pc
-from ptcollect.commands.arguments import read_shapes
+from ptcollect.commands.arguments import check_output, read_shapes
 from ptcollect.commands.bench import bench
+from ptcollect.commands.doctor import doctor
 from ptcollect.commands.plan import as_code, plan
 from ptcollect.planning.speed import Speeds
 
@@ -102,3 +106,56 @@ def test_errors_name_the_option():
     assert "--compute: expected" in invoke(plan, "--params", "1k", "--world", 2, "--compute", "soon").output
     assert "at most 10T" in invoke(plan, "--params", "124000000B", "--world", 2).output
     assert "this machine has" in invoke(bench, "--params", "10T").output
+
+
+PLAN = ("--params", "1k", "--world", 2)
+OUTPUTS = [(plan, PLAN, "--json"), (plan, PLAN, "--plot"), (bench, ("--local", 2), "--json"), (doctor, (), "--json")]
+
+
+@pytest.fixture
+def no_work(monkeypatch, tmp_path):
+    """Fail if a command begins its work; the current folder is empty."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.delenv("RANK", raising=False)
+    for name in ("commands.plan.compare", "spmd", "commands.doctor.faulthandler.dump_traceback_later"):
+        monkeypatch.setattr(f"ptcollect.{name}", lambda *_, **__: pytest.fail("the work began"))
+
+
+def deny(**_):
+    raise PermissionError(errno.EACCES, os.strerror(errno.EACCES))
+
+
+@pytest.mark.usefixtures("no_work")
+@pytest.mark.parametrize(("command", "arguments", "option"), OUTPUTS)
+@pytest.mark.parametrize(
+    ("path", "reason"),
+    [
+        (".", "it is a folder"),
+        ("missing/out.svg", "there is no folder missing"),
+        ("old.svg/out.svg", "there is no folder old.svg"),
+        ("link.svg", "there is no folder"),
+        ("old.svg", "it is read-only"),
+        ("new.svg", "Permission denied"),
+    ],
+)
+def test_an_output_that_cannot_be_written_is_reported_first(monkeypatch, command, arguments, option, path, reason):
+    Path("old.svg").touch()
+    Path("link.svg").symlink_to("missing/out.svg")
+    with monkeypatch.context() as patch:  # permissions do not stop root
+        patch.setattr("os.access", lambda _, mode: mode != os.W_OK)
+        patch.setattr("tempfile.TemporaryFile", deny)
+        result = invoke(command, *arguments, option, path)
+    assert result.exit_code == 2
+    assert f"{option}: cannot write {path}: {reason}" in result.output
+
+
+@pytest.mark.usefixtures("no_work")
+def test_an_unknown_picture_format_is_reported_first():
+    assert "--plot: expected a file name that ends in .png" in invoke(plan, *PLAN, "--plot", "out.txt").output
+
+
+def test_checking_an_output_changes_no_file(tmp_path):
+    (tmp_path / "old.json").write_text("[]")
+    for name in ("old.json", "new.json"):
+        check_output(tmp_path / name, "--json")
+    assert {path.name: path.read_text() for path in tmp_path.iterdir()} == {"old.json": "[]"}
