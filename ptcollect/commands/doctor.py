@@ -45,8 +45,10 @@ def doctor(
     """
     device, backend = read_device(device_name, backend)
     first = os.environ.get("RANK", "0") == "0"
-    if first:
-        check_output(json_file, "--json")
+    try:
+        check_output(json_file if first else None)
+    except ValueError as error:
+        raise typer.BadParameter(str(error), param_hint="--json") from None
     if first and sys.stderr.isatty():
         sys.stderr.write("looking at all ranks, and at what is between them\n")
     faulthandler.dump_traceback_later(STEPS * timeout + 10, exit=True)  # a wait inside C++ ends in no other way

@@ -146,7 +146,7 @@ def test_an_output_that_cannot_be_written_is_reported_first(monkeypatch, command
         patch.setattr("tempfile.TemporaryFile", deny)
         result = invoke(command, *arguments, option, path)
     assert result.exit_code == 2
-    assert f"{option}: cannot write {path}: {reason}" in result.output
+    assert f"cannot write {path}: {reason}" in result.output
 
 
 @pytest.mark.usefixtures("no_work")
@@ -157,5 +157,5 @@ def test_an_unknown_picture_format_is_reported_first():
 def test_checking_an_output_changes_no_file(tmp_path):
     (tmp_path / "old.json").write_text("[]")
     for name in ("old.json", "new.json"):
-        check_output(tmp_path / name, "--json")
+        check_output(tmp_path / name)
     assert {path.name: path.read_text() for path in tmp_path.iterdir()} == {"old.json": "[]"}
