@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import functools
 import math
 import re
 from collections.abc import Callable
 from fractions import Fraction
 from numbers import Real
 from typing import TypeAlias
+
+from ptcollect.errors import warn_caller
 
 MAX_BYTES = 2**60
 MAX_PARAMETERS = 10**13
@@ -45,7 +48,7 @@ _TIMES = {
 }
 
 
-def size_in_bytes(size: int | str, what: str, *, zero: bool = False) -> int:
+def size_in_bytes(size: object, what: str, *, zero: bool = False) -> int:
     """Return bytes, from an int or from text such as ``"25MiB"`` (powers of 1024) or ``"500KB"`` (powers of 1000).
 
     Raises:
@@ -55,6 +58,8 @@ def size_in_bytes(size: int | str, what: str, *, zero: bool = False) -> int:
     (4096, 1500000)
     """
     problem = f'{what}: expected bytes as an int or a size such as "25MiB" or "500KB", got {size!r}'
+    if isinstance(size, float) and size.is_integer():
+        size = int(size)
     if isinstance(size, bool) or not isinstance(size, (int, str)):
         raise ValueError(problem)  # noqa: TRY004
     number = size if isinstance(size, int) else int(_parse_text(size, _size_units, problem))
@@ -63,6 +68,24 @@ def size_in_bytes(size: int | str, what: str, *, zero: bool = False) -> int:
     if isinstance(size, str) and number > MAX_BYTES:  # an int such as sys.maxsize stands for "no cap"
         raise ValueError(f"{what}: expected a size of at most 2**60 bytes, got {size!r}")
     return number
+
+
+def read_size(size: float | str, what: str, *, zero: bool = False) -> int:
+    """Return the bytes of a size that a user gave, as `size_in_bytes` does; warn once if megabytes were meant."""
+    number = size_in_bytes(size, what, zero=zero)
+    if resembles_megabytes(size):
+        _warn_of_bytes(what, str(size).strip().removesuffix(".0"), number)
+    return number
+
+
+def resembles_megabytes(size: float | str) -> bool:
+    """Whether the valid `size` is below 1 KiB and has no unit, as the values of DDP's ``bucket_cap_mb``."""
+    return not str(size).strip()[-1].isalpha() and 0 < size_in_bytes(size, "size", zero=True) < 1024
+
+
+@functools.cache  # so that rebuilding a value, as from its repr, does not warn again
+def _warn_of_bytes(what: str, given: str, number: int) -> None:
+    warn_caller(f'{what}: {given} without a unit means bytes; write "{given}MiB" for megabytes, or "{number}B"')
 
 
 def parse_count(count: int | str, what: str) -> int:

@@ -3,15 +3,22 @@
 from __future__ import annotations
 
 import math
+import pickle
 import re
+import warnings
 
 import pytest
+import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from rich.filesize import decimal
 
+import ptcollect as pc
+from ptcollect import sizes
+from ptcollect.commands.bench import _trees
 from ptcollect.commands.plan import duration
 from ptcollect.sizes import parse_count, parse_rate, parse_seconds, size_in_bytes
+from ptcollect.value import canonical
 
 seeded = settings(derandomize=True, database=None, deadline=None, max_examples=200)
 SPELLINGS = [
@@ -79,3 +86,53 @@ def test_any_text_gives_a_finite_number_or_names_the_option(pieces):
         except ValueError as error:
             outcome = str(error)
         assert outcome.startswith("--option: expected") if isinstance(outcome, str) else 0 <= outcome < math.inf
+
+
+@pytest.fixture
+def caught():
+    """The warnings of a process that has given none yet."""
+    sizes._warn_of_bytes.cache_clear()
+    with warnings.catch_warnings(record=True) as found:
+        warnings.simplefilter("always")
+        yield found
+
+
+SIZE_OPTIONS = {
+    "bucketize(cap)": pc.bucketize,
+    "auto_reduce(doubling=...)": pc.auto_reduce,
+    "auto_reduce(direct=...)": lambda size: pc.auto_reduce(direct=size),
+    "--sizes": lambda size: _trees(str(size), "", None),
+}
+
+
+@pytest.mark.parametrize("size", [25, 25.0, "25", " 25 "], ids=repr)
+@pytest.mark.parametrize("option", SIZE_OPTIONS)
+def test_a_small_plain_number_means_bytes_and_warns_once(caught, option, size):
+    for _ in range(2):
+        SIZE_OPTIONS[option](size)
+    message = f'{option}: 25 without a unit means bytes; write "25MiB" for megabytes, or "25B"'
+    assert [(str(warning.message), warning.filename) for warning in caught] == [(message, __file__)]
+    buckets, _ = pc.bucketize(size).pack([torch.ones(3)] * 4)
+    assert [len(bucket) for bucket in buckets.values()] == [6, 6]
+
+
+def test_other_sizes_do_not_warn(caught):
+    for size in ("25B", "25 bytes", "0.5KiB", "25MiB", 1024, "4096", 25e6):
+        pc.bucketize(size)
+    pc.auto_reduce(0, direct="0")
+    assert not caught
+    assert canonical(pc.bucketize(25e6)) == canonical(pc.bucketize(25_000_000))
+
+
+def test_rebuilding_a_small_size_does_not_warn(caught):
+    pipeline = pc.chain(pc.bucketize(25, order="forward", chunk=2), pc.auto_reduce(8, direct="16"))
+    assert repr(pipeline) == 'chain(bucketize(25, order="forward", chunk=2), auto_reduce(doubling=8, direct="16"))'
+    caught.clear()
+    assert pc.parse(repr(pipeline)) == pipeline
+    sizes._warn_of_bytes.cache_clear()  # as in another process
+    data = pickle.dumps(pipeline)
+    loaded = pickle.loads(data)
+    assert canonical(loaded) == canonical(pipeline)
+    assert b"ptcollect." not in data  # public paths only
+    assert pc.simulate(loaded, [torch.ones(2), torch.zeros(2)]).trees[0].tolist() == [0.5, 0.5]
+    assert not caught
