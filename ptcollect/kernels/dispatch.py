@@ -46,7 +46,8 @@ def try_hop(codec: Fusable, hop: Hop) -> Tensor | None:
     packet = hop.received  # overwriting it saves fetching other memory into the cache
     if packet is None or not (hop.donated and packet.is_cpu and form.bits >= 16):
         size, device = form.count_bytes(hop.x.numel), hop.x.segments.device
-        packet = hop.allocate_packet(size) if hop.allocate_packet else allocate(size, torch.uint8, device)
+        allocate_packet = hop.allocate_packet if device.type == "cpu" else None  # Triton needs torch's alignment
+        packet = allocate_packet(size) if allocate_packet else allocate(size, torch.uint8, device)
     kernel(form, hop, packet)
     return packet
 

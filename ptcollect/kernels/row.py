@@ -5,6 +5,7 @@ from __future__ import annotations
 import bisect
 import functools
 import itertools
+import math
 import operator
 from array import array
 from collections.abc import Callable, Sequence
@@ -120,6 +121,16 @@ class Row:
         bounds = self.segments.bounds
         first = min(bisect.bisect_right(bounds, self.start), len(bounds) - 1) - 1
         return first, max(first, bisect.bisect_left(bounds, self.start + self.numel) - 1)
+
+    def is_aligned(self, count: int) -> bool:
+        """Return whether each run of `count` elements lies in one tensor, at an address divisible by its size."""
+        segments, (first, last) = self.segments, self._find_tensors()
+        if segments.addresses is None:
+            return False
+        size, starts = segments.dtype.itemsize, [bound - self.start for bound in segments.bounds[first : last + 1]]
+        head = segments.addresses[first] - starts[0] * size
+        addresses = head, *segments.addresses[first + 1 : last + 1]
+        return math.gcd(self.numel, *starts[1:]) % count == 0 and math.gcd(*addresses) % (count * size) == 0
 
     def _copy_row_major(self) -> tuple[Row, list[Tensor]]:
         """Return this row over contiguous tensors, and the tensors that those stand for."""

@@ -41,7 +41,7 @@ def passes_check(form: Format, variant: gpu.Variant, device: torch.device, refer
 
 def _compare(form: Format, variant: gpu.Variant, device: torch.device, reference: Reference) -> bool:
     # The reference runs on the CPU: CUDA divides by a scalar through its reciprocal, which rounds differently.
-    samples = _draw_samples(8 * max(form.block, 512) + 3)
+    samples = _draw_samples(8 * max(form.block, 512) + (2 * gpu.VECTOR if variant.vectorized else 3))
     received = reference(Hop(Row.over(samples[-1])), True) if variant.received else None
     eager, fused = (_build_hop(variant, samples, received, each) for each in (torch.device("cpu"), device))
     expected = reference(eager, variant.encodes)
@@ -69,9 +69,11 @@ def _draw_samples(numel: int) -> Tensor:
 
 def _build_hop(variant: gpu.Variant, samples: Tensor, received: Tensor | None, device: torch.device) -> Hop:
     def scatter(index: int, dtype: torch.dtype = torch.float32) -> Row:
-        return Row.over(*(piece.to(dtype, copy=True).to(device) for piece in samples[index].tensor_split([1, 700])))
+        pieces = samples[index].tensor_split([gpu.VECTOR if variant.vectorized else 1, 700])
+        return Row.over(*(piece.to(dtype, copy=True).to(device) for piece in pieces))
 
-    hop = Hop(scatter(0, variant.x or torch.float32), keep=0.5 if variant.x else 0.0, alpha=0.5, divisor=0.75, unit=3.0)
+    hop = Hop(scatter(0, variant.x or torch.float32), keep=0.5 if variant.x else 0.0, alpha=0.5, unit=3.0)
+    hop.divisor = 0.75 if variant.divides else 1.0
     hop.received = None if received is None else received.to(device)
     hop.carried = scatter(1) if variant.carried else None
     hop.residual, hop.adds_residual = scatter(2) if variant.residual else None, variant.adds_residual

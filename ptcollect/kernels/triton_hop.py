@@ -1,7 +1,10 @@
 """The fused hop in Triton, for int8, int4, bf16 and fp16. It mirrors hop.c; only `gpu.py` imports it.
 
 A program handles a tile of ROWS blocks, each padded to WIDTH. A row operand is a table (the number of tensors, their
-bounds, their addresses) and the position of the row's first element.
+bounds, their addresses) and the position of the row's first element. Only a tile's own position has 64 bits.
+
+The host has checked that all addresses and bounds are multiples of VECTOR elements. Rounding them down to such
+multiples changes nothing, and proves to the compiler that it may vectorize.
 """
 
 import triton
@@ -40,22 +43,35 @@ def _narrow(x: tl.tensor, KIND: tl.constexpr, SATURATES: tl.constexpr) -> tl.ten
 
 
 @triton.jit
+def _align_pointer(address: tl.tensor, DTYPE: tl.constexpr, VECTOR: tl.constexpr) -> tl.tensor:
+    size: tl.constexpr = VECTOR * DTYPE.primitive_bitwidth // 8
+    return tl.multiple_of((address.to(tl.int64) & -size).to(tl.pointer_type(DTYPE)), size)
+
+
+@triton.jit
+def _clamp_count(count: tl.tensor, limit: tl.tensor, VECTOR: tl.constexpr) -> tl.tensor:
+    return tl.minimum(tl.maximum(count, 0), limit).to(tl.int32) // VECTOR * VECTOR
+
+
+@triton.jit
 def _access(
-    table: tl.tensor, start: tl.tensor, tile: tl.tuple, values: tl.tensor, BYTES: tl.constexpr, STORES: tl.constexpr
-) -> tl.tensor:
+    table: tl.tensor, start: tl.tensor, tile: tl.tuple, values: tl.tensor,
+    BYTES: tl.constexpr, VECTOR: tl.constexpr, STORES: tl.constexpr,
+) -> tl.tensor:  # fmt: skip
     """Store `values` in a row, or return them with the row's elements loaded; one tensor at a time."""
-    first, stop, index, inside = tile
-    count = tl.load(table)
+    first, length, index, inside = tile
+    first += start
+    count = tl.load(table).to(tl.int32)
     leaf, beyond = count * 0, count
     while beyond - leaf > 1:
         middle = (leaf + beyond) // 2
-        reached = tl.load(table + 1 + middle) <= start + first
+        reached = tl.load(table + 1 + middle) <= first
         leaf, beyond = tl.where(reached, middle, leaf), tl.where(reached, beyond, middle)
-    begin = tl.load(table + 1 + leaf) - start
-    while begin < stop:
-        end, address = tl.load(table + 2 + leaf) - start, tl.load(table + 2 + count + leaf)
-        mask = inside & (index >= begin) & (index < end)
-        pointers = address.to(tl.pointer_type(tl.float32 if BYTES == 4 else tl.int16)) + (index - begin)
+    begin = tl.load(table + 1 + leaf) - first
+    while begin < length:
+        end, address = tl.load(table + 2 + leaf) - first, tl.load(table + 2 + count + leaf)
+        mask = inside & (index >= _clamp_count(begin, length, VECTOR)) & (index < _clamp_count(end, length, VECTOR))
+        pointers = _align_pointer(address - begin * BYTES, tl.float32 if BYTES == 4 else tl.int16, VECTOR) + index
         if STORES:
             tl.store(pointers, values if BYTES == 4 else _narrow(values, BF16, False), mask)
         else:
@@ -67,69 +83,80 @@ def _access(
 
 @triton.jit
 def _load_nibbles(
-    codes: tl.tensor, index: tl.tensor, inside: tl.tensor, numel: tl.tensor, GROUP: tl.constexpr
+    codes: tl.tensor, tile: tl.tuple, numel: tl.tensor, GROUP: tl.constexpr, VECTOR: tl.constexpr
 ) -> tl.tensor:
     """The first half of a group is in the low nibbles of its bytes, and the second half in the high ones."""
-    group = index // GROUP * GROUP
-    half = (tl.minimum(numel - group, GROUP) + 1) // 2
-    high = index - group >= half
-    byte = tl.load(codes + index - group // 2 - tl.where(high, half, 0), inside, 0).to(tl.int32)
-    return tl.where(high, byte >> 4, byte << 28 >> 28)
+    first, _, index, inside = tile
+    origin = first // GROUP * GROUP
+    index += (first - origin).to(tl.int32)
+    group = index // GROUP
+    half = (tl.minimum(tl.minimum(numel - origin, 1 << 30).to(tl.int32) - group * GROUP, GROUP) + 1) // 2
+    low = index < group * GROUP + half
+    offset = index - (group * (GROUP // 2) + tl.where(low, 0, half))
+    offset = tl.max_contiguous(tl.multiple_of(offset, [1, VECTOR]), [1, VECTOR])  # halves are multiples of it too
+    byte = tl.load(_align_pointer(codes + origin // 2, tl.int8, VECTOR) + offset, inside, 0).to(tl.int32)
+    return tl.where(low, byte << 28 >> 28, byte >> 4)
 
 
-@triton.jit(do_not_specialize=["numel"])
+@triton.jit(do_not_specialize=range(3))
 def pack_nibbles(
-    codes: tl.tensor, packed: tl.tensor, numel: tl.tensor, GROUP: tl.constexpr, WIDTH: tl.constexpr
+    codes: tl.tensor, packed: tl.tensor, numel: tl.int64, GROUP: tl.constexpr, WIDTH: tl.constexpr, VECTOR: tl.constexpr
 ) -> None:
     """Pack int4 codes. The two halves of a byte come from different tiles, so this is a launch of its own."""
-    byte = tl.program_id(0).to(tl.int64) * WIDTH + tl.arange(0, WIDTH)
-    group, inside = 2 * byte // GROUP * GROUP, 2 * byte < numel
-    low = byte + group // 2
-    high = low + (tl.minimum(numel - group, GROUP) + 1) // 2
-    both = tl.load(codes + low, inside, 0) & 15 | tl.load(codes + high, inside & (high < numel), 0) << 4
-    tl.store(packed + byte, both, inside)
+    tiles: tl.constexpr = (GROUP // 2 + WIDTH - 1) // WIDTH  # of each group
+    origin = (tl.program_id(0) // tiles).to(tl.int64) * GROUP
+    byte = tl.program_id(0) % tiles * WIDTH + tl.arange(0, WIDTH)
+    length = _clamp_count(numel - origin, GROUP, VECTOR)
+    half = _clamp_count((length + 1) // 2, GROUP, VECTOR)
+    low, inside = _align_pointer(codes + origin, tl.int8, VECTOR) + byte, byte < half
+    both = tl.load(low, inside, 0) & 15 | tl.load(low + half, byte < length - half, 0) << 4
+    tl.store(_align_pointer(packed + origin // 2, tl.int8, VECTOR) + byte, both, inside)
 
 
 # Nothing is specialized on its value or alignment, so that the binary that was checked is the one that runs.
-@triton.jit(do_not_specialize=range(18))
+@triton.jit(do_not_specialize=range(19))
 def run_hop(
-    x: tl.tensor, x_start: tl.tensor, carried: tl.tensor, carried_start: tl.tensor,
-    residual: tl.tensor, residual_start: tl.tensor, out: tl.tensor, out_start: tl.tensor,
-    received_scales: tl.tensor, received_codes: tl.tensor, scales: tl.tensor, codes: tl.tensor,
-    numel: tl.tensor, keep: tl.tensor, alpha: tl.tensor, divisor: tl.tensor, unit: tl.tensor, wire_scale: tl.tensor,
+    x: tl.tensor, x_start: tl.int64, carried: tl.tensor, carried_start: tl.int64,
+    residual: tl.tensor, residual_start: tl.int64, out: tl.tensor, out_start: tl.int64,
+    received_scales: tl.tensor, received_codes: tl.tensor, scales: tl.tensor, codes: tl.tensor, numel: tl.int64,
+    keep: tl.tensor, alpha: tl.tensor, unit: tl.tensor, wire_scale: tl.tensor, unscale: tl.tensor, divisor: tl.tensor,
     KIND: tl.constexpr, BLOCK: tl.constexpr, GROUP: tl.constexpr, SATURATES: tl.constexpr,
-    X_BYTES: tl.constexpr, OUT_BYTES: tl.constexpr, ADDS: tl.constexpr, ROWS: tl.constexpr, WIDTH: tl.constexpr,
+    X_BYTES: tl.constexpr, OUT_BYTES: tl.constexpr, ADDS: tl.constexpr,
+    ROWS: tl.constexpr, WIDTH: tl.constexpr, VECTOR: tl.constexpr,
 ) -> None:  # fmt: skip
     """Run one tile of a hop. Absent operands are None."""
-    first = tl.program_id(0).to(tl.int64) * ROWS
-    block, column = first + tl.arange(0, ROWS)[:, None], tl.arange(0, WIDTH)[None, :]
-    index, exists = block * BLOCK + column, block * BLOCK < numel
-    inside = (column < BLOCK) & (index < numel)
-    tile = first * BLOCK, tl.minimum((first + ROWS) * BLOCK, numel), index, inside
+    first_block = tl.program_id(0).to(tl.int64) * ROWS
+    first, block, column = first_block * BLOCK, tl.arange(0, ROWS)[:, None], tl.arange(0, WIDTH)[None, :]
+    length = _clamp_count(numel - first, ROWS * BLOCK, VECTOR)
+    index, exists = block * BLOCK + column, block * BLOCK < length
+    inside = (column < BLOCK) & (index < length)
+    tile = first, length, index, inside
+    code_type: tl.constexpr = tl.int16 if KIND >= BF16 else tl.int8
     value = tl.zeros((ROWS, WIDTH), tl.float32)
     one = tl.full((1, 1), 1.0, tl.float32)
 
     if x is not None:
-        value = _access(x, x_start, tile, value, X_BYTES, False)
+        value = _access(x, x_start, tile, value, X_BYTES, VECTOR, False)
     if carried is not None:
-        value += _access(carried, carried_start, tile, value, 4, False)
+        value += _access(carried, carried_start, tile, value, 4, VECTOR, False)
     if received_codes is not None:
         if KIND == INT4:
-            theirs = _load_nibbles(received_codes, index, inside, numel, GROUP)
+            theirs = _load_nibbles(received_codes, tile, numel, GROUP, VECTOR)
         else:
-            theirs = tl.load(received_codes + index, inside, 0)
+            theirs = tl.load(_align_pointer(received_codes + first, code_type, VECTOR) + index, inside, 0)
         if KIND >= BF16:
-            theirs = _widen(theirs, KIND) * tl.div_rn(one * alpha, one * wire_scale)
+            theirs = _widen(theirs, KIND) * (alpha * unscale)
         else:
-            theirs = theirs.to(tl.float32) * (tl.load(received_scales + block, exists, 0.0) * alpha)
+            theirs = theirs.to(tl.float32) * (tl.load(received_scales + first_block + block, exists, 0.0) * alpha)
         value = theirs if x is None else value * keep + theirs
-    value = tl.div_rn(value, one * divisor)  # the operator is approximate
+    if divisor is not None:
+        value = tl.div_rn(value, one * divisor)  # the operator is approximate
 
     decoded = value
     if codes is not None:
         if KIND >= BF16:
             mine = _narrow(value * wire_scale, KIND, SATURATES)
-            decoded = _widen(mine, KIND) * tl.div_rn(one, one * wire_scale)
+            decoded = _widen(mine, KIND) * unscale
         else:
             largest = tl.max(tl.where(inside, _magnitude(value), 0), 1, keep_dims=True)
             scale = tl.div_rn(largest.to(tl.float32, bitcast=True), one * (127.0 if KIND == INT8 else 7.0))
@@ -139,15 +166,15 @@ def run_hop(
             mine = tl.where(finite, mine, 0).to(tl.int8)  # a GPU's NaN has other low bits than a CPU's
             limit = 0x7C010203 if KIND == INT8 else 0x7E124923  # the largest scale that no code overflows
             scale = tl.where(finite, tl.minimum(size, limit), 0x7FC00000).to(tl.float32, bitcast=True)
-            tl.store(scales + block, scale, exists)
+            tl.store(scales + first_block + block, scale, exists)
             decoded = mine.to(tl.float32) * scale
-        tl.store(codes + index, mine, inside)
+        tl.store(_align_pointer(codes + first, code_type, VECTOR) + index, mine, inside)
 
     error = (value - decoded) * unit
     if ADDS:
-        error += _access(residual, residual_start, tile, error, 4, False)
+        error += _access(residual, residual_start, tile, error, 4, VECTOR, False)
     tl.debug_barrier()  # outputs may be the memory of inputs
     if residual is not None:
-        _access(residual, residual_start, tile, error, 4, True)
+        _access(residual, residual_start, tile, error, 4, VECTOR, True)
     if out is not None:
-        _access(out, out_start, tile, decoded, OUT_BYTES, True)
+        _access(out, out_start, tile, decoded, OUT_BYTES, VECTOR, True)

@@ -63,17 +63,19 @@ class Case:
     alpha: float = 0.5
     divisor: float = 0.75
     unit: float = 3.0
+    grain: int = 1  # tensors begin at multiples of it, in memory and in their row
 
     def build(self):
         """Return the hop, and the buffers that hold its rows between guard elements."""
-        buffers = []
+        buffers, grain = [], self.grain
 
         def scatter(seed, dtype=torch.float32):
             values = draw_values(self.kind, self.numel + self.offset, self.seed + seed).to(dtype)
-            bounds = sorted({0, len(values), *((cut + seed) % len(values) for cut in self.cuts)})
-            padded = [torch.nn.functional.pad(values[a:b], (1, 1), value=GUARD) for a, b in itertools.pairwise(bounds)]
+            bounds = sorted({0, len(values), *((cut + seed) % len(values) // grain * grain for cut in self.cuts)})
+            pieces = [values[a:b] for a, b in itertools.pairwise(bounds)]
+            padded = [torch.nn.functional.pad(piece, (grain, grain), value=GUARD) for piece in pieces]
             buffers.extend(padded)
-            return Row.over(*(each[1:-1] for each in padded))[self.offset :]
+            return Row.over(*(each[grain:-grain] for each in padded))[self.offset :]
 
         hop = Hop(scatter(0, self.dtype), keep=self.keep, alpha=self.alpha, divisor=self.divisor, unit=self.unit)
         hop.carried = scatter(1) if self.carried else None

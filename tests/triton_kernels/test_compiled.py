@@ -1,40 +1,110 @@
-"""The Triton kernels compile for A100, H100 and MI300, with IEEE arithmetic. Needs no GPU."""
+"""What the Triton kernels compile to for A100, H100 and MI300. Needs no GPU."""
 
 import re
+from functools import partial
+from unittest import mock
 
 import pytest
 import torch
-import triton
-from triton.backends.compiler import GPUTarget
 
+import ptcollect as pc
 from ptcollect import codecs
-from ptcollect.kernels import gpu, triton_hop
+from ptcollect.kernels import cpu, gpu, self_check
+from ptcollect.kernels.dispatch import run_eagerly
 from tests.support.hops import Case
+from tests.triton_kernels.compiler import compile_launches, count_accesses, count_divisions, measure_registers
 
-TARGETS = {"sm_80": ("cuda", 80, 32), "sm_90": ("cuda", 90, 32), "gfx942": ("hip", "gfx942", 64)}
-TYPES = {torch.int64: "*i64", torch.float32: "*fp32", torch.int16: "*i16", torch.int8: "*i8", int: "i32", float: "fp32"}
+PER_THREAD = 8  # elements, with the default blocks
 
 
-@pytest.mark.parametrize("target", TARGETS)
-@pytest.mark.parametrize("name", ["int8", "int4", "bf16", "fp16"])
-def test_the_kernels_compile(name, target, monkeypatch, tmp_path):
-    compiled = []
-
-    def compile_instead(kernel_name, device, programs, *args, **constants):
-        kernel = getattr(triton_hop, kernel_name)
-        arguments = dict(zip(kernel.arg_names, args, strict=False))
-        constants |= {key: None for key, value in arguments.items() if value is None}
-        types = {key: TYPES.get(getattr(value, "dtype", type(value))) for key, value in arguments.items()}
-        source = triton.compiler.ASTSource(kernel, types | dict.fromkeys(constants, "constexpr"), constants)
-        compiled.append(triton.compile(source, GPUTarget(*TARGETS[target]), {"enable_fp_fusion": False}).asm)
-
+@pytest.fixture(autouse=True)
+def _use_fresh_cache(monkeypatch, tmp_path):
     monkeypatch.setenv("TRITON_CACHE_DIR", str(tmp_path))
-    monkeypatch.setattr(gpu, "launch", compile_instead)
-    codec, dtype = codecs.by_name(name), torch.bfloat16 if target == "sm_90" else torch.float32
-    hop, _ = Case(codec, 8, dtype=dtype, residual="added").build()
-    gpu.run_hop(codec.fused_format, hop, torch.empty(codec.wire_bytes(8), dtype=torch.uint8))
-    gpu.run_hop(codec.fused_format, Case(codec, 8, keep=0.0, residual=None).build()[0], None)
-    assert len(compiled) == (3 if name == "int4" else 2)
-    for code in compiled:
-        assert code["hsaco" if target == "gfx942" else "cubin"]
-        assert not re.search(r"fma\.|\.ftz|div\.(full|approx)", code.get("ptx", ""))
+
+
+def compile_hop(case, target):
+    with compile_launches(target) as binaries:
+        packet = torch.empty(case.codec.wire_bytes(case.numel), dtype=torch.uint8)
+        gpu.run_hop(case.codec.fused_format, case.build()[0], packet)
+    for binary in binaries:
+        assert not re.search(r"fma\.|\.ftz|\.approx|div\.full", binary.asm.get("ptx", ""))
+    return binaries
+
+
+def compile_ring(name, leaves):
+    """Return each variant that a ring of 8 ranks launches, with its binaries."""
+    variants, run_on_cpu = {}, cpu.run_hop
+
+    def run_hop(form, hop, packet):
+        with compile_launches("sm_90") as binaries:
+            gpu.run_hop(form, hop, packet)
+        variant = gpu.Variant.of(form, hop, encodes=packet is not None)
+        assert variants.setdefault(variant, binaries) == binaries
+        run_on_cpu(form, hop, packet)
+
+    pipeline = pc.chain(pc.error_feedback(), pc.bucketize("24MiB"), pc.compress(name), pc.ring_reduce())
+    with mock.patch.object(cpu, "run_hop", run_hop):
+        pc.simulate(pipeline, [leaves] * 8)
+    return variants
+
+
+def assert_checked_at_first_use(codec, variant, binaries):
+    with compile_launches("sm_90") as checked:
+        self_check._compare(codec.fused_format, variant, torch.device("cpu"), partial(run_eagerly, codec))
+    assert checked == binaries
+
+
+@pytest.mark.parametrize("name", ["int8", "int4", "bf16"])
+def test_a_ring_runs_four_vectorized_kernels(name):
+    # Chunks of 1,160 elements begin within leaves, and their codes follow 5 or 19 scales: neither is a multiple of 16.
+    leaves = [torch.ones(shape) for shape in [(96, 96), 36, 28]]
+    variants, vectors = compile_ring(name, leaves), PER_THREAD // gpu.VECTOR
+    assert len(variants) == 4
+    for variant, binaries in variants.items():
+        assert_checked_at_first_use(codecs.by_name(name), variant, binaries)
+        loads, stores = (count_accesses(binaries[0], operation) for operation in ("ld", "st"))
+        assert loads[16] == vectors * (bool(variant.x) + variant.carried + variant.adds_residual)
+        assert stores[16] == vectors * (variant.residual + bool(variant.out))
+        for binary in binaries:  # four codes at a time, too
+            assert min(count_accesses(binary, "ld") + count_accesses(binary, "st")) >= (8 if name == "bf16" else 4)
+        # Quantization divides each element by its scale, and a thread holds parts of two blocks.
+        assert count_divisions(binaries[0]) <= (PER_THREAD + 3 if variant.encodes and name != "bf16" else 0)
+
+
+def test_a_ring_of_ragged_chunks_runs_four_kernels():
+    variants = compile_ring("bf16", [torch.ones(shape) for shape in [(96, 96), 10, 1]])
+    assert len(variants) == 4
+    for variant, binaries in variants.items():
+        assert_checked_at_first_use(codecs.bf16(), variant, binaries)
+        assert not count_accesses(binaries[0], "st")[16]
+
+
+def test_only_a_divisor_other_than_one_divides():
+    cases = [Case(codecs.fp16(), 8, dtype=torch.bfloat16, divisor=divisor, grain=4) for divisor in (1.0, 0.75)]
+    plain, dividing = (compile_hop(case, "sm_80")[0] for case in cases)
+    assert (count_divisions(plain), count_divisions(dividing)) == (0, PER_THREAD)
+    assert min(count_accesses(plain, "ld") + count_accesses(plain, "st")) == 8  # bfloat16 leaves
+
+
+# Blocks are padded to a power of two. Each width is compiled once, in the hop with the most operands.
+@pytest.mark.parametrize("power", range(gpu.MAX_BLOCK.bit_length()))
+def test_no_block_size_spills_registers(power):
+    codec = codecs.int4(2**power - (power > 1))
+    case = Case(codec, 8, dtype=torch.bfloat16, residual="added")
+    assert measure_registers(compile_hop(case, ["sm_90", "sm_80"][power % 2])[0])[1] == 0
+
+
+@pytest.mark.parametrize("codec", [codecs.int8(gpu.MAX_BLOCK), codecs.int4(100)], ids=repr)
+def test_other_blocks_are_vectorized_without_spills(codec):
+    binary = compile_hop(Case(codec, 8, residual="added", grain=4), "sm_90")[0]
+    assert min(count_accesses(binary, "ld") + count_accesses(binary, "st")) == 4
+    assert count_accesses(binary, "st")[16] > 0
+    assert measure_registers(binary)[1] == 0
+
+
+@pytest.mark.parametrize("codec", [codecs.int8(gpu.MAX_BLOCK), codecs.int4(), codecs.bf16(), codecs.fp16()], ids=repr)
+def test_amd_kernels_are_vectorized_without_spills(codec):
+    code = compile_hop(Case(codec, 8, residual="added", grain=4), "gfx942")[0].asm["amdgcn"]
+    assert re.search(r"_load_dwordx4 v", code)
+    assert re.search(r"_store_dwordx4 v", code)
+    assert re.findall(r"\.vgpr_spill_count: +(\d+)", code) == ["0"]

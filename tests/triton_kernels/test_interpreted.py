@@ -1,5 +1,6 @@
 """The Triton kernels give the bytes of the eager code. `make test-triton` runs this under TRITON_INTERPRET=1."""
 
+from dataclasses import replace
 from functools import partial
 
 import numpy as np
@@ -9,6 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ptcollect import codecs
+from ptcollect.codecs import Hop, Row
 from ptcollect.codecs.cast import Cast
 from ptcollect.kernels import gpu
 from ptcollect.kernels.dispatch import run_eagerly
@@ -37,21 +39,55 @@ def run_triton(codec, hop):
 
 
 @pytest.mark.parametrize("name", CODECS)
-@seeded(50)
+@pytest.mark.parametrize("aligned", [False, True])
+@seeded(25)
 @given(data=st.data())
-def test_a_hop_gives_the_eager_bytes(name, data):
-    assert_matches_eager(data.draw(cases(CODECS[name], 3000)), run_triton)
+def test_a_hop_gives_the_eager_bytes(name, aligned, data):
+    case = data.draw(cases(CODECS[name], 3000))
+    if aligned:
+        case = replace(case, numel=case.numel + -case.numel % 8, offset=4 * case.offset, grain=4)
+    assert_matches_eager(case, run_triton)
 
 
-def test_nibbles_of_several_groups(monkeypatch):
+@pytest.mark.parametrize(
+    ("change", "vectorized"),
+    [
+        ({}, True),
+        ({"codec": codecs.int4(100)}, True),
+        ({"codec": codecs.int8(), "numel": 1204}, True),
+        ({"numel": 1204}, False),  # the high nibbles begin at element 602
+        ({"codec": codecs.int8(), "numel": 1202}, False),
+        ({"codec": codecs.int4(66)}, False),
+        ({"offset": 2}, False),
+        ({"grain": 2, "cuts": ()}, False),
+    ],
+    ids=str,
+)
+def test_only_aligned_hops_are_vectorized(change, vectorized):
+    case = replace(Case(codecs.int4(), 1200, cuts=(300, 1100), offset=4, grain=4), **change)
+    assert gpu.Variant.of(case.codec.fused_format, case.build()[0], encodes=True).vectorized == vectorized
+    assert_matches_eager(case, run_triton)
+
+
+def test_a_misaligned_leaf_or_packet_prevents_vectors_only_where_it_is_used():
+    def is_vectorized(row, packet=None):
+        return gpu.Variant.of(codecs.bf16().fused_format, Hop(row, received=packet), encodes=True).vectorized
+
+    row = Row.over(torch.ones(8), torch.ones(9)[1:], torch.ones(10), torch.ones(6))
+    assert [is_vectorized(row[at : at + 8]) for at in range(0, 24, 4)] == [True, False, False, False, True, False]
+    assert not is_vectorized(row[:8], torch.zeros(20, dtype=torch.uint8)[4:])
+
+
+@pytest.mark.parametrize(("block", "rest", "grain"), [(37, 1235, 1), (36, 1240, 4)])
+def test_nibbles_of_several_groups(block, rest, grain, monkeypatch):
     monkeypatch.setattr(gpu, "TILE", 2**17)  # the interpreter is slow per tile
-    assert_matches_eager(Case(codecs.int4(37), 2**19 + 1235, cuts=(5, 2**19)), run_triton)
+    assert_matches_eager(Case(codecs.int4(block), 2**19 + rest, cuts=(5, 2**19), grain=grain), run_triton)
 
 
 @pytest.mark.parametrize("name", CODECS)
-@pytest.mark.parametrize(("encodes", "keep"), [(True, 0.5), (False, 0.5), (False, 0.0)])
-def test_the_check_at_first_use_passes(name, encodes, keep):
+@pytest.mark.parametrize(("encodes", "keep", "grain"), [(True, 0.5, 4), (False, 0.5, 1), (False, 0.0, 4)])
+def test_the_check_at_first_use_passes(name, encodes, keep, grain):
     codec = codecs.by_name(name)
-    hop, _ = Case(codec, 8, keep=keep, carried=encodes, residual="added" if encodes else None).build()
+    hop, _ = Case(codec, 8, keep=keep, carried=encodes, residual="added" if encodes else None, grain=grain).build()
     variant = gpu.Variant.of(codec.fused_format, hop, encodes=encodes)
     assert passes_check(codec.fused_format, variant, torch.device("cpu"), partial(run_eagerly, codec))
