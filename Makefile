@@ -9,18 +9,20 @@ RUN := $(VENV)/bin/python -m
 TEST := $(RUN) pytest -n auto --maxprocesses 4 --dist loadfile
 # A stamp for each extra of pyproject.toml, so that the demo does not install what only the tests need.
 INSTALLED := $(VENV)/.installed-test
-TRITON_VERSION := 3.9.0
+# torch 2.11 ships Triton 3.6.0, 2.12 and 2.13 ship 3.7, and 2.14 ships 3.8: `make test-triton TRITON_VERSION=3.6.0`.
+TRITON_VERSION ?= 3.9.0
 TRITON := $(VENV)/triton-$(TRITON_VERSION)
 SANITIZE := -fsanitize=address,undefined -fno-sanitize-recover=all
 
 .DEFAULT_GOAL := help
-.PHONY: help demo check test test-eager test-sanitize test-triton gpu-report test-gpu docs pictures lint format clean
+.PHONY: help demo check test test-eager test-sanitize test-compilers test-triton gpu-report test-gpu docs pictures lint format clean
 
 help:
 	@echo "make demo    train on digits with several ranks in this machine and show what travelled"
 	@echo "make test    lint, types, documentation and the test suite: what CI runs"
 	@echo "make test-eager  the laws and failure tests without the fused kernels"
 	@echo "make test-sanitize  the C kernels under ASan and UBSan"
+	@echo "make test-compilers  the C kernels built with clang and for aarch64 give the same bytes; needs qemu"
 	@echo "make test-gpu  the device tests on real GPUs; make test runs them on an emulated one"
 	@echo "make gpu-report  those tests and a benchmark on real GPUs, written to gpu-report.md"
 	@echo "make test-triton  the Triton kernels, interpreted and compiled; needs no GPU"
@@ -48,6 +50,9 @@ test-sanitize: $(INSTALLED)
 	cd build/sanitize && ASAN_OPTIONS=detect_leaks=0 EXAMPLES_FACTOR=5 \
 		LD_PRELOAD="$$(gcc -print-file-name=libasan.so) $$(gcc -print-file-name=libstdc++.so)" \
 		../../$(RUN) pytest -qs tests/kernels/test_cpu_kernels.py
+
+test-compilers: $(INSTALLED)
+	$(RUN) pytest -q tests/compilers/test_same_bytes.py
 
 test-gpu: $(INSTALLED)
 	GPU_TESTS_ON=$(or $(ON),cuda) $(RUN) pytest tests/gpu
