@@ -23,9 +23,7 @@ from ptcollect import deprecated
 from ptcollect.codecs.cast import Cast, Saturating
 from ptcollect.codecs.sign import Sign
 from ptcollect.parameters.local_sgd import LocalSgd
-from ptcollect.reducers.auto import auto_reduce
 from ptcollect.reducers.reducer import Reducer
-from ptcollect.sizes import resembles_megabytes
 from ptcollect.stages import maps
 from ptcollect.stages.chain import Chain, Prefix
 from ptcollect.stages.global_norm import ClipByGlobalNorm
@@ -33,7 +31,6 @@ from ptcollect.stages.partition import Cases, Partition
 from ptcollect.stages.piecewise import Piecewise
 from ptcollect.stages.transform import Wrapped
 from ptcollect.topologies.graph import matrix
-from ptcollect.transforms.bucketize import Bucketize
 from ptcollect.value import Value
 
 _MOVED: dict[str, dict[str, type]] = {
@@ -118,12 +115,7 @@ def _reduce(value: Any) -> Any:
     if isinstance(value, LocalSgd):
         return partial(_Public("post_local_sgd"), value.dense, every=value.every), ()
     factory = _find_factory(value.name)
-    # The factory would warn of such a size again in every process that loads it, so it is set after the call.
-    if isinstance(value, Bucketize) and resembles_megabytes(value.cap):
-        return factory, (), dataclasses.asdict(value)
     if isinstance(value, Reducer):
-        if value.factory is auto_reduce and any(resembles_megabytes(v) for k, v in value.options if k != "axis"):
-            return factory, (), {"options": value.options}
         build: Callable[..., Any] = factory if factory and factory.resolve() is value.factory else value.factory
         return partial(build, **dict(value.options)), ()
     # Defaults are left out only where they are internal, so that a later change of a default changes no pickle.
@@ -141,7 +133,7 @@ def _reduce(value: Any) -> Any:
 
 def _restore_fields(value: Any, saved: dict[str, Any]) -> None:
     """Initialize `value` from the attributes in an old pickle; cached ones are dropped."""
-    kind, saved = type(value), vars(value) | saved
+    kind, saved = type(value), dict(saved)
     if not kind.__module__.startswith("ptcollect."):  # a user's subclass
         vars(value).update(saved)
         return

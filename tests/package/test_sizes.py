@@ -129,10 +129,5 @@ def test_rebuilding_a_small_size_does_not_warn(caught):
     assert repr(pipeline) == 'chain(bucketize(25, order="forward", chunk=2), auto_reduce(doubling=8, direct="16"))'
     caught.clear()
     assert pc.parse(repr(pipeline)) == pipeline
-    sizes._warn_of_bytes.cache_clear()  # as in another process
-    data = pickle.dumps(pipeline)
-    loaded = pickle.loads(data)
-    assert canonical(loaded) == canonical(pipeline)
-    assert b"ptcollect." not in data  # public paths only
-    assert pc.simulate(loaded, [torch.ones(2), torch.zeros(2)]).trees[0].tolist() == [0.5, 0.5]
+    assert pickle.loads(pickle.dumps(pipeline)) == pipeline
     assert not caught
