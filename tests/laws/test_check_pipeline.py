@@ -102,6 +102,58 @@ async def misplaces_residual(x, comm):
     return await pc.all_gather_avg.function(x, comm)
 
 
+@dataclass(frozen=True, repr=False)
+class before(pc.Transform):
+    """Multiplies each leaf by ``factor(leaf, tree, comm)``."""
+
+    factor: Any
+
+    async def update(self, inner, tree, state, comm):
+        given = {path: x * self.factor(x, tree, comm) for path, x in tree.items()}
+        out, rest = await inner.apply(given, state["inner"], comm)
+        return out, {"inner": rest}
+
+
+def declare(factor, **attributes):
+    return pc.chain(type("declared", (before,), attributes)(factor), RING)
+
+
+def draw_from_global_seed(x, tree, comm):
+    with torch.random.fork_rng():
+        torch.manual_seed(0)
+        return torch.rand(())
+
+
+async def rotate(x, comm):
+    """Passes `x` one rank to the right, and then `comm.step + 2` ranks."""
+    for distance in (1, comm.step % (comm.size - 2) + 2):
+        target, source = (comm.rank + distance) % comm.size, (comm.rank - distance) % comm.size
+        x = comm.decode((await comm.exchange(send={target: comm.encode(x)}, recv={source: len(x)}))[source])
+    return x
+
+
+async def take_soft_maximum(x, comm):
+    return (await take_mean(x.exp(), comm)).log()
+
+
+async def take_mean(x, comm):
+    return await pc.all_gather_avg.function(x, comm)
+
+
+def test_true_declarations_pass():
+    check_pipeline(declare(lambda x, tree, comm: x.abs(), leafwise=True, elementwise=True))
+    check_pipeline(declare(lambda x, tree, comm: 1 / x.norm().clamp(min=1), leafwise=True, robust=True))
+    check_pipeline(declare(lambda x, tree, comm: comm.step, uses_step=True))
+    check_pipeline(pc.reducer(consensus=False, averages=False, copies=True, uses_step=True)(rotate)(), ranks=4)
+    check_pipeline(pc.reducer(same_peers=True)(take_mean)())
+    check_pipeline(pc.reducer(averages="unweighted")(take_soft_maximum)())
+
+
+def test_a_reducer_that_reads_the_step_must_declare_it():
+    with pytest.raises(AssertionError, match="declare uses_step"):
+        check_pipeline(pc.reducer(consensus=False, averages=False)(rotate)(), ranks=4)
+
+
 CALLS = itertools.count()
 FAULTS = {
     "agreement.*declare consensus=False": pc.chain(pc.diloco(2), eager(), RING),
@@ -113,6 +165,18 @@ FAULTS = {
     "exact resume.*plain data": pc.chain(remembers(lambda x: Fraction(1)), RING),
     "NaN propagation": pc.chain(pc.compress(hides_nan()), RING),
     "conservation": pc.chain(pc.error_feedback(), pc.compress("int4"), misplaces_residual()),
+    "true declarations.*declare uses_step": declare(lambda x, tree, comm: comm.step > 500),
+    "true declarations.*`leafwise`": declare(
+        lambda x, tree, comm: tree["scale"] if len(tree) > 1 else 1, leafwise=True
+    ),
+    "true declarations.*`elementwise`": declare(lambda x, tree, comm: x.norm(), elementwise=True),
+    "true declarations.*`robust`": declare(lambda x, tree, comm: 1, robust=True),
+    "true declarations.*gossips": declare(lambda x, tree, comm: 1, gossips=True),
+    "true declarations.*takes no mean": pc.reducer(take_soft_maximum)(),
+    "true declarations.*`copies`": pc.reducer(copies=True)(take_mean)(),
+    "true declarations.*`keeps_dropped`": pc.reducer(keeps_dropped=True)(take_mean)(),
+    "true declarations.*`same_peers`": pc.reducer(consensus=False, averages=False, same_peers=True)(rotate)(),
+    "the same result everywhere": declare(draw_from_global_seed),
     "derivatives": pc.reducer(consensus=False, averages=False, transpose="self")(shift_right.function)(),
 }
 

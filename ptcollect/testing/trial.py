@@ -1,15 +1,11 @@
-"""Check a pipeline with custom stages against the laws that the built-in ones keep.
-
->>> import ptcollect as pc
->>> pc.testing.check_pipeline(pc.ring_reduce())
-"""
+"""The laws that `check_pipeline` checks on simulated steps of a whole pipeline."""
 
 from __future__ import annotations
 
 import copy
 import io
-import math
 import pickle
+import warnings
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -18,6 +14,7 @@ import optree
 import torch
 from torch import Tensor
 
+from ptcollect.errors import PipelineError
 from ptcollect.functional.vmap import vmap
 from ptcollect.leaves.dtypes import fractional, has_fractions, wide_dtype
 from ptcollect.leaves.finite import all_finite
@@ -25,80 +22,20 @@ from ptcollect.leaves.traced import map_tensors, split_tensors
 from ptcollect.leaves.tree import NAMESPACE, flatten
 from ptcollect.planning.simulate import Simulation, simulate
 from ptcollect.reducers.reducer import Reducer
-from ptcollect.stages import pipeline as pipelines
 from ptcollect.stages.pipeline import Pipeline
 from ptcollect.stages.transform import Wrapped
 from ptcollect.state.checkpoint import common_part, own_part, pack_checkpoint
+from ptcollect.state.formats import drop_owner
 from ptcollect.state.layout import State
 from ptcollect.state.slots import Slot
 from ptcollect.step.resume import find_keepers
 from ptcollect.transforms.error_feedback import ErrorFeedback
-from ptcollect.value import whole_number
-
-__all__ = ["check_pipeline"]
-
-_SHAPES = {"fc.weight": (12, 10), "fc.bias": (13,), "scale": (), "empty": (0, 3)}
-
-
-def check_pipeline(
-    pipeline: Pipeline,
-    *,
-    like: Any = None,
-    ranks: int = 3,
-    axes: Mapping[str, int] | None = None,
-    steps: int | None = None,
-) -> None:
-    """Simulate `pipeline` on random trees, and raise if it breaks one of the library's laws.
-
-    It checks purity, determinism, that `consensus` and `merges` are declared truly, exact resume from a checkpoint and
-    resume at another world size, that NaN propagates and leaves the state unchanged, that error feedback loses nothing,
-    and declared transposes. It cannot know what the pipeline is meant to compute.
-
-    Args:
-        pipeline: a complete pipeline, with the custom stage or codec where you will use it.
-        like: a tree whose structure, shapes and dtypes to use; by default a small one with odd shapes.
-        ranks: the world size, from 2.
-        axes: the dims of a mesh and their sizes, in place of `ranks`.
-        steps: how many to take; by default two rounds and one step.
-
-    Returns:
-        None, if all laws hold.
-
-    Raises:
-        AssertionError: a law is broken; the message names it, where, and the likely fix.
-
-    >>> import ptcollect as pc
-    >>> @pc.reducer
-    ... async def keeps_own(x, comm):
-    ...     return x
-    >>> pc.testing.check_pipeline(keeps_own())  # doctest: +ELLIPSIS
-    Traceback (most recent call last):
-    AssertionError: keeps_own() breaks the law of agreement...
-    """
-    pipelines.check_pipeline("check_pipeline", pipeline, None, takes="pipeline")
-    ranks = whole_number("check_pipeline(ranks=...)", math.prod(axes.values()) if axes else ranks, least=2)
-    steps = whole_number("check_pipeline(steps=...)", 2 * pipeline.period + 1 if steps is None else steps)
-    like = {path: torch.zeros(shape) for path, shape in _SHAPES.items()} if like is None else like
-    trial = _Trial(pipeline, like, ranks, axes, torch.Generator().manual_seed(0))
-    with torch.random.fork_rng(devices=[]):
-        start = trial.draw_tree()
-        states = [pipeline.init(start) for _ in range(ranks)]
-        for step in range(steps):
-            trees = [trial.draw_tree() for _ in range(ranks)]
-            if 0 < step < steps - 1 and pipeline.quiet(step):  # the local steps of a long round are all alike
-                states = trial.simulate(trees, states).states
-                continue
-            run = trial.check_purity(trees, states)
-            trial.check_agreement(run, step)
-            trial.check_resume(trees, states, run)
-            trial.check_conservation(trees, states, run)
-            trial.check_nan(trees, states, step)
-            states = run.states
-        trial.check_transposes()
 
 
 @dataclass(frozen=True)
-class _Trial:
+class Trial:
+    """A pipeline on trial, and the source of its random trees."""
+
     pipeline: Pipeline
     like: Any
     ranks: int
@@ -169,8 +106,11 @@ class _Trial:
         resumed = self.simulate(trees, [checkpoint] * self.ranks)
         self.require_equal(_outputs(run), _outputs(resumed), "exact resume", "a resumed run differs; check `merges`")
         if self.axes is None and self.pipeline.consensus:  # a topology may exist for one world size only
-            grown = self.simulate([*trees, trees[0]], [checkpoint] * (self.ranks + 1))
-            self.require(_is_finite(grown.trees), "fitting state", "on one more rank it gives NaN; check `merges`")
+            for size in (self.ranks + 1, 2 * self.ranks):
+                if all(_accepts_size(stage, size) for stage in self.pipeline.reducers()):
+                    grown = self.simulate((trees * 2)[:size], [checkpoint] * size)
+                    self.require(_is_finite(grown.trees), "fitting state", "on more ranks it gives NaN; check `merges`")
+                    break
 
     def check_conservation(self, trees: list[Any], states: list[State], run: Simulation) -> None:
         first, *rest = self.pipeline.sequence() or (self.pipeline,)
@@ -210,6 +150,21 @@ class _Trial:
         is_clean = _is_finite(run.states) or not _is_finite(states)
         self.require(is_clean, "NaN propagation", "a NaN entered the state; pass it on to the reducer")
 
+    def check_virtual_ranks(self, trees: list[Any], states: list[State], run: Simulation) -> None:
+        try:
+            with warnings.catch_warnings():
+                warnings.filterwarnings("ignore", "There is a performance drop")  # torch's, for some operations
+                step = vmap(self.pipeline.update, axes=self.axes)
+                got: Any = step(_stack(trees), _stack(list(map(drop_owner, states))))
+            expected: Any = _stack(run.trees), _stack(list(map(drop_owner, run.states)))
+        except (PipelineError, RuntimeError):  # a refusal is no wrong result
+            return
+        accessors, values, _ = optree.tree_flatten_with_accessor(expected, namespace=NAMESPACE)
+        for accessor, a, b in zip(accessors, values, optree.tree_leaves(got, namespace=NAMESPACE), strict=True):
+            place = ("tree", "state")[accessor[0].entry] + accessor[1:].codify("")
+            complaint = f"at {place}, pc.vmap differs from real ranks; declare traceable = False"
+            self.require(_is_close(a, b), "the same result everywhere", complaint)
+
     def check_transposes(self) -> None:
         for stage in self.pipeline.reducers():
             if isinstance(stage, Reducer) and stage.factory.transpose is not None:
@@ -219,6 +174,38 @@ class _Trial:
                     (pulled,) = torch.autograd.grad(result, x, y)
                 matches = torch.isclose((result * y).sum(), (x * pulled).sum())
                 self.require(matches, "derivatives", f"{stage!r} is not linear, or its transpose= is wrong")
+
+
+def _accepts_size(stage: Pipeline, size: int) -> bool:
+    if isinstance(stage, Reducer) and stage.factory.check is not None:
+        try:
+            stage.factory.check(dict(stage.options), size)
+        except Exception:  # the check is the user's, and so is the type
+            return False
+    return True
+
+
+def _stack(trees: Sequence[Any]) -> Any:
+    """Return one tree with the rank as the first dim of its tensors."""
+
+    def stack(*values: Any) -> Any:
+        if isinstance(values[0], Tensor):
+            return torch.stack(values)
+        if len(set(map(repr, values))) > 1:
+            raise PipelineError("a number differs by rank")
+        return values[0]
+
+    return optree.tree_map(stack, *trees, namespace=NAMESPACE)
+
+
+def _is_close(a: Any, b: Any) -> bool:
+    """Return whether `a` and `b` differ by no more than a codec makes of a rounding error."""
+    if not isinstance(a, Tensor):
+        return bool(a == b)
+    if not has_fractions(a):  # a packet of stored residuals may have other codes
+        return a.dtype == torch.uint8 or torch.equal(a, b)
+    a, b = a.to(wide_dtype(a.dtype)).nan_to_num(), b.to(wide_dtype(b.dtype)).nan_to_num()
+    return bool((a - b).norm() <= 0.02 * a.norm() + 1e-4 * a.numel() ** 0.5)
 
 
 def _outputs(run: Simulation) -> dict[str, Any]:

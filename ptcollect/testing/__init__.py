@@ -1,0 +1,84 @@
+"""Check a pipeline with custom stages against the laws that the built-in ones keep.
+
+>>> import ptcollect as pc
+>>> pc.testing.check_pipeline(pc.ring_reduce())
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from typing import Any
+
+import torch
+
+from ptcollect.stages import pipeline as pipelines
+from ptcollect.stages.pipeline import Pipeline
+from ptcollect.testing.declarations import check_declarations
+from ptcollect.testing.trial import Trial
+from ptcollect.value import whole_number
+
+__all__ = ["check_pipeline"]
+
+_SHAPES = {"fc.weight": (12, 10), "fc.bias": (13,), "scale": (), "empty": (0, 3)}
+
+
+def check_pipeline(
+    pipeline: Pipeline,
+    *,
+    like: Any = None,
+    ranks: int = 3,
+    axes: Mapping[str, int] | None = None,
+    steps: int | None = None,
+) -> None:
+    """Simulate `pipeline` on random trees, and raise if it breaks one of the library's laws.
+
+    It checks purity, determinism, exact resume from a checkpoint and resume at another world size, that NaN propagates
+    and leaves the state unchanged, that error feedback loses nothing, and that `vmap` agrees with `simulate`. It also
+    tests what custom stages declare, such as `consensus`, `merges`, `uses_step`, `leafwise`, `elementwise`, `averages`
+    and `transpose`. It cannot know what the pipeline is meant to compute.
+
+    Args:
+        pipeline: a complete pipeline, with the custom stage or codec where you will use it.
+        like: a tree whose structure, shapes and dtypes to use; by default a small one with odd shapes.
+        ranks: the world size, from 2.
+        axes: the dims of a mesh and their sizes, in place of `ranks`.
+        steps: how many to take; by default two rounds and one step.
+
+    Returns:
+        None, if all laws hold.
+
+    Raises:
+        AssertionError: a law is broken; the message names it, where, and the likely fix.
+
+    >>> import ptcollect as pc
+    >>> @pc.reducer
+    ... async def keeps_own(x, comm):
+    ...     return x
+    >>> pc.testing.check_pipeline(keeps_own())  # doctest: +ELLIPSIS
+    Traceback (most recent call last):
+    AssertionError: keeps_own() breaks the law of agreement...
+    """
+    pipelines.check_pipeline("check_pipeline", pipeline, None, takes="pipeline")
+    ranks = whole_number("check_pipeline(ranks=...)", math.prod(axes.values()) if axes else ranks, least=2)
+    steps = whole_number("check_pipeline(steps=...)", 2 * pipeline.period + 1 if steps is None else steps)
+    like = {path: torch.zeros(shape) for path, shape in _SHAPES.items()} if like is None else like
+    trial = Trial(pipeline, like, ranks, axes, torch.Generator().manual_seed(0))
+    with torch.random.fork_rng(devices=[]):
+        start = trial.draw_tree()
+        states = [pipeline.init(start) for _ in range(ranks)]
+        for step in range(steps):
+            trees = [trial.draw_tree() for _ in range(ranks)]
+            if 0 < step < steps - 1 and pipeline.quiet(step):  # the local steps of a long round are all alike
+                states = trial.simulate(trees, states).states
+                continue
+            run = trial.check_purity(trees, states)
+            trial.check_agreement(run, step)
+            trial.check_resume(trees, states, run)
+            trial.check_conservation(trees, states, run)
+            trial.check_nan(trees, states, step)
+            if step == steps - 1:
+                trial.check_virtual_ranks(trees, states, run)
+            states = run.states
+        trial.check_transposes()
+        check_declarations(trial)

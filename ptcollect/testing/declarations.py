@@ -1,0 +1,167 @@
+"""Checks of what a stage declares. Each runs the stage alone, so that no codec or bucket hides or causes a fault."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from ptcollect.codecs.cast import Cast
+from ptcollect.comm.comm import Comm
+from ptcollect.comm.context import Context
+from ptcollect.errors import PipelineError
+from ptcollect.leaves.dtypes import fractional
+from ptcollect.leaves.tree import Leaves, flatten
+from ptcollect.planning.simulate import simulate
+from ptcollect.reducers.all_gather import all_gather_avg
+from ptcollect.reducers.reducer import Reducer
+from ptcollect.stages.pipeline import Pipeline
+from ptcollect.state.layout import StageStates
+from ptcollect.testing.trial import Trial
+from ptcollect.transforms.compress import compress
+
+_LAW = "true declarations"
+
+
+def check_declarations(trial: Trial) -> None:
+    """Raise an AssertionError for a custom stage that does not do what its attributes say."""
+    _check_uses_step(trial)
+    for part in trial.pipeline.walk():
+        stage = part.wrapper or part
+        if isinstance(part, Reducer) and part.runs_user_code:
+            _check_reducer(trial, part)
+        elif not stage.is_builtin:
+            _check_role(trial, part)
+            if (alone := _isolate(trial, part)) is not None:
+                _check_independence(trial, stage, alone)
+
+
+@dataclass(frozen=True, repr=False)
+class _Counting(Pipeline):
+    """Gives a stateless pipeline a step counter."""
+
+    uses_step = True
+
+    inner: Pipeline
+
+    async def apply(self, tree: Leaves, state: StageStates, comm: Context) -> tuple[Leaves, StageStates]:
+        return await self.inner.apply(tree, state, comm)
+
+
+def _check_uses_step(trial: Trial) -> None:
+    if trial.pipeline.stateful:
+        return
+    trees, counting = [trial.draw_tree() for _ in range(trial.ranks)], _Counting(trial.pipeline)
+    first, *later = (
+        simulate(counting, trees, [{"step": step}] * trial.ranks, axes=trial.axes).trees for step in (0, 1, 100_000)
+    )
+    trial.require_equal([first, first], later, _LAW, "it reads comm.step, which stays 0; declare uses_step=True")
+
+
+def _draw_leaves(trial: Trial) -> list[Leaves]:
+    return [fractional(flatten(trial.draw_tree())[0]) for _ in range(trial.ranks)]
+
+
+def _run_two_steps(pipeline: Pipeline, trees: Sequence[Leaves], axes: Any = None) -> list[Leaves]:
+    states = [pipeline.init({path: torch.zeros_like(leaf) for path, leaf in trees[0].items()})] * len(trees)
+    return simulate(pipeline, trees, simulate(pipeline, trees, states, axes=axes).states, axes=axes).trees
+
+
+# Transforms and maps.
+
+
+def _isolate(trial: Trial, part: Pipeline) -> Pipeline | None:
+    """Return the stage of `part` around an exact mean, or None if it cannot run that way."""
+    with suppress(PipelineError):
+        alone = part if part.wrapper is None else compress(Cast(torch.float64))(part.wrapper(all_gather_avg()))
+        _run_two_steps(alone, _draw_leaves(trial))
+        return alone
+    return None
+
+
+def _check_independence(trial: Trial, stage: Any, alone: Pipeline) -> None:
+    trees = _draw_leaves(trial)
+    whole = _run_two_steps(alone, trees)[0]
+    for path in whole if stage.leafwise else ():
+        single = _run_two_steps(alone, [{path: tree[path]} for tree in trees])[0]
+        trial.require_equal(single, {path: whole[path]}, _LAW, f"{stage!r} looks at other leaves; remove `leafwise`")
+    if stage.elementwise:
+        for leaf in (leaf for tree in trees for leaf in tree.values()):
+            leaf.view(-1)[1::2] *= -8
+        changed = _run_two_steps(alone, trees)[0]
+        before, after = ({path: leaf.flatten()[::2] for path, leaf in each.items()} for each in (whole, changed))
+        trial.require_equal(before, after, _LAW, f"{stage!r} looks at other elements; remove `elementwise`")
+
+
+def _check_role(trial: Trial, part: Pipeline) -> None:
+    stage = part.wrapper or part
+    trial.require(not (stage.gossips and part.consensus), _LAW, f"{stage!r} gossips; declare consensus=False too")
+    if stage.robust and trial.ranks > 2:
+        trees = _draw_leaves(trial)
+        trees[-1] = {path: leaf * 4096 for path, leaf in trees[-1].items()}
+        result = _run_two_steps(part, trees, trial.axes)[0]
+        is_bounded = all(leaf.abs().lt(4096 / trial.ranks).all() for leaf in result.values())
+        trial.require(is_bounded, _LAW, f"one rank decides the result of {stage!r}; remove `robust`")
+
+
+# Reducers.
+
+
+def _check_reducer(trial: Trial, stage: Reducer) -> None:
+    ranks = (trial.axes or {}).get(stage.axis or "", trial.ranks)
+    stage = Reducer(stage.factory, tuple((dict(stage.options) | {"axis": None}).items()))
+    rows = torch.randn(ranks, 64, generator=trial.generator, dtype=torch.float32, device="cpu")
+    if stage.result in ("mean", "sum"):
+        # Constants, which survive any rounding. Without consensus, only equal ones have a known mean.
+        levels = torch.arange(ranks, device="cpu").eq(0) * 8.0 * stage.consensus + 1.0
+        expected = levels.mean() if stage.result == "mean" else levels.sum()
+        got = _reduce_rows(stage, levels.unsqueeze(1).expand_as(rows).contiguous()).mean()
+        fix = 'declare averages="unweighted" or False'
+        trial.require(abs(got / expected - 1) < 0.02, _LAW, f"{stage!r} takes no {stage.result}; {fix}")
+    if stage.copies:
+        is_copy = _reduce_rows(stage, rows).unsqueeze(1).eq(rows).all(2).any(1).all()
+        trial.require(is_copy, _LAW, f"{stage!r} changes the values; remove `copies`")
+    if stage.keeps_dropped:
+        drift = (_reduce_rows(compress("int4")(stage), rows) - rows).sum(0).abs().max()
+        trial.require(drift < 1e-3, _LAW, f"with a codec {stage!r} changes the sum; remove `keeps_dropped`")
+    if stage.same_peers:
+        trial.require(_has_same_peers(stage, rows), _LAW, f"the peers of {stage!r} change; remove `same_peers`")
+
+
+def _reduce_rows(pipeline: Pipeline, rows: Tensor) -> Tensor:
+    return torch.stack(simulate(pipeline, list(rows)).trees)
+
+
+class _RecordingComm:
+    """A `Comm` that records the peers of its exchanges, and any other request."""
+
+    def __init__(self, comm: Comm) -> None:
+        self._comm = comm
+        self.requests: set[object] = set()
+
+    def __getattr__(self, name: str) -> Any:
+        if name in ("all_reduce", "fork"):
+            self.requests |= {name, "another request"}
+        return getattr(self._comm, name)
+
+    def exchange(self, *args: Any, **kwargs: Any) -> Any:
+        request: Any = self._comm.exchange(*args, **kwargs)
+        self.requests.add((frozenset(request.send), frozenset(request.receive)))
+        return request
+
+
+def _has_same_peers(stage: Reducer, rows: Tensor) -> bool:
+    recorders: list[Any] = []
+
+    async def record(x: Tensor, comm: Comm) -> Tensor:
+        recorders.append(_RecordingComm(comm))
+        options = {name: value for name, value in stage.options if name != "axis"}
+        return await stage.factory.function(x, recorders[-1], **options)
+
+    _reduce_rows(dataclasses.replace(stage.factory, function=record, check=None, convert={}, transpose=None)(), rows)
+    return all(len(each.requests) < 2 for each in recorders)
