@@ -82,3 +82,6 @@ class _Reporting(ErrorFeedback):
 
     def keeps_estimates(self, inner: Pipeline) -> bool:
         return False
+
+    def _records_rounding(self, inner: Pipeline, comm: Context) -> bool:
+        return False  # that of a 16-bit result is no part of what this rank sent

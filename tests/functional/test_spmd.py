@@ -135,3 +135,16 @@ def test_a_process_that_is_a_rank_spawns():
 def test_bad_counts_are_refused(ranks):
     with pytest.raises(ValueError, match=r"spmd\(ranks\)"):
         pc.spmd(print, ranks)
+
+
+def test_views_of_a_bucket_come_back_as_views():
+    def compute_results():
+        bucket = torch.arange(12.0) + dist.get_rank()
+        views = [bucket[:6].view(2, 3).T, bucket[6::2], bucket.view(torch.int32)[3], bucket[:0]]
+        return views, torch.nn.Parameter(bucket.to(torch.float8_e5m2)), bucket[:2].cfloat().mul(1j).conj()
+
+    (views, narrow, conjugate), expected = pc.spmd(compute_results, 2)()[1], torch.arange(1.0, 13.0)
+    assert len({view.untyped_storage().data_ptr() for view in views}) == 1
+    wanted = [expected[:6].view(2, 3).T, expected[6::2], expected.view(torch.int32)[3], expected[:0]]
+    torch.testing.assert_close(views, wanted, check_stride=True)
+    assert (narrow.requires_grad, narrow.float()[:4].tolist(), conjugate.tolist()) == (True, [1, 2, 3, 4], [-1j, -2j])
