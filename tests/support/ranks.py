@@ -35,6 +35,8 @@ import pytest
 import torch
 import torch.distributed as dist
 
+from tests.support.crash_reports import build_native_handler, enable_crash_reports
+
 ASLEEP = 30.0
 """Seconds after which ranks all of whose threads sleep count as hung; what waits for a core does not sleep."""
 BUSY = 300.0
@@ -272,6 +274,7 @@ def fork_ranks(requests: socket.socket) -> None:
             if not processes:
                 import torch._dynamo  # noqa: F401  (DDP imports it when first made: 1.5 s that no rank should spend again)
 
+                build_native_handler()  # once for all ranks
                 gc.freeze()  # torch's own objects make every collection slow
             forked = []
             for rank in range(len(handles) // 2):
@@ -302,6 +305,7 @@ def one_rank(rank: int, handles: Sequence[int]) -> None:
         connection = Connection(os.dup(handles[rank]))
         for handle in handles:
             os.close(handle)
+        enable_crash_reports()
         faulthandler.register(signal.SIGUSR1, file=sys.stderr)
         torch.set_num_threads(1)
         os.environ |= {

@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import ctypes
 import os
+import platform
+import shutil
+import signal
 import time
 
 import pytest
@@ -64,3 +68,23 @@ def test_what_goes_wrong_is_told_and_the_next_ranks_are_well(does: str, told: st
 def test_a_rank_that_is_expected_to_end(rank: int, n: int):
     if rank == 1:
         os._exit(5)
+
+
+def crash_native_thread(rank: int, n: int, function: str) -> None:
+    """Call a function of libc with a null pointer, on a thread that Python does not know."""
+    import resource
+
+    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+    libc, thread = ctypes.CDLL(None), ctypes.c_void_p()
+    libc.pthread_create(ctypes.byref(thread), None, getattr(libc, function), None)
+    libc.pthread_join(thread, None)
+
+
+@pytest.mark.skipif(
+    platform.libc_ver()[0] != "glibc" or not shutil.which("cc"), reason="needs a C compiler, and names glibc's frames"
+)
+@pytest.mark.parametrize(("function", "number"), [("pthread_mutex_lock", signal.SIGSEGV), ("abort", signal.SIGABRT)])
+def test_a_crash_reports_python_stacks_and_the_native_stack(function: str, number: int):
+    report = rf"(?s)exit code -{number}\n.* in crash_native_thread\n.*\nNative stack .*libc\.so\.6\(_*{function}\+"
+    with pytest.raises(pytest.fail.Exception, match=report):
+        run(1, crash_native_thread, {"function": function})
