@@ -1,7 +1,7 @@
 """Makes a rank that crashes print its Python stacks and the native stack of the faulting thread.
 
 ``addr2line -Cfe LIBRARY OFFSET`` names a frame that is printed as ``LIBRARY(+OFFSET)``. torch's own handler for fatal
-signals is no alternative: it allocates, and so can hang on a corrupt heap.
+signals is no alternative: it allocates, and so can crash again on a corrupt heap.
 """
 
 from __future__ import annotations

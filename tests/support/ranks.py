@@ -36,6 +36,7 @@ import torch
 import torch.distributed as dist
 
 from tests.support.crash_reports import build_native_handler, enable_crash_reports
+from tests.support.gloo_race import replace_functional_all_gather
 
 ASLEEP = 30.0
 """Seconds after which ranks all of whose threads sleep count as hung; what waits for a core does not sleep."""
@@ -306,6 +307,7 @@ def one_rank(rank: int, handles: Sequence[int]) -> None:
         for handle in handles:
             os.close(handle)
         enable_crash_reports()
+        replace_functional_all_gather()
         faulthandler.register(signal.SIGUSR1, file=sys.stderr)
         torch.set_num_threads(1)
         os.environ |= {

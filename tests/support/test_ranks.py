@@ -12,6 +12,8 @@ import time
 import pytest
 import torch
 import torch.distributed as dist
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.tensor import Shard, distribute_tensor
 
 from tests.support import ranks
 from tests.support.ranks import on_ranks, run
@@ -88,3 +90,12 @@ def test_a_crash_reports_python_stacks_and_the_native_stack(function: str, numbe
     report = rf"(?s)exit code -{number}\n.* in crash_native_thread\n.*\nNative stack .*libc\.so\.6\(_*{function}\+"
     with pytest.raises(pytest.fail.Exception, match=report):
         run(1, crash_native_thread, {"function": function})
+
+
+@on_ranks(2, dim=(0, 1))
+def test_full_tensor_avoids_the_collective_that_corrupts_the_heap(rank: int, n: int, dim: int):
+    whole = torch.arange(15.0).view(3, 5)
+    sharded = distribute_tensor(whole, init_device_mesh("cpu", (n,)), [Shard(dim)])
+    with torch.autograd.profiler.profile() as profile:
+        assert torch.equal(sharded.full_tensor(), whole)
+    assert {event.name for event in profile.function_events if event.name.startswith("c10d::")} == {"c10d::allgather_"}
