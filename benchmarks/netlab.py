@@ -98,7 +98,7 @@ def shaped_network(n: int, rate: str | None, tcp: str | None = None, *, down: st
     `tcp` is the congestion control that ranks use; None: the machine's. `down` is what ranks receive, if not `rate`.
     """
     if rate is None:
-        yield Network(prefixes=((),) * n, interface="lo", address="127.0.0.1", port=_free_port())
+        yield Network(prefixes=((),) * n, interface=_find_loopback(), address="127.0.0.1", port=_free_port())
         return
     _require_root_and_tools()
     with ExitStack() as namespaces:
@@ -197,6 +197,11 @@ def _inside(namespace: int) -> tuple[str, ...]:
 
 def _address(rank: int) -> str:
     return f"10.77.{rank // 250}.{rank % 250 + 1}"
+
+
+def _find_loopback() -> str:
+    """Return the name of the loopback interface; on Windows "", which leaves the choice to torch."""
+    return next((name for _, name in socket.if_nameindex() if name in ("lo", "lo0")), "")
 
 
 def _free_port() -> int:

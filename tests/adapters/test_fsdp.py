@@ -24,6 +24,7 @@ from torch.utils.checkpoint import checkpoint
 
 import ptcollect as pc
 from tests.support import oracle
+from tests.support.platforms import LOOPBACK
 from tests.support.ranks import on_ranks
 
 RING = pc.chain(pc.bucketize(64), pc.ring_reduce())
@@ -533,7 +534,7 @@ def test_models_and_groups():
 
 @pytest.mark.filterwarnings("ignore::FutureWarning", "ignore::UserWarning")  # torch's about FSDP1
 def test_other_adapters_name_the_one_for_fsdp(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
+    monkeypatch.setenv("GLOO_SOCKET_IFNAME", LOOPBACK)
     dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
     try:
         older = FullyShardedDataParallel(nn.Linear(2, 2), device_id=torch.device("cpu"))

@@ -34,6 +34,7 @@ from ptcollect.measure.link import MeasuredLink
 from ptcollect.measure.pipelines import measure_pipelines
 from ptcollect.measure.tournament import opponents
 from ptcollect.sizes import size_in_bytes
+from tests.support.platforms import LOOPBACK
 from tests.support.ranks import on_ranks
 from tests.support.ranks import run as on_each
 
@@ -41,7 +42,7 @@ ROOT = Path(pc.__file__).parents[1]
 ENVIRONMENT = {
     **{name: value for name, value in os.environ.items() if name not in ("RANK", "WORLD_SIZE", "MASTER_ADDR")},
     "PYTHONPATH": str(ROOT),
-    "GLOO_SOCKET_IFNAME": "lo",
+    "GLOO_SOCKET_IFNAME": LOOPBACK,
     "OMP_NUM_THREADS": "1",
     "COLUMNS": "200",
 }

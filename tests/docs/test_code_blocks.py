@@ -14,6 +14,7 @@ import torch.distributed as dist
 
 from benchmarks.__main__ import find_benchmarks
 from tests.support.pages import PAGES, ROOT, read_blocks
+from tests.support.platforms import LOOPBACK
 
 
 def pages_with(*languages: str) -> pytest.MarkDecorator:
@@ -24,7 +25,7 @@ def pages_with(*languages: str) -> pytest.MarkDecorator:
 @pytest.fixture
 def namespace(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[dict[str, object]]:
     """That of a module which exists, since dataclasses and pickle look theirs up; a page's leftovers are removed."""
-    monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
+    monkeypatch.setenv("GLOO_SOCKET_IFNAME", LOOPBACK)
     monkeypatch.chdir(tmp_path)
     module = types.ModuleType("page")
     monkeypatch.setitem(sys.modules, "page", module)

@@ -4,6 +4,7 @@ import shlex
 
 from tests.support import ranks
 from tests.support.pages import DOCS, read_blocks
+from tests.support.platforms import LOOPBACK
 from tests.support.scripts import run, script
 
 PAGE = DOCS / "quickstart.md"
@@ -15,7 +16,7 @@ def test_the_script_runs_with_the_command_on_the_page(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "train.py").write_text(TRAIN)
     (command,) = (block.text for block in read_blocks(PAGE, "sh") if block.text.startswith("torchrun"))
-    assert OUTPUT in run("-m", "torch.distributed.run", *shlex.split(command)[1:], GLOO_SOCKET_IFNAME="lo")
+    assert OUTPUT in run("-m", "torch.distributed.run", *shlex.split(command)[1:], GLOO_SOCKET_IFNAME=LOOPBACK)
 
 
 def test_the_script_runs_after_the_edits_for_ddp(tmp_path):

@@ -21,6 +21,7 @@ from matplotlib.colors import to_rgb
 from matplotlib.image import imread
 
 from tests.elastic.test_lighthouse import LIGHTHOUSE, free_ports, started
+from tests.support.platforms import LOOPBACK
 from tests.support.scripts import EXAMPLES, example, run, start
 
 # The small ones -----------------------------------------------------------------------------------------------------
@@ -28,7 +29,7 @@ from tests.support.scripts import EXAMPLES, example, run, start
 
 def test_custom_loop():
     torchrun = ("-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2")
-    output = run(*torchrun, EXAMPLES / "custom_loop.py", GLOO_SOCKET_IFNAME="lo")
+    output = run(*torchrun, EXAMPLES / "custom_loop.py", GLOO_SOCKET_IFNAME=LOOPBACK)
     losses = [float(loss) for loss in re.findall(r"step +\d+   loss on rank 0: (\S+)", output)]
     assert len(losses) == 5
     assert losses == sorted(losses, reverse=True)
@@ -100,7 +101,7 @@ def test_lightning_ddp():
     # Lightning 2.6 uses a class of torch's pytrees that 2.13 deprecates.
     output = run(
         EXAMPLES / "lightning_ddp.py",
-        GLOO_SOCKET_IFNAME="lo",
+        GLOO_SOCKET_IFNAME=LOOPBACK,
         PYTHONWARNINGS="error,ignore:`isinstance(treespec",
     )
     assert 'chain(bucketize("25MiB"), ring_reduce(), clip_by_global_norm(1.0)) under Lightning on 2 ranks' in output

@@ -23,6 +23,7 @@ import torch.distributed as dist
 
 import ptcollect as pc
 from tests.support.pages import ROOT
+from tests.support.platforms import LOOPBACK
 
 WORLD_SIZES = (2, 4, 1)
 """In this order: the later ones resume from checkpoints of two ranks."""
@@ -81,7 +82,7 @@ def run_cases(size, folder, cases):
 
 
 def main(folder, pattern=""):
-    os.environ.update(GLOO_SOCKET_IFNAME="lo", HF_HUB_OFFLINE="1")
+    os.environ.update(GLOO_SOCKET_IFNAME=LOOPBACK, HF_HUB_OFFLINE="1")
     for name in ("accelerate", "lightning", "transformers"):
         assert name == "transformers" or name not in sys.modules
         getattr(pc.integrations, name)

@@ -26,6 +26,7 @@ import torch
 import torch.distributed as dist
 
 import ptcollect as pc
+from tests.support.platforms import LOOPBACK
 
 PACKAGE = Path(pc.__file__).parents[1]
 GROUP_TIMEOUT = timedelta(seconds=2)
@@ -55,7 +56,7 @@ def run(cases: Mapping[str, Case], *, bound: float) -> dict[str, Outcome]:
     environment = {
         **os.environ,
         "PYTHONPATH": str(PACKAGE),
-        "GLOO_SOCKET_IFNAME": "lo",
+        "GLOO_SOCKET_IFNAME": LOOPBACK,
         "OMP_NUM_THREADS": "1",
     }
     with tempfile.TemporaryDirectory() as name:

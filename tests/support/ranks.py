@@ -37,6 +37,7 @@ import torch.distributed as dist
 
 from tests.support.crash_reports import build_native_handler, enable_crash_reports
 from tests.support.gloo_race import replace_functional_all_gather
+from tests.support.platforms import LOOPBACK
 
 ASLEEP = 30.0
 """Seconds after which ranks all of whose threads sleep count as hung; what waits for a core does not sleep."""
@@ -317,7 +318,7 @@ def one_rank(rank: int, handles: Sequence[int]) -> None:
             "LOCAL_WORLD_SIZE": str(n),
             "MASTER_ADDR": "127.0.0.1",
             "TORCHELASTIC_USE_AGENT_STORE": "True",  # the store is in the process that asks
-            "GLOO_SOCKET_IFNAME": "lo",
+            "GLOO_SOCKET_IFNAME": LOOPBACK,
             "OMP_NUM_THREADS": "1",
         }
         store: list[dist.Store] = []
