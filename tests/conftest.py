@@ -14,6 +14,7 @@ os.environ.setdefault("KINETO_LOG_LEVEL", "99")  # the profiler of builds with C
 os.environ["OMP_NUM_THREADS"] = "1"
 
 from tests.support import ranks
+from tests.support.platforms import needs_shared_memory
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -34,7 +35,7 @@ def rank() -> None:
     """Each rank has its own."""
 
 
-@pytest.fixture(params=["gloo", "shared memory"])
+@pytest.fixture(params=["gloo", pytest.param("shared memory", marks=needs_shared_memory)])
 def _both_transports(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     """Ranks of one host would never use gloo otherwise."""
     monkeypatch.setenv(ranks.SHARED_MEMORY, str(int(request.param != "gloo")))

@@ -24,7 +24,7 @@ from torch.utils.checkpoint import checkpoint
 
 import ptcollect as pc
 from tests.support import oracle
-from tests.support.platforms import LOOPBACK
+from tests.support.platforms import LOOPBACK, needs_hash_store
 from tests.support.ranks import on_ranks
 
 RING = pc.chain(pc.bucketize(64), pc.ring_reduce())
@@ -532,6 +532,7 @@ def test_models_and_groups():
         pc.sync_fsdp(RING, nn.Linear(1, 1), "replicate")  # type: ignore[arg-type]
 
 
+@needs_hash_store
 @pytest.mark.filterwarnings("ignore::FutureWarning", "ignore::UserWarning")  # torch's about FSDP1
 def test_other_adapters_name_the_one_for_fsdp(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", LOOPBACK)

@@ -7,6 +7,7 @@ import pytest
 
 from benchmarks import ROOT
 from benchmarks.__main__ import find_benchmarks, main
+from tests.support.platforms import needs_posix
 from tests.support.scripts import run
 
 
@@ -30,6 +31,7 @@ def test_two_benchmarks_cannot_share_a_name(tmp_path):
         find_benchmarks(tmp_path)
 
 
+@needs_posix
 @pytest.mark.parametrize(("script", "option"), [("netlab.py", "--rate"), ("distant.py", "--link")])
 def test_scripts_start_ranks_from_any_directory(script, option, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)

@@ -14,17 +14,19 @@ import ptcollect as pc
 from benchmarks.pages.page import PAGE, fill_tables
 
 ROOT = Path(__file__).parents[2]
-ROWS: list[dict[str, Any]] = json.loads((ROOT / "benchmarks" / "results" / "recipes.json").read_text())
+ROWS: list[dict[str, Any]] = json.loads((ROOT / "benchmarks" / "results" / "recipes.json").read_text(encoding="utf-8"))
 FLOAT32 = 4 * 150_144  # bytes of the model
 
 
 def test_the_tables_are_made_from_the_results():
-    assert PAGE.read_text() == fill_tables(PAGE.read_text()), "run python -m benchmarks page"
+    assert PAGE.read_text(encoding="utf-8") == fill_tables(PAGE.read_text(encoding="utf-8")), (
+        "run python -m benchmarks page"
+    )
 
 
 def read_sections() -> dict[str, str]:
     """The text of each section, by its anchor."""
-    sections = [section.partition("\n") for section in PAGE.read_text().split("\n## ")[1:]]
+    sections = [section.partition("\n") for section in PAGE.read_text(encoding="utf-8").split("\n## ")[1:]]
     return {re.sub(r"[^\w-]", "", title.lower().replace(" ", "-")): text for title, _, text in sections}
 
 
@@ -35,7 +37,9 @@ def test_every_section_names_a_command_and_a_commit():
 
 
 def test_the_readme_quotes_the_section_that_it_links_to():
-    rows = re.findall(r"^(\| .*docs/benchmarks\.md#([\w-]+).*)$", (ROOT / "README.md").read_text(), re.MULTILINE)
+    rows = re.findall(
+        r"^(\| .*docs/benchmarks\.md#([\w-]+).*)$", (ROOT / "README.md").read_text(encoding="utf-8"), re.MULTILINE
+    )
     assert rows
     number = re.compile(r"\d+(?:[.,]\d+)*")
     for row, anchor in rows:

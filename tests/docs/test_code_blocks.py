@@ -58,21 +58,21 @@ RUN_ELSEWHERE = {
 def test_every_block_for_several_processes_has_a_test(page: Path):
     test, count = RUN_ELSEWHERE[page.name]
     assert len(read_blocks(page, "py")) == count, f"run the new block in tests/{test}"
-    assert f'/ "{page.name}"' in (ROOT / "tests" / test).read_text()
+    assert f'/ "{page.name}"' in (ROOT / "tests" / test).read_text(encoding="utf-8")
 
 
 def test_no_block_escapes_under_another_language():
     for page in PAGES:
         known = read_blocks(page, "python", "py", "output", "sh", "bash", "text")
-        assert 2 * len(known) == len(re.findall(r"^ *```", page.read_text(), re.MULTILINE)), page.name
+        assert 2 * len(known) == len(re.findall(r"^ *```", page.read_text(encoding="utf-8"), re.MULTILINE)), page.name
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.relative_to(ROOT).as_posix())
 def test_commands_and_files_exist(page: Path):
-    text = page.read_text()
+    text = page.read_text(encoding="utf-8")
     shell = "".join(block.text for block in read_blocks(page, "sh", "bash"))
     for target in re.findall(r"^make ([a-z-]+)", shell, re.MULTILINE) + re.findall(r"`make ([a-z-]+)", text):
-        assert f"\n{target}:" in (ROOT / "Makefile").read_text()
+        assert f"\n{target}:" in (ROOT / "Makefile").read_text(encoding="utf-8")
     assert set(re.findall(r"-m benchmarks ([a-z]\w*)", text)) <= set(find_benchmarks())
     for path in re.findall(r"\b(?:benchmarks|examples|tests|ptcollect)/[\w/]+\.(?:py|md|json)\b", text):
         assert (ROOT / path).exists()

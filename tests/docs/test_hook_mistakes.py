@@ -32,7 +32,7 @@ class Section:
 
 @functools.cache
 def sections() -> list[Section]:
-    parts = re.split(r"^## (.*)\n", PAGE.read_text(), flags=re.MULTILINE)[1:]
+    parts = re.split(r"^## (.*)\n", PAGE.read_text(encoding="utf-8"), flags=re.MULTILINE)[1:]
     return [Section(title, *(fenced(kind, body) for kind in ("py", "text", "python"))) for title, body in pairs(parts)]
 
 
@@ -198,7 +198,7 @@ def snippets() -> list[Section]:
 
 
 def test_the_table_lists_every_section():
-    table = (DOCS / "troubleshooting.md").read_text().partition("| Mistake |")[2]
+    table = (DOCS / "troubleshooting.md").read_text(encoding="utf-8").partition("| Mistake |")[2]
     assert table.count("\n| ") == len(snippets()) == 9
 
 

@@ -10,46 +10,50 @@ from tests.support.pages import DOCS, PAGES, ROOT
 
 
 def test_every_page_is_in_the_navigation():
-    listed = re.findall(r"[\w/]+\.md$", (ROOT / "mkdocs.yml").read_text(), flags=re.MULTILINE)
+    listed = re.findall(r"[\w/]+\.md$", (ROOT / "mkdocs.yml").read_text(encoding="utf-8"), flags=re.MULTILINE)
     assert sorted(DOCS / name for name in listed) == sorted(DOCS.rglob("*.md"))
 
 
 def test_every_link_has_a_target():
     for page in PAGES:
-        prose = re.sub(r"(?s)```.*?```", "", page.read_text())
+        prose = re.sub(r"(?s)```.*?```", "", page.read_text(encoding="utf-8"))
         for target in re.findall(r"\]\(([^)#:\s]+)[#)]", prose):
             assert (page.parent / target).exists(), f"{page.name} links to {target}"
 
 
 def test_troubleshooting_quotes_real_messages():
-    messages = re.findall(r"^\| `([^`]+)` \|", (DOCS / "troubleshooting.md").read_text(), flags=re.MULTILINE)
+    messages = re.findall(
+        r"^\| `([^`]+)` \|", (DOCS / "troubleshooting.md").read_text(encoding="utf-8"), flags=re.MULTILINE
+    )
     assert messages
-    source = "".join(path.read_text() for path in (ROOT / "ptcollect").rglob("*.py"))
+    source = "".join(path.read_text(encoding="utf-8") for path in (ROOT / "ptcollect").rglob("*.py"))
     source = re.sub(r'"\n *f?"', "", source)  # joins strings that continue on the next line
     assert [message for message in messages if message not in source] == []
 
 
 def test_no_page_says_not_yet_of_what_exists():
     for page in [ROOT / "README.md", *DOCS.rglob("*.md")]:
-        for said in re.findall(r"[^|.:;\n]*\bnot\b[^|.:;\n]*\byet\b[^|.:;\n]*", page.read_text()):
+        for said in re.findall(r"[^|.:;\n]*\bnot\b[^|.:;\n]*\byet\b[^|.:;\n]*", page.read_text(encoding="utf-8")):
             names = set(re.findall(r"`(?:pc\.)?(\w+)", said)) & {*pc.__all__}
             assert not names, f"{page.name} says {said.strip()!r}, but there is {names}"
 
 
 def test_the_gallery_has_every_example():
-    page = (DOCS / "gallery.md").read_text()
-    programs = {path.name for path in (ROOT / "examples").glob("*.py") if "\ndef main(" in path.read_text()}
+    page = (DOCS / "gallery.md").read_text(encoding="utf-8")
+    programs = {
+        path.name for path in (ROOT / "examples").glob("*.py") if "\ndef main(" in path.read_text(encoding="utf-8")
+    }
     assert not {name for name in programs if f"examples/{name}" not in page}
 
 
 def test_each_reducer_shows_who_sends_what_to_whom():
-    page = (DOCS / "api" / "reducers.md").read_text()
+    page = (DOCS / "api" / "reducers.md").read_text(encoding="utf-8")
     for name in re.findall(r"^::: ptcollect\.(\w+)$", page, flags=re.MULTILINE):
         assert f"](../images/reducers/{name}.svg)" in page, f"add {name} to docs/pictures.py, and its picture here"
 
 
 def test_pictures_exist_and_are_shown():
-    pages = {page: page.read_text() for page in [ROOT / "README.md", *DOCS.rglob("*.md")]}
+    pages = {page: page.read_text(encoding="utf-8") for page in [ROOT / "README.md", *DOCS.rglob("*.md")]}
     shown = {
         (page.parent / path).resolve()
         for page, text in pages.items()
@@ -65,10 +69,14 @@ WIDTH = 84
 def test_code_on_a_page_is_never_cut():
     shown = {}
     for page in DOCS.rglob("*.md"):
-        shown[page] = re.findall(r"^ *```\w*\n(.*?)^ *```$", page.read_text(), flags=re.MULTILINE | re.DOTALL)
+        shown[page] = re.findall(
+            r"^ *```\w*\n(.*?)^ *```$", page.read_text(encoding="utf-8"), flags=re.MULTILINE | re.DOTALL
+        )
     for module in (ROOT / "ptcollect").rglob("*.py"):  # the API pages show doctests
         documented = (ast.Module, ast.ClassDef, ast.FunctionDef, ast.AsyncFunctionDef)
-        nodes = [node for node in ast.walk(ast.parse(module.read_text())) if isinstance(node, documented)]
+        nodes = [
+            node for node in ast.walk(ast.parse(module.read_text(encoding="utf-8"))) if isinstance(node, documented)
+        ]
         texts = [ast.get_docstring(node) or "" for node in nodes]
         shown[module] = [code for text in texts for code in re.findall(r"^ *>>> .*(?:\n *\S.*)*", text, re.MULTILINE)]
     wide = [
@@ -94,6 +102,6 @@ ANSWERS = {
 
 def test_a_search_finds_the_page_that_answers():
     for page, words in ANSWERS.items():
-        text = set(re.findall(r"\w+", (DOCS / page).read_text().lower()))
+        text = set(re.findall(r"\w+", (DOCS / page).read_text(encoding="utf-8").lower()))
         missing = set(words.lower().split()) - text
         assert not missing, f"{page} says nothing of {missing}"

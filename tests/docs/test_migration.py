@@ -44,7 +44,7 @@ def zero_nans(tree):
 @functools.cache
 def pipelines() -> dict[str, pc.Pipeline]:
     """The pipeline of each row in the tables with a column of stages, by the row's first cell."""
-    rows = re.findall(r"^\| `([^`]+)` \| `([^`]+)` \|.*\|$", PAGE.read_text(), flags=re.MULTILINE)
+    rows = re.findall(r"^\| `([^`]+)` \| `([^`]+)` \|.*\|$", PAGE.read_text(encoding="utf-8"), flags=re.MULTILINE)
     namespace = vars(pc) | {"dense": page()["dense"], "f": zero_nans}
     return {name: eval(f"chain({stages})", namespace) for name, stages in rows}
 

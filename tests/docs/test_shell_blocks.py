@@ -11,6 +11,7 @@ import pytest
 
 from tests.support import ranks
 from tests.support.pages import PAGES, ROOT, read_blocks
+from tests.support.platforms import needs_posix
 
 COMMANDS = sorted(
     {
@@ -62,6 +63,7 @@ def run_python(rank, n, arguments, folder):
     return 0
 
 
+@needs_posix
 @pytest.mark.parametrize("command", [each for each in COMMANDS if each not in RUN_ELSEWHERE])
 def test_the_command_runs(command, tmp_path):
     match shlex.split(command):

@@ -27,7 +27,7 @@ Batch = tuple[Tensor, Tensor]
 @functools.cache
 def blocks(kind: str = "python") -> dict[str, list[str]]:
     """By heading; the page's group of one is left out."""
-    parts = re.split(r"^##? (.*)\n\n", PAGE.read_text(), flags=re.MULTILINE)[1:]
+    parts = re.split(r"^##? (.*)\n\n", PAGE.read_text(encoding="utf-8"), flags=re.MULTILINE)[1:]
     found = {}
     for title, body in zip(parts[::2], parts[1::2], strict=True):
         codes = re.findall(rf"^```{kind}\n(.*?)^```$", body, flags=re.MULTILINE | re.DOTALL)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import socket
-import sys
 import threading
 from contextlib import ExitStack, suppress
 from pathlib import Path
@@ -19,8 +18,7 @@ from ptcollect.runtime import addresses
 from ptcollect.runtime.engine import leave
 from ptcollect.runtime.threads import in_thread
 from tests.elastic.cluster import make_layer
-
-linux = pytest.mark.skipif(sys.platform != "linux", reason="reads /proc and uses 127.0.0.2")
+from tests.support.platforms import needs_loopback_aliases, needs_proc
 
 
 def list_listeners():
@@ -37,7 +35,8 @@ def list_listeners():
     return found
 
 
-@linux
+@needs_proc
+@needs_loopback_aliases
 def test_members_listen_only_on_their_host(cluster, monkeypatch):
     monkeypatch.delenv("GLOO_SOCKET_IFNAME", raising=False)
     before = list_listeners()
@@ -47,7 +46,8 @@ def test_members_listen_only_on_their_host(cluster, monkeypatch):
     assert {host for host, _ in list_listeners() - before} == {"127.0.0.2"}
 
 
-@linux
+@needs_proc
+@needs_loopback_aliases
 def test_members_use_only_the_given_ports_and_free_them(cluster, monkeypatch):
     with ExitStack() as stack:
         ports = [stack.enter_context(socket.create_server(("127.0.0.3", 0))).getsockname()[1] for _ in range(6)]

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import sys
 from contextlib import ExitStack
 from dataclasses import dataclass
 from typing import Any
@@ -23,6 +22,7 @@ from ptcollect.stages.pipeline import Pipeline
 from ptcollect.state.layout import StageStates
 from tests.elastic.scripted_crew import Scripted
 from tests.elastic.test_reachability import build_nat
+from tests.support.platforms import needs_loopback_aliases
 from tests.support.ranks import on_ranks, run
 
 MEMBERS = ("a", "ab", "ab", "ab", "ab", "ab")
@@ -220,7 +220,7 @@ def join_through_forwarded_ports(rank: int, n: int, address: str) -> tuple[list[
     return [bool(relay.streams) for relay in relays], shard.tolist()
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="uses 127.0.0.4")
+@needs_loopback_aliases
 def test_each_rank_of_a_sharded_island_advertises_its_own_ports(cluster):
     ranks = run(4, join_through_forwarded_ports, {"address": cluster.address}, group=False)
     assert [used for used, _ in ranks[:2]] == [[True, True, True], [False, True, True]]

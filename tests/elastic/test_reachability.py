@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import socket
-import sys
 from contextlib import ExitStack, closing
 from dataclasses import replace
 
@@ -18,9 +17,10 @@ from ptcollect.elastic.reachability import Prober, find_refusals
 from ptcollect.elastic.state_server import StateServer
 from ptcollect.runtime.threads import in_thread
 from tests.elastic.cluster import MEAN, list_events, make_layer
+from tests.support.platforms import needs_loopback_aliases
 from tests.support.relay import Relay
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="uses 127.0.0.4")
+pytestmark = needs_loopback_aliases
 PRIVATE = "127.0.0.4"
 
 

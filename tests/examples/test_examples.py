@@ -21,7 +21,7 @@ from matplotlib.colors import to_rgb
 from matplotlib.image import imread
 
 from tests.elastic.test_lighthouse import LIGHTHOUSE, free_ports, started
-from tests.support.platforms import LOOPBACK
+from tests.support.platforms import LOOPBACK, needs_posix
 from tests.support.scripts import EXAMPLES, example, run, start
 
 # The small ones -----------------------------------------------------------------------------------------------------
@@ -223,11 +223,13 @@ def rank_1_raises() -> None:
     signal.pause()
 
 
+@needs_posix
 def test_a_rank_that_raises_ends_the_launch_with_its_traceback():
     with pytest.raises(ValueError, match="rank 1 has had enough"):
         launch(rank_1_raises, ranks=2, timeout=100)
 
 
+@needs_posix
 def test_ranks_that_never_end_are_killed():
     with pytest.raises(TimeoutError, match=r"ranks \[0, 1\] had not returned after timeout=0\.5 s"):
         launch(signal.pause, ranks=2, timeout=0.5)

@@ -14,7 +14,7 @@ import pytest
 import torch.distributed as dist
 
 from benchmarks.harness.tiny_model import write_model, write_text
-from tests.support.platforms import LOOPBACK
+from tests.support.platforms import LOOPBACK, require_fork
 from tests.support.scripts import EXAMPLES, run
 
 TINY = "--model model --length 8 --batch-size 2 --lr 1e-2 --steps 6 --save-steps 4"
@@ -78,6 +78,7 @@ def run_cases() -> None:
 
 @pytest.fixture(scope="module")
 def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    require_fork()
     path = tmp_path_factory.mktemp("finetune")
     run(__file__, path, GLOO_SOCKET_IFNAME=LOOPBACK, HF_HUB_OFFLINE="1", CUDA_VISIBLE_DEVICES="")
     return path

@@ -13,6 +13,7 @@ import torch
 import torch.distributed as dist
 
 import ptcollect as pc
+from tests.support.platforms import needs_gloo_tcp, needs_linux, needs_posix, needs_proc
 from tests.support.scripts import start
 
 
@@ -55,6 +56,7 @@ def fail_unpicklably():
     raise TwoPartError("two", "parts")
 
 
+@needs_proc
 @pytest.mark.parametrize(
     ("failure", "error", "message"),
     [
@@ -81,6 +83,7 @@ def test_the_cause_comes_back_and_nothing_is_left(failure, error, message, tmp_p
     wait_until_gone([path.name for path in tmp_path.iterdir()])
 
 
+@needs_gloo_tcp
 def test_a_rank_that_skips_backward_and_returns_is_reported():
     def step():
         loss = pc.ring_reduce()(torch.ones((), requires_grad=True), differentiable=True)
@@ -90,7 +93,7 @@ def test_a_rank_that_skips_backward_and_returns_is_reported():
         pc.spmd(step, 2)()
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+@needs_proc
 def test_ranks_listen_on_loopback_only():
     def list_listeners():
         own = {path.resolve().name for path in Path("/proc/self/fd").iterdir()}
@@ -107,11 +110,13 @@ def test_ranks_listen_on_loopback_only():
     assert pc.spmd(step, 2)() == [{"0100007F"}] * 2  # 127.0.0.1
 
 
+@needs_posix
 def test_a_timeout_names_the_ranks():
     with pytest.raises(TimeoutError, match=r"ranks \[0, 1\] had not returned after timeout=0.5 s"):
         pc.spmd(signal.pause, 2, timeout=0.5)()
 
 
+@needs_proc
 def test_ranks_end_with_a_killed_parent():
     code = "import os, signal, ptcollect as pc; "
     code += "pc.spmd(lambda: (os.write(1, b'%d\\n' % os.getpid()), signal.pause()), 2)()"
@@ -121,6 +126,7 @@ def test_ranks_end_with_a_killed_parent():
     wait_until_gone(pids)
 
 
+@needs_linux("spmd forks only there")
 def test_a_process_that_is_a_rank_spawns():
     dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
     try:

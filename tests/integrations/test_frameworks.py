@@ -23,7 +23,7 @@ import torch.distributed as dist
 
 import ptcollect as pc
 from tests.support.pages import ROOT
-from tests.support.platforms import LOOPBACK
+from tests.support.platforms import LOOPBACK, require_fork
 
 WORLD_SIZES = (2, 4, 1)
 """In this order: the later ones resume from checkpoints of two ranks."""
@@ -100,6 +100,7 @@ def main(folder, pattern=""):
 
 
 def test_frameworks(tmp_path):
+    require_fork()
     subprocess.run([sys.executable, "-m", __name__, tmp_path], cwd=ROOT, check=True)
     if failures := (tmp_path / FAILURES).read_text():
         pytest.fail(failures, pytrace=False)

@@ -17,6 +17,7 @@ import ptcollect as pc
 from tests.support import oracle
 from tests.support.checks import at_rank_0
 from tests.support.gossip_table import mixed_tree, pipelines, same_states, tree
+from tests.support.platforms import KILLED
 from tests.support.ranks import on_ranks
 
 PIPELINES = {
@@ -102,7 +103,7 @@ def test_fragments_travel_while_ranks_train(rank: int, n: int, name: str):
             assert [traffic.bytes, traffic.messages, traffic.rounds] == expected
 
 
-@on_ranks(3, ends={2: -signal.SIGKILL})
+@on_ranks(3, ends={2: KILLED})
 def test_a_rank_that_dies_with_a_fragment_on_its_way(rank: int, n: int):
     # The others send theirs at step 1 and need it at step 3.
     pipeline = pc.chain(pc.streaming_diloco(4, fragments=2, delay=2), pc.all_to_all_avg())

@@ -18,6 +18,7 @@ import ptcollect as pc
 from ptcollect.runtime import transfers
 from ptcollect.runtime.notes import Notes
 from tests.support.checks import RING, SHORT, all_of, equal, new_group, trace_work
+from tests.support.platforms import KILLED
 from tests.support.ranks import on_ranks
 
 pytestmark = pytest.mark.usefixtures("_both_transports")
@@ -219,7 +220,7 @@ def test_a_rank_that_dies_before_its_call(rank: int, n: int):
         RING({"w": torch.ones(4)}, group=unused)
 
 
-@on_ranks(4, ends={2: -signal.SIGKILL})
+@on_ranks(4, ends={2: KILLED})
 def test_a_rank_that_is_killed_in_its_call(rank: int, n: int):
     def killed(tree: Any) -> Any:
         if dist.get_rank() == 2:

@@ -15,6 +15,7 @@ from ptcollect.runtime.connections import VARIABLE, dial
 from ptcollect.runtime.engine import describe_transport
 from ptcollect.runtime.rendezvous import Rendezvous
 from ptcollect.runtime.transports import choice, dialing
+from tests.support.platforms import needs_hash_store
 from tests.support.ranks import on_ranks
 
 
@@ -167,9 +168,9 @@ class MinimalStore(dist.Store):
         return all(key in self.entries for key in keys)
 
 
-@pytest.mark.parametrize("kind", [dist.HashStore, MinimalStore])
+@pytest.mark.parametrize("kind", [pytest.param("HashStore", marks=needs_hash_store), "MinimalStore"])
 def test_ranks_meet_in_any_store(kind):
-    store = kind()
+    store = dist.HashStore() if kind == "HashStore" else MinimalStore()
     first, second = (Rendezvous(dist.PrefixStore("group", store), rank, "ab", 0.0, lambda: False) for rank in (0, 1))
     with pytest.raises(RuntimeError, match="a did not come"):
         second.gather("topic", "two")

@@ -3,8 +3,6 @@
 import ctypes
 import gc
 import os
-import resource
-import shutil
 import socket
 import subprocess
 import sys
@@ -22,18 +20,12 @@ from ptcollect.runtime.rendezvous import Rendezvous
 from ptcollect.runtime.transports import same_host
 from ptcollect.runtime.transports.arena import Arena, create_file, map_file
 from tests.support import ranks
+from tests.support.platforms import needs_namespaces, needs_root, needs_shared_memory
 from tests.support.ranks import on_ranks
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="shared memory needs Linux")
+pytestmark = needs_shared_memory
 DENSE = pc.parse("dense")
 NEW_NETWORK = 0x40000000
-
-
-def has_namespaces():
-    return bool(shutil.which("tc")) and not subprocess.run(["unshare", "-n", "true"], check=False).returncode
-
-
-needs_namespaces = pytest.mark.skipif(sys.platform != "linux" or not has_namespaces(), reason="needs root and tc")
 
 
 def assert_mean_works(rank, n):
@@ -72,6 +64,8 @@ def test_a_dropped_group_leaves_no_memory_mapped(rank, n):
 
 
 def fall_back(rank, n, obstacle):
+    import resource  # Windows has none
+
     if rank == 1 and obstacle == "PTCOLLECT_SHARED_MEMORY":
         os.environ[obstacle] = "0"
     if rank == 1 and obstacle == "allocate memory":  # room for its own file, but not for the peers'
@@ -143,7 +137,7 @@ def connect_beside_another_user(rank, n):
     assert [os.waitpid(child, 0)[1] for child in children] == [0] * rank
 
 
-@pytest.mark.skipif(sys.platform != "linux" or os.geteuid() != 0, reason="needs root")
+@needs_root
 @pytest.mark.skipif(sys.version_info >= (3, 12), reason="forking with threads warns")
 def test_another_user_gets_no_memory_and_keeps_nobody_out():
     try:

@@ -19,8 +19,8 @@ INT4 = pc.chain(pc.error_feedback(), pc.compress("int4"), pc.ring_reduce())
 
 
 @pytest.fixture
-def alone():
-    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+def alone(tmp_path):
+    dist.init_process_group("gloo", init_method=(tmp_path / "store").as_uri(), rank=0, world_size=1)
     yield
     dist.destroy_process_group()
 

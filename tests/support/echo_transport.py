@@ -15,6 +15,7 @@ from datetime import timedelta
 from typing import Any
 from unittest import mock
 
+import pytest
 import torch.distributed as dist
 import torch.testing._internal.distributed.fake_pg  # noqa: F401  (it makes the backend "fake" known)
 from torch import Tensor
@@ -71,6 +72,8 @@ class _Echo:
 @contextmanager
 def echo_group(n: int) -> Iterator[Posted]:
     """A default process group of `n` ranks with no peers behind it; yields what the library posts."""
+    if not hasattr(dist, "HashStore"):
+        pytest.skip("needs torch's HashStore")
     posted = Posted()
     dist.init_process_group("fake", store=dist.HashStore(), rank=0, world_size=n)
     try:

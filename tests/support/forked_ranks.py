@@ -9,7 +9,6 @@ from __future__ import annotations
 import dataclasses
 import json
 import os
-import resource
 import selectors
 import signal
 import subprocess
@@ -26,7 +25,7 @@ import torch
 import torch.distributed as dist
 
 import ptcollect as pc
-from tests.support.platforms import LOOPBACK
+from tests.support.platforms import LOOPBACK, require_fork
 
 PACKAGE = Path(pc.__file__).parents[1]
 GROUP_TIMEOUT = timedelta(seconds=2)
@@ -53,6 +52,7 @@ Outcome = dict[str, list[str]]
 
 def run(cases: Mapping[str, Case], *, bound: float) -> dict[str, Outcome]:
     """Run the cases one after another; all of them take at most `bound` seconds."""
+    require_fork()
     environment = {
         **os.environ,
         "PYTHONPATH": str(PACKAGE),
@@ -77,6 +77,8 @@ def run(cases: Mapping[str, Case], *, bound: float) -> dict[str, Outcome]:
 
 
 def main(folder: Path) -> None:
+    import resource  # Windows has none
+
     import torch._dynamo  # noqa: F401  (DDP imports it when first made: 1.5 s that no rank should spend again)
 
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))  # some cases crash on purpose

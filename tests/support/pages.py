@@ -19,7 +19,7 @@ class Block(NamedTuple):
 
 def read_blocks(page: Path, *languages: str) -> list[Block]:
     """The blocks of `page` in these languages, in order."""
-    text = page.read_text()
+    text = page.read_text(encoding="utf-8")
     return [
         Block(match[1], textwrap.dedent(match[2]), text.count("\n", 0, match.start(2)))
         for match in re.finditer(r"^ *```(\w*)[^\n]*\n(.*?)^ *```$", text, flags=re.MULTILINE | re.DOTALL)

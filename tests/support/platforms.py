@@ -14,6 +14,8 @@ import torch.distributed as dist
 IS_LINUX = sys.platform == "linux"
 LOOPBACK = next((name for _, name in socket.if_nameindex() if name in ("lo", "lo0")), "")
 """The value for GLOO_SOCKET_IFNAME. It is empty on Windows, which torch treats as unset."""
+KILLED = -9
+"""The exit code after SIGKILL, a name that Windows lacks when it collects the tests."""
 
 
 def needs_linux(feature: str) -> pytest.MarkDecorator:

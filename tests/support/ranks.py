@@ -37,7 +37,7 @@ import torch.distributed as dist
 
 from tests.support.crash_reports import build_native_handler, enable_crash_reports
 from tests.support.gloo_race import replace_functional_all_gather
-from tests.support.platforms import LOOPBACK
+from tests.support.platforms import IS_LINUX, LOOPBACK, require_fork
 
 ASLEEP = 30.0
 """Seconds after which ranks all of whose threads sleep count as hung; what waits for a core does not sleep."""
@@ -96,6 +96,7 @@ def run(
         ends: the ranks that end in the function, with their exit codes; they return None.
         new: whether the processes must not have run anything yet.
     """
+    require_fork()
     if n in _ready and (new or _ready[n].crowded()):
         _ready.pop(n).kill()
     ranks = _ready.pop(n, None) or Ranks(n)
@@ -156,6 +157,8 @@ class Ranks:
                 answers[rank] = self._heard(rank, ends.get(rank))
                 if answers[rank].trouble:
                     patience = ASLEEP / 10  # the others may wait for it in vain
+                    if not IS_LINUX:  # without /proc, no rank is ever seen asleep
+                        deadline = min(deadline, time.monotonic() + ASLEEP)
             asleep = asleep + _LOOK if all(_sleeps(self.processes[rank]) for rank in waiting.values()) else 0.0
         for rank in waiting.values():
             answers[rank] = Answer(trouble=f"still waiting here:\n{self._stack(rank)}")
@@ -163,6 +166,8 @@ class Ranks:
 
     def crowded(self) -> bool:
         """Whether threads have gathered: gloo's end only when Python has let go of their group."""
+        if not IS_LINUX:  # without /proc, count the groups; macOS allows 256 open files by default
+            return self.asked >= 10
         return any(len(list(Path(f"/proc/{process}/task").glob("*"))) > 40 for process in self.processes)
 
     def _heard(self, rank: int, code: int | None) -> Answer:
@@ -226,6 +231,8 @@ _warm_process: list[socket.socket] = []
 
 def prepare() -> None:
     """Fork the warm process: after all tests have been imported, and before one has started a thread."""
+    if not hasattr(os, "fork"):
+        return
     ours, theirs = socket.socketpair()
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", DeprecationWarning)  # of Python 3.12, for the threads that numpy starts

@@ -40,7 +40,10 @@ def output_of(process: subprocess.Popen[str], seconds: float = 100) -> str:
     try:
         output, _ = process.communicate(timeout=seconds)
     except subprocess.TimeoutExpired:
-        os.killpg(process.pid, signal.SIGKILL)  # the ranks too
+        if hasattr(os, "killpg"):
+            os.killpg(process.pid, signal.SIGKILL)  # the ranks too
+        else:
+            process.kill()
         output, _ = process.communicate()
         pytest.fail(f"{process.args} did not end within {seconds} s and printed\n{output}")
     return output

@@ -16,6 +16,7 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.tensor import Shard, distribute_tensor
 
 from tests.support import ranks
+from tests.support.platforms import needs_proc
 from tests.support.ranks import on_ranks, run
 
 
@@ -54,7 +55,7 @@ def rank_1(rank: int, n: int, does: str) -> None:
             r"--- rank 0\nstill waiting here:[\s\S]*in barrier[\s\S]*--- rank 1[\s\S]*ValueError: enough",
         ),
         ("prints", r"--- rank 1\nprinted:\nhello"),
-        ("waits", r"--- rank 1\nstill waiting here:[\s\S]*rank_1"),
+        pytest.param("waits", r"--- rank 1\nstill waiting here:[\s\S]*rank_1", marks=needs_proc),
         ("ends", r"--- rank 1\nended, exit code 3"),
     ],
     ids=["raises", "prints", "waits", "ends"],
@@ -74,7 +75,7 @@ def test_a_rank_that_is_expected_to_end(rank: int, n: int):
 
 def crash_native_thread(rank: int, n: int, function: str) -> None:
     """Call a function of libc with a null pointer, on a thread that Python does not know."""
-    import resource
+    import resource  # Windows has none
 
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
     libc, thread = ctypes.CDLL(None), ctypes.c_void_p()
