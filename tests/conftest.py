@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import os
+import tempfile
 from typing import Any
 
 import pytest
@@ -17,8 +18,13 @@ from tests.support import ranks
 from tests.support.platforms import needs_shared_memory
 
 
+@pytest.hookimpl(trylast=True)  # after pytest has made its factory of temporary folders
 def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "on_ranks: see `on_ranks` in support/ranks.py")
+    # Libraries choose their folders on import. They would write to HOME or the checkout, or leave files in /tmp.
+    for name in ("TMPDIR", "MPLCONFIGDIR", "HF_HOME", "HYPOTHESIS_STORAGE_DIRECTORY", "TORCHINDUCTOR_CACHE_DIR"):
+        os.environ[name] = str(config._tmp_path_factory.mktemp(name.lower()))
+    tempfile.tempdir = None  # it has cached the previous TMPDIR
 
 
 def pytest_collection_finish(session: pytest.Session) -> None:

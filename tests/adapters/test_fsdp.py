@@ -5,7 +5,6 @@ from __future__ import annotations
 import copy
 import functools
 import re
-import tempfile
 from contextlib import nullcontext
 from dataclasses import dataclass
 from pathlib import Path
@@ -197,9 +196,9 @@ def test_checkpointed_activations(rank: int, n: int, reentrant: bool):
 
 
 @on_ranks(4, over=("replicas", "mesh"))
-def test_a_checkpoint_goes_on_with_the_same_bits(rank: int, n: int, over: str):
+def test_a_checkpoint_goes_on_with_the_same_bits(rank: int, n: int, over: str, tmp_path: Path):
     # State exists before the first step, so that there is something to load into.
-    mesh, folder = meshed(), gathered(tempfile.mkdtemp())[0]
+    mesh, folder = meshed(), tmp_path
     pipeline, group = RESIDUALS, mesh["replicate"]
     if over == "mesh":
         reducer = pc.ring_reduce(axis="replicate")
@@ -428,7 +427,7 @@ def test_a_missing_gradient_of_a_shard(rank: int, n: int):
 
 
 @on_ranks(4)
-def test_diloco_on_a_sharded_model(rank: int, n: int):
+def test_diloco_on_a_sharded_model(rank: int, n: int, tmp_path: Path):
     """As on the shards by hand, in float64 in one process."""
     mesh = meshed()
     model = sharded(mesh)
@@ -450,7 +449,7 @@ def test_diloco_on_a_sharded_model(rank: int, n: int):
         wanted = start[name] + 0.5 * (sum(ends) / 2 - start[name])
         torch.testing.assert_close(p.full_tensor().double(), wanted, rtol=1e-6, atol=1e-7)
 
-    folder, replicas = gathered(tempfile.mkdtemp())[0], mesh["replicate"]  # each rank finds its own shards again
+    folder, replicas = tmp_path, mesh["replicate"]  # each rank finds its own shards again
     dcp.save({"sync": pc.consolidate(sync, state, replicas)}, checkpoint_id=folder)
     saved = {"sync": pc.consolidate(sync, sync.init(sharded(mesh)), replicas)}
     dcp.load(saved, checkpoint_id=folder)
@@ -468,7 +467,7 @@ PAGE = Path(__file__).parents[2] / "docs" / "meshes.md"
 
 
 @on_ranks(4)
-def test_the_page_trains_as_one_process(rank: int, n: int):
+def test_the_page_trains_as_one_process(rank: int, n: int, tmp_path: Path):
     parts = re.split(r"^###? (.*)\n", PAGE.read_text(), flags=re.MULTILINE)[1:]
     code = {
         title: "\n".join(re.findall(r"^```python\n(.*?)^```$", body, flags=re.MULTILINE | re.DOTALL))
@@ -478,7 +477,7 @@ def test_the_page_trains_as_one_process(rank: int, n: int):
 
     def run(title: str) -> None:
         source = code[title].replace("(1, 1)", "(2, 2)").replace("dist.destroy_process_group()", "")
-        exec(compile(source.replace('"checkpoint"', repr(folder)), str(PAGE), "exec"), page)
+        exec(compile(source.replace('"checkpoint"', repr(str(tmp_path))), str(PAGE), "exec"), page)
 
     def apart() -> float:
         return max(
@@ -486,7 +485,6 @@ def test_the_page_trains_as_one_process(rank: int, n: int):
             for p, q in zip(page["model"].parameters(), alone.parameters(), strict=True)
         )
 
-    folder = gathered(tempfile.mkdtemp())[0]
     run("Hybrid sharding (HSDP) with FSDP2")
     everything = gathered((page["inputs"], page["targets"]))
     torch.manual_seed(0)

@@ -5,12 +5,11 @@ from __future__ import annotations
 import copy
 import gc
 import random
-import shutil
-import tempfile
 import time
 import weakref
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -174,24 +173,19 @@ def test_layers_are_frozen_and_unfrozen(rank: int, n: int):
 
 
 @on_ranks(2)
-def test_a_checkpoint_keeps_every_ranks_own(rank: int, n: int):
+def test_a_checkpoint_keeps_every_ranks_own(rank: int, n: int, tmp_path: Path):
     pair = Pair(PIPELINES["residuals"])
     for step in range(3):
         pair.backward(lambda net, step=step: net(batch(step, rank)))
         pair.compare()
-    folder = [tempfile.mkdtemp() if rank == 0 else ""]
-    dist.broadcast_object_list(folder)
     handle, hook = pair.handle, pc.as_ddp_hook(PIPELINES["residuals"], seeded())
-    dcp.save({"model": pair.model, "sync": handle}, checkpoint_id=folder[0])
-    dcp.load({"model": seeded(), "sync": hook}, checkpoint_id=folder[0])
+    dcp.save({"model": pair.model, "sync": handle}, checkpoint_id=tmp_path)
+    dcp.load({"model": seeded(), "sync": hook}, checkpoint_id=tmp_path)
     same(hook.state, handle.state)
     whole: list[Any] = [handle.state_dict() if rank == 0 else handle.state_dict()["step"]]
     dist.broadcast_object_list(whole)  # as a file that the first rank wrote
     again = pc.overlap(PIPELINES["residuals"], seeded(), whole[0])
     same(again.state, handle.state)
-    dist.barrier()
-    if rank == 0:
-        shutil.rmtree(folder[0])
 
 
 @on_ranks(2, 4)

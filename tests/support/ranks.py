@@ -49,9 +49,9 @@ SHARED_MEMORY = "PTCOLLECT_SHARED_MEMORY"
 """Ranks get the value that this variable has when they are asked."""
 LOGGED = re.compile(
     r"(\[rank\d\]:)?\[[WE]\d+ [\d:.]+ (socket|ProcessGroupGloo)\.cpp|.*/debug_logger\.cc:\d+\] ERROR failed to connect"
-    r"|USDT:.* profiler_|.*\[torchft::"
+    r"|USDT:.* profiler_|.*\[torchft::|Matplotlib is building the font cache"
 )
-"""What torch, gloo and torchft print where a connection begins or ends, and what a profile prints."""
+"""What torch, gloo and torchft print where a connection begins or ends, and what profiles and plots print."""
 
 
 def on_ranks(*sizes: int, ends: Mapping[int, int] | None = None, **options: Sequence[Any]) -> Callable[..., Any]:
