@@ -27,6 +27,7 @@ from tests.support.ddp_and_loop import (
     same,
     squares,
 )
+from tests.support.platforms import needs_gloo_tcp
 from tests.support.ranks import on_ranks
 from tests.support.tables import PIPELINES
 
@@ -213,6 +214,7 @@ def test_what_a_first_call_finds_out(rank: int, n: int):
     pc.sync_grads(RING.pipeline, seeds)
 
 
+@needs_gloo_tcp
 @on_ranks()
 def test_parameters_are_what_they_were_after_an_error(rank: int, n: int):
     net = diverged(rank)

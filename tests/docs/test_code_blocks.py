@@ -37,6 +37,8 @@ def namespace(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[dict[
 
 @pages_with("python")
 def test_the_page_runs(page: Path, namespace: dict[str, object], capsys: pytest.CaptureFixture[str]):
+    if not hasattr(dist, "HashStore") and any("HashStore" in block.text for block in read_blocks(page, "python")):
+        pytest.skip("needs torch's HashStore")
     printed = None
     for block in read_blocks(page, "python", "py", "sh", "bash", "output"):
         if block.language == "python":

@@ -12,6 +12,7 @@ import pytest
 
 from tests.support.forked_ranks import GROUP_TIMEOUT, Case, Outcome, run
 from tests.support.pages import DOCS
+from tests.support.platforms import needs_linux
 
 PAGE = Path(__file__).with_name("hook_mistakes.md")
 HOOKS = (1, 2, 3, 4, 5)  # the sections whose right code registers a hook; that of the others averages `gradients`
@@ -124,6 +125,7 @@ def matches(shown: str, got: str) -> bool:
     return re.fullmatch(re.escape(shown).replace(r"\.\.\.", ".*"), got, flags=re.DOTALL) is not None
 
 
+@needs_linux("the page quotes the errors of gloo's TCP transport")
 @pytest.mark.parametrize(
     ("name", "number", "block"),
     [
