@@ -15,7 +15,7 @@ os.environ.setdefault("KINETO_LOG_LEVEL", "99")  # the profiler of builds with C
 os.environ["OMP_NUM_THREADS"] = "1"
 
 from tests.support import ranks
-from tests.support.platforms import needs_shared_memory
+from tests.support.platforms import needs_hash_store, needs_shared_memory
 
 
 @pytest.hookimpl(trylast=True)  # after pytest has made its factory of temporary folders
@@ -25,6 +25,12 @@ def pytest_configure(config: pytest.Config) -> None:
     for name in ("TMPDIR", "MPLCONFIGDIR", "HF_HOME", "HYPOTHESIS_STORAGE_DIRECTORY", "TORCHINDUCTOR_CACHE_DIR"):
         os.environ[name] = str(config._tmp_path_factory.mktemp(name.lower()))
     tempfile.tempdir = None  # it has cached the previous TMPDIR
+
+
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    for item in items:
+        if isinstance(item, pytest.DoctestItem) and "HashStore" in (item.dtest.docstring or ""):
+            item.add_marker(needs_hash_store)
 
 
 def pytest_collection_finish(session: pytest.Session) -> None:
