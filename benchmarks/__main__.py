@@ -18,7 +18,7 @@ def find_benchmarks(package: Path = ROOT / "benchmarks") -> dict[str, Path]:
     """Map each benchmark's name to its file, without importing it: some need optional packages."""
     paths: dict[str, Path] = {}
     for path in sorted(package.rglob("[!_]*.py")):
-        if re.search(r"^def main\(\)", path.read_text(), re.MULTILINE):
+        if re.search(r"^def main\(\)", path.read_text("utf-8"), re.MULTILINE):
             if path.stem in paths:
                 raise ValueError(f"{paths[path.stem]} and {path} are both named {path.stem}; rename one")
             paths[path.stem] = path
@@ -29,7 +29,7 @@ def format_usage(paths: dict[str, Path]) -> str:
     """List the benchmarks with the first line of their docstrings."""
     lines = ["usage: python -m benchmarks NAME [--help] [OPTIONS]", ""]
     for name, path in paths.items():
-        docstring = ast.get_docstring(ast.parse(path.read_text())) or ""
+        docstring = ast.get_docstring(ast.parse(path.read_text("utf-8"))) or ""
         lines.append(f"  {name:18}" + docstring.partition("\n")[0])
     return "\n".join(lines)
 

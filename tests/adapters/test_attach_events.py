@@ -29,7 +29,6 @@ from tests.adapters.replicas import (
     take_step,
     train,
 )
-from tests.support.platforms import needs_gloo_tcp
 from tests.support.ranks import on_ranks
 
 
@@ -182,7 +181,6 @@ class Schedule:
     position: Fraction
 
 
-@needs_gloo_tcp
 @on_ranks(2)
 def test_optimizer_state_may_hold_objects_whose_classes_all_ranks_use(rank, n):
     first, resumed = start(build_model()), start(build_model(1))

@@ -39,7 +39,6 @@ from tests.support.ddp_and_loop import (
     seeded,
     squares,
 )
-from tests.support.platforms import needs_gloo_tcp
 from tests.support.ranks import on_ranks
 from tests.support.tables import PIPELINES, Row
 
@@ -97,7 +96,6 @@ def test_a_backward_that_breaks_off_between_buckets(rank: int, n: int, mode: str
         trio.step(squares(batch(step, rank, 3, 4), used))
 
 
-@needs_gloo_tcp
 @on_ranks(mode=("plain", "view"))
 def test_a_backward_that_breaks_off_on_one_rank(rank: int, n: int, mode: str):
     # The others had begun, and waited for it until the group's timeout. (With find_unused_parameters they still do, in
@@ -229,7 +227,6 @@ def failing(trio: Trio, x: Tensor, kind: type[Exception] | None, *parts: str) ->
         assert part in str(caught), f"{part!r} is not in {str(caught)!r}"
 
 
-@needs_gloo_tcp
 @on_ranks(where=FRAGILE, mode=("plain", "find unused", "static", "view"))
 def test_a_rank_that_raises_at_step_2(rank: int, n: int, where: str, mode: str):
     # The others hung, or the next step was poisoned: pytorch#53212.

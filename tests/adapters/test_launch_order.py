@@ -11,7 +11,6 @@ from torch import nn
 
 import ptcollect as pc
 from tests.support import ranks
-from tests.support.platforms import needs_gloo_tcp
 from tests.support.ranks import on_ranks
 
 PATIENCE = 20.0  # seconds; only a failing test takes them
@@ -102,7 +101,6 @@ def fail_on_rank_1(tree):
     return tree
 
 
-@needs_gloo_tcp
 @on_ranks(3, reducer=(pc.ring_reduce(), pc.all_reduce()), check=("every_step", "off"))
 def test_ranks_that_see_different_orders_agree_on_one(rank, n, reducer, check):
     names = ("abc", "cab", "bca")[rank]

@@ -12,7 +12,6 @@ from torch.distributed.algorithms import Join
 from torch.nn.parallel import DistributedDataParallel
 
 import ptcollect as pc
-from tests.support.platforms import needs_gloo_tcp
 from tests.support.ranks import on_ranks
 
 MEAN = pc.chain(pc.bucketize(), pc.ring_reduce())
@@ -142,7 +141,6 @@ def test_overlap_reports_different_shapes(rank, n):
         model(torch.ones(1)).sum().backward()
 
 
-@needs_gloo_tcp
 @on_ranks(2, used=([0], [0, 1, 2]))
 def test_wait_after_a_backward_pass_that_raised(rank, n, used):
     model, x = Sum(), torch.ones((), requires_grad=True) * 1

@@ -22,7 +22,6 @@ from torch.nn.parallel import DistributedDataParallel
 
 import ptcollect as pc
 from tests.support import oracle
-from tests.support.platforms import needs_gloo_tcp
 from tests.support.ranks import on_ranks
 
 PIPELINES = {
@@ -283,7 +282,6 @@ def test_a_backward_that_breaks_off_and_a_good_one(rank: int, n: int, name: str)
         pair.compare()
 
 
-@needs_gloo_tcp
 @on_ranks(2, 4)
 def test_a_backward_that_breaks_off_on_one_rank(rank: int, n: int):
     model = seeded()
@@ -298,7 +296,6 @@ def test_a_backward_that_breaks_off_on_one_rank(rank: int, n: int):
     same(handle.state, before)
 
 
-@needs_gloo_tcp
 @on_ranks(2)
 def test_a_raising_stage_leaves_gradients_and_state(rank: int, n: int):
     def raising(tree: Any) -> Any:
@@ -483,7 +480,6 @@ def test_ranks_at_different_paces_never_wait_in_a_circle(rank: int, n: int, name
         layers.zero_grad()
 
 
-@needs_gloo_tcp
 @on_ranks(2)
 def test_a_forward_pass_that_fails_is_told_to_the_others(rank: int, n: int):
     pair, skipped = Pair(PIPELINES["ring"]), 0

@@ -35,7 +35,6 @@ from tests.support.ddp_and_loop import (
     seeded,
     squares,
 )
-from tests.support.platforms import needs_gloo_tcp
 from tests.support.ranks import on_ranks
 from tests.support.tables import PIPELINES
 
@@ -283,7 +282,6 @@ FRAGILE = {
 }
 
 
-@needs_gloo_tcp
 @on_ranks(where=FRAGILE)
 def test_gradients_are_what_they_were_after_an_error(rank: int, n: int, where: str):
     params = parameters(rank)

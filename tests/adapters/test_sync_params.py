@@ -27,7 +27,6 @@ from tests.support.ddp_and_loop import (
     same,
     squares,
 )
-from tests.support.platforms import needs_gloo_tcp
 from tests.support.ranks import on_ranks
 from tests.support.tables import PIPELINES
 
@@ -214,7 +213,6 @@ def test_what_a_first_call_finds_out(rank: int, n: int):
     pc.sync_grads(RING.pipeline, seeds)
 
 
-@needs_gloo_tcp
 @on_ranks()
 def test_parameters_are_what_they_were_after_an_error(rank: int, n: int):
     net = diverged(rank)

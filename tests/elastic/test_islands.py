@@ -22,7 +22,7 @@ from ptcollect.stages.pipeline import Pipeline
 from ptcollect.state.layout import StageStates
 from tests.elastic.scripted_crew import Scripted
 from tests.elastic.test_reachability import build_nat
-from tests.support.platforms import needs_gloo_tcp, needs_loopback_aliases
+from tests.support.platforms import needs_loopback_aliases
 from tests.support.ranks import on_ranks, run
 
 MEMBERS = ("a", "ab", "ab", "ab", "ab", "ab")
@@ -171,7 +171,6 @@ def loses_a_rank(rank: int, n: int) -> Any:
     return [event.get("peers") for event in told]
 
 
-@needs_gloo_tcp
 def test_an_island_that_loses_a_rank_is_told_and_the_others_go_on():
     one, other, left, _ = run(4, loses_a_rank, group=False, ends={3: 3})
     assert one == other == [2, 2, 1, 1]

@@ -13,7 +13,7 @@ import torch
 import torch.distributed as dist
 
 import ptcollect as pc
-from tests.support.platforms import needs_gloo_tcp, needs_linux, needs_posix, needs_proc
+from tests.support.platforms import needs_linux, needs_posix, needs_proc
 from tests.support.scripts import start
 
 
@@ -83,7 +83,6 @@ def test_the_cause_comes_back_and_nothing_is_left(failure, error, message, tmp_p
     wait_until_gone([path.name for path in tmp_path.iterdir()])
 
 
-@needs_gloo_tcp
 def test_a_rank_that_skips_backward_and_returns_is_reported():
     def step():
         loss = pc.ring_reduce()(torch.ones((), requires_grad=True), differentiable=True)

@@ -17,7 +17,7 @@ import ptcollect as pc
 from tests.support import oracle
 from tests.support.checks import at_rank_0
 from tests.support.gossip_table import mixed_tree, pipelines, same_states, tree
-from tests.support.platforms import KILLED, needs_gloo_tcp
+from tests.support.platforms import KILLED
 from tests.support.ranks import on_ranks
 
 PIPELINES = {
@@ -103,7 +103,6 @@ def test_fragments_travel_while_ranks_train(rank: int, n: int, name: str):
             assert [traffic.bytes, traffic.messages, traffic.rounds] == expected
 
 
-@needs_gloo_tcp
 @on_ranks(3, ends={2: KILLED})
 def test_a_rank_that_dies_with_a_fragment_on_its_way(rank: int, n: int):
     # The others send theirs at step 1 and need it at step 3.

@@ -18,7 +18,7 @@ import ptcollect as pc
 from ptcollect.runtime import transfers
 from ptcollect.runtime.notes import Notes
 from tests.support.checks import RING, SHORT, all_of, equal, new_group, trace_work
-from tests.support.platforms import KILLED, needs_gloo_tcp
+from tests.support.platforms import KILLED
 from tests.support.ranks import on_ranks
 
 pytestmark = pytest.mark.usefixtures("_both_transports")
@@ -50,7 +50,6 @@ def test_an_error_that_every_rank_makes_by_itself_harms_nothing(rank: int, n: in
             trace_work(n, group)
 
 
-@needs_gloo_tcp
 @on_ranks(2, 3, 4)
 def test_a_rank_that_raises_ends_the_call_on_all(rank: int, n: int):
     # The others would wait for the group's timeout.
@@ -96,7 +95,6 @@ async def stumbles(x: Tensor, comm: pc.Comm, *, culprit: int = 0) -> Tensor:
     return x
 
 
-@needs_gloo_tcp
 @on_ranks(2, 3, 4)
 def test_a_reducer_that_raises_between_rounds(rank: int, n: int):
     group = new_group()
@@ -111,7 +109,6 @@ def test_a_reducer_that_raises_between_rounds(rank: int, n: int):
         trace_work(n, group)
 
 
-@needs_gloo_tcp
 @on_ranks(2, 3, 4)
 def test_calls_in_flight_when_one_fails(rank: int, n: int):
     def fails(tree: Any) -> Any:
@@ -129,7 +126,6 @@ def test_calls_in_flight_when_one_fails(rank: int, n: int):
         equal(pending[2].wait()[0], [torch.full((4,), 2.0)], "after")
 
 
-@needs_gloo_tcp
 @on_ranks(2, 3, 4)
 def test_a_failure_after_others_had_finished_is_told_at_the_next_call(rank: int, n: int):
     def fails(tree: Any) -> Any:
@@ -212,7 +208,6 @@ def test_a_peer_that_falls_silent_in_a_call_is_named_with_round_and_leaf(rank: i
     trace_work(n, group)  # on a new private group
 
 
-@needs_gloo_tcp
 @on_ranks(3, ends={1: 0})
 def test_a_rank_that_dies_before_its_call(rank: int, n: int):
     used, unused = new_group(), new_group(SHORT)
@@ -225,7 +220,6 @@ def test_a_rank_that_dies_before_its_call(rank: int, n: int):
         RING({"w": torch.ones(4)}, group=unused)
 
 
-@needs_gloo_tcp
 @on_ranks(4, ends={2: KILLED})
 def test_a_rank_that_is_killed_in_its_call(rank: int, n: int):
     def killed(tree: Any) -> Any:

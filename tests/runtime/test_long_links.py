@@ -15,7 +15,7 @@ from ptcollect.runtime.connections import VARIABLE, dial
 from ptcollect.runtime.engine import describe_transport
 from ptcollect.runtime.rendezvous import Rendezvous
 from ptcollect.runtime.transports import choice, dialing
-from tests.support.platforms import needs_hash_store, needs_interface_address
+from tests.support.platforms import needs_hash_store
 from tests.support.ranks import on_ranks
 
 
@@ -39,7 +39,6 @@ def check_the_mean(rank, n, group=None):
     assert pc.ring_reduce()(torch.tensor(2.0 * rank), group=group).item() == n - 1
 
 
-@needs_interface_address
 @on_ranks(3)
 def test_distant_ranks_get_sixteen_connections_and_the_same_bits(rank, n):
     trees = draw_trees(n)
@@ -54,7 +53,6 @@ def test_distant_ranks_get_sixteen_connections_and_the_same_bits(rank, n):
     assert describe_transport(None) == "sockets (up to 16 per peer)"
 
 
-@needs_interface_address
 @on_ranks(
     2,
     case=(
@@ -72,7 +70,6 @@ def test_the_link_or_the_setting_selects_the_transport(rank, n, case):
     assert dials.call_count == rank * connections
 
 
-@needs_interface_address
 @on_ranks(2)
 def test_the_lower_of_two_settings_holds(rank, n):
     with pretend_distance(setting=("5", "2")[rank]):
@@ -80,7 +77,6 @@ def test_the_lower_of_two_settings_holds(rank, n):
     assert describe_transport(None) == "sockets (up to 2 per peer)"
 
 
-@needs_interface_address
 @on_ranks(2)
 def test_a_process_has_a_bounded_number_of_connections(rank, n):
     groups = [dist.new_group() for _ in range(3)]
@@ -132,7 +128,6 @@ async def fail_on_rank_one(x, comm):
     return x
 
 
-@needs_interface_address
 @on_ranks(3)
 def test_a_failure_reaches_all_ranks_and_the_next_call_connects_again(rank, n):
     with pretend_distance():
@@ -142,7 +137,6 @@ def test_a_failure_reaches_all_ranks_and_the_next_call_connects_again(rank, n):
     assert describe_transport(None) == "sockets (up to 16 per peer)"
 
 
-@needs_interface_address
 @on_ranks(3)
 def test_bench_measures_both_directions_of_every_striped_link(rank, n):
     with pretend_distance(setting="2"), mock.patch("ptcollect.measure.connections._LARGEST", 4 << 20):

@@ -1,7 +1,6 @@
 """macOS and Windows, as modelled in support/emulated_systems.py."""
 
 import os
-import sys
 
 import pytest
 import torch
@@ -12,8 +11,9 @@ from ptcollect.runtime import engine
 from tests.adapters import replicas
 from tests.support import emulated_systems, ranks, scripts
 from tests.support.checks import RING
+from tests.support.platforms import needs_linux
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="models other systems on Linux")
+pytestmark = needs_linux("the system on which others are modelled")
 
 IMPORT_EVERYTHING = """
 import importlib, pkgutil, torch, typer, rich.console

@@ -1,7 +1,6 @@
 """How the private group follows the user's: timeouts, addresses, bare backends and threads."""
 
 import socket
-import sys
 import threading
 import types
 from datetime import timedelta
@@ -15,6 +14,7 @@ from torch import nn
 import ptcollect as pc
 from ptcollect.runtime import addresses, engine, interfaces, transfers
 from tests.support.checks import RING
+from tests.support.platforms import needs_hash_store, needs_posix
 from tests.support.ranks import on_ranks
 
 
@@ -89,7 +89,7 @@ def test_nccl_socket_ifname_is_read_as_nccl_reads_it(pattern, family, interface,
     assert interfaces.match_interface(pattern) == interface
 
 
-@pytest.mark.skipif(sys.platform == "win32", reason="needs getifaddrs")
+@needs_posix
 def test_the_addresses_of_this_host_include_a_running_loopback():
     (loopback,) = [each for each in interfaces.list_addresses() if each.text == "127.0.0.1"]
     assert loopback.is_running
@@ -107,6 +107,7 @@ def test_a_host_name_resolves_to_its_first_address_that_can_be_bound(resolved, e
     assert addresses.resolve_address({}) == expected
 
 
+@needs_hash_store
 def test_the_host_of_the_store_learns_its_address_from_a_peer(monkeypatch):
     monkeypatch.delenv("GLOO_SOCKET_IFNAME", raising=False)
     monkeypatch.delenv("NCCL_SOCKET_IFNAME", raising=False)

@@ -21,7 +21,6 @@ from torch.nn.parallel import DistributedDataParallel
 
 import ptcollect as pc
 from tests.support.checks import RING, equal, new_group, trace_work
-from tests.support.platforms import needs_gloo_tcp
 from tests.support.ranks import on_ranks, run
 
 
@@ -110,7 +109,6 @@ def test_whatever_a_stage_raises_comes_out_of_backward(rank: int, n: int):
         model(torch.ones(1, 2)).sum().backward()
 
 
-@needs_gloo_tcp
 @on_ranks(2)
 def test_a_silent_store_does_not_hide_the_cause(rank: int, n: int):
     def fails(tree: Any) -> Any:

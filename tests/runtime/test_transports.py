@@ -15,6 +15,7 @@ from ptcollect.runtime.transports import choice
 from ptcollect.runtime.transports.transport import CPU
 from tests.gpu.devices import DEVICE, run_on_device
 from tests.support import ranks
+from tests.support.platforms import needs_gloo_tcp, needs_shared_memory
 
 STRIPED = "sockets (up to 3 per peer)"
 SIZES = (1, 4096, 4097, 3_000_001)  # around the largest message that fits a notice of shared memory
@@ -139,7 +140,15 @@ def run_checks(rank, n, name, checks):
 
 
 @pytest.mark.parametrize("check", ANY_TRANSPORT + ON_THE_HOST, ids=lambda check: check.__name__)
-@pytest.mark.parametrize("name", ["gloo", "sockets", STRIPED, "shared memory"])
+@pytest.mark.parametrize(
+    "name",
+    [
+        pytest.param("gloo", marks=needs_gloo_tcp),
+        "sockets",
+        STRIPED,
+        pytest.param("shared memory", marks=needs_shared_memory),
+    ],
+)
 def test_a_host_transport_keeps_the_contract(name, check):
     ranks.run(3, run_checks, {"name": name, "checks": [check]})
 

@@ -347,6 +347,7 @@ def answer(function: Callable[..., Any], arguments: Mapping[str, Any], store: di
     """Call the function in a group of its own; all ranks have left the one before, or they would not be asked."""
     warnings.resetwarnings()
     warnings.simplefilter("error")
+    warnings.filterwarnings("ignore", ".* without a unit means bytes")  # as in pyproject.toml
     try:
         if dist.is_initialized():
             dist.destroy_process_group()
