@@ -15,7 +15,7 @@ from ptcollect.runtime.connections import VARIABLE, dial
 from ptcollect.runtime.engine import describe_transport
 from ptcollect.runtime.rendezvous import Rendezvous
 from ptcollect.runtime.transports import choice, dialing
-from tests.support.platforms import needs_hash_store
+from tests.support.platforms import needs_gloo_tcp, needs_hash_store
 from tests.support.ranks import on_ranks
 
 
@@ -39,6 +39,7 @@ def check_the_mean(rank, n, group=None):
     assert pc.ring_reduce()(torch.tensor(2.0 * rank), group=group).item() == n - 1
 
 
+@needs_gloo_tcp
 @on_ranks(3)
 def test_distant_ranks_get_sixteen_connections_and_the_same_bits(rank, n):
     trees = draw_trees(n)
@@ -53,6 +54,7 @@ def test_distant_ranks_get_sixteen_connections_and_the_same_bits(rank, n):
     assert describe_transport(None) == "sockets (up to 16 per peer)"
 
 
+@needs_gloo_tcp
 @on_ranks(
     2,
     case=(

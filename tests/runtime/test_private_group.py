@@ -24,7 +24,7 @@ def test_a_timeout_that_was_changed_after_the_first_call_is_followed(rank, n):
     RING(torch.ones(2), group=group)
     group.set_timeout(timedelta(seconds=0.2))
     if rank == 0:
-        with pytest.raises(pc.PeerLostError, match="200ms"):
+        with pytest.raises(pc.PeerLostError, match=r"200ms|0\.2 s"):
             RING(torch.ones(2), group=group)
     dist.barrier()
 

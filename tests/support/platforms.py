@@ -37,7 +37,7 @@ def can_shape_links() -> bool:
 needs_proc = needs_linux("/proc")
 needs_shared_memory = needs_linux("shared memory by memfd_create")
 needs_loopback_aliases = needs_linux("loopback addresses beside 127.0.0.1")
-needs_gloo_tcp = needs_linux("gloo's TCP transport, as its libuv transport does not report a closed connection")
+needs_gloo_tcp = needs_linux("gloo's TCP transport; elsewhere groups use sockets")
 needs_posix = pytest.mark.skipif(sys.platform == "win32", reason="needs POSIX signals and tools")
 needs_hash_store = pytest.mark.skipif(not hasattr(dist, "HashStore"), reason="needs torch's HashStore")
 needs_root = pytest.mark.skipif(not hasattr(os, "geteuid") or os.geteuid() != 0, reason="needs root")
