@@ -15,6 +15,7 @@ from torch import Tensor
 from ptcollect.comm.context import Context
 from ptcollect.comm.wire import Wire
 from ptcollect.errors import PeerLostError, PipelineError, TreeMismatchError
+from ptcollect.functional.batched import batch_ranks, split_batch
 from ptcollect.functional.stacked import compare_stacked, is_elementwise, reduce_stacked, simplify
 from ptcollect.functional.transposes import linearize
 from ptcollect.leaves.dtypes import has_fractions
@@ -128,13 +129,24 @@ class Operation:
         if isinstance(pipeline, SameEverywhere):
             compare_stacked(pipeline, dict(zip(self.paths, tensors, strict=True)), self.comm)
             return tensors
+        if (batched := batch_ranks(pipeline, dict(zip(self.paths, tensors, strict=False)), self.comm)) is not None:
+            return self._perform_batched(batched, [tensor.contiguous() for tensor in tensors])
         section = _Section(simplify(pipeline, compressed=self.comm.wire.codec is not None), "", self.comm)
-        trees, states = zip(*(self._unflatten(section, row) for row in zip(*tensors, strict=True)), strict=True)
+        trees, states = zip(*(self._unflatten(section, row) for row in split_batch(tensors)), strict=True)
         axes: Any = {name: axis.size for name, axis in self.comm.axes.items()}
         run = simulate(section, trees, states, axes=axes, check="off")  # one program: the ranks cannot differ
         _refuse_different_numbers(pipeline, [unnamed(section.state_names, state) for state in run.states])
         rows = [self._flatten(section, *result) for result in zip(run.trees, run.states, strict=True)]
         return [torch.stack(column) for column in zip(*rows, strict=True)]
+
+    def _perform_batched(self, pipeline: Pipeline, tensors: Sequence[Tensor]) -> Sequence[Tensor]:
+        leaves, state = dict(zip(self.paths, tensors, strict=False)), self.layout.before(tensors[len(self.paths) :])
+        try:
+            pipeline.apply(leaves, state, self.comm).send(None)
+        except StopIteration as end:
+            leaves, state = end.value
+            return self._flatten(pipeline, leaves, named(pipeline.state_names, state))
+        raise AssertionError("a batched pipeline posts no request")
 
     def _unflatten(self, section: Pipeline, tensors: Sequence[Tensor]) -> tuple[Leaves, dict[str, Any]]:
         stage_states = self.layout.before(tensor.contiguous() for tensor in tensors[len(self.paths) :])
@@ -192,7 +204,7 @@ class _Collective(torch.autograd.Function):
             dim = int(operation.is_stacked)
             return run_collective(operation, rank, [batch.movedim(0, dim).contiguous() for batch in batches]), dim
         # A codec would mix the items of a batch, as top-k does.
-        rows = [run_collective(operation, rank, row) for row in zip(*batches, strict=True)]
+        rows = [run_collective(operation, rank, row) for row in split_batch(batches)]
         return tuple(torch.stack(column) for column in zip(*rows, strict=True)), 0
 
 

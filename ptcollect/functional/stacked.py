@@ -58,17 +58,27 @@ def _spread(rows: Tensor, options: Mapping[str, Any]) -> Tensor:
 def _mix(rows: Tensor, options: Mapping[str, Any]) -> Tensor:
     if not rows.is_floating_point():
         return _mix(rows.double(), options).round_()
-    topology, ranks = options["topology"], len(rows)
-    step = options["step"] % period if (period := topology.period(ranks)) else options["step"]
-    try:
-        edges = _list_edges(topology, ranks, step, options.get("step_size", 1.0))
-    except TypeError:  # a custom topology with an unhashable option
-        edges = _list_edges.__wrapped__(topology, ranks, step, options.get("step_size", 1.0))
-    senders, offsets, weights = (each.to(rows.device) for each in edges)
+    senders, offsets, weights = (each.to(rows.device) for each in _find_edges(options, len(rows)))
     # A sparse product in one pass. A dense one costs n times as much, and 0 times NaN would reach every rank.
     return torch.nn.functional.embedding_bag(
         senders, rows.contiguous(), offsets, mode="sum", per_sample_weights=weights.to(rows.dtype)
     )
+
+
+def find_isolated_ranks(options: Mapping[str, Any], ranks: int) -> Tensor:
+    """Return the ranks that neither send nor receive in this step of gossip."""
+    senders, offsets, _ = _find_edges(options, ranks)
+    edges = senders.bincount() + offsets.diff(append=offsets.new_full((1,), len(senders)))
+    return (edges == 2).nonzero().flatten()  # every rank has an edge to itself, which is counted at both ends
+
+
+def _find_edges(options: Mapping[str, Any], ranks: int) -> tuple[Tensor, Tensor, Tensor]:
+    topology = options["topology"]
+    step = options["step"] % period if (period := topology.period(ranks)) else options["step"]
+    try:
+        return _list_edges(topology, ranks, step, options.get("step_size", 1.0))
+    except TypeError:  # a custom topology with an unhashable option
+        return _list_edges.__wrapped__(topology, ranks, step, options.get("step_size", 1.0))
 
 
 @functools.lru_cache(maxsize=64)
@@ -87,7 +97,7 @@ def _list_edges(topology: Topology, ranks: int, step: int, step_size: float) -> 
     )
 
 
-_KERNELS: dict[Any, Kernel] = {
+KERNELS: dict[Any, Kernel] = {
     **dict.fromkeys(SYMMETRIC, lambda rows, options: rows.sum(0) if options.get("op") == "sum" else _mean(rows)),
     **dict.fromkeys(MIXING, _mix),
     broadcast: lambda rows, options: rows[options["root"]].clone(),
@@ -103,7 +113,7 @@ _KERNELS: dict[Any, Kernel] = {
 def is_elementwise(pipeline: Pipeline) -> bool:
     """Return whether, without a codec, each element of the result depends on that element of the inputs alone."""
     return all(
-        isinstance(stage, Shard) or (isinstance(stage, Reducer) and stage.factory in _KERNELS)
+        isinstance(stage, Shard) or (isinstance(stage, Reducer) and stage.factory in KERNELS)
         for stage in pipeline.all_stages()
     )
 
@@ -128,7 +138,7 @@ def _reduce_along_axis(stage: Reducer, values: Tensor, comm: Context) -> Tensor:
     if values.shape[dim] == 1 or not values.numel():
         return values.clone()
     moved = values.movedim(dim, 0)
-    result = _KERNELS[stage.factory](moved.flatten(1), options | {"step": comm.step})
+    result = KERNELS[stage.factory](moved.flatten(1), options | {"step": comm.step})
     return result.view(-1, *moved.shape[1:]).expand_as(moved).movedim(0, dim)
 
 

@@ -1,0 +1,67 @@
+"""``decode(encode(row))`` for all rows of a matrix at once, as virtual ranks need it."""
+
+from __future__ import annotations
+
+import functools
+from dataclasses import replace
+
+import torch
+from torch import Tensor
+
+from ptcollect.codecs.arithmetic import get_step
+from ptcollect.codecs.blocks import BlockCodec
+from ptcollect.codecs.cast import Cast
+from ptcollect.codecs.codec import Codec, Key
+from ptcollect.codecs.sparse import _TopK, largest
+from ptcollect.kernels.hop import Hop
+from ptcollect.kernels.row import Row
+from ptcollect.leaves.finite import all_finite
+
+_MIN_SELECTED = 256  # elements; from here on, one selection per row is faster than sorting all rows
+
+
+def can_round_rows(codec: Codec) -> bool:
+    """Return whether `round_rows` supports `codec`. A subclass from elsewhere may override any method."""
+    if codec.draws or not type(codec).__module__.startswith("ptcollect."):
+        return False
+    return can_round_rows(codec.values) if isinstance(codec, _TopK) else isinstance(codec, (BlockCodec, Cast))
+
+
+def round_rows(codec: Codec, rows: Tensor, out: Tensor) -> Tensor:
+    """Write to `out` what each row decodes to if it is encoded alone, and return `out`."""
+    if isinstance(codec, _TopK):
+        return _keep_largest(codec, rows, out)
+    width = rows.shape[1]
+    rest = width % codec.block if isinstance(codec, BlockCodec) else 0
+    if rest < width:
+        _round_flat(codec, rows[:, : width - rest], out[:, : width - rest])
+    if rest:  # the short last blocks of all rows are whole blocks of that size
+        _round_flat(_resize_blocks(codec, rest), rows[:, -rest:], out[:, -rest:])
+    return out
+
+
+@functools.lru_cache(maxsize=64)
+def _resize_blocks(codec: Codec, block: int) -> Codec:
+    return replace(codec, block=block)  # type: ignore[call-arg]  # all block codecs have it
+
+
+def _round_flat(codec: Codec, rows: Tensor, out: Tensor) -> None:
+    if rows.is_contiguous() and out.is_contiguous():
+        codec.hop(Hop(Row.over(rows), rows.dtype, out=Row.over(out)), Key(0, "", 0, 0))
+        return
+    count = max(1, get_step(rows) // rows.shape[1])  # the copy of so many rows stays in a cache
+    for start in range(0, len(rows), count):
+        part = rows[start : start + count].clone(memory_format=torch.contiguous_format)
+        _round_flat(codec, part, part)
+        out[start : start + count] = part
+
+
+def _keep_largest(codec: _TopK, rows: Tensor, out: Tensor) -> Tensor:
+    kept = codec.kept(rows.shape[1])
+    if rows.is_cpu and rows.shape[1] >= _MIN_SELECTED:
+        indices = torch.stack([largest(row.contiguous(), kept) for row in rows])
+    else:  # torch.topk breaks ties in another way
+        indices = rows.abs().argsort(descending=True, stable=True)[:, :kept].sort().values
+    values = rows.gather(1, indices)
+    out.zero_().scatter_(1, indices, round_rows(codec.values, values, values))
+    return out if all_finite(values) else out.masked_fill_(~values.isfinite().all(1, keepdim=True), torch.nan)
