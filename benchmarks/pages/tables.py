@@ -214,10 +214,13 @@ def format_plan_accuracy() -> str:
 
 def format_virtual_ranks() -> str:
     rows = (
-        [list_stages(row["pipeline"]), f"{row['ranks']:,}", f"{1000 * row['seconds']:,.0f}", f"{row['floors']:,.1f}"]
+        [
+            *(list_stages(row["pipeline"]), f"{row['ranks']:,}", f"{1000 * row['seconds']:,.1f}"),
+            *(f"{row[key]:,.1f}" for key in ("times_by_hand", "floors")),
+        ]
         for row in read_results("virtual_ranks")["vmap"]
     )
-    return format_table(["Stages", "Ranks", "Median ms", "Times the floor"], rows)
+    return format_table(["Stages", "Ranks", "Median ms", "Times by hand", "Times the floor"], rows)
 
 
 def format_round_memory() -> str:
