@@ -23,7 +23,7 @@ def choose_address(members: Members, store: Store) -> dict[str, str]:
     """Return the arguments of gloo's ``create_device``, or none for torch's choice. All members must call this."""
     if "gloo" in members.backends.values():
         return {"hostname": members.host} if members.host and not os.environ.get("GLOO_SOCKET_IFNAME") else {}
-    address = _find_route_to_store(members.store)
+    address = find_route_to_store(members.store)
     store.set(f"address/{members.rank}", address)
     if os.environ.get("GLOO_SOCKET_IFNAME"):
         return {}
@@ -64,7 +64,8 @@ def release_port(listener: socket.socket) -> None:
         listener.shutdown(socket.SHUT_RDWR)
 
 
-def _find_route_to_store(store: Any) -> str:
+def find_route_to_store(store: Any) -> str:
+    """Return the address of this host from which it reaches `store`."""
     while hasattr(store, "underlying_store"):
         store = store.underlying_store
     return own_address(store.host) if hasattr(store, "host") else "127.0.0.1"  # a file has no address

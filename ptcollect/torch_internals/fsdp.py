@@ -59,6 +59,11 @@ class FSDPUnit:
         return float(self._param_group.gradient_divide_factor)
 
     @property
+    def offloads(self) -> bool:
+        """Whether FSDP copies its gradients to the CPU."""
+        return any(param.offload_to_cpu for param in self._param_group.fsdp_params)
+
+    @property
     def has_replicas(self) -> bool:
         """Whether a hook of ``set_all_reduce_hook``, or a caller of `note_replicas`, averages with other ranks."""
         return self._param_group._all_reduce_hook is not None or self._param_group in _with_replicas

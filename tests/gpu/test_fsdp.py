@@ -75,6 +75,35 @@ def test_a_step_waits_for_the_reductions_when_fsdp_does_not():
     run_on_device(2, check_unfinalized_backward)
 
 
+def check_offloaded_replicas(rank, n):
+    mesh = init_device_mesh(DEVICE, (n, 1), mesh_dim_names=("replicate", "shard"))
+    model = shard_model(mesh["shard"], offload_policy=CPUOffloadPolicy())
+    model.set_is_last_backward(False)
+    pc.sync_fsdp(MEAN, model, mesh["replicate"])
+    accumulate_gradients(model, rank, 1)
+    assert not EMULATED or any("fsdp.steps" in line for line in emulated_gpu.syncs)
+    assert_mean_of_ranks(model, mesh["shard"], n, 1, 1e-5)
+
+
+def test_the_host_waits_for_offloaded_gradients_before_it_sends_them():
+    run_on_device(2, check_offloaded_replicas)
+
+
+def check_two_roots(rank, n):
+    mesh, reads = init_device_mesh(DEVICE, (n,)), []
+    clean, overflowing = roots = torch.nn.ModuleList([shard_model(mesh), shard_model(mesh)])
+    handle = pc.sync_fsdp(FEEDBACK, roots, loss_scale=lambda: reads.append(None) or 1.0)
+    reads.clear()
+    accumulate_gradients(clean, rank, 1)
+    accumulate_gradients(overflowing, rank, 1, torch.nan if rank else 1.0)
+    assert_mean_of_ranks(clean, mesh, n, 1, 0.02)
+    assert (len(reads), handle.metrics()["skipped"]) == (2, 1)
+
+
+def test_a_step_reads_the_loss_scale_once_and_spoils_no_gradient_of_another_root():
+    run_on_device(2, check_two_roots)
+
+
 def check_skipped_step(rank, n, replicas):
     mesh = init_device_mesh(DEVICE, (replicas, n // replicas), mesh_dim_names=("replicate", "shard"))
     model = shard_model(mesh if replicas > 1 else mesh["shard"])

@@ -41,8 +41,6 @@ def fail_on_rank_1(tree):
 
 
 def check_system(rank, n, system):
-    if system == "win32":
-        del os.environ["GLOO_SOCKET_IFNAME"]
     bare = dist.ProcessGroupGloo(dist.PrefixStore("bare", dist.group.WORLD.get_group_store()), rank, n)
     torch.optim.SGD([torch.ones(1)]).step()  # what torch imports at first use must see the real system
     emulated_systems.install(system)

@@ -47,10 +47,12 @@ class _Step:
     """All reductions of one backward pass, which are one step of the state."""
 
     state: State
+    loss_scale: float | None
+    """Read once, because ``GradScaler.get_scale`` waits for the device."""
     nonfinite: NonFinite = field(default_factory=NonFinite)
     """Read only at the end, because a read stops backward until the device has finished the reduction."""
-    groups: dict[dist.ProcessGroup, None] = field(default_factory=dict)
-    """The groups of shards that have taken part, in order."""
+    units: dict[FSDPUnit, None] = field(default_factory=dict)
+    """Those that have taken part, in order."""
 
 
 class ShardSync(Handle):
@@ -139,13 +141,13 @@ class ShardSync(Handle):
     # One step.
 
     def _begin_step(self) -> _Step:
-        return _Step(drop_owner(self.state))
+        return _Step(drop_owner(self.state), Options.read(self._options).loss_scale)
 
     def _reduce(self, head: Pipeline, unit: FSDPUnit, has_maps: bool, tree: Leaves) -> Leaves:
         """Run the pipeline up to its reducer on the gradients of one unit."""
         step = self._watcher.enter()
-        options = self._scale_options(1 / read_divisors()[0] if has_maps else 1.0) | {"group": unit.shard_group}
-        step.groups[unit.shard_group] = None
+        options = self._scale_options(step, 1 / read_divisors()[0] if has_maps else 1.0) | {"group": unit.shard_group}
+        step.units[unit] = None
         try:
             means, after = head.update(tree, step.state, **options | {"nonfinite": step.nonfinite})
         except BaseException:
@@ -157,19 +159,20 @@ class ShardSync(Handle):
     def _finish_unit(self, unit: FSDPUnit, maps: Pipeline | None, checks: bool, output: Tensor) -> None:
         """Handle this rank's shards of one unit, which FSDP has averaged over all its ranks."""
         step = self._watcher.enter()
+        step.units[unit] = None
         if checks:  # FSDP's all-reduce may have brought NaN or Inf from another replica
             step.nonfinite.look(["a replica"], output)
         if maps is not None:
             params = unit.parameters_being_reduced()
             pieces = torch.split(output, [count_padded(param, unit.shard_group.size()) for param in params])
             tree = {self._names[p.key]: x[: local(p.shard).numel()] for p, x in zip(params, pieces, strict=True)}
-            options = self._scale_options(read_divisors()[1]) | {"meter": None}
+            options = self._scale_options(step, read_divisors()[1]) | {"meter": None}
             results, _ = maps.update(tree, _start_at(maps, tree, step.state), **options)
             for name, leaf in tree.items():
                 leaf.copy_(results[name])
 
     def _reduce_unmanaged(self, step: _Step, params: Leaves, groups: list[Any]) -> None:
-        options = self._scale_options(1.0)
+        options = self._scale_options(step, 1.0)
         first = options | {"group": groups[0], "nonfinite": step.nonfinite}
         after = reduce_gradients(pipelines.rewrite_for_whole(self._head), params, step.state, first)
         step.state = _keep_step(after, step.state)
@@ -186,17 +189,17 @@ class ShardSync(Handle):
         is_skipped = bool(self.pipeline.state_names) and _has_nonfinite(step)
         if is_skipped:
             called({}, self._meter, skipped=True)
-            shards = [shard for unit in self._layout.units.values() for shard in unit.list_shards()]
+            shards = [shard for unit in step.units for shard in unit.list_shards()]
             for grad in _list_dense_gradients([*shards, *params.values()]):
                 grad.fill_(torch.nan)
         self.steps += 1
         if self.pipeline.stateful:
             self.state = (self.state if is_skipped else step.state) | {"step": step.state["step"] + 1}
 
-    def _scale_options(self, factor: float) -> dict[str, Any]:
+    def _scale_options(self, step: _Step, factor: float) -> dict[str, Any]:
         """Return the options of a call on gradients that FSDP has left multiplied by `factor`."""
-        scale = {} if factor == 1 else {"loss_scale": (Options.read(self._options).loss_scale or 1.0) * factor}
-        return self._options | scale | {"donate": True}
+        scale = step.loss_scale if factor == 1 else (step.loss_scale or 1.0) * factor
+        return self._options | {"loss_scale": scale, "donate": True}
 
     def _has_replicas(self) -> bool:
         has_hook = any(unit.has_replicas for unit in self._layout.units.values())
@@ -227,7 +230,7 @@ def _build_all_gather(weights: str | Codec | None) -> Pipeline | None:
 def _has_nonfinite(step: _Step) -> bool:
     """Return whether any shard of the step has NaN or Inf."""
     found = bool(step.nonfinite.found())
-    for group in step.groups:
+    for group in dict.fromkeys(unit.shard_group for unit in step.units):
         found = bool(find_flags("sync_fsdp", {"nonfinite": found}, group))
     return found
 

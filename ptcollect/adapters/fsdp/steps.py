@@ -77,10 +77,17 @@ class StepWatcher(Generic[T]):
     def _finish(self, step: T) -> None:
         if self._running is not None and self._running() is step:
             self.abandon()
-            while self._streams:  # FSDP waits for them itself, but not after set_is_last_backward(False)
-                stream = self._streams.pop()
-                torch.accelerator.current_stream(stream.device).wait_stream(stream)
+            self._wait_for_streams()
             self._end(step)
+
+    def _wait_for_streams(self) -> None:
+        """FSDP waits for its reductions itself, but not after ``set_is_last_backward(False)``."""
+        while self._streams:
+            stream = self._streams.pop()
+            if any(unit.offloads for unit in self._units):  # the host reads the gradients
+                stream.synchronize()
+            else:
+                torch.accelerator.current_stream(stream.device).wait_stream(stream)
 
     def _note_gradient(self) -> None:
         if any(unit.reduces for unit in self._units):

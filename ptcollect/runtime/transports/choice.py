@@ -14,7 +14,7 @@ from torch.distributed.distributed_c10d import Store
 
 from ptcollect.comm.window import LONG_ROUND_TRIP
 from ptcollect.options import Peers
-from ptcollect.runtime.addresses import choose_address, resolve_address
+from ptcollect.runtime.addresses import choose_address, find_route_to_store, resolve_address
 from ptcollect.runtime.connections import VARIABLE, parse_setting
 from ptcollect.runtime.process_groups import BareGloo, Invited, Members
 from ptcollect.runtime.rendezvous import Rendezvous
@@ -108,8 +108,11 @@ def _connect_sockets(rendezvous: Rendezvous, address: Mapping[str, str]) -> tupl
     # Of two distant ranks, one is at least half as far from the store. A busy store only looks distant.
     if 1 in settings or not (any(settings) or _has_libuv() or 2 * max(round_trips) >= LONG_ROUND_TRIP):
         return max(round_trips), None
+    host = resolve_address(address)
+    if not host and sys.platform == "win32":  # it does not tell the address of an interface
+        host = find_route_to_store(rendezvous.store)
     try:
-        connections = connect_peers(rendezvous, Place(resolve_address(address)), _DIAL_SECONDS)
+        connections = connect_peers(rendezvous, Place(host), _DIAL_SECONDS)
     except UnreachableError as error:
         logger.warning("ptcollect uses gloo, with one connection per peer: %s", error)
         return max(round_trips), None
