@@ -1,4 +1,4 @@
-"""What type checkers, and with them editors, know of reducers."""
+"""What type checkers, and with them editors, know of reducers and of a user's program."""
 
 from __future__ import annotations
 
@@ -25,8 +25,42 @@ async def mine(x: Tensor, comm: pc.Comm) -> Tensor:
 state: pc.State = pc.chain(hops_avg(), mine()).init({})
 """
 
+PROGRAM = """
+from dataclasses import dataclass
+from typing import Any
+from typing_extensions import assert_type
 
-def test_reducers_are_called_as_they_are_declared(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+Grads = dict[str, Tensor]
+Result = tuple[Grads, pc.State]
+
+@dataclass(frozen=True, repr=False)
+class delivered_part(pc.Transform):
+    async def update(self, inner: pc.Pipeline, tree: Grads, state: pc.State, comm: pc.Context) -> Result:
+        _, sent, rest = await pc.deliver(inner, tree, state["inner"], comm)
+        assert_type(sent, Grads)
+        return sent, {"inner": rest}
+
+sync = pc.chain(delivered_part(), pc.compress("int8"), pc.ring_reduce())
+
+def step(params: Grads, grads: Grads, state: pc.State) -> Result:
+    grads, state = assert_type(sync.update(grads, state, weight=2.0), Result)
+    return {name: p - 0.1 * grads[name] for name, p in params.items()}, state
+
+def use(grads: Grads, x: Tensor) -> None:
+    assert_type(pc.ring_reduce()(x), Tensor)
+    assert_type(sync([x]), list[Tensor])
+    assert_type(sync.start(grads).wait(), Result)
+    assert_type(pc.simulate(sync, [grads, grads]).trees, list[Grads])
+    assert_type(pc.vmap(step)(grads, grads, state), Result)
+    use_bare(sync.start(grads), pc.simulate(sync, [grads]))
+
+def use_bare(pending: pc.Pending, run: pc.Simulation) -> None:
+    assert_type(pending.wait()[0], Any)
+    assert_type(run.trees, list[Any])
+"""
+
+
+def test_a_program_keeps_its_types_and_wrong_calls_are_found(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.chdir(ROOT)  # where mypy's settings and its cache are
     monkeypatch.setenv("MYPYPATH", str(ROOT))
     right = (
@@ -40,7 +74,7 @@ def test_reducers_are_called_as_they_are_declared(tmp_path: Path, monkeypatch: p
     )
     wrong = ('hops_avg("2")', "hops_avg(hop=2)", "hops_avg(2, True)", "mine(1)", 'pc.ring_reduce(op="max")')
     program = tmp_path / "program.py"
-    program.write_text(OWN + "\n".join(right + wrong))
+    program.write_text(OWN + PROGRAM + "\n".join(right + wrong))
     printed, problems, _ = api.run([str(program)])
     assert not problems
     first = program.read_text().splitlines().index(wrong[0]) + 1
