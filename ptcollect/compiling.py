@@ -1,4 +1,4 @@
-"""Under `torch.compile` a call that communicates is one graph break, and runs as it is."""
+"""Under `torch.compile` a call that communicates is a graph break, unless it can be recorded as an operator."""
 
 from __future__ import annotations
 
@@ -12,7 +12,10 @@ import torch
 P = ParamSpec("P")
 R = TypeVar("R")
 
-_REASON = "a call of ptcollect is always a graph break; use fullgraph=False, or compile the code around it separately"
+_REASON = (
+    "of ptcollect, only pipeline(tree) and pipeline.update can be in a graph; move init, start, pc.vmap, simulate and "
+    "the adapters out of the compiled function, or use fullgraph=False"
+)
 
 
 def eager(function: Callable[P, R]) -> Callable[P, R]:
@@ -21,15 +24,33 @@ def eager(function: Callable[P, R]) -> Callable[P, R]:
     `torch.compiler.disable` does that too, but takes a second to import the compiler. Here that is left to those who
     have imported it.
     """
+    return _forbid_inlining(_wrap(function, None))
+
+
+def eager_unless(
+    can_record: Callable[[], bool], record: Callable[..., Any]
+) -> Callable[[Callable[P, R]], Callable[P, R]]:
+    """Like `eager`, but where `can_record` says so the compiler traces `record` in place of the function."""
+    return lambda function: _wrap(function, (can_record, record))
+
+
+def _forbid_inlining(function: Callable[P, R]) -> Callable[P, R]:
+    vars(function).update(_torchdynamo_disable=True, _torchdynamo_disable_msg=_REASON)
+    return function
+
+
+@_forbid_inlining  # pc.vmap calls it, perhaps in compiled code
+def _wrap(function: Callable[P, R], recorder: tuple[Callable[[], bool], Callable[..., R]] | None) -> Callable[P, R]:
     disabled: list[Callable[P, R]] = []  # not a nonlocal variable, whose assignment the compiler can lose
 
     @functools.wraps(function)
     def call(*args: P.args, **kwargs: P.kwargs) -> R:
-        if not disabled and "torch._dynamo" in sys.modules:
+        if "torch._dynamo" not in sys.modules:
+            return function(*args, **kwargs)
+        if recorder and torch.compiler.is_dynamo_compiling() and recorder[0]():
+            return recorder[1](*args, **kwargs)
+        if not disabled:
             disabled.append(torch.compiler.disable(function, reason=_REASON))  # type: ignore[no-untyped-call]
-        return (disabled[0] if disabled else function)(*args, **kwargs)
+        return disabled[0](*args, **kwargs)
 
-    seen_by_compiler: Any = call
-    seen_by_compiler._torchdynamo_disable = True
-    seen_by_compiler._torchdynamo_disable_msg = _REASON
     return call

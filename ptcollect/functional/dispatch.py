@@ -1,4 +1,4 @@
-"""Choose who performs a call: the engine, unless autograd or a transform has to follow it."""
+"""Choose who performs a call: the engine, unless autograd, a transform or a tracer has to follow it."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import torch
 
 from ptcollect.comm.context import position
 from ptcollect.errors import PipelineError
-from ptcollect.functional import traced
+from ptcollect.functional import compiled, traced
 from ptcollect.functional.ranks import active_ranks
 from ptcollect.leaves.traced import has_tangent, map_tensors
 from ptcollect.pending import Pending
@@ -19,11 +19,17 @@ from ptcollect.stages.pipeline import Pipeline
 from ptcollect.state.layout import State
 from ptcollect.torch_internals.func import in_make_fx, in_transform, may_be_traced
 
+record = compiled.record
+
 
 def run(pipeline: Pipeline, tree: Any, state: State | None, options: Mapping[str, Any]) -> tuple[Any, State]:
     """Perform one call and wait for it."""
-    if not ("differentiable" in options or may_be_traced()) or not _needs_tracing(pipeline, tree, state, options):
+    if not ("differentiable" in options or may_be_traced()):
         return engine.run(pipeline, tree, state, options)
+    if not _needs_tracing(tree, state, options):
+        perform = record if in_make_fx() and pipeline.needs_group else engine.run
+        return perform(pipeline, tree, state, options)
+    _refuse_make_fx(pipeline, options, "a derivative or vmap of", "take the gradient before the call")
     if options.get("differentiable") is False:
         tree, state, options = map_tensors(torch.detach, (tree, state, options))
     return traced.run(pipeline, tree, state, options)
@@ -31,17 +37,21 @@ def run(pipeline: Pipeline, tree: Any, state: State | None, options: Mapping[str
 
 def start(pipeline: Pipeline, tree: Any, state: State | None, options: Mapping[str, Any]) -> Pending:
     """Begin one call on the communication thread."""
-    if _needs_tracing(pipeline, tree, state, options):
+    _refuse_make_fx(pipeline, options, "start of", "use update")
+    if _needs_tracing(tree, state, options):
         raise PipelineError(f"{pipeline!r}.start: autograd and torch.func cannot follow another thread; use update")
     return engine.start(pipeline, tree, state, options)
 
 
-def _needs_tracing(pipeline: Pipeline, tree: Any, state: State | None, options: Mapping[str, Any]) -> bool:
+def _refuse_make_fx(pipeline: Pipeline, options: Mapping[str, Any], what: str, fix: str) -> None:
     if in_make_fx() and pipeline.needs_group and (active_ranks.get() or position(axes_of(options.get("group")))[1] > 1):
         raise PipelineError(
-            f"make_fx cannot record {pipeline!r}: the graph would replay what other ranks sent this time; trace the "
-            "code before and after the call separately, or use torch.compile, which breaks the graph there"
+            f"make_fx cannot record {what} {pipeline!r}; {fix}, or use torch.compile without fullgraph=True, which "
+            "breaks the graph there"
         )
+
+
+def _needs_tracing(tree: Any, state: State | None, options: Mapping[str, Any]) -> bool:
     differentiable = options.get("differentiable")
     if differentiable is not None and not isinstance(differentiable, bool):
         raise TypeError(f"differentiable: expected True or False, got {differentiable!r}")

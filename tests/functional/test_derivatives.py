@@ -6,7 +6,6 @@ import pytest
 import torch
 from torch import func
 from torch.autograd import forward_ad
-from torch.fx.experimental.proxy_tensor import make_fx
 
 import ptcollect as pc
 from tests.support.forward_ad import load_forward_ad
@@ -223,12 +222,3 @@ def test_simulate_warns_of_a_cut():
             differentiate(simulated)(X)
     with pytest.raises(pc.PipelineError, match="batched"):
         func.vmap(simulated)(X[None])
-
-
-@on_ranks(2)
-def test_graphs_refuse_a_call(rank, n):
-    for mode in ("real", "fake"):
-        with pytest.raises(pc.PipelineError, match="make_fx cannot record"):
-            make_fx(lambda x: MEAN(x * x), tracing_mode=mode)(X)
-    with pytest.raises(Exception, match="always a graph break"):
-        torch.compile(lambda x: MEAN(x * x), backend="eager", fullgraph=True)(X)
