@@ -22,6 +22,7 @@ from ptcollect.comm.context import position
 from ptcollect.errors import PipelineError
 from ptcollect.leaves.dtensors import is_dtensor
 from ptcollect.leaves.tree import NAMESPACE
+from ptcollect.options import Options
 from ptcollect.runtime import engine
 from ptcollect.runtime.process_groups import axes_of
 from ptcollect.stages.pipeline import Pipeline
@@ -88,7 +89,9 @@ def _find_obstacle(leaves: list[Any], state: State, options: Mapping[str, Any]) 
     """Return why a call with these arguments cannot be in a graph; empty if it can."""
     differentiable = options.get("differentiable")
     if differentiable or in_transform() or in_forward_ad():
-        return f"a call in a graph has no derivative and no vmap; take the gradient before the call, or {_OUTSIDE}"
+        return (
+            "a call in a graph has no derivative and no vmap; take the gradient before the call, or do not compile it"
+        )
     if options.get("missing") == "zeros":
         return f'missing="zeros" lets other ranks decide which leaves a graph returns; pass zeros, or {_OUTSIDE}'
     if is_consolidated(state):
@@ -124,7 +127,7 @@ def _register(
 ) -> tuple[str, tuple[int, int] | None, str]:
     """Add a call to the table. Return its key, the owner of its state, and why it cannot be in a graph."""
     _define_operator()
-    group = graphs.unwrap_group(group)
+    group = Options.read({"group": graphs.unwrap_group(group)}).group
     objects = [pipeline] if group is None else [pipeline, group]
     # The compiler does not initialize the objects that traced code creates.
     if any(dataclasses.is_dataclass(each) and dataclasses.fields(each) and not vars(each) for each in objects):

@@ -46,8 +46,7 @@ def start(pipeline: Pipeline, tree: Any, state: State | None, options: Mapping[s
 def _refuse_make_fx(pipeline: Pipeline, options: Mapping[str, Any], what: str, fix: str) -> None:
     if in_make_fx() and pipeline.needs_group and (active_ranks.get() or position(axes_of(options.get("group")))[1] > 1):
         raise PipelineError(
-            f"make_fx cannot record {what} {pipeline!r}; {fix}, or use torch.compile without fullgraph=True, which "
-            "breaks the graph there"
+            f"make_fx cannot record {what} {pipeline!r}; {fix}, or trace the code before and after the call separately"
         )
 
 

@@ -13,7 +13,6 @@ import weakref
 from collections import OrderedDict
 from collections.abc import Callable
 from typing import Any, NamedTuple
-from unittest import mock
 
 import optree
 import pytest
@@ -26,6 +25,7 @@ from torch.fx.experimental.proxy_tensor import make_fx
 import ptcollect as pc
 from ptcollect import torch_internals
 from ptcollect.functional import compiled
+from ptcollect.torch_internals import graphs
 from tests.support.ranks import on_ranks
 
 MEAN, SUM = pc.ring_reduce(), pc.ring_reduce("sum")
@@ -67,7 +67,7 @@ def draw(*shape: int, step: int = 0) -> Tensor:
 
 
 def compile_whole(function: Callable[..., Any], backend: str = "aot_eager", **options: Any) -> Callable[..., Any]:
-    warnings.filterwarnings("ignore", ".*torch.jit.script", DeprecationWarning)  # from the compiler's imports
+    warnings.filterwarnings("ignore", ".*torch.jit.script")  # from the compiler's imports
     torch.compiler.reset()  # ranks are reused
     return torch.compile(function, fullgraph=True, backend=backend, **options)
 
@@ -276,14 +276,14 @@ def test_a_graph_of_make_fx_owns_its_pipeline_and_the_table_owns_nothing(rank: i
     assert len(set(compiled._calls) - before) == 1
 
 
-def test_a_missing_private_name_spares_graph_breaks():
+def test_a_missing_private_name_spares_graph_breaks(monkeypatch: pytest.MonkeyPatch):
     double, x = pc.scale(2.0), torch.ones(2)
-    with mock.patch(
-        "ptcollect.torch_internals.graphs._part", lambda _, instead: torch_internals._part("gone", instead)
-    ):
-        with pytest.raises(RuntimeError, match="disable"):
-            compile_whole(lambda x: double(x + 1), "eager")(x)
-        assert_same(torch.compile(lambda x: double(x + 1), backend="eager")(x), 4 * x)
+    monkeypatch.setattr(graphs, "_part", lambda _, instead: torch_internals._part("gone", instead))
+    with pytest.raises(pc.PipelineError, match=r"has no torch\.gone.*without fullgraph=True"):
+        compiled._define_operator.__wrapped__()
+    with pytest.raises(RuntimeError, match="disable"):
+        compile_whole(lambda x: double(x + 1), "eager")(x)
+    assert_same(torch.compile(lambda x: double(x + 1), backend="eager")(x), 4 * x)
 
 
 def test_importing_defines_no_operator_and_loads_no_compiler():
