@@ -13,8 +13,8 @@ P = ParamSpec("P")
 R = TypeVar("R")
 
 _REASON = (
-    "of ptcollect, only pipeline(tree) and pipeline.update can be in a graph; move init, start, pc.vmap, simulate and "
-    "the adapters out of the compiled function, or use fullgraph=False"
+    "of ptcollect, only pipeline(tree) and pipeline.update can be in a graph; move chain, init, start, pc.vmap, "
+    "simulate and the adapters out of the compiled function, or use fullgraph=False"
 )
 
 

@@ -14,6 +14,7 @@ from torch import Tensor
 
 from ptcollect.comm.context import Context
 from ptcollect.comm.wire import Wire
+from ptcollect.compiling import eager
 from ptcollect.errors import PeerLostError, PipelineError, TreeMismatchError
 from ptcollect.functional.batched import batch_ranks, split_batch
 from ptcollect.functional.stacked import compare_stacked, is_elementwise, reduce_stacked, simplify
@@ -187,6 +188,7 @@ class _Collective(torch.autograd.Function):
         ctx.save_for_forward(rank)
 
     @staticmethod
+    @eager
     def backward(ctx: Any, *cotangents: Tensor) -> tuple[Tensor | None, ...]:
         return None, None, *_map_derivative(ctx, "backward", cotangents)
 

@@ -27,8 +27,10 @@ def run(pipeline: Pipeline, tree: Any, state: State | None, options: Mapping[str
     if not ("differentiable" in options or may_be_traced()):
         return engine.run(pipeline, tree, state, options)
     if not _needs_tracing(tree, state, options):
-        perform = record if in_make_fx() and pipeline.needs_group else engine.run
-        return perform(pipeline, tree, state, options)
+        # A single rank sends nothing, so with a constant step the tracer may look inside a call that keeps no tensors.
+        is_constant = state is not None and list(state) == ["step"] and isinstance(state["step"], int)
+        records = in_make_fx() and pipeline.needs_group and (not is_constant or _has_peers(options))
+        return (record if records else engine.run)(pipeline, tree, state, options)
     _refuse_make_fx(pipeline, options, "a derivative or vmap of", "take the gradient before the call")
     if options.get("differentiable") is False:
         tree, state, options = map_tensors(torch.detach, (tree, state, options))
@@ -44,10 +46,14 @@ def start(pipeline: Pipeline, tree: Any, state: State | None, options: Mapping[s
 
 
 def _refuse_make_fx(pipeline: Pipeline, options: Mapping[str, Any], what: str, fix: str) -> None:
-    if in_make_fx() and pipeline.needs_group and (active_ranks.get() or position(axes_of(options.get("group")))[1] > 1):
+    if in_make_fx() and pipeline.needs_group and (active_ranks.get() or _has_peers(options)):
         raise PipelineError(
             f"make_fx cannot record {what} {pipeline!r}; {fix}, or trace the code before and after the call separately"
         )
+
+
+def _has_peers(options: Mapping[str, Any]) -> bool:
+    return position(axes_of(options.get("group")))[1] > 1
 
 
 def _needs_tracing(tree: Any, state: State | None, options: Mapping[str, Any]) -> bool:

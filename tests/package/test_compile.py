@@ -89,3 +89,10 @@ def test_a_profile_names_stages_and_rounds(rank: int, n: int):
         "clip_by_global_norm(1.0)",
     ):
         assert wanted in names, f"{wanted!r} is not in {sorted(names)}"
+
+
+@on_ranks(2)
+def test_a_compiled_derivative_passes_through_the_break(rank: int, n: int):
+    mean = pc.ring_reduce()
+    gradient = torch.compile(grad(lambda x: mean(x * x).sum()), backend="aot_eager")
+    same(gradient(torch.full((3,), rank + 1.0)), torch.full((3,), 2.0 * (rank + 1)))

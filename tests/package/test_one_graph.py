@@ -212,8 +212,13 @@ def test_what_cannot_be_compiled_is_named(rank: int, n: int):
     for message, function in refusals:
         with pytest.raises(pc.PipelineError, match=message):
             compile_whole(function, "eager")(x)
-    for function in (lambda x: MEAN.start(x).wait(), lambda x: pc.vmap(MEAN)(x), lambda x: mapped(x)):
-        with pytest.raises(RuntimeError, match=r"move init, start, pc\.vmap"):
+    for function in (
+        lambda x: pc.chain(MEAN)(x),
+        lambda x: MEAN.start(x).wait(),
+        lambda x: pc.vmap(MEAN)(x),
+        lambda x: mapped(x),
+    ):
+        with pytest.raises(RuntimeError, match=r"move chain, init, start, pc\.vmap"):
             compile_whole(function, "eager")(x)
 
 
@@ -289,3 +294,10 @@ def test_a_missing_private_name_spares_graph_breaks(monkeypatch: pytest.MonkeyPa
 def test_importing_defines_no_operator_and_loads_no_compiler():
     code = "import sys, torch, ptcollect; print('torch._dynamo' in sys.modules, hasattr(torch.ops.ptcollect, 'call'))"
     assert subprocess.check_output([sys.executable, "-c", code], text=True).split() == ["False", "False"]
+
+
+@on_ranks(1)
+def test_make_fx_on_one_rank_takes_a_constant_step(rank: int, n: int):
+    sync = pc.chain(pc.compress("randk"), pc.all_gather_avg())
+    traced = make_fx(lambda x: sync.update(x, {"step": 0})[0])(draw(3))
+    assert_same(traced(2 * draw(3)), 2 * draw(3))
