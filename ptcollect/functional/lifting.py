@@ -19,7 +19,7 @@ from torch import Tensor
 from ptcollect.comm.context import Context
 from ptcollect.errors import PipelineError
 from ptcollect.functional.context import TracedContext
-from ptcollect.functional.ranks import AsOnRealRanks, copy_to_ranks
+from ptcollect.functional.ranks import SharedDraws, copy_to_ranks
 from ptcollect.functional.straight_through import attach_feedback_derivative
 from ptcollect.leaves.dtypes import fractional, has_fractions, has_little_range, wide_dtype
 from ptcollect.leaves.traced import inspect_values, map_tensors, may_have_derivative, split_tensors
@@ -111,7 +111,7 @@ class _TracedUserCode(Opaque):
         if rank is None:
             return await self.inner.apply(tree, state, comm)
         # Stages are pure, so a failed attempt has changed nothing, and an error of the stage's own is raised again.
-        with suppress(Exception), AsOnRealRanks(torch.Generator):
+        with suppress(Exception), SharedDraws(refuses_others=True):
             return await self.inner.apply({path: copy_to_ranks(x, rank) for path, x in tree.items()}, state, comm)
         return await Opaque(_lower(self.inner)).apply(tree, state, comm)
 

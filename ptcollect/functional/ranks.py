@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import itertools
+import math
+import operator
 from collections.abc import Callable, Mapping, Sequence
 from contextvars import ContextVar
 from typing import Any, NamedTuple, NoReturn
@@ -28,9 +31,10 @@ class VirtualRanks(NamedTuple):
     def locate_rank(self) -> dict[str | None, Axis]:
         """Return a virtual rank's place on each axis, as batched tensors."""
         axes: dict[str | None, Axis] = {}
-        rest = self.rank
+        stride, ranks = 1, range(math.prod(self.sizes.values()))
         for name, size in reversed(list(self.sizes.items())):
-            axes, rest = {name: Axis(_mark_as_rank(rest % size), size), **axes}, rest // size
+            axes = {name: Axis(_make_number([each // stride % size for each in ranks], self.rank), size), **axes}
+            stride *= size
         return axes
 
 
@@ -50,35 +54,65 @@ def copy_to_ranks(x: Tensor, rank: Tensor) -> Tensor:
 
 
 class _RankNumber(PlainSubclass):
-    """An integer that differs by rank. A plain tensor would be in no set or dict, without an error."""
+    """A Python number that differs by rank, as a batched tensor.
 
-    def __hash__(self) -> NoReturn:
-        raise PipelineError("under pc.vmap the rank is a tensor, and cannot be looked up")
+    Among numbers it has Python's arithmetic, because a tensor's differs silently: there ``2 ** -1`` is 0.
+    """
+
+    by_rank: list[Any]
+    rank: Tensor
+
+    def _refuse(self, *_: object) -> NoReturn:
+        raise PipelineError("under pc.vmap the rank is a tensor, and cannot be looked up or turned into text")
+
+    __hash__ = __format__ = __repr__ = __str__ = _refuse  # type: ignore[assignment]
 
 
-def _mark_as_rank(number: Tensor) -> Any:
-    number.__class__ = _RankNumber
+def _make_number(by_rank: list[Any], rank: Tensor) -> Any:
+    dtype = torch.float64 if float in map(type, by_rank) else None
+    number: Any = torch.tensor(by_rank, dtype=dtype, device=rank.device).gather(0, rank.unsqueeze(0)).squeeze(0)
+    number.__class__, number.by_rank, number.rank = _RankNumber, by_rank, rank
     return number
 
 
-class AsOnRealRanks(TorchFunctionMode):
-    """Gives all virtual ranks the same draws from a generator of the class `shared`, which has one seed for all.
+def _define_operator(name: str, *, reflected: bool = False) -> None:
+    method, compute = f"__{'r' * reflected}{name}__", getattr(operator, f"__{name}__")
 
-    `torch.vmap` would draw other numbers for each. Integers that are computed from the rank stay marked as such.
+    def apply(self: _RankNumber, *others: Any) -> Any:
+        if not all(isinstance(other, (int, float, _RankNumber)) for other in others):
+            return getattr(Tensor, method)(self, *others)
+        columns = [self.by_rank, *(getattr(other, "by_rank", itertools.repeat(other)) for other in others)]
+        return _make_number(list(map(compute, *(reversed(columns) if reflected else columns))), self.rank)
+
+    setattr(_RankNumber, method, apply)
+
+
+for _name in ("add", "sub", "mul", "truediv", "floordiv", "mod", "pow", "and", "or", "xor", "lshift", "rshift"):
+    _define_operator(_name)
+    _define_operator(_name, reflected=True)
+for _name in ("eq", "ne", "lt", "le", "gt", "ge", "neg", "abs"):
+    _define_operator(_name)
+
+
+class SharedDraws(TorchFunctionMode):
+    """Gives all virtual ranks the same draws from the generator of a `Key`; `torch.vmap` would give each its own.
+
+    Whether real ranks would agree on another generator is unknown. With `refuses_others`, a draw from one raises.
     """
 
-    def __init__(self, shared: type = KeyGenerator) -> None:
+    def __init__(self, *, refuses_others: bool = False) -> None:
         super().__init__()
-        self._shared = shared
+        self._refuses_others = refuses_others
 
     def __torch_function__(
         self, function: Callable[..., Any], types: Any, args: Sequence[Any] = (), kwargs: Any = None
     ) -> Any:
-        if kwargs and isinstance(kwargs.get("generator"), self._shared):
+        generator = kwargs.get("generator") if kwargs else None
+        if isinstance(generator, KeyGenerator):
             return _draw_once(function, args, kwargs)
-        result = function(*args, **kwargs or {})
-        is_integer = _RankNumber in map(type, args) and type(result) is Tensor and result.dtype is torch.int64
-        return _mark_as_rank(result) if is_integer and not result.ndim else result
+        if generator is not None and self._refuses_others:
+            raise PipelineError(f"{function.__name__} under pc.vmap: expected the generator of a Key")
+        return function(*args, **kwargs or {})
 
 
 def _draw_once(function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:

@@ -85,6 +85,8 @@ def linearize(stage: Pipeline, *, transpose: bool) -> Pipeline:
         return stage.transform(inner) if isinstance(stage.transform, Shard) else inner
     is_custom = isinstance(stage, Reducer) and not stage.factory.__module__.startswith("ptcollect.")
     advice = "if it is linear, declare @pc.reducer(transpose=...), or " if is_custom else ""
+    if not is_custom and (stage.wrapper or stage).runs_user_code:
+        advice = "it is not traceable, or under pc.vmap needs Python values or a generator other than a Key's; "
     raise PipelineError(
         f"{getattr(stage, 'transform', stage)!r} has no derivative; {advice}pass differentiable=False to treat the "
         "result of the call as a constant"

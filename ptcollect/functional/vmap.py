@@ -13,7 +13,7 @@ from torch import Tensor
 from ptcollect.compiling import eager
 from ptcollect.errors import PipelineError, warn_caller
 from ptcollect.functional.containers import is_container, list_tensors, open_containers, open_object
-from ptcollect.functional.ranks import AsOnRealRanks, VirtualRanks, active_ranks
+from ptcollect.functional.ranks import SharedDraws, VirtualRanks, active_ranks
 from ptcollect.leaves.traced import Rebuild, split_tensors
 from ptcollect.leaves.tree import NAMESPACE, adopt_containers
 from ptcollect.value import whole_number
@@ -42,7 +42,7 @@ def vmap(
         in_dims: the dimension of the ranks in the positional arguments, or None where all ranks get the same: one
             value for all, or a tuple with a value or a pytree of values per argument. Keyword arguments are shared.
         randomness: as for `torch.func.vmap`; by default each rank draws its own random numbers. All ranks draw the
-            same from a `Key`'s generator, and inside a stage from any generator, as real ranks do.
+            same from a `Key`'s generator, as real ranks do.
         axes: the dims of a mesh and their sizes, as for `simulate`; ranks are numbered row by row.
 
     Returns:
@@ -74,7 +74,7 @@ def vmap(
             nonlocal rebuild
             token = active_ranks.set(VirtualRanks(rank, axes or {None: ranks}))
             try:
-                with AsOnRealRanks():
+                with SharedDraws():
                     result = cast("Callable[..., R]", fn)(*rebuild(own), **kwargs)
                 results, rebuild = split_tensors(open_containers(result))
             finally:
@@ -99,9 +99,13 @@ def _split_arguments(in_dims: Any, args: Any) -> tuple[list[Tensor], Rebuild, li
     ranks = 0
     for index in sorted(mapped, key=lambda index: not isinstance(values[index], Tensor)):  # tensors set the ranks
         name, dim = accessors[index].codify("args"), every_dim[index]
+        if not isinstance(dim, int):
+            raise TypeError(f"vmap: expected an int or None in in_dims for all of {name}, got {dim!r}; or pass a dict")
         if not isinstance(values[index], Tensor):
             values[index] = _open_batch(values[index], name, dim, ranks)
         for tensor in list_tensors(values[index]):
+            if not tensor.ndim and tensor is not values[index]:  # a scalar in a container is shared
+                continue
             if not _has_ranks(tensor, dim, ranks):
                 raise ValueError(
                     f"vmap: expected {ranks or 'the'} ranks in dim {dim} of {name}, got the shape "
@@ -111,7 +115,7 @@ def _split_arguments(in_dims: Any, args: Any) -> tuple[list[Tensor], Rebuild, li
             ranks = tensor.shape[dim]
     if not ranks:
         raise ValueError("vmap: no argument has a dimension of ranks; pass torch.arange(n) as one")
-    dims = [dim for value, dim in zip(values, every_dim, strict=True) for _ in list_tensors(value)]
+    dims = [dim if x.ndim else None for value, dim in zip(values, every_dim, strict=True) for x in list_tensors(value)]
     return *split_tensors(spec.unflatten(values)), dims, ranks
 
 

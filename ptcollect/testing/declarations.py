@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import functools
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -14,7 +15,6 @@ from torch import Tensor
 from ptcollect.codecs.cast import Cast
 from ptcollect.comm.comm import Comm
 from ptcollect.comm.context import Context
-from ptcollect.errors import PipelineError
 from ptcollect.leaves.dtypes import fractional
 from ptcollect.leaves.tree import Leaves, flatten
 from ptcollect.planning.simulate import simulate
@@ -67,9 +67,10 @@ def _draw_leaves(trial: Trial) -> list[Leaves]:
     return [fractional(flatten(trial.draw_tree())[0]) for _ in range(trial.ranks)]
 
 
-def _run_two_steps(pipeline: Pipeline, trees: Sequence[Leaves], axes: Any = None) -> list[Leaves]:
+def _run_two_steps(trial: Trial, pipeline: Pipeline, trees: Sequence[Leaves]) -> list[Leaves]:
     states = [pipeline.init({path: torch.zeros_like(leaf) for path, leaf in trees[0].items()})] * len(trees)
-    return simulate(pipeline, trees, simulate(pipeline, trees, states, axes=axes).states, axes=axes).trees
+    run = functools.partial(simulate, pipeline, trees, axes=trial.axes)
+    return run(run(states).states).trees
 
 
 # Transforms and maps.
@@ -77,23 +78,24 @@ def _run_two_steps(pipeline: Pipeline, trees: Sequence[Leaves], axes: Any = None
 
 def _isolate(trial: Trial, part: Pipeline) -> Pipeline | None:
     """Return the stage of `part` around an exact mean, or None if it cannot run that way."""
-    with suppress(PipelineError):
-        alone = part if part.wrapper is None else compress(Cast(torch.float64))(part.wrapper(all_gather_avg()))
-        _run_two_steps(alone, _draw_leaves(trial))
+    mean = all_gather_avg(axis=next(iter(trial.axes or [None])))
+    with suppress(Exception):  # it may insist on a codec, a reducer or some leaves
+        alone = part if part.wrapper is None else compress(Cast(torch.float64))(part.wrapper(mean))
+        _run_two_steps(trial, alone, _draw_leaves(trial))
         return alone
     return None
 
 
 def _check_independence(trial: Trial, stage: Any, alone: Pipeline) -> None:
     trees = _draw_leaves(trial)
-    whole = _run_two_steps(alone, trees)[0]
+    whole = _run_two_steps(trial, alone, trees)[0]
     for path in whole if stage.leafwise else ():
-        single = _run_two_steps(alone, [{path: tree[path]} for tree in trees])[0]
+        single = _run_two_steps(trial, alone, [{path: tree[path]} for tree in trees])[0]
         trial.require_equal(single, {path: whole[path]}, _LAW, f"{stage!r} looks at other leaves; remove `leafwise`")
     if stage.elementwise:
         for leaf in (leaf for tree in trees for leaf in tree.values()):
             leaf.view(-1)[1::2] *= -8
-        changed = _run_two_steps(alone, trees)[0]
+        changed = _run_two_steps(trial, alone, trees)[0]
         before, after = ({path: leaf.flatten()[::2] for path, leaf in each.items()} for each in (whole, changed))
         trial.require_equal(before, after, _LAW, f"{stage!r} looks at other elements; remove `elementwise`")
 
@@ -104,7 +106,7 @@ def _check_role(trial: Trial, part: Pipeline) -> None:
     if stage.robust and trial.ranks > 2:
         trees = _draw_leaves(trial)
         trees[-1] = {path: leaf * 4096 for path, leaf in trees[-1].items()}
-        result = _run_two_steps(part, trees, trial.axes)[0]
+        result = _run_two_steps(trial, part, trees)[0]
         is_bounded = all(leaf.abs().lt(4096 / trial.ranks).all() for leaf in result.values())
         trial.require(is_bounded, _LAW, f"one rank decides the result of {stage!r}; remove `robust`")
 
@@ -116,9 +118,13 @@ def _check_reducer(trial: Trial, stage: Reducer) -> None:
     ranks = (trial.axes or {}).get(stage.axis or "", trial.ranks)
     stage = Reducer(stage.factory, tuple((dict(stage.options) | {"axis": None}).items()))
     rows = torch.randn(ranks, 64, generator=trial.generator, dtype=torch.float32, device="cpu")
+    try:
+        _reduce_rows(stage, rows)
+    except Exception:  # it insists on its codec or on other sizes
+        return
     if stage.result in ("mean", "sum"):
-        # Constants, which survive any rounding. Without consensus, only equal ones have a known mean.
-        levels = torch.arange(ranks, device="cpu").eq(0) * 8.0 * stage.consensus + 1.0
+        # Constants survive any rounding. Only equal ones have a known mean if it gossips, or samples ranks by the step.
+        levels = torch.arange(ranks, device="cpu").eq(0) * 8.0 * (stage.consensus and not stage.uses_step) + 1.0
         expected = levels.mean() if stage.result == "mean" else levels.sum()
         got = _reduce_rows(stage, levels.unsqueeze(1).expand_as(rows).contiguous()).mean()
         fix = 'declare averages="unweighted" or False'

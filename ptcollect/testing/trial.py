@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import io
+import math
 import pickle
 import warnings
 from collections.abc import Mapping, Sequence
@@ -201,7 +202,7 @@ def _stack(trees: Sequence[Any]) -> Any:
 def _is_close(a: Any, b: Any) -> bool:
     """Return whether `a` and `b` differ by no more than a codec makes of a rounding error."""
     if not isinstance(a, Tensor):
-        return bool(a == b)
+        return repr(a) == repr(b) or (isinstance(a, float) and math.isclose(a, b, rel_tol=0.02, abs_tol=1e-4))
     if not has_fractions(a):  # a packet of stored residuals may have other codes
         return a.dtype == torch.uint8 or torch.equal(a, b)
     a, b = a.to(wide_dtype(a.dtype)).nan_to_num(), b.to(wide_dtype(b.dtype)).nan_to_num()

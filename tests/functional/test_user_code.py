@@ -39,12 +39,16 @@ def seed(number):
 
 TRACED = {
     "sampled clients": lambda x, comm: x * (torch.randperm(comm.size, generator=share(comm))[:2] == comm.rank).any(),
-    "a generator of its own": lambda x, comm: x + torch.randn(x.shape, generator=seed(comm.step)),
+    "a negative power": lambda x, comm: x * 2**-comm.rank,
+    "a sum of comparisons": lambda x, comm: x * ((comm.rank < 2) + (1 > comm.rank) - comm.rank / 3),  # noqa: SIM300
     "a draw in place": lambda x, comm: x * torch.empty(x.shape).uniform_(generator=share(comm)),
     "a draw from constants": lambda x, comm: x * torch.bernoulli(torch.full(x.shape, 0.5), generator=share(comm)),
     "arithmetic on the rank": lambda x, comm: x * (comm.rank % 2 + 1),
 }
 RANK_BY_RANK = {
+    "a generator of its own": lambda x, comm: x + torch.randn(x.shape, generator=seed(comm.step)),
+    "the rank as text": lambda x, comm: x + torch.rand(6, generator=Key(0, f"{comm.rank}", 0, 0).generator(CPU)),
+    "the rank in the step": lambda x, comm: x + torch.rand(6, generator=Key(comm.rank + 7, "", 0, 0).generator(CPU)),
     "a seed per rank": lambda x, comm: x + torch.rand(6, generator=Key(comm.step, "own", comm.rank, 0).generator(CPU)),
     "a draw like the leaf": lambda x, comm: x + torch.empty_like(x).normal_(generator=share(comm)),
     "the rank in a set": lambda x, comm: -x if comm.rank in {0, 3} else x,
@@ -75,6 +79,14 @@ def test_the_functions_of_maps_draw_the_same_on_all_ranks():
         torch.testing.assert_close(pc.vmap(sync)(X), torch.stack(pc.simulate(sync, list(X)).trees))
 
 
+def test_a_generator_that_outlives_the_call_advances_from_rank_to_rank():
+    generator = seed(0)
+    sync = pc.chain(pc.stateless(lambda x: x + torch.randn(6, generator=generator)), pc.gossip_avg("ring"))
+    again = seed(0)
+    noise = sum(torch.randn(6, generator=again).double() for _ in range(RANKS))
+    torch.testing.assert_close(pc.vmap(sync)(X).sum(0), X.sum(0) + noise)  # gossip keeps the sum
+
+
 def test_outside_a_pipeline_only_the_generator_of_a_key_is_shared():
     def draw(generator):
         return pc.vmap(lambda _: torch.rand(3, generator=generator()))(X)
@@ -88,7 +100,7 @@ def test_outside_a_pipeline_only_the_generator_of_a_key_is_shared():
 
 def test_a_stage_that_runs_rank_by_rank_has_no_derivative_and_keeps_its_own_errors():
     sync = pc.chain(before(RANK_BY_RANK["a branch on the rank"]), RING)
-    with pytest.raises(pc.PipelineError, match="has no derivative"):
+    with pytest.raises(pc.PipelineError, match=r"has no derivative; .* needs Python values"):
         pc.vmap(torch.func.grad(lambda x: sync.update(x, {"step": 0})[0].sum()))(X)
     with pytest.raises(ZeroDivisionError, match="by zero"):
         pc.vmap(pc.chain(before(lambda x, comm: 1 / 0), RING).update)(X, {"step": 0})
@@ -172,6 +184,12 @@ def test_containers_are_split_and_stacked(kind):
     result = pc.vmap(lambda batch: kind(x=F.relu(batch.x.x[0]).sum()), 1)(kind(x=Batch([X.T])))
     assert type(result) is kind
     torch.testing.assert_close(result.x, X.relu().sum(1))
+
+
+def test_a_scalar_in_a_container_is_shared():
+    torch.testing.assert_close(pc.vmap(lambda batch: batch.x * batch.name)(Batch(X, torch.tensor(2.0))), 2 * X)
+    with pytest.raises(TypeError, match=r"an int or None in in_dims for all of args\[0\]"):
+        pc.vmap(print, (Batch(0, None),))(Batch(X, X[0]))
 
 
 def test_tensors_that_are_not_split_give_a_warning():

@@ -149,6 +149,32 @@ def test_true_declarations_pass():
     check_pipeline(pc.reducer(averages="unweighted")(take_soft_maximum)())
 
 
+def test_stages_that_need_their_mesh_or_their_codec_pass():
+    on_mesh = pc.chain(before(lambda x, tree, comm: comm.axes["a"].size), pc.ring_reduce(axis="b"))
+    check_pipeline(on_mesh, axes={"a": 2, "b": 2})
+
+    async def needs_topk(x, comm):
+        assert comm.codec.name == "topk"
+        return await take_mean(x, comm)
+
+    check_pipeline(pc.chain(pc.compress("topk"), pc.reducer(needs_topk)()))
+    check_pipeline(pc.chain(pc.compress("topk"), before(lambda x, tree, comm: comm.codec.ratio), RING))
+
+
+def test_a_number_in_the_state_may_differ_by_rounding():
+    class remembers_norm(before):
+        stateful = True
+
+        def init(self, inner, params):
+            return {"norm": 0.0, "inner": inner.begin(params)}
+
+        async def update(self, inner, tree, state, comm):
+            out, rest = await inner.apply(tree, state["inner"], comm)
+            return out, {"norm": sum(x.double().norm().item() for x in out.values()), "inner": rest}
+
+    check_pipeline(pc.chain(remembers_norm(None), RING), ranks=5)
+
+
 def test_a_reducer_that_reads_the_step_must_declare_it():
     with pytest.raises(AssertionError, match="declare uses_step"):
         check_pipeline(pc.reducer(consensus=False, averages=False)(rotate)(), ranks=4)
