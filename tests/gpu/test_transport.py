@@ -176,7 +176,7 @@ def check_exit(rank, n):
     if rank:
         engine._end_all()  # as when an exception ends this process
     else:
-        with pytest.raises(pc.PeerLostError, match="rank 1"):
+        with pytest.raises(pc.PeerLostError, match="may have exited"):
             assert_mean_works(rank, n)
 
 

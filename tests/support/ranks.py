@@ -50,8 +50,9 @@ SHARED_MEMORY = "PTCOLLECT_SHARED_MEMORY"
 LOGGED = re.compile(
     r"(\[rank\d\]:)?\[[WE]\d+ [\d:.]+ (socket|ProcessGroupGloo)\.cpp|.*/debug_logger\.cc:\d+\] ERROR failed to connect"
     r"|USDT:.* profiler_|.*\[torchft::|Matplotlib is building the font cache"
+    r"|.*\] (Profiler record function .* will be ignored|While redistributing from )"
 )
-"""What torch, gloo and torchft print where a connection begins or ends, and what profiles and plots print."""
+"""What torch, gloo and torchft print where a connection begins or ends, what profiles and plots print, and hints."""
 
 
 def on_ranks(*sizes: int, ends: Mapping[int, int] | None = None, **options: Sequence[Any]) -> Callable[..., Any]:
