@@ -75,23 +75,22 @@ def _make_number(by_rank: list[Any], rank: Tensor) -> Any:
     return number
 
 
-def _define_operator(name: str, *, reflected: bool = False) -> None:
-    method, compute = f"__{'r' * reflected}{name}__", getattr(operator, f"__{name}__")
-
+def _make_operator(name: str, *, reflected: bool = False) -> Callable[..., Any]:
     def apply(self: _RankNumber, *others: Any) -> Any:
-        if not all(isinstance(other, (int, float, _RankNumber)) for other in others):
-            return getattr(Tensor, method)(self, *others)
-        columns = [self.by_rank, *(getattr(other, "by_rank", itertools.repeat(other)) for other in others)]
-        return _make_number(list(map(compute, *(reversed(columns) if reflected else columns))), self.rank)
+        operands = (*others, self) if reflected else (self, *others)
+        if all(isinstance(each, (int, float, _RankNumber)) for each in operands):
+            columns = [getattr(each, "by_rank", itertools.repeat(each)) for each in operands]
+            return _make_number(list(map(getattr(operator, f"__{name}__"), *columns)), self.rank)
+        return getattr(Tensor, f"__{name}__")(*operands) if isinstance(operands[0], Tensor) else NotImplemented
 
-    setattr(_RankNumber, method, apply)
+    return apply
 
 
 for _name in ("add", "sub", "mul", "truediv", "floordiv", "mod", "pow", "and", "or", "xor", "lshift", "rshift"):
-    _define_operator(_name)
-    _define_operator(_name, reflected=True)
+    for _prefix in ("", "i", "r"):  # as for numbers, `+=` makes a new one
+        setattr(_RankNumber, f"__{_prefix}{_name}__", _make_operator(_name, reflected=_prefix == "r"))
 for _name in ("eq", "ne", "lt", "le", "gt", "ge", "neg", "abs"):
-    _define_operator(_name)
+    setattr(_RankNumber, f"__{_name}__", _make_operator(_name))
 
 
 class SharedDraws(TorchFunctionMode):

@@ -37,7 +37,15 @@ def seed(number):
     return torch.Generator().manual_seed(number)
 
 
+def scale_by_parity(x, comm):
+    number = comm.rank
+    number += 1
+    return x * (number % 2) + comm.rank
+
+
 TRACED = {
+    "an augmented assignment": scale_by_parity,
+    "a division by the rank": lambda x, comm: x / (comm.rank + 3),
     "sampled clients": lambda x, comm: x * (torch.randperm(comm.size, generator=share(comm))[:2] == comm.rank).any(),
     "a negative power": lambda x, comm: x * 2**-comm.rank,
     "a sum of comparisons": lambda x, comm: x * ((comm.rank < 2) + (1 > comm.rank) - comm.rank / 3),  # noqa: SIM300
@@ -67,7 +75,7 @@ def test_a_transform_equals_its_simulation(name):
         with mock.patch.object(collective, "simulate", wraps=pc.simulate) as simulator:
             result, state = pc.vmap(sync.update)(X, state)
         states = run.states
-        torch.testing.assert_close(result, torch.stack(run.trees))
+        torch.testing.assert_close(result, torch.stack(run.trees), rtol=0, atol=1e-12)
         assert simulator.called == (name in RANK_BY_RANK)
 
 
