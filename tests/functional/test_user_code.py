@@ -136,6 +136,19 @@ def test_the_derivative_of_all_reduce_with_shared_weights(in_place):
     torch.testing.assert_close(torch.vmap(gradients, (0, None))(torch.stack([w, 2 * w]), X)[1], expected / 2)
 
 
+def test_the_derivative_of_all_reduce_of_a_tensor_from_outside_the_tree():
+    def compute_loss(factor, x):
+        class scaled(before):
+            async def update(self, inner, tree, state, comm):
+                total = await comm.all_reduce(factor.clone())
+                return {path: leaf * total for path, leaf in tree.items()}, state
+
+        return pc.chain(scaled(None), RING).update(x, {"step": 0})[0].sum()
+
+    gradients = pc.vmap(torch.func.grad(compute_loss), (None, 0))(X[0, 0], X)
+    torch.testing.assert_close(gradients, X.sum().expand(RANKS))  # each rank's factor enters the losses of all
+
+
 @dataclass(frozen=True, repr=False)
 class remembers_a_number(pc.Transform):
     function: Any
