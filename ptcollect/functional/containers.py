@@ -12,6 +12,7 @@ from typing import Any, cast
 import optree
 from torch import Tensor
 
+from ptcollect.leaves.traced import split_tensors
 from ptcollect.leaves.tree import NAMESPACE, adopt_containers
 
 
@@ -44,23 +45,25 @@ def is_container(value: Any) -> bool:
     return (dataclasses.is_dataclass(value) or isinstance(value, (UserDict, SimpleNamespace))) and not callable(value)
 
 
-def open_object(value: Any) -> Any:
+def open_object(value: Any, parents: tuple[int, ...] = ()) -> Any:
     """Return `value` as a pytree of its attributes, with the containers among them opened too."""
     fields = dataclasses.fields(value) if dataclasses.is_dataclass(value) else ()
     attributes = {each.name: getattr(value, each.name) for each in fields if hasattr(value, each.name)}
     attributes |= getattr(value, "__dict__", {})
-    return _Opened(value, {name: open_containers(each) for name, each in attributes.items()})
+    return _Opened(value, {name: open_containers(each, (*parents, id(value))) for name, each in attributes.items()})
 
 
-def open_containers(tree: Any) -> Any:
+def open_containers(tree: Any, parents: tuple[int, ...] = ()) -> Any:
     """Return `tree` with every container that holds tensors turned into a pytree."""
 
     def open_leaf(leaf: Any) -> Any:
-        return opened if is_container(leaf) and list_tensors(opened := open_object(leaf)) else leaf
+        if not is_container(leaf) or id(leaf) in parents:  # a config may refer to the one that holds it
+            return leaf
+        return opened if list_tensors(opened := open_object(leaf, parents)) else leaf
 
     return optree.tree_map(open_leaf, adopt_containers(tree), namespace=NAMESPACE)
 
 
 def list_tensors(tree: Any) -> list[Tensor]:
     """Return the tensors in `tree`."""
-    return [leaf for leaf in optree.tree_leaves(tree, namespace=NAMESPACE) if isinstance(leaf, Tensor)]
+    return split_tensors(tree)[0]

@@ -213,6 +213,12 @@ def test_a_scalar_in_a_container_is_shared():
         pc.vmap(print, (Batch(0, None),))(Batch(X, X[0]))
 
 
+def test_a_container_may_refer_to_itself():
+    config = types.SimpleNamespace(factor=2.0)
+    config.optimizer = types.SimpleNamespace(parent=config)
+    torch.testing.assert_close(pc.vmap(lambda x, config: x * config.optimizer.parent.factor)(X, config), 2 * X)
+
+
 def test_tensors_that_are_not_split_give_a_warning():
     class Custom:
         def __init__(self, x):
