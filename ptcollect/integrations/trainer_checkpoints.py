@@ -75,6 +75,19 @@ def save_checkpoint(
     complete()  # on the ranks that do not write that file
 
 
+def tolerate_shared_sentinel(save: Callable[[], None]) -> None:
+    """Call `save`, the Trainer's method for preemptions, which fails if another rank removes its sentinel file first.
+
+    On a shared disk all ranks use one such file. Removing it is the method's last action, so the checkpoint is whole.
+    """
+    try:
+        save()
+    except FileNotFoundError as error:
+        path = Path(str(error.filename))
+        if path.name != "checkpoint-is-incomplete.txt" or not path.parent.is_dir():
+            raise
+
+
 def save_weights_on_each_node(trainer: Any) -> None:
     """Make ``save_on_each_node`` apply to the weights, also after training; transformers 5.27 writes them on rank 0."""
 

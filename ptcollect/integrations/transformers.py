@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import inspect
 from collections.abc import Callable
-from contextlib import nullcontext, suppress
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -17,7 +17,12 @@ from ptcollect.adapters.attachment import Attachment
 from ptcollect.errors import PipelineError
 from ptcollect.integrations.binding import bind, check_options, read_metrics
 from ptcollect.integrations.parts import resume
-from ptcollect.integrations.trainer_checkpoints import find_checkpoint, save_checkpoint, save_weights_on_each_node
+from ptcollect.integrations.trainer_checkpoints import (
+    find_checkpoint,
+    save_checkpoint,
+    save_weights_on_each_node,
+    tolerate_shared_sentinel,
+)
 from ptcollect.stages.inputs import runs_on_weights
 from ptcollect.stages.pipeline import Pipeline
 from ptcollect.torch_internals.methods import wrap_method
@@ -74,6 +79,9 @@ class SyncCallback(TrainerCallback):
             resume(handle, checkpoint)
         # Callbacks are notified of a save only after older checkpoints are deleted, and of a preemption's not at all.
         handle.on_remove(wrap_method(trainer, "_save_checkpoint", functools.partial(self._save, handle, trainer)))
+        for callback in trainer.callback_handler.callbacks:
+            if (manager := getattr(callback, "jit_manager", None)) is not None:
+                handle.on_remove(wrap_method(manager, "execute_jit_checkpoint", self._save_on_preemption))
         save_weights_on_each_node(trainer)
         if self._averages:
             handle.on_remove(wrap_method(trainer, "evaluate", functools.partial(_run_averaged, handle, lambda: True)))
@@ -106,13 +114,18 @@ class SyncCallback(TrainerCallback):
 
     on_epoch_end = on_step_end
 
+    def _save_on_preemption(self, method: Callable[[], None]) -> None:
+        if self._postponed is None:
+            tolerate_shared_sentinel(method)
+        else:  # the Trainer would create the folder of the previous step
+            self._postponed.append(functools.partial(tolerate_shared_sentinel, method))
+
     def _save(self, handle: Attachment, trainer: Any, method: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+        if self._postponed is not None:  # the residuals are already a step ahead of the weights
+            self._postponed.append(functools.partial(self._save, handle, trainer, method, *args, **kwargs))
+            return
         step, trial = trainer.state.global_step, args[1] if len(args) > 1 else kwargs.get("trial")
         folder = Path(trainer._get_output_dir(trial), f"checkpoint-{step}")
-        if self._postponed is not None:  # on preemption: the residuals are already a step ahead of the weights
-            save = functools.partial(self._save, handle, trainer, method, *args, **kwargs)
-            self._postponed += [functools.partial(_remove_if_empty, folder), save]
-            return
         is_joint, self._joint_save = self._joint_save == step, None
         save_checkpoint(handle, trainer, folder, functools.partial(method, *args, **kwargs), is_joint=is_joint)
 
@@ -120,11 +133,6 @@ class SyncCallback(TrainerCallback):
         if self.handle is not None:
             self.handle.finish()
             self.handle.remove()
-
-
-def _remove_if_empty(folder: Path) -> None:
-    with suppress(OSError):
-        folder.rmdir()
 
 
 def _run_averaged(

@@ -1,8 +1,10 @@
 """Resuming the Trainer: from separate disks, at another world size, after preemption, and from damaged parts."""
 
+import os
 import re
 import shutil
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import torch
@@ -60,9 +62,21 @@ def check_fewer_ranks_preserve_the_mean(folder, pipeline):
     assert_resuming_preserves_the_mean(folder, pipeline)
 
 
-@cases(pipeline=(None, *PIPELINES), signal=("before_step", "in_backward", "in_optimizer"))
+def lose_the_race_for_the_sentinel():
+    """On a shared disk, another rank can remove the Trainer's sentinel between this rank's check and its removal."""
+    remove = os.remove
+
+    def remove_second(path, **options):
+        remove(path, **options)
+        if Path(path).name == "checkpoint-is-incomplete.txt":
+            remove(path, **options)
+
+    return mock.patch("os.remove", remove_second)
+
+
+@cases(pipeline=PIPELINES, signal=("before_step", "in_backward", "in_optimizer"))
 def check_the_preemption_checkpoint_resumes_exactly(folder, pipeline, signal):
-    """The signal arrives in the fifth step. The stock Trainer shows that an exact resume is possible."""
+    """The signal arrives in the fifth step."""
     trainer = make_trainer(folder, pipeline, save_strategy="no", enable_jit_checkpoint=True)
     manager = next(each.jit_manager for each in trainer.callback_handler.callbacks if hasattr(each, "jit_manager"))
 
@@ -73,9 +87,9 @@ def check_the_preemption_checkpoint_resumes_exactly(folder, pipeline, signal):
     # The Trainer saves at its next event: the beginning of the step, before the optimizer, or the end of the step.
     event = {"before_step": "on_step_end", "in_backward": "on_step_begin", "in_optimizer": "on_optimizer_step"}[signal]
     trainer.add_callback(call_on(event, request_checkpoint))
-    train(trainer)
-    is_after_step = signal == "in_optimizer" or (signal == "in_backward" and pipeline is not None)
-    assert [path.name for path in folder.iterdir()] == [f"checkpoint-{5 if is_after_step else 4}"]
+    with lose_the_race_for_the_sentinel():
+        train(trainer)
+    assert [path.name for path in folder.iterdir()] == [f"checkpoint-{4 if signal == 'before_step' else 5}"]
     resumed = train(make_trainer(folder, pipeline, save_strategy="no"), True)
     torch.testing.assert_close(resumed, train_uninterrupted(pipeline), rtol=0, atol=0)
 
