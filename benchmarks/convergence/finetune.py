@@ -1,4 +1,4 @@
-"""Fine-tune distilbert/distilgpt2 under DDP on 2 ranks, with default settings: step time and held-out loss.
+"""Fine-tune distilbert/distilgpt2 under DDP on 2 ranks, with default settings: step time, held-out loss and memory.
 
 Pipelines run under `attach`. Shaped links need root. The text is Python's language reference, from `pydoc_data`.
 """
@@ -17,10 +17,25 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 import ptcollect as pc
-from benchmarks.harness.hooks import PIPELINES, TORCH_HOOKS, launch, reduce_max, save_result, wrap_in_ddp
+from benchmarks.harness.hooks import (
+    TORCH_HOOKS,
+    launch,
+    read_peak_bytes,
+    reduce_max,
+    reset_peak_bytes,
+    save_result,
+    wrap_in_ddp,
+)
 
 MODEL = "distilbert/distilgpt2"
-SHORT_NAMES = {"ring": "dense", "bf16": "bf16", "int8": "int8"}
+DILOCO = 'chain(diloco({}, outer=sgd()), error_feedback(), bucketize(), compress("{}"), all_gather_avg())'
+PIPELINES = {
+    **{name: name for name in ("dense", "bf16", "int8", "int4", "low_rank")},
+    "ring": "dense",
+    "diloco_int4": DILOCO.format(4, "int4"),
+}
+"""The text that `attach` gets for each contender that is not one of torch's."""
+COMPARED = (*TORCH_HOOKS, "dense", "int8", "int4", "low_rank", "diloco_int4")
 LENGTH = 64
 HELD_OUT = 16  # sequences
 
@@ -47,7 +62,7 @@ def download_model() -> None:
     """Fill the cache for the ranks, whose network namespaces have no route to the hub."""
     load_model()
     load_sequences()
-    os.environ["HF_HUB_OFFLINE"] = "1"
+    os.environ.update(HF_HUB_OFFLINE="1", HF_HUB_DISABLE_PROGRESS_BARS="1")
 
 
 @torch.no_grad()
@@ -58,33 +73,48 @@ def evaluate(model: nn.Module, held_out: Tensor) -> float:
     return loss.item() / dist.get_world_size()
 
 
+def set_up(model: nn.Module, hook: str) -> tuple[nn.Module, torch.optim.Optimizer]:
+    """Wrap `model` for a contender. Only torch's get ``gradient_as_bucket_view``, which saves them a copy."""
+    optimizer = torch.optim.AdamW(model.parameters(), 1e-4, fused=True)
+    if hook in TORCH_HOOKS:
+        return wrap_in_ddp(model, hook), optimizer
+    ddp = nn.parallel.DistributedDataParallel(model)
+    pc.attach(PIPELINES[hook], ddp, optimizer)
+    return ddp, optimizer
+
+
+def take_step(ddp: nn.Module, optimizer: torch.optim.Optimizer, batch: Tensor) -> None:
+    ddp(batch, labels=batch).loss.backward()
+    optimizer.step()
+    optimizer.zero_grad()
+
+
 def train(hook: str, steps: int, batch_size: int) -> dict[str, Any]:
     model, (training, held_out) = load_model(), load_sequences()
-    ddp = wrap_in_ddp(model, hook if hook in TORCH_HOOKS else "ddp", bucket_view=False)
-    optimizer = torch.optim.AdamW(model.parameters(), 1e-4, fused=True)
-    if hook in PIPELINES:
-        pc.attach(SHORT_NAMES.get(hook, PIPELINES[hook]), ddp, optimizer)
+    ddp, optimizer = set_up(model, hook)
     seconds, initial_loss = [], evaluate(model, held_out)
+    reset_peak_bytes()  # evaluation takes memory of its own
     for batch in training[dist.get_rank() :: dist.get_world_size()].split(batch_size)[:steps]:
         start = time.perf_counter()
-        optimizer.zero_grad()
-        ddp(batch, labels=batch).loss.backward()
-        optimizer.step()
+        take_step(ddp, optimizer, batch)
         seconds.append(round(reduce_max(time.perf_counter() - start), 4))
     installed = "site-packages" in pc.__file__
-    return {"seconds": seconds, "initial_loss": initial_loss, "loss": evaluate(model, held_out), "installed": installed}
+    run = {"seconds": seconds, "peak_bytes": read_peak_bytes(), "installed": installed}
+    return {**run, "initial_loss": initial_loss, "loss": evaluate(model, held_out)}
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--hooks", nargs="+", choices=[*TORCH_HOOKS, *PIPELINES], default=["ddp", "fp16", "int8"])
+    parser.add_argument(
+        "--hooks", nargs="+", choices=[*TORCH_HOOKS, *PIPELINES, "all"], default=["ddp", "fp16", "int8"]
+    )
     parser.add_argument("--link", default="1gbit", help="a rate as tc writes it, or loopback")
     parser.add_argument("--steps", type=int, default=20)
     parser.add_argument("--batch-size", type=int, default=2, help="sequences per rank")
     parser.add_argument("--save", action="store_true", help="update results/finetune.json")
     args = parser.parse_args()
     download_model()
-    for hook in args.hooks:
+    for hook in COMPARED if "all" in args.hooks else args.hooks:
         run = launch(train, hook, args.steps, args.batch_size, link=args.link)
         print(f"{hook:10}{median(run['seconds']):6.2f} s a step, loss {run['initial_loss']:.4f} -> {run['loss']:.4f}")
         if args.save:

@@ -15,12 +15,10 @@ import argparse
 import gc
 import math
 import os
-import re
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import nullcontext
 from itertools import product
-from pathlib import Path
 from typing import Any, NamedTuple
 
 import torch
@@ -28,8 +26,8 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 import ptcollect as pc
-from benchmarks.convergence.finetune import download_model, evaluate, load_model, load_sequences
-from benchmarks.harness.hooks import launch, read_results, reduce_max, save_result, wrap_in_ddp
+from benchmarks.convergence.finetune import DILOCO, download_model, evaluate, load_model, load_sequences
+from benchmarks.harness.hooks import launch, read_peak_bytes, read_results, reduce_max, save_result, wrap_in_ddp
 
 BATCH_SIZE = 2  # sequences per rank
 TUNING_SEQUENCES = 128
@@ -50,7 +48,6 @@ class Contender(NamedTuple):
     links: tuple[str, ...] = LINKS
 
 
-_DILOCO = 'chain(diloco({}, outer=sgd()), error_feedback(), bucketize(), compress("{}"), all_gather_avg())'
 _INT4 = 'chain(error_feedback(), bucketize(), compress("int4"), ring_reduce())'
 BASELINES = {
     "DDP on loopback": Contender("ddp", links=("loopback",)),
@@ -63,9 +60,9 @@ CONTENDERS = BASELINES | {
     "fp16 hook, 8 batches a step": Contender("fp16", accumulation=8),
     "PowerSGD hook, rank 4": Contender("powersgd"),
     "int4 at every step": Contender(pipeline=_INT4),
-    "DiLoCo, int4, every 4": Contender(pipeline=_DILOCO.format(4, "int4")),
-    "DiLoCo, int4": Contender(pipeline=_DILOCO.format(8, "int4")),
-    "DiLoCo, int2": Contender(pipeline=_DILOCO.format(8, "int2")),
+    "DiLoCo, int4, every 4": Contender(pipeline=DILOCO.format(4, "int4")),
+    "DiLoCo, int4": Contender(pipeline=DILOCO.format(8, "int4")),
+    "DiLoCo, int2": Contender(pipeline=DILOCO.format(8, "int2")),
 }
 TUNED_AS = {"fp16 hook": "DDP on loopback"}  # the same updates, up to rounding
 
@@ -127,7 +124,7 @@ def race(name: str, rate: float, seed: int, limit: float) -> dict[str, Any]:
         elapsed = reduce_max(time.perf_counter() - start)
         seconds, best_pace = seconds + elapsed, min(best_pace, elapsed / (batches - before))
         if not curve:  # evaluation takes memory of its own
-            peak = reduce_max(1024 * int(re.search(r"VmHWM:\s+(\d+)", Path("/proc/self/status").read_text())[1]))
+            peak = read_peak_bytes()
         if batches >= due:
             curve.append((batches, seconds, loss := evaluate(model, held_out)))
             due = batches + math.ceil((loss - TARGET) / MAX_PROGRESS)

@@ -17,6 +17,7 @@ import ptcollect as pc
 from benchmarks import RESULTS_DIR
 from benchmarks.convergence.byte_model import RANKS, Optimisers, train
 from benchmarks.convergence.recipe_optimizers import adam, dion, muon, one_bit_adam, signs, slow_adam
+from benchmarks.harness.figures import machine
 from benchmarks.pages.page import update_tables
 
 RESULTS = RESULTS_DIR / "recipes.json"
@@ -37,10 +38,11 @@ class Run(NamedTuple):
     """Whether it is for hidden layers alone, while embeddings and the last layer are averaged densely."""
 
 
-DENSE = "chain(bucketize(), ring_reduce())"
+DENSE, INT8 = "chain(bucketize(), ring_reduce())", 'parse("int8")'
 RUNS = [
     Run(DENSE),
     Run(DENSE, ranks=1),
+    Run(INT8),
     Run("power_sgd()"),
     Run("dion()", dion, hidden=True),
     Run("demo()", signs),
@@ -50,6 +52,7 @@ RUNS = [
     Run("qgz()", mesh=True),
     Run("local_sgd(10)"),
     Run("diloco(10)"),
+    Run("diloco(100)"),
     Run("streaming_diloco(10)"),
     Run("muloco(10)", muon),
     Run("sparse_loco(10)"),
@@ -70,20 +73,22 @@ def measure(run: Run) -> dict[str, Any]:
     trained = train(sync, run.optimisers, steps=run.steps, seed=run.seed, ranks=run.ranks, mesh=run.mesh)
     seconds = round(time.process_time() - began)
     about = {"call": run.call, "steps": run.steps, "seed": run.seed, "ranks": run.ranks}
+    about["machine"] = {"revision": machine("machine")["revision"]}
     return about | {"loss": round(trained.loss, 4), "sent": round(trained.sent, 1), "processor_seconds": seconds}
 
 
 def main() -> None:
     """Read the command line; results are written after each training."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--only", nargs="+", help="names of recipes, or dense")
+    parser.add_argument("--only", nargs="+", help="names of recipes, dense or int8")
+    parser.add_argument("--steps", type=int, choices=sorted({run.steps for run in RUNS}), help="only runs this long")
     parser.add_argument("--page", action="store_true", help="train nothing")
     options = parser.parse_args()
     torch.set_num_threads(1)  # matrices this small gain nothing from more
     results = {_key(each): each for each in json.loads(RESULTS.read_text())} if RESULTS.exists() else {}
     for run in [] if options.page else RUNS:
-        name = "dense" if run.call == DENSE else run.call.partition("(")[0]
-        if options.only is None or name in options.only:
+        name = {DENSE: "dense", INT8: "int8"}.get(run.call, run.call.partition("(")[0])
+        if (options.only is None or name in options.only) and options.steps in (None, run.steps):
             results[_key(run._asdict())] = row = measure(run)
             print(row, flush=True)
             RESULTS.write_text("[\n" + ",\n".join(map(json.dumps, _in_order(results))) + "\n]\n")

@@ -184,7 +184,7 @@ def _revision() -> str:
     # The owner of the files need not be who runs this, which is root behind shaped links.
     git = ["git", "-c", f"safe.directory={ROOT}", "-C", str(ROOT)]
     revision = subprocess.run([*git, "rev-parse", "--short=10", "HEAD"], capture_output=True, text=True, check=False)
-    outputs = [":!benchmarks/results", ":!docs"]  # an earlier benchmark may have written them
+    outputs = [":!benchmarks/results", ":!docs", ":!README.md"]  # an earlier benchmark may have written them
     changed = subprocess.run(
         [*git, "status", "--porcelain", "--untracked-files=no", *outputs], capture_output=True, text=True, check=False
     )

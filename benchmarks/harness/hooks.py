@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import sys
 import tempfile
 from collections.abc import Callable
@@ -52,6 +53,15 @@ def reduce_max(value: float) -> float:
     """Return the largest `value` of all ranks; also a barrier."""
     dist.all_reduce(largest := torch.tensor(float(value)), dist.ReduceOp.MAX)
     return largest.item()
+
+
+def reset_peak_bytes() -> None:
+    Path("/proc/self/clear_refs").write_text("5")
+
+
+def read_peak_bytes() -> float:
+    """Return the largest peak of resident memory among the ranks, shared pages included."""
+    return reduce_max(1024 * int(re.findall(r"VmHWM:\s*(\d+)", Path("/proc/self/status").read_text())[0]))
 
 
 def launch(

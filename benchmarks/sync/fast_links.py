@@ -9,11 +9,9 @@ from __future__ import annotations
 
 import argparse
 import operator
-import re
 import time
 from collections.abc import Callable, Mapping
 from functools import partial
-from pathlib import Path
 from statistics import median
 from typing import Any
 
@@ -23,7 +21,16 @@ from torch import nn
 
 import ptcollect as pc
 from benchmarks.harness.figures import ratio
-from benchmarks.harness.hooks import PIPELINES, TORCH_HOOKS, launch, reduce_max, save_result, wrap_in_ddp
+from benchmarks.harness.hooks import (
+    PIPELINES,
+    TORCH_HOOKS,
+    launch,
+    read_peak_bytes,
+    reduce_max,
+    reset_peak_bytes,
+    save_result,
+    wrap_in_ddp,
+)
 from benchmarks.sync import targets
 
 STEPS = {
@@ -89,9 +96,9 @@ def measure_peak(hook: str) -> float:
     step, size = build_step(hook)
     for i in range(WARMUP + 5):
         if i == WARMUP:
-            Path("/proc/self/clear_refs").write_text("5")  # resets the peak
+            reset_peak_bytes()
         step()
-    return reduce_max(1024 * int(re.findall(r"VmHWM:\s*(\d+)", Path("/proc/self/status").read_text())[0]) / size)
+    return read_peak_bytes() / size
 
 
 def format_times(seconds: Mapping[str, list[float]]) -> str:
