@@ -5,8 +5,9 @@ PYTHON ?= python3
 TORCH ?=
 VENV := .venv$(TORCH:%=-%)
 RUN := $(VENV)/bin/python -m
-# Each file of tests stays on one worker, which keeps what its tests share.
-TEST := $(RUN) pytest -n auto --maxprocesses 4 --dist loadfile
+# Each file of tests stays on one worker, which keeps what its tests share. xdist would start the files with the fewest
+# tests last, and some of those are the slowest.
+TEST := $(RUN) pytest -n auto --maxprocesses 4 --dist loadfile --no-loadscope-reorder
 # A stamp for each extra of pyproject.toml, so that the demo does not install what only the tests need.
 INSTALLED := $(VENV)/.installed-test
 # torch 2.11 ships Triton 3.6.0, 2.12 and 2.13 ship 3.7, and 2.14 ships 3.8: `make test-triton TRITON_VERSION=3.6.0`.
