@@ -10,7 +10,6 @@ import torch.distributed as dist
 from torch import nn
 
 import ptcollect as pc
-from tests.support import ranks
 from tests.support.ranks import on_ranks
 
 PATIENCE = 20.0  # seconds; only a failing test takes them
@@ -51,7 +50,8 @@ class LoRA(nn.Module):
         return self.base(x) + self.lora_B(self.lora_A(x))
 
 
-def check_architectures(rank, n):
+def check_architectures(rank):
+    """This imports transformers, so it runs in tests/integrations/check_library.py."""
     import transformers as hf
 
     hf.logging.set_verbosity_error()
@@ -73,13 +73,6 @@ def check_architectures(rank, n):
     for model, compute_loss, cap in cases:
         assert_overlaps(model, compute_loss, pc.all_reduce(), check="off", cap=cap)  # in program order, as on NCCL
         assert_overlaps(model, compute_loss, pc.ring_reduce(), ddp=model is not tuned, cap=cap)
-
-
-def test_real_architectures_send_during_backward():
-    try:
-        ranks.run(2, check_architectures)
-    finally:
-        ranks.discard(2)
 
 
 class Backwards(nn.Sequential):

@@ -408,10 +408,22 @@ def test_the_doctor_finds(told: dict[str, Any], name: str, code: int, failures: 
     assert on_the_network <= checks if name in ("well", "another torch") else not {"ring_reduce"} & checks
 
 
+def examine_alone(rank: int, n: int, file: Path) -> tuple[int, str]:
+    with pytest.MonkeyPatch.context() as patch, contextlib.redirect_stdout(io.StringIO()) as shown:
+        for name in ("RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT"):
+            patch.delenv(name)
+        patch.delenv("TORCHELASTIC_USE_AGENT_STORE")
+        try:
+            doctor(json_file=file)
+        except typer.Exit as end:
+            return end.exit_code, shown.getvalue()
+    pytest.fail("the doctor returned without an exit code")
+
+
 def test_the_doctor_alone_says_how_to_launch(tmp_path: Path):
-    done = command("doctor", "--json", str(tmp_path / "found.json"))
-    assert done.returncode == 0, done.stderr
-    assert "torchrun --nproc-per-node 4 -m ptcollect doctor" in done.stdout
+    ((code, output),) = on_each(1, examine_alone, {"file": tmp_path / "found.json"}, group=False, new=True)
+    assert code == 0, output
+    assert "torchrun --nproc-per-node 4 -m ptcollect doctor" in output
     found = json.loads((tmp_path / "found.json").read_text())
     assert found["ok"]
     assert [finding["check"] for finding in found["findings"]][:2] == ["environment", "ranks"]
@@ -522,8 +534,8 @@ def test_the_limit_is_that_of_the_slowest_rank():
 
 
 def test_local_ranks_that_take_too_long_are_killed():
-    done = command("bench", "--local", "2", "--limit", "1", "--repeats", "1000")
-    assert done.returncode == 1
+    done = run(["bench", "--local", "2", "--limit", "1", "--repeats", "1000"])
+    assert done.exit_code == 1
     assert "all ranks were killed" in done.stderr
 
 

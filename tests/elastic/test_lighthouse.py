@@ -19,6 +19,8 @@ import ptcollect as pc
 from tests.support.ranks import run
 
 LIGHTHOUSE = """
+import importlib.util, sys
+sys.modules["torchft"] = importlib.util.module_from_spec(importlib.util.find_spec("torchft"))  # skips importing torch
 from torchft.coordination import LighthouseServer
 server = LighthouseServer("127.0.0.1:{0}", 1, join_timeout_ms=3000, heartbeat_timeout_ms=1500, quorum_tick_ms=50)
 input()

@@ -1,7 +1,7 @@
 """Every example runs and prints what it says. Warnings are errors in there too.
 
-A few are commands, as a user types them. The others run on ranks that are there already, which they find by the same
-environment variables as under torchrun.
+Most run on ranks that are there already, which they find by the same environment variables as under torchrun. The
+Lightning example runs in tests/integrations/check_library.py.
 """
 
 from __future__ import annotations
@@ -21,15 +21,14 @@ from matplotlib.colors import to_rgb
 from matplotlib.image import imread
 
 from tests.elastic.test_lighthouse import LIGHTHOUSE, free_ports, started
-from tests.support.platforms import LOOPBACK, needs_posix
-from tests.support.scripts import EXAMPLES, example, run, start
+from tests.support.platforms import needs_posix
+from tests.support.scripts import EXAMPLES, example, start
 
 # The small ones -----------------------------------------------------------------------------------------------------
 
 
 def test_custom_loop():
-    torchrun = ("-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2")
-    output = run(*torchrun, EXAMPLES / "custom_loop.py", GLOO_SOCKET_IFNAME=LOOPBACK)
+    output = example("custom_loop.py")
     losses = [float(loss) for loss in re.findall(r"step +\d+   loss on rank 0: (\S+)", output)]
     assert len(losses) == 5
     assert losses == sorted(losses, reverse=True)
@@ -94,21 +93,6 @@ def test_experts():
     assert "rank 0 with the experts 0, 1: loss" in output
     assert "rank 1 with the experts 2, 3, 4: loss" in output
     assert all(float(each) <= 1e-5 for each in re.findall(r"(\S+) from one process", output))
-
-
-def test_lightning_ddp():
-    pytest.importorskip("lightning")
-    # Lightning 2.6 uses a class of torch's pytrees that 2.13 deprecates.
-    output = run(
-        EXAMPLES / "lightning_ddp.py",
-        GLOO_SOCKET_IFNAME=LOOPBACK,
-        PYTHONWARNINGS="error,ignore:`isinstance(treespec",
-    )
-    assert 'chain(bucketize("25MiB"), ring_reduce(), clip_by_global_norm(1.0)) under Lightning on 2 ranks' in output
-    assert float(re.findall(r"one process on all samples: (\S+)", output)[0]) <= 1e-5
-    # 4 numbers of 4 bytes, half of them twice, in 12 steps; a ddp_comm_hook is never called on CPU, as the docs say.
-    assert "bytes sent by the pipeline: with the callback 192, with ddp_comm_hook 0" in output
-    assert "resumed from a checkpoint ends with the same bits" in output
 
 
 def test_batch_isend_irecv():

@@ -5,9 +5,6 @@ from __future__ import annotations
 import inspect
 import pkgutil
 import re
-import subprocess
-import sys
-import warnings
 from functools import partial
 
 import numpy as np
@@ -18,7 +15,6 @@ import ptcollect as pc
 from ptcollect.adapters.attach import ALONE
 from ptcollect.parsing import FACTORIES
 from tests.package.test_public_api import describe_api
-from tests.support.pages import ROOT
 
 RING = pc.ring_reduce()
 FEEDBACK = pc.chain(pc.error_feedback(), pc.compress("int8"), RING)
@@ -138,21 +134,14 @@ def check_option(name, option):
 
 
 def check_all_options():
+    """This imports the frameworks, so it runs in tests/integrations/check_library.py."""
     options = set(find_boolean_options())
-    warnings.simplefilter("error")  # only now, because the frameworks warn on import
     assert options > EXEMPT | {("codecs.int8", "stochastic"), ("RunOptions", "donate")}
     options.add(("integrations.transformers.SyncCallback", "offload"))  # among its **options
     assert {name for name, _ in options - EXEMPT} <= CALLS.keys(), "add a call for the new option"
     for name, option in sorted(options - EXEMPT):
         print(name, option)  # shown on a failure
         check_option(name, option)
-
-
-def test_every_public_boolean_reads_or_rejects_text():
-    # In a process of its own, because importing the frameworks changes global state.
-    code = f"import {__name__} as table; table.check_all_options()"
-    done = subprocess.run([sys.executable, "-c", code], cwd=ROOT, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stdout + done.stderr
 
 
 @pytest.mark.parametrize("text", ["False", "NO", " off ", "0", "n"])
