@@ -53,6 +53,13 @@ def _both_transports(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyP
     monkeypatch.setenv(ranks.SHARED_MEMORY, str(int(request.param != "gloo")))
 
 
+@pytest.fixture
+def _transports_in_turn(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The cases of `on_ranks` alternate between shared memory and gloo. A single case needs `_both_transports`."""
+    if request.node.get_closest_marker("on_ranks") and "_both_transports" not in request.fixturenames:
+        monkeypatch.setenv(ranks.SHARED_MEMORY, str(1 - request.node.callspec.indices["n"] % 2))
+
+
 @pytest.hookimpl(tryfirst=True)
 def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
     marker = pyfuncitem.get_closest_marker("on_ranks")

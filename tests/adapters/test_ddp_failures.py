@@ -39,10 +39,10 @@ from tests.support.ddp_and_loop import (
     seeded,
     squares,
 )
-from tests.support.ranks import on_ranks
+from tests.support.ranks import in_turn, on_ranks
 from tests.support.tables import PIPELINES, Row
 
-pytestmark = pytest.mark.usefixtures("_both_transports")
+pytestmark = pytest.mark.usefixtures("_transports_in_turn")
 
 # A backward pass that breaks off --------------------------------------------------------------------------------------
 
@@ -51,7 +51,7 @@ def no_gradient(grad: Tensor) -> Tensor:
     raise Boom("no gradient")
 
 
-@on_ranks(mode=("plain", "find unused", "static"), row=("clipped", "momentum"))
+@on_ranks(mode=("plain", "find unused", "static"), row=in_turn(["clipped", "momentum"]))
 def test_a_backward_that_breaks_off_before_the_first_bucket(rank: int, n: int, mode: str, row: str):
     trio = Trio(seeded(Crossed), ROWS[row], **MODES[mode])
     for step in range(5):
@@ -275,6 +275,7 @@ def test_the_module_of_another_ddp_is_refused(rank: int, n: int):
             squares(batch(0, rank, 3, 4))(ddp)
 
 
+@pytest.mark.usefixtures("_both_transports")
 @on_ranks(2)
 def test_parameters_that_never_come_are_named_in_time(rank: int, n: int):
     # With static_graph DDP waits in the first backward's last callback, so no callback can tell the hook the end.

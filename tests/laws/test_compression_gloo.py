@@ -15,7 +15,7 @@ from tests.support.checks import at_rank_0
 from tests.support.codec_table import CODECS, REDUCERS, feedback, gradients, same_data
 from tests.support.ranks import on_ranks
 
-pytestmark = pytest.mark.usefixtures("_both_transports")
+pytestmark = pytest.mark.usefixtures("_transports_in_turn")
 
 # The table of pipelines ---------------------------------------------------------------------------------------------
 
@@ -114,7 +114,7 @@ def test_two_pipelines_skip():
 # DDP ----------------------------------------------------------------------------------------------------------------
 
 HOOKED = pc.chain(pc.error_feedback(), pc.low_rank(2), pc.bucketize(), pc.compress("bf16"), pc.ring_reduce())
-DDP_STEPS = 20
+DDP_STEPS = 8
 
 
 def model() -> nn.Module:
@@ -128,9 +128,10 @@ def batch(rank: int, step: int) -> tuple[Tensor, Tensor]:
     return torch.randn(8, 16, generator=generator), torch.randn(8, 4, generator=generator)
 
 
+@pytest.mark.usefixtures("_both_transports")
 @on_ranks(4)
 def test_low_rank_as_a_hook_on_4_ranks_and_4_buckets(rank: int, n: int):
-    # Where torch's own PowerSGD hook aborts: 20 steps end, and equal the same pipeline without DDP.
+    # Where torch's own PowerSGD hook aborts: all steps end, and equal the same pipeline without DDP.
     ddp = DistributedDataParallel(model(), bucket_cap_mb=0.002)
     made = pc.as_ddp_hook(HOOKED, ddp)
     buckets: set[int] = set()

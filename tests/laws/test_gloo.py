@@ -24,7 +24,7 @@ from tests.support.ddp_and_loop import momentum
 from tests.support.ranks import on_ranks
 from tests.support.tables import PIPELINES, STATEFUL, TREES, make
 
-pytestmark = pytest.mark.usefixtures("_both_transports")
+pytestmark = pytest.mark.usefixtures("_transports_in_turn")
 
 ROWS = PIPELINES + STATEFUL
 

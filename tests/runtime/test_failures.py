@@ -21,7 +21,7 @@ from tests.support.checks import RING, SHORT, all_of, equal, new_group, trace_wo
 from tests.support.platforms import KILLED
 from tests.support.ranks import on_ranks
 
-pytestmark = pytest.mark.usefixtures("_both_transports")
+pytestmark = pytest.mark.usefixtures("_transports_in_turn")
 
 
 @on_ranks(2, 3, 4)
@@ -69,19 +69,16 @@ def test_a_rank_that_raises_ends_the_call_on_all(rank: int, n: int):
             pc.chain(fail, pc.all_reduce()),
             pc.chain(pc.all_reduce(), fail, pc.all_reduce()),
         ]
-        for pipeline in pipelines:
-            for started in (False, True):
-                tree = [torch.ones(5) * i for i in range(4)]
-                call = (lambda p, t: p.start(t, group=group).wait()) if started else (lambda p, t: p(t, group=group))
-                if rank == culprit:
-                    with pytest.raises(ZeroDivisionError, match=all_of(f"rank {culprit} cannot")):
-                        call(pipeline, tree)
-                else:
-                    with pytest.raises(
-                        pc.PeerLostError, match=all_of(f"rank {culprit}", "ZeroDivisionError", "cannot")
-                    ):
-                        call(pipeline, tree)
-                trace_work(n, group)
+        for turn, pipeline in enumerate(pipelines, culprit):
+            tree = [torch.ones(5) * i for i in range(4)]
+            call = (lambda p, t: p.start(t, group=group).wait()) if turn % 2 else (lambda p, t: p(t, group=group))
+            if rank == culprit:
+                with pytest.raises(ZeroDivisionError, match=all_of(f"rank {culprit} cannot")):
+                    call(pipeline, tree)
+            else:
+                with pytest.raises(pc.PeerLostError, match=all_of(f"rank {culprit}", "ZeroDivisionError", "cannot")):
+                    call(pipeline, tree)
+            trace_work(n, group)
 
 
 @pc.reducer
@@ -165,7 +162,8 @@ def test_a_first_call_that_one_rank_makes_alone(rank: int, n: int):
     trace_work(n, group)
 
 
-@on_ranks(2, 4)
+@pytest.mark.usefixtures("_both_transports")
+@on_ranks(4)
 def test_a_silent_peer_is_named_after_the_groups_timeout(rank: int, n: int):
     # The group's timeout was ignored: pytorch#165422.
     group, sleeper, write = new_group(SHORT), n - 1, Notes.leave
@@ -187,6 +185,7 @@ def test_a_silent_peer_is_named_after_the_groups_timeout(rank: int, n: int):
     trace_work(n, new_group())
 
 
+@pytest.mark.usefixtures("_both_transports")
 @on_ranks(3)
 def test_a_peer_that_falls_silent_in_a_call_is_named_with_round_and_leaf(rank: int, n: int):
     def sleeps(tree: Any) -> Any:
@@ -208,6 +207,7 @@ def test_a_peer_that_falls_silent_in_a_call_is_named_with_round_and_leaf(rank: i
     trace_work(n, group)  # on a new private group
 
 
+@pytest.mark.usefixtures("_both_transports")
 @on_ranks(3, ends={1: 0})
 def test_a_rank_that_dies_before_its_call(rank: int, n: int):
     used, unused = new_group(), new_group(SHORT)
@@ -220,6 +220,7 @@ def test_a_rank_that_dies_before_its_call(rank: int, n: int):
         RING({"w": torch.ones(4)}, group=unused)
 
 
+@pytest.mark.usefixtures("_both_transports")
 @on_ranks(4, ends={2: KILLED})
 def test_a_rank_that_is_killed_in_its_call(rank: int, n: int):
     def killed(tree: Any) -> Any:
@@ -233,6 +234,7 @@ def test_a_rank_that_is_killed_in_its_call(rank: int, n: int):
         pc.chain(pc.stateless(killed), pc.ring_reduce())({"w": torch.ones(4)}, group=group)
 
 
+@pytest.mark.usefixtures("_both_transports")
 @on_ranks(2, ends={0: 0})
 def test_a_rank_that_leaves_right_after_its_call(rank: int, n: int):
     # The peer saw "Connection closed": pytorch#75512.

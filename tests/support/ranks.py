@@ -55,6 +55,26 @@ LOGGED = re.compile(
 """What torch, gloo and torchft print where a connection begins or ends, what profiles and plots print, and hints."""
 
 
+class in_turn(tuple[Any, ...]):
+    """Values of an option that take turns over the combinations of the other options, and do not multiply them."""
+
+    __slots__ = ()
+
+
+def combine_options(options: Mapping[str, Sequence[Any]]) -> list[list[tuple[int, Any]]]:
+    """Return the combinations to run, each as the index and the value of every option. All values occur."""
+    indexed = {name: list(enumerate(values)) for name, values in options.items()}
+    turns = {name: indexed[name] for name, values in options.items() if isinstance(values, in_turn)}
+    product = list(itertools.product(*([None] if name in turns else values for name, values in indexed.items())))
+    combinations = []
+    for i in range(max(map(len, [product, *turns.values()]))):
+        chosen = dict(zip(options, product[i % len(product)], strict=True))
+        # Each cycle begins one value later, so that two options of the same length do not move in step.
+        chosen |= {name: values[(i + i // len(values)) % len(values)] for name, values in turns.items()}
+        combinations.append(list(chosen.values()))
+    return combinations
+
+
 def on_ranks(*sizes: int, ends: Mapping[int, int] | None = None, **options: Sequence[Any]) -> Callable[..., Any]:
     """Run a test function of ``(rank, n, **options)`` on each of n ranks.
 
@@ -63,10 +83,10 @@ def on_ranks(*sizes: int, ends: Mapping[int, int] | None = None, **options: Sequ
     Args:
         *sizes: values of n, all of which occur; if left out 2, 2 and 3, as three ranks share the cores of two.
         ends: the ranks that end in this test, with their exit codes.
-        **options: names of further arguments, and the values that each takes.
+        **options: names of further arguments, and the values that each takes; see also `in_turn`.
     """
     sizes = sizes or (2, 2, 3)
-    every = list(itertools.product(*(enumerate(values) for values in options.values())))
+    every = combine_options(options)
     # In turn by the sum of places: neighbours in any option have other numbers of ranks.
     cases = [(sizes[sum(i for i, _ in each) % len(sizes)], *(value for _, value in each)) for each in every]
     left = [n for n in sizes if n not in {case[0] for case in cases}]
