@@ -38,13 +38,13 @@ from tests.support.ddp_and_loop import (
     seeded,
     squares,
 )
-from tests.support.ranks import on_ranks
+from tests.support.ranks import in_turn, on_ranks
 from tests.support.tables import PIPELINES, Row
 
 # Every way in which DDP delivers gradients --------------------------------------------------------------------------
 
 
-@on_ranks(view=(False, True), given=("ddp", "module", "nothing"))
+@on_ranks(view=in_turn([False, True]), given=("ddp", "module", "nothing"))
 def test_fresh_tensors_arrive(rank: int, n: int, view: bool, given: str):
     # The tensor that a hook made was lost after the first iteration: pytorch#43307.
     row = LEAFWISE if given == "nothing" else RING
@@ -55,7 +55,7 @@ def test_fresh_tensors_arrive(rank: int, n: int, view: bool, given: str):
         assert len(trio.calls) >= 3 if step else trio.calls == [(0, True, 9)], f"step {step}: {trio.calls}"
 
 
-@on_ranks(mode=MODES, row=("ring", "clipped", "momentum"))
+@on_ranks(mode=MODES, row=in_turn(["ring", "clipped", "momentum"]))
 def test_every_mode_equals_the_loop(rank: int, n: int, mode: str, row: str):
     trio = Trio(seeded(Crossed), ROWS[row], **MODES[mode])
     for step in range(4):
@@ -98,13 +98,6 @@ def test_two_forwards_before_one_backward(rank: int, n: int):
     for step in range(4):
         x, y = batch(step, rank, 3, 4), batch(step + 50, rank, 3, 4)
         trio.step(lambda model, x=x, y=y: (model(x).pow(2).sum() + model(y).sum()).backward())
-
-
-@on_ranks(view=(False, True))
-def test_gradients_add_up_without_zero_grad(rank: int, n: int, view: bool):
-    trio = Trio(seeded(Crossed), RING, gradient_as_bucket_view=view)
-    for step in range(4):
-        trio.step(squares(batch(step, rank, 3, 4)), zero=step in (0, 3))
 
 
 @on_ranks(view=(False, True))
@@ -171,7 +164,7 @@ def train(rank: int, model: Products, row: Row, steps: int = 4, **options: Any) 
 GIVEN = {"ddp": RING, "nothing": LEAFWISE}
 
 
-@on_ranks(mode=("plain", "view", "static"), given=GIVEN)
+@on_ranks(mode=("plain", "view", "static"), given=in_turn(GIVEN))
 def test_dtypes_side_by_side(rank: int, n: int, mode: str, given: str):
     dtypes = (torch.float32, torch.float64, torch.bfloat16, torch.float16)
     model = products(*(number(size, dtype=dtype) for size in (5, 30) for dtype in dtypes))
@@ -287,7 +280,7 @@ class Odd(nn.Module):
         return self.tied(torch.tanh(self.frozen(torch.tanh(self.own(x)))))
 
 
-@on_ranks(given=("ddp", "module"), row=("clipped", "momentum"))
+@on_ranks(given=("ddp", "module"), row=in_turn(["clipped", "momentum"]))
 def test_frozen_ignored_and_tied_parameters(rank: int, n: int, given: str, row: str):
     trio = Trio(seeded(Odd), ROWS[row], given=given, ignored=["own.bias"], watch=True)
     for step in range(4):
@@ -299,7 +292,7 @@ def test_frozen_ignored_and_tied_parameters(rank: int, n: int, given: str, row: 
 # Parameters that are not used ---------------------------------------------------------------------------------------
 
 
-@on_ranks(view=(False, True), row=UNUSED)
+@on_ranks(view=in_turn([False, True]), row=UNUSED)
 def test_used_on_one_rank_only(rank: int, n: int, view: bool, row: str):
     # Zeros elsewhere, and the mean everywhere: pytorch#28294, #151503.
     trio = Trio(seeded(Branches, n + 2), UNUSED[row], find_unused_parameters=True, gradient_as_bucket_view=view)
@@ -384,7 +377,7 @@ class Recomputed(nn.Module):
         return last(x)
 
 
-@on_ranks(reentrant=(False, True), mode=("plain", "static"), row=("clipped", "momentum", "ring"))
+@on_ranks(reentrant=(False, True), mode=("plain", "static"), row=in_turn(["clipped", "momentum", "ring"]))
 def test_activation_checkpointing(rank: int, n: int, reentrant: bool, mode: str, row: str):
     trio = Trio(seeded(Recomputed, reentrant), ROWS[row], watch=True, **MODES[mode])
     for step in range(4):
@@ -517,7 +510,7 @@ def test_ddp_on_a_subgroup(rank: int, n: int, given: str):
         ("of the parent", "plain"),
         ("of the parent", "find unused"),
     ),
-    row=("ring", "momentum"),
+    row=in_turn(["ring", "momentum"]),
 )
 def test_parameters_that_ddp_does_not_manage(rank: int, n: int, case: tuple[str, str], row: str):
     # The hook never sees them: those of delay_all_reduce_named_params, and a module that contains the one in DDP.

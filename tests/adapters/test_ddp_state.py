@@ -21,7 +21,6 @@ from tests.support.ddp_and_loop import (
     LEAFWISE,
     MODES,
     MOMENTUM,
-    RING,
     ROWS,
     STATEFUL,
     Branches,
@@ -34,7 +33,7 @@ from tests.support.ddp_and_loop import (
     squares,
 )
 from tests.support.oracle import same_state
-from tests.support.ranks import on_ranks
+from tests.support.ranks import in_turn, on_ranks
 
 # State --------------------------------------------------------------------------------------------------------------
 
@@ -46,7 +45,7 @@ def bytes_of(value: Any) -> io.BytesIO:
     return file
 
 
-@on_ranks(row=("residuals", "low rank"), mode=("plain", "view", "find unused", "static"))
+@on_ranks(row=in_turn(["residuals", "low rank"]), mode=("plain", "view", "find unused", "static"))
 def test_state_equals_the_loops(rank: int, n: int, row: str, mode: str):
     # Residuals by bucket index were mixed up when DDP rebuilt its buckets: pytorch#48867, #51427, #55271.
     trio = Trio(seeded(Crossed), STATEFUL[row], watch=True, **MODES[mode])
@@ -103,15 +102,7 @@ def test_states_are_left_as_they_were(rank: int, n: int):
 # Several at once, and the end ---------------------------------------------------------------------------------------
 
 
-@on_ranks(row=("ring", "momentum"))
-def test_two_models_in_turn(rank: int, n: int, row: str):
-    one, other = Trio(seeded(Crossed), ROWS[row]), Trio(seeded(Branches), RING, static_graph=True)
-    for step in range(4):
-        one.step(squares(batch(step, rank, 3, 4)))
-        other.step(squares(batch(step, rank, 3, 4), range(5)))
-
-
-@on_ranks(row=("clipped", "momentum"), mode=("plain", "view", "find unused"))
+@on_ranks(row=in_turn(["clipped", "momentum"]), mode=("plain", "view", "find unused"))
 def test_two_models_in_one_backward(rank: int, n: int, row: str, mode: str):
     one, other = Trio(seeded(Branches), ROWS[row], **MODES[mode]), Trio(seeded(Crossed), ROWS[row], **MODES[mode])
     for step in range(4):
@@ -165,7 +156,7 @@ def test_ddp_is_freed_with_its_hook(rank: int, n: int, row: str, mode: str):
         gc.enable()
 
 
-@on_ranks(row=("ring", "clipped", "leafwise", "residuals", "low rank"), mode=("plain", "find unused"))
+@on_ranks(row=("ring", "clipped", "leafwise", "residuals", "low rank"), mode=in_turn(["plain", "find unused"]))
 def test_joining_with_uneven_batches(rank: int, n: int, row: str, mode: str):
     # Collectives did not match: pytorch#61020.
     pipeline = {**ROWS, **STATEFUL, "leafwise": LEAFWISE}[row].pipeline

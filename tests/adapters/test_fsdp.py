@@ -24,7 +24,7 @@ from torch.utils.checkpoint import checkpoint
 import ptcollect as pc
 from tests.support import oracle
 from tests.support.platforms import LOOPBACK, needs_hash_store
-from tests.support.ranks import on_ranks
+from tests.support.ranks import in_turn, on_ranks
 
 RING = pc.chain(pc.bucketize(64), pc.ring_reduce())
 RESIDUALS = pc.chain(pc.error_feedback(), pc.bucketize(64), pc.compress("int8"), pc.ring_reduce())
@@ -123,7 +123,7 @@ def gathered(value: Any, group: Any = None) -> list[Any]:
     return values
 
 
-@on_ranks(4, dtype=(torch.float32, torch.float64, torch.bfloat16), group=("mesh", "group"))
+@on_ranks(4, dtype=(torch.float32, torch.float64, torch.bfloat16), group=in_turn(["mesh", "group"]))
 def test_the_mean_is_exact(rank: int, n: int, dtype: torch.dtype, group: str):
     mesh = meshed()
     replicas = mesh["replicate"] if group == "mesh" else mesh["replicate"].get_group()

@@ -16,7 +16,7 @@ from torch.utils.checkpoint import checkpoint
 import ptcollect as pc
 from ptcollect.reducers import between_shards
 from tests.support import ranks
-from tests.support.ranks import on_ranks
+from tests.support.ranks import in_turn, on_ranks
 
 DENSE = pc.all_to_all_avg()
 FEEDBACK = pc.chain(pc.error_feedback(), pc.bucketize(), pc.compress("int4"), pc.ring_reduce())
@@ -53,7 +53,7 @@ def backward(model, step=0, factor=1.0):
     return {name: param.grad.full_tensor() for name, param in model.named_parameters() if param.grad is not None}
 
 
-@on_ranks(2, kind=OPTIONS, by_parameter=(False, True))
+@on_ranks(2, kind=OPTIONS, by_parameter=in_turn([False, True]))
 def test_dense_has_the_bits_of_fsdp(rank, n, kind, by_parameter):
     stock, model = build(**OPTIONS[kind]), build(**OPTIONS[kind])
     handle = pc.sync_fsdp(pc.partition({"trunk.*": DENSE, "heads.*": DENSE}) if by_parameter else DENSE, model)

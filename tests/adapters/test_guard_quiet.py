@@ -27,7 +27,7 @@ from tests.adapters.replicas import (
     take_step,
     train,
 )
-from tests.support.ranks import on_ranks
+from tests.support.ranks import in_turn, on_ranks
 
 GANS = {"gan": {}, "n_critic": {"n_critic": 5}, "wgan": {"n_critic": 5, "clip": 0.01}}
 
@@ -64,7 +64,7 @@ def take_sam_step(model, optimizer, step, rank, no_sync=contextlib.nullcontext):
     optimizer.step()
 
 
-@on_ranks(2, loop=("accumulation", "sam"), kind=("plain", "ddp", "diloco"))
+@on_ranks(2, loop=in_turn(["accumulation", "sam"]), kind=("plain", "ddp", "diloco"))
 def test_many_backward_passes_in_a_step(rank, n, loop, kind):
     function, steps = (take_accumulated_step, range(1, 3)) if loop == "accumulation" else (take_sam_step, range(1, 7))
     model = DistributedDataParallel(build_model()) if kind == "ddp" else build_model()

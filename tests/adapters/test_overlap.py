@@ -22,7 +22,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 import ptcollect as pc
 from tests.support import oracle
-from tests.support.ranks import on_ranks
+from tests.support.ranks import in_turn, on_ranks
 
 PIPELINES = {
     "ring": pc.chain(pc.bucketize(256), pc.ring_reduce()),
@@ -213,7 +213,7 @@ USES: dict[str, Callable[[int, int], Sequence[int]]] = {
 }
 
 
-@on_ranks(2, 2, 2, 3, use=USES, name=("ring", "residuals", "clipped before", "low rank", "native"))
+@on_ranks(2, 2, 2, 3, use=USES, name=in_turn(["ring", "residuals", "clipped before", "low rank", "native"]))
 def test_unused_parameters_follow_the_loop(rank: int, n: int, use: str, name: str):
     pair = Pair(PIPELINES[name])
     for step in range(5):

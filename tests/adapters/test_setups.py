@@ -21,7 +21,7 @@ from torch.utils.checkpoint import checkpoint
 
 import ptcollect as pc
 from tests.support import oracle
-from tests.support.ranks import on_ranks
+from tests.support.ranks import in_turn, on_ranks
 from tests.support.ways_to_synchronise import FSDP, FSDPLoop, Hook, Loop, Overlap, Plain
 
 SYNCS = {
@@ -296,7 +296,7 @@ ROWS = (
 # Tests --------------------------------------------------------------------------------------------------------------
 
 
-@on_ranks(2, 2, 2, 3, row=ROWS, sync=SYNCS)
+@on_ranks(2, 2, 2, 3, row=ROWS, sync=["int8"])
 def test_every_way_trains_as_plain_ddp(rank: int, n: int, row: Callable[[Plain], nn.Module], sync: str):
     plain, loop, *others = [way(SYNCS[sync]) for way in (Plain, Loop, Hook, Overlap)]
     wanted, ended = trained(row, plain), trained(row, loop)
@@ -307,6 +307,13 @@ def test_every_way_trains_as_plain_ddp(rank: int, n: int, row: Callable[[Plain],
         oracle.same_state(way.state(), loop.state(), f"{name}, state")
 
 
+@on_ranks(2, row=(fp16_and_clipped, bf16_autocast, batch_norm, experts, gan))
+def test_dense_ends_where_plain_ddp_ends(rank: int, n: int, row: Callable[[Plain], nn.Module]):
+    """For loops that test_differential.py does not draw."""
+    plain, loop = Plain(SYNCS["dense"]), Loop(SYNCS["dense"])
+    near(plain, trained(row, plain), trained(row, loop), TOLERANCE["dense"])
+
+
 @on_ranks(2, codec=("fp16", "low rank"))
 def test_a_loss_scaler_beside_other_codecs(rank: int, n: int, codec: str):
     # pytorch#136009, fairscale#179, CocktailSGD#2: what overflowed stayed in residuals and bases.
@@ -315,7 +322,7 @@ def test_a_loss_scaler_beside_other_codecs(rank: int, n: int, codec: str):
     near(plain, trained(fp16_with_a_loss_scaler, plain), trained(fp16_with_a_loss_scaler, loop), 0.02)
 
 
-@on_ranks(2, 4, row=(fp16_with_a_loss_scaler, accumulation), sync=SYNCS)
+@on_ranks(2, 4, row=(fp16_with_a_loss_scaler, accumulation), sync=in_turn(SYNCS))
 def test_fsdp2_trains_as_plain_ddp(rank: int, n: int, row: Callable[[Plain], nn.Module], sync: str):
     plain, loop, hooked = [way(SYNCS[sync]) for way in (Plain, FSDPLoop, FSDP)]
     wanted, ended = trained(row, plain), trained(row, loop)

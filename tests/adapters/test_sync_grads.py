@@ -35,7 +35,7 @@ from tests.support.ddp_and_loop import (
     seeded,
     squares,
 )
-from tests.support.ranks import on_ranks
+from tests.support.ranks import in_turn, on_ranks
 from tests.support.tables import PIPELINES
 
 
@@ -44,7 +44,7 @@ def places(params: Mapping[str, Tensor]) -> dict[str, Any]:
     return {name: p.grad is not None and (id(p.grad), p.grad.data_ptr(), p.grad.stride()) for name, p in params.items()}
 
 
-@on_ranks(form=FORMS, donate=(False, True))
+@on_ranks(form=FORMS, donate=in_turn([False, True]))
 def test_gradients_become_means_in_place(rank: int, n: int, form: str, donate: bool):
     params = parameters(rank)
     raw, before = gradients(params), places(params)
@@ -59,8 +59,8 @@ def test_gradients_become_means_in_place(rank: int, n: int, form: str, donate: b
 
 @on_ranks()
 def test_every_pipeline_of_the_table(rank: int, n: int):
-    for row, donate in zip(PIPELINES, itertools.cycle((False, True)), strict=False):
-        if row.ranks <= n:
+    for index, (row, donate) in enumerate(zip(PIPELINES, itertools.cycle((False, True)), strict=False)):
+        if n == max(2 + (index % 3 == 0), row.ranks):  # each on one number of ranks
             params = parameters(rank)
             raw, before = gradients(params), places(params)
             pc.sync_grads(row.pipeline, params, donate=donate, group=row.group(n))

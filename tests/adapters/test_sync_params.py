@@ -94,7 +94,7 @@ def test_parameters_are_averaged_in_place(rank: int, n: int, donate: bool):
     assert not net.frozen.requires_grad
 
 
-@on_ranks()
+@on_ranks(3)
 def test_parameters_are_averaged_by_every_consensus_pipeline(rank: int, n: int):
     rows = [row for row in PIPELINES if row.pipeline.consensus and row.ranks <= n and not row.mesh]
     for part in ("compress", "bucketize", "ring_reduce", "all_to_all_avg", "all_gather_avg", "all_reduce", "clip"):

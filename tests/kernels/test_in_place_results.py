@@ -16,7 +16,7 @@ from ptcollect.comm import buckets
 from ptcollect.kernels.dispatch import try_hop
 from tests.support import oracle
 from tests.support.hops import KEY, Case, assert_matches_eager, assert_same_bits, draw_values, kernels_off, seeded
-from tests.support.ranks import on_ranks
+from tests.support.ranks import in_turn, on_ranks
 
 SHAPES = st.lists(st.sampled_from([1, 2, 3, 17]), min_size=4, max_size=5) | st.just([5, 40, 3, 3]) | st.just([301])
 REDUCERS = (pc.ring_reduce(), pc.all_to_all_avg(), pc.all_gather_avg())
@@ -88,7 +88,9 @@ def build_model(kind):
     return model.bfloat16() if kind == "bfloat16" else model.to(memory_format=torch.channels_last)
 
 
-@on_ranks(2, 3, entry=("attach", "unused", "sync_grads"), kind=("channels_last", "bfloat16"), name=("dense", "int8"))
+@on_ranks(
+    2, 3, entry=("attach", "unused", "sync_grads"), kind=in_turn(["channels_last", "bfloat16"]), name=("dense", "int8")
+)
 def test_results_go_straight_into_the_gradients(rank, n, entry, kind, name):
     pipeline, model, reference = pc.parse(name), build_model(kind), build_model(kind)
     wrapped = nn.parallel.DistributedDataParallel(model, find_unused_parameters=True) if entry == "unused" else model
