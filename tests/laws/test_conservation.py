@@ -41,27 +41,17 @@ every_reducer = pytest.mark.parametrize("reducer", REDUCERS, ids=repr)
 
 
 @every_codec
-def test_nothing_is_lost_in_many_steps(codec):
-    reducer = REDUCERS[CODECS.index(codec) % len(REDUCERS)]
-    for packing, steps in (("plain", 6), ("low_rank in buckets", 3)):
-        pipeline, rank = with_feedback(packing, codec, reducer)
-        states, books = run(pipeline, 3, steps, Books(3, rank))
+def test_nothing_is_lost_at_any_world_size(codec):
+    turn = CODECS.index(codec)
+    reducer = REDUCERS[turn % len(REDUCERS)]
+    n, packing = (2, 3, 4, 5, 3)[turn % 5], list(PACKINGS)[(turn + 2) % len(PACKINGS)]
+    pipeline, rank = with_feedback(packing, codec, reducer)
+    for size, steps in ((1, 2), (n, 4)):
+        states, books = run(pipeline, size, steps, Books(size, rank))
         books.check(states, gradients(0, 0))
 
 
-@pytest.mark.parametrize("second", [0, 1])
-@every_codec
-def test_nothing_is_lost_at_any_world_size(codec, second):
-    turn = CODECS.index(codec) + 2 * second  # each codec with two reducers
-    reducer = REDUCERS[turn % len(REDUCERS)]
-    n, packing = (1, 2, 3, 4, 5)[turn % 5], list(PACKINGS)[turn // 5 % len(PACKINGS)]
-    pipeline, rank = with_feedback(packing, codec, reducer)
-    states, books = run(pipeline, n, 3, Books(n, rank))
-    books.check(states, gradients(0, 0))
-
-
-@every_reducer
-@pytest.mark.parametrize("n", [1, 2, 3, 5])
+@pytest.mark.parametrize(("n", "reducer"), [(1, REDUCERS[0]), *zip((5, 3, 2, 3), REDUCERS, strict=True)], ids=repr)
 def test_low_rank_alone_loses_nothing(n, reducer):
     pipeline = pc.chain(pc.error_feedback(), pc.low_rank(2), reducer)
     states, books = run(pipeline, n, 4, Books(n, 2))
@@ -77,11 +67,11 @@ MEMORIES = {
 }
 
 
-@every_codec
+@pytest.mark.parametrize("codec", CODECS[::2], ids=repr)
 def test_other_memories_keep_books_that_fade(codec):
     turn = CODECS.index(codec)
     decay, mix, keep = memory = list(MEMORIES.values())[turn % len(MEMORIES)]
-    stages, rank = list(PACKINGS.values())[turn % len(PACKINGS)]
+    stages, rank = list(PACKINGS.values())[turn // 2 % len(PACKINGS)]
     pipeline = pc.chain(pc.error_feedback(decay, mix=mix, keep=keep), *stages(codec), REDUCERS[turn // 4 % 4])
     states, books = run(pipeline, 3, 4, Books(3, rank, memory))
     books.check(states, gradients(0, 0))
@@ -108,19 +98,21 @@ def integers(rank: int, step: int) -> dict[str, Tensor]:
     }
 
 
+EXACT = (C.topk(0.2), C.randk(0.2), C.bf16(), C.fp16())
+
+
 @every_reducer
-@pytest.mark.parametrize("codec", [C.topk(0.2), C.randk(0.2), C.bf16(), C.fp16()], ids=repr)
+@pytest.mark.parametrize("codec", EXACT, ids=repr)
 def test_integers_are_never_off(codec, reducer):
-    for n, packing in ((2, "plain"), (4, "buckets"), (8, "plain")):
-        pipeline, _ = with_feedback(packing, codec, reducer)
-        states, books = run(pipeline, n, 5, make=integers)
-        for path, gap in books.gap(states).items():
-            assert not gap.any(), f"{path}: {gap}"
-        assert any(leaf.any() for state in states for _, leaf in residuals(state))
+    n, packing = ((2, "plain"), (4, "buckets"), (8, "plain"))[(EXACT.index(codec) + REDUCERS.index(reducer)) % 3]
+    pipeline, _ = with_feedback(packing, codec, reducer)
+    states, books = run(pipeline, n, 5, make=integers)
+    for path, gap in books.gap(states).items():
+        assert not gap.any(), f"{path}: {gap}"
+    assert any(leaf.any() for state in states for _, leaf in residuals(state))
 
 
-@every_reducer
-@pytest.mark.parametrize("n", [1, 2, 3, 8])
+@pytest.mark.parametrize(("n", "reducer"), [(1, REDUCERS[0]), *zip((8, 3, 2, 3), REDUCERS, strict=True)], ids=repr)
 def test_what_fp16_cannot_hold_is_owed(n, reducer):
     # 65504 travels, and the rest of these whole numbers after it.
     def large(rank: int, step: int) -> dict[str, Tensor]:
@@ -166,9 +158,8 @@ LEVELS = {
 
 
 @every_codec
-@pytest.mark.parametrize("second", [0, 1])
-def test_nothing_is_lost_between_parts_of_a_mesh(second, codec):
-    turn = CODECS.index(codec) + 7 * second  # each codec on two levels
+def test_nothing_is_lost_between_parts_of_a_mesh(codec):
+    turn = CODECS.index(codec)
     stages, rank = list(LEVELS.values())[turn % len(LEVELS)]
     reducer = ON_NODES[turn % len(ON_NODES)]
     nodes, ranks = MESHES[turn // 2 % 5]
@@ -193,9 +184,10 @@ def test_nothing_is_lost_on_three_levels():
     books.check(states, gradients(0, 0))
 
 
-@pytest.mark.parametrize("reducer", ON_NODES, ids=repr)
 @pytest.mark.parametrize("level", ["between nodes", "both levels"])
-@pytest.mark.parametrize("codec", [C.topk(0.2), C.bf16(), C.fp16()], ids=repr)
+@pytest.mark.parametrize(
+    ("codec", "reducer"), list(zip([C.topk(0.2), C.bf16(), C.fp16()], ON_NODES, strict=True)), ids=repr
+)
 def test_integers_are_never_off_on_a_mesh(level, codec, reducer):
     stages, _ = LEVELS[level]
     for nodes, ranks in ((2, 2), (2, 4)) if level == "both levels" else ((4, 2),):

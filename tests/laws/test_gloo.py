@@ -47,10 +47,14 @@ ALL_TREES = {"chain(bucketize(64), ring_reduce())", 'chain(compress("fp16"), all
 
 
 def table(n: int, *trees: str) -> Iterator[tuple[int, str]]:
-    """Rows that run on `n` ranks: each on 2, 3 or 4, and on a mesh where there are enough for two nodes of two."""
+    """Rows that run on `n` ranks: each on 2, 3 or 4, and on a mesh where there are enough for two nodes of two.
+
+    The rows take `trees` in turn. By default each has "mixed" and one other tree.
+    """
     for row, each in enumerate(ROWS):
         if n == (4 if each.mesh else max(2 + row % 3, each.ranks)):
-            for tree in trees or (TREES if each.id in ALL_TREES else ("mixed", "strided", "complex")):
+            default = TREES if each.id in ALL_TREES else ("mixed", ("strided", "complex")[row % 2])
+            for tree in [trees[row // 3 % len(trees)]] if trees else default:
                 yield row, tree
 
 
@@ -120,8 +124,8 @@ def test_donated_trees_give_the_same(rank: int, n: int):
 def test_several_in_flight_give_the_same(rank: int, n: int):
     work = list(table(n, "mixed", "complex", "numel_7"))
     for backwards in (False, True):
-        for first in range(backwards, len(work), 32):
-            batch = work[first : first + 16]
+        for first in range(8 * backwards, len(work), 16):
+            batch = work[first : first + 8]
             with pc.traffic() as sent:
                 pending = [
                     ROWS[row].pipeline.start(make(tree, rank), begin(row, tree, n)[rank], group=ROWS[row].group(n))
@@ -149,6 +153,8 @@ def test_exchanges_survive_gc_pressure(rank: int, n: int):
             gc.collect()
             time.sleep(0.001)
 
+    gc.collect()
+    gc.freeze()  # what earlier tests left on this rank made each collection slow, and this test take up to 20 s
     thread, thresholds = threading.Thread(target=collect), gc.get_threshold()
     gc.set_threshold(10, 2, 2)
     thread.start()

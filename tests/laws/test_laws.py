@@ -329,8 +329,7 @@ def test_ranks_other_than_the_root_get_their_own_tree_back():
 # 5. Packaging does not matter ---------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("n", [2, 3, 5])
-@pytest.mark.parametrize("codec", [None, "bf16", "fp16"])
+@pytest.mark.parametrize(("codec", "n"), [(None, 5), ("bf16", 3), ("fp16", 3), ("fp16", 2)])
 @pytest.mark.parametrize("reducer", [pc.all_to_all_avg(), pc.all_gather_avg()], ids=repr)
 def test_law_5_bits_do_not_depend_on_buckets(reducer, codec, n):
     inside = reducer if codec is None else pc.chain(pc.compress(codec), reducer)

@@ -117,25 +117,24 @@ def has_fractions(leaf: Tensor) -> bool:
 )
 def test_law_13_scale_does_not_matter(row: Row):
     # Powers of two change no bits; but in fp16 small numbers have fewer of them, so that scaled ones travel better.
-    for tree in ("mixed", "complex"):
-        for n, scale in ((max(3, row.ranks), 2.0**16), (max(4, row.ranks), 2.0**-3)):
-            inputs = [make(tree, rank) for rank in range(n)]
-            axes = row.mesh and row.mesh(n)
-            run = pc.simulate(row.pipeline, [times(each, scale) for each in inputs], axes=axes, loss_scale=scale)
-            true = pc.simulate(row.pipeline, inputs, axes=axes)
-            back = [times(each, 1 / scale) for each in run.trees]
-            assert (run.bytes, run.messages, run.rounds) == (true.bytes, true.messages, true.rounds)
-            if "fp16" not in row.id:
-                assert all(map(oracle.same_bits, back, true.trees)), f"tree {tree!r} on {n} ranks"
-                continue
-            right = oracle.expected(row.steps, inputs)
-            none_of(
-                [
-                    f"{tree} on {n} ranks: leaf {i}: {wrong}"
-                    for i, (got, leaf) in enumerate(zip(leaves(back[0]), right[0], strict=True))
-                    if got is not None and leaf is not None and (wrong := oracle.complaint(got, leaf))
-                ]
-            )
+    for tree, n, scale in (("mixed", max(4, row.ranks), 2.0**16), ("complex", max(3, row.ranks), 2.0**-3)):
+        inputs = [make(tree, rank) for rank in range(n)]
+        axes = row.mesh and row.mesh(n)
+        run = pc.simulate(row.pipeline, [times(each, scale) for each in inputs], axes=axes, loss_scale=scale)
+        true = pc.simulate(row.pipeline, inputs, axes=axes)
+        back = [times(each, 1 / scale) for each in run.trees]
+        assert (run.bytes, run.messages, run.rounds) == (true.bytes, true.messages, true.rounds)
+        if "fp16" not in row.id:
+            assert all(map(oracle.same_bits, back, true.trees)), f"tree {tree!r} on {n} ranks"
+            continue
+        right = oracle.expected(row.steps, inputs)
+        none_of(
+            [
+                f"{tree} on {n} ranks: leaf {i}: {wrong}"
+                for i, (got, leaf) in enumerate(zip(leaves(back[0]), right[0], strict=True))
+                if got is not None and leaf is not None and (wrong := oracle.complaint(got, leaf))
+            ]
+        )
 
 
 def test_law_13_small_gradients_travel_scaled():

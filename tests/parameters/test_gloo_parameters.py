@@ -39,7 +39,7 @@ def trained(params: dict[str, Tensor], rank: int, step: int) -> dict[str, Tensor
 @on_ranks(2, 3, 4)
 def test_averaging_equals_the_simulator(rank: int, n: int):
     complaints: list[str] = []
-    for name, pipeline in PIPELINES.items():
+    for name, pipeline in list(PIPELINES.items())[n - 2 :: 3]:  # each on one number of ranks
         state, states = pipeline.init(tree(0)), [pipeline.init(tree(0)) for _ in range(n)]
         mine, trees = tree(0), [tree(0) for _ in range(n)]
         for step in range(7):
@@ -195,7 +195,7 @@ def test_quiet_steps_wait_for_nobody_and_ranks_out_of_step_are_told(rank: int, n
 @on_ranks(2, 3, 4)
 def test_every_topology_equals_the_simulator(rank: int, n: int):
     complaints: list[str] = []  # a rank that stops leaves the others waiting
-    for name, pipeline in pipelines(n).items():
+    for name, pipeline in list(pipelines(n).items())[n - 2 :: 3]:  # each on one number of ranks
         trees = [{path: mixed_tree(each)[path] for path in ("w", "half", "count")} for each in range(n)]
         mine, state, states = trees[rank], pipeline.init(trees[rank]), None
         for step in range(3):

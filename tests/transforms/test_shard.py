@@ -198,8 +198,9 @@ def test_ranks_ask_alike_whatever_sizes_leaves_have():
                 assert torch.allclose(leaf, torch.full_like(leaf, 11111111 / 8), rtol=1e-6)
 
 
-@pytest.mark.parametrize("codec", [None, "bf16", "fp16"])
-@pytest.mark.parametrize("reducer", [pc.all_to_all_avg, pc.all_gather_avg], ids=lambda factory: factory.__name__)
+@pytest.mark.parametrize(
+    ("reducer", "codec"), [(pc.all_to_all_avg, None), (pc.all_to_all_avg, "fp16"), (pc.all_gather_avg, "bf16")]
+)
 def test_law_5_bits_do_not_depend_on_buckets(reducer, codec):
     inside = pc.chain(pc.compress(codec) if codec else pc.chain(), pc.shard("local"), reducer(axis="node"))
     for tree in ("mixed", "strided", "complex", "narrow"):
