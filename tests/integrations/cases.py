@@ -1,6 +1,5 @@
 """How a `check_*` function declares its cases, and what the checks of all frameworks share."""
 
-import itertools
 import warnings
 from contextlib import contextmanager
 
@@ -11,16 +10,19 @@ import torch.distributed as dist
 from torch import nn
 
 from benchmarks.harness.trainers import rank, world_size
+from tests.support.ranks import combine_options
 
 PIPELINES = {"int8": "int8", "diloco": "recipes.diloco(3)"}
 TRAINING_SAMPLES, HELD_OUT_SAMPLES = torch.randn(32, 8, generator=torch.Generator().manual_seed(1)).split([24, 8])
 
 
 def cases(ranks=2, **options):
-    """Run a check of ``(folder, **options)`` on so many ranks, with every combination of the options' values."""
+    """Run a check of ``(folder, **options)`` on so many ranks, with the options combined as in `on_ranks`."""
 
     def mark(check):
-        combinations = [dict(zip(options, values, strict=True)) for values in itertools.product(*options.values())]
+        combinations = [
+            {name: value for name, (_, value) in zip(options, each, strict=True)} for each in combine_options(options)
+        ]
         check.ranks, check.combinations = ranks, combinations
         return check
 

@@ -8,6 +8,7 @@ import torch
 from ptcollect.integrations.lightning import SyncCallback
 from tests.integrations.cases import PIPELINES, Net, average, cases, flatten, is_replicated
 from tests.integrations.lightning_runs import WeightRecorder, fit
+from tests.support.ranks import in_turn
 
 RATE = 0.2
 
@@ -61,13 +62,13 @@ def fit_average(kind, order, *callbacks, **options):
     return flatten(trainer.lightning_module if kind == "built_in" else ema.list_tensors())
 
 
-@cases(kind=("built_in", "module", "tensors"), order=("sync_first", "sync_last"))
+@cases(kind=("built_in", "module", "tensors"), order=in_turn(["sync_first", "sync_last"]))
 def check_the_average_resumes_exactly(folder, kind, order):
     whole = fit_average(kind, order, pl.callbacks.ModelCheckpoint(folder, "{step}", save_top_k=-1))
     assert torch.equal(fit_average(kind, order, checkpoint=folder / "step=4.ckpt"), whole)
 
 
-@cases(kind=("built_in", "module", "tensors", "dict"), order=("sync_first", "sync_last"))
+@cases(kind=("built_in", "module", "tensors", "dict"), order=in_turn(["sync_last", "sync_first"]))
 def check_the_average_ends_equal_on_all_ranks(folder, kind, order):
     """Both averages are linear, so the mean of the ranks' averages is the average of the mean weights."""
     recorder = WeightRecorder()

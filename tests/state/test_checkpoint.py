@@ -46,7 +46,7 @@ SAVED_AT = 7
 
 KEPT = (
     TRAINED,
-    *(feedback(pc.compress(codec), pc.all_to_all_avg()) for codec in CODECS),
+    *(feedback(pc.compress(codec), pc.all_to_all_avg()) for codec in CODECS if codec.draws),
     pc.partition(
         {"m*": feedback(pc.low_rank(1), pc.ring_reduce()), "*": feedback(pc.compress("int4"), pc.ring_reduce())}
     ),

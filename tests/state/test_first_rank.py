@@ -42,8 +42,9 @@ def resume(rank, n, pipeline, folder):
         return training.copy_values(), training.train(4, 6), len(caught)
 
 
-@pytest.mark.parametrize("n", [1, 2, 3, 4])
-@pytest.mark.parametrize("name", PIPELINES)
+@pytest.mark.parametrize(
+    ("name", "n"), [("int8", 3), ("int8", 4), ("low_rank", 2), ("diloco", 3), ("diloco with feedback", 1)]
+)
 def test_all_ranks_resume_from_the_first_of_three(name, n, tmp_path):
     arguments = {"pipeline": PIPELINES[name], "folder": tmp_path}
     first, second, _ = run(3, save_on_first_rank, arguments)

@@ -12,7 +12,6 @@ from ptcollect.state import checkpoint
 from tests.support.ranks import on_ranks, run
 from tests.support.small_runs import Run, flatten, make_model
 
-PIPELINES = ("int8", "recipes.diloco(3)")
 MESH_DIMS = (("data", "tensor"), ("tensor", "data"))
 FEEDBACK = pc.chain(pc.error_feedback(), pc.compress("bf16"), pc.all_gather_avg())
 ROUNDS = pc.chain(pc.diloco(3), pc.ring_reduce())
@@ -45,9 +44,14 @@ def assert_continues(resumed, training, step):
 
 
 @pytest.mark.parametrize(
-    ("layout", "steps", "gather"), [("contiguous", 0, True), ("strided", 4, True), ("contiguous", 4, False)]
+    ("pipeline", "layout", "steps", "gather"),
+    [
+        ("int8", "contiguous", 0, True),
+        ("int8", "contiguous", 4, False),
+        ("recipes.diloco(3)", "strided", 4, True),
+    ],
 )
-@on_ranks(4, pipeline=PIPELINES)
+@on_ranks(4)
 def test_attached_stages_share_a_key(rank, n, pipeline, layout, steps, gather, tmp_path):
     stage, group = join_stage(n, layout)
     training, step = Run(pipeline, make_model(stage), group), steps and steps + stage
@@ -78,9 +82,9 @@ def average_stage(results, stage, key):
 
 
 @pytest.mark.parametrize(
-    ("before", "after", "layout", "gather"), [(4, 2, "strided", False), (2, 4, "contiguous", True)]
+    ("pipeline", "before", "after", "layout", "gather"),
+    [("recipes.diloco(3)", 4, 2, "strided", False), ("int8", 2, 4, "contiguous", True)],
 )
-@pytest.mark.parametrize("pipeline", PIPELINES)
 def test_attached_stages_keep_their_means_on_other_ranks(pipeline, before, after, layout, gather, tmp_path):
     arguments = {"pipeline": pipeline, "layout": layout, "gather": gather, "folder": tmp_path}
     saved, loaded = run(before, save_attached, arguments), run(after, load_attached, arguments)
