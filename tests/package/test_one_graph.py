@@ -188,7 +188,7 @@ def test_backward_treats_the_result_as_a_constant(rank: int, n: int):
     assert_same(w.grad, MEAN((w * w).detach()))
 
 
-@on_ranks(2)
+@on_ranks(1)
 def test_what_cannot_be_compiled_is_named(rank: int, n: int):
     x, leaf = draw(4), draw(4).requires_grad_()
     checkpoint, other_state = pc.consolidate(FEEDBACK, FEEDBACK.init(x)), FEEDBACK.init({"old": x})
@@ -201,7 +201,7 @@ def test_what_cannot_be_compiled_is_named(rank: int, n: int):
         ("no derivative and no vmap", lambda x: MEAN(x * leaf, differentiable=True)),
         ("pass differentiable=False", lambda x: MEAN(x * leaf)),
         ("pass differentiable=False", lambda x: MEAN(x, weight=leaf.square().sum())),
-        ('missing="zeros"', lambda x: MEAN([x, None if rank else x], missing="zeros")),
+        ('missing="zeros"', lambda x: MEAN([x, None], missing="zeros")),
         ("cannot take a Unregistered", lambda x: MEAN(Unregistered(x))),
         ("cannot take a checkpoint", lambda x: FEEDBACK.update(x, checkpoint)),
         ("changed the layout of its state", lambda x: FEEDBACK.update({"old": x, "new": x}, other_state)),

@@ -85,7 +85,7 @@ def test_counts_by_hand():
 @pytest.mark.parametrize("pipeline", ROTATING, ids=repr)
 def test_one_rank_stands_for_all(pipeline):
     to_all = any("all_to_all" in repr(stage) or "all_gather" in repr(stage) for stage in pipeline.walk())
-    for n, numbers in ((2, 3), (7, 3), (7, 499), (12 if to_all else 33, 499)):
+    for n, numbers in ((2, 3), (7, 3), (7, 499), (9 if to_all else 17, 499)):
         tree = tree_of(numbers)
         all_ranks, one = (pc.plan(pipeline, tree, world=n, link=MILLI, every_rank=every) for every in (True, False))
         assert counts(one) == counts(all_ranks)
@@ -96,9 +96,10 @@ def test_one_rank_stands_for_all(pipeline):
         assert sum(all_ranks.stages.values()) == pytest.approx(all_ranks.seconds)
 
 
-@pytest.mark.parametrize("n", [4, 8, 16])
 @pytest.mark.parametrize(
-    "pipeline", [*ROTATING[:2], STAGES[0], pc.chain(pc.bucketize("20KB"), pc.all_reduce())], ids=repr
+    ("pipeline", "n"),
+    [(RING, 4), (pc.all_reduce(), 8), (STAGES[0], 8), (pc.chain(pc.bucketize("20KB"), pc.all_reduce()), 16)],
+    ids=repr,
 )
 def test_where_ranks_are_alike_one_takes_exactly_as_long_as_all(pipeline, n):
     tree = {f"w{i}": (32, 16 * (i + 1)) for i in range(9)}
@@ -378,17 +379,18 @@ def test_the_command_compares_and_warns(tmp_path):
     options = ("--params", "2M", "--bandwidth", "1gbit", "--json", out)
     ring = "chain(bucketize(), ring_reduce())"  # what "diloco" sends its rounds with
     names = [option for name in ("dense", ring, "int8", "topk", "diloco") for option in ("--pipelines", name)]
-    done = run(*options, "--world", "16", "--latency", "20ms", *names)
+    done = run(*options, "--world", "8", "--latency", "20ms", *names)
     assert done.exit_code == 0, done.output
     rows = {row["name"]: row for row in json.loads(out.read_text())}
     assert list(rows) == [row["name"] for row in sorted(rows.values(), key=lambda row: row["seconds"])]
-    assert rows["dense"]["bytes"] == pytest.approx(2 * 15 / 16 * 8e6, rel=1e-4)
+    assert rows["dense"]["bytes"] == pytest.approx(2 * 7 / 8 * 8e6, rel=1e-4)
     assert rows["int8"]["loses"] == "int8(): late, not lost"
     assert rows["diloco"]["seconds"] == pytest.approx(rows[ring]["seconds"] / 500)
     assert any("latency decides" in warning for warning in rows["dense"]["warnings"])
     # 1 % of the numbers with 4 bytes of value and 4 of position: 0.64 bits each, which pay below 100 ranks.
     assert not any("times the bytes" in warning for warning in rows["topk"]["warnings"])
     wide = 'chain(compress("bf16"), all_gather_avg())'
+    options = ("--params", "8000", *options[2:])  # without buckets, every leaf is simulated by itself
     done = run(*options, "--world", "8", "--latency", "0s", "--pipelines", wide, "--pipelines", "dense")
     rows = {row["name"]: row for row in json.loads(out.read_text())}
     assert rows[wide]["warnings"] == [

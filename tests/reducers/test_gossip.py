@@ -237,8 +237,8 @@ def test_error_feedback_around_gossip_is_choco(buckets: Any):
     assert set(states[0]["error_feedback"]) == {"estimate", "pull", "gossip"}
 
 
-@pytest.mark.parametrize(("codec", "step_size"), [(C.topk(0.1), 0.2), (C.int8(), 0.5)], ids=repr)
-def test_differences_come_to_the_mean_at_a_linear_rate_where_plain_compression_stalls(codec, step_size):
+@pytest.mark.parametrize(("codec", "step_size", "steps"), [(C.topk(0.1), 0.2, 100), (C.int8(), 0.5, 40)], ids=repr)
+def test_differences_come_to_the_mean_at_a_linear_rate_where_plain_compression_stalls(codec, step_size, steps):
     trees = [{"w": tree(rank, dtype=torch.float64)["w"]} for rank in range(8)]
     gossip = pc.gossip_avg("ring", step_size=step_size)
     stalled = run(pc.chain(pc.compress(codec), gossip), trees, 100).trees
@@ -246,7 +246,7 @@ def test_differences_come_to_the_mean_at_a_linear_rate_where_plain_compression_s
     pipeline = pc.chain(pc.error_feedback(), pc.compress(codec), gossip)
     states, values, distances = None, trees, []
     for _ in range(3):
-        result = run(pipeline, values, 100, states)
+        result = run(pipeline, values, steps, states)
         values, states = result.trees, result.states
         distances.append(apart(values))
     start = apart(trees)

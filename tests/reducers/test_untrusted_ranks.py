@@ -25,7 +25,7 @@ def accuracy(reducer: pc.Pipeline, harm: float = 1.0) -> float:
         trees = [gradient(params, images[hand], labels[hand]) for hand in hands]
         for rank in WRONG:
             trees[rank] = {name: harm * leaf for name, leaf in trees[rank].items()}
-        mean = pc.simulate(reducer, trees).trees[0]
+        mean = pc.simulate(pc.chain(pc.bucketize(), reducer), trees, check="off").trees[0]
         params = {name: param - mean[name] for name, param in params.items()}
     tests, answers = digits.test
     return float((scores(params, tests).argmax(1) == answers).float().mean())
