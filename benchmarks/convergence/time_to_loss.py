@@ -159,11 +159,6 @@ def to_target(seconds: Exposed, compute: float = COMPUTE) -> dict[str, tuple[lis
     return dict(sorted(found.items(), key=lambda row: row[1][2]))
 
 
-def ours(title: str) -> bool:
-    """Whether it takes this package."""
-    return not title.startswith("DDP") and title != "one rank alone"
-
-
 def main() -> None:
     """Measure steps behind every link and write the results."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)

@@ -3,7 +3,7 @@
 `plan` names the winner in 80 cells. In seven of them it is told how fast link and codecs are there, and then it is
 measured who wins, behind the links of `distant.py`: `--measure` does that, as root, but for three cells that
 `time_to_loss.py` has measured. Steps to the loss are those of `plan` in both. The table printed says what the named one
-costs beside the best; docs/images/who_wins.svg is the map.
+costs beside the best; results/who_wins.svg is the map.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ import torch
 import torch.distributed as dist
 
 import ptcollect as pc
-from benchmarks import RESULTS_DIR, ROOT
+from benchmarks import RESULTS_DIR
 from benchmarks.convergence.time_to_loss import COMPUTE as STEP_COMPUTE
 from benchmarks.convergence.time_to_loss import MEASURED_LINKS, rank_main
 from benchmarks.convergence.time_to_loss import RESULTS as OF_FOUR
@@ -216,7 +216,7 @@ def main() -> None:
         right[cell] = ratio <= 1.1  # below that `plan` does not care either
         print(f"{' '.join(map(str, cell)):25} named: {named:15} best: {best:15} {ratio:.2f} times as long")
     print(f"the winner, or within a tenth of it, in {sum(right.values())} of {len(right)}")
-    draw(winners, right, ROOT / "docs" / "images" / "who_wins.svg")
+    draw(winners, right, RESULTS_DIR / "who_wins.svg")
     return None
 
 

@@ -1,32 +1,46 @@
-"""Bar charts for the documentation."""
+"""The chart of step time against link speed."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
 from pathlib import Path
+from statistics import median
 
 import matplotlib as mpl
 from matplotlib.figure import Figure
-from matplotlib.patches import Patch
 
-STYLE = {"svg.hashsalt": "ptcollect", "svg.fonttype": "none", "font.size": 9}
-OURS, OTHERS = "#3f51b5", "#b0b4bc"
+from benchmarks.harness.hooks import TORCH_HOOKS, read_results
+from benchmarks.pages.names import LINK_TITLES, name_contender
+from benchmarks.sync.link_speed import CONTENDERS, REPETITIONS
+
+STYLE = {"svg.hashsalt": "ptcollect", "svg.fonttype": "none", "font.size": 10}
+LINES = {
+    "ddp": ("#212121", "o"),
+    "fp16": ("#616161", "s"),
+    "powersgd": ("#9e9e9e", "^"),
+    "dense": ("#56b4e9", "o"),
+    "int8": ("#3f51b5", "s"),
+    "int4": ("#009e73", "D"),
+    "low_rank": ("#e69f00", "^"),
+}
+"""Color and marker by contender."""
 
 
-def draw_bars(panels: Mapping[str, Mapping[str, float]], unit: str, is_ours: Callable[[str], bool], path: Path) -> None:
-    """Draw one panel of sorted, labeled bars per title. The same values give the same SVG file."""
+def draw_step_times(path: Path) -> None:
+    """Draw the results of `link_speed`. The same results give the same SVG file."""
+    results, titles = read_results("link_speed"), [LINK_TITLES[link] for link in REPETITIONS]
     with mpl.rc_context(STYLE):
-        figure = Figure(
-            figsize=(7, 0.3 + sum(0.4 + 0.19 * len(bars) for bars in panels.values())), layout="constrained"
-        )
-        for axes, (title, values) in zip(figure.subplots(len(panels), squeeze=False).flat, panels.items(), strict=True):
-            names = sorted(values, key=values.__getitem__, reverse=True)
-            colors = [OURS if is_ours(name) else OTHERS for name in names]
-            bars = axes.barh(names, [values[name] for name in names], color=colors)
-            axes.bar_label(bars, fmt=f"{{:,.0f}} {unit}", padding=3)
-            axes.set_title(title, loc="left", fontweight="bold")
-            axes.set(xticks=[], xmargin=0.12)
-            axes.spines[["top", "right", "bottom"]].set_visible(False)
-        legend = [Patch(color=OURS, label="ptcollect"), Patch(color=OTHERS, label="without ptcollect")]
-        figure.legend(handles=legend, loc="outside lower center", ncols=2, frameon=False)
+        figure = Figure(figsize=(8.5, 4), layout="constrained")
+        axes = figure.subplots()
+        for hook in CONTENDERS:
+            seconds = [median(results[link]["seconds"][hook]) for link in REPETITIONS]
+            (color, marker), dashes = LINES[hook], "--" if hook in TORCH_HOOKS else "-"
+            axes.plot(titles, seconds, dashes, color=color, marker=marker, label=name_contender(hook).strip("`"))
+        axes.set_title("Fine-tuning distilgpt2 on 2 CPU ranks; lower is better", loc="left")
+        axes.set(xlabel="Link between the ranks", ylabel="Seconds per step (log scale)", yscale="log")
+        axes.yaxis.set_major_locator(mpl.ticker.LogLocator(subs=(1, 1.5, 2, 3, 5, 7)))
+        axes.yaxis.set_major_formatter("{x:g}")
+        axes.minorticks_off()
+        axes.grid(axis="y", color="#eeeeee")
+        axes.spines[["top", "right"]].set_visible(False)
+        axes.legend(frameon=False, loc="upper left", handlelength=3)
         figure.savefig(path, metadata={"Date": None})

@@ -1,4 +1,4 @@
-"""The Markdown tables of docs/benchmarks.md, made from benchmarks/results/."""
+"""The full Markdown tables of the results, made from the samples in benchmarks/results/."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ from collections.abc import Iterable, Sequence
 from statistics import median
 from typing import Any
 
-from benchmarks.convergence.contenders import CONTENDERS
 from benchmarks.convergence.time_to_loss import to_target
 from benchmarks.harness.figures import Results, byte_size, ratio
 from benchmarks.harness.hooks import PIPELINES, TORCH_HOOKS, read_results
@@ -23,40 +22,20 @@ STEP_SCENARIOS = {
     "2threads": "Loopback, 2 threads",
 }
 SHAPES = {
-    ("model", "loopback"): "the transformer",
-    ("deep", "loopback"): "three times as deep",
-    ("bfloat16", "loopback"): "in bfloat16",
-    ("channels_last", "loopback"): "ResNet-18's filters in channels_last",
-    ("adapters", "loopback"): "400 leaves of 24 KiB, as in LoRA",
-    ("tiny", "loopback"): "10,000 parameters",
-    ("named", "1gbit"): "GPT-2's names and 256 tokens, at 1 Gbit/s",
+    "model": "a transformer of 25M parameters",
+    "deep": "three times as deep",
+    "bfloat16": "in bfloat16",
+    "channels_last": "ResNet-18's filters in channels_last",
+    "adapters": "400 leaves of 24 KiB, as in LoRA",
+    "tiny": "10,000 parameters",
 }
 RATES = {"loopback": "Loopback", "1gbit": "1 Gbit/s", "200mbit": "200 Mbit/s"}
-LINKS = {"home": "20 Mbit/s, 40 ms RTT", "office": "200 Mbit/s, 5 ms RTT", "loopback": "Loopback"}
-METHODS = (
-    "streaming SparseLoCo 10",
-    "SparseLoCo 10",
-    "DiLoCo 20, int8",
-    "one rank alone",
-    "DDP float32",
-    "DDP float16",
-    "DDP float16, accumulated 4 times",
-    "DDP float16, accumulated 8 times",
-    "DDP PowerSGD 4",
-)
-"""Three of ours and every alternative; results/time_to_loss.md has all."""
 
 
-def format_table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
-    """A table with one column of text, followed by right-aligned numbers."""
+def format_table(header: Sequence[str], rows: Iterable[Sequence[str]], text_columns: int = 1) -> str:
+    """A table with columns of text, followed by right-aligned numbers."""
     first, *rest = (f"| {' | '.join(cells)} |" for cells in (header, *rows))
-    return "\n".join([first, "|:--|" + "--:|" * (len(header) - 1), *rest])
-
-
-def estimate_seconds(link: str) -> dict[str, float]:
-    """Seconds to the target loss for each of `METHODS`."""
-    estimates = to_target(read_results("loss_curves/seconds_a_step")[link])
-    return {method: estimates[method][-1] for method in METHODS}
+    return "\n".join([first, "|" + ":--|" * text_columns + "--:|" * (len(header) - text_columns), *rest])
 
 
 def list_stages(code: str) -> str:
@@ -89,30 +68,19 @@ def format_codecs() -> str:
     )
 
 
-def format_finetune_steps() -> str:
-    runs, rows = read_results("finetune"), []
-    for hook in ("ddp", "fp16", "int8"):
-        seconds = [f"{median(runs[f'{hook}, {link}']['seconds']):.2f}" for link in ("loopback", "1gbit")]
-        rows.append([TORCH_HOOKS.get(hook, f'`attach("{hook}")`'), *seconds, f"{runs[f'{hook}, 1gbit']['loss']:.4f}"])
-    return format_table(["Seconds per step", "Loopback", "1 Gbit/s", "Held-out loss"], rows)
-
-
-def find_ratio(workload: str, row: str, link: str = "loopback") -> str:
-    """Return a figure of the races in `fast_links` on 2 ranks, or nothing if it is not among them."""
+def find_ratio(workload: str, row: str) -> str:
+    """Return a figure of the races in `fast_links` on 2 ranks of one host, or nothing if it is not among them."""
     results = read_results("fast_links")
     for scenario, races in targets.RACES.items():
         for race, seconds in zip(races, results[scenario]["races"], strict=True):
-            if (race.workload, race.link, race.ranks) == (workload, link, 2) and row in race.limits:
+            if (race.workload, race.link, race.ranks) == (workload, "loopback", 2) and row in race.limits:
                 return f"{targets.compute_ratio(seconds, row):.2f}"
     return ""
 
 
 def format_shapes() -> str:
     entries = ("ddp dense", "ddp int8", "bare dense", "bare int8")
-    rows = (
-        [title, *(find_ratio(name, f"{entry}/ddp", link) for entry in entries)]
-        for (name, link), title in SHAPES.items()
-    )
+    rows = ([title, *(find_ratio(name, f"{entry}/ddp") for entry in entries)] for name, title in SHAPES.items())
     return format_table(["Model", "DDP, `dense`", "DDP, `int8`", "Plain module, `dense`", "Plain module, `int8`"], rows)
 
 
@@ -157,15 +125,6 @@ def format_hierarchical() -> str:
     results = Results.from_json(read_results("collectives"))
     runs = [results.find("hierarchical", "100mbit", 4, 0, key) for key in ("flat", "dense", "int8")]
     return format_table(["Pipeline", "Seconds"], ([f"`{run.title}`", f"{run.median:.2f}"] for run in runs))
-
-
-def format_time_to_loss() -> str:
-    columns, rows = [estimate_seconds(link) for link in LINKS], []
-    for method in sorted(METHODS, key=columns[0].__getitem__):
-        pipeline = CONTENDERS[method].sync if method in CONTENDERS else None
-        title = method if pipeline is None else f"{method}<br>`{pipeline!r}`"
-        rows.append([title, *(f"{seconds[method]:.0f}" for seconds in columns)])
-    return format_table(["Estimated seconds", *LINKS.values()], rows)
 
 
 def format_all_estimates() -> str:
@@ -248,11 +207,9 @@ TABLES = {
     "shapes": format_shapes,
     "calls": format_calls,
     "recipe_costs": format_recipe_costs,
-    "finetune_steps": format_finetune_steps,
     "device_work": format_device_work,
     "collectives": format_collectives,
     "hierarchical": format_hierarchical,
-    "time_to_loss": format_time_to_loss,
     "all_estimates": format_all_estimates,
     "recipes": lambda: format_recipes(1000),
     "long_recipes": lambda: format_recipes(3000),

@@ -1,5 +1,6 @@
 """`python -m benchmarks NAME` and the scripts that are aliases of it."""
 
+import argparse
 import importlib
 import sys
 
@@ -7,6 +8,7 @@ import pytest
 
 from benchmarks import ROOT
 from benchmarks.__main__ import find_benchmarks, main
+from benchmarks.pages.sources import TIMINGS
 from tests.support.platforms import needs_posix
 from tests.support.scripts import run
 
@@ -15,6 +17,17 @@ from tests.support.scripts import run
 def test_every_benchmark_imports_and_has_a_summary(name):
     module = importlib.import_module(".".join(find_benchmarks()[name].relative_to(ROOT).with_suffix("").parts))
     assert module.__doc__
+
+
+@pytest.mark.parametrize("command", [source.command for source in TIMINGS])
+def test_remeasure_runs_valid_commands(command, monkeypatch):
+    def parse_and_stop(parser):
+        sys.exit(f"unknown: {parser.parse_known_args()[1]}")
+
+    monkeypatch.setattr(argparse.ArgumentParser, "parse_args", parse_and_stop)
+    monkeypatch.setattr(sys, "argv", ["benchmarks", *command.split()])
+    with pytest.raises(SystemExit, match=r"unknown: \[\]"):
+        main()
 
 
 def test_an_unknown_name_lists_the_known_ones(monkeypatch):

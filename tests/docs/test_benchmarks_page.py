@@ -11,27 +11,30 @@ from typing import Any
 import pytest
 
 import ptcollect as pc
-from benchmarks.pages.page import PAGE, fill_tables
+from benchmarks import RESULTS_DIR
+from benchmarks.pages.page import PAGE, PAGES_WITH_TABLES, fill_tables
 
 ROOT = Path(__file__).parents[2]
 ROWS: list[dict[str, Any]] = json.loads((ROOT / "benchmarks" / "results" / "recipes.json").read_text(encoding="utf-8"))
 FLOAT32 = 4 * 150_144  # bytes of the model
 
 
-def test_the_tables_are_made_from_the_results():
-    assert PAGE.read_text(encoding="utf-8") == fill_tables(PAGE.read_text(encoding="utf-8")), (
-        "run python -m benchmarks page"
-    )
+@pytest.mark.parametrize("page", PAGES_WITH_TABLES, ids=lambda page: page.name)
+def test_the_tables_are_made_from_the_results(page):
+    text = page.read_text(encoding="utf-8")
+    assert text == fill_tables(text), "run python -m benchmarks page"
 
 
-def read_sections() -> dict[str, str]:
+def read_sections(page: Path = PAGE) -> dict[str, str]:
     """The text of each section, by its anchor."""
-    sections = [section.partition("\n") for section in PAGE.read_text(encoding="utf-8").split("\n## ")[1:]]
+    sections = [section.partition("\n") for section in re.split(r"\n##+ ", page.read_text(encoding="utf-8"))[1:]]
     return {re.sub(r"[^\w-]", "", title.lower().replace(" ", "-")): text for title, _, text in sections}
 
 
-def test_every_section_names_a_command_and_a_commit():
-    for anchor, text in read_sections().items():
+def test_every_section_of_the_results_names_a_command_and_a_commit():
+    sections = {key: text for page in RESULTS_DIR.glob("*.md") for key, text in read_sections(page).items()}
+    assert sections
+    for anchor, text in sections.items():
         assert re.search(r"\b(python|pytest|make) ", text), anchor
         assert re.search(r"`[0-9a-f]{7,10}`", text), anchor
 
@@ -47,7 +50,7 @@ def test_the_readme_quotes_the_section_that_it_links_to():
 
 
 def test_every_recipe_is_in_the_table():
-    assert {row["call"].partition("(")[0] for row in ROWS} == {*pc.recipes.__all__, "chain"}
+    assert {row["call"].partition("(")[0] for row in ROWS} == {*pc.recipes.__all__, "chain", "parse"}
 
 
 def long(call: str) -> list[dict[str, Any]]:

@@ -1,0 +1,28 @@
+"""Measure every timing of docs/benchmarks.md again, and update the page and the README. Needs root and vde.
+
+It takes about 100 minutes on an idle machine with two cores and 16 GB. A benchmark that fails or misses a target does
+not stop the others, and makes the exit code 1.
+"""
+
+from __future__ import annotations
+
+import argparse
+import subprocess
+import sys
+
+from benchmarks import ROOT
+from benchmarks.pages.sources import TIMINGS
+
+
+def main() -> int:
+    commands = {source.command.split()[0]: source.command for source in TIMINGS}
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--only", nargs="+", choices=commands, default=list(commands))
+    failed = []
+    for command in [*(commands[name] for name in parser.parse_args().only), "page"]:
+        print(f"python -m benchmarks {command}", flush=True)
+        if subprocess.run([sys.executable, "-m", "benchmarks", *command.split()], cwd=ROOT, check=False).returncode:
+            failed.append(command)
+    for command in failed:
+        print(f"failed or missed a target: python -m benchmarks {command}", file=sys.stderr)
+    return int(bool(failed))

@@ -1,0 +1,42 @@
+"""The commands behind the tables of docs/benchmarks.md, and the commits at which they last ran."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from benchmarks.harness.hooks import read_results
+
+
+class Source(NamedTuple):
+    title: str
+    command: str
+    """What follows ``python -m benchmarks``. Its first word also names the file in results/."""
+    keys: str | None = ""
+    """A pattern for the entries of that file that the page shows; None if the whole file is one entry."""
+
+
+SITE_CONTENDERS = ("torchft_16", "float32", "int8")
+TIMINGS = (
+    Source("Training step", "link_speed --save"),
+    Source("Other models", "fast_links --only steps shapes --save", "steps|shapes"),
+    Source("Time to a target loss", "finetune_race --phases final", "seed [1-9]"),
+    Source(
+        "Between sites",
+        f"long_links --only distilgpt2 --contenders {' '.join(SITE_CONTENDERS)}",
+        "|".join(SITE_CONTENDERS),
+    ),
+    Source("FSDP2", "shards", "1gbit|loopback"),
+    Source("Fine-tuning, memory", "finetune --link loopback --hooks all --save", "loopback"),
+    Source("Failures", "chaos --out docs/images/chaos.png", None),
+)
+
+
+def list_source_rows() -> Iterator[list[str]]:
+    """Yield the title, command and commits of each of `TIMINGS`."""
+    for title, command, keys in TIMINGS:
+        results = read_results(command.split()[0])
+        runs = [results] if keys is None else [run for key, run in results.items() if re.search(keys, key)]
+        commits = {re.sub(r"^(\w{7})\w*", r"`\1`", run["machine"]["revision"]) for run in runs}
+        yield [title, f"`{command}`", ", ".join(sorted(commits))]

@@ -1,0 +1,135 @@
+"""The short tables of docs/benchmarks.md and the README; `tables.py` has the full ones of benchmarks/results/."""
+
+from __future__ import annotations
+
+from statistics import mean, median
+
+from benchmarks.convergence.finetune import COMPARED
+from benchmarks.convergence.finetune_race import BASELINES, FINAL_SEEDS, name_run, select_finalists
+from benchmarks.harness.hooks import TORCH_HOOKS, read_results
+from benchmarks.pages.names import LINK_TITLES, name_contender
+from benchmarks.pages.sources import SITE_CONTENDERS, list_source_rows
+from benchmarks.pages.tables import format_table
+from benchmarks.sync.link_speed import CONTENDERS, REPETITIONS
+
+FROM_SCRATCH = {
+    "chain(bucketize(), ring_reduce())": "uncompressed",
+    'parse("int8")': '`"int8"`',
+    "power_sgd()": '`"low_rank"`',
+    "diloco(10)": '`"recipes.diloco(10)"`',
+    "diloco(100)": '`"recipes.diloco(100)"`',
+    "sparse_loco(10)": '`"recipes.sparse_loco(10)"`',
+}
+"""The title of each call of `recipes` that the page shows."""
+SITE_TITLES = {
+    "torchft_16": "torchft, float32, 16 connections",
+    "float32": "`rounds`, float32",
+    "int8": "`rounds` with `recipes.diloco(1)`, int8",
+}
+
+
+def format_link_speed() -> str:
+    columns = [read_results("link_speed")[link]["seconds"] for link in REPETITIONS]
+    rows = ([name_contender(hook), *(f"{median(each[hook]):.2f}" for each in columns)] for hook in CONTENDERS)
+    return format_table(["Seconds per step", *(LINK_TITLES[link] for link in REPETITIONS)], rows)
+
+
+def format_race() -> str:
+    results, rows = read_results("finetune_race"), []
+    for name, link in select_finalists(results):
+        runs = [results[name_run(name, link, seed)] for seed in FINAL_SEEDS]
+        seconds = [run["seconds"] for run in runs]
+        spread = f"{mean(seconds):.0f} ({min(seconds):.0f} to {max(seconds):.0f})"
+        rows.append(
+            [
+                name if name in BASELINES else f"{name}, at {LINK_TITLES[link]}",
+                f"{mean(run['batches'] for run in runs):.0f}",
+                spread if all(run["reached"] for run in runs) else "not reached",
+            ]
+        )
+    return format_table(["Contender", "Batches per rank", "Seconds, mean and range"], rows)
+
+
+def format_sites() -> str:
+    runs = {name: read_results("long_links")[f"distilgpt2, {name}"] for name in SITE_CONTENDERS}
+    rows = ([SITE_TITLES[name], f"{run['seconds'][-1]:.1f}", f"{run['loss']:.4f}"] for name, run in runs.items())
+    return format_table(["DiLoCo", "Seconds per round", "Held-out loss"], rows)
+
+
+def format_finetune_loss() -> str:
+    runs = {hook: read_results("finetune")[f"{hook}, loopback"] for hook in COMPARED}
+    rows = [[name_contender(hook), f"{run['loss']:.4f}"] for hook, run in runs.items()]
+    return format_table(
+        ["Contender", "Held-out loss"], [["before training", f"{runs['ddp']['initial_loss']:.4f}"], *rows]
+    )
+
+
+def format_finetune_memory() -> str:
+    results = read_results("finetune")
+    rows = ([name_contender(hook), f"{results[f'{hook}, loopback']['peak_bytes'] / 1e9:.1f}"] for hook in COMPARED)
+    return format_table(["Contender", "Peak GB per rank"], rows)
+
+
+def format_from_scratch() -> str:
+    runs = [run for run in read_results("recipes") if run["steps"] == 1000 and run["call"] in FROM_SCRATCH]
+    runs.sort(key=lambda run: -run["sent"])
+    rows = (
+        [
+            FROM_SCRATCH[run["call"]] if run["ranks"] > 1 else "one rank alone",
+            f"{run['sent']:,.0f}",
+            f"{run['loss']:.2f}",
+        ]
+        for run in runs
+    )
+    return format_table(["Pipeline", "Bytes per rank and step", "Loss"], rows)
+
+
+def format_goodput() -> str:
+    run = read_results("chaos")
+    rows = [
+        ["Possible steps that reach the shared model", f"{100 * run['goodput']:.0f} %"],
+        ["The same for synchronous training that restarts at each death", f"{100 * run['goodput in step']:.0f} %"],
+        ["Loss, relative to an undisturbed run", f"{run['loss over that of the undisturbed run']:.2f}"],
+    ]
+    return format_table(["Measure", "Result"], rows)
+
+
+def format_headlines() -> str:
+    """The README's table. On each link, the rival is whichever of torch's contenders was fastest."""
+    rows = []
+    for link, hook in (("loopback", "dense"), ("1gbit", "int8")):
+        seconds = {name: median(each) for name, each in read_results("link_speed")[link]["seconds"].items()}
+        rival = min(TORCH_HOOKS, key=seconds.__getitem__)
+        rows.append(
+            [
+                f"[{LINK_TITLES[link]}](docs/benchmarks.md#training-step)",
+                f'`pc.attach("{hook}", model, optimizer)`',
+                f"**{seconds[hook]:.2f} s** a step",
+                f"{seconds[rival]:.2f} s with {TORCH_HOOKS[rival]}",
+            ]
+        )
+    last = {name: read_results("long_links")[f"distilgpt2, {name}"]["seconds"][-1] for name in SITE_CONTENDERS}
+    rows.append(
+        [
+            "[Between sites](docs/benchmarks.md#between-sites): 100 Mbit/s, 80 ms, 0.05 % loss",
+            '`pc.rounds(pc.recipes.diloco(1), model, crew, every="60s", new=True)`',
+            f"**{last['int8']:.1f} s** a round; {last['float32']:.1f} s uncompressed",
+            f"{last['torchft_16']:.1f} s with torchft, uncompressed",
+        ]
+    )
+    return format_table(["Link", "Line to paste", "ptcollect", "Strongest rival measured"], rows, text_columns=4)
+
+
+SUMMARIES = {
+    "headlines": format_headlines,
+    "link_speed": format_link_speed,
+    "race": format_race,
+    "sites": format_sites,
+    "finetune_loss": format_finetune_loss,
+    "finetune_memory": format_finetune_memory,
+    "from_scratch": format_from_scratch,
+    "goodput": format_goodput,
+    "sources": lambda: format_table(
+        ["Results", "`python -m benchmarks`", "Commit"], list_source_rows(), text_columns=3
+    ),
+}

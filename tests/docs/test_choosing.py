@@ -1,0 +1,40 @@
+"""The texts of docs/choosing.md are the pipelines that were measured, and are described correctly."""
+
+import re
+
+import pytest
+
+import ptcollect as pc
+from benchmarks.convergence import finetune, finetune_race
+from benchmarks.harness.hooks import read_results
+from benchmarks.pages.summaries import FROM_SCRATCH
+from tests.support.pages import DOCS
+
+PAGE = (DOCS / "choosing.md").read_text(encoding="utf-8")
+
+
+def read_recommended(start, end):
+    texts = re.findall(r"^\|[^|`]+\| `([^`]+)` \|", PAGE[PAGE.index(start) : PAGE.index(end)], re.MULTILINE)
+    assert texts
+    return {pc.parse(text) for text in texts}
+
+
+def test_the_rows_for_training_from_scratch_were_measured():
+    measured = {eval(call, vars(pc) | vars(pc.recipes)) for call in FROM_SCRATCH}
+    assert read_recommended("**From scratch**", "**Fine-tuning**") <= {pc.parse("dense"), *measured}
+
+
+def test_the_rows_for_fine_tuning_were_measured():
+    finalists = finetune_race.select_finalists(read_results("finetune_race"))
+    texts = [finetune_race.CONTENDERS[name].pipeline for name, _ in finalists]
+    texts += [finetune.PIPELINES.get(hook) for hook in finetune.COMPARED]
+    assert read_recommended("**Fine-tuning**", "## Similar names") <= {pc.parse(text) for text in texts if text}
+
+
+@pytest.mark.parametrize("text", ["recipes.diloco(H)", "rounds", "diloco"])
+def test_similar_names_are_described_correctly(text):
+    row = re.search(rf"^\| `{re.escape(text)}` \| \D*(\d+) \| ([\d.]+) \| (.+) \|$", PAGE, re.MULTILINE)
+    stages = [pc.diloco(int(row[1]), outer=pc.nesterov(momentum=float(row[2])))]
+    stages += [pc.error_feedback()] * ("error feedback" in row[3])
+    stages += [pc.bucketize(), *[pc.compress("int8")] * ("int8" in row[3]), pc.ring_reduce()]
+    assert pc.parse(text.replace("H", "")) == pc.chain(*stages)
