@@ -14,7 +14,7 @@ PAGE = (DOCS / "choosing.md").read_text(encoding="utf-8")
 
 
 def read_recommended(start, end):
-    texts = re.findall(r"^\|[^|`]+\| `([^`]+)` \|", PAGE[PAGE.index(start) : PAGE.index(end)], re.MULTILINE)
+    texts = re.findall(r"^\|[^|]+\| `['\"]([^`]+)['\"]` \|", PAGE[PAGE.index(start) : PAGE.index(end)], re.MULTILINE)
     assert texts
     return {pc.parse(text) for text in texts}
 
