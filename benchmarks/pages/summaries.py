@@ -23,8 +23,8 @@ FROM_SCRATCH = {
 """The title of each call of `recipes` that the page shows."""
 SITE_TITLES = {
     "torchft_16": "torchft, float32, 16 connections",
-    "float32": "`rounds`, float32",
-    "int8": "`rounds` with `recipes.diloco(1)`, int8",
+    "float32": "`pc.rounds`, float32",
+    "int8": "`pc.rounds` with `recipes.diloco(1)`, int8",
 }
 
 
@@ -104,7 +104,7 @@ def format_headlines() -> str:
             [
                 f"[{LINK_TITLES[link]}](docs/benchmarks.md#training-step)",
                 f'`pc.attach("{hook}", model, optimizer)`',
-                f"**{seconds[hook]:.2f} s** a step",
+                f"{seconds[hook]:.2f} s a step",
                 f"{seconds[rival]:.2f} s with {TORCH_HOOKS[rival]}",
             ]
         )
@@ -113,7 +113,7 @@ def format_headlines() -> str:
         [
             "[Between sites](docs/benchmarks.md#between-sites): 100 Mbit/s, 80 ms, 0.05 % loss",
             '`pc.rounds(pc.recipes.diloco(1), model, crew, every="60s", new=True)`',
-            f"**{last['int8']:.1f} s** a round; {last['float32']:.1f} s uncompressed",
+            f"{last['int8']:.1f} s a round; {last['float32']:.1f} s uncompressed",
             f"{last['torchft_16']:.1f} s with torchft, uncompressed",
         ]
     )
