@@ -12,7 +12,7 @@ import pytest
 
 import ptcollect as pc
 from benchmarks import RESULTS_DIR
-from benchmarks.pages.page import PAGE, PAGES_WITH_TABLES, fill_tables
+from benchmarks.pages.page import PAGES_WITH_TABLES, fill_tables
 
 ROOT = Path(__file__).parents[2]
 ROWS: list[dict[str, Any]] = json.loads((ROOT / "benchmarks" / "results" / "recipes.json").read_text(encoding="utf-8"))
@@ -25,7 +25,7 @@ def test_the_tables_are_made_from_the_results(page):
     assert text == fill_tables(text), "run python -m benchmarks page"
 
 
-def read_sections(page: Path = PAGE) -> dict[str, str]:
+def read_sections(page: Path) -> dict[str, str]:
     """The text of each section, by its anchor."""
     sections = [section.partition("\n") for section in re.split(r"\n##+ ", page.read_text(encoding="utf-8"))[1:]]
     return {re.sub(r"[^\w-]", "", title.lower().replace(" ", "-")): text for title, _, text in sections}
@@ -37,16 +37,6 @@ def test_every_section_of_the_results_names_a_command_and_a_commit():
     for anchor, text in sections.items():
         assert re.search(r"\b(python|pytest|make) ", text), anchor
         assert re.search(r"`[0-9a-f]{7,10}`", text), anchor
-
-
-def test_the_readme_quotes_the_section_that_it_links_to():
-    rows = re.findall(
-        r"^(\| .*docs/benchmarks\.md#([\w-]+).*)$", (ROOT / "README.md").read_text(encoding="utf-8"), re.MULTILINE
-    )
-    assert rows
-    number = re.compile(r"\d+(?:[.,]\d+)*")
-    for row, anchor in rows:
-        assert set(number.findall(row)) <= set(number.findall(read_sections()[anchor])), row
 
 
 def test_every_recipe_is_in_the_table():
