@@ -91,7 +91,7 @@ def test_rounds_go_on_while_processes_join_and_leave():
 
 
 def begins_anywhere(rank: int, n: int) -> str:
-    model = torch.nn.Linear(2, 1)
+    model = torch.nn.Linear(2, 1, bias=False)
     torch.nn.init.constant_(model.weight, float(rank))
     sync = pc.chain(pc.diloco(1), pc.all_to_all_avg())
     with pytest.raises(pc.TreeMismatchError, match="begin with the same seed") as caught:
