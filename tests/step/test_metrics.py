@@ -39,8 +39,9 @@ def test_every_way_tells_the_same(rank: int, n: int, way: type[Hook], scaled: bo
         assert told["skipped"] == (step == 3)
         assert told["seconds_waited"] > 0
         residual = synchronised.state()["error_feedback"]["residual"]
-        assert told["residual_norm"] == pytest.approx(norm(list(residual.values())))
-        assert told["residual_norm"] == told["owed_norm"] > 0
+        assert told["owed_norm"] == pytest.approx(norm(list(residual.values())))
+        assert told["owed_norm"] > 0
+        assert set(told) == {"bytes", "seconds_waited", "skipped", "owed_norm", "grad_norm"}
         if step == 3:
             assert told["grad_norm"] != told["grad_norm"], "NaN"
             continue
