@@ -1,6 +1,7 @@
 """The contract of `Transport`, as one table over all transports."""
 
 import os
+import threading
 import time
 from datetime import timedelta
 from unittest import mock
@@ -12,10 +13,11 @@ import torch.distributed as dist
 import ptcollect as pc
 from ptcollect.runtime.process_groups import members_of
 from ptcollect.runtime.transports import choice
+from ptcollect.runtime.transports.gloo import GlooTransport
 from ptcollect.runtime.transports.transport import CPU
 from tests.gpu.devices import DEVICE, run_on_device
 from tests.support import ranks
-from tests.support.platforms import needs_gloo_tcp, needs_shared_memory
+from tests.support.platforms import IS_LINUX, needs_gloo_tcp, needs_shared_memory
 
 STRIPED = "sockets (up to 3 per peer)"
 SIZES = (1, 4096, 4097, 3_000_001)  # around the largest message that fits a notice of shared memory
@@ -156,3 +158,26 @@ def test_a_host_transport_keeps_the_contract(name, check):
 @pytest.mark.skipif(DEVICE == "cpu", reason="needs a device")
 def test_a_stream_ordered_transport_keeps_the_contract():
     run_on_device(3, run_checks, name="nccl", checks=ANY_TRANSPORT)
+
+
+@needs_gloo_tcp
+@ranks.on_ranks(2, name=["gloo", "shared memory"] if IS_LINUX else ["gloo"])
+def test_closing_does_not_wait_for_a_collective_that_never_ends(rank, n, name):
+    # gloo fails to wake about one collective in twenty whose connection closes. Here a callback holds its thread.
+    transport, released = connect(name, rank, n), threading.Event()
+    start = GlooTransport._start_all_reduce
+
+    def start_and_hold(self, tensor):
+        work = start(self, tensor)
+        work.get_future().add_done_callback(lambda _: released.wait())
+        return work
+
+    if rank == 0:
+        with mock.patch.object(GlooTransport, "_start_all_reduce", start_and_hold):
+            operations = transport.all_reduce(torch.ones(3))
+        transport.close()
+        released.set()
+        with pytest.raises(RuntimeError, match=r"closure|closed|[Tt]imed out"):
+            wait(operations)
+    dist.barrier()
+    transport.close()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import itertools
 from collections.abc import Callable, Mapping
 from contextlib import suppress
@@ -19,6 +20,7 @@ from ptcollect.torch_internals import groups
 _MAX_DUPLEX_RANKS = 16  # gloo connects every pair of ranks
 _UNUSED_TAG = 2**31 - 1
 _SLICE = timedelta(seconds=0.25)
+_GRACE = timedelta(seconds=1)  # for a collective to fail once its connections are closed
 
 
 def count_lanes(size: int) -> int:
@@ -58,6 +60,7 @@ class GlooTransport(BackendTransport):
         self._rank, self._size, self._lanes = rank, size, count_lanes(size)
         self._has_peer_failed, self._is_borrowed = has_peer_failed, is_borrowed
         self._first_tag = 2**30 if is_borrowed else 0
+        self._unfinished: set[Any] = set()  # the Works of collectives
 
     def exchange(
         self, send: Mapping[int, Tensor], receive: Mapping[int, int], buffers: dict[int, Tensor], tag: int
@@ -76,6 +79,7 @@ class GlooTransport(BackendTransport):
 
     def all_reduce(self, tensor: Tensor) -> list[Operation]:
         work = self._start_all_reduce(tensor)
+        self._unfinished.add(work)
         return [Operation("all-reducing", tensor.nbytes, None, partial(self._wait_for_collective, work))]
 
     def _wait_for_collective(self, work: Any) -> None:
@@ -86,6 +90,7 @@ class GlooTransport(BackendTransport):
                 if "timed out" not in str(error).lower():
                     raise
             else:
+                self._unfinished.discard(work)
                 return
             if self._has_peer_failed():
                 raise TransportError("a peer gave up")
@@ -99,10 +104,22 @@ class GlooTransport(BackendTransport):
         backend, self._backend = self._backend, None
         if backend is None:
             return
-        # Only a wait that times out closes all pairs. Releasing the backend does not while a traceback holds it, and
-        # blocks while a collective runs. A closed pair does not wait, so all of them are tried.
+        # Only a wait that times out closes all pairs; releasing the backend does not while a traceback holds it.
+        # A closed pair does not wait, so all of them are tried.
         for peer, lane in itertools.product(range(self._size), range(groups.count_connections(backend))):
             if peer != self._rank:
                 with suppress(RuntimeError):
                     buffer = torch.empty(1, dtype=torch.uint8, device=CPU)
                     backend.recv([buffer], peer, _UNUSED_TAG - lane).wait(timedelta(milliseconds=1))
+        # gloo does not wake a collective whose message was in transit, and the backend's destructor would wait for it
+        # until the timeout. Such a backend is never freed, not even when the interpreter ends.
+        works, self._unfinished = self._unfinished, set()
+        if not all(map(_wait_for_end, list(works))):
+            ctypes.pythonapi.Py_IncRef(ctypes.py_object(backend))
+
+
+def _wait_for_end(work: Any) -> bool:
+    """Return whether a collective ends soon, with or without an error."""
+    with suppress(RuntimeError):
+        work.wait(_GRACE)
+    return bool(work.is_completed())
