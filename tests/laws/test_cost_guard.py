@@ -255,7 +255,7 @@ def test_a_call_allocates_and_copies_no_more_than_it_must(name: str):
 # Python -------------------------------------------------------------------------------------------------------------
 
 
-def counted(pipeline: pc.Pipeline, leaves: int, numel: int, **options: bool) -> tuple[int, int]:
+def counted(pipeline: pc.Pipeline, leaves: int, numel: int, made_in: str = "", **options: bool) -> tuple[int, int]:
     """Function calls, and torch operations, of a warm call on rank 0 of 4."""
     numbers = torch.randn(numel, generator=torch.Generator().manual_seed(0))
     inputs = {f"layer{i}": numbers.clone() for i in range(leaves)}
@@ -263,7 +263,7 @@ def counted(pipeline: pc.Pipeline, leaves: int, numel: int, **options: bool) -> 
         state = pipeline.init(inputs)
         for _ in range(2):
             _, state = pipeline.update(inputs, state, **options)
-        functions = calls(lambda: pipeline.update(inputs, state, **options))
+        functions = calls(lambda: pipeline.update(inputs, state, **options), made_in)
         with memory() as seen:
             pipeline.update(inputs, state, **options)
     return functions, seen.operations
@@ -272,21 +272,22 @@ def counted(pipeline: pc.Pipeline, leaves: int, numel: int, **options: bool) -> 
 PYTHON = {
     # name: pipeline, donate, functions and torch operations per leaf (of one bucket), functions of a call with one leaf
     # Each leaf is asked for its size and whether it is dense. It is seen flat, cut out of the result, and shaped.
-    "ring": (BUCKETS, False, 3, 3, 1500),
-    "direct": (DIRECT_BUCKETS, False, 3, 3, 1200),
+    "ring": (BUCKETS, False, 3, 3, 1340),
+    "direct": (DIRECT_BUCKETS, False, 3, 3, 1090),
     # Also where it lies, so that no two that share memory are written over.
-    "ring, donated": (BUCKETS, True, 10, 3, 1500),
+    "ring, donated": (BUCKETS, True, 10, 3, 1350),
     # The residual is seen flat too, and takes the shape of the leaf.
-    "int8": (TRAFFIC["int8"][0], False, 5, 5, 3200),
-    "topk": (pc.chain(FEEDBACK, pc.bucketize(), pc.compress("topk"), pc.all_gather_avg()), False, 5, 5, 1600),
+    "int8": (TRAFFIC["int8"][0], False, 5, 5, 2210),
+    "topk": (pc.chain(FEEDBACK, pc.bucketize(), pc.compress("topk"), pc.all_gather_avg()), False, 5, 5, 1430),
 }
 
 
 @pytest.mark.parametrize("name", PYTHON)
 def test_python_works_per_leaf_and_never_per_element(name: str):
     pipeline, donate, functions, operations, whole = PYTHON[name]
-    one, few, many = (counted(pipeline, leaves, 64, donate=donate) for leaves in (1, 50, 150))
-    assert one[0] <= whole
+    # Only the package's own calls: those inside torch depend on what the process has imported and compiled before.
+    assert counted(pipeline, 1, 64, pc.__path__[0], donate=donate)[0] <= whole
+    few, many = (counted(pipeline, leaves, 64, donate=donate) for leaves in (50, 150))
     assert (many[0] - few[0]) / 100 <= functions
     assert (many[1] - few[1]) / 100 <= operations
     # 16 times the numbers, all within one block of what stays in cache: not a call more, but for how ties are searched.

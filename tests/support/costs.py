@@ -84,13 +84,14 @@ def memory() -> Iterator[Memory]:
         yield seen
 
 
-def calls(run: Callable[[], object]) -> int:
-    """How many functions are called while `run` runs, Python's and C's."""
+def calls(run: Callable[[], object], made_in: str = "") -> int:
+    """Count the calls of Python and C functions while `run` runs, from the files whose paths begin with `made_in`."""
     count = 0
 
     def profile(frame: Any, event: str, argument: Any) -> None:
         nonlocal count
-        count += event in ("call", "c_call")
+        if event in ("call", "c_call"):
+            count += (frame.f_back if event == "call" else frame).f_code.co_filename.startswith(made_in)
 
     before = sys.getprofile()
     gc.disable()  # a collection would run the finalizers of earlier tests, and count them
