@@ -45,9 +45,10 @@ def _wrap(function: Callable[P, R], recorder: tuple[Callable[[], bool], Callable
 
     @functools.wraps(function)
     def call(*args: P.args, **kwargs: P.kwargs) -> R:
-        if "torch._dynamo" not in sys.modules:
+        is_compiling = torch.compiler.is_dynamo_compiling()
+        if not is_compiling and "torch._dynamo" not in sys.modules:  # the compiler would wrap every entry of that dict
             return function(*args, **kwargs)
-        if recorder and torch.compiler.is_dynamo_compiling() and recorder[0]():
+        if is_compiling and recorder and recorder[0]():
             return recorder[1](*args, **kwargs)
         if not disabled:
             disabled.append(torch.compiler.disable(function, reason=_REASON))  # type: ignore[no-untyped-call]
