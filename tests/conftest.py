@@ -14,6 +14,8 @@ os.environ.setdefault("KINETO_LOG_LEVEL", "99")  # the profiler of builds with C
 # Tensors here are tiny, and a second thread only waits: a QR of 6 x 2 took 0.02 ms on one, 3 ms on two busy cores.
 os.environ["OMP_NUM_THREADS"] = "1"
 
+import torch
+
 from tests.support import ranks
 from tests.support.platforms import needs_hash_store, needs_shared_memory
 
@@ -40,6 +42,10 @@ def pytest_collection_finish(session: pytest.Session) -> None:
 
 def pytest_sessionfinish(session: pytest.Session) -> None:
     ranks.close()
+
+
+def pytest_runtest_setup() -> None:
+    torch.default_generator.manual_seed(0)  # whatever the tests before have drawn
 
 
 @pytest.fixture

@@ -174,6 +174,7 @@ def test_a_list_of_modules_is_told_how_to_become_one():
 
 @on_ranks(2)
 def test_a_child_may_hold_its_parent(rank: int, n: int):
+    torch.manual_seed(0)
     layer = nn.Linear(2, 1, bias=False)
     net = nn.Sequential(nn.Sequential(layer))
     net[0].insert(0, net)

@@ -35,6 +35,7 @@ import pytest
 import torch
 import torch.distributed as dist
 
+from ptcollect.runtime.threads import disable_preemption
 from tests.support.crash_reports import build_native_handler, enable_crash_reports
 from tests.support.gloo_race import replace_functional_all_gather
 from tests.support.platforms import IS_LINUX, LOOPBACK, require_fork
@@ -122,6 +123,7 @@ def run(
         _ready.pop(n).kill()
     ranks = _ready.pop(n, None) or Ranks(n)
     try:
+        ranks.send_signal(signal.SIGCONT)
         answers = ranks.ask((function, dict(arguments or {}), group), ends or {})
     except BaseException:  # pytest's timeout, Ctrl-C
         ranks.kill()
@@ -130,6 +132,7 @@ def run(
     if trouble or ends:
         ranks.kill()
     else:
+        ranks.send_signal(signal.SIGSTOP)  # each I/O thread of gloo would wake up a hundred times a second
         _ready[n] = ranks
     if trouble:
         pytest.fail("\n".join(trouble), pytrace=False)
@@ -173,14 +176,15 @@ class Ranks:
         waiting = {connection: rank for rank, connection in enumerate(self.connections)}
         patience, asleep, deadline = ASLEEP, 0.0, time.monotonic() + BUSY
         while waiting and asleep < patience and time.monotonic() < deadline:
-            for connection in wait(waiting, _LOOK):
+            for connection in (ready := wait(waiting, _LOOK)):
                 rank = waiting.pop(connection)
                 answers[rank] = self._heard(rank, ends.get(rank))
                 if answers[rank].trouble:
                     patience = ASLEEP / 10  # the others may wait for it in vain
                     if not IS_LINUX:  # without /proc, no rank is ever seen asleep
                         deadline = min(deadline, time.monotonic() + ASLEEP)
-            asleep = asleep + _LOOK if all(_sleeps(self.processes[rank]) for rank in waiting.values()) else 0.0
+            has_slept = not ready and all(_sleeps(self.processes[rank]) for rank in waiting.values())
+            asleep = asleep + _LOOK if has_slept else 0.0
         for rank in waiting.values():
             answers[rank] = Answer(trouble=f"still waiting here:\n{self._stack(rank)}")
         return [answers[rank] for rank in range(len(answers))]
@@ -189,7 +193,7 @@ class Ranks:
         """Whether threads have gathered: gloo's end only when Python has let go of their group."""
         if not IS_LINUX:  # without /proc, count the groups; macOS allows 256 open files by default
             return self.asked >= 10
-        return any(len(list(Path(f"/proc/{process}/task").glob("*"))) > 40 for process in self.processes)
+        return any(len(list(Path(f"/proc/{process}/task").iterdir())) > 40 for process in self.processes)
 
     def _heard(self, rank: int, code: int | None) -> Answer:
         """Its answer, or how it ended, which is no trouble if `code` is."""
@@ -220,6 +224,10 @@ class Ranks:
             text = self._printed(rank)
         return text
 
+    def send_signal(self, number: int) -> None:
+        for process in self.processes:
+            os.kill(process, number)
+
     def kill(self) -> None:
         """End them all."""
         for process in filter(None, self.processes):
@@ -231,16 +239,16 @@ class Ranks:
             file.close()
 
 
-_LOOK = 0.1
+_LOOK = 0.5
 
 
 def _sleeps(process: int) -> bool:
-    """Whether no thread of it runs or would like to."""
+    """Whether no thread of it runs or would like to, apart from those of gloo, which poll."""
     try:
         stats = [(thread / "stat").read_text() for thread in Path(f"/proc/{process}/task").iterdir()]
     except OSError:  # a thread has just ended, or this is no Linux
         return False
-    return all(stat.rpartition(")")[2].split()[0] == "S" for stat in stats)
+    return all(stat.rpartition(")")[2].split()[0] == "S" for stat in stats if "(gloo_tcp_loop)" not in stat)
 
 
 _ready: dict[int, Ranks] = {}
@@ -339,6 +347,7 @@ def one_rank(rank: int, handles: Sequence[int]) -> None:
         replace_functional_all_gather()
         faulthandler.register(signal.SIGUSR1, file=sys.stderr)
         torch.set_num_threads(1)
+        disable_preemption()  # for the test's own groups too, whose I/O threads would spin on the shared cores
         os.environ |= {
             "RANK": str(rank),
             "LOCAL_RANK": str(rank),
@@ -369,6 +378,7 @@ def answer(function: Callable[..., Any], arguments: Mapping[str, Any], store: di
     warnings.resetwarnings()
     warnings.simplefilter("error")
     warnings.filterwarnings("ignore", ".* without a unit means bytes")  # as in pyproject.toml
+    torch.default_generator.manual_seed(arguments["rank"])  # whatever the tests before have drawn
     try:
         if dist.is_initialized():
             dist.destroy_process_group()
