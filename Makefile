@@ -16,7 +16,7 @@ TRITON := $(VENV)/triton-$(TRITON_VERSION)
 SANITIZE := -fsanitize=address,undefined -fno-sanitize-recover=all
 
 .DEFAULT_GOAL := help
-.PHONY: help demo check test test-eager test-sanitize test-compilers test-triton gpu-report test-gpu docs pictures lint format clean
+.PHONY: help demo check test suite test-eager test-sanitize test-compilers test-triton gpu-report test-gpu docs pictures lint format clean
 
 help:
 	@echo "make demo    train on digits with several ranks in this machine and show what travelled"
@@ -37,7 +37,13 @@ help:
 demo: $(VENV)/.installed-demo
 	$(VENV)/bin/python examples/digits_demo.py
 
-test: $(if $(TORCH),$(INSTALLED),lint docs)
+# Lint and docs run beside the suite, and use the cores while its ranks wait.
+test: $(INSTALLED)
+	@$(MAKE) --no-print-directory -j2 suite $(if $(TORCH),,lint docs)
+
+# Each subprocess would compile the package again where PYTHONDONTWRITEBYTECODE is set.
+suite: $(INSTALLED)
+	$(RUN) compileall -q ptcollect benchmarks examples
 	$(TEST)
 
 test-eager: $(INSTALLED)

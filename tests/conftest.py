@@ -22,6 +22,7 @@ from tests.support.platforms import needs_hash_store, needs_shared_memory
 
 @pytest.hookimpl(trylast=True)  # after pytest has made its factory of temporary folders
 def pytest_configure(config: pytest.Config) -> None:
+    gc.set_threshold(50_000)  # the default of 700 collects far too often
     config.addinivalue_line("markers", "on_ranks: see `on_ranks` in support/ranks.py")
     # Libraries choose their folders on import. They would write to HOME or the checkout, or leave files in /tmp.
     for name in ("TMPDIR", "MPLCONFIGDIR", "HF_HOME", "HYPOTHESIS_STORAGE_DIRECTORY", "TORCHINDUCTOR_CACHE_DIR"):

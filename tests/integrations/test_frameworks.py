@@ -22,6 +22,7 @@ import pytest
 import torch.distributed as dist
 
 import ptcollect as pc
+from ptcollect.runtime.threads import disable_preemption
 from tests.support.pages import ROOT
 from tests.support.platforms import LOOPBACK, require_fork
 
@@ -45,7 +46,10 @@ def find_cases(pattern):
 
 def run_rank(index, size, folder, cases):
     """Run `cases` until one fails; after that, the ranks' collectives may no longer match."""
+    from accelerate.state import GradientState
+
     os.chdir(folder)
+    disable_preemption()  # gloo's I/O threads would spin on the shared cores
     if size > 1:
         os.environ.update(RANK=str(index), LOCAL_RANK=str(index), WORLD_SIZE=str(size), LOCAL_WORLD_SIZE=str(size))
         os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT="0")  # accelerate insists; the group exists already
@@ -57,6 +61,7 @@ def run_rank(index, size, folder, cases):
     for name, (_, check, options) in cases.items():
         outcome = folder / f"{name}.{index}"
         outcome.write_text("did not finish")
+        GradientState._reset_state()  # it follows the previous case's data loader until that is collected
         try:
             check(folder=folder / name, **options)
             if size > 1:
@@ -90,6 +95,7 @@ def main(folder, pattern=""):
     assert {size for size, _, _ in cases.values()} <= set(WORLD_SIZES)
     folder.mkdir(exist_ok=True)
     gc.freeze()  # the frameworks collect garbage often
+    gc.set_threshold(50_000)
     for size in WORLD_SIZES:
         run_cases(size, folder, {name: case for name, case in cases.items() if case[0] == size})
     files = [folder / f"{name}.{index}" for name, (size, _, _) in cases.items() for index in range(size)]

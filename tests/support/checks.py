@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import io
 import re
 from collections.abc import Callable, Iterator
 from datetime import timedelta
@@ -46,9 +47,12 @@ def new_group(timeout: timedelta = GROUP_TIMEOUT) -> dist.ProcessGroup:
 
 def at_rank_0(make: Callable[[], T]) -> T:
     """What `make` returns there, on all ranks: to simulate on each of them takes the cores from the others."""
-    made: list[Any] = [make() if dist.get_rank() == 0 else None]
-    dist.broadcast_object_list(made, src=0)
-    return made[0]
+    file = io.BytesIO()
+    if dist.get_rank() == 0:
+        torch.save(make(), file)  # pickle is slower, and cannot load float8
+    contents = [file.getvalue()]
+    dist.broadcast_object_list(contents, src=0)
+    return torch.load(io.BytesIO(contents[0]), weights_only=False)
 
 
 def trace_work(n: int, group: Any = None, rank: int | None = None) -> None:

@@ -31,6 +31,8 @@ def kernels_off():
 def draw_values(kind, numel, seed):
     generator = torch.Generator().manual_seed(seed)
     x = torch.randn(numel, generator=generator)
+    if kind == "normal":
+        return x
     whole = torch.randint(-(2**31), 2**31, (numel,), generator=generator, dtype=torch.int32)
     if kind == "ties":  # halfway between the codes of int4, int8, bf16 or fp16
         levels = (7, 127, 256, 2048)[seed % 4]

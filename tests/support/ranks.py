@@ -11,6 +11,7 @@ tests that look at what ranks return.
 from __future__ import annotations
 
 import faulthandler
+import functools
 import gc
 import itertools
 import json
@@ -295,6 +296,15 @@ def _ask_warm_process(question: int, handles: Sequence[int] = ()) -> Any:
 # The warm process ---------------------------------------------------------------------------------------------------
 
 
+@functools.cache
+def load_compiler() -> None:
+    """Spend once the seconds that the first DDP, optimizer or `torch.compile` would take on each rank."""
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore")  # from the compiler's imports
+        torch.compile(lambda x: x + 1, backend="aot_eager")(torch.ones(1))
+    torch.compiler.reset()
+
+
 def fork_ranks(requests: socket.socket) -> None:
     """Answer `_ask_warm_process` until the process that asks is gone."""
     os.setsid()  # Ctrl-C is for pytest, which then lets go of this process
@@ -310,8 +320,7 @@ def fork_ranks(requests: socket.socket) -> None:
                 requests.send(json.dumps(os.waitstatus_to_exitcode(os.waitpid(process, 0)[1])).encode())
                 continue
             if not processes:
-                import torch._dynamo  # noqa: F401  (DDP imports it when first made: 1.5 s that no rank should spend again)
-
+                load_compiler()
                 build_native_handler()  # once for all ranks
                 gc.freeze()  # torch's own objects make every collection slow
             forked = []
