@@ -13,7 +13,7 @@ from torch.distributed.fsdp import fully_shard
 
 import ptcollect as pc
 
-STEPS = 50
+STEPS = 20
 
 
 def main() -> None:

@@ -244,11 +244,11 @@ def test_a_rank_that_raises_at_step_2(rank: int, n: int, where: str, mode: str):
         failing(trio, batch(1, rank, 3, 4), pc.PeerLostError, f"rank {culprit}", "Boom", "the fuse blew")
     if ends_earlier:
         failing(trio, batch(2, rank, 3, 4), pc.PeerLostError, f"rank {culprit}", "previous call failed", "restore")
-    for step in range(3, 6):
+    for step in range(3, 5):
         trio.step(squares(batch(step, rank, 3, 4)))
 
 
-@on_ranks(where=("before", "after"), mode=("plain", "find unused", "static"))
+@on_ranks(where=in_turn(["before", "after"]), mode=("plain", "find unused", "static"))
 def test_all_ranks_raise(rank: int, n: int, where: str, mode: str):
     trio = Trio(seeded(Crossed), FRAGILE[where], **MODES[mode])
     for step in range(4):

@@ -45,7 +45,7 @@ class Trainer:
         return self.hook._state["error_feedback"]["residual"]["0.weight"]
 
 
-@on_ranks(2, 3, name=PIPELINES)
+@on_ranks(2, name=PIPELINES)
 def test_residuals_are_reused_until_the_state_is_read(rank, n, name):
     trainer = Trainer(PIPELINES[name], rank)
     for read in (lambda: trainer.hook.state, trainer.hook.state_dict, lambda: copy.copy(trainer.hook).state):

@@ -58,7 +58,7 @@ def test_state_equals_the_loops(rank: int, n: int, row: str, mode: str):
     assert not torch.equal(residuals[0], residuals[1])
 
 
-@on_ranks(row=STATEFUL)
+@on_ranks(2, row=STATEFUL)
 def test_a_checkpoint_goes_on_with_other_buckets(rank: int, n: int, row: str):
     # pytorch#75666, #102721: state by bucket index did not survive.
     view = [*STATEFUL].index(row) % 2 == 1

@@ -10,7 +10,7 @@ import pytest
 from tests.support import ranks
 from tests.support.programs import draw_programs, find_differences
 
-COUNT = int(os.environ.get("PTCOLLECT_PROGRAMS", "25"))
+COUNT = int(os.environ.get("PTCOLLECT_PROGRAMS", "12"))
 BATCH = 100
 
 

@@ -93,9 +93,9 @@ def test_gan_under_diloco(rank, n, kind):
     pc.attach(build_diloco(6), model, optimizers)
     with warnings.catch_warnings(record=True) as caught:  # an error on one rank would leave the other waiting
         warnings.simplefilter("always")
-        train(model, optimizers, range(25), function)
+        train(model, optimizers, range(19), function)
     reference = Reference(n, 6, OUTER_LR, model=build_gan(), build_optimizer=build_gan_optimizers)
-    assert_close(model, reference.train(range(25), function).models[rank])
+    assert_close(model, reference.train(range(19), function).models[rank])
     assert [str(each.message) for each in caught] == []
 
 

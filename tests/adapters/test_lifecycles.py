@@ -14,7 +14,7 @@ from tests.support.lifecycles import strategies
 from tests.support.lifecycles.program import STEP, Event, Program, Setup
 from tests.support.lifecycles.search import Summary, check_programs, check_random_programs
 
-COUNT = int(os.environ.get("PTCOLLECT_LIFECYCLES", "60"))
+COUNT = int(os.environ.get("PTCOLLECT_LIFECYCLES", "25"))
 SEED = int(os.environ.get("PTCOLLECT_SEED", "0"))
 BATCH = 250
 

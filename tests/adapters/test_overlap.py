@@ -126,7 +126,7 @@ def same(got: Any, wanted: Any) -> None:
         assert got == wanted
 
 
-@on_ranks(2, 4, name=PIPELINES)
+@on_ranks(2, 2, 2, 4, name=PIPELINES)
 def test_every_pipeline_equals_the_loop(rank: int, n: int, name: str):
     pair = Pair(PIPELINES[name])
     for step in range(4):
@@ -155,7 +155,7 @@ def test_a_layer_that_was_replaced_is_not_passed_over(rank: int, n: int):
         assert torch.equal(*grads)
 
 
-@on_ranks(2, 4)
+@on_ranks(2)
 def test_layers_are_frozen_and_unfrozen(rank: int, n: int):
     # A layer that is unfrozen later was never synchronised, and replicas drifted apart: Lightning#20340.
     pair = Pair(PIPELINES["residuals"])

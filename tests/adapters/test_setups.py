@@ -296,7 +296,7 @@ ROWS = (
 # Tests --------------------------------------------------------------------------------------------------------------
 
 
-@on_ranks(2, 2, 2, 3, row=ROWS, sync=["int8"])
+@on_ranks(2, 2, 2, 2, 2, 3, row=ROWS, sync=["int8"])
 def test_every_way_trains_as_plain_ddp(rank: int, n: int, row: Callable[[Plain], nn.Module], sync: str):
     plain, loop, *others = [way(SYNCS[sync]) for way in (Plain, Loop, Hook, Overlap)]
     wanted, ended = trained(row, plain), trained(row, loop)

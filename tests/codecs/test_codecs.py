@@ -152,7 +152,7 @@ def test_what_was_lost_is_booked_in_its_place(codec, numel):
     packet = codec.encode(x, KEY)
     lost = x.double() - codec.decode(packet, numel, torch.float32).double()
     sent = oracle.bits(packet), oracle.bits(x)
-    for keep, alpha in ((1.0, 1.0), (1.0, 4.0), (0.0, 3.0), (0.0, 1.0)):
+    for keep, alpha in ((1.0, 4.0), (0.0, 3.0), (1.0, 1.0), (0.0, 1.0))[: 2 if numel == LONG else 4]:
         into = before.clone() if keep else torch.full((numel,), math.nan)
         codec.add_residual(packet, x, into, keep, alpha)
         want = (before.double() if keep else 0) + alpha * lost

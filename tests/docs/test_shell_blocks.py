@@ -87,3 +87,5 @@ def test_the_command_runs(command, tmp_path):
     output = (tmp_path / "output0").read_text()
     assert not any(codes), output
     assert expected in output
+    if "--output" in arguments:
+        assert (tmp_path / arguments[arguments.index("--output") + 1]).read_bytes().startswith(b"\x89PNG")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import time
 from contextlib import ExitStack
 from dataclasses import dataclass
 from typing import Any
@@ -101,6 +102,7 @@ def trains(rank: int, n: int, way: str) -> dict[str, Any]:
         optimiser.step()
         rounds.step(weight=1.0 + me)
         steps += 1
+        time.sleep(0.05)  # leave the cores to the ranks that a round waits for
     return {"told": told, "places": places, "steps": steps, "left": rounds._weight}
 
 

@@ -73,7 +73,7 @@ def one_spoilt(pipeline: pc.Pipeline, rank: int, n: int, step: int) -> dict[str,
     return tree
 
 
-@on_ranks(2, 3, 4, row=range(len(PIPELINES)))
+@on_ranks(2, 3, 2, 4, 2, row=range(len(PIPELINES)))
 def test_gloo_is_the_simulator(rank: int, n: int, row: int):
     pipeline = PIPELINES[row]
     scale = 1.0 if "skip_nonfinite" in pipeline.state_names else None  # its NaN is expected

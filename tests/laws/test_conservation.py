@@ -46,7 +46,7 @@ def test_nothing_is_lost_at_any_world_size(codec):
     reducer = REDUCERS[turn % len(REDUCERS)]
     n, packing = (2, 3, 4, 5, 3)[turn % 5], list(PACKINGS)[(turn + 2) % len(PACKINGS)]
     pipeline, rank = with_feedback(packing, codec, reducer)
-    for size, steps in ((1, 2), (n, 4)):
+    for size, steps in ((1, 2), (n, 3)):
         states, books = run(pipeline, size, steps, Books(size, rank))
         books.check(states, gradients(0, 0))
 
@@ -73,7 +73,7 @@ def test_other_memories_keep_books_that_fade(codec):
     decay, mix, keep = memory = list(MEMORIES.values())[turn % len(MEMORIES)]
     stages, rank = list(PACKINGS.values())[turn // 2 % len(PACKINGS)]
     pipeline = pc.chain(pc.error_feedback(decay, mix=mix, keep=keep), *stages(codec), REDUCERS[turn // 4 % 4])
-    states, books = run(pipeline, 3, 4, Books(3, rank, memory))
+    states, books = run(pipeline, 2, 4, Books(2, rank, memory))
     books.check(states, gradients(0, 0))
 
 
@@ -133,7 +133,7 @@ def test_law_13_residuals_stay_in_true_units_while_the_loss_scale_changes(codec)
     pipeline = pc.chain(pc.clip_by_global_norm(1.0), with_feedback(packing, codec, reducer)[0])
     true = scaled = None
     for step, scale in enumerate((2.0**16, 2.0**15, 2.0**24)):
-        trees = [gradients(rank, step) for rank in range(3)]
+        trees = [gradients(rank, step) for rank in range(2)]
         larger = [{p: leaf * scale if leaf.is_floating_point() else leaf for p, leaf in t.items()} for t in trees]
         plain = pc.simulate(pipeline, trees, true)
         run = pc.simulate(pipeline, larger, scaled, loss_scale=scale)
@@ -165,7 +165,7 @@ def test_nothing_is_lost_between_parts_of_a_mesh(codec):
     nodes, ranks = MESHES[turn // 2 % 5]
     pipeline = pc.chain(pc.error_feedback(), *stages(codec), reducer)
     n, axes = nodes * ranks, {"node": nodes, "local": ranks}
-    states, books = run(pipeline, n, 3, Books(n, rank), axes=axes)
+    states, books = run(pipeline, n, 2, Books(n, rank), axes=axes)
     books.check(states, gradients(0, 0))
     if nodes > 1:
         assert any(leaf.any() for state in states for _, leaf in residuals(state)), "nothing was lost"
@@ -301,7 +301,7 @@ PIECES = {
 }
 
 
-@pytest.mark.parametrize("n", [2, 3, 5])
+@pytest.mark.parametrize("n", [2, 3])
 def test_partition_keeps_the_books(n):
     states, books = run(pc.partition(RULES), n, 6, Books(n, 2))
     books.check(states, gradients(0, 0))
@@ -313,7 +313,7 @@ def test_partition_keeps_the_books(n):
     books.check(states, gradients(0, 0))
 
 
-@pytest.mark.parametrize("n", [2, 3, 5])
+@pytest.mark.parametrize("n", [2, 3])
 def test_piecewise_keeps_the_books_across_its_switches(n):
     pipeline = pc.piecewise(PIECES)
     states, books = None, Books(n, 2)

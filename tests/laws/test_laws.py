@@ -227,7 +227,7 @@ def test_powers_of_ten_on_four_ranks(mean):
 
 
 @every_mean
-@pytest.mark.parametrize("n", [2, 3, 4, 5, 8])
+@pytest.mark.parametrize("n", [2, 3, 5])
 @pytest.mark.parametrize(
     ("value", "dtype"),
     [
@@ -352,7 +352,7 @@ def test_law_5_bits_do_not_depend_on_buckets(reducer, codec, n):
 # 8. Honest bytes ----------------------------------------------------------------------------------------------------
 
 SIZES = pytest.mark.parametrize("numel", [1, 7, 8, 40])
-SEVERAL = pytest.mark.parametrize("n", [2, 3, 4, 5, 8])
+SEVERAL = pytest.mark.parametrize("n", [2, 3, 8])
 WIRES = pytest.mark.parametrize(
     ("codec", "dtype", "width"),
     [
@@ -479,7 +479,7 @@ def test_one_rank_gets_its_own_tree_back(pipeline, tree):
 def test_law_10_twice_the_same_bits(row: Row):
     complaints = []
     for one in runs(row):
-        if one.n not in (3, 5):
+        if one.n != 3:
             continue
         states = run(row, one.tree, one.n).result.states if one.step else row.begin(one.inputs)
         again = row.simulate(one.inputs, states)

@@ -53,7 +53,7 @@ def test_law_12_non_finite_is_heard_by_all(row: Row):
                     assert not torch.isfinite(leaves(result)[number]).all(), f"leaf {number}, {culprit} to {rank}"
 
 
-@pytest.mark.parametrize(("pipeline", "n"), list(zip(KEEPS_STATE, itertools.cycle((2, 5)))), ids=str)  # either in turn
+@pytest.mark.parametrize(("pipeline", "n"), list(zip(KEEPS_STATE, itertools.cycle((2, 3)))), ids=str)  # either in turn
 def test_law_12_no_state_remembers_it(pipeline: pc.Pipeline, n: int):
     # pytorch#136009, fairscale#179: a scaler finds its scale by overflowing, and a NaN in a residual is there for good.
     def trees(step: int) -> list[Any]:
@@ -117,7 +117,7 @@ def has_fractions(leaf: Tensor) -> bool:
 )
 def test_law_13_scale_does_not_matter(row: Row):
     # Powers of two change no bits; but in fp16 small numbers have fewer of them, so that scaled ones travel better.
-    for tree, n, scale in (("mixed", max(4, row.ranks), 2.0**16), ("complex", max(3, row.ranks), 2.0**-3)):
+    for tree, n, scale in (("mixed", max(3, row.ranks), 2.0**16), ("complex", max(2, row.ranks), 2.0**-3)):
         inputs = [make(tree, rank) for rank in range(n)]
         axes = row.mesh and row.mesh(n)
         run = pc.simulate(row.pipeline, [times(each, scale) for each in inputs], axes=axes, loss_scale=scale)

@@ -93,7 +93,7 @@ def make_step(pipeline: pc.Pipeline) -> Callable[..., Any]:
     return step
 
 
-@on_ranks(2, name=tuple(PIPELINES))
+@on_ranks(1, 2, name=tuple(PIPELINES))
 def test_a_step_equals_eager_and_stops_compiling(rank: int, n: int, name: str):
     step, params = make_step(PIPELINES[name]), {"w": torch.ones(3, 4), "b": torch.ones(4)}
     whole, state = compile_whole(step), PIPELINES[name].init(params)

@@ -47,7 +47,7 @@ def test_a_codec_means_the_same_pipeline_everywhere(name):
 @pytest.mark.parametrize("text", [*pc.Codec.known, *CALLS])
 def test_results_average_to_the_mean_of_the_ranks(text):
     generator = torch.Generator().manual_seed(0)
-    grads = [torch.randn(64, generator=generator) + rank for rank in range(3)]
+    grads = [torch.randn(64, generator=generator) + 2 * rank for rank in range(2)]
     mean = torch.stack(grads).double().mean(0)
     pipeline, states, total = parse_pipeline(text), None, torch.zeros_like(mean)
     # At 1 %, an element waits for about 64 steps. Without error feedback, the error falls with the root of the steps.

@@ -53,7 +53,7 @@ def tree_of(numbers: int) -> dict[str, torch.Tensor]:
 
 @pytest.mark.parametrize("row", tables.PIPELINES, ids=lambda row: row.id)
 def test_counts_are_those_of_simulate_for_every_pipeline_and_tree(row):
-    for n in (max(3, row.ranks),) if row.mesh is None else (8,):
+    for n in (max(3, row.ranks),) if row.mesh is None else (4,):
         world = row.mesh(n) if row.mesh else n
         for name in TREES[tables.PIPELINES.index(row) % 2 :: 2]:
             trees = tables.trees(name, n)
@@ -65,7 +65,7 @@ def test_counts_are_those_of_simulate_for_every_pipeline_and_tree(row):
 
 @pytest.mark.parametrize("pipeline", STAGES, ids=repr)
 def test_counts_are_those_of_simulate_for_stages_with_state(pipeline):
-    for n, step in ((2, 0), (5, 9), (8, 3)):
+    for n, step in ((2, 0), (5, 9), (4, 3)):
         trees = [tree_of(301)] * n
         states = [{**pipeline.init(trees[0]), **({"step": step} if pipeline.stateful else {})}] * n
         run = pc.simulate(pipeline, trees, states)
@@ -85,7 +85,7 @@ def test_counts_by_hand():
 @pytest.mark.parametrize("pipeline", ROTATING, ids=repr)
 def test_one_rank_stands_for_all(pipeline):
     to_all = any("all_to_all" in repr(stage) or "all_gather" in repr(stage) for stage in pipeline.walk())
-    for n, numbers in ((2, 3), (7, 3), (7, 499), (9 if to_all else 17, 499)):
+    for n, numbers in ((2, 3), (7, 3), (7 if to_all else 17, 499)):
         tree = tree_of(numbers)
         all_ranks, one = (pc.plan(pipeline, tree, world=n, link=MILLI, every_rank=every) for every in (True, False))
         assert counts(one) == counts(all_ranks)

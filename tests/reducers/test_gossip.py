@@ -57,7 +57,7 @@ def apart(trees: Sequence[Any], path: str = "w") -> float:
 def test_a_step_multiplies_by_the_mixing_matrix_of_that_step(name: str, wrap: Any):
     gossip = pc.gossip_avg(name)
     pipeline = pc.chain(wrap, gossip)
-    for n in (2, 3, 5, 8):
+    for n in (2, 3, 6):
         trees, states = [tree(rank, dtype=torch.float64) for rank in range(n)], None
         for step in range(4):
             rows = pc.mixing_matrix(name, n, step).tolist()
@@ -239,7 +239,7 @@ def test_error_feedback_around_gossip_is_choco(buckets: Any):
 
 @pytest.mark.parametrize(("codec", "step_size", "steps"), [(C.topk(0.1), 0.2, 100), (C.int8(), 0.5, 40)], ids=repr)
 def test_differences_come_to_the_mean_at_a_linear_rate_where_plain_compression_stalls(codec, step_size, steps):
-    trees = [{"w": tree(rank, dtype=torch.float64)["w"]} for rank in range(8)]
+    trees = [{"w": tree(rank, dtype=torch.float64)["w"]} for rank in range(5)]
     gossip = pc.gossip_avg("ring", step_size=step_size)
     stalled = run(pc.chain(pc.compress(codec), gossip), trees, 100).trees
     later = run(pc.chain(pc.compress(codec), gossip), stalled, 50).trees

@@ -17,6 +17,11 @@ WITH_FEEDBACK = [pc.ring_reduce(), pc.all_to_all_avg(), pc.all_gather_avg(), pc.
 OTHERS = [pc.gossip_avg("ring"), pc.broadcast(1), pc.gather_avg(), pc.median_avg(), pc.senders_avg()]
 
 
+@pytest.fixture(scope="module")
+def trees():
+    return [draw_values("normal", NUMEL, rank) for rank in range(3)]
+
+
 def build_pipeline(reducer, codec):
     feedback = [pc.error_feedback()] if reducer in (*WITH_FEEDBACK, OTHERS[0]) else []
     return reducer if codec is None else pc.chain(*feedback, pc.compress(codec), reducer)
@@ -38,8 +43,8 @@ def assert_same_state(got, expected):
     + [(pc.all_gather_avg(), codec) for codec in ("fp8", "bf16", pc.codecs.int4(100))],
     ids=str,
 )
-def test_pieces_change_only_the_number_of_messages(reducer, codec):
-    pipeline, trees = build_pipeline(reducer, codec), [draw_values("normal", NUMEL, rank) for rank in range(3)]
+def test_pieces_change_only_the_number_of_messages(reducer, codec, trees):
+    pipeline = build_pipeline(reducer, codec)
     cut, whole = (simulate_twice(pipeline, trees, piece) for piece in (SHORT, NUMEL))
     assert oracle.same_bits(cut.trees, whole.trees)
     assert_same_state(cut.states, whole.states)
@@ -57,7 +62,8 @@ def test_a_codec_that_needs_the_whole_leaf_gets_it(codec):
 @on_ranks(3)
 def test_long_leaves_that_backward_delivers_in_another_order_on_each_rank(rank, n):
     model = torch.nn.ParameterDict({name: torch.zeros(NUMEL) for name in "abc"})
-    inputs = [{name: draw_values("normal", NUMEL, each + ord(name) * n) for name in "abc"} for each in range(n)]
+    values = draw_values("normal", NUMEL + 3 * n, 0)
+    inputs = [{name: values[3 * each + i :][:NUMEL] for i, name in enumerate("abc")} for each in range(n)]
     pipeline = pc.chain(pc.compress("int8"), pc.ring_reduce())
     with mock.patch.object(pieces, "PIECE", SHORT):
         pc.attach(pipeline, model)

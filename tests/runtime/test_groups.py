@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 import time
+from functools import partial
 
 import pytest
 import torch
@@ -11,7 +12,7 @@ import torch.distributed as dist
 from torch.distributed.device_mesh import init_device_mesh
 
 import ptcollect as pc
-from tests.support.checks import RING, SYNC, all_of, equal, trace_work
+from tests.support.checks import RING, SYNC, all_of, at_rank_0, equal, trace_work
 from tests.support.ranks import GROUP_TIMEOUT, on_ranks
 from tests.support.tables import make
 
@@ -102,7 +103,7 @@ def test_compression_between_the_parts_of_a_mesh(rank: int, n: int):
         state, states = pipeline.init(make("mixed", rank)), None
         for step in range(3):
             trees = [make("mixed", r + n * step) for r in range(n)]
-            simulation = pc.simulate(pipeline, trees, states, axes=axes)
+            simulation = at_rank_0(partial(pc.simulate, pipeline, trees, states, axes=axes))
             with pc.traffic() as sent:
                 tree, state = pipeline.update(trees[rank], state, group=mesh)
             states = simulation.states

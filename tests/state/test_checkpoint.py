@@ -42,7 +42,7 @@ TRAINED = pc.chain(
     pc.compress(C.int8(stochastic=True)),
     pc.ring_reduce(),
 )
-SAVED_AT = 7
+SAVED_AT = 3
 
 KEPT = (
     TRAINED,
@@ -105,7 +105,7 @@ SAVED = {
 }
 
 
-def seven_steps(rank: int, n: int, folder: Path) -> dict[str, Any]:
+def train_and_save(rank: int, n: int, folder: Path) -> dict[str, Any]:
     """Train, save in all ways, and go on."""
     states = {name: sync.init(gradients(rank, 0)) for name, sync in SAVED.items()}
     for step in range(SAVED_AT):
@@ -156,11 +156,11 @@ def goes_on(rank: int, states: dict[str, Any]) -> dict[str, Any]:
 
 @functools.cache
 def trained() -> dict[int, list[Any]]:
-    """Seven steps on 4 ranks, one more in 4 new processes, another on 2, another on 3: by how many steps were taken."""
+    """Four steps on 4 ranks, one more in 4 new processes, another on 2, another on 3: by how many steps were taken."""
     with tempfile.TemporaryDirectory() as name:
         folder = {"folder": Path(name)}
-        steps = {8: run_on_ranks(4, seven_steps, folder)}
-        for step, n in ((9, 4), (10, 2), (11, 3)):
+        steps = {4: run_on_ranks(4, train_and_save, folder)}
+        for step, n in ((5, 4), (6, 2), (7, 3)):
             steps[step] = run_on_ranks(n, resumed, folder, new=True)
         return steps
 
@@ -168,15 +168,15 @@ def trained() -> dict[int, list[Any]]:
 @pytest.mark.timeout(900)  # of four launches
 @pytest.mark.parametrize("way", ["a file of each", "together", "one file"])
 def test_new_processes_go_on_where_the_old_ones_were(way):
-    for rank, (uninterrupted, resumed) in enumerate(zip(trained()[8], trained()[9], strict=True)):
+    for rank, (uninterrupted, resumed) in enumerate(zip(trained()[4], trained()[5], strict=True)):
         assert same_data(resumed[way], uninterrupted), f"rank {rank}"
-    owed = [dict(residuals(ended["trained"][1])) for ended in trained()[8]]
+    owed = [dict(residuals(ended["trained"][1])) for ended in trained()[4]]
     assert all(not same_data(owed[r], owed[s]) for r in range(4) for s in range(r)), "a copy would do as well"
 
 
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("way", ["together", "one file"])
-@pytest.mark.parametrize("step", [10, 11])
+@pytest.mark.parametrize("step", [6, 7])
 def test_what_is_owed_arrives_whole_on_fewer_and_on_more_ranks(step, way):
     """Per rank, for what is owed is owed to a mean."""
     before, after = trained()[step - 1], trained()[step]

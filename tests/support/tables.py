@@ -22,7 +22,7 @@ from torch.distributed.device_mesh import init_device_mesh
 import ptcollect as pc
 from tests.support import oracle
 
-WORLD_SIZES = (1, 2, 3, 4, 5, 8)
+WORLD_SIZES = (1, 2, 3, 4, 5, 8, 2, 3, 2, 4, 3)  # in turn; a run costs about the square of its size
 
 
 # Pipelines ----------------------------------------------------------------------------------------------------------

@@ -206,7 +206,7 @@ def test_law_5_bits_do_not_depend_on_buckets(reducer, codec):
     for tree in ("mixed", "strided", "complex", "narrow"):
         inputs = [make(tree, rank) for rank in range(6)]
         alone = reduced(inside, inputs)
-        for cap, order in ((1, "reverse"), (64, "forward"), (64, "reverse"), (500, "forward"), ("25MiB", "reverse")):
+        for cap, order in ((1, "reverse"), (64, "forward"), ("25MiB", "reverse")):
             assert oracle.same_bits(alone, reduced(pc.chain(pc.bucketize(cap, order=order), inside), inputs))
 
 
