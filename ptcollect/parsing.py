@@ -128,6 +128,8 @@ def parse(text: str) -> Any:
         return _build_pipeline(codecs.by_name(source))
     try:
         value = _evaluate(_read_expression(SHORT_NAMES.get(source, source)))
+        if isinstance(value, str):
+            raise TypeError("the text is in quotes of its own; remove them")
         if not isinstance(value, Value):
             raise TypeError(f"expected a call such as {SHORT_NAMES['dense']}, got a {type(value).__name__}")
     except (PipelineError, TypeError, ValueError, ArithmeticError) as error:

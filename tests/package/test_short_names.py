@@ -93,6 +93,11 @@ def test_advice_parses_or_names_the_missing_arguments(path):
             assert isinstance(pc.parse(call), pc.value.Value)
 
 
+@pytest.mark.parametrize("text", ['"int8"', "'recipes.diloco(10)'"])
+def test_a_text_pasted_with_its_quotes_is_told_to_drop_them(text):
+    assert read_error(parse_pipeline, text).endswith("in quotes of its own; remove them")
+
+
 @pytest.mark.parametrize("text", ["ring", "error_feedback", "sgd", "int9"])
 def test_a_name_that_is_no_pipeline_gets_the_names_that_are(text):
     message = read_error(parse_pipeline, text)
