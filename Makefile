@@ -37,7 +37,7 @@ help:
 demo: $(VENV)/.installed-demo
 	$(VENV)/bin/python examples/digits_demo.py
 
-# Lint and docs run beside the suite, and use the cores while its ranks wait.
+# Lint and docs run beside the first minutes of the suite.
 test: $(INSTALLED)
 	@$(MAKE) --no-print-directory -j2 suite $(if $(TORCH),,lint docs)
 
