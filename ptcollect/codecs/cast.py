@@ -58,7 +58,8 @@ class Cast(Codec):
         return numbers if self.scale == 1 else numbers / make_divisor(self.scale, numbers)
 
     def accumulate(self, packet: Tensor, into: Tensor, keep: float, alpha: float) -> None:
-        check_packet(packet, self.wire_bytes(into.numel()), into.numel())
+        numel = into.numel()
+        check_packet(packet, self.wire_bytes(numel), numel)
         if not try_accumulate(self, packet, into, into.dtype, keep, alpha):
             accumulate(packet.view(self.dtype), into, keep, alpha / self.scale)
 

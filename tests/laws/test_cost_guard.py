@@ -273,7 +273,7 @@ PYTHON = {
     # name: pipeline, donate, functions and torch operations per leaf (of one bucket), functions of a call with one leaf
     # Each leaf is asked for its size and whether it is dense. It is seen flat, cut out of the result, and shaped.
     "ring": (BUCKETS, False, 3, 3, 1340),
-    "direct": (DIRECT_BUCKETS, False, 3, 3, 1090),
+    "direct": (DIRECT_BUCKETS, False, 3, 3, 1057),
     # Also where it lies, so that no two that share memory are written over.
     "ring, donated": (BUCKETS, True, 10, 3, 1350),
     # The residual is seen flat too, and takes the shape of the leaf.
