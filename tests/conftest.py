@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import os
 import tempfile
+from collections.abc import Iterator
 from typing import Any
 
 import pytest
@@ -43,6 +44,14 @@ def pytest_collection_finish(session: pytest.Session) -> None:
 
 def pytest_sessionfinish(session: pytest.Session) -> None:
     ranks.close()
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _freeze_survivors() -> Iterator[None]:
+    """Keep what earlier files have cached out of later collections, which it would slow down to seconds."""
+    yield
+    gc.collect()
+    gc.freeze()
 
 
 def pytest_runtest_setup() -> None:
