@@ -6,7 +6,6 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 import torch
-import torch.distributed as dist
 from torch import nn
 
 import ptcollect as pc
@@ -28,13 +27,6 @@ def parameters(rank: int, step: int = 0, dtype: torch.dtype = torch.float32) -> 
     for i, p in enumerate(params.values()):
         p.grad = torch.empty_like(p).copy_(batch(10 * step + i + 5, rank, *p.shape, dtype=dtype))
     return params
-
-
-def everyone(value: Any) -> list[Any]:
-    """`value` of every rank."""
-    values: list[Any] = [None] * dist.get_world_size()
-    dist.all_gather_object(values, value)
-    return values
 
 
 FORMS: dict[str, Callable[[dict[str, Any]], Any]] = {

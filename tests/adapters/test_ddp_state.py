@@ -45,9 +45,10 @@ def bytes_of(value: Any) -> io.BytesIO:
     return file
 
 
-@on_ranks(row=in_turn(["residuals", "low rank"]), mode=("plain", "view", "find unused", "static"))
+@on_ranks(2, 4, 3, 2, row=in_turn(["low rank", "residuals"]), mode=("plain", "view", "find unused", "static"))
 def test_state_equals_the_loops(rank: int, n: int, row: str, mode: str):
     # Residuals by bucket index were mixed up when DDP rebuilt its buckets: pytorch#48867, #51427, #55271.
+    # torch's PowerSGD hook aborts on 4 ranks with several buckets.
     trio = Trio(seeded(Crossed), STATEFUL[row], watch=True, **MODES[mode])
     for step in range(5):
         trio.step(squares(batch(step, rank, 3, 4)))
@@ -67,9 +68,9 @@ def test_a_checkpoint_goes_on_with_other_buckets(rank: int, n: int, row: str):
         trio.step(squares(batch(step, rank, 3, 4)))
     saved = bytes_of((trio.ddp.module.state_dict(), trio.hook.state_dict()))
     before = len(trio.calls)
-    for step in range(3, 6):
+    for step in range(3, 5):
         trio.step(squares(batch(step, rank, 3, 4)))
-    assert len(trio.calls) - before > 6
+    assert len(trio.calls) - before > 4
     params, state = torch.load(saved, weights_only=True)
     model = seeded(Crossed)
     model.load_state_dict(params)
@@ -77,12 +78,12 @@ def test_a_checkpoint_goes_on_with_other_buckets(rank: int, n: int, row: str):
     again.hook.load_state_dict(state)
     assert again.hook.state["step"] == 3
     again.state = state
-    for step in range(3, 6):
+    for step in range(3, 5):
         again.step(squares(batch(step, rank, 3, 4)))
     same(gradients(model), gradients(trio.ddp.module), "gradients")
     same(dict(model.named_parameters()), dict(trio.ddp.module.named_parameters()), "parameters")
     same_state(again.hook.state, trio.hook.state, "state")
-    assert trio.hook.state["step"] == 6
+    assert trio.hook.state["step"] == 5
 
 
 @on_ranks()

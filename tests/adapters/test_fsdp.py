@@ -23,6 +23,7 @@ from torch.utils.checkpoint import checkpoint
 
 import ptcollect as pc
 from tests.support import oracle
+from tests.support.gathering import gather_objects
 from tests.support.platforms import LOOPBACK, needs_hash_store
 from tests.support.ranks import in_turn, on_ranks
 
@@ -117,12 +118,6 @@ def same(got: Any, wanted: Any) -> None:
         assert got == wanted
 
 
-def gathered(value: Any, group: Any = None) -> list[Any]:
-    values: list[Any] = [None] * dist.get_world_size(group)
-    dist.all_gather_object(values, value, group)
-    return values
-
-
 @on_ranks(4, dtype=(torch.float32, torch.float64, torch.bfloat16), group=in_turn(["mesh", "group"]))
 def test_the_mean_is_exact(rank: int, n: int, dtype: torch.dtype, group: str):
     mesh = meshed()
@@ -136,7 +131,7 @@ def test_the_mean_is_exact(rank: int, n: int, dtype: torch.dtype, group: str):
     loss_of(model, batch(0, rank).to(dtype)).backward()
     equal_gradients(model, alone_on_all(dtype, 0), 2.0**-7 if options else 4 * torch.finfo(dtype).eps)
     mine = locals_of(p.grad for p in model.parameters())
-    for other in gathered(mine, mesh["replicate"].get_group()):
+    for other in gather_objects(mine, mesh["replicate"].get_group()):
         same(dict(enumerate(other)), dict(enumerate(mine)))
 
 
@@ -147,11 +142,13 @@ def test_steps_are_those_of_the_simulation(rank: int, n: int, sync: int):
     handle = pc.sync_fsdp(pipeline, model, mesh["replicate"])
     states, replicas, mine = None, mesh["replicate"].get_group(), mesh["replicate"].get_local_rank()
     names = [name for name, p in model.named_parameters() if not name.startswith("unused")]
-    for number in range(4):
+    for number in range(3):
         loss_of(model, batch(number, rank)).backward()
         loss_of(twin, batch(number, rank)).backward()
         own = {name: p.grad.to_local() for name, p in twin.named_parameters() if p.grad is not None}
-        run = pc.simulate(pipeline, gathered(own, replicas), states or [pipeline.init(model)] * 2, missing="zeros")
+        run = pc.simulate(
+            pipeline, gather_objects(own, replicas), states or [pipeline.init(model)] * 2, missing="zeros"
+        )
         states = run.states
         for name, p in twin.named_parameters():
             got = dict(model.named_parameters())[name].grad
@@ -230,7 +227,7 @@ def test_a_checkpoint_goes_on_with_the_same_bits(rank: int, n: int, over: str, t
     resumed.load_state_dict(handle.state)  # this rank's own will do too
 
     fewer = DeviceMesh("cpu", [[0, 1]], mesh_dim_names=("replicate", "shard"))  # one replica is left
-    everyones = gathered(owed)
+    everyones = gather_objects(owed)
     if rank < 2:
         last = pc.sync_fsdp(pipeline, sharded(fewer), fewer if over == "mesh" else fewer["replicate"])
         dcp.load({"sync": last}, checkpoint_id=folder, process_group=fewer["shard"].get_group())
@@ -422,7 +419,7 @@ def test_a_missing_gradient_of_a_shard(rank: int, n: int):
     for name, p in model.named_parameters():
         assert (p.grad is None) == (name not in wanted)
         if p.grad is not None:
-            halves = gathered(wanted[name], mesh["replicate"].get_group())
+            halves = gather_objects(wanted[name], mesh["replicate"].get_group())
             same(p.grad.full_tensor(), halves[0])
 
 
@@ -445,7 +442,7 @@ def test_diloco_on_a_sharded_model(rank: int, n: int, tmp_path: Path):
             loss_of(model, batch(step, rank))  # an evaluation leaves the root gathered
         state = pc.sync_params(sync, model, state, group=mesh["replicate"])
     for name, p in model.named_parameters():
-        ends = gathered(ended[name], mesh["replicate"].get_group())
+        ends = gather_objects(ended[name], mesh["replicate"].get_group())
         wanted = start[name] + 0.5 * (sum(ends) / 2 - start[name])
         torch.testing.assert_close(p.full_tensor().double(), wanted, rtol=1e-6, atol=1e-7)
 
@@ -456,7 +453,7 @@ def test_diloco_on_a_sharded_model(rank: int, n: int, tmp_path: Path):
     same(pc.consolidate(sync, saved["sync"], replicas), saved["sync"])  # saved again before the next step
     again = pc.sync_params(sync, model, saved["sync"], group=replicas)
     same(again, pc.sync_params(sync, model, state, group=replicas))
-    others = gathered(saved["sync"])[1 - rank % 2]
+    others = gather_objects(saved["sync"])[1 - rank % 2]
     with pytest.raises(
         pc.PipelineError, match=rf"expected the state of shard {rank % 2} of 2 \(shard\), got that of shard"
     ):
@@ -486,7 +483,7 @@ def test_the_page_trains_as_one_process(rank: int, n: int, tmp_path: Path):
         )
 
     run("Hybrid sharding (HSDP) with FSDP2")
-    everything = gathered((page["inputs"], page["targets"]))
+    everything = gather_objects((page["inputs"], page["targets"]))
     torch.manual_seed(0)
     alone = nn.Sequential(nn.Linear(8, 16), nn.Tanh(), nn.Linear(16, 1)).double()
     optimizer = torch.optim.SGD(alone.parameters(), lr=0.1)

@@ -17,7 +17,6 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 import ptcollect as pc
-from tests.adapters.loop_models import everyone
 from tests.adapters.replicas import (
     LR,
     MEAN,
@@ -30,6 +29,7 @@ from tests.adapters.replicas import (
     compute_loss,
 )
 from tests.adapters.sample_optimizers import BroadcastingSGD, DisplacementSGD, MasterSGD
+from tests.support.gathering import gather_objects
 from tests.support.ranks import on_ranks
 
 SILENT = "the weights keep changing and no synchronization happens"
@@ -43,7 +43,7 @@ def expect_one_warning(pattern, ranks=all):
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
         yield
-    counts = everyone(len(caught))
+    counts = gather_objects(len(caught))
     assert (ranks(counts), max(counts)) == (True, 1), f"{counts} warnings by rank: {[*map(str, caught)]}"
     for each in caught:
         assert (each.category, each.filename) == (RuntimeWarning, __file__)

@@ -15,6 +15,7 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 import ptcollect as pc
+from tests.support.gathering import gather_objects
 from tests.support.ranks import on_ranks
 
 ROOT = Path(__file__).parents[2]
@@ -50,12 +51,6 @@ def started(rank: int) -> tuple[dict[str, Any], nn.Module, torch.optim.Optimizer
     return namespace, alone, torch.optim.SGD(alone.parameters(), lr=0.1)
 
 
-def everyone(value: Any) -> list[Any]:
-    values: list[Any] = [None] * dist.get_world_size()
-    dist.all_gather_object(values, value)
-    return values
-
-
 def step_alone(model: nn.Module, optimizer: torch.optim.Optimizer, batches: Sequence[Batch]) -> None:
     inputs, targets = (torch.cat(parts) for parts in zip(*batches, strict=True))
     optimizer.zero_grad()
@@ -73,7 +68,7 @@ def test_micro_batches_and_weights(rank: int, n: int):
     page, alone, optimizer = started(rank)
     with pc.traffic() as travelled:
         run("Micro-batches", page)
-    mine = everyone(page["micro_batches"])
+    mine = gather_objects(page["micro_batches"])
     assert [len(batches) for batches in mine] == [3, 1]
     step_alone(alone, optimizer, [batch for batches in mine for batch in batches])
     equal(page["model"], alone)
@@ -86,7 +81,7 @@ def test_ranks_that_run_out_of_data(rank: int, n: int):
     run("Micro-batches", page)
     alone.load_state_dict(page["model"].state_dict())
     run("Ranks that run out of data", page)
-    mine = everyone(page["micro_batches"])
+    mine = gather_objects(page["micro_batches"])
     for step in range(3):
         step_alone(alone, optimizer, [batches[step] for batches in mine if step < len(batches)])
     equal(page["model"], alone)
@@ -103,7 +98,7 @@ def test_while_gradients_travel_and_parameters(rank: int, n: int):
     with torch.no_grad():
         page["model"].weight += rank
     run("Parameters and buffers", page)
-    replicas = everyone(page["model"].weight.detach())
+    replicas = gather_objects(page["model"].weight.detach())
     assert torch.equal(replicas[0], replicas[1])
 
 

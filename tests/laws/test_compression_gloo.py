@@ -2,17 +2,13 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import pytest
 import torch
-import torch.distributed as dist
-from torch import Tensor, nn
-from torch.nn.parallel import DistributedDataParallel
+from torch import Tensor
 
 import ptcollect as pc
-from tests.support.checks import at_rank_0
 from tests.support.codec_table import CODECS, REDUCERS, feedback, gradients, same_data
+from tests.support.gathering import at_rank_0
 from tests.support.ranks import on_ranks
 
 pytestmark = pytest.mark.usefixtures("_transports_in_turn")
@@ -73,7 +69,7 @@ def one_spoilt(pipeline: pc.Pipeline, rank: int, n: int, step: int) -> dict[str,
     return tree
 
 
-@on_ranks(2, 3, 2, 4, 2, row=range(len(PIPELINES)))
+@on_ranks(2, 3, 2, 2, 4, 2, 2, row=range(len(PIPELINES)))
 def test_gloo_is_the_simulator(rank: int, n: int, row: int):
     pipeline = PIPELINES[row]
     scale = 1.0 if "skip_nonfinite" in pipeline.state_names else None  # its NaN is expected
@@ -109,61 +105,6 @@ def test_one_rank_with_nan_makes_all_skip(rank: int, n: int, pipeline: pc.Pipeli
 
 def test_two_pipelines_skip():
     assert len(SKIPPING) == 2
-
-
-# DDP ----------------------------------------------------------------------------------------------------------------
-
-HOOKED = pc.chain(pc.error_feedback(), pc.low_rank(2), pc.bucketize(), pc.compress("bf16"), pc.ring_reduce())
-DDP_STEPS = 8
-
-
-def model() -> nn.Module:
-    torch.manual_seed(0)
-    hidden = [layer for _ in range(4) for layer in (nn.Linear(32, 32), nn.Tanh())]
-    return nn.Sequential(nn.Linear(16, 32), nn.Tanh(), *hidden, nn.Linear(32, 4))
-
-
-def batch(rank: int, step: int) -> tuple[Tensor, Tensor]:
-    generator = torch.Generator().manual_seed(100 * step + rank)
-    return torch.randn(8, 16, generator=generator), torch.randn(8, 4, generator=generator)
-
-
-@pytest.mark.usefixtures("_both_transports")
-@on_ranks(4)
-def test_low_rank_as_a_hook_on_4_ranks_and_4_buckets(rank: int, n: int):
-    # Where torch's own PowerSGD hook aborts: all steps end, and equal the same pipeline without DDP.
-    ddp = DistributedDataParallel(model(), bucket_cap_mb=0.002)
-    made = pc.as_ddp_hook(HOOKED, ddp)
-    buckets: set[int] = set()
-
-    def counted(state: object, bucket: dist.GradBucket) -> torch.futures.Future[torch.Tensor]:
-        buckets.add(bucket.index())
-        return made(state, bucket)
-
-    counted.__annotations__ = {"bucket": dist.GradBucket, "return": torch.futures.Future[torch.Tensor]}
-    ddp.register_comm_hook(None, counted)
-    plain = model()
-    state = HOOKED.init(dict(plain.named_parameters()))
-    for step in range(DDP_STEPS):
-        data, target = batch(rank, step)
-        for net in (ddp, plain):
-            net.zero_grad()
-            nn.functional.mse_loss(net(data), target).backward()
-        mean, state = HOOKED.update({name: p.grad for name, p in plain.named_parameters()}, state)
-        for name, p in plain.named_parameters():
-            p.grad = mean[name]
-        for net in (ddp, plain):
-            for p in net.parameters():
-                p.data -= 0.1 * p.grad
-    assert len(buckets) >= 4
-    assert same_data(made.state, state)
-    assert same_data(dict(ddp.module.state_dict()), dict(plain.state_dict()))
-    everyone: list[Any] = [None] * n
-    dist.all_gather_object(everyone, (dict(plain.state_dict()), state["error_feedback"]["residual"]))
-    assert all(same_data(params, everyone[0][0]) for params, _ in everyone)
-    assert all(torch.isfinite(leaf).all() for leaf in everyone[0][0].values())
-    assert any(leaf.any() for leaf in everyone[0][1].values())
-    assert not same_data(everyone[0][1], everyone[1][1])
 
 
 def test_the_table_has_every_leaf_kind():

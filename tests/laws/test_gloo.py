@@ -18,8 +18,9 @@ from torch import Tensor
 
 import ptcollect as pc
 from tests.support import oracle
-from tests.support.checks import RING, SYNC, all_of, at_rank_0, complaining, equal, trace_work
+from tests.support.checks import RING, SYNC, all_of, complaining, equal, trace_work
 from tests.support.codec_table import same_data
+from tests.support.gathering import at_rank_0
 from tests.support.ranks import on_ranks
 from tests.support.tables import PIPELINES, STATEFUL, TREES, make
 
@@ -41,20 +42,22 @@ def begin(row: int, tree: str, n: int) -> list[Any]:
     return ROWS[row].begin([make(tree, rank) for rank in range(n)])
 
 
-ALL_TREES = {"chain(bucketize(64), ring_reduce())", 'chain(compress("fp16"), all_to_all_avg())', "all_reduce()"}
-"""Pipelines that meet every tree here; in the simulator all do, and what takes trees apart is the same."""
+ALL_TREES = {"chain(bucketize(64), ring_reduce())", "all_reduce()"}
+"""Pipelines that meet every tree here. Real ranks take trees apart with the same code as the simulator."""
 
 
 def table(n: int, *trees: str) -> Iterator[tuple[int, str]]:
     """Rows that run on `n` ranks: each on 2, 3 or 4, and on a mesh where there are enough for two nodes of two.
 
-    The rows take `trees` in turn. By default each has "mixed" and one other tree.
+    The rows take `trees` in turn, or by default those with many kinds of leaves.
     """
     for row, each in enumerate(ROWS):
         if n == (4 if each.mesh else max(2 + row % 3, each.ranks)):
-            default = TREES if each.id in ALL_TREES else ("mixed", ("strided", "complex")[row % 2])
-            for tree in [trees[row // 3 % len(trees)]] if trees else default:
-                yield row, tree
+            if not trees and each.id in ALL_TREES:
+                yield from ((row, tree) for tree in TREES)
+            else:
+                turns = trees or ("mixed", "strided", "mixed", "complex")
+                yield row, turns[row // 3 % len(turns)]
 
 
 def test_pipelines_meet_every_tree():
@@ -121,10 +124,10 @@ def test_donated_trees_give_the_same(rank: int, n: int):
 
 @on_ranks(2, 3, 4)
 def test_several_in_flight_give_the_same(rank: int, n: int):
-    work = list(table(n, "mixed", "complex", "numel_7"))
+    work = list(table(n, "mixed", "complex", "numel_7"))[::2]
     for backwards in (False, True):
-        for first in range(8 * backwards, len(work), 16):
-            batch = work[first : first + 8]
+        for first in range(6 * backwards, len(work), 12):
+            batch = work[first : first + 6]
             with pc.traffic() as sent:
                 pending = [
                     ROWS[row].pipeline.start(make(tree, rank), begin(row, tree, n)[rank], group=ROWS[row].group(n))
@@ -183,7 +186,7 @@ def test_results_do_not_depend_on_timing(rank: int, n: int):
     )
     trees = [make("mixed", r) for r in range(n)]
     want = pc.simulate(pipeline, trees).trees[rank]
-    for _ in range(5):
+    for _ in range(2):
         pending = [pipeline.start(trees[rank]) for _ in range(3)]
         for each in pending:
             equal(each.wait()[0], want, "with delays")

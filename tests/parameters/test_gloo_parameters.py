@@ -15,7 +15,7 @@ from torch import Tensor
 
 import ptcollect as pc
 from tests.support import oracle
-from tests.support.checks import at_rank_0
+from tests.support.gathering import at_rank_0
 from tests.support.gossip_table import mixed_tree, pipelines, same_states, tree
 from tests.support.platforms import KILLED
 from tests.support.ranks import on_ranks

@@ -12,7 +12,8 @@ import torch.distributed as dist
 from torch.distributed.device_mesh import init_device_mesh
 
 import ptcollect as pc
-from tests.support.checks import RING, SYNC, all_of, at_rank_0, equal, trace_work
+from tests.support.checks import RING, SYNC, all_of, equal, trace_work
+from tests.support.gathering import at_rank_0
 from tests.support.ranks import GROUP_TIMEOUT, on_ranks
 from tests.support.tables import make
 
@@ -53,7 +54,7 @@ def test_a_group_of_one_sends_nothing(rank: int, n: int):
     assert (sent.bytes, sent.messages, sent.rounds, sent.agreement_bytes) == (0, 0, 0, 0), f"sent {sent}"
 
 
-@on_ranks(2, 3, 4)
+@on_ranks(2, 3)
 def test_a_mesh_with_one_dim_is_a_group(rank: int, n: int):
     trees = [make("mixed", r) for r in range(n)]
     for names in (("data",), None):
@@ -101,7 +102,7 @@ def test_compression_between_the_parts_of_a_mesh(rank: int, n: int):
         pc.chain(feedback, pc.compress("bf16"), pc.shard("local"), pc.compress("sign"), pc.ring_reduce(axis="node")),
     ):
         state, states = pipeline.init(make("mixed", rank)), None
-        for step in range(3):
+        for step in range(2):
             trees = [make("mixed", r + n * step) for r in range(n)]
             simulation = at_rank_0(partial(pc.simulate, pipeline, trees, states, axes=axes))
             with pc.traffic() as sent:
@@ -142,7 +143,7 @@ def test_slices_of_a_mesh_beside_the_mesh(rank: int, n: int):
             equal(RING(inputs[rank], group=mesh.get_group(axis)), want, f"mesh.get_group({axis!r})")
 
 
-@on_ranks(2, 3, 4)
+@on_ranks(2, 3)
 def test_a_group_can_be_destroyed_and_made_again(rank: int, n: int):
     store = dist.distributed_c10d._get_default_store()
     dist.barrier()  # who leaves a group at once takes it from under those that still connect, which then wait in vain

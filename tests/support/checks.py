@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import contextlib
-import io
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from datetime import timedelta
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -15,8 +14,6 @@ import torch.distributed as dist
 import ptcollect as pc
 from tests.support import oracle
 from tests.support.ranks import GROUP_TIMEOUT
-
-T = TypeVar("T")
 
 SYNC = pc.chain(pc.bucketize(64), pc.compress("bf16"), pc.ring_reduce(), pc.scale(2.0))
 RING = pc.ring_reduce()
@@ -43,16 +40,6 @@ def complaining(complaints: list[str]) -> Iterator[None]:
 def new_group(timeout: timedelta = GROUP_TIMEOUT) -> dist.ProcessGroup:
     """Another group of all ranks."""
     return dist.new_group(timeout=timeout)
-
-
-def at_rank_0(make: Callable[[], T]) -> T:
-    """What `make` returns there, on all ranks: to simulate on each of them takes the cores from the others."""
-    file = io.BytesIO()
-    if dist.get_rank() == 0:
-        torch.save(make(), file)  # pickle is slower, and cannot load float8
-    contents = [file.getvalue()]
-    dist.broadcast_object_list(contents, src=0)
-    return torch.load(io.BytesIO(contents[0]), weights_only=False)
 
 
 def trace_work(n: int, group: Any = None, rank: int | None = None) -> None:

@@ -19,6 +19,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 import ptcollect as pc
 from tests.support import oracle
+from tests.support.gathering import gather_objects
 from tests.support.oracle import same_state
 from tests.support.tables import Row
 
@@ -158,13 +159,20 @@ def right(got: Grads, row: Row, raw: Grads, what: str, group: dist.ProcessGroup 
 
     One that some ranks lack is zeros there.
     """
-    n, rank = dist.get_world_size(group), dist.get_rank(group)
-    everyone: list[Any] = [None] * n
-    dist.all_gather_object(everyone, raw, group=group)
+    assert_within(got, compute_expected(row, raw, group), what, slack)
+
+
+def compute_expected(row: Row, raw: Grads, group: dist.ProcessGroup | None) -> dict[str, Any]:
+    """Return the oracle's values and bounds for this rank, by name."""
+    everyone = gather_objects(raw, group)
     filled = {name: next((torch.zeros_like(g[name]) for g in everyone if g[name] is not None), None) for name in raw}
     trees = [{name: filled[name] if leaf is None else leaf for name, leaf in tree.items()} for tree in everyone]
-    expected = oracle.expected(row.steps, trees)[rank]
-    for name, leaf in zip(sorted(raw), expected, strict=True):  # optree sorts keys
+    expected = oracle.expected(row.steps, trees)[dist.get_rank(group)]
+    return dict(zip(sorted(raw), expected, strict=True))  # optree sorts keys
+
+
+def assert_within(got: Grads, expected: Mapping[str, Any], what: str, slack: int = 1) -> None:
+    for name, leaf in expected.items():
         assert (got[name] is None) == (leaf is None), f"{what}, {name!r}: {got[name]}, expected {leaf}"
         if leaf is not None:
             complaint = oracle.complaint(got[name], dataclasses.replace(leaf, bound=leaf.bound * slack))
@@ -234,12 +242,11 @@ class Trio:
         self.state = pc.sync_grads(self.row.pipeline, self.params, self.state, group=self.group)
         hooked = gradients(self.ddp.module)
         same(hooked, gradients(self.loop), f"{what}, hook and loop")
-        hooked = {name: grad for name, grad in hooked.items() if name in raw}
         if self.row.steps:
-            right(hooked, self.row, raw, f"{what}, hook and oracle", self.group)
-        if self.plain is not None:
-            plain = {name: grad for name, grad in gradients(self.plain.module).items() if name in raw}
-            right(plain, self.row, raw, f"{what}, plain DDP and oracle", self.group, slack=4)  # it divides first
+            expected = compute_expected(self.row, raw, self.group)
+            assert_within(hooked, expected, f"{what}, hook and oracle")
+        if self.plain is not None:  # it divides first
+            assert_within(gradients(self.plain.module), expected, f"{what}, plain DDP and oracle", slack=4)
         same_state(self.hook.state, self.state, f"{what}, state")
         self.steps += 1
 
