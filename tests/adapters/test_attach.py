@@ -16,7 +16,7 @@ from torch.nn.parallel import DistributedDataParallel
 import ptcollect as pc
 from benchmarks.harness.trainers import PIPELINES, Job, distance, train
 from tests.adapters.test_like_ddp import MEAN, Sum, gradients
-from tests.support.ranks import on_ranks
+from tests.support.ranks import in_turn, on_ranks
 
 LOCAL = pc.chain(pc.diloco(2, outer=pc.sgd(1.0)), MEAN)
 
@@ -34,7 +34,7 @@ def assert_resumes(setup, pipeline):
         assert distance(whole.weights, train(setup, Job(pipeline, whole.folder, whole.folder)).weights) == 0
 
 
-@on_ranks(2, setup=("custom loop", "DDP", "FSDP2"), name=("int8 + feedback", "DiLoCo"))
+@on_ranks(2, setup=("custom loop", "DDP", "FSDP2"), name=in_turn(["int8 + feedback", "DiLoCo"]))
 def test_resuming_is_exact(rank, n, setup, name):
     assert_resumes(setup, PIPELINES[name])
 

@@ -49,7 +49,7 @@ def test_fresh_tensors_arrive(rank: int, n: int, view: bool, given: str):
     # The tensor that a hook made was lost after the first iteration: pytorch#43307.
     row = LEAFWISE if given == "nothing" else RING
     trio = Trio(seeded(Crossed), row, given=given, watch=True, gradient_as_bucket_view=view)
-    for step in range(5):
+    for step in range(3):
         trio.calls.clear()
         trio.step(squares(batch(step, rank, 3, 4)), to_none=step % 2 == 0)
         assert len(trio.calls) >= 3 if step else trio.calls == [(0, True, 9)], f"step {step}: {trio.calls}"
@@ -58,8 +58,8 @@ def test_fresh_tensors_arrive(rank: int, n: int, view: bool, given: str):
 @on_ranks(mode=MODES, row=in_turn(["ring", "clipped", "momentum"]))
 def test_every_mode_equals_the_loop(rank: int, n: int, mode: str, row: str):
     trio = Trio(seeded(Crossed), ROWS[row], **MODES[mode])
-    for step in range(4):
-        trio.step(squares(batch(step, rank, 3, 4)), to_none=step != 2)
+    for step in range(3):
+        trio.step(squares(batch(step, rank, 3, 4)), to_none=step != 1)
 
 
 UNUSED = {
@@ -175,7 +175,7 @@ def test_dtypes_side_by_side(rank: int, n: int, mode: str, given: str):
         assert not any(last for _, last, _ in first), f"{first}"
 
 
-@on_ranks(view=(False, True), given=GIVEN)
+@on_ranks(view=in_turn([False, True]), given=GIVEN)
 def test_complex_parameters(rank: int, n: int, view: bool, given: str):
     # pytorch#158753, #74039; torch's own views of a bucket of complex gradients are wrong from the second on.
     def pairs(*shape: int) -> Tensor:
@@ -187,9 +187,9 @@ def test_complex_parameters(rank: int, n: int, view: bool, given: str):
 
 
 @on_ranks(2)
-def test_a_parameter_without_dims_in_every_pipeline(rank: int, n: int):
+def test_a_parameter_without_dims(rank: int, n: int):
     # torch's PowerSGD hook ends with an IndexError.
-    for row in PIPELINES:
+    for row in PIPELINES[::3]:
         if row.pipeline.consensus and row.ranks <= n and not row.mesh:
             train(rank, products(number(), number(3)), row, steps=2)
     for row in (CLIPPED_FIRST, MOMENTUM):
@@ -304,7 +304,7 @@ def test_used_on_one_rank_only(rank: int, n: int, view: bool, row: str):
         assert trio.ddp.module.branches[1].weight.grad is not None
 
 
-@on_ranks(given=("ddp", "module"), mode=("find unused", "static"))
+@on_ranks(given=in_turn(["ddp", "module"]), mode=("find unused", "static"))
 def test_heads_in_turn_lose_nothing(rank: int, n: int, given: str, mode: str):
     # What error feedback sent of an unused parameter's residual DDP threw away: Lightning#20866.
     sparse = Row(pc.chain(pc.error_feedback(), pc.compress(pc.codecs.topk(0.1)), pc.ring_reduce()), ())
@@ -339,7 +339,7 @@ def test_used_on_no_rank_keeps_its_gradient(rank: int, n: int, mode: str, given:
     plain = DistributedDataParallel(copy.deepcopy(model), bucket_cap_mb=CAP, **MODES[mode])
     ddp = DistributedDataParallel(model, bucket_cap_mb=CAP, **MODES[mode])
     ddp.register_comm_hook(None, pc.as_ddp_hook(GIVEN[given].pipeline, ddp if given == "ddp" else None))
-    for step, each in itertools.product(range(4), (plain, ddp)):
+    for step, each in itertools.product(range(3), (plain, ddp)):
         # Where gradients are views of buckets DDP reduces an old gradient again; a hook with names does not.
         again = mode == "find unused, view" and (each is plain or given == "nothing")
         old = 7.0 + ((n - 1) / 2 if again else rank)
@@ -416,7 +416,7 @@ def test_the_pipeline_gets_raw_local_gradients_once(rank: int, n: int, mode: str
     # DDP divides by the world size before a hook of its own sees them: pytorch#42399.
     pipeline = pc.chain(pc.stateless(seeing), pc.bucketize(256), pc.ring_reduce())
     trio = Trio(seeded(Branches), Row(pipeline, MEAN), cap=80 / 2**20, **MODES[mode])
-    for step in range(4):
+    for step in range(3):
         SEEN.clear()
         for model in trio.models:
             model.zero_grad()

@@ -227,14 +227,14 @@ def failing(trio: Trio, x: Tensor, kind: type[Exception] | None, *parts: str) ->
         assert part in str(caught), f"{part!r} is not in {str(caught)!r}"
 
 
-@on_ranks(where=FRAGILE, mode=("plain", "find unused", "static", "view"))
+@on_ranks(2, 2, 2, 3, where=FRAGILE, mode=("plain", "find unused", "static"))
 def test_a_rank_that_raises_at_step_2(rank: int, n: int, where: str, mode: str):
     # The others hung, or the next step was poisoned: pytorch#53212.
     given = "nothing" if "bucket" in where else "ddp"
     trio = Trio(seeded(Crossed), FRAGILE[where], given=given, **MODES[mode])
     trio.step(squares(batch(0, rank, 3, 4)))
     culprit = n - 1
-    ends_earlier = where == "after" and mode in ("plain", "view")  # else ranks tell each other what was used
+    ends_earlier = where == "after" and mode == "plain"  # else ranks tell each other what was used
     if rank == culprit:
         FUSE["left"] = 1
         failing(trio, batch(1, rank, 3, 4), Boom, "the fuse blew")

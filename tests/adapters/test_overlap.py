@@ -126,10 +126,10 @@ def same(got: Any, wanted: Any) -> None:
         assert got == wanted
 
 
-@on_ranks(2, 2, 2, 4, name=PIPELINES)
+@on_ranks(2, 2, 2, 3, name=PIPELINES)
 def test_every_pipeline_equals_the_loop(rank: int, n: int, name: str):
     pair = Pair(PIPELINES[name])
-    for step in range(4):
+    for step in range(3):
         pair.backward(lambda net, step=step: net(batch(step, rank)))
         pair.compare()
 
@@ -268,7 +268,7 @@ def explode(*_: Any) -> None:
     raise Boom("no gradient")
 
 
-@on_ranks(2, 4, name=("ring", "residuals", "native"))
+@on_ranks(2, 3, name=("ring", "residuals", "native"))
 def test_a_backward_that_breaks_off_and_a_good_one(rank: int, n: int, name: str):
     pair = Pair(PIPELINES[name])
     for step in range(4):

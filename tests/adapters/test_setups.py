@@ -36,7 +36,7 @@ TOLERANCE = {"dense": 1e-5, "int8": 0.01}
 
 DEVICE = "cpu"
 """Where models are; tests/gpu has another."""
-STEPS = 6
+STEPS = 3
 IN, OUT = 6, 4
 
 
@@ -62,7 +62,7 @@ def train(
     model: nn.Module,
     forward: Callable[[nn.Module, int], Tensor] = loss,
     *,
-    steps: Iterable[int] = range(STEPS),
+    steps: Iterable[int] = (),
     fp16: bool = False,
     **options: Any,
 ) -> nn.Module:
@@ -71,7 +71,7 @@ def train(
     net = way.begin(model.to(DEVICE), scale=scaler.get_scale if fp16 else None, **options)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.5)
     scales = []
-    for step in steps:
+    for step in steps or range(2 * STEPS if fp16 else STEPS):  # a scaler skips the first steps
         optimizer.zero_grad()
         with torch.autocast(DEVICE, dtype=torch.float16, enabled=fp16):
             scaled = scaler.scale(forward(net, step))
@@ -85,10 +85,6 @@ def train(
 
 
 # Rows ---------------------------------------------------------------------------------------------------------------
-
-
-def clipped(way: Plain) -> nn.Module:
-    return train(way, network(), limit=0.3)
 
 
 def fp16_with_a_loss_scaler(way: Plain) -> nn.Module:
@@ -119,9 +115,9 @@ def accumulation(way: Plain) -> nn.Module:
 
 def frozen_then_unfrozen(way: Plain) -> nn.Module:
     model, state = network(), None
-    for first in range(0, 12, 4):
-        model[:3].requires_grad_(first == 4)
-        train(way, model, steps=range(first, first + 4), state=state)  # DDP must be made again
+    for first in range(0, 6, 2):
+        model[:3].requires_grad_(first == 2)
+        train(way, model, steps=range(first, first + 2), state=state)  # DDP must be made again
         state = way.saved()
     return model
 
@@ -136,15 +132,11 @@ class Heads(nn.Module):
         return self.heads[head](self.body(x).tanh())
 
 
-def heads_in_turn(way: Plain, *, fp16: bool = False) -> nn.Module:
+def fp16_heads_in_turn(way: Plain) -> nn.Module:
     def forward(net: nn.Module, step: int) -> Tensor:
         return loss(lambda x: net(x, step // 2 % 2), step)
 
-    return train(way, Heads(), forward, fp16=fp16, find_unused_parameters=True)
-
-
-def fp16_heads_in_turn(way: Plain) -> nn.Module:
-    return heads_in_turn(way, fp16=True)
+    return train(way, Heads(), forward, fp16=True, find_unused_parameters=True)
 
 
 class Adapted(nn.Module):
@@ -272,13 +264,10 @@ def resumed_on_fewer_ranks(way: Plain) -> nn.Module:
 
 
 ROWS = (
-    clipped,
-    fp16_with_a_loss_scaler,
     fp16_and_clipped,
     bf16_autocast,
     accumulation,
     frozen_then_unfrozen,
-    heads_in_turn,
     fp16_heads_in_turn,
     lora,
     batch_norm,

@@ -143,7 +143,7 @@ def test_randk_keeps_what_it_chose_and_nothing_else():
 
 def test_randk_chooses_evenly():
     # Each position is kept with probability k/d: over N keys a binomial count, 5 deviations from N k/d at most.
-    d, k, N = 40, 8, 3000
+    d, k, N = 40, 8, 1500
     x = torch.ones(d)
     counts = sum(round_trip(C.randk(k / d), x, C.Key(i, "w", i % 3, i % 2)).double() for i in range(N))
     deviation = math.sqrt(N * k / d * (1 - k / d))

@@ -144,10 +144,10 @@ def read_until(text: str, process: subprocess.Popen[str]) -> None:
 @pytest.mark.parametrize("n", [1, 2])
 def test_digits_demo(n, tmp_path):
     picture = tmp_path / "curves.png"
-    output = example("digits_demo.py", "--steps", "20", "--output", picture, n=n)
+    output = example("digits_demo.py", "--steps", "10", "--output", picture, n=n)
 
     ranks = "1 rank x 96 images" if n == 1 else "2 ranks x 48 images"
-    assert output.count(f"Digits: 38,282 parameters, 20 steps of {ranks}") == 1  # from one rank only
+    assert output.count(f"Digits: 38,282 parameters, 10 steps of {ranks}") == 1  # from one rank only
     assert f"Loss curves: {picture}" in output
     assert max(map(len, output.splitlines())) <= 100
 

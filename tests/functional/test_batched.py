@@ -123,7 +123,7 @@ REDUCERS = [RING, pc.all_to_all_avg(), GATHER, GOSSIP, pc.ring_reduce("sum")]
 FRONTS = [pc.chain(), pc.chain(EF, BUCKETS), EF]
 TABLE = [
     pytest.param(pc.chain(FRONTS[i % 3], pc.compress(codec), last), (2, 5, 4, 3)[i % 4], id=f"{codec}-{last}")
-    for i, (codec, last) in enumerate(zip(sorted(CODECS * 2, key=str), itertools.cycle(REDUCERS)))  # two for each codec
+    for i, (codec, last) in enumerate(zip(sorted(CODECS, key=str), itertools.cycle(REDUCERS)))
 ]
 
 

@@ -20,7 +20,7 @@ def move(tree):
 
 def check_table(rank, n):
     cases = [(row, tree) for row in PIPELINES + STATEFUL for tree in TREES if row.ranks <= n and not row.mesh]
-    for i, (row, tree) in enumerate(cases[:: {1: 29, 2: 7, 4: 41}[n] if EMULATED else 1]):
+    for i, (row, tree) in enumerate(cases[:: {1: 29, 2: 10, 4: 59}[n] if EMULATED else 1]):
         on_cpu = [make(tree, each) for each in range(n)]
         trees = [move(each) for each in on_cpu]
         arguments = trees[rank], row.begin(trees)[rank]

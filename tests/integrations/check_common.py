@@ -1,6 +1,8 @@
 """What all three integrations promise: stock results with a dense pipeline, and exact resuming, also with FSDP2."""
 
+import functools
 import shutil
+from pathlib import Path
 
 import pytest
 import torch
@@ -32,6 +34,12 @@ def count_calls(setup, job):
     return 16 if job.sharded and setup == "Lightning" else 8
 
 
+@functools.cache
+def train_plain(setup):
+    """Return a run without ptcollect, which several checks compare with."""
+    return train(setup, Job(None, Path(f"plain-{setup}").resolve()))
+
+
 def assert_resumes(setup, pipeline, folder, **options):
     whole = train(setup, Job(pipeline, folder / "whole", **options))
     resumed = train(setup, Job(pipeline, folder / "elsewhere", folder / "whole", **options))
@@ -48,7 +56,7 @@ def read_final_model(setup, folder):
 
 @cases(setup=FRAMEWORKS)
 def check_dense_equals_plain_ddp(setup, folder):
-    plain, dense = train(setup, Job(None, folder / "plain")), train(setup, Job(DENSE, folder / "dense"))
+    plain, dense = train_plain(setup), train(setup, Job(DENSE, folder / "dense"))
     assert distance(plain.weights, dense.weights) == 0
     assert distance(plain.weights, Net(plain).state_dict()) > 0.01
     if rank() == 0:
@@ -57,8 +65,7 @@ def check_dense_equals_plain_ddp(setup, folder):
 
 @cases(setup=FRAMEWORKS)
 def check_a_checkpoint_without_state_starts_fresh(setup, folder):
-    plain = train(setup, Job(None, folder / "plain"))
-    resumed = train(setup, Job(DILOCO, folder / "resumed", plain.folder))
+    resumed = train(setup, Job(DILOCO, folder / "resumed", train_plain(setup).folder))
     assert resumed.handle.state["step"] == 8 - SAVE_AT
 
 
@@ -105,7 +112,7 @@ def check_dense_equals_plain_fsdp2(setup, folder):
 @cases(setup=FRAMEWORKS)
 def check_compressed_shards_resume(setup, folder):
     whole = assert_resumes(setup, INT8, folder, sharded=True, options={"weights": "int8"})
-    assert 0 < distance(whole.weights, train(setup, Job(None, folder / "plain")).weights) < 0.02
+    assert 0 < distance(whole.weights, train_plain(setup).weights) < 0.02
 
 
 @cases(setup=FRAMEWORKS)
@@ -119,7 +126,7 @@ def check_sharded_gpt2_with_evaluation(folder):
 
     def fit(name, *callbacks, resume=None):
         torch.manual_seed(0)
-        net = transformers.GPT2LMHeadModel(transformers.GPT2Config(vocab_size=9, n_embd=8, n_layer=2, n_head=1))
+        net = transformers.GPT2LMHeadModel(transformers.GPT2Config(vocab_size=9, n_embd=8, n_layer=1, n_head=1))
         data = [{"input_ids": ids, "labels": ids} for ids in torch.randint(9, (32, 4))]
         every = {"eval_strategy": "epoch", "save_strategy": "epoch", "num_train_epochs": 2, "learning_rate": 0.01}
         with enable_fsdp2_in_accelerate(auto_wrap_policy="transformer_based_wrap", activation_checkpointing=True):

@@ -10,6 +10,7 @@ from benchmarks.harness.trainers import rank
 from ptcollect.integrations.lightning import SyncCallback
 from tests.integrations.cases import PIPELINES, Net, average, cases, flatten, is_replicated, score
 from tests.integrations.lightning_runs import WeightRecorder, fit, fit_weights
+from tests.support.ranks import in_turn
 
 DILOCO = PIPELINES["diloco"]
 
@@ -28,7 +29,7 @@ def name_files(checkpoint, step):
     return [checkpoint, *(f"{checkpoint}.ptcollect/step-{step}/group0-rank{index}-of-2.pt" for index in (0, 1))]
 
 
-@cases(gather=(True, False), saved_at=("validation_end", "epoch_end"))
+@cases(gather=(True, False), saved_at=in_turn(["validation_end", "epoch_end"]))
 def check_top_k_checkpoints_have_the_reported_score(folder, gather, saved_at):
     """The highest loss counts as best, so that the best checkpoints are early ones between two rounds."""
     at_epoch_end, recorder = saved_at == "epoch_end", WeightRecorder()

@@ -14,6 +14,7 @@ import ptcollect as pc
 from benchmarks.harness.trainers import rank
 from tests.integrations.cases import PIPELINES, average, cases, flatten, is_replicated, use_own_disk
 from tests.integrations.trainer_runs import call_on, get_handle, make_trainer, train, train_uninterrupted
+from tests.support.ranks import in_turn
 
 
 def copy_own_values(trainer, pipeline):
@@ -74,7 +75,7 @@ def lose_the_race_for_the_sentinel():
     return mock.patch("os.remove", remove_second)
 
 
-@cases(pipeline=PIPELINES, signal=("before_step", "in_backward", "in_optimizer"))
+@cases(pipeline=in_turn(PIPELINES), signal=("before_step", "in_backward", "in_optimizer"))
 def check_the_preemption_checkpoint_resumes_exactly(folder, pipeline, signal):
     """The signal arrives in the fifth step."""
     trainer = make_trainer(folder, pipeline, save_strategy="no", enable_jit_checkpoint=True)
@@ -94,27 +95,24 @@ def check_the_preemption_checkpoint_resumes_exactly(folder, pipeline, signal):
     torch.testing.assert_close(resumed, train_uninterrupted(pipeline), rtol=0, atol=0)
 
 
-@cases(pipeline=PIPELINES)
-def check_a_damaged_part_raises_on_all_ranks(folder, pipeline):
+@cases(pipeline=PIPELINES, damaged=in_turn([0, 1]))
+def check_a_damaged_part_raises_on_all_ranks(folder, pipeline, damaged):
     train(make_trainer(folder, pipeline))
-    for damaged in (0, 1):
-        name = f"ptcollect/group0-rank{damaged}-of-2.pt"
-        part = folder / "checkpoint-4" / name
-        intact, path = part.read_bytes(), re.escape(str(part))
-        damages = [
-            (intact[: len(intact) // 2], f"cannot read {path}"),
-            (b"", f"cannot read {path}"),
-            ((folder / "checkpoint-8" / name).read_bytes(), f"{path} is of step 8"),
-        ]
-        for content, message in damages:
-            dist.barrier()
-            if rank() == 0:
-                part.write_bytes(content)
-            dist.barrier()
-            with pytest.raises(pc.PipelineError, match=message):
-                train(make_trainer(folder, pipeline), folder / "checkpoint-4")
+    name = f"ptcollect/group0-rank{damaged}-of-2.pt"
+    part = folder / "checkpoint-4" / name
+    intact, path = part.read_bytes(), re.escape(str(part))
+    damages = [
+        (intact[: len(intact) // 2], f"cannot read {path}"),
+        (b"", f"cannot read {path}"),
+        ((folder / "checkpoint-8" / name).read_bytes(), f"{path} is of step 8"),
+    ]
+    for content, message in damages:
+        dist.barrier()
         if rank() == 0:
-            part.write_bytes(intact)
+            part.write_bytes(content)
+        dist.barrier()
+        with pytest.raises(pc.PipelineError, match=message):
+            train(make_trainer(folder, pipeline), folder / "checkpoint-4")
 
 
 def check_a_disk_without_parts_raises_on_all_ranks(folder):

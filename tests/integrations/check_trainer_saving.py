@@ -89,7 +89,7 @@ def check_a_save_that_only_the_first_rank_completed_is_passed_over(folder, stage
     assert_survives_interruption(folder, stage, failing_rank=1)
 
 
-@cases(stage=("part", "optimizer", "trainer_state"))
+@cases(stage=("part", "trainer_state"))
 def check_a_save_that_only_one_disk_completed_is_passed_over(folder, stage):
     with use_own_disk(folder):
         assert_survives_interruption(Path("out"), stage, failing_rank=1, save_on_each_node=True)

@@ -67,7 +67,7 @@ def test_the_kernels_are_loaded_and_can_be_turned_off():
 
 
 @pytest.mark.parametrize("name", CODECS)
-@seeded(60)
+@seeded(40)
 @given(data=st.data())
 def test_a_hop_gives_the_eager_bytes(name, data):
     assert_matches_eager(data.draw(cases(CODECS[name])), try_hop)

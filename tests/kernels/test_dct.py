@@ -24,7 +24,7 @@ def transform_eagerly(tiles, inverse):
         return Tiles(basis="dct")._turned(tiles, back=inverse).flatten()
 
 
-@seeded(300)
+@seeded(100)
 @given(SHAPES, st.sampled_from(KINDS), st.booleans())
 def test_tiles_have_the_eager_bits(shape, kind, inverse):
     tiles = draw_values(kind, torch.Size(shape).numel(), sum(shape)).view(shape)

@@ -23,10 +23,10 @@ def _enable_kernels(monkeypatch):
     monkeypatch.delenv("PTCOLLECT_KERNELS", raising=False)
 
 
-@pytest.mark.parametrize("donated", [False, True])
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("outer", OUTERS, ids=repr)
-def test_the_kernel_gives_the_eager_bits(outer, kind, donated):
+def test_the_kernel_gives_the_eager_bits(outer, kind):
+    donated = (OUTERS.index(outer) + KINDS.index(kind)) % 2 == 1
     gradient, param, momentum = (draw_values(kind, 2**19 + 37, seed) for seed in range(3))
     updates, state = outer.update({"w": gradient}, {"momentum": {"w": momentum}}, {"w": param})
     expected = [param + updates["w"], state["momentum"]["w"], param + updates["w"] if donated else gradient.clone()]

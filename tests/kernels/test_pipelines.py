@@ -1,6 +1,7 @@
 """Whole pipelines give the same bits with kernels and without, so ranks need not agree on having them."""
 
 import contextlib
+import itertools
 
 import pytest
 import torch
@@ -18,8 +19,9 @@ def draw_tree(seed, sizes=(1, 700, 33, 2049), dtype=torch.float32):
     return {f"leaf{i}": draw_values("normal", size, 10 * seed + i).to(dtype) for i, size in enumerate(sizes)}
 
 
-@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
-@pytest.mark.parametrize("reducer", [*REDUCERS, SHARDED], ids=repr)
+@pytest.mark.parametrize(
+    ("reducer", "dtype"), list(zip([*REDUCERS, SHARDED], itertools.cycle([torch.float32, torch.bfloat16]))), ids=repr
+)
 @pytest.mark.parametrize(
     "codec", ["int8", "int4", "sign", "int2", "fp4", "fp16", pc.codecs.topk(1 / 16, chunk=128)], ids=str
 )

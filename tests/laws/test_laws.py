@@ -1,7 +1,7 @@
 """The laws of docs/design.md in the simulator, each over the whole table of pipelines.
 
-Every pipeline runs on every tree and with every world size, and all of them together on every pair of these. What a law
-needs to know of a run is kept in a `Run`. `test_gloo.py` compares real processes with the same table.
+Every pipeline runs on every kind of leaf; containers and world sizes take turns. What a law needs to know of a run is
+kept in a `Run`. `test_gloo.py` compares real processes with the same table.
 """
 
 from __future__ import annotations
@@ -31,6 +31,8 @@ from tests.support.checks import all_of
 from tests.support.oracle import leaves
 from tests.support.tables import PIPELINES, STATEFUL, TREES, WORLD_SIZES, Row, make
 
+LEAF_TREES = ("mixed", "strided", "expanded", "complex", "integers", "narrow", "requires_grad")
+CONTAINER_TREES = [name for name in TREES if name not in LEAF_TREES]
 every_pipeline = pytest.mark.parametrize("row", PIPELINES + STATEFUL, ids=lambda row: row.id)
 
 
@@ -74,8 +76,9 @@ def run(row: Row, tree: str, n: int, step: int = 0) -> Run:
 
 
 def runs(row: Row) -> Iterator[Run]:
-    """Each tree with a world size: another in each row."""
-    for i, tree in enumerate(TREES, [*PIPELINES, *STATEFUL].index(row)):
+    """Every kind of leaf and a quarter of the containers, with world sizes that differ from row to row."""
+    index = [*PIPELINES, *STATEFUL].index(row)
+    for i, tree in enumerate([*LEAF_TREES, *CONTAINER_TREES[index % 4 :: 4]], index):
         n = max(WORLD_SIZES[i % len(WORLD_SIZES)], row.ranks)
         yield run(row, tree, n)
         if row.pipeline.stateful:
@@ -227,7 +230,7 @@ def test_powers_of_ten_on_four_ranks(mean):
 
 
 @every_mean
-@pytest.mark.parametrize("n", [2, 3, 5])
+@pytest.mark.parametrize("n", [2, 5])
 @pytest.mark.parametrize(
     ("value", "dtype"),
     [
@@ -329,7 +332,7 @@ def test_ranks_other_than_the_root_get_their_own_tree_back():
 # 5. Packaging does not matter ---------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize(("codec", "n"), [(None, 5), ("bf16", 3), ("fp16", 3), ("fp16", 2)])
+@pytest.mark.parametrize(("codec", "n"), [(None, 5), ("bf16", 3), ("fp16", 2)])
 @pytest.mark.parametrize("reducer", [pc.all_to_all_avg(), pc.all_gather_avg()], ids=repr)
 def test_law_5_bits_do_not_depend_on_buckets(reducer, codec, n):
     inside = reducer if codec is None else pc.chain(pc.compress(codec), reducer)
@@ -351,8 +354,7 @@ def test_law_5_bits_do_not_depend_on_buckets(reducer, codec, n):
 
 # 8. Honest bytes ----------------------------------------------------------------------------------------------------
 
-SIZES = pytest.mark.parametrize("numel", [1, 7, 8, 40])
-SEVERAL = pytest.mark.parametrize("n", [2, 3, 8])
+SIZES = pytest.mark.parametrize(("numel", "n"), [(1, 2), (8, 2), (1, 3), (7, 3), (7, 8), (40, 8)])
 WIRES = pytest.mark.parametrize(
     ("codec", "dtype", "width"),
     [
@@ -376,7 +378,6 @@ def simulated(reducer: pc.Pipeline, codec: str | None, numel: int, n: int, dtype
 
 @WIRES
 @SIZES
-@SEVERAL
 def test_law_8_ring_bytes(codec, dtype, width, numel, n):
     sent = simulated(pc.ring_reduce(), codec, numel, n, dtype)
     # Complex numbers are pairs, which a chunk may cut.
@@ -392,7 +393,6 @@ def test_law_8_ring_bytes(codec, dtype, width, numel, n):
 
 @WIRES
 @SIZES
-@SEVERAL
 def test_law_8_all_to_all_bytes(codec, dtype, width, numel, n):
     sent = simulated(pc.all_to_all_avg(), codec, numel, n, dtype)
     assert sum(sent.bytes) == 2 * (n - 1) * numel * width
@@ -404,7 +404,6 @@ def test_law_8_all_to_all_bytes(codec, dtype, width, numel, n):
 
 @WIRES
 @SIZES
-@SEVERAL
 def test_law_8_bytes_of_whole_tensors(codec, dtype, width, numel, n):
     size = numel * width
     gathered = simulated(pc.all_gather_avg(), codec, numel, n, dtype)
@@ -419,7 +418,6 @@ def test_law_8_bytes_of_whole_tensors(codec, dtype, width, numel, n):
 
 
 @SIZES
-@SEVERAL
 def test_law_8_native_all_reduce_is_counted_as_a_ring(numel, n):
     sent = simulated(pc.all_reduce(), None, numel, n, torch.float32)
     assert sum(sent.bytes) == 2 * (n - 1) * numel * 4

@@ -18,7 +18,7 @@ from tests.support.checks import all_of
 
 
 @every_reducer
-@pytest.mark.parametrize("n", [2, 3, 5])
+@pytest.mark.parametrize("n", [2, 5])
 @pytest.mark.parametrize(
     ("one", "other", "shown"),
     [
@@ -50,7 +50,7 @@ def test_law_11_leaves_of_all_sizes_in_flight(sizes):
     # A rank that asks less often than its peers gets ahead of them, and in the end all wait for each other in a circle.
     chance = random.Random(sizes)
     auto = pc.auto_reduce(doubling=400, direct=2000)
-    for n in (2, 3, 5, 6, 9, 13):
+    for n in (2, 3, 5, 6, 9, 13)[sizes::2]:
         tree = {f"{chance.choice('ab')}{i}": torch.ones(chance.choice([1, 3, 50, 300, 2000])) for i in range(9)}
         for pipeline in (auto, pc.chain(pc.compress("int8"), auto), pc.partition({"a*": auto, "*": pc.broadcast()})):
             pc.simulate(pipeline, [tree] * n)

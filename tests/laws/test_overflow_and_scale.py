@@ -43,7 +43,7 @@ def test_law_12_non_finite_is_heard_by_all(row: Row):
         inputs = [make("mixed", rank) for rank in range(max(n, row.ranks))]
         several = [i for i, leaf in enumerate(leaves(inputs[0])) if leaf is not None and leaf.numel() > 1]
         floating = [i for i in several if leaves(inputs[0])[i].is_floating_point()]
-        for number in floating[turn % 2 :: 2]:
+        for number in floating[turn::3]:
             trees = [spoilt(tree, number, bad) if r == culprit else tree for r, tree in enumerate(inputs)]
             # The oracle gives NaN to whoever a number is sent to, be it the mean of all or a copy of one.
             nan = [spoilt(tree, number, math.nan) if r == culprit else tree for r, tree in enumerate(inputs)]

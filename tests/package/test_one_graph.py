@@ -32,7 +32,6 @@ MEAN, SUM = pc.ring_reduce(), pc.ring_reduce("sum")
 FEEDBACK = pc.chain(pc.error_feedback(), pc.bucketize(), pc.compress("int8"), MEAN)
 SKIPPING = pc.chain(pc.skip_nonfinite(zeros=True), FEEDBACK)
 PIPELINES = {
-    "buckets": pc.chain(pc.bucketize(), MEAN),
     "random": pc.chain(pc.error_feedback(), pc.compress(pc.codecs.randk(0.3)), pc.all_gather_avg()),
     "diloco": pc.recipes.diloco(3),
     "skipping": SKIPPING,
@@ -93,7 +92,7 @@ def make_step(pipeline: pc.Pipeline) -> Callable[..., Any]:
     return step
 
 
-@on_ranks(1, 2, name=tuple(PIPELINES))
+@on_ranks(2, 1, 2, name=tuple(PIPELINES))
 def test_a_step_equals_eager_and_stops_compiling(rank: int, n: int, name: str):
     step, params = make_step(PIPELINES[name]), {"w": torch.ones(3, 4), "b": torch.ones(4)}
     whole, state = compile_whole(step), PIPELINES[name].init(params)

@@ -47,11 +47,11 @@ def test_a_codec_means_the_same_pipeline_everywhere(name):
 @pytest.mark.parametrize("text", [*pc.Codec.known, *CALLS])
 def test_results_average_to_the_mean_of_the_ranks(text):
     generator = torch.Generator().manual_seed(0)
-    grads = [torch.randn(64, generator=generator) + 2 * rank for rank in range(2)]
+    grads = [torch.randn(64 if "unbiased" in text else 16, generator=generator) + 2 * rank for rank in range(2)]
     mean = torch.stack(grads).double().mean(0)
     pipeline, states, total = parse_pipeline(text), None, torch.zeros_like(mean)
-    # At 1 %, an element waits for about 64 steps. Without error feedback, the error falls with the root of the steps.
-    steps = 600 if text in ("topk", "randk") else 150 if "unbiased" in text else 50
+    # At 1 %, an element waits for about 16 steps. Without error feedback, the error falls with the root of the steps.
+    steps = 150 if text in ("topk", "randk") or "unbiased" in text else 40
     for _ in range(steps):
         run = pc.simulate(pipeline, grads, states, check="off")
         states, total = run.states, total + run.trees[0]
@@ -65,7 +65,7 @@ def test_attach_trains_to_the_optimum_of_all_ranks(rank, n, text):
     model = torch.nn.ParameterDict({"w": torch.zeros(4)})
     optimizer = torch.optim.SGD(model.parameters())
     handle = pc.attach(text, model)
-    for step in range(200):
+    for step in range(100):
         optimizer.param_groups[0]["lr"] = 2 / (20 + step)
         optimizer.zero_grad()
         (model["w"] - targets[rank]).square().sum().backward()

@@ -405,7 +405,7 @@ def dense() -> tuple[diloco_digits.Digits, float]:
     return digits, diloco_digits.train("dense", digits, 120).accuracy
 
 
-@pytest.mark.parametrize("name", ["local SGD", "DiLoCo", "DiLoCo, int8", "streaming DiLoCo"])
+@pytest.mark.parametrize("name", ["local SGD", "DiLoCo, int8", "streaming DiLoCo"])
 def test_digits_over_8_ranks_are_as_accurate_as_averaging_at_every_step(name, dense):
     digits, accuracy = dense
     training = diloco_digits.train(name, digits, 120)

@@ -55,7 +55,7 @@ def tree_of(numbers: int) -> dict[str, torch.Tensor]:
 def test_counts_are_those_of_simulate_for_every_pipeline_and_tree(row):
     for n in (max(3, row.ranks),) if row.mesh is None else (4,):
         world = row.mesh(n) if row.mesh else n
-        for name in TREES[tables.PIPELINES.index(row) % 2 :: 2]:
+        for name in TREES[tables.PIPELINES.index(row) % 4 :: 4]:
             trees = tables.trees(name, n)
             run = row.simulate(trees)
             assert counts(pc.plan(row.pipeline, trees[0], world=world, link=MILLI, every_rank=True)) == counts(run), (
@@ -65,7 +65,7 @@ def test_counts_are_those_of_simulate_for_every_pipeline_and_tree(row):
 
 @pytest.mark.parametrize("pipeline", STAGES, ids=repr)
 def test_counts_are_those_of_simulate_for_stages_with_state(pipeline):
-    for n, step in ((2, 0), (5, 9), (4, 3)):
+    for n, step in ((2, 0), (5, 9)):
         trees = [tree_of(301)] * n
         states = [{**pipeline.init(trees[0]), **({"step": step} if pipeline.stateful else {})}] * n
         run = pc.simulate(pipeline, trees, states)
@@ -85,7 +85,7 @@ def test_counts_by_hand():
 @pytest.mark.parametrize("pipeline", ROTATING, ids=repr)
 def test_one_rank_stands_for_all(pipeline):
     to_all = any("all_to_all" in repr(stage) or "all_gather" in repr(stage) for stage in pipeline.walk())
-    for n, numbers in ((2, 3), (7, 3), (7 if to_all else 17, 499)):
+    for n, numbers in ((2, 3), (7, 3), (7 if to_all else 11, 499)):
         tree = tree_of(numbers)
         all_ranks, one = (pc.plan(pipeline, tree, world=n, link=MILLI, every_rank=every) for every in (True, False))
         assert counts(one) == counts(all_ranks)

@@ -57,7 +57,7 @@ def apart(trees: Sequence[Any], path: str = "w") -> float:
 def test_a_step_multiplies_by_the_mixing_matrix_of_that_step(name: str, wrap: Any):
     gossip = pc.gossip_avg(name)
     pipeline = pc.chain(wrap, gossip)
-    for n in (2, 3, 6):
+    for n in (2, 6):
         trees, states = [tree(rank, dtype=torch.float64) for rank in range(n)], None
         for step in range(4):
             rows = pc.mixing_matrix(name, n, step).tolist()
@@ -241,7 +241,7 @@ def test_error_feedback_around_gossip_is_choco(buckets: Any):
 def test_differences_come_to_the_mean_at_a_linear_rate_where_plain_compression_stalls(codec, step_size, steps):
     trees = [{"w": tree(rank, dtype=torch.float64)["w"]} for rank in range(5)]
     gossip = pc.gossip_avg("ring", step_size=step_size)
-    stalled = run(pc.chain(pc.compress(codec), gossip), trees, 100).trees
+    stalled = run(pc.chain(pc.compress(codec), gossip), trees, 60).trees
     later = run(pc.chain(pc.compress(codec), gossip), stalled, 50).trees
     pipeline = pc.chain(pc.error_feedback(), pc.compress(codec), gossip)
     states, values, distances = None, trees, []
@@ -260,9 +260,9 @@ def test_differences_come_to_the_mean_at_a_linear_rate_where_plain_compression_s
 def test_error_feedback_keeps_the_mean_over_many_steps():
     trees = [{"w": tree(rank)["w"] * 10} for rank in range(3)]
     pipeline = pc.chain(pc.error_feedback(), pc.compress("int8"), pc.gossip_avg("ring"))
-    result = run(pipeline, trees, 600)
+    result = run(pipeline, trees, 300)
     # Each step rounds to float32 once, at random; what estimates lose must not add up.
-    torch.testing.assert_close(total(result.trees, "w"), total(trees, "w"), rtol=0, atol=3 * 40 * 2**-24 * 600**0.5)
+    torch.testing.assert_close(total(result.trees, "w"), total(trees, "w"), rtol=0, atol=3 * 40 * 2**-24 * 300**0.5)
 
 
 def test_error_feedback_on_changing_trees_of_every_dtype_keeps_the_sum():

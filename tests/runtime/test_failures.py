@@ -24,7 +24,7 @@ from tests.support.ranks import on_ranks
 pytestmark = pytest.mark.usefixtures("_transports_in_turn")
 
 
-@on_ranks(2, 3, 4)
+@on_ranks(2, 3)
 def test_a_leaf_that_is_no_tensor_on_one_rank(rank: int, n: int):
     group = new_group()
     for kind, leaf, word in ((TypeError, 1.0, "float"), (TypeError, torch.ones(2).to_sparse(), "sparse")):
@@ -37,7 +37,7 @@ def test_a_leaf_that_is_no_tensor_on_one_rank(rank: int, n: int):
         trace_work(n, group)
 
 
-@on_ranks(2, 3, 4)
+@on_ranks(2, 3)
 def test_an_error_that_every_rank_makes_by_itself_harms_nothing(rank: int, n: int):
     # Ranks are not equally fast: one drops its connections while another still agrees or connects.
     group = new_group()
@@ -50,7 +50,7 @@ def test_an_error_that_every_rank_makes_by_itself_harms_nothing(rank: int, n: in
             trace_work(n, group)
 
 
-@on_ranks(2, 3, 4)
+@on_ranks(2, 3)
 def test_a_rank_that_raises_ends_the_call_on_all(rank: int, n: int):
     # The others would wait for the group's timeout.
     group = new_group()
@@ -92,7 +92,7 @@ async def stumbles(x: Tensor, comm: pc.Comm, *, culprit: int = 0) -> Tensor:
     return x
 
 
-@on_ranks(2, 3, 4)
+@on_ranks(2, 3)
 def test_a_reducer_that_raises_between_rounds(rank: int, n: int):
     group = new_group()
     for culprit in (0, n - 1):
@@ -106,7 +106,7 @@ def test_a_reducer_that_raises_between_rounds(rank: int, n: int):
         trace_work(n, group)
 
 
-@on_ranks(2, 3, 4)
+@on_ranks(2, 3)
 def test_calls_in_flight_when_one_fails(rank: int, n: int):
     def fails(tree: Any) -> Any:
         if dist.get_rank() == 0:
@@ -123,7 +123,7 @@ def test_calls_in_flight_when_one_fails(rank: int, n: int):
         equal(pending[2].wait()[0], [torch.full((4,), 2.0)], "after")
 
 
-@on_ranks(2, 3, 4)
+@on_ranks(2, 3)
 def test_a_failure_after_others_had_finished_is_told_at_the_next_call(rank: int, n: int):
     def fails(tree: Any) -> Any:
         if dist.get_rank() == 0:

@@ -56,10 +56,10 @@ KEPT = (
 
 @pytest.mark.parametrize("sync", KEPT, ids=repr)
 def test_saved_and_loaded_the_next_step_is_the_same(sync):
-    states, _ = run(sync, 3, 3)
+    states, _ = run(sync, 2, 3)
     loaded = [through_a_file(state) for state in states]
     assert same_data(loaded, states)
-    trees = [gradients(rank, 3) for rank in range(3)]
+    trees = [gradients(rank, 3) for rank in range(2)]
     one, other = pc.simulate(sync, trees, states), pc.simulate(sync, trees, loaded)
     assert same_data(one.trees, other.trees)
     assert same_data(one.states, other.states)
@@ -156,12 +156,12 @@ def goes_on(rank: int, states: dict[str, Any]) -> dict[str, Any]:
 
 @functools.cache
 def trained() -> dict[int, list[Any]]:
-    """Four steps on 4 ranks, one more in 4 new processes, another on 2, another on 3: by how many steps were taken."""
+    """Four steps on 3 ranks, one more in 3 new processes, another on 2, another on 3: by how many steps were taken."""
     with tempfile.TemporaryDirectory() as name:
         folder = {"folder": Path(name)}
-        steps = {4: run_on_ranks(4, train_and_save, folder)}
-        for step, n in ((5, 4), (6, 2), (7, 3)):
-            steps[step] = run_on_ranks(n, resumed, folder, new=True)
+        steps = {4: run_on_ranks(3, train_and_save, folder)}
+        for step, n in ((5, 3), (6, 2), (7, 3)):
+            steps[step] = run_on_ranks(n, resumed, folder, new=step == 5)
         return steps
 
 
@@ -171,7 +171,7 @@ def test_new_processes_go_on_where_the_old_ones_were(way):
     for rank, (uninterrupted, resumed) in enumerate(zip(trained()[4], trained()[5], strict=True)):
         assert same_data(resumed[way], uninterrupted), f"rank {rank}"
     owed = [dict(residuals(ended["trained"][1])) for ended in trained()[4]]
-    assert all(not same_data(owed[r], owed[s]) for r in range(4) for s in range(r)), "a copy would do as well"
+    assert all(not same_data(owed[r], owed[s]) for r in range(3) for s in range(r)), "a copy would do as well"
 
 
 @pytest.mark.timeout(900)

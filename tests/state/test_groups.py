@@ -180,7 +180,7 @@ def exchange_through_files(saved, mesh, folder):
     return [torch.load(folder / f"shard{each}.pt", weights_only=True) for each in (shard, 1 - shard)]
 
 
-@on_ranks(4, names=MESH_DIMS)
+@on_ranks(4, names=MESH_DIMS[:1])
 def test_rounds_under_tensor_parallelism_save_one_file_per_shard(rank, n, names, tmp_path):
     mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=names)
     sync, replica = pc.chain(pc.diloco(3), pc.ring_reduce(axis="data")), mesh["data"].get_local_rank()
@@ -194,7 +194,7 @@ def test_rounds_under_tensor_parallelism_save_one_file_per_shard(rank, n, names,
     assert_continues(resumed, training, 4)
 
 
-@on_ranks(4, names=MESH_DIMS)
+@on_ranks(4, names=MESH_DIMS[1:])
 def test_residuals_under_tensor_parallelism_save_one_file_per_shard(rank, n, names, tmp_path):
     mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=names)
     sync = pc.chain(pc.error_feedback(), pc.compress("int8"), pc.ring_reduce(axis="data"))

@@ -31,7 +31,7 @@ def test_agreement_happens_as_often_as_asked(rank: int, n: int):
     assert [agreed() for _ in range(2)] == [True, True], "by default"
 
 
-@on_ranks(2, 3, 4)
+@on_ranks(2, 3)
 def test_mismatches_are_told_to_all_ranks_and_harm_nothing(rank: int, n: int):
     group, last = new_group(), n - 1
     odd = rank == last

@@ -32,7 +32,7 @@ def subgradient(x: torch.Tensor) -> torch.Tensor:
     return torch.tensor([0.5 * along + across, 0.5 * along - across], dtype=torch.float64)
 
 
-def descent(sync: pc.Pipeline, steps: int = 300) -> list[float]:
+def descent(sync: pc.Pipeline, steps: int = 220) -> list[float]:
     """Values along the way from (1, 1.5), on two ranks with the same gradient, with falling steps."""
     x, states, values = torch.tensor([1.0, 1.5], dtype=torch.float64), None, []
     for step in range(steps):

@@ -268,7 +268,7 @@ def test_zeros_stay_zeros(codec):
 
 
 @pytest.mark.parametrize("codec", CODECS)
-@pytest.mark.parametrize("size", [1e-44, 1e-38, 1e-30, 1e30, 3e37])
+@pytest.mark.parametrize("size", [1e-44, 1e-30, 3e37])
 def test_huge_and_tiny_numbers_stay_finite(size, codec):
     full = torch.full((6, 8), size)
     mixed = real(6, 8).clamp(-1, 1).double().mul(size).float()

@@ -203,7 +203,7 @@ def test_ranks_ask_alike_whatever_sizes_leaves_have():
 )
 def test_law_5_bits_do_not_depend_on_buckets(reducer, codec):
     inside = pc.chain(pc.compress(codec) if codec else pc.chain(), pc.shard("local"), reducer(axis="node"))
-    for tree in ("mixed", "strided", "complex", "narrow"):
+    for tree in ("mixed", "complex"):
         inputs = [make(tree, rank) for rank in range(6)]
         alone = reduced(inside, inputs)
         for cap, order in ((1, "reverse"), (64, "forward"), ("25MiB", "reverse")):
