@@ -68,9 +68,9 @@ def test_a_checkpoint_goes_on_with_other_buckets(rank: int, n: int, row: str):
         trio.step(squares(batch(step, rank, 3, 4)))
     saved = bytes_of((trio.ddp.module.state_dict(), trio.hook.state_dict()))
     before = len(trio.calls)
-    for step in range(3, 5):
+    for step in range(3, 6):
         trio.step(squares(batch(step, rank, 3, 4)))
-    assert len(trio.calls) - before > 4
+    assert len(trio.calls) - before > 6
     params, state = torch.load(saved, weights_only=True)
     model = seeded(Crossed)
     model.load_state_dict(params)
@@ -78,12 +78,12 @@ def test_a_checkpoint_goes_on_with_other_buckets(rank: int, n: int, row: str):
     again.hook.load_state_dict(state)
     assert again.hook.state["step"] == 3
     again.state = state
-    for step in range(3, 5):
+    for step in range(3, 6):
         again.step(squares(batch(step, rank, 3, 4)))
     same(gradients(model), gradients(trio.ddp.module), "gradients")
     same(dict(model.named_parameters()), dict(trio.ddp.module.named_parameters()), "parameters")
     same_state(again.hook.state, trio.hook.state, "state")
-    assert trio.hook.state["step"] == 5
+    assert trio.hook.state["step"] == 6
 
 
 @on_ranks()
