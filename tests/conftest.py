@@ -17,7 +17,7 @@ os.environ["OMP_NUM_THREADS"] = "1"
 
 import torch
 
-from tests.support import ranks
+from tests.support import ranks, scheduling
 from tests.support.platforms import needs_hash_store, needs_shared_memory
 
 
@@ -31,7 +31,13 @@ def pytest_configure(config: pytest.Config) -> None:
     tempfile.tempdir = None  # it has cached the previous TMPDIR
 
 
+@pytest.hookimpl(optionalhook=True)
+def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> scheduling.Scheduler | None:
+    return scheduling.Scheduler(config, log) if config.getoption("dist") == "loadfile" else None
+
+
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    items.sort(key=scheduling.find_priority)
     for item in items:
         if isinstance(item, pytest.DoctestItem) and "HashStore" in (item.dtest.docstring or ""):
             item.add_marker(needs_hash_store)

@@ -1,0 +1,28 @@
+"""Run the files that mostly wait for timeouts on one worker, beside files whose ranks can use every core.
+
+In alphabetical order, these files are neighbours, so all workers would wait at the same time.
+"""
+
+from xdist.scheduler import LoadFileScheduling
+
+WAITING = (
+    "tests/adapters/test_ddp_failures.py",
+    "tests/commands/test_commands.py",
+    "tests/docs/test_hook_mistakes.py",
+    "tests/elastic/",
+    "tests/runtime/test_failures.py",
+    "tests/runtime/test_sockets.py",
+)
+PARALLEL = ("tests/adapters/", "tests/integrations/")
+
+
+def find_priority(item):
+    """Return a sort key that puts the waiting files first and the parallel ones next."""
+    return not item.nodeid.startswith(WAITING), not item.nodeid.startswith(PARALLEL)
+
+
+class Scheduler(LoadFileScheduling):
+    """`--dist loadfile`, with the waiting files as one unit of work."""
+
+    def _split_scope(self, nodeid):
+        return "waiting" if nodeid.startswith(WAITING) else super()._split_scope(nodeid)
