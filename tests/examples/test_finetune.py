@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import multiprocessing
 import os
 import re
@@ -61,7 +62,9 @@ def run_nodes(name: str, options: str, nodes: int, *, is_interrupted: bool = Fal
 
 
 def run_cases() -> None:
+    gc.set_threshold(50_000)
     runpy.run_path(str(EXAMPLES / "finetune.py"))  # imports only
+    gc.freeze()  # or each forked run would copy the pages of all imported objects when it collects
     write_model(Path("model"), width=16)
     write_text(Path("text.txt"), 400)
     write_text(Path("short.txt"), 15)

@@ -88,6 +88,7 @@ def run_cases(size, folder, cases):
 
 def main(folder, pattern=""):
     os.environ.update(GLOO_SOCKET_IFNAME=LOOPBACK, HF_HUB_OFFLINE="1")
+    gc.set_threshold(50_000)
     for name in ("accelerate", "lightning", "transformers"):
         assert name == "transformers" or name not in sys.modules
         getattr(pc.integrations, name)
@@ -95,7 +96,6 @@ def main(folder, pattern=""):
     assert {size for size, _, _ in cases.values()} <= set(WORLD_SIZES)
     folder.mkdir(exist_ok=True)
     gc.freeze()  # the frameworks collect garbage often
-    gc.set_threshold(50_000)
     for size in WORLD_SIZES:
         run_cases(size, folder, {name: case for name, case in cases.items() if case[0] == size})
     files = [folder / f"{name}.{index}" for name, (size, _, _) in cases.items() for index in range(size)]

@@ -7,6 +7,7 @@ FOLDER/cases.json and writes FOLDER/outcomes.json.
 from __future__ import annotations
 
 import dataclasses
+import gc
 import json
 import os
 import selectors
@@ -81,6 +82,7 @@ def main(folder: Path) -> None:
 
     import torch._dynamo  # noqa: F401  (DDP imports it when first made: 1.5 s that no rank should spend again)
 
+    gc.freeze()  # or each rank would copy the pages of all imported objects when it collects
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))  # some cases crash on purpose
     cases = {name: Case(**fields) for name, fields in json.loads((folder / "cases.json").read_text()).items()}
     outcomes = {name: on_ranks(case, folder / f"store{i}") for i, (name, case) in enumerate(cases.items())}
