@@ -13,7 +13,7 @@ WAITING = (
     "tests/runtime/test_failures.py",
     "tests/runtime/test_sockets.py",
 )
-PARALLEL = ("tests/adapters/", "tests/integrations/")
+PARALLEL = ("tests/adapters/", "tests/gpu/", "tests/integrations/", "tests/state/")
 
 
 def find_priority(item):
