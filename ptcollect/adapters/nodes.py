@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
-import os
-import socket
 from typing import Any
 from weakref import WeakKeyDictionary
 
 import torch.distributed as dist
 
+from ptcollect.adapters.model.layout import ModelLayout
+from ptcollect.adapters.model.ranks import find_twin_groups
 from ptcollect.errors import PipelineError
+from ptcollect.leaves.tree import Leaves
+from ptcollect.options import TwinGroup
+from ptcollect.runtime.nodes import read_launcher_node
 from ptcollect.runtime.process_groups import members_of
+from ptcollect.torch_internals import exists
+from ptcollect.torch_internals.models import ddp_bucketed_parameters, ddp_hooks
 
 _subgroups: WeakKeyDictionary[Any, dict[str, Any]] = WeakKeyDictionary()  # by default group: groups are never freed
 
@@ -22,7 +27,8 @@ def connect_nodes() -> dist.ProcessGroup:
         PipelineError: the nodes differ in size, or their ranks are not consecutive.
     """
     names: list[Any] = [None] * dist.get_world_size()
-    dist.all_gather_object(names, _name_node())
+    name, ranks_per_node = read_launcher_node()
+    dist.all_gather_object(names, str(dist.get_rank() // ranks_per_node) if ranks_per_node else name)
     nodes = [[rank for rank, each in enumerate(names) if each == name] for name in dict.fromkeys(names)]
     if len({len(node) for node in nodes}) > 1 or any(node[-1] - node[0] >= len(node) for node in nodes):
         raise PipelineError(
@@ -41,9 +47,15 @@ def join_subgroup(partition: list[list[int]]) -> dist.ProcessGroup:
     return group
 
 
-def _name_node() -> str:
-    """Return the number of this rank's torchrun agent; under other launchers, what they call its node."""
-    if "GROUP_RANK" not in os.environ and "LOCAL_WORLD_SIZE" in os.environ:
-        return str(dist.get_rank() // int(os.environ["LOCAL_WORLD_SIZE"]))
-    variables = ("GROUP_RANK", "NODE_RANK", "SLURM_NODEID")
-    return next((os.environ[name] for name in variables if name in os.environ), socket.gethostname())
+def find_twins(layout: ModelLayout, ranks: frozenset[int], params: Leaves) -> TwinGroup | None:
+    """Return the ranks that DDP keeps equal to this one in all of `params`, each in a group parallel to `ranks`."""
+    if len(ranks) < 2 or not layout.ddps:
+        return None
+    nodes = [list(node) for node in zip(*find_twin_groups(ranks), strict=True)]
+    for ddp in layout.ddps:
+        members = dist.get_process_group_ranks(ddp.process_group) if exists(ddp.process_group) else []
+        if len(members) > 1 and members in nodes and not ddp_hooks(ddp):  # a hook may leave the ranks different
+            managed = set(map(id, ddp_bucketed_parameters(ddp)))
+            if managed.issuperset(map(id, params.values())):
+                return TwinGroup(ddp.process_group, frozenset(params))
+    return None

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import functools
 import math
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from typing import ClassVar
 
 import torch
@@ -162,10 +164,17 @@ class BlockCodec(Placing):
                 done += len(rows)
             yield room
 
-    @property
+    @functools.cached_property
     def _group(self) -> int:
-        """How many numbers are worked on at a time: whole blocks, and whole bytes whatever the width of codes."""
+        """How many narrow codes are packed together: whole blocks, and whole bytes whatever the width of codes."""
         return max(1, STEP // self.block // 8) * 8 * self.block
+
+    def _regroup(self, block: int, group: int) -> BlockCodec:
+        """Return this codec with another block size, and with narrow codes packed in groups of `group`."""
+        codec = replace(self, block=block)  # type: ignore[call-arg]  # all block codecs have it
+        if self.bits < 8:
+            vars(codec)["_group"] = group
+        return codec
 
     def _rows(self, group: Tensor) -> list[Tensor]:
         """A matrix with a block in each row, and one of what is left."""
@@ -176,9 +185,10 @@ class BlockCodec(Placing):
         return [whole.view(-1, self.block), last] if len(whole) else [last]
 
     def _measure_span(self, x: Tensor) -> int:
-        """Return how many elements to process at a time: a group on a CPU, and all whole groups on a device."""
-        step = get_step(x, self._group)
-        return step if self.bits == 8 else max(1, step // self._group) * self._group
+        """Return how many elements to process at a time: the groups that fit a CPU's cache, or all on a device."""
+        if self.bits == 8:
+            return get_step(x, self._group)
+        return max(1, min(get_step(x), x.numel()) // self._group) * self._group
 
     def _split(self, x: Tensor) -> Sequence[Tensor]:
         return parts(x, self._measure_span(x))

@@ -65,12 +65,16 @@ class ChunkedTopK(Placing):
     @functools.cached_property
     def codec(self) -> Codec:
         """What encodes the values; for signs and 2 bits one scale a chunk."""
-        kept = self._part(0, 1, self.chunk).kept
         if self.values == "sign":
-            return ShortSign(kept)
+            return ShortSign(self.kept)
         if self.values == "int2":
-            return Int2(kept, ratio=1.4, threshold=1.1)  # the largest numbers of a chunk are nearly alike
+            return Int2(self.kept, ratio=1.4, threshold=1.1)  # the largest numbers of a chunk are nearly alike
         return value_codec(self.values)
+
+    @property
+    def kept(self) -> int:
+        """The number of elements that a whole chunk sends."""
+        return self._part(0, 1, self.chunk).kept
 
     @property
     def draws(self) -> bool:  # type: ignore[override]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import math
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 
 import torch
 from torch import Tensor
@@ -57,6 +57,8 @@ class _Rotated(Placing):
     name = "rotated"
     codec: Codec
     block: int = 64
+    width: int | None = field(default=None, repr=False)
+    """If given, the tensor consists of rows of this width, and each is rotated by itself; see `fit_codec`."""
 
     @property
     def draws(self) -> bool:  # type: ignore[override]
@@ -88,24 +90,24 @@ class _Rotated(Placing):
             size = len(columns)
             first, second = (room[: columns.numel()].view(columns.shape) for room in rooms)
             # Divided by the size at first, so that only the last step can overflow.
-            signs = _signs(size, x.dtype, x.device)
+            signs = _signs(size, x.dtype, x.device).unsqueeze(2)
             before, after = (1 / size, signs * size**0.5) if back else (signs / size, size**0.5)
             torch.mul(_hadamard(torch.mul(columns, before, out=first), second), after, out=place)
         return out
 
     def _blocks(self, x: Tensor) -> Iterator[Tensor]:
-        """`x` as matrices with a block in each column, few enough columns to stay in a cache."""
-        size, start = self.block, 0
-        while start < x.numel():
-            count = (x.numel() - start) // size
+        """Yield `x` as views ``[block, rows, columns]``, with few enough columns to stay in a cache."""
+        size, start, width = self.block, 0, self.width or x.numel()
+        while start < width:
+            count = (width - start) // size
             # With no small factor in common the numbers of a block stand in other columns of a layer's matrix.
             while count > 210 and math.gcd(count, 210) > 1:
                 count -= 1
             if count:
-                columns = x[start : start + size * count].view(size, count)
-                yield from columns.tensor_split(-(-columns.numel() // get_step(x, _ROOM)), dim=1)
+                columns = x.view(-1, width)[:, start : start + size * count].view(-1, size, count).transpose(0, 1)
+                yield from columns.tensor_split(min(count, -(-columns.numel() // get_step(x, _ROOM))), dim=2)
                 start += size * count
-            if x.numel() - start < size:
+            if width - start < size:
                 size //= 2
 
 
@@ -125,7 +127,7 @@ _ROOM = 1 << 16  # elements worked on at a time: both rooms stay in the innermos
 
 def _hadamard(columns: Tensor, other: Tensor) -> Tensor:
     """The Hadamard matrix of ones times `columns`, by log2(size) rounds of sums from one tensor into the other."""
-    (size, count), width = columns.shape, 1
+    size, count, width = len(columns), columns.shape[1:].numel(), 1
     while width < size:
         first, second = columns.view(-1, 2, width * count).unbind(1)
         sums, differences = other.view(-1, 2, width * count).unbind(1)

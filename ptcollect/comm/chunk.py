@@ -62,7 +62,11 @@ class Chunk:
 
         A rank with an empty chunk would post fewer requests than its peers, and deadlock with several in flight.
         """
-        return self if numel <= self.numel else self._map_rows(lambda row: row.pad(numel))
+        if numel <= self.numel:
+            return self
+        if self.comm.residual is not None:
+            self.comm.residual.row = self.comm.residual.row.pad(numel)
+        return self._map_rows(lambda row: row.pad(numel))
 
     def _map_rows(self, change: Callable[[Row], Row]) -> Chunk:
         source = change(self.source)
@@ -119,6 +123,13 @@ class Chunk:
         if not self.comm.plain:
             self._check_packet(packet)
             self._write(packet)
+
+    def store_result(self, packet: Packet) -> None:
+        """Make a packet that lies elsewhere the result."""
+        if self.comm.plain:
+            self._write(packet.data.view(self.comm.dtype))
+        else:
+            self.store(packet)
 
     def store_computed(self, compute: Callable[[Tensor | None], Tensor], own: Packet) -> None:
         """Make ``compute(out)`` the result; `out` is the result's own memory if that can be written now.

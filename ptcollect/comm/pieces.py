@@ -40,6 +40,7 @@ def cut_windows(numel: int, comm: Comm) -> list[slice]:
         step = PIECE + -PIECE % codec._group
     else:  # other codecs look at the whole message, or draw random numbers for it
         step = PIECE if isinstance(codec, Cast) else numel
+    step += -step % comm._piece_unit
     starts = range(0, max(1, numel - step // 2), step)
     return list(itertools.starmap(slice, itertools.pairwise([*starts, None])))
 

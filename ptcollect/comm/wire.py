@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import NamedTuple
+from typing import NamedTuple, TypeAlias
 
 import torch
 from torch import Tensor
@@ -12,6 +12,9 @@ from torch import Tensor
 from ptcollect.codecs.codec import Codec
 from ptcollect.leaves.dtypes import flat_numel
 from ptcollect.leaves.tree import Leaves, Parts
+
+Streamed: TypeAlias = frozenset[tuple[str | None, str]]
+"""Pairs of an axis and a device type; see `Context.streamed`."""
 
 
 class BucketSpec(NamedTuple):
@@ -32,7 +35,7 @@ class Wire:
 
     codec: Codec | None = None
     """What an enclosing `compress` chose."""
-    bucketize: Callable[[Leaves, int | None], Sequence[BucketSpec]] | None = None
+    bucketize: Callable[[Leaves, int | None, Streamed], Sequence[BucketSpec]] | None = None
     """What an enclosing `bucketize` puts together."""
     dtypes: Mapping[str, torch.dtype] = field(default_factory=dict)
     """Path -> the dtype that a leaf travels in without `compress`, where a stage outside made it wider."""
@@ -43,6 +46,8 @@ class Wire:
     sharding: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
     """Path -> the mesh dims along which a leaf is sharded. Only leaves with the same dims share a bucket: beside
     different shards, a codec would round the copies of a replicated leaf differently, and they would drift apart."""
+    on_weights: bool = False
+    """Whether the call is on weights, which must not be summed in a 16-bit dtype."""
 
     def dtype(self, path: str, leaf: Tensor) -> torch.dtype:
         """The dtype in which the numbers of a floating or complex leaf travel without `compress`."""
@@ -52,7 +57,7 @@ class Wire:
         """The same for a stage that puts wider leaves in the place of these: they travel as these would."""
         return replace(self, dtypes={**self.dtypes, **{path: self.dtype(path, leaf) for path, leaf in leaves.items()}})
 
-    def buckets(self, tree: Leaves, alone: int | None = None) -> Sequence[BucketSpec]:
+    def buckets(self, tree: Leaves, alone: int | None, streamed: Streamed) -> Sequence[BucketSpec]:
         """The leaves that are not empty, each by itself or in buckets.
 
         An uncompressed leaf of `alone` bytes or more gets its own bucket, so that it is sent without a copy.
@@ -61,16 +66,16 @@ class Wire:
             return [BucketSpec(path, (path,), [flat_numel(leaf)]) for path, leaf in tree.items() if leaf.numel()]
         alone = alone if self.codec is None and not self.dtypes else None
         if not self.dtypes and not self.sharding:
-            return self.bucketize(tree, alone)
+            return self.bucketize(tree, alone, streamed)
         alike: dict[tuple[torch.dtype | None, tuple[str, ...]], Leaves] = {}
         for path, leaf in tree.items():
             dtype = self.dtype(path, leaf) if self.dtypes else None  # a bucket has one wire dtype
             alike.setdefault((dtype, self.sharding.get(path, ())), {})[path] = leaf
-        return [bucket for leaves in alike.values() for bucket in self.bucketize(leaves, alone)]
+        return [bucket for leaves in alike.values() for bucket in self.bucketize(leaves, alone, streamed)]
 
-    def group_paths(self, tree: Leaves, alone: int | None = None) -> Parts | None:
+    def group_paths(self, tree: Leaves, alone: int | None, streamed: Streamed) -> Parts | None:
         """Return the paths of each bucket and each empty leaf, or None without `bucketize`."""
         if self.bucketize is None:
             return None
         empty = [(path,) for path, leaf in tree.items() if not leaf.numel()]
-        return [bucket.paths for bucket in self.buckets(tree, alone)] + empty
+        return [bucket.paths for bucket in self.buckets(tree, alone, streamed)] + empty

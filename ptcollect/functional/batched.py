@@ -67,7 +67,7 @@ class _BatchedReducer(Reducer):
         if self.factory.check is not None:
             self.factory.check(options, n)
         results = {path: leaf.clone() for path, leaf in tree.items() if not leaf.numel()}
-        for spec in comm.wire.buckets({path: leaf[0] for path, leaf in tree.items()}, alone):
+        for spec in comm.wire.buckets({path: leaf[0] for path, leaf in tree.items()}, alone, comm.streamed):
             like = tree[spec.paths[0]]
             inside = comm_for(spec, like, comm, self.axis, self.name)
             rows = allocate(n * sum(spec.sizes), inside.dtype, like.device).view(n, -1)

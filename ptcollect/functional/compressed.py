@@ -13,6 +13,7 @@ from torch import Tensor
 
 from ptcollect.codecs.arithmetic import divide
 from ptcollect.codecs.rows import can_round_rows, round_rows
+from ptcollect.codecs.stacks import fit_codec
 from ptcollect.comm.comm import Comm
 from ptcollect.functional.stacked import KERNELS, Kernel, find_isolated_ranks
 from ptcollect.functional.transposes import MIXING
@@ -21,6 +22,7 @@ from ptcollect.leaves.finite import all_finite
 from ptcollect.reducers.all_gather import all_gather_avg
 from ptcollect.reducers.all_to_all import all_to_all_avg
 from ptcollect.reducers.auto import auto_reduce
+from ptcollect.reducers.average import average, survives_hops
 from ptcollect.reducers.averaging import finish_mean, partial_scale
 from ptcollect.reducers.ring import ring_reduce
 from ptcollect.reducers.senders_avg import senders_avg
@@ -108,6 +110,18 @@ def _auto(rows: Tensor, comm: Comm, options: Mapping[str, Any]) -> Tensor:
     return (_all_to_all if is_direct else _ring)(rows, comm, options)
 
 
+def _average(rows: Tensor, comm: Comm, options: Mapping[str, Any]) -> Tensor:
+    """Virtual ranks are one node on the host."""
+    if comm.size == 2:
+        return (_ring if survives_hops(comm.codec) else _all_to_all)(rows, comm, options)
+    numel = rows.shape[1]
+    codec, width = fit_codec(comm.codec, -(-numel // comm.size))
+    padded = torch.nn.functional.pad(rows, (0, comm.size * width - numel))
+    result = _all_to_all(padded, comm.replace(codec=codec), options)
+    rows.copy_(padded[:, :numel])
+    return result[:numel]
+
+
 def _encode_once(kernel: Kernel) -> Formula:
     return lambda rows, comm, options: kernel(_send_and_record(rows, comm), options)
 
@@ -117,6 +131,7 @@ FORMULAS: dict[Any, Formula] = {
     **{factory: _encode_once(KERNELS[factory]) for factory in (senders_avg, median_avg, trimmed_mean)},
     all_gather_avg: _encode_once(lambda rows, options: _average_in_order(rows)),
     auto_reduce: _auto,
+    average: _average,
     all_to_all_avg: _all_to_all,
     ring_reduce: _ring,
 }

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Callable
+from typing import cast
 
 import torch
 from torch import Tensor
@@ -18,25 +19,48 @@ from ptcollect.kernels.row import Row
 Reference = Callable[[Hop, bool], Tensor | None]
 """Runs a hop eagerly, with or without encoding, and returns its packet."""
 
-verdicts: dict[tuple[torch.device, gpu.Variant], bool] = {}
+verdicts: dict[tuple[torch.device, gpu.Variant | Format], bool] = {}
+"""By the variant of a hop, or by the format of a sum of packets."""
 
 
 def passes_check(form: Format, variant: gpu.Variant, device: torch.device, reference: Reference) -> bool:
     """Return whether `variant` gives the eager bits on `device`; warn once if it does not."""
     if (device, variant) not in verdicts:
-        try:
-            problem = "" if _compare(form, variant, device, reference) else "its result differs from the eager code"
-        except Exception as error:  # compilers and drivers raise many kinds
-            problem = f"{type(error).__name__}: {error}"
-        verdicts[device, variant] = not problem
-        if problem:
-            warnings.warn(
-                f"the Triton kernel for {form.kind.name.lower()} failed its check on {device} ({problem}); the slower "
-                "eager code runs instead, and PTCOLLECT_KERNELS=0 skips the check",
-                RuntimeWarning,
-                stacklevel=1,
-            )
+        _record_verdict(form, device, variant, lambda: _compare(form, variant, device, reference))
     return verdicts[device, variant]
+
+
+def passes_sum_check(form: Format, device: torch.device, reference: Reference) -> bool:
+    """Return the same for `gpu.sum_packets`."""
+    if (device, form) not in verdicts:
+        _record_verdict(form, device, form, lambda: _compare_sum(form, device, reference))
+    return verdicts[device, form]
+
+
+def _record_verdict(form: Format, device: torch.device, key: gpu.Variant | Format, compare: Callable[[], bool]) -> None:
+    try:
+        problem = "" if compare() else "its result differs from the eager code"
+    except Exception as error:  # compilers and drivers raise many kinds
+        problem = f"{type(error).__name__}: {error}"
+    verdicts[device, key] = not problem
+    if problem:
+        warnings.warn(
+            f"the Triton kernel for {form.kind.name.lower()} failed its check on {device} ({problem}); the slower "
+            "eager code runs instead, and PTCOLLECT_KERNELS=0 skips the check",
+            RuntimeWarning,
+            stacklevel=1,
+        )
+
+
+def _compare_sum(form: Format, device: torch.device, reference: Reference) -> bool:
+    samples = _draw_samples(8 * max(form.block, 512) + 2 * gpu.VECTOR)
+    packets = [cast("Tensor", reference(Hop(Row.over(row)), True)) for row in samples]
+    expected = Row.over(torch.zeros_like(samples[0]))
+    for packet in packets:
+        reference(Hop(expected, received=packet, alpha=0.125, out=expected), False)
+    total = torch.empty_like(samples[0], device=device)
+    gpu.sum_packets(form, torch.cat(packets).to(device), total, 0.125)
+    return torch.allclose(expected.read(), total.cpu(), rtol=0, atol=0, equal_nan=True)
 
 
 def _compare(form: Format, variant: gpu.Variant, device: torch.device, reference: Reference) -> bool:

@@ -113,6 +113,32 @@ def pack_nibbles(
     tl.store(_align_pointer(packed + origin // 2, tl.int8, VECTOR) + byte, both, inside)
 
 
+@triton.jit(do_not_specialize=range(7))
+def sum_packets(
+    packets: tl.tensor, out: tl.tensor, count: tl.int32, size: tl.int64, head: tl.int64, numel: tl.int64,
+    alpha: tl.tensor, KIND: tl.constexpr, BLOCK: tl.constexpr, GROUP: tl.constexpr,
+    ROWS: tl.constexpr, WIDTH: tl.constexpr, VECTOR: tl.constexpr,
+) -> None:  # fmt: skip
+    """Decode one tile of `count` packets, each of `size` bytes with `head` bytes of scales, and add them in order."""
+    first_block = tl.program_id(0).to(tl.int64) * ROWS
+    first, block, column = first_block * BLOCK, tl.arange(0, ROWS)[:, None], tl.arange(0, WIDTH)[None, :]
+    length = _clamp_count(numel - first, ROWS * BLOCK, VECTOR)
+    index, exists = block * BLOCK + column, block * BLOCK < length
+    inside = (column < BLOCK) & (index < length)
+    total = tl.zeros((ROWS, WIDTH), tl.float32)
+    done = count * 0
+    while done < count:
+        packet = packets + done * size
+        if KIND == INT4:
+            codes = _load_nibbles(packet + head, (first, length, index, inside), numel, GROUP, VECTOR)
+        else:
+            codes = tl.load(_align_pointer(packet + head + first, tl.int8, VECTOR) + index, inside, 0)
+        scales = tl.load(_align_pointer(packet, tl.float32, 1) + first_block + block, exists, 0.0)
+        total += codes.to(tl.float32) * (scales * alpha)
+        done += 1
+    tl.store(_align_pointer(out + first, tl.float32, VECTOR) + index, total, inside)
+
+
 # Nothing is specialized on its value or alignment, so that the binary that was checked is the one that runs.
 @triton.jit(do_not_specialize=range(19))
 def run_hop(

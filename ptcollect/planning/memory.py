@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import weakref
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import optree
@@ -13,6 +13,7 @@ from torch import Tensor, UntypedStorage
 from torch.overrides import TorchFunctionMode
 
 from ptcollect.leaves.tree import flatten
+from ptcollect.planning.cluster import Cluster
 from ptcollect.planning.link import Link
 from ptcollect.planning.one_rank import NotAlikeError, OneRank
 from ptcollect.planning.speed import Speeds
@@ -25,13 +26,13 @@ def count_bytes(state: State) -> int:
     return sum(storage.nbytes() for storage in _find_storages(state).values())
 
 
-def estimate_peak(pipeline: Pipeline, tree: Any, states: Sequence[State], shape: Mapping[Any, int]) -> int | None:
+def estimate_peak(pipeline: Pipeline, tree: Any, states: Sequence[State], cluster: Cluster) -> int | None:
     """Return the most bytes that one rank allocates in a step from any of `states`; None if ranks are not alike."""
     tracker = _AllocationTracker((flatten(tree)[0], states))
     with torch.no_grad(), tracker:
         try:
             for state in states:
-                OneRank(shape, 0, Link(math.inf), Speeds(None), replays=1).run(pipeline, tree, state, "off")
+                OneRank(cluster, 0, Link(math.inf), Speeds(None), replays=1).run(pipeline, tree, state, "off")
         except NotAlikeError:
             return None
     return tracker.peak

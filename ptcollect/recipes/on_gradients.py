@@ -6,19 +6,21 @@ from collections.abc import Sequence
 
 from ptcollect.codecs import int4, int8, rotated, topk
 from ptcollect.reducers.all_to_all import all_to_all_avg
-from ptcollect.reducers.ring import ring_reduce
+from ptcollect.reducers.average import average
 from ptcollect.reducers.senders_avg import senders_avg
 from ptcollect.stages.chain import chain
 from ptcollect.stages.partition import partition
 from ptcollect.stages.piecewise import piecewise
 from ptcollect.stages.pipeline import Pipeline
-from ptcollect.transforms.bucketize import bucketize
+from ptcollect.transforms.bucketize import DEVICE_CAP, bucketize
 from ptcollect.transforms.compress import compress
 from ptcollect.transforms.error_feedback import error_feedback
 from ptcollect.transforms.low_rank import low_rank
 from ptcollect.transforms.momentum import momentum
 from ptcollect.transforms.shard import shard
 from ptcollect.transforms.tiles import tiles
+
+_BUCKETS = bucketize(device_cap=DEVICE_CAP)
 
 
 def power_sgd(rank: int = 4) -> Pipeline:
@@ -37,9 +39,9 @@ def power_sgd(rank: int = 4) -> Pipeline:
 
     >>> import ptcollect as pc
     >>> pc.recipes.power_sgd(2)
-    chain(error_feedback(), low_rank(2), bucketize(), ring_reduce())
+    chain(error_feedback(), low_rank(2), bucketize(device_cap="96MiB"), average())
     """
-    return chain(error_feedback(), low_rank(rank), bucketize(), ring_reduce())
+    return chain(error_feedback(), low_rank(rank), _BUCKETS, average())
 
 
 def loco(mix: float = 0.05) -> Pipeline:
@@ -59,10 +61,10 @@ def loco(mix: float = 0.05) -> Pipeline:
 
     >>> import ptcollect as pc
     >>> pc.recipes.loco()
-    chain(error_feedback(mix=0.05, store="int8"), bucketize(), compress("int4"),
-          all_to_all_avg())
+    chain(error_feedback(mix=0.05, store="int8"), bucketize(device_cap="96MiB"),
+          compress("int4"), average())
     """
-    return chain(error_feedback(mix=mix, store="int8"), bucketize(), compress("int4"), all_to_all_avg())
+    return chain(error_feedback(mix=mix, store="int8"), _BUCKETS, compress("int4"), average())
 
 
 def demo(decay: float = 0.999, *, vectors: str | Sequence[str] = ()) -> Pipeline:
@@ -114,10 +116,10 @@ def dion(rank: int = 32, *, keep: float = 0.95) -> Pipeline:
 
     >>> import ptcollect as pc
     >>> pc.recipes.dion()
-    chain(error_feedback(keep=0.95), low_rank(32, update="orthonormal"), bucketize(),
-          ring_reduce())
+    chain(error_feedback(keep=0.95), low_rank(32, update="orthonormal"),
+          bucketize(device_cap="96MiB"), average())
     """
-    return chain(error_feedback(keep=keep), low_rank(rank, update="orthonormal"), bucketize(), ring_reduce())
+    return chain(error_feedback(keep=keep), low_rank(rank, update="orthonormal"), _BUCKETS, average())
 
 
 def one_bit_adam(warm_up: int = 1000) -> Pipeline:
@@ -140,12 +142,12 @@ def one_bit_adam(warm_up: int = 1000) -> Pipeline:
 
     >>> import ptcollect as pc
     >>> pc.recipes.one_bit_adam(100)
-    piecewise({0: chain(bucketize(), ring_reduce()),
-               100: chain(momentum(), error_feedback(), bucketize(), compress("sign"),
-                          all_to_all_avg())})
+    piecewise({0: chain(bucketize(device_cap="96MiB"), average()),
+               100: chain(momentum(), error_feedback(), bucketize(device_cap="96MiB"),
+                          compress("sign"), average())})
     """
-    signs = chain(momentum(0.9), error_feedback(), bucketize(), compress("sign"), all_to_all_avg())
-    return piecewise({0: chain(bucketize(), ring_reduce()), warm_up: signs})
+    signs = chain(momentum(0.9), error_feedback(), _BUCKETS, compress("sign"), average())
+    return piecewise({0: chain(_BUCKETS, average()), warm_up: signs})
 
 
 def sdp4bit(local: str = "local", *, node: str = "node") -> Pipeline:

@@ -158,6 +158,16 @@ def add_each(places: Sequence[Tensor], values: Sequence[Tensor]) -> None:
         place.add_(value)
 
 
+def zero_each(places: Sequence[Tensor]) -> None:
+    """Fill each of `places` with zeros, in one launch where torch can."""
+    together = getattr(torch, "_foreach_zero_", None)
+    if together is not None and len(places) > 1:
+        together(places)
+        return
+    for place in places:
+        place.zero_()
+
+
 def get_sparse_parts(x: Tensor) -> tuple[Tensor, Tensor]:
     """Return the indices and values of a sparse tensor, coalesced or not."""
     return x._indices(), x._values()

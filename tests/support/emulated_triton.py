@@ -8,6 +8,9 @@ from unittest import mock
 
 from ptcollect.kernels import cpu, gpu
 from ptcollect.kernels.gpu import run_hop as launch_hop
+from ptcollect.kernels.gpu import sum_packets as launch_sum
+from ptcollect.kernels.hop import Hop
+from ptcollect.kernels.row import Row
 from tests.support import emulated_gpu
 
 
@@ -23,3 +26,15 @@ def run_hop(form, hop, packet):
     writes = emulated_gpu.find_tensors([packet, *(row.split() for row in (hop.residual, hop.out) if row)])
     emulated_gpu.current_stream().use(reads, writes)
     emulated_gpu.moved["triton"] += sum(x.nbytes for x in reads + writes)
+
+
+def sum_packets(form, packets, out, alpha):
+    with mock.patch.object(
+        gpu, "launch", side_effect=lambda *args, **constants: emulated_gpu.kernels.update(["triton"])
+    ):
+        launch_sum(form, packets, out, alpha)
+    total = Row.over(emulated_gpu.view_on_host(out).zero_())
+    for packet in emulated_gpu.view_on_host(packets).split(form.count_bytes(out.numel())):
+        cpu.run_hop(form, Hop(total, received=packet, alpha=alpha, out=total), None)
+    emulated_gpu.current_stream().use([packets], [out])
+    emulated_gpu.moved["triton"] += packets.nbytes + out.nbytes

@@ -9,8 +9,8 @@ from typing import NoReturn
 
 from ptcollect.adapters.model.ranks import ranks_of
 from ptcollect.errors import PipelineError
+from ptcollect.reducers.average import average
 from ptcollect.reducers.between_shards import ReduceScatter, WithinNodes
-from ptcollect.reducers.ring import ring_reduce
 from ptcollect.stages.chain import Chain
 from ptcollect.stages.pipeline import Pipeline
 from ptcollect.torch_internals.fsdp import FSDPUnit
@@ -88,7 +88,7 @@ def rewrite_for_shards(pipeline: Pipeline, unit: FSDPUnit, stride: int = 1) -> P
 def rewrite_for_whole(pipeline: Pipeline) -> Pipeline:
     """Return `pipeline` for parameters that are not sharded, with one level on a group without named dims."""
     if pipeline.sends or _adds_level(pipeline):
-        return ring_reduce()
+        return average()
     children = [rewrite_for_whole(child) for child in pipeline.children()]
     return pipeline.with_children(children) if children else pipeline
 

@@ -12,11 +12,11 @@ from ptcollect.adapters.model.replicas import align_replicas
 from ptcollect.adapters.plain.sync_grads import reduce_gradients
 from ptcollect.leaves.modules import trained
 from ptcollect.leaves.tree import Leaves
-from ptcollect.reducers.ring import ring_reduce
+from ptcollect.reducers.average import average
 from ptcollect.stages.chain import chain
-from ptcollect.transforms.bucketize import bucketize
+from ptcollect.transforms.bucketize import DEVICE_CAP, bucketize
 
-DENSE = chain(bucketize(), ring_reduce())
+DENSE = chain(bucketize(device_cap=DEVICE_CAP), average())
 
 
 class Unmanaged:

@@ -16,13 +16,13 @@ from ptcollect.errors import warn_caller
 from ptcollect.leaves.dtensors import local
 from ptcollect.leaves.tree import Leaves
 from ptcollect.options import Group
-from ptcollect.reducers.all_to_all import all_to_all_avg
+from ptcollect.reducers.average import average
 from ptcollect.reducers.broadcast import broadcast
 from ptcollect.reducers.replicas import FindDifferences, SameEverywhere
 from ptcollect.reducers.trimmed_mean import median_avg
 from ptcollect.stages.chain import chain
 from ptcollect.stages.pipeline import Pipeline
-from ptcollect.transforms.bucketize import bucketize
+from ptcollect.transforms.bucketize import DEVICE_CAP, bucketize
 
 BeforeWrite: TypeAlias = Callable[[str, Tensor, Tensor], None]
 """Called with the name, the local tensor and its new value, before that is written."""
@@ -71,10 +71,10 @@ def average_replicas(
     robust: bool = True,
 ) -> None:
     """Replace `tensors` with their uncompressed mean over the ranks of `pipeline`, or a `robust` one's median."""
-    reducer = median_avg if robust and any(stage.robust for stage in pipeline.all_stages()) else all_to_all_avg
+    reducer = median_avg if robust and any(stage.robust for stage in pipeline.all_stages()) else average
     for axis, names in find_routes(pipeline, tensors, options["group"]).items():
-        average = chain(bucketize(), reducer(axis=axis))
-        combine_tensors(average, {name: tensors[name] for name in names}, options, before_write)
+        mean = chain(bucketize(device_cap=DEVICE_CAP), reducer(axis=axis))
+        combine_tensors(mean, {name: tensors[name] for name in names}, options, before_write)
 
 
 def broadcast_within_replica(
@@ -100,7 +100,8 @@ def combine_tensors(
     tree: dict[str, Any] = {name: None if each is None else each.detach() for name, each in tensors.items()}
     tree = tree or {"nothing": torch.empty(0, device="cpu")}
     state = pipeline.init(tree) | {"step": step} if pipeline.stateful else None
-    values, _ = pipeline.update(tree, state, **options | {"missing": "zeros", "check": "every_step"})
+    options = options | {"missing": "zeros", "check": "every_step", "on_weights": True}
+    values, _ = pipeline.update(tree, state, **options)
     write_tensors({name: tree[name] for name in tensors if tree[name] is not None}, values, before_write)
 
 

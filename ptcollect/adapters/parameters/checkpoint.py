@@ -15,7 +15,7 @@ from ptcollect.errors import PipelineError
 from ptcollect.leaves.dtensors import is_dtensor, local, whole
 from ptcollect.leaves.tree import Leaves
 from ptcollect.options import Group
-from ptcollect.reducers.ring import ring_reduce
+from ptcollect.reducers.average import average
 from ptcollect.runtime.process_groups import axes_of
 from ptcollect.stages.chain import chain
 from ptcollect.state.layout import State
@@ -114,8 +114,8 @@ def fold_weights(replicas: Sequence[State], name: str) -> Tensor:
 def compute_share(replicas: Replicas, group: Group | None) -> float:
     """Return how many saved replicas this rank has read, relative to the mean over `group`. All ranks must call it."""
     count = torch.tensor(len(replicas.entries), dtype=torch.float64, device="cpu")
-    average = chain(*(ring_reduce(axis=axis) for axis in axes_of(group)))
-    return float(count / average(count, group=group))
+    mean = chain(*(average(axis=axis) for axis in axes_of(group)))
+    return float(count / mean(count, group=group))
 
 
 def _identify(optimizer: Any, params: Leaves) -> State:

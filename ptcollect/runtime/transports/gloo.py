@@ -5,6 +5,7 @@ from __future__ import annotations
 import ctypes
 import itertools
 from collections.abc import Callable, Mapping
+from concurrent import futures
 from contextlib import suppress
 from datetime import timedelta
 from functools import partial
@@ -13,6 +14,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from ptcollect.runtime.threads import in_thread
 from ptcollect.runtime.transports.backend import BackendTransport
 from ptcollect.runtime.transports.transport import CPU, Operation, TransportError
 from ptcollect.torch_internals import groups
@@ -42,6 +44,7 @@ class GlooTransport(BackendTransport):
         timeout: of each wait.
         has_peer_failed: asked while a collective runs, because that does not always notice a closed connection.
         is_borrowed: whether the user sends on `backend` too, and keeps it after a normal end.
+        store: given if `backend` connects a pair at its first message, for which it needs this store.
     """
 
     name = "gloo"
@@ -55,17 +58,34 @@ class GlooTransport(BackendTransport):
         has_peer_failed: Callable[[], bool],
         *,
         is_borrowed: bool = False,
+        store: object = None,
     ) -> None:
         super().__init__(backend, timeout)
         self._rank, self._size, self._lanes = rank, size, count_lanes(size)
         self._has_peer_failed, self._is_borrowed = has_peer_failed, is_borrowed
         self._first_tag = 2**30 if is_borrowed else 0
         self._unfinished: set[Any] = set()  # the Works of collectives
+        self._store = store
+        self._unconnected = set() if store is None else set(range(size))
 
     def exchange(
         self, send: Mapping[int, Tensor], receive: Mapping[int, int], buffers: dict[int, Tensor], tag: int
     ) -> list[Operation]:
         self._add_buffers(receive, buffers)
+        if self._unconnected.isdisjoint(send) and self._unconnected.isdisjoint(receive):
+            return self._start_messages(send, receive, buffers, tag)
+        # A first message blocks until its peer connects, and gloo keeps waiting for one that has given up.
+        starting = in_thread(partial(self._start_messages, send, receive, buffers, tag), "ptcollect connect")
+        while not futures.wait([starting], _SLICE.total_seconds()).done:
+            if self._backend is None or self._has_peer_failed():
+                raise TransportError("a peer gave up")
+        operations = starting.result()
+        self._unconnected.difference_update(send, receive)
+        return operations
+
+    def _start_messages(
+        self, send: Mapping[int, Tensor], receive: Mapping[int, int], buffers: dict[int, Tensor], tag: int
+    ) -> list[Operation]:
         backend, rank, lanes, operations = self._get_backend(), self._rank, self._lanes, []
         tag = self._first_tag + tag * lanes
         # Each wait takes the whole timeout at once: one that runs out closes every connection of the group.
@@ -107,7 +127,7 @@ class GlooTransport(BackendTransport):
         # Only a wait that times out closes all pairs; releasing the backend does not while a traceback holds it.
         # A closed pair does not wait, so all of them are tried.
         for peer, lane in itertools.product(range(self._size), range(groups.count_connections(backend))):
-            if peer != self._rank:
+            if peer != self._rank and peer not in self._unconnected:
                 with suppress(RuntimeError):
                     buffer = torch.empty(1, dtype=torch.uint8, device=CPU)
                     backend.recv([buffer], peer, _UNUSED_TAG - lane).wait(timedelta(milliseconds=1))
