@@ -8,12 +8,14 @@ from typing import cast
 import torch
 from torch import Tensor
 
-from ptcollect.codecs.cast import Cast, Gathering
+from ptcollect.codecs.cast import Cast
 from ptcollect.codecs.stacks import fit_codec, get_row_unit, join_packets, split_packet, sum_packets
 from ptcollect.comm.chunk import Chunk
 from ptcollect.comm.comm import Comm
 from ptcollect.comm.requests import Packet
+from ptcollect.kernels.dispatch import try_write_sum
 from ptcollect.kernels.hop import Hop
+from ptcollect.kernels.pool import allocate
 from ptcollect.kernels.row import Row
 from ptcollect.leaves.dtypes import has_little_range
 from ptcollect.reducers.averaging import finish_mean, partial_scale
@@ -87,13 +89,14 @@ async def reduce_rows(chunks: list[Chunk], comm: Comm) -> None:
 
 def _read_scaled(x: Chunk, numel: int, scale: float) -> Tensor:
     """Return `scale` times the input with its carried residual, flat and padded to `numel` elements."""
-    comm = x.comm
-    is_fused = comm.device.type == "cpu" and comm.dtype == torch.float32
-    plain = comm.replace(codec=_GATHERING if is_fused else Cast(comm.dtype), residual=None)
-    return replace(x, comm=plain).pad(numel).hop(divisor=1 / scale).data.view(comm.dtype)
-
-
-_GATHERING = Gathering(torch.float32)
+    comm, x = x.comm, x.pad(numel)
+    if comm.codec.fused_format is not None:
+        flat = allocate(numel, comm.dtype, comm.device)
+        if try_write_sum(comm.codec, Hop(x.source, comm.dtype, x.carried, divisor=1 / scale, out=Row.over(flat))):
+            return flat
+        del flat
+    plain = comm.replace(codec=Cast(comm.dtype), residual=None)
+    return replace(x, comm=plain).hop(divisor=1 / scale).data.view(comm.dtype)
 
 
 async def _average_rows(packet: Packet, comm: Comm, owners: tuple[int, ...], *, start: int, scale: float) -> Tensor:
