@@ -18,6 +18,10 @@ def move(tree):
     return optree.tree_map(lambda leaf: leaf.to(DEVICE), tree, namespace="ptcollect")
 
 
+def is_summed_natively(row):
+    return "all_reduce" in row.id or ("average" in row.id and not row.pipeline.stateful)
+
+
 def check_table(rank, n):
     cases = [(row, tree) for row in PIPELINES + STATEFUL for tree in TREES if row.ranks <= n and not row.mesh]
     for i, (row, tree) in enumerate(cases[:: {1: 29, 2: 10, 4: 59}[n] if EMULATED else 1]):
@@ -31,7 +35,7 @@ def check_table(rank, n):
         for leaf, same, before, right in zip(*map(oracle.leaves, (got, simulated, trees[rank])), expected, strict=True):
             if leaf is not None:
                 where = f"{row.id} on {tree!r}"
-                assert "all_reduce" in row.id or torch.equal(leaf.cpu(), same.cpu()), where
+                assert is_summed_natively(row) or torch.equal(leaf.cpu(), same.cpu()), where
                 assert (leaf.device, leaf.dtype) == (before.device, before.dtype), where
                 assert oracle.strides(leaf) == oracle.strides(before), where
                 assert not oracle.complaint(leaf.cpu(), right), where

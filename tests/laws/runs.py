@@ -36,7 +36,7 @@ CODED = [
 ]
 
 
-MEANS = (pc.ring_reduce(), pc.all_to_all_avg(), pc.all_gather_avg(), pc.all_reduce())
+MEANS = (pc.ring_reduce(), pc.all_to_all_avg(), pc.all_gather_avg(), pc.all_reduce(), pc.average())
 every_mean = pytest.mark.parametrize(
     "mean", [*MEANS, *(pc.chain(pc.bucketize(16), reducer) for reducer in MEANS)], ids=repr
 )

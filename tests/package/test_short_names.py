@@ -23,18 +23,18 @@ CALLS = [
 @pytest.mark.parametrize(
     ("text", "stages"),
     [
-        ("bf16", 'bucketize("24MiB"), compress("bf16"), ring_reduce()'),
-        ("int8", 'error_feedback(), bucketize("24MiB"), compress("int8"), ring_reduce()'),
-        ("topk", "error_feedback(), bucketize(), compress(topk(0.01)), all_to_all_avg()"),
-        ("fp16", 'bucketize("24MiB"), compress("fp16"), ring_reduce()'),
-        ("int4", 'error_feedback(), bucketize("24MiB"), compress("int4"), ring_reduce()'),
+        ("bf16", 'bucketize("24MiB", CAP), compress("bf16"), average()'),
+        ("int8", 'error_feedback(), bucketize("24MiB", CAP), compress("int8"), average()'),
+        ("topk", "error_feedback(), bucketize(CAP), compress(topk(0.01)), average()"),
+        ("fp16", 'bucketize("24MiB", CAP), compress("fp16"), average()'),
+        ("int4", 'error_feedback(), bucketize("24MiB", CAP), compress("int4"), average()'),
         ("randk", 'error_feedback(), bucketize(), compress("randk"), all_gather_avg()'),
-        ("topk(0.5, chunk=8)", "error_feedback(), bucketize(), compress(topk(0.5, chunk=8)), all_to_all_avg()"),
-        ("ternary(stochastic=True)", "bucketize(), compress(ternary(stochastic=True)), all_to_all_avg()"),
+        ("topk(0.5, chunk=8)", "error_feedback(), bucketize(CAP), compress(topk(0.5, chunk=8)), average()"),
+        ("ternary(stochastic=True)", "bucketize(CAP), compress(ternary(stochastic=True)), average()"),
     ],
 )
 def test_a_codec_stands_for_these_stages(text, stages):
-    assert parse_pipeline(text) == pc.parse(f"chain({stages})")
+    assert parse_pipeline(text) == pc.parse(f"chain({stages})".replace("CAP", 'device_cap="96MiB"'))
 
 
 @pytest.mark.parametrize("name", pc.Codec.known)

@@ -155,6 +155,7 @@ PIPELINES = (
     Row(pc.all_to_all_avg(), (oracle.mean(),)),
     Row(pc.all_gather_avg(), (oracle.mean(),)),
     Row(pc.auto_reduce(), (oracle.mean(),)),
+    Row(pc.average(), (oracle.mean(),)),
     Row(pc.senders_avg(), (oracle.mean(),)),  # where nobody brings a zero
     Row(pc.all_reduce(), (oracle.mean(),)),
     Row(pc.all_reduce(op="sum"), (oracle.total(),)),
@@ -188,6 +189,7 @@ PIPELINES = (
     Row(pc.chain(pc.compress(pc.codecs.fp16()), pc.all_reduce()), (oracle.mean(FP16, hops),)),
     Row(pc.chain(pc.compress("bf16"), pc.all_reduce()), (oracle.mean(BF16, hops),)),
     Row(pc.chain(pc.compress("bf16"), pc.auto_reduce()), (oracle.mean(BF16, doublings),)),
+    Row(pc.chain(pc.bucketize(64), pc.compress("bf16"), pc.average()), (oracle.mean(BF16, twice),)),
     Row(pc.chain(pc.compress("bf16"), pc.gather_avg()), (oracle.mean_at(0, BF16, once),)),
     Row(pc.chain(pc.compress("fp16"), pc.broadcast()), (oracle.copy_of(0, FP16),)),
     Row(pc.chain(pc.bucketize(), pc.compress("bf16"), pc.ring_reduce()), (oracle.mean(BF16, hops),)),
@@ -268,6 +270,7 @@ STATEFUL = (
     # What their first step gives from a new state; sums over several steps are in test_conservation.py.
     Row(pc.chain(FEEDBACK, pc.compress("bf16"), pc.ring_reduce()), (oracle.mean(BF16, hops),)),
     Row(pc.chain(FEEDBACK, pc.bucketize(64), pc.compress("fp16"), pc.all_to_all_avg()), (oracle.mean(FP16, twice),)),
+    Row(pc.chain(FEEDBACK, pc.bucketize(64), pc.compress("bf16"), pc.average()), (oracle.mean(BF16, twice),)),
     Row(pc.chain(FEEDBACK, pc.compress("bf16"), pc.gossip_avg("ring")), (oracle.gossip(to_both_sides, BF16),)),
     Row(
         pc.chain(FEEDBACK, pc.bucketize(), pc.shard("local"), pc.compress("bf16"), pc.ring_reduce(axis="node")),

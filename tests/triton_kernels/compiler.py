@@ -40,7 +40,7 @@ def compile_launches(target: str) -> Iterator[list[CompiledKernel]]:
     with contextlib.ExitStack() as patches:
         patches.enter_context(mock.patch.object(type(triton.runtime.driver), "active", driver))
         patches.enter_context(mock.patch("torch.version.hip", "7" if TARGETS[target][0] == "hip" else None))
-        for kernel in (triton_hop.run_hop, triton_hop.pack_nibbles):
+        for kernel in (triton_hop.run_hop, triton_hop.pack_nibbles, triton_hop.sum_packets):
             patches.enter_context(mock.patch.object(kernel, "run", partial(compile_launch, kernel)))
         yield binaries
 

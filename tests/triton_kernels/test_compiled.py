@@ -108,3 +108,18 @@ def test_amd_kernels_are_vectorized_without_spills(codec):
     assert re.search(r"_load_dwordx4 v", code)
     assert re.search(r"_store_dwordx4 v", code)
     assert re.findall(r"\.vgpr_spill_count: +(\d+)", code) == ["0"]
+
+
+@pytest.mark.parametrize("codec", [codecs.int8(), codecs.int4(), codecs.int8(gpu.MAX_BLOCK)], ids=repr)
+def test_the_sum_of_any_number_of_packets_is_one_vectorized_kernel(codec):
+    form = codec.fused_format
+    with compile_launches("sm_90") as binaries:
+        for count, width in ((1, 8192), (16, 8192), (63, 3 * 8192)):
+            gpu.sum_packets(
+                form, torch.empty(count * form.count_bytes(width), dtype=torch.uint8), torch.empty(width), 0.5
+            )
+    (binary,) = binaries
+    assert not re.search(r"fma\.|\.ftz|\.approx", binary.asm["ptx"])
+    assert min(count_accesses(binary, "ld")) == 4
+    assert list(count_accesses(binary, "st")) == [16]
+    assert measure_registers(binary)[1] == 0

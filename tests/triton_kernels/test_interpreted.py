@@ -12,10 +12,11 @@ from hypothesis import strategies as st
 from ptcollect import codecs
 from ptcollect.codecs import Hop, Row
 from ptcollect.codecs.cast import Cast
+from ptcollect.codecs.stacks import fit_codec
 from ptcollect.kernels import gpu
 from ptcollect.kernels.dispatch import run_eagerly
-from ptcollect.kernels.self_check import passes_check
-from tests.support.hops import Case, assert_matches_eager, cases, seeded
+from ptcollect.kernels.self_check import passes_check, passes_sum_check
+from tests.support.hops import KEY, Case, assert_matches_eager, cases, seeded
 
 BLOCKS = st.sampled_from([64, 256]) | st.integers(1, 3000)
 CODECS = {
@@ -91,3 +92,25 @@ def test_the_check_at_first_use_passes(name, encodes, keep, grain):
     hop, _ = Case(codec, 8, keep=keep, carried=encodes, residual="added" if encodes else None, grain=grain).build()
     variant = gpu.Variant.of(codec.fused_format, hop, encodes=encodes)
     assert passes_check(codec.fused_format, variant, torch.device("cpu"), partial(run_eagerly, codec))
+
+
+@pytest.mark.parametrize("codec", [codecs.int8(), codecs.int4(), codecs.int8(100), codecs.int4(3000)], ids=repr)
+@pytest.mark.parametrize("least", [3, 1500, 9001])
+def test_the_sum_of_packets_is_that_of_their_decodings_in_order(codec, least):
+    codec, width = fit_codec(codec, least)
+    packets = [codec.encode(row, KEY) for row in torch.randn(5, width)]
+    total = torch.empty(width)
+    assert gpu.can_sum(codec.fused_format, torch.cat(packets), width)
+    gpu.sum_packets(codec.fused_format, torch.cat(packets), total, 0.125)
+    assert torch.equal(total, sum(codec.decode(packet, width, torch.float32) / 8 for packet in packets))
+
+
+@pytest.mark.parametrize("name", ["int8", "int4"])
+def test_the_kernels_of_fitted_codecs_pass_their_checks(name):
+    codec, width = fit_codec(codecs.by_name(name), 70_000)
+    reference, device = partial(run_eagerly, codec), torch.device("cpu")
+    assert passes_sum_check(codec.fused_format, device, reference)
+    x = Row.over(torch.ones(width))
+    for hop, encodes in ((Hop(x, residual=x), True), (Hop(x, carried=x, divisor=8.0, out=x), False)):
+        variant = gpu.Variant.of(codec.fused_format, hop, encodes=encodes)
+        assert passes_check(codec.fused_format, variant, device, reference)

@@ -1,0 +1,128 @@
+"""With ``group="nodes"``, the ranks of a node share the traffic of a parameter pipeline."""
+
+import os
+from unittest import mock
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+
+import ptcollect as pc
+from ptcollect.runtime import communicator
+from tests.support.codec_table import same_data
+from tests.support.gathering import at_rank_0
+from tests.support.ranks import on_ranks
+
+SHAPES = {"bias": (7,), "weight": (64, 129)}
+NUMEL = 7 + 64 * 129
+
+
+def draw(rank, step):
+    generator = torch.Generator().manual_seed(100 * step + rank)
+    return {name: torch.randint(-64, 64, shape, generator=generator) / 64 for name, shape in SHAPES.items()}
+
+
+class Net(nn.Module):
+    """Its gradients are its inputs."""
+
+    def __init__(self):
+        super().__init__()
+        for name, shape in SHAPES.items():
+            self.register_parameter(name, nn.Parameter(torch.zeros(shape)))
+
+    def forward(self, grads):
+        return sum((self.get_parameter(name) * grad).sum() for name, grad in grads.items())
+
+
+def attach(pipeline, size, net=None):
+    model = DistributedDataParallel(Net() if net is None else net)
+    optimizer = torch.optim.SGD(model.parameters(), 1.0)
+    with mock.patch.dict(os.environ, GROUP_RANK=str(dist.get_rank() // size)):
+        handle = pc.attach(pipeline, model, optimizer, group="nodes")
+
+    def step(number):
+        optimizer.zero_grad()
+        model(draw(dist.get_rank(), number)).backward()
+        optimizer.step()
+        return {name: param.detach().clone() for name, param in model.module.named_parameters()}
+
+    return handle, step
+
+
+def average_node(node, size, step):
+    return {name: sum(draw(node * size + each, step)[name] for each in range(size)) / size for name in SHAPES}
+
+
+PIPELINES = (
+    "chain(diloco(2), bucketize(), average())",
+    "chain(diloco(2), error_feedback(), compress(topk(0.1, chunk=64)), all_gather_avg())",
+    'chain(diloco(2), error_feedback(), bucketize(), compress("bf16"), all_gather_avg())',
+    "chain(streaming_diloco(2, fragments=2, delay=1), ring_reduce())",
+    'chain(local_sgd(2), gossip_avg("ring"))',
+    "chain(diloco(2), capped_avg())",
+)
+
+
+@on_ranks(4, text=PIPELINES)
+def test_the_result_is_that_of_one_rank_for_each_node(rank, n, text):
+    pipeline = pc.parse(text)
+    handle, step = attach(pipeline, 2)
+    trees = [{name: torch.zeros(shape) for name, shape in SHAPES.items()}] * 2
+    states = [pipeline.init(tree) for tree in trees]
+    for number in range(6):
+        moved = [{name: x - average_node(node, 2, number)[name] for name, x in trees[node].items()} for node in (0, 1)]
+        run = pc.simulate(pipeline, moved, states)
+        trees, states = run.trees, run.states
+        weights = step(number)
+        torch.testing.assert_close(weights["weight"], trees[rank // 2]["weight"], rtol=0, atol=1e-6)
+    handle.remove()
+
+
+@on_ranks(4, 6, text=("recipes.diloco(1)", "recipes.muloco(1)", "recipes.local_sgd(1)"))
+def test_a_node_sends_one_model_and_its_ranks_keep_the_same_state(rank, n, text):
+    size, between, count = n // 2, [], communicator.count
+
+    def note(request, *place):
+        before = pc.Traffic()
+        before.count(request, *place)
+        between.append(before.bytes if request.about.axis is None else 0)
+        count(request, *place)
+
+    handle, step = attach(text, size)
+    step(0)
+    with mock.patch.object(communicator, "count", note):
+        weights = step(1)
+    everyone = [None] * n
+    dist.all_gather_object(everyone, (sum(between), handle.state))
+    codec = {"recipes.diloco(1)": pc.codecs.int8(), "recipes.muloco(1)": pc.codecs.int2()}.get(text)
+    one_model = 4 * NUMEL if codec is None else codec.wire_bytes(NUMEL)
+    assert sum(sent for sent, _ in everyone[:size]) == pytest.approx(one_model, rel=0.07)
+    assert same_data(everyone[rank][1], everyone[rank // size * size][1])
+    assert same_data(weights, at_rank_0(lambda: weights))
+    handle.remove()
+
+
+@on_ranks(4)
+def test_parameters_that_differ_within_a_node_are_not_shared(rank, n):
+    """DDP ignores the bias, so each rank of a node has its own, and averages it with its counterpart."""
+    net = Net()
+    DistributedDataParallel._set_params_and_buffers_to_ignore_for_model(net, ["bias", ".bias"])  # the reducer's name
+    handle, step = attach(pc.recipes.local_sgd(1), 2, net)
+    weights = step(0)
+    assert torch.equal(weights["bias"], -(draw(rank % 2, 0)["bias"] + draw(rank % 2 + 2, 0)["bias"]) / 2)
+    assert torch.equal(weights["weight"], -sum(draw(each, 0)["weight"] for each in range(n)) / n)
+    handle.remove()
+
+
+@on_ranks(4)
+def test_an_error_in_one_group_reaches_the_other_ranks_of_the_nodes(rank, n):
+    handle, step = attach(pc.recipes.diloco(1), 2)
+    step(0)
+    if rank == 0:
+        handle._handle.state = handle.state | {"step": 5}
+    with pytest.raises(pc.PtcollectError, match="ranks brought different steps"):
+        step(1)
+    dist.barrier()
+    handle.remove()
