@@ -34,6 +34,7 @@ LOOK = {
 os.environ["SOURCE_DATE_EPOCH"] = "0"
 
 REDUCERS = {
+    "average": pc.average(),
     "ring_reduce": pc.ring_reduce(),
     "all_reduce": pc.all_reduce(),
     "all_to_all_avg": pc.all_to_all_avg(),
