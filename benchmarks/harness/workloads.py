@@ -78,7 +78,7 @@ def build_contender(
     if entry == "copy":
         return lambda: [grads[path].copy_(grad) for path, grad in get_grads().items()]
     if entry == "by_hand":
-        return partial(_average_by_hand, list(grads.values()))
+        return partial(average_by_hand, list(grads.values()))
     return _build_call(entry, pipeline, model, grads)
 
 
@@ -119,7 +119,7 @@ def _build_call(entry: str, pipeline: pc.Pipeline, model: nn.Module, grads: dict
     return call
 
 
-def _average_by_hand(grads: list[Tensor]) -> None:
+def average_by_hand(grads: list[Tensor]) -> None:
     flat = torch.cat([grad.reshape(-1) for grad in grads])
     dist.all_reduce(flat)
     flat /= dist.get_world_size()

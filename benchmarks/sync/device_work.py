@@ -17,12 +17,11 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from benchmarks.harness.hooks import launch, save_result, wrap_in_ddp
+from benchmarks.harness.model_shapes import describe_gpt2
 from ptcollect.kernels import gpu
 from tests.support import emulated_gpu, emulated_nccl, emulated_triton
 
-D = 768
-LAYER = [(D,), (D,), (D, 3 * D), (3 * D,), (D, D), (D,), (D,), (D,), (D, 4 * D), (4 * D,), (4 * D, D), (D,)]
-SHAPES = [(50257, D), (1024, D), *LAYER * 12, (D,), (D,)]
+SHAPES = list(describe_gpt2().values())
 ROWS = ("ddp", "fp16", "ring", "bf16", "bf16+triton", "int8", "int8+triton", "low_rank")
 
 
