@@ -35,6 +35,7 @@ from benchmarks import RESULTS_DIR, ROOT, netlab
 from benchmarks.harness.figures import machine
 from benchmarks.harness.tiny_model import write_model, write_text
 
+EXAMPLE = ROOT / "examples" / "finetune.py"
 NODES, RATE, TIMEOUT = (0, 1), "1gbit", 180
 WIDTH, LENGTH, BATCH = 128, 16, 4
 TOKENS = 25 * len(NODES) * BATCH * LENGTH  # 25 steps an epoch: runs resume both within epochs and between them
@@ -67,6 +68,9 @@ class Run:
     name: str
     options: Sequence[str]
     ranks_per_node: int = 1
+    program: Sequence[str | Path] = (EXAMPLE,)
+    """What torchrun starts. It takes the example's arguments, of which `options` override the defaults."""
+    timeout: float = TIMEOUT
 
     def get_output(self, node: int) -> Path:
         return self.inputs / f"{self.name}-node{node}"
@@ -84,7 +88,7 @@ class Run:
             f"--master-addr {self.network.address} --master-port {self.network.port}"
         )
         command = [*self.network.prefixes[node], *isolation.split(), *shell, sys.executable, *torchrun.split()]
-        command += [ROOT / "examples" / "finetune.py", self.inputs / "text.txt", "--model", self.inputs / "model"]
+        command += [*self.program, self.inputs / "text.txt", "--model", self.inputs / "model"]
         command += ["--output", self.get_output(node), f"--length={LENGTH}", f"--batch-size={BATCH}", "--lr=1e-3"]
         environment = os.environ | {
             "GLOO_SOCKET_IFNAME": self.network.interface,
@@ -107,11 +111,11 @@ class Run:
 
     def wait_until(self, condition: Callable[[], bool], processes: Sequence[Process], interval: float) -> None:
         """Poll `condition`; raise with the logs if a node fails or the time is up."""
-        deadline = time.monotonic() + TIMEOUT
+        deadline = time.monotonic() + self.timeout
         while not condition():
             if any(process.poll() for process in processes) or time.monotonic() > deadline:
                 logs = "".join(f"\n--- node {node}\n{self.get_log(node).read_text()[-4000:]}" for node in NODES)
-                raise netlab.NetlabError(f"{self.name} failed, or took over {TIMEOUT} s:{logs}")
+                raise netlab.NetlabError(f"{self.name} failed, or took over {self.timeout} s:{logs}")
             time.sleep(interval)
 
     def train_to_end(self) -> None:
@@ -195,19 +199,19 @@ def measure_kills(network: netlab.Network, inputs: Path, name: str, sync: str, k
     }
 
 
-def read_sent_bytes(network: netlab.Network, node: int) -> int:
-    """Read the counter of the node's link. Traffic within the node goes through its loopback device."""
-    command = [*network.prefixes[node], "ip", "-json", "-stats", "link", "show", network.interface]
+def read_sent_bytes(interface: str, prefix: Sequence[str] = ()) -> int:
+    """Read the counter of the link of the node that `prefix` enters. Traffic within it uses the loopback device."""
+    command = [*prefix, "ip", "-json", "-stats", "link", "show", interface]
     return json.loads(subprocess.check_output(command))[0]["stats64"]["tx"]["bytes"]
 
 
 def measure_traffic(network: netlab.Network, inputs: Path, model: torch.nn.Module) -> dict[str, Any]:
     ranks_per_node, sent = 2, {}
     for steps in (SHORT, LONG):
-        before = [read_sent_bytes(network, node) for node in NODES]
+        before = [read_sent_bytes(network.interface, network.prefixes[node]) for node in NODES]
         options = ["--sync", DILOCO, "--nodes", f"--steps={steps}", f"--save-steps={LONG}"]
         Run(network, inputs, f"traffic-{steps}", options, ranks_per_node).train_to_end()
-        sent[steps] = [read_sent_bytes(network, node) - before[node] for node in NODES]
+        sent[steps] = [read_sent_bytes(network.interface, network.prefixes[node]) - before[node] for node in NODES]
     plan = pc.plan(pc.parse(DILOCO), dict(model.named_parameters()), world=len(NODES), link=pc.Link(RATE))
     planned = [ranks_per_node * plan.bytes[node] / plan.steps * EVERY for node in NODES]
     measured = [(sent[LONG][node] - sent[SHORT][node]) / (LONG - SHORT) * EVERY for node in NODES]
