@@ -45,12 +45,18 @@ WARMUP = 3  # DDP rebuilds its buckets, and torch's PowerSGD starts at the third
 
 
 def build_step(hook: str, device: str = "cpu") -> tuple[Callable[[], None], int]:
-    """Return a function that takes one SGD step, and the size of its gradients in bytes."""
+    """Return a function that takes one SGD step, and the size of its gradients in bytes.
+
+    `hook` is a name for `wrap_in_ddp`, or ``attach TEXT`` for `pc.attach` with that text.
+    """
+    entry, _, text = hook.partition(" ")
     torch.manual_seed(0)
     layers = [nn.TransformerEncoderLayer(512, 8, 2048, 0.0, norm_first=True) for _ in range(8)]
-    ddp = wrap_in_ddp(nn.Sequential(*layers).to(device), hook)
+    ddp = wrap_in_ddp(nn.Sequential(*layers).to(device), "ddp" if entry == "attach" else hook)
     batch = torch.randn(dist.get_world_size(), 16, 1, 512)[dist.get_rank()].to(device)
     optimizer = torch.optim.SGD(ddp.parameters(), 1e-4)
+    if entry == "attach":
+        pc.attach(text, ddp, optimizer)
 
     def step() -> None:
         optimizer.zero_grad()
