@@ -105,7 +105,7 @@ def format_runs(runs: dict[str, dict[str, Any]], initial_loss: float, planned_by
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--steps", type=int, default=10)
+    parser.add_argument("--steps", type=int, default=6)
     parser.add_argument("--batch-size", type=int, default=2, help="sequences per rank")
     parser.add_argument("--length", type=int, default=64, help="tokens per sequence")
     parser.add_argument("--link", default="10gbit", help="between the nodes, as tc writes it")
