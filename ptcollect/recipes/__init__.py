@@ -4,7 +4,7 @@ A recipe prints as the code that builds it: copy that line into a program of you
 
 >>> import ptcollect as pc
 >>> pc.recipes.power_sgd()
-chain(error_feedback(), low_rank(), bucketize(device_cap="96MiB"), average())
+chain(error_feedback(), low_rank(), bucketize(device_cap="128MiB"), average())
 """
 
 from ptcollect.recipes.on_gradients import demo, dion, loco, one_bit_adam, power_sgd, qgz, sdp4bit

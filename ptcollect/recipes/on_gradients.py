@@ -39,7 +39,7 @@ def power_sgd(rank: int = 4) -> Pipeline:
 
     >>> import ptcollect as pc
     >>> pc.recipes.power_sgd(2)
-    chain(error_feedback(), low_rank(2), bucketize(device_cap="96MiB"), average())
+    chain(error_feedback(), low_rank(2), bucketize(device_cap="128MiB"), average())
     """
     return chain(error_feedback(), low_rank(rank), _BUCKETS, average())
 
@@ -61,7 +61,7 @@ def loco(mix: float = 0.05) -> Pipeline:
 
     >>> import ptcollect as pc
     >>> pc.recipes.loco()
-    chain(error_feedback(mix=0.05, store="int8"), bucketize(device_cap="96MiB"),
+    chain(error_feedback(mix=0.05, store="int8"), bucketize(device_cap="128MiB"),
           compress("int4"), average())
     """
     return chain(error_feedback(mix=mix, store="int8"), _BUCKETS, compress("int4"), average())
@@ -117,7 +117,7 @@ def dion(rank: int = 32, *, keep: float = 0.95) -> Pipeline:
     >>> import ptcollect as pc
     >>> pc.recipes.dion()
     chain(error_feedback(keep=0.95), low_rank(32, update="orthonormal"),
-          bucketize(device_cap="96MiB"), average())
+          bucketize(device_cap="128MiB"), average())
     """
     return chain(error_feedback(keep=keep), low_rank(rank, update="orthonormal"), _BUCKETS, average())
 
@@ -142,8 +142,8 @@ def one_bit_adam(warm_up: int = 1000) -> Pipeline:
 
     >>> import ptcollect as pc
     >>> pc.recipes.one_bit_adam(100)
-    piecewise({0: chain(bucketize(device_cap="96MiB"), average()),
-               100: chain(momentum(), error_feedback(), bucketize(device_cap="96MiB"),
+    piecewise({0: chain(bucketize(device_cap="128MiB"), average()),
+               100: chain(momentum(), error_feedback(), bucketize(device_cap="128MiB"),
                           compress("sign"), average())})
     """
     signs = chain(momentum(0.9), error_feedback(), _BUCKETS, compress("sign"), average())

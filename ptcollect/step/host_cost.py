@@ -53,7 +53,7 @@ class HostCostWarning:
                 warn_caller(
                     f"{stage}() launches every message from Python, which takes the host about {total:.1f} s a call on "
                     "this many ranks, longer than a typical step of a GPU. average() takes the same mean with a few "
-                    'collectives a bucket: write bucketize(device_cap="96MiB") and average(), or a short name such as '
+                    'collectives a bucket: write bucketize(device_cap="128MiB") and average(), or a short name such as '
                     '"int8"',
                     RuntimeWarning,
                 )

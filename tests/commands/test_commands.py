@@ -77,7 +77,7 @@ def test_what_is_no_size_is_refused(text: str):
         size_in_bytes(text, "size")
 
 
-LARGE_BUCKETS = pc.bucketize("24MiB", device_cap="96MiB")
+LARGE_BUCKETS = pc.bucketize("24MiB", device_cap="128MiB")
 
 
 @pytest.mark.parametrize(
@@ -86,7 +86,7 @@ LARGE_BUCKETS = pc.bucketize("24MiB", device_cap="96MiB")
         ("dense", pc.chain(LARGE_BUCKETS, pc.average())),
         (" bf16 ", pc.chain(LARGE_BUCKETS, pc.compress("bf16"), pc.average())),
         ("int8", pc.chain(pc.error_feedback(), LARGE_BUCKETS, pc.compress("int8"), pc.average())),
-        ("low_rank", pc.chain(pc.error_feedback(), pc.low_rank(4), pc.bucketize(device_cap="96MiB"), pc.average())),
+        ("low_rank", pc.chain(pc.error_feedback(), pc.low_rank(4), pc.bucketize(device_cap="128MiB"), pc.average())),
         ("pc.chain(pc.scale(-2.0), pc.all_reduce(op='sum'))", pc.chain(pc.scale(-2.0), pc.all_reduce(op="sum"))),
         ("compress(codecs.topk(0.02))(all_to_all_avg())", pc.compress(pc.codecs.topk(0.02))(pc.all_to_all_avg())),
         ("partition({'*': ring_reduce()})", pc.partition({"*": pc.ring_reduce()})),

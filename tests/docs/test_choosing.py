@@ -36,5 +36,5 @@ def test_similar_names_are_described_correctly(text):
     row = re.search(rf"^\| `{re.escape(text)}` \| \D*(\d+) \| ([\d.]+) \| (.+) \|$", PAGE, re.MULTILINE)
     stages = [pc.diloco(int(row[1]), outer=pc.nesterov(momentum=float(row[2])))]
     stages += [pc.error_feedback()] * ("error feedback" in row[3])
-    stages += [pc.bucketize(device_cap="96MiB"), *[pc.compress("int8")] * ("int8" in row[3]), pc.average()]
+    stages += [pc.bucketize(device_cap="128MiB"), *[pc.compress("int8")] * ("int8" in row[3]), pc.average()]
     assert pc.parse(text.replace("H", "")) == pc.chain(*stages)

@@ -34,7 +34,7 @@ CALLS = [
     ],
 )
 def test_a_codec_stands_for_these_stages(text, stages):
-    assert parse_pipeline(text) == pc.parse(f"chain({stages})".replace("CAP", 'device_cap="96MiB"'))
+    assert parse_pipeline(text) == pc.parse(f"chain({stages})".replace("CAP", 'device_cap="128MiB"'))
 
 
 @pytest.mark.parametrize("name", pc.Codec.known)
