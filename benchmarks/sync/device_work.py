@@ -76,9 +76,10 @@ def count_rows(rows: list[str]) -> dict[str, dict[str, Any]]:
     emulated_nccl.install()
     dist.init_process_group(emulated_nccl.BACKEND, store=store, rank=rank, world_size=2)
     noise, counts = torch.randn(SHAPES[0], generator=torch.Generator().manual_seed(rank)).view(-1), {}
+    stand_ins = {"run_hop": emulated_triton.run_hop, "sum_packets": emulated_triton.sum_packets}
     for row in rows:
         hook, _, fused = row.partition("+")
-        triton = mock.patch.multiple(gpu, is_available=lambda _: True, run_hop=emulated_triton.run_hop)
+        triton = mock.patch.multiple(gpu, is_available=lambda _: True, **stand_ins)
         with triton if fused else contextlib.nullcontext():
             counts[row] = count_step(hook, noise)
         gc.collect()
