@@ -20,6 +20,7 @@ from ptcollect.integrations.parts import SUBFOLDER, resume, save_part
 from ptcollect.leaves.modules import ddp_of
 from ptcollect.stages.pipeline import Pipeline
 from ptcollect.torch_internals.methods import wrap_method
+from ptcollect.torch_internals.models import is_replicate_ddp
 
 __all__ = ["attach"]
 
@@ -95,7 +96,7 @@ def _wrap_as_prepared(accelerator: Any, model: torch.nn.Module, given: torch.nn.
     """Return the DDP around `model`, if there is one: accelerate records a model before it wraps it."""
     register_wrapper(ddp_of(given))
     if ddps := find_ddps(model.parameters()):
-        return ddps[0]
+        return model if is_replicate_ddp(ddps[0]) else ddps[0]
     if given is None and accelerator.distributed_type.value.startswith("MULTI_") and gc.get_freeze_count():
         raise ValueError(
             "attach: cannot find the DDP around the prepared model after gc.freeze(); pass the model that prepare() "

@@ -17,7 +17,7 @@ def wrap_method(owner: Any, name: str, around: Callable[..., Any]) -> Callable[[
     identity, previous, is_active = id(owner), vars(owner).get(name), True
 
     @functools.wraps(getattr(previous or getattr(owner, name), "__func__", previous))
-    def call(self: Any, *args: Any, **kwargs: Any) -> Any:
+    def call(self: Any, /, *args: Any, **kwargs: Any) -> Any:
         is_owner = id(self) == identity
         method = previous if is_owner and previous is not None else MethodType(getattr(type(self), name), self)
         return around(method, *args, **kwargs) if is_owner and is_active else method(*args, **kwargs)

@@ -1,14 +1,17 @@
-"""The private names that adapters use of DDP, of modules and of torch's pytree registry."""
+"""The private names that adapters use of DDP, of ``replicate()``, of modules and of torch's pytree registry."""
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Collection, Sequence
 from contextlib import ExitStack
 from typing import Any
+from weakref import WeakKeyDictionary
 
 import torch
 from torch import Tensor
 
+from ptcollect.errors import PipelineError
 from ptcollect.torch_internals.methods import wrap_method
 
 
@@ -134,3 +137,64 @@ def collect_parameter_ids(module: torch.nn.Module) -> set[int]:
                 seen.add(id(child))
                 unvisited.append(child)  # type: ignore[arg-type]  # None counts as seen
     return ids - {id(None)}
+
+
+# replicate() --------------------------------------------------------------------------------------------------------
+
+_excluded: WeakKeyDictionary[Any, list[Tensor]] = WeakKeyDictionary()
+
+
+def build_replicate_ddps(model: torch.nn.Module) -> None:
+    """Build the DDP modules that ``replicate()`` would build in the first forward pass. All ranks must call this."""
+    for module, state in _find_replicate_states(model):
+        if not state.has_initialized:
+            if any(param.is_meta for param in module.parameters()):
+                raise PipelineError(
+                    "attach: expected parameters with values under replicate(), got meta tensors; attach after "
+                    "model.to_empty(...) and the initialization"
+                )
+            with torch.inference_mode(False):
+                state.init(*state._init_args, **state._init_kwargs)
+            state.register_comm_hook()
+
+
+def find_replicate_ddps(model: torch.nn.Module) -> list[Any]:
+    """Return the DDP modules that ``replicate()`` has built for `model` and its submodules, which do not hold them."""
+    return [state._ddp for _, state in _find_replicate_states(model) if hasattr(state, "_ddp")]
+
+
+def is_replicate_ddp(ddp: Any) -> bool:
+    """Whether ``replicate()`` has built `ddp`. It wraps a list of the parameters, and is never called."""
+    return isinstance(ddp.module, torch.nn.ParameterList)
+
+
+def list_replicate_excluded(model: torch.nn.Module) -> list[Tensor]:
+    """Return the parameters that ``replicate()`` leaves out of its DDP, such as those of ``ignored_modules``."""
+    built = [(module, state) for module, state in _find_replicate_states(model) if hasattr(state, "_ddp")]
+    for module, state in built:
+        if state not in _excluded:  # torch keeps no list, and layers that are added later do not belong on it
+            managed = set(map(id, state._ddp.parameters()))
+            _excluded[state] = [param for param in module.parameters() if id(param) not in managed]
+    return [param for _, state in built for param in _excluded[state]]
+
+
+def pause_replicate_ddps(model: torch.nn.Module) -> ExitStack:
+    """Do what ``set_requires_gradient_sync(False)`` does, until the result is closed."""
+    undo = ExitStack()
+    for _, state in _find_replicate_states(model):
+        undo.callback(setattr, state, "_no_sync", state._no_sync)
+        state._no_sync = True
+    return undo
+
+
+def wrap_replicate_forward(ddp: Any, around: Callable[..., Any]) -> ExitStack:
+    """Wrap the two methods of `ddp` that ``replicate()`` calls in place of ``forward``, until the result is closed."""
+    undo = ExitStack()
+    for name in ("_pre_forward", "_post_forward"):
+        undo.callback(wrap_method(ddp, name, around))
+    return undo
+
+
+def _find_replicate_states(model: torch.nn.Module) -> list[tuple[torch.nn.Module, Any]]:
+    api = sys.modules.get("torch.distributed._composable.replicate")  # not imported unless the program uses it
+    return [(each, api.replicate.state(each)) for each in model.modules() if isinstance(each, api.DDP)] if api else []

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from contextlib import AbstractContextManager, ExitStack
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from itertools import chain
 from typing import Any
 
 from torch.nn.parallel import DistributedDataParallel
@@ -14,12 +15,15 @@ from ptcollect.adapters.ddp.control import replace_all_reduce
 from ptcollect.adapters.ddp.hook import DDPHook, build_hook
 from ptcollect.adapters.model.layout import ModelLayout
 from ptcollect.adapters.model.ranks import find_peers, ranks_of
+from ptcollect.torch_internals.models import find_replicate_ddps, is_replicate_ddp, pause_replicate_ddps
 
 
 def find_whole_ddp(arguments: AttachArguments, layout: ModelLayout) -> DistributedDataParallel | None:
     """Return the DDP module inside the model whose hook can do all the work, if there is one."""
-    ddp = next((each for each in arguments.model.modules() if isinstance(each, DistributedDataParallel)), None)
-    if ddp is None or not {*map(id, layout.parameters.values())} <= {*map(id, ddp.parameters())}:
+    inside = (each for each in arguments.model.modules() if isinstance(each, DistributedDataParallel))
+    ddp = next(chain(inside, find_replicate_ddps(arguments.model)), None)
+    ids = {*map(id, layout.parameters.values())} - layout.excluded_by_replicate
+    if ddp is None or not ids <= {*map(id, ddp.parameters())}:
         return None
     is_within = arguments.group is None or ranks_of(ddp.process_group) <= find_peers(
         arguments.pipeline, arguments.group
@@ -32,15 +36,17 @@ class DDPAttachment(Attachment):
 
     def _install(self, layout: ModelLayout, undo: ExitStack) -> DDPHook:
         ddp: Any = find_whole_ddp(self._arguments, layout)
-        hook = build_hook(_AttachedHook, self._arguments.pipeline, ddp, self._arguments.run_options)
+        module = self._arguments.model if is_replicate_ddp(ddp) else ddp
+        hook = build_hook(_AttachedHook, self._arguments.pipeline, module, ddp, self._arguments.run_options)
         undo.callback(hook.remove)
         undo.callback(replace_all_reduce(ddp, hook))
-        self._joinable, self._claim.ranks, self._claim.parameters = ddp, hook.peers, find_managed(ddp)
+        self._joinable, self._claim.ranks, self._claim.parameters = ddp, hook.peers, find_managed(module)
         return hook
 
-    def no_sync(self) -> AbstractContextManager[Any]:
-        context: AbstractContextManager[Any] = self._joinable.no_sync()
-        return context
+    @contextmanager
+    def no_sync(self) -> Iterator[None]:
+        with self._joinable.no_sync(), pause_replicate_ddps(self._arguments.model):
+            yield
 
 
 class _AttachedHook(DDPHook):

@@ -10,14 +10,14 @@ from ptcollect.adapters.model.arguments import named
 from ptcollect.adapters.model.wrappers import find_ddps
 from ptcollect.leaves.modules import without_wrappers
 from ptcollect.torch_internals import cut
-from ptcollect.torch_internals.models import ddp_bucketed_parameters, ddp_ignored_names
+from ptcollect.torch_internals.models import ddp_bucketed_parameters, ddp_ignored_names, find_replicate_ddps
 
 
 def find_managed(module: torch.nn.Module) -> dict[str, Tensor]:
     """Return the parameters whose gradients DDP delivers, whatever was frozen or unfrozen since it was built."""
     params = named(module)
     for ddp in find_ddps(params.values()):
-        if module in (ddp, ddp.module):
+        if module in (ddp, ddp.module) or ddp in find_replicate_ddps(module):
             managed = {id(param) for param in ddp_bucketed_parameters(ddp)}
             return {name: param for name, param in params.items() if id(param) in managed}
     ignored = {without_wrappers(name) for name in ddp_ignored_names(module)}

@@ -22,7 +22,7 @@ from ptcollect.compiling import eager
 from ptcollect.errors import PipelineError
 from ptcollect.torch_internals import exists
 from ptcollect.torch_internals.methods import wrap_method
-from ptcollect.torch_internals.models import ddp_hooks, rebuild_ddp_reducer
+from ptcollect.torch_internals.models import ddp_hooks, is_replicate_ddp, rebuild_ddp_reducer, wrap_replicate_forward
 
 
 def replace_all_reduce(ddp: DistributedDataParallel, hook: Any) -> Callable[[], None]:
@@ -45,8 +45,8 @@ def replace_all_reduce(ddp: DistributedDataParallel, hook: Any) -> Callable[[], 
 
 def disable_all_reduces(
     layout: ModelLayout, ranks: frozenset[int], undo: ExitStack, before_join_ends: Callable[[], None]
-) -> int:
-    """Switch off the DDP modules that average over exactly `ranks`, and return their number.
+) -> None:
+    """Switch off the DDP modules that average over exactly `ranks`.
 
     Their forward passes run as under ``no_sync()``. A no-op communication hook would not do: DDP would still broadcast
     buffers and reduce its map of used parameters.
@@ -65,10 +65,12 @@ def disable_all_reduces(
         _disabled[ddp] = _Pause()
         undo.callback(_disabled.pop, ddp)
         ddp.require_forward_param_sync = False
-        undo.callback(ddp.register_forward_pre_hook(_clear_flags).remove)
-        undo.callback(ddp.register_forward_hook(_restore_flags, always_call=True).remove)
+        if is_replicate_ddp(ddp):
+            undo.push(wrap_replicate_forward(ddp, _call_without_flags))
+        else:
+            undo.callback(ddp.register_forward_pre_hook(_clear_flags).remove)
+            undo.callback(ddp.register_forward_hook(_restore_flags, always_call=True).remove)
         undo.callback(wrap_method(ddp, "join_hook", partial(_make_join_hook, ddp, before_join_ends)))
-    return len(ddps)
 
 
 def confine_all_reduces(layout: ModelLayout, ranks: frozenset[int], undo: ExitStack) -> None:
@@ -120,6 +122,15 @@ def _restore_flags(ddp: Any, inputs: object, output: object) -> None:
         vars(ddp).update(_disabled[ddp].flags)
         if _disabled[ddp].in_join and output is not None:
             _refuse_uneven_inputs(ddp, has_joined=False)
+
+
+@eager
+def _call_without_flags(method: Any, /, *args: Any, **kwargs: Any) -> Any:
+    _clear_flags(method.__self__)
+    try:
+        return method(*args, **kwargs)
+    finally:
+        _restore_flags(method.__self__, args, None)
 
 
 def _make_join_hook(

@@ -28,7 +28,7 @@ from ptcollect.runtime.process_groups import axes_of
 from ptcollect.stages.pipeline import Pipeline
 from ptcollect.stages.stage import Sent
 from ptcollect.torch_internals.fsdp import FSDPUnit, fsdp1_replicate_group
-from ptcollect.torch_internals.models import ddp_bucketed_parameters, ddp_has_run, ddp_hooks
+from ptcollect.torch_internals.models import ddp_bucketed_parameters, ddp_has_run, ddp_hooks, list_replicate_excluded
 
 
 @dataclass(frozen=True, eq=False)
@@ -116,11 +116,17 @@ class ModelLayout:
         return [claim for claim in list(_claims) if not ids.isdisjoint(map(id, claim.parameters.values()))]
 
     @cached_property
+    def excluded_by_replicate(self) -> set[int]:
+        """The ids of the parameters in the ``ignored_modules`` of ``replicate()`` that no other wrapper manages."""
+        ids = set() if self.module is None else set(map(id, list_replicate_excluded(self.module)))
+        return ids and ids - {id(param) for wrapper in self.wrappers for param in wrapper.list_parameters()}
+
+    @cached_property
     def ignored(self) -> frozenset[str]:
         """The parameters that the user has excluded from DDP or FSDP2, because they differ between its ranks."""
         if self.module is None:
             return frozenset()
-        ids = find_ignored(self.module)
+        ids = find_ignored(self.module) | self.excluded_by_replicate
         if self.units:
             ids |= {id(param) for each in fsdp_modules(self.module).values() for param in each.parameters()}
             ids -= {id(shard) for unit in self.units.values() for shard in unit.list_shards()}

@@ -47,13 +47,13 @@ class PlainAttachment(Attachment):
         ddps = layout.ddps
         if arguments.is_between_nodes:
             confine_all_reduces(layout, self._claim.ranks, undo)
+        disable_all_reduces(layout, self._claim.ranks, undo, self.finish)
         handle = self._joinable = _AutomaticOverlap(
             pipeline,
             params,
             None,
             arguments.run_options | {"missing": "zeros"},
             model,
-            after_ddp=disable_all_reduces(layout, self._claim.ranks, undo, self.finish) < len(ddps),
             checks_drift=arguments.replicas != "trust" and arguments.check != "off",
         )
         undo.callback(handle.remove)
@@ -79,20 +79,16 @@ class PlainAttachment(Attachment):
 
 
 class _AutomaticOverlap(Overlap):
-    """Waits at the end of each backward pass.
+    """Waits at the end of each backward pass."""
 
-    `after_ddp` says that a DDP over other ranks rewrites the gradients at the end of backward.
-    """
-
-    def __init__(self, *args: Any, after_ddp: bool, **kwargs: Any) -> None:
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
-        self._after_ddp = after_ddp
         self._last_turn = Turn()
 
     @eager
     def _end_pass(self) -> None:
         if self._step is not None and self._step.in_pass:
-            self._step.end_pass(snapshot=self._after_ddp)
+            self._step.end_pass(snapshot=False)
             self._last_turn.queue(self._end_step)  # the calls of DDP and of other handles may be ahead in the queue
 
     def _end_step(self) -> None:

@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator
 from concurrent import futures
 from concurrent.futures import Future
 from contextlib import contextmanager, suppress
+from dataclasses import replace
 from typing import Any
 
 import torch
@@ -172,6 +173,9 @@ class Overlap(Handle, Joinable):
         if self._step is None:
             params = self._find_trained()
             self._like = {name: gradient_template(param) for name, param in params.items()}
+            # A DDP writes the gradients until backward ends. It may be newer than this handle, as under replicate().
+            if any(wrapper.is_running for wrapper in ModelLayout(params).wrappers):
+                self._forecast = replace(self._forecast, edited=True)
             self._step = BackwardStep(params, Arrivals(self._like, self._expected, certain=False), self._forecast)
         return self._step
 
