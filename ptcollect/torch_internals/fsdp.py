@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import copy
 import inspect
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from contextlib import ExitStack
+from typing import Any, Literal, NamedTuple
 from weakref import WeakSet
 
 import torch
@@ -51,12 +53,29 @@ class FSDPUnit:
         """Where its gradients are reduced."""
         self.mesh = param_group.mesh_info.mesh
         self.shard_group: Any = getattr(param_group.mesh_info, "shard_process_group", None)
-        self.replicate_group = getattr(param_group.mesh_info, "replicate_process_group", None)
+        dim = param_group.mesh_info.replicate_mesh_dim
+        self.mesh_replicate_group: Any = None if dim is None else self.mesh.get_group(dim)
+        """The ranks that hold the same shard, if its mesh has a replicate dim."""
+
+    @property
+    def replicate_group(self) -> Any:
+        """The group of its all-reduce, or None; see `confine_all_reduce`."""
+        return getattr(self._param_group.mesh_info, "replicate_process_group", None)
+
+    @property
+    def defers_all_reduce(self) -> bool:
+        """Whether ``set_requires_all_reduce(False)`` is in effect, which it never is without a replicate dim."""
+        return self.mesh_replicate_group is not None and not self._param_group.all_reduce_grads
 
     @property
     def divide_factor(self) -> float:
         """What ``set_gradient_divide_factor`` has set."""
         return float(self._param_group.gradient_divide_factor)
+
+    @property
+    def mean_multiple(self) -> float:
+        """The reduced gradient relative to the mean over its mesh; 1 unless a divide factor is set."""
+        return 1.0 if self._param_group.gradient_divide_factor is None else self.mesh.size() / self.divide_factor
 
     @property
     def offloads(self) -> bool:
@@ -83,6 +102,10 @@ class FSDPUnit:
         """Whether it is trained, and has had a forward pass whose backward pass is not finalized."""
         is_trained = any(param.sharded_param.requires_grad for param in self._param_group.fsdp_params)
         return is_trained and bool(self._param_group._post_forward_indices)
+
+    def list_groups(self) -> list[Any]:
+        """Return the process groups over which it averages gradients now, that of the shards first."""
+        return [group for group in (self.shard_group, self.replicate_group) if group is not None]
 
     def parameters(self) -> list[ShardedParameter]:
         """Return all of them."""
@@ -122,12 +145,27 @@ class FSDPUnit:
 
         return wrap_method(group, "post_backward", reduce_gradients)
 
-    def replace_collectives(self, reduce_scatter: Any, all_gather: Any | None) -> Callable[[], None]:
-        """Install custom collectives and return a function that restores the previous ones, which have no getter."""
-        group = self._param_group
-        before = {name: getattr(group, name) for name in ("_reduce_scatter_comm", "_all_gather_comm")}
-        group._reduce_scatter_comm, group._all_gather_comm = reduce_scatter, all_gather or group._all_gather_comm
-        return lambda: vars(group).update(before)
+    def confine_all_reduce(self, replicas: Any) -> ExitStack:
+        """Average over the group `replicas`, or with None over the shards alone, until the result is closed.
+
+        FSDP has no public way to do so: ``set_all_reduce_hook`` runs after the all-reduce, and under
+        ``set_requires_all_reduce(False)`` the gradients never reach ``.grad``.
+        """
+        group, undo = self._param_group, ExitStack()
+        parts = self.replicate_group.size() // (1 if replicas is None else replicas.size())
+        group.mesh_info = copy.copy(group.mesh_info)  # other units may share it
+        undo.callback(setattr, group.mesh_info, "replicate_process_group", self.replicate_group)
+        group.mesh_info.replicate_process_group = replicas
+        # A custom divide factor applies to the sum over all replicas, and the parts will be averaged.
+        undo.callback(self.on_reduced(lambda output: group.gradient_divide_factor is None or output.mul_(parts)))
+        return undo
+
+    def replace_collective(self, kind: Literal["reduce_scatter", "all_gather"], collective: Any) -> Callable[[], None]:
+        """Install a custom collective and return a function that restores the previous one, which has no getter."""
+        group, name = self._param_group, f"_{kind}_comm"
+        before = getattr(group, name)
+        setattr(group, name, collective)
+        return lambda: setattr(group, name, before)
 
     def pause_reduction(self) -> Callable[[], None]:
         """Do what ``set_requires_gradient_sync(False)`` does, and return a function that undoes it."""

@@ -51,10 +51,8 @@ def test_ddp_within_nodes_and_a_pipeline_between_them(rank, n, adapter):
 def test_hybrid_sharding_that_averages_the_replicas_itself(rank, n):
     mesh = init_device_mesh("cpu", (2, 1), mesh_dim_names=("replicate", "shard"))
     model = fully_shard(Sum(), mesh=mesh)
-    with pytest.warns(RuntimeWarning, match="FSDP averages.*shards alone"):
+    with pytest.warns(RuntimeWarning, match=r"FSDP averages.*use pc.attach\(pipeline, model"):
         pc.sync_params(LOCAL, model, None)
-    with pytest.raises(pc.PipelineError, match="FSDP itself averages"):
-        pc.attach(LOCAL, model, torch.optim.SGD(model.parameters()))
 
 
 @on_ranks(2, original=(False, True))

@@ -351,11 +351,6 @@ def test_what_cannot_be_right_is_refused_before_the_first_step(rank: int, n: int
     for group in (None, mesh["shard"]):
         with pytest.raises(pc.PipelineError, match=r"cut up along 'shard'.*group=mesh\[\"replicate\"\]"):
             pc.sync_fsdp(RING, model, group)  # type: ignore[arg-type]
-    with pytest.raises(
-        pc.PipelineError,
-        match=r"FSDP itself averages .* along 'replicate'.*fully_shard\(module, mesh=mesh\[\"shard\"\]\)",
-    ):
-        pc.sync_fsdp(RING, fully_shard(seeded(), mesh=mesh), mesh["replicate"])
     with pytest.raises(pc.PipelineError, match="a mesh with the dims 'replicate', 'shard'"):
         pc.sync_fsdp(RING, model, mesh)
     with torch.no_grad():
@@ -541,9 +536,5 @@ def test_other_adapters_name_the_one_for_fsdp(monkeypatch: pytest.MonkeyPatch):
             pc.sync_fsdp(RING, older, dist.group.WORLD)
         with pytest.raises(pc.PipelineError, match=r"'weight' is a DTensor; .*sync_fsdp"):
             pc.overlap(RING, fully_shard(nn.Linear(2, 2)))
-        with torch.device("meta"):
-            empty = nn.Linear(2, 2)
-        with pytest.raises(pc.PipelineError, match=r"'weight' has no values yet; .*to_empty"):
-            pc.sync_fsdp(RING, fully_shard(empty), dist.group.WORLD)
     finally:
         dist.destroy_process_group()

@@ -86,19 +86,19 @@ def test_maps_see_gradients_in_their_own_units(rank, n):
 
     model = shard(build_mesh(n, 1))
     with pytest.raises(pc.PipelineError, match="has one shard, so FSDP averages it without the stages before"):
-        pc.attach(CLIPPED, model)
-    pc.attach(pc.chain(RING, pc.clip_by_value(AFTER)), model)
+        pc.attach(CLIPPED, model, group="shards")
+    pc.attach(pc.chain(RING, pc.clip_by_value(AFTER)), model, group="shards")
     assert_close(run_backward(model), [rows.mean(0).clamp(-AFTER, AFTER)])
 
 
 def check_maps(mesh, n):
     rows, size = compute_gradients(n), len(flatten(build_model()[0]))
     model = shard(mesh)
-    handle = pc.attach(pc.partition({"0.*": CLIPPED, "*": pc.chain(RING, pc.scale(2.0))}), model)
+    handle = pc.attach(pc.partition({"0.*": CLIPPED, "*": pc.chain(RING, pc.scale(2.0))}), model, group="shards")
     assert_close(run_backward(model), [clip(rows[:, :size]), 2 * rows[:, size:].mean(0)])
     handle.remove()
 
-    handle = pc.attach(pc.piecewise({0: RING, 1: CLIPPED}), model)
+    handle = pc.attach(pc.piecewise({0: RING, 1: CLIPPED}), model, group="shards")
     for combine in (lambda x: x.mean(0), clip):
         with handle.no_sync():
             run_backward(model, 1)
@@ -112,12 +112,15 @@ def test_maps_inside_partition_and_piecewise_with_accumulation(rank, n):
 
 
 @on_ranks(4)
-def test_hsdp_maps_and_overflow(rank, n):
-    mesh = build_mesh(2, 2)
-    check_maps(mesh, n)
+def test_maps_between_the_shards_of_hsdp(rank, n):
+    check_maps(build_mesh(2, 2), n)
 
+
+@on_ranks(4, group=("shards", None))
+def test_overflow_under_hsdp(rank, n, group):
+    mesh = build_mesh(2, 2)
     model, twin = shard(mesh), shard(mesh)
-    handle, _ = pc.attach(INT8, model), pc.attach(INT8, twin)
+    handle, _ = pc.attach(INT8, model, group=group), pc.attach(INT8, twin, group=group)
     run_backward(model)
     run_backward(twin)
     owed = handle.metrics()["owed_norm"]

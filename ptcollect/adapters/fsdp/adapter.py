@@ -6,13 +6,28 @@ from contextlib import AbstractContextManager, ExitStack
 from typing import Any
 
 from ptcollect.adapters.attachment import Attachment
+from ptcollect.adapters.fsdp.control import exclude_from_all_reduces
+from ptcollect.adapters.fsdp.hybrid import HybridSync, keeps_only_residuals
+from ptcollect.adapters.fsdp.pipelines import has_maps
 from ptcollect.adapters.fsdp.replicas import FSDPSync
-from ptcollect.adapters.fsdp.shards import ShardSync
+from ptcollect.adapters.fsdp.shards import ShardSync, compress_all_gathers
 from ptcollect.adapters.fsdp.sync_fsdp import check_for_fsdp
 from ptcollect.adapters.fsdp.unmanaged import Unmanaged
 from ptcollect.adapters.model.layout import ModelLayout
 from ptcollect.adapters.model.replicas import align_replicas
 from ptcollect.leaves.buffers import select_replicated_buffers
+from ptcollect.stages.pipeline import Pipeline
+
+
+def stays_between_shards(pipeline: Pipeline) -> bool:
+    """Whether a gradient pipeline leaves HSDP's all-reduce in place, unless it is given the replicas as its group.
+
+    The plain mean would send the same bytes, later and with other rounding. A pipeline that names mesh dims has levels
+    among the shards.
+    """
+    stages = list(pipeline.all_stages())
+    is_plain_mean = all(stage.elementwise and not stage.loses for stage in stages) and not has_maps(pipeline)
+    return is_plain_mean or any(stage.sends and stage.axis for stage in stages)
 
 
 class ShardAttachment(Attachment):
@@ -44,14 +59,27 @@ class ReplicaAttachment(Attachment):
     def _install(self, layout: ModelLayout, undo: ExitStack) -> FSDPSync:
         arguments = self._arguments
         check_for_fsdp(arguments.pipeline, arguments.model)
+        exclude_from_all_reduces(layout, self._claim.ranks, undo)
         unmanaged = Unmanaged(layout, self._claim, arguments.replicas)
         shared = {name: param for name, param in layout.plain_parameters.items() if name not in layout.ignored}
-        tensors = shared | select_replicated_buffers(arguments.model)
+        shared |= select_replicated_buffers(arguments.model)
+        tensors = {name: each for name, each in shared.items() if not each.is_meta}
         align_replicas(arguments.pipeline, tensors, arguments.group, arguments.replicas)
         unmanaged.average_over_shards(layout, undo)
-        handle = FSDPSync(arguments.pipeline, layout, arguments.run_options, unmanaged.parameters)
+        handle = self._choose_handle()(arguments.pipeline, layout, arguments.run_options, unmanaged.parameters)
         undo.callback(handle.remove)
+        compress_all_gathers(layout, arguments.weights, handle.run_options | {"check": arguments.check}, undo)
         return handle
+
+    def _choose_handle(self) -> type[FSDPSync]:
+        return FSDPSync
 
     def no_sync(self) -> AbstractContextManager[Any]:
         return self._handle.no_sync()
+
+
+class HybridAttachment(ReplicaAttachment):
+    """The adapter for a gradient pipeline that is given no group under HSDP."""
+
+    def _choose_handle(self) -> type[FSDPSync]:
+        return HybridSync if keeps_only_residuals(self._arguments.pipeline) else FSDPSync

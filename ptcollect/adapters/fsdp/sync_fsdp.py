@@ -10,6 +10,7 @@ import torch
 import torch.distributed as dist
 from torch.distributed.device_mesh import DeviceMesh
 
+from ptcollect.adapters.fsdp.control import exclude_from_all_reduces
 from ptcollect.adapters.fsdp.replicas import FSDPSync
 from ptcollect.adapters.fsdp.shards import ShardSync
 from ptcollect.adapters.model.arguments import check_for_gradients
@@ -44,14 +45,14 @@ def sync_fsdp(
     residual has the size of the unsharded model on every rank.
 
     **With a group** FSDP averages within a replica, and at the end of backward the pipeline averages this rank's shards
-    between the replicas. Stages compose as for `sync_grads`.
+    between the replicas, in place of HSDP's all-reduce. Stages compose as for `sync_grads`.
 
     Unlike `attach`, it leaves parameters that FSDP does not manage alone. Backward passes under
     ``set_requires_gradient_sync(False)`` and in the handle's ``no_sync()`` only add up.
 
     Args:
         pipeline: what to do with the gradients; must end with the same bits on all replicas.
-        model: a module with ``fully_shard(module, mesh=mesh["shard"])`` on it or on modules inside.
+        model: a module with ``fully_shard`` on it or on modules inside.
         group: the replicas of this rank's shards, as in ``mesh["replicate"]``; None: all ranks.
         state: the pipeline's state to go on from; None: a fresh one.
         weights: between shards, a codec for the all-gather. The optimizer keeps the exact weights.
@@ -64,9 +65,9 @@ def sync_fsdp(
 
     Raises:
         TypeError: `model` is not one that FSDP2 shards, or `weights` comes with a group.
-        PipelineError: FSDP itself averages between the replicas, `group` are ranks with different shards, or the
-            pipeline reaches no consensus or works on parameters, or a stage cannot run between shards. Errors of the
-            pipeline come out of ``backward()``; between replicas the next step can still be taken.
+        PipelineError: `group` are ranks with different shards, the pipeline reaches no consensus or works on
+            parameters, or a stage cannot run between shards. Errors of the pipeline come out of ``backward()``;
+            between replicas the next step can still be taken.
         TreeMismatchError: the replicas do not start from the same parameters.
 
     Source: Zhao et al. 2023, PyTorch FSDP: experiences on scaling fully sharded data parallel, section 3.2.2 (hybrid
@@ -93,6 +94,8 @@ def sync_fsdp(
     layout = describe_model(model)
     handle = ShardSync(pipeline, layout, weights, options) if group is ... else FSDPSync(pipeline, layout, options, {})
     try:
+        if isinstance(handle, FSDPSync):
+            exclude_from_all_reduces(layout, handle.peers, handle.undo)
         if state is not None:
             handle.load_state_dict(state)
     except BaseException:

@@ -23,7 +23,11 @@ from ptcollect.step.shards import refuse_to_mix
 from ptcollect.torch_internals.optimizers import is_zero
 
 _USE_THE_HOOK = "give it the pipeline instead,\n    ddp.register_comm_hook(None, pc.as_ddp_hook(pipeline, ddp))\n"
-_SHARD_ONLY = 'give it the shards alone: fully_shard(module, mesh=mesh["shard"]) on every module'
+_FIXES = {
+    "DDP": "use pc.attach(pipeline, ddp, optimizer), which replaces that",
+    "FSDP": "use pc.attach(pipeline, model, optimizer), which replaces that",
+    "FullyShardedDataParallel": 'give it the shards alone: fully_shard(module, mesh=mesh["shard"]) on every module',
+}
 
 
 def check_conflicts(caller: str, pipeline: Pipeline, layout: ModelLayout, group: Group | None) -> None:
@@ -53,12 +57,9 @@ def check_conflicts(caller: str, pipeline: Pipeline, layout: ModelLayout, group:
                 if pipeline.works_on != "parameters"
                 else "no step is local and no traffic is saved"
             )
-            fix = (
-                "use pc.attach(pipeline, ddp, optimizer), which replaces that" if wrapper.kind == "DDP" else _SHARD_ONLY
-            )
             warn_caller(
                 f"{caller}({pipeline!r}, ...): {wrapper.kind} averages the gradients over the same ranks at every "
-                f"step, so {cost}; {fix}",
+                f"step, so {cost}; {_FIXES[wrapper.kind]}",
                 RuntimeWarning,
             )
             return
@@ -113,16 +114,4 @@ def refuse_inner_ddp(pipeline: Pipeline, layout: ModelLayout, group: Group | Non
         if isinstance(ddp, DistributedDataParallel) and find_peers(pipeline, group) <= find_ddp_ranks(ddp):
             raise PipelineError(
                 f"overlap({pipeline!r}, ddp): DDP averages these gradients itself; {_USE_THE_HOOK}or leave DDP out"
-            )
-
-
-def refuse_hsdp(caller: str, pipeline: Pipeline, layout: ModelLayout, group: Group | None) -> None:
-    """Raise a PipelineError if FSDP2 itself averages between replicas that `pipeline` is meant for."""
-    peers = find_peers(pipeline, group)
-    for name, unit in layout.units.items():
-        if len(peers & ranks_of(unit.replicate_group)) > 1:
-            dim = (unit.mesh.mesh_dim_names or ["0"])[0]
-            raise PipelineError(
-                f"{caller}: FSDP itself averages the gradient of {name!r} along {dim!r}, uncompressed, as its mesh "
-                f"has that dim; {_SHARD_ONLY}"
             )

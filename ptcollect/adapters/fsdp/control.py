@@ -1,0 +1,48 @@
+"""Confining or switching off FSDP2's all-reduce between replicas, which HSDP and ``replicate_with_fsdp`` have."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack
+from typing import Any
+
+from ptcollect.adapters.model.layout import ModelLayout
+from ptcollect.adapters.model.ranks import find_twin_groups, ranks_of
+from ptcollect.adapters.nodes import join_subgroup
+from ptcollect.errors import PipelineError
+
+
+def find_replica_group(layout: ModelLayout) -> Any:
+    """Return the process group of the mesh's replicas, if there are several and all units have the same."""
+    groups = {ranks_of(unit.mesh_replicate_group): unit.mesh_replicate_group for unit in layout.units.values()}
+    return next((group for ranks, group in groups.items() if len(groups) == 1 and len(ranks) > 1), None)
+
+
+def exclude_from_all_reduces(layout: ModelLayout, ranks: frozenset[int], undo: ExitStack) -> None:
+    """Keep FSDP from averaging between `ranks`. All ranks must call this.
+
+    If `ranks` are only some of the replicas, such as one of each node, FSDP still averages within the nodes.
+
+    Raises:
+        PipelineError: another pipeline has done so, or `ranks` do not divide the replicas evenly.
+    """
+    for name, unit in layout.units.items():
+        replicas = ranks_of(unit.mesh_replicate_group)
+        if len(replicas & ranks) < 2:
+            continue
+        if unit.replicate_group is not unit.mesh_replicate_group:
+            raise PipelineError(
+                f"another pipeline already synchronizes the replicas of {name!r}; call remove() on its handle first"
+            )
+        undo.push(unit.confine_all_reduce(None if replicas <= ranks else _join_complement(ranks, replicas)))
+
+
+def _join_complement(ranks: frozenset[int], replicas: frozenset[int]) -> Any:
+    """Return the group of those `replicas` that have this rank's position in their groups like `ranks`."""
+    lines = find_twin_groups(ranks)
+    grids = [[line for line in lines if {*line} <= {*members}] for members in find_twin_groups(replicas)]
+    if not grids or any(len(grid) * len(ranks) != len(replicas) for grid in grids):
+        raise PipelineError(
+            f"expected a group that evenly divides the ranks {sorted(replicas)}, which hold the same shard, got "
+            f'{sorted(ranks)}; pass group=mesh["replicate"]'
+        )
+    return join_subgroup([list(column) for grid in grids for column in zip(*grid, strict=True)])
