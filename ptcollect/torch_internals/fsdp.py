@@ -197,6 +197,14 @@ def after_fsdp_backward(module: Any, function: Callable[[], None]) -> Callable[[
     return wrap_method(module._get_fsdp_state(), "_root_post_backward_final_callback", finalize)
 
 
+def count_running_stage_ranks() -> int:
+    """Return over how many ranks the calling stage of ``torch.distributed.pipelining`` runs; 1 if none is calling."""
+    frame = inspect.currentframe()
+    while frame is not None and frame.f_globals.get("__name__") != "torch.distributed.pipelining.stage":
+        frame = frame.f_back
+    return 1 if frame is None else int(getattr(frame.f_locals.get("self"), "group_size", 1))
+
+
 def read_divisors() -> tuple[float, float]:
     """Return by what FSDP divides the gradients before and after the running reduction."""
     return _read_reduction("predivide_factor") or 1.0, _read_reduction("postdivide_factor") or 1.0

@@ -2,6 +2,7 @@
 
 import copy
 import math
+from contextlib import nullcontext
 
 import pytest
 import torch
@@ -9,6 +10,7 @@ import torch.distributed as dist
 from torch import nn
 from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
+from torch.distributed.pipelining import PipelineStage, ScheduleGPipe
 from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
 
 import ptcollect as pc
@@ -232,3 +234,19 @@ def test_replicated_parameters_stay_equal_under_tensor_parallelism(rank, n):
         if way == "streaming":  # the mean after two steps arrives one step later, and is mixed in
             expected = (expected + mean) / 2
         assert 1e-6 < (weights - expected).abs().max() < 5e-3, way
+
+
+@on_ranks(4)
+def test_pipeline_stages_are_not_taken_for_replicas(rank, n):
+    model = shard(init_device_mesh("cpu", (2, 2), mesh_dim_names=("pp", "dp"))["dp"])
+    pc.attach(MEAN, model)
+    run_backward(model)  # as by a custom schedule
+
+    for replicas in (1, 2):
+        mesh = init_device_mesh("cpu", (2, replicas, 2 // replicas), mesh_dim_names=("stage", "replicate", "shard"))
+        model, index = shard(mesh["shard"], ()), mesh.get_local_rank("stage")
+        pc.attach(MEAN, model)
+        stage = PipelineStage(model, index, 2, torch.device("cpu"), group=mesh.get_group("stage"))
+        schedule, x = ScheduleGPipe(stage, 2, nn.MSELoss()), make_batch(model, 0, rank)
+        with pytest.warns(RuntimeWarning, match="no hook averages gradients") if replicas > 1 else nullcontext():
+            schedule.step(target=x) if index else schedule.step(x)
