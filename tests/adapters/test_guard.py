@@ -14,6 +14,7 @@ import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
 from torch import nn
+from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
 import ptcollect as pc
@@ -29,6 +30,7 @@ from tests.adapters.replicas import (
     compute_loss,
 )
 from tests.adapters.sample_optimizers import BroadcastingSGD, DisplacementSGD, MasterSGD
+from tests.adapters.test_fsdp_steps import build_mesh
 from tests.support.gathering import gather_objects
 from tests.support.ranks import on_ranks
 
@@ -263,3 +265,24 @@ def test_a_problem_that_begins_late_in_a_run(rank, n, problem):
         optimizer, pattern, steps = BroadcastingSGD(model), NOT_LOCAL, 20
     with expect_one_warning(pattern, any):
         train(model, optimizer, steps)
+
+
+@on_ranks(4, shape=((4,), (2, 2)))
+def test_assigned_gradients_of_a_sharded_model(rank, n, shape):
+    model, optimizer, _ = attach_new("int8", wrap=partial(fully_shard, mesh=build_mesh(*shape)))
+    train(model, optimizer, 8)
+    with expect_one_warning(SILENT):
+        for _ in range(12):
+            for param in model.parameters():
+                param.grad = torch.full_like(param, rank + 1.0)
+            optimizer.step()
+
+
+@on_ranks(4)
+def test_weights_that_are_loaded_into_a_sharded_model(rank, n):
+    wrap = partial(fully_shard, mesh=build_mesh(2, 2))
+    model, optimizer, _ = attach_new(build_diloco(2), wrap=wrap)
+    train(model, optimizer, 9)
+    model.load_state_dict(wrap(build_model(seed=1)).state_dict())
+    with expect_one_warning("weights were loaded without the handle's checkpoint"):
+        train(model, optimizer, 1)

@@ -64,6 +64,20 @@ def test_each_shard_reads_its_own_part(tmp_path):
     assert run(4, save_and_load_shards, {"folder": tmp_path}) == [1, 2, 3, 4]
 
 
+@on_ranks(4)
+def test_a_state_fits_leaves_on_fewer_and_on_more_shard_dims(rank, n):
+    """An expert is sharded on two dims, and has no gradient in some steps."""
+    mesh = init_device_mesh("cpu", (1, 2, 2), mesh_dim_names=("replicate", "shard", "expert"))
+    dense = {"w": DTensor.from_local(torch.full((2,), 1.0 + rank // 2), mesh["shard"], [Shard(0)])}
+    expert = {"e": DTensor.from_local(torch.ones(1, 1), mesh["shard", "expert"], [Shard(0), Shard(1)])}
+    for before, now in ((dense | expert, dense), (dense, dense | expert)):
+        result, state = SYNC.update(now, SYNC.init(before), group=mesh["replicate"])
+        assert result["w"].to_local().tolist() == [1.0 + rank // 2] * 2
+        assert state["shard"].count(" of 2") == 2
+    with pytest.raises(pc.PipelineError, match=r"expected the state of shard . of 2 \(shard\), got that of"):
+        SYNC.update(dense, SYNC.init(dense) | {"shard": f"shard {1 - rank // 2} of 2 (shard)"}, group=mesh["replicate"])
+
+
 def pack_parts(states):
     parts = [
         pack_checkpoint(state, SYNC.by_state_key, Slot(rank, len(states)), {}) for rank, state in enumerate(states)
