@@ -64,6 +64,12 @@ EXAMPLES = {
     "tensor_parallel": Program(Setup("diloco", "tensor_parallel", optimizer="adam"), [STEP] * 4),
     "gpipe_between_replicas": Program(Setup("gradients", "gpipe"), []),
     "gpipe_between_shards": Program(Setup("gradients", "gpipe", between_shards=True), []),
+    "gpipe_under_hsdp": Program(Setup("gradients", "gpipe_hybrid"), [STEP, RESTART]),
+    "gpipe_with_local_steps": Program(Setup("diloco", "gpipe_hybrid"), [STEP, RESTART]),
+    **{
+        wrapper: Program(Setup("diloco", wrapper), [STEP, RESTART, REMOVE, STEP, Event("reattach", method="local_sgd")])
+        for wrapper in ("ddp_replicate", "fsdp_replicate", "fsdp_hybrid")
+    },
 }
 
 
@@ -98,3 +104,8 @@ def test_random_programs_with_tensor_parallelism(start, count, summary):
 @pytest.mark.parametrize(("start", "count"), split_batches(max(COUNT // 50, 3)))
 def test_random_programs_with_gpipe(start, count, summary):
     check_random_programs(strategies.GPIPE_PROGRAMS, count, f"{SEED} {start}", summary)
+
+
+@pytest.mark.parametrize(("start", "count"), split_batches(max(COUNT // 10, 4)))
+def test_random_programs_with_hsdp(start, count, summary):
+    check_random_programs(strategies.HYBRID_PROGRAMS, count, f"{SEED} {start}", summary)

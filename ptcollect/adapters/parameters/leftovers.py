@@ -6,7 +6,7 @@ import weakref
 from collections.abc import Collection
 from typing import Any
 
-from torch import Tensor
+from torch import Tensor, nn
 
 from ptcollect.adapters.model.layout import ModelLayout
 from ptcollect.adapters.optimizer_steps import StepListener, list_parameters
@@ -18,12 +18,12 @@ _listeners: weakref.WeakKeyDictionary[Any, _Leftover] = weakref.WeakKeyDictionar
 
 
 def watch_leftover_state(
-    optimizers: Collection[Any], owner: str, ranks: frozenset[int], averaged: Collection[str]
+    optimizers: Collection[Any], model: nn.Module, owner: str, ranks: frozenset[int], averaged: Collection[str]
 ) -> None:
     """Warn at the next step of `optimizers` if their state, except the keys `averaged`, meets averaged gradients."""
     state = (each for optimizer in optimizers for each in iterate_state(get_local_optimizer(optimizer)))
     if entries := [(key, value) for _, key, value in state if value.dim() and key not in averaged]:
-        _listeners.update(dict.fromkeys(optimizers, _Leftover(owner, ranks, entries)))
+        _listeners.update(dict.fromkeys(optimizers, _Leftover(model, owner, ranks, entries)))
     else:
         for optimizer in optimizers:
             _listeners.pop(optimizer, None)
@@ -35,8 +35,9 @@ def has_leftover_state(optimizer: Any) -> bool:
 
 
 class _Leftover(StepListener):
-    def __init__(self, owner: str, ranks: frozenset[int], entries: list[tuple[str, Tensor]]) -> None:
+    def __init__(self, model: nn.Module, owner: str, ranks: frozenset[int], entries: list[tuple[str, Tensor]]) -> None:
         super().__init__()
+        self._model = weakref.ref(model)  # FSDP2 is found only through its modules
         self._owner, self._ranks, self._keys = owner, ranks, sorted({key for key, _ in entries})
         self._entries = weakref.WeakValueDictionary({id(value): value for _, value in entries})
 
@@ -52,7 +53,8 @@ class _Leftover(StepListener):
             del _listeners[optimizer]
             return
         self.stop()
-        layout = ModelLayout({str(index): param for index, param in enumerate(list_parameters(optimizer))})
+        params = {str(index): param for index, param in enumerate(list_parameters(optimizer))}
+        layout = ModelLayout(params, self._model())
         averagers = [wrapper.averages for wrapper in layout.wrappers if wrapper.is_running]
         averagers += [claim.ranks for claim in layout.claims if claim.level != "weights"]
         if any(self._ranks <= ranks for ranks in averagers):

@@ -12,7 +12,12 @@ import torch.distributed as dist
 
 import ptcollect as pc
 from tests.support import ranks
-from tests.support.lifecycles.mesh_subjects import GPipeSubject, TensorParallelSubject
+from tests.support.lifecycles.mesh_subjects import (
+    GPipeSubject,
+    HybridGPipeSubject,
+    HybridSubject,
+    TensorParallelSubject,
+)
 from tests.support.lifecycles.plan import Plan, Prediction
 from tests.support.lifecycles.program import Event, Program, Setup
 from tests.support.lifecycles.subject import Groups, Subject
@@ -21,7 +26,12 @@ TOLERANCE = 2e-5
 """Covers another order of additions in float32. Weights are about 0.3 in size, and a step moves them by about 0.03."""
 DEADLINE = 30
 """Seconds for one program. A rank that polls for a peer never sleeps, so `ranks.run` would wait for minutes."""
-_SUBJECTS = {"tensor_parallel": TensorParallelSubject, "gpipe": GPipeSubject}
+_SUBJECTS = {
+    "tensor_parallel": TensorParallelSubject,
+    "gpipe": GPipeSubject,
+    "gpipe_hybrid": HybridGPipeSubject,
+    "fsdp_hybrid": HybridSubject,
+}
 
 
 @dataclass

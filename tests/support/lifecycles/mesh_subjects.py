@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import warnings
 from typing import Any
 
 import torch
 import torch.distributed as dist
 from torch import nn
+from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.fsdp import fully_shard
 from torch.distributed.pipelining import PipelineStage, ScheduleGPipe
 from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
@@ -45,21 +45,39 @@ class TensorParallelSubject(MeshSubject):
         return self.groups.grid["data"]
 
 
+class HybridSubject(MeshSubject):
+    """HSDP on the whole mesh. Each shard's rank takes half of its replica's batch."""
+
+    def wrap_model(self, model: Model) -> nn.Module:
+        for module in (model.encoder, model):
+            fully_shard(module, mesh=self.groups.grid, reshard_after_forward=True)
+        return model
+
+    def select_group(self) -> Any:
+        return "shards" if self.setup.between_shards else None
+
+    def step(self, **options: Any) -> None:
+        self.replica.rows = slice(self.groups.grid.get_local_rank("model"), None, 2)
+        super().step(**options)
+
+
 class GPipeSubject(MeshSubject):
     """One FSDP2 module per stage. The schedule reduces its gradients outside of backward."""
 
     def build_pipeline(self) -> pc.Pipeline:
-        if (
-            self.setup.between_shards
-        ):  # only a pipeline with state needs to know where a step ends; this one loses nothing
+        # Only a pipeline with state needs to know where a step ends; this one loses nothing.
+        if self.setup.method == "gradients" and (self.setup.between_shards or self.setup.has_all_reduce):
             return pc.chain(pc.error_feedback(), pc.compress(pc.codecs.topk(1.0)), pc.ring_reduce(), pc.scale(SCALE))
         return super().build_pipeline()
+
+    def select_mesh(self) -> DeviceMesh:
+        return self.groups.grid["data"] if self.setup.between_shards else self.groups.unsharded
 
     def wrap_model(self, model: Model) -> nn.Module:
         grid = self.groups.grid
         index = grid.get_local_rank("model")
         setattr(model, "encoder" if index else "head", None)
-        fully_shard(model, mesh=grid["data"] if self.setup.between_shards else self.groups.unsharded)
+        fully_shard(model, mesh=self.select_mesh())
         rows, widths = BATCH // MICROBATCHES, (INPUTS, HIDDEN, OUTPUTS)
         stage = PipelineStage(
             model,
@@ -76,11 +94,18 @@ class GPipeSubject(MeshSubject):
     def step(self) -> None:
         self.replica.model.zero_grad()
         x, y = self.replica.draw_batch()
-        with warnings.catch_warnings():
-            if self.setup.between_shards:  # `attach` cannot tell the other stage from a replica that nothing averages
-                warnings.filterwarnings("ignore", ".*FSDP's mesh has 2 of 4 ranks", RuntimeWarning)
-            if self.replica.model.head is None:
-                self._schedule.step(x)
-            else:
-                self._schedule.step(target=y)
+        if self.replica.model.head is None:
+            self._schedule.step(x)
+        else:
+            self._schedule.step(target=y)
         self.replica.step_optimizers()
+
+
+class HybridGPipeSubject(GPipeSubject):
+    """Each stage's mesh has a replicate dim."""
+
+    def select_mesh(self) -> DeviceMesh:
+        return self.groups.stages["data", "shard"]
+
+    def select_group(self) -> Any:
+        return None

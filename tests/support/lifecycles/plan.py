@@ -142,8 +142,8 @@ def _can_reattach(reference: Reference, setup: Setup) -> bool:
         return False
     if setup.method != "gradients":
         return not setup.between_shards and not (setup.has_new_layer and setup.method == "streaming_diloco")
-    # The warning about optimizer state is defined for DDP only, and `attach` leaves the broadcast to DDP and FSDP2.
-    is_state_defined = setup.is_ddp or _are_equal(reference.list_optimizer_states())
+    # The warning about optimizer state needs torch's all-reduce, and `attach` leaves the broadcast to DDP and FSDP2.
+    is_state_defined = setup.has_all_reduce or _are_equal(reference.list_optimizer_states())
     return is_state_defined and (reference.is_attached or _are_equal(reference.list_shared(frozen=True).values()))
 
 

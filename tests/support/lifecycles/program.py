@@ -6,7 +6,8 @@ from dataclasses import dataclass, fields, replace
 from typing import Any
 
 METHODS = ("gradients", "local_sgd", "diloco", "diloco_skip_nonfinite", "streaming_diloco")
-WRAPPERS = ("plain", "list", "ddp", "ddp_static", "ddp_ignore", "fsdp", "fsdp_no_root", "fsdp_in_part")
+_DDP_WRAPPERS = ("ddp", "ddp_static", "ddp_ignore", "ddp_replicate")
+WRAPPERS = ("plain", "list", *_DDP_WRAPPERS, "fsdp", "fsdp_no_root", "fsdp_in_part", "fsdp_replicate")
 OPTIMIZERS = ("momentum", "sgd", "adam")
 LAYOUTS = ("one", "two", "two_reversed")
 
@@ -29,7 +30,7 @@ class Setup:
     """Two optimizers split the parameters. Reversed ones step in the opposite order of the list given to `attach`."""
     teacher: bool = False
     between_shards: bool = False
-    """Whether a gradient pipeline replaces FSDP2's reduce-scatter. Otherwise each replica consists of one shard."""
+    """Whether a gradient pipeline replaces FSDP2's reduce-scatter. Otherwise only HSDP has several shards."""
     pruned: str = ""
     """When a restart prunes the model: "before_attach" or "after_attach". Empty if the model is not pruned."""
     has_new_layer: bool = False
@@ -47,13 +48,18 @@ class Setup:
         return self.wrapper.startswith("fsdp")
 
     @property
+    def has_all_reduce(self) -> bool:
+        """Whether torch averages the replicas while nothing is attached."""
+        return self.is_ddp or self.wrapper in ("fsdp_replicate", "fsdp_hybrid", "gpipe_hybrid")
+
+    @property
     def ignored(self) -> list[str]:
         """DDP's ignore list."""
         return ["head.bias"] if self.wrapper == "ddp_ignore" else []
 
     @property
     def world_size(self) -> int:
-        return self.replicas * (2 if self.wrapper in ("tensor_parallel", "gpipe") else 1)
+        return self.replicas * (2 if self.wrapper.startswith(("tensor_parallel", "gpipe", "fsdp_hybrid")) else 1)
 
 
 _SETUP_FIELDS = {field.name for field in fields(Setup)}

@@ -89,7 +89,7 @@ class Reference:
     def _average_gradients(self) -> None:
         for name, copies in self.list_shared().items():
             is_sharded = self.setup.between_shards and not (self.setup.wrapper == "fsdp_in_part" and "head" in name)
-            if self.is_attached or self.setup.is_ddp or is_sharded:
+            if self.is_attached or self.setup.has_all_reduce or is_sharded:
                 mean = _compute_mean([param.grad for param in copies]) * (SCALE if self.is_attached else 1)
                 _assign_value([param.grad for param in copies], mean)
 
@@ -137,7 +137,7 @@ class Reference:
             self._give_warning(WEIGHTS_LOADED)
         else:
             self._average_gradients()
-            if self.setup.is_ddp:
+            if self.setup.has_all_reduce:
                 self._give_warning(STATE_DIFFERS)
         for replica in self.replicas:
             replica.step_optimizers()

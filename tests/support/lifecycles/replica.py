@@ -60,6 +60,8 @@ class Replica:
 
     def __init__(self, setup: Setup, rank: int, seed: int, wrap: Callable[[Model], nn.Module] = lambda x: x) -> None:
         self.setup, self.rank, self.seed = setup, rank, seed
+        self.rows = slice(None)
+        """The part of each batch that this process trains on."""
         torch.default_generator.manual_seed(seed)
         self.model = Model(setup)
         for name in setup.ignored:
@@ -93,7 +95,7 @@ class Replica:
     ) -> None:
         self.model.zero_grad()
         for index in range(batches):
-            x, y = self.draw_batch(index)
+            x, y = (each[self.rows] for each in self.draw_batch(index))
             with no_sync() if index < batches - 1 else nullcontext():
                 (nn.functional.mse_loss(self.wrapped(x), y) * (factor / batches)).backward()
 

@@ -18,6 +18,7 @@ Kind = tuple[int, str, dict[str, Sequence[Any]]]
 """The relative frequency of an event, its name and the values of its options."""
 
 PERIODS = (2, 3, 4)
+_SHARDED = ("fsdp", "fsdp_no_root", "fsdp_in_part", "fsdp_hybrid", "gpipe")
 
 # `make_plan` skips an event where it does not apply, so events that seldom apply are drawn more often.
 _MESH_EVENTS: list[Kind] = [
@@ -55,6 +56,13 @@ _LATE_EVENTS: list[Kind] = [
     (1, "finish_early", {"rank": (0, 1)}),
     (2, "restart", {"fragments": (1, 3)}),
 ]
+_HYBRID_EVENTS: list[Kind] = [
+    *_MESH_EVENTS,
+    (2, "step", {"batches": (2, 5)}),
+    (1, "evaluate", {}),
+    (2, "reattach", {"method": METHODS}),
+    (2, "remove", {}),
+]
 
 
 def _choose_value(data: Iterator[int], values: Sequence[T]) -> T:
@@ -74,7 +82,7 @@ def _decode_events(data: Iterator[int], kinds: list[Kind], count: int) -> Iterat
 def _decode_setup(data: Iterator[int], **choices: Sequence[Any]) -> Setup:
     choices |= {"every": PERIODS, "optimizer": OPTIMIZERS, "layout": ("one", *LAYOUTS), "between_shards": (False, True)}
     fields = {key: _choose_value(data, values) for key, values in choices.items()}
-    fields["between_shards"] &= fields["method"] == "gradients" and fields["wrapper"].startswith(("fsdp", "gpipe"))
+    fields["between_shards"] &= fields["method"] == "gradients" and fields["wrapper"] in _SHARDED
     return Setup(**fields)
 
 
@@ -90,8 +98,15 @@ def _decode_tensor_parallel_program(data: Iterator[int]) -> Program:
 
 
 def _decode_gpipe_program(data: Iterator[int]) -> Program:
-    setup = _decode_setup(data, method=["gradients", "gradients", "local_sgd", "diloco"], wrapper=["gpipe"])
+    setup = _decode_setup(
+        data, method=["gradients", "gradients", "local_sgd", "diloco"], wrapper=["gpipe", "gpipe_hybrid"]
+    )
     return Program(setup, list(_decode_events(data, _MESH_EVENTS, 6)))
+
+
+def _decode_hybrid_program(data: Iterator[int]) -> Program:
+    setup = _decode_setup(data, method=("gradients", *METHODS), wrapper=["fsdp_hybrid"])
+    return Program(setup, list(_decode_events(data, _HYBRID_EVENTS, 10)))
 
 
 def _build_strategy(decode: Callable[[Iterator[int]], Program], size: int) -> st.SearchStrategy[Program]:
@@ -101,3 +116,4 @@ def _build_strategy(decode: Callable[[Iterator[int]], Program], size: int) -> st
 PROGRAMS = _build_strategy(_decode_program, 8 + 3 * 12)
 TENSOR_PARALLEL_PROGRAMS = _build_strategy(_decode_tensor_parallel_program, 6 + 3 * 6)
 GPIPE_PROGRAMS = _build_strategy(_decode_gpipe_program, 6 + 3 * 6)
+HYBRID_PROGRAMS = _build_strategy(_decode_hybrid_program, 6 + 3 * 10)

@@ -13,6 +13,8 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from torch import nn
+from torch.distributed._composable import replicate
+from torch.distributed._composable.replicate_with_fsdp import replicate as replicate_with_fsdp
 from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
@@ -38,6 +40,11 @@ class Groups:
     def grid(self) -> DeviceMesh:
         """Two replicas of a model in two parts."""
         return self._make_mesh(data=2, model=2)
+
+    @cached_property
+    def stages(self) -> DeviceMesh:
+        """The ranks of `grid`, with a shard dim for HSDP."""
+        return self._make_mesh(data=2, shard=1, model=2)
 
     @staticmethod
     def _make_mesh(**sizes: int) -> DeviceMesh:
@@ -95,6 +102,15 @@ class Subject:
 
     def wrap_model(self, model: Model) -> nn.Module:
         setup = self.setup
+        if setup.wrapper == "ddp_replicate":
+            return replicate(model, process_group=self.group)
+        if setup.wrapper == "fsdp_replicate":
+            mesh = DeviceMesh.from_group(self.group or dist.group.WORLD, "cpu")
+            for module in filter(None, (model.encoder, model.teacher, model)):
+                replicate_with_fsdp(module, mesh=mesh)
+                # After an evaluation it would keep its copies of the weights, and lose what is written to them.
+                module.register_forward_hook(lambda each, *_: None if torch.is_grad_enabled() else each.reshard())
+            return model
         if setup.is_ddp:
             if setup.ignored:
                 DistributedDataParallel._set_params_and_buffers_to_ignore_for_model(model, setup.ignored)
@@ -109,7 +125,7 @@ class Subject:
 
     def select_group(self) -> Any:
         """Return the `group` argument of `attach`."""
-        if self.setup.between_shards:
+        if self.setup.between_shards or self.setup.wrapper == "fsdp_replicate":
             return None
         # Under FSDP2, None would select the ranks that share the shards.
         return dist.group.WORLD if self.setup.is_fsdp and self.group is None else self.group
