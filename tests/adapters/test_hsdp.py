@@ -164,6 +164,15 @@ def test_other_ways_to_choose_the_link(rank, n):
 
 
 @on_ranks(4)
+def test_a_second_pipeline_between_hsdp_meshes(rank, n):
+    mesh = init_device_mesh("cpu", (2, 2, 1), mesh_dim_names=("site", "replicate", "shard"))
+    model = shard(mesh["replicate", "shard"])
+    pc.attach(CLIP_FIRST, model)
+    pc.attach(pc.ring_reduce(op="sum"), model, group=mesh["site"])
+    assert_close(run_backward(model), [2 * clip_parts(compute_gradients(n), 1)])
+
+
+@on_ranks(4)
 def test_weights_are_rounded_while_gradients_are_sent_between_replicas(rank, n):
     model, rounded = build((2, 2)), build((2, 2))
     for param in rounded.parameters():

@@ -89,6 +89,18 @@ def test_the_host_waits_for_offloaded_gradients_before_it_sends_them():
     run_on_device(2, check_offloaded_replicas)
 
 
+def check_hybrid_mesh(rank, n):
+    mesh = init_device_mesh(DEVICE, (2, n // 2), mesh_dim_names=("replicate", "shard"))
+    model = shard_model(mesh)
+    pc.attach(FEEDBACK, model)
+    accumulate_gradients(model, rank, 2)
+    assert_mean_of_ranks(model, mesh["shard"], n, 2, 0.04)
+
+
+def test_a_pipeline_takes_the_place_of_hsdps_all_reduce():
+    run_on_device(4, check_hybrid_mesh)
+
+
 def check_two_roots(rank, n):
     mesh, reads = init_device_mesh(DEVICE, (n,)), []
     clean, overflowing = roots = torch.nn.ModuleList([shard_model(mesh), shard_model(mesh)])

@@ -81,5 +81,7 @@ class ReplicaAttachment(Attachment):
 class HybridAttachment(ReplicaAttachment):
     """The adapter for a gradient pipeline that is given no group under HSDP."""
 
+    _level = "replicas"  # another gradient pipeline may run between several such meshes
+
     def _choose_handle(self) -> type[FSDPSync]:
         return HybridSync if keeps_only_residuals(self._arguments.pipeline) else FSDPSync

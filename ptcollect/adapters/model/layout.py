@@ -52,7 +52,7 @@ class Claim:
     """What an attachment synchronizes. It is in force from `publish` until `withdraw`."""
 
     owner: str
-    level: Literal["shards", "gradients", "weights"]
+    level: Literal["shards", "replicas", "gradients", "weights"]
     ranks: frozenset[int]
     parameters: Leaves
 
