@@ -10,6 +10,7 @@ import torch.distributed as dist
 from torch.distributed._composable.replicate_with_fsdp import replicate as replicate_with_fsdp
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
+from torch.distributed.tensor import DTensor, Shard
 
 import ptcollect as pc
 from tests.adapters.replicas import (
@@ -170,6 +171,18 @@ def test_a_second_pipeline_between_hsdp_meshes(rank, n):
     pc.attach(CLIP_FIRST, model)
     pc.attach(pc.ring_reduce(op="sum"), model, group=mesh["site"])
     assert_close(run_backward(model), [2 * clip_parts(compute_gradients(n), 1)])
+
+
+@on_ranks(4)
+def test_ignored_dtensors_stay_local(rank, n):
+    """An expert that differs between the replicas."""
+    mesh, model = build_mesh(2, 2), build_model()
+    model.expert = torch.nn.Parameter(DTensor.from_local(torch.tensor([float(rank)]), mesh["replicate"], [Shard(0)]))
+    pc.attach(CLIP_FIRST, fully_shard(model, mesh=mesh, ignored_params={model.expert}))
+    (compute_loss(model, 0, rank) + rank * model.expert.to_local().sum()).backward()
+    expert, *others = (param.grad for param in model.parameters())
+    assert expert.to_local().item() == rank
+    assert_close(others, [clip_parts(compute_gradients(n), 2)])
 
 
 @on_ranks(4)
