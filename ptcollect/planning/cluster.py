@@ -13,6 +13,7 @@ from ptcollect.comm.context import Axis
 from ptcollect.comm.nodes import Nodes
 from ptcollect.planning.link import Link
 from ptcollect.planning.network import members
+from ptcollect.stages.pipeline import Pipeline
 from ptcollect.step.agreement import Endpoint
 from ptcollect.value import whole_number
 
@@ -25,6 +26,7 @@ class Cluster:
     def __init__(
         self,
         caller: str,
+        pipeline: Pipeline,
         shape: Mapping[Any, int],
         nodes: int | Sequence[Hashable] | None,
         backend: Backend,
@@ -33,14 +35,11 @@ class Cluster:
         if backend not in ("gloo", "nccl"):
             raise ValueError(f'{caller}(backend=...): expected "gloo" or "nccl", got {backend!r}')
         self.shape, self.backend, self.size = shape, backend, math.prod(shape.values())
+        self.in_stream = backend == "nccl" and not pipeline.prefetches
+        """Whether collectives are native calls in a stream. Delayed rounds go through the host on any backend."""
         self.labels = _read_labels(caller, nodes, link, self.size)
         """The node of each rank."""
         self._nodes: dict[range, Nodes] = {}
-
-    @property
-    def in_stream(self) -> bool:
-        """Whether collectives are native calls in a stream."""
-        return self.backend == "nccl"
 
     def make_endpoint(self, rank: int, name: str, tree: Any) -> Endpoint:
         """Return the place of `rank`. With NCCL, all leaves of its `tree` count as tensors on a GPU."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import replace
 from typing import cast
 
@@ -21,28 +22,49 @@ from ptcollect.leaves.dtypes import has_little_range
 from ptcollect.reducers.averaging import finish_mean, partial_scale
 
 
+def is_lossless(comm: Comm) -> bool:
+    """Return whether values are sent in the dtype in which they are summed."""
+    return isinstance(comm.codec, Cast) and comm.codec.dtype == comm.dtype
+
+
+def can_sum_natively(comm: Comm) -> bool:
+    """Return whether the backend may sum the packets of `comm`."""
+    if is_lossless(comm):
+        return True
+    # The backend sums in the dtype on the wire. That rounding leaves no residual, and is too coarse for weights.
+    is_cast = isinstance(comm.codec, Cast) and comm.codec.dtype.itemsize > 1
+    return is_cast and comm.residual is None and not comm._on_weights
+
+
 async def reduce_natively(chunks: list[Chunk], comm: Comm) -> None:
     """Average a bucket, whose codec is a cast, by one all-reduce."""
-    (x,), dtype = chunks, cast("Cast", comm.codec).dtype
-    if dtype == comm.dtype:
-        packet = x.hop(divisor=1 / partial_scale(dtype, comm.size))
-        finish_mean(await comm.all_reduce(packet.data.view(dtype)), comm.size)
-        x.store(packet)
-        return
+    (x,) = chunks
+    comm, mean = await sum_natively(x)
+    (x if comm is x.comm else replace(x, comm=comm)).store(mean)
 
+
+async def sum_natively(x: Chunk, scatter_among: tuple[int, ...] | None = None) -> tuple[Comm, Packet]:
+    """Return the `Comm` that decodes the mean of `x`, and its packet: the whole, or this rank's part of a scatter."""
+    comm, dtype = x.comm, cast("Cast", x.comm.codec).dtype
+    count = comm.size if scatter_among is None else len(scatter_among)
     # A narrow dtype gets what torch's fp16 hook gives it: a division by exactly n, and the whole loss scale. With a
     # loss scale, an overflow becomes Inf, so that the GradScaler backs off. Without one, it saturates.
-    saturates = has_little_range(dtype) and comm._loss_scale == 1
-    if has_little_range(dtype) and not saturates:
+    is_narrow = dtype != comm.dtype
+    saturates = is_narrow and has_little_range(dtype) and comm._loss_scale == 1
+    if is_narrow and has_little_range(dtype) and not saturates:
         x = replace(x, comm=comm.replace(codec=Cast(dtype, comm._loss_scale)))
-    packet = x.hop(divisor=comm.size)
-    values = packet.data.view(dtype)
+    values = x.hop(divisor=count if is_narrow else 1 / partial_scale(dtype, count)).data.view(dtype)
     if saturates:
         values.add_(values, alpha=0)  # Inf becomes NaN, so any Inf in the sum is an overflow
-    await comm.all_reduce(values)
+    if scatter_among is None:
+        await comm.all_reduce(values)
+    else:
+        values = await comm.reduce_scatter(values, among=scatter_among)
     if saturates:
         values.nan_to_num_(torch.nan)
-    x.store(packet)
+    if not is_narrow:
+        finish_mean(values, count)
+    return x.comm, Packet(values.view(torch.uint8), values.numel())
 
 
 def _count_rows(comm: Comm) -> tuple[int, int]:
@@ -55,7 +77,10 @@ def pad_to_rows(x: Chunk) -> list[Chunk]:
     """Return the bucket for `reduce_rows`: padded to equal rows, with a codec that encodes them all at once."""
     parts, rows = _count_rows(x.comm)
     codec, width = fit_codec(x.comm.codec, -(-x.numel // (parts * rows)))
-    comm = x.comm.replace(codec=codec, allocate_packet=None, _piece_unit=parts * rows * get_row_unit(codec))
+    nodes, unit = x.comm._nodes, parts * rows * get_row_unit(codec)
+    if nodes.smallest < nodes.largest:  # only the last piece is padded for the sum within a node
+        unit *= math.lcm(*map(len, nodes.ranks))
+    comm = x.comm.replace(codec=codec, allocate_packet=None, _piece_unit=unit)
     return [replace(x, comm=comm).pad(parts * rows * width)]
 
 
@@ -64,27 +89,45 @@ async def reduce_rows(chunks: list[Chunk], comm: Comm) -> None:
     (x,), (parts, rows), nodes = chunks, _count_rows(comm), comm._nodes
     width = x.numel // (parts * rows)
     if not nodes.has_two_levels:
-        packets = await _average_rows(x.hop(), comm, tuple(range(rows)), start=x.source.start, scale=1.0)
+        packets = await _average_rows(x.hop(), comm, comm, tuple(range(rows)), start=x.source.start, scale=1.0)
         x.store_result(Packet(join_packets(comm.codec, packets, rows, width), x.numel))
         return
 
     within, between = comm.within_node, comm.between_nodes
-    scale = partial_scale(comm.dtype, nodes.largest)
-    # In a node that is larger than the smallest, the surplus ranks get parts of padding.
-    part = await comm.reduce_scatter(_read_scaled(x, len(within) * rows * width, scale), among=within)
-    if len(between) == rows:
-        start = x.source.start + within.index(comm.rank) * rows * width
-        packet = comm.hop(Hop(Row.over(part), comm.dtype, donated=True), at=start, scale=scale)
+    position, scale = within.index(comm.rank), partial_scale(comm.dtype, nodes.largest)
+    are_equal, is_sender = nodes.smallest == nodes.largest, position < parts
+    if are_equal:
+        part = await comm.reduce_scatter(_read_scaled(x, x.numel, scale), among=within)
+    else:  # parts for the surplus ranks of a larger node would multiply the memory
+        total = await _sum_in_node(_read_scaled(x, x.numel + -x.numel % len(within), scale), comm)
+        part = total[position * rows * width : (position + 1) * rows * width]
+        del total
+    size = comm.codec.wire_bytes(rows * width)
+    if is_sender:
+        start = x.source.start + position * rows * width
+        # Uncompressed 16-bit weights are rounded only once, so that equal ones stay as they are.
+        first = comm.replace(codec=Cast(comm.dtype)) if comm._on_weights and not comm._has_codec else comm
+        packet = first.hop(Hop(Row.over(part), comm.dtype, donated=True), at=start, scale=scale)
         del part
-        packets = await _average_rows(packet, comm, between, start=start, scale=scale)
+        packets = await _average_rows(packet, first, comm, between, start=start, scale=scale)
     else:
-        packets = part.new_zeros(comm.codec.wire_bytes(rows * width), dtype=torch.uint8)
+        packets = part.new_empty(0, dtype=torch.uint8)
         for _ in range(2):  # every rank must make equally many requests
-            await comm.all_gather(packets[:0], among=between)
+            await comm.all_gather(packets, among=between)
     if comm.residual is not None:
         comm.residual.close(x.source.start, x.source.start + x.numel)
-    packets = (await comm.all_gather(packets, among=within))[: parts * packets.numel()]
+    if are_equal:
+        packets = await comm.all_gather(packets, among=within)
+    else:
+        own = packets.new_zeros(parts * size + -(parts * size) % len(within))
+        own[position * size :][: packets.numel()] = packets
+        packets = (await _sum_in_node(own, comm))[: parts * size]
     x.store_result(Packet(join_packets(comm.codec, packets, parts * rows, width), x.numel))
+
+
+async def _sum_in_node(x: Tensor, comm: Comm) -> Tensor:
+    within = comm.within_node
+    return await comm.all_gather(await comm.reduce_scatter(x, among=within), among=within)
 
 
 def _read_scaled(x: Chunk, numel: int, scale: float) -> Tensor:
@@ -99,22 +142,30 @@ def _read_scaled(x: Chunk, numel: int, scale: float) -> Tensor:
     return replace(x, comm=plain).hop(divisor=1 / scale).data.view(comm.dtype)
 
 
-async def _average_rows(packet: Packet, comm: Comm, owners: tuple[int, ...], *, start: int, scale: float) -> Tensor:
+async def _average_rows(
+    packet: Packet, first: Comm, comm: Comm, owners: tuple[int, ...], *, start: int, scale: float
+) -> Tensor:
     """Return the encoded mean of each row of `packet`.
 
     Args:
         packet: a row for each of `owners`, which holds `scale` times the sum over the ranks that this one stands for.
-        comm: its codec is fitted to the rows.
+        first: has encoded `packet`.
+        comm: encodes the means. Both codecs are fitted to the rows.
         owners: the ranks that take part.
         start: the position of the first row in the bucket.
         scale: see `packet`.
     """
+    total, alpha = await scatter_and_sum(packet, first, owners)
+    hop = Hop(Row.over(total), comm.dtype, divisor=comm.size * scale * alpha, donated=True)
+    mean = comm.hop(hop, at=start + owners.index(comm.rank) * total.numel(), scale=1 / comm.size)
+    del total, hop
+    return await comm.all_gather(mean.data, among=owners)
+
+
+async def scatter_and_sum(packet: Packet, comm: Comm, owners: tuple[int, ...]) -> tuple[Tensor, float]:
+    """Send each of `owners` its row of `packet`. Return the sum of this rank's rows, and the factor on that sum."""
     rows, width = len(owners), packet.numel // len(owners)
     received = await comm.all_to_all(split_packet(comm.codec, packet.data, rows, width), among=owners)
     alpha = partial_scale(comm.dtype, rows)
     comm._works("decode", packet.numel)
-    total = sum_packets(comm.codec, received, rows, width, comm.dtype, alpha)
-    hop = Hop(Row.over(total), comm.dtype, divisor=comm.size * scale * alpha, donated=True)
-    mean = comm.hop(hop, at=start + owners.index(comm.rank) * width, scale=1 / comm.size)
-    del received, total, hop
-    return await comm.all_gather(mean.data, among=owners)
+    return sum_packets(comm.codec, received, rows, width, comm.dtype, alpha), alpha

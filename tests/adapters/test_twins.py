@@ -126,3 +126,11 @@ def test_an_error_in_one_group_reaches_the_other_ranks_of_the_nodes(rank, n):
         step(1)
     dist.barrier()
     handle.remove()
+
+
+@on_ranks(4)
+def test_metrics_count_only_the_bytes_between_nodes(rank, n):
+    handle, step = attach(pc.parse('chain(diloco(1), error_feedback(), bucketize(), compress("int8"), average())'), 2)
+    before = handle.metrics()["bytes"]
+    step(0)
+    assert handle.metrics()["bytes"] - before == pytest.approx(NUMEL / 2, rel=0.1)

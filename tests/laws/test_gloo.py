@@ -247,6 +247,7 @@ def test_batches_pair_up(rank: int, n: int):
             posting.batch.append(("recv", peer, tag, tensors[0].nbytes))
         return receive(self, tensors, peer, tag)
 
+    pc.ring_reduce()(torch.zeros(1))  # connecting sends messages too
     transfers.Transfer.post, gloo.send, gloo.recv = recorded, sent, received
     try:
         records = []

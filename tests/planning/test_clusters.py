@@ -43,3 +43,9 @@ def test_unequal_nodes_are_planned_rank_by_rank():
     assert len(set(pc.plan(pc.parse("int8"), "1M", **options).bytes)) > 1
     with pytest.raises(pc.PipelineError, match="unequal sets of ranks"):
         pc.plan(pc.parse("int8"), "1M", every_rank=False, **options)
+
+
+def test_delayed_rounds_are_planned_through_the_host_on_nccl_too():
+    pipeline = pc.parse("recipes.streaming_diloco(4, delay=1)")
+    gloo, nccl = (pc.plan(pipeline, "10M", world=8, link=LINK, backend=each) for each in ("gloo", "nccl"))
+    assert (nccl.rounds, nccl.host_seconds) == (gloo.rounds, gloo.host_seconds)

@@ -245,7 +245,7 @@ def test_four_thousand_ranks_and_a_billion_parameters():
     assert cost.bytes == pytest.approx([share] * 4096, rel=1e-5)
     assert len(set(cost.messages)) == 1
     # An uplink carries what its eight ranks send between nodes.
-    assert cost.seconds == pytest.approx(4e9 * 2 * 511 / 512 / 1.25e9, rel=0.25)
+    assert cost.seconds - cost.stages["host"] == pytest.approx(4e9 * 2 * 511 / 512 / 1.25e9, rel=0.25)
 
 
 def test_a_reducer_of_the_users_is_planned_too():
@@ -487,7 +487,7 @@ def test_the_table_tells_of_a_thousand_steps(tmp_path):
 
 def test_the_advice_is_about_ddp_whatever_was_asked_for():
     done = run(
-        "--params", "1M", "--world", "4", "--bandwidth", "10gbit", "--compute", "50ms", "--pipelines", "topk,int8"
+        "--params", "1M", "--world", "4", "--bandwidth", "10gbit", "--compute", "200ms", "--pipelines", "topk,int8"
     )
     assert "use DDP as it is" in done.output
 

@@ -28,7 +28,8 @@ def test_a_plan_covers_a_whole_round(recipe):
         sent.append(step.bytes[0])
     cost = pc.plan(pipeline, tree, world=2, link=LINK, check="off")
     assert (cost.steps, cost.bytes[0]) == (6, sum(sent[6:]))
-    assert cost.seconds == pytest.approx(sum(sent[6:]) / 1e6) == sum(cost.stages.values())
+    assert cost.seconds == pytest.approx(sum(cost.stages.values()))
+    assert cost.seconds - cost.stages.get("host", 0) == pytest.approx(sum(sent[6:]) / 1e6)
     assert [pc.plan(pipeline, tree, world=2, link=LINK, step=step).bytes[0] for step in range(12)] == sent
 
 

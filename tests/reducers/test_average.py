@@ -90,7 +90,25 @@ def test_a_node_sends_one_encoded_gradient_each_way(nodes, text):
     cost = pc.plan(pc.parse(text), {"w": (numel,)}, world=12, link=link, nodes=nodes, backend="nccl", every_rank=True)
     leaving = [each.size for each in cost.timeline.messages if nodes[each.source] == 0 != nodes[each.destination]]
     assert sum(leaving) == pytest.approx(2 * (2 / 3) * pc.codecs.by_name(text).wire_bytes(numel), rel=0.065)
-    assert cost.rounds == [4] * 12
+    assert cost.rounds == [4 if len({nodes.count(each) for each in nodes}) == 1 else 6] * 12
+
+
+def test_a_small_node_does_not_multiply_the_bytes_of_the_others():
+    numel, nodes = 3_000_000, [0] * 8 + [1]
+    cost = pc.plan(pc.parse("int8"), {"w": (numel,)}, world=9, link=pc.Link("1gbit"), nodes=nodes, every_rank=True)
+    assert max(cost.bytes) < 2.5 * 4 * numel  # an all-reduce within the node, and the packets
+
+
+@pytest.mark.parametrize("backend", ["gloo", "nccl"])
+@pytest.mark.parametrize("nodes", [(0, 0, 0, 1, 1, 1), (0, 0, 0, 1, 1)], ids=str)
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16], ids=str)
+def test_16_bit_weights_are_rounded_once(backend, nodes, dtype):
+    pipeline, n = pc.recipes.local_sgd(1), len(nodes)
+    inputs = [each.to(dtype) for each in draw((3000,), n)]
+    equal = pc.simulate(pipeline, [inputs[0]] * n, nodes=nodes, backend=backend)
+    assert torch.equal(equal.trees[0], inputs[0])
+    result = pc.simulate(pipeline, inputs, nodes=nodes, backend=backend).trees[0]
+    assert (result != torch.stack(inputs).double().mean(0).to(dtype)).sum() <= 3  # ties, after float32's rounding
 
 
 @every_setting

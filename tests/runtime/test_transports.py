@@ -31,7 +31,7 @@ def connect(name, rank, n):
     peers = pc.Peers(everyone, everyone[rank], f"127.0.0.1:{os.environ['MASTER_PORT']}/{key}", 60, token="sesame")
     (members,) = members_of(peers if name == "sockets" else None)
     if name == "nccl":
-        return choice.connect_device(members, store, torch.device(DEVICE), lambda: False)
+        return choice.connect_device(members, range(n), store, torch.device(DEVICE), lambda: False)
     with mock.patch.dict(os.environ, PTCOLLECT_CONNECTIONS="3" if name == STRIPED else ""):
         transport = choice.connect_host(members, store, lambda: False, lambda: False)
     assert transport.name.startswith(name)

@@ -132,7 +132,7 @@ def test_it_can_be_planned():
     sync = pc.chain(pc.error_feedback(0.9, mix=0.5, keep=0.1, store="int8"), *SIGNS)
     plain = pc.chain(pc.error_feedback(), *SIGNS)
     speed = {"int8": 1e6, "sign": 1e9}
-    link = pc.Link(1e9)
+    link = pc.Link(1e9, latency=0.01)  # longer than the host needs
     slow, fast = (pc.plan(each, {"w": (100, 100)}, world=4, link=link, codec_speed=speed) for each in (sync, plain))
     assert slow.bytes == fast.bytes
     assert slow.seconds - fast.seconds == pytest.approx(3 * 10_000 / 1e6, rel=0.01)  # read twice, written once

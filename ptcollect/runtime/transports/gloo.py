@@ -44,7 +44,6 @@ class GlooTransport(BackendTransport):
         timeout: of each wait.
         has_peer_failed: asked while a collective runs, because that does not always notice a closed connection.
         is_borrowed: whether the user sends on `backend` too, and keeps it after a normal end.
-        store: given if `backend` connects a pair at its first message, for which it needs this store.
     """
 
     name = "gloo"
@@ -58,34 +57,18 @@ class GlooTransport(BackendTransport):
         has_peer_failed: Callable[[], bool],
         *,
         is_borrowed: bool = False,
-        store: object = None,
     ) -> None:
         super().__init__(backend, timeout)
         self._rank, self._size, self._lanes = rank, size, count_lanes(size)
         self._has_peer_failed, self._is_borrowed = has_peer_failed, is_borrowed
         self._first_tag = 2**30 if is_borrowed else 0
         self._unfinished: set[Any] = set()  # the Works of collectives
-        self._store = store
-        self._unconnected = set() if store is None else set(range(size))
+        self._unconnected: set[int] = set()
 
     def exchange(
         self, send: Mapping[int, Tensor], receive: Mapping[int, int], buffers: dict[int, Tensor], tag: int
     ) -> list[Operation]:
         self._add_buffers(receive, buffers)
-        if self._unconnected.isdisjoint(send) and self._unconnected.isdisjoint(receive):
-            return self._start_messages(send, receive, buffers, tag)
-        # A first message blocks until its peer connects, and gloo keeps waiting for one that has given up.
-        starting = in_thread(partial(self._start_messages, send, receive, buffers, tag), "ptcollect connect")
-        while not futures.wait([starting], _SLICE.total_seconds()).done:
-            if self._backend is None or self._has_peer_failed():
-                raise TransportError("a peer gave up")
-        operations = starting.result()
-        self._unconnected.difference_update(send, receive)
-        return operations
-
-    def _start_messages(
-        self, send: Mapping[int, Tensor], receive: Mapping[int, int], buffers: dict[int, Tensor], tag: int
-    ) -> list[Operation]:
         backend, rank, lanes, operations = self._get_backend(), self._rank, self._lanes, []
         tag = self._first_tag + tag * lanes
         # Each wait takes the whole timeout at once: one that runs out closes every connection of the group.
@@ -136,6 +119,30 @@ class GlooTransport(BackendTransport):
         works, self._unfinished = self._unfinished, set()
         if not all(map(_wait_for_end, list(works))):
             ctypes.pythonapi.Py_IncRef(ctypes.py_object(backend))
+
+
+class LazyGlooTransport(GlooTransport):
+    """For a `backend` that connects a pair at its first message, for which it needs `store` to stay alive."""
+
+    def __init__(
+        self, backend: Any, rank: int, size: int, timeout: timedelta, has_peer_failed: Callable[[], bool], store: object
+    ) -> None:
+        super().__init__(backend, rank, size, timeout, has_peer_failed)
+        self._store, self._unconnected = store, set(range(size))
+
+    def exchange(
+        self, send: Mapping[int, Tensor], receive: Mapping[int, int], buffers: dict[int, Tensor], tag: int
+    ) -> list[Operation]:
+        if self._unconnected.isdisjoint(send) and self._unconnected.isdisjoint(receive):
+            return super().exchange(send, receive, buffers, tag)
+        # A first message blocks until its peer connects, and gloo keeps waiting for one that has given up.
+        starting = in_thread(partial(super().exchange, send, receive, buffers, tag), "ptcollect connect")
+        while not futures.wait([starting], _SLICE.total_seconds()).done:
+            if self._backend is None or self._has_peer_failed():
+                raise TransportError("a peer gave up")
+        operations = starting.result()
+        self._unconnected.difference_update(send, receive)
+        return operations
 
 
 def _wait_for_end(work: Any) -> bool:
