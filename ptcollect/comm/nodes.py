@@ -4,6 +4,25 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Hashable, Iterable
+from typing import NamedTuple
+
+
+class Grid(NamedTuple):
+    """Equal nodes, in which position j of node i has the rank ``i * between + j * within``."""
+
+    nodes: int
+    node_size: int
+    within: int
+    between: int
+
+    def find_node(self, rank: int) -> int:
+        """Return the index of the node of `rank`."""
+        return rank // self.between % self.nodes
+
+    def list_between(self, rank: int) -> range:
+        """Return the rank at the same position in every node."""
+        first = rank - self.find_node(rank) * self.between
+        return range(first, first + self.nodes * self.between, self.between)
 
 
 class Nodes:
@@ -25,6 +44,15 @@ class Nodes:
         """Whether some links are within a node and others between nodes."""
         self._node_of = {rank: node for node in self.ranks for rank in node}
         self._counterparts = tuple(zip(*self.ranks, strict=False))
+
+    @functools.cached_property
+    def grid(self) -> Grid | None:
+        """Their regular form, if they have two levels, are equal, and have consecutive or cyclic ranks."""
+        size, count = self.largest, len(self.ranks)
+        for within, between in ((1, size), (count, 1)) if self.has_two_levels else ():
+            if self.ranks == tuple(tuple(i * between + j * within for j in range(size)) for i in range(count)):
+                return Grid(count, size, within, between)
+        return None
 
     def list_within(self, rank: int) -> tuple[int, ...]:
         """Return the ranks in the node of `rank`."""

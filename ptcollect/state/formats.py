@@ -11,16 +11,17 @@ the header inside ``"common"``, and a new format must not add a key at the top.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from typing import Any
 
 from ptcollect.errors import PipelineError
 from ptcollect.state.layout import State
 from ptcollect.state.slots import move_from_band
 
-FORMAT = 3
-"""The format that is written. Earlier ones are read too: 0 has rank states only, 1 has no header, and 2 has no options
-in the header, no bands (see `slots.py`) and another layout of replicas (see `replicas.py`)."""
+FORMAT = 4
+"""The format that is written. Earlier ones are read too: 0 has rank states only, 1 has no header, 2 has no options in
+the header, no bands (see `slots.py`) and another layout of replicas (see `replicas.py`), and 3 has only residuals of
+whole leaves under FSDP2 (see `partial.py`)."""
 
 _SHARD_PREFIX = "shard "
 
@@ -44,23 +45,6 @@ def read_header(checkpoint: State) -> State:
     """Return the format of a checkpoint and the options of its stages; empty for format 1."""
     header: State = checkpoint["common"][1] if len(checkpoint["common"]) > 1 else {}
     return header
-
-
-def add_option(checkpoint: State, keys: Iterable[str], name: str, value: int) -> State:
-    """Return `checkpoint` with an option for the stages `keys`. It loads only after `remove_option`."""
-    header = read_header(checkpoint)
-    options = header.get("options", {})
-    options = options | {key: options.get(key, {}) | {name: value} for key in keys}
-    return checkpoint | {"common": (checkpoint["common"][0], header | {"options": options})}
-
-
-def remove_option(state: State, name: str) -> tuple[State, int | None]:
-    """Undo `add_option`, and also return the value; None if `state`, in any form, has no such option."""
-    options = read_header(state).get("options", {}) if is_checkpoint(state) else {}
-    if (value := next((each[name] for each in options.values() if name in each), None)) is None:
-        return state, None
-    options = {key: {other: x for other, x in each.items() if other != name} for key, each in options.items()}
-    return state | {"common": (state["common"][0], read_header(state) | {"options": options})}, value
 
 
 def check_format(state: State) -> None:

@@ -11,6 +11,7 @@ from typing import Any
 
 from ptcollect.leaves.modules import without_wrappers
 from ptcollect.state.layout import Keepers, StageStates
+from ptcollect.state.partial import complete_residuals
 
 
 def migrate_stages(
@@ -18,7 +19,9 @@ def migrate_stages(
 ) -> StageStates:
     """Return the stages' states in today's layout; `expected` is the initial state for the leaves `paths`."""
     return tuple(
-        stage.migrate(_rename_paths(own, paths), layout) if isinstance(own, dict) else own
+        stage.migrate(complete_residuals(_rename_paths(own, paths), stage, paths), layout)
+        if isinstance(own, dict)
+        else own
         for stage, own, layout in zip(keepers.values(), saved, expected, strict=True)
     )
 

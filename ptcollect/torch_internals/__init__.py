@@ -134,6 +134,12 @@ def cut(row: Tensor, like: Sequence[Tensor]) -> Sequence[Tensor]:
     return views
 
 
+def join_chunks(leaves: Sequence[Tensor], count: int) -> Tensor:
+    """Return a matrix whose row i has chunk i along dim 0 of each of `leaves`, padded with zeros."""
+    rows: Tensor = _part("_chunk_cat", "run the pipeline between replicas")(leaves, 0, count)
+    return rows
+
+
 def copy_each(places: Sequence[Tensor], values: Sequence[Tensor]) -> None:
     """Copy each of `values` to the place beside it."""
     together = getattr(torch, "_foreach_copy_", None)

@@ -63,6 +63,13 @@ def test_uplink_bytes_control_rounds_and_nccl_peers_are_bounded(measure, method,
     assert not list_missed(bounds.bound_traffic(method, world, measure(method, world)))
 
 
+@pytest.mark.parametrize("world", [8, 32])
+def test_the_counts_between_shards_are_bounded(measure, world):
+    cost = measure("fsdp int8", world)
+    assert not list_missed(bounds.bound_host_counts("fsdp int8", cost, measure("fsdp", world)))
+    assert not list_missed(bounds.bound_traffic("fsdp int8", world, cost))
+
+
 @pytest.mark.parametrize("method", bounds.MAX_LAUNCHES)
 def test_a_large_job_makes_few_launches_and_connections(measure, method):
     cost = measure(method, LARGE_WORLD)

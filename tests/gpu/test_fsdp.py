@@ -1,6 +1,7 @@
 """FSDP2 on a device: results, stream races and host waits."""
 
 import copy
+import os
 
 import pytest
 import torch
@@ -11,6 +12,7 @@ import ptcollect as pc
 from ptcollect.leaves.dtensors import local
 from tests.adapters.replicas import MEAN, build_model, make_batch
 from tests.gpu.devices import DEVICE, EMULATED, run_on_device
+from tests.gpu.test_average import use_kernels
 from tests.support import emulated_gpu
 
 FEEDBACK = pc.chain(pc.error_feedback(), pc.compress("int8"), pc.all_to_all_avg())
@@ -137,3 +139,52 @@ def check_skipped_step(rank, n, replicas):
 @pytest.mark.parametrize("replicas", [1, 2])
 def test_one_host_wait_per_step_finds_an_overflow_in_any_shard(replicas):
     run_on_device(2 * replicas, check_skipped_step, replicas=replicas)
+
+
+def check_two_levels(rank, n):
+    os.environ["GROUP_RANK"] = str(rank // 2)
+    mesh = init_device_mesh(DEVICE, (n,))
+    int8 = pc.chain(pc.compress("int8"), pc.average())
+    for pipeline, weights, fused, tolerance in (
+        ("dense", None, False, 1e-5),
+        ("fp16", None, True, 2e-3),
+        (int8, None, False, 0.02),
+        (FEEDBACK, None, True, 0.02),
+        (FEEDBACK, "int8", True, 0.05),
+    ):
+        model = shard_model(mesh)
+        pc.attach(pipeline, model, weights=weights)
+        with use_kernels(fused=fused):
+            accumulate_gradients(model, rank, 2)
+        assert_mean_of_ranks(model, mesh, n, 2, tolerance)
+
+
+def test_two_levels_between_shards():
+    run_on_device(4, check_two_levels)
+
+
+class TwoHeads(torch.nn.Module):
+    """The heads have one size and share the root's unit, which is reduced last."""
+
+    def __init__(self):
+        super().__init__()
+        self.first, self.second = torch.nn.Linear(4, 4), torch.nn.Linear(4, 4)
+        self.inner = torch.nn.Linear(4, 4)
+
+    def forward(self, x, head):
+        return self.inner((self.first, self.second)[head](x)).sum()
+
+
+def check_different_heads(rank, n):
+    mesh, model, x = init_device_mesh(DEVICE, (n,)), TwoHeads().to(DEVICE), torch.ones(2, 4).to(DEVICE)
+    for module in (model.inner, model):
+        fully_shard(module, mesh=mesh)
+    handle = pc.attach(FEEDBACK, model)
+    model(x, 0).backward()
+    with pytest.raises(pc.TreeMismatchError, match="reduce the same parameters"):
+        model(x, rank).backward()
+    assert handle.state["step"] == 1
+
+
+def test_ranks_that_reduce_different_parameters_are_told_at_the_end_of_the_step():
+    run_on_device(2, check_different_heads)

@@ -119,15 +119,32 @@ def test_from_the_first_rank_alone(rank, n):
     assert_equal_on_ranks(param.grad for param in model[4].parameters())
 
 
+@on_ranks(4, shape=((4, 1), (1, 4), (2, 2)), way=in_turn(["folder", "file"]))
+def test_residuals_arrive_whole_on_another_mesh(rank, n, shape, way, tmp_path):
+    before, handle = start(root=False)
+    missing = compute_gradients(n, range(2)).mean(0) - sum_gradients(before, range(2))
+    model, new = start(shape=shape, root=False, group="shards" if shape == (2, 2) else None)
+    transfer(handle, new, way, tmp_path)
+    assert_close([read_residual(model)], [missing])
+
+
 @on_ranks(4)
-def test_residuals_of_shards_are_refused_where_they_do_not_fit(rank, n, tmp_path):
+def test_residuals_of_summed_gradients_arrive_whole_between_shards(rank, n, tmp_path):
+    (before, handle), (model, new) = start(), start(group="shards")
+    for each in (before[0], before[2], before, model[0], model[2], model):
+        each.set_gradient_divide_factor(1.0)
+        each.set_force_sum_reduction_for_comms(True)
+    missing = compute_gradients(n).sum(0) - sum_gradients(before, [0])
+    transfer(handle, new, "folder", tmp_path)
+    assert_close([read_residual(model)], [missing])
+
+
+@on_ranks(4)
+def test_residuals_are_refused_with_an_explicit_group(rank, n, tmp_path):
     model, handle = start()
     run_backward(model)
-    with pytest.raises(pc.PipelineError, match="expected residuals of 4 replicas of 1 ranks, got 2 of 2"):
-        transfer(handle, start(shape=(4, 1))[1], "file", tmp_path)
-    for group in ("shards", build_mesh(2, 2)["replicate"]):
-        with pytest.raises(pc.PipelineError, match="saved with ranks_per_replica=2"):
-            transfer(handle, start(group=group)[1], "file", tmp_path)
+    with pytest.raises(pc.PipelineError, match="does not fit"):
+        transfer(handle, start(group=build_mesh(2, 2)["replicate"])[1], "file", tmp_path)
 
 
 @on_ranks(4)

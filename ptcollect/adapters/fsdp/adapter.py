@@ -7,12 +7,13 @@ from typing import Any
 
 from ptcollect.adapters.attachment import Attachment
 from ptcollect.adapters.fsdp.control import exclude_from_all_reduces
-from ptcollect.adapters.fsdp.hybrid import HybridSync, keeps_only_residuals
-from ptcollect.adapters.fsdp.pipelines import has_maps
+from ptcollect.adapters.fsdp.hybrid import HybridSync
+from ptcollect.adapters.fsdp.pipelines import has_maps, keeps_only_residuals
 from ptcollect.adapters.fsdp.replicas import FSDPSync
-from ptcollect.adapters.fsdp.shards import ShardSync, compress_all_gathers
+from ptcollect.adapters.fsdp.shards import ShardSync
 from ptcollect.adapters.fsdp.sync_fsdp import check_for_fsdp
 from ptcollect.adapters.fsdp.unmanaged import Unmanaged
+from ptcollect.adapters.fsdp.weights import compress_all_gathers
 from ptcollect.adapters.model.layout import ModelLayout
 from ptcollect.adapters.model.replicas import align_replicas
 from ptcollect.leaves.buffers import select_replicated_buffers
@@ -42,6 +43,7 @@ class ShardAttachment(Attachment):
         unmanaged = Unmanaged(layout, self._claim, arguments.replicas)
         handle = ShardSync(arguments.pipeline, layout, arguments.weights, arguments.run_options, unmanaged)
         undo.callback(handle.remove)
+        handle.residuals.warn_of_size(self._claim.owner, handle.state)
         self._claim.ranks = frozenset(
             rank for unit in layout.units.values() for rank in unit.mesh.mesh.flatten().tolist()
         )

@@ -8,13 +8,16 @@ from collections import Counter
 from typing import NoReturn
 
 from ptcollect.adapters.model.ranks import ranks_of
+from ptcollect.comm.nodes import Grid
 from ptcollect.errors import PipelineError
 from ptcollect.reducers.average import average
-from ptcollect.reducers.between_shards import ReduceScatter, WithinNodes
+from ptcollect.reducers.between_shards import NodeMeans, ReduceScatter, WithinNodes
 from ptcollect.stages.chain import Chain
 from ptcollect.stages.pipeline import Pipeline
 from ptcollect.torch_internals.fsdp import FSDPUnit
 from ptcollect.torch_internals.models import root_mesh
+
+_AMONG_ALL = ReduceScatter()
 
 
 def check_for_shards(pipeline: Pipeline) -> None:
@@ -26,7 +29,7 @@ def check_for_shards(pipeline: Pipeline) -> None:
             _refuse(stage, "each rank gets only its shard of the mean, one module at a time")
     levels = [part.wrapper for part in pipeline.walk() if _adds_level(part)]
     if levels and needs_parameters(pipeline):
-        _refuse(levels[0], "two levels do not combine with error_feedback, partition or piecewise")
+        _refuse(levels[0], "error_feedback, partition and piecewise choose their own levels, so leave it out")
     if len(levels) > 1:
         _refuse(pipeline, "there are at most two levels")
     repeats = any(sum(step.communicates for step in part.sequence()) > 1 for part in pipeline.walk())
@@ -36,7 +39,7 @@ def check_for_shards(pipeline: Pipeline) -> None:
 
 def _refuse(stage: object, reason: str) -> NoReturn:
     raise PipelineError(
-        f'sync_fsdp: {stage!r} cannot run between shards: {reason}; use chain(compress("int8"), all_to_all_avg()), or '
+        f'sync_fsdp: {stage!r} cannot run between shards: {reason}; use chain(compress("int8"), average()), or '
         'run it between replicas with group=mesh["replicate"]'
     )
 
@@ -74,14 +77,27 @@ def keep_maps(pipeline: Pipeline) -> Pipeline:
     return children[0] if pipeline.wrapper else pipeline.with_children(children) if children else pipeline
 
 
-def rewrite_for_shards(pipeline: Pipeline, unit: FSDPUnit, stride: int = 1) -> Pipeline:
-    """Return `pipeline` with a reduce-scatter in place of each reducer; its state keeps its layout."""
+def keeps_only_residuals(pipeline: Pipeline) -> bool:
+    """Whether `pipeline` has state, of no other kind than built-in stages keep between shards."""
+    is_elementwise = all(stage.elementwise for stage in pipeline.all_stages())
+    return pipeline.stateful and is_elementwise and all(stage.is_builtin for stage in pipeline.keepers)
+
+
+def rewrite_for_shards(
+    pipeline: Pipeline, unit: FSDPUnit, grid: Grid | None, reducer: Pipeline = _AMONG_ALL
+) -> Pipeline:
+    """Return `pipeline` with a reduce-scatter in place of each reducer. Its state keeps its keys.
+
+    With a `grid`, stages that keep a residual get the means of the nodes, so the residual is smaller too.
+    """
     if pipeline.sends:
-        return ReduceScatter(stride)
+        return reducer
     if _adds_level(pipeline):
         node_size = _find_node_size(unit, pipeline.wrapper.axis)
-        return WithinNodes(rewrite_for_shards(pipeline.children()[0], unit, node_size), node_size)
-    children = [rewrite_for_shards(child, unit, stride) for child in pipeline.children()]
+        return WithinNodes(rewrite_for_shards(pipeline.children()[0], unit, None, ReduceScatter(node_size)), node_size)
+    if grid is not None and pipeline.wrapper is not None and "residual" in pipeline.wrapper.merges:
+        return NodeMeans(grid)(rewrite_for_shards(pipeline, unit, None, ReduceScatter(grid.between, grid.nodes)))
+    children = [rewrite_for_shards(child, unit, grid, reducer) for child in pipeline.children()]
     return pipeline.with_children(children) if children else pipeline
 
 

@@ -40,9 +40,10 @@ def sync_fsdp(
     Call it once, after ``fully_shard`` and when the parameters have their values; the training loop stays as it is.
     One model can take both forms.
 
-    **Without a group** the pipeline is FSDP's reduce-scatter. Any reducer that takes the plain mean becomes one direct
-    exchange. `compress`, `error_feedback`, `partition`, `piecewise`, `shard` and elementwise maps are supported. A
-    residual has the size of the unsharded model on every rank.
+    **Without a group** the pipeline is FSDP's reduce-scatter. Any reducer that takes the plain mean becomes one
+    reduce-scatter for each module, which is exact within each of several equal nodes. `compress`, `error_feedback`,
+    `partition`, `piecewise`, `shard` and elementwise maps are supported. A rank's residual has the size of the
+    unsharded model, divided by the size of those nodes.
 
     **With a group** FSDP averages within a replica, and at the end of backward the pipeline averages this rank's shards
     between the replicas, in place of HSDP's all-reduce. Stages compose as for `sync_grads`.

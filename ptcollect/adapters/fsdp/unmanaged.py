@@ -14,18 +14,23 @@ from ptcollect.leaves.modules import trained
 from ptcollect.leaves.tree import Leaves
 from ptcollect.reducers.average import average
 from ptcollect.stages.chain import chain
+from ptcollect.torch_internals.fsdp import FSDPUnit
 from ptcollect.transforms.bucketize import DEVICE_CAP, bucketize
 
 DENSE = chain(bucketize(device_cap=DEVICE_CAP), average())
+
+
+def find_widest_unit(layout: ModelLayout) -> FSDPUnit:
+    """Return the unit over whose groups the parameters outside of FSDP are averaged."""
+    return max(layout.units.values(), key=lambda unit: int(unit.mesh.size()))
 
 
 class Unmanaged:
     """The parameters of `layout` that no wrapper manages, and FSDP's groups, over which they are to be averaged."""
 
     def __init__(self, layout: ModelLayout, claim: Claim, replicas: str) -> None:
-        unit = max(layout.units.values(), key=lambda unit: int(unit.mesh.size()))
         self.parameters: Leaves = layout.unmanaged
-        self.groups: list[Any] = [group for group in (unit.shard_group, unit.replicate_group) if group is not None]
+        self.groups: list[Any] = find_widest_unit(layout).list_groups()
         self._claim = claim
         for group in self.groups if trained(self.parameters) else ():
             align_replicas(DENSE, trained(self.parameters), group, replicas)

@@ -81,11 +81,12 @@ def broadcast_within_replica(
     layout: ModelLayout, ranks: frozenset[int], buffers: Leaves, before_write: BeforeWrite | None
 ) -> None:
     """Give the ranks that form one replica its first rank's `buffers`, as DDP does. `ranks` has one of each replica."""
-    groups = [ddp.process_group for ddp in layout.ddps] + [unit.shard_group for unit in layout.units.values()]
-    within = [group for group in groups if len(members := ranks_of(group)) > 1 and len(members & ranks) == 1]
-    if within and buffers:
-        group = max(within, key=lambda group: len(ranks_of(group)))
-        combine_tensors(chain(bucketize(), broadcast()), buffers, {"group": group}, before_write)
+    groups = [ddp.process_group for ddp in layout.ddps]
+    groups += [group for unit in layout.units.values() for group in unit.list_groups()]
+    within = {members: group for group in groups if len(members := ranks_of(group)) > 1 and len(members & ranks) == 1}
+    for members, group in within.items() if buffers else ():
+        if not any(members < other for other in within):
+            combine_tensors(chain(bucketize(), broadcast()), buffers, {"group": group}, before_write)
 
 
 def combine_tensors(

@@ -1,0 +1,173 @@
+"""Which residuals a rank keeps between FSDP2's shards, and their conversion from a state of another layout."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+
+from ptcollect.adapters.fsdp.collectives import count_padded
+from ptcollect.adapters.fsdp.unmanaged import DENSE
+from ptcollect.comm.context import Context
+from ptcollect.comm.nodes import Grid
+from ptcollect.errors import PipelineError, warn_caller
+from ptcollect.leaves.dtypes import wide_dtype
+from ptcollect.leaves.tree import Leaves
+from ptcollect.stages.pipeline import Pipeline
+from ptcollect.state.layout import Keeper, StageStates, State
+from ptcollect.state.partial import complete_residuals, name_partial, read_path
+from ptcollect.step.vote import find_flags
+from ptcollect.torch_internals.fsdp import FSDPUnit, ShardedParameter
+
+_MIN_GRID = 4  # ranks: two nodes of two
+_TRAINED_BYTES = 16  # for a parameter: its float32 value, its gradient and Adam's two moments
+
+
+@dataclass(frozen=True, repr=False)
+class _ReadGrid(Pipeline):
+    name = "read_grid"
+    sends = True
+    axis = None
+
+    async def apply(self, tree: Leaves, state: StageStates, comm: Context) -> tuple[Leaves, StageStates]:
+        grid = None if comm.find_nodes is None else comm.find_nodes(comm.axis(None, self.name)).grid
+        return {"grid": torch.tensor(grid or [0] * len(Grid._fields), device="cpu")}, state
+
+
+def find_grid(group: Any) -> Grid | None:
+    """Return the nodes of `group`, if they have two regular levels. All its ranks must call this."""
+    if group.size() < _MIN_GRID:
+        return None
+    empty = torch.zeros(len(Grid._fields), dtype=torch.int64, device="cpu")
+    grid = Grid(*_ReadGrid()({"grid": empty}, group=group)["grid"].tolist())
+    return grid if grid.nodes else None
+
+
+class ShardResiduals:
+    """The residuals of a pipeline between shards: partial for the units in `grids`, and unsharded for the others.
+
+    A step sees them by parameter name. In a stored state, partial ones have the keys of `name_partial`.
+    """
+
+    def __init__(
+        self, pipeline: Pipeline, units: Collection[FSDPUnit], names: Mapping[int, str], grids: Mapping[Any, Grid]
+    ) -> None:
+        self._keepers = {key: stage for key, stage in pipeline.by_state_key.items() if "residual" in stage.merges}
+        self._grids = grids
+        self._params = {unit: {names[param.key]: param for param in unit.parameters()} for unit in units}
+        self._keys: dict[str, str] = {}
+        for unit, params in self._params.items():
+            if (grid := grids.get(unit.shard_group)) is not None:
+                shards, count = self._list_shards(unit), unit.shard_group.size()
+                for name, param in params.items():
+                    self._keys[name] = name_partial(name, shards, count, param.shape, grid.node_size)
+
+    def _list_shards(self, unit: FSDPUnit) -> range:
+        return self._grids[unit.shard_group].list_between(unit.shard_group.rank())
+
+    def make_templates(self) -> Leaves:
+        """Return zeros without memory in the shapes that the pipeline's state has for the trained parameters."""
+        templates = {}
+        for unit, params in self._params.items():
+            grid, count = self._grids.get(unit.shard_group), unit.shard_group.size()
+            for name, param in params.items():
+                if param.shard.requires_grad:
+                    zero = torch.zeros((), dtype=wide_dtype(param.shard.dtype), device=param.device)
+                    shape = param.shape if grid is None else (grid.nodes, count_padded(param, count))
+                    templates[name] = zero.expand(shape)
+        return templates
+
+    def to_stored(self, state: State) -> State:
+        """Return the state of a step with the keys that say where partial residuals belong."""
+        return rename_residuals(state, self._keepers, self._keys)
+
+    def from_stored(self, state: State) -> State:
+        """Undo `to_stored`."""
+        return rename_residuals(state, self._keepers, {key: name for name, key in self._keys.items()})
+
+    def convert(self, state: State) -> State:
+        """Return a stored rank state with this rank's partial residuals, whatever layout it had.
+
+        All ranks must call this: a conversion averages the residuals over the shards, which preserves their total.
+        """
+        state = dict(state)
+        for group in self._grids:
+            units = [unit for unit in self._params if unit.shard_group is group]
+            own = {name: self._keys[name] for unit in units for name in self._params[unit]}
+            converts = find_flags("load_state_dict", {"converts": is_foreign(state, self._keepers, own)}, group)
+            for unit in units if converts else ():
+                for key, stage in self._keepers.items():
+                    state[key] = self._convert_unit(state[key], stage, unit)
+        return state
+
+    def _convert_unit(self, own: State, stage: Keeper, unit: FSDPUnit) -> State:
+        params, shards, count = self._params[unit], self._list_shards(unit), unit.shard_group.size()
+        own, means = take_means(own, stage, params, unit)
+        partial = {}
+        for name, mean in means.items():
+            rows = torch.nn.functional.pad(mean, (0, count * count_padded(params[name], count) - mean.numel()))
+            partial[self._keys[name]] = rows.view(count, -1)[shards.start : shards.stop : shards.step].clone()
+        return own | {"residual": own["residual"] | stage.closed({"residual": partial})["residual"]}
+
+    def warn_of_size(self, owner: str, state: State) -> None:
+        """Warn if the residuals in a stored `state` outweigh this rank's share of the model and of Adam's state."""
+        names = {self._keys.get(name, name) for params in self._params.values() for name in params}
+        size = sum(x.nbytes for key in self._keepers for name, x in state[key]["residual"].items() if name in names)
+        share = sum(
+            (_TRAINED_BYTES if param.shard.requires_grad else param.shard.itemsize)
+            * count_padded(param, unit.shard_group.size())
+            for unit, params in self._params.items()
+            for param in params.values()
+        )
+        if size > share:
+            warn_caller(
+                f"{owner}: each rank keeps {size / 1e9:.3g} GB of residuals, and twice that during backward, which is "
+                f"more than the {share / 1e9:.3g} GB of its weights, gradients and Adam's state. To keep none, use "
+                'chain(compress("int8"), average()); under HSDP, the residuals are sharded too',
+                RuntimeWarning,
+            )
+
+
+def rename_residuals(state: State, stages: Collection[str], keys: Mapping[str, str]) -> State:
+    """Return a rank state in which the residuals of `stages` have new `keys`."""
+    if not keys:
+        return state
+    state = dict(state)
+    for stage in stages:
+        residuals = {keys.get(key, key): each for key, each in state[stage]["residual"].items()}
+        state[stage] = state[stage] | {"residual": residuals}
+    return state
+
+
+def is_foreign(state: State, stages: Collection[str], keys: Mapping[str, str]) -> bool:
+    """Return whether a rank state has a residual under another key than `keys` gives its parameter."""
+    return any(keys.get(read_path(key), key) != key for stage in stages for key in state[stage]["residual"])
+
+
+def take_means(
+    own: State, stage: Keeper, params: Mapping[str, ShardedParameter], unit: FSDPUnit
+) -> tuple[State, Leaves]:
+    """Return a stage's state without the residuals of `params`, and their flat, unsharded means over the shards.
+
+    Raises:
+        PipelineError: a residual does not have the size of its parameter.
+    """
+    others = dict(complete_residuals(own, stage, params)["residual"])
+    whole = stage.opened({"residual": {name: others.pop(name) for name in params if name in others}})["residual"]
+    for name, residual in whole.items():
+        if residual.numel() != math.prod(params[name].shape):
+            raise PipelineError(
+                f"expected a residual of shape {params[name].shape} for {name!r}, got {tuple(residual.shape)}; load "
+                "the state into the model that it was saved from"
+            )
+    return own | {"residual": others}, average_over_shards(whole, params, unit)
+
+
+def average_over_shards(residuals: Leaves, names: Collection[str], unit: FSDPUnit) -> Leaves:
+    """Return the flat means of the `residuals` called `names` that any rank of the unit's shard group has."""
+    tree = {name: residuals[name].reshape(-1).to(unit.device) if name in residuals else None for name in names}
+    means = DENSE(tree, group=unit.shard_group, missing="zeros") if tree else {}
+    return {name: mean for name, mean in means.items() if mean is not None}
