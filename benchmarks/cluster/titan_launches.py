@@ -1,0 +1,48 @@
+"""What `titan` asks its nodes to run, and what each rank hands back."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import NamedTuple, TypedDict
+
+from torch import Tensor
+
+RANKS_PER_NODE = 2
+LAYOUTS = {"HSDP": (2, 2), "replicate()": (4, 1)}
+"""The data-parallel degrees: replicas and shards."""
+ROUND = 4
+"""DiLoCo's local steps. The first round is the warm-up, whose bytes are left out."""
+STEPS = 3 * ROUND
+SAVE_STEP = ROUND + ROUND // 2
+"""In the middle of a round, where the replicas' weights differ and the outer momentum is not zero."""
+KILL_STEP = SAVE_STEP + 1
+
+
+class Launch(NamedTuple):
+    """One start of all ranks."""
+
+    layout: str
+    sync: str | None
+    """None: the unmodified trainer."""
+    kind: str
+    """``whole`` never saves; ``killed`` saves; ``resumed`` loads that; ``control`` loads it without the handle."""
+
+    def get_folder(self, root: Path) -> Path:
+        """Return the folder that the launches of one layout and pipeline share."""
+        return root / f"{self.layout} {self.sync}"
+
+    def get_record(self, root: Path, rank: int) -> Path:
+        return self.get_folder(root) / f"{self.kind}-{rank}.pt"
+
+    def get_log(self, root: Path, rank: int) -> Path:
+        return self.get_record(root, rank).with_suffix(".log")
+
+
+class Record(TypedDict):
+    """One rank's launch. Losses and counters are by step."""
+
+    losses: dict[int, float]
+    sent_bytes: dict[int, int]
+    weights: Tensor
+    """The rank's own shards after the last step, flattened."""
+    warnings: list[str]
