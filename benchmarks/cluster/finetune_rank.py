@@ -17,6 +17,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import torch.distributed as dist
+from accelerate import Accelerator
 from transformers import TrainerCallback, trainer
 
 from benchmarks.faults.two_nodes import EXAMPLE, read_sent_bytes
@@ -49,8 +50,15 @@ class Recorder(TrainerCallback):
             Path(args.output_dir, "record.json").write_text(json.dumps(record))
 
 
+def exit_after_training(accelerator: Any) -> None:
+    """Plain DDP can deadlock when it frees the last reference to a gloo group, so never return to do that."""
+    accelerator.wait_for_everyone()
+    sys.stdout.flush()
+    os._exit(0)
+
+
 if __name__ == "__main__":
     if sys.argv.pop(1) == "ddp":
-        integration.SyncCallback = PlainDdp
+        integration.SyncCallback, Accelerator.end_training = PlainDdp, exit_after_training
     trainer.DEFAULT_CALLBACKS.append(Recorder)
     runpy.run_path(str(EXAMPLE), run_name="__main__")
