@@ -136,6 +136,10 @@ def run_scale() -> Outcome:
     return {**result, "int8_error": errors}, all_bounds
 
 
+def run_shards() -> Outcome:
+    return run_table(["llama8b"], [SMALL_WORLD, LARGE_WORLD], ["fsdp", "fsdp int8"])
+
+
 def run_fixed() -> Outcome:
     rows, lines = measure_fixed_cost(), []
     for name, row in rows.items():
@@ -159,6 +163,7 @@ SECTIONS = {
     "models": partial(
         run_comparison, ["llama1b", "resnet50", "lora"], [SMALL_WORLD, LARGE_WORLD], "fp16 hook", ["dense", "int8"]
     ),
+    "shards": run_shards,
     "fixed": run_fixed,
 }
 

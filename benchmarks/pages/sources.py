@@ -28,6 +28,8 @@ TIMINGS = (
         "|".join(SITE_CONTENDERS),
     ),
     Source("FSDP2", "shards", "1gbit|loopback"),
+    Source("GPU clusters", "cluster_cost scale models shards --save", "scale|models|shards"),
+    Source("Two nodes", "finetune_nodes --save"),
     Source("Fine-tuning, memory", "finetune --link loopback --hooks all --save", "loopback"),
     Source("Failures", "chaos --out docs/images/chaos.png", None),
 )

@@ -21,6 +21,14 @@ FROM_SCRATCH = {
     "sparse_loco(10)": '`"recipes.sparse_loco(10)"`',
 }
 """The title of each call of `recipes` that the page shows."""
+MODEL_TITLES = {"gpt2": "GPT-2", "llama1b": "Llama 1B", "resnet50": "ResNet-50", "lora": "LoRA", "llama8b": "Llama 8B"}
+CLUSTER_ROWS = (
+    ("gpt2", "fp16 hook", "torch's fp16 hook"),
+    ("gpt2", "dense", '`"dense"`'),
+    *((model, "int8", '`"int8"`') for model in ("gpt2", "llama1b", "resnet50", "lora")),
+    ("llama8b", "fsdp", "stock FSDP2"),
+    ("llama8b", "fsdp int8", 'FSDP2, `"int8"`'),
+)
 SITE_TITLES = {
     "torchft_16": "torchft, float32, 16 connections",
     "float32": "`pc.rounds`, float32",
@@ -54,6 +62,27 @@ def format_sites() -> str:
     runs = {name: read_results("long_links")[f"distilgpt2, {name}"] for name in SITE_CONTENDERS}
     rows = ([SITE_TITLES[name], f"{run['seconds'][-1]:.1f}", f"{run['loss']:.4f}"] for name, run in runs.items())
     return format_table(["DiLoCo", "Seconds per round", "Held-out loss"], rows)
+
+
+def format_clusters() -> str:
+    results, rows = read_results("cluster_cost"), []
+    for model, method, title in CLUSTER_ROWS:
+        runs = [row for section in ("scale", "models", "shards") for row in results[section]["rows"]]
+        small, large = (row for row in runs if (row["model"], row["method"]) == (model, method))
+        counts = [f"{large['launches']:,}", f"{large['python'] / small['python']:.2f}", f"{large['uplink']:.2f}"]
+        rows.append([MODEL_TITLES[model], title, f"{large['ms']:.0f}", *counts])
+    header = ["Model", "Line", "Host ms", "NCCL launches", "Python calls over 16 ranks'", "Gradients out of a node"]
+    return format_table(header, rows, text_columns=2)
+
+
+def format_nodes() -> str:
+    (result,) = read_results("finetune_nodes").values()
+    rows = [
+        [name_contender(name), f"{run['held_out_loss']:.4f}", f"{max(run['bytes_per_step']) / 1e6:.1f}"]
+        for name, run in result["runs"].items()
+    ]
+    rows.append(["its `plan`", "", f"{max(result['planned_bytes']) / 1e6:.1f}"])
+    return format_table(["Contender", "Held-out loss", "MB out of a node per step"], rows)
 
 
 def format_finetune_loss() -> str:
@@ -125,6 +154,8 @@ SUMMARIES = {
     "link_speed": format_link_speed,
     "race": format_race,
     "sites": format_sites,
+    "clusters": format_clusters,
+    "nodes": format_nodes,
     "finetune_loss": format_finetune_loss,
     "finetune_memory": format_finetune_memory,
     "from_scratch": format_from_scratch,
