@@ -28,28 +28,32 @@ class Grid(NamedTuple):
 class Nodes:
     """The ranks of an axis, grouped by their `labels`. Nodes may differ in size, and their ranks may be interleaved.
 
+    `has_siblings` says that other groups lie between the ranks, as under tensor parallelism. If nodes cut through those
+    groups, each sees other nodes, and would round the leaves that they share differently. So only a `grid` has levels.
+
     >>> nodes = Nodes("aabba")
     >>> nodes.ranks, nodes.list_within(1), nodes.list_between(1), nodes.list_between(4)
     (((0, 1, 4), (2, 3)), (0, 1, 4), (1, 3), (4,))
     """
 
-    def __init__(self, labels: Iterable[Hashable]) -> None:
+    def __init__(self, labels: Iterable[Hashable], *, has_siblings: bool = False) -> None:
         by_label: dict[Hashable, list[int]] = {}
         for rank, label in enumerate(labels):
             by_label.setdefault(label, []).append(rank)
         self.ranks = tuple(map(tuple, by_label.values()))
         """The ranks of each node."""
         self.smallest, self.largest = min(map(len, self.ranks)), max(map(len, self.ranks))
-        self.has_two_levels = len(self.ranks) > 1 and self.largest > 1
-        """Whether some links are within a node and others between nodes."""
+        has_both_links = len(self.ranks) > 1 and self.largest > 1
+        self.grid = self._find_grid() if has_both_links else None
+        """Their regular form, if they are equal and have consecutive or cyclic ranks, and there are two levels."""
+        self.has_two_levels = has_both_links and (self.grid is not None or not has_siblings)
+        """Whether reducers treat the links within a node and those between nodes differently."""
         self._node_of = {rank: node for node in self.ranks for rank in node}
         self._counterparts = tuple(zip(*self.ranks, strict=False))
 
-    @functools.cached_property
-    def grid(self) -> Grid | None:
-        """Their regular form, if they have two levels, are equal, and have consecutive or cyclic ranks."""
+    def _find_grid(self) -> Grid | None:
         size, count = self.largest, len(self.ranks)
-        for within, between in ((1, size), (count, 1)) if self.has_two_levels else ():
+        for within, between in ((1, size), (count, 1)):
             if self.ranks == tuple(tuple(i * between + j * within for j in range(size)) for i in range(count)):
                 return Grid(count, size, within, between)
         return None

@@ -54,7 +54,7 @@ class Cluster:
 
     def _find_nodes(self, group: range) -> Nodes:
         if group not in self._nodes:
-            self._nodes[group] = Nodes(self.labels[rank] for rank in group)
+            self._nodes[group] = Nodes([self.labels[rank] for rank in group], has_siblings=group.step > 1)
         return self._nodes[group]
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import os
 import socket
 import struct
@@ -35,7 +36,8 @@ async def agree_on_nodes(comm: Comm, global_ranks: Sequence[int]) -> Nodes:
     record = _RECORD.pack(fingerprint(f"{name} {socket.gethostname()} {_read_boot_id()}"), ranks_per_node)
     records = map(_RECORD.unpack, await gather_records(record, comm))
     pairs = zip(records, global_ranks, strict=True)
-    return Nodes([(digest, rank // count if count else 0) for (digest, count), rank in pairs])
+    labels = [(digest, rank // count if count else 0) for (digest, count), rank in pairs]
+    return Nodes(labels, has_siblings=all(b - a > 1 for a, b in itertools.pairwise(sorted(global_ranks))))
 
 
 def _read_boot_id() -> str:

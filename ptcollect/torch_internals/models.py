@@ -11,6 +11,7 @@ from weakref import WeakKeyDictionary
 import torch
 from torch import Tensor
 
+from ptcollect.compiling import eager
 from ptcollect.errors import PipelineError
 from ptcollect.torch_internals.methods import wrap_method
 
@@ -156,6 +157,26 @@ def build_replicate_ddps(model: torch.nn.Module) -> None:
             with torch.inference_mode(False):
                 state.init(*state._init_args, **state._init_kwargs)
             state.register_comm_hook()
+            _refuse_changes(module)
+
+
+def _refuse_changes(module: torch.nn.Module) -> None:
+    """Raise in the first forward pass if the parameters have changed, which a DDP that is built then would follow."""
+
+    def describe() -> dict[str, object]:
+        return {name: (param.dtype, param.device, param.requires_grad) for name, param in module.named_parameters()}
+
+    @eager
+    def check(*_: object) -> None:
+        now = describe()
+        if (name := next((name for name in before if now.get(name, before[name]) != before[name]), None)) is not None:
+            raise PipelineError(
+                f"attach: under replicate(), expected {name!r} to keep its dtype, device and requires_grad "
+                f"{before[name]}, got {now[name]}; cast, move and freeze the model before attach, as for DDP"
+            )
+        hook.remove()
+
+    before, hook = describe(), module.register_forward_pre_hook(check, prepend=True)
 
 
 def find_replicate_ddps(model: torch.nn.Module) -> list[Any]:

@@ -164,3 +164,15 @@ def test_a_compiled_model(rank, n):
         pc.attach(build_diloco(2), model, optimizer)
         train(model, optimizer, range(3))
     assert_close(model, Reference(n, 2, OUTER_LR).train(range(3)).models[rank])
+
+
+@on_ranks(2, change=("cast", "freeze"))
+def test_a_change_between_attach_and_the_first_forward_pass_is_refused(rank, n, change):
+    model = replicate(build_model())
+    pc.attach("dense", model)
+    if change == "cast":
+        model.double()
+    else:
+        model[0].requires_grad_(False)
+    with pytest.raises(pc.PipelineError, match="cast, move and freeze the model before attach"):
+        compute_loss(model, 0, rank)

@@ -224,3 +224,12 @@ def test_during_backward_in_several_nodes_it_equals_the_simulator(rank, n, dtype
         assert same_data({name: param.grad for name, param in params.items()}, simulated.trees[rank])
     assert same_data(handle.state, states[rank])
     handle.remove()
+
+
+@pytest.mark.parametrize("backend", ["gloo", "nccl"])
+def test_parallel_groups_round_alike_where_a_node_cuts_through_them(backend):
+    """The groups along "data" see the nodes (0, 0, 1) and (0, 1, 1), and have equal gradients, as replicas have."""
+    inputs = [each for each in draw((3000,), 3) for _ in range(2)]
+    pipeline = pc.chain(pc.compress("int8"), pc.average(axis="data"))
+    run = pc.simulate(pipeline, inputs, axes={"data": 3, "tensor": 2}, nodes=3, backend=backend)
+    assert torch.equal(run.trees[0], run.trees[1])

@@ -8,6 +8,7 @@ import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
 from torch.distributed.fsdp import fully_shard
+from torch.distributed.tensor import Shard
 
 import ptcollect as pc
 from tests.adapters.replicas import assert_close, assert_equal_on_ranks, build_diloco, build_model, flatten, train
@@ -162,3 +163,33 @@ def test_local_steps_resume_in_the_middle_of_a_round(rank, n, tmp_path):
     train(model, optimizer, range(3, 7))
     train(resumed, new_optimizer, range(3, 7))
     assert_close(resumed, model, atol=0)
+
+
+@on_ranks(4)
+def test_residuals_of_column_shards_are_refused_on_another_number_of_shards(rank, n, tmp_path):
+    handles = []
+    for shape in ((1, 4), (2, 2)):
+        model = fully_shard(
+            torch.nn.Linear(8, 8, False), mesh=build_mesh(*shape), shard_placement_fn=lambda _: Shard(1)
+        )
+        handles.append(pc.attach(LOSSY, model))
+        model(torch.randn(2, 8)).sum().backward()
+    with pytest.raises(pc.PipelineError, match="as many shards along any dim but the first"):
+        transfer(*handles, "file", tmp_path)
+
+
+def save_stage(rank, n):
+    model = shard(build_mesh(n))
+    handle = pc.attach(LOSSY, model)
+    run_backward(model)
+    return handle.state_dict()
+
+
+def load_stage(rank, n, saved):
+    handle = pc.attach(LOSSY, shard(build_mesh(2, 2)["shard"]))
+    with pytest.warns(RuntimeWarning, match="other pipeline stages"):
+        handle.load_state_dict(saved)
+
+
+def test_pipeline_stages_are_told_that_another_world_size_loses_residuals():
+    ranks.run(4, load_stage, {"saved": ranks.run(2, save_stage)[0]})

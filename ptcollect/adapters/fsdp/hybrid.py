@@ -11,7 +11,13 @@ import torch.distributed as dist
 from ptcollect.adapters.checkpoint import find_position, find_slot, make_checkpoint
 from ptcollect.adapters.fsdp.collectives import count_padded
 from ptcollect.adapters.fsdp.replicas import FSDPSync
-from ptcollect.adapters.fsdp.residuals import average_over_shards, is_foreign, rename_residuals, take_means
+from ptcollect.adapters.fsdp.residuals import (
+    average_over_shards,
+    is_foreign,
+    rename_residuals,
+    take_means,
+    warn_of_stages,
+)
 from ptcollect.adapters.fsdp.shards import find_holders
 from ptcollect.adapters.fsdp.unmanaged import DENSE, find_widest_unit
 from ptcollect.adapters.model.arguments import named
@@ -41,6 +47,7 @@ class HybridSync(FSDPSync):
         if not state or read_shard(state) or list_shards(state):
             super().load_state_dict(state)
             return
+        warn_of_stages(state, self._layout)
         state = resumed(self.pipeline, drop_owner(state), dist.get_rank(), dist.get_world_size())
         keepers, keys, shards = self._find_keepers(), self._name_residuals(), find_widest_unit(self._layout).shard_group
         if find_flags("load_state_dict", {"converts": is_foreign(state, keepers, keys)}, shards):

@@ -8,15 +8,18 @@ from dataclasses import dataclass
 from typing import Any
 
 import torch
+import torch.distributed as dist
 
 from ptcollect.adapters.fsdp.collectives import count_padded
 from ptcollect.adapters.fsdp.unmanaged import DENSE
+from ptcollect.adapters.model.layout import ModelLayout
 from ptcollect.comm.context import Context
 from ptcollect.comm.nodes import Grid
 from ptcollect.errors import PipelineError, warn_caller
 from ptcollect.leaves.dtypes import wide_dtype
 from ptcollect.leaves.tree import Leaves
 from ptcollect.stages.pipeline import Pipeline
+from ptcollect.state.formats import read_world_size
 from ptcollect.state.layout import Keeper, StageStates, State
 from ptcollect.state.partial import complete_residuals, name_partial, read_path
 from ptcollect.step.vote import find_flags
@@ -131,6 +134,23 @@ class ShardResiduals:
             )
 
 
+def warn_of_stages(state: State, layout: ModelLayout) -> None:
+    """Warn if `state` is of another world size, and other ranks hold other layers, whose slots this one would read."""
+    world, saved = dist.get_world_size(), read_world_size(state, dist.get_world_size())
+    if saved != world and state["step"] and count_holders(layout) < world:
+        warn_caller(
+            f"the checkpoint is of {saved} ranks, and this model is on only some of {world}. If the others hold other "
+            "pipeline stages, its residuals are not restored correctly; call reset() on the handle to drop them",
+            RuntimeWarning,
+        )
+
+
+def count_holders(layout: ModelLayout) -> int:
+    """Return over how many ranks FSDP and tensor parallelism spread the model."""
+    shards: list[Any] = [shard for unit in layout.units.values() for shard in unit.list_shards()]
+    return max(int(shard.device_mesh.size()) for shard in shards)
+
+
 def rename_residuals(state: State, stages: Collection[str], keys: Mapping[str, str]) -> State:
     """Return a rank state in which the residuals of `stages` have new `keys`."""
     if not keys:
@@ -153,15 +173,15 @@ def take_means(
     """Return a stage's state without the residuals of `params`, and their flat, unsharded means over the shards.
 
     Raises:
-        PipelineError: a residual does not have the size of its parameter.
+        PipelineError: a residual does not have the shape of its parameter.
     """
     others = dict(complete_residuals(own, stage, params)["residual"])
     whole = stage.opened({"residual": {name: others.pop(name) for name in params if name in others}})["residual"]
     for name, residual in whole.items():
-        if residual.numel() != math.prod(params[name].shape):
+        if residual.shape not in (params[name].shape, (math.prod(params[name].shape),)):  # packed ones are flat
             raise PipelineError(
                 f"expected a residual of shape {params[name].shape} for {name!r}, got {tuple(residual.shape)}; load "
-                "the state into the model that it was saved from"
+                "the state into the model that it was saved from, with as many shards along any dim but the first"
             )
     return own | {"residual": others}, average_over_shards(whole, params, unit)
 
