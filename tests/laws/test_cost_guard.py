@@ -17,7 +17,7 @@ from torch import Tensor
 
 import ptcollect as pc
 from ptcollect.transforms import bucketize as bucketize_module
-from tests.support.costs import Memory, Posted, calls, echo_group, memory
+from tests.support.costs import Memory, Posted, calls, clear_caches, echo_group, memory
 
 N = 4
 ROWS, COLUMNS = 512, 512
@@ -259,6 +259,7 @@ def counted(pipeline: pc.Pipeline, leaves: int, numel: int, made_in: str = "", *
     """Function calls, and torch operations, of a warm call on rank 0 of 4."""
     numbers = torch.randn(numel, generator=torch.Generator().manual_seed(0))
     inputs = {f"layer{i}": numbers.clone() for i in range(leaves)}
+    clear_caches()
     with echo_group(N):
         state = pipeline.init(inputs)
         for _ in range(2):
@@ -292,6 +293,11 @@ def test_python_works_per_leaf_and_never_per_element(name: str):
     assert (many[1] - few[1]) / 100 <= operations
     # 16 times the numbers, all within one block of what stays in cache: not a call more, but for how ties are searched.
     assert counted(pipeline, 50, 1024, donate=donate)[0] <= 1.02 * few[0] + 20
+
+
+def test_the_count_of_calls_does_not_depend_on_earlier_pipelines():
+    first, second = (pc.chain(pc.bucketize(12345), pc.all_to_all_avg()) for _ in range(2))
+    assert counted(first, 1, 64, pc.__path__[0]) == counted(second, 1, 64, pc.__path__[0])
 
 
 def test_frozen_layers_cost_a_step_little():

@@ -6,6 +6,7 @@ runs, no socket is there, and nothing depends on timing.
 
 from __future__ import annotations
 
+import functools
 import gc
 import sys
 from collections import Counter
@@ -20,8 +21,9 @@ from torch.utils._pytree import tree_leaves
 
 from tests.support.echo_transport import Posted, echo_group
 
-__all__ = ["Memory", "Posted", "calls", "echo_group", "memory"]
+__all__ = ["Memory", "Posted", "calls", "clear_caches", "echo_group", "memory"]
 
+_CACHE = type(functools.cache(int))
 COPIES = (
     "copy_",
     "_foreach_copy_",
@@ -82,6 +84,14 @@ def memory() -> Iterator[Memory]:
     seen = Memory()
     with _Watch(seen):
         yield seen
+
+
+def clear_caches() -> None:
+    """Empty the package's bounded caches. A key that is equal but not identical costs a call of `__eq__`."""
+    modules = [module for name, module in sys.modules.items() if name.startswith("ptcollect.")]
+    for value in [value for module in modules for value in vars(module).values()]:
+        if isinstance(value, _CACHE) and value.cache_parameters()["maxsize"] is not None:
+            value.cache_clear()
 
 
 def calls(run: Callable[[], object], made_in: str = "") -> int:
