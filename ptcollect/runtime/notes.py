@@ -37,7 +37,7 @@ class Notes:
         """Leave word before the connections close; the first note stays."""
         text = json.dumps(asdict(note))
         with suppress(RuntimeError, Silence):
-            _ask(lambda: self._store.compare_set(_KEY, "", text), self._patience)
+            ask_store(lambda: self._store.compare_set(_KEY, "", text), self._patience)
 
     def read(self, patience: float) -> Note | None:
         """The note that a peer left, if one did and the store answers within `patience` seconds."""
@@ -52,7 +52,7 @@ class Notes:
             RuntimeError: the store cannot be reached.
             Silence: it did not answer within `patience` seconds.
         """
-        text = _ask(lambda: self._store.get(_KEY) if self._store.check([_KEY]) else None, patience)
+        text = ask_store(lambda: self._store.get(_KEY) if self._store.check([_KEY]) else None, patience)
         return None if text is None else Note(**json.loads(text))
 
     def expect(self, seconds: float) -> Note | None:
@@ -65,8 +65,8 @@ class Notes:
         return None
 
 
-def _ask(question: Callable[[], Any], patience: float) -> Any:
-    """The answer of a store, which has no timeout of its own that would fit.
+def ask_store(question: Callable[[], Any], patience: float) -> Any:
+    """Return the answer of a store, which has no timeout of its own that would fit.
 
     Its host may be what failed; it may be silent for some seconds and then answer; and while another thread of this
     process waits for a key, the connection to it is taken.
