@@ -87,6 +87,7 @@ def check_offloaded_replicas(rank, n):
     assert_mean_of_ranks(model, mesh["shard"], n, 1, 1e-5)
 
 
+@pytest.mark.skipif(DEVICE == "cpu", reason="offloading pins memory, which needs an accelerator")
 def test_the_host_waits_for_offloaded_gradients_before_it_sends_them():
     run_on_device(2, check_offloaded_replicas)
 
@@ -186,5 +187,6 @@ def check_different_heads(rank, n):
     assert handle.state["step"] == 1
 
 
+@pytest.mark.skipif(DEVICE == "cpu", reason="on CPUs the ranks compare at each unit")
 def test_ranks_that_reduce_different_parameters_are_told_at_the_end_of_the_step():
     run_on_device(2, check_different_heads)
