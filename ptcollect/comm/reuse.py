@@ -49,6 +49,11 @@ class ResidualReuse:
             self._owned.clear()
             return get_state()
 
+    def release(self) -> None:
+        """Record that something else refers to the present residuals, between two steps."""
+        with self._lock:
+            self._owned.clear()
+
     def commit(self) -> None:
         """Run the deferred writes in order."""
         with self._lock:

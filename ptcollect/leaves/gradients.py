@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 
 import torch
 from torch import Tensor
@@ -10,7 +10,7 @@ from torch.utils.hooks import RemovableHandle
 
 from ptcollect.leaves.dtensors import local, whole
 from ptcollect.leaves.dtypes import overwrite
-from ptcollect.torch_internals import reconnect_gradient_hooks
+from ptcollect.torch_internals import get_sparse_parts, reconnect_gradient_hooks
 
 
 def gradient_dtype(param: Tensor) -> torch.dtype:
@@ -38,6 +38,25 @@ def on_gradient(param: Tensor, hook: Callable[[Tensor], None]) -> RemovableHandl
     reconnect_gradient_hooks(param)
     param.requires_grad_(trained)
     return handle
+
+
+def with_gradients(params: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    """Return those of `params` that have a gradient."""
+    return {name: param for name, param in params.items() if param.grad is not None}
+
+
+def are_zero(grads: Iterable[Tensor | None]) -> bool:
+    """Return whether this rank's parts of all `grads` are zero or None. It stops reading at the first that is not."""
+    return not any(_read_values(grad).any() for grad in grads if grad is not None)
+
+
+def are_finite(grads: Iterable[Tensor | None]) -> bool:
+    """Return whether this rank's parts of all `grads` are finite or None."""
+    return all(_read_values(grad).isfinite().all() for grad in grads if grad is not None)
+
+
+def _read_values(grad: Tensor) -> Tensor:
+    return get_sparse_parts(grad)[1] if grad.is_sparse else local(grad).detach()
 
 
 @torch.no_grad()

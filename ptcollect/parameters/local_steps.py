@@ -38,6 +38,17 @@ def count_steps_to_sync(pipeline: Pipeline) -> int:
     return pipeline.period + max(delays, default=0)
 
 
+def count_unaveraged_steps(pipeline: Pipeline, steps: int) -> int:
+    """Return how many of the last of `steps` steps have left the ranks with different weights."""
+    reducers = list(pipeline.reducers())
+    if not all(reducer.consensus for reducer in reducers):
+        return steps
+    streaming = [stage for stage in pipeline.all_stages() if isinstance(stage, StreamingDiLoCo)]
+    if any(stage.fragments > 1 or stage.delay for stage in streaming):
+        return min(steps, count_steps_to_sync(pipeline) - 1)
+    return next((count for count in range(steps) if not pipeline.quiet(steps - 1 - count)), steps)
+
+
 def count_anchors(pipeline: Pipeline, state: State) -> int | None:
     """Return for how many leaves `state` holds global parameters; None if the pipeline keeps none."""
     stages = [state[key] for key, stage in pipeline.by_state_key.items() if isinstance(stage, StreamingDiLoCo)]

@@ -102,6 +102,25 @@ def rename_leaves(state: State, names: Mapping[str, str | None]) -> State:
     return renamed
 
 
+def restore_leaves(state: State, earlier: State, paths: Collection[str]) -> State:
+    """Return a rank state with the entries of the leaves `paths` from `earlier`, where that has them.
+
+    >>> earlier = {"a": {"residual": {"w": 0, "b": 0}}}
+    >>> restore_leaves({"a": {"residual": {"w": 1, "b": 2}}}, earlier, ["b"])
+    {'a': {'residual': {'w': 1, 'b': 0}}}
+    """
+
+    def restore(entry: Any, before: Any, depth: int) -> Any:
+        if not isinstance(entry, dict) or not isinstance(before, dict):
+            return entry
+        if depth >= 2 and not any(isinstance(value, dict) for value in entry.values()):
+            return entry | {path: before[path] for path in paths if path in entry and path in before}
+        return {key: restore(value, before.get(key), depth + 1) for key, value in entry.items()}
+
+    restored: State = restore(state, earlier, 0)
+    return restored
+
+
 def updated(kept: Any, after: Any, paths: Collection[str]) -> Any:
     """`kept` with what `after`, which may lack leaves that joined since, has for the leaves `paths`.
 

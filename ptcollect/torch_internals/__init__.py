@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import functools
 import operator
+import sys
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any
@@ -57,6 +58,11 @@ def graph_task() -> int:
 def in_autograd_node() -> bool:
     """Whether this thread computes a node of an autograd graph now; a callback at the end of backward does not."""
     return _part("_C._current_autograd_node", _AFTER_BACKWARD)() is not None
+
+
+def in_compiled_autograd() -> bool:
+    """Whether compiled autograd runs the backward pass. It has no graph task, and calls nothing at its end."""
+    return bool(getattr(sys.modules.get("torch._dynamo.compiled_autograd"), "in_compiled_autograd_region", False))
 
 
 def at_end_of_backward(function: Callable[[], Any]) -> None:
@@ -164,6 +170,11 @@ def add_each(places: Sequence[Tensor], values: Sequence[Tensor]) -> None:
         place.add_(value)
 
 
+def scale_each(places: Sequence[Tensor], factor: float) -> None:
+    """Multiply each of `places` by `factor`, in one launch where torch can."""
+    _part("_foreach_mul_", "scale the loss instead of passing weight=")(places, factor)
+
+
 def zero_each(places: Sequence[Tensor]) -> None:
     """Fill each of `places` with zeros, in one launch where torch can."""
     together = getattr(torch, "_foreach_zero_", None)
@@ -177,6 +188,14 @@ def zero_each(places: Sequence[Tensor]) -> None:
 def get_sparse_parts(x: Tensor) -> tuple[Tensor, Tensor]:
     """Return the indices and values of a sparse tensor, coalesced or not."""
     return x._indices(), x._values()
+
+
+def never_compile(function: Callable[..., Any]) -> None:
+    """Keep the compiler from starting on `function` and on what it calls, without importing the compiler."""
+    with suppress(AttributeError):
+        frames: Any = torch._C._dynamo.eval_frame
+        skip = frames._FrameAction.SKIP
+        frames.set_code_exec_strategy(function.__code__, frames._FrameExecStrategy(skip, skip))
 
 
 def is_tracing() -> bool:

@@ -145,6 +145,20 @@ class FSDPUnit:
 
         return wrap_method(group, "post_backward", reduce_gradients)
 
+    def before_reduction(self, function: Callable[[list[Tensor]], None]) -> Callable[[], None]:
+        """Call `function` with the unsharded gradients of each reduction, and return a function that stops it."""
+        group = self._param_group
+
+        def reduce_gradients(post_backward: Callable[..., None], *args: Any) -> None:
+            params = [param for param in group.fsdp_params if hasattr(param, "_unsharded_param")]
+            grads = [param.unsharded_accumulated_grad for param in params]
+            grads += [param.unsharded_param.grad for param in params]
+            if group.reduce_grads and (grads := [grad for grad in grads if grad is not None]):
+                function(grads)
+            post_backward(*args)
+
+        return wrap_method(group, "post_backward", reduce_gradients)
+
     def confine_all_reduce(self, replicas: Any) -> ExitStack:
         """Average over the group `replicas`, or with None over the shards alone, until the result is closed.
 

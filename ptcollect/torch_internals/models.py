@@ -80,6 +80,31 @@ def ddp_bucketed_parameters(ddp: Any) -> list[Tensor]:
         return trained if len(trained) == count else [p for p in params if p.is_floating_point() or p.is_complex()]
 
 
+def ddp_is_joining(ddp: Any) -> bool:
+    """Whether `ddp` has entered ``join()``. Nothing records that it has left."""
+    return bool(ddp._join_config.enable)
+
+
+def ddp_uses_python_reducer(ddp: Any) -> bool:
+    """Whether `ddp` was built for compiled autograd, and so reduces each gradient in a Python hook."""
+    return getattr(ddp, "_use_python_reducer", False)
+
+
+def pause_python_reducer(ddp: Any) -> Callable[[], None]:
+    """Remove the hooks of DDP's Python reducer, if it has that, and return a function that adds them again."""
+    if not ddp_uses_python_reducer(ddp):
+        return lambda: None
+    while ddp._accum_grad_hooks:
+        ddp._accum_grad_hooks.pop().remove()
+    resume: Callable[[], None] = ddp._register_accum_grad_hook
+    return resume
+
+
+def find_hook_state(ddp: Any, hook: Any) -> Any:
+    """Return the state with which `hook` was registered with `ddp`, or None."""
+    return next((state for each, state in getattr(ddp, "_comm_hooks", ()) if each is hook), None)
+
+
 def ddp_divides_by_active_ranks(ddp: Any) -> bool:
     """Whether `ddp` has entered ``join(divide_by_initial_world_size=False)``."""
     return not getattr(ddp, "_divide_by_initial_world_size", True) and ddp._join_config.enable
