@@ -8,7 +8,9 @@ from typing import Any
 import torch
 
 from ptcollect.adapters.checkpoint import find_position, find_slot, make_checkpoint
+from ptcollect.adapters.drift import DriftCheck
 from ptcollect.adapters.model.ranks import find_peers
+from ptcollect.adapters.step_state import StepState
 from ptcollect.errors import PeerLostError, PipelineError
 from ptcollect.leaves.dtensors import shard_of
 from ptcollect.leaves.tree import Leaves
@@ -35,7 +37,7 @@ class Handle:
     _like: Leaves
 
     def __init__(self, pipeline: Pipeline, options: dict[str, Any]) -> None:
-        Options.read(options)
+        Options.read(options | {"weight": None})  # its function may work only during training
         self.pipeline = pipeline
         self._meter = Meter()
         self._options = {**options, "meter": self._meter}
@@ -72,7 +74,11 @@ class Handle:
 
     def state_dict(self, *, gather: bool = True) -> State:
         """Return the state as a checkpoint, as `consolidate` does; call it on all ranks."""
-        return make_checkpoint(self.pipeline, self.state, self.find_slot, self._options["group"], gather=gather)
+        state = self._read_for_checkpoint()
+        return make_checkpoint(self.pipeline, state, self.find_slot, self._options["group"], gather=gather)
+
+    def _read_for_checkpoint(self) -> State:
+        return self.state
 
     def load_state_dict(self, state: State) -> None:
         """Resume from `state`: what `state_dict` returned, at any world size, or this rank's own ``.state``.
@@ -88,6 +94,30 @@ class Handle:
 
     def _init_state(self, state: State | None = None) -> State:
         return init_state(self.pipeline, self._like, state)
+
+
+class GradientHandle(Handle):
+    """A handle that runs its pipeline in each backward pass; see `StepState`."""
+
+    def __init__(self, pipeline: Pipeline, options: dict[str, Any]) -> None:
+        super().__init__(pipeline, options)
+        self.step_state = StepState(pipeline, self._meter)
+        self.drift = DriftCheck(is_enabled=options["check"] != "off")
+
+    @property
+    def state(self) -> State:
+        """This rank's state after the last backward pass whose gradients have not been discarded."""
+        return self.step_state.read()
+
+    @state.setter
+    def state(self, state: State) -> None:
+        self.step_state.reset(state)
+
+    def _read_for_checkpoint(self) -> State:
+        return self.step_state.read_for_checkpoint()
+
+    def metrics(self) -> dict[str, float]:
+        return self._meter.read(self.step_state.read())
 
 
 def init_state(pipeline: Pipeline, like: Leaves, state: State | None = None) -> State:

@@ -2,17 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from typing import Any
 
 from torch.distributed.algorithms.join import JoinHook
 
 from ptcollect.stages.pipeline import Pipeline
 
 
-def active_rank_weight(pipeline: Pipeline, *, joined: bool) -> float | None:
-    """Return the weight that makes a mean count only ranks that still have inputs; None if `pipeline` takes no mean."""
-    return float(not joined) if all(reducer.result == "mean" for reducer in pipeline.reducers()) else None
+def choose_join_weight(
+    pipeline: Pipeline, options: Mapping[str, Any], has_joined: bool, divides_by_active: bool
+) -> Any:
+    """Return the option ``weight`` under `Join`, with which a mean counts only the ranks that still have inputs."""
+    if options.get("weight") is not None:
+        return 0.0 if has_joined else options["weight"]
+    takes_mean = all(reducer.result == "mean" for reducer in pipeline.reducers())
+    return float(not has_joined) if divides_by_active and takes_mean else None
 
 
 @dataclass

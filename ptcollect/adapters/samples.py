@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 
 import torch
 from torch import Tensor
 
 from ptcollect.leaves.dtensors import is_dtensor, local
+from ptcollect.torch_internals import tensor_version
 
 _ELEMENTS = 256  # of each tensor
+_WITNESSES = 8
 
 
 def choose_witnesses(params: Iterable[Tensor], count: int) -> list[Tensor]:
@@ -41,6 +43,26 @@ class Sample:
         if not self.has_arrived and self._copied is not None:
             self._copied.synchronize()
         return self._values
+
+
+class WeightMarks:
+    """Enough about `params` to notice that they have been updated."""
+
+    def __init__(self, params: dict[str, Tensor]) -> None:
+        self.params = params
+        self._versions = {name: tensor_version(param) for name, param in params.items()}
+        # Writes through .data leave the versions alone.
+        self._witnesses = choose_witnesses(params.values(), _WITNESSES)
+        self._sample = Sample(self._witnesses)
+
+    def have_changed(self, names: Collection[str]) -> bool:
+        """Return whether an update of the parameters `names` shows."""
+        if any(tensor_version(self.params[name]) != self._versions[name] for name in names):
+            return True
+        ids = {id(self.params[name]) for name in names}
+        parts = [torch.split(sample.read(), sample.sizes) for sample in (self._sample, Sample(self._witnesses))]
+        pairs = zip(self._witnesses, *parts, strict=False)
+        return any(id(param) in ids and not torch.equal(before, now) for param, before, now in pairs)
 
 
 def _pick_elements(data: Tensor) -> Tensor:

@@ -42,7 +42,7 @@ class Trainer:
         with kernels_off():
             expected, self.state = self.pipeline.update(own, self.state)
         assert oracle.same_bits(got, expected)
-        return self.hook._state["error_feedback"]["residual"]["0.weight"]
+        return self.hook.step_state.current["error_feedback"]["residual"]["0.weight"]
 
 
 @on_ranks(2, name=PIPELINES)

@@ -200,6 +200,7 @@ def test_all_reduce_hidden_in_backward(rank, n, layer):
     with expect_one_warning(f"{NOT_LOCAL}.*with 1 collectives per step"):
         train(model, optimizer, 10)
     hook.remove()
+    handle.finish()
     handle.remove()
     model.load_state_dict(build_model().state_dict())
     pc.attach(build_diloco(4), model, optimizer)

@@ -77,6 +77,7 @@ def test_the_result_is_that_of_one_rank_for_each_node(rank, n, text):
         trees, states = run.trees, run.states
         weights = step(number)
         torch.testing.assert_close(weights["weight"], trees[rank // 2]["weight"], rtol=0, atol=1e-6)
+    handle.finish()
     handle.remove()
 
 

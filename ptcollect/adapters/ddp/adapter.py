@@ -37,7 +37,8 @@ class DDPAttachment(Attachment):
     def _install(self, layout: ModelLayout, undo: ExitStack) -> DDPHook:
         ddp: Any = find_whole_ddp(self._arguments, layout)
         module = self._arguments.model if is_replicate_ddp(ddp) else ddp
-        hook = build_hook(_AttachedHook, self._arguments.pipeline, module, ddp, self._arguments.run_options)
+        options = self._arguments.run_options | {"weight": self._arguments.weight}
+        hook = build_hook(_AttachedHook, self._arguments.pipeline, module, ddp, options)
         undo.callback(hook.remove)
         undo.callback(replace_all_reduce(ddp, hook))
         self._joinable, self._claim.ranks, self._claim.parameters = ddp, hook.peers, find_managed(module)

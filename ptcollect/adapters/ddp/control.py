@@ -22,7 +22,13 @@ from ptcollect.compiling import eager
 from ptcollect.errors import PipelineError
 from ptcollect.torch_internals import exists
 from ptcollect.torch_internals.methods import wrap_method
-from ptcollect.torch_internals.models import ddp_hooks, is_replicate_ddp, rebuild_ddp_reducer, wrap_replicate_forward
+from ptcollect.torch_internals.models import (
+    ddp_hooks,
+    is_replicate_ddp,
+    pause_python_reducer,
+    rebuild_ddp_reducer,
+    wrap_replicate_forward,
+)
 
 
 def replace_all_reduce(ddp: DistributedDataParallel, hook: Any) -> Callable[[], None]:
@@ -65,6 +71,7 @@ def disable_all_reduces(
         _disabled[ddp] = _Pause()
         undo.callback(_disabled.pop, ddp)
         ddp.require_forward_param_sync = False
+        undo.callback(pause_python_reducer(ddp))
         if is_replicate_ddp(ddp):
             undo.push(wrap_replicate_forward(ddp, _call_without_flags))
         else:

@@ -15,6 +15,7 @@ from ptcollect.adapters.fsdp.sync_fsdp import check_for_fsdp
 from ptcollect.adapters.fsdp.unmanaged import Unmanaged
 from ptcollect.adapters.fsdp.weights import compress_all_gathers
 from ptcollect.adapters.model.layout import ModelLayout
+from ptcollect.adapters.model.ranks import list_groups
 from ptcollect.adapters.model.replicas import align_replicas
 from ptcollect.leaves.buffers import select_replicated_buffers
 from ptcollect.stages.pipeline import Pipeline
@@ -43,6 +44,7 @@ class ShardAttachment(Attachment):
         unmanaged = Unmanaged(layout, self._claim, arguments.replicas)
         handle = ShardSync(arguments.pipeline, layout, arguments.weights, arguments.run_options, unmanaged)
         undo.callback(handle.remove)
+        self._scale_gradients(unmanaged.groups, layout, undo)
         handle.residuals.warn_of_size(self._claim.owner, handle.state)
         self._claim.ranks = frozenset(
             rank for unit in layout.units.values() for rank in unit.mesh.mesh.flatten().tolist()
@@ -70,6 +72,7 @@ class ReplicaAttachment(Attachment):
         unmanaged.average_over_shards(layout, undo)
         handle = self._choose_handle()(arguments.pipeline, layout, arguments.run_options, unmanaged.parameters)
         undo.callback(handle.remove)
+        self._scale_gradients([*unmanaged.groups, *list_groups(arguments.group)], layout, undo)
         compress_all_gathers(layout, arguments.weights, handle.run_options | {"check": arguments.check}, undo)
         return handle
 

@@ -39,7 +39,8 @@ class HybridSync(FSDPSync):
         return find_slot(None, "")
 
     def state_dict(self, *, gather: bool = True) -> State:
-        state = make_state(self.state["step"], {key: self.state[key] for key in self.pipeline.by_state_key})
+        state = self._read_for_checkpoint()
+        state = make_state(state["step"], {key: state[key] for key in self.pipeline.by_state_key})
         state = rename_residuals(state, self._find_keepers(), self._name_residuals())
         return make_checkpoint(self.pipeline, state, self.find_slot, find_holders(self._layout), gather=gather)
 

@@ -20,6 +20,11 @@ def ranks_of(group: Any) -> frozenset[int]:
     return frozenset(dist.get_process_group_ranks(group) if group is not None and exists(group) else ())
 
 
+def list_groups(group: Group | None) -> list[Any]:
+    """Return one group for each dim of `group`."""
+    return list(group.get_all_groups()) if isinstance(group, DeviceMesh) else [group]
+
+
 def find_twin_groups(ranks: Collection[int]) -> list[list[int]]:
     """Return the groups that tile the world in the pattern of `ranks`, as the slices of a mesh do; none if none do."""
     world, offsets = dist.get_world_size(), [rank - min(ranks) for rank in sorted(ranks)]

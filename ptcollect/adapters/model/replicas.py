@@ -12,7 +12,6 @@ from torch.nn.parameter import is_lazy
 from ptcollect.adapters.model.conflicts import refuse_dtensor_shards
 from ptcollect.adapters.model.layout import ModelLayout, find_routes
 from ptcollect.adapters.model.ranks import ranks_of
-from ptcollect.errors import warn_caller
 from ptcollect.leaves.dtensors import local
 from ptcollect.leaves.tree import Leaves
 from ptcollect.options import Group
@@ -26,8 +25,6 @@ from ptcollect.transforms.bucketize import DEVICE_CAP, bucketize
 
 BeforeWrite: TypeAlias = Callable[[str, Tensor, Tensor], None]
 """Called with the name, the local tensor and its new value, before that is written."""
-
-_SAMPLE = 1024  # elements of each parameter
 
 
 def compare_replicas(pipeline: Pipeline, tensors: Leaves, group: Group | None) -> None:
@@ -81,12 +78,16 @@ def broadcast_within_replica(
     layout: ModelLayout, ranks: frozenset[int], buffers: Leaves, before_write: BeforeWrite | None
 ) -> None:
     """Give the ranks that form one replica its first rank's `buffers`, as DDP does. `ranks` has one of each replica."""
+    for group in find_groups_within_replica(layout, ranks) if buffers else ():
+        combine_tensors(chain(bucketize(), broadcast()), buffers, {"group": group}, before_write)
+
+
+def find_groups_within_replica(layout: ModelLayout, ranks: frozenset[int]) -> list[Any]:
+    """Return the groups over which DDP or FSDP2 averages within one replica. `ranks` has one rank of each replica."""
     groups = [ddp.process_group for ddp in layout.ddps]
     groups += [group for unit in layout.units.values() for group in unit.list_groups()]
     within = {members: group for group in groups if len(members := ranks_of(group)) > 1 and len(members & ranks) == 1}
-    for members, group in within.items() if buffers else ():
-        if not any(members < other for other in within):
-            combine_tensors(chain(bucketize(), broadcast()), buffers, {"group": group}, before_write)
+    return [group for members, group in within.items() if not any(members < other for other in within)]
 
 
 def combine_tensors(
@@ -113,24 +114,3 @@ def write_tensors(targets: Leaves, values: Leaves, before_write: BeforeWrite | N
             if before_write is not None:
                 before_write(name, local(target), local(values[name]))
             local(target).copy_(local(values[name]))
-
-
-def check_drift(pipeline: Pipeline, params: Leaves, group: Group | None, step: int) -> None:
-    """Warn if a sample of `params` differs between ranks. Only steps 8, 65 and the multiples of 511 communicate."""
-    # Even and odd steps, for two models that take turns.
-    if (step not in (8, 65) and step % 511) or not all(reducer.consensus for reducer in pipeline.reducers()):
-        return
-    samples = {name: _sample(param) for name, param in params.items()}
-    if differences := find_differences("the check for drift", pipeline, samples, group):
-        warn_caller(
-            f"ptcollect: after {step} steps with equal gradients, {next(iter(differences.values()))}. Something "
-            "updates the parameters from local data, such as an optimizer that steps during backward or computes its "
-            "own gradients (Opacus), or Embedding(max_norm=); step on .grad after it is synchronized",
-            RuntimeWarning,
-        )
-
-
-def _sample(param: Tensor) -> Tensor:
-    data = local(param).detach()
-    stride = data.numel() // _SAMPLE | 1  # odd, to reach all columns of a matrix
-    return data.reshape(-1)[::stride].clone(memory_format=torch.contiguous_format)

@@ -12,6 +12,7 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
 from ptcollect.compiling import eager
+from ptcollect.torch_internals import never_compile
 from ptcollect.torch_internals.fsdp import is_flattened_by_fsdp1
 from ptcollect.torch_internals.models import ddp_parameters
 
@@ -45,5 +46,6 @@ def _is_wrapper(kind: type) -> bool:
 @functools.cache
 def _live_wrappers() -> WeakKeyDictionary[nn.Module, None]:
     """Search the heap once, then watch for new modules. Importing the package installs no global hook."""
+    never_compile(register_wrapper)  # compiled autograd builds modules where the compiler catches every frame
     nn.modules.module.register_module_module_registration_hook(register_wrapper)
     return WeakKeyDictionary({each: None for each in gc.get_objects() if _is_wrapper(type(each))})

@@ -81,6 +81,8 @@ class RoundGuard(Guard):
         self._load_witnesses: list[Tensor] = []
         """Those of `_loads`; the model may change between a load and the next step."""
         self._load_hooks = ExitStack()
+        self.accesses = 0
+        """Grows whenever the model is saved or loaded."""
         self._witnesses: list[Tensor] = []
         # Within one step of LBFGS the weights change many times.
         super().__init__(claim, model, lambda: object() if self._is_updating else self._updates, _ADVICE)
@@ -123,17 +125,8 @@ class RoundGuard(Guard):
 
     def begin_update(self, keeps_global_weights: Callable[[], bool]) -> None:
         """Handle the start of an optimizer step."""
-        loads, self._loads = self._loads, {}
-        if "after" in loads and keeps_global_weights():
-            before, after, now = loads["before"].read(), loads["after"].read(), Sample(self._load_witnesses).read()
-            # A swap for evaluation has been undone by now. Clipping may have changed some elements in either case.
-            if (now == after).sum() > (now == before).sum():
-                self._reported.discard("loaded")  # each load is a problem of its own
-                self.warn(
-                    "loaded",
-                    "weights were loaded without the handle's checkpoint, so the next round treats the change as "
-                    "training and overshoots; call handle.load_state_dict() after loading the model, or handle.reset()",
-                )
+        self.report_loads(keeps_global_weights)
+        self._loads = {}
         self._update_start = Sample(self._witnesses) if self._round and self._round.is_in_next_step else None
         self._is_updating, self._collectives = True, self._count_collectives()
 
@@ -212,7 +205,23 @@ class RoundGuard(Guard):
 
     # Loading of weights.
 
+    def report_loads(self, keeps_global_weights: Callable[[], bool]) -> None:
+        """Warn if the model holds weights that were loaded since the last optimizer step."""
+        if "after" in self._loads and keeps_global_weights():
+            before, after = self._loads["before"].read(), self._loads["after"].read()
+            now = Sample(self._load_witnesses).read()
+            # A swap for evaluation has been undone by now. Clipping may have changed some elements in either case.
+            if (now == after).sum() > (now == before).sum():
+                self._loads = {}
+                self._reported.discard("loaded")  # each load is a problem of its own
+                self.warn(
+                    "loaded",
+                    "weights were loaded without the handle's checkpoint, so the next round treats the change as "
+                    "training and overshoots; call handle.load_state_dict() after loading the model, or handle.reset()",
+                )
+
     def _note_access(self) -> None:
+        self.accesses += 1
         # Also when saving, because torch.distributed.checkpoint loads into the result of state_dict().
         if "before" not in self._loads:
             self._load_witnesses = self._witnesses

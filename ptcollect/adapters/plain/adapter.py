@@ -12,12 +12,20 @@ from ptcollect.adapters.after_backward import Turn
 from ptcollect.adapters.attachment import Attachment, ListCompanions
 from ptcollect.adapters.ddp.control import confine_all_reduces, count_twins, disable_all_reduces
 from ptcollect.adapters.model.layout import ModelLayout
-from ptcollect.adapters.model.replicas import BeforeWrite, align_replicas, average_replicas, find_differences
+from ptcollect.adapters.model.ranks import list_groups
+from ptcollect.adapters.model.replicas import (
+    BeforeWrite,
+    align_replicas,
+    average_replicas,
+    find_differences,
+    find_groups_within_replica,
+)
 from ptcollect.adapters.plain.overlap_handle import Overlap
 from ptcollect.compiling import eager
 from ptcollect.errors import PipelineError
 from ptcollect.leaves.buffers import select_buffers, select_replicated_buffers
 from ptcollect.leaves.dtensors import is_dtensor
+from ptcollect.torch_internals import in_compiled_autograd
 
 
 class PlainAttachment(Attachment):
@@ -48,14 +56,12 @@ class PlainAttachment(Attachment):
         if arguments.is_between_nodes:
             confine_all_reduces(layout, self._claim.ranks, undo)
         disable_all_reduces(layout, self._claim.ranks, undo, self.finish)
-        handle = self._joinable = _AutomaticOverlap(
-            pipeline,
-            params,
-            None,
-            arguments.run_options | {"missing": "zeros"},
-            model,
-            checks_drift=arguments.replicas != "trust" and arguments.check != "off",
-        )
+        options = arguments.run_options | {"missing": "zeros"}
+        if within := find_groups_within_replica(layout, self._claim.ranks):
+            self._scale_gradients([*within, *list_groups(arguments.group)], layout, undo)
+        else:
+            options["weight"] = arguments.weight
+        handle = self._joinable = _AutomaticOverlap(pipeline, params, None, options, model)
         undo.callback(handle.remove)
         if ddps:
             handle.is_accumulating = lambda: not all(ddp.require_backward_grad_sync for ddp in ddps)
@@ -84,6 +90,15 @@ class _AutomaticOverlap(Overlap):
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
         self._last_turn = Turn()
+
+    @eager
+    def _record(self, name: str) -> None:
+        if in_compiled_autograd():
+            raise PipelineError(
+                f"attach({self.pipeline!r}): compiled autograd does not tell when a backward pass has ended; call "
+                "remove(), and use state = sync_grads(pipeline, model, state) after the compiled function"
+            )
+        super()._record(name)
 
     @eager
     def _end_pass(self) -> None:

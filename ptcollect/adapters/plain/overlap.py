@@ -95,4 +95,6 @@ def overlap(
             'sync_fsdp(pipeline, model, mesh["replicate"]), elsewhere sync_grads after backward'
         )
     align_replicas(pipeline, layout.plain_parameters | buffers, group, replicas)
-    return Overlap(pipeline, params, state, options, module, checks_drift=replicas != "trust" and check != "off")
+    handle = Overlap(pipeline, params, state, options, module)
+    handle.drift.is_enabled &= replicas != "trust"
+    return handle

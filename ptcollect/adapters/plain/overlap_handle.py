@@ -18,16 +18,16 @@ from torch import Tensor
 from torch.distributed.algorithms.join import Join, Joinable, JoinHook
 from torch.distributed.device_mesh import DeviceMesh
 
-from ptcollect.adapters.handle import Handle
-from ptcollect.adapters.join import CallbackJoinHook, active_rank_weight
+from ptcollect.adapters.handle import GradientHandle
+from ptcollect.adapters.join import CallbackJoinHook, choose_join_weight
 from ptcollect.adapters.model.conflicts import check_conflicts
 from ptcollect.adapters.model.layout import ModelLayout
-from ptcollect.adapters.model.replicas import check_drift, combine_tensors
+from ptcollect.adapters.model.replicas import combine_tensors
 from ptcollect.adapters.plain.backward_step import BackwardStep, Forecast
 from ptcollect.compiling import eager
 from ptcollect.errors import OutOfTurnError, PipelineError
 from ptcollect.leaves.buffers import select_replicated_buffers
-from ptcollect.leaves.gradients import gradient_template, on_gradient, run_deferred, write_gradients
+from ptcollect.leaves.gradients import gradient_template, on_gradient, run_deferred, with_gradients, write_gradients
 from ptcollect.leaves.sparse import predict_sparse
 from ptcollect.leaves.tree import Leaves, flatten
 from ptcollect.reducers.broadcast import broadcast
@@ -36,6 +36,7 @@ from ptcollect.stages.pipeline import Pipeline
 from ptcollect.state.checkpoint import merged, quiet
 from ptcollect.state.layout import State
 from ptcollect.step.arrivals import Arrivals
+from ptcollect.step.replica_probe import ReplicaProbe
 from ptcollect.step.usage import Usage
 from ptcollect.step.vote import Vote, encode_flags
 from ptcollect.torch_internals import when_backward_is_over
@@ -44,7 +45,7 @@ from ptcollect.torch_internals.models import collect_parameter_ids
 _calls: Counter[int] = Counter()  # made by handles, by the id of their group
 
 
-class Overlap(Handle, Joinable):
+class Overlap(GradientHandle, Joinable):
     """Synchronizes the gradients of some parameters during backward; made by `overlap`.
 
     It is a `Joinable`: under ``with Join([handle])`` ranks may take different numbers of steps, as with DDP.
@@ -67,10 +68,8 @@ class Overlap(Handle, Joinable):
         state: State | None,
         options: dict[str, Any],
         module: torch.nn.Module | None = None,
-        *,
-        checks_drift: bool = True,
     ) -> None:
-        Handle.__init__(self, pipeline, options)
+        GradientHandle.__init__(self, pipeline, options)
         Joinable.__init__(self)
         if lazy := next((name for name, param in params.items() if torch.nn.parameter.is_lazy(param)), None):
             raise PipelineError(f"parameter {lazy!r} is not initialized yet; as for DDP, run a forward pass first")
@@ -80,13 +79,12 @@ class Overlap(Handle, Joinable):
         self._like: Leaves = {}
         self._like = {name: gradient_template(param) for name, param in self._find_trained().items()}
         self._expected = Usage(frozenset(self._like), predict_sparse(module, self._params))
-        self.state: State = self._init_state()
-        """This rank's state after the last `wait`; ``overlap(..., state)`` resumes from it."""
+        self.state = self._init_state()
         if state is not None:
             self.load_state_dict(state)
-        self._checks_drift = checks_drift
+        self._probe: ReplicaProbe | None = None
         self._paused = self._removed = self._in_join = self._divides_by_active = False
-        self._even_steps = self._turn = self._skipped = 0
+        self._turn = self._skipped = 0
         self.is_accumulating: Callable[[], bool] = lambda: False
         """Whether the running pass is followed by another, as under DDP's ``no_sync``."""
         self._forecast = Forecast()
@@ -114,13 +112,12 @@ class Overlap(Handle, Joinable):
             self._abandon("the backward pass on this rank broke off before its end")
             raise PipelineError("overlap: the backward pass on this rank broke off before its end; skip this step")
         self._step = None
-        grads, self.state = self._finish(step, self._start)
+        grads, state = self._finish(step, self._start)
         write_gradients(self._params, grads)
+        self.step_state.end_pass(state, lambda: with_gradients(step.params))
         self.steps += 1
         check_conflicts("overlap", self.pipeline, ModelLayout(dict(step.params)), self._options["group"])
-        if self._checks_drift and not self._in_join:
-            self._even_steps += 1
-            check_drift(self.pipeline, dict(step.params), self._options["group"], self._even_steps)
+        self.drift.report(self._probe)
 
     @contextmanager
     def no_sync(self) -> Iterator[None]:
@@ -133,10 +130,13 @@ class Overlap(Handle, Joinable):
 
     def remove(self) -> None:
         """Remove the hooks from the parameters."""
+        if self._removed:
+            return
         self._removed = True
         for hook in filter(None, self._hooks):
             hook.remove()
         self._abandon("handle.remove() was called before handle.wait()")
+        self.step_state.stop()
 
     def __enter__(self) -> Overlap:
         self._refuse_removed()
@@ -176,6 +176,11 @@ class Overlap(Handle, Joinable):
             # A DDP writes the gradients until backward ends. It may be newer than this handle, as under replicate().
             if any(wrapper.is_running for wrapper in ModelLayout(params).wrappers):
                 self._forecast = replace(self._forecast, edited=True)
+            self.step_state.begin_pass(is_joining=self._in_join)
+            self._probe = None
+            if not self._in_join:  # ranks that have joined have older weights, and count no steps
+                self.drift.count_step()
+                self._probe = self.drift.make_probe(self.pipeline, params, self._options["group"])
             self._step = BackwardStep(params, Arrivals(self._like, self._expected, certain=False), self._forecast)
         return self._step
 
@@ -196,11 +201,13 @@ class Overlap(Handle, Joinable):
         )
 
     def _start(self, arrivals: Arrivals, *, joined: bool = False) -> Future[Any]:
-        state = quiet(self.state, self.pipeline.by_state_key) if joined else self.state
-        weight = active_rank_weight(self.pipeline, joined=joined) if self._divides_by_active else None
+        state, options = self.step_state.current, {**self._options, "role": "early", "deferred": arrivals.deferred}
+        if joined:
+            state = quiet(state, self.pipeline.by_state_key)
+        if self._in_join:
+            options["weight"] = choose_join_weight(self.pipeline, options, joined, self._divides_by_active)
         self._turn, self._skipped = self._count_call(), self._meter.skipped
-        options = {**self._options, "weight": weight, "role": "early", "deferred": arrivals.deferred}
-        return start_in_backward(self.pipeline, arrivals, state, options)
+        return start_in_backward(self.pipeline, arrivals, state, options | {"probe": None if joined else self._probe})
 
     # After backward.
 

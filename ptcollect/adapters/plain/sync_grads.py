@@ -9,22 +9,23 @@ from torch import nn
 from torch.utils.weak import WeakIdKeyDictionary
 from typing_extensions import Unpack
 
+from ptcollect.adapters.drift import DriftCheck
 from ptcollect.adapters.handle import NO_STATE, require_state
 from ptcollect.adapters.model.arguments import Parameters, check_for_gradients, refuse_derivatives
 from ptcollect.adapters.model.conflicts import check_conflicts
 from ptcollect.adapters.model.layout import ModelLayout, describe_model
-from ptcollect.adapters.model.replicas import check_drift, compare_replicas
+from ptcollect.adapters.model.replicas import compare_replicas
 from ptcollect.compiling import eager
 from ptcollect.errors import PipelineError, TreeMismatchError
 from ptcollect.leaves.gradients import run_deferred, write_gradients
-from ptcollect.leaves.modules import find_rescaled, trained
+from ptcollect.leaves.modules import find_rescaled
 from ptcollect.leaves.tree import Leaves
 from ptcollect.options import Group, RunOptions
 from ptcollect.runtime.engine import compared_in
 from ptcollect.stages.pipeline import Pipeline
 from ptcollect.state.layout import State
 
-_steps: Any = WeakIdKeyDictionary()  # calls on a group since its last comparison
+_drift_checks: Any = WeakIdKeyDictionary()  # of each group, since its last new parameter
 
 
 @eager
@@ -38,7 +39,7 @@ def sync_grads(
     A parameter that has a gradient on some ranks only counts as zeros on the others, and gets the mean on all, as in
     DDP; one that has none on any rank keeps ``None``. Sparse gradients stay sparse and are not compressed.
     After an error gradients are what they were (unless ``donate=True``). The first call for a parameter compares the
-    replicas, for ranks that began differently stay so; a few later calls compare a sample and warn of drift.
+    replicas, for ranks that began differently stay so; later calls compare a sample now and then, and warn of drift.
 
     Args:
         pipeline: what to do with the gradients.
@@ -68,9 +69,15 @@ def sync_grads(
     layout = describe_model(module_or_params)
     params = {name: p for name, p in layout.parameters.items() if p.requires_grad}
     check_conflicts("sync_grads", pipeline, layout, options.get("group"))
+    drift = DriftCheck(is_enabled=False)
     if options.get("check") != "off" and pipeline.communicates:
-        _compare_new_parameters(pipeline, layout, options.get("group"))
-    return reduce_gradients(pipeline, params, require_state("sync_grads", pipeline, params, state, options), options)
+        drift = _compare_new_parameters(pipeline, layout, options.get("group")) or drift
+    state = require_state("sync_grads", pipeline, params, state, options)
+    drift.count_step()
+    probe = drift.make_probe(pipeline, params, options.get("group"))
+    state = reduce_gradients(pipeline, params, state, {**options, "probe": probe})
+    drift.report(probe)
+    return state
 
 
 def reduce_gradients(pipeline: Pipeline, params: Leaves, state: State, options: Any) -> State:
@@ -83,19 +90,16 @@ def reduce_gradients(pipeline: Pipeline, params: Leaves, state: State, options: 
     return state
 
 
-def _compare_new_parameters(pipeline: Pipeline, layout: ModelLayout, group: Group | None) -> None:
-    """Compare the parameters whose gradients the ranks share for the first time; later, check for drift."""
+def _compare_new_parameters(pipeline: Pipeline, layout: ModelLayout, group: Group | None) -> DriftCheck | None:
+    """Compare the parameters whose gradients the ranks share for the first time; return the check for later drift."""
     known = compared_in(group)
     # Other tensors may be new at every step.
     new = {name: p for name, p in layout.plain_parameters.items() if isinstance(p, nn.Parameter) and id(p) not in known}
-    if not new:
-        if all(isinstance(param, nn.Parameter) for param in layout.parameters.values()):
-            _steps[known] = _steps.get(known, 0) + 1
-            check_drift(pipeline, trained(layout.parameters), group, _steps[known])
-        return
     if not all(reducer.consensus for reducer in pipeline.reducers()):
-        return
-    _steps[known] = 0
+        return None
+    if not new:
+        are_lasting = all(isinstance(param, nn.Parameter) for param in layout.parameters.values())
+        return _drift_checks.get(known) if are_lasting else None
     rescaled = find_rescaled(layout.module)  # they differ under DDP too
     try:
         compare_replicas(pipeline, {name: param for name, param in new.items() if id(param) not in rescaled}, group)
@@ -104,3 +108,5 @@ def _compare_new_parameters(pipeline: Pipeline, layout: ModelLayout, group: Grou
     except TreeMismatchError as error:
         raise TreeMismatchError(f"{error}; and call sync_grads before optimizer.step(), not after it") from None
     known.update({id(p): p for p in new.values()})
+    drift = _drift_checks[known] = DriftCheck()
+    return drift

@@ -1,0 +1,85 @@
+"""`LocalValues`: what `Attachment.averaged` must restore of this rank's model."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from ptcollect.adapters.model.fsdp_modules import reshard
+from ptcollect.leaves.buffers import select_replicated_buffers
+from ptcollect.leaves.checksums import compute_checksum
+from ptcollect.leaves.dtensors import is_dtensor, local
+
+
+class LocalValues:
+    """Copies of tensors of `model` in host memory."""
+
+    def __init__(self, model: nn.Module) -> None:
+        self._model = model
+        self.pairs: dict[tuple[torch.device, int], tuple[Tensor, Tensor]] = {}
+        """Each tensor and this rank's value of it, by device and address."""
+        self._modes: dict[nn.Module, bool] = {}
+
+    def keep(self, name: str, tensor: Tensor, _: Tensor | None = None) -> None:
+        """Copy `tensor` before it is overwritten; on a mesh that happens once per dim."""
+        if (key := (tensor.device, tensor.data_ptr())) not in self.pairs:
+            self.pairs[key] = tensor, tensor.to("cpu", copy=True)
+
+    def keep_side_effects(self) -> None:
+        """Also copy what the model may compute from the averaged weights: its buffers, and what ``eval()`` merges."""
+        if not self.pairs:
+            return
+        self._modes = _read_modes(self._model)
+        buffers = [each for each in select_replicated_buffers(self._model).values() if _is_plain(each)]
+        for tensor in (*buffers, *_list_switching_parameters(self._model)):
+            self.keep("", local(tensor).detach())
+
+    def read(self, value: Any) -> Any:
+        """Return `value`, or this rank's own value of it if it is a tensor that has been copied."""
+        if not isinstance(value, Tensor) or value.is_sparse:
+            return value
+        key = value.device, local(value).data_ptr()
+        return self.pairs[key][1] if key in self.pairs else value
+
+    def restore(self) -> None:
+        """Write the copies back. A model that has changed its weights with its mode returns to the earlier mode."""
+        if not self.pairs:
+            return
+        reshard(self._model)
+        params, modes = _list_switching_parameters(self._model), _read_modes(self._model)
+        if params and self._modes and modes != self._modes:
+            before = [int(compute_checksum(param)) for param in params]
+            _set_modes(self._modes)
+            if before == [int(compute_checksum(param)) for param in params]:
+                _set_modes(modes)
+        for tensor, value in self.pairs.values():
+            tensor.copy_(value)
+
+
+def _list_switching_parameters(model: nn.Module) -> list[Tensor]:
+    """Return the parameters below modules with their own ``train`` or ``eval``, such as LoRA layers that merge."""
+    modules = [each for each in model.modules() if _overrides(each, "train") or _overrides(each, "eval")]
+    params = {id(param): param for module in modules for param in module.parameters()}
+    return [param for param in params.values() if _is_plain(param) and param.is_floating_point()]
+
+
+def _overrides(module: nn.Module, method: str) -> bool:
+    function = getattr(type(module), method)
+    return not getattr(function, "__module__", "").startswith(("torch.", "transformers.modeling_utils"))
+
+
+def _is_plain(tensor: Tensor) -> bool:
+    is_dense = tensor.layout == torch.strided and not (tensor.is_meta or tensor.is_inference() or tensor.is_quantized)
+    return (type(tensor) in (Tensor, nn.Parameter) or is_dtensor(tensor)) and is_dense and 0 not in tensor.stride()
+
+
+def _read_modes(model: nn.Module) -> dict[nn.Module, bool]:
+    return {module: module.training for module in model.modules()}
+
+
+def _set_modes(modes: dict[nn.Module, bool]) -> None:
+    for module, mode in modes.items():  # parents come first, and set their children too
+        if module.training != mode:
+            module.train(mode)

@@ -1,0 +1,79 @@
+"""Parameters that an optimizer trains outside the attached model, such as a loss's class centers."""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Sequence
+from functools import partial
+from typing import Any
+
+from torch import Tensor
+
+from ptcollect.adapters.guard import Guard
+from ptcollect.adapters.model.layout import ModelLayout
+from ptcollect.adapters.optimizer_steps import StepListener, list_parameters
+from ptcollect.compiling import eager
+from ptcollect.leaves.dtensors import is_dtensor
+from ptcollect.leaves.gradients import on_gradient
+from ptcollect.options import Group
+from ptcollect.runtime.engine import compared_in
+from ptcollect.torch_internals.models import collect_parameter_ids
+
+
+class OutsideParameters(StepListener):
+    """Has `guard` name those of `optimizers` that backward gives local gradients. Master weights get none from it."""
+
+    def __init__(self, guard: Guard, model: Any, optimizers: Sequence[Any], group: Group | None) -> None:
+        super().__init__()
+        self._guard, self._model, self._group = guard, model, group
+        self._optimizers = weakref.WeakSet(optimizers)
+        self._hooks: dict[int, Any] = {}
+        self._seen: set[int] = set()
+        self._trained: list[Tensor] = []
+        """Those that have had their first gradient, until their step."""
+        for optimizer in optimizers:
+            self.note_new(optimizer)
+
+    def stop(self) -> None:
+        super().stop()
+        for hook in filter(None, self._hooks.values()):
+            hook.remove()
+
+    def note_new(self, optimizer: Any) -> None:
+        if optimizer in self._optimizers:
+            known, hook = collect_parameter_ids(self._model), partial(_report_gradient, weakref.ref(self))
+            for param in list_parameters(optimizer):
+                # FSDP2 is found only through its modules, so a DTensor may be synchronized unseen.
+                if id(param) not in known and id(param) not in self._hooks and not is_dtensor(param):
+                    self._hooks[id(param)] = on_gradient(param, hook)
+
+    def follows(self, optimizer: Any) -> bool:
+        return bool(self._trained) and optimizer in self._optimizers
+
+    def after_step(self, optimizer: Any) -> None:
+        trained = {id(param) for param in self._trained} - collect_parameter_ids(self._model)
+        trained.difference_update(compared_in(self._group))  # by sync_grads
+        for i, group in enumerate(optimizer.param_groups):
+            for j, param in enumerate(group["params"]):
+                if id(param) in trained and not _is_synchronized(param):
+                    name = group["param_names"][j] if "param_names" in group else f"param_groups[{i}]['params'][{j}]"
+                    self._guard.warn(
+                        "outside",
+                        f"the optimizer trains {name} of shape {tuple(param.shape)}, which is outside the model, so "
+                        "this attachment does not synchronize it. Unless it belongs to one rank or your loop averages "
+                        "it, attach to a module that holds it, such as nn.ModuleList([model, criterion])",
+                    )
+        own = set(map(id, list_parameters(optimizer)))
+        self._trained = [param for param in self._trained if id(param) not in own]
+
+
+def _is_synchronized(param: Tensor) -> bool:
+    layout = ModelLayout({"": param})
+    return bool(layout.claims or layout.wrappers)
+
+
+@eager
+def _report_gradient(reference: weakref.ref[OutsideParameters], param: Tensor) -> None:
+    if (watcher := reference()) is not None and id(param) not in watcher._seen:
+        watcher._seen.add(id(param))
+        watcher._trained.append(param)

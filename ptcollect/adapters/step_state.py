@@ -1,0 +1,211 @@
+"""`StepState`: the state of a gradient pipeline, which keeps no trace of gradients that no optimizer step uses.
+
+A backward pass advances the state at once, because the next pass may add to its gradients. Those gradients are
+*pending* until an optimizer steps on them, and the state before them is kept that long. If the next pass finds them
+cleared instead, their entries of the state are rolled back. Nothing is sent: all ranks see the same loop.
+
+A step holds the old and the new residuals anyway, so keeping the old ones is free, except in a second pass and where
+residuals are updated in place. There, a large model gives them up in passes that the previous step used. If such a pass
+is discarded after all, its residuals are zeroed with a warning, and the old ones are kept from then on.
+"""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Callable, Collection, Iterable
+from functools import partial
+from typing import Any
+
+from torch import Tensor
+from torch.utils.hooks import RemovableHandle, unserializable_hook
+
+from ptcollect.adapters.gradient_users import GradientUsers, select_held
+from ptcollect.adapters.optimizer_steps import StepListener, list_parameters
+from ptcollect.compiling import eager
+from ptcollect.errors import warn_caller
+from ptcollect.leaves.tree import Leaves
+from ptcollect.stages.pipeline import Pipeline
+from ptcollect.state.checkpoint import quiet
+from ptcollect.state.layout import State, merge_of, rename_leaves, restore_leaves
+from ptcollect.step.metrics import Meter
+from ptcollect.torch_internals import graph_task
+
+SMALL_MODEL = 1 << 23
+"""Elements up to which the earlier state is always kept; their residuals take as much as the buckets in flight."""
+
+
+def is_large(params: Iterable[Tensor]) -> bool:
+    """Return whether a `StepState` of `params` may give up the earlier state to save memory."""
+    return sum(param.numel() for param in params) > SMALL_MODEL
+
+
+class StepState(StepListener):
+    """Holds the state of `pipeline` for an adapter, whose calls count in `meter`."""
+
+    def __init__(self, pipeline: Pipeline, meter: Meter) -> None:
+        self._is_active = pipeline.stateful
+        if self._is_active:
+            super().__init__()
+        self._pipeline, self._meter = pipeline, meter
+        self.current: State = {}
+        """The state after the last pass, whatever has become of its gradients."""
+        self.expects_discards = False
+        """Whether the earlier state is kept even where that takes memory."""
+        self.users = GradientUsers()
+        self._pending: Leaves = {}
+        self._earlier: State = {}
+        self._is_whole = True
+        """Whether no step has used any gradient since `_earlier`, which is complete then."""
+        self._is_lost = self._is_joining = self._is_large = False
+        self._skipped = 0  # the meter's count at `_earlier`
+        self._passes = self._usual_passes = 0
+        self._checked_task = -1
+        self._hooks: dict[int, tuple[Tensor, RemovableHandle]] = {}
+
+    def reset(self, state: State) -> None:
+        """Continue from `state`, with no pending gradients."""
+        self.current, self._pending, self._earlier = state, {}, {}
+
+    def stop(self) -> None:
+        if self._pipeline.stateful:
+            super().stop()
+        self.reset(self.read())
+        self._is_active = False
+        for _, hook in self._hooks.values():
+            hook.remove()
+
+    # Reading changes nothing, because some ranks may read and others not.
+
+    def read(self) -> State:
+        """Return the state without the gradients that have been discarded."""
+        if not self._pending or graph_task() != -1:
+            return self.current
+        return self._roll_back(self.users.select_unused(self.users.find_cleared(self._pending)))
+
+    def read_for_checkpoint(self) -> State:
+        """Return the state without any pending gradients, since a checkpoint holds no gradients."""
+        if self.users.have_stepped and not self._is_lost:
+            return self._roll_back(self.users.select_unused(self._pending))
+        return self.read()
+
+    # Backward passes.
+
+    def check_gradients(self) -> None:
+        """Roll back the pending gradients that have been cleared; call it before a pass adds to them."""
+        if not self._pending or ((task := graph_task()) == self._checked_task != -1):
+            return
+        self._checked_task = task
+        if cleared := self.users.find_cleared(self._pending):
+            self._discard(self.users.select_unused(cleared))
+            self.users.note_clearing(cleared)
+            self._release(cleared)
+            self._is_active = self.users.may_exist
+
+    def begin_pass(self, *, is_in_place: bool = False, is_joining: bool = False) -> bool:
+        """Prepare for a call on `current`, and return whether that state must not be overwritten.
+
+        Args:
+            is_in_place: whether the call would otherwise overwrite it.
+            is_joining: whether other ranks may have run out of inputs, and take part without a loop.
+        """
+        self.check_gradients()
+        if not self._is_active:
+            return False
+        self._passes += 1
+        self._is_joining, keeps_current = is_joining, not (self._pending and self._is_whole)
+        if not self._pending:
+            self._earlier, self._is_whole, self._is_lost = self.current, True, False
+            self._skipped = self._meter.skipped
+        elif not self._is_whole:
+            self._earlier = restore_leaves(self.current, self._earlier, self._pending)
+        takes_memory = is_in_place or self._pending or self.users.may_be_unseen
+        is_usual = self._passes <= self._usual_passes and not self.expects_discards
+        if self._is_lost or (takes_memory and is_usual and self._is_large):
+            self._earlier, self._is_lost = {"step": self._earlier["step"]}, True
+        return keeps_current and not self._is_lost
+
+    def end_pass(self, state: State, list_params: Callable[[], Leaves]) -> None:
+        """Take the `state` after a call, which has given gradients to the parameters of `list_params`."""
+        self.current = state
+        if not self._is_active:
+            return
+        params = list_params()
+        if not self._hooks.keys() >= set(map(id, params.values())):
+            self._watch_parameters(params.values())
+        self._pending |= params
+        self.users.note_pass(self._pending)
+
+    def _watch_parameters(self, params: Iterable[Tensor]) -> None:
+        hook = unserializable_hook(partial(_report_gradient, weakref.ref(self)))  # type: ignore[no-untyped-call]
+        for param in params:
+            if param.requires_grad and id(param) not in self._hooks:
+                self._hooks[id(param)] = param, param.register_hook(hook)  # type: ignore[no-untyped-call]
+        self._is_large = is_large(param for param, _ in self._hooks.values())
+
+    # Optimizer steps.
+
+    def follows(self, optimizer: Any) -> bool:
+        return True
+
+    def before_step(self, optimizer: Any) -> None:
+        if held := select_held(optimizer, self._pending):
+            self._discard([name for name in held if self._pending[name].grad is None])
+            self._note_step(optimizer, held)
+
+    def after_step(self, optimizer: Any) -> None:
+        if held := select_held(optimizer, self._pending):  # a closure has run backward
+            self._note_step(optimizer, held)
+        elif not self._is_active and not self._hooks.keys().isdisjoint(map(id, list_parameters(optimizer))):
+            self._is_active = True  # an optimizer has been built since the search
+            self._note_step(optimizer, ())
+
+    def note_skipped_step(self, optimizer: Any) -> None:
+        pass  # its gradients are discarded like any others
+
+    def _note_step(self, optimizer: Any, names: Collection[str]) -> None:
+        self.users.note_step(optimizer)
+        self._release(names)
+
+    def _release(self, names: Collection[str]) -> None:
+        """Stop tracking the gradients `names`."""
+        self._usual_passes, self._passes = self._passes or self._usual_passes, 0
+        for name in names:
+            del self._pending[name]
+        self._earlier = rename_leaves(self._earlier, dict.fromkeys(names)) if self._pending else {}
+        self._is_whole = False
+
+    # Discarded gradients.
+
+    def _discard(self, names: Collection[str]) -> None:
+        if not names:
+            return
+        self.current = self._roll_back(names)
+        if self._meter.skipped > self._skipped:  # routine under a GradScaler, and NaN enters no state
+            return
+        self.expects_discards = True
+        if self._is_lost and self._pipeline.state_names:
+            warn_caller(
+                f"{self._pipeline!r}: gradients were discarded without an optimizer step, for the first time. To save "
+                "memory, the state before them had not been kept, so their residuals restart from zero; it is kept "
+                "from now on. A backward pass under no_sync() never enters the state",
+                RuntimeWarning,
+            )
+
+    def _roll_back(self, names: Collection[str]) -> State:
+        """Return the current state with the entries that `names` had before their gradients."""
+        state, keepers, has_skipped = self.current, self._pipeline.by_state_key, self._meter.skipped > self._skipped
+        if not names or (self._is_lost and has_skipped):
+            return state
+        earlier = quiet(state, keepers) | self._earlier if self._is_lost else self._earlier
+        if self._is_joining:  # what all ranks have in common must stay so
+            own = {key: [entry for entry in state[key] if merge_of(keepers[key], entry) == "sum"] for key in keepers}
+            earlier = {key: {entry: earlier.get(key, {}).get(entry) for entry in own[key]} for key in keepers}
+        elif self._is_whole and len(names) == len(self._pending) and not has_skipped:
+            return earlier
+        return restore_leaves(state, earlier, names)
+
+
+@eager
+def _report_gradient(reference: weakref.ref[StepState], _: Tensor) -> None:
+    if (state := reference()) is not None:
+        state.check_gradients()

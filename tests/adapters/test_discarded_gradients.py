@@ -1,0 +1,269 @@
+"""Gradients that no optimizer step uses leave no trace: the run is bitwise that of a loop without their passes."""
+
+import copy
+import warnings
+from functools import partial
+from types import SimpleNamespace
+from unittest import mock
+
+import torch
+from torch import nn
+from torch.distributed.algorithms.join import Join
+from torch.nn.parallel import DistributedDataParallel
+
+import ptcollect as pc
+from ptcollect.adapters import step_state
+from tests.adapters import layouts
+from tests.adapters.replicas import (
+    LR,
+    assert_close,
+    build_gan,
+    build_gan_optimizers,
+    build_model,
+    build_sgd,
+    compute_loss,
+    make_batch,
+    take_gan_step,
+    take_step,
+    train,
+)
+from tests.support import oracle
+from tests.support.ranks import in_turn, on_ranks
+
+INT2 = pc.chain(pc.error_feedback(), pc.bucketize(), pc.compress("int2"), pc.average())
+PIPELINES = {
+    "int2": INT2,
+    "low rank": pc.chain(pc.error_feedback(), pc.low_rank(1), pc.ring_reduce()),
+    "momentum": pc.chain(pc.momentum(0.9), pc.error_feedback(), pc.compress(pc.codecs.randk(0.3)), pc.all_gather_avg()),
+    "warm-up": pc.piecewise({0: pc.ring_reduce(), 2: INT2}),
+}
+
+
+def set_to_none(model):
+    for param in model.parameters():
+        param.grad = None
+
+
+def zero_data(model):
+    for param in model.parameters():
+        param.grad.data.zero_()
+
+
+CLEAR = {
+    "zero_grad": nn.Module.zero_grad,
+    "in place": partial(nn.Module.zero_grad, set_to_none=False),
+    "assignment": set_to_none,
+    "data": zero_data,
+}
+pretend_large = partial(mock.patch.object, step_state, "SMALL_MODEL", 0)
+
+
+def discard_passes(model, step, rank, count=2, clear="zero_grad"):
+    for index in range(count):
+        (100 * compute_loss(model, 50 + step + index, rank)).backward()
+    CLEAR[clear](model)
+
+
+def compare_with_clean_loop(rank, start, discard, steps=range(4)):
+    """Train twice from `start`, and call `discard` before each step of the second run."""
+    runs = []
+    for has_discards in (False, True):
+        model, optimizer, handle = start()
+        for step in steps:
+            model.zero_grad()
+            if has_discards:
+                discard(model, step, rank)
+            compute_loss(model, step, rank).backward()
+            optimizer.step()
+        runs.append((model, handle))
+    assert_close(runs[1][0], runs[0][0], atol=0)
+    oracle.same_state(runs[1][1].state, runs[0][1].state, "state")
+    assert runs[0][1].state["step"] == len(steps)
+
+
+def start_run(layout, pipeline=INT2, gives_optimizer=True):
+    model = layouts.build(layout)
+    optimizer = build_sgd(model)
+    return model, optimizer, layouts.attach(layout, pipeline, model, optimizer if gives_optimizer else None)
+
+
+@on_ranks(2, layout=layouts.TWO_RANKS, clear=in_turn(CLEAR), gives_optimizer=(True, False))
+def test_in_each_adapter(rank, n, layout, clear, gives_optimizer):
+    start = partial(start_run, layout, gives_optimizer=gives_optimizer)
+    compare_with_clean_loop(rank, start, partial(discard_passes, clear=clear))
+
+
+@on_ranks(4, layout=layouts.FOUR_RANKS, clear=in_turn(["zero_grad", "in place"]))
+def test_on_two_nodes(rank, n, layout, clear):
+    compare_with_clean_loop(rank, partial(start_run, layout), partial(discard_passes, clear=clear))
+
+
+@on_ranks(2, 3, name=PIPELINES, layout=("plain", "ddp"))
+def test_every_kind_of_state(rank, n, name, layout):
+    compare_with_clean_loop(rank, partial(start_run, layout, PIPELINES[name]), discard_passes)
+
+
+@on_ranks(2)
+def test_under_the_hook_alone_and_only_late_in_a_run(rank, n):
+    def start():
+        model = layouts.build("ddp")
+        model.register_comm_hook(None, hook := pc.as_ddp_hook(INT2, model))
+        return model, build_sgd(model), hook
+
+    compare_with_clean_loop(
+        rank, start, lambda model, step, rank: step == 5 and discard_passes(model, 0, rank), range(7)
+    )
+
+
+@on_ranks(2, layout=("plain", "ddp", "fsdp"))
+def test_accumulated_passes_all_enter_the_state(rank, n, layout):
+    """Error feedback loses nothing: the steps and the mean residual add up to the mean of all gradients."""
+    model, optimizer, handle = start_run(layout)
+    reference, applied = build_model().double(), 0
+    optimizer.param_groups[0]["lr"] = 0
+    for step in range(3):
+        model.zero_grad()
+        for index in range(3):
+            compute_loss(model, 3 * step + index, rank).backward()
+            for other in range(n):
+                (compute_loss(reference, 3 * step + index, other) / n).backward()
+        grad = next(model.parameters()).grad
+        applied += (grad.full_tensor() if layout == "fsdp" else grad).double()
+        optimizer.step()
+    residual = pc.ring_reduce()(handle.state["error_feedback"]["residual"]["0.weight"])
+    torch.testing.assert_close(applied + residual, reference[0].weight.grad, rtol=0, atol=1e-5)
+
+
+@on_ranks(2, kind=("plain", "ddp", "one handle"), is_large=(False, True))
+def test_a_gan_needs_no_no_sync(rank, n, kind, is_large):
+    def freeze_critic(model, optimizers, step, rank):
+        """The generator's pass gives the critic no gradient that a pipeline sees."""
+        generator, critic = model
+        x = make_batch(model, step, rank)
+        model.zero_grad()
+        (critic(generator(x).detach()).mean() - critic(x + rank + 1).mean()).backward()
+        optimizers[0].step()
+        model.zero_grad()
+        frozen = copy.deepcopy(getattr(critic, "module", critic)).requires_grad_(False)
+        (-frozen(generator(x)).mean()).backward()
+        optimizers[1].step()
+
+    leafwise, runs = pc.chain(pc.error_feedback(), pc.compress("int2"), pc.ring_reduce()), []
+    for function in (freeze_critic, take_gan_step):
+        model = nn.ModuleList(map(DistributedDataParallel, build_gan())) if kind == "ddp" else build_gan()
+        optimizers = build_gan_optimizers(model)
+        with mock.patch.object(step_state, "SMALL_MODEL", 0 if is_large else 1000):
+            for part in [model] if kind == "one handle" else model:
+                pc.attach(leafwise, part)
+            train(model, optimizers, range(4), function)
+        runs.append(model)
+    assert_close(*runs, atol=0)
+
+
+@on_ranks(2, layout=("plain", "ddp", "fsdp"))
+def test_a_checkpoint_holds_no_pending_gradient(rank, n, layout):
+    model, optimizer, handle = start_run(layout)
+    train(model, optimizer, range(2))
+    expected = copy.deepcopy(handle.state_dict(gather=False))
+    compute_loss(model, 9, rank).backward()
+    assert handle.state["step"] == 3
+    assert repr(handle.state_dict(gather=False)) == repr(expected)
+    model.zero_grad()
+    assert handle.state["step"] == 2
+
+
+def update_by_hand(model, optimizer, step, rank):
+    optimizer.zero_grad() if optimizer else model.zero_grad()
+    compute_loss(model, step, rank).backward()
+    for param in model.parameters():
+        param.data.add_(param.grad, alpha=-LR)
+
+
+def update_in_closure(model, optimizer, step, rank):
+    optimizer.step(lambda: (optimizer.zero_grad(), compute_loss(model, step, rank).backward()))
+
+
+@on_ranks(
+    2,
+    kind=("by hand", "beside an optimizer", "closure", "compiled", "one of two compiled"),
+    layout=in_turn(["plain", "ddp"]),
+)
+def test_updates_that_no_hook_sees_keep_their_residuals(rank, n, kind, layout):
+    expected, optimizer, _ = start_run(layout)
+    train(expected, optimizer, range(5))
+    model = layouts.build(layout)
+    optimizer = None if kind == "by hand" else build_sgd(model)
+    handle = pc.attach(INT2, model)
+    function = {"by hand": update_by_hand, "beside an optimizer": update_by_hand, "closure": update_in_closure}
+    if "compiled" in kind:
+        warnings.filterwarnings("ignore", ".*torch.jit.script_method", DeprecationWarning)  # from the compiler
+        params = list(model.parameters())
+        parts = [
+            torch.optim.SGD(each, lr=LR) for each in ([params] if kind == "compiled" else [params[:2], params[2:]])
+        ]
+        steps = [torch.compile(parts[0].step, backend="eager"), *(each.step for each in parts[1:])]
+        optimizer = SimpleNamespace(step=lambda: [step() for step in steps])
+    train(model, optimizer, range(5), function.get(kind, take_step))
+    assert_close(model, expected, atol=1e-6)
+    assert handle.state["step"] == 5
+
+
+@on_ranks(2, layout=("plain", "ddp"))
+def test_a_step_that_a_scaler_skips_drops_its_finite_passes_too(rank, n, layout):
+    model, scaler = layouts.build(layout), torch.amp.GradScaler("cpu", init_scale=1.0)
+    optimizer = build_sgd(model)
+    handle = pc.attach(pc.chain(pc.skip_nonfinite(), INT2), model, optimizer, loss_scale=scaler.get_scale)
+    for step, factors in enumerate([(1, 1), (1, torch.inf if rank else 1)]):
+        before = copy.deepcopy(handle.state)
+        for factor in factors:
+            scaler.scale(factor * compute_loss(model, step, rank)).backward()
+        scaler.step(optimizer)
+        scaler.update()
+        optimizer.zero_grad()
+    assert repr(handle.state["error_feedback"]) == repr(before["error_feedback"])
+    assert (handle.state["step"], handle.state["skip_nonfinite"]["in_a_row"]) == (4, 1)
+
+
+@on_ranks(2)
+def test_ranks_that_have_joined_stay_in_step(rank, n):
+    model, optimizer, handle = start_run("plain", PIPELINES["low rank"])
+    with Join([handle]):
+        for step in range(2 + 2 * rank):
+            discard_passes(model, step, rank, count=1)
+            take_step(model, optimizer, step, rank)
+    assert handle.state["step"] == 8
+
+
+def get_residual(handle):
+    return handle._handle.step_state.current["error_feedback"]["residual"]["0.weight"]
+
+
+@on_ranks(2)
+def test_a_large_model_under_ddp_still_updates_its_residuals_in_place(rank, n):
+    with pretend_large():
+        model, optimizer, handle = start_run("ddp")
+        train(model, optimizer, range(1))
+        residual = get_residual(handle)
+        train(model, optimizer, range(1, 4))
+    assert get_residual(handle) is residual
+
+
+@on_ranks(2, layout=("plain", "ddp", "fsdp"))
+def test_a_large_model_that_discards_in_every_step_is_exact(rank, n, layout):
+    with pretend_large():
+        compare_with_clean_loop(rank, partial(start_run, layout), discard_passes)
+
+
+@on_ranks(2)
+def test_the_first_unexpected_discard_of_a_large_model_warns_and_later_ones_are_exact(rank, n):
+    with pretend_large(), layouts.record_warnings() as texts:
+        model, optimizer, handle = start_run("ddp")
+        train(model, optimizer, range(3))
+        discard_passes(model, 0, rank, count=1)
+        assert (handle.state["step"], handle.metrics()["residual_norm"]) == (3, 0)
+        train(model, optimizer, range(3, 5))
+        before = copy.deepcopy(get_residual(handle))
+        discard_passes(model, 0, rank)
+        assert torch.equal(handle.state["error_feedback"]["residual"]["0.weight"], before)
+        train(model, optimizer, range(5, 7))
+    assert [("residuals restart from zero" in text) for text in texts] == [True]

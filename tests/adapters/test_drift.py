@@ -1,0 +1,134 @@
+"""Replicas that drift apart are named in every adapter, and so are trained parameters outside the model."""
+
+import torch
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+
+import ptcollect as pc
+from ptcollect.adapters.drift import DriftCheck
+from tests.adapters import layouts
+from tests.adapters.replicas import MEAN, build_diloco, build_model, build_sgd, compute_loss, take_step, train
+from tests.support.ranks import in_turn, on_ranks
+
+
+def train_with_drift(model, rank, after_backward=lambda: None, steps=40):
+    """Rank 1 halves its learning rate after step 10. Return the warnings."""
+    optimizer = build_sgd(model)
+    with layouts.record_warnings() as texts:
+        for step in range(steps):
+            model.zero_grad()
+            compute_loss(model, step, rank).backward()
+            after_backward()
+            optimizer.step()
+            if (step, rank) == (10, 1):
+                optimizer.param_groups[0]["lr"] /= 2
+    return texts
+
+
+def assert_named_once(texts, name="'0.bias'"):
+    assert len(texts) == 1, texts
+    assert f"after 17 steps with equal gradients, the replicas differ: {name}" in texts[0]
+
+
+@on_ranks(2, 3, layout=("plain", "ddp", "ddp_unused", "replicate"), check=("every_step", "first"))
+def test_under_attach(rank, n, layout, check):
+    model = layouts.build(layout)
+    pc.attach("int8", model, check=check)
+    assert_named_once(train_with_drift(model, rank))
+
+
+@on_ranks(4, layout=("hsdp", "hsdp_shards", "nodes", "fsdp_in_part"), pipeline=("dense", "int8"))
+def test_on_two_nodes(rank, n, layout, pipeline):
+    model = layouts.build(layout)
+    layouts.attach(layout, pipeline, model)
+    texts = train_with_drift(model, rank)
+    if layout == "fsdp_in_part":
+        assert_named_once(texts, "'4.bias'")
+    elif rank % 2:  # rank 3 holds what rank 1 does
+        assert_named_once(texts)
+    else:
+        assert not texts
+
+
+@on_ranks(2, kind=("named", "buckets", "sync_grads"))
+def test_without_attach(rank, n, kind):
+    model = layouts.build("plain" if kind == "sync_grads" else "ddp")
+    if kind == "sync_grads":
+        assert_named_once(train_with_drift(model, rank, lambda: pc.sync_grads(MEAN, model)))
+    else:
+        model.register_comm_hook(None, pc.as_ddp_hook(MEAN, model if kind == "named" else None))
+        assert_named_once(train_with_drift(model, rank), "'0.bias'" if kind == "named" else "'0.0'")
+
+
+@on_ranks(2, option=({"check": "off"}, {"replicas": "trust"}), layout=("plain", "ddp"))
+def test_it_can_be_switched_off(rank, n, option, layout):
+    model = layouts.build(layout)
+    pc.attach(MEAN, model, **option)
+    assert not train_with_drift(model, rank, steps=20)
+
+
+@on_ranks(2, 3, layout=("plain", "ddp"))
+def test_the_comparison_sends_no_message_of_its_own(rank, n, layout):
+    model = layouts.build(layout)
+    optimizer, counts = build_sgd(model), {}
+    pc.attach(MEAN, model)
+    for step in range(1, 19):
+        with pc.traffic() as sent:
+            take_step(model, optimizer, step, rank)
+        counts[step] = sent.bytes, sent.agreement_bytes
+    assert counts[17] == counts[18]
+
+
+@on_ranks(2, check=("every_step", "first"))
+def test_a_rank_that_has_joined_is_not_compared(rank, n, check):
+    model = layouts.build("ddp")
+    handle = pc.attach(MEAN, model, check=check)
+    with model.join():
+        train(model, build_sgd(model), range(3 + 8 * rank))
+    assert handle.metrics()["bytes"] > 0
+
+
+def test_the_intervals_grow_to_a_bound():
+    check, due = DriftCheck(), []
+    for step in range(1, 700):
+        check.count_step()
+        due += [step] * check.is_due
+    assert due == [8, 17, 36, 75, 154, 281, 408, 535, 662]
+
+
+def train_with_temperature(model, optimizer, temperature, rank, after_backward=lambda: None):
+    with layouts.record_warnings() as texts:
+        for step in range(3):
+            optimizer.zero_grad()
+            (compute_loss(model, step, rank) * temperature(torch.ones(1))).backward()
+            after_backward()
+            optimizer.step()
+    return texts
+
+
+@on_ranks(2, layout=("plain", "ddp", "fsdp"), when=("before", "after"), on_weights=in_turn([False, True]))
+def test_a_parameter_outside_the_model_is_named(rank, n, layout, when, on_weights):
+    model, temperature = layouts.build(layout), nn.Linear(1, 1, bias=False)
+    optimizer = build_sgd(model)
+    if when == "before":
+        optimizer.add_param_group({"params": temperature.parameters()})
+    pc.attach(build_diloco(3) if on_weights and layout != "fsdp" else MEAN, model, optimizer)
+    if when == "after":
+        optimizer.add_param_group({"params": temperature.parameters()})
+    (text,) = train_with_temperature(model, optimizer, temperature, rank)
+    assert "trains param_groups[1]['params'][0] of shape (1, 1), which is outside the model" in text
+
+
+@on_ranks(2, by=("ddp", "attach", "sync_grads", "frozen"))
+def test_one_that_something_else_synchronizes_is_not(rank, n, by):
+    model = build_model()
+    temperature = nn.Linear(1, 1, bias=False).requires_grad_(by != "frozen")
+    optimizer = build_sgd(nn.ModuleList([model, temperature]))
+    pc.attach(MEAN, model, optimizer)
+    if by == "attach":
+        pc.attach(MEAN, temperature, optimizer)
+    called = DistributedDataParallel(temperature) if by == "ddp" else temperature
+    texts = train_with_temperature(
+        model, optimizer, called, rank, lambda: by != "sync_grads" or pc.sync_grads(MEAN, called)
+    )
+    assert not texts

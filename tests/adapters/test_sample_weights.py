@@ -1,0 +1,108 @@
+"""``attach(weight=...)`` gives the gradient of the mean loss over the samples of all ranks, in every layout."""
+
+import pytest
+import torch
+from torch.distributed.algorithms.join import Join
+
+import ptcollect as pc
+from tests.adapters import layouts
+from tests.adapters.replicas import (
+    LR,
+    MEAN,
+    assert_close,
+    build_model,
+    build_sgd,
+    compute_loss,
+    flatten,
+    load,
+    save_on_first_rank,
+)
+from tests.support.ranks import in_turn, on_ranks
+
+
+def count_tokens(step, rank):
+    """Rank 1 sits out step 1."""
+    return 0 if (step, rank) == (1, 1) else 1 + 3 * rank + step
+
+
+def run_weighted(rank, n, layout, pipeline, batches=1):
+    model, reference, tokens = layouts.build(layout), build_model().double(), []
+    optimizers = build_sgd(model), build_sgd(reference)
+    handle = layouts.attach(layout, pipeline, model, optimizers[0], weight=lambda: torch.tensor(tokens[-1]))
+    for step in range(3):
+        tokens.append(count_tokens(step, rank))
+        total = sum(count_tokens(step, other) for other in range(n))
+        for index in range(batches):
+            with handle.no_sync() if index < batches - 1 else torch.enable_grad():
+                (compute_loss(model, step + 9 * index, rank) * (1 if tokens[-1] else torch.nan)).backward()
+            for other in range(n):
+                (compute_loss(reference, step + 9 * index, other) * count_tokens(step, other) / total).backward()
+        for optimizer in optimizers:
+            optimizer.step()
+            optimizer.zero_grad()
+    return model, reference
+
+
+@on_ranks(2, 3, layout=layouts.TWO_RANKS, batches=(1, 2))
+def test_in_each_adapter(rank, n, layout, batches):
+    assert_close(*run_weighted(rank, n, layout, "dense", batches))
+
+
+@on_ranks(4, layout=layouts.FOUR_RANKS, pipeline=("dense", "int8"), batches=in_turn([1, 2]))
+def test_on_two_nodes(rank, n, layout, pipeline, batches):
+    assert_close(*run_weighted(rank, n, layout, pipeline, batches), atol=1e-5 if pipeline == "dense" else 3e-3)
+
+
+@on_ranks(2, layout=("plain", "ddp"))
+def test_a_rank_that_has_joined_has_no_weight(rank, n, layout):
+    model, reference = layouts.build(layout), build_model().double()
+    handle = pc.attach(MEAN, model, weight=lambda: 5)
+    with Join([handle]):
+        if rank:
+            compute_loss(model, 0, rank).backward()
+            compute_loss(reference, 0, rank).backward()
+            assert_close(*([param.grad for param in each.parameters()] for each in (model, reference)))
+
+
+@on_ranks(2, resumes=(False, True))
+def test_a_round_is_weighted_by_the_sums_of_its_steps(rank, n, resumes):
+    def start():
+        model = build_model()
+        optimizer = build_sgd(model)
+        return model, optimizer, pc.attach("recipes.local_sgd(3)", model, optimizer, weight=lambda: tokens)
+
+    (model, optimizer, handle), replicas = start(), [build_model().double() for _ in range(n)]
+    for step in range(3):
+        tokens = count_tokens(step, rank)
+        optimizer.zero_grad()
+        compute_loss(model, step, rank).backward()
+        optimizer.step()
+        if resumes and step == 1:
+            saved = save_on_first_rank(handle)
+            model, optimizer, handle = start()
+            load(saved, handle)
+        for other, replica in enumerate(replicas):
+            grads = torch.autograd.grad(compute_loss(replica, step, other), list(replica.parameters()))
+            for param, grad in zip(replica.parameters(), grads, strict=True):
+                param.data -= LR * grad
+    sums = [sum(count_tokens(step, other) for step in range(3)) for other in range(n)]
+    assert_close(model, [sum(count * flatten(each) for count, each in zip(sums, replicas, strict=True)) / sum(sums)])
+
+
+@on_ranks(2, layout=("plain", "ddp", "fsdp"))
+def test_weights_that_are_all_zero_raise(rank, n, layout):
+    model = layouts.build(layout)
+    pc.attach(MEAN, model, weight=lambda: 0)
+    with pytest.raises(ValueError, match="the weights of all ranks are zero"):
+        compute_loss(model, 0, rank).backward()
+
+
+def test_a_weight_that_is_no_function_or_has_no_mean_is_refused():
+    model = build_model()
+    with pytest.raises(TypeError, match=r"expected a function such as lambda: tokens, got 'int8'.*weights="):
+        pc.attach(MEAN, model, weight="int8")
+    with pytest.raises(ValueError, match="does not give every rank the mean"):
+        pc.attach(pc.ring_reduce(op="sum"), model, weight=lambda: 1)
+    pc.attach(MEAN, model, weight=lambda: None)
+    with pytest.raises(TypeError, match="expected the function to return a number of samples, got None"):
+        compute_loss(model, 0, 0).backward()

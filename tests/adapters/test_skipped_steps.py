@@ -1,0 +1,148 @@
+"""Under a parameter pipeline, a step that a rank skips for a non-finite gradient counts, and other discards do not."""
+
+from functools import partial
+
+import torch
+import torch.distributed as dist
+
+import ptcollect as pc
+from tests.adapters import layouts
+from tests.adapters.replicas import (
+    OUTER_LR,
+    Reference,
+    assert_close,
+    assert_equal_on_ranks,
+    build_diloco,
+    build_sgd,
+    compute_loss,
+    load,
+    save_on_first_rank,
+    take_step,
+    train,
+)
+from tests.support.ranks import in_turn, on_ranks
+
+
+def clear_gradients(model, optimizer, how):
+    if how == "assignment":
+        for param in model.parameters():
+            param.grad = None
+    elif how == "optimizer":
+        optimizer.zero_grad()
+    else:
+        model.zero_grad(set_to_none=how == "module")
+
+
+def take_guarded_step(model, optimizer, step, rank, bad, how="optimizer", passes=1, between=lambda: None):
+    """The gradient of `rank` is NaN in the steps `bad[rank]`."""
+    is_bad = step in bad.get(rank, ())
+    clear_gradients(model, optimizer, how)
+    for index in range(passes):
+        (compute_loss(model, step + 20 * index, rank) * (torch.nan if is_bad else 1)).backward()
+    between()
+    if not is_bad:
+        optimizer.step()
+
+
+def start_run(layout="plain", every=4):
+    model = layouts.build(layout)
+    optimizer = build_sgd(model)
+    return model, optimizer, layouts.attach(layout, build_diloco(every), model, optimizer)
+
+
+SKIPS = {"first": {1: [0]}, "round": {1: [3]}, "in a row": {0: [2, 3, 4]}, "last": {1: [7]}, "both": {0: [1], 1: [5]}}
+
+
+@on_ranks(2, when=SKIPS, how=("optimizer", "in place"), layout=in_turn(["plain", "ddp"]), passes=in_turn([1, 1, 3]))
+def test_a_skipped_step_counts(rank, n, when, how, layout, passes):
+    model, optimizer, handle = start_run(layout)
+    function = partial(take_guarded_step, bad=SKIPS[when], how=how, passes=passes)
+    train(model, optimizer, range(8), function)
+    handle.finish()
+    assert handle.state["step"] == 8
+    assert_close(model, Reference(n, 4, OUTER_LR).train(range(8), function).models[rank])
+
+
+@on_ranks(2, when=SKIPS, order=("assignment", "forward first"))
+def test_where_the_weights_are_in_use_the_round_follows_the_next_update(rank, n, when, order):
+    def clear_after_forward(model, optimizer, step, rank, bad):
+        loss = compute_loss(model, step, rank) * (torch.nan if step in bad.get(rank, ()) else 1)
+        optimizer.zero_grad()
+        loss.backward()
+        if loss.isfinite():
+            optimizer.step()
+
+    model, optimizer, handle = start_run()
+    function = partial(take_guarded_step, how=order) if order == "assignment" else clear_after_forward
+    train(model, optimizer, range(12), partial(function, bad=SKIPS[when]))
+    assert handle.state["step"] == 12
+    assert_equal_on_ranks(model)
+
+
+@on_ranks(4, layout=("hsdp", "nodes"))
+def test_a_replica_skips_as_one(rank, n, layout):
+    """Under HSDP only one rank's shard is not finite."""
+    model, optimizer, handle = start_run(layout)
+    for step in range(8):
+        optimizer.zero_grad()
+        compute_loss(model, step, rank).backward()
+        if step != 3 or rank < 2:
+            optimizer.step()
+        elif rank == 3 or layout == "nodes":
+            grad = next(model.parameters()).grad
+            (grad.to_local() if layout == "hsdp" else grad)[0, 0] = torch.inf
+    assert handle.state["step"] == 8
+    assert_equal_on_ranks(model)
+
+
+@on_ranks(2, bad=(0, 2, 3), by=in_turn(["torch", "ptcollect"]))
+def test_ranks_that_agree_to_skip_stay_in_step(rank, n, bad, by):
+    model, optimizer, handle = start_run()
+    for step in range(9):
+        optimizer.zero_grad()
+        loss = compute_loss(model, step, rank) * (torch.nan if (step, rank) == (bad, 1) else 1)
+        loss.backward()
+        total = loss.detach().clone()
+        dist.all_reduce(total) if by == "torch" else total.copy_(pc.ring_reduce()(total))
+        if total.isfinite():
+            optimizer.step()
+    handle.finish()
+    assert handle.state["step"] == 8 + (bad > 0)
+    assert_equal_on_ranks(model)
+
+
+@on_ranks(2)
+def test_a_lone_skip_counts_in_a_loop_that_logs_before_its_step(rank, n):
+    model, optimizer, handle = start_run()
+    function = partial(take_guarded_step, bad={1: [3, 5]})
+    train(model, optimizer, range(8), partial(function, between=lambda: dist.all_reduce(torch.ones(1))))
+    assert_close(model, Reference(n, 4, OUTER_LR).train(range(8), function).models[rank])
+    assert handle.state["step"] == 8
+
+
+@on_ranks(2, kind=("one rank", "overflow", "averaged"))
+def test_other_discarded_passes_do_not_count(rank, n, kind):
+    """One rank explains its model; an attack overflows; an evaluation runs backward on the average."""
+    model, optimizer, handle = start_run()
+    for step in range(8):
+        if kind == "averaged":
+            with handle.averaged():
+                (compute_loss(model, 9, rank) * torch.nan).backward()
+                model.zero_grad()
+        elif kind == "overflow" or (rank == 0 and step % 3 == 1):
+            (compute_loss(model, 9, rank) * (torch.inf if (kind, step, rank) == ("overflow", 5, 1) else 1)).backward()
+        take_step(model, optimizer, step, rank)
+    assert_close(model, Reference(n, 4, OUTER_LR).train(range(8)).models[rank])
+    assert handle.state["step"] == 8
+
+
+@on_ranks(2, last=(2, 3))
+def test_a_checkpoint_right_after_a_skip_holds_it(rank, n, last):
+    function = partial(take_guarded_step, bad={1: [last]})
+    model, optimizer, handle = start_run()
+    train(model, optimizer, range(last + 1), function)
+    saved = save_on_first_rank(handle)
+    model, optimizer, handle = start_run()
+    load(saved, handle)
+    train(model, optimizer, range(last + 1, 8), function)
+    assert_close(model, Reference(n, 4, OUTER_LR).train(range(8), function).models[rank])

@@ -1,0 +1,168 @@
+"""The hook's group, compiled autograd, and what `averaged` and checkpoints must leave as it was."""
+
+import copy
+from contextlib import contextmanager
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+
+import ptcollect as pc
+from tests.adapters.layouts import record_warnings
+from tests.adapters.replicas import (
+    MEAN,
+    OUTER_LR,
+    Reference,
+    assert_close,
+    build_diloco,
+    build_model,
+    build_sgd,
+    compute_loss,
+    make_batch,
+    train,
+)
+from tests.support import ranks
+from tests.support.ranks import on_ranks
+
+FEEDBACK = pc.chain(pc.error_feedback(), pc.compress("bf16"), pc.ring_reduce())
+
+
+@on_ranks(4, source=("state", "ddp", "inner module", "state over ddp", "option over state", "wrapped hook"))
+def test_the_hook_finds_its_group(rank, n, source):
+    pair = [dist.new_group([0, 1]), dist.new_group([2, 3])][rank // 2]
+    is_wider = source in ("state over ddp", "option over state", "wrapped hook")
+    ddp = DistributedDataParallel(nn.Linear(1, 1, bias=False), process_group=None if is_wider else pair)
+    module = {"state": None, "ddp": None, "inner module": ddp.module}.get(source, ddp)
+    hook = pc.as_ddp_hook(FEEDBACK if module else MEAN, module, group=pair if source == "option over state" else None)
+
+    def call_hook(state, bucket):
+        return hook(state, bucket)
+
+    state = {"ddp": None, "inner module": None, "option over state": dist.group.WORLD}.get(source, pair)
+    ddp.register_comm_hook(state, call_hook if source == "wrapped hook" else hook)
+    if module and source != "wrapped hook":
+        assert hook.state_dict(gather=False)["ranks"] == 2
+    ddp(torch.tensor([[float(rank)]])).sum().backward()
+    assert ddp.module.weight.grad.item() == 2 * (rank // 2) + 0.5
+    hook.load_state_dict(hook.state_dict())
+
+
+def compile_backward(model):
+    return torch.compile(lambda x, target: (model(x) - target).square().mean().backward(), backend="eager")
+
+
+def take_compiled_steps(model, optimizer, rank, steps, after_backward=lambda: None):
+    backward = compile_backward(model)
+    for step in range(steps):
+        optimizer.zero_grad()
+        x = make_batch(model, step, rank)
+        backward(x, x + (-1) ** rank * (1 + rank / 2))
+        after_backward()
+        optimizer.step()
+
+
+@contextmanager
+def compile_autograd():
+    with torch._dynamo.config.patch(compiled_autograd=True, optimize_ddp="python_reducer"), record_warnings() as texts:
+        yield
+    assert not [text for text in texts if "attach" in text or "ptcollect" in text]
+
+
+def check_compiled_autograd(rank, n):
+    with compile_autograd():
+        model = DistributedDataParallel(build_model())
+        with pytest.raises(pc.PipelineError, match=r"python_reducer.*sync_grads"):
+            pc.attach(MEAN, model)
+        optimizer = build_sgd(model)
+        handle = pc.attach(build_diloco(2), model, optimizer)
+        take_compiled_steps(model, optimizer, rank, 3)
+        assert_close(model, Reference(n, 2, OUTER_LR).train(range(3)).models[rank])
+        assert torch._dynamo.utils.counters["compiled_autograd"]["captures"]
+
+        model = build_model()
+        optimizer, handle = build_sgd(model), pc.attach(MEAN, model)
+        with pytest.raises(pc.PipelineError, match=r"compiled autograd does not tell.*sync_grads"):
+            take_compiled_steps(model, optimizer, rank, 1)
+        handle.remove()
+        take_compiled_steps(model, optimizer, rank, 2, lambda: pc.sync_grads(MEAN, model))
+        assert_close(model, Reference(n).train(range(2)).models[rank])
+
+
+def test_compiled_autograd_works_or_is_refused_with_advice_that_works():
+    try:
+        ranks.run(2, check_compiled_autograd)
+    finally:
+        ranks.discard(2)  # DDP's Python reducer changes the compiler's settings for good
+
+
+class MergingLoRA(nn.Linear):
+    """Adds its update to the frozen weight in ``eval()``, as loralib does."""
+
+    def __init__(self):
+        super().__init__(4, 4)
+        self.requires_grad_(False)
+        self.down, self.up = nn.Parameter(torch.randn(2, 4)), nn.Parameter(torch.zeros(4, 2))
+
+    def train(self, mode=True):
+        if mode != self.training:
+            self.weight.data += (-1 if mode else 1) * (self.up @ self.down).detach()
+        return super().train(mode)
+
+    def forward(self, x):
+        return super().forward(x) + (x @ self.down.T @ self.up.T if self.training else 0)
+
+
+def start_run(model, steps=3):
+    optimizer = torch.optim.SGD([param for param in model.parameters() if param.requires_grad], lr=0.05)
+    handle = pc.attach(build_diloco(4), model, optimizer)
+    train(model, optimizer, range(steps))
+    return optimizer, handle
+
+
+@on_ranks(2, inside=("eval", "eval and train", "train"))
+def test_averaged_restores_a_model_that_merges_in_eval(rank, n, inside):
+    torch.manual_seed(0)
+    model = nn.Sequential(MergingLoRA(), nn.Dropout(0.0))
+    _, handle = start_run(model)
+    model.train(inside != "train")
+    before, mode = copy.deepcopy(model.state_dict()), model.training
+    with handle.averaged():
+        for method in inside.split(" and "):
+            getattr(model, method)()
+    assert [module.training for module in model.modules()] == [mode] * 3
+    torch.testing.assert_close(model.state_dict(), before, rtol=0, atol=0)
+
+
+class FreezingNorm(nn.Sequential):
+    def train(self, mode=True):
+        super().train(mode)
+        self[1].eval()
+        return self
+
+
+@on_ranks(2, kind=(nn.Sequential, FreezingNorm))
+def test_averaged_restores_buffers_and_keeps_a_mode_that_changes_no_weight(rank, n, kind):
+    model = kind(build_model(), nn.BatchNorm1d(4), nn.BatchNorm1d(4)).train()
+    _, handle = start_run(model)
+    before = copy.deepcopy(model.state_dict())
+    with handle.averaged():
+        compute_loss(model, 0, rank)
+        model.eval()
+    assert not model.training
+    torch.testing.assert_close(model.state_dict(), before, rtol=0, atol=0)
+
+
+@on_ranks(2, gather=(True, False))
+def test_a_checkpoint_gives_the_warning_of_loaded_weights_once(rank, n, gather):
+    model = build_model()
+    optimizer, handle = start_run(model, steps=1)
+    own = copy.deepcopy(model.state_dict())
+    model.load_state_dict(build_model(seed=1).state_dict())
+    model.load_state_dict(own)
+    handle.state_dict(gather=gather)
+    model.load_state_dict(build_model(seed=1).state_dict())
+    with pytest.warns(RuntimeWarning, match="weights were loaded without the handle's checkpoint"):
+        handle.state_dict(gather=gather)
+    train(model, optimizer, [1])
