@@ -1,8 +1,8 @@
 """`StepState`: the state of a gradient pipeline, which keeps no trace of gradients that no optimizer step uses.
 
 A backward pass advances the state at once, because the next pass may add to its gradients. Those gradients are
-*pending* until an optimizer steps on them, and the state before them is kept that long. If the next pass finds them
-cleared instead, their entries of the state are rolled back. Nothing is sent: all ranks see the same loop.
+*pending* until an optimizer steps on them, and the state before them is kept that long. If they are cleared
+instead, their entries of the state are rolled back. Nothing is sent: all ranks see the same loop.
 
 A step holds the old and the new residuals anyway, so keeping the old ones is free, except in a second pass and where
 residuals are updated in place. There, a large model gives them up in passes that the previous step used. If such a pass
@@ -20,7 +20,7 @@ from torch import Tensor
 from torch.utils.hooks import RemovableHandle, unserializable_hook
 
 from ptcollect.adapters.gradient_users import GradientUsers, select_held
-from ptcollect.adapters.optimizer_steps import StepListener, list_parameters
+from ptcollect.adapters.optimizer_steps import StepListener, list_parameters, listen_to_zero_grad
 from ptcollect.compiling import eager
 from ptcollect.errors import warn_caller
 from ptcollect.leaves.tree import Leaves
@@ -46,6 +46,7 @@ class StepState(StepListener):
         self._is_active = pipeline.stateful
         if self._is_active:
             super().__init__()
+            listen_to_zero_grad()
         self._pipeline, self._meter = pipeline, meter
         self.current: State = {}
         """The state after the last pass, whatever has become of its gradients."""
@@ -158,6 +159,9 @@ class StepState(StepListener):
         elif not self._is_active and not self._hooks.keys().isdisjoint(map(id, list_parameters(optimizer))):
             self._is_active = True  # an optimizer has been built since the search
             self._note_step(optimizer, ())
+
+    def after_zero_grad(self) -> None:
+        self.check_gradients()  # now, so that the next forward pass has the memory
 
     def note_skipped_step(self, optimizer: Any) -> None:
         pass  # its gradients are discarded like any others
