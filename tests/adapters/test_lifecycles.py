@@ -22,6 +22,7 @@ pytestmark = pytest.mark.timeout(900)  # Hypothesis shrinks for up to 300 s, and
 
 RESTART, FINISH, REMOVE, LOAD = Event("restart"), Event("finish"), Event("remove"), Event("load_weights")
 NEW_OPTIMIZER, NAN_STEP = Event("replace_optimizer"), Event("step", nan_rank=1)
+DISCARD, SKIP = Event("discard", passes=3), Event("skip_step", rank=1)
 SWAPS = [Event("swap_weights", by="load_state_dict"), STEP, Event("swap_weights", by="copy_")]
 
 # One program for each guarantee, so that a short run covers all of them whatever it draws.
@@ -36,6 +37,10 @@ EXAMPLES = {
     "dropped_handle": Program(Setup("gradients", "list"), [Event("drop_handle")]),
     "load_before_first_step": Program(Setup("diloco"), [LOAD, RESTART]),
     "load_after_first_step": Program(Setup("diloco"), [STEP, LOAD]),
+    "load_before_restart": Program(Setup("diloco"), [STEP, LOAD, RESTART]),
+    "discarded_passes": Program(Setup("gradients", "ddp", has_state=True), [STEP, DISCARD, RESTART, DISCARD]),
+    "skipped_by_all": Program(Setup("gradients", "fsdp", has_state=True), [STEP, SKIP, STEP]),
+    "skipped_round": Program(Setup("diloco"), [STEP, SKIP, DISCARD, RESTART, SKIP]),
     "load_and_prune": Program(Setup("diloco"), [STEP, LOAD, Event("prune", pruned="before_attach")]),
     "load_and_clip": Program(Setup("diloco"), [STEP, LOAD, Event("clip_weights")]),
     "swap_and_clip": Program(Setup("diloco"), [STEP, *SWAPS, Event("clip_weights")]),

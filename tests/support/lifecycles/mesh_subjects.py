@@ -60,6 +60,10 @@ class HybridSubject(MeshSubject):
         self.replica.rows = slice(self.groups.grid.get_local_rank("model"), None, 2)
         super().step(**options)
 
+    def skip_step(self, rank: int) -> None:
+        self.replica.rows = slice(self.groups.grid.get_local_rank("model"), None, 2)
+        super().skip_step(rank)
+
 
 class GPipeSubject(MeshSubject):
     """One FSDP2 module per stage. The schedule reduces its gradients outside of backward."""

@@ -37,7 +37,7 @@ def make_plan(program: Program) -> Plan:
     for event in _list_events(program, reference):
         plan.events.append(event)
         if error := _predict_error(event):
-            plan.predictions.append(Prediction([], [], error))
+            plan.predictions.append(Prediction([], reference.predict_last_warnings(event), error))
             break
         reference.apply_event(event, seed=len(plan.events))
         weights = [replica.read_weights() for replica in reference.replicas]
@@ -82,8 +82,8 @@ def _expand_event(event: Event, reference: Reference) -> Iterator[Event]:
 def _is_defined(event: Event, reference: Reference) -> bool:
     """Return whether torch supports `event` at this point, and the documentation of `attach` says what it does."""
     setup, has_rounds, has_handle = reference.setup, reference.has_rounds, reference.has_handle
-    # Checkpoints do not hold the warnings that are due, or the count of skipped rounds that leads to one.
-    can_save = has_handle and not reference.due_warnings and not reference.rounds.skipped_in_a_row
+    # Checkpoints do not hold the count of skipped rounds, or the optimizer state of a gradient pipeline.
+    can_save = has_handle and STATE_DIFFERS not in reference.due_warnings and not reference.rounds.skipped_in_a_row
     match event.name, event.options:
         case "step", {"nan_rank": _}:
             # No round repairs an ignored parameter.
@@ -91,12 +91,15 @@ def _is_defined(event: Event, reference: Reference) -> bool:
             return can_skip and reference.rounds.skipped_in_a_row < 3
         case "step", {"batches": _} if reference.is_attached and not has_rounds:
             return has_handle and setup.wrapper != "ddp_static"  # torch fails if a static graph begins with no_sync
+        case "skip_step", _:
+            return _can_skip(reference)
         case "restart", {"fragments": fragments}:
             return can_save and setup.method == "streaming_diloco" and fragments <= setup.every
         case "restart", {"every": every}:
             return can_save and has_rounds and setup.method != "streaming_diloco" and every != setup.every
         case "restart", {"replicas": replicas}:
-            return can_save and has_rounds and not setup.ignored and replicas != setup.replicas
+            is_supported = has_rounds and not setup.ignored and not reference.due_warnings  # a new rank gets none
+            return can_save and is_supported and replicas != setup.replicas
         case "restart" | "save", _:
             return can_save
         case "roll_back", _:
@@ -118,12 +121,21 @@ def _is_defined(event: Event, reference: Reference) -> bool:
         case "update_teacher", _:
             return setup.teacher
         case "prune", _:
-            return not setup.pruned and not setup.is_fsdp
+            return not setup.pruned and not setup.is_fsdp and not setup.has_state  # pruning renames a parameter
         case "add_layer", _:
             # The reference does not model the fragment of a new layer.
             is_supported = has_rounds and setup.method != "streaming_diloco" and setup.wrapper in ("plain", "list")
             return is_supported and not setup.has_new_layer
     return True
+
+
+def _can_skip(reference: Reference) -> bool:
+    """Under local steps, a loop that has discarded gradients before each of its last steps may do so again."""
+    if not reference.has_rounds:
+        return reference.is_attached and not reference.setup.ignored
+    is_usual = all(reference.clearings[-4:-1]) and len(reference.clearings) > 1
+    has_state = not reference.is_optimizer_new and reference.rounds.steps > 0  # the reference expects it on all ranks
+    return has_state and not is_usual and not reference.due_warnings and not reference.rounds.skipped_in_a_row
 
 
 def _can_finish(reference: Reference) -> bool:

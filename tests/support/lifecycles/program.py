@@ -13,6 +13,7 @@ LAYOUTS = ("one", "two", "two_reversed")
 
 SCALE = 0.5
 """Ends the gradient pipeline, so that a pipeline that runs twice gives another result."""
+BETA = 0.5
 OUTER_LR, OUTER_MOMENTUM = 0.7, 0.9
 
 
@@ -31,6 +32,8 @@ class Setup:
     teacher: bool = False
     between_shards: bool = False
     """Whether a gradient pipeline replaces FSDP2's reduce-scatter. Otherwise only HSDP has several shards."""
+    has_state: bool = False
+    """Whether a gradient pipeline begins with ``momentum(BETA)``, which shows any trace of a discarded gradient."""
     pruned: str = ""
     """When a restart prunes the model: "before_attach" or "after_attach". Empty if the model is not pruned."""
     has_new_layer: bool = False

@@ -10,17 +10,18 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from tests.support.lifecycles.program import OUTER_LR, OUTER_MOMENTUM, SCALE, Event, Setup
+from tests.support.lifecycles.program import BETA, OUTER_LR, OUTER_MOMENTUM, SCALE, Event, Setup
 from tests.support.lifecycles.replica import Replica
 
 WEIGHTS_LOADED = "weights were loaded"
 STATE_DIFFERS = "optimizer state differs"
+UNFINISHED = "with {} local step"
 ROUNDS_SKIPPED = "every round meets NaN or Inf"
 
 
 @dataclass
 class Rounds:
-    """The state of a parameter pipeline."""
+    """The state of a pipeline."""
 
     steps: int = 0
     global_weights: dict[str, Tensor] = field(default_factory=dict)
@@ -40,17 +41,31 @@ class Reference:
         """Warnings that a later step must give."""
         self.warnings: list[str] = []
         """Warnings that the last event must give."""
+        self.averaged_at = self.loaded_at = 0
+        """The steps of the last `finish`, and of the checkpoint that was loaded last."""
+        self.clearings = [0]
+        """For each step, how often unused gradients were cleared before it; the last is for the next step."""
         self.saved: tuple[Setup, Rounds, list[dict[str, Any]]] | None = None
 
     def apply_event(self, event: Event, seed: int) -> None:
         self.warnings = []
         if event.name == "reattach" and self.is_attached:
             self.remove()  # under the old method
+        if event.name == "restart" and "replicas" not in event.changes:
+            self._end_run()
         self.setup = event.change_setup(self.setup)
         for replica in self.replicas:
             replica.apply_event(event, self.setup, seed)
         if hasattr(self, event.name):
             getattr(self, event.name)(**event.arguments)
+
+    def predict_last_warnings(self, event: Event) -> list[str]:
+        """Return the warnings of an event that then raises."""
+        self.warnings = []
+        if event.name == "restart":
+            self._give_warning(WEIGHTS_LOADED)
+            self._end_run()
+        return self.warnings
 
     @property
     def has_rounds(self) -> bool:
@@ -90,8 +105,10 @@ class Reference:
         for name, copies in self.list_shared().items():
             is_sharded = self.setup.between_shards and not (self.setup.wrapper == "fsdp_in_part" and "head" in name)
             if self.is_attached or self.setup.has_all_reduce or is_sharded:
-                mean = _compute_mean([param.grad for param in copies]) * (SCALE if self.is_attached else 1)
-                _assign_value([param.grad for param in copies], mean)
+                mean = _compute_mean([param.grad for param in copies])
+                if self.is_attached and self.setup.has_state:
+                    mean = self.rounds.momenta[name] = BETA * self.rounds.momenta.get(name, 0) + (1 - BETA) * mean
+                _assign_value([param.grad for param in copies], mean * (SCALE if self.is_attached else 1))
 
     def _add_global_weights(self) -> None:
         """Start every parameter from the value that rank 0 has just before its first update."""
@@ -123,13 +140,19 @@ class Reference:
             self.due_warnings.remove(text)
             self.warnings.append(text)
 
+    def _end_run(self) -> None:
+        steps, every = self.rounds.steps, self.setup.every
+        count = every - 1 if self.setup.method == "streaming_diloco" else steps % every
+        if self.has_rounds and steps != self.loaded_at and (count := min(count, steps - self.averaged_at)):
+            self.warnings.append(UNFINISHED.format(count))
+
     def _average_weights(self) -> None:
         for copies in self.list_shared(frozen=True).values():
             _assign_value(copies, _compute_mean(copies))
 
     # Events. Those without a method here must not affect synchronization.
 
-    def step(self, batches: int = 1, nan_rank: int | None = None) -> None:
+    def step(self, batches: int = 1, nan_rank: int | None = None, skipping_rank: int | None = None) -> None:
         for replica in self.replicas:
             replica.compute_gradients(batches, math.nan if replica.rank == nan_rank else 1.0)
         if self.has_rounds:
@@ -140,11 +163,22 @@ class Reference:
             if self.setup.has_all_reduce:
                 self._give_warning(STATE_DIFFERS)
         for replica in self.replicas:
-            replica.step_optimizers()
+            if replica.rank != skipping_rank:
+                replica.step_optimizers()
+        self.clearings.append(0)
         self.is_optimizer_new = False
         self.rounds.steps += 1
         if self.has_rounds and (names := self.list_due_parameters(self.rounds.steps)):
             self._run_round(names)
+
+    def discard(self, passes: int) -> None:
+        self.clearings[-1] += 1
+
+    def skip_step(self, rank: int) -> None:
+        if self.has_rounds:
+            self.discard(1)
+            self.step(skipping_rank=rank)
+            self.clearings[-1] += 1  # the skipping rank has not stepped since
 
     def load_weights(self) -> None:
         if self.has_outer_optimizer and self.rounds.steps:
@@ -157,8 +191,10 @@ class Reference:
     def finish(self) -> None:
         if self.has_rounds:
             self._average_weights()
+            self.averaged_at = self.rounds.steps
 
     def save(self) -> None:
+        self._give_warning(WEIGHTS_LOADED)
         self.saved = self.setup, copy.deepcopy(self.rounds), [replica.save_state() for replica in self.replicas]
 
     def roll_back(self) -> None:
@@ -167,8 +203,11 @@ class Reference:
         for replica, state in zip(self.replicas, states, strict=True):
             replica.load_state(state)
         self.due_warnings.discard(WEIGHTS_LOADED)
+        self.averaged_at, self.loaded_at = 0, self.rounds.steps
 
     def restart(self) -> None:
+        self._give_warning(WEIGHTS_LOADED)
+        self.averaged_at, self.loaded_at = 0, self.rounds.steps
         self.is_optimizer_new = False
         if self.setup.replicas == len(self.replicas):
             return
@@ -194,6 +233,7 @@ class Reference:
         for copies in self.list_shared(frozen=True).values():
             _assign_value(copies, copies[0].detach().clone())
         self.rounds, self.is_optimizer_new = Rounds(), False
+        self.averaged_at = self.loaded_at = 0
         self.is_attached = self.has_handle = True
         if self.has_rounds:
             self.due_warnings.discard(STATE_DIFFERS)

@@ -151,6 +151,13 @@ class Replica:
         self.model.new_layers.append(layer := nn.Linear(OUTPUTS, OUTPUTS))
         self.optimizers[0].add_param_group({"params": list(layer.parameters())})
 
+    def discard(self, passes: int) -> None:
+        """Run backward passes outside of ``no_sync``, and clear their gradients."""
+        self.model.zero_grad()
+        for index in range(passes):
+            (10 * self.wrapped(self.draw_batch(index)[0]).sum()).backward()
+        self.model.zero_grad()
+
     def schedule(self) -> None:
         for optimizer in self.optimizers:
             for group in optimizer.param_groups:

@@ -40,6 +40,8 @@ _EVENTS: list[Kind] = [
     *_MESH_EVENTS,
     (1, "step", {"batches": (2, 5, 40)}),
     (4, "step", {"nan_rank": (0, 1)}),
+    (4, "discard", {"passes": (1, 3)}),
+    (5, "skip_step", {"rank": (0, 1)}),
     (1, "evaluate", {}),
     (2, "swap_weights", {"by": ("load_state_dict", "copy_")}),
     (3, "update_teacher", {}),
@@ -59,6 +61,8 @@ _LATE_EVENTS: list[Kind] = [
 _HYBRID_EVENTS: list[Kind] = [
     *_MESH_EVENTS,
     (2, "step", {"batches": (2, 5)}),
+    (3, "discard", {"passes": (1, 3)}),
+    (3, "skip_step", {"rank": (0, 1)}),
     (1, "evaluate", {}),
     (2, "reattach", {"method": METHODS}),
     (2, "remove", {}),
@@ -83,7 +87,8 @@ def _decode_setup(data: Iterator[int], **choices: Sequence[Any]) -> Setup:
     choices |= {"every": PERIODS, "optimizer": OPTIMIZERS, "layout": ("one", *LAYOUTS), "between_shards": (False, True)}
     fields = {key: _choose_value(data, values) for key, values in choices.items()}
     fields["between_shards"] &= fields["method"] == "gradients" and fields["wrapper"] in _SHARDED
-    return Setup(**fields)
+    can_have_state = not fields["between_shards"] and fields["wrapper"] in (*WRAPPERS, "fsdp_hybrid")
+    return Setup(**fields, has_state=_choose_value(data, (False, True, True)) and can_have_state)
 
 
 def _decode_program(data: Iterator[int]) -> Program:
@@ -113,7 +118,7 @@ def _build_strategy(decode: Callable[[Iterator[int]], Program], size: int) -> st
     return st.binary(min_size=size, max_size=size).map(iter).map(decode)
 
 
-PROGRAMS = _build_strategy(_decode_program, 8 + 3 * 12)
-TENSOR_PARALLEL_PROGRAMS = _build_strategy(_decode_tensor_parallel_program, 6 + 3 * 6)
-GPIPE_PROGRAMS = _build_strategy(_decode_gpipe_program, 6 + 3 * 6)
-HYBRID_PROGRAMS = _build_strategy(_decode_hybrid_program, 6 + 3 * 10)
+PROGRAMS = _build_strategy(_decode_program, 9 + 3 * 12)
+TENSOR_PARALLEL_PROGRAMS = _build_strategy(_decode_tensor_parallel_program, 7 + 3 * 6)
+GPIPE_PROGRAMS = _build_strategy(_decode_gpipe_program, 7 + 3 * 6)
+HYBRID_PROGRAMS = _build_strategy(_decode_hybrid_program, 7 + 3 * 10)

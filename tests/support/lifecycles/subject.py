@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import io
 import math
+import warnings
 import weakref
 from contextlib import nullcontext
 from functools import cached_property
@@ -20,7 +21,7 @@ from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
 import ptcollect as pc
-from tests.support.lifecycles.program import OUTER_LR, OUTER_MOMENTUM, SCALE, Event, Setup
+from tests.support.lifecycles.program import BETA, OUTER_LR, OUTER_MOMENTUM, SCALE, Event, Setup
 from tests.support.lifecycles.replica import Model, Replica
 
 
@@ -71,10 +72,12 @@ class Subject:
             if hasattr(self, event.name):
                 getattr(self, event.name)(**event.arguments)
 
-    def close(self) -> None:
+    def close(self, *, may_warn: bool = False) -> None:
         """Detach the pipeline as the end of the process would, even if the handle was dropped."""
         if (handle := self._find_handle()) is not None:
-            handle.remove()
+            with warnings.catch_warnings():
+                warnings.filterwarnings("always" if may_warn else "ignore", ".* that the ranks have not averaged")
+                handle.remove()
         self.replica, self.handle, self._find_handle = None, None, lambda: None
 
     @property
@@ -91,7 +94,7 @@ class Subject:
         average = pc.bucketize(), pc.ring_reduce()
         match self.setup.method:
             case "gradients":
-                return pc.chain(*average, pc.scale(SCALE))
+                return pc.chain(*[pc.momentum(BETA)] * self.setup.has_state, *average, pc.scale(SCALE))
             case "local_sgd":
                 return pc.chain(pc.local_sgd(every), *average)
             case "diloco":
@@ -170,7 +173,7 @@ class Subject:
         optimizers = [None] * dist.get_world_size()
         if is_resized:
             dist.all_gather_object(optimizers, self.replica and self.replica.save_state()["optimizers"])
-        self.close()
+        self.close(may_warn=not is_resized)  # the ranks differ before and after
         self.setup = setup
         self._build_run(seed)
         if self.replica is not None:
@@ -190,6 +193,14 @@ class Subject:
         no_sync = self.handle.no_sync if self.handle and self.setup.method == "gradients" else nullcontext
         self.replica.compute_gradients(batches, math.nan if self.rank == nan_rank else 1.0, no_sync)
         self.replica.step_optimizers()
+
+    def skip_step(self, rank: int) -> None:
+        """The gradient of `rank` is NaN. Whoever gets NaN clears it in place of a step."""
+        self.replica.compute_gradients(1, math.nan if self.rank == rank else 1.0)
+        if self.rank == rank or self.setup.method == "gradients":
+            self.replica.model.zero_grad()
+        else:
+            self.replica.step_optimizers()
 
     def collect_garbage(self) -> None:
         gc.collect()
