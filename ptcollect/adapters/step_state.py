@@ -91,6 +91,7 @@ class StepState(StepListener):
 
     # Backward passes.
 
+    @eager
     def check_gradients(self) -> None:
         """Roll back the pending gradients that have been cleared; call it before a pass adds to them."""
         if not self._pending or ((task := graph_task()) == self._checked_task != -1):
@@ -109,7 +110,8 @@ class StepState(StepListener):
             is_in_place: whether the call would otherwise overwrite it.
             is_joining: whether other ranks may have run out of inputs, and take part without a loop.
         """
-        self.check_gradients()
+        if self._pending:
+            self.check_gradients()
         if not self._is_active:
             return False
         self._passes += 1
@@ -161,7 +163,8 @@ class StepState(StepListener):
             self._note_step(optimizer, ())
 
     def after_zero_grad(self) -> None:
-        self.check_gradients()  # now, so that the next forward pass has the memory
+        if self._pending:
+            self.check_gradients()  # now, so that the next forward pass has the memory
 
     def note_skipped_step(self, optimizer: Any) -> None:
         pass  # its gradients are discarded like any others
@@ -209,7 +212,6 @@ class StepState(StepListener):
         return restore_leaves(state, earlier, names)
 
 
-@eager
 def _report_gradient(reference: weakref.ref[StepState], _: Tensor) -> None:
-    if (state := reference()) is not None:
+    if (state := reference()) is not None and state._pending:  # this runs for every parameter in every pass
         state.check_gradients()

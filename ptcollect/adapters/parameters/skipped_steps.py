@@ -107,8 +107,9 @@ class SkippedSteps:
         if earlier is not None and earlier is not gradient and not (gradient.requires_grad or gradient.is_sparse):
             witnessed = list(self._unused.values())  # the loop has set .grad to None itself
             self._note_clearing(lambda: not are_finite(witnessed))
+        if not self._unused or id(param) in self._unused:  # the first witness of a step, or a further pass
+            self._communications, self._nodes = self._count_communications(), count_autograd_nodes()
         self._unused[id(param)] = gradient
-        self._communications, self._nodes = self._count_communications(), count_autograd_nodes()
 
     def _note_clearing(self, is_nonfinite: Callable[[], bool]) -> None:
         self._clearings += 1
