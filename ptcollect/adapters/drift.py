@@ -2,28 +2,38 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import torch
 from torch import Tensor
 
 from ptcollect.adapters.model.layout import find_routes
+from ptcollect.adapters.samples import Sample
 from ptcollect.errors import warn_caller
 from ptcollect.leaves.dtensors import local
 from ptcollect.leaves.tree import Leaves
 from ptcollect.options import Group
 from ptcollect.stages.pipeline import Pipeline
+from ptcollect.stages.stage import Sent
 from ptcollect.step.replica_probe import ReplicaProbe
 
-_SAMPLE = 1024  # elements of each parameter
 # Intervals are odd, for two models that take turns.
 _FIRST_STEP, _FIRST_INTERVAL, _LONGEST_INTERVAL = 8, 9, 127
 
 
 class DriftCheck:
-    """Has samples of the weights compared in steps 8, 17, 36, 75, 154 and then every 127, and warns once."""
+    """Has samples of the weights compared in steps 8, 17, 36, 75, 154 and then every 127, and warns once.
+
+    They are taken a step earlier, so that the host does not wait for the device.
+    """
 
     def __init__(self, *, is_enabled: bool = True) -> None:
         self.is_enabled = is_enabled
         self._steps, self._next_step, self._interval = 0, _FIRST_STEP, _FIRST_INTERVAL
+        self._samples: dict[Any, tuple[Sample, list[str], Sent]] = {}
+
+    def __getstate__(self) -> dict[str, Any]:
+        return vars(self) | {"_samples": {}}
 
     def count_step(self) -> None:
         """Begin the next step."""
@@ -34,14 +44,22 @@ class DriftCheck:
 
     @property
     def is_due(self) -> bool:
-        """Whether this step compares the replicas."""
-        return self.is_enabled and self._steps == self._next_step
+        """Whether this step samples or compares the replicas."""
+        return self.is_enabled and self._steps >= self._next_step - 1
 
     def make_probe(self, pipeline: Pipeline, params: Leaves, group: Group | None) -> ReplicaProbe | None:
-        """Return the option ``probe`` for this step's call: None, unless a comparison is due."""
-        if not (self.is_due and pipeline.communicates and all(each.consensus for each in pipeline.reducers())):
+        """Return the option ``probe`` for this step's call on `group`: None, unless a comparison is due."""
+        if not self.is_due:
             return None
-        return ReplicaProbe({name: _sample(p) for name, p in params.items()}, find_routes(pipeline, params, group))
+        if self._steps < self._next_step:
+            if params and pipeline.communicates and all(reducer.consensus for reducer in pipeline.reducers()):
+                sample = Sample([_flatten_real(param) for param in params.values()])
+                self._samples[group] = sample, list(params), find_routes(pipeline, params, group)
+            return None
+        if group not in self._samples:
+            return None
+        sample, names, routes = self._samples.pop(group)
+        return ReplicaProbe(dict(zip(names, torch.split(sample.read(), sample.sizes), strict=True)), routes)
 
     def report(self, probe: ReplicaProbe | None) -> None:
         """Warn if the call with `probe` has found a difference."""
@@ -56,7 +74,8 @@ class DriftCheck:
             )
 
 
-def _sample(param: Tensor) -> Tensor:
+def _flatten_real(param: Tensor) -> Tensor:
+    """Return the real numbers of this rank's part of `param`, without gaps. Only rare layouts need a copy."""
     data = local(param).detach()
-    stride = data.numel() // _SAMPLE | 1  # odd, to reach all columns of a matrix
-    return data.reshape(-1)[::stride].clone(memory_format=torch.contiguous_format)
+    data = torch.view_as_real(data) if data.is_complex() else data
+    return data if data.is_contiguous(memory_format=torch.channels_last) else data.contiguous()

@@ -7,12 +7,14 @@ from collections.abc import Iterable
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet
 
+from torch import Tensor
 from torch.optim import Optimizer
 
 from ptcollect.adapters.optimizer_steps import list_parameters
 from ptcollect.adapters.samples import WeightMarks
 from ptcollect.leaves.gradients import are_zero
 from ptcollect.leaves.tree import Leaves
+from ptcollect.torch_internals import tensor_version
 
 _TRUSTED_CLEARINGS = 2  # after an optimizer's step; from then on it may be updating its weights unseen
 
@@ -26,6 +28,8 @@ class GradientUsers:
         """For each optimizer that has been seen to step, how often its gradients have been cleared since."""
         self._has_searched = False
         self._marks: WeightMarks | None = None
+        self._versions: dict[str, int] = {}
+        """Those of the gradients on devices, where reading the values would stall the host."""
 
     @property
     def may_exist(self) -> bool:
@@ -61,7 +65,9 @@ class GradientUsers:
             self._clearings[optimizer] += bool(select_held(optimizer, params))
 
     def note_pass(self, params: Leaves) -> None:
-        """Record the weights of those `params`, which have new gradients, whose updates may go unseen."""
+        """Record that `params` have new gradients, and the weights of those whose updates may go unseen."""
+        grads = {name: param.grad for name, param in params.items() if not param.is_cpu}
+        self._versions = {name: tensor_version(grad) for name, grad in grads.items() if grad is not None}
         trusted = [optimizer for optimizer, count in self._clearings.items() if count < _TRUSTED_CLEARINGS]
         names = params.keys() - _select_held_by_any(trusted, params)
         if names and self._has_searched:
@@ -73,9 +79,13 @@ class GradientUsers:
         names = {name for name, param in params.items() if param.grad is None}
         groups = [select_held(optimizer, params) for optimizer in self._optimizers]
         for group in [*groups, params.keys() - set().union(*groups)]:
-            if are_zero(params[name].grad for name in group):
+            is_untouched = any(self._is_untouched(name, params[name].grad) for name in group)
+            if not is_untouched and are_zero(params[name].grad for name in group):
                 names.update(group)
         return {name: params[name] for name in names}
+
+    def _is_untouched(self, name: str, grad: Tensor | None) -> bool:
+        return grad is not None and self._versions.get(name) == tensor_version(grad)
 
     def select_unused(self, params: Leaves) -> set[str]:
         """Return those of `params` that an optimizer holds and that nothing has updated since their gradients came.

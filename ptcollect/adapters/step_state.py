@@ -127,9 +127,8 @@ class StepState(StepListener):
             self._earlier, self._is_lost = {"step": self._earlier["step"]}, True
         return keeps_current and not self._is_lost
 
-    def end_pass(self, state: State, list_params: Callable[[], Leaves]) -> None:
-        """Take the `state` after a call, which has given gradients to the parameters of `list_params`."""
-        self.current = state
+    def end_pass(self, list_params: Callable[[], Leaves]) -> None:
+        """Track the gradients of `list_params`, after they have been written and `current` has been set."""
         if not self._is_active:
             return
         params = list_params()

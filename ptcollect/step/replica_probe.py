@@ -9,10 +9,10 @@ from ptcollect.stages.stage import Sent
 
 
 class ReplicaProbe:
-    """`samples` of this rank's weights, of which the ranks along each mesh dim should have `routes` in common."""
+    """CPU `samples` of this rank's weights, of which the ranks along each mesh dim should have `routes` in common."""
 
     def __init__(self, samples: Leaves, routes: Sent) -> None:
-        self.samples, self.routes = {path: samples[path].cpu() for path in sorted_paths(samples)}, routes
+        self.samples, self.routes = {path: samples[path] for path in sorted_paths(samples)}, routes
         self.digests = {
             axis: digest_leaves({path: sample for path, sample in self.samples.items() if path in paths})
             for axis, paths in routes.items()

@@ -93,7 +93,7 @@ def test_the_intervals_grow_to_a_bound():
     for step in range(1, 700):
         check.count_step()
         due += [step] * check.is_due
-    assert due == [8, 17, 36, 75, 154, 281, 408, 535, 662]
+    assert due[1::2] == [step + 1 for step in due[::2]] == [8, 17, 36, 75, 154, 281, 408, 535, 662]
 
 
 def train_with_temperature(model, optimizer, temperature, rank, after_backward=lambda: None):

@@ -54,13 +54,14 @@ def check_host_waits(rank, n):
         optimizer = build_sgd(model)
         handle = pc.attach(build_diloco(every) if kind == "diloco" else MEAN, model, optimizer)
         waits = {step: take_step(model, optimizer, step, rank, handle.no_sync) for step in range(10)}
-        # DDP rebuilds its buckets in step 1, the check for drift runs in step 7, and a round votes on NaN.
-        exempt = {"ddp": (0, 1), "plain": (7,), "diloco": (3, 7)}[kind]
+        # DDP rebuilds its buckets in step 1, and a round votes on NaN.
+        exempt = {"ddp": (0, 1), "plain": (), "diloco": (3, 7)}[kind]
         assert {step: each for step, each in waits.items() if each and step not in exempt} == {}, kind
         reference = Reference(n, every, OUTER_LR if kind == "diloco" else 1.0).train(range(10), take_step)
         assert_close([param.detach().cpu() for param in model.parameters()], reference.models[rank])
         assert samples, "the guard took no sample"
         samples.clear()
+        handle.finish()
         handle.remove()
     emulated_gpu.syncs.clear()
     torch.zeros(1, device=DEVICE).item()
@@ -70,3 +71,28 @@ def check_host_waits(rank, n):
 @emulated_only
 def test_ordinary_steps_and_accumulation_add_no_host_wait():
     run_on_device(2, check_host_waits)
+
+
+def check_discarded_gradients(rank, n):
+    """Only a gradient whose version has changed is read."""
+    pipeline = pc.chain(pc.error_feedback(), pc.compress("int2"), pc.ring_reduce())
+    for wrap in (DistributedDataParallel, lambda model: model):
+        runs = []
+        for discards in (False, True):
+            model = wrap(build_model().to(DEVICE))
+            optimizer, x = build_sgd(model), torch.full((2, 4), rank + 1.0).to(DEVICE)
+            pc.attach(pipeline, model, optimizer)
+            for _ in range(3):
+                if discards:
+                    model(3 * x).sum().backward()
+                for param in model.parameters():
+                    if param.grad is not None:
+                        param.grad.zero_()
+                model(x).sum().backward()
+                optimizer.step()
+            runs.append([param.detach().cpu() for param in model.parameters()])
+        assert_close(*runs, atol=0)
+
+
+def test_gradients_that_are_zeroed_in_place_leave_no_trace():
+    run_on_device(2, check_discarded_gradients)

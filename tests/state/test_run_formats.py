@@ -4,6 +4,7 @@ Those of the frameworks are resumed in tests/integrations/check_common.py.
 """
 
 import tempfile
+import warnings
 
 from ptcollect.state.formats import FORMAT
 from tests.state.fixtures import write_runs
@@ -17,5 +18,6 @@ def test_every_format_has_a_fixture():
 
 @on_ranks(write_runs.RANKS, name=write_runs.list_saved_runs("attach", "rounds", "pickle"))
 def test_runs_continue(rank, n, name):
+    warnings.filterwarnings("ignore", ".* that the ranks have not averaged")  # the runs end between rounds
     with tempfile.TemporaryDirectory() as folder:
         write_runs.assert_run_continues(name, folder)

@@ -53,7 +53,7 @@ class BackwardPass:
         self._waiting: list[tuple[Tensor, Future[Tensor]]] = []
         self._lock = threading.Lock()
         self._done = threading.Event()
-        self._started = False
+        self._started = self._is_untracked = False
         self._joined = graph_task() == -1
 
     @property
@@ -110,7 +110,7 @@ class BackwardPass:
             if self._joined:
                 self.hook.state = merged(self.hook.state, state, self.hook.pipeline.by_state_key)
             else:
-                self.hook.step_state.end_pass(state, self._list_used)
+                self.hook.step_state.current, self._is_untracked = state, True
             self.hook.steps += 1
             if self.hook._names is not None:
                 self.hook._expected = self.arrivals.usage
@@ -124,9 +124,11 @@ class BackwardPass:
         self._waiting.clear()
         self._done.set()
 
-    def _list_used(self) -> dict[str, Tensor]:
-        paths = self.arrivals.usage.paths
-        return {name: param for param, name in (self.hook._names or {}).items() if name in paths}
+    def track_gradients(self) -> None:
+        """Report the results to the hook's `StepState`, once DDP has written them to ``.grad``."""
+        if self._is_untracked:
+            self._is_untracked, paths, names = False, self.arrivals.usage.paths, self.hook._names or {}
+            self.hook.step_state.end_pass(lambda: {name: param for param, name in names.items() if name in paths})
 
     @torch.no_grad()
     def _write(self, result: dict[str, Tensor]) -> None:

@@ -112,9 +112,9 @@ class Overlap(GradientHandle, Joinable):
             self._abandon("the backward pass on this rank broke off before its end")
             raise PipelineError("overlap: the backward pass on this rank broke off before its end; skip this step")
         self._step = None
-        grads, state = self._finish(step, self._start)
+        grads, self.step_state.current = self._finish(step, self._start)
         write_gradients(self._params, grads)
-        self.step_state.end_pass(state, lambda: with_gradients(step.params))
+        self.step_state.end_pass(lambda: with_gradients(step.params))
         self.steps += 1
         check_conflicts("overlap", self.pipeline, ModelLayout(dict(step.params)), self._options["group"])
         self.drift.report(self._probe)
