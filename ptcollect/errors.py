@@ -67,12 +67,17 @@ class OutOfTurnError(TreeMismatchError):
     """Calls of `overlap` handles did not match, perhaps only because backward reached them in different orders."""
 
 
-class PeerLostError(PtcollectError):
+class PeerLostError(PtcollectError, RuntimeError):
     """A peer died, raised, or stayed silent past the timeout, so this call cannot finish on any rank.
 
+    It is a ``RuntimeError``, as the errors of torch's own collectives are.
+
     >>> import ptcollect as pc
-    >>> issubclass(pc.PeerLostError, pc.PtcollectError)
-    True
+    >>> (
+    ...     issubclass(pc.PeerLostError, pc.PtcollectError),
+    ...     issubclass(pc.PeerLostError, RuntimeError),
+    ... )
+    (True, True)
     """
 
     def __init__(self, text: str, *, gone: bool = False) -> None:
