@@ -6,10 +6,14 @@ have caching allocators of their own.
 
 from __future__ import annotations
 
+import ctypes
 import itertools
 import mmap
 import weakref
+from collections import deque
+from collections.abc import Callable
 from contextlib import suppress
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -20,45 +24,65 @@ MIN_BYTES = 128 << 10
 """Smaller buffers come from torch's allocator, which reuses them already."""
 
 MAX_IDLE_BYTES = 256 << 20
-"""Beyond this, the blocks that have been idle longest go back to the operating system."""
+"""Idle blocks beyond this are released: those of one size at once, others at the next allocation."""
+
+
+class Lease(weakref.ref[Any]):
+    """The use of a `block` of memory by a tensor and its views."""
+
+    __slots__ = ("block", "label")
+    block: memoryview
+    label: int
+
+
+def lease_block(block: memoryview, on_free: Callable[[Any], None], label: int = 0) -> Any:
+    """Return a buffer over `block`. When the buffer is freed, its `Lease` is passed to `on_free`.
+
+    `on_free` must be a built-in, such as ``deque.append``: Python ignores a Ctrl-C that arrives in a finalizer's code.
+    """
+    buffer: Any = (ctypes.c_char * len(block)).from_buffer(block)
+    buffer.lease = lease = Lease(buffer, on_free)
+    lease.block, lease.label = block, label
+    return buffer
 
 
 class Pool:
     """Hands out blocks of private memory. A subclass may take them from elsewhere."""
 
     def __init__(self) -> None:
-        # Finalizers run on any thread and inside any allocation, so a lock could deadlock. Dict operations are atomic.
-        self._idle: dict[tuple[int, int], memoryview] = {}  # by size and ticket, the longest idle first
-        self._tickets = itertools.count()
+        # A lock could be held during a fork. The operations on dicts and deques are atomic.
+        self._idle: dict[int, deque[Lease]] = {}  # by size, the longest idle first
+        self._last_use: dict[int, int] = {}  # by size
+        self._clock = itertools.count()
 
     def allocate(self, numel: int, dtype: torch.dtype) -> Tensor:
         """Return an uninitialized flat tensor whose storage has exactly its size."""
-        block = self._take_block(numel * dtype.itemsize)
-        lease = memoryview(block)
-        weakref.finalize(lease, self._return_block, block).atexit = False
-        return torch.frombuffer(lease, dtype=dtype, count=numel)
-
-    def _take_block(self, size: int) -> memoryview:
+        size = numel * dtype.itemsize
         step = max(1 << (size.bit_length() - 4), mmap.PAGESIZE)
         size += -size % step  # eight sizes per power of two, so that similar buffers share blocks
-        for key in reversed(self._idle.copy()):  # the latest is the likeliest to be in a cache
-            if key[0] == size and (block := self._idle.pop(key, None)) is not None:
-                return block
-        return self._create_block(size)
+        self._last_use[size] = next(self._clock)
+        if size not in self._idle:
+            self._idle.setdefault(size, self._create_queue(size))
+        idle = self._idle[size]
+        try:
+            block = idle.pop().block  # the latest is the likeliest to be in a cache
+        except IndexError:
+            block = self._create_block(size)
+        self.trim(MAX_IDLE_BYTES)
+        return torch.frombuffer(lease_block(block, idle.append), dtype=dtype, count=numel)
 
-    def _return_block(self, block: memoryview) -> None:
-        if len(block) > MAX_IDLE_BYTES:
-            self._discard_block(block)
-            return
-        self._idle[len(block), next(self._tickets)] = block
-        blocks = self._idle.copy()
-        excess = sum(map(len, blocks.values())) - MAX_IDLE_BYTES
-        for key in blocks:
-            if excess <= 0:
-                break
-            if (oldest := self._idle.pop(key, None)) is not None:
-                excess -= len(oldest)
-                self._discard_block(oldest)
+    def trim(self, limit: int) -> None:
+        """Give back idle blocks beyond `limit` bytes, starting with the size that has not been used for longest."""
+        queues = self._idle.copy()
+        excess = sum([size * len(idle) for size, idle in queues.items()]) - limit
+        for size in sorted(queues, key=self._last_use.__getitem__) if excess > 0 else ():
+            with suppress(IndexError):
+                while excess > 0:
+                    self._discard_block(queues[size].popleft().block)
+                    excess -= size
+
+    def _create_queue(self, size: int) -> deque[Lease]:
+        return deque(maxlen=MAX_IDLE_BYTES // size)  # this bound holds even if no allocation follows
 
     def _create_block(self, size: int) -> memoryview:
         try:
@@ -81,3 +105,8 @@ def allocate(numel: int, dtype: torch.dtype, device: torch.device) -> Tensor:
     if numel * dtype.itemsize < MIN_BYTES or device.type != "cpu" or is_tracing():
         return torch.empty(numel, dtype=dtype, device=device)
     return _pool.allocate(numel, dtype)
+
+
+def release_idle_blocks() -> None:
+    """Give all idle blocks back to the operating system."""
+    _pool.trim(0)

@@ -47,7 +47,17 @@ class Rendezvous:
                 present, since = len(entries), time.monotonic()
             if self.has_ended() or asked - since > self.patience:
                 raise RuntimeError(f"{missing[0]} did not come")
-            time.sleep(min(0.1, 0.002 + (time.monotonic() - since) / 10))  # a late rank finds the store at rest
+            _pause(since)
+
+    def wait_for_all(self, topic: str) -> None:
+        """Return when all ranks have called this. Unlike a `gather`, it reads only a counter."""
+        present, since = self.store.add(topic, 1), time.monotonic()
+        while present < len(self.names):
+            if self.has_ended() or time.monotonic() - since > self.patience:
+                raise RuntimeError(f"{len(self.names) - present} of the ranks did not come")
+            _pause(since)
+            if (count := self.store.add(topic, 0)) > present:
+                present, since = count, time.monotonic()
 
     def _read_lines(self, topic: str) -> list[bytes]:
         if self.store.has_extended_api():
@@ -60,3 +70,7 @@ class Rendezvous:
         began = time.monotonic()
         self.store.check(["round trip"])
         return time.monotonic() - began
+
+
+def _pause(since: float) -> None:
+    time.sleep(min(0.1, 0.002 + (time.monotonic() - since) / 10))  # a late rank finds the store at rest

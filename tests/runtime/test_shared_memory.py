@@ -1,13 +1,16 @@
 """When ranks share memory, what that memory holds, and who can reach it."""
 
 import ctypes
+import errno
 import gc
+import mmap
 import os
 import socket
 import subprocess
 import sys
 import time
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import torch
@@ -15,13 +18,16 @@ import torch.distributed as dist
 
 import ptcollect as pc
 from ptcollect.kernels import pool
+from ptcollect.runtime import engine
 from ptcollect.runtime.engine import describe_transport
 from ptcollect.runtime.rendezvous import Rendezvous
-from ptcollect.runtime.transports import same_host
-from ptcollect.runtime.transports.arena import Arena, create_file, map_file
+from ptcollect.runtime.transports import arena, same_host
+from ptcollect.runtime.transports.arena import Arena
+from ptcollect.runtime.transports.memory_file import create_file
 from tests.support import ranks
 from tests.support.platforms import needs_namespaces, needs_root, needs_shared_memory
 from tests.support.ranks import on_ranks
+from tests.support.resources import count_descriptors, count_shared_bytes
 
 pytestmark = needs_shared_memory
 DENSE = pc.parse("dense")
@@ -68,23 +74,40 @@ def fall_back(rank, n, obstacle):
 
     if rank == 1 and obstacle == "PTCOLLECT_SHARED_MEMORY":
         os.environ[obstacle] = "0"
-    if rank == 1 and obstacle == "allocate memory":  # room for its own file, but not for the peers'
+    if rank == 1 and obstacle == "allocate memory":  # room for gloo, but not for the first segment
         used = int(Path("/proc/self/statm").read_text().split()[0]) * resource.getpagesize()
-        resource.setrlimit(resource.RLIMIT_AS, 2 * (used + (100 << 30),))
+        resource.setrlimit(resource.RLIMIT_AS, 2 * (used + (8 << 30),))
+        arena.FIRST_SEGMENT_BYTES = 16 << 30
+    if rank == 2 and obstacle == "File too large":
+        resource.setrlimit(resource.RLIMIT_FSIZE, 2 * (1 << 30,))
+    if rank == 1 and obstacle in ("MemoryError", "can't start new thread"):
+        same_host.Arena = mock.Mock(side_effect=MemoryError() if obstacle == "MemoryError" else RuntimeError(obstacle))
     if rank == 1 and obstacle == "needs Linux":
         del os.memfd_create
     assert_mean_works(rank, n)
+    assert not count_shared_bytes()
+    assert not count_descriptors("memfd:ptcollect")
     return describe_transport(None)
 
 
-@pytest.mark.parametrize("obstacle", ["PTCOLLECT_SHARED_MEMORY", "allocate memory", "needs Linux"])
+@pytest.mark.parametrize(
+    "obstacle",
+    [
+        "PTCOLLECT_SHARED_MEMORY",
+        "allocate memory",
+        "needs Linux",
+        "File too large",
+        "MemoryError",
+        "can't start new thread",
+    ],
+)
 def test_all_ranks_use_gloo_if_one_cannot_share_memory(obstacle):
     try:
         transports = ranks.run(3, fall_back, {"obstacle": obstacle}, new=True)
     finally:
         ranks.discard(3)
     assert all(each.startswith("gloo (no shared memory: ") for each in transports)
-    assert obstacle in transports[1], transports
+    assert all(obstacle in each for each in transports), transports
 
 
 def connect_in_namespace(rank, n, command, moved):
@@ -131,9 +154,10 @@ def connect_beside_another_user(rank, n):
 
     if rank == 1:
         connect_second.__name__, same_host._Handshake.connect = "connect", connect_second
-    _, sockets = same_host.connect_ranks(Rendezvous(store, rank, range(n), 60, lambda: False))
+    memory, sockets = same_host.connect_ranks(Rendezvous(store, rank, range(n), 60, lambda: False))
     assert list(sockets) == [1 - rank]
     sockets[1 - rank].close()
+    memory.close()
     assert [os.waitpid(child, 0)[1] for child in children] == [0] * rank
 
 
@@ -159,6 +183,30 @@ def test_memory_stays_bounded_if_a_sender_could_run_ahead(rank, n):
     assert measure_shared_mib() - before < 48  # 60 broadcasts are 240 MiB
 
 
+@on_ranks(2, 3)
+def test_address_space_follows_the_traffic(rank, n):
+    DENSE(torch.ones(9))
+    assert count_shared_bytes() == 1 << 20
+    x = torch.ones(1 << 20)
+    for _ in range(20):
+        DENSE(x)
+    assert count_shared_bytes() <= 4 * n * x.nbytes
+
+
+@on_ranks(2)
+def test_more_loans_than_fit_one_notice_are_all_returned(rank, n):
+    DENSE(torch.ones(9))
+    transport, received = engine._communicator_of(None).private[None].host, []
+    for size in [5000] * 1500 + [1] * 2:
+        received.append({})
+        for operation in transport.exchange({1 - rank: torch.ones(size).byte()}, {1 - rank: size}, received[-1], 0):
+            operation.wait()
+        if len(received) == 1500:
+            assert len(transport._arena._lent) == 1500
+            received.clear()
+    assert not transport._arena._lent
+
+
 @pc.reducer(consensus=False)
 async def scribbling(x, comm):
     """Overwrites what it has sent and what it has received, as a custom reducer may."""
@@ -178,24 +226,32 @@ def test_a_custom_reducer_may_overwrite_its_packets(rank, n):
 
 @pytest.fixture
 def arenas():
-    descriptors = [create_file() for _ in range(3)]
-    yield [Arena(rank, dict(enumerate(map(map_file, descriptors)))) for rank in range(3)]
-    for descriptor in descriptors:
-        os.close(descriptor)
+    file = create_file(3)
+    arenas = [Arena(rank, file) for rank in range(3)]
+    os.close(file)
+    yield arenas
+    for each in arenas:
+        each.close()
 
 
 def pass_on(arenas, lender, borrower, tensor):
     return arenas[borrower].borrow(lender, arenas[lender].lend(tensor), len(tensor))
 
 
+def return_loans(arenas):
+    for lender in (1, 0):
+        for number in arenas[lender + 1].pop_freed(lender, 9):
+            arenas[lender].end_loan(number)
+
+
 def test_a_forwarded_block_is_reused_only_after_its_last_borrower(arenas):
     last = pass_on(arenas, 1, 2, pass_on(arenas, 0, 1, arenas[0].allocate_bytes(9000).fill_(7)))
-    arenas[1].reclaim()
+    return_loans(arenas)
     other = arenas[0].allocate_bytes(9000)
     assert not other.any()
     assert last.eq(7).all()
     del last
-    arenas[1].reclaim()
+    return_loans(arenas)
     assert arenas[0].allocate_bytes(9000).eq(7).all()
 
 
@@ -204,7 +260,8 @@ def test_a_forwarded_block_is_reused_only_after_its_last_borrower(arenas):
 def test_a_rank_that_fails_frees_nothing_that_a_peer_reads(arenas, monkeypatch, failed, idle_bytes):
     monkeypatch.setattr(pool, "MAX_IDLE_BYTES", idle_bytes)
     last = pass_on(arenas, 1, 2, pass_on(arenas, 0, 1, arenas[0].allocate_bytes(9000).fill_(7)))
-    arenas[failed].freeze()
+    arenas[failed].close()
+    return_loans(arenas)
     arenas[0].allocate_bytes(9000).zero_()
     assert last.eq(7).all()
 
@@ -213,7 +270,69 @@ def test_idle_pages_go_back_to_the_system(arenas, monkeypatch):
     monkeypatch.setattr(pool, "MAX_IDLE_BYTES", 4 << 20)
     gc.collect()
     before = measure_shared_mib()
-    packets = [arenas[0].allocate_bytes(4 << 20).fill_(1) for _ in range(8)]
+    loans = [arenas[0].lend(arenas[0].allocate_bytes(4 << 20).fill_(1)) for _ in range(8)]
     assert measure_shared_mib() - before > 28
-    packets.clear()
+    for loan in loans:
+        arenas[0].end_loan(loan.number)
     assert measure_shared_mib() - before < 8
+
+
+def test_blocks_are_reused_where_their_pages_cannot_be_given_back(arenas, monkeypatch):
+    monkeypatch.setattr(pool, "MAX_IDLE_BYTES", 0)
+    monkeypatch.setattr(mmap, "MADV_REMOVE", 9999)  # the kernel refuses it, as gVisor does the real one
+    loans = []
+    for _ in range(5):
+        loans.append(arenas[0].lend(arenas[0].allocate_bytes(1 << 20)))
+        arenas[0].end_loan(loans[-1].number)
+    assert len({loan.offset for loan in loans}) == 1
+
+
+def test_blocks_of_any_sizes_lie_apart_and_reach_the_borrower(arenas):
+    sizes = [5000, 1 << 20, 900_000, 5 << 20, 5000, 3 << 20, (8 << 20) + 1]
+    borrowed = [pass_on(arenas, 2, 0, arenas[2].allocate_bytes(size).fill_(i)) for i, size in enumerate(sizes)]
+    assert all(tensor.eq(i).all() for i, tensor in enumerate(borrowed))
+    with pytest.raises(MemoryError, match="PTCOLLECT_SHARED_MEMORY=0"):
+        arenas[0].allocate_bytes(1 << 36)
+
+
+def test_only_a_tensor_in_use_keeps_memory_mapped_after_closing(arenas):
+    gc.collect()
+    others = count_shared_bytes() - 3 * (1 << 20)
+    tensor = pass_on(arenas, 0, 1, arenas[0].allocate_bytes(2 << 20).fill_(7))
+    pass_on(arenas, 0, 1, arenas[0].allocate_bytes(8 << 20))
+    for each in arenas:
+        each.close()
+    assert count_shared_bytes() - others == 2 << 20
+    assert tensor.eq(7).all()
+    del tensor
+    assert count_shared_bytes() == others
+
+
+def test_freeing_a_buffer_runs_no_python_code(arenas):
+    # A KeyboardInterrupt there would be ignored.
+    tensors = [pool.allocate(1 << 20, torch.uint8, torch.device("cpu")), arenas[0].allocate_bytes(9000)]
+    tensors.append(pass_on(arenas, 0, 1, arenas[0].allocate_bytes(9000)))
+    events, before = [], sys.getprofile()
+    sys.setprofile(lambda frame, event, _: events.append(event))
+    tensors.clear()
+    sys.setprofile(before)
+    assert "call" not in events
+    assert arenas[1].pop_freed(0, 9) == [0]
+
+
+def test_idle_blocks_of_several_sizes_share_one_bound(monkeypatch):
+    monkeypatch.setattr(pool, "MAX_IDLE_BYTES", 6 << 20)
+    blocks = pool.Pool()
+    for mebibytes in (3, 4, 2, 1):
+        blocks.allocate(mebibytes << 20, torch.uint8).fill_(7)
+    assert [bool(blocks.allocate(size << 20, torch.uint8).any()) for size in (4, 2, 3)] == [True, True, False]
+
+
+def test_a_file_that_cannot_be_sized_is_closed():
+    before = count_descriptors("memfd:ptcollect")
+    with (
+        mock.patch.object(os, "ftruncate", side_effect=OSError(errno.EFBIG, "too large")),
+        pytest.raises(OSError, match="too large"),
+    ):
+        create_file(2)
+    assert count_descriptors("memfd:ptcollect") == before

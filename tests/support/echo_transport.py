@@ -79,7 +79,7 @@ def echo_group(n: int) -> Iterator[Posted]:
     try:
         with (
             mock.patch.dict(os.environ, PTCOLLECT_SHARED_MEMORY="0"),
-            mock.patch.object(choice, "_connect_sockets", return_value=(0.0, None)),
+            mock.patch.object(choice, "_survey_ranks", return_value=(False, False)),
             mock.patch.object(groups, "connect_gloo", return_value=_Echo(posted)),
             mock.patch.object(groups, "backends", return_value={"cpu": "gloo"}),
         ):

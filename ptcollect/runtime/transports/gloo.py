@@ -16,8 +16,11 @@ from torch import Tensor
 
 from ptcollect.runtime.threads import in_thread
 from ptcollect.runtime.transports.backend import BackendTransport
-from ptcollect.runtime.transports.transport import CPU, Operation, TransportError
+from ptcollect.runtime.transports.transport import CPU, Operation, Transport, TransportError
 from ptcollect.torch_internals import groups
+
+ConnectGloo = Callable[[Callable[[], bool]], Transport]
+"""Connects gloo, and gives up when its argument returns True."""
 
 _MAX_DUPLEX_RANKS = 16  # gloo connects every pair of ranks
 _UNUSED_TAG = 2**31 - 1
@@ -143,6 +146,52 @@ class LazyGlooTransport(GlooTransport):
         operations = starting.result()
         self._unconnected.difference_update(send, receive)
         return operations
+
+
+class DeferredAllReduce:
+    """The all-reduces of a transport that has none. gloo costs a port, threads and sockets, and most runs need none.
+
+    It is connected in the first wait, so that starting an all-reduce never waits for a peer.
+    """
+
+    def __init__(self, connect: ConnectGloo, timeout: timedelta) -> None:
+        self._connect, self._timeout = connect, timeout
+        self._gloo: Transport | None = None
+        self._queued: list[tuple[Tensor, list[Operation]]] = []
+        self._is_closed = False
+
+    def start(self, tensor: Tensor, has_lost_peer: Callable[[], bool]) -> list[Operation]:
+        """See `Transport.all_reduce`."""
+        if self._gloo is not None:
+            return self._gloo.all_reduce(tensor)
+        started: list[Operation] = []
+        self._queued.append((tensor, started))
+        return [Operation("all-reducing", tensor.nbytes, None, partial(self._wait, started, has_lost_peer))]
+
+    def _wait(self, operations: list[Operation], has_lost_peer: Callable[[], bool]) -> None:
+        if self._gloo is None and not self._is_closed:
+            self._gloo = self._connect(has_lost_peer)
+            self._gloo.set_timeout(self._timeout)
+            queued, self._queued = self._queued, []
+            for tensor, started in queued:
+                started += self._gloo.all_reduce(tensor)
+        if self._is_closed:
+            self.close()  # it may have been connecting meanwhile
+            raise TransportError("the connection was closed")
+        while operations:
+            operations.pop(0).wait()
+
+    def set_timeout(self, timeout: timedelta) -> None:
+        """See `Transport.set_timeout`."""
+        self._timeout = timeout
+        if self._gloo is not None:
+            self._gloo.set_timeout(timeout)
+
+    def close(self) -> None:
+        """See `Transport.close`."""
+        self._is_closed, self._queued = True, []
+        if self._gloo is not None:
+            self._gloo.close()
 
 
 def _wait_for_end(work: Any) -> bool:

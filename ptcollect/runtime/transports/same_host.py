@@ -5,7 +5,6 @@ The sockets have abstract addresses, which exist in one network namespace only a
 
 from __future__ import annotations
 
-import mmap
 import os
 import secrets
 import socket
@@ -18,9 +17,10 @@ from pathlib import Path
 from torch.distributed.distributed_c10d import Store
 
 from ptcollect.runtime.rendezvous import Rendezvous
-from ptcollect.runtime.transports.arena import Arena, create_file, map_file
+from ptcollect.runtime.transports.arena import Arena
+from ptcollect.runtime.transports.memory_file import create_file
 
-MAX_RANKS = 16  # every rank maps the file of every other
+MAX_RANKS = 16  # every pair of ranks has a socket
 _GREETING_SECONDS = 60.0
 
 
@@ -41,7 +41,7 @@ def connect_ranks(rendezvous: Rendezvous) -> tuple[Arena, dict[int, socket.socke
         for step in (handshake.listen, handshake.connect, handshake.accept):
             _run_on_all_ranks(step, rendezvous)
         on_failure.pop_all()
-    return Arena(rendezvous.rank, handshake.files), handshake.sockets
+    return handshake.arena, handshake.sockets
 
 
 def _run_on_all_ranks(step: Callable[[], str], rendezvous: Rendezvous) -> None:
@@ -49,9 +49,10 @@ def _run_on_all_ranks(step: Callable[[], str], rendezvous: Rendezvous) -> None:
     topic = f"shared memory/{step.__name__}"
     try:
         outcome = step()
-    except (UnavailableError, OSError, OverflowError, ValueError) as error:
-        rendezvous.publish(topic, f"!{error}")
-        raise UnavailableError(str(error)) from None
+    except Exception as error:
+        reason = str(error) or type(error).__name__
+        rendezvous.publish(topic, f"!{reason}")
+        raise UnavailableError(reason) from None
     for peer, other in enumerate(rendezvous.gather(topic, outcome)):
         if other != outcome:
             difference = f"rank {peer} has another host, network namespace or user"
@@ -59,18 +60,23 @@ def _run_on_all_ranks(step: Callable[[], str], rendezvous: Rendezvous) -> None:
 
 
 class _Handshake:
-    """The steps of `connect_ranks`. None of them waits for a peer that has not finished the step before."""
+    """The steps of `connect_ranks`. None of them waits for a peer that has not finished the step before.
+
+    The last rank creates the memory file, and sends it with its greetings.
+    """
+
+    arena: Arena
 
     def __init__(self, store: Store, rank: int, size: int, temporary: ExitStack, on_failure: ExitStack) -> None:
         self._store, self._rank, self._size = store, rank, size
         self._temporary, self._on_failure = temporary, on_failure
-        self.files: dict[int, mmap.mmap] = {}
+        self._files: list[int] = []
         self.sockets: dict[int, socket.socket] = {}
 
     def listen(self) -> str:
         _check_host()
-        self._file = create_file()
-        self._add_file(self._rank, self._file)
+        if self._rank == self._size - 1:
+            self._add_file(create_file(self._size))
         self._listener = self._temporary.enter_context(_create_socket())
         address = f"ptcollect-{secrets.token_hex(16)}"
         self._listener.bind(f"\0{address}")
@@ -85,31 +91,28 @@ class _Handshake:
             connection.connect(b"\0" + self._store.get(f"shared memory/address/{peer}"))
             if not is_same_user(connection):
                 raise UnavailableError(f"rank {peer} belongs to another user")
-            self._send_file(connection)
+            socket.send_fds(connection, [bytes([self._rank])], self._files, socket.MSG_NOSIGNAL)
         return "done"
 
     def accept(self) -> str:
-        connections = list(self.sockets.values())
-        while len(connections) < self._size - 1:
-            connection = self._listener.accept()[0]
+        while len(self.sockets) < self._size - 1:
+            connection = self._on_failure.enter_context(self._listener.accept()[0])
             if not is_same_user(connection):
                 connection.close()
                 continue
-            connections.append(self._on_failure.enter_context(connection))
-            self._send_file(connection)
-        for connection in connections:
             connection.settimeout(_GREETING_SECONDS)
-            (peer,), (file,), _, _ = socket.recv_fds(connection, 1, 1)
-            self._add_file(peer, file)
+            (peer,), files, _, _ = socket.recv_fds(connection, 1, 1)
             self.sockets[peer] = connection
+            for file in files:
+                self._add_file(file)
+        if not self._files:
+            raise UnavailableError("too many open files to receive the memory file")
+        self.arena = self._on_failure.enter_context(closing(Arena(self._rank, self._files[0])))
         return "done"
 
-    def _send_file(self, connection: socket.socket) -> None:
-        socket.send_fds(connection, [bytes([self._rank])], [self._file], socket.MSG_NOSIGNAL)
-
-    def _add_file(self, owner: int, file: int) -> None:
+    def _add_file(self, file: int) -> None:
         self._temporary.callback(os.close, file)
-        self.files[owner] = self._on_failure.enter_context(closing(map_file(file)))
+        self._files.append(file)
 
 
 def is_same_user(connection: socket.socket) -> bool:

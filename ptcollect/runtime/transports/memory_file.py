@@ -1,0 +1,66 @@
+"""The anonymous file in which the ranks of one host keep their packets.
+
+It is sparse, and each rank allocates in a region of its own. A region consists of segments that double in size, and a
+process maps a segment when it first needs it. So memory and address space both follow the traffic.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import functools
+import mmap
+import os
+from contextlib import ExitStack, suppress
+from typing import Any
+
+REGION_BYTES = 1 << 36
+FIRST_SEGMENT_BYTES = 1 << 20
+
+_MAP_FIXED = 0x10
+
+
+def create_file(ranks: int) -> int:
+    """Return the descriptor of a new memory file. It has no name, so it disappears with the last process."""
+    with ExitStack() as on_failure:
+        file = os.memfd_create("ptcollect")
+        on_failure.callback(os.close, file)
+        os.fchmod(file, 0o600)
+        os.ftruncate(file, ranks * REGION_BYTES)
+        on_failure.pop_all()
+    return file
+
+
+def find_segment(offset: int) -> range:
+    """Return the offsets of the segment that contains `offset`. Within its region, it starts at its own size."""
+    size = 1 << (offset % REGION_BYTES).bit_length() - 1
+    start = offset - offset % size
+    return range(start, start + size)
+
+
+def map_segment(file: int, segment: range) -> mmap.mmap:
+    """Map a segment of `file`.
+
+    Python would keep a duplicate of the descriptor for each mapping, so the file is mapped over anonymous memory.
+    """
+    memory = mmap.mmap(-1, len(segment))
+    address, access = get_address(memory), mmap.PROT_READ | mmap.PROT_WRITE
+    if _load_mmap()(address, len(segment), access, mmap.MAP_SHARED | _MAP_FIXED, file, segment.start) != address:
+        memory.close()
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    with suppress(OSError):
+        memory.madvise(mmap.MADV_DONTDUMP)  # a core dump would allocate every page
+    return memory
+
+
+def get_address(memory: mmap.mmap | memoryview) -> int:
+    """Return the address of the first byte of `memory`."""
+    return ctypes.addressof(ctypes.c_char.from_buffer(memory))
+
+
+@functools.cache
+def _load_mmap() -> Any:
+    pointer, number = ctypes.c_void_p, ctypes.c_int
+    signature = ctypes.CFUNCTYPE(
+        pointer, pointer, ctypes.c_size_t, number, number, number, ctypes.c_int64, use_errno=True
+    )
+    return signature(("mmap", ctypes.CDLL(None)))
