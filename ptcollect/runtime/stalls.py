@@ -1,6 +1,6 @@
 """Explains a long wait: what it is for, which ranks are missing, and which steps they are at.
 
-A rank whose status has not changed for a while writes it to the group's store, once. A rank that has waited for long
+A rank whose status has not changed for a while writes it to the store, once. A rank that has waited for long
 reads the statuses of its peers. While calls and steps advance, the store is not used.
 
 Source: Horovod's stall inspector, which asks a coordinator instead.
@@ -14,6 +14,8 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from time import monotonic
 from typing import Any, Literal, NamedTuple, TypeAlias
+
+from torch.distributed.distributed_c10d import Store
 
 from ptcollect.runtime.notes import Silence, ask_store
 from ptcollect.runtime.process_groups import Members
@@ -53,9 +55,9 @@ class StallWatcher:
 
     def __init__(self, name: str, dims: Sequence[Members]) -> None:
         self._name = name
-        owner = "+".join(members.axis or "" for members in dims)
         # The stores of other groups are local to the process, or may outlive their hosts.
-        self._prefixes = {each: f"ptcollect/status/{owner}/{each.axis or ''}" for each in dims if type(each) is Members}
+        self._dims = [members for members in dims if type(members) is Members]
+        self._stores: dict[Members, Store] = {}
         self.awaited: Transfer | FromBackward | Connecting | None = None
         """Set by the thread that waits, which also counts its `waits`."""
         self.waits = 0
@@ -67,7 +69,12 @@ class StallWatcher:
     @property
     def can_explain(self) -> bool:
         """Whether the ranks have a store in common."""
-        return any(members.size > 1 for members in self._prefixes)
+        return any(members.size > 1 for members in self._dims)
+
+    def use_store(self, members: Members, store: Store) -> None:
+        """Keep the statuses of `members` in the `store` of their private group, which has none from an earlier life."""
+        if members in self._dims:
+            self._stores[members], self._is_published = store, False
 
     def look(self, call: int, phase: Phase) -> None:
         """Publish this rank's status if it has lasted, and log its wait if that has."""
@@ -104,12 +111,12 @@ class StallWatcher:
 
     def _find_quiet_seconds(self) -> float:
         """Return a time after which a status is published, well before a peer logs its wait or times out."""
-        return min([LOG_SECONDS / 2, *(members.timeout.total_seconds() / 4 for members in self._prefixes)])
+        return min([LOG_SECONDS / 2, *(members.timeout.total_seconds() / 4 for members in self._dims)])
 
     def _publish_status(self) -> None:
         def publish() -> None:
-            for members, prefix in self._prefixes.items():
-                members.store.set(f"{prefix}/{members.rank}", json.dumps(self._status))
+            for members, store in list(self._stores.items()):
+                store.set(f"status/{members.rank}", json.dumps(self._status))
 
         with suppress(RuntimeError, Silence):
             ask_store(publish, _STORE_SECONDS)
@@ -119,11 +126,11 @@ class StallWatcher:
         mine = self._status
         # Ranks that came at about the same time as this one need time to publish too.
         has_lasted = monotonic() - self._status_since >= 1.5 * self._find_quiet_seconds()
-        if members not in self._prefixes or mine.phase != "communicating" or not has_lasted:
+        if members not in self._stores or mine.phase != "communicating" or not has_lasted:
             return ""
-        keys = {f"{self._prefixes[members]}/{rank}": rank for rank in range(members.size) if rank != members.rank}
+        keys = {f"status/{rank}": rank for rank in range(members.size) if rank != members.rank}
         try:
-            found = ask_store(lambda: _read_entries(members.store, list(keys)), _STORE_SECONDS)
+            found = ask_store(lambda: _read_entries(self._stores[members], list(keys)), _STORE_SECONDS)
         except (RuntimeError, Silence):
             return "the group's store does not answer; its host, rank 0 or torchrun, may have ended"
         statuses = {members.named(rank): _parse_status(found.get(key)) for key, rank in keys.items()}

@@ -14,7 +14,8 @@ from torch.distributed.device_mesh import init_device_mesh
 import ptcollect as pc
 from tests.support.checks import RING, SYNC, all_of, equal, trace_work
 from tests.support.gathering import at_rank_0
-from tests.support.ranks import GROUP_TIMEOUT, on_ranks
+from tests.support.lives import Lives
+from tests.support.ranks import on_ranks
 from tests.support.tables import make
 
 
@@ -143,19 +144,18 @@ def test_slices_of_a_mesh_beside_the_mesh(rank: int, n: int):
             equal(RING(inputs[rank], group=mesh.get_group(axis)), want, f"mesh.get_group({axis!r})")
 
 
+@pytest.mark.usefixtures("_both_transports")
 @on_ranks(2, 3)
 def test_a_group_can_be_destroyed_and_made_again(rank: int, n: int):
-    store = dist.distributed_c10d._get_default_store()
-    dist.barrier()  # who leaves a group at once takes it from under those that still connect, which then wait in vain
-    threads = []
-    for turn in range(2):
-        dist.destroy_process_group()
+    lives, threads = Lives(), []
+    for turn in range(3):
         with pytest.raises(pc.PipelineError, match=all_of("init_process_group")):
             RING([torch.ones(1)])
-        again = dist.PrefixStore(f"again{turn}", store)
-        dist.init_process_group("gloo", store=again, rank=rank, world_size=n, timeout=GROUP_TIMEOUT)
+        lives.begin()
+        time.sleep(0.1 * (rank == turn))  # the others find its entries of the turn before
         trace_work(n)
         equal(SYNC.start([torch.ones(4)]).wait()[0], [torch.full((4,), 2.0)], "again")
+        dist.destroy_process_group()
         threads.append(threading.active_count())
     for _ in range(100):
         time.sleep(0.05 * (threading.active_count() > threads[0]))
