@@ -1,8 +1,10 @@
 """Buckets leave in the order of backward, whatever the layers are called."""
 
+import threading
 import time
 import warnings
 from collections import OrderedDict
+from unittest import mock
 
 import pytest
 import torch
@@ -10,6 +12,8 @@ import torch.distributed as dist
 from torch import nn
 
 import ptcollect as pc
+from ptcollect.runtime.transfers import Transfer
+from ptcollect.step import arrivals, launch_order
 from tests.support.ranks import on_ranks
 
 PATIENCE = 20.0  # seconds; only a failing test takes them
@@ -106,6 +110,44 @@ def test_ranks_that_see_different_orders_agree_on_one(rank, n, reducer, check):
         if step == 2:  # the ranks start again from the order of the names
             with pytest.raises((MemoryError, pc.PeerLostError), match="out of memory"):
                 pc.chain(pc.stateless(fail_on_rank_1), pc.ring_reduce())(torch.ones(9))
+
+
+@on_ranks(2)
+def test_the_order_is_negotiated_in_calls_1_2_4_and_8(rank, n):
+    model, counts = nn.Linear(4, 4), []
+    pc.attach(pc.ring_reduce(), model)
+    with mock.patch.object(launch_order, "allreduce_record", wraps=launch_order.allreduce_record) as negotiate:
+        for _ in range(9):
+            model(torch.ones(4)).sum().backward()
+            counts.append(negotiate.call_count)
+    assert counts == [1, 2, 2, 3, 3, 3, 3, 4, 4]
+
+
+@on_ranks(2)
+def test_the_end_of_a_transfer_wakes_a_call_while_backward_delivers_nothing(rank, n):
+    model = nn.Sequential(nn.Linear(64, 64, False), nn.Linear(64, 64, False))
+    pc.attach(pc.ring_reduce(), model)
+    model(torch.ones(64)).sum().backward()
+    sent, wait = [], Transfer.wait
+
+    def wait_late(transfer):  # so that the call is asleep when the transfer ends
+        time.sleep(0.05 * (threading.current_thread().name == "ptcollect wait"))
+        wait(transfer)
+
+    def hold_backward(_):
+        deadline = time.monotonic() + PATIENCE
+        while traffic.bytes < model[1].weight.nbytes and time.monotonic() < deadline:
+            time.sleep(0.002)
+        sent.append(traffic.bytes)
+
+    model[0].weight.register_hook(hold_backward)
+    with (
+        mock.patch.object(arrivals, "_LOOK_AGAIN", 10 * PATIENCE),  # polling would hide a missing wake-up
+        mock.patch.multiple(Transfer, wait=wait_late, is_done=lambda _: False),
+        pc.traffic() as traffic,
+    ):
+        model(torch.ones(64)).sum().backward()
+    assert sent == [model[1].weight.nbytes]  # both rounds of the ring
 
 
 @pytest.mark.parametrize("layer", ["h.{}", "h{}", "0.body.{}", "{}.dense"])
