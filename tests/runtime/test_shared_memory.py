@@ -193,6 +193,17 @@ def test_address_space_follows_the_traffic(rank, n):
     assert count_shared_bytes() <= 4 * n * x.nbytes
 
 
+@on_ranks(2, 3)
+def test_a_forwarded_packet_returns_to_its_owner_without_further_exchanges(rank, n):
+    DENSE(torch.ones(9))
+    transport = engine._communicator_of(None).private[None].host
+    DENSE(torch.ones(1 << 20))
+    for _ in range(n + 1):
+        dist.barrier()
+        transport.allocate_packet(1 << 20)
+    assert not transport._arena._lent
+
+
 @on_ranks(2)
 def test_more_loans_than_fit_one_notice_are_all_returned(rank, n):
     DENSE(torch.ones(9))

@@ -75,14 +75,16 @@ def echo_group(n: int) -> Iterator[Posted]:
     if not hasattr(dist, "HashStore"):
         pytest.skip("needs torch's HashStore")
     posted = Posted()
+    echo = _Echo(posted)
     dist.init_process_group("fake", store=dist.HashStore(), rank=0, world_size=n)
     try:
         with (
             mock.patch.dict(os.environ, PTCOLLECT_SHARED_MEMORY="0"),
             mock.patch.object(choice, "_survey_ranks", return_value=(False, False)),
-            mock.patch.object(groups, "connect_gloo", return_value=_Echo(posted)),
+            mock.patch.object(groups, "connect_gloo", return_value=echo),
             mock.patch.object(groups, "backends", return_value={"cpu": "gloo"}),
         ):
             yield posted
     finally:
+        echo.posted = Posted()  # closing the connections posts receives too
         dist.destroy_process_group()
