@@ -205,6 +205,16 @@ def test_a_forwarded_packet_returns_to_its_owner_without_further_exchanges(rank,
 
 
 @on_ranks(2)
+def test_each_call_reuses_the_blocks_of_the_call_before(rank, n):
+    DENSE(torch.ones(9))
+    with mock.patch.object(Arena, "_create_block", autospec=True, side_effect=Arena._create_block) as create:
+        for _ in range(30):
+            DENSE(torch.ones(1 << 20), donate=True)
+            dist.barrier()
+    assert create.call_count == 1
+
+
+@on_ranks(2)
 def test_more_loans_than_fit_one_notice_are_all_returned(rank, n):
     DENSE(torch.ones(9))
     transport, received = engine._communicator_of(None).private[None].host, []
