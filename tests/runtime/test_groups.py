@@ -12,6 +12,7 @@ import torch.distributed as dist
 from torch.distributed.device_mesh import init_device_mesh
 
 import ptcollect as pc
+from ptcollect.runtime.engine import describe_transport
 from tests.support.checks import RING, SYNC, all_of, equal, trace_work
 from tests.support.gathering import at_rank_0
 from tests.support.lives import Lives
@@ -147,7 +148,7 @@ def test_slices_of_a_mesh_beside_the_mesh(rank: int, n: int):
 @pytest.mark.usefixtures("_both_transports")
 @on_ranks(2, 3)
 def test_a_group_can_be_destroyed_and_made_again(rank: int, n: int):
-    lives, threads = Lives(), []
+    lives, threads, transports = Lives(), [], set()
     for turn in range(3):
         with pytest.raises(pc.PipelineError, match=all_of("init_process_group")):
             RING([torch.ones(1)])
@@ -155,8 +156,10 @@ def test_a_group_can_be_destroyed_and_made_again(rank: int, n: int):
         time.sleep(0.1 * (rank == turn))  # the others find its entries of the turn before
         trace_work(n)
         equal(SYNC.start([torch.ones(4)]).wait()[0], [torch.full((4,), 2.0)], "again")
+        transports.add(describe_transport(None))
         dist.destroy_process_group()
         threads.append(threading.active_count())
+    assert len(transports) == 1, "old entries have caused a fallback"
     for _ in range(100):
         time.sleep(0.05 * (threading.active_count() > threads[0]))
     assert threading.active_count() <= threads[0], "threads of groups that were destroyed are left"

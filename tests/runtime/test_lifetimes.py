@@ -146,6 +146,7 @@ def test_entries_of_ranks_that_were_killed_while_connecting_are_not_taken_for_th
     lives.begin()
     time.sleep(0.3 * (rank != first))
     trace_work(n)
+    assert (engine.describe_transport(None) == "shared memory") == (os.environ[ranks.SHARED_MEMORY] == "1")
 
 
 @on_ranks(2)
@@ -181,7 +182,11 @@ def test_a_large_group_does_not_dial_the_addresses_of_killed_ranks(rank, n):
         lives = Lives()
         lives.begin(SHORT)
         if rank != 1:
-            with mock.patch.object(Notes, "leave"), pytest.raises(pc.PeerLostError, match="did not come"):
+            with (
+                mock.patch.object(Notes, "leave"),
+                mock.patch.object(groups, "connect_gloo", side_effect=AssertionError("it leaves an address")),
+                pytest.raises(pc.PeerLostError, match="did not come"),
+            ):
                 trace_work(n)
         lives.meet()
         dist.destroy_process_group()
