@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ctypes
+import ipaddress
 import os
 import socket
 import sys
@@ -60,9 +61,13 @@ def _read_family(sockaddr: int) -> int:
 
 
 def find_address(interface: str) -> str:
-    """Return the IPv4 address of `interface`, or "" if it has none or the system does not tell."""
-    found = (each.text for each in list_addresses() if (each.interface, each.family) == (interface, socket.AF_INET))
-    return next(found, "")
+    """Return the IPv4 address of `interface`, or else its IPv6 address; "" if the system knows of neither.
+
+    A link-local IPv6 address does not count, because it is of no use without its scope.
+    """
+    addresses = [ipaddress.ip_address(each.text) for each in list_addresses() if each.interface == interface]
+    usable = [each for each in addresses if each.version == 4 or not each.is_link_local]
+    return str(min(usable, key=lambda each: each.version)) if usable else ""
 
 
 def match_interface(pattern: str) -> str | None:
