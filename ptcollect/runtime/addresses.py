@@ -39,9 +39,12 @@ def choose_address(members: Members, store: Store) -> dict[str, str]:
 
 
 def resolve_address(address: Mapping[str, str]) -> str:
-    """Return the IP address on which gloo listens, given the result of `choose_address`; "" if that is unknown."""
-    if interface := address.get("interface") or os.environ.get("GLOO_SOCKET_IFNAME", "").split(",")[0]:
-        return find_address(interface)
+    """Return the IP address on which gloo listens, given the result of `choose_address`; "" if that is unknown.
+
+    If ``GLOO_SOCKET_IFNAME`` lists several interfaces, the result lists their addresses, also separated by commas.
+    """
+    if interfaces := address.get("interface") or os.environ.get("GLOO_SOCKET_IFNAME"):
+        return ",".join(dict.fromkeys(filter(None, map(find_address, interfaces.split(",")))))
     with suppress(OSError):
         name = address.get("hostname") or socket.gethostname()
         for family, kind, _, _, place in socket.getaddrinfo(name, None, type=socket.SOCK_STREAM):

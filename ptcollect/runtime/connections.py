@@ -11,12 +11,15 @@ import struct
 import sys
 import time
 from contextlib import suppress
+from typing import Any
 
 from ptcollect.comm.window import LONG_ROUND_TRIP
 
 VARIABLE = "PTCOLLECT_CONNECTIONS"
 LONG_LINK_CONNECTIONS = 16
 MAX_CONNECTIONS = 64
+NO_SIGNAL: int = getattr(socket, "MSG_NOSIGNAL", 0)
+"""The flag for sends. Without it, a closed connection kills a program that has restored the default for SIGPIPE."""
 
 _TCP_INFO = struct.Struct("68xI")  # up to tcpi_rtt
 _KEEPALIVE_PROBES = 120  # so that an idle connection survives an outage
@@ -45,6 +48,24 @@ def dial(host: str, port: int, timeout: float) -> tuple[socket.socket, float]:
     """Return a connection and its round-trip time in seconds."""
     began = time.monotonic()
     stream = socket.create_connection((host, port), timeout)
+    return stream, measure_round_trip(stream, began)
+
+
+def start_dial(family: socket.AddressFamily, address: tuple[Any, ...]) -> socket.socket:
+    """Return a non-blocking socket that becomes writable once it has connected to `address` or has failed to."""
+    stream = socket.socket(family)
+    try:
+        stream.setblocking(False)
+        with suppress(BlockingIOError):
+            stream.connect(address)
+    except BaseException:
+        stream.close()
+        raise
+    return stream
+
+
+def measure_round_trip(stream: socket.socket, began: float) -> float:
+    """Return the round-trip time in seconds of a new connection that was dialed at this `monotonic` time."""
     round_trip = time.monotonic() - began
     if sys.platform == "linux":  # the kernel's figure leaves out name lookups and waits for the GIL
         with suppress(OSError, struct.error):
@@ -52,14 +73,24 @@ def dial(host: str, port: int, timeout: float) -> tuple[socket.socket, float]:
             round_trip = microseconds / 1e6 or round_trip
     elif stream.getsockname()[0] == stream.getpeername()[0]:  # a busy host would look distant from itself
         round_trip = 0.0
-    return stream, round_trip
+    return round_trip
 
 
 def keep_alive(stream: socket.socket, seconds: float) -> None:
     """Have the kernel probe `stream` at this interval while it is idle, because NATs forget idle connections."""
-    stream.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    set_option(stream, socket.SOL_SOCKET, "SO_KEEPALIVE", 1)
     for name in ("TCP_KEEPIDLE", "TCP_KEEPALIVE", "TCP_KEEPINTVL"):  # the second is macOS's name for the first
-        if hasattr(socket, name):
-            stream.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), max(1, int(seconds)))
-    if hasattr(socket, "TCP_KEEPCNT"):
-        stream.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, _KEEPALIVE_PROBES)
+        set_option(stream, socket.IPPROTO_TCP, name, max(1, int(seconds)))
+    set_option(stream, socket.IPPROTO_TCP, "TCP_KEEPCNT", _KEEPALIVE_PROBES)
+
+
+def set_option(stream: socket.socket, level: int, name: str, value: int) -> None:
+    """Set a socket option, unless the system lacks it or a sandbox refuses it."""
+    with suppress(AttributeError, OSError):
+        stream.setsockopt(level, getattr(socket, name), value)
+
+
+def close_stream(stream: socket.socket) -> None:
+    """End a connection, even if a forked process has inherited the socket."""
+    with suppress(OSError), stream:
+        stream.shutdown(socket.SHUT_RDWR)

@@ -11,7 +11,7 @@ import torch.distributed as dist
 import ptcollect as pc
 from ptcollect.commands import bench_tables
 from ptcollect.measure.connections import measure_connections
-from ptcollect.runtime.connections import VARIABLE, dial
+from ptcollect.runtime.connections import VARIABLE, start_dial
 from ptcollect.runtime.engine import describe_transport
 from ptcollect.runtime.rendezvous import Rendezvous
 from ptcollect.runtime.transports import choice, dialing
@@ -25,7 +25,8 @@ def pretend_distance(*, store=0.08, peers=0.08, setting=""):
     with (
         mock.patch.dict(os.environ, {"PTCOLLECT_SHARED_MEMORY": "0", VARIABLE: setting}),
         mock.patch.object(Rendezvous, "measure_round_trip", return_value=store),
-        mock.patch.object(dialing, "dial", side_effect=lambda *to: (dial(*to)[0], peers)) as dials,
+        mock.patch.object(dialing, "measure_round_trip", return_value=peers),
+        mock.patch.object(dialing, "start_dial", side_effect=start_dial) as dials,
     ):
         yield dials
 

@@ -52,6 +52,13 @@ def _open_store_without_libuv(kind, *args, use_libuv=True, **options):
     return kind(*args, use_libuv=False, **options)
 
 
+def _connect_over_loopback():
+    """Python's ``socketpair`` on Windows."""
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        client = socket.create_connection(listener.getsockname())
+        return listener.accept()[0], client
+
+
 def install(system):
     """Make this process look like one on `system`, a value of ``sys.platform``."""
     sys.platform = system
@@ -61,6 +68,7 @@ def install(system):
             vars(module).pop(name, None)
     if system == "win32":
         sys.modules.update(fcntl=None, resource=None)
+        socket.socketpair = _connect_over_loopback
         dist.TCPStore = partial(_open_store_without_libuv, dist.TCPStore)
     for name in ("send", "recv"):
         start = getattr(dist.ProcessGroupGloo, name)

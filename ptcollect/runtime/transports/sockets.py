@@ -6,10 +6,9 @@ and authenticate its peers, and times out on silence rather than on the length o
 
 from __future__ import annotations
 
-import socket
+import weakref
 from collections import Counter
-from collections.abc import Callable, Mapping
-from concurrent.futures import wait
+from collections.abc import Callable, Iterable, Mapping
 from datetime import timedelta
 from functools import partial
 from time import monotonic
@@ -17,9 +16,10 @@ from time import monotonic
 import torch
 from torch import Tensor
 
-from ptcollect.runtime.connections import keep_alive
-from ptcollect.runtime.transports.channel import Channel, Message, view_bytes
+from ptcollect.runtime.connections import close_stream, keep_alive
+from ptcollect.runtime.transports.channel import Channel
 from ptcollect.runtime.transports.dialing import Connections
+from ptcollect.runtime.transports.frames import Message, view_bytes
 from ptcollect.runtime.transports.transport import CPU, Operation, Transport, TransportError
 
 ConnectCollectives = Callable[[Callable[[], bool]], Transport]
@@ -29,7 +29,7 @@ _SCATTER_TAG, _GATHER_TAG, _RECEIPT_TAG = -1, -2, -3
 _UNCONFIRMED_BYTES = 32 << 10  # fewer leave the host at once, and are not worth half a round trip
 _MAX_KEEPALIVE_SECONDS = 30.0
 _FLUSH_SECONDS = 5.0
-_CLOSE_SECONDS = 1.0
+_CLOSE_SECONDS = 5.0
 
 
 class _Activity:
@@ -53,7 +53,10 @@ class _Activity:
 
 
 class SocketTransport(Transport):
-    """See `Transport`. With `connect_collectives`, all-reduces use the transport that it returns at the first one."""
+    """See `Transport`. With `connect_collectives`, all-reduces use the transport that it returns at the first one.
+
+    The transport owns `connections`, and closes them also if it cannot be created.
+    """
 
     is_eager = True
 
@@ -73,11 +76,21 @@ class SocketTransport(Transport):
         self._channels: dict[int, Channel] = {}
         self._sent: Counter[int] = Counter()  # bytes by peer since the last receipt; the peer counts the same
         self._received: Counter[int] = Counter()
-        for peer, streams in connections.streams.items():
-            for stream in streams:
-                keep_alive(stream, min(timeout.total_seconds() / 4, _MAX_KEEPALIVE_SECONDS))
-            self._channels[peer] = Channel(streams, self._activity.record)
-            self._activity.channels.append(self._channels[peer])
+        # For a group that finished connecting after its caller gave up.
+        self._finalizer = weakref.finalize(self, _close_channels, self._activity.channels)
+        self._finalizer.atexit = False
+        try:
+            for peer, streams in connections.streams.items():
+                for stream in streams:
+                    keep_alive(stream, min(timeout.total_seconds() / 4, _MAX_KEEPALIVE_SECONDS))
+                self._channels[peer] = Channel(streams, self._activity.record)
+                self._activity.channels.append(self._channels[peer])
+        except BaseException:
+            for peer in connections.streams.keys() - self._channels.keys():
+                for stream in connections.streams[peer]:
+                    close_stream(stream)
+            self.close()
+            raise
 
     def exchange(
         self, send: Mapping[int, Tensor], receive: Mapping[int, int], buffers: dict[int, Tensor], tag: int
@@ -91,10 +104,10 @@ class SocketTransport(Transport):
             finish = partial(self._finish_receive, message, buffers.setdefault(peer, message.data))
             operations.append(Operation("receiving", size, peer, finish, message.ended.is_set))
         # Connections to different peers also share the loss. Too many at once would overflow the link's queue.
-        striped = sum([self._channels[peer].open_streams > 1 for peer in send])
+        striped = sum([self._channels[peer].width > 1 for peer in send])
         for peer, data in send.items():
             channel = self._channels[peer]
-            message = channel.send(data, tag, max(1, len(channel.readers) // max(1, striped)))
+            message = channel.send(data, tag, max(1, channel.width // max(1, striped)))
             operations.append(
                 Operation("sending", data.nbytes, peer, partial(self._wait, message), message.ended.is_set)
             )
@@ -131,7 +144,7 @@ class SocketTransport(Transport):
         return self.exchange({peer: data for peer, data in send.items() if data.nbytes}, sizes, buffers, tag)
 
     def _has_closed_channel(self) -> bool:
-        return not all(channel.open_streams for channel in self._channels.values())
+        return any(channel.is_closed for channel in self._channels.values())
 
     def _finish_receive(self, message: Message, buffer: Tensor) -> None:
         self._wait(message)
@@ -157,21 +170,25 @@ class SocketTransport(Transport):
 
     def flush(self) -> None:
         """Wait until the peers have read everything. After `close`, a notice from them would discard the rest."""
-        self._shut_down(socket.SHUT_WR, self._activity.last + _FLUSH_SECONDS - monotonic())
+        for channel in self._channels.values():
+            channel.stop_sending()
+        self._wait_until_closed(self._activity.last + _FLUSH_SECONDS)
 
     def close(self) -> None:
-        self._shut_down(socket.SHUT_RDWR, _CLOSE_SECONDS)  # a reader may still be writing to the caller's memory
+        _close_channels(self._channels.values())
+        self._finalizer.detach()
+        self._wait_until_closed(monotonic() + _CLOSE_SECONDS)  # a frame may still be arriving in the caller's memory
         if self._collectives is not None:
             self._collectives.close()
 
-    def _shut_down(self, how: int, seconds: float) -> None:
+    def _wait_until_closed(self, deadline: float) -> None:
         for channel in self._channels.values():
-            channel.shut_down(how)
-        if seconds > 0:
-            wait([reader for channel in self._channels.values() for reader in channel.readers], seconds)
+            channel.wait_until_closed(deadline)
 
-    def __del__(self) -> None:  # of a group that finished connecting after its caller gave up
-        self._shut_down(socket.SHUT_RDWR, 0)
+
+def _close_channels(channels: Iterable[Channel]) -> None:
+    for channel in channels:
+        channel.close()
 
 
 def _pop_due(unconfirmed: Counter[int]) -> list[int]:
