@@ -69,7 +69,7 @@ class Poller:
 
     def unwatch(self, stream: socket.socket) -> None:
         """Undo `watch`, if it was called."""
-        with suppress(KeyError):
+        with suppress(KeyError, ValueError):  # the latter for a closed socket
             self._selector.unregister(stream)
 
     def abandon(self) -> None:

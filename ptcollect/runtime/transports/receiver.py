@@ -23,6 +23,7 @@ DRAIN_SECONDS = 5.0
 
 _BUFFER_BYTES = 64 << 10  # shorter reads go through a buffer, so that one system call takes several frames
 _MAX_READ = 1 << 30  # macOS refuses a read of 2 GiB
+_READS_PER_TURN = 8  # after which the other connections are served
 
 
 @dataclass(eq=False)
@@ -106,29 +107,35 @@ class Receiver:
         return self._incoming[key]
 
     def _read(self, connection: _Connection) -> None:
-        if self.is_stopped:
-            return
+        for _ in range(_READS_PER_TURN):
+            if self.is_stopped or not self._read_once(connection):
+                return
+
+    def _read_once(self, connection: _Connection) -> bool:
+        """Return whether more bytes may be waiting."""
         is_direct = len(connection.unfilled) >= _BUFFER_BYTES
+        target = connection.unfilled[:_MAX_READ] if is_direct else self._buffer
         try:
-            count = connection.stream.recv_into(connection.unfilled[:_MAX_READ] if is_direct else self._buffer)
+            count = connection.stream.recv_into(target)
         except BlockingIOError:
-            return
+            return False
         except OSError as error:
             self._end_connection(connection, error.with_traceback(None))
-            return
+            return False
         if not count:
             self._end_connection(connection, EOFError())
-            return
+            return False
         if self._error:
             self._poller.deadlines[self] = monotonic() + DRAIN_SECONDS
         if is_direct:
             self._advance(connection, count)
-            return
-        data = self._buffer[:count]
-        while data:
-            count = min(len(data), len(connection.unfilled))
-            connection.unfilled[:count], data = data[:count], data[count:]
-            self._advance(connection, count)
+        else:
+            data = target[:count]
+            while data:
+                length = min(len(data), len(connection.unfilled))
+                connection.unfilled[:length], data = data[:length], data[length:]
+                self._advance(connection, length)
+        return count == len(target)
 
     def _advance(self, connection: _Connection, count: int) -> None:
         connection.unfilled = connection.unfilled[count:]
