@@ -3,7 +3,9 @@
 import os
 import threading
 import time
+from contextlib import closing
 from datetime import timedelta
+from functools import partial
 from unittest import mock
 
 import pytest
@@ -17,21 +19,40 @@ from ptcollect.runtime.transports.gloo import GlooTransport
 from ptcollect.runtime.transports.transport import CPU
 from tests.gpu.devices import DEVICE, run_on_device
 from tests.support import ranks
-from tests.support.platforms import IS_LINUX, needs_gloo_tcp, needs_shared_memory
+from tests.support.descriptors import Resources, break_connection
+from tests.support.platforms import IS_LINUX, needs_gloo_tcp, needs_proc, needs_shared_memory
 
 STRIPED = "sockets (up to 3 per peer)"
 SIZES = (1, 4096, 4097, 3_000_001)  # around the largest message that fits a notice of shared memory
+HOST_TRANSPORTS = [
+    pytest.param("gloo", marks=needs_gloo_tcp),
+    "sockets",
+    STRIPED,
+    pytest.param("shared memory", marks=needs_shared_memory),
+]
+LIMITS = {"gloo": (6, 2, 4), "sockets": (2, 1, 6), STRIPED: (2, 3, 6), "shared memory": (6, 4, 6)}
+"""The most threads, descriptors per peer, and further descriptors."""
 
 
 def connect(name, rank, n):
+    return prepare_connection(name, rank, n)()
+
+
+def prepare_connection(name, rank, n):
+    """Connect to the store, which is no resource of the transport, and return the function that does the rest."""
     os.environ["PTCOLLECT_SHARED_MEMORY"] = str(int(name == "shared memory"))
     everyone, key = [f"member{each}" for each in range(n)], [time.monotonic_ns()]
     dist.broadcast_object_list(key)
     store = dist.PrefixStore(str(key), dist.group.WORLD.get_group_store())
     peers = pc.Peers(everyone, everyone[rank], f"127.0.0.1:{os.environ['MASTER_PORT']}/{key}", 60, token="sesame")
     (members,) = members_of(peers if name == "sockets" else None)
+    assert members.store is not None  # `Peers` connect at the first access
+    return partial(open_transport, name, members, store)
+
+
+def open_transport(name, members, store):
     if name == "nccl":
-        return choice.connect_device(members, range(n), store, torch.device(DEVICE), lambda: False)
+        return choice.connect_device(members, range(members.size), store, torch.device(DEVICE), lambda: False)
     with mock.patch.dict(os.environ, PTCOLLECT_CONNECTIONS="3" if name == STRIPED else ""):
         transport = choice.connect_host(members, store, lambda: False, lambda: False)
     assert transport.name.startswith(name)
@@ -142,17 +163,70 @@ def run_checks(rank, n, name, checks):
 
 
 @pytest.mark.parametrize("check", ANY_TRANSPORT + ON_THE_HOST, ids=lambda check: check.__name__)
-@pytest.mark.parametrize(
-    "name",
-    [
-        pytest.param("gloo", marks=needs_gloo_tcp),
-        "sockets",
-        STRIPED,
-        pytest.param("shared memory", marks=needs_shared_memory),
-    ],
-)
+@pytest.mark.parametrize("name", HOST_TRANSPORTS)
 def test_a_host_transport_keeps_the_contract(name, check):
     ranks.run(3, run_checks, {"name": name, "checks": [check]})
+
+
+def check_resources(rank, n, name):
+    start, resources = prepare_connection(name, rank, n), Resources()
+    transport = start()
+    check_all_pairs_exchange_every_size(transport, rank, n)
+    threads, per_peer, further = LIMITS[name]
+    resources.assert_at_most(threads, per_peer * (n - 1) + further)
+    check_all_reduce_sums_in_place(transport, rank, n)
+    dist.barrier()
+    transport.close()
+    del transport
+    resources.assert_at_most(0, 0)
+
+
+@needs_proc
+@pytest.mark.parametrize("name", HOST_TRANSPORTS)
+def test_resources_are_in_proportion_and_end_with_the_transport(name):
+    ranks.run(3, check_resources, {"name": name}, new=True)  # an earlier transport would share its threads
+
+
+def check_reset(rank, n, name):
+    start, resources = prepare_connection(name, rank, n), Resources()
+    transport, peer = start(), 1 - rank
+
+    def exchange_on_every_connection():
+        for tag in range(100):
+            wait(transport.exchange({peer: draw_message(rank, peer, 5000)}, {peer: 5000}, buffers := {}, tag))
+            assert torch.equal(buffers[peer], draw_message(peer, rank, 5000))
+
+    exchange_on_every_connection()
+    own, everyones = resources.list_connections(), [None] * n
+    dist.all_gather_object(everyones, list(own.values()))
+    if rank == 0:  # Unix sockets sort first: shared memory sends nothing over TCP
+        shared = [
+            key for key, (family, here, there) in own.items() if here != there and (family, there, here) in everyones[1]
+        ]
+        break_connection(min(shared, key=own.get))
+    dist.barrier()
+    with closing(transport), pytest.raises(RuntimeError, match=r"closed|reset|Broken pipe"):
+        exchange_on_every_connection()
+    run_checks(rank, n, name, [check_all_pairs_exchange_every_size])
+
+
+@needs_proc
+@pytest.mark.parametrize("name", HOST_TRANSPORTS)
+def test_one_reset_connection_fails_both_ranks_and_they_can_connect_again(name):
+    ranks.run(2, check_reset, {"name": name})
+
+
+@needs_gloo_tcp
+@ranks.on_ranks(3)
+def test_a_first_all_reduce_fails_when_one_peer_has_closed(rank, n):
+    with closing(connect(STRIPED, rank, n)) as transport:
+        dist.barrier()
+        if rank == 0:
+            transport.close()
+        elif rank == 1:  # rank 2 stays connected
+            with pytest.raises(RuntimeError, match=r"did not come|closed"):
+                wait(transport.all_reduce(torch.ones(3)))
+        dist.barrier()
 
 
 @pytest.mark.skipif(DEVICE == "cpu", reason="needs a device")
