@@ -208,4 +208,5 @@ def join_job(world: int) -> None:
     dist.ProcessGroupNCCL, dist.ProcessGroupGloo = Nccl, Gloo
     dist.get_backend_config = lambda group=None: f"cpu:gloo,{DEVICE}:nccl"
     Rendezvous.gather = lambda self, topic, entry: [entry] * len(self.names)  # all ranks publish the same
+    Rendezvous.wait_for_all = lambda self, topic: None
     Rendezvous.measure_round_trip = lambda self: 0.0  # on a busy machine the store would look distant

@@ -33,4 +33,4 @@ def test_idle_memory_is_bounded(monkeypatch):
     monkeypatch.setattr(pool, "MAX_IDLE_BYTES", 3 << 20)
     buffers = [pool.allocate(1 << 20, torch.uint8, CPU) for _ in range(8)]
     buffers.clear()
-    assert sum(map(len, pool._pool._idle.values())) == 3 << 20
+    assert sum(size * len(idle) for size, idle in pool._pool._idle.items()) == 3 << 20
