@@ -109,7 +109,7 @@ def interfaces(facts: Sequence[Facts]) -> list[Finding]:
             fix = f"the interfaces are {', '.join(one.interfaces)}; {export}"
             findings.append(Finding("interfaces", "failed", what, fix, fatal=True))
         elif chosen and not bound:
-            what = f"{who}: interface {chosen} has no IPv4 address"
+            what = f"{who}: interface {chosen} has no usable address"
             findings.append(Finding("interfaces", "warning", what, f"it may be down (ip addr show {chosen}); {export}"))
         elif several and _loopback(bound) and (chosen or "gloo" in one.backend):
             cause = f"GLOO_SOCKET_IFNAME={chosen}" if chosen else f"the name {host} stands for {bound} in /etc/hosts"
@@ -183,4 +183,4 @@ def _grouped(facts: Sequence[Facts], key: Callable[[Facts], Any]) -> dict[Any, l
 
 
 def _loopback(address: str) -> bool:
-    return address.startswith("127.")
+    return address.startswith("127.") or address == "::1"

@@ -39,7 +39,7 @@ class Facts:
     chosen: str
     """GLOO_SOCKET_IFNAME; empty if not set."""
     interfaces: dict[str, str]
-    """Names and IPv4 addresses; the address is empty where there is none."""
+    """Names and IP addresses; the address is empty where there is none."""
     resolved: str
     """The address that the host's own name stands for; empty if for none."""
     cores: list[int]

@@ -252,7 +252,7 @@ CASES: dict[str, tuple[Callable[..., list[Finding]], list[Facts], str, str, str]
         agreement.interfaces,
         [facts(0), facts(1, interfaces={"lo": "127.0.0.1", "eth0": ""})],
         "warning",
-        "rank 1 on host1: interface eth0 has no IPv4 address",
+        "rank 1 on host1: interface eth0 has no usable address",
         "down",
     ),
     "threads that fit": (agreement.threads, [facts(0), facts(1)], "ok", "at most 8 a rank", ""),

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from typing import Any
 
+import torch
 import torch.distributed as dist
 from torch.distributed.device_mesh import DeviceMesh
 
 from ptcollect.leaves.dtensors import count_shards
-from ptcollect.options import Group
+from ptcollect.options import Group, Peers
+from ptcollect.runtime.engine import connect
 from ptcollect.runtime.process_groups import Members, members_of
 from ptcollect.stages.pipeline import Pipeline
 from ptcollect.torch_internals import exists
@@ -18,6 +20,13 @@ from ptcollect.torch_internals import exists
 def ranks_of(group: Any) -> frozenset[int]:
     """Return the global ranks of a process group; none if it is None or was destroyed."""
     return frozenset(dist.get_process_group_ranks(group) if group is not None and exists(group) else ())
+
+
+def connect_ranks(pipeline: Pipeline, group: Group | None, devices: Iterable[torch.device]) -> None:
+    """Connect `group` for tensors on `devices` now, so that a rank that dies before its first step is noticed."""
+    is_known = dist.is_initialized() if group is None else not isinstance(group, Peers)
+    if pipeline.needs_group and is_known:
+        connect(group, {device for device in devices if device.type != "meta"})
 
 
 def list_groups(group: Group | None) -> list[Any]:

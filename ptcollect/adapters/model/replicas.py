@@ -11,7 +11,7 @@ from torch.nn.parameter import is_lazy
 
 from ptcollect.adapters.model.conflicts import refuse_dtensor_shards
 from ptcollect.adapters.model.layout import ModelLayout, find_routes
-from ptcollect.adapters.model.ranks import ranks_of
+from ptcollect.adapters.model.ranks import connect_ranks, ranks_of
 from ptcollect.leaves.dtensors import local
 from ptcollect.leaves.tree import Leaves
 from ptcollect.options import Group
@@ -46,11 +46,12 @@ def find_differences(caller: str, pipeline: Pipeline, tensors: Leaves, group: Gr
 
 
 def align_replicas(pipeline: Pipeline, tensors: Leaves, group: Group | None, mode: str) -> None:
-    """Compare or broadcast the `tensors` that `pipeline` sends, as the option ``replicas=mode`` says."""
+    """Connect, and compare or broadcast the `tensors` that `pipeline` sends, as the option ``replicas=mode`` says."""
     if mode not in ("check", "broadcast", "trust"):
         raise ValueError(f'replicas: expected "check", "broadcast" or "trust", got {mode!r}')
     tensors = {name: each for name, each in tensors.items() if not is_lazy(each)}
     refuse_dtensor_shards(pipeline, tensors, group)
+    connect_ranks(pipeline, group, [each.device for each in tensors.values() if each.requires_grad])
     if mode == "check":
         compare_replicas(pipeline, tensors, group)
     elif mode == "broadcast":  # comparing first is far cheaper on a slow link, and DDP has broadcast already
