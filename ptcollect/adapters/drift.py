@@ -7,7 +7,9 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from ptcollect.adapters.gradient_users import select_held
 from ptcollect.adapters.model.layout import find_routes
+from ptcollect.adapters.optimizer_steps import StepListener
 from ptcollect.adapters.samples import Sample
 from ptcollect.errors import warn_caller
 from ptcollect.leaves.dtensors import local
@@ -24,13 +26,13 @@ _FIRST_STEP, _FIRST_INTERVAL, _LONGEST_INTERVAL = 8, 9, 127
 class DriftCheck:
     """Has samples of the weights compared in steps 8, 17, 36, 75, 154 and then every 127, and warns once.
 
-    They are taken a step earlier, so that the host does not wait for the device.
+    They are taken in the step before, so that the host does not wait for the device.
     """
 
     def __init__(self, *, is_enabled: bool = True) -> None:
         self.is_enabled = is_enabled
         self._steps, self._next_step, self._interval = 0, _FIRST_STEP, _FIRST_INTERVAL
-        self._samples: dict[Any, tuple[Sample, list[str], Sent]] = {}
+        self._samples: dict[Any, tuple[_WeightSample, Sent]] = {}
 
     def __getstate__(self) -> dict[str, Any]:
         return vars(self) | {"_samples": {}}
@@ -53,13 +55,12 @@ class DriftCheck:
             return None
         if self._steps < self._next_step:
             if params and pipeline.communicates and all(reducer.consensus for reducer in pipeline.reducers()):
-                sample = Sample([_flatten_real(param) for param in params.values()])
-                self._samples[group] = sample, list(params), find_routes(pipeline, params, group)
+                self._samples[group] = _WeightSample(params), find_routes(pipeline, params, group)
             return None
         if group not in self._samples:
             return None
-        sample, names, routes = self._samples.pop(group)
-        return ReplicaProbe(dict(zip(names, torch.split(sample.read(), sample.sizes), strict=True)), routes)
+        sample, routes = self._samples.pop(group)
+        return ReplicaProbe(sample.read(), routes)
 
     def report(self, probe: ReplicaProbe | None) -> None:
         """Warn if the call with `probe` has found a difference."""
@@ -72,6 +73,25 @@ class DriftCheck:
                 "(Opacus), or Embedding(max_norm=); average such inputs, and step on .grad after it is synchronized",
                 RuntimeWarning,
             )
+
+
+class _WeightSample(StepListener):
+    """Is taken again after an optimizer's step: during backward, a rank may have perturbed its weights, as SAM does."""
+
+    def __init__(self, params: Leaves) -> None:
+        super().__init__()
+        self._params = params
+        self.after_step(None)
+
+    def follows(self, optimizer: Any) -> bool:
+        return bool(select_held(optimizer, self._params))
+
+    def after_step(self, optimizer: Any) -> None:
+        self._sample = Sample([_flatten_real(param) for param in self._params.values()])
+
+    def read(self) -> Leaves:
+        self.stop()
+        return dict(zip(self._params, torch.split(self._sample.read(), self._sample.sizes), strict=True))
 
 
 def _flatten_real(param: Tensor) -> Tensor:

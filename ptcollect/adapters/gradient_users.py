@@ -27,7 +27,9 @@ class GradientUsers:
         self._clearings: WeakKeyDictionary[Any, int] = WeakKeyDictionary()
         """For each optimizer that has been seen to step, how often its gradients have been cleared since."""
         self._has_searched = False
-        self._marks: WeightMarks | None = None
+        self._marks = WeightMarks({}, ())
+        self._unproven: Leaves = {}
+        """The parameters with new gradients whose optimizers have not been seen to step lately."""
         self._versions: dict[str, int] = {}
         """Those of the gradients on devices, where reading the values would stall the host."""
 
@@ -44,7 +46,7 @@ class GradientUsers:
     @property
     def may_be_unseen(self) -> bool:
         """Whether only the weights can tell what became of some gradients of the last pass."""
-        return self._marks is not None
+        return bool(self._unproven)
 
     def add(self, optimizers: Iterable[Any]) -> None:
         """Record `optimizers`, which saves searching for them."""
@@ -54,10 +56,8 @@ class GradientUsers:
         """Record a step of `optimizer`."""
         self._optimizers.add(optimizer)
         self._clearings[optimizer] = 0
-        if self._marks is not None:
-            for name in select_held(optimizer, self._marks.params):
-                del self._marks.params[name]
-            self._marks = self._marks if self._marks.params else None
+        for name in select_held(optimizer, self._unproven):
+            del self._unproven[name]
 
     def note_clearing(self, params: Leaves) -> None:
         """Record that the gradients of `params` have been cleared without a step."""
@@ -65,14 +65,15 @@ class GradientUsers:
             self._clearings[optimizer] += bool(select_held(optimizer, params))
 
     def note_pass(self, params: Leaves) -> None:
-        """Record that `params` have new gradients, and the weights of those whose updates may go unseen."""
+        """Record that `params` have new gradients, and what their weights are now."""
         grads = {name: param.grad for name, param in params.items() if not param.is_cpu}
         self._versions = {name: tensor_version(grad) for name, grad in grads.items() if grad is not None}
         trusted = [optimizer for optimizer, count in self._clearings.items() if count < _TRUSTED_CLEARINGS]
         names = params.keys() - _select_held_by_any(trusted, params)
         if names and self._has_searched:
             names &= _select_held_by_any(self._optimizers, params)
-        self._marks = WeightMarks({name: params[name] for name in params if name in names}) if names else None
+        self._unproven = {name: params[name] for name in params if name in names} if names else {}
+        self._marks = WeightMarks(params, self._unproven.values())
 
     def find_cleared(self, params: Leaves) -> Leaves:
         """Return those of `params` whose gradients are None, or zero like all others of their optimizer."""
@@ -97,8 +98,7 @@ class GradientUsers:
             self._has_searched = True
             self.add(optimizer for optimizer in _list_optimizers() if select_held(optimizer, params))
             names = _select_held_by_any(self._optimizers, params)
-        marked = set() if self._marks is None else names & self._marks.params.keys()
-        return names - marked if self._marks is not None and marked and self._marks.have_changed(marked) else names
+        return set() if names and self._marks.have_changed(names) else names
 
 
 def select_held(optimizer: Any, params: Leaves) -> list[str]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 
 import torch
 from torch import Tensor
@@ -46,20 +46,20 @@ class Sample:
 
 
 class WeightMarks:
-    """Enough about `params` to notice that they have been updated."""
+    """Enough about `params` to notice an update. One through ``.data`` shows only in those that are `sampled`."""
 
-    def __init__(self, params: dict[str, Tensor]) -> None:
-        self.params = params
-        self._versions = {name: tensor_version(param) for name, param in params.items()}
-        # Writes through .data leave the versions alone.
-        self._witnesses = choose_witnesses(params.values(), _WITNESSES)
-        self._sample = Sample(self._witnesses)
+    def __init__(self, params: Mapping[str, Tensor], sampled: Iterable[Tensor]) -> None:
+        self._params, self._versions = dict(params), {name: tensor_version(param) for name, param in params.items()}
+        self._witnesses = choose_witnesses(sampled, _WITNESSES)
+        self._sample = Sample(self._witnesses) if self._witnesses else None
 
     def have_changed(self, names: Collection[str]) -> bool:
         """Return whether an update of the parameters `names` shows."""
-        if any(tensor_version(self.params[name]) != self._versions[name] for name in names):
+        if any(tensor_version(self._params[name]) != self._versions[name] for name in names):
             return True
-        ids = {id(self.params[name]) for name in names}
+        ids = {id(self._params[name]) for name in names}
+        if self._sample is None or ids.isdisjoint(map(id, self._witnesses)):
+            return False
         parts = [torch.split(sample.read(), sample.sizes) for sample in (self._sample, Sample(self._witnesses))]
         pairs = zip(self._witnesses, *parts, strict=False)
         return any(id(param) in ids and not torch.equal(before, now) for param, before, now in pairs)

@@ -185,7 +185,7 @@ def update_in_closure(model, optimizer, step, rank):
 
 @on_ranks(
     2,
-    kind=("by hand", "beside an optimizer", "closure", "compiled", "one of two compiled"),
+    kind=("by hand", "beside an optimizer", "closure", "compiled", "one of two compiled", "compiled later"),
     layout=in_turn(["plain", "ddp"]),
 )
 def test_updates_that_no_hook_sees_keep_their_residuals(rank, n, kind, layout):
@@ -193,17 +193,16 @@ def test_updates_that_no_hook_sees_keep_their_residuals(rank, n, kind, layout):
     train(expected, optimizer, range(5))
     model = layouts.build(layout)
     optimizer = None if kind == "by hand" else build_sgd(model)
-    handle = pc.attach(INT2, model)
+    handle, first = pc.attach(INT2, model), 0
     function = {"by hand": update_by_hand, "beside an optimizer": update_by_hand, "closure": update_in_closure}
     if "compiled" in kind:
         warnings.filterwarnings("ignore", ".*torch.jit.script_method", DeprecationWarning)  # from the compiler
         params = list(model.parameters())
-        parts = [
-            torch.optim.SGD(each, lr=LR) for each in ([params] if kind == "compiled" else [params[:2], params[2:]])
-        ]
+        parts = [torch.optim.SGD(each, lr=LR) for each in ([params] if "two" not in kind else [params[:2], params[2:]])]
         steps = [torch.compile(parts[0].step, backend="eager"), *(each.step for each in parts[1:])]
+        train(model, parts[0], range(first := 2 * (kind == "compiled later")))
         optimizer = SimpleNamespace(step=lambda: [step() for step in steps])
-    train(model, optimizer, range(5), function.get(kind, take_step))
+    train(model, optimizer, range(first, 5), function.get(kind, take_step))
     assert_close(model, expected, atol=1e-6)
     assert handle.state["step"] == 5
 

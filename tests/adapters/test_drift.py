@@ -132,3 +132,19 @@ def test_one_that_something_else_synchronizes_is_not(rank, n, by):
         model, optimizer, called, rank, lambda: by != "sync_grads" or pc.sync_grads(MEAN, called)
     )
     assert not texts
+
+
+@on_ranks(2, layout=("plain", "ddp"))
+def test_weights_that_each_rank_perturbs_for_its_backward_pass_have_not_drifted(rank, n, layout):
+    model = layouts.build(layout)
+    optimizer, handle = build_sgd(model), pc.attach(MEAN, model)
+    for step in range(10):
+        weights = [param.detach().clone() for param in model.parameters()]
+        for param in model.parameters():
+            param.data += 0.01 * rank
+        model.zero_grad()
+        compute_loss(model, step, rank).backward()
+        for param, weight in zip(model.parameters(), weights, strict=True):
+            param.data.copy_(weight)
+        optimizer.step()
+    assert handle.metrics()["bytes"] > 0

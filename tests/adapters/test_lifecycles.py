@@ -40,7 +40,7 @@ EXAMPLES = {
     "load_before_restart": Program(Setup("diloco"), [STEP, LOAD, RESTART]),
     "discarded_passes": Program(Setup("gradients", "ddp", has_state=True), [STEP, DISCARD, RESTART, DISCARD]),
     "skipped_by_all": Program(Setup("gradients", "fsdp", has_state=True), [STEP, SKIP, STEP]),
-    "skipped_round": Program(Setup("diloco"), [STEP, SKIP, DISCARD, RESTART, SKIP]),
+    "skipped_round": Program(Setup("diloco"), [STEP, SKIP, DISCARD, SKIP, RESTART]),
     "load_and_prune": Program(Setup("diloco"), [STEP, LOAD, Event("prune", pruned="before_attach")]),
     "load_and_clip": Program(Setup("diloco"), [STEP, LOAD, Event("clip_weights")]),
     "swap_and_clip": Program(Setup("diloco"), [STEP, *SWAPS, Event("clip_weights")]),

@@ -64,29 +64,48 @@ def test_a_rank_that_has_joined_has_no_weight(rank, n, layout):
             assert_close(*([param.grad for param in each.parameters()] for each in (model, reference)))
 
 
-@on_ranks(2, resumes=(False, True))
-def test_a_round_is_weighted_by_the_sums_of_its_steps(rank, n, resumes):
-    def start():
-        model = build_model()
-        optimizer = build_sgd(model)
-        return model, optimizer, pc.attach("recipes.local_sgd(3)", model, optimizer, weight=lambda: tokens)
+ROUNDS = {
+    "local_sgd": ("recipes.local_sgd(3)", 3, [3]),
+    "finish": ("recipes.local_sgd(3)", 5, [3, 5]),
+    "post_local_sgd": ("chain(post_local_sgd(2, every=3), ring_reduce())", 5, [1, 2, 5]),
+}
 
-    (model, optimizer, handle), replicas = start(), [build_model().double() for _ in range(n)]
-    for step in range(3):
+
+@on_ranks(2, 4, case=ROUNDS, resumes=(False, True))
+def test_an_average_of_weights_is_weighted_by_the_sums_of_its_steps(rank, n, case, resumes):
+    """Four ranks are two nodes, each with DDP."""
+    text, steps, averages = ROUNDS[case]
+    layout, size = ("plain", 1) if n == 2 else ("nodes", 2)
+
+    def start():
+        model = layouts.build(layout)
+        optimizer = build_sgd(model)
+        return model, optimizer, layouts.attach(layout, text, model, optimizer, weight=lambda: tokens)
+
+    (model, optimizer, handle), replicas, sums = start(), [build_model().double() for _ in range(2)], [0, 0]
+    for step in range(steps):
         tokens = count_tokens(step, rank)
         optimizer.zero_grad()
-        compute_loss(model, step, rank).backward()
+        (compute_loss(model, step, rank) * (1 if tokens else torch.nan)).backward()
         optimizer.step()
         if resumes and step == 1:
             saved = save_on_first_rank(handle)
             model, optimizer, handle = start()
             load(saved, handle)
-        for other, replica in enumerate(replicas):
-            grads = torch.autograd.grad(compute_loss(replica, step, other), list(replica.parameters()))
+        for index, replica in enumerate(replicas):
+            counts = {other: count_tokens(step, other) for other in range(size * index, size * index + size)}
+            loss = sum(count * compute_loss(replica, step, other) for other, count in counts.items())
+            grads = torch.autograd.grad(loss / max(sum(counts.values()), 1), list(replica.parameters()))
             for param, grad in zip(replica.parameters(), grads, strict=True):
                 param.data -= LR * grad
-    sums = [sum(count_tokens(step, other) for step in range(3)) for other in range(n)]
-    assert_close(model, [sum(count * flatten(each) for count, each in zip(sums, replicas, strict=True)) / sum(sums)])
+            sums[index] += sum(counts.values())
+        if step + 1 in averages:
+            mean = (sums[0] * flatten(replicas[0]) + sums[1] * flatten(replicas[1])) / sum(sums)
+            for replica in replicas:
+                torch.nn.utils.vector_to_parameters(mean.clone(), replica.parameters())
+            sums = [0, 0]
+    handle.finish()
+    assert_close(model, replicas[0])
 
 
 @on_ranks(2, layout=("plain", "ddp", "fsdp"))

@@ -13,6 +13,8 @@ from tests.adapters.replicas import (
     assert_close,
     assert_equal_on_ranks,
     build_diloco,
+    build_gan,
+    build_gan_optimizers,
     build_sgd,
     compute_loss,
     load,
@@ -107,16 +109,107 @@ def test_ranks_that_agree_to_skip_stay_in_step(rank, n, bad, by):
         if total.isfinite():
             optimizer.step()
     handle.finish()
-    assert handle.state["step"] == 8 + (bad > 0)
+    assert handle.state["step"] == 8
     assert_equal_on_ranks(model)
 
 
-@on_ranks(2)
-def test_a_lone_skip_counts_in_a_loop_that_logs_before_its_step(rank, n):
+def log():
+    dist.all_reduce(torch.ones(1))
+
+
+@on_ranks(2, bad=((3,), (4, 6, 8, 10, 11)))
+def test_a_loop_that_logs_in_every_iteration(rank, n, bad):
+    def take_logged_step(model, optimizer, step, rank, log=lambda: None):
+        loss = compute_loss(model, step, rank) * (torch.nan if rank and step in bad else 1)
+        loss.backward()
+        assert (2 * loss).requires_grad  # autograd records an operation after backward
+        if loss.isfinite():
+            optimizer.step()
+        optimizer.zero_grad()
+        log()
+
+    model, optimizer, _ = start_run()
+    train(model, optimizer, range(13), partial(take_logged_step, log=log))
+    assert_close(model, Reference(n, 4, OUTER_LR).train(range(13), take_logged_step).models[rank])
+
+
+def step_without_gradients(model, optimizer, step, rank, is_bad):
+    (compute_loss(model, step, rank) * (torch.nan if is_bad else 1)).backward()
+    if is_bad:
+        optimizer.zero_grad()
+    optimizer.step()
+
+
+def step_in_closure(model, optimizer, step, rank, is_bad):
+    def evaluate():
+        (compute_loss(model, step, rank) * (torch.nan if is_bad else 1)).backward()
+        if is_bad:
+            optimizer.zero_grad()
+
+    optimizer.step(evaluate)
+
+
+def drop_micro_batch(model, optimizer, step, rank, is_bad):
+    for index in range(3):
+        (compute_loss(model, step + index, rank) * (torch.nan if is_bad and index == step % 3 else 1)).backward()
+        if is_bad and index == step % 3:
+            optimizer.zero_grad()
+    optimizer.step()
+
+
+def repeat_step(model, optimizer, step, rank, is_bad):
+    if is_bad and step % 4 < 3:  # before a round it is taken for a skip
+        (compute_loss(model, step, rank) * torch.nan).backward()
+        optimizer.zero_grad()
+    compute_loss(model, step, rank).backward()
+    optimizer.step()
+
+
+@on_ranks(2, loop=(step_without_gradients, step_in_closure, drop_micro_batch, repeat_step))
+def test_a_loop_that_steps_equally_often_on_all_ranks_counts_nothing_more(rank, n, loop):
+    def take_logged_step(model, optimizer, step, rank, log=lambda: None):
+        loop(model, optimizer, step, rank, rank == 1 and step in (5, 6, 7, 11))
+        optimizer.zero_grad()
+        log()
+
     model, optimizer, handle = start_run()
-    function = partial(take_guarded_step, bad={1: [3, 5]})
-    train(model, optimizer, range(8), partial(function, between=lambda: dist.all_reduce(torch.ones(1))))
-    assert_close(model, Reference(n, 4, OUTER_LR).train(range(8), function).models[rank])
+    train(model, optimizer, range(13), partial(take_logged_step, log=log))
+    assert handle.state["step"] == 13
+    assert_close(model, Reference(n, 4, OUTER_LR).train(range(13), take_logged_step).models[rank])
+
+
+@on_ranks(2, bad=(0, 5))
+def test_gradients_left_by_a_generator_that_overflows_are_no_skip_of_the_critic(rank, n, bad):
+    model = build_gan()
+    critic_optimizer, generator_optimizer = build_gan_optimizers(model)
+    handle = pc.attach(build_diloco(4), model, [generator_optimizer, critic_optimizer])
+    for step in range(8):
+        for _ in range(2):
+            take_step(model[1], critic_optimizer, step, rank)
+        model.zero_grad()
+        loss = model[1](model[0](torch.ones(4))).sum() * (torch.inf if (step, rank) == (bad, 1) else 1)
+        loss.backward()
+        if loss.isfinite():
+            generator_optimizer.step()
+        model.zero_grad()
+        log()
+    assert handle.state["step"] == 16
+
+
+@on_ranks(2, pause=("checkpoint", "averaged"))
+def test_a_pause_between_passes_is_no_step(rank, n, pause):
+    model, optimizer, handle = start_run()
+    for step in range(8):
+        optimizer.zero_grad()
+        for _ in range(2):
+            compute_loss(model, step, rank).backward()
+            log()
+            if pause == "averaged":
+                with handle.averaged():
+                    model.eval()
+            elif rank == 0:
+                handle.state_dict(gather=False)
+        optimizer.step()
     assert handle.state["step"] == 8
 
 

@@ -68,11 +68,11 @@ def test_saving_and_evaluating_are_quiet_and_only_an_average_may_end_a_run(rank,
         save_on_first_rank(model, optimizer, handle)
     else:
         with handle.averaged():
-            model.state_dict() if last == "export" else model.eval()
+            model.state_dict() if (last, rank) == ("export", 0) else model.eval()
     train(model, optimizer, range(more))
     with record_warnings() as texts:
         handle.remove()
-    count = more + 3 * (last != "finish") if more or last in ("evaluate", "checkpoint") else 0
+    count = more + 3 * (last != "finish") if more or last == "checkpoint" or (last, rank) == ("evaluate", 0) else 0
     assert [f"with {count} local step" in text for text in texts] == [True] * bool(count)
 
 

@@ -96,3 +96,20 @@ def check_discarded_gradients(rank, n):
 
 def test_gradients_that_are_zeroed_in_place_leave_no_trace():
     run_on_device(2, check_discarded_gradients)
+
+
+def check_skipped_round(rank, n):
+    model = build_model().to(DEVICE)
+    optimizer = build_sgd(model)
+    handle = pc.attach(build_diloco(2), model, optimizer)
+    for step in range(4):
+        is_bad = (step, rank) == (3, 1)
+        (model(torch.ones(2, 4).to(DEVICE)).sum() * (torch.nan if is_bad else 1)).backward()
+        if not is_bad:
+            optimizer.step()
+        optimizer.zero_grad()
+    assert handle.state["step"] == 4
+
+
+def test_a_skipped_step_runs_its_round_at_zero_grad():
+    run_on_device(2, check_skipped_round)

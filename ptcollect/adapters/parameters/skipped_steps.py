@@ -1,11 +1,14 @@
 """Steps that the training loop skips because a gradient is not finite.
 
 Under DDP all ranks skip such a step. With local steps only one does, and it would reach the next round late. Nothing
-announces the skip, so it is inferred when gradients are cleared that no step has used:
+announces the skip, so it is inferred when non-finite gradients are cleared that no step has used. That is no skip:
 
-* Loops that discard gradients in every step, such as adversarial training, may do so as often as they usually do.
-* Any further clearing is a step if the gradients are not finite.
-* Ranks that communicate between backward and the step may have agreed to skip together, so there finite ones count too.
+* if the step has had fewer backward passes than usual: a micro-batch was dropped, or an attack has overflowed;
+* if the ranks have communicated since, as they do before each step: they may have agreed to skip together;
+* if the optimizers take turns, as in a GAN: the gradients may be left over from another's pass;
+* if the optimizer steps all the same, or the loop repeats the step without the collectives that it makes in each.
+
+The last shows only later, so a skip stays tentative until the next gradient, unless a round is due.
 """
 
 from __future__ import annotations
@@ -26,111 +29,168 @@ from ptcollect.runtime.engine import count_calls
 from ptcollect.step.vote import find_flags
 from ptcollect.torch_internals import count_autograd_nodes, count_collectives
 
-_WITNESSES = 4  # parameters whose gradients are watched
+_WITNESSES = 2  # parameters whose gradients are watched
+_HISTORY = 3  # steps that show what is usual
+
+
+class _Habits:
+    """What the loop has done in its last steps."""
+
+    def __init__(self) -> None:
+        self.passes: deque[int] = deque(maxlen=_HISTORY)
+        self.has_collectives: deque[bool] = deque([False], maxlen=_HISTORY)
+        self.may_vote = True
+        """Whether the ranks communicate between backward and the step."""
+        self.clears_after_forward = True
 
 
 class SkippedSteps:
-    """Watches the gradients of the optimizer whose steps are counted.
+    """Watches the gradients of the optimizer whose steps are counted, the leader.
 
     Args:
         ranks: those that take local steps.
+        list_optimizers: returns the optimizers in use.
         list_replica_groups: returns the groups over which this rank's replica is sharded.
     """
 
-    def __init__(self, ranks: frozenset[int], list_replica_groups: Callable[[], Sequence[Any]]) -> None:
-        self._ranks, self._list_replica_groups = ranks, list_replica_groups
+    def __init__(
+        self,
+        ranks: frozenset[int],
+        list_optimizers: Callable[[], Sequence[Any]],
+        list_replica_groups: Callable[[], Sequence[Any]],
+    ) -> None:
+        self._ranks, self._list_optimizers, self._list_replica_groups = ranks, list_optimizers, list_replica_groups
         self._params: list[Tensor] = []
         self._hooks: list[Any] = []
+        self._habits = _Habits()
+        self.is_suspended = False
+        """Whether gradients are ignored."""
         self._unused: dict[int, Tensor] = {}
         """The witnesses' gradients that no step has used, by the id of the parameter."""
-        self._communications = self._nodes = 0  # at the last gradient
-        self._may_vote: bool | None = None
-        """Whether the ranks communicated between the last step and its backward pass."""
-        self._clearings = 0  # since the last step
-        self._usual_clearings = deque([0], maxlen=3)
-        self._found = 0
+        self._in_pass: set[int] = set()
+        self._passes = self._total_passes = 0  # the former since the last step or skip
+        self._stepped_after: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()
+        self._collectives = self._calls = self._collectives_at_step = 0  # the first two at the last pass
+        self._nodes_at_step = self._nodes_at_clearing = count_autograd_nodes()
+        self._certain = self._tentative = 0
+        self._has_skipped = self._has_just_skipped = False  # since the last step, and since the last pass
 
-    def follow(self, optimizer: Any) -> None:
-        """Watch the parameters of `optimizer`."""
+    def follow(self, leader: Any) -> None:
+        """Watch the parameters of `leader`."""
         self.stop()
-        self._params = list_parameters(optimizer)
+        self._params = list_parameters(leader)
         hook = partial(_report_gradient, weakref.ref(self))
         self._hooks = [on_gradient(param, hook) for param in choose_witnesses(self._params, _WITNESSES)]
 
     def stop(self) -> None:
         """Stop watching."""
-        self.forget()
+        self._unused = {}
         while self._hooks:
             self._hooks.pop().remove()
 
     def forget(self) -> None:
-        """Drop what is known of the present gradients."""
-        self._unused, self._found, self._clearings = {}, 0, 0
+        """Drop what is known of the present step."""
+        self._unused, self._passes, self._certain, self._tentative = {}, 0, 0, 0
+        self._has_just_skipped = self.is_suspended = False
 
     @property
-    def has_graph(self) -> bool:
-        """Whether a forward pass has run since the last gradient, so that the weights must not change now."""
-        return count_autograd_nodes() != self._nodes
+    def has_found(self) -> bool:
+        """Whether there is a skipped step to take, which may be tentative."""
+        return bool(self._certain or self._tentative)
 
-    def take_count(self) -> int:
+    @property
+    def may_have_graph(self) -> bool:
+        """Whether ``zero_grad`` may come between forward and backward, where the weights must not change."""
+        return self._habits.clears_after_forward
+
+    def take_count(self, *, includes_tentative: bool = False) -> int:
         """Return how many skipped steps have been found since the last call."""
-        count, self._found = self._found, 0
+        count, self._certain = self._certain, 0
+        if includes_tentative:
+            count, self._tentative = count + self._tentative, 0
         return count
 
-    def note_step(self) -> None:
-        """Handle the start or the end of a step of the optimizer."""
-        if self._unused:
-            self._may_vote = self._count_communications() != self._communications
-            self._usual_clearings.append(self._clearings)
-            self._unused, self._clearings = {}, 0
+    def note_step(self, optimizer: Any, *, is_leader: bool) -> bool:
+        """Handle the end of a step, and return whether it has been counted as a skip already."""
+        self._stepped_after[optimizer] = self._total_passes
+        if not is_leader:
+            return False
+        is_counted = self._has_just_skipped and not self._tentative
+        if self._passes:
+            self._learn_habits()
+        self._unused, self._passes, self._tentative, self._has_just_skipped = {}, 0, 0, False
+        return is_counted
+
+    def _learn_habits(self) -> None:
+        habits, nodes = self._habits, count_autograd_nodes()
+        habits.passes.append(self._passes)
+        habits.has_collectives.append(self._collectives != self._collectives_at_step)
+        habits.may_vote = self._has_communicated()
+        before, after = self._nodes_at_clearing - self._nodes_at_step, nodes - self._nodes_at_clearing
+        if not self._has_skipped:  # such a step has a second forward pass
+            habits.clears_after_forward = before > after
+        self._has_skipped = False
+        self._nodes_at_step = self._nodes_at_clearing = nodes
+        self._collectives_at_step = self._collectives
 
     def note_zero_grad(self, owner: Any) -> None:
-        """Handle the start of ``zero_grad`` of a module or an optimizer."""
+        """Handle the start of ``zero_grad`` of a module or an optimizer, outside of a step."""
+        self._nodes_at_clearing = count_autograd_nodes()
         if self._unused:
             params = owner.parameters() if isinstance(owner, nn.Module) else list_parameters(owner)
             if any(id(param) in self._unused for param in params):
-                self._note_clearing(self._has_nonfinite_gradient)
+                if self._may_be_skipped() and self._has_nonfinite_gradient():
+                    self._record_skip()
+                self._unused = {}
 
     def note_pause(self, *, may_communicate: bool) -> None:
         """Handle a point between steps, such as a checkpoint, at which gradients may not have been cleared yet."""
-        if not self._unused or self._clearings < min(self._usual_clearings):
-            return
-        if (may_communicate or not self._list_replica_groups()) and (
-            self._has_voted() or self._has_nonfinite_gradient()
-        ):
-            self._note_clearing(lambda: True)
+        can_tell = self._unused and (may_communicate or not self._list_replica_groups())
+        if can_tell and self._may_be_skipped() and self._has_nonfinite_gradient():
+            self._record_skip()
 
     def _note_gradient(self, param: Tensor) -> None:
         earlier, gradient = self._unused.get(id(param)), param.grad
-        if gradient is None:
+        if gradient is None or self.is_suspended:
             return
         if earlier is not None and earlier is not gradient and not (gradient.requires_grad or gradient.is_sparse):
-            witnessed = list(self._unused.values())  # the loop has set .grad to None itself
-            self._note_clearing(lambda: not are_finite(witnessed))
-        if not self._unused or id(param) in self._unused:  # the first witness of a step, or a further pass
-            self._communications, self._nodes = self._count_communications(), count_autograd_nodes()
+            if self._may_be_skipped() and not are_finite(self._unused.values()):  # .grad was set to None by hand
+                self._record_skip()
+            self._unused = {}
+        if not self._unused or id(param) in self._in_pass:
+            self._begin_pass()
+        self._in_pass.add(id(param))
         self._unused[id(param)] = gradient
 
-    def _note_clearing(self, is_nonfinite: Callable[[], bool]) -> None:
-        self._clearings += 1
-        if self._clearings > min(self._usual_clearings):
-            if not self._has_voted():
-                self._found += is_nonfinite()
-            elif self._may_vote:  # before the first step that is unknown, and no rank counts
-                self._found += 1
-        self._unused = {}
+    def _begin_pass(self) -> None:
+        collectives = count_collectives(self._ranks)
+        is_repeated = all(self._habits.has_collectives) and collectives == self._collectives
+        self._certain += 0 if is_repeated else self._tentative
+        self._tentative, self._has_just_skipped = 0, False
+        self._collectives, self._calls = collectives, count_calls(self._ranks)
+        self._passes, self._total_passes = self._passes + 1, self._total_passes + 1
+        self._in_pass.clear()
 
-    def _has_voted(self) -> bool:
-        return self._may_vote is not False and self._count_communications() != self._communications
+    def _may_be_skipped(self) -> bool:
+        usual_passes, optimizers = min(self._habits.passes, default=1), self._list_optimizers()
+        if self._passes < usual_passes:
+            return False
+        turns = {self._stepped_after.get(optimizer, id(optimizer)) for optimizer in optimizers}
+        return len(turns) == 1 and not (self._habits.may_vote and self._has_communicated())
+
+    def _record_skip(self) -> None:
+        self._passes %= min(self._habits.passes, default=1)
+        self._unused, self._tentative, self._has_just_skipped = {}, self._tentative + 1, True
+        self._has_skipped = True
+
+    def _has_communicated(self) -> bool:
+        return (count_collectives(self._ranks), count_calls(self._ranks)) != (self._collectives, self._calls)
 
     def _has_nonfinite_gradient(self) -> bool:
         is_found = not are_finite(param.grad for param in self._params)
         for group in self._list_replica_groups():
             is_found = bool(find_flags("zero_grad()", {"nonfinite": is_found}, group))
         return is_found
-
-    def _count_communications(self) -> int:
-        return count_collectives(self._ranks) + count_calls(self._ranks)
 
 
 @eager

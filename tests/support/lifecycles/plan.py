@@ -130,12 +130,11 @@ def _is_defined(event: Event, reference: Reference) -> bool:
 
 
 def _can_skip(reference: Reference) -> bool:
-    """Under local steps, a loop that has discarded gradients before each of its last steps may do so again."""
+    """Under local steps, a skip counts after the usual number of passes, which an ordinary last step shows."""
     if not reference.has_rounds:
         return reference.is_attached and not reference.setup.ignored
-    is_usual = all(reference.clearings[-4:-1]) and len(reference.clearings) > 1
-    has_state = not reference.is_optimizer_new and reference.rounds.steps > 0  # the reference expects it on all ranks
-    return has_state and not is_usual and not reference.due_warnings and not reference.rounds.skipped_in_a_row
+    is_known = reference.follows_ordinary_step and not reference.is_optimizer_new
+    return is_known and not reference.due_warnings and not reference.rounds.skipped_in_a_row
 
 
 def _can_finish(reference: Reference) -> bool:

@@ -43,8 +43,8 @@ class Reference:
         """Warnings that the last event must give."""
         self.averaged_at = self.loaded_at = 0
         """The steps of the last `finish`, and of the checkpoint that was loaded last."""
-        self.clearings = [0]
-        """For each step, how often unused gradients were cleared before it; the last is for the next step."""
+        self.follows_ordinary_step = self._has_discarded = False
+        """The former: whether the last step of this attachment had one backward pass."""
         self.saved: tuple[Setup, Rounds, list[dict[str, Any]]] | None = None
 
     def apply_event(self, event: Event, seed: int) -> None:
@@ -165,20 +165,19 @@ class Reference:
         for replica in self.replicas:
             if replica.rank != skipping_rank:
                 replica.step_optimizers()
-        self.clearings.append(0)
+        if skipping_rank is None:
+            self.follows_ordinary_step, self._has_discarded = batches == 1 and not self._has_discarded, False
         self.is_optimizer_new = False
         self.rounds.steps += 1
         if self.has_rounds and (names := self.list_due_parameters(self.rounds.steps)):
             self._run_round(names)
 
     def discard(self, passes: int) -> None:
-        self.clearings[-1] += 1
+        self._has_discarded = True
 
     def skip_step(self, rank: int) -> None:
         if self.has_rounds:
-            self.discard(1)
             self.step(skipping_rank=rank)
-            self.clearings[-1] += 1  # the skipping rank has not stepped since
 
     def load_weights(self) -> None:
         if self.has_outer_optimizer and self.rounds.steps:
@@ -207,7 +206,7 @@ class Reference:
 
     def restart(self) -> None:
         self._give_warning(WEIGHTS_LOADED)
-        self.averaged_at, self.loaded_at = 0, self.rounds.steps
+        self.averaged_at, self.loaded_at, self.follows_ordinary_step = 0, self.rounds.steps, False
         self.is_optimizer_new = False
         if self.setup.replicas == len(self.replicas):
             return
@@ -233,7 +232,7 @@ class Reference:
         for copies in self.list_shared(frozen=True).values():
             _assign_value(copies, copies[0].detach().clone())
         self.rounds, self.is_optimizer_new = Rounds(), False
-        self.averaged_at = self.loaded_at = 0
+        self.averaged_at, self.loaded_at, self.follows_ordinary_step = 0, 0, False
         self.is_attached = self.has_handle = True
         if self.has_rounds:
             self.due_warnings.discard(STATE_DIFFERS)
