@@ -59,6 +59,7 @@ class SyncCallback(*_import_bases()):  # type: ignore[misc]  # the bases depend 
             epoch. False: each rank uses its own.
         group: see `attach`, as for the remaining arguments; they are named so that LightningCLI offers them.
         loss_scale: None: that of the precision plugin.
+        weight: see `attach`.
         check: see `attach`.
         replicas: see `attach`.
         buffers: see `attach`.
@@ -76,6 +77,7 @@ class SyncCallback(*_import_bases()):  # type: ignore[misc]  # the bases depend 
         average_for_evaluation: bool = True,
         group: Any = None,
         loss_scale: float | Callable[[], float] | None = None,
+        weight: Callable[[], float] | None = None,
         check: Literal["every_step", "first", "off"] = "every_step",
         replicas: Literal["broadcast", "check", "trust"] = "broadcast",
         buffers: bool | str | list[str] | None = None,
@@ -88,7 +90,7 @@ class SyncCallback(*_import_bases()):  # type: ignore[misc]  # the bases depend 
         self.handle: Attachment | None = None
         """The handle of the latest ``fit()``."""
         options |= {"group": group, "loss_scale": loss_scale, "check": check, "replicas": replicas, "buffers": buffers}
-        options |= {"weights": weights, "offload": offload, "optimizer_state": optimizer_state}
+        options |= {"weight": weight, "weights": weights, "offload": offload, "optimizer_state": optimizer_state}
         self._options = check_options({name: value for name, value in options.items() if value is not None})
         self._averages = read_boolean("SyncCallback(average_for_evaluation=...)", average_for_evaluation)
         self._gather, self._validated_step = read_boolean("SyncCallback(gather=...)", gather), -1

@@ -61,9 +61,8 @@ class Pool:
         step = max(1 << (size.bit_length() - 4), mmap.PAGESIZE)
         size += -size % step  # eight sizes per power of two, so that similar buffers share blocks
         self._last_use[size] = next(self._clock)
-        if size not in self._idle:
-            self._idle.setdefault(size, self._create_queue(size))
-        idle = self._idle[size]
+        if (idle := self._idle.get(size)) is None:
+            idle = self._idle.setdefault(size, self._create_queue(size))
         try:
             block = idle.pop().block  # the latest is the likeliest to be in a cache
         except IndexError:
@@ -80,6 +79,11 @@ class Pool:
                 while excess > 0:
                     self._discard_block(queues[size].popleft().block)
                     excess -= size
+
+    def forget_blocks(self) -> None:
+        """Give back the idle blocks, and those in use as soon as all of their size have been freed."""
+        self.trim(0)
+        self._idle = {}
 
     def _create_queue(self, size: int) -> deque[Lease]:
         return deque(maxlen=MAX_IDLE_BYTES // size)  # this bound holds even if no allocation follows
@@ -108,5 +112,5 @@ def allocate(numel: int, dtype: torch.dtype, device: torch.device) -> Tensor:
 
 
 def release_idle_blocks() -> None:
-    """Give all idle blocks back to the operating system."""
-    _pool.trim(0)
+    """Give the blocks back to the operating system, also those that are freed later."""
+    _pool.forget_blocks()

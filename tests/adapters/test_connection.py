@@ -1,13 +1,20 @@
-"""Adapters connect when they are made, so a rank that dies in its first forward pass is noticed at once."""
+"""Adapters connect when they are made, and let go when their group is destroyed."""
 
+import gc
 import os
+import weakref
+from contextlib import nullcontext
 
 import pytest
+import torch
+import torch.distributed as dist
 
 import ptcollect as pc
 from ptcollect.runtime.engine import _here
 from tests.adapters import layouts
-from tests.adapters.replicas import MEAN, build_diloco, build_sgd, take_step
+from tests.adapters.replicas import MEAN, build_diloco, build_sgd, take_step, train
+from tests.support import ranks
+from tests.support.platforms import needs_shared_memory
 from tests.support.ranks import on_ranks
 
 ADAPTERS = {
@@ -34,3 +41,55 @@ def test_a_death_before_the_first_step_raises_on_the_others(rank, n):
         os._exit(7)
     with pytest.raises(RuntimeError, match="rank 1"):
         take_step(model, build_sgd(model), 0, rank)
+
+
+@on_ranks(2, pipeline=("dense", "int8", "recipes.diloco(2)"))
+def test_a_fold_that_has_destroyed_its_group_frees_ddp_without_a_garbage_collection(rank, n, pipeline):
+    """Otherwise the group's store keeps its port, and the next fold cannot start."""
+
+    def run_fold():
+        model = layouts.build("ddp")
+        optimizer = build_sgd(model)
+        pc.attach(pipeline, model, optimizer)
+        train(model, optimizer, range(8))
+        gc.collect()  # of what DDP's constructor leaves
+        dist.barrier()
+        dist.destroy_process_group()
+        return weakref.ref(model)
+
+    gc.disable()
+    try:
+        assert run_fold()() is None
+    finally:
+        gc.enable()
+
+
+@on_ranks(2)
+def test_an_adapter_after_a_failure_on_one_rank_does_not_wait_alone(rank, n):
+    def fail_on_first_rank(tree):
+        if rank == 0:
+            raise KeyError("only here")
+        return tree
+
+    with pytest.raises(KeyError, match="only here") if rank == 0 else nullcontext():
+        pc.chain(MEAN, pc.stateless(fail_on_first_rank))(torch.ones(1))
+    model = layouts.build("ddp")
+    pc.attach(MEAN, model)
+    dist.barrier()
+    with pytest.raises(pc.PeerLostError, match="the previous call failed on rank 0"):
+        take_step(model, build_sgd(model), 0, rank)
+
+
+@needs_shared_memory
+def test_a_signal_handler_can_destroy_the_group_in_the_middle_of_a_notice(monkeypatch):
+    monkeypatch.setenv(ranks.SHARED_MEMORY, "1")
+    assert ranks.run(2, destroy_within_lock) == [False, False]
+
+
+def destroy_within_lock(rank, n):
+    MEAN(torch.ones(1))
+    dist.barrier()
+    (communicator,) = _here.of_groups.values()
+    with communicator.private[None].host._lock:  # as the interrupted frame would
+        dist.destroy_process_group()
+    return bool(communicator.private)

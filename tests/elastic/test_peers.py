@@ -111,7 +111,7 @@ def test_peers_listen_where_they_reach_their_store(toward, monkeypatch):
     place = f"{address}:{store.port}/where"
     both = [pc.ring_reduce().start(torch.ones(1), group=pc.Peers("ab", me, place)) for me in "ab"]
     assert [each.wait()[0].tolist() for each in both] == [[1.0], [1.0]]
-    assert store.get("where/ptcollect///1/contacts").decode().count(f'"{address}"') == 2
+    assert store.get("where/ptcollect///2/1/contacts").decode().count(f'"{address}"') == 2
 
 
 @pytest.mark.parametrize(

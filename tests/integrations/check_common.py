@@ -2,6 +2,7 @@
 
 import functools
 import shutil
+import warnings
 from pathlib import Path
 
 import pytest
@@ -96,8 +97,10 @@ def check_state_in_a_folder(folder):
 def check_checkpoints_of_every_release_continue(setup, folder):
     names = write_runs.list_saved_runs(setup)
     assert names
-    for index, name in enumerate(names):
-        write_runs.assert_run_continues(name, folder / f"{index}.{rank()}")
+    with warnings.catch_warnings():
+        warnings.filterwarnings("ignore", ".* that the ranks have not averaged")  # the runs end between rounds
+        for index, name in enumerate(names):
+            write_runs.assert_run_continues(name, folder / f"{index}.{rank()}")
 
 
 @cases(setup=FRAMEWORKS)

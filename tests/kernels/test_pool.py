@@ -34,3 +34,10 @@ def test_idle_memory_is_bounded(monkeypatch):
     buffers = [pool.allocate(1 << 20, torch.uint8, CPU) for _ in range(8)]
     buffers.clear()
     assert sum(size * len(idle) for size, idle in pool._pool._idle.items()) == 3 << 20
+
+
+def test_blocks_that_are_freed_after_a_release_are_not_kept():
+    buffer = pool.allocate(NUMEL, torch.float32, CPU).fill_(7)
+    pool.release_idle_blocks()
+    del buffer
+    assert not pool.allocate(NUMEL, torch.float32, CPU).any()

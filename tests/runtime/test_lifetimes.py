@@ -233,7 +233,7 @@ def test_connect_leaves_nothing_to_the_first_call(rank, n):
     with pc.traffic() as sent:
         for group in (None, None, alone):
             engine.connect(group)
-    assert (sent.messages, engine.count_calls(), engine.describe_transport(alone)) == (0, 0, "")
+    assert (sent.messages, engine.count_calls(frozenset()), engine.describe_transport(alone)) == (0, 0, "")
     with mock.patch.object(choice, "connect_host", side_effect=AssertionError):
         engine.connect(None)
         trace_work(n)
@@ -247,3 +247,21 @@ def test_a_connect_that_one_rank_makes_alone_raises_and_harms_nothing(rank, n):
             engine.connect(group)
     dist.barrier()
     trace_work(n, group)
+
+
+def grow_world(rank, n):
+    lives = Lives()
+    if rank < 2:
+        dist.init_process_group("gloo", store=lives.store, rank=rank, world_size=2)
+        assert RING(torch.tensor(2.0 * rank)) == 1
+        dist.barrier()
+        assert dist.group.WORLD.get_group_store().delete_key(f"cpu//0/{rank}")
+        dist.destroy_process_group()
+    lives.begin()
+    time.sleep(0.5 * (rank < 2))  # the new rank finds only the entries of the first life
+    return float(RING(torch.tensor(2.0 * rank)))
+
+
+def test_a_new_rank_of_a_grown_world_ignores_the_entries_of_the_smaller_one(monkeypatch):
+    monkeypatch.setenv(ranks.SHARED_MEMORY, "0")
+    assert ranks.run(3, grow_world) == [2, 2, 2]

@@ -77,7 +77,7 @@ def test_an_unreachable_member_is_named_with_its_address_and_port(store):
 def test_strangers_do_not_keep_a_member_out(store):
     port = find_free_port()
     first = start_mean(make_peers(store, "a", "ab", port=port, token="sesame"))
-    store.wait(["test/ptcollect///1/contacts"])
+    store.wait(["test/ptcollect///2/1/contacts"])
     with socket.create_connection(("127.0.0.1", port)), socket.create_connection(("127.0.0.1", port)) as wrong:
         wrong.sendall(b"\1" + bytes(15) + b"\1" + bytes(71))  # the first of rank 1, without a signature
         second = start_mean(make_peers(store, "b", "ab", token="sesame"))

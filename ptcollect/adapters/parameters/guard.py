@@ -84,8 +84,10 @@ class RoundGuard(Guard):
         self.accesses = 0
         """Grows whenever the model is saved or loaded."""
         self._witnesses: list[Tensor] = []
-        # Within one step of LBFGS the weights change many times.
-        super().__init__(claim, model, lambda: object() if self._is_updating else self._updates, _ADVICE)
+        super().__init__(claim, model, partial(RoundGuard._count_updates, weakref.proxy(self)), _ADVICE)
+
+    def _count_updates(self) -> object:
+        return object() if self._is_updating else self._updates  # within one step of LBFGS the weights change often
 
     def choose_witnesses(self) -> None:
         super().choose_witnesses()
