@@ -259,7 +259,15 @@ def grow_world(rank, n):
         dist.destroy_process_group()
     lives.begin()
     time.sleep(0.5 * (rank < 2))  # the new rank finds only the entries of the first life
-    return float(RING(torch.tensor(2.0 * rank)))
+    lives.store.set(f"came/{rank}", "")
+    connect_gloo = groups.connect_gloo
+
+    def connect_when_all_have_come(*args, **kwargs):
+        assert lives.store.check(["came/0", "came/1"])
+        return connect_gloo(*args, **kwargs)
+
+    with mock.patch.object(groups, "connect_gloo", connect_when_all_have_come):
+        return float(RING(torch.tensor(2.0 * rank)))
 
 
 def test_a_new_rank_of_a_grown_world_ignores_the_entries_of_the_smaller_one(monkeypatch):
