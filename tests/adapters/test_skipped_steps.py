@@ -66,7 +66,7 @@ def test_a_skipped_step_counts(rank, n, when, how, layout, passes):
 
 
 @on_ranks(2, when=SKIPS, order=("assignment", "forward first"))
-def test_where_the_weights_are_in_use_the_round_follows_the_next_update(rank, n, when, order):
+def test_where_the_weights_are_in_use_the_round_waits_for_the_next_step(rank, n, when, order):
     def clear_after_forward(model, optimizer, step, rank, bad):
         loss = compute_loss(model, step, rank) * (torch.nan if step in bad.get(rank, ()) else 1)
         optimizer.zero_grad()

@@ -31,6 +31,8 @@ from ptcollect.torch_internals import count_autograd_nodes, count_collectives
 
 _WITNESSES = 2  # parameters whose gradients are watched
 _HISTORY = 3  # steps that show what is usual
+_FORWARD_RATIO = 4  # of the autograd nodes before and after zero_grad; logging and evaluation create some too
+_FIRST_FORWARD = 20  # nodes
 
 
 class _Habits:
@@ -41,7 +43,7 @@ class _Habits:
         self.has_collectives: deque[bool] = deque([False], maxlen=_HISTORY)
         self.may_vote = True
         """Whether the ranks communicate between backward and the step."""
-        self.clears_after_forward = True
+        self.clears_after_forward: deque[bool] = deque(maxlen=_HISTORY)
 
 
 class SkippedSteps:
@@ -101,7 +103,7 @@ class SkippedSteps:
     @property
     def may_have_graph(self) -> bool:
         """Whether ``zero_grad`` may come between forward and backward, where the weights must not change."""
-        return self._habits.clears_after_forward
+        return all(self._habits.clears_after_forward)
 
     def take_count(self, *, includes_tentative: bool = False) -> int:
         """Return how many skipped steps have been found since the last call."""
@@ -127,8 +129,10 @@ class SkippedSteps:
         habits.has_collectives.append(self._collectives != self._collectives_at_step)
         habits.may_vote = self._has_communicated()
         before, after = self._nodes_at_clearing - self._nodes_at_step, nodes - self._nodes_at_clearing
+        if not habits.clears_after_forward:
+            before = min(before, _FIRST_FORWARD)  # anything may have preceded the first step
         if not self._has_skipped:  # such a step has a second forward pass
-            habits.clears_after_forward = before > after
+            habits.clears_after_forward.append(before > _FORWARD_RATIO * after)
         self._has_skipped = False
         self._nodes_at_step = self._nodes_at_clearing = nodes
         self._collectives_at_step = self._collectives
