@@ -42,7 +42,10 @@ EXAMPLES = {
     "skipped_by_all": Program(Setup("gradients", "fsdp", has_state=True), [STEP, SKIP, STEP]),
     "skipped_round": Program(Setup("diloco"), [STEP, SKIP, DISCARD, SKIP, RESTART]),
     "skip_with_two_optimizers": Program(Setup("diloco", "fsdp", 3, layout="two_reversed"), [STEP, SKIP, STEP]),
-    "skip_as_first_step": Program(Setup("diloco"), [Event("save"), STEP, Event("roll_back"), LOAD, SKIP, RESTART]),
+    "swaps_around_a_skip": Program(Setup("diloco"), [STEP, SWAPS[0], SKIP, SWAPS[0], STEP]),
+    "skip_as_first_step": Program(
+        Setup("diloco", optimizer="sgd"), [Event("save"), STEP, Event("roll_back"), LOAD, SKIP, RESTART]
+    ),
     "load_and_prune": Program(Setup("diloco"), [STEP, LOAD, Event("prune", pruned="before_attach")]),
     "load_and_clip": Program(Setup("diloco"), [STEP, LOAD, Event("clip_weights")]),
     "swap_and_clip": Program(Setup("diloco"), [STEP, *SWAPS, Event("clip_weights")]),

@@ -127,8 +127,7 @@ class RoundGuard(Guard):
 
     def begin_update(self, keeps_global_weights: Callable[[], bool]) -> None:
         """Handle the start of an optimizer step."""
-        self.report_loads(keeps_global_weights)
-        self._loads = {}
+        self.settle_loads(keeps_global_weights)
         self._update_start = Sample(self._witnesses) if self._round and self._round.is_in_next_step else None
         self._is_updating, self._collectives = True, self._count_collectives()
 
@@ -206,6 +205,11 @@ class RoundGuard(Guard):
             )
 
     # Loading of weights.
+
+    def settle_loads(self, keeps_global_weights: Callable[[], bool]) -> None:
+        """Report the loads so far and forget them, because a step is about to change the weights."""
+        self.report_loads(keeps_global_weights)
+        self._loads = {}
 
     def report_loads(self, keeps_global_weights: Callable[[], bool]) -> None:
         """Warn if the model holds weights that were loaded since the last optimizer step."""

@@ -134,7 +134,9 @@ def _can_skip(reference: Reference) -> bool:
     if not reference.has_rounds:
         return reference.is_attached and not reference.setup.ignored
     is_known = reference.follows_ordinary_step and not reference.is_optimizer_new
-    return is_known and not reference.due_warnings and not reference.rounds.skipped_in_a_row
+    # The reference expects all ranks to have optimizer state, or none.
+    has_state = reference.setup.optimizer == "sgd" or all(each.state for each in reference.replicas[0].optimizers)
+    return is_known and has_state and not reference.due_warnings and not reference.rounds.skipped_in_a_row
 
 
 def _can_finish(reference: Reference) -> bool:
