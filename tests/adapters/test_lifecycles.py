@@ -42,6 +42,7 @@ EXAMPLES = {
     "skipped_by_all": Program(Setup("gradients", "fsdp", has_state=True), [STEP, SKIP, STEP]),
     "skipped_round": Program(Setup("diloco"), [STEP, SKIP, DISCARD, SKIP, RESTART]),
     "skip_with_two_optimizers": Program(Setup("diloco", "fsdp", 3, layout="two_reversed"), [STEP, SKIP, STEP]),
+    "load_after_a_skip": Program(Setup("diloco", every=4, optimizer="sgd"), [STEP, SKIP, LOAD, Event("reattach")]),
     "swaps_around_a_skip": Program(Setup("diloco"), [STEP, SWAPS[0], SKIP, SWAPS[0], STEP]),
     "skip_as_first_step": Program(
         Setup("diloco", optimizer="sgd"), [Event("save"), STEP, Event("roll_back"), LOAD, SKIP, RESTART]

@@ -96,11 +96,6 @@ class SkippedSteps:
         self._has_just_skipped = self.is_suspended = False
 
     @property
-    def has_found(self) -> bool:
-        """Whether there is a skipped step to take, which may be tentative."""
-        return bool(self._certain or self._tentative)
-
-    @property
     def may_have_graph(self) -> bool:
         """Whether ``zero_grad`` may come between forward and backward, where the weights must not change."""
         return all(self._habits.clears_after_forward)
@@ -137,15 +132,16 @@ class SkippedSteps:
         self._nodes_at_step = self._nodes_at_clearing = nodes
         self._collectives_at_step = self._collectives
 
-    def note_zero_grad(self, owner: Any) -> None:
-        """Handle the start of ``zero_grad`` of a module or an optimizer, outside of a step."""
-        self._nodes_at_clearing = count_autograd_nodes()
+    def note_zero_grad(self, owner: Any) -> bool:
+        """Handle the start of ``zero_grad`` of a module or an optimizer, and return whether it shows a skip."""
+        self._nodes_at_clearing, earlier = count_autograd_nodes(), self._tentative
         if self._unused:
             params = owner.parameters() if isinstance(owner, nn.Module) else list_parameters(owner)
             if any(id(param) in self._unused for param in params):
                 if self._may_be_skipped() and self._has_nonfinite_gradient():
                     self._record_skip()
                 self._unused = {}
+        return self._tentative > earlier
 
     def note_pause(self, *, may_communicate: bool) -> None:
         """Handle a point between steps, such as a checkpoint, at which gradients may not have been cleared yet."""
