@@ -14,17 +14,22 @@ AXIS = griffe.Parameter(
 )
 DOCTEST = re.compile(r"^( *)>>> .*(?:\n\1(?! *$).*)*", re.MULTILINE)
 MATHS = re.compile(r"^\.\. math::(.*(?:\n+ +\S.*)*)", re.MULTILINE)
+INLINE_MATHS = re.compile(r":math:`([^`]+)`")
 
 
 class Docstrings(griffe.Extension):
     """Prepare what was found in the source, before anything is rendered."""
 
     def on_object(self, *, obj: griffe.Object, **_: Any) -> None:
-        """Fence doctests, which Markdown takes for quotations, and convert ``.. math::``, which it does not know."""
+        """Fence doctests, which Markdown takes for quotations, and convert formulas, which it does not know."""
         if obj.docstring:
             text = MATHS.sub(
                 lambda found: convert(found[1].strip(), display="block"),
                 obj.docstring.value,
+            )
+            # Without the span, Markdown ends the paragraph where <math> starts a line.
+            text = INLINE_MATHS.sub(
+                lambda found: f"<span>{convert(found[1])}</span>", text
             )
             obj.docstring.value = DOCTEST.sub(r"\1```pycon\n\g<0>\n\1```", text)
 
