@@ -384,7 +384,7 @@ def test_the_command_compares_and_warns(tmp_path):
     rows = {row["name"]: row for row in json.loads(out.read_text())}
     assert list(rows) == [row["name"] for row in sorted(rows.values(), key=lambda row: row["seconds"])]
     assert rows["dense"]["bytes"] == pytest.approx(2 * 7 / 8 * 8e6, rel=1e-4)
-    assert rows["int8"]["loses"] == "int8(): late, not lost"
+    assert rows["int8"]["loses"] == "int8(): error is fed back"
     assert rows["diloco"]["seconds"] == pytest.approx(rows[ring]["seconds"] / 500)
     assert any("latency decides" in warning for warning in rows["dense"]["warnings"])
     # 1 % of the numbers with 4 bytes of value and 4 of position: 0.64 bits each, which pay below 100 ranks.
