@@ -11,15 +11,14 @@ from ptcollect.value import whole_number
 
 
 def packed_bytes(count: int, bits: int) -> int:
-    """How many bytes `pack` makes of a row of codes.
+    """Return the size in bytes of a row of codes after `pack`.
 
     Args:
         count: codes in the row.
-        bits: of each code, from 1 to 8.
+        bits: the width of each code, from 1 to 8.
 
     Returns:
-        ``ceil(count * bits / 8)``, or a byte or two more where neither `count` is a multiple of 8 nor `bits` a power of
-        two.
+        ``ceil(count * bits / 8)``, plus up to two bytes unless `count` is a multiple of 8 or `bits` a power of two.
 
     >>> import ptcollect as pc
     >>> pc.codecs.packed_bytes(64, bits=6)
@@ -29,14 +28,14 @@ def packed_bytes(count: int, bits: int) -> int:
 
 
 def pack(codes: Tensor, bits: int) -> Tensor:
-    """Put the lowest bits of whole numbers side by side.
+    """Pack the lowest `bits` bits of each integer code into bytes.
 
-    A row is cut into 8 / bits equal parts, filled up with zeros, and byte i holds number i of each, the first part's in
-    the lowest bits: whole parts at a time cost a few passes, where neighbours in one byte would need one per number.
-    Where `bits` is no power of two, the lowest 4, 2 or 1 bits of all numbers come first, and so on.
+    A row is zero-padded and split into 8 / bits equal parts. Byte i holds element i of each part, with the first part
+    in the lowest bits, so that packing takes only a few vectorized passes. If `bits` is not a power of two, the codes
+    are split into fields of 4, 2 and 1 bits, which are packed one after the other, lowest bits first.
 
     Args:
-        codes: int8, ``[..., count]``; rows of more than one dim are packed one by one. They may be overwritten.
+        codes: int8, ``[..., count]``; each row is packed separately. The tensor may be overwritten.
         bits: how many bits of each code are kept, from 1 to 8.
 
     Returns:
@@ -56,16 +55,16 @@ def pack(codes: Tensor, bits: int) -> Tensor:
 
 
 def unpack(packed: Tensor, bits: int, count: int) -> Tensor:
-    """What `pack` has packed.
+    """Unpack the codes that `pack` has packed.
 
     Args:
         packed: uint8, ``[..., packed_bytes(count, bits)]``.
-        bits: of each code, from 1 to 8.
+        bits: the width of each code, from 1 to 8.
         count: codes in each row.
 
     Returns:
-        int8, ``[..., count]``, with the highest bit of each code as its sign: 4 bits are numbers from -8 to 7. Numbers
-        from 0 on are ``unpack(...) & (2**bits - 1)``, in a wider dtype if there are 8 bits.
+        int8, ``[..., count]``, sign-extended: 4-bit codes range from -8 to 7. For unsigned codes, use
+        ``unpack(...) & (2**bits - 1)``, in a wider dtype if `bits` is 8.
 
     >>> import torch, ptcollect as pc
     >>> packed = pc.codecs.pack(torch.tensor([5, 0, 7], dtype=torch.int8), bits=3)

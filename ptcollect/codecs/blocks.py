@@ -20,17 +20,17 @@ from ptcollect.value import whole_number
 
 
 class BlockCodec(Placing):
-    """A codec of one scale for each block of numbers and a code of 1 to 8 bits for each number.
+    """Base class of codecs with one scale per block and a code of 1 to 8 bits per element.
 
-    Subclass as a frozen dataclass with `bits`, a field `block`, and `quantised`; where codes do not mean themselves,
-    write `numbers` as well. Packing, sizes, work in pieces that stay in cache, and books of what was lost are done for
-    you.
+    Subclass it as a frozen dataclass that defines `bits`, a field `block`, and `quantised`. If a code differs from the
+    value that it represents, also override the method `numbers`. The base class handles bit packing, packet sizes,
+    cache blocking and residuals.
 
     >>> import torch, ptcollect as pc
     >>> from dataclasses import dataclass
     >>> @dataclass(frozen=True, repr=False)
     ... class int3(pc.codecs.BlockCodec):
-    ...     '''Whole numbers from -3 to 3 times a scale, in 3 bits.'''
+    ...     '''Integers from -3 to 3 times a scale, in 3 bits.'''
     ...
     ...     bits = 3
     ...     block: int = 128
@@ -42,18 +42,18 @@ class BlockCodec(Placing):
     >>> grads = [torch.tensor([3.0, -1.1]), torch.tensor([3.0, -0.1])]
     >>> pc.simulate(sync, grads).trees[0]
     tensor([ 3.0000, -0.5000])
-    >>> int3().wire_bytes(1024)  # 3 bits a number, and 2 bytes a block
+    >>> int3().wire_bytes(1024)  # 3 bits per element, 2 bytes per block
     400
     """
 
     block: int
     bits: ClassVar[int]
-    """Of each code, from 1 to 8."""
+    """The width of each code in bits, from 1 to 8."""
     scale_dtype: ClassVar[torch.dtype] = torch.bfloat16
     levels: ClassVar[float] = 1
-    """The largest number that a code stands for: times its scale it must not overflow."""
+    """The largest value that a code represents; scales are capped so that it cannot overflow when scaled."""
     unit: ClassVar[float] = 1
-    """What `numbers` must be multiplied by, beside their scale."""
+    """A constant factor that is applied to the decoded values, in addition to their block's scale."""
     _sums_blocks: ClassVar[bool] = True
     """Whether computing a scale can overflow for finite elements."""
 
@@ -61,27 +61,27 @@ class BlockCodec(Placing):
         whole_number(f"{self.name}(block)", self.block)
 
     def quantised(self, rows: Tensor) -> tuple[Tensor, Tensor]:
-        """Encode blocks.
+        """Quantize each block to a scale and integer codes.
 
         Args:
-            rows: float32 or float64, ``[blocks, numbers]``; the last block of a tensor comes alone, and may be shorter.
+            rows: float32 or float64, ``[blocks, elements]``; a shorter last block is passed in a separate call.
 
         Returns:
-            The scales, ``[blocks]``, not finite where some number of the block is not; and the codes, of the shape of
-            `rows` and any dtype, whole numbers from ``-2**(bits-1)`` on.
+            The scales, ``[blocks]``, which must be non-finite for a block that contains NaN or Inf; and the codes, in
+            the shape of `rows` and any dtype, with integer values of at least ``-2**(bits-1)``.
         """
         raise NotImplementedError(f"{type(self).__qualname__}.quantised")
 
     def drawn(self, rows: Tensor, generator: torch.Generator) -> tuple[Tensor, Tensor]:
-        """The same for a codec with `draws`, by the random numbers of `generator`."""
+        """Quantize stochastically with `generator`; called in place of `quantised` if `draws` is True."""
         raise NotImplementedError(f"{type(self).__qualname__}.drawn")
 
     def numbers(self, codes: Tensor) -> Tensor:
-        """What codes mean, in units of their scale; they may be overwritten. Unless overridden: what they are."""
+        """Return the values of `codes` in units of their scale; the identity by default. It may overwrite `codes`."""
         return codes
 
     def rounded(self, scale: Tensor) -> Tensor:
-        """Scales as they travel, for codes that depend on them; no code times a finite one overflows."""
+        """Round scales to their wire dtype, for codes that depend on them; finite ones are capped against overflow."""
         info = torch.finfo(self.scale_dtype)
         most = scale.clamp(max=info.max / self.levels * (1 - info.eps)).add_(scale, alpha=0)  # 0 times infinity is NaN
         return most.to(self.scale_dtype).to(scale.dtype)

@@ -144,11 +144,11 @@ def bf16() -> Codec:
 
 
 def fp16() -> Codec:
-    r"""IEEE half precision: 2 bytes per element, 11 bits of precision; 65504 travels for finite numbers beyond it.
+    r"""IEEE half precision: 2 bytes per element, 11 bits of precision; finite values are clamped to ±65504.
 
     .. math:: |C(x) - x| \le 2^{-11} |x| \quad\text{for } 2^{-14} \le |x| \le 65504
 
-    With `error_feedback` the rest of a larger number is owed, and arrives in the steps after.
+    With `error_feedback`, the clamped excess is kept in the residual and sent in later steps.
 
     Returns:
         A codec for `compress`; also known as ``"fp16"``.

@@ -29,10 +29,10 @@ class KeyGenerator(torch.Generator):
 
 @dataclass(frozen=True)
 class Key:
-    """Where one encoding happens: all that a random codec may draw its randomness from.
+    """Identifies one encoding; a stochastic codec must derive all its randomness from it.
 
-    A transform draws from one too: ``Key(comm.step, "name", 0, 0)`` gives all ranks the same numbers, and ``comm.rank``
-    as the third field gives each its own.
+    A transform can use one too: ``Key(comm.step, "name", 0, 0)`` gives all ranks the same random stream, and
+    ``comm.rank`` as the third field gives each rank a different one.
 
     >>> import torch, ptcollect as pc
     >>> key = pc.codecs.Key(step=3, path="fc.weight", rank=1, hop=0)
@@ -51,11 +51,11 @@ class Key:
     rank: int
     """Group rank of the encoder."""
     hop: int
-    """How many packets this rank encoded for this leaf before in this call."""
+    """The number of packets that this rank has already encoded for this leaf in this call."""
 
     @deprecated.accept_seed_first
     def generator(self, device: torch.device, *, seed: int | None = None) -> torch.Generator:
-        """A generator of its own for this encoding, and another for each `seed`; the global one is never touched."""
+        """Return a new generator, seeded from this key and `seed`. The global random state is not affected."""
         rank: object = self.rank
         if isinstance(rank, Tensor) and is_batched(rank):
             raise PipelineError("under pc.vmap a Key cannot hold the rank; draw for all ranks, and index the result")
@@ -67,11 +67,11 @@ class Key:
 
 @dataclass(frozen=True, repr=False)
 class Codec(Named):
-    """A codec: packs a flat row of numbers into bytes and back.
+    """Base class of codecs, which encode a flat tensor as bytes and decode it again.
 
-    Subclass as a frozen dataclass and write three pure methods. The law that nothing is lost holds for any codec:
-    whoever encodes books ``x - decode(encode(x))`` as residual. Where `x` has a number that is not finite, so must what
-    comes back, in its place or everywhere: that is how all ranks hear of it.
+    Subclass it as a frozen dataclass and implement three pure methods. Error feedback works with any codec, because the
+    encoding rank records ``x - decode(encode(x))`` as the residual. If `x` contains NaN or Inf, the decoded tensor must
+    be non-finite too, at that position or everywhere, so that an overflow propagates to all ranks.
 
     >>> import torch, ptcollect as pc
     >>> from dataclasses import dataclass
@@ -99,14 +99,14 @@ class Codec(Named):
     known: ClassVar = {}
 
     sum_dtype: ClassVar[torch.dtype | None] = None
-    """The dtype in which packets may be summed as they are, for native collectives; None: they may not."""
+    """The dtype in which a native collective can sum packets without decoding them; None if it cannot."""
     draws: ClassVar[bool] = False
-    """Whether `encode` draws at random from its key, so that the pipeline must count steps to draw afresh in each."""
+    """Whether `encode` draws random values from its key; the pipeline then counts steps, so that the draws vary."""
 
     book = deprecated.book
 
     def scaled(self, scale: float) -> Codec:
-        """The same for gradients of a loss times `scale`; override where numbers too small for a dtype are lost."""
+        """Return the codec for gradients under the loss scale `scale`; override it if small values would underflow."""
         return self
 
     def limit_chunk(self, numel: int) -> Codec:
@@ -114,7 +114,7 @@ class Codec(Named):
         return self
 
     def wire_bytes(self, numel: int) -> int:
-        """Exact size in bytes of the packet of `numel` numbers."""
+        """Return the exact size in bytes of a packet of `numel` elements."""
         raise NotImplementedError(f"{type(self).__qualname__}.wire_bytes")
 
     def encode(self, x: Tensor, key: Key) -> Tensor:
@@ -126,16 +126,16 @@ class Codec(Named):
         raise NotImplementedError(f"{type(self).__qualname__}.decode")
 
     def accumulate(self, packet: Tensor, into: Tensor, keep: float, alpha: float) -> None:
-        """``into = keep * into + alpha * decode(packet)``; override where that needs no whole decoded row.
+        """Compute ``into = keep * into + alpha * decode(packet)``; override it to avoid the decoded copy.
 
-        With `keep` 0 whatever is in `into` is overwritten, NaN too.
+        If `keep` is 0, `into` is overwritten, even where it holds NaN.
         """
         accumulate(self.decode(packet, into.numel(), into.dtype), into, keep, alpha)
 
     def add_residual(self, packet: Tensor, x: Tensor, into: Tensor, keep: float, alpha: float) -> None:
-        """``into = keep * into + alpha * (x - decode(packet))``, with `keep` 0 or 1.
+        """Compute ``into = keep * into + alpha * (x - decode(packet))``, where `keep` is 0 or 1.
 
-        Override where that needs no whole row of differences.
+        Override it to avoid a temporary tensor for the difference.
         """
         lost = into.copy_(x) if keep == 0 else x.clone()
         self.accumulate(packet, lost, 1.0, -1.0)

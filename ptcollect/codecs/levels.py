@@ -16,13 +16,13 @@ from ptcollect.leaves.dtypes import make_divisor
 
 
 def int2(block: int = 128) -> Codec:
-    r"""2 bits per element: -3, -1, 1 or 3 times a scale per block, the best even steps for Gaussian values.
+    r"""2 bits per element: -3, -1, 1 or 3 times a scale per block, the optimal uniform levels for Gaussian values.
 
     .. math:: C(x)_i = s \, \text{sign}(x_i) \, (1 + 2 \, [\, |x_i| > \tau \,]), \qquad
         \tau = \tfrac54 \, \text{mean} |x|
 
-    with s by least squares, so that the error is never larger than the input. Gaussian values keep 88 % of their
-    energy, gradients with a few large values half of it: put `rotated` around it, and use it with `error_feedback`.
+    where s is a least-squares fit, so the error norm never exceeds the input norm. Gaussian values keep 88 % of their
+    energy, and gradients with a few outliers about half: wrap the codec in `rotated`, and use `error_feedback`.
 
     Args:
         block: elements per scale; packets are ceil(numel / 4) + 2 ceil(numel / block) bytes.
@@ -47,14 +47,14 @@ def int2(block: int = 128) -> Codec:
 
 
 def fp4(form: str = "e2m1", block: int = 128) -> Codec:
-    r"""4 bits per element: a float of 4 bits times one bfloat16 scale per block.
+    r"""4 bits per element: a 4-bit float times one bfloat16 scale per block.
 
     .. math:: C(x)_i = s \, \text{sign}(x_i) \, \text{nearest}_{v \in V} \Big( v, \frac{|x_i|}{s} \Big), \qquad
         s = \max_{j \in \text{block}} |x_j|
 
-    with V the magnitudes 0, 1/12, 1/6, 1/4, 1/3, 1/2, 2/3 and 1 for ``"e2m1"`` (2 bits of exponent and 1 of mantissa,
-    the format of hardware), and 0 and the powers of two from 1/64 to 1 for ``"e3m0"``. On gradients ``"e2m1"`` loses
-    less than `int4` does, at fewer bits.
+    where V holds the magnitudes 0, 1/12, 1/6, 1/4, 1/3, 1/2, 2/3 and 1 for ``"e2m1"`` (2 exponent bits and 1 mantissa
+    bit, the hardware format), or 0 and the powers of two from 1/64 to 1 for ``"e3m0"``. On gradients, ``"e2m1"`` has a
+    smaller error than `int4` and smaller packets.
 
     Args:
         form: ``"e2m1"`` or ``"e3m0"``.
@@ -64,7 +64,7 @@ def fp4(form: str = "e2m1", block: int = 128) -> Codec:
         A codec for `compress`; also known as ``"fp4"``.
 
     Raises:
-        ValueError: `form` is neither, or `block` is not positive.
+        ValueError: `form` is unknown, or `block` is not positive.
 
     Source: Rouhani et al. 2023, Microscaling data formats for deep learning, table 1; Douillard et al. 2025, Streaming
     DiLoCo with overlapping communication, section 2.3 (e3m0).

@@ -17,30 +17,30 @@ from ptcollect.value import whole_number
 
 
 def rotated(codec: str | Codec = "int4", *, block: int = 64) -> Codec:
-    r"""Encode with `codec` in another orthonormal basis, block by block, and come back after decoding.
+    r"""Apply an orthonormal rotation to each block before encoding with `codec`, and invert it after decoding.
 
     .. math:: C'(x) = B^\top C(B x)
 
-    with B the Hadamard transform after random signs. A block whose energy stands in a few numbers has it spread over
-    all of them, so that few levels do. It costs no byte. The numbers of a block stand far apart in the tensor, so that
-    a layer's large columns are spread as well. All ranks decode the same bits, since numbers are added up in one order.
+    where B is the randomized Hadamard transform. It spreads outliers over the whole block, so that few quantization
+    levels suffice, and adds no bytes. The elements of a block are strided across the tensor, which also spreads a
+    layer's large columns. The summation order is fixed, so all ranks decode bitwise identical values.
 
     Args:
         codec: a codec, or its name, such as ``"int4"`` or ``"int2"``.
-        block: numbers in a block, a power of two; what is left at the end goes in smaller powers of two.
+        block: elements per block, a power of two; the remainder of a tensor is split into smaller powers of two.
 
     Returns:
-        A codec for `compress`; also known as ``"rotated"``, around ``"int4"``.
+        A codec for `compress`; the name ``"rotated"`` means ``rotated("int4")``.
 
     Raises:
-        ValueError: `block` is no power of two.
+        ValueError: `block` is not a power of two.
 
     Source: Ashkboos et al. 2024, QuaRot: outlier-free 4-bit inference in rotated LLMs, section 2; on gradients Jia et
     al. 2024, SDP4Bit: toward 4-bit communication quantization in sharded data parallelism, section 3.3.
 
     >>> import torch, ptcollect as pc
     >>> x = torch.zeros(64)
-    >>> x[3] = 8.0  # one large value: int2 alone would keep a scale for it
+    >>> x[3] = 8.0  # an outlier, which would dominate the scale of plain int2
     >>> codec = pc.codecs.rotated("int2")
     >>> packet = codec.encode(x, pc.codecs.Key(0, "w", 0, 0))
     >>> codec.decode(packet, 64, torch.float32).round()[2:5]

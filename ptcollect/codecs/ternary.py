@@ -19,13 +19,13 @@ def ternary(block: int = 65536, *, stochastic: bool = False, seed: int | None = 
 
     .. math:: C(x)_i = s \, \text{sign}(x_i) \, [\, |x_i| > \tau \,], \qquad \tau = \tfrac{0.7}{d} \|x\|_1
 
-    with s the mean magnitude of the elements above the threshold, nearly the best choice of both for Gaussian values.
-    With `stochastic`, s is the maximum magnitude and element i is kept with probability :math:`|x_i| / s`: unbiased,
+    where s is the mean magnitude of the elements above the threshold; both are nearly optimal for Gaussian values. With
+    `stochastic`, s is the maximum magnitude and element i is kept with probability :math:`|x_i| / s`. This is unbiased,
     with variance :math:`s |x_i| - x_i^2`.
 
     Args:
         block: elements per scale; packets are ceil(numel / 4) + 4 ceil(numel / block) bytes.
-        stochastic: TernGrad's unbiased rounding, by a generator of its own for each packet.
+        stochastic: use TernGrad's unbiased rounding, with a separate random generator for each packet.
         seed: deprecated; selects another random stream.
 
     Returns:

@@ -22,13 +22,13 @@ def int8(block: int = 256, *, stochastic: bool = False, seed: int | None = None)
     .. math::
         C(x)_i = \frac{s}{127} \, \text{round}\Big(\frac{127 x_i}{s}\Big), \qquad s = \max_{j \in \text{block}} |x_j|
 
-    so the error is at most s/254 per element. With `stochastic` the rounding is random and unbiased (QSGD with 127
-    levels and the maximum norm): variance :math:`(s/127)^2 \, p (1 - p)` with p the fractional part of :math:`127 |x_i|
-    / s`.
+    The error is at most s/254 per element. With `stochastic`, rounding is random and unbiased (QSGD with 127 levels and
+    the maximum norm). Its variance is :math:`(s/127)^2 \, p (1 - p)`, where p is the fractional part of
+    :math:`127 |x_i| / s`.
 
     Args:
         block: elements per scale; packets are numel + 4 ceil(numel / block) bytes.
-        stochastic: round at random, unbiased, by a generator of its own for each packet.
+        stochastic: use unbiased stochastic rounding, with a separate random generator for each packet.
         seed: deprecated; selects another random stream.
 
     Returns:
@@ -52,13 +52,13 @@ def int8(block: int = 256, *, stochastic: bool = False, seed: int | None = None)
 
 
 def int4(block: int = 64, *, stochastic: bool = False, seed: int | None = None) -> Codec:
-    r"""4 bits per element: integers from -7 to 7 times one float32 scale per block, two to the byte.
+    r"""4 bits per element: integers from -7 to 7 times one float32 scale per block, packed two per byte.
 
     .. math:: C(x)_i = \frac{s}{7} \, \text{round}\Big(\frac{7 x_i}{s}\Big), \qquad s = \max_{j \in \text{block}} |x_j|
 
     Args:
         block: elements per scale; packets are ceil(numel / 2) + 4 ceil(numel / block) bytes.
-        stochastic: round at random, unbiased, as for `int8`.
+        stochastic: use unbiased stochastic rounding, as for `int8`.
         seed: deprecated; selects another random stream.
 
     Returns:

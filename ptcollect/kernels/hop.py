@@ -52,7 +52,7 @@ class Hop:
     donated: bool = False
     """Whether `x` and `received` may be used as scratch space."""
     allocate_packet: Callable[[int], Tensor] | None = None
-    """Returns so many bytes that the transport can send without a copy. Using it is optional."""
+    """Allocates a buffer of the given size in bytes that the transport can send without a copy. Its use is optional."""
 
 
 class Kind(enum.IntEnum):

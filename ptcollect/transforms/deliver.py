@@ -20,9 +20,9 @@ async def deliver(
 
     .. math:: s_r = x_r - e_r, \qquad y = \frac{1}{n} \sum_r s_r
 
-    Here :math:`e_r` is what the encodings on rank r dropped, and y is the result of a mean. Where a reducer encodes
-    partial sums again, as a ring does, the error counts against the rank that encoded them. For gossip and the robust
-    reducers, :math:`s_r` is what the other ranks decode. Await it in a `Transform`'s ``update``.
+    Here :math:`e_r` is the compression error on rank r, and y is the result of a mean. If a reducer re-encodes partial
+    sums, as a ring does, the error is attributed to the rank that encoded them. For gossip and the robust reducers,
+    :math:`s_r` is the tensor that the other ranks decode. Await it in a `Transform`'s ``update``.
 
     Args:
         inner: the pipeline that the transform wraps. It may have buckets, codecs, `low_rank`, `tiles` and `shard`.
@@ -34,8 +34,8 @@ async def deliver(
         The result, the delivered part of each leaf in that leaf's dtype, and the next state of `inner`.
 
     Raises:
-        PipelineError: `inner` changes the leaves in another way than by compression, has two reducers in a row, or
-            compresses into the native `all_reduce`, which reports no error.
+        PipelineError: `inner` changes the leaves other than by compression, has two reducers in a row, or compresses
+            into the native `all_reduce`, which does not report its compression error.
 
     Source: Richtárik et al. 2021, EF21: a new, simpler, theoretically better, and practically faster error feedback.
 

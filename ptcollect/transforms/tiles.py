@@ -27,24 +27,24 @@ from ptcollect.value import refuse_tree, whole_number
 
 
 def tiles(side: int = 64, *, basis: Literal["dct"] | None = None) -> Transform:
-    r"""Send each matrix as its tiles, one after the other, and each tile as it is or as its cosine transform.
+    r"""Reorder each matrix into consecutive tiles, and optionally apply a discrete cosine transform to each tile.
 
     .. math:: T \mapsto D_h T D_w^\top
 
-    A tile has the largest height and width up to `side` that divide those of the matrix. With sides of 64 it has the
-    4096 numbers of a chunk of ``topk(..., chunk=4096)``. A leaf of more than two dims is seen as out x rest, a vector
-    as one row. Use ``bucketize(chunk=4096)``: in a plain bucket a bias would shift the tiles that follow it.
-    Such buckets are the default before chunked signs into `senders_avg`, as in `recipes.demo`; they change no result.
+    A tile's height and width are the largest divisors of the matrix's that do not exceed `side`. A 64 x 64 tile is
+    exactly one chunk of ``topk(..., chunk=4096)``. A leaf of more than two dims is flattened to ``[shape[0], -1]``, and
+    a vector is one row. Use ``bucketize(chunk=4096)``: in a plain bucket a bias would misalign later tiles. Such
+    buckets are the default for chunked signs with `senders_avg`, as in `recipes.demo`; they change no result.
 
     Args:
-        side: largest height and width of a tile, from 1.
-        basis: ``"dct"``, the orthonormal cosine transform in both directions; ``None``: the numbers themselves.
+        side: the maximum height and width of a tile, at least 1.
+        basis: ``"dct"`` for the orthonormal two-dimensional cosine transform; ``None``: only reorder the elements.
 
     Returns:
-        A Transform; `error_feedback` outside has its residuals in the leaves' own order and basis.
+        A Transform; an enclosing `error_feedback` keeps its residuals in the leaves' original order and basis.
 
     Raises:
-        ValueError: `side` is no whole number from 1, or an unknown `basis`.
+        ValueError: `side` is not a positive integer, or `basis` is unknown.
 
     Source: Peng, Quesnelle and Kingma 2024, DeMo: decoupled momentum optimization, section 3.2.
 
