@@ -14,19 +14,19 @@ from ptcollect.reducers.reducer import reducer
 @reducer(same_peers=True)
 @on_chunks(keep_whole)
 async def all_gather_avg(chunks: list[Chunk], comm: Comm) -> None:
-    r"""Mean over the ranks from whole copies of every rank's tensor: one round, and each input is encoded exactly once.
+    r"""Average over the ranks by gathering every rank's tensor, in one round; each input is encoded exactly once.
 
     .. math:: y = \frac{1}{n} \sum_{r=0}^{n-1} D(C(x_r))
 
-    with the codec's encoding C and decoding D. Nothing is ever encoded again, which suits codecs that lose much; but
-    each rank sends n-1 whole packets, so with b bits per element it sends less than a dense float32 ring only below
-    64/b ranks. Reduced in rank order: the bits do not depend on bucketing.
+    where C encodes and D decodes. Nothing is re-encoded, which suits aggressive codecs. However, each rank sends n-1
+    whole packets, so with b bits per element it sends less than a float32 ring only below 64/b ranks. The sum is taken
+    in rank order, so its rounding does not depend on bucketing.
 
     Args:
         axis: name of the mesh dim to reduce over; ``None`` where the group has one dimension.
 
     Returns:
-        A Pipeline; all ranks end with the same bits.
+        A Pipeline whose result is bitwise identical on all ranks.
 
     >>> import torch, ptcollect as pc
     >>> run = pc.simulate(

@@ -12,19 +12,18 @@ from ptcollect.reducers.reducer import existing_root, reducer
 @reducer(averages=False, copies=True, check=existing_root)
 @pointwise
 async def broadcast(x: Tensor, comm: Comm, root: int = 0) -> Tensor:
-    r"""The tensor of `root` on every rank, in ceil(log2 n) rounds.
+    r"""Copy the tensor of `root` to every rank, in ceil(log2 n) rounds.
 
     .. math:: y_r = D(C(x_\text{root}))
 
-    The root encodes once, packets travel on unchanged, and the root decodes its own, so all ranks end with the same
-    bits.
+    The root encodes once, the packet is forwarded unchanged, and every rank decodes it, including the root.
 
     Args:
         root: group rank whose tensor all ranks get, 0 by default.
         axis: name of the mesh dim to work along; ``None`` where the group has one dimension.
 
     Returns:
-        A Pipeline; all ranks end with the same bits.
+        A Pipeline whose result is bitwise identical on all ranks.
 
     Raises:
         ValueError: `root` is not a rank of the group.

@@ -26,27 +26,27 @@ def positive_cap(options: Mapping[str, Any], size: int | None) -> None:
 
 @reducer(same_peers=True, averages="unweighted", check=positive_cap)
 async def capped_avg(x: Tensor, comm: Comm, times: float = 1.0) -> Tensor:
-    r"""Mean over the ranks after each one's tensor is scaled down to the median of their norms.
+    r"""Average over the ranks after clipping each rank's tensor to a multiple of the median norm.
 
     .. math:: y = \frac{1}{n} \sum_r x_r \min\Big(1, \frac{c}{\|x_r\|}\Big), \qquad c = t \cdot \text{median}_r \|x_r\|
 
-    So a rank whose numbers exploded pulls no harder than others; one that is not finite counts as zero. What points the
-    wrong way still does, with that length: `trimmed_mean` is stricter, and asks for ranks that send the same places,
-    which sparse codecs do not. Each rank hears all others, as in `all_gather_avg`, and finds the norms by itself: all
-    agree on them, and none has to be trusted with its own. The norm is of what travels together, a leaf or a bucket.
-    `error_feedback` around it does not feed back what the cap took away.
+    This bounds the influence of a rank whose values explode; a non-finite tensor counts as zero. A tensor with a wrong
+    direction still contributes, up to the cap. `trimmed_mean` is stricter, but does not suit sparse codecs, with which
+    ranks send different elements. Each rank gathers all tensors, as in `all_gather_avg`, and computes the same norms
+    locally, so no reported norm is trusted. Norms are taken per leaf, or per bucket inside `bucketize`. An enclosing
+    `error_feedback` does not feed back the clipped part.
 
     Args:
-        times: t, the cap in units of the median norm; of an even number of ranks the lower one in the middle counts.
+        times: t, the cap in units of the median norm; at an even world size, the lower median is used.
         axis: name of the mesh dim to reduce over; ``None`` where the group has one dimension.
 
     Returns:
-        A Pipeline; all ranks end with the same bits. Leaves of integers get their plain mean. It takes no weights.
+        A Pipeline whose result is bitwise identical on all ranks. Integers get a plain mean. It takes no weights.
 
     Raises:
         ValueError: `times` is not a positive finite number.
 
-    Source: the public code that trained Covenant-72B (Lidin et al. 2026, arXiv:2603.08163) scales ranks down so.
+    Source: the public code that trained Covenant-72B (Lidin et al. 2026, arXiv:2603.08163) clips ranks this way.
 
     >>> import torch, ptcollect as pc
     >>> pc.simulate(

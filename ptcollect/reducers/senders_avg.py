@@ -19,22 +19,22 @@ from ptcollect.reducers.reducer import reducer
 @reducer(same_peers=True, averages="unweighted", robust=False)
 @pointwise
 async def senders_avg(x: Tensor, comm: Comm) -> Tensor:
-    r"""At each place the mean over the ranks that sent something there, for codecs that send a few numbers only.
+    r"""Average each element over the ranks that sent a nonzero value for it; meant for sparse codecs.
 
     .. math:: y_i = \frac{\sum_r D(C(x_r))_i}{|\{r : D(C(x_r))_i \ne 0\}|}
 
-    and 0 where nobody did. Where ranks choose different places that is up to n times the mean of `all_gather_avg`, and
-    of a size that does not depend on n. It sends the same packets. Integers, which are never sparse, are averaged over
-    all ranks.
+    and 0 where no rank did. If ranks select different elements, the result is up to n times that of `all_gather_avg`,
+    and its magnitude does not depend on n. Both send the same packets. Integer leaves are never sparsified, and are
+    averaged over all ranks.
 
     Args:
         axis: name of the mesh dim to reduce over; ``None`` where the group has one dimension.
 
     Returns:
-        A Pipeline; all ranks end with the same bits. `error_feedback` around it keeps what each rank did not send, but
-        the sum of results is not that of the gradients.
+        A Pipeline whose result is bitwise identical on all ranks. An enclosing `error_feedback` keeps each rank's
+        unsent values, but the sum of the results does not equal that of the gradients.
 
-    Source: Peng, Quesnelle and Kingma 2024, DeMo: decoupled momentum optimization, whose code averages so.
+    Source: Peng, Quesnelle and Kingma 2024, DeMo: decoupled momentum optimization, whose code averages this way.
 
     >>> import torch, ptcollect as pc
     >>> sync = pc.chain(pc.compress(pc.codecs.topk(1 / 3)), pc.senders_avg())

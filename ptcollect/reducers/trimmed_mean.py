@@ -29,24 +29,24 @@ def leaves_some(options: Mapping[str, Any], size: int | None) -> None:
 @reducer(same_peers=True, averages=False, check=leaves_some)
 @pointwise
 async def trimmed_mean(x: Tensor, comm: Comm, f: int = 1) -> Tensor:
-    r"""Mean over the ranks without the f largest and the f smallest, number by number: f ranks may send anything.
+    r"""Average each element without its f largest and f smallest values, which tolerates f Byzantine ranks.
 
     .. math:: y = \frac{1}{n - 2f} \sum_{i=f}^{n-f-1} x_{(i)}, \qquad x_{(0)} \le x_{(1)} \le \dots \le x_{(n-1)}
 
-    However far off f ranks are, the result lies between what the others sent. NaN counts as infinity, and is left out
-    as well. Each rank gets the whole tensor of every other, as in `all_gather_avg`, and does the rest itself: no rank
-    has to trust what another one made of it. A rank that sends different tensors to different peers is not found out.
+    Whatever f ranks send, the result is within the range of the other ranks' values. NaN counts as Inf and is trimmed
+    too. Each rank gathers all tensors, as in `all_gather_avg`, and computes the result locally, so it trusts no other
+    rank's aggregate. A rank that sends different tensors to different peers is not detected.
 
     Args:
-        f: how many ranks may be wrong; fewer than half of them.
+        f: the number of faulty ranks to tolerate; less than half the world size.
         axis: name of the mesh dim to reduce over; ``None`` where the group has one dimension.
 
     Returns:
-        A Pipeline; all ranks end with the same bits. It takes no weights, and no `error_feedback` around it: with
-        sparse codecs most ranks send zeros, and those would win.
+        A Pipeline whose result is bitwise identical on all ranks. It supports neither weights nor `error_feedback`:
+        with a sparse codec most ranks send zeros, and the nonzero values would be trimmed.
 
     Raises:
-        ValueError: `f` is no whole number from 1; while running, if there are no more than 2 f ranks.
+        ValueError: `f` is not a positive integer; at run time, if there are at most 2f ranks.
 
     Source: Yin et al. 2018, Byzantine-robust distributed learning: towards optimal statistical rates, definition 2.
 
@@ -63,19 +63,19 @@ async def trimmed_mean(x: Tensor, comm: Comm, f: int = 1) -> Tensor:
 @reducer(same_peers=True, averages=False)
 @pointwise
 async def median_avg(x: Tensor, comm: Comm) -> Tensor:
-    r"""Median over the ranks, number by number: fewer than half of the ranks may send anything.
+    r"""Take the elementwise median over the ranks, which tolerates any minority of Byzantine ranks.
 
     .. math:: y = \text{median}(x_0, \dots, x_{n-1})
 
-    Of an even number of ranks the mean of the two in the middle. It is `trimmed_mean` with as many left out as can be,
-    and all that is said there holds here. Where ranks are sound, a median tells less than a mean: about as much as two
-    thirds of the ranks would.
+    At an even world size, the result is the mean of the two middle values. This is `trimmed_mean` with the largest
+    possible f, and has the same limits. Without faulty ranks, the median is noisier than the mean: about as noisy as
+    the mean over two thirds of the ranks.
 
     Args:
         axis: name of the mesh dim to reduce over; ``None`` where the group has one dimension.
 
     Returns:
-        A Pipeline; all ranks end with the same bits.
+        A Pipeline whose result is bitwise identical on all ranks.
 
     Source: Yin et al. 2018, Byzantine-robust distributed learning: towards optimal statistical rates, definition 1.
 

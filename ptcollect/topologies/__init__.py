@@ -51,10 +51,10 @@ Topology.known |= {topology.__name__: topology for topology in (*_fixed, *_varyi
 
 
 def by_name(name: str) -> Topology:
-    """The topology called `name`, with its default options.
+    """Return the topology called `name`, with its default options.
 
     Args:
-        name: such as ``"ring"``.
+        name: a topology's name, such as ``"ring"``.
 
     Returns:
         A `Topology`.
@@ -71,7 +71,7 @@ def by_name(name: str) -> Topology:
 
 
 def read(topology: TopologyLike) -> Topology:
-    """Whatever stages take as a topology, as a value.
+    """Convert any supported description of a topology to a `Topology`.
 
     Args:
         topology: a name; a `Topology`; a mixing matrix, as a tensor or nested lists; ``{sender: receivers}``, a
@@ -82,8 +82,8 @@ def read(topology: TopologyLike) -> Topology:
         A `Topology`.
 
     Raises:
-        ValueError: an unknown name, a matrix or a graph that cannot be used.
-        PipelineError: none of these things.
+        ValueError: the name is unknown, or the matrix or graph is invalid.
+        PipelineError: `topology` has an unsupported type.
 
     >>> import ptcollect as pc
     >>> pc.topologies.read({0: [1], 1: [2], 2: [0]})

@@ -19,17 +19,17 @@ Step = list[Meeting]
 
 @dataclass(frozen=True, repr=False)
 class base_k(Topology):
-    r"""At most k peers a step, and the exact mean after at most 2 log(n) / log(k+1) + 2 steps, for every n.
+    r"""At most k peers per step, and the exact mean after at most 2 log(n) / log(k+1) + 2 steps, for every n.
 
     .. math:: W^{(m)} \cdots W^{(2)} W^{(1)} = \tfrac1n \mathbf 1 \mathbf 1^\top, \qquad m \le 2 \log_{k+1} n + 2
 
-    Where n has prime factors up to k+1 only, groups of those sizes average in turn, digit by digit. Otherwise n is
-    written in base k+1; the parts that stand for the digits average inside, the smaller parts take their share from
-    each larger part in turn, and what that left behind averages inside again. The two combine over the factors of n
-    where that is shorter. Ranks that have nothing to do in a step idle.
+    If no prime factor of n exceeds k+1, groups of those sizes average in turn, one factor per step. Otherwise the ranks
+    are split into parts by the digits of n in base k+1. Each part averages internally, the smaller parts exchange with
+    each larger part in turn, and the larger parts average internally again. The two schemes are combined over the
+    factors of n if that takes fewer steps. A rank without a peer in a step is idle.
 
     Args:
-        k: most peers of a rank in a step, from 1.
+        k: the maximum number of peers of a rank in one step, at least 1.
 
     Source: Takezawa et al. 2023, Beyond exponential graph, algorithms 1 to 3, theorem 1.
 

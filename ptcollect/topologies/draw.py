@@ -17,19 +17,19 @@ MOST_STEPS = 6
 
 
 def draw_topology(topology: TopologyLike, n: int, output: str | Path, *, step: int | None = None) -> Path:
-    r"""Draw who meets whom, and with which weight.
+    r"""Draw a topology's graph and its mixing matrix.
 
-    Above, ranks in a circle: a line for two that meet, an arrow for a message one way, and wider for a larger weight.
-    Below, the mixing matrix
+    The upper panel shows the ranks on a circle, joined by lines, or by arrows if the matrix is not symmetric; a larger
+    weight is drawn wider. The lower panel shows the mixing matrix
 
     .. math:: W^{(t)}, \qquad y_i = \sum_j W^{(t)}_{ij} x_j
 
-    as numbers up to 10 ranks and as shades beyond.
+    with printed values for up to 10 ranks, and as a heat map for more.
 
     Args:
         topology: a name, a value from `ptcollect.topologies`, a matrix, ``{sender: receivers}`` or a networkx graph.
-        n: world size, from 1.
-        output: file to write; its ending says what: ``.png``, ``.svg``, ``.pdf``.
+        n: the world size, at least 1.
+        output: the file to write; its extension sets the format: ``.png``, ``.svg`` or ``.pdf``.
         step: the step to draw; None: each step of a period, 6 at most.
 
     Returns:
@@ -37,7 +37,7 @@ def draw_topology(topology: TopologyLike, n: int, output: str | Path, *, step: i
 
     Raises:
         ImportError: matplotlib is not installed.
-        ValueError: there is no such topology of `n` ranks.
+        ValueError: the topology is unknown, or is not defined for `n` ranks.
 
     >>> import tempfile, ptcollect as pc
     >>> with tempfile.TemporaryDirectory() as folder:

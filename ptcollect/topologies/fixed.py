@@ -12,7 +12,7 @@ from ptcollect.value import whole_number
 
 @dataclass(frozen=True, repr=False)
 class complete(Topology):
-    r"""Everybody meets everybody: the mean in one step of n-1 messages.
+    r"""The complete graph: the exact mean in one step, with n-1 messages per rank.
 
     .. math:: W_{ij} = 1/n
 
@@ -27,7 +27,7 @@ class complete(Topology):
 
 @dataclass(frozen=True, repr=False)
 class ring(Undirected):
-    r"""Each rank meets its two neighbours.
+    r"""A ring: each rank averages with its two neighbors.
 
     .. math:: W_{ii} = W_{i,i \pm 1} = 1/3
 
@@ -49,9 +49,9 @@ def _beside(n: int, place: int) -> list[int]:
 
 @dataclass(frozen=True, repr=False)
 class torus(Undirected):
-    r"""A grid whose rows and columns are rings: up to four neighbours. Ranks are numbered row by row.
+    r"""A grid whose rows and columns are rings: up to four neighbors. Ranks are numbered row by row.
 
-    .. math:: W_{ii} = W_{ij} = 1/5 \quad\text{for the neighbours } j \text{ of } i
+    .. math:: W_{ii} = W_{ij} = 1/5 \quad\text{for the neighbors } j \text{ of } i
 
     Args:
         rows: rows of the grid, a divisor of n; None: the largest divisor up to the square root of n (1, and so a ring,
@@ -85,12 +85,12 @@ class torus(Undirected):
 
 @dataclass(frozen=True, repr=False)
 class hypercube(Undirected):
-    r"""Ranks whose numbers differ in one binary digit meet.
+    r"""A hypercube: two ranks are neighbors if their indices differ in exactly one bit.
 
     .. math:: W_{ii} = W_{ij} = \frac{1}{1 + \log_2 n}, \qquad j = i \oplus 2^k
 
-    Where n is no power of two, the edges to ranks that do not exist are left out; the graph stays connected, and
-    weights are Metropolis and Hastings'.
+    If n is not a power of two, edges to missing ranks are omitted; the graph stays connected, and has
+    Metropolis-Hastings weights.
 
     >>> import ptcollect as pc
     >>> round(pc.spectral_gap(pc.topologies.hypercube(), 16), 6)
@@ -103,7 +103,7 @@ class hypercube(Undirected):
 
 @dataclass(frozen=True, repr=False)
 class exponential(Topology):
-    r"""Each rank sends to those 1, 2, 4, ... places on, and hears from those as far back.
+    r"""The exponential graph: each rank sends to the ranks at offsets 1, 2, 4, ... and receives from -1, -2, -4, ...
 
     .. math:: W_{ii} = W_{i,\,i - 2^k \bmod n} = \frac{1}{1 + \lceil \log_2 n \rceil},
         \qquad 0 \le k < \lceil \log_2 n \rceil

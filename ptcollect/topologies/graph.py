@@ -78,18 +78,18 @@ def _not_one(what: str, totals: Sequence[float]) -> str | None:
 @deprecated.accept_rows
 @dataclass(frozen=True, repr=False)
 class matrix(_Given):
-    r"""A mixing matrix: row i has the weights with which rank i takes its own tensor and its neighbours'.
+    r"""A topology from a mixing matrix, whose row i holds the weights that rank i gives to each rank's tensor.
 
     .. math:: y_i = \sum_j W_{ij} x_j, \qquad \sum_j W_{ij} = 1, \quad W_{ij} \ge 0
 
-    For `push_sum` column j has the shares into which rank j splits what it has, and columns sum to 1 instead.
+    For `push_sum`, the columns sum to 1 instead: column j holds the fractions that rank j sends to each rank.
 
     Args:
         weights: n rows of n weights, as a tensor or nested lists.
 
     Raises:
-        ValueError: not square; a row with a negative weight or one that is no number; neither all rows nor all columns
-            sum to 1; ranks that the others never reach. The message names the row.
+        ValueError: the matrix is not square, a weight is negative or not a number, neither all rows nor all columns sum
+            to 1, or a rank is unreachable. The message names the row.
 
     >>> import ptcollect as pc
     >>> pc.topologies.matrix([[0.75, 0.25], [0.25, 0.75]]).neighbours(2, 0, rank=1)
@@ -134,15 +134,15 @@ class matrix(_Given):
 
 @dataclass(frozen=True, repr=False)
 class graph(_Given):
-    r"""An undirected graph from its edges, with Metropolis and Hastings' weights, which need no more than degrees.
+    r"""An undirected graph from its edges, with Metropolis-Hastings weights, which depend only on the degrees.
 
     .. math:: W_{ij} = W_{ji} = \frac{1}{1 + \max(d_i, d_j)}, \qquad W_{ii} = 1 - \sum_{j \ne i} W_{ij}
 
     Args:
-        edges: pairs of ranks, from 0 to n-1; every rank is in one.
+        edges: pairs of ranks, from 0 to n-1; every rank must appear in at least one.
 
     Raises:
-        ValueError: an edge that is no pair of different ranks, or ranks that the others never reach.
+        ValueError: an edge is not a pair of distinct ranks, or the graph is not connected.
 
     Source: Xiao, Boyd and Lall 2005, A scheme for robust distributed sensor fusion, section 2.4.
 
@@ -171,17 +171,17 @@ class graph(_Given):
 
 @dataclass(frozen=True, repr=False)
 class digraph(_Given):
-    r"""A directed graph from its edges: each rank splits what it has equally between itself and whom it sends to.
+    r"""A directed graph from its edges: each rank splits its tensor equally between itself and its receivers.
 
     .. math:: P_{ij} = \frac{1}{1 + d_j} \quad\text{for } i = j \text{ and for each edge } j \to i
 
-    with d the number of edges that leave a rank. Columns sum to 1 and rows need not, so it is for `push_sum`.
+    where d is the out-degree. The columns sum to 1 but the rows need not, so use it with `push_sum`.
 
     Args:
-        edges: pairs (sender, receiver) of ranks, from 0 to n-1; edges of a rank to itself go without saying.
+        edges: pairs (sender, receiver) of ranks, from 0 to n-1; self-loops are implicit.
 
     Raises:
-        ValueError: an edge that is no pair of ranks, or ranks that cannot be reached or cannot reach the others.
+        ValueError: an edge is not a pair of ranks, or the graph is not strongly connected.
 
     Source: Kempe, Dobra and Gehrke 2003, Gossip-based computation of aggregate information, section 2.
 

@@ -13,21 +13,21 @@ from ptcollect.value import number, whole_number
 
 
 def mixing_matrix(topology: TopologyLike, n: int, step: int = 0) -> Tensor:
-    r"""The matrix of one gossip step.
+    r"""Return the mixing matrix of one gossip step.
 
     .. math:: y_i = \sum_j W^{(t)}_{ij} x_j
 
     Args:
         topology: a name, a value from `ptcollect.topologies`, a matrix, ``{sender: receivers}`` or a networkx graph.
-        n: world size, from 1.
-        step: t, from 0; matters where the topology varies.
+        n: the world size, at least 1.
+        step: t, starting at 0; it matters only for a time-varying topology.
 
     Returns:
-        A float64 tensor of shape (n, n), not negative. Rows and columns sum to 1, to rounding; of a `digraph` columns
-        only.
+        A non-negative float64 tensor of shape (n, n). Rows and columns sum to 1 up to rounding; for a `digraph`, only
+        the columns do.
 
     Raises:
-        ValueError: there is no such topology of `n` ranks.
+        ValueError: the topology is unknown, or is not defined for `n` ranks.
 
     >>> import ptcollect as pc
     >>> pc.mixing_matrix("one_peer_exponential", 4, step=1)
@@ -45,26 +45,26 @@ def mixing_matrix(topology: TopologyLike, n: int, step: int = 0) -> Tensor:
 
 
 def spectral_gap(topology: TopologyLike, n: int) -> float:
-    r"""How fast gossip forgets differences: 1 for the mean itself after some steps, 0 for never.
+    r"""Return the spectral gap, which measures how fast gossip converges: 1 for exact averaging, 0 for never.
 
     .. math:: 1 - |\lambda_2(W)|
 
-    with the second largest eigenvalue by magnitude. Where the topology varies, W is the product of the matrices of one
-    period, so the gap is that of a whole period. A random matching has none; its gap is that of the mean square, per
-    step: the distance to the mean shrinks in the mean square by
+    where :math:`\lambda_2` is the second largest eigenvalue by magnitude. For a time-varying topology, W is the product
+    of the matrices of one period, so the gap is per period. A random matching has no period; its gap is per step, and
+    follows from the factor by which the expected squared distance to the mean shrinks:
 
     .. math:: \lambda_2\big(\mathrm E[W^\top W]\big) = \tfrac12 - \tfrac{1}{2 (n - 1)} \;\; (n \text{ even}), \qquad
         \tfrac12 \;\; (n \text{ odd}), \qquad \text{gap } 1 - \sqrt{\lambda_2}
 
     Args:
         topology: as for `mixing_matrix`.
-        n: world size, from 1.
+        n: the world size, at least 1.
 
     Returns:
         The gap, from 0 to 1.
 
     Raises:
-        ValueError: there is no such topology of `n` ranks, or it never repeats (and is no `random_matching`).
+        ValueError: the topology is unknown, is not defined for `n` ranks, or is aperiodic and not `random_matching`.
 
     Source: Boyd et al. 2006, Randomized gossip algorithms, for random matchings.
 
@@ -89,24 +89,24 @@ def spectral_gap(topology: TopologyLike, n: int) -> float:
 
 
 def rounds_to_consensus(topology: TopologyLike, n: int, tol: float) -> int:
-    r"""Gossip steps until any differences between ranks have shrunk to `tol` of what they were.
+    r"""Return the number of gossip steps that shrink the distance to the mean to `tol` times its initial value.
 
     .. math:: \min \big\{ T : \| W^{(T-1)} \cdots W^{(0)} - \tfrac1n \mathbf 1 \mathbf 1^\top \|_2 \le \mathit{tol}
         \big\}
 
-    the worst over all inputs. For a directed graph, of the ratios that `push_sum` returns.
+    This is the worst case over all inputs. For a directed graph, it applies to the ratios that `push_sum` returns.
 
     Args:
         topology: as for `mixing_matrix`.
-        n: world size, from 1.
-        tol: what is left of the distance to the mean, between 0 and 1.
+        n: the world size, at least 1.
+        tol: the remaining fraction of the distance to the mean, in (0, 1).
 
     Returns:
         The number of steps; a step of a topology with several rounds counts once.
 
     Raises:
-        ValueError: `tol` is not between 0 and 1, there is no such topology of `n` ranks, or it does not get there in
-            2^20 steps.
+        ValueError: `tol` is out of range, the topology is unknown or not defined for `n` ranks, or it does not reach
+            `tol` in 2^20 steps.
 
     >>> import ptcollect as pc
     >>> (

@@ -12,7 +12,7 @@ from ptcollect.value import Named
 
 
 class Neighbours(NamedTuple):
-    """One rank's row of the mixing matrix, and whom it sends to.
+    """One rank's row of the mixing matrix, and the ranks that it sends to.
 
     >>> import ptcollect as pc
     >>> pc.topologies.one_peer_exponential().neighbours(4, 1, rank=0)
@@ -20,20 +20,20 @@ class Neighbours(NamedTuple):
     """
 
     weights: Mapping[int, float]
-    """Rank -> the weight of its tensor; the rank's own included."""
+    """Maps each source rank, including this one, to the weight of its tensor."""
     receivers: tuple[int, ...]
     """The ranks that this one sends to."""
 
 
 def both_ways(rank: int, weights: Mapping[int, float]) -> Neighbours:
-    """Neighbours that a rank both sends to and receives from.
+    """Build the `Neighbours` of a rank that sends to and receives from the same peers.
 
     Args:
-        rank: the rank whose neighbours they are.
-        weights: neighbour -> weight; what they leave of 1 is the rank's own.
+        rank: the rank whose neighbors they are.
+        weights: maps each neighbor to its weight; `rank` itself gets 1 minus their sum.
 
     Returns:
-        What `Topology.neighbours` must return.
+        The `Neighbours` to return from `Topology.neighbours`.
 
     >>> import ptcollect as pc
     >>> pc.topologies.both_ways(3, {2: 0.25, 4: 0.25})
@@ -44,16 +44,16 @@ def both_ways(rank: int, weights: Mapping[int, float]) -> Neighbours:
 
 @dataclass(frozen=True, repr=False)
 class Topology(Named):
-    """For every world size, step and rank: its neighbours, and their weights.
+    """Base class of topologies, which give a rank's neighbors and their weights for each world size and step.
 
-    Subclass as a frozen dataclass and write `neighbours`; where they change from step to step set ``varies = True`` and
-    write `period` too. What one rank sends, another must receive in the same step.
+    Subclass it as a frozen dataclass and implement `neighbours`. If they change between steps, also set
+    ``varies = True`` and implement `period`. Every send must have a matching receive in the same step.
 
     >>> import torch, ptcollect as pc
     >>> from dataclasses import dataclass
     >>> @dataclass(frozen=True, repr=False)
     ... class star(pc.topologies.Topology):
-    ...     '''Every rank meets rank 0.'''
+    ...     '''Every rank averages with rank 0.'''
     ...
     ...     def neighbours(self, n, step, rank):
     ...         peers = range(1, n) if rank == 0 else [0]
@@ -69,17 +69,17 @@ class Topology(Named):
     known: ClassVar = {}
 
     varies: ClassVar[bool] = False
-    """Whether neighbours change from step to step."""
+    """Whether neighbors change from step to step."""
 
     def check(self, n: int) -> None:
-        """Raise a ValueError if there is no such topology of `n` ranks."""
+        """Raise a ValueError if the topology is not defined for `n` ranks."""
 
     def period(self, n: int) -> int | None:
-        """After how many steps it repeats; None: never."""
+        """Return the number of steps after which the topology repeats, or None if it never does."""
         return 1
 
     def neighbours(self, n: int, step: int, rank: int) -> Neighbours:
-        """Whom `rank` of `n` meets in `step`."""
+        """Return the mixing weights and the receivers of `rank` at `step`, for world size `n`."""
         if type(self).part is not Topology.part:
             return Neighbours(*deprecated.read_part(self, n, step, rank))
         raise NotImplementedError(f"{type(self).__qualname__}.neighbours")
@@ -88,12 +88,12 @@ class Topology(Named):
 
     @property
     def leaks(self) -> str | None:
-        """What to say where a rank gives away more or less than it has, so that nothing finds the mean; None: none."""
+        """An error message if a column of the matrix does not sum to 1, so that the mean is lost; otherwise None."""
         return None
 
     @property
     def unbalanced(self) -> str | None:
-        """What to say where ranks lose or gain weight, so that only `push_sum` finds the mean; None: none does."""
+        """An error message if the matrix is not doubly stochastic, as `gossip_avg` requires; otherwise None."""
         return None
 
 

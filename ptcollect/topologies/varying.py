@@ -12,12 +12,12 @@ from ptcollect.topologies.topology import Neighbours, Topology, both_ways
 
 @dataclass(frozen=True, repr=False)
 class one_peer_exponential(Topology):
-    r"""One peer a step, at the distances 1, 2, 4, ... in turn: the mean itself after log2 n steps if n is a power of 2.
+    r"""One peer per step, at offsets 1, 2, 4, ... in turn; the exact mean after log2 n steps if n is a power of 2.
 
     .. math:: W^{(t)}_{ii} = W^{(t)}_{i,\,i - 2^k \bmod n} = \frac12, \qquad k = t \bmod \lceil \log_2 n \rceil
 
-    One message of each rank a step, whatever n. Each rank sends 2^k places on and receives from as far back. For other
-    n the mean is only approached.
+    Each rank sends one message per step, to the rank 2^k ahead, and receives from the rank 2^k behind. If n is not a
+    power of 2, the ranks converge to the mean only asymptotically.
 
     Source: Ying et al. 2021, Exponential graph is provably efficient for decentralized deep training, section 4.
 
@@ -37,12 +37,12 @@ class one_peer_exponential(Topology):
 
 @dataclass(frozen=True, repr=False)
 class random_matching(Topology):
-    r"""At each step a random perfect matching, drawn from the seed and the step alone; of an odd n one rank idles.
+    r"""A random perfect matching at each step, determined by the seed and the step; if n is odd, one rank is idle.
 
     .. math:: W^{(t)}_{ii} = W^{(t)}_{ij} = \frac12 \quad\text{for } j \text{ matched with } i
 
     Args:
-        seed: another one gives other matchings; the same on all ranks. The global random state is never touched.
+        seed: selects the matchings; it must be the same on all ranks. The global random state is not affected.
 
     Source: Boyd et al. 2006, Randomized gossip algorithms.
 
@@ -78,13 +78,13 @@ def _matching(seed: int, n: int, step: int) -> dict[int, int]:
 
 @dataclass(frozen=True, repr=False)
 class bipartite(Topology):
-    r"""Even ranks meet odd ranks only, one a step, at growing distances; of an odd n one even rank idles.
+    r"""Pair each even rank with one odd rank per step, at growing distances; if n is odd, one even rank is idle.
 
     .. math:: W^{(t)}_{ii} = W^{(t)}_{ij} = \frac12, \qquad i = 2a, \; j = 2\,(a + s_t \bmod m) + 1,
         \qquad s_t \in (0, 1, 2, 4, \dots)
 
-    with m the number of pairs and s through the powers of two below it in turn. Two ranks of one side never wait for
-    each other, which asynchronous schemes need.
+    where m is the number of pairs, and s cycles through 0 and the powers of two below m. Two ranks of the same parity
+    never wait for each other, as asynchronous schemes require.
 
     Source: Lian et al. 2018, Asynchronous decentralized parallel stochastic gradient descent, section 3 (the bipartite
     graph); Assran et al. 2019, Stochastic gradient push, appendix A (one peer, powers of two).
