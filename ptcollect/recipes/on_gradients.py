@@ -24,15 +24,15 @@ _BUCKETS = bucketize(device_cap=DEVICE_CAP)
 
 
 def power_sgd(rank: int = 4) -> Pipeline:
-    """PowerSGD: matrices travel as two thin ones, and what those miss is added to the next gradient.
+    """PowerSGD: send two low-rank factors of each matrix, with error feedback.
 
-    A matrix of 1024 x 1024 takes 128 times fewer bytes with rank 4. Leaves of one dimension travel whole.
+    At rank 4, a 1024 x 1024 matrix takes 128 times fewer bytes. One-dimensional leaves are sent uncompressed.
 
     Args:
-        rank: columns of the thin matrices. The paper trains with 1 to 4.
+        rank: the rank of the approximation. The paper uses 1 to 4.
 
     Returns:
-        A Pipeline for gradients, with any optimiser after it.
+        A Pipeline for gradients, for use with any optimizer.
 
     Source: Vogels, Karimireddy and Jaggi 2019, PowerSGD: practical low-rank gradient compression for distributed
     optimization, arXiv:1905.13727.
@@ -45,17 +45,17 @@ def power_sgd(rank: int = 4) -> Pipeline:
 
 
 def loco(mix: float = 0.05) -> Pipeline:
-    """LoCo: gradients in 4 bits a number, with a running mean of what rounding dropped, which waits in 8 bits.
+    """LoCo: 4-bit gradients, compensated by a moving average of the quantization error that is stored in 8 bits.
 
-    In place of a mean over about 20 steps, ``error_feedback()`` keeps all and loses nothing.
-    DeepSpeed's version has ``mix=0.2``, clears the residual every 1024 steps, and sends vectors uncompressed; here the
-    residual is never cleared, and vectors are compressed unless a `partition` excludes them.
+    The average spans about 20 steps, whereas plain ``error_feedback()`` keeps the whole error. DeepSpeed's version has
+    ``mix=0.2``, clears the residual every 1024 steps, and sends vectors uncompressed; here the residual is never
+    cleared, and vectors are compressed unless a `partition` excludes them.
 
     Args:
-        mix: weight of the latest error in the running mean.
+        mix: weight of the latest error in the moving average.
 
     Returns:
-        A Pipeline for gradients, with any optimiser after it.
+        A Pipeline for gradients, for use with any optimizer.
 
     Source: Xie et al. 2024, LoCo: low-bit communication adaptor for large-scale model training, arXiv:2407.04480.
 
@@ -68,19 +68,19 @@ def loco(mix: float = 0.05) -> Pipeline:
 
 
 def demo(decay: float = 0.999, *, vectors: str | Sequence[str] = ()) -> Pipeline:
-    """DeMo: of every 64 x 64 numbers of the momentum, as cosine waves, the 32 strongest travel and leave it.
+    """DeMo: send the 32 largest DCT coefficients of each 64 x 64 tile of the momentum, and subtract them from it.
 
-    The paper sends their values; here their signs and one size go, half the bytes. The authors add the gradient
+    The paper sends their values; this sends their signs and one scale, in half the bytes. The authors add the gradient
     times the learning rate to the momentum, which differs from this under a schedule. They also send 32 of every 64
     elements of a vector, where the default sends 1 of 128, so that most of a bias or norm weight is updated late.
 
     Args:
-        decay: how much of the momentum stays from step to step.
+        decay: the decay factor of the momentum per step.
         vectors: shell patterns such as ``["*.bias", "*norm*"]``; leaves that match send 32 of every 64 elements.
 
     Returns:
-        A Pipeline for gradients. After it the parameters take a step of one length everywhere, by the sign:
-        ``parameter -= lr * parameter.grad.sign()``, without a momentum of its own.
+        A Pipeline for gradients. Follow it with sign descent, without further momentum:
+        ``parameter -= lr * parameter.grad.sign()``.
 
     Source: Peng et al. 2024, DeMo: decoupled momentum optimization, arXiv:2411.19870.
 
@@ -99,18 +99,18 @@ def demo(decay: float = 0.999, *, vectors: str | Sequence[str] = ()) -> Pipeline
 
 
 def dion(rank: int = 32, *, keep: float = 0.95) -> Pipeline:
-    """Dion: Muon's step of one size in every direction, from two thin matrices in place of the whole momentum.
+    """Dion: orthonormalized updates like Muon's, computed from two low-rank factors of the momentum.
 
     The next basis Q is orthonormalized, where the authors' code only normalizes its columns.
 
     Args:
-        rank: columns of the thin matrices; the paper takes a quarter to a sixteenth of the smaller side.
-        keep: how much of the momentum stays after it has been sent.
+        rank: the rank of the factors; the paper uses 1/16 to 1/4 of the smaller dimension.
+        keep: the fraction of the sent momentum that is retained.
 
     Returns:
-        A Pipeline for gradients, which gives the update itself: ``matrix -= lr * (rows / columns) ** 0.5 *
-        matrix.grad``. Vectors get a sum of gradients that fades by `keep`, for Adam with ``betas=(0.0, 0.95)``; the
-        paper leaves embeddings and the last layer to Adam as well.
+        A Pipeline for gradients whose result is the update: ``matrix -= lr * (rows / columns) ** 0.5 * matrix.grad``.
+        Vectors get a sum of gradients that decays by `keep`, for Adam with ``betas=(0.0, 0.95)``; the paper also trains
+        the embeddings and the last layer with Adam.
 
     Source: Ahn et al. 2025, Dion: distributed orthonormalized updates, arXiv:2504.05295.
 
@@ -123,19 +123,19 @@ def dion(rank: int = 32, *, keep: float = 0.95) -> Pipeline:
 
 
 def one_bit_adam(warm_up: int = 1000) -> Pipeline:
-    """1-bit Adam: after a dense beginning the momentum travels as signs, with error feedback.
+    """1-bit Adam: after an uncompressed warm-up, send the signs of the momentum, with error feedback.
 
     Each rank keeps its own momentum, where DeepSpeed replaces it with the compressed mean. One residual covers both
     compressions, where DeepSpeed keeps a second one for the mean.
 
     Args:
-        warm_up: steps of dense averaging; the paper takes 15 to 20 % of all.
+        warm_up: the number of uncompressed steps; the paper uses 15 to 20 % of the run.
 
     Returns:
-        A Pipeline for gradients. For `warm_up` steps plain Adam follows; from then on its variance stays as it is, and
-        what comes is its momentum: ``parameter -= lr * parameter.grad / (variance.sqrt() + eps)``. Where the variance
-        is next to nothing signs are noise, so give it a floor, such as a tenth of its mean. The momentum begins at 0
-        there: t steps after the switch, divide by ``1 - 0.9**t``.
+        A Pipeline for gradients. Use plain Adam for `warm_up` steps. Then freeze its variance and use the result as its
+        momentum: ``parameter -= lr * parameter.grad / (variance.sqrt() + eps)``. A near-zero variance amplifies the
+        noise of the signs, so give it a floor, such as a tenth of its mean. The momentum starts at 0 at the switch: t
+        steps later, divide it by ``1 - 0.9**t``.
 
     Source: Tang et al. 2021, 1-bit Adam: communication efficient large-scale training with Adam's convergence speed,
     arXiv:2102.02888.
@@ -151,20 +151,20 @@ def one_bit_adam(warm_up: int = 1000) -> Pipeline:
 
 
 def sdp4bit(local: str = "local", *, node: str = "node") -> Pipeline:
-    """SDP4Bit: 8 bits a number between the ranks of a node and 4 between nodes, rotated before they are rounded.
+    """SDP4Bit: 8-bit gradients within a node and 4-bit gradients between nodes, rotated before quantization.
 
-    Between replicas the mean is quantized again on its way back, which adds error; the paper ends with each rank's
-    shard of it.
+    Between replicas the mean is quantized again for the all-gather, which adds error; in the paper each rank keeps only
+    its shard of the mean.
 
-    This is the paper's half for gradients. The other one, weights as differences of 4 bits, is not provided, because
-    every rank would keep the whole model; ``sync_fsdp(weights="int8")`` compresses the all-gather instead.
+    This is the gradient half of the paper. The other half, 4-bit weight differences, is not provided, because every
+    rank would keep the whole model; ``sync_fsdp(weights="int8")`` compresses the all-gather instead.
 
     Args:
         local: the dim of the DeviceMesh whose ranks share a node.
-        node: the dim that goes from node to node.
+        node: the dim across nodes.
 
     Returns:
-        A Pipeline for gradients on a mesh of two dims, with any optimiser after it.
+        A Pipeline for gradients on a two-dimensional mesh, for use with any optimizer.
 
     Source: Jia et al. 2024, SDP4Bit: toward 4-bit communication quantization in sharded data parallelism for LLM
     training, arXiv:2410.15526.
@@ -184,17 +184,17 @@ def sdp4bit(local: str = "local", *, node: str = "node") -> Pipeline:
 
 
 def qgz(local: str = "local", *, node: str = "node") -> Pipeline:
-    """ZeRO++'s qgZ: gradients in 4 bits a number, first summed within each node and then between nodes.
+    """ZeRO++'s qgZ: 4-bit gradients, summed first within each node and then between nodes.
 
     The paper ends with each rank's shard of the mean, as `sync_fsdp` does between shards. Between replicas the mean
     is sent back in 4 bits too. DeepSpeed sends vectors uncompressed; between replicas a `partition` does that.
 
     Args:
         local: the dim of the DeviceMesh whose ranks share a node.
-        node: the dim that goes from node to node.
+        node: the dim across nodes.
 
     Returns:
-        A Pipeline for gradients on a mesh of two dims, with any optimiser after it.
+        A Pipeline for gradients on a two-dimensional mesh, for use with any optimizer.
 
     Source: Wang et al. 2023, ZeRO++: extremely efficient collective communication for giant model training,
     arXiv:2306.10209.
