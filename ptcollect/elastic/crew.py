@@ -31,9 +31,9 @@ class Download(Future[dict[str, Any]]):
 
 
 def newest(states: Collection[tuple[int, str]]) -> tuple[int, str]:
-    """Which of the states that processes have, as `Crew.ask` is told them, they all go on from.
+    """Select the state from which all members continue, among the ``(rounds, made_at)`` pairs given to `Crew.ask`.
 
-    A run that is under way takes precedence over any that arrives. Within a run, the most rounds win.
+    A run in progress takes precedence over one that joins later. Within a run, the state with the most rounds wins.
 
     >>> newest([(6, "a"), (7, "b"), (7, "c"), (7, "c")])
     (7, 'c')
@@ -43,35 +43,35 @@ def newest(states: Collection[tuple[int, str]]) -> tuple[int, str]:
 
 @runtime_checkable
 class Crew(Protocol):
-    """Tells who is there, and hands the newest state to those who lack it.
+    """A membership service: tracks the live members, and transfers the newest state to those that lack it.
 
-    `lighthouse` is one; another service needs these four methods. Of an island only the first rank asks, and ranks
-    that hold different parts of the model serve and fetch their own.
+    `lighthouse` returns one; a custom service implements these four methods. Only an island's first rank calls `ask`.
+    Ranks that hold different shards of the model each serve and fetch their shard.
     """
 
     def ask(self, rounds: int, made_at: str, failures: int, delay: float) -> Future[Gathering]:
-        """Who makes the next round: those who have the newest state. All who are named in the answer come.
+        """Request the members of the next round: those with the newest state. All that are listed must take part.
 
         Args:
-            rounds: how many are in the state that this process has; -1: it has none.
+            rounds: the number of rounds in this process's state; -1 if it has no state.
             made_at: opaque text that identifies the state and its run. Choose among the pairs ``(rounds, made_at)``
                 of all processes with `ptcollect.elastic.crew.newest`.
-            failures: of its rounds so far. After one, the same peers need a new place to meet.
-            delay: seconds that it may take to come once it has the answer, for a step must end first.
+            failures: the number of its failed rounds so far. After a failure, the same peers need a new store prefix.
+            delay: seconds that this process may need to enter the round after the answer, since a step must end first.
         """
 
     def serve(self, payload: dict[str, Any]) -> str:
-        """Let others have `payload`, in which nobody writes from now on; it takes the place of the one before.
+        """Offer `payload` for download, replacing the previous one. It is not modified afterwards.
 
         Returns:
-            Where it can be had: the same each time.
+            The address to fetch it from, which is the same for every call.
         """
 
     def fetch(self, source: str, rounds: int, part: int) -> Future[dict[str, Any]]:
-        """What the process at `source` serves as soon as that has so many rounds in it; fails if it is gone.
+        """Download the payload at `source` once its state has `rounds` rounds; fails if that process has exited.
 
-        From `part` 1 on, what is served at ``payload["others"][part - 1]`` instead, if there are so many.
+        If `part` is 1 or more, download from ``payload["others"][part - 1]`` instead, if that entry exists.
         """
 
     def close(self) -> None:
-        """Leave: no longer count as there, and serve nothing."""
+        """Leave the membership service and stop serving the state."""

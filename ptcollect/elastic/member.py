@@ -55,7 +55,7 @@ _NO_QUORUM = "the lighthouse waits for its min_replicas or a majority, or a join
 
 
 class Rounds:
-    """What `rounds` returns: `step` after each step of training, `state` for checkpoints, `close` at the end."""
+    """A member of a run, made by `rounds`: call `step` after each step, save `state`, and `close` it at the end."""
 
     def __init__(
         self,
@@ -174,14 +174,14 @@ class Rounds:
 
     @property
     def state(self) -> State:
-        """The state after this member's last round, to save beside the model. Reading it passes over the weights."""
+        """The state after this member's last round, to save with the model. Reading it checksums the weights."""
         run = {"id": self._identity.id, "name": self._identity.name, "contributors": self._contributors}
         checksums = handover.compute_checksums(self._island.list_parameters(self._anchor))
         work = {"member": self._member, "weight": float(self._weight), "steps": self._steps, "checksums": checksums}
         return {**self._state, "buffers": self._buffers, "made at": self._identity.place, "run": run, "local": work}
 
     def close(self) -> None:
-        """Leave: from now on the others no longer count on this process, which may live on and train alone."""
+        """Leave the run. The other members stop waiting for this process, which may continue to train alone."""
         self._next = math.inf
         self._island.close()
         if self._under_way is self._question:
@@ -190,14 +190,14 @@ class Rounds:
         (self._under_way or done(None)).add_done_callback(lambda _: leave(self._me))
 
     def step(self, weight: float = 1.0) -> None:
-        """Say that a step was taken, and begin or end a round if it is time.
+        """Record an optimizer step, and start or complete a round if one is due.
 
         Args:
-            weight: how much this step counts, such as its number of tokens; those of an island's ranks add up.
+            weight: the step's weight in the average, such as its token count; summed over an island's ranks.
 
         Raises:
-            NonFiniteError: there is NaN or infinity in the parameters. The others go on without this process.
-            PeerLostError: another rank of this island has ended.
+            NonFiniteError: the parameters contain NaN or Inf. The other members continue without this process.
+            PeerLostError: another rank of this island has exited.
         """
         self._weight, self._steps = self._weight + weight, self._steps + 1
         now = time.monotonic()
