@@ -45,7 +45,7 @@ def attach(
         The handle.
 
     Raises:
-        TypeError: `accelerator` is no Accelerator.
+        TypeError: `accelerator` is not an Accelerator.
         ValueError: the model is not prepared, or it is not clear which one is meant.
     """
     pipeline = read_pipeline("attach", pipeline, accelerator)

@@ -21,14 +21,14 @@ from ptcollect.torch_internals.methods import wrap_method
 def find_checkpoint(output_dir: str | os.PathLike[str]) -> str | None:
     """Return the newest checkpoint of a Trainer that is complete on the disks of all ranks; call it on all of them.
 
-    Unlike transformers' ``get_last_checkpoint``, it passes over a save that was interrupted. With a `SyncCallback`,
+    Unlike transformers' ``get_last_checkpoint``, it skips a save that was interrupted. With a `SyncCallback`,
     ``trainer.train(resume_from_checkpoint=True)`` uses it.
 
     Args:
-        output_dir: that of the ``TrainingArguments``; it need not exist.
+        output_dir: the ``output_dir`` of the ``TrainingArguments``; it need not exist.
 
     Returns:
-        The checkpoint's folder, or None if there is none.
+        The checkpoint's folder, or None if no complete checkpoint exists.
     """
     folders = [each for each in Path(output_dir).glob("checkpoint-*") if re.fullmatch(r"checkpoint-\d+", each.name)]
     steps = [{int(folder.name.partition("-")[2]) for folder in folders if _is_complete(folder)}]

@@ -37,8 +37,8 @@ def sync_fsdp(
 
     .. math:: \text{grad}_p \leftarrow \text{pipeline}(\text{grad})_p
 
-    Call it once, after ``fully_shard`` and when the parameters have their values; the training loop stays as it is.
-    One model can take both forms.
+    Call it once, after ``fully_shard`` and after the parameters are initialized; the training loop is unchanged. Both
+    forms below can be used on the same model.
 
     **Without a group** the pipeline is FSDP's reduce-scatter. Any reducer that takes the plain mean becomes one
     reduce-scatter for each module, which is exact within each of several equal nodes. `compress`, `error_feedback`,
@@ -48,14 +48,14 @@ def sync_fsdp(
     **With a group** FSDP averages within a replica, and at the end of backward the pipeline averages this rank's shards
     between the replicas, in place of HSDP's all-reduce. Stages compose as for `sync_grads`.
 
-    Unlike `attach`, it leaves parameters that FSDP does not manage alone. Backward passes under
-    ``set_requires_gradient_sync(False)`` and in the handle's ``no_sync()`` only add up.
+    Unlike `attach`, it skips parameters that FSDP does not manage. Backward passes under
+    ``set_requires_gradient_sync(False)`` or the handle's ``no_sync()`` only accumulate gradients.
 
     Args:
-        pipeline: what to do with the gradients; must end with the same bits on all replicas.
-        model: a module with ``fully_shard`` on it or on modules inside.
+        pipeline: the pipeline to run on the gradients; its result must be bitwise identical on all replicas.
+        model: a module to which, or to whose submodules, ``fully_shard`` has been applied.
         group: the replicas of this rank's shards, as in ``mesh["replicate"]``; None: all ranks.
-        state: the pipeline's state to go on from; None: a fresh one.
+        state: the state to resume from; None: the initial state.
         weights: between shards, a codec for the all-gather. The optimizer keeps the exact weights.
         check: see `RunOptions`.
         loss_scale: see `RunOptions`; with `torch.amp.GradScaler`, ``scaler.get_scale``.
@@ -65,10 +65,10 @@ def sync_fsdp(
         ``.remove()``.
 
     Raises:
-        TypeError: `model` is not one that FSDP2 shards, or `weights` comes with a group.
-        PipelineError: `group` are ranks with different shards, the pipeline reaches no consensus or works on
-            parameters, or a stage cannot run between shards. Errors of the pipeline come out of ``backward()``;
-            between replicas the next step can still be taken.
+        TypeError: `model` is not sharded by FSDP2, or both `weights` and `group` are given.
+        PipelineError: the ranks of `group` hold different shards, the pipeline reaches no consensus or works on
+            parameters, or a stage cannot run between shards. ``backward()`` raises the pipeline's errors; between
+            replicas, training can continue afterwards.
         TreeMismatchError: the replicas do not start from the same parameters.
 
     Source: Zhao et al. 2023, PyTorch FSDP: experiences on scaling fully sharded data parallel, section 3.2.2 (hybrid

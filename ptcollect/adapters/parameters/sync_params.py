@@ -39,32 +39,32 @@ def sync_params(
     offload: bool = False,
     **options: Unpack[RunOptions],
 ) -> State:
-    r"""Synchronise parameters themselves with the other ranks, in place: broadcast at the start, average at the end.
+    r"""Synchronize the parameters with the other ranks, in place, for example to broadcast or average them.
 
     .. math:: p \leftarrow \text{pipeline}(p)
 
-    Of a module that is what is trained, and `buffers`, such as running statistics: frozen parameters and
-    counters stay as they are, unless all are frozen, as in a copy to evaluate. Pipelines that work in rounds, such as
-    `diloco`, keep no state for buffers and average them uncompressed. `broadcast` sends everything, of any dtype.
-    Parameters on DDP's ignore list are left alone, unless `pipeline` sends them to other ranks than DDP's.
+    For a module, this covers the trainable parameters and `buffers`, such as running statistics. Counters are skipped,
+    and so are frozen parameters unless all are frozen, as in an evaluation copy. Round-based pipelines such as `diloco`
+    keep no state for buffers and average them uncompressed. `broadcast` sends everything, of any dtype. Parameters on
+    DDP's ignore list are skipped, unless `pipeline` sends them to ranks other than DDP's.
 
     Args:
-        pipeline: what to do with the parameters, such as ``broadcast(root=0)``.
-        module_or_params: as for `sync_grads`; tensors that are no parameters, as in ``module.state_dict()``, all count.
-        state: what the previous call returned, None before the first; needed where the pipeline keeps state. `diloco`
-            keeps the parameters that a round begins with: there the first call comes before the first step, and does
-            nothing but compare and keep them.
+        pipeline: the pipeline to run on the parameters, such as ``broadcast(root=0)``.
+        module_or_params: as for `sync_grads`; plain tensors, as in ``module.state_dict()``, are all included.
+        state: the result of the previous call, or None for the first; required for a stateful pipeline. With `diloco`,
+            make the first call before the first optimizer step: it only compares the initial parameters across the
+            ranks and stores them.
         buffers: which buffers of a module take part: True, False, or shell patterns over their names. By default all
             but those on DDP's ignore list; averages also skip non-persistent buffers and the vectors of spectral norm.
         offload: keep the state on the CPU and run rounds there, so that the device holds only the parameters.
         **options: see `RunOptions`.
 
     Returns:
-        The state for the next call; ``{}`` where the pipeline is stateless.
+        The state for the next call; ``{}`` if the pipeline is stateless.
 
     Raises:
-        PipelineError: `pipeline` works on gradients, not on parameters, or it keeps state and was given none.
-        TreeMismatchError: the ranks' parameters differ where a first round is to begin.
+        PipelineError: `pipeline` is for gradients, or it is stateful and `state` was omitted.
+        TreeMismatchError: the ranks' parameters differ at the start of the first round.
         PtcollectError: as for `Pipeline.update`.
 
     >>> import torch, ptcollect as pc

@@ -28,29 +28,29 @@ def overlap(
     loss_scale: float | Callable[[], float] | None = None,
     replicas: Literal["check", "broadcast", "trust"] = "check",
 ) -> Overlap:
-    r"""Synchronise gradients while backward still computes others; what DDP does, with any pipeline and without DDP.
+    r"""Overlap gradient synchronization with the backward pass, as DDP does, but with any pipeline and without DDP.
 
     .. math:: \text{grad}_p \leftarrow \text{pipeline}(\text{grad})_p
 
-    When a bucket's gradients are there, the communication thread sends it. The results have the same bits as those of
-    `sync_grads` after backward: a parameter that got a gradient on some ranks only counts as zeros on the others, and
-    one that got none on any rank is left as it is.
+    The communication thread sends each bucket as soon as its gradients are ready. Results are bitwise identical to
+    `sync_grads` after backward: a gradient that is missing on some ranks counts as zeros there, and one that is missing
+    on all ranks is left unchanged.
 
     The result is always that of the gradients as they are at ``wait()``. Sending starts early on the assumption that a
     step repeats the previous one: the same parameters, as many backward passes, and no change to the gradients before
     ``wait()``. A step that differs is sent a second time, so `sync_grads` is faster if most steps differ.
 
     Args:
-        pipeline: what to do with the gradients. One that looks at the whole tree first, such as `clip_by_global_norm`
-            in front, starts when backward has ended; so does one that works along some dims of a mesh on a part of the
-            leaves only, or for a norm.
+        pipeline: the pipeline to run on the gradients. It starts only after backward if it first needs the whole tree,
+            as with a leading `clip_by_global_norm`, or if it uses some mesh dims only for a subset of the leaves or for
+            a norm.
         module_or_params: as for `sync_grads`.
-        state: the pipeline's state to go on from; None: a fresh one.
-        group: whom to synchronise with; None: all ranks.
+        state: the state to resume from; None: the initial state.
+        group: the ranks to synchronize; None: all.
         check: see `RunOptions`.
         loss_scale: see `RunOptions`; with `torch.amp.GradScaler`, ``scaler.get_scale``.
-        replicas: ``"check"``: parameters and buffers that differ between ranks at the start are an error;
-            ``"broadcast"``: they become rank 0's; ``"trust"``: nothing is sent.
+        replicas: how to handle parameters and buffers that differ between ranks at the start. ``"check"`` raises,
+            ``"broadcast"`` copies those of rank 0, and ``"trust"`` skips the comparison.
 
     Returns:
         A handle: `Overlap.wait` before each optimizer step, or ``with handle: loss.backward()``.
@@ -63,7 +63,7 @@ def overlap(
     >>> dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
     >>> model = torch.nn.Linear(2, 1, bias=False)
     >>> handle = pc.overlap(pc.chain(pc.bucketize(), pc.ring_reduce()), model)
-    >>> with handle.no_sync():  # gradients add up here
+    >>> with handle.no_sync():  # gradients accumulate
     ...     model(torch.ones(1, 2)).sum().backward()
     >>> model(torch.ones(1, 2)).sum().backward()
     >>> handle.wait()

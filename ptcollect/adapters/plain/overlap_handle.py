@@ -48,7 +48,7 @@ _calls: Counter[int] = Counter()  # made by handles, by the id of their group
 class Overlap(GradientHandle, Joinable):
     """Synchronizes the gradients of some parameters during backward; made by `overlap`.
 
-    It is a `Joinable`: under ``with Join([handle])`` ranks may take different numbers of steps, as with DDP.
+    It is a `Joinable`: under ``with Join([handle])`` ranks may have uneven inputs, as with DDP.
 
     >>> import torch, ptcollect as pc, torch.distributed as dist
     >>> dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
@@ -121,7 +121,7 @@ class Overlap(GradientHandle, Joinable):
 
     @contextmanager
     def no_sync(self) -> Iterator[None]:
-        """Within it, backward only adds to ``p.grad``; the next backward outside synchronizes the sum, once."""
+        """Return a context in which gradients only accumulate; the next backward outside it synchronizes their sum."""
         before, self._paused = self._paused, True
         try:
             yield

@@ -32,28 +32,28 @@ _drift_checks: Any = WeakIdKeyDictionary()  # of each group, since its last new 
 def sync_grads(
     pipeline: Pipeline, module_or_params: Parameters, state: State | None = NO_STATE, **options: Unpack[RunOptions]
 ) -> State:
-    r"""Synchronise ``p.grad`` of every parameter with the other ranks, in place; call it between backward and step.
+    r"""Synchronize ``p.grad`` of every parameter with the other ranks, in place; call it between backward and step.
 
     .. math:: \text{grad}_p \leftarrow \text{pipeline}(\text{grad})_p
 
-    A parameter that has a gradient on some ranks only counts as zeros on the others, and gets the mean on all, as in
-    DDP; one that has none on any rank keeps ``None``. Sparse gradients stay sparse and are not compressed.
-    After an error gradients are what they were (unless ``donate=True``). The first call for a parameter compares the
-    replicas, for ranks that began differently stay so; later calls compare a sample now and then, and warn of drift.
+    As in DDP, a gradient that is missing on some ranks counts as zeros there, and all ranks get the mean; one that is
+    missing on all ranks stays ``None``. Sparse gradients stay sparse and are not compressed. After an error, gradients
+    are unchanged (unless ``donate=True``). The first call for a parameter checks that its replicas are equal, since
+    averaging gradients never removes a difference; later calls periodically compare a sample, and warn of drift.
 
     Args:
-        pipeline: what to do with the gradients.
+        pipeline: the pipeline to run on the gradients.
         module_or_params: a module, a tree of parameters, (name, parameter) pairs, or parameters or ``param_groups``
             (named ``"0"``, ``"1"`` ... in state and messages). Those that do not require a gradient are left out.
-        state: what the previous call returned, None before the first step; needed where the pipeline keeps state.
+        state: the result of the previous call, or None before the first step; required for a stateful pipeline.
         **options: see `RunOptions`; `missing` is ``"zeros"`` unless given.
 
     Returns:
-        The state for the next call; ``{}`` where the pipeline is stateless.
+        The state for the next call; ``{}`` if the pipeline is stateless.
 
     Raises:
-        PipelineError: `pipeline` works on parameters, not on gradients; it keeps state and was given none; or DDP has
-            averaged the gradients already.
+        PipelineError: `pipeline` is for parameters, it is stateful and `state` was omitted, or DDP has already averaged
+            the gradients.
         TreeMismatchError: the replicas differ; the message names the first parameter that does.
         PtcollectError: as for `Pipeline.update`.
 
