@@ -30,7 +30,7 @@ def _find_user_frame(frame: FrameType | None) -> FrameType | None:
 
 
 class PtcollectError(Exception):
-    """Root of every error that ptcollect raises by name.
+    """Base class of all exceptions that ptcollect defines.
 
     >>> import ptcollect as pc
     >>> try:
@@ -42,7 +42,7 @@ class PtcollectError(Exception):
 
 
 class PipelineError(PtcollectError):
-    """A pipeline that cannot work as composed, or a stage that broke the rules of its extension point.
+    """A pipeline is composed incorrectly, or a stage violates the contract of its extension point.
 
     >>> import ptcollect as pc
     >>> pc.compress("bf16")(pc.scale(2.0))  # doctest: +ELLIPSIS
@@ -52,7 +52,7 @@ class PipelineError(PtcollectError):
 
 
 class TreeMismatchError(PtcollectError):
-    """The ranks brought different trees, pipelines, steps or options to one call; nothing was delivered.
+    """The ranks passed different trees, pipelines, steps or options to one call; no result was produced.
 
     >>> import torch, ptcollect as pc
     >>> pc.simulate(
@@ -83,11 +83,11 @@ class PeerLostError(PtcollectError, RuntimeError):
     def __init__(self, text: str, *, gone: bool = False) -> None:
         super().__init__(text)
         self.gone = gone
-        """Whether the peer left no word of a failure: no later call with it can be expected to work."""
+        """Whether the peer was lost without reporting an error, so that later calls with it are likely to fail too."""
 
 
 class NonFiniteError(PtcollectError):
-    """A value that must be finite is not.
+    """A value that must be finite is NaN or Inf.
 
     >>> import ptcollect as pc
     >>> issubclass(pc.NonFiniteError, pc.PtcollectError)

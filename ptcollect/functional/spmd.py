@@ -43,14 +43,14 @@ def spmd(fn: Callable[P, R], ranks: int, *, timeout: float | None = 60.0) -> Cal
     """Run a per-rank function on local processes, from a script or a notebook.
 
     Each process has one thread, a default gloo group on loopback, and ``RANK``, ``LOCAL_RANK`` and ``WORLD_SIZE`` set.
-    All start from a copy of the arguments and of torch's CPU random state. None is left when the call ends.
+    All start from a copy of the arguments and of torch's CPU random state. No process outlives the call.
 
     Processes are forked. Where that cannot work (outside Linux, after an accelerator has been used, or in a process
     that is a rank itself) they are spawned: then `fn` and its arguments must pickle, which for closures and notebook
     functions needs cloudpickle, and a script needs ``if __name__ == "__main__":``.
 
     Args:
-        fn: the function of one rank; its result must pickle.
+        fn: the per-rank function; its result must be picklable.
         ranks: the number of processes, from 1 to 256.
         timeout: seconds for the whole run; None: no limit.
 
@@ -58,7 +58,7 @@ def spmd(fn: Callable[P, R], ranks: int, *, timeout: float | None = 60.0) -> Cal
         A function that takes the arguments of `fn` and returns each rank's result, in rank order.
 
     Raises:
-        Exception: what a rank raised, with that rank's traceback as its cause.
+        Exception: the exception that a rank raised, with that rank's traceback as its cause.
         PeerLostError: a rank's process died.
         TimeoutError: some ranks had not returned in time; the message names them.
 

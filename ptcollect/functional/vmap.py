@@ -37,19 +37,19 @@ def vmap(
     no control flow that depends on a tensor's values.
 
     Args:
-        fn: the function of one rank. Its arguments and results are pytrees, dataclasses or ``UserDict``s; what is no
-            tensor in them, such as the step in a state, is the same on all ranks.
-        in_dims: the dimension of the ranks in the positional arguments, or None where all ranks get the same: one
-            value for all, or a tuple with a value or a pytree of values per argument. Keyword arguments are shared.
-        randomness: as for `torch.func.vmap`; by default each rank draws its own random numbers. All ranks draw the
-            same from a `Key`'s generator, as real ranks do.
+        fn: the per-rank function. Its arguments and results are pytrees, dataclasses or ``UserDict``s; their non-tensor
+            values, such as the step in a state, are the same on all ranks.
+        in_dims: the rank dimension of the positional arguments, or None for an argument that all ranks share: one value
+            for all, or a tuple with a value or a pytree of values per argument. Keyword arguments are shared.
+        randomness: as for `torch.func.vmap`; by default each rank draws different random values. A `Key`'s generator
+            gives all ranks the same values, as on real ranks.
         axes: the dims of a mesh and their sizes, as for `simulate`; ranks are numbered row by row.
 
     Returns:
         A function whose result tensors have the rank as their first dimension.
 
     Raises:
-        ValueError: the arguments have no dimension of ranks, or several of different sizes.
+        ValueError: the arguments have no rank dimension, or several of different sizes.
         PipelineError: it is called inside another `vmap`, or a pipeline is given ``group=``.
 
     >>> import torch, ptcollect as pc

@@ -68,28 +68,27 @@ class Route(NamedTuple):
 
 @dataclass(frozen=True)
 class Link:
-    r"""What joins the ranks: every rank has one full-duplex port, which carries one message at a time each way.
+    r"""A network model: every rank has one full-duplex port, which carries one message at a time in each direction.
 
     .. math:: t(m) = \text{latency} + \text{message\_overhead} + \frac{m}{\text{bandwidth}}
 
-    for m bytes, from when both sides are ready and both ports are free until the message is there. The ports are
-    occupied for all of that but the latency.
+    is the time to deliver m bytes, counted from when both sides are ready and both ports are free. The ports are
+    occupied for that time minus the latency.
 
-    `save` and `load` keep it as JSON: ``{"bandwidth": bytes per second, "latency": seconds, "message_overhead":
-    seconds}``, where each may be a matrix, a list of rows indexed ``[source][destination]``; and for `two_level`
-    ``{"inside": {...}, "between": {...}, "ranks_per_node": int, "shared_uplink": bool}``, with a link as above in
-    either place. A misspelled key raises, any other unknown key that holds a number warns, and notes are ignored.
+    `save` and `load` use JSON: ``{"bandwidth": bytes per second, "latency": seconds, "message_overhead": seconds}``,
+    where each value may be a matrix, a list of rows indexed ``[source][destination]``. For `two_level` it is
+    ``{"inside": {...}, "between": {...}, "ranks_per_node": int, "shared_uplink": bool}``, with two links as above. A
+    misspelled key raises, any other unknown key that holds a number warns, and notes are ignored.
 
     Args:
-        bandwidth: bytes per second, or text such as ``"1gbit"``, ``"940 Mbits/sec"``, ``"117 MB/s"``; or a matrix of
-            either, ``bandwidth[source][destination]``, whose diagonal is not looked at.
-        latency: seconds, or text such as ``"20ms"``; or a matrix. What the backend does before the bytes of a message
-            may leave, when both sides are ready, belongs to it: gloo asks first, so there it is the time there and
-            back, as ``ping`` prints it.
-        message_overhead: seconds that a message costs at its ports beside its bytes; or text, or a matrix.
+        bandwidth: bytes per second, or a string such as ``"1gbit"``, ``"940 Mbits/sec"``, ``"117 MB/s"``; or a matrix
+            of either, ``bandwidth[source][destination]``, whose diagonal is ignored.
+        latency: seconds, a string such as ``"20ms"``, or a matrix. It includes the backend's handshake before each
+            message. gloo has one, so for gloo use the round-trip time, as ``ping`` prints it.
+        message_overhead: seconds for which each message occupies its ports regardless of size; or a string or matrix.
 
     Raises:
-        ValueError: not a quantity of that kind, or matrices of different sizes.
+        ValueError: a value is not a valid bandwidth or duration, or the matrices differ in size.
 
     Source: Hockney 1994, The communication challenge for MPP (latency and bandwidth); Alexandrov et al. 1997, LogGP
     (what a message costs at its port).
@@ -149,12 +148,12 @@ class Link:
         return max((self.route(*pair).latency for pair in pairs), default=0.0)
 
     def save(self, path: str | Path) -> None:
-        """Write it as JSON, in the format above."""
+        """Write the link as JSON, in the format above."""
         Path(path).write_text(json.dumps(self._json(), indent=1) + "\n")
 
     @staticmethod
     def load(path: str | Path) -> Link:
-        """Read what `save` or a measurement has written.
+        """Read a link from a file written by `save` or by a measurement.
 
         Raises:
             ValueError: the file has another format; the message says what is expected.
@@ -212,22 +211,22 @@ class TwoLevel(Link):
 
 
 def two_level(inside: Link, between: Link, ranks_per_node: int, *, shared_uplink: bool = True) -> Link:
-    """Nodes of several ranks: one kind of link inside a node, another between nodes.
+    """Model a cluster with one kind of link within each node and another between nodes.
 
-    A rank's messages inside its node and those that leave it go by different ports. Ranks are numbered node by node.
+    Intra-node and inter-node messages use separate ports. The ranks of a node are consecutive.
 
     Args:
-        inside: between ranks of a node.
-        between: between ranks of different nodes.
-        ranks_per_node: how many ranks a node has, from 1.
+        inside: the link between ranks of the same node.
+        between: the link between ranks of different nodes.
+        ranks_per_node: the number of ranks in a node, at least 1.
         shared_uplink: whether the ranks of a node share one port to the other nodes, which carries one message at a
-            time each way; else each has its own.
+            time in each direction; otherwise each rank has one.
 
     Returns:
         A `Link`.
 
     Raises:
-        ValueError: `ranks_per_node` is not a positive int, or a link is no uniform one.
+        ValueError: `ranks_per_node` is not a positive int, or a link is not a `Link` with one bandwidth and latency.
 
     >>> import torch, ptcollect as pc
     >>> link = pc.two_level(pc.Link("80gbit"), pc.Link("8gbit"), ranks_per_node=2)

@@ -43,7 +43,7 @@ class Span(NamedTuple):
 
 @dataclass(frozen=True)
 class Timeline:
-    """When every message travelled and what every rank did meanwhile, in a simulation with a link, or a plan.
+    """The timing of every message and of each rank's activity, in a plan or a simulation with a link.
 
     >>> import torch, ptcollect as pc
     >>> trees = [torch.zeros(1000), torch.ones(1000)]
@@ -60,25 +60,25 @@ class Timeline:
 
     ranks: int
     messages: list[Message] = field(default_factory=list, repr=False)
-    """In the order in which they left."""
+    """The messages, in the order in which they were sent."""
     spans: list[Span] = field(default_factory=list, repr=False)
-    """Work, where `codec_speed` gives it time, and waits."""
+    """The intervals of waiting and, with `codec_speed`, of computation."""
 
     @property
     def seconds(self) -> float:
-        """When the last rank had ended."""
+        """The completion time of the slowest rank."""
         return max([span.end for span in self.spans] + [message.arrived for message in self.messages], default=0.0)
 
     def save(self, path: str | Path) -> None:
-        """Write it as Chrome trace JSON, which https://ui.perfetto.dev opens.
+        """Write the timeline as Chrome trace JSON, which https://ui.perfetto.dev opens.
 
-        A rank is a process with three rows: what it does, its port out, its port in. Arrows join the two ends of a
+        Each rank is a process with three rows: activity, outgoing port and incoming port. Arrows join the two ends of a
         message.
         """
         Path(path).write_text(json.dumps({"traceEvents": list(self._events()), "displayTimeUnit": "ms"}))
 
     def draw(self, path: str | Path, *, title: str = "") -> None:
-        """Draw ranks against time, with messages as arrows, as PNG, SVG or whatever the name of the file says.
+        """Plot ranks against time, with messages as arrows; the file extension sets the format, such as PNG or SVG.
 
         Raises:
             ImportError: matplotlib is not installed.

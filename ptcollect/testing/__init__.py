@@ -31,7 +31,7 @@ def check_pipeline(
     axes: Mapping[str, int] | None = None,
     steps: int | None = None,
 ) -> None:
-    """Simulate `pipeline` on random trees, and raise if it breaks one of the library's laws.
+    """Simulate `pipeline` on random trees, and raise if it violates one of the library's invariants (laws).
 
     It checks purity, determinism, exact resume from a checkpoint and resume at another world size, that NaN propagates
     and leaves the state unchanged, that error feedback loses nothing, and that `vmap` agrees with `simulate`. It also
@@ -41,15 +41,15 @@ def check_pipeline(
     Args:
         pipeline: a complete pipeline, with the custom stage or codec where you will use it.
         like: a tree whose structure, shapes and dtypes to use; by default a small one with odd shapes.
-        ranks: the world size, from 2.
+        ranks: the world size, at least 2.
         axes: the dims of a mesh and their sizes, in place of `ranks`.
-        steps: how many to take; by default two rounds and one step.
+        steps: the number of steps to run; by default two rounds and one step.
 
     Returns:
         None, if all laws hold.
 
     Raises:
-        AssertionError: a law is broken; the message names it, where, and the likely fix.
+        AssertionError: a law is violated; the message gives the law, the location and the likely fix.
 
     >>> import ptcollect as pc
     >>> @pc.reducer
