@@ -124,29 +124,29 @@ def format_goodput() -> str:
 
 
 def format_headlines() -> str:
-    """The README's table. On each link, the rival is whichever of torch's contenders was fastest."""
+    """The README's table. Each row compares contenders that reach about the same loss."""
+    step = {name: median(each) for name, each in read_results("link_speed")["200mbit"]["seconds"].items()}
     rows = []
-    for link, hook in (("loopback", "dense"), ("1gbit", "int8")):
-        seconds = {name: median(each) for name, each in read_results("link_speed")[link]["seconds"].items()}
-        rival = min(TORCH_HOOKS, key=seconds.__getitem__)
+    for kind, hook, rivals in (
+        ("at DDP's loss", "int8", ("fp16", "ddp")),
+        ("at a higher loss", "low_rank", ("powersgd",)),
+    ):
         rows.append(
             [
-                f"[{LINK_TITLES[link]}](docs/benchmarks.md#training-step)",
-                f'`pc.attach("{hook}", model, optimizer)`',
-                f"{seconds[hook]:.2f} s a step",
-                f"{seconds[rival]:.2f} s with {TORCH_HOOKS[rival]}",
+                f"[A step at {LINK_TITLES['200mbit']}](docs/benchmarks.md#training-step), {kind}",
+                f"**{step[hook]:.1f} s** with {name_contender(hook)}",
+                "; ".join(f"{step[rival]:.1f} s with {TORCH_HOOKS[rival]}" for rival in rivals),
             ]
         )
     last = {name: read_results("long_links")[f"distilgpt2, {name}"]["seconds"][-1] for name in SITE_CONTENDERS}
     rows.append(
         [
-            "[Between sites](docs/benchmarks.md#between-sites): 100 Mbit/s, 80 ms, 0.05 % loss",
-            '`pc.rounds(pc.recipes.diloco(1), model, crew, every="60s", new=True)`',
-            f"{last['int8']:.1f} s a round; {last['float32']:.1f} s uncompressed",
-            f"{last['torchft_16']:.1f} s with torchft, uncompressed",
+            "[A float32 DiLoCo round](docs/benchmarks.md#between-sites) at 100 Mbit/s, 80 ms and 0.05 % packet loss",
+            f"**{last['float32']:.1f} s** with [`pc.rounds`](docs/elastic.md)",
+            f"{last['torchft_16']:.1f} s with torchft",
         ]
     )
-    return format_table(["Link", "Line to paste", "ptcollect", "Strongest rival measured"], rows, text_columns=4)
+    return format_table(["Time for", "ptcollect", "Strongest rival measured"], rows, text_columns=3)
 
 
 SUMMARIES = {
