@@ -21,14 +21,26 @@ def read_recommended(start, end):
 
 def test_the_rows_for_training_from_scratch_were_measured():
     measured = {eval(call, vars(pc) | vars(pc.recipes)) for call in FROM_SCRATCH}
-    assert read_recommended("**From scratch**", "**Fine-tuning**") <= {pc.parse("dense"), *measured}
+    assert read_recommended("**Any training**", "**Fine-tuning**") <= {pc.parse("dense"), *measured}
 
 
 def test_the_rows_for_fine_tuning_were_measured():
     finalists = finetune_race.select_finalists(read_results("finetune_race"))
     texts = [finetune_race.CONTENDERS[name].pipeline for name, _ in finalists]
     texts += [finetune.PIPELINES.get(hook) for hook in finetune.COMPARED]
-    assert read_recommended("**Fine-tuning**", "## Similar names") <= {pc.parse(text) for text in texts if text}
+    recommended = read_recommended("**Any training**", "**From scratch**")
+    recommended |= read_recommended("**Fine-tuning**", "## Similar names")
+    assert recommended <= {pc.parse(text) for text in texts if text}
+
+
+def test_the_predictions_agree_with_plan():
+    rows = re.findall(r"^\|[^|]+\| (\d+ G\S+) \| ([\d.]+) s \| ([\d.]+) s \| ([\d.]+) s \|$", PAGE, re.MULTILINE)
+    assert len(rows) == 4
+    for name, column in (("dense", 1), ("bf16", 2), ("int8", 3)):
+        cost = pc.plan(pc.parse(name), {"w": (10**7,)}, world=8, link=pc.Link("1gbit"), backend="nccl")
+        for row in rows:
+            seconds = 100 * max(cost.bytes) / pc.Link(row[0]).bandwidth  # for 1B parameters
+            assert seconds == pytest.approx(float(row[column]), abs=0.051), (name, row)
 
 
 @pytest.mark.parametrize("text", ["recipes.diloco(H)", "rounds", "diloco"])
