@@ -42,10 +42,12 @@ def run(title: str, namespace: dict[str, Any]) -> None:
     exec(compile(code.replace(SIZES[0], SIZES[dist.get_rank()]), str(PAGE), "exec"), namespace)
 
 
-def started(rank: int) -> tuple[dict[str, Any], nn.Module, torch.optim.Optimizer]:
+def started(rank: int, *, attached: bool = False) -> tuple[dict[str, Any], nn.Module, torch.optim.Optimizer]:
     """The page's names, this rank's data ahead, and an equal model in float64 to train alone."""
     namespace: dict[str, Any] = {}
     run("Training", namespace)
+    if not attached:
+        namespace["handle"].remove()
     torch.manual_seed(1 + rank)
     alone = copy.deepcopy(namespace["model"]).double()
     return namespace, alone, torch.optim.SGD(alone.parameters(), lr=0.1)
@@ -61,6 +63,15 @@ def step_alone(model: nn.Module, optimizer: torch.optim.Optimizer, batches: Sequ
 def equal(model: nn.Module, alone: nn.Module) -> None:
     for p, q in zip(model.parameters(), alone.parameters(), strict=True):
         torch.testing.assert_close(p.double(), q, rtol=0, atol=1e-6)
+
+
+@on_ranks(2)
+def test_gradient_accumulation(rank: int, n: int):
+    page, alone, optimizer = started(rank, attached=True)
+    run("Gradient accumulation", page)
+    step_alone(alone, optimizer, [batch for batches in gather_objects(page["batches"]) for batch in batches])
+    equal(page["model"], alone)
+    assert page["handle"].metrics()["bytes"] == 4 * (8 * 4 + 4), "only the last pass sends"
 
 
 @on_ranks(2)
