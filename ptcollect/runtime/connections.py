@@ -23,6 +23,8 @@ NO_SIGNAL: int = getattr(socket, "MSG_NOSIGNAL", 0)
 
 _TCP_INFO = struct.Struct("68xI")  # up to tcpi_rtt
 _KEEPALIVE_PROBES = 120  # so that an idle connection survives an outage
+_SO_MAX_PACING_RATE = 47  # Linux's; the socket module lacks it
+_MAX_PACING_RATE = 2**31 - 1  # bytes per second
 
 
 def read_setting() -> int | None:
@@ -82,6 +84,16 @@ def keep_alive(stream: socket.socket, seconds: float) -> None:
     for name in ("TCP_KEEPIDLE", "TCP_KEEPALIVE", "TCP_KEEPINTVL"):  # the second is macOS's name for the first
         set_option(stream, socket.IPPROTO_TCP, name, max(1, int(seconds)))
     set_option(stream, socket.IPPROTO_TCP, "TCP_KEEPCNT", _KEEPALIVE_PROBES)
+
+
+def enable_pacing(stream: socket.socket) -> None:
+    """Have Linux spread the packets of `stream` over a round trip, as it does for any socket with a maximum rate.
+
+    Otherwise all connections send a whole window at the start of a message, overflow the link's queue, and back off.
+    """
+    if sys.platform == "linux":
+        with suppress(OSError):
+            stream.setsockopt(socket.SOL_SOCKET, _SO_MAX_PACING_RATE, _MAX_PACING_RATE)
 
 
 def set_option(stream: socket.socket, level: int, name: str, value: int) -> None:

@@ -15,7 +15,7 @@ import torch
 from ptcollect.runtime.transports import receiver
 from ptcollect.runtime.transports.channel import Channel
 from ptcollect.runtime.transports.frames import HEADER
-from tests.support.platforms import needs_posix
+from tests.support.platforms import needs_linux, needs_posix
 from tests.support.ranks import on_ranks
 
 PATIENCE = 60.0
@@ -189,3 +189,17 @@ def test_a_forked_child_has_its_own_threads_and_leaves_the_parents_channels_open
                 os._exit(1)
         assert os.waitpid(child, 0)[1] == 0
         check_delivery(*channels)
+
+
+@needs_linux("only Linux paces a socket")
+@pytest.mark.parametrize("count", [1, 3])
+def test_only_striped_connections_are_paced(network, count):
+    """The kernel paces a socket whose maximum rate differs from the default."""
+
+    def read_maximum_rate(stream):
+        return struct.unpack("112xQ", stream.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 120))[0]
+
+    near, far = network.connect(count)
+    network.open_channel(near)
+    assert [read_maximum_rate(stream) < read_maximum_rate(far[0]) for stream in near] == [count > 1] * count
+    assert min(map(read_maximum_rate, near)) > 10e9 / 8

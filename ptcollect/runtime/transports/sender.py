@@ -14,7 +14,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 
-from ptcollect.runtime.connections import NO_SIGNAL, set_option
+from ptcollect.runtime.connections import NO_SIGNAL, enable_pacing, set_option
 from ptcollect.runtime.transports.frames import CLOSED, HEADER, NOTICE, Message, describe_error
 from ptcollect.runtime.transports.poller import Poller
 
@@ -55,6 +55,7 @@ class Sender:
         self._is_striped = len(streams) > 1
         for connection in self._connections if self._is_striped else ():
             _set_frame_size(connection, _MIN_FRAME)
+            enable_pacing(connection.stream)
 
     def send(self, message: Message, tag: int, width: int) -> None:
         """Start sending `message`, and from now on send on the first `width` connections."""
