@@ -30,9 +30,11 @@ def count_group_descriptors(rank, n):
     start = count_descriptors()
     group = new_group()
     costs = [count_descriptors() - start]
-    for backends, device in (({"cpu": "gloo"}, "cpu"), ({"cpu": "gloo", "cuda": "nccl"}, "cuda")):
+    cpu, both = {"cpu": "gloo"}, {"cpu": "gloo", "cuda": "nccl"}
+    for backends, device, shared_memory in ((cpu, "cpu", "1"), (cpu, "cpu", "0"), (both, "cuda", "1")):
         before = count_descriptors()
         with (
+            mock.patch.dict(os.environ, {ranks.SHARED_MEMORY: shared_memory}),
             mock.patch.object(groups, "backends", return_value=backends),
             mock.patch.object(Rendezvous, "measure_round_trip", return_value=0.0),
         ):

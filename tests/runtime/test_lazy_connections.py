@@ -22,6 +22,7 @@ pytestmark = pytest.mark.skipif(not IS_LINUX, reason="only gloo's TCP transport 
 def large_nccl_job():
     with (
         mock.patch.object(gloo, "_MAX_DUPLEX_RANKS", 2),
+        mock.patch.object(choice, "_MAX_EAGER_RANKS", 2),
         mock.patch.object(choice, "MAX_SOCKET_RANKS", 2),
         mock.patch.object(groups, "backends", return_value={"cpu": "gloo", "cuda": "nccl"}),
         mock.patch.dict("os.environ", PTCOLLECT_SHARED_MEMORY="0"),

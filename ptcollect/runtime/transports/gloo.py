@@ -22,7 +22,7 @@ from ptcollect.torch_internals import groups
 ConnectGloo = Callable[[Callable[[], bool]], Transport]
 """Connects gloo, and gives up when its argument returns True."""
 
-_MAX_DUPLEX_RANKS = 16  # gloo connects every pair of ranks
+_MAX_DUPLEX_RANKS = 8  # gloo connects every pair of ranks, so a second lane doubles the descriptors
 _UNUSED_TAG = 2**31 - 1
 _SLICE = timedelta(seconds=0.25)
 _GRACE = timedelta(seconds=1)  # for a collective to fail once its connections are closed
