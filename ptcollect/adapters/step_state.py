@@ -6,7 +6,8 @@ instead, their entries of the state are rolled back. Nothing is sent: all ranks 
 
 A step holds the old and the new residuals anyway, so keeping the old ones is free, except in a second pass and where
 residuals are updated in place. There, a large model gives them up in passes that the previous step used. If such a pass
-is discarded after all, its residuals are zeroed with a warning, and the old ones are kept from then on.
+is discarded after all, its residuals are zeroed with a warning, and the old ones are kept from then on. A large model
+that discards from its first step loses nothing, and is told once of the memory that this takes.
 """
 
 from __future__ import annotations
@@ -58,6 +59,7 @@ class StepState(StepListener):
         self._is_whole = True
         """Whether no step has used any gradient since `_earlier`, which is complete then."""
         self._is_lost = self._is_joining = self._is_large = False
+        self._has_discarded = self._has_warned = False
         self._skipped = 0  # the meter's count at `_earlier`
         self._passes = self._usual_passes = 0
         self._checked_task = -1
@@ -125,7 +127,19 @@ class StepState(StepListener):
         is_usual = self._passes <= self._usual_passes and not self.expects_discards
         if self._is_lost or (takes_memory and is_usual and self._is_large):
             self._earlier, self._is_lost = {"step": self._earlier["step"]}, True
+        elif self._has_discarded and self._is_large and (is_in_place or self._pending):
+            self._warn_of_memory()
         return keeps_current and not self._is_lost
+
+    def _warn_of_memory(self) -> None:
+        if not self._has_warned and self._pipeline.state_names:
+            self._has_warned = True
+            warn_caller(
+                f"{self._pipeline!r}: this loop discards gradients, so a second copy of the state is kept until each "
+                "optimizer step. The results are exact; to save that memory and the traffic, run the discarded "
+                "backward passes under no_sync()",
+                RuntimeWarning,
+            )
 
     def end_pass(self, list_params: Callable[[], Leaves]) -> None:
         """Track the gradients of `list_params`, after they have been written and `current` has been set."""
@@ -188,8 +202,9 @@ class StepState(StepListener):
         self.current = self._roll_back(names)
         if self._meter.skipped > self._skipped:  # routine under a GradScaler, and NaN enters no state
             return
-        self.expects_discards = True
+        self.expects_discards = self._has_discarded = True
         if self._is_lost and self._pipeline.state_names:
+            self._has_warned = True
             warn_caller(
                 f"{self._pipeline!r}: gradients were discarded without an optimizer step, for the first time. To save "
                 "memory, the state before them had not been kept, so their residuals restart from zero; it is kept "

@@ -152,10 +152,12 @@ def test_a_gan_needs_no_no_sync(rank, n, kind, is_large):
     for function in (freeze_critic, take_gan_step):
         model = nn.ModuleList(map(DistributedDataParallel, build_gan())) if kind == "ddp" else build_gan()
         optimizers = build_gan_optimizers(model)
-        with mock.patch.object(step_state, "SMALL_MODEL", 0 if is_large else 1000):
+        with mock.patch.object(step_state, "SMALL_MODEL", 0 if is_large else 1000), layouts.record_warnings() as texts:
             for part in [model] if kind == "one handle" else model:
                 pc.attach(leafwise, part)
             train(model, optimizers, range(4), function)
+        takes_memory = is_large and kind == "ddp" and function is take_gan_step
+        assert [("a second copy" in text) for text in texts] == [True] * takes_memory
         runs.append(model)
     assert_close(*runs, atol=0)
 
@@ -248,9 +250,17 @@ def test_a_large_model_under_ddp_still_updates_its_residuals_in_place(rank, n):
 
 
 @on_ranks(2, layout=("plain", "ddp", "fsdp"))
-def test_a_large_model_that_discards_in_every_step_is_exact(rank, n, layout):
-    with pretend_large():
+def test_a_large_model_that_discards_in_every_step_is_exact_and_is_told_of_the_memory(rank, n, layout):
+    with pretend_large(), layouts.record_warnings() as texts:
         compare_with_clean_loop(rank, partial(start_run, layout), discard_passes)
+    assert [("a second copy of the state" in text) for text in texts] == [True]
+
+
+@on_ranks(2)
+def test_a_discard_that_takes_no_memory_is_not_reported(rank, n):
+    with pretend_large(), layouts.record_warnings() as texts:
+        compare_with_clean_loop(rank, partial(start_run, "plain"), partial(discard_passes, count=1))
+    assert not texts
 
 
 @on_ranks(2)
