@@ -8,7 +8,7 @@ the adapter's step count advances, the guard only compares two integers. It neve
 from __future__ import annotations
 
 import weakref
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterable
 from dataclasses import dataclass, field
 from functools import partial
@@ -65,7 +65,7 @@ class Guard(StepListener):
         super().__init__()
         self._claim, self._model, self._count_steps, self._advice = claim, model, count_steps, advice
         self._count = count_steps()
-        self._signals: Counter[int] = Counter()
+        self._signals: dict[int, int] = {}
         self._courses: defaultdict[int, _Course] = defaultdict(_Course)
         self._optimizer_steps: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()
         self._reported: set[str] = set()
@@ -112,8 +112,8 @@ class Guard(StepListener):
             self._count = count
             self._signals.clear()
             self._courses.clear()
-        self._signals[source] += 1
-        if self._signals[source] <= _QUIET_SIGNALS or "silent" in self._reported:
+        signals = self._signals[source] = self._signals.get(source, 0) + 1
+        if signals <= _QUIET_SIGNALS or "silent" in self._reported:
             return
         witnesses = choose_witnesses(list_weights(), _WITNESSES)
         if witnesses and self._courses[source].count_changes(Sample(witnesses)) >= _CHANGES:

@@ -72,7 +72,9 @@ class RoundGuard(Guard):
         self.allowed_collectives: int | None = None
         """In a whole step. None: only backward and the optimizer are watched; a custom loop knows its own."""
         self._streaks, self._passes = Counter[str](), Counter[str]()
-        self._steps, self._last_checks = 0, Counter[str]()
+        self._steps = 0
+        self._next_checks = dict.fromkeys(_INTERVALS, 0)
+        """The steps from which each check is due."""
         self._watched_pass = -1
         self._upcoming: Sample | None = None
         self._round: _RoundSamples | None = None
@@ -116,12 +118,13 @@ class RoundGuard(Guard):
     def _tally(self, kind: str, has_occurred: bool, message: str) -> None:
         self._streaks[kind] = self._streaks[kind] + 1 if has_occurred else 0
         self._passes[kind] = 0 if has_occurred else self._passes[kind] + 1
-        self._last_checks[kind] = self._steps
+        if kind in _INTERVALS:
+            self._next_checks[kind] = self._steps + _INTERVALS[kind] if self._passes[kind] >= _PASSES[kind] else 0
         if self._streaks[kind] >= _IN_A_ROW[kind]:
             self.warn(kind, message)
 
     def _is_due(self, kind: str) -> bool:
-        return self._passes[kind] < _PASSES[kind] or self._steps - self._last_checks[kind] >= _INTERVALS[kind]
+        return self._steps >= self._next_checks[kind]
 
     # Steps of optimizers.
 
