@@ -135,8 +135,8 @@ class StepState(StepListener):
         if not self._has_warned and self._pipeline.state_names:
             self._has_warned = True
             warn_caller(
-                f"{self._pipeline!r}: this loop discards gradients, so a second copy of the state is kept until each "
-                "optimizer step. The results are exact; to save that memory and the traffic, run the discarded "
+                f"{self._pipeline!r}: gradients have been discarded, so a second copy of the state is kept until "
+                "each optimizer step. The results are exact; to save that memory and the traffic, run the discarded "
                 "backward passes under no_sync()",
                 RuntimeWarning,
             )
