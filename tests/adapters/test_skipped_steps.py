@@ -113,13 +113,62 @@ def test_ranks_that_agree_to_skip_stay_in_step(rank, n, bad, by):
     assert_equal_on_ranks(model)
 
 
+@on_ranks(2, bad=(2, 3), layout=("plain", "ddp"), passes=in_turn([1, 2]))
+def test_ranks_that_agree_before_backward_stay_in_step(rank, n, bad, layout, passes):
+    model, optimizer, handle = start_run(layout)
+    for step in range(9):
+        total = torch.zeros(())
+        for index in range(passes):
+            loss = compute_loss(model, step + 20 * index, rank) * (torch.nan if (step, rank) == (bad, 1) else 1)
+            total += loss.detach()
+            dist.all_reduce(total)
+            loss.backward()
+        if total.isfinite():
+            optimizer.step()
+        optimizer.zero_grad()
+    handle.finish()
+    assert handle.state["step"] == 8
+    assert_equal_on_ranks(model)
+
+
+@on_ranks(2)
+def test_no_round_runs_between_forward_and_backward(rank, n):
+    """The loss takes more operations than the model, so their number does not tell where the forward pass is."""
+    model, optimizer, handle = start_run("ddp")
+    for step in range(12):
+        loss = compute_loss(model, step, rank)
+        optimizer.zero_grad()
+        for _ in range(20):
+            loss = loss * (torch.nan if (step, rank) == (7, 1) else 1)
+        loss.backward()
+        if loss.isfinite():
+            optimizer.step()
+    assert handle.state["step"] == 12
+    assert_equal_on_ranks(model)
+
+
+@on_ranks(2)
+def test_a_micro_batch_that_is_dropped_after_a_short_step_is_no_skip(rank, n):
+    model, optimizer, handle = start_run()
+    for step in range(8):
+        if step == 4:
+            compute_loss(model, step, rank).backward()
+            optimizer.step()
+        else:
+            drop_micro_batch(model, optimizer, step, rank, is_bad=(step, rank) == (6, 1))
+        optimizer.zero_grad()
+    assert handle.state["step"] == 8
+
+
 def log():
     dist.all_reduce(torch.ones(1))
 
 
-@on_ranks(2, bad=((3,), (4, 6, 8, 10, 11)))
-def test_a_loop_that_logs_in_every_iteration(rank, n, bad):
+@on_ranks(2, bad=((3,), (4, 6, 8, 10, 11)), layout=("plain", "ddp"))
+def test_a_loop_that_logs_in_every_iteration(rank, n, bad, layout):
     def take_logged_step(model, optimizer, step, rank, log=lambda: None):
+        if layout == "plain":  # its forward pass is not seen, so a collective after zero_grad may be a vote
+            optimizer.zero_grad()
         loss = compute_loss(model, step, rank) * (torch.nan if rank and step in bad else 1)
         loss.backward()
         assert (2 * loss).requires_grad  # autograd records an operation after backward
@@ -128,7 +177,7 @@ def test_a_loop_that_logs_in_every_iteration(rank, n, bad):
         optimizer.zero_grad()
         log()
 
-    model, optimizer, _ = start_run()
+    model, optimizer, _ = start_run(layout)
     train(model, optimizer, range(13), partial(take_logged_step, log=log))
     assert_close(model, Reference(n, 4, OUTER_LR).train(range(13), take_logged_step).models[rank])
 

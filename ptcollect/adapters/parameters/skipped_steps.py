@@ -4,11 +4,14 @@ Under DDP all ranks skip such a step. With local steps only one does, and it wou
 announces the skip, so it is inferred when non-finite gradients are cleared that no step has used. That is no skip:
 
 * if the step has had fewer backward passes than usual: a micro-batch was dropped, or an attack has overflowed;
-* if the ranks have communicated since, as they do before each step: they may have agreed to skip together;
+* if the ranks have communicated since the forward pass, as they do in each step: they may have agreed to skip together;
 * if the optimizers take turns, as in a GAN: the gradients may be left over from another's pass;
 * if the optimizer steps all the same, or the loop repeats the step without the collectives that it makes in each.
 
 The last shows only later, so a skip stays tentative until the next gradient, unless a round is due.
+
+Forward passes are seen only on DDP and FSDP2 modules; a hook on any other would keep it from being scripted. There, the
+last ``zero_grad`` or step stands in for the forward pass, and the number of autograd nodes tells whether one has run.
 """
 
 from __future__ import annotations
@@ -17,8 +20,10 @@ import weakref
 from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
+from statistics import median_high
 from typing import Any
 
+import torch
 from torch import Tensor, nn
 
 from ptcollect.adapters.optimizer_steps import list_parameters
@@ -27,7 +32,7 @@ from ptcollect.compiling import eager
 from ptcollect.leaves.gradients import are_finite, on_gradient
 from ptcollect.runtime.engine import count_calls
 from ptcollect.step.vote import find_flags
-from ptcollect.torch_internals import count_autograd_nodes, count_collectives
+from ptcollect.torch_internals import count_autograd_nodes, count_collectives, graph_task
 
 _WITNESSES = 2  # parameters whose gradients are watched
 _HISTORY = 3  # steps that show what is usual
@@ -42,8 +47,13 @@ class _Habits:
         self.passes: deque[int] = deque(maxlen=_HISTORY)
         self.has_collectives: deque[bool] = deque([False], maxlen=_HISTORY)
         self.may_vote = True
-        """Whether the ranks communicate between backward and the step."""
+        """Whether the ranks communicate between the forward pass and the step."""
         self.clears_after_forward: deque[bool] = deque(maxlen=_HISTORY)
+
+    @property
+    def usual_passes(self) -> int:
+        """The number of backward passes in a step; the last step of an epoch may have fewer."""
+        return median_high(self.passes or [1])
 
 
 class SkippedSteps:
@@ -72,7 +82,11 @@ class SkippedSteps:
         self._in_pass: set[int] = set()
         self._passes = self._total_passes = 0  # the former since the last step or skip
         self._stepped_after: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()
-        self._collectives = self._calls = self._collectives_at_step = 0  # the first two at the last pass
+        self._collectives = self._collectives_at_step = 0  # the former at the last pass
+        self._traffic_before_pass: int | None = None
+        self._traffic_before_next_pass: int | None = None
+        """The collectives and calls up to the forward pass."""
+        self._has_forward = self._had_forward = False  # since the last pass, and before it
         self._nodes_at_step = self._nodes_at_clearing = count_autograd_nodes()
         self._certain = self._tentative = 0
         self._has_skipped = self._has_just_skipped = False  # since the last step, and since the last pass
@@ -84,6 +98,11 @@ class SkippedSteps:
         hook = partial(_report_gradient, weakref.ref(self))
         self._hooks = [on_gradient(param, hook) for param in choose_witnesses(self._params, _WITNESSES)]
 
+    def watch_forward(self, module: nn.Module) -> Callable[[], None]:
+        """Note the forward passes of `module`, and return a function that stops that."""
+        _watchers[module] = weakref.ref(self)
+        return module.register_forward_hook(_report_forward).remove
+
     def stop(self) -> None:
         """Stop watching."""
         self._unused = {}
@@ -94,11 +113,12 @@ class SkippedSteps:
         """Drop what is known of the present step."""
         self._unused, self._passes, self._certain, self._tentative = {}, 0, 0, 0
         self._has_just_skipped = self.is_suspended = False
+        self._traffic_before_next_pass = None
 
     @property
     def may_have_graph(self) -> bool:
         """Whether ``zero_grad`` may come between forward and backward, where the weights must not change."""
-        return all(self._habits.clears_after_forward)
+        return self._has_forward if self._had_forward else all(self._habits.clears_after_forward)
 
     def take_count(self, *, includes_tentative: bool = False) -> int:
         """Return how many skipped steps have been found since the last call."""
@@ -141,7 +161,17 @@ class SkippedSteps:
                 if self._may_be_skipped() and self._has_nonfinite_gradient():
                     self._record_skip()
                 self._unused = {}
+        self.note_boundary()
         return self._tentative > earlier
+
+    def note_boundary(self) -> None:
+        """Handle a point between steps. Whatever the ranks have sent so far is no vote on the next pass."""
+        if not (self._had_forward or self._has_forward):
+            self._traffic_before_next_pass = self._count_traffic()
+
+    def _note_forward(self) -> None:
+        if torch.is_grad_enabled() and not self.is_suspended and graph_task() == -1:
+            self._has_forward, self._traffic_before_next_pass = True, self._count_traffic()
 
     def note_pause(self, *, may_communicate: bool) -> None:
         """Handle a point between steps, such as a checkpoint, at which gradients may not have been cleared yet."""
@@ -167,24 +197,29 @@ class SkippedSteps:
         is_repeated = all(self._habits.has_collectives) and collectives == self._collectives
         self._certain += 0 if is_repeated else self._tentative
         self._tentative, self._has_just_skipped = 0, False
-        self._collectives, self._calls = collectives, count_calls(self._ranks)
+        self._collectives, self._traffic_before_pass = collectives, self._traffic_before_next_pass
+        if self._traffic_before_pass is None:
+            self._traffic_before_pass = self._count_traffic()
+        self._had_forward, self._has_forward = self._has_forward, False
         self._passes, self._total_passes = self._passes + 1, self._total_passes + 1
         self._in_pass.clear()
 
     def _may_be_skipped(self) -> bool:
-        usual_passes, optimizers = min(self._habits.passes, default=1), self._list_optimizers()
-        if self._passes < usual_passes:
+        if self._passes < self._habits.usual_passes:
             return False
-        turns = {self._stepped_after.get(optimizer, id(optimizer)) for optimizer in optimizers}
+        turns = {self._stepped_after.get(optimizer, id(optimizer)) for optimizer in self._list_optimizers()}
         return len(turns) == 1 and not (self._habits.may_vote and self._has_communicated())
 
     def _record_skip(self) -> None:
-        self._passes %= min(self._habits.passes, default=1)
+        self._passes %= self._habits.usual_passes
         self._unused, self._tentative, self._has_just_skipped = {}, self._tentative + 1, True
         self._has_skipped = True
 
     def _has_communicated(self) -> bool:
-        return (count_collectives(self._ranks), count_calls(self._ranks)) != (self._collectives, self._calls)
+        return self._count_traffic() != self._traffic_before_pass
+
+    def _count_traffic(self) -> int:
+        return count_collectives(self._ranks) + count_calls(self._ranks)
 
     def _has_nonfinite_gradient(self) -> bool:
         is_found = not are_finite(param.grad for param in self._params)
@@ -197,3 +232,18 @@ class SkippedSteps:
 def _report_gradient(reference: weakref.ref[SkippedSteps], param: Tensor) -> None:
     if (steps := reference()) is not None:
         steps._note_gradient(param)
+
+
+_watchers: weakref.WeakKeyDictionary[nn.Module, weakref.ref[SkippedSteps]] = weakref.WeakKeyDictionary()
+
+
+def _report_forward(module: nn.Module, *_: object) -> None:
+    if not torch.compiler.is_compiling():  # a graph break would cost more than the hook is worth
+        _report_eager_forward(module)
+
+
+@eager
+def _report_eager_forward(module: nn.Module) -> None:
+    steps = _watchers[module]() if module in _watchers else None  # a copy has this hook too
+    if steps is not None:
+        steps._note_forward()
