@@ -131,15 +131,15 @@ def test_ranks_that_agree_before_backward_stay_in_step(rank, n, bad, layout, pas
     assert_equal_on_ranks(model)
 
 
-@on_ranks(2)
-def test_no_round_runs_between_forward_and_backward(rank, n):
-    """The loss takes more operations than the model, so their number does not tell where the forward pass is."""
-    model, optimizer, handle = start_run("ddp")
+@on_ranks(2, layout=("plain", "ddp"), bad=((7,), (6, 7)))
+def test_no_round_runs_between_forward_and_backward(rank, n, layout, bad):
+    """Most operations follow zero_grad, although the forward pass precedes it."""
+    model, optimizer, handle = start_run(layout)
     for step in range(12):
         loss = compute_loss(model, step, rank)
         optimizer.zero_grad()
         for _ in range(20):
-            loss = loss * (torch.nan if (step, rank) == (7, 1) else 1)
+            loss = loss * (torch.nan if rank and step in bad else 1)
         loss.backward()
         if loss.isfinite():
             optimizer.step()

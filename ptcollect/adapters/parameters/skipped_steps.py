@@ -36,8 +36,6 @@ from ptcollect.torch_internals import count_autograd_nodes, count_collectives, g
 
 _WITNESSES = 2  # parameters whose gradients are watched
 _HISTORY = 3  # steps that show what is usual
-_FORWARD_RATIO = 4  # of the autograd nodes before and after zero_grad; logging and evaluation create some too
-_FIRST_FORWARD = 20  # nodes
 
 
 class _Habits:
@@ -48,7 +46,8 @@ class _Habits:
         self.has_collectives: deque[bool] = deque([False], maxlen=_HISTORY)
         self.may_vote = True
         """Whether the ranks communicate between the forward pass and the step."""
-        self.clears_after_forward: deque[bool] = deque(maxlen=_HISTORY)
+        self.nodes: deque[int] = deque(maxlen=_HISTORY)
+        """The autograd nodes that steps without a skip have created."""
 
     @property
     def usual_passes(self) -> int:
@@ -87,9 +86,10 @@ class SkippedSteps:
         self._traffic_before_next_pass: int | None = None
         """The collectives and calls up to the forward pass."""
         self._has_forward = self._had_forward = False  # since the last pass, and before it
-        self._nodes_at_step = self._nodes_at_clearing = count_autograd_nodes()
+        self._nodes_at_step = count_autograd_nodes()
         self._certain = self._tentative = 0
-        self._has_skipped = self._has_just_skipped = False  # since the last step, and since the last pass
+        self._skips = 0  # since the last step
+        self._has_just_skipped = False  # since the last pass
 
     def follow(self, leader: Any) -> None:
         """Watch the parameters of `leader`."""
@@ -118,7 +118,10 @@ class SkippedSteps:
     @property
     def may_have_graph(self) -> bool:
         """Whether ``zero_grad`` may come between forward and backward, where the weights must not change."""
-        return self._has_forward if self._had_forward else all(self._habits.clears_after_forward)
+        if self._had_forward:
+            return self._has_forward
+        nodes_of_skipped_steps = self._skips * min(self._habits.nodes, default=0)
+        return count_autograd_nodes() - self._nodes_at_step > nodes_of_skipped_steps
 
     def take_count(self, *, includes_tentative: bool = False) -> int:
         """Return how many skipped steps have been found since the last call."""
@@ -136,25 +139,21 @@ class SkippedSteps:
         if self._passes:
             self._learn_habits()
         self._unused, self._passes, self._tentative, self._has_just_skipped = {}, 0, 0, False
+        self._skips, self._nodes_at_step = 0, count_autograd_nodes()
         return is_counted
 
     def _learn_habits(self) -> None:
-        habits, nodes = self._habits, count_autograd_nodes()
+        habits = self._habits
         habits.passes.append(self._passes)
         habits.has_collectives.append(self._collectives != self._collectives_at_step)
         habits.may_vote = self._has_communicated()
-        before, after = self._nodes_at_clearing - self._nodes_at_step, nodes - self._nodes_at_clearing
-        if not habits.clears_after_forward:
-            before = min(before, _FIRST_FORWARD)  # anything may have preceded the first step
-        if not self._has_skipped:  # such a step has a second forward pass
-            habits.clears_after_forward.append(before > _FORWARD_RATIO * after)
-        self._has_skipped = False
-        self._nodes_at_step = self._nodes_at_clearing = nodes
+        if not self._skips:
+            habits.nodes.append(count_autograd_nodes() - self._nodes_at_step)
         self._collectives_at_step = self._collectives
 
     def note_zero_grad(self, owner: Any) -> bool:
         """Handle the start of ``zero_grad`` of a module or an optimizer, and return whether it shows a skip."""
-        self._nodes_at_clearing, earlier = count_autograd_nodes(), self._tentative
+        earlier = self._tentative
         if self._unused:
             params = owner.parameters() if isinstance(owner, nn.Module) else list_parameters(owner)
             if any(id(param) in self._unused for param in params):
@@ -213,7 +212,7 @@ class SkippedSteps:
     def _record_skip(self) -> None:
         self._passes %= self._habits.usual_passes
         self._unused, self._tentative, self._has_just_skipped = {}, self._tentative + 1, True
-        self._has_skipped = True
+        self._skips += 1
 
     def _has_communicated(self) -> bool:
         return self._count_traffic() != self._traffic_before_pass
