@@ -20,7 +20,7 @@ from tests.support import ranks
 from tests.support.checks import RING, new_group, trace_work
 from tests.support.platforms import needs_shared_memory
 from tests.support.ranks import on_ranks
-from tests.support.resources import count_descriptors, count_shared_bytes
+from tests.support.resources import count_descriptors, count_shared_bytes, wait_until
 
 pytestmark = needs_shared_memory
 ON_DEVICES = "gloo (no shared memory: the tensors are on devices)"
@@ -126,9 +126,10 @@ def test_all_ranks_use_gloo_if_one_cannot_set_up_sockets(rank, n, step, error):
         trace_work(n)
     assert engine.describe_transport(None).startswith("gloo (")
     assert f"no sockets: rank 1: {str(error) or 'MemoryError'}" in engine.describe_transport(None)
-    cost, start = count_descriptors() - start, count_descriptors()
-    engine._communicator_of(reference).close()
-    assert cost == start - count_descriptors()
+    dist.barrier()
+    engine._communicator_of(reference).close()  # which costs as much as gloo alone
+    wait_until(lambda: count_descriptors() <= start)
+    assert count_descriptors() == start
 
 
 def read_round_trip():
