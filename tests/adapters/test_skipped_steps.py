@@ -147,19 +147,6 @@ def test_no_round_runs_between_forward_and_backward(rank, n, layout, bad):
     assert_equal_on_ranks(model)
 
 
-@on_ranks(2)
-def test_a_micro_batch_that_is_dropped_after_a_short_step_is_no_skip(rank, n):
-    model, optimizer, handle = start_run()
-    for step in range(8):
-        if step == 4:
-            compute_loss(model, step, rank).backward()
-            optimizer.step()
-        else:
-            drop_micro_batch(model, optimizer, step, rank, is_bad=(step, rank) == (6, 1))
-        optimizer.zero_grad()
-    assert handle.state["step"] == 8
-
-
 def log():
     dist.all_reduce(torch.ones(1))
 

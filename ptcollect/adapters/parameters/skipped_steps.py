@@ -20,7 +20,6 @@ import weakref
 from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
-from statistics import median_high
 from typing import Any
 
 import torch
@@ -51,8 +50,8 @@ class _Habits:
 
     @property
     def usual_passes(self) -> int:
-        """The number of backward passes in a step; the last step of an epoch may have fewer."""
-        return median_high(self.passes or [1])
+        """The fewest backward passes that a recent step has had."""
+        return min(self.passes, default=1)
 
 
 class SkippedSteps:
