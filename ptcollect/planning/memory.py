@@ -10,12 +10,12 @@ from typing import Any
 import optree
 import torch
 from torch import Tensor, UntypedStorage
-from torch.overrides import TorchFunctionMode
 
 from ptcollect.leaves.tree import flatten
 from ptcollect.planning.cluster import Cluster
 from ptcollect.planning.link import Link
 from ptcollect.planning.one_rank import NotAlikeError, OneRank
+from ptcollect.planning.shapes import ShapeCache
 from ptcollect.planning.speed import Speeds
 from ptcollect.stages.pipeline import Pipeline
 from ptcollect.state.layout import State
@@ -38,15 +38,18 @@ def estimate_peak(pipeline: Pipeline, tree: Any, states: Sequence[State], cluste
     return tracker.peak
 
 
-class _AllocationTracker(TorchFunctionMode):
+class _AllocationTracker(ShapeCache):
     """Follows the lifetime of every storage that a torch function returns, except those of `inputs`."""
 
     def __init__(self, inputs: Any) -> None:
+        super().__init__()
         self.peak = self._live = 0
         self._known = set(_find_storages(inputs))
 
     def __torch_function__(self, func: Callable[..., Any], types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        result = func(*args, **(kwargs or {}))
+        result = super().__torch_function__(func, types, args, kwargs)
+        if not isinstance(result, (Tensor, tuple, list)):  # most calls only read an attribute
+            return result
         for key, storage in _find_storages(result).items():
             if key not in self._known:
                 self._known.add(key)
