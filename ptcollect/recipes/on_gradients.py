@@ -1,4 +1,4 @@
-"""Recipes that take the place of averaging gradients: call them at every step, before the optimiser's."""
+"""Recipes that take the place of averaging gradients: call them at every step, before the optimizer's."""
 
 from __future__ import annotations
 
@@ -19,6 +19,7 @@ from ptcollect.transforms.low_rank import low_rank
 from ptcollect.transforms.momentum import momentum
 from ptcollect.transforms.shard import shard
 from ptcollect.transforms.tiles import tiles
+from ptcollect.value import read_boolean
 
 _BUCKETS = bucketize(device_cap=DEVICE_CAP)
 
@@ -67,16 +68,17 @@ def loco(mix: float = 0.05) -> Pipeline:
     return chain(error_feedback(mix=mix, store="int8"), _BUCKETS, compress("int4"), average())
 
 
-def demo(decay: float = 0.999, *, vectors: str | Sequence[str] = ()) -> Pipeline:
+def demo(decay: float = 0.999, *, vectors: str | Sequence[str] = (), signs: bool = True) -> Pipeline:
     """DeMo: send the 32 largest DCT coefficients of each 64 x 64 tile of the momentum, and subtract them from it.
 
-    The paper sends their values; this sends their signs and one scale, in half the bytes. The authors add the gradient
-    times the learning rate to the momentum, which differs from this under a schedule. They also send 32 of every 64
-    elements of a vector, where the default sends 1 of 128, so that most of a bias or norm weight is updated late.
+    The authors send the coefficients' values, and 32 of every 64 elements of a vector. The default sends signs, and 1
+    of 128 elements of a vector, so that most of a bias or norm weight is updated late. The authors also add the
+    gradient times the learning rate to the momentum, which differs from this under a schedule.
 
     Args:
         decay: the decay factor of the momentum per step.
         vectors: shell patterns such as ``["*.bias", "*norm*"]``; leaves that match send 32 of every 64 elements.
+        signs: send signs and one scale per tile; False sends float32 values, in four times the bytes.
 
     Returns:
         A Pipeline for gradients. Follow it with sign descent, without further momentum:
@@ -89,9 +91,12 @@ def demo(decay: float = 0.999, *, vectors: str | Sequence[str] = ()) -> Pipeline
     chain(error_feedback(0.999), tiles(basis="dct"),
           compress(topk(0.0078125, chunk=4096, values="sign")), senders_avg())
     """
+    values = "sign" if read_boolean("demo(signs=...)", signs) else None
 
     def send_largest(chunk: int) -> Pipeline:
-        return chain(tiles(64, basis="dct"), compress(topk(32 / chunk, chunk=chunk, values="sign")), senders_avg())
+        buckets = chain() if values else bucketize(chunk=chunk)  # `tiles` adds these by itself only for signs
+        codec = topk(32 / chunk, chunk=chunk, values=values)
+        return chain(tiles(64, basis="dct"), buckets, compress(codec), senders_avg())
 
     rules = dict.fromkeys([vectors] if isinstance(vectors, str) else vectors, send_largest(64))
     rules.setdefault("*", send_largest(4096))
@@ -101,7 +106,7 @@ def demo(decay: float = 0.999, *, vectors: str | Sequence[str] = ()) -> Pipeline
 def dion(rank: int = 32, *, keep: float = 0.95) -> Pipeline:
     """Dion: orthonormalized updates like Muon's, computed from two low-rank factors of the momentum.
 
-    The next basis Q is orthonormalized, where the authors' code only normalizes its columns.
+    The update of a matrix is that of the paper's algorithm 1, up to rounding.
 
     Args:
         rank: the rank of the factors; the paper uses 1/16 to 1/4 of the smaller dimension.

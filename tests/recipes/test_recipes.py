@@ -110,7 +110,14 @@ def test_sparse_loco_can_average_over_senders(options, share):
     torch.testing.assert_close(result, share * sum(trees), rtol=0.01, atol=0)
 
 
+def test_demo_sends_values_in_buckets_and_four_times_the_bytes():
+    trees = [[torch.ones(64, 64)] * 3] * 2
+    signs, values = (pc.simulate(pc.recipes.demo(signs=each), trees) for each in (True, False))
+    assert values.messages == signs.messages == [1, 1]
+    assert round(values.bytes[0] / signs.bytes[0]) == 4
+
+
 def test_the_authors_settings_reach_their_stages():
-    assert "nesterov(0.8)), error_feedback(0.9)" in repr(pc.recipes.muloco(lr=0.8, momentum=0.9, decay=0.9))
+    assert "nesterov(0.64)), error_feedback(0.9)" in repr(pc.recipes.muloco(lr=0.64, momentum=0.9, decay=0.9))
     assert "mix=0.2" in repr(pc.recipes.loco(0.2))
     assert list(pc.recipes.diloco(reducer=pc.all_to_all_avg()).reducers()) == [pc.all_to_all_avg()]
