@@ -20,7 +20,7 @@ def test_the_script_runs_with_the_command_on_the_page(tmp_path, monkeypatch):
 
 
 def test_the_script_runs_after_the_edits_for_ddp(tmp_path):
-    source = "\n".join(line for line in TRAIN.splitlines() if "pc.attach" not in line)
+    (attach_line,) = (line for line in TRAIN.splitlines() if "pc.attach" in line)
     path = tmp_path / "train.py"
-    path.write_text(source.replace("for _ in", DDP_LINES + "for _ in").replace("model.weight", "model.module.weight"))
+    path.write_text(TRAIN.replace(attach_line, DDP_LINES))
     assert ranks.run(2, script, {"path": path, "options": ()}, group=False, new=True) == [OUTPUT, ""]
