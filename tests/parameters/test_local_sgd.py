@@ -185,7 +185,7 @@ def test_any_pair_of_functions_is_an_outer_optimiser(outer):
     "outer", [3, object(), (1, 2), torchopt.sgd], ids=["a number", "an object", "a tuple", "a function"]
 )
 def test_what_is_no_optimiser(outer):
-    with pytest.raises(pc.PipelineError, match="outer: expected an optimiser with init"):
+    with pytest.raises(pc.PipelineError, match="outer: expected an optimizer with init"):
         pc.diloco(2, outer=outer)
 
 
