@@ -7,11 +7,12 @@ import dataclasses
 import enum
 import functools
 import hashlib
+import inspect
 import json
 import math
 import sys
 from collections.abc import Callable
-from typing import Any, ClassVar, TypeVar
+from typing import Any, ClassVar, ParamSpec, TypeVar
 
 import optree
 from torch import Tensor
@@ -21,6 +22,7 @@ from ptcollect.errors import PipelineError, warn_caller
 OPAQUE = {"omegaconf_ignore": True}
 """Metadata of fields whose type makes OmegaConf raise an obscure error before `refuse_config` can name the fix."""
 
+P = ParamSpec("P")
 T = TypeVar("T")
 
 _ON = ("true", "yes", "on", "1", "t", "y", "enable", "enabled")
@@ -45,7 +47,7 @@ class Value:
     def __repr__(self) -> str:
         parts = []
         positional = True
-        for field in dataclasses.fields(self):  # type: ignore[arg-type]
+        for field in _list_fields(self):
             if not field.init or not field.repr:
                 continue
             value = getattr(self, field.name)
@@ -90,6 +92,11 @@ class Named(Value):
     def as_option(self) -> str:
         plain = self.name in self.known and self.known[self.name]() == self
         return f'"{self.name}"' if plain else repr(self)
+
+
+def _list_fields(value: Any) -> tuple[dataclasses.Field[Any], ...]:
+    """Return the fields of `value`; a stage without options need not be a dataclass."""
+    return dataclasses.fields(value) if dataclasses.is_dataclass(value) else ()
 
 
 def source(function: Any) -> str:
@@ -183,19 +190,26 @@ def refuse_config(stage: str, value: Any) -> None:
         refuse_config(stage, entry)
 
 
-def refuse_tree(stage: str, option: str, value: Any) -> None:
-    """Raise the error for `value` being a tree or a function where the option of a stage was meant.
+def is_tree(value: Any) -> bool:
+    """Return whether `value` is a tensor or a container with tensors."""
+    return isinstance(value, (Tensor, dict, list, tuple)) and any(isinstance(leaf, Tensor) for leaf in _leaves(value))
 
-    Raises:
-        PipelineError: always helpful, only if `value` is a tensor, a container with tensors, or a function.
+
+def refuse_tree(stage: str, option: str, value: Any, example: str = "") -> None:
+    """Raise a PipelineError if the option of a stage is a tree or a function.
+
+    `example` is the code of a pipeline with this stage; by default the stage without options.
     """
-    if isinstance(value, Tensor) or (
-        isinstance(value, (dict, list, tuple)) and any(isinstance(leaf, Tensor) for leaf in _leaves(value))
-    ):
+    if is_tree(value):
         raise PipelineError(
             f"{stage}(...) was given a tree as its option {option!r}; options come first, the tree afterwards: "
-            f"{stage}()(grads) for a reducer, chain({stage}(), ring_reduce())(grads) for a transform"
+            f"{example or f'{stage}()'}(grads), or init and update if the pipeline keeps state"
         )
+    refuse_function(stage, option, value)
+
+
+def refuse_function(stage: str, option: str, value: Any) -> None:
+    """Raise a PipelineError if `value` is a function, a factory that was not called, or a stage as configuration."""
     refuse_factory(stage, value)
     refuse_config(stage, value)
     if callable(value) and not isinstance(value, Value):
@@ -203,6 +217,29 @@ def refuse_tree(stage: str, option: str, value: Any) -> None:
             f"{stage}(...) was given the function {getattr(value, '__qualname__', value)} as its option {option!r}; "
             f"a function of the whole tree joins a chain as stateless(f)"
         )
+
+
+def explain_arguments(fix: str) -> Callable[[Callable[P, T]], Callable[P, T]]:
+    """Return a decorator that adds the parameters and `fix` to Python's error for arguments that do not match."""
+
+    def decorate(function: Callable[P, T]) -> Callable[P, T]:
+        signature = inspect.signature(function)
+        names = ", ".join(name for name in signature.parameters if name not in ("self", "options"))
+
+        @functools.wraps(function)
+        def call(*args: P.args, **kwargs: P.kwargs) -> T:
+            try:
+                return function(*args, **kwargs)
+            except TypeError:
+                try:  # only after a failure, since binding is slow
+                    signature.bind(*args, **kwargs)
+                except TypeError as error:
+                    raise TypeError(f"{function.__name__}({names}): {error}; {fix}") from None
+                raise
+
+        return call
+
+    return decorate
 
 
 def read_boolean(option: str, value: T) -> T | bool:

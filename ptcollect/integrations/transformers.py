@@ -12,7 +12,6 @@ from typing import Any
 import transformers.trainer
 from transformers import Trainer, TrainerCallback
 
-from ptcollect.adapters.attach import read_pipeline
 from ptcollect.adapters.attachment import Attachment
 from ptcollect.errors import PipelineError
 from ptcollect.integrations.binding import bind, check_options, read_metrics
@@ -24,7 +23,7 @@ from ptcollect.integrations.trainer_checkpoints import (
     tolerate_shared_sentinel,
 )
 from ptcollect.stages.inputs import runs_on_weights
-from ptcollect.stages.pipeline import Pipeline
+from ptcollect.stages.pipeline import Pipeline, read_pipeline
 from ptcollect.torch_internals.methods import wrap_method
 from ptcollect.value import read_boolean
 

@@ -12,9 +12,9 @@ from __future__ import annotations
 import functools
 import itertools
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping, MappingView
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, is_dataclass
 from typing import Any, TypeAlias
 
 import optree
@@ -191,13 +191,27 @@ def _unwrapped(leaf: Any, path: str) -> Tensor:
     """Look through the tensor subclasses that mean a plain tensor; refuse the others by name."""
     kind = type(leaf).__name__
     if not isinstance(leaf, Tensor):
-        raise TypeError(
-            f"leaf {path!r}: expected a torch.Tensor or None, got {type(leaf).__module__}.{kind}; wrap numbers as "
-            "torch.tensor(x), and register your own containers with optree or torch's pytree"
-        )
+        expected = f"leaf {path!r}: expected a torch.Tensor or None"
+        if path == ROOT:
+            expected = "expected a torch.Tensor or a tree of them"
+        raise TypeError(f"{expected}, got {type(leaf).__module__}.{kind}; {_suggest_tree(leaf, path)}")
     if is_dtensor(leaf) and any(placement.is_partial() for placement in leaf.placements):  # type: ignore[attr-defined]
         raise TypeError(
             f"leaf {path!r} is a DTensor whose ranks hold addends that have not been summed yet: {leaf.placements}; "  # type: ignore[attr-defined]
             "call .redistribute() on it first"
         )
     return local(leaf).as_subclass(Tensor)
+
+
+def _suggest_tree(value: Any, path: str) -> str:
+    """Return the fix for `value`, which is neither a tensor nor a known container."""
+    if isinstance(value, (torch.nn.Module, torch.optim.Optimizer, Iterator, MappingView)):
+        return (
+            "pass a dict or a list, such as dict(model.named_parameters()), or for gradients "
+            "{name: p.grad for name, p in model.named_parameters()}"
+        )
+    if is_dataclass(value):
+        return f"register the dataclass first: torch.export.register_dataclass({type(value).__name__})"
+    if isinstance(value, str) and path == ROOT:  # a key of a dict that was iterated over
+        return "where one tree per rank is expected, pass a list of them, as in simulate(pipeline, [grads, grads])"
+    return "wrap numbers as torch.tensor(x), and register your own containers with optree or torch's pytree"

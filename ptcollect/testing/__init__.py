@@ -12,8 +12,7 @@ from typing import Any
 
 import torch
 
-from ptcollect.stages import pipeline as pipelines
-from ptcollect.stages.pipeline import Pipeline
+from ptcollect.stages.pipeline import Pipeline, read_pipeline
 from ptcollect.testing.declarations import check_declarations
 from ptcollect.testing.trial import Trial
 from ptcollect.value import whole_number
@@ -24,7 +23,7 @@ _SHAPES = {"fc.weight": (12, 10), "fc.bias": (13,), "scale": (), "empty": (0, 3)
 
 
 def check_pipeline(
-    pipeline: Pipeline,
+    pipeline: Pipeline | str,
     *,
     like: Any = None,
     ranks: int = 3,
@@ -39,7 +38,7 @@ def check_pipeline(
     and `transpose`. It cannot know what the pipeline is meant to compute.
 
     Args:
-        pipeline: a complete pipeline, with the custom stage or codec where you will use it.
+        pipeline: a complete pipeline or its text, with the custom stage or codec where you will use it.
         like: a tree whose structure, shapes and dtypes to use; by default a small one with odd shapes.
         ranks: the world size, at least 2.
         axes: the dims of a mesh and their sizes, in place of `ranks`.
@@ -59,7 +58,7 @@ def check_pipeline(
     Traceback (most recent call last):
     AssertionError: keeps_own() breaks the law of agreement...
     """
-    pipelines.check_pipeline("check_pipeline", pipeline, None, takes="pipeline")
+    pipeline = read_pipeline("check_pipeline", pipeline, takes="pipeline")
     ranks = whole_number("check_pipeline(ranks=...)", math.prod(axes.values()) if axes else ranks, least=2)
     steps = whole_number("check_pipeline(steps=...)", 2 * pipeline.period + 1 if steps is None else steps)
     like = {path: torch.zeros(shape) for path, shape in _SHAPES.items()} if like is None else like

@@ -60,7 +60,7 @@ def tiles(side: int = 64, *, basis: Literal["dct"] | None = None) -> Transform:
     tensor([[0., 0., 5., 0.],
             [4., 0., 0., 0.]])
     """
-    refuse_tree("tiles", "side", side)
+    refuse_tree("tiles", "side", side, "chain(tiles(), average())")
     if basis not in (None, "dct"):
         raise ValueError(f'tiles(basis=...): expected "dct" or None, got {basis!r}')
     return Tiles(whole_number("tiles(side)", side), basis)

@@ -323,13 +323,13 @@ def test_leafwise_pipelines_need_no_module(pipeline: pc.Pipeline):
 
 
 def test_what_is_no_pipeline_is_refused():
-    with pytest.raises(pc.PipelineError, match=r"option 'pipeline'.*the tree afterwards"):
+    with pytest.raises(pc.PipelineError, match="the pipeline comes first; got dict"):
         pc.as_ddp_hook({"w": torch.ones(2)})
     with pytest.raises(pc.PipelineError, match=r"function squares.*stateless"):
         pc.as_ddp_hook(squares)
     with pytest.raises(pc.PipelineError, match=r"expected a pipeline, got Bucketize: bucketize\(\)"):
         pc.as_ddp_hook(pc.bucketize())
-    with pytest.raises(pc.PipelineError, match="expected a pipeline, got str"):
+    with pytest.raises(ValueError, match=r"call it: ring_reduce\(\)"):
         pc.as_ddp_hook("ring_reduce")
 
 

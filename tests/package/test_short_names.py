@@ -9,9 +9,9 @@ import pytest
 import torch
 
 import ptcollect as pc
-from ptcollect.adapters.attach import read_pipeline
 from ptcollect.commands import arguments
 from ptcollect.parsing import ALL_SHORT_NAMES, FACTORIES, parse_pipeline
+from ptcollect.stages.pipeline import read_pipeline
 from tests.support.ranks import on_ranks
 
 CALLS = [

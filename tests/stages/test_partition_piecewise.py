@@ -129,7 +129,7 @@ def test_transforms_around_a_partition():
         ({}, ("no rules", '"*"')),
         ({"a": pc.bucketize()}, ("'a'", "bucketize()", "chain(transform, ring_reduce())")),
         ({3: RING}, ("3: ring_reduce()", "pattern")),
-        ({"a": "int8"}, ("'a': 'int8'",)),
+        ({"a": 8}, ("'a': 8",)),
         ({"a": torch.ones(1)}, ("tree",)),
     ],
 )
@@ -271,7 +271,7 @@ def test_a_stateless_row_still_counts_steps():
         ({}, ("{0: pipeline",)),
         ({5: RING}, ("{0: pipeline", "{5: ring_reduce()}")),
         ({0: pc.bucketize()}, ("at step 0", "bucketize()", "reducer")),
-        ({0: RING, 10: "int8"}, ("at step 10", "'int8'")),
+        ({0: RING, 10: 8}, ("at step 10", "got 8")),
         ({0: torch.ones(1)}, ("tree",)),
         ({0: RING, -1: RING}, ("whole number from 0 on", "-1")),
         ({0: RING, 1.5: RING}, ("whole number from 0 on", "1.5")),

@@ -11,7 +11,7 @@ from ptcollect.adapters.fsdp.hybrid import HybridSync
 from ptcollect.adapters.fsdp.pipelines import has_maps, keeps_only_residuals
 from ptcollect.adapters.fsdp.replicas import FSDPSync
 from ptcollect.adapters.fsdp.shards import ShardSync
-from ptcollect.adapters.fsdp.sync_fsdp import check_for_fsdp
+from ptcollect.adapters.fsdp.sync_fsdp import read_fsdp_pipeline
 from ptcollect.adapters.fsdp.unmanaged import Unmanaged
 from ptcollect.adapters.fsdp.weights import compress_all_gathers
 from ptcollect.adapters.model.layout import ModelLayout
@@ -40,7 +40,7 @@ class ShardAttachment(Attachment):
 
     def _install(self, layout: ModelLayout, undo: ExitStack) -> ShardSync:
         arguments = self._arguments
-        check_for_fsdp(arguments.pipeline, arguments.model)
+        read_fsdp_pipeline(arguments.pipeline, arguments.model)
         unmanaged = Unmanaged(layout, self._claim, arguments.replicas)
         handle = ShardSync(arguments.pipeline, layout, arguments.weights, arguments.run_options, unmanaged)
         undo.callback(handle.remove)
@@ -62,7 +62,7 @@ class ReplicaAttachment(Attachment):
 
     def _install(self, layout: ModelLayout, undo: ExitStack) -> FSDPSync:
         arguments = self._arguments
-        check_for_fsdp(arguments.pipeline, arguments.model)
+        read_fsdp_pipeline(arguments.pipeline, arguments.model)
         exclude_from_all_reduces(layout, self._claim.ranks, undo)
         unmanaged = Unmanaged(layout, self._claim, arguments.replicas)
         shared = {name: param for name, param in layout.plain_parameters.items() if name not in layout.ignored}

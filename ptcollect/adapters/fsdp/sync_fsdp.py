@@ -13,7 +13,7 @@ from torch.distributed.device_mesh import DeviceMesh
 from ptcollect.adapters.fsdp.control import exclude_from_all_reduces
 from ptcollect.adapters.fsdp.replicas import FSDPSync
 from ptcollect.adapters.fsdp.shards import ShardSync
-from ptcollect.adapters.model.arguments import check_for_gradients
+from ptcollect.adapters.model.arguments import read_gradient_pipeline
 from ptcollect.adapters.model.fsdp_modules import fsdp_modules
 from ptcollect.adapters.model.layout import describe_model
 from ptcollect.codecs.codec import Codec
@@ -24,7 +24,7 @@ from ptcollect.state.layout import State
 
 
 def sync_fsdp(
-    pipeline: Pipeline,
+    pipeline: Pipeline | str,
     model: torch.nn.Module,
     group: dist.ProcessGroup | DeviceMesh | EllipsisType | None = ...,
     state: State | None = None,
@@ -52,7 +52,7 @@ def sync_fsdp(
     ``set_requires_gradient_sync(False)`` or the handle's ``no_sync()`` only accumulate gradients.
 
     Args:
-        pipeline: the pipeline to run on the gradients; its result must be bitwise identical on all replicas.
+        pipeline: a gradient pipeline or its text; its result must be bitwise identical on all replicas.
         model: a module to which, or to whose submodules, ``fully_shard`` has been applied.
         group: the replicas of this rank's shards, as in ``mesh["replicate"]``; None: all ranks.
         state: the state to resume from; None: the initial state.
@@ -89,7 +89,7 @@ def sync_fsdp(
     """
     options = {"group": None if group is ... else group, "check": check, "loss_scale": loss_scale}
     Options.read(options)
-    check_for_fsdp(pipeline, model)
+    pipeline = read_fsdp_pipeline(pipeline, model)
     if group is not ... and weights is not None:
         raise TypeError("sync_fsdp(weights=...): replicas exchange no weights; pass it to a call without a group")
     layout = describe_model(model)
@@ -105,9 +105,9 @@ def sync_fsdp(
     return handle
 
 
-def check_for_fsdp(pipeline: Pipeline, model: torch.nn.Module) -> None:
-    """Raise unless `pipeline` gives all ranks the same gradients, and FSDP2 shards `model`."""
-    check_for_gradients("sync_fsdp", pipeline, model, takes="pipeline, model, group")
+def read_fsdp_pipeline(pipeline: Pipeline | str, model: torch.nn.Module) -> Pipeline:
+    """Return the pipeline, after checking that it gives all ranks the same gradients and that FSDP2 shards `model`."""
+    pipeline = read_gradient_pipeline("sync_fsdp", pipeline, model, takes="pipeline, model, group")
     if not pipeline.communicates or not all(reducer.consensus for reducer in pipeline.reducers()):
         raise PipelineError(
             f"sync_fsdp({pipeline!r}, ...): it leaves ranks with different gradients, and replicas need the same on "
@@ -119,3 +119,4 @@ def check_for_fsdp(pipeline: Pipeline, model: torch.nn.Module) -> None:
             'fully_shard(module, mesh=mesh["shard"]) on its layers and on itself first (the older '
             "FullyShardedDataParallel is not supported)"
         )
+    return pipeline

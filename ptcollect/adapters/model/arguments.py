@@ -14,24 +14,25 @@ from ptcollect.functional.ranks import active_ranks
 from ptcollect.leaves.modules import parameters_of, without_wrappers
 from ptcollect.leaves.tree import ROOT, name_leaves
 from ptcollect.options import RunOptions
-from ptcollect.stages.pipeline import check_pipeline
+from ptcollect.stages.pipeline import Pipeline, read_pipeline
 
 Parameters: TypeAlias = "torch.nn.Module | Mapping[str, Any] | Iterable[Any]"
 """A module, a tree of parameters, an optimizer's ``param_groups``, or ``parameters()`` or ``named_parameters()``."""
 
 
-def check_for_gradients(adapter: str, pipeline: Any, second: Any, *, takes: str = "pipeline, module") -> None:
-    """The same for adapters that synchronise gradients.
+def read_gradient_pipeline(adapter: str, given: Any, second: Any, *, takes: str = "pipeline, module") -> Pipeline:
+    """Like `read_pipeline`, for adapters that synchronize gradients.
 
     Raises:
         PipelineError: also where the pipeline is meant for parameters.
     """
-    check_pipeline(adapter, pipeline, second, takes=takes)
+    pipeline = read_pipeline(adapter, given, second, takes=takes)
     if pipeline.works_on == "parameters":
         raise PipelineError(
             f"{adapter}: {pipeline!r} works on parameters, not on gradients; use sync_params(pipeline, module, state), "
             "with state=None before the first step, or under DDP attach(pipeline, ddp, optimizer)"
         )
+    return pipeline
 
 
 def refuse_derivatives(caller: str, options: RunOptions) -> None:

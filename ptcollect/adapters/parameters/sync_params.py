@@ -22,7 +22,7 @@ from ptcollect.parameters.buffers import with_buffers
 from ptcollect.parameters.local_steps import count_anchors, skip_idle_step
 from ptcollect.parameters.offload import move_to_cpu
 from ptcollect.stages.inputs import check_inputs
-from ptcollect.stages.pipeline import Pipeline, check_pipeline
+from ptcollect.stages.pipeline import Pipeline, read_pipeline
 from ptcollect.state.fit import has_start
 from ptcollect.state.formats import read_step
 from ptcollect.state.layout import State
@@ -31,7 +31,7 @@ from ptcollect.value import read_boolean
 
 @eager
 def sync_params(
-    pipeline: Pipeline,
+    pipeline: Pipeline | str,
     module_or_params: Parameters,
     state: State | None = NO_STATE,
     *,
@@ -49,7 +49,7 @@ def sync_params(
     DDP's ignore list are skipped, unless `pipeline` sends them to ranks other than DDP's.
 
     Args:
-        pipeline: the pipeline to run on the parameters, such as ``broadcast(root=0)``.
+        pipeline: the pipeline to run on the parameters, such as ``broadcast(root=0)``, or its text for `parse`.
         module_or_params: as for `sync_grads`; plain tensors, as in ``module.state_dict()``, are all included.
         state: the result of the previous call, or None for the first; required for a stateful pipeline. With `diloco`,
             make the first call before the first optimizer step: it only compares the initial parameters across the
@@ -75,7 +75,7 @@ def sync_params(
     """
     offload = read_boolean("sync_params(offload=...)", offload)
     refuse_derivatives("sync_params", options)
-    check_pipeline("sync_params", pipeline, module_or_params)
+    pipeline = read_pipeline("sync_params", pipeline, module_or_params, takes="pipeline, module")
     if pipeline.works_on == "gradients":
         raise PipelineError(
             f"{pipeline!r} works on gradients, not on parameters; use sync_grads(pipeline, module, state), with "

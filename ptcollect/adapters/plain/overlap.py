@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Literal
 
-from ptcollect.adapters.model.arguments import Parameters, check_for_gradients
+from ptcollect.adapters.model.arguments import Parameters, read_gradient_pipeline
 from ptcollect.adapters.model.conflicts import refuse_fsdp1_shards, refuse_inner_ddp
 from ptcollect.adapters.model.layout import describe_model
 from ptcollect.adapters.model.replicas import align_replicas
@@ -19,7 +19,7 @@ from ptcollect.state.layout import State
 
 
 def overlap(
-    pipeline: Pipeline,
+    pipeline: Pipeline | str,
     module_or_params: Parameters,
     state: State | None = None,
     *,
@@ -41,7 +41,7 @@ def overlap(
     ``wait()``. A step that differs is sent a second time, so `sync_grads` is faster if most steps differ.
 
     Args:
-        pipeline: the pipeline to run on the gradients. It starts only after backward if it first needs the whole tree,
+        pipeline: a gradient pipeline or its text. It starts only after backward if it first needs the whole tree,
             as with a leading `clip_by_global_norm`, or if it uses some mesh dims only for a subset of the leaves or for
             a norm.
         module_or_params: as for `sync_grads`.
@@ -72,7 +72,7 @@ def overlap(
     >>> handle.remove()
     >>> dist.destroy_process_group()
     """
-    check_for_gradients("overlap", pipeline, module_or_params)
+    pipeline = read_gradient_pipeline("overlap", pipeline, module_or_params)
     layout = describe_model(module_or_params)
     module, params = layout.module, layout.parameters
     refuse_inner_ddp(pipeline, layout, group)

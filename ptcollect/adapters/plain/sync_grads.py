@@ -11,7 +11,7 @@ from typing_extensions import Unpack
 
 from ptcollect.adapters.drift import DriftCheck
 from ptcollect.adapters.handle import NO_STATE, require_state
-from ptcollect.adapters.model.arguments import Parameters, check_for_gradients, refuse_derivatives
+from ptcollect.adapters.model.arguments import Parameters, read_gradient_pipeline, refuse_derivatives
 from ptcollect.adapters.model.conflicts import check_conflicts
 from ptcollect.adapters.model.layout import ModelLayout, describe_model
 from ptcollect.adapters.model.replicas import compare_replicas
@@ -30,7 +30,10 @@ _drift_checks: Any = WeakIdKeyDictionary()  # of each group, since its last new 
 
 @eager
 def sync_grads(
-    pipeline: Pipeline, module_or_params: Parameters, state: State | None = NO_STATE, **options: Unpack[RunOptions]
+    pipeline: Pipeline | str,
+    module_or_params: Parameters,
+    state: State | None = NO_STATE,
+    **options: Unpack[RunOptions],
 ) -> State:
     r"""Synchronize ``p.grad`` of every parameter with the other ranks, in place; call it between backward and step.
 
@@ -42,7 +45,7 @@ def sync_grads(
     averaging gradients never removes a difference; later calls periodically compare a sample, and warn of drift.
 
     Args:
-        pipeline: the pipeline to run on the gradients.
+        pipeline: the pipeline to run on the gradients, or its text for `parse`.
         module_or_params: a module, a tree of parameters, (name, parameter) pairs, or parameters or ``param_groups``
             (named ``"0"``, ``"1"`` ... in state and messages). Those that do not require a gradient are left out.
         state: the result of the previous call, or None before the first step; required for a stateful pipeline.
@@ -65,7 +68,7 @@ def sync_grads(
     tensor([[2.]])
     """
     refuse_derivatives("sync_grads", options)
-    check_for_gradients("sync_grads", pipeline, module_or_params)
+    pipeline = read_gradient_pipeline("sync_grads", pipeline, module_or_params)
     layout = describe_model(module_or_params)
     params = {name: p for name, p in layout.parameters.items() if p.requires_grad}
     check_conflicts("sync_grads", pipeline, layout, options.get("group"))

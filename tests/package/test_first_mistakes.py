@@ -1,0 +1,201 @@
+"""Common first mistakes get their cause and a fix that runs, and text is accepted in place of a pipeline."""
+
+import inspect
+import re
+from dataclasses import dataclass
+
+import pytest
+import torch
+from torch import nn
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
+
+import ptcollect as pc
+from ptcollect import parsing
+from tests.support.ranks import on_ranks
+
+GRADS = {"w": torch.ones(4, 4)}
+INT8 = pc.parse("int8")
+
+
+def evaluate(code):
+    model = nn.Linear(2, 2)
+    names = {name: getattr(pc, name) for name in pc.__all__}
+    names |= {"torch": torch, "grads": GRADS, "model": model, "optimizer": torch.optim.SGD(model.parameters())}
+    return eval(code, names | {"int8": pc.codecs.int8, "pipeline": INT8})
+
+
+def assert_runs(pipeline):
+    result = pc.simulate(pipeline, [GRADS, GRADS]).trees[0]
+    assert result["w"].shape == GRADS["w"].shape
+
+
+@pytest.mark.parametrize(
+    ("mistake", "fix"),
+    [
+        ('compress("int8")(grads)', 'chain(compress("int8"), ring_reduce())'),
+        ('chain(bucketize(), compress("int8"))(grads)', 'chain(chain(bucketize(), compress("int8")), ring_reduce())'),
+        ("ring_reduce(grads)", "ring_reduce()"),
+        ("scale(grads)", "scale(0.5)"),
+        ("compress(grads)", 'chain(compress("bf16"), average())'),
+        ("momentum(grads)", "chain(momentum(0.9), average())"),
+        ("tiles(grads)", "chain(tiles(), average())"),
+        ("chain(grads)", "chain(bucketize(), average())"),
+        ("chain([bucketize(), ring_reduce()])", "chain(bucketize(), ring_reduce())"),
+        ('chain("dense", scale(2.0))', "parse('dense')"),
+        (
+            'chain(compress("int8"), error_feedback(), ring_reduce())',
+            'chain(error_feedback(), compress("int8"), ring_reduce())',
+        ),
+        (
+            'chain(compress("int8"), ring_reduce(), error_feedback())',
+            'chain(error_feedback(), compress("int8"), ring_reduce())',
+        ),
+        (
+            'chain(low_rank(2), bucketize(), compress("int8"), error_feedback(), average())',
+            'chain(error_feedback(), low_rank(2), bucketize(), compress("int8"), average())',
+        ),
+        (
+            'chain(compress("bf16"), average(), compress("int8"), error_feedback(), average())',
+            'chain(compress("bf16"), average(), error_feedback(), compress("int8"), average())',
+        ),
+    ],
+)
+def test_the_suggested_pipeline_runs(mistake, fix):
+    with pytest.raises(pc.PipelineError, match=re.escape(fix)) as caught:
+        evaluate(mistake)
+    assert "for a reducer" not in str(caught.value)
+    assert_runs(evaluate(fix))
+
+
+@pytest.mark.parametrize(
+    ("mistake", "error", "fix"),
+    [
+        ('attach(model, optimizer, "int8")', pc.PipelineError, 'attach("dense", model, optimizer)'),
+        ("compress(torch.float16)", TypeError, '"fp16"'),
+        ("chain(int8(), ring_reduce())", pc.PipelineError, "compress(int8())"),
+        ('compress("topk", ratio=0.1)', TypeError, "compress(codecs.topk(ratio=0.05))"),
+        ("bucketize(bucket_size_mb=25)", TypeError, 'bucketize("25MiB")'),
+        ("pipeline.init(model.parameters())", TypeError, "dict(model.named_parameters())"),
+        ("simulate(pipeline, [model, model])", TypeError, "{name: p.grad for name, p in model.named_parameters()}"),
+        ("simulate(pipeline, grads)", TypeError, "simulate(pipeline, [grads, grads])"),
+    ],
+)
+def test_the_suggested_code_runs(mistake, error, fix):
+    with pytest.raises(error, match=re.escape(fix)):
+        evaluate(mistake)
+    result = evaluate(fix)
+    if isinstance(result, pc.Attachment):
+        result.remove()
+
+
+def test_update_says_that_it_takes_no_parameters():
+    with pytest.raises(TypeError, match=r"update\(tree, state\): too many .* unlike Optax"):
+        INT8.update(GRADS, INT8.init(GRADS), GRADS)
+
+
+def test_the_handle_says_that_it_is_not_the_model():
+    handle = pc.attach("dense", nn.Linear(2, 2))
+    with pytest.raises(TypeError, match="returns a handle, not the model"):
+        handle(torch.ones(2))
+    with pytest.raises(AttributeError, match="returns a handle, not the model"):
+        handle.parameters()
+    with pytest.raises(AttributeError, match=r"has no attribute 'finnish'$"):
+        handle.finnish()
+    handle.remove()
+
+
+def test_weights_name_push_sum():
+    with pytest.raises(ValueError, match=r"weight=1: push_sum\("):
+        pc.simulate(pc.push_sum(), [GRADS, GRADS], weights=[1, 2])
+
+
+def test_an_unregistered_dataclass_is_named():
+    @dataclass
+    class Grads:
+        w: torch.Tensor
+
+    trees = [Grads(torch.ones(2)), Grads(torch.zeros(2))]
+    with pytest.raises(TypeError, match=r"^expected a torch.Tensor .*torch.export.register_dataclass\(Grads\)"):
+        pc.simulate("dense", trees)
+    torch.export.register_dataclass(Grads)
+    assert pc.simulate("dense", trees).trees[0].w.tolist() == [0.5, 0.5]
+
+
+class Half(pc.Transform):
+    async def update(self, inner, tree, state, comm):
+        result, rest = await inner.apply({path: x / 2 for path, x in tree.items()}, state["inner"], comm)
+        return result, {"inner": rest}
+
+
+def test_a_transform_without_options_needs_no_dataclass():
+    pipeline = pc.chain(Half(), pc.ring_reduce())
+    assert repr(pipeline) == "chain(Half(), ring_reduce())"
+    assert pc.simulate(pipeline, [torch.ones(1)] * 2).trees[0].item() == 0.5
+
+
+def test_a_transform_with_options_asks_for_a_dataclass():
+    class WithField(Half):
+        factor: float = 0.5
+
+    class WithInit(Half):
+        def __init__(self, factor):
+            self.factor = factor
+
+    with pytest.raises(TypeError, match=r"WithField does not take .*@dataclass"):
+        WithField(0.25)
+    with pytest.raises(pc.PipelineError, match=r"WithInit has options \(factor\).*@dataclass"):
+        pc.chain(WithInit(0.25), pc.ring_reduce())
+
+
+@pytest.mark.parametrize(
+    "call",
+    [
+        "simulate({}, [grads, grads]).bytes",
+        'plan({}, grads, world=2, link=Link("1gbit")).bytes',
+        "as_ddp_hook({}, model).pipeline",
+        'reshard({}, [pipeline.init(grads)] * 2, 1)[0]["step"]',
+        'partition({{"*": {}}})',
+        "piecewise({{0: {}}})",
+        "testing.check_pipeline({}, steps=1)",
+    ],
+)
+def test_text_means_its_pipeline(call):
+    assert evaluate(call.format('"int8"')) == evaluate(call.format("pipeline"))
+
+
+def test_every_public_function_declares_that_it_takes_text():
+    functions = filter(inspect.isfunction, [getattr(pc, name) for name in pc.__all__])
+    annotations = [str(inspect.get_annotations(each).get("pipeline", "str")) for each in functions]
+    assert all("str" in annotation for annotation in annotations)
+
+
+@on_ranks(2)
+def test_adapters_take_text(rank: int, n: int):
+    model = nn.Linear(1, 2, bias=False)
+    nn.init.constant_(model.weight, rank)
+    pc.sync_params("dense", model)
+    assert model.weight.mean() == 0.5
+
+    inputs = torch.full((1,), float(rank))
+    model(inputs).sum().backward()
+    state = pc.sync_grads("int8", model, None)
+    assert model.weight.grad.mean().item() == pytest.approx(0.5, abs=0.01)
+    assert pc.consolidate("int8", state).keys() == pc.consolidate(INT8, state).keys()
+
+    handle = pc.overlap("int8", model)
+    assert handle.pipeline == INT8
+    handle.remove()
+
+    handle = pc.sync_fsdp("int8", fully_shard(model, mesh=init_device_mesh("cpu", (n,))))
+    assert handle.pipeline == INT8
+    handle.remove()
+
+
+def test_text_is_parsed_once(monkeypatch):
+    model = nn.Linear(1, 1, bias=False)
+    model(torch.ones(1)).backward()
+    pc.sync_grads("scale(3.0)", model)
+    monkeypatch.setattr(parsing, "parse", None)
+    pc.sync_grads("scale(3.0)", model)
+    assert model.weight.grad.item() == 9
