@@ -10,14 +10,18 @@ Needs `pip install transformers accelerate`.
 from __future__ import annotations
 
 import argparse
+import codecs
+import json
 import os
 import sys
 from pathlib import Path
 
 import torch
 from transformers import (
+    AutoConfig,
     AutoModelForCausalLM,
     AutoTokenizer,
+    PretrainedConfig,
     PreTrainedTokenizerBase,
     Trainer,
     TrainingArguments,
@@ -31,9 +35,9 @@ from ptcollect.integrations.transformers import SyncCallback, find_checkpoint
 def parse_arguments() -> argparse.Namespace:
     """Read the command line, and report mistakes before anything is downloaded."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("text", type=Path, help="a UTF-8 text file")
+    parser.add_argument("text", type=Path, help='UTF-8 or UTF-16 text, or a .jsonl file with a "text" field')
     parser.add_argument("--model", default="distilbert/distilgpt2", help="a name or folder (default: %(default)s)")
-    parser.add_argument("--sync", default="int8", metavar="TEXT", help="a pipeline for pc.parse (default: %(default)s)")
+    parser.add_argument("--sync", default="int8", metavar="TEXT", help="a pipeline as text (default: %(default)s)")
     parser.add_argument("--nodes", action="store_true", help="run the pipeline between machines, and DDP within each")
     parser.add_argument("--output", default="finetuned", help="for checkpoints and the model (default: %(default)s)")
     parser.add_argument("--steps", type=int, default=500, help="optimizer steps (default: %(default)s)")
@@ -47,20 +51,56 @@ def parse_arguments() -> argparse.Namespace:
     if min(args.steps, args.save_steps, args.batch_size) < 1 or args.length < 2:
         parser.error("--steps, --save-steps and --batch-size must be at least 1, and --length at least 2")
     try:
-        args.sync = pc.parse(args.sync)
+        args.callback = SyncCallback(args.sync, group="nodes" if args.nodes else None)
     except (pc.PipelineError, TypeError, ValueError) as error:
         parser.error(f"--sync: {error}")
     return args
+
+
+def detect_encoding(data: bytes) -> str:
+    """Return the encoding that the byte order mark names; without one, UTF-16 or UTF-8."""
+    if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+        return "utf-16"
+    # In UTF-16, every space and newline has a zero byte on the same side.
+    blanks = data.count(b" ") + data.count(b"\n")
+    for encoding in ("utf-16-le", "utf-16-be"):
+        text = data.decode(encoding, errors="replace")
+        if text.count(" ") + text.count("\n") > blanks / 2:
+            return encoding
+    return "utf-8-sig"
+
+
+def read_documents(path: Path) -> list[str]:
+    """Return the whole text, or the "text" field of each JSON line; exit if the file is neither."""
+    try:
+        text = path.read_text(encoding=detect_encoding(path.read_bytes()))
+    except UnicodeDecodeError as error:
+        sys.exit(f"{path} is not UTF-8 or UTF-16 text ({error}); save it as UTF-8")
+    if "\0" in text:
+        sys.exit(f"{path} is not UTF-8 or UTF-16 text (it has NUL characters); save it as UTF-8")
+    if path.suffix.lower() not in (".jsonl", ".ndjson", ".json"):
+        return [text]
+    lines = enumerate(text.split("\n"), start=1)  # splitlines() would also split at U+2028 inside a string
+    return [read_text_field(line, f"{path}, line {number}") for number, line in lines if line.strip()]
+
+
+def read_text_field(line: str, location: str) -> str:
+    """Return the "text" field of a JSON line, and exit if it has none."""
+    try:
+        record = json.loads(line)
+    except json.JSONDecodeError:
+        record = None
+    if not isinstance(record, dict) or not isinstance(record.get("text"), str):
+        sys.exit(f'{location}: expected one JSON object per line, such as {{"text": "..."}}, got {line[:80]}')
+    return str(record["text"])
 
 
 def read_sequences(
     path: Path, tokenizer: PreTrainedTokenizerBase, length: int, minimum: int
 ) -> list[dict[str, torch.Tensor]]:
     """Cut the text into sequences of `length` tokens, and exit if there are fewer than `minimum`."""
-    try:
-        tokens = tokenizer(path.read_text(encoding="utf-8"), verbose=False)["input_ids"]
-    except UnicodeDecodeError as error:
-        sys.exit(f"{path} is not UTF-8 text: {error}")
+    separator = tokenizer.eos_token or "\n\n"
+    tokens = tokenizer(separator.join(read_documents(path)), verbose=False)["input_ids"]
     if len(tokens) < minimum * length:
         sys.exit(
             f"{path} is too short: it has {len(tokens)} tokens, and one step takes {minimum * length}; "
@@ -68,6 +108,28 @@ def read_sequences(
         )
     sequences = torch.tensor(tokens).unfold(0, length, length)
     return [{"input_ids": sequence, "labels": sequence} for sequence in sequences]  # the model shifts the labels
+
+
+def load_config(args: argparse.Namespace) -> PretrainedConfig:
+    """Return the configuration of --model, and exit if --length exceeds its context."""
+    config = AutoConfig.from_pretrained(args.model)
+    limit = getattr(config.get_text_config(), "max_position_embeddings", None) or 0
+    if 0 < limit < args.length:
+        sys.exit(f"--length {args.length} is too long: {args.model} takes at most {limit} tokens")
+    config.finetuned_from = Path(args.model).as_posix()  # saved with every checkpoint
+    return config
+
+
+def check_checkpoint(checkpoint: str, config: PretrainedConfig) -> None:
+    """Exit if `checkpoint` is from another model; one that records no name is judged by its architecture."""
+    saved = AutoConfig.from_pretrained(checkpoint)
+    for key in ("finetuned_from", "model_type", "vocab_size", "hidden_size", "num_hidden_layers"):
+        found, expected = getattr(saved, key, None), getattr(config, key, None)
+        if found not in (None, expected):
+            sys.exit(
+                f"{checkpoint} is from another model: its {key} is {found!r}, not {expected!r}; "
+                "use another --output, or resume with the original --model"
+            )
 
 
 def main() -> None:
@@ -89,19 +151,21 @@ def main() -> None:
         save_on_each_node=True,  # no shared disk is needed
         ddp_find_unused_parameters=False,
     )
+    config = load_config(args)
     tokenizer = AutoTokenizer.from_pretrained(args.model)
     sequences = read_sequences(args.text, tokenizer, args.length, args.batch_size * training_args.world_size)
     checkpoint = find_checkpoint(args.output)  # the newest one that is complete on all machines, or None
-    model = AutoModelForCausalLM.from_pretrained(checkpoint or args.model, dtype=torch.float32)
+    if checkpoint:
+        check_checkpoint(checkpoint, config)
+    model = AutoModelForCausalLM.from_pretrained(checkpoint or args.model, config=config, dtype=torch.float32)
 
-    callback = SyncCallback(args.sync, group="nodes" if args.nodes else None)
     trainer = Trainer(
         model,
         training_args,
         train_dataset=sequences,
         data_collator=default_data_collator,  # no padding, so the tokenizer needs no pad token
         processing_class=tokenizer,
-        callbacks=[callback],
+        callbacks=[args.callback],
     )
     if checkpoint and int(checkpoint.rpartition("-")[2]) >= args.steps:  # the Trainer would take one more step
         summary = f"{checkpoint} needs no more training; raise --steps to continue"
@@ -109,7 +173,7 @@ def main() -> None:
         trainer.accelerator.print(f"Resuming from {checkpoint}" if checkpoint else f"Starting from {args.model}")
         trainer.train(resume_from_checkpoint=checkpoint)
         loss = [entry["loss"] for entry in trainer.state.log_history if "loss" in entry][-1]
-        metrics = callback.handle.metrics()  # of this rank, since the process started
+        metrics = args.callback.handle.metrics()  # of this rank, since the process started
         summary = f"loss {loss:.4f}, sent {metrics['bytes']:,.0f} bytes, waited {metrics['seconds_waited']:.1f} s"
     trainer.save_model()
     trainer.accelerator.print(f"Saved to {args.output}: {summary}")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import json
 import multiprocessing
 import os
 import re
@@ -23,8 +24,23 @@ DILOCO = "text.txt --sync recipes.diloco(3) --nodes"
 MISTAKES = {
     "missing.txt": "there is no text file missing.txt",
     "short.txt": "short.txt is too short: it has 15 tokens, and one step takes 16",
-    "binary.txt": "binary.txt is not UTF-8 text",
+    "binary.txt": "binary.txt is not UTF-8 or UTF-16 text",
+    "nul.txt": "nul.txt is not UTF-8 or UTF-16 text (it has NUL characters)",
+    "broken.jsonl": "broken.jsonl, line 3: expected one JSON object per line",
+    "other_field.jsonl": """such as {"text": "..."}, got {"content": "w1"}""",
     "text.txt --sync int9": "error: --sync: ",
+    "text.txt --sync bucketize()": "error: --sync: ",
+    "text.txt --length 129": "--length 129 is too long: model takes at most 128 tokens",
+    "text.txt --model copy --output finished-0": "another model: its finetuned_from is 'model', not 'copy'",
+    "text.txt --model wide --output unnamed": "another model: its hidden_size is 16, not 32",
+}
+TEXT = "Grüße, “world”\n一二三\u2028四 five\n"
+LINES = 2 * (json.dumps({"id": 1, "text": TEXT}, ensure_ascii=False) + "\r\n\r\n")
+FILES = {
+    f"{encoding}{'-bom' if mark else ''}{suffix}": (mark + content).encode(encoding)
+    for encoding in ("utf-8", "utf-16-le", "utf-16-be")
+    for mark in ("", "\ufeff")
+    for suffix, content in ((".txt", TEXT.replace("\n", "\r\n")), (".jsonl", LINES))
 }
 
 
@@ -61,19 +77,35 @@ def run_nodes(name: str, options: str, nodes: int, *, is_interrupted: bool = Fal
         process.join()
 
 
+def run_mistakes() -> None:
+    Path("binary.txt").write_bytes(b"caf\xe9 au lait")
+    Path("nul.txt").write_bytes(b"w1 w2 w3 w4\n\0")
+    Path("broken.jsonl").write_text('{"text": "w1"}\n\n{"text": ')
+    Path("other_field.jsonl").write_text('{"content": "w1"}')
+    shutil.copytree("model", "copy")
+    write_model(Path("wide"), width=32)
+    shutil.copytree("alone-0/checkpoint-6", "unnamed/checkpoint-6")
+    shutil.copy("model/config.json", "unnamed/checkpoint-6")  # as earlier releases saved it
+    for index, options in enumerate(MISTAKES):
+        run_nodes(f"mistake{index}", options, 1)
+
+
 def run_cases() -> None:
     gc.set_threshold(50_000)
-    runpy.run_path(str(EXAMPLES / "finetune.py"))  # imports only
+    example = runpy.run_path(str(EXAMPLES / "finetune.py"))  # imports only
     gc.freeze()  # or each forked run would copy the pages of all imported objects when it collects
     write_model(Path("model"), width=16)
     write_text(Path("text.txt"), 400)
     write_text(Path("short.txt"), 15)
-    Path("binary.txt").write_bytes(b"\xff\xfe")
-    for index, options in enumerate(MISTAKES):
-        run_nodes(f"mistake{index}", options, 1)
+    for name, data in FILES.items():
+        Path(name).write_bytes(data)
+        Path(f"{name}.read").write_text(json.dumps(example["read_documents"](Path(name))))
     run_nodes("alone", "text.txt", 1)
     shutil.copytree("alone-0/checkpoint-6", "finished-0/checkpoint-6")
-    run_nodes("finished", "text.txt", 1)
+    run_nodes("finished", "text.txt --model ./model/", 1)
+    run_mistakes()
+    Path("text.jsonl").write_text(json.dumps({"text": Path("text.txt").read_text()}), encoding="utf-16")
+    run_nodes("codec", "text.jsonl --sync topk(0.05)", 1)
     run_nodes("whole", DILOCO, 2)
     run_nodes("resumed", DILOCO, 2, is_interrupted=True)
     run_nodes("resumed", DILOCO, 2)
@@ -110,6 +142,16 @@ def test_two_nodes_resume_bitwise_without_a_shared_disk(folder: Path) -> None:
 def test_a_finished_run_is_saved_without_another_step(folder: Path) -> None:
     assert "checkpoint-6 needs no more training" in (folder / "finished-0.log").read_text()
     assert read_weights(folder / "finished-0") == read_weights(folder / "alone-0")
+
+
+@pytest.mark.parametrize("name", FILES)
+def test_text_is_read_as_people_save_it(folder: Path, name: str) -> None:
+    documents = json.loads((folder / f"{name}.read").read_text())
+    assert documents == [TEXT] * (2 if name.endswith(".jsonl") else 1)
+
+
+def test_json_lines_and_a_bare_codec_train_like_plain_text_on_one_rank(folder: Path) -> None:
+    assert read_weights(folder / "codec-0") == read_weights(folder / "alone-0")
 
 
 @pytest.mark.parametrize(("index", "message"), list(enumerate(MISTAKES.values())))
