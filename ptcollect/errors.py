@@ -63,6 +63,10 @@ class TreeMismatchError(PtcollectError):
     """
 
 
+class CallMismatchError(TreeMismatchError):
+    """The ranks made different calls: their pipelines, steps or options differ, and not just their trees."""
+
+
 class OutOfTurnError(TreeMismatchError):
     """Calls of `overlap` handles did not match, perhaps only because backward reached them in different orders."""
 
