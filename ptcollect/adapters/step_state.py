@@ -2,7 +2,8 @@
 
 A backward pass advances the state at once, because the next pass may add to its gradients. Those gradients are
 *pending* until an optimizer steps on them, and the state before them is kept that long. If they are cleared
-instead, their entries of the state are rolled back. Nothing is sent: all ranks see the same loop.
+instead, their entries of the state are rolled back. Nothing is sent: all ranks see the same loop. A loop that assigns
+gradients after it has cleared some, as PCGrad does, may be using copies of them; from then on nothing is rolled back.
 
 A step holds the old and the new residuals anyway, so keeping the old ones is free, except in a second pass and where
 residuals are updated in place. There, a large model gives them up in passes that the previous step used. If such a pass
@@ -63,11 +64,14 @@ class StepState(StepListener):
         self._skipped = 0  # the meter's count at `_earlier`
         self._passes = self._usual_passes = 0
         self._checked_task = -1
+        self._after_discard: dict[str, tuple[Tensor, weakref.ref[Tensor] | None]] = {}
+        """The parameters whose gradients have been discarded since their last step, with the `.grad` that is theirs."""
+        self._uses_copies = False
         self._hooks: dict[int, tuple[Tensor, RemovableHandle]] = {}
 
     def reset(self, state: State) -> None:
         """Continue from `state`, with no pending gradients."""
-        self.current, self._pending, self._earlier = state, {}, {}
+        self.current, self._pending, self._earlier, self._after_discard = state, {}, {}, {}
 
     def stop(self) -> None:
         if self._pipeline.stateful:
@@ -150,6 +154,12 @@ class StepState(StepListener):
             self._watch_parameters(params.values())
         self._pending |= params
         self.users.note_pass(self._pending)
+        self._note_own_gradients(params.keys() & self._after_discard.keys())
+
+    def _note_own_gradients(self, names: Iterable[str]) -> None:
+        for name in names:
+            param = self._pending[name]
+            self._after_discard[name] = param, None if param.grad is None else weakref.ref(param.grad)
 
     def _watch_parameters(self, params: Iterable[Tensor]) -> None:
         hook = unserializable_hook(partial(_report_gradient, weakref.ref(self)))  # type: ignore[no-untyped-call]
@@ -164,6 +174,8 @@ class StepState(StepListener):
         return True
 
     def before_step(self, optimizer: Any) -> None:
+        if self._after_discard and self._has_assigned_gradients(optimizer):
+            self._stop_rolling_back()
         if held := select_held(optimizer, self._pending):
             self._discard([name for name in held if self._pending[name].grad is None])
             self._note_step(optimizer, held)
@@ -171,7 +183,9 @@ class StepState(StepListener):
     def after_step(self, optimizer: Any) -> None:
         if held := select_held(optimizer, self._pending):  # a closure has run backward
             self._note_step(optimizer, held)
-        elif not self._is_active and not self._hooks.keys().isdisjoint(map(id, list_parameters(optimizer))):
+        elif not (self._is_active or self._uses_copies) and not self._hooks.keys().isdisjoint(
+            map(id, list_parameters(optimizer))
+        ):
             self._is_active = True  # an optimizer has been built since the search
             self._note_step(optimizer, ())
 
@@ -202,6 +216,7 @@ class StepState(StepListener):
         self.current = self._roll_back(names)
         if self._meter.skipped > self._skipped:  # routine under a GradScaler, and NaN enters no state
             return
+        self._note_own_gradients(names)
         self.expects_discards = self._has_discarded = True
         if self._is_lost and self._pipeline.state_names:
             self._has_warned = True
@@ -209,6 +224,22 @@ class StepState(StepListener):
                 f"{self._pipeline!r}: gradients were discarded without an optimizer step, for the first time. To save "
                 "memory, the state before them had not been kept, so their residuals restart from zero; it is kept "
                 "from now on. A backward pass under no_sync() never enters the state",
+                RuntimeWarning,
+            )
+
+    def _has_assigned_gradients(self, optimizer: Any) -> bool:
+        params = {name: param for name, (param, _) in self._after_discard.items()}
+        held = [self._after_discard.pop(name) for name in select_held(optimizer, params)]
+        return any(param.grad is not None and (own is None or own() is not param.grad) for param, own in held)
+
+    def _stop_rolling_back(self) -> None:
+        self.reset(self.current)
+        self._is_active, self._uses_copies = False, True
+        if self._pipeline.state_names:
+            warn_caller(
+                f"{self._pipeline!r}: the loop clears gradients and then assigns others, which may be made of them, so "
+                "from now on every synchronized backward pass stays in the state. Run those whose gradients are not "
+                "used under no_sync()",
                 RuntimeWarning,
             )
 

@@ -6,6 +6,7 @@ from functools import partial
 from types import SimpleNamespace
 from unittest import mock
 
+import pytest
 import torch
 from torch import nn
 from torch.distributed.algorithms.join import Join
@@ -276,3 +277,33 @@ def test_the_first_unexpected_discard_of_a_large_model_warns_and_later_ones_are_
         assert torch.equal(handle.state["error_feedback"]["residual"]["0.weight"], before)
         train(model, optimizer, range(5, 7))
     assert [("residuals restart from zero" in text) for text in texts] == [True]
+
+
+@on_ranks(2, layout=("plain", "ddp"), clears_last=(False, True))
+def test_a_loop_that_combines_copies_of_cleared_gradients_keeps_its_error_feedback(rank, n, layout, clears_last):
+    """As PCGrad does. From the second step on, the residuals are those of calls on each task's gradients in turn."""
+    model, optimizer, handle = start_run(layout)
+    twin = build_model()
+
+    def take_combined_step(step, state):
+        copies = []
+        for task in range(2):
+            twin.load_state_dict(getattr(model, "module", model).state_dict())
+            for each in (model, twin):
+                each.zero_grad()
+                compute_loss(each, 2 * step + task, rank).backward()
+            copies.append([param.grad.clone() for param in model.parameters()])
+            state = pc.sync_grads(INT2, twin, state)
+        if clears_last:
+            model.zero_grad()
+        for param, first, second in zip(model.parameters(), *copies, strict=True):
+            param.grad = first + second
+        optimizer.step()
+        return state
+
+    with pytest.warns(RuntimeWarning, match="clears gradients and then assigns others"):
+        take_combined_step(0, None)
+    state = copy.deepcopy(handle.state)
+    for step in range(1, 4):
+        state = take_combined_step(step, state)
+    oracle.same_state(handle.state, state, "state")
