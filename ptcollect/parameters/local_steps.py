@@ -24,6 +24,11 @@ def is_idle(pipeline: Pipeline, step: int) -> bool:
     return False
 
 
+def count_idle_steps(pipeline: Pipeline, steps: int) -> int:
+    """Return how many of the last of `steps` steps were idle."""
+    return next((count for count in range(steps) if not is_idle(pipeline, steps - 1 - count)), steps)
+
+
 def skip_idle_step(pipeline: Pipeline, state: State | None) -> State | None:
     """Return the next state if this step only counts, and otherwise None. The first step checks its input."""
     step = read_step(state)

@@ -1,5 +1,6 @@
 """Under a parameter pipeline, a step that a rank skips for a non-finite gradient counts, and other discards do not."""
 
+import itertools
 from functools import partial
 
 import torch
@@ -275,3 +276,71 @@ def test_a_checkpoint_right_after_a_skip_holds_it(rank, n, last):
     load(saved, handle)
     train(model, optimizer, range(last + 1, 8), function)
     assert_close(model, Reference(n, 4, OUTER_LR).train(range(8), function).models[rank])
+
+
+def train_until(model, optimizer, steps, rank, bad, after_step=lambda step: None):
+    """Count only successful steps. The gradient of `rank` is NaN in its iterations `bad[rank]`."""
+    step = 0
+    for iteration in itertools.count():
+        optimizer.zero_grad()
+        loss = compute_loss(model, iteration, rank) * (torch.nan if iteration in bad.get(rank, ()) else 1)
+        loss.backward()
+        if loss.isfinite():
+            optimizer.step()
+            step += 1
+            after_step(step)
+        if step == steps:
+            return
+
+
+REPEATS = {"once": {1: [1]}, "round": {1: [3]}, "twice": {1: [1, 5]}, "both": {0: [2], 1: [0, 1]}}
+
+
+@on_ranks(2, when=REPEATS, steps=(6, 7, 8), end=("finish", "state_dict"), layout=in_turn(["plain", "ddp"]))
+def test_a_loop_that_counts_only_successful_steps_ends_in_step(rank, n, when, steps, end, layout):
+    model, optimizer, handle = start_run(layout)
+    train_until(model, optimizer, steps, rank, REPEATS[when])
+    getattr(handle, end)()
+    handle.finish()
+    assert_equal_on_ranks(model)
+    handle.state_dict()
+    assert handle.state["step"] == steps + (when == "both")  # a skip that all ranks have had stays counted
+
+
+@on_ranks(4, layout=("hsdp", "nodes"), steps=(6, 7))
+def test_sharded_replicas_that_count_only_successful_steps_end_in_step(rank, n, layout, steps):
+    model, optimizer, handle = start_run(layout)
+    train_until(model, optimizer, steps, rank, {2: [1], 3: [1]})
+    handle.finish()
+    handle.state_dict()
+    assert handle.state["step"] == steps
+    assert_equal_on_ranks(model)
+
+
+@on_ranks(2, bad=([7], [7, 8], [5, 8]), every=(1, 4))
+def test_a_step_that_is_repeated_after_its_round_has_run_counts_once(rank, n, bad, every):
+    model, optimizer, handle = start_run(every=every)
+    train_until(model, optimizer, 16, rank, {1: bad}, lambda step: log())
+    assert handle.state["step"] == 16
+    assert_equal_on_ranks(model)
+
+
+@on_ranks(2, bad=(0, 6), index=(0, 1))
+def test_a_micro_batch_that_was_taken_for_a_step_is_taken_back(rank, n, bad, index):
+    """It is dropped in the first step, or right after a short one."""
+
+    def take_logged_step(model, optimizer, step, rank, log=lambda: None):
+        for each in range(1 if step == 5 else 3):
+            is_bad = (step, each, rank) == (bad, index, 1)
+            (compute_loss(model, step + each, rank) * (torch.nan if is_bad else 1)).backward()
+            if is_bad:
+                optimizer.zero_grad()
+        optimizer.step()
+        optimizer.zero_grad()
+        if step % 5 == 4:
+            log()
+
+    model, optimizer, handle = start_run(every=5)
+    train(model, optimizer, range(12), partial(take_logged_step, log=log))
+    assert handle.state["step"] == 12
+    assert_close(model, Reference(n, 5, OUTER_LR).train(range(12), take_logged_step).models[rank])

@@ -8,7 +8,8 @@ announces the skip, so it is inferred when non-finite gradients are cleared that
 * if the optimizers take turns, as in a GAN: the gradients may be left over from another's pass;
 * if the optimizer steps all the same, or the loop repeats the step without the collectives that it makes in each.
 
-The last shows only later, so a skip stays tentative until the next gradient, unless a round is due.
+The last shows only later, so a skip stays tentative until the next gradient, unless a round is due. A skip that has
+been counted and then proves wrong is made up for by not counting the next step.
 
 Forward passes are seen only on DDP and FSDP2 modules; a hook on any other would keep it from being scripted. There, the
 last ``zero_grad`` or step stands in for the forward pass, and the number of autograd nodes tells whether one has run.
@@ -75,6 +76,7 @@ class SkippedSteps:
         self._habits = _Habits()
         self.is_suspended = False
         """Whether gradients are ignored."""
+        self._is_enabled = True
         self._unused: dict[int, Tensor] = {}
         """The witnesses' gradients that no step has used, by the id of the parameter."""
         self._in_pass: set[int] = set()
@@ -86,9 +88,12 @@ class SkippedSteps:
         """The collectives and calls up to the forward pass."""
         self._has_forward = self._had_forward = False  # since the last pass, and before it
         self._nodes_at_step = count_autograd_nodes()
-        self._certain = self._tentative = 0
-        self._skips = 0  # since the last step
-        self._has_just_skipped = False  # since the last pass
+        self._certain = self._tentative = 0  # the former is negative if too many have been counted
+        self._taken_early = 0  # tentative skips that have been counted
+        self._skips = self._confirmed = 0  # since the last step
+        self._passes_at_step = 0
+        self._previous_step = (0, 0)
+        """Its confirmed skips, and its backward passes including theirs."""
 
     def follow(self, leader: Any) -> None:
         """Watch the parameters of `leader`."""
@@ -108,10 +113,17 @@ class SkippedSteps:
         while self._hooks:
             self._hooks.pop().remove()
 
+    def disable(self) -> None:
+        """Infer no more skips, because the loop counts only its successful steps."""
+        self._is_enabled = False
+        self._certain = self._tentative = self._taken_early = self._confirmed = 0
+        self._previous_step = (0, 0)
+
     def forget(self) -> None:
         """Drop what is known of the present step."""
         self._unused, self._passes, self._certain, self._tentative = {}, 0, 0, 0
-        self._has_just_skipped = self.is_suspended = False
+        self._taken_early, self._confirmed, self._previous_step = 0, 0, (0, 0)
+        self.is_suspended = False
         self._traffic_before_next_pass = None
 
     @property
@@ -124,9 +136,12 @@ class SkippedSteps:
 
     def take_count(self, *, includes_tentative: bool = False) -> int:
         """Return how many skipped steps have been found since the last call."""
-        count, self._certain = self._certain, 0
         if includes_tentative:
-            count, self._tentative = count + self._tentative, 0
+            self._certain += self._tentative
+            self._taken_early += self._tentative
+            self._tentative = 0
+        count = max(self._certain, 0)
+        self._certain -= count
         return count
 
     def note_step(self, optimizer: Any, *, is_leader: bool) -> bool:
@@ -134,12 +149,23 @@ class SkippedSteps:
         self._stepped_after[optimizer] = self._total_passes
         if not is_leader:
             return False
-        is_counted = self._has_just_skipped and not self._tentative
+        self._certain -= self._taken_early  # the optimizer steps all the same
+        self._review_last_skips()
         if self._passes:
             self._learn_habits()
-        self._unused, self._passes, self._tentative, self._has_just_skipped = {}, 0, 0, False
-        self._skips, self._nodes_at_step = 0, count_autograd_nodes()
+        self._unused, self._passes, self._tentative = {}, 0, 0
+        self._skips, self._taken_early, self._nodes_at_step = 0, 0, count_autograd_nodes()
+        is_counted = self._certain < 0
+        self._certain += is_counted
         return is_counted
+
+    def _review_last_skips(self) -> None:
+        """Take back the previous step's skips if this step has as many passes without one: they were micro-batches."""
+        skips, earlier_passes = self._previous_step
+        passes, self._passes_at_step = self._total_passes - self._passes_at_step, self._total_passes
+        if not self._skips and self._passes == earlier_passes:
+            self._certain -= skips
+        self._previous_step, self._confirmed = (self._confirmed, passes), 0
 
     def _learn_habits(self) -> None:
         habits = self._habits
@@ -193,8 +219,12 @@ class SkippedSteps:
     def _begin_pass(self) -> None:
         collectives = count_collectives(self._ranks)
         is_repeated = all(self._habits.has_collectives) and collectives == self._collectives
-        self._certain += 0 if is_repeated else self._tentative
-        self._tentative, self._has_just_skipped = 0, False
+        if is_repeated:
+            self._certain -= self._taken_early
+        else:
+            self._certain += self._tentative
+            self._confirmed += self._tentative + self._taken_early
+        self._tentative = self._taken_early = 0
         self._collectives, self._traffic_before_pass = collectives, self._traffic_before_next_pass
         if self._traffic_before_pass is None:
             self._traffic_before_pass = self._count_traffic()
@@ -203,14 +233,14 @@ class SkippedSteps:
         self._in_pass.clear()
 
     def _may_be_skipped(self) -> bool:
-        if self._passes < self._habits.usual_passes:
+        if not self._is_enabled or self._passes < self._habits.usual_passes:
             return False
         turns = {self._stepped_after.get(optimizer, id(optimizer)) for optimizer in self._list_optimizers()}
         return len(turns) == 1 and not (self._habits.may_vote and self._has_communicated())
 
     def _record_skip(self) -> None:
         self._passes %= self._habits.usual_passes
-        self._unused, self._tentative, self._has_just_skipped = {}, self._tentative + 1, True
+        self._unused, self._tentative = {}, self._tentative + 1
         self._skips += 1
 
     def _has_communicated(self) -> bool:

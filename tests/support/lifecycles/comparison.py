@@ -79,7 +79,8 @@ def _observe_run(groups: Groups, setup: Setup, events: list[Event], ends_in_erro
             except Exception as raised:
                 if not (ends_in_error and number == len(events) and isinstance(raised, pc.PtcollectError)):
                     raise AssertionError(f"event {number} of {Program(setup, events[:number])}") from raised
-                error = type(raised).__name__, str(raised)
+                kind = pc.TreeMismatchError if isinstance(raised, pc.TreeMismatchError) else type(raised)
+                error = kind.__name__, str(raised)
         said = [(each.category, str(each.message)) for each in caught]
         observations.append(subject.replica and Observation(subject.rank, subject.replica.read_weights(), said, error))
     if ends_in_error:
