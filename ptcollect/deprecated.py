@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import itertools
 from collections.abc import Callable, Mapping, Sequence
+from operator import attrgetter
 from typing import Any, NamedTuple, TypeVar, cast
 
 import torch
@@ -51,6 +52,12 @@ def accept_seed_first(generator: F) -> F:
     return cast("F", adapted)
 
 
+def declare_sparse_by_name(codec: Any) -> None:
+    """Treat a custom codec class called ``topk`` or ``randk`` as sparse, as before `Codec.max_encodings`."""
+    if codec.name in ("topk", "randk") and "max_encodings" not in vars(codec) and codec.max_encodings is None:
+        codec.max_encodings = 2
+
+
 def book(self: Any, packet: Tensor, x: Tensor, into: Tensor, keep: float, alpha: float) -> None:
     """Deprecated: use `Codec.add_residual`."""
     warn("Codec.book", "use Codec.add_residual")
@@ -74,6 +81,26 @@ def check_op(op: str | None) -> None:
 def ignore_hint(function: str, option: str) -> None:
     """Accept an option that was a hint for the engine and never changed a result."""
     warn(f"{function}({option}=...)", f"call {function} without it")
+
+
+# Stages
+
+_FLAGS = ("takes_donated", "reads_paths", "defers_writes", "never_fails", "starts_early", "skips_sparse", "skips_with")
+
+
+class StageSpellings:
+    """The flags that are now the fields of `EngineHints`."""
+
+    def __init_subclass__(cls, **kwargs: Any) -> None:
+        super().__init_subclass__(**kwargs)
+        members, base = vars(cls), cast("Any", cls)
+        flags = {name: members[name] for name in _FLAGS if isinstance(members.get(name), (bool, float))}
+        if flags:
+            base.engine_hints = property(lambda stage: cast("Any", super(base, stage)).engine_hints._replace(**flags))
+
+
+for _name in _FLAGS:
+    setattr(StageSpellings, _name, property(attrgetter(f"engine_hints.{_name}")))
 
 
 # Topologies

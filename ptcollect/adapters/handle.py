@@ -12,6 +12,7 @@ from ptcollect.adapters.drift import DriftCheck
 from ptcollect.adapters.model.ranks import find_peers
 from ptcollect.adapters.step_state import StepState
 from ptcollect.errors import PeerLostError, PipelineError
+from ptcollect.functional.dispatch import run_for_adapter
 from ptcollect.leaves.dtensors import shard_of
 from ptcollect.leaves.tree import Leaves
 from ptcollect.options import Options, RunOptions
@@ -135,7 +136,7 @@ def require_state(caller: str, pipeline: Pipeline, params: Leaves, state: State 
         return pipeline.init(params)
     if not state and pipeline.stateful:
         with suppress(PipelineError, PeerLostError):
-            pipeline.update({"state": None}, state, **options)  # other ranks may have one, and must be notified
+            run_for_adapter(pipeline, {"state": None}, state, options)  # notifies the ranks that have one
         kept = ", ".join(pipeline.state_names) or "a count of steps"
         first = "None" if caller == "sync_grads" else "sync_params(pipeline, module, None)  # before the first step"
         raise PipelineError(

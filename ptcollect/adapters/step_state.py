@@ -183,10 +183,8 @@ class StepState(StepListener):
     def after_step(self, optimizer: Any) -> None:
         if held := select_held(optimizer, self._pending):  # a closure has run backward
             self._note_step(optimizer, held)
-        elif not (self._is_active or self._uses_copies) and not self._hooks.keys().isdisjoint(
-            map(id, list_parameters(optimizer))
-        ):
-            self._is_active = True  # an optimizer has been built since the search
+        elif not self._is_active and not self._hooks.keys().isdisjoint(map(id, list_parameters(optimizer))):
+            self._is_active = not self._uses_copies  # an optimizer has been built since the search
             self._note_step(optimizer, ())
 
     def after_zero_grad(self) -> None:

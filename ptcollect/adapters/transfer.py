@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import sys
 import threading
-from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import dataclass, field
-from typing import Any
+from functools import partial
 
 import torch
 from torch import Tensor
@@ -16,19 +14,19 @@ from ptcollect.comm.context import Context
 from ptcollect.comm.control import for_control
 from ptcollect.comm.requests import Packet
 from ptcollect.errors import PeerLostError, TreeMismatchError, warn_caller
-from ptcollect.leaves.tree import Leaves
 from ptcollect.options import Group
 from ptcollect.reducers.broadcast import broadcast
+from ptcollect.runtime.engine import send_control
 from ptcollect.runtime.process_groups import axes_of
 from ptcollect.stages.chain import chain
-from ptcollect.stages.pipeline import Pipeline
-from ptcollect.stages.stage import Stage
 from ptcollect.state.checkpoint import move_to_cpu
-from ptcollect.state.layout import StageStates, State
+from ptcollect.state.layout import State
 from ptcollect.state.serialization import deserialize, serialize
+from ptcollect.step.control import Control
 
 _ABANDONED_CALLS = 3  # that an interrupt can leave on a rank: a step, its vote, and the report of their failure
 _PATIENCE = 30.0  # seconds
+_CALLER = "state_dict() or consolidate() (to save on one rank alone, use state_dict(gather=False))"
 _REMINDER = (
     "ptcollect waits for other ranks to save their state too: call state_dict() or consolidate() on all ranks, and "
     "write the file on one of them; to save on one rank alone, use state_dict(gather=False)"
@@ -37,12 +35,11 @@ _REMINDER = (
 
 def gather_entries(own: State, slot: int, step: int, group: Group | None) -> dict[int, State]:
     """Return the entries `own` of all ranks by `slot` on the first rank, and nothing on the others."""
-    gathered = _Gathered(move_to_cpu(own), slot)
+    control = Control(_CALLER, step=step, exchange=partial(_collect_entries, move_to_cpu(own), slot))
 
     def gather() -> dict[int, State]:
-        first = {"step": step, gathered.name: {}}
-        _, after = gathered.update({"state": torch.zeros(0, device="cpu")}, first, group=group)
-        return {int(rank): entries for rank, entries in after[gathered.name].items()}
+        found = send_control(control, {"group": group}).result
+        return {int(rank): entries for rank, entries in found.items()}
 
     reminder = threading.Timer(_PATIENCE, warn_caller, (_REMINDER, RuntimeWarning))
     reminder.daemon = True
@@ -67,45 +64,23 @@ def broadcast_entries(entries: State, group: Group | None) -> State:
     return received
 
 
-@dataclass(frozen=True, repr=False)
-class _Gathered(Pipeline):
-    """Collects what all ranks have of their own on the first of them."""
-
-    name = "state_dict"
-    sends = True
-    same_peers = False
-    uses_step = True
-    axis = None
-
-    own: Mapping[str, Any] = field(compare=False)
-    slot: int = field(compare=False)
-
-    def __repr__(self) -> str:
-        return "state_dict() or consolidate() (to save on one rank alone, use state_dict(gather=False))"
-
-    @property
-    def keepers(self) -> tuple[Stage, ...]:
-        return (self,)
-
-    def begin(self, params: Leaves) -> StageStates:
-        return ({},)
-
-    async def apply(self, tree: Leaves, state: StageStates, comm: Context) -> tuple[Leaves, StageStates]:
-        found = {str(self.slot): self.own}
-        for axis in comm.axes:
-            along = for_control(comm, axis, self.name)
-            if along.rank:
-                mine = serialize(found)
-                await along.exchange(send={0: _size(mine)}, recv={})
-                await along.exchange(send={0: Packet(mine, mine.numel())}, recv={})
-                found = {}
-                continue
-            others = range(1, along.size)
-            sizes = await along.exchange(send={}, recv=dict.fromkeys(others, 8))
-            numbers = {peer: int(packet.data.view(torch.int64)) for peer, packet in sizes.items()}
-            for packet in (await along.exchange(send={}, recv=numbers)).values():
-                found |= deserialize(packet.data, self.own)
-        return tree, (found,)
+async def _collect_entries(own: State, slot: int, comm: Context) -> State:
+    """Return the entries of all ranks by slot on the first of them, dim by dim."""
+    found = {str(slot): own}
+    for axis in comm.axes:
+        along = for_control(comm, axis, "state_dict")
+        if along.rank:
+            mine = serialize(found)
+            await along.exchange(send={0: _size(mine)}, recv={})
+            await along.exchange(send={0: Packet(mine, mine.numel())}, recv={})
+            found = {}
+            continue
+        others = range(1, along.size)
+        sizes = await along.exchange(send={}, recv=dict.fromkeys(others, 8))
+        numbers = {peer: int(packet.data.view(torch.int64)) for peer, packet in sizes.items()}
+        for packet in (await along.exchange(send={}, recv=numbers)).values():
+            found |= deserialize(packet.data, own)
+    return found
 
 
 def _size(data: Tensor) -> Packet:

@@ -55,6 +55,7 @@ class ChunkedTopK(Placing):
     """
 
     name = "topk"
+    max_encodings = 2
     ratio: float
     chunk: int
     values: str | Codec | None = field(default=None, metadata=OPAQUE)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import hashlib
 from dataclasses import dataclass
-from typing import ClassVar
+from typing import Any, ClassVar
 
 import torch
 from torch import Tensor
@@ -102,8 +102,17 @@ class Codec(Named):
     """The dtype in which a native collective can sum packets without decoding them; None if it cannot."""
     draws: ClassVar[bool] = False
     """Whether `encode` draws random values from its key; the pipeline then counts steps, so that the draws vary."""
+    max_encodings: ClassVar[int | None] = None
+    """How often a value may be encoded on its way, which decides the reducer of `average` and of a short name: None for
+    any number; 2 for a sparse codec, which would drop most of each partial sum; 1 if even the mean must not be."""
+    needs_feedback: ClassVar[bool] = True
+    """Whether its short name adds `error_feedback`; False if its error can exceed its input, so that residuals grow."""
 
     book = deprecated.book
+
+    def __init_subclass__(cls, **kwargs: Any) -> None:
+        super().__init_subclass__(**kwargs)
+        deprecated.declare_sparse_by_name(cls)
 
     def scaled(self, scale: float) -> Codec:
         """Return the codec for gradients under the loss scale `scale`; override it if small values would underflow."""

@@ -6,6 +6,7 @@ import functools
 import math
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, replace
+from operator import attrgetter
 
 import torch
 from torch import Tensor
@@ -55,6 +56,8 @@ def rotated(codec: str | Codec = "int4", *, block: int = 64) -> Codec:
 @dataclass(frozen=True, repr=False)
 class _Rotated(Placing):
     name = "rotated"
+    max_encodings = property(attrgetter("codec.max_encodings"))
+    needs_feedback = property(attrgetter("codec.needs_feedback"))
     codec: Codec
     block: int = 64
     width: int | None = field(default=None, repr=False)

@@ -53,6 +53,8 @@ class _Ternary(Integer):
     name = "ternary"
     bits = 2
     levels = 1
+    max_encodings = property(lambda self: 2 if self.draws else None)
+    needs_feedback = property(lambda self: not self.draws)
     _sums_blocks = True
     block: int = BLOCK
 

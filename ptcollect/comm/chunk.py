@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
-from typing import Any, Concatenate, ParamSpec
+from typing import Any, Concatenate, Generic, ParamSpec
 
 import torch
 from torch import Tensor
@@ -187,37 +187,36 @@ Split = Callable[[Chunk], list[Chunk]]
 """Cuts a bucket into the chunks that a reducer sends; their sizes differ by one at most."""
 ChunkFunction = Callable[Concatenate[list[Chunk], Comm, P], Coroutine[Any, Any, None]]
 
-CHUNK_FUNCTIONS: dict[Callable[..., Any], tuple[Split, ChunkFunction[...]]] = {}
-"""Reducer function -> its form on chunks. Not an attribute, which `functools.wraps` would copy to other functions."""
-
 
 def keep_whole(x: Chunk) -> list[Chunk]:
     """The `Split` of a reducer that sends whole buckets."""
     return [x]
 
 
-def on_chunks(
-    split: Split,
-) -> Callable[[ChunkFunction[P]], Callable[Concatenate[Tensor, Comm, P], Coroutine[Any, Any, Tensor]]]:
-    """Make a reducer function of one that works on the chunks of `split`. Its buckets need not be concatenated."""
+@dataclass(frozen=True)
+class OnChunks(Generic[P]):
+    """A reducer function that works on the chunks of `split`, so that its buckets need not be concatenated."""
 
-    def decorate(function: ChunkFunction[P]) -> Callable[Concatenate[Tensor, Comm, P], Coroutine[Any, Any, Tensor]]:
-        @functools.wraps(function)
+    split: Split
+    function: ChunkFunction[P]
+
+    def on_tensors(self) -> Callable[Concatenate[Tensor, Comm, P], Coroutine[Any, Any, Tensor]]:
+        """Return the same as an ordinary reducer function."""
+
+        @functools.wraps(self.function)
         async def reduce_tensor(x: Tensor, comm: Comm, /, *args: P.args, **options: P.kwargs) -> Tensor:
             x = x.contiguous()
-            pieces = cut_chunks(split(Chunk.over(x, comm)))
-            await run_pieces(
-                [function(chunks, comm, *args, **options) for chunks in pieces],
-                comm,
-                x.numel(),
-                scatters=split is not keep_whole,
-            )
+            pieces = cut_chunks(self.split(Chunk.over(x, comm)))
+            reductions = [self.function(chunks, comm, *args, **options) for chunks in pieces]
+            await run_pieces(reductions, comm, x.numel(), scatters=self.split is not keep_whole)
             return x
 
-        CHUNK_FUNCTIONS[reduce_tensor] = split, function
         return reduce_tensor
 
-    return decorate
+
+def on_chunks(split: Split) -> Callable[[ChunkFunction[P]], OnChunks[P]]:
+    """Decorator below `@reducer` for a function that takes the chunks of `split`, and stores its result in them."""
+    return lambda function: OnChunks(split, function)
 
 
 def cut_chunks(chunks: list[Chunk]) -> list[list[Chunk]]:

@@ -8,27 +8,16 @@ none: nothing would overlap, and every piece would add launches.
 from __future__ import annotations
 
 import itertools
-from collections.abc import Awaitable, Callable, Coroutine, Sequence
-from typing import Any, TypeVar
+from collections.abc import Awaitable, Coroutine, Sequence
+from typing import Any
 
 from ptcollect.codecs.blocks import BlockCodec
 from ptcollect.codecs.cast import Cast
 from ptcollect.comm.comm import Comm
 from ptcollect.comm.requests import Fork
 
-F = TypeVar("F", bound=Callable[..., Any])
-
 PIECE = 1 << 21
 """Elements in a message. Shorter ones cost more in Python than they hide."""
-
-POINTWISE_FUNCTIONS: set[Callable[..., Any]] = set()
-"""See `pointwise`. Not an attribute, which `functools.wraps` would copy to other functions."""
-
-
-def pointwise(function: F) -> F:
-    """Declare that a reducer function treats all elements alike and each alone, so that it can run on pieces."""
-    POINTWISE_FUNCTIONS.add(function)
-    return function
 
 
 def cut_windows(numel: int, comm: Comm) -> list[slice]:

@@ -7,20 +7,18 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import astuple, replace
+from typing import Any
 
 import torch
 from torch import Tensor
 
-from ptcollect.codecs.cast import Cast, saturated
+from ptcollect.codecs.cast import saturated
 from ptcollect.comm.buckets import HALVES, comm_for
 from ptcollect.comm.context import Context
 from ptcollect.comm.residual import Residuals
-from ptcollect.functional.compressed import FORMULAS
-from ptcollect.functional.stacked import KERNELS
 from ptcollect.kernels.pool import allocate
 from ptcollect.leaves.dtypes import has_fractions, wide_dtype
 from ptcollect.leaves.tree import Leaves
-from ptcollect.reducers.auto import auto_reduce
 from ptcollect.reducers.reducer import Reducer
 from ptcollect.stages.chain import Chain
 from ptcollect.stages.pipeline import Pipeline
@@ -52,17 +50,19 @@ def batch_ranks(pipeline: Pipeline, leaves: Leaves, comm: Context) -> Pipeline |
 
 
 def _has_formula(reducer: Reducer, leaves: Leaves, comm: Context) -> bool:
-    if reducer.factory is auto_reduce and (comm.codec is None or isinstance(comm.codec, Cast)):
-        return False  # it may choose recursive doubling
+    formula = reducer.factory.formula
+    if formula is None or formula.encoded is None or not formula.covers(comm.codec):
+        return False
     # Only the first rank records the rounding of a 16-bit sum.
     dtypes = {torch.float32, torch.float64, *(HALVES if reducer.result != "sum" else ())}
     fits = all(leaf.dtype in dtypes for leaf in leaves.values() if has_fractions(leaf))
-    return fits and reducer.factory in FORMULAS and len(comm.axes) == 1 and comm.size > 1
+    return fits and len(comm.axes) == 1 and comm.size > 1
 
 
 class _BatchedReducer(Reducer):
     async def apply(self, tree: Leaves, state: StageStates, comm: Context) -> tuple[Leaves, StageStates]:
         residuals, n, alone = comm.residuals, comm.size, self._find_alone_size(comm)
+        formula: Any = self.factory.formula
         options = dict(self.options) | {"step": comm.step, "records": residuals is not None}
         if self.factory.check is not None:
             self.factory.check(options, n)
@@ -78,10 +78,10 @@ class _BatchedReducer(Reducer):
                 else:
                     place.copy_(tree[path].reshape(n, -1))
             if inside.plain:
-                result = KERNELS[self.factory](rows, options)
+                result = formula.plain(rows, options)
                 rows.zero_()
             else:
-                result = FORMULAS[self.factory](rows, inside, options)
+                result = formula.encoded(rows, inside, options)
             if residuals is not None and residuals.records_rounding and like.dtype in HALVES:
                 wide, result = result, saturated(result, like.dtype)
                 rows += wide - result

@@ -8,6 +8,7 @@ from typing import Any
 import torch
 
 from ptcollect.comm.context import position
+from ptcollect.compiling import eager
 from ptcollect.errors import PipelineError
 from ptcollect.functional import compiled, traced
 from ptcollect.functional.ranks import active_ranks
@@ -35,6 +36,10 @@ def run(pipeline: Pipeline, tree: Any, state: State | None, options: Mapping[str
     if options.get("differentiable") is False:
         tree, state, options = map_tensors(torch.detach, (tree, state, options))
     return traced.run(pipeline, tree, state, options)
+
+
+run_for_adapter = eager(run)
+"""`Pipeline.update` with the options that only adapters may pass; see `Options`."""
 
 
 def start(pipeline: Pipeline, tree: Any, state: State | None, options: Mapping[str, Any]) -> Pending:

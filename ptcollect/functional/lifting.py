@@ -52,7 +52,7 @@ def lift(pipeline: Pipeline) -> Pipeline:
     if isinstance(stage, ErrorFeedback):
         return _TracedFeedback(_lower(pipeline))
     moves_packed_residuals = isinstance(stage, Piecewise) and any(
-        getattr(each, "store", None) for each in stage.keepers
+        each.engine_hints.packs_state for each in stage.keepers
     )
     if stage.sends or not stage.traceable or moves_packed_residuals:
         return Opaque(_lower(pipeline))

@@ -8,10 +8,13 @@ from ptcollect.comm.chunk import Chunk, keep_whole, on_chunks
 from ptcollect.comm.comm import Comm
 from ptcollect.comm.requests import Packet
 from ptcollect.reducers.all_to_all import mean_in_rank_order
+from ptcollect.reducers.formulas import Formula, average_in_order, combine_rows, encode_once
 from ptcollect.reducers.reducer import reducer
 
+GATHERED_MEAN = Formula(combine_rows, encode_once(lambda rows, options: average_in_order(rows)))
 
-@reducer(same_peers=True)
+
+@reducer(same_peers=True, transpose="self", formula=GATHERED_MEAN)
 @on_chunks(keep_whole)
 async def all_gather_avg(chunks: list[Chunk], comm: Comm) -> None:
     r"""Average over the ranks by gathering every rank's tensor, in one round; each input is encoded exactly once.

@@ -2,15 +2,33 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from typing import Any
+
+import torch
 from torch import Tensor
 
 from ptcollect.comm.comm import Comm
-from ptcollect.comm.pieces import pointwise
+from ptcollect.reducers.all_to_all import average_at_root
 from ptcollect.reducers.reducer import existing_root, reducer
 
 
-@reducer(averages=False, copies=True, check=existing_root)
-@pointwise
+def _copy_root(rows: Tensor, options: Mapping[str, Any]) -> Tensor:
+    return rows[int(options["root"])].clone()
+
+
+def _sum_rows_at_root(rows: Tensor, options: Mapping[str, Any]) -> Tensor:
+    return torch.zeros_like(rows).select_scatter(rows.sum(0), 0, options["root"])
+
+
+@reducer(consensus=False, averages=False, formula=_sum_rows_at_root)
+async def sum_at_root(x: Tensor, comm: Comm, root: int = 0) -> Tensor:
+    """The transpose of `broadcast`: the sum on `root`, and zeros elsewhere."""
+    mean = await average_at_root(x, comm, root)
+    return mean.mul_(comm.size) if comm.rank == root else mean.zero_()
+
+
+@reducer(averages=False, copies=True, check=existing_root, pointwise=True, transpose=sum_at_root, formula=_copy_root)
 async def broadcast(x: Tensor, comm: Comm, root: int = 0) -> Tensor:
     r"""Copy the tensor of `root` to every rank, in ceil(log2 n) rounds.
 

@@ -2,22 +2,31 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from typing import Any
+
 import torch
 from torch import Tensor
 
 from ptcollect.codecs.arithmetic import add_at
 from ptcollect.codecs.chunks import ChunkedTopK
 from ptcollect.comm.comm import Comm
-from ptcollect.comm.pieces import pointwise
 from ptcollect.kernels.pool import allocate
 from ptcollect.reducers.all_gather import gathered
 from ptcollect.reducers.all_to_all import mean_in_rank_order
 from ptcollect.reducers.averaging import partial_scale
+from ptcollect.reducers.formulas import Formula, average_rows, encode_once
 from ptcollect.reducers.reducer import reducer
 
 
-@reducer(same_peers=True, averages="unweighted", robust=False)
-@pointwise
+def _average_senders(rows: Tensor, options: Mapping[str, Any]) -> Tensor:
+    return (rows / rows.count_nonzero(0).clamp_(min=1)).sum(0) if rows.is_floating_point() else average_rows(rows)
+
+
+_FORMULA = Formula(_average_senders, encode_once(_average_senders))
+
+
+@reducer(same_peers=True, averages="unweighted", robust=False, pointwise=True, formula=_FORMULA)
 async def senders_avg(x: Tensor, comm: Comm) -> Tensor:
     r"""Average each element over the ranks that sent a nonzero value for it; meant for sparse codecs.
 

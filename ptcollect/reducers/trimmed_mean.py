@@ -10,11 +10,11 @@ from torch import Tensor
 
 from ptcollect.codecs.codec import BLOCK
 from ptcollect.comm.comm import Comm
-from ptcollect.comm.pieces import pointwise
 from ptcollect.comm.requests import Packet
 from ptcollect.profiling import trace_work
 from ptcollect.reducers.all_gather import gathered
 from ptcollect.reducers.averaging import finish_mean, partial_scale
+from ptcollect.reducers.formulas import Formula, average_rows, encode_once
 from ptcollect.reducers.reducer import reducer
 from ptcollect.value import whole_number
 
@@ -26,8 +26,16 @@ def leaves_some(options: Mapping[str, Any], size: int | None) -> None:
         raise ValueError(f"trimmed_mean({f}) leaves out {2 * f} ranks at every number, and there are {size}")
 
 
-@reducer(same_peers=True, averages=False, check=leaves_some)
-@pointwise
+def _trim(rows: Tensor, options: Mapping[str, Any]) -> Tensor:
+    count = options.get("f", (len(rows) - 1) // 2)
+    ordered = rows.nan_to_num(torch.inf, torch.inf, -torch.inf).sort(0).values
+    return average_rows(ordered[count : len(rows) - count])
+
+
+_FORMULA = Formula(_trim, encode_once(_trim))
+
+
+@reducer(same_peers=True, averages=False, check=leaves_some, pointwise=True, formula=_FORMULA)
 async def trimmed_mean(x: Tensor, comm: Comm, f: int = 1) -> Tensor:
     r"""Average each element without its f largest and f smallest values, which tolerates f Byzantine ranks.
 
@@ -60,8 +68,7 @@ async def trimmed_mean(x: Tensor, comm: Comm, f: int = 1) -> Tensor:
     return mean_between(await gathered(x, comm), comm, f)
 
 
-@reducer(same_peers=True, averages=False)
-@pointwise
+@reducer(same_peers=True, averages=False, pointwise=True, formula=_FORMULA)
 async def median_avg(x: Tensor, comm: Comm) -> Tensor:
     r"""Take the elementwise median over the ranks, which tolerates any minority of Byzantine ranks.
 

@@ -16,7 +16,7 @@ def can_defer_results(pipeline: Pipeline) -> bool:
     """Return whether no stage of `pipeline` reads the results of its reducer."""
     return (
         pipeline.consensus
-        and all(stage.defers_writes for stage in pipeline.all_stages())
+        and all(stage.engine_hints.defers_writes for stage in pipeline.all_stages())
         and all(len(each.sequence()) == 1 for each in pipeline.walk())
     )
 
@@ -27,7 +27,7 @@ def can_commit_after(sender: Pipeline, rest: Sequence[Pipeline], comm: Context) 
         comm.nonfinite is not None
         and len(comm.axes) == 1
         and can_defer_results(sender)
-        and all(stage.never_fails for stage in rest)
+        and all(stage.engine_hints.never_fails for stage in rest)
     )
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from ptcollect.comm.context import Context
 from ptcollect.leaves.tree import Leaves, sorted_paths
-from ptcollect.reducers.replicas import FindDifferences, digest_leaves
+from ptcollect.reducers.replicas import describe_differences, digest_leaves
 from ptcollect.stages.stage import Sent
 
 
@@ -24,6 +24,5 @@ class ReplicaProbe:
 
     async def find_difference(self, comm: Context) -> None:
         """Compare the samples leaf by leaf; all ranks must call this."""
-        search = FindDifferences(self.routes)
-        await search.apply(self.samples, (), comm)
-        self.difference = next(iter(search.found.values()), "")
+        found = await describe_differences(self.samples, self.routes, comm)
+        self.difference = next(iter(found.values()), "")

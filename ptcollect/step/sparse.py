@@ -87,7 +87,7 @@ class _Bypass(Pipeline):
 def _strip_compression(pipeline: Pipeline, path: str) -> Pipeline:
     children = [_strip_compression(child, path) for child in pipeline.children()]
     if (stage := pipeline.wrapper) is not None:
-        if stage.skips_sparse or (stage.reports_residuals and not stage.sends):
+        if stage.engine_hints.skips_sparse or (stage.reports_residuals and not stage.sends):
             return children[0]
         supported = not stage.stateful
     else:

@@ -169,5 +169,10 @@ def _has_same_peers(stage: Reducer, rows: Tensor) -> bool:
         options = {name: value for name, value in stage.options if name != "axis"}
         return await stage.factory.function(x, recorders[-1], **options)
 
-    _reduce_rows(dataclasses.replace(stage.factory, function=record, check=None, convert={}, transpose=None)(), rows)
+    _reduce_rows(
+        dataclasses.replace(
+            stage.factory, function=record, on_chunks=None, pointwise=False, check=None, convert={}, transpose=None
+        )(),
+        rows,
+    )
     return all(len(each.requests) < 2 for each in recorders)

@@ -145,7 +145,7 @@ class Trial:
             leaf.view(-1)[-1:] = torch.nan
         run = self.simulate([poisoned, *trees[1:]], states)
         receivers = run.trees if self.pipeline.consensus and self.axes is None else run.trees[:1]
-        gives_zeros = any(stage.skips_with == 0 for stage in self.pipeline.keepers)
+        gives_zeros = any(stage.engine_hints.skips_with == 0 for stage in self.pipeline.keepers)
         arrived = gives_zeros or _is_finite(poisoned) or not any(map(_is_finite, receivers))
         self.require(arrived, "NaN propagation", "a NaN of rank 0 was lost; a codec must decode NaN where it got one")
         is_clean = _is_finite(run.states) or not _is_finite(states)

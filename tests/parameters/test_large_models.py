@@ -10,7 +10,6 @@ from torch.distributed.tensor import DTensor, Shard
 
 import ptcollect as pc
 from ptcollect.leaves.dtensors import local
-from ptcollect.parameters.local_steps import is_idle
 from ptcollect.torch_internals import whole_of
 from tests.elastic.test_rounds import Alone, until
 from tests.support.ranks import on_ranks, run
@@ -49,7 +48,7 @@ def test_the_leafwise_outer_step_has_the_bits_of_the_whole_tree(outer, reducer):
     ],
 )
 def test_skipping_idle_steps_changes_nothing(rank, n, pipeline, idle):
-    assert [step for step in range(7) if is_idle(pipeline, step)] == idle
+    assert [step for step in range(7) if pipeline.is_idle(step)] == idle
     params, expected = ({"a": torch.ones(3), "b": torch.ones(3)} for _ in range(2))
     state = expected_state = pipeline.init(params)
     for _ in range(7):

@@ -23,12 +23,12 @@ from ptcollect.adapters.fsdp.unmanaged import DENSE, find_widest_unit
 from ptcollect.adapters.model.arguments import named
 from ptcollect.adapters.model.replicas import align_replicas
 from ptcollect.leaves.dtensors import local
+from ptcollect.runtime.control import find_flags
 from ptcollect.state.formats import drop_owner, list_shards, make_state, read_shard
 from ptcollect.state.layout import Keeper, State
 from ptcollect.state.partial import name_partial
 from ptcollect.state.slots import Slot
 from ptcollect.step.resume import resumed
-from ptcollect.step.vote import find_flags
 from ptcollect.torch_internals.fsdp import FSDPUnit, ShardedParameter
 
 

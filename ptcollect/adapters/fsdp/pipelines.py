@@ -23,7 +23,7 @@ _AMONG_ALL = ReduceScatter()
 def check_for_shards(pipeline: Pipeline) -> None:
     """Raise a PipelineError that names the stage of `pipeline` which cannot run between shards."""
     for stage in pipeline.all_stages():
-        if not stage.elementwise and not getattr(stage, "communicates", True):
+        if not stage.elementwise and isinstance(stage, Pipeline) and not stage.communicates:
             _refuse(stage, "it needs all gradients at once (torch's clip_grad_norm_ handles shards)")
         if not stage.elementwise:
             _refuse(stage, "each rank gets only its shard of the mean, one module at a time")
@@ -46,7 +46,7 @@ def _refuse(stage: object, reason: str) -> NoReturn:
 
 def needs_parameters(pipeline: Pipeline) -> bool:
     """Whether `pipeline` needs a leaf per parameter; otherwise it runs on FSDP's flat tensor, without a copy."""
-    return any(stage.reads_paths for stage in pipeline.all_stages())
+    return any(stage.engine_hints.reads_paths for stage in pipeline.all_stages())
 
 
 def has_maps(pipeline: Pipeline) -> bool:

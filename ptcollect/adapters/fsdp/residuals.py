@@ -18,11 +18,11 @@ from ptcollect.comm.nodes import Grid
 from ptcollect.errors import PipelineError, warn_caller
 from ptcollect.leaves.dtypes import wide_dtype
 from ptcollect.leaves.tree import Leaves
+from ptcollect.runtime.control import find_flags
 from ptcollect.stages.pipeline import Pipeline
 from ptcollect.state.formats import read_world_size
 from ptcollect.state.layout import Keeper, StageStates, State
 from ptcollect.state.partial import complete_residuals, name_partial, read_path
-from ptcollect.step.vote import find_flags
 from ptcollect.torch_internals.fsdp import FSDPUnit, ShardedParameter
 
 _MIN_GRID = 4  # ranks: two nodes of two

@@ -13,7 +13,7 @@ from ptcollect.errors import PipelineError
 from ptcollect.functional.ranks import active_ranks
 from ptcollect.leaves.modules import parameters_of, without_wrappers
 from ptcollect.leaves.tree import ROOT, name_leaves
-from ptcollect.options import RunOptions
+from ptcollect.options import RunOptions, refuse_unknown_options
 from ptcollect.stages.pipeline import Pipeline, read_pipeline
 
 Parameters: TypeAlias = "torch.nn.Module | Mapping[str, Any] | Iterable[Any]"
@@ -35,8 +35,9 @@ def read_gradient_pipeline(adapter: str, given: Any, second: Any, *, takes: str 
     return pipeline
 
 
-def refuse_derivatives(caller: str, options: RunOptions) -> None:
-    """Raise a PipelineError if `caller`, which works in place, is asked for derivatives or runs under `vmap`."""
+def check_options_in_place(caller: str, options: RunOptions) -> None:
+    """Raise if `caller`, which works in place, gets an unknown option, is asked for derivatives or is under `vmap`."""
+    refuse_unknown_options(options)
     if options.get("differentiable") is True or active_ranks.get():
         raise PipelineError(f"{caller} works in place; for derivatives or pc.vmap, use pipeline.update(tree, state)")
 

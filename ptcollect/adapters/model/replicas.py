@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any, TypeAlias
 
 import torch
@@ -12,15 +13,18 @@ from torch.nn.parameter import is_lazy
 from ptcollect.adapters.model.conflicts import refuse_dtensor_shards
 from ptcollect.adapters.model.layout import ModelLayout, find_routes
 from ptcollect.adapters.model.ranks import connect_ranks, ranks_of
+from ptcollect.functional.dispatch import run_for_adapter
 from ptcollect.leaves.dtensors import local
-from ptcollect.leaves.tree import Leaves
+from ptcollect.leaves.tree import Leaves, flatten
 from ptcollect.options import Group
 from ptcollect.reducers.average import average
 from ptcollect.reducers.broadcast import broadcast
-from ptcollect.reducers.replicas import FindDifferences, SameEverywhere
+from ptcollect.reducers.replicas import SameEverywhere, describe_differences
 from ptcollect.reducers.trimmed_mean import median_avg
+from ptcollect.runtime.engine import send_control
 from ptcollect.stages.chain import chain
 from ptcollect.stages.pipeline import Pipeline
+from ptcollect.step.control import Control
 from ptcollect.transforms.bucketize import DEVICE_CAP, bucketize
 
 BeforeWrite: TypeAlias = Callable[[str, Tensor, Tensor], None]
@@ -39,10 +43,13 @@ def find_differences(caller: str, pipeline: Pipeline, tensors: Leaves, group: Gr
     Raises:
         TreeMismatchError: another rank makes a different call.
     """
-    search = FindDifferences(find_routes(pipeline, tensors, group), caller)
-    if any((search.replicas or {}).values()):
-        search.update({name: each.detach() for name, each in tensors.items()}, None, group=group, donate=True)
-    return search.found
+    routes = find_routes(pipeline, tensors, group)
+    if not any(routes.values()):
+        return {}
+    leaves, _ = flatten({name: each.detach() for name, each in tensors.items()})
+    control = Control(caller, leaves=leaves, routes=routes, exchange=partial(describe_differences, leaves, routes))
+    found: dict[str, str] = send_control(control, {"group": group}).result
+    return found
 
 
 def align_replicas(pipeline: Pipeline, tensors: Leaves, group: Group | None, mode: str) -> None:
@@ -104,7 +111,7 @@ def combine_tensors(
     tree = tree or {"nothing": torch.empty(0, device="cpu")}
     state = pipeline.init(tree) | {"step": step} if pipeline.stateful else None
     options = options | {"missing": "zeros", "check": "every_step", "on_weights": True}
-    values, _ = pipeline.update(tree, state, **options)
+    values, _ = run_for_adapter(pipeline, tree, state, options)
     write_tensors({name: tree[name] for name in tensors if tree[name] is not None}, values, before_write)
 
 

@@ -16,11 +16,11 @@ from ptcollect.leaves.dtensors import is_dtensor, local, whole
 from ptcollect.leaves.tree import Leaves
 from ptcollect.options import Group
 from ptcollect.reducers.average import average
+from ptcollect.runtime.control import find_flags
 from ptcollect.runtime.process_groups import axes_of
 from ptcollect.stages.chain import chain
 from ptcollect.state.layout import State
 from ptcollect.state.replicas import Replicas, is_dtensor_mark, mark_dtensor
-from ptcollect.step.vote import find_flags
 from ptcollect.torch_internals.optimizers import get_local_optimizer, load_local_state
 
 

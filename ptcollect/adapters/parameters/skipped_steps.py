@@ -30,8 +30,8 @@ from ptcollect.adapters.optimizer_steps import list_parameters
 from ptcollect.adapters.samples import choose_witnesses
 from ptcollect.compiling import eager
 from ptcollect.leaves.gradients import are_finite, on_gradient
+from ptcollect.runtime.control import find_flags
 from ptcollect.runtime.engine import count_calls
-from ptcollect.step.vote import find_flags
 from ptcollect.torch_internals import count_autograd_nodes, count_collectives, graph_task
 
 _WITNESSES = 2  # parameters whose gradients are watched

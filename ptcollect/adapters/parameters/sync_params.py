@@ -8,12 +8,13 @@ import torch
 from typing_extensions import Unpack
 
 from ptcollect.adapters.handle import NO_STATE, require_state
-from ptcollect.adapters.model.arguments import Parameters, named, refuse_derivatives
+from ptcollect.adapters.model.arguments import Parameters, check_options_in_place, named
 from ptcollect.adapters.model.conflicts import check_conflicts
 from ptcollect.adapters.model.layout import describe_model
 from ptcollect.adapters.model.replicas import BeforeWrite, compare_replicas, write_tensors
 from ptcollect.compiling import eager
 from ptcollect.errors import PipelineError, TreeMismatchError
+from ptcollect.functional.dispatch import run_for_adapter
 from ptcollect.leaves.buffers import BufferChoice, select_buffers
 from ptcollect.leaves.modules import trained
 from ptcollect.leaves.tree import Leaves
@@ -74,7 +75,7 @@ def sync_params(
     True
     """
     offload = read_boolean("sync_params(offload=...)", offload)
-    refuse_derivatives("sync_params", options)
+    check_options_in_place("sync_params", options)
     pipeline = read_pipeline("sync_params", pipeline, module_or_params, takes="pipeline, module")
     if pipeline.works_on == "gradients":
         raise PipelineError(
@@ -123,7 +124,7 @@ def sync_tensors(
     options = {**options, "on_weights": True}
     if pipeline.quiet(state.get("step", 0)):
         options["donate"] = True  # nothing is sent, and most often nothing is changed: no copies to and fro
-    values, state = running.update(tree, state, **options)
+    values, state = run_for_adapter(running, tree, state, options)
     write_tensors(targets, values, before_write)
     return state
 

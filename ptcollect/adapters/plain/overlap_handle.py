@@ -31,14 +31,14 @@ from ptcollect.leaves.gradients import gradient_template, on_gradient, run_defer
 from ptcollect.leaves.sparse import predict_sparse
 from ptcollect.leaves.tree import Leaves, flatten
 from ptcollect.reducers.broadcast import broadcast
-from ptcollect.runtime.engine import start_in_backward
+from ptcollect.runtime.engine import send_control, start_control, start_in_backward
 from ptcollect.stages.pipeline import Pipeline
 from ptcollect.state.checkpoint import merged, quiet
 from ptcollect.state.layout import State
 from ptcollect.step.arrivals import Arrivals
+from ptcollect.step.control import Control
 from ptcollect.step.replica_probe import ReplicaProbe
 from ptcollect.step.usage import Usage
-from ptcollect.step.vote import Vote, encode_flags
 from ptcollect.torch_internals import when_backward_is_over
 from ptcollect.torch_internals.models import collect_parameter_ids
 
@@ -238,13 +238,12 @@ class Overlap(GradientHandle, Joinable):
 
     def _vote(self, **flags: bool) -> set[str]:
         """Return the `flags` that any rank has set, and each rank's count of calls since it started this step's."""
-        options: Any = {"group": self._options["group"], "missing": "zeros", "role": "vote"}
+        options = {"group": self._options["group"], "role": "vote"}
         while True:
             age = self._count_call() - self._turn
-            tree = encode_flags(flags | {f"age{i}": i == age % 16 for i in range(16)})
+            vote = Control("handle.wait()", flags | {f"age{i}": i == age % 16 for i in range(16)})
             with suppress(OutOfTurnError):  # a peer had started the call of another handle; that has failed now
-                result = Vote("handle.wait()")(tree, **options)
-                return {flag for flag, value in result.items() if value is not None}
+                return set(send_control(vote, options).flags)
 
     def _count_call(self) -> int:
         group = self._options["group"]
@@ -263,7 +262,7 @@ class Overlap(GradientHandle, Joinable):
         elif not futures.wait([job], timeout=1).done or job.exception() is None:
             # The call has all it needs, so the peers will come to the vote.
             self._count_call()
-            Vote("handle.wait()", f"overlap: {reason}").start({"failed": None}, group=self._options["group"])
+            start_control(Control("handle.wait()", failure=f"overlap: {reason}"), self._options["group"])
         futures.wait([job], timeout=1)  # so that the peers are told before this thread does anything else
 
     def _refuse_removed(self) -> None:

@@ -11,12 +11,13 @@ from typing_extensions import Unpack
 
 from ptcollect.adapters.drift import DriftCheck
 from ptcollect.adapters.handle import NO_STATE, require_state
-from ptcollect.adapters.model.arguments import Parameters, read_gradient_pipeline, refuse_derivatives
+from ptcollect.adapters.model.arguments import Parameters, check_options_in_place, read_gradient_pipeline
 from ptcollect.adapters.model.conflicts import check_conflicts
 from ptcollect.adapters.model.layout import ModelLayout, describe_model
 from ptcollect.adapters.model.replicas import compare_replicas
 from ptcollect.compiling import eager
 from ptcollect.errors import PipelineError, TreeMismatchError
+from ptcollect.functional.dispatch import run_for_adapter
 from ptcollect.leaves.gradients import run_deferred, write_gradients
 from ptcollect.leaves.modules import find_rescaled
 from ptcollect.leaves.tree import Leaves
@@ -67,8 +68,13 @@ def sync_grads(
     >>> model.weight.grad
     tensor([[2.]])
     """
-    refuse_derivatives("sync_grads", options)
+    check_options_in_place("sync_grads", options)
     pipeline = read_gradient_pipeline("sync_grads", pipeline, module_or_params)
+    return sync_checked_grads(pipeline, module_or_params, state, options)
+
+
+def sync_checked_grads(pipeline: Pipeline, module_or_params: Parameters, state: State | None, options: Any) -> State:
+    """`sync_grads` for adapters, which pass options of their own."""
     layout = describe_model(module_or_params)
     params = {name: p for name, p in layout.parameters.items() if p.requires_grad}
     check_conflicts("sync_grads", pipeline, layout, options.get("group"))
@@ -87,7 +93,8 @@ def reduce_gradients(pipeline: Pipeline, params: Leaves, state: State, options: 
     """Replace the gradients of `params` with the result of `pipeline`, and return the next state."""
     given = {name: p.grad for name, p in params.items()}
     writes: list[Callable[[], None]] = []
-    grads, state = pipeline.update(given, state, **{"missing": "zeros", **options, "like": params, "deferred": writes})
+    options = {"missing": "zeros", **options, "like": params, "deferred": writes}
+    grads, state = run_for_adapter(pipeline, given, state, options)
     run_deferred(writes)
     write_gradients(params, grads)
     return state

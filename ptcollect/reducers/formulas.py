@@ -1,0 +1,89 @@
+"""Reducers as formulas over ``[ranks, elements]``, which `vmap` computes without simulating their messages.
+
+With a codec, a formula uses the chunks and the keys of real ranks, and sums in their order: a codec can turn another
+last bit into another level.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any, NamedTuple, TypeAlias
+
+import torch
+from torch import Tensor
+
+from ptcollect.codecs.codec import Codec
+from ptcollect.codecs.rows import can_round_rows, round_rows
+from ptcollect.comm.comm import Comm
+from ptcollect.kernels.pool import allocate
+from ptcollect.leaves.finite import all_finite
+from ptcollect.reducers.averaging import finish_mean, partial_scale
+
+PlainFormula: TypeAlias = Callable[[Tensor, Mapping[str, Any]], Tensor]
+"""From ``[ranks, elements]`` and the reducer's options to a new tensor of that shape, or to one row for all ranks."""
+EncodedFormula: TypeAlias = Callable[[Tensor, Comm, Mapping[str, Any]], Tensor]
+"""The same with a codec. It may overwrite the rows; with ``options["records"]`` they become the ranks' residuals."""
+
+
+class Formula(NamedTuple):
+    """The result of a reducer that treats each element alone."""
+
+    plain: PlainFormula
+    encoded: EncodedFormula | None = None
+    covers: Callable[[Codec | None], bool] = lambda codec: True
+    """Whether `encoded` holds for a codec."""
+
+
+def average_rows(rows: Tensor) -> Tensor:
+    """Return the mean over the ranks."""
+    if not rows.is_floating_point():
+        return finish_mean(rows.sum(0), len(rows))
+    mean = rows.mean(0)
+    return mean if all_finite(mean) else (rows / len(rows)).sum(0)  # the sum may overflow where the mean does not
+
+
+def combine_rows(rows: Tensor, options: Mapping[str, Any]) -> Tensor:
+    """Return the mean over the ranks, or with ``op="sum"`` the sum."""
+    return rows.sum(0) if options.get("op") == "sum" else average_rows(rows)
+
+
+def send_rows(x: Tensor, comm: Comm, first_rank: int = 0, first_hop: int = 0) -> Tensor:
+    """Return what arrives of ``[ranks, elements]`` or ``[ranks, hops, elements]``."""
+    arrived = allocate(x.numel(), x.dtype, x.device).view(x.shape)
+    rows, places, hops = x.flatten(0, -2), arrived.flatten(0, -2), x.shape[1:-1].numel()
+    # On a device, a cast stops saturating all of its input if any element is not finite.
+    if can_round_rows(comm.codec) and (x.is_cpu or all_finite(x)):
+        round_rows(comm.codec, rows, places)
+    else:
+        for index, (row, place) in enumerate(zip(rows, places, strict=True)):
+            sender = comm.replace(rank=(first_rank + index // hops) % comm.size, _hop=first_hop + index % hops)
+            sender.accumulate(sender.encode(row), place, keep=0.0)
+    return arrived
+
+
+def send_and_record(x: Tensor, comm: Comm, first_rank: int = 0, first_hop: int = 0) -> Tensor:
+    """Return what arrives, and leave the error in `x`."""
+    arrived = send_rows(x, comm, first_rank, first_hop)
+    x.sub_(arrived)
+    return arrived
+
+
+def split_chunks(rows: Tensor) -> Iterator[tuple[int, Tensor]]:
+    """Yield the longer chunks and then the shorter: the index of the first, and ``[ranks, chunks, elements]``."""
+    size, longer = divmod(rows.shape[1], len(rows))
+    for first, count, length in ((0, longer, size + 1), (longer, len(rows) - longer, size)):
+        if count and length:  # a ring pads empty chunks, but no result depends on the padding
+            yield first, rows.narrow(1, first * (size + 1), count * length).view(len(rows), count, length)
+
+
+def average_in_order(rows: Tensor) -> Tensor:
+    """Return the mean over the ranks, summed in their order."""
+    total, scale = torch.zeros_like(rows[0]), partial_scale(rows.dtype, len(rows))
+    for row in rows:
+        total.add_(row, alpha=scale)
+    return finish_mean(total, len(rows))
+
+
+def encode_once(plain: PlainFormula) -> EncodedFormula:
+    """Return the formula of a reducer that applies `plain` to every rank's packet."""
+    return lambda rows, comm, options: plain(send_and_record(rows, comm), options)

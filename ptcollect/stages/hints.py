@@ -1,0 +1,28 @@
+"""`EngineHints`: what the engine's fast paths may assume of a built-in stage."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+
+class EngineHints(NamedTuple):
+    """Facts that let the engine do less work. The defaults are safe for any stage, so a custom one needs none."""
+
+    takes_donated: bool = False
+    """Whether a transform may be given a `Donated` tree, and passes on as `Donated` only what it no longer holds."""
+    reads_paths: bool = True
+    """Whether it needs one leaf per parameter, by name; otherwise it may be given a flat buffer."""
+    defers_writes: bool = False
+    """Whether it never reads the results of a reducer, so that they can be written when the step has proved finite."""
+    never_fails: bool = False
+    """Whether it cannot raise or skip a step, so that residuals can be committed before it runs."""
+    starts_early: bool = True
+    """Whether it can run bucket by bucket during backward; False if it communicates once for the whole tree."""
+    skips_sparse: bool = False
+    """Whether sparse gradients bypass it, although it keeps state."""
+    skips_with: float | None = None
+    """The value of all gradients in a step that is skipped for NaN or Inf, if the stage chooses one."""
+    packs_state: bool = False
+    """Whether its state holds packets, which autograd cannot trace."""
+    mesh_dim: str | None = None
+    """The mesh dim that it names, if any."""

@@ -1,0 +1,67 @@
+"""`Schedule`: the steps at which a stage with local steps communicates."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+
+_SEARCHED_STEPS = 100_000
+
+
+@dataclass(frozen=True)
+class Schedule:
+    """The rounds of a transform that takes local steps; declare it as `Transform.round_schedule`.
+
+    The transform then gets `quiet`, and `attach` and `plan` know the length of a round. In a step that neither sends
+    nor applies anything, it must return its tree and state unchanged, because handles do not call it then.
+
+    >>> import ptcollect as pc
+    >>> [step for step in range(9) if not pc.Schedule(every=3).is_quiet(step)]
+    [2, 5, 8]
+    """
+
+    every: int
+    """The number of steps in a round. The first round is at step ``every - 1``."""
+    fragments: int = 1
+    """The number of parts of the tree, which are sent at even intervals within a round."""
+    delay: int = 0
+    """The number of steps between sending a fragment and applying it."""
+    dense: int = 0
+    """The number of initial steps that are each a round."""
+
+    def find_sent_fragment(self, step: int) -> int | None:
+        """Return the fragment that is sent at `step`, or None."""
+        if step < self.dense:
+            return 0
+        for fragment in range(self.fragments):
+            lead = fragment * self.every // self.fragments
+            if (step - self.dense + 1 + lead) % self.every == 0:
+                return fragment
+        return None
+
+    def find_applied_fragment(self, step: int) -> int | None:
+        """Return the fragment whose mean is applied at `step`, or None."""
+        return self.find_sent_fragment(step - self.delay) if step >= self.delay else None
+
+    def is_quiet(self, step: int) -> bool:
+        """Return whether no rank waits for another at `step`."""
+        return self.find_applied_fragment(step) is None
+
+    def is_idle(self, step: int) -> bool:
+        """Return whether nothing is sent or applied at `step`."""
+        return self.is_quiet(step) and self.find_sent_fragment(step) is None
+
+    def count_rounds(self, step: int) -> int:
+        """Return how many rounds have ended before `step`."""
+        return min(step, self.dense) + max(step - self.dense, 0) // self.every
+
+
+def measure_period(is_quiet: Callable[[int], bool]) -> int:
+    """Return the length of the first round with local steps, for a stage that declares only those."""
+    local_steps = 0
+    for step in range(_SEARCHED_STEPS):
+        if is_quiet(step):
+            local_steps += 1
+        elif local_steps:
+            return local_steps + 1
+    return 1
