@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import inspect
 import itertools
 from collections.abc import Callable, Mapping, Sequence
 from operator import attrgetter
@@ -85,15 +86,36 @@ def ignore_hint(function: str, option: str) -> None:
 
 # Stages
 
+
+def accept_comm(function: F) -> F:
+    """Let `function` take its argument ``context`` as ``comm=``."""
+
+    @functools.wraps(function)
+    def adapted(*args: Any, **kwargs: Any) -> Any:
+        if "comm" in kwargs:
+            warn(f"{function.__name__}(comm=...)", "pass it by position, or as context=")
+            kwargs["context"] = kwargs.pop("comm")
+        return function(*args, **kwargs)
+
+    signature = inspect.signature(function)
+    parameters = [p.replace(default=None) if p.name == "context" else p for p in signature.parameters.values()]
+    parameters.append(inspect.Parameter("deprecated", inspect.Parameter.VAR_KEYWORD))
+    vars(adapted)["__signature__"] = signature.replace(parameters=parameters)
+    return cast("F", adapted)
+
+
 _FLAGS = ("takes_donated", "reads_paths", "defers_writes", "never_fails", "starts_early", "skips_sparse", "skips_with")
 
 
 class StageSpellings:
-    """The flags that are now the fields of `EngineHints`."""
+    """The flags that are now the fields of `EngineHints`, and ``comm=`` in the methods of built-in stages."""
 
     def __init_subclass__(cls, **kwargs: Any) -> None:
         super().__init_subclass__(**kwargs)
         members, base = vars(cls), cast("Any", cls)
+        if cls.__module__.startswith("ptcollect."):
+            for name in members.keys() & {"apply", "sent", "together"}:
+                setattr(cls, name, accept_comm(members[name]))
         flags = {name: members[name] for name in _FLAGS if isinstance(members.get(name), (bool, float))}
         if flags:
             base.engine_hints = property(lambda stage: cast("Any", super(base, stage)).engine_hints._replace(**flags))

@@ -64,11 +64,11 @@ def broadcast_entries(entries: State, group: Group | None) -> State:
     return received
 
 
-async def _collect_entries(own: State, slot: int, comm: Context) -> State:
+async def _collect_entries(own: State, slot: int, context: Context) -> State:
     """Return the entries of all ranks by slot on the first of them, dim by dim."""
     found = {str(slot): own}
-    for axis in comm.axes:
-        along = for_control(comm, axis, "state_dict")
+    for axis in context.axes:
+        along = for_control(context, axis, "state_dict")
         if along.rank:
             mine = serialize(found)
             await along.exchange(send={0: _size(mine)}, recv={})

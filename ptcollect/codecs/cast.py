@@ -73,7 +73,7 @@ class Cast(Codec):
 _KINDS = {torch.bfloat16: Kind.BF16, torch.float16: Kind.FP16}
 
 
-class Gathering(Cast):
+class GatheringCast(Cast):
     """float32 in a packet of its own. It lets a kernel read a dense bucket's leaves where they lie."""
 
     @functools.cached_property

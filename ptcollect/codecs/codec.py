@@ -31,8 +31,8 @@ class KeyGenerator(torch.Generator):
 class Key:
     """Identifies one encoding; a stochastic codec must derive all its randomness from it.
 
-    A transform can use one too: ``Key(comm.step, "name", 0, 0)`` gives all ranks the same random stream, and
-    ``comm.rank`` as the third field gives each rank a different one.
+    A transform can use one too: ``Key(context.step, "name", 0, 0)`` gives all ranks the same random stream, and
+    ``context.rank`` as the third field gives each rank a different one.
 
     >>> import torch, ptcollect as pc
     >>> key = pc.codecs.Key(step=3, path="fc.weight", rank=1, hop=0)

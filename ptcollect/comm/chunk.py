@@ -10,7 +10,7 @@ from typing import Any, Concatenate, Generic, ParamSpec
 import torch
 from torch import Tensor
 
-from ptcollect.codecs.cast import Gathering, Saturating
+from ptcollect.codecs.cast import GatheringCast, Saturating
 from ptcollect.codecs.codec import Key
 from ptcollect.comm.comm import Comm
 from ptcollect.comm.pieces import cut_windows, run_pieces
@@ -174,7 +174,7 @@ class Chunk:
             self.check(form.view_floats(packet.data, packet.numel))
 
 
-_FLOAT32 = Gathering(torch.float32)
+_FLOAT32 = GatheringCast(torch.float32)
 
 
 def round_result(wide: Row, out: Row, residual: Row | None, *, adds: bool = True) -> None:

@@ -13,7 +13,7 @@ from rich.filesize import decimal
 from rich.markup import escape
 from rich.table import Table
 
-Row = dict[str, Any]
+Candidate = dict[str, Any]
 ALL_PAIRS = 12  # more pairs than that are summed up
 LEGEND = (
     "",
@@ -24,7 +24,7 @@ LEGEND = (
 MARK = "[bold red]FAILED[/bold red]"
 
 
-def show(measured: Row) -> None:
+def show(measured: Candidate) -> None:
     """Print what was measured, one table a subject."""
     console = Console(width=None if sys.stdout.isatty() else 120, highlight=False, emoji=False)
     hosts = len(set(measured["hosts"]))
@@ -56,7 +56,7 @@ def _table(title: str, *headings: str) -> Table:
     return table
 
 
-def _link(measured: Row) -> Table:
+def _link(measured: Candidate) -> Table:
     rates = {"bandwidth": measured["bandwidth"]}
     if measured.get("one_connection"):
         rates = {"one connection": measured["one_connection"], measured["transport"]: measured["bandwidth"]}
@@ -75,7 +75,7 @@ def _link(measured: Row) -> Table:
     return table
 
 
-def _codecs(rows: Sequence[Row]) -> Table:
+def _codecs(rows: Sequence[Candidate]) -> Table:
     size = rows[0]["bytes"] / 2**20
     title = f"\ncodecs on rank 0, {size:.3g} MiB of float32; copies: time of copying the same, the limit"
     table = _table(title, "codec", "wire", "encode", "copies", "min-max", "decode", "copies", "min-max")
@@ -87,7 +87,7 @@ def _codecs(rows: Sequence[Row]) -> Table:
     return table
 
 
-def _speed(row: Row) -> tuple[str, str, str]:
+def _speed(row: Candidate) -> tuple[str, str, str]:
     if row["seconds"] is None:
         return MARK, "", ""
     copies = row["copies"]
@@ -98,7 +98,7 @@ def _speed(row: Row) -> tuple[str, str, str]:
     )
 
 
-def _pipelines(name: str, rows: Sequence[Row]) -> Table:
+def _pipelines(name: str, rows: Sequence[Candidate]) -> Table:
     size, leaves = rows[0]["bytes"], rows[0]["leaves"]
     title = f"\n{name}: {decimal(size)} of float32 in {leaves} {'leaf' if leaves == 1 else 'leaves'}"
     headings = ("pipeline", "time", "min-max", "ratio", "min-max", "sent", "limit", "of limit", "off by")

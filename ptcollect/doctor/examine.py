@@ -12,7 +12,7 @@ from ptcollect.doctor.agreement import CHECKS, alone
 from ptcollect.doctor.facts import Facts
 from ptcollect.doctor.finding import Finding
 from ptcollect.doctor.launch import Launch, connect
-from ptcollect.doctor.meeting import POLL_SECONDS, Meeting, Report
+from ptcollect.doctor.meeting import POLL_SECONDS, Meeting, RankReport
 from ptcollect.doctor.network import LARGE, check_group, check_pairs
 
 STEPS = 8  # how many timeouts an examination can last at most, if everything that can hang does
@@ -31,7 +31,7 @@ class Examination:
 
     findings: list[Finding]
     facts: list[Facts] = field(default_factory=list)
-    reports: dict[int, Report] = field(default_factory=dict)
+    reports: dict[int, RankReport] = field(default_factory=dict)
 
     @property
     def code(self) -> int:
@@ -64,8 +64,8 @@ def examine(launch: Launch, facts: Facts, timeout: float) -> tuple[Meeting, Exam
     return meeting, Examination([*findings, *silent, *_summary(everyone, reports)], everyone, reports)
 
 
-def _network(meeting: Meeting, facts: Facts) -> Report:
-    report = Report()
+def _network(meeting: Meeting, facts: Facts) -> RankReport:
+    report = RankReport()
     meeting.at("pairs")
     if "gloo" in facts.backend:  # otherwise the private group finds its own address, which ring_reduce checks
         check_pairs(meeting, report)
@@ -81,7 +81,7 @@ def _network(meeting: Meeting, facts: Facts) -> Report:
     return report
 
 
-def _summary(facts: Sequence[Facts], reports: dict[int, Report]) -> list[Finding]:
+def _summary(facts: Sequence[Facts], reports: dict[int, RankReport]) -> list[Finding]:
     """What the ranks found on the network, in one line a subject."""
     findings = _pairs(facts, reports)
     findings += dict.fromkeys(finding for report in reports.values() for finding in report.findings)
@@ -95,7 +95,7 @@ def _summary(facts: Sequence[Facts], reports: dict[int, Report]) -> list[Finding
     return findings
 
 
-def _pairs(facts: Sequence[Facts], reports: dict[int, Report]) -> list[Finding]:
+def _pairs(facts: Sequence[Facts], reports: dict[int, RankReport]) -> list[Finding]:
     bound = {each.rank: each.bound for each in facts}
     findings = []
     broken = {pair: why for report in reports.values() for pair, why in report.broken_pairs.items()}

@@ -19,7 +19,7 @@ GRACE_SECONDS = 2.0  # for what is as good as done
 
 
 @dataclass
-class Report:
+class RankReport:
     """What one rank found on the network; travels to rank 0 as JSON."""
 
     findings: list[Finding] = field(default_factory=list)
@@ -94,19 +94,19 @@ class Meeting:
         """Leave word of what this rank is about to do."""
         self.store.set(f"at/{self.launch.rank}", step)
 
-    def report(self, report: Report) -> None:
+    def report(self, report: RankReport) -> None:
         """Hand in what this rank found."""
         self.store.set(f"report/{self.launch.rank}", json.dumps(asdict(report)))
 
-    def reports(self, within: float) -> tuple[dict[int, Report], list[Finding]]:
+    def reports(self, within: float) -> tuple[dict[int, RankReport], list[Finding]]:
         """All reports by rank, and a finding for those that do not come in time."""
         deadline = time.monotonic() + within
-        come: dict[int, Report] = {}
+        come: dict[int, RankReport] = {}
         for rank in range(self.launch.world_size):
             if self._comes(f"report/{rank}", max(POLL_SECONDS, deadline - time.monotonic())):
                 content = json.loads(self.store.get(f"report/{rank}"))
                 findings = [Finding(**each) for each in content.pop("findings")]
-                come[rank] = Report(findings, **content)
+                come[rank] = RankReport(findings, **content)
         silent = [rank for rank in range(self.launch.world_size) if rank not in come]
         return come, [self._silent(rank) for rank in silent]
 

@@ -14,7 +14,7 @@ from torch.testing import assert_close
 
 import ptcollect as pc
 from ptcollect.doctor.finding import Finding
-from ptcollect.doctor.meeting import Meeting, Report
+from ptcollect.doctor.meeting import Meeting, RankReport
 from ptcollect.measure.tournament import opponents
 from ptcollect.runtime.engine import describe_transport
 from ptcollect.runtime.transports.transport import first_line
@@ -29,7 +29,7 @@ class PairError(Exception):
 # Pairs --------------------------------------------------------------------------------------------------------------
 
 
-def check_pairs(meeting: Meeting, report: Report) -> None:
+def check_pairs(meeting: Meeting, report: RankReport) -> None:
     """Send between every two ranks, both ways, small and large.
 
     Each pair has a group of its own, because gloo closes all connections of a group when one wait times out. Pairs
@@ -96,7 +96,7 @@ def _try_pair(meeting: Meeting, peer: int, pair: str, patience: float) -> dict[s
 # All ranks ----------------------------------------------------------------------------------------------------------
 
 
-def check_group(meeting: Meeting, report: Report, device: str, backend: str) -> None:
+def check_group(meeting: Meeting, report: RankReport, device: str, backend: str) -> None:
     """Make a group of all ranks, time its first collectives, and a call of ptcollect, each against known values."""
     rank, n = meeting.launch.rank, meeting.launch.world_size
     total = float(n * (n + 1) // 2)

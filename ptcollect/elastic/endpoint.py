@@ -11,7 +11,7 @@ from ptcollect.runtime.process_groups import own_address
 _WILDCARDS = ("0.0.0.0", "::")
 
 
-class Endpoint(NamedTuple):
+class ListenAddress(NamedTuple):
     """The addresses of one process."""
 
     host: str
@@ -29,7 +29,7 @@ class Endpoint(NamedTuple):
         return f"{host}:{port + self.offset}" if port else host
 
 
-def choose_endpoint(head: str, host: str, advertise: str, ports: Sequence[int]) -> Endpoint:
+def choose_endpoint(head: str, host: str, advertise: str, ports: Sequence[int]) -> ListenAddress:
     """Return the endpoint for these options of `lighthouse`, whose own host is `head`."""
     local = own_address(head) if not host or host in _WILDCARDS else host
     public, port = (local, None) if advertise in ("", None) else split_address(advertise, "lighthouse(advertise=...)")
@@ -46,4 +46,4 @@ def choose_endpoint(head: str, host: str, advertise: str, ports: Sequence[int]) 
             f"lighthouse(advertise={advertise!r}): ports= would be forwarded from {min(ports) + offset} to "
             f"{max(ports) + offset}; expected ports from 1 to 65535"
         )
-    return Endpoint(host or local, local, public, offset)
+    return ListenAddress(host or local, local, public, offset)

@@ -92,8 +92,8 @@ class _GatherRows(Pipeline):
     result = "other"
     consensus = True
 
-    async def apply(self, tree: Leaves, state: StageStates, comm: Context) -> tuple[Leaves, StageStates]:
-        rows = await gather_numbers(tree["reports"][0].tolist(), for_control(comm, None, self.name))
+    async def apply(self, tree: Leaves, state: StageStates, context: Context) -> tuple[Leaves, StageStates]:
+        rows = await gather_numbers(tree["reports"][0].tolist(), for_control(context, None, self.name))
         return {"reports": tree["reports"].new_tensor(rows)}, state
 
 

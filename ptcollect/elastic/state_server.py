@@ -19,7 +19,7 @@ from urllib.parse import quote, unquote, urlsplit
 from weakref import WeakValueDictionary
 
 from ptcollect.elastic.download import KEEPALIVE_SECONDS, Connection, fill_snapshot
-from ptcollect.elastic.endpoint import Endpoint
+from ptcollect.elastic.endpoint import ListenAddress
 from ptcollect.elastic.snapshot import Snapshot, allocate_payload, take_snapshot
 from ptcollect.runtime.addresses import listen
 from ptcollect.runtime.connections import keep_alive
@@ -51,7 +51,7 @@ class StateServer:
         token: str = "",
         on_renew: Callable[[str], None] = lambda name: None,
         *,
-        endpoint: Endpoint | None = None,
+        endpoint: ListenAddress | None = None,
     ) -> None:
         self.payload: dict[str, Any] | None = None
         self.running_round = ""
@@ -63,7 +63,9 @@ class StateServer:
         self._server = ThreadingHTTPServer((host, port), handler, bind_and_activate=False)
         self._server.socket.close()
         self._server.socket = listener
-        self.origin = f"http://{(endpoint or Endpoint(host, host, host)).advertise_port(listener.getsockname()[1])}"
+        self.origin = (
+            f"http://{(endpoint or ListenAddress(host, host, host)).advertise_port(listener.getsockname()[1])}"
+        )
         self.nonce = secrets.token_hex(16)
         self.address = build_address(self.origin, self.nonce, token)
         threading.Thread(target=self._server.serve_forever, args=(0.1,), name="ptcollect state", daemon=True).start()

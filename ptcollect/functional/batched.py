@@ -32,14 +32,14 @@ from ptcollect.transforms.thin_products import project, subtract_outer
 from ptcollect.transforms.tiles import Tiles
 
 
-def batch_ranks(pipeline: Pipeline, leaves: Leaves, comm: Context) -> Pipeline | None:
+def batch_ranks(pipeline: Pipeline, leaves: Leaves, context: Context) -> Pipeline | None:
     """Return the equivalent of `pipeline` for all ranks at once, or None if it has to be simulated."""
     if isinstance(pipeline, Reducer):
-        return _BatchedReducer(pipeline.factory, pipeline.options) if _has_formula(pipeline, leaves, comm) else None
+        return _BatchedReducer(pipeline.factory, pipeline.options) if _has_formula(pipeline, leaves, context) else None
     stage, children = pipeline.wrapper or pipeline, pipeline.children()
     if not (stage.is_builtin and isinstance(stage, (Chain, Setting, ErrorFeedback, LowRank, Tiles))) or children[1:]:
         return None
-    inner = batch_ranks(children[0], leaves, stage.inside(comm) if isinstance(stage, Setting) else comm)
+    inner = batch_ranks(children[0], leaves, stage.inside(context) if isinstance(stage, Setting) else context)
     if inner is None:
         return None
     if isinstance(stage, (LowRank, Tiles)):
@@ -49,27 +49,27 @@ def batch_ranks(pipeline: Pipeline, leaves: Leaves, comm: Context) -> Pipeline |
     return pipeline.with_children([inner])
 
 
-def _has_formula(reducer: Reducer, leaves: Leaves, comm: Context) -> bool:
+def _has_formula(reducer: Reducer, leaves: Leaves, context: Context) -> bool:
     formula = reducer.factory.formula
-    if formula is None or formula.encoded is None or not formula.covers(comm.codec):
+    if formula is None or formula.encoded is None or not formula.covers(context.codec):
         return False
     # Only the first rank records the rounding of a 16-bit sum.
     dtypes = {torch.float32, torch.float64, *(HALVES if reducer.result != "sum" else ())}
     fits = all(leaf.dtype in dtypes for leaf in leaves.values() if has_fractions(leaf))
-    return fits and len(comm.axes) == 1 and comm.size > 1
+    return fits and len(context.axes) == 1 and context.size > 1
 
 
 class _BatchedReducer(Reducer):
-    async def apply(self, tree: Leaves, state: StageStates, comm: Context) -> tuple[Leaves, StageStates]:
-        residuals, n, alone = comm.residuals, comm.size, self._find_alone_size(comm)
+    async def apply(self, tree: Leaves, state: StageStates, context: Context) -> tuple[Leaves, StageStates]:
+        residuals, n, alone = context.residuals, context.size, self._find_alone_size(context)
         formula: Any = self.factory.formula
-        options = dict(self.options) | {"step": comm.step, "records": residuals is not None}
+        options = dict(self.options) | {"step": context.step, "records": residuals is not None}
         if self.factory.check is not None:
             self.factory.check(options, n)
         results = {path: leaf.clone() for path, leaf in tree.items() if not leaf.numel()}
-        for spec in comm.wire.buckets({path: leaf[0] for path, leaf in tree.items()}, alone, comm.streamed):
+        for spec in context.wire.buckets({path: leaf[0] for path, leaf in tree.items()}, alone, context.streamed):
             like = tree[spec.paths[0]]
-            inside = comm_for(spec, like, comm, self.axis, self.name)
+            inside = comm_for(spec, like, context, self.axis, self.name)
             rows = allocate(n * sum(spec.sizes), inside.dtype, like.device).view(n, -1)
             places = dict(zip(spec.paths, rows.split_with_sizes(spec.sizes, 1), strict=True))
             for path, place in places.items():
@@ -135,12 +135,12 @@ class _BatchedLowRank(LowRank):
 
     name = LowRank.name
 
-    async def update(self, inner: Pipeline, tree: Leaves, state: State, comm: Context) -> tuple[Leaves, State]:
-        residuals, lost_p, lost_q, n = comm.residuals, Residuals(), Residuals(), comm.size
+    async def update(self, inner: Pipeline, tree: Leaves, state: State, context: Context) -> tuple[Leaves, State]:
+        residuals, lost_p, lost_q, n = context.residuals, Residuals(), Residuals(), context.size
         sums = tree if residuals is None else residuals.added(tree)
         sizes = {path: size[:-1] for path, leaf in sums.items() if (size := self._thin(leaf[0]))}
         matrices = {path: sums[path].to(wide_dtype(sums[path].dtype)).view(n, *size) for path, size in sizes.items()}
-        is_encoded = comm.codec is not None or bool(comm.wire.dtypes) or any(s.loses for s in inner.all_stages())
+        is_encoded = context.codec is not None or bool(context.wire.dtypes) or any(s.loses for s in inner.all_stages())
 
         def multiply(bases: Leaves, *, transposed: bool = False) -> Leaves:
             def on_rank(matrix: Tensor, basis: Tensor) -> Tensor:
@@ -150,12 +150,14 @@ class _BatchedLowRank(LowRank):
                 return {path: _map_ranks(on_rank, matrix, bases[path]) for path, matrix in matrices.items()}
             return project(matrices, bases, transposed=transposed)
 
-        inside = comm.replace(residuals=residuals and lost_p)
+        inside = context.replace(residuals=residuals and lost_p)
         out, _ = await inner.apply(sums | multiply(state["basis"]), (), inside)
         ps = orthonormal({path: out[path][0] for path in matrices})
         own_ps = {path: p.expand(n, *p.shape) for path, p in ps.items()}
         own_qs = multiply(own_ps, transposed=True)
-        inside = comm.replace(residuals=residuals and lost_q, wire=replace(comm.wire, draw=f"{comm.wire.draw}Q of "))
+        inside = context.replace(
+            residuals=residuals and lost_q, wire=replace(context.wire, draw=f"{context.wire.draw}Q of ")
+        )
         qs = {path: q[0] for path, q in (await inner.apply(own_qs, (), inside))[0].items()}
 
         left = round_factors(ps)

@@ -46,15 +46,15 @@ class _Section(Pipeline):
     def __repr__(self) -> str:
         return f"{self.role or 'the forward pass of '}{self.inner!r}"
 
-    def sent(self, paths: frozenset[str], comm: Context) -> Sent:
-        return self.inner.sent(paths, comm.replace(step=self.outer.step))
+    def sent(self, paths: frozenset[str], context: Context) -> Sent:
+        return self.inner.sent(paths, context.replace(step=self.outer.step))
 
     def quiet(self, step: int) -> bool:
         return self.inner.quiet(self.outer.step)
 
-    async def apply(self, tree: Leaves, state: StageStates, comm: Context) -> tuple[Leaves, StageStates]:
+    async def apply(self, tree: Leaves, state: StageStates, context: Context) -> tuple[Leaves, StageStates]:
         outer = self.outer
-        inside = comm.replace(step=outer.step, wire=outer.wire, structure=outer.structure, common=outer.common)
+        inside = context.replace(step=outer.step, wire=outer.wire, structure=outer.structure, common=outer.common)
         return await self.inner.apply(tree, state, inside)
 
 
@@ -67,12 +67,12 @@ class StateLayout:
 
 
 @dataclass(frozen=True)
-class Operation:
+class TracedCall:
     """All of a collective that is no tensor. Its tensors are the leaves `paths`, followed by those of the state."""
 
     stage: Pipeline
     paths: tuple[str, ...]
-    comm: Context
+    context: Context
     options: Mapping[str, Any]
     call_number: int
     """Ranks compare it, so that they differentiate the same call."""
@@ -87,14 +87,14 @@ class Operation:
     @property
     def is_elementwise(self) -> bool:
         """Whether a batch can be treated as more elements of each leaf."""
-        return self.comm.wire.codec is None and is_elementwise(self._select_pipeline())
+        return self.context.wire.codec is None and is_elementwise(self._select_pipeline())
 
-    def differentiate(self, kind: str, paths: Sequence[str]) -> Operation:
+    def differentiate(self, kind: str, paths: Sequence[str]) -> TracedCall:
         """Return the operation that maps tangents (``"jvp"``) or cotangents (``"backward"``), uncompressed."""
         return replace(
             self,
             paths=tuple(paths),
-            comm=self.comm.replace(wire=Wire(bucketize=self.comm.wire.bucketize)),
+            context=self.context.replace(wire=Wire(bucketize=self.context.wire.bucketize)),
             options={**self.options, "check": "every_step"},
             layout=StateLayout(),
             derivatives=(*self.derivatives, kind),
@@ -115,7 +115,7 @@ class Operation:
 
     def _perform_on_rank(self, pipeline: Pipeline, tensors: Sequence[Tensor]) -> Sequence[Tensor]:
         role = "".join(f"the {kind} pass of " for kind in reversed(self.derivatives))
-        section = _Section(pipeline, role, self.comm)
+        section = _Section(pipeline, role, self.context)
         try:
             return self._flatten(section, *engine.run(section, *self._unflatten(section, tensors), self.options))
         except (TreeMismatchError, PeerLostError) as error:
@@ -126,15 +126,15 @@ class Operation:
     def _perform_stacked(self, pipeline: Pipeline, tensors: Sequence[Tensor]) -> Sequence[Tensor]:
         # `shard` rounds the mean of integers once, which one kernel per axis would not.
         if self.is_elementwise and (isinstance(pipeline, Reducer) or all(map(has_fractions, tensors))):
-            return [reduce_stacked(pipeline, *leaf, self.comm) for leaf in zip(self.paths, tensors, strict=True)]
+            return [reduce_stacked(pipeline, *leaf, self.context) for leaf in zip(self.paths, tensors, strict=True)]
         if isinstance(pipeline, SameEverywhere):
-            compare_stacked(pipeline, dict(zip(self.paths, tensors, strict=True)), self.comm)
+            compare_stacked(pipeline, dict(zip(self.paths, tensors, strict=True)), self.context)
             return tensors
-        if (batched := batch_ranks(pipeline, dict(zip(self.paths, tensors, strict=False)), self.comm)) is not None:
+        if (batched := batch_ranks(pipeline, dict(zip(self.paths, tensors, strict=False)), self.context)) is not None:
             return self._perform_batched(batched, [tensor.contiguous() for tensor in tensors])
-        section = _Section(simplify(pipeline, compressed=self.comm.wire.codec is not None), "", self.comm)
+        section = _Section(simplify(pipeline, compressed=self.context.wire.codec is not None), "", self.context)
         trees, states = zip(*(self._unflatten(section, row) for row in split_batch(tensors)), strict=True)
-        axes: Any = {name: axis.size for name, axis in self.comm.axes.items()}
+        axes: Any = {name: axis.size for name, axis in self.context.axes.items()}
         run = simulate(section, trees, states, axes=axes, check="off")  # one program: the ranks cannot differ
         _refuse_different_numbers(pipeline, [unnamed(section.state_names, state) for state in run.states])
         rows = [self._flatten(section, *result) for result in zip(run.trees, run.states, strict=True)]
@@ -143,7 +143,7 @@ class Operation:
     def _perform_batched(self, pipeline: Pipeline, tensors: Sequence[Tensor]) -> Sequence[Tensor]:
         leaves, state = dict(zip(self.paths, tensors, strict=False)), self.layout.before(tensors[len(self.paths) :])
         try:
-            pipeline.apply(leaves, state, self.comm).send(None)
+            pipeline.apply(leaves, state, self.context).send(None)
         except StopIteration as end:
             leaves, state = end.value
             return self._flatten(pipeline, leaves, named(pipeline.state_names, state))
@@ -151,7 +151,7 @@ class Operation:
 
     def _unflatten(self, section: Pipeline, tensors: Sequence[Tensor]) -> tuple[Leaves, dict[str, Any]]:
         stage_states = self.layout.before(tensor.contiguous() for tensor in tensors[len(self.paths) :])
-        step = self.call_number if self.derivatives else self.comm.step
+        step = self.call_number if self.derivatives else self.context.step
         return dict(zip(self.paths, tensors, strict=False)), make_state(step, named(section.state_names, stage_states))
 
     def _flatten(self, section: Pipeline, tree: Leaves, state: dict[str, Any]) -> list[Tensor]:
@@ -169,14 +169,14 @@ def _refuse_different_numbers(pipeline: Pipeline, states: Sequence[StageStates])
             )
 
 
-def run_collective(operation: Operation, rank: Tensor | None, tensors: Sequence[Tensor]) -> tuple[Tensor, ...]:
+def run_collective(operation: TracedCall, rank: Tensor | None, tensors: Sequence[Tensor]) -> tuple[Tensor, ...]:
     """Run `operation` where transforms see it. `rank` is batched by the vmap over virtual ranks, and by no other."""
     return tuple(_Collective.apply(operation, rank, *tensors))  # type: ignore[no-untyped-call]  # torch's is untyped
 
 
 class _Collective(torch.autograd.Function):
     @staticmethod
-    def forward(operation: Operation, rank: Tensor | None, *tensors: Tensor) -> tuple[Tensor, ...]:
+    def forward(operation: TracedCall, rank: Tensor | None, *tensors: Tensor) -> tuple[Tensor, ...]:
         # Results may be views of one bucket, which autograd would not let the caller write to.
         return tuple(result.detach() for result in operation.perform([tensor.detach() for tensor in tensors]))
 
@@ -197,7 +197,7 @@ class _Collective(torch.autograd.Function):
         return _map_derivative(ctx, "jvp", tangents[2:])
 
     @staticmethod
-    def vmap(info: Any, dims: Any, operation: Operation, rank: Tensor | None, *tensors: Tensor) -> tuple[Any, int]:
+    def vmap(info: Any, dims: Any, operation: TracedCall, rank: Tensor | None, *tensors: Tensor) -> tuple[Any, int]:
         pairs = zip(tensors, dims[2:], strict=True)
         batches = [x.expand(info.batch_size, *x.shape) if dim is None else x.movedim(dim, 0) for x, dim in pairs]
         if dims[1] is not None:

@@ -13,7 +13,7 @@ from ptcollect import deprecated
 from ptcollect.comm.context import Axis, Context
 from ptcollect.comm.nonfinite import NonFinite
 from ptcollect.comm.wire import Wire
-from ptcollect.functional.collective import Operation, StateLayout, run_collective
+from ptcollect.functional.collective import StateLayout, TracedCall, run_collective
 from ptcollect.functional.ranks import differs_by_rank
 from ptcollect.leaves.dtypes import wide_dtype
 from ptcollect.leaves.finite import all_finite
@@ -52,7 +52,7 @@ class TracedContext(Context):
     virtual_rank: Tensor | None
     """The batched rank under `vmap`; None on real ranks."""
     is_dry: bool = False
-    """See `Operation.is_dry`."""
+    """See `TracedCall.is_dry`."""
 
     async def apply(self, pipeline: Any, tree: Leaves, state: StageStates) -> tuple[Leaves, StageStates]:
         return await self.lift(pipeline).apply(tree, state, self)
@@ -74,7 +74,7 @@ class TracedContext(Context):
         layout = StateLayout(rebuild, rebuild)
         sizes = {name: Axis(0, axis.size) for name, axis in self.axes.items()}  # a batched rank must not outlive vmap
         plain = Context(sizes, self.step, self.structure, self.wire, common=self.common)
-        operation = Operation(stage, tuple(tree), plain, self.options, self.call_number, layout, is_dry=self.is_dry)
+        operation = TracedCall(stage, tuple(tree), plain, self.options, self.call_number, layout, is_dry=self.is_dry)
         results = run_collective(operation, self.virtual_rank, [*tree.values(), *state_tensors])
         return dict(zip(tree, results, strict=False)), layout.after(results[len(tree) :])
 

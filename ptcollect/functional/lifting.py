@@ -91,51 +91,51 @@ class Opaque(Pipeline):
     def all_stages(self, until: type[Stage] | None = None) -> Iterator[Stage]:
         return self.inner.all_stages(until)
 
-    async def apply(self, tree: Leaves, state: StageStates, comm: Context) -> tuple[Leaves, StageStates]:
-        comm = cast("TracedContext", comm)
+    async def apply(self, tree: Leaves, state: StageStates, context: Context) -> tuple[Leaves, StageStates]:
+        context = cast("TracedContext", context)
         if isinstance(self.inner, SameEverywhere):  # a check, whose result is its input
-            comm.communicate(self.inner, map_tensors(torch.detach, tree), state)
+            context.communicate(self.inner, map_tensors(torch.detach, tree), state)
             return tree, state
-        results, state = comm.communicate(self.inner, tree, state)
-        if comm.nonfinite is not None:
+        results, state = context.communicate(self.inner, tree, state)
+        if context.nonfinite is not None:
             for path, leaf in results.items():
-                comm.nonfinite.look([path], leaf)
+                context.nonfinite.look([path], leaf)
         return results, state
 
 
 class _TracedUserCode(Opaque):
     """A stage that is traced if it can be. One that needs values or a Python rank runs rank by rank under `vmap`."""
 
-    async def apply(self, tree: Leaves, state: StageStates, comm: Context) -> tuple[Leaves, StageStates]:
-        rank = cast("TracedContext", comm).virtual_rank
+    async def apply(self, tree: Leaves, state: StageStates, context: Context) -> tuple[Leaves, StageStates]:
+        rank = cast("TracedContext", context).virtual_rank
         if rank is None:
-            return await self.inner.apply(tree, state, comm)
+            return await self.inner.apply(tree, state, context)
         # Stages are pure, so a failed attempt has changed nothing, and an error of the stage's own is raised again.
         with suppress(Exception), SharedDraws(refuses_others=True):
-            return await self.inner.apply({path: copy_to_ranks(x, rank) for path, x in tree.items()}, state, comm)
-        return await Opaque(_lower(self.inner)).apply(tree, state, comm)
+            return await self.inner.apply({path: copy_to_ranks(x, rank) for path, x in tree.items()}, state, context)
+        return await Opaque(_lower(self.inner)).apply(tree, state, context)
 
 
 class _TracedFeedback(Opaque):
     """Error feedback: its true values, with the derivative that it would have if codecs lost nothing."""
 
-    async def apply(self, tree: Leaves, state: StageStates, comm: Context) -> tuple[Leaves, StageStates]:
+    async def apply(self, tree: Leaves, state: StageStates, context: Context) -> tuple[Leaves, StageStates]:
         inputs = dict(tree), state
         constant_tree, constant_state = map_tensors(torch.detach, inputs)
-        values = await super().apply(constant_tree, constant_state, comm)
+        values = await super().apply(constant_tree, constant_state, context)
         if not any(map(may_have_derivative, split_tensors(inputs)[0])):
             return values
-        return await attach_feedback_derivative(cast("Wrapped", self.inner), inputs, values, comm)
+        return await attach_feedback_derivative(cast("Wrapped", self.inner), inputs, values, context)
 
 
 class _TracedPushSum(PushSum):
     name = PushSum.name
 
-    async def _numerators(self, given: Leaves, comm: Context) -> Any:
-        return (await comm.apply(self.push, given, ()))[0]
+    async def _numerators(self, given: Leaves, context: Context) -> Any:
+        return (await context.apply(self.push, given, ()))[0]
 
-    async def _weight(self, weight: Tensor, comm: Context) -> Any:
-        return cast("TracedContext", comm).reduce_exactly(self.push, weight)
+    async def _weight(self, weight: Tensor, context: Context) -> Any:
+        return cast("TracedContext", context).reduce_exactly(self.push, weight)
 
 
 class _TracedTiles(Tiles):
@@ -153,9 +153,9 @@ class _TracedTiles(Tiles):
 class _TracedClip(ClipByGlobalNorm):
     name = ClipByGlobalNorm.name
 
-    async def apply(self, tree: Leaves, state: StageStates, comm: Context) -> tuple[Leaves, StageStates]:
-        comm, floating = cast("TracedContext", comm), fractional(tree)
-        common = self._common(tree, comm)
+    async def apply(self, tree: Leaves, state: StageStates, context: Context) -> tuple[Leaves, StageStates]:
+        context, floating = cast("TracedContext", context), fractional(tree)
+        common = self._common(tree, context)
         device = next((leaf.device for leaf in floating.values()), torch.device("cpu"))
         # Squared norms by the axes along which their leaves are parts: bit i stands for the i-th axis.
         squares = [torch.zeros((), dtype=torch.float64, device=device)] * 2 ** len(common)
@@ -165,27 +165,27 @@ class _TracedClip(ClipByGlobalNorm):
             squares[index] = squares[index] + real.double().square().sum().to(device)
         total = torch.stack(squares)
         for axis in common:
-            total = comm.reduce_exactly(broadcast(axis=axis), total[::2]) + comm.sum_over([axis], total[1::2])
+            total = context.reduce_exactly(broadcast(axis=axis), total[::2]) + context.sum_over([axis], total[1::2])
         factor = self.max_norm / total[0].clamp(min=self.max_norm**2).sqrt()  # its derivative at 0 is finite
         return tree | {path: scaled(leaf, factor.to(leaf.device), path) for path, leaf in floating.items()}, state
 
 
 class _TracedWeighted(Weighted):
-    async def apply(self, tree: Leaves, state: StageStates, comm: Context) -> tuple[Leaves, StageStates]:
+    async def apply(self, tree: Leaves, state: StageStates, context: Context) -> tuple[Leaves, StageStates]:
         inputs = dict(tree)
-        for axes, paths in by_axes(self.along, tree, comm.axes).items():
+        for axes, paths in by_axes(self.along, tree, context.axes).items():
             if axes:
-                share = self._compute_share(axes, cast("TracedContext", comm))
+                share = self._compute_share(axes, cast("TracedContext", context))
                 inputs |= {path: self._weigh(tree[path], share, path) for path in paths}
-        results, state = await self.inner.apply(inputs, state, comm)
+        results, state = await self.inner.apply(inputs, state, context)
         return {path: leaf.to(tree[path].dtype) for path, leaf in results.items()}, state
 
-    def _compute_share(self, axes: tuple[str | None, ...], comm: TracedContext) -> Tensor:
+    def _compute_share(self, axes: tuple[str | None, ...], context: TracedContext) -> Tensor:
         weight = torch.as_tensor(self.weight, dtype=torch.float64)
-        total = comm.sum_over(axes, weight)
+        total = context.sum_over(axes, weight)
         if not inspect_values(torch.all, total):
             raise ValueError("weight: the weights of all ranks are zero, so there is no mean; skip the call")
-        return comm.along(axes).size * weight / total
+        return context.along(axes).size * weight / total
 
     def _weigh(self, leaf: Tensor, share: Tensor, path: str) -> Tensor:
         share = share.to(leaf.device)

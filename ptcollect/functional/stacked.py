@@ -30,36 +30,36 @@ def is_elementwise(pipeline: Pipeline) -> bool:
     )
 
 
-def reduce_stacked(pipeline: Pipeline, path: str, leaf: Tensor, comm: Context) -> Tensor:
+def reduce_stacked(pipeline: Pipeline, path: str, leaf: Tensor, context: Context) -> Tensor:
     """Return what an elementwise pipeline makes of a leaf of all ranks, up to rounding."""
     real = torch.view_as_real(leaf.resolve_conj()) if leaf.is_complex() else leaf
     values = real if pipeline.copies else real.to(accumulation_dtype(leaf.dtype, path))
-    values = values.resolve_neg().reshape(*(axis.size for axis in comm.axes.values()), real[0].numel())
+    values = values.resolve_neg().reshape(*(axis.size for axis in context.axes.values()), real[0].numel())
     sums = any(each.result == "sum" for each in pipeline.reducers())
     for stage in pipeline.all_stages():
         step: Any = ring_reduce("sum" if sums else "mean", axis=stage.axis) if isinstance(stage, Shard) else stage
-        values = _reduce_along_axis(step, values, comm)
+        values = _reduce_along_axis(step, values, context)
     result = values.to(real.dtype).contiguous().view(real.shape)
     return torch.view_as_complex(result) if leaf.is_complex() else result
 
 
-def _reduce_along_axis(stage: Reducer, values: Tensor, comm: Context) -> Tensor:
-    options, dim = dict(stage.options), list(comm.axes).index(comm.axis(stage.axis, stage.name))
+def _reduce_along_axis(stage: Reducer, values: Tensor, context: Context) -> Tensor:
+    options, dim = dict(stage.options), list(context.axes).index(context.axis(stage.axis, stage.name))
     if stage.factory.check is not None:
         stage.factory.check(options, values.shape[dim])
     if values.shape[dim] == 1 or not values.numel():
         return values.clone()
     moved = values.movedim(dim, 0)
-    result = cast("Formula", stage.factory.formula).plain(moved.flatten(1), options | {"step": comm.step})
+    result = cast("Formula", stage.factory.formula).plain(moved.flatten(1), options | {"step": context.step})
     return result.view(-1, *moved.shape[1:]).expand_as(moved).movedim(0, dim)
 
 
-def compare_stacked(stage: Pipeline, leaves: Mapping[str, Tensor], comm: Context) -> None:
+def compare_stacked(stage: Pipeline, leaves: Mapping[str, Tensor], context: Context) -> None:
     """Raise a TreeMismatchError if ranks differ in a leaf that `stage`, a `SameEverywhere`, compares."""
-    sizes = [axis.size for axis in comm.axes.values()]
-    for axis, paths in stage.sent(frozenset(leaves), comm).items():
+    sizes = [axis.size for axis in context.axes.values()]
+    for axis, paths in stage.sent(frozenset(leaves), context).items():
         for path in sorted(paths & leaves.keys()):
-            rows = torch.unflatten(leaves[path], 0, sizes).movedim(list(comm.axes).index(axis), 0)
+            rows = torch.unflatten(leaves[path], 0, sizes).movedim(list(context.axes).index(axis), 0)
             if not torch.allclose(rows, rows[0], rtol=0, atol=0, equal_nan=True):
                 raise TreeMismatchError(f"the replicas differ in {path!r}; give init the same parameters on all ranks")
 

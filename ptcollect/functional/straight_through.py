@@ -19,10 +19,10 @@ from ptcollect.transforms.error_feedback import ErrorFeedback
 Step: TypeAlias = "tuple[Leaves, StageStates]"
 
 
-async def attach_feedback_derivative(pipeline: Wrapped, inputs: Step, values: Step, comm: Context) -> Step:
+async def attach_feedback_derivative(pipeline: Wrapped, inputs: Step, values: Step, context: Context) -> Step:
     """Return `values`, the constant results of error feedback on `inputs`, with derivatives."""
     (tree, (own, *inner_states)), (results, (own_after, *inner_after)) = inputs, values
-    feedback, dry = cast("ErrorFeedback", pipeline.transform), comm.replace(is_dry=True, nonfinite=None)
+    feedback, dry = cast("ErrorFeedback", pipeline.transform), context.replace(is_dry=True, nonfinite=None)
     leaves = {path: leaf.to(wide_dtype(leaf.dtype)) for path, leaf in fractional(tree).items()}
     if "estimate" in own:  # around gossip
         sent = {path: leaf - own["estimate"][path] for path, leaf in leaves.items()}

@@ -52,7 +52,7 @@ def run(pipeline: Pipeline, tree: Any, state: State | None, options: Mapping[str
 def _refuse_request(request: Request[Any], task: Task) -> NoReturn:
     raise PipelineError(
         f"{request.about.stage} communicates inside a custom stage in a way that torch cannot trace; write "
-        "await comm.apply(pipeline, tree, state), or set traceable = False on that stage"
+        "await context.apply(pipeline, tree, state), or set traceable = False on that stage"
     )
 
 
@@ -70,12 +70,12 @@ class _Handshake(Pipeline):
     def __repr__(self) -> str:
         return f"a differentiable or batched call of {self.pipeline!r}"
 
-    def sent(self, paths: frozenset[str], comm: Context) -> Sent:
+    def sent(self, paths: frozenset[str], context: Context) -> Sent:
         if self.error:
             raise self.error.pop()
-        return self.pipeline.sent(paths, comm)
+        return self.pipeline.sent(paths, context)
 
-    async def apply(self, tree: Leaves, state: StageStates, comm: Context) -> tuple[Leaves, StageStates]:
+    async def apply(self, tree: Leaves, state: StageStates, context: Context) -> tuple[Leaves, StageStates]:
         return Donated(tree), state
 
 
@@ -111,11 +111,11 @@ class _TracedSteps(CallSteps):
         if self.virtual is not None:
             batch = functools.partial(copy_to_ranks, rank=self.virtual.rank)
             inputs.stage_states = map_tensors(batch, inputs.stage_states)
-        inputs.comm = TracedContext(
+        inputs.context = TracedContext(
             self.endpoint.axes if self.virtual is None else self.virtual.locate_rank(),
-            inputs.comm.step,
+            inputs.context.step,
             inputs.structure,
-            nonfinite=None if inputs.comm.nonfinite is None else TracedNonFinite(),
+            nonfinite=None if inputs.context.nonfinite is None else TracedNonFinite(),
             lift=lift,
             options={"group": self.options.group, "check": self.options.check},
             call_number=0,
@@ -131,7 +131,7 @@ class _TracedSteps(CallSteps):
         if self.compares:
             own = inputs.leaves
             tree = dict.fromkeys(inputs.structure.paths) | {path: make_placeholder(x) for path, x in own.items()}
-            agreed = self._shake_hands(tree, inputs.comm.step, [])
+            agreed = self._shake_hands(tree, inputs.context.step, [])
             inputs.leaves = {path: own.get(path, leaf) for path, leaf in agreed.items() if leaf is not None}
             if len(inputs.leaves) > len(own) and inputs.stage_states:
                 inputs.stage_states = self.pipeline.follow(inputs.stage_states, inputs.leaves)
@@ -139,10 +139,10 @@ class _TracedSteps(CallSteps):
             dims = members_of(self.options.group)
             counts, members = _call_counts.setdefault(dims[0].group, Counter()), tuple(d.global_ranks for d in dims)
             counts[members] += 1
-            inputs.comm = inputs.comm.replace(call_number=counts[members])
+            inputs.context = inputs.context.replace(call_number=counts[members])
 
     async def guard(self, inputs: Inputs, outputs: Leaves, stage_states: StageStates) -> tuple[Leaves, StageStates]:
-        comm, found = cast("TracedContext", inputs.comm), cast("TracedNonFinite | None", inputs.comm.nonfinite)
+        context, found = cast("TracedContext", inputs.context), cast("TracedNonFinite | None", inputs.context.nonfinite)
         if found is None:
             return outputs, stage_states
         for path in fractional(outputs).keys() - frozenset[str]().union(*inputs.sent.values()):
@@ -151,10 +151,10 @@ class _TracedSteps(CallSteps):
         heard = {axis for axis, paths in inputs.sent.items() if self.pipeline.consensus and floating <= paths}
         # An empty sum of the outputs has their batch dims, whether or not this rank has found anything.
         flag = sum((x.detach().flatten()[:0].bool().sum().cpu() for x in outputs.values()), found.flag.long())
-        skipped = comm.sum_over([axis for axis in comm.axes if axis not in heard], flag) > 0
+        skipped = context.sum_over([axis for axis in context.axes if axis not in heard], flag) > 0
         if not inspect_values(torch.any, skipped):
             return outputs, stage_states
-        filled, unchanged = void(self.pipeline, outputs, inputs.stage_states, comm)
+        filled, unchanged = void(self.pipeline, outputs, inputs.stage_states, context)
         if self.options.loss_scale is None:
             warn_of_nan(self.pipeline)
         if inspect_values(torch.all, skipped):

@@ -19,10 +19,10 @@ def find_flags(caller: str, flags: Mapping[str, bool], group: Group | None) -> l
 def gather_counts(caller: str, counts: Sequence[int], group: Group | None) -> list[tuple[int, ...]]:
     """Return the `counts` of all ranks of `group`, which have equally many."""
 
-    async def gather(comm: Context) -> list[float]:
+    async def gather(context: Context) -> list[float]:
         numbers: list[float] = list(counts)
-        for axis in comm.axes:
-            rows = await gather_numbers(numbers, for_control(comm, axis, caller))
+        for axis in context.axes:
+            rows = await gather_numbers(numbers, for_control(context, axis, caller))
             numbers = [number for row in rows for number in row]
         return numbers
 

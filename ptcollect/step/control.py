@@ -51,18 +51,18 @@ class Reply(NamedTuple):
 
 async def run_control(control: Control, endpoint: Endpoint, options: Options) -> Reply:
     """Run `control` on one rank."""
-    comm = Context(endpoint.axes)
+    context = Context(endpoint.axes)
     failure = PipelineError(control.failure) if control.failure else None
     # A flag is an empty leaf, which the check adds on the ranks that lack it.
     leaves = control.leaves | {name: torch.empty(0, device="cpu") for name, is_set in control.flags.items() if is_set}
     if position(endpoint.axes)[1] > 1:
-        routes = dict.fromkeys(comm.axes, frozenset(control.flags)) if control.routes is None else control.routes
+        routes = dict.fromkeys(context.axes, frozenset(control.flags)) if control.routes is None else control.routes
         paths = tuple(sorted_paths(frozenset[str]().union(*routes.values())))
         proposal = Proposal(control.caller, endpoint, options, control.step, leaves, paths, tuple(routes), failure)
-        leaves = await agree(proposal, comm)
+        leaves = await agree(proposal, context)
         if options.probe is not None and options.probe.may_differ:
-            await options.probe.find_difference(comm)
+            await options.probe.find_difference(context)
     elif failure is not None:
         raise failure
-    result = None if control.exchange is None else await control.exchange(comm)
+    result = None if control.exchange is None else await control.exchange(context)
     return Reply([name for name in control.flags if name in leaves], result)

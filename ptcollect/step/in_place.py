@@ -21,11 +21,11 @@ def can_defer_results(pipeline: Pipeline) -> bool:
     )
 
 
-def can_commit_after(sender: Pipeline, rest: Sequence[Pipeline], comm: Context) -> bool:
+def can_commit_after(sender: Pipeline, rest: Sequence[Pipeline], context: Context) -> bool:
     """Return whether no stage of `sender` reads its results, and nothing after it can fail or skip the step."""
     return (
-        comm.nonfinite is not None
-        and len(comm.axes) == 1
+        context.nonfinite is not None
+        and len(context.axes) == 1
         and can_defer_results(sender)
         and all(stage.engine_hints.never_fails for stage in rest)
     )
@@ -38,10 +38,10 @@ class Committing(Pipeline):
     inner: Pipeline
     reuse: ResidualReuse
 
-    async def apply(self, tree: Leaves, state: StageStates, comm: Context) -> tuple[Leaves, StageStates]:
+    async def apply(self, tree: Leaves, state: StageStates, context: Context) -> tuple[Leaves, StageStates]:
         try:
-            result = await self.inner.apply(tree, state, comm.replace(reuse=self.reuse))
-            if comm.nonfinite is not None and not comm.nonfinite.found():
+            result = await self.inner.apply(tree, state, context.replace(reuse=self.reuse))
+            if context.nonfinite is not None and not context.nonfinite.found():
                 self.reuse.commit()
             return result
         finally:

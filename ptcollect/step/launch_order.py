@@ -35,15 +35,15 @@ class LaunchOrder:
         parts = [tuple(sorted(paths, key=lambda path: positions.get(path, sys.maxsize))) for paths in parts]
         return sorted(parts, key=lambda paths: positions.get(paths[-1], sys.maxsize) if paths else sys.maxsize)
 
-    async def update(self, delivered_at: Mapping[str, int], sent: Sent, comm: Context) -> None:
+    async def update(self, delivered_at: Mapping[str, int], sent: Sent, context: Context) -> None:
         """Count a call. In calls 1, 2, 4, 8 ..., order the leaves by their latest delivery on any rank."""
         self._calls += 1
         if self._calls.bit_count() > 1:
             return
         latest: dict[str, int] = {}
-        for axes, paths in by_axes(sent, sorted(self._positions), comm.axes).items():
+        for axes, paths in by_axes(sent, sorted(self._positions), context.axes).items():
             own = array("i", [delivered_at.get(path, _NEVER) for path in paths])
-            record = await allreduce_record(own.tobytes(), _take_maximum, comm.along(axes), "launch order")
+            record = await allreduce_record(own.tobytes(), _take_maximum, context.along(axes), "launch order")
             latest.update(zip(paths, array("i", record), strict=True))
         # The sort is stable, so a pass that delivers everything at once, as DDP's first does, changes nothing.
         order = sorted(self._positions, key=latest.__getitem__)

@@ -22,7 +22,7 @@ class ReplicaProbe:
         self.difference = ""
         """A description of the first leaf that differs."""
 
-    async def find_difference(self, comm: Context) -> None:
+    async def find_difference(self, context: Context) -> None:
         """Compare the samples leaf by leaf; all ranks must call this."""
-        found = await describe_differences(self.samples, self.routes, comm)
+        found = await describe_differences(self.samples, self.routes, context)
         self.difference = next(iter(found.values()), "")

@@ -31,21 +31,21 @@ class WithSparse(Pipeline):
     def __repr__(self) -> str:
         return repr(self.inner)
 
-    async def apply(self, tree: Leaves, state: StageStates, comm: Context) -> tuple[Leaves, StageStates]:
+    async def apply(self, tree: Leaves, state: StageStates, context: Context) -> tuple[Leaves, StageStates]:
         paths = [path for path, leaf in tree.items() if leaf.is_sparse]
         if not paths:
-            return await self.inner.apply(tree, state, comm)
-        sent = self.inner.sent(frozenset(paths), comm)
+            return await self.inner.apply(tree, state, context)
+        sent = self.inner.sent(frozenset(paths), context)
         compact, rows = type(tree)(tree), {}
         for path in paths:
             own_rows, values = split_sparse(tree[path])
             rows[path] = own_rows
-            for axis, place in comm.axes.items():
+            for axis, place in context.axes.items():
                 if place.size > 1 and path in sent.get(axis, ()):
-                    rows[path] = await _unite_rows(rows[path], for_control(comm, axis, "sparse rows"))
+                    rows[path] = await _unite_rows(rows[path], for_control(context, axis, "sparse rows"))
             compact[path] = values.new_zeros((len(rows[path]), *values.shape[1:]))
             compact[path][torch.searchsorted(rows[path], own_rows)] = values
-        out, state = await _insert_bypasses(self.inner, frozenset(paths)).apply(compact, state, comm)
+        out, state = await _insert_bypasses(self.inner, frozenset(paths)).apply(compact, state, context)
         return type(out)(out | {path: build_sparse(rows[path], out[path], tree[path].shape) for path in paths}), state
 
 
@@ -73,14 +73,14 @@ class _Bypass(Pipeline):
     inner: Pipeline
     paths: frozenset[str]
 
-    async def apply(self, tree: Leaves, state: StageStates, comm: Context) -> tuple[Leaves, StageStates]:
+    async def apply(self, tree: Leaves, state: StageStates, context: Context) -> tuple[Leaves, StageStates]:
         sparse = {path: leaf for path, leaf in tree.items() if path in self.paths}
         if not sparse:
-            return await self.inner.apply(tree, state, comm)
+            return await self.inner.apply(tree, state, context)
         lossless = _strip_compression(self.inner, next(iter(sparse)))
         dense: Leaves = type(tree)({path: leaf for path, leaf in tree.items() if path not in sparse})
-        dense, state = await self.inner.apply(dense, state, comm)
-        sparse, _ = await lossless.apply(sparse, lossless.begin({}), comm)
+        dense, state = await self.inner.apply(dense, state, context)
+        sparse, _ = await lossless.apply(sparse, lossless.begin({}), context)
         return {path: sparse[path] if path in sparse else dense[path] for path in tree}, state
 
 

@@ -32,21 +32,21 @@ class Usage(NamedTuple):
         return sparse_zeros(template.shape, dtype=template.dtype, device=template.device)
 
 
-async def exchange_usage(paths: Iterable[str], leaves: Leaves, sent: Sent, comm: Context) -> Usage:
+async def exchange_usage(paths: Iterable[str], leaves: Leaves, sent: Sent, context: Context) -> Usage:
     """Tell the ranks that share each of `paths` whether it is among `leaves`, in two bits a path."""
     own_flags = {("s" if leaf.is_sparse else "d") + path for path, leaf in leaves.items()}
     flags: set[str] = set()
-    for axes, shared in by_axes(sent, paths, comm.axes).items():
-        flags |= await any_of([layout + path for layout in "ds" for path in shared], own_flags, comm.along(axes))
+    for axes, shared in by_axes(sent, paths, context.axes).items():
+        flags |= await any_of([layout + path for layout in "ds" for path in shared], own_flags, context.along(axes))
     used = frozenset(flag[1:] for flag in flags)
     return Usage(used, frozenset(path for path in used if "d" + path not in flags))
 
 
 async def fill_missing(
-    paths: tuple[str, ...], leaves: Leaves, params: Mapping[str, Tensor], sent: Sent, comm: Context
+    paths: tuple[str, ...], leaves: Leaves, params: Mapping[str, Tensor], sent: Sent, context: Context
 ) -> Leaves:
     """Add zeros to `leaves` for the `params` that have a gradient on other ranks only."""
-    usage = await exchange_usage(paths, leaves, sent, comm)
+    usage = await exchange_usage(paths, leaves, sent, context)
     return {
         path: usage.conform(path, leaves.get(path), leaves[path] if path in leaves else gradient_template(params[path]))
         for path in paths

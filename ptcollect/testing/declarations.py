@@ -49,8 +49,8 @@ class _Counting(Pipeline):
 
     inner: Pipeline
 
-    async def apply(self, tree: Leaves, state: StageStates, comm: Context) -> tuple[Leaves, StageStates]:
-        return await self.inner.apply(tree, state, comm)
+    async def apply(self, tree: Leaves, state: StageStates, context: Context) -> tuple[Leaves, StageStates]:
+        return await self.inner.apply(tree, state, context)
 
 
 def _check_uses_step(trial: Trial) -> None:
@@ -60,7 +60,7 @@ def _check_uses_step(trial: Trial) -> None:
     first, *later = (
         simulate(counting, trees, [{"step": step}] * trial.ranks, axes=trial.axes).trees for step in (0, 1, 100_000)
     )
-    trial.require_equal([first, first], later, _LAW, "it reads comm.step, which stays 0; declare uses_step=True")
+    trial.require_equal([first, first], later, _LAW, "it reads the step, which stays 0; declare uses_step=True")
 
 
 def _draw_leaves(trial: Trial) -> list[Leaves]:

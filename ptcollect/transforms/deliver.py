@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from ptcollect import deprecated
 from ptcollect.comm.context import Context
 from ptcollect.errors import PipelineError
 from ptcollect.leaves.dtypes import fractional, fresh_copy, wide_zeros
@@ -13,8 +14,9 @@ from ptcollect.state.layout import StageStates
 from ptcollect.transforms.error_feedback import ErrorFeedback
 
 
+@deprecated.accept_comm
 async def deliver(
-    inner: Pipeline, tree: Leaves, state: StageStates, comm: Context
+    inner: Pipeline, tree: Leaves, state: StageStates, context: Context
 ) -> tuple[Leaves, Leaves, StageStates]:
     r"""Run `inner` as ``inner.apply`` does, and also return the part of `tree` that was delivered.
 
@@ -28,7 +30,8 @@ async def deliver(
         inner: the pipeline that the transform wraps. It may have buckets, codecs, `low_rank`, `tiles` and `shard`.
         tree: the leaves to send; they are left unchanged.
         state: the state of `inner`.
-        comm: the transform's context.
+        context: the transform's context.
+        **deprecated: ``comm=``, an earlier name of `context`.
 
     Returns:
         The result, the delivered part of each leaf in that leaf's dtype, and the next state of `inner`.
@@ -43,20 +46,20 @@ async def deliver(
     >>> from dataclasses import dataclass
     >>> @dataclass(frozen=True, repr=False)
     ... class delivered_part(pc.Transform):
-    ...     async def update(self, inner, tree, state, comm):
-    ...         _, sent, rest = await pc.deliver(inner, tree, state["inner"], comm)
+    ...     async def update(self, inner, tree, state, context):
+    ...         _, sent, rest = await pc.deliver(inner, tree, state["inner"], context)
     ...         return sent, {"inner": rest}
     >>> top_half = pc.compress(pc.codecs.topk(0.5))
     >>> sync = pc.chain(delivered_part(), top_half, pc.all_gather_avg())
     >>> pc.simulate(sync, [torch.tensor([1.0, 4.0]), torch.tensor([3.0, 2.0])]).trees
     [tensor([0., 4.]), tensor([3., 0.])]
     """
-    is_lossy = comm.codec is not None or any(stage.loses for stage in inner.all_stages())
+    is_lossy = context.codec is not None or any(stage.loses for stage in inner.all_stages())
     if is_lossy and (native := next((each for each in inner.reducers() if each.native), None)):
         raise PipelineError(f"deliver: {native!r} cannot report what a codec loses; use ring_reduce()")
     zeros = wide_zeros(fractional(tree))
     stage_states = ({"residual": zeros}, *state)
-    result, (own, *rest) = await comm.replace(reuse=None).apply(_Reporting()(inner), dict(tree), stage_states)
+    result, (own, *rest) = await context.replace(reuse=None).apply(_Reporting()(inner), dict(tree), stage_states)
     delivered = {
         path: (leaf - own["residual"][path]).to(leaf.dtype) if path in zeros else fresh_copy(leaf)
         for path, leaf in tree.items()
@@ -83,5 +86,5 @@ class _Reporting(ErrorFeedback):
     def keeps_estimates(self, inner: Pipeline) -> bool:
         return False
 
-    def _records_rounding(self, inner: Pipeline, comm: Context) -> bool:
+    def _records_rounding(self, inner: Pipeline, context: Context) -> bool:
         return False  # that of a 16-bit result is no part of what this rank sent

@@ -75,11 +75,11 @@ class Tiles(Linear):
     side: int = 64
     basis: str | None = None
 
-    def together(self, inner: Pipeline, tree: Leaves, comm: Context) -> Parts | None:
-        return super().together(inner, tree, _add_default_buckets(inner, comm))
+    def together(self, inner: Pipeline, tree: Leaves, context: Context) -> Parts | None:
+        return super().together(inner, tree, _add_default_buckets(inner, context))
 
-    async def update(self, inner: Pipeline, tree: Leaves, state: State, comm: Context) -> tuple[Leaves, State]:
-        return await super().update(inner, tree, state, _add_default_buckets(inner, comm))
+    async def update(self, inner: Pipeline, tree: Leaves, state: State, context: Context) -> tuple[Leaves, State]:
+        return await super().update(inner, tree, state, _add_default_buckets(inner, context))
 
     def there(self, leaf: Tensor) -> Tensor:
         if not leaf.numel():
@@ -131,10 +131,10 @@ def _round_cosines(size: int) -> tuple[Tensor, float]:
     return round_matrix(_cosines(size, torch.float64, torch.device("cpu")))
 
 
-def _add_default_buckets(inner: Pipeline, comm: Context) -> Context:
-    """Return `comm` with buckets, if none were chosen and `inner` treats each chunk on its own."""
+def _add_default_buckets(inner: Pipeline, context: Context) -> Context:
+    """Return `context` with buckets, if none were chosen and `inner` treats each chunk on its own."""
     match list(inner.all_stages()):
         case [Compress(codec=ChunkedTopK(chunk=chunk, values="sign")), Reducer(factory=factory)]:
-            if factory is senders_avg and comm.wire.bucketize is None:
-                return Bucketize(chunk=chunk).inside(comm)
-    return comm
+            if factory is senders_avg and context.wire.bucketize is None:
+                return Bucketize(chunk=chunk).inside(context)
+    return context

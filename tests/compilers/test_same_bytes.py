@@ -14,7 +14,7 @@ import torch
 
 from ptcollect import codecs
 from ptcollect.codecs import Hop, Row
-from ptcollect.codecs.cast import Cast, Gathering
+from ptcollect.codecs.cast import Cast, GatheringCast
 from ptcollect.kernels.dct import try_dct
 from ptcollect.kernels.dispatch import try_accumulate, try_decode_and_round, try_hop, try_move_and_decode
 from ptcollect.kernels.estimates import try_advance, try_subtract
@@ -36,7 +36,7 @@ PACKAGES = {"clang": "clang", "aarch64-linux-gnu-gcc": "gcc-aarch64-linux-gnu", 
 BLOCK_CODECS = [codecs.int8, codecs.int4, codecs.sign, codecs.int2, codecs.fp4, partial(codecs.fp4, "e3m0")]
 CODECS = [
     *(make(**block) for make in BLOCK_CODECS for block in ({}, {"block": 37})),  # default blocks have their own code
-    *(codecs.bf16(), codecs.fp16(), codecs.fp16().scaled(1024.0), Cast(torch.float16), Gathering(torch.float32)),
+    *(codecs.bf16(), codecs.fp16(), codecs.fp16().scaled(1024.0), Cast(torch.float16), GatheringCast(torch.float32)),
 ]
 
 

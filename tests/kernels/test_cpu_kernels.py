@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from ptcollect import codecs
 from ptcollect.codecs import Hop, Row
-from ptcollect.codecs.cast import Cast, Gathering
+from ptcollect.codecs.cast import Cast, GatheringCast
 from ptcollect.kernels.cpu import try_select
 from ptcollect.kernels.dispatch import try_hop
 from ptcollect.kernels.library import describe_kernels
@@ -75,7 +75,7 @@ def test_a_hop_gives_the_eager_bytes(name, data):
 
 @pytest.mark.skipif(torch.backends.cpu.get_cpu_capability() == "DEFAULT", reason="torch rounds subnormals twice here")
 @seeded(100)
-@given(cases(st.just(Gathering(torch.float32))))
+@given(cases(st.just(GatheringCast(torch.float32))))
 def test_a_dense_hop_gives_the_eager_bytes(case):
     assert_matches_eager(case, try_hop)
 

@@ -35,8 +35,8 @@ class _ReadGrid(Pipeline):
     sends = True
     axis = None
 
-    async def apply(self, tree: Leaves, state: StageStates, comm: Context) -> tuple[Leaves, StageStates]:
-        grid = None if comm.find_nodes is None else comm.find_nodes(comm.axis(None, self.name)).grid
+    async def apply(self, tree: Leaves, state: StageStates, context: Context) -> tuple[Leaves, StageStates]:
+        grid = None if context.find_nodes is None else context.find_nodes(context.axis(None, self.name)).grid
         return {"grid": torch.tensor(grid or [0] * len(Grid._fields), device="cpu")}, state
 
 

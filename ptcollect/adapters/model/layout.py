@@ -169,10 +169,10 @@ def find_routes(pipeline: Pipeline, tensors: Mapping[str, Tensor], group: Group 
     Raises:
         PipelineError: it cannot send them.
     """
-    comm = Context(axes_of(group))
+    context = Context(axes_of(group))
     with suppress(PipelineError):  # a partition needs no rule for what is not trained
-        return pipeline.sent(frozenset(tensors), comm)
-    return pipeline.sent(frozenset(name for name, each in tensors.items() if each.requires_grad), comm)
+        return pipeline.sent(frozenset(tensors), context)
+    return pipeline.sent(frozenset(name for name, each in tensors.items() if each.requires_grad), context)
 
 
 def find_ddp_ranks(ddp: DistributedDataParallel) -> frozenset[int]:

@@ -45,7 +45,7 @@ class BackwardStep:
         self.passes = 0
         self.accumulations: Counter[str] = Counter()
         self._versions: dict[str, tuple[Tensor, int]] = {}
-        self._snapshot: Snapshot | None = None
+        self._snapshot: GradientSnapshot | None = None
 
     def record(self, name: str, start: Callable[[Arrivals], Future[Any]]) -> None:
         """Note that backward has added to the gradient of `name`."""
@@ -73,7 +73,7 @@ class BackwardStep:
             )
         if self.job is not None:
             self.deliver_rest()
-        self._snapshot = Snapshot(self.params) if snapshot else None
+        self._snapshot = GradientSnapshot(self.params) if snapshot else None
 
     def deliver_rest(self) -> None:
         """Deliver all remaining gradients, including those that earlier passes left."""
@@ -85,10 +85,10 @@ class BackwardStep:
 
     def was_edited(self) -> bool:
         """Whether a gradient has changed since the last pass ended."""
-        return self._snapshot is not None and not self._snapshot.matches(Snapshot(self.params))
+        return self._snapshot is not None and not self._snapshot.matches(GradientSnapshot(self.params))
 
 
-class Snapshot:
+class GradientSnapshot:
     """Enough about the gradients of `params` to notice a change, without a copy."""
 
     @torch.no_grad()
@@ -100,6 +100,6 @@ class Snapshot:
         readable = [grad for grad in grads if grad.is_cpu and not grad.is_sparse and grad.itemsize > 1]
         self._norms = [float(torch.linalg.vector_norm(grad)).hex() for grad in readable]  # as text, NaN equals NaN
 
-    def matches(self, other: Snapshot) -> bool:
+    def matches(self, other: GradientSnapshot) -> bool:
         """Whether no difference from `other` shows."""
         return (self._versions, self._norms) == (other._versions, other._norms)

@@ -14,7 +14,7 @@ NOTICE = bytes(HEADER.size)
 CLOSED = "Connection closed by peer"
 
 
-class Message:
+class FramedMessage:
     """A message that is being sent from `data` or received into it."""
 
     def __init__(self, data: Tensor) -> None:

@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from ptcollect.kernels.pool import allocate
-from ptcollect.runtime.transports.frames import HEADER, NOTICE, Message, describe_error
+from ptcollect.runtime.transports.frames import HEADER, NOTICE, FramedMessage, describe_error
 from ptcollect.runtime.transports.poller import Poller
 from ptcollect.runtime.transports.transport import CPU
 
@@ -34,7 +34,7 @@ class _Connection:
     header: memoryview
     unfilled: memoryview
     """The rest of the header, or of the payload if there is a `message`."""
-    message: Message | None = None
+    message: FramedMessage | None = None
 
 
 class Receiver:
@@ -62,7 +62,7 @@ class Receiver:
         self._buffer = memoryview(bytearray(_BUFFER_BYTES))
         self._lock = threading.Lock()
         self._counts: Counter[int] = Counter()
-        self._incoming: dict[tuple[int, int], Message] = {}
+        self._incoming: dict[tuple[int, int], FramedMessage] = {}
         self._error = ""  # why the first connection ended
         self.is_stopped = False
 
@@ -71,7 +71,7 @@ class Receiver:
         for connection in self._open:
             self._poller.watch(connection.stream, self, partial(self._read, connection))
 
-    def receive(self, size: int, buffer: Tensor | None, tag: int) -> Message:
+    def receive(self, size: int, buffer: Tensor | None, tag: int) -> FramedMessage:
         """Start receiving the next message of `tag`. If it has begun to arrive, its `data` is not `buffer`."""
         with self._lock:
             self._counts[tag] += 1
@@ -101,9 +101,9 @@ class Receiver:
                     del self._incoming[key]  # a traceback may keep the channel alive
         self._on_stop()
 
-    def _find_message(self, key: tuple[int, int], size: int, buffer: Tensor | None = None) -> Message:
+    def _find_message(self, key: tuple[int, int], size: int, buffer: Tensor | None = None) -> FramedMessage:
         if key not in self._incoming:
-            self._incoming[key] = Message(allocate(size, torch.uint8, CPU) if buffer is None else buffer)
+            self._incoming[key] = FramedMessage(allocate(size, torch.uint8, CPU) if buffer is None else buffer)
         return self._incoming[key]
 
     def _read(self, connection: _Connection) -> None:

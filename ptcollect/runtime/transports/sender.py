@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from ptcollect.runtime.connections import NO_SIGNAL, enable_pacing, set_option
-from ptcollect.runtime.transports.frames import CLOSED, HEADER, NOTICE, Message, describe_error
+from ptcollect.runtime.transports.frames import CLOSED, HEADER, NOTICE, FramedMessage, describe_error
 from ptcollect.runtime.transports.poller import Poller
 
 _MIN_FRAME, _MAX_FRAME = 4 << 10, 1 << 20
@@ -23,7 +23,7 @@ _FRAME_SECONDS = 0.02
 _MAX_JOINED = 64 << 10  # bytes of a frame that is copied behind its header, to save a packet
 _MAX_WRITE = 1 << 30  # macOS refuses a send of 2 GiB
 
-_Entry = tuple[int, int, int, Message | None]  # tag, index, offset; None is a notice
+_Entry = tuple[int, int, int, FramedMessage | None]  # tag, index, offset; None is a notice
 
 
 @dataclass(eq=False)
@@ -34,7 +34,7 @@ class _Connection:
     position: int
     frame_size: int = _MAX_WRITE
     unsent: list[memoryview] = field(default_factory=list)
-    message: Message | None = None
+    message: FramedMessage | None = None
     length: int = 0
     began: float = 0.0
     unchecked: int = 0
@@ -57,7 +57,7 @@ class Sender:
             _set_frame_size(connection, _MIN_FRAME)
             enable_pacing(connection.stream)
 
-    def send(self, message: Message, tag: int, width: int) -> None:
+    def send(self, message: FramedMessage, tag: int, width: int) -> None:
         """Start sending `message`, and from now on send on the first `width` connections."""
         self._width = width
         self._counts[tag] += 1

@@ -19,7 +19,7 @@ from torch import Tensor
 from ptcollect.runtime.connections import close_stream, keep_alive
 from ptcollect.runtime.transports.channel import Channel
 from ptcollect.runtime.transports.dialing import Connections
-from ptcollect.runtime.transports.frames import Message, view_bytes
+from ptcollect.runtime.transports.frames import FramedMessage, view_bytes
 from ptcollect.runtime.transports.transport import CPU, Operation, Transport, TransportError
 
 ConnectCollectives = Callable[[Callable[[], bool]], Transport]
@@ -146,12 +146,12 @@ class SocketTransport(Transport):
     def _has_closed_channel(self) -> bool:
         return any(channel.is_closed for channel in self._channels.values())
 
-    def _finish_receive(self, message: Message, buffer: Tensor) -> None:
+    def _finish_receive(self, message: FramedMessage, buffer: Tensor) -> None:
         self._wait(message)
         if message.data is not buffer:
             view_bytes(buffer)[:] = message.view
 
-    def _wait(self, message: Message) -> None:
+    def _wait(self, message: FramedMessage) -> None:
         began, timeout = monotonic(), self.timeout.total_seconds()
         while not message.ended.is_set():
             if (left := max(began, self._activity.last) + timeout - monotonic()) <= 0:
