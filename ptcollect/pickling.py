@@ -19,10 +19,10 @@ from typing import Any
 
 import torch
 
-from ptcollect import deprecated
 from ptcollect.codecs.cast import Cast, Saturating
 from ptcollect.codecs.sign import Sign
-from ptcollect.parameters.local_sgd import LocalSgd
+from ptcollect.foundation import deprecated
+from ptcollect.foundation.value import Value
 from ptcollect.reducers.reducer import Reducer
 from ptcollect.stages import maps
 from ptcollect.stages.chain import Chain, Prefix
@@ -31,7 +31,7 @@ from ptcollect.stages.partition import Cases, Partition
 from ptcollect.stages.piecewise import Piecewise
 from ptcollect.stages.transform import Wrapped
 from ptcollect.topologies.graph import matrix
-from ptcollect.value import Value
+from ptcollect.transforms.parameters.local_sgd import LocalSgd
 
 _MOVED: dict[str, dict[str, type]] = {
     "ptcollect.chain": {"Chain": Chain, "Prefix": Prefix},
@@ -56,6 +56,13 @@ _MOVED_ADAPTERS = {
     "ptcollect.adapters.overlap_handle": {"Overlap": "plain.overlap_handle"},
 }
 """Module and name in old pickles of models -> today's module in `ptcollect.adapters`."""
+_NESTED = {
+    "foundation": "compiling deprecated leaves options pending plotting profiling sizes state torch_internals value",
+    "interpreters": "functional planning runtime step",
+    "stages": "comm",
+    "transforms": "parameters",
+}
+"""Folder -> its modules and folders that were at the top level until 0.3."""
 _RENAMED_FIELDS: dict[type, tuple[str, str]] = {
     Partition: ("rules", "cases"),
     Piecewise: ("pieces", "cases"),
@@ -69,11 +76,22 @@ def register() -> None:
         if kind in (Chain, Prefix, Wrapped, Reducer) or (kind.name.islower() and _find_factory(kind.name)):
             copyreg.pickle(kind, _reduce)
             kind.__setstate__ = _restore_fields
+    _keep_old_paths()
     for name, classes in _MOVED.items():
         vars(sys.modules.setdefault(name, types.ModuleType(name))).update(classes)
     for name, moved in _MOVED_ADAPTERS.items():
         found = {each: pkgutil.resolve_name(f"ptcollect.adapters.{module}:{each}") for each, module in moved.items()}
         vars(sys.modules.setdefault(name, types.ModuleType(name))).update(found)
+
+
+def _keep_old_paths() -> None:
+    """Make the modules in `_NESTED` available under their earlier names too, for pickles and for imports."""
+    for name, module in list(sys.modules.items()):
+        match name.split("."):
+            case ["ptcollect", folder, entry, *rest] if entry in _NESTED.get(folder, "").split():
+                sys.modules[".".join(["ptcollect", entry, *rest])] = module
+                if not rest:
+                    setattr(sys.modules["ptcollect"], entry, module)
 
 
 @dataclasses.dataclass(frozen=True)

@@ -19,8 +19,8 @@ import torch.distributed as dist
 from torch import Tensor
 
 from benchmarks.cluster.null_device import DEVICE
+from ptcollect.interpreters.runtime.rendezvous import Rendezvous
 from ptcollect.kernels import gpu
-from ptcollect.runtime.rendezvous import Rendezvous
 
 NODE_SIZE = 8
 USER_COLLECTIVES = {

@@ -30,9 +30,9 @@ from benchmarks.harness.distant import LINKS, Distant, network
 from benchmarks.sync.plan_accuracy import measure_codecs, measure_link
 from ptcollect.commands.arguments import read_pipeline
 from ptcollect.commands.candidates import Row, compare, one_rank_alone, soonest
-from ptcollect.planning.shapes import of_size
-from ptcollect.plotting import figure
-from ptcollect.sizes import parse_count
+from ptcollect.foundation.plotting import figure
+from ptcollect.foundation.sizes import parse_count
+from ptcollect.interpreters.planning.shapes import of_size
 
 RESULTS = RESULTS_DIR / "who_wins.json"
 CONTENDERS = {

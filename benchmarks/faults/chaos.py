@@ -289,7 +289,7 @@ def chaos_in_step(n: int, seconds: float, kill_every: float, folder: Path) -> di
 
 def draw(found: dict[str, Any], n: int, seconds: float, path: Path) -> None:
     """Who was there, which rounds each was in, and the goodput over time."""
-    from ptcollect.plotting import figure
+    from ptcollect.foundation.plotting import figure
 
     picture = figure(9, 4)
     axes, below = picture.subplots(2, sharex=True, height_ratios=[3, 1])

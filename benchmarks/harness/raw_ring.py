@@ -8,7 +8,7 @@ import threading
 
 import torch.distributed as dist
 
-from ptcollect.runtime.interfaces import find_address
+from ptcollect.interpreters.runtime.interfaces import find_address
 
 
 class RawRing:

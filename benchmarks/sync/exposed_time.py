@@ -67,7 +67,7 @@ def rank_main(delay: int, out: Path) -> None:
 
 def draw(found: dict[str, Any], path: Path) -> None:
     """One row for each way: when rank 0 trained, when it waited, and when messages travelled."""
-    from ptcollect.plotting import figure
+    from ptcollect.foundation.plotting import figure
 
     picture = figure(9, 2.6)
     rows = picture.subplots(len(found), sharex=True)

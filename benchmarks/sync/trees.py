@@ -23,8 +23,8 @@ from benchmarks.harness.ranks import (
     transformer,
 )
 from benchmarks.harness.raw_ring import RawRing
-from ptcollect.sizes import size_in_bytes
-from ptcollect.step import call
+from ptcollect.foundation.sizes import size_in_bytes
+from ptcollect.interpreters.step import call
 
 KIB, MIB = 2**10, 2**20
 SIZES = (4 * KIB, 16 * KIB, 64 * KIB, 256 * KIB, MIB, 4 * MIB, 32 * MIB, 128 * MIB)

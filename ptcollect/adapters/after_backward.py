@@ -7,7 +7,7 @@ import threading
 import weakref
 from collections.abc import Callable
 
-from ptcollect.torch_internals import at_end_of_backward
+from ptcollect.foundation.torch_internals import at_end_of_backward
 
 _serial_numbers = itertools.count()
 _thread = threading.local()

@@ -8,9 +8,9 @@ import torch
 from torch import Tensor, nn
 
 from ptcollect.adapters.model.fsdp_modules import reshard
-from ptcollect.leaves.buffers import select_replicated_buffers
-from ptcollect.leaves.checksums import compute_checksum
-from ptcollect.leaves.dtensors import is_dtensor, local
+from ptcollect.foundation.leaves.buffers import select_replicated_buffers
+from ptcollect.foundation.leaves.checksums import compute_checksum
+from ptcollect.foundation.leaves.dtensors import is_dtensor, local
 
 
 class LocalValues:

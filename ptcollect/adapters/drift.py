@@ -12,12 +12,12 @@ from ptcollect.adapters.model.layout import find_routes
 from ptcollect.adapters.optimizer_steps import StepListener
 from ptcollect.adapters.samples import Sample
 from ptcollect.errors import warn_caller
-from ptcollect.leaves.dtensors import local
-from ptcollect.leaves.tree import Leaves
-from ptcollect.options import Group
+from ptcollect.foundation.leaves.dtensors import local
+from ptcollect.foundation.leaves.tree import Leaves
+from ptcollect.foundation.options import Group
+from ptcollect.interpreters.step.replica_probe import ReplicaProbe
 from ptcollect.stages.pipeline import Pipeline
 from ptcollect.stages.stage import Sent
-from ptcollect.step.replica_probe import ReplicaProbe
 
 # Intervals are odd, for two models that take turns.
 _FIRST_STEP, _FIRST_INTERVAL, _LONGEST_INTERVAL = 8, 9, 127

@@ -12,9 +12,9 @@ from torch.optim import Optimizer
 
 from ptcollect.adapters.optimizer_steps import list_parameters
 from ptcollect.adapters.samples import WeightMarks
-from ptcollect.leaves.gradients import are_zero
-from ptcollect.leaves.tree import Leaves
-from ptcollect.torch_internals import tensor_version
+from ptcollect.foundation.leaves.gradients import are_zero
+from ptcollect.foundation.leaves.tree import Leaves
+from ptcollect.foundation.torch_internals import tensor_version
 
 _TRUSTED_CLEARINGS = 2  # after an optimizer's step; from then on it may be updating its weights unseen
 

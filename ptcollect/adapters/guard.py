@@ -20,10 +20,10 @@ from torch import Tensor, nn
 from ptcollect.adapters.model.layout import Claim, ModelLayout
 from ptcollect.adapters.optimizer_steps import StepListener, list_parameters
 from ptcollect.adapters.samples import Sample, choose_witnesses
-from ptcollect.compiling import eager
 from ptcollect.errors import warn_caller
-from ptcollect.leaves.gradients import on_gradient
-from ptcollect.leaves.modules import find_rescaled, parameters_of
+from ptcollect.foundation.compiling import eager
+from ptcollect.foundation.leaves.gradients import on_gradient
+from ptcollect.foundation.leaves.modules import find_rescaled, parameters_of
 
 _WITNESSES = 4  # parameters whose gradients are watched
 _QUIET_SIGNALS = 2  # that pass without a look at the weights

@@ -12,15 +12,15 @@ from ptcollect.adapters.drift import DriftCheck
 from ptcollect.adapters.model.ranks import find_peers
 from ptcollect.adapters.step_state import StepState
 from ptcollect.errors import PeerLostError, PipelineError
-from ptcollect.functional.dispatch import run_for_adapter
-from ptcollect.leaves.dtensors import shard_of
-from ptcollect.leaves.tree import Leaves
-from ptcollect.options import Options, RunOptions
+from ptcollect.foundation.leaves.dtensors import shard_of
+from ptcollect.foundation.leaves.tree import Leaves
+from ptcollect.foundation.options import Options, RunOptions
+from ptcollect.foundation.state.layout import State
+from ptcollect.foundation.state.slots import Slot
+from ptcollect.interpreters.functional.dispatch import run_for_adapter
+from ptcollect.interpreters.step.metrics import Meter
+from ptcollect.interpreters.step.resume import resumed
 from ptcollect.stages.pipeline import Pipeline
-from ptcollect.state.layout import State
-from ptcollect.state.slots import Slot
-from ptcollect.step.metrics import Meter
-from ptcollect.step.resume import resumed
 
 NO_STATE: State = {}
 """That of a pipeline that keeps none."""

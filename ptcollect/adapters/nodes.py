@@ -10,12 +10,12 @@ import torch.distributed as dist
 from ptcollect.adapters.model.layout import ModelLayout
 from ptcollect.adapters.model.ranks import find_twin_groups
 from ptcollect.errors import PipelineError
-from ptcollect.leaves.tree import Leaves
-from ptcollect.options import TwinGroup
-from ptcollect.runtime.nodes import read_launcher_node
-from ptcollect.runtime.process_groups import members_of
-from ptcollect.torch_internals import exists
-from ptcollect.torch_internals.models import ddp_bucketed_parameters, ddp_hooks
+from ptcollect.foundation.leaves.tree import Leaves
+from ptcollect.foundation.options import TwinGroup
+from ptcollect.foundation.torch_internals import exists
+from ptcollect.foundation.torch_internals.models import ddp_bucketed_parameters, ddp_hooks
+from ptcollect.interpreters.runtime.nodes import read_launcher_node
+from ptcollect.interpreters.runtime.process_groups import members_of
 
 _subgroups: WeakKeyDictionary[Any, dict[str, Any]] = WeakKeyDictionary()  # by default group: groups are never freed
 

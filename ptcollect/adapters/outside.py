@@ -12,12 +12,12 @@ from torch import Tensor
 from ptcollect.adapters.guard import Guard
 from ptcollect.adapters.model.layout import ModelLayout
 from ptcollect.adapters.optimizer_steps import StepListener, list_parameters
-from ptcollect.compiling import eager
-from ptcollect.leaves.dtensors import is_dtensor
-from ptcollect.leaves.gradients import on_gradient
-from ptcollect.options import Group
-from ptcollect.runtime.engine import compared_in
-from ptcollect.torch_internals.models import collect_parameter_ids
+from ptcollect.foundation.compiling import eager
+from ptcollect.foundation.leaves.dtensors import is_dtensor
+from ptcollect.foundation.leaves.gradients import on_gradient
+from ptcollect.foundation.options import Group
+from ptcollect.foundation.torch_internals.models import collect_parameter_ids
+from ptcollect.interpreters.runtime.engine import compared_in
 
 
 class OutsideParameters(StepListener):

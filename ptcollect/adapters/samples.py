@@ -7,8 +7,8 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 import torch
 from torch import Tensor
 
-from ptcollect.leaves.dtensors import is_dtensor, local
-from ptcollect.torch_internals import tensor_version
+from ptcollect.foundation.leaves.dtensors import is_dtensor, local
+from ptcollect.foundation.torch_internals import tensor_version
 
 _ELEMENTS = 256  # of each tensor
 _WITNESSES = 8

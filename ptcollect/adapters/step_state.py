@@ -23,14 +23,14 @@ from torch.utils.hooks import RemovableHandle, unserializable_hook
 
 from ptcollect.adapters.gradient_users import GradientUsers, select_held
 from ptcollect.adapters.optimizer_steps import StepListener, list_parameters, listen_to_zero_grad
-from ptcollect.compiling import eager
 from ptcollect.errors import warn_caller
-from ptcollect.leaves.tree import Leaves
+from ptcollect.foundation.compiling import eager
+from ptcollect.foundation.leaves.tree import Leaves
+from ptcollect.foundation.state.checkpoint import quiet
+from ptcollect.foundation.state.layout import State, merge_of, rename_leaves, restore_leaves
+from ptcollect.foundation.torch_internals import graph_task
+from ptcollect.interpreters.step.metrics import Meter
 from ptcollect.stages.pipeline import Pipeline
-from ptcollect.state.checkpoint import quiet
-from ptcollect.state.layout import State, merge_of, rename_leaves, restore_leaves
-from ptcollect.step.metrics import Meter
-from ptcollect.torch_internals import graph_task
 
 SMALL_MODEL = 1 << 23
 """Elements up to which the earlier state is always kept; their residuals take as much as the buckets in flight."""

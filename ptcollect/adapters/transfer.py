@@ -10,19 +10,19 @@ from functools import partial
 import torch
 from torch import Tensor
 
-from ptcollect.comm.context import Context
-from ptcollect.comm.control import for_control
-from ptcollect.comm.requests import Packet
 from ptcollect.errors import PeerLostError, TreeMismatchError, warn_caller
-from ptcollect.options import Group
+from ptcollect.foundation.options import Group
+from ptcollect.foundation.state.checkpoint import move_to_cpu
+from ptcollect.foundation.state.layout import State
+from ptcollect.foundation.state.serialization import deserialize, serialize
+from ptcollect.interpreters.runtime.engine import send_control
+from ptcollect.interpreters.runtime.process_groups import axes_of
+from ptcollect.interpreters.step.control import Control
 from ptcollect.reducers.broadcast import broadcast
-from ptcollect.runtime.engine import send_control
-from ptcollect.runtime.process_groups import axes_of
 from ptcollect.stages.chain import chain
-from ptcollect.state.checkpoint import move_to_cpu
-from ptcollect.state.layout import State
-from ptcollect.state.serialization import deserialize, serialize
-from ptcollect.step.control import Control
+from ptcollect.stages.comm.context import Context
+from ptcollect.stages.comm.control import for_control
+from ptcollect.stages.comm.requests import Packet
 
 _ABANDONED_CALLS = 3  # that an interrupt can leave on a rank: a step, its vote, and the report of their failure
 _PATIENCE = 30.0  # seconds

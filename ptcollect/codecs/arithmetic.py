@@ -7,8 +7,8 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
-from ptcollect.leaves.dtypes import make_divisor
-from ptcollect.leaves.finite import all_finite
+from ptcollect.foundation.leaves.dtypes import make_divisor
+from ptcollect.foundation.leaves.finite import all_finite
 
 STEP = 1 << 19  # elements worked on at a time: 2 MiB of float32 stay in a cache, and calls cost little beside it
 

@@ -7,7 +7,7 @@ import functools
 import torch
 from torch import Tensor
 
-from ptcollect.value import whole_number
+from ptcollect.foundation.value import whole_number
 
 
 def packed_bytes(count: int, bits: int) -> int:

@@ -14,9 +14,9 @@ from torch import Tensor
 from ptcollect.codecs.arithmetic import STEP, book_block, get_step, parts
 from ptcollect.codecs.bits import pack, packed_bytes, unpack
 from ptcollect.codecs.codec import Key, Placing
+from ptcollect.foundation.value import whole_number
 from ptcollect.kernels.dispatch import try_accumulate, try_encode
 from ptcollect.kernels.hop import check_packet
-from ptcollect.value import whole_number
 
 
 class BlockCodec(Placing):

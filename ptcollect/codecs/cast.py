@@ -10,10 +10,10 @@ from torch import Tensor
 
 from ptcollect.codecs.arithmetic import STEP, accumulate, add_residual
 from ptcollect.codecs.codec import Codec, Key
+from ptcollect.foundation.leaves.dtypes import has_little_range, make_divisor
+from ptcollect.foundation.leaves.finite import all_finite
 from ptcollect.kernels.dispatch import try_accumulate, try_encode
 from ptcollect.kernels.hop import Format, Kind, check_packet
-from ptcollect.leaves.dtypes import has_little_range, make_divisor
-from ptcollect.leaves.finite import all_finite
 
 
 @dataclass(frozen=True, repr=False)

@@ -15,9 +15,9 @@ from ptcollect.codecs.codec import Codec, Key, Placing
 from ptcollect.codecs.levels import Int2
 from ptcollect.codecs.names import value_codec
 from ptcollect.codecs.sign import ShortSign
+from ptcollect.foundation.value import OPAQUE
 from ptcollect.kernels.cpu import try_decode_indices, try_select
 from ptcollect.kernels.hop import check_packet
-from ptcollect.value import OPAQUE
 
 try:
     import numpy

@@ -10,15 +10,15 @@ from typing import Any, ClassVar
 import torch
 from torch import Tensor
 
-from ptcollect import deprecated
 from ptcollect.codecs.arithmetic import accumulate, divide, record_residual
 from ptcollect.errors import PipelineError
+from ptcollect.foundation import deprecated
+from ptcollect.foundation.leaves.traced import is_batched
+from ptcollect.foundation.value import Named
 from ptcollect.kernels.dispatch import try_accumulate, try_hop
 from ptcollect.kernels.hop import Format, Hop, check_packet, check_rows
 from ptcollect.kernels.pool import allocate
 from ptcollect.kernels.row import Row
-from ptcollect.leaves.traced import is_batched
-from ptcollect.value import Named
 
 BLOCK = 1 << 16  # elements in a block of the wire formats
 

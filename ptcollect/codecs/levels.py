@@ -11,8 +11,8 @@ from torch import Tensor
 from ptcollect.codecs.blocks import BlockCodec
 from ptcollect.codecs.codec import Codec, totals
 from ptcollect.codecs.sign import fold_rows
+from ptcollect.foundation.leaves.dtypes import make_divisor
 from ptcollect.kernels.hop import Format, Kind
-from ptcollect.leaves.dtypes import make_divisor
 
 
 def int2(block: int = 128) -> Codec:

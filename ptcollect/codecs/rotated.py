@@ -14,7 +14,7 @@ from torch import Tensor
 from ptcollect.codecs.arithmetic import get_step
 from ptcollect.codecs.codec import Codec, Key, Placing
 from ptcollect.codecs.names import read
-from ptcollect.value import whole_number
+from ptcollect.foundation.value import whole_number
 
 
 def rotated(codec: str | Codec = "int4", *, block: int = 64) -> Codec:

@@ -13,9 +13,9 @@ from ptcollect.codecs.blocks import BlockCodec
 from ptcollect.codecs.cast import Cast
 from ptcollect.codecs.codec import Codec, Key
 from ptcollect.codecs.sparse import _TopK, largest
+from ptcollect.foundation.leaves.finite import all_finite
 from ptcollect.kernels.hop import Hop
 from ptcollect.kernels.row import Row
-from ptcollect.leaves.finite import all_finite
 
 _MIN_SELECTED = 256  # elements; from here on, one selection per row is faster than sorting all rows
 

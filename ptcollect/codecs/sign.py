@@ -10,8 +10,8 @@ from torch import Tensor
 
 from ptcollect.codecs.blocks import BlockCodec
 from ptcollect.codecs.codec import BLOCK, Codec
+from ptcollect.foundation.leaves.dtypes import make_divisor
 from ptcollect.kernels.hop import Format, Kind
-from ptcollect.leaves.dtypes import make_divisor
 
 
 def sign(block: int = 65536) -> Codec:

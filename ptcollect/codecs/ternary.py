@@ -7,11 +7,11 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from ptcollect import deprecated
 from ptcollect.codecs.codec import BLOCK, Codec, totals
 from ptcollect.codecs.uniform import Integer
-from ptcollect.leaves.dtypes import make_divisor
-from ptcollect.value import read_boolean
+from ptcollect.foundation import deprecated
+from ptcollect.foundation.leaves.dtypes import make_divisor
+from ptcollect.foundation.value import read_boolean
 
 
 def ternary(block: int = 65536, *, stochastic: bool = False, seed: int | None = None) -> Codec:

@@ -8,12 +8,12 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from ptcollect import deprecated
 from ptcollect.codecs.blocks import BlockCodec
 from ptcollect.codecs.codec import Codec, Key, random_fractions
+from ptcollect.foundation import deprecated
+from ptcollect.foundation.leaves.dtypes import make_divisor
+from ptcollect.foundation.value import read_boolean
 from ptcollect.kernels.hop import Format, Kind
-from ptcollect.leaves.dtypes import make_divisor
-from ptcollect.value import read_boolean
 
 
 def int8(block: int = 256, *, stochastic: bool = False, seed: int | None = None) -> Codec:

@@ -18,10 +18,10 @@ from rich.table import Table
 
 from ptcollect.commands.arguments import check_output
 from ptcollect.commands.device_options import BackendOption, DeviceOption, read_device
-from ptcollect.doctor.examine import STEPS, Examination, examine
-from ptcollect.doctor.facts import gather_facts
-from ptcollect.doctor.launch import LaunchError, read_launch
-from ptcollect.doctor.meeting import Meeting
+from ptcollect.commands.diagnostics.examine import STEPS, Examination, examine
+from ptcollect.commands.diagnostics.facts import gather_facts
+from ptcollect.commands.diagnostics.launch import LaunchError, read_launch
+from ptcollect.commands.diagnostics.meeting import Meeting
 
 RESULTS = {"ok": "[green]ok[/green]", "warning": "[yellow]warning[/yellow]", "failed": "[bold red]FAILED[/bold red]"}
 LAST_WORD_SECONDS = 3.0

@@ -7,7 +7,7 @@ from concurrent.futures import Future
 from typing import Any, NamedTuple, Protocol, runtime_checkable
 
 from ptcollect.elastic.identity import select_run
-from ptcollect.options import Peers
+from ptcollect.foundation.options import Peers
 
 
 class Gathering(NamedTuple):

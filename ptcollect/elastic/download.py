@@ -15,8 +15,8 @@ from http.client import HTTPConnection
 from urllib.parse import urlsplit
 
 from ptcollect.elastic.snapshot import Snapshot
-from ptcollect.runtime.connections import count_connections, dial, keep_alive, read_setting
-from ptcollect.runtime.threads import in_thread
+from ptcollect.interpreters.runtime.connections import count_connections, dial, keep_alive, read_setting
+from ptcollect.interpreters.runtime.threads import in_thread
 
 KEEPALIVE_SECONDS = 10.0
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from ptcollect.options import split_address
-from ptcollect.runtime.process_groups import own_address
+from ptcollect.foundation.options import split_address
+from ptcollect.interpreters.runtime.process_groups import own_address
 
 _WILDCARDS = ("0.0.0.0", "::")
 

@@ -9,9 +9,9 @@ import torch
 from torch import Tensor
 
 from ptcollect.errors import PipelineError
-from ptcollect.leaves.dtensors import local
-from ptcollect.leaves.dtypes import flat_values, wide_dtype
-from ptcollect.state.layout import Keepers, State, merge_of
+from ptcollect.foundation.leaves.dtensors import local
+from ptcollect.foundation.leaves.dtypes import flat_values, wide_dtype
+from ptcollect.foundation.state.layout import Keepers, State, merge_of
 
 
 def drop_residuals(state: State, keepers: Keepers) -> State:

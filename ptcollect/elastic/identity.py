@@ -7,7 +7,7 @@ from collections import defaultdict
 from collections.abc import Collection, Mapping
 from dataclasses import asdict, dataclass, replace
 
-from ptcollect.value import fingerprint
+from ptcollect.foundation.value import fingerprint
 
 UNKNOWN_ID = "unknown"
 """The id of every run whose checkpoint was written without one."""

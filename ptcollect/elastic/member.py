@@ -26,22 +26,22 @@ from ptcollect.elastic.outliers import (
     sum_squared_update,
 )
 from ptcollect.errors import NonFiniteError, PeerLostError, PipelineError, TreeMismatchError
-from ptcollect.leaves.dtensors import local
-from ptcollect.leaves.finite import all_finite
-from ptcollect.leaves.tree import Leaves
-from ptcollect.options import Peers
-from ptcollect.parameters.buffers import with_buffers
-from ptcollect.parameters.offload import move_to_cpu
-from ptcollect.pending import Pending
+from ptcollect.foundation.leaves.dtensors import local
+from ptcollect.foundation.leaves.finite import all_finite
+from ptcollect.foundation.leaves.tree import Leaves
+from ptcollect.foundation.options import Peers
+from ptcollect.foundation.pending import Pending
+from ptcollect.foundation.state.checkpoint import quiet
+from ptcollect.foundation.state.formats import drop_owner
+from ptcollect.foundation.state.layout import State
+from ptcollect.foundation.value import fingerprint
+from ptcollect.interpreters.runtime.engine import leave
+from ptcollect.interpreters.runtime.threads import in_thread
+from ptcollect.interpreters.step.agreement import canonical_once
 from ptcollect.reducers.replicas import SameEverywhere
-from ptcollect.runtime.engine import leave
-from ptcollect.runtime.threads import in_thread
 from ptcollect.stages.pipeline import Pipeline
-from ptcollect.state.checkpoint import quiet
-from ptcollect.state.formats import drop_owner
-from ptcollect.state.layout import State
-from ptcollect.step.agreement import canonical_once
-from ptcollect.value import fingerprint
+from ptcollect.transforms.parameters.buffers import with_buffers
+from ptcollect.transforms.parameters.offload import move_to_cpu
 
 Program: TypeAlias = "Generator[Future[Any] | None, Any, None]"
 

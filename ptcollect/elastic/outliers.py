@@ -12,16 +12,16 @@ import torch
 from torch import Tensor
 
 from ptcollect.codecs.arithmetic import STEP
-from ptcollect.comm.context import Context
-from ptcollect.comm.control import for_control, gather_numbers
-from ptcollect.leaves.dtensors import local
-from ptcollect.leaves.dtypes import flat_values
-from ptcollect.leaves.tree import Leaves
-from ptcollect.options import Peers
+from ptcollect.foundation.leaves.dtensors import local
+from ptcollect.foundation.leaves.dtypes import flat_values
+from ptcollect.foundation.leaves.tree import Leaves
+from ptcollect.foundation.options import Peers
+from ptcollect.foundation.state.layout import StageStates
 from ptcollect.reducers.reducer import Reducer
 from ptcollect.reducers.trimmed_mean import median_avg, trimmed_mean
+from ptcollect.stages.comm.context import Context
+from ptcollect.stages.comm.control import for_control, gather_numbers
 from ptcollect.stages.pipeline import Pipeline
-from ptcollect.state.layout import StageStates
 
 _TYPICAL = 2.0  # an update of up to so many times its peers' becomes the member's baseline
 

@@ -21,9 +21,9 @@ from weakref import WeakValueDictionary
 from ptcollect.elastic.download import KEEPALIVE_SECONDS, Connection, fill_snapshot
 from ptcollect.elastic.endpoint import ListenAddress
 from ptcollect.elastic.snapshot import Snapshot, allocate_payload, take_snapshot
-from ptcollect.runtime.addresses import listen
-from ptcollect.runtime.connections import keep_alive
-from ptcollect.runtime.signatures import sign
+from ptcollect.interpreters.runtime.addresses import listen
+from ptcollect.interpreters.runtime.connections import keep_alive
+from ptcollect.interpreters.runtime.signatures import sign
 
 DESCRIPTION = "description/"
 """Appended to a server's address, it selects the payload without its tensors."""

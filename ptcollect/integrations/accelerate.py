@@ -14,12 +14,12 @@ from accelerate import Accelerator
 
 from ptcollect.adapters.attachment import Attachment
 from ptcollect.adapters.model.wrappers import find_ddps, register_wrapper
+from ptcollect.foundation.leaves.modules import ddp_of
+from ptcollect.foundation.torch_internals.methods import wrap_method
+from ptcollect.foundation.torch_internals.models import is_replicate_ddp
 from ptcollect.integrations.binding import bind, read_metrics
 from ptcollect.integrations.parts import SUBFOLDER, resume, save_part
-from ptcollect.leaves.modules import ddp_of
 from ptcollect.stages.pipeline import Pipeline, read_pipeline
-from ptcollect.torch_internals.methods import wrap_method
-from ptcollect.torch_internals.models import is_replicate_ddp
 
 __all__ = ["attach"]
 

@@ -10,8 +10,8 @@ import torch
 
 from ptcollect.adapters.attach import attach
 from ptcollect.adapters.attachment import Attachment, ListCompanions
+from ptcollect.foundation.value import read_boolean
 from ptcollect.stages.pipeline import Pipeline
-from ptcollect.value import read_boolean
 
 
 def check_options(options: dict[str, Any]) -> dict[str, Any]:

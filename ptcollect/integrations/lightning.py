@@ -18,13 +18,13 @@ from ptcollect.adapters.attachment import Attachment
 from ptcollect.adapters.model.fsdp_modules import fsdp_modules
 from ptcollect.codecs.codec import Codec
 from ptcollect.errors import PipelineError
+from ptcollect.foundation.leaves.modules import parameters_of
+from ptcollect.foundation.torch_internals.methods import wrap_method
+from ptcollect.foundation.value import read_boolean
 from ptcollect.integrations.binding import bind, check_options, read_metrics
 from ptcollect.integrations.parts import load_parts, report_fresh_state, save_part
-from ptcollect.leaves.modules import parameters_of
 from ptcollect.stages.inputs import runs_on_weights
 from ptcollect.stages.pipeline import Pipeline, read_pipeline
-from ptcollect.torch_internals.methods import wrap_method
-from ptcollect.value import read_boolean
 
 __all__ = ["SyncCallback"]
 

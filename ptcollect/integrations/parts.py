@@ -15,10 +15,10 @@ import torch.distributed as dist
 
 from ptcollect.adapters.attachment import Attachment
 from ptcollect.errors import PipelineError
-from ptcollect.state.formats import read_step
-from ptcollect.state.layout import State
-from ptcollect.state.serialization import load_restricted
-from ptcollect.state.slots import Slot, merge_parts
+from ptcollect.foundation.state.formats import read_step
+from ptcollect.foundation.state.layout import State
+from ptcollect.foundation.state.serialization import load_restricted
+from ptcollect.foundation.state.slots import Slot, merge_parts
 
 SUBFOLDER = "ptcollect"
 """Where the state is, inside a framework's checkpoint folder."""

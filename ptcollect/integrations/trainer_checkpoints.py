@@ -14,8 +14,8 @@ from typing import Any
 import torch.distributed as dist
 
 from ptcollect.adapters.attachment import Attachment
+from ptcollect.foundation.torch_internals.methods import wrap_method
 from ptcollect.integrations.parts import SUBFOLDER, save_part
-from ptcollect.torch_internals.methods import wrap_method
 
 
 def find_checkpoint(output_dir: str | os.PathLike[str]) -> str | None:

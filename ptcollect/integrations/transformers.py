@@ -14,6 +14,8 @@ from transformers import Trainer, TrainerCallback
 
 from ptcollect.adapters.attachment import Attachment
 from ptcollect.errors import PipelineError
+from ptcollect.foundation.torch_internals.methods import wrap_method
+from ptcollect.foundation.value import read_boolean
 from ptcollect.integrations.binding import bind, check_options, read_metrics
 from ptcollect.integrations.parts import resume
 from ptcollect.integrations.trainer_checkpoints import (
@@ -24,8 +26,6 @@ from ptcollect.integrations.trainer_checkpoints import (
 )
 from ptcollect.stages.inputs import runs_on_weights
 from ptcollect.stages.pipeline import Pipeline, read_pipeline
-from ptcollect.torch_internals.methods import wrap_method
-from ptcollect.value import read_boolean
 
 __all__ = ["SyncCallback", "find_checkpoint"]
 

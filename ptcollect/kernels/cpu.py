@@ -8,10 +8,10 @@ from typing import Any, Protocol
 import torch
 from torch import Tensor
 
+from ptcollect.foundation.torch_internals import is_tracing
 from ptcollect.kernels import library
 from ptcollect.kernels.hop import Format, Hop
 from ptcollect.kernels.row import Row, Segments
-from ptcollect.torch_internals import is_tracing
 
 
 def _declare(kind: Any, names: str) -> list[tuple[str, Any]]:

@@ -7,11 +7,11 @@ from ctypes import Structure, c_float, c_int32, c_void_p
 import torch
 from torch import Tensor
 
+from ptcollect.foundation.leaves.traced import may_have_derivative
 from ptcollect.kernels import library
 from ptcollect.kernels.dispatch import has_kernels
 from ptcollect.kernels.pool import allocate
 from ptcollect.kernels.row import Segments
-from ptcollect.leaves.traced import may_have_derivative
 
 _GRAIN = 1 << 18  # elements that are worth a thread
 

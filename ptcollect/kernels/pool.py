@@ -18,7 +18,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from ptcollect.torch_internals import is_tracing
+from ptcollect.foundation.torch_internals import is_tracing
 
 MIN_BYTES = 128 << 10
 """Smaller buffers come from torch's allocator, which reuses them already."""

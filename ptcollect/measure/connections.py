@@ -12,13 +12,13 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from ptcollect.interpreters.runtime.process_groups import members_of
+from ptcollect.interpreters.runtime.transports.choice import connect_host
+from ptcollect.interpreters.runtime.transports.sockets import SocketTransport
+from ptcollect.interpreters.runtime.transports.transport import Transport
 from ptcollect.measure.devices import CPU
 from ptcollect.measure.gather import gather_json
 from ptcollect.measure.link import FIRST_LARGE, LONG_ENOUGH, Matrix, list_peers
-from ptcollect.runtime.process_groups import members_of
-from ptcollect.runtime.transports.choice import connect_host
-from ptcollect.runtime.transports.sockets import SocketTransport
-from ptcollect.runtime.transports.transport import Transport
 
 _LARGEST = 256 << 20  # bytes
 _ROUND_TRIPS = 15  # that a message must take, so that slow start is a small part of it

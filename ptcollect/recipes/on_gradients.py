@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from ptcollect.codecs import int4, int8, rotated, topk
+from ptcollect.foundation.value import read_boolean
 from ptcollect.reducers.all_to_all import all_to_all_avg
 from ptcollect.reducers.average import average
 from ptcollect.reducers.senders_avg import senders_avg
@@ -19,7 +20,6 @@ from ptcollect.transforms.low_rank import low_rank
 from ptcollect.transforms.momentum import momentum
 from ptcollect.transforms.shard import shard
 from ptcollect.transforms.tiles import tiles
-from ptcollect.value import read_boolean
 
 _BUCKETS = bucketize(device_cap=DEVICE_CAP)
 

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from torch import Tensor
 
-from ptcollect.comm.chunk import Chunk, keep_whole, on_chunks
-from ptcollect.comm.comm import Comm
-from ptcollect.comm.requests import Packet
 from ptcollect.reducers.all_to_all import mean_in_rank_order
 from ptcollect.reducers.formulas import Formula, average_in_order, combine_rows, encode_once
 from ptcollect.reducers.reducer import reducer
+from ptcollect.stages.comm.chunk import Chunk, keep_whole, on_chunks
+from ptcollect.stages.comm.comm import Comm
+from ptcollect.stages.comm.requests import Packet
 
 GATHERED_MEAN = Formula(combine_rows, encode_once(lambda rows, options: average_in_order(rows)))
 

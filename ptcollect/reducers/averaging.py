@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from ptcollect.codecs.arithmetic import divide
-from ptcollect.comm.chunk import Chunk
+from ptcollect.stages.comm.chunk import Chunk
 
 
 def partial_scale(dtype: torch.dtype, ranks: int) -> float:

@@ -8,9 +8,9 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from ptcollect.comm.comm import Comm
 from ptcollect.reducers.all_to_all import average_at_root
 from ptcollect.reducers.reducer import existing_root, reducer
+from ptcollect.stages.comm.comm import Comm
 
 
 def _copy_root(rows: Tensor, options: Mapping[str, Any]) -> Tensor:

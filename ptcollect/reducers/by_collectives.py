@@ -11,15 +11,15 @@ from torch import Tensor
 
 from ptcollect.codecs.cast import Cast
 from ptcollect.codecs.stacks import fit_codec, get_row_unit, join_packets, split_packet, sum_packets
-from ptcollect.comm.chunk import Chunk
-from ptcollect.comm.comm import Comm
-from ptcollect.comm.requests import Packet
+from ptcollect.foundation.leaves.dtypes import has_little_range
 from ptcollect.kernels.dispatch import try_write_sum
 from ptcollect.kernels.hop import Hop
 from ptcollect.kernels.pool import allocate
 from ptcollect.kernels.row import Row
-from ptcollect.leaves.dtypes import has_little_range
 from ptcollect.reducers.averaging import finish_mean, partial_scale
+from ptcollect.stages.comm.chunk import Chunk
+from ptcollect.stages.comm.comm import Comm
+from ptcollect.stages.comm.requests import Packet
 
 
 def is_lossless(comm: Comm) -> bool:

@@ -11,12 +11,12 @@ from torch import Tensor
 
 from ptcollect.codecs.arithmetic import STEP
 from ptcollect.codecs.sign import fold_rows
-from ptcollect.comm.comm import Comm
+from ptcollect.foundation.value import positive
 from ptcollect.reducers.all_gather import gathered
 from ptcollect.reducers.all_to_all import mean_in_rank_order
 from ptcollect.reducers.averaging import finish_mean, partial_scale
 from ptcollect.reducers.reducer import reducer
-from ptcollect.value import positive
+from ptcollect.stages.comm.comm import Comm
 
 
 def positive_cap(options: Mapping[str, Any], size: int | None) -> None:

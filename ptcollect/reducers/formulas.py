@@ -14,10 +14,10 @@ from torch import Tensor
 
 from ptcollect.codecs.codec import Codec
 from ptcollect.codecs.rows import can_round_rows, round_rows
-from ptcollect.comm.comm import Comm
+from ptcollect.foundation.leaves.finite import all_finite
 from ptcollect.kernels.pool import allocate
-from ptcollect.leaves.finite import all_finite
 from ptcollect.reducers.averaging import finish_mean, partial_scale
+from ptcollect.stages.comm.comm import Comm
 
 PlainFormula: TypeAlias = Callable[[Tensor, Mapping[str, Any]], Tensor]
 """From ``[ranks, elements]`` and the reducer's options to a new tensor of that shape, or to one row for all ranks."""

@@ -11,8 +11,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from ptcollect.comm.comm import Comm
 from ptcollect.reducers.formulas import Formula, send_and_record
+from ptcollect.stages.comm.comm import Comm
 from ptcollect.topologies.topology import Neighbours, Topology
 
 

@@ -10,13 +10,13 @@ from torch import Tensor
 
 from ptcollect.codecs.arithmetic import add_at
 from ptcollect.codecs.chunks import ChunkedTopK
-from ptcollect.comm.comm import Comm
 from ptcollect.kernels.pool import allocate
 from ptcollect.reducers.all_gather import gathered
 from ptcollect.reducers.all_to_all import mean_in_rank_order
 from ptcollect.reducers.averaging import partial_scale
 from ptcollect.reducers.formulas import Formula, average_rows, encode_once
 from ptcollect.reducers.reducer import reducer
+from ptcollect.stages.comm.comm import Comm
 
 
 def _average_senders(rows: Tensor, options: Mapping[str, Any]) -> Tensor:

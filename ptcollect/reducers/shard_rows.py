@@ -7,10 +7,10 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
-from ptcollect.comm.comm import Comm
-from ptcollect.comm.nodes import Grid
+from ptcollect.foundation.torch_internals import copy_each, join_chunks
 from ptcollect.kernels.pool import allocate
-from ptcollect.torch_internals import copy_each, join_chunks
+from ptcollect.stages.comm.comm import Comm
+from ptcollect.stages.comm.nodes import Grid
 
 
 def list_widths(leaves: Sequence[Tensor], count: int) -> list[int]:

@@ -9,14 +9,14 @@ import torch
 from torch import Tensor
 
 from ptcollect.codecs.codec import BLOCK
-from ptcollect.comm.comm import Comm
-from ptcollect.comm.requests import Packet
-from ptcollect.profiling import trace_work
+from ptcollect.foundation.profiling import trace_work
+from ptcollect.foundation.value import whole_number
 from ptcollect.reducers.all_gather import gathered
 from ptcollect.reducers.averaging import finish_mean, partial_scale
 from ptcollect.reducers.formulas import Formula, average_rows, encode_once
 from ptcollect.reducers.reducer import reducer
-from ptcollect.value import whole_number
+from ptcollect.stages.comm.comm import Comm
+from ptcollect.stages.comm.requests import Packet
 
 
 def leaves_some(options: Mapping[str, Any], size: int | None) -> None:

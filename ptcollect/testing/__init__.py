@@ -12,10 +12,10 @@ from typing import Any
 
 import torch
 
+from ptcollect.foundation.value import whole_number
 from ptcollect.stages.pipeline import Pipeline, read_pipeline
 from ptcollect.testing.declarations import check_declarations
 from ptcollect.testing.trial import Trial
-from ptcollect.value import whole_number
 
 __all__ = ["check_pipeline"]
 

@@ -13,15 +13,15 @@ import torch
 from torch import Tensor
 
 from ptcollect.codecs.cast import Cast
-from ptcollect.comm.comm import Comm
-from ptcollect.comm.context import Context
-from ptcollect.leaves.dtypes import fractional
-from ptcollect.leaves.tree import Leaves, flatten
-from ptcollect.planning.simulate import simulate
+from ptcollect.foundation.leaves.dtypes import fractional
+from ptcollect.foundation.leaves.tree import Leaves, flatten
+from ptcollect.foundation.state.layout import StageStates
+from ptcollect.interpreters.planning.simulate import simulate
 from ptcollect.reducers.all_gather import all_gather_avg
 from ptcollect.reducers.reducer import Reducer
+from ptcollect.stages.comm.comm import Comm
+from ptcollect.stages.comm.context import Context
 from ptcollect.stages.pipeline import Pipeline
-from ptcollect.state.layout import StageStates
 from ptcollect.testing.trial import Trial
 from ptcollect.transforms.compress import compress
 

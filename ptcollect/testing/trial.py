@@ -16,20 +16,20 @@ import torch
 from torch import Tensor
 
 from ptcollect.errors import PipelineError
-from ptcollect.functional.vmap import vmap
-from ptcollect.leaves.dtypes import fractional, has_fractions, wide_dtype
-from ptcollect.leaves.finite import all_finite
-from ptcollect.leaves.traced import map_tensors, split_tensors
-from ptcollect.leaves.tree import NAMESPACE, flatten
-from ptcollect.planning.simulate import Simulation, simulate
+from ptcollect.foundation.leaves.dtypes import fractional, has_fractions, wide_dtype
+from ptcollect.foundation.leaves.finite import all_finite
+from ptcollect.foundation.leaves.traced import map_tensors, split_tensors
+from ptcollect.foundation.leaves.tree import NAMESPACE, flatten
+from ptcollect.foundation.state.checkpoint import common_part, own_part, pack_checkpoint
+from ptcollect.foundation.state.formats import drop_owner
+from ptcollect.foundation.state.layout import State
+from ptcollect.foundation.state.slots import Slot
+from ptcollect.interpreters.functional.vmap import vmap
+from ptcollect.interpreters.planning.simulate import Simulation, simulate
+from ptcollect.interpreters.step.resume import find_keepers
 from ptcollect.reducers.reducer import Reducer
 from ptcollect.stages.pipeline import Pipeline
 from ptcollect.stages.transform import Wrapped
-from ptcollect.state.checkpoint import common_part, own_part, pack_checkpoint
-from ptcollect.state.formats import drop_owner
-from ptcollect.state.layout import State
-from ptcollect.state.slots import Slot
-from ptcollect.step.resume import find_keepers
 from ptcollect.transforms.error_feedback import ErrorFeedback
 
 

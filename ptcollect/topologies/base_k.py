@@ -8,8 +8,8 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from ptcollect.foundation.value import whole_number
 from ptcollect.topologies.topology import Neighbours, Topology, both_ways
-from ptcollect.value import whole_number
 
 Ranks = Sequence[int]
 Meeting = tuple[int, int, float]

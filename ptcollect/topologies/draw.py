@@ -8,7 +8,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from ptcollect.plotting import figure
+from ptcollect.foundation.plotting import figure
 from ptcollect.topologies import TopologyLike
 from ptcollect.topologies.mixing import checked, mixing_matrix
 

@@ -6,8 +6,8 @@ import math
 from collections.abc import Collection
 from dataclasses import dataclass
 
+from ptcollect.foundation.value import whole_number
 from ptcollect.topologies.topology import Neighbours, Topology, Undirected, both_ways
-from ptcollect.value import whole_number
 
 
 @dataclass(frozen=True, repr=False)

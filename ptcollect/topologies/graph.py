@@ -11,9 +11,9 @@ from typing import Any
 
 from torch import Tensor
 
-from ptcollect import deprecated
+from ptcollect.foundation import deprecated
+from ptcollect.foundation.value import OPAQUE
 from ptcollect.topologies.topology import Neighbours, Topology, both_ways
-from ptcollect.value import OPAQUE
 
 Edge = tuple[int, int]
 Rows = Sequence[Mapping[int, float]]

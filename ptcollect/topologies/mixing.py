@@ -7,9 +7,9 @@ import math
 import torch
 from torch import Tensor
 
+from ptcollect.foundation.value import number, whole_number
 from ptcollect.topologies import TopologyLike, read
 from ptcollect.topologies.topology import Topology
-from ptcollect.value import number, whole_number
 
 
 def mixing_matrix(topology: TopologyLike, n: int, step: int = 0) -> Tensor:

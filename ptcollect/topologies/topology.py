@@ -7,8 +7,8 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from typing import ClassVar, NamedTuple
 
-from ptcollect import deprecated
-from ptcollect.value import Named
+from ptcollect.foundation import deprecated
+from ptcollect.foundation.value import Named
 
 
 class Neighbours(NamedTuple):

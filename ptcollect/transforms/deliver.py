@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from ptcollect import deprecated
-from ptcollect.comm.context import Context
 from ptcollect.errors import PipelineError
-from ptcollect.leaves.dtypes import fractional, fresh_copy, wide_zeros
-from ptcollect.leaves.tree import Leaves
+from ptcollect.foundation import deprecated
+from ptcollect.foundation.leaves.dtypes import fractional, fresh_copy, wide_zeros
+from ptcollect.foundation.leaves.tree import Leaves
+from ptcollect.foundation.state.layout import StageStates
+from ptcollect.stages.comm.context import Context
 from ptcollect.stages.pipeline import Pipeline
-from ptcollect.state.layout import StageStates
 from ptcollect.transforms.error_feedback import ErrorFeedback
 
 

@@ -18,8 +18,8 @@ from torch import Tensor
 
 from ptcollect.codecs.arithmetic import get_step
 from ptcollect.codecs.codec import Key, random_fractions
-from ptcollect.leaves.tree import Leaves
-from ptcollect.profiling import trace_work
+from ptcollect.foundation.leaves.tree import Leaves
+from ptcollect.foundation.profiling import trace_work
 
 
 def group_paths(tree: Leaves, key: Callable[[Tensor], Hashable] = lambda _: None) -> list[list[str]]:

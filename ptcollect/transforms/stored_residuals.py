@@ -11,8 +11,8 @@ from torch import Tensor
 from ptcollect.codecs.cast import saturated
 from ptcollect.codecs.codec import Key
 from ptcollect.codecs.uniform import int8
-from ptcollect.leaves.dtypes import wide_dtype
-from ptcollect.profiling import trace_work
+from ptcollect.foundation.leaves.dtypes import wide_dtype
+from ptcollect.foundation.profiling import trace_work
 
 STORES = ("int8", "bf16")
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 import torch
 from torch import Tensor
 
+from ptcollect.foundation.leaves.finite import all_finite
+from ptcollect.foundation.leaves.tree import Leaves
+from ptcollect.foundation.torch_internals import cut, joined
 from ptcollect.kernels.pool import allocate
-from ptcollect.leaves.finite import all_finite
-from ptcollect.leaves.tree import Leaves
-from ptcollect.torch_internals import cut, joined
 from ptcollect.transforms.orthonormal import group_paths
 
 _ALIGNMENT = 64  # bytes

@@ -11,19 +11,19 @@ import torch
 from torch import Tensor
 
 from ptcollect.codecs.chunks import ChunkedTopK
-from ptcollect.comm.context import Context
+from ptcollect.foundation.leaves.tree import Leaves, Parts
+from ptcollect.foundation.state.layout import State
+from ptcollect.foundation.value import refuse_tree, whole_number
 from ptcollect.kernels.dct import try_dct
-from ptcollect.leaves.tree import Leaves, Parts
 from ptcollect.reducers.reducer import Reducer
 from ptcollect.reducers.senders_avg import senders_avg
+from ptcollect.stages.comm.context import Context
 from ptcollect.stages.pipeline import Pipeline
 from ptcollect.stages.transform import Transform
-from ptcollect.state.layout import State
 from ptcollect.transforms.bucketize import Bucketize
 from ptcollect.transforms.compress import Compress
 from ptcollect.transforms.linear import Linear
 from ptcollect.transforms.orthonormal import product, round_matrix
-from ptcollect.value import refuse_tree, whole_number
 
 
 def tiles(side: int = 64, *, basis: Literal["dct"] | None = None) -> Transform:

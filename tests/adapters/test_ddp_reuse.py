@@ -7,7 +7,7 @@ import torch
 from torch import nn
 
 import ptcollect as pc
-from ptcollect.runtime.transfers import Transfer
+from ptcollect.interpreters.runtime.transfers import Transfer
 from tests.support import oracle
 from tests.support.ddp_and_loop import batch
 from tests.support.hops import kernels_off

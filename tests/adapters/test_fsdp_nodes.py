@@ -12,7 +12,7 @@ from torch.distributed.device_mesh import DeviceMesh
 import ptcollect as pc
 from tests.adapters.replicas import assert_close, flatten
 from tests.adapters.test_fsdp_steps import CLIPPED, build_mesh, clip, compute_gradients, run_backward, shard
-from tests.state.test_hsdp_checkpoints import read_residual, sum_gradients, transfer
+from tests.foundation.state.test_hsdp_checkpoints import read_residual, sum_gradients, transfer
 from tests.support import ranks
 from tests.support.nodes import connect_nodes
 from tests.support.ranks import in_turn, on_ranks

@@ -17,7 +17,7 @@ from torch.distributed.tensor import Shard, distribute_tensor
 from torch.testing._internal.two_tensor import TwoTensor
 
 import ptcollect as pc
-from ptcollect.parameters.buffers import with_buffers
+from ptcollect.transforms.parameters.buffers import with_buffers
 from tests.adapters.loop_models import FORMS, SYNCS, parameters
 from tests.support import oracle
 from tests.support.ddp_and_loop import (

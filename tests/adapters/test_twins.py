@@ -10,7 +10,7 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 import ptcollect as pc
-from ptcollect.runtime import communicator
+from ptcollect.interpreters.runtime import communicator
 from tests.support.codec_table import same_data
 from tests.support.gathering import at_rank_0
 from tests.support.ranks import on_ranks

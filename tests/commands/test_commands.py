@@ -24,16 +24,16 @@ from typer.testing import CliRunner
 import ptcollect as pc
 from ptcollect.commands import arguments
 from ptcollect.commands.bench import bench
+from ptcollect.commands.diagnostics import agreement, network
+from ptcollect.commands.diagnostics.examine import examine
+from ptcollect.commands.diagnostics.facts import Facts, gather_facts
+from ptcollect.commands.diagnostics.finding import Finding, ranks
+from ptcollect.commands.diagnostics.launch import Launch, LaunchError, connect, read_launch
 from ptcollect.commands.doctor import doctor
-from ptcollect.doctor import agreement, network
-from ptcollect.doctor.examine import examine
-from ptcollect.doctor.facts import Facts, gather_facts
-from ptcollect.doctor.finding import Finding, ranks
-from ptcollect.doctor.launch import Launch, LaunchError, connect, read_launch
+from ptcollect.foundation.sizes import size_in_bytes
 from ptcollect.measure.link import MeasuredLink
 from ptcollect.measure.pipelines import measure_pipelines
 from ptcollect.measure.tournament import opponents
-from ptcollect.sizes import size_in_bytes
 from tests.support.platforms import LOOPBACK
 from tests.support.ranks import on_ranks
 from tests.support.ranks import run as on_each
@@ -349,7 +349,7 @@ def go_through_launches(rank: int, n: int) -> dict[str, Any]:
                 mine, **{field: launch[field] for field in ("chosen", "torch", "world_size") if field in launch}
             )
         if launch.get("dies") == rank:
-            from ptcollect.doctor.meeting import Meeting
+            from ptcollect.commands.diagnostics.meeting import Meeting
 
             meeting = Meeting(connect(place, TIMEOUT), place, TIMEOUT)
             meeting.arrive(mine)

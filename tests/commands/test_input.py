@@ -18,7 +18,7 @@ from ptcollect.commands.arguments import check_output, read_shapes
 from ptcollect.commands.bench import bench
 from ptcollect.commands.doctor import doctor
 from ptcollect.commands.plan import as_code, plan
-from ptcollect.planning.speed import Speeds
+from ptcollect.interpreters.planning.speed import Speeds
 
 NODES = {"inside": {"bandwidth": 2}, "between": {"bandwidth": 1}, "ranks_per_node": 2}
 

@@ -14,9 +14,9 @@ import torch.distributed as dist
 
 import ptcollect as pc
 from ptcollect.elastic.state_server import build_address, fetched
-from ptcollect.runtime import addresses
-from ptcollect.runtime.engine import leave
-from ptcollect.runtime.threads import in_thread
+from ptcollect.interpreters.runtime import addresses
+from ptcollect.interpreters.runtime.engine import leave
+from ptcollect.interpreters.runtime.threads import in_thread
 from tests.elastic.cluster import make_layer
 from tests.support.platforms import needs_loopback_aliases, needs_proc
 

@@ -10,7 +10,7 @@ import pytest
 import torch
 
 from ptcollect.elastic.state_server import StateServer, fetched
-from ptcollect.runtime.threads import in_thread
+from ptcollect.interpreters.runtime.threads import in_thread
 from tests.support.relay import relay_server
 
 

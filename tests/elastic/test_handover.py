@@ -16,7 +16,7 @@ import ptcollect as pc
 from ptcollect.elastic import leases, state_server
 from ptcollect.elastic.island import Island
 from ptcollect.elastic.state_server import fetched
-from ptcollect.runtime.threads import in_thread
+from ptcollect.interpreters.runtime.threads import in_thread
 from tests.elastic.cluster import MEAN, list_events, make_layer
 from tests.elastic.test_rounds import Alone
 from tests.support.relay import relay_server

@@ -17,10 +17,10 @@ from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
 import ptcollect as pc
-from ptcollect.comm.context import Context
-from ptcollect.leaves.tree import Leaves
+from ptcollect.foundation.leaves.tree import Leaves
+from ptcollect.foundation.state.layout import StageStates
+from ptcollect.stages.comm.context import Context
 from ptcollect.stages.pipeline import Pipeline
-from ptcollect.state.layout import StageStates
 from tests.elastic.scripted_crew import Scripted
 from tests.elastic.test_reachability import build_nat
 from tests.support.platforms import needs_loopback_aliases

@@ -22,7 +22,7 @@ from ptcollect.elastic.crew import Gathering
 from ptcollect.elastic.handover import placed
 from ptcollect.elastic.identity import Identity
 from ptcollect.elastic.state_server import fetched
-from ptcollect.runtime.threads import in_thread
+from ptcollect.interpreters.runtime.threads import in_thread
 from tests.elastic.scripted_crew import Scripted
 from tests.support.ranks import run
 

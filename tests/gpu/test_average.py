@@ -10,8 +10,8 @@ import torch
 from torch import nn
 
 import ptcollect as pc
+from ptcollect.interpreters.step import host_cost
 from ptcollect.kernels import gpu
-from ptcollect.step import host_cost
 from tests.gpu.devices import DEVICE, EMULATED, emulated_only, run_on_device
 from tests.reducers.test_collectives import LABELS, check_collectives
 from tests.support import emulated_gpu, emulated_nccl, emulated_triton

@@ -9,7 +9,7 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import CPUOffloadPolicy, MixedPrecisionPolicy, fully_shard
 
 import ptcollect as pc
-from ptcollect.leaves.dtensors import local
+from ptcollect.foundation.leaves.dtensors import local
 from tests.adapters.replicas import MEAN, build_model, make_batch
 from tests.gpu.devices import DEVICE, EMULATED, run_on_device
 from tests.gpu.test_average import use_kernels

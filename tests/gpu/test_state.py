@@ -3,7 +3,7 @@
 import torch
 
 import ptcollect as pc
-from ptcollect.leaves.traced import split_tensors
+from ptcollect.foundation.leaves.traced import split_tensors
 from tests.gpu.devices import DEVICE, run_on_device
 
 SYNC = pc.chain(pc.error_feedback(), pc.compress("bf16"), pc.ring_reduce())

@@ -8,7 +8,7 @@ import torch
 from torch import nn
 
 import ptcollect as pc
-from ptcollect.leaves.traced import split_tensors
+from ptcollect.foundation.leaves.traced import split_tensors
 from ptcollect.measure.codecs import measure_codecs
 from ptcollect.measure.pipelines import measure_pipelines
 from tests.adapters import replicas

@@ -10,8 +10,8 @@ import torch.distributed as dist
 from torch import nn
 
 import ptcollect as pc
-from ptcollect.comm import pieces
-from ptcollect.runtime import engine
+from ptcollect.interpreters.runtime import engine
+from ptcollect.stages.comm import pieces
 from tests.gpu.devices import DEVICE, emulated_only, run_on_device
 from tests.support import emulated_gpu, emulated_nccl
 

@@ -24,8 +24,8 @@ from benchmarks.harness.trainers import (
     rank,
     train,
 )
+from tests.foundation.state.fixtures import write_runs
 from tests.integrations.cases import cases
-from tests.state.fixtures import write_runs
 
 DENSE, INT8, DILOCO = PIPELINES.values()
 

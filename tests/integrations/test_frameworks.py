@@ -22,7 +22,7 @@ import pytest
 import torch.distributed as dist
 
 import ptcollect as pc
-from ptcollect.runtime.threads import disable_preemption
+from ptcollect.interpreters.runtime.threads import disable_preemption
 from tests.support.pages import ROOT
 from tests.support.platforms import LOOPBACK, require_fork
 

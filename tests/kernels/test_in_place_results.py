@@ -12,8 +12,8 @@ from torch import nn
 
 import ptcollect as pc
 from ptcollect.codecs import Hop, Row
-from ptcollect.comm import buckets
 from ptcollect.kernels.dispatch import try_hop
+from ptcollect.stages.comm import buckets
 from tests.support import oracle
 from tests.support.hops import KEY, Case, assert_matches_eager, assert_same_bits, draw_values, kernels_off, seeded
 from tests.support.ranks import in_turn, on_ranks

@@ -9,7 +9,7 @@ from torch.autograd import forward_ad
 
 import ptcollect as pc
 from ptcollect.kernels.outer_step import try_outer_step
-from ptcollect.parameters.outer import Nesterov
+from ptcollect.transforms.parameters.outer import Nesterov
 from tests.support import oracle
 from tests.support.forward_ad import load_forward_ad
 from tests.support.hops import KINDS, assert_same_bits, draw_values, kernels_off

@@ -223,7 +223,7 @@ def test_weights_and_missing_leaves_equal_the_simulators(rank: int, n: int):
 @on_ranks(2, 3, 4)
 def test_batches_pair_up(rank: int, n: int):
     # Batch order differed between ranks: pytorch#161324.
-    from ptcollect.runtime import transfers
+    from ptcollect.interpreters.runtime import transfers
 
     os.environ["PTCOLLECT_SHARED_MEMORY"] = "0"  # it watches gloo
     batches: list[list[tuple[str, int, int, int]]] = []

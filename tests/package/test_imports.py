@@ -4,21 +4,23 @@ from __future__ import annotations
 
 import ast
 import re
+from collections import Counter
 from graphlib import TopologicalSorter
 from pathlib import Path
 
 import ptcollect as pc
 
 ROOT = Path(pc.__file__).parent
+FOUNDATION = "value options sizes compiling torch_internals profiling plotting leaves state deprecated pending"
 LAYERS = (
-    *("errors", "value", "options", "sizes", "compiling", "torch_internals", "profiling", "plotting"),
-    *("leaves", "state", "deprecated"),
-    *("pending", "kernels", "codecs", "comm", "stages", "topologies", "reducers", "transforms", "parameters"),
-    *("recipes", "parsing", "pickling", "step", "planning", "runtime"),
-    *("functional", "testing", "adapters", "integrations", "elastic"),
-    *("__init__", "measure", "doctor", "commands", "__main__"),
+    "errors",
+    *(f"foundation.{name}" for name in FOUNDATION.split()),
+    *("kernels", "codecs", "stages.comm", "stages", "topologies", "reducers", "transforms", "transforms.parameters"),
+    *("recipes", "parsing", "pickling"),
+    *(f"interpreters.{name}" for name in ("step", "planning", "runtime", "functional")),
+    *("testing", "adapters", "integrations", "elastic", "__init__", "measure", "commands", "__main__"),
 )
-"""From the lowest to the highest; docs/design.md has the same list."""
+"""From the lowest to the highest; docs/design.md has the same order."""
 MODULES = {
     ".".join(path.relative_to(ROOT.parent).with_suffix("").parts).removesuffix(".__init__"): path
     for path in ROOT.rglob("*.py")
@@ -34,7 +36,9 @@ def imports(module: str) -> set[str]:
 
 
 def layer(module: str) -> int:
-    return LAYERS.index(f"{module}.__init__".split(".")[1])
+    parts = f"{module}.__init__".split(".")[1:3]
+    names = [name for name in (".".join(parts), parts[0]) if name in LAYERS]
+    return LAYERS.index(names[0]) if names else -1  # the empty __init__ of a folder of layers
 
 
 def test_every_import_points_to_a_lower_layer():
@@ -49,7 +53,25 @@ def test_there_are_no_circles():
 def test_the_design_page_lists_the_same_layers():
     listed = re.search(r"```text\n(errors.*?)\n```", (ROOT.parent / "docs/design.md").read_text(), flags=re.DOTALL)
     assert listed is not None
-    assert tuple(line.split()[0].rstrip("/") for line in listed[1].splitlines()) == LAYERS
+    rows = [line.partition(" ")[0].rstrip("/") for line in listed[1].splitlines()]
+    assert tuple(row.replace("/", ".") for row in rows if row) == LAYERS
+
+
+def test_the_top_level_stays_small():
+    assert len({module.split(".")[1] for module in MODULES if "." in module} - {"__main__"}) <= 18
+
+
+def test_a_class_name_has_one_meaning():
+    trees = [ast.parse(path.read_text()) for path in MODULES.values()]
+    names = Counter(node.name for tree in trees for node in tree.body if isinstance(node, ast.ClassDef))
+    repeated = {name for name, count in names.items() if count > 1 and not name.startswith("_")}
+    assert repeated == {"SyncCallback"}  # one for each framework
+
+
+def test_comm_is_never_a_context():
+    nodes = [node for path in MODULES.values() for node in ast.walk(ast.parse(path.read_text()))]
+    arguments = [node for node in nodes if isinstance(node, ast.arg) and node.arg == "comm" and node.annotation]
+    assert {ast.unparse(argument.annotation) for argument in arguments} <= {"Comm", "Any"}
 
 
 def test_only_public_names_are_listed():

@@ -11,8 +11,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 import ptcollect as pc
+from ptcollect.foundation.value import Value
 from ptcollect.parsing import FACTORIES, SHORT_NAMES
-from ptcollect.value import Value
 from tests.support.tables import PIPELINES
 
 seeded = settings(derandomize=True, database=None, deadline=None, max_examples=150)

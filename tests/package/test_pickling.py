@@ -7,7 +7,7 @@ import pickletools
 import pytest
 
 import ptcollect as pc
-from tests.state.fixtures import write
+from tests.foundation.state.fixtures import write
 from tests.support.codec_table import CODECS
 
 VALUES = [

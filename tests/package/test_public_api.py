@@ -98,7 +98,7 @@ def test_the_version_is_the_latest_release_in_the_changelog():
 
 
 def test_nothing_public_breaks():
-    assert not find_breaks(), "keep the old spelling in ptcollect/deprecated.py"
+    assert not find_breaks(), "keep the old spelling in ptcollect/foundation/deprecated.py"
 
 
 @pytest.mark.parametrize("now", ["a, b=1, d=0, *, c=2", "a=0, b=1, c=2", "a, b=1, *, d=0, c=2, **options"])

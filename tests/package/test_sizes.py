@@ -14,11 +14,11 @@ from hypothesis import strategies as st
 from rich.filesize import decimal
 
 import ptcollect as pc
-from ptcollect import sizes
 from ptcollect.commands.bench import _trees
 from ptcollect.commands.plan import duration
-from ptcollect.sizes import parse_count, parse_rate, parse_seconds, size_in_bytes
-from ptcollect.value import canonical
+from ptcollect.foundation import sizes
+from ptcollect.foundation.sizes import parse_count, parse_rate, parse_seconds, size_in_bytes
+from ptcollect.foundation.value import canonical
 
 seeded = settings(derandomize=True, database=None, deadline=None, max_examples=200)
 SPELLINGS = [

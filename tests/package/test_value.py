@@ -20,7 +20,7 @@ import pytest
 import torch
 
 import ptcollect as pc
-from ptcollect.value import canonical
+from ptcollect.foundation.value import canonical
 
 
 class Colour(enum.Enum):

@@ -126,7 +126,7 @@ LAUNCHERS = {
 @on_ranks(4, launcher=list(LAUNCHERS))
 def test_ranks_agree_on_their_nodes(rank, n, launcher):
     read_variables, hosts, expected = LAUNCHERS[launcher]
-    with mock.patch("ptcollect.runtime.nodes.socket", mock.Mock(socket, gethostname=lambda: hosts[rank])):
+    with mock.patch("ptcollect.interpreters.runtime.nodes.socket", mock.Mock(socket, gethostname=lambda: hosts[rank])):
         group = connect_as(read_variables(rank))
     assert number_nodes()(torch.zeros(n), group=group, check="off").tolist() == expected
 

@@ -10,10 +10,10 @@ WAITING = (
     "tests/commands/test_commands.py",
     "tests/docs/test_hook_mistakes.py",
     "tests/elastic/",
-    "tests/runtime/test_failures.py",
-    "tests/runtime/test_sockets.py",
+    "tests/interpreters/runtime/test_failures.py",
+    "tests/interpreters/runtime/test_sockets.py",
 )
-PARALLEL = ("tests/adapters/", "tests/gpu/", "tests/integrations/", "tests/state/")
+PARALLEL = ("tests/adapters/", "tests/gpu/", "tests/integrations/", "tests/foundation/state/")
 
 
 def find_priority(item):

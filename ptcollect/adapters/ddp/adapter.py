@@ -15,7 +15,7 @@ from ptcollect.adapters.ddp.control import replace_all_reduce
 from ptcollect.adapters.ddp.hook import DDPHook, build_hook
 from ptcollect.adapters.model.layout import ModelLayout
 from ptcollect.adapters.model.ranks import find_peers, ranks_of
-from ptcollect.torch_internals.models import find_replicate_ddps, is_replicate_ddp, pause_replicate_ddps
+from ptcollect.foundation.torch_internals.models import find_replicate_ddps, is_replicate_ddp, pause_replicate_ddps
 
 
 def find_whole_ddp(arguments: AttachArguments, layout: ModelLayout) -> DistributedDataParallel | None:

@@ -15,16 +15,16 @@ from torch.futures import Future
 
 from ptcollect.adapters.handle import GradientHandle
 from ptcollect.adapters.join import choose_join_weight
-from ptcollect.comm.reuse import ResidualReuse
 from ptcollect.errors import PipelineError
-from ptcollect.leaves.gradients import run_deferred
-from ptcollect.runtime.engine import start_in_backward
-from ptcollect.state.checkpoint import merged, quiet
-from ptcollect.step.arrivals import Arrivals
-from ptcollect.step.replica_probe import ReplicaProbe
-from ptcollect.step.usage import Usage
-from ptcollect.torch_internals import graph_task, in_autograd_node
-from ptcollect.torch_internals.models import ddp_divides_by_active_ranks, ddp_is_joining
+from ptcollect.foundation.leaves.gradients import run_deferred
+from ptcollect.foundation.state.checkpoint import merged, quiet
+from ptcollect.foundation.torch_internals import graph_task, in_autograd_node
+from ptcollect.foundation.torch_internals.models import ddp_divides_by_active_ranks, ddp_is_joining
+from ptcollect.interpreters.runtime.engine import start_in_backward
+from ptcollect.interpreters.step.arrivals import Arrivals
+from ptcollect.interpreters.step.replica_probe import ReplicaProbe
+from ptcollect.interpreters.step.usage import Usage
+from ptcollect.stages.comm.reuse import ResidualReuse
 
 
 class BucketHandle(GradientHandle):

@@ -8,9 +8,9 @@ from torch.distributed import GradBucket  # type: ignore[attr-defined]  # public
 
 from ptcollect.adapters.model.arguments import named
 from ptcollect.adapters.model.wrappers import find_ddps
-from ptcollect.leaves.modules import without_wrappers
-from ptcollect.torch_internals import cut
-from ptcollect.torch_internals.models import ddp_bucketed_parameters, ddp_ignored_names, find_replicate_ddps
+from ptcollect.foundation.leaves.modules import without_wrappers
+from ptcollect.foundation.torch_internals import cut
+from ptcollect.foundation.torch_internals.models import ddp_bucketed_parameters, ddp_ignored_names, find_replicate_ddps
 
 
 def find_managed(module: torch.nn.Module) -> dict[str, Tensor]:

@@ -18,11 +18,11 @@ from ptcollect.adapters.join import CallbackJoinHook
 from ptcollect.adapters.model.layout import ModelLayout
 from ptcollect.adapters.model.ranks import find_twin_groups, ranks_of
 from ptcollect.adapters.nodes import join_subgroup
-from ptcollect.compiling import eager
 from ptcollect.errors import PipelineError
-from ptcollect.torch_internals import exists
-from ptcollect.torch_internals.methods import wrap_method
-from ptcollect.torch_internals.models import (
+from ptcollect.foundation.compiling import eager
+from ptcollect.foundation.torch_internals import exists
+from ptcollect.foundation.torch_internals.methods import wrap_method
+from ptcollect.foundation.torch_internals.models import (
     ddp_hooks,
     is_replicate_ddp,
     pause_python_reducer,

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from ptcollect.adapters.step_state import StepState
-from ptcollect.compiling import eager
+from ptcollect.foundation.compiling import eager
 
 _states: weakref.WeakKeyDictionary[nn.Module, weakref.ref[StepState]] = weakref.WeakKeyDictionary()
 

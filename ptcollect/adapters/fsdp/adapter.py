@@ -17,7 +17,7 @@ from ptcollect.adapters.fsdp.weights import compress_all_gathers
 from ptcollect.adapters.model.layout import ModelLayout
 from ptcollect.adapters.model.ranks import list_groups
 from ptcollect.adapters.model.replicas import align_replicas
-from ptcollect.leaves.buffers import select_replicated_buffers
+from ptcollect.foundation.leaves.buffers import select_replicated_buffers
 from ptcollect.stages.pipeline import Pipeline
 
 

@@ -8,14 +8,14 @@ from collections import Counter
 from typing import NoReturn
 
 from ptcollect.adapters.model.ranks import ranks_of
-from ptcollect.comm.nodes import Grid
 from ptcollect.errors import PipelineError
+from ptcollect.foundation.torch_internals.fsdp import FSDPUnit
+from ptcollect.foundation.torch_internals.models import root_mesh
 from ptcollect.reducers.average import average
 from ptcollect.reducers.between_shards import NodeMeans, ReduceScatter, WithinNodes
 from ptcollect.stages.chain import Chain
+from ptcollect.stages.comm.nodes import Grid
 from ptcollect.stages.pipeline import Pipeline
-from ptcollect.torch_internals.fsdp import FSDPUnit
-from ptcollect.torch_internals.models import root_mesh
 
 _AMONG_ALL = ReduceScatter()
 

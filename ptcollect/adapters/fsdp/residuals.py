@@ -13,17 +13,17 @@ import torch.distributed as dist
 from ptcollect.adapters.fsdp.collectives import count_padded
 from ptcollect.adapters.fsdp.unmanaged import DENSE
 from ptcollect.adapters.model.layout import ModelLayout
-from ptcollect.comm.context import Context
-from ptcollect.comm.nodes import Grid
 from ptcollect.errors import PipelineError, warn_caller
-from ptcollect.leaves.dtypes import wide_dtype
-from ptcollect.leaves.tree import Leaves
-from ptcollect.runtime.control import find_flags
+from ptcollect.foundation.leaves.dtypes import wide_dtype
+from ptcollect.foundation.leaves.tree import Leaves
+from ptcollect.foundation.state.formats import read_world_size
+from ptcollect.foundation.state.layout import Keeper, StageStates, State
+from ptcollect.foundation.state.partial import complete_residuals, name_partial, read_path
+from ptcollect.foundation.torch_internals.fsdp import FSDPUnit, ShardedParameter
+from ptcollect.interpreters.runtime.control import find_flags
+from ptcollect.stages.comm.context import Context
+from ptcollect.stages.comm.nodes import Grid
 from ptcollect.stages.pipeline import Pipeline
-from ptcollect.state.formats import read_world_size
-from ptcollect.state.layout import Keeper, StageStates, State
-from ptcollect.state.partial import complete_residuals, name_partial, read_path
-from ptcollect.torch_internals.fsdp import FSDPUnit, ShardedParameter
 
 _MIN_GRID = 4  # ranks: two nodes of two
 _TRAINED_BYTES = 16  # for a parameter: its float32 value, its gradient and Adam's two moments

@@ -14,10 +14,10 @@ from torch import Tensor
 from ptcollect.adapters.after_backward import Turn
 from ptcollect.adapters.model.fsdp_modules import fsdp_modules
 from ptcollect.adapters.model.layout import ModelLayout
-from ptcollect.compiling import eager
-from ptcollect.leaves.gradients import on_gradient
-from ptcollect.torch_internals import graph_task, when_backward_is_over
-from ptcollect.torch_internals.fsdp import after_fsdp_backward
+from ptcollect.foundation.compiling import eager
+from ptcollect.foundation.leaves.gradients import on_gradient
+from ptcollect.foundation.torch_internals import graph_task, when_backward_is_over
+from ptcollect.foundation.torch_internals.fsdp import after_fsdp_backward
 
 T = TypeVar("T")
 

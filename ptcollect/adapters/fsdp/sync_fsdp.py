@@ -18,9 +18,9 @@ from ptcollect.adapters.model.fsdp_modules import fsdp_modules
 from ptcollect.adapters.model.layout import describe_model
 from ptcollect.codecs.codec import Codec
 from ptcollect.errors import PipelineError
-from ptcollect.options import Options
+from ptcollect.foundation.options import Options
+from ptcollect.foundation.state.layout import State
 from ptcollect.stages.pipeline import Pipeline
-from ptcollect.state.layout import State
 
 
 def sync_fsdp(

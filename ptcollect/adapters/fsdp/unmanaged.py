@@ -10,11 +10,11 @@ from ptcollect.adapters.model.layout import Claim, ModelLayout
 from ptcollect.adapters.model.ranks import ranks_of
 from ptcollect.adapters.model.replicas import align_replicas
 from ptcollect.adapters.plain.sync_grads import reduce_gradients
-from ptcollect.leaves.modules import trained
-from ptcollect.leaves.tree import Leaves
+from ptcollect.foundation.leaves.modules import trained
+from ptcollect.foundation.leaves.tree import Leaves
+from ptcollect.foundation.torch_internals.fsdp import FSDPUnit
 from ptcollect.reducers.average import average
 from ptcollect.stages.chain import chain
-from ptcollect.torch_internals.fsdp import FSDPUnit
 from ptcollect.transforms.bucketize import DEVICE_CAP, bucketize
 
 DENSE = chain(bucketize(device_cap=DEVICE_CAP), average())

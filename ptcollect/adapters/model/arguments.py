@@ -10,10 +10,10 @@ from torch import Tensor
 
 from ptcollect.adapters.model.fsdp_modules import reshard
 from ptcollect.errors import PipelineError
-from ptcollect.functional.ranks import active_ranks
-from ptcollect.leaves.modules import parameters_of, without_wrappers
-from ptcollect.leaves.tree import ROOT, name_leaves
-from ptcollect.options import RunOptions, refuse_unknown_options
+from ptcollect.foundation.leaves.modules import parameters_of, without_wrappers
+from ptcollect.foundation.leaves.tree import ROOT, name_leaves
+from ptcollect.foundation.options import RunOptions, refuse_unknown_options
+from ptcollect.interpreters.functional.ranks import active_ranks
 from ptcollect.stages.pipeline import Pipeline, read_pipeline
 
 Parameters: TypeAlias = "torch.nn.Module | Mapping[str, Any] | Iterable[Any]"

@@ -13,14 +13,14 @@ from torch.nn.parallel import DistributedDataParallel
 from ptcollect.adapters.model.layout import Claim, ModelLayout, find_ddp_ranks, find_routes
 from ptcollect.adapters.model.ranks import find_peers, ranks_of
 from ptcollect.errors import PipelineError, warn_caller
-from ptcollect.leaves.dtensors import is_dtensor
-from ptcollect.leaves.modules import ddp_of
-from ptcollect.leaves.tree import Leaves
-from ptcollect.options import Group
-from ptcollect.runtime.process_groups import members_of
+from ptcollect.foundation.leaves.dtensors import is_dtensor
+from ptcollect.foundation.leaves.modules import ddp_of
+from ptcollect.foundation.leaves.tree import Leaves
+from ptcollect.foundation.options import Group
+from ptcollect.foundation.torch_internals.optimizers import is_zero
+from ptcollect.interpreters.runtime.process_groups import members_of
+from ptcollect.interpreters.step.shards import refuse_to_mix
 from ptcollect.stages.pipeline import Pipeline
-from ptcollect.step.shards import refuse_to_mix
-from ptcollect.torch_internals.optimizers import is_zero
 
 _USE_THE_HOOK = "give it the pipeline instead,\n    ddp.register_comm_hook(None, pc.as_ddp_hook(pipeline, ddp))\n"
 _FIXES = {

@@ -7,7 +7,7 @@ from typing import Any
 
 import torch
 
-from ptcollect.torch_internals.fsdp import FSDPUnit, fsdp_units
+from ptcollect.foundation.torch_internals.fsdp import FSDPUnit, fsdp_units
 
 
 def fsdp_modules(module: torch.nn.Module) -> dict[str, Any]:

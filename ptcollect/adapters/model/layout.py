@@ -17,18 +17,23 @@ from ptcollect.adapters.model.arguments import Parameters, named
 from ptcollect.adapters.model.fsdp_modules import find_units, fsdp_modules
 from ptcollect.adapters.model.ranks import find_ranks_along, ranks_of
 from ptcollect.adapters.model.wrappers import find_ddps, find_fsdp1, register_wrapper
-from ptcollect.comm.context import Context
 from ptcollect.errors import PipelineError
-from ptcollect.leaves.buffers import find_ignored
-from ptcollect.leaves.dtensors import is_dtensor
-from ptcollect.leaves.modules import ddp_of
-from ptcollect.leaves.tree import Leaves
-from ptcollect.options import Group
-from ptcollect.runtime.process_groups import axes_of
+from ptcollect.foundation.leaves.buffers import find_ignored
+from ptcollect.foundation.leaves.dtensors import is_dtensor
+from ptcollect.foundation.leaves.modules import ddp_of
+from ptcollect.foundation.leaves.tree import Leaves
+from ptcollect.foundation.options import Group
+from ptcollect.foundation.torch_internals.fsdp import FSDPUnit, fsdp1_replicate_group
+from ptcollect.foundation.torch_internals.models import (
+    ddp_bucketed_parameters,
+    ddp_has_run,
+    ddp_hooks,
+    list_replicate_excluded,
+)
+from ptcollect.interpreters.runtime.process_groups import axes_of
+from ptcollect.stages.comm.context import Context
 from ptcollect.stages.pipeline import Pipeline
 from ptcollect.stages.stage import Sent
-from ptcollect.torch_internals.fsdp import FSDPUnit, fsdp1_replicate_group
-from ptcollect.torch_internals.models import ddp_bucketed_parameters, ddp_has_run, ddp_hooks, list_replicate_excluded
 
 
 @dataclass(frozen=True, eq=False)

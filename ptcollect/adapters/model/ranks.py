@@ -9,12 +9,12 @@ import torch
 import torch.distributed as dist
 from torch.distributed.device_mesh import DeviceMesh
 
-from ptcollect.leaves.dtensors import count_shards
-from ptcollect.options import Group, Peers
-from ptcollect.runtime.engine import connect
-from ptcollect.runtime.process_groups import Members, members_of
+from ptcollect.foundation.leaves.dtensors import count_shards
+from ptcollect.foundation.options import Group, Peers
+from ptcollect.foundation.torch_internals import exists
+from ptcollect.interpreters.runtime.engine import connect
+from ptcollect.interpreters.runtime.process_groups import Members, members_of
 from ptcollect.stages.pipeline import Pipeline
-from ptcollect.torch_internals import exists
 
 
 def ranks_of(group: Any) -> frozenset[int]:

@@ -13,18 +13,18 @@ from torch.nn.parameter import is_lazy
 from ptcollect.adapters.model.conflicts import refuse_dtensor_shards
 from ptcollect.adapters.model.layout import ModelLayout, find_routes
 from ptcollect.adapters.model.ranks import connect_ranks, ranks_of
-from ptcollect.functional.dispatch import run_for_adapter
-from ptcollect.leaves.dtensors import local
-from ptcollect.leaves.tree import Leaves, flatten
-from ptcollect.options import Group
+from ptcollect.foundation.leaves.dtensors import local
+from ptcollect.foundation.leaves.tree import Leaves, flatten
+from ptcollect.foundation.options import Group
+from ptcollect.interpreters.functional.dispatch import run_for_adapter
+from ptcollect.interpreters.runtime.engine import send_control
+from ptcollect.interpreters.step.control import Control
 from ptcollect.reducers.average import average
 from ptcollect.reducers.broadcast import broadcast
 from ptcollect.reducers.replicas import SameEverywhere, describe_differences
 from ptcollect.reducers.trimmed_mean import median_avg
-from ptcollect.runtime.engine import send_control
 from ptcollect.stages.chain import chain
 from ptcollect.stages.pipeline import Pipeline
-from ptcollect.step.control import Control
 from ptcollect.transforms.bucketize import DEVICE_CAP, bucketize
 
 BeforeWrite: TypeAlias = Callable[[str, Tensor, Tensor], None]

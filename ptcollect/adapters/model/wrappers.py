@@ -11,10 +11,10 @@ from weakref import WeakKeyDictionary
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
-from ptcollect.compiling import eager
-from ptcollect.torch_internals import never_compile
-from ptcollect.torch_internals.fsdp import is_flattened_by_fsdp1
-from ptcollect.torch_internals.models import ddp_parameters
+from ptcollect.foundation.compiling import eager
+from ptcollect.foundation.torch_internals import never_compile
+from ptcollect.foundation.torch_internals.fsdp import is_flattened_by_fsdp1
+from ptcollect.foundation.torch_internals.models import ddp_parameters
 
 
 def find_ddps(params: Iterable[Tensor]) -> list[DistributedDataParallel]:

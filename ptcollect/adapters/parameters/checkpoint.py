@@ -12,16 +12,16 @@ from torch import Tensor
 from ptcollect.adapters.optimizer_steps import list_parameters
 from ptcollect.adapters.transfer import broadcast_entries
 from ptcollect.errors import PipelineError
-from ptcollect.leaves.dtensors import is_dtensor, local, whole
-from ptcollect.leaves.tree import Leaves
-from ptcollect.options import Group
+from ptcollect.foundation.leaves.dtensors import is_dtensor, local, whole
+from ptcollect.foundation.leaves.tree import Leaves
+from ptcollect.foundation.options import Group
+from ptcollect.foundation.state.layout import State
+from ptcollect.foundation.state.replicas import Replicas, is_dtensor_mark, mark_dtensor
+from ptcollect.foundation.torch_internals.optimizers import get_local_optimizer, load_local_state
+from ptcollect.interpreters.runtime.control import find_flags
+from ptcollect.interpreters.runtime.process_groups import axes_of
 from ptcollect.reducers.average import average
-from ptcollect.runtime.control import find_flags
-from ptcollect.runtime.process_groups import axes_of
 from ptcollect.stages.chain import chain
-from ptcollect.state.layout import State
-from ptcollect.state.replicas import Replicas, is_dtensor_mark, mark_dtensor
-from ptcollect.torch_internals.optimizers import get_local_optimizer, load_local_state
 
 
 def save_optimizer(optimizer: Any, params: Leaves) -> State:

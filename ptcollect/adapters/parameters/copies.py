@@ -7,8 +7,8 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from ptcollect.leaves.modules import buffers_of, parameters_of
-from ptcollect.leaves.tree import Leaves
+from ptcollect.foundation.leaves.modules import buffers_of, parameters_of
+from ptcollect.foundation.leaves.tree import Leaves
 
 
 def find_copies(owner: Any, params: Leaves, selected: Leaves) -> Iterator[Leaves]:

@@ -15,8 +15,8 @@ from torch import Tensor, nn
 from ptcollect.adapters.guard import Guard
 from ptcollect.adapters.model.layout import Claim
 from ptcollect.adapters.samples import Sample, choose_witnesses
-from ptcollect.torch_internals import at_end_of_backward, count_collectives, graph_task
-from ptcollect.torch_internals.models import watch_state_dict
+from ptcollect.foundation.torch_internals import at_end_of_backward, count_collectives, graph_task
+from ptcollect.foundation.torch_internals.models import watch_state_dict
 
 _WITNESSES = 8  # parameters whose values are sampled
 _LEAST = 12  # elements of a parameter that is judged alone

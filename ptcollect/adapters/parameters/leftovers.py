@@ -12,7 +12,7 @@ from ptcollect.adapters.model.layout import ModelLayout
 from ptcollect.adapters.optimizer_steps import StepListener, list_parameters
 from ptcollect.adapters.parameters.optimizer_state import iterate_state
 from ptcollect.errors import warn_caller
-from ptcollect.torch_internals.optimizers import get_local_optimizer
+from ptcollect.foundation.torch_internals.optimizers import get_local_optimizer
 
 _listeners: weakref.WeakKeyDictionary[Any, _Leftover] = weakref.WeakKeyDictionary()
 

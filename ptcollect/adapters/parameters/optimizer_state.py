@@ -13,10 +13,10 @@ import torch
 from torch import Tensor
 
 from ptcollect.adapters.samples import Sample
-from ptcollect.leaves.dtensors import local
-from ptcollect.leaves.dtypes import wide_dtype
-from ptcollect.leaves.tree import Leaves
-from ptcollect.torch_internals.optimizers import get_local_optimizer
+from ptcollect.foundation.leaves.dtensors import local
+from ptcollect.foundation.leaves.dtypes import wide_dtype
+from ptcollect.foundation.leaves.tree import Leaves
+from ptcollect.foundation.torch_internals.optimizers import get_local_optimizer
 
 ITERATES = {"z": "weight_sum", "x0": "lr", "lookahead_slow_buff": "lr", "slow_buffer": "lr", "slow_param": "lr"}
 """Keys of copies that differ from the weights -> a hyperparameter that the optimizer must have. They are those of

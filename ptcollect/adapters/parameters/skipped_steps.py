@@ -28,11 +28,11 @@ from torch import Tensor, nn
 
 from ptcollect.adapters.optimizer_steps import list_parameters
 from ptcollect.adapters.samples import choose_witnesses
-from ptcollect.compiling import eager
-from ptcollect.leaves.gradients import are_finite, on_gradient
-from ptcollect.runtime.control import find_flags
-from ptcollect.runtime.engine import count_calls
-from ptcollect.torch_internals import count_autograd_nodes, count_collectives, graph_task
+from ptcollect.foundation.compiling import eager
+from ptcollect.foundation.leaves.gradients import are_finite, on_gradient
+from ptcollect.foundation.torch_internals import count_autograd_nodes, count_collectives, graph_task
+from ptcollect.interpreters.runtime.control import find_flags
+from ptcollect.interpreters.runtime.engine import count_calls
 
 _WITNESSES = 2  # parameters whose gradients are watched
 _HISTORY = 3  # steps that show what is usual

@@ -12,22 +12,22 @@ from ptcollect.adapters.model.arguments import Parameters, check_options_in_plac
 from ptcollect.adapters.model.conflicts import check_conflicts
 from ptcollect.adapters.model.layout import describe_model
 from ptcollect.adapters.model.replicas import BeforeWrite, compare_replicas, write_tensors
-from ptcollect.compiling import eager
 from ptcollect.errors import PipelineError, TreeMismatchError
-from ptcollect.functional.dispatch import run_for_adapter
-from ptcollect.leaves.buffers import BufferChoice, select_buffers
-from ptcollect.leaves.modules import trained
-from ptcollect.leaves.tree import Leaves
-from ptcollect.options import Group, RunOptions
-from ptcollect.parameters.buffers import with_buffers
-from ptcollect.parameters.local_steps import count_anchors, skip_idle_step
-from ptcollect.parameters.offload import move_to_cpu
+from ptcollect.foundation.compiling import eager
+from ptcollect.foundation.leaves.buffers import BufferChoice, select_buffers
+from ptcollect.foundation.leaves.modules import trained
+from ptcollect.foundation.leaves.tree import Leaves
+from ptcollect.foundation.options import Group, RunOptions
+from ptcollect.foundation.state.fit import has_start
+from ptcollect.foundation.state.formats import read_step
+from ptcollect.foundation.state.layout import State
+from ptcollect.foundation.value import read_boolean
+from ptcollect.interpreters.functional.dispatch import run_for_adapter
 from ptcollect.stages.inputs import check_inputs
 from ptcollect.stages.pipeline import Pipeline, read_pipeline
-from ptcollect.state.fit import has_start
-from ptcollect.state.formats import read_step
-from ptcollect.state.layout import State
-from ptcollect.value import read_boolean
+from ptcollect.transforms.parameters.buffers import with_buffers
+from ptcollect.transforms.parameters.local_steps import count_anchors, skip_idle_step
+from ptcollect.transforms.parameters.offload import move_to_cpu
 
 
 @eager

@@ -21,11 +21,11 @@ from ptcollect.adapters.model.replicas import (
     find_groups_within_replica,
 )
 from ptcollect.adapters.plain.overlap_handle import Overlap
-from ptcollect.compiling import eager
 from ptcollect.errors import PipelineError
-from ptcollect.leaves.buffers import select_buffers, select_replicated_buffers
-from ptcollect.leaves.dtensors import is_dtensor
-from ptcollect.torch_internals import in_compiled_autograd
+from ptcollect.foundation.compiling import eager
+from ptcollect.foundation.leaves.buffers import select_buffers, select_replicated_buffers
+from ptcollect.foundation.leaves.dtensors import is_dtensor
+from ptcollect.foundation.torch_internals import in_compiled_autograd
 
 
 class PlainAttachment(Attachment):

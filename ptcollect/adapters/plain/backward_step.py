@@ -15,8 +15,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from ptcollect.step.arrivals import Arrivals
-from ptcollect.torch_internals import is_view, tensor_version
+from ptcollect.foundation.torch_internals import is_view, tensor_version
+from ptcollect.interpreters.step.arrivals import Arrivals
 
 
 @dataclass(frozen=True)

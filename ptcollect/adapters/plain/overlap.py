@@ -11,11 +11,11 @@ from ptcollect.adapters.model.layout import describe_model
 from ptcollect.adapters.model.replicas import align_replicas
 from ptcollect.adapters.plain.overlap_handle import Overlap
 from ptcollect.errors import PipelineError
-from ptcollect.leaves.buffers import select_buffers, select_replicated_buffers
-from ptcollect.leaves.dtensors import is_dtensor
-from ptcollect.options import Group, Options
+from ptcollect.foundation.leaves.buffers import select_buffers, select_replicated_buffers
+from ptcollect.foundation.leaves.dtensors import is_dtensor
+from ptcollect.foundation.options import Group, Options
+from ptcollect.foundation.state.layout import State
 from ptcollect.stages.pipeline import Pipeline
-from ptcollect.state.layout import State
 
 
 def overlap(

@@ -24,23 +24,29 @@ from ptcollect.adapters.model.conflicts import check_conflicts
 from ptcollect.adapters.model.layout import ModelLayout
 from ptcollect.adapters.model.replicas import combine_tensors
 from ptcollect.adapters.plain.backward_step import BackwardStep, Forecast
-from ptcollect.compiling import eager
 from ptcollect.errors import OutOfTurnError, PipelineError
-from ptcollect.leaves.buffers import select_replicated_buffers
-from ptcollect.leaves.gradients import gradient_template, on_gradient, run_deferred, with_gradients, write_gradients
-from ptcollect.leaves.sparse import predict_sparse
-from ptcollect.leaves.tree import Leaves, flatten
+from ptcollect.foundation.compiling import eager
+from ptcollect.foundation.leaves.buffers import select_replicated_buffers
+from ptcollect.foundation.leaves.gradients import (
+    gradient_template,
+    on_gradient,
+    run_deferred,
+    with_gradients,
+    write_gradients,
+)
+from ptcollect.foundation.leaves.sparse import predict_sparse
+from ptcollect.foundation.leaves.tree import Leaves, flatten
+from ptcollect.foundation.state.checkpoint import merged, quiet
+from ptcollect.foundation.state.layout import State
+from ptcollect.foundation.torch_internals import when_backward_is_over
+from ptcollect.foundation.torch_internals.models import collect_parameter_ids
+from ptcollect.interpreters.runtime.engine import send_control, start_control, start_in_backward
+from ptcollect.interpreters.step.arrivals import Arrivals
+from ptcollect.interpreters.step.control import Control
+from ptcollect.interpreters.step.replica_probe import ReplicaProbe
+from ptcollect.interpreters.step.usage import Usage
 from ptcollect.reducers.broadcast import broadcast
-from ptcollect.runtime.engine import send_control, start_control, start_in_backward
 from ptcollect.stages.pipeline import Pipeline
-from ptcollect.state.checkpoint import merged, quiet
-from ptcollect.state.layout import State
-from ptcollect.step.arrivals import Arrivals
-from ptcollect.step.control import Control
-from ptcollect.step.replica_probe import ReplicaProbe
-from ptcollect.step.usage import Usage
-from ptcollect.torch_internals import when_backward_is_over
-from ptcollect.torch_internals.models import collect_parameter_ids
 
 _calls: Counter[int] = Counter()  # made by handles, by the id of their group
 

@@ -15,16 +15,16 @@ from ptcollect.adapters.model.arguments import Parameters, check_options_in_plac
 from ptcollect.adapters.model.conflicts import check_conflicts
 from ptcollect.adapters.model.layout import ModelLayout, describe_model
 from ptcollect.adapters.model.replicas import compare_replicas
-from ptcollect.compiling import eager
 from ptcollect.errors import PipelineError, TreeMismatchError
-from ptcollect.functional.dispatch import run_for_adapter
-from ptcollect.leaves.gradients import run_deferred, write_gradients
-from ptcollect.leaves.modules import find_rescaled
-from ptcollect.leaves.tree import Leaves
-from ptcollect.options import Group, RunOptions
-from ptcollect.runtime.engine import compared_in
+from ptcollect.foundation.compiling import eager
+from ptcollect.foundation.leaves.gradients import run_deferred, write_gradients
+from ptcollect.foundation.leaves.modules import find_rescaled
+from ptcollect.foundation.leaves.tree import Leaves
+from ptcollect.foundation.options import Group, RunOptions
+from ptcollect.foundation.state.layout import State
+from ptcollect.interpreters.functional.dispatch import run_for_adapter
+from ptcollect.interpreters.runtime.engine import compared_in
 from ptcollect.stages.pipeline import Pipeline
-from ptcollect.state.layout import State
 
 _drift_checks: Any = WeakIdKeyDictionary()  # of each group, since its last new parameter
 

@@ -1,0 +1,121 @@
+"""The whole examination, from one rank's point of view."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+
+import torch.distributed as dist
+
+from ptcollect.commands.diagnostics.agreement import CHECKS, alone
+from ptcollect.commands.diagnostics.facts import Facts
+from ptcollect.commands.diagnostics.finding import Finding
+from ptcollect.commands.diagnostics.launch import Launch, connect
+from ptcollect.commands.diagnostics.meeting import POLL_SECONDS, Meeting, RankReport
+from ptcollect.commands.diagnostics.network import LARGE, check_group, check_pairs
+
+STEPS = 8  # how many timeouts an examination can last at most, if everything that can hang does
+
+TIMED = {
+    "group": "made in {group:.0f} ms",
+    "all_reduce": "first {first all_reduce:.1f} ms, second {second all_reduce:.1f} ms; the values are right",
+    "ring_reduce": "first {first ring_reduce:.1f} ms, second {second ring_reduce:.1f} ms; the values are right",
+}
+"""What is said of the slowest rank's times, by check."""
+
+
+@dataclass(frozen=True)
+class Examination:
+    """What rank 0 knows in the end."""
+
+    findings: list[Finding]
+    facts: list[Facts] = field(default_factory=list)
+    reports: dict[int, RankReport] = field(default_factory=dict)
+
+    @property
+    def code(self) -> int:
+        """The exit code: 1 if any check failed."""
+        return int(any(finding.bad for finding in self.findings))
+
+
+def examine(launch: Launch, facts: Facts, timeout: float) -> tuple[Meeting, Examination | None]:
+    """Run all checks; all ranks call this. Only rank 0 is given the result, and then owes the others `Meeting.dismiss`.
+
+    Raises:
+        LaunchError: this rank cannot reach the others.
+    """
+    meeting = Meeting(connect(launch, timeout), launch, timeout)
+    meeting.arrive(facts)
+    if launch.rank != 0:
+        if meeting.decision():
+            meeting.report(_network(meeting, facts))
+        return meeting, None
+    everyone = sorted(meeting.roll_call(), key=lambda each: each.rank)
+    findings = [finding for check in CHECKS for finding in check(everyone)]
+    if launch.alone:
+        findings.insert(0, alone())
+    go = not any(finding.fatal for finding in findings)
+    meeting.decide(go)
+    if not go:
+        return meeting, Examination(findings, everyone)
+    meeting.report(_network(meeting, facts))
+    reports, silent = meeting.reports(timeout)
+    return meeting, Examination([*findings, *silent, *_summary(everyone, reports)], everyone, reports)
+
+
+def _network(meeting: Meeting, facts: Facts) -> RankReport:
+    report = RankReport()
+    meeting.at("pairs")
+    if "gloo" in facts.backend:  # otherwise the private group finds its own address, which ring_reduce checks
+        check_pairs(meeting, report)
+    well = not report.broken_pairs and not report.findings
+    # A rank that knows already that something is wrong is counted, and waits for nobody.
+    if meeting.together("after pairs", meeting.timeout if well else POLL_SECONDS) and not meeting.store.add(
+        "broken", 0
+    ):
+        check_group(meeting, report, facts.device, facts.backend)
+    if dist.is_initialized():
+        with suppress(RuntimeError):
+            dist.destroy_process_group()
+    return report
+
+
+def _summary(facts: Sequence[Facts], reports: dict[int, RankReport]) -> list[Finding]:
+    """What the ranks found on the network, in one line a subject."""
+    findings = _pairs(facts, reports)
+    findings += dict.fromkeys(finding for report in reports.values() for finding in report.findings)
+    seconds = [report.seconds for report in reports.values()]
+    slowest = {step: 1e3 * max(each[step] for each in seconds) for step in set.intersection(*map(set, seconds))}
+    for name, text in TIMED.items():
+        with suppress(KeyError):  # some rank did not come so far
+            findings.append(Finding(name, "ok", text.format_map(slowest)))
+    if transport := reports[min(reports)].transport:
+        findings.append(Finding("transport", "ok", f"CPU tensors use {transport}"))
+    return findings
+
+
+def _pairs(facts: Sequence[Facts], reports: dict[int, RankReport]) -> list[Finding]:
+    bound = {each.rank: each.bound for each in facts}
+    findings = []
+    broken = {pair: why for report in reports.values() for pair, why in report.broken_pairs.items()}
+    for pair, why in sorted(broken.items()):
+        low, high = map(int, pair.split("-"))
+        what = f"ranks {low} and {high} ({bound[low]} and {bound[high]}): {why}"
+        fix = (
+            "a firewall or no route between these two (ports are picked at random: open all between the hosts), or "
+            "interfaces in different networks: set GLOO_SOCKET_IFNAME to one that both share"
+        )
+        if why.startswith("not tried"):
+            fix = "the pairs before it took all the time there was: give a longer --timeout"
+        findings.append(Finding("pairs", "failed", what, fix))
+    good = {pair: times for report in reports.values() for pair, times in report.pairs.items() if pair not in broken}
+    if good and not broken:
+        latency, at = max((times["small"], pair) for pair, times in good.items())
+        large, slowest = max((times["large"] / 2, pair) for pair, times in good.items())
+        what = (
+            f"all {len(good)} can talk both ways; slowest: {latency * 1e6:.0f} us for 8 bytes there and back ({at}), "
+            f"{LARGE / large / 1e6:.0f} MB/s at 1 MiB ({slowest})"
+        )
+        findings.append(Finding("pairs", "ok", what))
+    return findings

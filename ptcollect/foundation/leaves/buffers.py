@@ -1,0 +1,69 @@
+"""Choosing the buffers of a module that ranks synchronize."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from fnmatch import fnmatchcase
+from typing import TypeAlias
+
+from torch import Tensor, nn
+
+from ptcollect.foundation.leaves.modules import buffers_of
+from ptcollect.foundation.torch_internals.models import ddp_ignored_names, non_persistent_buffers, spectral_norm_buffers
+
+BufferChoice: TypeAlias = "bool | str | Sequence[str] | None"
+"""All buffers, no buffers, those that match shell patterns, or None for the default."""
+
+
+def select_buffers(module: nn.Module, choice: BufferChoice = None, *, copies: bool = False) -> dict[str, Tensor]:
+    """Return the buffers of `module` to average, or with `copies` to broadcast.
+
+    Only floating-point buffers are averaged. The default leaves out those on DDP's ignore list. For averages it also
+    leaves out non-persistent buffers, which are caches, and the unit vectors of spectral norm, whose mean is none.
+
+    Raises:
+        TypeError: `choice` is no `BufferChoice`.
+        ValueError: a pattern matches no buffer.
+    """
+    buffers = {name: each for name, each in buffers_of(module).items() if copies or each.is_floating_point()}
+    if choice is None:
+        excluded = (find_ignored(module) | (set() if copies else _find_rank_local(module))) if buffers else set()
+        return {name: each for name, each in buffers.items() if id(each) not in excluded}
+    if isinstance(choice, bool):
+        return buffers if choice else {}
+    patterns = [choice] if isinstance(choice, str) else choice
+    if not isinstance(patterns, (list, tuple)) or not all(isinstance(pattern, str) for pattern in patterns):
+        raise TypeError(f'buffers: expected True, False, None or patterns such as ["*.running_*"], got {choice!r}')
+    for pattern in patterns:
+        if not any(fnmatchcase(name, pattern) for name in buffers):
+            raise ValueError(
+                f"buffers: {pattern!r} matches no buffer that can be sent; some are {list(buffers)[:5]}; for all or "
+                "none write True or False, without quotes"
+            )
+    return {name: each for name, each in buffers.items() if any(fnmatchcase(name, pattern) for pattern in patterns)}
+
+
+def select_replicated_buffers(module: nn.Module | None) -> dict[str, Tensor]:
+    """Return the buffers that equal replicas have in common: the persistent ones that DDP would not ignore."""
+    if module is None:
+        return {}
+    caches = {id(getattr(part, name, None)) for part in module.modules() for name in non_persistent_buffers(part)}
+    return {name: each for name, each in select_buffers(module, copies=True).items() if id(each) not in caches}
+
+
+def find_ignored(module: nn.Module) -> set[int]:
+    """Return the ids of the parameters and buffers on DDP's ignore list."""
+    ids: set[int] = set()
+    for part in module.modules():
+        if names := {name.removeprefix(".") for name in ddp_ignored_names(part)}:
+            ids.update(id(each) for name, each in (*part.named_parameters(), *part.named_buffers()) if name in names)
+    return ids
+
+
+def _find_rank_local(module: nn.Module) -> set[int]:
+    return {
+        id(getattr(part, name, None))
+        for part in module.modules()
+        for name in (*non_persistent_buffers(part), *spectral_norm_buffers(part))
+        if not name.startswith("running_")
+    }

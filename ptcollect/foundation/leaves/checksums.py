@@ -1,0 +1,16 @@
+"""Checksums that show whether a tensor has been written to. Version counters miss writes through ``.data``."""
+
+from __future__ import annotations
+
+import torch
+from torch import Tensor
+
+from ptcollect.foundation.leaves.dtensors import local
+
+_INTEGERS = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
+
+
+def compute_checksum(tensor: Tensor) -> Tensor:
+    """Return the sum of the bits of this rank's part of `tensor`, on its device."""
+    data = local(tensor).detach()
+    return data.view(_INTEGERS[data.itemsize]).sum(dtype=torch.int64)

@@ -1,0 +1,190 @@
+"""Which dtype a leaf is summed in, and how it gets in and out of the flat tensor that reducers work on."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+
+import torch
+from torch import Tensor
+
+from ptcollect.errors import PipelineError
+from ptcollect.foundation.torch_internals import copy_each, cut, joined
+from ptcollect.foundation.torch_internals.func import in_transform
+
+_ACCUMULATION = {
+    **dict.fromkeys((torch.float64, torch.complex128), torch.float64),
+    **dict.fromkeys((torch.float32, torch.float16, torch.bfloat16, torch.complex64, torch.complex32), torch.float32),
+    **dict.fromkeys((torch.float8_e4m3fn, torch.float8_e5m2), torch.float32),
+    **dict.fromkeys((torch.float8_e4m3fnuz, torch.float8_e5m2fnuz), torch.float32),
+    **dict.fromkeys((torch.int8, torch.int16, torch.int32, torch.int64), torch.int64),
+    **dict.fromkeys((torch.uint8, torch.uint16, torch.uint32), torch.int64),
+}
+
+
+def accumulation_dtype(dtype: torch.dtype, path: str) -> torch.dtype:
+    """The dtype in which leaves of `dtype` are summed: float32 at least, int64 for integers, real for complex.
+
+    Raises:
+        PipelineError: `dtype` has no mean (bool, uint64, packed types).
+    """
+    try:
+        return _ACCUMULATION[dtype]
+    except KeyError:
+        raise PipelineError(
+            f"leaf {path!r} has dtype {dtype}, which has no mean; convert it first, for example leaf.to(torch.float32)"
+        ) from None
+
+
+def has_fractions(leaf: Tensor) -> bool:
+    """Whether it holds floating or complex numbers, and not integers."""
+    return leaf.is_floating_point() or leaf.is_complex()
+
+
+def fractional(tree: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    """The leaves that do: others are counters, which no stage takes a share of."""
+    # Not by `has_fractions`: a call for each leaf at every step would be a fifth of all.
+    return {path: leaf for path, leaf in tree.items() if leaf.is_floating_point() or leaf.is_complex()}
+
+
+def wide_zeros(tree: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    """Zeros in the shapes of such leaves, in the dtypes in which state is kept."""
+    return {path: torch.zeros(x.shape, dtype=wide_dtype(x.dtype), device=x.device) for path, x in tree.items()}
+
+
+def make_divisor(number: float, like: Tensor) -> float | Tensor:
+    """Return `number` in a form by which `like` is divided with the same bits on every device.
+
+    CUDA divides by a Python number through its reciprocal, which is exact only for powers of two.
+    """
+    if like.is_cpu or like.dtype not in (torch.float32, torch.float64) or math.frexp(number)[0] == 0.5:
+        return number
+    return like.new_full((), number)
+
+
+def wide_dtype(dtype: torch.dtype) -> torch.dtype:
+    """The dtype of at least float32's precision in which values of a floating or complex `dtype` are kept exactly."""
+    return torch.promote_types(dtype, torch.float32) if dtype.itemsize > 1 else torch.float32
+
+
+def has_little_range(dtype: torch.dtype) -> bool:
+    """Whether gradients may be too small for `dtype`, so that losses are scaled for its sake: float16 and float8."""
+    return (dtype.is_floating_point or dtype.is_complex) and torch.finfo(dtype).smallest_normal > 2.0**-100
+
+
+def flat_view(leaf: Tensor) -> Tensor | None:
+    """`leaf` as one row of real numbers over the same storage, or None where only a copy could be that."""
+    if not leaf.is_contiguous() or leaf.is_conj() or leaf.is_neg():
+        return None
+    real = torch.view_as_real(leaf) if leaf.is_complex() else leaf
+    return real.as_strided((real.numel(),), (1,))  # a single number is contiguous whatever its stride says
+
+
+def flat_copy(leaf: Tensor, flat: Tensor, plus: Tensor | None = None) -> None:
+    """Fill the row of real numbers `flat` with `leaf`'s values, and those of `plus` added, in row-major order."""
+    real = _real(leaf)
+    if plus is None:
+        flat.view(real.shape).copy_(real)
+    else:
+        torch.add(real, _real(plus), out=flat.view(real.shape))
+
+
+def _real(leaf: Tensor) -> Tensor:
+    plain = leaf.resolve_conj().resolve_neg()
+    return torch.view_as_real(plain) if plain.is_complex() else plain
+
+
+def flat_values(leaves: list[Tensor]) -> Tensor:
+    """The values of `leaves`, all of one dtype, as one row of real numbers; that of one leaf may share its storage."""
+    if leaves[0].is_complex():
+        return torch.cat([torch.view_as_real(leaf.resolve_conj()).reshape(-1) for leaf in leaves])
+    return joined(leaves)
+
+
+def split_flat(flat: Tensor, like: list[Tensor]) -> list[Tensor]:
+    """`flat`, made by `flat_values`, as tensors of `like`'s shapes, dtypes and strides; views where they can be."""
+    if like[0].is_complex():
+        rows = torch.split(flat, [flat_numel(leaf) for leaf in like])
+        return [from_flat(row, leaf) for row, leaf in zip(rows, like, strict=True)]
+    views = cut(flat, like)
+    return [v if leaf.is_contiguous() else with_strides(v, leaf) for v, leaf in zip(views, like, strict=True)]
+
+
+def shaped(rows: Sequence[Tensor], like: list[Tensor]) -> list[Tensor]:
+    """Views of `rows` of real numbers in the shapes of `like`, complex if those are."""
+    if like[0].is_complex():
+        return [torch.view_as_complex(row.view(*leaf.shape, 2)) for row, leaf in zip(rows, like, strict=True)]
+    return [row if leaf.dim() == 1 else row.view(leaf.shape) for row, leaf in zip(rows, like, strict=True)]
+
+
+def flat_numel(leaf: Tensor) -> int:
+    """How many real numbers `leaf` holds: twice its elements where it is complex."""
+    return leaf.numel() * (2 if leaf.is_complex() else 1)
+
+
+def from_flat(flat: Tensor, like: Tensor) -> Tensor:
+    """`flat` (row-major real numbers) as a tensor of `like`'s shape, dtype and strides; shares storage where it can."""
+    if flat.dtype == like.dtype and like.is_contiguous():
+        return flat.view(like.shape)
+    return restrided(shaped([flat.to(like.dtype.to_real())], [like])[0], like)
+
+
+def restrided(value: Tensor, like: Tensor) -> Tensor:
+    """`value` with the strides of `like`, copied only if it has others."""
+    return value if value.stride() == like.stride() else with_strides(value, like)
+
+
+def overwrite(leaves: list[Tensor], results: list[Tensor]) -> list[Tensor]:
+    """Write `results`, of the same shapes, over `leaves` and return them; a leaf that repeats memory is replaced."""
+    pairs = zip(leaves, results, strict=True)
+    places = [leaf if leaf.is_contiguous() or _elements_are_apart(leaf) else result for leaf, result in pairs]
+    # What was reduced in place is there already.
+    elsewhere = [(p, r) for p, r in zip(places, results, strict=True) if p.data_ptr() != r.data_ptr()]
+    copy_each([place for place, _ in elsewhere], [result for _, result in elsewhere])
+    return places
+
+
+def fresh_copy(leaf: Tensor) -> Tensor:
+    """A copy of `leaf` in storage of its own, with its strides."""
+    if leaf.is_contiguous():
+        return leaf.clone()
+    out = with_strides(leaf, leaf)
+    return leaf.clone() if out is leaf else out
+
+
+def with_strides(value: Tensor, like: Tensor) -> Tensor:
+    """Copy `value` to fresh storage with `like`'s strides; `value` itself where separate elements cannot have them."""
+    if in_transform():  # a new tensor could not hold a batch
+        return value.clone()
+    if value.numel() <= 1 or not _may_repeat(like):
+        out = torch.empty_strided(like.shape, like.stride(), dtype=value.dtype, device=value.device)
+        return out.copy_(value) if _elements_are_apart(like) else value
+    if value.is_meta:
+        return torch.empty_strided(like.shape, like.stride(), dtype=value.dtype, device=value.device)
+    # An expanded leaf: keep it expanded if the mean still repeats (it does unless another rank's leaf did not).
+    once = value[tuple(slice(0, 1) if stride == 0 else slice(None) for stride in like.stride())]
+    if torch.equal(_comparable(once.expand_as(value)), _comparable(value)):
+        return with_strides(once, like[tuple(slice(0, 1) if s == 0 else slice(None) for s in like.stride())]).expand_as(
+            value
+        )
+    return value
+
+
+def _comparable(x: Tensor) -> Tensor:
+    """Its bytes where torch does not compare the numbers, as those of 8 bits."""
+    return x.view(torch.uint8) if x.dtype.itemsize == 1 else x
+
+
+def _may_repeat(like: Tensor) -> bool:
+    return any(stride == 0 and size > 1 for stride, size in zip(like.stride(), like.shape, strict=True))
+
+
+def _elements_are_apart(like: Tensor) -> bool:
+    """Whether no two elements of `like` share memory, judged from strides alone (a window over itself is not)."""
+    extent = 1
+    for stride, size in sorted(zip(like.stride(), like.shape, strict=True)):
+        if size > 1:
+            if stride < extent:
+                return False
+            extent = stride * (size - 1) + extent
+    return True

@@ -1,0 +1,106 @@
+"""Leaves that autograd or a transform of `torch.func` follows."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Iterable, Mapping
+from operator import attrgetter
+from typing import Any, TypeAlias, TypeVar, cast
+
+import optree
+import torch
+from torch import Tensor
+from torch.autograd import forward_ad
+
+from ptcollect.errors import PipelineError
+from ptcollect.foundation.leaves.tree import NAMESPACE, Leaves
+from ptcollect.foundation.options import warn_of_cut
+from ptcollect.foundation.torch_internals.func import in_forward_ad, in_transform, list_layers, suspend_transforms
+
+F = TypeVar("F", bound=Callable[..., Any])
+Rebuild: TypeAlias = "Callable[[Iterable[Tensor]], Any]"
+
+
+def split_tensors(tree: Any) -> tuple[list[Tensor], Rebuild]:
+    """Return the tensors in `tree`, and a function that puts others in their places."""
+    values, spec = optree.tree_flatten(tree, namespace=NAMESPACE)
+    constants = [None if isinstance(value, Tensor) else value for value in values]
+
+    def rebuild(tensors: Iterable[Tensor]) -> Any:
+        remaining = iter(tensors)
+        return spec.unflatten([next(remaining) if value is None else value for value in constants])
+
+    return [value for value in values if isinstance(value, Tensor)], rebuild
+
+
+def map_tensors(function: Callable[[Tensor], Tensor], tree: Any) -> Any:
+    """Return `tree` with `function` applied to its tensors."""
+    tensors, rebuild = split_tensors(tree)
+    return rebuild(map(function, tensors))
+
+
+def inspect_values(predicate: Callable[[Tensor], Any], tensor: Tensor) -> bool:
+    """Return `predicate` of the plain values of `tensor`; under vmap, those of the whole batch."""
+    with suspend_transforms():
+        return bool(predicate(list_layers(tensor)[-1].detach()))
+
+
+def is_batched(tensor: Tensor) -> bool:
+    """Return whether some vmap batches `tensor`."""
+    return list_layers(tensor)[-1].ndim != tensor.ndim
+
+
+def may_have_derivative(tensor: Tensor) -> bool:
+    """Return False only if no derivative can be asked of what is computed from `tensor`."""
+    return in_forward_ad() or any(layer.requires_grad for layer in list_layers(tensor))
+
+
+def has_tangent(tree: Any) -> bool:
+    """Return whether `tree` holds a dual tensor of forward-mode AD."""
+    unpack: Callable[[Tensor], Any] = forward_ad.unpack_dual
+    return in_forward_ad() and any(unpack(x).tangent is not None for x in split_tensors(tree)[0])
+
+
+def warn_of_history(leaves: Mapping[str, Tensor]) -> None:
+    """Warn if a call cuts the graph of a leaf. Parameters have none, and a scalar is mostly a loss for a logger."""
+    if any(map(attrgetter("requires_grad"), leaves.values())):
+        path = next((path for path, leaf in leaves.items() if leaf.ndim and leaf.grad_fn is not None), None)
+        if path is not None:
+            warn_of_cut(f"leaf {path!r}")
+
+
+def strip_derivatives(tree: Any) -> Any:
+    """Return `tree` with plain tensors for `simulate`, and warn if that drops a derivative.
+
+    Raises:
+        PipelineError: a tensor is batched.
+    """
+    tensors, rebuild = split_tensors(tree)
+    plain = [list_layers(tensor)[-1] for tensor in tensors]
+    if any(map(is_batched, tensors)):
+        raise PipelineError("simulate does not take batched tensors; use torch.func.vmap(pc.vmap(pipeline))")
+    if any(map(may_have_derivative, tensors)):
+        warn_of_cut("the trees")
+    with suspend_transforms():
+        return rebuild([tensor.detach() for tensor in plain])
+
+
+def make_placeholder(like: Tensor) -> Tensor:
+    """Return plain zeros with the shape, dtype and device of `like`, in one element of memory."""
+    shape, dtype, device = like.shape, like.dtype, like.device
+    with suspend_transforms():
+        return torch.zeros((), dtype=dtype, device=device).expand(shape)
+
+
+def init_from_shapes(init: F) -> F:
+    """Hide a `Transform.init` that reads only shapes from `torch.func`, whose vmap would batch its random draws."""
+
+    @functools.wraps(init)
+    def run(self: Any, inner: Any, params: Leaves) -> Any:
+        if not in_transform():
+            return init(self, inner, params)
+        placeholders = {path: make_placeholder(leaf) for path, leaf in params.items()}
+        with suspend_transforms():
+            return init(self, inner, placeholders)
+
+    return cast("F", run)

@@ -1,0 +1,217 @@
+"""Trees of tensors behind one door: `flatten` to `{path: leaf}`, `Structure.unflatten` back.
+
+A tree is whatever optree understands: dicts, lists, tuples, NamedTuples, dataclasses registered with optree (globally
+or in the namespace ``"ptcollect"``), or one bare tensor. Types that are registered with torch's pytree, such as
+TensorDict, are added to that namespace when they are first seen. Leaves are tensors or ``None`` (no gradient).
+Everything inside a pipeline works on the flat form: a plain ``dict`` from dotted path to tensor, in *natural order* of
+the paths (``layers.2`` before ``layers.10``), so that the order never depends on how a dict was filled.
+"""
+
+from __future__ import annotations
+
+import functools
+import itertools
+import re
+from collections.abc import Iterable, Iterator, Mapping, MappingView
+from contextlib import suppress
+from dataclasses import dataclass, field, is_dataclass
+from typing import Any, TypeAlias
+
+import optree
+import torch
+from torch import Tensor
+
+from ptcollect.foundation.leaves.dtensors import is_dtensor, local, whole
+from ptcollect.foundation.leaves.modules import without_wrappers
+from ptcollect.foundation.torch_internals.models import pytree_node
+
+Leaves: TypeAlias = "dict[str, Tensor]"
+"""A flat tree: dotted path -> tensor, in natural order."""
+
+
+class Donated(dict[str, Tensor]):
+    """Leaves that nobody else holds, so that whoever is given them may overwrite them; any other tree is only lent."""
+
+
+Parts: TypeAlias = "list[tuple[str, ...]]"
+"""Paths that belong together."""
+
+NAMESPACE = "ptcollect"
+ROOT = "<tensor>"  # the path of a tree that is one bare tensor
+
+
+@dataclass(frozen=True)
+class Structure:
+    """What a tree looks like without its leaves: enough to put other leaves back in."""
+
+    spec: optree.PyTreeSpec
+    paths: tuple[str, ...]
+    """Every leaf's path, ``None`` leaves included, in natural order."""
+    written: tuple[str, ...]
+    """The same in optree's own order."""
+    dtensors: Mapping[str, Tensor] = field(default_factory=dict, compare=False)
+    """Those leaves that were DTensors, as they were."""
+
+    def unflatten(self, leaves: Mapping[str, Tensor]) -> Any:
+        """Rebuild the tree from `leaves`; a path that `leaves` lacks becomes ``None``."""
+        wholes = {path: whole(leaves[path], like) for path, like in self.dtensors.items() if path in leaves}
+        return optree.tree_unflatten(self.spec, map({**leaves, **wholes}.get, self.written))
+
+
+def flatten(tree: Any, *, sparse: bool = False) -> tuple[Leaves, Structure]:
+    """Split `tree` into its tensors by path and its structure.
+
+    ``None`` leaves are in the structure's paths but not among the leaves. Of a DTensor, the leaf is this rank's part.
+    `sparse` admits sparse COO leaves.
+
+    Raises:
+        TypeError: a leaf is not a plain dense tensor; the message names its path and the fix.
+        ValueError: two leaves would have the same dotted path.
+    """
+    flat, spec = optree.tree_flatten(tree, none_is_leaf=True, namespace=NAMESPACE)
+    paths, written = _layout(spec)
+    found = dict(zip(written, flat, strict=True))
+    leaves: Leaves = {path: leaf for path in paths if (leaf := found[path]) is not None}
+    dtensors: Leaves = {}
+    for path, leaf in leaves.items():
+        if type(leaf) not in _PLAIN or leaf.layout is not torch.strided or leaf.is_quantized or leaf.is_nested:
+            if _adopt_torch_node(type(leaf)):
+                return flatten(tree, sparse=sparse)
+            leaves[path] = leaf if sparse and leaf.is_sparse else _checked(leaf, path)
+            if is_dtensor(leaf):
+                dtensors[path] = leaf
+    return leaves, Structure(spec, paths, written, dtensors)
+
+
+def name_leaves(tree: Any) -> dict[str, Any]:
+    """Return the leaves of `tree` by path, as they are and whatever they are."""
+    flat, spec = optree.tree_flatten(adopt_containers(tree), namespace=NAMESPACE)
+    return dict(zip(_layout(spec)[1], flat, strict=True))
+
+
+def adopt_containers(tree: Any) -> Any:
+    """Return `tree`, after registering the containers in it that only torch knows."""
+    while any(map(_adopt_torch_node, set(map(type, optree.tree_leaves(tree, namespace=NAMESPACE))))):
+        pass
+    return tree
+
+
+def _adopt_torch_node(kind: type) -> bool:
+    """Register `kind` with optree if torch knows it as a container, and return whether it does."""
+    node = None if issubclass(kind, Tensor) else pytree_node(kind)
+    if node is None:
+        return False
+
+    def split(container: Any) -> Any:
+        children, context = node.flatten_fn(container)  # for dataclasses, the keyed variant gives another context
+        if node.flatten_with_keys_fn is None:
+            return children, context
+        keys = [key for key, _ in node.flatten_with_keys_fn(container)[0]]
+        return children, context, [getattr(key, "name", getattr(key, "key", index)) for index, key in enumerate(keys)]
+
+    with suppress(ValueError):  # another thread was first
+        optree.register_pytree_node(
+            kind,
+            split,
+            lambda context, children: node.unflatten_fn(list(children), context),
+            path_entry_type=optree.GetItemEntry,
+            namespace=NAMESPACE,
+        )
+    return True
+
+
+def refuse_empty(structure: Structure) -> None:
+    """Raise for a tree without leaves.
+
+    Raises:
+        ValueError: there is nothing in the tree, which is hardly what was meant.
+    """
+    if not structure.paths:
+        raise ValueError(
+            "the tree is empty: it has no leaves at all, so there is nothing to synchronise; pass the gradients, for "
+            "example {name: p.grad for name, p in module.named_parameters()} (leaves may be None); sync_grads takes "
+            "parameters that require a gradient, not gradients"
+        )
+
+
+@functools.lru_cache(maxsize=1 << 15)  # adapters sort at every step
+def natural_order(path: str) -> tuple[Any, ...]:
+    """Sort key that counts digits as numbers: ``layers.2`` before ``layers.10``."""
+    return tuple([int(part) if part.isdigit() else part for part in re.split(r"([0-9]+)", path)])
+
+
+def sorted_paths(paths: Iterable[str]) -> list[str]:
+    """`paths` in natural order."""
+    return sorted(paths, key=natural_order)
+
+
+@functools.lru_cache(maxsize=256)
+def _layout(spec: optree.PyTreeSpec) -> tuple[tuple[str, ...], tuple[str, ...]]:
+    """Paths in natural order, equal for dicts that were filled in different orders, and in optree's."""
+    names = [".".join(_entry_name(entry) for entry in accessor) or ROOT for accessor in spec.accessors()]
+    written = [without_wrappers(name) for name in names]
+    paths = sorted_paths(written)
+    for before, after in itertools.pairwise(paths):
+        if before == after:
+            raise ValueError(
+                f"two leaves of the tree have the same path {after!r} (a key with a dot in it beside a nested "
+                "key, or the keys 1 and '1'); rename one: state and messages are kept by path"
+            )
+    return tuple(paths), tuple(written)
+
+
+def _entry_name(entry: Any) -> str:
+    # NamedTuple and dataclass entries know their field; dict and sequence entries only their key or index.
+    return str(getattr(entry, "field", entry.entry))
+
+
+_PLAIN = (Tensor, torch.nn.Parameter)
+
+
+def _checked(leaf: Any, path: str) -> Tensor:
+    tensor: Tensor = leaf if type(leaf) in _PLAIN else _unwrapped(leaf, path)
+    refuse_sparse(path, tensor)
+    if tensor.is_quantized or tensor.is_nested:
+        raise TypeError(
+            f"leaf {path!r}: quantized and nested tensors cannot be averaged; pass .dequantize() or the parts"
+        )
+    return tensor
+
+
+def refuse_sparse(path: str, leaf: Tensor) -> None:
+    """Raise a TypeError unless `leaf` is dense."""
+    if leaf.layout is not torch.strided:
+        raise TypeError(
+            f"leaf {path!r}: expected a dense tensor, got layout {leaf.layout}; call .to_dense() on it first "
+            "(sync_grads and the other adapters take the sparse gradients of embeddings)"
+        )
+
+
+def _unwrapped(leaf: Any, path: str) -> Tensor:
+    """Look through the tensor subclasses that mean a plain tensor; refuse the others by name."""
+    kind = type(leaf).__name__
+    if not isinstance(leaf, Tensor):
+        expected = f"leaf {path!r}: expected a torch.Tensor or None"
+        if path == ROOT:
+            expected = "expected a torch.Tensor or a tree of them"
+        raise TypeError(f"{expected}, got {type(leaf).__module__}.{kind}; {_suggest_tree(leaf, path)}")
+    if is_dtensor(leaf) and any(placement.is_partial() for placement in leaf.placements):  # type: ignore[attr-defined]
+        raise TypeError(
+            f"leaf {path!r} is a DTensor whose ranks hold addends that have not been summed yet: {leaf.placements}; "  # type: ignore[attr-defined]
+            "call .redistribute() on it first"
+        )
+    return local(leaf).as_subclass(Tensor)
+
+
+def _suggest_tree(value: Any, path: str) -> str:
+    """Return the fix for `value`, which is neither a tensor nor a known container."""
+    if isinstance(value, (torch.nn.Module, torch.optim.Optimizer, Iterator, MappingView)):
+        return (
+            "pass a dict or a list, such as dict(model.named_parameters()), or for gradients "
+            "{name: p.grad for name, p in model.named_parameters()}"
+        )
+    if is_dataclass(value):
+        return f"register the dataclass first: torch.export.register_dataclass({type(value).__name__})"
+    if isinstance(value, str) and path == ROOT:  # a key of a dict that was iterated over
+        return "where one tree per rank is expected, pass a list of them, as in simulate(pipeline, [grads, grads])"
+    return "wrap numbers as torch.tensor(x), and register your own containers with optree or torch's pytree"

@@ -1,0 +1,214 @@
+"""The options of a call, the same wherever a pipeline runs."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any, Literal, NamedTuple, TypeAlias
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+from torch.distributed.device_mesh import DeviceMesh
+from typing_extensions import TypedDict
+
+from ptcollect.errors import warn_caller
+from ptcollect.foundation.value import refuse_text
+
+
+@dataclass(frozen=True)
+class Peers:
+    """The members of a call, for processes that do not share a torch.distributed process group.
+
+    All members pass the same arguments, except `me`, `host`, `port` and `advertise`. A process is connected to one set
+    of peers at a time: a call with different peers closes the earlier connections.
+
+    Args:
+        names: the members' names, in rank order.
+        me: this process's name.
+        store: ``host:port/prefix``: the TCPStore for the rendezvous, and a key prefix that has not been used before.
+        timeout: seconds after which a silent member counts as lost.
+        connect: seconds to wait for the other members when connecting; None: `timeout`.
+        host: the address on which this process listens; "": the one from which it reaches the store.
+        port: the port on which it listens; None or 0: any.
+        token: a shared secret with which members authenticate each other when they connect.
+        advertise: ``"host"`` or ``"host:port"`` at which the others reach this process, if that is a public or
+            forwarded address; "": the listening address.
+
+    Raises:
+        ValueError: `me` is not in `names`, a name is repeated, or an address is malformed.
+
+    >>> import torch, ptcollect as pc
+    >>> alone = pc.Peers(("a",), me="a", store="10.0.0.5:4711/first")
+    >>> pc.ring_reduce()(torch.ones(2), group=alone)
+    tensor([1., 1.])
+    """
+
+    names: Sequence[str]
+    me: str
+    store: str
+    timeout: float = 30.0
+    connect: float | None = field(default=None, compare=False)
+    host: str = ""
+    port: int | None = None
+    token: str = field(default="", repr=False)
+    advertise: str = ""
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "names", tuple(self.names))  # a list will do
+        if self.me not in self.names or len({*self.names}) < len(self.names):
+            raise ValueError(f"Peers: expected different names with {self.me!r} among them, got {self.names}")
+        if not re.fullmatch(r".+:\d+/.+", self.store):
+            raise ValueError(f'Peers(store=...): expected "host:port/prefix", got {self.store!r}')
+        for name in ("timeout", "connect", "port"):
+            refuse_text(f"Peers({name}=...)", getattr(self, name))
+        if self.advertise:
+            split_address(self.advertise, "Peers(advertise=...)")
+
+
+def split_address(address: object, what: str) -> tuple[str, int | None]:
+    """Return the host and the port, if any, of ``"host"``, ``"host:port"``, ``"::1"`` or ``"[::1]:port"``."""
+    pattern = r"([\w.-]+|\[[\w:.%]+\])(?::(\d+))?|([\w.]*:[\w.]*:[\w:.%]*)"
+    match = re.fullmatch(pattern, address) if isinstance(address, str) else None
+    if match is None or (match[2] and not 0 < int(match[2]) < 2**16):
+        raise ValueError(f'{what}: expected "host" or "host:port", such as "203.0.113.5:41000", got {address!r}')
+    return (match[1] or match[3]).strip("[]"), int(match[2]) if match[2] else None
+
+
+Group: TypeAlias = "dist.ProcessGroup | dist.ProcessGroupGloo | DeviceMesh | Peers"
+"""Whom a call may be made with."""
+
+
+class TwinGroup(NamedTuple):
+    """The ranks that make the same call as this one, each on a group of its own; see `stages/comm/twins.py`."""
+
+    group: dist.ProcessGroup
+    paths: frozenset[str]
+    """The leaves that are equal on all of them."""
+
+
+class RunOptions(TypedDict, total=False):
+    """Options of ``pipeline(tree)``, `update`, `start` and the adapters; all but `weight` must match across ranks.
+
+    >>> import torch, ptcollect as pc
+    >>> pc.scale(2.0)(torch.ones(1), donate=True)
+    tensor([2.])
+    """
+
+    group: Group | None
+    """The ranks to synchronize: a process group, a DeviceMesh (reducers select a dim with ``axis=``), or `Peers`, which
+    needs no ``init_process_group``; None: all. Unregistered groups, such as torchft's, work too."""
+    weight: float | Tensor | Callable[[], float | Tensor] | None
+    """The number of samples over which this rank's tree is a mean, or a function that returns it. The result is the
+    mean over the samples of all ranks. None: equal weights."""
+    loss_scale: float | Callable[[], float] | None
+    """The factor by which the loss was scaled, or a function that returns it, such as ``scaler.get_scale`` of a
+    `torch.amp.GradScaler`. The pipeline sees unscaled gradients, and its result is scaled again. It must be the same on
+    all ranks."""
+    missing: Literal["error", "zeros"]
+    """Whether a leaf that is ``None`` on only some ranks raises (default) or is zeros. None on all ranks stays None."""
+    check: Literal["every_step", "first", "off"]
+    """When ranks check that their trees, pipelines, steps and options match: before every call (default), before a
+    pipeline's first call on the group, or never. An unchecked mismatch can abort the process."""
+    donate: bool
+    """The tree may be overwritten and returned, which saves memory and a copy. Default False: it is left unchanged."""
+    differentiable: bool
+    """Whether derivatives pass through a call or `update`; then all ranks must run backward. By default they do under
+    `torch.func`, `vmap` and forward-mode AD, and otherwise a non-scalar leaf with a ``grad_fn`` gives a warning."""
+
+
+@dataclass(frozen=True)
+class Options:
+    """Checked options: the `RunOptions`, and from `like` on those that only adapters may pass."""
+
+    group: Group | None = None
+    weight: float | None = None
+    loss_scale: Any = None
+    missing: str = "error"
+    check: str = "every_step"
+    donate: bool = False
+    differentiable: bool | None = False
+    """None: autograd is recording and the caller has not chosen, so a cut of the graph gets a warning."""
+    like: Mapping[str, Any] = field(default_factory=dict)
+    """What `sync_grads` knows of leaves that may be missing: path -> parameter."""
+    meter: Any = None
+    """The `Meter` of the handle that makes the call."""
+    on_weights: bool = False
+    """Whether the tree holds weights, as in `sync_params`, even if the pipeline would take gradients too."""
+    deferred: list[Callable[[], None]] | None = None
+    """If given, a leaf may be returned unchanged, with a function in this list that writes its result over it."""
+    nonfinite: Any = None
+    """If given, a `NonFinite` that several calls share. Their caller reads it once, and skips the step itself."""
+    role: str = ""
+    """``"early"`` for a call that `overlap` may repeat, ``"vote"`` for the call in which the ranks decide that."""
+    twins: TwinGroup | None = None
+    """If given, each of them sends only its share of the leaves that they have in common."""
+    probe: Any = None
+    """If given, a `ReplicaProbe` that the ranks compare along with the call."""
+
+    @staticmethod
+    def read(options: Mapping[str, Any]) -> Options:
+        """`options` with the defaults filled in.
+
+        Raises:
+            TypeError: an option has the wrong type.
+            ValueError: an option has a value that it cannot have.
+        """
+        scale = options.get("loss_scale")
+        weight: Any = options.get("weight")
+        if weight is not None and callable(weight):
+            weight = read_weight(weight)
+        differentiable = options.get("differentiable") if torch.is_grad_enabled() else False
+        if isinstance(weight, Tensor) and weight.requires_grad:
+            weight = weight.detach()
+            if differentiable is None:
+                warn_of_cut("weight")
+        if getattr(weight, "ndim", None) == 0:  # such as mask.sum()
+            weight = weight.item()
+        scale = scale() if callable(scale) else scale
+        read = Options(**{**options, "loss_scale": scale, "weight": weight, "differentiable": differentiable})
+        if read.missing not in ("error", "zeros"):
+            raise ValueError(f'missing: expected "error" or "zeros", got {read.missing!r}')
+        if read.check not in ("every_step", "first", "off"):
+            raise ValueError(f'check: expected "every_step", "first" or "off", got {read.check!r}')
+        if not isinstance(read.donate, bool):
+            raise TypeError(f"donate: expected True or False, got {read.donate!r}")
+        _check_group(read.group)
+        return read
+
+
+_PUBLIC = tuple(RunOptions.__annotations__)
+
+
+def refuse_unknown_options(options: Mapping[str, Any]) -> None:
+    """Raise a TypeError if a user has passed anything but `RunOptions`."""
+    for name in options:
+        if name not in _PUBLIC:
+            raise TypeError(f"unknown option {name!r}; a call takes {', '.join(_PUBLIC)}")
+
+
+def read_weight(function: Callable[[], Any]) -> Any:
+    """Return the result of `function`, the option ``weight``.
+
+    Raises:
+        TypeError: it is None, which would mean equal weights on this rank alone.
+    """
+    if (weight := function()) is None:
+        raise TypeError("weight: expected the function to return a number of samples, got None; set it before backward")
+    return weight
+
+
+def warn_of_cut(what: str) -> None:
+    """Warn that derivatives with respect to `what` do not pass through a call."""
+    warn_caller(
+        f"derivatives of {what} end at this call of ptcollect; to keep them pass differentiable=True (in place of "
+        "simulate, use pc.vmap); to drop them, detach it"
+    )
+
+
+def _check_group(group: Any) -> None:
+    if group is dist.GroupMember.NON_GROUP_MEMBER:  # what new_group gives to ranks outside
+        raise ValueError("group: this rank is not in the group it was given; call the pipeline on the members only")
+    if group is not None and not isinstance(group, (dist.ProcessGroup, dist.ProcessGroupGloo, DeviceMesh, Peers)):
+        raise TypeError(f"group: expected a ProcessGroup, a DeviceMesh, Peers or None, got {type(group).__name__}")

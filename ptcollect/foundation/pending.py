@@ -1,0 +1,40 @@
+"""What an asynchronous call gives back."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from concurrent.futures import Future
+from typing import Any, Generic
+
+from typing_extensions import TypeVar
+
+from ptcollect.foundation.compiling import eager
+from ptcollect.foundation.state.layout import State
+
+Tree_co = TypeVar("Tree_co", covariant=True, default=Any)  # the default keeps a bare `Pending` valid under --strict
+
+
+class Pending(Generic[Tree_co]):
+    """An `update` in progress on the communication thread: ``tree, state = pending.wait()``.
+
+    >>> import torch, ptcollect as pc
+    >>> pending = pc.scale(2.0).start({"w": torch.ones(2)})
+    >>> tree, state = pending.wait()
+    >>> tree, pending.done()
+    ({'w': tensor([2., 2.])}, True)
+    """
+
+    def __init__(self, future: Future[tuple[Tree_co, State]], check: Callable[[], None]) -> None:
+        self._future = future
+        self._check = check  # raises where a wait would never end
+
+    @eager
+    def wait(self) -> tuple[Tree_co, State]:
+        """Block until the call completes, then return the result of `Pipeline.update` or raise its exception."""
+        if not self._future.done():
+            self._check()
+        return self._future.result()
+
+    def done(self) -> bool:
+        """Return whether `wait` would return at once. This differs between ranks, so never base communication on it."""
+        return self._future.done()

@@ -1,0 +1,245 @@
+"""State across checkpoints and numbers of ranks: what is a rank's own, and what becomes of it.
+
+A checkpoint holds the entries that all ranks share once, and one slot per rank for the others; see `slots.py`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+import optree
+from torch import Tensor
+
+from ptcollect.errors import PipelineError, warn_caller
+from ptcollect.foundation.state.fit import joined
+from ptcollect.foundation.state.formats import FORMAT, read_common, read_header, read_shard
+from ptcollect.foundation.state.layout import Keeper, Keepers, Merge, State, merge_of
+from ptcollect.foundation.state.partial import read_path
+from ptcollect.foundation.state.slots import SLOTS, Slot, list_filled, move_to_band, name_slot
+
+
+def has_own(state: State, keepers: Keepers) -> bool:
+    """Whether something in `state` may differ between ranks."""
+    return any(
+        merge_of(stage, entry) != "same" and (not isinstance(value, dict) or bool(value))
+        for key, stage in keepers.items()
+        for entry, value in state[key].items()
+    )
+
+
+def pack_checkpoint(state: State, keepers: Keepers, slot: Slot, others: Mapping[int, State]) -> State:
+    """Return the checkpoint of one rank, on the CPU, with the per-rank entries of `others` (see `own_part`)."""
+    step = state["step"]
+    own: dict[int, State | None]
+    if step:
+        own, common = {**others, slot.rank: own_part(state, keepers)}, common_part(state, keepers)
+    else:  # all ranks have the same; as a template for loading, a new rank asks for the first rank's too
+        own, common = {0: None} if _has_entries(state, keepers, "copy") else {}, {key: state[key] for key in keepers}
+    options = {key: dict(each) for key, stage in keepers.items() if (each := stage.list_state_options(step))}
+    return pack_slots(step, slot, read_shard(state), common, own, options)
+
+
+def pack_slots(
+    step: int, slot: Slot, shard: str, common: State, own: Mapping[int, State | None], options: State
+) -> State:
+    """Return a checkpoint with the entries `own` by rank, and with the empty slots that the rank of `slot` loads."""
+    header = {"format": FORMAT} | ({"options": options} if options else {})
+    checkpoint = {"step": step, "ranks": slot.ranks, "common": (move_to_cpu(common), header)}
+    for rank in sorted({*range(slot.rank, max(SLOTS, slot.ranks), slot.ranks), *own}):
+        entries = own.get(rank)
+        checkpoint[name_slot(rank)] = () if entries is None else (move_to_cpu(entries), {"step": step})
+    checkpoint = move_to_band(checkpoint, slot)
+    return {shard: checkpoint} if shard else checkpoint
+
+
+def move_to_cpu(state: Any) -> Any:
+    """Return `state` with its tensors on the CPU; those that are there already are not copied."""
+    return optree.tree_map(lambda x: x.detach().cpu() if isinstance(x, Tensor) and not x.is_meta else x, state)
+
+
+def _has_entries(state: State, keepers: Keepers, merge: Merge) -> bool:
+    return any(
+        merge_of(stage, entry) == merge and optree.tree_leaves(value)
+        for key, stage in keepers.items()
+        for entry, value in state[key].items()
+    )
+
+
+def unpack_checkpoint(
+    saved: State, keepers: Keepers, first: State, rank: int, ranks: int, *, op: str, warns: bool = True
+) -> State:
+    """The state of `rank` among `ranks`, out of what `pack_checkpoint` made on as many, more or fewer.
+
+    Args:
+        saved: what `pack_checkpoint` made.
+        keepers: by key in the state.
+        first: what they begin with where there are no parameters.
+        rank: whose state it is to be.
+        ranks: how many there are now.
+        op: what reducers take of all ranks, ``"mean"`` or ``"sum"``.
+        warns: whether to warn if only the first rank has saved.
+
+    Raises:
+        PipelineError: what a rank had of its own is missing.
+    """
+    common, before = read_common(saved), saved["ranks"]
+    _check_options(saved, keepers)
+    present = [slot[0] for index in range(before) if (slot := saved.get(name_slot(index)))]
+    own = []
+    # If the pipeline keeps nothing per rank, nothing was gathered, and the file of any rank serves all.
+    if saved["step"] and (not present or any(has_own(entries, keepers) for entries in present)):
+        slots = range(rank, before, ranks)
+        # What belongs to the whole group, such as gossip's estimates, cannot continue on the first rank alone.
+        if is_from_first_rank(saved, slots) and not _has_entries(present[0], keepers, "new"):
+            slots = slots[: rank == 0]
+            if warns:
+                warn_of_first_rank(saved)
+        own = [read_slot(saved, slot) for slot in slots]
+        if not own and (other := saved.get(name_slot(rank % before)) or saved.get(name_slot(0))):
+            own = [quiet(other[0], keepers)]  # a new rank has no residual, and copies the rest
+    return of_rank(own, common, keepers, first, before, ranks, op=op)
+
+
+def is_from_first_rank(saved: State, slots: range) -> bool:
+    """Return whether only the first rank has saved, and `slots` include others."""
+    return any(slots) and list_filled(saved) == [0]
+
+
+def warn_of_first_rank(saved: State) -> None:
+    """Warn that a checkpoint lacks the entries of all ranks but the first."""
+    warn_caller(
+        f"only the first of {saved['ranks']} ranks saved the checkpoint of step {saved['step']}. What ranks have in "
+        "common resumes; the others start from its weights and optimizer state, with zero residuals. To resume "
+        "exactly, save on all ranks",
+        RuntimeWarning,
+    )
+
+
+def _check_options(saved: State, keepers: Keepers) -> None:
+    for key, options in read_header(saved).get("options", {}).items():
+        current = keepers[key].list_state_options(saved["step"])
+        if (name := next((name for name in options if options[name] != current.get(name)), None)) is not None:
+            raise PipelineError(
+                f"the checkpoint of step {saved['step']} was saved with {name}={options[name]} in {key}, and this "
+                f"pipeline has {name}={current.get(name)}; resume with the saved options, or start a fresh state"
+            )
+
+
+def read_slot(saved: State, slot: int) -> State:
+    """Return the per-rank entries that rank `slot` saved.
+
+    Raises:
+        PipelineError: they are missing, or of another step.
+    """
+    if not saved.get(name_slot(slot)):
+        raise PipelineError(
+            f"the checkpoint lacks what rank {slot} of {saved['ranks']} had of its own; for one file, call "
+            "state_dict() on all ranks with gather=True, and write the file on the first; for a folder of "
+            "torch.distributed.checkpoint, load it with pc.read_checkpoint"
+        )
+    entries, *header = saved[name_slot(slot)]
+    if header and header[0]["step"] != saved["step"]:
+        raise PipelineError(
+            f"the checkpoint is of step {saved['step']}, but rank {slot} saved its part at step {header[0]['step']}; "
+            "all ranks must save after the same step"
+        )
+    return dict(entries)
+
+
+def extend_checkpoint(saved: State, first: State) -> State:
+    """Return a checkpoint with the entries of `first` for leaves that are new to it, on every rank."""
+
+    def extend(part: State) -> State:
+        return {
+            key: joined({entry: _drop_known(first[key].get(entry), own[entry]) for entry in own}, own)
+            for key, own in part.items()
+        }
+
+    return {
+        key: (extend(value[0]), *value[1:]) if isinstance(value, tuple) and value else value
+        for key, value in saved.items()
+    }
+
+
+def _drop_known(first: Any, saved: Any) -> Any:
+    """Leave out the leaves of which `saved` has a partial residual, or they would seem to need no migration."""
+    if not isinstance(first, dict) or not isinstance(saved, dict):
+        return first
+    partial = {read_path(key) for key in saved if isinstance(key, str)} - saved.keys()
+    return {path: entry for path, entry in first.items() if path not in partial}
+
+
+def of_rank(
+    own: Sequence[State], common: State, keepers: Keepers, first: State, before: int, ranks: int, *, op: str
+) -> State:
+    """A state of one of `ranks` ranks, from what some of the ranks `before` had of their own."""
+    factor = ranks / before if op == "mean" else 1.0
+    state: State = {"step": common["step"]}
+    for key, stage in keepers.items():
+        entries = [each[key] for each in own]
+        if entries and before != ranks:
+            entries = [stage.closed(_merged([stage.opened(each) for each in entries], stage, factor))]
+        mine: Any = optree.tree_map(_copied, entries[0]) if entries else {}
+        state[key] = {**first[key], **common[key], **mine}
+    return {"step": state.pop("step"), "ranks": ranks, **state} if has_own(state, keepers) else state
+
+
+def _merged(entries: Sequence[State], stage: Keeper, factor: float) -> State:
+    """What becomes of several ranks' own entries for `stage` where the number of ranks changes."""
+    merges = {key: merge_of(stage, key) for each in entries for key in each}
+    found = {key: [each[key] for each in entries if key in each] for key, merge in merges.items() if merge != "new"}
+    return {key: added(each, factor) if merges[key] == "sum" else each[0] for key, each in found.items()}
+
+
+def own_part(state: State, keepers: Keepers) -> State:
+    """What `state` has that may differ between ranks."""
+    return _part(state, keepers, own=True)
+
+
+def common_part(state: State, keepers: Keepers) -> State:
+    """What `state` has that is the same on all ranks."""
+    return _part(state, keepers, own=False)
+
+
+def _part(state: State, keepers: Keepers, *, own: bool) -> State:
+    return {
+        key: {entry: value for entry, value in state[key].items() if (merge_of(stage, entry) != "same") == own}
+        for key, stage in keepers.items()
+    }
+
+
+def quiet(state: State, keepers: Keepers) -> State:
+    """`state` with zeros where it adds up, for a rank that still takes part and has nothing to add."""
+    return _changed(state, keepers, lambda key, entry, value: added([value], 0.0))
+
+
+def merged(before: State, after: State, keepers: Keepers) -> State:
+    """`after`, reached from ``quiet(before)``, with what `before` had added back."""
+    opened = {key: stage.opened(before[key]) for key, stage in keepers.items()}
+    return _changed(after, keepers, lambda key, entry, value: added([opened[key][entry], value]))
+
+
+def _changed(state: State, keepers: Keepers, change: Callable[[str, str, Any], Any]) -> State:
+    """`state` with `change` in the place of what adds up."""
+    out = dict(state)
+    for key, stage in keepers.items():
+        own = stage.opened(state[key])
+        sums = {entry: change(key, entry, value) for entry, value in own.items() if merge_of(stage, entry) == "sum"}
+        out[key] = stage.closed({**own, **sums}) if sums else state[key]
+    return out
+
+
+def added(entries: Sequence[Any], factor: float = 1.0) -> Any:
+    """The sum of entries, number by number, times `factor`; where some lack a path, that of the others."""
+    if isinstance(entries[0], dict):
+        keys = dict.fromkeys(key for entry in entries for key in entry)
+        return {key: added([entry[key] for entry in entries if key in entry], factor) for key in keys}
+    if isinstance(entries[0], Tensor):  # format 1 kept the first rank's on its device, and the others' on the CPU
+        entries = [entry.to(entries[0].device) for entry in entries]
+    total = sum(entries[1:], entries[0]) * factor
+    return total.to(entries[0].dtype) if isinstance(total, Tensor) else type(entries[0])(total)
+
+
+def _copied(value: Any) -> Any:
+    return value.clone() if isinstance(value, Tensor) else value

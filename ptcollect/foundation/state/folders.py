@@ -1,0 +1,117 @@
+"""Read state from a folder of `torch.distributed.checkpoint` by what the folder holds, without a template."""
+
+from __future__ import annotations
+
+import functools
+import os
+import re
+import warnings
+from collections.abc import Iterable
+from typing import Any, TypeAlias
+
+import torch
+
+from ptcollect.errors import PipelineError
+from ptcollect.foundation.state.formats import list_shards, select_shard
+from ptcollect.foundation.state.layout import State
+from ptcollect.foundation.state.slots import Slot, count_bands, find_band, move_from_band, name_slot
+
+Keys: TypeAlias = "tuple[str, ...]"
+
+_RANK_PREFIX = re.compile(r"rank(\d+)/(.+)")
+"""How `rank_local` marked the per-rank entries of format 0."""
+
+
+class Folder:
+    """The state that was saved under `key`, for one shard of the model. Reading does not communicate."""
+
+    def __init__(self, path: str | os.PathLike[str], key: str, shard: str) -> None:
+        from torch.distributed.checkpoint.filesystem import FileSystemReader  # slow to import
+
+        self._reader = FileSystemReader(path)
+        metadata = self._reader.read_metadata()
+        self._items = metadata.state_dict_metadata
+        nested = metadata.planner_data or {}
+        if not (steps := [name for name in nested if re.fullmatch(rf"{re.escape(key)}\.(shard [^.]+\.)?step", name)]):
+            found = sorted({str(keys[0]) for keys in nested.values()})
+            raise PipelineError(f"{os.fspath(path)} has no pipeline state under key={key!r}; its keys are {found}")
+        roots = {nested[name][-2]: tuple(nested[name][:-1]) for name in steps}
+        root = tuple(select_shard(roots, shard)) if list_shards(roots) else next(iter(roots.values()))
+        self._names: dict[Keys, str] = {
+            tuple(keys[len(root) :]): name for name, keys in nested.items() if tuple(keys[: len(root)]) == root
+        }
+
+    @property
+    def is_consolidated(self) -> bool:
+        """Whether it holds what `consolidate` made; otherwise it holds rank states."""
+        return ("common",) in self._names
+
+    def read_slots(self, slot: Slot) -> State:
+        """Return the checkpoint, with the slots that the rank of `slot` needs."""
+        checkpoint = _nest(self._read([("step",), ("ranks",), ("common",)]))
+        if not (groups := count_bands(checkpoint)):
+            return checkpoint | self._read_slots(_choose_slots(slot.rank, slot.ranks, checkpoint["ranks"]))
+        # With another number of groups, the folder must hold one only.
+        bands = [find_band(group, groups) for group in ([slot.group] if groups == slot.groups else range(groups))]
+        checkpoint |= self._read_slots(band[0] for band in bands)
+        ranks = _choose_slots(slot.rank, slot.ranks, move_from_band(checkpoint)["ranks"])
+        return checkpoint | self._read_slots(band[1 + rank] for band in bands for rank in ranks)
+
+    def _read_slots(self, slots: Iterable[int]) -> State:
+        return _nest(self._read(keys for slot in slots if (keys := (name_slot(slot),)) in self._names))
+
+    def read_rank_states(self, rank: int, ranks: int) -> tuple[dict[int, State], int]:
+        """Return the saved rank states that `rank` of `ranks` needs, by slot, and how many ranks saved."""
+        entries = {keys: _split_owner(keys) for keys in self._names}
+        owners: list[int | None] = [*sorted({owner for owner, _ in entries.values() if owner is not None})]
+        owners = owners or [None] * ranks
+        shared = self._read(keys for keys, (owner, _) in entries.items() if owner is None)
+        states = {}
+        for slot in _choose_slots(rank, ranks, len(owners)):
+            own = self._read(
+                keys for keys, (owner, _) in entries.items() if owner is not None and owner == owners[slot]
+            )
+            states[slot] = _nest(shared | {entries[keys][1]: value for keys, value in own.items()})
+        return states, len(owners)
+
+    def _read(self, wanted: Iterable[Keys]) -> dict[Keys, Any]:
+        from torch.distributed.checkpoint.state_dict_loader import load
+
+        names = {keys: self._names[keys] for keys in wanted}
+        values = {name: _make_placeholder(self._items[name]) for name in names.values()}
+        with warnings.catch_warnings():
+            warnings.filterwarnings("ignore", "torch.distributed is ")  # it remarks on no_dist
+            load(values, storage_reader=self._reader, no_dist=True)
+        return {keys: values[name] for keys, name in names.items()}
+
+
+def restore_empty_entries(state: State, initial: State) -> State:
+    """Return a rank state with the stages' empty dicts, which `torch.distributed.checkpoint` does not save."""
+    stages = {key: entries for key, entries in initial.items() if isinstance(entries, dict)}
+    return state | {
+        key: {name: {} for name, entry in entries.items() if isinstance(entry, dict) and not entry} | state.get(key, {})
+        for key, entries in stages.items()
+    }
+
+
+def _choose_slots(rank: int, ranks: int, saved_ranks: int) -> Iterable[int]:
+    return range(rank, saved_ranks, ranks) or [rank % saved_ranks]
+
+
+def _split_owner(keys: Keys) -> tuple[int | None, Keys]:
+    for index, key in enumerate(keys):
+        if match := _RANK_PREFIX.fullmatch(str(key)):
+            is_scalar = keys[index - 1] == match[2] == "weight"  # push-sum's was wrapped in a dict for its prefix
+            return int(match[1]), keys[:index] if is_scalar else (*keys[:index], match[2], *keys[index + 1 :])
+    return None, keys
+
+
+def _make_placeholder(item: Any) -> Any:
+    return torch.empty(item.size, dtype=item.properties.dtype, device="cpu") if hasattr(item, "size") else ()
+
+
+def _nest(flat: dict[Keys, Any]) -> State:
+    state: State = {}
+    for (*parents, last), value in flat.items():
+        functools.reduce(lambda inner, key: inner.setdefault(key, {}), parents, state)[last] = value
+    return state

@@ -1,0 +1,159 @@
+"""The three forms of state, and the format version. No other package tells them apart.
+
+* A **rank state** is what `init` and `update` return: ``{"step": int, stage: {...}}``. It names its owner with
+  ``"rank"`` and ``"ranks"`` if it differs between ranks, and with ``"shard"`` if the model is sharded.
+* A **checkpoint** is what `consolidate` returns: ``{"step", "ranks", "common": (entries, header), "rank0": ...}``.
+* A **sharded checkpoint** maps names such as ``"shard 0 of 2 (fsdp)"`` to checkpoints.
+
+`torch.distributed.checkpoint` fails on a key that a folder lacks, but loads a tuple as one value. So the version is in
+the header inside ``"common"``, and a new format must not add a key at the top.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from ptcollect.errors import PipelineError
+from ptcollect.foundation.state.layout import State
+from ptcollect.foundation.state.slots import move_from_band
+
+FORMAT = 4
+"""The format that is written. Earlier ones are read too: 0 has rank states only, 1 has no header, 2 has no options in
+the header, no bands (see `slots.py`) and another layout of replicas (see `replicas.py`), and 3 has only residuals of
+whole leaves under FSDP2 (see `partial.py`)."""
+
+_SHARD_PREFIX = "shard "
+
+
+def is_checkpoint(state: State) -> bool:
+    """Return whether `state` is a checkpoint of a whole model or of one shard."""
+    return isinstance(state.get("common"), (tuple, list))
+
+
+def list_shards(state: Mapping[Any, Any]) -> list[str]:
+    """Return the names of the shards in a sharded checkpoint; none for the other forms."""
+    return [key for key in state if isinstance(key, str) and key.startswith(_SHARD_PREFIX)]
+
+
+def is_consolidated(state: State | None) -> bool:
+    """Return whether `state` is a checkpoint, sharded or not."""
+    return isinstance(state, Mapping) and (is_checkpoint(state) or bool(list_shards(state)))
+
+
+def read_header(checkpoint: State) -> State:
+    """Return the format of a checkpoint and the options of its stages; empty for format 1."""
+    header: State = checkpoint["common"][1] if len(checkpoint["common"]) > 1 else {}
+    return header
+
+
+def check_format(state: State) -> None:
+    """Raise a PipelineError if a newer release wrote `state`."""
+    version = (read_header(state) if is_checkpoint(state) else state).get("format")
+    if isinstance(version, int) and version > FORMAT:
+        raise PipelineError(
+            f"the state has format {version}, and this release of ptcollect reads formats 0 to {FORMAT}; upgrade "
+            "ptcollect to load it"
+        )
+
+
+def read_step(state: Any) -> int | None:
+    """Return the step count of a state in any form, or None if it has none."""
+    if not isinstance(state, dict):
+        return None
+    if isinstance(step := state.get("step"), int):
+        return step
+    return next((read_step(state[name]) for name in list_shards(state)), None)
+
+
+def read_common(checkpoint: State) -> State:
+    """Return the step and the entries that are the same on all ranks, laid out as a rank state."""
+    check_format(checkpoint)
+    return {"step": checkpoint["step"], **checkpoint["common"][0]}
+
+
+def read_shard(state: State) -> str:
+    """Return the shard that a rank state belongs to; empty for a whole model."""
+    shard: str = state.get("shard", "")
+    return shard
+
+
+def read_world_size(state: State, default: int) -> int:
+    """Return the world size that `state` was made for, or `default` if it fits any."""
+    ranks: int = state.get("ranks", default)
+    return ranks
+
+
+def make_state(step: int, stages: State, shard: str = "", owner: tuple[int, int] | None = None) -> State:
+    """Return a rank state; `owner` is the rank and the world size, if `stages` differ between ranks."""
+    marks: State = {"shard": shard} if shard else {}
+    if owner is not None:
+        marks["rank"], marks["ranks"] = owner
+    return {"step": step, **marks, **stages}
+
+
+def drop_owner(state: State) -> State:
+    """Return a rank state that any rank of any world size accepts. A checkpoint is returned unchanged."""
+    if is_checkpoint(state):
+        return state
+    return {key: value for key, value in state.items() if key not in ("rank", "ranks")}
+
+
+def check_keys(state: State, expected: list[str], pipeline: object) -> None:
+    """Raise a PipelineError unless `state` is a rank state with the keys that `pipeline` expects."""
+    if set(state) - {"rank", "ranks", "shard"} == set(expected):
+        return
+    if isinstance(state, Mapping):
+        check_format(state)
+    if is_consolidated(state):
+        raise PipelineError(
+            "expected a per-rank state, got a consolidated checkpoint; pass it to update() and use the state that "
+            "update() returns"
+        )
+    raise PipelineError(
+        f"state is not that of {pipeline!r}: expected the keys {expected}, got {list(state)}; make it with "
+        "pipeline.init(params) or load the one saved with this pipeline"
+    )
+
+
+def select_shard(state: State, shard: str) -> State:
+    """Return the part of a sharded checkpoint for `shard`, or `state` itself if it belongs to that shard.
+
+    Raises:
+        PipelineError: it has nothing for `shard`.
+    """
+    saved = list_shards(state)
+    here, before = ({*name.removeprefix(_SHARD_PREFIX).split(", ")} - {""} for name in (shard, read_shard(state)))
+    if shard not in saved if saved else not (here <= before or before <= here):
+        raise PipelineError(
+            f"expected the state of {shard or 'a whole model'}, got that of {', '.join(saved) or state['shard']}; load "
+            "it with as many shards as it was saved with, each rank its own, or begin with a fresh state"
+        )
+    return state[shard] if saved else state
+
+
+def open_checkpoint(state: State, shard: str) -> State:
+    """Return the part of a state in any form that belongs to `shard` and to this rank's group."""
+    state = select_shard(state, shard)
+    if not is_checkpoint(state):
+        return state
+    check_format(state)
+    return move_from_band(state)
+
+
+def claim_state(state: State, rank: int, ranks: int, shard: str) -> State:
+    """Return a rank state marked as that of `rank` and `shard`.
+
+    Raises:
+        PipelineError: it belongs to another rank or world size.
+    """
+    owner = state.get("rank", rank), state.get("ranks", ranks)
+    if owner != (rank, ranks):
+        raise PipelineError(
+            f"this state is that of rank {owner[0]} of {owner[1]}, and this is rank {rank} of {ranks}; every rank goes "
+            "on from its own: pc.consolidate(pipeline, state) keeps them all in a checkpoint, for any number of ranks, "
+            f"and pc.reshard(pipeline, states, {ranks}) makes them from the states of other ranks"
+        )
+    shard = max(shard, read_shard(state), key=len)  # a leaf that is sharded on two dims may be absent from this call
+    marks: State = {"shard": shard} if shard and state else {}
+    return {**state, **marks, "rank": rank} if "ranks" in state else {**state, **marks}

@@ -1,0 +1,97 @@
+"""Checkpoints of replicas that differ between rounds.
+
+They have the slots of any checkpoint. That of a rank holds:
+
+* ``"weights"``: local tensors by name, of all parameters and buffers that training may have changed;
+* ``"last_trained"``: the last step in which each parameter required a gradient;
+* ``"new"``: the parameters that were added and have not taken a step;
+* ``"optimizers"``: for each optimizer its ``"state_dict"``, what identifies it, and how its steps are counted;
+* ``"companions"``: the state dicts of the scaler, schedulers and callbacks;
+* ``"has_leftover_state"``, if so: the optimizers' state differs between ranks since an earlier attachment.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+from torch import Tensor
+
+from ptcollect.foundation.state.checkpoint import is_from_first_rank, pack_slots, read_slot, warn_of_first_rank
+from ptcollect.foundation.state.formats import open_checkpoint, read_common
+from ptcollect.foundation.state.layout import State
+from ptcollect.foundation.state.slots import Slot, list_filled
+
+LONG_AGO = -(1 << 30)
+"""In ``"last_trained"``: the parameter has been trained, and has gone through a round since."""
+
+_KEY = "replica"
+
+
+class Replicas(NamedTuple):
+    """The part of a checkpoint that one rank loads."""
+
+    step: int
+    ranks: int
+    """The world size that saved it."""
+    entries: list[State]
+    """Those of the saved ranks that this rank replaces; none if the world has grown and this rank is new."""
+    stand_in: State
+    """For a new rank, those of another rank, if the checkpoint at hand has them."""
+
+
+def pack_replicas(entries: Mapping[int, State], step: int, slot: Slot, shard: str) -> State:
+    """Return the checkpoint of the rank of `slot`, which holds `entries` by rank."""
+    return pack_slots(step, slot, shard, {_KEY: {}}, {rank: {_KEY: each} for rank, each in entries.items()}, {})
+
+
+def read_replicas(checkpoint: State, slot: Slot, shard: str) -> Replicas:
+    """Return what the rank of `slot` loads, in today's layout. Warns if only the first rank has saved.
+
+    Raises:
+        PipelineError: its entries are missing, or the checkpoint is of another shard.
+    """
+    saved = open_checkpoint(checkpoint, shard)
+    shared = read_common(saved)[_KEY]  # format 2 kept only the first rank's at step 0
+
+    def read(rank: int) -> State:
+        return _migrate(shared or read_slot(saved, rank)[_KEY])
+
+    own, filled = range(slot.rank, saved["ranks"], slot.ranks), [0] if shared else list_filled(saved)
+    if is_from_first_rank(saved, own):
+        warn_of_first_rank(saved)
+        return Replicas(saved["step"], saved["ranks"], [read(0)], {})
+    other = next((rank for rank in (slot.rank % saved["ranks"], 0) if rank in filled), None)
+    return Replicas(saved["step"], saved["ranks"], list(map(read, own)), {} if own or other is None else read(other))
+
+
+def mark_dtensor(shard: Tensor, index: int, layout: tuple[Any, ...] = ()) -> State:
+    """Return the stand-in for a DTensor in optimizer state, since a mesh cannot be sent to another rank.
+
+    It is on the mesh of the optimizer's parameter `index`. `layout` holds its placements, shape and strides, unless
+    they are the parameter's.
+    """
+    return {"dtensor": shard, "like": index, "layout": layout}
+
+
+def is_dtensor_mark(value: object) -> bool:
+    """Return whether `value` is from `mark_dtensor`."""
+    return isinstance(value, dict) and value.keys() == {"dtensor", "like", "layout"}
+
+
+def _migrate(replica: State) -> State:
+    """Return a replica in today's layout. Format 2 held each optimizer's state dict in torch's layout only."""
+    last_trained = replica.get("last_trained", dict.fromkeys(replica["weights"], LONG_AGO))
+    optimizers = [each if "state_dict" in each else _migrate_optimizer(each) for each in replica["optimizers"]]
+    return {"new": []} | replica | {"last_trained": last_trained, "optimizers": optimizers}
+
+
+def _migrate_optimizer(saved: State) -> State:
+    state = {index: dict(entries) for index, entries in saved["state"].items()}
+    for index, key in saved["sharded"]:
+        state[index][key] = mark_dtensor(state[index][key], index)
+    return {
+        "state_dict": {key: value for key, value in saved.items() if key != "sharded"} | {"state": state},
+        "sizes": [len(group["params"]) for group in saved["param_groups"]],
+        "in_use": True,
+    }

@@ -1,0 +1,237 @@
+"""The private names that adapters use of FSDP2 and of FullyShardedDataParallel."""
+
+from __future__ import annotations
+
+import copy
+import inspect
+from collections.abc import Callable
+from contextlib import ExitStack
+from typing import Any, Literal, NamedTuple
+from weakref import WeakSet
+
+import torch
+from torch import Tensor
+
+from ptcollect.errors import PipelineError
+from ptcollect.foundation.torch_internals.methods import wrap_method
+
+_with_replicas: WeakSet[Any] = WeakSet()
+
+
+def is_flattened_by_fsdp1(param: Tensor) -> bool:
+    """Whether `param` is a flat parameter of FullyShardedDataParallel, or a view into one."""
+    return getattr(param, "_is_flat_param", False) or getattr(param, "_fsdp_flattened", False)
+
+
+def fsdp1_replicate_group(wrapper: Any) -> Any:
+    """Return the process group of the replicas that a FullyShardedDataParallel averages, or None."""
+    if wrapper.sharding_strategy.name == "NO_SHARD":
+        return wrapper.process_group
+    return getattr(wrapper, "_inter_node_pg", None)
+
+
+class ShardedParameter(NamedTuple):
+    """A parameter that FSDP2 manages."""
+
+    key: int
+    """Its identity, which survives ``to_empty`` and ``load_state_dict(assign=True)``."""
+    device: torch.device
+    """Where its gradient is reduced."""
+    shard: Tensor
+    shape: tuple[int, ...]
+    """The shape of all shards, concatenated along dim 0."""
+
+
+class FSDPUnit:
+    """Parameters that FSDP2 gathers and reduces together."""
+
+    def __init__(self, param_group: Any) -> None:
+        self._param_group = param_group
+        self.key = id(param_group)
+        """Equal for the modules of ``fully_shard([a, b])``."""
+        self.device: torch.device = param_group.device
+        """Where its gradients are reduced."""
+        self.mesh = param_group.mesh_info.mesh
+        self.shard_group: Any = getattr(param_group.mesh_info, "shard_process_group", None)
+        dim = param_group.mesh_info.replicate_mesh_dim
+        self.mesh_replicate_group: Any = None if dim is None else self.mesh.get_group(dim)
+        """The ranks that hold the same shard, if its mesh has a replicate dim."""
+
+    @property
+    def replicate_group(self) -> Any:
+        """The group of its all-reduce, or None; see `confine_all_reduce`."""
+        return getattr(self._param_group.mesh_info, "replicate_process_group", None)
+
+    @property
+    def defers_all_reduce(self) -> bool:
+        """Whether ``set_requires_all_reduce(False)`` is in effect, which it never is without a replicate dim."""
+        return self.mesh_replicate_group is not None and not self._param_group.all_reduce_grads
+
+    @property
+    def divide_factor(self) -> float:
+        """What ``set_gradient_divide_factor`` has set."""
+        return float(self._param_group.gradient_divide_factor)
+
+    @property
+    def mean_multiple(self) -> float:
+        """The reduced gradient relative to the mean over its mesh; 1 unless a divide factor is set."""
+        return 1.0 if self._param_group.gradient_divide_factor is None else self.mesh.size() / self.divide_factor
+
+    @property
+    def offloads(self) -> bool:
+        """Whether FSDP copies its gradients to the CPU."""
+        return any(param.offload_to_cpu for param in self._param_group.fsdp_params)
+
+    @property
+    def has_replicas(self) -> bool:
+        """Whether a hook of ``set_all_reduce_hook``, or a caller of `note_replicas`, averages with other ranks."""
+        return self._param_group._all_reduce_hook is not None or self._param_group in _with_replicas
+
+    def note_replicas(self) -> Callable[[], None]:
+        """Make `has_replicas` true, and return a function that undoes that."""
+        _with_replicas.add(self._param_group)
+        return lambda: _with_replicas.discard(self._param_group)
+
+    @property
+    def reduces(self) -> bool:
+        """Whether backward reduces its gradients; False under ``set_requires_gradient_sync(False)``."""
+        return bool(self._param_group.reduce_grads)
+
+    @property
+    def awaits_backward(self) -> bool:
+        """Whether it is trained, and has had a forward pass whose backward pass is not finalized."""
+        is_trained = any(param.sharded_param.requires_grad for param in self._param_group.fsdp_params)
+        return is_trained and bool(self._param_group._post_forward_indices)
+
+    def list_groups(self) -> list[Any]:
+        """Return the process groups over which it averages gradients now, that of the shards first."""
+        return [group for group in (self.shard_group, self.replicate_group) if group is not None]
+
+    def parameters(self) -> list[ShardedParameter]:
+        """Return all of them."""
+        return [self._describe(param) for param in self._param_group.fsdp_params]
+
+    def list_shards(self) -> list[Tensor]:
+        """Return this rank's shards of all of them, which an optimizer holds."""
+        return [param.sharded_param for param in self._param_group.fsdp_params]
+
+    def parameters_being_reduced(self) -> list[ShardedParameter]:
+        """Return those in the running reduce-scatter. FSDP leaves out unused ones, and passes only a flat tensor."""
+        return [self._describe(param) for param in _read_reduction("fsdp_params")]
+
+    def on_reduced(self, function: Callable[[Tensor], object]) -> Callable[[], None]:
+        """Call `function` with the flat result of each reduction, and return a function that stops it.
+
+        FSDP has room for one all-reduce hook. That stays the user's, and runs first.
+        """
+        group = self._param_group
+
+        def reduce_gradients(post_backward: Callable[..., None], *args: Any) -> None:
+            previous = group._all_reduce_hook
+
+            def hook(output: Tensor) -> None:
+                # A hook moves FSDP's later reads to this stream, but only under HSDP does it keep the buffer for them.
+                if not output.is_cpu:
+                    output.record_stream(torch.accelerator.current_stream(output.device))
+                if previous is not None:
+                    previous(output)
+                function(output)
+
+            group._all_reduce_hook = hook
+            try:
+                post_backward(*args)
+            finally:
+                group._all_reduce_hook = previous
+
+        return wrap_method(group, "post_backward", reduce_gradients)
+
+    def before_reduction(self, function: Callable[[list[Tensor]], None]) -> Callable[[], None]:
+        """Call `function` with the unsharded gradients of each reduction, and return a function that stops it."""
+        group = self._param_group
+
+        def reduce_gradients(post_backward: Callable[..., None], *args: Any) -> None:
+            params = [param for param in group.fsdp_params if hasattr(param, "_unsharded_param")]
+            grads = [param.unsharded_accumulated_grad for param in params]
+            grads += [param.unsharded_param.grad for param in params]
+            if group.reduce_grads and (grads := [grad for grad in grads if grad is not None]):
+                function(grads)
+            post_backward(*args)
+
+        return wrap_method(group, "post_backward", reduce_gradients)
+
+    def confine_all_reduce(self, replicas: Any) -> ExitStack:
+        """Average over the group `replicas`, or with None over the shards alone, until the result is closed.
+
+        FSDP has no public way to do so: ``set_all_reduce_hook`` runs after the all-reduce, and under
+        ``set_requires_all_reduce(False)`` the gradients never reach ``.grad``.
+        """
+        group, undo = self._param_group, ExitStack()
+        parts = self.replicate_group.size() // (1 if replicas is None else replicas.size())
+        group.mesh_info = copy.copy(group.mesh_info)  # other units may share it
+        undo.callback(setattr, group.mesh_info, "replicate_process_group", self.replicate_group)
+        group.mesh_info.replicate_process_group = replicas
+        # A custom divide factor applies to the sum over all replicas, and the parts will be averaged.
+        undo.callback(self.on_reduced(lambda output: group.gradient_divide_factor is None or output.mul_(parts)))
+        return undo
+
+    def replace_collective(self, kind: Literal["reduce_scatter", "all_gather"], collective: Any) -> Callable[[], None]:
+        """Install a custom collective and return a function that restores the previous one, which has no getter."""
+        group, name = self._param_group, f"_{kind}_comm"
+        before = getattr(group, name)
+        setattr(group, name, collective)
+        return lambda: setattr(group, name, before)
+
+    def pause_reduction(self) -> Callable[[], None]:
+        """Do what ``set_requires_gradient_sync(False)`` does, and return a function that undoes it."""
+        group = self._param_group
+        before = {name: getattr(group, name) for name in ("reduce_grads", "all_reduce_grads")}
+        vars(group).update(dict.fromkeys(before, False))
+        return lambda: vars(group).update(before)
+
+    def _describe(self, param: Any) -> ShardedParameter:
+        rows, *rest = param.sharded_size
+        shape = param._orig_size if param.fsdp_placement.dim == 0 else (rows * param.mesh_info.shard_mesh_size, *rest)
+        return ShardedParameter(id(param), param.device, param.sharded_param, tuple(shape))
+
+
+def fsdp_units(module: Any) -> list[FSDPUnit]:
+    """Return the units of a module that ``fully_shard`` was called on, without those of its children."""
+    state = module._get_fsdp_state()
+    groups = state._fsdp_param_groups if hasattr(state, "_fsdp_param_groups") else [state._fsdp_param_group]
+    return [FSDPUnit(group) for group in groups if group is not None]
+
+
+def after_fsdp_backward(module: Any, function: Callable[[], None]) -> Callable[[], None]:
+    """Call `function` whenever `module`, as a root, has finalized a backward pass; return a function that stops it."""
+
+    def finalize(method: Callable[[], None]) -> None:
+        method()
+        function()
+
+    return wrap_method(module._get_fsdp_state(), "_root_post_backward_final_callback", finalize)
+
+
+def count_running_stage_ranks() -> int:
+    """Return over how many ranks the calling stage of ``torch.distributed.pipelining`` runs; 1 if none is calling."""
+    frame = inspect.currentframe()
+    while frame is not None and frame.f_globals.get("__name__") != "torch.distributed.pipelining.stage":
+        frame = frame.f_back
+    return 1 if frame is None else int(getattr(frame.f_locals.get("self"), "group_size", 1))
+
+
+def read_divisors() -> tuple[float, float]:
+    """Return by what FSDP divides the gradients before and after the running reduction."""
+    return _read_reduction("predivide_factor") or 1.0, _read_reduction("postdivide_factor") or 1.0
+
+
+def _read_reduction(name: str) -> Any:
+    """Return a local variable of FSDP's running reduction, which passes only flat tensors to hooks and collectives."""
+    frame = inspect.currentframe()
+    while frame is not None and frame.f_code.co_name != "foreach_reduce":
+        frame = frame.f_back
+    if frame is None or name not in frame.f_locals:
+        raise PipelineError(
+            f"torch {torch.__version__} does not show the {name} of FSDP's reduction; between shards use a pipeline "
+            "without maps, error_feedback, partition and piecewise"
+        )
+    return frame.f_locals[name]

@@ -1,0 +1,55 @@
+"""Custom operators in the graphs of `torch.compile` and `make_fx`. Importing this does not import the compiler."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, TypeVar
+
+import torch
+
+from ptcollect.errors import PipelineError
+from ptcollect.foundation.torch_internals import _part
+
+F = TypeVar("F", bound=Callable[..., Any])
+
+_INSTEAD = "call the pipeline outside the graph, as torch.compile does without fullgraph=True"
+
+
+def run_at_trace_time(function: F) -> F:
+    """Do what `torch.compiler.assume_constant_result` does. The result stays in the globals of the compiled code."""
+    function._dynamo_marked_constant = True  # type: ignore[attr-defined]
+    return function
+
+
+@run_at_trace_time
+def needs_one_graph() -> bool:
+    """Return whether the compiler that is tracing the caller was given ``fullgraph=True``."""
+    try:
+        return bool(_part("_dynamo.symbolic_convert.InstructionTranslator.current_tx", _INSTEAD)().one_graph)
+    except (AttributeError, PipelineError):  # graph breaks must keep working; under fullgraph=True they raise
+        return False
+
+
+def define_ordered_operator(name: str, schema: str, real: Callable[..., Any], fake: Callable[..., Any]) -> object:
+    """Define ``torch.ops.ptcollect.<name>``, which no compiler drops, merges or reorders, while the result lives."""
+    register_effect = _part("library.Library._register_effectful_op", _INSTEAD)
+    ordered = _part("_library.effects.EffectType.ORDERED", _INSTEAD)
+    # Without the first tag, a tracer runs an operator whose inputs are constants, and keeps only its result.
+    tags = torch.Tag.nondeterministic_seeded, torch.Tag.cudagraph_unsafe, torch.Tag.needs_exact_strides
+    library: Any = torch.library.Library("ptcollect", "FRAGMENT")  # type: ignore[no-untyped-call]
+    library.define(name + schema, tags=tags)
+    library.impl(name, real, "CompositeExplicitAutograd")
+    torch.library.register_fake(f"ptcollect::{name}", fake, lib=library)
+    register_effect(library, f"ptcollect::{name}", ordered)
+    return library
+
+
+def unwrap_group(group: Any) -> Any:
+    """Return the process group or mesh for which the compiler passes a stand-in."""
+    return group.real_obj if type(group).__name__ == "FakeScriptObject" else group
+
+
+def keep_with_graph(value: object) -> None:
+    """Keep `value` alive as long as the graph that `make_fx` is recording, through its latest effectful node."""
+    graph = _part("fx.experimental.proxy_tensor.get_proxy_mode", _INSTEAD)().tracer.graph
+    next(node for node in reversed(graph.nodes) if node.is_impure()).meta["ptcollect"] = value

@@ -1,0 +1,259 @@
+"""The private names of torch.distributed that private groups need."""
+
+from __future__ import annotations
+
+import os
+import sys
+import tempfile
+import time
+import zlib
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from datetime import timedelta
+from typing import Any, cast
+
+import torch
+import torch.distributed as dist
+from torch.distributed.distributed_c10d import Store
+
+from ptcollect.foundation.torch_internals import _part
+
+_PROBE_TAG = 2**31 - 1009
+
+
+def unregistered(group: dist.ProcessGroup) -> Any:
+    """The group that `group` is or stands for, if torch.distributed was never told of it; None if it was.
+
+    torchft wraps one like that, another after each change of members.
+    """
+    own = getattr(group, "parent", group)
+    try:
+        return None if own.group_name else own
+    except RuntimeError:  # it has no name
+        return own
+
+
+def backends(group: dist.ProcessGroup) -> dict[str, str]:
+    """Type of device -> name of the backend that `group` has for tensors there, such as ``{"cpu": "gloo"}``."""
+    if unregistered(group) is not None:
+        return {device.type: group._get_backend(device).name() for device in group._device_types}
+    # Not `get_backend`: it says "undefined" for a group that was made without naming one, as torchrun's users do.
+    return dict(entry.split(":", 1) for entry in dist.get_backend_config(group).split(","))
+
+
+def get_options(group: Any, device_type: str) -> Any:
+    """Return the live options of a bare backend, or of the one that `group` has for a device; None if it has none."""
+    return getattr(_get_backend(group, device_type), "options", None)
+
+
+def _get_backend(group: Any, device_type: str) -> Any:
+    try:
+        backend = group._get_backend(torch.device(device_type)) if isinstance(group, dist.ProcessGroup) else group
+    except AttributeError:
+        return None
+    return getattr(backend, "wrapped_pg", backend)  # under TORCH_DISTRIBUTED_DEBUG=DETAIL
+
+
+def is_peer_closed(group: dist.ProcessGroup, peer: int) -> bool:
+    """Return whether `peer` is known to have closed its gloo connection in `group`. This never blocks.
+
+    gloo refuses a receive on a closed connection. On an open one, a receive with an unused tag matches nothing.
+    """
+    backend: Any = group._get_backend(torch.device("cpu"))
+    # The wrapper of TORCH_DISTRIBUTED_DEBUG=DETAIL compares the ranks' counts of operations. A lazy pair would connect.
+    if type(backend).__name__ != "ProcessGroupGloo" or os.environ.get("TORCH_GLOO_LAZY_INIT", "0") != "0":
+        return False
+    try:
+        backend.recv([torch.empty(1, dtype=torch.uint8, device="cpu")], peer, _PROBE_TAG)
+    except RuntimeError as error:
+        return "by peer" in str(error)
+    return False
+
+
+def get_timeout(options: Any) -> timedelta:
+    """Return the timeout in `options`, or torch's default."""
+    return getattr(options, "_timeout", dist.default_pg_timeout)
+
+
+def set_timeout(backend: Any, timeout: timedelta) -> None:
+    """Change how long the operations of `backend` may take."""
+    backend.options._timeout = timeout
+
+
+_BACKENDS = {
+    "gloo": "ProcessGroupGloo",
+    "nccl": "ProcessGroupNCCL",
+    "nccl-legacy": "ProcessGroupNCCL",
+    "nccl2": "ProcessGroupNCCL2",
+    "nccl-lazy": "ProcessGroupNCCLLazy",
+    "xccl": "ProcessGroupXCCL",
+}
+
+
+def connects(name: str) -> bool:
+    """Whether a private group can use the backend `name`."""
+    return name in _BACKENDS
+
+
+def create_local_store() -> Store:
+    """Return a store that only this process uses."""
+    stores: Any = dist
+    if hasattr(stores, "HashStore"):  # not on Windows
+        return cast("Store", stores.HashStore())
+    descriptor, path = tempfile.mkstemp(prefix="ptcollect")
+    os.close(descriptor)
+    return cast("Store", stores.FileStore(path, 1))  # it deletes its file when it is freed
+
+
+def open_tcp_store(host: str, port: int, **options: Any) -> Store:
+    """Return a ``TCPStore`` that does not wait for its clients. Like torch's own, it uses libuv except on Windows."""
+    use_libuv = os.environ.get("USE_LIBUV", "0" if sys.platform == "win32" else "1") == "1"
+    stores: Any = dist
+    return cast("Store", stores.TCPStore(host, port, wait_for_workers=False, use_libuv=use_libuv, **options))
+
+
+class PatientStore(Store):
+    """A store whose waits leave its connection free for other threads, by asking again and again.
+
+    A thread that waits for a key keeps all others of its connection waiting. So a rank whose main thread was about to
+    tell its address, in `torch.distributed.new_group`, never came to it, and all ranks waited in a circle.
+    """
+
+    def __init__(self, store: Any, patience: timedelta, ended: Callable[[], bool]) -> None:
+        super().__init__()
+        self._store = store
+        self._patience = patience
+        self._ended = ended
+
+    def set(self, key: str, value: Any) -> None:
+        """As `torch.distributed.Store` has it."""
+        self._store.set(key, value)
+
+    def get(self, key: str) -> bytes:
+        """As `torch.distributed.Store` has it."""
+        self.wait([key])
+        value: bytes = self._store.get(key)
+        return value
+
+    def check(self, keys: list[str]) -> bool:
+        """As `torch.distributed.Store` has it."""
+        return bool(self._store.check(keys))
+
+    def wait(self, keys: list[str], timeout: timedelta | None = None) -> None:
+        """As `torch.distributed.Store` has it."""
+        begin = time.monotonic()
+        end = begin + (timeout or self._patience).total_seconds()
+        while not self._store.check(keys):
+            if self._ended() or time.monotonic() > end:
+                raise RuntimeError(f"wait timeout, {keys[0]} did not come")
+            time.sleep(min(0.1, 0.002 + (time.monotonic() - begin) / 10))  # who starts late finds a store at rest
+
+
+def connect_gloo(
+    store: Store,
+    rank: int,
+    size: int,
+    timeout: timedelta,
+    listen: Mapping[str, str],
+    copies: int,
+    *,
+    lazily: bool = False,
+) -> Any:
+    """Connect the ranks that meet in `store`, without registering a group in torch.distributed.
+
+    `listen` has a ``hostname``, an ``interface``, or nothing for torch's choice. `dist.new_group` is no alternative: it
+    needs all ranks of the world, or members that have made the same groups before, and it sorts the ranks.
+
+    Each pair of ranks gets `copies` connections per interface. A message takes the one at its tag modulo their number.
+    If `lazily`, a pair connects at its first message, on the first interface, and the caller must keep `store` alive.
+
+    Raises:
+        RuntimeError: not all ranks came.
+    """
+    kind = _part("distributed.ProcessGroupGloo", "use a build of torch that has gloo")
+    interfaces = filter(None, os.environ.get("GLOO_SOCKET_IFNAME", "").split(","))
+    places = [listen] if listen else [{"interface": name} for name in interfaces]
+    devices = [kind.create_device(**place, lazy_init=lazily) for place in places[: 1 if lazily else None]]
+    devices = devices or [kind.create_default_device(lazy_init=lazily)]
+    options = _part("distributed.ProcessGroupGloo._Options", "use a build of torch that has gloo")()
+    options._timeout, options._devices = timeout, [device for device in devices for _ in range(copies)]
+    return kind(store, rank, size, options)
+
+
+def count_connections(gloo: Any) -> int:
+    """Return how many connections each pair of ranks of a gloo backend has."""
+    return len(getattr(get_options(gloo, "cpu"), "_devices", [None]))
+
+
+def connect_device(
+    name: str,
+    store: Store,
+    rank: int,
+    size: int,
+    timeout: timedelta,
+    device: torch.device,
+    group: Any,
+    subset: list[int] | None = None,
+) -> Any:
+    """The same for NCCL or XCCL, with the backend class and the options of the user's `group`.
+
+    `subset` has the global ranks that take part, unless they are those of `group`.
+
+    Its ``split_from`` is left out, because all ranks of the world would have to take part in a split.
+    """
+    _part(f"distributed.{_BACKENDS[name]}._start_coalescing", 'make the group with backend="gloo"')
+    kind = type(_get_backend(group, device.type))  # what "nccl" stands for depends on the release and the environment
+    if not any(kind is getattr(dist, known, None) for other, known in _BACKENDS.items() if other != "gloo"):
+        kind = getattr(dist, _BACKENDS[name])  # a wrapper, such as that of torchcomms
+    inherited = get_options(group, device.type)
+    options = getattr(dist, _BACKENDS["xccl" if name == "xccl" else "nccl"]).Options()  # all NCCL classes share theirs
+    for option in ("is_high_priority_stream", "config", "global_ranks_in_group"):
+        if hasattr(inherited, option):
+            setattr(options, option, getattr(inherited, option))
+    if subset is not None:
+        options.global_ranks_in_group = subset
+    if hasattr(inherited, "group_name"):
+        suffix = "" if subset is None else f":{zlib.crc32(str(subset).encode()):08x}"
+        options.group_name = f"{inherited.group_name}:ptcollect{suffix}"
+    options._timeout = timeout
+    backend = kind(store, rank, size, options)
+    backend.eager_connect_single_device(device)  # while all ranks are here: the first batch may be between two of them
+    return backend
+
+
+_COLLECTIVES = {
+    "reduce_scatter": ("reduce_scatter_single", "_reduce_scatter_base"),
+    "all_to_all": ("all_to_all_single", "alltoall_base"),
+    "all_gather": ("all_gather_single", "_allgather_base"),
+}
+"""The methods of a backend, by their names in newer and in older releases."""
+
+
+def start_collective(backend: Any, kind: str, out: torch.Tensor, given: torch.Tensor) -> Any:
+    """Start a collective with equal parts on `backend`, which is not gloo, and return its Work."""
+    newer, older = _COLLECTIVES[kind]
+    start = getattr(backend, older, None) or getattr(backend, newer)
+    return start(out, given, [], []) if kind == "all_to_all" else start(out, given)
+
+
+@contextmanager
+def group_calls(backend: Any) -> Iterator[None]:
+    """Make the block's calls to NCCL one group, if `backend` can, as torch does to abort several communicators."""
+    can_group = hasattr(backend, "_group_start")
+    if can_group:
+        backend._group_start()
+    try:
+        yield
+    finally:
+        if can_group:
+            backend._group_end()
+
+
+def start_batch(backend: Any) -> None:
+    """Hold back what is sent and received by `backend`, which is not gloo, until `end_batch`."""
+    backend._start_coalescing()
+
+
+def end_batch(backend: Any) -> Any:
+    """Send and receive it all at once, in any order; returns the Work to wait for, None if there was nothing."""
+    return backend._end_coalescing()

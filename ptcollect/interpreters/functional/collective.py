@@ -1,0 +1,216 @@
+"""A communicating stage as one operation of torch.
+
+Its rules for backward, jvp and vmap are such operations again, which gives derivatives of any order.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Any, cast
+
+import torch
+from torch import Tensor
+
+from ptcollect.errors import PeerLostError, PipelineError, TreeMismatchError
+from ptcollect.foundation.compiling import eager
+from ptcollect.foundation.leaves.dtypes import has_fractions
+from ptcollect.foundation.leaves.traced import Rebuild, map_tensors, split_tensors
+from ptcollect.foundation.leaves.tree import Leaves
+from ptcollect.foundation.state.formats import make_state
+from ptcollect.foundation.state.layout import StageStates, named, unnamed
+from ptcollect.interpreters.functional.batched import batch_ranks, split_batch
+from ptcollect.interpreters.functional.stacked import compare_stacked, is_elementwise, reduce_stacked, simplify
+from ptcollect.interpreters.functional.transposes import linearize
+from ptcollect.interpreters.planning.simulate import simulate
+from ptcollect.interpreters.runtime import engine
+from ptcollect.reducers.reducer import Reducer
+from ptcollect.reducers.replicas import SameEverywhere
+from ptcollect.stages.comm.context import Context
+from ptcollect.stages.comm.wire import Wire
+from ptcollect.stages.pipeline import Pipeline
+from ptcollect.stages.stage import Sent
+
+
+@dataclass(frozen=True, repr=False)
+class _Section(Pipeline):
+    """A part of a pipeline as a call of its own, in the context that it has within the whole."""
+
+    uses_step = True
+
+    inner: Pipeline
+    role: str
+    """Ranks compare it, so that the backward pass of one is never averaged with the next call of another."""
+    outer: Context = field(compare=False)
+
+    def __repr__(self) -> str:
+        return f"{self.role or 'the forward pass of '}{self.inner!r}"
+
+    def sent(self, paths: frozenset[str], context: Context) -> Sent:
+        return self.inner.sent(paths, context.replace(step=self.outer.step))
+
+    def quiet(self, step: int) -> bool:
+        return self.inner.quiet(self.outer.step)
+
+    async def apply(self, tree: Leaves, state: StageStates, context: Context) -> tuple[Leaves, StageStates]:
+        outer = self.outer
+        inside = context.replace(step=outer.step, wire=outer.wire, structure=outer.structure, common=outer.common)
+        return await self.inner.apply(tree, state, inside)
+
+
+@dataclass
+class StateLayout:
+    """Rebuilds the stage's state from its tensors, before and after the operation."""
+
+    before: Rebuild = tuple
+    after: Rebuild = tuple
+
+
+@dataclass(frozen=True)
+class TracedCall:
+    """All of a collective that is no tensor. Its tensors are the leaves `paths`, followed by those of the state."""
+
+    stage: Pipeline
+    paths: tuple[str, ...]
+    context: Context
+    options: Mapping[str, Any]
+    call_number: int
+    """Ranks compare it, so that they differentiate the same call."""
+    layout: StateLayout
+    derivatives: tuple[str, ...] = ()
+    """``"backward"`` and ``"jvp"``, in the order in which they were taken."""
+    is_stacked: bool = False
+    """Whether the first dim of every tensor is a virtual rank."""
+    is_dry: bool = False
+    """Whether only its derivatives are needed: then it sends nothing and returns zeros."""
+
+    @property
+    def is_elementwise(self) -> bool:
+        """Whether a batch can be treated as more elements of each leaf."""
+        return self.context.wire.codec is None and is_elementwise(self._select_pipeline())
+
+    def differentiate(self, kind: str, paths: Sequence[str]) -> TracedCall:
+        """Return the operation that maps tangents (``"jvp"``) or cotangents (``"backward"``), uncompressed."""
+        return replace(
+            self,
+            paths=tuple(paths),
+            context=self.context.replace(wire=Wire(bucketize=self.context.wire.bucketize)),
+            options={**self.options, "check": "every_step"},
+            layout=StateLayout(),
+            derivatives=(*self.derivatives, kind),
+            is_dry=False,
+        )
+
+    def perform(self, tensors: Sequence[Tensor]) -> Sequence[Tensor]:
+        """Run it on plain tensors."""
+        if self.is_dry:
+            return [torch.zeros_like(tensor) for tensor in tensors]
+        pipeline = self._select_pipeline()
+        return self._perform_stacked(pipeline, tensors) if self.is_stacked else self._perform_on_rank(pipeline, tensors)
+
+    def _select_pipeline(self) -> Pipeline:
+        if not self.derivatives:
+            return self.stage
+        return linearize(self.stage, transpose=self.derivatives.count("backward") % 2 == 1)
+
+    def _perform_on_rank(self, pipeline: Pipeline, tensors: Sequence[Tensor]) -> Sequence[Tensor]:
+        role = "".join(f"the {kind} pass of " for kind in reversed(self.derivatives))
+        section = _Section(pipeline, role, self.context)
+        try:
+            return self._flatten(section, *engine.run(section, *self._unflatten(section, tensors), self.options))
+        except (TreeMismatchError, PeerLostError) as error:
+            if role:
+                error.args = (f"in {role}{self.stage!r}, which all ranks must run for the same calls: {error}",)
+            raise
+
+    def _perform_stacked(self, pipeline: Pipeline, tensors: Sequence[Tensor]) -> Sequence[Tensor]:
+        # `shard` rounds the mean of integers once, which one kernel per axis would not.
+        if self.is_elementwise and (isinstance(pipeline, Reducer) or all(map(has_fractions, tensors))):
+            return [reduce_stacked(pipeline, *leaf, self.context) for leaf in zip(self.paths, tensors, strict=True)]
+        if isinstance(pipeline, SameEverywhere):
+            compare_stacked(pipeline, dict(zip(self.paths, tensors, strict=True)), self.context)
+            return tensors
+        if (batched := batch_ranks(pipeline, dict(zip(self.paths, tensors, strict=False)), self.context)) is not None:
+            return self._perform_batched(batched, [tensor.contiguous() for tensor in tensors])
+        section = _Section(simplify(pipeline, compressed=self.context.wire.codec is not None), "", self.context)
+        trees, states = zip(*(self._unflatten(section, row) for row in split_batch(tensors)), strict=True)
+        axes: Any = {name: axis.size for name, axis in self.context.axes.items()}
+        run = simulate(section, trees, states, axes=axes, check="off")  # one program: the ranks cannot differ
+        _refuse_different_numbers(pipeline, [unnamed(section.state_names, state) for state in run.states])
+        rows = [self._flatten(section, *result) for result in zip(run.trees, run.states, strict=True)]
+        return [torch.stack(column) for column in zip(*rows, strict=True)]
+
+    def _perform_batched(self, pipeline: Pipeline, tensors: Sequence[Tensor]) -> Sequence[Tensor]:
+        leaves, state = dict(zip(self.paths, tensors, strict=False)), self.layout.before(tensors[len(self.paths) :])
+        try:
+            pipeline.apply(leaves, state, self.context).send(None)
+        except StopIteration as end:
+            leaves, state = end.value
+            return self._flatten(pipeline, leaves, named(pipeline.state_names, state))
+        raise AssertionError("a batched pipeline posts no request")
+
+    def _unflatten(self, section: Pipeline, tensors: Sequence[Tensor]) -> tuple[Leaves, dict[str, Any]]:
+        stage_states = self.layout.before(tensor.contiguous() for tensor in tensors[len(self.paths) :])
+        step = self.call_number if self.derivatives else self.context.step
+        return dict(zip(self.paths, tensors, strict=False)), make_state(step, named(section.state_names, stage_states))
+
+    def _flatten(self, section: Pipeline, tree: Leaves, state: dict[str, Any]) -> list[Tensor]:
+        state_tensors, self.layout.after = split_tensors(unnamed(section.state_names, state))
+        return [*(tree[path] for path in self.paths), *state_tensors]
+
+
+def _refuse_different_numbers(pipeline: Pipeline, states: Sequence[StageStates]) -> None:
+    first, *others = (map_tensors(lambda _: cast("Tensor", None), state) for state in states)
+    for rank, other in enumerate(others, 1):
+        if repr(other) != repr(first):  # as text, NaN equals NaN
+            raise PipelineError(
+                f"{pipeline!r} under pc.vmap: only tensors in a state can differ by rank, but rank 0 has {first} "
+                f"and rank {rank} has {other}; keep the number as a tensor"
+            )
+
+
+def run_collective(operation: TracedCall, rank: Tensor | None, tensors: Sequence[Tensor]) -> tuple[Tensor, ...]:
+    """Run `operation` where transforms see it. `rank` is batched by the vmap over virtual ranks, and by no other."""
+    return tuple(_Collective.apply(operation, rank, *tensors))  # type: ignore[no-untyped-call]  # torch's is untyped
+
+
+class _Collective(torch.autograd.Function):
+    @staticmethod
+    def forward(operation: TracedCall, rank: Tensor | None, *tensors: Tensor) -> tuple[Tensor, ...]:
+        # Results may be views of one bucket, which autograd would not let the caller write to.
+        return tuple(result.detach() for result in operation.perform([tensor.detach() for tensor in tensors]))
+
+    @staticmethod
+    def setup_context(ctx: Any, inputs: tuple[Any, ...], output: tuple[Tensor, ...]) -> None:
+        ctx.operation, rank, *tensors = inputs
+        ctx.floating = [index for index in range(len(ctx.operation.paths)) if has_fractions(tensors[index])]
+        ctx.save_for_backward(rank)
+        ctx.save_for_forward(rank)
+
+    @staticmethod
+    @eager
+    def backward(ctx: Any, *cotangents: Tensor) -> tuple[Tensor | None, ...]:
+        return None, None, *_map_derivative(ctx, "backward", cotangents)
+
+    @staticmethod
+    def jvp(ctx: Any, *tangents: Tensor) -> tuple[Tensor | None, ...]:
+        return _map_derivative(ctx, "jvp", tangents[2:])
+
+    @staticmethod
+    def vmap(info: Any, dims: Any, operation: TracedCall, rank: Tensor | None, *tensors: Tensor) -> tuple[Any, int]:
+        pairs = zip(tensors, dims[2:], strict=True)
+        batches = [x.expand(info.batch_size, *x.shape) if dim is None else x.movedim(dim, 0) for x, dim in pairs]
+        if dims[1] is not None:
+            return run_collective(replace(operation, is_stacked=True), None, batches), 0
+        if operation.is_elementwise:
+            dim = int(operation.is_stacked)
+            return run_collective(operation, rank, [batch.movedim(0, dim).contiguous() for batch in batches]), dim
+        # A codec would mix the items of a batch, as top-k does.
+        rows = [run_collective(operation, rank, row) for row in split_batch(batches)]
+        return tuple(torch.stack(column) for column in zip(*rows, strict=True)), 0
+
+
+def _map_derivative(ctx: Any, kind: str, vectors: Sequence[Tensor]) -> tuple[Tensor | None, ...]:
+    operation = ctx.operation.differentiate(kind, [ctx.operation.paths[index] for index in ctx.floating])
+    results = run_collective(operation, ctx.saved_tensors[0], [vectors[index].contiguous() for index in ctx.floating])
+    return tuple(map(dict(zip(ctx.floating, results, strict=True)).get, range(len(vectors))))

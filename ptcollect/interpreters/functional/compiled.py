@@ -1,0 +1,217 @@
+"""A whole call as one ordered operator in a graph of `torch.compile` or `make_fx`.
+
+The operator runs the engine, so its bits, checks and errors are those of an eager call. Tensors and numbers are its
+arguments. The pipeline, the group and the layout of the arguments stay in a table of this process.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+import itertools
+import weakref
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from typing import Any, NoReturn, cast
+
+import optree
+import torch
+from torch import Tensor
+
+from ptcollect.errors import PipelineError
+from ptcollect.foundation.leaves.dtensors import is_dtensor
+from ptcollect.foundation.leaves.tree import NAMESPACE
+from ptcollect.foundation.options import Options
+from ptcollect.foundation.state.checkpoint import has_own
+from ptcollect.foundation.state.formats import drop_owner, is_consolidated, make_state
+from ptcollect.foundation.state.layout import State
+from ptcollect.foundation.torch_internals import graphs
+from ptcollect.foundation.torch_internals.func import in_forward_ad, in_transform
+from ptcollect.foundation.torch_internals.layouts import Layout, join_tree, split_tree
+from ptcollect.interpreters.runtime import engine
+from ptcollect.interpreters.runtime.process_groups import axes_of
+from ptcollect.stages.comm.context import position
+from ptcollect.stages.pipeline import Pipeline
+
+_OUTSIDE = "make this call outside the graph, as torch.compile does without fullgraph=True"
+_NUMBERS = (int, float, torch.SymInt, torch.SymFloat)
+
+_calls: dict[str, tuple[list[Callable[[], Any]], Layout]] = {}
+"""Key in a graph -> the pipeline and the group, if any, and the layout. An entry ends with either of the two."""
+_serials = itertools.count()
+
+
+@dataclasses.dataclass
+class _Refusal:
+    """A tree that cannot be read, so that the engine raises `reason` and tells the other ranks."""
+
+    reason: str
+
+
+def _raise_refusal(refusal: Any, *_: object) -> NoReturn:
+    raise PipelineError(refusal.reason)
+
+
+optree.register_pytree_node(cast("Any", _Refusal), _raise_refusal, _raise_refusal, namespace=NAMESPACE)
+
+
+def record(pipeline: Pipeline, tree: Any, state: State | None, options: Mapping[str, Any]) -> tuple[Any, State]:
+    """Put what `Pipeline.update` does into the graph that is being traced."""
+    in_dynamo, state, group = torch.compiler.is_dynamo_compiling(), state or {}, options.get("group")
+    options = {**options, "group": None, "donate": False}
+    if in_dynamo and callable(options.get("loss_scale")):
+        options["loss_scale"] = options["loss_scale"]()
+    stages = {name: value for name, value in drop_owner(state).items() if name != "step"}
+    has_counters = any(isinstance(leaf, _NUMBERS) for leaf in split_tree(stages, NAMESPACE)[0])
+    leaves, layout = split_tree((tree, state, options), NAMESPACE)
+    obstacle = _find_obstacle(leaves, state, options)
+    if not (obstacle or in_dynamo):
+        obstacle = _find_frozen_value(state, options, has_counters=has_counters)
+    # Reading an id makes the compiler guard on it.
+    key, owner, obstacle = _register(pipeline, group, layout, obstacle, id(pipeline), id(group))
+    if obstacle:  # the operator raises it: the compiler would hide an error raised here, and tell no other rank
+        torch.ops.ptcollect.call(key, [], [], obstacle)
+        if not in_dynamo:
+            raise PipelineError(obstacle)
+        return tree, state
+    tensors, integers = _pack(leaves)
+    counters, *results = torch.ops.ptcollect.call(key, tensors, integers, "")
+    if not in_dynamo:
+        graphs.keep_with_graph((pipeline, group))
+    read_leaf = _unpack(results, counters.tolist() if has_counters else integers)
+    tree, after = [join_tree(part, read_leaf, NAMESPACE) for part in layout[2][:2]]
+    if "step" not in state:
+        return tree, {}
+    return tree, make_state(state["step"] + 1, {name: after[name] for name in stages}, owner=owner)
+
+
+def _find_obstacle(leaves: list[Any], state: State, options: Mapping[str, Any]) -> str:
+    """Return why a call with these arguments cannot be in a graph; empty if it can."""
+    differentiable = options.get("differentiable")
+    if differentiable or in_transform() or in_forward_ad():
+        return (
+            "a call in a graph has no derivative and no vmap; take the gradient before the call, or do not compile it"
+        )
+    if options.get("missing") == "zeros":
+        return f'missing="zeros" lets other ranks decide which leaves a graph returns; pass zeros, or {_OUTSIDE}'
+    if is_consolidated(state):
+        return "a graph cannot take a checkpoint as state; run the first step after loading without the compiler"
+    for leaf in leaves:
+        if is_dtensor(leaf) or not (isinstance(leaf, (Tensor, *_NUMBERS)) or leaf is options.get("loss_scale")):
+            return (
+                f"a call in a graph cannot take a {type(leaf).__name__}; pass plain tensors in containers that are "
+                f"registered with optree or torch's pytree, or {_OUTSIDE}"
+            )
+    # Where an eager call warns that it cuts the autograd graph.
+    tracked = [leaf for leaf in leaves if isinstance(leaf, Tensor) and leaf.requires_grad]
+    has_history = any(leaf is options.get("weight") or (leaf.ndim > 0 and not leaf.is_leaf) for leaf in tracked)
+    if has_history and differentiable is None and torch.is_grad_enabled():
+        return f"a call in a graph has no derivative; pass differentiable=False to drop it, or {_OUTSIDE}"
+    return ""
+
+
+def _find_frozen_value(state: State, options: Mapping[str, Any], *, has_counters: bool) -> str:
+    """Return what `make_fx` would keep constant although it changes; empty if nothing."""
+    if callable(options.get("loss_scale")):
+        return "make_fx would freeze the result of the function loss_scale; pass the scale as a 0-dim tensor"
+    if has_counters:
+        return "make_fx would freeze the counters that a stage keeps in the state; use torch.compile(fullgraph=True)"
+    if isinstance(state.get("step"), _NUMBERS):
+        return 'make_fx would freeze the step; pass state | {"step": torch.tensor(state["step"])}'
+    return ""
+
+
+@graphs.run_at_trace_time
+def _register(
+    pipeline: Pipeline, group: Any, layout: Layout, obstacle: str, *guarded_ids: int
+) -> tuple[str, tuple[int, int] | None, str]:
+    """Add a call to the table. Return its key, the owner of its state, and why it cannot be in a graph."""
+    _define_operator()
+    group = Options.read({"group": graphs.unwrap_group(group)}).group
+    objects = [pipeline] if group is None else [pipeline, group]
+    # The compiler does not initialize the objects that traced code creates.
+    if any(dataclasses.is_dataclass(each) and dataclasses.fields(each) and not vars(each) for each in objects):
+        return "", None, "a pipeline or Peers was built inside the compiled function; build it once, outside"
+    if pipeline.prefetches:
+        obstacle = f"{pipeline!r} sends between calls, which a graph cannot; use delay=0, or {_OUTSIDE}"
+    state, options = [join_tree(part, lambda _: 0, NAMESPACE) for part in layout[2][1:]]
+    if obstacle:  # the operator gets no arguments, and needs to know only whether the ranks compare their calls
+        layout = split_tree((None, {}, {"check": options.get("check", "every_step")}), NAMESPACE)[1]
+    key, owner = f"{next(_serials)}: {pipeline!r}", None
+    _calls[key] = [weakref.ref(each, lambda _: _calls.pop(key, None)) for each in objects], layout
+    with suppress(PipelineError):  # the engine raises it again, and tells the other ranks
+        if has_own(pipeline.checked_state(state), pipeline.by_state_key):
+            owner = position(axes_of(group) if pipeline.needs_group or options.get("weight") is not None else {})
+    return key, owner, obstacle
+
+
+def _pack(leaves: list[Any]) -> tuple[list[Tensor], list[Any]]:
+    """Return the tensors and the integers in `leaves`. A float becomes a tensor, or each value would recompile."""
+    tensors = [
+        leaf.detach() if isinstance(leaf, Tensor) else torch.ones((), dtype=torch.float64, device="cpu") * leaf
+        for leaf in leaves
+        if not isinstance(leaf, (int, torch.SymInt))
+    ]
+    return tensors, [leaf for leaf in leaves if isinstance(leaf, (int, torch.SymInt))]
+
+
+def _unpack(tensors: list[Tensor], integers: list[int]) -> Callable[[str], Any]:
+    """Undo `_pack`, leaf by leaf."""
+    tensor, integer = iter(tensors), iter(integers)
+    return lambda kind: next(integer) if kind == "int" else next(tensor) if kind == "tensor" else next(tensor).item()
+
+
+def _run_call(key: str, tensors: list[Tensor], integers: list[int], obstacle: str) -> list[Tensor]:
+    """Run the engine. Return the integers in one tensor, then a result for each of `tensors`."""
+    if key not in _calls:
+        gone = f"the pipeline or group of call {key} no longer exists; build both outside the function and keep them"
+        raise PipelineError(obstacle or gone)
+    references, layout = _calls[key]
+    pipeline, group = references[0](), references[1]() if references[1:] else None
+    tree, state, options = given = join_tree(layout, _unpack(tensors, integers), NAMESPACE)
+    tree = _Refusal(obstacle) if obstacle else tree
+    # `make_fx` can vary these two only as tensors.
+    numbers = {"loss_scale": scale.item()} if isinstance(scale := options.get("loss_scale"), Tensor) else {}
+    step = {"step": int(state["step"])} if "step" in state else {}
+    tree, after = engine.run(pipeline, tree, (state | step) or None, options | numbers | {"group": group})
+    # `record` advances the step and names the owner.
+    stages = {name: value for name, value in drop_owner(after).items() if name != "step"}
+    outputs: Any = tree, state | stages, options
+    fit = functools.partial(_fit_result, taken={tensor.untyped_storage().data_ptr() for tensor in tensors})
+    try:
+        results = optree.tree_map(fit, given, outputs, none_is_leaf=True, namespace=NAMESPACE)
+    except ValueError as error:
+        raise PipelineError(
+            f"{pipeline!r} changed the layout of its state or tree, which is fixed in a graph; run this step without "
+            f"the compiler. {error}"
+        ) from None
+    tensors, integers = _pack(split_tree(results, NAMESPACE)[0])
+    return [torch.tensor(integers, dtype=torch.int64, device="cpu"), *tensors]
+
+
+def _fit_result(like: Any, value: Any, taken: set[int]) -> Any:
+    """Return `value` as `_describe_results` promises it. The compiler reuses its memory, so it may share none."""
+    before, after = (
+        (tuple(x.shape), x.dtype, x.device) if isinstance(x, Tensor) else type(x) if type(x) in _NUMBERS else x
+        for x in (like, value)
+    )
+    if before != after:
+        raise ValueError(f"Expected {before}, got {after}.")
+    if not isinstance(value, Tensor):
+        return value
+    storage = value.untyped_storage()
+    is_whole = storage.nbytes() == value.nbytes and value.is_contiguous() and value.stride() == like.stride()
+    if not is_whole or storage.data_ptr() in taken:
+        return torch.empty_like(like).copy_(value)
+    taken.add(storage.data_ptr())
+    return value
+
+
+def _describe_results(key: str, tensors: list[Tensor], integers: list[int], obstacle: str) -> list[Tensor]:
+    return [torch.empty(len(integers), dtype=torch.int64, device="cpu"), *map(torch.empty_like, tensors)]
+
+
+@functools.cache
+def _define_operator() -> object:
+    schema = "(str key, Tensor[] tensors, SymInt[] integers, str obstacle) -> Tensor[]"
+    return graphs.define_ordered_operator("call", schema, _run_call, _describe_results)

@@ -1,0 +1,200 @@
+"""Rewrite a pipeline so that autograd and `torch.func` can follow it.
+
+Most stages are torch code already. Those that send become `Opaque`, and the few that read values or work on raw
+memory are replaced by an equivalent here.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import operator
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any, cast
+
+import torch
+from torch import Tensor
+
+from ptcollect.errors import PipelineError
+from ptcollect.foundation.leaves.dtypes import fractional, has_fractions, has_little_range, wide_dtype
+from ptcollect.foundation.leaves.traced import inspect_values, map_tensors, may_have_derivative, split_tensors
+from ptcollect.foundation.leaves.tree import Leaves
+from ptcollect.foundation.state.layout import StageStates
+from ptcollect.foundation.torch_internals.func import suspend_transforms
+from ptcollect.interpreters.functional.context import TracedContext
+from ptcollect.interpreters.functional.ranks import SharedDraws, copy_to_ranks
+from ptcollect.interpreters.functional.straight_through import attach_feedback_derivative
+from ptcollect.interpreters.step.weights import Weighted
+from ptcollect.reducers.broadcast import broadcast
+from ptcollect.reducers.push_sum import PushSum
+from ptcollect.reducers.replicas import SameEverywhere
+from ptcollect.stages.comm.context import Context
+from ptcollect.stages.global_norm import ClipByGlobalNorm
+from ptcollect.stages.maps import scaled
+from ptcollect.stages.piecewise import Piecewise
+from ptcollect.stages.pipeline import Pipeline
+from ptcollect.stages.stage import Stage, by_axes
+from ptcollect.stages.transform import Wrapped
+from ptcollect.transforms.error_feedback import ErrorFeedback
+from ptcollect.transforms.tiles import Tiles, _cosines
+
+
+def lift(pipeline: Pipeline) -> Pipeline:
+    """Return the equivalent of `pipeline` for a `TracedContext`, with the same state."""
+    stage = pipeline.transform if isinstance(pipeline, Wrapped) else pipeline
+    if isinstance(stage, Opaque):
+        return pipeline
+    if isinstance(stage, ClipByGlobalNorm):
+        return _TracedClip(stage.max_norm, stage.axis, stage.parts)
+    if isinstance(stage, PushSum):
+        return _TracedPushSum(stage.topology, stage.axis)
+    if isinstance(stage, ErrorFeedback):
+        return _TracedFeedback(_lower(pipeline))
+    moves_packed_residuals = isinstance(stage, Piecewise) and any(
+        each.engine_hints.packs_state for each in stage.keepers
+    )
+    if stage.sends or not stage.traceable or moves_packed_residuals:
+        return Opaque(_lower(pipeline))
+    children = [lift(child) for child in pipeline.children()]
+    if isinstance(stage, Weighted):
+        return _TracedWeighted(children[0], stage.weight, stage.along)
+    if isinstance(stage, Tiles):
+        return _TracedTiles(**dataclasses.asdict(stage))(children[0])
+    lifted = pipeline.with_children(children) if children else pipeline
+    return _TracedUserCode(lifted) if stage.runs_user_code else lifted
+
+
+def _lower(pipeline: Pipeline) -> Pipeline:
+    """Undo `lift`. A custom transform may build a pipeline around its `inner`, which is lifted already."""
+    if isinstance(pipeline, Opaque):
+        return _lower(pipeline.inner)
+    if isinstance(pipeline, _TracedClip):
+        return ClipByGlobalNorm(pipeline.max_norm, pipeline.axis, pipeline.parts)
+    if isinstance(pipeline, _TracedPushSum):
+        return PushSum(pipeline.topology, pipeline.axis)
+    children = [_lower(child) for child in pipeline.children()]
+    if isinstance(pipeline.wrapper, _TracedTiles):
+        return Tiles(**dataclasses.asdict(pipeline.wrapper))(children[0])
+    return pipeline if all(map(operator.is_, children, pipeline.children())) else pipeline.with_children(children)
+
+
+@dataclass(frozen=True, repr=False)
+class Opaque(Pipeline):
+    """The pipeline inside as one operation of torch."""
+
+    inner: Pipeline
+
+    def __repr__(self) -> str:
+        return repr(self.inner)
+
+    def all_stages(self, until: type[Stage] | None = None) -> Iterator[Stage]:
+        return self.inner.all_stages(until)
+
+    async def apply(self, tree: Leaves, state: StageStates, context: Context) -> tuple[Leaves, StageStates]:
+        context = cast("TracedContext", context)
+        if isinstance(self.inner, SameEverywhere):  # a check, whose result is its input
+            context.communicate(self.inner, map_tensors(torch.detach, tree), state)
+            return tree, state
+        results, state = context.communicate(self.inner, tree, state)
+        if context.nonfinite is not None:
+            for path, leaf in results.items():
+                context.nonfinite.look([path], leaf)
+        return results, state
+
+
+class _TracedUserCode(Opaque):
+    """A stage that is traced if it can be. One that needs values or a Python rank runs rank by rank under `vmap`."""
+
+    async def apply(self, tree: Leaves, state: StageStates, context: Context) -> tuple[Leaves, StageStates]:
+        rank = cast("TracedContext", context).virtual_rank
+        if rank is None:
+            return await self.inner.apply(tree, state, context)
+        # Stages are pure, so a failed attempt has changed nothing, and an error of the stage's own is raised again.
+        with suppress(Exception), SharedDraws(refuses_others=True):
+            return await self.inner.apply({path: copy_to_ranks(x, rank) for path, x in tree.items()}, state, context)
+        return await Opaque(_lower(self.inner)).apply(tree, state, context)
+
+
+class _TracedFeedback(Opaque):
+    """Error feedback: its true values, with the derivative that it would have if codecs lost nothing."""
+
+    async def apply(self, tree: Leaves, state: StageStates, context: Context) -> tuple[Leaves, StageStates]:
+        inputs = dict(tree), state
+        constant_tree, constant_state = map_tensors(torch.detach, inputs)
+        values = await super().apply(constant_tree, constant_state, context)
+        if not any(map(may_have_derivative, split_tensors(inputs)[0])):
+            return values
+        return await attach_feedback_derivative(cast("Wrapped", self.inner), inputs, values, context)
+
+
+class _TracedPushSum(PushSum):
+    name = PushSum.name
+
+    async def _numerators(self, given: Leaves, context: Context) -> Any:
+        return (await context.apply(self.push, given, ()))[0]
+
+    async def _weight(self, weight: Tensor, context: Context) -> Any:
+        return cast("TracedContext", context).reduce_exactly(self.push, weight)
+
+
+class _TracedTiles(Tiles):
+    name = Tiles.name
+
+    def _turned(self, cut: Tensor, *, back: bool) -> Tensor:
+        for _ in range(2) if self.basis else ():
+            size, device = cut.shape[-1], cut.device
+            with suspend_transforms():  # the matrix is cached
+                matrix = _cosines(size, torch.float64, device)
+            cut = (cut.double() @ (matrix if back else matrix.t())).to(cut.dtype).mT
+        return cut
+
+
+class _TracedClip(ClipByGlobalNorm):
+    name = ClipByGlobalNorm.name
+
+    async def apply(self, tree: Leaves, state: StageStates, context: Context) -> tuple[Leaves, StageStates]:
+        context, floating = cast("TracedContext", context), fractional(tree)
+        common = self._common(tree, context)
+        device = next((leaf.device for leaf in floating.values()), torch.device("cpu"))
+        # Squared norms by the axes along which their leaves are parts: bit i stands for the i-th axis.
+        squares = [torch.zeros((), dtype=torch.float64, device=device)] * 2 ** len(common)
+        for path, leaf in floating.items():
+            index = sum(1 << bit for bit, shared in enumerate(common.values()) if path not in shared)
+            real = torch.view_as_real(leaf.resolve_conj()) if leaf.is_complex() else leaf
+            squares[index] = squares[index] + real.double().square().sum().to(device)
+        total = torch.stack(squares)
+        for axis in common:
+            total = context.reduce_exactly(broadcast(axis=axis), total[::2]) + context.sum_over([axis], total[1::2])
+        factor = self.max_norm / total[0].clamp(min=self.max_norm**2).sqrt()  # its derivative at 0 is finite
+        return tree | {path: scaled(leaf, factor.to(leaf.device), path) for path, leaf in floating.items()}, state
+
+
+class _TracedWeighted(Weighted):
+    async def apply(self, tree: Leaves, state: StageStates, context: Context) -> tuple[Leaves, StageStates]:
+        inputs = dict(tree)
+        for axes, paths in by_axes(self.along, tree, context.axes).items():
+            if axes:
+                share = self._compute_share(axes, cast("TracedContext", context))
+                inputs |= {path: self._weigh(tree[path], share, path) for path in paths}
+        results, state = await self.inner.apply(inputs, state, context)
+        return {path: leaf.to(tree[path].dtype) for path, leaf in results.items()}, state
+
+    def _compute_share(self, axes: tuple[str | None, ...], context: TracedContext) -> Tensor:
+        weight = torch.as_tensor(self.weight, dtype=torch.float64)
+        total = context.sum_over(axes, weight)
+        if not inspect_values(torch.all, total):
+            raise ValueError("weight: the weights of all ranks are zero, so there is no mean; skip the call")
+        return context.along(axes).size * weight / total
+
+    def _weigh(self, leaf: Tensor, share: Tensor, path: str) -> Tensor:
+        share = share.to(leaf.device)
+        if not has_fractions(leaf):
+            if inspect_values(torch.any, share.frac()):
+                raise PipelineError(
+                    f"leaf {path!r} is {leaf.dtype} and cannot be weighted; convert it to a float dtype"
+                )
+            return leaf * share.to(leaf.dtype)
+        wide = leaf.to(wide_dtype(leaf.dtype))
+        weighted = scaled(torch.where((share == 0) & ~wide.isfinite(), 0, wide), share, path)  # no samples give NaN
+        return weighted if has_little_range(leaf.dtype) else weighted.to(leaf.dtype)  # float16 could overflow

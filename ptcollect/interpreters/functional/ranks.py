@@ -1,0 +1,128 @@
+"""Virtual ranks as user code sees them: their numbers, and random draws that real ranks would share."""
+
+from __future__ import annotations
+
+import itertools
+import math
+import operator
+from collections.abc import Callable, Mapping, Sequence
+from contextvars import ContextVar
+from typing import Any, NamedTuple, NoReturn
+
+import torch
+from torch import Tensor
+from torch.overrides import TorchFunctionMode
+
+from ptcollect.codecs.codec import KeyGenerator
+from ptcollect.errors import PipelineError
+from ptcollect.foundation.leaves.traced import is_batched, may_have_derivative, split_tensors
+from ptcollect.foundation.torch_internals.func import PlainSubclass, list_batch_levels, list_layers, suspend_transforms
+from ptcollect.stages.comm.context import Axis
+
+
+class VirtualRanks(NamedTuple):
+    """The ranks of the `vmap` that is running."""
+
+    rank: Tensor
+    """Batched: each virtual rank sees its own number."""
+    sizes: Mapping[Any, int]
+    """Mesh dim -> its size; ``{None: n}`` without a mesh."""
+
+    def locate_rank(self) -> dict[str | None, Axis]:
+        """Return a virtual rank's place on each axis, as batched tensors."""
+        axes: dict[str | None, Axis] = {}
+        stride, ranks = 1, range(math.prod(self.sizes.values()))
+        for name, size in reversed(list(self.sizes.items())):
+            axes = {name: Axis(_make_number([each // stride % size for each in ranks], self.rank), size), **axes}
+            stride *= size
+        return axes
+
+
+active_ranks: ContextVar[VirtualRanks | None] = ContextVar("virtual ranks", default=None)
+
+
+def differs_by_rank(x: Tensor, rank: Tensor) -> bool:
+    """Return whether the vmap that batches `rank` batches `x` too."""
+    return list_batch_levels(rank) <= list_batch_levels(x)
+
+
+def copy_to_ranks(x: Tensor, rank: Tensor) -> Tensor:
+    """Batch a floating tensor that all ranks share, so that each can write its own values to what it computes of it."""
+    if differs_by_rank(x, rank) or not (x.is_floating_point() or x.is_complex()):
+        return x
+    return torch.where(rank.to(x.device) >= 0, x, x)
+
+
+class _RankNumber(PlainSubclass):
+    """A Python number that differs by rank, as a batched tensor.
+
+    Among numbers it has Python's arithmetic, because a tensor's differs silently: there ``2 ** -1`` is 0.
+    """
+
+    by_rank: list[Any]
+    rank: Tensor
+
+    def _refuse(self, *_: object) -> NoReturn:
+        raise PipelineError("under pc.vmap the rank is a tensor, and cannot be looked up or turned into text")
+
+    __hash__ = __format__ = __repr__ = __str__ = _refuse  # type: ignore[assignment]
+
+
+def _make_number(by_rank: list[Any], rank: Tensor) -> Any:
+    dtype = torch.float64 if float in map(type, by_rank) else None
+    number: Any = torch.tensor(by_rank, dtype=dtype, device=rank.device).gather(0, rank.unsqueeze(0)).squeeze(0)
+    number.__class__, number.by_rank, number.rank = _RankNumber, by_rank, rank
+    return number
+
+
+def _make_operator(name: str, *, reflected: bool = False) -> Callable[..., Any]:
+    def apply(self: _RankNumber, *others: Any) -> Any:
+        operands = (*others, self) if reflected else (self, *others)
+        if all(isinstance(each, (int, float, _RankNumber)) for each in operands):
+            columns = [getattr(each, "by_rank", itertools.repeat(each)) for each in operands]
+            return _make_number(list(map(getattr(operator, f"__{name}__"), *columns)), self.rank)
+        return getattr(Tensor, f"__{name}__")(*operands) if isinstance(operands[0], Tensor) else NotImplemented
+
+    return apply
+
+
+for _name in ("add", "sub", "mul", "truediv", "floordiv", "mod", "pow", "and", "or", "xor", "lshift", "rshift"):
+    for _prefix in ("", "i", "r"):  # as for numbers, `+=` makes a new one
+        setattr(_RankNumber, f"__{_prefix}{_name}__", _make_operator(_name, reflected=_prefix == "r"))
+for _name in ("eq", "ne", "lt", "le", "gt", "ge", "neg", "abs"):
+    setattr(_RankNumber, f"__{_name}__", _make_operator(_name))
+
+
+class SharedDraws(TorchFunctionMode):
+    """Gives all virtual ranks the same draws from the generator of a `Key`; `torch.vmap` would give each its own.
+
+    Whether real ranks would agree on another generator is unknown. With `refuses_others`, a draw from one raises.
+    """
+
+    def __init__(self, *, refuses_others: bool = False) -> None:
+        super().__init__()
+        self._refuses_others = refuses_others
+
+    def __torch_function__(
+        self, function: Callable[..., Any], types: Any, args: Sequence[Any] = (), kwargs: Any = None
+    ) -> Any:
+        generator = kwargs.get("generator") if kwargs else None
+        if isinstance(generator, KeyGenerator):
+            return _draw_once(function, args, kwargs)
+        if generator is not None and self._refuses_others:
+            raise PipelineError(f"{function.__name__} under pc.vmap: expected the generator of a Key")
+        return function(*args, **kwargs or {})
+
+
+def _draw_once(function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
+    tensors, rebuild = split_tensors((args, kwargs))
+    if any(is_batched(x) or may_have_derivative(x) for x in tensors):
+        raise PipelineError(
+            f"{function.__name__} under pc.vmap: the generator has one seed on all ranks, and an argument differs "
+            "between them or has a derivative; draw from a shape, as in torch.rand(x.shape, generator=generator)"
+        )
+    plain = [list_layers(x)[-1] for x in tensors]
+    with suspend_transforms():
+        args, kwargs = rebuild(plain)
+        result = function(*args, **kwargs)
+    return next((x for x, inner in zip(tensors, plain, strict=True) if inner is result), result)  # if it is in place

@@ -1,0 +1,243 @@
+"""`spmd`: a per-rank function on local processes with a gloo group."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import importlib.util
+import multiprocessing
+import os
+import pickle
+import signal
+import socket
+import sys
+import tempfile
+import threading
+import time
+import traceback
+import warnings
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from multiprocessing.connection import Connection, wait
+from pathlib import Path
+from typing import Any, ParamSpec, TypeVar
+
+import torch
+import torch.distributed as dist
+
+from ptcollect.errors import PeerLostError, PipelineError
+from ptcollect.foundation.value import positive, whole_number
+from ptcollect.interpreters.functional.views import dump_tensors
+from ptcollect.interpreters.runtime import engine
+
+P = ParamSpec("P")
+R = TypeVar("R")
+
+_MAX_RANKS = 256
+_POLL_SECONDS = 0.2
+_GRACE_SECONDS = 5.0
+"""How long to wait for the error of a rank that its peers have reported lost."""
+
+
+def spmd(fn: Callable[P, R], ranks: int, *, timeout: float | None = 60.0) -> Callable[P, list[R]]:
+    """Run a per-rank function on local processes, from a script or a notebook.
+
+    Each process has one thread, a default gloo group on loopback, and ``RANK``, ``LOCAL_RANK`` and ``WORLD_SIZE`` set.
+    All start from a copy of the arguments and of torch's CPU random state. No process outlives the call.
+
+    Processes are forked. Where that cannot work (outside Linux, after an accelerator has been used, or in a process
+    that is a rank itself) they are spawned: then `fn` and its arguments must pickle, which for closures and notebook
+    functions needs cloudpickle, and a script needs ``if __name__ == "__main__":``.
+
+    Args:
+        fn: the per-rank function; its result must be picklable.
+        ranks: the number of processes, from 1 to 256.
+        timeout: seconds for the whole run; None: no limit.
+
+    Returns:
+        A function that takes the arguments of `fn` and returns each rank's result, in rank order.
+
+    Raises:
+        Exception: the exception that a rank raised, with that rank's traceback as its cause.
+        PeerLostError: a rank's process died.
+        TimeoutError: some ranks had not returned in time; the message names them.
+
+    >>> import torch, torch.distributed as dist, ptcollect as pc
+    >>> def average_ranks():
+    ...     return pc.ring_reduce()(torch.tensor(float(dist.get_rank())))
+    >>> pc.spmd(average_ranks, 2)()
+    [tensor(0.5000), tensor(0.5000)]
+    """
+    if not callable(fn):
+        raise TypeError(f"spmd(fn, ranks): expected a function first, got {type(fn).__name__}")
+    if whole_number("spmd(ranks)", ranks) > _MAX_RANKS:
+        raise ValueError(f"spmd(ranks): expected at most {_MAX_RANKS} processes, got {ranks}; use pc.vmap for more")
+    seconds = float("inf") if timeout is None else positive("spmd(timeout=...)", timeout)
+
+    def run_on_all(*args: P.args, **kwargs: P.kwargs) -> list[R]:
+        job: Any = functools.partial(fn, *args, **kwargs), torch.get_rng_state()
+        obstacle = _find_fork_obstacle()
+        context = multiprocessing.get_context("spawn" if obstacle else "fork")
+        job = _pickle_job(job, obstacle) if obstacle else job
+        with tempfile.TemporaryDirectory() as folder, contextlib.ExitStack() as cleanup:
+            workers = []
+            for rank in range(ranks):
+                receiver, sender = context.Pipe(duplex=False)
+                cleanup.enter_context(receiver)
+                with sender:
+                    process = _start(context, _serve, job, rank, ranks, Path(folder, "store"), sender)
+                cleanup.callback(_stop, process)
+                workers.append(_Worker(rank, process, receiver))
+            return _collect(workers, seconds)
+
+    return run_on_all
+
+
+class RankTraceback(Exception):  # noqa: N818  (it is shown as a cause, and never raised)
+    """The traceback of an exception on a rank."""
+
+
+@dataclass(frozen=True)
+class _Worker:
+    rank: int
+    process: Any
+    receiver: Connection
+
+    def receive(self) -> Any:
+        """Return the rank's result, or raise its exception."""
+        try:
+            if not self.receiver.poll():
+                raise EOFError
+            trace, value = pickle.loads(self.receiver.recv_bytes())
+        except (EOFError, OSError):
+            self.process.join(_GRACE_SECONDS)
+            raise _DeadRankError(f"spmd: rank {self.rank} died with exit code {self.process.exitcode}") from None
+        if trace:
+            raise value from RankTraceback(f"on rank {self.rank}\n{trace}")
+        return value
+
+
+class _DeadRankError(Exception):
+    pass
+
+
+def _collect(workers: Sequence[_Worker], seconds: float) -> list[Any]:
+    deadline, waiting, results = time.monotonic() + seconds, list(workers), {}
+    errors: list[Exception] = []
+    while waiting and time.monotonic() < deadline:
+        ready = wait([worker.receiver for worker in waiting], _POLL_SECONDS)
+        for worker in [each for each in waiting if each.receiver in ready or not each.process.is_alive()]:
+            waiting.remove(worker)
+            try:
+                results[worker.rank] = worker.receive()
+            except _DeadRankError as error:
+                raise PeerLostError(str(error), gone=True) from None
+            except Exception as error:
+                errors.append(error)
+                # It may be the echo of another rank's error or death, which is the one to report.
+                patience = _GRACE_SECONDS if isinstance(error, PeerLostError) else _POLL_SECONDS
+                deadline = min(deadline, time.monotonic() + patience)
+    if errors:
+        raise min(errors, key=lambda error: isinstance(error, PeerLostError))
+    if waiting:
+        late = [worker.rank for worker in waiting]
+        raise TimeoutError(f"spmd: ranks {late} had not returned after timeout={seconds:g} s")
+    return [results[rank] for rank in range(len(workers))]
+
+
+def _find_fork_obstacle() -> str:
+    """Return why a forked process could not train, or an empty string."""
+    if not sys.platform.startswith("linux"):
+        return f"fork is not safe on {sys.platform}"
+    if dist.is_initialized():
+        return "this process has a process group"
+    if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]  # torch's is untyped
+        return "CUDA is initialized"
+    # With an accelerator present, any backward pass starts threads after which autograd refuses to run in a fork.
+    probe = _start(multiprocessing.get_context("fork"), _try_backward)
+    try:
+        probe.join(6 * _GRACE_SECONDS)
+        return "" if probe.exitcode == 0 else "autograd has started threads"
+    finally:
+        _stop(probe)
+
+
+def _try_backward() -> None:
+    with contextlib.suppress(RuntimeError), torch.inference_mode(False):
+        torch.autograd.backward(torch.ones((), device="cpu", requires_grad=True))
+        os._exit(0)
+    os._exit(1)
+
+
+def _pickle_job(job: Any, obstacle: str) -> bytes:
+    pickler = importlib.import_module("cloudpickle") if importlib.util.find_spec("cloudpickle") else pickle
+    try:
+        is_interactive = not hasattr(sys.modules["__main__"], "__file__")
+        if pickler is pickle and is_interactive and getattr(job[0].func, "__module__", "") == "__main__":
+            raise pickle.PicklingError("it was defined interactively")
+        return bytes(pickler.dumps(job))
+    except (pickle.PicklingError, AttributeError, TypeError) as error:
+        raise PipelineError(
+            f"spmd cannot fork because {obstacle}, and cannot send the function and its arguments to new processes "
+            f"({error}); define it at the top level of a module, or install cloudpickle"
+        ) from error
+
+
+def _start(context: Any, target: Callable[..., None], *args: Any) -> Any:
+    process = context.Process(target=target, args=args)
+    with warnings.catch_warnings():
+        warnings.filterwarnings("ignore", "This process .* is multi-threaded")  # the child uses none of those threads
+        process.start()
+    return process
+
+
+def _stop(process: Any) -> None:
+    if hasattr(os, "killpg"):
+        with contextlib.suppress(ProcessLookupError, PermissionError):
+            os.killpg(process.pid, signal.SIGKILL)  # with its own children, such as the workers of a DataLoader
+    process.kill()
+    process.join()
+    process.close()
+
+
+def _serve(job: Any, rank: int, ranks: int, store: Path, sender: Connection) -> None:
+    """Run the job as one rank, and stay until the parent ends this process: peers may still read what it sent."""
+    if hasattr(os, "setpgid"):
+        os.setpgid(0, 0)
+    watchdog = threading.Thread(target=_exit_with_parent, daemon=True)
+    watchdog.start()
+    try:
+        torch.set_num_threads(1)  # a fork would wait for the parent's OpenMP threads
+        os.environ.update(RANK=str(rank), LOCAL_RANK=str(rank), WORLD_SIZE=str(ranks), LOCAL_WORLD_SIZE=str(ranks))
+        for _, name in socket.if_nameindex():
+            if name in ("lo", "lo0"):
+                os.environ["GLOO_SOCKET_IFNAME"] = name
+        function, random_state = pickle.loads(job) if isinstance(job, bytes) else job
+        torch.set_rng_state(random_state)
+        dist.init_process_group("gloo", init_method=store.as_uri(), rank=rank, world_size=ranks)
+        answer = dump_tensors(("", function()))  # by value: shared memory would end with this process
+        engine._end_all()  # as at a normal exit: a peer that still waits for this rank gets an error
+    except BaseException as error:
+        answer = _pickle_error(error)
+    sys.stdout.flush()
+    sys.stderr.flush()
+    sender.send_bytes(answer)
+    watchdog.join()
+
+
+def _pickle_error(error: BaseException) -> bytes:
+    trace = "".join(traceback.format_exception(error))
+    with contextlib.suppress(Exception):
+        answer = pickle.dumps((trace, error))
+        if isinstance(pickle.loads(answer)[1], Exception):  # SystemExit must not end the caller
+            return answer
+    return pickle.dumps((trace, RuntimeError(repr(error))))
+
+
+def _exit_with_parent() -> None:
+    parent, first_parent_id = multiprocessing.parent_process(), os.getppid()
+    while parent is not None and parent.is_alive() and os.getppid() == first_parent_id:
+        time.sleep(_POLL_SECONDS)
+    if hasattr(os, "killpg"):
+        os.killpg(os.getpid(), signal.SIGKILL)
+    os._exit(1)

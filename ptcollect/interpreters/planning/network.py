@@ -1,0 +1,136 @@
+"""What passes between virtual ranks: mailboxes, collectives under way, and what a rank waits for."""
+
+from __future__ import annotations
+
+import math
+from collections import Counter, defaultdict, deque
+from collections.abc import Mapping
+from typing import Any, TypeAlias
+
+import torch
+from torch import Tensor
+
+from ptcollect.errors import PipelineError
+from ptcollect.interpreters.planning.clock import Wait
+from ptcollect.interpreters.step.schedule import Task
+from ptcollect.stages.comm.requests import AllReduce, Exchange, Packet, Request
+
+
+def members(shape: Mapping[Any, int], rank: int, axis: Any) -> range:
+    """The ranks that `rank` meets along `axis` of such a mesh, itself included, in order.
+
+    >>> (
+    ...     members({"node": 2, "local": 4}, 5, "node"),
+    ...     members({"node": 2, "local": 4}, 5, "local"),
+    ... )
+    (range(1, 9, 4), range(4, 8))
+    """
+    names = list(shape)
+    stride = math.prod(shape[name] for name in names[names.index(axis) + 1 :])
+    first = rank - rank // stride % shape[axis] * stride
+    return range(first, first + shape[axis] * stride, stride)
+
+
+class Network:
+    """Mailboxes between ranks, and the collectives under way."""
+
+    def __init__(self) -> None:
+        self.mail: defaultdict[tuple[Any, ...], deque[Packet]] = defaultdict(deque)
+        self.expected: Counter[tuple[Any, ...]] = Counter()
+        """How many messages have been asked for: gloo's end to be sent when their receiver has a place for them."""
+        self.sent: Counter[tuple[Any, ...]] = Counter()
+        self.collectives: defaultdict[tuple[Any, ...], dict[int, Tensor]] = defaultdict(dict)
+        self.sums: dict[tuple[Any, ...], Tensor] = {}
+        self.waiting: defaultdict[tuple[Any, ...], dict[int, Wait]] = defaultdict(dict)
+
+
+class _Waiting:
+    """A request that rank `me` of a group has made."""
+
+    def __init__(self, network: Network, request: Request[Any], task: Task, group: range, me: int) -> None:
+        self.network, self.request, self.group, self.me = network, request, group, me
+        self.round = task.round
+        self.wait = Wait(1, 0.0)
+
+    def _where(self) -> str:
+        leaf = f", leaf {self.request.about.leaf!r}" if self.request.about.leaf else ""
+        return f"in round {self.round}{leaf}, at {self.request.origin}"
+
+
+class WaitingForMail(_Waiting):
+    """Messages from peers."""
+
+    request: Exchange
+
+    def __init__(self, network: Network, request: Exchange, task: Task, group: range, me: int) -> None:
+        super().__init__(network, request, task, group, me)
+        self.boxes = {peer: (group, peer, me, task.tag) for peer, (_, size) in request.receive.items() if size}
+        network.expected.update(self.boxes.values())
+        self.sends: dict[int, tuple[Any, int]] = {}
+        for peer, packet in request.send.items():
+            if packet.data.numel():
+                box = (group, me, peer, task.tag)
+                network.mail[box].append(Packet(packet.data.clone(), packet.numel))
+                network.sent[box] += 1
+                self.sends[peer] = (box, network.sent[box])
+
+    def ready(self) -> bool:
+        return not self._silent()
+
+    def describe(self) -> str:
+        return f"{', '.join(f'rank {peer}' for peer in self._silent())} {self._where()}"
+
+    def _silent(self) -> list[int]:
+        """The peers that have not sent what is expected, or have no place yet for what they are sent."""
+        network = self.network
+        waiting = [peer for peer, box in self.boxes.items() if not network.mail[box]]
+        return waiting + [peer for peer, (box, number) in self.sends.items() if network.expected[box] < number]
+
+    def result(self) -> dict[int, Packet]:
+        received = {}
+        for peer, (numel, size) in self.request.receive.items():
+            data = (
+                self.network.mail[self.boxes[peer]].popleft().data
+                if size
+                else torch.empty(0, dtype=torch.uint8, device=self.request.device)
+            )
+            if data.numel() != size:
+                raise PipelineError(
+                    f"rank {peer} sent {data.numel()} bytes where {size} bytes ({numel} numbers) are expected "
+                    f"{self._where()}; both sides must compute the same size"
+                )
+            if peer in self.request.places:
+                data = self.request.places[peer].copy_(data)
+            received[peer] = Packet(data, numel)
+        return received
+
+
+class WaitingForAll(_Waiting):
+    """A native all-reduce, which needs every rank; `number` counts those of the group."""
+
+    request: AllReduce
+
+    def __init__(self, network: Network, request: AllReduce, task: Task, group: range, me: int, number: int) -> None:
+        super().__init__(network, request, task, group, me)
+        self.key = group, number
+        self.parts = network.collectives[self.key]
+        self.parts[me] = request.tensor.clone()
+
+    def ready(self) -> bool:
+        return len(self.parts) == len(self.group)
+
+    def describe(self) -> str:
+        silent = [f"rank {peer}" for peer in range(len(self.group)) if peer not in self.parts]
+        return f"the all-reduce of {', '.join(silent)} {self._where()}"
+
+    def result(self) -> Tensor:
+        if self.key not in self.network.sums:
+            total = self.parts[0].clone()
+            for rank in range(1, len(self.group)):
+                total += self.parts[rank]
+            self.network.sums[self.key] = total
+        return self.request.tensor.copy_(self.network.sums[self.key])
+
+
+Waiting: TypeAlias = WaitingForMail | WaitingForAll
+"""What a rank waits for."""

@@ -1,0 +1,260 @@
+"""One rank that stands for all of a large world: what it sends, others send too, and so it receives as much.
+
+That holds where all ranks do the same but for a rotation, as in a ring. A reducer runs once for each size of leaf; what
+it asked for is then played again for all leaves of that size.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Generator, Sequence
+from itertools import groupby
+from statistics import fmean
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+
+from ptcollect.foundation.options import Options
+from ptcollect.foundation.profiling import Tracer, traced
+from ptcollect.foundation.state.layout import State
+from ptcollect.foundation.value import canonical
+from ptcollect.interpreters.planning.cluster import Cluster
+from ptcollect.interpreters.planning.link import Link
+from ptcollect.interpreters.planning.network import members
+from ptcollect.interpreters.planning.speed import Speeds
+from ptcollect.interpreters.step.call import call
+from ptcollect.interpreters.step.host_cost import estimate_host_seconds
+from ptcollect.interpreters.step.schedule import Task, drive
+from ptcollect.interpreters.step.traffic import Traffic
+from ptcollect.reducers.reducer import Reducer
+from ptcollect.stages.comm.collectives import Collective
+from ptcollect.stages.comm.comm import Comm
+from ptcollect.stages.comm.requests import AllReduce, Exchange, Packet, Request
+from ptcollect.stages.pipeline import Pipeline
+
+
+class NotAlikeError(Exception):
+    """One rank cannot stand for the others; the text says which stage shows it."""
+
+
+class Round(NamedTuple):
+    """What a rank does up to an exchange, and the exchange: a message of `size` bytes to each rank at an offset."""
+
+    works: tuple[tuple[str, int], ...]
+    offsets: tuple[int, ...]
+    size: int
+    is_local: bool = False
+    """Whether the ranks of a node exchange among themselves, so that the offsets hold for this rank only."""
+
+
+class _Again(Exchange):
+    """A round that a reducer is known to make, so many times."""
+
+    def __init__(self, comm: Comm, made: Round, times: int) -> None:
+        self.about, self.made, self.times = comm.about, made, times
+
+    def __await__(self) -> Generator[Any, Any, Any]:
+        return (yield self)
+
+
+class _Reply(NamedTuple):
+    """The answer to a request, and when it is there."""
+
+    stage: str
+    at: float
+    answer: Any
+
+    def result(self) -> Any:
+        return self.answer
+
+
+class OneRank(Tracer):
+    """A call on one rank of a world, with a clock."""
+
+    def __init__(self, cluster: Cluster, rank: int, link: Link, speeds: Speeds, *, replays: int | None = None) -> None:
+        self.replays = replays
+        """How many of a reducer's rounds reach the clock; None: all. Counts do not depend on it."""
+        self.even = True
+        """Whether the messages of each exchange have had one size, so that other ranks send as many bytes."""
+        self.cluster, self.shape, self.rank, self.link, self.speeds = cluster, cluster.shape, rank, link, speeds
+        self.place = {axis: members(self.shape, rank, axis).index(rank) for axis in self.shape}
+        self.traffic = Traffic()
+        self.time = self.host_seconds = 0.0
+        self.stages: defaultdict[str, float] = defaultdict(float)
+        """Seconds by stage waited for and by work, as in `Plan`."""
+        self.made = 0
+        """How many messages were made, and not only played again."""
+        self._known: dict[Any, tuple[list[Round], Traffic, float]] = {}  # what a reducer does on a leaf of some size
+        self._works: list[tuple[str, int]] | None = None  # since its last round, while it is recorded
+        self._ways: dict[Any, _Way] = {}
+        self._free: defaultdict[str, float] = defaultdict(float)  # from when on a port is free
+        self._last = 0.0  # when the last rank that shares a port has its message
+
+    def run(self, pipeline: Pipeline, tree: Any, state: State | None, check: str) -> None:
+        """Perform the call.
+
+        Raises:
+            NotAlikeError: this rank does not receive as many messages as it sends, or links differ.
+        """
+        endpoint = self.cluster.make_endpoint(self.rank, "the planned rank", tree)
+        endpoint.assume_round_trip(self.link._find_longest_latency(self.cluster.size))
+        reply: Any = None
+        with traced(self):
+            for reply in drive(call(pipeline, tree, state, endpoint, Options(check=check)), self._post):
+                self._wait(reply.stage, reply.at)
+        if reply is not None:
+            self._wait(reply.stage, self._last)
+
+    def trace_work(self, what: str, numbers: int) -> None:
+        if self._works is not None:
+            self._works.append((what, numbers))
+        else:
+            self._wait(what, self.time + self.speeds.seconds(what, numbers))
+
+    def _wait(self, stage: str, until: float) -> None:
+        if until > self.time:
+            self.stages[stage] += until - self.time
+            self.time = until
+
+    # Reducers ---------------------------------------------------------------------------------------------------------
+
+    async def reduces(self, reducer: Reducer, x: Tensor, comm: Comm) -> Tensor:
+        wire = repr(comm.codec), comm.dtype, comm.sum_dtype, comm.residual is None
+        key = canonical(reducer), x.numel(), comm.size, wire
+        if key not in self._known:
+            self._known[key] = self._record(reducer, x, comm)
+        rounds, traffic, host_seconds = self._known[key]
+        self.host_seconds += host_seconds
+        self.traffic.bytes += traffic.bytes
+        self.traffic.messages += traffic.messages
+        self.traffic.rounds += traffic.rounds
+        for made, alike in groupby(rounds[: self.replays]):
+            # Thousands of alike rounds count as 512 long ones: they take as long, and are planned much faster.
+            times = len(list(alike))
+            parts = min(times, 512)
+            for i in range(parts):
+                for what, numbers in made.works:
+                    self.trace_work(what, numbers * ((times + i) // parts))
+                if made.offsets:
+                    await _Again(comm, made, (times + i) // parts)
+        return x
+
+    def _record(self, reducer: Reducer, x: Tensor, comm: Comm) -> tuple[list[Round], Traffic, float]:
+        """What the reducer does on `x` and what that costs the host, with an answer to every request at once."""
+        rounds, traffic, host_seconds = [], Traffic(), []
+        self._works = []
+
+        def post(request: Request[Any], task: Task) -> _Reply:
+            traffic.count(request, comm.rank, comm.size)
+            host_seconds.append(estimate_host_seconds(request, in_stream=self.cluster.in_stream))
+            works, self._works = tuple(self._works or ()), []
+            if isinstance(request, Collective):
+                rounds.append(Round(works, *self._describe_collective(request, comm)))
+                return _Reply("", 0.0, None)
+            if isinstance(request, AllReduce):  # counts as a ring
+                self.even &= request.tensor.numel() % comm.size == 0
+                chunk = -(-request.tensor.numel() // comm.size) * request.tensor.element_size()
+                rounds.extend([Round(works, (1,), chunk), *[Round((), (1,), chunk)] * (2 * comm.size - 3)])
+                return _Reply("", 0.0, request.tensor)
+            assert isinstance(request, Exchange)  # noqa: S101  (the driver posts nothing else)
+            rounds.append(Round(works, *self._messages(request, comm.rank, comm.size)))
+            return _Reply("", 0.0, _expected(request))
+
+        options = {name: value for name, value in reducer.options if name != "axis"}
+        for _ in drive(reducer.factory.function(x, comm, **options), post):
+            pass
+        rounds.append(Round(tuple(self._works), (), 0))
+        self._works = None
+        return rounds, traffic, sum(host_seconds)
+
+    def _describe_collective(self, request: Collective, comm: Comm) -> tuple[tuple[int, ...], int, bool]:
+        """Return the fields of its `Round` after the first."""
+        is_level = len(request.ranks) == comm.size or request.ranks in (comm.within_node, comm.between_nodes)
+        if not is_level or len(set(map(len, comm.nodes))) > 1:
+            raise NotAlikeError(
+                f"{request.about.stage} makes collectives among unequal sets of ranks ({request.origin})"
+            )
+        self.made += 1
+        offsets = tuple(sorted((peer - comm.rank) % comm.size for peer in request.ranks if peer != comm.rank))
+        is_local = len(request.ranks) < comm.size and request.ranks == comm.within_node
+        return offsets, request.part * request.tensor.itemsize, is_local
+
+    # Messages ---------------------------------------------------------------------------------------------------------
+
+    def _post(self, request: Request[Any], task: Task) -> _Reply:
+        axis = request.about.axis if request.about.axis in self.shape else next(iter(self.shape))
+        if isinstance(request, _Again):
+            _, offsets, size, is_local = request.made
+            arrival = self._arrival(axis, offsets, size, request.times, is_local=is_local)
+            return _Reply(request.about.stage, arrival, None)
+        self.traffic.count(request, self.place[axis], self.shape[axis])
+        self.host_seconds += estimate_host_seconds(request, in_stream=self.cluster.in_stream)
+        assert isinstance(request, Exchange)  # noqa: S101  (only reducers ask for a native all-reduce)
+        messages = self._messages(request, self.place[axis], self.shape[axis])
+        return _Reply(request.about.stage, self._arrival(axis, *messages), _expected(request))
+
+    def _messages(self, request: Exchange, rank: int, size: int) -> tuple[tuple[int, ...], int]:
+        """To which offsets this rank sends, and the bytes of the longest message."""
+        self.made += 1 + len(request.send)
+        if len(request.send) != len(request.receive):
+            raise NotAlikeError(f"{request.about.stage} does something else on every rank ({request.origin})")
+        sizes = {packet.data.numel() for packet in request.send.values()} | {b for _, b in request.receive.values()}
+        self.even &= len(sizes) <= 1
+        return tuple(sorted((peer - rank) % size for peer in request.send)), max(sizes, default=0)
+
+    def _arrival(
+        self, axis: Any, offsets: Sequence[int], size: int, times: int = 1, *, is_local: bool = False
+    ) -> float:
+        """When the last message of an exchange arrives: here, as at the rank that it was sent to."""
+        done = self.time
+        for offset in offsets:
+            way = self._ways.get((axis, offset, is_local)) or self._way(axis, offset, is_local=is_local)
+            start = max(self.time, self._free[way.port])
+            self._free[way.port] = start + times * (way.port_overhead + size * way.port_seconds_per_byte)
+            self._last = max(self._last, self._free[way.port] + way.latency)
+            done = max(done, start + times * (way.overhead + size * way.seconds_per_byte))
+        return done
+
+    def _way(self, axis: Any, offset: int, *, is_local: bool) -> _Way:
+        """What messages of all ranks to this offset meet, seen from the ranks of one node."""
+        if not self.link.alike:
+            raise NotAlikeError("the link differs from rank to rank")
+        senders = [self.rank] if is_local else range(self.link.node_size)
+        groups = {rank: members(self.shape, rank, axis) for rank in senders}
+        routes = [self.link.route(r, each[(each.index(r) + offset) % len(each)]) for r, each in groups.items()]
+        leaving = [route for route in routes if route.out[0] == "uplink"] or routes[:1]
+        sharing = max(Counter(route.out for route in leaving).values())
+        way = self._ways[axis, offset, is_local] = _Way(
+            leaving[0].out[0],
+            sharing * leaving[0].overhead,
+            sharing * leaving[0].seconds_per_byte,
+            leaving[0].latency,
+            fmean(route.latency + route.overhead for route in routes),
+            fmean(route.seconds_per_byte for route in routes),
+        )
+        return way
+
+
+class _Way(NamedTuple):
+    """What messages to one offset meet."""
+
+    port: str
+    port_overhead: float
+    """How long a message occupies the port, those of the ranks that share it included."""
+    port_seconds_per_byte: float
+    latency: float
+    overhead: float
+    """How long a message takes, latency included: the mean over ranks, since in a ring it goes by all of them."""
+    seconds_per_byte: float
+
+
+def _expected(request: Exchange) -> dict[int, Packet]:
+    """What others send: about the call the same as this rank, otherwise tensors without values."""
+    same = next(iter(request.send.values()), None) if request.control else None
+    return {
+        peer: same
+        if same is not None and same.data.numel() <= size
+        else Packet(torch.empty(size, dtype=torch.uint8, device="meta"), numbers)
+        for peer, (numbers, size) in request.receive.items()
+    }

@@ -1,0 +1,275 @@
+"""Says what a pipeline would cost before anything runs: bytes, messages, rounds and seconds, from shapes alone."""
+
+from __future__ import annotations
+
+import functools
+import math
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Any, Literal
+
+import torch
+
+from ptcollect.errors import PipelineError
+from ptcollect.foundation.leaves.tree import flatten
+from ptcollect.foundation.state.layout import State
+from ptcollect.foundation.value import read_boolean, refuse_text, whole_number
+from ptcollect.interpreters.planning.cluster import Backend, Cluster
+from ptcollect.interpreters.planning.link import Link
+from ptcollect.interpreters.planning.memory import count_bytes, estimate_peak
+from ptcollect.interpreters.planning.one_rank import NotAlikeError, OneRank
+from ptcollect.interpreters.planning.shapes import ShapeCache, without_values
+from ptcollect.interpreters.planning.simulate import simulate
+from ptcollect.interpreters.planning.speed import CodecSpeed, Speeds
+from ptcollect.interpreters.planning.timeline import Timeline
+from ptcollect.interpreters.step.traffic import by_rank
+from ptcollect.stages.pipeline import Pipeline, read_pipeline
+from ptcollect.transforms.parameters.local_steps import skip_to_step
+
+_FEW_MESSAGES = 10_000  # of all ranks: up to so many, each rank is simulated
+_LEAF_MESSAGES = 10  # planning a leaf takes as long as so many messages
+_MOST_RANKS = 1 << 16
+_MANY_RANKS = 512  # beyond them none but one is simulated
+
+
+@dataclass(frozen=True)
+class Plan:
+    """The predicted cost of one step, or of one whole round of local steps; lists are indexed by rank.
+
+    >>> import ptcollect as pc
+    >>> cost = pc.plan(
+    ...     pc.ring_reduce(),
+    ...     {"w": (1000,)},
+    ...     world=4,
+    ...     link=pc.Link("1gbit", latency="1ms"),
+    ... )
+    >>> cost.bytes, cost.messages, cost.rounds
+    ([6000, 6000, 6000, 6000], [6, 6, 6, 6], [6, 6, 6, 6])
+    >>> cost  # doctest: +ELLIPSIS
+    Plan(pipeline=ring_reduce(), ranks=4, seconds=0.008...,
+         stages={'agreement': 0.002..., 'ring_reduce': 0.006...})
+    """
+
+    pipeline: Pipeline
+    ranks: int
+    seconds: float
+    """The completion time of the slowest rank: the network time, or `host_seconds` if that is longer."""
+    stages: dict[str, float]
+    """`seconds`, broken down into waiting time by stage and compute time by codec. The entry ``"host"`` exists only if
+    the host is the bottleneck, and holds the time by which it exceeds the network."""
+    bytes: list[int] = field(repr=False)
+    """Payload bytes sent; exact."""
+    messages: list[int] = field(repr=False)
+    """Payload messages sent; exact."""
+    rounds: list[int] = field(repr=False)
+    """Exchanges and collectives made; exact."""
+    agreement_bytes: list[int] = field(repr=False)
+    """Bytes of metadata sent for the consistency check."""
+    timeline: Timeline | None = field(default=None, repr=False)
+    """The predicted `Timeline`, if all ranks were simulated and only one step communicates."""
+    steps: int = field(default=1, repr=False)
+    """How many training steps the seconds and counts cover."""
+    state_bytes: int = field(default=0, repr=False)
+    """Bytes of one rank's state."""
+    every_rank: bool = field(default=True, repr=False)
+    """Whether all ranks were simulated together; otherwise one represented the others."""
+    host_seconds: float = field(default=0.0, repr=False)
+    """The estimated Python time that the busiest rank needs to launch its messages; it overlaps the network time."""
+    _estimate_peak: Callable[[], int | None] | None = field(default=None, repr=False, compare=False)
+
+    @functools.cached_property
+    def peak_bytes(self) -> int | None:
+        """Estimated peak memory of one rank, in addition to its tree and state; None if ranks behave differently.
+
+        It covers the result, the next state and temporaries, but not all buffers of codecs and of buckets in flight.
+        """
+        return self._estimate_peak() if self._estimate_peak else None
+
+
+def plan(
+    pipeline: Pipeline | str,
+    params: Any,
+    *,
+    world: int | Mapping[str, int],
+    link: Link,
+    codec_speed: CodecSpeed | str | Path | None = None,
+    step: int | None = None,
+    check: Literal["every_step", "off"] = "every_step",
+    every_rank: bool | None = None,
+    nodes: int | Sequence[int | str] | None = None,
+    backend: Backend = "gloo",
+) -> Plan:
+    r"""Predict bytes, messages, time and memory from shapes alone; nothing is sent or computed.
+
+    .. math:: t_\text{ring} = 2(p-1)\,\text{latency} + \frac{2(p-1)}{p} \frac{m}{\text{bandwidth}}
+
+    is the time of a ring over p ranks and m bytes, for example. No such formula is used: the simulator runs the
+    pipeline on meta tensors, and messages take time on a virtual clock. Bytes, messages and rounds are exact, and match
+    `simulate` and `traffic`. The timing models the engine's limit on bytes in flight, a rank's wait for its oldest
+    request, and the consistency check (``stages["agreement"]``). A step takes at least as long as the host needs to
+    launch its messages.
+
+    All ranks are simulated if that is fast. At larger world sizes one rank represents all. This needs uniform links
+    (one or two levels) and ranks that behave identically up to a rotation: each must receive as many messages as it
+    sends. If a leaf's size is not divisible by the world size, the other ranks' messages may differ by one element;
+    they are counted individually if that is fast.
+
+    Args:
+        pipeline: a pipeline or its text. Control flow may not depend on values: `skip_nonfinite` is planned as a step
+            that is not skipped, and a function or reducer that reads tensor values raises `PipelineError`.
+        params: a tree of tensors (on any device, including ``"meta"``) or of shapes, a `torch.nn.Module`, or a
+            parameter count (``124_000_000`` or ``"124M"``: a float32 transformer of that size).
+        world: number of ranks, or dims of a mesh and their sizes, outermost first, as in ``{"node": 2, "local": 4}``.
+        link: the network model.
+        codec_speed: elements per second that each codec encodes and decodes, as in ``{"int8": (2e9, 3e9)}``; or a JSON
+            file with such a mapping, or one written by ``python -m ptcollect bench --json``. Other valid keys are
+            dtypes such as ``"float32"`` (summing uncompressed data), ``"copy"`` (passes over new memory, as in
+            packing), and `low_rank`'s ``"multiply"`` and ``"orthonormal"``. Unlisted work takes no time; by default,
+            all work is unlisted.
+        step: the step to plan, as for `piecewise`. None: the first; for a pipeline that starts with local steps, such
+            as `diloco`, the sum over one whole round.
+        check: as in `RunOptions`.
+        every_rank: whether to simulate all ranks; None: decide by the size of the simulation.
+        nodes: as in `simulate`; by default those of a `two_level` link.
+        backend: as in `simulate`; ``"nccl"`` for GPUs.
+
+    Returns:
+        A `Plan`.
+
+    Raises:
+        ValueError: `link`, `world` or `params` is invalid, or they do not match.
+        PipelineError: the pipeline reads tensor values, or the world size is large and the ranks behave differently.
+
+    Source: Thakur, Rabenseifner and Gropp 2005, Optimization of collective communication operations in MPICH, section
+    2 (the cost model); Hockney 1994.
+
+    >>> import ptcollect as pc
+    >>> dense = pc.chain(pc.bucketize(), pc.ring_reduce())
+    >>> int8 = pc.chain(
+    ...     pc.error_feedback(), pc.bucketize(), pc.compress("int8"), pc.ring_reduce()
+    ... )
+    >>> for sync in (dense, int8):
+    ...     cost = pc.plan(sync, "124M", world=8, link=pc.Link("1gbit", latency="1ms"))
+    ...     print(f"{max(cost.bytes) / 1e6:.0f} MB, {cost.seconds:.2f} s")
+    868 MB, 6.96 s
+    220 MB, 1.78 s
+    """
+    pipeline = read_pipeline("plan", pipeline, params, takes="pipeline, params")
+    every_rank = read_boolean("plan(every_rank=...)", every_rank)
+    refuse_text("plan(step=...)", step)
+    shape = _shape(world)
+    ranks = math.prod(shape.values())
+    if ranks > _MOST_RANKS:
+        raise ValueError(f"plan(world): at most {_MOST_RANKS} ranks can be planned, got {ranks}")
+    link.check(ranks)
+    tree, cluster = without_values(params), Cluster("plan", pipeline, shape, nodes, backend, link)
+    initial, steps = pipeline.init(tree), _choose_steps(pipeline, step)
+    sending = [each for each in steps if not pipeline.quiet(each)] or [steps[0]]
+    states = [skip_to_step(pipeline, initial, each) for each in sending]
+    cases = [(pipeline, tree, state, cluster, link, codec_speed, check) for state in states]
+    with torch.no_grad():
+        try:
+            plans = [
+                (None if every_rank else _one_for_all(every_rank is False, *case)) or _each_rank(*case)
+                for case in cases
+            ]
+        except RuntimeError as error:
+            if "meta" not in str(error).lower():
+                raise
+            raise PipelineError(
+                f"plan: {pipeline!r} looks at values, and a plan has none: {str(error).splitlines()[0]}; use "
+                "simulate(..., link=link) with real tensors instead"
+            ) from error
+    peak = functools.partial(estimate_peak, pipeline, tree, states, cluster)
+    total = functools.reduce(_add_plans, map(_wait_for_host, plans))
+    return replace(total, steps=len(steps), state_bytes=count_bytes(initial), _estimate_peak=peak)
+
+
+def _choose_steps(pipeline: Pipeline, step: int | None) -> range:
+    if step is None and pipeline.period > 1 and (pipeline.quiet(0) or pipeline.in_fragments):
+        return range(2 * pipeline.period, 3 * pipeline.period)  # earlier rounds also compare the replicas
+    return range(step or 0, (step or 0) + 1)
+
+
+def _wait_for_host(cost: Plan) -> Plan:
+    if cost.host_seconds <= cost.seconds:
+        return cost
+    return replace(cost, seconds=cost.host_seconds, stages=cost.stages | {"host": cost.host_seconds - cost.seconds})
+
+
+def _add_plans(first: Plan, second: Plan) -> Plan:
+    counts: dict[str, Any] = {
+        name: [a + b for a, b in zip(getattr(first, name), getattr(second, name), strict=True)]
+        for name in ("bytes", "messages", "rounds", "agreement_bytes")
+    }
+    stages = {name: first.stages.get(name, 0) + second.stages.get(name, 0) for name in first.stages | second.stages}
+    seconds, every_rank = first.seconds + second.seconds, first.every_rank and second.every_rank
+    counts["host_seconds"] = first.host_seconds + second.host_seconds
+    return replace(first, seconds=seconds, stages=stages, timeline=None, every_rank=every_rank, **counts)
+
+
+def _each_rank(
+    pipeline: Pipeline, tree: Any, state: State, cluster: Cluster, link: Link, speed: Any, check: Any
+) -> Plan:
+    """Simulate all ranks."""
+    n, axes = cluster.size, None if None in cluster.shape else cluster.shape
+    where: dict[str, Any] = {"axes": axes, "link": link, "nodes": cluster.labels, "backend": cluster.backend}
+    run = simulate(pipeline, [tree] * n, [state] * n, check=check, codec_speed=speed, **where)
+    assert run.seconds is not None  # noqa: S101
+    assert run.stages is not None  # noqa: S101
+    last = max(range(n), key=run.seconds.__getitem__)
+    counts = run.bytes, run.messages, run.rounds, run.agreement_bytes
+    host = max(run.host_seconds or [0.0])
+    return Plan(pipeline, n, run.seconds[last], run.stages[last], *counts, timeline=run.timeline, host_seconds=host)
+
+
+def _one_for_all(
+    must: bool,
+    pipeline: Pipeline,
+    tree: Any,
+    state: State,
+    cluster: Cluster,
+    link: Link,
+    speed: Any,
+    check: Any,
+) -> Plan | None:
+    """Run one rank, and others where that is quick; None where all should be simulated: few, or ranks that differ."""
+    shape_cache = ShapeCache()
+
+    def run(rank: int, replays: int | None = None) -> OneRank:
+        one = OneRank(cluster, rank, link, Speeds(speed), replays=replays)
+        with shape_cache:
+            one.run(pipeline, tree, state, check)
+        return one
+
+    n = cluster.size
+    try:
+        ranks = [run(0)]
+    except NotAlikeError as error:
+        if must or n > _MANY_RANKS:
+            raise PipelineError(
+                f"plan: one of {n} ranks cannot stand for all: {error}; plan a smaller world, or give every_rank=True "
+                "and time"
+            ) from error
+        return None
+    if not must and ranks[0].traffic.messages * n <= _FEW_MESSAGES:
+        return None
+    work = ranks[0].made + _LEAF_MESSAGES * len(flatten(tree)[0])
+    if (work + ranks[0].traffic.rounds) * n <= 10 * _FEW_MESSAGES:
+        ranks += [run(rank) for rank in range(1, n)]
+    elif not ranks[0].even and work * n <= 10 * _FEW_MESSAGES:  # for exact counts; the times hardly differ
+        ranks += [run(rank, replays=0) for rank in range(1, n)]
+    last = max(ranks, key=lambda rank: rank.time)
+    sent = [rank.traffic for rank in ranks] * (n // len(ranks))
+    host = max(rank.host_seconds for rank in ranks)
+    return Plan(pipeline, n, last.time, dict(last.stages), **by_rank(sent), every_rank=False, host_seconds=host)
+
+
+def _shape(world: Any) -> dict[Any, int]:
+    shape = dict(world) if isinstance(world, Mapping) else {None: world}
+    if not shape:
+        raise ValueError("plan(world): expected a number of ranks, or dims with their sizes, got no dims")
+    for axis, size in shape.items():
+        whole_number("plan(world)" if axis is None else f"plan(world): {axis!r}", size)
+    return shape

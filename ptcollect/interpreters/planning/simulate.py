@@ -1,0 +1,310 @@
+"""Performs pipelines on n virtual ranks in one thread, without a process group, bit-equal to the engine."""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from collections.abc import Callable, Generator, Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, Generic, Literal
+
+import torch
+from typing_extensions import TypeVar
+
+from ptcollect.errors import PeerLostError, PipelineError
+from ptcollect.foundation.compiling import eager
+from ptcollect.foundation.leaves.traced import has_tangent, strip_derivatives
+from ptcollect.foundation.options import Options
+from ptcollect.foundation.profiling import Tracer, traced
+from ptcollect.foundation.state.layout import State
+from ptcollect.foundation.torch_internals.func import in_transform, suspend_transforms
+from ptcollect.interpreters.planning.clock import Clock, Label, Wait
+from ptcollect.interpreters.planning.cluster import Backend, Cluster
+from ptcollect.interpreters.planning.link import Link
+from ptcollect.interpreters.planning.network import Network, Waiting, WaitingForAll, WaitingForMail, members
+from ptcollect.interpreters.planning.speed import CodecSpeed, Speeds
+from ptcollect.interpreters.planning.timeline import Span, Timeline
+from ptcollect.interpreters.step.call import call
+from ptcollect.interpreters.step.host_cost import estimate_host_seconds
+from ptcollect.interpreters.step.schedule import Posted, Task, drive
+from ptcollect.interpreters.step.traffic import Traffic, by_rank
+from ptcollect.reducers.averaging import split_evenly
+from ptcollect.stages.comm.collectives import Collective
+from ptcollect.stages.comm.requests import AllReduce, Exchange, Request
+from ptcollect.stages.pipeline import Pipeline, read_pipeline
+
+Tree = TypeVar("Tree", default=Any)  # the default keeps a bare `Simulation` valid under --strict
+
+
+@dataclass(frozen=True)
+class Simulation(Generic[Tree]):
+    """The results and traffic of `simulate`, as lists indexed by rank.
+
+    >>> import torch, ptcollect as pc
+    >>> run = pc.simulate(
+    ...     pc.ring_reduce(), [torch.tensor([1.0, 10.0]), torch.tensor([3.0, 30.0])]
+    ... )
+    >>> run.trees[1], run.bytes[1], run.messages[1], run.rounds[1]
+    (tensor([ 2., 20.]), 8, 2, 2)
+    """
+
+    trees: list[Tree]
+    """The synchronized trees."""
+    states: list[State]
+    """The states for the next step."""
+    bytes: list[int]
+    """Payload bytes sent."""
+    messages: list[int]
+    """Payload messages sent."""
+    rounds: list[int]
+    """Exchanges and collectives made."""
+    agreement_bytes: list[int]
+    """Bytes of metadata sent for the consistency check."""
+    seconds: list[float] | None = None
+    """Each rank's simulated completion time; needs a `link`."""
+    stages: list[dict[str, float]] | None = None
+    """Each rank's `seconds`, broken down into waiting time by stage and compute time by codec; needs a `link`."""
+    timeline: Timeline | None = None
+    """The simulated times of all messages and computation; needs a `link`."""
+    host_seconds: list[float] | None = field(default=None, repr=False)
+    """Each rank's estimated host overhead, not part of `seconds`; needs a `link`. See `Plan.host_seconds`."""
+
+
+@eager
+def simulate(
+    pipeline: Pipeline | str,
+    trees: Sequence[Tree],
+    states: Sequence[State] | None = None,
+    *,
+    axes: Mapping[str, int] | None = None,
+    weights: Sequence[float] | None = None,
+    loss_scale: float | Callable[[], float] | None = None,
+    missing: Literal["error", "zeros"] = "error",
+    check: Literal["every_step", "off"] = "every_step",
+    link: Link | None = None,
+    codec_speed: CodecSpeed | str | Path | None = None,
+    nodes: int | Sequence[int | str] | None = None,
+    backend: Backend = "gloo",
+) -> Simulation[Tree]:
+    """Run `pipeline` on ``len(trees)`` virtual ranks in this process.
+
+    The ranks run the same code as under torch.distributed, including the consistency check. Results match real ranks
+    bitwise, or up to rounding with native collectives such as `all_reduce`. No process group is needed.
+
+    Args:
+        pipeline: the pipeline to run, or its text for `parse`.
+        trees: one tree per rank; left unchanged.
+        states: one state per rank, from `Pipeline.init` or an earlier simulation; by default the initial state.
+        axes: dims of a mesh and their sizes, outermost first, as in ``{"node": 2, "local": 4}``; ranks are numbered
+            row by row. None: one unnamed dim.
+        weights: the number of samples in each rank's tree; None: equal weights.
+        loss_scale: as in `RunOptions`.
+        missing: as in `RunOptions`.
+        check: as in `RunOptions`.
+        link: the network model; messages then take time on a virtual clock, as in `plan`. None: no timing.
+        codec_speed: as in `plan`, for the computation between messages.
+        nodes: the number of consecutive ranks in a node, or the node of each rank, as in ``[0, 0, 0, 1, 1]``. None:
+            those of a `two_level` link, and otherwise one node.
+        backend: with ``"nccl"``, buckets and algorithms are chosen as for tensors on GPUs, wherever the trees are.
+
+    Returns:
+        A `Simulation`.
+
+    Raises:
+        ValueError: `trees` is empty, or the lengths of the arguments do not match.
+        PipelineError: the ranks deadlock (the message lists each waiting rank, its peers and its round), or a message
+            does not have the length that its receiver expects.
+        PtcollectError: any error that real ranks would raise; the first one that another rank's failure did not cause.
+
+    >>> import torch, ptcollect as pc
+    >>> grads = [{"w": torch.ones(2)}, {"w": torch.zeros(2)}]
+    >>> pc.simulate(pc.ring_reduce(), grads).trees[0]
+    {'w': tensor([0.5000, 0.5000])}
+    """
+    pipeline = read_pipeline("simulate", pipeline, trees, takes="pipeline, trees")
+    n = len(trees)
+    shape = dict(axes) if axes is not None else {None: n}
+    if n == 0:
+        raise ValueError("simulate: expected one tree per rank, got none")
+    if math.prod(shape.values()) != n:
+        raise ValueError(f"simulate: axes {dict(axes or {})} make {math.prod(shape.values())} ranks, got {n} trees")
+    for name, values in (("states", states), ("weights", weights)):
+        if values is not None and len(values) != n:
+            raise ValueError(f"simulate: expected {n} {name}, one per tree, got {len(values)}")
+    if in_transform() or has_tangent((trees, states, weights)):
+        trees, states, weights = strip_derivatives((trees, states, weights))
+    if states is None:
+        with suspend_transforms():
+            states = [pipeline.init(tree, differentiable=False) for tree in trees]
+    network, cluster = Network(), Cluster("simulate", pipeline, shape, nodes, backend, link)
+    same = {"loss_scale": loss_scale, "missing": missing, "check": check}
+    options = [Options.read({**same, "weight": None if weights is None else weights[r]}) for r in range(n)]
+    calls = [(network, cluster, r, pipeline, trees[r], states[r], options[r]) for r in range(n)]
+    if link is None:
+        if codec_speed is not None:
+            raise ValueError("simulate: codec_speed is for the clock that a link gives; pass link=Link(...) too")
+        return Simulation(**_run([_Rank(*each) for each in calls]))
+    link.check(n)
+    clock, speeds = Clock(link, n), Speeds(codec_speed)
+    ranks = [_TimedRank(clock, speeds, *each) for each in calls]
+    round_trip = link._find_longest_latency(n)
+    for rank in ranks:
+        rank.endpoint.assume_round_trip(round_trip)
+    found = _run(ranks, clock)
+    seconds, stages = [rank.time for rank in ranks], [dict(rank.stages) for rank in ranks]
+    host = [rank.host_seconds for rank in ranks]
+    return Simulation(**found, seconds=seconds, stages=stages, timeline=clock.timeline, host_seconds=host)
+
+
+@torch.no_grad()
+@suspend_transforms()
+def _run(ranks: Sequence[_Rank], clock: Clock | None = None) -> dict[str, Any]:
+    """Let every rank go on as far as it can, until all have ended, one fails, or none can go on."""
+    try:
+        if clock is not None:
+            clock.run()
+        while sum(rank.advance() for rank in ranks):
+            pass  # somebody got on
+        failures = [rank.failure for rank in ranks if rank.failure is not None]
+        if failures:
+            raise next((error for error in failures if not isinstance(error, PeerLostError)), failures[0])
+        if not all(rank.ended for rank in ranks):
+            waiting = "\n".join(f"  {rank.waits_for()}" for rank in ranks)
+            raise PipelineError(f"deadlock: no rank can go on\n{waiting}")
+        trees, states = map(list, zip(*(rank.result for rank in ranks), strict=True))
+        return {"trees": trees, "states": states, **by_rank([rank.traffic for rank in ranks])}
+    finally:
+        for rank in ranks:
+            rank.steps.close()
+
+
+class _Rank:
+    """One virtual rank."""
+
+    tracer: Tracer | None = None
+
+    def __init__(
+        self,
+        network: Network,
+        cluster: Cluster,
+        rank: int,
+        pipeline: Pipeline,
+        tree: Any,
+        state: State | None,
+        options: Options,
+    ) -> None:
+        self.network, self.cluster = network, cluster
+        self.rank = rank
+        self.groups = {axis: members(cluster.shape, rank, axis) for axis in cluster.shape}
+        self.traffic = Traffic()
+        self.started: defaultdict[range, int] = defaultdict(int)
+        self.endpoint = endpoint = cluster.make_endpoint(rank, f"rank {rank}", tree)
+        self.steps: Generator[Posted, None, Any] = drive(call(pipeline, tree, state, endpoint, options), self._post)
+        self.handle: Waiting | None = None
+        self.ended = False
+        self.result: Any = None
+        self.failure: Exception | None = None
+
+    def advance(self) -> bool:
+        """Go on as far as possible; whether anything happened."""
+        moved = False
+        while not self.ended and (self.handle is None or self.handle.ready()):
+            moved = True
+            self.step()
+        return moved
+
+    def step(self) -> None:
+        """Go on to the next wait."""
+        try:
+            with traced(self.tracer):
+                self.handle = next(self.steps)  # type: ignore[assignment]
+        except StopIteration as end:
+            self.ended, self.result = True, end.value
+        except Exception as error:
+            self.ended, self.failure = True, error
+
+    def waits_for(self) -> str:
+        """What this rank is waiting for, in words."""
+        return (
+            f"rank {self.rank} waits for {self.handle.describe()}"
+            if self.handle and not self.ended
+            else f"rank {self.rank} has ended"
+        )
+
+    def _post(self, request: Request[Any], task: Task) -> Waiting:
+        group = self.groups.get(request.about.axis) or next(iter(self.groups.values()))
+        me = group.index(self.rank)
+        self.traffic.count(request, me, len(group))
+        if isinstance(request, Collective):
+            request = request.as_exchange()
+        if isinstance(request, Exchange):
+            return WaitingForMail(self.network, request, task, group, me)
+        assert isinstance(request, AllReduce)  # noqa: S101  (the driver posts nothing else)
+        self.started[group] += 1
+        return WaitingForAll(self.network, request, task, group, me, self.started[group])
+
+
+class _TimedRank(_Rank, Tracer):
+    """One virtual rank with a clock of its own, which shows `time`."""
+
+    def __init__(self, clock: Clock, speeds: Speeds, *call: Any) -> None:
+        super().__init__(*call)
+        self.clock = clock
+        self.speeds = speeds
+        self.tracer = self
+        self.time = self.host_seconds = 0.0
+        self.stages: defaultdict[str, float] = defaultdict(float)
+        clock.at(0.0, self.go_on)
+
+    def go_on(self) -> None:
+        """Go on until something is not done yet."""
+        while not self.ended:
+            if self.handle is not None:
+                wait, stage = self.handle.wait, self.handle.request.about.stage
+                if wait.done_at is None:
+                    wait.then = lambda time: self.clock.at(max(time, self.time), self.go_on)
+                    return
+                self._pass(wait.done_at, stage, f"{stage}, round {self.handle.round}", waits=True)
+            self.step()
+
+    def trace_work(self, what: str, numbers: int) -> None:
+        """Let time pass for work."""
+        self._pass(self.time + self.speeds.seconds(what, numbers), what, what, waits=False)
+
+    def _pass(self, until: float, stage: str, name: str, *, waits: bool) -> None:
+        if until > self.time:
+            self.stages[stage] += until - self.time
+            self.clock.timeline.spans.append(Span(self.rank, self.time, until, name, waits))
+            self.time = until
+
+    def _post(self, request: Request[Any], task: Task) -> Waiting:
+        handle = super()._post(request, task)
+        self.host_seconds += estimate_host_seconds(request, in_stream=self.cluster.in_stream)
+        label = Label(request.about.stage, request.about.leaf, task.round)
+        if isinstance(handle, WaitingForMail):
+            self._time_exchange(handle, label)
+        else:
+            self._time_all_reduce(handle, label)
+        return handle
+
+    def _time_exchange(self, mail: WaitingForMail, label: Label) -> None:
+        mail.wait = Wait(len(mail.sends) + len(mail.boxes), self.time)
+        for box in mail.boxes.values():
+            self.clock.receive(box, self.time, mail.wait.part)
+        # Connections share a port; one after another, around the ranks from here, messages take as long altogether.
+        for peer in sorted(mail.sends, key=lambda peer: (peer - mail.me) % len(mail.group)):
+            box, size = mail.sends[peer][0], mail.request.send[peer].data.numel()
+            self.clock.send(box, self.rank, mail.group[peer], size, self.time, label, mail.wait.part)
+
+    def _time_all_reduce(self, handle: WaitingForAll, label: Label) -> None:
+        group, tensor, waiting = handle.group, handle.request.tensor, self.network.waiting[handle.key]
+
+        def join() -> None:
+            waiting[handle.me] = handle.wait
+            if len(waiting) == len(group):
+                sizes = [(b - a) * tensor.element_size() for a, b in split_evenly(tensor.numel(), len(group))]
+                done = [waiting[place].part for place in range(len(group))]
+                self.clock.ring(group, sizes, label, done)
+
+        self.clock.at(self.time, join)

@@ -1,0 +1,93 @@
+"""How long a rank's own work takes, for plans: so many numbers a second, by codec."""
+
+from __future__ import annotations
+
+import functools
+import warnings
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from ptcollect.codecs import Codec, by_name
+from ptcollect.interpreters.planning.json_files import find_similar, read_json
+from ptcollect.parsing import parse
+
+CodecSpeed = Mapping[str, "tuple[float, float] | float"]
+"""Codec -> numbers per second that it encodes, and decodes (or adds)."""
+
+
+class Speeds:
+    """Seconds of work, by what is done.
+
+    A codec is found by its code (``"int8(block=64)"``), then by its name (``"int8"``); numbers that travel as they are
+    by their dtype (``"float32"``). ``"copy"`` is every pass that writes fresh memory, as packing does; ``"multiply"``
+    counts those of `low_rank` and `tiles`, ``"orthonormal"`` the numbers in its bases. What is not named costs
+    nothing.
+    """
+
+    def __init__(self, speed: CodecSpeed | str | Path | None) -> None:
+        self.table = read_json(speed, _from_json) if isinstance(speed, (str, Path)) else _checked(speed or {})
+        self._rate = functools.cache(self._seconds_per_number)
+
+    def seconds(self, what: str, numbers: int) -> float:
+        """How long `what` takes on so many numbers."""
+        return numbers * self._rate(what)
+
+    def _seconds_per_number(self, what: str) -> float:
+        kind, _, codec = what.partition(" ")
+        plain = codec.partition("(")[0]
+        for name in (codec, plain, f"{plain}()") if codec else (kind,):
+            if name in self.table:
+                return 1 / self.table[name][kind == "decode"]
+        return 0.0
+
+
+def _checked(speed: Mapping[str, Any]) -> dict[str, tuple[float, float]]:
+    table = {}
+    for name, rates in speed.items():
+        pair = rates if isinstance(rates, (tuple, list)) else (rates, rates)
+        if len(pair) != 2 or not all(isinstance(rate, (int, float)) and rate > 0 for rate in pair):
+            raise ValueError(
+                f"codec_speed[{name!r}]: expected (numbers encoded per second, numbers decoded), got {rates!r}"
+            )
+        table[_normalize_name(name)] = (float(pair[0]), float(pair[1]))
+    return table
+
+
+def _normalize_name(name: str) -> str:
+    """Return `name` as the codec prints itself, since speeds are looked up by that text."""
+    factory, called, _ = name.partition("(")
+    if not called:
+        if name not in ("copy", "multiply", "orthonormal") and not _is_dtype(name):
+            by_name(name)  # raises, with the names that exist
+        return name
+    try:
+        return repr(parse(name))
+    except ValueError as error:
+        if find_similar(factory, Codec.known):
+            warnings.warn(f"codec_speed[{name!r}] applies only to a custom codec that prints so: {error}", stacklevel=2)
+        return name
+
+
+def _is_dtype(name: str) -> bool:
+    return isinstance(getattr(torch, name, None), torch.dtype)
+
+
+def _from_json(found: Any) -> dict[str, tuple[float, float]]:
+    """A mapping as JSON, or what ``bench --json`` has written."""
+    if not isinstance(found, dict):
+        kind = type(found).__name__
+        raise TypeError(f"expected a mapping from codec to numbers per second, got a {kind}")
+    if "codecs" not in found:
+        return _checked(found)
+    # Gigabytes of float32 a second; none where a codec failed.
+    try:
+        rows = found["codecs"]
+        rates = {(row["codec"], row["operation"]): (row["gigabytes_per_second"] or 0) * 1e9 / 4 for row in rows}
+        pairs = {name: (rate, rates[name, "decode"]) for (name, op), rate in rates.items() if op == "encode" and rate}
+    except (KeyError, TypeError) as error:
+        raise ValueError(f'"codecs": expected the rows that bench --json writes ({error!r})') from None
+    copied = rates.get(("none", "copy"))
+    return pairs | ({"copy": (copied, copied)} if copied else {})

@@ -1,0 +1,188 @@
+"""Performs pipelines on torch.distributed: finds the communicator of the user's group, and ends it in time.
+
+Communicators hold connections and threads of gloo. They are closed when the user's group is destroyed and before the
+process ends, and a forked child leaves those of its parent alone.
+"""
+
+from __future__ import annotations
+
+import atexit
+import ctypes
+import gc
+import os
+import threading
+from collections.abc import Callable, Iterable, Mapping
+from concurrent.futures import Future
+from functools import partial
+from typing import Any
+from weakref import WeakValueDictionary
+
+import torch
+from torch import Tensor
+
+from ptcollect.foundation.compiling import eager
+from ptcollect.foundation.options import Group, Options, Peers
+from ptcollect.foundation.pending import Pending
+from ptcollect.foundation.state.layout import State
+from ptcollect.foundation.torch_internals.destruction import call_after_destruction
+from ptcollect.interpreters.runtime.communicator import Communicator
+from ptcollect.interpreters.runtime.process_groups import members_of
+from ptcollect.interpreters.step.arrivals import Arrivals, refuse_to_wait
+from ptcollect.interpreters.step.control import Control, Reply
+from ptcollect.kernels.pool import release_idle_blocks
+from ptcollect.stages.pipeline import Pipeline
+
+
+def connect(group: Group | None, devices: Iterable[torch.device] = ()) -> None:
+    """Connect the private groups of `group` now, unless it has been used. All its ranks must call this.
+
+    Args:
+        group: as for a call.
+        devices: where the tensors of later calls are. By default, the CPU if the group has a backend for it.
+
+    Raises:
+        PeerLostError: not all ranks came.
+    """
+    _communicator_of(group).connect(set(devices))
+
+
+def run(pipeline: Pipeline, tree: Any, state: State | None, options: Mapping[str, Any]) -> tuple[Any, State]:
+    """Perform one call and wait for it."""
+    read = Options.read(options)
+    if pipeline.prefetches and read.weight is None:
+        communicator = _communicator(pipeline, read)
+        if len(communicator.dims) == 1:
+            return communicator.run_beside(pipeline, tree, state, read)
+    result: tuple[Any, State] = _communicator(pipeline, read).run(pipeline, tree, state, read)
+    return result
+
+
+def start(pipeline: Pipeline, tree: Any, state: State | None, options: Mapping[str, Any]) -> Pending:
+    """Start one call."""
+    read = Options.read(options)
+    communicator = _communicator(pipeline, read)
+    check = partial(refuse_to_wait, list(communicator.queue.passes))  # for what is before it in the queue
+    return Pending(communicator.start(pipeline, tree, state, read), check)
+
+
+def start_in_backward(
+    pipeline: Pipeline, arrivals: Arrivals, state: State | None, options: Mapping[str, Any]
+) -> Future[tuple[Any, State]]:
+    """Start one call, on leaves that a backward pass delivers meanwhile."""
+    read = Options.read(options)
+    tree = {path: like if path in arrivals.usage.paths else None for path, like in arrivals.like.items()}
+    return _communicator(pipeline, read).start(pipeline, tree, state, read, arrivals)
+
+
+@eager
+def send_control(control: Control, options: Mapping[str, Any]) -> Reply:
+    """Perform a control message and wait for it."""
+    read = Options.read({**options, "missing": "zeros"})
+    reply: Reply = _communicator_of(read.group).run(control, control.leaves, None, read)
+    return reply
+
+
+def start_control(control: Control, group: Group | None) -> None:
+    """Start a control message whose reply is not needed."""
+    _communicator_of(group).start(control, control.leaves, None, Options(group, missing="zeros"))
+
+
+class _Communicators:
+    """Those of this process."""
+
+    def __init__(self) -> None:
+        self.begin()
+
+    def begin(self) -> None:
+        """There are none yet."""
+        self.of_groups: dict[Any, Communicator] = {}
+        self.alone = Communicator([])  # for pipelines that send nothing, and so need no group
+        self.lock = threading.RLock()
+
+
+_here = _Communicators()
+
+
+def compared_in(group: Group | None) -> WeakValueDictionary[int, Tensor]:
+    """The parameters that ranks of `group` have compared, by id."""
+    return _communicator_of(group).compared
+
+
+def follow_steps(group: Group | None, count_steps: Callable[[], int | None]) -> None:
+    """Report `count_steps`, the number of this rank's local steps, when ranks of `group` wait for each other."""
+    _communicator_of(group).stalls.count_steps = count_steps
+
+
+def count_calls(ranks: frozenset[int]) -> int:
+    """Return how many calls this process has started on groups that include the global `ranks`."""
+    communicators = list(_here.of_groups.values())
+    return sum(each.calls for each in communicators if any(map(ranks.issubset, each.endpoint.ranks.values())))
+
+
+def describe_transport(group: Group | None) -> str:
+    """Return what has carried the CPU tensors of `group` so far."""
+    return ", ".join(private.host.name for private in list(_communicator_of(group).private.values()))
+
+
+def release_prefetched(meter: object) -> None:
+    """Forget the calls that the handle with `meter` began and has not used. Those in flight still run to their end."""
+    for communicator in list(_here.of_groups.values()):
+        communicator.begun[:] = [call for call in communicator.begun if call.meter is not meter]
+
+
+def _communicator(pipeline: Pipeline, options: Options) -> Communicator:
+    alone = not pipeline.needs_group and options.weight is None
+    return _here.alone if alone else _communicator_of(options.group)
+
+
+def _communicator_of(group: Group | None) -> Communicator:
+    dims = members_of(group)
+    key = tuple((members.axis, members.group) for members in dims)
+    with _here.lock:
+        if key not in _here.of_groups:
+            call_after_destruction(_end_those_of_destroyed_groups)
+            _end_those_of_destroyed_groups()  # torchft replaces its groups without telling torch
+            if isinstance(group, Peers):
+                leave(group.me)
+            _here.of_groups[key] = Communicator(dims)
+        return _here.of_groups[key]
+
+
+def _end_those_of_destroyed_groups() -> None:
+    with _here.lock:
+        keys = [key for key, each in _here.of_groups.items() if not all(dim.exist for dim in each.dims.values())]
+        for communicator in map(_here.of_groups.pop, keys):
+            communicator.finish_calls()
+            communicator.end("its process group was destroyed")
+        if keys and not _here.of_groups:
+            release_idle_blocks()
+
+
+def leave(me: str) -> None:
+    """End the connections to the `Peers` among which this process is `me`; whoever waits for it there hears at once."""
+    with _here.lock:
+        for key, communicator in list(_here.of_groups.items()):
+            if any(isinstance(peers, Peers) and peers.me == me for _, peers in key):
+                del _here.of_groups[key]
+                communicator.end("it has left these peers")
+
+
+@atexit.register
+def _end_all() -> None:
+    """End while the interpreter is whole: gloo aborts a process that ends before its threads."""
+    for communicator in [*_here.of_groups.values(), _here.alone]:
+        communicator.end("its process ended")
+
+
+def _begin_anew() -> None:
+    """In a forked child: its copies of the parent's connections have no threads behind them.
+
+    To close them would close the parent's, and to free them would wait for those threads for ever.
+    """
+    ctypes.pythonapi.Py_IncRef(ctypes.py_object(_here.of_groups))  # nothing frees them now, nor the interpreter's end
+    gc.freeze()  # nor those that were garbage already, torch's own among them
+    _here.begin()
+
+
+if hasattr(os, "register_at_fork"):  # not on Windows, which cannot fork
+    os.register_at_fork(after_in_child=_begin_anew)

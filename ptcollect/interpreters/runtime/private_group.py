@@ -1,0 +1,207 @@
+"""The engine's own group beside the user's, created by its members at first use or by `engine.connect`.
+
+It is dropped when a call fails: the peers' transfers then fail at once, the user's group stays usable, and the next
+call creates another. It always has a transport for control messages and CPU tensors, and one for each device whose
+tensors the user's group sends from there. A collective among some of the ranks gets a further one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from time import monotonic
+
+import torch
+from torch.distributed.distributed_c10d import PrefixStore, Store
+
+from ptcollect.errors import PeerLostError
+from ptcollect.foundation.value import fingerprint
+from ptcollect.interpreters.runtime.connecting import await_transport
+from ptcollect.interpreters.runtime.generations import Generations, is_superseded
+from ptcollect.interpreters.runtime.notes import Note, Notes, Silence, ask_store
+from ptcollect.interpreters.runtime.process_groups import Invited, Members
+from ptcollect.interpreters.runtime.transports import choice
+from ptcollect.interpreters.runtime.transports.shared_memory import SharedMemoryTransport
+from ptcollect.interpreters.runtime.transports.stream_ordered import StreamOrderedTransport, close_together
+from ptcollect.interpreters.runtime.transports.transport import Transport, first_line
+from ptcollect.stages.comm.nodes import Nodes
+
+_LOOK = 0.25  # seconds
+_GLANCE = 1.0  # seconds
+_LONGEST_LOOK = 3.0  # seconds
+_PROBE_SECONDS = 1.0
+_GLOO_ADVICE = "set GLOO_SOCKET_IFNAME to the interface between the hosts"
+_PEERS_ADVICE = "each member's port must be open to the others, at the address in host= or advertise="
+
+
+class _SupersededError(Exception):
+    """This rank is connecting among entries from an earlier life of the group."""
+
+
+class _LostError(Exception):
+    """A peer has left the user's group."""
+
+
+class PrivateGroup:
+    """The private group of one dimension of the user's group. It is usable after `connect`."""
+
+    host: Transport
+    """The transport for CPU tensors and control messages."""
+
+    def __init__(self, members: Members, owner: str, ended: Callable[[], bool]) -> None:
+        self.members = members
+        self.ended = ended  # whether nobody needs the group any more
+        self.timeout = members.timeout
+        self._prefix = f"ptcollect/{owner}/{members.axis or ''}/{members.size}"  # a world may grow or shrink
+        self.launched = False
+        """Whether the call under way has used a stream-ordered transport."""
+        self.is_dropped = False
+        self._failure: Note | None = None
+        self.nodes = Nodes(range(members.size))
+        """Which members share a node; none do until they have agreed otherwise."""
+        self._devices: dict[tuple[torch.device, tuple[int, ...]], StreamOrderedTransport] = {}
+        self._everyone = tuple(range(members.size))
+
+    def connect(self, on_meeting: Callable[[Store], None], *, is_for_control: bool) -> None:
+        """Connect the `host` transport. `on_meeting` receives the store of each generation in which this is tried."""
+        while True:
+            self._meet()
+            on_meeting(self.store)
+            with suppress(_SupersededError):
+                self.host = self._connect_host(is_for_control)
+                return
+
+    def _meet(self) -> None:
+        """Find the first generation that no member has given up, perhaps before this rank ever tried it."""
+        patience = self.timeout.total_seconds()
+        try:
+            generations = Generations(self.members.store, self._prefix, self.members.rank)
+            while True:
+                self.store: Store = ask_store(generations.enter_next, patience)
+                self.notes = Notes(self.store, patience)
+                asked = monotonic()
+                if self.notes.surely_read(patience) is None:
+                    # Looking for notes takes the store's connection, which a distant rank needs for connecting.
+                    self._look = min(max(_LOOK, 20 * (monotonic() - asked)), _LONGEST_LOOK)
+                    return
+        except (RuntimeError, Silence) as error:
+            raise PeerLostError(
+                f"{self.members.named(self.members.rank)} cannot ask the store where the ranks meet: "
+                f"{str(error) or f'no answer within {patience:g} s'}; its host, rank 0 or torchrun, may have ended",
+                gone=True,
+            ) from None
+
+    def _connect_host(self, is_for_control: bool) -> Transport:
+        members, store, has_peer_failed = self.members, self.store, partial(_has_note, self.notes)
+        next_probe = monotonic() + _PROBE_SECONDS
+
+        def connect(is_abandoned: Callable[[], bool]) -> Transport:
+            return choice.connect_host(members, store, is_abandoned, has_peer_failed, is_for_control)
+
+        def check() -> None:
+            nonlocal next_probe
+            is_stale = False
+            with suppress(RuntimeError, Silence):  # before the note, which a rank that fails leaves before it moves on
+                is_stale = ask_store(partial(is_superseded, store), self._look)
+            self._check_peers()
+            if is_stale:
+                raise _SupersededError
+            if monotonic() > next_probe:
+                next_probe = monotonic() + _PROBE_SECONDS
+                if (peer := members.find_lost_neighbor()) is not None:
+                    raise _LostError(f"{members.named(peer)} has closed its connections")
+
+        try:
+            return await_transport(connect, check, self._look)
+        except _SupersededError:
+            raise
+        except Exception as error:
+            me = members.named(members.rank)
+            self.notes.leave(Note(0, me, first_line(error)))
+            if isinstance(error, _LostError):
+                raise PeerLostError(
+                    f"{me} cannot connect: {error}; it may have exited or been killed", gone=True
+                ) from None
+            if not isinstance(error, (RuntimeError, OSError)):
+                raise
+            raise PeerLostError(
+                f"{me} found no connection to all {members.size} ranks of the group, for "
+                f"which it waits {members.patience.total_seconds():g} s: {str(error).splitlines()[0]}; did every rank "
+                f"make this call? If so, {_PEERS_ADVICE if isinstance(members, Invited) else _GLOO_ADVICE}",
+                gone=True,
+            ) from None
+
+    def _check_peers(self) -> None:
+        if self.ended() or self.is_dropped:
+            raise RuntimeError("this process ends")
+        if (note := self.notes.read(self._look)) is not None:
+            raise RuntimeError(f"{note.who} has given up: {note.why}")
+
+    def has_device_transport(self, device: torch.device) -> bool:
+        """Return whether tensors on `device` are sent without a copy to host memory."""
+        return choice.has_device_transport(self.members, device)
+
+    def open_device(self, device: torch.device, ranks: tuple[int, ...] | None = None) -> StreamOrderedTransport:
+        """Return the transport of `device` for a launch among `ranks`, by default all; they connect at first use."""
+        ranks = ranks or self._everyone
+        transport = self._devices.get((device, ranks))
+        self._raise_failure()
+        if transport is None:
+            # Ranks have different device indices, but use their devices in the same order.
+            number = sum(among == ranks for _, among in self._devices)
+            store = PrefixStore(f"device{number}/{fingerprint(str(ranks)).hex()}", self.store)
+            connect = partial(choice.connect_device, self.members, ranks, store, device)
+            transport = self._devices[device, ranks] = await_transport(connect, self._check_peers, self._look)
+        return transport
+
+    def begin_call(self) -> None:
+        """Follow a timeout that the user has changed."""
+        if (timeout := self.members.timeout) != self.timeout:
+            self.timeout = timeout
+            for transport in (self.host, *self._devices.values()):
+                transport.set_timeout(timeout)
+
+    def return_loans(self) -> None:
+        """Let peers reuse the shared memory that a call has finished with."""
+        if isinstance(self.host, SharedMemoryTransport):
+            self.host.return_loans()
+
+    def end_call(self) -> None:
+        """Raise if this call's launches were aborted. Otherwise they must now be allowed to finish."""
+        self._raise_failure()
+        self.launched = False
+        for transport in list(self._devices.values()):
+            transport.commit()
+
+    def _raise_failure(self) -> None:
+        if self._failure is not None:
+            raise PeerLostError(f"{self._failure.who} failed: {self._failure.why}")
+
+    def abort_if_peer_failed(self) -> None:
+        """Release a call that is blocked on the device. NCCL needs every rank to abort by itself."""
+        if self.launched and (note := self.notes.read(_LOOK)) is not None:
+            self._failure = note
+            self._close_devices()
+
+    def _close_devices(self) -> None:
+        transports, self._devices = self._devices, {}
+        close_together(list(transports.values()))
+
+    def flush(self) -> None:
+        """Let queued transfers finish before a normal end."""
+        self.host.flush()
+        if self._devices:
+            self.host.close()  # peers that go on to another call must not wait for this rank's devices
+        for transport in self._devices.values():
+            transport.flush()
+
+    def drop(self) -> None:
+        """Close every connection, so that peers fail at once, and let go."""
+        self.is_dropped = True
+        self.host.close()
+        self._close_devices()
+
+
+def _has_note(notes: Notes) -> bool:
+    return notes.read(_GLANCE) is not None

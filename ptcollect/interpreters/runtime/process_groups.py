@@ -1,0 +1,228 @@
+"""The user's groups, as the members of each of their dimensions see them."""
+
+from __future__ import annotations
+
+import socket
+from dataclasses import dataclass
+from datetime import timedelta
+from functools import cached_property
+from typing import Any
+from weakref import WeakKeyDictionary
+
+import torch
+import torch.distributed as dist
+from torch.distributed.device_mesh import DeviceMesh
+from torch.distributed.distributed_c10d import PrefixStore, Store
+
+from ptcollect.errors import PipelineError
+from ptcollect.foundation.options import Group, Peers
+from ptcollect.foundation.torch_internals import exists, groups
+from ptcollect.stages.comm.context import Axis
+
+
+@dataclass(frozen=True)
+class Members:
+    """One dimension of the user's group, from this rank's point of view."""
+
+    axis: str | None
+    group: Any
+    rank: int
+    global_ranks: tuple[int, ...]
+
+    @property
+    def size(self) -> int:
+        """Number of ranks."""
+        return len(self.global_ranks)
+
+    @property
+    def timeout(self) -> timedelta:
+        """The group's current timeout."""
+        return groups.get_timeout(self._options)
+
+    @cached_property
+    def _options(self) -> Any:
+        return groups.get_options(self.group, next(iter(self.backends)))
+
+    @property
+    def patience(self) -> timedelta:
+        """How long members wait for one another to connect."""
+        return self.timeout
+
+    @property
+    def host(self) -> str:
+        """The address of this machine at which gloo listens; "": that which torch finds."""
+        return ""
+
+    @property
+    def exist(self) -> bool:
+        """Whether the group has not been destroyed."""
+        return exists(self.group)
+
+    @cached_property
+    def store(self) -> Store:
+        """Where the members meet."""
+        store: Store = self.group.get_group_store()
+        return store
+
+    @cached_property
+    def backends(self) -> dict[str, str]:
+        """Device type -> the name of the group's backend for it."""
+        return groups.backends(self.group)
+
+    def backend(self, device: torch.device) -> str:
+        """What carries tensors on `device`: gloo, through the CPU, wherever the group has nothing better."""
+        name = self.backends.get(device.type, "gloo")
+        return name if device.type != "cpu" and groups.connects(name) else "gloo"
+
+    def find_lost_neighbor(self) -> int | None:
+        """Return an adjacent rank whose connection in the user's group has closed. Only gloo can tell.
+
+        Every lost rank has a neighbor that lives or is lost too, and a rank that notices tells all others.
+        """
+        if type(self) is not Members or self.backends.get("cpu") != "gloo":
+            return None
+        neighbors = sorted({(self.rank - 1) % self.size, (self.rank + 1) % self.size} - {self.rank})
+        return next((peer for peer in neighbors if groups.is_peer_closed(self.group, peer)), None)
+
+    def named(self, rank: int) -> str:
+        """Group rank `rank` as messages call it."""
+        other = self.global_ranks[rank]
+        return f"rank {rank}" if other == rank else f"rank {rank} (global rank {other})"
+
+
+class Invited(Members):
+    """Those of a `Peers`, whom torch.distributed does not know."""
+
+    group: Peers
+
+    @property
+    def timeout(self) -> timedelta:
+        return timedelta(seconds=self.group.timeout)
+
+    @property
+    def patience(self) -> timedelta:
+        return self.timeout if self.group.connect is None else timedelta(seconds=self.group.connect)
+
+    @property
+    def host(self) -> str:  # torch takes that of the host's name, which is 127.0.1.1 on Debian
+        store: Any = self.store
+        return self.group.host or own_address(store.underlying_store.host)
+
+    @property
+    def exist(self) -> bool:
+        return True
+
+    @cached_property
+    def store(self) -> Store:
+        address, _, prefix = self.group.store.partition("/")
+        return PrefixStore(prefix, _connected(address, self.patience))
+
+    @cached_property
+    def backends(self) -> dict[str, str]:
+        return {"cpu": "gloo"}
+
+    def named(self, rank: int) -> str:
+        return f"rank {rank} ({self.group.names[rank]})"
+
+
+@dataclass(frozen=True)
+class Unregistered(Members):
+    """Those of a group of which torch.distributed knows nothing, such as torchft's."""
+
+    given: dist.ProcessGroup
+
+    @property
+    def exist(self) -> bool:
+        return groups.unregistered(self.given) is self.group
+
+
+class BareGloo(Members):
+    """The members of a `ProcessGroupGloo` that no ProcessGroup wraps. It has no store, so it is used directly."""
+
+    @property
+    def exist(self) -> bool:
+        return True
+
+    @cached_property
+    def store(self) -> Store:
+        return groups.create_local_store()
+
+    @cached_property
+    def backends(self) -> dict[str, str]:
+        return {"cpu": "gloo"}
+
+
+def own_address(host: str) -> str:
+    """The address of this machine from which it reaches `host`."""
+    family, kind, _, _, place = min(socket.getaddrinfo(host, 80, type=socket.SOCK_DGRAM))  # by IPv4 if it can
+    with socket.socket(family, kind) as way:  # nothing is sent
+        way.connect(place)
+        return str(way.getsockname()[0])
+
+
+def _connected(address: str, patience: timedelta) -> Store:
+    """The store of that address, by a connection of its own: one that broke would stay broken.
+
+    Raises:
+        RuntimeError: it does not answer, for its host has ended, say.
+    """
+    host, _, port = address.rpartition(":")
+    return groups.open_tcp_store(host.strip("[]"), int(port), is_master=False, timeout=patience)
+
+
+def members_of(group: Group | None) -> list[Members]:
+    """The dimensions of `group`.
+
+    Raises:
+        PipelineError: torch.distributed is not initialised, or mesh dims have no names.
+        ValueError: this rank is not in the mesh.
+    """
+    if isinstance(group, DeviceMesh):
+        return _dims(group)
+    if isinstance(group, Peers):
+        # Their global ranks are none of torch.distributed's, over which a DTensor may be cut up.
+        return [Invited(None, group, group.names.index(group.me), tuple(range(-len(group.names), 0)))]
+    if isinstance(group, dist.ProcessGroupGloo):
+        return [BareGloo(None, group, group.rank(), tuple(range(-group.size(), 0)))]
+    own = None if group is None else groups.unregistered(group)
+    if own is not None and group is not None:
+        return [Unregistered(None, own, own.rank(), tuple(range(own.size())), group)]
+    if not dist.is_initialized():
+        raise PipelineError(
+            "no process group: torch.distributed is not initialised, so there is nobody to synchronise with; call "
+            "torch.distributed.init_process_group(...) first (under torchrun: with no arguments), or run n ranks in "
+            "this process with ptcollect.simulate(pipeline, trees)"
+        )
+    everyone: Any = dist.group.WORLD
+    return [_members(None, group or everyone)]
+
+
+_twin_counts: WeakKeyDictionary[Any, int] = WeakKeyDictionary()
+
+
+def join_twins(group: dist.ProcessGroup) -> Members:
+    """Return the members of `group` under a new axis name, since several communicators may meet in its store."""
+    _twin_counts[group] = _twin_counts.get(group, 0) + 1
+    return _members(f"twins {_twin_counts[group]}", group)
+
+
+def axes_of(group: Group | None) -> dict[str | None, Axis]:
+    """This rank's place on the dimensions of `group`."""
+    return {members.axis: Axis(members.rank, members.size) for members in members_of(group)}
+
+
+def _dims(mesh: DeviceMesh) -> list[Members]:
+    if mesh.get_coordinate() is None:
+        raise ValueError(f"group: this rank is not in {mesh}; call the pipeline on the members only")
+    names = mesh.mesh_dim_names
+    if mesh.ndim == 1:
+        return [_members(names[0] if names else None, mesh.get_group())]
+    if not names:
+        raise PipelineError(
+            f"group: {mesh} has {mesh.ndim} dims without names; give them mesh_dim_names, or pass a 1-D mesh"
+        )
+    return [_members(name, mesh.get_group(name)) for name in names]
+
+
+def _members(axis: str | None, group: dist.ProcessGroup) -> Members:
+    return Members(axis, group, group.rank(), tuple(dist.get_process_group_ranks(group)))

@@ -1,0 +1,180 @@
+"""Explains a long wait: what it is for, which ranks are missing, and which steps they are at.
+
+A rank whose status has not changed for a while writes it to the store, once. A rank that has waited for long
+reads the statuses of its peers. While calls and steps advance, the store is not used.
+
+Source: Horovod's stall inspector, which asks a coordinator instead.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from time import monotonic
+from typing import Any, Literal, NamedTuple, TypeAlias
+
+from torch.distributed.distributed_c10d import Store
+
+from ptcollect.interpreters.runtime.notes import Silence, ask_store
+from ptcollect.interpreters.runtime.process_groups import Members
+from ptcollect.interpreters.runtime.transfers import FromBackward, Transfer
+
+logger = logging.getLogger("ptcollect")
+
+LOG_SECONDS = 60.0
+"""The length of a wait that is logged. It is logged again whenever its length has doubled."""
+_STORE_SECONDS = 5.0
+_MOST_NAMES = 8
+
+Phase: TypeAlias = Literal["between calls", "backward", "communicating"]
+
+
+class Status(NamedTuple):
+    """What a rank is doing."""
+
+    call: int
+    """The number of calls that it has started on the group."""
+    phase: Phase
+    step: int | None
+    """The number of its local steps, if it takes any."""
+
+
+class Connecting(NamedTuple):
+    """The wait for a private group of `members`."""
+
+    members: Members
+
+    def __str__(self) -> str:
+        return "the first connection"
+
+
+class StallWatcher:
+    """Watches the calls on the groups `dims`; `look` must be called every second or so, from another thread."""
+
+    def __init__(self, name: str, dims: Sequence[Members]) -> None:
+        self._name = name
+        # The stores of other groups are local to the process, or may outlive their hosts.
+        self._dims = [members for members in dims if type(members) is Members]
+        self._stores: dict[Members, Store] = {}
+        self.awaited: Transfer | FromBackward | Connecting | None = None
+        """Set by the thread that waits, which also counts its `waits`."""
+        self.waits = 0
+        self.count_steps: Callable[[], int | None] = lambda: None
+        self._status, self._status_since = Status(0, "between calls", None), monotonic()
+        self._is_published = True
+        self._wait_id, self._wait_since, self._next_log = 0, 0.0, LOG_SECONDS
+
+    @property
+    def can_explain(self) -> bool:
+        """Whether the ranks have a store in common."""
+        return any(members.size > 1 for members in self._dims)
+
+    def use_store(self, members: Members, store: Store) -> None:
+        """Keep the statuses of `members` in the `store` of their private group, which has none from an earlier life."""
+        if members in self._dims:
+            self._stores[members], self._is_published = store, False
+
+    def look(self, call: int, phase: Phase) -> None:
+        """Publish this rank's status if it has lasted, and log its wait if that has."""
+        now, status = monotonic(), Status(call, phase, self.count_steps())
+        if status != self._status:
+            self._status, self._status_since, self._is_published = status, now, False
+        if not self._is_published and now - self._status_since >= self._find_quiet_seconds():
+            self._is_published = True
+            self._publish_status()
+        if self.waits != self._wait_id:
+            self._wait_id, self._wait_since, self._next_log = self.waits, now, LOG_SECONDS
+        elif now - self._wait_since >= self._next_log:
+            self._next_log *= 2
+            self._log_wait(now - self._wait_since)
+
+    def _log_wait(self, seconds: float) -> None:
+        if (awaited := self.awaited) is None or isinstance(awaited, FromBackward):
+            return
+        what, members = str(awaited), awaited.members
+        del awaited  # it keeps the private group alive, which a failure must be able to close
+        text = f"ptcollect: {self._name} has waited {seconds:.0f} s for {what}"
+        if reason := self._find_missing(members):
+            logger.warning("%s; %s", text, reason)
+        else:
+            logger.info("%s; no rank is known to be missing, so the link may be slow", text)
+
+    def explain_failure(self, members: Members) -> str:
+        """Return a likely cause of a failed wait for `members`, to be appended to the error; it may be empty."""
+        if reason := self._find_missing(members):
+            return f"; {reason}"
+        if (step := self.count_steps()) is not None:
+            return f". This rank is at step {step}; a rank that stops after fewer optimizer steps causes this too"
+        return ""
+
+    def _find_quiet_seconds(self) -> float:
+        """Return a time after which a status is published, well before a peer logs its wait or times out."""
+        return min([LOG_SECONDS / 2, *(members.timeout.total_seconds() / 4 for members in self._dims)])
+
+    def _publish_status(self) -> None:
+        def publish() -> None:
+            for members, store in list(self._stores.items()):
+                store.set(f"status/{members.rank}", json.dumps(self._status))
+
+        with suppress(RuntimeError, Silence):
+            ask_store(publish, _STORE_SECONDS)
+
+    def _find_missing(self, members: Members) -> str:
+        """Return which of `members` have not come to the running call; "" if all have, or if that is unknown."""
+        mine = self._status
+        # Ranks that came at about the same time as this one need time to publish too.
+        has_lasted = monotonic() - self._status_since >= 1.5 * self._find_quiet_seconds()
+        if members not in self._stores or mine.phase != "communicating" or not has_lasted:
+            return ""
+        keys = {f"status/{rank}": rank for rank in range(members.size) if rank != members.rank}
+        try:
+            found = ask_store(lambda: _read_entries(self._stores[members], list(keys)), _STORE_SECONDS)
+        except (RuntimeError, Silence):
+            return "the group's store does not answer; its host, rank 0 or torchrun, may have ended"
+        statuses = {members.named(rank): _parse_status(found.get(key)) for key, rank in keys.items()}
+        return describe_missing(mine, statuses)
+
+
+def describe_missing(mine: Status, others: Mapping[str, Status | None]) -> str:
+    """Return a description of those `others` that have not come to the call of `mine`; "" if there are none."""
+    missing = {name: place for name, status in others.items() if (place := _locate_rank(mine, status)) is not None}
+    if not missing:
+        return ""
+    listed = ", ".join(f"{name}{place}" for name, place in list(missing.items())[:_MOST_NAMES])
+    more = f" and {len(missing) - _MOST_NAMES} more" if len(missing) > _MOST_NAMES else ""
+    text = f"missing: {listed}{more}"
+    if mine.step is None:
+        return text
+    current = [status for name in missing if (status := others[name]) and status.call >= mine.call - 1]
+    if any(status.step not in (None, mine.step) for status in current):
+        return (
+            f"{text}. This rank is at step {mine.step}, so the ranks have probably taken unequal numbers of optimizer "
+            "steps; all must skip batches and stop training together"
+        )
+    return f"{text}. This rank is at step {mine.step}"
+
+
+def _locate_rank(mine: Status, theirs: Status | None) -> str | None:
+    """Return where a missing rank is, which may be unknown; None if it is not missing."""
+    if theirs is None or theirs.call < mine.call - 1:
+        return ""
+    if theirs.call >= mine.call:
+        return " (in its backward pass)" if (theirs.call, theirs.phase) == (mine.call, "backward") else None
+    if theirs.phase != "between calls":
+        return ""
+    return " (idle since the previous call)" if theirs.step is None else f" (last seen at step {theirs.step})"
+
+
+def _parse_status(text: bytes | None) -> Status | None:
+    return None if text is None else Status(*json.loads(text))
+
+
+def _read_entries(store: Any, keys: list[str]) -> dict[str, bytes]:
+    """Return the entries that exist. A store can only check for all of some keys, so this bisects them."""
+    if store.check(keys):
+        values = store.multi_get(keys) if store.has_extended_api() else map(store.get, keys)
+        return dict(zip(keys, values, strict=True))
+    half = len(keys) // 2
+    return _read_entries(store, keys[:half]) | _read_entries(store, keys[half:]) if half else {}

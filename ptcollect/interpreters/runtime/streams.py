@@ -1,0 +1,99 @@
+"""Asynchronous calls run in a side stream, so that computation does not wait for communication.
+
+Streams are ordered by events. The host never waits for them here.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator
+from concurrent.futures import Future
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
+from typing import Any
+
+import optree
+from torch import Tensor, accelerator, device, get_device_module
+
+from ptcollect.foundation.leaves.dtensors import local
+from ptcollect.foundation.leaves.tree import flatten
+from ptcollect.foundation.state.layout import State
+from ptcollect.foundation.torch_internals import get_sparse_parts
+
+
+class SideStreams(dict[device, Any]):
+    """One stream for each device, created at first use."""
+
+    def select(self, devices: Iterable[device]) -> list[Any]:
+        """Return the streams of those `devices` that have streams."""
+        accelerators = [each for each in devices if each.type not in ("cpu", "meta")]
+        return [self[each] for each in accelerators if hasattr(get_device_module(each), "Stream")]
+
+    def __missing__(self, key: device) -> Any:
+        return self.setdefault(key, get_device_module(key).Stream(key))
+
+
+class StreamFuture(Future[tuple[Any, State]]):
+    """The outcome of a call in side streams. It is done when all work is queued; `result` orders the streams."""
+
+    def __init__(self, streams: list[Any]) -> None:
+        super().__init__()
+        self._streams = streams
+        self._started = [_get_current(stream).record_event() for stream in streams]
+        self._finished: list[Any] = []
+
+    @contextmanager
+    def enter_streams(self) -> Iterator[None]:
+        """Queue work in the side streams, after all that the caller's streams held when the call was made."""
+        with ExitStack() as stack:
+            for stream, started in zip(self._streams, self._started, strict=True):
+                stack.enter_context(select_device(stream.device))
+                stream.wait_event(started)
+                stack.enter_context(get_device_module(stream.device).stream(stream))
+            yield
+
+    def record_end(self, tree: Any, state: State | None) -> None:
+        """Mark the end of the call's work. The memory of its inputs is not reused before that."""
+        self._finished = [stream.record_event() for stream in self._streams]
+        for stream in self._streams:
+            _record_use(tree, state, stream)
+
+    def result(self, timeout: float | None = None) -> tuple[Any, State]:
+        self.exception(timeout)
+        for stream, finished in zip(self._streams, self._finished, strict=False):
+            _get_current(stream).wait_event(finished)
+        tree, state = super().result()
+        for stream in self._streams:
+            _record_use(tree, state, _get_current(stream))
+        return tree, state
+
+
+def select_device(target: device) -> AbstractContextManager[object]:
+    """Make `target` the current device of this thread.
+
+    In a new thread that is device 0, and leaving a stream there would create a CUDA context on it.
+    """
+    current = accelerator.current_accelerator()
+    is_accelerator = current is not None and current.type == target.type
+    return accelerator.device_index(target.index) if is_accelerator else nullcontext()
+
+
+def find_leaves(tree: Any) -> Collection[Tensor]:
+    """Return the tensors of `tree`, or none if it is invalid: the call itself reports that, to all ranks."""
+    with suppress(TypeError, ValueError):
+        return flatten(tree, sparse=True)[0].values()
+    return ()
+
+
+def _get_current(stream: Any) -> Any:
+    return get_device_module(stream.device).current_stream(stream.device)
+
+
+def _record_use(tree: Any, state: Any, stream: Any) -> None:
+    target = stream.device
+    for leaf in (*find_leaves(tree), *optree.tree_leaves(state)):
+        if not isinstance(leaf, Tensor) or leaf.device != target:
+            continue
+        if leaf.is_sparse:
+            for part in get_sparse_parts(leaf):
+                part.record_stream(stream)
+        else:
+            (leaf if type(leaf) is Tensor else local(leaf)).record_stream(stream)

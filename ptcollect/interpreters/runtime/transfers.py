@@ -1,0 +1,183 @@
+"""Requests under way: what has been handed to a transport, and the waits for it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from datetime import timedelta
+from time import monotonic
+from typing import Any, TypeAlias
+
+import torch
+from torch import Tensor
+
+from ptcollect.errors import PeerLostError, PtcollectError
+from ptcollect.interpreters.runtime.notes import Note
+from ptcollect.interpreters.runtime.private_group import PrivateGroup
+from ptcollect.interpreters.runtime.transports.backend import is_network_error
+from ptcollect.interpreters.runtime.transports.transport import Operation, Transport, first_line
+from ptcollect.interpreters.step.metrics import Meter, waited
+from ptcollect.interpreters.step.schedule import Task
+from ptcollect.kernels.pool import allocate
+from ptcollect.stages.comm.collectives import Collective
+from ptcollect.stages.comm.requests import AllReduce, Arrival, Exchange, Packet, Request
+
+Lost: TypeAlias = "Callable[[str, Note | None, Request[Any]], Exception]"
+"""Makes the error for a transfer that failed, of what the network said and what a peer left word of."""
+
+_HEARSAY = 0.75  # seconds
+
+
+class Transfer:
+    """A request handed to a transport. Tensors of another device than the transport's are staged in host memory."""
+
+    def __init__(
+        self,
+        request: Request[Any],
+        task: Task,
+        group: PrivateGroup,
+        lost: Lost,
+        meter: Meter | None,
+        *,
+        through_host: bool,
+    ) -> None:
+        self.request, self.group, self.lost, self.meter = request, group, lost, meter
+        self.members, self.round, self.tag = group.members, task.round, task.tag
+        self.device: torch.device = request.tensor.device if isinstance(request, AllReduce) else request.device  # type: ignore[attr-defined]
+        self.in_stream = not through_host and self.device.type != "cpu" and group.has_device_transport(self.device)
+        """Whether waiting only orders the device's streams."""
+        group.launched |= self.in_stream  # even if this rank has nothing to launch: its peers expect a confirmation
+        if isinstance(request, Collective) and not (self.in_stream and request.part and len(request.ranks) > 1):
+            self.request, self.in_stream = request.as_exchange(), False
+        self.is_staged = not self.in_stream and self.device.type != "cpu"
+        self.pending: list[Operation] = []
+        self.buffers: dict[int, Tensor] = {}
+        self.sent: dict[int, Tensor] = {}
+        self.failure: Exception | None = None
+
+    def post(self) -> None:
+        """Start the sends and receives, or the collective."""
+        request = self.request
+        if self.group.is_dropped:
+            raise PeerLostError(f"{self._what()}: the connection is gone")
+        try:
+            if isinstance(request, Exchange):
+                self._exchange(request, self.group.open_device(self.device) if self.in_stream else self.group.host)
+            elif isinstance(request, Collective):
+                among = self.group.open_device(self.device, request.ranks)
+                self.pending = among.start_collective(request.kind, request.out, request.tensor)
+            elif isinstance(request, AllReduce):
+                transport = self.group.open_device(self.device) if self.in_stream else self.group.host
+                self.buffers[0] = request.tensor.cpu() if self.is_staged else request.tensor
+                self.pending = transport.all_reduce(self.buffers[0])
+        except RuntimeError as error:
+            if isinstance(error, PtcollectError) or not is_network_error(error):
+                raise
+            self.failure = self._lost(first_line(error))
+            raise self.failure from None
+
+    def _exchange(self, request: Exchange, transport: Transport) -> None:
+        sizes, is_staged = {}, self.is_staged
+        for peer in request.receive:
+            if size := request.receive[peer][1]:
+                sizes[peer] = size
+            if peer in request.places and not is_staged:
+                self.buffers[peer] = request.places[peer]
+            elif not (size and (request.borrows or is_staged)):
+                self.buffers[peer] = allocate(size, torch.uint8, transport.device)
+        for peer, packet in request.send.items():
+            if packet.data.nbytes:
+                self.sent[peer] = packet.data.contiguous().cpu() if is_staged else packet.data.contiguous()
+        self.pending = transport.exchange(self.sent, sizes, self.buffers, self.tag)
+
+    def is_done(self) -> bool:
+        """Return whether `wait` is known to end at once."""
+        return all(operation.is_done is not None and operation.is_done() for operation in self.pending)
+
+    def wait(self) -> None:
+        """Block until everything is done; `result` then answers or raises."""
+        began = monotonic()
+        trouble = self._wait_each()
+        waited(monotonic() - began, self.meter)
+        if trouble is not None:
+            self.failure = self._lost(trouble)
+            self.forget()
+
+    def _lost(self, trouble: str) -> Exception:
+        # The peer may itself have waited for another, and be leaving word of that now: gloo closes every connection of
+        # a rank at its first timeout, before the rank can say why. Who is silent from the start has heard of nobody.
+        alone = self.round == 1 and "timed out" in trouble.lower()
+        note = None if self.group.is_dropped else self.group.notes.expect(0 if alone else _HEARSAY)
+        return self.lost(f"{self._what()}: {trouble}", note, self.request)
+
+    def __str__(self) -> str:  # what a profile calls the wait
+        leaf = f" of {self.request.about.leaf}" if self.request.about.leaf else ""
+        return f"{self.request.about.stage or 'exchange'}, round {self.round}{leaf}"
+
+    def _wait_each(self) -> str | None:
+        # Returns words, not the exception: its traceback would hold the Work, and that the group.
+        for operation in self.pending:
+            try:
+                operation.wait()
+            except RuntimeError as error:
+                return (
+                    f"{operation.action} {operation.nbytes} bytes{self._toward(operation)} failed: {first_line(error)}"
+                )
+        self.pending = []
+        return None
+
+    def result(self) -> Any:
+        """The packets received, the reduced tensor, or None for a native `Collective`."""
+        if self.failure is not None:
+            raise self.failure
+        if isinstance(self.request, Collective):
+            return None
+        if isinstance(self.request, Exchange):
+            buffers = self.buffers
+            if self.is_staged:
+                buffers = {peer: self._copy_to_device(self.request, peer) for peer in buffers}
+            return {peer: Packet(buffers[peer], numel) for peer, (numel, _) in self.request.receive.items()}
+        assert isinstance(self.request, AllReduce)  # noqa: S101  (the driver posts nothing else)
+        total = self.request.tensor
+        return total.copy_(self.buffers[0]) if self.is_staged else total
+
+    def _copy_to_device(self, request: Exchange, peer: int) -> Tensor:
+        buffer, place = self.buffers[peer], request.places.get(peer)
+        return buffer.to(request.device) if place is None else place.copy_(buffer)
+
+    def forget(self) -> None:
+        """Let go of everything that keeps the group alive."""
+        self.pending = []
+
+    def _what(self) -> str:
+        stage, leaf = self.request.about.stage or "exchange", self.request.about.leaf
+        of = f" of leaf {leaf!r}" if leaf else ""
+        return f"{stage}, round {self.round}{of}, on {self.members.named(self.members.rank)}"
+
+    def _toward(self, operation: Operation) -> str:
+        if operation.peer is None:
+            return ""
+        return f" {'from' if operation.action == 'receiving' else 'to'} {self.members.named(operation.peer)}"
+
+
+class FromBackward:
+    """A wait for leaves from this rank's own backward pass."""
+
+    def __init__(self, request: Arrival, timeout: timedelta) -> None:
+        self.request = request
+        self.timeout = timeout
+        self.failure: Exception | None = None
+
+    def __str__(self) -> str:
+        return f"backward, {', '.join(self.request.paths)[:100]}"
+
+    def wait(self) -> None:
+        """Block until the leaves are there."""
+        try:
+            self.request.arrivals.wait(self.request.paths, self.timeout)
+        except Exception as error:
+            self.failure = error
+
+    def result(self) -> None:
+        """Raise if the pass has failed."""
+        if self.failure is not None:
+            raise self.failure

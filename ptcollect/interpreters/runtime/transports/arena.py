@@ -1,0 +1,161 @@
+"""One rank's packets in shared memory, and those that it has borrowed.
+
+A rank lends a tensor by naming its offset in the group's file. The borrower reads the tensor there, and returns the
+loan when it has freed it.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import itertools
+import mmap
+import os
+import threading
+from collections import defaultdict, deque
+from contextlib import suppress
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from ptcollect.interpreters.runtime.transports.memory_file import (
+    FIRST_SEGMENT_BYTES,
+    REGION_BYTES,
+    find_segment,
+    get_address,
+    map_segment,
+)
+from ptcollect.interpreters.runtime.transports.transport import CPU, TransportError
+from ptcollect.kernels import pool
+from ptcollect.kernels.pool import Lease, Pool, lease_block
+
+_ADVICE = "set PTCOLLECT_SHARED_MEMORY=0"
+
+
+class Loan(NamedTuple):
+    """A tensor that a peer may read."""
+
+    offset: int
+    """Where it lies in the file. That is outside the lender's region if the tensor is forwarded."""
+    number: int
+    """Tells the loans of a lender apart."""
+
+
+class Arena(Pool):
+    """One rank's view of the memory `file` of its group. It has a descriptor of its own until it is closed."""
+
+    def __init__(self, rank: int, file: int) -> None:
+        super().__init__()
+        self._end, self._limit = rank * REGION_BYTES + FIRST_SEGMENT_BYTES, (rank + 1) * REGION_BYTES
+        first = find_segment(self._end)
+        self._mappings = {first: map_segment(file, first)}  # now, while the group can still fall back
+        self._addresses = {get_address(self._mappings[first]): first}
+        self._emptied: defaultdict[int, list[memoryview]] = defaultdict(list)
+        self._lent: dict[int, Tensor] = {}
+        self._numbers = itertools.count()
+        self._freed: defaultdict[int, deque[Lease]] = defaultdict(deque)  # by lender
+        self._lock = threading.RLock()  # a thread that reads notices maps segments too, and any thread may close
+        self._file: int | None = os.dup(file)
+
+    def allocate_bytes(self, size: int) -> Tensor:
+        """Return `size` uninitialized bytes that can be lent without a copy."""
+        with self._lock:
+            if self._file is None:  # another thread has ended the call, which its next exchange reports
+                return torch.empty(size, dtype=torch.uint8, device=CPU)
+            return self.allocate(size, torch.uint8)
+
+    def share(self, data: Tensor) -> Tensor:
+        """Return `data` if it lies in shared memory, and otherwise a copy that does."""
+        if self._find_offset(data.data_ptr()) is not None:
+            return data
+        shared = self.allocate_bytes(data.nbytes)
+        ctypes.memmove(shared.data_ptr(), data.data_ptr(), data.nbytes)
+        return shared
+
+    def lend(self, shared: Tensor) -> Loan:
+        """Keep a tensor of `share` alive until `end_loan`."""
+        with self._lock:
+            self._get_file()
+            offset, number = self._find_offset(shared.data_ptr()), next(self._numbers)
+            assert offset is not None  # noqa: S101
+            self._lent[number] = shared
+        return Loan(offset, number)
+
+    def borrow(self, lender: int, loan: Loan, size: int) -> Tensor:
+        """Return the `size` bytes of `loan` where they lie."""
+        buffer = lease_block(self._view(loan.offset, size), self._freed[lender].append, loan.number)
+        return torch.frombuffer(buffer, dtype=torch.uint8)
+
+    def list_freed_lenders(self, size: int) -> list[int]:
+        """Return the lenders for which `pop_freed` has a loan of at least `size` bytes."""
+        queues = self._freed.copy().items()
+        return [lender for lender, freed in queues if freed and any(len(each.block) >= size for each in list(freed))]
+
+    def pop_freed(self, lender: int, most: int) -> list[int]:
+        """Return the numbers of at most `most` loans of `lender` that this rank has freed, each only once."""
+        freed = self._freed[lender]
+        return [freed.popleft().label for _ in range(min(most, len(freed)))]
+
+    def end_loan(self, number: int) -> None:
+        """Release a tensor that its borrower has freed."""
+        with self._lock:
+            self._lent.pop(number, None)
+            self.trim(pool.MAX_IDLE_BYTES)
+
+    def close(self) -> None:
+        """Release the file and unmap what no tensor uses. Lent blocks keep their contents: a peer may be reading."""
+        with self._lock:
+            if self._file is None:
+                return
+            os.close(self._file)
+            self._file = None
+            self._lent.clear()
+            for leases in (*self._idle.values(), *self._freed.values()):
+                leases.clear()  # a tensor that is still in use keeps its queue alive
+            for table in (self._idle, self._freed, self._emptied, self._mappings, self._addresses):
+                table.clear()
+
+    def _get_file(self) -> int:
+        if self._file is None:
+            raise TransportError("the connection is gone")
+        return self._file
+
+    def _find_offset(self, address: int) -> int | None:
+        with self._lock:
+            for start, segment in self._addresses.items():
+                if 0 <= address - start < len(segment):
+                    return segment[address - start]
+        return None
+
+    def _view(self, offset: int, size: int) -> memoryview:
+        segment = find_segment(offset)
+        with self._lock:
+            if segment not in self._mappings:
+                try:
+                    self._mappings[segment] = map_segment(self._get_file(), segment)
+                except OSError as error:
+                    raise MemoryError(f"cannot map {len(segment)} bytes of shared memory: {error}; {_ADVICE}") from None
+                self._addresses[get_address(self._mappings[segment])] = segment
+            start = offset - segment.start
+            return memoryview(self._mappings[segment])[start : start + size]
+
+    def _create_queue(self, size: int) -> deque[Lease]:
+        return deque()  # a block that is merely dropped would keep its pages
+
+    def _create_block(self, size: int) -> memoryview:
+        if self._emptied[size]:
+            return self._emptied[size].pop()
+        offset = self._end
+        while offset < self._limit and offset + size > find_segment(offset).stop:
+            offset = find_segment(offset).stop
+        if offset == self._limit:
+            raise MemoryError(f"no shared memory for a packet of {size} bytes; {_ADVICE}")
+        block, self._end = self._view(offset, size), offset + size
+        return block
+
+    def _discard_block(self, block: memoryview) -> None:
+        memory = block.obj
+        assert isinstance(memory, mmap.mmap)  # noqa: S101
+        with suppress(OSError):  # gVisor refuses; the block then keeps its pages for its next use
+            memory.madvise(mmap.MADV_REMOVE, get_address(block) - get_address(memory), len(block))
+        self._emptied[len(block)].append(block)

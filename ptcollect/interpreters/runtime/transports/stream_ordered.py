@@ -1,0 +1,91 @@
+"""Device tensors over NCCL or XCCL, where waiting only orders streams and the backend watches the time itself."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping, Sequence
+from datetime import timedelta
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from ptcollect.foundation.torch_internals import groups
+from ptcollect.interpreters.runtime.transports.backend import BackendTransport
+from ptcollect.interpreters.runtime.transports.transport import Operation
+
+_SETTLE_SECONDS = 10.0
+_LINGER_SECONDS = 1.0  # NCCL's proxy thread may still be sending what a finished kernel has handed to it
+
+
+class StreamOrderedTransport(BackendTransport):
+    """See `Transport`."""
+
+    is_stream_ordered = True
+
+    def __init__(self, name: str, backend: Any, device: torch.device, timeout: timedelta) -> None:
+        super().__init__(backend, timeout)
+        self.name, self.device = name, device
+        self._last_work: Any = None
+        self._committed_work: Any = None
+
+    def exchange(
+        self, send: Mapping[int, Tensor], receive: Mapping[int, int], buffers: dict[int, Tensor], tag: int
+    ) -> list[Operation]:
+        self._add_buffers(receive, buffers)
+        backend = self._get_backend()
+        groups.start_batch(backend)
+        try:
+            for peer in receive:
+                backend.recv([buffers[peer]], peer, 0)
+            for peer, data in send.items():
+                backend.send([data], peer, 0)
+        finally:  # a batch that stays open swallows this thread's later collectives
+            work = groups.end_batch(backend)
+        nbytes = sum(receive.values()) + sum(data.nbytes for data in send.values())
+        return self._track("exchanging", nbytes, work) if work else []
+
+    def all_reduce(self, tensor: Tensor) -> list[Operation]:
+        return self._track("all-reducing", tensor.nbytes, self._start_all_reduce(tensor))
+
+    def start_collective(self, kind: str, out: Tensor, given: Tensor) -> list[Operation]:
+        """Start a `Collective` among all ranks of this transport."""
+        if kind != "reduce_scatter":  # any dtype works as bytes
+            out, given = out.view(torch.uint8), given.view(torch.uint8)
+        work = groups.start_collective(self._get_backend(), kind, out, given)
+        return self._track(f"the {kind} of", given.nbytes, work)
+
+    def _track(self, action: str, nbytes: int, work: Any) -> list[Operation]:
+        self._last_work = work
+        return [Operation(action, nbytes, None, work.wait)]
+
+    def commit(self) -> None:
+        """Make `close` wait for all that was launched so far; aborting it would corrupt returned results unnoticed."""
+        self._committed_work = self._last_work
+
+    def flush(self) -> None:
+        """Wait for the launches of finished calls, which all peers make too.
+
+        The backend's own ``shutdown`` is a collective: after an exception it would wait for ranks that still train.
+        """
+        if self._committed_work is not None:
+            self._wait_for_committed(self.timeout.total_seconds())
+            time.sleep(_LINGER_SECONDS)
+
+    def close(self) -> None:
+        self._wait_for_committed(_SETTLE_SECONDS)
+        backend, self._backend = self._backend, None
+        if backend is not None:
+            backend.abort()
+
+    def _wait_for_committed(self, seconds: float) -> None:
+        work, deadline = self._committed_work, time.monotonic() + seconds
+        while work is not None and not work.is_completed() and time.monotonic() < deadline:
+            time.sleep(0.01)
+
+
+def close_together(transports: Sequence[StreamOrderedTransport]) -> None:
+    """Close the transports of one group. Aborted one by one, a communicator may wait for the kernels of another."""
+    with groups.group_calls(transports[0]._backend if len(transports) > 1 else None):
+        for transport in transports:
+            transport.close()

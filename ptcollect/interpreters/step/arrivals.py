@@ -1,0 +1,209 @@
+"""Gradients that arrive while the call that synchronises them is already under way.
+
+A backward pass delivers leaves, and the call waits only for those that it needs next. So the first buckets are sent
+while later gradients are still being computed.
+"""
+
+from __future__ import annotations
+
+import threading
+import weakref
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from concurrent.futures import Future
+from datetime import timedelta
+from time import monotonic
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from ptcollect.errors import PeerLostError, PipelineError
+from ptcollect.foundation.leaves.tree import Leaves
+from ptcollect.foundation.torch_internals import at_end_of_backward, graph_task
+from ptcollect.interpreters.step.usage import Usage
+from ptcollect.stages.comm.reuse import ResidualReuse
+
+
+class Arrivals:
+    """What one backward pass has delivered so far."""
+
+    def __init__(self, like: Leaves, expected: Usage, *, certain: bool, early: bool = True) -> None:
+        self.early = early
+        """Whether the call may send before it knows which leaves were used; the same on all ranks."""
+        self.like = like
+        """Path -> a tensor of the shape, dtype, device and strides of the leaf to come, for every leaf there may be."""
+        self.usage = expected
+        """The leaves that the call starts with, the same on all ranks; when it has ended, those that any rank used."""
+        self.certain = certain
+        """Whether all of them come on every rank; else the ranks compare at the end which ones did."""
+        self.reuse: ResidualReuse | None = None
+        """Set by an adapter whose residuals may be updated in place."""
+        self.listener: Callable[[], None] = lambda: None
+        """Called after every change, on the thread that made it."""
+        self.deferred: list[Callable[[], None]] = []
+        """See `Options.deferred`."""
+        self.delivered_at: dict[str, int] = {}
+        """Path -> the number of leaves that earlier deliveries brought."""
+        self._here: Leaves = {}
+        self._awaited: set[str] = set()  # other leaves are not worth waking a thread for
+        self._unused: set[str] = set()
+        self._ready: dict[str, torch.Event] = {}
+        self._over = False
+        self.failure: Exception | None = None
+        """Why the pass failed on this rank, if it did."""
+        self._graph_tasks: dict[int, _GraphTask] = {}
+        self._changed = threading.Condition()
+        self._news = self._seen = 0
+
+    # On the backward thread.
+
+    def watch(self) -> bool:
+        """Watch the running autograd graph task, and return whether it is new; reentrant checkpoints make several."""
+        number = graph_task()
+        new = number not in self._graph_tasks and number != -1
+        if new:
+            self._graph_tasks[number] = _GraphTask()
+        return new
+
+    def deliver(self, leaves: Mapping[str, Tensor], unused: Iterable[str] = ()) -> None:
+        """`leaves` have their values; they stay as they are until the call has ended.
+
+        `unused` names those that this pass did not add to. Their values count only if another rank used them.
+        """
+        # Backward may run in other streams than the one it began in; who takes a leaf waits for that.
+        if devices := {leaf.device for leaf in leaves.values() if not leaf.is_cpu}:
+            events = {device: torch.accelerator.current_stream(device).record_event() for device in devices}
+            self._ready |= {path: events[leaf.device] for path, leaf in leaves.items() if not leaf.is_cpu}
+        with self._changed:
+            self._unused.update(unused)
+            self.delivered_at |= dict.fromkeys(leaves, len(self._here))
+            self._here |= leaves
+            if not self._awaited.isdisjoint(leaves):
+                self._news += 1
+                self._changed.notify_all()
+        self.listener()
+
+    def finish(self) -> None:
+        """Nothing more comes: what has not arrived counts as zeros here."""
+        with self._changed:
+            self._over = True
+            self._news += 1
+            self._changed.notify_all()
+        self.listener()
+
+    def abort(self, failure: Exception) -> None:
+        """The pass has failed: whoever waits for leaves gets `failure`."""
+        with self._changed:
+            self.failure = self.failure or failure
+            self._news += 1
+            self._changed.notify_all()
+        self.listener()
+
+    def abort_if_broken(self) -> None:
+        """Abort if leaves are still missing and autograd has given the pass up."""
+        if self.open and self.broke_off:
+            self.abort(PipelineError(_BROKEN))
+
+    @property
+    def delivered(self) -> Leaves:
+        """The leaves that have arrived and that this rank used."""
+        with self._changed:
+            return {path: leaf for path, leaf in self._here.items() if path not in self._unused}
+
+    @property
+    def broke_off(self) -> bool:
+        """Whether autograd has given the pass up, because something in it raised."""
+        return any(map(_GraphTask.broke_off, list(self._graph_tasks.values())))
+
+    # On the thread that runs the call.
+
+    def there(self, paths: Sequence[str]) -> bool:
+        """Whether `wait` would return at once. If not, the last missing leaf will count as news when it arrives."""
+        with self._changed:
+            for path in () if self._over or self.failure is not None else reversed(paths):
+                if path not in self._here:
+                    self._awaited.add(path)
+                    return False
+            return True
+
+    def wait(self, paths: Sequence[str], timeout: timedelta) -> None:
+        """Block until `paths` have arrived or the pass is over.
+
+        Raises:
+            PipelineError: the pass broke off.
+            PeerLostError: they did not arrive within `timeout`.
+        """
+        end = monotonic() + timeout.total_seconds()
+        with self._changed:
+            while not self._changed.wait_for(lambda: self.there(paths), _LOOK_AGAIN):
+                if self.broke_off:
+                    self.failure = PipelineError(_BROKEN)
+                elif monotonic() > end:
+                    raise self._late(paths, timeout)
+            if self.failure is not None:
+                raise self.failure
+
+    @property
+    def open(self) -> bool:
+        """Whether something may still arrive."""
+        return not (self._over or self.failure is not None or self.like.keys() <= self._here.keys())
+
+    def wait_beside(self, job: Future[Any]) -> bool:
+        """Block until `job` is done (True) or something has arrived since the last call (False)."""
+        with self._changed:
+            self._changed.wait_for(lambda: job.done() or self._news > self._seen, _LOOK_AGAIN)
+            if job.done():
+                return True
+            self._seen = self._news
+            return False
+
+    def wake(self, _: object = None) -> None:
+        """Have `wait_beside` look again."""
+        with self._changed:
+            self._changed.notify_all()
+
+    def take(self, paths: Iterable[str]) -> Leaves:
+        """Return the leaves `paths` after waiting for them, with zeros for those that did not arrive."""
+        paths = list(paths)
+        events = {self._ready.pop(path): path for path in paths if path in self._ready}  # one for each delivery
+        for event, path in events.items():
+            torch.accelerator.current_stream(self._here[path].device).wait_event(event)
+        return {path: self.usage.conform(path, self._here.get(path), self.like[path]) for path in paths}
+
+    def _late(self, wanted: Sequence[str], timeout: timedelta) -> PeerLostError:
+        absent = [path for path in wanted if path not in self._here]
+        others = f" and {len(absent) - 1} more" if len(absent) > 1 else ""
+        return PeerLostError(
+            f"no gradient of {absent[0]!r}{others} arrived from backward within {timeout.total_seconds():g} s; under "
+            "DDP give the DDP module itself to as_ddp_hook, which knows what it manages; with overlap call "
+            "handle.wait() after each backward"
+        )
+
+
+_BROKEN = "the backward pass on this rank broke off before its end"
+_LOOK_AGAIN = 0.2  # seconds
+
+
+def refuse_to_wait(passes: Sequence[Arrivals]) -> None:
+    """Raise if one of `passes` still waits for backward, and a call behind it for that."""
+    if any(arrivals.open and not arrivals.broke_off for arrivals in list(passes)):
+        raise PipelineError(
+            "this call waits for gradients of the same group that are still expected from backward, and would do so "
+            "forever; make it after backward, or on another group"
+        )
+
+
+class _GraphTask:
+    """One run of the autograd engine; the engine drops its callbacks unrun if the run breaks off."""
+
+    def __init__(self) -> None:
+        ended = self._ended = threading.Event()
+
+        def end() -> None:
+            ended.set()
+
+        self._callback = weakref.ref(end)
+        at_end_of_backward(end)
+
+    def broke_off(self) -> bool:
+        return self._callback() is None and not self._ended.is_set()

@@ -1,0 +1,252 @@
+"""One call of a pipeline on one rank, as a coroutine: read, agree, apply, guard, rebuild.
+
+Both interpreters run this very program, so that a simulated call does all that a real one does.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Coroutine, Mapping
+from dataclasses import dataclass, replace
+from typing import Any
+
+from torch import Tensor
+
+from ptcollect.foundation.leaves.dtensors import is_dtensor, list_shard_dims, shard_of
+from ptcollect.foundation.leaves.dtypes import fresh_copy
+from ptcollect.foundation.leaves.traced import warn_of_history
+from ptcollect.foundation.leaves.tree import Donated, Leaves, Structure, flatten, refuse_empty
+from ptcollect.foundation.options import Options
+from ptcollect.foundation.state.checkpoint import has_own
+from ptcollect.foundation.state.fit import remembered
+from ptcollect.foundation.state.formats import make_state, read_shard, read_step
+from ptcollect.foundation.state.layout import StageStates, State, named, unnamed
+from ptcollect.foundation.value import fingerprint
+from ptcollect.interpreters.step.agreement import Endpoint, Proposal, agree, agree_with_twins, canonical_once
+from ptcollect.interpreters.step.arrivals import Arrivals
+from ptcollect.interpreters.step.during_backward import DuringBackward
+from ptcollect.interpreters.step.in_place import can_defer_results
+from ptcollect.interpreters.step.loss_scale import check_loss_scale, travelling, unscaled
+from ptcollect.interpreters.step.metrics import called
+from ptcollect.interpreters.step.resume import resumed
+from ptcollect.interpreters.step.shards import in_common, refuse_to_mix
+from ptcollect.interpreters.step.sparse import WithSparse
+from ptcollect.interpreters.step.usage import fill_missing
+from ptcollect.interpreters.step.void_steps import is_void, void, warn_of_nan
+from ptcollect.interpreters.step.weights import check_weighted, weighted
+from ptcollect.stages.comm.context import Context, position
+from ptcollect.stages.comm.nonfinite import NonFinite
+from ptcollect.stages.comm.window import choose_window
+from ptcollect.stages.comm.wire import Wire
+from ptcollect.stages.pipeline import Pipeline
+from ptcollect.stages.stage import Sent
+
+
+def call(
+    pipeline: Pipeline,
+    tree: Any,
+    state: State | None,
+    endpoint: Endpoint,
+    options: Options,
+    arrivals: Arrivals | None = None,
+) -> Coroutine[Any, Any, tuple[Any, State]]:
+    """What `Pipeline.update` does, on one rank; with `arrivals`, `tree` only shows what the leaves will look like."""
+    return CallSteps(pipeline, endpoint, options, arrivals, read_step(state)).run(tree, state)
+
+
+@dataclass
+class Inputs:
+    """The checked arguments of a call."""
+
+    leaves: Leaves
+    structure: Structure
+    stage_states: StageStates
+    shard: str
+    sent: Sent
+    """The leaves that are sent, by mesh dim; empty where no step of the call needs to know."""
+    context: Context
+    has_sparse: bool = False
+
+
+class CallSteps:
+    """The steps of `call`."""
+
+    def __init__(
+        self, pipeline: Pipeline, endpoint: Endpoint, options: Options, arrivals: Arrivals | None, step: int | None
+    ) -> None:
+        self.pipeline, self.endpoint, self.options, self.arrivals = pipeline, endpoint, options, arrivals
+        self.on_weights = options.on_weights or pipeline.works_on == "parameters"
+        self.is_local_step = step is not None and pipeline.quiet(step)
+        has_peers = pipeline.needs_group and position(endpoint.axes)[1] > 1 and endpoint.prefetcher is None
+        self.sends = has_peers and not self.is_local_step
+        self.compares = self.sends and _must_compare(pipeline, endpoint, options)
+
+    async def run(self, tree: Any, state: State | None) -> tuple[Any, State]:
+        """Take the five steps."""
+        try:
+            inputs = self.read(tree, state)
+        except Exception as error:
+            await self.report(error)
+            raise
+        await self.agree(inputs)
+        outputs, stage_states = await self.apply(inputs)
+        outputs, stage_states = await self.guard(inputs, outputs, stage_states)
+        return self.rebuild(inputs, outputs, stage_states)
+
+    def read(self, tree: Any, state: State | None) -> Inputs:
+        """Flatten the tree, and check it with the state and the options. Nothing is sent."""
+        pipeline, endpoint = self.pipeline, self.endpoint
+        if self.compares:
+            canonical_once(pipeline)  # refuses options that ranks cannot compare
+        leaves, structure = flatten(tree, sparse=bool(self.options.like))
+        refuse_empty(structure)
+        if self.options.differentiable is None and not self.options.like:  # sync_grads keeps the graph of .grad
+            warn_of_history({**leaves, **structure.dtensors} if structure.dtensors else leaves)
+        dtensors = _find_dtensors(leaves, structure, self.options)
+        state = resumed(pipeline, state, *position(endpoint.axes), shard_of(dtensors.values()) if dtensors else "")
+        check_weighted(pipeline, self.options.weight)
+        check_loss_scale(pipeline, self.options.loss_scale)
+
+        paths = frozenset(structure.paths)
+        context = Context(endpoint.axes, state.get("step", 0), structure, prefetcher=endpoint.prefetcher)
+        context.allocators, context.streamed = endpoint.allocators, endpoint.streamed
+        context.find_nodes, context.twins = endpoint.find_nodes, endpoint.twins
+        sent = pipeline.sent(paths, context) if self._needs_routes(structure) else {}
+        if pipeline.state_names and not self.is_local_step:
+            context.nonfinite = self.options.nonfinite or NonFinite()
+        if dtensors:
+            refuse_to_mix(pipeline, dtensors, sent, endpoint.ranks)
+            context.common = in_common(dtensors, paths, endpoint.ranks)
+            context.wire = Wire(sharding=list_shard_dims(dtensors))
+        if self.on_weights:
+            context.wire = replace(context.wire, on_weights=True)
+        stage_states: StageStates = ()
+        if pipeline.stateful:
+            stage_states = pipeline.follow(unnamed(pipeline.state_names, state), self._expect_leaves(leaves))
+        return Inputs(leaves, structure, stage_states, read_shard(state), sent, context)
+
+    async def report(self, error: Exception) -> None:
+        """Send this rank's error to the peers, in the place where they expect its proposal."""
+        if self.compares:
+            proposal = Proposal(self.pipeline, self.endpoint, self.options, failure=error)
+            await agree(proposal, Context(self.endpoint.axes))
+
+    async def agree(self, inputs: Inputs) -> None:
+        """Compare the call between ranks, and add zeros to `inputs` for leaves that only other ranks have."""
+        pipeline, options, own, context = self.pipeline, self.options, inputs.leaves, inputs.context
+        if self.compares:
+            paths = inputs.structure.paths
+            if not any(along.issuperset(paths) for along in inputs.sent.values()):
+                paths = tuple(filter(frozenset[str]().union(*inputs.sent.values()).__contains__, paths))
+            proposal = Proposal(pipeline, self.endpoint, options, context.step, own, paths, tuple(inputs.sent))
+            inputs.leaves = await agree(proposal, context)
+            if context.twins is not None:
+                await agree_with_twins(proposal, context.twins)
+            if options.check == "first":
+                self.endpoint.checked.add(fingerprint(canonical_once(pipeline)))
+        elif self.sends and options.like and options.missing == "zeros":
+            inputs.leaves = await fill_missing(inputs.structure.paths, own, options.like, inputs.sent, context)
+        if options.probe is not None and options.probe.may_differ and self.sends:
+            await options.probe.find_difference(context)
+        inputs.has_sparse = bool(options.like) and any(leaf.is_sparse for leaf in inputs.leaves.values())
+        if len(inputs.leaves) > len(own) and inputs.stage_states:
+            inputs.stage_states = pipeline.follow(inputs.stage_states, inputs.leaves)
+
+    async def apply(self, inputs: Inputs) -> tuple[Leaves, StageStates]:
+        """Run the pipeline, inside the stages that the options ask for."""
+        pipeline, options, leaves, context = self.pipeline, self.options, inputs.leaves, inputs.context
+        context.window = choose_window(self.endpoint.round_trip, max([axis.size for axis in context.axes.values()]))
+        if options.donate and not inputs.has_sparse and _apart(leaves):
+            leaves = Donated(leaves)
+        if options.weight is not None and not self.is_local_step:
+            pipeline = weighted(pipeline, options.weight, inputs.sent)
+        if options.loss_scale is not None:
+            like = self._expect_leaves(leaves)
+            pipeline, context = (
+                unscaled(pipeline, options.loss_scale, like),
+                travelling(context, options.loss_scale, like),
+            )
+        if inputs.has_sparse:
+            pipeline = WithSparse(pipeline)
+        if options.deferred is not None and not options.donate and can_defer_results(pipeline):
+            context.deferred = options.deferred
+        if self.arrivals is not None:
+            pipeline = DuringBackward(pipeline, self.arrivals, self.endpoint.launch_orders)
+        return await context.apply(pipeline, leaves, inputs.stage_states)
+
+    async def guard(self, inputs: Inputs, outputs: Leaves, stage_states: StageStates) -> tuple[Leaves, StageStates]:
+        """Skip the step on all ranks if NaN or infinity would enter the state on any."""
+        context = inputs.context
+        decides = context.nonfinite is not None and self.options.nonfinite is None
+        skipped = decides and await is_void(self.pipeline, outputs, inputs.sent, context)
+        if skipped:
+            context.discard_deferred()
+            weights = inputs.leaves if self.on_weights else None
+            outputs, stage_states = void(self.pipeline, outputs, inputs.stage_states, context, weights)
+            if self.options.loss_scale is None:
+                warn_of_nan(self.pipeline)
+        if self.endpoint.ranks:  # simulated ranks have no metrics
+            called(context.measured, self.options.meter, skipped=skipped)
+        return outputs, stage_states
+
+    def rebuild(self, inputs: Inputs, outputs: Leaves, stage_states: StageStates) -> tuple[Any, State]:
+        """Return the tree and the state as the caller sees them."""
+        pipeline = self.pipeline
+        may_share = self.arrivals is not None or self.options.donate or self.options.deferred or inputs.has_sparse
+        if not (may_share or isinstance(outputs, Donated)):
+            outputs = _private(outputs, inputs.leaves)
+        tree = inputs.structure.unflatten(outputs)
+        if not pipeline.stateful:
+            return tree, {}
+        present = inputs.leaves if self.arrivals is None else dict.fromkeys(self.arrivals.usage.paths)
+        stages = named(pipeline.state_names, remembered(inputs.stage_states, stage_states, present))
+        owner = position(self.endpoint.axes) if has_own(stages, pipeline.by_state_key) else None
+        return tree, make_state(inputs.context.step + 1, stages, inputs.shard, owner)
+
+    def _needs_routes(self, structure: Structure) -> bool:
+        if self.compares or (self.sends and self.options.like):
+            return True
+        needed = self.pipeline.state_names or structure.dtensors or self.options.weight is not None
+        return bool(needed) and not self.is_local_step
+
+    def _expect_leaves(self, leaves: Leaves) -> Leaves:
+        """Return all leaves that may come: backward may deliver others than were expected."""
+        return leaves if self.arrivals is None else self.arrivals.like
+
+
+def _must_compare(pipeline: Pipeline, endpoint: Endpoint, options: Options) -> bool:
+    if options.check == "first":
+        return fingerprint(canonical_once(pipeline)) not in endpoint.checked
+    return options.check != "off"
+
+
+def _find_dtensors(leaves: Leaves, structure: Structure, options: Options) -> Mapping[str, Tensor]:
+    """Return the DTensors of the call, with parameters in the place of gradients that only other ranks may have."""
+    if len(leaves) >= len(options.like):
+        return structure.dtensors
+    found = {path: structure.dtensors.get(path, options.like.get(path)) for path in structure.paths}
+    return {path: leaf for path, leaf in found.items() if leaf is not None and is_dtensor(leaf)}
+
+
+def _apart(leaves: Leaves) -> bool:
+    """Whether no two leaves share memory, so that a donated one can be overwritten while another is read."""
+    sizes = [leaf.nbytes if leaf.is_contiguous() else _extent(leaf) for leaf in leaves.values()]
+    extents = sorted(zip([leaf.data_ptr() for leaf in leaves.values()], sizes, strict=True))
+    return all(here + extent <= there for (here, extent), (there, _) in itertools.pairwise(extents))
+
+
+def _extent(leaf: Tensor) -> int:
+    """Bytes from the first number to the end of the last."""
+    last = sum((size - 1) * stride for size, stride in zip(leaf.shape, leaf.stride(), strict=True))
+    return (last + 1) * leaf.dtype.itemsize
+
+
+def _private(out: Leaves, inputs: Leaves) -> Leaves:
+    """`out` with copies of those leaves that share storage with an input."""
+    theirs = {_identify_storage(leaf) for leaf in inputs.values()}
+    return {path: fresh_copy(leaf) if _identify_storage(leaf) in theirs else leaf for path, leaf in out.items()}
+
+
+def _identify_storage(leaf: Tensor) -> int:
+    storage = leaf.untyped_storage()
+    return id(storage) if leaf.is_meta else storage.data_ptr()  # in a plan every address is 0

@@ -1,0 +1,68 @@
+"""A control message: a call in which the ranks tell each other about the run, and no pipeline runs.
+
+It takes its turn among the calls on a group and begins with the same consistency check, so a rank that makes another
+call instead gets an error that names both. That check also combines the flags: a unanimous vote costs one record.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+
+import torch
+
+from ptcollect.errors import PipelineError
+from ptcollect.foundation.leaves.tree import Leaves, sorted_paths
+from ptcollect.foundation.options import Options
+from ptcollect.interpreters.step.agreement import Endpoint, Proposal, agree
+from ptcollect.stages.comm.context import Context, position
+from ptcollect.stages.stage import Sent
+
+
+@dataclass(frozen=True, eq=False)
+class Control:
+    """What one rank brings to a control message."""
+
+    caller: str
+    """Names the call in errors; it must be the same on all ranks, as must `step` and the names of the flags."""
+    flags: Mapping[str, bool] = field(default_factory=dict)
+    step: int = 0
+    leaves: Leaves = field(default_factory=dict)
+    """Tensors whose shapes and dtypes must agree along the mesh dims that `routes` has for them."""
+    routes: Sent | None = None
+    exchange: Callable[[Context], Awaitable[Any]] | None = None
+    """Runs once the ranks have agreed."""
+    failure: str = ""
+    """If not empty, the call fails on all ranks with this message."""
+
+    def __repr__(self) -> str:
+        return self.caller
+
+
+class Reply(NamedTuple):
+    """The outcome of a control message."""
+
+    flags: list[str]
+    """Those that any rank has set."""
+    result: Any
+    """What `Control.exchange` has returned."""
+
+
+async def run_control(control: Control, endpoint: Endpoint, options: Options) -> Reply:
+    """Run `control` on one rank."""
+    context = Context(endpoint.axes)
+    failure = PipelineError(control.failure) if control.failure else None
+    # A flag is an empty leaf, which the check adds on the ranks that lack it.
+    leaves = control.leaves | {name: torch.empty(0, device="cpu") for name, is_set in control.flags.items() if is_set}
+    if position(endpoint.axes)[1] > 1:
+        routes = dict.fromkeys(context.axes, frozenset(control.flags)) if control.routes is None else control.routes
+        paths = tuple(sorted_paths(frozenset[str]().union(*routes.values())))
+        proposal = Proposal(control.caller, endpoint, options, control.step, leaves, paths, tuple(routes), failure)
+        leaves = await agree(proposal, context)
+        if options.probe is not None and options.probe.may_differ:
+            await options.probe.find_difference(context)
+    elif failure is not None:
+        raise failure
+    result = None if control.exchange is None else await control.exchange(context)
+    return Reply([name for name in control.flags if name in leaves], result)

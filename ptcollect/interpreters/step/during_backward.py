@@ -1,0 +1,95 @@
+"""A call that starts before backward has delivered all leaves."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from ptcollect.foundation.leaves.tree import Donated, Leaves, Parts, sorted_paths
+from ptcollect.foundation.state.layout import StageStates, merged
+from ptcollect.interpreters.step.arrivals import Arrivals
+from ptcollect.interpreters.step.in_place import Committing, can_commit_after
+from ptcollect.interpreters.step.launch_order import LaunchOrder, LaunchOrders
+from ptcollect.interpreters.step.sparse import WithSparse
+from ptcollect.interpreters.step.usage import Usage, exchange_usage
+from ptcollect.stages.chain import Chain
+from ptcollect.stages.comm.context import Context
+from ptcollect.stages.comm.requests import About, Arrival
+from ptcollect.stages.pipeline import Pipeline
+from ptcollect.stages.stage import Sent
+
+
+@dataclass(frozen=True, repr=False)
+class DuringBackward(Pipeline):
+    """Starts the pipeline inside before all leaves are there; if others came than were expected, does it again."""
+
+    inner: Pipeline
+    arrivals: Arrivals
+    orders: LaunchOrders
+
+    async def apply(self, tree: Leaves, state: StageStates, context: Context) -> tuple[Leaves, StageStates]:
+        arrivals, stages = self.arrivals, self.inner.sequence()
+        first = next((i for i, stage in enumerate(stages) if stage.communicates), len(stages)) + 1
+        head = Chain(stages[:first])
+        expected = arrivals.usage
+        dense = {path: leaf for path, leaf in tree.items() if path not in expected.sparse}
+        parts = head.together(dense, context) or [(path,) for path in reversed(dense)]
+        sent = self.inner.sent(frozenset(arrivals.like), context)
+        dims = {stage.engine_hints.mesh_dim for stage in self.inner.all_stages()} - {None}
+        # Ranks that have leaves of their own along one of them would not begin anew together.
+        shared = all(sent.get(axis) == arrivals.like.keys() for axis in dims)
+        once = arrivals.certain and not expected.sparse and first <= len(stages)
+        reuse = arrivals.reuse if once and can_commit_after(stages[first - 1], stages[first:], context) else None
+        if arrivals.early and len(parts) > 1 and shared and all(stage.engine_hints.starts_early for stage in stages):
+            tail = [WithSparse(stage) if expected.sparse else stage for stage in stages[first:]]
+            order = self.orders[frozenset[str]().union(*sent.values())]
+            sender: Pipeline = _AsTheyCome(head, order.sort_parts(parts), arrivals, order, sent)
+            sender = sender if reuse is None else Committing(sender, reuse)
+            out, after = await Chain((sender, *tail)).apply(tree, state, context)
+            if await _settle_usage(arrivals, sent, context) == Usage(frozenset(tree), expected.sparse & tree.keys()):
+                return out, after
+            context.discard_deferred()
+        else:
+            await _settle_usage(arrivals, sent, context)
+        came = arrivals.take(sorted_paths(arrivals.usage.paths))
+        whole = WithSparse(self.inner) if reuse is None else Chain((Committing(head, reuse), *stages[first:]))
+        return await whole.apply(Donated(came) if isinstance(tree, Donated) else came, state, context)
+
+
+@dataclass(frozen=True, repr=False)
+class _AsTheyCome(Pipeline):
+    """Runs the pipeline inside on each part of the tree as soon as backward has delivered that."""
+
+    inner: Pipeline
+    by: Parts
+    arrivals: Arrivals
+    order: LaunchOrder
+    routes: Sent
+
+    async def apply(self, tree: Leaves, state: StageStates, context: Context) -> tuple[Leaves, StageStates]:
+        async def one(paths: Sequence[str]) -> tuple[Leaves, StageStates]:
+            await Arrival(About(), [], self.arrivals, paths)
+            part = self.arrivals.take(sorted(paths, key=place.__getitem__))  # in the order of the tree
+            return await WithSparse(self.inner).apply(
+                Donated(part) if isinstance(tree, Donated) else part, state, context
+            )
+
+        place = {path: i for i, path in enumerate(tree)}
+        sizes = [sum([tree[path].nbytes for path in paths]) for paths in self.by]
+        done = await context.fork([one(paths) for paths in self.by], sizes)
+        sparse = tuple(path for path in tree if path in self.arrivals.usage.sparse)
+        if sparse:  # after the others: the exchange of row indices has other peers than the reducer
+            done.append(await one(sparse))
+        await self.order.update(self.arrivals.delivered_at, self.routes, context)
+        out = {path: leaf for leaves, _ in done for path, leaf in leaves.items()}
+        return {path: out[path] for path in tree}, merged(
+            state, [(paths, new) for paths, (_, new) in zip([*self.by, sparse], done, strict=False)]
+        )
+
+
+async def _settle_usage(arrivals: Arrivals, sent: Sent, context: Context) -> Usage:
+    """The leaves that have come on some rank which shares them, when nothing is left to come."""
+    await Arrival(About(), [], arrivals, list(reversed(arrivals.like)))
+    if not arrivals.certain:
+        arrivals.usage = await exchange_usage(arrivals.like, arrivals.delivered, sent, context)
+    return arrivals.usage

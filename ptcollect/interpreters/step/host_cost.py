@@ -1,0 +1,59 @@
+"""What requests cost the host: the Python that prepares, launches and completes them, apart from work on elements.
+
+The figures are CPU times on a device that only counts, from ``python -m benchmarks cluster_cost``. Real launches come
+on top, and hosts differ by a factor of two.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from typing import Any
+
+from ptcollect.errors import warn_caller
+from ptcollect.stages.comm.collectives import Collective
+from ptcollect.stages.comm.requests import AllReduce, Exchange, Request
+
+_EXCHANGE = 70e-6  # seconds
+_PLAIN_MESSAGE = 30e-6
+_ENCODED_MESSAGE = 150e-6  # with an encoding and a decoding
+_COLLECTIVE = 400e-6  # with its share of the work on a bucket
+
+GPU_STEP = 0.25
+"""Seconds of a typical training step on a GPU."""
+
+
+def estimate_host_seconds(request: Request[Any], *, in_stream: bool) -> float:
+    """Return the host's time for `request`; `in_stream` says whether collectives are native calls."""
+    if isinstance(request, Exchange):
+        is_encoded = not request.control and any(each.data.numel() < 4 * each.numel for each in request.send.values())
+        return _EXCHANGE + len(request.send) * (_ENCODED_MESSAGE if is_encoded else _PLAIN_MESSAGE)
+    if isinstance(request, Collective) and not in_stream:
+        return _COLLECTIVE + (len(request.ranks) - 1) * _PLAIN_MESSAGE
+    return _COLLECTIVE if isinstance(request, (Collective, AllReduce)) else 0.0
+
+
+class HostCostWarning:
+    """Warns once for each reducer whose point-to-point messages keep the host busy for longer than a GPU's step."""
+
+    def __init__(self) -> None:
+        self._seconds: defaultdict[str, float] = defaultdict(float)
+        self._replaceable = {"ring_reduce", "all_to_all_avg", "auto_reduce"}
+
+    def count(self, request: Request[Any]) -> None:
+        """Add a request that is launched in a stream to the call under way."""
+        if request.about.stage in self._replaceable:
+            self._seconds[request.about.stage] += estimate_host_seconds(request, in_stream=True)
+
+    def end_call(self, steps: int) -> None:
+        """Judge the call that has ended, which is made once in so many training `steps`."""
+        seconds, self._seconds = self._seconds, defaultdict(float)
+        for stage, total in seconds.items():
+            if total > steps * GPU_STEP:
+                self._replaceable.remove(stage)
+                warn_caller(
+                    f"{stage}() launches every message from Python, which takes the host about {total:.1f} s a call on "
+                    "this many ranks, longer than a typical step of a GPU. average() takes the same mean with a few "
+                    'collectives a bucket: write bucketize(device_cap="128MiB") and average(), or a short name such as '
+                    '"int8"',
+                    RuntimeWarning,
+                )

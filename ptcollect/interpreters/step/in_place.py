@@ -1,0 +1,48 @@
+"""When a call may defer its writes, and where it commits those to its residuals; see `stages/comm/reuse.py`."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from ptcollect.foundation.leaves.tree import Leaves
+from ptcollect.foundation.state.layout import StageStates
+from ptcollect.stages.comm.context import Context
+from ptcollect.stages.comm.reuse import ResidualReuse
+from ptcollect.stages.pipeline import Pipeline
+
+
+def can_defer_results(pipeline: Pipeline) -> bool:
+    """Return whether no stage of `pipeline` reads the results of its reducer."""
+    return (
+        pipeline.consensus
+        and all(stage.engine_hints.defers_writes for stage in pipeline.all_stages())
+        and all(len(each.sequence()) == 1 for each in pipeline.walk())
+    )
+
+
+def can_commit_after(sender: Pipeline, rest: Sequence[Pipeline], context: Context) -> bool:
+    """Return whether no stage of `sender` reads its results, and nothing after it can fail or skip the step."""
+    return (
+        context.nonfinite is not None
+        and len(context.axes) == 1
+        and can_defer_results(sender)
+        and all(stage.engine_hints.never_fails for stage in rest)
+    )
+
+
+@dataclass(frozen=True, repr=False)
+class Committing(Pipeline):
+    """Runs the pipeline inside with deferred writes, and commits them if its whole result is finite."""
+
+    inner: Pipeline
+    reuse: ResidualReuse
+
+    async def apply(self, tree: Leaves, state: StageStates, context: Context) -> tuple[Leaves, StageStates]:
+        try:
+            result = await self.inner.apply(tree, state, context.replace(reuse=self.reuse))
+            if context.nonfinite is not None and not context.nonfinite.found():
+                self.reuse.commit()
+            return result
+        finally:
+            self.reuse.deferred.clear()

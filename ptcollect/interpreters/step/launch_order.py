@@ -1,0 +1,61 @@
+"""The order in which a call starts its buckets during backward: that in which earlier passes delivered them.
+
+Names say little about backward: GPT-2's embedding ``wte`` sorts last and gets its gradient last. So the ranks compare
+what they have observed, and agree on one order for later calls. It decides when a bucket is sent, never what it holds,
+so results do not depend on it and it is no part of the state.
+"""
+
+from __future__ import annotations
+
+import sys
+from array import array
+from collections.abc import Mapping
+
+from ptcollect.foundation.leaves.tree import Parts, sorted_paths
+from ptcollect.stages.comm.context import Context
+from ptcollect.stages.comm.control import allreduce_record
+from ptcollect.stages.stage import Sent, by_axes
+
+_NEVER = 2**31 - 1
+
+
+class LaunchOrder:
+    """The agreed order of the leaves `paths`, which this rank sends. It starts as the reverse of their names."""
+
+    def __init__(self, paths: frozenset[str]) -> None:
+        self._positions = {path: position for position, path in enumerate(reversed(sorted_paths(paths)))}
+        self._calls = 0
+
+    def sort_parts(self, parts: Parts) -> Parts:
+        """Return `parts` in the order in which they become complete, each with its last leaf at the end.
+
+        Leaves that are not sent come last, because other ranks may not have them.
+        """
+        positions = self._positions
+        parts = [tuple(sorted(paths, key=lambda path: positions.get(path, sys.maxsize))) for paths in parts]
+        return sorted(parts, key=lambda paths: positions.get(paths[-1], sys.maxsize) if paths else sys.maxsize)
+
+    async def update(self, delivered_at: Mapping[str, int], sent: Sent, context: Context) -> None:
+        """Count a call. In calls 1, 2, 4, 8 ..., order the leaves by their latest delivery on any rank."""
+        self._calls += 1
+        if self._calls.bit_count() > 1:
+            return
+        latest: dict[str, int] = {}
+        for axes, paths in by_axes(sent, sorted(self._positions), context.axes).items():
+            own = array("i", [delivered_at.get(path, _NEVER) for path in paths])
+            record = await allreduce_record(own.tobytes(), _take_maximum, context.along(axes), "launch order")
+            latest.update(zip(paths, array("i", record), strict=True))
+        # The sort is stable, so a pass that delivers everything at once, as DDP's first does, changes nothing.
+        order = sorted(self._positions, key=latest.__getitem__)
+        self._positions = {path: position for position, path in enumerate(order)}
+
+
+class LaunchOrders(dict[frozenset[str], LaunchOrder]):
+    """The orders on one group, by the leaves that are sent. All ranks clear it after a failed call."""
+
+    def __missing__(self, paths: frozenset[str]) -> LaunchOrder:
+        return self.setdefault(paths, LaunchOrder(paths))
+
+
+def _take_maximum(first: bytes, second: bytes) -> bytes:
+    return array("i", map(max, array("i", first), array("i", second))).tobytes()

@@ -1,0 +1,254 @@
+"""Runs one rank's coroutines: which one goes next, and in which order requests are made.
+
+`drive` is a generator, so it knows neither sockets nor clocks. It posts requests through the `post` it is given and
+yields the handle it must wait for: always the oldest. The order in which requests are posted is therefore a function of
+the program alone, never of timing, which is what NCCL demands and gloo forgives until it deadlocks.
+
+The one exception is `Order.BY_TAG`: a task that waits for backward does not hold up the others, so
+ranks may take tasks in different orders. That needs messages matched by tag, and more: a rank that waits for an answer
+must still post what has become ready, and a task must exchange with the same peers in all its rounds. Then whatever a
+rank waits for was posted before what its peer waits for, on and on, and there can be no circle.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections import deque
+from collections.abc import Callable, Coroutine, Generator
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, Protocol
+
+from ptcollect.errors import PipelineError
+from ptcollect.stages.comm.collectives import Collective
+from ptcollect.stages.comm.requests import AllReduce, Arrival, Exchange, Fork, Request
+from ptcollect.stages.comm.window import MIN_SIZE, UNKNOWN_SIZE
+
+
+class Order(enum.Enum):
+    """Which posted request is waited for next."""
+
+    OLDEST_FIRST = enum.auto()
+    TRANSFERS_FIRST = enum.auto()
+    """The oldest transfer, before any wait for backward. Where waiting only orders streams, all rounds of a bucket are
+    then launched at once. This too is a function of the program alone."""
+    BY_TAG = enum.auto()
+    """The same, but leaves that have arrived come first."""
+
+
+class Posted(Protocol):
+    """A posted request."""
+
+    def result(self) -> Any:
+        """The answer, or raises; called once, when the driver says that it is there."""
+
+
+@dataclass(eq=False)
+class Task:
+    """One coroutine: the pipeline itself or a child of a fork."""
+
+    coroutine: Coroutine[Any, Any, Any]
+    tag: int
+    """Distinguishes the messages of concurrent tasks; a function of the program."""
+    parent: _Join | None = None
+    index: int = 0
+    size: int = 0
+    """The bytes that it takes of its fork's window."""
+    round: int = 0
+    """How many requests it has made in the present stage, for the present leaf."""
+    request: Request[Any] | None = None
+    """What it waits for, if that is not a fork."""
+    join: _Join | None = None
+    """What it waits for, if that is a fork."""
+    closed: bool = False
+
+
+@dataclass(eq=False)
+class _Join:
+    """A fork under way."""
+
+    parent: Task
+    waiting: deque[Task]
+    results: list[Any]
+    room: int
+    """The bytes of the window that no running child takes."""
+    running: list[Task] = field(default_factory=list)
+
+
+Post = Callable[[Request[Any], Task], Posted]
+
+
+def drive(
+    main: Coroutine[Any, Any, Any], post: Post, order: Order = Order.OLDEST_FIRST
+) -> Generator[Posted, bool | None, Any]:
+    """Run `main` to its end; yields each posted handle when it is that handle's turn to be waited for.
+
+    Sent ``False``, it is told that leaves have arrived and that the handle has not been waited for yet.
+
+    Args:
+        main: the program.
+        post: makes a request and returns its handle.
+        order: matters only where tasks wait for backward.
+
+    Returns:
+        What `main` returned.
+
+    Raises:
+        PipelineError: a coroutine awaited something that is not a request of `Comm`.
+    """
+    return (yield from _Driver(main, post, order).run())
+
+
+class _Driver:
+    def __init__(self, main: Coroutine[Any, Any, Any], post: Post, order: Order) -> None:
+        self.main = Task(main, tag=0)
+        self.post = post
+        self.order = order
+        self.tags = 1
+        self.ready: list[tuple[Task, Any, BaseException | None]] = [(self.main, None, None)]  # a stack: depth first
+        self.posted: deque[tuple[Posted, Task]] = deque()
+        self.outcome: list[Any] = []
+
+    def run(self) -> Generator[Posted, bool | None, Any]:
+        try:
+            while True:
+                while self.ready:
+                    self._advance(*self.ready.pop())
+                if self.outcome:
+                    return self.outcome[0]
+                position = self._turn()
+                handle, task = self.posted[position]
+                if (yield handle) is False:
+                    continue
+                del self.posted[position]
+                if task.closed:
+                    continue  # its fork failed elsewhere; the transfer is over, nobody wants the answer
+                try:
+                    answer = handle.result()
+                except Exception as error:
+                    self.ready.append((task, None, error))
+                else:
+                    self.ready.append((task, answer, None))
+                    del answer
+                del handle  # it holds what was sent, and the next bucket is about to be packed
+        finally:
+            self._close(self.main)
+
+    def _turn(self) -> int:
+        """Whose turn it is to be waited for: a position in `posted`."""
+        if self.order is Order.OLDEST_FIRST:
+            return 0
+        requests = [task.request for _, task in self.posted]
+        for i, request in enumerate(requests if self.order is Order.BY_TAG else ()):
+            if isinstance(request, Arrival) and request.arrivals.there(request.paths):
+                return i
+        return next((i for i, request in enumerate(requests) if not isinstance(request, Arrival)), 0)
+
+    def _advance(self, task: Task, answer: Any, error: BaseException | None) -> None:
+        try:
+            request = task.coroutine.send(answer) if error is None else task.coroutine.throw(error)
+        except StopIteration as end:
+            self._finish(task, end.value)
+        except BaseException as failure:  # to the parent first: it may close what it opened
+            self._fail(task, failure)
+        else:
+            self._dispatch(task, request)
+
+    def _dispatch(self, task: Task, request: Any) -> None:
+        if isinstance(request, Fork):
+            self._start(task, request)
+        elif isinstance(request, (Exchange, Collective, AllReduce, Arrival)):
+            try:
+                self.posted.append((self._posted(request, task), task))
+            except Exception as error:
+                self.ready.append((task, None, error))
+        else:
+            where = innermost_line(task.coroutine)
+            misuse = PipelineError(
+                f"{where} awaits {request!r}, which is not a request of its comm; a reducer may await comm.exchange, "
+                "comm.all_reduce, comm.fork and its own coroutines, nothing of asyncio or torch"
+            )
+            self.ready.append((task, None, misuse))
+
+    def _posted(self, request: Request[Any], task: Task) -> Posted:
+        before, task.request = task.request, request
+        same = before is not None and (before.about.stage, before.about.leaf) == (
+            request.about.stage,
+            request.about.leaf,
+        )
+        task.round = task.round + 1 if same else 1
+        return self.post(request, task)
+
+    def _start(self, task: Task, fork: Fork) -> None:
+        first_tag, step = (task.tag, 0) if fork.shares_tag else (self.tags, 1)
+        sizes = fork.sizes or [UNKNOWN_SIZE] * len(fork.children)
+        children = deque(
+            Task(child, first_tag + step * i, index=i, size=max(sizes[i], MIN_SIZE))
+            for i, child in enumerate(fork.children)
+        )
+        self.tags += step * len(children)
+        if not children:
+            self.ready.append((task, [], None))
+            return
+        task.join = _Join(task, children, [None] * len(children), fork.window)
+        self._admit(task.join)
+
+    def _admit(self, join: _Join) -> None:
+        """Start the waiting children that fit the window; always two, so that one is sent while another is encoded."""
+        first, waiting = len(self.ready), join.waiting
+        while waiting and (waiting[0].size <= join.room or len(join.running) < 2):
+            child = waiting.popleft()
+            child.parent = join
+            join.room -= child.size
+            join.running.append(child)
+            self.ready.insert(first, (child, None, None))  # the first child is on top of the stack
+
+    def _finish(self, task: Task, value: Any) -> None:
+        task.closed, task.request = True, None  # a request holds what was sent
+        join = task.parent
+        if join is None:
+            self.outcome.append(value)
+            return
+        join.results[task.index] = value
+        join.running.remove(task)
+        join.room += task.size
+        if join.waiting:
+            self._admit(join)
+        elif not join.running:
+            join.parent.join = None
+            self.ready.append((join.parent, join.results, None))
+
+    def _fail(self, task: Task, failure: BaseException) -> None:
+        task.closed = True
+        join = task.parent
+        if join is None:
+            raise failure
+        join.running.remove(task)
+        parent = join.parent
+        self._close_children(parent)
+        self.ready = [entry for entry in self.ready if not entry[0].closed]
+        self.ready.append((parent, None, failure))
+
+    def _close(self, task: Task) -> None:
+        self._close_children(task)
+        if not task.closed:
+            task.closed = True
+            task.coroutine.close()
+
+    def _close_children(self, task: Task) -> None:
+        join, task.join = task.join, None
+        if join is not None:
+            for child in (*join.running, *join.waiting):
+                self._close(child)
+
+
+def innermost_line(coroutine: Any) -> str:
+    """``file:line in function`` of the deepest coroutine that `coroutine` is suspended in, asyncio's own left out."""
+    while hasattr(getattr(coroutine, "cr_await", None), "cr_frame"):
+        if "asyncio" in Path(coroutine.cr_await.cr_code.co_filename).parts:
+            break
+        coroutine = coroutine.cr_await
+    frame = coroutine.cr_frame
+    if frame is None:
+        return f"{coroutine.cr_code.co_filename}:{coroutine.cr_code.co_firstlineno} in {coroutine.cr_code.co_name}"
+    return f"{frame.f_code.co_filename}:{frame.f_lineno} in {frame.f_code.co_name}"

@@ -1,0 +1,48 @@
+"""DTensors in a call: ranks that hold different parts of one may not average them, and have no norm by themselves.
+
+A group is given as axis -> the global ranks along it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from ptcollect.errors import PipelineError
+from ptcollect.foundation.leaves.dtensors import shards
+from ptcollect.stages.pipeline import Pipeline
+from ptcollect.stages.stage import Sent
+
+
+def in_common(dtensors: Mapping[str, Any], paths: frozenset[str], group: Mapping[str | None, Sequence[int]]) -> Sent:
+    """Axis -> the leaves that the ranks along it have in common, for every axis along which some are cut up.
+
+    What is cut up over other ranks than those along an axis has the name of its own mesh dim in brackets.
+    """
+    axes = {frozenset(ranks): axis for axis, ranks in group.items()}
+    parts: dict[str | None, set[str]] = {}
+    for path, leaf in dtensors.items():
+        for dim, ranks in shards(leaf).items():
+            parts.setdefault(axes.get(ranks, f"({dim})"), set()).add(path)
+    return {axis: paths - cut for axis, cut in parts.items()}
+
+
+def refuse_to_mix(
+    pipeline: Pipeline, dtensors: Mapping[str, Any], sent: Sent, group: Mapping[str | None, Sequence[int]]
+) -> None:
+    """Raise if `pipeline` would average different parts of a DTensor.
+
+    Raises:
+        PipelineError: it names the leaf, the ranks, and the group to pass.
+    """
+    for axis, paths in sent.items():
+        along = frozenset(group.get(axis, ()))
+        for path, leaf in dtensors.items():
+            for dim, ranks in shards(leaf).items():
+                if path in paths and len(along & ranks) > 1:
+                    raise PipelineError(
+                        f"leaf {path!r} is a DTensor cut up along {dim!r}: the ranks {sorted(along & ranks)} hold "
+                        f"different parts of it, and {pipeline!r} would average those; synchronise the ranks that hold "
+                        'the same part, as in group=mesh["replicate"], or on a mesh with more dims by '
+                        'ring_reduce(axis="replicate")'
+                    )

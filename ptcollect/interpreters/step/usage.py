@@ -1,0 +1,54 @@
+"""Finding out which parameters have a gradient on any rank."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from ptcollect.foundation.leaves.gradients import gradient_template
+from ptcollect.foundation.leaves.sparse import sparse_zeros
+from ptcollect.foundation.leaves.tree import Leaves
+from ptcollect.stages.comm.context import Context
+from ptcollect.stages.comm.control import any_of
+from ptcollect.stages.stage import Sent, by_axes
+
+
+class Usage(NamedTuple):
+    """The leaves that take part in a step."""
+
+    paths: frozenset[str]
+    sparse: frozenset[str] = frozenset()
+    """Those of `paths` that are sparse on every rank that has them."""
+
+    def conform(self, path: str, leaf: Tensor | None, template: Tensor) -> Tensor:
+        """Return `leaf` in the layout that the other ranks expect, or zeros in its place."""
+        if path not in self.sparse:
+            return torch.zeros_like(template) if leaf is None else leaf.to_dense() if leaf.is_sparse else leaf
+        if leaf is not None and leaf.is_sparse:
+            return leaf
+        return sparse_zeros(template.shape, dtype=template.dtype, device=template.device)
+
+
+async def exchange_usage(paths: Iterable[str], leaves: Leaves, sent: Sent, context: Context) -> Usage:
+    """Tell the ranks that share each of `paths` whether it is among `leaves`, in two bits a path."""
+    own_flags = {("s" if leaf.is_sparse else "d") + path for path, leaf in leaves.items()}
+    flags: set[str] = set()
+    for axes, shared in by_axes(sent, paths, context.axes).items():
+        flags |= await any_of([layout + path for layout in "ds" for path in shared], own_flags, context.along(axes))
+    used = frozenset(flag[1:] for flag in flags)
+    return Usage(used, frozenset(path for path in used if "d" + path not in flags))
+
+
+async def fill_missing(
+    paths: tuple[str, ...], leaves: Leaves, params: Mapping[str, Tensor], sent: Sent, context: Context
+) -> Leaves:
+    """Add zeros to `leaves` for the `params` that have a gradient on other ranks only."""
+    usage = await exchange_usage(paths, leaves, sent, context)
+    return {
+        path: usage.conform(path, leaves.get(path), leaves[path] if path in leaves else gradient_template(params[path]))
+        for path in paths
+        if path in usage.paths
+    }

@@ -1,0 +1,83 @@
+"""Steps in which some rank had NaN or infinity: every rank gets NaN, and none remembers anything of them."""
+
+from __future__ import annotations
+
+import math
+
+import torch
+
+from ptcollect.errors import NonFiniteError, warn_caller
+from ptcollect.foundation.leaves.dtypes import fractional, restrided, with_strides
+from ptcollect.foundation.leaves.sparse import build_sparse
+from ptcollect.foundation.leaves.tree import Donated, Leaves
+from ptcollect.foundation.state.layout import StageStates
+from ptcollect.stages.comm.context import Context
+from ptcollect.stages.comm.control import any_rank
+from ptcollect.stages.pipeline import Pipeline
+from ptcollect.stages.stage import Sent
+
+
+async def is_void(pipeline: Pipeline, out: Leaves, sent: Sent, context: Context) -> bool:
+    """Whether NaN or infinity came into the step on any rank; the same answer on all of them.
+
+    What all ranks get of what they send has it on all of them alike. Only where some of it stays on a rank, or ends
+    with other bits elsewhere, do they ask each other.
+    """
+    assert context.nonfinite is not None  # noqa: S101  (the call that asks has put it there)
+    floating = fractional(out).keys() - {*pipeline.buffer_paths}  # a mask may well be infinite
+    for path in floating - frozenset[str]().union(*sent.values()):
+        context.nonfinite.look([path], out[path].values() if out[path].is_sparse else out[path])
+    heard = {axis for axis, paths in sent.items() if pipeline.consensus and floating <= paths}
+    apart = [axis for axis, place in context.axes.items() if place.size > 1 and axis not in heard]
+    found = bool(context.nonfinite.found())
+    return await any_rank(found, context.along(apart)) if apart else found
+
+
+def warn_of_nan(pipeline: Pipeline) -> None:
+    """Warn if `skip_nonfinite` returns NaN gradients; without a loss scale, no GradScaler will skip the step."""
+    is_counted = any(stage.engine_hints.skips_with is not None for stage in pipeline.keepers)
+    if is_counted and math.isnan(_choose_fill(pipeline)) and pipeline.works_on != "parameters":
+        warn_caller(
+            "skip_nonfinite() returns NaN gradients for this step, and optimizer.step() would make the weights NaN; "
+            "write skip_nonfinite(zeros=True), or pass loss_scale= (1.0 if your loop skips such steps itself)",
+            RuntimeWarning,
+        )
+
+
+def void(
+    pipeline: Pipeline, out: Leaves, before: StageStates, context: Context, weights: Leaves | None = None
+) -> tuple[Leaves, StageStates]:
+    """Return the result and the state of a skipped step; `weights` is the input of a call on weights."""
+    assert context.nonfinite is not None  # noqa: S101
+    found, fill = context.nonfinite.found(), _choose_fill(pipeline)
+    after = tuple(stage.record_skipped_step(own, found) for stage, own in zip(pipeline.keepers, before, strict=True))
+    if weights is not None and not math.isnan(fill):
+        return _return_to_global_weights(pipeline, weights, before, context), after
+    return Donated(out | {path: _full_like(leaf, fill) for path, leaf in fractional(out).items()}), after
+
+
+def _choose_fill(pipeline: Pipeline) -> float:
+    fills = (stage.engine_hints.skips_with for stage in pipeline.keepers)
+    return next((fill for fill in fills if fill is not None and not math.isnan(fill)), math.nan)
+
+
+def _return_to_global_weights(pipeline: Pipeline, weights: Leaves, before: StageStates, context: Context) -> Leaves:
+    """Return the weights after a round without progress. Buffers and rank-local leaves are unchanged."""
+    start = pipeline.find_global_weights(before, context.step)
+    trained = frozenset(fractional(weights)).difference(pipeline.buffer_paths)
+    if lost := frozenset[str]().union(*pipeline.sent(trained, context).values()) - start.keys():
+        raise NonFiniteError(
+            f"{pipeline!r}: some rank has NaN or Inf in its weights, and no stage keeps global weights of "
+            f"{min(lost)!r} to return to; reload a checkpoint. To skip such rounds, put skip_nonfinite(zeros=True) "
+            "after diloco(every, outer=sgd(1.0))"
+        )
+    return {
+        path: restrided(start[path].to(leaf.dtype, copy=True), leaf) if path in start else leaf
+        for path, leaf in weights.items()
+    }
+
+
+def _full_like(leaf: torch.Tensor, fill: float) -> torch.Tensor:
+    if leaf.is_sparse:
+        return build_sparse(leaf.indices()[0], torch.full_like(leaf.values(), fill), leaf.shape)
+    return with_strides(torch.full(leaf.shape, fill, dtype=leaf.dtype, device=leaf.device), leaf)

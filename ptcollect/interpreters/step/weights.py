@@ -1,0 +1,113 @@
+"""Means of ranks that bring different numbers of samples."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+
+import torch
+
+from ptcollect.foundation.leaves.dtypes import has_fractions
+from ptcollect.foundation.leaves.tree import Donated, Leaves
+from ptcollect.foundation.state.layout import StageStates
+from ptcollect.foundation.value import number
+from ptcollect.stages.chain import Chain
+from ptcollect.stages.comm.context import Context
+from ptcollect.stages.comm.control import for_control, gather_numbers
+from ptcollect.stages.hints import EngineHints
+from ptcollect.stages.maps import scaled
+from ptcollect.stages.pipeline import Pipeline
+from ptcollect.stages.stage import Sent, by_axes
+
+ALL_ZERO = "weight: the weights of all ranks are zero, so there is no mean; skip the call when no rank has samples"
+
+
+@dataclass(frozen=True, repr=False)
+class Weighted(Pipeline):
+    """The pipeline inside, on this rank's tree times n*w/sum(w), over the ranks with which it shares a leaf."""
+
+    engine_hints = EngineHints(starts_early=False)
+
+    inner: Pipeline
+    weight: float
+    along: Sent
+
+    async def apply(self, tree: Leaves, state: StageStates, context: Context) -> tuple[Leaves, StageStates]:
+        shares: dict[str, tuple[float, float]] = {}
+        for axes, paths in by_axes(self.along, tree, context.axes).items():
+            shares |= dict.fromkeys(paths, await self._share(axes, context))
+        # Down by a power of two that makes every rank's factor at most 1, and up again after the mean: 40000 in float16
+        # times 1.8 would overflow. Not where state is kept, which must mean the same at every step.
+        shift = {path: 1.0 if self.inner.stateful else shares[path][1] for path in tree}
+        factor = {path: shares[path][0] for path in tree}
+        given = {
+            p: scaled(leaf, factor[p] / shift[p] if has_fractions(leaf) else factor[p], p)
+            if factor[p]
+            else torch.zeros_like(leaf)  # also where it is NaN, as the mean over no samples is
+            for p, leaf in tree.items()
+        }
+        out, after = await self.inner.apply(Donated(given), state, context)
+        back = {p for p, leaf in out.items() if shift[p] != 1 and has_fractions(leaf)}
+        return {p: scaled(leaf, shift[p], p) if p in back else leaf for p, leaf in out.items()}, after
+
+    async def _share(self, dims: tuple[str | None, ...], context: Context) -> tuple[float, float]:
+        """This rank's factor among the ranks of `dims`, and a power of two that no rank's is above."""
+        if not dims:  # it stays here
+            return 1.0, 1.0
+        weights = [self.weight]
+        for axis in dims:
+            rows = await gather_numbers(weights, for_control(context, axis, "weights"))
+            weights = [weight for row in rows for weight in row]
+        total = math.fsum(weights)
+        if total == 0:
+            raise ValueError(ALL_ZERO)
+        return len(weights) * self.weight / total, _power_of_two(len(weights) * max(weights) / total)
+
+
+def weighted(pipeline: Pipeline, weight: float, along: Sent) -> Pipeline:
+    """`pipeline`, which sends `along`, with weights around its first stage that does; maps before it see plain leaves.
+
+    Where that works on parameters, weights count for what the ranks moved by, and so stand inside it.
+    """
+    stages = pipeline.sequence()
+    at = next((i for i, stage in enumerate(stages) if stage.communicates), len(stages))
+    return Chain((*stages[:at], *[_weighted(stage, weight, along) for stage in stages[at : at + 1]], *stages[at + 1 :]))
+
+
+def _weighted(stage: Pipeline, weight: float, along: Sent) -> Pipeline:
+    if stage.works_on != "parameters" or not stage.children():
+        return Weighted(stage, weight, along)
+    moves = stage.wrapper is not None and stage.wrapper.works_on == "parameters"
+    inside = [Weighted(each, weight, along) if moves else weighted(each, weight, along) for each in stage.children()]
+    return stage.with_children(inside)
+
+
+def check_weight(weight: float) -> None:
+    """Raise unless `weight` is a number of samples."""
+    number("weight", weight, lambda given: given >= 0, "a number of samples, finite and not negative")
+
+
+def check_weighted(pipeline: Pipeline, weight: float | None) -> None:
+    """Raise a ValueError for a weight that is none, or for a pipeline that takes no mean of all ranks."""
+    if weight is None:
+        return
+    check_weight(weight)
+    if pipeline.prefetches:
+        raise ValueError(
+            f"weight={weight}: {pipeline!r} uses what was sent some steps ago, when the weight was another; leave the "
+            "weight out, or the delay"
+        )
+    first = next((stage for stage in pipeline.sequence() if stage.communicates), pipeline)
+    for stage in first.walk():
+        is_reducer = stage.sends or stage.gossips  # push_sum sends through an internal reducer
+        if is_reducer and (stage.result != "mean" or not stage.consensus):
+            raise ValueError(
+                f"weight={weight}: {stage!r} does not give every rank the mean, and weights belong to that; "
+                'use one that does, such as ring_reduce(op="mean"), or leave the weight out'
+            )
+
+
+def _power_of_two(number: float) -> float:
+    """The smallest power of two that is not below `number`."""
+    mantissa, exponent = math.frexp(number)
+    return math.ldexp(1.0, exponent - 1 if mantissa == 0.5 else exponent)

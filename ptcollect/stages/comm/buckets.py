@@ -1,0 +1,313 @@
+"""What travels together, flat: the one place where leaves are copied on their way to the wire and back."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Awaitable, Callable, Coroutine
+from dataclasses import dataclass, field
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from ptcollect.codecs.cast import Cast, GatheringCast
+from ptcollect.codecs.codec import Codec
+from ptcollect.foundation.leaves.dtypes import (
+    accumulation_dtype,
+    flat_copy,
+    flat_values,
+    flat_view,
+    fresh_copy,
+    from_flat,
+    overwrite,
+    split_flat,
+)
+from ptcollect.foundation.leaves.tree import Donated, Leaves
+from ptcollect.foundation.profiling import span, trace_work
+from ptcollect.foundation.torch_internals import cut
+from ptcollect.kernels.dispatch import has_kernels
+from ptcollect.kernels.pool import allocate
+from ptcollect.kernels.row import Row, are_addressable
+from ptcollect.stages.comm.chunk import Chunk, round_result
+from ptcollect.stages.comm.comm import Comm
+from ptcollect.stages.comm.context import Context
+from ptcollect.stages.comm.nonfinite import NonFinite
+from ptcollect.stages.comm.requests import About
+from ptcollect.stages.comm.residual import Residual, Residuals, allocate_residuals
+from ptcollect.stages.comm.wire import BucketSpec
+
+
+@dataclass(eq=False)
+class Bucket:
+    """A leaf, or several of one dtype and device, on their way."""
+
+    leaves: Leaves
+    sizes: list[int]
+    """Real numbers in each."""
+    comm: Comm
+    """How it sees the ranks."""
+    donated: bool
+    """Whether the leaves may be overwritten."""
+    residuals: Residuals | None
+    """Where what encoding drops is kept; ``None``: nobody asked."""
+    nonfinite: NonFinite | None
+    """Who looks for NaN and infinity in the result; ``None``: nobody."""
+    allocate_packet: Callable[[int], Tensor] | None = None
+    """See `Context.allocators`."""
+    deferred: list[Callable[[], None]] | None = None
+    """See `Context.deferred`."""
+    _new_residuals: list[Tensor] = field(default_factory=list)
+
+    async def reduce_chunk(self, reduce: Callable[[Chunk], Awaitable[Any]]) -> Leaves:
+        """Run `reduce` on the bucket. With a fused codec, leaves are read and written where they lie."""
+        leaves = list(self.leaves.values())
+        self.comm.allocate_packet = self.allocate_packet if leaves[0].is_cpu else None
+        may_fuse = self.comm.codec.fused_format is not None or sum(self.sizes) >= _MIN_GATHERED
+        has_cpu_kernels = may_fuse and leaves[0].is_cpu and has_kernels(self.comm.device)
+        if not may_fuse or not self._prepare_fusion(leaves, has_cpu_kernels=has_cpu_kernels):
+            x = self.packed()
+            await reduce(Chunk.over(x, self.comm))
+            return self.unpacked(x)
+
+        chunk = self._build_chunk(leaves, has_cpu_kernels=has_cpu_kernels)
+        results = leaves
+        if not self.donated and chunk.deferred is None:
+            results, chunk.result = _allocate_results(leaves, chunk.source)
+        out = chunk.result
+        if self._rounds_result and chunk.rounding is None:
+            chunk.result = Row.over(allocate(chunk.numel, self.comm.dtype, self.comm.device))
+
+        await reduce(chunk)
+
+        if chunk.result is not out:
+            self._round_result(chunk.result, out)
+        self._store_residuals()
+        if results is not leaves:
+            return dict(zip(self.leaves, results, strict=True))
+        mark_written = functools.partial(torch.autograd.graph.increment_version, leaves)  # kernels bypass autograd
+        if chunk.deferred is None:
+            mark_written()
+        else:
+            chunk.deferred.append(mark_written)
+        return self.leaves
+
+    def _prepare_fusion(self, leaves: list[Tensor], *, has_cpu_kernels: bool) -> bool:
+        """Return whether the leaves need no flat copy. A large dense bucket gets a codec that gathers them."""
+        comm, tiny = self.comm, sum(self.sizes) < self.comm.size  # that is padded, which needs views
+        if leaves[0].dtype not in _IN_PLACE or not are_addressable(leaves, channels_last=has_cpu_kernels and not tiny):
+            return False
+        if has_cpu_kernels and comm.codec == Cast(torch.float32) and sum(self.sizes) >= _MIN_GATHERED:
+            is_flat = len(leaves) == 1 and leaves[0].is_contiguous()
+            if not (is_flat and self.donated and comm.allocate_packet is None):  # or it is sent from where it lies
+                self.comm = comm.replace(codec=GatheringCast(torch.float32))
+        # Eager code needs memory to work in.
+        return self.comm.codec.fused_format is not None and (self.donated or has_kernels(comm.device))
+
+    def _build_chunk(self, leaves: list[Tensor], *, has_cpu_kernels: bool) -> Chunk:
+        """Return the chunk that writes its results over `leaves`, and decide when it does and where its residual is."""
+        comm, residuals, source = self.comm, self.residuals, Row.over(*leaves)
+        old = [] if residuals is None else residuals.take(self.leaves)
+        chunk = Chunk(comm, source, source, Row.over(*map(Tensor.contiguous, old)) if old else None, self.donated)
+        if self.nonfinite is not None:
+            chunk.check = functools.partial(self.nonfinite.look, self.leaves)
+        # In channels_last, parking the residual in the gradient would transpose it twice.
+        reuse = None if residuals is None or source.segments.channels_last is not None else residuals.reuse
+        if reuse is not None and self.donated and leaves[0].dtype == comm.dtype and reuse.owns(old):
+            comm.residual, self._new_residuals = Residual(source.pad(comm.size)), old
+            chunk.deferred, chunk.donated, chunk.moves_residual = reuse.deferred, False, True
+            return chunk
+        self._allocate_residuals(old)
+        can_defer = has_cpu_kernels and not self.donated
+        if residuals is not None and self._rounds_result:
+            if has_cpu_kernels and residuals.records_rounding and comm.residual is not None:
+                chunk.rounding = comm.residual.row
+            can_defer &= chunk.rounding is not None and residuals.kept_as is None  # that needs the residual now
+        chunk.deferred = self.deferred if can_defer else None
+        return chunk
+
+    def packed(self) -> Tensor:
+        """A flat tensor in the accumulation dtype that may be overwritten; what earlier steps owe is in it."""
+        leaves, dtype = list(self.leaves.values()), self.comm.dtype
+        owed = [] if self.residuals is None else self.residuals.take(self.leaves)
+        self._allocate_residuals(owed)
+        view = flat_view(leaves[0]) if self.donated and len(leaves) == 1 else None
+        with span("pack {}", self.comm.about.leaf):
+            if view is not None and view.dtype == dtype:
+                x = view
+            elif len(leaves) == 1 or (leaves[0].is_cpu and sum(self.sizes) >= _MIN_MEAN_LEAF * len(leaves)):
+                x = allocate(sum(self.sizes), dtype, self.comm.device)
+                for i, place in enumerate(x.split_with_sizes(self.sizes) if len(leaves) > 1 else [x]):
+                    flat_copy(leaves[i], place, *owed[i : i + 1])
+                trace_work("copy", x.numel())
+                return x
+            else:
+                x = flat_values(leaves).to(dtype)
+                trace_work("copy", x.numel())
+            if owed:
+                x += flat_values(owed)
+                trace_work("copy", x.numel())
+            return x
+
+    def unpacked(self, x: Tensor) -> Leaves:
+        """The leaves with the values in `x`: views of it, or written over them; and what they lost is kept."""
+        like, sizes = list(self.leaves.values()), self.sizes
+        x = x[: sum(sizes)]
+        if self.nonfinite is not None:
+            self.nonfinite.look(self.leaves, x)
+        if self._rounds_result:
+            wide, x = x, x.new_empty(len(x), dtype=like[0].dtype)
+            self._round_result(Row.over(wide.contiguous()), Row.over(x))
+        if self._new_residuals and len(like) > 1:
+            trace_work("copy", x.numel())
+        self._store_residuals()
+        with span("unpack {}", self.comm.about.leaf):
+            if (
+                self.donated
+                and like[0].is_cpu
+                and like[0].dtype in _IN_PLACE
+                and are_addressable(like, channels_last=True)
+            ):
+                results = list(cut(x, like))  # one copy converts and transposes them
+            elif len(like) == 1:
+                results = [from_flat(x, like[0])]
+            else:
+                results = split_flat(x.to(like[0].dtype.to_real()), like)
+            if self.donated:
+                results = overwrite(like, results)
+                trace_work("copy", x.numel() if len(like) > 1 else 0)
+        return dict(zip(self.leaves, results, strict=True))
+
+    def _allocate_residuals(self, old: list[Tensor]) -> None:
+        if self.residuals is not None and self.comm.dtype.is_floating_point:
+            in_place = self.residuals.owed_is_temporary and old and are_addressable(old)
+            new = self._new_residuals = old if in_place else allocate_residuals(list(self.leaves.values()))
+            row = Row.over(*(map(torch.view_as_real, new) if new[0].is_complex() else new))
+            self.comm.residual = Residual(row.pad(self.comm.size))
+            if self.residuals.reuse is not None:
+                self.residuals.reuse.adopt(new)
+
+    def _store_residuals(self) -> None:
+        if self.residuals is not None and self.comm.residual is not None:
+            self.comm.residual.close()
+            self.residuals.drop(zip(self.leaves, self._new_residuals, strict=True))
+            self.comm.residual, self._new_residuals = None, []  # or they would live until all buckets are done
+
+    @property
+    def _rounds_result(self) -> bool:
+        asked = self.residuals is not None and self.residuals.records_rounding is not None
+        return asked and next(iter(self.leaves.values())).dtype in HALVES
+
+    def _round_result(self, wide: Row, out: Row) -> None:
+        residual, adds = None, False
+        if self.residuals is not None and self.residuals.records_rounding and self.comm.residual is not None:
+            residual, adds = self.comm.residual.claim(0, wide.numel)
+        round_result(wide, out, residual, adds=adds)
+
+
+def _allocate_results(leaves: list[Tensor], source: Row) -> tuple[list[Tensor], Row]:
+    """Return uninitialized tensors like `leaves` in one buffer, and the row of their elements."""
+    flat = allocate(source.numel, leaves[0].dtype, leaves[0].device)
+    results = list(cut(flat, leaves))
+    if source.segments.channels_last is None:
+        return results, Row.over(flat)
+    results = [view.as_strided(leaf.shape, leaf.stride()) for view, leaf in zip(results, leaves, strict=True)]
+    return results, Row.over(*results)
+
+
+HALVES = (torch.bfloat16, torch.float16)
+_MIN_GATHERED = 1 << 18  # elements; a smaller dense bucket is concatenated within a cache
+_MIN_MEAN_LEAF = 1 << 16  # elements; from here on, a copy for each leaf into reused memory beats concatenating
+_IN_PLACE = (torch.float32, torch.bfloat16)
+
+
+async def reduce_buckets(
+    tree: Leaves,
+    context: Context,
+    axis: str | None,
+    stage: str,
+    reduce: Callable[[Bucket], Coroutine[Any, Any, Leaves]],
+    alone: int | None = None,
+    *,
+    scatters: bool = True,
+) -> Leaves:
+    """`tree` after `reduce` on all that travels for `stage` along `axis`, buckets side by side, and on nothing else.
+
+    `alone` is as for `Wire.buckets`. `scatters` says that a rank receives only a share of each peer's bucket.
+
+    Raises:
+        PipelineError: a leaf has a dtype without a mean; of all leaves, before any traffic.
+    """
+    for dtype in {leaf.dtype for leaf in tree.values()}:
+        accumulation_dtype(dtype, next(path for path, leaf in tree.items() if leaf.dtype == dtype))
+    donated = isinstance(tree, Donated)
+    out: Leaves = {}
+    if context.axes[context.axis(axis, stage)].size > 1:
+        buckets = []
+        for spec in context.wire.buckets(tree, alone, context.streamed):
+            leaves = {path: tree[path] for path in spec.paths}
+            inside = comm_for(spec, tree[spec.paths[0]], context, axis, stage)
+            allocator = context.allocators.get(inside.about.axis)
+            buckets.append(
+                Bucket(
+                    leaves,
+                    spec.sizes,
+                    inside,
+                    donated,
+                    context.residuals,
+                    context.nonfinite,
+                    allocator,
+                    context.deferred,
+                )
+            )
+        sizes = [
+            each.comm._count_held_bytes(sum(each.sizes), scatters=scatters, is_one_leaf=not each.sizes[1:])
+            for each in buckets
+        ]
+        for leaves in await context.fork([reduce(bucket) for bucket in buckets], sizes):
+            out |= leaves
+    else:
+        if context.residuals is not None:
+            tree = context.residuals.added(tree)
+        if context.nonfinite is not None:
+            for path, leaf in tree.items():
+                context.nonfinite.look([path], leaf)
+    return Donated({p: out[p] if p in out else leaf if donated else fresh_copy(leaf) for p, leaf in tree.items()})
+
+
+def comm_for(bucket: BucketSpec, like: Tensor, context: Context, axis: str | None, stage: str) -> Comm:
+    """How `stage` sees the ranks along `axis`, to reduce a bucket of leaves like this one."""
+    axis, wire = context.axis(axis, stage), context.wire
+    rank, size = context.axes[axis]
+    total = accumulation_dtype(like.dtype, bucket.label)
+    # Integers travel as the int64 they are summed in, exactly; codecs are for floating numbers.
+    codec: Codec = Cast(wire.dtype(bucket.paths[0], like) if total.is_floating_point else total).scaled(wire.loss_scale)
+    summed_in = None
+    if total.is_floating_point and wire.codec is not None:
+        codec, summed_in = wire.codec, wire.codec.sum_dtype
+        if bucket.chunk is not None:
+            codec = codec.limit_chunk(bucket.chunk)
+        if wire.loss_scale > _ROOM:  # which was chosen so that float16 just holds gradients
+            codec = codec.scaled(wire.loss_scale / _ROOM)
+    about = About(axis, stage, bucket.label)
+    in_stream = (axis, like.device.type) in context.streamed
+    return Comm(
+        about,
+        rank,
+        size,
+        codec,
+        total,
+        like.device,
+        summed_in,
+        context.step,
+        wire.draw,
+        _in_stream=in_stream,
+        _window=context.window,
+        _find_nodes=context.find_nodes,
+        _loss_scale=wire.loss_scale,
+        _on_weights=wire.on_weights,
+        _has_codec=wire.codec is not None,
+    )
+
+
+_ROOM = 16
+"""How many times as large as that a gradient may be which was summed in float32."""

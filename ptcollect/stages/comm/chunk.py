@@ -1,0 +1,225 @@
+"""`Chunk`: a range of a bucket that a reducer encodes and overwrites where it lies."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Coroutine
+from dataclasses import dataclass
+from typing import Any, Concatenate, Generic, ParamSpec
+
+import torch
+from torch import Tensor
+
+from ptcollect.codecs.cast import GatheringCast, Saturating
+from ptcollect.codecs.codec import Key
+from ptcollect.kernels.dispatch import try_decode_and_round, try_move_and_decode
+from ptcollect.kernels.hop import Hop
+from ptcollect.kernels.pool import allocate
+from ptcollect.kernels.row import Row
+from ptcollect.stages.comm.comm import Comm
+from ptcollect.stages.comm.pieces import cut_windows, run_pieces
+from ptcollect.stages.comm.requests import Packet
+
+P = ParamSpec("P")
+
+
+@dataclass(slots=True)
+class Chunk:
+    """The input and the result of a reducer. Each element is read by one `hop` and then gets its result once."""
+
+    comm: Comm
+    source: Row
+    result: Row
+    carried: Row | None = None
+    """The previous residual, which has yet to be added to `source`."""
+    donated: bool = True
+    """Whether `source` may be used as scratch space."""
+    check: Callable[[Tensor], None] | None = None
+    """Is given tensors that are finite exactly if the result is."""
+    deferred: list[Callable[[], None]] | None = None
+    """Collects the writes to `result` instead of running them."""
+    moves_residual: bool = False
+    """Whether the new residual waits in `result` until such a write moves it to `carried`; see `ResidualReuse`."""
+    rounding: Row | None = None
+    """The new residual, if it also takes what is lost when a 16-bit `result` is written."""
+
+    @classmethod
+    def over(cls, x: Tensor, comm: Comm) -> Chunk:
+        """Return the chunk that reduces the flat tensor `x` in place."""
+        row = Row.over(x)
+        return cls(comm, row, row)
+
+    @property
+    def numel(self) -> int:
+        """The number of elements."""
+        return self.source.numel
+
+    def __getitem__(self, window: slice) -> Chunk:
+        return self._map_rows(lambda row: row[window])
+
+    def pad(self, numel: int) -> Chunk:
+        """Return this chunk followed by zeros, up to `numel` elements.
+
+        A rank with an empty chunk would post fewer requests than its peers, and deadlock with several in flight.
+        """
+        if numel <= self.numel:
+            return self
+        if self.comm.residual is not None:
+            self.comm.residual.row = self.comm.residual.row.pad(numel)
+        return self._map_rows(lambda row: row.pad(numel))
+
+    def _map_rows(self, change: Callable[[Row], Row]) -> Chunk:
+        source = change(self.source)
+        result = source if self.result is self.source else change(self.result)
+        carried = None if self.carried is None else change(self.carried)
+        rounding = None if self.rounding is None else change(self.rounding)
+        shared = self.donated, self.check, self.deferred, self.moves_residual
+        return Chunk(self.comm, source, result, carried, *shared, rounding)
+
+    def hop(
+        self,
+        received: Packet | None = None,
+        *,
+        keep: float = 1.0,
+        alpha: float = 1.0,
+        divisor: float = 1.0,
+        scale: float = 1.0,
+        final: bool = False,
+    ) -> Packet:
+        """Encode ``(keep * input + alpha * received) / divisor``; if `final`, the packet is also the result.
+
+        `scale` is the size of that value in units of this rank's input, as in `Comm.encode`.
+        """
+        data = None if received is None else received.data
+        hop = Hop(self.source, self.comm.dtype, self.carried, data, keep, alpha, divisor, donated=self.donated)
+        return self._finish(hop, scale) if final else self.comm.hop(hop, at=self.source.start, scale=scale)
+
+    def encode_result(self, value: Tensor, *, scale: float) -> Packet:
+        """Encode `value`, and store the decoded packet as the result, as every peer will."""
+        return self._finish(Hop(Row.over(value.contiguous()), self.comm.dtype), scale)
+
+    def _finish(self, hop: Hop, scale: float) -> Packet:
+        in_place = self.comm.plain and hop.x is self.result
+        writes_now = self.deferred is None and self.rounding is None
+        hop.out = self.result if writes_now and not in_place else None
+        packet = self.comm.hop(hop, at=self.source.start, scale=scale)
+        if writes_now:
+            self._check_packet(packet)
+        else:
+            self.store(packet)
+        return packet
+
+    def allocate_scratch(self) -> Tensor | None:
+        """Return a buffer that can receive uncompressed partial sums in round after round."""
+        return allocate(self.numel, self.comm.dtype, self.comm.device) if self.comm.plain else None
+
+    @property
+    def inbox(self) -> int | Tensor:
+        """The ``recv`` entry for a peer's result: uncompressed values are received in place."""
+        return self.result.read() if self.comm.plain else self.numel
+
+    def store(self, packet: Packet) -> None:
+        """Make a packet that was received by `inbox` the result."""
+        if not self.comm.plain:
+            self._check_packet(packet)
+            self._write(packet)
+
+    def store_result(self, packet: Packet) -> None:
+        """Make a packet that lies elsewhere the result."""
+        if self.comm.plain:
+            self._write(packet.data.view(self.comm.dtype))
+        else:
+            self.store(packet)
+
+    def store_computed(self, compute: Callable[[Tensor | None], Tensor], own: Packet) -> None:
+        """Make ``compute(out)`` the result; `out` is the result's own memory if that can be written now.
+
+        It cannot if `own`, this rank's packet, is a view of it, as a plain one or that of a custom codec may be.
+        """
+        out = self.result.view(self.comm.dtype) if self.deferred is None and not self.comm.plain else None
+        if out is not None and own.data.untyped_storage() is out.untyped_storage():
+            out = None
+        value = compute(out)
+        if self.check is not None:
+            self.check(value)
+        if value is not out:
+            self._write(value)
+
+    def _write(self, value: Packet | Tensor) -> None:
+        if self.deferred is None:
+            self._write_now(value)
+        else:
+            self.deferred.append(functools.partial(self._write_now, value))
+
+    def _write_now(self, value: Packet | Tensor) -> None:
+        comm, result = self.comm, self.result
+        if isinstance(value, Tensor) and result.segments.channels_last is not None:  # only kernels transpose in passing
+            comm, value = comm.replace(codec=_FLOAT32), Packet(value.view(torch.uint8), value.numel())
+        if self.moves_residual and self.carried is not None:
+            if isinstance(value, Packet) and try_move_and_decode(comm.codec, value.data, result, self.carried):
+                return
+            self.carried.write(result.read())
+        if self.rounding is not None:
+            if not (isinstance(value, Packet) and try_decode_and_round(comm.codec, value.data, result, self.rounding)):
+                round_result(
+                    Row.over(comm.decode(value) if isinstance(value, Packet) else value), result, self.rounding
+                )
+        elif isinstance(value, Packet):
+            comm.accumulate(value, result, keep=0.0)
+        else:
+            result.write(value)
+
+    def _check_packet(self, packet: Packet) -> None:
+        if self.check is not None and (form := self.comm.codec.fused_format) is not None:
+            self.check(form.view_floats(packet.data, packet.numel))
+
+
+_FLOAT32 = GatheringCast(torch.float32)
+
+
+def round_result(wide: Row, out: Row, residual: Row | None, *, adds: bool = True) -> None:
+    """Write a float32 result to 16-bit leaves. That is one more lossy encoding, with its own `residual`."""
+    if out.segments.device.type != "meta":
+        Saturating(out.segments.dtype).hop(Hop(wide, residual=residual, adds_residual=adds, out=out), Key(0, "", 0, 0))
+
+
+Split = Callable[[Chunk], list[Chunk]]
+"""Cuts a bucket into the chunks that a reducer sends; their sizes differ by one at most."""
+ChunkFunction = Callable[Concatenate[list[Chunk], Comm, P], Coroutine[Any, Any, None]]
+
+
+def keep_whole(x: Chunk) -> list[Chunk]:
+    """The `Split` of a reducer that sends whole buckets."""
+    return [x]
+
+
+@dataclass(frozen=True)
+class OnChunks(Generic[P]):
+    """A reducer function that works on the chunks of `split`, so that its buckets need not be concatenated."""
+
+    split: Split
+    function: ChunkFunction[P]
+
+    def on_tensors(self) -> Callable[Concatenate[Tensor, Comm, P], Coroutine[Any, Any, Tensor]]:
+        """Return the same as an ordinary reducer function."""
+
+        @functools.wraps(self.function)
+        async def reduce_tensor(x: Tensor, comm: Comm, /, *args: P.args, **options: P.kwargs) -> Tensor:
+            x = x.contiguous()
+            pieces = cut_chunks(self.split(Chunk.over(x, comm)))
+            reductions = [self.function(chunks, comm, *args, **options) for chunks in pieces]
+            await run_pieces(reductions, comm, x.numel(), scatters=self.split is not keep_whole)
+            return x
+
+        return reduce_tensor
+
+
+def on_chunks(split: Split) -> Callable[[ChunkFunction[P]], OnChunks[P]]:
+    """Decorator below `@reducer` for a function that takes the chunks of `split`, and stores its result in them."""
+    return lambda function: OnChunks(split, function)
+
+
+def cut_chunks(chunks: list[Chunk]) -> list[list[Chunk]]:
+    """Return the pieces of a bucket. Each has the same range of every chunk, so no element changes its owner."""
+    windows = cut_windows(chunks[-1].numel, chunks[0].comm)
+    return [chunks] if len(windows) == 1 else [[chunk[window] for chunk in chunks] for window in windows]

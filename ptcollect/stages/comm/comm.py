@@ -1,0 +1,279 @@
+"""`Comm`: how a reducer sees the launch, for one leaf on one axis."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Coroutine, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from ptcollect.codecs.cast import Cast
+from ptcollect.codecs.codec import Codec, Key, accumulate_row
+from ptcollect.errors import PipelineError
+from ptcollect.foundation import deprecated
+from ptcollect.foundation.profiling import span, trace_work, tracer
+from ptcollect.kernels.hop import Hop
+from ptcollect.kernels.row import Row
+from ptcollect.stages.comm.collectives import Collective, Kind, find_position
+from ptcollect.stages.comm.nodes import Nodes, make_one_node
+from ptcollect.stages.comm.requests import About, AllReduce, Exchange, Fork, Packet, Request, T, caller, shown
+from ptcollect.stages.comm.residual import Residual
+from ptcollect.stages.comm.window import MIN_WINDOW
+
+
+@dataclass(eq=False)
+class Comm:
+    """The communicator that a reducer receives, for one leaf and the ranks along one axis.
+
+    * `rank`, `size`: this rank and the number of ranks, which is never 1 inside a reducer;
+    * `encode`, `decode`, `accumulate`: use the codec of an enclosing `compress`, or else the leaf's dtype;
+    * `nodes`, `within_node`, `between_nodes`: which ranks share a machine;
+    * `exchange`, `all_reduce`, `reduce_scatter`, `all_to_all`, `all_gather`, `fork`: the requests, to be awaited.
+
+    >>> import torch, ptcollect as pc
+    >>> @pc.reducer
+    ... async def rank_and_size(x, comm):
+    ...     return x * 0 + torch.tensor([comm.rank, comm.size])
+    >>> pc.simulate(rank_and_size(), [torch.zeros(2)] * 3).trees[1]
+    tensor([1., 3.])
+    """
+
+    about: About
+    rank: int
+    """This rank's index along the axis, starting at 0."""
+    size: int
+    """The number of ranks along the axis."""
+    codec: Codec
+    """The codec that encodes tensors for sending."""
+    dtype: torch.dtype
+    """The dtype in which the leaf is summed."""
+    device: torch.device = field(default_factory=lambda: torch.device("cpu"))
+    sum_dtype: torch.dtype | None = None
+    """The dtype that an enclosing `compress` sets for native sums of this leaf; ``None``: no cast."""
+    step: int = 0
+    """The state's step counter. Declare ``uses_step=True`` to read it; otherwise it may stay 0."""
+    draw: str = ""
+    """Tells apart several packets of one leaf in a call, for codecs that draw random numbers."""
+    residual: Residual | None = None
+    """Where what encoding drops is written down; ``None``: nobody asked."""
+    control: bool = False
+    """Whether what it exchanges is about the call, and no payload."""
+    allocate_packet: Callable[[int], Tensor] | None = None
+    """Allocates packets that peers read without a copy; set only for reducers that never modify a sent packet."""
+    _in_stream: bool = False  # see `Context.streamed`
+    _window: int = MIN_WINDOW
+    _find_nodes: Callable[[str | None], Nodes] | None = None  # see `Context.find_nodes`
+    _loss_scale: float = 1.0
+    _on_weights: bool = False
+    _has_codec: bool = False  # whether `compress` has chosen the codec, and not the dtype of the leaves
+    _piece_unit: int = 1  # the length of a piece is a multiple of it
+    _offset: int = 0  # of the piece that the reducer sees, in the leaf
+    _hop: int = 0
+    _outstanding: list[Request[Any]] = field(default_factory=list)
+
+    wire_bytes = deprecated.wire_bytes
+
+    def replace(self, **changes: Any) -> Comm:
+        """A copy with other values."""
+        fields = vars(self) | {"_outstanding": []} | changes  # dataclasses.replace takes three times as long
+        fields.pop("plain", None)
+        return type(self)(**fields)
+
+    @functools.cached_property
+    def plain(self) -> bool:
+        """Whether packets hold the unencoded elements, so that ``decode(encode(x))`` is a view of `x`."""
+        return isinstance(self.codec, Cast) and self.codec.dtype == self.dtype and not self.codec.fused_format
+
+    @property
+    def _nodes(self) -> Nodes:
+        return make_one_node(self.size) if self._find_nodes is None else self._find_nodes(self.about.axis)
+
+    @property
+    def nodes(self) -> tuple[tuple[int, ...], ...]:
+        """The ranks of each node, the same on all ranks. Nodes may differ in size."""
+        return self._nodes.ranks
+
+    @property
+    def within_node(self) -> tuple[int, ...]:
+        """The ranks of this rank's node, itself included."""
+        return self._nodes.list_within(self.rank)
+
+    @property
+    def between_nodes(self) -> tuple[int, ...]:
+        """The rank at this rank's position in every node; this rank alone if some node has no such position."""
+        return self._nodes.list_between(self.rank)
+
+    def encode(self, x: Tensor, *, at: int = 0, scale: float = 1.0) -> Packet:
+        """Encode `x` (flat, in the accumulation dtype) as a packet, and record the error in the residual.
+
+        Args:
+            x: the elements to send. The packet may alias them, so do not modify them until the exchange is done.
+            at: the offset of ``x[0]`` in the leaf, in elements.
+            scale: the factor by which this rank's input enters `x`: 1 for a sum of inputs, 1/n for a mean of n.
+        """
+        return self.hop(Hop(Row.over(x.contiguous()), x.dtype), at=at, scale=scale)
+
+    def hop(self, hop: Hop, *, at: int = 0, scale: float = 1.0) -> Packet:
+        """Run `Codec.hop` and record its residual; `at` and `scale` are as for `encode`."""
+        codec, numel = self.codec, hop.x.numel
+        size = codec.wire_bytes(numel)
+        if tracer() is not None:
+            self._trace_hop(hop)
+        if hop.x.segments.device.type == "meta":  # nothing to look at: a packet of the size that was promised
+            return Packet(torch.empty(size, dtype=torch.uint8, device="meta"), numel)
+        if self.residual is not None:
+            at += self._offset
+            (hop.residual, hop.adds_residual), hop.unit = self.residual.claim(at, at + numel), 1 / scale
+        hop.allocate_packet = self.allocate_packet
+        with span("encode {!r}, {}", codec, self.about.leaf):
+            data = codec.hop(hop, Key(self.step, self.draw + self.about.leaf, self.rank, self._hop))
+        self._hop += 1
+        if data.dtype != torch.uint8 or data.numel() != size:
+            raise PipelineError(
+                f"codec {codec!r} packed {numel} numbers of leaf {self.about.leaf!r} into {data.numel()} x "
+                f"{data.dtype}; its wire_bytes promises {size} x torch.uint8"
+            )
+        return Packet(data, numel)
+
+    def _trace_hop(self, hop: Hop) -> None:
+        numel = hop.x.numel
+        if hop.received is not None:
+            self._works("decode", numel)
+        self._works("encode", numel)
+        if self.residual is not None:
+            if self.codec.fused_format is None:
+                self._works("decode", numel)
+            trace_work("copy", numel)
+        if hop.out is not None:
+            self._works("decode", numel)
+
+    def decode(self, packet: Packet) -> Tensor:
+        """Decode `packet` to a flat tensor in the accumulation dtype, which may share the packet's storage."""
+        self._works("decode", packet.numel)
+        if self.device.type == "meta":
+            return torch.empty(packet.numel, dtype=self.dtype, device="meta")
+        return self.codec.decode(packet.data, packet.numel, self.dtype)
+
+    def accumulate(self, packet: Packet, into: Tensor | Row, *, keep: float = 1.0, alpha: float = 1.0) -> None:
+        """Compute ``into = keep * into + alpha * decode(packet)``, without a decoded copy if the codec allows."""
+        self._works("decode", packet.numel)
+        if not packet.data.is_meta:
+            with span("decode and add {!r}, {}", self.codec, self.about.leaf):
+                if isinstance(into, Row):
+                    accumulate_row(self.codec, packet.data, into, self.dtype, keep, alpha)
+                else:
+                    self.codec.accumulate(packet.data, into, keep, alpha)
+
+    def exchange(
+        self, *, send: Mapping[int, Packet], recv: Mapping[int, int | Tensor], paired: bool | None = None
+    ) -> Exchange:
+        """Request a batch of sends and receives; ``await`` gives the received packets, keyed by peer.
+
+        Args:
+            send: maps a peer's rank to the packet to send.
+            recv: maps a peer's rank to the number of elements that it sends; omit peers that send nothing. If packets
+                are `plain`, the value may instead be a flat tensor to receive into.
+            paired: deprecated, and ignored.
+        """
+        if paired is not None:
+            deprecated.ignore_hint("comm.exchange", "paired")
+        sizes, places = {}, {}
+        for peer, expected in recv.items():
+            if isinstance(expected, int):
+                sizes[peer] = (expected, self.codec.wire_bytes(expected))
+            else:
+                sizes[peer], places[peer] = (expected.numel(), expected.nbytes), self._place(expected)
+        for peer in (*send, *recv):
+            if not 0 <= peer < self.size or peer == self.rank:
+                existing = f"rank {peer}, which does not exist: ranks are 0 to {self.size - 1}"
+                raise PipelineError(
+                    f"{self.about.stage}: rank {self.rank} was told to exchange with "
+                    f"{'itself' if peer == self.rank else existing} ({shown(caller())})"
+                )
+        borrows = self.allocate_packet is not None
+        return Exchange(self.about, self._outstanding, send, sizes, self.device, places, self.control, borrows)
+
+    def all_reduce(self, x: Tensor, op: str | None = None) -> AllReduce:
+        """Request the backend's all-reduce; ``await`` gives `x` summed over the ranks, in place, in its dtype."""
+        deprecated.check_op(op)
+        return AllReduce(self.about, self._outstanding, x)
+
+    def reduce_scatter(self, x: Tensor, *, among: Sequence[int] | None = None) -> Collective:
+        """Sum `x` over the ranks in its dtype; ``await`` gives this rank's part of the sum.
+
+        On NCCL this and the other collectives are one native call, and each distinct `among` gets a communicator.
+
+        Args:
+            x: a flat tensor with an equal part for each rank. Leave it unchanged until the request is done.
+            among: the ranks that take part, in the order of their parts, such as `within_node`; None: all.
+
+        Raises:
+            PipelineError: `x` is not flat or not divisible, or `among` is not a set of ranks that includes this one.
+        """
+        return self._request_collective("reduce_scatter", x, among)
+
+    def all_to_all(self, x: Tensor, *, among: Sequence[int] | None = None) -> Collective:
+        """Send each rank its part of `x`; ``await`` gives the parts received, concatenated. See `reduce_scatter`."""
+        return self._request_collective("all_to_all", x, among)
+
+    def all_gather(self, x: Tensor, *, among: Sequence[int] | None = None) -> Collective:
+        """Send `x` to all ranks; ``await`` gives the tensors of all ranks, concatenated. See `reduce_scatter`."""
+        return self._request_collective("all_gather", x, among)
+
+    def _request_collective(self, kind: Kind, x: Any, among: Sequence[int] | None) -> Collective:
+        ranks = tuple(range(self.size) if among is None else among)
+        position = find_position(ranks, self.rank, self.size)
+        if position is None:
+            raise PipelineError(
+                f"{self.about.stage}: {kind}(among=...) expected distinct ranks from 0 to {self.size - 1} that include "
+                f"this one, rank {self.rank}; got {ranks} ({shown(caller())})"
+            )
+        if not isinstance(x, Tensor) or x.ndim != 1:
+            got = f"shape {tuple(x.shape)}; flatten it" if isinstance(x, Tensor) else f"a {type(x).__name__}"
+            fix = "; pass its .data" if isinstance(x, Packet) else ""
+            raise PipelineError(
+                f"{self.about.stage}: {kind} expected a flat tensor, got {got}{fix} ({shown(caller())})"
+            )
+        if kind != "all_gather" and x.numel() % len(ranks):
+            raise PipelineError(
+                f"{self.about.stage}: {kind} of leaf {self.about.leaf!r} expected equal parts for {len(ranks)} ranks, "
+                f"got {x.numel()} elements; pad them to a multiple ({shown(caller())})"
+            )
+        dense = x if x.stride() == (1,) else x.clone(memory_format=torch.contiguous_format)
+        return Collective(self.about, self._outstanding, kind, dense, ranks, position)
+
+    def fork(self, children: Sequence[Coroutine[Any, Any, T]]) -> Fork:
+        """Run coroutines concurrently, a few in flight at a time; ``await`` gives the list of their results."""
+        return Fork(self.about, self._outstanding, children, window=self._window)
+
+    def forgotten(self) -> Request[Any] | None:
+        """A request that was made on this comm and never awaited, if there is one."""
+        return self._outstanding[0] if self._outstanding else None
+
+    def _count_held_bytes(self, numel: int, *, scatters: bool, is_one_leaf: bool = True) -> int:
+        """Return what reducing `numel` elements takes of the window. Unless it `scatters`, all peers may send all."""
+        size = numel * self.dtype.itemsize
+        if not scatters:
+            size = max(size, (self.size - 1) * self.codec.wire_bytes(numel))
+        # A large leaf is sent piece by piece, and would leave the link idle if it took the whole window.
+        return self._window // 4 if is_one_leaf and 4 * size > self._window else size
+
+    def _works(self, what: str, numbers: int) -> None:
+        if tracer() is not None:
+            trace_work(f"{what} {named(self.codec)}", numbers)
+
+    def _place(self, tensor: Tensor) -> Tensor:
+        if not self.plain or tensor.dtype != self.dtype or not tensor.is_contiguous():
+            raise PipelineError(
+                f"{self.about.stage}: recv of a tensor needs plain packets and a contiguous tensor of {self.dtype}, "
+                f"got {tensor.dtype} and {self.codec!r}; receive a number of elements and decode ({shown(caller())})"
+            )
+        return tensor.view(torch.uint8)
+
+
+def named(codec: Codec) -> str:
+    """What a plan calls a codec: as code, or the dtype of numbers that travel as they are."""
+    return str(codec.dtype).removeprefix("torch.") if type(codec) is Cast else repr(codec)

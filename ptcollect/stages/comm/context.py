@@ -1,0 +1,165 @@
+"""`Context`: what a stage hands to the pipeline inside, beside the tree and the state."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Any, NamedTuple, Protocol
+
+from torch import Tensor
+from typing_extensions import Self
+
+from ptcollect.codecs.codec import Codec
+from ptcollect.errors import PipelineError
+from ptcollect.foundation import deprecated
+from ptcollect.foundation.leaves.tree import Leaves, Structure
+from ptcollect.foundation.state.layout import StageStates
+from ptcollect.stages.comm.nodes import Nodes
+from ptcollect.stages.comm.nonfinite import NonFinite
+from ptcollect.stages.comm.requests import About, AllReduce, Fork, T
+from ptcollect.stages.comm.residual import Residuals
+from ptcollect.stages.comm.reuse import ResidualReuse
+from ptcollect.stages.comm.twins import Twins
+from ptcollect.stages.comm.window import MIN_WINDOW
+from ptcollect.stages.comm.wire import Streamed, Wire
+
+
+class Axis(NamedTuple):
+    """One dimension of the launch as a rank sees it: its group rank and the group's size."""
+
+    rank: int
+    size: int
+
+
+def position(axes: Mapping[str | None, Axis]) -> tuple[int, int]:
+    """This rank's number among the ranks of all `axes`, row by row, and how many there are."""
+    rank, ranks = 0, 1
+    for axis in axes.values():
+        rank, ranks = rank * axis.size + axis.rank, ranks * axis.size
+    return rank, ranks
+
+
+class Prefetcher(Protocol):
+    """Performs calls beside the one that asks for them. To ask for the same again does not make it again."""
+
+    def begin(self, pipeline: Any, tree: Leaves, state: StageStates, step: int) -> None:
+        """Have `pipeline` called on `tree`, which stays as it is until the result has been asked for."""
+
+    def result(self, pipeline: Any, tree: Leaves, state: StageStates, step: int) -> tuple[Leaves, StageStates]:
+        """What it gives, and `state` with what has changed for the leaves of `tree`."""
+
+
+@dataclass(eq=False)
+class Context:
+    """The `context` argument of a transform: the ranks of the call, and the settings of the enclosing stages.
+
+    >>> import ptcollect as pc
+    >>> async def count_samples(samples, context: pc.Context):
+    ...     return await context.all_reduce(samples.clone())
+    """
+
+    axes: Mapping[str | None, Axis]
+    """Axis name -> this rank's place on it; ``{None: ...}`` where the group has one dimension."""
+    step: int = 0
+    """The state's step counter. Declare ``uses_step = True`` to read it; otherwise it may stay 0."""
+    structure: Structure | None = None
+    """Structure of the tree that the user passed."""
+    wire: Wire = field(default_factory=Wire)
+    """How leaves travel."""
+    residuals: Residuals | None = None
+    """Where what encoding drops is kept, and what is owed from earlier steps; ``None``: nobody asked."""
+    nonfinite: NonFinite | None = None
+    """Who looks for NaN and infinity in what reducers give; ``None``: nobody, for there is no state to keep from it."""
+    common: Mapping[str | None, frozenset[str]] = field(default_factory=dict)
+    """Axis -> leaves that the ranks along it have in common, while each has its own part of the others' whole; where an
+    axis is not there, every rank's tree is one by itself."""
+    measured: dict[str, Tensor] = field(default_factory=dict)
+    """What stages have found out that a logger may want, by name: see `metrics`."""
+    prefetcher: Prefetcher | None = None
+    """Who performs calls while the ranks go on; ``None``: nobody, all is sent within this one."""
+    reuse: ResidualReuse | None = None
+    """Set where the caller owns the state and commits in-place updates of residuals after the step."""
+    deferred: list[Callable[[], None]] | None = None
+    """See `Options.deferred`; set where no stage reads the results of the reducer."""
+    allocators: Mapping[str | None, Callable[[int], Tensor]] = field(default_factory=dict)
+    """Axis -> the source of CPU packets that peers along it read without a copy, where its transport has one."""
+    streamed: Streamed = frozenset()
+    """The pairs of an axis and a device type whose transfers are queued in the device's stream."""
+    window: int = MIN_WINDOW
+    """The most bytes of buckets in flight; the same on all ranks."""
+    find_nodes: Callable[[str | None], Nodes] | None = None
+    """Axis -> which ranks along it share a node, as they agreed when they connected. None: all do."""
+    twins: Twins | None = None
+    """The ranks outside the group that make this call on the same values, and share its traffic."""
+
+    @property
+    def rank(self) -> int:
+        """This rank's index in the group, starting at 0; a mesh is numbered in row-major order."""
+        return position(self.axes)[0]
+
+    @property
+    def size(self) -> int:
+        """The number of ranks in the group."""
+        return position(self.axes)[1]
+
+    @property
+    def codec(self) -> Codec | None:
+        """The codec of an enclosing `compress`, or None."""
+        return self.wire.codec
+
+    async def all_reduce(self, x: Tensor, op: str | None = None) -> Tensor:
+        """Sum `x` over all ranks, in place and uncompressed, and return it. `op` is deprecated."""
+        deprecated.check_op(op)
+        total = x.contiguous().view(-1)
+        for axis, place in self.axes.items():
+            if place.size > 1:
+                total = await AllReduce(About(axis, "context.all_reduce"), [], total)
+        return x.copy_(total.view_as(x))
+
+    def replace(self, **changes: Any) -> Self:
+        """Return a modified copy for the inner pipeline: ``context.replace(step=..., codec=...)``."""
+        if "codec" in changes:
+            changes["wire"] = replace(changes.get("wire", self.wire), codec=changes.pop("codec"))
+        if changes.pop("owned", None) is not None:
+            deprecated.ignore_hint("context.replace", "owned")
+        return type(self)(**vars(self) | changes)
+
+    def discard_deferred(self) -> None:
+        """Drop the results that wait to be written, because they are not the results of the call."""
+        if self.deferred is not None:
+            self.deferred.clear()
+
+    def along(self, axes: Iterable[str | None]) -> Context:
+        """The same on these axes alone."""
+        return self.replace(axes={axis: self.axes[axis] for axis in axes})
+
+    def apply(self, pipeline: Any, tree: Leaves, state: StageStates) -> Awaitable[tuple[Leaves, StageStates]]:
+        """Run a pipeline other than a stage's `inner`, so that autograd and `vmap` can trace it too."""
+        result: Awaitable[tuple[Leaves, StageStates]] = pipeline.apply(tree, state, self)
+        return result
+
+    async def fork(self, children: Sequence[Coroutine[Any, Any, T]], sizes: Sequence[int] | None = None) -> list[T]:
+        """The results of coroutines that run concurrently, as many at a time as their `sizes` in bytes allow."""
+        if len(children) < 2:
+            return [await child for child in children]
+        results: list[T] = await Fork(About(), [], children, sizes=sizes, window=self.window)
+        return results
+
+    def axis(self, name: str | None, stage: str) -> str | None:
+        """The axis that `stage` means by `name`.
+
+        Raises:
+            PipelineError: there is no such axis, or there are several and `name` names none.
+        """
+        if name is None and len(self.axes) == 1:
+            (name,) = self.axes
+        if name not in self.axes:
+            names = ", ".join(repr(each) for each in self.axes if each is not None)
+            if name is None:
+                raise PipelineError(
+                    f"{stage}: the group is a mesh with the dims {names}; say which: "
+                    f"{stage}(axis={names.split(',')[0]})"
+                )
+            known = f"its dims are {names}" if names else "it has one unnamed dim; leave axis out"
+            raise PipelineError(f"{stage}: the group has no dim {name!r}; {known}")
+        return name

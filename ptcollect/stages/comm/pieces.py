@@ -1,0 +1,42 @@
+"""Cuts a long leaf into pieces, so that one is encoded or decoded while another is sent.
+
+Cuts lie between the codec's groups, so results, residuals and bytes are those of the whole leaf. They do not depend on
+the device, because ranks with and without one may share a group. Only where all work is queued in one stream are there
+none: nothing would overlap, and every piece would add launches.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Awaitable, Coroutine, Sequence
+from typing import Any
+
+from ptcollect.codecs.blocks import BlockCodec
+from ptcollect.codecs.cast import Cast
+from ptcollect.stages.comm.comm import Comm
+from ptcollect.stages.comm.requests import Fork
+
+PIECE = 1 << 21
+"""Elements in a message. Shorter ones cost more in Python than they hide."""
+
+
+def cut_windows(numel: int, comm: Comm) -> list[slice]:
+    """Return the pieces of a message of `numel` elements. The last is open, for messages that are a little longer."""
+    if numel < 2 * PIECE or comm._in_stream:
+        return [slice(0, None)]
+    codec = comm.codec
+    if isinstance(codec, BlockCodec) and not codec.draws:
+        step = PIECE + -PIECE % codec._group
+    else:  # other codecs look at the whole message, or draw random numbers for it
+        step = PIECE if isinstance(codec, Cast) else numel
+    step += -step % comm._piece_unit
+    starts = range(0, max(1, numel - step // 2), step)
+    return list(itertools.starmap(slice, itertools.pairwise([*starts, None])))
+
+
+def run_pieces(pieces: Sequence[Coroutine[Any, Any, Any]], comm: Comm, numel: int, *, scatters: bool) -> Awaitable[Any]:
+    """Return what runs the reductions of the pieces of a leaf of `numel` elements, within the window."""
+    if len(pieces) == 1:
+        return pieces[0]
+    sizes = [comm._count_held_bytes(numel // len(pieces), scatters=scatters)] * len(pieces)
+    return Fork(comm.about, [], pieces, shares_tag=True, sizes=sizes, window=comm._window)

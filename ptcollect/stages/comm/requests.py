@@ -1,0 +1,145 @@
+"""What coroutines ask for by ``await``: the only things that reach an interpreter, as plain values.
+
+`schedule.drive` hands each of them to `engine` or `simulate`, which performs it and resumes the coroutine with the
+answer. Nothing here sends anything.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Coroutine, Generator, Mapping, Sequence
+from dataclasses import dataclass, field
+from datetime import timedelta
+from pathlib import Path
+from typing import Any, Generic, Protocol, TypeVar
+
+import torch
+from torch import Tensor
+
+from ptcollect.stages.comm.window import MIN_WINDOW
+
+T = TypeVar("T")
+
+
+@dataclass(frozen=True)
+class Packet:
+    """An encoded payload: `data` is a flat uint8 tensor that represents `numel` elements.
+
+    >>> import torch, ptcollect as pc
+    >>> pc.Packet(torch.zeros(4, dtype=torch.uint8), numel=2)
+    Packet(data=tensor([0, 0, 0, 0], dtype=torch.uint8), numel=2)
+    """
+
+    data: Tensor
+    numel: int
+
+
+@dataclass(frozen=True)
+class About:
+    """Who made a request, for errors, profiles and plans."""
+
+    axis: str | None = None
+    stage: str = ""
+    leaf: str = ""
+
+
+@dataclass(eq=False)
+class Request(Generic[T]):
+    """Something a coroutine asks for by ``await``."""
+
+    about: About
+    outstanding: list[Request[Any]] = field(repr=False)
+    """Requests that have been made by the same comm and not been awaited yet."""
+
+    def __post_init__(self) -> None:
+        self.made_at = caller()
+        self.outstanding.append(self)
+
+    @property
+    def origin(self) -> str:
+        """``file:line in function`` where it was made."""
+        return shown(self.made_at)
+
+    def __await__(self) -> Generator[Request[T], T, T]:
+        if self in self.outstanding:
+            self.outstanding.remove(self)
+        return (yield self)
+
+
+@dataclass(eq=False)
+class Exchange(Request["dict[int, Packet]"]):
+    """One batch of sends and receives, at most one of each per peer."""
+
+    send: Mapping[int, Packet]
+    receive: Mapping[int, tuple[int, int]]
+    """Peer -> (numbers, bytes) that it will send."""
+    device: torch.device
+    places: Mapping[int, Tensor]
+    """Peer -> where its bytes go; elsewhere the interpreter allocates."""
+    control: bool
+    """Whether it is about the call and no payload: over the CPU, and counted apart."""
+    borrows: bool = False
+    """Whether a received packet may be the sender's own memory."""
+
+
+@dataclass(eq=False)
+class AllReduce(Request[Tensor]):
+    """The process group's own all-reduce (sum) of `tensor`, in place."""
+
+    tensor: Tensor
+
+
+@dataclass(eq=False)
+class Fork(Request["list[Any]"]):
+    """Run `children` concurrently; answers with their results in order."""
+
+    children: Sequence[Coroutine[Any, Any, Any]]
+    shares_tag: bool = False
+    """Whether the children send under their parent's tag. They must then make equally many exchanges, and no fork."""
+    sizes: Sequence[int] | None = None
+    """The bytes that each child holds while it runs, the same on all ranks."""
+    window: int = MIN_WINDOW
+    """The most bytes that the running children hold together."""
+
+    def __await__(self) -> Generator[Any, Any, list[Any]]:
+        # The driver's frames hold its list until the next request, which would keep a whole tree from being freed.
+        answer = yield from super().__await__()
+        results = answer.copy()
+        answer.clear()
+        return results
+
+
+class Source(Protocol):
+    """A backward pass that delivers leaves."""
+
+    def there(self, paths: Sequence[str]) -> bool:
+        """Whether `wait` would return at once."""
+
+    def wait(self, paths: Sequence[str], timeout: timedelta) -> None:
+        """Block until `paths` have arrived."""
+
+
+@dataclass(eq=False)
+class Arrival(Request[None]):
+    """A wait until the backward pass has delivered the leaves `paths`."""
+
+    arrivals: Source
+    paths: Sequence[str]
+
+
+def shown(place: tuple[str, int, str]) -> str:
+    """A place in source code, for messages."""
+    file, line, function = place
+    return f"{file}:{line} in {function}"
+
+
+_MAKERS = {str(Path(__file__).with_name(name)) for name in ("requests.py", "comm.py", "collectives.py")}
+_MAKERS.add("<string>")  # dataclasses write __init__
+
+
+def caller() -> tuple[str, int, str]:
+    """File, line and function of the code that asked."""
+    frame = sys._getframe(1)
+    while frame.f_back is not None and frame.f_code.co_filename in _MAKERS:
+        frame = frame.f_back
+    return frame.f_code.co_filename, frame.f_lineno, frame.f_code.co_name

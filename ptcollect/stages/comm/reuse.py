@@ -1,0 +1,67 @@
+"""Updates residuals in place, for an adapter that owns its state.
+
+A step that fails or is not finite must leave the state unchanged, so old residuals cannot be overwritten while buckets
+are in flight. Instead, each new residual is written over its donated gradient, and the result stays encoded. When the
+whole step has proved finite, `ResidualReuse.commit` moves the residuals into the state and decodes the results.
+"""
+
+from __future__ import annotations
+
+import copy
+import threading
+from collections.abc import Callable, Iterable
+from weakref import WeakValueDictionary
+
+from torch import Tensor
+
+from ptcollect.foundation.state.layout import State
+
+
+class ResidualReuse:
+    """Tracks which residuals only the adapter refers to, and the writes that wait for the end of a step."""
+
+    def __init__(self) -> None:
+        self._owned: WeakValueDictionary[int, Tensor] = WeakValueDictionary()
+        self.deferred: list[Callable[[], None]] = []
+        self._overwriting = False  # whether the step under way relies on `owns`
+        self._idle = threading.Event()  # cleared from the commit until the adapter has the new state
+        self._idle.set()
+        self._lock = threading.Lock()
+
+    def adopt(self, residuals: Iterable[Tensor]) -> None:
+        """Record residuals that a step has just allocated."""
+        with self._lock:
+            self._owned.update((id(residual), residual) for residual in residuals if residual.is_cpu)
+
+    def owns(self, residuals: Iterable[Tensor]) -> bool:
+        """Return whether all of `residuals` may be overwritten."""
+        with self._lock:
+            owned = all(id(residual) in self._owned for residual in residuals)
+            self._overwriting |= owned
+        return owned
+
+    def hand_out(self, get_state: Callable[[], State]) -> State:
+        """Return the adapter's state such that it never changes afterwards."""
+        with self._lock:
+            self._idle.wait()
+            if self._overwriting:  # asked for during backward
+                return copy.deepcopy(get_state())
+            self._owned.clear()
+            return get_state()
+
+    def release(self) -> None:
+        """Record that something else refers to the present residuals, between two steps."""
+        with self._lock:
+            self._owned.clear()
+
+    def commit(self) -> None:
+        """Run the deferred writes in order."""
+        with self._lock:
+            self._idle.clear()
+        for write in self.deferred:
+            write()
+
+    def end_step(self) -> None:
+        """Record that the adapter has stored the outcome of the step."""
+        self._overwriting = False
+        self._idle.set()

@@ -1,0 +1,246 @@
+"""`diloco`: an outer optimizer on the mean of what the ranks' parameters have moved by in their local steps."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+from functools import cached_property
+from typing import Any, ClassVar, NamedTuple
+
+from torch import Tensor
+
+from ptcollect.foundation.leaves.dtypes import fractional, restrided, wide_dtype
+from ptcollect.foundation.leaves.tree import Donated, Leaves
+from ptcollect.foundation.state.layout import StageStates, State
+from ptcollect.foundation.value import whole_number
+from ptcollect.reducers.replicas import SameEverywhere
+from ptcollect.stages.comm.context import Context
+from ptcollect.stages.comm.prefetch import performed
+from ptcollect.stages.pipeline import Pipeline
+from ptcollect.stages.schedule import Schedule
+from ptcollect.stages.stage import Input, Sent
+from ptcollect.stages.transform import Transform
+from ptcollect.transforms.parameters.migration import migrate_diloco
+from ptcollect.transforms.parameters.outer import DEFAULT, begin_outer, check_outer, step_outer
+from ptcollect.transforms.parameters.pooled import copy_as, subtract
+
+
+def diloco(every: int = 500, *, outer: Any = None) -> DiLoCo:
+    r"""Take H local steps, then apply an outer optimizer to the averaged pseudo-gradient.
+
+    .. math:: \Delta = \frac{1}{n} \sum_r (\theta - \theta_r), \quad \theta \leftarrow \text{outer}(\theta, \Delta),
+        \quad \theta_r \leftarrow \theta
+
+    Call the pipeline on the parameters after each inner optimizer step: ``state = sync_params(pipeline, module,
+    state)``. Only every H-th call communicates and changes the parameters. The pseudo-gradient passes through the inner
+    pipeline, so codecs, `error_feedback`, `low_rank`, `shard` and `gossip_avg` work as they do on gradients, with one
+    step per round. The pseudo-gradient and the global parameters (the anchor) are at least float32. Integer leaves are
+    unchanged. All ranks must start from the same parameters, which the first round verifies.
+
+    If the inner pipeline has no consensus, as with gossip, the parameters themselves are sent. Each rank's outer
+    optimizer then gets the difference between its :math:`\theta` and their mean, which pulls ranks together (NoLoCo).
+
+    Args:
+        every: H, the number of inner steps per round.
+        outer: the outer optimizer: `nesterov`, `sgd`, or any pair of ``init(params)`` and ``update(gradients, state,
+            params)`` whose updates are added, such as torchopt's; None: ``nesterov(0.7, momentum=0.9)``.
+
+    Returns:
+        A Transform for parameters, with state ``{"anchor": {path: tensor}, "outer": {...}}``, identical on all ranks.
+        Around gossip, both entries are per rank and are named ``"own_anchor"`` and ``"own_outer"``.
+
+    Raises:
+        ValueError: `every` is not a positive integer.
+        PipelineError: `outer` lacks ``init`` or ``update``.
+        TreeMismatchError: in the first round, if the initial parameters differ; the message names the first that does.
+
+    Source: Douillard et al. 2023, DiLoCo: distributed low-communication training of language models, algorithm 1; with
+    gossip Kolehmainen et al. 2025, NoLoCo: no-all-reduce low communication training method for large models, section 3.
+
+    >>> import torch, ptcollect as pc
+    >>> sync = pc.chain(
+    ...     pc.diloco(2, outer=pc.nesterov(0.5, momentum=0.5)),
+    ...     pc.bucketize(),
+    ...     pc.ring_reduce(),
+    ... )
+    >>> sync
+    chain(diloco(2, outer=nesterov(0.5, momentum=0.5)), bucketize(), ring_reduce())
+    >>> start = torch.zeros(2)
+    >>> states = [sync.init(start)] * 2
+    >>> once = pc.simulate(sync, [start - 1, start - 2], states)
+    >>> once.trees, once.messages
+    ([tensor([-1., -1.]), tensor([-2., -2.])], [0, 0])
+    >>> # the outer step is 3 * 0.5 * (1 + 0.5)
+    >>> pc.simulate(sync, [start - 2, start - 4], once.states).trees[0]
+    tensor([-2.2500, -2.2500])
+    """
+    chosen = DEFAULT if outer is None else outer
+    check_outer(chosen)
+    return DiLoCo(whole_number("diloco(every)", every), outer=chosen)
+
+
+class OuterRounds(Transform):
+    """DiLoCo's round, on all parameters at once; `streaming_diloco` runs the same steps on fragments.
+
+    The *anchor* is the global parameters that a round begins with.
+    """
+
+    works_on = "parameters"
+    stateful = True
+    uses_step = True
+    merges: ClassVar = {"fragment": "same", "anchor": "same", "outer": "same", "sent": "same", "sending": "sum"}
+
+    every: int
+    fragments: int = 1
+    delay: int = 0
+    alpha: float = 0.0
+    outer: Any
+
+    @cached_property
+    def round_schedule(self) -> Schedule:
+        return Schedule(self.every, self.fragments, self.delay)
+
+    def init(self, inner: Pipeline, params: Leaves) -> State:
+        keys = choose_keys(inner)
+        anchor = {path: copy_as(leaf, wide_dtype(leaf.dtype)) for path, leaf in fractional(params).items()}
+        return {keys.anchor: anchor, keys.outer: begin_outer(self.outer, anchor), "inner": inner.begin(anchor)}
+
+    async def update(self, inner: Pipeline, tree: Leaves, state: State, context: Context) -> tuple[Leaves, State]:
+        if self.quiet(context.step):
+            return dict(tree), dict(state)
+        # 1. Measure how far this rank has moved from the anchor.
+        messages = compute_messages(inner, state, fractional(tree))
+        return await self.finish_round(inner, messages, tree, state, context, is_first=context.step < self.every)
+
+    async def finish_round(
+        self, inner: Pipeline, messages: Leaves, tree: Leaves, state: State, context: Context, *, is_first: bool
+    ) -> tuple[Leaves, State]:
+        """Return the parameters and the state after the round in which this rank sends `messages`."""
+        keys = choose_keys(inner)
+
+        # 2. Average over the ranks.
+        mean, inner_state, reusable = await self._average(inner, messages, state, context)
+        if is_first:  # a mean of movements would never reveal that the ranks began with different parameters
+            replicas = inner.sent(frozenset(state[keys.anchor]), context.replace(step=0))
+            await performed(SameEverywhere(replicas), state[keys.anchor], (), 0, context)
+
+        # 3. Take the outer step on the anchor, with that mean as the gradient.
+        anchor = {path: state[keys.anchor][path] for path in mean}
+        if _sends_parameters(inner):
+            mean = {path: subtract(anchor[path], mean.pop(path)) for path in anchor}
+        donated = {path for path in reusable if not self.alpha and tree[path].dtype == anchor[path].dtype}
+        anchor, outer_state, copies = step_outer(self.outer, mean, state[keys.outer], anchor, donated)
+
+        # 4. Continue from the new anchor.
+        params = dict(tree)
+        for path in filter(anchor.__contains__, tree):
+            if path in copies:  # the outer step has written it into the buffer of its mean
+                params[path] = restrided(copies[path], tree[path])
+            else:
+                params[path] = self.merge(tree[path], anchor[path])
+        return params, state | {keys.anchor: state[keys.anchor] | anchor, keys.outer: outer_state, "inner": inner_state}
+
+    async def _average(
+        self, inner: Pipeline, messages: Leaves, state: State, context: Context
+    ) -> tuple[Leaves, StageStates, set[str]]:
+        """Return the mean of `messages`, the state of `inner`, and the paths whose means may be overwritten."""
+        sent_at = context.step - self.delay
+        exchange = InnerCall(self, inner, sent_at, context.wire.sharding)
+        given = messages if self.delay else Donated(messages)  # a delayed message is part of the state
+        mean, inner_state = await performed(exchange, given, state["inner"], sent_at // self.every, context)
+        reusable = set()
+        if not self.delay and isinstance(mean, Donated):
+            reusable = {path for path in mean if mean[path] is messages.get(path)}
+        if not self.delay:
+            messages.clear()  # so that the outer step can free each leaf
+        return dict(mean), inner_state, reusable
+
+    def merge(self, own: Tensor, anchor: Tensor) -> Tensor:
+        """Return this rank's parameter after a round, in the dtype and strides of `own` and in new storage."""
+        value = self.alpha * own.to(anchor.dtype) + (1 - self.alpha) * anchor if self.alpha else anchor
+        return restrided(copy_as(value, own.dtype), own)
+
+    def sent(self, inner: Pipeline, paths: frozenset[str], context: Context) -> Sent:
+        along = inner.sent(paths, context.replace(step=max(context.step - self.delay, 0) // self.every))
+        # Ranks with leaves of their own would cut what they share into other fragments.
+        return along if self.fragments == 1 else dict.fromkeys(along, paths)
+
+    def passes_on(self, inner: Pipeline, received: Input) -> Input:
+        return received if _sends_parameters(inner) else "pseudo-gradients"
+
+    def get_global_weights(self, own: State) -> Leaves:
+        anchor: Leaves = own.get("anchor") or own.get("own_anchor", {})
+        return anchor
+
+    def list_state_options(self, step: int) -> Mapping[str, int | str]:
+        # Fragments in flight are identified by the step at which they were sent.
+        return {"fragments": self.fragments, "delay": self.delay} | ({"every": self.every} if self.delay else {})
+
+    def migrate(self, saved: State, expected: State) -> State:
+        return migrate_diloco(saved, self.outer, self.fragments)
+
+
+@dataclass(frozen=True, repr=False)
+class DiLoCo(OuterRounds):
+    """See `diloco`."""
+
+    name = "diloco"
+
+    every: int = 500
+    outer: Any = DEFAULT
+
+
+@dataclass(frozen=True, repr=False)
+class InnerCall(Pipeline):
+    """The pipeline inside, in a call of its own: ranks compare the stage around it and the step as well."""
+
+    around: OuterRounds
+    inner: Pipeline
+    step: int
+    sharding: Mapping[str, tuple[str, ...]] = field(compare=False)
+    """See `Wire.sharding`; a prefetched call gets plain tensors."""
+
+    def __repr__(self) -> str:
+        return f"chain({self.around!r}, {self.inner!r})"
+
+    async def apply(self, tree: Leaves, state: StageStates, context: Context) -> tuple[Leaves, StageStates]:
+        return await self.inner.apply(tree, state, context.replace(wire=replace(context.wire, sharding=self.sharding)))
+
+
+class StateKeys(NamedTuple):
+    """The names of DiLoCo's entries in its state."""
+
+    anchor: str
+    outer: str
+    sending: str
+
+
+def choose_keys(inner: Pipeline) -> StateKeys:
+    """Return the names of the entries, which have a prefix where ranks differ."""
+    prefix = "own_" if _sends_parameters(inner) else ""
+    return StateKeys(f"{prefix}anchor", f"{prefix}outer", f"{prefix}sending")
+
+
+def compute_messages(inner: Pipeline, state: State, params: Leaves) -> Leaves:
+    """Return what this rank sends of `params`: their pseudo-gradients, or under gossip their values."""
+    anchor, sends_parameters = state[choose_keys(inner).anchor], _sends_parameters(inner)
+    messages = {}
+    for path, leaf in params.items():
+        movement = _compute_movement(anchor[path], leaf)
+        messages[path] = subtract(anchor[path], movement) if sends_parameters else movement
+    return messages
+
+
+def _compute_movement(anchor: Tensor, leaf: Tensor) -> Tensor:
+    """Return ``anchor - leaf``, without the error of rounding `anchor` to a narrower parameter, which moved nothing."""
+    if leaf.dtype != anchor.dtype:
+        anchor, leaf = copy_as(copy_as(anchor, leaf.dtype), anchor.dtype), copy_as(leaf, anchor.dtype)
+    return subtract(anchor, leaf)
+
+
+def _sends_parameters(inner: Pipeline) -> bool:
+    """Gossip mixes parameters. A custom transform around a mean gets pseudo-gradients, even if ranks then differ."""
+    if inner.consensus:
+        return False
+    is_by_transform = any(isinstance(stage, Transform) and stage.consensus is False for stage in inner.all_stages())
+    return not (is_by_transform and all(reducer.consensus for reducer in inner.reducers()))

@@ -1,0 +1,61 @@
+"""The steps between two rounds, in which a pipeline only counts."""
+
+from __future__ import annotations
+
+from ptcollect.foundation.state.formats import is_consolidated, read_step
+from ptcollect.foundation.state.layout import State
+from ptcollect.stages.pipeline import Pipeline
+from ptcollect.stages.schedule import Schedule
+
+
+def count_idle_steps(pipeline: Pipeline, steps: int) -> int:
+    """Return how many of the last of `steps` steps were idle."""
+    return next((count for count in range(steps) if not pipeline.is_idle(steps - 1 - count)), steps)
+
+
+def skip_idle_step(pipeline: Pipeline, state: State | None) -> State | None:
+    """Return the next state if this step only counts, and otherwise None. The first step checks its input."""
+    step = read_step(state)
+    if state is None or not step or not pipeline.is_idle(step) or is_consolidated(state):
+        return None
+    return {**state, "step": step + 1}
+
+
+def count_steps_to_sync(pipeline: Pipeline) -> int:
+    """Return within how many steps a local update has gone through a round, including its own step."""
+    return pipeline.period + max((schedule.delay for schedule in _list_schedules(pipeline)), default=0)
+
+
+def _list_schedules(pipeline: Pipeline) -> list[Schedule]:
+    return [stage.round_schedule for stage in pipeline.all_stages() if stage.round_schedule is not None]
+
+
+def count_unaveraged_steps(pipeline: Pipeline, steps: int) -> int:
+    """Return how many of the last of `steps` steps have left the ranks with different weights."""
+    reducers = list(pipeline.reducers())
+    if not all(reducer.consensus for reducer in reducers):
+        return steps
+    if any(schedule.fragments > 1 or schedule.delay for schedule in _list_schedules(pipeline)):
+        return min(steps, count_steps_to_sync(pipeline) - 1)
+    return next((count for count in range(steps) if not pipeline.quiet(steps - 1 - count)), steps)
+
+
+def count_anchors(pipeline: Pipeline, state: State) -> int | None:
+    """Return for how many leaves `state` holds global parameters; None if the pipeline keeps none."""
+    found = [stage.get_global_weights(state[key]) for key, stage in pipeline.by_state_key.items()]
+    counts = [len(weights) for weights in found if weights is not None]
+    return sum(counts) if counts else None
+
+
+def skip_to_step(pipeline: Pipeline, state: State, step: int) -> State:
+    """Return an initial `state` with the schedule that it has at `step`, for plans: delayed fragments are in flight."""
+    skipped = {**state, "step": step} if state else state
+    for key, stage in pipeline.by_state_key.items():
+        schedule = stage.round_schedule
+        if schedule is not None and schedule.delay and stage.is_builtin:
+            in_flight = range(max(step - schedule.delay, 0), step)
+            sent_at = {schedule.find_sent_fragment(earlier): earlier for earlier in in_flight}
+            fragments = state[key].get("fragment", {})
+            sent = {path: sent_at.get(fragments.get(path, 0), -1) for path in state[key]["sent"]}
+            skipped[key] = {**state[key], "sent": sent}
+    return skipped

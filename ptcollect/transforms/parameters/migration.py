@@ -1,0 +1,49 @@
+"""Migration of the DiLoCo states of format 0.
+
+Format 0 assigned leaves to fragments in turn, kept one outer optimizer per fragment with its tensors numbered, and
+took the outer step when a fragment was sent, not when it was used.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+
+from ptcollect.foundation.leaves.tree import Leaves, sorted_paths
+from ptcollect.foundation.state.fit import joined
+from ptcollect.foundation.state.layout import State
+from ptcollect.transforms.parameters.outer import migrate_outer
+
+STEPPED = -2
+"""In ``state["sent"]``: the anchor has taken its outer step already, and the parameters have yet to merge with it."""
+
+
+def migrate_diloco(saved: State, outer: Any, fragments: int) -> State:
+    """Return the state of `diloco` or `streaming_diloco` in today's layout."""
+    prefix = "own_" if "own_anchor" in saved else ""
+    anchor, optimizer = saved.get(f"{prefix}anchor"), saved.get(f"{prefix}outer")
+    if not isinstance(anchor, dict) or not isinstance(optimizer, dict):
+        return saved
+    if optimizer:
+        per_fragment = optimizer.keys() <= set(map(str, range(fragments))) and isinstance(optimizer.get("0"), dict)
+    else:  # torch.distributed.checkpoint drops the empty dicts of an optimizer without state
+        per_fragment = f"{prefix}arrived" in saved or (fragments > 1 and "fragment" not in saved)
+    if not per_fragment:
+        is_current = all(isinstance(entry, dict) and _is_by_leaf(entry, anchor) for entry in optimizer.values())
+        return saved if is_current else {**saved, f"{prefix}outer": migrate_outer(outer, optimizer, anchor)}
+    state, paths = {**saved, f"{prefix}outer": {}}, sorted_paths(anchor)
+    for fragment in range(min(fragments, len(paths))):
+        params = {path: anchor[path] for path in paths[fragment::fragments]}
+        migrated = migrate_outer(outer, optimizer.get(str(fragment), {}), params)
+        state[f"{prefix}outer"] = joined(state[f"{prefix}outer"], migrated)
+    if fragments > 1:
+        state["fragment"] = {path: index % fragments for index, path in enumerate(paths)}
+    if state.pop(f"{prefix}arrived", None) is not None:  # it always equalled the anchor
+        state["sent"] = dict.fromkeys(anchor, STEPPED)
+        state[f"{prefix}sending"] = {path: torch.zeros_like(leaf) for path, leaf in anchor.items()}
+    return state
+
+
+def _is_by_leaf(entry: State, anchor: Leaves) -> bool:
+    return all(_is_by_leaf(value, anchor) if isinstance(value, dict) else key in anchor for key, value in entry.items())

@@ -1,0 +1,285 @@
+"""Outer optimizers: what becomes of the parameters of a round, given the mean of what all ranks moved by.
+
+Any pair of functions in the manner of torchopt will do: ``init(params) -> state`` and
+``update(gradients, state, params) -> (updates, state)``, pure, where updates are added to the parameters.
+"""
+
+from __future__ import annotations
+
+import functools
+import inspect
+from collections.abc import Callable, Collection, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import optree
+from torch import Tensor
+
+from ptcollect.errors import PipelineError
+from ptcollect.foundation.leaves.tree import Leaves
+from ptcollect.foundation.state.fit import joined
+from ptcollect.foundation.state.layout import State
+from ptcollect.foundation.value import Value, below_one, positive
+from ptcollect.kernels.outer_step import try_outer_step
+from ptcollect.transforms.parameters.pooled import make_zeros
+
+
+def sgd(lr: float = 1.0, *, momentum: float = 0.0) -> Sgd:
+    r"""SGD as an outer optimizer; with ``lr=1.0`` and no momentum, it averages the parameters over the ranks.
+
+    .. math:: m \leftarrow \mu m + \Delta, \quad \theta \leftarrow \theta - \eta m
+
+    Args:
+        lr: the outer learning rate, a dimensionless factor.
+        momentum: the momentum factor, in [0, 1); NoLoCo uses 0.5.
+
+    Returns:
+        An outer optimizer for ``diloco(every, outer=...)``.
+
+    Raises:
+        ValueError: an argument is out of range.
+
+    >>> import ptcollect as pc
+    >>> pc.diloco(8, outer=pc.sgd(1.0))
+    diloco(8, outer=sgd())
+    """
+    return Sgd(positive("sgd(lr)", lr), below_one("sgd(momentum=...)", momentum))
+
+
+def nesterov(lr: float = 0.7, *, momentum: float = 0.9) -> Nesterov:
+    r"""SGD with Nesterov momentum as an outer optimizer; the default of DiLoCo.
+
+    .. math:: m \leftarrow \mu m + \Delta, \quad \theta \leftarrow \theta - \eta (\Delta + \mu m)
+
+    Args:
+        lr: the outer learning rate.
+        momentum: the momentum factor, in [0, 1).
+
+    Returns:
+        An outer optimizer for ``diloco(every, outer=...)``.
+
+    Raises:
+        ValueError: an argument is out of range.
+
+    Source: Douillard et al. 2023, DiLoCo: distributed low-communication training of language models, section 2.
+
+    >>> import torch, ptcollect as pc
+    >>> sync, params = pc.chain(pc.diloco(1), pc.ring_reduce()), torch.zeros(1)
+    >>> state = sync.init(params)
+    >>> # both moved by -1: a pseudo-gradient of 1
+    >>> run = pc.simulate(sync, [params - 1.0] * 2, [state] * 2)
+    >>> run.trees[0]
+    tensor([-1.3300])
+    """
+    return Nesterov(positive("nesterov(lr)", lr), below_one("nesterov(momentum=...)", momentum))
+
+
+@dataclass(frozen=True, repr=False)
+class Sgd(Value):
+    """See `sgd`."""
+
+    name = "sgd"
+
+    lr: float = 1.0
+    momentum: float = 0.0
+
+    def init(self, params: Leaves) -> State:
+        """Momentum of zero, if there is any."""
+        return {"momentum": {path: make_zeros(leaf) for path, leaf in params.items()}} if self.momentum else {}
+
+    def update(self, gradients: Leaves, state: State, params: Leaves) -> tuple[Leaves, State]:
+        """What to add to the parameters, and the momentum after it."""
+        if not self.momentum:
+            return {path: -self.lr * gradient for path, gradient in gradients.items()}, state
+        momentum = {path: state["momentum"][path] * self.momentum + gradient for path, gradient in gradients.items()}
+        updates = {path: -self.lr * self.step(gradients[path], m) for path, m in momentum.items()}
+        return updates, {"momentum": momentum}
+
+    def step(self, gradient: Tensor, momentum: Tensor) -> Tensor:
+        """The way to go, in the units of the gradient."""
+        return momentum
+
+
+@dataclass(frozen=True, repr=False)
+class Nesterov(Sgd):
+    """See `nesterov`."""
+
+    name = "nesterov"
+
+    lr: float = 0.7
+    momentum: float = 0.9
+
+    def step(self, gradient: Tensor, momentum: Tensor) -> Tensor:
+        return gradient + self.momentum * momentum
+
+
+DEFAULT = Nesterov()
+"""DiLoCo's choice."""
+
+
+def check_outer(outer: Any) -> None:
+    """Raise for anything that is no (init, update) pair.
+
+    Raises:
+        PipelineError: `outer` is none; the message shows what would be.
+    """
+    if not all(callable(function) for function in _pair(outer)):
+        raise PipelineError(
+            f"outer: expected an optimizer with init(params) and update(gradients, state, params), such as "
+            f"nesterov(lr=0.7, momentum=0.9) or torchopt.sgd(lr=0.7), got {outer!r}"
+        )
+
+
+def begin_outer(outer: Any, params: Leaves) -> State:
+    """The first state of `outer`, as data in which every leaf has its own: some may be away at times."""
+    return _by_leaf(_plain(_pair(outer)[0](dict(params))), params)
+
+
+def migrate_outer(outer: Any, saved: State, params: Leaves) -> State:
+    """Return the state of `outer` in format 0, which numbered the tensors of an optimizer without dicts, by leaf."""
+    initial = _pair(outer)[0](dict(params))
+    if _is_data(initial):
+        return _by_leaf(saved, params)
+    structure = optree.tree_structure(initial, namespace="torchopt")
+    keys = [str(index) for index in range(structure.num_leaves)]
+    if saved.keys() != set(keys):
+        return saved  # another optimizer's state, which the check that follows reports
+    return _by_leaf(_plain(structure.unflatten(saved[key] for key in keys)), params)
+
+
+def step_outer(
+    outer: Any, gradients: Leaves, state: State, params: Leaves, donated: Collection[str]
+) -> tuple[Leaves, State, Leaves]:
+    """Return the parameters that have gradients after one step of `outer`, its state, and copies of some parameters.
+
+    Entries are removed from `gradients` once they are used. The copies are gradients at `donated` paths that a kernel
+    has overwritten; no other tensor is changed.
+    """
+    if not gradients:
+        return {}, state, {}
+    if type(outer) in (Sgd, Nesterov):  # another optimizer may couple leaves, as global clipping does
+        return _step_leafwise(outer, gradients, state, params, donated)
+    init, update = _pair(outer)
+    params = {path: params[path] for path in gradients}
+    gradients = {path: gradients.pop(path).clone() for path in params}  # somebody's optimizer may write there
+    options = {"inplace": False} if "inplace" in inspect.signature(update).parameters else {}
+    first = init(dict(params))
+    before = _restored(_of_leaves(state, _plain(first), list(params)), first)
+    updates, after = update(gradients, before, params=dict(params), **options)
+    stepped = {path: leaf + updates[path].to(leaf.dtype) for path, leaf in params.items()}
+    return stepped, joined(state, _by_leaf(_plain(after), params)), {}
+
+
+def _step_leafwise(
+    outer: Sgd, gradients: Leaves, state: State, params: Leaves, donated: Collection[str]
+) -> tuple[Leaves, State, Leaves]:
+    """Step one leaf at a time, so that temporaries have the size of a leaf and not of the model."""
+    stepped, after, copies = {}, {key: dict(entries) for key, entries in state.items()}, {}
+    step = functools.partial(try_outer_step, lr=outer.lr, decay=outer.momentum, nesterov=isinstance(outer, Nesterov))
+    for path in list(gradients):
+        momentum = state["momentum"][path] if outer.momentum else None
+        if fused := step(gradients[path], params[path], momentum, donated=path in donated):
+            (stepped[path], momentum), copy = fused, gradients.pop(path)
+            if path in donated:
+                copies[path] = copy
+        else:
+            updates, changed = outer.update({path: gradients.pop(path)}, state, params)
+            stepped[path] = params[path] + updates[path].to(params[path].dtype)
+            momentum = changed["momentum"][path] if outer.momentum else None
+        if outer.momentum:
+            after["momentum"][path] = momentum
+    return stepped, after, copies
+
+
+def _pair(outer: Any) -> tuple[Callable[..., Any], Callable[..., Any]]:
+    if isinstance(outer, tuple) and len(outer) == 2 and not hasattr(outer, "update"):
+        return outer
+    return getattr(outer, "init", None), getattr(outer, "update", None)  # type: ignore[return-value]
+
+
+def _by_leaf(state: State, paths: Collection[str]) -> State:
+    """The state of an optimizer of `paths` with every number of its own once for each path.
+
+    >>> _by_leaf({"count": 3, "momentum": {"a": 0.5, "b": 0.1}}, ["a", "b"])
+    {'count': {'a': 3, 'b': 3}, 'momentum': {'a': 0.5, 'b': 0.1}}
+    """
+    if _is_by_path(state, paths):
+        return state
+    if _by_position(state, paths):
+        return {path: state[f"[{i}]"] for i, path in enumerate(sorted(paths))}
+    return {
+        key: _by_leaf(value, paths) if isinstance(value, dict) else dict.fromkeys(paths, value)
+        for key, value in state.items()
+    }
+
+
+def _of_leaves(state: State, like: State, paths: Sequence[str]) -> State:
+    """The state of an optimizer of `paths`, shaped as `like`, from what `_by_leaf` made for these and others."""
+    if _is_by_path(like, paths):
+        return {path: state[path] for path in like}
+    if _by_position(like, paths):
+        return {f"[{i}]": state[path] for i, path in enumerate(sorted(paths))}
+    return {
+        key: _of_leaves(state[key], value, paths)
+        if isinstance(value, dict)
+        else max((state[key][path] for path in paths), key=_steps)
+        for key, value in like.items()
+    }
+
+
+def _steps(count: Any) -> float:
+    """What a number that leaves share has come to; one that joined late has a smaller one of its own."""
+    return float(count) if not isinstance(count, Tensor) or count.numel() == 1 else 0.0
+
+
+def _is_by_path(state: State, paths: Collection[str]) -> bool:
+    return state.keys() <= set(paths) and not any(isinstance(value, dict) for value in state.values())
+
+
+def _by_position(state: State, paths: Collection[str]) -> bool:
+    """Whether it has a tensor for each leaf, in the order of their names: torchopt's optimizers keep lists."""
+    return state.keys() == {f"[{i}]" for i in range(len(paths))} and all(isinstance(x, Tensor) for x in state.values())
+
+
+def _plain(state: Any) -> State:
+    """An optimizer's state as data: as it is if it is made of dicts, otherwise dicts by the names of its fields."""
+    if _is_data(state):
+        return dict(state)
+    leaves = optree.tree_leaves(state, namespace="torchopt")
+    odd = next((leaf for leaf in leaves if not isinstance(leaf, (Tensor, int, float, bool))), None)
+    if odd is not None:
+        raise PipelineError(
+            f"outer: the optimizer keeps a {type(odd).__name__} in its state, which cannot be saved as data; expected "
+            "tensors and numbers"
+        )
+    plain: State = {}
+    for (*parents, last), leaf in zip(_places(state), leaves, strict=True):
+        functools.reduce(lambda inside, name: inside.setdefault(name, {}), parents, plain)[last] = leaf
+    return plain
+
+
+def _places(state: Any) -> list[list[str]]:
+    """Where the leaves of an optimizer's state are: by names of fields, numbers in tuples, and paths."""
+    spec = optree.tree_structure(state, namespace="torchopt")
+    return [
+        [getattr(entry, "field", None) or _name(entry.entry) for entry in accessor] for accessor in spec.accessors()
+    ]
+
+
+def _name(entry: Any) -> str:
+    """What no leaf is called, for a position."""
+    return f"[{entry}]" if isinstance(entry, int) else str(entry)
+
+
+def _restored(state: State, like: Any) -> Any:
+    """The state that `_plain` was given; `like` has its structure."""
+    if _is_data(like):
+        return state
+    structure = optree.tree_structure(like, namespace="torchopt")
+    return optree.tree_unflatten(structure, [functools.reduce(dict.__getitem__, at, state) for at in _places(like)])
+
+
+def _is_data(state: Any) -> bool:
+    if isinstance(state, dict):
+        return all(isinstance(key, str) and _is_data(value) for key, value in state.items())
+    return isinstance(state, (Tensor, int, float, bool))

@@ -1,0 +1,158 @@
+"""Checkpoints that each rank writes for itself, on any number of ranks."""
+
+import threading
+from dataclasses import dataclass
+
+import pytest
+import torch
+import torch.distributed.checkpoint as dcp
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.tensor import DTensor, Shard
+
+import ptcollect as pc
+from ptcollect.foundation.state.checkpoint import SLOTS, pack_checkpoint
+from ptcollect.foundation.state.slots import Slot
+from tests.support.ranks import on_ranks, run
+
+SYNC = pc.chain(pc.error_feedback(), pc.compress("bf16"), pc.all_gather_avg())
+GOSSIP = pc.chain(pc.diloco(9), pc.gossip_avg("ring"))
+ZEROS = {"w": torch.zeros(2)}
+
+
+def make_state(residual, step=1):
+    return {"step": step, "error_feedback": {"residual": {"w": torch.full((2,), float(residual))}}}
+
+
+def save_parts(rank, n, folder):
+    state = make_state(4 * (rank + 1))
+    with pc.traffic() as sent:
+        part = pc.consolidate(SYNC, state, gather=False)
+    assert sent.agreement_bytes == sent.bytes == 0
+    residuals = [each["error_feedback"]["residual"]["w"] for each in (part[f"rank{rank}"][0], state)]
+    assert residuals[0].data_ptr() == residuals[1].data_ptr()
+    anchors = GOSSIP.init({"w": torch.full((2,), rank + 1.0)}) | {"step": 1}
+    dcp.save({"app": {"sync": part}, "gossip": pc.consolidate(GOSSIP, anchors, gather=False)}, checkpoint_id=folder)
+
+
+def load_parts(rank, n, folder):
+    loaded = {"app": {"sync": pc.consolidate(SYNC, SYNC.init(ZEROS), gather=False)}}
+    loaded["gossip"] = pc.consolidate(GOSSIP, GOSSIP.init(ZEROS), gather=False)
+    dcp.load(loaded, checkpoint_id=folder)
+    for state in (loaded["app"]["sync"], pc.read_checkpoint(SYNC, ZEROS, folder, key="app.sync")):
+        assert SYNC.update(ZEROS, state)[0]["w"].tolist() == [6, 6]
+    for state in (loaded["gossip"], pc.read_checkpoint(GOSSIP, ZEROS, folder, key="gossip")):
+        assert GOSSIP.update(ZEROS, state)[1]["diloco"]["own_anchor"]["w"][0] == rank % 2 + 1
+
+
+def test_parts_load_on_fewer_as_many_and_more_ranks(tmp_path):
+    run(2, save_parts, {"folder": tmp_path})
+    for n in (1, 2, 3):
+        run(n, load_parts, {"folder": tmp_path})
+
+
+def save_and_load_shards(rank, n, folder):
+    mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("replicate", "shard"))
+    params, group = {"w": DTensor.from_local(torch.zeros(2), mesh["shard"], [Shard(0)])}, mesh["replicate"]
+    state = SYNC.init(params) | make_state(rank + 1)
+    dcp.save({"sync": pc.consolidate(SYNC, state, group, gather=False)}, checkpoint_id=folder)
+    with pytest.raises(pc.PipelineError, match="a whole model, got that of shard"):
+        pc.read_checkpoint(SYNC, ZEROS, folder)
+    return pc.read_checkpoint(SYNC, params, folder, group=group)["error_feedback"]["residual"]["w"][0].item()
+
+
+def test_each_shard_reads_its_own_part(tmp_path):
+    assert run(4, save_and_load_shards, {"folder": tmp_path}) == [1, 2, 3, 4]
+
+
+@on_ranks(4)
+def test_a_state_fits_leaves_on_fewer_and_on_more_shard_dims(rank, n):
+    """An expert is sharded on two dims, and has no gradient in some steps."""
+    mesh = init_device_mesh("cpu", (1, 2, 2), mesh_dim_names=("replicate", "shard", "expert"))
+    dense = {"w": DTensor.from_local(torch.full((2,), 1.0 + rank // 2), mesh["shard"], [Shard(0)])}
+    expert = {"e": DTensor.from_local(torch.ones(1, 1), mesh["shard", "expert"], [Shard(0), Shard(1)])}
+    for before, now in ((dense | expert, dense), (dense, dense | expert)):
+        result, state = SYNC.update(now, SYNC.init(before), group=mesh["replicate"])
+        assert result["w"].to_local().tolist() == [1.0 + rank // 2] * 2
+        assert state["shard"].count(" of 2") == 2
+    with pytest.raises(pc.PipelineError, match=r"expected the state of shard . of 2 \(shard\), got that of"):
+        SYNC.update(dense, SYNC.init(dense) | {"shard": f"shard {1 - rank // 2} of 2 (shard)"}, group=mesh["replicate"])
+
+
+def pack_parts(states):
+    parts = [
+        pack_checkpoint(state, SYNC.by_state_key, Slot(rank, len(states)), {}) for rank, state in enumerate(states)
+    ]
+    return {key: value for part in parts for key, value in part.items()}
+
+
+@pytest.mark.filterwarnings("ignore:torch.distributed is")
+def test_more_ranks_than_slots(tmp_path):
+    ranks = SLOTS + 3
+    dcp.save({"sync": pack_parts([make_state(rank) for rank in range(ranks)])}, checkpoint_id=tmp_path)
+    residual = pc.read_checkpoint(SYNC, ZEROS, tmp_path)["error_feedback"]["residual"]["w"]
+    assert residual[0].item() == pytest.approx((ranks - 1) / 2)
+    dcp.load(loaded := {"sync": pc.consolidate(SYNC, SYNC.init(ZEROS))}, checkpoint_id=tmp_path)
+    with pytest.raises(pc.PipelineError, match=f"rank {SLOTS} of {ranks}.*read_checkpoint"):
+        pc.simulate(SYNC, [ZEROS], [loaded["sync"]])
+
+
+def test_incomplete_checkpoints_are_refused():
+    with pytest.raises(pc.PipelineError, match=r"lacks what rank 0 of 2.*gather=True"):
+        pc.simulate(SYNC, [ZEROS], [pack_checkpoint(make_state(1), SYNC.by_state_key, Slot(1, 2), {})])
+    with pytest.raises(pc.PipelineError, match="of step 5, but rank 0 saved its part at step 4"):
+        pc.simulate(SYNC, [ZEROS], [pack_parts([make_state(1, step=4), make_state(1, step=5)])])
+
+
+def test_bad_arguments_are_refused():
+    with pytest.raises(TypeError, match="gather: expected True or False"):
+        pc.consolidate(SYNC, make_state(1), gather="no")
+    with pytest.raises(ValueError, match="at most 1,048,576 ranks"):
+        pc.reshard(SYNC, [make_state(1)], 10**9)
+
+
+@dataclass(frozen=True, repr=False)
+class scalars(pc.Transform):
+    stateful = True
+
+    def init(self, inner, params):
+        like = next(iter(params.values()), torch.zeros(()))
+        return {"norm": like.new_zeros(()), "count": torch.zeros(()), "inner": inner.begin(params)}
+
+
+def test_loaded_entries_return_to_the_device_where_they_began():
+    sync = pc.chain(scalars(), SYNC)
+    state = sync.init({"w": torch.zeros(2, device="meta")}, sync.init(ZEROS))
+    assert state["error_feedback"]["residual"]["w"].is_meta
+    assert state["scalars"]["norm"].is_meta
+    assert state["scalars"]["count"].is_cpu
+
+
+@on_ranks(2, pipeline=("int8", "recipes.muloco(3)"))
+def test_training_continues_during_an_asynchronous_save(rank, n, pipeline, tmp_path):
+    """The hook updates residuals in place, and DiLoCo's checkpoint refers to the live weights."""
+    has_trained = threading.Event()
+
+    class LateWriter(dcp.FileSystemWriter):
+        def write_data(self, plan, planner):
+            has_trained.wait()
+            return super().write_data(plan, planner)
+
+    def train(batches):
+        for batch in batches:
+            optimizer.zero_grad()
+            model(batch).square().mean().backward()
+            optimizer.step()
+        return model.module.weight.clone()
+
+    torch.manual_seed(rank)
+    model, (early, late) = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(32, 32)), torch.randn(2, 4, 32)
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    handle = pc.attach(pipeline, model, optimizer)
+    train(early)
+    saved, group = {"model": model, "sync": handle.state_dict(gather=False)}, torch.distributed.new_group()
+    saving = dcp.async_save(saved, storage_writer=LateWriter(tmp_path), process_group=group)
+    expected = train(late)
+    has_trained.set()
+    saving.result()
+    dcp.load({"model": model, "sync": handle}, checkpoint_id=tmp_path)
+    assert torch.equal(train(late), expected)

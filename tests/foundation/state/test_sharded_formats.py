@@ -1,0 +1,33 @@
+"""The residuals that each format has saved under FSDP2 and HSDP on two nodes are delivered after loading."""
+
+import tempfile
+import zipfile
+from pathlib import Path
+
+import torch
+import torch.distributed.checkpoint as dcp
+
+from ptcollect.foundation.state.formats import FORMAT
+from tests.foundation.state.fixtures import write_sharded
+from tests.support.nodes import connect_nodes
+from tests.support.ranks import on_ranks
+
+CASES = (("fsdp", "fsdp", 2), ("fsdp", "fsdp", 4), ("fsdp", "hsdp", 2), ("hsdp", "hsdp", 2))
+
+
+@on_ranks(write_sharded.RANKS, version=range(3, FORMAT + 1), case=CASES)
+def test_residuals_arrive_whole(rank, n, version, case):
+    before, after, node_size = case
+    path = Path(write_sharded.__file__).with_name(f"sharded{version}.zip")
+    with tempfile.TemporaryDirectory() as folder, zipfile.ZipFile(path) as archive:
+        archive.extractall(folder)
+        saved = torch.load(Path(folder, f"{before}.pt"), weights_only=True)
+        assert saved["missing"].abs().max() > 1e-2
+        for is_file in (True, False):
+            model, handle = write_sharded.start(after, connect_nodes([each // node_size for each in range(n)]))
+            if is_file:
+                handle.load_state_dict(saved["sync"])
+            else:
+                dcp.load({"sync": handle}, checkpoint_id=Path(folder, before))
+            delivered = sum(write_sharded.deliver(model, torch.zeros(38)) for _ in range(8))
+            torch.testing.assert_close(delivered, saved["missing"])

@@ -1,0 +1,65 @@
+"""The step time of the `plan` command, and the shortcuts that make it fast without changing a result."""
+
+from __future__ import annotations
+
+from unittest import mock
+
+import pytest
+import torch
+from torch.overrides import TorchFunctionMode
+
+import ptcollect as pc
+from ptcollect.commands import candidates
+from ptcollect.interpreters.planning.shapes import ShapeCache
+from tests.interpreters.planning.test_plan import run
+
+
+@pytest.mark.parametrize(("params", "bandwidth"), [("1M", "8mbit"), ("20M", "160mbit")])
+def test_time_a_step_includes_the_compute(params, bandwidth):
+    link = ("--bandwidth", bandwidth, "--latency", "0s")
+    output = run("--params", params, "--world", "2", *link, "--compute", "6s", "--pipelines", "bf16").output
+    rows = [[cell.strip() for cell in line.split("│")] for line in output.splitlines() if line.startswith("│")]
+    times = {row[1]: (row[2], row[5]) for row in rows}
+    assert times["dense"] == ("10 s", "1")  # 4 s of communication
+    assert times["bf16"] == ("8 s", "0.8")
+
+
+@pytest.mark.parametrize(("latency", "plans", "warnings"), [("1ms", 1, 0), ("1s", 2, 1)])
+def test_a_second_plan_is_made_only_where_latency_may_decide(latency, plans, warnings):
+    link = pc.Link("100mbit", latency)
+    with mock.patch.object(candidates, "plan", wraps=pc.plan) as plan:
+        (row,) = candidates.compare([("dense", pc.parse("dense"))], "1M", world=4, link=link)
+    assert (plan.call_count, len(row.warnings)) == (plans, warnings)
+
+
+def test_cached_layouts_are_those_of_torch():
+    matrix = torch.empty(4, 4, device="meta")
+    tensors = [matrix, matrix.T, matrix[0], matrix[:1], matrix.half(), matrix.long()]
+
+    def describe_results():
+        pairs = [(left, right) for left in tensors for right in (*tensors, 2, 2.0)]
+        results = [result for left, right in pairs for result in (left + right, left - right, right * left)]
+        return [(result.shape, result.stride(), result.dtype) for result in results]
+
+    expected = describe_results()
+    with ShapeCache():
+        assert describe_results() == describe_results() == expected
+        assert [(torch.ones(()) * factor).item() for factor in (2, 3)] == [2, 3]
+
+
+def test_equal_layers_are_computed_once():
+    calls = []
+
+    class Recorder(TorchFunctionMode):
+        def __torch_function__(self, func, types, args=(), kwargs=None):
+            calls.append(func)
+            return func(*args, **(kwargs or {}))
+
+    def count_products(layers):
+        calls.clear()
+        with Recorder():
+            cost = pc.plan(pc.parse("diloco"), [(64,)] * layers, world=4, link=pc.Link("1gbit"), every_rank=False)
+            assert cost.peak_bytes
+        return calls.count(torch.Tensor.mul)
+
+    assert 0 < count_products(2) == count_products(8)

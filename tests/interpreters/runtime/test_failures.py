@@ -1,0 +1,255 @@
+"""Ranks that raise, fall silent or die: the others hear who and why, and can go on where that is possible."""
+
+from __future__ import annotations
+
+import atexit
+import os
+import signal
+import time
+from typing import Any
+from unittest import mock
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+import ptcollect as pc
+from ptcollect.interpreters.runtime import transfers
+from ptcollect.interpreters.runtime.notes import Notes
+from tests.support.checks import RING, SHORT, all_of, equal, new_group, trace_work
+from tests.support.platforms import KILLED
+from tests.support.ranks import on_ranks
+
+pytestmark = pytest.mark.usefixtures("_transports_in_turn")
+
+
+@on_ranks(2, 3)
+def test_a_leaf_that_is_no_tensor_on_one_rank(rank: int, n: int):
+    group = new_group()
+    for kind, leaf, word in ((TypeError, 1.0, "float"), (TypeError, torch.ones(2).to_sparse(), "sparse")):
+        if rank == 1:
+            with pytest.raises(kind, match=all_of("'w'", word)):
+                RING({"w": leaf}, group=group)
+        else:
+            with pytest.raises(pc.PeerLostError, match=all_of("rank 1", "'w'", word)):
+                RING({"w": torch.ones(2)}, group=group)
+        trace_work(n, group)
+
+
+@on_ranks(2, 3)
+def test_an_error_that_every_rank_makes_by_itself_harms_nothing(rank: int, n: int):
+    # Ranks are not equally fast: one drops its connections while another still agrees or connects.
+    group = new_group()
+    for turn in range(12):
+        with pytest.raises(pc.PipelineError, match=all_of("'flags'")):
+            RING({"flags": torch.ones(2).bool()}, group=group)
+        with pytest.raises(ValueError, match=all_of("root=9", "0 to")):
+            pc.broadcast(root=9)({"w": torch.ones(2)}, group=group)
+        if turn % 3 == 0:
+            trace_work(n, group)
+
+
+@on_ranks(2, 3)
+def test_a_rank_that_raises_ends_the_call_on_all(rank: int, n: int):
+    # The others would wait for the group's timeout.
+    group = new_group()
+    for culprit in range(n):
+
+        def fails(tree: Any, culprit: int = culprit) -> Any:
+            if dist.get_rank() == culprit:
+                raise ZeroDivisionError(f"rank {culprit} cannot")
+            return tree
+
+        fail = pc.stateless(fails)
+        pipelines = [
+            pc.chain(fail, pc.ring_reduce()),
+            pc.chain(fail, pc.bucketize(8), pc.all_to_all_avg()),
+            pc.chain(pc.ring_reduce(), fail, pc.all_gather_avg()),
+            pc.chain(fail, pc.all_reduce()),
+            pc.chain(pc.all_reduce(), fail, pc.all_reduce()),
+        ]
+        for turn, pipeline in enumerate(pipelines, culprit):
+            tree = [torch.ones(5) * i for i in range(4)]
+            call = (lambda p, t: p.start(t, group=group).wait()) if turn % 2 else (lambda p, t: p(t, group=group))
+            if rank == culprit:
+                with pytest.raises(ZeroDivisionError, match=all_of(f"rank {culprit} cannot")):
+                    call(pipeline, tree)
+            else:
+                with pytest.raises(pc.PeerLostError, match=all_of(f"rank {culprit}", "ZeroDivisionError", "cannot")):
+                    call(pipeline, tree)
+            trace_work(n, group)
+
+
+@pc.reducer
+async def stumbles(x: Tensor, comm: pc.Comm, *, culprit: int = 0) -> Tensor:
+    """Passes x round, and fails on one rank between the rounds."""
+    left, right = (comm.rank - 1) % comm.size, (comm.rank + 1) % comm.size
+    for hop in range(4):
+        if hop == 2 and comm.rank == culprit:
+            raise KeyError("stumbled")
+        await comm.exchange(send={right: comm.encode(x)}, recv={left: x.numel()})
+    return x
+
+
+@on_ranks(2, 3)
+def test_a_reducer_that_raises_between_rounds(rank: int, n: int):
+    group = new_group()
+    for culprit in (0, n - 1):
+        tree = {name: torch.ones(1000) for name in "abcdefgh"}
+        if rank == culprit:
+            with pytest.raises(KeyError, match="stumbled"):
+                stumbles(culprit)(tree, group=group)
+        else:
+            with pytest.raises(pc.PeerLostError, match=all_of(f"rank {culprit}", "KeyError")):
+                stumbles(culprit)(tree, group=group)
+        trace_work(n, group)
+
+
+@on_ranks(2, 3)
+def test_calls_in_flight_when_one_fails(rank: int, n: int):
+    def fails(tree: Any) -> Any:
+        if dist.get_rank() == 0:
+            raise ZeroDivisionError("cannot")
+        return tree
+
+    group = new_group()
+    bad = pc.chain(pc.stateless(fails), RING)
+    for _ in range(3):
+        pending = [each.start([torch.full((4,), 2.0)], group=group) for each in (RING, bad, RING)]
+        equal(pending[0].wait()[0], [torch.full((4,), 2.0)], "before")
+        with pytest.raises(ZeroDivisionError if rank == 0 else pc.PeerLostError, match="cannot"):
+            pending[1].wait()
+        equal(pending[2].wait()[0], [torch.full((4,), 2.0)], "after")
+
+
+@on_ranks(2, 3)
+def test_a_failure_after_others_had_finished_is_told_at_the_next_call(rank: int, n: int):
+    def fails(tree: Any) -> Any:
+        if dist.get_rank() == 0:
+            raise ZeroDivisionError("too late")
+        return tree
+
+    group = new_group()
+    pipeline = pc.chain(pc.gather_avg(), pc.stateless(fails))  # the others are done when they have sent
+    for _ in range(3):
+        heard = False
+        try:
+            pipeline([torch.ones(1)], group=group)
+        except ZeroDivisionError:
+            heard = True
+        except pc.PeerLostError as error:
+            heard = True
+            assert "too late" in str(error)  # noqa: PT017  (whether a rank hears now is a matter of time)
+        # Every rank hears of it at the next call, unless every rank did before.
+        everyone: list[Any] = [None] * n
+        dist.all_gather_object(everyone, heard)
+        if all(everyone):
+            trace_work(n, group)
+        else:
+            with pytest.raises(pc.PeerLostError, match="the previous call failed on rank"):
+                RING([torch.ones(1)], group=group)
+        trace_work(n, group)
+
+
+@on_ranks(2, 3)
+def test_a_first_call_that_one_rank_makes_alone(rank: int, n: int):
+    group = new_group(SHORT)
+    if rank == 0:
+        with pytest.raises(pc.PeerLostError, match=all_of("rank 0", "did every rank make this call?")):
+            RING([torch.ones(1)], group=group)
+    dist.barrier()
+    trace_work(n, group)
+
+
+@pytest.mark.usefixtures("_both_transports")
+@on_ranks(4)
+def test_a_silent_peer_is_named_after_the_groups_timeout(rank: int, n: int):
+    # The group's timeout was ignored: pytorch#165422.
+    group, sleeper, write = new_group(SHORT), n - 1, Notes.leave
+
+    def late(*arguments: Any) -> None:  # gloo closes a rank's connections at its timeout, before it can leave word
+        time.sleep(0.4)
+        write(*arguments)
+
+    trace_work(n, group)
+    with mock.patch.object(Notes, "leave", late), mock.patch.object(transfers, "_HEARSAY", 60.0):
+        if rank == sleeper:
+            dist.barrier()
+            with pytest.raises(pc.PeerLostError, match="rank"):
+                RING({"w": torch.ones(4)}, group=group)
+        else:
+            with pytest.raises(pc.PeerLostError, match=all_of(f"rank {sleeper}", "round ")):
+                RING({"w": torch.ones(4)}, group=group)
+            dist.barrier()
+    trace_work(n, new_group())
+
+
+@pytest.mark.usefixtures("_both_transports")
+@on_ranks(3)
+def test_a_peer_that_falls_silent_in_a_call_is_named_with_round_and_leaf(rank: int, n: int):
+    def sleeps(tree: Any) -> Any:
+        if dist.get_rank() == n - 1:
+            dist.barrier()
+        return tree
+
+    group = new_group(SHORT)
+    trace_work(n, group)
+    # Between two reducers: before the first one a rank that sleeps has not agreed yet, and there is no leaf to name.
+    pipeline = pc.chain(pc.ring_reduce(), pc.stateless(sleeps), pc.all_to_all_avg())
+    if rank == n - 1:
+        with pytest.raises(pc.PeerLostError, match="rank"):
+            pipeline({"b": {"w": torch.ones(8)}}, group=group)
+    else:
+        with pytest.raises(pc.PeerLostError, match=all_of(f"rank {n - 1}", "round ", "'b.w'", "all_to_all_avg")):
+            pipeline({"b": {"w": torch.ones(8)}}, group=group)
+        dist.barrier()
+    trace_work(n, group)  # on a new private group
+
+
+@pytest.mark.usefixtures("_both_transports")
+@on_ranks(3, ends={1: 0})
+def test_a_rank_that_dies_before_its_call(rank: int, n: int):
+    used, unused = new_group(), new_group(SHORT)
+    trace_work(n, used)
+    if rank == 1:
+        os._exit(0)
+    with pytest.raises(pc.PeerLostError, match="rank"):
+        RING({"w": torch.ones(4)}, group=used)
+    with pytest.raises(pc.PeerLostError, match="rank"):
+        RING({"w": torch.ones(4)}, group=unused)
+
+
+@pytest.mark.usefixtures("_both_transports")
+@on_ranks(4, ends={2: KILLED})
+def test_a_rank_that_is_killed_in_its_call(rank: int, n: int):
+    def killed(tree: Any) -> Any:
+        if dist.get_rank() == 2:
+            os.kill(os.getpid(), signal.SIGKILL)
+        return tree
+
+    group = new_group()
+    trace_work(n, group)
+    with pytest.raises(pc.PeerLostError, match="rank"):
+        pc.chain(pc.stateless(killed), pc.ring_reduce())({"w": torch.ones(4)}, group=group)
+
+
+@pytest.mark.usefixtures("_both_transports")
+@on_ranks(2, ends={0: 0})
+def test_a_rank_that_leaves_right_after_its_call(rank: int, n: int):
+    # The peer saw "Connection closed": pytorch#75512.
+    tree = {"w": torch.full((500_000,), float(rank))}
+    pipeline = pc.gather_avg(root=1)
+    if rank == 0:
+        pipeline(tree)
+        atexit._run_exitfuncs()  # as the interpreter does
+        os._exit(0)
+    got = pipeline(tree)
+    assert bool((got["w"] == 0.5).all()), f"{got}"
+
+
+def test_a_store_that_is_gone_is_asked_once():
+    # Torch prints 20 lines for each question.
+    store = mock.Mock(check=mock.Mock(side_effect=RuntimeError("Broken pipe")))
+    assert Notes(store, 10.0).expect(0.2) is None
+    assert store.check.call_count == 1

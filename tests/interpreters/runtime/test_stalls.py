@@ -1,0 +1,134 @@
+"""A long wait is logged with the ranks that are missing, and a timeout names its likely cause."""
+
+import logging
+import threading
+import time
+from contextlib import contextmanager
+from datetime import timedelta
+
+import pytest
+import torch
+import torch.distributed as dist
+
+import ptcollect as pc
+from ptcollect.foundation.torch_internals.groups import get_options
+from ptcollect.interpreters.runtime import communicator, stalls
+from ptcollect.interpreters.runtime.stalls import Status, describe_missing
+from tests.adapters.replicas import MEAN, build_diloco, build_model, build_sgd, compute_loss, train
+from tests.support.ranks import on_ranks
+
+STORE_PATIENCE = timedelta(seconds=120)
+
+
+@contextmanager
+def release_on_log(rank, seconds, expected):
+    """Log waits of `seconds`. The first warning with `expected` in it releases the ranks in `hold_back`."""
+    messages, store = [], dist.group.WORLD.get_group_store()
+
+    class Handler(logging.Handler):
+        def emit(self, record):
+            messages.append(record.getMessage())
+            if expected in messages[-1] and rank == 0:
+                store.set("logged", "")
+
+    handler = Handler(logging.WARNING)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(stalls, "LOG_SECONDS", seconds)
+        patch.setattr(communicator, "_WATCH_SECONDS", 0.02)
+        stalls.logger.addHandler(handler)
+        try:
+            yield messages
+        finally:
+            stalls.logger.removeHandler(handler)
+
+
+def hold_back(key="logged"):
+    """Wait without blocking the store, through which this rank's status is published."""
+    end = time.monotonic() + STORE_PATIENCE.total_seconds()
+    while not dist.group.WORLD.get_group_store().check([key]):
+        assert time.monotonic() < end
+        time.sleep(0.02)
+
+
+@on_ranks(3, is_first=(True, False))
+def test_a_long_wait_names_only_the_missing_rank(rank, n, is_first):
+    expected = "missing: rank 2" + ("" if is_first else " (idle since the previous call)")
+    with release_on_log(rank, 0.4, expected) as messages:
+        if not is_first:
+            MEAN(torch.ones(1))
+        if rank == 2:
+            hold_back()
+        assert MEAN(torch.tensor([float(rank)])) == 1
+    what = "the first connection" if is_first else "agreement, round 1"
+    assert rank or any(f"s for {what}; {expected}" in text and "rank 0 has waited" in text for text in messages)
+
+
+@on_ranks(2)
+def test_a_long_wait_names_the_steps_of_both_ranks(rank, n):
+    expected = "rank 1 (last seen at step 6). This rank is at step 8, so the ranks have probably taken unequal numbers"
+    with release_on_log(rank, 0.4, expected):
+        model = build_model()
+        optimizer = build_sgd(model)
+        handle = pc.attach(build_diloco(4), model, optimizer)
+        train(model, optimizer, range(6))
+        if rank == 1:
+            hold_back()
+        train(model, optimizer, range(6, 8))
+    assert handle.state["step"] == 8
+
+
+@on_ranks(2)
+def test_a_rank_that_is_stuck_in_backward_is_named(rank, n):
+    with release_on_log(rank, 0.4, "missing: rank 1 (in its backward pass)"):
+        model = build_model()
+        handle = pc.attach(MEAN, model)
+        if rank == 1:
+            next(model.parameters()).register_hook(lambda _: hold_back())
+        compute_loss(model, 0, rank).backward()
+    assert handle.metrics()["bytes"] > 0
+
+
+@on_ranks(2)
+def test_the_error_at_the_timeout_names_unequal_steps(rank, n):
+    with release_on_log(rank, 60, ""):
+        model = build_model()
+        optimizer = build_sgd(model)
+        handle = pc.attach(build_diloco(4), model, optimizer)
+        train(model, optimizer, range(3))
+        get_options(dist.group.WORLD, "cpu")._timeout = timedelta(seconds=6)
+        if rank == 1:
+            hold_back("failed")
+        else:
+            with pytest.raises(pc.PeerLostError, match=r"step 3\). This rank is at step 4.* unequal numbers of optim"):
+                train(model, optimizer, [3])
+            dist.group.WORLD.get_group_store().set("failed", "")
+    assert handle.state["step"] == 3
+
+
+def test_the_store_is_not_used_while_calls_advance(monkeypatch):
+    questions, now = [], [0.0]
+    monkeypatch.setattr(stalls, "monotonic", lambda: now[0])
+    monkeypatch.setattr(stalls, "ask_store", lambda *_: questions.append(threading.get_ident()))
+    watcher = stalls.StallWatcher("rank 0", [])
+    for second in range(1000):
+        now[0] = second
+        watcher.look(1 + second // 20, "between calls")
+    assert not questions
+    for second in range(1000, 2000):
+        now[0] = second
+        watcher.look(100, "between calls")
+    assert len(questions) == 1
+
+
+def test_stale_and_finished_ranks_are_told_apart():
+    others = {
+        "rank 1": Status(7, "communicating", 40),
+        "rank 2": Status(7, "between calls", 41),
+        "rank 3": Status(2, "between calls", 9),
+        "rank 4": None,
+    }
+    assert (
+        describe_missing(Status(7, "communicating", 40), others) == "missing: rank 3, rank 4. This rank is at step 40"
+    )
+    many = {f"rank {rank}": None for rank in range(1, 512)}
+    assert describe_missing(Status(7, "communicating", None), many).endswith("rank 8 and 503 more")
