@@ -89,7 +89,8 @@ class Overlap(GradientHandle, Joinable):
         if state is not None:
             self.load_state_dict(state)
         self._probe: ReplicaProbe | None = None
-        self._paused = self._removed = self._in_join = self._divides_by_active = False
+        self._paused = self._removed = False
+        self._in_join = self._divides_by_active = False
         self._turn = self._skipped = 0
         self.is_accumulating: Callable[[], bool] = lambda: False
         """Whether the running pass is followed by another, as under DDP's ``no_sync``."""
@@ -218,14 +219,18 @@ class Overlap(GradientHandle, Joinable):
     # After backward.
 
     def _finish(self, step: BackwardStep, start: Callable[[Arrivals], Future[Any]]) -> Any:
-        """Return the result of the step's call, or of a second call if any rank cannot vouch for the first."""
+        """Return the result of the step's call, or of a second call if any rank cannot vouch for the first.
+
+        The first call began during backward, on a guess that the gradients were final. Each rank knows only whether
+        its own guess held, so the ranks vote. The call has changed nothing yet: its writes are deferred until here.
+        """
         edited = step.was_edited()
         outdated = step.outdated or (edited and step.job is not None)
         job = step.job or start(step.arrivals)
         step.deliver_rest()
         try:
             job.result()
-        except OutOfTurnError:
+        except OutOfTurnError:  # a peer's backward reached another handle first
             outdated = True
         flags = self._vote(outdated=outdated, edited=edited)
         self._forecast = Forecast(step.passes or self._forecast.passes, step.accumulations, "edited" in flags)

@@ -153,11 +153,17 @@ class Communicator:
         inline: bool = False,
         through_host: bool = False,
     ) -> Steps:
-        """Run the call's program; on a failure that peers cannot know of, tell them and drop the private groups."""
+        """Run the call's program; on a failure that peers cannot know of, tell them and drop the private groups.
+
+        Dropping closes the connections, which wakes every peer that waits for this rank. An error that all ranks raise
+        alike needs none of that. The loop repeats only if the connections were dropped for a failure in an earlier
+        call, which this rank had already left.
+        """
         if self.dims:
             self._refuse_if_ended()
         self.calls += 1
-        self._meter, self._voting, self._through_host = options.meter, options.role == "vote", through_host
+        self._meter, self._through_host = options.meter, through_host
+        self._voting = options.role == "vote"
         self.endpoint.streamed = frozenset() if through_host else self._streamed
         if self._streamed and not self.private:
             self._devices = _find_devices(tree, arrivals)
@@ -176,13 +182,15 @@ class Communicator:
                         order = Order.BY_TAG
                     program = call(pipeline, tree, state, self.endpoint, options, arrivals)
                 result: tuple[Any, State] = yield from self._drive(program, order, arrivals)
+                # Streams and sockets let a rank finish before its peers have, so success must be confirmed.
                 launched = [group for group in self.private.values() if group.launched]
                 if launched:
                     yield from self._drive(self._confirm_launches(launched, options), order, None)
                 if self._eager:
                     self._confirm_delivery()
-                for group in list(self.private.values()) if self.endpoint.allocators else ():
-                    group.return_loans()
+                if self.endpoint.allocators:  # packets in shared memory
+                    for group in list(self.private.values()):
+                        group.return_loans()
                 break
             except _EarlierFailureError:
                 self._drop("an earlier call failed")  # known by now to all; this call can still be made, on a new group
@@ -233,6 +241,7 @@ class Communicator:
     def _drive(
         self, program: Coroutine[Any, Any, Any], order: Order, arrivals: Arrivals | None
     ) -> Generator[None, None, Any]:
+        """Wait for each request of `program`. An inline call runs on backward's thread, so it yields to that."""
         steps: Any = drive(program, self._post, order)
         waited: bool | None = None
         try:

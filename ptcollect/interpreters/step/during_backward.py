@@ -21,7 +21,11 @@ from ptcollect.stages.stage import Sent
 
 @dataclass(frozen=True, repr=False)
 class DuringBackward(Pipeline):
-    """Starts the pipeline inside before all leaves are there; if others came than were expected, does it again."""
+    """Starts the pipeline inside before all leaves are there; if others come than were expected, runs it again.
+
+    Only the *head*, the stages up to the first that communicates, can work part by part. The rest needs its whole
+    result. Stages are pure, so a wrong guess costs traffic and changes nothing.
+    """
 
     inner: Pipeline
     arrivals: Arrivals
@@ -29,31 +33,41 @@ class DuringBackward(Pipeline):
 
     async def apply(self, tree: Leaves, state: StageStates, context: Context) -> tuple[Leaves, StageStates]:
         arrivals, stages = self.arrivals, self.inner.sequence()
-        first = next((i for i, stage in enumerate(stages) if stage.communicates), len(stages)) + 1
-        head = Chain(stages[:first])
+        split = next((i for i, stage in enumerate(stages) if stage.communicates), len(stages)) + 1
+        head, rest = Chain(stages[:split]), stages[split:]
         expected = arrivals.usage
         dense = {path: leaf for path, leaf in tree.items() if path not in expected.sparse}
         parts = head.together(dense, context) or [(path,) for path in reversed(dense)]
         sent = self.inner.sent(frozenset(arrivals.like), context)
-        dims = {stage.engine_hints.mesh_dim for stage in self.inner.all_stages()} - {None}
-        # Ranks that have leaves of their own along one of them would not begin anew together.
-        shared = all(sent.get(axis) == arrivals.like.keys() for axis in dims)
-        once = arrivals.certain and not expected.sparse and first <= len(stages)
-        reuse = arrivals.reuse if once and can_commit_after(stages[first - 1], stages[first:], context) else None
-        if arrivals.early and len(parts) > 1 and shared and all(stage.engine_hints.starts_early for stage in stages):
-            tail = [WithSparse(stage) if expected.sparse else stage for stage in stages[first:]]
+
+        # Residuals can be overwritten only in a call that will not be repeated.
+        runs_once = arrivals.certain and not expected.sparse and split <= len(stages)
+        reuse = arrivals.reuse if runs_once and can_commit_after(stages[split - 1], rest, context) else None
+
+        if len(parts) > 1 and self._can_start_early(sent):
             order = self.orders[frozenset[str]().union(*sent.values())]
             sender: Pipeline = _AsTheyCome(head, order.sort_parts(parts), arrivals, order, sent)
             sender = sender if reuse is None else Committing(sender, reuse)
+            tail = [WithSparse(stage) if expected.sparse else stage for stage in rest]
             out, after = await Chain((sender, *tail)).apply(tree, state, context)
+            # All ranks get the same usage, so they repeat the call together.
             if await _settle_usage(arrivals, sent, context) == Usage(frozenset(tree), expected.sparse & tree.keys()):
                 return out, after
             context.discard_deferred()
         else:
             await _settle_usage(arrivals, sent, context)
+
+        # Backward has ended: run on the leaves that it has really delivered.
         came = arrivals.take(sorted_paths(arrivals.usage.paths))
-        whole = WithSparse(self.inner) if reuse is None else Chain((Committing(head, reuse), *stages[first:]))
+        whole = WithSparse(self.inner) if reuse is None else Chain((Committing(head, reuse), *rest))
         return await whole.apply(Donated(came) if isinstance(tree, Donated) else came, state, context)
+
+    def _can_start_early(self, sent: Sent) -> bool:
+        dims = {stage.engine_hints.mesh_dim for stage in self.inner.all_stages()} - {None}
+        # Ranks that have leaves of their own along one of these would not repeat the call together.
+        is_shared = all(sent.get(axis) == self.arrivals.like.keys() for axis in dims)
+        stages_allow = all(stage.engine_hints.starts_early for stage in self.inner.sequence())
+        return self.arrivals.early and is_shared and stages_allow
 
 
 @dataclass(frozen=True, repr=False)

@@ -112,20 +112,21 @@ class _Driver:
     def run(self) -> Generator[Posted, bool | None, Any]:
         try:
             while True:
+                # Post all that can be posted before waiting, so that tasks overlap and no peer is kept waiting.
                 while self.ready:
                     self._advance(*self.ready.pop())
                 if self.outcome:
                     return self.outcome[0]
                 position = self._turn()
                 handle, task = self.posted[position]
-                if (yield handle) is False:
+                if (yield handle) is False:  # leaves have arrived meanwhile, so another task may be next
                     continue
                 del self.posted[position]
                 if task.closed:
                     continue  # its fork failed elsewhere; the transfer is over, nobody wants the answer
                 try:
                     answer = handle.result()
-                except Exception as error:
+                except Exception as error:  # raised at the task's await, where it can clean up
                     self.ready.append((task, None, error))
                 else:
                     self.ready.append((task, answer, None))
@@ -139,8 +140,8 @@ class _Driver:
         if self.order is Order.OLDEST_FIRST:
             return 0
         requests = [task.request for _, task in self.posted]
-        for i, request in enumerate(requests if self.order is Order.BY_TAG else ()):
-            if isinstance(request, Arrival) and request.arrivals.there(request.paths):
+        for i, request in enumerate(requests):
+            if self.order is Order.BY_TAG and isinstance(request, Arrival) and request.arrivals.there(request.paths):
                 return i
         return next((i for i, request in enumerate(requests) if not isinstance(request, Arrival)), 0)
 
@@ -171,11 +172,9 @@ class _Driver:
             self.ready.append((task, None, misuse))
 
     def _posted(self, request: Request[Any], task: Task) -> Posted:
-        before, task.request = task.request, request
-        same = before is not None and (before.about.stage, before.about.leaf) == (
-            request.about.stage,
-            request.about.leaf,
-        )
+        before, about = task.request, request.about
+        same = before is not None and before.about.stage == about.stage and before.about.leaf == about.leaf
+        task.request = request
         task.round = task.round + 1 if same else 1
         return self.post(request, task)
 
