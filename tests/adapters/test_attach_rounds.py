@@ -10,6 +10,7 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.nn.parallel import DistributedDataParallel
 
 import ptcollect as pc
+from ptcollect.foundation.torch_internals import count_collectives
 from tests.adapters import sample_optimizers as samples
 from tests.adapters.replicas import (
     LR,
@@ -190,3 +191,21 @@ def test_only_the_named_optimizer_state_is_averaged(rank, n, keys):
     assert_close(model, reference.models[rank])
     for key in ("exp_avg", "exp_avg_sq"):
         assert_close(list_state(optimizer, key), list_state(reference.optimizers[rank], key))
+
+
+@on_ranks(2)
+def test_after_ddp_join_a_forward_pass_sends_no_more_than_under_no_sync(rank, n):
+    counts = []
+    for is_attached in (False, True):
+        model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 2))
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        if is_attached:
+            pc.attach(pc.chain(pc.local_sgd(4), pc.ring_reduce()), model, optimizer)
+        with model.no_sync():
+            with model.join():
+                model(torch.full((2,), rank + 1.0)).sum().backward()
+                optimizer.step()
+            before = count_collectives(frozenset(range(n)))
+            model(torch.ones(2))
+        counts.append(count_collectives(frozenset(range(n))) - before)
+    assert counts[1] == counts[0]

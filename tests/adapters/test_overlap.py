@@ -19,6 +19,7 @@ import torch.distributed.checkpoint as dcp
 from torch import Tensor, nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.nn.parallel import DistributedDataParallel
+from torch.utils.checkpoint import checkpoint
 
 import ptcollect as pc
 from tests.support import oracle
@@ -546,3 +547,22 @@ def test_what_cannot_be_overlapped_is_refused():
     handle.remove()
     with pytest.raises(pc.PipelineError, match="the handle was removed"):
         handle.wait()
+
+
+@on_ranks(2)
+def test_a_gradient_that_is_a_view_and_grows_again_is_sent_again(rank, n):
+    """Views share a version counter, so only the second accumulation shows that the gradient was not final."""
+    torch.manual_seed(0)
+    layer = nn.Linear(4, 4)
+    twin, flat = copy.deepcopy(layer), torch.zeros(20)
+    layer.weight.grad, layer.bias.grad = flat[:16].view(4, 4), flat[16:]
+    handle = pc.overlap(pc.ring_reduce(), layer)
+    inputs = [torch.full((2, 4), each + 1.0, requires_grad=True) for each in range(n)]
+
+    hidden = checkpoint(layer, inputs[rank], use_reentrant=True)
+    hidden.register_hook(lambda grad: time.sleep(0.3))  # the call reads the first accumulation meanwhile
+    checkpoint(layer, hidden, use_reentrant=True).square().sum().backward()
+    handle.wait()
+    sum(twin(twin(x)).square().sum() / n for x in inputs).backward()
+    for param, expected in zip(layer.parameters(), twin.parameters(), strict=True):
+        torch.testing.assert_close(param.grad, expected.grad)

@@ -1,6 +1,9 @@
 """Programs written for earlier releases run, and are told what to write instead."""
 
 import copy
+import importlib
+import operator
+import pickle
 from dataclasses import dataclass
 
 import pytest
@@ -136,3 +139,48 @@ def test_skip_nonfinite_warns_only_of_nan_that_no_scaler_sees():
         pc.simulate(sync, trees)
     assert pc.simulate(sync, trees, loss_scale=1.0).trees[1].isnan()
     assert pc.simulate(pc.chain(pc.skip_nonfinite(zeros=True), pc.ring_reduce()), trees).trees[1] == 0
+
+
+@pytest.mark.parametrize("inner", ["ring_reduce()", "int8", 'partition({"*": ring_reduce()})'])
+def test_the_context_can_be_passed_as_comm(inner):
+    class by_keyword(pc.Transform):
+        async def update(self, inner, tree, state, comm):
+            assert inner.sent(frozenset(tree), comm=comm) == inner.sent(frozenset(tree), comm)
+            out, after = await inner.apply(tree, state["inner"], comm=comm)
+            return out, {"inner": after}
+
+    class delivers(pc.Transform):
+        async def update(self, inner, tree, state, comm):
+            out, _, after = await pc.deliver(inner, tree, state["inner"], comm=comm)
+            return out, {"inner": after}
+
+    with deprecated("context="):
+        run = pc.simulate(by_keyword()(pc.parse(inner)), RANKS)
+    torch.testing.assert_close(run.trees[0], torch.tensor([1.5]))
+    with deprecated(r"deliver\(comm"):
+        assert pc.simulate(delivers()(pc.ring_reduce()), RANKS).trees[0] == 1.5
+
+
+def test_the_flags_of_fast_paths_can_be_read_and_declared():
+    class flat(pc.Transform):
+        reads_paths = False
+
+    assert (flat().engine_hints.reads_paths, flat().defers_writes) == (False, False)
+    assert (pc.ring_reduce().defers_writes, pc.skip_nonfinite(zeros=True).skips_with) == (True, 0.0)
+
+
+@pytest.mark.parametrize(
+    ("path", "name"),
+    [
+        ("options", "Peers"),
+        ("comm.context", "Context"),
+        ("planning.link", "Link"),
+        ("step.traffic", "Traffic"),
+        ("functional.vmap", "vmap"),
+        ("parameters.diloco", "diloco"),
+    ],
+)
+def test_earlier_module_names_serve_imports_and_pickles(path, name):
+    assert getattr(importlib.import_module(f"ptcollect.{path}"), name) is getattr(pc, name)
+    assert operator.attrgetter(f"{path}.{name}")(pc) is getattr(pc, name)
+    assert pickle.loads(f"cptcollect.{path}\n{name}\n.".encode()) is getattr(pc, name)

@@ -62,7 +62,7 @@ def test_the_top_level_stays_small():
 
 
 def test_a_class_name_has_one_meaning():
-    trees = [ast.parse(path.read_text()) for path in MODULES.values()]
+    trees = [ast.parse(path.read_text()) for path in MODULES.values() if path.stem != "deprecated"]
     names = Counter(node.name for tree in trees for node in tree.body if isinstance(node, ast.ClassDef))
     repeated = {name for name, count in names.items() if count > 1 and not name.startswith("_")}
     assert repeated == {"SyncCallback"}  # one for each framework

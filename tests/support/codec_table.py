@@ -1,6 +1,6 @@
 """What the tests of compression run over: every codec, the reducers that report what they lost, a tree, and the books.
 
-A new codec joins `CODECS`; `test_codecs.py` fails while one is missing.
+A new codec gets a row in `SIZES`; `test_codecs.py` fails while one is missing.
 """
 
 from __future__ import annotations
@@ -18,28 +18,31 @@ from tests.support import oracle
 
 C = pc.codecs
 
-CODECS = (
-    C.bf16(),
-    C.fp16(),
-    C.fp8(),
-    C.int8(),
-    C.int8(stochastic=True),
-    C.int4(),
-    C.int4(stochastic=True),
-    C.sign(),
-    C.ternary(),
-    C.ternary(stochastic=True),
-    C.topk(0.2),
-    C.topk(0.2, values="int8"),
-    C.randk(0.3),
-    C.topk(0.25, chunk=8),
-    C.topk(0.25, chunk=8, values="int2"),
-    C.int2(),
-    C.fp4(),
-    C.fp4("e3m0"),
-    C.rotated(C.int4(stochastic=True)),
-    C.rotated("int2", block=8),
-)
+# What is promised per element, counted by hand: values, positions, a float32 scale per block, 8 bytes of seed.
+SIZES: dict[pc.Codec, tuple[int, int, int, int]] = {  # for 1, 9, 1000 and 65537 elements
+    C.bf16(): (2, 18, 2000, 131074),
+    C.fp16(): (2, 18, 2000, 131074),
+    C.fp8(): (5, 13, 1016, 65537 + 4 * 257),
+    C.int8(): (5, 13, 1016, 65537 + 4 * 257),
+    C.int8(stochastic=True): (5, 13, 1016, 65537 + 4 * 257),
+    C.int4(): (5, 9, 500 + 4 * 16, 32769 + 4 * 1025),
+    C.int4(stochastic=True): (5, 9, 500 + 4 * 16, 32769 + 4 * 1025),
+    C.sign(): (5, 6, 129, 8193 + 8),
+    C.ternary(): (5, 7, 254, 16385 + 8),
+    C.ternary(stochastic=True): (5, 7, 254, 16385 + 8),
+    C.topk(0.2): (1 + 4, 2 + 8, 200 * 6, 13107 * 8),
+    C.topk(0.2, values="int8"): (1 + 5, 2 + 6, 400 + 204, 13107 * 4 + 13107 + 4 * 52),
+    C.randk(0.3): (8 + 4, 8 + 12, 8 + 1200, 8 + 4 * 19661),
+    # Two places of 8: a byte for two low bits each, and one for the high ones.
+    C.topk(0.25, chunk=8): (1 + 4, 2 + 1 + 3 * 4, 125 * 2 + 250 * 4, 8192 * 2 + 1 + 16385 * 4),
+    C.topk(0.25, chunk=8, values="int2"): (1 + 2 + 1, 3 + 4 + 1, 250 + 250 + 63, 16385 + 8193 * 2 + 4097),
+    C.int2(): (1 + 2, 3 + 2, 250 + 16, 16385 + 2 * 513),
+    C.fp4(): (1 + 2, 5 + 2, 500 + 16, 32769 + 2 * 513),
+    C.fp4("e3m0"): (1 + 2, 5 + 2, 500 + 16, 32769 + 2 * 513),
+    C.rotated(C.int4(stochastic=True)): (5, 9, 500 + 4 * 16, 32769 + 4 * 1025),
+    C.rotated("int2", block=8): (1 + 2, 3 + 2, 250 + 16, 16385 + 2 * 513),
+}
+CODECS = tuple(SIZES)
 REDUCERS = (pc.ring_reduce(), pc.all_to_all_avg(), pc.all_gather_avg(), pc.auto_reduce())
 
 

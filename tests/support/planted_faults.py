@@ -6,7 +6,7 @@ places of a copy. Each fault meets the doctests of its file, the tests of its fo
 left over is a gap in these tests, or a line that makes no difference. Before tests judge, they must pass on the copy as
 it is.
 
-`--only codecs comm --tests laws` plants in some folders, and asks some tests alone: what are they worth?
+`--only codecs stages --tests laws` plants in some folders, and asks some tests alone: what are they worth?
 """
 
 from __future__ import annotations
@@ -26,16 +26,13 @@ from pathlib import Path
 ROOT = Path(__file__).parents[2]
 QUICK = re.search(r"^QUICK := (.*)$", (ROOT / "Makefile").read_text(), re.MULTILINE)[1]  # type: ignore[index]
 ALSO = {
-    "adapters": "state",
+    "adapters": "foundation/state",
     "codecs": "laws/test_conservation.py",
-    "comm": "laws transforms/test_shard.py",
-    "doctor": "commands",
-    "leaves": "state adapters",
+    "foundation": "adapters",
+    "interpreters": "laws adapters",
     "measure": "commands",
     "reducers": "laws",
-    "runtime": "laws adapters",
-    "stages": "laws parameters",
-    "step": "laws adapters runtime",
+    "stages": "laws transforms",
     "transforms": "laws/test_conservation.py",
 }
 """Folder of the package -> paths under tests/ that cover it, besides the folder of the same name."""
