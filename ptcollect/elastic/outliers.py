@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
 from statistics import median_low
 from typing import NamedTuple
 
@@ -16,7 +15,8 @@ from ptcollect.foundation.leaves.dtensors import local
 from ptcollect.foundation.leaves.dtypes import flat_values
 from ptcollect.foundation.leaves.tree import Leaves
 from ptcollect.foundation.options import Peers
-from ptcollect.foundation.state.layout import StageStates
+from ptcollect.interpreters.runtime.engine import send_control
+from ptcollect.interpreters.step.control import Control
 from ptcollect.reducers.reducer import Reducer
 from ptcollect.reducers.trimmed_mean import median_avg, trimmed_mean
 from ptcollect.stages.comm.context import Context
@@ -78,23 +78,12 @@ def sum_squared_update(params: Leaves, anchor: Mapping[str, Tensor]) -> float:
 
 def exchange_reports(own: Report, peers: Peers) -> list[Report]:
     """Return the reports of all `peers`, in rank order."""
-    table = torch.tensor([own] * len(peers.names), dtype=torch.float64, device="cpu")
-    return [Report(*row) for row in _GatherRows()({"reports": table}, group=peers)["reports"].tolist()]
 
+    async def gather(context: Context) -> list[tuple[float, ...]]:
+        return await gather_numbers(own, for_control(context, None, "exchange_reports"))
 
-@dataclass(frozen=True, repr=False)
-class _GatherRows(Pipeline):
-    """Fills a table with the first row of each rank."""
-
-    name = "exchange_reports"
-    sends = True
-    same_peers = False
-    result = "other"
-    consensus = True
-
-    async def apply(self, tree: Leaves, state: StageStates, context: Context) -> tuple[Leaves, StageStates]:
-        rows = await gather_numbers(tree["reports"][0].tolist(), for_control(context, None, self.name))
-        return {"reports": tree["reports"].new_tensor(rows)}, state
+    reply = send_control(Control("exchange_reports()", exchange=gather), {"group": peers})
+    return [Report(*row) for row in reply.result]
 
 
 def limit_trimming(pipeline: Pipeline, members: int) -> Pipeline:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection, Mapping
-from dataclasses import dataclass
 from typing import Any
 
 import torch
@@ -17,10 +16,12 @@ from ptcollect.errors import PipelineError, warn_caller
 from ptcollect.foundation.leaves.dtypes import wide_dtype
 from ptcollect.foundation.leaves.tree import Leaves
 from ptcollect.foundation.state.formats import read_world_size
-from ptcollect.foundation.state.layout import Keeper, StageStates, State
+from ptcollect.foundation.state.layout import Keeper, State
 from ptcollect.foundation.state.partial import complete_residuals, name_partial, read_path
 from ptcollect.foundation.torch_internals.fsdp import FSDPUnit, ShardedParameter
 from ptcollect.interpreters.runtime.control import find_flags
+from ptcollect.interpreters.runtime.engine import send_control
+from ptcollect.interpreters.step.control import Control
 from ptcollect.stages.comm.context import Context
 from ptcollect.stages.comm.nodes import Grid
 from ptcollect.stages.pipeline import Pipeline
@@ -29,24 +30,16 @@ _MIN_GRID = 4  # ranks: two nodes of two
 _TRAINED_BYTES = 16  # for a parameter: its float32 value, its gradient and Adam's two moments
 
 
-@dataclass(frozen=True, repr=False)
-class _ReadGrid(Pipeline):
-    name = "read_grid"
-    sends = True
-    axis = None
-
-    async def apply(self, tree: Leaves, state: StageStates, context: Context) -> tuple[Leaves, StageStates]:
-        grid = None if context.find_nodes is None else context.find_nodes(context.axis(None, self.name)).grid
-        return {"grid": torch.tensor(grid or [0] * len(Grid._fields), device="cpu")}, state
+async def _read_grid(context: Context) -> Grid | None:
+    return None if context.find_nodes is None else context.find_nodes(context.axis(None, "read_grid")).grid
 
 
 def find_grid(group: Any) -> Grid | None:
     """Return the nodes of `group`, if they have two regular levels. All its ranks must call this."""
     if group.size() < _MIN_GRID:
         return None
-    empty = torch.zeros(len(Grid._fields), dtype=torch.int64, device="cpu")
-    grid = Grid(*_ReadGrid()({"grid": empty}, group=group)["grid"].tolist())
-    return grid if grid.nodes else None
+    grid: Grid | None = send_control(Control("read_grid()", exchange=_read_grid), {"group": group}).result
+    return grid
 
 
 class ShardResiduals:

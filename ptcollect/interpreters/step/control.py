@@ -51,7 +51,7 @@ class Reply(NamedTuple):
 
 async def run_control(control: Control, endpoint: Endpoint, options: Options) -> Reply:
     """Run `control` on one rank."""
-    context = Context(endpoint.axes)
+    context = Context(endpoint.axes, find_nodes=endpoint.find_nodes)
     failure = PipelineError(control.failure) if control.failure else None
     # A flag is an empty leaf, which the check adds on the ranks that lack it.
     leaves = control.leaves | {name: torch.empty(0, device="cpu") for name, is_set in control.flags.items() if is_set}
