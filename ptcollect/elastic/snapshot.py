@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ctypes
 import io
 from bisect import bisect_right
 from collections.abc import Iterator, Sequence
@@ -12,6 +11,8 @@ from typing import Any, cast
 import optree
 import torch
 from torch import Tensor
+
+from ptcollect.foundation.state.serialization import view_bytes
 
 _CHUNK_BYTES = 1 << 20
 
@@ -29,7 +30,7 @@ class Snapshot:
         while start < stop:
             index = bisect_right(self._starts, start) - 1
             chunk = self._storages[index][start - self._starts[index] :][: min(stop - start, _CHUNK_BYTES)].cpu()
-            yield memoryview((ctypes.c_ubyte * len(chunk)).from_address(chunk.data_ptr())).cast("B")
+            yield view_bytes(chunk)
             start += len(chunk)
 
 

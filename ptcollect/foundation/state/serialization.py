@@ -26,8 +26,14 @@ def serialize(value: Any) -> Tensor:
 
 def deserialize(data: Tensor, like: Any) -> Any:
     """Undo `serialize` for the bytes of another rank; see `load_restricted`."""
-    view = (ctypes.c_char * data.numel()).from_address(data.data_ptr())  # numpy may not be installed
-    return load_restricted(io.BytesIO(view), lambda: like)
+    return load_restricted(io.BytesIO(view_bytes(data)), lambda: like)
+
+
+def view_bytes(tensor: Tensor) -> memoryview:
+    """Return the memory of a tensor that is not empty, without numpy, which may be missing."""
+    if not (tensor.is_cpu and tensor.is_contiguous()):
+        raise ValueError(f"expected a contiguous CPU tensor, got strides {tensor.stride()} on {tensor.device}")
+    return memoryview((ctypes.c_ubyte * tensor.nbytes).from_address(tensor.data_ptr())).cast("B")
 
 
 def load_restricted(file: Any, get_like: Callable[[], Any]) -> Any:

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-import ctypes
 import struct
 import threading
 
 from torch import Tensor
+
+from ptcollect.foundation.state.serialization import view_bytes
 
 HEADER = struct.Struct("<5q")  # tag, index among the messages of that tag, their size, offset, bytes that follow
 NOTICE = bytes(HEADER.size)
@@ -36,10 +37,3 @@ def describe_error(error: Exception) -> str:
     if isinstance(error, EOFError):
         return CLOSED
     return f"{CLOSED}: {error}" if isinstance(error, OSError) else repr(error)
-
-
-def view_bytes(tensor: Tensor) -> memoryview:
-    """Return the memory of a tensor that is not empty, without numpy, which may be missing."""
-    if not (tensor.is_cpu and tensor.is_contiguous()):
-        raise ValueError(f"expected a contiguous CPU tensor, got strides {tensor.stride()} on {tensor.device}")
-    return memoryview((ctypes.c_ubyte * tensor.nbytes).from_address(tensor.data_ptr())).cast("B")

@@ -16,10 +16,11 @@ from time import monotonic
 import torch
 from torch import Tensor
 
+from ptcollect.foundation.state.serialization import view_bytes
 from ptcollect.interpreters.runtime.connections import close_stream, keep_alive
 from ptcollect.interpreters.runtime.transports.channel import Channel
 from ptcollect.interpreters.runtime.transports.dialing import Connections
-from ptcollect.interpreters.runtime.transports.frames import FramedMessage, view_bytes
+from ptcollect.interpreters.runtime.transports.frames import FramedMessage
 from ptcollect.interpreters.runtime.transports.transport import CPU, Operation, Transport, TransportError
 
 ConnectCollectives = Callable[[Callable[[], bool]], Transport]
