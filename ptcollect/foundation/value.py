@@ -156,8 +156,12 @@ def fingerprint(text: str) -> bytes:
     return hashlib.blake2b(text.encode(), digest_size=16).digest()
 
 
-def _leaves(tree: Any) -> list[Any]:
-    return optree.tree_leaves(tree)
+def call_cached(function: functools._lru_cache_wrapper[T], *args: Any) -> T:
+    """Call a function with an ``lru_cache``, past the cache if a custom stage or topology has an unhashable option."""
+    try:
+        return function(*args)
+    except TypeError:
+        return function.__wrapped__(*args)
 
 
 def refuse_factory(stage: str, value: Any) -> None:
@@ -192,7 +196,8 @@ def refuse_config(stage: str, value: Any) -> None:
 
 def is_tree(value: Any) -> bool:
     """Return whether `value` is a tensor or a container with tensors."""
-    return isinstance(value, (Tensor, dict, list, tuple)) and any(isinstance(leaf, Tensor) for leaf in _leaves(value))
+    is_container = isinstance(value, (Tensor, dict, list, tuple))
+    return is_container and any(isinstance(leaf, Tensor) for leaf in optree.tree_leaves(value))
 
 
 def refuse_tree(stage: str, option: str, value: Any, example: str = "") -> None:

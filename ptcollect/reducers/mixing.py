@@ -11,6 +11,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from ptcollect.foundation.value import call_cached
 from ptcollect.reducers.formulas import Formula, send_and_record
 from ptcollect.stages.comm.comm import Comm
 from ptcollect.topologies.topology import Neighbours, Topology
@@ -51,10 +52,7 @@ def _find_isolated_ranks(options: Mapping[str, Any], ranks: int) -> Tensor:
 def _find_edges(options: Mapping[str, Any], ranks: int) -> tuple[Tensor, Tensor, Tensor]:
     topology = options["topology"]
     step = options["step"] % period if (period := topology.period(ranks)) else options["step"]
-    try:
-        return _list_edges(topology, ranks, step, options.get("step_size", 1.0))
-    except TypeError:  # a custom topology with an unhashable option
-        return _list_edges.__wrapped__(topology, ranks, step, options.get("step_size", 1.0))
+    return call_cached(_list_edges, topology, ranks, step, options.get("step_size", 1.0))
 
 
 @functools.lru_cache(maxsize=64)

@@ -28,7 +28,7 @@ from ptcollect.errors import CallMismatchError, OutOfTurnError, PeerLostError, T
 from ptcollect.foundation.leaves.sparse import sparse_zeros
 from ptcollect.foundation.leaves.tree import Leaves, sorted_paths
 from ptcollect.foundation.options import Options
-from ptcollect.foundation.value import canonical, fingerprint
+from ptcollect.foundation.value import call_cached, canonical, fingerprint
 from ptcollect.interpreters.step.launch_order import LaunchOrders
 from ptcollect.stages.comm.context import Axis, Context, Prefetcher
 from ptcollect.stages.comm.control import allreduce_record, for_control, gather_bytes
@@ -309,10 +309,7 @@ _remembered = functools.lru_cache(maxsize=256)(canonical)
 
 def canonical_once(pipeline: Pipeline) -> str:
     """`canonical`, remembered."""
-    try:
-        return _remembered(pipeline)
-    except TypeError:  # somebody's stage has an option that cannot be hashed
-        return canonical(pipeline)
+    return call_cached(_remembered, pipeline)
 
 
 @functools.lru_cache(maxsize=256)
