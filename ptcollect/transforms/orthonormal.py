@@ -70,15 +70,18 @@ def _apply_cholesky(batches: list[Tensor]) -> list[tuple[Tensor, Tensor]]:
     ]
 
 
-@functools.lru_cache(maxsize=32)
-def _draw_on_cpu(shape: torch.Size) -> Tensor:
-    generator = Key(0, "basis", 0, 0).generator(torch.device("cpu"))
-    return random_fractions(torch.empty(shape, dtype=torch.float32, device="cpu"), generator).sub_(0.5)
+def draw_basis(label: str, shape: tuple[int, ...], dtype: torch.dtype) -> Tensor:
+    """Return uniform values in [-0.5, 0.5) on the CPU, which are the same on every rank for one `label`."""
+    generator = Key(0, label, 0, 0).generator(torch.device("cpu"))
+    return random_fractions(torch.empty(shape, dtype=dtype, device="cpu"), generator).sub_(0.5)
+
+
+_draw_once = functools.lru_cache(maxsize=32)(draw_basis)
 
 
 def _draw_rows(shape: torch.Size, device: torch.device) -> Tensor:
     """Return the same random rows on every rank and device."""
-    return _draw_on_cpu(shape).to(device, non_blocking=True)
+    return _draw_once("basis", shape, torch.float32).to(device, non_blocking=True)
 
 
 def _inverse_factor(gram: Tensor) -> tuple[Tensor, Tensor]:

@@ -98,8 +98,7 @@ class Opaque(Pipeline):
             return tree, state
         results, state = context.communicate(self.inner, tree, state)
         if context.nonfinite is not None:
-            for path, leaf in results.items():
-                context.nonfinite.look([path], leaf)
+            context.nonfinite.look_at_leaves(results)
         return results, state
 
 

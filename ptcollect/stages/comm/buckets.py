@@ -269,8 +269,7 @@ async def reduce_buckets(
         if context.residuals is not None:
             tree = context.residuals.added(tree)
         if context.nonfinite is not None:
-            for path, leaf in tree.items():
-                context.nonfinite.look([path], leaf)
+            context.nonfinite.look_at_leaves(tree)
     return Donated({p: out[p] if p in out else leaf if donated else fresh_copy(leaf) for p, leaf in tree.items()})
 
 

@@ -50,11 +50,11 @@ class Collective(Request[Tensor]):
     def as_exchange(self) -> Exchange:
         """Return the sends and receives that it amounts to."""
         peers = {rank: index for index, rank in enumerate(self.ranks) if index != self.position}
-        send = {rank: Packet(_view_bytes(self._get_input(index)), self.part) for rank, index in peers.items()}
+        send = {rank: Packet(self._get_input(index).view(torch.uint8), self.part) for rank, index in peers.items()}
         receive = dict.fromkeys(peers, (self.part, self.part * self.tensor.itemsize))
         places = {}
         if self.kind != "reduce_scatter":
-            places = {rank: _view_bytes(self._get_part(self.out, index)) for rank, index in peers.items()}
+            places = {rank: self._get_part(self.out, index).view(torch.uint8) for rank, index in peers.items()}
         exchange = Exchange(self.about, [], send, receive, self.device, places, control=False)
         exchange.made_at = self.made_at
         return exchange
@@ -75,10 +75,6 @@ class Collective(Request[Tensor]):
 
     def _get_part(self, whole: Tensor, index: int) -> Tensor:
         return whole[index * self.part : (index + 1) * self.part]
-
-
-def _view_bytes(x: Tensor) -> Tensor:
-    return x.view(torch.uint8)
 
 
 @functools.lru_cache(maxsize=1024)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 
 import torch
 from torch import Tensor
@@ -28,6 +28,11 @@ class NonFinite:
         if x.is_floating_point() and x.numel():
             values = x if x.itemsize > 1 else x.float()  # float8 has no reductions
             self._unread.append((paths, torch.linalg.vector_norm(values, torch.inf)))
+
+    def look_at_leaves(self, tree: Mapping[str, Tensor]) -> None:
+        """Look at each leaf of `tree` by itself."""
+        for path, leaf in tree.items():
+            self.look([path], leaf)
 
     def found(self) -> list[str]:
         """The leaves, as far as this rank knows; others of the same bucket may be among them."""

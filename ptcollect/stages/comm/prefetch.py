@@ -17,6 +17,5 @@ async def performed(
         return await context.replace(step=step).apply(pipeline, tree, state)
     out, after = context.prefetcher.result(pipeline, tree, state, step)
     if context.nonfinite is not None:
-        for path, leaf in out.items():
-            context.nonfinite.look([path], leaf)
+        context.nonfinite.look_at_leaves(out)
     return out, after

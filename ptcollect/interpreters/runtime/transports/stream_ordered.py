@@ -19,9 +19,7 @@ _LINGER_SECONDS = 1.0  # NCCL's proxy thread may still be sending what a finishe
 
 
 class StreamOrderedTransport(BackendTransport):
-    """See `Transport`."""
-
-    is_stream_ordered = True
+    """See `Transport`. Waiting only orders the streams of `device`. Tags are ignored: all ranks must keep one order."""
 
     def __init__(self, name: str, backend: Any, device: torch.device, timeout: timedelta) -> None:
         super().__init__(backend, timeout)

@@ -41,8 +41,6 @@ class Transport(ABC):
 
     name: str
     device = CPU
-    is_stream_ordered = False
-    """Whether waiting only orders the streams of `device`. Tags are then ignored: all ranks must keep one order."""
     is_eager = False
     """Whether a send can end long before it is received. A call then ends with `confirm_delivery`."""
     round_trip = 0.0
