@@ -2,7 +2,7 @@
 
 A backward pass advances the state at once, because the next pass may add to its gradients. Those gradients are
 *pending* until an optimizer steps on them, and the state before them is kept that long. If they are cleared
-instead, their entries of the state are rolled back. Nothing is sent: all ranks see the same loop. A loop that assigns
+instead, their entries of the state are rolled back. Nothing is sent: all ranks see the same loop. A loop that writes
 gradients after it has cleared some, as PCGrad does, may be using copies of them; from then on nothing is rolled back.
 
 A step holds the old and the new residuals anyway, so keeping the old ones is free, except in a second pass and where
@@ -21,6 +21,7 @@ from typing import Any
 from torch import Tensor
 from torch.utils.hooks import RemovableHandle, unserializable_hook
 
+from ptcollect.adapters.cleared_gradients import ClearedGradients
 from ptcollect.adapters.gradient_users import GradientUsers, select_held
 from ptcollect.adapters.optimizer_steps import StepListener, list_parameters, listen_to_zero_grad
 from ptcollect.errors import warn_caller
@@ -64,14 +65,14 @@ class StepState(StepListener):
         self._skipped = 0  # the meter's count at `_earlier`
         self._passes = self._usual_passes = 0
         self._checked_task = -1
-        self._after_discard: dict[str, tuple[Tensor, weakref.ref[Tensor] | None]] = {}
-        """The parameters whose gradients have been discarded since their last step, with the `.grad` that is theirs."""
+        self._cleared = ClearedGradients()
         self._uses_copies = False
         self._hooks: dict[int, tuple[Tensor, RemovableHandle]] = {}
 
     def reset(self, state: State) -> None:
         """Continue from `state`, with no pending gradients."""
-        self.current, self._pending, self._earlier, self._after_discard = state, {}, {}, {}
+        self.current, self._pending, self._earlier = state, {}, {}
+        self._cleared = ClearedGradients()
 
     def stop(self) -> None:
         if self._pipeline.stateful:
@@ -100,6 +101,8 @@ class StepState(StepListener):
     @eager
     def check_gradients(self) -> None:
         """Roll back the pending gradients that have been cleared; call it before a pass adds to them."""
+        if self._cleared.empty and graph_task() != -1 and self._cleared.were_restored():
+            self._stop_rolling_back()
         if not self._pending or ((task := graph_task()) == self._checked_task != -1):
             return
         self._checked_task = task
@@ -154,12 +157,8 @@ class StepState(StepListener):
             self._watch_parameters(params.values())
         self._pending |= params
         self.users.note_pass(self._pending)
-        self._note_own_gradients(params.keys() & self._after_discard.keys())
-
-    def _note_own_gradients(self, names: Iterable[str]) -> None:
-        for name in names:
-            param = self._pending[name]
-            self._after_discard[name] = param, None if param.grad is None else weakref.ref(param.grad)
+        if self._cleared.params:
+            self._cleared.note_gradients()
 
     def _watch_parameters(self, params: Iterable[Tensor]) -> None:
         hook = unserializable_hook(partial(_report_gradient, weakref.ref(self)))  # type: ignore[no-untyped-call]
@@ -174,7 +173,7 @@ class StepState(StepListener):
         return True
 
     def before_step(self, optimizer: Any) -> None:
-        if self._after_discard and self._has_assigned_gradients(optimizer):
+        if self._cleared.params and self._cleared.were_mixed(optimizer):
             self._stop_rolling_back()
         if held := select_held(optimizer, self._pending):
             self._discard([name for name in held if self._pending[name].grad is None])
@@ -214,7 +213,7 @@ class StepState(StepListener):
         self.current = self._roll_back(names)
         if self._meter.skipped > self._skipped:  # routine under a GradScaler, and NaN enters no state
             return
-        self._note_own_gradients(names)
+        self._cleared.note_discard({name: self._pending[name] for name in names}, is_between_passes=graph_task() == -1)
         self.expects_discards = self._has_discarded = True
         if self._is_lost and self._pipeline.state_names:
             self._has_warned = True
@@ -225,17 +224,12 @@ class StepState(StepListener):
                 RuntimeWarning,
             )
 
-    def _has_assigned_gradients(self, optimizer: Any) -> bool:
-        params = {name: param for name, (param, _) in self._after_discard.items()}
-        held = [self._after_discard.pop(name) for name in select_held(optimizer, params)]
-        return any(param.grad is not None and (own is None or own() is not param.grad) for param, own in held)
-
     def _stop_rolling_back(self) -> None:
         self.reset(self.current)
         self._is_active, self._uses_copies = False, True
         if self._pipeline.state_names:
             warn_caller(
-                f"{self._pipeline!r}: the loop clears gradients and then assigns others, which may be made of them, so "
+                f"{self._pipeline!r}: the loop clears gradients and then writes others, which may be made of them, so "
                 "from now on every synchronized backward pass stays in the state. Run those whose gradients are not "
                 "used under no_sync()",
                 RuntimeWarning,
@@ -256,5 +250,5 @@ class StepState(StepListener):
 
 
 def _report_gradient(reference: weakref.ref[StepState], _: Tensor) -> None:
-    if (state := reference()) is not None and state._pending:  # this runs for every parameter in every pass
+    if (state := reference()) is not None and (state._pending or state._cleared.empty):  # for each parameter and pass
         state.check_gradients()

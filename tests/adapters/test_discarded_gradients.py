@@ -301,9 +301,54 @@ def test_a_loop_that_combines_copies_of_cleared_gradients_keeps_its_error_feedba
         optimizer.step()
         return state
 
-    with pytest.warns(RuntimeWarning, match="clears gradients and then assigns others"):
+    with pytest.warns(RuntimeWarning, match="clears gradients and then writes others"):
         take_combined_step(0, None)
     state = copy.deepcopy(handle.state)
     for step in range(1, 4):
         state = take_combined_step(step, state)
     oracle.same_state(handle.state, state, "state")
+
+
+def write_data(param, copy):
+    param.grad.data = param.grad + copy
+
+
+WRITES = {"data": write_data, "copy_": lambda p, copy: p.grad.copy_(copy), "add_": lambda p, copy: p.grad.add_(copy)}
+
+
+@on_ranks(2, how=(*WRITES, "before backward"), layout=in_turn(["plain", "ddp"]))
+def test_copies_that_are_written_back_in_any_way_are_noticed(rank, n, how, layout):
+    model, optimizer, handle = start_run(layout)
+
+    def take_mixed_step(step):
+        model.zero_grad()
+        compute_loss(model, step, rank).backward()
+        copies = [(param, param.grad.clone()) for param in model.parameters()]
+        model.zero_grad()
+        for param, saved in copies if how == "before backward" else ():
+            param.grad = saved
+        compute_loss(model, 30 + step, rank).neg().backward()
+        for param, saved in copies if how in WRITES else ():
+            WRITES[how](param, saved)
+        optimizer.step()
+
+    with pytest.warns(RuntimeWarning, match="clears gradients and then writes others"):
+        take_mixed_step(0)
+    take_mixed_step(1)
+    assert handle.state["step"] == 3  # the first pass was rolled back before anything showed
+
+
+@on_ranks(2, layout=("plain", "ddp"))
+def test_clipping_into_new_tensors_is_no_copy_of_discarded_gradients(rank, n, layout):
+    def start():
+        model, optimizer, handle = start_run(layout)
+
+        def clip(*_):
+            for param in model.parameters():
+                param.grad = param.grad.clamp(-0.01, 0.01)
+
+        step = optimizer.step
+        optimizer.step = lambda: (clip(), step())
+        return model, optimizer, handle
+
+    compare_with_clean_loop(rank, start, discard_passes)

@@ -1,12 +1,15 @@
 """Under a parameter pipeline, a step that a rank skips for a non-finite gradient counts, and other discards do not."""
 
 import itertools
+import warnings
 from functools import partial
 
 import torch
 import torch.distributed as dist
+import torch.distributed.checkpoint as dcp
 
 import ptcollect as pc
+from ptcollect.integrations.parts import load_parts, save_part
 from tests.adapters import layouts
 from tests.adapters.replicas import (
     OUTER_LR,
@@ -344,3 +347,58 @@ def test_a_micro_batch_that_was_taken_for_a_step_is_taken_back(rank, n, bad, ind
     train(model, optimizer, range(12), partial(take_logged_step, log=log))
     assert handle.state["step"] == 12
     assert_close(model, Reference(n, 5, OUTER_LR).train(range(12), take_logged_step).models[rank])
+
+
+@on_ranks(2, bad=([0], [1], [2], [0, 2]))
+def test_a_step_that_is_repeated_before_the_loop_is_known_counts_once(rank, n, bad):
+    model, optimizer, handle = start_run(every=5)
+    train_until(model, optimizer, 10, rank, {1: bad}, lambda step: log())
+    assert handle.state["step"] == 10
+    assert_equal_on_ranks(model)
+
+
+@on_ranks(2)
+def test_a_skip_stays_counted_if_a_later_step_has_more_passes(rank, n):
+    def function(model, optimizer, step, rank):
+        take_guarded_step(model, optimizer, step, rank, {1: [5]}, passes=2 if step % 4 == 3 else 1)
+
+    model, optimizer, _ = start_run()
+    train(model, optimizer, range(12), function)
+    assert_close(model, Reference(n, 4, OUTER_LR).train(range(12), function).models[rank])
+
+
+@on_ranks(2, steps=(10, 11, 12, 13, 15), end=in_turn(["finish", "state_dict"]))
+def test_a_fragment_that_was_sent_a_step_early_is_taken_back(rank, n, steps, end):
+    model = layouts.build("plain")
+    optimizer = build_sgd(model)
+    handle = pc.attach(pc.chain(pc.streaming_diloco(8, fragments=2, delay=2), pc.ring_reduce()), model, optimizer)
+    train_until(model, optimizer, steps, rank, {1: [1]})
+    getattr(handle, end)()
+    handle.state_dict()
+    assert handle.state["step"] == steps + (steps == 13)  # step 13 applies a fragment, which cannot be undone
+    train(model, optimizer, range(handle.state["step"], 24))
+    assert handle.state["step"] == 24
+    handle.finish()
+    assert_equal_on_ranks(model)
+
+
+@on_ranks(2, how=("dcp", "parts"))
+def test_parts_that_were_saved_a_repeated_step_apart_resume_in_step(rank, n, how, tmp_path):
+    model, optimizer, handle = start_run()
+    train_until(model, optimizer, 6, rank, {1: [1]})
+    weights = [param.detach().clone() for param in model.parameters()]
+    if how == "dcp":
+        dcp.save({"sync": handle.state_dict(gather=False)}, checkpoint_id=tmp_path)
+    else:
+        save_part(handle, tmp_path)
+    dist.barrier()
+    model, optimizer, resumed = start_run()
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        dcp.load({"sync": resumed}, checkpoint_id=tmp_path) if how == "dcp" else load_parts(resumed, tmp_path)
+    said = torch.tensor([sum("local steps [6, 7]" in str(each.message) for each in caught)])
+    dist.all_reduce(said)
+    assert said >= 1
+    assert all(map(torch.equal, model.parameters(), weights))
+    train(model, optimizer, range(resumed.state["step"], 12))
+    assert_equal_on_ranks(model)

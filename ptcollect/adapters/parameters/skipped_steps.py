@@ -21,6 +21,7 @@ import weakref
 from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
+from statistics import median_high
 from typing import Any
 
 import torch
@@ -43,7 +44,7 @@ class _Habits:
 
     def __init__(self) -> None:
         self.passes: deque[int] = deque(maxlen=_HISTORY)
-        self.has_collectives: deque[bool] = deque([False], maxlen=_HISTORY)
+        self.has_collectives: deque[bool] = deque(maxlen=_HISTORY)
         self.may_vote = True
         """Whether the ranks communicate between the forward pass and the step."""
         self.nodes: deque[int] = deque(maxlen=_HISTORY)
@@ -53,6 +54,11 @@ class _Habits:
     def usual_passes(self) -> int:
         """The fewest backward passes that a recent step has had."""
         return min(self.passes, default=1)
+
+    @property
+    def knows_collectives(self) -> bool:
+        """Whether `has_collectives` shows a habit; many loops log in their first step only."""
+        return len(self.has_collectives) > 1
 
 
 class SkippedSteps:
@@ -90,10 +96,14 @@ class SkippedSteps:
         self._nodes_at_step = count_autograd_nodes()
         self._certain = self._tentative = 0  # the former is negative if too many have been counted
         self._taken_early = 0  # tentative skips that have been counted
-        self._skips = self._confirmed = 0  # since the last step
-        self._passes_at_step = 0
+        self._skips = 0  # since the last step
+        self._early_silent = 0
+        """Skips without a collective that were counted before the loop's habit was known."""
+        self._passes_at_step = self._short = 0
+        """The counted skips since the last step that had few passes, or before any step has shown what is usual."""
+        self._is_short = False  # of the last skip
         self._previous_step = (0, 0)
-        """Its confirmed skips, and its backward passes including theirs."""
+        """Its short skips, and its backward passes including theirs."""
 
     def follow(self, leader: Any) -> None:
         """Watch the parameters of `leader`."""
@@ -116,13 +126,16 @@ class SkippedSteps:
     def disable(self) -> None:
         """Infer no more skips, because the loop counts only its successful steps."""
         self._is_enabled = False
-        self._certain = self._tentative = self._taken_early = self._confirmed = 0
-        self._previous_step = (0, 0)
+        self._drop_skips()
+
+    def _drop_skips(self) -> None:
+        self._certain = self._tentative = self._taken_early = 0
+        self._early_silent, self._short, self._previous_step = 0, 0, (0, 0)
 
     def forget(self) -> None:
         """Drop what is known of the present step."""
-        self._unused, self._passes, self._certain, self._tentative = {}, 0, 0, 0
-        self._taken_early, self._confirmed, self._previous_step = 0, 0, (0, 0)
+        self._unused, self._passes = {}, 0
+        self._drop_skips()
         self.is_suspended = False
         self._traffic_before_next_pass = None
 
@@ -165,12 +178,17 @@ class SkippedSteps:
         passes, self._passes_at_step = self._total_passes - self._passes_at_step, self._total_passes
         if not self._skips and self._passes == earlier_passes:
             self._certain -= skips
-        self._previous_step, self._confirmed = (self._confirmed, passes), 0
+            self._early_silent = max(self._early_silent - skips, 0)  # not twice
+        self._previous_step, self._short = (self._short, passes), 0
 
     def _learn_habits(self) -> None:
         habits = self._habits
+        if habits.passes:  # before the first step, the setup has communicated
+            habits.has_collectives.append(self._collectives != self._collectives_at_step)
+        if habits.knows_collectives:
+            self._certain -= self._early_silent if all(habits.has_collectives) else 0
+            self._early_silent = 0
         habits.passes.append(self._passes)
-        habits.has_collectives.append(self._collectives != self._collectives_at_step)
         habits.may_vote = self._has_communicated()
         if not self._skips:
             habits.nodes.append(count_autograd_nodes() - self._nodes_at_step)
@@ -218,19 +236,24 @@ class SkippedSteps:
 
     def _begin_pass(self) -> None:
         collectives = count_collectives(self._ranks)
-        is_repeated = all(self._habits.has_collectives) and collectives == self._collectives
-        if is_repeated:
-            self._certain -= self._taken_early
-        else:
-            self._certain += self._tentative
-            self._confirmed += self._tentative + self._taken_early
-        self._tentative = self._taken_early = 0
+        self._settle_skips(is_silent=collectives == self._collectives)
         self._collectives, self._traffic_before_pass = collectives, self._traffic_before_next_pass
         if self._traffic_before_pass is None:
             self._traffic_before_pass = self._count_traffic()
         self._had_forward, self._has_forward = self._has_forward, False
         self._passes, self._total_passes = self._passes + 1, self._total_passes + 1
         self._in_pass.clear()
+
+    def _settle_skips(self, *, is_silent: bool) -> None:
+        """Decide on the tentative skips, now that a new pass begins. `is_silent`: no collective has come between."""
+        habits, count = self._habits, self._tentative + self._taken_early
+        if is_silent and habits.knows_collectives and all(habits.has_collectives):  # the step is being repeated
+            self._certain -= self._taken_early
+        else:
+            self._certain += self._tentative
+            self._short += count if self._is_short else 0
+            self._early_silent += count if is_silent and not habits.knows_collectives else 0
+        self._tentative = self._taken_early = 0
 
     def _may_be_skipped(self) -> bool:
         if not self._is_enabled or self._passes < self._habits.usual_passes:
@@ -239,6 +262,7 @@ class SkippedSteps:
         return len(turns) == 1 and not (self._habits.may_vote and self._has_communicated())
 
     def _record_skip(self) -> None:
+        self._is_short = not self._habits.passes or self._passes < median_high(self._habits.passes)
         self._passes %= self._habits.usual_passes
         self._unused, self._tentative = {}, self._tentative + 1
         self._skips += 1

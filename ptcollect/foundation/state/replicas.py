@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 from torch import Tensor
 
 from ptcollect.foundation.state.checkpoint import is_from_first_rank, pack_slots, read_slot, warn_of_first_rank
-from ptcollect.foundation.state.formats import open_checkpoint, read_common
+from ptcollect.foundation.state.formats import is_checkpoint, open_checkpoint, read_common
 from ptcollect.foundation.state.layout import State
 from ptcollect.foundation.state.slots import Slot, list_filled
 
@@ -63,6 +63,22 @@ def read_replicas(checkpoint: State, slot: Slot, shard: str) -> Replicas:
         return Replicas(saved["step"], saved["ranks"], [read(0)], {})
     other = next((rank for rank in (slot.rank % saved["ranks"], 0) if rank in filled), None)
     return Replicas(saved["step"], saved["ranks"], list(map(read, own)), {} if own or other is None else read(other))
+
+
+def list_steps(checkpoint: State) -> set[int]:
+    """Return the steps at which the parts of a handle's unsharded `checkpoint` were saved."""
+    parts = [part for part in checkpoint.values() if isinstance(part, dict) and is_checkpoint(part)]
+    headers = [slot[1] for part in parts for slot in part.values() if isinstance(slot, (tuple, list)) and slot[1:]]
+    return {each["step"] for each in (*parts, *headers) if "step" in each}
+
+
+def replace_steps(checkpoint: Any, step: int) -> Any:
+    """Return a handle's `checkpoint`, or a part of it, with `step` wherever it records its step."""
+    if isinstance(checkpoint, dict):
+        return {key: step if key == "step" else replace_steps(value, step) for key, value in checkpoint.items()}
+    if isinstance(checkpoint, (tuple, list)) and checkpoint[1:]:  # a slot: its entries, and its header
+        return checkpoint[0], replace_steps(checkpoint[1], step)
+    return checkpoint
 
 
 def mark_dtensor(shard: Tensor, index: int, layout: tuple[Any, ...] = ()) -> State:

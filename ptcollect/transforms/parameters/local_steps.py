@@ -8,9 +8,9 @@ from ptcollect.stages.pipeline import Pipeline
 from ptcollect.stages.schedule import Schedule
 
 
-def count_idle_steps(pipeline: Pipeline, steps: int) -> int:
-    """Return how many of the last of `steps` steps were idle."""
-    return next((count for count in range(steps) if not pipeline.is_idle(steps - 1 - count)), steps)
+def count_quiet_steps(pipeline: Pipeline, steps: int) -> int:
+    """Return how many of the last of `steps` steps were local."""
+    return next((count for count in range(steps) if not pipeline.quiet(steps - 1 - count)), steps)
 
 
 def skip_idle_step(pipeline: Pipeline, state: State | None) -> State | None:
@@ -37,7 +37,7 @@ def count_unaveraged_steps(pipeline: Pipeline, steps: int) -> int:
         return steps
     if any(schedule.fragments > 1 or schedule.delay for schedule in _list_schedules(pipeline)):
         return min(steps, count_steps_to_sync(pipeline) - 1)
-    return next((count for count in range(steps) if not pipeline.quiet(steps - 1 - count)), steps)
+    return count_quiet_steps(pipeline, steps)
 
 
 def count_anchors(pipeline: Pipeline, state: State) -> int | None:
