@@ -400,7 +400,7 @@ def test_inputs_and_states_are_left_alone():
         (lambda: pc.chain(pc.low_rank(2), pc.low_rank(1), RING), ("low_rank(1) inside low_rank(2)",)),
         (
             lambda: pc.chain(pc.low_rank(2), pc.error_feedback(), pc.compress("int8"), RING),
-            ("error_feedback() inside low_rank(2)", "chain(error_feedback(), low_rank(2), ...)"),
+            ("error_feedback() must come before low_rank(2)", "chain(error_feedback(), low_rank(2), compress("),
         ),
         (lambda: pc.chain(pc.low_rank(2), pc.skip_nonfinite(), RING), ("skip_nonfinite() inside low_rank(2)",)),
         (lambda: pc.chain(pc.low_rank(2), pc.scale(2.0), RING), ("scale(2.0) inside low_rank(2)",)),
