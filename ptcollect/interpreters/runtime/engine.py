@@ -49,11 +49,10 @@ def connect(group: Group | None, devices: Iterable[torch.device] = ()) -> None:
 def run(pipeline: Pipeline, tree: Any, state: State | None, options: Mapping[str, Any]) -> tuple[Any, State]:
     """Perform one call and wait for it."""
     read = Options.read(options)
-    if pipeline.prefetches and read.weight is None:
-        communicator = _communicator(pipeline, read)
-        if len(communicator.dims) == 1:
-            return communicator.run_beside(pipeline, tree, state, read)
-    result: tuple[Any, State] = _communicator(pipeline, read).run(pipeline, tree, state, read)
+    communicator = _communicator(pipeline, read)
+    if pipeline.prefetches and read.weight is None and len(communicator.dims) == 1:
+        return communicator.run_beside(pipeline, tree, state, read)
+    result: tuple[Any, State] = communicator.run(pipeline, tree, state, read)
     return result
 
 

@@ -9,27 +9,17 @@ because that takes an answer from the peer, and it moves on when the peer marks 
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-
 from torch.distributed.distributed_c10d import PrefixStore, Store
 
 _SUPERSEDED = "superseded"
 
 
-@dataclass(frozen=True)
-class Generations:
-    """The generations of one private group, as `rank` sees them."""
-
-    store: Store
-    prefix: str
-    rank: int
-
-    def enter_next(self) -> Store:
-        """Return the store of the first generation that this rank has not entered before."""
-        number = self.store.add(f"{self.prefix}/generation/{self.rank}", 1)
-        if number > 1:
-            self.store.set(f"{self.prefix}/{number - 1}/{_SUPERSEDED}", "1")
-        return PrefixStore(f"{self.prefix}/{number}", self.store)
+def enter_generation(store: Store, prefix: str, rank: int) -> Store:
+    """Return the store of the first generation of the private group `prefix` that `rank` has not entered before."""
+    number = store.add(f"{prefix}/generation/{rank}", 1)
+    if number > 1:
+        store.set(f"{prefix}/{number - 1}/{_SUPERSEDED}", "1")
+    return PrefixStore(f"{prefix}/{number}", store)
 
 
 def is_superseded(generation: Store) -> bool:

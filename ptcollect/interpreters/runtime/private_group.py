@@ -18,7 +18,7 @@ from torch.distributed.distributed_c10d import PrefixStore, Store
 from ptcollect.errors import PeerLostError
 from ptcollect.foundation.value import fingerprint
 from ptcollect.interpreters.runtime.connecting import await_transport
-from ptcollect.interpreters.runtime.generations import Generations, is_superseded
+from ptcollect.interpreters.runtime.generations import enter_generation, is_superseded
 from ptcollect.interpreters.runtime.notes import Note, Notes, Silence, ask_store
 from ptcollect.interpreters.runtime.process_groups import Invited, Members
 from ptcollect.interpreters.runtime.transports import choice
@@ -76,9 +76,9 @@ class PrivateGroup:
         """Find the first generation that no member has given up, perhaps before this rank ever tried it."""
         patience = self.timeout.total_seconds()
         try:
-            generations = Generations(self.members.store, self._prefix, self.members.rank)
+            enter_next = partial(enter_generation, self.members.store, self._prefix, self.members.rank)
             while True:
-                self.store: Store = ask_store(generations.enter_next, patience)
+                self.store: Store = ask_store(enter_next, patience)
                 self.notes = Notes(self.store, patience)
                 asked = monotonic()
                 if self.notes.surely_read(patience) is None:

@@ -184,8 +184,7 @@ def members_of(group: Group | None) -> list[Members]:
         return [Invited(None, group, group.names.index(group.me), tuple(range(-len(group.names), 0)))]
     if isinstance(group, dist.ProcessGroupGloo):
         return [BareGloo(None, group, group.rank(), tuple(range(-group.size(), 0)))]
-    own = None if group is None else groups.unregistered(group)
-    if own is not None and group is not None:
+    if group is not None and (own := groups.unregistered(group)) is not None:
         return [Unregistered(None, own, own.rank(), tuple(range(own.size())), group)]
     if not dist.is_initialized():
         raise PipelineError(
