@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import heapq
 import itertools
 from collections import defaultdict, deque
@@ -45,7 +46,6 @@ class Clock:
     """
 
     def __init__(self, link: Link, ranks: int) -> None:
-        self.link = link
         self.timeline = Timeline(ranks)
         self.now = 0.0
         self._events: list[tuple[float, bool, int, Callable[[], None]]] = []
@@ -53,7 +53,7 @@ class Clock:
         self._senders: defaultdict[Hashable, deque[Callable[[Done], None]]] = defaultdict(deque)
         self._receivers: defaultdict[Hashable, deque[Done]] = defaultdict(deque)
         self._free: defaultdict[tuple[str, tuple[str, int]], float] = defaultdict(float)
-        self._routes: dict[tuple[int, int], Route] = {}
+        self._route = functools.cache(link.route)
 
     def at(self, time: float, action: Callable[[], None]) -> None:
         """Have `action` done at `time`; at the same time in the order in which it was asked for."""
@@ -97,12 +97,6 @@ class Clock:
                 self._receivers[box].append(done)
 
         self.at(at, meet)
-
-    def _route(self, source: int, destination: int) -> Route:
-        route = self._routes.get((source, destination))
-        if route is None:
-            route = self._routes[source, destination] = self.link.route(source, destination)
-        return route
 
     def _start(self, transfer: TimedTransfer) -> None:
         route, now = transfer.route, self.now

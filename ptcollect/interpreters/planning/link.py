@@ -103,11 +103,8 @@ class Link:
     message_overhead: Any = 0.0
 
     def __post_init__(self) -> None:
-        object.__setattr__(self, "bandwidth", _parse_field("bandwidth", self.bandwidth, parse_rate))
-        object.__setattr__(self, "latency", _parse_field("latency", self.latency, parse_seconds))
-        object.__setattr__(
-            self, "message_overhead", _parse_field("message_overhead", self.message_overhead, parse_seconds)
-        )
+        for name, parse in zip(_LINK_KEYS, (parse_rate, parse_seconds, parse_seconds), strict=True):
+            object.__setattr__(self, name, _parse_field(name, getattr(self, name), parse))
         sizes = {len(each) for each in self._quantities() if isinstance(each, tuple)}
         if len(sizes) > 1:
             raise ValueError(f"Link: expected matrices for one number of ranks, got some for {sorted(sizes)}")

@@ -89,11 +89,10 @@ class WaitingForMail(_Waiting):
     def result(self) -> dict[int, Packet]:
         received = {}
         for peer, (numel, size) in self.request.receive.items():
-            data = (
-                self.network.mail[self.boxes[peer]].popleft().data
-                if size
-                else torch.empty(0, dtype=torch.uint8, device=self.request.device)
-            )
+            if size:
+                data = self.network.mail[self.boxes[peer]].popleft().data
+            else:
+                data = torch.empty(0, dtype=torch.uint8, device=self.request.device)
             if data.numel() != size:
                 raise PipelineError(
                     f"rank {peer} sent {data.numel()} bytes where {size} bytes ({numel} numbers) are expected "

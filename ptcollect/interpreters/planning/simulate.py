@@ -226,11 +226,9 @@ class _Rank:
 
     def waits_for(self) -> str:
         """What this rank is waiting for, in words."""
-        return (
-            f"rank {self.rank} waits for {self.handle.describe()}"
-            if self.handle and not self.ended
-            else f"rank {self.rank} has ended"
-        )
+        if self.handle and not self.ended:
+            return f"rank {self.rank} waits for {self.handle.describe()}"
+        return f"rank {self.rank} has ended"
 
     def _post(self, request: Request[Any], task: Task) -> Waiting:
         group = self.groups.get(request.about.axis) or next(iter(self.groups.values()))
