@@ -62,9 +62,8 @@ def doctor(
         if not first:
             sys.stderr.write(f"doctor: {error}\n")
             sys.stderr.flush()
-            time.sleep(
-                LAST_WORD_SECONDS
-            )  # torchrun ends all ranks of a host with the first that fails: let them report
+            # torchrun ends all ranks of a host with the first that fails: let them report.
+            time.sleep(LAST_WORD_SECONDS)
             raise typer.Exit(1) from None
     faulthandler.cancel_dump_traceback_later()
     if examination is None:

@@ -104,10 +104,8 @@ def _swap(peer: int, device: torch.device) -> float:
 
     Gloo sends when it has heard that the message is expected, so this is the time there and back.
     """
-    content, into = (
-        torch.ones(SMALL, dtype=torch.uint8, device=device),
-        torch.empty(SMALL, dtype=torch.uint8, device=device),
-    )
+    content = torch.ones(SMALL, dtype=torch.uint8, device=device)
+    into = torch.empty_like(content)
     start = read_clock(device)
     for work in dist.batch_isend_irecv([dist.P2POp(dist.irecv, into, peer), dist.P2POp(dist.isend, content, peer)]):
         work.wait()

@@ -25,17 +25,15 @@ def world(facts: Sequence[Facts]) -> list[Finding]:
         said = "; ".join(
             f"{ranks(each.rank for each in facts if each.world_size == n)} with WORLD_SIZE={n}" for n in sorted(sizes)
         )
-        findings.append(
-            Finding(name, "failed", said, "WORLD_SIZE must be hosts x processes per host on every rank", fatal=True)
-        )
+        fix = "WORLD_SIZE must be hosts x processes per host on every rank"
+        findings.append(Finding(name, "failed", said, fix, fatal=True))
     counted = Counter(each.rank for each in facts)
     twice = [rank for rank, times in counted.items() if times > 1]
     if twice:
         hosts = ", ".join(sorted({each.host for each in facts if each.rank in twice}))
         what = f"{ranks(twice)} came more than once (from {hosts})"
-        findings.append(
-            Finding(name, "failed", what, "two processes have the same RANK: let torchrun number them", fatal=True)
-        )
+        fix = "two processes have the same RANK: let torchrun number them"
+        findings.append(Finding(name, "failed", what, fix, fatal=True))
     missing = [rank for rank in range(size) if rank not in counted]
     if missing:
         what = f"{ranks(missing)} of {size} never came; {ranks(counted)} did"

@@ -71,9 +71,8 @@ def _network(meeting: Meeting, facts: Facts) -> RankReport:
         check_pairs(meeting, report)
     well = not report.broken_pairs and not report.findings
     # A rank that knows already that something is wrong is counted, and waits for nobody.
-    if meeting.together("after pairs", meeting.timeout if well else POLL_SECONDS) and not meeting.store.add(
-        "broken", 0
-    ):
+    all_came = meeting.together("after pairs", meeting.timeout if well else POLL_SECONDS)
+    if all_came and not meeting.store.add("broken", 0):
         check_group(meeting, report, facts.device, facts.backend)
     if dist.is_initialized():
         with suppress(RuntimeError):

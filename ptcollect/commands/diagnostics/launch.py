@@ -65,11 +65,9 @@ def read_launch(environment: Mapping[str, str]) -> Launch:
         raise LaunchError("environment", f"{', '.join(missing)} not set, but {there}", fix)
     rank, world_size, port = (_whole(name, environment[name]) for name in ("RANK", "WORLD_SIZE", "MASTER_PORT"))
     if not 0 <= rank < world_size:
-        raise LaunchError(
-            "environment",
-            f"RANK={rank} with WORLD_SIZE={world_size}: ranks run from 0 to {world_size - 1}",
-            "WORLD_SIZE counts processes, not hosts: hosts x processes per host; let torchrun set both",
-        )
+        what = f"RANK={rank} with WORLD_SIZE={world_size}: ranks run from 0 to {world_size - 1}"
+        fix = "WORLD_SIZE counts processes, not hosts: hosts x processes per host; let torchrun set both"
+        raise LaunchError("environment", what, fix)
     agent = environment.get("TORCHELASTIC_USE_AGENT_STORE") == "True"
     return Launch(
         rank,

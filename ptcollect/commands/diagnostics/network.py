@@ -40,7 +40,9 @@ def check_pairs(meeting: Meeting, report: RankReport) -> None:
     deadline = time.monotonic() + meeting.timeout
     for number, peer in enumerate(opponents(rank, n)):
         if not meeting.together(f"round {number}", 2 * patience):
-            report.findings.append(_lost(rank, number))
+            what = f"rank {rank} waited in vain for all ranks to come to round {number} of the pairs"
+            fix = "a rank died or hangs: see who did not report back"
+            report.findings.append(Finding("pairs", "failed", what, fix))
             break
         if peer is None:
             continue
@@ -53,11 +55,6 @@ def check_pairs(meeting: Meeting, report: RankReport) -> None:
             report.broken_pairs[pair] = str(error)
     if report.broken_pairs or report.findings:
         meeting.store.add("broken", 1)
-
-
-def _lost(rank: int, number: int) -> Finding:
-    what = f"rank {rank} waited in vain for all ranks to come to round {number} of the pairs"
-    return Finding("pairs", "failed", what, "a rank died or hangs: see who did not report back")
 
 
 def _try_pair(meeting: Meeting, peer: int, pair: str, patience: float) -> dict[str, float]:
