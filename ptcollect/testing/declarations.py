@@ -169,10 +169,8 @@ def _has_same_peers(stage: Reducer, rows: Tensor) -> bool:
         options = {name: value for name, value in stage.options if name != "axis"}
         return await stage.factory.function(x, recorders[-1], **options)
 
-    _reduce_rows(
-        dataclasses.replace(
-            stage.factory, function=record, on_chunks=None, pointwise=False, check=None, convert={}, transpose=None
-        )(),
-        rows,
+    recording = dataclasses.replace(
+        stage.factory, function=record, on_chunks=None, pointwise=False, check=None, convert={}, transpose=None
     )
+    _reduce_rows(recording(), rows)
     return all(len(each.requests) < 2 for each in recorders)

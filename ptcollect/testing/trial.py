@@ -81,9 +81,8 @@ class Trial:
         if len(self.axes or ()) > 1 and (pipeline.uneven or sending != set(self.axes or ())):
             return  # ranks along another dim are meant to differ
         # At some steps only some leaves are averaged, and integers never are where it works on parameters.
-        averages_all = not pipeline.in_fragments and not any(
-            each.quiet(step) for each in pipeline.walk() if each.communicates
-        )
+        senders = [each for each in pipeline.walk() if each.communicates]
+        averages_all = not pipeline.in_fragments and not any(each.quiet(step) for each in senders)
         for rank in range(1, self.ranks):
             if pipeline.consensus and averages_all:
                 one, other = (fractional(flatten(run.trees[index])[0]) for index in (0, rank))
@@ -120,25 +119,14 @@ class Trial:
         if "residual" not in states[0][ErrorFeedback.name] or any(each.result != "mean" for each in first.reducers()):
             return
         for path in states[0][ErrorFeedback.name]["residual"]:
-            before, after = (
-                torch.stack(
-                    [flatten(tree)[0][path] + state[ErrorFeedback.name]["residual"][path] for tree, state in side]
-                )
-                for side in (zip(trees, states, strict=True), zip(run.trees, run.states, strict=True))
-            )
-            self.require(
-                (before - after).sum(0).norm() <= 1e-4 * (before.norm() + after.norm()),
-                "conservation",
-                f"results and residuals of {path!r} do not add up to the inputs; check comm.encode(at=, scale=)",
-            )
+            before, after = _add_residuals(trees, states, path), _add_residuals(run.trees, run.states, path)
+            adds_up = (before - after).sum(0).norm() <= 1e-4 * (before.norm() + after.norm())
+            complaint = f"results and residuals of {path!r} do not add up to the inputs; check comm.encode(at=, scale=)"
+            self.require(adds_up, "conservation", complaint)
 
     def check_nan(self, trees: list[Any], states: list[State], step: int) -> None:
-        reducers = list(self.pipeline.reducers())
-        if (
-            self.pipeline.quiet(step)
-            or self.pipeline.in_fragments
-            or any(r.result not in ("mean", "sum") for r in reducers)
-        ):
+        may_drop = any(each.result not in ("mean", "sum") for each in self.pipeline.reducers())
+        if self.pipeline.quiet(step) or self.pipeline.in_fragments or may_drop:
             return  # a robust mean is meant to drop it, and a fragment may not be sent now
         poisoned = copy.deepcopy(trees[0])
         for leaf in fractional(flatten(poisoned)[0]).values():
@@ -175,6 +163,12 @@ class Trial:
                     (pulled,) = torch.autograd.grad(result, x, y)
                 matches = torch.isclose((result * y).sum(), (x * pulled).sum())
                 self.require(matches, "derivatives", f"{stage!r} is not linear, or its transpose= is wrong")
+
+
+def _add_residuals(trees: Sequence[Any], states: Sequence[State], path: str) -> Tensor:
+    """Return the leaf `path` plus its residual, with the rank as the first dim."""
+    residuals = [state[ErrorFeedback.name]["residual"][path] for state in states]
+    return torch.stack([flatten(tree)[0][path] + residual for tree, residual in zip(trees, residuals, strict=True)])
 
 
 def _accepts_size(stage: Pipeline, size: int) -> bool:
