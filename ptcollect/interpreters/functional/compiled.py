@@ -191,10 +191,7 @@ def _run_call(key: str, tensors: list[Tensor], integers: list[int], obstacle: st
 
 def _fit_result(like: Any, value: Any, taken: set[int]) -> Any:
     """Return `value` as `_describe_results` promises it. The compiler reuses its memory, so it may share none."""
-    before, after = (
-        (tuple(x.shape), x.dtype, x.device) if isinstance(x, Tensor) else type(x) if type(x) in _NUMBERS else x
-        for x in (like, value)
-    )
+    before, after = _describe_leaf(like), _describe_leaf(value)
     if before != after:
         raise ValueError(f"Expected {before}, got {after}.")
     if not isinstance(value, Tensor):
@@ -205,6 +202,13 @@ def _fit_result(like: Any, value: Any, taken: set[int]) -> Any:
         return torch.empty_like(like).copy_(value)
     taken.add(storage.data_ptr())
     return value
+
+
+def _describe_leaf(leaf: Any) -> Any:
+    """Return what a graph fixes of `leaf`."""
+    if isinstance(leaf, Tensor):
+        return tuple(leaf.shape), leaf.dtype, leaf.device
+    return type(leaf) if type(leaf) in _NUMBERS else leaf
 
 
 def _describe_results(key: str, tensors: list[Tensor], integers: list[int], obstacle: str) -> list[Tensor]:

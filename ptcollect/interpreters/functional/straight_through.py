@@ -28,7 +28,8 @@ async def attach_feedback_derivative(pipeline: Wrapped, inputs: Step, values: St
         sent = {path: leaf - own["estimate"][path] for path, leaf in leaves.items()}
         mixed, _ = await dry.apply(pipeline.inner, sent, tuple(inner_states))
         pulls = {path: own["pull"][path] + mixed[path] - sent[path] for path in leaves}
-        outputs, entries = {path: leaves[path] + pulls[path] for path in leaves}, {"estimate": leaves, "pull": pulls}
+        outputs = {path: leaves[path] + pulls[path] for path in leaves}
+        entries = {"estimate": leaves, "pull": pulls}
     else:
         residuals = fractional({path: own["residual"][path] for path in leaves})  # int8 packets are constants
         if feedback.keep and len(residuals) < len(leaves):

@@ -125,7 +125,10 @@ def _has_ranks(tensor: Tensor, dim: int, ranks: int) -> bool:
 
 def _open_batch(value: Any, name: str, dim: int, ranks: int) -> Any:
     """Return `value` as a pytree if it is a container of batches, and warn if all ranks get its tensors whole."""
-    if callable(value) or not (tensors := list_tensors(opened := open_object(value))):
+    if callable(value):
+        return value
+    opened = open_object(value)
+    if not (tensors := list_tensors(opened)):
         return value
     if is_container(value) and any(_has_ranks(tensor, dim, ranks) for tensor in tensors):
         return opened

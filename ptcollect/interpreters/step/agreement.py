@@ -226,9 +226,8 @@ async def _describe_all(mine: Description, context: Context) -> list[Description
     """What all ranks describe, in order."""
     described = [mine]
     for axis in context.axes:
-        lists = await gather_bytes(
-            json.dumps([asdict(each) for each in described]).encode(), for_control(context, axis, "agreement")
-        )
+        known = json.dumps([asdict(each) for each in described]).encode()
+        lists = await gather_bytes(known, for_control(context, axis, "agreement"))
         described = [
             Description(**{**each, "leaves": [tuple(leaf) for leaf in each["leaves"]]})
             for text in lists
@@ -263,7 +262,9 @@ def settle(described: Sequence[Description], mine: Description) -> dict[str, tup
                 "make the same call in the same order"
             )
     lines = {tuple(each.line): [other for other in described if other.line == each.line] for each in described}
-    return [_missing_leaves(line, mine) for line in lines.values()][list(lines).index(tuple(mine.line))]
+    # Check the other lines too, so that a mismatch on one of them raises on every rank.
+    missing_by_line = {line: _missing_leaves(ranks, mine) for line, ranks in lines.items()}
+    return missing_by_line[tuple(mine.line)]
 
 
 def _missing_leaves(described: Sequence[Description], mine: Description) -> dict[str, tuple[list[int], str]]:

@@ -162,10 +162,8 @@ class CallSteps:
             pipeline = weighted(pipeline, options.weight, inputs.sent)
         if options.loss_scale is not None:
             like = self._expect_leaves(leaves)
-            pipeline, context = (
-                unscaled(pipeline, options.loss_scale, like),
-                travelling(context, options.loss_scale, like),
-            )
+            pipeline = unscaled(pipeline, options.loss_scale, like)
+            context = travelling(context, options.loss_scale, like)
         if inputs.has_sparse:
             pipeline = WithSparse(pipeline)
         if options.deferred is not None and not options.donate and can_defer_results(pipeline):

@@ -96,9 +96,8 @@ class _AsTheyCome(Pipeline):
             done.append(await one(sparse))
         await self.order.update(self.arrivals.delivered_at, self.routes, context)
         out = {path: leaf for leaves, _ in done for path, leaf in leaves.items()}
-        return {path: out[path] for path in tree}, merged(
-            state, [(paths, new) for paths, (_, new) in zip([*self.by, sparse], done, strict=False)]
-        )
+        part_states = [(paths, new) for paths, (_, new) in zip([*self.by, sparse], done, strict=False)]
+        return {path: out[path] for path in tree}, merged(state, part_states)
 
 
 async def _settle_usage(arrivals: Arrivals, sent: Sent, context: Context) -> Usage:

@@ -26,7 +26,9 @@ class Usage(NamedTuple):
     def conform(self, path: str, leaf: Tensor | None, template: Tensor) -> Tensor:
         """Return `leaf` in the layout that the other ranks expect, or zeros in its place."""
         if path not in self.sparse:
-            return torch.zeros_like(template) if leaf is None else leaf.to_dense() if leaf.is_sparse else leaf
+            if leaf is None:
+                return torch.zeros_like(template)
+            return leaf.to_dense() if leaf.is_sparse else leaf
         if leaf is not None and leaf.is_sparse:
             return leaf
         return sparse_zeros(template.shape, dtype=template.dtype, device=template.device)
