@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import gc
 from collections.abc import Callable
-from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -14,10 +13,11 @@ from accelerate import Accelerator
 
 from ptcollect.adapters.attachment import Attachment
 from ptcollect.adapters.model.wrappers import find_ddps, register_wrapper
+from ptcollect.adapters.optimizer_steps import list_parameters
 from ptcollect.foundation.leaves.modules import ddp_of
 from ptcollect.foundation.torch_internals.methods import wrap_method
 from ptcollect.foundation.torch_internals.models import is_replicate_ddp
-from ptcollect.integrations.binding import bind, read_metrics
+from ptcollect.integrations.binding import bind, read_metrics, run_averaged
 from ptcollect.integrations.parts import SUBFOLDER, resume, save_part
 from ptcollect.stages.pipeline import Pipeline, read_pipeline
 
@@ -53,11 +53,7 @@ def attach(
     index = _find_model(accelerator, model)
     model = _wrap_as_prepared(accelerator, accelerator._models[index], model)
     ids = {id(param) for param in model.parameters()}
-    optimizers = [
-        optimizer
-        for optimizer in accelerator._optimizers
-        if any(id(param) in ids for group in optimizer.param_groups for param in group["params"])
-    ]
+    optimizers = [each for each in accelerator._optimizers if not ids.isdisjoint(map(id, list_parameters(each)))]
     handle = bind(
         pipeline,
         model,
@@ -114,7 +110,8 @@ class _Hooks:
         # accelerate has no hooks at these points.
         handle.on_remove(wrap_method(accelerator, "load_state", self._load_state))
         handle.on_remove(wrap_method(accelerator, "log", self._log))
-        handle.on_remove(wrap_method(accelerator, "save_model", self._save_model))
+        save_average = partial(run_averaged, handle, torch.distributed.is_initialized)
+        handle.on_remove(wrap_method(accelerator, "save_model", save_average))
         handle.on_remove(wrap_method(accelerator, "end_training", self._finish_first))
 
     def _save(self, models: object, weights: object, folder: str) -> None:
@@ -130,10 +127,6 @@ class _Hooks:
 
     def _log(self, method: Callable[..., Any], values: dict[str, Any], *args: Any, **kwargs: Any) -> None:
         method({**read_metrics(self._handle, self._name), **values}, *args, **kwargs)
-
-    def _save_model(self, method: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
-        with self._handle.averaged() if torch.distributed.is_initialized() else nullcontext():
-            method(*args, **kwargs)
 
     def _finish_first(self, method: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
         if torch.distributed.is_initialized():  # end_training destroys the group

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Iterable
+from contextlib import nullcontext
 from typing import Any
 
 import torch
@@ -41,6 +42,14 @@ def bind(
     held_back = {} if scaler is None else {f"scheduler{index}": each for index, each in enumerate(schedulers)}
     handle.follow_loop(is_accumulating, lambda: {**held_back, **list_companions()}, collectives)
     return handle
+
+
+def run_averaged(
+    handle: Attachment, averages: Callable[[], bool], method: Callable[..., Any], /, *args: Any, **kwargs: Any
+) -> Any:
+    """Call a framework's `method`; on the average of the replicas, if `averages` says so."""
+    with handle.averaged() if averages() else nullcontext():
+        return method(*args, **kwargs)
 
 
 def read_metrics(handle: Attachment, prefix: str = "ptcollect") -> dict[str, float]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import importlib
 import os
 from collections.abc import Callable
-from contextlib import ExitStack, nullcontext, suppress
+from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, Literal
@@ -21,7 +21,7 @@ from ptcollect.errors import PipelineError
 from ptcollect.foundation.leaves.modules import parameters_of
 from ptcollect.foundation.torch_internals.methods import wrap_method
 from ptcollect.foundation.value import read_boolean
-from ptcollect.integrations.binding import bind, check_options, read_metrics
+from ptcollect.integrations.binding import bind, check_options, read_metrics, run_averaged
 from ptcollect.integrations.parts import load_parts, report_fresh_state, save_part
 from ptcollect.stages.inputs import runs_on_weights
 from ptcollect.stages.pipeline import Pipeline, read_pipeline
@@ -132,18 +132,13 @@ class SyncCallback(*_import_bases()):  # type: ignore[misc]  # the bases depend 
             # Around the hooks of all callbacks, some of which swap an EMA in and out.
             validation = trainer.fit_loop.epoch_loop.val_loop
             handle.on_remove(wrap_method(validation, "run", partial(self._validate, handle, trainer)))
-            handle.on_remove(wrap_method(trainer, "save_checkpoint", partial(self._save_validated, handle, trainer)))
+            save_validated = partial(run_averaged, handle, lambda: self._validated_step == trainer.global_step)
+            handle.on_remove(wrap_method(trainer, "save_checkpoint", save_validated))
 
     def _validate(self, handle: Attachment, trainer: Any, run: Callable[[], Any]) -> Any:
         self._validated_step = trainer.global_step
         with handle.averaged():
             return run()
-
-    def _save_validated(
-        self, handle: Attachment, trainer: Any, save: Callable[..., None], *args: Any, **kwargs: Any
-    ) -> None:
-        with handle.averaged() if self._validated_step == trainer.global_step else nullcontext():
-            save(*args, **kwargs)
 
     def _save_with_folder(
         self,

@@ -86,9 +86,8 @@ def resume(handle: Attachment, checkpoint: str | Path, subfolder: str = SUBFOLDE
     """Load the state from a framework's checkpoint folder, if it has one."""
     if load_parts(handle, Path(checkpoint, subfolder)):
         return
-    if (
-        single_file := Path(checkpoint, "ptcollect.pt")
-    ).exists():  # written by the callback that earlier manuals showed
+    single_file = Path(checkpoint, "ptcollect.pt")  # written by the callback that earlier manuals showed
+    if single_file.exists():
         handle.load_state_dict(torch.load(single_file, map_location="cpu", weights_only=True))
     else:
         report_fresh_state(handle, checkpoint)
@@ -120,7 +119,8 @@ def _choose_parts(found: list[tuple[int, int, int]], slot: Slot) -> list[tuple[i
 
 
 def _read_parts(handle: Attachment, folder: str) -> tuple[State, _Report]:
-    (files, root), slot, parts = fsspec.core.url_to_fs(folder), handle.slot, {}
+    files, root = fsspec.core.url_to_fs(folder)
+    slot, parts = handle.slot, {}
     chosen = _choose_parts(_list_parts(files, root), slot)
     for key in chosen:
         path = f"{root}/{_name_part(*key)}"
@@ -167,7 +167,8 @@ def _load_distributed(handle: Attachment, folder: str | Path) -> None:
     from torch.distributed.checkpoint.api import CheckpointException  # slow to import
     from torch.distributed.checkpoint.state_dict_loader import load
 
-    if not (state := {"sync": handle.state_dict(gather=False)})["sync"]:
+    state = {"sync": handle.state_dict(gather=False)}
+    if not state["sync"]:
         return
     with warnings.catch_warnings():
         warnings.filterwarnings("ignore", "torch.distributed is (disabled|unavailable)")

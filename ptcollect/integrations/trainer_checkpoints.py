@@ -67,11 +67,9 @@ def save_checkpoint(
         method(*args, **kwargs)
         complete()
 
-    unwrap = wrap_method(trainer.state, "save_to_json", write_last_file)
-    try:
+    with ExitStack() as undo:
+        undo.callback(wrap_method(trainer.state, "save_to_json", write_last_file))
         save()
-    finally:
-        unwrap()
     complete()  # on the ranks that do not write that file
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import functools
 import inspect
 from collections.abc import Callable
-from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -16,7 +15,7 @@ from ptcollect.adapters.attachment import Attachment
 from ptcollect.errors import PipelineError
 from ptcollect.foundation.torch_internals.methods import wrap_method
 from ptcollect.foundation.value import read_boolean
-from ptcollect.integrations.binding import bind, check_options, read_metrics
+from ptcollect.integrations.binding import bind, check_options, read_metrics, run_averaged
 from ptcollect.integrations.parts import resume
 from ptcollect.integrations.trainer_checkpoints import (
     find_checkpoint,
@@ -83,8 +82,8 @@ class SyncCallback(TrainerCallback):
                 handle.on_remove(wrap_method(manager, "execute_jit_checkpoint", self._save_on_preemption))
         save_weights_on_each_node(trainer)
         if self._averages:
-            handle.on_remove(wrap_method(trainer, "evaluate", functools.partial(_run_averaged, handle, lambda: True)))
-            around = functools.partial(_run_averaged, handle, lambda: trainer.control.should_evaluate)
+            handle.on_remove(wrap_method(trainer, "evaluate", functools.partial(run_averaged, handle, lambda: True)))
+            around = functools.partial(run_averaged, handle, lambda: trainer.control.should_evaluate)
             handle.on_remove(wrap_method(trainer, "_maybe_log_save_evaluate", around))
         if runs_on_weights(self.pipeline) and getattr(args, "average_tokens_across_devices", False):
             args.average_tokens_across_devices = False
@@ -123,7 +122,8 @@ class SyncCallback(TrainerCallback):
         if self._postponed is not None:  # the residuals are already a step ahead of the weights
             self._postponed.append(functools.partial(self._save, handle, trainer, method, *args, **kwargs))
             return
-        step, trial = trainer.state.global_step, args[1] if len(args) > 1 else kwargs.get("trial")
+        step = trainer.state.global_step
+        trial = args[1] if len(args) > 1 else kwargs.get("trial")
         folder = Path(trainer._get_output_dir(trial), f"checkpoint-{step}")
         is_joint, self._joint_save = self._joint_save == step, None
         save_checkpoint(handle, trainer, folder, functools.partial(method, *args, **kwargs), is_joint=is_joint)
@@ -132,13 +132,6 @@ class SyncCallback(TrainerCallback):
         if self.handle is not None:
             self.handle.finish()
             self.handle.remove()
-
-
-def _run_averaged(
-    handle: Attachment, evaluates: Callable[[], bool], method: Callable[..., Any], *args: Any, **kwargs: Any
-) -> Any:
-    with handle.averaged() if evaluates() else nullcontext():
-        return method(*args, **kwargs)
 
 
 @functools.cache
