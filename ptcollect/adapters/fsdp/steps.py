@@ -89,12 +89,8 @@ class StepWatcher(Generic[T]):
             else:
                 torch.accelerator.current_stream(stream.device).wait_stream(stream)
 
-    def _note_gradient(self) -> None:
-        if any(unit.reduces for unit in self._units):
-            self.enter()
-
 
 @eager
 def _report_gradient(reference: weakref.ref[StepWatcher[T]], _: Tensor) -> None:
-    if (watcher := reference()) is not None:
-        watcher._note_gradient()
+    if (watcher := reference()) is not None and any(unit.reduces for unit in watcher._units):
+        watcher.enter()

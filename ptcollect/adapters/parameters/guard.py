@@ -174,10 +174,10 @@ class RoundGuard(Guard):
     def _check_locality(self, *, is_round: bool) -> None:
         count = self._count_collectives() - self._collectives_at_step
         has_communicated, self._has_communicated = self._has_communicated, False
-        if self.allowed_collectives is not None and not is_round:
-            has_communicated = has_communicated or count > self.allowed_collectives
-        elif is_round and not has_communicated and self.allowed_collectives is not None:
-            return  # a round may communicate, and says nothing about the local steps
+        if self.allowed_collectives is not None and not has_communicated:
+            if is_round:
+                return  # a round may communicate, and says nothing about the local steps
+            has_communicated = count > self.allowed_collectives
         self._tally(
             "not local",
             has_communicated,
