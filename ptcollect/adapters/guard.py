@@ -133,7 +133,7 @@ class Guard(StepListener):
         suspects.intersection_update(map(id, layout.parameters.values()))
         for claim in layout.claims:
             suspects.difference_update(map(id, claim.parameters.values()))
-        if name := next((name for name, p in layout.unmanaged.items() if id(p) in suspects), "") if suspects else "":
+        if suspects and (name := next((name for name, p in layout.unmanaged.items() if id(p) in suspects), "")):
             self.warn(
                 "uncovered",
                 f"parameter {name!r} is trained and not synchronized, because it was added, replaced or unfrozen "

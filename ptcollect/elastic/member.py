@@ -238,9 +238,8 @@ class Rounds:
     def _take_part(self) -> Program:
         """Round after round; yields what it waits for, None until it is time to ask again."""
         while True:
-            self._question = self._island.ask(
-                self._state["step"], self._identity.encode(), self._failures, self._longest
-            )
+            made_at = self._identity.encode()
+            self._question = self._island.ask(self._state["step"], made_at, self._failures, self._longest)
             self._longest, self._answer_due = 0.0, time.monotonic() + self._every + _ANSWER_SECONDS
             answer = yield self._question
             self._next = time.monotonic() + self._every

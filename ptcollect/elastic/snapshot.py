@@ -46,7 +46,8 @@ def take_snapshot(payload: Any) -> Snapshot:
             views[position] = index, leaf.dtype, (leaf.storage_offset(), tuple(leaf.shape), leaf.stride())
             leaves[position] = 0
     flat = [storage for _, storage in storages.values()]
-    torch.save((spec.unflatten(leaves), views, [len(storage) for storage in flat]), file := io.BytesIO())
+    file = io.BytesIO()
+    torch.save((spec.unflatten(leaves), views, [len(storage) for storage in flat]), file)
     return Snapshot(file.getvalue(), flat)
 
 

@@ -63,9 +63,8 @@ class StateServer:
         self._server = ThreadingHTTPServer((host, port), handler, bind_and_activate=False)
         self._server.socket.close()
         self._server.socket = listener
-        self.origin = (
-            f"http://{(endpoint or ListenAddress(host, host, host)).advertise_port(listener.getsockname()[1])}"
-        )
+        endpoint = endpoint or ListenAddress(host, host, host)
+        self.origin = f"http://{endpoint.advertise_port(listener.getsockname()[1])}"
         self.nonce = secrets.token_hex(16)
         self.address = build_address(self.origin, self.nonce, token)
         threading.Thread(target=self._server.serve_forever, args=(0.1,), name="ptcollect state", daemon=True).start()
@@ -181,7 +180,8 @@ def _await_payload(
         with connection.getresponse() as response:
             body = response.read()
         running = response.headers.get(_ROUND_HEADER, "")
-        if running and running == (awaited := awaited or running):
+        awaited = awaited or running
+        if running and running == awaited:
             deadline = time.monotonic() + 10 * timeout
         if response.status != HTTPStatus.SERVICE_UNAVAILABLE or time.monotonic() > deadline:
             return response, body

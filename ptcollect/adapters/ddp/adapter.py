@@ -25,9 +25,8 @@ def find_whole_ddp(arguments: AttachArguments, layout: ModelLayout) -> Distribut
     ids = {*map(id, layout.parameters.values())} - layout.excluded_by_replicate
     if ddp is None or not ids <= {*map(id, ddp.parameters())}:
         return None
-    is_within = arguments.group is None or ranks_of(ddp.process_group) <= find_peers(
-        arguments.pipeline, arguments.group
-    )
+    group = arguments.group
+    is_within = group is None or ranks_of(ddp.process_group) <= find_peers(arguments.pipeline, group)
     return ddp if is_within else None
 
 

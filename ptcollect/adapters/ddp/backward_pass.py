@@ -127,7 +127,8 @@ class BackwardPass:
     def track_gradients(self) -> None:
         """Report the results to the hook's `StepState`, once DDP has written them to ``.grad``."""
         if self._is_untracked:
-            self._is_untracked, paths, names = False, self.arrivals.usage.paths, self.hook._names or {}
+            self._is_untracked = False
+            paths, names = self.arrivals.usage.paths, self.hook._names or {}
             self.hook.step_state.end_pass(lambda: {name: param for param, name in names.items() if name in paths})
 
     @torch.no_grad()

@@ -46,9 +46,8 @@ class ShardAttachment(Attachment):
         undo.callback(handle.remove)
         self._scale_gradients(unmanaged.groups, layout, undo)
         handle.residuals.warn_of_size(self._claim.owner, handle.state)
-        self._claim.ranks = frozenset(
-            rank for unit in layout.units.values() for rank in unit.mesh.mesh.flatten().tolist()
-        )
+        meshes = [unit.mesh.mesh for unit in layout.units.values()]
+        self._claim.ranks = frozenset(rank for mesh in meshes for rank in mesh.flatten().tolist())
         return handle
 
     def no_sync(self) -> AbstractContextManager[Any]:

@@ -74,7 +74,9 @@ def keep_maps(pipeline: Pipeline) -> Pipeline:
     if pipeline.sends:
         return Chain(())
     children = [keep_maps(child) for child in pipeline.children()]
-    return children[0] if pipeline.wrapper else pipeline.with_children(children) if children else pipeline
+    if pipeline.wrapper:
+        return children[0]
+    return pipeline.with_children(children) if children else pipeline
 
 
 def keeps_only_residuals(pipeline: Pipeline) -> bool:

@@ -52,11 +52,8 @@ def check_conflicts(caller: str, pipeline: Pipeline, layout: ModelLayout, group:
                 "or run forward and backward within ddp.no_sync()"
             )
         if len(ranks) > 1:
-            cost = (
-                "they are sent twice"
-                if pipeline.works_on != "parameters"
-                else "no step is local and no traffic is saved"
-            )
+            has_local_steps = pipeline.works_on == "parameters"
+            cost = "no step is local and no traffic is saved" if has_local_steps else "they are sent twice"
             warn_caller(
                 f"{caller}({pipeline!r}, ...): {wrapper.kind} averages the gradients over the same ranks at every "
                 f"step, so {cost}; {_FIXES[wrapper.kind]}",
@@ -70,7 +67,8 @@ def refuse_second_attachment(claim: Claim, layout: ModelLayout) -> None:
     for other in layout.claims:
         levels = {claim.level, other.level}
         # One pipeline at each level of gradients; local steps may be nested in anything over other ranks.
-        repeats = "shards" not in levels and claim.ranks == other.ranks if "weights" in levels else len(levels) == 1
+        has_same_ranks = "shards" not in levels and claim.ranks == other.ranks
+        repeats = has_same_ranks if "weights" in levels else len(levels) == 1
         if repeats:
             raise PipelineError(
                 f"attach: {other.owner} already synchronizes this model; call remove() on its handle first"
@@ -96,11 +94,8 @@ def refuse_dtensor_shards(pipeline: Pipeline, tensors: Leaves, group: Group | No
 
 def refuse_fsdp1_shards(caller: str, pipeline: Pipeline, layout: ModelLayout, group: Group | None) -> None:
     """Raise a PipelineError if `pipeline` would combine different shards of an FSDP1 model."""
-    for wrapper in layout.wrappers:
-        if (
-            wrapper.kind == "FullyShardedDataParallel"
-            and len(mixed := find_peers(pipeline, group) & wrapper.shards) > 1
-        ):
+    for fsdp in (wrapper for wrapper in layout.wrappers if wrapper.kind == "FullyShardedDataParallel"):
+        if len(mixed := find_peers(pipeline, group) & fsdp.shards) > 1:
             raise PipelineError(
                 f"{caller}({pipeline!r}, ...): FullyShardedDataParallel gives the ranks {sorted(mixed)} different "
                 "shards, and the pipeline would mix them; pass the ranks that hold the same shard, as in "

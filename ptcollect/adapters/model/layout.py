@@ -108,9 +108,8 @@ class ModelLayout:
             yield Wrapper("DDP", ddp, partial(ddp_bucketed_parameters, ddp), find_ddp_ranks(ddp), is_running=is_running)
         for fsdp in find_fsdp1(self.parameters.values()):
             shards = ranks_of(None if fsdp.sharding_strategy.name == "NO_SHARD" else fsdp.process_group)
-            yield Wrapper(
-                "FullyShardedDataParallel", fsdp, fsdp.parameters, ranks_of(fsdp1_replicate_group(fsdp)), shards
-            )
+            replicas = ranks_of(fsdp1_replicate_group(fsdp))
+            yield Wrapper("FullyShardedDataParallel", fsdp, fsdp.parameters, replicas, shards)
         for unit in self.units.values() if any(map(is_dtensor, self.parameters.values())) else ():
             yield Wrapper("FSDP", unit, unit.list_shards, ranks_of(unit.replicate_group), ranks_of(unit.shard_group))
 

@@ -63,7 +63,6 @@ def find_ranks_along(axes: Collection[str | None], group: Group | None) -> froze
     used = [dim for dim in dims if type(dim) is Members and (None in axes or dim.axis in axes)]
     if isinstance(group, DeviceMesh) and len(used) > 1:
         position = zip(dims, group.get_coordinate() or (), strict=True)
-        return frozenset(
-            group.mesh[tuple(slice(None) if dim in used else at for dim, at in position)].flatten().tolist()
-        )
+        index = tuple(slice(None) if dim in used else at for dim, at in position)
+        return frozenset(group.mesh[index].flatten().tolist())
     return frozenset(rank for dim in used for rank in dim.global_ranks)

@@ -26,10 +26,9 @@ from ptcollect.stages.chain import chain
 
 def save_optimizer(optimizer: Any, params: Leaves) -> State:
     """Return the state dict of `optimizer`, in whatever layout it has, and what identifies the optimizer."""
-    own = list_parameters(get_local_optimizer(optimizer))
-    state_dict = optree.tree_map(
-        lambda x: _mark(x, own) if is_dtensor(x) else x, get_local_optimizer(optimizer).state_dict()
-    )
+    local_optimizer = get_local_optimizer(optimizer)
+    own = list_parameters(local_optimizer)
+    state_dict = optree.tree_map(lambda x: _mark(x, own) if is_dtensor(x) else x, local_optimizer.state_dict())
     return {"state_dict": state_dict, **_identify(optimizer, params)}
 
 

@@ -48,9 +48,8 @@ class OptimizerState:
         Equal values alone do not show that: ASGD's running average equals the weights at first.
         """
         pairs = [(entry, self._params[name]) for name, entry in self.entries[key].items()]
-        if not all(
-            x.shape == param.shape and x.is_floating_point() and param.is_floating_point() for x, param in pairs
-        ):
+        are_floats = all(x.is_floating_point() and param.is_floating_point() for x, param in pairs)
+        if not are_floats or any(x.shape != param.shape for x, param in pairs):
             return False
         if "master" in key:
             return True

@@ -36,12 +36,8 @@ class PlainAttachment(Attachment):
     def _install(self, layout: ModelLayout, undo: ExitStack) -> _AutomaticOverlap:
         arguments = self._arguments
         pipeline, model = arguments.pipeline, arguments.model
-        params = {
-            name: param
-            for name, param in layout.parameters.items()
-            if name in layout.plain_parameters or is_lazy(param)
-        }
-        params = {name: param for name, param in params.items() if name not in layout.ignored}
+        shared = {name: param for name, param in layout.parameters.items() if name not in layout.ignored}
+        params = {name: param for name, param in shared.items() if name in layout.plain_parameters or is_lazy(param)}
         if not pipeline.consensus:
             raise PipelineError(
                 f"attach({pipeline!r}, ...): ranks would end with different gradients; use a pipeline that reaches "

@@ -68,9 +68,8 @@ class BackwardStep:
         self.in_pass = False
         for name, (grad, version) in self._versions.items():  # other hooks run after ours
             # Views of one buffer share a version counter, which the accumulation into any of them advances.
-            self.outdated |= self.params[name].grad is not grad or (
-                not is_view(grad) and tensor_version(grad) != version
-            )
+            was_written = not is_view(grad) and tensor_version(grad) != version
+            self.outdated |= self.params[name].grad is not grad or was_written
         if self.job is not None:
             self.deliver_rest()
         self._snapshot = GradientSnapshot(self.params) if snapshot else None

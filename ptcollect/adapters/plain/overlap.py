@@ -84,10 +84,10 @@ def overlap(
     options = {"group": group, "check": check, "loss_scale": loss_scale, "missing": "zeros"}
     Options.read(options)
     refuse_fsdp1_shards("overlap", pipeline, layout, group)
-    copies = replicas == "broadcast"
-    buffers = (
-        select_buffers(module, copies=True) if module is not None and copies else select_replicated_buffers(module)
-    )
+    if module is not None and replicas == "broadcast":
+        buffers = select_buffers(module, copies=True)
+    else:
+        buffers = select_replicated_buffers(module)
     cut = next((name for name, p in params.items() if is_dtensor(p)), None)
     if cut is not None:
         raise PipelineError(
