@@ -31,9 +31,8 @@ from ptcollect.kernels.row import Row, are_addressable
 from ptcollect.stages.comm.chunk import Chunk, round_result
 from ptcollect.stages.comm.comm import Comm
 from ptcollect.stages.comm.context import Context
-from ptcollect.stages.comm.nonfinite import NonFinite
 from ptcollect.stages.comm.requests import About
-from ptcollect.stages.comm.residual import Residual, Residuals, allocate_residuals
+from ptcollect.stages.comm.residual import Residual, allocate_residuals
 from ptcollect.stages.comm.wire import BucketSpec
 
 
@@ -48,14 +47,10 @@ class Bucket:
     """How it sees the ranks."""
     donated: bool
     """Whether the leaves may be overwritten."""
-    residuals: Residuals | None
-    """Where what encoding drops is kept; ``None``: nobody asked."""
-    nonfinite: NonFinite | None
-    """Who looks for NaN and infinity in the result; ``None``: nobody."""
-    allocate_packet: Callable[[int], Tensor] | None = None
+    context: Context
+    """Who keeps the residuals, looks for NaN and infinity in the result, and collects deferred writes."""
+    allocate_packet: Callable[[int], Tensor] | None
     """See `Context.allocators`."""
-    deferred: list[Callable[[], None]] | None = None
-    """See `Context.deferred`."""
     _new_residuals: list[Tensor] = field(default_factory=list)
 
     async def reduce_chunk(self, reduce: Callable[[Chunk], Awaitable[Any]]) -> Leaves:
@@ -105,11 +100,11 @@ class Bucket:
 
     def _build_chunk(self, leaves: list[Tensor], *, has_cpu_kernels: bool) -> Chunk:
         """Return the chunk that writes its results over `leaves`, and decide when it does and where its residual is."""
-        comm, residuals, source = self.comm, self.residuals, Row.over(*leaves)
+        comm, residuals, source = self.comm, self.context.residuals, Row.over(*leaves)
         old = [] if residuals is None else residuals.take(self.leaves)
         chunk = Chunk(comm, source, source, Row.over(*map(Tensor.contiguous, old)) if old else None, self.donated)
-        if self.nonfinite is not None:
-            chunk.check = functools.partial(self.nonfinite.look, self.leaves)
+        if self.context.nonfinite is not None:
+            chunk.check = functools.partial(self.context.nonfinite.look, self.leaves)
         # In channels_last, parking the residual in the gradient would transpose it twice.
         reuse = None if residuals is None or source.segments.channels_last is not None else residuals.reuse
         if reuse is not None and self.donated and leaves[0].dtype == comm.dtype and reuse.owns(old):
@@ -122,13 +117,13 @@ class Bucket:
             if has_cpu_kernels and residuals.records_rounding and comm.residual is not None:
                 chunk.rounding = comm.residual.row
             can_defer &= chunk.rounding is not None and residuals.kept_as is None  # that needs the residual now
-        chunk.deferred = self.deferred if can_defer else None
+        chunk.deferred = self.context.deferred if can_defer else None
         return chunk
 
     def packed(self) -> Tensor:
         """A flat tensor in the accumulation dtype that may be overwritten; what earlier steps owe is in it."""
         leaves, dtype = list(self.leaves.values()), self.comm.dtype
-        owed = [] if self.residuals is None else self.residuals.take(self.leaves)
+        owed = [] if self.context.residuals is None else self.context.residuals.take(self.leaves)
         self._allocate_residuals(owed)
         view = flat_view(leaves[0]) if self.donated and len(leaves) == 1 else None
         with span("pack {}", self.comm.about.leaf):
@@ -152,8 +147,8 @@ class Bucket:
         """The leaves with the values in `x`: views of it, or written over them; and what they lost is kept."""
         like, sizes = list(self.leaves.values()), self.sizes
         x = x[: sum(sizes)]
-        if self.nonfinite is not None:
-            self.nonfinite.look(self.leaves, x)
+        if self.context.nonfinite is not None:
+            self.context.nonfinite.look(self.leaves, x)
         if self._rounds_result:
             wide, x = x, x.new_empty(len(x), dtype=like[0].dtype)
             self._round_result(Row.over(wide.contiguous()), Row.over(x))
@@ -161,12 +156,8 @@ class Bucket:
             trace_work("copy", x.numel())
         self._store_residuals()
         with span("unpack {}", self.comm.about.leaf):
-            if (
-                self.donated
-                and like[0].is_cpu
-                and like[0].dtype in _IN_PLACE
-                and are_addressable(like, channels_last=True)
-            ):
+            writes_in_place = self.donated and like[0].is_cpu and like[0].dtype in _IN_PLACE
+            if writes_in_place and are_addressable(like, channels_last=True):
                 results = list(cut(x, like))  # one copy converts and transposes them
             elif len(like) == 1:
                 results = [from_flat(x, like[0])]
@@ -178,28 +169,29 @@ class Bucket:
         return dict(zip(self.leaves, results, strict=True))
 
     def _allocate_residuals(self, old: list[Tensor]) -> None:
-        if self.residuals is not None and self.comm.dtype.is_floating_point:
-            in_place = self.residuals.owed_is_temporary and old and are_addressable(old)
+        if self.context.residuals is not None and self.comm.dtype.is_floating_point:
+            in_place = self.context.residuals.owed_is_temporary and old and are_addressable(old)
             new = self._new_residuals = old if in_place else allocate_residuals(list(self.leaves.values()))
             row = Row.over(*(map(torch.view_as_real, new) if new[0].is_complex() else new))
             self.comm.residual = Residual(row.pad(self.comm.size))
-            if self.residuals.reuse is not None:
-                self.residuals.reuse.adopt(new)
+            if self.context.residuals.reuse is not None:
+                self.context.residuals.reuse.adopt(new)
 
     def _store_residuals(self) -> None:
-        if self.residuals is not None and self.comm.residual is not None:
+        if self.context.residuals is not None and self.comm.residual is not None:
             self.comm.residual.close()
-            self.residuals.drop(zip(self.leaves, self._new_residuals, strict=True))
+            self.context.residuals.drop(zip(self.leaves, self._new_residuals, strict=True))
             self.comm.residual, self._new_residuals = None, []  # or they would live until all buckets are done
 
     @property
     def _rounds_result(self) -> bool:
-        asked = self.residuals is not None and self.residuals.records_rounding is not None
+        asked = self.context.residuals is not None and self.context.residuals.records_rounding is not None
         return asked and next(iter(self.leaves.values())).dtype in HALVES
 
     def _round_result(self, wide: Row, out: Row) -> None:
         residual, adds = None, False
-        if self.residuals is not None and self.residuals.records_rounding and self.comm.residual is not None:
+        residuals = self.context.residuals
+        if residuals is not None and residuals.records_rounding and self.comm.residual is not None:
             residual, adds = self.comm.residual.claim(0, wide.numel)
         round_result(wide, out, residual, adds=adds)
 
@@ -247,18 +239,7 @@ async def reduce_buckets(
             leaves = {path: tree[path] for path in spec.paths}
             inside = comm_for(spec, tree[spec.paths[0]], context, axis, stage)
             allocator = context.allocators.get(inside.about.axis)
-            buckets.append(
-                Bucket(
-                    leaves,
-                    spec.sizes,
-                    inside,
-                    donated,
-                    context.residuals,
-                    context.nonfinite,
-                    allocator,
-                    context.deferred,
-                )
-            )
+            buckets.append(Bucket(leaves, spec.sizes, inside, donated, context, allocator))
         sizes = [
             each.comm._count_held_bytes(sum(each.sizes), scatters=scatters, is_one_leaf=not each.sizes[1:])
             for each in buckets
