@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from ctypes import Structure, c_double, c_int64, c_void_p
-from typing import Any, Protocol
+from typing import Protocol
 
 import torch
 from torch import Tensor
@@ -11,30 +11,27 @@ from torch import Tensor
 from ptcollect.foundation.torch_internals import is_tracing
 from ptcollect.kernels import library
 from ptcollect.kernels.hop import Format, Hop
+from ptcollect.kernels.library import declare
 from ptcollect.kernels.row import Row, Segments
 
 
-def _declare(kind: Any, names: str) -> list[tuple[str, Any]]:
-    return [(name, kind) for name in names.split()]
-
-
 class _Row(Structure):
-    _fields_ = (*_declare(c_void_p, "addresses bounds channels pixels"), *_declare(c_int64, "start is_bf16 streams"))
+    _fields_ = (*declare(c_void_p, "addresses bounds channels pixels"), *declare(c_int64, "start is_bf16 streams"))
 
 
 class _Hop(Structure):
     _fields_ = (
-        *_declare(_Row, "x carried residual out"),
-        *_declare(c_void_p, "received packet"),
-        *_declare(c_int64, "numel kind block group saturates adds_residual"),
-        *_declare(c_double, "keep alpha divisor unit scale"),
+        *declare(_Row, "x carried residual out"),
+        *declare(c_void_p, "received packet"),
+        *declare(c_int64, "numel kind block group saturates adds_residual"),
+        *declare(c_double, "keep alpha divisor unit scale"),
     )
 
 
 class _TopK(Structure):
     _fields_ = (
-        *_declare(c_void_p, "x values indices head"),
-        *_declare(c_int64, "rows width kept low low_bytes high_bytes"),
+        *declare(c_void_p, "x values indices head"),
+        *declare(c_int64, "rows width kept low low_bytes high_bytes"),
     )
 
 

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from ptcollect.kernels.dispatch import has_kernels
-from ptcollect.kernels.library import run_kernel
+from ptcollect.kernels.library import declare, run_kernel
 from ptcollect.kernels.pool import allocate
 from ptcollect.kernels.row import Segments
 
@@ -22,14 +22,7 @@ class _Basis(Structure):
 
 
 class _Dct(Structure):
-    _fields_ = (
-        ("x", c_void_p),
-        ("out", c_void_p),
-        ("down", _Basis),
-        ("across", _Basis),
-        ("columns", c_int64),
-        ("inverse", c_int64),
-    )
+    _fields_ = (*declare(c_void_p, "x out"), *declare(_Basis, "down across"), *declare(c_int64, "columns inverse"))
 
 
 def try_dct(tiles: Tensor, get_basis: Callable[[int], tuple[Tensor, float]], *, inverse: bool) -> Tensor | None:

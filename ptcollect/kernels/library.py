@@ -9,6 +9,7 @@ import os
 import zlib
 from concurrent.futures import ThreadPoolExecutor, wait
 from pathlib import Path
+from typing import Any
 
 import torch
 
@@ -48,6 +49,11 @@ def _load_library() -> ctypes.CDLL | str:
     if library.ptcollect_checksum() % 2**32 != checksum:
         return f"the kernels were built from other sources; {_REBUILD}"
     return library
+
+
+def declare(kind: type, names: str) -> list[tuple[str, Any]]:
+    """Return the fields of a C struct that have the type `kind`; spaces separate their `names`."""
+    return [(name, kind) for name in names.split()]
 
 
 def run_kernel(name: str, job: ctypes.Structure, count: int, grain: int) -> bool:

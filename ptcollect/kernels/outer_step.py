@@ -8,8 +8,8 @@ import torch
 from torch import Tensor
 
 from ptcollect.foundation.leaves.traced import may_have_derivative
-from ptcollect.kernels import library
 from ptcollect.kernels.dispatch import has_kernels
+from ptcollect.kernels.library import declare, run_kernel
 from ptcollect.kernels.pool import allocate
 from ptcollect.kernels.row import Segments
 
@@ -18,9 +18,9 @@ _GRAIN = 1 << 18  # elements that are worth a thread
 
 class _OuterStep(Structure):
     _fields_ = (
-        *((name, c_void_p) for name in ("gradient", "param", "momentum", "new_param", "new_momentum")),
-        *((name, c_float) for name in ("lr", "decay")),
-        *((name, c_int32) for name in ("is_nesterov", "overwrites_gradient")),
+        *declare(c_void_p, "gradient param momentum new_param new_momentum"),
+        *declare(c_float, "lr decay"),
+        *declare(c_int32, "is_nesterov overwrites_gradient"),
     )
 
 
@@ -33,14 +33,12 @@ def try_outer_step(
     """
     inputs = [gradient, param] if momentum is None else [gradient, param, momentum]
     fits = param.is_cpu and param.dtype == torch.float32 and all(x.shape == param.shape for x in inputs)
-    if (
-        not (fits and has_kernels(param.device))
-        or any(map(may_have_derivative, inputs))
-        or Segments(inputs).addresses is None
-    ):
+    if not fits or not has_kernels(param.device):
+        return None
+    if any(map(may_have_derivative, inputs)) or Segments(inputs).addresses is None:
         return None
     new_param = allocate(param.numel(), param.dtype, param.device).view(param.shape)
     new_momentum = None if momentum is None else allocate(param.numel(), param.dtype, param.device).view(param.shape)
     pointers = (None if x is None else x.data_ptr() for x in (gradient, param, momentum, new_param, new_momentum))
-    library.run_kernel("outer_step", _OuterStep(*pointers, lr, decay, nesterov, donated), param.numel(), _GRAIN)
+    run_kernel("outer_step", _OuterStep(*pointers, lr, decay, nesterov, donated), param.numel(), _GRAIN)
     return new_param, new_momentum
