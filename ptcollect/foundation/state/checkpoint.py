@@ -33,9 +33,11 @@ def pack_checkpoint(state: State, keepers: Keepers, slot: Slot, others: Mapping[
     step = state["step"]
     own: dict[int, State | None]
     if step:
-        own, common = {**others, slot.rank: own_part(state, keepers)}, common_part(state, keepers)
+        own = {**others, slot.rank: own_part(state, keepers)}
+        common = common_part(state, keepers)
     else:  # all ranks have the same; as a template for loading, a new rank asks for the first rank's too
-        own, common = {0: None} if _has_entries(state, keepers, "copy") else {}, {key: state[key] for key in keepers}
+        own = {0: None} if _has_entries(state, keepers, "copy") else {}
+        common = {key: state[key] for key in keepers}
     options = {key: dict(each) for key, stage in keepers.items() if (each := stage.list_state_options(step))}
     return pack_slots(step, slot, read_shard(state), common, own, options)
 

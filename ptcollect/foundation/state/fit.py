@@ -60,12 +60,12 @@ class Form:
                     number = not isinstance(value, Tensor)
                     expected = type(value) if number else (value.shape, value.dtype, devices[keys[-1]])
                     by_path.setdefault((stage, keys[:-1]), {})[keys[-1]] = expected
-                else:
-                    others[stage, keys] = (
-                        value if isinstance(value, str) else Tensor if isinstance(value, Tensor) else type(value)
-                    )
-                    if isinstance(value, Tensor) and devices:
+                elif isinstance(value, Tensor):
+                    others[stage, keys] = Tensor
+                    if devices:
                         placed[stage, keys] = next(iter(devices.values())) if value.is_meta else value.device
+                else:
+                    others[stage, keys] = value if isinstance(value, str) else type(value)
         placed = {place: device for place, device in placed.items() if device.type != "cpu"}
         return Form(keepers, by_path, others, placed, _to_meta(first))
 
@@ -73,7 +73,8 @@ class Form:
         """Return whether `kept` needs no change; asked at every step."""
         for (stage, keys), needed in self.others.items():
             found = _at(kept[stage], keys)
-            if found != needed if isinstance(needed, str) else not isinstance(found, needed):
+            fits = found == needed if isinstance(needed, str) else isinstance(found, needed)
+            if not fits:
                 return False
         if any(_at(kept[stage], keys).is_cpu for stage, keys in self.devices):
             return False

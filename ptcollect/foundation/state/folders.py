@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 import os
 import re
 import warnings
@@ -13,7 +12,7 @@ import torch
 
 from ptcollect.errors import PipelineError
 from ptcollect.foundation.state.formats import list_shards, select_shard
-from ptcollect.foundation.state.layout import State
+from ptcollect.foundation.state.layout import State, nest_entries
 from ptcollect.foundation.state.slots import Slot, count_bands, find_band, move_from_band, name_slot
 
 Keys: TypeAlias = "tuple[str, ...]"
@@ -48,7 +47,7 @@ class Folder:
 
     def read_slots(self, slot: Slot) -> State:
         """Return the checkpoint, with the slots that the rank of `slot` needs."""
-        checkpoint = _nest(self._read([("step",), ("ranks",), ("common",)]))
+        checkpoint = nest_entries(self._read([("step",), ("ranks",), ("common",)]))
         if not (groups := count_bands(checkpoint)):
             return checkpoint | self._read_slots(_choose_slots(slot.rank, slot.ranks, checkpoint["ranks"]))
         # With another number of groups, the folder must hold one only.
@@ -58,7 +57,7 @@ class Folder:
         return checkpoint | self._read_slots(band[1 + rank] for band in bands for rank in ranks)
 
     def _read_slots(self, slots: Iterable[int]) -> State:
-        return _nest(self._read(keys for slot in slots if (keys := (name_slot(slot),)) in self._names))
+        return nest_entries(self._read(keys for slot in slots if (keys := (name_slot(slot),)) in self._names))
 
     def read_rank_states(self, rank: int, ranks: int) -> tuple[dict[int, State], int]:
         """Return the saved rank states that `rank` of `ranks` needs, by slot, and how many ranks saved."""
@@ -71,7 +70,7 @@ class Folder:
             own = self._read(
                 keys for keys, (owner, _) in entries.items() if owner is not None and owner == owners[slot]
             )
-            states[slot] = _nest(shared | {entries[keys][1]: value for keys, value in own.items()})
+            states[slot] = nest_entries(shared | {entries[keys][1]: value for keys, value in own.items()})
         return states, len(owners)
 
     def _read(self, wanted: Iterable[Keys]) -> dict[Keys, Any]:
@@ -108,10 +107,3 @@ def _split_owner(keys: Keys) -> tuple[int | None, Keys]:
 
 def _make_placeholder(item: Any) -> Any:
     return torch.empty(item.size, dtype=item.properties.dtype, device="cpu") if hasattr(item, "size") else ()
-
-
-def _nest(flat: dict[Keys, Any]) -> State:
-    state: State = {}
-    for (*parents, last), value in flat.items():
-        functools.reduce(lambda inner, key: inner.setdefault(key, {}), parents, state)[last] = value
-    return state

@@ -6,6 +6,7 @@ left, gets the suffix ``_1``. Names are for the door: inside, what stages keep i
 
 from __future__ import annotations
 
+import functools
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any, Literal, Protocol, TypeAlias
@@ -82,6 +83,14 @@ def named(names: Sequence[str], kept: StageStates) -> State:
 def unnamed(names: Sequence[str], state: State) -> StageStates:
     """Undo `named`."""
     return tuple([state[key] for key in numbered(names)])
+
+
+def nest_entries(flat: Mapping[tuple[str, ...], Any]) -> State:
+    """Return nested dicts that hold each value of `flat` under its sequence of keys."""
+    state: State = {}
+    for (*parents, last), value in flat.items():
+        functools.reduce(lambda inner, key: inner.setdefault(key, {}), parents, state)[last] = value
+    return state
 
 
 def rename_leaves(state: State, names: Mapping[str, str | None]) -> State:

@@ -18,7 +18,7 @@ from torch import Tensor
 from ptcollect.errors import PipelineError
 from ptcollect.foundation.leaves.tree import Leaves
 from ptcollect.foundation.state.fit import joined
-from ptcollect.foundation.state.layout import State
+from ptcollect.foundation.state.layout import State, nest_entries
 from ptcollect.foundation.value import Value, below_one, positive
 from ptcollect.kernels.outer_step import try_outer_step
 from ptcollect.transforms.parameters.pooled import make_zeros
@@ -252,18 +252,13 @@ def _plain(state: Any) -> State:
             f"outer: the optimizer keeps a {type(odd).__name__} in its state, which cannot be saved as data; expected "
             "tensors and numbers"
         )
-    plain: State = {}
-    for (*parents, last), leaf in zip(_places(state), leaves, strict=True):
-        functools.reduce(lambda inside, name: inside.setdefault(name, {}), parents, plain)[last] = leaf
-    return plain
+    return nest_entries(dict(zip(_places(state), leaves, strict=True)))
 
 
-def _places(state: Any) -> list[list[str]]:
+def _places(state: Any) -> list[tuple[str, ...]]:
     """Where the leaves of an optimizer's state are: by names of fields, numbers in tuples, and paths."""
     spec = optree.tree_structure(state, namespace="torchopt")
-    return [
-        [getattr(entry, "field", None) or _name(entry.entry) for entry in accessor] for accessor in spec.accessors()
-    ]
+    return [tuple(getattr(entry, "field", None) or _name(entry.entry) for entry in path) for path in spec.accessors()]
 
 
 def _name(entry: Any) -> str:
