@@ -56,17 +56,13 @@ def rotated(codec: str | Codec = "int4", *, block: int = 64) -> Codec:
 @dataclass(frozen=True, repr=False)
 class _Rotated(Placing):
     name = "rotated"
+    draws = property(attrgetter("codec.draws"))
     max_encodings = property(attrgetter("codec.max_encodings"))
     needs_feedback = property(attrgetter("codec.needs_feedback"))
     codec: Codec
     block: int = 64
     width: int | None = field(default=None, repr=False)
     """If given, the tensor consists of rows of this width, and each is rotated by itself; see `fit_codec`."""
-
-    @property
-    def draws(self) -> bool:  # type: ignore[override]
-        """Whether the codec inside does."""
-        return self.codec.draws
 
     def scaled(self, scale: float) -> Codec:
         return replace(self, codec=self.codec.scaled(scale))

@@ -33,8 +33,7 @@ def finish_mean(total: Tensor, ranks: int) -> Tensor:
 
 def finish_sum(total: Tensor, ranks: int) -> Tensor:
     """Turn a sum over `ranks` ranks, kept at `partial_scale`, into itself, in place."""
-    scale = partial_scale(total.dtype, ranks)
-    return total if scale == 1 else total.div_(scale)
+    return divide(total, partial_scale(total.dtype, ranks))
 
 
 def split_among_ranks(x: Chunk) -> list[Chunk]:

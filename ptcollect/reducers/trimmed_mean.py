@@ -115,11 +115,7 @@ def _ordered(rows: list[Tensor], outermost: int) -> list[Tensor]:
 
     By comparing two rows at a time, which is vectorised; sorting along a dim takes ten times as long.
     """
-    infinity = torch.inf
-    rows = [
-        row.nan_to_num(nan=infinity, posinf=infinity, neginf=-infinity) if row.is_floating_point() else row.clone()
-        for row in rows
-    ]
+    rows = [row.nan_to_num(nan=torch.inf, posinf=torch.inf, neginf=-torch.inf) for row in rows]  # copies integers too
     spare = torch.empty_like(rows[0])
 
     def order(low: int) -> None:

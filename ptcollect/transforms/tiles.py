@@ -104,9 +104,11 @@ class Tiles(Linear):
 
     def _turned(self, cut: Tensor, *, back: bool) -> Tensor:
         """Both directions of each tile in the other basis."""
-        if self.basis and (fused := try_dct(cut, _round_cosines, inverse=back)) is not None:
+        if not self.basis:
+            return cut
+        if (fused := try_dct(cut, _round_cosines, inverse=back)) is not None:
             return fused
-        for _ in range(2) if self.basis else ():
+        for _ in range(2):
             matrix = _cosines(cut.shape[-1], torch.float64, cut.device)
             cut = product(cut, matrix if back else matrix.t()).mT
         return cut

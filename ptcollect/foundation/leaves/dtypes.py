@@ -162,11 +162,9 @@ def with_strides(value: Tensor, like: Tensor) -> Tensor:
     if value.is_meta:
         return torch.empty_strided(like.shape, like.stride(), dtype=value.dtype, device=value.device)
     # An expanded leaf: keep it expanded if the mean still repeats (it does unless another rank's leaf did not).
-    once = value[tuple(slice(0, 1) if stride == 0 else slice(None) for stride in like.stride())]
-    if torch.equal(_comparable(once.expand_as(value)), _comparable(value)):
-        return with_strides(once, like[tuple(slice(0, 1) if s == 0 else slice(None) for s in like.stride())]).expand_as(
-            value
-        )
+    first = tuple(slice(0, 1) if stride == 0 else slice(None) for stride in like.stride())
+    if torch.equal(_comparable(value[first].expand_as(value)), _comparable(value)):
+        return with_strides(value[first], like[first]).expand_as(value)
     return value
 
 

@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager
-
 import torch
 from torch import Tensor
 from torch._functorch.pyfunctorch import temporarily_clear_interpreter_stack
@@ -31,11 +28,8 @@ def in_make_fx() -> bool:
     return torch._C._get_dispatch_mode(torch._C._TorchDispatchModeKey.PROXY) is not None
 
 
-@contextmanager
-def suspend_transforms() -> Iterator[None]:
-    """Within it, operations on plain tensors are hidden from `torch.func`."""
-    with temporarily_clear_interpreter_stack():
-        yield
+suspend_transforms = temporarily_clear_interpreter_stack
+"""A context within which operations on plain tensors are hidden from `torch.func`."""
 
 
 def list_layers(tensor: Tensor) -> list[Tensor]:

@@ -32,13 +32,10 @@ class WithBuffers(Pipeline):
     buffers: tuple[str, ...]
 
     buffer_paths = property(attrgetter("buffers"))
+    prefetches = property(attrgetter("inner.prefetches"))
 
     def __repr__(self) -> str:
         return repr(self.inner)
-
-    @property
-    def prefetches(self) -> bool:  # type: ignore[override]
-        return self.inner.prefetches
 
     def begin(self, params: Leaves) -> StageStates:
         return self.inner.begin(self._trained(params))

@@ -148,11 +148,10 @@ class OuterRounds(Transform):
         exchange = InnerCall(self, inner, sent_at, context.wire.sharding)
         given = messages if self.delay else Donated(messages)  # a delayed message is part of the state
         mean, inner_state = await performed(exchange, given, state["inner"], sent_at // self.every, context)
-        reusable = set()
-        if not self.delay and isinstance(mean, Donated):
-            reusable = {path for path in mean if mean[path] is messages.get(path)}
-        if not self.delay:
-            messages.clear()  # so that the outer step can free each leaf
+        if self.delay:
+            return dict(mean), inner_state, set()
+        reusable = {path for path in mean if mean[path] is messages.get(path)} if isinstance(mean, Donated) else set()
+        messages.clear()  # so that the outer step can free each leaf
         return dict(mean), inner_state, reusable
 
     def merge(self, own: Tensor, anchor: Tensor) -> Tensor:

@@ -32,8 +32,7 @@ def _list_schedules(pipeline: Pipeline) -> list[Schedule]:
 
 def count_unaveraged_steps(pipeline: Pipeline, steps: int) -> int:
     """Return how many of the last of `steps` steps have left the ranks with different weights."""
-    reducers = list(pipeline.reducers())
-    if not all(reducer.consensus for reducer in reducers):
+    if not all(reducer.consensus for reducer in pipeline.reducers()):
         return steps
     if any(schedule.fragments > 1 or schedule.delay for schedule in _list_schedules(pipeline)):
         return min(steps, count_steps_to_sync(pipeline) - 1)

@@ -145,9 +145,8 @@ class StreamingDiLoCo(OuterRounds):
         for step in steps:
             if context.prefetcher is not None and self.round_schedule.find_sent_fragment(step) is not None:
                 exchange = InnerCall(self, inner, step, context.wire.sharding)
-                context.prefetcher.begin(
-                    exchange, _select_messages(inner, state, step), state["inner"], step // self.every
-                )
+                messages = _select_messages(inner, state, step)
+                context.prefetcher.begin(exchange, messages, state["inner"], step // self.every)
 
     def _merge_migrated(self, tree: Leaves, state: State, fragment: int) -> Leaves:
         """Return the new parameters of `fragment` whose outer step an earlier release has taken; see `STEPPED`."""
