@@ -306,11 +306,8 @@ def _show(leaf: tuple[list[int] | None, str]) -> str:
 
 
 _remembered = functools.lru_cache(maxsize=256)(canonical)
-
-
-def canonical_once(pipeline: Pipeline) -> str:
-    """`canonical`, remembered."""
-    return call_cached(_remembered, pipeline)
+canonical_once: Callable[[Pipeline], str] = functools.partial(call_cached, _remembered)
+"""`canonical`, remembered."""
 
 
 @functools.lru_cache(maxsize=256)
