@@ -29,7 +29,7 @@ from benchmarks.convergence.time_to_loss import RESULTS as OF_FOUR
 from benchmarks.harness.distant import LINKS, Distant, network
 from benchmarks.sync.plan_accuracy import measure_codecs, measure_link
 from ptcollect.commands.arguments import read_pipeline
-from ptcollect.commands.candidates import Row, compare, one_rank_alone, soonest
+from ptcollect.commands.candidates import Candidate, compare, one_rank_alone, soonest
 from ptcollect.foundation.plotting import figure
 from ptcollect.foundation.sizes import parse_count
 from ptcollect.interpreters.planning.shapes import of_size
@@ -89,7 +89,7 @@ def described(link: str, ranks: int) -> pc.Link:
     }[link]
 
 
-def planned(model: str, ranks: int, link: str, found: Mapping[str, Any] | None = None) -> list[Row]:
+def planned(model: str, ranks: int, link: str, found: Mapping[str, Any] | None = None) -> list[Candidate]:
     """What `plan` says of all contenders: on the link as described, or as `on_rank` has found it."""
     chosen = [(name, read_pipeline(name)) for name in CONTENDERS if name != "one rank alone"]
     between, speed = (pc.Link(**found["link"]), found["codec_speed"]) if found else (described(link, ranks), None)
@@ -136,7 +136,7 @@ def measured() -> dict[Cell, Mapping[str, list[float]]]:
     return found | {Cell(*cell): seconds for cell, seconds in json.loads(RESULTS.read_text())["cells"]}
 
 
-def cost_of_the_named(cell: Cell, rows: list[Row], seconds: Mapping[str, list[float]]) -> tuple[str, str, float]:
+def cost_of_the_named(cell: Cell, rows: list[Candidate], seconds: Mapping[str, list[float]]) -> tuple[str, str, float]:
     """Whom `plan` names, who wins, and how many times as long the first one takes."""
     totals = {
         row.name: row.steps * (cell.compute + statistics.median(seconds[timed]))

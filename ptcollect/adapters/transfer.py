@@ -21,7 +21,7 @@ from ptcollect.interpreters.step.control import Control
 from ptcollect.reducers.broadcast import broadcast
 from ptcollect.stages.chain import chain
 from ptcollect.stages.comm.context import Context
-from ptcollect.stages.comm.control import for_control
+from ptcollect.stages.comm.control import any_rank, for_control
 from ptcollect.stages.comm.requests import Packet
 
 _ABANDONED_CALLS = 3  # that an interrupt can leave on a rank: a step, its vote, and the report of their failure
@@ -80,6 +80,7 @@ async def _collect_entries(own: State, slot: int, context: Context) -> State:
         numbers = {peer: int(packet.data.view(torch.int64)) for peer, packet in sizes.items()}
         for packet in (await along.exchange(send={}, recv=numbers)).values():
             found |= deserialize(packet.data, own)
+    await any_rank(False, context)  # the senders must fail too if the first rank could not read their entries
     return found
 
 

@@ -15,6 +15,7 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
 import ptcollect as pc
+from ptcollect.errors import CallMismatchError
 from tests.support.ddp_and_loop import (
     CAP,
     CLIPPED,
@@ -262,7 +263,7 @@ def test_all_ranks_raise(rank: int, n: int, where: str, mode: str):
 def test_ranks_with_other_hooks_are_told(rank: int, n: int):
     trio = Trio(seeded(Crossed), CLIPPED if rank == 1 else CLIPPED_FIRST)
     for _ in range(2):
-        failing(trio, batch(0, rank, 3, 4), pc.TreeMismatchError, "different pipelines", "rank 0", "rank 1")
+        failing(trio, batch(0, rank, 3, 4), CallMismatchError, "different pipelines", "rank 0", "rank 1")
     Trio(seeded(Crossed), CLIPPED).step(squares(batch(1, rank, 3, 4)))
 
 
