@@ -23,7 +23,7 @@ async def any_of(names: Sequence[str], mine: Collection[str], context: Context) 
     """Those of `names` that are in `mine` on some rank, the same answer on all of them."""
 
     def either(a: bytes, b: bytes) -> bytes:
-        return bytes(x | y for x, y in zip(a, b, strict=True))
+        return (int.from_bytes(a, "little") | int.from_bytes(b, "little")).to_bytes(len(a), "little")
 
     flags = sum(1 << i for i, name in enumerate(names) if name in mine)
     size = 8 * (1 + len(names) // 64)
