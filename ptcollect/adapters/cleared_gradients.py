@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import weakref
-from collections.abc import Iterable
 from typing import Any
 
 from torch import Tensor
@@ -45,7 +44,7 @@ class ClearedGradients:
         """Record what backward or ``zero_grad`` has left in ``.grad``."""
         is_due = self._steps < _FIRST_STEPS or self._steps.bit_count() == 1
         self._witnesses = choose_witnesses(self.params.values(), _WITNESSES) if is_due else []
-        self._samples = _sample_gradients(self._witnesses)
+        self._samples = list(map(_sample_gradient, self._witnesses))
         self._shards = [None if param.grad is None else weakref.ref(param.grad) for param in self._witnesses]
 
     def were_restored(self) -> bool:
@@ -55,23 +54,28 @@ class ClearedGradients:
 
     def were_mixed(self, optimizer: Any) -> bool:
         """Return whether `optimizer` is about to step on gradients that are not those of the last pass."""
-        held = set(select_held(optimizer, self.params))
-        if not held:
-            return False
-        pairs = zip(self._witnesses, self._shards, strict=True)
-        is_replaced = any(is_dtensor(param.grad) and (own is None or own() is not param.grad) for param, own in pairs)
-        is_mixed = any(map(_has_new_signs, self._samples, _sample_gradients(self._witnesses)))
-        self.params = {name: param for name, param in self.params.items() if name not in held}
-        self.empty = {name: param for name, param in self.empty.items() if name not in held}
-        self._steps += 1
-        self.note_gradients()
-        return is_replaced or is_mixed
+        held = {id(self.params[name]) for name in select_held(optimizer, self.params)}
+        for param, before, shard in zip(self._witnesses, self._samples, self._shards, strict=True):
+            if id(param) in held and is_dtensor(param.grad):
+                if shard is None or shard() is not param.grad:
+                    return True
+            elif id(param) in held and _has_new_signs(before, _sample_gradient(param)):
+                return True
+        return False
+
+    def note_step(self, optimizer: Any) -> None:
+        """Stop following the parameters of `optimizer`, which may change their gradients in its step."""
+        if held := set(select_held(optimizer, self.params)):
+            self.params = {name: param for name, param in self.params.items() if name not in held}
+            self.empty = {name: param for name, param in self.empty.items() if name not in held}
+            self._steps += 1
+            self.note_gradients()
 
 
-def _sample_gradients(params: Iterable[Tensor]) -> list[Sample | None]:
-    """Return a sample of each gradient, or None where it is missing, sparse or sharded."""
-    grads = [param.grad for param in params]
-    return [None if grad is None or grad.is_sparse or is_dtensor(grad) else Sample([grad]) for grad in grads]
+def _sample_gradient(param: Tensor) -> Sample | None:
+    """Return a sample of the gradient, or None if that is missing, sparse or sharded."""
+    grad = param.grad
+    return None if grad is None or grad.is_sparse or is_dtensor(grad) else Sample([grad])
 
 
 def _has_new_signs(before: Sample | None, now: Sample | None) -> bool:

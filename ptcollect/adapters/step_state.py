@@ -180,6 +180,7 @@ class StepState(StepListener):
             self._note_step(optimizer, held)
 
     def after_step(self, optimizer: Any) -> None:
+        self._cleared.note_step(optimizer)
         if held := select_held(optimizer, self._pending):  # a closure has run backward
             self._note_step(optimizer, held)
         elif not self._is_active and not self._hooks.keys().isdisjoint(map(id, list_parameters(optimizer))):

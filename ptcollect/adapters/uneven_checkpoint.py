@@ -8,15 +8,20 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import Any
 
+from ptcollect.adapters.attachment import Attachment
 from ptcollect.errors import warn_caller
+from ptcollect.foundation.state.formats import list_shards
 from ptcollect.foundation.state.layout import State
 from ptcollect.foundation.state.replicas import replace_steps
-from ptcollect.stages.pipeline import Pipeline
 
 
-def are_in_one_round(pipeline: Pipeline, steps: Collection[Any]) -> bool:
-    """Return whether the state of `pipeline` is the same after all `steps`, apart from the count."""
-    return None not in steps and all(map(pipeline.is_idle, range(min(steps), max(steps))))
+def can_align_steps(handle: Attachment, checkpoint: State, steps: Collection[Any]) -> bool:
+    """Return whether the parts of `checkpoint` are whole replicas, whose `steps` lie within one round.
+
+    If a replica has several ranks, different steps may mean that it would be put together from two saves.
+    """
+    is_whole = handle.slot.groups == 1 and not list_shards(checkpoint.get("replicas", {}))
+    return is_whole and None not in steps and all(map(handle.pipeline.is_idle, range(min(steps), max(steps))))
 
 
 def align_steps(checkpoint: State, steps: Collection[int], target: int) -> State:

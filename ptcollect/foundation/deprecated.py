@@ -114,8 +114,9 @@ class StageSpellings:
         super().__init_subclass__(**kwargs)
         members, base = vars(cls), cast("Any", cls)
         if cls.__module__.startswith("ptcollect."):
-            for name in members.keys() & {"apply", "sent", "together"}:
-                setattr(cls, name, accept_comm(members[name]))
+            for name in members.keys() & {"apply", "sent", "together", "update"}:
+                if "context" in inspect.signature(members[name]).parameters:  # not in `Pipeline.update`
+                    setattr(cls, name, accept_comm(members[name]))
         flags = {name: members[name] for name in _FLAGS if isinstance(members.get(name), (bool, float))}
         if flags:
             base.engine_hints = property(lambda stage: cast("Any", super(base, stage)).engine_hints._replace(**flags))

@@ -164,7 +164,7 @@ class Options:
             weight = weight.detach()
             if differentiable is None:
                 warn_of_cut("weight")
-        if getattr(weight, "ndim", None) == 0:  # such as mask.sum()
+        if weight is not None and getattr(weight, "ndim", None) == 0:  # such as mask.sum()
             weight = weight.item()
         scale = scale() if callable(scale) else scale
         read = Options(**{**options, "loss_scale": scale, "weight": weight, "differentiable": differentiable})

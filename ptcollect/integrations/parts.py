@@ -14,7 +14,7 @@ import torch
 import torch.distributed as dist
 
 from ptcollect.adapters.attachment import Attachment
-from ptcollect.adapters.uneven_checkpoint import align_steps, are_in_one_round
+from ptcollect.adapters.uneven_checkpoint import align_steps, can_align_steps
 from ptcollect.errors import PipelineError
 from ptcollect.foundation.state.formats import read_step
 from ptcollect.foundation.state.layout import State
@@ -72,7 +72,7 @@ def load_parts(handle: Attachment, folder: str | Path) -> bool:
     if len(reports) > 1:
         dist.all_gather_object(reports, own)
     if any(report.steps or report.error for report in reports):
-        _check_reports(handle, reports, folder)
+        _check_reports(handle, state, reports, folder)
         steps: set[Any] = {step for each in reports if each.group == own.group for step in each.steps.values()}
         handle.load_state_dict(align_steps(state, steps, min(steps)) if len(steps) > 1 else state)
     elif any(report.is_distributed for report in reports):
@@ -138,7 +138,7 @@ def _read_parts(handle: Attachment, folder: str) -> tuple[State, _Report]:
     return merge_parts(parts.values()), report
 
 
-def _check_reports(handle: Attachment, reports: list[_Report], folder: str | Path) -> None:
+def _check_reports(handle: Attachment, state: State, reports: list[_Report], folder: str | Path) -> None:
     if error := next((report.error for report in reports if report.error), ""):
         raise PipelineError(error)
     first: dict[int, tuple[str, int | None]] = {}
@@ -156,7 +156,7 @@ def _check_reports(handle: Attachment, reports: list[_Report], folder: str | Pat
             )
         for path, step in report.steps.items():
             other, expected = first.setdefault(report.group, (path, step))
-            if step != expected and not are_in_one_round(handle.pipeline, (step, expected)):
+            if step != expected and not can_align_steps(handle, state, (step, expected)):
                 raise PipelineError(
                     f"{path} is of step {step}, and {other} is of step {expected}; resume from a checkpoint that all "
                     "ranks completed, or delete all parts but the first rank's to resume from that"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Callable
 from dataclasses import dataclass
 
@@ -57,11 +58,11 @@ class Schedule:
 
 
 def measure_period(is_quiet: Callable[[int], bool]) -> int:
-    """Return the length of the first round with local steps, for a stage that declares only those."""
-    local_steps = 0
-    for step in range(_SEARCHED_STEPS):
-        if is_quiet(step):
-            local_steps += 1
-        elif local_steps:
-            return local_steps + 1
-    return 1
+    """Return the length of a round of a stage that declares only its local steps.
+
+    It is the third that has any, because a warm-up makes the first ones longer or shorter.
+    """
+    rounds = itertools.filterfalse(is_quiet, range(_SEARCHED_STEPS))
+    lengths = (step - previous for previous, step in itertools.pairwise(itertools.chain([-1], rounds)))
+    found = list(itertools.islice((length for length in lengths if length > 1), 3))
+    return found[-1] if found else 1

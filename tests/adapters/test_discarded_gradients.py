@@ -352,3 +352,23 @@ def test_clipping_into_new_tensors_is_no_copy_of_discarded_gradients(rank, n, la
         return model, optimizer, handle
 
     compare_with_clean_loop(rank, start, discard_passes)
+
+
+@on_ranks(2, layout=("plain", "ddp"))
+def test_an_optimizer_that_writes_its_gradients_after_a_closure_is_no_mixing(rank, n, layout):
+    models = []
+    for has_discards in (False, True):
+        model = layouts.build(layout)
+        optimizer = torch.optim.SGD(model.parameters(), LR, momentum=0.9, nesterov=True, foreach=True)
+        layouts.attach(layout, INT2, model, optimizer)
+
+        def evaluate(step, model=model, has_discards=has_discards):
+            model.zero_grad()
+            if has_discards:
+                discard_passes(model, step, rank)
+            compute_loss(model, step, rank).backward()
+
+        for step in range(5):
+            optimizer.step(partial(evaluate, step))
+        models.append(model)
+    assert_close(*models, atol=0)

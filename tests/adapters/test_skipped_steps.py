@@ -4,6 +4,7 @@ import itertools
 import warnings
 from functools import partial
 
+import pytest
 import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
@@ -402,3 +403,17 @@ def test_parts_that_were_saved_a_repeated_step_apart_resume_in_step(rank, n, how
     assert all(map(torch.equal, model.parameters(), weights))
     train(model, optimizer, range(resumed.state["step"], 12))
     assert_equal_on_ranks(model)
+
+
+@on_ranks(4, layout=("hsdp", "nodes"))
+def test_a_replica_is_not_put_together_from_two_saves(rank, n, layout, tmp_path):
+    model, optimizer, handle = start_run(layout, every=8)
+    train(model, optimizer, range(2))
+    save_part(handle, tmp_path)
+    train(model, optimizer, range(2, 5))
+    if rank != 1:
+        save_part(handle, tmp_path)
+    dist.barrier()
+    with pytest.raises(pc.PipelineError, match="is of step"):
+        load_parts(handle, tmp_path)
+    handle.finish()

@@ -154,6 +154,12 @@ def test_the_context_can_be_passed_as_comm(inner):
             out, _, after = await pc.deliver(inner, tree, state["inner"], comm=comm)
             return out, {"inner": after}
 
+    class delegates(pc.Transform):
+        async def update(self, inner, tree, state, comm):
+            return await pc.compress("bf16").update(inner, tree, state, comm=comm)
+
+    with deprecated(r"update\(comm"):
+        assert pc.simulate(delegates()(pc.ring_reduce()), RANKS).trees[0] == 1.5
     with deprecated("context="):
         run = pc.simulate(by_keyword()(pc.parse(inner)), RANKS)
     torch.testing.assert_close(run.trees[0], torch.tensor([1.5]))
@@ -184,3 +190,9 @@ def test_earlier_module_names_serve_imports_and_pickles(path, name):
     assert getattr(importlib.import_module(f"ptcollect.{path}"), name) is getattr(pc, name)
     assert operator.attrgetter(f"{path}.{name}")(pc) is getattr(pc, name)
     assert pickle.loads(f"cptcollect.{path}\n{name}\n.".encode()) is getattr(pc, name)
+
+
+def test_the_peak_of_a_plan_that_0_3_has_pickled():
+    plan = pc.plan("int8", {"w": (64, 64)}, world=4, link=pc.Link("1gbit"))
+    function, (*arguments, _) = plan._estimate_peak.func, plan._estimate_peak.args
+    assert function(*arguments, {None: 4}) == plan.peak_bytes > 0

@@ -108,3 +108,14 @@ def test_a_public_call_refuses_the_options_of_adapters(name):
     for call, *args in [*calls, (pc.sync_grads, scale, model), (pc.sync_params, scale, model)]:
         with pytest.raises(TypeError, match=f"unknown option '{name}'"):
             call(*args, **{name: None})
+
+
+@pytest.mark.parametrize(("warm_up", "is_dense"), [(1, False), (10, False), (6, True)])
+def test_a_warm_up_does_not_change_the_length_of_a_round(warm_up, is_dense):
+    class warms_up(averages_sometimes):
+        def quiet(self, step):
+            if is_dense:
+                return step >= warm_up and (step + 1) % self.interval != 0
+            return step < warm_up or (step - warm_up) % self.interval != 0
+
+    assert pc.chain(warms_up(4), pc.ring_reduce()).period == 4

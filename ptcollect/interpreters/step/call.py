@@ -5,7 +5,7 @@ Both interpreters run this very program, so that a simulated call does all that 
 
 from __future__ import annotations
 
-import itertools
+import operator
 from collections.abc import Coroutine, Mapping
 from dataclasses import dataclass, replace
 from typing import Any
@@ -230,7 +230,7 @@ def _apart(leaves: Leaves) -> bool:
     """Whether no two leaves share memory, so that a donated one can be overwritten while another is read."""
     sizes = [leaf.nbytes if leaf.is_contiguous() else _extent(leaf) for leaf in leaves.values()]
     extents = sorted(zip([leaf.data_ptr() for leaf in leaves.values()], sizes, strict=True))
-    return all(here + extent <= there for (here, extent), (there, _) in itertools.pairwise(extents))
+    return all(map(operator.le, [start + size for start, size in extents], [start for start, _ in extents[1:]]))
 
 
 def _extent(leaf: Tensor) -> int:
