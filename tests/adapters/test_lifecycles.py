@@ -40,6 +40,7 @@ EXAMPLES = {
     "load_before_restart": Program(Setup("diloco"), [STEP, LOAD, RESTART]),
     "discarded_passes": Program(Setup("gradients", "ddp", has_state=True), [STEP, DISCARD, RESTART, DISCARD]),
     "skipped_by_all": Program(Setup("gradients", "fsdp", has_state=True), [STEP, SKIP, STEP]),
+    "skipped_round_after_a_discard": Program(Setup("local_sgd"), [STEP, DISCARD, SKIP]),
     "skipped_round": Program(Setup("diloco"), [STEP, SKIP, DISCARD, SKIP, RESTART]),
     "skip_with_two_optimizers": Program(Setup("diloco", "fsdp", 3, layout="two_reversed"), [STEP, SKIP, STEP]),
     "load_after_a_skip": Program(Setup("diloco", every=4, optimizer="sgd"), [STEP, SKIP, LOAD, Event("reattach")]),

@@ -311,6 +311,15 @@ def test_a_loop_that_counts_only_successful_steps_ends_in_step(rank, n, when, st
     assert handle.state["step"] == steps + (when == "both")  # a skip that all ranks have had stays counted
 
 
+@on_ranks(2)
+def test_a_rank_that_stops_early_after_another_has_skipped_is_still_reported(rank, n):
+    model, optimizer, handle = start_run()
+    function = partial(take_guarded_step, bad={1: [1]})
+    train(model, optimizer, range(7), function)
+    with pytest.raises(pc.TreeMismatchError, match="same number of optimizer steps"):
+        train(model, optimizer, range(7, 12), function) if rank else handle.finish()
+
+
 @on_ranks(4, layout=("hsdp", "nodes"), steps=(6, 7))
 def test_sharded_replicas_that_count_only_successful_steps_end_in_step(rank, n, layout, steps):
     model, optimizer, handle = start_run(layout)

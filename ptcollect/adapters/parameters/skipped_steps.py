@@ -93,7 +93,7 @@ class SkippedSteps:
         self._traffic_before_next_pass: int | None = None
         """The collectives and calls up to the forward pass."""
         self._has_forward = self._had_forward = False  # since the last pass, and before it
-        self._nodes_at_step = count_autograd_nodes()
+        self._nodes_at_step = self._nodes_at_pass = count_autograd_nodes()
         self._certain = self._tentative = 0  # the former is negative if too many have been counted
         self._taken_early = 0  # tentative skips that have been counted
         self._skips = 0  # since the last step
@@ -144,8 +144,8 @@ class SkippedSteps:
         """Whether ``zero_grad`` may come between forward and backward, where the weights must not change."""
         if self._had_forward:
             return self._has_forward
-        nodes_of_skipped_steps = self._skips * min(self._habits.nodes, default=0)
-        return count_autograd_nodes() - self._nodes_at_step > nodes_of_skipped_steps
+        nodes, nodes_of_skipped_steps = count_autograd_nodes(), self._skips * min(self._habits.nodes, default=0)
+        return nodes != self._nodes_at_pass and nodes - self._nodes_at_step > nodes_of_skipped_steps
 
     def take_count(self, *, includes_tentative: bool = False) -> int:
         """Return how many skipped steps have been found since the last call."""
@@ -242,6 +242,7 @@ class SkippedSteps:
             self._traffic_before_pass = self._count_traffic()
         self._had_forward, self._has_forward = self._has_forward, False
         self._passes, self._total_passes = self._passes + 1, self._total_passes + 1
+        self._nodes_at_pass = count_autograd_nodes()
         self._in_pass.clear()
 
     def _settle_skips(self, *, is_silent: bool) -> None:
