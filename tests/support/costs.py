@@ -19,6 +19,7 @@ from torch import Tensor
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
+from ptcollect.kernels.pool import release_idle_blocks
 from tests.support.echo_transport import Posted, echo_group
 
 __all__ = ["Memory", "Posted", "calls", "clear_caches", "echo_group", "memory"]
@@ -92,6 +93,7 @@ def clear_caches() -> None:
     for value in [value for module in modules for value in vars(module).values()]:
         if isinstance(value, _CACHE) and value.cache_parameters()["maxsize"] is not None:
             value.cache_clear()
+    release_idle_blocks()  # each size that the pool has seen costs a call in every allocation
 
 
 def calls(run: Callable[[], object], made_in: str = "") -> int:
