@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
+
+from ptcollect.foundation.value import whole_number
 
 _SEARCHED_STEPS = 100_000
 
@@ -15,6 +18,9 @@ class Schedule:
 
     The transform then gets `quiet`, and `attach` and `plan` know the length of a round. In a step that neither sends
     nor applies anything, it must return its tree and state unchanged, because handles do not call it then.
+
+    Raises:
+        ValueError: a number is out of range.
 
     >>> import ptcollect as pc
     >>> [step for step in range(9) if not pc.Schedule(every=3).is_quiet(step)]
@@ -29,6 +35,10 @@ class Schedule:
     """The number of steps between sending a fragment and applying it."""
     dense: int = 0
     """The number of initial steps that are each a round."""
+
+    def __post_init__(self) -> None:
+        check_rounds("Schedule", self.every, self.fragments, self.delay)
+        whole_number("Schedule(dense=...)", self.dense, least=0)
 
     def find_sent_fragment(self, step: int) -> int | None:
         """Return the fragment that is sent at `step`, or None."""
@@ -57,6 +67,17 @@ class Schedule:
         return min(step, self.dense) + max(step - self.dense, 0) // self.every
 
 
+def check_rounds(caller: str, every: int, fragments: int, delay: int) -> None:
+    """Raise a ValueError unless the `fragments` and their `delay` fit into rounds of `every` steps."""
+    whole_number(f"{caller}(every)", every)
+    whole_number(f"{caller}(fragments=...)", fragments)
+    whole_number(f"{caller}(delay=...)", delay, least=0)
+    if fragments > every:
+        raise ValueError(f"{caller}(fragments=...): expected at most every={every}, got {fragments}")
+    if delay >= every:
+        raise ValueError(f"{caller}(delay=...): expected less than every={every} steps, got {delay}")
+
+
 def measure_period(is_quiet: Callable[[int], bool]) -> int:
     """Return the length of a round of a stage that declares only its local steps.
 
@@ -64,5 +85,7 @@ def measure_period(is_quiet: Callable[[int], bool]) -> int:
     """
     rounds = itertools.filterfalse(is_quiet, range(_SEARCHED_STEPS))
     lengths = (step - previous for previous, step in itertools.pairwise(itertools.chain([-1], rounds)))
-    found = list(itertools.islice((length for length in lengths if length > 1), 3))
-    return found[-1] if found else 1
+    found = [1]
+    with suppress(LookupError):  # `is_quiet` may know only the steps of one run
+        found.extend(itertools.islice((length for length in lengths if length > 1), 3))
+    return found[-1]

@@ -119,3 +119,25 @@ def test_a_warm_up_does_not_change_the_length_of_a_round(warm_up, is_dense):
             return step < warm_up or (step - warm_up) % self.interval != 0
 
     assert pc.chain(warms_up(4), pc.ring_reduce()).period == 4
+
+
+def test_local_steps_from_a_finite_list_have_their_period():
+    class listed(averages_sometimes):
+        def quiet(self, step):
+            return [True, True, False, True, True, False][step]
+
+    assert pc.chain(listed(0), pc.ring_reduce()).period == 3
+
+
+def test_wrong_declarations_are_named():
+    class by_number(passes):
+        round_schedule = 4
+
+    with pytest.raises(ValueError, match=r"Schedule\(every\)"):
+        pc.Schedule(0)
+    with pytest.raises(ValueError, match=r"Schedule\(delay=...\): expected less than every=2"):
+        pc.Schedule(2, delay=5)
+    with pytest.raises(pc.PipelineError, match="round_schedule: expected a Schedule"):
+        _ = pc.chain(by_number(), pc.ring_reduce()).period
+    with pytest.raises(TypeError, match=r"formula=...\): expected a function"):
+        pc.reducer(formula="mean")

@@ -11,9 +11,10 @@ from ptcollect.errors import PipelineError
 from ptcollect.foundation.leaves.dtypes import fractional
 from ptcollect.foundation.leaves.tree import Leaves, sorted_paths
 from ptcollect.foundation.state.layout import State
-from ptcollect.foundation.value import below_one, whole_number
+from ptcollect.foundation.value import below_one
 from ptcollect.stages.comm.context import Context
 from ptcollect.stages.pipeline import Pipeline
+from ptcollect.stages.schedule import check_rounds
 from ptcollect.transforms.parameters.diloco import InnerCall, OuterRounds, choose_keys, compute_messages
 from ptcollect.transforms.parameters.migration import STEPPED
 from ptcollect.transforms.parameters.outer import DEFAULT, check_outer
@@ -71,13 +72,7 @@ def streaming_diloco(
     """
     chosen = DEFAULT if outer is None else outer
     check_outer(chosen)
-    whole_number("streaming_diloco(every)", every)
-    whole_number("streaming_diloco(fragments=...)", fragments)
-    whole_number("streaming_diloco(delay=...)", delay, least=0)
-    if fragments > every:
-        raise ValueError(f"streaming_diloco(fragments=...): expected at most every={every}, got {fragments}")
-    if delay >= every:
-        raise ValueError(f"streaming_diloco(delay=...): expected less than every={every} steps, got {delay}")
+    check_rounds("streaming_diloco", every, fragments, delay)
     below_one("streaming_diloco(alpha=...)", alpha)
     return StreamingDiLoCo(every, fragments, delay, alpha, chosen)
 
