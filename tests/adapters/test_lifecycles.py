@@ -72,6 +72,7 @@ EXAMPLES = {
     "fsdp_in_part_between_shards": Program(Setup("gradients", "fsdp_in_part", between_shards=True), []),
     "nan_step": Program(Setup("diloco_skip_nonfinite", optimizer="sgd"), [STEP, STEP, NAN_STEP]),
     "three_skipped_rounds": Program(Setup("diloco_skip_nonfinite", optimizer="sgd"), [NAN_STEP] * 3),
+    "uneven_steps_after_a_skip": Program(Setup("local_sgd"), [STEP, SKIP, STEP, Event("finish_early", rank=0)]),
     "uneven_steps": Program(Setup("diloco"), [Event("finish_early", rank=0)]),
     "tensor_parallel": Program(Setup("diloco", "tensor_parallel", optimizer="adam"), [STEP] * 4),
     "gpipe_between_replicas": Program(Setup("gradients", "gpipe"), []),

@@ -108,8 +108,8 @@ def _is_defined(event: Event, reference: Reference) -> bool:
             return has_handle and fits and is_settled
         case "finish", _:
             return _can_finish(reference)
-        case "finish_early", _:  # after a skip, it looks like a loop that repeats skipped steps, and raises later
-            return has_handle and has_rounds and not reference.has_skipped
+        case "finish_early", _:
+            return has_handle and has_rounds
         case "remove", _:
             return _can_remove(reference)
         case "reattach", _:

@@ -43,7 +43,7 @@ class Reference:
         """Warnings that the last event must give."""
         self.averaged_at = self.loaded_at = 0
         """The steps of the last `finish`, and of the checkpoint that was loaded last."""
-        self.follows_ordinary_step = self._has_discarded = self.has_skipped = False
+        self.follows_ordinary_step = self._has_discarded = False
         """The former: whether the last step of this attachment had one backward pass."""
         self.saved: tuple[Setup, Rounds, list[dict[str, Any]]] | None = None
 
@@ -177,7 +177,6 @@ class Reference:
 
     def skip_step(self, rank: int) -> None:
         if self.has_rounds:
-            self.has_skipped = True
             self.step(skipping_rank=rank)
 
     def load_weights(self) -> None:

@@ -60,6 +60,7 @@ class Subject:
         self.replica: Replica | None = None
         self.handle: pc.Attachment | None = None
         self._find_handle = lambda: None
+        self._skips = 0
         self._build_run(seed=0)
 
     def apply_event(self, event: Event, seed: int) -> None:
@@ -196,6 +197,7 @@ class Subject:
 
     def skip_step(self, rank: int) -> None:
         """The gradient of `rank` is NaN. Whoever gets NaN clears it in place of a step."""
+        self._skips += self.rank == rank
         self.replica.compute_gradients(1, math.nan if self.rank == rank else 1.0)
         if self.rank == rank or self.setup.method == "gradients":
             self.replica.model.zero_grad()
@@ -215,8 +217,9 @@ class Subject:
     def finish_early(self, rank: int) -> None:
         if self.rank == rank:
             self.finish()
-        else:
-            self.step()
+        else:  # each skip may have been a repeated step, which puts off the error by one step
+            for _ in range(1 + self._skips):
+                self.step()
 
     def save(self) -> None:
         self._saved = self._share_checkpoint(self.group)
