@@ -14,6 +14,7 @@ from torch import Tensor
 from ptcollect.foundation.value import call_cached
 from ptcollect.reducers.formulas import Formula, send_and_record
 from ptcollect.stages.comm.comm import Comm
+from ptcollect.topologies import read
 from ptcollect.topologies.topology import Neighbours, Topology
 
 
@@ -79,4 +80,5 @@ def _mix_encoded(rows: Tensor, comm: Comm, options: Mapping[str, Any]) -> Tensor
     return result
 
 
-MIXING = Formula(_mix, _mix_encoded)
+MIXING: dict[str, Any] = {"consensus": False, "convert": {"topology": read}, "formula": Formula(_mix, _mix_encoded)}
+"""The declarations of a reducer that takes one step with the mixing matrix of its option ``topology``."""
