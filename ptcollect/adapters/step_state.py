@@ -176,8 +176,12 @@ class StepState(StepListener):
         if self._cleared.params and self._cleared.were_mixed(optimizer):
             self._stop_rolling_back()
         if held := select_held(optimizer, self._pending):
-            self._discard([name for name in held if self._pending[name].grad is None])
-            self._note_step(optimizer, held)
+            cleared = [name for name in held if self._pending[name].grad is None]
+            self._discard(cleared)
+            if not self.has_closure:
+                self._note_step(optimizer, held)
+            elif cleared:  # the others stay pending, because the closure may clear them
+                self._release(cleared)
 
     def after_step(self, optimizer: Any) -> None:
         self._cleared.note_step(optimizer)

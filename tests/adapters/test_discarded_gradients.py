@@ -372,3 +372,54 @@ def test_an_optimizer_that_writes_its_gradients_after_a_closure_is_no_mixing(ran
             optimizer.step(partial(evaluate, step))
         models.append(model)
     assert_close(*models, atol=0)
+
+
+@on_ranks(2, kind=("plain", "ddp", "one handle"), by_keyword=(False, True))
+def test_a_gan_whose_closures_clear_the_gradients(rank, n, kind, by_keyword):
+    def step_with_closures(model, optimizers, step, rank):
+        generator, critic = model
+        x = make_batch(model, step, rank)
+
+        def evaluate_critic():
+            critic.zero_grad()
+            (critic(generator(x).detach()).mean() - critic(x + rank + 1).mean()).backward()
+
+        def evaluate_generator():
+            generator.zero_grad()
+            (-critic(generator(x)).mean()).backward()
+
+        for optimizer, closure in zip(optimizers, (evaluate_critic, evaluate_generator), strict=True):
+            optimizer.step(closure=closure) if by_keyword else optimizer.step(closure)
+
+    leafwise, runs, counts = pc.chain(pc.error_feedback(), pc.compress("int2"), pc.ring_reduce()), [], []
+    for function in (take_gan_step, step_with_closures):
+        model = nn.ModuleList(map(DistributedDataParallel, build_gan())) if kind == "ddp" else build_gan()
+        handles = [pc.attach(leafwise, part) for part in ([model] if kind == "one handle" else model)]
+        train(model, build_gan_optimizers(model), range(5), function)
+        runs.append(model)
+        counts.append([handle.state["step"] for handle in handles])
+    assert_close(*runs, atol=0)
+    assert counts[0] == counts[1]
+
+
+class ClearingSGD(torch.optim.Optimizer):
+    """Updates through ``.data``, which no version counter shows, and clears the gradients in its step."""
+
+    def step(self, closure):
+        closure()
+        for param in self.param_groups[0]["params"]:
+            param.data.add_(param.grad, alpha=-LR)
+        self.zero_grad()
+
+
+@on_ranks(2, layout=("plain", "ddp"))
+def test_gradients_that_a_step_uses_after_an_idle_closure_stay_in_the_state(rank, n, layout):
+    expected, optimizer, _ = start_run(layout)
+    train(expected, optimizer, range(5))
+    model = layouts.build(layout)
+    optimizer = ClearingSGD(model.parameters(), {})
+    pc.attach(INT2, model, optimizer)
+    for step in range(5):
+        compute_loss(model, step, rank).backward()
+        optimizer.step(lambda: None)
+    assert_close(model, expected, atol=1e-6)
