@@ -2,12 +2,14 @@
 
 import itertools
 import warnings
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
 import pytest
 import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
+from torch.utils.checkpoint import checkpoint
 
 import ptcollect as pc
 from ptcollect.integrations.parts import load_parts, save_part
@@ -23,6 +25,7 @@ from tests.adapters.replicas import (
     build_sgd,
     compute_loss,
     load,
+    make_batch,
     save_on_first_rank,
     take_step,
     train,
@@ -172,6 +175,36 @@ def test_a_loop_that_logs_in_every_iteration(rank, n, bad, layout):
     model, optimizer, _ = start_run(layout)
     train(model, optimizer, range(13), partial(take_logged_step, log=log))
     assert_close(model, Reference(n, 4, OUTER_LR).train(range(13), take_logged_step).models[rank])
+
+
+@on_ranks(2, kind=("blocks", "blocks, attack", "reentrant", "reentrant, attack", "another thread"))
+def test_a_skip_in_a_step_with_a_larger_graph_runs_its_round_at_once(rank, n, kind):
+    def run_backward(model, step, rank, scale):
+        x = make_batch(model, step, rank).requires_grad_()
+        for block in (model[:2], model[2:]):
+            x = block(x) if kind == "another thread" else checkpoint(block, x, use_reentrant="reentrant" in kind)
+        loss = (x - rank).square().mean() * scale
+        for _ in range(step % 4):
+            loss = loss + 0
+        if kind == "another thread":  # as on a GPU, where autograd has a thread for each device
+            with ThreadPoolExecutor(1) as pool:
+                pool.submit(loss.backward).result()
+        else:
+            loss.backward()
+
+    def take_varying_step(model, optimizer, step, rank):
+        is_bad = (rank, step) == (1, 3)
+        if "attack" in kind:
+            run_backward(model, step + 40, rank, 1)
+            optimizer.zero_grad()
+        run_backward(model, step, rank, torch.nan if is_bad else 1)
+        if not is_bad:
+            optimizer.step()
+        optimizer.zero_grad()
+
+    model, optimizer, _ = start_run()
+    train(model, optimizer, range(9), take_varying_step)
+    assert_close(model, Reference(n, 4, OUTER_LR).train(range(9), take_varying_step).models[rank])
 
 
 def step_without_gradients(model, optimizer, step, rank, is_bad):

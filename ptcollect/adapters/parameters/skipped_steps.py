@@ -31,7 +31,12 @@ from ptcollect.adapters.optimizer_steps import list_parameters
 from ptcollect.adapters.samples import choose_witnesses
 from ptcollect.foundation.compiling import eager
 from ptcollect.foundation.leaves.gradients import are_finite, on_gradient
-from ptcollect.foundation.torch_internals import count_autograd_nodes, count_collectives, graph_task
+from ptcollect.foundation.torch_internals import (
+    count_autograd_nodes,
+    count_collectives,
+    graph_task,
+    when_backward_is_over,
+)
 from ptcollect.interpreters.runtime.control import find_flags
 from ptcollect.interpreters.runtime.engine import count_calls
 
@@ -49,6 +54,13 @@ class _Habits:
         """Whether the ranks communicate between the forward pass and the step."""
         self.nodes: deque[int] = deque(maxlen=_HISTORY)
         """The autograd nodes that steps without a skip have created."""
+        self.clears_in_step = False
+        """Whether such a step has called ``zero_grad`` after a forward pass."""
+
+    @property
+    def may_clear_before_backward(self) -> bool:
+        """Whether ``zero_grad`` may come between a forward pass and its backward pass."""
+        return self.clears_in_step or not self.nodes
 
     @property
     def usual_passes(self) -> int:
@@ -94,6 +106,7 @@ class SkippedSteps:
         """The collectives and calls up to the forward pass."""
         self._has_forward = self._had_forward = False  # since the last pass, and before it
         self._nodes_at_step = self._nodes_at_pass = count_autograd_nodes()
+        self._has_cleared_in_step = False
         self._certain = self._tentative = 0  # the former is negative if too many have been counted
         self._taken_early = 0  # tentative skips that have been counted
         self._skips = 0  # since the last step
@@ -144,6 +157,8 @@ class SkippedSteps:
         """Whether ``zero_grad`` may come between forward and backward, where the weights must not change."""
         if self._had_forward:
             return self._has_forward
+        if not self._habits.may_clear_before_backward:
+            return False
         nodes, nodes_of_skipped_steps = count_autograd_nodes(), self._skips * min(self._habits.nodes, default=0)
         return nodes != self._nodes_at_pass and nodes - self._nodes_at_step > nodes_of_skipped_steps
 
@@ -168,6 +183,7 @@ class SkippedSteps:
             self._learn_habits()
         self._unused, self._passes, self._tentative = {}, 0, 0
         self._skips, self._taken_early, self._nodes_at_step = 0, 0, count_autograd_nodes()
+        self._has_cleared_in_step = False
         is_counted = self._certain < 0
         self._certain += is_counted
         return is_counted
@@ -192,11 +208,13 @@ class SkippedSteps:
         habits.may_vote = self._has_communicated()
         if not self._skips:
             habits.nodes.append(count_autograd_nodes() - self._nodes_at_step)
+            habits.clears_in_step |= self._has_cleared_in_step
         self._collectives_at_step = self._collectives
 
     def note_zero_grad(self, owner: Any) -> bool:
         """Handle the start of ``zero_grad`` of a module or an optimizer, and return whether it shows a skip."""
         earlier = self._tentative
+        self._has_cleared_in_step |= count_autograd_nodes() != self._nodes_at_step
         if self._unused:
             params = owner.parameters() if isinstance(owner, nn.Module) else list_parameters(owner)
             if any(id(param) in self._unused for param in params):
@@ -242,8 +260,12 @@ class SkippedSteps:
             self._traffic_before_pass = self._count_traffic()
         self._had_forward, self._has_forward = self._has_forward, False
         self._passes, self._total_passes = self._passes + 1, self._total_passes + 1
-        self._nodes_at_pass = count_autograd_nodes()
         self._in_pass.clear()
+        if not self._had_forward and self._habits.may_clear_before_backward:
+            when_backward_is_over(self._end_pass)  # checkpointing creates nodes until then
+
+    def _end_pass(self) -> None:
+        self._nodes_at_pass = count_autograd_nodes()
 
     def _settle_skips(self, *, is_silent: bool) -> None:
         """Decide on the tentative skips, now that a new pass begins. `is_silent`: no collective has come between."""
