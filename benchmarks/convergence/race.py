@@ -1,0 +1,116 @@
+"""Real seconds to a held-out loss: a transformer of 1M parameters, from scratch on 2 ranks at 100 Mbit/s; needs root.
+
+Three phases add to results/race.json:
+
+  tune    searches each contender's learning rate, for the fewest batches to the target. Nothing is timed.
+  screen  times a few batches of each contender across the link, which ranks them.
+  final   times one rank alone, plain DDP, and the fastest contenders of torch and of ptcollect, with new seeds.
+
+The first and the last take about 40 minutes each. A seed sets the initial weights and the data order.
+"""
+
+from __future__ import annotations
+
+import argparse
+import math
+from collections.abc import Callable, Iterator, Mapping
+from itertools import product
+from typing import Any
+
+from benchmarks.convergence.race_training import INTERVAL, Contender, train_to_target
+from benchmarks.harness.hooks import launch, read_results, save_result
+
+LINK = "100mbit"
+SEEDS = (1, 2, 3)  # tuning and screening use 0
+FIRST_RATE = 2e-3
+MAX_BATCHES = 1600
+ALONE, DDP = "one rank alone", "plain DDP"
+CONTENDERS = {
+    ALONE: Contender(),
+    DDP: Contender("ddp"),
+    "torch's fp16 hook": Contender("fp16"),
+    "torch's PowerSGD hook, rank 4": Contender("powersgd"),
+    "torch's local SGD, every 10": Contender(averaging_period=10),
+    '`"int4"`': Contender(pipeline="int4"),
+    '`"recipes.diloco(5)"`': Contender(pipeline="recipes.diloco(5)"),
+    '`"recipes.diloco(10)"`': Contender(pipeline="recipes.diloco(10)"),
+}
+TUNED_AS = {"torch's fp16 hook": DDP}  # the same updates, up to rounding
+
+
+def search_rate(compute_cost: Callable[[float], Any], start: float) -> list[tuple[Any, float]]:
+    """Try rates a factor of 2 apart until both neighbors of the best are worse; return (cost, rate), sorted."""
+    trials: dict[int, tuple[Any, float]] = {}
+    best = 0
+    while (index := next((i for i in (best, best - 1, best + 1) if i not in trials), None)) is not None:
+        rate = start * 2**index
+        trials[index] = compute_cost(rate), rate
+        best = min(trials, key=trials.__getitem__)
+    return sorted(trials.values())
+
+
+def run(name: str, rate: float, seed: int, max_batches: int, link: str = LINK) -> dict[str, Any]:
+    contender = CONTENDERS[name]
+    link = link if contender.ranks > 1 else "loopback"
+    return launch(train_to_target, contender, rate, seed, max_batches, ranks=contender.ranks, link=link)
+
+
+def tune(name: str) -> dict[str, Any]:
+    fewest = MAX_BATCHES
+
+    def compute_cost(rate: float) -> tuple[float, float]:
+        """Return the batches to the target and the last loss. A trial stops once it cannot win."""
+        nonlocal fewest
+        result = run(name, rate, 0, fewest, "loopback")
+        fewest = result["batches"]
+        return fewest if result["reached"] else math.inf, result["curve"][-1][-1]
+
+    trials = search_rate(compute_cost, FIRST_RATE)
+    (batches, _), rate = trials[0]
+    return {"rate": rate, "batches": batches, "trials": trials}
+
+
+def screen(name: str, tuned: Mapping[str, Any]) -> dict[str, Any]:
+    """Estimate the seconds to the target, without the first batches: PowerSGD does not compress them."""
+    first, *_, last = run(name, tuned["rate"], 0, 4 * INTERVAL)["curve"]
+    pace = (last[1] - first[1]) / (last[0] - first[0])
+    return {"seconds_per_batch": pace, "seconds": pace * tuned["batches"]}
+
+
+def select_finalists(results: Mapping[str, Any]) -> list[str]:
+    """Return the baselines, and the other contenders of torch and of ptcollect that screened fastest."""
+    ranking = sorted(CONTENDERS.keys() - {ALONE, DDP}, key=lambda name: results[f"{name} / screen"]["seconds"])
+    theirs = next(name for name in ranking if not CONTENDERS[name].pipeline)
+    ours = next(name for name in ranking if CONTENDERS[name].pipeline)
+    return [ALONE, DDP, theirs, ours]
+
+
+def read_tuned(name: str) -> dict[str, Any]:
+    return read_results("race")[f"{TUNED_AS.get(name, name)} / tune"]
+
+
+def run_phase(phase: str, names: list[str], seeds: list[int]) -> Iterator[tuple[str, dict[str, Any]]]:
+    """Yield each result with its key."""
+    if phase == "final":
+        for seed, name in product(seeds, select_finalists(read_results("race"))):
+            if name in names:
+                yield f"{name} / seed {seed}", run(name, read_tuned(name)["rate"], seed, MAX_BATCHES)
+        return
+    for name in names:
+        if phase == "screen":
+            yield f"{name} / screen", screen(name, read_tuned(name))
+        elif name not in TUNED_AS:
+            yield f"{name} / tune", tune(name)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    phases = ["tune", "screen", "final"]
+    parser.add_argument("--phases", nargs="+", choices=phases, default=phases)
+    parser.add_argument("--only", nargs="+", choices=CONTENDERS, default=list(CONTENDERS), metavar="CONTENDER")
+    parser.add_argument("--seeds", nargs="+", type=int, default=SEEDS, help="those of the final")
+    args = parser.parse_args()
+    for phase in args.phases:
+        for key, result in run_phase(phase, args.only, args.seeds):
+            print(key, result, flush=True)
+            save_result("race", key, result)
