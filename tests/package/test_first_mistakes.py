@@ -78,6 +78,8 @@ def test_the_suggested_pipeline_runs(mistake, fix):
         ("bucketize(bucket_size_mb=25)", TypeError, 'bucketize("25MiB")'),
         ("pipeline.init(model.parameters())", TypeError, "dict(model.named_parameters())"),
         ("simulate(pipeline, [model, model])", TypeError, "{name: p.grad for name, p in model.named_parameters()}"),
+        ("simulate(pipeline, model)", TypeError, "[dict(model.named_parameters())] * 2"),
+        ("simulate(pipeline, iter([grads]))", TypeError, "[dict(model.named_parameters())] * 2"),
         ("simulate(pipeline, grads)", TypeError, "simulate(pipeline, [grads, grads])"),
     ],
 )

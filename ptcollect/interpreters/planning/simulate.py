@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Callable, Generator, Mapping, Sequence
+from collections.abc import Callable, Generator, Mapping, Sequence, Sized
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Generic, Literal
@@ -112,6 +112,7 @@ def simulate(
         A `Simulation`.
 
     Raises:
+        TypeError: `trees` is not a list of trees.
         ValueError: `trees` is empty, or the lengths of the arguments do not match.
         PipelineError: the ranks deadlock (the message lists each waiting rank, its peers and its round), or a message
             does not have the length that its receiver expects.
@@ -123,6 +124,11 @@ def simulate(
     {'w': tensor([0.5000, 0.5000])}
     """
     pipeline = read_pipeline("simulate", pipeline, trees, takes="pipeline, trees")
+    if not isinstance(trees, Sized):
+        raise TypeError(
+            f"simulate: expected a list with one tree per rank, got {type(trees).__name__}; for a model on two ranks, "
+            "pass [dict(model.named_parameters())] * 2"
+        )
     n = len(trees)
     shape = dict(axes) if axes is not None else {None: n}
     if n == 0:
