@@ -173,8 +173,7 @@ class StepState(StepListener):
         return True
 
     def before_step(self, optimizer: Any) -> None:
-        if self._cleared.params and self._cleared.were_mixed(optimizer):
-            self._stop_rolling_back()
+        self._check_mixing(optimizer)
         if held := select_held(optimizer, self._pending):
             cleared = [name for name in held if self._pending[name].grad is None]
             self._discard(cleared)
@@ -182,6 +181,9 @@ class StepState(StepListener):
                 self._note_step(optimizer, held)
             elif cleared:  # the others stay pending, because the closure may clear them
                 self._release(cleared)
+
+    def after_closure(self, optimizer: Any) -> None:
+        self._check_mixing(optimizer)
 
     def after_step(self, optimizer: Any) -> None:
         self._cleared.note_step(optimizer)
@@ -228,6 +230,10 @@ class StepState(StepListener):
                 "from now on. A backward pass under no_sync() never enters the state",
                 RuntimeWarning,
             )
+
+    def _check_mixing(self, optimizer: Any) -> None:
+        if self._cleared.params and self._cleared.were_mixed(optimizer):
+            self._stop_rolling_back()
 
     def _stop_rolling_back(self) -> None:
         self.reset(self.current)

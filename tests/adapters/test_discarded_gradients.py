@@ -316,11 +316,18 @@ def write_data(param, copy):
 WRITES = {"data": write_data, "copy_": lambda p, copy: p.grad.copy_(copy), "add_": lambda p, copy: p.grad.add_(copy)}
 
 
-@on_ranks(2, how=(*WRITES, "before backward"), layout=in_turn(["plain", "ddp"]))
-def test_copies_that_are_written_back_in_any_way_are_noticed(rank, n, how, layout):
+STEPS = {
+    "no closure": lambda optimizer, closure: (closure(), optimizer.step()),
+    "closure": lambda optimizer, closure: optimizer.step(closure),
+    "closure by keyword": lambda optimizer, closure: optimizer.step(closure=closure),
+}
+
+
+@on_ranks(2, how=(*WRITES, "before backward"), call=STEPS, layout=in_turn(["plain", "ddp"]))
+def test_copies_that_are_written_back_in_any_way_are_noticed(rank, n, how, call, layout):
     model, optimizer, handle = start_run(layout)
 
-    def take_mixed_step(step):
+    def mix_gradients(step):
         model.zero_grad()
         compute_loss(model, step, rank).backward()
         copies = [(param, param.grad.clone()) for param in model.parameters()]
@@ -330,11 +337,10 @@ def test_copies_that_are_written_back_in_any_way_are_noticed(rank, n, how, layou
         compute_loss(model, 30 + step, rank).neg().backward()
         for param, saved in copies if how in WRITES else ():
             WRITES[how](param, saved)
-        optimizer.step()
 
     with pytest.warns(RuntimeWarning, match="clears gradients and then writes others"):
-        take_mixed_step(0)
-    take_mixed_step(1)
+        STEPS[call](optimizer, partial(mix_gradients, 0))
+    STEPS[call](optimizer, partial(mix_gradients, 1))
     assert handle.state["step"] == 3  # the first pass was rolled back before anything showed
 
 
