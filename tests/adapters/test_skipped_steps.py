@@ -207,6 +207,44 @@ def test_a_skip_in_a_step_with_a_larger_graph_runs_its_round_at_once(rank, n, ki
     assert_close(model, Reference(n, 4, OUTER_LR).train(range(9), take_varying_step).models[rank])
 
 
+@on_ranks(2, bad=(2, 3))
+def test_no_round_runs_between_the_forward_and_backward_passes_of_a_retry(rank, n, bad):
+    def take_retried_step(model, optimizer, step, rank, log=lambda: None):
+        is_bad = (rank, step) == (1, bad)
+        optimizer.zero_grad()
+        (compute_loss(model, step, rank) * (torch.nan if is_bad else 1)).backward()
+        if is_bad:
+            loss = compute_loss(model, step, rank)
+            optimizer.zero_grad()
+            loss.backward()
+        optimizer.step()
+        log()
+
+    model, optimizer, _ = start_run()
+    train(model, optimizer, range(9), partial(take_retried_step, log=log))
+    assert_close(model, Reference(n, 4, OUTER_LR).train(range(9), take_retried_step).models[rank])
+
+
+@on_ranks(2, is_compiled_first=(False, True))
+def test_the_forward_pass_of_a_compiled_ddp_is_seen(rank, n, is_compiled_first):
+    def take_logged_step(model, optimizer, step, rank, log=lambda: None):
+        is_bad = (rank, step) == (1, 5)
+        (compute_loss(model, step, rank) * (torch.nan if is_bad else 1)).backward()
+        if not is_bad:
+            optimizer.step()
+        optimizer.zero_grad()
+        log()
+
+    warnings.filterwarnings("ignore", "The .grad attribute")  # dynamo reads it after a graph break
+    model = layouts.build("ddp")
+    optimizer, compiled = build_sgd(model), torch.compile(model, backend="eager")
+    handle = pc.attach(build_diloco(4), compiled if is_compiled_first else model, optimizer)
+    train(compiled, optimizer, range(7), partial(take_logged_step, log=log))
+    assert handle.state["step"] == 7
+    train(compiled, optimizer, range(7, 9), partial(take_logged_step, log=log))
+    assert_close(model, Reference(n, 4, OUTER_LR).train(range(9), take_logged_step).models[rank])
+
+
 def step_without_gradients(model, optimizer, step, rank, is_bad):
     (compute_loss(model, step, rank) * (torch.nan if is_bad else 1)).backward()
     if is_bad:

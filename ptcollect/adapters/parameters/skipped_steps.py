@@ -22,10 +22,12 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
 from statistics import median_high
+from threading import get_ident
 from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.nn.parallel import DistributedDataParallel
 
 from ptcollect.adapters.optimizer_steps import list_parameters
 from ptcollect.adapters.samples import choose_witnesses
@@ -37,6 +39,7 @@ from ptcollect.foundation.torch_internals import (
     graph_task,
     when_backward_is_over,
 )
+from ptcollect.foundation.torch_internals.models import ddp_uses_python_reducer
 from ptcollect.interpreters.runtime.control import find_flags
 from ptcollect.interpreters.runtime.engine import count_calls
 
@@ -106,6 +109,7 @@ class SkippedSteps:
         """The collectives and calls up to the forward pass."""
         self._has_forward = self._had_forward = False  # since the last pass, and before it
         self._nodes_at_step = self._nodes_at_pass = count_autograd_nodes()
+        self._thread_of_pass = get_ident()
         self._has_cleared_in_step = False
         self._certain = self._tentative = 0  # the former is negative if too many have been counted
         self._taken_early = 0  # tentative skips that have been counted
@@ -157,8 +161,8 @@ class SkippedSteps:
         """Whether ``zero_grad`` may come between forward and backward, where the weights must not change."""
         if self._had_forward:
             return self._has_forward
-        if not self._habits.may_clear_before_backward:
-            return False
+        if self._thread_of_pass != get_ident() and not self._habits.may_clear_before_backward:
+            return False  # a device's thread has run backward, and has counted its own nodes
         nodes, nodes_of_skipped_steps = count_autograd_nodes(), self._skips * min(self._habits.nodes, default=0)
         return nodes != self._nodes_at_pass and nodes - self._nodes_at_step > nodes_of_skipped_steps
 
@@ -261,11 +265,11 @@ class SkippedSteps:
         self._had_forward, self._has_forward = self._has_forward, False
         self._passes, self._total_passes = self._passes + 1, self._total_passes + 1
         self._in_pass.clear()
-        if not self._had_forward and self._habits.may_clear_before_backward:
+        if not self._had_forward:
             when_backward_is_over(self._end_pass)  # checkpointing creates nodes until then
 
     def _end_pass(self) -> None:
-        self._nodes_at_pass = count_autograd_nodes()
+        self._nodes_at_pass, self._thread_of_pass = count_autograd_nodes(), get_ident()
 
     def _settle_skips(self, *, is_silent: bool) -> None:
         """Decide on the tentative skips, now that a new pass begins. `is_silent`: no collective has come between."""
@@ -313,7 +317,8 @@ _watchers: weakref.WeakKeyDictionary[nn.Module, weakref.ref[SkippedSteps]] = wea
 
 
 def _report_forward(module: nn.Module, *_: object) -> None:
-    if not torch.compiler.is_compiling():  # a graph break would cost more than the hook is worth
+    breaks_graph = isinstance(module, DistributedDataParallel) and not ddp_uses_python_reducer(module)
+    if breaks_graph or not torch.compiler.is_compiling():  # a new graph break would cost more than the hook is worth
         _report_eager_forward(module)
 
 
