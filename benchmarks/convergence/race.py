@@ -4,9 +4,9 @@ Three phases add to results/race.json:
 
   tune    searches each contender's learning rate, for the fewest batches to the target. Nothing is timed.
   screen  times a few batches of each contender across the link, which ranks them.
-  final   times one rank alone, plain DDP, and the fastest contenders of torch and of ptcollect, with new seeds.
+  final   times one rank alone, plain DDP, and the fastest hook, local SGD and pipeline, with new seeds.
 
-The first and the last take about 40 minutes each. A seed sets the initial weights and the data order.
+The first takes about 50 minutes, and the last 30. A seed sets the initial weights and the data order.
 """
 
 from __future__ import annotations
@@ -24,16 +24,17 @@ LINK = "100mbit"
 SEEDS = (1, 2, 3)  # tuning and screening use 0
 FIRST_RATE = 2e-3
 MAX_BATCHES = 1600
+PERIODS = (5, 10, 20)  # batches between two rounds
 ALONE, DDP = "one rank alone", "plain DDP"
 CONTENDERS = {
     ALONE: Contender(),
     DDP: Contender("ddp"),
     "torch's fp16 hook": Contender("fp16"),
+    "torch's fp16 hook, accumulating 4": Contender("fp16", accumulation=4),
     "torch's PowerSGD hook, rank 4": Contender("powersgd"),
-    "torch's local SGD, every 10": Contender(averaging_period=10),
+    **{f"torch's local SGD, every {period}": Contender(averaging_period=period) for period in PERIODS},
     '`"int4"`': Contender(pipeline="int4"),
-    '`"recipes.diloco(5)"`': Contender(pipeline="recipes.diloco(5)"),
-    '`"recipes.diloco(10)"`': Contender(pipeline="recipes.diloco(10)"),
+    **{f'`"recipes.diloco({period})"`': Contender(pipeline=f"recipes.diloco({period})") for period in PERIODS},
 }
 TUNED_AS = {"torch's fp16 hook": DDP}  # the same updates, up to rounding
 
@@ -78,11 +79,10 @@ def screen(name: str, tuned: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def select_finalists(results: Mapping[str, Any]) -> list[str]:
-    """Return the baselines, and the other contenders of torch and of ptcollect that screened fastest."""
+    """Return the baselines, and the hook of torch, the local SGD and the pipeline that screened fastest."""
     ranking = sorted(CONTENDERS.keys() - {ALONE, DDP}, key=lambda name: results[f"{name} / screen"]["seconds"])
-    theirs = next(name for name in ranking if not CONTENDERS[name].pipeline)
-    ours = next(name for name in ranking if CONTENDERS[name].pipeline)
-    return [ALONE, DDP, theirs, ours]
+    kinds = ("hook", "averaging_period", "pipeline")
+    return [ALONE, DDP, *(next(name for name in ranking if getattr(CONTENDERS[name], kind)) for kind in kinds)]
 
 
 def read_tuned(name: str) -> dict[str, Any]:

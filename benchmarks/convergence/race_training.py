@@ -29,6 +29,8 @@ class Contender(NamedTuple):
 
     hook: str = ""
     """One of torch's DDP hooks, or "ddp" for none."""
+    accumulation: int = 1
+    """Batches per optimizer step under that hook; only the last one communicates."""
     averaging_period: int = 0
     """That of torch's post-local SGD."""
     pipeline: str = ""
@@ -67,6 +69,10 @@ def train(contender: Contender, model: nn.Module, text: Tensor, rate: float, see
     yield 0
     for number in count(1):
         sequences = batch(text, contender.ranks, BATCH_SIZE, generator)[dist.get_rank()]
+        if number % contender.accumulation:
+            with model.no_sync():
+                model(sequences).backward()
+            continue
         model(sequences).backward()
         optimizer.param_groups[0]["lr"] = rate * min(number / WARMUP, 1)
         optimizer.step()
