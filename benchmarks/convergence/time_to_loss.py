@@ -1,9 +1,8 @@
-"""Step times behind emulated links, for estimates of the time to a target loss; needs root.
+"""Step times behind emulated links, against which `who_wins` checks the advice of `plan`; needs root.
 
-Four ranks train a language model of a million parameters. The target is what DDP has after 400 steps. Time is steps to
-the target, from the curves that `loss_curves.py` has made, times the seconds of a step, which are measured here: four
-processes over gloo with real DDP and real pipelines behind the links of `distant.py`. Forward and backward are sleeps,
-as if an accelerator computed, and DDP sends what is ready while backward goes on. Results are kept beside the curves.
+Four gloo ranks synchronize a language model of a million parameters, with real DDP and real pipelines. Forward and
+backward are sleeps, as if an accelerator computed. The results are kept beside the curves of `loss_curves.py`, which
+give the steps to a loss. `race` measures the time of real training.
 """
 
 from __future__ import annotations
@@ -12,12 +11,11 @@ import argparse
 import itertools
 import json
 import math
-import statistics
 import sys
 import time
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -36,20 +34,9 @@ COMPUTE = 0.05
 """Seconds that a step computes: a third of them forward."""
 MEASURED_LINKS = ("home", "office", "loopback")
 SEEDS = [seed for seed in range(3) if kept("DDP", seed)]
-Exposed: TypeAlias = dict[str, list[float]]
-"""Contender -> seconds of a step beyond its compute, in each repetition."""
 TURNS = 3
 """How often each contender is timed, one after the other; the median counts."""
-ROWS = {
-    # What is shown: whose curve, whose time, and how many steps share an exchange.
-    "DDP float32": ("DDP", "DDP float32", 1),
-    "DDP float16": ("DDP", "DDP float16", 1),
-    "DDP float16, accumulated 4 times": ("DDP, accumulated 4 times", "DDP float16", 4),
-    "DDP float16, accumulated 8 times": ("DDP, accumulated 8 times", "DDP float16", 8),
-    "DDP PowerSGD 4": ("PowerSGD 4", "DDP PowerSGD 4", 1),  # the same algorithm as ours
-    **{name: (name, name, 1) for name in CONTENDERS if not name.startswith("DDP")},
-    "DiLoCo 100, int8": ("DiLoCo 100, int8", "DiLoCo 20, int8", 5),  # the same message, a fifth as often
-}
+TIMED = ("DDP float32", "DDP float16", "DDP PowerSGD 4", *(name for name in CONTENDERS if not name.startswith("DDP")))
 
 
 class Slowly(torch.autograd.Function):
@@ -135,7 +122,7 @@ def rank_main(compute: float, names: Sequence[str], out: Path, start: Sequence[T
     dist.destroy_process_group()
 
 
-def steps_to(name: str) -> list[float]:
+def list_steps_to_target(name: str) -> list[float]:
     """Where the contender's curves cross the target, by a straight line between two points: for each seed the best."""
     found = []
     for seed in SEEDS:
@@ -149,23 +136,12 @@ def steps_to(name: str) -> list[float]:
     return [steps for steps in found if steps < math.inf]
 
 
-def to_target(seconds: Exposed, compute: float = COMPUTE) -> dict[str, tuple[list[float], float, float]]:
-    """By contender: steps with each seed, seconds a step, and seconds to the target; who misses it is left out."""
-    found = {}
-    for title, (curve, timed, shared) in ROWS.items():
-        steps, a_step = steps_to(curve), compute + statistics.median(seconds[timed]) / shared
-        if steps:
-            found[title] = steps, a_step, statistics.median(steps) * a_step
-    return dict(sorted(found.items(), key=lambda row: row[1][2]))
-
-
 def main() -> None:
     """Measure steps behind every link and write the results."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--links", nargs="+", choices=LINKS, default=MEASURED_LINKS)
-    names = list(dict.fromkeys(timed for _, timed, _ in ROWS.values()))
     parser.add_argument(
-        "--only", nargs="+", choices=names, default=names, help="time these; of the others keep what is"
+        "--only", nargs="+", choices=TIMED, default=TIMED, help="time these; of the others keep what is"
     )
     parser.add_argument("--rank", type=Path, help=argparse.SUPPRESS)
     options = parser.parse_args()

@@ -23,6 +23,8 @@ LINES = {
     "low_rank": ("#e69f00", "^"),
 }
 """Color and marker by contender."""
+SPACING = 0.03
+"""The horizontal offset between contenders, which keeps their error bars apart."""
 
 
 def draw_step_times(path: Path) -> None:
@@ -31,11 +33,16 @@ def draw_step_times(path: Path) -> None:
     with mpl.rc_context(STYLE):
         figure = Figure(figsize=(8.5, 4), layout="constrained")
         axes = figure.subplots()
-        for hook in CONTENDERS:
-            seconds = [median(results[link]["seconds"][hook]) for link in REPETITIONS]
+        for index, hook in enumerate(CONTENDERS):
+            samples = [results[link]["seconds"][hook] for link in REPETITIONS]
+            seconds = [median(each) for each in samples]
+            ranges = [(median(each) - min(each), max(each) - median(each)) for each in samples]
             (color, marker), dashes = LINES[hook], "--" if hook in TORCH_HOOKS else "-"
-            axes.plot(titles, seconds, dashes, color=color, marker=marker, label=name_contender(hook).strip("`"))
-        axes.set_title("Fine-tuning distilgpt2 on 2 CPU ranks; lower is better", loc="left")
+            places = [place + SPACING * (index - len(CONTENDERS) // 2) for place in range(len(titles))]
+            axes.plot(places, seconds, dashes, color=color, marker=marker, label=name_contender(hook).strip("`"))
+            axes.errorbar(places, seconds, list(zip(*ranges, strict=True)), fmt="none", color=color, linewidth=1)
+        axes.set_xticks(range(len(titles)), titles)
+        axes.set_title("Fine-tuning distilgpt2 on 2 CPU ranks: median and range; lower is better", loc="left")
         axes.set(xlabel="Link between the ranks", ylabel="Seconds per step (log scale)", yscale="log")
         axes.yaxis.set_major_locator(mpl.ticker.LogLocator(subs=(1, 1.5, 2, 3, 5, 7)))
         axes.yaxis.set_major_formatter("{x:g}")

@@ -1,53 +1,34 @@
-"""The table rows that show the results of `finetune_race`."""
+"""The table rows that show the results of `race`."""
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterator
 from statistics import mean
-from typing import Any
 
-from benchmarks.convergence.finetune_race import (
-    BASELINES,
-    CONTENDERS,
-    FINAL_SEEDS,
-    LIMITS,
-    LINKS,
-    TUNED_AS,
-    name_run,
-    select_finalists,
-)
+from benchmarks.convergence.race import ALONE, CONTENDERS, SEEDS, read_tuned, select_finalists
 from benchmarks.harness.hooks import read_results
 
 
-def format_seconds(run: dict[str, Any] | None, phase: str) -> str:
-    return f"{run['seconds']:.0f}" if run and run["reached"] else f"over {LIMITS[phase]:.0f}"
+def read_finalists(field: str) -> dict[str, list[float]]:
+    """Return `field` of each finalist's runs, by seed."""
+    results = read_results("race")
+    runs = {name: [results[f"{name} / seed {seed}"] for seed in SEEDS] for name in select_finalists(results)}
+    if missed := [name for name in runs if not all(run["reached"] for run in runs[name])]:
+        raise ValueError(f"race: {', '.join(missed)} did not reach the target; raise MAX_BATCHES and run it again")
+    return {name: [run[field] for run in runs[name]] for name in runs}
+
+
+def list_final_rows() -> Iterator[list[str]]:
+    """Yield each finalist's name, mean batches, seconds, and speed relative to one rank."""
+    batches, times = read_finalists("batches"), read_finalists("seconds")
+    for name, seconds in times.items():
+        spread = f"{mean(seconds):.0f} ({min(seconds):.0f} to {max(seconds):.0f})"
+        yield [name, f"{mean(batches[name]):.0f}", spread, f"{mean(times[ALONE]) / mean(seconds):.2f}"]
 
 
 def list_screening_rows() -> Iterator[list[str]]:
-    """Yield each contender's name and code, learning rate, seconds on each link, and peak gigabytes."""
-    results = read_results("finetune_race")
-    for name, contender in CONTENDERS.items():
-        runs = [results.get(name_run(name, "loopback" if name in BASELINES else link, 0)) for link in LINKS]
-        yield [
-            f"{name}<br>`{contender.pipeline}`" if contender.pipeline else name,
-            f"{results[TUNED_AS.get(name, name)]['rate']:.1e}".replace("e-0", "e-"),
-            *(format_seconds(run, "screen") for run in runs),
-            f"{max(run['peak_bytes'] for run in runs if run) / 1e9:.1f}",
-        ]
-
-
-def list_final_rows(link_titles: dict[str, str]) -> Iterator[list[str]]:
-    """Yield each finalist's name, batches and seconds by data order, mean seconds, and speed relative to DDP."""
-    results = read_results("finetune_race")
-    reference = mean(results[name_run("DDP on loopback", "loopback", seed)]["seconds"] for seed in FINAL_SEEDS)
-    for name, link in select_finalists(results):
-        runs = [results[name_run(name, link, seed)] for seed in FINAL_SEEDS]
-        seconds = mean(run["seconds"] if run["reached"] else math.inf for run in runs)
-        yield [
-            name if name in BASELINES else f"{name}, at {link_titles[link]}",
-            ", ".join(str(run["batches"]) for run in runs),
-            ", ".join(format_seconds(run, "final") for run in runs),
-            f"{seconds:.0f}",
-            f"{reference / seconds:.2f}",
-        ]
+    """Yield each contender's name, best learning rate, batches at that rate, milliseconds per batch, and seconds."""
+    for name in CONTENDERS:
+        tuned, screened = read_tuned(name), read_results("race")[f"{name} / screen"]
+        times = [f"{1000 * screened['seconds_per_batch']:.0f}", f"{screened['seconds']:.0f}"]
+        yield [name, f"{tuned['rate']:g}", f"{tuned['batches']}", *times]

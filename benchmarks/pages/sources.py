@@ -21,7 +21,7 @@ SITE_CONTENDERS = ("torchft_16", "float32", "int8")
 TIMINGS = (
     Source("Training step", "link_speed --save"),
     Source("Other models", "fast_links --only steps shapes --save", "steps|shapes"),
-    Source("Time to a target loss", "finetune_race --phases final", "seed [1-9]"),
+    Source("Time to a target loss", "race --phases final", "seed [1-9]"),
     Source(
         "Between sites",
         f"long_links --only distilgpt2 --contenders {' '.join(SITE_CONTENDERS)}",

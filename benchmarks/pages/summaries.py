@@ -5,9 +5,10 @@ from __future__ import annotations
 from statistics import mean, median
 
 from benchmarks.convergence.finetune import COMPARED
-from benchmarks.convergence.finetune_race import BASELINES, FINAL_SEEDS, name_run, select_finalists
+from benchmarks.convergence.race import ALONE, DDP
 from benchmarks.harness.hooks import TORCH_HOOKS, read_results
 from benchmarks.pages.names import LINK_TITLES, name_contender
+from benchmarks.pages.race import list_final_rows, read_finalists
 from benchmarks.pages.sources import SITE_CONTENDERS, list_source_rows
 from benchmarks.pages.tables import format_table
 from benchmarks.sync.link_speed import CONTENDERS, REPETITIONS
@@ -43,19 +44,7 @@ def format_link_speed() -> str:
 
 
 def format_race() -> str:
-    results, rows = read_results("finetune_race"), []
-    for name, link in select_finalists(results):
-        runs = [results[name_run(name, link, seed)] for seed in FINAL_SEEDS]
-        seconds = [run["seconds"] for run in runs]
-        spread = f"{mean(seconds):.0f} ({min(seconds):.0f} to {max(seconds):.0f})"
-        rows.append(
-            [
-                name if name in BASELINES else f"{name}, at {LINK_TITLES[link]}",
-                f"{mean(run['batches'] for run in runs):.0f}",
-                spread if all(run["reached"] for run in runs) else "not reached",
-            ]
-        )
-    return format_table(["Contender", "Batches per rank", "Seconds, mean and range"], rows)
+    return format_table(["Contender", "Steps", "Seconds, mean and range", "Speed"], list_final_rows())
 
 
 def format_sites() -> str:
@@ -126,7 +115,16 @@ def format_goodput() -> str:
 def format_headlines() -> str:
     """The README's table. Each row compares contenders that reach about the same loss."""
     step = {name: median(each) for name, each in read_results("link_speed")["200mbit"]["seconds"].items()}
-    rows = []
+    race = {name: mean(seconds) for name, seconds in read_finalists("seconds").items()}
+    *others, ours = race
+    shown = dict.fromkeys([min(others, key=race.__getitem__), ALONE, DDP])
+    rows = [
+        [
+            "[Training to a loss](docs/benchmarks.md#time-to-a-target-loss) at 100 Mbit/s, from scratch",
+            f"**{race[ours]:.0f} s** with {ours}",
+            "; ".join(f"{race[name]:.0f} s with {name}" for name in shown),
+        ]
+    ]
     for kind, hook, rivals in (
         ("at DDP's loss", "int8", ("fp16", "ddp")),
         ("at a higher loss", "low_rank", ("powersgd",)),

@@ -6,11 +6,12 @@ from collections.abc import Iterable, Sequence
 from statistics import median
 from typing import Any
 
-from benchmarks.convergence.time_to_loss import to_target
+from benchmarks.convergence.contenders import CONTENDERS as SIMULATED
+from benchmarks.convergence.time_to_loss import list_steps_to_target
 from benchmarks.harness.figures import Results, byte_size, ratio
 from benchmarks.harness.hooks import PIPELINES, TORCH_HOOKS, read_results
 from benchmarks.pages import distance
-from benchmarks.pages.race import list_final_rows, list_screening_rows
+from benchmarks.pages.race import list_screening_rows
 from benchmarks.sync import targets
 from benchmarks.sync.plan_accuracy import FLAT, HIERARCHICAL
 
@@ -127,14 +128,14 @@ def format_hierarchical() -> str:
     return format_table(["Pipeline", "Seconds"], ([f"`{run.title}`", f"{run.median:.2f}"] for run in runs))
 
 
-def format_all_estimates() -> str:
-    """Every contender of `time_to_loss`, on every link."""
-    columns = {link: to_target(seconds) for link, seconds in read_results("loss_curves/seconds_a_step").items()}
-    rows = []
-    for method, (steps, _, _) in next(iter(columns.values())).items():
-        spread = f"{median(steps):.0f} ({min(steps):.0f} to {max(steps):.0f})"
-        rows.append([method, spread, *(f"{column[method][-1]:.0f}" for column in columns.values())])
-    return format_table(["Method", "Steps", *columns], rows)
+def format_steps_to_loss() -> str:
+    """The steps that each contender of `loss_curves` needs."""
+    runs = {name: steps for name in SIMULATED if (steps := list_steps_to_target(name))}
+    rows = (
+        [name, f"{median(steps):.0f} ({min(steps):.0f} to {max(steps):.0f})"]
+        for name, steps in sorted(runs.items(), key=lambda run: median(run[1]))
+    )
+    return format_table(["Method", "Steps"], rows)
 
 
 def format_recipes(steps: int) -> str:
@@ -191,9 +192,8 @@ def format_round_memory() -> str:
 
 
 TABLES = {
-    "race_final": lambda: format_table(["Finalist", "Batches", "Seconds", "Mean", "Speed"], list_final_rows(RATES)),
     "race_screening": lambda: format_table(
-        ["Contender", "Learning rate", "1 Gbit/s", "200 Mbit/s", "Peak GB per rank"], list_screening_rows()
+        ["Contender", "Learning rate", "Steps", "Milliseconds per step", "Estimated seconds"], list_screening_rows()
     ),
     "long_link_calls": lambda: distance.format_calls(read_results("long_links")),
     "long_link_plan": lambda: distance.format_plan(read_results("long_links")),
@@ -210,7 +210,7 @@ TABLES = {
     "device_work": format_device_work,
     "collectives": format_collectives,
     "hierarchical": format_hierarchical,
-    "all_estimates": format_all_estimates,
+    "steps_to_loss": format_steps_to_loss,
     "recipes": lambda: format_recipes(1000),
     "long_recipes": lambda: format_recipes(3000),
 }

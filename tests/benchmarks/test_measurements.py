@@ -2,29 +2,41 @@
 
 import math
 import re
+from unittest import mock
 
 import pytest
 import torch
 
 import ptcollect as pc
-from benchmarks.convergence.finetune_race import BASELINES, CONTENDERS, LINKS, name_run, search_rate, select_finalists
+from benchmarks.convergence import race_training
+from benchmarks.convergence.race import ALONE, CONTENDERS, DDP, search_rate, select_finalists
 from benchmarks.pages import distance
 from benchmarks.sync import long_links, plan_accuracy, two_sites
+from tests.adapters.replicas import assert_equal_on_ranks, flatten
 from tests.support.ranks import on_ranks
 
 
-@pytest.mark.parametrize(("best", "trials"), [(1.0, 3), (0.25, 6), (4.0, 7)])
+@pytest.mark.parametrize(("best", "trials"), [(1.0, 3), (0.25, 4), (4.0, 5)])
 def test_the_rate_search_ends_between_two_worse_rates(best, trials):
     rates = [rate for _, rate in search_rate(lambda rate: math.log(rate / best) ** 2, 1.0)]
     assert min(rates) < rates[0] == best < max(rates)
     assert len(rates) == trials
 
 
-def test_a_contender_that_was_stopped_early_is_no_finalist():
-    results = {name_run(name, link, 0): {"reached": False, "seconds": 1} for name in CONTENDERS for link in LINKS}
-    for name, seconds in {"fp16 hook": 9, "DiLoCo, int4": 5, "DiLoCo, int2": 4}.items():
-        results[name_run(name, "1gbit", 0)] = {"reached": True, "seconds": seconds}
-    assert select_finalists(results)[len(BASELINES) :] == [("fp16 hook", "1gbit"), ("DiLoCo, int2", "1gbit")]
+def test_the_finalists_are_the_baselines_and_the_fastest_of_each_kind():
+    fastest = [ALONE, DDP, "torch's fp16 hook", "torch's local SGD, every 20", '`"recipes.diloco(5)"`']
+    results = {f"{name} / screen": {"seconds": 1 if name in fastest else 9} for name in CONTENDERS}
+    assert select_finalists(results) == fastest
+
+
+@on_ranks(2, name=[name for name in CONTENDERS if name != ALONE])
+def test_the_replicas_of_a_race_are_equal_where_they_are_evaluated(rank, n, name):
+    text, model = torch.arange(256, dtype=torch.uint8).repeat(4), race_training.Transformer(0)
+    with mock.patch.object(race_training, "BATCH_SIZE", 1):
+        progress = race_training.train(CONTENDERS[name], model, text, 1e-2, 0)
+        assert [next(progress), next(progress)] == [0, race_training.INTERVAL]
+    assert not torch.equal(flatten(model), flatten(race_training.Transformer(0)))
+    assert_equal_on_ranks(model)
 
 
 @on_ranks(2)

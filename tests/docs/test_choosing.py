@@ -5,8 +5,7 @@ import re
 import pytest
 
 import ptcollect as pc
-from benchmarks.convergence import finetune, finetune_race
-from benchmarks.harness.hooks import read_results
+from benchmarks.convergence import finetune, race
 from benchmarks.pages.summaries import FROM_SCRATCH
 from tests.support.pages import DOCS
 
@@ -21,13 +20,12 @@ def read_recommended(start, end):
 
 def test_the_rows_for_training_from_scratch_were_measured():
     measured = {eval(call, vars(pc) | vars(pc.recipes)) for call in FROM_SCRATCH}
+    measured |= {pc.parse(contender.pipeline) for contender in race.CONTENDERS.values() if contender.pipeline}
     assert read_recommended("**Any training**", "**Fine-tuning**") <= {pc.parse("dense"), *measured}
 
 
 def test_the_rows_for_fine_tuning_were_measured():
-    finalists = finetune_race.select_finalists(read_results("finetune_race"))
-    texts = [finetune_race.CONTENDERS[name].pipeline for name, _ in finalists]
-    texts += [finetune.PIPELINES.get(hook) for hook in finetune.COMPARED]
+    texts = [finetune.PIPELINES.get(hook) for hook in finetune.COMPARED]
     recommended = read_recommended("**Any training**", "**From scratch**")
     recommended |= read_recommended("**Fine-tuning**", "## Similar names")
     assert recommended <= {pc.parse(text) for text in texts if text}

@@ -15,10 +15,11 @@ def test_each_use_in_the_readme_synchronizes(rank: int, n: int):
     page = {}
     exec(re.sub(r"dist\.init_process_group.*", "", block.text), page)
     assert page["grads"]["w"].tolist() == [0.5] * 4
+    inputs = torch.tensor([[-4.0, 1.0, -1.0, 3.0], [2.0, -5.0, 7.0, 5.0]])
     for name in ("ddp", "model"):
-        page[name](torch.arange(4.0) + 2 * rank).sum().backward()
-    assert page["ddp"].module.weight.grad.tolist() == [[1.0, 2.0, 3.0, 4.0]]
-    assert page["model"].weight.grad.tolist() == [[-1.5, -0.5, 0.5, 1.5]]
+        page[name](inputs[rank]).sum().backward()
+    assert page["ddp"].module.weight.grad.tolist() == [[-1.0, -2.0, 3.0, 4.0]]
+    assert page["model"].weight.grad.tolist() == [[-1.0, -1.0, 1.0, 1.0]]
     page["handle"].remove()
 
 
