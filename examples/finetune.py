@@ -78,7 +78,7 @@ def read_documents(path: Path) -> list[str]:
         sys.exit(f"{path} is not UTF-8 or UTF-16 text ({error}); save it as UTF-8")
     if "\0" in text:
         sys.exit(f"{path} is not UTF-8 or UTF-16 text (it has NUL characters); save it as UTF-8")
-    if path.suffix.lower() not in (".jsonl", ".ndjson", ".json"):
+    if not path.name.lower().removesuffix(".txt").endswith((".jsonl", ".ndjson", ".json")):  # Notepad adds .txt
         return [text]
     lines = enumerate(text.split("\n"), start=1)  # splitlines() would also split at U+2028 inside a string
     return [read_text_field(line, f"{path}, line {number}") for number, line in lines if line.strip()]
@@ -92,7 +92,7 @@ def read_text_field(line: str, location: str) -> str:
         record = None
     if not isinstance(record, dict) or not isinstance(record.get("text"), str):
         sys.exit(f'{location}: expected one JSON object per line, such as {{"text": "..."}}, got {line[:80]}')
-    return str(record["text"])
+    return str(record["text"]).encode(errors="replace").decode()  # tokenizers reject half of a surrogate pair
 
 
 def read_sequences(
@@ -125,6 +125,8 @@ def check_checkpoint(checkpoint: str, config: PretrainedConfig) -> None:
     saved = AutoConfig.from_pretrained(checkpoint)
     for key in ("finetuned_from", "model_type", "vocab_size", "hidden_size", "num_hidden_layers"):
         found, expected = getattr(saved, key, None), getattr(config, key, None)
+        if key == "finetuned_from" and found and Path(found).resolve() == Path(config.finetuned_from).resolve():
+            continue
         if found not in (None, expected):
             sys.exit(
                 f"{checkpoint} is from another model: its {key} is {found!r}, not {expected!r}; "
@@ -168,10 +170,13 @@ def main() -> None:
         callbacks=[args.callback],
     )
     if checkpoint and int(checkpoint.rpartition("-")[2]) >= args.steps:  # the Trainer would take one more step
-        summary = f"{checkpoint} needs no more training; raise --steps to continue"
+        summary = f"{checkpoint} needs no more training; raise --steps, or use another --output for a new run"
     else:
         trainer.accelerator.print(f"Resuming from {checkpoint}" if checkpoint else f"Starting from {args.model}")
-        trainer.train(resume_from_checkpoint=checkpoint)
+        try:
+            trainer.train(resume_from_checkpoint=checkpoint)
+        except pc.PipelineError as error:
+            sys.exit(f"--sync {args.sync}: {error}")
         loss = [entry["loss"] for entry in trainer.state.log_history if "loss" in entry][-1]
         metrics = args.callback.handle.metrics()  # of this rank, since the process started
         summary = f"loss {loss:.4f}, sent {metrics['bytes']:,.0f} bytes, waited {metrics['seconds_waited']:.1f} s"

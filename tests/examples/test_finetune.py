@@ -33,6 +33,7 @@ MISTAKES = {
     "text.txt --length 129": "--length 129 is too long: model takes at most 128 tokens",
     "text.txt --model copy --output finished-0": "another model: its finetuned_from is 'model', not 'copy'",
     "text.txt --model wide --output unnamed": "another model: its hidden_size is 16, not 32",
+    "text.txt --sync recipes.diloco(2) --steps 8 --output finished-0": "--sync recipes.diloco(2): ",
 }
 TEXT = "Grüße, “world”\n一二三\u2028四 five\n"
 LINES = 2 * (json.dumps({"id": 1, "text": TEXT}, ensure_ascii=False) + "\r\n\r\n")
@@ -41,7 +42,7 @@ FILES = {
     for encoding in ("utf-8", "utf-16-le", "utf-16-be")
     for mark in ("", "\ufeff")
     for suffix, content in ((".txt", TEXT.replace("\n", "\r\n")), (".jsonl", LINES))
-}
+} | {"notepad.jsonl.txt": LINES.encode()}
 
 
 def run_node(name: str, options: str, node: int, store: dist.Store | None, is_interrupted: bool) -> None:
@@ -100,9 +101,10 @@ def run_cases() -> None:
     for name, data in FILES.items():
         Path(name).write_bytes(data)
         Path(f"{name}.read").write_text(json.dumps(example["read_documents"](Path(name))))
+    Path("surrogate.read").write_text(example["read_text_field"](r'{"text": "cut \ud83d"}', ""))
     run_nodes("alone", "text.txt", 1)
     shutil.copytree("alone-0/checkpoint-6", "finished-0/checkpoint-6")
-    run_nodes("finished", "text.txt --model ./model/", 1)
+    run_nodes("finished", f"text.txt --model {Path('model').resolve()}/", 1)
     run_mistakes()
     Path("text.jsonl").write_text(json.dumps({"text": Path("text.txt").read_text()}), encoding="utf-16")
     run_nodes("codec", "text.jsonl --sync topk(0.05)", 1)
@@ -147,7 +149,11 @@ def test_a_finished_run_is_saved_without_another_step(folder: Path) -> None:
 @pytest.mark.parametrize("name", FILES)
 def test_text_is_read_as_people_save_it(folder: Path, name: str) -> None:
     documents = json.loads((folder / f"{name}.read").read_text())
-    assert documents == [TEXT] * (2 if name.endswith(".jsonl") else 1)
+    assert documents == [TEXT] * (2 if ".jsonl" in name else 1)
+
+
+def test_half_of_a_surrogate_pair_is_replaced(folder: Path) -> None:
+    assert (folder / "surrogate.read").read_text() == "cut ?"
 
 
 def test_json_lines_and_a_bare_codec_train_like_plain_text_on_one_rank(folder: Path) -> None:
