@@ -469,6 +469,12 @@ def test_the_command_says_what_pays(bandwidth, latency, compute, advice):
     assert advice in " ".join(done.output.replace("│", " ").split())
 
 
+def test_the_command_does_not_advise_against_a_fast_pipeline_that_was_not_measured():
+    link = ("--bandwidth", "100mbit", "--compute", "140ms")
+    done = run("--params", "1M", "--world", "2", *link, "--pipelines", "int4,recipes.diloco(10)")
+    assert "were not measured: recipes.diloco(10), int4" in " ".join(done.output.split())
+
+
 def test_what_nobody_has_measured_has_no_price():
     sparse = read_pipeline("sparse_rounds")
     assert steps_to_loss(sparse, 10, 4) == pytest.approx(655 / 400, rel=0.01)  # benchmarks/results/time_to_loss.md
