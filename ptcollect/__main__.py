@@ -15,7 +15,7 @@ def main() -> None:
     import typer
 
     app = typer.Typer(
-        help="Gradient synchronisation for PyTorch: check a launch, measure it, and plan what would pay.",
+        help="Gradient synchronization for PyTorch: check a launch, measure it, and compare pipelines.",
         no_args_is_help=True,
         add_completion=False,
         pretty_exceptions_enable=False,

@@ -103,7 +103,7 @@ def test_pipelines(text: str, pipeline: pc.Pipeline):
         ("dens", "'dens' is not a public name of a stage.*; short names of pipelines are dense, bf16"),
         ("ring_reduce(", "not a Python expression"),
         ("ring_reduce", "ring_reduce is a factory; call it"),
-        ("bucketize()", r"expected a pipeline, got Bucketize; add a reducer: chain\(..., ring_reduce\(\)\)"),
+        ("bucketize()", r"expected a pipeline, got Bucketize; add a reducer: chain\(..., average\(\)\)"),
         ("chain(ring_reduce(), bucketize())", "has no reducer after it"),
         ("ring_reduce(ops='sum')", "ops"),
         ("ring_reduce().__class__", "not a public name"),

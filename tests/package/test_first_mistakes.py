@@ -22,7 +22,7 @@ def evaluate(code):
     model = nn.Linear(2, 2)
     names = {name: getattr(pc, name) for name in pc.__all__}
     names |= {"torch": torch, "grads": GRADS, "model": model, "optimizer": torch.optim.SGD(model.parameters())}
-    return eval(code, names | {"int8": pc.codecs.int8, "pipeline": INT8})
+    return eval(code, names | {"int8": pc.codecs.int8, "pipeline": INT8, "Half": Half})
 
 
 def assert_runs(pipeline):
@@ -33,8 +33,9 @@ def assert_runs(pipeline):
 @pytest.mark.parametrize(
     ("mistake", "fix"),
     [
-        ('compress("int8")(grads)', 'chain(compress("int8"), ring_reduce())'),
-        ('chain(bucketize(), compress("int8"))(grads)', 'chain(chain(bucketize(), compress("int8")), ring_reduce())'),
+        ('compress("int8")(grads)', 'chain(compress("int8"), average())'),
+        ('chain(bucketize(), compress("int8"))(grads)', 'chain(chain(bucketize(), compress("int8")), average())'),
+        ('attach("low_rank(2)", model)', "chain(low_rank(2), average())"),
         ("ring_reduce(grads)", "ring_reduce()"),
         ("scale(grads)", "scale(0.5)"),
         ("compress(grads)", 'chain(compress("bf16"), average())'),
@@ -80,6 +81,10 @@ def test_the_suggested_pipeline_runs(mistake, fix):
         ("simulate(pipeline, [model, model])", TypeError, "{name: p.grad for name, p in model.named_parameters()}"),
         ("simulate(pipeline, model)", TypeError, "[dict(model.named_parameters())] * 2"),
         ("simulate(pipeline, iter([grads]))", TypeError, "[dict(model.named_parameters())] * 2"),
+        ('chain("topk(0.05)", average())', pc.PipelineError, "compress(parse('topk(0.05)'))"),
+        ("chain(Half, average())", pc.PipelineError, "Half()"),
+        ('plan(pipeline, grads, world=2, link="1gbit")', TypeError, "Link('1gbit')"),
+        ('simulate(pipeline, [grads], link="1gbit")', TypeError, "Link('1gbit')"),
         ("simulate(pipeline, grads)", TypeError, "simulate(pipeline, [grads, grads])"),
     ],
 )
@@ -134,6 +139,24 @@ def test_a_transform_without_options_needs_no_dataclass():
     pipeline = pc.chain(Half(), pc.ring_reduce())
     assert repr(pipeline) == "chain(Half(), ring_reduce())"
     assert pc.simulate(pipeline, [torch.ones(1)] * 2).trees[0].item() == 0.5
+
+
+def test_an_update_without_async_is_named():
+    class Plain(pc.Transform):
+        def update(self, inner, tree, state, context):
+            return tree, state
+
+    with pytest.raises(pc.PipelineError, match=r"Plain\(\)\.update .* write `async def update`"):
+        pc.simulate(pc.chain(Plain(), pc.average()), [GRADS, GRADS])
+
+
+def test_a_lossy_stage_without_a_reducer_is_told_of_error_feedback():
+    with pytest.raises(pc.PipelineError, match=r"needs error_feedback\(\) as the first stage"):
+        pc.simulate("low_rank(2)", [GRADS, GRADS])
+
+
+def test_a_recipe_takes_its_reducer_as_text():
+    assert pc.recipes.diloco(reducer="ring_reduce()") == pc.recipes.diloco(reducer=pc.ring_reduce())
 
 
 def test_a_transform_with_options_asks_for_a_dataclass():

@@ -111,7 +111,7 @@ def read_fsdp_pipeline(pipeline: Pipeline | str, model: torch.nn.Module) -> Pipe
     if not pipeline.communicates or not all(reducer.consensus for reducer in pipeline.reducers()):
         raise PipelineError(
             f"sync_fsdp({pipeline!r}, ...): it leaves ranks with different gradients, and replicas need the same on "
-            "all; use a pipeline that reaches consensus, such as ring_reduce()"
+            "all; use a pipeline that reaches consensus, such as average()"
         )
     if not fsdp_modules(model):
         raise TypeError(

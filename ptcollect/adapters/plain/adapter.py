@@ -41,7 +41,7 @@ class PlainAttachment(Attachment):
         if not pipeline.consensus:
             raise PipelineError(
                 f"attach({pipeline!r}, ...): ranks would end with different gradients; use a pipeline that reaches "
-                "consensus, such as ring_reduce(), or sync_grads if some parameters belong to one rank"
+                "consensus, such as average(), or sync_grads if some parameters belong to one rank"
             )
         if any(map(is_dtensor, params.values())) or any(wrapper.kind != "DDP" for wrapper in layout.wrappers):
             raise PipelineError(

@@ -79,7 +79,7 @@ def overlap(
     if not pipeline.consensus:
         raise PipelineError(
             f"overlap({pipeline!r}, ...): ranks would end with different bits, and replicas need the same gradients on "
-            "all ranks; use a pipeline that reaches consensus, such as ring_reduce()"
+            "all ranks; use a pipeline that reaches consensus, such as average()"
         )
     options = {"group": group, "check": check, "loss_scale": loss_scale, "missing": "zeros"}
     Options.read(options)

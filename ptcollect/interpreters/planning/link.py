@@ -274,3 +274,9 @@ def _from_json(content: Any, file: str) -> Link:
     if unused and "ptcollect" not in entries:  # `bench --json` writes its other results beside the link
         warnings.warn(f"{file}: the keys {unused} have no effect; a link has {list(keys)}", stacklevel=5)
     return link
+
+
+def refuse_rate(caller: str, link: object) -> None:
+    """Raise a TypeError if `link` is a bandwidth instead of a `Link`."""
+    if isinstance(link, (str, int, float)):
+        raise TypeError(f"{caller}(link=...): expected a Link, got {link!r}; write link=Link({link!r})")

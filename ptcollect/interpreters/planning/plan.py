@@ -16,7 +16,7 @@ from ptcollect.foundation.leaves.tree import flatten
 from ptcollect.foundation.state.layout import State
 from ptcollect.foundation.value import read_boolean, refuse_text, whole_number
 from ptcollect.interpreters.planning.cluster import Backend, Cluster
-from ptcollect.interpreters.planning.link import Link
+from ptcollect.interpreters.planning.link import Link, refuse_rate
 from ptcollect.interpreters.planning.memory import count_bytes, estimate_peak
 from ptcollect.interpreters.planning.one_rank import NotAlikeError, OneRank
 from ptcollect.interpreters.planning.shapes import ShapeCache, without_values
@@ -162,6 +162,7 @@ def plan(
     ranks = math.prod(shape.values())
     if ranks > _MOST_RANKS:
         raise ValueError(f"plan(world): at most {_MOST_RANKS} ranks can be planned, got {ranks}")
+    refuse_rate("plan", link)
     link.check(ranks)
     tree, cluster = without_values(params), Cluster("plan", pipeline, shape, nodes, backend, link)
     initial, steps = pipeline.init(tree), _choose_steps(pipeline, step)

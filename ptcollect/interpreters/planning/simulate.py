@@ -21,7 +21,7 @@ from ptcollect.foundation.state.layout import State
 from ptcollect.foundation.torch_internals.func import in_transform, suspend_transforms
 from ptcollect.interpreters.planning.clock import Clock, Label, Wait
 from ptcollect.interpreters.planning.cluster import Backend, Cluster
-from ptcollect.interpreters.planning.link import Link
+from ptcollect.interpreters.planning.link import Link, refuse_rate
 from ptcollect.interpreters.planning.network import Network, Waiting, WaitingForAll, WaitingForMail, members
 from ptcollect.interpreters.planning.speed import CodecSpeed, Speeds
 from ptcollect.interpreters.planning.timeline import Span, Timeline
@@ -143,6 +143,7 @@ def simulate(
     if states is None:
         with suspend_transforms():
             states = [pipeline.init(tree, differentiable=False) for tree in trees]
+    refuse_rate("simulate", link)
     network, cluster = Network(), Cluster("simulate", pipeline, shape, nodes, backend, link)
     same = {"loss_scale": loss_scale, "missing": missing, "check": check}
     options = [Options.read({**same, "weight": None if weights is None else weights[r]}) for r in range(n)]

@@ -188,7 +188,7 @@ def members_of(group: Group | None) -> list[Members]:
         return [Unregistered(None, own, own.rank(), tuple(range(own.size())), group)]
     if not dist.is_initialized():
         raise PipelineError(
-            "no process group: torch.distributed is not initialised, so there is nobody to synchronise with; call "
+            "no process group: torch.distributed is not initialized, so there are no ranks to synchronize; call "
             "torch.distributed.init_process_group(...) first (under torchrun: with no arguments), or run n ranks in "
             "this process with ptcollect.simulate(pipeline, trees)"
         )
