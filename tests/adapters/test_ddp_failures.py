@@ -303,7 +303,7 @@ def test_only_consensus_is_accepted(row: Row):
         with pytest.raises(pc.PipelineError, match="ranks would end with different gradients") as caught:
             pc.as_ddp_hook(row.pipeline, model)
         assert repr(row.pipeline) in str(caught.value)
-        assert "ring_reduce()" in str(caught.value)
+        assert "average()" in str(caught.value)
 
 
 @pytest.mark.parametrize(
