@@ -207,12 +207,32 @@ def test_a_skip_in_a_step_with_a_larger_graph_runs_its_round_at_once(rank, n, ki
     assert_close(model, Reference(n, 4, OUTER_LR).train(range(9), take_varying_step).models[rank])
 
 
-@on_ranks(2, bad=(2, 3))
-def test_no_round_runs_between_the_forward_and_backward_passes_of_a_retry(rank, n, bad):
+@on_ranks(2, norms=(1, 20), is_always=(False, True), has_larger_graph=in_turn([False, True, True]))
+def test_operations_after_backward_are_not_taken_for_a_forward_pass(rank, n, norms, is_always, has_larger_graph):
+    def take_logged_step(model, optimizer, step, rank):
+        is_bad = (rank, step) == (1, 3)
+        optimizer.zero_grad()
+        loss = compute_loss(model, step, rank) * (torch.nan if is_bad else 1)
+        for _ in range(step % 4 * has_larger_graph):
+            loss = loss + 0
+        loss.backward()
+        for _ in range(norms if is_always else is_bad):
+            assert model[0].weight.norm().requires_grad
+        optimizer.zero_grad() if is_bad else optimizer.step()
+
+    model, optimizer, _ = start_run()
+    train(model, optimizer, range(9), take_logged_step)
+    assert_close(model, Reference(n, 4, OUTER_LR).train(range(9), take_logged_step).models[rank])
+
+
+@on_ranks(2, bad=(2, 3), norms=(0, 20))
+def test_no_round_runs_between_the_forward_and_backward_passes_of_a_retry(rank, n, bad, norms):
     def take_retried_step(model, optimizer, step, rank, log=lambda: None):
         is_bad = (rank, step) == (1, bad)
         optimizer.zero_grad()
         (compute_loss(model, step, rank) * (torch.nan if is_bad else 1)).backward()
+        for _ in range(norms):
+            model[0].weight.norm()
         if is_bad:
             loss = compute_loss(model, step, rank)
             optimizer.zero_grad()

@@ -17,6 +17,7 @@ last ``zero_grad`` or step stands in for the forward pass, and the number of aut
 
 from __future__ import annotations
 
+import math
 import weakref
 from collections import deque
 from collections.abc import Callable, Sequence
@@ -57,6 +58,8 @@ class _Habits:
         """Whether the ranks communicate between the forward pass and the step."""
         self.nodes: deque[int] = deque(maxlen=_HISTORY)
         """The autograd nodes that steps without a skip have created."""
+        self.nodes_after_backward = 0
+        """Those that the last of them created between backward and the step, as logging does."""
         self.clears_in_step = False
         """Whether such a step has called ``zero_grad`` after a forward pass."""
 
@@ -64,6 +67,12 @@ class _Habits:
     def may_clear_before_backward(self) -> bool:
         """Whether ``zero_grad`` may come between a forward pass and its backward pass."""
         return self.clears_in_step or not self.nodes
+
+    def resembles_forward(self, nodes: int) -> bool:
+        """Return whether that many `nodes` since backward are a forward pass, with or without the usual logging."""
+        logged = self.nodes_after_backward
+        forward = (min(self.nodes) - logged) / self.usual_passes
+        return nodes != logged and any(math.isclose(count, forward, rel_tol=0.25) for count in (nodes, nodes - logged))
 
     @property
     def usual_passes(self) -> int:
@@ -161,9 +170,11 @@ class SkippedSteps:
         """Whether ``zero_grad`` may come between forward and backward, where the weights must not change."""
         if self._had_forward:
             return self._has_forward
-        if self._thread_of_pass != get_ident() and not self._habits.may_clear_before_backward:
-            return False  # a device's thread has run backward, and has counted its own nodes
-        nodes, nodes_of_skipped_steps = count_autograd_nodes(), self._skips * min(self._habits.nodes, default=0)
+        habits, nodes = self._habits, count_autograd_nodes()
+        if not habits.may_clear_before_backward:  # but a retry might
+            is_comparable = self._thread_of_pass == get_ident()  # a device's thread counts its own nodes
+            return is_comparable and habits.resembles_forward(nodes - self._nodes_at_pass)
+        nodes_of_skipped_steps = self._skips * min(habits.nodes, default=0)
         return nodes != self._nodes_at_pass and nodes - self._nodes_at_step > nodes_of_skipped_steps
 
     def take_count(self, *, includes_tentative: bool = False) -> int:
@@ -212,6 +223,7 @@ class SkippedSteps:
         habits.may_vote = self._has_communicated()
         if not self._skips:
             habits.nodes.append(count_autograd_nodes() - self._nodes_at_step)
+            habits.nodes_after_backward = count_autograd_nodes() - self._nodes_at_pass
             habits.clears_in_step |= self._has_cleared_in_step
         self._collectives_at_step = self._collectives
 
