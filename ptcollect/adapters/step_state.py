@@ -182,6 +182,10 @@ class StepState(StepListener):
             elif cleared:  # the others stay pending, because the closure may clear them
                 self._release(cleared)
 
+    @property
+    def watches_closures(self) -> bool:
+        return self._is_active
+
     def after_closure(self, optimizer: Any) -> None:
         self._check_mixing(optimizer)
 
