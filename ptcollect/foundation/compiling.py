@@ -9,6 +9,8 @@ from typing import Any, ParamSpec, TypeVar
 
 import torch
 
+from ptcollect.foundation.torch_internals import skip_frames
+
 P = ParamSpec("P")
 R = TypeVar("R")
 
@@ -36,7 +38,7 @@ def eager_unless(
 
 def _forbid_inlining(function: Callable[P, R]) -> Callable[P, R]:
     vars(function).update(_torchdynamo_disable=True, _torchdynamo_disable_msg=_REASON)
-    return function
+    return skip_frames(function)
 
 
 @_forbid_inlining  # pc.vmap calls it, perhaps in compiled code

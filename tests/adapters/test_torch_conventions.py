@@ -1,7 +1,10 @@
 """The hook's group, compiled autograd, and what `averaged` and checkpoints must leave as it was."""
 
 import copy
+import logging
 from contextlib import contextmanager
+from functools import partial
+from unittest import mock
 
 import pytest
 import torch
@@ -10,8 +13,10 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 import ptcollect as pc
+from tests.adapters import layouts
 from tests.adapters.layouts import record_warnings
 from tests.adapters.replicas import (
+    LR,
     MEAN,
     OUTER_LR,
     Reference,
@@ -24,7 +29,7 @@ from tests.adapters.replicas import (
     train,
 )
 from tests.support import ranks
-from tests.support.ranks import on_ranks
+from tests.support.ranks import in_turn, on_ranks
 
 FEEDBACK = pc.chain(pc.error_feedback(), pc.compress("bf16"), pc.ring_reduce())
 
@@ -61,6 +66,34 @@ def take_compiled_steps(model, optimizer, rank, steps, after_backward=lambda: No
         backward(x, x + (-1) ** rank * (1 + rank / 2))
         after_backward()
         optimizer.step()
+
+
+@on_ranks(2, layout=("plain", "ddp"), kind=("feedback", "diloco"), has_closure=in_turn([False, True, True]))
+def test_a_compiled_step_may_include_backward(rank, n, layout, kind, has_closure):
+    def run(compile_function):
+        model = layouts.build(layout)
+        optimizer = build_sgd(model)
+        handle = pc.attach(FEEDBACK if kind == "feedback" else build_diloco(2), model, optimizer)
+
+        def evaluate(x):
+            optimizer.zero_grad()
+            model(x).square().mean().backward()
+
+        def take_step(x):
+            optimizer.step(partial(evaluate, x)) if has_closure else (evaluate(x), optimizer.step())
+
+        compiled = compile_function(take_step)
+        for step in range(5):
+            compiled(make_batch(model, step, rank))
+        handle.finish()
+        handle.remove()
+        return model
+
+    torch.compiler.reset()
+    with record_warnings(), mock.patch.object(logging.Logger, "callHandlers") as emit:
+        model = run(partial(torch.compile, backend="eager"))
+    assert not [call for call in emit.call_args_list if "recompile_limit" in call.args[0].getMessage()]
+    assert_close(model, run(lambda function: function), atol=0)
 
 
 @contextmanager
@@ -166,3 +199,43 @@ def test_a_checkpoint_gives_the_warning_of_loaded_weights_once(rank, n, gather):
     with pytest.warns(RuntimeWarning, match="weights were loaded without the handle's checkpoint"):
         handle.state_dict(gather=gather)
     train(model, optimizer, [1])
+
+
+class Closure:
+    """Keeps its loss, as Lightning's closure does."""
+
+    def __init__(self, model, step, rank):
+        self.compute_loss, self.loss, self.is_used = partial(compute_loss, model, step, rank), None, False
+
+    def __call__(self):
+        self.loss = self.compute_loss()
+        self.loss.backward()
+
+    def read_loss(self):
+        return self.loss
+
+
+class ClosureSGD(torch.optim.Optimizer):
+    @torch.no_grad()
+    def step(self, closure):
+        assert isinstance(closure, Closure)
+        self.zero_grad()
+        torch.enable_grad()(closure)()
+        assert closure.loss is closure.read_loss() is not None
+        closure.is_used = True
+        for param in self.param_groups[0]["params"]:
+            param -= LR * param.grad
+
+
+@on_ranks(2, kind=("feedback", "diloco"), layout=in_turn(["ddp", "plain"]))
+def test_an_optimizer_can_use_the_attributes_of_its_closure(rank, n, kind, layout):
+    pipeline = FEEDBACK if kind == "feedback" else build_diloco(2)
+    model, expected = layouts.build(layout), layouts.build(layout)
+    optimizer, plain = ClosureSGD(model.parameters(), {}), torch.optim.SGD(expected.parameters(), lr=LR)
+    pc.attach(pipeline, model, optimizer)
+    pc.attach(pipeline, expected, plain)
+    for step in range(4):
+        optimizer.step(closure := Closure(model, step, rank))
+        assert closure.is_used
+    train(expected, plain, range(4))
+    assert_close(model, expected)

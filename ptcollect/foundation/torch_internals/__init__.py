@@ -11,13 +11,15 @@ import operator
 import sys
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import Any
+from typing import Any, TypeVar
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
 
 from ptcollect.errors import PipelineError
+
+F = TypeVar("F", bound=Callable[..., Any])
 
 TESTED = ("2.11", "2.13", "2.14", "2.15", "2.16")
 """Minor versions on which the tests of the core, gloo, DDP, FSDP2 and training loops passed."""
@@ -44,6 +46,16 @@ def _part(name: str, instead: str) -> Any:
         ) from None
 
 
+def skip_frames(function: F) -> F:
+    """Keep the compiler from compiling `function`, and all that it calls, when it is called from outside a graph."""
+    with suppress(AttributeError):  # then the compiler tries, and mostly finds nothing to compile
+        frames: Any = torch._C._dynamo.eval_frame
+        function.__code__ = function.__code__.replace()  # the mark is on the code, which closures share
+        skip = frames._FrameAction.SKIP
+        frames.set_code_exec_strategy(function.__code__, frames._FrameExecStrategy(skip, skip))
+    return function
+
+
 # Autograd -----------------------------------------------------------------------------------------------------------
 
 _AFTER_BACKWARD = "call sync_grads(pipeline, module) after backward instead of a hook or overlap"
@@ -67,7 +79,12 @@ def in_compiled_autograd() -> bool:
 
 def at_end_of_backward(function: Callable[[], Any]) -> None:
     """Have the autograd engine call `function` when the graph task that runs now has ended."""
-    _part("autograd.Variable._execution_engine.queue_callback", _AFTER_BACKWARD)(function)
+    _part("autograd.Variable._execution_engine.queue_callback", _AFTER_BACKWARD)(functools.partial(_call, function))
+
+
+@skip_frames  # a compiled function may call backward
+def _call(function: Callable[[], Any]) -> None:
+    function()
 
 
 def when_backward_is_over(function: Callable[[], Any]) -> None:
