@@ -24,6 +24,9 @@ from transformers import (
     PretrainedConfig,
     PreTrainedTokenizerBase,
     Trainer,
+    TrainerCallback,
+    TrainerControl,
+    TrainerState,
     TrainingArguments,
     default_data_collator,
 )
@@ -134,6 +137,14 @@ def check_checkpoint(checkpoint: str, config: PretrainedConfig) -> None:
             )
 
 
+class LogLastStep(TrainerCallback):
+    """Log the loss at the last step, even between the Trainer's regular logs."""
+
+    def on_step_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: object) -> None:
+        """Ask for a log if training ends here."""
+        control.should_log |= state.global_step >= state.max_steps
+
+
 def main() -> None:
     """Train or resume, save the model, and print what the synchronization cost."""
     args = parse_arguments()
@@ -147,7 +158,7 @@ def main() -> None:
         max_steps=args.steps,
         learning_rate=args.lr,
         per_device_train_batch_size=args.batch_size,
-        logging_steps=min(10, args.steps),
+        logging_steps=10,
         save_steps=args.save_steps,
         save_total_limit=1,
         save_on_each_node=True,  # no shared disk is needed
@@ -167,7 +178,7 @@ def main() -> None:
         train_dataset=sequences,
         data_collator=default_data_collator,  # no padding, so the tokenizer needs no pad token
         processing_class=tokenizer,
-        callbacks=[args.callback],
+        callbacks=[args.callback, LogLastStep()],
     )
     if checkpoint and int(checkpoint.rpartition("-")[2]) >= args.steps:  # the Trainer would take one more step
         summary = f"{checkpoint} needs no more training; raise --steps, or use another --output for a new run"

@@ -105,6 +105,8 @@ def run_cases() -> None:
     run_nodes("alone", "text.txt", 1)
     shutil.copytree("alone-0/checkpoint-6", "finished-0/checkpoint-6")
     run_nodes("finished", f"text.txt --model {Path('model').resolve()}/", 1)
+    shutil.copytree("alone-0/checkpoint-6", "longer-0/checkpoint-6")
+    run_nodes("longer", "text.txt --steps 8", 1)
     run_mistakes()
     Path("text.jsonl").write_text(json.dumps({"text": Path("text.txt").read_text()}), encoding="utf-16")
     run_nodes("codec", "text.jsonl --sync topk(0.05)", 1)
@@ -124,6 +126,12 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def read_weights(output: Path) -> bytes:
     assert (output / "tokenizer.json").exists(), output.with_suffix(".log").read_text()
     return (output / "model.safetensors").read_bytes()
+
+
+def test_a_longer_run_reports_its_own_loss(folder: Path) -> None:
+    entry = json.loads((folder / "longer-0/checkpoint-8/trainer_state.json").read_text())["log_history"][-1]
+    assert entry["step"] == 8
+    assert f"Saved to longer-0: loss {entry['loss']:.4f}," in (folder / "longer-0.log").read_text()
 
 
 @pytest.mark.parametrize(("name", "sends"), [("alone-0", False), ("whole-0", True), ("whole-1", True)])
