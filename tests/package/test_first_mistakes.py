@@ -3,6 +3,7 @@
 import inspect
 import re
 from dataclasses import dataclass
+from pathlib import Path
 
 import pytest
 import torch
@@ -85,6 +86,7 @@ def test_the_suggested_pipeline_runs(mistake, fix):
         ("chain(Half, average())", pc.PipelineError, "Half()"),
         ('plan(pipeline, grads, world=2, link="1gbit")', TypeError, "Link('1gbit')"),
         ('simulate(pipeline, [grads], link="1gbit")', TypeError, "Link('1gbit')"),
+        ('attach(shard("local"), model)', pc.PipelineError, 'chain(shard("local"), ring_reduce(axis="node"))'),
         ("simulate(pipeline, grads)", TypeError, "simulate(pipeline, [grads, grads])"),
     ],
 )
@@ -153,6 +155,12 @@ def test_an_update_without_async_is_named():
 def test_a_lossy_stage_without_a_reducer_is_told_of_error_feedback():
     with pytest.raises(pc.PipelineError, match=r"needs error_feedback\(\) as the first stage"):
         pc.simulate("low_rank(2)", [GRADS, GRADS])
+
+
+@pytest.mark.parametrize("kind", [str, Path])
+def test_a_file_instead_of_a_link_is_told_of_load(kind):
+    with pytest.raises(TypeError, match=r"write link=Link\.load\('link\.json'\)"):
+        pc.plan(INT8, GRADS, world=2, link=kind("link.json"))
 
 
 def test_a_recipe_takes_its_reducer_as_text():

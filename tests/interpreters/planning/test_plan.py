@@ -472,7 +472,7 @@ def test_the_command_says_what_pays(bandwidth, latency, compute, advice):
 def test_the_command_does_not_advise_against_a_fast_pipeline_that_was_not_measured():
     link = ("--bandwidth", "100mbit", "--compute", "140ms")
     done = run("--params", "1M", "--world", "2", *link, "--pipelines", "int4,recipes.diloco(10)")
-    assert "were not measured: recipes.diloco(10), int4" in " ".join(done.output.split())
+    assert "steps that they need: recipes.diloco(10), int4" in " ".join(done.output.split())
 
 
 def test_what_nobody_has_measured_has_no_price():
