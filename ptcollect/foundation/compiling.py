@@ -5,11 +5,10 @@ from __future__ import annotations
 import functools
 import sys
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any, ParamSpec, TypeVar
 
 import torch
-
-from ptcollect.foundation.torch_internals import skip_frames
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -34,6 +33,16 @@ def eager_unless(
 ) -> Callable[[Callable[P, R]], Callable[P, R]]:
     """Like `eager`, but where `can_record` says so the compiler traces `record` in place of the function."""
     return lambda function: _wrap(function, (can_record, record))
+
+
+def skip_frames(function: Callable[P, R]) -> Callable[P, R]:
+    """Keep the compiler from compiling `function`, and all that it calls, when it is called from outside a graph."""
+    with suppress(AttributeError):  # then the compiler tries, and mostly finds nothing to compile
+        frames: Any = torch._C._dynamo.eval_frame
+        function.__code__ = function.__code__.replace()  # the mark is on the code, which closures share
+        skip = frames._FrameAction.SKIP
+        frames.set_code_exec_strategy(function.__code__, frames._FrameExecStrategy(skip, skip))
+    return function
 
 
 def _forbid_inlining(function: Callable[P, R]) -> Callable[P, R]:

@@ -504,7 +504,7 @@ def test_the_page_trains_as_one_process(rank: int, n: int, tmp_path: Path):
 @pytest.mark.parametrize(
     ("pipeline", "message"),
     [
-        (pc.gather_avg(), "leaves ranks with different gradients.*ring_reduce"),
+        (pc.gather_avg(), "leaves ranks with different gradients.*average"),
         (pc.clip_by_value(1.0), "leaves ranks with different gradients"),
         (pc.chain(pc.local_sgd(2), pc.ring_reduce()), "works on parameters.*sync_params"),
         (pc.bucketize(), "expected a pipeline, got Bucketize"),

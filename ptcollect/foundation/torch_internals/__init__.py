@@ -11,15 +11,14 @@ import operator
 import sys
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
 
 from ptcollect.errors import PipelineError
-
-F = TypeVar("F", bound=Callable[..., Any])
+from ptcollect.foundation.compiling import skip_frames
 
 TESTED = ("2.11", "2.13", "2.14", "2.15", "2.16")
 """Minor versions on which the tests of the core, gloo, DDP, FSDP2 and training loops passed."""
@@ -44,16 +43,6 @@ def _part(name: str, instead: str) -> Any:
             f"torch {torch.__version__} has no torch.{name}, on which this rests; {instead}, or install one of the "
             f"versions that were tested: {', '.join(TESTED)}"
         ) from None
-
-
-def skip_frames(function: F) -> F:
-    """Keep the compiler from compiling `function`, and all that it calls, when it is called from outside a graph."""
-    with suppress(AttributeError):  # then the compiler tries, and mostly finds nothing to compile
-        frames: Any = torch._C._dynamo.eval_frame
-        function.__code__ = function.__code__.replace()  # the mark is on the code, which closures share
-        skip = frames._FrameAction.SKIP
-        frames.set_code_exec_strategy(function.__code__, frames._FrameExecStrategy(skip, skip))
-    return function
 
 
 # Autograd -----------------------------------------------------------------------------------------------------------
