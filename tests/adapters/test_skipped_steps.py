@@ -186,9 +186,8 @@ def test_a_skip_in_a_step_with_a_larger_graph_runs_its_round_at_once(rank, n, ki
         loss = (x - rank).square().mean() * scale
         for _ in range(step % 4):
             loss = loss + 0
-        if kind == "another thread":  # as on a GPU, where autograd has a thread for each device
-            with ThreadPoolExecutor(1) as pool:
-                pool.submit(loss.backward).result()
+        if kind == "another thread":
+            run_on_another_thread(loss.backward)
         else:
             loss.backward()
 
@@ -207,42 +206,103 @@ def test_a_skip_in_a_step_with_a_larger_graph_runs_its_round_at_once(rank, n, ki
     assert_close(model, Reference(n, 4, OUTER_LR).train(range(9), take_varying_step).models[rank])
 
 
-@on_ranks(2, norms=(1, 20), is_always=(False, True), has_larger_graph=in_turn([False, True, True]))
-def test_operations_after_backward_are_not_taken_for_a_forward_pass(rank, n, norms, is_always, has_larger_graph):
+METRICS = {
+    "loss": lambda model, output, loss: loss * 4,
+    "accuracy": lambda model, output, loss: output.max(1),
+    "norm": lambda model, output, loss: model[0].weight.norm(),
+    "norms": lambda model, output, loss: torch.stack([param.square().sum() for param in model.parameters()]).sum() / 2,
+}
+
+
+def run_on_another_thread(function):
+    """As on a GPU, where autograd has a thread for each device."""
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(function).result()
+
+
+BACKWARDS = {
+    "plain": lambda loss: loss.backward(),
+    "another thread": lambda loss: run_on_another_thread(loss.backward),
+}
+
+
+@on_ranks(2, metric=METRICS, when=("always", "in the skip"), backward=BACKWARDS)
+def test_metrics_are_not_taken_for_a_forward_pass(rank, n, metric, when, backward):
     def take_logged_step(model, optimizer, step, rank):
-        is_bad = (rank, step) == (1, 3)
+        is_bad, kept = (rank, step) == (1, 3), []
         optimizer.zero_grad()
-        loss = compute_loss(model, step, rank) * (torch.nan if is_bad else 1)
-        for _ in range(step % 4 * has_larger_graph):
-            loss = loss + 0
-        loss.backward()
-        for _ in range(norms if is_always else is_bad):
-            assert model[0].weight.norm().requires_grad
+        output = model(make_batch(model, step, rank))
+        loss = (output - rank).square().mean() * (torch.nan if is_bad else 1)
+        BACKWARDS[backward](loss)
+        if is_bad or when == "always":
+            kept.append(METRICS[metric](model, output, loss))
         optimizer.zero_grad() if is_bad else optimizer.step()
+        kept.append(output.max(1))
 
     model, optimizer, _ = start_run()
     train(model, optimizer, range(9), take_logged_step)
     assert_close(model, Reference(n, 4, OUTER_LR).train(range(9), take_logged_step).models[rank])
 
 
-@on_ranks(2, bad=(2, 3), norms=(0, 20))
-def test_no_round_runs_between_the_forward_and_backward_passes_of_a_retry(rank, n, bad, norms):
+@on_ranks(2)
+def test_a_retained_graph_is_not_taken_for_a_forward_pass(rank, n):
+    def take_retaining_step(model, optimizer, step, rank):
+        is_bad = (rank, step) == (1, 3)
+        loss = compute_loss(model, step, rank) * (torch.nan if is_bad else 1)
+        loss.backward(retain_graph=True)
+        model[0].weight.norm()
+        if not is_bad:
+            optimizer.step()
+        optimizer.zero_grad()
+
+    model, optimizer, _ = start_run()
+    train(model, optimizer, range(9), take_retaining_step)
+    assert_close(model, Reference(n, 4, OUTER_LR).train(range(9), take_retaining_step).models[rank])
+
+
+FORWARDS = {
+    "same": lambda model, x: model(x),
+    "longer": lambda model, x: sum([model(x)] * 30) / 30,
+    "checkpoint": partial(checkpoint, use_reentrant=False),
+    "reentrant": lambda model, x: checkpoint(model, x.requires_grad_(), use_reentrant=True),
+}
+
+
+@on_ranks(2, bad=(2, 3), forward=FORWARDS, backward=BACKWARDS)
+def test_no_round_runs_between_the_forward_and_backward_passes_of_a_retry(rank, n, bad, forward, backward):
     def take_retried_step(model, optimizer, step, rank, log=lambda: None):
         is_bad = (rank, step) == (1, bad)
         optimizer.zero_grad()
-        (compute_loss(model, step, rank) * (torch.nan if is_bad else 1)).backward()
-        for _ in range(norms):
-            model[0].weight.norm()
+        BACKWARDS[backward](compute_loss(model, step, rank) * (torch.nan if is_bad else 1))
         if is_bad:
-            loss = compute_loss(model, step, rank)
+            loss = FORWARDS[forward](model, make_batch(model, step, rank)).square().mean()
             optimizer.zero_grad()
-            loss.backward()
+            BACKWARDS[backward](loss)
         optimizer.step()
         log()
 
     model, optimizer, _ = start_run()
     train(model, optimizer, range(9), partial(take_retried_step, log=log))
     assert_close(model, Reference(n, 4, OUTER_LR).train(range(9), take_retried_step).models[rank])
+
+
+@on_ranks(2, owner=("optimizer", "module"), layout=in_turn(["plain", "ddp"]))
+def test_a_skip_within_a_compiled_step_counts(rank, n, owner, layout):
+    def use_batch(model, optimizer, x):
+        loss = model(x).square().mean()
+        loss.backward()
+        if loss.isfinite():
+            optimizer.step()
+        (optimizer if owner == "optimizer" else model).zero_grad()
+
+    def take_guarded_step(model, optimizer, step, rank, use_batch=use_batch):
+        use_batch(model, optimizer, make_batch(model, step, rank) * (torch.nan if (rank, step) == (1, 3) else 1))
+
+    warnings.simplefilter("ignore")  # of dynamo, on graph breaks
+    torch.compiler.reset()
+    model, optimizer, _ = start_run(layout)
+    train(model, optimizer, range(9), partial(take_guarded_step, use_batch=torch.compile(use_batch, backend="eager")))
+    assert_close(model, Reference(n, 4, OUTER_LR).train(range(9), take_guarded_step).models[rank])
 
 
 @on_ranks(2, is_compiled_first=(False, True))

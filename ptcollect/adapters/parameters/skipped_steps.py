@@ -12,12 +12,11 @@ The last shows only later, so a skip stays tentative until the next gradient, un
 been counted and then proves wrong is made up for by not counting the next step.
 
 Forward passes are seen only on DDP and FSDP2 modules; a hook on any other would keep it from being scripted. There, the
-last ``zero_grad`` or step stands in for the forward pass, and the number of autograd nodes tells whether one has run.
+last ``zero_grad`` or step stands in for the forward pass, and a search for its graph tells whether one has run.
 """
 
 from __future__ import annotations
 
-import math
 import weakref
 from collections import deque
 from collections.abc import Callable, Sequence
@@ -41,6 +40,7 @@ from ptcollect.foundation.torch_internals import (
     when_backward_is_over,
 )
 from ptcollect.foundation.torch_internals.models import ddp_uses_python_reducer
+from ptcollect.foundation.torch_internals.pending_graphs import has_pending_forward
 from ptcollect.interpreters.runtime.control import find_flags
 from ptcollect.interpreters.runtime.engine import count_calls
 
@@ -56,23 +56,6 @@ class _Habits:
         self.has_collectives: deque[bool] = deque(maxlen=_HISTORY)
         self.may_vote = True
         """Whether the ranks communicate between the forward pass and the step."""
-        self.nodes: deque[int] = deque(maxlen=_HISTORY)
-        """The autograd nodes that steps without a skip have created."""
-        self.nodes_after_backward = 0
-        """Those that the last of them created between backward and the step, as logging does."""
-        self.clears_in_step = False
-        """Whether such a step has called ``zero_grad`` after a forward pass."""
-
-    @property
-    def may_clear_before_backward(self) -> bool:
-        """Whether ``zero_grad`` may come between a forward pass and its backward pass."""
-        return self.clears_in_step or not self.nodes
-
-    def resembles_forward(self, nodes: int) -> bool:
-        """Return whether that many `nodes` since backward are a forward pass, with or without the usual logging."""
-        logged = self.nodes_after_backward
-        forward = (min(self.nodes) - logged) / self.usual_passes
-        return nodes != logged and any(math.isclose(count, forward, rel_tol=0.25) for count in (nodes, nodes - logged))
 
     @property
     def usual_passes(self) -> int:
@@ -117,9 +100,8 @@ class SkippedSteps:
         self._traffic_before_next_pass: int | None = None
         """The collectives and calls up to the forward pass."""
         self._has_forward = self._had_forward = False  # since the last pass, and before it
-        self._nodes_at_step = self._nodes_at_pass = count_autograd_nodes()
-        self._thread_of_pass = get_ident()
-        self._has_cleared_in_step = False
+        self._nodes_used, self._thread = count_autograd_nodes(), get_ident()
+        """The autograd nodes of the loop's thread up to the last step or backward pass."""
         self._certain = self._tentative = 0  # the former is negative if too many have been counted
         self._taken_early = 0  # tentative skips that have been counted
         self._skips = 0  # since the last step
@@ -170,12 +152,7 @@ class SkippedSteps:
         """Whether ``zero_grad`` may come between forward and backward, where the weights must not change."""
         if self._had_forward:
             return self._has_forward
-        habits, nodes = self._habits, count_autograd_nodes()
-        if not habits.may_clear_before_backward:  # but a retry might
-            is_comparable = self._thread_of_pass == get_ident()  # a device's thread counts its own nodes
-            return is_comparable and habits.resembles_forward(nodes - self._nodes_at_pass)
-        nodes_of_skipped_steps = self._skips * min(habits.nodes, default=0)
-        return nodes != self._nodes_at_pass and nodes - self._nodes_at_step > nodes_of_skipped_steps
+        return has_pending_forward(since=self._nodes_used if get_ident() == self._thread else 0)
 
     def take_count(self, *, includes_tentative: bool = False) -> int:
         """Return how many skipped steps have been found since the last call."""
@@ -197,8 +174,8 @@ class SkippedSteps:
         if self._passes:
             self._learn_habits()
         self._unused, self._passes, self._tentative = {}, 0, 0
-        self._skips, self._taken_early, self._nodes_at_step = 0, 0, count_autograd_nodes()
-        self._has_cleared_in_step = False
+        self._skips = self._taken_early = 0
+        self._mark_nodes_used()
         is_counted = self._certain < 0
         self._certain += is_counted
         return is_counted
@@ -221,16 +198,11 @@ class SkippedSteps:
             self._early_silent = 0
         habits.passes.append(self._passes)
         habits.may_vote = self._has_communicated()
-        if not self._skips:
-            habits.nodes.append(count_autograd_nodes() - self._nodes_at_step)
-            habits.nodes_after_backward = count_autograd_nodes() - self._nodes_at_pass
-            habits.clears_in_step |= self._has_cleared_in_step
         self._collectives_at_step = self._collectives
 
     def note_zero_grad(self, owner: Any) -> bool:
         """Handle the start of ``zero_grad`` of a module or an optimizer, and return whether it shows a skip."""
         earlier = self._tentative
-        self._has_cleared_in_step |= count_autograd_nodes() != self._nodes_at_step
         if self._unused:
             params = owner.parameters() if isinstance(owner, nn.Module) else list_parameters(owner)
             if any(id(param) in self._unused for param in params):
@@ -278,10 +250,11 @@ class SkippedSteps:
         self._passes, self._total_passes = self._passes + 1, self._total_passes + 1
         self._in_pass.clear()
         if not self._had_forward:
-            when_backward_is_over(self._end_pass)  # checkpointing creates nodes until then
+            when_backward_is_over(self._mark_nodes_used)  # a retained graph would look pending
 
-    def _end_pass(self) -> None:
-        self._nodes_at_pass, self._thread_of_pass = count_autograd_nodes(), get_ident()
+    def _mark_nodes_used(self) -> None:
+        if get_ident() == self._thread:  # a device's thread counts its own nodes
+            self._nodes_used = count_autograd_nodes()
 
     def _settle_skips(self, *, is_silent: bool) -> None:
         """Decide on the tentative skips, now that a new pass begins. `is_silent`: no collective has come between."""
