@@ -23,9 +23,10 @@ def run_at_trace_time(function: F) -> F:
 
 @run_at_trace_time
 def needs_one_graph() -> bool:
-    """Return whether the compiler that is tracing the caller was given ``fullgraph=True``."""
+    """Return whether the compiler that traces the caller would raise at a graph break."""
     try:
-        return bool(_part("_dynamo.symbolic_convert.InstructionTranslator.current_tx", _INSTEAD)().one_graph)
+        translator = _part("_dynamo.symbolic_convert.InstructionTranslator.current_tx", _INSTEAD)()
+        return bool(translator.one_graph or _part("_dynamo.utils._get_error_on_graph_break", _INSTEAD)())
     except (AttributeError, PipelineError):  # graph breaks must keep working; under fullgraph=True they raise
         return False
 
