@@ -250,14 +250,68 @@ def test_a_retained_graph_is_not_taken_for_a_forward_pass(rank, n):
         is_bad = (rank, step) == (1, 3)
         loss = compute_loss(model, step, rank) * (torch.nan if is_bad else 1)
         loss.backward(retain_graph=True)
-        model[0].weight.norm()
-        if not is_bad:
+        total = 4 * loss
+        if total.isfinite():
             optimizer.step()
         optimizer.zero_grad()
 
     model, optimizer, _ = start_run()
     train(model, optimizer, range(9), take_retaining_step)
     assert_close(model, Reference(n, 4, OUTER_LR).train(range(9), take_retaining_step).models[rank])
+
+
+class Product(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx, x, weight):
+        ctx.factors = x, weight  # instead of save_for_backward
+        return x @ weight.T
+
+    @staticmethod
+    def backward(ctx, grad):
+        return grad @ ctx.factors[1], grad.T @ ctx.factors[0]
+
+
+def apply_products(model, x):
+    for layer in model:
+        x = Product.apply(x, layer.weight) + layer.bias if isinstance(layer, torch.nn.Linear) else layer(x)
+    return x
+
+
+@on_ranks(2, kind=("scripted", "function"), clears=("after forward", "in the skip"), backward=BACKWARDS)
+def test_a_forward_pass_that_hides_its_saved_tensors(rank, n, kind, clears, backward):
+    def run(wrap):
+        model, optimizer, _ = start_run()
+        forward = wrap(model)
+        for step in range(12):
+            is_bad = (rank, step) == (1, 7)
+            output = forward(make_batch(model, step, rank))
+            loss = output.square().mean() * (torch.nan if is_bad else 1)
+            if clears == "after forward":
+                optimizer.zero_grad()
+            BACKWARDS[backward](loss)
+            if not is_bad:
+                optimizer.step()
+            if clears == "in the skip":
+                optimizer.zero_grad()
+        return model
+
+    warnings.filterwarnings("ignore", ".*torch.jit.script")
+    wrap = torch.jit.script if kind == "scripted" else lambda model: partial(apply_products, model)
+    assert_close(run(wrap), run(lambda model: model))
+
+
+@on_ranks(2, how=("fullgraph", "error_on_graph_break"))
+def test_zero_grad_breaks_no_graph_where_that_would_raise(rank, n, how):
+    model, _, _ = start_run()
+    compute_loss(model, 0, rank).backward()
+
+    def clear_and_forward(x):
+        model.zero_grad()
+        return model(x)
+
+    with torch._dynamo.error_on_graph_break(how != "fullgraph"):
+        torch.compile(clear_and_forward, backend="eager", fullgraph=how == "fullgraph")(make_batch(model, 1, rank))
+    assert model[0].weight.grad is None
 
 
 FORWARDS = {

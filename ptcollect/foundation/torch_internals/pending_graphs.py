@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import gc
-from collections.abc import Iterator
+from collections.abc import Iterable
 from contextlib import suppress
 from typing import Any
 
@@ -12,8 +12,6 @@ from torch import Tensor
 from torch.autograd.function import BackwardCFunction
 
 from ptcollect.foundation.torch_internals import count_autograd_nodes
-
-_RAW = "_raw_saved_"
 
 
 def has_pending_forward(since: int) -> bool:
@@ -24,9 +22,16 @@ def has_pending_forward(since: int) -> bool:
     if count_autograd_nodes() == since:
         return False
     try:
-        return any(_is_pending(node) for node in _list_output_nodes() if node._sequence_nr() >= since)
+        roots = [node for node in _list_output_nodes() if node._sequence_nr() >= since]
+        saved = {node: _list_saved(node) for node in _collect_graph(roots)}
     except AttributeError:  # this torch does not show saved tensors
         return True
+    freed = {node for node, tensors in saved.items() if tensors is None}
+    used = _collect_graph(freed)
+    layers = {node for node in saved.keys() - used if node._sequence_nr() >= since and _is_layer(node, saved[node])}
+    # A norm of the weights has no layer, and a metric of the outputs builds on freed nodes.
+    graphs = (_collect_graph([root]) for root in roots)
+    return bool(layers) and any(graph & layers and not graph & freed for graph in graphs)
 
 
 def _list_output_nodes() -> list[Any]:
@@ -40,47 +45,36 @@ def _list_output_nodes() -> list[Any]:
     return nodes
 
 
-def _is_pending(root: Any) -> bool:
-    """Return whether the graph has a layer, unlike a norm of weights, and no used node, unlike a metric of outputs."""
-    has_layer = False
-    for node in _iterate_graph(root):
-        try:
-            saved = _list_saved(node)
-        except RuntimeError:  # backward has freed them
-            return False
-        has_layer = has_layer or _is_layer(node, saved)
-    return has_layer
-
-
-def _is_layer(node: Any, saved: list[Any]) -> bool:
+def _is_layer(node: Any, saved: list[Any] | None) -> bool:
     """Return whether `node` combines tensors, and needs one for backward that is not a scalar."""
-    combines = len(node.next_functions) > 1 or isinstance(node, BackwardCFunction)
-    return combines and any(not isinstance(each, Tensor) or each.ndim for each in saved)
+    if isinstance(node, BackwardCFunction) or type(node).__name__ == "CppFunction":
+        return True  # custom and scripted functions can keep tensors out of sight
+    return len(node.next_functions) > 1 and any(not isinstance(each, Tensor) or each.ndim for each in saved or ())
 
 
-def _iterate_graph(root: Any) -> Iterator[Any]:
-    seen, stack = {root}, [root]
+def _collect_graph(roots: Iterable[Any]) -> set[Any]:
+    """Return `roots` and the nodes of all their inputs."""
+    nodes = set(roots)
+    stack = list(nodes)
     while stack:
-        node = stack.pop()
-        yield node
-        inputs = {each for each, _ in node.next_functions if each is not None} - seen
-        seen |= inputs
+        inputs = {node for node, _ in stack.pop().next_functions if node is not None} - nodes
+        nodes |= inputs
         stack += inputs
+    return nodes
 
 
-def _list_saved(node: Any) -> list[Any]:
-    """Return the saved tensors as they are stored, since unpacking would run a checkpoint's forward pass again.
-
-    Raises:
-        RuntimeError: they have been freed.
-    """
+def _list_saved(node: Any) -> list[Any] | None:
+    """Return the saved tensors, or None if backward has freed them. Unpacking them would rerun a checkpoint."""
     saved = []
-    for name in [name for name in dir(node) if name.startswith(_RAW)]:
-        entry = getattr(node, name)
-        if isinstance(entry, tuple):
-            saved += [each.data for each in entry if each is not None]
-        elif entry is not None and entry.data is None:
-            getattr(node, name.removeprefix("_raw"))  # raises if it was freed, and not if it was never needed
-        elif entry is not None:
-            saved.append(entry.data)
+    try:
+        for name in [name for name in dir(node) if name.startswith("_raw_saved_")]:
+            entry = getattr(node, name)
+            if isinstance(entry, tuple):
+                saved += [each.data for each in entry if each is not None]
+            elif entry is not None and entry.data is None:
+                getattr(node, name.removeprefix("_raw"))  # raises if it was freed, and not if it was never needed
+            elif entry is not None:
+                saved.append(entry.data)
+    except RuntimeError:
+        return None
     return [each for each in saved if each is not None]
