@@ -52,6 +52,7 @@ def train(rank):
 def run_cycles(rank, n, cycles, connections):
     os.environ["PTCOLLECT_CONNECTIONS"] = connections
     lives, mapped = Lives(), []
+    torch.ones((), requires_grad=True).backward()  # starts autograd's threads for devices, which never end
     before = count_threads(), count_descriptors(), 0
     for _ in range(cycles):
         lives.begin()
