@@ -157,10 +157,10 @@ def test_a_lossy_stage_without_a_reducer_is_told_of_error_feedback():
         pc.simulate("low_rank(2)", [GRADS, GRADS])
 
 
-@pytest.mark.parametrize("kind", [str, Path])
-def test_a_file_instead_of_a_link_is_told_of_load(kind):
-    with pytest.raises(TypeError, match=r"write link=Link\.load\('link\.json'\)"):
-        pc.plan(INT8, GRADS, world=2, link=kind("link.json"))
+@pytest.mark.parametrize("file", ["link.json", "LINK.JSON", Path("link.json")])
+def test_a_file_instead_of_a_link_is_told_of_load(file):
+    with pytest.raises(TypeError, match=rf"write link=Link\.load\('{file}'\)"):
+        pc.plan(INT8, GRADS, world=2, link=file)
 
 
 def test_a_recipe_takes_its_reducer_as_text():

@@ -278,7 +278,7 @@ def _from_json(content: Any, file: str) -> Link:
 
 def refuse_rate(caller: str, link: object) -> None:
     """Raise a TypeError if `link` is a bandwidth or a file instead of a `Link`."""
-    if isinstance(link, Path) or (isinstance(link, str) and link.endswith(".json")):
+    if isinstance(link, Path) or (isinstance(link, str) and link.lower().endswith(".json")):
         raise TypeError(f"{caller}(link=...): expected a Link, got a file; write link=Link.load({str(link)!r})")
     if isinstance(link, (str, int, float)):
         raise TypeError(f"{caller}(link=...): expected a Link, got {link!r}; write link=Link({link!r})")
