@@ -2,7 +2,7 @@
 
 import copy
 import logging
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from functools import partial
 from unittest import mock
 
@@ -215,6 +215,13 @@ class Closure:
         return self.loss
 
 
+class ScopedClosure(Closure, nullcontext):
+    enter_result = None
+
+    def __len__(self):
+        return 1
+
+
 class ClosureSGD(torch.optim.Optimizer):
     @torch.no_grad()
     def step(self, closure):
@@ -223,19 +230,26 @@ class ClosureSGD(torch.optim.Optimizer):
         torch.enable_grad()(closure)()
         assert closure.loss is closure.read_loss() is not None
         closure.is_used = True
+        assert vars(closure)["loss"] is closure.loss
+        del closure.loss
+        assert copy.copy(closure).is_used
+        if isinstance(closure, ScopedClosure):
+            with closure:
+                assert len(closure) == 1
         for param in self.param_groups[0]["params"]:
             param -= LR * param.grad
 
 
-@on_ranks(2, kind=("feedback", "diloco"), layout=in_turn(["ddp", "plain"]))
-def test_an_optimizer_can_use_the_attributes_of_its_closure(rank, n, kind, layout):
+@on_ranks(2, kind=("feedback", "diloco"), closure_type=(Closure, ScopedClosure), layout=in_turn(["ddp", "plain"]))
+def test_an_optimizer_can_use_the_attributes_of_its_closure(rank, n, kind, closure_type, layout):
     pipeline = FEEDBACK if kind == "feedback" else build_diloco(2)
     model, expected = layouts.build(layout), layouts.build(layout)
     optimizer, plain = ClosureSGD(model.parameters(), {}), torch.optim.SGD(expected.parameters(), lr=LR)
     pc.attach(pipeline, model, optimizer)
     pc.attach(pipeline, expected, plain)
     for step in range(4):
-        optimizer.step(closure := Closure(model, step, rank))
+        optimizer.step(closure := closure_type(model, step, rank))
         assert closure.is_used
+        assert not hasattr(closure, "loss")
     train(expected, plain, range(4))
     assert_close(model, expected)
