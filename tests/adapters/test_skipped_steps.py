@@ -89,6 +89,19 @@ def test_where_the_weights_are_in_use_the_round_waits_for_the_next_step(rank, n,
     assert_equal_on_ranks(model)
 
 
+@on_ranks(2, when=("round", "in a row", "both"))
+def test_a_skip_counts_if_most_parameters_are_unused(rank, n, when):
+    def take_partial_step(model, optimizer, step, rank):
+        first_layer = torch.nn.Sequential(model[0], torch.nn.AdaptiveAvgPool1d(4))
+        take_guarded_step(first_layer, optimizer, step, rank, SKIPS[when])
+
+    model, optimizer, handle = start_run()
+    train(model, optimizer, range(8), take_partial_step)
+    handle.finish()
+    assert handle.state["step"] == 8
+    assert_close(model, Reference(n, 4, OUTER_LR).train(range(8), take_partial_step).models[rank])
+
+
 @on_ranks(4, layout=("hsdp", "nodes"))
 def test_a_replica_skips_as_one(rank, n, layout):
     """Under HSDP only one rank's shard is not finite."""
@@ -298,6 +311,35 @@ def test_a_forward_pass_that_hides_its_saved_tensors(rank, n, kind, clears, back
     warnings.filterwarnings("ignore", ".*torch.jit.script")
     wrap = torch.jit.script if kind == "scripted" else lambda model: partial(apply_products, model)
     assert_close(run(wrap), run(lambda model: model))
+
+
+@on_ranks(2, kind=("scripted", "function"), backward=BACKWARDS)
+def test_a_metric_of_a_used_graph_that_hides_its_saved_tensors(rank, n, kind, backward):
+    def run(wrap):
+        model, optimizer, _ = start_run()
+        forward = wrap(model)
+        for step in range(12):
+            is_bad = (rank, step) == (1, 7)
+            output = forward(make_batch(model, step, rank))
+            loss = output.square().mean() * (torch.nan if is_bad else 1)
+            BACKWARDS[backward](loss)
+            metric = torch.nn.functional.smooth_l1_loss(output, torch.ones_like(output))
+            if not is_bad:
+                optimizer.step()
+            optimizer.zero_grad()
+            assert metric.requires_grad
+        return model
+
+    def hide(model):
+        if kind == "scripted":
+            return torch.jit.script(model)
+        return lambda x: Product.apply(x, model[0].weight)
+
+    def show(model):
+        return model if kind == "scripted" else lambda x: x @ model[0].weight.T
+
+    warnings.filterwarnings("ignore", ".*torch.jit.script")
+    assert_close(run(hide), run(show))
 
 
 @on_ranks(2, how=("fullgraph", "error_on_graph_break"))

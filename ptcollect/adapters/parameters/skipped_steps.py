@@ -85,7 +85,7 @@ class SkippedSteps:
     ) -> None:
         self._ranks, self._list_optimizers, self._list_replica_groups = ranks, list_optimizers, list_replica_groups
         self._params: list[Tensor] = []
-        self._hooks: list[Any] = []
+        self._hooks: dict[int, Any] = {}
         self._habits = _Habits()
         self.is_suspended = False
         """Whether gradients are ignored."""
@@ -117,8 +117,12 @@ class SkippedSteps:
         """Watch the parameters of `leader`."""
         self.stop()
         self._params = list_parameters(leader)
-        hook = partial(_report_gradient, weakref.ref(self))
-        self._hooks = [on_gradient(param, hook) for param in choose_witnesses(self._params, _WITNESSES)]
+        self._add_witnesses(self._params)
+
+    def _add_witnesses(self, params: Sequence[Tensor]) -> None:
+        for param in choose_witnesses(params, _WITNESSES):
+            if id(param) not in self._hooks:
+                self._hooks[id(param)] = on_gradient(param, partial(_report_gradient, weakref.ref(self)))
 
     def watch_forward(self, module: nn.Module) -> Callable[[], None]:
         """Note the forward passes of `module`, and return a function that stops that."""
@@ -129,7 +133,7 @@ class SkippedSteps:
         """Stop watching."""
         self._unused = {}
         while self._hooks:
-            self._hooks.pop().remove()
+            self._hooks.popitem()[1].remove()
 
     def disable(self) -> None:
         """Infer no more skips, because the loop counts only its successful steps."""
@@ -173,6 +177,8 @@ class SkippedSteps:
         self._review_last_skips()
         if self._passes:
             self._learn_habits()
+        elif not self._habits.passes and graph_task() == -1:  # the loop does not use the witnesses
+            self._add_witnesses([param for param in self._params if param.grad is not None])
         self._unused, self._passes, self._tentative = {}, 0, 0
         self._skips = self._taken_early = 0
         self._mark_nodes_used()

@@ -28,6 +28,7 @@ def has_pending_forward(since: int) -> bool:
         return True
     freed = {node for node, tensors in saved.items() if tensors is None}
     used = _collect_graph(freed)
+    freed |= {node for node in filter(_is_opaque, saved) if node in used or node._sequence_nr() < since}
     layers = {node for node in saved.keys() - used if node._sequence_nr() >= since and _is_layer(node, saved[node])}
     # A norm of the weights has no layer, and a metric of the outputs builds on freed nodes.
     graphs = (_collect_graph([root]) for root in roots)
@@ -45,10 +46,15 @@ def _list_output_nodes() -> list[Any]:
     return nodes
 
 
+def _is_opaque(node: Any) -> bool:
+    """Return whether `node` is of a custom or scripted function, which can keep tensors out of sight."""
+    return isinstance(node, BackwardCFunction) or type(node).__name__ == "CppFunction"
+
+
 def _is_layer(node: Any, saved: list[Any] | None) -> bool:
     """Return whether `node` combines tensors, and needs one for backward that is not a scalar."""
-    if isinstance(node, BackwardCFunction) or type(node).__name__ == "CppFunction":
-        return True  # custom and scripted functions can keep tensors out of sight
+    if _is_opaque(node):
+        return True
     return len(node.next_functions) > 1 and any(not isinstance(each, Tensor) or each.ndim for each in saved or ())
 
 
