@@ -1,18 +1,12 @@
 """Under a parameter pipeline, a step that a rank skips for a non-finite gradient counts, and other discards do not."""
 
-import itertools
 import warnings
-from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
-import pytest
 import torch
 import torch.distributed as dist
-import torch.distributed.checkpoint as dcp
-from torch.utils.checkpoint import checkpoint
 
 import ptcollect as pc
-from ptcollect.integrations.parts import load_parts, save_part
 from tests.adapters import layouts
 from tests.adapters.replicas import (
     OUTER_LR,
@@ -30,35 +24,8 @@ from tests.adapters.replicas import (
     take_step,
     train,
 )
+from tests.adapters.skips import log, start_run, take_guarded_step
 from tests.support.ranks import in_turn, on_ranks
-
-
-def clear_gradients(model, optimizer, how):
-    if how == "assignment":
-        for param in model.parameters():
-            param.grad = None
-    elif how == "optimizer":
-        optimizer.zero_grad()
-    else:
-        model.zero_grad(set_to_none=how == "module")
-
-
-def take_guarded_step(model, optimizer, step, rank, bad, how="optimizer", passes=1, between=lambda: None):
-    """The gradient of `rank` is NaN in the steps `bad[rank]`."""
-    is_bad = step in bad.get(rank, ())
-    clear_gradients(model, optimizer, how)
-    for index in range(passes):
-        (compute_loss(model, step + 20 * index, rank) * (torch.nan if is_bad else 1)).backward()
-    between()
-    if not is_bad:
-        optimizer.step()
-
-
-def start_run(layout="plain", every=4):
-    model = layouts.build(layout)
-    optimizer = build_sgd(model)
-    return model, optimizer, layouts.attach(layout, build_diloco(every), model, optimizer)
-
 
 SKIPS = {"first": {1: [0]}, "round": {1: [3]}, "in a row": {0: [2, 3, 4]}, "last": {1: [7]}, "both": {0: [1], 1: [5]}}
 
@@ -152,26 +119,6 @@ def test_ranks_that_agree_before_backward_stay_in_step(rank, n, bad, layout, pas
     assert_equal_on_ranks(model)
 
 
-@on_ranks(2, layout=("plain", "ddp"), bad=((7,), (6, 7)))
-def test_no_round_runs_between_forward_and_backward(rank, n, layout, bad):
-    """Most operations follow zero_grad, although the forward pass precedes it."""
-    model, optimizer, handle = start_run(layout)
-    for step in range(12):
-        loss = compute_loss(model, step, rank)
-        optimizer.zero_grad()
-        for _ in range(20):
-            loss = loss * (torch.nan if rank and step in bad else 1)
-        loss.backward()
-        if loss.isfinite():
-            optimizer.step()
-    assert handle.state["step"] == 12
-    assert_equal_on_ranks(model)
-
-
-def log():
-    dist.all_reduce(torch.ones(1))
-
-
 @on_ranks(2, bad=((3,), (4, 6, 8, 10, 11)), layout=("plain", "ddp"))
 def test_a_loop_that_logs_in_every_iteration(rank, n, bad, layout):
     def take_logged_step(model, optimizer, step, rank, log=lambda: None):
@@ -190,158 +137,6 @@ def test_a_loop_that_logs_in_every_iteration(rank, n, bad, layout):
     assert_close(model, Reference(n, 4, OUTER_LR).train(range(13), take_logged_step).models[rank])
 
 
-@on_ranks(2, kind=("blocks", "blocks, attack", "reentrant", "reentrant, attack", "another thread"))
-def test_a_skip_in_a_step_with_a_larger_graph_runs_its_round_at_once(rank, n, kind):
-    def run_backward(model, step, rank, scale):
-        x = make_batch(model, step, rank).requires_grad_()
-        for block in (model[:2], model[2:]):
-            x = block(x) if kind == "another thread" else checkpoint(block, x, use_reentrant="reentrant" in kind)
-        loss = (x - rank).square().mean() * scale
-        for _ in range(step % 4):
-            loss = loss + 0
-        if kind == "another thread":
-            run_on_another_thread(loss.backward)
-        else:
-            loss.backward()
-
-    def take_varying_step(model, optimizer, step, rank):
-        is_bad = (rank, step) == (1, 3)
-        if "attack" in kind:
-            run_backward(model, step + 40, rank, 1)
-            optimizer.zero_grad()
-        run_backward(model, step, rank, torch.nan if is_bad else 1)
-        if not is_bad:
-            optimizer.step()
-        optimizer.zero_grad()
-
-    model, optimizer, _ = start_run()
-    train(model, optimizer, range(9), take_varying_step)
-    assert_close(model, Reference(n, 4, OUTER_LR).train(range(9), take_varying_step).models[rank])
-
-
-METRICS = {
-    "loss": lambda model, output, loss: loss * 4,
-    "accuracy": lambda model, output, loss: output.max(1),
-    "norm": lambda model, output, loss: model[0].weight.norm(),
-    "norms": lambda model, output, loss: torch.stack([param.square().sum() for param in model.parameters()]).sum() / 2,
-}
-
-
-def run_on_another_thread(function):
-    """As on a GPU, where autograd has a thread for each device."""
-    with ThreadPoolExecutor(1) as pool:
-        pool.submit(function).result()
-
-
-BACKWARDS = {
-    "plain": lambda loss: loss.backward(),
-    "another thread": lambda loss: run_on_another_thread(loss.backward),
-}
-
-
-@on_ranks(2, metric=METRICS, when=("always", "in the skip"), backward=BACKWARDS)
-def test_metrics_are_not_taken_for_a_forward_pass(rank, n, metric, when, backward):
-    def take_logged_step(model, optimizer, step, rank):
-        is_bad, kept = (rank, step) == (1, 3), []
-        optimizer.zero_grad()
-        output = model(make_batch(model, step, rank))
-        loss = (output - rank).square().mean() * (torch.nan if is_bad else 1)
-        BACKWARDS[backward](loss)
-        if is_bad or when == "always":
-            kept.append(METRICS[metric](model, output, loss))
-        optimizer.zero_grad() if is_bad else optimizer.step()
-        kept.append(output.max(1))
-
-    model, optimizer, _ = start_run()
-    train(model, optimizer, range(9), take_logged_step)
-    assert_close(model, Reference(n, 4, OUTER_LR).train(range(9), take_logged_step).models[rank])
-
-
-@on_ranks(2)
-def test_a_retained_graph_is_not_taken_for_a_forward_pass(rank, n):
-    def take_retaining_step(model, optimizer, step, rank):
-        is_bad = (rank, step) == (1, 3)
-        loss = compute_loss(model, step, rank) * (torch.nan if is_bad else 1)
-        loss.backward(retain_graph=True)
-        total = 4 * loss
-        if total.isfinite():
-            optimizer.step()
-        optimizer.zero_grad()
-
-    model, optimizer, _ = start_run()
-    train(model, optimizer, range(9), take_retaining_step)
-    assert_close(model, Reference(n, 4, OUTER_LR).train(range(9), take_retaining_step).models[rank])
-
-
-class Product(torch.autograd.Function):
-    @staticmethod
-    def forward(ctx, x, weight):
-        ctx.factors = x, weight  # instead of save_for_backward
-        return x @ weight.T
-
-    @staticmethod
-    def backward(ctx, grad):
-        return grad @ ctx.factors[1], grad.T @ ctx.factors[0]
-
-
-def apply_products(model, x):
-    for layer in model:
-        x = Product.apply(x, layer.weight) + layer.bias if isinstance(layer, torch.nn.Linear) else layer(x)
-    return x
-
-
-@on_ranks(2, kind=("scripted", "function"), clears=("after forward", "in the skip"), backward=BACKWARDS)
-def test_a_forward_pass_that_hides_its_saved_tensors(rank, n, kind, clears, backward):
-    def run(wrap):
-        model, optimizer, _ = start_run()
-        forward = wrap(model)
-        for step in range(12):
-            is_bad = (rank, step) == (1, 7)
-            output = forward(make_batch(model, step, rank))
-            loss = output.square().mean() * (torch.nan if is_bad else 1)
-            if clears == "after forward":
-                optimizer.zero_grad()
-            BACKWARDS[backward](loss)
-            if not is_bad:
-                optimizer.step()
-            if clears == "in the skip":
-                optimizer.zero_grad()
-        return model
-
-    warnings.filterwarnings("ignore", ".*torch.jit.script")
-    wrap = torch.jit.script if kind == "scripted" else lambda model: partial(apply_products, model)
-    assert_close(run(wrap), run(lambda model: model))
-
-
-@on_ranks(2, kind=("scripted", "function"), backward=BACKWARDS)
-def test_a_metric_of_a_used_graph_that_hides_its_saved_tensors(rank, n, kind, backward):
-    def run(wrap):
-        model, optimizer, _ = start_run()
-        forward = wrap(model)
-        for step in range(12):
-            is_bad = (rank, step) == (1, 7)
-            output = forward(make_batch(model, step, rank))
-            loss = output.square().mean() * (torch.nan if is_bad else 1)
-            BACKWARDS[backward](loss)
-            metric = torch.nn.functional.smooth_l1_loss(output, torch.ones_like(output))
-            if not is_bad:
-                optimizer.step()
-            optimizer.zero_grad()
-            assert metric.requires_grad
-        return model
-
-    def hide(model):
-        if kind == "scripted":
-            return torch.jit.script(model)
-        return lambda x: Product.apply(x, model[0].weight)
-
-    def show(model):
-        return model if kind == "scripted" else lambda x: x @ model[0].weight.T
-
-    warnings.filterwarnings("ignore", ".*torch.jit.script")
-    assert_close(run(hide), run(show))
-
-
 @on_ranks(2, how=("fullgraph", "error_on_graph_break"))
 def test_zero_grad_breaks_no_graph_where_that_would_raise(rank, n, how):
     model, _, _ = start_run()
@@ -354,32 +149,6 @@ def test_zero_grad_breaks_no_graph_where_that_would_raise(rank, n, how):
     with torch._dynamo.error_on_graph_break(how != "fullgraph"):
         torch.compile(clear_and_forward, backend="eager", fullgraph=how == "fullgraph")(make_batch(model, 1, rank))
     assert model[0].weight.grad is None
-
-
-FORWARDS = {
-    "same": lambda model, x: model(x),
-    "longer": lambda model, x: sum([model(x)] * 30) / 30,
-    "checkpoint": partial(checkpoint, use_reentrant=False),
-    "reentrant": lambda model, x: checkpoint(model, x.requires_grad_(), use_reentrant=True),
-}
-
-
-@on_ranks(2, bad=(2, 3), forward=FORWARDS, backward=BACKWARDS)
-def test_no_round_runs_between_the_forward_and_backward_passes_of_a_retry(rank, n, bad, forward, backward):
-    def take_retried_step(model, optimizer, step, rank, log=lambda: None):
-        is_bad = (rank, step) == (1, bad)
-        optimizer.zero_grad()
-        BACKWARDS[backward](compute_loss(model, step, rank) * (torch.nan if is_bad else 1))
-        if is_bad:
-            loss = FORWARDS[forward](model, make_batch(model, step, rank)).square().mean()
-            optimizer.zero_grad()
-            BACKWARDS[backward](loss)
-        optimizer.step()
-        log()
-
-    model, optimizer, _ = start_run()
-    train(model, optimizer, range(9), partial(take_retried_step, log=log))
-    assert_close(model, Reference(n, 4, OUTER_LR).train(range(9), take_retried_step).models[rank])
 
 
 @on_ranks(2, owner=("optimizer", "module"), layout=in_turn(["plain", "ddp"]))
@@ -527,149 +296,3 @@ def test_a_checkpoint_right_after_a_skip_holds_it(rank, n, last):
     load(saved, handle)
     train(model, optimizer, range(last + 1, 8), function)
     assert_close(model, Reference(n, 4, OUTER_LR).train(range(8), function).models[rank])
-
-
-def train_until(model, optimizer, steps, rank, bad, after_step=lambda step: None):
-    """Count only successful steps. The gradient of `rank` is NaN in its iterations `bad[rank]`."""
-    step = 0
-    for iteration in itertools.count():
-        optimizer.zero_grad()
-        loss = compute_loss(model, iteration, rank) * (torch.nan if iteration in bad.get(rank, ()) else 1)
-        loss.backward()
-        if loss.isfinite():
-            optimizer.step()
-            step += 1
-            after_step(step)
-        if step == steps:
-            return
-
-
-REPEATS = {"once": {1: [1]}, "round": {1: [3]}, "twice": {1: [1, 5]}, "both": {0: [2], 1: [0, 1]}}
-
-
-@on_ranks(2, when=REPEATS, steps=(6, 7, 8), end=("finish", "state_dict"), layout=in_turn(["plain", "ddp"]))
-def test_a_loop_that_counts_only_successful_steps_ends_in_step(rank, n, when, steps, end, layout):
-    model, optimizer, handle = start_run(layout)
-    train_until(model, optimizer, steps, rank, REPEATS[when])
-    getattr(handle, end)()
-    handle.finish()
-    assert_equal_on_ranks(model)
-    handle.state_dict()
-    assert handle.state["step"] == steps + (when == "both")  # a skip that all ranks have had stays counted
-
-
-@on_ranks(2)
-def test_a_rank_that_stops_early_after_another_has_skipped_is_still_reported(rank, n):
-    model, optimizer, handle = start_run()
-    function = partial(take_guarded_step, bad={1: [1]})
-    train(model, optimizer, range(7), function)
-    with pytest.raises(pc.TreeMismatchError, match="same number of optimizer steps"):
-        train(model, optimizer, range(7, 12), function) if rank else handle.finish()
-
-
-@on_ranks(4, layout=("hsdp", "nodes"), steps=(6, 7))
-def test_sharded_replicas_that_count_only_successful_steps_end_in_step(rank, n, layout, steps):
-    model, optimizer, handle = start_run(layout)
-    train_until(model, optimizer, steps, rank, {2: [1], 3: [1]})
-    handle.finish()
-    handle.state_dict()
-    assert handle.state["step"] == steps
-    assert_equal_on_ranks(model)
-
-
-@on_ranks(2, bad=([7], [7, 8], [5, 8]), every=(1, 4))
-def test_a_step_that_is_repeated_after_its_round_has_run_counts_once(rank, n, bad, every):
-    model, optimizer, handle = start_run(every=every)
-    train_until(model, optimizer, 16, rank, {1: bad}, lambda step: log())
-    assert handle.state["step"] == 16
-    assert_equal_on_ranks(model)
-
-
-@on_ranks(2, bad=(0, 6), index=(0, 1))
-def test_a_micro_batch_that_was_taken_for_a_step_is_taken_back(rank, n, bad, index):
-    """It is dropped in the first step, or right after a short one."""
-
-    def take_logged_step(model, optimizer, step, rank, log=lambda: None):
-        for each in range(1 if step == 5 else 3):
-            is_bad = (step, each, rank) == (bad, index, 1)
-            (compute_loss(model, step + each, rank) * (torch.nan if is_bad else 1)).backward()
-            if is_bad:
-                optimizer.zero_grad()
-        optimizer.step()
-        optimizer.zero_grad()
-        if step % 5 == 4:
-            log()
-
-    model, optimizer, handle = start_run(every=5)
-    train(model, optimizer, range(12), partial(take_logged_step, log=log))
-    assert handle.state["step"] == 12
-    assert_close(model, Reference(n, 5, OUTER_LR).train(range(12), take_logged_step).models[rank])
-
-
-@on_ranks(2, bad=([0], [1], [2], [0, 2]))
-def test_a_step_that_is_repeated_before_the_loop_is_known_counts_once(rank, n, bad):
-    model, optimizer, handle = start_run(every=5)
-    train_until(model, optimizer, 10, rank, {1: bad}, lambda step: log())
-    assert handle.state["step"] == 10
-    assert_equal_on_ranks(model)
-
-
-@on_ranks(2)
-def test_a_skip_stays_counted_if_a_later_step_has_more_passes(rank, n):
-    def function(model, optimizer, step, rank):
-        take_guarded_step(model, optimizer, step, rank, {1: [5]}, passes=2 if step % 4 == 3 else 1)
-
-    model, optimizer, _ = start_run()
-    train(model, optimizer, range(12), function)
-    assert_close(model, Reference(n, 4, OUTER_LR).train(range(12), function).models[rank])
-
-
-@on_ranks(2, steps=(10, 11, 12, 13, 15), end=in_turn(["finish", "state_dict"]))
-def test_a_fragment_that_was_sent_a_step_early_is_taken_back(rank, n, steps, end):
-    model = layouts.build("plain")
-    optimizer = build_sgd(model)
-    handle = pc.attach(pc.chain(pc.streaming_diloco(8, fragments=2, delay=2), pc.ring_reduce()), model, optimizer)
-    train_until(model, optimizer, steps, rank, {1: [1]})
-    getattr(handle, end)()
-    handle.state_dict()
-    assert handle.state["step"] == steps + (steps == 13)  # step 13 applies a fragment, which cannot be undone
-    train(model, optimizer, range(handle.state["step"], 24))
-    assert handle.state["step"] == 24
-    handle.finish()
-    assert_equal_on_ranks(model)
-
-
-@on_ranks(2, how=("dcp", "parts"))
-def test_parts_that_were_saved_a_repeated_step_apart_resume_in_step(rank, n, how, tmp_path):
-    model, optimizer, handle = start_run()
-    train_until(model, optimizer, 6, rank, {1: [1]})
-    weights = [param.detach().clone() for param in model.parameters()]
-    if how == "dcp":
-        dcp.save({"sync": handle.state_dict(gather=False)}, checkpoint_id=tmp_path)
-    else:
-        save_part(handle, tmp_path)
-    dist.barrier()
-    model, optimizer, resumed = start_run()
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
-        dcp.load({"sync": resumed}, checkpoint_id=tmp_path) if how == "dcp" else load_parts(resumed, tmp_path)
-    said = torch.tensor([sum("local steps [6, 7]" in str(each.message) for each in caught)])
-    dist.all_reduce(said)
-    assert said >= 1
-    assert all(map(torch.equal, model.parameters(), weights))
-    train(model, optimizer, range(resumed.state["step"], 12))
-    assert_equal_on_ranks(model)
-
-
-@on_ranks(4, layout=("hsdp", "nodes"))
-def test_a_replica_is_not_put_together_from_two_saves(rank, n, layout, tmp_path):
-    model, optimizer, handle = start_run(layout, every=8)
-    train(model, optimizer, range(2))
-    save_part(handle, tmp_path)
-    train(model, optimizer, range(2, 5))
-    if rank != 1:
-        save_part(handle, tmp_path)
-    dist.barrier()
-    with pytest.raises(pc.PipelineError, match="is of step"):
-        load_parts(handle, tmp_path)
-    handle.finish()
