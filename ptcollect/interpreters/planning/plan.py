@@ -163,6 +163,8 @@ def plan(
     if ranks > _MOST_RANKS:
         raise ValueError(f"plan(world): at most {_MOST_RANKS} ranks can be planned, got {ranks}")
     refuse_rate("plan", link)
+    if not isinstance(link, Link):
+        raise TypeError(f'plan(link=...): expected a Link, got {link!r}; write, for example, link=Link("1gbit")')
     link.check(ranks)
     tree, cluster = without_values(params), Cluster("plan", pipeline, shape, nodes, backend, link)
     initial, steps = pipeline.init(tree), _choose_steps(pipeline, step)
@@ -216,7 +218,8 @@ def _each_rank(
     """Simulate all ranks."""
     n, axes = cluster.size, None if None in cluster.shape else cluster.shape
     where: dict[str, Any] = {"axes": axes, "link": link, "nodes": cluster.labels, "backend": cluster.backend}
-    run = simulate(pipeline, [tree] * n, [state] * n, check=check, codec_speed=speed, **where)
+    with ShapeCache():
+        run = simulate(pipeline, [tree] * n, [state] * n, check=check, codec_speed=speed, **where)
     assert run.seconds is not None  # noqa: S101
     assert run.stages is not None  # noqa: S101
     last = max(range(n), key=run.seconds.__getitem__)

@@ -47,7 +47,8 @@ def test_cached_layouts_are_those_of_torch():
         assert [(torch.ones(()) * factor).item() for factor in (2, 3)] == [2, 3]
 
 
-def test_equal_layers_are_computed_once():
+@pytest.mark.parametrize("every_rank", [False, True])
+def test_equal_layers_are_computed_once(every_rank):
     calls = []
 
     class Recorder(TorchFunctionMode):
@@ -58,7 +59,7 @@ def test_equal_layers_are_computed_once():
     def count_products(layers):
         calls.clear()
         with Recorder():
-            cost = pc.plan(pc.parse("diloco"), [(64,)] * layers, world=4, link=pc.Link("1gbit"), every_rank=False)
+            cost = pc.plan("diloco", [(64,)] * layers, world=4, link=pc.Link("1gbit"), every_rank=every_rank)
             assert cost.peak_bytes
         return calls.count(torch.Tensor.mul)
 
