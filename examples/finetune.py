@@ -187,7 +187,10 @@ def main() -> None:
         try:
             trainer.train(resume_from_checkpoint=checkpoint)
         except pc.PipelineError as error:
-            sys.exit(f"--sync {args.sync}: {error}")
+            fix = (
+                f"\nIf {checkpoint} is from another pipeline, use another --output, or resume with the original --sync"
+            )
+            sys.exit(f"--sync {args.sync}: {error}{fix if checkpoint else ''}")
         loss = [entry["loss"] for entry in trainer.state.log_history if "loss" in entry][-1]
         metrics = args.callback.handle.metrics()  # of this rank, since the process started
         summary = f"loss {loss:.4f}, sent {metrics['bytes']:,.0f} bytes, waited {metrics['seconds_waited']:.1f} s"

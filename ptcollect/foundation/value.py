@@ -86,6 +86,8 @@ class Named(Value):
         if name not in cls.known:
             known = ", ".join(map(repr, cls.known))
             kind = cls.__name__.lower()
+            if name.partition("(")[0] in cls.known:
+                raise ValueError(f"expected the name of a {kind}, got {name!r}; write parse({name!r})")
             raise ValueError(f"unknown {kind} {name!r}; known by name: {known}; others are values: {others}")
         return cls.known[name]()
 
@@ -172,7 +174,8 @@ def refuse_factory(stage: str, value: Any) -> None:
     """
     ours = getattr(value, "__module__", "").startswith("ptcollect.") and callable(value)
     if getattr(value, "is_factory", False) or (ours and not isinstance(value, Value)):
-        name = value.__name__
+        is_recipe = value.__module__.startswith("ptcollect.recipes.")  # a stage may have the same name
+        name = f"recipes.{value.__name__}" if is_recipe else value.__name__
         raise PipelineError(f"{stage}(...) was given {name} itself; call it: {name}()")
 
 

@@ -34,6 +34,7 @@ MISTAKES = {
     "text.txt --model copy --output finished-0": "another model: its finetuned_from is 'model', not 'copy'",
     "text.txt --model wide --output unnamed": "another model: its hidden_size is 16, not 32",
     "text.txt --sync recipes.diloco(2) --steps 8 --output finished-0": "--sync recipes.diloco(2): ",
+    "text.txt --sync dense --steps 8 --output finished-0": "use another --output, or resume with the original --sync",
 }
 TEXT = "Grüße, “world”\n一二三\u2028四 five\n"
 LINES = 2 * (json.dumps({"id": 1, "text": TEXT}, ensure_ascii=False) + "\r\n\r\n")

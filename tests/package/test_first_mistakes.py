@@ -1,5 +1,6 @@
 """Common first mistakes get their cause and a fix that runs, and text is accepted in place of a pipeline."""
 
+import gc
 import inspect
 import re
 from dataclasses import dataclass
@@ -37,6 +38,7 @@ def assert_runs(pipeline):
         ('compress("int8")(grads)', 'chain(compress("int8"), average())'),
         ('chain(bucketize(), compress("int8"))(grads)', 'chain(chain(bucketize(), compress("int8")), average())'),
         ('attach("low_rank(2)", model)', "chain(low_rank(2), average())"),
+        ("attach(int8(), model)", "chain(compress(int8()), average())"),
         ("ring_reduce(grads)", "ring_reduce()"),
         ("scale(grads)", "scale(0.5)"),
         ("compress(grads)", 'chain(compress("bf16"), average())'),
@@ -87,6 +89,9 @@ def test_the_suggested_pipeline_runs(mistake, fix):
         ('plan(pipeline, grads, world=2, link="1gbit")', TypeError, "Link('1gbit')"),
         ('simulate(pipeline, [grads], link="1gbit")', TypeError, "Link('1gbit')"),
         ('attach(shard("local"), model)', pc.PipelineError, 'chain(shard("local"), ring_reduce(axis="node"))'),
+        ("plan(pipeline, grads, world=2, link=None)", TypeError, 'Link("1gbit")'),
+        ('compress("topk(0.1)")', ValueError, "parse('topk(0.1)')"),
+        ("attach(recipes.diloco, model, optimizer)", pc.PipelineError, "recipes.diloco()"),
         ("simulate(pipeline, grads)", TypeError, "simulate(pipeline, [grads, grads])"),
     ],
 )
@@ -152,9 +157,39 @@ def test_an_update_without_async_is_named():
         pc.simulate(pc.chain(Plain(), pc.average()), [GRADS, GRADS])
 
 
-def test_a_lossy_stage_without_a_reducer_is_told_of_error_feedback():
-    with pytest.raises(pc.PipelineError, match=r"needs error_feedback\(\) as the first stage"):
-        pc.simulate("low_rank(2)", [GRADS, GRADS])
+class WithoutAsync(pc.Transform):
+    def update(self, inner, tree, state, context):
+        result, rest = inner.apply(tree, state["inner"], context)
+        return result, {"inner": rest}
+
+
+class WithoutAwait(pc.Transform):
+    async def update(self, inner, tree, state, context):
+        return inner.apply(tree, state["inner"], context)[0], state
+
+
+@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
+@pytest.mark.parametrize("kind", [WithoutAsync, WithoutAwait])
+def test_a_missing_await_is_named(kind):
+    with pytest.raises(pc.PipelineError, match=rf"{kind.__name__}\(\)\.update .* `await inner\.apply`"):
+        pc.simulate(pc.chain(kind(), pc.average()), [GRADS, GRADS])
+    gc.collect()  # the coroutine warns when it is freed
+
+
+@pytest.mark.parametrize(
+    ("code", "is_told"),
+    [
+        ("low_rank(2)", True),
+        ("codecs.topk(0.1)", True),
+        ("chain(bucketize(), compress(codecs.topk(0.1)))", True),
+        ("chain(error_feedback(), compress(codecs.topk(0.1)))", False),
+        ("bucketize()", False),
+    ],
+)
+def test_a_lossy_stage_without_a_reducer_is_told_of_error_feedback(code, is_told):
+    with pytest.raises(pc.PipelineError, match="add a reducer") as caught:
+        pc.simulate(evaluate(code), [GRADS, GRADS])
+    assert ("needs error_feedback() as the first stage" in str(caught.value)) == is_told
 
 
 @pytest.mark.parametrize("file", ["link.json", "LINK.JSON", Path("link.json")])
