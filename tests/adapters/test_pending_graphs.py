@@ -12,6 +12,7 @@ from tests.adapters.replicas import (
     Reference,
     assert_close,
     assert_equal_on_ranks,
+    build_model,
     compute_loss,
     make_batch,
     train,
@@ -117,6 +118,23 @@ def test_a_retained_graph_is_not_taken_for_a_forward_pass(rank, n):
     model, optimizer, _ = start_run()
     train(model, optimizer, range(9), take_retaining_step)
     assert_close(model, Reference(n, 4, OUTER_LR).train(range(9), take_retaining_step).models[rank])
+
+
+@on_ranks(2, backward=BACKWARDS)
+def test_the_graph_of_a_teacher_is_not_taken_for_a_forward_pass(rank, n, backward):
+    teacher = build_model(seed=1)
+
+    def take_distilling_step(model, optimizer, step, rank):
+        is_bad, x = (rank, step) == (1, 3), make_batch(model, step, rank)
+        optimizer.zero_grad()
+        target = teacher(x.float())
+        loss = (model(x) - target.detach()).square().mean() * (torch.nan if is_bad else 1)
+        BACKWARDS[backward](loss)
+        optimizer.zero_grad() if is_bad else optimizer.step()
+
+    model, optimizer, _ = start_run()
+    train(model, optimizer, range(9), take_distilling_step)
+    assert_close(model, Reference(n, 4, OUTER_LR).train(range(9), take_distilling_step).models[rank])
 
 
 class Product(torch.autograd.Function):
