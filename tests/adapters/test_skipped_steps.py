@@ -25,7 +25,7 @@ from tests.adapters.replicas import (
     train,
 )
 from tests.adapters.skips import log, start_run, take_guarded_step
-from tests.support.ranks import in_turn, on_ranks
+from tests.support.ranks import GROUP_TIMEOUT, in_turn, on_ranks
 
 SKIPS = {"first": {1: [0]}, "round": {1: [3]}, "in a row": {0: [2, 3, 4]}, "last": {1: [7]}, "both": {0: [1], 1: [5]}}
 
@@ -99,6 +99,50 @@ def test_ranks_that_agree_to_skip_stay_in_step(rank, n, bad, by):
     handle.finish()
     assert handle.state["step"] == 8
     assert_equal_on_ranks(model)
+
+
+@on_ranks(2, backend=("cpu:gloo", "fake"))
+def test_a_skip_counts_beside_another_group(rank, n, backend):
+    dist.new_group(backend=backend)
+    function = partial(take_guarded_step, bad=SKIPS["round"])
+    model, optimizer, _ = start_run()
+    train(model, optimizer, range(8), function)
+    assert_close(model, Reference(n, 4, OUTER_LR).train(range(8), function).models[rank])
+
+
+def build_group_without_default(kind):
+    """torch counts a group's collectives on its default backend, which a string of devices can leave unset."""
+    if kind == "python":
+        dist.Backend.register_backend("forwarding", lambda store, rank, size, _: Forwarding(rank, size), devices="cpu")
+    return dist.new_group(timeout=GROUP_TIMEOUT, backend="forwarding" if kind == "python" else kind)
+
+
+class Forwarding(dist.ProcessGroup):
+    """A backend that does not count its collectives."""
+
+    def allreduce(self, tensors, options):
+        return self.inner.allreduce(tensors, options)
+
+
+@on_ranks(2, kind=("cpu:gloo", "cpu:gloo,cuda:gloo", "python"))
+def test_ranks_that_agree_on_any_backend_stay_in_step(rank, n, kind):
+    group = build_group_without_default(kind)
+    if kind == "python":
+        group.inner = dist.ProcessGroupGloo(dist.PrefixStore("inner", dist.group.WORLD.get_group_store()), rank, n)
+    model, optimizer, handle = start_run()
+    for step in range(9):
+        optimizer.zero_grad()
+        loss = compute_loss(model, step, rank) * (torch.nan if (step, rank) == (2, 1) else 1)
+        loss.backward()
+        dist.all_reduce(total := loss.detach().clone(), group=group)
+        if total.isfinite():
+            optimizer.step()
+    assert handle.state["step"] == 8
+
+    def take_other_steps(model, optimizer, step, rank):
+        take_step(model, optimizer, step + (step >= 2), rank)
+
+    assert_close(model, Reference(n, 4, OUTER_LR).train(range(8), take_other_steps).models[rank])
 
 
 @on_ranks(2, bad=(2, 3), layout=("plain", "ddp"), passes=in_turn([1, 2]))

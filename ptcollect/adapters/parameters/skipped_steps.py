@@ -34,6 +34,7 @@ from ptcollect.adapters.samples import choose_witnesses
 from ptcollect.foundation.compiling import eager
 from ptcollect.foundation.leaves.gradients import are_finite, on_gradient
 from ptcollect.foundation.torch_internals import (
+    can_count_collectives,
     count_autograd_nodes,
     count_collectives,
     graph_task,
@@ -275,6 +276,8 @@ class SkippedSteps:
 
     def _may_be_skipped(self) -> bool:
         if not self._is_enabled or self._passes < self._habits.usual_passes:
+            return False
+        if not can_count_collectives(self._ranks):  # the ranks may have voted unseen
             return False
         turns = {self._stepped_after.get(optimizer, id(optimizer)) for optimizer in self._list_optimizers()}
         return len(turns) == 1 and not (self._habits.may_vote and self._has_communicated())

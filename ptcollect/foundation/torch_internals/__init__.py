@@ -231,12 +231,27 @@ def exists(group: dist.ProcessGroup) -> bool:
 
 def count_collectives(ranks: frozenset[int]) -> int:
     """Return how many collectives this rank has issued on the groups of torch.distributed that include `ranks`."""
-    total = 0
-    for group, members in list(dist.distributed_c10d._world.pg_group_ranks.items()):
-        if len(members) >= len(ranks) and members.keys() >= ranks:
-            with suppress(AttributeError, RuntimeError):  # not every backend counts
-                total += group._get_sequence_number_for_group()  # type: ignore[attr-defined]
-    return total
+    return sum(filter(None, _count_collectives_by_group(ranks)))
+
+
+def can_count_collectives(ranks: frozenset[int]) -> bool:
+    """Return whether `count_collectives` sees all collectives; not every backend counts them."""
+    return None not in _count_collectives_by_group(ranks)
+
+
+def _count_collectives_by_group(ranks: frozenset[int]) -> list[int | None]:
+    counts: list[int | None] = []
+    world: Any = dist.distributed_c10d._world
+    for group, members in list(world.pg_group_ranks.items()):
+        is_fake = group in world.pg_map and world.pg_map[group][0] == "fake"  # it sends nothing
+        if not is_fake and len(members) >= len(ranks) and members.keys() >= ranks:
+            count = None
+            with suppress(AttributeError, RuntimeError):
+                # The group itself counts only on its default backend, and may have none.
+                backends = set(map(group._get_backend, group._device_types)) or {group}
+                count = sum([backend._get_sequence_number_for_group() for backend in backends])
+            counts.append(count)
+    return counts
 
 
 # DTensor ------------------------------------------------------------------------------------------------------------
