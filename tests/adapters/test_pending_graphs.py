@@ -137,6 +137,26 @@ def test_the_graph_of_a_teacher_is_not_taken_for_a_forward_pass(rank, n, backwar
     assert_close(model, Reference(n, 4, OUTER_LR).train(range(9), take_distilling_step).models[rank])
 
 
+@on_ranks(2, other=("probe", "saliency"), backward=BACKWARDS)
+def test_another_backward_pass_does_not_hide_a_forward_pass(rank, n, other, backward):
+    def run(has_other_pass):
+        model, optimizer, _ = start_run()
+        probe = build_model(seed=1)
+        for step in range(12):
+            x = make_batch(model, step, rank)
+            loss = model(x).square().mean() * (torch.nan if (rank, step) == (1, 3) else 1)
+            if has_other_pass:
+                score = (probe if other == "probe" else model)(x.requires_grad_()).square().mean()
+                torch.autograd.grad(score, x)
+            optimizer.zero_grad()
+            BACKWARDS[backward](loss)
+            if loss.isfinite():
+                optimizer.step()
+        return model
+
+    assert_close(run(has_other_pass=True), run(has_other_pass=False), atol=0)
+
+
 class Product(torch.autograd.Function):
     @staticmethod
     def forward(ctx, x, weight):

@@ -157,7 +157,8 @@ class SkippedSteps:
         """Whether ``zero_grad`` may come between forward and backward, where the weights must not change."""
         if self._had_forward:
             return self._has_forward
-        return has_pending_forward(since=self._nodes_used if get_ident() == self._thread else 0)
+        params = [param for optimizer in self._list_optimizers() for param in list_parameters(optimizer)]
+        return has_pending_forward(params, since=self._nodes_used if get_ident() == self._thread else 0)
 
     def take_count(self, *, includes_tentative: bool = False) -> int:
         """Return how many skipped steps have been found since the last call."""

@@ -14,12 +14,12 @@ from torch.autograd.function import BackwardCFunction
 from ptcollect.foundation.torch_internals import count_autograd_nodes
 
 
-def has_pending_forward(since: int) -> bool:
-    """Return whether a forward pass has run since `count_autograd_nodes` was `since`, and its backward pass has not.
+def has_pending_forward(params: Iterable[Tensor], since: int) -> bool:
+    """Return whether a forward pass has used `params` since `count_autograd_nodes` was `since`, and awaits backward.
 
     It searches all Python objects for the outputs, so call it only on rare events.
     """
-    if (now := count_autograd_nodes()) == since:
+    if count_autograd_nodes() == since:
         return False
     try:
         roots = [node for node in _list_output_nodes() if node._sequence_nr() >= since]
@@ -27,13 +27,14 @@ def has_pending_forward(since: int) -> bool:
     except AttributeError:  # this torch does not show saved tensors
         return True
     freed = {node for node, tensors in saved.items() if tensors is None}
-    # A device runs backward on another thread, so `since` may precede the last backward pass.
-    since = max([since, *(node._sequence_nr() + 1 for node in freed if node._sequence_nr() < now)])
-    freed |= {node for node in saved if _is_opaque(node) and node._sequence_nr() < since}
-    layers = {node for node in saved if node._sequence_nr() >= since and _is_layer(node, saved[node])}
-    # A norm of the weights has no layer, and a metric of the outputs builds on freed nodes.
+    used = _collect_graph(freed)
+    freed |= {node for node in filter(_is_opaque, saved) if node in used or node._sequence_nr() < since}
+    layers = {node for node in saved.keys() - used if node._sequence_nr() >= since and _is_layer(node, saved[node])}
+    ids = set(map(id, params))
+    readers = {node for node in saved if _is_opaque(node) or id(getattr(node, "variable", None)) in ids}
+    # A norm of the weights has no layer, a teacher has other parameters, and a metric builds on freed nodes.
     graphs = (_collect_graph([root]) for root in roots)
-    return bool(layers) and any(graph & layers and not graph & freed for graph in graphs)
+    return bool(layers) and any(graph & layers and graph & readers and not graph & freed for graph in graphs)
 
 
 def _list_output_nodes() -> list[Any]:
