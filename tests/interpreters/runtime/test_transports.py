@@ -21,6 +21,7 @@ from tests.gpu.devices import DEVICE, run_on_device
 from tests.support import ranks
 from tests.support.descriptors import Resources, break_connection
 from tests.support.platforms import IS_LINUX, needs_gloo_tcp, needs_proc, needs_shared_memory
+from tests.support.resources import wait_until
 
 STRIPED = "sockets (up to 3 per peer)"
 SIZES = (1, 4096, 4097, 3_000_001)  # around the largest message that fits a notice of shared memory
@@ -197,6 +198,7 @@ def check_reset(rank, n, name):
             assert torch.equal(buffers[peer], draw_message(peer, rank, 5000))
 
     exchange_on_every_connection()
+    descriptors = resources.descriptors
     own, everyones = resources.list_connections(), [None] * n
     dist.all_gather_object(everyones, list(own.values()))
     if rank == 0:  # Unix sockets sort first: shared memory sends nothing over TCP
@@ -204,6 +206,8 @@ def check_reset(rank, n, name):
             key for key, (family, here, there) in own.items() if here != there and (family, there, here) in everyones[1]
         ]
         break_connection(min(shared, key=own.get))
+    elif name == "gloo":  # if rank 1 sends before it sees the reset, gloo may not wake the send of rank 0
+        assert wait_until(lambda: descriptors - resources.descriptors)
     dist.barrier()
     with closing(transport), pytest.raises(RuntimeError, match=r"closed|reset|Broken pipe"):
         exchange_on_every_connection()
