@@ -192,6 +192,16 @@ def test_a_lossy_stage_without_a_reducer_is_told_of_error_feedback(code, is_told
     assert ("needs error_feedback() as the first stage" in str(caught.value)) == is_told
 
 
+@pytest.mark.parametrize("option", [2, ("warmup", "decay")])
+def test_a_transform_with_an_option_named_stages_is_told_to_add_a_reducer(option):
+    @dataclass(frozen=True, repr=False)
+    class Staged(pc.Transform):
+        stages: object
+
+    with pytest.raises(pc.PipelineError, match=r"add a reducer: chain\(.*, average\(\)\)$"):
+        pc.simulate(Staged(option), [GRADS, GRADS])
+
+
 @pytest.mark.parametrize("file", ["link.json", "LINK.JSON", Path("link.json")])
 def test_a_file_instead_of_a_link_is_told_of_load(file):
     with pytest.raises(TypeError, match=rf"write link=Link\.load\('{file}'\)"):
