@@ -120,9 +120,35 @@ def test_a_retained_graph_is_not_taken_for_a_forward_pass(rank, n):
     assert_close(model, Reference(n, 4, OUTER_LR).train(range(9), take_retaining_step).models[rank])
 
 
-@on_ranks(2, backward=BACKWARDS)
-def test_the_graph_of_a_teacher_is_not_taken_for_a_forward_pass(rank, n, backward):
-    teacher = build_model(seed=1)
+class Product(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx, x, weight):
+        ctx.factors = x, weight  # instead of save_for_backward
+        return x @ weight.T
+
+    @staticmethod
+    def backward(ctx, grad):
+        return grad @ ctx.factors[1], grad.T @ ctx.factors[0]
+
+
+def apply_products(model, x):
+    for layer in model:
+        x = Product.apply(x, layer.weight) + layer.bias if isinstance(layer, torch.nn.Linear) else layer(x)
+    return x
+
+
+WRAPPERS = {
+    "eager": lambda model: model,
+    "compiled": partial(torch.compile, backend="aot_eager"),
+    "function": lambda model: partial(apply_products, model),
+    "scripted": torch.jit.script,
+}
+
+
+@on_ranks(2, kind=WRAPPERS, backward=BACKWARDS)
+def test_the_graph_of_a_teacher_is_not_taken_for_a_forward_pass(rank, n, kind, backward):
+    warnings.filterwarnings("ignore", ".*torch.jit.script")
+    teacher = WRAPPERS[kind](build_model(seed=1))
 
     def take_distilling_step(model, optimizer, step, rank):
         is_bad, x = (rank, step) == (1, 3), make_batch(model, step, rank)
@@ -157,21 +183,24 @@ def test_another_backward_pass_does_not_hide_a_forward_pass(rank, n, other, back
     assert_close(run(has_other_pass=True), run(has_other_pass=False), atol=0)
 
 
-class Product(torch.autograd.Function):
-    @staticmethod
-    def forward(ctx, x, weight):
-        ctx.factors = x, weight  # instead of save_for_backward
-        return x @ weight.T
+@on_ranks(2, kind=("eager", "compiled", "function"), backward=BACKWARDS)
+def test_a_probe_on_the_output_does_not_hide_a_forward_pass(rank, n, kind, backward):
+    def run(has_probe):
+        model, optimizer, _ = start_run()
+        forward, probe = WRAPPERS[kind](model), build_model(seed=1)
+        for step in range(12):
+            output = forward(make_batch(model, step, rank))
+            loss = output.square().mean() * (torch.nan if (rank, step) == (1, 3) else 1)
+            if has_probe:
+                probe_loss = probe(output).square().mean()
+                probe_loss.backward(inputs=list(probe.parameters()))
+            optimizer.zero_grad()
+            BACKWARDS[backward](loss)
+            if loss.isfinite():
+                optimizer.step()
+        return model
 
-    @staticmethod
-    def backward(ctx, grad):
-        return grad @ ctx.factors[1], grad.T @ ctx.factors[0]
-
-
-def apply_products(model, x):
-    for layer in model:
-        x = Product.apply(x, layer.weight) + layer.bias if isinstance(layer, torch.nn.Linear) else layer(x)
-    return x
+    assert_close(run(has_probe=True), run(has_probe=False), atol=0)
 
 
 @on_ranks(2, kind=("scripted", "function"), clears=("after forward", "in the skip"), backward=BACKWARDS)
@@ -193,8 +222,7 @@ def test_a_forward_pass_that_hides_its_saved_tensors(rank, n, kind, clears, back
         return model
 
     warnings.filterwarnings("ignore", ".*torch.jit.script")
-    wrap = torch.jit.script if kind == "scripted" else lambda model: partial(apply_products, model)
-    assert_close(run(wrap), run(lambda model: model))
+    assert_close(run(WRAPPERS[kind]), run(WRAPPERS["eager"]))
 
 
 @on_ranks(2, kind=("scripted", "function"), backward=BACKWARDS)

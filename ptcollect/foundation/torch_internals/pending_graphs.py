@@ -7,6 +7,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 from typing import Any
 
+import optree
 import torch
 from torch import Tensor
 from torch.autograd.function import BackwardCFunction
@@ -27,11 +28,11 @@ def has_pending_forward(params: Iterable[Tensor], since: int) -> bool:
     except AttributeError:  # this torch does not show saved tensors
         return True
     freed = {node for node, tensors in saved.items() if tensors is None}
-    used = _collect_graph(freed)
-    freed |= {node for node in filter(_is_opaque, saved) if node in used or node._sequence_nr() < since}
-    layers = {node for node in saved.keys() - used if node._sequence_nr() >= since and _is_layer(node, saved[node])}
+    freed |= set(filter(_is_scripted, _collect_graph(freed)))  # these do not show whether they have run
+    freed |= {node for node in filter(_is_opaque, saved) if node._sequence_nr() < since}
+    layers = {node for node in saved.keys() - freed if node._sequence_nr() >= since and _is_layer(node, saved[node])}
     ids = set(map(id, params))
-    readers = {node for node in saved if _is_opaque(node) or id(getattr(node, "variable", None)) in ids}
+    readers = {node for node in saved if _may_read(node, ids)}
     # A norm of the weights has no layer, a teacher has other parameters, and a metric builds on freed nodes.
     graphs = (_collect_graph([root]) for root in roots)
     return bool(layers) and any(graph & layers and graph & readers and not graph & freed for graph in graphs)
@@ -48,9 +49,21 @@ def _list_output_nodes() -> list[Any]:
     return nodes
 
 
+def _is_scripted(node: Any) -> bool:
+    return type(node).__name__ == "CppFunction"
+
+
 def _is_opaque(node: Any) -> bool:
     """Return whether `node` is of a custom or scripted function, which can keep tensors out of sight."""
-    return isinstance(node, BackwardCFunction) or type(node).__name__ == "CppFunction"
+    return isinstance(node, BackwardCFunction) or _is_scripted(node)
+
+
+def _may_read(node: Any, ids: set[int]) -> bool:
+    """Return whether `node` holds one of the parameters `ids`, or code that may use them, as a checkpoint does."""
+    if isinstance(node, BackwardCFunction):
+        attributes: Any = vars(node)
+        return any(callable(each) or id(each) in ids for each in optree.tree_leaves(attributes))
+    return id(getattr(node, "variable", None)) in ids
 
 
 def _is_layer(node: Any, saved: list[Any] | None) -> bool:
