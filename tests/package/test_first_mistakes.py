@@ -46,6 +46,8 @@ def assert_runs(pipeline):
         ("tiles(grads)", "chain(tiles(), average())"),
         ("chain(grads)", "chain(bucketize(), average())"),
         ("chain([bucketize(), ring_reduce()])", "chain(bucketize(), ring_reduce())"),
+        ("attach([bucketize(), ring_reduce()], model)", "chain(bucketize(), ring_reduce())"),
+        ("as_ddp_hook((bucketize(), ring_reduce()))", "chain(bucketize(), ring_reduce())"),
         ('chain("dense", scale(2.0))', "parse('dense')"),
         (
             'chain(compress("int8"), error_feedback(), ring_reduce())',
@@ -101,6 +103,17 @@ def test_the_suggested_code_runs(mistake, error, fix):
     result = evaluate(fix)
     if isinstance(result, pc.Attachment):
         result.remove()
+
+
+def test_a_quoted_call_within_text_is_told_to_remove_the_quotes():
+    with pytest.raises(ValueError, match="within pipeline text, remove the quotes"):
+        pc.parse('chain(compress("int8()"), average())')
+    assert_runs(pc.parse("chain(compress(int8()), average())"))
+
+
+def test_an_unfinished_call_is_told_the_known_names():
+    with pytest.raises(ValueError, match=r"unknown topology 'ring\('; known by name: .*'ring'"):
+        pc.gossip_avg("ring(")
 
 
 def test_update_says_that_it_takes_no_parameters():
