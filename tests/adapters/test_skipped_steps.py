@@ -3,6 +3,7 @@
 import warnings
 from functools import partial
 
+import pytest
 import torch
 import torch.distributed as dist
 
@@ -340,3 +341,33 @@ def test_a_checkpoint_right_after_a_skip_holds_it(rank, n, last):
     load(saved, handle)
     train(model, optimizer, range(last + 1, 8), function)
     assert_close(model, Reference(n, 4, OUTER_LR).train(range(8), function).models[rank])
+
+
+def take_assigning_step(model, optimizer, step, rank, *, steps_anyway):
+    is_bad = (rank, step) == (1, 3)
+    loss = compute_loss(model, step, rank) * (torch.nan if is_bad else 1)
+    for param, grad in zip(model.parameters(), torch.autograd.grad(loss, list(model.parameters())), strict=True):
+        param.grad = grad
+    if is_bad:
+        optimizer.zero_grad()
+    if steps_anyway or not is_bad:
+        optimizer.step()
+
+
+@on_ranks(2)
+def test_a_loop_that_assigns_gradients_skips_by_stepping_without_them(rank, n):
+    take_step = partial(take_assigning_step, steps_anyway=True)
+    model, optimizer, _ = start_run()
+    train(model, optimizer, range(9), take_step)
+    assert_close(model, Reference(n, 4, OUTER_LR).train(range(9), take_step).models[rank])
+
+
+@on_ranks(2)
+def test_a_loop_that_assigns_gradients_is_told_of_its_unequal_steps(rank, n):
+    def run():
+        model, optimizer, handle = start_run()
+        train(model, optimizer, range(8), partial(take_assigning_step, steps_anyway=False))
+        handle.finish()
+
+    with pytest.raises(pc.TreeMismatchError, match="same number of optimizer steps"):
+        run()
