@@ -3,16 +3,22 @@
 import warnings
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
+from types import SimpleNamespace
 
 import torch
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard, register_fsdp_forward_method
 from torch.utils.checkpoint import checkpoint
 
+import ptcollect as pc
 from tests.adapters.replicas import (
     OUTER_LR,
     Reference,
     assert_close,
     assert_equal_on_ranks,
+    build_diloco,
     build_model,
+    build_sgd,
     compute_loss,
     make_batch,
     train,
@@ -181,6 +187,61 @@ def test_another_backward_pass_does_not_hide_a_forward_pass(rank, n, other, back
         return model
 
     assert_close(run(has_other_pass=True), run(has_other_pass=False), atol=0)
+
+
+@on_ranks(2, units=("blocks", "root"), call=("compiled", "forward"))
+def test_a_sharded_model_whose_forward_hook_does_not_run(rank, n, units, call):
+    def run(wrap):
+        model, mesh = build_model(), init_device_mesh("cpu", (n, 1), mesh_dim_names=("replicate", "shard"))
+        for module in (model[0], model[2], model) if units == "blocks" else (model,):
+            fully_shard(module, mesh=mesh)
+        if wrap is get_forward:
+            register_fsdp_forward_method(model, "forward")
+        optimizer = build_sgd(model)
+        pc.attach(build_diloco(4), model, optimizer)
+        forward = wrap(model)
+        for step in range(12):
+            loss = forward(make_batch(model, step, rank)).square().mean()
+            loss = loss * (torch.nan if (rank, step) == (1, 3) else 1)
+            optimizer.zero_grad()
+            loss.backward()
+            if loss.isfinite():
+                optimizer.step()
+        return model
+
+    def get_forward(model):
+        return model.forward
+
+    assert_close(run(get_forward if call == "forward" else WRAPPERS[call]), run(WRAPPERS["eager"]))
+
+
+class Recompute(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx, x, holder):
+        ctx.holder = holder
+        ctx.save_for_backward(x)
+        return holder.model(x)
+
+    @staticmethod
+    def backward(ctx, grad):
+        with torch.enable_grad():
+            ctx.holder.model(ctx.saved_tensors[0].detach()).backward(grad)
+        return None, None
+
+
+@on_ranks(2)
+def test_a_function_that_reaches_the_model_through_another_object(rank, n):
+    def run(forward):
+        model, optimizer, _ = start_run()
+        for step in range(12):
+            loss = forward(model, make_batch(model, step, rank).requires_grad_()).square().mean()
+            optimizer.zero_grad()
+            (loss * (torch.nan if (rank, step) == (1, 3) else 1)).backward()
+            if (rank, step) != (1, 3):
+                optimizer.step()
+        return model
+
+    assert_close(run(lambda model, x: Recompute.apply(x, SimpleNamespace(model=model))), run(FORWARDS["same"]))
 
 
 @on_ranks(2, kind=("eager", "compiled", "function"), backward=BACKWARDS)
