@@ -2,9 +2,11 @@
 
 import warnings
 from concurrent.futures import ThreadPoolExecutor
+from enum import Enum
 from functools import partial
 from types import SimpleNamespace
 
+import numpy as np
 import torch
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard, register_fsdp_forward_method
@@ -126,10 +128,14 @@ def test_a_retained_graph_is_not_taken_for_a_forward_pass(rank, n):
     assert_close(model, Reference(n, 4, OUTER_LR).train(range(9), take_retaining_step).models[rank])
 
 
+RoundingMode = Enum("RoundingMode", ["NEAREST"])
+
+
 class Product(torch.autograd.Function):
     @staticmethod
     def forward(ctx, x, weight):
         ctx.factors = x, weight  # instead of save_for_backward
+        ctx.options = {"scale": np.float32(1), "mode": RoundingMode.NEAREST}
         return x @ weight.T
 
     @staticmethod
@@ -189,8 +195,10 @@ def test_another_backward_pass_does_not_hide_a_forward_pass(rank, n, other, back
     assert_close(run(has_other_pass=True), run(has_other_pass=False), atol=0)
 
 
-@on_ranks(2, units=("blocks", "root"), call=("compiled", "forward"))
-def test_a_sharded_model_whose_forward_hook_does_not_run(rank, n, units, call):
+@on_ranks(2, units=("blocks", "root"), call=("compiled", "forward"), clears=("after forward", "in the skip"))
+def test_a_sharded_model_whose_forward_hook_does_not_run(rank, n, units, call, clears):
+    teacher = build_model(seed=1)
+
     def run(wrap):
         model, mesh = build_model(), init_device_mesh("cpu", (n, 1), mesh_dim_names=("replicate", "shard"))
         for module in (model[0], model[2], model) if units == "blocks" else (model,):
@@ -203,10 +211,15 @@ def test_a_sharded_model_whose_forward_hook_does_not_run(rank, n, units, call):
         for step in range(12):
             loss = forward(make_batch(model, step, rank)).square().mean()
             loss = loss * (torch.nan if (rank, step) == (1, 3) else 1)
-            optimizer.zero_grad()
+            if clears == "after forward":
+                optimizer.zero_grad()
             loss.backward()
+            target = teacher(make_batch(teacher, step, rank))
             if loss.isfinite():
                 optimizer.step()
+            if clears == "in the skip":
+                optimizer.zero_grad()
+            assert target.requires_grad
         return model
 
     def get_forward(model):

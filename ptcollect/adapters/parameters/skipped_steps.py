@@ -29,10 +29,10 @@ import torch
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
+from ptcollect.adapters.model.fsdp_modules import find_units
 from ptcollect.adapters.optimizer_steps import list_parameters
 from ptcollect.adapters.samples import choose_witnesses
 from ptcollect.foundation.compiling import eager
-from ptcollect.foundation.leaves.dtensors import is_dtensor
 from ptcollect.foundation.leaves.gradients import are_finite, on_gradient
 from ptcollect.foundation.torch_internals import (
     can_count_collectives,
@@ -153,15 +153,13 @@ class SkippedSteps:
         self.is_suspended = False
         self._traffic_before_next_pass = None
 
-    @property
-    def may_have_graph(self) -> bool:
+    def may_have_graph(self, model: nn.Module) -> bool:
         """Whether ``zero_grad`` may come between forward and backward, where the weights must not change."""
         if self._had_forward:
             return self._has_forward
         params = [param for optimizer in self._list_optimizers() for param in list_parameters(optimizer)]
-        is_sharded = any(map(is_dtensor, params))  # FSDP2's graphs hold the gathered parameters instead
-        since = self._nodes_used if get_ident() == self._thread else 0
-        return has_pending_forward(None if is_sharded else params, since)
+        params += [param for unit in find_units(model).values() for param in unit.list_gathered()]
+        return has_pending_forward(params, since=self._nodes_used if get_ident() == self._thread else 0)
 
     def take_count(self, *, includes_tentative: bool = False) -> int:
         """Return how many skipped steps have been found since the last call."""

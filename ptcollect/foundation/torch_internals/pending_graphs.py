@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import gc
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from contextlib import suppress
+from enum import Enum
+from numbers import Number
 from typing import Any
 
 import optree
@@ -14,13 +16,13 @@ from torch.autograd.function import BackwardCFunction
 
 from ptcollect.foundation.torch_internals import count_autograd_nodes
 
-_PLAIN_DATA = (Tensor, int, float, str, torch.Size, torch.dtype, torch.device)
+_PLAIN_DATA = (Tensor, Number, Enum, str, torch.Size, torch.dtype, torch.device)
 
 
-def has_pending_forward(params: Sequence[Tensor] | None, since: int) -> bool:
+def has_pending_forward(params: Iterable[Tensor], since: int) -> bool:
     """Return whether a forward pass has used `params` since `count_autograd_nodes` was `since`, and awaits backward.
 
-    Without `params`, any forward pass counts. It searches all Python objects, so call it only on rare events.
+    It searches all Python objects for the outputs, so call it only on rare events.
     """
     if count_autograd_nodes() == since:
         return False
@@ -33,8 +35,8 @@ def has_pending_forward(params: Sequence[Tensor] | None, since: int) -> bool:
     freed |= set(filter(_is_scripted, _collect_graph(freed)))  # these do not show whether they have run
     freed |= {node for node in filter(_is_opaque, saved) if node._sequence_nr() < since}  # of a retained graph
     layers = {node for node in saved.keys() - freed if node._sequence_nr() >= since and _is_layer(node, saved[node])}
-    ids = set(map(id, params or ()))
-    readers = {node for node in saved if params is None or _may_read(node, ids)}
+    ids = set(map(id, params))
+    readers = {node for node in saved if _may_read(node, ids)}
     # A norm of the weights has no layer, a teacher has other parameters, and a metric builds on freed nodes.
     graphs = (_collect_graph([root]) for root in roots)
     return bool(layers) and any(graph & layers and graph & readers and not graph & freed for graph in graphs)
