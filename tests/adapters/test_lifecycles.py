@@ -1,6 +1,7 @@
 """Over the life of a training run, `attach` gives each rank the weights of a reference that uses only torch.
 
-Every error or warning is a failure, except those that the reference predicts, which must occur.
+Every error or warning is a failure, except those that the reference predicts, which must occur. Replicas that
+differ in the reference too may get the warning of drift.
 
 ``PTCOLLECT_LIFECYCLES=5000 PTCOLLECT_SEED=1 pytest tests/adapters/test_lifecycles.py`` runs more random programs, and
 prints what they covered. A failure prints a ``Program(...)`` that can be added to `EXAMPLES`.
@@ -39,6 +40,9 @@ EXAMPLES = {
     "load_after_first_step": Program(Setup("diloco"), [STEP, LOAD]),
     "load_before_restart": Program(Setup("diloco"), [STEP, LOAD, RESTART]),
     "discarded_passes": Program(Setup("gradients", "ddp", has_state=True), [STEP, DISCARD, RESTART, DISCARD]),
+    "drift_from_leftover_momentum": Program(
+        Setup("local_sgd", "ddp"), [STEP, Event("reattach", method="gradients"), STEP, DISCARD, STEP, STEP]
+    ),
     "skipped_by_all": Program(Setup("gradients", "fsdp", has_state=True), [STEP, SKIP, STEP]),
     "skipped_round_after_a_discard": Program(Setup("local_sgd"), [STEP, DISCARD, SKIP]),
     "skipped_round": Program(Setup("diloco"), [STEP, SKIP, DISCARD, SKIP, RESTART]),

@@ -20,6 +20,7 @@ from tests.support.lifecycles.mesh_subjects import (
 )
 from tests.support.lifecycles.plan import Plan, Prediction
 from tests.support.lifecycles.program import Event, Program, Setup
+from tests.support.lifecycles.reference import DRIFT
 from tests.support.lifecycles.subject import Groups, Subject
 
 TOLERANCE = 2e-5
@@ -112,7 +113,8 @@ def _compare_messages(prediction: Prediction, observation: Observation) -> str:
         return f"expected the error {expected}, got {error}"
     texts = [text for category, text in observation.warnings if issubclass(category, RuntimeWarning)]
     is_complete = all(any(part in text for text in texts) for part in prediction.warnings)
-    if not is_complete or len(observation.warnings) != len(prediction.warnings):
+    is_drift_reported = prediction.has_drifted and any(DRIFT in text for text in texts)
+    if not is_complete or len(observation.warnings) != len(prediction.warnings) + is_drift_reported:
         return f"expected the warnings {prediction.warnings}, got {observation.warnings}"
     return ""
 

@@ -21,6 +21,8 @@ class Prediction:
     warnings: list[str]
     error: tuple[str, str] | None = None
     """The name of the exception's class and a part of its message. An error ends the program."""
+    has_drifted: bool = False
+    """Whether the replicas differed under a gradient pipeline before the event, which the guard may report."""
 
 
 @dataclass
@@ -39,9 +41,10 @@ def make_plan(program: Program) -> Plan:
         if error := _predict_error(event):
             plan.predictions.append(Prediction([], reference.predict_last_warnings(event), error))
             break
+        has_drifted = not reference.has_rounds and not _are_equal(reference.list_shared().values())
         reference.apply_event(event, seed=len(plan.events))
         weights = [replica.read_weights() for replica in reference.replicas]
-        plan.predictions.append(Prediction(weights, reference.warnings))
+        plan.predictions.append(Prediction(weights, reference.warnings, has_drifted=has_drifted))
         plan.world_size = max(plan.world_size, reference.setup.world_size)
     return plan
 

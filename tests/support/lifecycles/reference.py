@@ -15,6 +15,7 @@ from tests.support.lifecycles.replica import Replica
 
 WEIGHTS_LOADED = "weights were loaded"
 STATE_DIFFERS = "optimizer state differs"
+DRIFT = "with equal gradients, the replicas differ"
 UNFINISHED = "with {} local step"
 ROUNDS_SKIPPED = "every round meets NaN or Inf"
 
