@@ -29,16 +29,14 @@ class LocalValues:
 
     def keep_side_effects(self) -> None:
         """Also copy what the model may compute from the averaged weights: its buffers, and what ``eval()`` merges."""
-        if not self.pairs:
-            return
         self._modes = _read_modes(self._model)
         buffers = [each for each in select_replicated_buffers(self._model).values() if _is_plain(each)]
         for tensor in (*buffers, *_list_switching_parameters(self._model)):
-            self.keep("", local(tensor).detach())
+            self.keep("", local(tensor).data)  # restoring it must not invalidate a graph that awaits backward
 
     def read(self, value: Any) -> Any:
         """Return `value`, or this rank's own value of it if it is a tensor that has been copied."""
-        if not isinstance(value, Tensor) or value.is_sparse:
+        if not isinstance(value, Tensor) or value.is_sparse or not local(value).numel():  # empty ones have no address
             return value
         key = value.device, local(value).data_ptr()
         return self.pairs[key][1] if key in self.pairs else value

@@ -2,6 +2,7 @@
 
 import copy
 import logging
+import warnings
 from contextlib import contextmanager, nullcontext
 from functools import partial
 from unittest import mock
@@ -10,6 +11,8 @@ import pytest
 import torch
 import torch.distributed as dist
 from torch import nn
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
 import ptcollect as pc
@@ -185,6 +188,84 @@ def test_averaged_restores_buffers_and_keeps_a_mode_that_changes_no_weight(rank,
         model.eval()
     assert not model.training
     torch.testing.assert_close(model.state_dict(), before, rtol=0, atol=0)
+
+
+@on_ranks(2, steps=(3, 4))
+def test_averaged_restores_buffers_also_right_after_a_round(rank, n, steps):
+    model = nn.Sequential(build_model(), nn.BatchNorm1d(4))
+    _, handle = start_run(model, steps)
+    before = copy.deepcopy(model.state_dict())
+    with handle.averaged():
+        torch.optim.swa_utils.update_bn([make_batch(model, 9, rank)], model)
+    torch.testing.assert_close(model.state_dict(), before, rtol=0, atol=0)
+
+
+@on_ranks(2, steps=(3, 4))
+def test_averaged_keeps_tensors_that_are_assigned_within_it(rank, n, steps):
+    """An EMA may be swapped in before an evaluation and out within it, and pruning assigns new masks."""
+    model = build_model()
+    model.register_buffer("best", torch.tensor(9.0))
+    _, handle = start_run(model, steps)
+    before, own, ema = copy.deepcopy(model), [param.data for param in model.parameters()], build_model(seed=1 + rank)
+    for param, shadow in zip(model.parameters(), ema.parameters(), strict=True):
+        param.data = shadow.data
+    with handle.averaged():
+        model.best = torch.tensor(2.0)
+        for param, data in zip(model.parameters(), own, strict=True):
+            param.data = data
+    assert model.best == 2
+    assert_close(model, before, atol=0)
+    assert_close(ema, build_model(seed=1 + rank), atol=0)
+
+
+@on_ranks(2)
+def test_averaged_between_forward_and_backward_right_after_a_round(rank, n):
+    model = nn.Sequential(build_model(), nn.BatchNorm1d(4))
+    _, handle = start_run(model, steps=4)
+    model[1].eval()  # so that the ranks' statistics stay equal, and backward needs them
+    expected = torch.autograd.grad(compute_loss(model, 4, rank), list(model.parameters()))
+    loss = compute_loss(model, 4, rank)
+    with handle.averaged():
+        pass
+    assert_close(torch.autograd.grad(loss, list(model.parameters())), expected, atol=0)
+
+
+@on_ranks(2, layout=("plain", "ddp", "hsdp"), call=("averaged", "finish", "state_dict"), steps=(3, 4))
+def test_the_handle_within_inference_mode(rank, n, layout, call, steps):
+    def run(context):
+        model = layouts.build(layout)
+        model.register_buffer("count", torch.zeros(()))
+        optimizer, handle = start_run(model, steps)
+        with context(), handle.averaged() if call == "averaged" else nullcontext(getattr(handle, call)()):
+            pass
+        train(model, optimizer, range(steps, 8))
+        return model
+
+    assert_close(run(torch.inference_mode), run(nullcontext), atol=0)
+
+
+@on_ranks(2)
+def test_a_scripted_model_with_buffers(rank, n):
+    def run(wrap):
+        model = wrap(nn.Sequential(build_model(), nn.BatchNorm1d(4)))
+        _, handle = start_run(model, steps=5)
+        with handle.averaged():
+            return copy.deepcopy(model.state_dict())
+
+    warnings.filterwarnings("ignore", ".*torch.jit.script")
+    torch.testing.assert_close(run(torch.jit.script), run(lambda model: model))
+
+
+@on_ranks(4, steps=(3, 4))
+def test_a_checkpoint_within_averaged_holds_empty_shards_as_they_are(rank, n, steps):
+    model = build_model(width=1)
+    fully_shard(model, mesh=init_device_mesh("cpu", (2, 2), mesh_dim_names=("replicate", "shard")))
+    _, handle = start_run(model, steps)
+    expected = copy.deepcopy(handle.state_dict(gather=False))
+    with handle.averaged():
+        saved = copy.deepcopy(handle.state_dict(gather=False))
+    handle.load_state_dict(saved)
+    assert repr(saved) == repr(expected)
 
 
 @on_ranks(2, gather=(True, False))

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import functools
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from typing import Any
 
 import torch
@@ -16,6 +17,16 @@ from ptcollect.foundation.torch_internals import whole_of
 def is_dtensor(leaf: object) -> bool:
     """Whether `leaf` is a DTensor; by name, as torch takes a second to import the class."""
     return type(leaf).__name__ == "DTensor"
+
+
+@contextmanager
+def leave_inference_mode(tensors: Iterable[Tensor]) -> Iterator[None]:
+    """Use ``no_grad`` in place of inference mode if `tensors` include DTensors, which cannot be detached in it."""
+    if torch.is_inference_mode_enabled() and any(map(is_dtensor, tensors)):
+        with torch.inference_mode(False), torch.no_grad():
+            yield
+    else:
+        yield
 
 
 def local(leaf: Any) -> Tensor:

@@ -30,7 +30,8 @@ def spectral_norm_buffers(module: torch.nn.Module) -> Collection[str]:
     """Return the names of the singular vectors that either ``spectral_norm`` of torch keeps in `module` itself."""
     if type(module).__name__ == "_SpectralNorm":
         return ("_u", "_v")
-    return [name[:-4] + side for name in module._parameters if name.endswith("_orig") for side in "uv"]
+    names = dict(module._parameters.items())  # those of a scripted module cannot be iterated
+    return [name[:-4] + side for name in names if name.endswith("_orig") for side in "uv"]
 
 
 def watch_state_dict(module: torch.nn.Module, before: Callable[[], None], after_load: Callable[[], None]) -> ExitStack:
