@@ -12,7 +12,10 @@ import transformers.trainer
 from transformers import Trainer, TrainerCallback
 
 from ptcollect.adapters.attachment import Attachment
-from ptcollect.errors import PipelineError
+from ptcollect.adapters.optimizer_steps import list_parameters
+from ptcollect.adapters.samples import Sample, choose_witnesses
+from ptcollect.errors import PipelineError, warn_caller
+from ptcollect.foundation.leaves.dtensors import local
 from ptcollect.foundation.torch_internals.methods import wrap_method
 from ptcollect.foundation.value import read_boolean
 from ptcollect.integrations.binding import bind, check_options, read_metrics, run_averaged
@@ -27,6 +30,8 @@ from ptcollect.stages.inputs import runs_on_weights
 from ptcollect.stages.pipeline import Pipeline, read_pipeline
 
 __all__ = ["SyncCallback", "find_checkpoint"]
+
+_WITNESSES = 8  # parameters whose values are sampled
 
 
 class SyncCallback(TrainerCallback):
@@ -85,6 +90,9 @@ class SyncCallback(TrainerCallback):
             handle.on_remove(wrap_method(trainer, "evaluate", functools.partial(run_averaged, handle, lambda: True)))
             around = functools.partial(run_averaged, handle, lambda: trainer.control.should_evaluate)
             handle.on_remove(wrap_method(trainer, "_maybe_log_save_evaluate", around))
+        if self._averages and runs_on_weights(self.pipeline):
+            around = functools.partial(_warn_of_changed_weights, trainer)
+            handle.on_remove(wrap_method(trainer.callback_handler, "on_evaluate", around))
         if runs_on_weights(self.pipeline) and getattr(args, "average_tokens_across_devices", False):
             args.average_tokens_across_devices = False
             handle.on_remove(functools.partial(setattr, args, "average_tokens_across_devices", True))
@@ -132,6 +140,20 @@ class SyncCallback(TrainerCallback):
         if self.handle is not None:
             self.handle.finish()
             self.handle.remove()
+
+
+def _warn_of_changed_weights(trainer: Any, on_evaluate: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    """Run the callbacks' `on_evaluate`, and warn if they write to weights that `Attachment.averaged` may restore."""
+    weights = [local(param).detach() for param in choose_witnesses(list_parameters(trainer.optimizer), _WITNESSES)]
+    before = Sample(weights)
+    control = on_evaluate(*args, **kwargs)
+    if not before.read().equal(Sample(weights).read()):
+        warn_caller(
+            "ptcollect: a callback has changed the weights in on_evaluate, and restoring this rank's replica undoes "
+            "that. An EMA that it swaps out there would be trained on; pass average_for_evaluation=False",
+            RuntimeWarning,
+        )
+    return control
 
 
 @functools.cache

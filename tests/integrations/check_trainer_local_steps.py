@@ -62,6 +62,30 @@ def check_evaluation_sees_the_mean_and_leaves_training_unchanged(folder):
     assert torch.equal(resumed, train_uninterrupted("diloco")), "the parts hold each rank's own weights"
 
 
+@cases(swap=("assign", "copy"), averages=(True, False))
+def check_weights_that_a_callback_swaps_back_after_evaluation(folder, swap, averages):
+    """The Trainer has no event before an evaluation, so an EMA is swapped in at the end of the step."""
+    own = []
+
+    def load(values):
+        for param, value in zip(trainer.model.parameters(), values, strict=True):
+            param.data = value if swap == "assign" else param.data.copy_(value)
+
+    def swap_in(step, control):
+        if control.should_evaluate:
+            own[:] = [param.detach().clone() for param in trainer.model.parameters()]
+            load([value / 2 for value in own])
+
+    callbacks = call_on("on_step_end", swap_in), call_on("on_evaluate", lambda *_: load(own))
+    sync = SyncCallback(PIPELINES["diloco"], average_for_evaluation=averages)
+    trainer = make_trainer(folder, sync, *callbacks, save_strategy="no", **EVALUATION)
+    if averages and swap == "copy":
+        with pytest.raises(RuntimeWarning, match=r"changed the weights in on_evaluate.*average_for_evaluation=False"):
+            train(trainer)
+    else:
+        assert torch.equal(train(trainer), train_uninterrupted("diloco"))
+
+
 def check_evaluation_without_averaging_sends_nothing(folder):
     def count_bytes(averages, **options):
         callback = SyncCallback(PIPELINES["diloco"], average_for_evaluation=averages)
