@@ -45,6 +45,7 @@ EXAMPLES = {
     ),
     "skipped_by_all": Program(Setup("gradients", "fsdp", has_state=True), [STEP, SKIP, STEP]),
     "skipped_round_after_a_discard": Program(Setup("local_sgd"), [STEP, DISCARD, SKIP]),
+    "skip_after_two_saves": Program(Setup("local_sgd"), [STEP, Event("save"), STEP, Event("save"), SKIP]),
     "skipped_round": Program(Setup("diloco"), [STEP, SKIP, DISCARD, SKIP, RESTART]),
     "skip_with_two_optimizers": Program(Setup("diloco", "fsdp", 3, layout="two_reversed"), [STEP, SKIP, STEP]),
     "load_after_a_skip": Program(Setup("diloco", every=4, optimizer="sgd"), [STEP, SKIP, LOAD, Event("reattach")]),

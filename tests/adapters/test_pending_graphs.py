@@ -228,6 +228,43 @@ def test_a_sharded_model_whose_forward_hook_does_not_run(rank, n, units, call, c
     assert_close(run(get_forward if call == "forward" else WRAPPERS[call]), run(WRAPPERS["eager"]))
 
 
+@on_ranks(2)
+def test_a_sharded_teacher_within_the_attached_module(rank, n):
+    def take_distilling_step(model, optimizer, step, rank):
+        is_bad = (rank, step) == (1, 3)
+        (compute_loss(model, step, rank) * (torch.nan if is_bad else 1)).backward()
+        target = teacher(make_batch(teacher, step, rank))
+        if not is_bad:
+            optimizer.step()
+        optimizer.zero_grad()
+        assert target.requires_grad
+
+    model, teacher = build_model(), build_model(seed=1)
+    mesh = init_device_mesh("cpu", (n, 1), mesh_dim_names=("replicate", "shard"))
+    both = torch.nn.ModuleList(fully_shard(module, mesh=mesh) for module in (model, teacher))
+    optimizer = build_sgd(model)
+    pc.attach(build_diloco(4), both, optimizer)
+    train(model, optimizer, range(7), take_distilling_step)
+    assert_close(model, Reference(n, 4, OUTER_LR).train(range(7), take_distilling_step).models[rank])
+
+
+@on_ranks(2, backward=BACKWARDS)
+def test_the_features_of_a_finished_probe_are_not_taken_for_a_forward_pass(rank, n, backward):
+    def take_explained_step(model, optimizer, step, rank):
+        is_bad = (rank, step) == (1, 3)
+        BACKWARDS[backward](compute_loss(model, step, rank) * (torch.nan if is_bad else 1))
+        features = model[:4](make_batch(model, step, rank))
+        score = model[4](features)[:, 0].sum()
+        torch.autograd.grad(score, features)
+        if not is_bad:
+            optimizer.step()
+        optimizer.zero_grad()
+
+    model, optimizer, _ = start_run()
+    train(model, optimizer, range(9), take_explained_step)
+    assert_close(model, Reference(n, 4, OUTER_LR).train(range(9), take_explained_step).models[rank])
+
+
 class Recompute(torch.autograd.Function):
     @staticmethod
     def forward(ctx, x, holder):

@@ -98,6 +98,7 @@ class SkippedSteps:
         self._passes = self._total_passes = 0  # the former since the last step or skip
         self._stepped_after: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()
         self._collectives = self._collectives_at_step = 0  # the former at the last pass
+        self._has_paused = False  # since the last step, for a checkpoint or an evaluation on all ranks
         self._traffic_before_pass: int | None = None
         self._traffic_before_next_pass: int | None = None
         """The collectives and calls up to the forward pass."""
@@ -158,7 +159,8 @@ class SkippedSteps:
         if self._had_forward:
             return self._has_forward
         params = [param for optimizer in self._list_optimizers() for param in list_parameters(optimizer)]
-        params += [param for unit in find_units(model).values() for param in unit.list_gathered()]
+        ids = set(map(id, params))
+        params += [param for unit in find_units(model).values() for param in unit.list_gathered(ids)]
         return has_pending_forward(params, since=self._nodes_used if get_ident() == self._thread else 0)
 
     def take_count(self, *, includes_tentative: bool = False) -> int:
@@ -200,14 +202,14 @@ class SkippedSteps:
 
     def _learn_habits(self) -> None:
         habits = self._habits
-        if habits.passes:  # before the first step, the setup has communicated
+        if habits.passes and not self._has_paused:  # the collectives of the setup or of a checkpoint are no habit
             habits.has_collectives.append(self._collectives != self._collectives_at_step)
         if habits.knows_collectives:
             self._certain -= self._early_silent if all(habits.has_collectives) else 0
             self._early_silent = 0
         habits.passes.append(self._passes)
         habits.may_vote = self._has_communicated()
-        self._collectives_at_step = self._collectives
+        self._collectives_at_step, self._has_paused = self._collectives, False
 
     def note_zero_grad(self, owner: Any) -> bool:
         """Handle the start of ``zero_grad`` of a module or an optimizer, and return whether it shows a skip."""
@@ -232,6 +234,7 @@ class SkippedSteps:
 
     def note_pause(self, *, may_communicate: bool) -> None:
         """Handle a point between steps, such as a checkpoint, at which gradients may not have been cleared yet."""
+        self._has_paused |= may_communicate
         can_tell = self._unused and (may_communicate or not self._list_replica_groups())
         if can_tell and self._may_be_skipped() and self._has_nonfinite_gradient():
             self._record_skip()

@@ -32,13 +32,14 @@ def has_pending_forward(params: Iterable[Tensor], since: int) -> bool:
     except AttributeError:  # this torch does not show saved tensors
         return True
     freed = {node for node, tensors in saved.items() if tensors is None}
-    freed |= set(filter(_is_scripted, _collect_graph(freed)))  # these do not show whether they have run
+    used = _collect_graph(freed)
+    freed |= set(filter(_is_scripted, used))  # these do not show whether they have run
     freed |= {node for node in filter(_is_opaque, saved) if node._sequence_nr() < since}  # of a retained graph
     layers = {node for node in saved.keys() - freed if node._sequence_nr() >= since and _is_layer(node, saved[node])}
     ids = set(map(id, params))
     readers = {node for node in saved if _may_read(node, ids)}
     # A norm of the weights has no layer, a teacher has other parameters, and a metric builds on freed nodes.
-    graphs = (_collect_graph([root]) for root in roots)
+    graphs = (_collect_graph([root]) for root in roots if root not in used)
     return bool(layers) and any(graph & layers and graph & readers and not graph & freed for graph in graphs)
 
 
