@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Any
 
 import torch
@@ -11,6 +12,7 @@ from ptcollect.adapters.model.fsdp_modules import reshard
 from ptcollect.foundation.leaves.buffers import select_replicated_buffers
 from ptcollect.foundation.leaves.checksums import compute_checksum
 from ptcollect.foundation.leaves.dtensors import is_dtensor, local
+from ptcollect.foundation.torch_internals import tensor_version
 
 
 class LocalValues:
@@ -21,6 +23,8 @@ class LocalValues:
         self.pairs: dict[tuple[torch.device, int], tuple[Tensor, Tensor]] = {}
         """Each tensor and this rank's value of it, by device and address."""
         self._modes: dict[nn.Module, bool] = {}
+        self._versions: list[tuple[Tensor, int]] = []
+        """Those of the parameters, if only buffers have been copied."""
 
     def keep(self, name: str, tensor: Tensor, _: Tensor | None = None) -> None:
         """Copy `tensor` before it is overwritten; on a mesh that happens once per dim."""
@@ -30,8 +34,15 @@ class LocalValues:
     def keep_side_effects(self) -> None:
         """Also copy what the model may compute from the averaged weights: its buffers, and what ``eval()`` merges."""
         self._modes = _read_modes(self._model)
-        buffers = [each for each in select_replicated_buffers(self._model).values() if _is_plain(each)]
-        for tensor in (*buffers, *_list_switching_parameters(self._model)):
+        self._keep_all([*select_replicated_buffers(self._model).values(), *_list_switching_parameters(self._model)])
+
+    def keep_buffers(self) -> None:
+        """Copy the buffers when nothing was averaged. They are not restored if the weights change, as by a load."""
+        self._versions = [(param, tensor_version(param)) for param in filter(_is_plain, self._model.parameters())]
+        self._keep_all(select_replicated_buffers(self._model).values())
+
+    def _keep_all(self, tensors: Iterable[Tensor]) -> None:
+        for tensor in filter(_is_plain, tensors):
             self.keep("", local(tensor).data)  # restoring it must not invalidate a graph that awaits backward
 
     def read(self, value: Any) -> Any:
@@ -43,7 +54,7 @@ class LocalValues:
 
     def restore(self) -> None:
         """Write the copies back. A model that has changed its weights with its mode returns to the earlier mode."""
-        if not self.pairs:
+        if not self.pairs or any(tensor_version(param) != version for param, version in self._versions):
             return
         reshard(self._model)
         params, modes = _list_switching_parameters(self._model), _read_modes(self._model)

@@ -48,7 +48,7 @@ def run_averaged(
     handle: Attachment, averages: Callable[[], bool], method: Callable[..., Any], /, *args: Any, **kwargs: Any
 ) -> Any:
     """Call a framework's `method`; on the average of the replicas, if `averages` says so."""
-    with handle.averaged() if averages() else nullcontext():
+    with handle.evaluating() if averages() else nullcontext():
         return method(*args, **kwargs)
 
 

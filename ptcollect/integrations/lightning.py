@@ -137,7 +137,7 @@ class SyncCallback(*_import_bases()):  # type: ignore[misc]  # the bases depend 
 
     def _validate(self, handle: Attachment, trainer: Any, run: Callable[[], Any]) -> Any:
         self._validated_step = trainer.global_step
-        with handle.averaged():
+        with handle.evaluating():
             return run()
 
     def _save_with_folder(

@@ -13,6 +13,7 @@ from transformers import Trainer, TrainerCallback
 
 from ptcollect.adapters.attachment import Attachment
 from ptcollect.adapters.optimizer_steps import list_parameters
+from ptcollect.adapters.parameters.optimizer_state import read_modes
 from ptcollect.adapters.samples import Sample, choose_witnesses
 from ptcollect.errors import PipelineError, warn_caller
 from ptcollect.foundation.leaves.dtensors import local
@@ -90,8 +91,7 @@ class SyncCallback(TrainerCallback):
             handle.on_remove(wrap_method(trainer, "evaluate", functools.partial(run_averaged, handle, lambda: True)))
             around = functools.partial(run_averaged, handle, lambda: trainer.control.should_evaluate)
             handle.on_remove(wrap_method(trainer, "_maybe_log_save_evaluate", around))
-        if self._averages and runs_on_weights(self.pipeline):
-            around = functools.partial(_warn_of_changed_weights, trainer)
+            around = functools.partial(_warn_of_changed_weights, handle, trainer)
             handle.on_remove(wrap_method(trainer.callback_handler, "on_evaluate", around))
         if runs_on_weights(self.pipeline) and getattr(args, "average_tokens_across_devices", False):
             args.average_tokens_across_devices = False
@@ -142,12 +142,19 @@ class SyncCallback(TrainerCallback):
             self.handle.remove()
 
 
-def _warn_of_changed_weights(trainer: Any, on_evaluate: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-    """Run the callbacks' `on_evaluate`, and warn if they write to weights that `Attachment.averaged` may restore."""
-    weights = [local(param).detach() for param in choose_witnesses(list_parameters(trainer.optimizer), _WITNESSES)]
-    before = Sample(weights)
+def _warn_of_changed_weights(
+    handle: Attachment, trainer: Any, on_evaluate: Callable[..., Any], /, *args: Any, **kwargs: Any
+) -> Any:
+    """Run the callbacks' `on_evaluate`, and warn if they write to weights that `handle` is about to restore."""
+
+    def list_modes() -> list[bool]:
+        return [module.training for module in trainer.model.modules()] + list(read_modes([trainer.optimizer]).values())
+
+    witnesses = choose_witnesses(filter(handle.will_restore, list_parameters(trainer.optimizer)), _WITNESSES)
+    weights = [local(param).detach() for param in witnesses]
+    before, modes = Sample(weights), list_modes()
     control = on_evaluate(*args, **kwargs)
-    if not before.read().equal(Sample(weights).read()):
+    if modes == list_modes() and not before.read().equal(Sample(weights).read()):  # a change of mode may move weights
         warn_caller(
             "ptcollect: a callback has changed the weights in on_evaluate, and restoring this rank's replica undoes "
             "that. An EMA that it swaps out there would be trained on; pass average_for_evaluation=False",

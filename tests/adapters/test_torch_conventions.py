@@ -190,14 +190,24 @@ def test_averaged_restores_buffers_and_keeps_a_mode_that_changes_no_weight(rank,
     torch.testing.assert_close(model.state_dict(), before, rtol=0, atol=0)
 
 
-@on_ranks(2, steps=(3, 4))
-def test_averaged_restores_buffers_also_right_after_a_round(rank, n, steps):
+@on_ranks(2, steps=(0, 3, 4))
+def test_averaged_restores_buffers_also_when_the_ranks_agree(rank, n, steps):
     model = nn.Sequential(build_model(), nn.BatchNorm1d(4))
     _, handle = start_run(model, steps)
     before = copy.deepcopy(model.state_dict())
     with handle.averaged():
         torch.optim.swa_utils.update_bn([make_batch(model, 9, rank)], model)
     torch.testing.assert_close(model.state_dict(), before, rtol=0, atol=0)
+
+
+@on_ranks(2, kind=(nn.Sequential, FreezingNorm))
+def test_a_model_that_is_loaded_within_averaged_after_finish_stays_whole(rank, n, kind):
+    model, best = (kind(build_model(seed), nn.BatchNorm1d(4), nn.BatchNorm1d(4)) for seed in (0, 1))
+    _, handle = start_run(model)
+    handle.finish()
+    with handle.averaged():
+        model.load_state_dict(best.state_dict())
+    torch.testing.assert_close(model.state_dict(), best.state_dict(), rtol=0, atol=0)
 
 
 @on_ranks(2, steps=(3, 4))

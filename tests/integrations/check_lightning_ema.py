@@ -79,3 +79,16 @@ def check_the_average_ends_equal_on_all_ranks(folder, kind, order):
         expected.lerp_(mean, 1 / step if kind == "built_in" else RATE)
     torch.testing.assert_close(final, expected.float())
     assert is_replicated(final)
+
+
+class ThresholdTuner(pl.Callback):
+    def setup(self, trainer, module, stage):
+        module.register_buffer("threshold", torch.zeros(()))
+
+    def on_validation_epoch_end(self, trainer, module):
+        module.threshold.add_(1)
+
+
+def check_a_buffer_that_validation_tunes_right_after_a_round_stays(folder):
+    callbacks = SyncCallback("recipes.diloco(4)"), ThresholdTuner()
+    assert fit(*callbacks, validates=True).lightning_module.threshold == 2

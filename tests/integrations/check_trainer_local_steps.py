@@ -86,6 +86,35 @@ def check_weights_that_a_callback_swaps_back_after_evaluation(folder, swap, aver
         assert torch.equal(train(trainer), train_uninterrupted("diloco"))
 
 
+def check_edits_in_an_evaluation_right_after_a_round_stay(folder):
+    def edit(step, control):
+        trainer.model.threshold.add_(1)
+        trainer.model.layers[0].weight.data.mul_(0.5)
+
+    options = {"max_steps": 6, "save_strategy": "no", "eval_strategy": "steps", "eval_steps": 3}
+    trainer = make_trainer(folder, "diloco", call_on("on_evaluate", edit), **options)
+    trainer.model.register_buffer("threshold", torch.zeros(()))
+    train(trainer)
+    assert trainer.model.threshold == 2
+
+
+class Merging(torch.nn.Linear):
+    def train(self, mode=True):
+        if mode != self.training:
+            self.weight.data.mul_(0.5 if mode else 2)
+        return super().train(mode)
+
+
+def check_a_change_of_mode_in_on_evaluate_gets_no_warning(folder):
+    def run(**options):
+        trainer = make_trainer(folder, "diloco", save_strategy="no", **options)
+        trainer.model.layers[2] = Merging(8, 8)
+        trainer.add_callback(call_on("on_evaluate", lambda *_: trainer.model.train()))
+        return train(trainer)
+
+    assert torch.equal(run(**EVALUATION), run())
+
+
 def check_evaluation_without_averaging_sends_nothing(folder):
     def count_bytes(averages, **options):
         callback = SyncCallback(PIPELINES["diloco"], average_for_evaluation=averages)
