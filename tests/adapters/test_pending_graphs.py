@@ -279,8 +279,29 @@ class Recompute(torch.autograd.Function):
         return None, None
 
 
-@on_ranks(2)
-def test_a_function_that_reaches_the_model_through_another_object(rank, n):
+def recompute_by_closure(model, x):
+    class Closure(torch.autograd.Function):
+        @staticmethod
+        def forward(ctx, x):
+            ctx.save_for_backward(x)
+            return model(x)
+
+        @staticmethod
+        def backward(ctx, grad):
+            with torch.enable_grad():
+                model(ctx.saved_tensors[0].detach()).backward(grad)
+
+    return Closure.apply(x)
+
+
+RECOMPUTATIONS = {
+    "object": lambda model, x: Recompute.apply(x, SimpleNamespace(model=model)),
+    "closure": recompute_by_closure,
+}
+
+
+@on_ranks(2, through=RECOMPUTATIONS)
+def test_a_function_that_reaches_the_model_indirectly(rank, n, through):
     def run(forward):
         model, optimizer, _ = start_run()
         for step in range(12):
@@ -291,7 +312,7 @@ def test_a_function_that_reaches_the_model_through_another_object(rank, n):
                 optimizer.step()
         return model
 
-    assert_close(run(lambda model, x: Recompute.apply(x, SimpleNamespace(model=model))), run(FORWARDS["same"]))
+    assert_close(run(RECOMPUTATIONS[through]), run(FORWARDS["same"]))
 
 
 @on_ranks(2, kind=("eager", "compiled", "function"), backward=BACKWARDS)

@@ -169,3 +169,20 @@ def test_a_replica_is_not_put_together_from_two_saves(rank, n, layout, tmp_path)
     with pytest.raises(pc.PipelineError, match="is of step"):
         load_parts(handle, tmp_path)
     handle.finish()
+
+
+@on_ranks(2, order=("log, save", "save, log", "log, evaluate", "evaluate, log"), bad=(4, 6))
+def test_a_repeated_step_in_a_loop_that_pauses_in_every_step(rank, n, order, bad):
+    def evaluate():
+        with handle.averaged():
+            pass
+
+    def pause_and_log(step):
+        for name in order.split(", "):
+            {"log": log, "save": handle.state_dict, "evaluate": evaluate}[name]()
+
+    model, optimizer, handle = start_run(every=8)
+    train_until(model, optimizer, 16, rank, {1: [bad]}, pause_and_log)
+    expected, expected_optimizer, _ = start_run(every=8)
+    train(expected, expected_optimizer, [step for step in range(16 + rank) if (rank, step) != (1, bad)])
+    assert_close(model, expected, atol=0)

@@ -98,7 +98,8 @@ class SkippedSteps:
         self._passes = self._total_passes = 0  # the former since the last step or skip
         self._stepped_after: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()
         self._collectives = self._collectives_at_step = 0  # the former at the last pass
-        self._has_paused = False  # since the last step, for a checkpoint or an evaluation on all ranks
+        self._collectives_at_pause: int | None = None
+        """Up to the first checkpoint or evaluation on all ranks since the last step."""
         self._traffic_before_pass: int | None = None
         self._traffic_before_next_pass: int | None = None
         """The collectives and calls up to the forward pass."""
@@ -202,14 +203,15 @@ class SkippedSteps:
 
     def _learn_habits(self) -> None:
         habits = self._habits
-        if habits.passes and not self._has_paused:  # the collectives of the setup or of a checkpoint are no habit
+        # The collectives of the setup are no habit, nor are those that a step makes only from a checkpoint on.
+        if habits.passes and self._collectives_at_pause != self._collectives_at_step:
             habits.has_collectives.append(self._collectives != self._collectives_at_step)
         if habits.knows_collectives:
             self._certain -= self._early_silent if all(habits.has_collectives) else 0
             self._early_silent = 0
         habits.passes.append(self._passes)
         habits.may_vote = self._has_communicated()
-        self._collectives_at_step, self._has_paused = self._collectives, False
+        self._collectives_at_step, self._collectives_at_pause = self._collectives, None
 
     def note_zero_grad(self, owner: Any) -> bool:
         """Handle the start of ``zero_grad`` of a module or an optimizer, and return whether it shows a skip."""
@@ -234,7 +236,8 @@ class SkippedSteps:
 
     def note_pause(self, *, may_communicate: bool) -> None:
         """Handle a point between steps, such as a checkpoint, at which gradients may not have been cleared yet."""
-        self._has_paused |= may_communicate
+        if may_communicate and self._collectives_at_pause is None:
+            self._collectives_at_pause = count_collectives(self._ranks)
         can_tell = self._unused and (may_communicate or not self._list_replica_groups())
         if can_tell and self._may_be_skipped() and self._has_nonfinite_gradient():
             self._record_skip()

@@ -40,7 +40,9 @@ def has_pending_forward(params: Iterable[Tensor], since: int) -> bool:
     readers = {node for node in saved if _may_read(node, ids)}
     # A norm of the weights has no layer, a teacher has other parameters, and a metric builds on freed nodes.
     graphs = (_collect_graph([root]) for root in roots if root not in used)
-    return bool(layers) and any(graph & layers and graph & readers and not graph & freed for graph in graphs)
+    return bool(layers) and any(
+        graph & layers and not graph & freed and (graph & readers or _hides_parameters(graph)) for graph in graphs
+    )
 
 
 def _list_output_nodes() -> list[Any]:
@@ -69,6 +71,12 @@ def _may_read(node: Any, ids: set[int]) -> bool:
         attributes: Any = vars(node)
         return any(id(each) in ids or not isinstance(each, _PLAIN_DATA) for each in optree.tree_leaves(attributes))
     return id(getattr(node, "variable", None)) in ids
+
+
+def _hides_parameters(graph: set[Any]) -> bool:
+    """Return whether `graph` has a custom function and no parameter; the function may reach some by a closure."""
+    has_parameter = any(isinstance(getattr(node, "variable", None), torch.nn.Parameter) for node in graph)
+    return not has_parameter and any(isinstance(node, BackwardCFunction) for node in graph)
 
 
 def _is_layer(node: Any, saved: list[Any] | None) -> bool:
