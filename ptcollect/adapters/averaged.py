@@ -9,10 +9,12 @@ import torch
 from torch import Tensor, nn
 
 from ptcollect.adapters.model.fsdp_modules import reshard
+from ptcollect.adapters.samples import Sample, choose_witnesses
 from ptcollect.foundation.leaves.buffers import select_replicated_buffers
 from ptcollect.foundation.leaves.checksums import compute_checksum
 from ptcollect.foundation.leaves.dtensors import is_dtensor, local
-from ptcollect.foundation.torch_internals import tensor_version
+
+_WITNESSES = 8  # parameters whose values are sampled
 
 
 class LocalValues:
@@ -23,8 +25,9 @@ class LocalValues:
         self.pairs: dict[tuple[torch.device, int], tuple[Tensor, Tensor]] = {}
         """Each tensor and this rank's value of it, by device and address."""
         self._modes: dict[nn.Module, bool] = {}
-        self._versions: list[tuple[Tensor, int]] = []
-        """Those of the parameters, if only buffers have been copied."""
+        self._witnesses: list[Tensor] = []
+        self._sample: Sample | None = None
+        """Of the witnesses among the weights, if only buffers have been copied."""
 
     def keep(self, name: str, tensor: Tensor, _: Tensor | None = None) -> None:
         """Copy `tensor` before it is overwritten; on a mesh that happens once per dim."""
@@ -38,7 +41,9 @@ class LocalValues:
 
     def keep_buffers(self) -> None:
         """Copy the buffers when nothing was averaged. They are not restored if the weights change, as by a load."""
-        self._versions = [(param, tensor_version(param)) for param in filter(_is_plain, self._model.parameters())]
+        reshard(self._model)
+        self._witnesses = choose_witnesses(self._model.parameters(), _WITNESSES)
+        self._sample = Sample(self._witnesses)
         self._keep_all(select_replicated_buffers(self._model).values())
 
     def _keep_all(self, tensors: Iterable[Tensor]) -> None:
@@ -54,7 +59,7 @@ class LocalValues:
 
     def restore(self) -> None:
         """Write the copies back. A model that has changed its weights with its mode returns to the earlier mode."""
-        if not self.pairs or any(tensor_version(param) != version for param, version in self._versions):
+        if not self.pairs or (self._sample and not self._sample.read().equal(Sample(self._witnesses).read())):
             return
         reshard(self._model)
         params, modes = _list_switching_parameters(self._model), _read_modes(self._model)
@@ -67,10 +72,13 @@ class LocalValues:
             tensor.copy_(value)
 
 
+def list_switching_modules(model: nn.Module) -> list[nn.Module]:
+    """Return the modules with their own ``train`` or ``eval``, such as LoRA layers that merge."""
+    return [each for each in model.modules() if _overrides(each, "train") or _overrides(each, "eval")]
+
+
 def _list_switching_parameters(model: nn.Module) -> list[Tensor]:
-    """Return the parameters below modules with their own ``train`` or ``eval``, such as LoRA layers that merge."""
-    modules = [each for each in model.modules() if _overrides(each, "train") or _overrides(each, "eval")]
-    params = {id(param): param for module in modules for param in module.parameters()}
+    params = {id(param): param for module in list_switching_modules(model) for param in module.parameters()}
     return [param for param in params.values() if _is_plain(param) and param.is_floating_point()]
 
 

@@ -12,6 +12,7 @@ import transformers.trainer
 from transformers import Trainer, TrainerCallback
 
 from ptcollect.adapters.attachment import Attachment
+from ptcollect.adapters.averaged import list_switching_modules
 from ptcollect.adapters.optimizer_steps import list_parameters
 from ptcollect.adapters.parameters.optimizer_state import read_modes
 from ptcollect.adapters.samples import Sample, choose_witnesses
@@ -148,7 +149,8 @@ def _warn_of_changed_weights(
     """Run the callbacks' `on_evaluate`, and warn if they write to weights that `handle` is about to restore."""
 
     def list_modes() -> list[bool]:
-        return [module.training for module in trainer.model.modules()] + list(read_modes([trainer.optimizer]).values())
+        modes = [module.training for module in list_switching_modules(trainer.model)]
+        return modes + list(read_modes([trainer.optimizer]).values())
 
     witnesses = choose_witnesses(filter(handle.will_restore, list_parameters(trainer.optimizer)), _WITNESSES)
     weights = [local(param).detach() for param in witnesses]

@@ -196,17 +196,23 @@ def test_averaged_restores_buffers_also_when_the_ranks_agree(rank, n, steps):
     _, handle = start_run(model, steps)
     before = copy.deepcopy(model.state_dict())
     with handle.averaged():
+        model[0].load_state_dict(build_model(seed=1).state_dict())  # an EMA is swapped in and out
         torch.optim.swa_utils.update_bn([make_batch(model, 9, rank)], model)
+        model[0].load_state_dict({name[2:]: x for name, x in before.items() if name.startswith("0.")})
     torch.testing.assert_close(model.state_dict(), before, rtol=0, atol=0)
 
 
-@on_ranks(2, kind=(nn.Sequential, FreezingNorm))
-def test_a_model_that_is_loaded_within_averaged_after_finish_stays_whole(rank, n, kind):
+@on_ranks(2, kind=(nn.Sequential, FreezingNorm), how=("load_state_dict", "data"))
+def test_a_model_that_is_loaded_within_averaged_after_finish_stays_whole(rank, n, kind, how):
     model, best = (kind(build_model(seed), nn.BatchNorm1d(4), nn.BatchNorm1d(4)) for seed in (0, 1))
     _, handle = start_run(model)
     handle.finish()
     with handle.averaged():
-        model.load_state_dict(best.state_dict())
+        if how == "load_state_dict":
+            model.load_state_dict(best.state_dict())
+        else:
+            for name, tensor in model.state_dict().items():
+                tensor.data.copy_(best.state_dict()[name])
     torch.testing.assert_close(model.state_dict(), best.state_dict(), rtol=0, atol=0)
 
 

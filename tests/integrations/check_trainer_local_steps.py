@@ -76,7 +76,11 @@ def check_weights_that_a_callback_swaps_back_after_evaluation(folder, swap, aver
             own[:] = [param.detach().clone() for param in trainer.model.parameters()]
             load([value / 2 for value in own])
 
-    callbacks = call_on("on_step_end", swap_in), call_on("on_evaluate", lambda *_: load(own))
+    def swap_out(step, control):
+        load(own)
+        trainer.model.train()
+
+    callbacks = call_on("on_step_end", swap_in), call_on("on_evaluate", swap_out)
     sync = SyncCallback(PIPELINES["diloco"], average_for_evaluation=averages)
     trainer = make_trainer(folder, sync, *callbacks, save_strategy="no", **EVALUATION)
     if averages and swap == "copy":
