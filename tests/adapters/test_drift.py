@@ -1,5 +1,6 @@
 """Replicas that drift apart are named in every adapter, and so are trained parameters outside the model."""
 
+import pytest
 import torch
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
@@ -148,3 +149,20 @@ def test_weights_that_each_rank_perturbs_for_its_backward_pass_have_not_drifted(
             param.data.copy_(weight)
         optimizer.step()
     assert handle.metrics()["bytes"] > 0
+
+
+@on_ranks(4, layout=("hsdp", "plain"))
+def test_replicas_that_differ_at_the_first_step_get_advice_for_their_adapter(rank, n, layout):
+    model = layouts.build(layout)
+    if layout == "hsdp":
+        pc.attach(pc.chain(pc.momentum(0.5), MEAN), model)
+    with torch.no_grad():
+        model[0].bias += rank // 2
+
+    def run():
+        compute_loss(model, 0, rank).backward()
+        pc.sync_grads(MEAN, model)
+
+    with pytest.raises(pc.TreeMismatchError, match=r"replicas differ: '0\.bias'") as caught:
+        run()
+    assert ("call sync_grads before optimizer.step()" in str(caught.value)) == (layout == "plain")
