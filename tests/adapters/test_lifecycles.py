@@ -53,6 +53,15 @@ EXAMPLES = {
     "skip_as_first_step": Program(
         Setup("diloco", optimizer="sgd"), [Event("save"), STEP, Event("roll_back"), LOAD, SKIP, RESTART]
     ),
+    "skip_as_first_step_before_a_load": Program(
+        Setup("diloco", optimizer="sgd"), [Event("save"), STEP, Event("roll_back"), SKIP, LOAD, STEP]
+    ),
+    "skip_between_longer_steps": Program(
+        Setup("local_sgd"), [Event("step", batches=2), STEP, SKIP, STEP, Event("discard", passes=1), STEP]
+    ),
+    "drift_before_a_restart": Program(
+        Setup("local_sgd", "fsdp_replicate"), [STEP, Event("reattach", method="gradients"), STEP, RESTART, STEP]
+    ),
     "load_and_prune": Program(Setup("diloco"), [STEP, LOAD, Event("prune", pruned="before_attach")]),
     "load_and_clip": Program(Setup("diloco"), [STEP, LOAD, Event("clip_weights")]),
     "swap_and_clip": Program(Setup("diloco"), [STEP, *SWAPS, Event("clip_weights")]),

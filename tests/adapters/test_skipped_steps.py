@@ -371,3 +371,47 @@ def test_a_loop_that_assigns_gradients_is_told_of_its_unequal_steps(rank, n):
 
     with pytest.raises(pc.TreeMismatchError, match="same number of optimizer steps"):
         run()
+
+
+@on_ranks(2)
+def test_a_skip_that_looks_like_a_dropped_micro_batch_is_told_of_its_unequal_steps(rank, n):
+    """To rank 1, steps 2 and 3 are one step with two passes, like steps 0 and 4."""
+
+    def function(model, optimizer, step, rank):
+        take_guarded_step(model, optimizer, step, rank, {1: [2]}, passes=2 if step in (0, 4) else 1)
+
+    def run():
+        model, optimizer, handle = start_run(every=8)
+        train(model, optimizer, range(8), function)
+        handle.finish()
+
+    with pytest.raises(pc.TreeMismatchError, match="same number of optimizer steps"):
+        run()
+
+
+def take_clipped_step(model, optimizer, step, rank, *, steps_anyway):
+    is_bad = (rank, step) == (1, 0)
+    for param in model.parameters() if step else ():
+        param.detach().clamp_(-0.2, 0.2)
+    (compute_loss(model, step, rank) * (torch.nan if is_bad else 1)).backward()
+    if is_bad:
+        optimizer.zero_grad()
+    if steps_anyway or not is_bad:
+        optimizer.step()
+    optimizer.zero_grad()
+
+
+@on_ranks(2)
+def test_a_loop_that_edits_its_weights_skips_the_first_step_by_stepping_without_gradients(rank, n):
+    take_step = partial(take_clipped_step, steps_anyway=True)
+    model, optimizer, _ = start_run()
+    train(model, optimizer, range(9), take_step)
+    assert_close(model, Reference(n, 4, OUTER_LR).train(range(9), take_step).models[rank])
+
+
+@on_ranks(2)
+def test_an_edit_after_an_unannounced_skip_of_the_first_step_is_reported(rank, n):
+    """Rank 1 cannot tell the skip from a trial pass before the initial weights are set."""
+    model, optimizer, _ = start_run()
+    with pytest.raises(pc.TreeMismatchError, match="the replicas differ"):
+        train(model, optimizer, range(4), partial(take_clipped_step, steps_anyway=False))

@@ -60,9 +60,9 @@ class HybridSubject(MeshSubject):
         self.replica.rows = slice(self.groups.grid.get_local_rank("model"), None, 2)
         super().step(**options)
 
-    def skip_step(self, rank: int) -> None:
+    def skip_step(self, **options: Any) -> None:
         self.replica.rows = slice(self.groups.grid.get_local_rank("model"), None, 2)
-        super().skip_step(rank)
+        super().skip_step(**options)
 
 
 class GPipeSubject(MeshSubject):

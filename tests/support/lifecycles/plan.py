@@ -41,7 +41,7 @@ def make_plan(program: Program) -> Plan:
         if error := _predict_error(event):
             plan.predictions.append(Prediction([], reference.predict_last_warnings(event), error))
             break
-        has_drifted = not reference.has_rounds and not _are_equal(reference.list_shared().values())
+        has_drifted = _has_drifted(reference)
         reference.apply_event(event, seed=len(plan.events))
         weights = [replica.read_weights() for replica in reference.replicas]
         plan.predictions.append(Prediction(weights, reference.warnings, has_drifted=has_drifted))
@@ -57,7 +57,9 @@ def _predict_error(event: Event) -> tuple[str, str] | None:
 
 def _list_events(program: Program, reference: Reference) -> Iterator[Event]:
     """Yield the events to run. The caller applies each one to `reference` before it asks for the next."""
-    for event in program.events:
+    for index, event in enumerate(program.events):
+        if event.name == "skip_step" and _is_ambiguous(reference, program.events[:index], program.events[index + 1 :]):
+            event = Event("skip_step", **event.options | {"is_explicit": True})
         if _is_defined(event, reference):
             yield from _expand_event(event, reference)
         elif event.name == "roll_back" and _is_defined(save := Event("save"), reference):
@@ -87,6 +89,7 @@ def _is_defined(event: Event, reference: Reference) -> bool:
     setup, has_rounds, has_handle = reference.setup, reference.has_rounds, reference.has_handle
     # Checkpoints do not hold the count of skipped rounds, or the optimizer state of a gradient pipeline.
     can_save = has_handle and STATE_DIFFERS not in reference.due_warnings and not reference.rounds.skipped_in_a_row
+    can_save = can_save and not (setup.is_fsdp and _has_drifted(reference))  # FSDP2's first step refuses such replicas
     match event.name, event.options:
         case "step", {"nan_rank": _}:
             # No round repairs an ignored parameter.
@@ -133,13 +136,27 @@ def _is_defined(event: Event, reference: Reference) -> bool:
 
 
 def _can_skip(reference: Reference) -> bool:
-    """Under local steps, a skip counts after the usual number of passes, which an ordinary last step shows."""
     if not reference.has_rounds:
         return reference.is_attached and not reference.setup.ignored
-    is_known = reference.follows_ordinary_step and not reference.is_optimizer_new
     # The reference expects all ranks to have optimizer state, or none.
     has_state = reference.setup.optimizer == "sgd" or all(each.state for each in reference.replicas[0].optimizers)
-    return is_known and has_state and not reference.due_warnings and not reference.rounds.skipped_in_a_row
+    return has_state and not reference.due_warnings and not reference.rounds.skipped_in_a_row
+
+
+def _is_ambiguous(reference: Reference, before: list[Event], after: list[Event]) -> bool:
+    """Return whether a rank that only clears its gradient looks like one that does not skip, so that it must step."""
+    if not reference.has_rounds:
+        return False
+    if not reference.follows_ordinary_step or reference.is_optimizer_new:
+        return True  # the usual number of passes is unknown, or larger
+    if any(map(_has_several_passes, before)) and any(map(_has_several_passes, after)):
+        return True  # it may be the first micro-batch of the next step
+    # It may be a trial before the initial weights are set.
+    return not reference.rounds.steps and any(event.name in ("load_weights", "clip_weights") for event in after)
+
+
+def _has_several_passes(event: Event) -> bool:
+    return event.name == "discard" or "batches" in event.options
 
 
 def _can_finish(reference: Reference) -> bool:
@@ -161,6 +178,10 @@ def _can_reattach(reference: Reference, setup: Setup) -> bool:
     # The warning about optimizer state needs torch's all-reduce, and `attach` leaves the broadcast to DDP and FSDP2.
     is_state_defined = setup.has_all_reduce or _are_equal(reference.list_optimizer_states())
     return is_state_defined and (reference.is_attached or _are_equal(reference.list_shared(frozen=True).values()))
+
+
+def _has_drifted(reference: Reference) -> bool:
+    return not reference.has_rounds and not _are_equal(reference.list_shared().values())
 
 
 def _are_equal(tensors: Iterable[list[Tensor]]) -> bool:

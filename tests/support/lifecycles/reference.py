@@ -168,6 +168,8 @@ class Reference:
                 replica.step_optimizers()
         if skipping_rank is None:
             self.follows_ordinary_step, self._has_discarded = batches == 1 and not self._has_discarded, False
+        elif self._has_discarded:  # the other ranks have taken a step with several passes
+            self.follows_ordinary_step = False
         self.is_optimizer_new = False
         self.rounds.steps += 1
         if self.has_rounds and (names := self.list_due_parameters(self.rounds.steps)):
@@ -176,7 +178,7 @@ class Reference:
     def discard(self, passes: int) -> None:
         self._has_discarded = True
 
-    def skip_step(self, rank: int) -> None:
+    def skip_step(self, rank: int, is_explicit: bool = False) -> None:
         if self.has_rounds:
             self.step(skipping_rank=rank)
 

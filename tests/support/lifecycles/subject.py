@@ -195,13 +195,14 @@ class Subject:
         self.replica.compute_gradients(batches, math.nan if self.rank == nan_rank else 1.0, no_sync)
         self.replica.step_optimizers()
 
-    def skip_step(self, rank: int) -> None:
-        """The gradient of `rank` is NaN. Whoever gets NaN clears it in place of a step."""
+    def skip_step(self, rank: int, is_explicit: bool = False) -> None:
+        """The gradient of `rank` is NaN. Whoever gets NaN clears it, and steps without it if `is_explicit`."""
         self._skips += self.rank == rank
         self.replica.compute_gradients(1, math.nan if self.rank == rank else 1.0)
-        if self.rank == rank or self.setup.method == "gradients":
+        has_nan = self.rank == rank or self.setup.method == "gradients"
+        if has_nan:
             self.replica.model.zero_grad()
-        else:
+        if is_explicit or not has_nan:
             self.replica.step_optimizers()
 
     def collect_garbage(self) -> None:
