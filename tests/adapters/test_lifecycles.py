@@ -136,3 +136,8 @@ def test_random_programs_with_gpipe(start, count, summary):
 @pytest.mark.parametrize(("start", "count"), split_batches(max(COUNT // 10, 4)))
 def test_random_programs_with_hsdp(start, count, summary):
     check_random_programs(strategies.HYBRID_PROGRAMS, count, f"{SEED} {start}", summary)
+
+
+@pytest.mark.parametrize(("start", "count"), split_batches(max(COUNT // 4, 10)))
+def test_random_programs_with_many_skips(start, count, summary):
+    check_random_programs(strategies.SKIPPING_PROGRAMS, count, f"{SEED} {start}", summary)

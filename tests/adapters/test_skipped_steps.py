@@ -280,6 +280,25 @@ def test_a_loop_that_steps_equally_often_on_all_ranks_counts_nothing_more(rank, 
     assert_close(model, Reference(n, 4, OUTER_LR).train(range(13), take_logged_step).models[rank])
 
 
+@on_ranks(2, bad=((3,), (2, 3), (3, 7)), every=(2, 4), order=(1, -1))
+def test_a_round_waits_for_both_optimizers_after_a_step_without_gradients(rank, n, bad, every, order):
+    def take_step_of_all(model, optimizers, step, rank):
+        is_bad = rank == 1 and step in bad
+        model.zero_grad()
+        (compute_loss(model, step, rank) * (torch.nan if is_bad else 1)).backward()
+        if is_bad:
+            model.zero_grad()
+        for optimizer in optimizers[::order] if isinstance(optimizers, list) else [optimizers]:
+            optimizer.step()
+
+    model = layouts.build("plain")
+    optimizers = [build_sgd(model[:2]), build_sgd(model[2:])]
+    handle = pc.attach(build_diloco(every), model, optimizers)
+    train(model, optimizers, range(12), take_step_of_all)
+    assert handle.state["step"] == 12
+    assert_close(model, Reference(n, every, OUTER_LR).train(range(12), take_step_of_all).models[rank])
+
+
 @on_ranks(2, bad=(0, 5))
 def test_gradients_left_by_a_generator_that_overflows_are_no_skip_of_the_critic(rank, n, bad):
     model = build_gan()

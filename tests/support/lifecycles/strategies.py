@@ -67,6 +67,13 @@ _HYBRID_EVENTS: list[Kind] = [
     (2, "reattach", {"method": METHODS}),
     (2, "remove", {}),
 ]
+# Skips in a row and skips that meet a round are rare among the other events.
+_SKIP_EVENTS: list[Kind] = [
+    *_MESH_EVENTS,
+    (20, "skip_step", {"rank": (0, 1), "is_explicit": (False, False, True)}),
+    (3, "discard", {"passes": (1, 3)}),
+    (2, "step", {"batches": (2, 5)}),
+]
 
 
 def _choose_value(data: Iterator[int], values: Sequence[T]) -> T:
@@ -114,6 +121,11 @@ def _decode_hybrid_program(data: Iterator[int]) -> Program:
     return Program(setup, list(_decode_events(data, _HYBRID_EVENTS, 10)))
 
 
+def _decode_skipping_program(data: Iterator[int]) -> Program:
+    setup = _decode_setup(data, method=METHODS[1:], wrapper=WRAPPERS)
+    return Program(setup, list(_decode_events(data, _SKIP_EVENTS, 10)))
+
+
 def _build_strategy(decode: Callable[[Iterator[int]], Program], size: int) -> st.SearchStrategy[Program]:
     return st.binary(min_size=size, max_size=size).map(iter).map(decode)
 
@@ -122,3 +134,4 @@ PROGRAMS = _build_strategy(_decode_program, 9 + 3 * 12)
 TENSOR_PARALLEL_PROGRAMS = _build_strategy(_decode_tensor_parallel_program, 7 + 3 * 6)
 GPIPE_PROGRAMS = _build_strategy(_decode_gpipe_program, 7 + 3 * 6)
 HYBRID_PROGRAMS = _build_strategy(_decode_hybrid_program, 7 + 3 * 10)
+SKIPPING_PROGRAMS = _build_strategy(_decode_skipping_program, 7 + 3 * 10)
