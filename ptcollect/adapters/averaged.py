@@ -9,12 +9,9 @@ import torch
 from torch import Tensor, nn
 
 from ptcollect.adapters.model.fsdp_modules import reshard
-from ptcollect.adapters.samples import Sample, choose_witnesses
 from ptcollect.foundation.leaves.buffers import select_replicated_buffers
 from ptcollect.foundation.leaves.checksums import compute_checksum
 from ptcollect.foundation.leaves.dtensors import is_dtensor, local
-
-_WITNESSES = 8  # parameters whose values are sampled
 
 
 class LocalValues:
@@ -25,9 +22,8 @@ class LocalValues:
         self.pairs: dict[tuple[torch.device, int], tuple[Tensor, Tensor]] = {}
         """Each tensor and this rank's value of it, by device and address."""
         self._modes: dict[nn.Module, bool] = {}
-        self._witnesses: list[Tensor] = []
-        self._sample: Sample | None = None
-        """Of the witnesses among the weights, if only buffers have been copied."""
+        self._checksums: list[int] | None = None
+        """Of the weights, if only buffers have been copied."""
 
     def keep(self, name: str, tensor: Tensor, _: Tensor | None = None) -> None:
         """Copy `tensor` before it is overwritten; on a mesh that happens once per dim."""
@@ -41,10 +37,10 @@ class LocalValues:
 
     def keep_buffers(self) -> None:
         """Copy the buffers when nothing was averaged. They are not restored if the weights change, as by a load."""
-        reshard(self._model)
-        self._witnesses = choose_witnesses(self._model.parameters(), _WITNESSES)
-        self._sample = Sample(self._witnesses)
         self._keep_all(select_replicated_buffers(self._model).values())
+        if self.pairs:
+            reshard(self._model)
+            self._checksums = _read_checksums(self._model.parameters())
 
     def _keep_all(self, tensors: Iterable[Tensor]) -> None:
         for tensor in filter(_is_plain, tensors):
@@ -59,14 +55,16 @@ class LocalValues:
 
     def restore(self) -> None:
         """Write the copies back. A model that has changed its weights with its mode returns to the earlier mode."""
-        if not self.pairs or (self._sample and not self._sample.read().equal(Sample(self._witnesses).read())):
+        if not self.pairs:
             return
         reshard(self._model)
+        if self._checksums is not None and self._checksums != _read_checksums(self._model.parameters()):
+            return
         params, modes = _list_switching_parameters(self._model), _read_modes(self._model)
         if params and self._modes and modes != self._modes:
-            before = [int(compute_checksum(param)) for param in params]
+            before = _read_checksums(params)
             _set_modes(self._modes)
-            if before == [int(compute_checksum(param)) for param in params]:
+            if before == _read_checksums(params):
                 _set_modes(modes)
         for tensor, value in self.pairs.values():
             tensor.copy_(value)
@@ -80,6 +78,10 @@ def list_switching_modules(model: nn.Module) -> list[nn.Module]:
 def _list_switching_parameters(model: nn.Module) -> list[Tensor]:
     params = {id(param): param for module in list_switching_modules(model) for param in module.parameters()}
     return [param for param in params.values() if _is_plain(param) and param.is_floating_point()]
+
+
+def _read_checksums(params: Iterable[Tensor]) -> list[int]:
+    return [int(compute_checksum(param)) for param in params if _is_plain(param) and param.is_floating_point()]
 
 
 def _overrides(module: nn.Module, method: str) -> bool:

@@ -202,6 +202,18 @@ def test_averaged_restores_buffers_also_when_the_ranks_agree(rank, n, steps):
     torch.testing.assert_close(model.state_dict(), before, rtol=0, atol=0)
 
 
+@on_ranks(2, is_frozen=(False, True), layer=(1, 3, 5))
+def test_a_part_that_is_loaded_within_averaged_after_finish_keeps_its_buffers(rank, n, is_frozen, layer):
+    model = nn.Sequential(*(each for seed in range(3) for each in (build_model(seed), nn.BatchNorm1d(4))))
+    _, handle = start_run(model)
+    handle.finish()
+    model.requires_grad_(not is_frozen)
+    best = {name: tensor + 1 for name, tensor in model[layer].state_dict().items()}
+    with handle.averaged():
+        model[layer].load_state_dict(best)
+    torch.testing.assert_close(dict(model[layer].state_dict()), best, rtol=0, atol=0)
+
+
 @on_ranks(2, kind=(nn.Sequential, FreezingNorm), how=("load_state_dict", "data"))
 def test_a_model_that_is_loaded_within_averaged_after_finish_stays_whole(rank, n, kind, how):
     model, best = (kind(build_model(seed), nn.BatchNorm1d(4), nn.BatchNorm1d(4)) for seed in (0, 1))
