@@ -1,5 +1,6 @@
 """Under a parameter pipeline, a step that a rank skips for a non-finite gradient counts, and other discards do not."""
 
+import copy
 import warnings
 from functools import partial
 
@@ -297,6 +298,56 @@ def test_a_round_waits_for_both_optimizers_after_a_step_without_gradients(rank, 
     train(model, optimizers, range(12), take_step_of_all)
     assert handle.state["step"] == 12
     assert_close(model, Reference(n, every, OUTER_LR).train(range(12), take_step_of_all).models[rank])
+
+
+@on_ranks(2, first=("diloco", "delayed"), is_resumed=(False, True), bad=(1, 2))
+def test_a_checkpoint_of_one_rank_after_a_skip_moves_no_round(rank, n, first, is_resumed, bad):
+    def run(is_saved):
+        model = layouts.build("plain")
+        optimizers = [build_sgd(model[:2]), build_sgd(model[2:])]
+        delayed = pc.chain(pc.streaming_diloco(4, fragments=2, delay=1), pc.ring_reduce())
+        handle = pc.attach(build_diloco(4) if first == "diloco" else delayed, model, optimizers)
+        for step in range(8):
+            is_bad = (rank, step) == (1, bad)
+            (compute_loss(model, step, rank) * (torch.nan if is_bad else 1)).backward()
+            for optimizer in [] if is_bad else optimizers[::-1]:
+                optimizer.step()
+            model.zero_grad()
+            if is_saved and step == bad:
+                saved = copy.deepcopy(handle.state_dict(gather=False))
+                if is_resumed:
+                    handle.load_state_dict(saved)
+        handle.finish()
+        return model
+
+    assert_close(run(is_saved=True), run(is_saved=False), atol=0)
+
+
+@on_ranks(2, call=("state_dict", "finish", "averaged"), layout=("plain", "ddp"))
+def test_a_skip_counts_in_a_loop_that_calls_the_handle_in_every_step(rank, n, call, layout):
+    """The loop's own collective, in every third step, is no habit."""
+
+    def run(steps_anyway):
+        model, optimizer, handle = start_run(layout)
+        for step in range(12):
+            is_bad = (rank, step) == (1, 8)
+            (compute_loss(model, step, rank) * (torch.nan if is_bad else 1)).backward()
+            if is_bad:
+                optimizer.zero_grad()
+            if steps_anyway or not is_bad:
+                optimizer.step()
+            optimizer.zero_grad()
+            if step % 3 == 0:
+                log()
+            if call == "averaged":
+                with handle.averaged():
+                    model.eval()
+            else:
+                getattr(handle, call)()
+        assert handle.state["step"] == 12
+        return model
+
+    assert_close(run(steps_anyway=False), run(steps_anyway=True), atol=0)
 
 
 @on_ranks(2, bad=(0, 5))

@@ -204,8 +204,9 @@ class SkippedSteps:
     def _learn_habits(self) -> None:
         habits = self._habits
         # The collectives of the setup are no habit, nor are those that a step makes only from a checkpoint on.
-        if habits.passes and self._collectives_at_pause != self._collectives_at_step:
-            habits.has_collectives.append(self._collectives != self._collectives_at_step)
+        has_collectives = self._collectives != self._collectives_at_step
+        if habits.passes and not (has_collectives and self._collectives_at_pause == self._collectives_at_step):
+            habits.has_collectives.append(has_collectives)
         if habits.knows_collectives:
             self._certain -= self._early_silent if all(habits.has_collectives) else 0
             self._early_silent = 0
