@@ -40,7 +40,7 @@ class LocalValues:
         self._keep_all(select_replicated_buffers(self._model).values())
         if self.pairs:
             reshard(self._model)
-            self._checksums = _read_checksums(self._model.parameters())
+            self._checksums = _read_checksums(_list_stable_parameters(self._model))
 
     def _keep_all(self, tensors: Iterable[Tensor]) -> None:
         for tensor in filter(_is_plain, tensors):
@@ -58,7 +58,7 @@ class LocalValues:
         if not self.pairs:
             return
         reshard(self._model)
-        if self._checksums is not None and self._checksums != _read_checksums(self._model.parameters()):
+        if self._checksums is not None and self._checksums != _read_checksums(_list_stable_parameters(self._model)):
             return
         params, modes = _list_switching_parameters(self._model), _read_modes(self._model)
         if params and self._modes and modes != self._modes:
@@ -78,6 +78,12 @@ def list_switching_modules(model: nn.Module) -> list[nn.Module]:
 def _list_switching_parameters(model: nn.Module) -> list[Tensor]:
     params = {id(param): param for module in list_switching_modules(model) for param in module.parameters()}
     return [param for param in params.values() if _is_plain(param) and param.is_floating_point()]
+
+
+def _list_stable_parameters(model: nn.Module) -> list[Tensor]:
+    """Return the parameters except the frozen ones that a change of mode may merge into, which changes their bits."""
+    merged = {id(param) for param in _list_switching_parameters(model) if not param.requires_grad}
+    return [param for param in model.parameters() if id(param) not in merged]
 
 
 def _read_checksums(params: Iterable[Tensor]) -> list[int]:

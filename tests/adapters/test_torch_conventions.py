@@ -171,6 +171,18 @@ def test_averaged_restores_a_model_that_merges_in_eval(rank, n, inside):
     torch.testing.assert_close(model.state_dict(), before, rtol=0, atol=0)
 
 
+@on_ranks(2, stays_merged=(False, True))
+def test_a_merge_is_no_load_when_the_ranks_agree(rank, n, stays_merged):
+    torch.manual_seed(0)
+    model = nn.Sequential(MergingLoRA(), nn.BatchNorm1d(4))
+    _, handle = start_run(model, steps=4)
+    before = copy.deepcopy(model[1].state_dict())
+    with handle.averaged():
+        torch.optim.swa_utils.update_bn([make_batch(model, 9, rank)], model)
+        model.eval().train(not stays_merged)
+    torch.testing.assert_close(model[1].state_dict(), before, rtol=0, atol=0)
+
+
 class FreezingNorm(nn.Sequential):
     def train(self, mode=True):
         super().train(mode)
