@@ -186,3 +186,19 @@ def test_a_repeated_step_in_a_loop_that_pauses_in_every_step(rank, n, order, bad
     expected, expected_optimizer, _ = start_run(every=8)
     train(expected, expected_optimizer, [step for step in range(16 + rank) if (rank, step) != (1, bad)])
     assert_close(model, expected, atol=0)
+
+
+@on_ranks(2, bad=(5, 6), layout=in_turn(["plain", "ddp"]))
+def test_a_repeated_step_after_an_evaluation_that_does_not_log(rank, n, bad, layout):
+    def evaluate_or_log(step):
+        if step == 5:
+            with handle.averaged():
+                pass
+        else:
+            log()
+
+    model, optimizer, handle = start_run(layout, every=8)
+    train_until(model, optimizer, 16, rank, {1: [bad]}, evaluate_or_log)
+    expected, expected_optimizer, _ = start_run(every=8)
+    train(expected, expected_optimizer, [step for step in range(16 + rank) if (rank, step) != (1, bad)])
+    assert_close(model, expected, atol=0)

@@ -331,12 +331,12 @@ def test_a_skip_counts_in_a_loop_that_calls_the_handle_in_every_step(rank, n, ca
         model, optimizer, handle = start_run(layout)
         for step in range(12):
             is_bad = (rank, step) == (1, 8)
+            optimizer.zero_grad()
             (compute_loss(model, step, rank) * (torch.nan if is_bad else 1)).backward()
             if is_bad:
                 optimizer.zero_grad()
             if steps_anyway or not is_bad:
                 optimizer.step()
-            optimizer.zero_grad()
             if step % 3 == 0:
                 log()
             if call == "averaged":
@@ -348,6 +348,22 @@ def test_a_skip_counts_in_a_loop_that_calls_the_handle_in_every_step(rank, n, ca
         return model
 
     assert_close(run(steps_anyway=False), run(steps_anyway=True), atol=0)
+
+
+@on_ranks(2, gather=(False, True))
+def test_a_checkpoint_before_backward_does_not_hide_that_the_ranks_agree(rank, n, gather):
+    model, optimizer, handle = start_run()
+    for step in range(9):
+        optimizer.zero_grad()
+        loss = compute_loss(model, step, rank) * (torch.nan if (step, rank) == (3, 1) else 1)
+        dist.all_reduce(total := loss.detach().clone())
+        if step == 2:
+            handle.state_dict(gather=gather)
+        loss.backward()
+        if total.isfinite():
+            optimizer.step()
+    assert handle.state["step"] == 8
+    assert_equal_on_ranks(model)
 
 
 @on_ranks(2, bad=(0, 5))
