@@ -50,6 +50,8 @@ EXAMPLES = {
     "skip_with_two_optimizers": Program(Setup("diloco", "fsdp", 3, layout="two_reversed"), [STEP, SKIP, STEP]),
     "load_after_a_skip": Program(Setup("diloco", every=4, optimizer="sgd"), [STEP, SKIP, LOAD, Event("reattach")]),
     "swaps_around_a_skip": Program(Setup("diloco"), [STEP, SWAPS[0], SKIP, SWAPS[0], STEP]),
+    "swaps_around_finish": Program(Setup("diloco"), [STEP, SWAPS[0], FINISH, SWAPS[0], STEP]),
+    "load_before_finish": Program(Setup("diloco"), [STEP, LOAD, FINISH, STEP]),
     "skip_as_first_step": Program(
         Setup("diloco", optimizer="sgd"), [Event("save"), STEP, Event("roll_back"), LOAD, SKIP, RESTART]
     ),

@@ -113,7 +113,7 @@ class RoundGuard(Guard):
     def note_average(self) -> None:
         """Handle an average of the weights outside of a round, or its end."""
         self._upcoming, self._round = None, None
-        self._loads = self._loads if "after" in self._loads else {}
+        self._loads = self._loads if self._holds_loaded_weights() else {}
 
     def _tally(self, kind: str, has_occurred: bool, message: str) -> None:
         self._streaks[kind] = self._streaks[kind] + 1 if has_occurred else 0
@@ -216,18 +216,22 @@ class RoundGuard(Guard):
 
     def report_loads(self, keeps_global_weights: Callable[[], bool]) -> None:
         """Warn if the model holds weights that were loaded since the last optimizer step."""
-        if "after" in self._loads and keeps_global_weights():
-            before, after = self._loads["before"].read(), self._loads["after"].read()
-            now = Sample(self._load_witnesses).read()
-            # A swap for evaluation has been undone by now. Clipping may have changed some elements in either case.
-            if (now == after).sum() > (now == before).sum():
-                self._loads = {}
-                self._reported.discard("loaded")  # each load is a problem of its own
-                self.warn(
-                    "loaded",
-                    "weights were loaded without the handle's checkpoint, so the next round treats the change as "
-                    "training and overshoots; call handle.load_state_dict() after loading the model, or handle.reset()",
-                )
+        if "after" in self._loads and keeps_global_weights() and self._holds_loaded_weights():
+            self._loads = {}
+            self._reported.discard("loaded")  # each load is a problem of its own
+            self.warn(
+                "loaded",
+                "weights were loaded without the handle's checkpoint, so the next round treats the change as "
+                "training and overshoots; call handle.load_state_dict() after loading the model, or handle.reset()",
+            )
+
+    def _holds_loaded_weights(self) -> bool:
+        if "after" not in self._loads:
+            return False
+        before, after = self._loads["before"].read(), self._loads["after"].read()
+        now = Sample(self._load_witnesses).read()
+        # A swap for evaluation has been undone by now. Clipping may have changed some elements in either case.
+        return bool((now == after).sum() > (now == before).sum())
 
     def _note_access(self) -> None:
         self.accesses += 1
