@@ -9,9 +9,12 @@ import torch
 from torch import Tensor, nn
 
 from ptcollect.adapters.model.fsdp_modules import reshard
+from ptcollect.adapters.samples import Sample, choose_witnesses
 from ptcollect.foundation.leaves.buffers import select_replicated_buffers
 from ptcollect.foundation.leaves.checksums import compute_checksum
 from ptcollect.foundation.leaves.dtensors import is_dtensor, local
+
+_WITNESSES = 8  # parameters whose values are sampled
 
 
 class LocalValues:
@@ -22,8 +25,9 @@ class LocalValues:
         self.pairs: dict[tuple[torch.device, int], tuple[Tensor, Tensor]] = {}
         """Each tensor and this rank's value of it, by device and address."""
         self._modes: dict[nn.Module, bool] = {}
-        self._checksums: list[int] | None = None
-        """Of the weights, if only buffers have been copied."""
+        self._witnesses: list[Tensor] = []
+        self._sample: Sample | None = None
+        """Of the witnesses among the weights, if only buffers have been copied."""
 
     def keep(self, name: str, tensor: Tensor, _: Tensor | None = None) -> None:
         """Copy `tensor` before it is overwritten; on a mesh that happens once per dim."""
@@ -37,10 +41,10 @@ class LocalValues:
 
     def keep_buffers(self) -> None:
         """Copy the buffers when nothing was averaged. They are not restored if the weights change, as by a load."""
+        reshard(self._model)
+        self._witnesses = choose_witnesses(self._model.parameters(), _WITNESSES) + _list_beside_buffers(self._model)
+        self._sample = Sample(self._witnesses)
         self._keep_all(select_replicated_buffers(self._model).values())
-        if self.pairs:
-            reshard(self._model)
-            self._checksums = _read_checksums(_list_stable_parameters(self._model))
 
     def _keep_all(self, tensors: Iterable[Tensor]) -> None:
         for tensor in filter(_is_plain, tensors):
@@ -55,16 +59,16 @@ class LocalValues:
 
     def restore(self) -> None:
         """Write the copies back. A model that has changed its weights with its mode returns to the earlier mode."""
-        if not self.pairs:
+        if not (self.pairs or self._sample):
             return
         reshard(self._model)
-        if self._checksums is not None and self._checksums != _read_checksums(_list_stable_parameters(self._model)):
+        if self._sample and not self._sample.read().equal(Sample(self._witnesses).read()):
             return
         params, modes = _list_switching_parameters(self._model), _read_modes(self._model)
         if params and self._modes and modes != self._modes:
-            before = _read_checksums(params)
+            before = [int(compute_checksum(param)) for param in params]
             _set_modes(self._modes)
-            if before == _read_checksums(params):
+            if before == [int(compute_checksum(param)) for param in params]:
                 _set_modes(modes)
         for tensor, value in self.pairs.values():
             tensor.copy_(value)
@@ -80,14 +84,12 @@ def _list_switching_parameters(model: nn.Module) -> list[Tensor]:
     return [param for param in params.values() if _is_plain(param) and param.is_floating_point()]
 
 
-def _list_stable_parameters(model: nn.Module) -> list[Tensor]:
-    """Return the parameters except the frozen ones that a change of mode may merge into, which changes their bits."""
-    merged = {id(param) for param in _list_switching_parameters(model) if not param.requires_grad}
-    return [param for param in model.parameters() if id(param) not in merged]
-
-
-def _read_checksums(params: Iterable[Tensor]) -> list[int]:
-    return [int(compute_checksum(param)) for param in params if _is_plain(param) and param.is_floating_point()]
+def _list_beside_buffers(model: nn.Module) -> list[Tensor]:
+    """Return the parameters of modules with buffers, such as BatchNorm's; a load of those buffers changes them too."""
+    buffers = set(map(id, select_replicated_buffers(model).values()))
+    owners = [each for each in model.modules() if not buffers.isdisjoint(map(id, each.buffers(recurse=False)))]
+    params = [param for each in owners for param in each.parameters(recurse=False)]
+    return [param for param in params if _is_plain(param) and param.is_floating_point()]
 
 
 def _overrides(module: nn.Module, method: str) -> bool:
@@ -96,8 +98,10 @@ def _overrides(module: nn.Module, method: str) -> bool:
 
 
 def _is_plain(tensor: Tensor) -> bool:
+    if not (type(tensor) in (Tensor, nn.Parameter) or is_dtensor(tensor)):  # a lazy one raises when it is read
+        return False
     is_dense = tensor.layout == torch.strided and not (tensor.is_meta or tensor.is_inference() or tensor.is_quantized)
-    return (type(tensor) in (Tensor, nn.Parameter) or is_dtensor(tensor)) and is_dense and 0 not in tensor.stride()
+    return is_dense and 0 not in tensor.stride()
 
 
 def _read_modes(model: nn.Module) -> dict[nn.Module, bool]:

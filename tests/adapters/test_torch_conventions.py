@@ -183,6 +183,34 @@ def test_a_merge_is_no_load_when_the_ranks_agree(rank, n, stays_merged):
     torch.testing.assert_close(model[1].state_dict(), before, rtol=0, atol=0)
 
 
+@on_ranks(2)
+def test_averaged_restores_buffers_beside_a_layer_that_has_not_run(rank, n):
+    model = nn.Sequential(build_model(), nn.BatchNorm1d(4))
+    model[1].head = nn.LazyLinear(2)
+    model[1].scale = nn.UninitializedParameter()
+    handle = pc.attach(build_diloco(4), model, build_sgd(model))
+    with handle.averaged():
+        compute_loss(model, 0, rank)
+    assert model[1].num_batches_tracked == 0
+
+
+@on_ranks(4, step=(4, 5))
+def test_an_evaluation_within_averaged_leaves_fsdp_sharded(rank, n, step):
+    """Otherwise ``model.zero_grad()`` would miss the gradients of the shards."""
+
+    def run(is_evaluated):
+        mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("replicate", "shard"))
+        model = fully_shard(build_model(), mesh=mesh)
+        optimizer, handle = start_run(model, step)
+        if is_evaluated:
+            with handle.averaged(), torch.no_grad():
+                compute_loss(model, 0, rank)
+        train(model, optimizer, range(step, 8))
+        return model
+
+    assert_close(run(is_evaluated=True), run(is_evaluated=False), atol=0)
+
+
 class FreezingNorm(nn.Sequential):
     def train(self, mode=True):
         super().train(mode)
