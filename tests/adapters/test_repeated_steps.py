@@ -202,3 +202,18 @@ def test_a_repeated_step_after_an_evaluation_that_does_not_log(rank, n, bad, lay
     expected, expected_optimizer, _ = start_run(every=8)
     train(expected, expected_optimizer, [step for step in range(16 + rank) if (rank, step) != (1, bad)])
     assert_close(model, expected, atol=0)
+
+
+@on_ranks(2)
+def test_a_step_that_all_ranks_repeat_after_a_checkpoint_counts_once(rank, n):
+    model, optimizer, handle = start_run(every=8)
+    for step in range(9):
+        for factor in (torch.nan, 1) if step == 5 else (1,):
+            if step == 5:
+                handle.state_dict()
+            optimizer.zero_grad()
+            (compute_loss(model, step, rank) * factor).backward()
+        optimizer.step()
+        log()
+    assert handle.state["step"] == 9
+    assert_close(model, Reference(n, 8, OUTER_LR).train(range(9)).models[rank])

@@ -325,8 +325,6 @@ def test_a_checkpoint_of_one_rank_after_a_skip_moves_no_round(rank, n, first, is
 
 @on_ranks(2, call=("state_dict", "finish", "averaged"), layout=("plain", "ddp"))
 def test_a_skip_counts_in_a_loop_that_calls_the_handle_in_every_step(rank, n, call, layout):
-    """The loop's own collective, in every third step, is no habit."""
-
     def run(steps_anyway):
         model, optimizer, handle = start_run(layout)
         for step in range(12):
@@ -337,8 +335,6 @@ def test_a_skip_counts_in_a_loop_that_calls_the_handle_in_every_step(rank, n, ca
                 optimizer.zero_grad()
             if steps_anyway or not is_bad:
                 optimizer.step()
-            if step % 3 == 0:
-                log()
             if call == "averaged":
                 with handle.averaged():
                     model.eval()

@@ -100,7 +100,6 @@ class SkippedSteps:
         self._collectives = self._collectives_at_step = 0  # the former at the last pass
         self._collectives_at_pause: int | None = None
         """Up to the first checkpoint or evaluation on all ranks since the last step."""
-        self._has_paused = False  # on all ranks, since the last pass
         self._traffic_before_pass: int | None = None
         self._traffic_before_next_pass: int | None = None
         """The collectives and calls up to the forward pass."""
@@ -237,7 +236,6 @@ class SkippedSteps:
 
     def note_pause(self, *, may_communicate: bool) -> None:
         """Handle a point between steps, such as a checkpoint, at which gradients may not have been cleared yet."""
-        self._has_paused |= may_communicate
         if may_communicate and self._collectives_at_pause is None:
             self._collectives_at_pause = count_collectives(self._ranks)
         can_tell = self._unused and (may_communicate or not self._list_replica_groups())
@@ -259,8 +257,7 @@ class SkippedSteps:
 
     def _begin_pass(self) -> None:
         collectives = count_collectives(self._ranks)
-        self._settle_skips(is_silent=collectives == self._collectives and not self._has_paused)
-        self._has_paused = False
+        self._settle_skips(is_silent=collectives == self._collectives)
         self._collectives, self._traffic_before_pass = collectives, self._traffic_before_next_pass
         if self._traffic_before_pass is None:
             self._traffic_before_pass = self._count_traffic()
@@ -275,7 +272,7 @@ class SkippedSteps:
             self._nodes_used = count_autograd_nodes()
 
     def _settle_skips(self, *, is_silent: bool) -> None:
-        """Decide on the tentative skips, now that a new pass begins. `is_silent`: the ranks have not met since."""
+        """Decide on the tentative skips, now that a new pass begins. `is_silent`: no collective has come between."""
         habits, count = self._habits, self._tentative + self._taken_early
         if is_silent and habits.knows_collectives and all(habits.has_collectives):  # the step is being repeated
             self._certain -= self._taken_early
