@@ -14,6 +14,7 @@ import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
 from torch import nn
+from torch.distributed.checkpoint.state_dict import get_model_state_dict, set_model_state_dict
 from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
@@ -208,15 +209,19 @@ def test_all_reduce_hidden_in_backward(rank, n, layer):
     assert_close(model, Reference(n, 4, OUTER_LR).train(range(10)).models[rank])
 
 
-@on_ranks(2, loader=("load_state_dict", "dcp"))
+@on_ranks(2, loader=("load_state_dict", "dcp", "set_model_state_dict"))
 def test_weights_loaded_without_the_handle(rank, n, loader, tmp_path):
     pretrained = build_model(seed=1)
-    if loader == "dcp":
+    if loader != "load_state_dict":
         dcp.save({"model": pretrained}, checkpoint_id=tmp_path)
 
     def load_weights(model):
         if loader == "dcp":
             dcp.load({"model": model}, checkpoint_id=tmp_path)
+        elif loader == "set_model_state_dict":
+            model.state_dict()  # a checkpoint since the last step
+            dcp.load({"model": (state := get_model_state_dict(model))}, checkpoint_id=tmp_path)
+            set_model_state_dict(model, state)
         else:
             model.load_state_dict(pretrained.state_dict())
 

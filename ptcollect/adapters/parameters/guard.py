@@ -97,10 +97,12 @@ class RoundGuard(Guard):
         self._upcoming, self._round = None, None
         self._load_hooks.close()
         ids = set(map(id, self._witnesses))
-        hooks = [partial(_call_weakly, weakref.WeakMethod(each)) for each in (self._note_access, self._note_load)]
+        methods = self._note_save, self._note_access, self._note_load
+        note_save, note_access, note_load = (partial(_call_weakly, weakref.WeakMethod(each)) for each in methods)
         for module in self._model.modules():
             if not ids.isdisjoint(map(id, module.parameters(recurse=False))):
-                self._load_hooks.push(watch_state_dict(module, *hooks))
+                self._load_hooks.push(watch_state_dict(module, note_save, note_access, note_load))
+                note_save = note_access  # one sample per state dict is enough
 
     def stop(self) -> None:
         super().stop()
@@ -228,10 +230,16 @@ class RoundGuard(Guard):
     def _holds_loaded_weights(self) -> bool:
         if "after" not in self._loads:
             return False
-        before, after = self._loads["before"].read(), self._loads["after"].read()
         now = Sample(self._load_witnesses).read()
+        matches = {moment: int((now == sample.read()).sum()) for moment, sample in self._loads.items()}
         # A swap for evaluation has been undone by now. Clipping may have changed some elements in either case.
-        return bool((now == after).sum() > (now == before).sum())
+        return matches.pop("after") > max(matches.values())
+
+    def _note_save(self) -> None:
+        # The loop may have clipped the weights since the first sample, and now keeps them for a swap.
+        if "before" in self._loads and not self._holds_loaded_weights():
+            self._loads["saved"] = Sample(self._load_witnesses)
+        self._note_access()
 
     def _note_access(self) -> None:
         self.accesses += 1
