@@ -88,7 +88,8 @@ def _list_beside_buffers(model: nn.Module) -> list[Tensor]:
     """Return the parameters of modules with buffers, such as BatchNorm's; a load of those buffers changes them too."""
     buffers = set(map(id, select_replicated_buffers(model).values()))
     owners = [each for each in model.modules() if not buffers.isdisjoint(map(id, each.buffers(recurse=False)))]
-    params = [param for each in owners for param in each.parameters(recurse=False)]
+    switching = set(list_switching_modules(model))  # a merge changes their weights without a load
+    params = [param for each in owners if each not in switching for param in each.parameters(recurse=False)]
     return [param for param in params if _is_plain(param) and param.is_floating_point()]
 
 

@@ -175,6 +175,7 @@ def test_averaged_restores_a_model_that_merges_in_eval(rank, n, inside):
 def test_a_merge_is_no_load_when_the_ranks_agree(rank, n, stays_merged):
     torch.manual_seed(0)
     model = nn.Sequential(MergingLoRA(), nn.BatchNorm1d(4))
+    model[0].register_buffer("scale", torch.ones(()))
     _, handle = start_run(model, steps=4)
     before = copy.deepcopy(model[1].state_dict())
     with handle.averaged():
@@ -209,6 +210,28 @@ def test_an_evaluation_within_averaged_leaves_fsdp_sharded(rank, n, step):
         return model
 
     assert_close(run(is_evaluated=True), run(is_evaluated=False), atol=0)
+
+
+@on_ranks(2, place=("around", "within", "not undone"), steps=(3, 4))
+def test_a_load_of_each_ranks_own_weights_beside_averaged_is_reported_unless_undone(rank, n, place, steps):
+    model = build_model()
+    optimizer, handle = start_run(model, steps)
+
+    @contextmanager
+    def swap_weights():
+        backup = copy.deepcopy(model.state_dict())
+        model.load_state_dict(build_model(seed=1 + rank).state_dict())
+        yield
+        if place != "not undone":
+            model.load_state_dict(backup)
+
+    outer, inner = (handle.averaged, swap_weights) if place == "within" else (swap_weights, handle.averaged)
+    with record_warnings() as texts:
+        for _ in range(2):
+            with outer(), inner():
+                model.state_dict()
+        train(model, optimizer, range(steps, 8))
+    assert ["weights were loaded" in text for text in texts] == [True] * (place == "not undone")
 
 
 class FreezingNorm(nn.Sequential):
