@@ -84,6 +84,10 @@ EXAMPLES = {
     "optimizer_state_after_remove": Program(Setup("diloco", "ddp"), [STEP, REMOVE]),
     "optimizer_state_after_reattach": Program(Setup("diloco", "ddp"), [STEP, Event("reattach", method="gradients")]),
     "optimizer_state_after_restart": Program(Setup("diloco", "ddp"), [STEP, Event("reattach"), RESTART, REMOVE]),
+    "optimizer_state_on_a_new_rank": Program(
+        Setup("local_sgd", "ddp"),
+        [STEP, Event("reattach"), Event("restart", replicas=3), Event("reattach", method="gradients")],
+    ),
     "optimizer_state_twice": Program(Setup("diloco", "ddp"), [STEP, REMOVE, STEP, Event("reattach"), REMOVE]),
     "fsdp_without_root": Program(Setup("gradients", "fsdp_no_root"), []),
     "fsdp_in_part": Program(Setup("gradients", "fsdp_in_part"), []),

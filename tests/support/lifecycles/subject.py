@@ -22,7 +22,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 import ptcollect as pc
 from tests.support.lifecycles.program import BETA, OUTER_LR, OUTER_MOMENTUM, SCALE, Event, Setup
-from tests.support.lifecycles.replica import Model, Replica
+from tests.support.lifecycles.replica import Model, Replica, shard_tensor
 
 
 class Groups:
@@ -186,7 +186,12 @@ class Subject:
         """Check that a new rank has some saved rank's optimizer state. Continue with rank 0's, like the reference."""
         loaded = _list_values(self.replica.save_state()["optimizers"])
         assert loaded in map(_list_values, candidates), "a new rank has the optimizer state of no saved rank"
-        self.replica.load_optimizers(candidates[0])
+        for optimizer, saved in zip(self.replica.optimizers, candidates[0], strict=True):
+            params = [param for group in optimizer.param_groups for param in group["params"]]
+            for index, entries in saved["state"].items():
+                for key, value in entries.items():  # in place, because the handle takes other tensors for a new state
+                    entry = optimizer.state[params[index]][key]
+                    entry.copy_(shard_tensor(value, entry))
 
     # Events.
 
