@@ -51,7 +51,6 @@ EXAMPLES = {
     "load_after_a_skip": Program(Setup("diloco", every=4, optimizer="sgd"), [STEP, SKIP, LOAD, Event("reattach")]),
     "swaps_around_a_skip": Program(Setup("diloco"), [STEP, SWAPS[0], SKIP, SWAPS[0], STEP]),
     "swaps_around_finish": Program(Setup("diloco"), [STEP, SWAPS[0], FINISH, SWAPS[0], STEP]),
-    "swap_after_save_and_clip": Program(Setup("diloco"), [STEP, Event("save"), Event("clip_weights"), SWAPS[0]]),
     "load_between_swaps": Program(Setup("diloco"), [STEP, SWAPS[0], LOAD, SWAPS[0]]),
     "load_before_finish": Program(Setup("diloco"), [STEP, LOAD, FINISH, STEP]),
     "skip_as_first_step": Program(

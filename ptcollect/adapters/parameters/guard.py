@@ -97,12 +97,10 @@ class RoundGuard(Guard):
         self._upcoming, self._round = None, None
         self._load_hooks.close()
         ids = set(map(id, self._witnesses))
-        methods = self._note_save, self._note_access, self._note_load
-        note_save, note_access, note_load = (partial(_call_weakly, weakref.WeakMethod(each)) for each in methods)
+        hooks = [partial(_call_weakly, weakref.WeakMethod(each)) for each in (self._note_access, self._note_load)]
         for module in self._model.modules():
             if not ids.isdisjoint(map(id, module.parameters(recurse=False))):
-                self._load_hooks.push(watch_state_dict(module, note_save, note_access, note_load))
-                note_save = note_access  # one sample per state dict is enough
+                self._load_hooks.push(watch_state_dict(module, *hooks))
 
     def stop(self) -> None:
         super().stop()
@@ -115,7 +113,8 @@ class RoundGuard(Guard):
     def note_average(self) -> None:
         """Handle an average of the weights outside of a round, or its end."""
         self._upcoming, self._round = None, None
-        self._loads = self._loads if self._holds_loaded_weights() else {}
+        if "after" not in self._loads or self._loads["after"].read().equal(self._loads["before"].read()):
+            self._loads = {}  # there was no load, or a swap that has been undone
 
     def _tally(self, kind: str, has_occurred: bool, message: str) -> None:
         self._streaks[kind] = self._streaks[kind] + 1 if has_occurred else 0
@@ -218,28 +217,18 @@ class RoundGuard(Guard):
 
     def report_loads(self, keeps_global_weights: Callable[[], bool]) -> None:
         """Warn if the model holds weights that were loaded since the last optimizer step."""
-        if "after" in self._loads and keeps_global_weights() and self._holds_loaded_weights():
-            self._loads = {}
-            self._reported.discard("loaded")  # each load is a problem of its own
-            self.warn(
-                "loaded",
-                "weights were loaded without the handle's checkpoint, so the next round treats the change as "
-                "training and overshoots; call handle.load_state_dict() after loading the model, or handle.reset()",
-            )
-
-    def _holds_loaded_weights(self) -> bool:
-        if "after" not in self._loads:
-            return False
-        now = Sample(self._load_witnesses).read()
-        matches = {moment: int((now == sample.read()).sum()) for moment, sample in self._loads.items()}
-        # A swap for evaluation has been undone by now. Clipping may have changed some elements in either case.
-        return matches.pop("after") > max(matches.values())
-
-    def _note_save(self) -> None:
-        # The loop may have clipped the weights since the first sample, and now keeps them for a swap.
-        if "before" in self._loads and not self._holds_loaded_weights():
-            self._loads["saved"] = Sample(self._load_witnesses)
-        self._note_access()
+        if "after" in self._loads and keeps_global_weights():
+            before, after = self._loads["before"].read(), self._loads["after"].read()
+            now = Sample(self._load_witnesses).read()
+            # A swap for evaluation has been undone by now. Clipping may have changed some elements in either case.
+            if (now == after).sum() > (now == before).sum():
+                self._loads = {}
+                self._reported.discard("loaded")  # each load is a problem of its own
+                self.warn(
+                    "loaded",
+                    "weights were loaded without the handle's checkpoint, so the next round treats the change as "
+                    "training and overshoots; call handle.load_state_dict() after loading the model, or handle.reset()",
+                )
 
     def _note_access(self) -> None:
         self.accesses += 1

@@ -34,24 +34,18 @@ def spectral_norm_buffers(module: torch.nn.Module) -> Collection[str]:
     return [name[:-4] + side for name in names if name.endswith("_orig") for side in "uv"]
 
 
-def watch_state_dict(
-    module: torch.nn.Module,
-    before_save: Callable[[], None],
-    before_load: Callable[[], None],
-    after_load: Callable[[], None],
-) -> ExitStack:
+def watch_state_dict(module: torch.nn.Module, before: Callable[[], None], after_load: Callable[[], None]) -> ExitStack:
     """Call functions around the saving and loading of the tensors of `module` itself, until the result is closed.
 
     torch's hooks for this would end up in pickles of the module, and scripted modules refuse them.
     """
 
     def save(method: Callable[..., None], *args: Any, **kwargs: Any) -> None:
-        before_save()
+        before()
         method(*args, **kwargs)
 
     def load(method: Callable[..., None], *args: Any, **kwargs: Any) -> None:
-        before_load()
-        method(*args, **kwargs)
+        save(method, *args, **kwargs)
         after_load()
 
     undo = ExitStack()
