@@ -6,6 +6,7 @@ import gc
 import os
 import tempfile
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -14,9 +15,13 @@ os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")  # DDP's advice on find_un
 os.environ.setdefault("KINETO_LOG_LEVEL", "99")  # the profiler of builds with CUDA looks for a GPU
 # Tensors here are tiny, and a second thread only waits: a QR of 6 x 2 took 0.02 ms on one, 3 ms on two busy cores.
 os.environ["OMP_NUM_THREADS"] = "1"
+# The CPU suite forks after torch has looked for GPUs, and the frameworks would choose one by themselves.
+if os.environ.get("GPU_TESTS_ON") != "cuda":
+    os.environ["CUDA_VISIBLE_DEVICES"] = "-1"
 
 import torch
 
+from tests.cuda.standins import library
 from tests.support import ranks, scheduling
 from tests.support.platforms import needs_hash_store, needs_shared_memory
 
@@ -29,6 +34,8 @@ def pytest_configure(config: pytest.Config) -> None:
     for name in ("TMPDIR", "MPLCONFIGDIR", "HF_HOME", "HYPOTHESIS_STORAGE_DIRECTORY", "TORCHINDUCTOR_CACHE_DIR"):
         os.environ[name] = str(config._tmp_path_factory.mktemp(name.lower()))
     tempfile.tempdir = None  # it has cached the previous TMPDIR
+    if library.IS_ACTIVE:  # a log for each worker
+        os.environ["STANDIN_LOG"] = str(config._tmp_path_factory.mktemp("standins") / "findings")
 
 
 @pytest.hookimpl(optionalhook=True)
@@ -62,6 +69,19 @@ def _freeze_survivors() -> Iterator[None]:
 
 def pytest_runtest_setup() -> None:
     torch.default_generator.manual_seed(0)  # whatever the tests before have drawn
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_call() -> Iterator[None]:
+    """Fail a test if the stand-in GPUs have found a mistake in any of its processes."""
+    if not library.IS_ACTIVE:
+        return (yield)
+    log = Path(os.environ["STANDIN_LOG"])
+    log.write_text("")
+    result = yield
+    if text := log.read_text():
+        pytest.fail(text, pytrace=False)
+    return result
 
 
 @pytest.fixture

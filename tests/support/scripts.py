@@ -24,7 +24,8 @@ def start(*arguments: str | Path, **environment: str) -> subprocess.Popen[str]:
     """Run ``python *arguments`` in a session of its own."""
     of_a_launch = ("RANK", "WORLD_SIZE", "GLOO_SOCKET_IFNAME")
     env = {name: value for name, value in os.environ.items() if name not in of_a_launch}
-    env |= {"PYTHONPATH": str(ROOT), "PYTHONWARNINGS": "error", "COLUMNS": "100", **environment}
+    paths = os.pathsep.join(filter(None, [str(ROOT), env.get("PYTHONPATH")]))  # the stand-in GPUs are found by it
+    env |= {"PYTHONPATH": paths, "PYTHONWARNINGS": "error", "COLUMNS": "100", **environment}
     return subprocess.Popen(
         [sys.executable, *map(str, arguments)],
         env=env,

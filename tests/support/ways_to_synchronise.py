@@ -149,8 +149,9 @@ class Loop(Hook):
 
 def flat(params: dict[str, Tensor], leaves: dict[str, Tensor | None]) -> Tensor:
     """In one vector; zeros where there is no leaf."""
-    found = [leaves.get(name) for name in params]
-    filled = [torch.zeros_like(p) if leaf is None else leaf for p, leaf in zip(params.values(), found, strict=True)]
+    filled = [
+        torch.zeros_like(p) if leaves.get(name) is None else leaves[name].to(p.device) for name, p in params.items()
+    ]
     return torch.cat([leaf.to_dense().flatten() for leaf in filled]).double()
 
 

@@ -1,0 +1,14 @@
+"""These tests read the stand-ins' counters, so they cannot run without them."""
+
+import pytest
+
+from tests.gpu.devices import ON_STANDINS
+
+collect_ignore = ["standins"]  # --doctest-modules would import them
+
+
+def pytest_collect_file():
+    if not ON_STANDINS:
+        raise pytest.UsageError(
+            "tests/cuda needs the stand-in GPUs: make test-cuda, or tests/cuda/standins/run -m pytest"
+        )

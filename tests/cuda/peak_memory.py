@@ -1,0 +1,67 @@
+"""Peak device memory of training steps, by torch's caching allocator, in units of the unsharded float32 gradient.
+
+Large tensors get no values here, so models of real sizes cost little time and no host memory.
+"""
+
+import warnings
+
+import torch
+from torch import nn
+
+import ptcollect as pc
+from tests.cuda.process_groups import run_on_gpus
+from tests.cuda.training import build_sgd, wrap_model
+
+WITHOUT_LARGE_VALUES = {"STANDIN_MAX_BYTES": "100000", "STANDIN_TRITON_PROGRAMS": "16"}
+
+
+def build_gpt2_shapes():
+    """Return linear layers with about the shapes of GPT-2 small; the first has those of its embedding."""
+    width = 768
+    sizes = (width, 2 * width), (2 * width, width), (width, 4 * width), (4 * width, width)
+    blocks = [nn.Sequential(nn.LayerNorm(width), *(nn.Linear(*size) for size in sizes)) for _ in range(12)]
+    return nn.Sequential(nn.Linear(50257, width, bias=False), *blocks)
+
+
+def build_equal_layers():
+    return nn.Sequential(*(nn.Linear(1024, 1024, bias=False) for _ in range(40)))
+
+
+def measure_peaks(build, wrapper, pipeline, *, n=2, steps=3, build_optimizer=build_sgd, environment=None, **options):
+    """Return the peak of each step, on the rank where it is highest. Each call has new processes.
+
+    Args:
+        build: returns a Sequential that begins with a Linear.
+        wrapper: see `wrap_model`.
+        pipeline: to attach; None for stock torch.
+        n: the world size.
+        steps: how many to take.
+        build_optimizer: takes the model.
+        environment: more variables for the ranks.
+        **options: of `attach`.
+    """
+    setup = {"build": build, "wrapper": wrapper, "pipeline": pipeline, "build_optimizer": build_optimizer}
+    environment = WITHOUT_LARGE_VALUES | (environment or {})
+    by_rank = run_on_gpus(n, _measure_on_rank, environment=environment, steps=steps, options=options, **setup)
+    return [max(peaks) for peaks in zip(*by_rank, strict=True)]
+
+
+def _measure_on_rank(rank, n, build, wrapper, pipeline, build_optimizer, steps, options):
+    warnings.filterwarnings("ignore", ".*(replicas|weights|ranks)")  # the guard has no values to compare
+    with torch.device("cuda"):
+        model = build()
+        x = torch.zeros(1, model[0].in_features)
+    gradient_bytes = 4 * sum(param.numel() for param in model.parameters())
+    model = wrap_model(wrapper, model)
+    optimizer = build_optimizer(model)
+    if pipeline is not None:
+        pc.attach(pipeline, model, optimizer, replicas="trust", **options)
+    peaks = []
+    for _ in range(steps):
+        optimizer.zero_grad()
+        torch.cuda.reset_peak_memory_stats()
+        model(x).sum().backward()
+        optimizer.step()
+        torch.cuda.synchronize()  # as a loop does that logs its loss
+        peaks.append(torch.cuda.max_memory_allocated() / gradient_bytes)
+    return peaks

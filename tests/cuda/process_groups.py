@@ -1,0 +1,48 @@
+"""Runs a function on ranks that set up NCCL as a training script does, each on its own stand-in GPU."""
+
+import os
+
+import torch
+import torch.distributed as dist
+
+from tests.gpu.devices import run_on_device
+from tests.support.ranks import GROUP_TIMEOUT
+
+
+def run_on_gpus(n, function, *, backend="nccl", nodes=1, environment=None, ends=None, **arguments):
+    """Return ``function(rank, n, **arguments)`` of each of `n` new ranks.
+
+    The test fails if a rank raises, warns, prints or hangs, and on any finding of the stand-ins.
+
+    Args:
+        n: the world size, at most 4. Rank r has GPU r.
+        function: one that can be imported by its name.
+        backend: of the default group, which is destroyed afterwards. With None, there is none and CUDA is untouched.
+        nodes: over how many nodes the launcher says that the ranks are spread.
+        environment: variables to set on the ranks before CUDA starts.
+        ends: the ranks that end in the function, with their exit codes.
+        **arguments: more arguments of the function.
+    """
+    options = {"backend": None, "environment": environment, "ends": ends}
+    return run_on_device(n, _run_rank, **options, task=(function, arguments), group_backend=backend, nodes=nodes)
+
+
+def _run_rank(rank, n, task, group_backend, nodes):
+    function, arguments = task
+    node, local_rank = divmod(rank, n // nodes)
+    os.environ.update(GROUP_RANK=str(node), LOCAL_RANK=str(local_rank), LOCAL_WORLD_SIZE=str(n // nodes))
+    if group_backend is None:
+        return function(rank, n, **arguments)
+    connect(group_backend)
+    result = function(rank, n, **arguments)
+    if dist.is_initialized():
+        dist.destroy_process_group()
+    return result
+
+
+def connect(backend="nccl", *, eager=False, **options):
+    """Select this rank's GPU, create the default group and return the device. `eager` passes ``device_id``."""
+    device = torch.device("cuda", int(os.environ["RANK"]))
+    torch.cuda.set_device(device)
+    dist.init_process_group(backend, device_id=device if eager else None, **{"timeout": GROUP_TIMEOUT, **options})
+    return device

@@ -1,0 +1,23 @@
+"""Installs the stand-ins at the end of `import torch`, through the entry point that the Makefile declares."""
+
+from __future__ import annotations
+
+import ctypes
+import os
+from pathlib import Path
+
+import torch
+
+from tests.cuda.standins import findings, triton_values
+
+
+def install() -> None:
+    """Give the CUDA operators and Triton's kernels their values, and report findings."""
+    ctypes.CDLL(str(Path(os.environ["STANDIN_BUILD"], "aten.so"))).standin_override_aten()
+    findings.start_listening()
+    triton_values.install()
+    # These have no CPU kernel that could compute their values.
+    torch._C._set_cudnn_enabled(False)
+    torch.backends.cuda.enable_flash_sdp(False)
+    torch.backends.cuda.enable_mem_efficient_sdp(False)
+    torch.backends.cuda.enable_cudnn_sdp(False)

@@ -1,0 +1,30 @@
+"""What the stand-ins have counted in this process."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+import torch
+
+from tests.cuda.standins.library import load_driver
+
+
+def read_counters() -> Counter[str]:
+    """Return all counters; subtract two readings to measure a step.
+
+    They include "launches", "copies", "host waits", "nccl launches", each NCCL function by its name,
+    "nccl communicators", "nccl communicators alive", and "pinned" or "pageable" "bytes to host" and "bytes to device".
+    """
+    lines = load_driver().standin_describe_counters().decode().splitlines()
+    return Counter({name: int(value) for value, name in (line.split(" ", 1) for line in lines)})
+
+
+def list_contexts() -> list[int]:
+    """Return the devices on which this process has a context."""
+    return sorted(int(name.split()[-1]) for name in read_counters() if name.startswith("context: "))
+
+
+def count_overlapping_launches() -> int:
+    """Return how many NCCL launches of this process the current stream does not wait for."""
+    awaited = load_driver().standin_count_jobs_before(torch.cuda.current_stream().cuda_stream)
+    return read_counters()["nccl launches"] - awaited

@@ -1,0 +1,109 @@
+"""Gives Triton kernels their values. A kernel is compiled and launched, which does nothing, and then interpreted."""
+
+from __future__ import annotations
+
+import os
+import threading
+from collections.abc import Callable
+from typing import Any
+
+import numpy as np
+import torch
+from triton.runtime import interpreter
+from triton.runtime.jit import JITFunction
+
+from tests.cuda.standins.library import load_driver
+
+_compile_and_launch = JITFunction.run
+_patch_language = interpreter._patch_lang
+_lock = threading.Lock()  # the interpreter patches triton.language for the whole process
+_patch_scopes: list[Any] = []
+_patched_modules: set[str] = set()
+
+
+class DeviceMemory:
+    """The interpreter's loads and stores, at device addresses and with the check for races."""
+
+    def __init__(self, host_memory: Any) -> None:
+        self.host_memory = host_memory
+        self.stream = 0
+        self.kernel_name = b""
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.host_memory, name)
+
+    def load(self, pointers: np.ndarray, mask: np.ndarray, other: np.ndarray, dtype: Any) -> np.ndarray:
+        """Read where `mask` is set."""
+        pointers = self._map_to_host(pointers, mask, np.dtype(dtype).itemsize, writes=False)
+        return self.host_memory.load(pointers, mask, other, dtype)
+
+    def store(self, pointers: np.ndarray, values: np.ndarray, mask: np.ndarray) -> None:
+        """Write where `mask` is set."""
+        self.host_memory.store(self._map_to_host(pointers, mask, values.itemsize, writes=True), values, mask)
+
+    def _map_to_host(self, pointers: np.ndarray, mask: np.ndarray, itemsize: int, *, writes: bool) -> np.ndarray:
+        used = pointers[np.broadcast_to(mask, pointers.shape).astype(bool)]
+        if not used.size:
+            return pointers
+        driver = load_driver()
+        first, last = int(used.min()), int(used.max()) + itemsize - 1
+        if {driver.standin_find_device(first), driver.standin_find_device(last)} != {torch.cuda.current_device()}:
+            raise RuntimeError("an illegal memory access was encountered")
+        driver.standin_access(self.stream, first, last - first + 1, writes, self.kernel_name)
+        return pointers + np.uint64((driver.standin_map_to_host(first) - first) % 2**64)
+
+
+_memory = DeviceMemory(interpreter._interpreter)
+
+
+def install() -> None:
+    """Patch Triton's launcher and interpreter."""
+    JITFunction.run = _run_kernel
+    interpreter._interpreter = _memory
+    interpreter._patch_lang = _patch_until_launch_ends
+    # The interpreter would work on host copies of the arguments, but the kernels also follow pointers in tables.
+    interpreter.GridExecutor._init_args_hst = lambda self, args, options: (args, options)
+    interpreter.GridExecutor._restore_args_dev = lambda self, *args: None
+
+
+def _run_kernel(kernel: JITFunction, *args: Any, grid: Any, warmup: bool, **options: Any) -> Any:
+    max_programs = float(os.environ.get("STANDIN_TRITON_PROGRAMS", "inf"))
+    with _lock:
+        load_driver().standin_add_dry_depth(1)
+        try:
+            compiled = _compile_and_launch(kernel, *args, grid=grid, warmup=warmup, **options)
+        finally:
+            load_driver().standin_add_dry_depth(-1)
+        if not warmup and (callable(grid) or grid[0] <= max_programs):
+            _interpret_kernel(kernel, args, grid, options)
+        return compiled
+
+
+def _interpret_kernel(kernel: JITFunction, args: tuple[Any, ...], grid: Any, options: dict[str, Any]) -> None:
+    _memory.stream = torch.cuda.current_stream().cuda_stream
+    _memory.kernel_name = kernel.__name__.encode()
+    load_driver().standin_begin(_memory.stream)
+    call = JITFunction.__call__
+    JITFunction.__call__ = _interpret_call
+    try:
+        with np.errstate(all="ignore"):
+            interpreter.InterpretedFunction(kernel.fn).run(*args, grid=grid, warmup=False, **options)
+    finally:
+        JITFunction.__call__ = call
+        while _patch_scopes:
+            _patch_scopes.pop().restore()
+        _patched_modules.clear()
+
+
+def _interpret_call(function: JITFunction, *args: Any, **options: Any) -> Any:
+    """Run a function that a kernel calls."""
+    if function.fn.__module__ not in _patched_modules:
+        _patch_until_launch_ends(function.fn)
+    return interpreter.InterpretedFunction(function.fn).rewrite()(*args, **options)
+
+
+def _patch_until_launch_ends(function: Callable[..., Any]) -> Any:
+    """Patch triton.language. The compiler needs it back unchanged, so all patches are undone in reverse order."""
+    _patched_modules.add(function.__module__)
+    _patch_scopes.append(_patch_language(function))
+    return interpreter._LangPatchScope()

@@ -1,0 +1,92 @@
+"""A small model, its wrappers, and the same training in float64 on the CPU as the oracle."""
+
+import functools
+import warnings
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
+from torch.distributed.tensor import DTensor
+
+WIDTH = 24
+LEARNING_RATE = 0.1
+
+
+def build_model():
+    """Return the same three layers on every rank, on the CPU."""
+    torch.default_generator.manual_seed(0)
+    return nn.Sequential(*(nn.Sequential(nn.Linear(WIDTH, WIDTH), nn.Tanh()) for _ in range(3)))
+
+
+def build_sgd(model):
+    return torch.optim.SGD(model.parameters(), lr=LEARNING_RATE)
+
+
+def make_batch(rank, step):
+    """Return inputs on the CPU that differ by rank and step."""
+    return torch.randn(8, WIDTH, generator=torch.Generator().manual_seed(1000 * step + rank), device="cpu")
+
+
+def compute_loss(model, x):
+    return (model(x).to(x.dtype) - x.flip(1)).square().mean()
+
+
+def wrap_model(wrapper, model, **options):
+    """Move a Sequential to the current GPU, and wrap it: "plain", "ddp", "fsdp", or "hsdp" with two shards."""
+    model = model.cuda()
+    if wrapper == "plain":
+        return model
+    if wrapper == "ddp":
+        return nn.parallel.DistributedDataParallel(model, device_ids=[torch.cuda.current_device()], **options)
+    warnings.filterwarnings("ignore", "FSDP2-wrapped module")  # of outputs that are views; none is changed in place
+    for module in (*model, model):
+        fully_shard(module, mesh=build_mesh(wrapper), **options)
+    return model
+
+
+@functools.cache
+def build_mesh(wrapper):
+    n = dist.get_world_size()
+    shape, names = {"fsdp": ((n,), ("shard",)), "hsdp": ((n // 2, 2), ("replicate", "shard"))}[wrapper]
+    return init_device_mesh("cuda", shape, mesh_dim_names=names)
+
+
+def train(model, optimizer, steps, device="cuda"):
+    """Take the steps with these numbers on this rank's batches."""
+    for step in steps:
+        optimizer.zero_grad()
+        compute_loss(model, make_batch(dist.get_rank(), step).to(device)).backward()
+        optimizer.step()
+
+
+def train_on_cpu(n, steps):
+    """Return the weights after so many steps of SGD on the mean loss of `n` ranks, in float64."""
+    model = build_model().double()
+    optimizer = build_sgd(model)
+    for step in range(steps):
+        optimizer.zero_grad()
+        (sum(compute_loss(model, make_batch(rank, step).double()) for rank in range(n)) / n).backward()
+        optimizer.step()
+    return gather_weights(model)
+
+
+def gather_weights(model):
+    """Return all weights, unsharded, as one float64 vector on the CPU."""
+    params = [param.detach() for param in model.parameters()]
+    whole = [param.cuda().full_tensor() if isinstance(param, DTensor) else param for param in params]
+    return torch.cat([param.cpu().double().flatten() for param in whole])
+
+
+def measure_error(weights, expected):
+    """Return the distance between two vectors of weights, relative to how far training has moved `expected`."""
+    return float((weights - expected).norm() / (expected - gather_weights(build_model())).norm())
+
+
+def assert_replicas_equal(weights):
+    """Check that all ranks have bitwise the same finite `weights`."""
+    assert weights.isfinite().all()
+    replicas = [torch.empty_like(weights, device="cuda") for _ in range(dist.get_world_size())]
+    dist.all_gather(replicas, weights.cuda())
+    assert all(torch.equal(replica.cpu(), weights) for replica in replicas), "the replicas differ"
