@@ -204,11 +204,11 @@ def _sum_operands(codec: Codec, hop: Hop) -> Tensor:
     if value is None:
         value = hop.x.read().to(hop.dtype)
     elif not hop.donated and carried is not None:
-        value, carried = value + carried.read(), None
+        value, carried = torch.add(value, carried.read(), alpha=hop.carried_scale), None
     elif not hop.donated and (hop.received is not None or hop.divisor != 1):
         value = value.clone()
     if carried is not None:
-        carried.add_to(value)
+        carried.add_to(value, hop.carried_scale)
     if hop.received is not None:
         check_packet(hop.received, codec.wire_bytes(hop.x.numel), hop.x.numel)
         codec.accumulate(hop.received, value, hop.keep, hop.alpha)

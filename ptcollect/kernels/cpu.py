@@ -24,7 +24,7 @@ class _Hop(Structure):
         *declare(_Row, "x carried residual out"),
         *declare(c_void_p, "received packet"),
         *declare(c_int64, "numel kind block group saturates adds_residual"),
-        *declare(c_double, "keep alpha divisor unit scale"),
+        *declare(c_double, "keep alpha divisor unit scale carried_scale"),
     )
 
 
@@ -42,7 +42,7 @@ def run_hop(form: Format, hop: Hop, packet: Tensor | None) -> None:
     rows = map(_describe_row, (*inputs, hop.residual, hop.out))
     packets = [None if data is None else data.data_ptr() for data in (hop.received, packet)]
     layout = numel, form.kind, min(form.block, numel), min(form.group, numel), form.saturates
-    factors = hop.keep, hop.alpha, hop.divisor, hop.unit, form.scale
+    factors = hop.keep, hop.alpha, hop.divisor, hop.unit, form.scale, hop.carried_scale
     library.run_kernel("hop", _Hop(*rows, *packets, *layout, hop.adds_residual, *factors), numel, form.group)
 
 

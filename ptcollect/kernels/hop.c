@@ -21,7 +21,7 @@ typedef struct {
      * is lost when `out` is rounded to bfloat16. */
     uint8_t *packet;
     int64_t numel, kind, block, group, saturates, adds_residual;
-    double keep, alpha, divisor, unit, scale;
+    double keep, alpha, divisor, unit, scale, carried_scale;
 } Hop;
 
 EXPORT uint32_t ptcollect_checksum(void) { return SOURCE_CHECKSUM; }
@@ -317,6 +317,7 @@ INLINE int run_tiles(Hop h, int64_t begin, int64_t end, const int kind, const in
     const int64_t head = kind >= BF16 ? 0 : (h.numel + block - 1) / block * (has_bf16_scales(kind) ? 2 : 4);
     const int64_t tile = MIN(MAX(1, TILE / block) * block, end - begin);
     const float keep = (float)h.keep, divisor = (float)h.divisor, unit = (float)h.unit;
+    const float carried_scale = (float)h.carried_scale;
     const double unscale = 1 / h.scale;
     const int is_long = CAN_STREAM && h.numel >= MIN_STREAMED, moves = !h.packet && h.residual.addresses;
     h.out.streams = is_long && !h.out.is_bf16 && !moves && !is_same(h.out, h.x);
@@ -338,7 +339,9 @@ INLINE int run_tiles(Hop h, int64_t begin, int64_t end, const int kind, const in
             const float *v = h.x.addresses ? load(&h.x, at, count, buffer) : NULL;
             if (h.carried.addresses) {
                 const float *carried = load(&h.carried, at, count, spare);
-                EACH(count) sum[i] = v[i] + carried[i];
+                /* Residuals of zero gradients decay to subnormals, which are slow to multiply. */
+                if (carried_scale == 1) { EACH(count) sum[i] = v[i] + carried[i]; }
+                else { EACH(count) sum[i] = v[i] + carried[i] * carried_scale; }
                 v = sum;
             }
             if (h.received) {

@@ -18,10 +18,10 @@ class Hop:
     r"""The operands of `Codec.hop`. All rows have the same length.
 
     .. math::
-        v = \frac{\text{keep} \, (x + \text{carried}) + \alpha \, D(\text{received})}{\text{divisor}}, \qquad
-        \text{out} = D(C(v)), \qquad \text{residual} = \text{unit} \, (v - \text{out})
+        v = \frac{\text{keep} \, (x + s \, \text{carried}) + \alpha \, D(\text{received})}{\text{divisor}},
+        \qquad \text{out} = D(C(v)), \qquad \text{residual} = \text{unit} \, (v - \text{out})
 
-    where C encodes and D decodes. Either `out` or `residual` may be the same memory as `x`.
+    where C encodes, D decodes and s is `carried_scale`. Either `out` or `residual` may be the same memory as `x`.
 
     >>> import torch, ptcollect as pc
     >>> from ptcollect.codecs import Hop, Key, Row
@@ -53,6 +53,8 @@ class Hop:
     """Whether `x` and `received` may be used as scratch space."""
     allocate_packet: Callable[[int], Tensor] | None = None
     """Allocates a buffer of the given size in bytes that the transport can send without a copy. Its use is optional."""
+    carried_scale: float = 1.0
+    """A power of two: the loss scale of `x`, which `carried` does not have. It is always 1 for a custom codec."""
 
 
 class Kind(enum.IntEnum):

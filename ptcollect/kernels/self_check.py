@@ -99,7 +99,7 @@ def _build_hop(variant: gpu.Variant, samples: Tensor, received: Tensor | None, d
     hop = Hop(scatter(0, variant.x or torch.float32), keep=0.5 if variant.x else 0.0, alpha=0.5, unit=3.0)
     hop.divisor = 0.75 if variant.divides else 1.0
     hop.received = None if received is None else received.to(device)
-    hop.carried = scatter(1) if variant.carried else None
+    hop.carried, hop.carried_scale = scatter(1) if variant.carried else None, 2.0
     hop.residual, hop.adds_residual = scatter(2) if variant.residual else None, variant.adds_residual
     hop.out = scatter(3, variant.out) if variant.out else None
     return hop

@@ -140,12 +140,13 @@ def sum_packets(
 
 
 # Nothing is specialized on its value or alignment, so that the binary that was checked is the one that runs.
-@triton.jit(do_not_specialize=range(19))
+@triton.jit(do_not_specialize=range(20))
 def run_hop(
     x: tl.tensor, x_start: tl.int64, carried: tl.tensor, carried_start: tl.int64,
     residual: tl.tensor, residual_start: tl.int64, out: tl.tensor, out_start: tl.int64,
     received_scales: tl.tensor, received_codes: tl.tensor, scales: tl.tensor, codes: tl.tensor, numel: tl.int64,
-    keep: tl.tensor, alpha: tl.tensor, unit: tl.tensor, wire_scale: tl.tensor, unscale: tl.tensor, divisor: tl.tensor,
+    carried_scale: tl.tensor, keep: tl.tensor, alpha: tl.tensor, unit: tl.tensor,
+    wire_scale: tl.tensor, unscale: tl.tensor, divisor: tl.tensor,
     KIND: tl.constexpr, BLOCK: tl.constexpr, GROUP: tl.constexpr, SATURATES: tl.constexpr,
     X_BYTES: tl.constexpr, OUT_BYTES: tl.constexpr, ADDS: tl.constexpr,
     ROWS: tl.constexpr, WIDTH: tl.constexpr, VECTOR: tl.constexpr,
@@ -164,7 +165,7 @@ def run_hop(
     if x is not None:
         value = _access(x, x_start, tile, value, X_BYTES, VECTOR, False)
     if carried is not None:
-        value += _access(carried, carried_start, tile, value, 4, VECTOR, False)
+        value += _access(carried, carried_start, tile, value, 4, VECTOR, False) * carried_scale
     if received_codes is not None:
         if KIND == INT4:
             theirs = _load_nibbles(received_codes, tile, numel, GROUP, VECTOR)

@@ -65,6 +65,7 @@ class Case:
     alpha: float = 0.5
     divisor: float = 0.75
     unit: float = 3.0
+    carried_scale: float = 2.0
     grain: int = 1  # tensors begin at multiples of it, in memory and in their row
 
     def build(self):
@@ -80,7 +81,7 @@ class Case:
             return Row.over(*(each[grain:-grain] for each in padded))[self.offset :]
 
         hop = Hop(scatter(0, self.dtype), keep=self.keep, alpha=self.alpha, divisor=self.divisor, unit=self.unit)
-        hop.carried = scatter(1) if self.carried else None
+        hop.carried, hop.carried_scale = scatter(1) if self.carried else None, self.carried_scale
         if self.received:
             with kernels_off():
                 hop.received = self.codec.encode(draw_values(self.kind, self.numel, self.seed + 2), KEY)
@@ -109,6 +110,7 @@ def cases(codecs, max_numel=5000):
         st.sampled_from([1.0, 0.5, -0.125]),
         st.sampled_from([1.0, 0.75, 0.25]),
         st.sampled_from([1.0, 3.0]),
+        st.sampled_from([1.0, 2.0]),
     )
 
 

@@ -166,19 +166,26 @@ def copy_each(places: Sequence[Tensor], values: Sequence[Tensor]) -> None:
         place.copy_(value)
 
 
-def add_each(places: Sequence[Tensor], values: Sequence[Tensor]) -> None:
-    """Add each of `values` to the tensor beside it, in one launch where torch can."""
+def add_each(places: Sequence[Tensor], values: Sequence[Tensor], alpha: float = 1) -> None:
+    """Add `alpha` times each of `values` to the tensor beside it, in one launch where torch can."""
     together = getattr(torch, "_foreach_add_", None)
     if together is not None and len(places) > 1:
-        together(places, values)
+        together(places, values, alpha=alpha)
         return
     for place, value in zip(places, values, strict=True):
-        place.add_(value)
+        place.add_(value, alpha=alpha)
 
 
 def scale_each(places: Sequence[Tensor], factor: float) -> None:
     """Multiply each of `places` by `factor`, in one launch where torch can."""
     _part("_foreach_mul_", "scale the loss instead of passing weight=")(places, factor)
+
+
+def divide_each(values: Sequence[Tensor], divisor: float | Tensor, *, in_place: bool) -> Sequence[Tensor]:
+    """Return each of `values` divided by `divisor`, in one launch where torch can."""
+    divide = _part("_foreach_div_" if in_place else "_foreach_div", "unscale the gradients before the call")
+    quotients: Sequence[Tensor] = divide(values, divisor)
+    return values if in_place else quotients
 
 
 def zero_each(places: Sequence[Tensor]) -> None:
