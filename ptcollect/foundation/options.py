@@ -79,6 +79,9 @@ def split_address(address: object, what: str) -> tuple[str, int | None]:
 Group: TypeAlias = "dist.ProcessGroup | dist.ProcessGroupGloo | DeviceMesh | Peers"
 """Whom a call may be made with."""
 
+LossScale: TypeAlias = "float | torch.amp.GradScaler | Callable[[], float]"
+"""What the option ``loss_scale`` takes."""
+
 
 class TwinGroup(NamedTuple):
     """The ranks that make the same call as this one, each on a group of its own; see `stages/comm/twins.py`."""
@@ -102,10 +105,10 @@ class RunOptions(TypedDict, total=False):
     weight: float | Tensor | Callable[[], float | Tensor] | None
     """The number of samples over which this rank's tree is a mean, or a function that returns it. The result is the
     mean over the samples of all ranks. None: equal weights."""
-    loss_scale: float | Callable[[], float] | None
-    """The factor by which the loss was scaled, or a function that returns it, such as ``scaler.get_scale`` of a
-    `torch.amp.GradScaler`. The pipeline sees unscaled gradients, and its result is scaled again. It must be the same on
-    all ranks."""
+    loss_scale: LossScale | None
+    """The `torch.amp.GradScaler` that scaled the loss, its factor, or a function that returns the factor; the same on
+    all ranks. Stages act as on unscaled gradients, and the result is scaled. A scaler or a function is not read if the
+    pipeline does not depend on the value, as with ``"dense"`` and ``"bf16"``."""
     missing: Literal["error", "zeros"]
     """Whether a leaf that is ``None`` on only some ranks raises (default) or is zeros. None on all ranks stays None."""
     check: Literal["every_step", "first", "off"]
@@ -125,6 +128,7 @@ class Options:
     group: Group | None = None
     weight: float | None = None
     loss_scale: Any = None
+    """A number, or a function that has not been called because the pipeline does not need its value."""
     missing: str = "error"
     check: str = "every_step"
     donate: bool = False
@@ -148,14 +152,16 @@ class Options:
     """If given, a `ReplicaProbe` that the ranks compare along with the call."""
 
     @staticmethod
-    def read(options: Mapping[str, Any]) -> Options:
-        """`options` with the defaults filled in.
+    def read(options: Mapping[str, Any], *, reads_scale: bool = True) -> Options:
+        """`options` with the defaults filled in. Without `reads_scale`, a function ``loss_scale`` is not called.
 
         Raises:
             TypeError: an option has the wrong type.
             ValueError: an option has a value that it cannot have.
         """
         scale = options.get("loss_scale")
+        if isinstance(scale, torch.amp.GradScaler):
+            scale = scale.get_scale if scale.is_enabled() else 1.0
         weight: Any = options.get("weight")
         if weight is not None and callable(weight):
             weight = read_weight(weight)
@@ -166,7 +172,7 @@ class Options:
                 warn_of_cut("weight")
         if weight is not None and getattr(weight, "ndim", None) == 0:  # such as mask.sum()
             weight = weight.item()
-        scale = scale() if callable(scale) else scale
+        scale = scale() if reads_scale and callable(scale) else scale
         read = Options(**{**options, "loss_scale": scale, "weight": weight, "differentiable": differentiable})
         if read.missing not in ("error", "zeros"):
             raise ValueError(f'missing: expected "error" or "zeros", got {read.missing!r}')

@@ -19,6 +19,7 @@ from ptcollect.adapters.model.fsdp_modules import fsdp_modules
 from ptcollect.codecs.codec import Codec
 from ptcollect.errors import PipelineError
 from ptcollect.foundation.leaves.modules import parameters_of
+from ptcollect.foundation.options import LossScale
 from ptcollect.foundation.torch_internals.methods import wrap_method
 from ptcollect.foundation.value import read_boolean
 from ptcollect.integrations.binding import bind, check_options, read_metrics, run_averaged
@@ -58,7 +59,7 @@ class SyncCallback(*_import_bases()):  # type: ignore[misc]  # the bases depend 
             a parameter pipeline that sends one uncompressed model per validation, and per checkpoint at the end of an
             epoch. False: each rank uses its own.
         group: see `attach`, as for the remaining arguments; they are named so that LightningCLI offers them.
-        loss_scale: None: that of the precision plugin.
+        loss_scale: see `RunOptions`; None: the GradScaler of the precision plugin.
         weight: see `attach`.
         check: see `attach`.
         replicas: see `attach`.
@@ -76,7 +77,7 @@ class SyncCallback(*_import_bases()):  # type: ignore[misc]  # the bases depend 
         gather: bool | None = None,
         average_for_evaluation: bool = True,
         group: Any = None,
-        loss_scale: float | Callable[[], float] | None = None,
+        loss_scale: LossScale | None = None,
         weight: Callable[[], float] | None = None,
         check: Literal["every_step", "first", "off"] = "every_step",
         replicas: Literal["broadcast", "check", "trust"] = "broadcast",

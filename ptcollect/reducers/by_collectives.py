@@ -52,7 +52,7 @@ async def sum_natively(x: Chunk, scatter_among: tuple[int, ...] | None = None) -
     is_narrow = dtype != comm.dtype
     saturates = is_narrow and has_little_range(dtype) and comm._loss_scale == 1
     if is_narrow and has_little_range(dtype) and not saturates:
-        x = replace(x, comm=comm.replace(codec=Cast(dtype, comm._loss_scale)))
+        x = replace(x, comm=comm.replace(codec=Cast(dtype, comm._loss_scale / comm._leaf_scale)))
     values = x.hop(divisor=count if is_narrow else 1 / partial_scale(dtype, count)).data.view(dtype)
     if saturates:
         values.add_(values, alpha=0)  # Inf becomes NaN, so any Inf in the sum is an overflow
@@ -135,9 +135,11 @@ def _read_scaled(x: Chunk, numel: int, scale: float) -> Tensor:
     comm, x = x.comm, x.pad(numel)
     if comm.codec.fused_format is not None:
         flat = allocate(numel, comm.dtype, comm.device)
-        if try_write_sum(comm.codec, Hop(x.source, comm.dtype, x.carried, divisor=1 / scale, out=Row.over(flat))):
+        hop = Hop(x.source, comm.dtype, x.carried, divisor=1 / scale, out=Row.over(flat))
+        hop.carried_scale = comm._leaf_scale
+        if try_write_sum(comm.codec, hop):
             return flat
-        del flat
+        del flat, hop
     plain = comm.replace(codec=Cast(comm.dtype), residual=None)
     return replace(x, comm=plain).hop(divisor=1 / scale).data.view(comm.dtype)
 

@@ -26,3 +26,7 @@ class EngineHints(NamedTuple):
     """Whether its state holds packets, which autograd cannot trace."""
     mesh_dim: str | None = None
     """The mesh dim that it names, if any."""
+    takes_scaled: bool = False
+    """Whether it commutes with a positive factor, so that it may be given gradients that still have a loss scale."""
+    reads_scale: bool = False
+    """Whether it then needs the value of that scale, `Wire.leaf_scale`, for its state or its payload."""

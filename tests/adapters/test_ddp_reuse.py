@@ -26,22 +26,23 @@ PIPELINES = {
 class Trainer:
     """Takes each step through the hook, and through the pure eager `update` as the oracle."""
 
-    def __init__(self, pipeline, rank):
+    def __init__(self, pipeline, rank, scale=None):
         torch.manual_seed(0)
+        self.scale = scale or 1.0
         self.model = nn.Sequential(nn.Linear(9, 11), nn.Linear(11, 7), nn.Linear(7, 1))
         self.ddp = nn.parallel.DistributedDataParallel(copy.deepcopy(self.model), bucket_cap_mb=1e-4)
-        self.hook = pc.as_ddp_hook(pipeline, self.ddp)
+        self.hook = pc.as_ddp_hook(pipeline, self.ddp, loss_scale=scale and (lambda: self.scale))
         self.ddp.register_comm_hook(None, self.hook)
         self.pipeline, self.rank, self.state = pipeline, rank, pipeline.init(self.model)
 
     def step(self):
-        for net in (self.ddp, self.model):
+        for net, scale in ((self.ddp, self.scale), (self.model, 1.0)):
             net.zero_grad()
-            net(batch(self.state["step"], self.rank, 4, 9)).square().mean().backward()
+            net(batch(self.state["step"], self.rank, 4, 9)).square().mean().mul(scale).backward()
         got, own = ({name: p.grad for name, p in net.named_parameters()} for net in (self.ddp.module, self.model))
         with kernels_off():
             expected, self.state = self.pipeline.update(own, self.state)
-        assert oracle.same_bits(got, expected)
+        assert oracle.same_bits(got, {name: grad * self.scale for name, grad in expected.items()})
         return self.hook.step_state.current["error_feedback"]["residual"]["0.weight"]
 
 
@@ -55,6 +56,15 @@ def test_residuals_are_reused_until_the_state_is_read(rank, n, name):
         trainer.step()
         trainer.step()
         assert repr(state) == repr(snapshot)
+    oracle.same_state(trainer.hook.state, trainer.state, "state")
+
+
+@on_ranks(2, name=("int8 ring", "sign, clipped", "low rank"))
+def test_residuals_are_reused_while_the_loss_scale_changes(rank, n, name):
+    trainer = Trainer(PIPELINES[name], rank, 1024.0)
+    residual = trainer.step()
+    for trainer.scale in (2048.0, 0.5, 4.0):
+        assert trainer.step() is residual
     oracle.same_state(trainer.hook.state, trainer.state, "state")
 
 

@@ -156,9 +156,9 @@ def test_law_13_ranks_with_other_scales_are_told():
     with pytest.raises(
         pc.TreeMismatchError, match=all_of("loss scales", "rank 0 has 65536", "rank 2 has 32768", "GradScaler")
     ):
-        pc.simulate(pc.ring_reduce(), [torch.ones(2)] * 3, loss_scale=scales.__next__)
+        pc.simulate("int8", [torch.ones(2)] * 3, loss_scale=scales.__next__)
     for scale in (0.0, -1.0, math.inf, math.nan, "65536", True):
-        with pytest.raises(ValueError, match=all_of("loss_scale", "scaler.get_scale()", repr(scale))):
+        with pytest.raises(ValueError, match=all_of("loss_scale", "a GradScaler, a positive number", repr(scale))):
             pc.simulate(pc.ring_reduce(), [torch.ones(2)] * 2, loss_scale=scale)
     with pytest.raises(ValueError, match=all_of("loss_scale", "local_sgd", "parameters")):
         pc.simulate(pc.chain(pc.local_sgd(2), pc.ring_reduce()), [torch.ones(2)] * 2, loss_scale=2.0)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from types import EllipsisType
 from typing import Literal
 
@@ -18,7 +17,7 @@ from ptcollect.adapters.model.fsdp_modules import fsdp_modules
 from ptcollect.adapters.model.layout import describe_model
 from ptcollect.codecs.codec import Codec
 from ptcollect.errors import PipelineError
-from ptcollect.foundation.options import Options
+from ptcollect.foundation.options import LossScale, Options
 from ptcollect.foundation.state.layout import State
 from ptcollect.stages.pipeline import Pipeline
 
@@ -31,7 +30,7 @@ def sync_fsdp(
     *,
     weights: str | Codec | None = None,
     check: Literal["every_step", "first", "off"] = "every_step",
-    loss_scale: float | Callable[[], float] | None = None,
+    loss_scale: LossScale | None = None,
 ) -> FSDPSync | ShardSync:
     r"""Run a pipeline on the gradients of an FSDP2 model, between its shards or between its replicas.
 
@@ -58,7 +57,7 @@ def sync_fsdp(
         state: the state to resume from; None: the initial state.
         weights: between shards, a codec for the all-gather. The optimizer keeps the exact weights.
         check: see `RunOptions`.
-        loss_scale: see `RunOptions`; with `torch.amp.GradScaler`, ``scaler.get_scale``.
+        loss_scale: the `torch.amp.GradScaler`, if the loss is scaled; see `RunOptions`.
 
     Returns:
         A handle with ``.state``, ``.state_dict()``, ``.load_state_dict()``, ``.no_sync()``, ``.metrics()`` and

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Literal
 
 from ptcollect.adapters.model.arguments import Parameters, read_gradient_pipeline
@@ -13,7 +12,7 @@ from ptcollect.adapters.plain.overlap_handle import Overlap
 from ptcollect.errors import PipelineError
 from ptcollect.foundation.leaves.buffers import select_buffers, select_replicated_buffers
 from ptcollect.foundation.leaves.dtensors import is_dtensor
-from ptcollect.foundation.options import Group, Options
+from ptcollect.foundation.options import Group, LossScale, Options
 from ptcollect.foundation.state.layout import State
 from ptcollect.stages.pipeline import Pipeline
 
@@ -25,7 +24,7 @@ def overlap(
     *,
     group: Group | None = None,
     check: Literal["every_step", "first", "off"] = "every_step",
-    loss_scale: float | Callable[[], float] | None = None,
+    loss_scale: LossScale | None = None,
     replicas: Literal["check", "broadcast", "trust"] = "check",
 ) -> Overlap:
     r"""Overlap gradient synchronization with the backward pass, as DDP does, but with any pipeline and without DDP.
@@ -48,7 +47,7 @@ def overlap(
         state: the state to resume from; None: the initial state.
         group: the ranks to synchronize; None: all.
         check: see `RunOptions`.
-        loss_scale: see `RunOptions`; with `torch.amp.GradScaler`, ``scaler.get_scale``.
+        loss_scale: the `torch.amp.GradScaler`, if the loss is scaled; see `RunOptions`.
         replicas: how to handle parameters and buffers that differ between ranks at the start. ``"check"`` raises,
             ``"broadcast"`` copies those of rank 0, and ``"trust"`` skips the comparison.
 

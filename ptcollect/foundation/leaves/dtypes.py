@@ -80,13 +80,13 @@ def flat_view(leaf: Tensor) -> Tensor | None:
     return real.as_strided((real.numel(),), (1,))  # a single number is contiguous whatever its stride says
 
 
-def flat_copy(leaf: Tensor, flat: Tensor, plus: Tensor | None = None) -> None:
-    """Fill the row of real numbers `flat` with `leaf`'s values, and those of `plus` added, in row-major order."""
+def flat_copy(leaf: Tensor, flat: Tensor, plus: Tensor | None = None, *, alpha: float = 1.0) -> None:
+    """Fill the row of real numbers `flat` with ``leaf + alpha * plus``, in row-major order."""
     real = _real(leaf)
     if plus is None:
         flat.view(real.shape).copy_(real)
     else:
-        torch.add(real, _real(plus), out=flat.view(real.shape))
+        torch.add(real, _real(plus), alpha=alpha, out=flat.view(real.shape))
 
 
 def _real(leaf: Tensor) -> Tensor:
@@ -137,7 +137,7 @@ def restrided(value: Tensor, like: Tensor) -> Tensor:
 def overwrite(leaves: list[Tensor], results: list[Tensor]) -> list[Tensor]:
     """Write `results`, of the same shapes, over `leaves` and return them; a leaf that repeats memory is replaced."""
     pairs = zip(leaves, results, strict=True)
-    places = [leaf if leaf.is_contiguous() or _elements_are_apart(leaf) else result for leaf, result in pairs]
+    places = [leaf if leaf.is_contiguous() or has_distinct_elements(leaf) else result for leaf, result in pairs]
     # What was reduced in place is there already.
     elsewhere = [(p, r) for p, r in zip(places, results, strict=True) if p.data_ptr() != r.data_ptr()]
     copy_each([place for place, _ in elsewhere], [result for _, result in elsewhere])
@@ -158,7 +158,7 @@ def with_strides(value: Tensor, like: Tensor) -> Tensor:
         return value.clone()
     if value.numel() <= 1 or not _may_repeat(like):
         out = torch.empty_strided(like.shape, like.stride(), dtype=value.dtype, device=value.device)
-        return out.copy_(value) if _elements_are_apart(like) else value
+        return out.copy_(value) if has_distinct_elements(like) else value
     if value.is_meta:
         return torch.empty_strided(like.shape, like.stride(), dtype=value.dtype, device=value.device)
     # An expanded leaf: keep it expanded if the mean still repeats (it does unless another rank's leaf did not).
@@ -177,7 +177,7 @@ def _may_repeat(like: Tensor) -> bool:
     return any(stride == 0 and size > 1 for stride, size in zip(like.stride(), like.shape, strict=True))
 
 
-def _elements_are_apart(like: Tensor) -> bool:
+def has_distinct_elements(like: Tensor) -> bool:
     """Whether no two elements of `like` share memory, judged from strides alone (a window over itself is not)."""
     extent = 1
     for stride, size in sorted(zip(like.stride(), like.shape, strict=True)):

@@ -94,6 +94,8 @@ def _find_obstacle(leaves: list[Any], state: State, options: Mapping[str, Any]) 
         )
     if options.get("missing") == "zeros":
         return f'missing="zeros" lets other ranks decide which leaves a graph returns; pass zeros, or {_OUTSIDE}'
+    if isinstance(options.get("loss_scale"), torch.amp.GradScaler):
+        return f"a graph cannot read a GradScaler; pass its scale as an argument of the traced function, or {_OUTSIDE}"
     if is_consolidated(state):
         return "a graph cannot take a checkpoint as state; run the first step after loading without the compiler"
     for leaf in leaves:

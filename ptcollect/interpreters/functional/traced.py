@@ -80,6 +80,8 @@ class _Handshake(Pipeline):
 
 
 class _TracedSteps(CallSteps):
+    is_traced = True
+
     def __init__(self, pipeline: Pipeline, given: Mapping[str, Any], step: int | None) -> None:
         self.virtual, self.weight = active_ranks.get(), given.get("weight")
         weight = 1.0 if isinstance(self.weight, Tensor) else self.weight  # a tensor is checked in `read`

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Callable, Generator, Mapping, Sequence, Sized
+from collections.abc import Generator, Mapping, Sequence, Sized
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Generic, Literal
@@ -15,7 +15,7 @@ from typing_extensions import TypeVar
 from ptcollect.errors import PeerLostError, PipelineError
 from ptcollect.foundation.compiling import eager
 from ptcollect.foundation.leaves.traced import has_tangent, strip_derivatives
-from ptcollect.foundation.options import Options
+from ptcollect.foundation.options import LossScale, Options
 from ptcollect.foundation.profiling import Tracer, traced
 from ptcollect.foundation.state.layout import State
 from ptcollect.foundation.torch_internals.func import in_transform, suspend_transforms
@@ -27,6 +27,7 @@ from ptcollect.interpreters.planning.speed import CodecSpeed, Speeds
 from ptcollect.interpreters.planning.timeline import Span, Timeline
 from ptcollect.interpreters.step.call import call
 from ptcollect.interpreters.step.host_cost import estimate_host_seconds
+from ptcollect.interpreters.step.loss_scale import read_options
 from ptcollect.interpreters.step.schedule import Posted, Task, drive
 from ptcollect.interpreters.step.traffic import Traffic, by_rank
 from ptcollect.reducers.averaging import split_evenly
@@ -79,7 +80,7 @@ def simulate(
     *,
     axes: Mapping[str, int] | None = None,
     weights: Sequence[float] | None = None,
-    loss_scale: float | Callable[[], float] | None = None,
+    loss_scale: LossScale | None = None,
     missing: Literal["error", "zeros"] = "error",
     check: Literal["every_step", "off"] = "every_step",
     link: Link | None = None,
@@ -146,7 +147,7 @@ def simulate(
     refuse_rate("simulate", link)
     network, cluster = Network(), Cluster("simulate", pipeline, shape, nodes, backend, link)
     same = {"loss_scale": loss_scale, "missing": missing, "check": check}
-    options = [Options.read({**same, "weight": None if weights is None else weights[r]}) for r in range(n)]
+    options = [read_options(pipeline, {**same, "weight": None if weights is None else weights[r]}) for r in range(n)]
     calls = [(network, cluster, r, pipeline, trees[r], states[r], options[r]) for r in range(n)]
     if link is None:
         if codec_speed is not None:

@@ -29,6 +29,7 @@ from ptcollect.interpreters.runtime.communicator import Communicator
 from ptcollect.interpreters.runtime.process_groups import members_of
 from ptcollect.interpreters.step.arrivals import Arrivals, refuse_to_wait
 from ptcollect.interpreters.step.control import Control, Reply
+from ptcollect.interpreters.step.loss_scale import read_options
 from ptcollect.kernels.pool import release_idle_blocks
 from ptcollect.stages.pipeline import Pipeline
 
@@ -48,7 +49,7 @@ def connect(group: Group | None, devices: Iterable[torch.device] = ()) -> None:
 
 def run(pipeline: Pipeline, tree: Any, state: State | None, options: Mapping[str, Any]) -> tuple[Any, State]:
     """Perform one call and wait for it."""
-    read = Options.read(options)
+    read = read_options(pipeline, options)
     communicator = _communicator(pipeline, read)
     if pipeline.prefetches and read.weight is None and len(communicator.dims) == 1:
         return communicator.run_beside(pipeline, tree, state, read)
@@ -58,7 +59,7 @@ def run(pipeline: Pipeline, tree: Any, state: State | None, options: Mapping[str
 
 def start(pipeline: Pipeline, tree: Any, state: State | None, options: Mapping[str, Any]) -> Pending:
     """Start one call."""
-    read = Options.read(options)
+    read = read_options(pipeline, options)
     communicator = _communicator(pipeline, read)
     check = partial(refuse_to_wait, list(communicator.queue.passes))  # for what is before it in the queue
     return Pending(communicator.start(pipeline, tree, state, read), check)
@@ -68,7 +69,7 @@ def start_in_backward(
     pipeline: Pipeline, arrivals: Arrivals, state: State | None, options: Mapping[str, Any]
 ) -> Future[tuple[Any, State]]:
     """Start one call, on leaves that a backward pass delivers meanwhile."""
-    read = Options.read(options)
+    read = read_options(pipeline, options)
     tree = {path: like if path in arrivals.usage.paths else None for path, like in arrivals.like.items()}
     return _communicator(pipeline, read).start(pipeline, tree, state, read, arrivals)
 

@@ -26,7 +26,7 @@ from ptcollect.interpreters.step.agreement import Endpoint, Proposal, agree, agr
 from ptcollect.interpreters.step.arrivals import Arrivals
 from ptcollect.interpreters.step.during_backward import DuringBackward
 from ptcollect.interpreters.step.in_place import can_defer_results
-from ptcollect.interpreters.step.loss_scale import check_loss_scale, travelling, unscaled
+from ptcollect.interpreters.step.loss_scale import apply_loss_scale, check_loss_scale
 from ptcollect.interpreters.step.metrics import called
 from ptcollect.interpreters.step.resume import resumed
 from ptcollect.interpreters.step.shards import in_common, refuse_to_mix
@@ -70,6 +70,9 @@ class Inputs:
 
 class CallSteps:
     """The steps of `call`."""
+
+    is_traced = False
+    """Whether autograd or `vmap` follows the call."""
 
     def __init__(
         self, pipeline: Pipeline, endpoint: Endpoint, options: Options, arrivals: Arrivals | None, step: int | None
@@ -162,8 +165,7 @@ class CallSteps:
             pipeline = weighted(pipeline, options.weight, inputs.sent)
         if options.loss_scale is not None:
             like = self._expect_leaves(leaves)
-            pipeline = unscaled(pipeline, options.loss_scale, like)
-            context = travelling(context, options.loss_scale, like)
+            pipeline, context = apply_loss_scale(pipeline, context, options.loss_scale, like, is_traced=self.is_traced)
         if inputs.has_sparse:
             pipeline = WithSparse(pipeline)
         if options.deferred is not None and not options.donate and can_defer_results(pipeline):

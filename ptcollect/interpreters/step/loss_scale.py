@@ -1,76 +1,165 @@
-"""Gradients of a scaled loss: the pipeline sees true ones, and its result is scaled again."""
+"""Running a pipeline on the gradients of a scaled loss.
+
+If every stage commutes with a factor, the pipeline runs on the scaled gradients as they are, and its codecs keep the
+residuals unscaled; see `Wire.leaf_scale`. Any other pipeline runs between a division and a multiplication.
+"""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
 import torch
 from torch import Tensor
 
-from ptcollect.foundation.leaves.dtypes import has_fractions, has_little_range, make_divisor, restrided, wide_dtype
+from ptcollect.foundation.leaves.dtypes import (
+    fractional,
+    has_distinct_elements,
+    has_fractions,
+    has_little_range,
+    make_divisor,
+    restrided,
+    wide_dtype,
+)
 from ptcollect.foundation.leaves.tree import Donated, Leaves
+from ptcollect.foundation.options import Options
 from ptcollect.foundation.state.layout import StageStates
+from ptcollect.foundation.torch_internals import copy_each, divide_each, scale_each
 from ptcollect.stages.chain import Chain
 from ptcollect.stages.comm.context import Context
-from ptcollect.stages.maps import LeafMap
+from ptcollect.stages.hints import EngineHints
 from ptcollect.stages.pipeline import Pipeline
 
-
-def unscaled(pipeline: Pipeline, scale: float, like: Leaves) -> Pipeline:
-    """`pipeline` between a division and a multiplication by `scale`, for leaves that look like these."""
-    dtypes = {path: leaf.dtype for path, leaf in like.items()}
-    return Chain((Divided(scale), *pipeline.sequence(), Multiplied(scale, dtypes)))
+_ANY_SCALE = 2.0
+"""Stands for a scale whose value is not needed. That there is one still matters: it lets a float16 sum overflow."""
 
 
-def travelling(context: Context, scale: float, like: Leaves) -> Context:
-    """What reducers are told: numbers travel scaled and in the dtypes they came in, as loss scaling means them to."""
-    narrow = {path: leaf for path, leaf in like.items() if has_little_range(leaf.dtype)}
-    return context.replace(wire=replace(context.wire, loss_scale=scale).like(narrow))
+def read_options(pipeline: Pipeline, options: Mapping[str, Any]) -> Options:
+    """Return the checked options. Reading a GradScaler waits for the device, so it is left unread where possible."""
+    return Options.read(options, reads_scale=options.get("loss_scale") is not None and _needs_scale(pipeline))
 
 
 def check_loss_scale(pipeline: Pipeline, scale: Any) -> None:
-    """Raise a ValueError for a scale that is none, or for a pipeline that is not given gradients."""
-    if scale is None:
+    """Raise a ValueError if `scale` is invalid, or if `pipeline` does not work on gradients."""
+    if scale is None or (callable(scale) and not _needs_scale(pipeline)):
         return
     if isinstance(scale, bool) or not isinstance(scale, (int, float)) or not 0 < scale < math.inf:
         raise ValueError(
-            f"loss_scale: expected a positive number such as scaler.get_scale(), got {scale!r}; a GradScaler "
-            "comes to 0 when every step overflows: look for NaN in the model"
+            f"loss_scale: expected a GradScaler, a positive number or a function that returns one, got {scale!r}; a "
+            "scaler reaches 0 if every step overflows, so in that case look for NaN in the model"
         )
     if pipeline.works_on == "parameters":
         raise ValueError(f"loss_scale={scale}: {pipeline!r} works on parameters, which have none; leave it out")
 
 
+def apply_loss_scale(
+    pipeline: Pipeline, context: Context, scale: float | Callable[[], float], like: Leaves, *, is_traced: bool
+) -> tuple[Pipeline, Context]:
+    """Return the pipeline and the context that take scaled gradients with the dtypes of `like`."""
+    if callable(scale) or (scale != 1 and not _needs_scale(pipeline)):
+        scale = _ANY_SCALE
+    dtypes = {path: leaf.dtype for path, leaf in like.items()}
+    if not is_traced and _can_stay_scaled(pipeline, scale, set(dtypes.values())):
+        return pipeline, context.replace(wire=replace(context.wire, loss_scale=scale, leaf_scale=scale))
+    # Custom code may keep the tensors that it returns.
+    owns_result = not any(stage.runs_user_code for stage in pipeline.all_stages())
+    stages = Unscale(scale, is_traced), *pipeline.sequence(), Rescale(scale, is_traced, dtypes, owns_result)
+    # Widened leaves are still sent scaled and in their own dtype.
+    narrow = {path: leaf for path, leaf in like.items() if has_little_range(leaf.dtype)}
+    return Chain(stages), context.replace(wire=replace(context.wire, loss_scale=scale).like(narrow))
+
+
+def _needs_scale(pipeline: Pipeline) -> bool:
+    """Return whether the result, the state or the payload of `pipeline` depends on the value of the loss scale."""
+    return not _takes_scaled(pipeline) or any(stage.engine_hints.reads_scale for stage in pipeline.all_stages())
+
+
+def _takes_scaled(pipeline: Pipeline) -> bool:
+    # A custom stage may have inherited the hints of a built-in one.
+    return all(stage.engine_hints.takes_scaled and not stage.runs_user_code for stage in pipeline.all_stages())
+
+
+def _can_stay_scaled(pipeline: Pipeline, scale: float, dtypes: set[torch.dtype]) -> bool:
+    """Return whether `pipeline` may run on scaled leaves of these dtypes."""
+    if any(map(has_little_range, dtypes)):
+        return False
+    if scale == 1 or not _needs_scale(pipeline):
+        return True
+    # A power of two is exact in eager code and in kernels alike. Below 1, unscaling a residual could overflow.
+    is_exact = math.frexp(scale)[0] == 0.5 and 1 < scale < 2.0**63
+    # The rounding error of a bfloat16 result enters the residual outside the codec's pass.
+    return is_exact and torch.bfloat16 not in dtypes and _takes_scaled(pipeline)
+
+
 @dataclass(frozen=True, repr=False)
-class Divided(Pipeline):
-    """Each floating leaf divided by the scale, in float32 where its own dtype has too little range for the result."""
+class Unscale(Pipeline):
+    """Divides each floating-point leaf by the scale, in float32 if its own dtype has too little range."""
 
     leafwise = True
+
     scale: float
+    is_traced: bool
 
     async def apply(self, tree: Leaves, state: StageStates, context: Context) -> tuple[Leaves, StageStates]:
-        donated = isinstance(tree, Donated)
-        return Donated({path: self._divided(leaf, donated=donated) for path, leaf in tree.items()}), state
+        is_donated, out = isinstance(tree, Donated), Donated(tree)
+        remaining = dict(tree)
+        for paths in () if self.is_traced else _group_paths(tree):
+            leaves = [remaining.pop(path) for path in paths]
+            out.update(zip(paths, map(restrided, self._divide_group(leaves, is_donated), leaves), strict=True))
+        for path, leaf in remaining.items():
+            if has_fractions(leaf):
+                wide = leaf.to(wide_dtype(leaf.dtype)) if has_little_range(leaf.dtype) else leaf
+                out[path] = restrided(wide / make_divisor(self.scale, wide), leaf)
+            elif not is_donated:
+                out[path] = leaf.clone()
+        return out, state
 
-    def _divided(self, leaf: Tensor, *, donated: bool) -> Tensor:
-        if not has_fractions(leaf):
-            return leaf if donated else leaf.clone()
-        if has_little_range(leaf.dtype):
-            wide = leaf.to(wide_dtype(leaf.dtype))
-            return restrided(wide.div_(make_divisor(self.scale, wide)), leaf)
-        scale = make_divisor(self.scale, leaf)
-        return leaf.div_(scale) if donated and leaf.is_contiguous() else restrided(leaf / scale, leaf)
+    def _divide_group(self, leaves: list[Tensor], in_place: bool) -> Sequence[Tensor]:
+        if has_little_range(leaves[0].dtype):
+            leaves, in_place = _copy_group(leaves, wide_dtype(leaves[0].dtype)), True
+        return divide_each(leaves, make_divisor(self.scale, leaves[0]), in_place=in_place)
 
 
 @dataclass(frozen=True, repr=False)
-class Multiplied(LeafMap):
-    """Each floating leaf times the scale, in the dtype it came in."""
+class Rescale(Pipeline):
+    """Multiplies each floating-point leaf by the scale, and returns it in the dtype that it had before `Unscale`."""
+
+    leafwise = True
+    engine_hints = EngineHints(never_fails=True)
 
     scale: float
+    is_traced: bool
     dtypes: Mapping[str, torch.dtype]
+    in_place: bool
+    """Whether the leaves may be overwritten even if they are not `Donated`."""
 
-    def changed(self, leaf: Tensor, path: str) -> Tensor:
-        return restrided((leaf * self.scale).to(self.dtypes[path]), leaf) if has_fractions(leaf) else leaf
+    async def apply(self, tree: Leaves, state: StageStates, context: Context) -> tuple[Leaves, StageStates]:
+        out, remaining = dict(tree), fractional(tree)
+        for paths in () if self.is_traced else _group_paths(tree, self.dtypes):
+            leaves = [remaining.pop(path) for path in paths]
+            products = leaves if self.in_place or isinstance(tree, Donated) else _copy_group(leaves, leaves[0].dtype)
+            scale_each(products, self.scale)
+            if (dtype := self.dtypes[paths[0]]) != leaves[0].dtype:
+                products = _copy_group(products, dtype)
+            out.update(zip(paths, products, strict=True))
+        for path, leaf in remaining.items():
+            out[path] = restrided((leaf * self.scale).to(self.dtypes[path]), leaf)
+        return out, state
+
+
+def _group_paths(tree: Leaves, dtypes: Mapping[str, torch.dtype] | None = None) -> list[list[str]]:
+    """Group the floating-point leaves that multi-tensor operations can write, by device, dtype and `dtypes`."""
+    groups: dict[object, list[str]] = {}
+    for path, leaf in tree.items():
+        if leaf.is_floating_point() and not leaf.is_neg() and (leaf.is_contiguous() or has_distinct_elements(leaf)):
+            groups.setdefault((leaf.device, leaf.dtype, dtypes and dtypes[path]), []).append(path)
+    return list(groups.values())
+
+
+def _copy_group(leaves: list[Tensor], dtype: torch.dtype) -> list[Tensor]:
+    """Return copies of `leaves` in `dtype`, with their strides."""
+    copies = [leaf.new_empty_strided(leaf.shape, leaf.stride(), dtype=dtype) for leaf in leaves]
+    copy_each(copies, leaves)
+    return copies

@@ -26,7 +26,7 @@ ALL_ZERO = "weight: the weights of all ranks are zero, so there is no mean; skip
 class Weighted(Pipeline):
     """The pipeline inside, on this rank's tree times n*w/sum(w), over the ranks with which it shares a leaf."""
 
-    engine_hints = EngineHints(starts_early=False)
+    engine_hints = EngineHints(starts_early=False, takes_scaled=True)
 
     inner: Pipeline
     weight: float

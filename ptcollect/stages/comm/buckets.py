@@ -122,7 +122,7 @@ class Bucket:
 
     def packed(self) -> Tensor:
         """A flat tensor in the accumulation dtype that may be overwritten; what earlier steps owe is in it."""
-        leaves, dtype = list(self.leaves.values()), self.comm.dtype
+        leaves, dtype, scale = list(self.leaves.values()), self.comm.dtype, self.comm._leaf_scale
         owed = [] if self.context.residuals is None else self.context.residuals.take(self.leaves)
         self._allocate_residuals(owed)
         view = flat_view(leaves[0]) if self.donated and len(leaves) == 1 else None
@@ -132,14 +132,14 @@ class Bucket:
             elif len(leaves) == 1 or (leaves[0].is_cpu and sum(self.sizes) >= _MIN_MEAN_LEAF * len(leaves)):
                 x = allocate(sum(self.sizes), dtype, self.comm.device)
                 for i, place in enumerate(x.split_with_sizes(self.sizes) if len(leaves) > 1 else [x]):
-                    flat_copy(leaves[i], place, *owed[i : i + 1])
+                    flat_copy(leaves[i], place, *owed[i : i + 1], alpha=scale)
                 trace_work("copy", x.numel())
                 return x
             else:
                 x = flat_values(leaves).to(dtype)
                 trace_work("copy", x.numel())
             if owed:
-                x += flat_values(owed)
+                x.add_(flat_values(owed), alpha=scale)
                 trace_work("copy", x.numel())
             return x
 
@@ -260,14 +260,16 @@ def comm_for(bucket: BucketSpec, like: Tensor, context: Context, axis: str | Non
     rank, size = context.axes[axis]
     total = accumulation_dtype(like.dtype, bucket.label)
     # Integers travel as the int64 they are summed in, exactly; codecs are for floating numbers.
-    codec: Codec = Cast(wire.dtype(bucket.paths[0], like) if total.is_floating_point else total).scaled(wire.loss_scale)
+    codec: Codec = Cast(wire.dtype(bucket.paths[0], like) if total.is_floating_point else total)
+    payload_scale = wire.loss_scale
     summed_in = None
     if total.is_floating_point and wire.codec is not None:
         codec, summed_in = wire.codec, wire.codec.sum_dtype
         if bucket.chunk is not None:
             codec = codec.limit_chunk(bucket.chunk)
-        if wire.loss_scale > _ROOM:  # which was chosen so that float16 just holds gradients
-            codec = codec.scaled(wire.loss_scale / _ROOM)
+        payload_scale = max(wire.loss_scale / _ROOM, 1.0)  # a loss scale is chosen so that float16 just holds gradients
+    if payload_scale != wire.leaf_scale:
+        codec = codec.scaled(payload_scale / wire.leaf_scale)
     about = About(axis, stage, bucket.label)
     in_stream = (axis, like.device.type) in context.streamed
     return Comm(
@@ -284,6 +286,7 @@ def comm_for(bucket: BucketSpec, like: Tensor, context: Context, axis: str | Non
         _window=context.window,
         _find_nodes=context.find_nodes,
         _loss_scale=wire.loss_scale,
+        _leaf_scale=wire.leaf_scale,
         _on_weights=wire.on_weights,
         _has_codec=wire.codec is not None,
     )

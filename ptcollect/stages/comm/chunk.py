@@ -92,6 +92,7 @@ class Chunk:
         """
         data = None if received is None else received.data
         hop = Hop(self.source, self.comm.dtype, self.carried, data, keep, alpha, divisor, donated=self.donated)
+        hop.carried_scale = self.comm._leaf_scale
         return self._finish(hop, scale) if final else self.comm.hop(hop, at=self.source.start, scale=scale)
 
     def encode_result(self, value: Tensor, *, scale: float) -> Packet:

@@ -67,6 +67,7 @@ class Comm:
     _window: int = MIN_WINDOW
     _find_nodes: Callable[[str | None], Nodes] | None = None  # see `Context.find_nodes`
     _loss_scale: float = 1.0
+    _leaf_scale: float = 1.0  # see `Wire.leaf_scale`
     _on_weights: bool = False
     _has_codec: bool = False  # whether `compress` has chosen the codec, and not the dtype of the leaves
     _piece_unit: int = 1  # the length of a piece is a multiple of it
@@ -126,7 +127,8 @@ class Comm:
             return Packet(torch.empty(size, dtype=torch.uint8, device="meta"), numel)
         if self.residual is not None:
             at += self._offset
-            (hop.residual, hop.adds_residual), hop.unit = self.residual.claim(at, at + numel), 1 / scale
+            hop.residual, hop.adds_residual = self.residual.claim(at, at + numel)
+            hop.unit = 1 / scale / self._leaf_scale
         hop.allocate_packet = self.allocate_packet
         with span("encode {!r}, {}", codec, self.about.leaf):
             data = codec.hop(hop, Key(self.step, self.draw + self.about.leaf, self.rank, self._hop))

@@ -36,6 +36,8 @@ class Residuals:
     """Whether `take` computes new tensors, which may be overwritten."""
     reuse: ResidualReuse | None = None
     """Set where `owed` may be updated in place."""
+    leaf_scale: float = 1.0
+    """The factor by which `owed` is multiplied when it is added to a leaf; see `Wire.leaf_scale`."""
 
     def drop(self, leaves: Iterable[tuple[str, Tensor]]) -> None:
         """Write down what this step drops."""
@@ -46,7 +48,7 @@ class Residuals:
             self.dropped[path] = self.kept_as(path, residual)
 
     def take(self, paths: Iterable[str]) -> list[Tensor]:
-        """What is owed for `paths`, which from now on is not."""
+        """Remove and return the residuals of `paths`. The caller adds them to the leaves, times `leaf_scale`."""
         return [self.owed.pop(path) for path in paths if path in self.owed]
 
     def added(self, tree: Leaves) -> Leaves:
@@ -56,7 +58,7 @@ class Residuals:
     def _add(self, path: str, leaf: Tensor) -> Tensor:
         residual = self.owed.pop(path)
         in_place = self.owed_is_temporary and leaf.is_cpu and not (is_tracing() or may_have_derivative(leaf))
-        return residual.add_(leaf) if in_place else leaf + residual
+        return torch.add(leaf, residual, alpha=self.leaf_scale, out=residual if in_place else None)
 
 
 def allocate_residuals(leaves: list[Tensor]) -> list[Tensor]:

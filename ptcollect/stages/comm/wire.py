@@ -40,7 +40,9 @@ class Wire:
     dtypes: Mapping[str, torch.dtype] = field(default_factory=dict)
     """Path -> the dtype that a leaf travels in without `compress`, where a stage outside made it wider."""
     loss_scale: float = 1.0
-    """What gradients are multiplied by where they travel as numbers of little range, see `Codec.scaled`."""
+    """The factor on true gradients where they are sent as float16 or float8; see `Codec.scaled`."""
+    leaf_scale: float = 1.0
+    """The factor that the leaves have: `loss_scale`, or 1 if they have been unscaled. Residuals never have it."""
     draw: str = ""
     """Tells apart several packets of one leaf in a call, for codecs that draw random numbers."""
     sharding: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
