@@ -16,7 +16,7 @@ class NonFinite:
 
     def __init__(self) -> None:
         self._found: list[str] = []
-        self._unread: list[tuple[Collection[str], Tensor]] = []
+        self._unread: list[tuple[tuple[str, ...], Tensor]] = []  # names only: `paths` may be a dict of tensors
 
     def look(self, paths: Collection[str], x: Tensor) -> None:
         """Look at `x`, the numbers of the leaves `paths`, without waiting for a device."""
@@ -27,7 +27,7 @@ class NonFinite:
             x = torch.view_as_real(x.resolve_conj())
         if x.is_floating_point() and x.numel():
             values = x if x.itemsize > 1 else x.float()  # float8 has no reductions
-            self._unread.append((paths, torch.linalg.vector_norm(values, torch.inf)))
+            self._unread.append((tuple(paths), torch.linalg.vector_norm(values, torch.inf)))
 
     def look_at_leaves(self, tree: Mapping[str, Tensor]) -> None:
         """Look at each leaf of `tree` by itself."""
