@@ -18,6 +18,7 @@ from torch.distributed.distributed_c10d import PrefixStore, Store
 from ptcollect.errors import PeerLostError
 from ptcollect.foundation.value import fingerprint
 from ptcollect.interpreters.runtime.connecting import await_transport
+from ptcollect.interpreters.runtime.draining import drain_transports
 from ptcollect.interpreters.runtime.generations import enter_generation, is_superseded
 from ptcollect.interpreters.runtime.notes import Note, Notes, Silence, ask_store
 from ptcollect.interpreters.runtime.process_groups import Invited, Members
@@ -190,11 +191,10 @@ class PrivateGroup:
 
     def flush(self) -> None:
         """Let queued transfers finish before a normal end."""
-        self.host.flush()
         if self._devices:
-            self.host.close()  # peers that go on to another call must not wait for this rank's devices
-        for transport in self._devices.values():
-            transport.flush()
+            drain_transports(self.host, list(self._devices.values()), self.members.rank, self.members.size)
+        else:
+            self.host.flush()
 
     def drop(self) -> None:
         """Close every connection, so that peers fail at once, and let go."""

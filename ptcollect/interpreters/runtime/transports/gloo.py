@@ -133,6 +133,9 @@ class LazyGlooTransport(GlooTransport):
         super().__init__(backend, rank, size, timeout, has_peer_failed)
         self._store, self._unconnected = store, set(range(size))
 
+    def is_connected(self, peer: int) -> bool:
+        return peer not in self._unconnected
+
     def exchange(
         self, send: Mapping[int, Tensor], receive: Mapping[int, int], buffers: dict[int, Tensor], tag: int
     ) -> list[Operation]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from datetime import timedelta
 from typing import Any
 
@@ -11,11 +12,11 @@ import torch
 from torch import Tensor
 
 from ptcollect.foundation.torch_internals import groups
+from ptcollect.interpreters.runtime.streams import select_device
 from ptcollect.interpreters.runtime.transports.backend import BackendTransport
 from ptcollect.interpreters.runtime.transports.transport import Operation
 
 _SETTLE_SECONDS = 10.0
-_LINGER_SECONDS = 1.0  # NCCL's proxy thread may still be sending what a finished kernel has handed to it
 
 
 class StreamOrderedTransport(BackendTransport):
@@ -24,8 +25,8 @@ class StreamOrderedTransport(BackendTransport):
     def __init__(self, name: str, backend: Any, device: torch.device, timeout: timedelta) -> None:
         super().__init__(backend, timeout)
         self.name, self.device = name, device
-        self._last_work: Any = None
-        self._committed_work: Any = None
+        self._has_launched = False  # since the last commit
+        self._committed: Any = None  # an event
 
     def exchange(
         self, send: Mapping[int, Tensor], receive: Mapping[int, int], buffers: dict[int, Tensor], tag: int
@@ -54,32 +55,35 @@ class StreamOrderedTransport(BackendTransport):
         return self._track(f"the {kind} of", given.nbytes, work)
 
     def _track(self, action: str, nbytes: int, work: Any) -> list[Operation]:
-        self._last_work = work
+        self._has_launched = True
         return [Operation(action, nbytes, None, work.wait)]
 
     def commit(self) -> None:
-        """Make `close` wait for all that was launched so far; aborting it would corrupt returned results unnoticed."""
-        self._committed_work = self._last_work
+        """Make `close` wait for all that was launched so far; aborting it would corrupt returned results unnoticed.
 
-    def flush(self) -> None:
-        """Wait for the launches of finished calls, which all peers make too.
-
-        The backend's own ``shutdown`` is a collective: after an exception it would wait for ranks that still train.
+        The current stream must have waited for every operation. An event stands for them, as a Work holds its tensors.
         """
-        if self._committed_work is not None:
-            self._wait_for_committed(self.timeout.total_seconds())
-            time.sleep(_LINGER_SECONDS)
+        if self._has_launched:
+            self._has_launched = False
+            self._committed = torch.get_device_module(self.device).current_stream(self.device).record_event()
+
+    def wait_for_committed(self, seconds: float) -> bool:
+        """Wait up to `seconds` for the launches of finished calls, and return whether the device has run them."""
+        deadline = time.monotonic() + seconds
+        with suppress(RuntimeError), select_device(self.device):  # a failed device must not prevent the abort
+            while self._committed is not None and not self._committed.query():
+                if time.monotonic() >= deadline:
+                    return False
+                time.sleep(0.01)
+            return True
+        return False
 
     def close(self) -> None:
-        self._wait_for_committed(_SETTLE_SECONDS)
+        """Abort the communicator. The backend's ``shutdown`` is a collective, and would wait for ranks that train."""
+        self.wait_for_committed(_SETTLE_SECONDS)
         backend, self._backend = self._backend, None
         if backend is not None:
             backend.abort()
-
-    def _wait_for_committed(self, seconds: float) -> None:
-        work, deadline = self._committed_work, time.monotonic() + seconds
-        while work is not None and not work.is_completed() and time.monotonic() < deadline:
-            time.sleep(0.01)
 
 
 def close_together(transports: Sequence[StreamOrderedTransport]) -> None:

@@ -76,6 +76,10 @@ class Transport(ABC):
         """Start confirming what this rank has received, and awaiting the same from the peers that it has sent to."""
         return []
 
+    def is_connected(self, peer: int) -> bool:
+        """Return whether an exchange with `peer` starts without waiting for a new connection."""
+        return True
+
     def flush(self) -> None:  # noqa: B027  (most transports queue nothing)
         """Let queued transfers finish before a normal `close`."""
 

@@ -1,0 +1,52 @@
+"""Lets the transfers on devices finish before a group ends normally.
+
+A finished kernel is not enough: NCCL's proxy thread may still be sending what the kernel has handed to it. So a rank
+stays until all ranks have finished their kernels, or for a second after its own.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Collection
+from datetime import timedelta
+
+import torch
+
+from ptcollect.interpreters.runtime.transports.stream_ordered import StreamOrderedTransport
+from ptcollect.interpreters.runtime.transports.transport import CPU, Transport
+
+_LINGER_SECONDS = 1.0
+_TAG = 2**29  # no call uses it, so a peer that has begun another takes these messages for none of its own
+
+
+def drain_transports(host: Transport, devices: Collection[StreamOrderedTransport], rank: int, size: int) -> None:
+    """Close `host`, and return once the committed launches of `devices` need this rank no longer."""
+    is_idle = all(transport.wait_for_committed(_LINGER_SECONDS) for transport in devices)
+    deadline = time.monotonic() + _LINGER_SECONDS
+    are_all_idle = is_idle and _try_barrier(host, rank, size, deadline)
+    host.flush()
+    host.close()  # peers that go on to another call must not wait for this rank's devices
+    if not is_idle:
+        for transport in devices:
+            transport.wait_for_committed(transport.timeout.total_seconds())
+        deadline = time.monotonic() + _LINGER_SECONDS
+    if not are_all_idle:
+        time.sleep(max(deadline - time.monotonic(), 0.0))
+
+
+def _try_barrier(host: Transport, rank: int, size: int, deadline: float) -> bool:
+    """Return whether all ranks get here before `deadline`. It uses the peers of other control messages."""
+    timeout, byte, distance = host.timeout, torch.zeros(1, dtype=torch.uint8, device=CPU), 1
+    try:
+        while distance < size:
+            target, source = (rank + distance) % size, (rank - distance) % size
+            if not (host.is_connected(target) and host.is_connected(source)):
+                return False
+            host.set_timeout(timedelta(seconds=max(deadline - time.monotonic(), 0.01)))
+            for operation in host.exchange({target: byte}, {source: 1}, {}, _TAG):
+                operation.wait()
+            distance *= 2
+        host.set_timeout(timeout)
+    except RuntimeError:
+        return False
+    return True
