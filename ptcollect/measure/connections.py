@@ -16,7 +16,7 @@ from ptcollect.interpreters.runtime.process_groups import members_of
 from ptcollect.interpreters.runtime.transports.choice import connect_host
 from ptcollect.interpreters.runtime.transports.sockets import SocketTransport
 from ptcollect.interpreters.runtime.transports.transport import Transport
-from ptcollect.measure.devices import CPU
+from ptcollect.measure.devices import CPU, wait_for_ranks
 from ptcollect.measure.gather import gather_json
 from ptcollect.measure.link import FIRST_LARGE, LONG_ENOUGH, Matrix, list_peers
 
@@ -41,7 +41,7 @@ def measure_connections(track: Callable[[Sequence[Any], str], Iterable[Any]]) ->
         rates: list[float | None] = [None] * members.size
         is_striped = isinstance(transport, SocketTransport)
         for peer in track(list_peers(members.rank, members.size), "connections") if is_striped else ():
-            dist.barrier()
+            wait_for_ranks(CPU)
             if peer is not None and members.rank < peer:
                 rates[peer] = _send_messages(transport, peer)
             if peer is not None:

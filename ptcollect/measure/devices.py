@@ -38,6 +38,11 @@ def select_device(name: str, backend: str) -> tuple[torch.device, str]:
     return device, backend
 
 
+def wait_for_ranks(device: torch.device) -> None:
+    """Run a barrier of the default group on `device`, which torch would otherwise guess."""
+    dist.barrier(device_ids=None if device.index is None else [device.index])
+
+
 def read_clock(device: torch.device) -> float:
     """Return `time.perf_counter` once the work queued in the device's current stream has finished."""
     if device.type != "cpu":

@@ -16,7 +16,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from ptcollect.measure.devices import CPU, read_clock
+from ptcollect.measure.devices import CPU, read_clock, wait_for_ranks
 from ptcollect.measure.tournament import opponents
 
 SMALL = 8  # bytes
@@ -63,7 +63,7 @@ def measure_link(
     # bandwidth, latency and overhead, of this rank's own messages; the other rows stay 0
     tables = torch.zeros(3, n, n, dtype=torch.float64)
     for peer in track(list_peers(rank, n), "links"):
-        dist.barrier()
+        wait_for_ranks(device)
         if peer is not None:
             tables[:, rank, peer] = torch.tensor(_measure_pair(peer, repeats, device), dtype=torch.float64)
     dist.all_reduce(tables := tables.to(device))
@@ -105,10 +105,9 @@ def _swap(peer: int, device: torch.device) -> float:
     Gloo sends when it has heard that the message is expected, so this is the time there and back.
     """
     content = torch.ones(SMALL, dtype=torch.uint8, device=device)
-    into = torch.empty_like(content)
+    batch = [_receive(torch.empty_like(content), peer), _send(content, peer)]
     start = read_clock(device)
-    for work in dist.batch_isend_irecv([dist.P2POp(dist.irecv, into, peer), dist.P2POp(dist.isend, content, peer)]):
-        work.wait()
+    _run_batches(batch)
     return read_clock(device) - start
 
 
@@ -130,34 +129,44 @@ def _lead(peer: int, repeats: int, device: torch.device) -> tuple[float, float]:
 def _ask(peer: int, size: int, count: int, device: torch.device) -> float:
     """Seconds from sending `count` messages of `size` bytes until the answer is there."""
     _announce(peer, size, count, device)
-    content = torch.ones(size, dtype=torch.uint8, device=device)
-    answer = torch.empty(SMALL, dtype=torch.uint8, device=device)
-    dist.recv(answer, peer)  # the receiver is ready
+    messages = [[_send(torch.ones(size, dtype=torch.uint8, device=device), peer)]] * count
+    answer = [_receive(torch.empty(SMALL, dtype=torch.uint8, device=device), peer)]
+    _run_batches(answer)  # the receiver is ready
     start = read_clock(device)
-    works = [dist.isend(content, peer) for _ in range(count)]
-    for work in filter(None, works):
-        work.wait()
-    dist.recv(answer, peer)
+    _run_batches(*messages)
+    _run_batches(answer)
     return read_clock(device) - start
 
 
 def _announce(peer: int, size: int, count: int, device: torch.device) -> None:
-    dist.send(torch.tensor([size, count], device=device), peer)
+    _run_batches([_send(torch.tensor([size, count], device=device), peer)])
 
 
 def _follow(peer: int, device: torch.device) -> None:
     """Receive what is announced, and answer, until nothing more is."""
     told = torch.zeros(2, dtype=torch.int64, device=device)
-    answer = torch.zeros(SMALL, dtype=torch.uint8, device=device)
+    answer = _send(torch.zeros(SMALL, dtype=torch.uint8, device=device), peer)
     while True:
-        dist.recv(told, peer)
+        _run_batches([_receive(told, peer)])
         size, count = told.tolist()
         if count == 0:
             return
         # Written to before, as the engine's scratch is: page faults on fresh memory cost more than a fast link.
         buffers = [torch.ones(size, dtype=torch.uint8, device=device) for _ in range(count)]
-        works = [dist.irecv(buffer, peer) for buffer in buffers]
-        dist.send(answer, peer)
-        for work in filter(None, works):
-            work.wait()
-        dist.send(answer, peer)
+        # One batch: in a stream, a separate answer would wait behind the receives, which wait for the answer.
+        _run_batches([*(_receive(buffer, peer) for buffer in buffers), answer])
+        _run_batches([answer])
+
+
+def _send(tensor: Tensor, peer: int) -> dist.P2POp:
+    return dist.P2POp(dist.isend, tensor, peer)
+
+
+def _receive(tensor: Tensor, peer: int) -> dist.P2POp:
+    return dist.P2POp(dist.irecv, tensor, peer)
+
+
+def _run_batches(*batches: list[dist.P2POp]) -> None:
+    """Start all `batches`, and wait for them. Outside a batch, NCCL would create a communicator for each pair."""
+    for work in [work for batch in batches for work in dist.batch_isend_irecv(batch)]:
+        work.wait()

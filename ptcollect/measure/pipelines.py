@@ -11,7 +11,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 import ptcollect as pc
-from ptcollect.measure.devices import CPU, read_clock
+from ptcollect.measure.devices import CPU, read_clock, wait_for_ranks
 from ptcollect.measure.gather import gather_json
 from ptcollect.measure.spread import Spread, ratios, spread_of
 
@@ -137,7 +137,7 @@ def _time(contender: _Contender, calls: int, device: torch.device) -> float:
     total = 0.0
     for _ in range(calls):
         given = contender.given()
-        dist.barrier()
+        wait_for_ranks(device)
         start = read_clock(device)
         result = contender.run(given)
         total += read_clock(device) - start
