@@ -45,6 +45,12 @@ def _part(name: str, instead: str) -> Any:
         ) from None
 
 
+def is_in_bad_fork() -> bool:
+    """Whether this process is a fork of one that had initialized the accelerator's driver, and so cannot use it."""
+    accelerator = torch.accelerator.current_accelerator()
+    return accelerator is not None and bool(getattr(torch.get_device_module(accelerator), "_is_in_bad_fork", bool)())
+
+
 # Autograd -----------------------------------------------------------------------------------------------------------
 
 _AFTER_BACKWARD = "call sync_grads(pipeline, module) after backward instead of a hook or overlap"

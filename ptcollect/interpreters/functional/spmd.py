@@ -26,6 +26,7 @@ import torch
 import torch.distributed as dist
 
 from ptcollect.errors import PeerLostError, PipelineError
+from ptcollect.foundation.torch_internals import is_in_bad_fork
 from ptcollect.foundation.value import positive, whole_number
 from ptcollect.interpreters.functional.views import dump_tensors
 from ptcollect.interpreters.runtime import engine
@@ -34,6 +35,7 @@ P = ParamSpec("P")
 R = TypeVar("R")
 
 _MAX_RANKS = 256
+_BAD_FORK = 2  # an exit code of the probe
 _POLL_SECONDS = 0.2
 _GRACE_SECONDS = 5.0
 """How long to wait for the error of a rank that its peers have reported lost."""
@@ -45,9 +47,9 @@ def spmd(fn: Callable[P, R], ranks: int, *, timeout: float | None = 60.0) -> Cal
     Each process has one thread, a default gloo group on loopback, and ``RANK``, ``LOCAL_RANK`` and ``WORLD_SIZE`` set.
     All start from a copy of the arguments and of torch's CPU random state. No process outlives the call.
 
-    Processes are forked. Where that cannot work (outside Linux, after an accelerator has been used, or in a process
-    that is a rank itself) they are spawned: then `fn` and its arguments must pickle, which for closures and notebook
-    functions needs cloudpickle, and a script needs ``if __name__ == "__main__":``.
+    Processes are forked. Where that cannot work (outside Linux, after an accelerator has been used or queried, or
+    in a process that is a rank itself) they are spawned: then `fn` and its arguments must pickle, which for closures
+    and notebook functions needs cloudpickle, and a script needs ``if __name__ == "__main__":``.
 
     Args:
         fn: the per-rank function; its result must be picklable.
@@ -153,16 +155,20 @@ def _find_fork_obstacle() -> str:
         return "this process has a process group"
     if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]  # torch's is untyped
         return "CUDA is initialized"
-    # With an accelerator present, any backward pass starts threads after which autograd refuses to run in a fork.
-    probe = _start(multiprocessing.get_context("fork"), _try_backward)
+    probe = _start(multiprocessing.get_context("fork"), _probe_fork)
     try:
         probe.join(6 * _GRACE_SECONDS)
+        if probe.exitcode == _BAD_FORK:
+            return "the accelerator's driver is initialized, for example by torch.cuda.is_available()"
         return "" if probe.exitcode == 0 else "autograd has started threads"
     finally:
         _stop(probe)
 
 
-def _try_backward() -> None:
+def _probe_fork() -> None:
+    if is_in_bad_fork():  # optimizers query the accelerator, even for CPU parameters
+        os._exit(_BAD_FORK)
+    # With an accelerator present, any backward pass starts threads after which autograd refuses to run in a fork.
     with contextlib.suppress(RuntimeError), torch.inference_mode(False):
         torch.autograd.backward(torch.ones((), device="cpu", requires_grad=True))
         os._exit(0)
