@@ -12,6 +12,7 @@ from ptcollect.codecs.arithmetic import get_step
 from ptcollect.codecs.blocks import BlockCodec
 from ptcollect.codecs.cast import Cast
 from ptcollect.codecs.codec import Codec, Key
+from ptcollect.codecs.selection import select_largest
 from ptcollect.codecs.sparse import _TopK, largest
 from ptcollect.foundation.leaves.finite import all_finite
 from ptcollect.kernels.hop import Hop
@@ -60,8 +61,8 @@ def _keep_largest(codec: _TopK, rows: Tensor, out: Tensor) -> Tensor:
     kept = codec.kept(rows.shape[1])
     if rows.is_cpu and rows.shape[1] >= _MIN_SELECTED:
         indices = torch.stack([largest(row.contiguous(), kept) for row in rows])
-    else:  # torch.topk breaks ties in another way
-        indices = rows.abs().argsort(descending=True, stable=True)[:, :kept].sort().values
+    else:
+        indices = select_largest(rows, kept)
     values = rows.gather(1, indices)
     out.zero_().scatter_(1, indices, round_rows(codec.values, values, values))
     return out if all_finite(values) else out.masked_fill_(~values.isfinite().all(1, keepdim=True), torch.nan)
