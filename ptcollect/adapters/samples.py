@@ -8,6 +8,7 @@ import torch
 from torch import Tensor
 
 from ptcollect.foundation.leaves.dtensors import is_dtensor, local
+from ptcollect.foundation.leaves.events import record_event
 from ptcollect.foundation.torch_internals import tensor_version
 
 _ELEMENTS = 256  # of each tensor
@@ -31,7 +32,7 @@ class Sample:
         has_streams = accelerator is not None and device.type == accelerator.type
         values = torch.cat([part.to(device, torch.float32, non_blocking=has_streams) for part in parts])
         self._values = values.nan_to_num_(0.0, 0.0, 0.0).to("cpu", non_blocking=has_streams)
-        self._copied = torch.accelerator.current_stream(device).record_event() if has_streams else None
+        self._copied = record_event(device) if has_streams else None
 
     @property
     def has_arrived(self) -> bool:

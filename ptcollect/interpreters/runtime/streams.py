@@ -14,6 +14,7 @@ import optree
 from torch import Tensor, accelerator, device, get_device_module
 
 from ptcollect.foundation.leaves.dtensors import local
+from ptcollect.foundation.leaves.events import get_current_stream, record_event
 from ptcollect.foundation.leaves.tree import flatten
 from ptcollect.foundation.state.layout import State
 from ptcollect.foundation.torch_internals import get_sparse_parts
@@ -37,7 +38,7 @@ class StreamFuture(Future[tuple[Any, State]]):
     def __init__(self, streams: list[Any]) -> None:
         super().__init__()
         self._streams = streams
-        self._started = [_get_current(stream).record_event() for stream in streams]
+        self._started = [record_event(stream.device) for stream in streams]
         self._finished: list[Any] = []
 
     @contextmanager
@@ -59,10 +60,10 @@ class StreamFuture(Future[tuple[Any, State]]):
     def result(self, timeout: float | None = None) -> tuple[Any, State]:
         self.exception(timeout)
         for stream, finished in zip(self._streams, self._finished, strict=False):
-            _get_current(stream).wait_event(finished)
+            get_current_stream(stream.device).wait_event(finished)
         tree, state = super().result()
         for stream in self._streams:
-            _record_use(tree, state, _get_current(stream))
+            _record_use(tree, state, get_current_stream(stream.device))
         return tree, state
 
 
@@ -81,10 +82,6 @@ def find_leaves(tree: Any) -> Collection[Tensor]:
     with suppress(TypeError, ValueError):
         return flatten(tree, sparse=True)[0].values()
     return ()
-
-
-def _get_current(stream: Any) -> Any:
-    return get_device_module(stream.device).current_stream(stream.device)
 
 
 def _record_use(tree: Any, state: Any, stream: Any) -> None:

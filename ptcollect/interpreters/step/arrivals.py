@@ -18,6 +18,7 @@ import torch
 from torch import Tensor
 
 from ptcollect.errors import PeerLostError, PipelineError
+from ptcollect.foundation.leaves.events import get_current_stream, record_event
 from ptcollect.foundation.leaves.tree import Leaves
 from ptcollect.foundation.torch_internals import at_end_of_backward, graph_task
 from ptcollect.interpreters.step.usage import Usage
@@ -72,7 +73,7 @@ class Arrivals:
         """
         # Backward may run in other streams than the one it began in; who takes a leaf waits for that.
         if devices := {leaf.device for leaf in leaves.values() if not leaf.is_cpu}:
-            events = {device: torch.accelerator.current_stream(device).record_event() for device in devices}
+            events = {device: record_event(device) for device in devices}
             self._ready |= {path: events[leaf.device] for path, leaf in leaves.items() if not leaf.is_cpu}
         with self._changed:
             self._unused.update(unused)
@@ -167,7 +168,7 @@ class Arrivals:
         paths = list(paths)
         events = {self._ready.pop(path): path for path in paths if path in self._ready}  # one for each delivery
         for event, path in events.items():
-            torch.accelerator.current_stream(self._here[path].device).wait_event(event)
+            get_current_stream(self._here[path].device).wait_event(event)
         return {path: self.usage.conform(path, self._here.get(path), self.like[path]) for path in paths}
 
     def _late(self, wanted: Sequence[str], timeout: timedelta) -> PeerLostError:

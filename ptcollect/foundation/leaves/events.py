@@ -1,0 +1,20 @@
+"""Events in the current stream of a device."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+
+
+def record_event(device: torch.device) -> Any:
+    """Return an event that follows all work in the current stream of `device`."""
+    return get_current_stream(device).record_event()
+
+
+def get_current_stream(device: torch.device) -> Any:
+    """Return the stream as its device's own class, where it has one.
+
+    The events of ``torch.accelerator`` create a CUDA context on the current device, which may still be GPU 0.
+    """
+    return getattr(torch.get_device_module(device), "current_stream", torch.accelerator.current_stream)(device)
