@@ -249,6 +249,22 @@ def group_calls(backend: Any) -> Iterator[None]:
             backend._group_end()
 
 
+def expects_shutdown(backend: Any) -> bool:
+    """Return whether `backend` warns if it is freed without ``shutdown``, even after ``abort``."""
+    return type(backend).__name__ in (_BACKENDS["nccl2"], _BACKENDS["nccl-lazy"])
+
+
+@contextmanager
+def defer_communicators() -> Iterator[None]:
+    """Let groups that the block creates connect at their first collective, also after ``device_id=``."""
+    world: Any = dist.group.WORLD
+    device, world.bound_device_id = world.bound_device_id, None
+    try:
+        yield
+    finally:
+        world.bound_device_id = device
+
+
 def start_batch(backend: Any) -> None:
     """Hold back what is sent and received by `backend`, which is not gloo, until `end_batch`."""
     backend._start_coalescing()

@@ -32,6 +32,8 @@ def drain_transports(host: Transport, devices: Collection[StreamOrderedTransport
         deadline = time.monotonic() + _LINGER_SECONDS
     if not are_all_idle:
         time.sleep(max(deadline - time.monotonic(), 0.0))
+    for transport in devices:
+        transport.prepare_close(are_all_closing=are_all_idle)
 
 
 def _try_barrier(host: Transport, rank: int, size: int, deadline: float) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -11,6 +12,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from ptcollect.foundation.leaves.events import record_event
 from ptcollect.foundation.torch_internals import groups
 from ptcollect.interpreters.runtime.streams import select_device
 from ptcollect.interpreters.runtime.transports.backend import BackendTransport
@@ -33,14 +35,15 @@ class StreamOrderedTransport(BackendTransport):
     ) -> list[Operation]:
         self._add_buffers(receive, buffers)
         backend = self._get_backend()
-        groups.start_batch(backend)
-        try:
-            for peer in receive:
-                backend.recv([buffers[peer]], peer, 0)
-            for peer, data in send.items():
-                backend.send([data], peer, 0)
-        finally:  # a batch that stays open swallows this thread's later collectives
-            work = groups.end_batch(backend)
+        with select_device(self.device):  # NCCL would create a context on the current device
+            groups.start_batch(backend)
+            try:
+                for peer in receive:
+                    backend.recv([buffers[peer]], peer, 0)
+                for peer, data in send.items():
+                    backend.send([data], peer, 0)
+            finally:  # a batch that stays open swallows this thread's later collectives
+                work = groups.end_batch(backend)
         nbytes = sum(receive.values()) + sum(data.nbytes for data in send.values())
         return self._track("exchanging", nbytes, work) if work else []
 
@@ -65,7 +68,7 @@ class StreamOrderedTransport(BackendTransport):
         """
         if self._has_launched:
             self._has_launched = False
-            self._committed = torch.get_device_module(self.device).current_stream(self.device).record_event()
+            self._committed = record_event(self.device)
 
     def wait_for_committed(self, seconds: float) -> bool:
         """Wait up to `seconds` for the launches of finished calls, and return whether the device has run them."""
@@ -77,6 +80,16 @@ class StreamOrderedTransport(BackendTransport):
                 time.sleep(0.01)
             return True
         return False
+
+    def prepare_close(self, *, are_all_closing: bool) -> None:
+        """Keep a normal end free of the warning that some backends give when they are freed after an abort."""
+        if not groups.expects_shutdown(self._backend):
+            return
+        if are_all_closing:
+            backend, self._backend = self._backend, None
+            backend.shutdown()
+        else:
+            ctypes.pythonapi.Py_IncRef(ctypes.py_object(self._backend))  # `close` still frees its communicator
 
     def close(self) -> None:
         """Abort the communicator. The backend's ``shutdown`` is a collective, and would wait for ranks that train."""
