@@ -13,7 +13,10 @@ from ptcollect.errors import PipelineError
 from ptcollect.foundation.leaves.tree import Leaves
 from ptcollect.foundation.options import TwinGroup
 from ptcollect.foundation.torch_internals import exists
+from ptcollect.foundation.torch_internals.groups import defer_communicators
 from ptcollect.foundation.torch_internals.models import ddp_bucketed_parameters, ddp_hooks
+from ptcollect.foundation.value import fingerprint
+from ptcollect.interpreters.runtime.control import gather_counts
 from ptcollect.interpreters.runtime.nodes import read_launcher_node
 from ptcollect.interpreters.runtime.process_groups import members_of
 
@@ -26,16 +29,18 @@ def connect_nodes() -> dist.ProcessGroup:
     Raises:
         PipelineError: the nodes differ in size, or their ranks are not consecutive.
     """
-    names: list[Any] = [None] * dist.get_world_size()
     name, ranks_per_node = read_launcher_node()
-    dist.all_gather_object(names, str(dist.get_rank() // ranks_per_node) if ranks_per_node else name)
+    digest = fingerprint(str(dist.get_rank() // ranks_per_node) if ranks_per_node else name)
+    # A control message, because the default group may need no NCCL communicator otherwise.
+    names = gather_counts('attach(group="nodes")', [int.from_bytes(digest[:6], "little")], None)
     nodes = [[rank for rank, each in enumerate(names) if each == name] for name in dict.fromkeys(names)]
     if len({len(node) for node in nodes}) > 1 or any(node[-1] - node[0] >= len(node) for node in nodes):
         raise PipelineError(
             f'attach(group="nodes"): expected nodes with equally many consecutive ranks, got {nodes}; start torchrun '
             "with the same --nproc-per-node on all of them"
         )
-    return join_subgroup([list(ranks) for ranks in zip(*nodes, strict=True)])
+    with defer_communicators():  # pipelines send on a private one
+        return join_subgroup([list(ranks) for ranks in zip(*nodes, strict=True)])
 
 
 def join_subgroup(partition: list[list[int]]) -> dist.ProcessGroup:
