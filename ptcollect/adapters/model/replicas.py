@@ -14,6 +14,7 @@ from ptcollect.adapters.model.conflicts import refuse_dtensor_shards
 from ptcollect.adapters.model.layout import ModelLayout, find_routes
 from ptcollect.adapters.model.ranks import connect_ranks, ranks_of
 from ptcollect.foundation.leaves.dtensors import local
+from ptcollect.foundation.leaves.pinned import copy_to_devices
 from ptcollect.foundation.leaves.tree import Leaves, flatten
 from ptcollect.foundation.options import Group
 from ptcollect.interpreters.functional.dispatch import run_for_adapter
@@ -117,8 +118,16 @@ def combine_tensors(
 
 def write_tensors(targets: Leaves, values: Leaves, before_write: BeforeWrite | None = None) -> None:
     """Copy `values` into the detached `targets`."""
+    on_devices, on_host = [], []
     for name, target in targets.items():
-        if values[name] is not target:
-            if before_write is not None:
-                before_write(name, local(target), local(values[name]))
-            local(target).copy_(local(values[name]))
+        if values[name] is target:
+            continue
+        old, new = local(target), local(values[name])
+        if before_write is not None:
+            before_write(name, old, new)
+        if new.is_cpu and not old.is_cpu:
+            on_devices.append(old)
+            on_host.append(new)
+        else:
+            old.copy_(new)
+    copy_to_devices(on_devices, on_host)

@@ -20,14 +20,14 @@ from ptcollect.foundation.leaves.tree import Leaves
 from ptcollect.foundation.options import Group, RunOptions
 from ptcollect.foundation.state.fit import has_start
 from ptcollect.foundation.state.formats import read_step
-from ptcollect.foundation.state.layout import State
+from ptcollect.foundation.state.layout import State, unnamed
 from ptcollect.foundation.value import read_boolean
 from ptcollect.interpreters.functional.dispatch import run_for_adapter
 from ptcollect.stages.inputs import check_inputs
 from ptcollect.stages.pipeline import Pipeline, read_pipeline
 from ptcollect.transforms.parameters.buffers import with_buffers
 from ptcollect.transforms.parameters.local_steps import count_anchors, skip_idle_step
-from ptcollect.transforms.parameters.offload import move_to_cpu
+from ptcollect.transforms.parameters.offload import make_placeholders, move_to_cpu, shares_storage
 
 
 @eager
@@ -58,6 +58,7 @@ def sync_params(
         buffers: which buffers of a module take part: True, False, or shell patterns over their names. By default all
             but those on DDP's ignore list; averages also skip non-persistent buffers and the vectors of spectral norm.
         offload: keep the state on the CPU and run rounds there, so that the device holds only the parameters.
+            `streaming_diloco` moves only the fragment that is due.
         **options: see `RunOptions`.
 
     Returns:
@@ -115,18 +116,31 @@ def sync_tensors(
 ) -> State:
     """Take one step of `pipeline` on exactly `params` and `buffers`, in place, and return the next state."""
     targets = {name: each.detach() for name, each in (params | buffers).items()}
-    tree = move_to_cpu(targets) if offload else targets
     running, is_first_call = with_buffers(pipeline, buffers), state is None
+    tree, placeholders = targets, {}
+    if offload:
+        placeholders = make_placeholders(targets, _select_read_paths(running, frozenset(targets), state))
+        tree = move_to_cpu(targets | placeholders)
     state = require_state("sync_params", running, tree, state, options)
     if is_first_call and has_start(state, running.by_state_key):
         _compare_start(running, tree, options.get("group"))
         return state
     options = {**options, "on_weights": True}
-    if pipeline.quiet(state.get("step", 0)):
-        options["donate"] = True  # nothing is sent, and most often nothing is changed: no copies to and fro
+    if placeholders or pipeline.quiet(state.get("step", 0)):
+        options["donate"] = True  # so that the leaves that the step leaves alone are returned, and not copies of them
     values, state = run_for_adapter(running, tree, state, options)
+    if placeholders:
+        targets = {name: each for name, each in targets.items() if not shares_storage(values[name], tree[name])}
     write_tensors(targets, values, before_write)
     return state
+
+
+def _select_read_paths(pipeline: Pipeline, paths: frozenset[str], state: State | None) -> frozenset[str]:
+    """Return the leaves whose values the next step needs; all, unless `state` is ready for that step as it is."""
+    step, keys = read_step(state), pipeline.by_state_key
+    if state is None or step is None or not all(isinstance(state.get(key), dict) for key in keys):
+        return paths
+    return pipeline.select_read_paths(paths, unnamed(pipeline.state_names, state), step)
 
 
 def _compare_start(pipeline: Pipeline, params: Leaves, group: Group | None) -> None:

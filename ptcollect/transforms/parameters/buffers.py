@@ -40,6 +40,11 @@ class WithBuffers(Pipeline):
     def begin(self, params: Leaves) -> StageStates:
         return self.inner.begin(self._trained(params))
 
+    def select_read_paths(self, paths: frozenset[str], stage_states: StageStates, step: int) -> frozenset[str]:
+        trained = paths.difference(self.buffers)
+        read_paths = self.inner.select_read_paths(trained, stage_states, step)
+        return read_paths if self.inner.quiet(step) else read_paths | (paths - trained)
+
     async def apply(self, tree: Leaves, state: StageStates, context: Context) -> tuple[Leaves, StageStates]:
         trained = self._trained(tree)
         buffers = {path: leaf for path, leaf in tree.items() if path not in trained}

@@ -164,6 +164,14 @@ class OuterRounds(Transform):
         # Ranks with leaves of their own would cut what they share into other fragments.
         return along if self.fragments == 1 else dict.fromkeys(along, paths)
 
+    def select_read_paths(self, inner: Pipeline, paths: frozenset[str], state: State, step: int) -> frozenset[str]:
+        due = {self.round_schedule.find_sent_fragment(step)}
+        if self.alpha:  # otherwise the anchor replaces the parameters
+            due.add(self.round_schedule.find_applied_fragment(step))
+        numbers = state.get("fragment", {}) if self.fragments > 1 else dict.fromkeys(paths, 0)
+        # A state of an earlier format gets its fragments only in the step.
+        return frozenset(path for path in paths if path not in numbers or numbers[path] in due)
+
     def passes_on(self, inner: Pipeline, received: Input) -> Input:
         return received if _sends_parameters(inner) else "pseudo-gradients"
 
