@@ -1,0 +1,120 @@
+"""CUDA contexts, NCCL communicators, and the normal end of a group."""
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch import nn
+
+import ptcollect as pc
+from ptcollect.interpreters.runtime import draining, engine
+from tests.cuda.cpp_warnings import show_cpp_warnings
+from tests.cuda.process_groups import connect, run_on_gpus
+from tests.cuda.standins.counters import count_overlapping_launches, list_contexts, read_counters
+from tests.cuda.training import (
+    build_model,
+    build_sgd,
+    gather_weights,
+    measure_error,
+    train,
+    train_on_cpu,
+    wrap_model,
+)
+
+EAGER = {"PTCOLLECT_KERNELS": "0"}
+
+
+def check_contexts(rank, n):
+    dist.init_process_group("nccl")
+    device = torch.device("cuda", rank)
+    cases = [("dense", {}), ("int8", {}), ("recipes.diloco(2)", {}), ("recipes.diloco(2)", {"offload": True})]
+    cases += [("recipes.streaming_diloco(4, delay=1)", {})]
+    for pipeline, options in cases:
+        for model in (build_model().to(device), nn.parallel.DistributedDataParallel(build_model().to(device), [rank])):
+            optimizer = build_sgd(model)
+            handle = pc.attach(pipeline, model, optimizer, **options)
+            train(model, optimizer, range(9), device)  # the eighth compares the replicas
+            handle.finish()
+            handle.state_dict()
+            handle.remove()
+    for reducer in (pc.ring_reduce(), pc.all_reduce()):
+        assert reducer(torch.full((5,), float(rank), device=device)).tolist() == [0.5] * 5
+    dist.destroy_process_group()
+    assert list_contexts() == [rank]
+
+
+def test_a_rank_that_never_sets_its_device_creates_no_context_on_gpu_0():
+    run_on_gpus(2, check_contexts, backend=None, environment=EAGER)
+
+
+def count_communicators(rank, n, wrapper, pipeline, eager=False, **options):
+    connect(eager=eager)
+    model = wrap_model(wrapper, build_model())
+    optimizer = build_sgd(model)
+    pc.attach(pipeline, model, optimizer, **options)
+    train(model, optimizer, range(2))
+    count = read_counters()["nccl communicators"]
+    assert measure_error(gather_weights(model), train_on_cpu(n, 2)) < 0.02
+    dist.destroy_process_group()
+    assert read_counters()["nccl communicators alive"] == 0
+    return count
+
+
+@pytest.mark.parametrize(
+    ("wrapper", "pipeline", "nodes", "options", "users", "private"),
+    [
+        ("ddp", "int8", 1, {}, ["world"], ["world"]),
+        ("ddp", "dense", 2, {}, ["world"], ["world"]),
+        ("ddp", "int8", 2, {}, ["world"], ["node", "between nodes"]),
+        ("ddp", "int8", 2, {"group": "nodes", "eager": True}, ["world", "node"], ["between nodes"]),
+        ("fsdp", "int8", 2, {}, ["world"], ["node", "between nodes"]),
+        ("hsdp", "int8", 2, {"group": "nodes"}, ["shards"], ["replicas"]),
+    ],
+)
+def test_only_communicators_with_launches_are_created(wrapper, pipeline, nodes, options, users, private):
+    setup = {"backend": None, "nodes": nodes, "environment": EAGER}
+    counts = run_on_gpus(4, count_communicators, **setup, wrapper=wrapper, pipeline=pipeline, **options)
+    assert counts == [len(users) + len(private)] * 4
+
+
+def check_overlap(rank, n):
+    model, overlapping = build_model(), []
+    model[0][0].weight.register_hook(lambda _: overlapping.append(count_overlapping_launches()))
+    model = wrap_model("ddp", model, bucket_cap_mb=1e-4)
+    optimizer = build_sgd(model)
+    pc.attach(pc.all_reduce(), model, optimizer)
+    train(model, optimizer, range(4))
+    assert overlapping[-1] >= 3
+
+
+def test_backward_does_not_wait_for_earlier_buckets():
+    run_on_gpus(2, check_overlap)
+
+
+def check_normal_end(rank, n):
+    show_cpp_warnings()
+    assert pc.ring_reduce()(torch.full((5,), float(rank), device="cuda")).tolist() == [1.0] * 5
+    draining._LINGER_SECONDS = 3600.0  # a busy machine cannot make a rank give up, and a sleep counts as a hang
+    dist.destroy_process_group()
+    assert read_counters()["nccl communicators alive"] == 0
+
+
+@pytest.mark.parametrize("backend", ["nccl", "cpu:gloo,cuda:nccl", "nccl2", "nccl-lazy"])
+def test_ranks_that_end_together_neither_linger_nor_warn(backend):
+    run_on_gpus(3, check_normal_end, backend=backend)
+
+
+def check_lone_end(rank, n):
+    show_cpp_warnings()
+    store = dist.group.WORLD.get_group_store()
+    mean = pc.ring_reduce()(torch.full((5,), float(rank), device="cuda"))
+    if rank:
+        store.wait(["ended"])
+    engine._end_all()  # as at the exit of the process
+    assert read_counters()["nccl communicators alive"] == 0
+    store.set("ended", "")
+    assert mean.tolist() == [0.5] * 5
+
+
+@pytest.mark.parametrize("backend", ["nccl", "nccl2"])
+def test_a_rank_that_ends_alone_finishes_its_transfers_and_waits_for_no_peer(backend):
+    run_on_gpus(2, check_lone_end, backend=backend)
