@@ -2,6 +2,8 @@
 
 A finished kernel is not enough: NCCL's proxy thread may still be sending what the kernel has handed to it. So a rank
 stays until all ranks have finished their kernels, or for a second after its own.
+
+torch's watchdog must also have seen them finish. Otherwise the abort races with its last check, and it logs an error.
 """
 
 from __future__ import annotations
@@ -16,22 +18,23 @@ from ptcollect.interpreters.runtime.transports.stream_ordered import StreamOrder
 from ptcollect.interpreters.runtime.transports.transport import CPU, Transport
 
 _LINGER_SECONDS = 1.0
+_WATCHDOG_SECONDS = 0.2  # it polls every 0.1 s, and torch has no bounded wait for it
 _TAG = 2**29  # no call uses it, so a peer that has begun another takes these messages for none of its own
 
 
 def drain_transports(host: Transport, devices: Collection[StreamOrderedTransport], rank: int, size: int) -> None:
     """Close `host`, and return once the committed launches of `devices` need this rank no longer."""
     is_idle = all(transport.wait_for_committed(_LINGER_SECONDS) for transport in devices)
-    deadline = time.monotonic() + _LINGER_SECONDS
-    are_all_idle = is_idle and _try_barrier(host, rank, size, deadline)
+    idle_since = time.monotonic()
+    are_all_idle = is_idle and _try_barrier(host, rank, size, idle_since + _LINGER_SECONDS)
     host.flush()
     host.close()  # peers that go on to another call must not wait for this rank's devices
     if not is_idle:
         for transport in devices:
             transport.wait_for_committed(transport.timeout.total_seconds())
-        deadline = time.monotonic() + _LINGER_SECONDS
-    if not are_all_idle:
-        time.sleep(max(deadline - time.monotonic(), 0.0))
+        idle_since = time.monotonic()
+    deadline = idle_since + (_WATCHDOG_SECONDS if are_all_idle else _LINGER_SECONDS)
+    time.sleep(max(deadline - time.monotonic(), 0.0))
     for transport in devices:
         transport.prepare_close(are_all_closing=are_all_idle)
 
