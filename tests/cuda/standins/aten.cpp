@@ -12,8 +12,10 @@
 #include <c10/cuda/CUDAStream.h>
 #include <c10/util/ScopeExit.h>
 
+#include <algorithm>
 #include <atomic>
 #include <regex>
+#include <set>
 
 #include "device.h"
 
@@ -127,6 +129,7 @@ struct Computation {
       stack[0] = stack[0].toTensor().to(at::kFloat);
       stack[2] = false;
     }
+    if (is_16_bit_product()) return {multiply_in_float32(stack)};
     call_cpu_kernel(stack, seed);
 
     for (size_t i = 0; i < arguments.size(); ++i) {
@@ -176,6 +179,21 @@ struct Computation {
       store(target, value);
       return target;
     });
+  }
+
+  bool is_16_bit_product() const {
+    static const std::set<std::string> products{"aten::mm", "aten::addmm", "aten::bmm", "aten::baddbmm"};
+    if (!products.contains(op.schema().name()) || !op.schema().overload_name().empty()) return false;
+    auto dtype = arguments[0].toTensor().scalar_type();
+    auto has_dtype = [&](const IValue& value) { return !value.isTensor() || value.toTensor().scalar_type() == dtype; };
+    return (dtype == at::kHalf || dtype == at::kBFloat16) && std::ranges::all_of(arguments, has_dtype);
+  }
+
+  // A GPU accumulates in float32 too, and most CPUs take a hundred times longer in 16 bits.
+  Tensor multiply_in_float32(Stack stack) {
+    for (auto& value : stack) value = map_tensors(value, [](const Tensor& tensor) { return tensor.to(at::kFloat); });
+    call_cpu_kernel(stack, std::nullopt);
+    return stack[0].toTensor().to(arguments[0].toTensor().scalar_type());
   }
 
   void call_cpu_kernel(Stack& stack, std::optional<uint64_t> seed) {

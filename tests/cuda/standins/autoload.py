@@ -1,4 +1,4 @@
-"""Installs the stand-ins at the end of `import torch`, through the entry point that the Makefile declares."""
+"""Installs the stand-ins at the end of `import torch`, through the entry point that build.mk declares."""
 
 from __future__ import annotations
 

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import atexit
 import contextlib
+import ctypes
 import os
 import sys
 import traceback
@@ -52,6 +53,11 @@ def capture(*kinds: str) -> Iterator[list[Finding]]:
         _captures.pop()
 
 
+def ignore(kind: str) -> None:
+    """Report no more findings of this kind in this process."""
+    _captures.insert(0, ((kind,), []))
+
+
 def start_listening() -> None:
     """Receive findings until the interpreter exits."""
     load_driver().standin_set_listener(_receive)
@@ -80,6 +86,8 @@ def _report(finding: Finding) -> None:
         return
     _reported.add((finding.kind, finding.text))
     line = f"stand-in GPU, rank {os.environ.get('RANK', '0')}: {finding}\n"
+    if not finding.stack:
+        line += _describe_native_stack()
     sys.stderr.write(line)
     with Path(os.environ["STANDIN_LOG"]).open("a") as log:
         log.write(line)
@@ -89,3 +97,13 @@ def _describe_stack() -> list[str]:
     frames = traceback.walk_stack(sys._getframe())
     places = ("/".join(frame.f_code.co_filename.split("/")[-2:]) + f":{line}" for frame, line in frames)
     return [place for place in places if not place.startswith("standins/")]
+
+
+def _describe_native_stack() -> str:
+    """Return a line for each frame outside Python; `c++filt` makes the names readable."""
+    libc, addresses = ctypes.CDLL(None), (ctypes.c_void_p * 40)()
+    libc.backtrace_symbols.restype = ctypes.POINTER(ctypes.c_char_p)
+    count = libc.backtrace(addresses, len(addresses))
+    frames = (symbol.decode().rpartition("/")[2] for symbol in libc.backtrace_symbols(addresses, count)[:count])
+    interpreter = "python", "libpython", "libffi", "_ctypes"
+    return "".join(f"    {frame}\n" for frame in frames if not frame.startswith(interpreter))

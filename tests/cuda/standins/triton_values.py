@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import dataclasses
+import fcntl
 import os
 import threading
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -14,6 +17,7 @@ from triton.runtime.jit import JITFunction
 
 from tests.cuda.standins.library import load_driver
 
+_compile = JITFunction._do_compile
 _compile_and_launch = JITFunction.run
 _patch_language = interpreter._patch_lang
 _lock = threading.Lock()  # the interpreter patches triton.language for the whole process
@@ -59,11 +63,22 @@ _memory = DeviceMemory(interpreter._interpreter)
 def install() -> None:
     """Patch Triton's launcher and interpreter."""
     JITFunction.run = _run_kernel
+    JITFunction._do_compile = _compile_in_turn
     interpreter._interpreter = _memory
     interpreter._patch_lang = _patch_until_launch_ends
     # The interpreter would work on host copies of the arguments, but the kernels also follow pointers in tables.
     interpreter.GridExecutor._init_args_hst = lambda self, args, options: (args, options)
     interpreter.GridExecutor._restore_args_dev = lambda self, *args: None
+    # It computes a check for each 32-bit sum and product, which takes most of its time, and then discards the result.
+    builder = interpreter.interpreter_builder
+    builder.options = dataclasses.replace(builder.options, sanitize_overflow=False)
+
+
+def _compile_in_turn(*args: Any, **options: Any) -> Any:
+    """Let one process compile at a time, so that the other ranks find the kernel in Triton's cache."""
+    with Path(os.environ["STANDIN_DIR"], "compiling").open("a") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        return _compile(*args, **options)
 
 
 def _run_kernel(kernel: JITFunction, *args: Any, grid: Any, warmup: bool, **options: Any) -> Any:
