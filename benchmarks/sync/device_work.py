@@ -62,11 +62,7 @@ def count_step(hook: str, noise: Tensor) -> dict[str, Any]:
         loss.backward(one)
     size = sum(param.nbytes for param in ddp.parameters())
     traffic = {line: moved / size for line, moved in emulated_gpu.moved.items()}
-    return {
-        **{name: dict(each) for name, each in counters.items()},
-        "traffic": traffic,
-        "hazards": emulated_gpu.hazards,
-    }
+    return {**{name: dict(each) for name, each in counters.items()}, "traffic": traffic}
 
 
 def count_rows(rows: list[str]) -> dict[str, dict[str, Any]]:

@@ -9,6 +9,7 @@ Each loop runs in plain DDP, with `sync_grads`, with DDP's hook and with `overla
 
 from __future__ import annotations
 
+import io
 from collections.abc import Callable, Iterable
 from typing import Any
 
@@ -21,6 +22,7 @@ from torch.utils.checkpoint import checkpoint
 
 import ptcollect as pc
 from tests.support import oracle
+from tests.support.gathering import at_rank_0
 from tests.support.ranks import in_turn, on_ranks
 from tests.support.ways_to_synchronise import FSDP, FSDPLoop, Hook, Loop, Overlap, Plain
 
@@ -248,10 +250,9 @@ def resumed(way: Plain, *sizes: int) -> nn.Module:
             steps = range(leg * STEPS, (leg + 1) * STEPS)
             train(way, model, lambda net, step, g=group: loss(net, step, g), steps=steps, group=group, state=state)
             state = way.saved()
-        saved = [model.state_dict(), state]
-        dist.broadcast_object_list(saved)
-        model.load_state_dict(saved[0])
-        state = saved[1]
+        torch.save([model.state_dict(), state], file := io.BytesIO())
+        weights, state = torch.load(io.BytesIO(at_rank_0(file.getvalue)), "cpu", weights_only=False)
+        model.load_state_dict(weights)
     return model
 
 

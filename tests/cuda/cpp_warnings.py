@@ -1,10 +1,18 @@
-"""Turns torch's C++ warnings back on, which the test suite hides."""
+"""Sets what torch's C++ code logs in this process, since TORCH_CPP_LOG_LEVEL is read only once."""
 
 import ctypes
 
-_WARNING = 1
+_WARNING, _FATAL = 1, 3
 
 
 def show_cpp_warnings():
-    """Print them in this process from now on, which fails a test on ranks. TORCH_CPP_LOG_LEVEL is read only once."""
-    ctypes.c_int.in_dll(ctypes.CDLL("libc10.so"), "FLAGS_caffe2_log_level").value = _WARNING
+    """Print them from now on, which fails a test on ranks. The test suite otherwise hides them."""
+    _set_log_level(_WARNING)
+
+
+def hide_cpp_errors():
+    _set_log_level(_FATAL)
+
+
+def _set_log_level(level):
+    ctypes.c_int.in_dll(ctypes.CDLL("libc10.so"), "FLAGS_caffe2_log_level").value = level

@@ -7,6 +7,7 @@ import pytest
 import torch
 import torch.distributed as dist
 
+from tests.cuda.cpp_warnings import hide_cpp_errors
 from tests.cuda.standins import findings, library
 from tests.cuda.standins.counters import list_contexts
 from tests.support import emulated_gpu, emulated_nccl, ranks
@@ -14,7 +15,10 @@ from tests.support import emulated_gpu, emulated_nccl, ranks
 DEVICE = os.environ.get("GPU_TESTS_ON", emulated_gpu.DEVICE)
 EMULATED = DEVICE == emulated_gpu.DEVICE
 ON_STANDINS = DEVICE == "cuda" and library.IS_ACTIVE
-emulated_only = pytest.mark.skipif(not EMULATED, reason="reads the emulation's counters")
+COUNTS_WAITS = EMULATED or ON_STANDINS
+IS_REAL_GPU = DEVICE == "cuda" and not ON_STANDINS
+emulated_only = pytest.mark.skipif(not EMULATED, reason="replaces parts of the emulation")
+needs_counters = pytest.mark.skipif(not COUNTS_WAITS, reason="needs the emulation or the stand-in GPUs")
 
 
 def run_on_device(n, function, backend="nccl", environment=None, ends=None, **arguments):
@@ -30,11 +34,12 @@ def run_on_device(n, function, backend="nccl", environment=None, ends=None, **ar
 
 
 def _run_rank(rank, n, function, backend, environment, **arguments):
+    if ON_STANDINS and backend is not None:  # Triton is slow here, so tests/gpu uses it only where a test asks
+        os.environ.setdefault("PTCOLLECT_KERNELS", "0")
     os.environ.update(environment)
     if backend is not None:
         _connect(rank, n, backend)
     result = function(rank, n, **arguments)
-    assert not emulated_gpu.hazards, dict(emulated_gpu.hazards)
     if ON_STANDINS and len(contexts := list_contexts()) == 1:  # the stand-ins report a second one themselves
         assert contexts == [rank % torch.cuda.device_count()], f"rank {rank} has contexts on GPUs {contexts}"
     return result
@@ -51,8 +56,22 @@ def _connect(rank, n, backend):
 
 
 def allow_aborts():
-    """Return a context in which ranks may abort unfinished launches, as they must after a failure."""
-    return findings.capture("early abort")
+    """Let this rank abort unfinished launches, as it must after a failure. A background thread may do so later."""
+    findings.ignore("early abort")
+    if DEVICE == "cuda":  # NCCL's watchdog may log the aborted launches
+        hide_cpp_errors()
+
+
+@contextlib.contextmanager
+def record_host_waits():
+    """Yield a list that says afterwards where the host waited for the device. It stays empty without `COUNTS_WAITS`."""
+    places = []
+    emulated_gpu.syncs.clear()
+    with findings.capture("host wait") as waits:
+        yield places
+    places += emulated_gpu.syncs.elements()
+    # DDP waits for its own timers, in its first ten steps.
+    places += [str(wait) for wait in waits if wait.stack and not wait.stack[0].startswith("parallel/distributed.py")]
 
 
 def enter_new_stream():

@@ -12,9 +12,9 @@ from torch import nn
 import ptcollect as pc
 from ptcollect.interpreters.step import host_cost
 from ptcollect.kernels import gpu
-from tests.gpu.devices import DEVICE, EMULATED, emulated_only, run_on_device
+from tests.gpu.devices import DEVICE, EMULATED, ON_STANDINS, allow_aborts, needs_counters, run_on_device
 from tests.reducers.test_collectives import LABELS, check_collectives
-from tests.support import emulated_gpu, emulated_nccl, emulated_triton
+from tests.support import emulated_nccl, emulated_triton
 from tests.support.gathering import at_rank_0
 
 SHAPES = {"a": (37, 301), "b": (301,), "c": (129, 64), "d": (5,)}
@@ -40,6 +40,8 @@ class Net(nn.Module):
 
 
 def use_kernels(*, fused):
+    if ON_STANDINS:
+        return mock.patch.dict(os.environ, PTCOLLECT_KERNELS=str(int(fused)))
     stand_ins = {"run_hop": emulated_triton.run_hop, "sum_packets": emulated_triton.sum_packets}
     return (
         mock.patch.multiple(gpu, is_available=lambda _: True, **stand_ins)
@@ -50,11 +52,12 @@ def use_kernels(*, fused):
 
 def check_training(rank, n, nodes):
     os.environ["GROUP_RANK"] = str(nodes[rank])
+    can_fuse = n == 2 or not ON_STANDINS  # Triton's interpreter takes a minute for each larger layout
     for text, fused in (
         ("dense", False),
-        ("fp16", True),
-        ("int8", True),
-        ("int4", True),
+        ("fp16", can_fuse),
+        ("int8", can_fuse),
+        ("int4", can_fuse),
         ("sign", False),
         ("topk", False),
     ):
@@ -113,16 +116,16 @@ def check_failure(rank, n):
     pipeline, x = pc.chain(pc.compress("int8"), pc.average()), torch.full((64,), 127.0).to(DEVICE)
     pipeline(x).cpu()
     failing = mock.patch("ptcollect.reducers.by_collectives.sum_packets", side_effect=MemoryError("no room"))
+    allow_aborts()
     with (
         failing if rank == 3 else contextlib.nullcontext(),
         pytest.raises((MemoryError, pc.PeerLostError), match="no room"),
     ):
         pipeline(x)
-    emulated_gpu.hazards.clear()  # of the aborts
     assert pipeline(x).cpu().eq(127).all()
 
 
-@emulated_only
+@needs_counters
 def test_a_failure_between_two_collectives_reaches_all_ranks_and_the_next_call_works():
     run_on_device(4, check_failure)
 

@@ -2,6 +2,7 @@
 
 import copy
 import os
+import re
 
 import pytest
 import torch
@@ -11,9 +12,8 @@ from torch.distributed.fsdp import CPUOffloadPolicy, MixedPrecisionPolicy, fully
 import ptcollect as pc
 from ptcollect.foundation.leaves.dtensors import local
 from tests.adapters.replicas import MEAN, build_model, make_batch
-from tests.gpu.devices import DEVICE, EMULATED, run_on_device
+from tests.gpu.devices import COUNTS_WAITS, DEVICE, record_host_waits, run_on_device
 from tests.gpu.test_average import use_kernels
-from tests.support import emulated_gpu
 
 FEEDBACK = pc.chain(pc.error_feedback(), pc.compress("int8"), pc.all_to_all_avg())
 BF16 = MixedPrecisionPolicy(torch.bfloat16, torch.bfloat16)
@@ -30,10 +30,10 @@ def accumulate_gradients(model, rank, passes, factor=1.0):
     """Return the host's waits during backward."""
     model.zero_grad()
     batches = [make_batch(model, index, rank).mul(factor).to(DEVICE) for index in range(passes)]
-    emulated_gpu.syncs.clear()
-    for x in batches:
-        model(x).float().square().mean().backward()
-    return emulated_gpu.syncs.total()
+    with record_host_waits() as waits:
+        for x in batches:
+            model(x).float().square().mean().backward()
+    return waits
 
 
 def assert_mean_of_ranks(model, mesh, n, passes, tolerance):
@@ -82,8 +82,8 @@ def check_offloaded_replicas(rank, n):
     model = shard_model(mesh["shard"], offload_policy=CPUOffloadPolicy())
     model.set_is_last_backward(False)
     pc.sync_fsdp(MEAN, model, mesh["replicate"])
-    accumulate_gradients(model, rank, 1)
-    assert not EMULATED or any("fsdp.steps" in line for line in emulated_gpu.syncs)
+    waits = accumulate_gradients(model, rank, 1)
+    assert not COUNTS_WAITS or any(re.search("fsdp[./]steps", place) for place in waits)
     assert_mean_of_ranks(model, mesh["shard"], n, 1, 1e-5)
 
 
@@ -123,7 +123,8 @@ def check_skipped_step(rank, n, replicas):
     mesh = init_device_mesh(DEVICE, (replicas, n // replicas), mesh_dim_names=("replicate", "shard"))
     model = shard_model(mesh if replicas > 1 else mesh["shard"])
     handle = pc.sync_fsdp(FEEDBACK, model)
-    assert accumulate_gradients(model, rank, 1) == EMULATED
+    waits = accumulate_gradients(model, rank, 1)
+    assert len(waits) == COUNTS_WAITS, waits
     before = copy.copy(handle.state["error_feedback"]["residual"])
 
     def overflow(layer, *_):  # one element of one bias, which lies in the last shard

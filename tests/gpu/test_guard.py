@@ -16,21 +16,20 @@ from tests.adapters.replicas import (
     build_sgd,
     make_batch,
 )
-from tests.gpu.devices import DEVICE, emulated_only, run_on_device
-from tests.support import emulated_gpu
+from tests.gpu.devices import DEVICE, needs_counters, record_host_waits, run_on_device
 
 
 def take_step(model, optimizer, step, rank, no_sync=contextlib.nullcontext):
     """Take a step, every third with enough micro-batches for the guard to sample; return the host's waits."""
     device, count = next(model.parameters()).device, 6 if step % 3 == 1 else 1
     batches = [make_batch(model, 10 * step + index, rank).to(device) for index in range(count)]
-    emulated_gpu.syncs.clear()
-    model.zero_grad()
-    for x in batches:
-        with contextlib.nullcontext() if x is batches[-1] else no_sync():
-            ((model(x) - x).square().mean() / count).backward()
-    optimizer.step()
-    return dict(emulated_gpu.syncs)
+    with record_host_waits() as waits:
+        model.zero_grad()
+        for x in batches:
+            with contextlib.nullcontext() if x is batches[-1] else no_sync():
+                ((model(x) - x).square().mean() / count).backward()
+        optimizer.step()
+    return waits
 
 
 def record_samples():
@@ -63,12 +62,12 @@ def check_host_waits(rank, n):
         samples.clear()
         handle.finish()
         handle.remove()
-    emulated_gpu.syncs.clear()
-    torch.zeros(1, device=DEVICE).item()
-    assert emulated_gpu.syncs.total() == 1
+    with record_host_waits() as waits:
+        torch.zeros(1, device=DEVICE).item()
+    assert len(waits) == 1
 
 
-@emulated_only
+@needs_counters
 def test_ordinary_steps_and_accumulation_add_no_host_wait():
     run_on_device(2, check_host_waits)
 

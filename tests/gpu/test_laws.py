@@ -1,11 +1,11 @@
-"""The laws on a device. The emulation runs a selection, and real GPUs the whole table."""
+"""The laws on a device. The emulation and the stand-ins run a selection, and real GPUs the whole table."""
 
 import optree
 import pytest
 import torch
 
 import ptcollect as pc
-from tests.gpu.devices import DEVICE, EMULATED, enter_new_stream, run_on_device
+from tests.gpu.devices import DEVICE, EMULATED, IS_REAL_GPU, ON_STANDINS, enter_new_stream, run_on_device
 from tests.support import oracle
 from tests.support.codec_table import CODECS
 from tests.support.hops import KEY, draw_values
@@ -24,7 +24,7 @@ def is_summed_natively(row):
 
 def check_table(rank, n):
     cases = [(row, tree) for row in PIPELINES + STATEFUL for tree in TREES if row.ranks <= n and not row.mesh]
-    for i, (row, tree) in enumerate(cases[:: {1: 29, 2: 10, 4: 59}[n] if EMULATED else 1]):
+    for i, (row, tree) in enumerate(cases[:: {1: 29, 2: 10, 4: 59}[n] if EMULATED or ON_STANDINS else 1]):
         on_cpu = [make(tree, each) for each in range(n)]
         trees = [move(each) for each in on_cpu]
         arguments = trees[rank], row.begin(trees)[rank]
@@ -99,7 +99,7 @@ def check_custom_stream(rank, n):
     mean = pc.chain(pc.bucketize(), pc.ring_reduce())
     for call in (mean, lambda tree: mean.start(tree).wait()[0]):
         with enter_new_stream():
-            x = torch.randn((4000, 4000) if DEVICE == "cuda" else (4, 4)).to(DEVICE)
+            x = torch.randn((4000, 4000) if IS_REAL_GPU else (4, 4)).to(DEVICE)
             for _ in range(20):  # keeps the stream busy, so that a missing wait reads too early
                 x = (x @ x).clamp(-1, 1)
             assert call({"w": x.mul(0).add(rank)})["w"].cpu().eq((n - 1) / 2).all()

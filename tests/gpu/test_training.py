@@ -1,7 +1,7 @@
 """Training setups on a device, against plain DDP."""
 
-import contextlib
 import copy
+import warnings
 
 import pytest
 import torch
@@ -13,7 +13,7 @@ from ptcollect.measure.codecs import measure_codecs
 from ptcollect.measure.pipelines import measure_pipelines
 from tests.adapters import replicas
 from tests.adapters import test_setups as setups
-from tests.gpu.devices import DEVICE, EMULATED, enter_new_stream, run_on_device
+from tests.gpu.devices import DEVICE, EMULATED, IS_REAL_GPU, enter_new_stream, run_on_device
 
 # The emulation cannot pickle its storages. The last row uses find_unused_parameters.
 SELECTION = (setups.accumulation, setups.fp16_with_a_loss_scaler, setups.checkpointed_activations, setups.experts)
@@ -33,12 +33,13 @@ def test_the_table_of_setups(row, sync):
 
 
 def check_adapters(rank, n):
+    warnings.filterwarnings("ignore", "The AccumulateGrad node's stream")  # plain DDP warns too
     torch.manual_seed(0)
-    width = 1000 if DEVICE == "cuda" else 8
+    width = 1000 if IS_REAL_GPU else 8
     model = nn.Sequential(*[nn.Linear(width, width) for _ in range(4)])
     mean, results = pc.chain(pc.bucketize(4 * width**2), pc.ring_reduce()), []
     x = torch.randn(16, width, generator=torch.Generator().manual_seed(rank)).to(DEVICE)
-    if DEVICE == "cuda":  # it communicates inside backward
+    if IS_REAL_GPU:  # it communicates inside backward, and has no CPU kernels
         model.append(nn.SyncBatchNorm(width))
     for adapter in ("plain", "hook", "hook without module", "attach"):
         net = copy.deepcopy(model).to(DEVICE)
@@ -46,8 +47,7 @@ def check_adapters(rank, n):
         if adapter == "attach":
             pc.attach(mean, net, optimizer)
         else:
-            # As Lightning does. The emulation would see DDP's own buckets change streams.
-            with contextlib.nullcontext() if EMULATED else enter_new_stream():
+            with enter_new_stream():  # as Lightning does
                 net = nn.parallel.DistributedDataParallel(net, bucket_cap_mb=4e-6 * width**2)
                 torch.zeros(1, device=DEVICE).item()  # waits for the stream
         if adapter.startswith("hook"):

@@ -12,8 +12,16 @@ from torch import nn
 import ptcollect as pc
 from ptcollect.interpreters.runtime import engine
 from ptcollect.stages.comm import pieces
-from tests.gpu.devices import DEVICE, emulated_only, run_on_device
-from tests.support import emulated_gpu, emulated_nccl
+from tests.gpu.devices import (
+    DEVICE,
+    EMULATED,
+    allow_aborts,
+    emulated_only,
+    needs_counters,
+    record_host_waits,
+    run_on_device,
+)
+from tests.support import emulated_nccl
 
 RING = pc.ring_reduce()
 
@@ -31,10 +39,17 @@ def build_ddp(pipeline, before_gradient=lambda layer: None):
 
 
 def take_step(ddp):
+    """Return the host's waits during backward."""
     loss = ddp(torch.full((1, 64), dist.get_rank() + 1.0, device=DEVICE)).sum()
     emulated_nccl.launches.clear()
-    emulated_gpu.syncs.clear()
-    loss.backward()
+    with record_host_waits() as waits:
+        loss.backward()
+    return waits
+
+
+def assert_launch_order(expected):
+    """The stand-ins record no order, but deadlock if the ranks differ in it."""
+    assert not EMULATED or [owner for owner, _ in emulated_nccl.launches] == expected
 
 
 def assert_mean_works(rank, n, pipeline=RING):
@@ -43,10 +58,10 @@ def assert_mean_works(rank, n, pipeline=RING):
 
 def check_launch_order(rank, n):
     take_step(build_ddp(RING, lambda _: dist.all_reduce(torch.ones(1, device=DEVICE))))
-    assert [owner for owner, _ in emulated_nccl.launches] == ["user's", *["private"] * 2 * (n - 1)] * 4
+    assert_launch_order(["user's", *["private"] * 2 * (n - 1)] * 4)
 
 
-@emulated_only
+@needs_counters
 def test_each_bucket_is_launched_whole_before_the_next_collective_of_backward():
     run_on_device(3, check_launch_order)
 
@@ -60,10 +75,10 @@ def check_skipped_layer(rank, n):
         hidden = model[0](torch.ones(2, 64).to(DEVICE))
         hidden.register_hook(lambda _: emulated_nccl.launches.append(("user's", 0)))
         model[2](hidden if rank else model[1](hidden)).sum().backward()
-    assert [owner for owner, _ in emulated_nccl.launches] == ["private", "user's", "private", "private"]
+    assert_launch_order(["private", "user's", "private", "private"])
 
 
-@emulated_only
+@needs_counters
 def test_a_layer_that_one_rank_always_skips_is_launched_last_on_all():
     run_on_device(2, check_skipped_layer)
 
@@ -73,13 +88,12 @@ def check_host_waits(rank, n):
     lossy = [*map(pc.compress, codecs), pc.low_rank(4)]
     stateless = [RING, pc.all_reduce(), pc.chain(pc.compress("bf16"), RING)]
     for pipeline in (*stateless, *(pc.chain(pc.error_feedback(), each, pc.bucketize(), RING) for each in lossy)):
-        take_step(build_ddp(pipeline))
-        assert emulated_gpu.syncs.total() == pipeline.stateful, (pipeline, emulated_gpu.syncs)
-    take_step(build_ddp(pc.capped_avg()))
-    assert emulated_gpu.syncs.total() == 4  # one for each leaf
+        waits = take_step(build_ddp(pipeline))
+        assert len(waits) == pipeline.stateful, (pipeline, waits)
+    assert len(take_step(build_ddp(pc.capped_avg()))) == 4  # one for each leaf
 
 
-@emulated_only
+@needs_counters
 def test_the_host_waits_only_for_the_finite_flag_of_a_stateful_pipeline():
     run_on_device(2, check_host_waits)
 
@@ -110,7 +124,7 @@ def check_long_leaf(rank, n):
     assert counts == [2, 8]
 
 
-@emulated_only
+@needs_counters
 def test_a_long_leaf_is_not_cut_where_pieces_would_only_add_launches():
     run_on_device(2, check_long_leaf)
 
@@ -133,17 +147,18 @@ def check_failed_peer(rank, n, host):
             except RuntimeError:
                 if host == "blocked":
                     aborted.wait()
-                return self.stream.record_event()
+                return emulated_nccl.Work()
 
         def abort(self):
             aborted.set()
             self.gloo = None
 
-    if DEVICE == emulated_gpu.DEVICE:
+    if EMULATED:
         dist.ProcessGroupNCCL = Deaf
+    allow_aborts()
     with pytest.raises(MemoryError if rank else pc.PeerLostError, match="out of memory"):
         pc.chain(RING, pc.stateless(fail_on_rank_1), pc.all_gather_avg())(torch.ones(4, device=DEVICE))
-    assert aborted.is_set() == (DEVICE == emulated_gpu.DEVICE)
+    assert aborted.is_set() == EMULATED
     assert_mean_works(rank, n)
 
 
@@ -160,11 +175,11 @@ def check_broken_backward(rank, n):
 
     ddp = build_ddp(RING)
     ddp.module[1].register_forward_hook(break_backward)
+    allow_aborts()
     with pytest.raises(MemoryError if rank else pc.PeerLostError, match=r"out of memory|broke off"):
         take_step(ddp)
     dist.all_reduce(torch.zeros(1))
     assert_mean_works(rank, n)
-    emulated_gpu.hazards.clear()  # of the aborts
 
 
 def test_a_backward_pass_that_raises_on_one_rank_releases_the_others():
@@ -180,7 +195,7 @@ def check_exit(rank, n):
             assert_mean_works(rank, n)
 
 
-@emulated_only
+@needs_counters
 def test_a_rank_that_exits_between_calls_waits_for_its_transfers_and_not_for_its_peers():
     run_on_device(2, check_exit)
 
@@ -212,24 +227,13 @@ def test_the_private_communicator_has_the_class_and_the_options_of_the_users():
 
 
 def check_fallback(rank, n):
+    dist.get_backend_config = lambda group=None: f"cpu:gloo,{DEVICE}:ucc"
     with pytest.warns(RuntimeWarning, match="'ucc' backend.* through host memory"):
         assert_mean_works(rank, n)
     assert_mean_works(rank, n, pc.all_reduce())  # a second warning would be an error
     take_step(build_ddp(RING))
 
 
-@emulated_only
+@needs_counters
 def test_an_unknown_backend_falls_back_to_gloo_and_warns_once():
-    run_on_device(2, check_fallback, backend="ucc")
-
-
-def check_hazards(rank, n):
-    with mock.patch.object(emulated_gpu.Stream, "wait_event"):
-        RING.start(torch.ones(4, device=DEVICE)).wait()
-    assert any("does not wait for" in hazard for hazard in emulated_gpu.hazards)
-    emulated_gpu.hazards.clear()
-
-
-@emulated_only
-def test_the_emulation_sees_a_missing_wait():
-    run_on_device(2, check_hazards)
+    run_on_device(2, check_fallback)

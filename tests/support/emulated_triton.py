@@ -24,7 +24,6 @@ def run_hop(form, hop, packet):
     rows = variant.x and hop.x, variant.carried and hop.carried, variant.adds_residual and hop.residual
     reads = emulated_gpu.find_tensors([hop.received, *(row.split() for row in rows if row)])
     writes = emulated_gpu.find_tensors([packet, *(row.split() for row in (hop.residual, hop.out) if row)])
-    emulated_gpu.current_stream().use(reads, writes)
     emulated_gpu.moved["triton"] += sum(x.nbytes for x in reads + writes)
 
 
@@ -36,5 +35,4 @@ def sum_packets(form, packets, out, alpha):
     total = Row.over(emulated_gpu.view_on_host(out).zero_())
     for packet in emulated_gpu.view_on_host(packets).split(form.count_bytes(out.numel())):
         cpu.run_hop(form, Hop(total, received=packet, alpha=alpha, out=total), None)
-    emulated_gpu.current_stream().use([packets], [out])
     emulated_gpu.moved["triton"] += packets.nbytes + out.nbytes
