@@ -40,8 +40,9 @@ def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("text", type=Path, help='UTF-8 or UTF-16 text, or a .jsonl file with a "text" field')
     parser.add_argument("--model", default="distilbert/distilgpt2", help="a name or folder (default: %(default)s)")
-    parser.add_argument("--sync", default="int8", metavar="TEXT", help="a pipeline as text (default: %(default)s)")
+    parser.add_argument("--sync", default="int8", metavar="TEXT", help='a pipeline, or "ddp" for none (default: int8)')
     parser.add_argument("--nodes", action="store_true", help="run the pipeline between machines, and DDP within each")
+    parser.add_argument("--fp16", action="store_true", help="mixed precision with a GradScaler; needs a GPU")
     parser.add_argument("--output", default="finetuned", help="for checkpoints and the model (default: %(default)s)")
     parser.add_argument("--steps", type=int, default=500, help="optimizer steps (default: %(default)s)")
     parser.add_argument("--save-steps", type=int, default=100, help="steps per checkpoint (default: %(default)s)")
@@ -53,8 +54,10 @@ def parse_arguments() -> argparse.Namespace:
         parser.error(f"there is no text file {args.text}")
     if min(args.steps, args.save_steps, args.batch_size) < 1 or args.length < 2:
         parser.error("--steps, --save-steps and --batch-size must be at least 1, and --length at least 2")
+    if args.fp16 and not torch.cuda.is_available():
+        parser.error("--fp16 needs a GPU, and torch finds none")
     try:
-        args.callback = SyncCallback(args.sync, group="nodes" if args.nodes else None)
+        args.callback = None if args.sync == "ddp" else SyncCallback(args.sync, group="nodes" if args.nodes else None)
     except (pc.PipelineError, TypeError, ValueError) as error:
         parser.error(f"--sync: {error}")
     return args
@@ -155,6 +158,7 @@ def main() -> None:
     training_args = TrainingArguments(  # joins the process group under torchrun: NCCL on GPUs, gloo on CPUs
         args.output,
         use_cpu=use_cpu,
+        fp16=args.fp16,  # the callback passes the loss scale to the pipeline
         max_steps=args.steps,
         learning_rate=args.lr,
         per_device_train_batch_size=args.batch_size,
@@ -178,7 +182,7 @@ def main() -> None:
         train_dataset=sequences,
         data_collator=default_data_collator,  # no padding, so the tokenizer needs no pad token
         processing_class=tokenizer,
-        callbacks=[args.callback, LogLastStep()],
+        callbacks=[args.callback, LogLastStep()] if args.callback else [LogLastStep()],
     )
     if checkpoint and int(checkpoint.rpartition("-")[2]) >= args.steps:  # the Trainer would take one more step
         summary = f"{checkpoint} needs no more training; raise --steps, or use another --output for a new run"
@@ -192,8 +196,10 @@ def main() -> None:
             )
             sys.exit(f"--sync {args.sync}: {error}{fix if checkpoint else ''}")
         loss = [entry["loss"] for entry in trainer.state.log_history if "loss" in entry][-1]
-        metrics = args.callback.handle.metrics()  # of this rank, since the process started
-        summary = f"loss {loss:.4f}, sent {metrics['bytes']:,.0f} bytes, waited {metrics['seconds_waited']:.1f} s"
+        summary = f"loss {loss:.4f}"
+        if args.callback:
+            metrics = args.callback.handle.metrics()  # of this rank, since the process started
+            summary += f", sent {metrics['bytes']:,.0f} bytes, waited {metrics['seconds_waited']:.1f} s"
     trainer.save_model()
     trainer.accelerator.print(f"Saved to {args.output}: {summary}")
     trainer.accelerator.end_training()

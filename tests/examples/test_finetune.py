@@ -30,6 +30,7 @@ MISTAKES = {
     "other_field.jsonl": """such as {"text": "..."}, got {"content": "w1"}""",
     "text.txt --sync int9": "error: --sync: ",
     "text.txt --sync bucketize()": "error: --sync: ",
+    "text.txt --fp16": "--fp16 needs a GPU",
     "text.txt --length 129": "--length 129 is too long: model takes at most 128 tokens",
     "text.txt --model copy --output finished-0": "another model: its finetuned_from is 'model', not 'copy'",
     "text.txt --model wide --output unnamed": "another model: its hidden_size is 16, not 32",
