@@ -1,9 +1,12 @@
 """These tests read the stand-ins' counters, so they cannot run without them."""
 
+import os
+
 import pytest
 
 from tests.gpu.devices import ON_STANDINS
 
+os.environ["HF_HUB_OFFLINE"] = "1"  # it is read on import
 collect_ignore = ["standins"]  # --doctest-modules would import them
 
 

@@ -1,12 +1,18 @@
 """Runs a function on ranks that set up NCCL as a training script does, each on its own stand-in GPU."""
 
+import contextlib
 import os
+import warnings
+from unittest import mock
 
 import torch
 import torch.distributed as dist
 
 from tests.gpu.devices import run_on_device
 from tests.support.ranks import GROUP_TIMEOUT
+
+EAGER = {"PTCOLLECT_KERNELS": "0"}
+"""An `environment` without Triton, whose compiler and interpreter take most of the time of a test."""
 
 
 def run_on_gpus(n, function, *, backend="nccl", nodes=1, environment=None, ends=None, **arguments):
@@ -46,3 +52,11 @@ def connect(backend="nccl", *, eager=False, **options):
     torch.cuda.set_device(device)
     dist.init_process_group(backend, device_id=device if eager else None, **{"timeout": GROUP_TIMEOUT, **options})
     return device
+
+
+@contextlib.contextmanager
+def keep_driver_unstarted():
+    """Import frameworks that look for GPUs. Only NVML finds them without starting the driver, which breaks forks."""
+    with mock.patch.dict(os.environ, PYTORCH_NVML_BASED_CUDA_CHECK="1"), warnings.catch_warnings():
+        warnings.simplefilter("ignore")  # of their own dependencies
+        yield

@@ -1,5 +1,7 @@
 """CUDA contexts, NCCL communicators, and the normal end of a group."""
 
+from unittest import mock
+
 import pytest
 import torch
 import torch.distributed as dist
@@ -7,8 +9,9 @@ from torch import nn
 
 import ptcollect as pc
 from ptcollect.interpreters.runtime import draining, engine
+from ptcollect.interpreters.runtime.transports.stream_ordered import StreamOrderedTransport
 from tests.cuda.cpp_warnings import show_cpp_warnings
-from tests.cuda.process_groups import connect, run_on_gpus
+from tests.cuda.process_groups import EAGER, connect, run_on_gpus
 from tests.cuda.standins.counters import count_overlapping_launches, list_contexts, read_counters
 from tests.cuda.training import (
     build_model,
@@ -16,11 +19,10 @@ from tests.cuda.training import (
     gather_weights,
     measure_error,
     train,
+    train_new_model,
     train_on_cpu,
     wrap_model,
 )
-
-EAGER = {"PTCOLLECT_KERNELS": "0"}
 
 
 def check_contexts(rank, n):
@@ -88,6 +90,29 @@ def check_overlap(rank, n):
 
 def test_backward_does_not_wait_for_earlier_buckets():
     run_on_gpus(2, check_overlap)
+
+
+def check_commits(rank, n):
+    unawaited, commit = [], StreamOrderedTransport.commit
+
+    def record_commit(transport):
+        unawaited.append(count_overlapping_launches())
+        commit(transport)
+
+    x = torch.full((5,), float(rank), device="cuda")
+    with mock.patch.object(StreamOrderedTransport, "commit", record_commit):
+        started = [reducer.start(x) for reducer in (pc.ring_reduce(), pc.all_reduce())]
+        assert count_overlapping_launches() == 3  # the caller's stream has waited for none of them
+        assert [pending.wait()[0].tolist() for pending in started] == [[0.5] * 5] * 2
+        assert unawaited == [0, 0]
+        for pipeline in ("int8", "recipes.streaming_diloco(4, fragments=2, delay=1)"):
+            for wrapper in ("ddp", "plain"):
+                train_new_model(wrapper, pipeline, 6)
+    assert set(unawaited[2:]) == {0}
+
+
+def test_the_event_that_an_end_waits_for_follows_all_launches_of_a_call():
+    run_on_gpus(2, check_commits, environment=EAGER)
 
 
 def check_normal_end(rank, n):

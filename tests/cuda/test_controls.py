@@ -1,14 +1,16 @@
-"""Plain torch on the stand-ins: correct programs give correct values, and each planted mistake is found."""
+"""The stand-ins themselves: correct programs give correct values, and each planted mistake is found."""
 
 import subprocess
 import sys
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import torch
 import torch.distributed as dist
 from torch import nn
 
+import ptcollect as pc
 from tests.cuda.peak_memory import build_equal_layers, measure_peaks
 from tests.cuda.process_groups import run_on_gpus
 from tests.cuda.standins import findings
@@ -100,6 +102,18 @@ def check_planted_race(rank, n, program, names):
 )
 def test_a_missing_call_is_found_as_a_race(program, names):
     run_on_gpus(2, check_planted_race, environment=NEVER_FINISHES, program=program, names=names)
+
+
+def check_pipeline_without_waits(rank, n):
+    x = torch.ones(4, device="cuda")
+    with findings.capture("race") as races, mock.patch.object(torch.cuda.Stream, "wait_event"):
+        pc.ring_reduce().start(x).wait()
+    torch.cuda.synchronize()
+    assert races
+
+
+def test_a_missing_wait_in_the_package_is_found_as_a_race():
+    run_on_gpus(2, check_pipeline_without_waits, environment=NEVER_FINISHES)
 
 
 def check_early_abort(rank, n):

@@ -1,5 +1,6 @@
 """Device memory by torch's caching allocator, in units of the unsharded float32 gradient."""
 
+import functools
 import gc
 import math
 
@@ -11,12 +12,11 @@ import ptcollect as pc
 from ptcollect.codecs.selection import select_largest
 from ptcollect.codecs.stacks import fit_codec
 from tests.cuda.peak_memory import WITHOUT_LARGE_VALUES, build_equal_layers, build_gpt2_shapes, measure_peaks
-from tests.cuda.process_groups import run_on_gpus
+from tests.cuda.process_groups import EAGER, run_on_gpus
 from tests.cuda.standins import findings
 from tests.cuda.standins.counters import read_counters
 from tests.cuda.training import build_sgd, wrap_model
 
-EAGER = {"PTCOLLECT_KERNELS": "0"}
 KEY = pc.codecs.Key(0, "w", 0, 0)
 
 
@@ -41,9 +41,18 @@ def test_the_first_bucket_of_ddp_is_freed_when_ddp_rebuilds_its_buckets():
     assert dense - stock <= 0.25
 
 
+@functools.cache
+def measure_gpt2_peak(name, **options):
+    return max(measure_peaks(build_gpt2_shapes, "ddp", name, **options))
+
+
 def test_topk_needs_little_more_than_int8():
-    int8, topk = (max(measure_peaks(build_gpt2_shapes, "ddp", name)) for name in ("int8", "topk"))
-    assert topk - int8 <= 0.5
+    assert measure_gpt2_peak("topk") - measure_gpt2_peak("int8") <= 0.5
+
+
+@pytest.mark.parametrize("name", ["dense", "int8"])
+def test_a_loss_scale_does_not_raise_the_peak(name):
+    assert measure_gpt2_peak(name, loss_scale=1024.0) - measure_gpt2_peak(name) <= 0.05
 
 
 def measure_kept_memory(wrapper, pipeline):

@@ -10,8 +10,14 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import DTensor
 
+import ptcollect as pc
+from tests.adapters.replicas import OUTER_LR, Reference
+
 WIDTH = 24
 LEARNING_RATE = 0.1
+STEPS = 4
+TOLERANCES = {"dense": 1e-5, "bf16": 0.02, "fp16": 0.002, "int8": 0.02}
+"""Of `measure_error`, by short name."""
 
 
 def build_model():
@@ -72,6 +78,19 @@ def train_on_cpu(n, steps):
     return gather_weights(model)
 
 
+def train_diloco_on_cpu(replicas, steps):
+    """Return the float64 weights of DiLoCo every 2 steps, where each replica is a list of ranks."""
+
+    def take_step(model, optimizer, step, replica):
+        losses = [compute_loss(model, make_batch(rank, step).double()) for rank in replicas[replica]]
+        optimizer.zero_grad()
+        (sum(losses) / len(losses)).backward()
+        optimizer.step()
+
+    reference = Reference(len(replicas), 2, OUTER_LR, model=build_model(), build_optimizer=build_sgd)
+    return gather_weights(reference.train(range(steps), take_step).models[0])
+
+
 def gather_weights(model):
     """Return all weights, unsharded, as one float64 vector on the CPU."""
     params = [param.detach() for param in model.parameters()]
@@ -90,3 +109,43 @@ def assert_replicas_equal(weights):
     replicas = [torch.empty_like(weights, device="cuda") for _ in range(dist.get_world_size())]
     dist.all_gather(replicas, weights.cuda())
     assert all(torch.equal(replica.cpu(), weights) for replica in replicas), "the replicas differ"
+
+
+def attach_to_new_model(adapter, pipeline, **options):
+    """Return the model, its optimizer and the handle. `adapter` is a wrapper, or "hook" for `as_ddp_hook`."""
+    model = wrap_model("ddp" if adapter == "hook" else adapter, build_model())
+    optimizer = build_sgd(model)
+    if adapter == "hook":
+        model.register_comm_hook(None, pc.as_ddp_hook(pipeline, model))
+        return model, optimizer, None
+    return model, optimizer, pc.attach(pipeline, model, optimizer, **options)
+
+
+def train_new_model(adapter, pipeline, steps=STEPS, **options):
+    model, optimizer, handle = attach_to_new_model(adapter, pipeline, **options)
+    train(model, optimizer, range(steps))
+    return finish_training(model, handle)
+
+
+def finish_training(model, handle):
+    """End the attachment, if there is one, and return the weights, which must be the same on all ranks."""
+    if handle is not None:
+        handle.finish()
+        handle.remove()
+    weights = gather_weights(model)
+    assert_replicas_equal(weights)
+    return weights
+
+
+def train_over_gloo(pipeline, steps):
+    """Return the weights that `pipeline` gives on the CPU, which the rest of the suite checks against float64."""
+    model = build_model()
+    optimizer = build_sgd(model)
+    handle = pc.attach(pipeline, model, optimizer, group=build_gloo_group())
+    train(model, optimizer, range(steps), "cpu")
+    return finish_training(model, handle)
+
+
+@functools.cache
+def build_gloo_group():
+    return dist.new_group(backend="gloo")

@@ -1,0 +1,133 @@
+"""Training under each wrapper and kind of pipeline: the weights, and the host waits that docs/gpu.md promises."""
+
+import pytest
+
+import ptcollect as pc
+from tests.adapters.replicas import build_diloco
+from tests.cuda.process_groups import EAGER, run_on_gpus
+from tests.cuda.standins import findings
+from tests.cuda.standins.counters import count_overlapping_launches, read_counters
+from tests.cuda.training import (
+    STEPS,
+    TOLERANCES,
+    attach_to_new_model,
+    build_model,
+    build_sgd,
+    compute_loss,
+    finish_training,
+    make_batch,
+    measure_error,
+    train,
+    train_diloco_on_cpu,
+    train_new_model,
+    train_on_cpu,
+    train_over_gloo,
+    wrap_model,
+)
+
+
+def check_short_names(rank, n, adapter):
+    expected = train_on_cpu(n, STEPS)
+    for name, tolerance in TOLERANCES.items():
+        assert measure_error(train_new_model(adapter, name), expected) < tolerance, name
+
+
+@pytest.mark.parametrize(
+    ("adapter", "n", "nodes"),
+    [
+        *((adapter, 2, 1) for adapter in ("ddp", "hook", "plain", "fsdp")),
+        *((adapter, 4, 2) for adapter in ("ddp", "fsdp", "hsdp")),
+    ],
+)
+def test_the_short_names_follow_the_float64_loop(adapter, n, nodes):
+    run_on_gpus(n, check_short_names, nodes=nodes, environment=EAGER, adapter=adapter)
+
+
+def check_triton(rank, n, adapter, name):
+    assert measure_error(train_new_model(adapter, name), train_on_cpu(n, STEPS)) < TOLERANCES[name]
+    assert read_counters()["modules"], "no Triton kernel was loaded"
+
+
+@pytest.mark.parametrize(
+    ("adapter", "name", "n", "nodes"),
+    [("ddp", "int8", 2, 1), ("ddp", "bf16", 2, 1), ("fsdp", "int8", 2, 1), ("ddp", "int8", 4, 2)],
+)
+def test_tritons_kernels_follow_the_float64_loop(adapter, name, n, nodes):
+    run_on_gpus(n, check_triton, nodes=nodes, environment={"PTCOLLECT_KERNELS": "1"}, adapter=adapter, name=name)
+
+
+def check_against_gloo(rank, n, pipeline):
+    expected = train_over_gloo(pipeline, 6)
+    for adapter in ("ddp", "plain"):
+        assert measure_error(train_new_model(adapter, pipeline, 6), expected) < 1e-4, adapter
+
+
+@pytest.mark.parametrize(
+    "pipeline",
+    [
+        "low_rank",
+        "chain(error_feedback(), compress(topk(0.1)), all_gather_avg())",
+        "chain(error_feedback(), compress(sign()), all_gather_avg())",
+        "recipes.streaming_diloco(4, fragments=2, delay=1)",
+        "recipes.choco()",
+        "recipes.noloco(3)",
+    ],
+)
+def test_other_pipelines_train_as_on_the_cpu(pipeline):
+    run_on_gpus(2, check_against_gloo, environment=EAGER, pipeline=pipeline)
+
+
+def check_diloco(rank, n, adapter, replicas, options):
+    weights = train_new_model(adapter, build_diloco(2), **options)
+    assert measure_error(weights, train_diloco_on_cpu(replicas, STEPS)) < 1e-5
+
+
+@pytest.mark.parametrize(
+    ("adapter", "replicas", "options"),
+    [
+        ("ddp", [[0], [1]], {}),
+        ("plain", [[0], [1]], {"offload": True}),
+        ("ddp", [[0, 1], [2, 3]], {"group": "nodes"}),
+        ("hsdp", [[0, 1], [2, 3]], {}),
+    ],
+    ids=["ddp", "offload", "nodes", "hsdp"],
+)
+def test_diloco_follows_the_float64_loop(adapter, replicas, options):
+    n = sum(map(len, replicas))
+    run_on_gpus(n, check_diloco, nodes=n // 2, environment=EAGER, adapter=adapter, replicas=replicas, options=options)
+
+
+def check_host_waits(rank, n, adapter):
+    for name, expected_waits in {"dense": 0, "bf16": 0, "int8": 1}.items():
+        model, optimizer, handle = attach_to_new_model(adapter, name)
+        train(model, optimizer, range(11))  # DDP waits for its timers in the first ten
+        x = make_batch(rank, 11).cuda()
+        with findings.capture("host wait") as waits:
+            optimizer.zero_grad()
+            compute_loss(model, x).backward()
+            optimizer.step()
+        assert len(waits) == expected_waits, (name, *map(str, waits))
+        finish_training(model, handle)
+
+
+@pytest.mark.parametrize("adapter", ["ddp", "hook", "plain", "fsdp"])
+def test_only_a_stateful_pipeline_waits_for_the_device_and_once_a_step(adapter):
+    run_on_gpus(2, check_host_waits, environment=EAGER, adapter=adapter)
+
+
+def check_overlap(rank, n):
+    model = wrap_model("ddp", build_model(), bucket_cap_mb=0.001)
+    optimizer = build_sgd(model)
+    pc.attach(pc.chain(pc.bucketize("1KiB"), pc.average()), model, optimizer)
+    launches = []
+
+    def watch_gradient(layer, x, y):
+        y.register_hook(lambda _: launches.append(count_overlapping_launches()))
+
+    model.module[0].register_forward_hook(watch_gradient)
+    train(model, optimizer, range(3))
+    assert launches[-1] >= 2, "the buckets of the later layers did not overlap with the first layer's backward"
+
+
+def test_buckets_are_sent_while_backward_continues():
+    run_on_gpus(2, check_overlap, environment=EAGER)
