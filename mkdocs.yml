@@ -48,6 +48,7 @@ nav:
   - Project:
       - Upgrading: upgrading.md
       - Design: design.md
+      - Stand-in GPUs: standins.md
 
 theme:
   name: material
