@@ -52,6 +52,8 @@ _MOVED: dict[str, dict[str, type]] = {
 _MOVED_ADAPTERS = {
     "ptcollect.adapters.ddp": {"DDPHook": "ddp.hook"},
     "ptcollect.adapters.ddp_control": {"_clear_flags": "ddp.control", "_restore_flags": "ddp.control"},
+    "ptcollect.adapters.drift": {"DriftCheck": "watch.drift"},
+    "ptcollect.adapters.ddp.inputs": {"_inspect_inputs": "watch.ddp_inputs"},
     "ptcollect.adapters.overlap": {"Overlap": "plain.overlap_handle"},
     "ptcollect.adapters.overlap_handle": {"Overlap": "plain.overlap_handle"},
 }

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor, nn
 
 from ptcollect.adapters.model.fsdp_modules import reshard
-from ptcollect.adapters.samples import Sample, choose_witnesses
+from ptcollect.adapters.watch.samples import Sample, choose_witnesses
 from ptcollect.foundation.leaves.buffers import select_replicated_buffers
 from ptcollect.foundation.leaves.checksums import compute_checksum
 from ptcollect.foundation.leaves.dtensors import is_dtensor, local

@@ -10,8 +10,8 @@ from weakref import WeakKeyDictionary, WeakSet
 from torch import Tensor
 from torch.optim import Optimizer
 
-from ptcollect.adapters.optimizer_steps import list_parameters
-from ptcollect.adapters.samples import WeightMarks
+from ptcollect.adapters.watch.optimizer_steps import list_parameters
+from ptcollect.adapters.watch.samples import WeightMarks
 from ptcollect.foundation.leaves.gradients import are_zero
 from ptcollect.foundation.leaves.tree import Leaves
 from ptcollect.foundation.torch_internals import tensor_version

@@ -8,9 +8,9 @@ from typing import Any
 import torch
 
 from ptcollect.adapters.checkpoint import find_position, find_slot, make_checkpoint
-from ptcollect.adapters.drift import DriftCheck
 from ptcollect.adapters.model.ranks import find_peers
-from ptcollect.adapters.step_state import StepState
+from ptcollect.adapters.watch.drift import DriftCheck
+from ptcollect.adapters.watch.step_state import StepState
 from ptcollect.errors import PeerLostError, PipelineError
 from ptcollect.foundation.leaves.dtensors import shard_of
 from ptcollect.foundation.leaves.tree import Leaves

@@ -13,7 +13,7 @@ from accelerate import Accelerator
 
 from ptcollect.adapters.attachment import Attachment
 from ptcollect.adapters.model.wrappers import find_ddps, register_wrapper
-from ptcollect.adapters.optimizer_steps import list_parameters
+from ptcollect.adapters.watch.optimizer_steps import list_parameters
 from ptcollect.foundation.leaves.modules import ddp_of
 from ptcollect.foundation.torch_internals.methods import wrap_method
 from ptcollect.foundation.torch_internals.models import is_replicate_ddp

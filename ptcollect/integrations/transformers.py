@@ -13,9 +13,9 @@ from transformers import Trainer, TrainerCallback
 
 from ptcollect.adapters.attachment import Attachment
 from ptcollect.adapters.averaged import list_switching_modules
-from ptcollect.adapters.optimizer_steps import list_parameters
 from ptcollect.adapters.parameters.optimizer_state import read_modes
-from ptcollect.adapters.samples import Sample, choose_witnesses
+from ptcollect.adapters.watch.optimizer_steps import list_parameters
+from ptcollect.adapters.watch.samples import Sample, choose_witnesses
 from ptcollect.errors import PipelineError, warn_caller
 from ptcollect.foundation.leaves.dtensors import local
 from ptcollect.foundation.torch_internals.methods import wrap_method

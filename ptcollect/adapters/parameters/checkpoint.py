@@ -9,8 +9,8 @@ import optree
 import torch
 from torch import Tensor
 
-from ptcollect.adapters.optimizer_steps import list_parameters
 from ptcollect.adapters.transfer import broadcast_entries
+from ptcollect.adapters.watch.optimizer_steps import list_parameters
 from ptcollect.errors import PipelineError
 from ptcollect.foundation.leaves.dtensors import is_dtensor, local, whole
 from ptcollect.foundation.leaves.tree import Leaves

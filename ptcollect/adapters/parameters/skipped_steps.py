@@ -30,8 +30,8 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
 from ptcollect.adapters.model.fsdp_modules import find_units
-from ptcollect.adapters.optimizer_steps import list_parameters
-from ptcollect.adapters.samples import choose_witnesses
+from ptcollect.adapters.watch.optimizer_steps import list_parameters
+from ptcollect.adapters.watch.samples import choose_witnesses
 from ptcollect.foundation.compiling import eager
 from ptcollect.foundation.leaves.gradients import are_finite, on_gradient
 from ptcollect.foundation.torch_internals import (

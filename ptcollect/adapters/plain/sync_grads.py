@@ -9,12 +9,12 @@ from torch import nn
 from torch.utils.weak import WeakIdKeyDictionary
 from typing_extensions import Unpack
 
-from ptcollect.adapters.drift import DriftCheck
 from ptcollect.adapters.handle import NO_STATE, require_state
 from ptcollect.adapters.model.arguments import Parameters, check_options_in_place, read_gradient_pipeline
 from ptcollect.adapters.model.conflicts import check_conflicts
 from ptcollect.adapters.model.layout import ModelLayout, describe_model
 from ptcollect.adapters.model.replicas import compare_replicas
+from ptcollect.adapters.watch.drift import DriftCheck
 from ptcollect.errors import PipelineError, TreeMismatchError
 from ptcollect.foundation.compiling import eager
 from ptcollect.foundation.leaves.gradients import run_deferred, write_gradients

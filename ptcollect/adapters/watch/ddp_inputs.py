@@ -9,7 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from ptcollect.adapters.step_state import StepState
+from ptcollect.adapters.watch.step_state import StepState
 from ptcollect.foundation.compiling import eager
 
 _states: weakref.WeakKeyDictionary[nn.Module, weakref.ref[StepState]] = weakref.WeakKeyDictionary()

@@ -12,9 +12,9 @@ from functools import partial
 import torch
 from torch import Tensor, nn
 
-from ptcollect.adapters.guard import Guard
 from ptcollect.adapters.model.layout import Claim
-from ptcollect.adapters.samples import Sample, choose_witnesses
+from ptcollect.adapters.watch.guard import Guard
+from ptcollect.adapters.watch.samples import Sample, choose_witnesses
 from ptcollect.foundation.torch_internals import at_end_of_backward, count_collectives, graph_task
 from ptcollect.foundation.torch_internals.models import watch_state_dict
 

@@ -21,9 +21,9 @@ from typing import Any
 from torch import Tensor
 from torch.utils.hooks import RemovableHandle, unserializable_hook
 
-from ptcollect.adapters.cleared_gradients import ClearedGradients
 from ptcollect.adapters.gradient_users import GradientUsers, select_held
-from ptcollect.adapters.optimizer_steps import StepListener, list_parameters, listen_to_zero_grad
+from ptcollect.adapters.watch.gradient_check import ClearedGradients
+from ptcollect.adapters.watch.optimizer_steps import StepListener, list_parameters, listen_to_zero_grad
 from ptcollect.errors import warn_caller
 from ptcollect.foundation.compiling import eager
 from ptcollect.foundation.leaves.tree import Leaves

@@ -9,9 +9,9 @@ from typing import Any
 
 from torch import Tensor
 
-from ptcollect.adapters.guard import Guard
 from ptcollect.adapters.model.layout import ModelLayout
-from ptcollect.adapters.optimizer_steps import StepListener, list_parameters
+from ptcollect.adapters.watch.guard import Guard
+from ptcollect.adapters.watch.optimizer_steps import StepListener, list_parameters
 from ptcollect.foundation.compiling import eager
 from ptcollect.foundation.leaves.dtensors import is_dtensor
 from ptcollect.foundation.leaves.gradients import on_gradient

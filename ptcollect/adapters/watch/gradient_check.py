@@ -8,7 +8,7 @@ from typing import Any
 from torch import Tensor
 
 from ptcollect.adapters.gradient_users import select_held
-from ptcollect.adapters.samples import Sample, choose_witnesses
+from ptcollect.adapters.watch.samples import Sample, choose_witnesses
 from ptcollect.foundation.leaves.dtensors import is_dtensor
 from ptcollect.foundation.leaves.gradients import are_zero
 from ptcollect.foundation.leaves.tree import Leaves

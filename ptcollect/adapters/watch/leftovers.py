@@ -9,8 +9,8 @@ from typing import Any
 from torch import Tensor, nn
 
 from ptcollect.adapters.model.layout import ModelLayout
-from ptcollect.adapters.optimizer_steps import StepListener, list_parameters
 from ptcollect.adapters.parameters.optimizer_state import iterate_state
+from ptcollect.adapters.watch.optimizer_steps import StepListener, list_parameters
 from ptcollect.errors import warn_caller
 from ptcollect.foundation.torch_internals.optimizers import get_local_optimizer
 

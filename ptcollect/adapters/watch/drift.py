@@ -9,8 +9,8 @@ from torch import Tensor
 
 from ptcollect.adapters.gradient_users import select_held
 from ptcollect.adapters.model.layout import find_routes
-from ptcollect.adapters.optimizer_steps import StepListener
-from ptcollect.adapters.samples import Sample
+from ptcollect.adapters.watch.optimizer_steps import StepListener
+from ptcollect.adapters.watch.samples import Sample
 from ptcollect.errors import warn_caller
 from ptcollect.foundation.leaves.dtensors import local
 from ptcollect.foundation.leaves.tree import Leaves

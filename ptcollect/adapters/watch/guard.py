@@ -18,8 +18,8 @@ import torch
 from torch import Tensor, nn
 
 from ptcollect.adapters.model.layout import Claim, ModelLayout
-from ptcollect.adapters.optimizer_steps import StepListener, list_parameters
-from ptcollect.adapters.samples import Sample, choose_witnesses
+from ptcollect.adapters.watch.optimizer_steps import StepListener, list_parameters
+from ptcollect.adapters.watch.samples import Sample, choose_witnesses
 from ptcollect.errors import warn_caller
 from ptcollect.foundation.compiling import eager
 from ptcollect.foundation.leaves.gradients import on_gradient

@@ -15,7 +15,7 @@ from dataclasses import asdict, dataclass
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet
 
-from ptcollect.adapters.optimizer_steps import list_parameters
+from ptcollect.adapters.watch.optimizer_steps import list_parameters
 from ptcollect.foundation.state.layout import State
 from ptcollect.foundation.torch_internals import count_autograd_nodes
 
