@@ -159,9 +159,8 @@ class Options:
             TypeError: an option has the wrong type.
             ValueError: an option has a value that it cannot have.
         """
-        scale = options.get("loss_scale")
-        if isinstance(scale, torch.amp.GradScaler):
-            scale = scale.get_scale if scale.is_enabled() else 1.0
+        if (scale := options.get("loss_scale")) is not None:
+            scale = _read_scale(scale, calls_function=reads_scale)
         weight: Any = options.get("weight")
         if weight is not None and callable(weight):
             weight = read_weight(weight)
@@ -172,7 +171,6 @@ class Options:
                 warn_of_cut("weight")
         if weight is not None and getattr(weight, "ndim", None) == 0:  # such as mask.sum()
             weight = weight.item()
-        scale = scale() if reads_scale and callable(scale) else scale
         read = Options(**{**options, "loss_scale": scale, "weight": weight, "differentiable": differentiable})
         if read.missing not in ("error", "zeros"):
             raise ValueError(f'missing: expected "error" or "zeros", got {read.missing!r}')
@@ -218,3 +216,9 @@ def _check_group(group: Any) -> None:
         raise ValueError("group: this rank is not in the group it was given; call the pipeline on the members only")
     if group is not None and not isinstance(group, (dist.ProcessGroup, dist.ProcessGroupGloo, DeviceMesh, Peers)):
         raise TypeError(f"group: expected a ProcessGroup, a DeviceMesh, Peers or None, got {type(group).__name__}")
+
+
+def _read_scale(scale: Any, *, calls_function: bool) -> Any:
+    if isinstance(scale, torch.amp.GradScaler):
+        scale = scale.get_scale if scale.is_enabled() else 1.0
+    return scale() if calls_function and callable(scale) else scale

@@ -117,13 +117,15 @@ class Proposal:
     def facts(self) -> dict[str, Any]:
         """What must be equal on all ranks, beside the leaves, by what messages call it."""
         twins, scale = self.endpoint.twins, self.options.loss_scale
+        if scale is not None and callable(scale):
+            scale = "not read"
         return {
             "pipelines": self.pipeline if isinstance(self.pipeline, str) else canonical_once(self.pipeline),
             "steps": self.step,
             "missing options": self.options.missing,
             "check options": self.options.check,
             "weight options (one rank passes weight, another does not)": self.options.weight is not None,
-            "loss scales (load the same GradScaler state on all ranks)": "not read" if callable(scale) else scale,
+            "loss scales (load the same GradScaler state on all ranks)": scale,
             "positions in their nodes": None if twins is None else f"{twins.rank} of {twins.size}",
         }
 
