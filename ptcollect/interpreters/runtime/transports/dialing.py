@@ -24,6 +24,7 @@ from ptcollect.interpreters.runtime.connections import (
     read_setting,
     start_dial,
 )
+from ptcollect.interpreters.runtime.forks import call_in_forked_child
 from ptcollect.interpreters.runtime.rendezvous import Rendezvous
 from ptcollect.interpreters.runtime.signatures import sign, verify
 
@@ -328,6 +329,7 @@ class _Handshake:
     def _add_stream(self, peer: int, number: int, stream: socket.socket) -> None:
         self._unregister(stream)
         self.streams[peer][number], self._progress = stream, time.monotonic()
+        call_in_forked_child(_close_inherited_streams)
         with _lock:
             _streams.add(stream)
 
@@ -355,7 +357,3 @@ def _close_inherited_streams() -> None:
     _lock = threading.Lock()
     for stream in list(_streams):
         stream.close()
-
-
-if hasattr(os, "register_at_fork"):  # not on Windows
-    os.register_at_fork(after_in_child=_close_inherited_streams)

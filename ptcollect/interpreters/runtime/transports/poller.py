@@ -16,6 +16,7 @@ from time import monotonic
 from typing import Protocol
 
 from ptcollect.interpreters.runtime.connections import set_option
+from ptcollect.interpreters.runtime.forks import call_in_forked_child
 
 Job = Callable[[], None]
 
@@ -139,6 +140,7 @@ class Pollers:
     @classmethod
     def acquire(cls) -> Pollers:
         """Return the running threads, or start them. Each call needs one `release`."""
+        call_in_forked_child(cls._reset_after_fork)
         with cls._lock:
             cls._current = cls._current or cls()
             cls._current._users += 1
@@ -168,7 +170,3 @@ class Pollers:
             cls._current.sending.abandon()
             cls._current.receiving.abandon()
         cls._lock, cls._current = threading.Lock(), None
-
-
-if hasattr(os, "register_at_fork"):  # not on Windows
-    os.register_at_fork(after_in_child=Pollers._reset_after_fork)
