@@ -55,14 +55,19 @@ def _get_backend(group: Any, device_type: str) -> Any:
 
 
 def is_peer_closed(group: dist.ProcessGroup, peer: int) -> bool:
-    """Return whether `peer` is known to have closed its gloo connection in `group`. This never blocks.
-
-    gloo refuses a receive on a closed connection. On an open one, a receive with an unused tag matches nothing.
-    """
+    """Return whether `peer` is known to have closed its gloo connection in `group`. This never blocks."""
     backend: Any = group._get_backend(torch.device("cpu"))
     # The wrapper of TORCH_DISTRIBUTED_DEBUG=DETAIL compares the ranks' counts of operations. A lazy pair would connect.
     if type(backend).__name__ != "ProcessGroupGloo" or os.environ.get("TORCH_GLOO_LAZY_INIT", "0") != "0":
         return False
+    return is_pair_closed(backend, peer)
+
+
+def is_pair_closed(backend: Any, peer: int) -> bool:
+    """Return whether `peer` has closed its established connection in the gloo `backend`.
+
+    gloo refuses a receive on a closed connection. On an open one, a receive with an unused tag matches nothing.
+    """
     try:
         backend.recv([torch.empty(1, dtype=torch.uint8, device="cpu")], peer, _PROBE_TAG)
     except RuntimeError as error:

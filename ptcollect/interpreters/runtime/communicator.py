@@ -8,7 +8,7 @@ from collections.abc import Collection, Coroutine, Generator
 from concurrent.futures import Future
 from datetime import timedelta
 from functools import partial
-from typing import Any, cast
+from typing import Any, Protocol, cast
 from weakref import WeakValueDictionary
 
 import torch
@@ -18,6 +18,7 @@ from ptcollect.errors import PeerLostError, PipelineError
 from ptcollect.foundation.options import Options, TwinGroup
 from ptcollect.foundation.profiling import span
 from ptcollect.foundation.state.layout import State
+from ptcollect.foundation.value import fingerprint
 from ptcollect.interpreters.runtime.call_queue import CallQueue, Job, Steps
 from ptcollect.interpreters.runtime.nodes import agree_on_nodes
 from ptcollect.interpreters.runtime.notes import Note
@@ -44,6 +45,12 @@ from ptcollect.stages.comm.twins import Twins
 from ptcollect.stages.pipeline import Pipeline
 
 
+class Watcher(Protocol):
+    """Something that a communicator keeps until its end, and calls from another thread about once a second."""
+
+    def look(self) -> None: ...
+
+
 class Communicator:
     """Performs the calls on one group, in order."""
 
@@ -57,6 +64,10 @@ class Communicator:
         self.private: dict[str | None, PrivateGroup] = {}
         self._devices: Collection[torch.device] = ()  # of the tensors for which the private groups are connected
         self.calls = 0
+        self.entered = self.ended = 0  # the calls that the program has begun and ended, without those in the background
+        self.names = [f"calls {fingerprint(str((list(self.dims), each.identity))).hex()}" for each in dims]
+        """One for each dim, which the ranks along that dim have in common."""
+        self.watchers: list[Watcher] = []
         self._has_connected = False
         self.works: set[Transfer] = set()
         self.compared: WeakValueDictionary[int, Tensor] = WeakValueDictionary()  # by id, as tensors are hard to compare
@@ -101,7 +112,14 @@ class Communicator:
 
     def run(self, pipeline: Pipeline | Control, tree: Any, state: State | None, options: Options) -> Any:
         """Perform a call on this thread, after all earlier ones."""
-        return self.queue.run(self._perform(pipeline, tree, state, options))
+        self.entered += 1
+        try:
+            return self.queue.run(self._perform(pipeline, tree, state, options))
+        finally:
+            self.ended += 1
+
+    def _count_end(self, _: object) -> None:
+        self.ended += 1
 
     def start(
         self,
@@ -122,6 +140,9 @@ class Communicator:
             self._start_watcher()
         steps = self._perform(pipeline, tree, state, options, arrivals, inline=inline, through_host=background)
         future = StreamFuture(self._streams.select(devices))
+        if not background:
+            self.entered += 1
+            future.add_done_callback(self._count_end)
         self.queue.submit(Job(steps, future, inline, tree, state, arrivals))
         return future
 
@@ -139,6 +160,38 @@ class Communicator:
                 result: tuple[Any, State] = end.value
                 return result
         raise AssertionError(f"{pipeline!r} sends something beside what it prefetches")
+
+    # Waits between calls.
+
+    @property
+    def widest_dim(self) -> Members:
+        """The dim with the most ranks."""
+        return max(self.dims.values(), key=lambda members: members.size)
+
+    def add_watcher(self, watcher: Watcher) -> None:
+        """Keep `watcher`, and start calling it."""
+        self.watchers = [*self.watchers, watcher]
+        self._start_watcher()
+
+    def remove_watcher(self, watcher: Watcher) -> None:
+        """Undo `add_watcher`."""
+        self.watchers = [each for each in self.watchers if each is not watcher]
+
+    def has_lost_peer(self) -> bool:
+        """Return whether a peer has closed its connections, so that the next call would fail."""
+        if self._ended or any(group.host.has_lost_peer() for group in list(self.private.values())):
+            return True
+        unconnected = [members for axis, members in self.dims.items() if axis not in self.private]
+        return any(members.find_lost_neighbor() is not None for members in unconnected)
+
+    def check_timeout(self, seconds: float) -> None:
+        """Fail as a call does, if a wait of `seconds` for the other ranks exceeds the group's timeout."""
+        members = self.widest_dim
+        if seconds > members.timeout.total_seconds():
+            text = f"{self.endpoint.name} has waited {seconds:.0f} s for the other ranks, which exceeds the timeout"
+            error = PeerLostError(text + self.stalls.explain_failure(members), gone=True)
+            self._drop(_reason(error))
+            raise error
 
     # One call.
 
@@ -301,6 +354,8 @@ class Communicator:
             group.abort_if_peer_failed()
         for arrivals in list(self.queue.passes):
             arrivals.abort_if_broken()
+        for watcher in self.watchers:
+            watcher.look()
         if any(arrivals.open for arrivals in list(self.queue.passes)):
             self.stalls.look(self.calls, "backward")
         else:
@@ -438,6 +493,7 @@ class Communicator:
         self._watcher.stop(_LAST_SECONDS)
         # These cycles would keep the user's group until the next garbage collection.
         self.endpoint.find_nodes = self._waiting = None
+        self.watchers = []
 
     def _refuse_if_ended(self) -> None:
         if self._ended:

@@ -35,6 +35,11 @@ class Members:
         return len(self.global_ranks)
 
     @property
+    def identity(self) -> tuple[str, tuple[int, ...]]:
+        """What tells the group from others, and is the same on all its members."""
+        return self.group.group_name if type(self) is Members else "", self.global_ranks
+
+    @property
     def timeout(self) -> timedelta:
         """The group's current timeout."""
         return groups.get_timeout(self._options)

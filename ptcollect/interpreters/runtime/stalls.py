@@ -50,6 +50,15 @@ class Connecting(NamedTuple):
         return "the first connection"
 
 
+class AtGate(NamedTuple):
+    """The wait of `members` at a `Gate`, before their next call."""
+
+    members: Members
+
+    def __str__(self) -> str:
+        return "the other ranks"
+
+
 class StallWatcher:
     """Watches the calls on the groups `dims`; `look` must be called every second or so, from another thread."""
 
@@ -60,6 +69,7 @@ class StallWatcher:
         self._stores: dict[Members, Store] = {}
         self.awaited: Transfer | FromBackward | Connecting | None = None
         """Set by the thread that waits, which also counts its `waits`."""
+        self.meeting: AtGate | None = None
         self.waits = 0
         self.count_steps: Callable[[], int | None] = lambda: None
         self._status, self._status_since = Status(0, "between calls", None), monotonic()
@@ -78,6 +88,8 @@ class StallWatcher:
 
     def look(self, call: int, phase: Phase) -> None:
         """Publish this rank's status if it has lasted, and log its wait if that has."""
+        if self.meeting is not None:
+            call, phase = call + (phase == "between calls"), "communicating"
         now, status = monotonic(), Status(call, phase, self.count_steps())
         if status != self._status:
             self._status, self._status_since, self._is_published = status, now, False
@@ -91,7 +103,7 @@ class StallWatcher:
             self._log_wait(now - self._wait_since)
 
     def _log_wait(self, seconds: float) -> None:
-        if (awaited := self.awaited) is None or isinstance(awaited, FromBackward):
+        if (awaited := self.meeting or self.awaited) is None or isinstance(awaited, FromBackward):
             return
         what, members = str(awaited), awaited.members
         del awaited  # it keeps the private group alive, which a failure must be able to close

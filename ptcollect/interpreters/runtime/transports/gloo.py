@@ -102,6 +102,12 @@ class GlooTransport(BackendTransport):
                 raise TransportError("a peer gave up")
         raise TransportError(f"no end within {self.timeout.total_seconds():g} s")
 
+    def has_lost_peer(self) -> bool:
+        # A rank that notices drops its own connections, so the neighbors suffice.
+        backend, neighbors = self._backend, {(self._rank - 1) % self._size, (self._rank + 1) % self._size}
+        peers = neighbors - {self._rank} - self._unconnected
+        return backend is None or any(groups.is_pair_closed(backend, peer) for peer in peers)
+
     def flush(self) -> None:
         if self._is_borrowed:
             self._backend = None

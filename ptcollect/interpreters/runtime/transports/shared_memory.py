@@ -100,7 +100,7 @@ class SharedMemoryTransport(Transport):
         return operations
 
     def all_reduce(self, tensor: Tensor) -> list[Operation]:
-        return self._collectives.start(tensor, self._has_lost_peer)
+        return self._collectives.start(tensor, self.has_lost_peer)
 
     def set_timeout(self, timeout: timedelta) -> None:
         super().set_timeout(timeout)
@@ -125,7 +125,7 @@ class SharedMemoryTransport(Transport):
             while self._read_notice(peer):
                 pass
 
-    def _has_lost_peer(self) -> bool:
+    def has_lost_peer(self) -> bool:
         self._read_notices()
         return len(self._open_peers) < len(self._sockets)
 

@@ -123,7 +123,7 @@ class SocketTransport(Transport):
     def all_reduce(self, tensor: Tensor) -> list[Operation]:
         """Sum by a reduce-scatter, which starts now, and an all-gather."""
         if self._connect_collectives is not None:
-            self._collectives = self._collectives or self._connect_collectives(self._has_closed_channel)
+            self._collectives = self._collectives or self._connect_collectives(self.has_lost_peer)
             return self._collectives.all_reduce(tensor)
         flat = tensor.contiguous().view(-1)
         chunks = dict(enumerate(flat.tensor_split(len(self._channels) + 1)))
@@ -144,7 +144,7 @@ class SocketTransport(Transport):
         sizes = {peer: buffer.nbytes for peer, buffer in buffers.items() if buffer.nbytes}
         return self.exchange({peer: data for peer, data in send.items() if data.nbytes}, sizes, buffers, tag)
 
-    def _has_closed_channel(self) -> bool:
+    def has_lost_peer(self) -> bool:
         return any(channel.is_closed for channel in self._channels.values())
 
     def _finish_receive(self, message: FramedMessage, buffer: Tensor) -> None:

@@ -72,6 +72,10 @@ class Transport(ABC):
     def close(self) -> None:
         """Close all connections, so that waits fail at once, here and on the peers."""
 
+    def has_lost_peer(self) -> bool:
+        """Return whether a peer is known to have closed its connections. This never blocks."""
+        return False
+
     def confirm_delivery(self) -> list[Operation]:
         """Start confirming what this rank has received, and awaiting the same from the peers that it has sent to."""
         return []

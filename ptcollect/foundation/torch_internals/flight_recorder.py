@@ -1,0 +1,96 @@
+"""The collectives that this rank has entered on the user's process groups, as torch's flight recorder lists them.
+
+A group's sequence number is not enough. gloo also counts sends and receives, which differ between ranks, and the number
+does not tell which thread has entered a collective, or whether it has ended.
+"""
+
+from __future__ import annotations
+
+import pickle
+from collections.abc import Collection
+from contextlib import suppress
+from typing import Any, NamedTuple
+
+import torch
+import torch.distributed as dist
+
+_HOST_DUMP, _DEVICE_DUMP = "_dump_fr_trace", "_dump_nccl_trace"
+_AUTOGRAD_THREAD = "pt_autograd"  # the prefix of the threads that run backward on a device
+
+
+class Entry(NamedTuple):
+    """A collective in the recorder."""
+
+    group: str
+    number: int
+    """Its position among the collectives of its group, which is the same on all members."""
+
+
+def count_operations() -> dict[str, int]:
+    """Return an upper bound of the collectives that this rank has entered, by the name of each of its groups."""
+    counts: dict[str, int] = {}
+    for group, name in list(dist.distributed_c10d._world.pg_names.items()):
+        with suppress(AttributeError, RuntimeError):  # not every backend counts
+            backends: set[Any] = set(map(group._get_backend, group._device_types))
+            counts[name] = sum(backend._get_sequence_number_for_group() for backend in backends)
+    return counts
+
+
+def list_members(name: str) -> list[int]:
+    """Return the global ranks of the group `name`; none if it has been destroyed."""
+    world = dist.distributed_c10d._world
+    groups = [group for group, each in list(world.pg_names.items()) if each == name]
+    return [rank for group in groups for rank in world.pg_group_ranks.get(group, ())]
+
+
+def read_activity() -> str:
+    """Return a text that changes whenever a collective begins or ends, or "" if all have ended. This is cheap."""
+    dumps = [_dump(name, has_entries=False) for name in (_HOST_DUMP, _DEVICE_DUMP)]
+    groups = [group for dump in dumps for group in dump.get("pg_status", {}).values()]
+    is_idle = all(group["last_enqueued_collective"] == group["last_completed_collective"] for group in groups)
+    return "" if is_idle else str(groups)
+
+
+def list_pending(threads: Collection[int], since: int, *, includes_host: bool = True) -> list[Entry]:
+    """Return the unfinished collectives of `threads` and of their backward passes, the oldest first.
+
+    Args:
+        threads: identifiers of Python threads.
+        since: the earliest `time.time_ns`. An older entry may belong to a destroyed group of the same name.
+        includes_host: whether to list those of gloo, and not only those that are queued on a device.
+    """
+    names, known = (_HOST_DUMP, _DEVICE_DUMP) if includes_host else (_DEVICE_DUMP,), count_operations()
+    pending = []
+    for record in (record for name in names for record in _list_records(name, only_active=True)):
+        is_own = int(record["thread_id"]) in threads or record["thread_name"].startswith(_AUTOGRAD_THREAD)
+        is_current = record["time_created_ns"] >= since and record["process_group"][0] in known
+        if is_own and is_current and not record["retired"]:
+            pending.append(_read_entry(record))
+    return pending
+
+
+def find_last_entered() -> dict[str, int]:
+    """Return the number of each group's last collective, or an upper bound if the recorder has dropped it.
+
+    This reads the whole recorder, which can take 0.1 s.
+    """
+    records = [record for name in (_HOST_DUMP, _DEVICE_DUMP) for record in _list_records(name, only_active=False)]
+    recorded = dict(sorted(map(_read_entry, records)))
+    return {name: min(count, recorded.get(name, count)) for name, count in count_operations().items()}
+
+
+def _read_entry(record: dict[str, Any]) -> Entry:
+    return Entry(record["process_group"][0], record["collective_seq_id"])
+
+
+def _list_records(name: str, *, only_active: bool) -> list[dict[str, Any]]:
+    records = _dump(name, has_entries=True, only_active=only_active).get("entries", ())
+    return [record for record in records if not record["is_p2p"]]
+
+
+def _dump(name: str, *, has_entries: bool, only_active: bool = False) -> dict[str, Any]:
+    dump = getattr(torch._C._distributed_c10d, name, None)  # a build without NCCL has no recorder for it
+    if dump is None:
+        return {}
+    trace: dict[str, Any] = pickle.loads(dump(has_entries, False, only_active))
+    return trace

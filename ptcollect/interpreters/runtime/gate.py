@@ -1,0 +1,208 @@
+"""`Gate`: where ranks that take local steps wait for each other, and which they leave if a peer cannot come.
+
+A rank that has skipped an optimizer step reaches a round late. If its loop enters a collective first, it waits for the
+ranks at the round, and they wait for it. Its `Notices` prove that, so the others leave the gate and continue.
+
+A barrier opens when all ranks are at it at once, and a rank arrives only after the collectives of its loop have ended.
+So the program decides which ranks leave, and timing only decides how soon.
+
+Rounds have one sequence of barriers, and the calls that the user makes on all ranks, such as ``finish()``, have
+another. A rank at a round gives way to a rank at such a call.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from functools import partial
+from time import monotonic, sleep
+
+from torch.distributed.distributed_c10d import PrefixStore, Store
+
+from ptcollect.errors import PeerLostError
+from ptcollect.foundation.profiling import span
+from ptcollect.interpreters.runtime.communicator import Communicator
+from ptcollect.interpreters.runtime.notes import Silence, ask_store
+from ptcollect.interpreters.runtime.notices import Notices, Obstacle, Progress
+from ptcollect.interpreters.runtime.stalls import AtGate
+from ptcollect.interpreters.runtime.store_barriers import StoreBarriers, raise_value
+from ptcollect.stages.comm.context import Axis
+
+_ABANDONED, _ENDED = "abandoned", "ended"
+_LOOK_SECONDS = 0.25  # between two searches for an obstacle
+_POLL_SECONDS = 0.0002, 0.05  # the shortest and the longest time between two reads of a barrier
+_READS_PER_SECOND = 2000  # that all ranks together ask of the store in a long wait
+_STORE_SECONDS = 5.0
+
+
+class _AbandonedError(Exception):
+    """A peer has failed, or has abandoned the gate."""
+
+
+class Gate:
+    """One rank's place at a gate before the calls of `communicator`, which owns the gate.
+
+    Args:
+        store: where the ranks meet.
+        place: this rank's index among them, and their number.
+        communicator: performs the calls that follow.
+        list_communicators: returns all communicators of this process.
+        read_progress: returns how far the loop is, or None once the gate's user is gone.
+    """
+
+    def __init__(
+        self,
+        store: Store,
+        place: Axis,
+        communicator: Communicator,
+        list_communicators: Callable[[], Sequence[Communicator]],
+        read_progress: Callable[[], Progress | None],
+    ) -> None:
+        self._store, self._communicator, self._read_progress = store, communicator, read_progress
+        self._rounds = StoreBarriers(PrefixStore("rounds", store), place)
+        self._calls = StoreBarriers(PrefixStore("calls", store), place)
+        self._notices = Notices(PrefixStore("notices", store), list_communicators)
+        self._pause = place.size / _READS_PER_SECOND
+        self._is_waiting = self._has_left = self._is_abandoned = False
+        self.announce_end: Callable[[], None] = partial(_set_flag, store, _ENDED)
+        """Tells the peers that this rank's run has ended before the next round. It outlives the gate."""
+        communicator.add_watcher(self)
+
+    def close(self) -> None:
+        """Stop taking part."""
+        self._communicator.remove_watcher(self)
+
+    def abandon(self) -> None:
+        """Let all ranks pass without waiting, from now on. The calls that follow report what is wrong."""
+        if not self._is_abandoned:
+            self._is_abandoned = True
+            _set_flag(self._store, _ABANDONED)
+
+    def look(self) -> None:
+        """Publish this rank's notices; the communicator's watcher calls this."""
+        if (progress := self._read_progress()) is None:
+            self.close()
+        elif not self._is_abandoned:
+            progress = progress._replace(is_behind=progress.is_behind and not self._is_waiting)
+            with suppress(RuntimeError):
+                self._notices.publish(self._rounds.arrivals, progress)
+
+    # Rounds.
+
+    def meet_for_round(self) -> Obstacle | None:
+        """Wait until all ranks are at the next round, or leave it and return what keeps a peer away."""
+        return self._run(partial(self._meet, self._rounds))
+
+    def commit_to_round(self) -> int:
+        """Arrive at the next round for good, without waiting for a peer's host. Return its number."""
+        number = self._rounds.arrivals
+        self._run(self._commit)
+        return number
+
+    def wait_for_round(self, number: int) -> Obstacle | None:
+        """Wait until all ranks have committed to round `number`, as this one has, or return what keeps a peer away."""
+        return self._run(partial(self._wait_until, partial(self._rounds.is_open, number), self._rounds, number))
+
+    def _commit(self) -> None:
+        # What this rank sends is queued behind the collectives on its device, so it has not arrived before those end.
+        self._wait_until(lambda: not self._notices.has_pending(includes_host=False), None, self._rounds.arrivals)
+        self._rounds.arrive()
+
+    # Calls.
+
+    def meet_for_call(self, value: int, *, is_urgent: bool) -> int:
+        """Wait until all ranks are at the next call, and return the largest of their values.
+
+        If a peer does something else, this returns `value`, and the call that follows reports the mismatch.
+        """
+        number, largest = self._calls.arrivals, value
+
+        def meet() -> None:
+            nonlocal largest
+            raise_value(self._store, f"largest/{number}", value)
+            if is_urgent:
+                self._store.set(f"urgent/{number}", "")
+            if self._meet(self._calls) is None:
+                largest = int(self._store.get(f"largest/{number}"))
+
+        self._run(meet)
+        return largest
+
+    # Waiting.
+
+    def _run(self, wait: Callable[[], Obstacle | None]) -> Obstacle | None:
+        if self._is_abandoned:
+            return None
+        self._notices.threads.add(threading.get_ident())
+        obstacle = None
+        try:
+            with self._report_wait():
+                obstacle = wait()
+        except PeerLostError:
+            self.abandon()
+            raise
+        except (_AbandonedError, RuntimeError):  # the latter is the store's, and a call needs no store
+            self.abandon()
+        self._has_left = obstacle is not None
+        return obstacle
+
+    @contextmanager
+    def _report_wait(self) -> Iterator[None]:
+        stalls, meeting = self._communicator.stalls, AtGate(self._communicator.widest_dim)
+        stalls.waits += 1
+        self._is_waiting, stalls.meeting = True, meeting
+        try:
+            with span("wait for {}", meeting):
+                yield
+        finally:
+            self._is_waiting, stalls.meeting = False, None
+
+    def _meet(self, barriers: StoreBarriers) -> Obstacle | None:
+        number, round_number = barriers.arrivals, self._rounds.arrivals
+        obstacle = self._wait_until(lambda: not self._notices.has_pending(includes_host=True), barriers, round_number)
+        if obstacle is not None or barriers.arrive():
+            return obstacle
+        try:
+            obstacle = self._wait_until(partial(barriers.is_open, number), barriers, round_number)
+        except (KeyboardInterrupt, SystemExit):
+            barriers.leave()
+            raise
+        return obstacle if obstacle is not None and barriers.leave() else None
+
+    def _wait_until(self, is_done: Callable[[], bool], at: StoreBarriers | None, round_number: int) -> Obstacle | None:
+        """Poll `is_done`. Unless `at` is None, stop at an obstacle that keeps a peer from those barriers."""
+        began, failures = monotonic(), 0
+        next_look = began if self._has_left else began + _LOOK_SECONDS
+        while not is_done():
+            seconds = monotonic() - began
+            if monotonic() >= next_look:
+                if at is not None and (obstacle := self._find_obstacle(at, round_number)) is not None:
+                    return None if is_done() else obstacle
+                # A peer announces its end only after it has closed its connections.
+                failures = failures + 1 if self._communicator.has_lost_peer() else 0
+                if failures > 2 or self._store.check([_ABANDONED]):
+                    raise _AbandonedError
+                self._communicator.check_timeout(seconds)
+                next_look = monotonic() + max(_LOOK_SECONDS, 10 * min(self._pause, seconds / 20))
+            sleep(min(_POLL_SECONDS[0] + seconds / 20, max(_POLL_SECONDS[1], self._pause)))
+        return None
+
+    def _find_obstacle(self, at: StoreBarriers, round_number: int) -> Obstacle | None:
+        if self._store.check([_ENDED]):
+            return Obstacle("the end of its run", is_call=True)
+        if at is self._rounds:
+            gates = [each for each in self._communicator.watchers if isinstance(each, Gate)]
+            for gate in gates:
+                if gate._calls.has_waiters():
+                    is_urgent = gate._store.check([f"urgent/{gate._calls.arrivals}"])
+                    return Obstacle("finish(), averaged() or state_dict()", is_call=True, is_urgent=is_urgent)
+            # The loop reaches a later handle's round without this one's, so that one has the right of way.
+            if any(gate._rounds.has_waiters() for gate in gates[gates.index(self) + 1 :]):
+                return Obstacle("the round of another handle")
+        return self._notices.find_obstacle(round_number, self._read_progress() or Progress(0, False))
+
+
+def _set_flag(store: Store, key: str) -> None:
+    with suppress(RuntimeError, Silence):
+        ask_store(partial(store.set, key, ""), _STORE_SECONDS)

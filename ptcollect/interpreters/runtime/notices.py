@@ -1,0 +1,119 @@
+"""`Notices`: a rank that is held up says where, so that ranks at a `Gate` can tell that it waits for them.
+
+A notice names the barrier that its writer has not reached, and something that the writer has entered first:
+
+* A collective or a call of ptcollect, by its group and number. A member of that group that has not entered it has proof
+  of a deadlock.
+* A wait that torch does not record, such as ``recv`` or a barrier of another library. Only a rank that has dropped
+  gradients reports one, by its count of backward passes, after standing still for some seconds. A rank with the same
+  count takes it to be at the same point of the loop. This is the only notice that depends on timing.
+"""
+
+from __future__ import annotations
+
+import functools
+import threading
+import time
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
+
+from torch.distributed.distributed_c10d import Store
+
+from ptcollect.foundation.torch_internals import flight_recorder
+from ptcollect.foundation.value import fingerprint
+from ptcollect.interpreters.runtime.communicator import Communicator
+from ptcollect.interpreters.runtime.store_barriers import raise_value
+
+_STILL_LOOKS = 3  # without progress, before an unrecorded wait is reported
+
+
+class Progress(NamedTuple):
+    """How far a rank's loop is."""
+
+    passes: int
+    """The backward passes that it has run."""
+    is_behind: bool
+    """Whether it has ever dropped the gradients of a pass, and has now used or dropped those of its last one."""
+
+
+class Obstacle(NamedTuple):
+    """What a peer waits in, instead of coming to the gate."""
+
+    name: str
+    is_call: bool = False
+    """Whether a call that is made all the same fails at once, and does not hang."""
+    is_urgent: bool = False
+    """Whether the peer has been interrupted, and will not train on."""
+
+
+class Notices:
+    """Writes this rank's notices to `store`, and reads those of its peers."""
+
+    def __init__(self, store: Store, list_communicators: Callable[[], Sequence[Communicator]]) -> None:
+        self._store, self._list_communicators = store, list_communicators
+        self._since = time.time_ns()
+        self.threads = {threading.get_ident()}
+        """Those that run the loop. A collective of another, as of an asynchronous save, does not hold the loop up."""
+        self._status: object = None
+        self._looks = 0  # since the status has changed
+        self._settled: object = None
+
+    def has_pending(self, *, includes_host: bool) -> bool:
+        """Return whether the loop has an unfinished collective or call, on a device or also on the host."""
+        if includes_host and self._count_open_calls():
+            return True
+        if (counts := flight_recorder.count_operations()) == self._settled:
+            return False
+        if flight_recorder.read_activity() and self._list_pending(includes_host=includes_host):
+            return True
+        if includes_host:
+            self._settled = counts
+        return False
+
+    def publish(self, barrier: int, progress: Progress) -> None:
+        """Report what has held this rank up since the last look. Another thread calls this every second or so."""
+        activity, calls = flight_recorder.read_activity(), self._count_open_calls()
+        status = barrier, progress, activity, calls
+        self._looks = self._looks + 1 if status == self._status else 0
+        self._status = status
+        if self._looks == 1:
+            collectives = {_name_group(each.group): each.number for each in self._list_pending()} if activity else {}
+            for name, number in (collectives | calls).items():
+                raise_value(self._store, f"{barrier}/{name}", number)
+        if self._looks == _STILL_LOOKS and progress.is_behind:
+            self._store.set(f"{barrier}/passes {progress.passes}", "")
+
+    def find_obstacle(self, barrier: int, progress: Progress) -> Obstacle | None:
+        """Return what a peer has entered before `barrier`, and cannot leave until this rank enters it too."""
+        for communicator in self._list_communicators():
+            if any(self._read(barrier, name) > communicator.entered for name in communicator.names):
+                return Obstacle("another call of ptcollect", is_call=True)
+        counts = flight_recorder.count_operations()
+        for name, count in counts.items():
+            number = self._read(barrier, _name_group(name))
+            if number and (number > count or number > _find_last_entered(self._since, *counts.items())[name]):
+                return Obstacle(f"a collective on the process group {name!r}")
+        if self._store.check([f"{barrier}/passes {progress.passes}"]):
+            return Obstacle("a wait outside of torch's collectives")
+        return None
+
+    def _read(self, barrier: int, name: str) -> int:
+        key = f"{barrier}/{name}"
+        return int(self._store.get(key)) if self._store.check([key]) else 0
+
+    def _list_pending(self, *, includes_host: bool = True) -> list[flight_recorder.Entry]:
+        return flight_recorder.list_pending(self.threads, self._since, includes_host=includes_host)
+
+    def _count_open_calls(self) -> dict[str, int]:
+        busy = [each for each in self._list_communicators() if each.entered > each.ended]
+        return {name: each.entered for each in busy for name in each.names}
+
+
+def _name_group(name: str) -> str:
+    """Groups that are split off together can have one name."""
+    return f"group {name} {fingerprint(str(flight_recorder.list_members(name))).hex()}"
+
+
+@functools.lru_cache(maxsize=1)
+def _find_last_entered(*_version: object) -> dict[str, int]:
+    return flight_recorder.find_last_entered()
