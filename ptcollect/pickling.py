@@ -33,7 +33,8 @@ from ptcollect.stages.transform import Wrapped
 from ptcollect.topologies.graph import matrix
 from ptcollect.transforms.parameters.local_sgd import LocalSgd
 
-_MOVED: dict[str, dict[str, type]] = {
+_MOVED: dict[str, dict[str, object]] = {
+    "ptcollect.adapters.parameters.skipped_steps": {"_report_forward": deprecated.ignore_forward},
     "ptcollect.chain": {"Chain": Chain, "Prefix": Prefix},
     "ptcollect.pipeline": {"Wrapped": Wrapped},
     "ptcollect.partition": {"Partition": Partition},
@@ -48,7 +49,7 @@ _MOVED: dict[str, dict[str, type]] = {
     "ptcollect.parameters.local_sgd": {"PostLocalSgd": LocalSgd},
     "ptcollect.topologies.topology": {"Part": deprecated.Part, "Turn": deprecated.Turn},
 }
-"""Module and name in old pickles -> today's class."""
+"""Module and name in old pickles -> today's class or function."""
 _MOVED_ADAPTERS = {
     "ptcollect.adapters.ddp": {"DDPHook": "ddp.hook"},
     "ptcollect.adapters.ddp_control": {"_clear_flags": "ddp.control", "_restore_flags": "ddp.control"},

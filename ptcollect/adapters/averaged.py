@@ -9,12 +9,9 @@ import torch
 from torch import Tensor, nn
 
 from ptcollect.adapters.model.fsdp_modules import reshard
-from ptcollect.adapters.watch.samples import Sample, choose_witnesses
 from ptcollect.foundation.leaves.buffers import select_replicated_buffers
 from ptcollect.foundation.leaves.checksums import compute_checksum
 from ptcollect.foundation.leaves.dtensors import is_dtensor, local
-
-_WITNESSES = 8  # parameters whose values are sampled
 
 
 class LocalValues:
@@ -25,9 +22,8 @@ class LocalValues:
         self.pairs: dict[tuple[torch.device, int], tuple[Tensor, Tensor]] = {}
         """Each tensor and this rank's value of it, by device and address."""
         self._modes: dict[nn.Module, bool] = {}
-        self._witnesses: list[Tensor] = []
-        self._sample: Sample | None = None
-        """Of the witnesses among the weights, if only buffers have been copied."""
+        self._checksums: list[tuple[Tensor, Tensor]] = []
+        """The weights and their checksums, if only buffers have been copied."""
 
     def keep(self, name: str, tensor: Tensor, _: Tensor | None = None) -> None:
         """Copy `tensor` before it is overwritten; on a mesh that happens once per dim."""
@@ -42,8 +38,9 @@ class LocalValues:
     def keep_buffers(self) -> None:
         """Copy the buffers when nothing was averaged. They are not restored if the weights change, as by a load."""
         reshard(self._model)
-        self._witnesses = choose_witnesses(self._model.parameters(), _WITNESSES) + _list_beside_buffers(self._model)
-        self._sample = Sample(self._witnesses)
+        trained = [param for param in self._model.parameters() if param.requires_grad and _is_plain(param)]
+        params = [param for param in trained if param.is_floating_point()] + _list_beside_buffers(self._model)
+        self._checksums = [(param, compute_checksum(param)) for param in params]
         self._keep_all(select_replicated_buffers(self._model).values())
 
     def _keep_all(self, tensors: Iterable[Tensor]) -> None:
@@ -59,10 +56,10 @@ class LocalValues:
 
     def restore(self) -> None:
         """Write the copies back. A model that has changed its weights with its mode returns to the earlier mode."""
-        if not (self.pairs or self._sample):
+        if not (self.pairs or self._checksums):
             return
         reshard(self._model)
-        if self._sample and not self._sample.read().equal(Sample(self._witnesses).read()):
+        if any(int(compute_checksum(param)) != int(checksum) for param, checksum in self._checksums):
             return
         params, modes = _list_switching_parameters(self._model), _read_modes(self._model)
         if params and self._modes and modes != self._modes:

@@ -120,6 +120,11 @@ class GradientHandle(Handle):
     def metrics(self) -> dict[str, float]:
         return self._meter.read(self.step_state.read())
 
+    def stop_watching(self) -> None:
+        """Stop following backward passes and optimizer steps."""
+        self.step_state.stop()
+        self.drift.stop()
+
 
 def init_state(pipeline: Pipeline, like: Leaves, state: State | None = None) -> State:
     """Return ``pipeline.init(like, state)``, also for a model in which everything is frozen."""

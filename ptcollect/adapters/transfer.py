@@ -54,9 +54,13 @@ def gather_entries(own: State, slot: int, step: int, group: Group | None) -> dic
         reminder.cancel()
 
 
-def broadcast_entries(entries: State, group: Group | None) -> State:
-    """Return the first rank's `entries` on all ranks. The others pass entries with the same types."""
-    copy = chain(*(broadcast(axis=axis) for axis in axes_of(group)))
+def broadcast_entries(entries: State, group: Group | None, root: int = 0) -> State:
+    """Return the `entries` of rank `root` on all ranks. The others pass entries with the same types."""
+    stages = []
+    for axis, place in reversed(axes_of(group).items()):  # a mesh is numbered in row-major order
+        root, index = divmod(root, place.size)
+        stages.append(broadcast(root=index, axis=axis))
+    copy = chain(*stages)
     data = serialize(move_to_cpu(entries))
     size = int(copy(torch.tensor(data.numel(), device="cpu"), group=group))
     data = copy(data if data.numel() == size else data.new_zeros(size), group=group, donate=True)

@@ -337,3 +337,7 @@ class FSDPHook:
 
 def _raise(error: Exception) -> None:
     raise error
+
+
+def ignore_forward(*_: object) -> None:
+    """Stand in for the forward hook that release 0.4 left in pickles of attached DDP modules."""

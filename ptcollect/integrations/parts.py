@@ -14,12 +14,12 @@ import torch
 import torch.distributed as dist
 
 from ptcollect.adapters.attachment import Attachment
-from ptcollect.adapters.uneven_checkpoint import align_steps, can_align_steps
 from ptcollect.errors import PipelineError
 from ptcollect.foundation.state.formats import read_step
 from ptcollect.foundation.state.layout import State
 from ptcollect.foundation.state.serialization import load_restricted
 from ptcollect.foundation.state.slots import Slot, merge_parts
+from ptcollect.transforms.parameters.local_steps import are_in_one_round
 
 SUBFOLDER = "ptcollect"
 """Where the state is, inside a framework's checkpoint folder."""
@@ -72,9 +72,8 @@ def load_parts(handle: Attachment, folder: str | Path) -> bool:
     if len(reports) > 1:
         dist.all_gather_object(reports, own)
     if any(report.steps or report.error for report in reports):
-        _check_reports(handle, state, reports, folder)
-        steps: set[Any] = {step for each in reports if each.group == own.group for step in each.steps.values()}
-        handle.load_state_dict(align_steps(state, steps, min(steps)) if len(steps) > 1 else state)
+        _check_reports(handle, reports, folder)
+        handle.load_state_dict(state)
     elif any(report.is_distributed for report in reports):
         _load_distributed(handle, folder)
     else:
@@ -138,10 +137,11 @@ def _read_parts(handle: Attachment, folder: str) -> tuple[State, _Report]:
     return merge_parts(parts.values()), report
 
 
-def _check_reports(handle: Attachment, state: State, reports: list[_Report], folder: str | Path) -> None:
+def _check_reports(handle: Attachment, reports: list[_Report], folder: str | Path) -> None:
     if error := next((report.error for report in reports if report.error), ""):
         raise PipelineError(error)
     first: dict[int, tuple[str, int | None]] = {}
+    may_differ = handle.pipeline.works_on == "parameters" and _are_replicas_whole(reports)
     for rank, report in enumerate(reports):
         if not report.steps:
             missing = _name_part(report.group, 0, handle.slot.ranks)
@@ -156,11 +156,17 @@ def _check_reports(handle: Attachment, state: State, reports: list[_Report], fol
             )
         for path, step in report.steps.items():
             other, expected = first.setdefault(report.group, (path, step))
-            if step != expected and not can_align_steps(handle, state, (step, expected)):
+            if step != expected and not (may_differ and are_in_one_round(handle.pipeline, (step or 0, expected or 0))):
                 raise PipelineError(
                     f"{path} is of step {step}, and {other} is of step {expected}; resume from a checkpoint that all "
                     "ranks completed, or delete all parts but the first rank's to resume from that"
                 )
+
+
+def _are_replicas_whole(reports: list[_Report]) -> bool:
+    """Return whether all parts of each replica are of one step. A replica that has skipped steps is behind in all."""
+    steps = {(path.rpartition("-rank")[2], step) for report in reports for path, step in report.steps.items()}
+    return len(dict(steps)) == len(steps) and all(step is not None for _, step in steps)
 
 
 def _load_distributed(handle: Attachment, folder: str | Path) -> None:

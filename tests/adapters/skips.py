@@ -1,42 +1,38 @@
-"""Loops in which a rank skips a step, for the tests of parameter pipelines."""
+"""Loops in which a rank skips steps under a parameter pipeline, and a reference for them."""
 
 import torch
 import torch.distributed as dist
 
 from tests.adapters import layouts
-from tests.adapters.replicas import (
-    build_diloco,
-    build_sgd,
-    compute_loss,
-)
+from tests.adapters.replicas import OUTER_LR, Reference, build_diloco, build_sgd, compute_loss
 
 
-def clear_gradients(model, optimizer, how):
-    if how == "assignment":
-        for param in model.parameters():
-            param.grad = None
-    elif how == "optimizer":
-        optimizer.zero_grad()
-    else:
-        model.zero_grad(set_to_none=how == "module")
-
-
-def take_guarded_step(model, optimizer, step, rank, bad, how="optimizer", passes=1, between=lambda: None):
-    """The gradient of `rank` is NaN in the steps `bad[rank]`."""
-    is_bad = step in bad.get(rank, ())
-    clear_gradients(model, optimizer, how)
-    for index in range(passes):
-        (compute_loss(model, step + 20 * index, rank) * (torch.nan if is_bad else 1)).backward()
-    between()
-    if not is_bad:
+def take_guarded_step(model, optimizer, step, rank, bad, after=lambda: None):
+    """The gradient of `rank` is NaN in the iterations `bad[rank]`."""
+    loss = compute_loss(model, step, rank) * (torch.nan if step in bad.get(rank, ()) else 1)
+    loss.backward()
+    if loss.isfinite():
         optimizer.step()
+    optimizer.zero_grad()
+    after()
 
 
-def start_run(layout="plain", every=4):
+def start_run(layout="plain", pipeline=None, **options):
     model = layouts.build(layout)
     optimizer = build_sgd(model)
-    return model, optimizer, layouts.attach(layout, build_diloco(every), model, optimizer)
+    return model, optimizer, layouts.attach(layout, pipeline or build_diloco(4), model, optimizer, **options)
 
 
 def log():
     dist.all_reduce(torch.ones(1))
+
+
+def train_reference(n, iterations, bad, rounds_after, take_step=take_guarded_step):
+    """Return replicas that run DiLoCo's rounds after the iterations `rounds_after`, and are averaged at the end."""
+    reference = Reference(n, every=iterations + 1)
+    for iteration in range(iterations):
+        for rank, (model, optimizer) in enumerate(zip(reference.models, reference.optimizers, strict=True)):
+            take_step(model, optimizer, iteration, rank, bad)
+        if iteration in rounds_after:
+            reference.run_round(OUTER_LR)
+    return reference.run_round()

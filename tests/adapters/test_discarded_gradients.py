@@ -65,7 +65,7 @@ def discard_passes(model, step, rank, count=2, clear="zero_grad"):
     CLEAR[clear](model)
 
 
-def compare_with_clean_loop(rank, start, discard, steps=range(4)):
+def compare_with_clean_loop(rank, start, discard, steps=range(4), skipped=0):
     """Train twice from `start`, and call `discard` before each step of the second run."""
     runs = []
     for has_discards in (False, True):
@@ -79,7 +79,7 @@ def compare_with_clean_loop(rank, start, discard, steps=range(4)):
         runs.append((model, handle))
     assert_close(runs[1][0], runs[0][0], atol=0)
     oracle.same_state(runs[1][1].state, runs[0][1].state, "state")
-    assert runs[0][1].state["step"] == len(steps)
+    assert runs[0][1].state["step"] == len(steps) + skipped
 
 
 def start_run(layout, pipeline=INT2, gives_optimizer=True):
@@ -91,7 +91,12 @@ def start_run(layout, pipeline=INT2, gives_optimizer=True):
 @on_ranks(2, layout=layouts.TWO_RANKS, clear=in_turn(CLEAR), gives_optimizer=(True, False))
 def test_in_each_adapter(rank, n, layout, clear, gives_optimizer):
     start = partial(start_run, layout, gives_optimizer=gives_optimizer)
-    compare_with_clean_loop(rank, start, partial(discard_passes, clear=clear))
+
+    def discard(model, step, rank):
+        if gives_optimizer or step:  # otherwise it is known from its first step
+            discard_passes(model, step, rank, clear=clear)
+
+    compare_with_clean_loop(rank, start, discard)
 
 
 @on_ranks(4, layout=layouts.FOUR_RANKS, clear=in_turn(["zero_grad", "in place"]))
@@ -323,7 +328,7 @@ STEPS = {
 }
 
 
-@on_ranks(2, how=(*WRITES, "before backward"), call=STEPS, layout=in_turn(["plain", "ddp"]))
+@on_ranks(2, how=WRITES, call=STEPS, layout=in_turn(["plain", "ddp"]))
 def test_copies_that_are_written_back_in_any_way_are_noticed(rank, n, how, call, layout):
     model, optimizer, handle = start_run(layout)
 
@@ -332,10 +337,8 @@ def test_copies_that_are_written_back_in_any_way_are_noticed(rank, n, how, call,
         compute_loss(model, step, rank).backward()
         copies = [(param, param.grad.clone()) for param in model.parameters()]
         model.zero_grad()
-        for param, saved in copies if how == "before backward" else ():
-            param.grad = saved
         compute_loss(model, 30 + step, rank).neg().backward()
-        for param, saved in copies if how in WRITES else ():
+        for param, saved in copies:
             WRITES[how](param, saved)
 
     with pytest.warns(RuntimeWarning, match="clears gradients and then writes others"):

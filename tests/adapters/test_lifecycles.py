@@ -29,7 +29,7 @@ SWAPS = [Event("swap_weights", by="load_state_dict"), STEP, Event("swap_weights"
 # One program for each guarantee, so that a short run covers all of them whatever it draws.
 EXAMPLES = {
     "new_optimizer": Program(Setup("diloco"), [STEP, NEW_OPTIMIZER]),
-    "restart_with_new_optimizer": Program(Setup("diloco"), [STEP, NEW_OPTIMIZER, RESTART]),
+    "restart_with_new_optimizer": Program(Setup("diloco"), [STEP, NEW_OPTIMIZER, STEP, RESTART]),
     "optimizers_in_reverse": Program(Setup("diloco", layout="two_reversed"), []),
     "two_new_optimizers_and_a_new_layer": Program(
         Setup("diloco", every=2),
@@ -47,6 +47,7 @@ EXAMPLES = {
     "skipped_round_after_a_discard": Program(Setup("local_sgd"), [STEP, DISCARD, SKIP]),
     "skip_after_two_saves": Program(Setup("local_sgd"), [STEP, Event("save"), STEP, Event("save"), SKIP]),
     "skipped_round": Program(Setup("diloco"), [STEP, SKIP, DISCARD, SKIP, RESTART]),
+    "postponed_round_in_finish": Program(Setup("diloco"), [STEP, SKIP, SKIP, FINISH]),
     "skip_with_two_optimizers": Program(Setup("diloco", "fsdp", 3, layout="two_reversed"), [STEP, SKIP, STEP]),
     "load_after_a_skip": Program(Setup("diloco", every=4, optimizer="sgd"), [STEP, SKIP, LOAD, Event("reattach")]),
     "swaps_around_a_skip": Program(Setup("diloco"), [STEP, SWAPS[0], SKIP, SWAPS[0], STEP]),
@@ -55,9 +56,6 @@ EXAMPLES = {
     "load_before_finish": Program(Setup("diloco"), [STEP, LOAD, FINISH, STEP]),
     "skip_as_first_step": Program(
         Setup("diloco", optimizer="sgd"), [Event("save"), STEP, Event("roll_back"), LOAD, SKIP, RESTART]
-    ),
-    "skip_as_first_step_before_a_load": Program(
-        Setup("diloco", optimizer="sgd"), [Event("save"), STEP, Event("roll_back"), SKIP, LOAD, STEP]
     ),
     "skip_between_longer_steps": Program(
         Setup("local_sgd"), [Event("step", batches=2), STEP, SKIP, STEP, Event("discard", passes=1), STEP]

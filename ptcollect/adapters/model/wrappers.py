@@ -2,19 +2,24 @@
 
 from __future__ import annotations
 
-import functools
 import gc
 from collections.abc import Iterable
 from typing import Any
 from weakref import WeakKeyDictionary
 
+import torch.distributed as dist
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
+from torch.utils.hooks import RemovableHandle
 
 from ptcollect.foundation.compiling import eager
 from ptcollect.foundation.torch_internals import never_compile
+from ptcollect.foundation.torch_internals.destruction import call_after_destruction
 from ptcollect.foundation.torch_internals.fsdp import is_flattened_by_fsdp1
 from ptcollect.foundation.torch_internals.models import ddp_parameters
+
+_wrappers: WeakKeyDictionary[nn.Module, None] = WeakKeyDictionary()
+_hooks: list[RemovableHandle] = []
 
 
 def find_ddps(params: Iterable[Tensor]) -> list[DistributedDataParallel]:
@@ -42,10 +47,19 @@ def _is_wrapper(kind: type) -> bool:
     return issubclass(kind, nn.Module) and any(base.__name__ in names for base in kind.__mro__)
 
 
+def stop_watching_modules() -> None:
+    """Remove the global hook for new wrappers, unless there is a default process group that they could use."""
+    while _hooks and not dist.is_initialized():
+        _hooks.pop().remove()
+
+
 @eager
-@functools.cache
 def _live_wrappers() -> WeakKeyDictionary[nn.Module, None]:
     """Search the heap once, then watch for new modules. Importing the package installs no global hook."""
-    never_compile(register_wrapper)  # compiled autograd builds modules where the compiler catches every frame
-    nn.modules.module.register_module_module_registration_hook(register_wrapper)
-    return WeakKeyDictionary({each: None for each in gc.get_objects() if _is_wrapper(type(each))})
+    if not _hooks:
+        never_compile(register_wrapper)  # compiled autograd builds modules where the compiler catches every frame
+        _hooks.append(nn.modules.module.register_module_module_registration_hook(register_wrapper))
+        _wrappers.update({each: None for each in gc.get_objects() if _is_wrapper(type(each))})
+    if dist.is_initialized():
+        call_after_destruction(stop_watching_modules)
+    return _wrappers

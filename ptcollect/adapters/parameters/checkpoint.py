@@ -11,7 +11,7 @@ from torch import Tensor
 
 from ptcollect.adapters.transfer import broadcast_entries
 from ptcollect.adapters.watch.optimizer_steps import list_parameters
-from ptcollect.errors import PipelineError
+from ptcollect.errors import PipelineError, warn_caller
 from ptcollect.foundation.leaves.dtensors import is_dtensor, local, whole
 from ptcollect.foundation.leaves.tree import Leaves
 from ptcollect.foundation.options import Group
@@ -48,7 +48,7 @@ def match_optimizers(saved: Sequence[State], optimizers: Sequence[Any], params: 
     """Pair saved optimizers with today's, the newest of each kind first.
 
     Raises:
-        PipelineError: one that was given to `attach` has no counterpart, and no successor that has.
+        PipelineError: one that was given to `attach` has no counterpart, and others do not hold all its parameters.
     """
     free = {optimizer: _identify(optimizer, params) for optimizer in optimizers}
     pairs, covered = [], set[str]()
@@ -62,11 +62,16 @@ def match_optimizers(saved: Sequence[State], optimizers: Sequence[Any], params: 
             covered |= names
         elif entry.get("is_given", entry["in_use"]) and not (names and names <= covered):
             given = ", ".join(f"{each['class']} {each['sizes']}" for each in free.values()) or "no other"
-            raise PipelineError(
+            problem = (
                 f"the checkpoint has the state of {entry.get('class', 'an optimizer')} with parameter groups of sizes "
-                f"{entry['sizes']}, and attach knows {given}; build the optimizers that were in use and pass them to "
-                'attach before loading, or load only state["pipeline"]'
+                f"{entry['sizes']}, and attach knows {given}"
             )
+            advice = "build the optimizers that were in use and pass them to attach before loading"
+            held = {name for each in free.values() for group in each["parameters"] for name in group}
+            if not (names and names <= held | covered):
+                raise PipelineError(f'{problem}; {advice}, or load only state["pipeline"]')
+            # It may have been saved just after its successor was built.
+            warn_caller(f"{problem}, which do not get that state. If they should, {advice}", RuntimeWarning)
     return pairs[::-1]
 
 

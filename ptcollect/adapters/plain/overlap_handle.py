@@ -143,7 +143,7 @@ class Overlap(GradientHandle, Joinable):
         for hook in filter(None, self._hooks):
             hook.remove()
         self._abandon("handle.remove() was called before handle.wait()")
-        self.step_state.stop()
+        self.stop_watching()
 
     def __enter__(self) -> Overlap:
         self._refuse_removed()

@@ -2,7 +2,8 @@
 
 The steps of one optimizer, the leader, are counted; at first that is the last one given. Three rules cover the others:
 
-* A new optimizer replaces those whose parameters it holds, the leader included.
+* A new optimizer replaces those whose parameters it holds, the leader included. If it leaves some of their gradients
+  unused, its first step waits for another new optimizer.
 * A step ends only after the optimizers that regularly step on the same gradients as the leader.
 * An optimizer that takes a whole round of steps while the leader is idle, and twice as many as it usually does, leads
   until that one steps again. Those steps count too.
@@ -48,35 +49,19 @@ class StepCounter:
         self._awaited: set[Any] = set()
         self._nodes: int | None = None  # autograd's count at the leader's last step
         self._replacements: WeakKeyDictionary[Any, int] = WeakKeyDictionary()
-        self.spare: WeakKeyDictionary[Any, None] = WeakKeyDictionary()
-        """The optimizers that were built since `attach` and have not stepped, the newest last."""
+        self._vacant: dict[int, Any] = {}  # the parameters that a replacement has left without an optimizer
 
     @property
     def in_use(self) -> list[Any]:
         """The optimizers that were given or have stepped, and have not been replaced."""
         return list(self._records)
 
-    @property
-    def due(self) -> int:
-        """The steps that `flush` would return."""
-        return self._due
-
     def uses(self, optimizer: Any) -> bool:
         """Return whether `optimizer` is in use."""
         return optimizer in self._records
 
     def admit(self, optimizer: Any) -> None:
-        """Put `optimizer` in use, with spare ones that take over the rest of what it replaces."""
-        replaced = self._replace(optimizer)
-        vacant = {id(param) for each in replaced for param in list_parameters(each)} - _list_ids(optimizer)
-        for sibling in reversed(list(self.spare)):
-            ids = _list_ids(sibling)  # it may also hold a new layer
-            if not ids.isdisjoint(vacant) and all(ids.isdisjoint(_list_ids(each)) for each in self._records):
-                self._replace(sibling)
-                vacant -= ids
-
-    def _replace(self, optimizer: Any) -> list[Any]:
-        self.spare.pop(optimizer, None)
+        """Put `optimizer` in use, in the place of those whose parameters it holds."""
         ids = _list_ids(optimizer)
         overlapping = [each for each in self._records if each is not optimizer and not ids.isdisjoint(_list_ids(each))]
         if self.leader in overlapping:
@@ -88,14 +73,13 @@ class StepCounter:
         for each in replaced:
             self._replacements[each] = self._replacements.get(each, 0) + 1
             self._awaited.discard(each)
-        self._records.setdefault(optimizer, records[-1] if records else _Record())
-        return replaced
+            self._vacant |= {id(param): param for param in list_parameters(each)}
+        is_awaited = bool(self._due) and not ids.isdisjoint(self._vacant)
+        self._vacant = {key: param for key, param in self._vacant.items() if key not in ids}
+        self._records.setdefault(optimizer, records[-1] if records else _Record(took_part=not is_awaited))
 
-    def record_step(self, optimizer: Any, *, is_counted: bool) -> int:
-        """Note a step of `optimizer`, and return how many steps the pipeline takes now.
-
-        A step of the leader that `is_counted`, as a skip, still shows which optimizers take part.
-        """
+    def record_step(self, optimizer: Any) -> int:
+        """Note a step of `optimizer`, and return how many steps the pipeline takes now."""
         record = self._records[optimizer]
         follows_leader = count_autograd_nodes() == self._nodes and not record.took_part  # with no forward pass between
         record.run += 1
@@ -107,7 +91,7 @@ class StepCounter:
                 return self.flush()
             self.leader = optimizer
         if optimizer is self.leader:
-            self._count(0 if is_counted else 1)
+            self._count(1)
         elif follows_leader:
             record.took_part = True
             self._awaited.discard(optimizer)
@@ -118,11 +102,8 @@ class StepCounter:
                 self.leader = optimizer
                 self._count(record.uncounted)
                 self._awaited.clear()
-        return 0 if self._awaited and self._due == 1 else self.flush()
-
-    def record_skipped_steps(self, count: int) -> None:
-        """Note steps of the leader that the loop has skipped; `flush` or the next step returns them."""
-        self._due += count
+        is_incomplete = self._awaited or any(param.grad is not None for param in self._vacant.values())
+        return 0 if is_incomplete and self._due == 1 else self.flush()
 
     def _count(self, steps: int) -> None:
         self._due += steps
@@ -138,12 +119,12 @@ class StepCounter:
         """Stop waiting for other optimizers, and return how many steps the pipeline takes now."""
         due, self._due = self._due, 0
         self._awaited.clear()
+        if due:
+            self._vacant = {}
         return due
 
     def describe(self, optimizer: Any) -> State:
         """Return what a checkpoint holds of `optimizer`, besides its state."""
-        if optimizer not in self._records:
-            return {"in_use": False}
         roles = {"is_given": optimizer in self._given, "is_preferred": optimizer is self._preferred}
         due = {"due": self._due} if optimizer is self.leader else {}
         return {"in_use": True, "record": asdict(self._records[optimizer]), **roles, **due}
@@ -159,7 +140,7 @@ class StepCounter:
         """Continue counting the steps of one optimizer as in a checkpoint."""
         if entry["in_use"]:
             if optimizer not in self._records:
-                self._replace(optimizer)
+                self.admit(optimizer)
             self._records[optimizer] = _Record(**entry.get("record", {}))
         if entry.get("is_preferred"):
             self._preferred = optimizer

@@ -7,9 +7,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from ptcollect.adapters.gradient_users import select_held
 from ptcollect.adapters.model.layout import find_routes
-from ptcollect.adapters.watch.optimizer_steps import StepListener
+from ptcollect.adapters.watch.optimizer_steps import StepListener, select_held
 from ptcollect.adapters.watch.samples import Sample
 from ptcollect.errors import warn_caller
 from ptcollect.foundation.leaves.dtensors import local
@@ -29,13 +28,20 @@ class DriftCheck:
     They are taken in the step before, so that the host does not wait for the device.
     """
 
+    _listener: _Resampler | None = None
+
     def __init__(self, *, is_enabled: bool = True) -> None:
         self.is_enabled = is_enabled
         self._steps, self._next_step, self._interval = 0, _FIRST_STEP, _FIRST_INTERVAL
         self._samples: dict[Any, tuple[_WeightSample, Sent]] = {}
 
     def __getstate__(self) -> dict[str, Any]:
-        return vars(self) | {"_samples": {}}
+        return vars(self) | {"_samples": {}, "_listener": None}
+
+    def stop(self) -> None:
+        """Stop listening to optimizer steps."""
+        self._samples.clear()
+        self._listener = None
 
     def count_step(self) -> None:
         """Begin the next step."""
@@ -55,6 +61,8 @@ class DriftCheck:
             return None
         if self._steps < self._next_step:
             if params and pipeline.communicates and all(reducer.consensus for reducer in pipeline.reducers()):
+                # It stays, because each change of torch's global hooks recompiles a compiled step.
+                self._listener = self._listener or _Resampler(self._samples)
                 self._samples[group] = _WeightSample(params), find_routes(pipeline, params, group)
             return None
         if group not in self._samples:
@@ -75,23 +83,32 @@ class DriftCheck:
             )
 
 
-class _WeightSample(StepListener):
-    """Is taken again after an optimizer's step: during backward, a rank may have perturbed its weights, as SAM does."""
+class _Resampler(StepListener):
+    """Takes `samples` again after a step: during backward, a rank may have perturbed its weights, as SAM does."""
 
-    def __init__(self, params: Leaves) -> None:
+    def __init__(self, samples: dict[Any, tuple[_WeightSample, Sent]]) -> None:
         super().__init__()
-        self._params = params
-        self.after_step(None)
+        self._samples = samples
 
     def follows(self, optimizer: Any) -> bool:
-        return bool(select_held(optimizer, self._params))
+        return any(select_held(optimizer, sample.params) for sample, _ in self._samples.values())
 
     def after_step(self, optimizer: Any) -> None:
-        self._sample = Sample([_flatten_real(param) for param in self._params.values()])
+        for sample, _ in self._samples.values():
+            if select_held(optimizer, sample.params):
+                sample.take()
+
+
+class _WeightSample:
+    def __init__(self, params: Leaves) -> None:
+        self.params = params
+        self.take()
+
+    def take(self) -> None:
+        self._sample = Sample([_flatten_real(param) for param in self.params.values()])
 
     def read(self) -> Leaves:
-        self.stop()
-        return dict(zip(self._params, torch.split(self._sample.read(), self._sample.sizes), strict=True))
+        return dict(zip(self.params, torch.split(self._sample.read(), self._sample.sizes), strict=True))
 
 
 def _flatten_real(param: Tensor) -> Tensor:

@@ -1,81 +1,70 @@
-"""`ClearedGradients`: notices a loop that puts copies of cleared gradients back, as PCGrad, GEM and PGD do."""
+"""What has become of the gradients of a backward pass: whether they were cleared, or mixed with other values."""
 
 from __future__ import annotations
 
 import weakref
-from typing import Any
+from collections.abc import Collection, Iterable
 
 from torch import Tensor
 
-from ptcollect.adapters.gradient_users import select_held
 from ptcollect.adapters.watch.samples import Sample, choose_witnesses
 from ptcollect.foundation.leaves.dtensors import is_dtensor
 from ptcollect.foundation.leaves.gradients import are_zero
 from ptcollect.foundation.leaves.tree import Leaves
+from ptcollect.foundation.torch_internals import tensor_version
 
 _WITNESSES = 8
-_FIRST_STEPS = 8  # that are all checked; later ones only at powers of two, since reading a sample stalls a device
 
 
-class ClearedGradients:
-    """Follows the parameters whose gradients have been discarded since their last optimizer step.
+class ClearingCheck:
+    """Tells which gradients of `params` have been cleared since now."""
 
-    Clipping and unscaling keep the sign of every element, and mixing in another gradient does not. All ranks have the
-    same gradients, so they decide alike. Shards differ between ranks, so there only a new tensor in ``.grad`` counts.
+    def __init__(self, params: Leaves) -> None:
+        grads = {name: param.grad for name, param in params.items() if not param.is_cpu}
+        # Reading the values on a device would stall the host, so it is avoided while they have not been written.
+        self._versions = {name: tensor_version(grad) for name, grad in grads.items() if grad is not None}
+
+    def find_cleared(self, params: Leaves, groups: Iterable[Collection[str]]) -> set[str]:
+        """Return those of `params` whose gradients are None, or zero like all others in one of `groups`."""
+        names = {name for name, param in params.items() if param.grad is None}
+        for group in groups:
+            is_untouched = any(self._is_untouched(name, params[name].grad) for name in group)
+            if not is_untouched and are_zero(params[name].grad for name in group):
+                names.update(group)
+        return names
+
+    def _is_untouched(self, name: str, grad: Tensor | None) -> bool:
+        return grad is not None and self._versions.get(name) == tensor_version(grad)
+
+
+class MixingCheck:
+    """Tells whether the gradients of `params` still are what they are now, as PCGrad, GEM and PGD do not leave them.
+
+    Clipping and unscaling keep the sign of every element, and mixing in another gradient does not.
     """
 
-    def __init__(self) -> None:
-        self.params: Leaves = {}
-        self.empty: Leaves = {}
-        """Those that no backward pass has reached since ``zero_grad``."""
-        self._witnesses: list[Tensor] = []
-        self._samples: list[Sample | None] = []
-        self._shards: list[weakref.ref[Tensor] | None] = []
-        self._steps = 0
-
-    def note_discard(self, params: Leaves, *, is_between_passes: bool) -> None:
-        """Record that the gradients of `params` have been cleared unused."""
-        self.params |= params
-        if is_between_passes:
-            self.empty |= params
-        self.note_gradients()
-
-    def note_gradients(self) -> None:
-        """Record what backward or ``zero_grad`` has left in ``.grad``."""
-        is_due = self._steps < _FIRST_STEPS or self._steps.bit_count() == 1
-        self._witnesses = choose_witnesses(self.params.values(), _WITNESSES) if is_due else []
+    def __init__(self, params: Leaves) -> None:
+        self._witnesses = choose_witnesses(params.values(), _WITNESSES)
         self._samples = list(map(_sample_gradient, self._witnesses))
-        self._shards = [None if param.grad is None else weakref.ref(param.grad) for param in self._witnesses]
+        self._grads = [None if param.grad is None else weakref.ref(param.grad) for param in self._witnesses]
 
-    def were_restored(self) -> bool:
-        """Return whether gradients have appeared since ``zero_grad``; call it before a pass adds to them."""
-        empty, self.empty = self.empty, {}
-        return not are_zero(param.grad for param in empty.values() if not is_dtensor(param))
+    def find_mixed(self, params: Iterable[Tensor]) -> Tensor | None:
+        """Return one of `params` whose gradient holds other values. One that is None or was cleared does not."""
+        ids = set(map(id, params)) if self._witnesses else ()
+        for param, before in zip(self._witnesses, self._samples, strict=True):
+            if id(param) in ids and (self.was_replaced(param) or _has_new_signs(before, _sample_gradient(param))):
+                return param
+        return None
 
-    def were_mixed(self, optimizer: Any) -> bool:
-        """Return whether `optimizer` is about to step on gradients that are not those of the last pass."""
-        held = {id(self.params[name]) for name in select_held(optimizer, self.params)}
-        for param, before, shard in zip(self._witnesses, self._samples, self._shards, strict=True):
-            if id(param) in held and is_dtensor(param.grad):
-                if shard is None or shard() is not param.grad:
-                    return True
-            elif id(param) in held and _has_new_signs(before, _sample_gradient(param)):
-                return True
-        return False
-
-    def note_step(self, optimizer: Any) -> None:
-        """Stop following the parameters of `optimizer`, which may change their gradients in its step."""
-        if held := set(select_held(optimizer, self.params)):
-            self.params = {name: param for name, param in self.params.items() if name not in held}
-            self.empty = {name: param for name, param in self.empty.items() if name not in held}
-            self._steps += 1
-            self.note_gradients()
+    def was_replaced(self, param: Tensor) -> bool:
+        """Return whether the sharded `param` has another gradient tensor, which all ranks see alike."""
+        grad = next(each for witness, each in zip(self._witnesses, self._grads, strict=True) if witness is param)
+        return is_dtensor(param.grad) and (grad is None or grad() is not param.grad)
 
 
 def _sample_gradient(param: Tensor) -> Sample | None:
-    """Return a sample of the gradient, or None if that is missing, sparse or sharded."""
     grad = param.grad
-    return None if grad is None or grad.is_sparse or is_dtensor(grad) else Sample([grad])
+    return None if grad is None or grad.is_sparse else Sample([grad])
 
 
 def _has_new_signs(before: Sample | None, now: Sample | None) -> bool:

@@ -1,8 +1,8 @@
 """Notifications of the steps of all optimizers in the process, including those that a GradScaler skips.
 
 With local steps each rank's scaler decides alone, and a rank that did not count a skipped step would reach the next
-round late. torch has no hook for that, nor for a new optimizer, so the first listener wraps ``GradScaler.step`` and
-``Optimizer.add_param_group``.
+round late. torch has no hook for that, so ``GradScaler.step`` is wrapped while a listener counts steps. The wrapper and
+the global hooks are removed with their last listener.
 """
 
 from __future__ import annotations
@@ -22,8 +22,8 @@ from torch.optim.optimizer import register_optimizer_step_post_hook, register_op
 from torch.utils.hooks import RemovableHandle
 
 from ptcollect.foundation.compiling import eager
-from ptcollect.foundation.torch_internals.graphs import needs_one_graph
-from ptcollect.foundation.torch_internals.methods import wrap_method
+from ptcollect.foundation.leaves.tree import Leaves
+from ptcollect.foundation.torch_internals.methods import Patch, wrap_method
 from ptcollect.foundation.torch_internals.optimizers import list_running_steps, runs_step_hooks
 
 _Arguments: TypeAlias = tuple[tuple[Any, ...], dict[str, Any]]
@@ -42,20 +42,30 @@ def list_parameters(optimizer: Any) -> list[Tensor]:
     return [param for group in optimizer.param_groups for param in group["params"]]
 
 
-class StepListener:
-    """Is notified once per outermost step of the optimizers that it `follows`, while something else keeps it alive."""
+def select_held(optimizer: Any, params: Leaves) -> list[str]:
+    """Return the names of those `params` that `optimizer` holds."""
+    ids = set(map(id, list_parameters(optimizer))) if params else ()
+    return [name for name, param in params.items() if id(param) in ids]
 
-    def __init__(self, *, sees_compiled_steps: bool = False) -> None:
-        _install_hooks()
+
+class StepListener:
+    """Is notified once per outermost step of the optimizers that it `follows`, while something else keeps it alive.
+
+    One that `counts_steps` is also notified of compiled steps, which costs graph breaks, and of skipped ones.
+    """
+
+    def __init__(self, *, counts_steps: bool = False) -> None:
         self._number = next(_serial_numbers)
         self._stepping: Any = None
         self._has_stepped = False
         self.has_closure = False
         """Whether the present step has been given a closure."""
         _listeners[self._number] = self
-        if sees_compiled_steps:  # which costs graph breaks
-            _breaking_graphs.add(self._number)
-            finalize(self, _breaking_graphs.discard, self._number)
+        if counts_steps:
+            _counting.add(self._number)
+        _install_hooks()
+        self._finalizer = finalize(self, _remove_listener, self._number)
+        self._finalizer.atexit = False
 
     def follows(self, optimizer: Any) -> bool:
         """Return whether the steps of `optimizer` concern this listener."""
@@ -64,9 +74,8 @@ class StepListener:
     def before_step(self, optimizer: Any) -> None:
         """Handle the start of a step."""
 
-    @property
-    def watches_closures(self) -> bool:
-        """Whether `after_closure` is needed, for which the optimizer gets a proxy of its closure."""
+    def watches_closure(self, optimizer: Any) -> bool:
+        """Return whether `after_closure` is needed, for which `optimizer` gets a proxy of its closure."""
         return False
 
     def after_closure(self, optimizer: Any) -> None:
@@ -75,22 +84,8 @@ class StepListener:
     def after_step(self, optimizer: Any) -> None:
         """Handle the end of a step."""
 
-    def note_skipped_step(self, optimizer: Any) -> None:
-        """Handle a step that a GradScaler skips; by default as any other."""
-        self.before_step(optimizer)
-        self.after_step(optimizer)
-
     def note_inner(self, optimizer: Optimizer) -> None:
         """Handle an optimizer that steps inside another."""
-
-    def before_zero_grad(self, owner: Any) -> None:
-        """Handle ``zero_grad`` of any module or optimizer, once `listen_to_zero_grad` has been called."""
-
-    def after_zero_grad(self) -> None:
-        """Handle its end."""
-
-    def note_new(self, optimizer: Optimizer) -> None:
-        """Handle any optimizer that gets a parameter group; it may be under construction."""
 
     def listen_to(self, optimizer: Any) -> Callable[[], None]:
         """Cover what the global hooks miss of `optimizer`, and return a function that undoes that."""
@@ -101,13 +96,13 @@ class StepListener:
 
     def stop(self) -> None:
         """Stop listening."""
-        _listeners.pop(self._number, None)
-        _breaking_graphs.discard(self._number)
+        self._finalizer()
 
 
 _serial_numbers = itertools.count()
 _listeners: WeakValueDictionary[int, StepListener] = WeakValueDictionary()
-_breaking_graphs: set[int] = set()
+_counting: set[int] = set()
+_global_hooks: list[RemovableHandle] = []
 _without_hooks: list[Any] = []  # wrappers whose step is running
 
 
@@ -120,7 +115,7 @@ def _begin_step(optimizer: Any, args: tuple[Any, ...], kwargs: dict[str, Any], i
         listener._has_stepped, listener.has_closure = True, callable(closure)
         listener.before_step(optimizer)
         listener._stepping = optimizer
-    watchers = [listener for listener in listeners if listener.watches_closures]
+    watchers = [listener for listener in listeners if listener.watches_closure(optimizer)]
     if not watchers or not callable(closure) or isinstance(closure, _UNWATCHED_CLOSURES):
         return args, kwargs
     closure = _WatchedClosure(closure, functools.partial(_end_closure, optimizer, watchers))
@@ -198,15 +193,28 @@ def _run_step_without_hooks(optimizer: Any, step: Callable[..., Any], *args: Any
 
 
 def _call_if_needed(hook: Callable[..., Any], *arguments: Any) -> Any:
-    return hook(*arguments) if _breaking_graphs or not torch.compiler.is_compiling() else None
+    return hook(*arguments) if _counting or not torch.compiler.is_compiling() else None
 
 
-@functools.cache
 def _install_hooks() -> None:
-    register_optimizer_step_pre_hook(functools.partial(_call_if_needed, _begin_step))
-    register_optimizer_step_post_hook(functools.partial(_call_if_needed, _end_step))
-    scaler_step, add_param_group = torch.amp.GradScaler.step, Optimizer.add_param_group
+    if not _global_hooks:
+        _global_hooks.append(register_optimizer_step_pre_hook(functools.partial(_call_if_needed, _begin_step)))
+        _global_hooks.append(register_optimizer_step_post_hook(functools.partial(_call_if_needed, _end_step)))
+    if _counting:
+        _scaler_patch.install()
 
+
+def _remove_listener(number: int) -> None:
+    _listeners.pop(number, None)
+    _counting.discard(number)
+    if not _counting:
+        _scaler_patch.restore()
+    if not list(_listeners.values()) and list_running_steps() == []:  # a running step iterates over the hooks
+        while _global_hooks:
+            _global_hooks.pop().remove()
+
+
+def _wrap_scaler_step(scaler_step: Callable[..., Any]) -> Callable[..., Any]:
     @functools.wraps(scaler_step)
     def step(self: torch.amp.GradScaler, optimizer: Optimizer, *args: Any, **kwargs: Any) -> Any:
         _expect_step()
@@ -214,42 +222,10 @@ def _install_hooks() -> None:
         _report_skipped_step(unwrap_optimizer(optimizer))
         return result
 
-    @functools.wraps(add_param_group)
-    def add_group(self: Optimizer, param_group: dict[str, Any]) -> None:
-        add_param_group(self, param_group)
-        for listener in list(_listeners.values()):
-            listener.note_new(self)
-
-    torch.amp.GradScaler.step = step  # type: ignore[method-assign]  # see the module's docstring
-    Optimizer.add_param_group = add_group  # type: ignore[method-assign]
+    return step
 
 
-@functools.cache
-def listen_to_zero_grad() -> None:
-    """From now on, notify the listeners of ``zero_grad``; in compiled code, only if one sees compiled steps."""
-
-    def wrap(method: Callable[..., None]) -> Callable[..., None]:
-        @functools.wraps(method)
-        def zero_grad(self: Any, *args: Any, **kwargs: Any) -> None:
-            if torch.compiler.is_compiling() and (not _breaking_graphs or needs_one_graph()):
-                method(self, *args, **kwargs)
-            else:
-                _run_zero_grad(method, self, *args, **kwargs)
-
-        return zero_grad
-
-    for kind in (Optimizer, torch.nn.Module):
-        kind.zero_grad = wrap(kind.zero_grad)  # type: ignore[method-assign]
-
-
-@eager
-def _run_zero_grad(method: Callable[..., None], owner: Any, /, *args: Any, **kwargs: Any) -> None:
-    listeners = list(_listeners.values())
-    for listener in listeners:
-        listener.before_zero_grad(owner)
-    method(owner, *args, **kwargs)
-    for listener in listeners:
-        listener.after_zero_grad()
+_scaler_patch = Patch(torch.amp.GradScaler, "step", _wrap_scaler_step)
 
 
 @eager
@@ -261,5 +237,6 @@ def _expect_step() -> None:
 @eager
 def _report_skipped_step(optimizer: Any) -> None:
     for listener in _find_listeners(optimizer, in_hook=False):
-        if not listener._has_stepped:
-            listener.note_skipped_step(optimizer)
+        if listener._number in _counting and not listener._has_stepped:
+            listener.before_step(optimizer)
+            listener.after_step(optimizer)

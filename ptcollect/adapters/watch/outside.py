@@ -26,21 +26,22 @@ class OutsideParameters(StepListener):
     def __init__(self, guard: Guard, model: Any, optimizers: Sequence[Any], group: Group | None) -> None:
         super().__init__()
         self._guard, self._model, self._group = guard, model, group
-        self._optimizers = weakref.WeakSet(optimizers)
         self._hooks: dict[int, Any] = {}
         self._seen: set[int] = set()
         self._trained: list[Tensor] = []
         """Those that have had their first gradient, until their step."""
+        self._group_counts: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()
         for optimizer in optimizers:
-            self.note_new(optimizer)
+            self._watch_groups(optimizer)
 
     def stop(self) -> None:
         super().stop()
         for hook in filter(None, self._hooks.values()):
             hook.remove()
 
-    def note_new(self, optimizer: Any) -> None:
-        if optimizer in self._optimizers:
+    def _watch_groups(self, optimizer: Any) -> None:
+        if self._group_counts.get(optimizer) != len(optimizer.param_groups):
+            self._group_counts[optimizer] = len(optimizer.param_groups)
             known, hook = collect_parameter_ids(self._model), partial(_report_gradient, weakref.ref(self))
             for param in list_parameters(optimizer):
                 # FSDP2 is found only through its modules, so a DTensor may be synchronized unseen.
@@ -48,9 +49,12 @@ class OutsideParameters(StepListener):
                     self._hooks[id(param)] = on_gradient(param, hook)
 
     def follows(self, optimizer: Any) -> bool:
-        return bool(self._trained) and optimizer in self._optimizers
+        return optimizer in self._group_counts
 
     def after_step(self, optimizer: Any) -> None:
+        self._watch_groups(optimizer)
+        if not self._trained:
+            return
         trained = {id(param) for param in self._trained} - collect_parameter_ids(self._model)
         trained.difference_update(compared_in(self._group))  # by sync_grads
         for i, group in enumerate(optimizer.param_groups):

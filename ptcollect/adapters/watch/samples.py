@@ -47,11 +47,11 @@ class Sample:
 
 
 class WeightMarks:
-    """Enough about `params` to notice an update. One through ``.data`` shows only in those that are `sampled`."""
+    """Enough about `params` to notice an update. One through ``.data`` shows only in the few that are sampled."""
 
-    def __init__(self, params: Mapping[str, Tensor], sampled: Iterable[Tensor]) -> None:
+    def __init__(self, params: Mapping[str, Tensor]) -> None:
         self._params, self._versions = dict(params), {name: tensor_version(param) for name, param in params.items()}
-        self._witnesses = choose_witnesses(sampled, _WITNESSES)
+        self._witnesses = choose_witnesses(params.values(), _WITNESSES)
         self._sample = Sample(self._witnesses) if self._witnesses else None
 
     def have_changed(self, names: Collection[str]) -> bool:

@@ -1,14 +1,15 @@
 """`StepState`: the state of a gradient pipeline, which keeps no trace of gradients that no optimizer step uses.
 
 A backward pass advances the state at once, because the next pass may add to its gradients. Those gradients are
-*pending* until an optimizer steps on them, and the state before them is kept that long. If they are cleared
-instead, their entries of the state are rolled back. Nothing is sent: all ranks see the same loop. A loop that writes
-gradients after it has cleared some, as PCGrad does, may be using copies of them; from then on nothing is rolled back.
+*pending* until an optimizer steps on them, and the state before them is kept that long. If the next pass finds them
+cleared and their weights unchanged, their entries of the state are rolled back. Nothing is sent: all ranks see the same
+loop. Only parameters of a known optimizer are rolled back: one that `attach` was given, or that has stepped.
+
+A rollback is checked. If the weights change outside a step on the pending gradients, or a step uses other values than
+those of the last pass, the loop may work with copies. Rolling back then stops for good.
 
 A step holds the old and the new residuals anyway, so keeping the old ones is free, except in a second pass and where
-residuals are updated in place. There, a large model gives them up in passes that the previous step used. If such a pass
-is discarded after all, its residuals are zeroed with a warning, and the old ones are kept from then on. A large model
-that discards from its first step loses nothing, and is told once of the memory that this takes.
+residuals are updated in place. There, a large model gives them up after its first step, until a pass is discarded.
 """
 
 from __future__ import annotations
@@ -21,11 +22,12 @@ from typing import Any
 from torch import Tensor
 from torch.utils.hooks import RemovableHandle, unserializable_hook
 
-from ptcollect.adapters.gradient_users import GradientUsers, select_held
-from ptcollect.adapters.watch.gradient_check import ClearedGradients
-from ptcollect.adapters.watch.optimizer_steps import StepListener, list_parameters, listen_to_zero_grad
+from ptcollect.adapters.watch.gradient_check import ClearingCheck, MixingCheck
+from ptcollect.adapters.watch.optimizer_steps import StepListener, list_parameters, select_held
+from ptcollect.adapters.watch.samples import WeightMarks
 from ptcollect.errors import warn_caller
 from ptcollect.foundation.compiling import eager
+from ptcollect.foundation.leaves.dtensors import is_dtensor
 from ptcollect.foundation.leaves.tree import Leaves
 from ptcollect.foundation.state.checkpoint import quiet
 from ptcollect.foundation.state.layout import State, merge_of, rename_leaves, restore_leaves
@@ -35,6 +37,9 @@ from ptcollect.stages.pipeline import Pipeline
 
 SMALL_MODEL = 1 << 23
 """Elements up to which the earlier state is always kept; their residuals take as much as the buckets in flight."""
+
+_OTHER_UPDATE = "the weights change without an optimizer step on the gradients in .grad"
+_OTHER_VALUES = "the loop clears gradients and then writes others, which may be made of them"
 
 
 def is_large(params: Iterable[Tensor]) -> bool:
@@ -49,30 +54,37 @@ class StepState(StepListener):
         self._is_active = pipeline.stateful
         if self._is_active:
             super().__init__()
-            listen_to_zero_grad()
         self._pipeline, self._meter = pipeline, meter
-        self.current: State = {}
-        """The state after the last pass, whatever has become of its gradients."""
         self.expects_discards = False
         """Whether the earlier state is kept even where that takes memory."""
-        self.users = GradientUsers()
-        self._pending: Leaves = {}
-        self._earlier: State = {}
+        self._optimizers: weakref.WeakSet[Any] = weakref.WeakSet()
+        self._stepped: weakref.WeakSet[Any] = weakref.WeakSet()  # also those of other models
+        self._rolls_back = True
+        self._bypassed: set[int] = set()
+        """The parameters that have changed after their gradients were cleared, until the user is told."""
         self._is_whole = True
         """Whether no step has used any gradient since `_earlier`, which is complete then."""
         self._is_lost = self._is_joining = self._is_large = False
-        self._has_discarded = self._has_warned = False
+        self._has_seen_step = self._has_judged_pass = self._has_discarded = False
+        self._warned: set[str] = set()
         self._skipped = 0  # the meter's count at `_earlier`
-        self._passes = self._usual_passes = 0
         self._checked_task = -1
-        self._cleared = ClearedGradients()
-        self._uses_copies = False
         self._hooks: dict[int, tuple[Tensor, RemovableHandle]] = {}
+        self.reset({})
 
     def reset(self, state: State) -> None:
         """Continue from `state`, with no pending gradients."""
-        self.current, self._pending, self._earlier = state, {}, {}
-        self._cleared = ClearedGradients()
+        self.current = state
+        """The state after the last pass, whatever has become of its gradients."""
+        self._earlier: State = {}
+        self._pending: Leaves = {}
+        self._rolled_back: Leaves = {}
+        """The parameters whose gradients have been discarded since their last step."""
+        self._weights, self._clearing, self._mixing = WeightMarks({}), ClearingCheck({}), MixingCheck({})
+
+    def add_optimizers(self, optimizers: Iterable[Any]) -> None:
+        """Record `optimizers` before their first step."""
+        self._optimizers.update(optimizers)
 
     def stop(self) -> None:
         if self._pipeline.stateful:
@@ -88,29 +100,52 @@ class StepState(StepListener):
         """Return the state without the gradients that have been discarded."""
         if not self._pending or graph_task() != -1:
             return self.current
-        return self._roll_back(self.users.select_unused(self.users.find_cleared(self._pending)))
+        return self._roll_back(self._select_unused(self._find_cleared()))
 
     def read_for_checkpoint(self) -> State:
         """Return the state without any pending gradients, since a checkpoint holds no gradients."""
-        if self.users.have_stepped and not self._is_lost:
-            return self._roll_back(self.users.select_unused(self._pending))
+        if self._has_seen_step and not self._is_lost:
+            return self._roll_back(self._select_unused(self._pending))
         return self.read()
+
+    def _list_held(self) -> list[list[str]]:
+        """Return the pending parameters of each known optimizer. Nothing tells what the others' gradients are for."""
+        return [select_held(optimizer, self._pending) for optimizer in self._optimizers]
+
+    def _find_cleared(self) -> set[str]:
+        return self._clearing.find_cleared(self._pending, self._list_held())
+
+    def _select_unused(self, names: Iterable[str]) -> set[str]:
+        held = set[str]().union(*self._list_held())
+        return held.intersection(names) if self._rolls_back and not self._may_be_used(held) else set()
+
+    def _may_be_used(self, names: Collection[str]) -> bool:
+        return not self._has_skipped and self._weights.have_changed(names)
+
+    @property
+    def _has_skipped(self) -> bool:
+        """Whether the pending gradients hold NaN, so that nothing can use them. That is routine under a GradScaler."""
+        return self._meter.skipped > self._skipped
 
     # Backward passes.
 
     @eager
     def check_gradients(self) -> None:
         """Roll back the pending gradients that have been cleared; call it before a pass adds to them."""
-        if self._cleared.empty and graph_task() != -1 and self._cleared.were_restored():
-            self._stop_rolling_back()
-        if not self._pending or ((task := graph_task()) == self._checked_task != -1):
+        if not self._pending or (task := graph_task()) == self._checked_task != -1:
             return
         self._checked_task = task
-        if cleared := self.users.find_cleared(self._pending):
-            self._discard(self.users.select_unused(cleared))
-            self.users.note_clearing(cleared)
+        self._check_mixing(self._rolled_back.values())
+        self._mixing = MixingCheck({})  # this pass adds to the gradients
+        held, cleared = set[str]().union(*self._list_held()), self._find_cleared()
+        if self._may_be_used(held):
+            self._bypassed.update(id(self._pending[name]) for name in cleared & held)
+            self._stop_rolling_back(_OTHER_UPDATE, warns=self._has_discarded)
+        elif cleared & held and not (self._rolls_back or self._has_skipped):
+            self._stop_rolling_back(_OTHER_UPDATE)
+        elif cleared:
+            self._discard(cleared & held if self._rolls_back else ())
             self._release(cleared)
-            self._is_active = self.users.may_exist
 
     def begin_pass(self, *, is_in_place: bool = False, is_joining: bool = False) -> bool:
         """Prepare for a call on `current`, and return whether that state must not be overwritten.
@@ -121,44 +156,39 @@ class StepState(StepListener):
         """
         if self._pending:
             self.check_gradients()
-        if not self._is_active:
+        if not self._pending:
+            self._skipped = self._meter.skipped
+        if not (self._is_active and self._rolls_back and self._optimizers):
             return False
-        self._passes += 1
         self._is_joining, keeps_current = is_joining, not (self._pending and self._is_whole)
         if not self._pending:
             self._earlier, self._is_whole, self._is_lost = self.current, True, False
-            self._skipped = self._meter.skipped
         elif not self._is_whole:
             self._earlier = restore_leaves(self.current, self._earlier, self._pending)
-        takes_memory = is_in_place or self._pending or self.users.may_be_unseen
-        is_usual = self._passes <= self._usual_passes and not self.expects_discards
-        if self._is_lost or (takes_memory and is_usual and self._is_large):
+        takes_memory = self._is_large and (is_in_place or bool(self._pending))
+        if self._is_lost or (takes_memory and self._has_seen_step and not self.expects_discards):
             self._earlier, self._is_lost = {"step": self._earlier["step"]}, True
-        elif self._has_discarded and self._is_large and (is_in_place or self._pending):
-            self._warn_of_memory()
-        return keeps_current and not self._is_lost
-
-    def _warn_of_memory(self) -> None:
-        if not self._has_warned and self._pipeline.state_names:
-            self._has_warned = True
-            warn_caller(
-                f"{self._pipeline!r}: gradients have been discarded, so a second copy of the state is kept until "
-                "each optimizer step. The results are exact; to save that memory and the traffic, run the discarded "
-                "backward passes under no_sync()",
-                RuntimeWarning,
+        elif takes_memory and self._has_discarded:
+            self._warn(
+                "memory",
+                "gradients have been discarded, so a second copy of the state is kept until each optimizer step. The "
+                "results are exact; to save that memory and the traffic, run the discarded backward passes under "
+                "no_sync()",
             )
+        return keeps_current and not self._is_lost
 
     def end_pass(self, list_params: Callable[[], Leaves]) -> None:
         """Track the gradients of `list_params`, after they have been written and `current` has been set."""
         if not self._is_active:
             return
-        params = list_params()
+        params, self._has_judged_pass = list_params(), False
         if not self._hooks.keys() >= set(map(id, params.values())):
             self._watch_parameters(params.values())
-        self._pending |= params
-        self.users.note_pass(self._pending)
-        if self._cleared.params:
-            self._cleared.note_gradients()
+        if self._earlier or (self._optimizers and not self._rolls_back):
+            self._pending |= params
+            self._weights, self._clearing = WeightMarks(self._pending), ClearingCheck(self._pending)
+            if self._rolled_back:
+                self._mixing = MixingCheck(self._rolled_back)
 
     def _watch_parameters(self, params: Iterable[Tensor]) -> None:
         hook = unserializable_hook(partial(_report_gradient, weakref.ref(self)))  # type: ignore[no-untyped-call]
@@ -170,47 +200,48 @@ class StepState(StepListener):
     # Optimizer steps.
 
     def follows(self, optimizer: Any) -> bool:
-        return True
+        # The first pass that shows an optimizer's parameters may run inside its first step.
+        return self._is_active and (optimizer not in self._stepped or self._is_trained_by(optimizer))
+
+    def _is_trained_by(self, optimizer: Any) -> bool:
+        return optimizer in self._optimizers or not self._hooks.keys().isdisjoint(map(id, list_parameters(optimizer)))
 
     def before_step(self, optimizer: Any) -> None:
-        self._check_mixing(optimizer)
-        if held := select_held(optimizer, self._pending):
-            cleared = [name for name in held if self._pending[name].grad is None]
-            self._discard(cleared)
-            if not self.has_closure:
-                self._note_step(optimizer, held)
-            elif cleared:  # the others stay pending, because the closure may clear them
-                self._release(cleared)
+        self._has_judged_pass = False
+        if not self._is_trained_by(optimizer):
+            return
+        self._optimizers.add(optimizer)
+        if self._bypassed and not self._bypassed.isdisjoint(map(id, list_parameters(optimizer))):
+            self._stop_rolling_back(_OTHER_UPDATE)
+        if not self.has_closure:  # a closure may still clear the gradients
+            self.after_closure(optimizer)
 
-    @property
-    def watches_closures(self) -> bool:
-        return self._is_active
+    def watches_closure(self, optimizer: Any) -> bool:
+        return self._is_active and optimizer in self._optimizers
 
     def after_closure(self, optimizer: Any) -> None:
-        self._check_mixing(optimizer)
+        if not self._is_active:
+            return
+        self._has_seen_step = self._has_judged_pass = True
+        names = select_held(optimizer, self._rolled_back)
+        self._check_mixing([self._rolled_back.pop(name) for name in names])
+        # Cleared gradients stay pending: the next pass sees whether the step has changed their weights all the same.
+        # Looking for zeros can stall a device, and matters only after a rollback.
+        cleared = self._find_cleared() if names else ()
+        held = select_held(optimizer, self._pending)
+        self._release([name for name in held if self._pending[name].grad is not None and name not in cleared])
 
     def after_step(self, optimizer: Any) -> None:
-        self._cleared.note_step(optimizer)
-        if held := select_held(optimizer, self._pending):  # a closure has run backward
-            self._note_step(optimizer, held)
-        elif not self._is_active and not self._hooks.keys().isdisjoint(map(id, list_parameters(optimizer))):
-            self._is_active = not self._uses_copies  # an optimizer has been built since the search
-            self._note_step(optimizer, ())
-
-    def after_zero_grad(self) -> None:
-        if self._pending:
-            self.check_gradients()  # now, so that the next forward pass has the memory
-
-    def note_skipped_step(self, optimizer: Any) -> None:
-        pass  # its gradients are discarded like any others
-
-    def _note_step(self, optimizer: Any, names: Collection[str]) -> None:
-        self.users.note_step(optimizer)
-        self._release(names)
+        self._stepped.add(optimizer)
+        if not self._has_judged_pass and self._is_trained_by(optimizer):  # no closure has reported the last pass
+            self._optimizers.add(optimizer)
+            self._has_seen_step = True
+            self._release(select_held(optimizer, self._pending))
 
     def _release(self, names: Collection[str]) -> None:
         """Stop tracking the gradients `names`."""
-        self._usual_passes, self._passes = self._passes or self._usual_passes, 0
+        if not names:
+            return
         for name in names:
             del self._pending[name]
         self._earlier = rename_leaves(self._earlier, dict.fromkeys(names)) if self._pending else {}
@@ -222,37 +253,50 @@ class StepState(StepListener):
         if not names:
             return
         self.current = self._roll_back(names)
-        if self._meter.skipped > self._skipped:  # routine under a GradScaler, and NaN enters no state
+        if self._has_skipped:  # NaN enters no state
             return
-        self._cleared.note_discard({name: self._pending[name] for name in names}, is_between_passes=graph_task() == -1)
+        self._rolled_back |= {name: self._pending[name] for name in names}
         self.expects_discards = self._has_discarded = True
-        if self._is_lost and self._pipeline.state_names:
-            self._has_warned = True
-            warn_caller(
-                f"{self._pipeline!r}: gradients were discarded without an optimizer step, for the first time. To save "
-                "memory, the state before them had not been kept, so their residuals restart from zero; it is kept "
-                "from now on. A backward pass under no_sync() never enters the state",
-                RuntimeWarning,
+        if self._is_lost:
+            self._warn(
+                "memory",
+                "gradients were discarded without an optimizer step, for the first time. To save memory, the state "
+                "before them had not been kept, so their residuals restart from zero; it is kept from now on. A "
+                "backward pass under no_sync() never enters the state",
             )
 
-    def _check_mixing(self, optimizer: Any) -> None:
-        if self._cleared.params and self._cleared.were_mixed(optimizer):
-            self._stop_rolling_back()
+    def _check_mixing(self, params: Iterable[Tensor]) -> None:
+        if (param := self._mixing.find_mixed(params)) is None:
+            return
+        if is_dtensor(param) and not self._mixing.was_replaced(param):  # other shards may show nothing
+            self._warn(
+                "stop",
+                f"{_OTHER_VALUES}, and the cleared ones are missing from the state. Write the result as "
+                "param.grad = value, and not in place; then every backward pass stays in the state",
+            )
+        else:
+            self._stop_rolling_back(_OTHER_VALUES)
 
-    def _stop_rolling_back(self) -> None:
+    def _stop_rolling_back(self, reason: str, *, warns: bool = True) -> None:
+        """Keep all passes in the state. Until the user has been told, the loop is still watched for discards."""
         self.reset(self.current)
-        self._is_active, self._uses_copies = False, True
-        if self._pipeline.state_names:
-            warn_caller(
-                f"{self._pipeline!r}: the loop clears gradients and then writes others, which may be made of them, so "
-                "from now on every synchronized backward pass stays in the state. Run those whose gradients are not "
-                "used under no_sync()",
-                RuntimeWarning,
+        self._rolls_back = False
+        if warns:
+            self._is_active = False
+            self._warn(
+                "stop",
+                f"{reason}, so from now on every synchronized backward pass stays in the state. Run those whose "
+                "gradients are not used under no_sync()",
             )
+
+    def _warn(self, kind: str, message: str) -> None:
+        if kind not in self._warned and self._pipeline.state_names:
+            self._warned.add(kind)
+            warn_caller(f"{self._pipeline!r}: {message}", RuntimeWarning)
 
     def _roll_back(self, names: Collection[str]) -> State:
         """Return the current state with the entries that `names` had before their gradients."""
-        state, keepers, has_skipped = self.current, self._pipeline.by_state_key, self._meter.skipped > self._skipped
+        state, keepers, has_skipped = self.current, self._pipeline.by_state_key, self._has_skipped
         if not names or (self._is_lost and has_skipped):
             return state
         earlier = quiet(state, keepers) | self._earlier if self._is_lost else self._earlier
@@ -265,5 +309,5 @@ class StepState(StepListener):
 
 
 def _report_gradient(reference: weakref.ref[StepState], _: Tensor) -> None:
-    if (state := reference()) is not None and (state._pending or state._cleared.empty):  # for each parameter and pass
+    if (state := reference()) is not None and state._pending:  # for each parameter and pass
         state.check_gradients()

@@ -6,6 +6,7 @@ import atexit
 import functools
 import os
 import sys
+from collections.abc import Callable
 from contextlib import ExitStack
 from typing import Any
 
@@ -22,21 +23,26 @@ _runs: list[LocalSteps] = []
 
 
 class LocalSteps:
-    """Counts the steps of `pipeline` since the ranks of `group` last had the same weights."""
+    """Counts the steps of `pipeline` since the ranks of `group` last had the same weights.
 
-    def __init__(self, owner: str, pipeline: Pipeline, group: Group | None) -> None:
-        self._owner, self._pipeline = owner, pipeline
+    It calls `announce_end` if the run ends between two rounds, unless an exception ends it.
+    """
+
+    def __init__(self, owner: str, pipeline: Pipeline, group: Group | None, announce_end: Callable[[], None]) -> None:
+        self._owner, self._pipeline, self._announce_end = owner, pipeline, announce_end
         dims = members_of(group)
         self._groups: list[Any] = [dim.group for dim in dims if type(dim) is Members]
         self._process = os.getpid()  # a forked child ends too
-        self._steps = self._averaged_at = self._reported_at = 0
+        self._steps = self._averaged_at = self._reported_at = self._postponed = 0
         if any(dim.size > 1 for dim in dims):
-            _watch_ends()
+            _watch_exit()
             _runs.append(self)
+            if self._groups:
+                call_after_destruction(_end_runs_without_group)
 
-    def note_step(self, steps: int) -> None:
-        """Record that the pipeline has taken `steps` steps."""
-        self._steps = steps
+    def note_step(self, steps: int, postponed: int = 0) -> None:
+        """Record that the pipeline has taken `steps` steps, and that `postponed` more wait for a round."""
+        self._steps, self._postponed = steps, postponed
 
     def note_average(self) -> None:
         """Record that the ranks have the same weights."""
@@ -46,14 +52,9 @@ class LocalSteps:
         """Record that the average of the present weights has been saved, so that the run may end here."""
         self._reported_at = self._steps
 
-    def rewind(self, steps: int) -> None:
-        """Record that the count has been set back to `steps`."""
-        self._steps = steps
-        self._averaged_at, self._reported_at = min(self._averaged_at, steps), min(self._reported_at, steps)
-
     def restart(self, steps: int) -> None:
         """Continue from a checkpoint after `steps` steps. The run that saved it has given its own warning."""
-        self._steps, self._averaged_at, self._reported_at = steps, 0, steps
+        self._steps, self._averaged_at, self._reported_at, self._postponed = steps, 0, steps, 0
 
     def count_unaveraged(self) -> int:
         """Return how many of the last steps have left the ranks with different weights."""
@@ -64,9 +65,12 @@ class LocalSteps:
         if self not in _runs:
             return
         _runs.remove(self)
-        self._groups = []
-        count = self.count_unaveraged()
-        if count and self._steps != self._reported_at and os.getpid() == self._process and not _is_failing():
+        announce_end, self._announce_end, self._groups = self._announce_end, lambda: None, []
+        count = self.count_unaveraged() or self._postponed
+        if not count or os.getpid() != self._process or _is_failing():
+            return
+        announce_end()
+        if self._steps != self._reported_at:
             never = ", and no round has run" if count == self._steps < self._pipeline.period else ""
             warn_caller(
                 f"{self._owner}: {how} with {count} local step{'s' * (count > 1)} that the ranks have not averaged"
@@ -82,8 +86,7 @@ def _is_failing() -> bool:
 
 
 @functools.cache
-def _watch_ends() -> None:
-    call_after_destruction(_end_runs_without_group)
+def _watch_exit() -> None:
     atexit.register(_end_all_runs)
 
 

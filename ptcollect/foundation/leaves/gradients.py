@@ -50,11 +50,6 @@ def are_zero(grads: Iterable[Tensor | None]) -> bool:
     return not any(_read_values(grad).any() for grad in grads if grad is not None)
 
 
-def are_finite(grads: Iterable[Tensor | None]) -> bool:
-    """Return whether this rank's parts of all `grads` are finite or None."""
-    return all(_read_values(grad).isfinite().all() for grad in grads if grad is not None)
-
-
 def _read_values(grad: Tensor) -> Tensor:
     return get_sparse_parts(grad)[1] if grad.is_sparse else local(grad).detach()
 

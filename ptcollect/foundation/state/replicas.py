@@ -18,9 +18,9 @@ from typing import Any, NamedTuple
 from torch import Tensor
 
 from ptcollect.foundation.state.checkpoint import is_from_first_rank, pack_slots, read_slot, warn_of_first_rank
-from ptcollect.foundation.state.formats import is_checkpoint, open_checkpoint, read_common
+from ptcollect.foundation.state.formats import open_checkpoint, read_common
 from ptcollect.foundation.state.layout import State
-from ptcollect.foundation.state.slots import Slot, list_filled
+from ptcollect.foundation.state.slots import Slot, list_filled, name_slot
 
 LONG_AGO = -(1 << 30)
 """In ``"last_trained"``: the parameter has been trained, and has gone through a round since."""
@@ -65,11 +65,14 @@ def read_replicas(checkpoint: State, slot: Slot, shard: str) -> Replicas:
     return Replicas(saved["step"], saved["ranks"], list(map(read, own)), {} if own or other is None else read(other))
 
 
-def list_steps(checkpoint: State) -> set[int]:
-    """Return the steps at which the parts of a handle's unsharded `checkpoint` were saved."""
-    parts = [part for part in checkpoint.values() if isinstance(part, dict) and is_checkpoint(part)]
-    headers = [slot[1] for part in parts for slot in part.values() if isinstance(slot, (tuple, list)) and slot[1:]]
-    return {each["step"] for each in (*parts, *headers) if "step" in each}
+def list_steps(checkpoint: State, slot: Slot, shard: str) -> list[int]:
+    """Return the steps that a handle's `checkpoint` records, that of `slot` first. A skipped step makes them differ.
+
+    torch.distributed.checkpoint takes each entry that the ranks share from any one of them.
+    """
+    parts = [open_checkpoint(checkpoint[key], shard) for key in ("replicas", "pipeline") if checkpoint.get(key)]
+    slots: list[Any] = [parts[0].get(name_slot(rank)) or () for rank in (slot.rank, *range(parts[0]["ranks"]))]
+    return [*(each[1]["step"] for each in slots if each[1:]), *(part["step"] for part in parts if "step" in part)]
 
 
 def replace_steps(checkpoint: Any, step: int) -> Any:

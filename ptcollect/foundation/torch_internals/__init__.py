@@ -115,6 +115,11 @@ def reconnect_gradient_hooks(param: Tensor) -> None:
     param._post_accumulate_grad_hooks = param._post_accumulate_grad_hooks
 
 
+def is_held_by_torch(tensor: Tensor) -> bool:
+    """Return whether anything but its Python object refers to `tensor`, as the ``grad`` of a parameter does."""
+    return tensor._use_count() > 1  # type: ignore[attr-defined, no-any-return]
+
+
 def tensor_version(tensor: Tensor) -> int:
     """Return the number of in-place writes to `tensor` and to the views that share its base."""
     return tensor._version
@@ -244,27 +249,16 @@ def exists(group: dist.ProcessGroup) -> bool:
 
 def count_collectives(ranks: frozenset[int]) -> int:
     """Return how many collectives this rank has issued on the groups of torch.distributed that include `ranks`."""
-    return sum(filter(None, _count_collectives_by_group(ranks)))
-
-
-def can_count_collectives(ranks: frozenset[int]) -> bool:
-    """Return whether `count_collectives` sees all collectives; not every backend counts them."""
-    return None not in _count_collectives_by_group(ranks)
-
-
-def _count_collectives_by_group(ranks: frozenset[int]) -> list[int | None]:
-    counts: list[int | None] = []
+    count = 0
     world: Any = dist.distributed_c10d._world
     for group, members in list(world.pg_group_ranks.items()):
         is_fake = group in world.pg_map and world.pg_map[group][0] == "fake"  # it sends nothing
         if not is_fake and len(members) >= len(ranks) and members.keys() >= ranks:
-            count = None
             with suppress(AttributeError, RuntimeError):
                 # The group itself counts only on its default backend, and may have none.
                 backends = set(map(group._get_backend, group._device_types)) or {group}
-                count = sum([backend._get_sequence_number_for_group() for backend in backends])
-            counts.append(count)
-    return counts
+                count += sum([backend._get_sequence_number_for_group() for backend in backends])
+    return count
 
 
 # DTensor ------------------------------------------------------------------------------------------------------------

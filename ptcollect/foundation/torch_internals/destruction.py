@@ -8,25 +8,32 @@ from typing import Any
 
 from torch.distributed import distributed_c10d
 
-_listeners: list[Callable[[], None]] = []
+from ptcollect.foundation.torch_internals.methods import Patch
+
+_listeners: dict[Callable[[], None], None] = {}
 
 
-@functools.cache
 def call_after_destruction(listener: Callable[[], None]) -> None:
-    """From now on, call `listener` whenever torch has destroyed or aborted a process group."""
-    _wrap_destruction()
-    _listeners.append(listener)
-
-
-@functools.cache
-def _wrap_destruction() -> None:
-    # Programs import destroy_process_group by name, but it looks these up at each call.
-    for name in ("_unregister_all_process_groups", "_unregister_process_group"):
-        if hasattr(distributed_c10d, name):
-            setattr(distributed_c10d, name, functools.partial(_unregister_groups, getattr(distributed_c10d, name)))
+    """Call `listener` whenever torch has destroyed or aborted a process group, up to and including the default one."""
+    _listeners[listener] = None
+    for patch in _PATCHES:
+        patch.install()
 
 
 def _unregister_groups(unregister: Callable[..., None], *args: Any) -> None:
     unregister(*args)
-    for listener in _listeners:
+    listeners = list(_listeners)
+    if not distributed_c10d.is_initialized():
+        _listeners.clear()
+        for patch in _PATCHES:
+            patch.restore()
+    for listener in listeners:
         listener()
+
+
+# Programs import destroy_process_group by name, but it looks these up at each call.
+_PATCHES = [
+    Patch(distributed_c10d, name, functools.partial(functools.partial, _unregister_groups))
+    for name in ("_unregister_all_process_groups", "_unregister_process_group")
+    if hasattr(distributed_c10d, name)
+]

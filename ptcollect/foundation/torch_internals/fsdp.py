@@ -115,11 +115,6 @@ class FSDPUnit:
         """Return this rank's shards of all of them, which an optimizer holds."""
         return [param.sharded_param for param in self._param_group.fsdp_params]
 
-    def list_gathered(self, ids: set[int]) -> list[Tensor]:
-        """Return the tensors that forward passes use in place of the shards `ids`; their memory may be freed."""
-        params = [param for param in self._param_group.fsdp_params if id(param.sharded_param) in ids]
-        return [param._unsharded_param for param in params if hasattr(param, "_unsharded_param")]
-
     def parameters_being_reduced(self) -> list[ShardedParameter]:
         """Return those in the running reduce-scatter. FSDP leaves out unused ones, and passes only a flat tensor."""
         return [self._describe(param) for param in _read_reduction("fsdp_params")]

@@ -1,4 +1,4 @@
-"""Wrapping a method of one object, where a library has no hook."""
+"""Wrapping a method or a function where a library has no hook, and restoring it."""
 
 from __future__ import annotations
 
@@ -6,6 +6,28 @@ import functools
 from collections.abc import Callable
 from types import MethodType
 from typing import Any
+
+
+class Patch:
+    """Replaces the function `name` of a class or module with ``wrap(function)``, for the whole process."""
+
+    def __init__(self, owner: Any, name: str, wrap: Callable[[Any], Any]) -> None:
+        self._owner, self._name, self._wrap = owner, name, wrap
+        self._original: Any = None
+        self._wrapper: Any = None
+
+    def install(self) -> None:
+        """Replace the function, unless that has been done."""
+        if self._wrapper is None:
+            self._original = getattr(self._owner, self._name)
+            self._wrapper = self._wrap(self._original)
+            setattr(self._owner, self._name, self._wrapper)
+
+    def restore(self) -> None:
+        """Put the function back, unless another library has wrapped it meanwhile."""
+        if self._wrapper is not None and getattr(self._owner, self._name) is self._wrapper:
+            setattr(self._owner, self._name, self._original)
+            self._original = self._wrapper = None
 
 
 def wrap_method(owner: Any, name: str, around: Callable[..., Any]) -> Callable[[], None]:

@@ -2,18 +2,42 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+import secrets
+from collections.abc import Callable, Mapping, Sequence
+
+from torch.distributed.distributed_c10d import PrefixStore
 
 from ptcollect.foundation.options import Group
-from ptcollect.interpreters.runtime.engine import send_control
+from ptcollect.interpreters.runtime.engine import open_gate, send_control
+from ptcollect.interpreters.runtime.gate import Gate
+from ptcollect.interpreters.runtime.notices import Progress
+from ptcollect.interpreters.runtime.process_groups import BareGloo, members_of
 from ptcollect.interpreters.step.control import Control
-from ptcollect.stages.comm.context import Context
+from ptcollect.stages.comm.context import Axis, Context
 from ptcollect.stages.comm.control import for_control, gather_numbers
 
 
 def find_flags(caller: str, flags: Mapping[str, bool], group: Group | None) -> list[str]:
     """Return the `flags` that any rank of `group` has set."""
     return send_control(Control(caller, flags), {"group": group}).flags
+
+
+def create_gate(
+    group: Group | None, replica_groups: Sequence[Group], read_progress: Callable[[], Progress | None]
+) -> Gate | None:
+    """Return a gate for the ranks of `group`, and for all that share a replica with one of them. All must call this.
+
+    Returns None if there is only one replica, or if the ranks have no store in common.
+    """
+    dims = members_of(group)
+    if all(members.size == 1 for members in dims) or isinstance(dims[0], BareGloo):
+        return None
+    tokens = [own := secrets.randbits(52)]  # a control message holds float64
+    for each in (*replica_groups, group):
+        tokens = sorted({token for row in gather_counts("attach", tokens, each) for token in row})
+    store = dims[0].store if len(dims) == 1 and not replica_groups else members_of(None)[0].store
+    place = Axis(tokens.index(own), len(tokens))
+    return open_gate(group, PrefixStore(f"ptcollect/gate/{tokens[0]}", store), place, read_progress)
 
 
 def gather_counts(caller: str, counts: Sequence[int], group: Group | None) -> list[tuple[int, ...]]:

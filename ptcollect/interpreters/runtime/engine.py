@@ -9,16 +9,16 @@ from __future__ import annotations
 import atexit
 import ctypes
 import gc
-import os
 import threading
 from collections.abc import Callable, Iterable, Mapping
 from concurrent.futures import Future
-from functools import partial
+from functools import cache, partial
 from typing import Any
 from weakref import WeakValueDictionary
 
 import torch
 from torch import Tensor
+from torch.distributed.distributed_c10d import Store
 
 from ptcollect.foundation.compiling import eager
 from ptcollect.foundation.options import Group, Options, Peers
@@ -26,11 +26,15 @@ from ptcollect.foundation.pending import Pending
 from ptcollect.foundation.state.layout import State
 from ptcollect.foundation.torch_internals.destruction import call_after_destruction
 from ptcollect.interpreters.runtime.communicator import Communicator
-from ptcollect.interpreters.runtime.process_groups import members_of
+from ptcollect.interpreters.runtime.forks import call_in_forked_child
+from ptcollect.interpreters.runtime.gate import Gate
+from ptcollect.interpreters.runtime.notices import Progress
+from ptcollect.interpreters.runtime.process_groups import Members, members_of
 from ptcollect.interpreters.step.arrivals import Arrivals, refuse_to_wait
 from ptcollect.interpreters.step.control import Control, Reply
 from ptcollect.interpreters.step.loss_scale import read_options
 from ptcollect.kernels.pool import release_idle_blocks
+from ptcollect.stages.comm.context import Axis
 from ptcollect.stages.pipeline import Pipeline
 
 
@@ -98,6 +102,7 @@ class _Communicators:
         self.of_groups: dict[Any, Communicator] = {}
         self.alone = Communicator([])  # for pipelines that send nothing, and so need no group
         self.lock = threading.RLock()
+        self.has_had_groups = False
 
 
 _here = _Communicators()
@@ -113,10 +118,9 @@ def follow_steps(group: Group | None, count_steps: Callable[[], int | None]) -> 
     _communicator_of(group).stalls.count_steps = count_steps
 
 
-def count_calls(ranks: frozenset[int]) -> int:
-    """Return how many calls this process has started on groups that include the global `ranks`."""
-    communicators = list(_here.of_groups.values())
-    return sum(each.calls for each in communicators if any(map(ranks.issubset, each.endpoint.ranks.values())))
+def open_gate(group: Group | None, store: Store, place: Axis, read_progress: Callable[[], Progress | None]) -> Gate:
+    """Return this rank's `place` at a gate in `store`, before the calls on `group`. It ends with the group."""
+    return Gate(store, place, _communicator_of(group), lambda: list(_here.of_groups.values()), read_progress)
 
 
 def describe_transport(group: Group | None) -> str:
@@ -131,8 +135,10 @@ def release_prefetched(meter: object) -> None:
 
 
 def _communicator(pipeline: Pipeline, options: Options) -> Communicator:
-    alone = not pipeline.needs_group and options.weight is None
-    return _here.alone if alone else _communicator_of(options.group)
+    if pipeline.needs_group or options.weight is not None:
+        return _communicator_of(options.group)
+    _watch_process()
+    return _here.alone
 
 
 def _communicator_of(group: Group | None) -> Communicator:
@@ -140,7 +146,10 @@ def _communicator_of(group: Group | None) -> Communicator:
     key = tuple((members.axis, members.group) for members in dims)
     with _here.lock:
         if key not in _here.of_groups:
-            call_after_destruction(_end_those_of_destroyed_groups)
+            _watch_process()
+            _here.has_had_groups = True
+            if any(type(members) is Members for members in dims):
+                call_after_destruction(_end_those_of_destroyed_groups)
             _end_those_of_destroyed_groups()  # torchft replaces its groups without telling torch
             if isinstance(group, Peers):
                 leave(group.me)
@@ -167,7 +176,12 @@ def leave(me: str) -> None:
                 communicator.end("it has left these peers")
 
 
-@atexit.register
+@cache
+def _watch_process() -> None:
+    atexit.register(_end_all)
+    call_in_forked_child(_begin_anew)
+
+
 def _end_all() -> None:
     """End while the interpreter is whole: gloo aborts a process that ends before its threads."""
     for communicator in [*_here.of_groups.values(), _here.alone]:
@@ -179,10 +193,7 @@ def _begin_anew() -> None:
 
     To close them would close the parent's, and to free them would wait for those threads for ever.
     """
-    ctypes.pythonapi.Py_IncRef(ctypes.py_object(_here.of_groups))  # nothing frees them now, nor the interpreter's end
-    gc.freeze()  # nor those that were garbage already, torch's own among them
+    if _here.has_had_groups:
+        ctypes.pythonapi.Py_IncRef(ctypes.py_object(_here.of_groups))  # nothing frees them, nor the interpreter's end
+        gc.freeze()  # nor those that were garbage already, torch's own among them
     _here.begin()
-
-
-if hasattr(os, "register_at_fork"):  # not on Windows, which cannot fork
-    os.register_at_fork(after_in_child=_begin_anew)

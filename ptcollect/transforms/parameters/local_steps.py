@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
+
 from ptcollect.foundation.state.formats import is_consolidated, read_step
 from ptcollect.foundation.state.layout import State
 from ptcollect.stages.pipeline import Pipeline
@@ -21,9 +23,29 @@ def skip_idle_step(pipeline: Pipeline, state: State | None) -> State | None:
     return {**state, "step": step + 1}
 
 
+def sends_in_background(pipeline: Pipeline, step: int) -> bool:
+    """Return whether `step` sends a fragment that a later step applies."""
+    schedules = _list_schedules(pipeline) if pipeline.prefetches else ()
+    return any(schedule.find_sent_fragment(step) is not None for schedule in schedules)
+
+
+def find_send_step(pipeline: Pipeline, step: int) -> int:
+    """Return the step that has sent the fragment which `step` applies, if it applies one."""
+    return step - _find_delay(pipeline)
+
+
+def are_in_one_round(pipeline: Pipeline, steps: Collection[int]) -> bool:
+    """Return whether the counts `steps` are at most a round apart, as skipped steps can leave them."""
+    return max(steps) - min(steps) < max(pipeline.period, 2)
+
+
 def count_steps_to_sync(pipeline: Pipeline) -> int:
     """Return within how many steps a local update has gone through a round, including its own step."""
-    return pipeline.period + max((schedule.delay for schedule in _list_schedules(pipeline)), default=0)
+    return pipeline.period + _find_delay(pipeline)
+
+
+def _find_delay(pipeline: Pipeline) -> int:
+    return max((schedule.delay for schedule in _list_schedules(pipeline)), default=0)
 
 
 def _list_schedules(pipeline: Pipeline) -> list[Schedule]:

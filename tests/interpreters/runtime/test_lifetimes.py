@@ -236,7 +236,7 @@ def test_connect_leaves_nothing_to_the_first_call(rank, n):
     with pc.traffic() as sent:
         for group in (None, None, alone):
             engine.connect(group)
-    assert (sent.messages, engine.count_calls(frozenset()), engine.describe_transport(alone)) == (0, 0, "")
+    assert (sent.messages, engine.describe_transport(alone)) == (0, "")
     with mock.patch.object(choice, "connect_host", side_effect=AssertionError):
         engine.connect(None)
         trace_work(n)

@@ -12,6 +12,7 @@ import torch.distributed as dist
 
 import ptcollect as pc
 from tests.support import ranks
+from tests.support.gates import hasten_notices
 from tests.support.lifecycles.mesh_subjects import (
     GPipeSubject,
     HybridGPipeSubject,
@@ -62,7 +63,8 @@ def observe_runs(rank: int, n: int, runs: list[tuple[Setup, list[Event], bool]])
     try:
         for run in runs:
             faulthandler.dump_traceback_later(DEADLINE, exit=True, file=sys.stderr)
-            observations.append(_observe_run(groups, *run))
+            with hasten_notices():
+                observations.append(_observe_run(groups, *run))
     finally:
         faulthandler.cancel_dump_traceback_later()
     return observations
@@ -71,7 +73,10 @@ def observe_runs(rank: int, n: int, runs: list[tuple[Setup, list[Event], bool]])
 def _observe_run(groups: Groups, setup: Setup, events: list[Event], ends_in_error: bool) -> list[Observation | None]:
     """Return an observation per event; None while this rank has no replica."""
     subject, observations = _SUBJECTS.get(setup.wrapper, Subject)(setup, groups), []
+    has_skips = any(event.name == "skip_step" for event in events)
     for number, event in enumerate(events, 1):
+        if has_skips:  # as a loop that logs does; the reference keeps the replicas at one event
+            dist.barrier()
         error = None
         with warnings.catch_warnings(record=True) as caught:
             warnings.simplefilter("always")

@@ -12,6 +12,8 @@ from torch import Tensor
 from tests.support.lifecycles.program import STEP, Event, Program, Setup
 from tests.support.lifecycles.reference import STATE_DIFFERS, Reference
 
+_EDITS = ("load_weights", "clip_weights", "swap_weights", "prune", "add_layer")
+
 
 @dataclass
 class Prediction:
@@ -57,9 +59,7 @@ def _predict_error(event: Event) -> tuple[str, str] | None:
 
 def _list_events(program: Program, reference: Reference) -> Iterator[Event]:
     """Yield the events to run. The caller applies each one to `reference` before it asks for the next."""
-    for index, event in enumerate(program.events):
-        if event.name == "skip_step" and _is_ambiguous(reference, program.events[:index], program.events[index + 1 :]):
-            event = Event("skip_step", **event.options | {"is_explicit": True})
+    for event in program.events:
         if _is_defined(event, reference):
             yield from _expand_event(event, reference)
         elif event.name == "roll_back" and _is_defined(save := Event("save"), reference):
@@ -72,13 +72,11 @@ def _expand_event(event: Event, reference: Reference) -> Iterator[Event]:
     """Yield `event` with the steps that it needs before or after it."""
     if event.name == "finish_early":
         yield STEP  # gives the warnings that are due, which the rank that finishes would miss
-        while not reference.list_due_parameters(reference.rounds.steps + 1):
-            yield STEP
     yield event
     if event.name == "add_layer":
         yield STEP  # the layer is unknown to the handle until then
     if "nan_rank" in event.arguments:
-        while not reference.list_due_parameters(reference.rounds.steps):
+        while not reference.has_run_round:
             yield STEP
         if reference.setup.optimizer != "sgd":
             yield Event("replace_optimizer")  # its state has NaN
@@ -90,6 +88,9 @@ def _is_defined(event: Event, reference: Reference) -> bool:
     # Checkpoints do not hold the count of skipped rounds, or the optimizer state of a gradient pipeline.
     can_save = has_handle and STATE_DIFFERS not in reference.due_warnings and not reference.rounds.skipped_in_a_row
     can_save = can_save and not (setup.is_fsdp and _has_drifted(reference))  # FSDP2's first step refuses such replicas
+    can_save = can_save and not (has_rounds and reference.is_optimizer_new)  # it is unknown until it has stepped
+    if event.name in _EDITS and reference.refuses_edits:
+        return False
     match event.name, event.options:
         case "step", {"nan_rank": _}:
             # No round repairs an ignored parameter.
@@ -123,7 +124,7 @@ def _is_defined(event: Event, reference: Reference) -> bool:
         case "drop_handle", _:
             return has_handle
         case "clip_weights", _:
-            return reference.rounds.steps > 0
+            return min(reference.rounds.counts) > 0
         case "update_teacher", _:
             return setup.teacher
         case "prune", _:
@@ -141,22 +142,6 @@ def _can_skip(reference: Reference) -> bool:
     # The reference expects all ranks to have optimizer state, or none.
     has_state = reference.setup.optimizer == "sgd" or all(each.state for each in reference.replicas[0].optimizers)
     return has_state and not reference.due_warnings and not reference.rounds.skipped_in_a_row
-
-
-def _is_ambiguous(reference: Reference, before: list[Event], after: list[Event]) -> bool:
-    """Return whether a rank that only clears its gradient looks like one that does not skip, so that it must step."""
-    if not reference.has_rounds:
-        return False
-    if not reference.follows_ordinary_step or reference.is_optimizer_new:
-        return True  # the usual number of passes is unknown, or larger
-    if any(map(_has_several_passes, before)) and any(map(_has_several_passes, after)):
-        return True  # it may be the first micro-batch of the next step
-    # It may be a trial before the initial weights are set.
-    return not reference.rounds.steps and any(event.name in ("load_weights", "clip_weights") for event in after)
-
-
-def _has_several_passes(event: Event) -> bool:
-    return event.name == "discard" or "batches" in event.options
 
 
 def _can_finish(reference: Reference) -> bool:

@@ -24,17 +24,25 @@ ROUNDS_SKIPPED = "every round meets NaN or Inf"
 class Rounds:
     """The state of a pipeline."""
 
-    steps: int = 0
+    counts: list[int]
+    """The steps that each replica has counted."""
+    started: set[int] = field(default_factory=set)
+    """The replicas that have taken a step."""
+    is_postponed: bool = False
     global_weights: dict[str, Tensor] = field(default_factory=dict)
     momenta: dict[str, Tensor] = field(default_factory=dict)
     skipped_in_a_row: int = 0
+
+    @property
+    def steps(self) -> int:
+        return max(self.counts)
 
 
 class Reference:
     def __init__(self, setup: Setup) -> None:
         self.setup = setup
         self.replicas = [Replica(setup, rank, seed=0) for rank in range(setup.replicas)]
-        self.rounds = Rounds()
+        self.rounds = Rounds([0] * setup.replicas)
         self.is_attached = self.has_handle = True
         self.is_optimizer_new = False
         """Whether the optimizer has neither been given to `attach` nor taken a step."""
@@ -44,14 +52,17 @@ class Reference:
         """Warnings that the last event must give."""
         self.averaged_at = self.loaded_at = 0
         """The steps of the last `finish`, and of the checkpoint that was loaded last."""
-        self.follows_ordinary_step = self._has_discarded = False
-        """The former: whether the last step of this attachment had one backward pass."""
+        self.has_run_round = False
+        """Whether the last step has ended with a round."""
+        self._has_discarded = False
         self.saved: tuple[Setup, Rounds, list[dict[str, Any]]] | None = None
 
     def apply_event(self, event: Event, seed: int) -> None:
         self.warnings = []
         if event.name == "reattach" and self.is_attached:
             self.remove()  # under the old method
+        if event.name == "restart":
+            self._align_steps()
         if event.name == "restart" and "replicas" not in event.changes:
             self._end_run()
         self.setup = event.change_setup(self.setup)
@@ -65,6 +76,7 @@ class Reference:
         self.warnings = []
         if event.name == "restart":
             self._give_warning(WEIGHTS_LOADED)
+            self._align_steps()
             self._end_run()
         return self.warnings
 
@@ -75,6 +87,13 @@ class Reference:
     @property
     def has_outer_optimizer(self) -> bool:
         return self.is_attached and "diloco" in self.setup.method
+
+    @property
+    def refuses_edits(self) -> bool:
+        """Whether a change of the weights now is documented to end the rollback of gradients, or to raise an error."""
+        if self.has_rounds:
+            return 0 < len(self.rounds.started) < len(self.replicas)
+        return self.is_attached and self.setup.has_state and self._has_discarded
 
     def list_shared(self, *, frozen: bool = False) -> dict[str, list[Tensor]]:
         """Return all ranks' copies of each parameter that is not on the ignore list."""
@@ -136,6 +155,22 @@ class Reference:
                 weight.sub_(OUTER_LR * (delta + OUTER_MOMENTUM * momentum))
             _assign_value(shared[name], weight)
 
+    def _count_steps(self, ranks: list[int]) -> None:
+        """A round runs when all replicas reach it in one step. Until then, the steps of the others do not count."""
+        counts = self.rounds.counts
+        due = [rank for rank in ranks if self.has_rounds and self.list_due_parameters(counts[rank] + 1)]
+        self.has_run_round = len(due) == len(counts)
+        for rank in ranks:
+            counts[rank] += self.has_run_round or rank not in due
+        self.rounds.is_postponed = (self.rounds.is_postponed or bool(due)) and not self.has_run_round
+        if self.has_run_round:
+            self._run_round(self.list_due_parameters(counts[0]))
+
+    def _align_steps(self) -> None:
+        rounds = self.rounds
+        rounds.started |= {rank for rank, count in enumerate(rounds.counts) if count < rounds.steps}
+        rounds.counts, rounds.is_postponed = [rounds.steps] * len(rounds.counts), False
+
     def _give_warning(self, text: str) -> None:
         if text in self.due_warnings:
             self.due_warnings.remove(text)
@@ -153,7 +188,13 @@ class Reference:
 
     # Events. Those without a method here must not affect synchronization.
 
-    def step(self, batches: int = 1, nan_rank: int | None = None, skipping_rank: int | None = None) -> None:
+    def step(
+        self,
+        batches: int = 1,
+        nan_rank: int | None = None,
+        skipping_rank: int | None = None,
+        idle_rank: int | None = None,
+    ) -> None:
         for replica in self.replicas:
             replica.compute_gradients(batches, math.nan if replica.rank == nan_rank else 1.0)
         if self.has_rounds:
@@ -163,27 +204,25 @@ class Reference:
             self._average_gradients()
             if self.setup.has_all_reduce:
                 self._give_warning(STATE_DIFFERS)
-        for replica in self.replicas:
-            if replica.rank != skipping_rank:
-                replica.step_optimizers()
-        if skipping_rank is None:
-            self.follows_ordinary_step, self._has_discarded = batches == 1 and not self._has_discarded, False
-        elif self._has_discarded:  # the other ranks have taken a step with several passes
-            self.follows_ordinary_step = False
-        self.is_optimizer_new = False
-        self.rounds.steps += 1
-        if self.has_rounds and (names := self.list_due_parameters(self.rounds.steps)):
-            self._run_round(names)
+        ranks = [replica.rank for replica in self.replicas if replica.rank != skipping_rank]
+        for rank in ranks:
+            if rank == idle_rank:
+                self.replicas[rank].model.zero_grad()
+            self.replicas[rank].step_optimizers()
+        self.is_optimizer_new &= skipping_rank is not None
+        self._has_discarded = False
+        self.rounds.started.update(ranks)
+        self._count_steps(ranks)
 
     def discard(self, passes: int) -> None:
         self._has_discarded = True
 
     def skip_step(self, rank: int, is_explicit: bool = False) -> None:
         if self.has_rounds:
-            self.step(skipping_rank=rank)
+            self.step(skipping_rank=None if is_explicit else rank, idle_rank=rank)
 
     def load_weights(self) -> None:
-        if self.has_outer_optimizer and self.rounds.steps:
+        if self.has_outer_optimizer and self.rounds.started:
             self.due_warnings.add(WEIGHTS_LOADED)
 
     def replace_optimizer(self) -> None:
@@ -192,11 +231,17 @@ class Reference:
 
     def finish(self) -> None:
         if self.has_rounds:
+            is_postponed = self.rounds.is_postponed
+            self._align_steps()
+            if is_postponed:
+                self.rounds.started.update(range(len(self.replicas)))
+                self._count_steps(list(range(len(self.replicas))))
             self._average_weights()
             self.averaged_at = self.rounds.steps
 
     def save(self) -> None:
         self._give_warning(WEIGHTS_LOADED)
+        self._align_steps()
         self.saved = self.setup, copy.deepcopy(self.rounds), [replica.save_state() for replica in self.replicas]
 
     def roll_back(self) -> None:
@@ -205,15 +250,17 @@ class Reference:
         for replica, state in zip(self.replicas, states, strict=True):
             replica.load_state(state)
         self.due_warnings.discard(WEIGHTS_LOADED)
-        self.averaged_at, self.loaded_at = 0, self.rounds.steps
+        self.averaged_at, self.loaded_at, self._has_discarded = 0, self.rounds.steps, False
 
     def restart(self) -> None:
         self._give_warning(WEIGHTS_LOADED)
-        self.averaged_at, self.loaded_at, self.follows_ordinary_step = 0, self.rounds.steps, False
+        self.averaged_at, self.loaded_at, self._has_discarded = 0, self.rounds.steps, False
         self.is_optimizer_new = False
         if self.setup.replicas == len(self.replicas):
             return
         self._average_weights()
+        self.rounds.counts = [self.rounds.steps] * self.setup.replicas
+        self.rounds.started = set(range(self.setup.replicas)) if self.rounds.started else set()
         del self.replicas[self.setup.replicas :]
         for rank in range(len(self.replicas), self.setup.replicas):
             self.replicas.append(replica := Replica(self.setup, rank, seed=0))
@@ -234,8 +281,8 @@ class Reference:
     def reattach(self) -> None:
         for copies in self.list_shared(frozen=True).values():
             _assign_value(copies, copies[0].detach().clone())
-        self.rounds, self.is_optimizer_new = Rounds(), False
-        self.averaged_at, self.loaded_at, self.follows_ordinary_step = 0, 0, False
+        self.rounds, self.is_optimizer_new = Rounds([0] * len(self.replicas)), False
+        self.averaged_at, self.loaded_at, self._has_discarded = 0, 0, False
         self.is_attached = self.has_handle = True
         if self.has_rounds:
             self.due_warnings.discard(STATE_DIFFERS)

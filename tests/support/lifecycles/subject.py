@@ -60,7 +60,6 @@ class Subject:
         self.replica: Replica | None = None
         self.handle: pc.Attachment | None = None
         self._find_handle = lambda: None
-        self._skips = 0
         self._build_run(seed=0)
 
     def apply_event(self, event: Event, seed: int) -> None:
@@ -202,7 +201,6 @@ class Subject:
 
     def skip_step(self, rank: int, is_explicit: bool = False) -> None:
         """The gradient of `rank` is NaN. Whoever gets NaN clears it, and steps without it if `is_explicit`."""
-        self._skips += self.rank == rank
         self.replica.compute_gradients(1, math.nan if self.rank == rank else 1.0)
         has_nan = self.rank == rank or self.setup.method == "gradients"
         if has_nan:
@@ -223,8 +221,8 @@ class Subject:
     def finish_early(self, rank: int) -> None:
         if self.rank == rank:
             self.finish()
-        else:  # each skip may have been a repeated step, which puts off the error by one step
-            for _ in range(1 + self._skips):
+        else:  # the next round is postponed by 16 steps before it fails
+            for _ in range(self.setup.every + 17):
                 self.step()
 
     def save(self) -> None:

@@ -1,0 +1,51 @@
+"""Resuming from files that the ranks saved on their own, one before a round and another after it.
+
+A rank that has skipped a step saves before the round that its peers have already taken. That round cannot be repeated,
+and it holds the late rank's steps anyway, so the late rank continues from the model of a rank that is ahead.
+"""
+
+from __future__ import annotations
+
+from ptcollect.adapters.model.ranks import drop_shard_dims
+from ptcollect.adapters.model.replicas import BeforeWrite, write_tensors
+from ptcollect.adapters.parameters.weights import WeightSync
+from ptcollect.adapters.transfer import broadcast_entries
+from ptcollect.errors import PipelineError, warn_caller
+from ptcollect.foundation.leaves.dtensors import local
+from ptcollect.interpreters.runtime.control import gather_counts
+
+_ADVICE = "to resume exactly, save handle.state_dict() with gather=True, which first brings all ranks to one step"
+
+
+def restore_late_ranks(weights: WeightSync, loaded_step: int, before_write: BeforeWrite) -> int:
+    """Give the ranks that have missed a round the state of one that has not. Return the largest count of steps.
+
+    All ranks must call this before the first round after loading.
+
+    Raises:
+        PipelineError: the files are more than a round apart, or the ranks have no state in common, as under gossip.
+    """
+    pipeline, group = weights.pipeline, drop_shard_dims(weights.run_options["group"], weights.shard)
+    counts = gather_counts("the first round after loading", (loaded_step, weights.steps), group)
+    loaded, steps = [each[0] for each in counts], [each[1] for each in counts]
+    last = max(steps)
+    if all(map(pipeline.quiet, range(min(steps), last))):
+        return last
+    problem = f"the ranks have loaded checkpoints of the steps {sorted(set(loaded))}, with a round between them"
+    if max(loaded) - min(loaded) > pipeline.period or not all(each.consensus for each in pipeline.reducers()):
+        raise PipelineError(f"{problem}; load the files of one save on all ranks, and {_ADVICE}")
+    warn_caller(f"{problem}. The late ranks continue from the weights of the others; {_ADVICE}", RuntimeWarning)
+
+    params = {name: local(param).detach() for name, param in weights.select_shared().items()}
+    # A residual holds this rank's own compression error.
+    shared = {key: _drop_residual(weights.state[key]) for key in pipeline.by_state_key}
+    first = broadcast_entries({"params": params, "state": shared}, group, root=steps.index(last))
+    if not all(map(pipeline.quiet, range(weights.steps, last))):
+        write_tensors(params, {name: first["params"][name].to(param) for name, param in params.items()}, before_write)
+        stages = {key: weights.state[key] | entries for key, entries in first["state"].items()}
+        weights.jump_to(last, weights.state | stages)
+    return last
+
+
+def _drop_residual(entries: dict[str, object]) -> dict[str, object]:
+    return {name: entry for name, entry in entries.items() if name != "residual"}

@@ -1,0 +1,126 @@
+"""`Meetings`: when a rank with local steps waits for its peers, and what it does if one cannot come; see `Gate`."""
+
+from __future__ import annotations
+
+import sys
+import weakref
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
+from time import monotonic
+
+from ptcollect.adapters.parameters.weights import WeightSync
+from ptcollect.adapters.watch.passes import PassCounter
+from ptcollect.errors import CallMismatchError
+from ptcollect.foundation.torch_internals import count_collectives
+from ptcollect.interpreters.runtime.control import create_gate
+from ptcollect.interpreters.runtime.gate import Gate
+from ptcollect.interpreters.runtime.notices import Obstacle, Progress
+from ptcollect.transforms.parameters.local_steps import find_send_step, sends_in_background
+
+_LEAST_PATIENCE = 16  # steps by which even a short round may be postponed
+_UNEQUAL_STEPS = (
+    "Under attach, the ranks must take about the same number of optimizer steps, and call finish() or state_dict() "
+    "together; pad or drop the last batches, and decide on early stopping from an averaged metric"
+)
+
+
+@contextmanager
+def explain_mismatch() -> Iterator[None]:
+    """Add to the error of ranks that make different calls what that means under `attach`."""
+    try:
+        yield
+    except CallMismatchError as error:
+        raise CallMismatchError(f"{error}. {_UNEQUAL_STEPS}") from None
+
+
+class Meetings:
+    """Decides whether the next step of `weights` can be taken now. All ranks must create it together."""
+
+    def __init__(self, weights: WeightSync, passes: PassCounter, check: str, warn: Callable[[str, str], None]) -> None:
+        self._weights, self._pipeline, self._warn = weights, weights.pipeline, warn
+        read_progress = partial(_read_progress, weakref.ref(passes))
+        gate = create_gate(weights.run_options["group"], weights.list_replica_groups(), read_progress)
+        self._find_gate: Callable[[], Gate | None] = weakref.ref(gate) if gate else lambda: None  # it holds the group
+        self.announce_end: Callable[[], None] = gate.announce_end if gate else lambda: None
+        self._waits_for_all = check == "every_step" or all(each.consensus for each in self._pipeline.reducers())
+        self._collectives = 0
+        self._rounds_by_step: dict[int, int] = {}
+        """The gate's number of each delayed round in flight, by the step that sent it."""
+        self.postponed = 0
+        """The steps that this rank has taken since its next round was due."""
+        self._is_due = False  # whether `finish` runs that round; a checkpoint does not record it
+
+    def stop(self) -> None:
+        """Stop taking part."""
+        if gate := self._find_gate():
+            gate.close()
+        self.announce_end = lambda: None
+
+    def restart(self) -> None:
+        """Forget the rounds that were due or in flight."""
+        self._rounds_by_step, self.postponed, self._is_due = {}, 0, False
+
+    def has_event(self, step: int) -> bool:
+        """Return whether `step` sends or applies anything."""
+        return not self._pipeline.quiet(step) or sends_in_background(self._pipeline, step)
+
+    def wait_for_step(self, step: int, *, needs_all: bool) -> bool:
+        """Wait for the ranks that `step` needs, or for all. Return False if it is postponed to this rank's next one."""
+        gate, began = self._find_gate(), monotonic()
+        obstacle = None if gate is None else self._wait(gate, step, needs_all=needs_all)
+        self._weights.record_wait(monotonic() - began)
+        self._is_due = obstacle is not None
+        if gate is None or obstacle is None:
+            self.postponed = 0
+            return True
+        if obstacle.is_urgent:
+            raise CallMismatchError(f"another rank has been interrupted, and waits in {obstacle.name} instead")
+        self.postponed += 1
+        if self.postponed <= max(self._pipeline.period, _LEAST_PATIENCE):
+            return False
+        if obstacle.is_call:  # the round fails on all ranks, and says why
+            gate.abandon()
+            self.postponed = 0
+            return True
+        self._warn(
+            "postponed",
+            f"a round has been postponed by {self.postponed} steps, because another rank is in {obstacle.name} "
+            "instead. No rank is synchronized until that one steps again; if it has no batch to train on, call "
+            "optimizer.zero_grad() and optimizer.step() there",
+        )
+        return False
+
+    def _wait(self, gate: Gate, step: int, *, needs_all: bool) -> Obstacle | None:
+        if needs_all:
+            return gate.meet_for_round()
+        if self._pipeline.prefetches:  # a round needs only that the peers have sent, some steps ago
+            number = self._rounds_by_step.get(find_send_step(self._pipeline, step))
+            return None if number is None else gate.wait_for_round(number)
+        if not self._waits_for_all:  # gossip waits for its neighbors alone, unless the loop has collectives anyway
+            earlier, self._collectives = self._collectives, count_collectives(self._weights.peers)
+            if earlier == self._collectives and not self.postponed:
+                gate.commit_to_round()
+                return None
+        return gate.meet_for_round()
+
+    def announce_step(self, step: int) -> None:
+        """Tell the peers if `step`, which is about to be taken, sends a delayed round."""
+        if self._pipeline.prefetches and (gate := self._find_gate()):
+            self._rounds_by_step.pop(find_send_step(self._pipeline, step), None)
+            if sends_in_background(self._pipeline, step):
+                self._rounds_by_step[step] = gate.commit_to_round()
+
+    def find_last_step(self, *, includes_due: bool) -> int:
+        """Wait for all ranks in a call, and return their largest count of steps, or of steps and a postponed round."""
+        steps, self._is_due = self._weights.steps + (includes_due and self._is_due), False
+        if includes_due:
+            self.postponed = 0
+        is_interrupted = isinstance(sys.exc_info()[1], (KeyboardInterrupt, SystemExit))
+        gate = self._find_gate()
+        return steps if gate is None else gate.meet_for_call(steps, is_urgent=is_interrupted)
+
+
+def _read_progress(reference: weakref.ref[PassCounter]) -> Progress | None:
+    passes = reference()
+    return None if passes is None else passes.read_progress()

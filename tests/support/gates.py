@@ -1,0 +1,15 @@
+"""Shortens the time that a rank at a round needs to find proof that a peer cannot come."""
+
+from contextlib import ExitStack
+from unittest import mock
+
+from ptcollect.interpreters.runtime import communicator, gate, notices
+
+
+def hasten_notices():
+    """Return a context for that. It switches off the notice of unrecorded waits, which depends on timing."""
+    stack = ExitStack()
+    stack.enter_context(mock.patch.object(communicator, "_WATCH_SECONDS", 0.03))
+    stack.enter_context(mock.patch.object(gate, "_LOOK_SECONDS", 0.03))
+    stack.enter_context(mock.patch.object(notices, "_STILL_LOOKS", -1))
+    return stack
