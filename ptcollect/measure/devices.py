@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import time
+from typing import cast
 
 import torch
 import torch.distributed as dist
@@ -40,7 +41,8 @@ def select_device(name: str, backend: str) -> tuple[torch.device, str]:
 
 def wait_for_ranks(device: torch.device) -> None:
     """Run a barrier of the default group on `device`, which torch would otherwise guess."""
-    dist.barrier(device_ids=None if device.index is None else [device.index])
+    index = cast("int | None", device.index)  # torch annotates it as int
+    dist.barrier(device_ids=None if index is None else [index])
 
 
 def read_clock(device: torch.device) -> float:
