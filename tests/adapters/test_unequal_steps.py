@@ -9,6 +9,7 @@ from unittest import mock
 import pytest
 import torch
 import torch.distributed as dist
+from torch.distributed.device_mesh import init_device_mesh
 
 import ptcollect as pc
 from ptcollect.interpreters.runtime import notices
@@ -206,6 +207,25 @@ def test_delayed_rounds_and_gossip_end_with_equal_replicas(rank, n, kind, bad, l
         models = run(slow_rank=0), run(slow_rank=2)
     assert_equal_on_ranks(models[0])
     assert_close(*models, atol=0)
+
+
+@on_ranks(2, extra=("first round", "buffers", "optimizer state", "mesh"), late=(2, 3))
+def test_a_delayed_round_that_exchanges_more_on_arrival_is_postponed_too(rank, n, extra, late):
+    model, pipeline, options = build_model(), DELAYED, {}
+    if extra == "buffers":
+        model.append(torch.nn.BatchNorm1d(4))
+    elif extra == "optimizer state":
+        options = {"optimizer_state": ["momentum_buffer"]}
+    elif extra == "mesh":
+        options = {"group": init_device_mesh("cpu", (2, 1), mesh_dim_names=("node", "local"))}
+        pipeline = pc.chain(pc.streaming_diloco(4, fragments=2, delay=1), pc.ring_reduce(axis="node"))
+    optimizer = torch.optim.SGD(model.parameters(), 0.1, momentum=0.5)
+    with hasten_notices():
+        handle = pc.attach(pipeline, model, optimizer, **options)
+        bad = {1: [late if extra == "first round" else late + 4]}
+        train(model, optimizer, range(12), partial(take_guarded_step, bad=bad, after=log))
+        handle.finish()
+    assert_equal_on_ranks(model)
 
 
 @on_ranks(4, kind=("delayed", "gossip"))

@@ -92,7 +92,7 @@ class Meetings:
         return False
 
     def _wait(self, gate: Gate, step: int, *, needs_all: bool) -> Obstacle | None:
-        if needs_all:
+        if needs_all or (self._pipeline.prefetches and self._weights.exchanges_on_arrival(step)):
             return gate.meet_for_round()
         if self._pipeline.prefetches:  # a round needs only that the peers have sent, some steps ago
             number = self._rounds_by_step.get(find_send_step(self._pipeline, step))
