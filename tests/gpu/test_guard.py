@@ -104,11 +104,13 @@ def check_skipped_round(rank, n):
     for step in range(4):
         is_bad = (step, rank) == (3, 1)
         (model(torch.ones(2, 4).to(DEVICE)).sum() * (torch.nan if is_bad else 1)).backward()
-        if not is_bad:
-            optimizer.step()
+        if is_bad:
+            optimizer.zero_grad()
+        optimizer.step()
         optimizer.zero_grad()
     assert handle.state["step"] == 4
+    assert all(param.isfinite().all() for param in model.parameters())
 
 
-def test_a_skipped_step_runs_its_round_at_zero_grad():
+def test_a_step_without_gradients_runs_its_round():
     run_on_device(2, check_skipped_round)
