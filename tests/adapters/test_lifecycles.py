@@ -23,7 +23,7 @@ pytestmark = pytest.mark.timeout(900)  # Hypothesis shrinks for up to 300 s, and
 
 RESTART, FINISH, REMOVE, LOAD = Event("restart"), Event("finish"), Event("remove"), Event("load_weights")
 NEW_OPTIMIZER, NAN_STEP = Event("replace_optimizer"), Event("step", nan_rank=1)
-DISCARD, SKIP = Event("discard", passes=3), Event("skip_step", rank=1)
+DISCARD, SKIP, SAVE = Event("discard", passes=3), Event("skip_step", rank=1), Event("save")
 SWAPS = [Event("swap_weights", by="load_state_dict"), STEP, Event("swap_weights", by="copy_")]
 
 # One program for each guarantee, so that a short run covers all of them whatever it draws.
@@ -48,6 +48,24 @@ EXAMPLES = {
     "skip_after_two_saves": Program(Setup("local_sgd"), [STEP, Event("save"), STEP, Event("save"), SKIP]),
     "skipped_round": Program(Setup("diloco"), [STEP, SKIP, DISCARD, SKIP, RESTART]),
     "postponed_round_in_finish": Program(Setup("diloco"), [STEP, SKIP, SKIP, FINISH]),
+    "finish_before_one_rank_has_stepped": Program(Setup("streaming_diloco", optimizer="sgd"), [SKIP, SAVE, FINISH]),
+    "new_optimizers_in_a_step_without_gradients": Program(
+        Setup("local_sgd", every=3, optimizer="sgd"),
+        [Event("replace_optimizer", layout="two"), Event("skip_step", rank=0, is_explicit=True), STEP],
+    ),
+    "new_optimizers_after_skips": Program(
+        Setup("diloco", every=3, optimizer="sgd", layout="two_reversed"),
+        [
+            NEW_OPTIMIZER,
+            SKIP,
+            STEP,
+            Event("skip_step", rank=0),
+            RESTART,
+            Event("skip_step", rank=0),
+            NEW_OPTIMIZER,
+            STEP,
+        ],
+    ),
     "skip_with_two_optimizers": Program(Setup("diloco", "fsdp", 3, layout="two_reversed"), [STEP, SKIP, STEP]),
     "load_after_a_skip": Program(Setup("diloco", every=4, optimizer="sgd"), [STEP, SKIP, LOAD, Event("reattach")]),
     "swaps_around_a_skip": Program(Setup("diloco"), [STEP, SWAPS[0], SKIP, SWAPS[0], STEP]),

@@ -74,9 +74,9 @@ class StepCounter:
             self._replacements[each] = self._replacements.get(each, 0) + 1
             self._awaited.discard(each)
             self._vacant |= {id(param): param for param in list_parameters(each)}
-        is_awaited = bool(self._due) and not ids.isdisjoint(self._vacant)
         self._vacant = {key: param for key, param in self._vacant.items() if key not in ids}
-        self._records.setdefault(optimizer, records[-1] if records else _Record(took_part=not is_awaited))
+        follows_leader = count_autograd_nodes() == self._nodes
+        self._records.setdefault(optimizer, records[-1] if records else _Record(took_part=not follows_leader))
 
     def record_step(self, optimizer: Any) -> int:
         """Note a step of `optimizer`, and return how many steps the pipeline takes now."""

@@ -113,6 +113,8 @@ def _is_defined(event: Event, reference: Reference) -> bool:
             fits = reference.saved is not None and reference.saved[0] == setup and not reference.is_optimizer_new
             is_settled = STATE_DIFFERS not in reference.due_warnings and not reference.rounds.skipped_in_a_row
             return has_handle and fits and is_settled
+        case "replace_optimizer", _:
+            return setup.optimizer == "sgd" or not (has_rounds and reference.awaits_saved_optimizer)
         case "finish", _:
             return _can_finish(reference)
         case "finish_early", _:

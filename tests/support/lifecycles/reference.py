@@ -46,6 +46,9 @@ class Reference:
         self.is_attached = self.has_handle = True
         self.is_optimizer_new = False
         """Whether the optimizer has neither been given to `attach` nor taken a step."""
+        self.awaits_saved_optimizer = False
+        """Whether a new optimizer would get the loaded state of one that `attach` was not given, with a warning."""
+        self._is_optimizer_given = self._was_saved_one_given = True
         self.due_warnings: set[str] = set()
         """Warnings that a later step must give."""
         self.warnings: list[str] = []
@@ -210,6 +213,7 @@ class Reference:
                 self.replicas[rank].model.zero_grad()
             self.replicas[rank].step_optimizers()
         self.is_optimizer_new &= skipping_rank is not None
+        self.awaits_saved_optimizer &= skipping_rank is not None
         self._has_discarded = False
         self.rounds.started.update(ranks)
         self._count_steps(ranks)
@@ -226,7 +230,7 @@ class Reference:
             self.due_warnings.add(WEIGHTS_LOADED)
 
     def replace_optimizer(self) -> None:
-        self.is_optimizer_new = True
+        self.is_optimizer_new, self._is_optimizer_given = True, False
         self.due_warnings.discard(STATE_DIFFERS)
 
     def finish(self) -> None:
@@ -242,11 +246,12 @@ class Reference:
     def save(self) -> None:
         self._give_warning(WEIGHTS_LOADED)
         self._align_steps()
+        self._was_saved_one_given = self._is_optimizer_given
         self.saved = self.setup, copy.deepcopy(self.rounds), [replica.save_state() for replica in self.replicas]
 
     def roll_back(self) -> None:
         _, rounds, states = self.saved
-        self.rounds = copy.deepcopy(rounds)
+        self.rounds, self.awaits_saved_optimizer = copy.deepcopy(rounds), not self._was_saved_one_given
         for replica, state in zip(self.replicas, states, strict=True):
             replica.load_state(state)
         self.due_warnings.discard(WEIGHTS_LOADED)
@@ -255,7 +260,8 @@ class Reference:
     def restart(self) -> None:
         self._give_warning(WEIGHTS_LOADED)
         self.averaged_at, self.loaded_at, self._has_discarded = 0, self.rounds.steps, False
-        self.is_optimizer_new = False
+        self.awaits_saved_optimizer = not self._is_optimizer_given
+        self.is_optimizer_new, self._is_optimizer_given = False, True
         if self.setup.replicas == len(self.replicas):
             return
         self._average_weights()
@@ -282,6 +288,7 @@ class Reference:
         for copies in self.list_shared(frozen=True).values():
             _assign_value(copies, copies[0].detach().clone())
         self.rounds, self.is_optimizer_new = Rounds([0] * len(self.replicas)), False
+        self.awaits_saved_optimizer, self._is_optimizer_given = False, True
         self.averaged_at, self.loaded_at, self._has_discarded = 0, 0, False
         self.is_attached = self.has_handle = True
         if self.has_rounds:
