@@ -215,6 +215,17 @@ def test_updates_that_no_hook_sees_keep_their_residuals(rank, n, kind, layout):
     assert handle.state["step"] == 5
 
 
+@on_ranks(2, first=(0, 2), layout=in_turn(["plain", "ddp"]))
+def test_with_a_compiled_step(rank, n, first, layout):
+    warnings.filterwarnings("ignore", ".*torch.jit.script_method", DeprecationWarning)  # from the compiler
+
+    def start():
+        model, optimizer, handle = start_run(layout)
+        return model, SimpleNamespace(step=torch.compile(optimizer.step, backend="eager")), handle
+
+    compare_with_clean_loop(rank, start, lambda model, step, rank: step < first or discard_passes(model, step, rank))
+
+
 @on_ranks(2, layout=("plain", "ddp"))
 def test_a_step_that_a_scaler_skips_drops_its_finite_passes_too(rank, n, layout):
     model, scaler = layouts.build(layout), torch.amp.GradScaler("cpu", init_scale=1.0)

@@ -1,5 +1,6 @@
 """Under a parameter pipeline, a round waits for the rank that has skipped steps, whatever the loop does meanwhile."""
 
+import itertools
 import os
 import threading
 import time
@@ -13,6 +14,7 @@ from torch.distributed.device_mesh import init_device_mesh
 
 import ptcollect as pc
 from ptcollect.interpreters.runtime import notices
+from ptcollect.interpreters.runtime.process_groups import Members
 from ptcollect.interpreters.runtime.store_barriers import StoreBarriers
 from tests.adapters import layouts
 from tests.adapters.replicas import (
@@ -108,6 +110,22 @@ def test_a_wait_that_torch_does_not_record(rank, n, how, when):
         dist.recv(torch.ones(1), 0) if rank else dist.send(torch.ones(1), 1)
 
     check_guarded_loop(n, when, exchange if how == "recv" else dist.monitored_barrier)
+
+
+@on_ranks(2)
+def test_a_wait_in_the_store_itself(rank, n):
+    """The late rank blocks its connection to a TCPStore, as in ``new_group``."""
+    server = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
+    dist.broadcast_object_list(port := [server.port])
+    store, keys = dist.TCPStore("127.0.0.1", port[0]), itertools.count()
+
+    def wait_in_store():
+        store.set(f"{rank}/{(key := next(keys))}", "")
+        store.wait([f"{1 - rank}/{key}"])
+
+    with mock.patch.object(Members, "store", store):
+        check_guarded_loop(n, "round", wait_in_store)
+    dist.barrier()
 
 
 @on_ranks(2, pause=("between steps", "before a step", "in another thread"))

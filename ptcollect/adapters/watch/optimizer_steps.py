@@ -51,18 +51,22 @@ def select_held(optimizer: Any, params: Leaves) -> list[str]:
 class StepListener:
     """Is notified once per outermost step of the optimizers that it `follows`, while something else keeps it alive.
 
-    One that `counts_steps` is also notified of compiled steps, which costs graph breaks, and of skipped ones.
+    Args:
+        sees_compiled_steps: whether it is also notified of compiled steps, which costs graph breaks.
+        sees_skipped_steps: whether it is also notified of the steps that a GradScaler skips.
     """
 
-    def __init__(self, *, counts_steps: bool = False) -> None:
+    def __init__(self, *, sees_compiled_steps: bool = False, sees_skipped_steps: bool = False) -> None:
         self._number = next(_serial_numbers)
         self._stepping: Any = None
         self._has_stepped = False
         self.has_closure = False
         """Whether the present step has been given a closure."""
         _listeners[self._number] = self
-        if counts_steps:
-            _counting.add(self._number)
+        if sees_compiled_steps:
+            _seeing_compiled.add(self._number)
+        if sees_skipped_steps:
+            _seeing_skipped.add(self._number)
         _install_hooks()
         self._finalizer = finalize(self, _remove_listener, self._number)
         self._finalizer.atexit = False
@@ -101,7 +105,8 @@ class StepListener:
 
 _serial_numbers = itertools.count()
 _listeners: WeakValueDictionary[int, StepListener] = WeakValueDictionary()
-_counting: set[int] = set()
+_seeing_compiled: set[int] = set()
+_seeing_skipped: set[int] = set()
 _global_hooks: list[RemovableHandle] = []
 _without_hooks: list[Any] = []  # wrappers whose step is running
 
@@ -193,21 +198,22 @@ def _run_step_without_hooks(optimizer: Any, step: Callable[..., Any], *args: Any
 
 
 def _call_if_needed(hook: Callable[..., Any], *arguments: Any) -> Any:
-    return hook(*arguments) if _counting or not torch.compiler.is_compiling() else None
+    return hook(*arguments) if _seeing_compiled or not torch.compiler.is_compiling() else None
 
 
 def _install_hooks() -> None:
     if not _global_hooks:
         _global_hooks.append(register_optimizer_step_pre_hook(functools.partial(_call_if_needed, _begin_step)))
         _global_hooks.append(register_optimizer_step_post_hook(functools.partial(_call_if_needed, _end_step)))
-    if _counting:
+    if _seeing_skipped:
         _scaler_patch.install()
 
 
 def _remove_listener(number: int) -> None:
     _listeners.pop(number, None)
-    _counting.discard(number)
-    if not _counting:
+    _seeing_compiled.discard(number)
+    _seeing_skipped.discard(number)
+    if not _seeing_skipped:
         _scaler_patch.restore()
     if not list(_listeners.values()) and list_running_steps() == []:  # a running step iterates over the hooks
         while _global_hooks:
@@ -237,6 +243,6 @@ def _expect_step() -> None:
 @eager
 def _report_skipped_step(optimizer: Any) -> None:
     for listener in _find_listeners(optimizer, in_hook=False):
-        if listener._number in _counting and not listener._has_stepped:
+        if listener._number in _seeing_skipped and not listener._has_stepped:
             listener.before_step(optimizer)
             listener.after_step(optimizer)

@@ -53,7 +53,7 @@ class StepState(StepListener):
     def __init__(self, pipeline: Pipeline, meter: Meter) -> None:
         self._is_active = pipeline.stateful
         if self._is_active:
-            super().__init__()
+            super().__init__(sees_compiled_steps=True)
         self._pipeline, self._meter = pipeline, meter
         self.expects_discards = False
         """Whether the earlier state is kept even where that takes memory."""

@@ -85,7 +85,7 @@ class Gate:
             self.close()
         elif not self._is_abandoned:
             progress = progress._replace(is_behind=progress.is_behind and not self._is_waiting)
-            with suppress(RuntimeError):
+            with suppress(RuntimeError, Silence):
                 self._notices.publish(self._rounds.arrivals, progress)
 
     # Rounds.

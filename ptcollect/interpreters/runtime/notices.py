@@ -17,14 +17,16 @@ import time
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
-from torch.distributed.distributed_c10d import Store
+from torch.distributed import PrefixStore, Store, TCPStore
 
 from ptcollect.foundation.torch_internals import flight_recorder
 from ptcollect.foundation.value import fingerprint
 from ptcollect.interpreters.runtime.communicator import Communicator
+from ptcollect.interpreters.runtime.notes import ask_store
 from ptcollect.interpreters.runtime.store_barriers import raise_value
 
 _STILL_LOOKS = 3  # without progress, before an unrecorded wait is reported
+_CONNECT_SECONDS = 5.0
 
 
 class Progress(NamedTuple):
@@ -79,9 +81,18 @@ class Notices:
         if self._looks == 1:
             collectives = {_name_group(each.group): each.number for each in self._list_pending()} if activity else {}
             for name, number in (collectives | calls).items():
-                raise_value(self._store, f"{barrier}/{name}", number)
+                raise_value(self._writer, f"{barrier}/{name}", number)
         if self._looks == _STILL_LOOKS and progress.is_behind:
-            self._store.set(f"{barrier}/passes {progress.passes}", "")
+            self._writer.set(f"{barrier}/passes {progress.passes}", "")
+
+    @functools.cached_property
+    def _writer(self) -> Store:
+        """A connection of its own, because a loop that waits for a key, as in ``new_group``, blocks the shared one."""
+        base = self._store
+        while isinstance(base, PrefixStore):
+            base = base.underlying_store
+        writer: Store = ask_store(self._store.clone, _CONNECT_SECONDS) if isinstance(base, TCPStore) else self._store
+        return writer
 
     def find_obstacle(self, barrier: int, progress: Progress) -> Obstacle | None:
         """Return what a peer has entered before `barrier`, and cannot leave until this rank enters it too."""
