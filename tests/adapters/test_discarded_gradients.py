@@ -140,6 +140,27 @@ def test_accumulated_passes_all_enter_the_state(rank, n, layout):
     torch.testing.assert_close(applied + residual, reference[0].weight.grad, rtol=0, atol=1e-5)
 
 
+@on_ranks(2, layout=("plain", "ddp"), discards=(False, True))
+def test_zeros_that_a_sparse_codec_returns_are_not_cleared_gradients(rank, n, layout, discards):
+    """With so few elements, one of two optimizers often gets only zeros. One optimizer for all gives the same run."""
+    sparse = pc.chain(pc.error_feedback(), pc.bucketize(), pc.compress(pc.codecs.topk(0.02)), pc.all_gather_avg())
+    runs = []
+    for count in (1, 2):
+        model = layouts.build(layout)
+        parts = [[param for param in model.parameters() if param.dim() % count == index] for index in range(count)]
+        pc.attach(sparse, model, optimizers := [torch.optim.SGD(part, LR) for part in parts])
+        for step in range(6):
+            if discards:
+                discard_passes(model, step, rank, count=1)
+            for index in range(2):
+                compute_loss(model, 2 * step + index, rank).backward()
+            for optimizer in optimizers:
+                optimizer.step()
+            model.zero_grad()
+        runs.append(model)
+    assert_close(*runs, atol=0)
+
+
 @on_ranks(2, kind=("plain", "ddp", "one handle"), is_large=(False, True))
 def test_a_gan_needs_no_no_sync(rank, n, kind, is_large):
     def freeze_critic(model, optimizers, step, rank):

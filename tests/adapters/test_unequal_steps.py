@@ -109,7 +109,9 @@ def test_a_wait_that_torch_does_not_record(rank, n, how, when):
         dist.send(torch.ones(1), 0) if rank else dist.recv(torch.ones(1), 1)
         dist.recv(torch.ones(1), 0) if rank else dist.send(torch.ones(1), 1)
 
-    check_guarded_loop(n, when, exchange if how == "recv" else dist.monitored_barrier)
+    with layouts.record_warnings() as texts:
+        check_guarded_loop(n, when, exchange if how == "recv" else dist.monitored_barrier)
+    assert ["the result depends on timing" in text for text in texts] == [True] * (rank == 0)
 
 
 @on_ranks(2)
@@ -123,7 +125,7 @@ def test_a_wait_in_the_store_itself(rank, n):
         store.set(f"{rank}/{(key := next(keys))}", "")
         store.wait([f"{1 - rank}/{key}"])
 
-    with mock.patch.object(Members, "store", store):
+    with mock.patch.object(Members, "store", store), layouts.record_warnings():
         check_guarded_loop(n, "round", wait_in_store)
     dist.barrier()
 
@@ -148,6 +150,29 @@ def test_a_slow_rank_that_drops_nothing_postpones_no_round(rank, n, pause):
         train(model, optimizer, range(8), take_slow_step)
     for thread in threads:
         thread.join()
+    assert_close(model, Reference(n, 4, OUTER_LR).train(range(8)).models[rank])
+
+
+@on_ranks(2)
+def test_finish_waits_for_a_rank_that_has_skipped_and_is_slow(rank, n):
+    with hasten_notices(), mock.patch.object(notices, "_STILL_LOOKS", 2), layouts.record_warnings():
+        model, optimizer, handle = start_run()
+        train(model, optimizer, range(8), partial(take_guarded_step, bad={1: [6]}))
+        time.sleep(0.6 * rank)
+        handle.finish()
+    assert_close(model, train_reference(n, 8, {1: [6]}, (3, 7)).models[0])
+
+
+@on_ranks(2)
+def test_a_pass_that_was_dropped_before_the_last_round_postpones_no_round(rank, n):
+    with hasten_notices():
+        model, optimizer, _ = start_run()
+        if rank:
+            compute_loss(model, 0, rank).backward()
+        train(model, optimizer, range(7))
+        with mock.patch.object(notices, "_STILL_LOOKS", 2):
+            time.sleep(0.6 * rank)
+            train(model, optimizer, range(7, 8))
     assert_close(model, Reference(n, 4, OUTER_LR).train(range(8)).models[rank])
 
 
@@ -185,6 +210,19 @@ def test_finish_runs_the_round_that_a_rank_without_data_has_not_reached(rank, n,
     rounds_after = (3, 7, 11) if lacking < 4 else (3, 11)
     assert handle.state["step"] == 4 * len(rounds_after)
     assert_close(model, train_reference(n, 12, {1: range(12 - lacking, 12)}, rounds_after).models[0])
+
+
+@on_ranks(2, call=("state_dict", "averaged"))
+def test_a_save_or_an_evaluation_before_finish_keeps_the_round_that_is_due(rank, n, call):
+    model, optimizer, handle = start_run()
+    train(model, optimizer, range(8), partial(take_guarded_step, bad={1: [6]}))
+    if call == "state_dict":
+        handle.state_dict()
+    else:
+        with handle.averaged():
+            pass
+    handle.finish()
+    assert_close(model, train_reference(n, 8, {1: [6]}, (3, 7)).models[0])
 
 
 @on_ranks(4, layout=("hsdp", "nodes"), group=("world", "one shard"))

@@ -38,7 +38,7 @@ class Meetings:
     """Decides whether the next step of `weights` can be taken now. All ranks must create it together."""
 
     def __init__(self, weights: WeightSync, passes: PassCounter, check: str, warn: Callable[[str, str], None]) -> None:
-        self._weights, self._pipeline, self._warn = weights, weights.pipeline, warn
+        self._weights, self._pipeline, self._passes, self._warn = weights, weights.pipeline, passes, warn
         read_progress = partial(_read_progress, weakref.ref(passes))
         gate = create_gate(weights.run_options["group"], weights.list_replica_groups(), read_progress)
         self._find_gate: Callable[[], Gate | None] = weakref.ref(gate) if gate else lambda: None  # it holds the group
@@ -76,6 +76,13 @@ class Meetings:
             return True
         if obstacle.is_urgent:
             raise CallMismatchError(f"another rank has been interrupted, and waits in {obstacle.name} instead")
+        if not obstacle.is_proven:
+            self._warn(
+                "timing",
+                "a round is postponed, because a rank that has dropped gradients has stood still for some seconds and "
+                "may be waiting for this one. If it is only slow, the result depends on timing; to rule that out, call "
+                "optimizer.zero_grad() and optimizer.step() in place of a skip",
+            )
         self.postponed += 1
         if self.postponed <= max(self._pipeline.period, _LEAST_PATIENCE):
             return False
@@ -93,7 +100,7 @@ class Meetings:
 
     def _wait(self, gate: Gate, step: int, *, needs_all: bool) -> Obstacle | None:
         if needs_all or (self._pipeline.prefetches and self._weights.exchanges_on_arrival(step)):
-            return gate.meet_for_round()
+            return self._meet(gate)
         if self._pipeline.prefetches:  # a round needs only that the peers have sent, some steps ago
             number = self._rounds_by_step.get(find_send_step(self._pipeline, step))
             return None if number is None else gate.wait_for_round(number)
@@ -102,7 +109,12 @@ class Meetings:
             if earlier == self._collectives and not self.postponed:
                 gate.commit_to_round()
                 return None
-        return gate.meet_for_round()
+        return self._meet(gate)
+
+    def _meet(self, gate: Gate) -> Obstacle | None:
+        if (obstacle := gate.meet_for_round()) is None:
+            self._passes.restart()  # all ranks are at one step, so earlier drops no longer matter
+        return obstacle
 
     def announce_step(self, step: int) -> None:
         """Tell the peers if `step`, which is about to be taken, sends a delayed round."""
@@ -113,9 +125,9 @@ class Meetings:
 
     def find_last_step(self, *, includes_due: bool) -> int:
         """Wait for all ranks in a call, and return their largest count of steps, or of steps and a postponed round."""
-        steps, self._is_due = self._weights.steps + (includes_due and self._is_due), False
+        steps = self._weights.steps
         if includes_due:
-            self.postponed = 0
+            steps, self.postponed, self._is_due = steps + self._is_due, 0, False
         is_interrupted = isinstance(sys.exc_info()[1], (KeyboardInterrupt, SystemExit))
         gate = self._find_gate()
         return steps if gate is None else gate.meet_for_call(steps, is_urgent=is_interrupted)

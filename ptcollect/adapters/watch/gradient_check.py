@@ -19,9 +19,13 @@ _WITNESSES = 8
 class ClearingCheck:
     """Tells which gradients of `params` have been cleared since now."""
 
-    def __init__(self, params: Leaves) -> None:
-        grads = {name: param.grad for name, param in params.items() if not param.is_cpu}
-        # Reading the values on a device would stall the host, so it is avoided while they have not been written.
+    def __init__(self, params: Leaves, groups: Iterable[Collection[str]] = ()) -> None:
+        # Zeros count only after a write if reading them would stall a device, or if a sparse codec has left them.
+        names = {name for name, param in params.items() if not param.is_cpu}
+        for group in groups:
+            if names.isdisjoint(group) and are_zero(params[name].grad for name in group):
+                names.update(group)
+        grads = {name: params[name].grad for name in names}
         self._versions = {name: tensor_version(grad) for name, grad in grads.items() if grad is not None}
 
     def find_cleared(self, params: Leaves, groups: Iterable[Collection[str]]) -> set[str]:

@@ -186,7 +186,7 @@ class StepState(StepListener):
             self._watch_parameters(params.values())
         if self._earlier or (self._optimizers and not self._rolls_back):
             self._pending |= params
-            self._weights, self._clearing = WeightMarks(self._pending), ClearingCheck(self._pending)
+            self._weights, self._clearing = WeightMarks(self._pending), ClearingCheck(self._pending, self._list_held())
             if self._rolled_back:
                 self._mixing = MixingCheck(self._rolled_back)
 

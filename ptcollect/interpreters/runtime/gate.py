@@ -85,7 +85,7 @@ class Gate:
             self.close()
         elif not self._is_abandoned:
             progress = progress._replace(is_behind=progress.is_behind and not self._is_waiting)
-            with suppress(RuntimeError, Silence):
+            with suppress(RuntimeError):
                 self._notices.publish(self._rounds.arrivals, progress)
 
     # Rounds.
@@ -191,16 +191,17 @@ class Gate:
     def _find_obstacle(self, at: StoreBarriers, round_number: int) -> Obstacle | None:
         if self._store.check([_ENDED]):
             return Obstacle("the end of its run", is_call=True)
-        if at is self._rounds:
-            gates = [each for each in self._communicator.watchers if isinstance(each, Gate)]
-            for gate in gates:
-                if gate._calls.has_waiters():
-                    is_urgent = gate._store.check([f"urgent/{gate._calls.arrivals}"])
-                    return Obstacle("finish(), averaged() or state_dict()", is_call=True, is_urgent=is_urgent)
-            # The loop reaches a later handle's round without this one's, so that one has the right of way.
-            if any(gate._rounds.has_waiters() for gate in gates[gates.index(self) + 1 :]):
-                return Obstacle("the round of another handle")
-        return self._notices.find_obstacle(round_number, self._read_progress() or Progress(0, False))
+        if at is self._calls:  # a call cannot be postponed, so it waits for a peer that may only be slow
+            return self._notices.find_obstacle(round_number, None)
+        gates = [each for each in self._communicator.watchers if isinstance(each, Gate)]
+        for gate in gates:
+            if gate._calls.has_waiters():
+                is_urgent = gate._store.check([f"urgent/{gate._calls.arrivals}"])
+                return Obstacle("finish(), averaged() or state_dict()", is_call=True, is_urgent=is_urgent)
+        # The loop reaches a later handle's round without this one's, so that one has the right of way.
+        if any(gate._rounds.has_waiters() for gate in gates[gates.index(self) + 1 :]):
+            return Obstacle("the round of another handle")
+        return self._notices.find_obstacle(round_number, self._read_progress())
 
 
 def _set_flag(store: Store, key: str) -> None:

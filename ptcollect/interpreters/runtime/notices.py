@@ -17,25 +17,23 @@ import time
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
-from torch.distributed import PrefixStore, Store, TCPStore
+from torch.distributed.distributed_c10d import Store
 
 from ptcollect.foundation.torch_internals import flight_recorder
 from ptcollect.foundation.value import fingerprint
 from ptcollect.interpreters.runtime.communicator import Communicator
-from ptcollect.interpreters.runtime.notes import ask_store
 from ptcollect.interpreters.runtime.store_barriers import raise_value
 
 _STILL_LOOKS = 3  # without progress, before an unrecorded wait is reported
-_CONNECT_SECONDS = 5.0
 
 
 class Progress(NamedTuple):
     """How far a rank's loop is."""
 
     passes: int
-    """The backward passes that it has run."""
+    """The backward passes that it has run since all ranks last met."""
     is_behind: bool
-    """Whether it has ever dropped the gradients of a pass, and has now used or dropped those of its last one."""
+    """Whether it has dropped the gradients of such a pass, and has now used or dropped those of its last one."""
 
 
 class Obstacle(NamedTuple):
@@ -46,6 +44,8 @@ class Obstacle(NamedTuple):
     """Whether a call that is made all the same fails at once, and does not hang."""
     is_urgent: bool = False
     """Whether the peer has been interrupted, and will not train on."""
+    is_proven: bool = True
+    """False if the peer only stands still, and may just be slow."""
 
 
 class Notices:
@@ -81,21 +81,15 @@ class Notices:
         if self._looks == 1:
             collectives = {_name_group(each.group): each.number for each in self._list_pending()} if activity else {}
             for name, number in (collectives | calls).items():
-                raise_value(self._writer, f"{barrier}/{name}", number)
+                raise_value(self._store, f"{barrier}/{name}", number)
         if self._looks == _STILL_LOOKS and progress.is_behind:
-            self._writer.set(f"{barrier}/passes {progress.passes}", "")
+            self._store.set(f"{barrier}/passes {progress.passes}", "")
 
-    @functools.cached_property
-    def _writer(self) -> Store:
-        """A connection of its own, because a loop that waits for a key, as in ``new_group``, blocks the shared one."""
-        base = self._store
-        while isinstance(base, PrefixStore):
-            base = base.underlying_store
-        writer: Store = ask_store(self._store.clone, _CONNECT_SECONDS) if isinstance(base, TCPStore) else self._store
-        return writer
+    def find_obstacle(self, barrier: int, progress: Progress | None) -> Obstacle | None:
+        """Return what a peer has entered before `barrier`, and cannot leave until this rank enters it too.
 
-    def find_obstacle(self, barrier: int, progress: Progress) -> Obstacle | None:
-        """Return what a peer has entered before `barrier`, and cannot leave until this rank enters it too."""
+        Without this rank's `progress`, only proof counts, and not a peer that stands still.
+        """
         for communicator in self._list_communicators():
             if any(self._read(barrier, name) > communicator.entered for name in communicator.names):
                 return Obstacle("another call of ptcollect", is_call=True)
@@ -104,8 +98,8 @@ class Notices:
             number = self._read(barrier, _name_group(name))
             if number and (number > count or number > _find_last_entered(self._since, *counts.items())[name]):
                 return Obstacle(f"a collective on the process group {name!r}")
-        if self._store.check([f"{barrier}/passes {progress.passes}"]):
-            return Obstacle("a wait outside of torch's collectives")
+        if progress is not None and self._store.check([f"{barrier}/passes {progress.passes}"]):
+            return Obstacle("a wait outside of torch's collectives", is_proven=False)
         return None
 
     def _read(self, barrier: int, name: str) -> int:

@@ -172,7 +172,7 @@ class Reference:
     def _align_steps(self) -> None:
         rounds = self.rounds
         rounds.started |= {rank for rank, count in enumerate(rounds.counts) if count < rounds.steps}
-        rounds.counts, rounds.is_postponed = [rounds.steps] * len(rounds.counts), False
+        rounds.counts = [rounds.steps] * len(rounds.counts)
 
     def _give_warning(self, text: str) -> None:
         if text in self.due_warnings:
@@ -252,6 +252,7 @@ class Reference:
     def roll_back(self) -> None:
         _, rounds, states = self.saved
         self.rounds, self.awaits_saved_optimizer = copy.deepcopy(rounds), not self._was_saved_one_given
+        self.rounds.is_postponed = False  # a checkpoint does not record it
         for replica, state in zip(self.replicas, states, strict=True):
             replica.load_state(state)
         self.due_warnings.discard(WEIGHTS_LOADED)
@@ -260,7 +261,7 @@ class Reference:
     def restart(self) -> None:
         self._give_warning(WEIGHTS_LOADED)
         self.averaged_at, self.loaded_at, self._has_discarded = 0, self.rounds.steps, False
-        self.awaits_saved_optimizer = not self._is_optimizer_given
+        self.rounds.is_postponed, self.awaits_saved_optimizer = False, not self._is_optimizer_given
         self.is_optimizer_new, self._is_optimizer_given = False, True
         if self.setup.replicas == len(self.replicas):
             return
