@@ -74,8 +74,9 @@ def find_last_entered() -> dict[str, int]:
 
     This reads the whole recorder, which can take 0.1 s.
     """
-    records = [record for name in (_HOST_DUMP, _DEVICE_DUMP) for record in _list_records(name, only_active=False)]
-    recorded = dict(sorted(map(_read_entry, records)))
+    # The newest entry counts, because older ones may belong to a destroyed group of the same name.
+    newest = [dict(map(_read_entry, _list_records(name, only_active=False))) for name in (_HOST_DUMP, _DEVICE_DUMP)]
+    recorded = dict(sorted(entry for entries in newest for entry in entries.items()))
     return {name: min(count, recorded.get(name, count)) for name, count in count_operations().items()}
 
 

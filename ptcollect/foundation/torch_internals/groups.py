@@ -63,6 +63,14 @@ def is_peer_closed(group: dist.ProcessGroup, peer: int) -> bool:
     return is_pair_closed(backend, peer)
 
 
+def reconnect_store(store: Any) -> Any:
+    """Return `store` on a new connection. A thread that waits for a key, as in ``new_group``, blocks the shared one."""
+    base = store
+    while type(base).__name__ == "PrefixStore":
+        base = base.underlying_store
+    return store.clone() if type(base).__name__ == "TCPStore" else store
+
+
 def is_pair_closed(backend: Any, peer: int) -> bool:
     """Return whether `peer` has closed its established connection in the gloo `backend`.
 

@@ -5,9 +5,10 @@ from __future__ import annotations
 import secrets
 from collections.abc import Callable, Mapping, Sequence
 
-from torch.distributed import PrefixStore, Store, TCPStore
+from torch.distributed.distributed_c10d import PrefixStore
 
 from ptcollect.foundation.options import Group
+from ptcollect.foundation.torch_internals.groups import reconnect_store
 from ptcollect.interpreters.runtime.engine import open_gate, send_control
 from ptcollect.interpreters.runtime.gate import Gate
 from ptcollect.interpreters.runtime.notices import Progress
@@ -37,15 +38,7 @@ def create_gate(
         tokens = sorted({token for row in gather_counts("attach", tokens, each) for token in row})
     store = dims[0].store if len(dims) == 1 and not replica_groups else members_of(None)[0].store
     place = Axis(tokens.index(own), len(tokens))
-    return open_gate(group, PrefixStore(f"ptcollect/gate/{tokens[0]}", _reconnect(store)), place, read_progress)
-
-
-def _reconnect(store: Store) -> Store:
-    """Return `store` on a new connection. A thread that waits for a key, as in ``new_group``, blocks the shared one."""
-    base = store
-    while isinstance(base, PrefixStore):
-        base = base.underlying_store
-    return store.clone() if isinstance(base, TCPStore) else store
+    return open_gate(group, PrefixStore(f"ptcollect/gate/{tokens[0]}", reconnect_store(store)), place, read_progress)
 
 
 def gather_counts(caller: str, counts: Sequence[int], group: Group | None) -> list[tuple[int, ...]]:
