@@ -38,7 +38,7 @@ class Handle:
     _like: Leaves
 
     def __init__(self, pipeline: Pipeline, options: dict[str, Any]) -> None:
-        Options.read(options | {"weight": None})  # its function may work only during training
+        Options.read(options | {"weight": None}, reads_scale=False)  # their functions may work only during training
         self.pipeline = pipeline
         self._meter = Meter()
         self._options = {**options, "meter": self._meter}

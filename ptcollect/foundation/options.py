@@ -79,7 +79,7 @@ def split_address(address: object, what: str) -> tuple[str, int | None]:
 Group: TypeAlias = "dist.ProcessGroup | dist.ProcessGroupGloo | DeviceMesh | Peers"
 """Whom a call may be made with."""
 
-LossScale: TypeAlias = "float | torch.amp.GradScaler | Callable[[], float]"
+LossScale: TypeAlias = float | torch.amp.GradScaler | Callable[[], float]
 """What the option ``loss_scale`` takes."""
 
 

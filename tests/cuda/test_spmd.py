@@ -19,6 +19,18 @@ if __name__ == "__main__":
     assert torch.cuda.is_available() and not torch.cuda.is_initialized()
     print(pc.spmd(take_step, 2, timeout=None)())
 """
+UNGUARDED = """
+import torch
+import ptcollect as pc
+
+assert torch.cuda.is_available()
+print(pc.spmd(lambda: pc.ring_reduce()(torch.tensor(1.0 + torch.distributed.get_rank())).item(), 2, timeout=None)())
+"""
+
+
+def test_a_script_without_a_main_guard_still_forks(tmp_path):
+    (script := tmp_path / "mean.py").write_text(UNGUARDED)
+    assert scripts.run(script) == "[1.5, 1.5]\n"
 
 
 def test_spmd_trains_after_the_script_has_asked_for_a_gpu(tmp_path):

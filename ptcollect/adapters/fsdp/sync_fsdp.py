@@ -87,7 +87,7 @@ def sync_fsdp(
     >>> dist.destroy_process_group()
     """
     options = {"group": None if group is ... else group, "check": check, "loss_scale": loss_scale}
-    Options.read(options)
+    Options.read(options, reads_scale=False)
     pipeline = read_fsdp_pipeline(pipeline, model)
     if group is not ... and weights is not None:
         raise TypeError("sync_fsdp(weights=...): replicas exchange no weights; pass it to a call without a group")

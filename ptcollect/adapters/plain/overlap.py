@@ -81,7 +81,7 @@ def overlap(
             "all ranks; use a pipeline that reaches consensus, such as average()"
         )
     options = {"group": group, "check": check, "loss_scale": loss_scale, "missing": "zeros"}
-    Options.read(options)
+    Options.read(options, reads_scale=False)
     refuse_fsdp1_shards("overlap", pipeline, layout, group)
     if module is not None and replicas == "broadcast":
         buffers = select_buffers(module, copies=True)

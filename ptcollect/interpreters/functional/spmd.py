@@ -47,9 +47,10 @@ def spmd(fn: Callable[P, R], ranks: int, *, timeout: float | None = 60.0) -> Cal
     Each process has one thread, a default gloo group on loopback, and ``RANK``, ``LOCAL_RANK`` and ``WORLD_SIZE`` set.
     All start from a copy of the arguments and of torch's CPU random state. No process outlives the call.
 
-    Processes are forked. Where that cannot work (outside Linux, after an accelerator has been used or queried, or
-    in a process that is a rank itself) they are spawned: then `fn` and its arguments must pickle, which for closures
-    and notebook functions needs cloudpickle, and a script needs ``if __name__ == "__main__":``.
+    Processes are forked. Where that cannot work (outside Linux, after an accelerator has been used, or in a process
+    that is a rank itself) they are spawned: then `fn` and its arguments must pickle, which for closures and notebook
+    functions needs cloudpickle, and a script needs ``if __name__ == "__main__":``. After ``torch.cuda.is_available()``
+    they are spawned if both hold, because optimizers then fail in a fork.
 
     Args:
         fn: the per-rank function; its result must be picklable.
@@ -78,7 +79,7 @@ def spmd(fn: Callable[P, R], ranks: int, *, timeout: float | None = 60.0) -> Cal
 
     def run_on_all(*args: P.args, **kwargs: P.kwargs) -> list[R]:
         job: Any = functools.partial(fn, *args, **kwargs), torch.get_rng_state()
-        obstacle = _find_fork_obstacle()
+        obstacle = _find_fork_obstacle(job)
         context = multiprocessing.get_context("spawn" if obstacle else "fork")
         job = _pickle_job(job, obstacle) if obstacle else job
         with tempfile.TemporaryDirectory() as folder, contextlib.ExitStack() as cleanup:
@@ -147,7 +148,7 @@ def _collect(workers: Sequence[_Worker], seconds: float) -> list[Any]:
     return [results[rank] for rank in range(len(workers))]
 
 
-def _find_fork_obstacle() -> str:
+def _find_fork_obstacle(job: Any) -> str:
     """Return why a forked process could not train, or an empty string."""
     if not sys.platform.startswith("linux"):
         return f"fork is not safe on {sys.platform}"
@@ -158,21 +159,32 @@ def _find_fork_obstacle() -> str:
     probe = _start(multiprocessing.get_context("fork"), _probe_fork)
     try:
         probe.join(6 * _GRACE_SECONDS)
-        if probe.exitcode == _BAD_FORK:
-            return "the accelerator's driver is initialized, for example by torch.cuda.is_available()"
+        if probe.exitcode == _BAD_FORK:  # a fork still runs any function that does not query the accelerator
+            return "the accelerator's driver is initialized" if _can_spawn(job) else ""
         return "" if probe.exitcode == 0 else "autograd has started threads"
     finally:
         _stop(probe)
 
 
 def _probe_fork() -> None:
-    if is_in_bad_fork():  # optimizers query the accelerator, even for CPU parameters
-        os._exit(_BAD_FORK)
     # With an accelerator present, any backward pass starts threads after which autograd refuses to run in a fork.
     with contextlib.suppress(RuntimeError), torch.inference_mode(False):
         torch.autograd.backward(torch.ones((), device="cpu", requires_grad=True))
-        os._exit(0)
+        os._exit(_BAD_FORK if is_in_bad_fork() else 0)  # optimizers query the accelerator, even for CPU parameters
     os._exit(1)
+
+
+def _can_spawn(job: Any) -> bool:
+    """Return whether `job` pickles, and whether a new process can import the script without running it again."""
+    for frame, _ in traceback.walk_stack(None):
+        is_script = frame.f_globals.get("__name__") == "__main__" and "__file__" in frame.f_globals
+        if is_script and frame.f_code.co_name == "<module>" and "__main__" not in frame.f_code.co_consts:
+            return False
+    try:
+        _pickle_job(job, "")
+    except PipelineError:
+        return False
+    return True
 
 
 def _pickle_job(job: Any, obstacle: str) -> bytes:

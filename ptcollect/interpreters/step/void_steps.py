@@ -69,7 +69,7 @@ def _return_to_global_weights(pipeline: Pipeline, weights: Leaves, before: Stage
         raise NonFiniteError(
             f"{pipeline!r}: some rank has NaN or Inf in its weights, and no stage keeps global weights of "
             f"{min(lost)!r} to return to; reload a checkpoint. To skip such rounds, put skip_nonfinite(zeros=True) "
-            "after diloco(every, outer=sgd(1.0))"
+            "after diloco(every, outer=sgd(1.0)); a round with delay= cannot be skipped"
         )
     return {
         path: restrided(start[path].to(leaf.dtype, copy=True), leaf) if path in start else leaf

@@ -1,6 +1,7 @@
 """`loss_scale=` gives the same results whether the gradients stay scaled or are divided first."""
 
 import math
+import typing
 from dataclasses import dataclass
 from unittest import mock
 
@@ -209,3 +210,17 @@ def test_a_graph_does_not_freeze_a_grad_scaler():
     call = torch.compile(lambda x: clip(x, loss_scale=scaler), backend="eager", fullgraph=True)
     with pytest.raises(pc.PipelineError, match="a graph cannot read a GradScaler"):
         call(torch.tensor([24.0]))
+
+
+@pytest.mark.parametrize("function", [pc.simulate, pc.sync_fsdp, pc.as_ddp_hook])
+def test_the_type_hint_can_be_evaluated(function):
+    """LightningCLI and other parsers do that."""
+    assert torch.amp.GradScaler in typing.get_args(typing.get_type_hints(function)["loss_scale"])
+
+
+def test_attach_never_calls_a_function_whose_scale_is_not_needed():
+    model, read_scale = torch.nn.Linear(1, 1, bias=False), mock.Mock(return_value=4.0)
+    handle = pc.attach("dense", model, loss_scale=read_scale)
+    (4 * model(torch.tensor([3.0]))).backward()
+    handle.remove()
+    assert (model.weight.grad.item(), read_scale.call_count) == (12, 0)
