@@ -84,4 +84,4 @@ def test_gathering_on_one_rank_names_the_remedy(rank, n, pipeline):
     training = Run(pipeline, make_model(0))
     training.train(0, 4)
     with pytest.raises(pc.TreeMismatchError, match="gather=False"):
-        training.handle.state_dict() if rank == 0 else training.train(4, 6)
+        training.handle.state_dict() if rank == 0 else training.train(4, 24)  # past the postponements
