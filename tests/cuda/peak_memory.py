@@ -6,6 +6,7 @@ Large tensors get no values here, so models of real sizes cost little time and n
 import warnings
 
 import torch
+import torch.distributed as dist
 from torch import nn
 
 import ptcollect as pc
@@ -46,6 +47,15 @@ def measure_peaks(build, wrapper, pipeline, *, n=2, steps=3, build_optimizer=bui
     return [max(peaks) for peaks in zip(*by_rank, strict=True)]
 
 
+def finish_step():
+    """Wait for the device and for NCCL's watchdog, which holds the buckets that stock DDP replaces in its second step.
+
+    The watchdog looks every 0.1 s. Real steps are longer than that, and those of the tests may be shorter.
+    """
+    torch.cuda.synchronize()
+    dist.group.WORLD._wait_for_pending_works()
+
+
 def _measure_on_rank(rank, n, build, wrapper, pipeline, build_optimizer, steps, options):
     warnings.filterwarnings("ignore", ".*(replicas|weights|ranks)")  # the guard has no values to compare
     with torch.device("cuda"):
@@ -62,6 +72,6 @@ def _measure_on_rank(rank, n, build, wrapper, pipeline, build_optimizer, steps, 
         torch.cuda.reset_peak_memory_stats()
         model(x).sum().backward()
         optimizer.step()
-        torch.cuda.synchronize()  # as a loop does that logs its loss
+        finish_step()
         peaks.append(torch.cuda.max_memory_allocated() / gradient_bytes)
     return peaks

@@ -11,7 +11,13 @@ from torch import nn
 import ptcollect as pc
 from ptcollect.codecs.selection import select_largest
 from ptcollect.codecs.stacks import fit_codec
-from tests.cuda.peak_memory import WITHOUT_LARGE_VALUES, build_equal_layers, build_gpt2_shapes, measure_peaks
+from tests.cuda.peak_memory import (
+    WITHOUT_LARGE_VALUES,
+    build_equal_layers,
+    build_gpt2_shapes,
+    finish_step,
+    measure_peaks,
+)
 from tests.cuda.process_groups import EAGER, run_on_gpus
 from tests.cuda.standins import findings
 from tests.cuda.standins.counters import read_counters
@@ -69,6 +75,7 @@ def measure_kept_memory(wrapper, pipeline):
         model(torch.ones(1, 256, device="cuda")).sum().backward()
         optimizer.step()
         optimizer.zero_grad()
+        finish_step()
         kept.append((torch.cuda.memory_allocated() - before) / gradient_bytes)
     return max(kept), model
 
