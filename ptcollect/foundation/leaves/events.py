@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Any
 
 import torch
@@ -10,6 +11,13 @@ import torch
 def record_event(device: torch.device) -> Any:
     """Return an event that follows all work in the current stream of `device`."""
     return get_current_stream(device).record_event()
+
+
+def record_use(tensors: Iterable[torch.Tensor | None]) -> None:
+    """Keep the memory of `tensors` from being reused until the work in the current stream of their device is done."""
+    for tensor in tensors:
+        if tensor is not None and hasattr(torch.get_device_module(tensor.device), "Stream"):
+            tensor.record_stream(get_current_stream(tensor.device))
 
 
 def get_current_stream(device: torch.device) -> Any:

@@ -95,8 +95,9 @@ class Bucket:
             is_flat = len(leaves) == 1 and leaves[0].is_contiguous()
             if not (is_flat and self.donated and comm.allocate_packet is None):  # or it is sent from where it lies
                 self.comm = comm.replace(codec=GatheringCast(torch.float32))
-        # Eager code needs memory to work in.
-        return self.comm.codec.fused_format is not None and (self.donated or has_kernels(comm.device))
+        # Eager code needs memory to work in. On a device, its temporaries cost less than holding every result.
+        can_defer = self.context.deferred is not None and _is_accelerator(comm.device)
+        return self.comm.codec.fused_format is not None and (self.donated or can_defer or has_kernels(comm.device))
 
     def _build_chunk(self, leaves: list[Tensor], *, has_cpu_kernels: bool) -> Chunk:
         """Return the chunk that writes its results over `leaves`, and decide when it does and where its residual is."""
@@ -112,7 +113,7 @@ class Bucket:
             chunk.deferred, chunk.donated, chunk.moves_residual = reuse.deferred, False, True
             return chunk
         self._allocate_residuals(old)
-        can_defer = has_cpu_kernels and not self.donated
+        can_defer = not self.donated and (has_cpu_kernels or _is_accelerator(comm.device))
         if residuals is not None and self._rounds_result:
             if has_cpu_kernels and residuals.records_rounding and comm.residual is not None:
                 chunk.rounding = comm.residual.row
@@ -194,6 +195,10 @@ class Bucket:
         if residuals is not None and residuals.records_rounding and self.comm.residual is not None:
             residual, adds = self.comm.residual.claim(0, wide.numel)
         round_result(wide, out, residual, adds=adds)
+
+
+def _is_accelerator(device: torch.device) -> bool:
+    return device.type not in ("cpu", "meta")
 
 
 def _allocate_results(leaves: list[Tensor], source: Row) -> tuple[list[Tensor], Row]:

@@ -12,6 +12,7 @@ from torch import Tensor
 
 from ptcollect.codecs.cast import GatheringCast, Saturating
 from ptcollect.codecs.codec import Key
+from ptcollect.foundation.leaves.events import record_use
 from ptcollect.kernels.dispatch import try_decode_and_round, try_move_and_decode
 from ptcollect.kernels.hop import Hop
 from ptcollect.kernels.pool import allocate
@@ -150,7 +151,13 @@ class Chunk:
         if self.deferred is None:
             self._write_now(value)
         else:
-            self.deferred.append(functools.partial(self._write_now, value))
+            self.deferred.append(functools.partial(self._write_deferred, value))
+
+    def _write_deferred(self, value: Packet | Tensor) -> None:
+        self._write_now(value)
+        data, segments = value.data if isinstance(value, Packet) else value, self.result.segments
+        if not data.is_cpu:  # the call may have allocated these, and the row's padding, in another stream
+            record_use([data, segments.tensors[-1], segments.device_table])
 
     def _write_now(self, value: Packet | Tensor) -> None:
         comm, result = self.comm, self.result
