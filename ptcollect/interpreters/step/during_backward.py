@@ -12,6 +12,7 @@ from ptcollect.interpreters.step.in_place import Committing, can_commit_after
 from ptcollect.interpreters.step.launch_order import LaunchOrder, LaunchOrders
 from ptcollect.interpreters.step.sparse import WithSparse
 from ptcollect.interpreters.step.usage import Usage, exchange_usage
+from ptcollect.interpreters.step.weights import Weighted
 from ptcollect.stages.chain import Chain
 from ptcollect.stages.comm.context import Context
 from ptcollect.stages.comm.requests import About, Arrival
@@ -32,7 +33,8 @@ class DuringBackward(Pipeline):
     orders: LaunchOrders
 
     async def apply(self, tree: Leaves, state: StageStates, context: Context) -> tuple[Leaves, StageStates]:
-        arrivals, stages = self.arrivals, self.inner.sequence()
+        arrivals = self.arrivals
+        stages = tuple([await _exchange_weights(stage, arrivals, context) for stage in self.inner.sequence()])
         split = next((i for i, stage in enumerate(stages) if stage.communicates), len(stages)) + 1
         head, rest = Chain(stages[:split]), stages[split:]
         expected = arrivals.usage
@@ -59,7 +61,7 @@ class DuringBackward(Pipeline):
 
         # Backward has ended: run on the leaves that it has really delivered.
         came = arrivals.take(sorted_paths(arrivals.usage.paths))
-        whole = WithSparse(self.inner) if reuse is None else Chain((Committing(head, reuse), *rest))
+        whole = WithSparse(Chain(stages)) if reuse is None else Chain((Committing(head, reuse), *rest))
         return await whole.apply(Donated(came) if isinstance(tree, Donated) else came, state, context)
 
     def _can_start_early(self, sent: Sent) -> bool:
@@ -68,6 +70,11 @@ class DuringBackward(Pipeline):
         is_shared = all(sent.get(axis) == self.arrivals.like.keys() for axis in dims)
         stages_allow = all(stage.engine_hints.starts_early for stage in self.inner.sequence())
         return self.arrivals.early and is_shared and stages_allow
+
+
+async def _exchange_weights(stage: Pipeline, arrivals: Arrivals, context: Context) -> Pipeline:
+    """The ranks exchange their weights once, before the first bucket."""
+    return await stage.exchange_weights(arrivals.like, context) if isinstance(stage, Weighted) else stage
 
 
 @dataclass(frozen=True, repr=False)

@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
+from collections import defaultdict
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
 
 import torch
+from torch import Tensor
 
-from ptcollect.foundation.leaves.dtypes import has_fractions
+from ptcollect.foundation.leaves.dtypes import fractional
 from ptcollect.foundation.leaves.tree import Donated, Leaves
 from ptcollect.foundation.state.layout import StageStates
+from ptcollect.foundation.torch_internals import scale_each
 from ptcollect.foundation.value import number
 from ptcollect.stages.chain import Chain
 from ptcollect.stages.comm.context import Context
@@ -26,29 +30,21 @@ ALL_ZERO = "weight: the weights of all ranks are zero, so there is no mean; skip
 class Weighted(Pipeline):
     """The pipeline inside, on this rank's tree times n*w/sum(w), over the ranks with which it shares a leaf."""
 
-    engine_hints = EngineHints(starts_early=False, takes_scaled=True)
+    engine_hints = EngineHints(takes_scaled=True)
 
     inner: Pipeline
     weight: float
     along: Sent
 
     async def apply(self, tree: Leaves, state: StageStates, context: Context) -> tuple[Leaves, StageStates]:
+        return await (await self.exchange_weights(tree, context)).apply(tree, state, context)
+
+    async def exchange_weights(self, paths: Iterable[str], context: Context) -> Pipeline:
+        """Return the same for the leaves `paths` as a pipeline that knows its factors, and can run bucket by bucket."""
         shares: dict[str, tuple[float, float]] = {}
-        for axes, paths in by_axes(self.along, tree, context.axes).items():
-            shares |= dict.fromkeys(paths, await self._share(axes, context))
-        # Down by a power of two that makes every rank's factor at most 1, and up again after the mean: 40000 in float16
-        # times 1.8 would overflow. Not where state is kept, which must mean the same at every step.
-        shift = {path: 1.0 if self.inner.stateful else shares[path][1] for path in tree}
-        factor = {path: shares[path][0] for path in tree}
-        given = {
-            p: scaled(leaf, factor[p] / shift[p] if has_fractions(leaf) else factor[p], p)
-            if factor[p]
-            else torch.zeros_like(leaf)  # also where it is NaN, as the mean over no samples is
-            for p, leaf in tree.items()
-        }
-        out, after = await self.inner.apply(Donated(given), state, context)
-        back = {p for p, leaf in out.items() if shift[p] != 1 and has_fractions(leaf)}
-        return {p: scaled(leaf, shift[p], p) if p in back else leaf for p, leaf in out.items()}, after
+        for axes, shared in by_axes(self.along, paths, context.axes).items():
+            shares |= dict.fromkeys(shared, await self._share(axes, context))
+        return _WithShares(self.inner, shares)
 
     async def _share(self, dims: tuple[str | None, ...], context: Context) -> tuple[float, float]:
         """This rank's factor among the ranks of `dims`, and a power of two that no rank's is above."""
@@ -62,6 +58,42 @@ class Weighted(Pipeline):
         if total == 0:
             raise ValueError(ALL_ZERO)
         return len(weights) * self.weight / total, _power_of_two(len(weights) * max(weights) / total)
+
+
+@dataclass(frozen=True, repr=False)
+class _WithShares(Pipeline):
+    """`Weighted`, once the ranks have exchanged their weights."""
+
+    engine_hints = EngineHints(takes_scaled=True)
+
+    inner: Pipeline
+    shares: Mapping[str, tuple[float, float]] = field(compare=False)
+    """Path -> this rank's factor, and a power of two that no rank's is above."""
+
+    async def apply(self, tree: Leaves, state: StageStates, context: Context) -> tuple[Leaves, StageStates]:
+        # Down by a power of two that makes every rank's factor at most 1, and up again after the mean: 40000 in float16
+        # times 1.8 would overflow. Not where state is kept, which must mean the same at every step.
+        shifts = {path: self.shares[path][1] for path in (() if self.inner.stateful else fractional(tree))}
+        factors = {path: self.shares[path][0] / shifts.get(path, 1.0) for path in tree}
+        out, after = await self.inner.apply(Donated(_scale_leaves(tree, factors)), state, context)
+        return _scale_leaves(out, {path: shift for path, shift in shifts.items() if shift != 1}), after
+
+
+def _scale_leaves(tree: Leaves, factors: Mapping[str, float]) -> Leaves:
+    """Return `tree` with some leaves times their `factors`. Donated float32 leaves are scaled in place, together."""
+    out, in_place = dict(tree), defaultdict[float, list[Tensor]](list)
+    for path, factor in factors.items():
+        leaf = tree[path]
+        if not factor:
+            out[path] = torch.zeros_like(leaf)  # also where it is NaN, as the mean over no samples is
+        elif isinstance(tree, Donated) and leaf.dtype == torch.float32 and leaf.is_contiguous() and not leaf.is_neg():
+            in_place[factor].append(leaf)
+        else:
+            out[path] = scaled(leaf, factor, path)
+    for factor, leaves in in_place.items():
+        if factor != 1:
+            scale_each(leaves, factor)
+    return out
 
 
 def weighted(pipeline: Pipeline, weight: float, along: Sent) -> Pipeline:
