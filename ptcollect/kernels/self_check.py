@@ -64,6 +64,8 @@ def _compare_sum(form: Format, device: torch.device, reference: Reference) -> bo
 
 
 def _compare(form: Format, variant: gpu.Variant, device: torch.device, reference: Reference) -> bool:
+    if variant.in_rows:
+        return _compare_rows(form, variant, device, reference)
     # The reference runs on the CPU: CUDA divides by a scalar through its reciprocal, which rounds differently.
     samples = _draw_samples(8 * max(form.block, 512) + (2 * gpu.VECTOR if variant.vectorized else 3))
     received = reference(Hop(Row.over(samples[-1])), True) if variant.received else None
@@ -77,6 +79,19 @@ def _compare(form: Format, variant: gpu.Variant, device: torch.device, reference
             (expected, packet) if form.bits < 16 else (form.view_floats(expected, 0), form.view_floats(packet, 0))
         )
     return all(torch.allclose(a.float(), b.cpu().float(), rtol=0, atol=0, equal_nan=True) for a, b in pairs)
+
+
+def _compare_rows(form: Format, variant: gpu.Variant, device: torch.device, reference: Reference) -> bool:
+    samples = _draw_samples(3 * gpu.count_row_unit(form))
+    packets = [cast("Tensor", reference(Hop(Row.over(row)), True)) for row in samples]
+    expected = torch.zeros_like(samples, dtype=variant.out)
+    for packet, row in zip(packets, map(Row.over, expected), strict=True):
+        reference(Hop(row, received=packet, keep=0.0, out=row), False)
+    pieces = torch.zeros_like(expected).view(-1).tensor_split([gpu.VECTOR if variant.vectorized else 1, 700])
+    out = Row.over(*(piece.to(device, copy=True) for piece in pieces))
+    hop = Hop(out, received=torch.cat(packets).to(device), keep=0.0, out=out, _received_rows=len(packets))
+    gpu.run_hop(form, hop, None)
+    return torch.allclose(expected.view(-1).float(), out.read().cpu().float(), rtol=0, atol=0, equal_nan=True)
 
 
 def _draw_samples(numel: int) -> Tensor:

@@ -140,18 +140,21 @@ def sum_packets(
 
 
 # Nothing is specialized on its value or alignment, so that the binary that was checked is the one that runs.
-@triton.jit(do_not_specialize=range(20))
+@triton.jit(do_not_specialize=range(22))
 def run_hop(
     x: tl.tensor, x_start: tl.int64, carried: tl.tensor, carried_start: tl.int64,
     residual: tl.tensor, residual_start: tl.int64, out: tl.tensor, out_start: tl.int64,
     received_scales: tl.tensor, received_codes: tl.tensor, scales: tl.tensor, codes: tl.tensor, numel: tl.int64,
     carried_scale: tl.tensor, keep: tl.tensor, alpha: tl.tensor, unit: tl.tensor,
-    wire_scale: tl.tensor, unscale: tl.tensor, divisor: tl.tensor,
+    wire_scale: tl.tensor, unscale: tl.tensor, divisor: tl.tensor, row_numel: tl.tensor, row_bytes: tl.tensor,
     KIND: tl.constexpr, BLOCK: tl.constexpr, GROUP: tl.constexpr, SATURATES: tl.constexpr,
     X_BYTES: tl.constexpr, OUT_BYTES: tl.constexpr, ADDS: tl.constexpr,
     ROWS: tl.constexpr, WIDTH: tl.constexpr, VECTOR: tl.constexpr,
 ) -> None:  # fmt: skip
-    """Run one tile of a hop. Absent operands are None."""
+    """Run one tile of a hop. Absent operands are None.
+
+    With `row_numel`, the received packet is those of several rows, each of `row_bytes`. No tile spans two of them.
+    """
     first_block = tl.program_id(0).to(tl.int64) * ROWS
     first, block, column = first_block * BLOCK, tl.arange(0, ROWS)[:, None], tl.arange(0, WIDTH)[None, :]
     length = _clamp_count(numel - first, ROWS * BLOCK, VECTOR)
@@ -167,14 +170,20 @@ def run_hop(
     if carried is not None:
         value += _access(carried, carried_start, tile, value, 4, VECTOR, False) * carried_scale
     if received_codes is not None:
+        their_first, their_block, their_numel = first, first_block, numel
+        if row_numel is not None:
+            row = first // row_numel
+            received_scales, received_codes = received_scales + row * (row_bytes // 4), received_codes + row * row_bytes
+            their_first, their_numel = first - row * row_numel, row_numel
+            their_block = their_first // BLOCK
         if KIND == INT4:
-            theirs = _load_nibbles(received_codes, tile, numel, GROUP, VECTOR)
+            theirs = _load_nibbles(received_codes, (their_first, length, index, inside), their_numel, GROUP, VECTOR)
         else:
-            theirs = tl.load(_align_pointer(received_codes + first, code_type, VECTOR) + index, inside, 0)
+            theirs = tl.load(_align_pointer(received_codes + their_first, code_type, VECTOR) + index, inside, 0)
         if KIND >= BF16:
             theirs = _widen(theirs, KIND) * (alpha * unscale)
         else:
-            theirs = theirs.to(tl.float32) * (tl.load(received_scales + first_block + block, exists, 0.0) * alpha)
+            theirs = theirs.to(tl.float32) * (tl.load(received_scales + their_block + block, exists, 0.0) * alpha)
         value = theirs if x is None else value * keep + theirs
     if divisor is not None:
         value = tl.div_rn(value, one * divisor)  # the operator is approximate

@@ -19,7 +19,13 @@ def run_hop(form, hop, packet):
         gpu, "launch", side_effect=lambda *args, **constants: emulated_gpu.kernels.update(["triton"])
     ):
         launch_hop(form, hop, packet)
-    cpu.run_hop(form, hop, packet)
+    if hop._received_rows == 1:
+        cpu.run_hop(form, hop, packet)
+    else:
+        width = hop.x.numel // hop._received_rows
+        for index, received in enumerate(emulated_gpu.view_on_host(hop.received).chunk(hop._received_rows)):
+            row = hop.out[index * width : (index + 1) * width]
+            cpu.run_hop(form, Hop(row, received=received, keep=0.0, out=row), None)
     variant = gpu.Variant.of(form, hop, encodes=packet is not None)
     rows = variant.x and hop.x, variant.carried and hop.carried, variant.adds_residual and hop.residual
     reads = emulated_gpu.find_tensors([hop.received, *(row.split() for row in rows if row)])

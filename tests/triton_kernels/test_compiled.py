@@ -9,6 +9,8 @@ import torch
 
 import ptcollect as pc
 from ptcollect import codecs
+from ptcollect.codecs import Hop, Row
+from ptcollect.codecs.stacks import fit_codec
 from ptcollect.kernels import cpu, gpu, self_check
 from ptcollect.kernels.dispatch import run_eagerly
 from tests.support.hops import Case
@@ -120,6 +122,20 @@ def test_the_sum_of_any_number_of_packets_is_one_vectorized_kernel(codec):
             )
     (binary,) = binaries
     assert not re.search(r"fma\.|\.ftz|\.approx", binary.asm["ptx"])
+    assert min(count_accesses(binary, "ld")) == 4
+    assert list(count_accesses(binary, "st")) == [16]
+    assert measure_registers(binary)[1] == 0
+
+
+@pytest.mark.parametrize("name", ["int8", "int4"])
+def test_the_packets_of_any_number_of_rows_are_decoded_by_one_vectorized_kernel(name):
+    codec, _ = fit_codec(codecs.by_name(name), 70_000)
+    form = codec.fused_format
+    with compile_launches("sm_90") as binaries:
+        for rows, width in ((2, 8192), (63, 3 * 8192)):
+            out, packets = Row.over(torch.empty(rows * width)), torch.empty(rows * form.count_bytes(width))
+            gpu.run_hop(form, Hop(out, received=packets.byte(), keep=0.0, out=out, _received_rows=rows), None)
+    (binary,) = binaries
     assert min(count_accesses(binary, "ld")) == 4
     assert list(count_accesses(binary, "st")) == [16]
     assert measure_registers(binary)[1] == 0

@@ -105,6 +105,21 @@ def test_the_sum_of_packets_is_that_of_their_decodings_in_order(codec, least):
     assert torch.equal(total, sum(codec.decode(packet, width, torch.float32) / 8 for packet in packets))
 
 
+@pytest.mark.parametrize("codec", [codecs.int8(), codecs.int4(), codecs.int8(100), codecs.int4(3000)], ids=repr)
+@pytest.mark.parametrize(("dtype", "cut"), [(torch.float32, 1000), (torch.bfloat16, 7)])
+def test_the_packets_of_rows_are_decoded_where_they_lie(codec, dtype, cut):
+    codec, _ = fit_codec(codec, 70_000)
+    form = codec.fused_format
+    width = 3 * gpu.count_row_unit(form)
+    packets = [codec.encode(row, KEY) for row in torch.randn(3, width)]
+    out = Row.over(torch.empty(cut, dtype=dtype), torch.empty(3 * width - cut, dtype=dtype))
+    hop = Hop(out, received=torch.cat(packets), keep=0.0, out=out, _received_rows=3)
+    gpu.run_hop(form, hop, None)
+    assert torch.equal(out.read(), torch.cat([codec.decode(each, width, torch.float32) for each in packets]).to(dtype))
+    variant = gpu.Variant.of(form, hop, encodes=False)
+    assert passes_check(form, variant, torch.device("cpu"), partial(run_eagerly, codec))
+
+
 @pytest.mark.parametrize("name", ["int8", "int4"])
 def test_the_kernels_of_fitted_codecs_pass_their_checks(name):
     codec, width = fit_codec(codecs.by_name(name), 70_000)
