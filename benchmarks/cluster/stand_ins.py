@@ -110,6 +110,9 @@ class Nccl:
         count_collective("all_reduce", self._ranks, tensors[0].nbytes)
         return FINISHED
 
+    def allreduce_coalesced(self, tensors: list[Tensor], *_: Any) -> FinishedWork:
+        return self.allreduce([torch.empty(sum(x.nbytes for x in tensors), dtype=torch.uint8, device="meta")])
+
     def alltoall_base(self, output: Tensor, source: Tensor, *_: Any) -> FinishedWork:
         count_collective("all_to_all", self._ranks, source.nbytes)
         return FINISHED

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -17,10 +18,13 @@ from ptcollect.foundation.leaves.tree import Leaves
 from ptcollect.foundation.options import Options, RunOptions
 from ptcollect.foundation.state.layout import State
 from ptcollect.foundation.state.slots import Slot
+from ptcollect.foundation.state.spans import drop_values, expand_spans, has_spans, map_residuals, name_spans, read_spans
+from ptcollect.foundation.torch_internals import graph_task
 from ptcollect.interpreters.functional.dispatch import run_for_adapter
 from ptcollect.interpreters.step.metrics import Meter
 from ptcollect.interpreters.step.resume import resumed
 from ptcollect.stages.pipeline import Pipeline
+from ptcollect.transforms.error_feedback import list_span_keepers
 
 NO_STATE: State = {}
 """That of a pipeline that keeps none."""
@@ -98,24 +102,46 @@ class Handle:
 
 
 class GradientHandle(Handle):
-    """A handle that runs its pipeline in each backward pass; see `StepState`."""
+    """A handle that runs its pipeline in each backward pass; see `StepState`.
 
-    def __init__(self, pipeline: Pipeline, options: dict[str, Any]) -> None:
+    With `keeps_spans`, it holds only the `Spans` of its residuals that this rank encodes.
+    """
+
+    _span_keepers: Sequence[str] = ()
+
+    def __init__(self, pipeline: Pipeline, options: dict[str, Any], *, keeps_spans: bool = False) -> None:
         super().__init__(pipeline, options)
+        if keeps_spans and pipeline.consensus and (keepers := list_span_keepers(pipeline)):
+            self._span_keepers, self._options["keeps_spans"] = keepers, True
         self.step_state = StepState(pipeline, self._meter)
         self.drift = DriftCheck(is_enabled=options["check"] != "off")
 
     @property
     def state(self) -> State:
         """This rank's state after the last backward pass whose gradients have not been discarded."""
-        return self.step_state.read()
+        return self._expand_state(self.step_state.read())
 
     @state.setter
     def state(self, state: State) -> None:
         self.step_state.reset(state)
 
+    def _expand_state(self, state: State) -> State:
+        if not (state and has_spans(state, self._span_keepers)):
+            return state
+        whole = map_residuals(state, self._span_keepers, expand_spans)
+        if state is self.step_state.current and graph_task() == -1:
+            self.step_state.current = whole  # the caller may edit its tensors in place
+        return whole
+
     def _read_for_checkpoint(self) -> State:
-        return self.step_state.read_for_checkpoint()
+        state = self.step_state.read_for_checkpoint()
+        return map_residuals(state, self._span_keepers, name_spans) if state else state
+
+    def _init_state(self, state: State | None = None) -> State:
+        if state is None:
+            return map_residuals(super()._init_state(), self._span_keepers, drop_values)
+        stages = [key for key in self._span_keepers if isinstance(state[key].get("residual"), dict)]
+        return super()._init_state(map_residuals(state, stages, read_spans))
 
     def metrics(self) -> dict[str, float]:
         return self._meter.read(self.step_state.read())

@@ -148,6 +148,8 @@ class Options:
     """``"early"`` for a call that `overlap` may repeat, ``"vote"`` for the call in which the ranks decide that."""
     twins: TwinGroup | None = None
     """If given, each of them sends only its share of the leaves that they have in common."""
+    keeps_spans: bool = False
+    """Whether the state may hold residuals as `Spans`."""
     probe: Any = None
     """If given, a `ReplicaProbe` that the ranks compare along with the call."""
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import math
 from dataclasses import replace
 from typing import cast
@@ -10,16 +11,20 @@ import torch
 from torch import Tensor
 
 from ptcollect.codecs.cast import Cast
-from ptcollect.codecs.stacks import fit_codec, get_row_unit, join_packets, split_packet, sum_packets
-from ptcollect.foundation.leaves.dtypes import has_little_range
+from ptcollect.codecs.stacks import align_width, fit_codec, get_aligned_unit, get_row_unit, split_packet, sum_packets
+from ptcollect.foundation.leaves.dtypes import has_little_range, make_divisor
+from ptcollect.foundation.torch_internals import copy_each, cut, divide_each, joined, scale_each
 from ptcollect.kernels.dispatch import try_write_sum
 from ptcollect.kernels.hop import Hop
 from ptcollect.kernels.pool import allocate
 from ptcollect.kernels.row import Row
 from ptcollect.reducers.averaging import finish_mean, partial_scale
+from ptcollect.stages.comm.buckets import MIN_IN_PLACE_BYTES
 from ptcollect.stages.comm.chunk import Chunk
+from ptcollect.stages.comm.collectives import Collective
 from ptcollect.stages.comm.comm import Comm
-from ptcollect.stages.comm.requests import Packet
+from ptcollect.stages.comm.requests import AllReduce, Packet
+from ptcollect.stages.comm.span_residual import SpanResidual
 
 
 def is_lossless(comm: Comm) -> bool:
@@ -39,8 +44,25 @@ def can_sum_natively(comm: Comm) -> bool:
 async def reduce_natively(chunks: list[Chunk], comm: Comm) -> None:
     """Average a bucket, whose codec is a cast, by one all-reduce."""
     (x,) = chunks
+    if comm._in_place:
+        await _average_in_place(list(x.source.segments.tensors), comm)
+        return
     comm, mean = await sum_natively(x)
     (x if comm is x.comm else replace(x, comm=comm)).store(mean)
+
+
+async def _average_in_place(leaves: list[Tensor], comm: Comm) -> None:
+    """Average contiguous `leaves` by one launch, scaled as in `sum_natively`. Only small ones are copied."""
+    small = [leaf for leaf in leaves if leaf.nbytes < MIN_IN_PLACE_BYTES]
+    tensors = [leaf for leaf in leaves if leaf.nbytes >= MIN_IN_PLACE_BYTES]
+    tensors += [joined(small)] if len(small) > 1 else small
+    divisor = comm.size if leaves[0].dtype != comm.dtype else 1 / partial_scale(comm.dtype, comm.size)
+    scale_each(tensors, 1 / divisor)
+    await AllReduce(comm.about, [], tensors[0], tensors[1:])
+    if divisor != comm.size:
+        divide_each(tensors, make_divisor(comm.size / divisor, tensors[0]), in_place=True)
+    if len(small) > 1:
+        copy_each(small, cut(tensors[-1], small))
 
 
 async def sum_natively(x: Chunk, scatter_among: tuple[int, ...] | None = None) -> tuple[Comm, Packet]:
@@ -77,7 +99,10 @@ def pad_to_rows(x: Chunk) -> list[Chunk]:
     """Return the bucket for `reduce_rows`: padded to equal rows, with a codec that encodes them all at once."""
     parts, rows = _count_rows(x.comm)
     codec, width = fit_codec(x.comm.codec, -(-x.numel // (parts * rows)))
-    nodes, unit = x.comm._nodes, parts * rows * get_row_unit(codec)
+    row_unit = get_row_unit(codec)
+    if x.comm._in_stream:
+        width, row_unit = align_width(codec, width), get_aligned_unit(codec)
+    nodes, unit = x.comm._nodes, parts * rows * row_unit
     if nodes.smallest < nodes.largest:  # only the last piece is padded for the sum within a node
         unit *= math.lcm(*map(len, nodes.ranks))
     comm = x.comm.replace(codec=codec, allocate_packet=None, _piece_unit=unit)
@@ -90,7 +115,7 @@ async def reduce_rows(chunks: list[Chunk], comm: Comm) -> None:
     width = x.numel // (parts * rows)
     if not nodes.has_two_levels:
         packets = await _average_rows(x.hop(), comm, comm, tuple(range(rows)), start=x.source.start, scale=1.0)
-        x.store_result(Packet(join_packets(comm.codec, packets, rows, width), x.numel))
+        x.store_rows(packets, rows)
         return
 
     within, between = comm.within_node, comm.between_nodes
@@ -112,8 +137,8 @@ async def reduce_rows(chunks: list[Chunk], comm: Comm) -> None:
         packets = await _average_rows(packet, first, comm, between, start=start, scale=scale)
     else:
         packets = part.new_empty(0, dtype=torch.uint8)
-        for _ in range(2):  # every rank must make equally many requests
-            await comm.all_gather(packets, among=between)
+        await comm.all_gather(packets, among=between)  # every rank must make equally many requests
+        await _gather_rows(packets, comm, between)
     if comm.residual is not None:
         comm.residual.close(x.source.start, x.source.start + x.numel)
     if are_equal:
@@ -122,7 +147,7 @@ async def reduce_rows(chunks: list[Chunk], comm: Comm) -> None:
         own = packets.new_zeros(parts * size + -(parts * size) % len(within))
         own[position * size :][: packets.numel()] = packets
         packets = (await _sum_in_node(own, comm))[: parts * size]
-    x.store_result(Packet(join_packets(comm.codec, packets, parts * rows, width), x.numel))
+    x.store_rows(packets, parts * rows)
 
 
 async def _sum_in_node(x: Tensor, comm: Comm) -> Tensor:
@@ -132,16 +157,33 @@ async def _sum_in_node(x: Tensor, comm: Comm) -> Tensor:
 
 def _read_scaled(x: Chunk, numel: int, scale: float) -> Tensor:
     """Return `scale` times the input with its carried residual, flat and padded to `numel` elements."""
-    comm, x = x.comm, x.pad(numel)
-    if comm.codec.fused_format is not None:
-        flat = allocate(numel, comm.dtype, comm.device)
-        hop = Hop(x.source, comm.dtype, x.carried, divisor=1 / scale, out=Row.over(flat))
-        hop.carried_scale = comm._leaf_scale
-        if try_write_sum(comm.codec, hop):
-            return flat
-        del flat, hop
-    plain = comm.replace(codec=Cast(comm.dtype), residual=None)
+    comm, start, stop = x.comm, x.source.start, x.source.start + x.numel
+    x, plain = x.pad(numel), comm.replace(codec=Cast(comm.dtype), residual=None)
+    if isinstance(comm.residual, SpanResidual):
+        runs = comm.residual.list_previous(start, stop)
+    else:
+        runs = [] if x.carried is None else [(0, x.carried)]
+    if comm.codec.fused_format is not None and (flat := _try_read_scaled(x, runs, scale)) is not None:
+        return flat
+    if x.carried is None and runs:
+        flat = x.source.read().to(comm.dtype, copy=not x.donated)
+        for position, carried in runs:
+            carried.add_to(flat[position : position + carried.numel], comm._leaf_scale)
+        x = Chunk.over(flat, comm)
     return replace(x, comm=plain).hop(divisor=1 / scale).data.view(comm.dtype)
+
+
+def _try_read_scaled(x: Chunk, runs: list[tuple[int, Row]], scale: float) -> Tensor | None:
+    """Do that by a kernel for each of the residual's `runs` and for each gap, or return None."""
+    comm, flat = x.comm, allocate(x.numel, x.comm.dtype, x.comm.device)
+    out, carried = Row.over(flat), dict(runs)
+    cuts = sorted({0, x.numel, *carried, *(position + row.numel for position, row in runs)})
+    for start, stop in itertools.pairwise(cuts):
+        hop = Hop(x.source[start:stop], comm.dtype, carried.get(start), divisor=1 / scale, out=out[start:stop])
+        hop.carried_scale = comm._leaf_scale
+        if not try_write_sum(comm.codec, hop):
+            return None
+    return flat
 
 
 async def _average_rows(
@@ -161,7 +203,14 @@ async def _average_rows(
     hop = Hop(Row.over(total), comm.dtype, divisor=comm.size * scale * alpha, donated=True)
     mean = comm.hop(hop, at=start + owners.index(comm.rank) * total.numel(), scale=1 / comm.size)
     del total, hop
-    return await comm.all_gather(mean.data, among=owners)
+    return await _gather_rows(mean.data, comm, owners)
+
+
+def _gather_rows(packet: Tensor, comm: Comm, owners: tuple[int, ...]) -> Collective:
+    request = comm.all_gather(packet, among=owners)
+    # Between nodes, the next bucket's sum within the node runs meanwhile.
+    request.overlaps_next = comm._nodes.has_two_levels
+    return request
 
 
 async def scatter_and_sum(packet: Packet, comm: Comm, owners: tuple[int, ...]) -> tuple[Tensor, float]:

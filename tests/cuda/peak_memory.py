@@ -28,7 +28,9 @@ def build_equal_layers():
     return nn.Sequential(*(nn.Linear(1024, 1024, bias=False) for _ in range(40)))
 
 
-def measure_peaks(build, wrapper, pipeline, *, n=2, steps=3, build_optimizer=build_sgd, environment=None, **options):
+def measure_peaks(
+    build, wrapper, pipeline, *, n=2, nodes=1, steps=3, build_optimizer=build_sgd, environment=None, **options
+):
     """Return the peak of each step, on the rank where it is highest. Each call has new processes.
 
     Args:
@@ -36,6 +38,7 @@ def measure_peaks(build, wrapper, pipeline, *, n=2, steps=3, build_optimizer=bui
         wrapper: see `wrap_model`.
         pipeline: to attach; None for stock torch.
         n: the world size.
+        nodes: over how many the ranks are spread.
         steps: how many to take.
         build_optimizer: takes the model.
         environment: more variables for the ranks.
@@ -43,7 +46,9 @@ def measure_peaks(build, wrapper, pipeline, *, n=2, steps=3, build_optimizer=bui
     """
     setup = {"build": build, "wrapper": wrapper, "pipeline": pipeline, "build_optimizer": build_optimizer}
     environment = WITHOUT_LARGE_VALUES | (environment or {})
-    by_rank = run_on_gpus(n, _measure_on_rank, environment=environment, steps=steps, options=options, **setup)
+    by_rank = run_on_gpus(
+        n, _measure_on_rank, nodes=nodes, environment=environment, steps=steps, options=options, **setup
+    )
     return [max(peaks) for peaks in zip(*by_rank, strict=True)]
 
 

@@ -38,6 +38,14 @@ def assert_mean(pipeline, group=None):
         torch.testing.assert_close(result["one"].cpu(), torch.ones(1))
 
 
+def assert_mean_in_place():
+    """Large leaves are summed where they lie, by a group of all-reduces."""
+    sizes, mean = (1 << 18, 5, 3, (1 << 18) + 1), (dist.get_world_size() - 1) / 2
+    tree = [torch.full((size,), dist.get_rank() + 10.0 * index, device="cuda") for index, size in enumerate(sizes)]
+    for index, leaf in enumerate(pc.parse("dense")(tree, donate=True)):
+        torch.testing.assert_close(leaf.cpu(), torch.full((sizes[index],), mean + 10.0 * index))
+
+
 def check_setup(rank, n, setup):
     backend, eager, _ = SETUPS[setup]
     options = {}
@@ -51,6 +59,7 @@ def check_setup(rank, n, setup):
     expected = train_on_cpu(n, 2)
     for name in ("dense", "int8"):
         assert measure_error(train_new_model("ddp", name, 2), expected) < TOLERANCES[name], name
+    assert_mean_in_place()
     for reducer in (pc.ring_reduce(), pc.all_to_all_avg(), pc.all_gather_avg(), pc.all_reduce()):
         assert_mean(reducer)
     if setup == "non-blocking":

@@ -31,6 +31,22 @@ def test_error_feedback_under_fsdp_adds_two_residuals_and_no_unsharded_gradients
     assert int8 - stock <= 2.15
 
 
+def test_error_feedback_under_ddp_in_two_levels_adds_two_parts_of_a_residual_in_every_step():
+    def measure(name):
+        return max(measure_peaks(build_many_layers, "ddp", name, n=4, nodes=2))
+
+    assert measure("int8") - measure(None) <= 2 * 0.5 + 0.3  # the rest is the buckets in flight
+
+
+def test_error_feedback_under_ddp_on_one_node_adds_one_residual_and_the_encoded_results():
+    stock, int8 = (max(measure_peaks(build_many_layers, "ddp", name)) for name in (None, "int8"))
+    assert int8 - stock <= 1 + 0.25 + 0.1
+
+
+def build_many_layers():
+    return nn.Sequential(*(nn.Linear(4096, 4096, bias=False) for _ in range(40)))
+
+
 def build_embedding_and_layers():
     return nn.Sequential(nn.Linear(32000, 2048, bias=False), *(nn.Linear(2048, 2048) for _ in range(48)))
 

@@ -18,6 +18,7 @@ from ptcollect.adapters.join import choose_join_weight
 from ptcollect.errors import PipelineError
 from ptcollect.foundation.leaves.gradients import run_deferred
 from ptcollect.foundation.state.checkpoint import merged, quiet
+from ptcollect.foundation.state.spans import has_spans
 from ptcollect.foundation.torch_internals import graph_task, in_autograd_node
 from ptcollect.foundation.torch_internals.models import ddp_divides_by_active_ranks, ddp_is_joining
 from ptcollect.interpreters.runtime.engine import start_in_backward
@@ -36,6 +37,8 @@ class BucketHandle(GradientHandle):
     _expected: Usage
     _reuse: ResidualReuse
     _defers_results: bool
+    _has_spans = False
+    """Whether the last pass has kept only parts of the residuals, which are not updated in place."""
     _postponed: list[Callable[[], None]]
 
 
@@ -78,7 +81,7 @@ class BackwardPass:
         self.arrivals.deliver(gradients, unused)
         if not self._started:
             self._started = True
-            job = self._start_call(is_cpu=buffer.is_cpu)
+            job = self._start_call()
             if job.done() and not buffer.is_cpu and in_autograd_node():
                 # The rest of backward would wait for this bucket's transfers if it took the result now.
                 self.hook._postponed.append(partial(self._end, job))
@@ -86,7 +89,7 @@ class BackwardPass:
                 job.add_done_callback(self._end)
         return future
 
-    def _start_call(self, *, is_cpu: bool) -> Job[Any]:
+    def _start_call(self) -> Job[Any]:
         hook, arrivals, ddps = self.hook, self.arrivals, list(self.hook._ddps or ())
         options = {**hook._options, "donate": arrivals.certain, "deferred": arrivals.deferred, "probe": self.probe}
         if is_joining := any(map(ddp_is_joining, ddps)):
@@ -94,9 +97,8 @@ class BackwardPass:
             options["weight"] = choose_join_weight(hook.pipeline, options, self._joined, divides_by_active)
         if self._joined:
             return start_in_backward(hook.pipeline, arrivals, quiet(hook.state, hook.pipeline.by_state_key), options)
-        if is_cpu:  # a device would pay with a host read and a copy
-            arrivals.reuse = hook._reuse
-        is_in_place = is_cpu and arrivals.certain and hook._defers_results
+        arrivals.reuse = hook._reuse
+        is_in_place = arrivals.certain and hook._defers_results and not hook._has_spans
         if hook.step_state.begin_pass(is_in_place=is_in_place, is_joining=is_joining):
             hook._reuse.release()
         return start_in_backward(hook.pipeline, arrivals, hook.step_state.current, options)
@@ -111,6 +113,7 @@ class BackwardPass:
                 self.hook.state = merged(self.hook.state, state, self.hook.pipeline.by_state_key)
             else:
                 self.hook.step_state.current, self._is_untracked = state, True
+                self.hook._has_spans = has_spans(state, self.hook._span_keepers)
             self.hook.steps += 1
             if self.hook._names is not None:
                 self.hook._expected = self.arrivals.usage

@@ -75,7 +75,7 @@ class Overlap(GradientHandle, Joinable):
         options: dict[str, Any],
         module: torch.nn.Module | None = None,
     ) -> None:
-        GradientHandle.__init__(self, pipeline, options)
+        GradientHandle.__init__(self, pipeline, options, keeps_spans=True)
         Joinable.__init__(self)
         if lazy := next((name for name, param in params.items() if torch.nn.parameter.is_lazy(param)), None):
             raise PipelineError(f"parameter {lazy!r} is not initialized yet; as for DDP, run a forward pass first")

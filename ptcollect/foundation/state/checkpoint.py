@@ -17,6 +17,7 @@ from ptcollect.foundation.state.formats import FORMAT, read_common, read_header,
 from ptcollect.foundation.state.layout import Keeper, Keepers, Merge, State, merge_of
 from ptcollect.foundation.state.partial import read_path
 from ptcollect.foundation.state.slots import SLOTS, Slot, list_filled, move_to_band, name_slot
+from ptcollect.foundation.state.spans import name_spans, read_spans
 
 
 def has_own(state: State, keepers: Keepers) -> bool:
@@ -191,7 +192,10 @@ def _merged(entries: Sequence[State], stage: Keeper, factor: float) -> State:
     """What becomes of several ranks' own entries for `stage` where the number of ranks changes."""
     merges = {key: merge_of(stage, key) for each in entries for key in each}
     found = {key: [each[key] for each in entries if key in each] for key, merge in merges.items() if merge != "new"}
-    return {key: added(each, factor) if merges[key] == "sum" else each[0] for key, each in found.items()}
+    merged = {key: added(each, factor) if merges[key] == "sum" else each[0] for key, each in found.items()}
+    if isinstance(merged.get("residual"), dict):  # some ranks may have had ranges of a leaf, and others all of it
+        merged["residual"] = name_spans(read_spans(merged["residual"]))
+    return merged
 
 
 def own_part(state: State, keepers: Keepers) -> State:

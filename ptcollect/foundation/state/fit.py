@@ -19,6 +19,7 @@ from ptcollect.foundation.leaves.dtypes import has_little_range, wide_dtype
 from ptcollect.foundation.leaves.tree import Leaves
 from ptcollect.foundation.state.layout import Keepers, StageStates, State, merge_of
 from ptcollect.foundation.state.migrations import migrate_stages
+from ptcollect.foundation.state.spans import Spans
 
 Kind: TypeAlias = "tuple[torch.Size, torch.dtype, torch.device]"
 """Of a tensor."""
@@ -123,7 +124,7 @@ def fitted(
         for path in kinds.keys() - missing:
             entry = entries[path]
             if not _fits(entry, kinds[path]):
-                has = _shown(entry if isinstance(entry, Tensor) else type(entry))
+                has = _shown(entry if isinstance(entry, (Tensor, Spans)) else type(entry))
                 raise _misfit(f"has {has} as {where} of leaf {path!r}, which needs {_shown(kinds[path])}")
         keeper = list(form.keepers.values())[stage]
         if missing and keeper.works_on == "parameters" and not start:
@@ -160,14 +161,14 @@ def _same(entries: Any, kinds: Mapping[str, Kind | type]) -> bool:
 
 def _fits(entry: Any, kind: Kind | type) -> bool:
     """Whether `entry` is of that kind, or float32 for float16, as stages see leaves without their `loss_scale`."""
-    if not isinstance(entry, Tensor) or not isinstance(kind, tuple):
+    if not isinstance(entry, (Tensor, Spans)) or not isinstance(kind, tuple):
         return type(entry) is kind
     shape, dtype, _ = kind
     return entry.shape == shape and entry.dtype in (dtype, wide_dtype(dtype) if has_little_range(dtype) else dtype)
 
 
 def _shown(kind: Any) -> str:
-    if isinstance(kind, Tensor):
+    if isinstance(kind, (Tensor, Spans)):
         kind = kind.shape, kind.dtype
     return f"{tuple(kind[0])} {kind[1]}" if isinstance(kind, tuple) else f"a number ({kind.__name__})"
 
@@ -187,7 +188,7 @@ def _remembered(before: Any, after: Any, leaves: Mapping[str, Any]) -> Any:
         return after
     if len(after) < len(before) and after.keys() <= leaves.keys():
         return {path: entry for path, entry in before.items() if path not in leaves} | after
-    if isinstance(next(iter(after.values()), None), Tensor):  # by path, and all are there
+    if isinstance(next(iter(after.values()), None), (Tensor, Spans)):  # by path, and all are there
         return after
     return {key: _remembered(before.get(key), value, leaves) for key, value in after.items()}
 
@@ -242,5 +243,5 @@ def _moved(kept: Any, leaves: Leaves, keys: Keys = ()) -> Any:
         return tuple([_moved(each, leaves) for each in kept])
     if isinstance(kept, dict):
         return {key: _moved(value, leaves, (*keys, key)) for key, value in kept.items()}
-    by_path = isinstance(kept, Tensor) and len(keys) > 1 and keys[-1] in leaves
+    by_path = isinstance(kept, (Tensor, Spans)) and len(keys) > 1 and keys[-1] in leaves
     return kept.to(leaves[keys[-1]].device) if by_path else kept

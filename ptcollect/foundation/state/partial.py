@@ -14,6 +14,7 @@ from collections.abc import Collection, Sequence
 from torch import Tensor
 from torch.nn.functional import pad
 
+from ptcollect.foundation.state import spans
 from ptcollect.foundation.state.layout import Keeper, State
 
 _KEY = re.compile(r"(.*) \[shards (\d+):(\d+):(\d+) of (\d+), shape ([\dx]+), times (\S+)\]")
@@ -27,7 +28,7 @@ def name_partial(path: str, shards: range, count: int, shape: Sequence[int], fac
 
 def read_path(key: str) -> str:
     """Return the path of the leaf that a residual belongs to."""
-    match = _KEY.fullmatch(key)
+    match = _KEY.fullmatch(key) or spans.KEY.fullmatch(key)
     return key if match is None else match[1]
 
 
@@ -36,6 +37,10 @@ def complete_residuals(own: State, stage: Keeper, paths: Collection[str]) -> Sta
     residuals = own.get("residual")
     if not isinstance(residuals, dict):
         return own
+    if any((match := spans.KEY.fullmatch(str(key))) and match[1] in paths for key in residuals):
+        unpacked = spans.expand_spans(spans.read_spans(residuals, paths))
+        own = {**own, **stage.closed({"residual": unpacked})}
+        residuals = own["residual"]
     matches = [match for key in residuals if (match := _KEY.fullmatch(str(key))) and match[1] in paths]
     if not matches:
         return own

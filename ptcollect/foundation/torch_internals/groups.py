@@ -249,6 +249,13 @@ def start_collective(backend: Any, kind: str, out: torch.Tensor, given: torch.Te
     return start(out, given, [], []) if kind == "all_to_all" else start(out, given)
 
 
+def start_all_reduces(backend: Any, tensors: list[torch.Tensor], timeout: timedelta) -> Any:
+    """Start summing each of `tensors` in place as one group of NCCL, and return its Work."""
+    options = torch._C._distributed_c10d.AllreduceCoalescedOptions()
+    options.timeout = timeout
+    return backend.allreduce_coalesced(tensors, options)
+
+
 @contextmanager
 def group_calls(backend: Any) -> Iterator[None]:
     """Make the block's calls to NCCL one group, if `backend` can, as torch does to abort several communicators."""

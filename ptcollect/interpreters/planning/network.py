@@ -113,7 +113,7 @@ class WaitingForAll(_Waiting):
         super().__init__(network, request, task, group, me)
         self.key = group, number
         self.parts = network.collectives[self.key]
-        self.parts[me] = request.tensor.clone()
+        self.parts[me] = request.read().clone()
 
     def ready(self) -> bool:
         return len(self.parts) == len(self.group)
@@ -128,7 +128,8 @@ class WaitingForAll(_Waiting):
             for rank in range(1, len(self.group)):
                 total += self.parts[rank]
             self.network.sums[self.key] = total
-        return self.request.tensor.copy_(self.network.sums[self.key])
+        self.request.write(self.network.sums[self.key])
+        return self.request.tensor
 
 
 Waiting: TypeAlias = WaitingForMail | WaitingForAll

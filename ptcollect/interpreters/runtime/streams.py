@@ -17,6 +17,7 @@ from ptcollect.foundation.leaves.dtensors import local
 from ptcollect.foundation.leaves.events import get_current_stream, record_event
 from ptcollect.foundation.leaves.tree import flatten
 from ptcollect.foundation.state.layout import State
+from ptcollect.foundation.state.spans import Spans
 from ptcollect.foundation.torch_internals import get_sparse_parts
 
 
@@ -86,7 +87,9 @@ def find_leaves(tree: Any) -> Collection[Tensor]:
 
 def _record_use(tree: Any, state: Any, stream: Any) -> None:
     target = stream.device
-    for leaf in (*find_leaves(tree), *optree.tree_leaves(state)):
+    entries = optree.tree_leaves(state)
+    ranges = [values for entry in entries if isinstance(entry, Spans) for _, values in entry.ranges]
+    for leaf in (*find_leaves(tree), *entries, *ranges):
         if not isinstance(leaf, Tensor) or leaf.device != target:
             continue
         if leaf.is_sparse:

@@ -65,10 +65,11 @@ class Transfer:
             elif isinstance(request, Collective):
                 among = self.group.open_device(self.device, request.ranks)
                 self.pending = among.start_collective(request.kind, request.out, request.tensor)
+            elif isinstance(request, AllReduce) and self.in_stream:
+                self.pending = self.group.open_device(self.device).all_reduce(request.tensor, *request.others)
             elif isinstance(request, AllReduce):
-                transport = self.group.open_device(self.device) if self.in_stream else self.group.host
-                self.buffers[0] = request.tensor.cpu() if self.is_staged else request.tensor
-                self.pending = transport.all_reduce(self.buffers[0])
+                self.buffers[0] = request.read().cpu()
+                self.pending = self.group.host.all_reduce(self.buffers[0])
         except RuntimeError as error:
             if isinstance(error, PtcollectError) or not is_network_error(error):
                 raise
@@ -137,8 +138,9 @@ class Transfer:
                 buffers = {peer: self._copy_to_device(self.request, peer) for peer in buffers}
             return {peer: Packet(buffers[peer], numel) for peer, (numel, _) in self.request.receive.items()}
         assert isinstance(self.request, AllReduce)  # noqa: S101  (the driver posts nothing else)
-        total = self.request.tensor
-        return total.copy_(self.buffers[0]) if self.is_staged else total
+        if self.is_staged:
+            self.request.write(self.buffers[0])
+        return self.request.tensor
 
     def _copy_to_device(self, request: Exchange, peer: int) -> Tensor:
         buffer, place = self.buffers[peer], request.places.get(peer)

@@ -114,6 +114,7 @@ class CallSteps:
         context = Context(endpoint.axes, state.get("step", 0), structure, prefetcher=endpoint.prefetcher)
         context.allocators, context.streamed = endpoint.allocators, endpoint.streamed
         context.find_nodes, context.twins = endpoint.find_nodes, endpoint.twins
+        context.keeps_spans = self.options.keeps_spans
         sent = pipeline.sent(paths, context) if self._needs_routes(structure) else {}
         if pipeline.state_names and not self.is_local_step:
             context.nonfinite = self.options.nonfinite or NonFinite()

@@ -13,6 +13,7 @@ from torch import Tensor
 
 from ptcollect.foundation.compiling import eager
 from ptcollect.foundation.state.layout import State
+from ptcollect.foundation.state.spans import list_tensors
 from ptcollect.interpreters.step.traffic import Traffic, count_for_good
 from ptcollect.transforms.stored_residuals import unpacked
 
@@ -109,6 +110,6 @@ def _residual_norm(state: State) -> float:
 def _residuals(state: Mapping[str, Any]) -> Iterator[Tensor]:
     for name, value in state.items():
         if name == "residual":
-            yield from map(unpacked, value.values())
+            yield from (unpacked(tensor) for residual in value.values() for tensor in list_tensors(residual))
         elif isinstance(value, dict):
             yield from _residuals(value)

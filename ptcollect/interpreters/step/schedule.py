@@ -17,7 +17,7 @@ from collections import deque
 from collections.abc import Callable, Coroutine, Generator
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any, Protocol, cast
 
 from ptcollect.errors import PipelineError
 from ptcollect.stages.comm.collectives import Collective
@@ -31,7 +31,8 @@ class Order(enum.Enum):
     OLDEST_FIRST = enum.auto()
     TRANSFERS_FIRST = enum.auto()
     """The oldest transfer, before any wait for backward. Where waiting only orders streams, all rounds of a bucket are
-    then launched at once. This too is a function of the program alone."""
+    then launched at once. Only a transfer that `overlaps_next` lets the next bucket start first, and is waited for
+    after that one's first launch. This too is a function of the program alone."""
     BY_TAG = enum.auto()
     """The same, but leaves that have arrived come first."""
 
@@ -143,7 +144,12 @@ class _Driver:
         for i, request in enumerate(requests):
             if self.order is Order.BY_TAG and isinstance(request, Arrival) and request.arrivals.there(request.paths):
                 return i
-        return next((i for i, request in enumerate(requests) if not isinstance(request, Arrival)), 0)
+        transfers = [i for i, request in enumerate(requests) if not isinstance(request, Arrival)]
+        if self.order is Order.TRANSFERS_FIRST and len(transfers) == 1 < len(requests):
+            (position,) = transfers
+            if cast("Request[Any]", requests[position]).overlaps_next:
+                return 0 if position else 1  # the oldest wait for backward
+        return transfers[0] if transfers else 0
 
     def _advance(self, task: Task, answer: Any, error: BaseException | None) -> None:
         try:

@@ -8,6 +8,8 @@ from contextlib import contextmanager
 from dataclasses import dataclass, fields
 from typing import Any
 
+from torch import Tensor
+
 from ptcollect.stages.comm.collectives import Collective
 from ptcollect.stages.comm.requests import AllReduce, Exchange, Request
 
@@ -51,8 +53,9 @@ class Traffic:
             self.messages += peers
             self.rounds += 1
         elif isinstance(request, AllReduce):
-            share, longer = divmod(request.tensor.numel(), size)
-            self.bytes += 2 * (request.tensor.numel() - share - (rank < longer)) * request.tensor.itemsize
+            numel = sum(map(Tensor.numel, request.others), request.tensor.numel())
+            share, longer = divmod(numel, size)
+            self.bytes += 2 * (numel - share - (rank < longer)) * request.tensor.itemsize
             self.messages += 2 * (size - 1)
             self.rounds += 1
 

@@ -28,11 +28,12 @@ from ptcollect.foundation.torch_internals import cut
 from ptcollect.kernels.dispatch import has_kernels
 from ptcollect.kernels.pool import allocate
 from ptcollect.kernels.row import Row, are_addressable
-from ptcollect.stages.comm.chunk import Chunk, round_result
+from ptcollect.stages.comm.chunk import Access, Chunk, round_result
 from ptcollect.stages.comm.comm import Comm
 from ptcollect.stages.comm.context import Context
 from ptcollect.stages.comm.requests import About
 from ptcollect.stages.comm.residual import Residual, allocate_residuals
+from ptcollect.stages.comm.span_residual import SpanResidual
 from ptcollect.stages.comm.wire import BucketSpec
 
 
@@ -53,9 +54,13 @@ class Bucket:
     """See `Context.allocators`."""
     _new_residuals: list[Tensor] = field(default_factory=list)
 
-    async def reduce_chunk(self, reduce: Callable[[Chunk], Awaitable[Any]]) -> Leaves:
+    async def reduce_chunk(self, reduce: Callable[[Chunk], Awaitable[Any]], access: Access = Access.ANY) -> Leaves:
         """Run `reduce` on the bucket. With a fused codec, leaves are read and written where they lie."""
-        leaves = list(self.leaves.values())
+        leaves, residuals = list(self.leaves.values()), self.context.residuals
+        if access is Access.IN_PLACE and self._can_sum_in_place(leaves):
+            return await self._sum_in_place(reduce, leaves)
+        if access is Access.PART and residuals and residuals.keeps_spans and leaves[0].dtype == self.comm.dtype:
+            self.comm.residual = SpanResidual(leaves, [residuals.owed.pop(path) for path in self.leaves])
         self.comm.allocate_packet = self.allocate_packet if leaves[0].is_cpu else None
         may_fuse = self.comm.codec.fused_format is not None or sum(self.sizes) >= _MIN_GATHERED
         has_cpu_kernels = may_fuse and leaves[0].is_cpu and has_kernels(self.comm.device)
@@ -86,6 +91,21 @@ class Bucket:
             chunk.deferred.append(mark_written)
         return self.leaves
 
+    def _can_sum_in_place(self, leaves: list[Tensor]) -> bool:
+        """Return whether large leaves are sent where they lie. No rank's strides or donation may decide that."""
+        dtype, is_stateless = leaves[0].dtype, self.context.nonfinite is None and self.context.residuals is None
+        is_unchanged = dtype in _IN_PLACE and self.comm.codec == Cast(dtype)
+        has_large_leaf = max(self.sizes) * dtype.itemsize >= MIN_IN_PLACE_BYTES
+        return is_stateless and is_unchanged and has_large_leaf and _is_accelerator(self.comm.device)
+
+    async def _sum_in_place(self, reduce: Callable[[Chunk], Awaitable[Any]], leaves: list[Tensor]) -> Leaves:
+        flat = None
+        if not (self.donated and are_addressable(leaves)):
+            flat = flat_values(leaves) if len(leaves) > 1 else flat_values(leaves).clone()
+        row = Row.over(*(leaves if flat is None else flat.split_with_sizes(self.sizes)))
+        await reduce(Chunk(self.comm.replace(_in_place=True), row, row))
+        return self.leaves if flat is None else self.unpacked(flat)
+
     def _prepare_fusion(self, leaves: list[Tensor], *, has_cpu_kernels: bool) -> bool:
         """Return whether the leaves need no flat copy. A large dense bucket gets a codec that gathers them."""
         comm, tiny = self.comm, sum(self.sizes) < self.comm.size  # that is padded, which needs views
@@ -108,14 +128,14 @@ class Bucket:
             chunk.check = functools.partial(self.context.nonfinite.look, self.leaves)
         # In channels_last, parking the residual in the gradient would transpose it twice.
         reuse = None if residuals is None or source.segments.channels_last is not None else residuals.reuse
-        if reuse is not None and self.donated and leaves[0].dtype == comm.dtype and reuse.owns(old):
+        if reuse is not None and old and self.donated and leaves[0].dtype == comm.dtype and reuse.owns(old):
             comm.residual, self._new_residuals = Residual(source.pad(comm.size)), old
             chunk.deferred, chunk.donated, chunk.moves_residual = reuse.deferred, False, True
             return chunk
         self._allocate_residuals(old)
         can_defer = not self.donated and (has_cpu_kernels or _is_accelerator(comm.device))
         if residuals is not None and self._rounds_result:
-            if has_cpu_kernels and residuals.records_rounding and comm.residual is not None:
+            if has_cpu_kernels and residuals.records_rounding and isinstance(comm.residual, Residual):
                 chunk.rounding = comm.residual.row
             can_defer &= chunk.rounding is not None and residuals.kept_as is None  # that needs the residual now
         chunk.deferred = self.context.deferred if can_defer else None
@@ -170,7 +190,7 @@ class Bucket:
         return dict(zip(self.leaves, results, strict=True))
 
     def _allocate_residuals(self, old: list[Tensor]) -> None:
-        if self.context.residuals is not None and self.comm.dtype.is_floating_point:
+        if self.context.residuals is not None and self.comm.dtype.is_floating_point and self.comm.residual is None:
             in_place = self.context.residuals.owed_is_temporary and old and are_addressable(old)
             new = self._new_residuals = old if in_place else allocate_residuals(list(self.leaves.values()))
             row = Row.over(*(map(torch.view_as_real, new) if new[0].is_complex() else new))
@@ -181,7 +201,10 @@ class Bucket:
     def _store_residuals(self) -> None:
         if self.context.residuals is not None and self.comm.residual is not None:
             self.comm.residual.close()
-            self.context.residuals.drop(zip(self.leaves, self._new_residuals, strict=True))
+            if isinstance(self.comm.residual, SpanResidual):
+                self.context.residuals.dropped.update(zip(self.leaves, self.comm.residual.split_by_leaf(), strict=True))
+            else:
+                self.context.residuals.drop(zip(self.leaves, self._new_residuals, strict=True))
             self.comm.residual, self._new_residuals = None, []  # or they would live until all buckets are done
 
     @property
@@ -212,6 +235,8 @@ def _allocate_results(leaves: list[Tensor], source: Row) -> tuple[list[Tensor], 
 
 
 HALVES = (torch.bfloat16, torch.float16)
+MIN_IN_PLACE_BYTES = 1 << 20
+"""Copying a smaller leaf into a flat buffer costs less than an operation of its own in a group of all-reduces."""
 _MIN_GATHERED = 1 << 18  # elements; a smaller dense bucket is concatenated within a cache
 _MIN_MEAN_LEAF = 1 << 16  # elements; from here on, a copy for each leaf into reused memory beats concatenating
 _IN_PLACE = (torch.float32, torch.bfloat16)

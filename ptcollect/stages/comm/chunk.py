@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import enum
 import functools
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
@@ -12,8 +13,10 @@ from torch import Tensor
 
 from ptcollect.codecs.cast import GatheringCast, Saturating
 from ptcollect.codecs.codec import Key
+from ptcollect.codecs.stacks import join_packets
 from ptcollect.foundation.leaves.events import record_use
-from ptcollect.kernels.dispatch import try_decode_and_round, try_move_and_decode
+from ptcollect.foundation.torch_internals import copy_each
+from ptcollect.kernels.dispatch import try_decode_and_round, try_decode_rows, try_move_and_decode
 from ptcollect.kernels.hop import Hop
 from ptcollect.kernels.pool import allocate
 from ptcollect.kernels.row import Row
@@ -66,7 +69,7 @@ class Chunk:
         if numel <= self.numel:
             return self
         if self.comm.residual is not None:
-            self.comm.residual.row = self.comm.residual.row.pad(numel)
+            self.comm.residual.pad(numel)
         return self._map_rows(lambda row: row.pad(numel))
 
     def _map_rows(self, change: Callable[[Row], Row]) -> Chunk:
@@ -133,6 +136,19 @@ class Chunk:
         else:
             self.store(packet)
 
+    def store_rows(self, packets: Tensor, rows: int) -> None:
+        """Make the `packets` of so many equal rows the result. A device decodes them without joining them first."""
+        form, is_on_host = self.comm.codec.fused_format, packets.is_cpu or packets.is_meta
+        if form is None or form.bits >= 16 or is_on_host or packets.numel() // rows % form.dtype.itemsize:
+            self.store_result(self._join_rows(packets, rows))
+            return
+        if self.check is not None:
+            self.check(packets.view(rows, -1)[:, : form.count_head_bytes(self.numel // rows)].view(form.dtype))
+        self._write(_RowPackets(packets, self.numel, rows))
+
+    def _join_rows(self, packets: Tensor, rows: int) -> Packet:
+        return Packet(join_packets(self.comm.codec, packets, rows, self.numel // rows), self.numel)
+
     def store_computed(self, compute: Callable[[Tensor | None], Tensor], own: Packet) -> None:
         """Make ``compute(out)`` the result; `out` is the result's own memory if that can be written now.
 
@@ -166,7 +182,11 @@ class Chunk:
         if self.moves_residual and self.carried is not None:
             if isinstance(value, Packet) and try_move_and_decode(comm.codec, value.data, result, self.carried):
                 return
-            self.carried.write(result.read())
+            copy_each(self.carried.split(), result.split())
+        if isinstance(value, _RowPackets):
+            if try_decode_rows(comm.codec, value.data, value.rows, result, comm.dtype):
+                return
+            value = self._join_rows(value.data, value.rows)
         if self.rounding is not None:
             if not (isinstance(value, Packet) and try_decode_and_round(comm.codec, value.data, result, self.rounding)):
                 round_result(
@@ -180,6 +200,13 @@ class Chunk:
     def _check_packet(self, packet: Packet) -> None:
         if self.check is not None and (form := self.comm.codec.fused_format) is not None:
             self.check(form.view_floats(packet.data, packet.numel))
+
+
+@dataclass(frozen=True)
+class _RowPackets(Packet):
+    """The packets of so many `rows`, one after another."""
+
+    rows: int
 
 
 _FLOAT32 = GatheringCast(torch.float32)
@@ -201,12 +228,23 @@ def keep_whole(x: Chunk) -> list[Chunk]:
     return [x]
 
 
+class Access(enum.Enum):
+    """How a reducer uses a bucket. It follows from facts that all ranks share."""
+
+    ANY = enum.auto()
+    PART = enum.auto()
+    """This rank encodes only a part, so the reducer can take a `SpanResidual`."""
+    IN_PLACE = enum.auto()
+    """The backend sums the elements, which it can do in the leaves if they have the dtype on the wire."""
+
+
 @dataclass(frozen=True)
 class OnChunks(Generic[P]):
     """A reducer function that works on the chunks of `split`, so that its buckets need not be concatenated."""
 
     split: Split
     function: ChunkFunction[P]
+    find_access: Callable[[Comm], Access] | None = None
 
     def on_tensors(self) -> Callable[Concatenate[Tensor, Comm, P], Coroutine[Any, Any, Tensor]]:
         """Return the same as an ordinary reducer function."""
@@ -222,9 +260,11 @@ class OnChunks(Generic[P]):
         return reduce_tensor
 
 
-def on_chunks(split: Split) -> Callable[[ChunkFunction[P]], OnChunks[P]]:
+def on_chunks(
+    split: Split, find_access: Callable[[Comm], Access] | None = None
+) -> Callable[[ChunkFunction[P]], OnChunks[P]]:
     """Decorator below `@reducer` for a function that takes the chunks of `split`, and stores its result in them."""
-    return lambda function: OnChunks(split, function)
+    return lambda function: OnChunks(split, function, find_access)
 
 
 def cut_chunks(chunks: list[Chunk]) -> list[list[Chunk]]:

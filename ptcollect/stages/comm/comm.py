@@ -21,6 +21,7 @@ from ptcollect.stages.comm.collectives import Collective, Kind, find_position
 from ptcollect.stages.comm.nodes import Nodes, make_one_node
 from ptcollect.stages.comm.requests import About, AllReduce, Exchange, Fork, Packet, Request, T, caller, shown
 from ptcollect.stages.comm.residual import Residual
+from ptcollect.stages.comm.span_residual import SpanResidual
 from ptcollect.stages.comm.window import MIN_WINDOW
 
 
@@ -57,7 +58,7 @@ class Comm:
     """The state's step counter. Declare ``uses_step=True`` to read it; otherwise it may stay 0."""
     draw: str = ""
     """Tells apart several packets of one leaf in a call, for codecs that draw random numbers."""
-    residual: Residual | None = None
+    residual: Residual | SpanResidual | None = None
     """Where what encoding drops is written down; ``None``: nobody asked."""
     control: bool = False
     """Whether what it exchanges is about the call, and no payload."""
@@ -70,6 +71,7 @@ class Comm:
     _leaf_scale: float = 1.0  # see `Wire.leaf_scale`
     _on_weights: bool = False
     _has_codec: bool = False  # whether `compress` has chosen the codec, and not the dtype of the leaves
+    _in_place: bool = False  # see `Access.IN_PLACE`
     _piece_unit: int = 1  # the length of a piece is a multiple of it
     _offset: int = 0  # of the piece that the reducer sees, in the leaf
     _hop: int = 0

@@ -79,6 +79,8 @@ class Context:
     """Who performs calls while the ranks go on; ``None``: nobody, all is sent within this one."""
     reuse: ResidualReuse | None = None
     """Set where the caller owns the state and commits in-place updates of residuals after the step."""
+    keeps_spans: bool = False
+    """See `Options.keeps_spans`."""
     deferred: list[Callable[[], None]] | None = None
     """See `Options.deferred`; set where no stage reads the results of the reducer."""
     allocators: Mapping[str | None, Callable[[int], Tensor]] = field(default_factory=dict)

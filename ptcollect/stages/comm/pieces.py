@@ -1,8 +1,8 @@
 """Cuts a long leaf into pieces, so that one is encoded or decoded while another is sent.
 
 Cuts lie between the codec's groups, so results, residuals and bytes are those of the whole leaf. They do not depend on
-the device, because ranks with and without one may share a group. Only where all work is queued in one stream are there
-none: nothing would overlap, and every piece would add launches.
+the device, because ranks with and without one may share a group. Where all work is queued in a stream, every piece adds
+launches. There, pieces are large, and are cut only in two levels, so that both kinds of link work at the same time.
 """
 
 from __future__ import annotations
@@ -18,17 +18,20 @@ from ptcollect.stages.comm.requests import Fork
 
 PIECE = 1 << 21
 """Elements in a message. Shorter ones cost more in Python than they hide."""
+STREAM_PIECE = 1 << 25
+"""The same in a stream: a bucket of the short names."""
 
 
 def cut_windows(numel: int, comm: Comm) -> list[slice]:
     """Return the pieces of a message of `numel` elements. The last is open, for messages that are a little longer."""
-    if numel < 2 * PIECE or comm._in_stream:
+    piece = STREAM_PIECE if comm._in_stream else PIECE
+    if numel < 2 * piece or (comm._in_stream and not (comm._piece_unit > 1 and comm._nodes.has_two_levels)):
         return [slice(0, None)]
     codec = comm.codec
     if isinstance(codec, BlockCodec) and not codec.draws:
-        step = PIECE + -PIECE % codec._group
+        step = piece + -piece % codec._group
     else:  # other codecs look at the whole message, or draw random numbers for it
-        step = PIECE if isinstance(codec, Cast) else numel
+        step = piece if isinstance(codec, Cast) else numel
     step += -step % comm._piece_unit
     starts = range(0, max(1, numel - step // 2), step)
     return list(itertools.starmap(slice, itertools.pairwise([*starts, None])))

@@ -16,6 +16,7 @@ from typing import Any, Generic, Protocol, TypeVar
 import torch
 from torch import Tensor
 
+from ptcollect.kernels.row import Row
 from ptcollect.stages.comm.window import MIN_WINDOW
 
 T = TypeVar("T")
@@ -50,6 +51,8 @@ class Request(Generic[T]):
     about: About
     outstanding: list[Request[Any]] = field(repr=False)
     """Requests that have been made by the same comm and not been awaited yet."""
+    overlaps_next: bool = field(default=False, init=False)
+    """Whether the next bucket of a backward pass may start before this is waited for; see `Order.TRANSFERS_FIRST`."""
 
     def __post_init__(self) -> None:
         self.made_at = caller()
@@ -87,6 +90,19 @@ class AllReduce(Request[Tensor]):
     """The process group's own all-reduce (sum) of `tensor`, in place."""
 
     tensor: Tensor
+    others: Sequence[Tensor] = ()
+    """Contiguous tensors of the same dtype that are summed in the same launch."""
+
+    def read(self) -> Tensor:
+        """Return `tensor`, or with `others` a flat copy of all."""
+        return Row.over(self.tensor, *self.others).read() if self.others else self.tensor
+
+    def write(self, total: Tensor) -> None:
+        """Store the sum of what `read` has returned."""
+        if self.others:
+            Row.over(self.tensor, *self.others).write(total.to(self.tensor.device))
+        else:
+            self.tensor.copy_(total)
 
 
 @dataclass(eq=False)

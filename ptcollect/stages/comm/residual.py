@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -12,6 +13,7 @@ from torch import Tensor
 from ptcollect.foundation.leaves.dtypes import restrided, wide_dtype
 from ptcollect.foundation.leaves.traced import may_have_derivative
 from ptcollect.foundation.leaves.tree import Leaves
+from ptcollect.foundation.state.spans import Spans, expand_residual
 from ptcollect.foundation.torch_internals import is_tracing, zero_each
 from ptcollect.kernels.pool import MIN_BYTES, allocate
 from ptcollect.kernels.row import Row
@@ -22,10 +24,12 @@ from ptcollect.stages.comm.reuse import ResidualReuse
 class Residuals:
     """Those of a tree, by path, in the shapes of the leaves and in units of this rank's input."""
 
-    owed: Leaves = field(default_factory=dict)
+    owed: dict[str, Any] = field(default_factory=dict)
     """What earlier steps have dropped and nobody has sent yet; it is added to a leaf when that is packed."""
-    dropped: Leaves = field(default_factory=dict)
+    dropped: dict[str, Any] = field(default_factory=dict)
     """What this step drops, in storage of its own."""
+    keeps_spans: bool = False
+    """Whether `owed` and `dropped` may hold `Spans` in place of tensors."""
     kept_as: Callable[[str, Tensor], Tensor] | None = None
     """What makes of each residual what is kept of it, as soon as it is known; ``None``: it is kept as it is."""
     resized: set[str] = field(default_factory=set)
@@ -49,14 +53,15 @@ class Residuals:
 
     def take(self, paths: Iterable[str]) -> list[Tensor]:
         """Remove and return the residuals of `paths`. The caller adds them to the leaves, times `leaf_scale`."""
-        return [self.owed.pop(path) for path in paths if path in self.owed]
+        residuals = [self.owed.pop(path) for path in paths if path in self.owed]
+        return list(map(expand_residual, residuals)) if Spans in map(type, residuals) else residuals
 
     def added(self, tree: Leaves) -> Leaves:
         """`tree` with what is owed, for those who need the sums before anything is packed."""
         return {p: restrided(self._add(p, leaf), leaf) if p in self.owed else leaf for p, leaf in tree.items()}
 
     def _add(self, path: str, leaf: Tensor) -> Tensor:
-        residual = self.owed.pop(path)
+        residual = expand_residual(self.owed.pop(path))
         in_place = self.owed_is_temporary and leaf.is_cpu and not (is_tracing() or may_have_derivative(leaf))
         return torch.add(leaf, residual, alpha=self.leaf_scale, out=residual if in_place else None)
 
@@ -89,6 +94,10 @@ class Residual:
         else:
             self._written.append((start, stop))
         return self.row[start:stop], adds
+
+    def pad(self, numel: int) -> None:
+        """Make room for the errors of a bucket's padding, up to `numel` elements."""
+        self.row = self.row.pad(numel)
 
     def close(self, start: int = 0, stop: int | None = None) -> None:
         """Zero the elements of a range that nothing has been written to."""

@@ -14,6 +14,7 @@ from weakref import WeakValueDictionary
 
 from torch import Tensor
 
+from ptcollect.foundation.leaves.gradients import run_deferred
 from ptcollect.foundation.state.layout import State
 
 
@@ -26,12 +27,13 @@ class ResidualReuse:
         self._overwriting = False  # whether the step under way relies on `owns`
         self._idle = threading.Event()  # cleared from the commit until the adapter has the new state
         self._idle.set()
+        self._committer: int | None = None  # on a device, backward's own thread commits
         self._lock = threading.Lock()
 
     def adopt(self, residuals: Iterable[Tensor]) -> None:
         """Record residuals that a step has just allocated."""
         with self._lock:
-            self._owned.update((id(residual), residual) for residual in residuals if residual.is_cpu)
+            self._owned.update((id(residual), residual) for residual in residuals)
 
     def owns(self, residuals: Iterable[Tensor]) -> bool:
         """Return whether all of `residuals` may be overwritten."""
@@ -43,7 +45,8 @@ class ResidualReuse:
     def hand_out(self, get_state: Callable[[], State]) -> State:
         """Return the adapter's state such that it never changes afterwards."""
         with self._lock:
-            self._idle.wait()
+            if self._committer != threading.get_ident():
+                self._idle.wait()
             if self._overwriting:  # asked for during backward
                 return copy.deepcopy(get_state())
             self._owned.clear()
@@ -58,8 +61,8 @@ class ResidualReuse:
         """Run the deferred writes in order."""
         with self._lock:
             self._idle.clear()
-        for write in self.deferred:
-            write()
+            self._committer = threading.get_ident()
+        run_deferred(self.deferred)
 
     def end_step(self) -> None:
         """Record that the adapter has stored the outcome of the step."""

@@ -47,8 +47,13 @@ class StreamOrderedTransport(BackendTransport):
         nbytes = sum(receive.values()) + sum(data.nbytes for data in send.values())
         return self._track("exchanging", nbytes, work) if work else []
 
-    def all_reduce(self, tensor: Tensor) -> list[Operation]:
-        return self._track("all-reducing", tensor.nbytes, self._start_all_reduce(tensor))
+    def all_reduce(self, tensor: Tensor, *others: Tensor) -> list[Operation]:
+        """Start summing `tensor` in place, and `others` in the same launch."""
+        if not others:
+            return self._track("all-reducing", tensor.nbytes, self._start_all_reduce(tensor))
+        tensors = [tensor, *others]
+        work = groups.start_all_reduces(self._get_backend(), tensors, self.timeout)
+        return self._track("all-reducing", sum([each.nbytes for each in tensors]), work)
 
     def start_collective(self, kind: str, out: Tensor, given: Tensor) -> list[Operation]:
         """Start a `Collective` among all ranks of this transport."""
