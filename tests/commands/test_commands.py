@@ -83,7 +83,7 @@ LARGE_BUCKETS = pc.bucketize("24MiB", device_cap="128MiB")
 @pytest.mark.parametrize(
     ("text", "pipeline"),
     [
-        ("dense", pc.chain(LARGE_BUCKETS, pc.average())),
+        ("dense", pc.chain(pc.bucketize("24MiB", device_cap="48MiB"), pc.average())),
         (" bf16 ", pc.chain(LARGE_BUCKETS, pc.compress("bf16"), pc.average())),
         ("int8", pc.chain(pc.error_feedback(), LARGE_BUCKETS, pc.compress("int8"), pc.average())),
         ("low_rank", pc.chain(pc.error_feedback(), pc.low_rank(4), pc.bucketize(device_cap="128MiB"), pc.average())),
