@@ -32,9 +32,10 @@ from benchmarks import ROOT
 from benchmarks.cluster import bounds
 from benchmarks.cluster.bounds import LARGE_WORLD, SMALL_WORLD, Bound
 from benchmarks.cluster.fixed_cost import measure_fixed_cost
+from benchmarks.cluster.forking import MeasurementError
 from benchmarks.cluster.null_device import compile_device
 from benchmarks.cluster.stand_ins import NODE_SIZE
-from benchmarks.cluster.step_cost import TORCH_METHODS, TORCHFT, MeasurementError, StepCost, measure_step
+from benchmarks.cluster.step_cost import TORCH_METHODS, TORCHFT, StepCost, measure_step
 from benchmarks.harness.figures import table
 from benchmarks.harness.hooks import save_result
 from benchmarks.harness.model_shapes import MODELS

@@ -1,5 +1,5 @@
 // A torch device without memory, whose kernels only count. It is in C++ so that an operator costs what torch's
-// dispatcher costs, and makes no Python call.
+// dispatcher costs, and makes no Python call. recording_device.cpp includes this file and extends it.
 
 #include <ATen/EmptyTensor.h>
 #include <ATen/core/Tensor.h>
@@ -51,10 +51,11 @@ struct AddressAllocator : Allocator {
   }
 
   void copy_data(void*, const void*, size_t) const override {}
-} allocator;
+} address_allocator;
+Allocator* allocator = &address_allocator;
 
 void resize_storage(const Storage& storage, size_t size) {
-  storage.set_data_ptr_noswap(allocator.allocate(size));
+  storage.set_data_ptr_noswap(allocator->allocate(size));
   storage.set_nbytes(size);
 }
 
@@ -84,7 +85,6 @@ struct Guard : impl::DeviceGuardImplInterface {
   void synchronizeEvent(void*) const override { ++host_reads; }
   void synchronizeStream(const Stream&) const override { ++host_reads; }
 };
-C10_REGISTER_GUARD_IMPL(PrivateUse1, Guard);
 
 struct Hooks : at::PrivateUse1HooksInterface {
   bool isBuilt() const override { return true; }
@@ -105,7 +105,7 @@ IValue mirror(const IValue& value, bool to_meta) {
   if (!value.isTensor() || !value.toTensor().defined() || value.toTensor().is_cpu()) return value;
   const Tensor& x = value.toTensor();
   if (to_meta) return Tensor(at::detail::empty_strided_meta(x.sizes(), x.strides(), x.scalar_type()));
-  return Tensor(at::detail::empty_strided_generic(x.sizes(), x.strides(), &allocator, KEYS, x.scalar_type()));
+  return Tensor(at::detail::empty_strided_generic(x.sizes(), x.strides(), allocator, KEYS, x.scalar_type()));
 }
 
 bool is_view(const FunctionSchema& schema) {
@@ -168,12 +168,12 @@ Tensor& copy(Tensor& target, const Tensor& source, bool non_blocking) {
 
 Tensor empty(IntArrayRef size, std::optional<ScalarType> dtype, std::optional<Layout>, std::optional<Device>,
              std::optional<bool>, std::optional<MemoryFormat> format) {
-  return at::detail::empty_generic(size, &allocator, KEYS, dtype_or_default(dtype), format);
+  return at::detail::empty_generic(size, allocator, KEYS, dtype_or_default(dtype), format);
 }
 
 Tensor empty_strided(IntArrayRef size, IntArrayRef stride, std::optional<ScalarType> dtype, std::optional<Layout>,
                      std::optional<Device>, std::optional<bool>) {
-  return at::detail::empty_strided_generic(size, stride, &allocator, KEYS, dtype_or_default(dtype));
+  return at::detail::empty_strided_generic(size, stride, allocator, KEYS, dtype_or_default(dtype));
 }
 
 const Tensor& resize(const Tensor& x, IntArrayRef size, std::optional<MemoryFormat>) {
@@ -188,23 +188,30 @@ Scalar read_scalar(const Tensor&) {
   return 0;
 }
 
-TORCH_LIBRARY_IMPL(_, PrivateUse1, library) {
-  library.fallback(torch::CppFunction::makeFromBoxedFunction<&count_launch>());
-}
-
-TORCH_LIBRARY_IMPL(aten, PrivateUse1, library) {
-  SetAllocator(TYPE, &allocator);
+template <auto launch_kernel, auto copy_kernel, auto scalar_kernel>
+void register_operators(torch::Library& library) {
+  SetAllocator(TYPE, allocator);
   at::RegisterPrivateUse1HooksInterface(new Hooks);
   library.impl("empty.memory_format", empty);
   library.impl("empty_strided", empty_strided);
   library.impl("resize_", resize);
-  library.impl("copy_", copy);
-  library.impl("_local_scalar_dense", read_scalar);
+  library.impl("copy_", copy_kernel);
+  library.impl("_local_scalar_dense", scalar_kernel);
   // CUDA has fused kernels for these; torch's default would launch one per tensor.
   for (const char* name : {"_foreach_copy_", "_foreach_zero_", "_foreach_add_.List", "_foreach_sub_.List",
                            "_foreach_mul_.Scalar", "_chunk_cat.out", "split_with_sizes_copy.out"}) {
-    library.impl(name, torch::CppFunction::makeFromBoxedFunction<&count_launch>());
+    library.impl(name, torch::CppFunction::makeFromBoxedFunction<launch_kernel>());
   }
 }
+
+#ifndef RECORDING_DEVICE
+C10_REGISTER_GUARD_IMPL(PrivateUse1, Guard);
+
+TORCH_LIBRARY_IMPL(_, PrivateUse1, library) {
+  library.fallback(torch::CppFunction::makeFromBoxedFunction<&count_launch>());
+}
+
+TORCH_LIBRARY_IMPL(aten, PrivateUse1, library) { register_operators<&count_launch, &copy, &read_scalar>(library); }
+#endif
 
 }  // namespace

@@ -16,6 +16,7 @@ import torch
 
 DEVICE = "null"
 SOURCE = Path(__file__).with_suffix(".cpp")
+RECORDING_SOURCE = SOURCE.with_name("recording_device.cpp")
 
 
 def find_compiler() -> list[str] | None:
@@ -24,9 +25,14 @@ def find_compiler() -> list[str] | None:
     return command if shutil.which(command[0]) else None
 
 
-def compile_device(folder: Path) -> Path:
-    """Return the shared library for this source and this torch; compile it into `folder` if it is not there."""
-    digest = hashlib.sha256(SOURCE.read_bytes() + torch.__version__.encode()).hexdigest()[:16]
+def compile_device(folder: Path, *, records: bool = False) -> Path:
+    """Return the shared library for this source and this torch; compile it into `folder` if it is not there.
+
+    With `records`, the device also keeps the journal of `recording_device.cpp`.
+    """
+    source = RECORDING_SOURCE if records else SOURCE
+    contents = b"".join(path.read_bytes() for path in dict.fromkeys([SOURCE, source]))
+    digest = hashlib.sha256(contents + torch.__version__.encode()).hexdigest()[:16]
     library = folder / f"null_device_{digest}.so"
     if library.exists():
         return library
@@ -36,7 +42,7 @@ def compile_device(folder: Path) -> Path:
     torch_home, unfinished = Path(torch.__file__).parent, library.with_suffix(f".{os.getpid()}")
     flags = ["-std=c++20", "-O1", "-shared", "-fPIC", "-isystem", torch_home / "include"]
     libraries = ["-L", torch_home / "lib", "-lc10", "-ltorch_cpu"]
-    subprocess.run([*compiler, *flags, SOURCE, *libraries, "-o", unfinished], check=True)
+    subprocess.run([*compiler, *flags, source, *libraries, "-o", unfinished], check=True)
     return unfinished.replace(library)
 
 

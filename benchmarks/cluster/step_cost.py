@@ -5,17 +5,13 @@ from __future__ import annotations
 import gc
 import itertools
 import math
-import multiprocessing
 import re
 import sys
 import time
-import traceback
-import warnings
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
 
@@ -27,6 +23,7 @@ from torch.distributed.fsdp import fully_shard
 
 import ptcollect as pc
 from benchmarks.cluster import stand_ins
+from benchmarks.cluster.forking import run_forked
 from benchmarks.cluster.null_device import DEVICE, register_device
 from benchmarks.harness.hooks import wrap_in_ddp
 from benchmarks.harness.model_shapes import MODELS, build_skeleton
@@ -36,7 +33,6 @@ TORCH_METHODS = {"DDP": "ddp", "fp16 hook": "fp16", "PowerSGD hook": "powersgd"}
 TORCHFT = "torchft fp8"
 TORCHFT_ROW = 2048  # elements that share a scale
 MIN_SAMPLES, MAX_SAMPLES = 2, 11
-TIMEOUT = 300  # seconds for one measurement
 
 
 @dataclass(frozen=True)
@@ -69,10 +65,6 @@ class StepCost:
     """Connections of the private gloo group, since the start."""
     communicators: int
     """Private NCCL communicators, since the start."""
-
-
-class MeasurementError(RuntimeError):
-    """The process of a measurement raised, crashed or ran out of time."""
 
 
 def run_torchft_hook(stream, bucket):  # DDP rejects annotations that are strings
@@ -180,14 +172,6 @@ def _measure_here(library: Path, name: str, world: int, method: str, seconds: fl
     )
 
 
-def _send_measurement(pipe: Connection, *case: Any) -> None:
-    warnings.simplefilter("ignore")
-    try:
-        pipe.send(_measure_here(*case))
-    except Exception:
-        pipe.send(traceback.format_exc())
-
-
 def measure_step(library: Path, name: str, world: int, method: str, seconds: float = 0.5) -> StepCost:
     """Measure one case in a forked process.
 
@@ -199,21 +183,4 @@ def measure_step(library: Path, name: str, world: int, method: str, seconds: flo
             which runs under DDP.
         seconds: the CPU time after which no further step is sampled.
     """
-    torch.set_num_threads(1)
-    torch.optim.SGD([torch.zeros(1)])  # its imports are slow, so all children inherit them
-    context = multiprocessing.get_context("fork")
-    receiver, sender = context.Pipe(duplex=False)
-    child = context.Process(target=_send_measurement, args=(sender, library, name, world, method, seconds))
-    child.start()
-    sender.close()
-    try:
-        result = receiver.recv() if receiver.poll(TIMEOUT) else f"no result within {TIMEOUT} s"
-    except EOFError:
-        result = "the process crashed"
-    finally:
-        child.kill()
-        child.join()
-        receiver.close()
-    if not isinstance(result, StepCost):
-        raise MeasurementError(f"{name}, {world} ranks, {method}: {result}")
-    return result
+    return run_forked(f"{name}, {world} ranks, {method}", partial(_measure_here, library, name, world, method, seconds))

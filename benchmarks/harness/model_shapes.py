@@ -109,15 +109,15 @@ class Skeleton(nn.Module):
         return x
 
 
-def build_skeleton(shapes: Shapes, device: str) -> Skeleton:
-    """Return nested modules whose parameters have these paths and shapes."""
-    root = Skeleton()
+def build_skeleton(shapes: Shapes, device: str, module_type: type[nn.Module] = Skeleton) -> nn.Module:
+    """Return nested modules of `module_type` whose parameters have these paths and shapes."""
+    root = module_type()
     for path, shape in shapes.items():
         *parents, name = path.split(".")
         module = root
         for parent in parents:
             if not hasattr(module, parent):
-                module.add_module(parent, Skeleton())
+                module.add_module(parent, module_type())
             module = module.get_submodule(parent)
         module.register_parameter(name, nn.Parameter(torch.zeros(shape, device=device)))
     return root

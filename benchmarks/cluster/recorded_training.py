@@ -1,0 +1,145 @@
+"""Trains a model's skeleton as rank 0 on the recording device, under the real `attach`, DDP and FSDP2."""
+
+from __future__ import annotations
+
+import gc
+import re
+import sys
+from functools import partial
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
+
+import ptcollect as pc
+from benchmarks.cluster import stand_ins
+from benchmarks.cluster.forking import run_forked
+from benchmarks.cluster.journal import Entry, add_entry, open_journal, read_journal
+from benchmarks.cluster.null_device import DEVICE
+from benchmarks.cluster.recorders import add_callback_stream, install_recorders
+from benchmarks.harness.hooks import wrap_in_ddp
+from benchmarks.harness.model_shapes import MODELS, Shapes, build_skeleton
+
+ALONE, STOCK, STOCK_BF16 = "alone", "stock", "stock bf16"
+STEPS = 3  # the last is warm, and in it the ranks compare neither the order of their buckets nor their replicas
+
+
+class Case(NamedTuple):
+    model: str
+    """A key of `MODELS`."""
+    wrapper: str
+    """``ddp``, or ``hsdp`` with the node as the shard group."""
+    line: str
+    """`ALONE` (one GPU, or one node under HSDP), `STOCK`, `STOCK_BF16`, or a text for `attach`. A text that ends in
+    `` weighted`` also gets ``weight=``."""
+    nodes: int = 8
+    node_size: int = 8
+
+    def __str__(self) -> str:
+        return f"{self.model}, {self.wrapper}, {self.nodes} x {self.node_size}, {self.line}"
+
+
+class Multiply(torch.autograd.Function):
+    """A layer that takes `cost` multiplications and additions per token, and twice as many in backward."""
+
+    @staticmethod
+    def forward(context: Any, x: Tensor, weight: Tensor, cost: int) -> Tensor:
+        context.shape, context.dtype, context.cost = weight.shape, weight.dtype, cost
+        add_entry("compute", cost)
+        return x.view_as(x)
+
+    @staticmethod
+    def backward(context: Any, gradient: Tensor) -> tuple[Tensor, Tensor, None]:
+        add_entry("compute", 2 * context.cost)
+        return gradient, torch.empty(context.shape, dtype=context.dtype, device=DEVICE), None
+
+
+class Layers(nn.Module):
+    """Uses its parameters, then its submodules, then the embeddings that are `tied` to its output."""
+
+    is_lookup, tied = False, ()
+
+    def forward(self, x: Tensor) -> Tensor:
+        for param in self._parameters.values():
+            x = Multiply.apply(x, param, 0 if self.is_lookup else param.numel())
+        for child in self._modules.values():
+            x = child(x)
+        for embedding in self.tied:
+            x = Multiply.apply(x, embedding.weight, embedding.weight.numel())
+        return x
+
+
+def record_training(library: Path, case: Case) -> list[Entry]:
+    """Return the journal of `STEPS` steps in a forked process. `library` is the recording device."""
+    return run_forked(str(case), partial(_record_here, library, case))
+
+
+def _record_here(library: Path, case: Case) -> list[Entry]:
+    open_journal(library)
+    torch.autograd.set_multithreading_enabled(False)  # so that one thread's clock sees everything
+    stand_ins.install_triton()
+    install_recorders(case.node_size)
+    stand_ins.join_job(case.nodes * case.node_size)
+    sys.modules["torch.optim.sgd"].sgd = lambda *_, **__: add_entry("optimizer")
+    wrap = _wrap_in_hsdp if case.wrapper == "hsdp" else _wrap_in_ddp
+    model = wrap(_build_model(MODELS[case.model]()), case)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1, foreach=True)
+    if case.line not in (ALONE, STOCK, STOCK_BF16):
+        _attach_line(model, optimizer, case)
+    x = torch.zeros((), device=DEVICE, requires_grad=True)
+    gc.collect()
+    gc.freeze()
+    for _ in range(STEPS):
+        optimizer.zero_grad()
+        add_entry("step")
+        model(x).backward()
+        add_entry("backward_returned")
+        optimizer.step()
+    return read_journal()
+
+
+def _build_model(shapes: Shapes) -> Layers:
+    model = build_skeleton(shapes, DEVICE, Layers)
+    for path, module in model.named_modules():
+        module.is_lookup = bool(re.search("wte|wpe|embed", path))
+    if "lm_head.weight" not in shapes:
+        model.tied = [model.get_submodule(next(iter(shapes)).rpartition(".")[0])]
+    return model
+
+
+def _wrap_in_hsdp(model: Layers, case: Case) -> nn.Module:
+    mesh = init_device_mesh(DEVICE, (case.nodes, case.node_size), mesh_dim_names=("replicate", "shard"))
+    policy = MixedPrecisionPolicy(torch.bfloat16, torch.float32 if case.line == STOCK else torch.bfloat16)
+    units = [module for path, module in model.named_modules() if re.search(r"\b(h|layers)\.\d+$", path)]
+    if not model.tied:  # as torchtitan does
+        units += [model.model.embed_tokens, model.lm_head]
+    for module in (*units, model):
+        fully_shard(module, mesh=mesh["shard"] if case.line == ALONE else mesh, mp_policy=policy)
+    return model
+
+
+def _wrap_in_ddp(model: Layers, case: Case) -> nn.Module:
+    if case.line == ALONE:
+        return model
+    ddp = wrap_in_ddp(model, "ddp")
+    if case.line == STOCK_BF16:
+        ddp._check_comm_hook = lambda hook: None  # it asks for CUDA
+        ddp.register_comm_hook(None, add_callback_stream(default_hooks.bf16_compress_hook))
+    return ddp
+
+
+def _attach_line(model: nn.Module, optimizer: torch.optim.Optimizer, case: Case) -> None:
+    text, options = case.line.removesuffix(" weighted"), {}
+    if text != case.line:
+        options["weight"] = lambda: 1000 + dist.get_rank()
+    if "diloco" in text and case.wrapper == "ddp":
+        # The stand-ins' peers all answer as rank 0 does, so `attach` could not find the nodes.
+        group = dist.new_group(list(range(0, dist.get_world_size(), case.node_size)))
+        sys.modules["ptcollect.adapters.attach"].connect_nodes = lambda: group
+        options["group"] = "nodes"
+    pc.attach(text, model, optimizer, replicas="trust", **options)

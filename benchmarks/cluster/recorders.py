@@ -1,0 +1,137 @@
+"""Versions of the stand-ins for NCCL, gloo and Triton that write to the journal."""
+
+from __future__ import annotations
+
+import itertools
+import sys
+from collections.abc import Callable
+from contextvars import ContextVar
+from functools import partial, partialmethod
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from benchmarks.cluster import stand_ins
+from benchmarks.cluster.journal import add_entry
+from benchmarks.cluster.null_device import DEVICE
+from ptcollect.foundation.torch_internals import groups
+from ptcollect.kernels import gpu
+
+_callback_stream: ContextVar[torch.Stream | None] = ContextVar("callback_stream", default=None)
+
+
+class Work:
+    """A collective in its communicator's own stream."""
+
+    _numbers = itertools.count(1)
+
+    def __init__(self, pattern: str, ranks: list[int], nbytes: int, communicator: object) -> None:
+        self._number = next(self._numbers)
+        local_ranks = sum(rank < stand_ins.NODE_SIZE for rank in ranks)
+        add_entry("collective", pattern, nbytes, len(ranks), local_ranks, communicator, self._number)
+
+    def wait(self, *_: Any) -> bool:
+        add_entry("wait_work", self._number)
+        return True
+
+    def is_completed(self) -> bool:
+        return True
+
+
+class RecordingNccl(stand_ins.Nccl):
+    def allreduce(self, tensors: list[Tensor], *_: Any) -> Work:
+        return Work("all_reduce", self._ranks, tensors[0].nbytes, id(self))
+
+    def _launch(self, pattern: str, output: Tensor, source: Tensor, *_: Any) -> Work:
+        return Work(pattern, self._ranks, max(output.nbytes, source.nbytes), id(self))
+
+    alltoall_base = all_to_all_single = partialmethod(_launch, "all_to_all")
+    _allgather_base = all_gather_single = partialmethod(_launch, "all_gather")
+    _reduce_scatter_base = reduce_scatter_single = partialmethod(_launch, "reduce_scatter")
+
+    def _end_coalescing(self, *_: Any) -> Work:
+        nbytes, self._sends = sum(size for _, size in self._sends), []
+        return Work("exchange", self._ranks, nbytes, id(self))
+
+
+class RecordingGloo(stand_ins.Gloo):
+    def send(self, tensors: list[Tensor], peer: int, tag: int) -> stand_ins.FinishedWork:
+        add_entry("control")
+        return super().send(tensors, peer, tag)
+
+
+def install_recorders(node_size: int) -> None:
+    """Replace the stand-ins. Call it before `stand_ins.join_job`."""
+    stand_ins.NODE_SIZE, stand_ins.Nccl, stand_ins.Gloo = node_size, RecordingNccl, RecordingGloo
+    stand_ins.run_user_collective = _record_user_collective
+    groups.connect_device = partial(_connect_device, groups.connect_device)
+    gpu.run_hop, gpu.sum_packets = partial(_record_hop, gpu.run_hop), partial(_record_sum, gpu.sum_packets)
+    sys.modules["ptcollect.reducers.replicas"]._digest = lambda leaf: bytes(16)  # hashing 8B weights takes too long
+
+
+def add_callback_stream(hook: Callable[..., Any]) -> Callable[..., Any]:
+    """Return a DDP hook whose futures continue in a side stream, as they do on CUDA."""
+    side_stream = torch.Stream(DEVICE)
+
+    def run_hook(state, bucket):  # DDP rejects annotations that are strings
+        main_stream, token = torch.accelerator.current_stream(), _callback_stream.set(side_stream)
+        try:
+            return hook(state, bucket)
+        finally:
+            _callback_stream.reset(token)
+            torch.accelerator.set_stream(main_stream)
+
+    return run_hook
+
+
+def _connect_device(
+    connect: Callable[..., Any],
+    name: str,
+    store: dist.Store,
+    rank: int,
+    size: int,
+    timeout: Any,
+    target: Any,
+    group: dist.ProcessGroup,
+    subset: Any = None,
+) -> RecordingNccl:
+    """Tell a private communicator its global ranks, which the stand-in would otherwise guess."""
+    backend = connect(name, store, rank, size, timeout, target, group, subset)
+    backend._ranks = subset or dist.get_process_group_ranks(group)
+    return backend
+
+
+def _record_user_collective(pattern: str, returns_tensors: bool, *args: Any) -> Any:
+    operands = [arg if isinstance(arg, list) else [arg] for arg in args[:2]]
+    sizes = [x.nbytes for operand in operands for x in operand if isinstance(x, Tensor)]
+    group = next(dist.ProcessGroup.unbox(arg) for arg in args if isinstance(arg, torch.ScriptObject))
+    if pattern == "one_pass":
+        pattern = "all_gather" if sizes[0] > sizes[-1] else "reduce_scatter"
+    work = Work(pattern, dist.get_process_group_ranks(group), max(sizes), f"user{group.group_name}")
+    if any(arg is False for arg in args[2:]):  # async_op
+        work.wait()
+    if (stream := _callback_stream.get()) is not None:
+        torch.accelerator.set_stream(stream)
+        work.wait()
+    future = torch.futures.Future()
+    future.set_result(operands[0])
+    boxed = torch._C._distributed_c10d._create_work_from_future(future).boxed()
+    return (args[0], boxed) if returns_tensors else boxed
+
+
+def _record_hop(run_hop: Callable[..., None], form: Any, hop: Any, packet: Tensor | None) -> None:
+    variant = gpu.Variant.of(form, hop, encodes=packet is not None)
+    rows = [hop.x if variant.x else None, hop.carried if variant.carried else None, hop.residual, hop.out]
+    rows += [hop.residual] * variant.adds_residual
+    moved = sum(row.numel * row.segments.dtype.itemsize for row in rows if row is not None)
+    run_hop(form, hop, packet)
+    moved += sum(x.nbytes for x in (packet, hop.received) if x is not None)
+    name = "encode" if variant.encodes else "decode" if variant.received else "add_residual"
+    add_entry("kernel", f"triton::{name}{'' if variant.vectorized else '_scalar'}", moved)
+
+
+def _record_sum(sum_packets: Callable[..., None], form: Any, packets: Tensor, out: Tensor, alpha: float) -> None:
+    sum_packets(form, packets, out, alpha)
+    add_entry("kernel", "triton::sum_packets", packets.nbytes + out.nbytes)
