@@ -8,6 +8,7 @@ import re
 import sys
 import tempfile
 from collections.abc import Callable
+from dataclasses import replace
 from importlib import import_module
 from pathlib import Path
 from typing import Any
@@ -68,6 +69,7 @@ def launch(
     function: Callable[..., Any],
     *args: Any,
     ranks: int = 2,
+    ranks_per_node: int = 1,
     link: str | Distant = "loopback",
     threads: int = 1,
     pins: bool = True,
@@ -75,14 +77,17 @@ def launch(
 ) -> Any:
     """Call a module-level function on gloo ranks behind `link`, and return rank 0's result. Values must be JSON.
 
-    With `pins`, each rank is bound to its own cores. `timeout` is in seconds, for the whole run.
+    The ranks of a node share one link. With `pins`, each rank is bound to its own cores. `timeout` is in seconds,
+    for the whole run.
     """
     if isinstance(link, str):
         link = Distant(None if link == "loopback" else link, tcp="reno")
-    with tempfile.TemporaryDirectory() as folder, network(ranks, link) as net:
+    with tempfile.TemporaryDirectory() as folder, network(ranks // ranks_per_node, link) as net:
         result, module = Path(folder, "result"), sys.modules[function.__module__].__spec__.name
         job = json.dumps([module, function.__name__, args, threads, pins, str(result)])
-        net.run([sys.executable, "-m", __spec__.name, job], timeout)
+        prefixes = tuple(prefix for prefix in net.prefixes for _ in range(ranks_per_node))
+        nodes = {"LOCAL_WORLD_SIZE": str(ranks_per_node)} if ranks_per_node > 1 else {}
+        replace(net, prefixes=prefixes).run([sys.executable, "-m", __spec__.name, job], timeout, nodes)
         return json.loads(result.read_text())
 
 
