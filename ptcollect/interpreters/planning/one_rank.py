@@ -152,10 +152,9 @@ class OneRank(Tracer):
             if isinstance(request, Collective):
                 rounds.append(Round(works, *self._describe_collective(request, comm)))
                 return _Reply("", 0.0, None)
-            if isinstance(request, AllReduce):  # counts as a ring
-                self.even &= request.tensor.numel() % comm.size == 0
-                chunk = -(-request.tensor.numel() // comm.size) * request.tensor.element_size()
-                rounds.extend([Round(works, (1,), chunk), *[Round((), (1,), chunk)] * (2 * comm.size - 3)])
+            if isinstance(request, AllReduce):
+                first, *others = self._describe_all_reduce(request, comm)
+                rounds.extend([first._replace(works=works), *others])
                 return _Reply("", 0.0, request.tensor)
             assert isinstance(request, Exchange)  # noqa: S101  (the driver posts nothing else)
             rounds.append(Round(works, *self._messages(request, comm.rank, comm.size)))
@@ -167,6 +166,12 @@ class OneRank(Tracer):
         rounds.append(Round(tuple(self._works), (), 0))
         self._works = None
         return rounds, traffic, sum(host_seconds)
+
+    def _describe_all_reduce(self, request: AllReduce, comm: Comm) -> list[Round]:
+        """Return the rounds of a ring."""
+        self.even &= request.tensor.numel() % comm.size == 0
+        chunk = -(-request.tensor.numel() // comm.size) * request.tensor.element_size()
+        return [Round((), (1,), chunk)] * max(2 * comm.size - 2, 1)
 
     def _describe_collective(self, request: Collective, comm: Comm) -> tuple[tuple[int, ...], int, bool]:
         """Return the fields of its `Round` after the first."""

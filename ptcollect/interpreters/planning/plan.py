@@ -158,10 +158,8 @@ def plan(
     pipeline = read_pipeline("plan", pipeline, params, takes="pipeline, params")
     every_rank = read_boolean("plan(every_rank=...)", every_rank)
     refuse_text("plan(step=...)", step)
-    shape = _shape(world)
+    shape = read_world(world)
     ranks = math.prod(shape.values())
-    if ranks > _MOST_RANKS:
-        raise ValueError(f"plan(world): at most {_MOST_RANKS} ranks can be planned, got {ranks}")
     refuse_rate("plan", link)
     if not isinstance(link, Link):
         raise TypeError(f'plan(link=...): expected a Link, got {link!r}; write, for example, link=Link("1gbit")')
@@ -270,10 +268,13 @@ def _one_for_all(
     return Plan(pipeline, n, last.time, dict(last.stages), **by_rank(sent), every_rank=False, host_seconds=host)
 
 
-def _shape(world: Any) -> dict[Any, int]:
+def read_world(world: Any) -> dict[Any, int]:
+    """Return the size of each mesh dim; a number of ranks is the dim None."""
     shape = dict(world) if isinstance(world, Mapping) else {None: world}
     if not shape:
         raise ValueError("plan(world): expected a number of ranks, or dims with their sizes, got no dims")
     for axis, size in shape.items():
         whole_number("plan(world)" if axis is None else f"plan(world): {axis!r}", size)
+    if (ranks := math.prod(shape.values())) > _MOST_RANKS:
+        raise ValueError(f"plan(world): at most {_MOST_RANKS} ranks can be planned, got {ranks}")
     return shape

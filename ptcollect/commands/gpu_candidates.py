@@ -1,0 +1,211 @@
+"""The rows of ``plan --backend nccl``: each pipeline as `attach` runs it, beside the best stock setting."""
+
+from __future__ import annotations
+
+import itertools
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+import torch
+from torch import Tensor
+
+from ptcollect.commands import candidates
+from ptcollect.commands.arguments import read_pipeline
+from ptcollect.commands.candidates import Candidate
+from ptcollect.commands.steps_to_loss import steps_to_loss
+from ptcollect.foundation.value import whole_number
+from ptcollect.interpreters.planning import gpu_step
+from ptcollect.interpreters.planning.cluster import Cluster
+from ptcollect.interpreters.planning.gpu_load import Load, count_load
+from ptcollect.interpreters.planning.link import Link, TwoLevel
+from ptcollect.interpreters.planning.memory import count_bytes
+from ptcollect.interpreters.planning.one_rank import NotAlikeError
+from ptcollect.interpreters.planning.plan import read_world
+from ptcollect.interpreters.planning.shapes import of_size
+from ptcollect.interpreters.planning.speed import Speeds
+from ptcollect.stages.inputs import runs_on_weights
+from ptcollect.stages.pipeline import Pipeline
+from ptcollect.transforms.parameters.local_steps import skip_to_step
+
+STOCK = "stock bf16"
+
+
+def compare_on_gpus(
+    pipelines: Iterable[tuple[str, Pipeline]],
+    params: int,
+    *,
+    world: int,
+    link: Link,
+    compute: float,
+    memory_bandwidth: float,
+    wrapper: str = "ddp",
+    codec_speed: Path | None = None,
+    ranks_per_node: int | None = None,
+    warn: bool = True,
+) -> list[Candidate]:
+    """Return a row for `STOCK` and for each pipeline, fastest first. Its seconds are those that `compute` cannot hide.
+
+    Under DDP, gradients are float32. Under HSDP, each node is a shard group, and FSDP2 reduces in bfloat16. Pipelines
+    on weights run between the nodes, as with ``group="nodes"``.
+
+    Raises:
+        ValueError: the ranks do not fit the link, the nodes or the wrapper.
+    """
+    read_world(world)
+    link.check(world)
+    if ranks_per_node is None and link.node_size > 1:
+        ranks_per_node = link.node_size
+    node_size = 1 if ranks_per_node is None else whole_number("--ranks-per-node", ranks_per_node)
+    candidates.check_nodes(world, node_size)
+    if wrapper == "hsdp" and ranks_per_node in (None, world):
+        raise ValueError(
+            f"--wrapper hsdp: expected at least two nodes, each a shard group, got {world} ranks in one; "
+            "pass a --ranks-per-node below --world"
+        )
+    group = _Group(world, ranks_per_node, _make_uniform(link, world, node_size))
+    job = _Job(params, group, wrapper == "hsdp", compute, memory_bandwidth, Speeds(codec_speed))
+    rows = [job.predict_stock(), *itertools.starmap(job.predict_line, pipelines)]
+    return sorted((row if warn else replace(row, warnings=()) for row in rows), key=lambda row: row.seconds)
+
+
+@dataclass(frozen=True)
+class _Group:
+    """The ranks among which a pipeline runs."""
+
+    size: int
+    ranks_per_node: int | None
+    link: TwoLevel
+    shards: int = 1
+    """How many such groups divide the model among themselves."""
+
+    def select_one_per_node(self) -> _Group:
+        """Return the group of one rank from each node, with its share of the uplink."""
+        node_size, uplink = self.link.node_size, self.link.between
+        sharers = node_size if self.link.shared_uplink else 1
+        share = Link(uplink.bandwidth / sharers, uplink.latency, uplink.message_overhead * sharers)
+        return _Group(self.size // node_size, 1, replace(self.link, between=share, ranks_per_node=1), node_size)
+
+
+@dataclass(frozen=True)
+class _Job:
+    params: int
+    world: _Group
+    is_hsdp: bool
+    compute: float
+    memory_bandwidth: float
+    speeds: Speeds
+
+    def predict_stock(self) -> Candidate:
+        """Return the row of a bfloat16 all-reduce that needs no consistency check, and in FSDP2 no cast."""
+        row = self.predict_line(STOCK, read_pipeline("dense" if self.is_hsdp else "bf16"), check="off")
+        stages = {"transfer": row.stages["transfer"], "device": 0.0 if self.is_hsdp else row.stages["device"]}
+        return replace(row, seconds=sum(stages.values()), stages=stages, warnings=(), peak_bytes=0)
+
+    def predict_line(self, name: str, pipeline: Pipeline, check: str = "every_step") -> Candidate:
+        """Return the row of `pipeline`, in the group and on the tensors that `attach` gives it."""
+        on_weights, has_mesh = runs_on_weights(pipeline), candidates.needs_nodes(pipeline)
+        if self.is_hsdp and has_mesh:
+            raise ValueError(f"{name}: expected a pipeline without mesh dims, since HSDP runs it between the nodes")
+        node_size = self.world.link.node_size
+        has_twins = on_weights and not has_mesh and 1 < node_size < self.world.size
+        group = self.world.select_one_per_node() if self.is_hsdp or has_twins else self.world
+        dtype = torch.bfloat16 if self.is_hsdp and not on_weights else torch.float32
+        tree = _make_shard(self.params, group.shards, dtype)
+        try:
+            row = self._predict_calls(name, pipeline, tree, group, check)
+        except (NotAlikeError, RuntimeError):  # `plan` simulates all ranks, or explains why it cannot
+            (row,) = candidates.compare(
+                [(name, pipeline)],
+                tree,
+                world=group.size,
+                link=group.link,
+                codec_speed=self.speeds.table,
+                ranks_per_node=group.ranks_per_node,
+                backend="nccl",
+            )
+            row = replace(row, warnings=(*row.warnings, "its ranks behave differently, so no overlap is counted"))
+        if has_twins and not self.is_hsdp:  # DDP averages the gradients within each node at every step
+            node = replace(self, world=replace(self.world, size=node_size))
+            row = _add_rows(row, node.predict_line(name, read_pipeline("dense"), check="off"))
+        return row
+
+    def _predict_calls(
+        self, name: str, pipeline: Pipeline, tree: dict[str, Tensor], group: _Group, check: str
+    ) -> Candidate:
+        """Return the mean cost of a step over the pipeline's cycle."""
+        mesh = candidates.choose_mesh(name, pipeline, group.size, group.ranks_per_node)
+        cluster = Cluster("plan", pipeline, read_world(mesh), None, "nccl", group.link)
+        cycle, state = candidates.cycle_of(pipeline, mesh), pipeline.init(tree)
+        loads = [
+            count_load(pipeline, tree, skip_to_step(pipeline, state, step), cluster, group.link, check)
+            for step in cycle
+            if not pipeline.quiet(step)
+        ]
+        times = [self._predict_times(load) for load in loads]
+        stages = {stage: sum(each[stage] for each in times) / len(cycle) for stage in times[0]}
+        numel = sum(leaf.numel() for leaf in tree.values())
+        state_bytes, peak_bytes = gpu_step.predict_memory(loads[0], count_bytes(state), group.link.node_size)
+        return Candidate(
+            name,
+            pipeline,
+            seconds=sum(stages.values()),
+            bytes=sum(load.traffic.bytes for load in loads) / len(cycle),
+            messages=sum(load.traffic.messages for load in loads) / len(cycle),
+            stages=stages,
+            steps=steps_to_loss(pipeline, pipeline.period, group.size),
+            warnings=tuple(_list_warnings(pipeline, loads[0], stages, group.size, numel)),
+            state_bytes=state_bytes,
+            peak_bytes=peak_bytes + (4 * numel if runs_on_weights(pipeline) else 0),  # the new weights
+        )
+
+    def _predict_times(self, load: Load) -> dict[str, float]:
+        waits = gpu_step.predict_waits(load, self.compute, gpu_step.estimate_embedding_share(self.params))
+        return waits | {"device": gpu_step.predict_device_seconds(load, self.memory_bandwidth, self.speeds)}
+
+
+def _make_uniform(link: Link, world: int, node_size: int) -> TwoLevel:
+    """Return `link` as two levels. Of a matrix, each level gets its slowest pair, since collectives wait for that."""
+    if isinstance(link, TwoLevel):
+        return replace(link, ranks_per_node=node_size)
+    if link.alike:
+        return TwoLevel(inside=link, between=link, ranks_per_node=node_size)
+    pairs = list(itertools.permutations(range(world), 2))
+
+    def find_slowest(*, is_inside: bool) -> Link:
+        routes = [link.route(a, b) for a, b in pairs if (a // node_size == b // node_size) == is_inside]
+        return Link(
+            1 / (max((route.seconds_per_byte for route in routes), default=0.0) or 1e-300),
+            max((route.latency for route in routes), default=0.0),
+            max((route.overhead for route in routes), default=0.0),
+        )
+
+    inside, between = find_slowest(is_inside=True), find_slowest(is_inside=False)
+    return TwoLevel(inside=inside, between=between, ranks_per_node=node_size)
+
+
+def _make_shard(params: int, shards: int, dtype: torch.dtype) -> dict[str, Tensor]:
+    """Return one rank's rows of each parameter of a transformer, as meta tensors."""
+    return {
+        path: torch.empty(-(-rows // shards), *others, dtype=dtype, device="meta")
+        for path, (rows, *others) in of_size(params).items()
+    }
+
+
+def _add_rows(row: Candidate, extra: Candidate) -> Candidate:
+    stages = Counter(row.stages)
+    stages.update(extra.stages)
+    totals = {key: getattr(row, key) + getattr(extra, key) for key in ("seconds", "bytes", "messages")}
+    return replace(row, stages=dict(stages), **totals)
+
+
+def _list_warnings(pipeline: Pipeline, load: Load, stages: dict[str, float], ranks: int, numel: int) -> Iterator[str]:
+    ring_bytes = 2 * (ranks - 1) / ranks * 4 * numel
+    if load.traffic.bytes > 1.01 * ring_bytes:
+        yield candidates.describe_excess_bytes(pipeline, load.traffic.bytes, ring_bytes, ranks, numel)
+    transfer, port = max(((seconds, port) for port, seconds in load.link_seconds.items()), default=(0.0, ""))
+    if stages["host"] > candidates.NOTICEABLE_SECONDS:
+        yield candidates.describe_host_limit(pipeline, load.host_seconds, transfer)
+    elif stages["transfer"] > candidates.NOTICEABLE_SECONDS and load.latency_seconds[port] > transfer / 2:
+        yield candidates.describe_latency_limit(load.latency_seconds[port] / transfer)

@@ -1,0 +1,108 @@
+"""What one call of a pipeline asks of a GPU, its links and its host, counted by running one rank on meta tensors."""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from ptcollect.foundation.state.layout import State
+from ptcollect.interpreters.planning.cluster import Cluster
+from ptcollect.interpreters.planning.link import Link
+from ptcollect.interpreters.planning.one_rank import OneRank, Round
+from ptcollect.interpreters.planning.shapes import ShapeCache
+from ptcollect.interpreters.planning.speed import Speeds
+from ptcollect.interpreters.step.traffic import Traffic
+from ptcollect.reducers.by_collectives import can_sum_natively
+from ptcollect.reducers.reducer import Reducer
+from ptcollect.stages.comm.comm import Comm
+from ptcollect.stages.comm.requests import AllReduce
+from ptcollect.stages.pipeline import Pipeline
+
+
+@dataclass
+class Load:
+    """The work of one rank in one call, without any waiting."""
+
+    starts_early: bool
+    """Whether the call runs bucket by bucket during backward."""
+    link_seconds: dict[str, float] = field(default_factory=dict)
+    """How long each port is occupied, with latency: ``"rank"`` within the node, and ``"uplink"``."""
+    latency_seconds: dict[str, float] = field(default_factory=dict)
+    """The part of `link_seconds` that does not depend on the bytes."""
+    host_seconds: float = 0.0
+    elements: Counter[str] = field(default_factory=Counter)
+    """The elements that the device works on, by work such as ``"encode int8()"``."""
+    encoded_elements: int = 0
+    """Those that are reduced as packets, which the backend cannot sum."""
+    split_residual_bytes: int = 0
+    """The residual of what is encoded only between nodes, which the ranks of a node divide among themselves."""
+    traffic: Traffic = field(default_factory=Traffic)
+
+
+def count_load(pipeline: Pipeline, tree: Any, state: State, cluster: Cluster, link: Link, check: str) -> Load:
+    """Return the load of rank 0.
+
+    Raises:
+        NotAlikeError: the ranks behave differently.
+    """
+    rank = _CountingRank(cluster, link, Load(_can_start_early(pipeline)))
+    with torch.no_grad(), ShapeCache():
+        rank.run(pipeline, tree, state, check)
+    rank.load.host_seconds, rank.load.traffic = rank.host_seconds, rank.traffic
+    return rank.load
+
+
+def _can_start_early(pipeline: Pipeline) -> bool:
+    stages = pipeline.sequence()
+    first_sender = next((index for index, stage in enumerate(stages) if stage.communicates), len(stages))
+    is_leafwise = all(stage.leafwise for stage in stages[: first_sender + 1])
+    return is_leafwise and all(stage.engine_hints.starts_early for stage in stages)
+
+
+class _CountingRank(OneRank):
+    """Adds each message and each pass to `load`, in place of advancing a clock."""
+
+    def __init__(self, cluster: Cluster, link: Link, load: Load) -> None:
+        super().__init__(cluster, 0, link, Speeds(None))
+        self.load = load
+
+    def trace_work(self, what: str, numbers: int) -> None:
+        if self._works is not None:
+            super().trace_work(what, numbers)
+        elif what != "copy" or not self.load.starts_early:  # a codec's kernels pack the buckets as they go
+            self.load.elements[what] += numbers
+
+    async def reduces(self, reducer: Reducer, x: Tensor, comm: Comm) -> Tensor:
+        if not can_sum_natively(comm):
+            self.load.encoded_elements += x.numel()
+            if reducer.name == "average" and comm.residual is not None and comm._nodes.has_two_levels:
+                self.load.split_residual_bytes += x.nbytes
+        return await super().reduces(reducer, x, comm)
+
+    def _describe_all_reduce(self, request: AllReduce, comm: Comm) -> list[Round]:
+        """Return the rounds of NCCL's tree: it sums within each node first, and has 2 log2(nodes) hops between them."""
+        node_size, nodes = len(comm.within_node), len(comm.nodes)
+        part, hops = request.tensor.nbytes / node_size, 2 * math.ceil(math.log2(nodes))
+        within = Round((), tuple(range(1, node_size)), round(part), is_local=True)
+        between = [Round((), (node_size,), round(2 * (nodes - 1) / nodes * part / hops)) for _ in range(hops)]
+        return [within, *between, within]
+
+    def _arrival(
+        self, axis: Any, offsets: Sequence[int], size: int, times: int = 1, *, is_local: bool = False
+    ) -> float:
+        busy, waits, latencies = self.load.link_seconds, self.load.latency_seconds, {}
+        for offset in offsets:
+            way = self._ways.get((axis, offset, is_local)) or self._way(axis, offset, is_local=is_local)
+            busy[way.port] = busy.get(way.port, 0.0) + times * (way.port_overhead + size * way.port_seconds_per_byte)
+            waits[way.port] = waits.get(way.port, 0.0) + times * way.port_overhead
+            latencies[way.port] = way.latency
+        for port, latency in latencies.items():  # a communicator runs its collectives one after another
+            busy[port] += times * latency
+            waits[port] += times * latency
+        return self.time

@@ -1,0 +1,56 @@
+"""The model of a training step on GPUs: the time and memory that a `Load` adds. No GPU has confirmed it.
+
+``python -m benchmarks predicted_steps`` compares it with a simulation of the streams of the real code.
+"""
+
+from __future__ import annotations
+
+from ptcollect.interpreters.planning.gpu_load import Load
+from ptcollect.interpreters.planning.speed import Speeds
+
+_BACKWARD_SHARE = 2 / 3
+VOCABULARY = 128_000
+_MAX_EMBEDDING_SHARE = 1 / 3  # small models have smaller vocabularies
+_BYTES_PER_ELEMENT = {
+    "encode": 6,  # a float32, and a packet of at most half its size
+    "decode": 6,
+    "copy": 8,
+    "multiply": 1,  # one pass over float32 for a product of rank 4
+}
+_BUFFER_BYTES = 256 << 20  # two buckets in flight
+
+
+def estimate_embedding_share(params: int) -> float:
+    """Return the share of the input embedding in a transformer with one layer of 12 width² for every 64 of width."""
+    width: float = (params * 64 / 12) ** (1 / 3)
+    return min(VOCABULARY * width / params, _MAX_EMBEDDING_SHARE)
+
+
+def predict_waits(load: Load, compute: float, embedding_share: float) -> dict[str, float]:
+    """Return the seconds of the transfer, and then of the host's launches, that a step's `compute` does not hide.
+
+    The links within and between nodes work at the same time. Backward has no gradient to send until it has passed the
+    output layer, which is as large as the embedding. The embedding's own gradient is ready only when backward ends.
+    """
+    transfer = max(load.link_seconds.values(), default=0.0)
+    backward = _BACKWARD_SHARE * compute if load.starts_early else 0.0
+    exposed = max(embedding_share * transfer, transfer - (1 - embedding_share) * backward)
+    return {"transfer": exposed, "host": max(load.host_seconds - backward - exposed, 0.0)}
+
+
+def predict_device_seconds(load: Load, memory_bandwidth: float, speeds: Speeds) -> float:
+    """Return the time of the passes over device memory, which compete with the model. Measured `speeds` come first."""
+    return sum(
+        speeds.seconds(what, numel) or _BYTES_PER_ELEMENT.get(what.split()[0], 0) * numel / memory_bandwidth
+        for what, numel in load.elements.items()
+    )
+
+
+def predict_memory(load: Load, state_bytes: int, node_size: int) -> tuple[int, int]:
+    """Return the bytes that a rank keeps of a state of `state_bytes`, and those that a step allocates beside them.
+
+    A step builds the next state beside the current one, so that a non-finite step changes nothing.
+    """
+    split_bytes = min(load.split_residual_bytes, state_bytes)  # buckets are padded
+    kept_bytes = state_bytes - split_bytes + split_bytes // node_size
+    return kept_bytes, kept_bytes + min(4 * load.encoded_elements, _BUFFER_BYTES)

@@ -1,0 +1,179 @@
+"""`plan --backend nccl`, against times and sizes that are worked out by hand.
+
+The job has 96M parameters on two nodes of four GPUs, so a third of its gradients are sent after backward. An all-reduce
+between two nodes sends the whole gradient over the uplink once: 192 MB in bfloat16, which takes 192 ms.
+"""
+
+import json
+import re
+
+import pytest
+
+import ptcollect as pc
+from ptcollect.commands.plan import plan
+from tests.commands.test_input import invoke
+
+JOB = ("--backend", "nccl", "--params", "96M", "--world", 8, "--latency", "0s", "--inside-latency", "0s")
+NODES = ("--ranks-per-node", 4, "--bandwidth", "1GB/s", "--memory-bandwidth", "1000GB/s")
+STOCK = "stock bf16"
+INT8_BYTES = 96e6 * 260 / 256  # a block of 256 elements has a float32 scale
+
+
+@pytest.fixture
+def run(tmp_path):
+    def run_plan(*options):
+        result = invoke(plan, *JOB, "--json", tmp_path / "rows.json", *options)
+        assert result.exit_code == 0, result.output
+        return {row["name"]: row for row in json.loads((tmp_path / "rows.json").read_text())}, result.output
+
+    return run_plan
+
+
+def close(value):
+    return pytest.approx(value, rel=0.01)  # buckets are padded
+
+
+@pytest.mark.parametrize(("compute", "exposed"), [("0s", 0.192), ("90ms", 0.192 - 0.04), ("900ms", 0.192 / 3)])
+def test_backward_hides_what_fits_between_the_output_layer_and_the_embedding(run, compute, exposed):
+    rows, _ = run(*NODES, "--compute", compute, "--pipelines", "bf16")
+    casts = 2 * (4 + 2) * 96e6 / 1000e9
+    assert rows[STOCK]["stages"] == close({"transfer": exposed, "device": casts})
+    assert rows[STOCK]["seconds"] == close(exposed + casts)
+    assert rows["bf16"]["seconds"] == close(exposed + casts)
+
+
+def test_low_rank_and_rounds_hide_nothing(run):
+    options = (
+        *NODES,
+        "--inside-bandwidth",
+        "1e15",
+        "--pipelines",
+        "low_rank,chain(diloco(10), bucketize(), average())",
+    )
+    short, long = (run(*options, "--compute", compute)[0] for compute in ("1ms", "10s"))
+    assert long["low_rank"]["stages"]["transfer"] == short["low_rank"]["stages"]["transfer"] > 0
+    assert long["chain(diloco(10), bucketize(), average())"]["stages"]["transfer"] == close(0.384 / 10)
+
+
+@pytest.mark.parametrize(("inside", "seconds"), [("10GB/s", INT8_BYTES / 1e9), ("1GB/s", 0.75 * (0.384 + 0.0975))])
+def test_the_slower_of_the_two_links_decides(run, inside, seconds):
+    rows, _ = run(*NODES, "--inside-bandwidth", inside, "--pipelines", "int8")
+    assert rows["int8"]["stages"]["transfer"] == close(seconds)
+
+
+def test_a_node_has_nvlink_by_default(run):
+    rows, _ = run("--ranks-per-node", 8, "--pipelines", "dense")
+    assert rows[STOCK]["stages"]["transfer"] == close(2 * 7 / 8 * 192e6 / 230e9)
+
+
+def test_without_nodes_each_gpu_has_a_link_and_the_output_says_so(run):
+    rows, output = run("--bandwidth", "1GB/s", "--pipelines", "dense")
+    assert rows[STOCK]["stages"]["transfer"] == close(2 * 7 / 8 * 0.192)
+    assert "a link of its own, and no NVLink" in output
+
+
+def test_a_measured_link_counts_with_its_slowest_pair(run, tmp_path):
+    rates = [[1e11 if a // 4 == b // 4 else 2e9 for b in range(8)] for a in range(8)]
+    rates[6][1] = 1e9
+    pc.Link(rates).save(tmp_path / "link.json")
+    rows, _ = run("--ranks-per-node", 4, "--link", tmp_path / "link.json", "--pipelines", "dense")
+    assert rows[STOCK]["stages"]["transfer"] == close(0.192)
+
+
+def test_measured_codec_speeds_replace_the_memory_bandwidth(run, tmp_path):
+    (tmp_path / "speeds.json").write_text('{"bf16": [1e9, 2e9]}')
+    rows, _ = run(*NODES, "--codec-speed", tmp_path / "speeds.json", "--pipelines", "bf16")
+    assert rows["bf16"]["stages"]["device"] == close(0.096 + 0.048)
+
+
+def test_under_hsdp_a_rank_sends_its_shard_in_bfloat16(run):
+    rows, _ = run(*NODES, "--wrapper", "hsdp", "--pipelines", "dense,int8")
+    assert {name: row["bytes"] for name, row in rows.items()} == close(
+        {STOCK: 48e6, "dense": 48e6, "int8": INT8_BYTES / 4}
+    )
+    assert rows[STOCK]["seconds"] == close(0.192)
+
+
+@pytest.mark.parametrize(
+    ("options", "copies"),
+    [
+        (NODES, {"dense": 0, "int8": 1 / 4, "diloco": 2 / 4}),
+        (("--ranks-per-node", 8), {"int8": 1, "diloco": 2}),
+        ((*NODES, "--wrapper", "hsdp"), {"int8": 1 / 4, "diloco": 2 / 4}),
+    ],
+    ids=["nodes", "one node", "hsdp"],
+)
+def test_a_rank_keeps_only_the_state_of_what_it_handles(run, options, copies):
+    rows, _ = run(*options, "--pipelines", ",".join(copies))
+    assert {name: rows[name]["state_bytes"] / 384e6 for name in copies} == close(copies)
+    assert (rows[STOCK]["state_bytes"], rows[STOCK]["peak_bytes"]) == (0, 0)
+
+
+def test_every_rank_keeps_the_whole_residual_of_low_rank(run):
+    rows, _ = run(*NODES, "--pipelines", "low_rank")
+    assert rows["low_rank"]["state_bytes"] == close(384e6)
+
+
+@pytest.mark.parametrize(("wrapper", "code"), [("ddp", "bf16_compress_hook"), ("hsdp", "reduce_dtype=torch.bfloat16")])
+def test_a_small_gain_keeps_the_stock_setting(run, wrapper, code):
+    _, output = run(*NODES, "--wrapper", wrapper, "--compute", "1s", "--pipelines", "int8")  # 1,034 ms against 1,065
+    assert re.search(f"^keep the stock setting: .*{code}", output, re.MULTILINE)
+
+
+def test_a_clear_gain_names_the_line_and_what_changes_the_optimization(run):
+    _, output = run(*NODES, "--compute", "300ms", "--pipelines", "int8,low_rank,diloco")  # 334 ms against 365
+    # Two residuals of 96 MB, and two buckets of 128 MiB.
+    assert "use pc.attach('int8', model, optimizer): 0.91 of the stock step time, and 460.4 MB more memory" in output
+    assert "may need more steps: low_rank\n" in output
+    assert "local steps change the optimization: diloco\n" in output
+    stateless = pc.parse(re.search("if memory is short, .*: '(.*)'", output)[1])
+    assert (stateless.stateful, "int8" in repr(stateless)) == (False, True)
+
+
+def test_local_steps_and_low_rank_never_win(run):
+    _, output = run(*NODES, "--compute", "300ms", "--pipelines", "low_rank,diloco")
+    assert "keep the stock setting" in output
+
+
+def test_a_line_whose_convergence_is_unknown_wins_with_a_caution(run):
+    _, output = run(*NODES, "--compute", "300ms", "--pipelines", "int4")
+    assert "use pc.attach('int4'" in output
+    assert "compare the loss" in output
+
+
+def test_ranks_that_differ_are_all_simulated(run):
+    rows, _ = run("--params", "1000", "--pipelines", "gather_avg()")
+    assert rows["gather_avg()"]["bytes"] == 4000
+    assert "no overlap is counted" in rows["gather_avg()"]["warnings"][-1]
+
+
+def test_the_warnings_name_latency_and_excess_bytes(run):
+    wide = 'chain(bucketize(), compress("bf16"), all_gather_avg())'
+    rows, _ = run("--params", "1000", "--latency", "50ms", "--pipelines", f"dense,{wide}")
+    assert rows["dense"]["warnings"] == ["latency decides, 100% of the time: fewer rounds help, fewer bytes do not"]
+    assert rows[wide]["warnings"][0].startswith("sends 2 times the bytes of a dense ring")
+
+
+def test_the_chart_has_the_stock_setting(run, tmp_path):
+    run(*NODES, "--pipelines", "dense", "--plot", tmp_path / "chart.svg")
+    assert STOCK in (tmp_path / "chart.svg").read_text()
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        (("--wrapper", "fsdp"), '--wrapper: expected "ddp" or "hsdp"'),
+        (("--wrapper", "hsdp"), "expected at least two nodes"),
+        (("--wrapper", "hsdp", "--ranks-per-node", 8), "expected at least two nodes"),
+        (("--wrapper", "hsdp", "--backend", "gloo"), "add --backend nccl"),
+        (("--wrapper", "hsdp", *NODES, "--pipelines", "hierarchical"), "expected a pipeline without mesh dims"),
+        (("--backend", "mpi"), '--backend: expected "gloo" or "nccl"'),
+        (("--memory-bandwidth", "fast"), "--memory-bandwidth: expected"),
+        (("--ranks-per-node", 3), "8 ranks do not fill nodes of 3"),
+        (("--world", 0), "plan(world)"),
+    ],
+)
+def test_wrong_options_are_named(options, message):
+    result = invoke(plan, *JOB, *options)
+    assert result.exit_code == 2
+    assert message in result.output
