@@ -1,4 +1,4 @@
-"""Host cost and traffic of one rank in a large NCCL job, counted without a GPU."""
+"""Host cost, device work and traffic of one rank in a large NCCL job, counted without a GPU."""
 
 import os
 

@@ -1,0 +1,148 @@
+"""Predicts the time of a step from its journal and published hardware figures. No GPU has run this.
+
+Streams and communicators are queues; events order them as the journal says. The device, the links within a node and
+the node's uplink are three resources, each shared equally among what runs on it. The host stops at each read from the
+device. With `counts_host`, it issues each entry at its measured CPU time, plus 5 us a launch and 100 us a control
+round; otherwise it takes no time, and the prediction is the same on every machine.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter, defaultdict
+from typing import Any, NamedTuple
+
+from benchmarks.cluster.journal import Entry, find_last
+
+
+class Machine(NamedTuple):
+    node_size: int
+    flops: float
+    """40 % of the dense bf16 peak."""
+    memory: float
+    """80 % of the peak, in bytes per second."""
+    within: float
+    """The bus bandwidth of a ring."""
+    uplink: float
+    """90 % of the node's line rate."""
+    hop: float
+    """Seconds for one hop between nodes."""
+
+
+MACHINES = {
+    "H100": Machine(8, 0.4 * 989e12, 0.8 * 3.35e12, 360e9, 0.9 * 400e9, 8e-6),
+    "A100": Machine(8, 0.4 * 312e12, 0.8 * 2.04e12, 230e9, 0.9 * 12.5e9, 15e-6),
+    "4090/25": Machine(4, 0.4 * 165e12, 0.8 * 1.01e12, 12e9, 0.9 * 3.125e9, 40e-6),
+    "4090/10": Machine(4, 0.4 * 165e12, 0.8 * 1.01e12, 12e9, 0.9 * 1.25e9, 40e-6),
+}
+TOKENS = {"gpt2": 16384, "llama1b": 8192, "llama8b": 8192}
+"""Per rank and step."""
+KERNEL_SECONDS, COLLECTIVE_SECONDS = 2e-6, 20e-6
+HOST_SECONDS = {"kernel": 5e-6, "collective": 5e-6, "control": 100e-6}
+
+
+class Task(NamedTuple):
+    resource: str | None
+    """None for a delay, which shares nothing."""
+    seconds: float
+    """With the resource to itself."""
+    predecessors: set[int]
+
+
+def predict_step(journal: list[Entry], machine: Machine, tokens: float, *, counts_host: bool = False) -> float:
+    """Return the seconds of the last step in `journal`."""
+    entries, graph = journal[find_last(journal, "step") :], _TaskGraph(machine, tokens)
+    clock = entries[0].nanoseconds
+    for entry in entries:
+        if entry.kind not in ("allocate", "free"):
+            host_seconds = max(entry.nanoseconds - clock, 0) / 1e9 + HOST_SECONDS.get(entry.kind, 0)
+            graph.add_entry(entry, host_seconds * counts_host)
+            clock = entry.nanoseconds
+    return _run_tasks(graph.tasks)
+
+
+class _TaskGraph:
+    """The tasks of a step. Each is known by its index."""
+
+    def __init__(self, machine: Machine, tokens: float) -> None:
+        self.tasks: list[Task] = []
+        self._machine, self._tokens = machine, tokens
+        self._host: int | None = None
+        self._tails: dict[Any, int] = {}  # the last task of each stream and communicator
+        self._events: dict[int, int] = {}
+        self._works: dict[int, int] = {}
+        self._waits: defaultdict[int, list[int | None]] = defaultdict(list)  # of each stream's next task
+
+    def add_entry(self, entry: Entry, host_seconds: float) -> None:
+        self._host = self._add_task(None, host_seconds, [self._host])
+        match entry.kind, *entry.details:
+            case "compute", cost:
+                self._enqueue(entry.stream, "device", 2 * cost * self._tokens / self._machine.flops)
+            case "kernel", _, nbytes:
+                self._enqueue(entry.stream, "device", KERNEL_SECONDS + nbytes / self._machine.memory)
+            case "collective", pattern, nbytes, ranks, local_ranks, communicator, work:
+                link, seconds, latency = _time_collective(pattern, nbytes, ranks, local_ranks, self._machine)
+                start = self._add_task(None, latency, [self._enqueue(entry.stream), self._tails.get(communicator)])
+                self._tails[communicator] = self._works[work] = self._add_task(link, seconds, [start])
+            case "wait_work", work:
+                self._waits[entry.stream].append(self._works.get(work))
+            case "record", stream, event:
+                self._events[event] = self._enqueue(stream)
+            case "wait", stream, event:
+                self._waits[stream].append(self._events.get(event))
+            case "sync", stream:
+                self._host = self._add_task(None, 0, self._take_predecessors(stream))
+            case "sync_event", event:
+                self._host = self._add_task(None, 0, [self._host, self._events.get(event)])
+            case ("backward_returned",):
+                self._tails[0] = self._add_task(None, 0, [*self._take_predecessors(0), *self._tails.values()])
+
+    def _add_task(self, resource: str | None, seconds: float, predecessors: list[int | None]) -> int:
+        self.tasks.append(Task(resource, seconds, set(predecessors) - {None}))
+        return len(self.tasks) - 1
+
+    def _enqueue(self, stream: int, resource: str | None = None, seconds: float = 0) -> int:
+        self._tails[stream] = self._add_task(resource, seconds, self._take_predecessors(stream))
+        return self._tails[stream]
+
+    def _take_predecessors(self, stream: int) -> list[int | None]:
+        return [self._host, self._tails.get(stream), *self._waits.pop(stream, ())]
+
+
+def _time_collective(
+    pattern: str, nbytes: int, ranks: int, local_ranks: int, machine: Machine
+) -> tuple[str, float, float]:
+    """Return the link that limits a collective, its seconds on that link, and its latency."""
+    nodes, passes = ranks // local_ranks, 2 if pattern == "all_reduce" else 1
+    within = passes * nbytes * (local_ranks - 1) / local_ranks
+    between = machine.node_size // local_ranks * passes * nbytes * (nodes - 1) / nodes
+    if pattern == "exchange":
+        within, between = (nbytes, 0) if nodes == 1 else (0, machine.node_size * nbytes)
+    hops = {"all_reduce": 2 * math.log2(nodes), "all_to_all": 1 + nodes / 8, "exchange": 1}.get(pattern, nodes - 1)
+    latency = COLLECTIVE_SECONDS + hops * machine.hop * (nodes > 1)
+    uplink_seconds, within_seconds = between / machine.uplink, within / machine.within
+    if uplink_seconds > within_seconds:
+        return "uplink", uplink_seconds, latency
+    return "within", within_seconds, latency
+
+
+def _run_tasks(tasks: list[Task]) -> float:
+    """Return when the last task ends."""
+    missing, successors = [len(task.predecessors) for task in tasks], defaultdict(list)
+    for index, task in enumerate(tasks):
+        for predecessor in task.predecessors:
+            successors[predecessor].append(index)
+    now, remaining = 0.0, {index: task.seconds for index, task in enumerate(tasks) if not task.predecessors}
+    while remaining:
+        sharers = {**Counter(tasks[index].resource for index in remaining), None: 1}
+        interval = min(seconds * sharers[tasks[index].resource] for index, seconds in remaining.items())
+        now += interval
+        for index in list(remaining):
+            remaining[index] -= interval / sharers[tasks[index].resource]
+            if remaining[index] <= 1e-12:
+                del remaining[index]
+                for successor in successors[index]:
+                    missing[successor] -= 1
+                    if not missing[successor]:
+                        remaining[successor] = tasks[successor].seconds
+    return now

@@ -1,0 +1,40 @@
+"""The counts and the predicted time of small journals, against figures that are worked out by hand."""
+
+import pytest
+
+from benchmarks.cluster.device_counts import count_parameters, count_step
+from benchmarks.cluster.journal import Entry
+from benchmarks.cluster.recorded_training import Case
+from benchmarks.cluster.timeline import Machine, predict_step
+
+MACHINE = Machine(node_size=2, flops=2, memory=1, within=10, uplink=1, hop=0)
+STEP, END = (0, "step"), (0, "backward_returned")
+ALL_REDUCE = (0, "collective", "all_reduce", 3, 4, 2, "world", 1)  # 3 s on the uplink between two nodes
+
+
+def make_journal(*entries):
+    return [Entry(0, stream, kind, tuple(details)) for stream, kind, *details in entries]
+
+
+@pytest.mark.parametrize(
+    ("entries", "seconds"),
+    [
+        ([(0, "compute", 1), ALL_REDUCE, (0, "compute", 2)], 1 + 3),
+        ([(0, "compute", 1), ALL_REDUCE, (0, "wait_work", 1), (0, "compute", 2)], 1 + 3 + 2),
+        ([(1, "kernel", "encode", 4), (0, "compute", 1), ALL_REDUCE], 2 + 3),
+        ([(1, "kernel", "encode", 4), (1, "record", 1, 7), (0, "wait", 0, 7), ALL_REDUCE], 4 + 3),
+        ([(1, "kernel", "encode", 4), (0, "sync", 1), ALL_REDUCE], 4 + 3),
+    ],
+    ids=["overlap", "wait for a collective", "shared device", "event", "host wait"],
+)
+def test_the_predicted_time(entries, seconds):
+    assert predict_step(make_journal(STEP, *entries, END), MACHINE, tokens=1) == pytest.approx(seconds, abs=1e-3)
+
+
+def test_only_the_last_step_is_counted():
+    size = 4 * count_parameters("gpt2")
+    bucket = (0, "collective", "all_reduce", size // 4, 16, 8, "world", 1)
+    first_step = [STEP, (0, "allocate", 1, size), (0, "allocate", 2, 5 * size), (0, "free", 2), bucket]
+    last_step = [STEP, (1, "allocate", 3, 2 * size), bucket, bucket, bucket, (0, "compute", 1), (0, "free", 3), bucket]
+    counts = count_step(make_journal(*first_step, *last_step), Case("gpt2", "ddp", "stock", nodes=2))
+    assert (counts.rest, counts.peak, counts.uplink, counts.late_share) == (1, 3, 1, 0.25)
