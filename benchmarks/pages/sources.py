@@ -29,6 +29,8 @@ TIMINGS = (
     ),
     Source("FSDP2", "shards", "1gbit|loopback"),
     Source("GPU clusters", "cluster_cost scale models shards --save", "scale|models|shards"),
+    Source("Predicted steps on GPUs", "predicted_steps --save"),
+    Source("HSDP behind a slow link", "hsdp_link --save"),
     Source("Two nodes", "finetune_nodes --save"),
     Source("Fine-tuning, memory", "finetune --link loopback --hooks all --save", "loopback"),
     Source("Failures", "chaos --out docs/images/chaos.png", None),

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from statistics import mean, median
 
+from benchmarks.cluster.hsdp_link import format_contenders, summarize_samples
+from benchmarks.cluster.predicted_steps import format_plans, format_steps
 from benchmarks.convergence.finetune import COMPARED
 from benchmarks.convergence.race import ALONE, DDP
 from benchmarks.harness.hooks import TORCH_HOOKS, read_results
@@ -62,6 +64,21 @@ def format_clusters() -> str:
         rows.append([MODEL_TITLES[model], title, f"{large['ms']:.0f}", *counts])
     header = ["Model", "Line", "Host ms", "NCCL launches", "Python calls over 16 ranks'", "Gradients out of a node"]
     return format_table(header, rows, text_columns=2)
+
+
+def format_predicted_steps() -> str:
+    return format_steps(read_results("predicted_steps")["steps"]["rows"])
+
+
+def format_plan_errors() -> str:
+    result = read_results("predicted_steps")["steps"]
+    source = f"`python -m benchmarks predicted_steps --save`, commit `{result['machine']['revision'][:7]}`."
+    return f"{format_plans(result['rows'])}\n\n{source}"
+
+
+def format_hsdp_link() -> str:
+    ((link, result),) = read_results("hsdp_link").items()
+    return format_contenders(summarize_samples(result["samples"], link))
 
 
 def format_nodes() -> str:
@@ -153,6 +170,9 @@ SUMMARIES = {
     "race": format_race,
     "sites": format_sites,
     "clusters": format_clusters,
+    "predicted_steps": format_predicted_steps,
+    "plan_on_gpus": format_plan_errors,
+    "hsdp_link": format_hsdp_link,
     "nodes": format_nodes,
     "finetune_loss": format_finetune_loss,
     "finetune_memory": format_finetune_memory,

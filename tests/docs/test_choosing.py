@@ -5,7 +5,9 @@ import re
 import pytest
 
 import ptcollect as pc
+from benchmarks.cluster.predicted_steps import SETTINGS, plan_setting
 from benchmarks.convergence import finetune, race
+from benchmarks.harness.hooks import read_results
 from benchmarks.pages.summaries import FROM_SCRATCH
 from tests.support.pages import DOCS
 
@@ -31,14 +33,22 @@ def test_the_rows_for_fine_tuning_were_measured():
     assert recommended <= {pc.parse(text) for text in texts if text}
 
 
-def test_the_predictions_agree_with_plan():
-    rows = re.findall(r"^\|[^|]+\| (\d+ G\S+) \| ([\d.]+) s \| ([\d.]+) s \| ([\d.]+) s \|$", PAGE, re.MULTILINE)
-    assert len(rows) == 4
-    for name, column in (("dense", 1), ("bf16", 2), ("int8", 3)):
-        cost = pc.plan(pc.parse(name), {"w": (10**7,)}, world=8, link=pc.Link("1gbit"), backend="nccl")
-        for row in rows:
-            seconds = 100 * max(cost.bytes) / pc.Link(row[0]).bandwidth  # for 1B parameters
-            assert seconds == pytest.approx(float(row[column]), abs=0.051), (name, row)
+def read_gpu_advice():
+    """The advice by the title of its setting in `predicted_steps`."""
+    header, _, *rows = re.search(r"^\| GPUs .*?\n\n", PAGE, re.MULTILINE | re.DOTALL)[0].strip().splitlines()
+    jobs, advice = [cell.strip() for cell in header.split("|")[3:-1]], {}
+    for row in rows:
+        gpu, _, *cells = (cell.strip(' `"') for cell in row.split("|")[1:-1])
+        advice |= {f"{job}, {gpu}": cell for job, cell in zip(jobs, cells, strict=True) if cell}
+    return advice
+
+
+@pytest.mark.parametrize(("title", "advice"), read_gpu_advice().items())
+def test_the_advice_for_gpus_is_that_of_plan(title, advice):
+    (setting,) = (setting for setting in SETTINGS if setting.title == title)
+    (row,) = (row for row in read_results("predicted_steps")["steps"]["rows"] if row["title"] == title)
+    expected = advice.replace("keep the stock setting", "stock bf16")
+    assert plan_setting(setting, row["seconds"]["alone"])["advice"] == expected
 
 
 @pytest.mark.parametrize("text", ["recipes.diloco(H)", "rounds", "diloco"])
