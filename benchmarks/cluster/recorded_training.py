@@ -91,7 +91,8 @@ def _record_here(library: Path, case: Case) -> list[Entry]:
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1, foreach=True)
     if case.line not in (ALONE, STOCK, STOCK_BF16):
         _attach_line(model, optimizer, case)
-    x = torch.zeros((), device=DEVICE, requires_grad=True)
+    # FSDP2 reduces a unit when its input has a gradient. DDP's hook would take that for a sign of discarded passes.
+    x = torch.zeros((), device=DEVICE, requires_grad=case.wrapper == "hsdp")
     gc.collect()
     gc.freeze()
     for _ in range(STEPS):
@@ -137,7 +138,7 @@ def _attach_line(model: nn.Module, optimizer: torch.optim.Optimizer, case: Case)
     text, options = case.line.removesuffix(" weighted"), {}
     if text != case.line:
         options["weight"] = lambda: 1000 + dist.get_rank()
-    if "diloco" in text and case.wrapper == "ddp":
+    if "diloco" in text and case.wrapper == "ddp" and case.nodes > 1:
         # The stand-ins' peers all answer as rank 0 does, so `attach` could not find the nodes.
         group = dist.new_group(list(range(0, dist.get_world_size(), case.node_size)))
         sys.modules["ptcollect.adapters.attach"].connect_nodes = lambda: group

@@ -1,0 +1,39 @@
+"""The peak device memory of each short name above stock torch, counted as in `device_cost`. It prints a table.
+
+The unit is a rank's float32 gradient. For a pipeline with local steps, the step that is counted is a round.
+"""
+
+from __future__ import annotations
+
+import argparse
+import re
+
+import ptcollect as pc
+from benchmarks.cluster.device_cost import count_case
+from benchmarks.cluster.recorded_training import STOCK, STOCK_BF16, Case
+from ptcollect.parsing import ALL_SHORT_NAMES
+
+SETTINGS = {
+    "DDP, 1 node": Case("llama1b", "ddp", STOCK, nodes=1),
+    "DDP, 8 nodes": Case("llama1b", "ddp", STOCK),
+    "HSDP, 8 nodes": Case("llama8b", "hsdp", STOCK_BF16),
+}
+STATELESS_INT8 = 'chain(bucketize(device_cap="128MiB"), compress("int8"), average())'
+LINES = [name for name in ALL_SHORT_NAMES if name != "hierarchical"] + [STATELESS_INT8]  # that needs a mesh
+
+
+def measure_excess(stock: Case, text: str) -> float:
+    line = re.sub(r"diloco\(\d*", "diloco(1", repr(pc.parse(text)))
+    return count_case(stock._replace(line=line)).peak - count_case(stock).peak
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--lines", nargs="+", default=LINES, help="texts for attach; by default the short names")
+    lines = parser.parse_args().lines
+    print("| Pipeline |", " | ".join(SETTINGS), "|")
+    print("|:--|" + "--:|" * len(SETTINGS))
+    for text in lines:
+        cells = [f"{measure_excess(stock, text):.2f}" for stock in SETTINGS.values()]
+        print(f"| `{text}` |", " | ".join(cells), "|", flush=True)
+    return 0
