@@ -15,7 +15,7 @@ import torch
 from ptcollect.errors import PipelineError
 from ptcollect.foundation.leaves.tree import Leaves, sorted_paths
 from ptcollect.foundation.options import Options
-from ptcollect.interpreters.step.agreement import Endpoint, Proposal, agree
+from ptcollect.interpreters.step.agreement import Endpoint, Proposal, agree, agree_with_twins
 from ptcollect.stages.comm.context import Context, position
 from ptcollect.stages.stage import Sent
 
@@ -51,7 +51,7 @@ class Reply(NamedTuple):
 
 async def run_control(control: Control, endpoint: Endpoint, options: Options) -> Reply:
     """Run `control` on one rank."""
-    context = Context(endpoint.axes, find_nodes=endpoint.find_nodes)
+    context = Context(endpoint.axes, find_nodes=endpoint.find_nodes, twins=endpoint.twins)
     failure = PipelineError(control.failure) if control.failure else None
     # A flag is an empty leaf, which the check adds on the ranks that lack it.
     leaves = control.leaves | {name: torch.empty(0, device="cpu") for name, is_set in control.flags.items() if is_set}
@@ -60,6 +60,8 @@ async def run_control(control: Control, endpoint: Endpoint, options: Options) ->
         paths = tuple(sorted_paths(frozenset[str]().union(*routes.values())))
         proposal = Proposal(control.caller, endpoint, options, control.step, leaves, paths, tuple(routes), failure)
         leaves = await agree(proposal, context)
+        if context.twins is not None:
+            await agree_with_twins(proposal, context.twins)
         if options.probe is not None and options.probe.may_differ:
             await options.probe.find_difference(context)
     elif failure is not None:
