@@ -52,15 +52,18 @@ def join_subgroup(partition: list[list[int]]) -> dist.ProcessGroup:
     return group
 
 
+def list_ddps_of_twins(layout: ModelLayout, ranks: frozenset[int]) -> list[Any]:
+    """Return the DDP modules that keep this rank equal to one rank of each group that is parallel to `ranks`."""
+    if len(ranks) < 2 or not layout.ddps:
+        return []
+    nodes = [list(node) for node in zip(*find_twin_groups(ranks), strict=True) if len(node) > 1]
+    ddps = [ddp for ddp in layout.ddps if exists(ddp.process_group) and not ddp_hooks(ddp)]  # hooks may do anything
+    return [ddp for ddp in ddps if dist.get_process_group_ranks(ddp.process_group) in nodes]
+
+
 def find_twins(layout: ModelLayout, ranks: frozenset[int], params: Leaves) -> TwinGroup | None:
     """Return the ranks that DDP keeps equal to this one in all of `params`, each in a group parallel to `ranks`."""
-    if len(ranks) < 2 or not layout.ddps:
-        return None
-    nodes = [list(node) for node in zip(*find_twin_groups(ranks), strict=True)]
-    for ddp in layout.ddps:
-        members = dist.get_process_group_ranks(ddp.process_group) if exists(ddp.process_group) else []
-        if len(members) > 1 and members in nodes and not ddp_hooks(ddp):  # a hook may leave the ranks different
-            managed = set(map(id, ddp_bucketed_parameters(ddp)))
-            if managed.issuperset(map(id, params.values())):
-                return TwinGroup(ddp.process_group, frozenset(params))
+    for ddp in list_ddps_of_twins(layout, ranks):
+        if set(map(id, ddp_bucketed_parameters(ddp))).issuperset(map(id, params.values())):
+            return TwinGroup(ddp.process_group, frozenset(params))
     return None

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import sys
 import threading
+from collections.abc import Mapping
 from contextlib import suppress
 from functools import partial
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -36,11 +38,11 @@ _REMINDER = (
 def gather_entries(own: State, slot: int, step: int, group: Group | None) -> dict[int, State]:
     """Return the entries `own` of all ranks by `slot` on the first rank, and nothing on the others."""
     control = Control(_CALLER, step=step, exchange=partial(_collect_entries, move_to_cpu(own), slot))
+    return {int(rank): entries for rank, entries in send_for_checkpoint(control, {"group": group}).items()}
 
-    def gather() -> dict[int, State]:
-        found = send_control(control, {"group": group}).result
-        return {int(rank): entries for rank, entries in found.items()}
 
+def send_for_checkpoint(control: Control, options: Mapping[str, Any]) -> Any:
+    """Return the result of a control message of ``state_dict()``, with a warning if other ranks do not come."""
     reminder = threading.Timer(_PATIENCE, warn_caller, (_REMINDER, RuntimeWarning))
     reminder.daemon = True
     reminder.start()
@@ -48,8 +50,8 @@ def gather_entries(own: State, slot: int, step: int, group: Group | None) -> dic
         # After Ctrl-C a peer may still be inside a step. This call makes that one fail, and the peer then saves too.
         for _ in range(_ABANDONED_CALLS if isinstance(sys.exc_info()[1], (KeyboardInterrupt, SystemExit)) else 0):
             with suppress(TreeMismatchError, PeerLostError):
-                return gather()
-        return gather()
+                return send_control(control, options).result
+        return send_control(control, options).result
     finally:
         reminder.cancel()
 

@@ -15,9 +15,10 @@ import torch.distributed as dist
 
 from ptcollect.adapters.attachment import Attachment
 from ptcollect.errors import PipelineError
-from ptcollect.foundation.state.formats import read_step
+from ptcollect.foundation.state.formats import read_shard, read_step
 from ptcollect.foundation.state.layout import State
 from ptcollect.foundation.state.serialization import load_restricted
+from ptcollect.foundation.state.slices import count_saved_twins
 from ptcollect.foundation.state.slots import Slot, merge_parts
 from ptcollect.transforms.parameters.local_steps import are_in_one_round
 
@@ -56,7 +57,7 @@ def save_part(handle: Attachment, folder: str | Path) -> None:
     except (OSError, RuntimeError) as error:
         raise PipelineError(f"cannot write {path} ({error}); check that every rank can write there") from error
     for key in _list_parts(files, root):
-        if key[2] != slot.ranks:  # an earlier save with another world size
+        if key[2] != slot.ranks or key[0] >= slot.groups:  # an earlier save with another world size
             with suppress(FileNotFoundError):
                 files.rm(f"{root}/{_name_part(*key)}")
 
@@ -117,11 +118,20 @@ def _choose_parts(found: list[tuple[int, int, int]], slot: Slot) -> list[tuple[i
     return []
 
 
+def _list_needed_twins(handle: Attachment, part: State) -> range:
+    """Return the groups whose slices of the state this rank needs, unless it slices the state as `part` does."""
+    twins = count_saved_twins(part.get("pipeline", {}))
+    return range(0 if twins == handle.slot.groups and read_shard(handle.state) else twins)
+
+
 def _read_parts(handle: Attachment, folder: str) -> tuple[State, _Report]:
     files, root = fsspec.core.url_to_fs(folder)
     slot, parts = handle.slot, {}
-    chosen = _choose_parts(_list_parts(files, root), slot)
-    for key in chosen:
+    found = _list_parts(files, root)
+    chosen, steps = _choose_parts(found, slot), {}
+    unread = list(chosen)
+    while unread:
+        key = unread.pop(0)
         path = f"{root}/{_name_part(*key)}"
         try:
             with files.open(path, "rb") as file:
@@ -129,7 +139,14 @@ def _read_parts(handle: Attachment, folder: str) -> tuple[State, _Report]:
         except Exception as error:  # a truncated file can raise almost anything
             cause = str(error).partition("\n")[0].partition(". ")[0] or type(error).__name__
             return {}, _Report(slot.group, {}, f"cannot read {path} ({cause}); resume from an earlier checkpoint")
-    steps = {path: read_step(part.get("replicas", part)) for path, part in parts.items()}
+        steps[path] = read_step(parts[path].get("replicas", parts[path]))
+        if key == chosen[0]:
+            others = [group for group in _list_needed_twins(handle, parts[path]) if group != key[0]]
+            unread += [
+                x for group in others for x in _choose_parts(found, slot._replace(group=group, is_distinct=True))
+            ]
+        elif key not in chosen:
+            parts[path] = {"pipeline": parts[path].get("pipeline", {})}
     needed = [(group, rank, ranks) for group, _, ranks in chosen[:1] for rank in range(slot.rank, ranks, slot.ranks)]
     missing = [f"{root}/{_name_part(*key)}" for key in needed if key not in chosen and key[2] > slot.ranks]
     has_others = any(rank for _, rank, _ in chosen)

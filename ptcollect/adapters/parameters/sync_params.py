@@ -21,6 +21,7 @@ from ptcollect.foundation.options import Group, RunOptions
 from ptcollect.foundation.state.fit import has_start
 from ptcollect.foundation.state.formats import read_step
 from ptcollect.foundation.state.layout import State, unnamed
+from ptcollect.foundation.state.slices import refuse_slices
 from ptcollect.foundation.value import read_boolean
 from ptcollect.interpreters.functional.dispatch import run_for_adapter
 from ptcollect.stages.inputs import check_inputs
@@ -83,6 +84,7 @@ def sync_params(
             f"{pipeline!r} works on gradients, not on parameters; use sync_grads(pipeline, module, state), with "
             "state=None before the first step"
         )
+    refuse_slices(state)
     step, group, source = read_step(state), options.get("group"), module_or_params
     if not isinstance(source, torch.nn.Module):
         source = named(source)  # it may be an iterator

@@ -13,6 +13,7 @@ import torch
 from ptcollect.errors import PipelineError
 from ptcollect.foundation.state.formats import list_shards, select_shard
 from ptcollect.foundation.state.layout import State, nest_entries
+from ptcollect.foundation.state.slices import count_saved_twins, list_slice_slots
 from ptcollect.foundation.state.slots import Slot, count_bands, find_band, move_from_band, name_slot
 
 Keys: TypeAlias = "tuple[str, ...]"
@@ -48,6 +49,7 @@ class Folder:
     def read_slots(self, slot: Slot) -> State:
         """Return the checkpoint, with the slots that the rank of `slot` needs."""
         checkpoint = nest_entries(self._read([("step",), ("ranks",), ("common",)]))
+        checkpoint |= self._read_slots(list_slice_slots(range(count_saved_twins(checkpoint)), slot.rank, slot.ranks))
         if not (groups := count_bands(checkpoint)):
             return checkpoint | self._read_slots(_choose_slots(slot.rank, slot.ranks, checkpoint["ranks"]))
         # With another number of groups, the folder must hold one only.

@@ -45,7 +45,7 @@ def pack_replicas(entries: Mapping[int, State], step: int, slot: Slot, shard: st
     return pack_slots(step, slot, shard, {_KEY: {}}, {rank: {_KEY: each} for rank, each in entries.items()}, {})
 
 
-def read_replicas(checkpoint: State, slot: Slot, shard: str) -> Replicas:
+def read_replicas(checkpoint: State, slot: Slot, shard: str, *, warns: bool = True) -> Replicas:
     """Return what the rank of `slot` loads, in today's layout. Warns if only the first rank has saved.
 
     Raises:
@@ -59,7 +59,8 @@ def read_replicas(checkpoint: State, slot: Slot, shard: str) -> Replicas:
 
     own, filled = range(slot.rank, saved["ranks"], slot.ranks), [0] if shared else list_filled(saved)
     if is_from_first_rank(saved, own):
-        warn_of_first_rank(saved)
+        if warns:
+            warn_of_first_rank(saved)
         return Replicas(saved["step"], saved["ranks"], [read(0)], {})
     other = next((rank for rank in (slot.rank % saved["ranks"], 0) if rank in filled), None)
     return Replicas(saved["step"], saved["ranks"], list(map(read, own)), {} if own or other is None else read(other))
@@ -79,8 +80,8 @@ def replace_steps(checkpoint: Any, step: int) -> Any:
     """Return a handle's `checkpoint`, or a part of it, with `step` wherever it records its step."""
     if isinstance(checkpoint, dict):
         return {key: step if key == "step" else replace_steps(value, step) for key, value in checkpoint.items()}
-    if isinstance(checkpoint, (tuple, list)) and checkpoint[1:]:  # a slot: its entries, and its header
-        return checkpoint[0], replace_steps(checkpoint[1], step)
+    if isinstance(checkpoint, (tuple, list)) and checkpoint[1:] and "step" in checkpoint[1]:  # a slot's header
+        return checkpoint[0], checkpoint[1] | {"step": step}
     return checkpoint
 
 

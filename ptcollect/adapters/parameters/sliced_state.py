@@ -1,0 +1,96 @@
+"""Saving and loading a state that twins hold in slices; `foundation/state/slices.py` has the format."""
+
+from __future__ import annotations
+
+from torch import Tensor
+
+from ptcollect.adapters.checkpoint import make_checkpoint
+from ptcollect.adapters.handle import Handle
+from ptcollect.adapters.model.replicas import combine_tensors
+from ptcollect.adapters.parameters.slices import Slices, cut_slice
+from ptcollect.errors import warn_caller
+from ptcollect.foundation.leaves.tree import Leaves
+from ptcollect.foundation.state.formats import list_shards, read_shard
+from ptcollect.foundation.state.layout import State, named, unnamed
+from ptcollect.foundation.state.migrations import migrate_stages
+from ptcollect.foundation.state.slices import (
+    Assembled,
+    Keys,
+    check_shape,
+    list_entries,
+    map_entries,
+    move_slices_to_band,
+    request_slices,
+)
+from ptcollect.interpreters.runtime.control import find_flags
+from ptcollect.interpreters.runtime.process_groups import axes_of
+from ptcollect.interpreters.step.resume import resumed
+from ptcollect.reducers.broadcast import broadcast
+from ptcollect.stages.chain import chain
+from ptcollect.transforms.bucketize import bucketize
+
+_CALLER = "handle.load_state_dict()"
+
+
+def save_slices(handle: Handle, slices: Slices, params: Leaves, *, gather: bool, is_template: bool) -> State:
+    """Return the checkpoint of `handle`: whole if it may `gather`, and otherwise with this rank's slices."""
+    slot, state, options = handle.find_slot(""), handle.state, handle.run_options
+    if gather is True:
+        state = slices.join(state, params, options, to_host=True)
+    state = {key: value for key, value in state.items() if key != "shard"}
+    shared = slot._replace(is_distinct=False)  # under ZeRO, only the optimizers of twins differ
+    checkpoint = make_checkpoint(handle.pipeline, state, lambda _: shared, options["group"], gather=gather)
+    if gather:
+        return request_slices(checkpoint, slot)
+    return move_slices_to_band(checkpoint, slices.locate(params), slot, is_template=is_template)
+
+
+def load_slices(handle: Handle, slices: Slices, params: Leaves, assembled: Assembled, *, warns: bool) -> State:
+    """Return this rank's state, with the entries that were saved whole cut to its slices.
+
+    Raises:
+        PipelineError: it is the state of another pipeline, model or twin.
+    """
+    pipeline, slot, saved = handle.pipeline, handle.find_slot(""), assembled.checkpoint
+    if list_shards(saved) or read_shard(saved):  # `handle.state`, or what `consolidate` has made of it
+        return resumed(pipeline, saved, slot.rank, slot.ranks, slices.shard, warns=warns)
+    state = resumed(pipeline, saved, slot.rank, slot.ranks, warns=warns)
+    stages = migrate_stages(unnamed(pipeline.state_names, state), pipeline.by_state_key, pipeline.begin({}), params)
+    places = {name: place for name, place in slices.locate(params).items() if name not in assembled.paths}
+
+    def cut(keys: Keys, entry: Tensor) -> Tensor:
+        check_shape(keys[-1], entry.shape, places[keys[-1]].shape)
+        return cut_slice(entry, places[keys[-1]]).clone()  # a view would keep the whole entry alive
+
+    sliced: State = map_entries(state | named(pipeline.state_names, stages), places, cut)
+    return sliced
+
+
+def restart_gaps(handle: Handle, slices: Slices | None, params: Leaves, assembled: Assembled, *, is_used: bool) -> bool:
+    """Restart the anchor from the weights where the checkpoint had no slice. Return whether any rank had to.
+
+    All ranks must call this. Before training the state follows the weights, so what was loaded `is_used` only later.
+    """
+    options, key = handle.run_options, next(iter(handle.pipeline.by_state_key))
+    anchor = handle.pipeline.by_state_key[key].get_global_weights(handle.state[key]) or {}
+    lacking = {name: params[name] for name in assembled.gaps if name in params}
+    for name, weight in (lacking if slices is None else slices.cut(lacking)).items():
+        for gap in assembled.gaps[name]:
+            anchor[name].view(-1)[gap] = weight.detach().reshape(-1)[gap]
+    # Between rounds the nodes have different weights, and they may have loaded different files.
+    if has_gaps := bool(find_flags(_CALLER, {"has gaps": is_used and not assembled.is_complete}, options["group"])):
+        entries = list_entries({key: handle.state[key]}, assembled.paths)
+        copy = chain(bucketize(), *(broadcast(axis=axis) for axis in axes_of(options["group"])))
+        combine_tensors(copy, {"/".join(keys): entry for keys, entry in entries.items()}, options)
+    if slices is not None:
+        has_gaps = slices.ask_twins(_CALLER, has_gaps, options)
+    if has_gaps:
+        warn_caller(
+            f"each rank of a node kept one slice of the state of {handle.pipeline!r}, and the checkpoint of step "
+            f"{handle.steps} lacks some slices, as it does if only the first rank has saved. Those restart from the "
+            "first rank's weights, with zero momentum and residuals. To resume exactly, call handle.state_dict() on "
+            "all ranks and write the file on the first, or save with gather=False on all ranks; with other nodes, "
+            "load such a folder before the first step",
+            RuntimeWarning,
+        )
+    return has_gaps

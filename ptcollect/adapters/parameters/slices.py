@@ -1,0 +1,273 @@
+"""`Slices`: each twin runs DiLoCo on one flat slice of every parameter, and the twins gather the new values.
+
+The anchor, the momentum and any residual are then slices too, as they are shards under FSDP2, and no stage needs to
+know. Slices have no padding, so those of the last twins may be shorter or empty.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from functools import partial
+from typing import Any, TypeVar
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+
+from ptcollect.adapters.model.layout import ModelLayout
+from ptcollect.adapters.model.replicas import BeforeWrite, write_tensors
+from ptcollect.adapters.nodes import list_ddps_of_twins
+from ptcollect.adapters.transfer import send_for_checkpoint
+from ptcollect.adapters.watch.step_state import is_large
+from ptcollect.codecs.cast import Cast
+from ptcollect.codecs.stacks import get_block_size
+from ptcollect.foundation.leaves.dtensors import shard_of
+from ptcollect.foundation.leaves.dtypes import fractional
+from ptcollect.foundation.leaves.tree import Leaves
+from ptcollect.foundation.options import TwinGroup
+from ptcollect.foundation.state.layout import State
+from ptcollect.foundation.state.slices import (
+    MAX_OWNERS,
+    MAX_RANKS,
+    MAX_TWINS,
+    Slice,
+    list_entries,
+    map_entries,
+    name_slices,
+)
+from ptcollect.foundation.torch_internals.models import ddp_bucketed_parameters, ddp_hooks
+from ptcollect.interpreters.functional.dispatch import run_for_adapter
+from ptcollect.interpreters.runtime.engine import send_control
+from ptcollect.interpreters.runtime.process_groups import axes_of
+from ptcollect.interpreters.step.control import Control
+from ptcollect.interpreters.step.metrics import called
+from ptcollect.kernels.pool import allocate
+from ptcollect.reducers.reducer import Reducer
+from ptcollect.stages.comm.comm import Comm
+from ptcollect.stages.comm.context import Axis, Context
+from ptcollect.stages.comm.control import any_rank
+from ptcollect.stages.comm.nonfinite import NonFinite
+from ptcollect.stages.comm.requests import About
+from ptcollect.stages.pipeline import Pipeline
+from ptcollect.stages.stage import Stage
+from ptcollect.transforms.bucketize import Bucketize
+from ptcollect.transforms.compress import Compress
+from ptcollect.transforms.error_feedback import ErrorFeedback
+from ptcollect.transforms.parameters.buffers import with_buffers
+from ptcollect.transforms.parameters.diloco import DiLoCo
+from ptcollect.transforms.parameters.offload import move_to_cpu
+from ptcollect.transforms.parameters.outer import Nesterov, Sgd
+
+Key = TypeVar("Key")
+
+_UNIT = 256  # elements; slices begin at multiples of it, which keeps them aligned in any dtype
+_BUCKET_BYTES = 32 << 20  # of whole parameters that are gathered together
+
+
+def can_slice(pipeline: Pipeline) -> bool:
+    """Return whether `pipeline` is one DiLoCo around stages that are known to treat all elements alike."""
+    first, *inside = pipeline.all_stages()
+    is_diloco = len(pipeline.sequence()) == 1 and type(first) is DiLoCo and type(first.outer) in (Sgd, Nesterov)
+    return is_diloco and pipeline.consensus and all(map(_ignores_shapes, inside))
+
+
+def _ignores_shapes(stage: Stage) -> bool:
+    if isinstance(stage, Reducer):
+        is_pointwise = stage.factory.on_chunks is not None or stage.factory.pointwise
+        return is_pointwise and stage.elementwise and not stage.runs_user_code
+    return type(stage) in (Bucketize, Compress, ErrorFeedback) and not stage.engine_hints.packs_state
+
+
+def choose_slices(pipeline: Pipeline, layout: ModelLayout, ranks: frozenset[int]) -> Slices | None:
+    """Return how twins share the state of `pipeline` on `ranks`, or None if each keeps all of it."""
+    most_ranks = MAX_OWNERS if len(pipeline.keepers) > 1 else MAX_RANKS  # that a checkpoint has slots for
+    if not can_slice(pipeline) or len(ranks) > most_ranks or shard_of(layout.parameters.values()):
+        return None
+    for ddp in list_ddps_of_twins(layout, ranks):
+        own = {id(param) for param in layout.plain_parameters.values() if type(param) is nn.Parameter}
+        params = [param for param in ddp_bucketed_parameters(ddp) if id(param) in own]
+        if is_large(params) and dist.get_world_size(ddp.process_group) <= MAX_TWINS:
+            return Slices(pipeline, ddp, params)
+    return None
+
+
+class Slices:
+    """This rank's slices of `params`, which `ddp` keeps equal on the twins. Other parameters stay whole."""
+
+    def __init__(self, pipeline: Pipeline, ddp: Any, params: list[Tensor]) -> None:
+        self._pipeline, self._ddp, self._group = pipeline, ddp, ddp.process_group
+        self._params = {id(param): param for param in params}  # which keeps their ids from being reused
+        self._twin, self._twins = dist.get_rank(self._group), dist.get_world_size(self._group)
+        codecs = [stage.codec for stage in pipeline.all_stages() if isinstance(stage, Compress)]
+        self._unit = math.lcm(_UNIT, *(get_block_size(codec, 0) for codec in codecs))
+        self.shard = name_slices(self._twin, self._twins)
+
+    @property
+    def are_twins_equal(self) -> bool:
+        """Whether DDP still averages the gradients; a communication hook may leave the ranks different."""
+        return not ddp_hooks(self._ddp)
+
+    def _find_width(self, numel: int) -> int:
+        return -(-numel // (self._twins * self._unit)) * self._unit
+
+    def locate(self, params: Leaves) -> dict[str, Slice]:
+        """Return this rank's slice of each of `params` that is sliced."""
+        slices = {}
+        for name, param in params.items():
+            if id(param) in self._params:
+                numel = param.numel()
+                width = self._find_width(numel)
+                start = min(self._twin * width, numel)
+                slices[name] = Slice(tuple(param.shape), start, min(start + width, numel))
+        return slices
+
+    def cut(self, params: Leaves) -> Leaves:
+        """Return this rank's part of `params`, detached."""
+        slices = self.locate(params)
+        return {
+            name: cut_slice(x.detach(), slices[name]) if name in slices else x.detach() for name, x in params.items()
+        }
+
+    def run_round(
+        self,
+        params: Leaves,
+        buffers: Leaves,
+        state: State,
+        options: dict[str, Any],
+        before_write: BeforeWrite,
+        *,
+        offload: bool,
+    ) -> State:
+        """Run a round on `params` and `buffers` in place, and return the next state."""
+        targets = {name: each.detach() for name, each in (params | buffers).items()}
+        tree, slices, nonfinite = targets | self.cut(params), self.locate(params), NonFinite()
+        # The twins have no leaf in common. They compare the rest of the call, and are told if it fails.
+        extra = {"on_weights": True, "nonfinite": nonfinite, "twins": TwinGroup(self._group, frozenset())}
+        running = with_buffers(self._pipeline, buffers)
+        values, after = run_for_adapter(running, move_to_cpu(tree) if offload else tree, state, options | extra)
+        del tree
+        has_nan = bool(nonfinite.found())
+
+        def write(new: Leaves) -> None:
+            write_tensors({name: targets[name] for name in new}, new, before_write)
+
+        async def gather(twins: Context) -> bool:
+            if await any_rank(has_nan, twins):
+                return False
+            await self._gather({name: (values.pop(name), each.shape) for name, each in slices.items()}, twins, write)
+            return True
+
+        control = self._make_control("the end of a round", state["step"], values, slices, gather, options)
+        if send_control(control, self._list_options(options, slices) | {"role": "vote"}).result:
+            write(values)
+            return after
+        called({}, options["meter"], skipped=True)
+        write({name: x.new_full((), math.nan).expand_as(x) for name, x in fractional(targets).items()})
+        return after | {key: state[key] for key in self._pipeline.by_state_key}
+
+    def join(self, state: State, params: Leaves, options: dict[str, Any], *, to_host: bool) -> State:
+        """Return `state` with whole entries, on the host or where its slices are. All ranks must call this."""
+        slices = self.locate(params)
+        entries, joined = list_entries(state, slices), dict[Any, Tensor]()
+
+        def keep(new: Mapping[Any, Tensor]) -> None:
+            joined.update({keys: x.to("cpu" if to_host else x.device, copy=True) for keys, x in new.items()})
+
+        given = {keys: (entries[keys], slices[keys[-1]].shape) for keys in sorted(entries)}
+        values = {keys[-1]: value for keys, (value, _) in given.items()}
+        kept = {name: slices[name] for name in sorted(values)}
+        gather = partial(self._gather, given, take=keep)
+        control = self._make_control("handle.state_dict()", state["step"], values, kept, gather, options)
+        send_for_checkpoint(control, self._list_options(options, kept))
+        whole: State = map_entries(state, slices, lambda keys, _: joined[keys])
+        return {key: value for key, value in whole.items() if key != "shard"}
+
+    def ask_twins(self, caller: str, flag: bool, options: dict[str, Any]) -> bool:
+        """Return whether any twin has set `flag`. All ranks must call this."""
+        control = self._make_control(caller, 0, {}, {}, partial(any_rank, flag), options)
+        return bool(send_control(control, self._list_options(options, {})).result)
+
+    def _list_options(self, options: dict[str, Any], slices: Mapping[str, Slice]) -> dict[str, Any]:
+        shared = {key: options[key] for key in ("group", "check", "meter") if key in options}
+        return shared | {"twins": TwinGroup(self._group, frozenset(slices))}
+
+    def _make_control(
+        self,
+        caller: str,
+        step: int,
+        values: Leaves,
+        slices: Mapping[str, Slice],
+        exchange: Callable[[Context], Awaitable[Any]],
+        options: dict[str, Any],
+    ) -> Control:
+        """Return a message in which the twins compare the shapes of `slices`, and then run `exchange` among them."""
+
+        def among_twins(context: Context) -> Awaitable[Any]:
+            assert context.twins is not None  # noqa: S101  (an option of the call)
+            return exchange(Context({context.twins.axis: Axis(self._twin, self._twins)}))
+
+        leaves = {name: values[name].new_empty(()).expand(each.shape) for name, each in slices.items()}
+        routes = dict.fromkeys(axes_of(options["group"]), frozenset(leaves))
+        return Control(caller, step=step, leaves=leaves, routes=routes, exchange=among_twins)
+
+    async def _gather(
+        self,
+        given: dict[Key, tuple[Tensor, tuple[int, ...]]],
+        twins: Context,
+        take: Callable[[dict[Key, Tensor]], None],
+    ) -> None:
+        """Pass the whole tensors to `take`, a bucket at a time, given this rank's slices and the whole shapes."""
+        (axis,) = twins.axes
+        for keys in list(self._list_buckets(given)):
+            values, shapes = zip(*map(given.pop, keys), strict=True)
+            widths = [self._find_width(math.prod(shape)) for shape in shapes]
+            dtype, device = values[0].dtype, values[0].device
+            rows = own = _pack_slices(values, widths)
+            if len(own):
+                about = About(axis, "gather_slices", str(keys[0]))
+                comm = Comm(about, self._twin, self._twins, Cast(torch.uint8), torch.uint8, device)
+                rows = (await comm.all_gather(own.view(torch.uint8))).view(dtype)
+            flats = _split_rows(rows, widths, self._twins)
+            take({key: x[: math.prod(shape)].view(shape) for key, x, shape in zip(keys, flats, shapes, strict=True)})
+            del values, own, rows, flats  # before the next bucket is allocated
+
+    def _list_buckets(self, given: Mapping[Key, tuple[Tensor, tuple[int, ...]]]) -> Iterator[list[Key]]:
+        alike: dict[tuple[torch.dtype, torch.device], list[Key]] = {}
+        for key, (value, _) in given.items():
+            alike.setdefault((value.dtype, value.device), []).append(key)
+        for (dtype, _), keys in alike.items():
+            bucket, used = list[Key](), 0
+            for key in keys:
+                size = self._twins * self._find_width(math.prod(given[key][1])) * dtype.itemsize
+                if bucket and used + size > _BUCKET_BYTES:
+                    yield bucket
+                    bucket, used = [], 0
+                bucket.append(key)
+                used += size
+            yield bucket
+
+
+def cut_slice(x: Tensor, place: Slice) -> Tensor:
+    """Return the elements `place` of `x`: a view if `x` is contiguous, and otherwise a copy of only those."""
+    flat = x.reshape(-1)[place.start : place.stop]
+    return flat if x.is_contiguous() else flat.clone()
+
+
+def _pack_slices(values: tuple[Tensor, ...], widths: list[int]) -> Tensor:
+    """Return one flat tensor with each of `values` at the start of a part of its width."""
+    if len(values) == 1 and len(values[0]) == widths[0]:
+        return values[0]
+    padding = values[0].new_empty(max(width - len(x) for x, width in zip(values, widths, strict=True)))
+    parts = [part for x, width in zip(values, widths, strict=True) for part in (x, padding[: width - len(x)])]
+    return torch.cat(parts, out=allocate(sum(widths), padding.dtype, padding.device))
+
+
+def _split_rows(rows: Tensor, widths: list[int], twins: int) -> list[Tensor]:
+    """Return a flat tensor for each part, given what `_pack_slices` has made on all `twins`."""
+    if len(widths) == 1:
+        return [rows]
+    flats = list(allocate(len(rows), rows.dtype, rows.device).split_with_sizes([twins * width for width in widths]))
+    places = [flat.view(twins, width) for flat, width in zip(flats, widths, strict=True)]
+    torch.split_with_sizes_copy(rows.view(twins, sum(widths)), widths, 1, out=places)
+    return flats

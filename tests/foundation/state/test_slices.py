@@ -1,0 +1,205 @@
+"""Checkpoints of DiLoCo's state, which the ranks of a node hold in slices."""
+
+import io
+import shutil
+import tempfile
+import warnings
+from contextlib import contextmanager
+from pathlib import Path
+from unittest import mock
+
+import pytest
+import torch
+import torch.distributed as dist
+import torch.distributed.checkpoint as dcp
+
+import ptcollect as pc
+from ptcollect.adapters.watch import step_state
+from ptcollect.integrations.parts import load_parts, save_part
+from tests.adapters import replicas
+from tests.adapters.replicas import assert_close, assert_equal_on_ranks, flatten
+from tests.adapters.sliced import FEEDBACK, NESTEROV, Reference, Run, build_zero, pretend_large, read_whole_state
+from tests.support.gathering import at_rank_0, gather_objects
+from tests.support.ranks import on_ranks
+
+
+@contextmanager
+def share_folder():
+    folder = at_rank_0(tempfile.mkdtemp)
+    yield folder
+    dist.barrier()
+    if dist.get_rank() == 0:
+        shutil.rmtree(folder)
+
+
+def through_file(state):
+    torch.save(state, file := io.BytesIO())
+    return torch.load(io.BytesIO(file.getvalue()), weights_only=True)
+
+
+def save(way, handle, folder):
+    """Save `handle`, and return a function that loads that into another."""
+    if way == "parts":
+        save_part(handle, folder)
+        dist.barrier()
+        return lambda other: load_parts(other, folder)
+    if way in ("folder", "gathered folder"):
+        dcp.save({"sync": handle.state_dict(gather=way != "folder")}, checkpoint_id=folder)
+        return lambda other: dcp.load({"sync": other}, checkpoint_id=folder)
+    state = through_file(handle.state_dict(gather=way == "one file"))
+    state = at_rank_0(lambda: state) if way == "one file" else state
+    return lambda other: other.load_state_dict(state)
+
+
+WAYS = ("one file", "folder", "gathered folder", "parts")
+
+
+@on_ranks(4, way=(*WAYS, "own files"))
+@pretend_large
+def test_resuming_is_bitwise_exact(rank, n, way):
+    for stop in (0, 3):
+        with share_folder() as folder:
+            run = Run(FEEDBACK).train(range(stop))
+            load = save(way, run.handle, folder)
+            expected, resumed = run.train(range(stop, 6)).end(), Run(FEEDBACK)
+            load(resumed.handle)
+            assert resumed.is_sliced
+            assert torch.equal(resumed.train(range(stop, 6)).end(), expected)
+
+
+@on_ranks(4)
+@pretend_large
+def test_a_running_handle_is_a_template(rank, n):
+    with share_folder() as folder:
+        run = Run(FEEDBACK).train(range(3))
+        save("folder", run.handle, folder)
+        expected = flatten(run.train(range(3, 6)).module)
+        for gather in (False, True):
+            template = {"sync": run.handle.state_dict(gather=gather)}
+            dcp.load(template, checkpoint_id=folder)
+            run.handle.load_state_dict(template["sync"])
+            assert torch.equal(flatten(run.train(range(3, 6)).module), expected)
+        run.end()
+
+
+def sum_residuals(run, size):
+    """Return the mean residual of the nodes."""
+    saved = run.handle.state_dict()["pipeline"]
+    own = [saved[f"rank{node}"] for node in range(saved["ranks"])] if dist.get_rank() == 0 else []
+    residuals = [flatten(x for _, x in sorted(each[0]["error_feedback"]["residual"].items())) for each in own]
+    return at_rank_0(lambda: sum(residuals) / len(residuals))
+
+
+@on_ranks(6, way=WAYS)
+@pretend_large
+def test_the_state_loads_on_other_nodes(rank, n, way):
+    for before, sizes in {3: (2, None), 2: (3, 6)}.items():
+        with share_folder() as folder:
+            run = Run(FEEDBACK, before).train(range(4))
+            expected, residual, load = read_whole_state(run), sum_residuals(run, before), save(way, run.handle, folder)
+            run.end()
+            for size in sizes:
+                load((resumed := Run(FEEDBACK, size)).handle)
+                assert resumed.is_sliced == (size in (2, 3))
+                torch.testing.assert_close(read_whole_state(resumed), expected, rtol=0, atol=0)
+                torch.testing.assert_close(sum_residuals(resumed, size), residual, rtol=0, atol=1e-8)
+                assert_equal_on_ranks(resumed.train(range(4, 6)).module)
+                resumed.end()
+
+
+@on_ranks(4, way=("one file", "folder", "parts"), has_zero=(False, True))
+def test_a_whole_state_is_cut(rank, n, way, has_zero):
+    if has_zero and way == "one file":  # that lacks the optimizers of the other twins
+        return
+    options = {"build_optimizer": build_zero} if has_zero else {}
+    with share_folder() as folder:
+        run = Run(**options).train(range(3))
+        load = save(way, run.handle, folder)
+        assert not run.is_sliced
+        expected = run.train(range(3, 8)).end()
+        with mock.patch.object(step_state, "SMALL_MODEL", 0):
+            load((resumed := Run(**options)).handle)
+            assert resumed.train(range(3, 5)).is_sliced
+            load = save(way, resumed.handle, f"{folder}/again")
+            resumed.end()
+            load((resumed := Run(**options)).handle)
+            assert torch.equal(resumed.train(range(5, 8)).end(), expected)
+
+
+@on_ranks(4, savers=("first rank", "first of each node"), size=(2, None))
+@pretend_large
+def test_slices_that_were_not_saved_restart_with_one_warning(rank, n, savers, size):
+    run, reference = Run().train(range(3)), Reference(2, 2).train(range(3))
+    states = gather_objects(through_file(run.handle.state_dict(gather=False)))
+    is_saved = [torch.arange(x.numel()).view(x.shape) < (768 if x.numel() > 256 else 256) for x in reference.anchors]
+    run.end()
+    resumed = Run(size=size)
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        resumed.handle.load_state_dict(
+            states[0 if savers == "first rank" else rank % 2 * 2 if size is None else rank // 2 * 2]
+        )
+    assert ["lacks some slices" in str(each.message) for each in caught] == [True]
+    anchor, momentum = read_whole_state(resumed)
+    weights = reference.models[0].parameters()
+    assert_close(anchor, map(torch.where, is_saved, reference.anchors, weights))
+    assert_close(momentum, map(torch.mul, is_saved, reference.momentum))
+    assert_equal_on_ranks(resumed.train([3]).module)
+    resumed.end()
+
+
+@on_ranks(4)
+@pretend_large
+def test_the_state_of_a_rank_loads_only_on_its_own_twin(rank, n):
+    run = Run().train(range(4))
+    state, pipeline, group = run.handle.state, run.handle.pipeline, run.handle._arguments.group
+    expected = read_whole_state(run)
+    for own in (state, pc.consolidate(pipeline, state, group)):
+        with pytest.raises(pc.PipelineError, match=rf"expected the state of shard {rank % 2} of 2 \(twins\), got"):
+            run.handle.load_state_dict(gather_objects(own)[rank ^ 1])
+        run.handle.reset()
+        run.handle.load_state_dict(own)
+        torch.testing.assert_close(read_whole_state(run), expected, rtol=0, atol=0)
+    run.end()
+    with pytest.raises(pc.PipelineError, match="slices"):
+        pc.sync_params(pipeline, run.module, state | {"step": 5}, group=group)
+
+
+@on_ranks(4, gather=(False, True))
+@pretend_large
+def test_the_state_of_another_model_raises(rank, n, gather):
+    run = Run().train(range(2))
+    state = run.handle.state_dict(gather=gather)["pipeline"]
+    run.end()
+    other = Run(model=replicas.build_model(width=38))
+    with pytest.raises(pc.PipelineError, match=r"has shape \(37,.*which has shape \(38,"):
+        other.handle.load_state_dict(state)
+    other.end()
+
+
+@on_ranks(4)
+@pretend_large
+def test_read_checkpoint_joins_the_slices(rank, n):
+    with share_folder() as folder:
+        run, reference = Run().train(range(4)), Reference(2, 2).train(range(4))
+        save("folder", run.handle, folder)
+        run.end()
+        state = pc.read_checkpoint(NESTEROV, run.module, Path(folder), key="sync.pipeline")
+        assert_close([state["diloco"]["anchor"][name] for name in run.module.state_dict()], reference.anchors)
+
+
+@on_ranks(4)
+@pretend_large
+def test_a_node_that_saved_before_a_round_continues_from_the_other(rank, n):
+    run = Run().train(range(3))
+    early = through_file(run.handle.state_dict(gather=False))
+    late = through_file(run.train([3]).handle.state_dict(gather=False))
+    run.end()
+    resumed = Run()
+    resumed.handle.load_state_dict(late if rank >= 2 else early)
+    with pytest.warns(RuntimeWarning, match="The late ranks continue"):
+        anchor, momentum = read_whole_state(resumed)
+    reference = Reference(2, 2).train(range(4))
+    assert_close(anchor, reference.anchors)
+    assert_close(momentum, reference.momentum)
+    assert_close([resumed.end()], reference.own)
