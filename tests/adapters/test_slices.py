@@ -26,14 +26,14 @@ from tests.adapters.sliced import (
     read_whole_state,
 )
 from tests.support.gathering import gather_objects
-from tests.support.ranks import on_ranks
+from tests.support.ranks import in_turn, on_ranks
 
 
 def count_anchors(run):
     return sum(each.numel() for each in run.handle.state["diloco"]["anchor"].values())
 
 
-@on_ranks(4, 6, offload=(False, True))
+@on_ranks(4, 6, offload=in_turn((False, True)))
 @pretend_large
 def test_rounds_follow_the_float64_loop(rank, n, offload):
     size = n // 2
@@ -152,14 +152,14 @@ def test_nan_in_one_slice_reaches_the_whole_model_and_not_the_state(rank, n):
     run.handle.remove()
 
 
-@on_ranks(4, where=("outer step", "write"), check=("every_step", "off"))
+@on_ranks(4, where=("outer step", "write"), check=in_turn(("off", "every_step")))
 @pretend_large
 def test_an_error_on_one_rank_reaches_all(rank, n, where, check):
     run = Run(check=check).train(range(3))
-    module, name = (diloco, "step_outer") if where == "outer step" else (slices, "_pack_slices")
+    module, name = (diloco, "step_outer") if where == "outer step" else (slices, "write_tensors")
     function = mock.Mock(side_effect=MemoryError("no room")) if rank == 1 else getattr(module, name)
     with mock.patch.object(module, name, function), pytest.raises((MemoryError, pc.PeerLostError), match="no room"):
-        run.train(range(3, 4 if where == "outer step" else 6))  # the other node may end its own gather
+        run.train([3])
     dist.barrier()
     run.handle.remove()
 
@@ -170,8 +170,7 @@ def test_twins_that_train_different_parameters_raise(rank, n):
     run = Run().train(range(2))
     run.module[0].bias.requires_grad_(rank % 2 == 0)
     with pytest.raises(pc.PtcollectError, match=r"0\.bias"):
-        for _ in range(4):
-            run.optimizer.step()
+        run.train(range(4), lambda model, optimizer, *_: optimizer.step())
     dist.barrier()
     run.handle.remove()
 

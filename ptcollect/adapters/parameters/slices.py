@@ -203,9 +203,12 @@ class Slices:
     ) -> Control:
         """Return a message in which the twins compare the shapes of `slices`, and then run `exchange` among them."""
 
-        def among_twins(context: Context) -> Awaitable[Any]:
+        async def among_twins(context: Context) -> Any:
             assert context.twins is not None  # noqa: S101  (an option of the call)
-            return exchange(Context({context.twins.axis: Axis(self._twin, self._twins)}))
+            twins: dict[str | None, Axis] = {context.twins.axis: Axis(self._twin, self._twins)}
+            result = await exchange(Context(twins))
+            await any_rank(False, Context({**twins, **context.axes}))  # the other nodes must fail too if this one has
+            return result
 
         leaves = {name: values[name].new_empty(()).expand(each.shape) for name, each in slices.items()}
         routes = dict.fromkeys(axes_of(options["group"]), frozenset(leaves))

@@ -64,7 +64,7 @@ def list_entries(state: State, paths: Collection[str]) -> dict[Keys, Tensor]:
 
 
 def name_slices(twin: int, twins: int) -> str:
-    """Return the ``"shard"`` of a rank state that holds the slices of `twin`, which keeps other ranks from loading it."""
+    """Return the ``"shard"`` of a rank state with the slices of `twin`, so that no other twin loads it."""
     return f"shard {twin} of {twins} (twins)"
 
 

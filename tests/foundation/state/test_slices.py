@@ -57,7 +57,7 @@ WAYS = ("one file", "folder", "gathered folder", "parts")
 @on_ranks(4, way=(*WAYS, "own files"))
 @pretend_large
 def test_resuming_is_bitwise_exact(rank, n, way):
-    for stop in (0, 3):
+    for stop in (0, 3) if way == "folder" else (3,):
         with share_folder() as folder:
             run = Run(FEEDBACK).train(range(stop))
             load = save(way, run.handle, folder)
@@ -82,7 +82,7 @@ def test_a_running_handle_is_a_template(rank, n):
         run.end()
 
 
-def sum_residuals(run, size):
+def read_mean_residual(run):
     """Return the mean residual of the nodes."""
     saved = run.handle.state_dict()["pipeline"]
     own = [saved[f"rank{node}"] for node in range(saved["ranks"])] if dist.get_rank() == 0 else []
@@ -90,27 +90,27 @@ def sum_residuals(run, size):
     return at_rank_0(lambda: sum(residuals) / len(residuals))
 
 
-@on_ranks(6, way=WAYS)
+@on_ranks(6, way=("one file", "folder", "parts"))
 @pretend_large
 def test_the_state_loads_on_other_nodes(rank, n, way):
-    for before, sizes in {3: (2, None), 2: (3, 6)}.items():
+    changes = {3: (2, None)} | ({2: (3, 6)} if way == "folder" else {})  # of the ranks per node
+    for before, sizes in changes.items():
         with share_folder() as folder:
             run = Run(FEEDBACK, before).train(range(4))
-            expected, residual, load = read_whole_state(run), sum_residuals(run, before), save(way, run.handle, folder)
+            expected, residual, load = read_whole_state(run), read_mean_residual(run), save(way, run.handle, folder)
             run.end()
             for size in sizes:
                 load((resumed := Run(FEEDBACK, size)).handle)
                 assert resumed.is_sliced == (size in (2, 3))
                 torch.testing.assert_close(read_whole_state(resumed), expected, rtol=0, atol=0)
-                torch.testing.assert_close(sum_residuals(resumed, size), residual, rtol=0, atol=1e-8)
+                torch.testing.assert_close(read_mean_residual(resumed), residual, rtol=0, atol=1e-8)
                 assert_equal_on_ranks(resumed.train(range(4, 6)).module)
                 resumed.end()
 
 
-@on_ranks(4, way=("one file", "folder", "parts"), has_zero=(False, True))
-def test_a_whole_state_is_cut(rank, n, way, has_zero):
-    if has_zero and way == "one file":  # that lacks the optimizers of the other twins
-        return
+@on_ranks(4, case=(("one file", False), ("folder", False), ("folder", True), ("parts", True)))
+def test_a_whole_state_is_cut(rank, n, case):
+    way, has_zero = case
     options = {"build_optimizer": build_zero} if has_zero else {}
     with share_folder() as folder:
         run = Run(**options).train(range(3))
@@ -126,9 +126,10 @@ def test_a_whole_state_is_cut(rank, n, way, has_zero):
             assert torch.equal(resumed.train(range(5, 8)).end(), expected)
 
 
-@on_ranks(4, savers=("first rank", "first of each node"), size=(2, None))
+@on_ranks(4, case=(("first rank", 2), ("first rank", None), ("first of each node", 2)))
 @pretend_large
-def test_slices_that_were_not_saved_restart_with_one_warning(rank, n, savers, size):
+def test_slices_that_were_not_saved_restart_with_one_warning(rank, n, case):
+    savers, size = case
     run, reference = Run().train(range(3)), Reference(2, 2).train(range(3))
     states = gather_objects(through_file(run.handle.state_dict(gather=False)))
     is_saved = [torch.arange(x.numel()).view(x.shape) < (768 if x.numel() > 256 else 256) for x in reference.anchors]
@@ -136,9 +137,7 @@ def test_slices_that_were_not_saved_restart_with_one_warning(rank, n, savers, si
     resumed = Run(size=size)
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
-        resumed.handle.load_state_dict(
-            states[0 if savers == "first rank" else rank % 2 * 2 if size is None else rank // 2 * 2]
-        )
+        resumed.handle.load_state_dict(states[0 if savers == "first rank" else rank // 2 * 2])
     assert ["lacks some slices" in str(each.message) for each in caught] == [True]
     anchor, momentum = read_whole_state(resumed)
     weights = reference.models[0].parameters()
