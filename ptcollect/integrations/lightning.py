@@ -119,7 +119,7 @@ class SyncCallback(*_import_bases()):  # type: ignore[misc]  # the bases depend 
         if trainer.ckpt_path:
             self._resume(handle, trainer.ckpt_path, trainer.global_step)
         elif previous is not None and trainer.global_step == self._step:  # another fit() continues the run
-            handle.load_state_dict(previous.state)
+            handle.load_state_dict(previous.read_whole_state())
         self._loaded, self._step, self._validated_step = {}, trainer.global_step, -1
         size = trainer.world_size * sum(param.nbytes for param in pl_module.parameters() if param.requires_grad)
         gathers = (size <= _GATHER_LIMIT or trainer.world_size == 1) if self._gather is None else self._gather

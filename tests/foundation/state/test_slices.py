@@ -4,6 +4,7 @@ import io
 import shutil
 import tempfile
 import warnings
+import zipfile
 from contextlib import contextmanager
 from pathlib import Path
 from unittest import mock
@@ -15,10 +16,12 @@ import torch.distributed.checkpoint as dcp
 
 import ptcollect as pc
 from ptcollect.adapters.watch import step_state
+from ptcollect.foundation.state.formats import FORMAT
 from ptcollect.integrations.parts import load_parts, save_part
 from tests.adapters import replicas
 from tests.adapters.replicas import assert_close, assert_equal_on_ranks, flatten
 from tests.adapters.sliced import FEEDBACK, NESTEROV, Reference, Run, build_zero, pretend_large, read_whole_state
+from tests.foundation.state.fixtures import write_slices
 from tests.support.gathering import at_rank_0, gather_objects
 from tests.support.ranks import on_ranks
 
@@ -202,3 +205,28 @@ def test_a_node_that_saved_before_a_round_continues_from_the_other(rank, n):
     assert_close(anchor, reference.anchors)
     assert_close(momentum, reference.momentum)
     assert_close([resumed.end()], reference.own)
+
+
+@on_ranks(write_slices.RANKS, version=range(5, FORMAT + 1), size=(2, 1))
+@pretend_large
+def test_the_slices_of_every_format_load(rank, n, version, size):
+    def read(saved):
+        """Return the common entries and the mean residual."""
+        own = [saved[f"rank{node}"][0]["error_feedback"]["residual"] for node in range(saved["ranks"])]
+        return saved["common"][0]["diloco"], {name: sum(each[name] for each in own) / len(own) for name in own[0]}
+
+    path = Path(write_slices.__file__).with_name(f"slices{version}.zip")
+    with tempfile.TemporaryDirectory() as folder, zipfile.ZipFile(path) as archive:
+        archive.extractall(folder)
+        whole = torch.load(Path(folder, "whole.pt"), weights_only=True)
+        for load in (
+            lambda handle: dcp.load({"sync": handle}, checkpoint_id=Path(folder, "folder")),
+            lambda handle: load_parts(handle, Path(folder, "parts")),
+            lambda handle: handle.load_state_dict(whole),
+        ):
+            load(handle := write_slices.start(size)[2])
+            saved = handle.state_dict()["pipeline"]
+            handle.finish()
+            handle.remove()
+            if rank == 0:
+                torch.testing.assert_close(read(saved), read(whole["pipeline"]), rtol=0, atol=0)

@@ -1,0 +1,47 @@
+"""DiLoCo between two nodes of two ranks, each of which holds half of the state."""
+
+from contextlib import contextmanager
+from unittest import mock
+
+import torch
+import torch.distributed as dist
+
+from benchmarks.harness.trainers import FRAMEWORKS, rank
+from ptcollect.adapters.parameters import slices
+from ptcollect.adapters.watch import step_state
+from ptcollect.integrations.lightning import SyncCallback
+from tests.integrations.cases import cases, flatten, make_batch
+from tests.integrations.check_common import assert_resumes
+from tests.integrations.lightning_runs import fit
+
+DILOCO = "chain(diloco(3), average())"
+
+
+@contextmanager
+def connect_nodes(small_model):
+    """Yield the group between the nodes. A model with more than `small_model` parameters is sliced finely."""
+    with mock.patch.object(step_state, "SMALL_MODEL", small_model), mock.patch.object(slices, "_UNIT", 4):
+        yield dist.new_subgroups_by_enumeration([[0, 2], [1, 3]])[0]
+
+
+@cases(4, setup=FRAMEWORKS)
+def check_slices_resume(setup, folder):
+    with connect_nodes(0) as group:
+        whole = assert_resumes(setup, DILOCO, folder, options={"group": group})
+    assert whole.handle.state["shard"] == f"shard {rank() % 2} of 2 (twins)"
+
+
+@cases(4)
+def check_a_second_fit_continues_with_frozen_layers(folder):
+    """What is still trained is too small to be sliced."""
+    results = []
+    for small_model in (100, 1000):
+        with connect_nodes(small_model) as group:
+            trainer = fit(callback := SyncCallback(DILOCO, group=group), devices=4)
+            assert ("shard" in callback.handle.state) == (small_model == 100)
+            trainer.lightning_module.net.layers[0].requires_grad_(False)
+            trainer.fit_loop.max_epochs = 3
+            trainer.fit(trainer.lightning_module, torch.stack([make_batch(step) for step in range(4)]))
+            assert callback.handle.state["step"] == 12
+            results.append(flatten(trainer.lightning_module))
+    assert torch.equal(*results)
