@@ -14,7 +14,7 @@ from ptcollect.adapters.parameters import slices
 from ptcollect.reducers import replicas
 from tests.adapters.replicas import build_diloco
 from tests.adapters.sliced import pretend_large
-from tests.cuda.peak_memory import WITHOUT_LARGE_VALUES
+from tests.cuda.peak_memory import WITHOUT_LARGE_VALUES, finish_step
 from tests.cuda.process_groups import EAGER, run_on_gpus
 from tests.cuda.training import (
     STEPS,
@@ -44,7 +44,10 @@ def start_training():
         optimizer.zero_grad()
         model(x).sum().backward()
         optimizer.step()
+        finish_step()
+        model.process_group._wait_for_pending_works()  # after `attach`, that of the node
 
+    finish_step()
     return model, optimizer, take_step
 
 
@@ -67,8 +70,9 @@ def measure_phases(rank, n):
     model, optimizer, take_step = start_training()
     phases, attach = {}, partial(pc.attach, pc.recipes.diloco(1), model, optimizer, group="nodes", replicas="trust")
     handle, phases["attach"] = measure(attach)
-    for name in ("first round", "round"):
-        _, phases[name] = measure(take_step)
+    _, phases["first round"] = measure(take_step)
+    take_step()  # DDP rebuilds its buckets
+    _, phases["round"] = measure(take_step)
     saved, phases["save"] = measure(handle.state_dict)
     _, phases["load"] = measure(lambda: handle.load_state_dict(saved))
     return {name: (each - stock).tolist() for name, each in phases.items()}
