@@ -69,6 +69,8 @@ class CallQueue:
 
     def submit(self, job: Job) -> None:
         """Start `job` after all earlier calls."""
+        for arrivals in list(self.passes):
+            arrivals.interrupt()
         if job.arrivals is not None:
             self.passes.append(job.arrivals)
             job.arrivals.listener = self.advance

@@ -21,7 +21,7 @@ from ptcollect.errors import PeerLostError, PipelineError
 from ptcollect.foundation.leaves.events import get_current_stream, record_event
 from ptcollect.foundation.leaves.tree import Leaves
 from ptcollect.foundation.torch_internals import at_end_of_backward, graph_task
-from ptcollect.interpreters.step.usage import Usage
+from ptcollect.interpreters.step.usage import INTERRUPTED, Usage
 from ptcollect.stages.comm.reuse import ResidualReuse
 
 
@@ -39,6 +39,8 @@ class Arrivals:
         """Whether all of them come on every rank; else the ranks compare at the end which ones did."""
         self.reuse: ResidualReuse | None = None
         """Set by an adapter whose residuals may be updated in place."""
+        self.doubts: set[str] | None = None
+        """Set by an adapter whose deliveries are final only at `finish`: why it may have to discard the result."""
         self.listener: Callable[[], None] = lambda: None
         """Called after every change, on the thread that made it."""
         self.deferred: list[Callable[[], None]] = []
@@ -49,6 +51,7 @@ class Arrivals:
         self._awaited: set[str] = set()  # other leaves are not worth waking a thread for
         self._unused: set[str] = set()
         self._ready: dict[str, torch.Event] = {}
+        self._readers: set[Any] = set()  # the streams in which leaves have been taken
         self._over = False
         self.failure: Exception | None = None
         """Why the pass failed on this rank, if it did."""
@@ -91,6 +94,17 @@ class Arrivals:
             self._news += 1
             self._changed.notify_all()
         self.listener()
+
+    def interrupt(self) -> None:
+        """End a pass whose result can be discarded, so that a later call need not wait for backward."""
+        if self.doubts is not None and self.open:
+            self.doubts.add(INTERRUPTED)
+            self.finish()
+
+    def wait_for_readers(self) -> None:
+        """Order the current streams after what the call has queued so far, before they overwrite a delivered leaf."""
+        for stream in list(self._readers):
+            get_current_stream(stream.device).wait_stream(stream)
 
     def abort(self, failure: Exception) -> None:
         """The pass has failed: whoever waits for leaves gets `failure`."""
@@ -147,7 +161,12 @@ class Arrivals:
     @property
     def open(self) -> bool:
         """Whether something may still arrive."""
-        return not (self._over or self.failure is not None or self.like.keys() <= self._here.keys())
+        is_complete = self.doubts is None and self.like.keys() <= self._here.keys()
+        return not (self._over or self.failure is not None or is_complete)
+
+    def list_awaited(self) -> list[str]:
+        """Return the paths for which to wait until nothing is left to come."""
+        return [*reversed(self.like), *([] if self.doubts is None else [_END])]
 
     def wait_beside(self, job: Future[Any]) -> bool:
         """Block until `job` is done (True) or something has arrived since the last call (False)."""
@@ -168,7 +187,9 @@ class Arrivals:
         paths = list(paths)
         events = {self._ready.pop(path): path for path in paths if path in self._ready}  # one for each delivery
         for event, path in events.items():
-            get_current_stream(self._here[path].device).wait_event(event)
+            stream = get_current_stream(self._here[path].device)
+            stream.wait_event(event)
+            self._readers.add(stream)
         return {path: self.usage.conform(path, self._here.get(path), self.like[path]) for path in paths}
 
     def _late(self, wanted: Sequence[str], timeout: timedelta) -> PeerLostError:
@@ -182,11 +203,14 @@ class Arrivals:
 
 
 _BROKEN = "the backward pass on this rank broke off before its end"
+_END = "<the end of the pass>"  # never delivered
 _LOOK_AGAIN = 0.2  # seconds
 
 
 def refuse_to_wait(passes: Sequence[Arrivals]) -> None:
     """Raise if one of `passes` still waits for backward, and a call behind it for that."""
+    for arrivals in list(passes):
+        arrivals.interrupt()
     if any(arrivals.open and not arrivals.broke_off for arrivals in list(passes)):
         raise PipelineError(
             "this call waits for gradients of the same group that are still expected from backward, and would do so "

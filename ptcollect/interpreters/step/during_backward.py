@@ -53,7 +53,8 @@ class DuringBackward(Pipeline):
             tail = [WithSparse(stage) if expected.sparse else stage for stage in rest]
             out, after = await Chain((sender, *tail)).apply(tree, state, context)
             # All ranks get the same usage, so they repeat the call together.
-            if await _settle_usage(arrivals, sent, context) == Usage(frozenset(tree), expected.sparse & tree.keys()):
+            usage = await _settle_usage(arrivals, sent, context)
+            if usage.doubts or usage == Usage(frozenset(tree), expected.sparse & tree.keys()):
                 return out, after
             context.discard_deferred()
         else:
@@ -109,7 +110,7 @@ class _AsTheyCome(Pipeline):
 
 async def _settle_usage(arrivals: Arrivals, sent: Sent, context: Context) -> Usage:
     """The leaves that have come on some rank which shares them, when nothing is left to come."""
-    await Arrival(About(), [], arrivals, list(reversed(arrivals.like)))
+    await Arrival(About(), [], arrivals, arrivals.list_awaited())
     if not arrivals.certain:
-        arrivals.usage = await exchange_usage(arrivals.like, arrivals.delivered, sent, context)
+        arrivals.usage = await exchange_usage(arrivals.like, arrivals.delivered, sent, context, arrivals.doubts)
     return arrivals.usage

@@ -61,7 +61,7 @@ def apply_loss_scale(
     if callable(scale) or (scale != 1 and not _needs_scale(pipeline)):
         scale = _ANY_SCALE
     dtypes = {path: leaf.dtype for path, leaf in like.items()}
-    if not is_traced and _can_stay_scaled(pipeline, scale, set(dtypes.values())):
+    if not is_traced and can_stay_scaled(pipeline, scale, set(dtypes.values())):
         return pipeline, context.replace(wire=replace(context.wire, loss_scale=scale, leaf_scale=scale))
     # Custom code may keep the tensors that it returns.
     owns_result = not any(stage.runs_user_code for stage in pipeline.all_stages())
@@ -81,7 +81,7 @@ def _takes_scaled(pipeline: Pipeline) -> bool:
     return all(stage.engine_hints.takes_scaled and not stage.runs_user_code for stage in pipeline.all_stages())
 
 
-def _can_stay_scaled(pipeline: Pipeline, scale: float, dtypes: set[torch.dtype]) -> bool:
+def can_stay_scaled(pipeline: Pipeline, scale: float, dtypes: set[torch.dtype]) -> bool:
     """Return whether `pipeline` may run on scaled leaves of these dtypes."""
     if any(map(has_little_range, dtypes)):
         return False

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from typing import NamedTuple
 
 import torch
@@ -15,6 +15,9 @@ from ptcollect.stages.comm.context import Context
 from ptcollect.stages.comm.control import any_of
 from ptcollect.stages.stage import Sent, by_axes
 
+CHANGED, INTERRUPTED = DOUBTS = "changed", "interrupted"
+"""A leaf changed after its delivery; another call on the group could not wait for the end of the pass."""
+
 
 class Usage(NamedTuple):
     """The leaves that take part in a step."""
@@ -22,6 +25,8 @@ class Usage(NamedTuple):
     paths: frozenset[str]
     sparse: frozenset[str] = frozenset()
     """Those of `paths` that are sparse on every rank that has them."""
+    doubts: frozenset[str] = frozenset()
+    """Those of `DOUBTS` that any rank has; see `Arrivals.doubts`."""
 
     def conform(self, path: str, leaf: Tensor | None, template: Tensor) -> Tensor:
         """Return `leaf` in the layout that the other ranks expect, or zeros in its place."""
@@ -34,14 +39,18 @@ class Usage(NamedTuple):
         return sparse_zeros(template.shape, dtype=template.dtype, device=template.device)
 
 
-async def exchange_usage(paths: Iterable[str], leaves: Leaves, sent: Sent, context: Context) -> Usage:
-    """Tell the ranks that share each of `paths` whether it is among `leaves`, in two bits a path."""
-    own_flags = {("s" if leaf.is_sparse else "d") + path for path, leaf in leaves.items()}
+async def exchange_usage(
+    paths: Iterable[str], leaves: Leaves, sent: Sent, context: Context, doubts: Collection[str] | None = None
+) -> Usage:
+    """Tell the ranks that share each of `paths` whether it is among `leaves`, in two bits a path, and the `doubts`."""
+    own_flags = {("s" if leaf.is_sparse else "d") + path for path, leaf in leaves.items()}.union(doubts or ())
+    extra = () if doubts is None else DOUBTS
     flags: set[str] = set()
     for axes, shared in by_axes(sent, paths, context.axes).items():
-        flags |= await any_of([layout + path for layout in "ds" for path in shared], own_flags, context.along(axes))
-    used = frozenset(flag[1:] for flag in flags)
-    return Usage(used, frozenset(path for path in used if "d" + path not in flags))
+        names = [layout + path for layout in "ds" for path in shared]
+        flags |= await any_of([*names, *extra], own_flags, context.along(axes))
+    used = frozenset(flag[1:] for flag in flags.difference(extra))
+    return Usage(used, frozenset(path for path in used if "d" + path not in flags), frozenset(flags) & {*extra})
 
 
 async def fill_missing(
