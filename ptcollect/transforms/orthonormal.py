@@ -18,6 +18,7 @@ from torch import Tensor
 
 from ptcollect.codecs.arithmetic import get_step
 from ptcollect.codecs.codec import Key, random_fractions
+from ptcollect.foundation.leaves.events import get_current_stream
 from ptcollect.foundation.leaves.tree import Leaves
 from ptcollect.foundation.profiling import trace_work
 
@@ -76,12 +77,17 @@ def draw_basis(label: str, shape: tuple[int, ...], dtype: torch.dtype) -> Tensor
     return random_fractions(torch.empty(shape, dtype=dtype, device="cpu"), generator).sub_(0.5)
 
 
-_draw_once = functools.lru_cache(maxsize=32)(draw_basis)
-
-
 def _draw_rows(shape: torch.Size, device: torch.device) -> Tensor:
     """Return the same random rows on every rank and device."""
-    return _draw_once("basis", shape, torch.float32).to(device, non_blocking=True)
+    rows = _draw_once(shape, device)
+    if not rows.is_cpu and hasattr(torch.get_device_module(device), "Stream"):  # it may leave the cache meanwhile
+        rows.record_stream(get_current_stream(device))
+    return rows
+
+
+@functools.lru_cache(maxsize=128)
+def _draw_once(shape: torch.Size, device: torch.device) -> Tensor:
+    return draw_basis("basis", shape, torch.float32).to(device)  # it blocks, so that any stream may read the result
 
 
 def _inverse_factor(gram: Tensor) -> tuple[Tensor, Tensor]:
