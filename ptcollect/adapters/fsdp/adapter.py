@@ -8,7 +8,7 @@ from typing import Any
 from ptcollect.adapters.attachment import Attachment
 from ptcollect.adapters.fsdp.control import exclude_from_all_reduces
 from ptcollect.adapters.fsdp.hybrid import HybridSync
-from ptcollect.adapters.fsdp.pipelines import has_maps, keeps_only_residuals
+from ptcollect.adapters.fsdp.pipelines import is_plain_mean, keeps_only_residuals
 from ptcollect.adapters.fsdp.replicas import FSDPSync
 from ptcollect.adapters.fsdp.shards import ShardSync
 from ptcollect.adapters.fsdp.sync_fsdp import read_fsdp_pipeline
@@ -27,9 +27,7 @@ def stays_between_shards(pipeline: Pipeline) -> bool:
     The plain mean would send the same bytes, later and with other rounding. A pipeline that names mesh dims has levels
     among the shards.
     """
-    stages = list(pipeline.all_stages())
-    is_plain_mean = all(stage.elementwise and not stage.loses for stage in stages) and not has_maps(pipeline)
-    return is_plain_mean or any(stage.sends and stage.axis for stage in stages)
+    return is_plain_mean(pipeline) or any(stage.sends and stage.axis for stage in pipeline.all_stages())
 
 
 class ShardAttachment(Attachment):
@@ -69,7 +67,8 @@ class ReplicaAttachment(Attachment):
         tensors = {name: each for name, each in shared.items() if not each.is_meta}
         align_replicas(arguments.pipeline, tensors, arguments.group, arguments.replicas)
         unmanaged.average_over_shards(layout, undo)
-        handle = self._choose_handle()(arguments.pipeline, layout, arguments.run_options, unmanaged.parameters)
+        aligned = layout.parameters if arguments.replicas == "trust" else tensors
+        handle = self._choose_handle()(arguments.pipeline, layout, arguments.run_options, unmanaged.parameters, aligned)
         undo.callback(handle.remove)
         self._scale_gradients([*unmanaged.groups, *list_groups(arguments.group)], layout, undo)
         compress_all_gathers(layout, arguments.weights, handle.run_options | {"check": arguments.check}, undo)

@@ -11,6 +11,7 @@ from ptcollect.adapters.model.ranks import ranks_of
 from ptcollect.errors import PipelineError
 from ptcollect.foundation.torch_internals.fsdp import FSDPUnit
 from ptcollect.foundation.torch_internals.models import root_mesh
+from ptcollect.interpreters.runtime.process_groups import members_of
 from ptcollect.reducers.average import average
 from ptcollect.reducers.between_shards import NodeMeans, ReduceScatter, WithinNodes
 from ptcollect.stages.chain import Chain
@@ -52,6 +53,18 @@ def needs_parameters(pipeline: Pipeline) -> bool:
 def has_maps(pipeline: Pipeline) -> bool:
     """Whether `pipeline` has a stage that changes gradients locally."""
     return any(part.sequence() == (part,) and not (part.sends or part.children()) for part in pipeline.walk())
+
+
+def is_plain_mean(pipeline: Pipeline) -> bool:
+    """Whether `pipeline` gives the uncompressed mean and nothing else."""
+    return all(stage.elementwise and not stage.loses for stage in pipeline.all_stages()) and not has_maps(pipeline)
+
+
+def can_leave_to_fsdp(pipeline: Pipeline, unit: FSDPUnit) -> bool:
+    """Whether FSDP's own reduce-scatter does what `pipeline` would. Over gloo, the engine's transports are faster."""
+    (members,) = members_of(unit.shard_group)
+    is_one_mean = is_plain_mean(pipeline) and not pipeline.stateful and not any(map(_adds_level, pipeline.walk()))
+    return is_one_mean and members.backend(unit.device) != "gloo"
 
 
 def split_after_reducers(pipeline: Pipeline) -> tuple[Pipeline, Pipeline]:

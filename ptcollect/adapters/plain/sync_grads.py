@@ -70,20 +70,12 @@ def sync_grads(
     """
     check_options_in_place("sync_grads", options)
     pipeline = read_gradient_pipeline("sync_grads", pipeline, module_or_params)
-    advice = "; and call sync_grads before optimizer.step(), not after it"
-    return sync_checked_grads(pipeline, module_or_params, state, options, advice)
-
-
-def sync_checked_grads(
-    pipeline: Pipeline, module_or_params: Parameters, state: State | None, options: Any, advice: str = ""
-) -> State:
-    """`sync_grads` for adapters, which pass options of their own. `advice` ends the error if the replicas differ."""
     layout = describe_model(module_or_params)
     params = {name: p for name, p in layout.parameters.items() if p.requires_grad}
     check_conflicts("sync_grads", pipeline, layout, options.get("group"))
     drift = DriftCheck(is_enabled=False)
     if options.get("check") != "off" and pipeline.communicates:
-        drift = _compare_new_parameters(pipeline, layout, options.get("group"), advice) or drift
+        drift = _compare_new_parameters(pipeline, layout, options.get("group")) or drift
     state = require_state("sync_grads", pipeline, params, state, options)
     drift.count_step()
     probe = drift.make_probe(pipeline, params, options.get("group"))
@@ -94,7 +86,7 @@ def sync_checked_grads(
 
 def reduce_gradients(pipeline: Pipeline, params: Leaves, state: State, options: Any) -> State:
     """Replace the gradients of `params` with the result of `pipeline`, and return the next state."""
-    given = {name: p.grad for name, p in params.items()}
+    given = {name: p.grad if p.requires_grad else None for name, p in params.items()}
     writes: list[Callable[[], None]] = []
     options = {"missing": "zeros", **options, "like": params, "deferred": writes}
     grads, state = run_for_adapter(pipeline, given, state, options)
@@ -103,9 +95,7 @@ def reduce_gradients(pipeline: Pipeline, params: Leaves, state: State, options: 
     return state
 
 
-def _compare_new_parameters(
-    pipeline: Pipeline, layout: ModelLayout, group: Group | None, advice: str
-) -> DriftCheck | None:
+def _compare_new_parameters(pipeline: Pipeline, layout: ModelLayout, group: Group | None) -> DriftCheck | None:
     """Compare the parameters whose gradients the ranks share for the first time; return the check for later drift."""
     known = compared_in(group)
     # Other tensors may be new at every step.
@@ -121,7 +111,7 @@ def _compare_new_parameters(
     except PipelineError:
         pass  # what cannot be sent is for the call to explain
     except TreeMismatchError as error:
-        raise TreeMismatchError(f"{error}{advice}") from None
+        raise TreeMismatchError(f"{error}; and call sync_grads before optimizer.step(), not after it") from None
     known.update({id(p): p for p in new.values()})
     drift = _drift_checks[known] = DriftCheck()
     return drift

@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import inspect
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
 from typing import Any, Literal, NamedTuple
 from weakref import WeakSet
 
@@ -145,6 +145,25 @@ class FSDPUnit:
 
         return wrap_method(group, "post_backward", reduce_gradients)
 
+    def after_reduction(self, function: Callable[[], None]) -> Callable[[], None]:
+        """Call `function` once a reduction has set ``.grad``, in its stream; return a function that stops it."""
+        streams: list[Any] = []
+
+        def note_stream(output: Tensor) -> None:
+            streams.append(None if output.is_cpu else torch.accelerator.current_stream(output.device))
+
+        def reduce_gradients(post_backward: Callable[..., None], *args: Any) -> None:
+            streams.clear()
+            post_backward(*args)
+            for stream in streams:
+                with nullcontext() if stream is None else torch.get_device_module(stream.device).stream(stream):
+                    function()
+
+        undo = ExitStack()
+        undo.callback(self.on_reduced(note_stream))
+        undo.callback(wrap_method(self._param_group, "post_backward", reduce_gradients))
+        return undo.close
+
     def before_reduction(self, function: Callable[[list[Tensor]], None]) -> Callable[[], None]:
         """Call `function` with the unsharded gradients of each reduction, and return a function that stops it."""
         group = self._param_group
@@ -173,6 +192,11 @@ class FSDPUnit:
         # A custom divide factor applies to the sum over all replicas, and the parts will be averaged.
         undo.callback(self.on_reduced(lambda output: group.gradient_divide_factor is None or output.mul_(parts)))
         return undo
+
+    @property
+    def reduce_scatter(self) -> Any:
+        """The collective that reduces its gradients now."""
+        return self._param_group._reduce_scatter_comm
 
     def replace_collective(self, kind: Literal["reduce_scatter", "all_gather"], collective: Any) -> Callable[[], None]:
         """Install a custom collective and return a function that restores the previous one, which has no getter."""

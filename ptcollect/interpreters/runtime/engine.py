@@ -74,7 +74,8 @@ def start_in_backward(
 ) -> Future[tuple[Any, State]]:
     """Start one call, on leaves that a backward pass delivers meanwhile."""
     read = read_options(pipeline, options)
-    tree = {path: like if path in arrivals.usage.paths else None for path, like in arrivals.like.items()}
+    templates = read.like or arrivals.like  # the first may be DTensors, whose shards arrive
+    tree = {path: like if path in arrivals.usage.paths else None for path, like in templates.items()}
     return _communicator(pipeline, read).start(pipeline, tree, state, read, arrivals)
 
 

@@ -1,0 +1,157 @@
+"""The call between replicas that starts during backward, and sends each unit as soon as FSDP has reduced it.
+
+Like that of `overlap`, it is speculative. It only reads the gradients, and its results stay encoded until backward has
+ended. With the parameters that they used, the ranks then exchange whether any has a reason to discard those results.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from concurrent.futures import Future
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from ptcollect.errors import OutOfTurnError, PipelineError
+from ptcollect.foundation.leaves.dtensors import is_dtensor, local
+from ptcollect.foundation.leaves.gradients import gradient_template, run_deferred, write_gradients
+from ptcollect.foundation.leaves.tree import Leaves
+from ptcollect.foundation.state.layout import State
+from ptcollect.foundation.torch_internals import tensor_version
+from ptcollect.foundation.torch_internals.fsdp import FSDPUnit
+from ptcollect.interpreters.runtime.engine import start_in_backward
+from ptcollect.interpreters.step.arrivals import Arrivals
+from ptcollect.interpreters.step.in_place import can_defer_results
+from ptcollect.interpreters.step.loss_scale import can_stay_scaled
+from ptcollect.interpreters.step.usage import CHANGED, INTERRUPTED, Usage
+from ptcollect.kernels.dispatch import has_kernels
+from ptcollect.reducers.reducer import Reducer
+from ptcollect.stages.pipeline import Pipeline
+from ptcollect.transforms.compress import Compress
+
+
+def keeps_results_encoded(pipeline: Pipeline) -> bool:
+    """Return whether kernels can decode the results of `pipeline` later. Others would be a second gradient."""
+    stages = list(pipeline.all_stages())
+    codecs, reducer = [stage.codec for stage in stages if isinstance(stage, Compress)], stages[-1]
+    is_fused = bool(codecs) and codecs[-1].fused_format is not None
+    # After an all-gather, each rank computes the mean itself.
+    gets_packets = isinstance(reducer, Reducer) and reducer.factory.on_chunks is not None and reducer.factory.scatters
+    return is_fused and gets_packets and can_defer_results(pipeline) and all(stage.elementwise for stage in stages)
+
+
+def can_decode_in_place(unit: FSDPUnit) -> bool:
+    """Return whether this rank can do so for the gradients of `unit`."""
+    is_float32 = all(shard.dtype == torch.float32 for shard in unit.list_shards() if shard.requires_grad)
+    return is_float32 and not unit.offloads and has_kernels(unit.device)
+
+
+def takes_loss_scale(pipeline: Pipeline, scale: Any) -> bool:
+    """Return whether the results stay encoded under `scale`, the value of `Options.loss_scale`."""
+    return scale is None or callable(scale) or can_stay_scaled(pipeline, scale, {torch.float32})
+
+
+@dataclass(frozen=True)
+class Forecast:
+    """What the last call has shown. It is the same on all replicas, and decides only when they send."""
+
+    usage: Usage | None = None
+    """The parameters that any replica used; None: all."""
+    is_regular: bool = True
+    """Whether those were the expected ones, and no gradient changed after its reduction."""
+    shares_group: bool = False
+    """Whether backward makes other calls on the group, which cannot wait for an early one."""
+
+
+class EarlyCall:
+    """The call of one step on the gradients of `params`. After an irregular step, it is started only at the end."""
+
+    def __init__(self, params: Leaves, forecast: Forecast) -> None:
+        self._params, self._names = params, {id(param): name for name, param in params.items()}
+        usage = forecast.usage or Usage(frozenset(params))
+        self._expected = Usage(usage.paths & frozenset(params), usage.sparse & frozenset(params))
+        like = {name: gradient_template(param) for name, param in params.items()}
+        self._arrivals = Arrivals(like, self._expected, certain=False, early=forecast.is_regular)
+        self._doubts = self._arrivals.doubts = set[str]()
+        self._versions: dict[str, tuple[Tensor, tuple[int, int]]] = {}
+        self._units: set[FSDPUnit] = set()
+        self._job: Future[Any] | None = None
+        self._is_out_of_turn = False
+        self.has_started = False
+
+    def start(self, pipeline: Pipeline, state: State, options: dict[str, Any]) -> None:
+        """Start the call, which then waits for gradients."""
+        arrivals, self.has_started = self._arrivals, True
+        like = {name: param if is_dtensor(param) else arrivals.like[name] for name, param in self._params.items()}
+        options = options | {"missing": "zeros", "like": like, "deferred": arrivals.deferred, "role": "early"}
+        self._job = start_in_backward(pipeline, arrivals, state, options)
+
+    def prepare_write(self, unit: FSDPUnit) -> None:
+        """Note that FSDP is about to add to the gradients of `unit`, in the current stream."""
+        if unit in self._units:
+            self._doubts.add(CHANGED)
+            self._arrivals.wait_for_readers()
+
+    def deliver_unit(self, unit: FSDPUnit) -> None:
+        """Hand over the gradients of `unit`, which FSDP has written in the current stream."""
+        self._units.add(unit)
+        if not self._doubts:
+            grads = self._read_gradients(
+                self._names[id(each)] for each in unit.list_shards() if id(each) in self._names
+            )
+            self._versions |= {name: (grad, _read_versions(grad)) for name, grad in grads.items()}
+            if self.has_started:
+                self._deliver(grads)
+
+    def finish(self, params: Leaves) -> State | None:
+        """Write the results over the gradients of `params` and return the next state, or None to repeat the call."""
+        arrivals, job, self._job = self._arrivals, self._job, None
+        assert job is not None  # noqa: S101
+        if self._has_changed(params):
+            self._doubts.add(CHANGED)
+        if arrivals.open:
+            # Delivering a changed gradient again makes the call wait for the change.
+            delivered = {} if self._doubts else arrivals.delivered
+            self._deliver(self._read_gradients(name for name in self._params if name not in delivered))
+            arrivals.finish()
+        try:
+            grads, state = job.result()
+        except OutOfTurnError:  # on all ranks; a peer's backward reached another handle first
+            self._is_out_of_turn = True
+            return None
+        if arrivals.early and arrivals.usage.doubts:
+            arrivals.deferred.clear()
+            return None
+        run_deferred(arrivals.deferred)
+        write_gradients(params, grads)
+        next_state: State = state
+        return next_state
+
+    def close(self) -> Forecast:
+        """Make the call fail on all ranks if it is unfinished, and return the forecast for the next step."""
+        if self._arrivals.open:
+            self._arrivals.abort(PipelineError("the backward pass on this rank broke off before its end"))
+        if (usage := self._arrivals.usage) is self._expected:  # the ranks have not exchanged theirs
+            return Forecast(shares_group=self._is_out_of_turn)
+        return Forecast(usage, usage == self._expected, INTERRUPTED in usage.doubts)
+
+    def _read_gradients(self, names: Iterable[str]) -> Leaves:
+        params = {name: self._params[name] for name in names}
+        return {name: param.grad for name, param in params.items() if param.requires_grad and param.grad is not None}
+
+    def _deliver(self, grads: Leaves) -> None:
+        self._arrivals.deliver({name: local(grad).detach() for name, grad in grads.items()})
+
+    def _has_changed(self, params: Leaves) -> bool:
+        """Return whether a hook or another handle has replaced a parameter, or changed a reduced gradient."""
+        return {id(param): name for name, param in params.items()} != self._names or any(
+            params[name].grad is not grad or _read_versions(grad) != versions
+            for name, (grad, versions) in self._versions.items()
+        )
+
+
+def _read_versions(grad: Tensor) -> tuple[int, int]:
+    """A DTensor and its local tensor count their writes apart."""
+    return tensor_version(grad), tensor_version(local(grad))
