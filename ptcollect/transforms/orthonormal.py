@@ -18,7 +18,7 @@ from torch import Tensor
 
 from ptcollect.codecs.arithmetic import get_step
 from ptcollect.codecs.codec import Key, random_fractions
-from ptcollect.foundation.leaves.events import get_current_stream
+from ptcollect.foundation.leaves.events import record_use
 from ptcollect.foundation.leaves.tree import Leaves
 from ptcollect.foundation.profiling import trace_work
 
@@ -80,8 +80,7 @@ def draw_basis(label: str, shape: tuple[int, ...], dtype: torch.dtype) -> Tensor
 def _draw_rows(shape: torch.Size, device: torch.device) -> Tensor:
     """Return the same random rows on every rank and device."""
     rows = _draw_once(shape, device)
-    if not rows.is_cpu and hasattr(torch.get_device_module(device), "Stream"):  # it may leave the cache meanwhile
-        rows.record_stream(get_current_stream(device))
+    record_use([] if rows.is_cpu else [rows])  # it may leave the cache while this stream reads it
     return rows
 
 

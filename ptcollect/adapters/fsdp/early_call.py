@@ -33,7 +33,7 @@ from ptcollect.transforms.compress import Compress
 
 
 def keeps_results_encoded(pipeline: Pipeline) -> bool:
-    """Return whether kernels can decode the results of `pipeline` later. Others would be a second gradient."""
+    """Return whether the results of `pipeline` can be decoded after the call. Others would be a second gradient."""
     stages = list(pipeline.all_stages())
     codecs, reducer = [stage.codec for stage in stages if isinstance(stage, Compress)], stages[-1]
     is_fused = bool(codecs) and codecs[-1].fused_format is not None
@@ -43,9 +43,9 @@ def keeps_results_encoded(pipeline: Pipeline) -> bool:
 
 
 def can_decode_in_place(unit: FSDPUnit) -> bool:
-    """Return whether this rank can do so for the gradients of `unit`."""
+    """Return whether this rank can decode such results over the gradients of `unit`."""
     is_float32 = all(shard.dtype == torch.float32 for shard in unit.list_shards() if shard.requires_grad)
-    return is_float32 and not unit.offloads and has_kernels(unit.device)
+    return is_float32 and not unit.offloads and (unit.device.type != "cpu" or has_kernels(unit.device))
 
 
 def takes_loss_scale(pipeline: Pipeline, scale: Any) -> bool:

@@ -44,8 +44,9 @@ def sync_fsdp(
     `partition`, `piecewise`, `shard` and elementwise maps are supported. A rank's residual has the size of the
     unsharded model, divided by the size of those nodes.
 
-    **With a group** FSDP averages within a replica, and at the end of backward the pipeline averages this rank's shards
-    between the replicas, in place of HSDP's all-reduce. Stages compose as for `sync_grads`.
+    **With a group** FSDP averages within a replica, and the pipeline averages this rank's shards between the replicas,
+    in place of HSDP's all-reduce. Stages compose as for `sync_grads`. Pipelines such as ``"int8"`` and ``"bf16"`` send
+    each module during backward, as soon as FSDP has reduced it.
 
     Unlike `attach`, it skips parameters that FSDP does not manage. Backward passes under
     ``set_requires_gradient_sync(False)`` or the handle's ``no_sync()`` only accumulate gradients.

@@ -1,0 +1,174 @@
+"""HSDP on devices: units are sent during backward, in little memory, and the plain mean is left to FSDP."""
+
+import pytest
+import torch
+from torch import nn
+from torch.distributed.fsdp import MixedPrecisionPolicy
+from torch.utils.checkpoint import checkpoint
+
+import ptcollect as pc
+from tests.cuda.peak_memory import measure_peaks
+from tests.cuda.process_groups import EAGER, run_on_gpus
+from tests.cuda.standins import findings
+from tests.cuda.standins.counters import count_overlapping_launches, read_counters
+from tests.cuda.training import (
+    STEPS,
+    TOLERANCES,
+    attach_to_new_model,
+    build_model,
+    build_sgd,
+    compute_loss,
+    finish_training,
+    gather_weights,
+    make_batch,
+    measure_error,
+    train,
+    train_on_cpu,
+    wrap_model,
+)
+
+INT8 = 'chain(error_feedback(), bucketize("1KiB"), compress("int8"), average())'
+
+
+def watch_first_layer(model, function):
+    """Call `function` in each backward pass, when only the first layer is left to reduce."""
+    return model[0].register_forward_hook(lambda layer, x, y: y.register_hook(lambda _: function()) and None)
+
+
+def check_overlap(rank, n):
+    model, optimizer, handle = attach_to_new_model("hsdp", INT8)
+    sent, launches = [], []
+    watch_first_layer(model, lambda: sent.append(handle.metrics()["bytes"]))
+    watch_first_layer(model, lambda: launches.append(count_overlapping_launches()))
+    train(model, optimizer, range(STEPS))
+    per_step = handle.metrics()["bytes"] / STEPS
+    assert all(each / per_step - step > 0.25 for step, each in enumerate(sent)), (sent, per_step)
+    assert min(launches) >= 2, "backward waits for the launches"
+    assert measure_error(finish_training(model, handle), train_on_cpu(n, STEPS)) < TOLERANCES["int8"]
+
+
+def test_units_are_sent_while_backward_continues():
+    run_on_gpus(4, check_overlap, nodes=2, environment=EAGER)
+
+
+def compute_shared_loss(model, x, repeats):
+    """FSDP reduces the layer `repeats` twice."""
+    for index, layer in enumerate(model):
+        x = checkpoint(layer, layer(x), use_reentrant=True) if index == repeats else layer(x)
+    return x.square().mean()
+
+
+def assert_mean_gradients(model, n, step, repeats=(None, None)):
+    """Compare with float64, where each replica repeats its layer in `repeats`."""
+    exact = build_model().double()
+    for rank in range(n):
+        (
+            compute_shared_loss(exact, make_batch(rank, step).double().requires_grad_(), repeats[rank // 2]) / n
+        ).backward()
+    for param, expected in zip(model.parameters(), exact.parameters(), strict=True):
+        torch.testing.assert_close(param.grad.full_tensor().cpu().double(), expected.grad, rtol=0, atol=5e-4)
+
+
+def build_shared_model():
+    model = wrap_model("hsdp", build_model())
+    model.forward = lambda x, repeats=None: compute_shared_loss(model, x, repeats)
+    return model, pc.attach(INT8, model)
+
+
+def check_second_reduction(rank, n):
+    model, _ = build_shared_model()
+    regular = None, None
+    for step, repeats in enumerate([regular, (2, 2), regular, (None, 0), regular, (1, None), (1, None)]):
+        model.zero_grad()
+        model(make_batch(rank, step).cuda().requires_grad_(), repeats[rank // 2]).backward()
+        assert_mean_gradients(model, n, step, repeats)
+
+
+def test_a_second_reduction_does_not_race_with_the_call():
+    run_on_gpus(4, check_second_reduction, nodes=2, environment=EAGER)
+
+
+def check_accumulation(rank, n):
+    model, handle = build_shared_model()
+    x = make_batch(rank, 0).cuda()
+    with handle.no_sync():
+        (model(x) / 4).backward()
+    model.set_is_last_backward(False)
+    (model(x) / 4).backward()
+    model.set_is_last_backward(True)
+    (model(x) / 2).backward()
+    assert_mean_gradients(model, n, 0)
+
+
+def test_accumulation_does_not_race_with_the_call():
+    run_on_gpus(4, check_accumulation, nodes=2, environment=EAGER)
+
+
+def check_exception(rank, n):
+    def fail():
+        raise ZeroDivisionError("in backward")
+
+    findings.ignore("early abort")  # a failed call aborts its communicator
+    model, optimizer, handle = attach_to_new_model("hsdp", INT8)
+    train(model, optimizer, range(1))
+    with watch_first_layer(model, fail), pytest.raises(ZeroDivisionError, match="in backward"):
+        train(model, optimizer, range(1))
+    model.reset_iter_state()
+    train(model, optimizer, range(1, STEPS))
+    assert measure_error(finish_training(model, handle), train_on_cpu(n, STEPS)) < TOLERANCES["int8"]
+
+
+def test_training_continues_after_an_exception_in_backward():
+    run_on_gpus(4, check_exception, nodes=2, environment=EAGER)
+
+
+def build_layers():
+    return nn.Sequential(*(nn.Linear(1024, 1024, bias=False) for _ in range(16)))
+
+
+def test_the_peak_has_the_residuals_and_the_packets_but_no_second_gradient():
+    pipeline = INT8.replace("1KiB", "2MiB")
+    stock, int8 = (
+        max(measure_peaks(build_layers, "hsdp", each, n=4, steps=2, environment=EAGER)) for each in (None, pipeline)
+    )
+    print(stock, int8)
+    assert 2 * (int8 - stock) <= 2.5  # in units of a rank's shard
+
+
+def check_plain_mean(rank, n, wrapper):
+    policy, runs = MixedPrecisionPolicy(torch.bfloat16, torch.bfloat16), []
+    for pipeline in (None, "dense"):
+        model = wrap_model(wrapper, build_model(), mp_policy=policy)
+        optimizer = build_sgd(model)
+        handle = pipeline and pc.attach(pipeline, model, optimizer)
+        train(model, optimizer, range(1))
+        before = read_counters()
+        train(model, optimizer, range(1, 3))
+        counts = read_counters() - before
+        runs.append((gather_weights(model).tolist(), counts["nccl launches"], counts["nccl communicators"]))
+    assert runs[0] == runs[1]
+    assert handle.metrics()["bytes"] == 3 * sum(param.numel() for param in model.parameters())  # half of it, in bf16
+
+    model[2][0].bias.requires_grad_(rank % 2 == 0)
+    handle.remove()
+    pc.attach("dense", model, replicas="trust")
+    with pytest.raises(pc.TreeMismatchError, match="leaf '2'"):
+        compute_loss(model, make_batch(rank, 0).cuda()).backward()
+
+
+@pytest.mark.parametrize(("wrapper", "n"), [("fsdp", 2), ("hsdp", 4)])
+def test_the_plain_mean_is_fsdps_own_and_is_still_counted_and_compared(wrapper, n):
+    run_on_gpus(n, check_plain_mean, nodes=n // 2, environment=EAGER, wrapper=wrapper)
+
+
+def check_uploads(rank, n):
+    model, optimizer, _ = attach_to_new_model("plain", "low_rank")
+    train(model, optimizer, range(2))
+    x = make_batch(rank, 2).cuda()
+    before = read_counters()
+    compute_loss(model, x).backward()
+    assert not (read_counters() - before)["pageable bytes to device"]
+
+
+def test_low_rank_uploads_nothing_in_a_step():
+    run_on_gpus(2, check_uploads, environment=EAGER)
