@@ -68,8 +68,8 @@ def read_gradients(model):
 class Pair:
     """An attached model, and a twin whose gradients `sync_grads` averages after backward."""
 
-    def __init__(self, pipeline=INT8, shape=(2, 2), fsdp=None, **options):
-        self.mesh, self.pipeline, self.steps = build_mesh(*shape), pipeline, 0
+    def __init__(self, pipeline=INT8, mesh=None, fsdp=None, **options):
+        self.mesh, self.pipeline, self.steps = mesh or build_mesh(2, 2), pipeline, 0
         self.model, self.twin = build(self.mesh, **fsdp or {}), build(self.mesh["shard"], **fsdp or {})
         self.optimizer = torch.optim.SGD(self.model.parameters(), lr=0.0)
         self.handle = pc.attach(pipeline, self.model, self.optimizer, **options)
@@ -128,7 +128,7 @@ def compute_mean(n, step, weights=None, **options):
 def test_units_are_sent_during_backward_from_the_first_step(rank, n, pipeline, shape):
     policy = MixedPrecisionPolicy(torch.bfloat16, torch.bfloat16)
     for fsdp in ({}, {"mp_policy": policy}):
-        pair = Pair(pipeline, shape, fsdp)
+        pair = Pair(pipeline, build_mesh(*shape), fsdp)
         assert len({pair.take_step(is_early=True) for _ in range(3)}) == 1
 
 
@@ -306,7 +306,8 @@ def test_other_calls_on_the_group_during_backward(rank, n):
 @on_ranks(4, swaps=(False, True))
 def test_two_models_in_one_backward_pass(rank, n, swaps):
     """With `swaps`, backward reaches them in another order on each replica."""
-    pairs = [Pair(), Pair()]
+    mesh = build_mesh(2, 2)
+    pairs = [Pair(mesh=mesh), Pair(mesh=mesh)]
     for step in range(3):
         order = list(enumerate(pairs))[:: -1 if swaps and pairs[0].replica else 1]
         for name in ("model", "twin"):
@@ -355,8 +356,9 @@ def test_pipeline_stages(rank, n):
 @on_ranks(4)
 def test_drift_is_reported(rank, n):
     pair = Pair()
+    pair.take_step()
     pair.model.layers[0].bias.detach().add_(pair.replica)
-    for step in range(8):
+    for step in range(1, 8):
         pair.model.zero_grad()
         with pytest.warns(RuntimeWarning, match="'layers.0.bias' has other values") if step == 7 else nullcontext():
             pair.model(make_input(step, rank)).backward()

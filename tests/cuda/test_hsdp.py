@@ -131,7 +131,6 @@ def test_the_peak_has_the_residuals_and_the_packets_but_no_second_gradient():
     stock, int8 = (
         max(measure_peaks(build_layers, "hsdp", each, n=4, steps=2, environment=EAGER)) for each in (None, pipeline)
     )
-    print(stock, int8)
     assert 2 * (int8 - stock) <= 2.5  # in units of a rank's shard
 
 

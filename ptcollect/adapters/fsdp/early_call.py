@@ -54,7 +54,7 @@ def takes_loss_scale(pipeline: Pipeline, scale: Any) -> bool:
 
 
 @dataclass(frozen=True)
-class Forecast:
+class StepPattern:
     """What the last call has shown. It is the same on all replicas, and decides only when they send."""
 
     usage: Usage | None = None
@@ -68,12 +68,12 @@ class Forecast:
 class EarlyCall:
     """The call of one step on the gradients of `params`. After an irregular step, it is started only at the end."""
 
-    def __init__(self, params: Leaves, forecast: Forecast) -> None:
+    def __init__(self, params: Leaves, pattern: StepPattern) -> None:
         self._params, self._names = params, {id(param): name for name, param in params.items()}
-        usage = forecast.usage or Usage(frozenset(params))
+        usage = pattern.usage or Usage(frozenset(params))
         self._expected = Usage(usage.paths & frozenset(params), usage.sparse & frozenset(params))
         like = {name: gradient_template(param) for name, param in params.items()}
-        self._arrivals = Arrivals(like, self._expected, certain=False, early=forecast.is_regular)
+        self._arrivals = Arrivals(like, self._expected, certain=False, early=pattern.is_regular)
         self._doubts = self._arrivals.doubts = set[str]()
         self._versions: dict[str, tuple[Tensor, tuple[int, int]]] = {}
         self._units: set[FSDPUnit] = set()
@@ -101,7 +101,7 @@ class EarlyCall:
             grads = self._read_gradients(
                 self._names[id(each)] for each in unit.list_shards() if id(each) in self._names
             )
-            self._versions |= {name: (grad, _read_versions(grad)) for name, grad in grads.items()}
+            self._versions |= {name: (grad, read_versions(grad)) for name, grad in grads.items()}
             if self.has_started:
                 self._deliver(grads)
 
@@ -129,13 +129,13 @@ class EarlyCall:
         next_state: State = state
         return next_state
 
-    def close(self) -> Forecast:
-        """Make the call fail on all ranks if it is unfinished, and return the forecast for the next step."""
+    def close(self) -> StepPattern:
+        """Make the call fail on all ranks if it is unfinished, and return the pattern that the next step expects."""
         if self._arrivals.open:
             self._arrivals.abort(PipelineError("the backward pass on this rank broke off before its end"))
         if (usage := self._arrivals.usage) is self._expected:  # the ranks have not exchanged theirs
-            return Forecast(shares_group=self._is_out_of_turn)
-        return Forecast(usage, usage == self._expected, INTERRUPTED in usage.doubts)
+            return StepPattern(shares_group=self._is_out_of_turn)
+        return StepPattern(usage, usage == self._expected, INTERRUPTED in usage.doubts)
 
     def _read_gradients(self, names: Iterable[str]) -> Leaves:
         params = {name: self._params[name] for name in names}
@@ -147,11 +147,11 @@ class EarlyCall:
     def _has_changed(self, params: Leaves) -> bool:
         """Return whether a hook or another handle has replaced a parameter, or changed a reduced gradient."""
         return {id(param): name for name, param in params.items()} != self._names or any(
-            params[name].grad is not grad or _read_versions(grad) != versions
+            params[name].grad is not grad or read_versions(grad) != versions
             for name, (grad, versions) in self._versions.items()
         )
 
 
-def _read_versions(grad: Tensor) -> tuple[int, int]:
-    """A DTensor and its local tensor count their writes apart."""
-    return tensor_version(grad), tensor_version(local(grad))
+def read_versions(tensor: Tensor) -> tuple[int, int]:
+    """Return the version counters of `tensor`. A DTensor and its local tensor count their writes apart."""
+    return tensor_version(tensor), tensor_version(local(tensor))
