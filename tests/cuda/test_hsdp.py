@@ -7,6 +7,7 @@ from torch.distributed.fsdp import MixedPrecisionPolicy
 from torch.utils.checkpoint import checkpoint
 
 import ptcollect as pc
+from tests.cuda.cpp_warnings import hide_cpp_errors
 from tests.cuda.peak_memory import measure_peaks
 from tests.cuda.process_groups import EAGER, run_on_gpus
 from tests.cuda.standins import findings
@@ -109,6 +110,7 @@ def check_exception(rank, n):
         raise ZeroDivisionError("in backward")
 
     findings.ignore("early abort")  # a failed call aborts its communicator
+    hide_cpp_errors()  # which NCCL's watchdog on a peer may report
     model, optimizer, handle = attach_to_new_model("hsdp", INT8)
     train(model, optimizer, range(1))
     with watch_first_layer(model, fail), pytest.raises(ZeroDivisionError, match="in backward"):
