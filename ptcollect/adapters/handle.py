@@ -137,6 +137,13 @@ class GradientHandle(Handle):
         state = self.step_state.read_for_checkpoint()
         return map_residuals(state, self._span_keepers, name_spans) if state else state
 
+    def state_dict(self, *, gather: bool = True) -> State:
+        return self.step_state.mark_checkpoint(super().state_dict(gather=gather))
+
+    def load_state_dict(self, state: State) -> None:
+        super().load_state_dict(state)
+        self.step_state.read_mark(state)
+
     def _init_state(self, state: State | None = None) -> State:
         if state is None:
             return map_residuals(super()._init_state(), self._span_keepers, drop_values)

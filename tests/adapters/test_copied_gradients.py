@@ -68,6 +68,32 @@ def test_the_run_equals_one_that_steps_on_the_gradients_themselves(rank, n, how,
 
 
 @on_ranks(2, layout=("plain", "ddp"))
+def test_a_loop_that_has_ended_the_rollbacks_resumes_bitwise(rank, n, layout):
+    def start():
+        model = layouts.build(layout)
+        optimizer, update = build_update("put back", model)
+        return model, update, pc.attach(INT2, model, optimizer)
+
+    def take_steps(model, update, steps):
+        for step in steps:
+            compute_loss(model, 20 + step, rank).neg().backward()
+            copies = take_copies(model)
+            compute_loss(model, step, rank).backward()
+            for param, grad in zip(model.parameters(), copies, strict=True):
+                param.grad.add_(grad, alpha=5)
+            update()
+
+    with layouts.record_warnings():
+        (first, update_first, handle), (second, update_second, resumed) = start(), start()
+        take_steps(first, update_first, range(3))
+        second.load_state_dict(first.state_dict())
+        resumed.load_state_dict(copy.deepcopy(handle.state_dict(gather=False)))
+        take_steps(first, update_first, range(3, 5))
+        take_steps(second, update_second, range(3, 5))
+    assert_close(second, first, atol=0)
+
+
+@on_ranks(2, layout=("plain", "ddp"))
 def test_copies_that_are_put_back_before_the_next_pass_are_an_accumulation(rank, n, layout):
     runs = []
     for puts_back in (False, True):

@@ -42,14 +42,15 @@ class HybridSync(FSDPSync):
         state = self._read_for_checkpoint()
         state = make_state(state["step"], {key: state[key] for key in self.pipeline.by_state_key})
         state = rename_residuals(state, self._find_keepers(), self._name_residuals())
-        return make_checkpoint(self.pipeline, state, self.find_slot, find_holders(self._layout), gather=gather)
+        checkpoint = make_checkpoint(self.pipeline, state, self.find_slot, find_holders(self._layout), gather=gather)
+        return self.step_state.mark_checkpoint(checkpoint)
 
     def load_state_dict(self, state: State) -> None:
         if not state or read_shard(state) or list_shards(state):
             super().load_state_dict(state)
             return
         warn_of_stages(state, self._layout)
-        state = resumed(self.pipeline, drop_owner(state), dist.get_rank(), dist.get_world_size())
+        saved, state = state, resumed(self.pipeline, drop_owner(state), dist.get_rank(), dist.get_world_size())
         keepers, keys, shards = self._find_keepers(), self._name_residuals(), find_widest_unit(self._layout).shard_group
         if find_flags("load_state_dict", {"converts": is_foreign(state, keepers, keys)}, shards):
             state |= {key: self._convert(state[key], stage) for key, stage in keepers.items()}
@@ -57,6 +58,7 @@ class HybridSync(FSDPSync):
         stages = {key: state[key] for key in self.pipeline.by_state_key}
         owner = find_position(self._options["group"]) if keepers else None
         super().load_state_dict(make_state(state["step"], stages, self.shard, owner))
+        self.step_state.read_mark(saved)
         for key in keepers if self._unmanaged else ():  # their copies stay equal only if the residuals are
             residuals = {name: each for name, each in self.state[key]["residual"].items() if name in self._unmanaged}
             align_replicas(DENSE, residuals, shards, "broadcast")

@@ -30,6 +30,7 @@ from ptcollect.foundation.compiling import eager
 from ptcollect.foundation.leaves.dtensors import is_dtensor
 from ptcollect.foundation.leaves.tree import Leaves
 from ptcollect.foundation.state.checkpoint import quiet
+from ptcollect.foundation.state.formats import extend_header, find_in_header
 from ptcollect.foundation.state.layout import State, merge_of, rename_leaves, restore_leaves
 from ptcollect.foundation.torch_internals import graph_task
 from ptcollect.interpreters.step.metrics import Meter
@@ -38,6 +39,7 @@ from ptcollect.stages.pipeline import Pipeline
 SMALL_MODEL = 1 << 23
 """Elements up to which the earlier state is always kept; their residuals take as much as the buckets in flight."""
 
+_ROLLS_BACK = "rolls_back"  # format 5
 _OTHER_UPDATE = "the weights change without an optimizer step on the gradients in .grad"
 _OTHER_VALUES = "the loop clears gradients and then writes others, which may be made of them"
 
@@ -93,6 +95,15 @@ class StepState(StepListener):
         self._is_active = False
         for _, hook in self._hooks.values():
             hook.remove()
+
+    def mark_checkpoint(self, checkpoint: State) -> State:
+        """Return `checkpoint` with a note if rolling back has stopped, so that a resumed run does not try it again."""
+        return checkpoint if self._rolls_back else extend_header(checkpoint, {_ROLLS_BACK: False})
+
+    def read_mark(self, checkpoint: State | None) -> None:
+        """Undo `mark_checkpoint`, after loading it. The user is told again at the next discard."""
+        if checkpoint and find_in_header(checkpoint, _ROLLS_BACK) is False:
+            self._stop_rolling_back(_OTHER_UPDATE, warns=False)
 
     # Reading changes nothing, because some ranks may read and others not.
 

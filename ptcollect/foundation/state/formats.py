@@ -47,6 +47,20 @@ def read_header(checkpoint: State) -> State:
     return header
 
 
+def extend_header(checkpoint: State, entries: State) -> State:
+    """Return a checkpoint, sharded or not, with further `entries` in its header. Any other state is unchanged."""
+    if is_checkpoint(checkpoint):
+        return checkpoint | {"common": (checkpoint["common"][0], read_header(checkpoint) | entries)}
+    return checkpoint | {shard: extend_header(checkpoint[shard], entries) for shard in list_shards(checkpoint)}
+
+
+def find_in_header(state: State, key: str) -> Any:
+    """Return an entry of `extend_header` from a state in any form, or None."""
+    if is_checkpoint(state):
+        return read_header(state).get(key)
+    return next((find_in_header(state[shard], key) for shard in list_shards(state)), None)
+
+
 def check_format(state: State) -> None:
     """Raise a PipelineError if a newer release wrote `state`."""
     version = (read_header(state) if is_checkpoint(state) else state).get("format")
