@@ -189,6 +189,22 @@ def test_a_gan_needs_no_no_sync(rank, n, kind, is_large):
     assert_close(*runs, atol=0)
 
 
+@on_ranks(2, case=("topk", "weight", "decay"))
+def test_a_large_model_keeps_the_earlier_state_unless_its_residuals_are_updated_in_place(rank, n, case):
+    decaying = pc.chain(pc.error_feedback(0.9), pc.compress("int2"), pc.ring_reduce())
+    pipeline = {"topk": "topk(0.25)", "weight": INT2, "decay": decaying}[case]
+
+    def start():
+        optimizer = build_sgd(model := layouts.build("ddp"))
+        weight = (lambda: 1 + rank) if case == "weight" else None
+        return model, optimizer, pc.attach(pipeline, model, optimizer, weight=weight)
+
+    with pretend_large():
+        compare_with_clean_loop(
+            rank, start, lambda model, step, rank: step > 1 and discard_passes(model, step, rank, 1)
+        )
+
+
 @on_ranks(2, layout=("plain", "ddp", "fsdp"))
 def test_a_checkpoint_holds_no_pending_gradient(rank, n, layout):
     model, optimizer, handle = start_run(layout)

@@ -18,7 +18,6 @@ from ptcollect.adapters.join import choose_join_weight
 from ptcollect.errors import PipelineError
 from ptcollect.foundation.leaves.gradients import run_deferred
 from ptcollect.foundation.state.checkpoint import merged, quiet
-from ptcollect.foundation.state.spans import has_spans
 from ptcollect.foundation.torch_internals import graph_task, in_autograd_node
 from ptcollect.foundation.torch_internals.models import ddp_divides_by_active_ranks, ddp_is_joining
 from ptcollect.interpreters.runtime.engine import start_in_backward
@@ -36,9 +35,6 @@ class BucketHandle(GradientHandle):
     _ddps: WeakSet[torch.nn.Module] | None
     _expected: Usage
     _reuse: ResidualReuse
-    _defers_results: bool
-    _has_spans = False
-    """Whether the last pass has kept only parts of the residuals, which are not updated in place."""
     _postponed: list[Callable[[], None]]
 
 
@@ -98,7 +94,8 @@ class BackwardPass:
         if self._joined:
             return start_in_backward(hook.pipeline, arrivals, quiet(hook.state, hook.pipeline.by_state_key), options)
         arrivals.reuse = hook._reuse
-        is_in_place = arrivals.certain and hook._defers_results and not hook._has_spans
+        # The last pass has shown whether giving up the earlier state saves any memory.
+        is_in_place, hook._reuse.was_offered = hook._reuse.was_offered, False
         if hook.step_state.begin_pass(is_in_place=is_in_place, is_joining=is_joining):
             hook._reuse.release()
         return start_in_backward(hook.pipeline, arrivals, hook.step_state.current, options)
@@ -113,7 +110,6 @@ class BackwardPass:
                 self.hook.state = merged(self.hook.state, state, self.hook.pipeline.by_state_key)
             else:
                 self.hook.step_state.current, self._is_untracked = state, True
-                self.hook._has_spans = has_spans(state, self.hook._span_keepers)
             self.hook.steps += 1
             if self.hook._names is not None:
                 self.hook._expected = self.arrivals.usage

@@ -24,6 +24,8 @@ class ResidualReuse:
     def __init__(self) -> None:
         self._owned: WeakValueDictionary[int, Tensor] = WeakValueDictionary()
         self.deferred: list[Callable[[], None]] = []
+        self.was_offered = False
+        """Whether a stage has offered to update residuals in place, since the adapter last cleared this."""
         self._overwriting = False  # whether the step under way relies on `owns`
         self._idle = threading.Event()  # cleared from the commit until the adapter has the new state
         self._idle.set()
@@ -40,6 +42,7 @@ class ResidualReuse:
         with self._lock:
             owned = all(id(residual) in self._owned for residual in residuals)
             self._overwriting |= owned
+            self.was_offered = True
         return owned
 
     def hand_out(self, get_state: Callable[[], State]) -> State:
