@@ -376,6 +376,16 @@ def test_weights_are_hashed_at_most_once(rank, n, way):
 
 
 @on_ranks(4)
+def test_weights_that_are_written_through_data_after_attach_are_compared_in_the_first_step(rank, n):
+    model = build(build_mesh(2, 2))
+    pc.attach(INT8, model)
+    for param in model.parameters():
+        param.data.add_(rank // 2)
+    with pytest.raises(pc.TreeMismatchError, match="replicas differ"):
+        model(make_input(0, rank)).backward()
+
+
+@on_ranks(4)
 def test_parameters_without_values_are_compared_in_the_first_step(rank, n):
     model = fully_shard(Net().to("meta"), mesh=build_mesh(2, 2))
     pc.attach(INT8, model)

@@ -101,7 +101,7 @@ class EarlyCall:
             grads = self._read_gradients(
                 self._names[id(each)] for each in unit.list_shards() if id(each) in self._names
             )
-            self._versions |= {name: (grad, read_versions(grad)) for name, grad in grads.items()}
+            self._versions |= {name: (grad, _read_versions(grad)) for name, grad in grads.items()}
             if self.has_started:
                 self._deliver(grads)
 
@@ -147,11 +147,11 @@ class EarlyCall:
     def _has_changed(self, params: Leaves) -> bool:
         """Return whether a hook or another handle has replaced a parameter, or changed a reduced gradient."""
         return {id(param): name for name, param in params.items()} != self._names or any(
-            params[name].grad is not grad or read_versions(grad) != versions
+            params[name].grad is not grad or _read_versions(grad) != versions
             for name, (grad, versions) in self._versions.items()
         )
 
 
-def read_versions(tensor: Tensor) -> tuple[int, int]:
+def _read_versions(tensor: Tensor) -> tuple[int, int]:
     """Return the version counters of `tensor`. A DTensor and its local tensor count their writes apart."""
     return tensor_version(tensor), tensor_version(local(tensor))
