@@ -15,7 +15,7 @@ import torch.distributed as dist
 
 from ptcollect.adapters.attachment import Attachment
 from ptcollect.errors import PipelineError
-from ptcollect.foundation.state.formats import read_shard, read_step
+from ptcollect.foundation.state.formats import read_header, read_step
 from ptcollect.foundation.state.layout import State
 from ptcollect.foundation.state.serialization import load_restricted
 from ptcollect.foundation.state.slices import count_saved_twins
@@ -121,7 +121,10 @@ def _choose_parts(found: list[tuple[int, int, int]], slot: Slot) -> list[tuple[i
 def _list_needed_twins(handle: Attachment, part: State) -> range:
     """Return the groups whose slices of the state this rank needs, unless it slices the state as `part` does."""
     twins = count_saved_twins(part.get("pipeline", {}))
-    return range(0 if twins == handle.slot.groups and read_shard(handle.state) else twins)
+    if twins != handle.slot.groups:
+        return range(twins)
+    is_sliced_alike = read_header(part["pipeline"])["shapes"].keys() <= set(handle.list_sliced_parameters())
+    return range(0 if is_sliced_alike else twins)
 
 
 def _read_parts(handle: Attachment, folder: str) -> tuple[State, _Report]:

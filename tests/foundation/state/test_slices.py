@@ -20,7 +20,16 @@ from ptcollect.foundation.state.formats import FORMAT
 from ptcollect.integrations.parts import load_parts, save_part
 from tests.adapters import replicas
 from tests.adapters.replicas import assert_close, assert_equal_on_ranks, flatten
-from tests.adapters.sliced import FEEDBACK, NESTEROV, Reference, Run, build_zero, pretend_large, read_whole_state
+from tests.adapters.sliced import (
+    FEEDBACK,
+    NESTEROV,
+    Reference,
+    Run,
+    build_model,
+    build_zero,
+    pretend_large,
+    read_whole_state,
+)
 from tests.foundation.state.fixtures import write_slices
 from tests.support.gathering import at_rank_0, gather_objects
 from tests.support.ranks import on_ranks
@@ -55,6 +64,20 @@ def save(way, handle, folder):
 
 
 WAYS = ("one file", "folder", "gathered folder", "parts")
+
+
+@on_ranks(4, way=("folder", "parts"))
+@pretend_large
+def test_a_layer_that_is_frozen_on_resuming_gets_its_whole_state(rank, n, way):
+    with share_folder() as folder:
+        run = Run().train(range(3))
+        load, expected = save(way, run.handle, folder), read_whole_state(run)
+        run.end()
+        model = build_model()
+        list(model.parameters())[2].requires_grad_(False)
+        load((resumed := Run(model=model)).handle)
+        torch.testing.assert_close(read_whole_state(resumed), expected, rtol=0, atol=0)
+        resumed.end()
 
 
 @on_ranks(4, way=(*WAYS, "own files"))
