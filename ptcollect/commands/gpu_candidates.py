@@ -25,8 +25,10 @@ from ptcollect.interpreters.planning.one_rank import NotAlikeError
 from ptcollect.interpreters.planning.plan import read_world
 from ptcollect.interpreters.planning.shapes import of_size
 from ptcollect.interpreters.planning.speed import Speeds
+from ptcollect.interpreters.step.in_place import can_defer_results
 from ptcollect.stages.inputs import runs_on_weights
 from ptcollect.stages.pipeline import Pipeline
+from ptcollect.transforms.error_feedback import list_span_keepers
 from ptcollect.transforms.parameters.local_steps import skip_to_step
 
 STOCK = "stock bf16"
@@ -146,7 +148,10 @@ class _Job:
         times = [self._predict_times(load) for load in loads]
         stages = {stage: sum(each[stage] for each in times) / len(cycle) for stage in times[0]}
         numel = sum(leaf.numel() for leaf in tree.values())
-        state_bytes, peak_bytes = gpu_step.predict_memory(loads[0], count_bytes(state), group.link.node_size)
+        can_reuse = not self.is_hsdp and can_defer_results(pipeline) and bool(list_span_keepers(pipeline))
+        state_bytes, peak_bytes = gpu_step.predict_memory(
+            loads[0], count_bytes(state), group.link.node_size, can_reuse=can_reuse
+        )
         return Candidate(
             name,
             pipeline,

@@ -109,6 +109,13 @@ def test_a_rank_keeps_only_the_state_of_what_it_handles(run, options, copies):
     assert (rows[STOCK]["state_bytes"], rows[STOCK]["peak_bytes"]) == (0, 0)
 
 
+def test_on_one_node_a_step_of_int8_holds_its_packets_and_no_second_residual(run):
+    rows, _ = run("--ranks-per-node", 8, "--pipelines", "int8,topk")
+    buckets = 256 * 2**20
+    assert rows["int8"]["peak_bytes"] == close(96e6 * 260 / 256 + buckets)
+    assert rows["topk"]["peak_bytes"] == close(384e6 + buckets)
+
+
 def test_every_rank_keeps_the_whole_residual_of_low_rank(run):
     rows, _ = run(*NODES, "--pipelines", "low_rank")
     assert rows["low_rank"]["state_bytes"] == close(384e6)

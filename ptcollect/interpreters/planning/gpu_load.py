@@ -42,6 +42,8 @@ class Load:
     """Those that are reduced as packets, which the backend cannot sum."""
     split_residual_bytes: int = 0
     """The residual of what is encoded only between nodes, which the ranks of a node divide among themselves."""
+    fused_bytes: int = 0
+    """The size of the packets of what is encoded with a residual by a codec that has kernels."""
     traffic: Traffic = field(default_factory=Traffic)
 
 
@@ -83,6 +85,8 @@ class _CountingRank(OneRank):
             self.load.encoded_elements += x.numel()
             if reducer.name == "average" and comm.residual is not None and comm._nodes.has_two_levels:
                 self.load.split_residual_bytes += x.nbytes
+            elif comm.residual is not None and comm.codec.fused_format is not None:
+                self.load.fused_bytes += comm.codec.wire_bytes(x.numel())
         return await super().reduces(reducer, x, comm)
 
     def _describe_all_reduce(self, request: AllReduce, comm: Comm) -> list[Round]:

@@ -46,11 +46,13 @@ def predict_device_seconds(load: Load, memory_bandwidth: float, speeds: Speeds) 
     )
 
 
-def predict_memory(load: Load, state_bytes: int, node_size: int) -> tuple[int, int]:
+def predict_memory(load: Load, state_bytes: int, node_size: int, *, can_reuse: bool) -> tuple[int, int]:
     """Return the bytes that a rank keeps of a state of `state_bytes`, and those that a step allocates beside them.
 
-    A step builds the next state beside the current one, so that a non-finite step changes nothing.
+    A step builds the next state beside the current one, so that a non-finite step changes nothing. If the adapter
+    `can_reuse` the residuals, it holds the encoded results instead.
     """
     split_bytes = min(load.split_residual_bytes, state_bytes)  # buckets are padded
     kept_bytes = state_bytes - split_bytes + split_bytes // node_size
-    return kept_bytes, kept_bytes + min(4 * load.encoded_elements, _BUFFER_BYTES)
+    next_bytes = load.fused_bytes if can_reuse and load.fused_bytes else kept_bytes
+    return kept_bytes, next_bytes + min(4 * load.encoded_elements, _BUFFER_BYTES)
