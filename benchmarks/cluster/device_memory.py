@@ -19,7 +19,8 @@ SETTINGS = {
     "HSDP, 8 nodes": Case("llama8b", "hsdp", STOCK_BF16),
 }
 STATELESS_INT8 = 'chain(bucketize(device_cap="128MiB"), compress("int8"), average())'
-LINES = [name for name in ALL_SHORT_NAMES if name != "hierarchical"] + [STATELESS_INT8]  # that needs a mesh
+LEFT_OUT = ("hierarchical", "randk", "sparse_rounds")  # the first needs a mesh; the others take many minutes
+LINES = [*(name for name in ALL_SHORT_NAMES if name not in LEFT_OUT), STATELESS_INT8]
 
 
 def measure_excess(stock: Case, text: str) -> float:
