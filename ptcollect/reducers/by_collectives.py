@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from ptcollect.codecs.cast import Cast
-from ptcollect.codecs.stacks import align_width, fit_codec, get_aligned_unit, get_row_unit, split_packet, sum_packets
+from ptcollect.codecs.stacks import fit_aligned, get_aligned_unit, split_packet, sum_packets
 from ptcollect.foundation.leaves.dtypes import has_little_range, make_divisor
 from ptcollect.foundation.torch_internals import copy_each, cut, divide_each, joined, scale_each
 from ptcollect.kernels.dispatch import try_write_sum
@@ -98,11 +98,8 @@ def _count_rows(comm: Comm) -> tuple[int, int]:
 def pad_to_rows(x: Chunk) -> list[Chunk]:
     """Return the bucket for `reduce_rows`: padded to equal rows, with a codec that encodes them all at once."""
     parts, rows = _count_rows(x.comm)
-    codec, width = fit_codec(x.comm.codec, -(-x.numel // (parts * rows)))
-    row_unit = get_row_unit(codec)
-    if x.comm._in_stream:
-        width, row_unit = align_width(codec, width), get_aligned_unit(codec)
-    nodes, unit = x.comm._nodes, parts * rows * row_unit
+    codec, width = fit_aligned(x.comm.codec, -(-x.numel // (parts * rows)))
+    nodes, unit = x.comm._nodes, parts * rows * get_aligned_unit(codec)
     if nodes.smallest < nodes.largest:  # only the last piece is padded for the sum within a node
         unit *= math.lcm(*map(len, nodes.ranks))
     comm = x.comm.replace(codec=codec, allocate_packet=None, _piece_unit=unit)
