@@ -120,5 +120,31 @@ def check_one_node(rank, n):
         train(rank, n, [50_001, 40, 300], pipeline)
 
 
+def check_topk(rank, n):
+    pipeline = pc.chain(pc.error_feedback(), pc.bucketize(), pc.compress(pc.codecs.topk(0.25)), pc.average())
+    sizes = [5001, 40, 300]
+    net = Net(sizes).to(DEVICE)
+    model = nn.parallel.DistributedDataParallel(net)
+    model.register_comm_hook(None, hook := pc.as_ddp_hook(pipeline, model))
+    state = pipeline.init(net)
+    for step in range(5):
+        grads = draw(sizes, rank, step)
+        if step == 2 and rank == 1:
+            grads[0][17] = torch.inf
+        model.zero_grad()
+        model(grads).backward()
+        tree = {f"weights.{index}": grad.to(DEVICE) for index, grad in enumerate(grads)}
+        expected, state = pipeline.update(tree, state)
+        for name, param in net.named_parameters():
+            torch.testing.assert_close(param.grad.cpu(), expected[name].cpu(), rtol=0, atol=0, equal_nan=True)
+    for name, residual in hook.state["error_feedback"]["residual"].items():
+        assert torch.equal(residual.cpu(), state["error_feedback"]["residual"][name].cpu())
+
+
+@pytest.mark.parametrize("n", [2, 3])
+def test_topk_in_place_equals_update_also_after_an_overflow(n):
+    run_on_device(n, check_topk)
+
+
 def test_residuals_that_are_updated_in_place_on_one_node_lose_nothing():
     run_on_device(3, check_one_node)

@@ -198,8 +198,9 @@ class Chunk:
             result.write(value)
 
     def _check_packet(self, packet: Packet) -> None:
-        if self.check is not None and (form := self.comm.codec.fused_format) is not None:
-            self.check(form.view_floats(packet.data, packet.numel))
+        if self.check is not None:
+            form = self.comm.codec.fused_format
+            self.check(self.comm.decode(packet) if form is None else form.view_floats(packet.data, packet.numel))
 
 
 @dataclass(frozen=True)
