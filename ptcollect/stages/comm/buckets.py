@@ -63,8 +63,8 @@ class Bucket:
         if access is Access.PART and residuals and residuals.keeps_spans and leaves[0].dtype == self.comm.dtype:
             self.comm.residual = SpanResidual(leaves, [residuals.owed.pop(path) for path in self.leaves])
         self.comm.allocate_packet = self.allocate_packet if leaves[0].is_cpu else None
-        has_format = self.comm.codec.fused_format is not None
-        may_fuse = has_format or sum(self.sizes) >= _MIN_GATHERED or self._can_park_residual(leaves)
+        parks_residual = not leaves[0].is_cpu and self._can_park_residual(leaves)
+        may_fuse = parks_residual or self.comm.codec.fused_format is not None or sum(self.sizes) >= _MIN_GATHERED
         has_cpu_kernels = may_fuse and leaves[0].is_cpu and has_kernels(self.comm.device)
         if not may_fuse or not self._prepare_fusion(leaves, has_cpu_kernels=has_cpu_kernels):
             x = self.packed()
@@ -117,7 +117,7 @@ class Bucket:
             is_flat = len(leaves) == 1 and leaves[0].is_contiguous()
             if not (is_flat and self.donated and comm.allocate_packet is None):  # or it is sent from where it lies
                 self.comm = comm.replace(codec=GatheringCast(torch.float32))
-        if self._can_park_residual(leaves):
+        if not leaves[0].is_cpu and self._can_park_residual(leaves):
             return True
         # Eager code needs memory to work in. On a device, its temporaries cost less than holding every result.
         can_defer = self.context.deferred is not None and _is_accelerator(comm.device)
@@ -127,7 +127,7 @@ class Bucket:
         """Return whether a sparse codec may write its residual over the leaves, which saves a device a second one."""
         comm, residuals = self.comm, self.context.residuals
         can_reuse = residuals is not None and residuals.reuse is not None and comm.residual is None and self.donated
-        return can_reuse and isinstance(comm.codec, _TopK) and leaves[0].dtype == comm.dtype and not leaves[0].is_cpu
+        return can_reuse and isinstance(comm.codec, _TopK) and leaves[0].dtype == comm.dtype
 
     def _build_chunk(self, leaves: list[Tensor], *, has_cpu_kernels: bool) -> Chunk:
         """Return the chunk that writes its results over `leaves`, and decide when it does and where its residual is."""
