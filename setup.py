@@ -1,5 +1,6 @@
-"""Builds the optional C kernels. All other settings are in pyproject.toml."""
+"""Builds the optional C kernels and the long description. All other settings are in pyproject.toml."""
 
+import re
 import zlib
 from pathlib import Path
 
@@ -34,7 +35,15 @@ class BuildWheel(bdist_wheel):
         return "py3", "none", super().get_tag()[2]
 
 
+def read_long_description() -> str:
+    """Return README.md with its relative links and images as plain text, which a package index can show."""
+    readme = Path("README.md").read_text(encoding="utf-8")
+    return re.sub(r"!?\[([^\]]+)\]\((?!\w+:)([^)#]+)[^)]*\)", r"\1 (`\2`)", readme)
+
+
 setup(
+    long_description=read_long_description(),
+    long_description_content_type="text/markdown",
     ext_modules=[
         Extension(
             "ptcollect.kernels.compiled",
