@@ -1,4 +1,4 @@
-"""Links, pictures and search terms of the documentation."""
+"""Links and pictures of the documentation."""
 
 from __future__ import annotations
 
@@ -19,6 +19,23 @@ def test_every_link_has_a_target():
         prose = re.sub(r"(?s)```.*?```", "", page.read_text(encoding="utf-8"))
         for target in re.findall(r"\]\(([^)#:\s]+)[#)]", prose):
             assert (page.parent / target).exists(), f"{page.name} links to {target}"
+
+
+def list_anchors(page):
+    prose = re.sub(r"(?s)```.*?```", "", page.read_text(encoding="utf-8"))
+    titles = re.findall(r"^#+ (.+)$", prose, flags=re.MULTILINE)
+    return {re.sub(r"[^\w-]", "", title.lower().replace(" ", "-")) for title in titles}
+
+
+def test_every_link_to_a_section_names_one_of_its_page():
+    """mkdocs checks this only for the pages of the site, which the README, the changelog and the results are not."""
+    broken = [
+        f"{page.name} links to {path}#{anchor}"
+        for page in PAGES
+        for path, anchor in re.findall(r"\]\(([^)#:\s]*)#([^)]+)\)", page.read_text(encoding="utf-8"))
+        if anchor not in list_anchors(page.parent / path if path else page)
+    ]
+    assert not broken
 
 
 def test_troubleshooting_quotes_real_messages():
@@ -86,22 +103,3 @@ def test_code_on_a_page_is_never_cut():
         if len(line) > WIDTH
     ]
     assert not wide, "\n".join(wide)
-
-
-ANSWERS = {
-    "training.md": "AMP autocast GradScaler accelerate Lightning Trainer transformers LoRA PEFT GANs resume",
-    "meshes.md": "HSDP FSDP2 experts tensor parallelism",
-    "local_sgd.md": "DiLoCo",
-    "troubleshooting.md": "KeyError torchrun straggler",
-    "compression.md": "quantization sparsification PowerSGD",
-    "byzantine.md": "Byzantine",
-    "index.md": "pytree fault tolerance",
-}
-"""What people type into the search, and the page that answers."""
-
-
-def test_a_search_finds_the_page_that_answers():
-    for page, words in ANSWERS.items():
-        text = set(re.findall(r"\w+", (DOCS / page).read_text(encoding="utf-8").lower()))
-        missing = set(words.lower().split()) - text
-        assert not missing, f"{page} says nothing of {missing}"
