@@ -11,6 +11,15 @@ LINK_TITLES = {
     "500mbit": "500 Mbit/s",
     "200mbit": "200 Mbit/s",
 }
+FROM_SCRATCH = {
+    "chain(bucketize(), ring_reduce())": "uncompressed",
+    'parse("int8")': '`"int8"`',
+    "power_sgd()": '`"low_rank"`',
+    "diloco(10)": '`"recipes.diloco(10)"`',
+    "diloco(100)": '`"recipes.diloco(100)"`',
+    "sparse_loco(10)": '`"recipes.sparse_loco(10)"`',
+}
+"""The title of each call of `recipes` that docs/benchmarks.md shows."""
 
 
 def name_contender(hook: str) -> str:

@@ -1,4 +1,4 @@
-"""The commands behind the tables of docs/benchmarks.md, and the commits at which they last ran."""
+"""The commands that `remeasure` runs, and the commits at which they last ran."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The short tables of docs/benchmarks.md and the README; `tables.py` has the full ones of benchmarks/results/."""
+"""The tables of the README and docs/benchmarks.md, and others that `remeasure` renews; `tables.py` has the rest."""
 
 from __future__ import annotations
 
@@ -9,21 +9,12 @@ from benchmarks.cluster.predicted_steps import format_plans, format_steps
 from benchmarks.convergence.finetune import COMPARED
 from benchmarks.convergence.race import ALONE, DDP
 from benchmarks.harness.hooks import TORCH_HOOKS, read_results
-from benchmarks.pages.names import LINK_TITLES, name_contender
+from benchmarks.pages.names import FROM_SCRATCH, LINK_TITLES, name_contender
 from benchmarks.pages.race import list_final_rows, read_finalists
 from benchmarks.pages.sources import SITE_CONTENDERS, list_source_rows
-from benchmarks.pages.tables import format_table
+from benchmarks.pages.tables import format_shards, format_table
 from benchmarks.sync.link_speed import CONTENDERS, REPETITIONS
 
-FROM_SCRATCH = {
-    "chain(bucketize(), ring_reduce())": "uncompressed",
-    'parse("int8")': '`"int8"`',
-    "power_sgd()": '`"low_rank"`',
-    "diloco(10)": '`"recipes.diloco(10)"`',
-    "diloco(100)": '`"recipes.diloco(100)"`',
-    "sparse_loco(10)": '`"recipes.sparse_loco(10)"`',
-}
-"""The title of each call of `recipes` that the page shows."""
 MODEL_TITLES = {"gpt2": "GPT-2", "llama1b": "Llama 1B", "resnet50": "ResNet-50", "lora": "LoRA", "llama8b": "Llama 8B"}
 CLUSTER_ROWS = (
     ("gpt2", "fp16 hook", "torch's fp16 hook"),
@@ -39,6 +30,12 @@ SITE_TITLES = {
 }
 
 
+def add_source(table: str, title: str) -> str:
+    """Return `table` above the command and the commits of the source called `title`."""
+    ((command, commits),) = (row[1:] for row in list_source_rows() if row[0] == title)
+    return f"{table}\n\n`python -m benchmarks {command.strip('`')}`, commit {commits}."
+
+
 def format_link_speed() -> str:
     columns = [read_results("link_speed")[link]["seconds"] for link in REPETITIONS]
     rows = ([name_contender(hook), *(f"{median(each[hook]):.2f}" for each in columns)] for hook in CONTENDERS)
@@ -46,7 +43,9 @@ def format_link_speed() -> str:
 
 
 def format_race() -> str:
-    return format_table(["Contender", "Steps", "Seconds, mean and range", "Speed"], list_final_rows())
+    return format_table(
+        ["Contender", "Steps", "Seconds, mean and range", "Speed relative to one rank"], list_final_rows()
+    )
 
 
 def format_sites() -> str:
@@ -62,8 +61,8 @@ def format_clusters() -> str:
         small, large = (row for row in runs if (row["model"], row["method"]) == (model, method))
         counts = [f"{large['launches']:,}", f"{large['python'] / small['python']:.2f}", f"{large['uplink']:.2f}"]
         rows.append([MODEL_TITLES[model], title, f"{large['ms']:.0f}", *counts])
-    header = ["Model", "Line", "Host ms", "NCCL launches", "Python calls over 16 ranks'", "Gradients out of a node"]
-    return format_table(header, rows, text_columns=2)
+    header = ["Model", "Method", "Host ms", "NCCL launches", "Python calls, 512 / 16 ranks", "Sent by a node"]
+    return add_source(format_table(header, rows, text_columns=2), "GPU clusters")
 
 
 def format_predicted_steps() -> str:
@@ -78,7 +77,7 @@ def format_plan_errors() -> str:
 
 def format_hsdp_link() -> str:
     ((link, result),) = read_results("hsdp_link").items()
-    return format_contenders(summarize_samples(result["samples"], link))
+    return add_source(format_contenders(summarize_samples(result["samples"], link)), "HSDP behind a slow link")
 
 
 def format_nodes() -> str:
@@ -87,22 +86,17 @@ def format_nodes() -> str:
         [name_contender(name), f"{run['held_out_loss']:.4f}", f"{max(run['bytes_per_step']) / 1e6:.1f}"]
         for name, run in result["runs"].items()
     ]
-    rows.append(["its `plan`", "", f"{max(result['planned_bytes']) / 1e6:.1f}"])
-    return format_table(["Contender", "Held-out loss", "MB out of a node per step"], rows)
+    rows.append(['`"int8"`, as `plan` predicts', "", f"{max(result['planned_bytes']) / 1e6:.1f}"])
+    return add_source(format_table(["Contender", "Held-out loss", "MB out of a node per step"], rows), "Two nodes")
 
 
-def format_finetune_loss() -> str:
+def format_finetune() -> str:
     runs = {hook: read_results("finetune")[f"{hook}, loopback"] for hook in COMPARED}
-    rows = [[name_contender(hook), f"{run['loss']:.4f}"] for hook, run in runs.items()]
-    return format_table(
-        ["Contender", "Held-out loss"], [["before training", f"{runs['ddp']['initial_loss']:.4f}"], *rows]
-    )
-
-
-def format_finetune_memory() -> str:
-    results = read_results("finetune")
-    rows = ([name_contender(hook), f"{results[f'{hook}, loopback']['peak_bytes'] / 1e9:.1f}"] for hook in COMPARED)
-    return format_table(["Contender", "Peak GB per rank"], rows)
+    rows = [["before training", f"{runs['ddp']['initial_loss']:.4f}", ""]]
+    rows += [
+        [name_contender(hook), f"{run['loss']:.4f}", f"{run['peak_bytes'] / 1e9:.1f}"] for hook, run in runs.items()
+    ]
+    return format_table(["Contender", "Held-out loss", "Peak GB per rank"], rows)
 
 
 def format_from_scratch() -> str:
@@ -126,7 +120,7 @@ def format_goodput() -> str:
         ["The same for synchronous training that restarts at each death", f"{100 * run['goodput in step']:.0f} %"],
         ["Loss, relative to an undisturbed run", f"{run['loss over that of the undisturbed run']:.2f}"],
     ]
-    return format_table(["Measure", "Result"], rows)
+    return add_source(format_table(["Measure", "Result"], rows), "Failures")
 
 
 def format_headlines() -> str:
@@ -169,13 +163,13 @@ SUMMARIES = {
     "link_speed": format_link_speed,
     "race": format_race,
     "sites": format_sites,
+    "shards": lambda: add_source(format_shards(), "FSDP2"),
     "clusters": format_clusters,
     "predicted_steps": format_predicted_steps,
     "plan_on_gpus": format_plan_errors,
     "hsdp_link": format_hsdp_link,
     "nodes": format_nodes,
-    "finetune_loss": format_finetune_loss,
-    "finetune_memory": format_finetune_memory,
+    "finetune": format_finetune,
     "from_scratch": format_from_scratch,
     "goodput": format_goodput,
     "sources": lambda: format_table(

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Container, Iterable, Sequence
 from statistics import median
 from typing import Any
 
@@ -11,12 +11,12 @@ from benchmarks.convergence.time_to_loss import list_steps_to_target
 from benchmarks.harness.figures import Results, byte_size, ratio
 from benchmarks.harness.hooks import PIPELINES, TORCH_HOOKS, read_results
 from benchmarks.pages import distance
+from benchmarks.pages.names import FROM_SCRATCH
 from benchmarks.pages.race import list_screening_rows
 from benchmarks.sync import targets
 from benchmarks.sync.plan_accuracy import FLAT, HIERARCHICAL
 
 STEP_SCENARIOS = {
-    "loopback": "Loopback",
     "2500mbit": "2.5 Gbit/s",
     "1gbit": "1 Gbit/s",
     "4ranks": "Loopback, 4 ranks",
@@ -138,11 +138,11 @@ def format_steps_to_loss() -> str:
     return format_table(["Method", "Steps"], rows)
 
 
-def format_recipes(steps: int) -> str:
-    """Bytes and loss after `steps` steps, with one loss per seed."""
+def format_recipes(steps: int, omitted: Container[str] = ()) -> str:
+    """Bytes and loss after `steps` steps, with one loss per seed, of all calls but the `omitted` ones."""
     runs_by_title: dict[str, list[dict[str, Any]]] = {}
     for run in sorted(read_results("recipes"), key=lambda run: -run["sent"]):
-        if run["steps"] == steps:
+        if run["steps"] == steps and run["call"] not in omitted:
             runs_by_title.setdefault("one rank alone" if run["ranks"] == 1 else f"`{run['call']}`", []).append(run)
     rows = [
         [title, f"{runs[0]['sent']:,.0f}", ", ".join(f"{run['loss']:.2f}" for run in runs)]
@@ -180,7 +180,7 @@ def format_virtual_ranks() -> str:
         ]
         for row in read_results("virtual_ranks")["vmap"]
     )
-    return format_table(["Stages", "Ranks", "Median ms", "Times by hand", "Times the floor"], rows)
+    return format_table(["Stages", "Ranks", "Median ms", "Relative to batched code", "Relative to a plain mean"], rows)
 
 
 def format_round_memory() -> str:
@@ -197,8 +197,6 @@ TABLES = {
     ),
     "long_link_calls": lambda: distance.format_calls(read_results("long_links")),
     "long_link_plan": lambda: distance.format_plan(read_results("long_links")),
-    "long_link_sites": lambda: distance.format_sites(read_results("long_links")),
-    "shards": format_shards,
     "plan_accuracy": format_plan_accuracy,
     "virtual_ranks": format_virtual_ranks,
     "round_memory": format_round_memory,
@@ -211,6 +209,6 @@ TABLES = {
     "collectives": format_collectives,
     "hierarchical": format_hierarchical,
     "steps_to_loss": format_steps_to_loss,
-    "recipes": lambda: format_recipes(1000),
+    "recipes": lambda: format_recipes(1000, omitted=FROM_SCRATCH),
     "long_recipes": lambda: format_recipes(3000),
 }

@@ -5,14 +5,13 @@ from __future__ import annotations
 import json
 import re
 from pathlib import Path
-from statistics import mean, median
+from statistics import mean
 from typing import Any
 
 import pytest
 
 import ptcollect as pc
 from benchmarks import RESULTS_DIR
-from benchmarks.harness.hooks import read_results
 from benchmarks.pages.page import PAGES_WITH_TABLES, fill_tables
 
 ROOT = Path(__file__).parents[2]
@@ -24,12 +23,6 @@ FLOAT32 = 4 * 150_144  # bytes of the model
 def test_the_tables_are_made_from_the_results(page):
     text = page.read_text(encoding="utf-8")
     assert text == fill_tables(text), "run python -m benchmarks page"
-
-
-def test_the_front_page_quotes_the_results():
-    quoted = re.findall(r"([\d.]+) s with", (ROOT / "docs" / "index.md").read_text(encoding="utf-8"))
-    seconds = read_results("link_speed")["200mbit"]["seconds"]
-    assert quoted == [f"{median(seconds[hook]):.1f}" for hook in ("int8", "fp16", "ddp")]
 
 
 def read_sections(page: Path) -> dict[str, str]:

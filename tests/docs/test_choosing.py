@@ -8,7 +8,7 @@ import ptcollect as pc
 from benchmarks.cluster.predicted_steps import SETTINGS, plan_setting
 from benchmarks.convergence import finetune, race
 from benchmarks.harness.hooks import read_results
-from benchmarks.pages.summaries import FROM_SCRATCH
+from benchmarks.pages.names import FROM_SCRATCH
 from tests.support.pages import DOCS
 
 PAGE = (DOCS / "choosing.md").read_text(encoding="utf-8")
