@@ -1,4 +1,4 @@
-"""The hook mistakes of docs/troubleshooting.md, read from hook_mistakes.md and run on real ranks."""
+"""The mistakes in custom hooks of hook_mistakes.md, and their replacements, run on real ranks."""
 
 from __future__ import annotations
 
@@ -11,7 +11,6 @@ from pathlib import Path
 import pytest
 
 from tests.support.forked_ranks import GROUP_TIMEOUT, Case, Outcome, run
-from tests.support.pages import DOCS
 from tests.support.platforms import needs_linux
 
 PAGE = Path(__file__).with_name("hook_mistakes.md")
@@ -199,13 +198,9 @@ def snippets() -> list[Section]:
     return [section for section in sections() if section.title[0].isdigit()]
 
 
-def test_the_table_lists_every_section():
-    table = (DOCS / "troubleshooting.md").read_text(encoding="utf-8").partition("| Mistake |")[2]
-    assert table.count("\n| ") == len(snippets()) == 9
-
-
 def test_every_block_of_the_page_is_looked_at():
     """A block that no test runs would be one that can drift."""
+    assert len(snippets()) == 9
     for number, section in enumerate(snippets(), start=1):
         counts = (len(section.wrong), len(section.outcomes))
         assert counts == {2: (2, 2), 8: (1, 2)}.get(number, (1, 1)), section.title
