@@ -50,6 +50,10 @@ class SyncCallback(*_import_bases()):  # type: ignore[misc]  # the bases depend 
     The callback finds the GradScaler, logs ``ptcollect/*``, and saves its state with each checkpoint. When training
     ends, all ranks have the same model. It works with ``lightning`` and with ``pytorch_lightning``.
 
+    The state of other callbacks is saved per rank. An EMA among their attributes is averaged with the model if it is a
+    copy of the module, a dict by parameter name, or a list in the parameters' order. Resuming is only as exact as
+    Lightning's own: 2.6 repeats a batch when a run with ``max_steps`` resumes at the end of an epoch.
+
     Args:
         pipeline: a pipeline, or its text for `parse`.
         gather: True puts the state of all ranks into the checkpoint file. False has every rank write its part to the

@@ -43,6 +43,9 @@ class SyncCallback(TrainerCallback):
     When training ends, all ranks have the same model. With a parameter pipeline it turns off
     ``average_tokens_across_devices``, whose collective would make local steps wait.
 
+    A preemption during backward saves when that step has ended. A checkpoint that was written without the callback
+    starts a fresh state, if it lies in a folder that the callback has not used.
+
     Args:
         pipeline: a pipeline, or its text for `parse`.
         average_for_evaluation: evaluate the average of the replicas, and save it in a checkpoint of the same step. With

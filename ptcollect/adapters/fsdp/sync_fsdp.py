@@ -48,6 +48,13 @@ def sync_fsdp(
     in place of HSDP's all-reduce. Stages compose as for `sync_grads`. Pipelines such as ``"int8"`` and ``"bf16"`` send
     each module during backward, as soon as FSDP has reduced it.
 
+    That overlap needs a codec with a fused kernel, and no stages but `error_feedback`, `bucketize`, `compress` and one
+    of `average`, `ring_reduce` and `all_to_all_avg`. It also needs float32 shards that are not offloaded, a group with
+    one dim, and a power of two as the loss scale if the pipeline reads it. It does not apply under
+    `torch.distributed.pipelining`, or if backward makes another call on the group. The results stay encoded until
+    backward ends, which with int8 takes a quarter of the gradient. A step that uses other parameters than the last, or
+    changes a reduced gradient, is sent again.
+
     Unlike `attach`, it skips parameters that FSDP does not manage. Backward passes under
     ``set_requires_gradient_sync(False)`` or the handle's ``no_sync()`` only accumulate gradients.
 
@@ -56,7 +63,8 @@ def sync_fsdp(
         model: a module to which, or to whose submodules, ``fully_shard`` has been applied.
         group: the replicas of this rank's shards, as in ``mesh["replicate"]``; None: all ranks.
         state: the state to resume from; None: the initial state.
-        weights: between shards, a codec for the all-gather. The optimizer keeps the exact weights.
+        weights: between shards, a codec for the all-gather. The optimizer keeps the exact weights. A module whose
+            weights have several dtypes is gathered uncompressed.
         check: see `RunOptions`.
         loss_scale: the `torch.amp.GradScaler`, if the loss is scaled; see `RunOptions`.
 

@@ -36,6 +36,9 @@ def vmap(
     `torch.func.grad` inside it. The rules of `torch.func.vmap` apply to `fn`: no ``.item()``, no ``.backward()``, and
     no control flow that depends on a tensor's values.
 
+    Random, rotated, chunked and custom codecs encode each message alone. Custom reducers, `capped_avg`, compression on
+    a mesh, and `partition` or `linear` inside `error_feedback` run rank by rank. All other stages are batched.
+
     Args:
         fn: the per-rank function. Its arguments and results are pytrees, dataclasses or ``UserDict``s; their non-tensor
             values, such as the step in a state, are the same on all ranks.
