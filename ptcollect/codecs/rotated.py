@@ -23,8 +23,9 @@ def rotated(codec: str | Codec = "int4", *, block: int = 64) -> Codec:
     .. math:: C'(x) = B^\top C(B x)
 
     where B is the randomized Hadamard transform. It spreads outliers over the whole block, so that few quantization
-    levels suffice, and adds no bytes. The elements of a block are strided across the tensor, which also spreads a
-    layer's large columns. The summation order is fixed, so all ranks decode bitwise identical values.
+    levels suffice, and adds no bytes. The elements of a block are strided across a leaf that is sent alone, and are
+    adjacent in a bucket, so that no block mixes two leaves. The summation order is fixed, so all ranks decode bitwise
+    identical values.
 
     Args:
         codec: a codec, or its name, such as ``"int4"`` or ``"int2"``.
@@ -104,7 +105,8 @@ class _Rotated(Placing):
                 count -= 1
             if count:
                 columns = x.view(-1, width)[:, start : start + size * count].view(-1, size, count).transpose(0, 1)
-                yield from columns.tensor_split(min(count, -(-columns.numel() // get_step(x, _ROOM))), dim=2)
+                dim = 1 if columns.shape[1] > count else 2
+                yield from columns.tensor_split(min(columns.shape[dim], -(-columns.numel() // get_step(x, _ROOM))), dim)
                 start += size * count
             if width - start < size:
                 size //= 2

@@ -150,6 +150,8 @@ class Options:
     """If given, each of them sends only its share of the leaves that they have in common."""
     keeps_spans: bool = False
     """Whether the state may hold residuals as `Spans`."""
+    unit: int | None = None
+    """See `Wire.unit`."""
     probe: Any = None
     """If given, a `ReplicaProbe` that the ranks compare along with the call."""
 

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
+from ptcollect.codecs.padding import Padding
 from ptcollect.foundation.torch_internals import copy_each, join_chunks
 from ptcollect.kernels.pool import allocate
 from ptcollect.stages.comm.comm import Comm
@@ -18,12 +19,17 @@ def list_widths(leaves: Sequence[Tensor], count: int) -> list[int]:
     return [-(-x.shape[0] // count) * (x.numel() // max(x.shape[0], 1)) for x in leaves]
 
 
-def join_rows(leaves: Sequence[Tensor], count: int, dtype: torch.dtype, padding: int = 0) -> Tensor:
-    """Return the matrix of `leaves`, with `padding` further columns. It may be a view of a single leaf."""
+def join_rows(leaves: Sequence[Tensor], count: int, dtype: torch.dtype) -> Tensor:
+    """Return the matrix of `leaves`. It may be a view of a single leaf."""
     first = leaves[0]
-    if len(leaves) == 1 and not padding and first.shape[0] % count == 0:
+    if len(leaves) == 1 and first.shape[0] % count == 0:
         return first.reshape(count, -1).to(dtype)
-    return join_chunks([*leaves, first.new_zeros(count, padding)] if padding else leaves, count).to(dtype)
+    return join_chunks(leaves, count).to(dtype)
+
+
+def join_padded(leaves: Sequence[Tensor], count: int, dtype: torch.dtype, padding: Padding) -> Tensor:
+    """Return the matrix of `leaves`, with `padding` between them."""
+    return padding.fill_gaps(join_rows(padding.interleave(leaves, count), count, dtype))
 
 
 def split_columns(rows: Tensor, widths: Sequence[int]) -> list[Tensor]:

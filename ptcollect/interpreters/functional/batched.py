@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import astuple, replace
+from functools import partial
 from typing import Any
 
 import torch
@@ -67,16 +68,23 @@ class _BatchedReducer(Reducer):
         if self.factory.check is not None:
             self.factory.check(options, n)
         results = {path: leaf.clone() for path, leaf in tree.items() if not leaf.numel()}
+        pad = self._choose_padding(context)
         for spec in context.wire.buckets({path: leaf[0] for path, leaf in tree.items()}, alone, context.streamed):
             like = tree[spec.paths[0]]
-            inside = comm_for(spec, like, context, self.axis, self.name)
-            rows = allocate(n * sum(spec.sizes), inside.dtype, like.device).view(n, -1)
-            places = dict(zip(spec.paths, rows.split_with_sizes(spec.sizes, 1), strict=True))
+            padding = pad(spec.sizes) if pad is not None and has_fractions(like) else None
+            inside = comm_for(spec, like, context, self.axis, self.name, padding)
+            split = (
+                partial(torch.split, split_size_or_sections=spec.sizes, dim=-1) if padding is None else padding.split
+            )
+            rows = allocate(n * (padding.numel if padding else sum(spec.sizes)), inside.dtype, like.device).view(n, -1)
+            places = dict(zip(spec.paths, split(rows.zero_() if padding else rows), strict=True))
             for path, place in places.items():
                 if residuals is not None and path in residuals.owed:
                     torch.add(tree[path].reshape(n, -1), residuals.owed.pop(path).reshape(n, -1), out=place)
                 else:
                     place.copy_(tree[path].reshape(n, -1))
+            if padding is not None:
+                padding.fill_gaps(rows)
             if inside.plain:
                 result = formula.plain(rows, options)
                 rows.zero_()
@@ -85,7 +93,7 @@ class _BatchedReducer(Reducer):
             if residuals is not None and residuals.records_rounding and like.dtype in HALVES:
                 wide, result = result, saturated(result, like.dtype)
                 rows += wide - result
-            for path, part in zip(spec.paths, result.split_with_sizes(spec.sizes, -1), strict=True):
+            for path, part in zip(spec.paths, split(result), strict=True):
                 results[path] = _spread(part.to(like.dtype), n, part.shape[-1:]).view_as(tree[path])
             if residuals is not None and like.is_floating_point():
                 residuals.drop((path, place.contiguous().view_as(tree[path])) for path, place in places.items())

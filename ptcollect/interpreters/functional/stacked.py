@@ -64,7 +64,7 @@ def compare_stacked(stage: Pipeline, leaves: Mapping[str, Tensor], context: Cont
                 raise TreeMismatchError(f"the replicas differ in {path!r}; give init the same parameters on all ranks")
 
 
-@reducer
+@reducer(pointwise=True)
 async def average_once(x: Tensor, comm: Comm) -> Tensor:
     """`all_gather_avg` for the simulator, with n decodings in place of n squared."""
     decoded = comm.decode(comm.encode(x))

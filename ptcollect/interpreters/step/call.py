@@ -122,8 +122,8 @@ class CallSteps:
             refuse_to_mix(pipeline, dtensors, sent, endpoint.ranks)
             context.common = in_common(dtensors, paths, endpoint.ranks)
             context.wire = Wire(sharding=list_shard_dims(dtensors))
-        if self.on_weights:
-            context.wire = replace(context.wire, on_weights=True)
+        if self.on_weights or self.options.unit:
+            context.wire = replace(context.wire, on_weights=self.on_weights, unit=self.options.unit)
         stage_states: StageStates = ()
         if pipeline.stateful:
             stage_states = pipeline.follow(unnamed(pipeline.state_names, state), self._expect_leaves(leaves))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -12,6 +12,7 @@ from torch import Tensor
 
 from ptcollect.codecs.cast import Cast, GatheringCast
 from ptcollect.codecs.codec import Codec
+from ptcollect.codecs.padding import Padding, confine_codec
 from ptcollect.codecs.sparse import _TopK
 from ptcollect.foundation.leaves.dtypes import (
     accumulation_dtype,
@@ -20,6 +21,7 @@ from ptcollect.foundation.leaves.dtypes import (
     flat_view,
     fresh_copy,
     from_flat,
+    has_fractions,
     overwrite,
     split_flat,
 )
@@ -32,6 +34,7 @@ from ptcollect.kernels.row import Row, are_addressable
 from ptcollect.stages.comm.chunk import Access, Chunk, round_result
 from ptcollect.stages.comm.comm import Comm
 from ptcollect.stages.comm.context import Context
+from ptcollect.stages.comm.fillers import add_fillers, remove_fillers
 from ptcollect.stages.comm.requests import About
 from ptcollect.stages.comm.residual import Residual, allocate_residuals
 from ptcollect.stages.comm.span_residual import SpanResidual
@@ -44,7 +47,7 @@ class Bucket:
 
     leaves: Leaves
     sizes: list[int]
-    """Real numbers in each."""
+    """Real numbers in each, and in the fillers between them."""
     comm: Comm
     """How it sees the ranks."""
     donated: bool
@@ -53,15 +56,19 @@ class Bucket:
     """Who keeps the residuals, looks for NaN and infinity in the result, and collects deferred writes."""
     allocate_packet: Callable[[int], Tensor] | None
     """See `Context.allocators`."""
+    padding: Padding | None = None
+    """What keeps the leaves in separate blocks of a quantizer."""
     _new_residuals: list[Tensor] = field(default_factory=list)
+    _tensors: list[Tensor] = field(default_factory=list)  # the leaves with their fillers, once it is packed
 
     async def reduce_chunk(self, reduce: Callable[[Chunk], Awaitable[Any]], access: Access = Access.ANY) -> Leaves:
         """Run `reduce` on the bucket. With a fused codec, leaves are read and written where they lie."""
-        leaves, residuals = list(self.leaves.values()), self.context.residuals
+        leaves, residuals = self._list_tensors(), self.context.residuals
         if access is Access.IN_PLACE and self._can_sum_in_place(leaves):
             return await self._sum_in_place(reduce, leaves)
         if access is Access.PART and residuals and residuals.keeps_spans and leaves[0].dtype == self.comm.dtype:
-            self.comm.residual = SpanResidual(leaves, [residuals.owed.pop(path) for path in self.leaves])
+            previous = [residuals.owed.pop(path) for path in self.leaves]
+            self.comm.residual = SpanResidual(leaves, add_fillers(previous, self.padding) if self.padding else previous)
         self.comm.allocate_packet = self.allocate_packet if leaves[0].is_cpu else None
         parks_residual = not leaves[0].is_cpu and self._can_park_residual(leaves)
         may_fuse = parks_residual or self.comm.codec.fused_format is not None or sum(self.sizes) >= _MIN_GATHERED
@@ -85,13 +92,27 @@ class Bucket:
             self._round_result(chunk.result, out)
         self._store_residuals()
         if results is not leaves:
-            return dict(zip(self.leaves, results, strict=True))
+            return self._name_items(results)
         mark_written = functools.partial(torch.autograd.graph.increment_version, leaves)  # kernels bypass autograd
         if chunk.deferred is None:
             mark_written()
         else:
             chunk.deferred.append(mark_written)
         return self.leaves
+
+    def _list_tensors(self) -> list[Tensor]:
+        if not self._tensors:
+            leaves = list(self.leaves.values())
+            self._tensors = leaves if self.padding is None else add_fillers(leaves, self.padding)
+        return self._tensors
+
+    def _take_residuals(self) -> list[Tensor]:
+        old = [] if self.context.residuals is None else self.context.residuals.take(self.leaves)
+        return add_fillers(old, self.padding) if old and self.padding else old
+
+    def _name_items(self, items: Sequence[Any]) -> dict[str, Any]:
+        """Return by path those of `items` that belong to leaves and not to fillers."""
+        return dict(zip(self.leaves, remove_fillers(items, self.padding) if self.padding else items, strict=True))
 
     def _can_sum_in_place(self, leaves: list[Tensor]) -> bool:
         """Return whether large leaves are sent where they lie. No rank's strides or donation may decide that."""
@@ -132,13 +153,14 @@ class Bucket:
     def _build_chunk(self, leaves: list[Tensor], *, has_cpu_kernels: bool) -> Chunk:
         """Return the chunk that writes its results over `leaves`, and decide when it does and where its residual is."""
         comm, residuals, source = self.comm, self.context.residuals, Row.over(*leaves)
-        old = [] if residuals is None else residuals.take(self.leaves)
+        old = self._take_residuals()
         chunk = Chunk(comm, source, source, Row.over(*map(Tensor.contiguous, old)) if old else None, self.donated)
         if self.context.nonfinite is not None:
             chunk.check = functools.partial(self.context.nonfinite.look, self.leaves)
         # In channels_last, parking the residual in the gradient would transpose it twice.
         reuse = None if residuals is None or source.segments.channels_last is not None else residuals.reuse
-        if reuse is not None and old and self.donated and leaves[0].dtype == comm.dtype and reuse.owns(old):
+        can_park = old and self.donated and leaves[0].dtype == comm.dtype
+        if reuse is not None and can_park and reuse.owns(self._name_items(old).values()):
             comm.residual, self._new_residuals = Residual(source.pad(comm.size)), old
             chunk.deferred, chunk.donated, chunk.moves_residual = reuse.deferred, False, True
             return chunk
@@ -153,8 +175,8 @@ class Bucket:
 
     def packed(self) -> Tensor:
         """A flat tensor in the accumulation dtype that may be overwritten; what earlier steps owe is in it."""
-        leaves, dtype, scale = list(self.leaves.values()), self.comm.dtype, self.comm._leaf_scale
-        owed = [] if self.context.residuals is None else self.context.residuals.take(self.leaves)
+        leaves, dtype, scale = self._list_tensors(), self.comm.dtype, self.comm._leaf_scale
+        owed = self._take_residuals()
         self._allocate_residuals(owed)
         view = flat_view(leaves[0]) if self.donated and len(leaves) == 1 else None
         with span("pack {}", self.comm.about.leaf):
@@ -176,7 +198,7 @@ class Bucket:
 
     def unpacked(self, x: Tensor) -> Leaves:
         """The leaves with the values in `x`: views of it, or written over them; and what they lost is kept."""
-        like, sizes = list(self.leaves.values()), self.sizes
+        like, sizes = self._tensors, self.sizes
         x = x[: sum(sizes)]
         if self.context.nonfinite is not None:
             self.context.nonfinite.look(self.leaves, x)
@@ -197,12 +219,12 @@ class Bucket:
             if self.donated:
                 results = overwrite(like, results)
                 trace_work("copy", x.numel() if len(like) > 1 else 0)
-        return dict(zip(self.leaves, results, strict=True))
+        return self._name_items(results)
 
     def _allocate_residuals(self, old: list[Tensor]) -> None:
         if self.context.residuals is not None and self.comm.dtype.is_floating_point and self.comm.residual is None:
             in_place = self.context.residuals.owed_is_temporary and old and are_addressable(old)
-            new = self._new_residuals = old if in_place else allocate_residuals(list(self.leaves.values()))
+            new = self._new_residuals = old if in_place else allocate_residuals(self._tensors)
             row = Row.over(*(map(torch.view_as_real, new) if new[0].is_complex() else new))
             self.comm.residual = Residual(row.pad(self.comm.size))
             if self.context.residuals.reuse is not None:
@@ -212,9 +234,9 @@ class Bucket:
         if self.context.residuals is not None and self.comm.residual is not None:
             self.comm.residual.close()
             if isinstance(self.comm.residual, SpanResidual):
-                self.context.residuals.dropped.update(zip(self.leaves, self.comm.residual.split_by_leaf(), strict=True))
+                self.context.residuals.dropped.update(self._name_items(self.comm.residual.split_by_leaf()))
             else:
-                self.context.residuals.drop(zip(self.leaves, self._new_residuals, strict=True))
+                self.context.residuals.drop(self._name_items(self._new_residuals).items())
             self.comm.residual, self._new_residuals = None, []  # or they would live until all buckets are done
 
     @property
@@ -261,10 +283,12 @@ async def reduce_buckets(
     alone: int | None = None,
     *,
     scatters: bool = True,
+    pad: Callable[[list[int]], Padding | None] | None = None,
 ) -> Leaves:
     """`tree` after `reduce` on all that travels for `stage` along `axis`, buckets side by side, and on nothing else.
 
     `alone` is as for `Wire.buckets`. `scatters` says that a rank receives only a share of each peer's bucket.
+    `pad` returns the padding for leaves of the given sizes.
 
     Raises:
         PipelineError: a leaf has a dtype without a mean; of all leaves, before any traffic.
@@ -277,9 +301,11 @@ async def reduce_buckets(
         buckets = []
         for spec in context.wire.buckets(tree, alone, context.streamed):
             leaves = {path: tree[path] for path in spec.paths}
-            inside = comm_for(spec, tree[spec.paths[0]], context, axis, stage)
-            allocator = context.allocators.get(inside.about.axis)
-            buckets.append(Bucket(leaves, spec.sizes, inside, donated, context, allocator))
+            like = tree[spec.paths[0]]
+            padding = pad(spec.sizes) if pad is not None and has_fractions(like) else None
+            inside = comm_for(spec, like, context, axis, stage, padding)
+            allocator, sizes = context.allocators.get(inside.about.axis), padding.lengths if padding else spec.sizes
+            buckets.append(Bucket(leaves, sizes, inside, donated, context, allocator, padding))
         sizes = [
             each.comm._count_held_bytes(sum(each.sizes), scatters=scatters, is_one_leaf=not each.sizes[1:])
             for each in buckets
@@ -294,7 +320,9 @@ async def reduce_buckets(
     return Donated({p: out[p] if p in out else leaf if donated else fresh_copy(leaf) for p, leaf in tree.items()})
 
 
-def comm_for(bucket: BucketSpec, like: Tensor, context: Context, axis: str | None, stage: str) -> Comm:
+def comm_for(
+    bucket: BucketSpec, like: Tensor, context: Context, axis: str | None, stage: str, padding: Padding | None = None
+) -> Comm:
     """How `stage` sees the ranks along `axis`, to reduce a bucket of leaves like this one."""
     axis, wire = context.axis(axis, stage), context.wire
     rank, size = context.axes[axis]
@@ -307,6 +335,8 @@ def comm_for(bucket: BucketSpec, like: Tensor, context: Context, axis: str | Non
         codec, summed_in = wire.codec, wire.codec.sum_dtype
         if bucket.chunk is not None:
             codec = codec.limit_chunk(bucket.chunk)
+        if (unit := wire.unit if padding is None else padding.unit) is not None:
+            codec = confine_codec(codec, unit)
         payload_scale = max(wire.loss_scale / _ROOM, 1.0)  # a loss scale is chosen so that float16 just holds gradients
     if payload_scale != wire.leaf_scale:
         codec = codec.scaled(payload_scale / wire.leaf_scale)

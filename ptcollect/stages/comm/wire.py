@@ -50,6 +50,8 @@ class Wire:
     different shards, a codec would round the copies of a replicated leaf differently, and they would drift apart."""
     on_weights: bool = False
     """Whether the call is on weights, which must not be summed in a 16-bit dtype."""
+    unit: int | None = None
+    """Set where each leaf is several padded ones: they begin at multiples of it; see `codecs/padding.py`."""
 
     def dtype(self, path: str, leaf: Tensor) -> torch.dtype:
         """The dtype in which the numbers of a floating or complex leaf travel without `compress`."""

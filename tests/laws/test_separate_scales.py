@@ -1,0 +1,170 @@
+"""No two leaves share a quantizer's scale, so making some leaves larger changes no bit of the others."""
+
+import os
+from unittest import mock
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.distributed.device_mesh import DeviceMesh
+from torch.distributed.fsdp import fully_shard
+
+import ptcollect as pc
+from tests.support.nodes import connect_nodes
+from tests.support.ranks import in_turn, on_ranks
+
+SHAPES = {"a": (64, 129), "b": (128,), "c": (128,), "d": (3,), "e": (40, 50), "f": (1,), "g": (32, 256)}
+QUIET = ("b", "d", "f")
+QUANTIZERS = ("int8", "int4", "fp8", "fp4", "int2", "sign", "ternary", "rotated")
+ON_GRADIENTS = (*QUANTIZERS, "recipes.loco()", "recipes.one_bit_adam(1)", "recipes.demo()")
+ON_WEIGHTS = ("rounds", "sparse_rounds", "recipes.diloco(1)", "recipes.muloco(1)", "recipes.sparse_loco(1)")
+CLUSTERS = {
+    "two": (2, {}),
+    "three": (3, {}),
+    "nccl": (5, {"backend": "nccl"}),
+    "two levels": (4, {"nodes": 2}),
+    "unequal nodes": (5, {"nodes": [0, 0, 0, 1, 1], "backend": "nccl"}),
+}
+
+
+def draw(rank, step, factor, dtype=torch.float32):
+    generator = torch.Generator().manual_seed(100 * step + rank)
+    leaves = {name: torch.randn(shape, generator=generator, dtype=dtype) for name, shape in SHAPES.items()}
+    return {name: leaf if name in QUIET else leaf * factor for name, leaf in leaves.items()}
+
+
+def simulate_steps(pipeline, size, factor, dtype=torch.float32, **options):
+    pipeline = pc.parse(pipeline)
+    states = [pipeline.init(draw(0, 0, factor, dtype))] * size
+    for step in range(max(3, pipeline.period)):
+        run = pc.simulate(pipeline, [draw(rank, step, factor, dtype) for rank in range(size)], states, **options)
+        states = run.states
+    return run.trees[0]
+
+
+def assert_independent(run):
+    plain, loud = run(1.0), run(1024.0)
+    for name in QUIET:
+        assert torch.equal(plain[name], loud[name]), name
+
+
+@pytest.mark.parametrize("cluster", CLUSTERS)
+@pytest.mark.parametrize("pipeline", [*ON_GRADIENTS, *ON_WEIGHTS])
+def test_short_names_and_recipes(pipeline, cluster):
+    size, options = CLUSTERS[cluster]
+    assert_independent(lambda factor: simulate_steps(pipeline, size, factor, **options))
+
+
+@pytest.mark.parametrize(
+    "pipeline",
+    [
+        "recipes.qgz()",
+        "recipes.sdp4bit()",
+        'chain(error_feedback(), bucketize(), shard("local"), compress("sign"), average(axis="node"))',
+        'chain(bucketize(), compress(int8(24)), shard("local"), compress("rotated"), average(axis="node"))',
+    ],
+)
+def test_two_levels_of_a_mesh(pipeline):
+    assert_independent(lambda factor: simulate_steps(pipeline, 6, factor, axes={"node": 3, "local": 2}))
+
+
+@pytest.mark.parametrize("dtype", [torch.float64, torch.bfloat16, torch.complex64])
+@pytest.mark.parametrize("reducer", ["ring_reduce", "all_gather_avg", "auto_reduce", "median_avg", "gossip_avg"])
+def test_other_reducers_and_dtypes(reducer, dtype):
+    pipeline = f'chain(bucketize(), compress("int2"), {reducer}())'
+    assert_independent(lambda factor: simulate_steps(pipeline, 3, factor, dtype))
+
+
+@pytest.mark.parametrize("codec", ["sign", "ternary", "int2"])
+def test_padding_does_not_shrink_a_mean_scale(codec):
+    signs = {name: leaf.sign() for name, leaf in draw(0, 0, 1.0).items()}  # these codecs send equal magnitudes exactly
+    run = pc.simulate(pc.chain(pc.bucketize(), pc.compress(codec), pc.average()), [signs] * 3)
+    torch.testing.assert_close(run.trees[0], signs)
+
+
+@pytest.mark.parametrize("codec", QUANTIZERS)
+def test_many_tiny_leaves_get_short_blocks(codec):
+    trees = [{f"w{index}": torch.ones(16) for index in range(100)}] * 2
+    assert pc.simulate(codec, trees).bytes[0] <= 100 * (16 + 4)
+
+
+def test_a_custom_reducer_gets_the_bucket_as_it_is():
+    @pc.reducer
+    async def count_elements(x, comm):
+        return torch.full_like(x, x.numel())
+
+    trees = [{"a": torch.ones(3), "b": torch.ones(4)}] * 2
+    assert pc.simulate(pc.chain(pc.bucketize(), pc.compress("int8"), count_elements()), trees).trees[0]["a"][0] == 7
+
+
+class Net(nn.Module):
+    """Its gradients are its inputs, and it records the weights that forward sees."""
+
+    def __init__(self, weights):
+        super().__init__()
+        for name, weight in weights.items():
+            self.register_parameter(name, nn.Parameter(weight))
+
+    def forward(self, grads):
+        self.seen = {name: param.detach().clone() for name, param in self.named_parameters()}
+        return sum((self.get_parameter(name) * grad).sum() for name, grad in grads.items())
+
+
+def train_sharded(pipeline, group, factor, **options):
+    model = fully_shard(Net(draw(0, 9, factor)), mesh=DeviceMesh.from_group(group, "cpu"))
+    handle = pc.sync_fsdp(pipeline, model, **options)
+    for step in range(2):
+        model(draw(dist.get_rank(), step, factor)).backward()
+    handle.remove()
+    return model
+
+
+STATELESS = 'chain(compress("{}"), average())'.format
+BETWEEN_SHARDS = (
+    "int8",
+    "sign",
+    "rotated",
+    STATELESS("int4"),
+    STATELESS("sign"),
+    STATELESS("rotated"),
+    "recipes.qgz()",
+)
+
+
+@on_ranks(2, 4, pipeline=BETWEEN_SHARDS, nodes=in_turn([(0, 0, 0, 0), (0, 0, 1, 1)]))
+def test_gradients_between_shards(rank, n, pipeline, nodes):
+    group = connect_nodes(nodes)
+
+    def run(factor):
+        model = train_sharded(pipeline, group, factor)
+        return {name: param.grad.full_tensor() for name, param in model.named_parameters()}
+
+    assert_independent(run)
+    exact = sum(draw(each, step, 1.0)["a"] for each in range(n) for step in range(2)) / n
+    assert torch.cosine_similarity(run(1.0)["a"].flatten(), exact.flatten(), 0) > 0.7
+
+
+@on_ranks(2, 3, codec=("int8", "rotated"))
+def test_gathered_weights(rank, n, codec):
+    def run(factor):
+        return train_sharded("dense", dist.group.WORLD, factor, weights=codec).seen
+
+    assert_independent(run)
+    torch.testing.assert_close(run(1.0), draw(0, 9, 1.0), rtol=0, atol=0.6)
+
+
+@on_ranks(4, pipeline=("recipes.diloco(1)", "recipes.muloco(1)"))
+def test_twins(rank, n, pipeline):
+    def run(factor):
+        model = nn.parallel.DistributedDataParallel(Net(draw(0, 9, factor)))
+        optimizer = torch.optim.SGD(model.parameters(), 1.0)
+        with mock.patch.dict(os.environ, GROUP_RANK=str(rank // 2)):
+            pc.attach(pipeline, model, optimizer, group="nodes")
+        for step in range(2):
+            optimizer.zero_grad()
+            model(draw(rank, step, factor)).backward()
+            optimizer.step()
+        return dict(model.module.named_parameters())
+
+    assert_independent(run)
