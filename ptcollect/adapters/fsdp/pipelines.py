@@ -14,6 +14,7 @@ from ptcollect.foundation.torch_internals.models import root_mesh
 from ptcollect.interpreters.runtime.process_groups import members_of
 from ptcollect.reducers.average import average
 from ptcollect.reducers.between_shards import NodeMeans, ReduceScatter, WithinNodes
+from ptcollect.stages.after_reducer import AfterReducer
 from ptcollect.stages.chain import Chain
 from ptcollect.stages.comm.nodes import Grid
 from ptcollect.stages.pipeline import Pipeline
@@ -28,6 +29,9 @@ def check_for_shards(pipeline: Pipeline) -> None:
             _refuse(stage, "it needs all gradients at once (torch's clip_grad_norm_ handles shards)")
         if not stage.elementwise:
             _refuse(stage, "each rank gets only its shard of the mean, one module at a time")
+    for part in pipeline.walk():
+        if isinstance(part, AfterReducer) and part.keepers:
+            _refuse(part, "a stage after the reducer cannot keep state there, so move that state to the optimizer")
     levels = [part.wrapper for part in pipeline.walk() if _adds_level(part)]
     if levels and needs_parameters(pipeline):
         _refuse(levels[0], "error_feedback, partition and piecewise choose their own levels, so leave it out")
@@ -51,8 +55,14 @@ def needs_parameters(pipeline: Pipeline) -> bool:
 
 
 def has_maps(pipeline: Pipeline) -> bool:
-    """Whether `pipeline` has a stage that changes gradients locally."""
-    return any(part.sequence() == (part,) and not (part.sends or part.children()) for part in pipeline.walk())
+    """Whether `pipeline` has a stage that may change gradients locally."""
+    is_map = (part.sequence() == (part,) and not (part.sends or part.children()) for part in pipeline.walk())
+    return any(is_map) or has_custom_transform(pipeline)
+
+
+def has_custom_transform(pipeline: Pipeline) -> bool:
+    """Whether `pipeline` has a transform that must run even where nothing is sent."""
+    return any(part.wrapper is not None and part.wrapper.runs_user_code for part in pipeline.walk())
 
 
 def is_plain_mean(pipeline: Pipeline) -> bool:

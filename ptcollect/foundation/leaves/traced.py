@@ -45,6 +45,14 @@ def inspect_values(predicate: Callable[[Tensor], Any], tensor: Tensor) -> bool:
         return bool(predicate(list_layers(tensor)[-1].detach()))
 
 
+def find_storage(tensor: Tensor) -> object:
+    """Return a value that is equal for tensors that share memory, also under a transform."""
+    plain = list_layers(tensor)[-1]
+    if plain.layout != torch.strided or plain.is_meta or not plain.numel():  # these have no address
+        return id(plain)
+    return plain.untyped_storage().data_ptr()
+
+
 def is_batched(tensor: Tensor) -> bool:
     """Return whether some vmap batches `tensor`."""
     return list_layers(tensor)[-1].ndim != tensor.ndim

@@ -199,6 +199,12 @@ def divide_each(values: Sequence[Tensor], divisor: float | Tensor, *, in_place: 
     return values if in_place else quotients
 
 
+def find_largest_each(values: Sequence[Tensor]) -> Sequence[Tensor]:
+    """Return the largest magnitude in each of `values`, in one launch where torch can."""
+    largest: Sequence[Tensor] = _part("_foreach_norm", "use only built-in stages")(values, torch.inf)
+    return largest
+
+
 def zero_each(places: Sequence[Tensor]) -> None:
     """Fill each of `places` with zeros, in one launch where torch can."""
     together = getattr(torch, "_foreach_zero_", None)

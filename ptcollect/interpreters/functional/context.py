@@ -37,6 +37,9 @@ class TracedNonFinite(NonFinite):
             self.flag = self.flag | ~x.detach().to(wide_dtype(x.dtype)).isfinite().all().cpu()
             self.paths += paths
 
+    def look_at_marks(self, marks: Mapping[str, Tensor]) -> None:
+        self.look_at_leaves(marks)
+
     def found(self) -> list[str]:
         return self.paths
 

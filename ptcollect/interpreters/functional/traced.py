@@ -16,12 +16,12 @@ from torch import Tensor
 
 from ptcollect.errors import PipelineError
 from ptcollect.foundation.leaves.dtypes import fractional, fresh_copy
-from ptcollect.foundation.leaves.traced import inspect_values, make_placeholder, map_tensors
+from ptcollect.foundation.leaves.traced import find_storage, inspect_values, make_placeholder, map_tensors
 from ptcollect.foundation.leaves.tree import Donated, Leaves
 from ptcollect.foundation.options import Options
 from ptcollect.foundation.state.formats import drop_owner, read_step
 from ptcollect.foundation.state.layout import StageStates, State
-from ptcollect.foundation.torch_internals.func import list_layers, suspend_transforms
+from ptcollect.foundation.torch_internals.func import suspend_transforms
 from ptcollect.interpreters.functional.context import TracedContext, TracedNonFinite
 from ptcollect.interpreters.functional.lifting import lift
 from ptcollect.interpreters.functional.ranks import active_ranks, copy_to_ranks
@@ -164,8 +164,8 @@ class _TracedSteps(CallSteps):
         return self._select(skipped, (dict(filled), unchanged), (dict(outputs), stage_states))
 
     def rebuild(self, inputs: Inputs, outputs: Leaves, stage_states: StageStates) -> tuple[Any, State]:
-        given = set(map(_find_storage, inputs.leaves.values()))
-        private = Donated({path: fresh_copy(x) if _find_storage(x) in given else x for path, x in outputs.items()})
+        given = set(map(find_storage, inputs.leaves.values()))
+        private = Donated({path: fresh_copy(x) if find_storage(x) in given else x for path, x in outputs.items()})
         tree, state = super().rebuild(inputs, private, stage_states)
         return tree, state if self.virtual is None else drop_owner(state)
 
@@ -189,7 +189,3 @@ class _TracedSteps(CallSteps):
             return one
 
         return cast("tuple[Leaves, StageStates]", optree.tree_map(select, if_skipped, otherwise))
-
-
-def _find_storage(leaf: Tensor) -> int:
-    return list_layers(leaf)[-1].untyped_storage().data_ptr()

@@ -34,6 +34,10 @@ class NonFinite:
         for path, leaf in tree.items():
             self.look([path], leaf)
 
+    def look_at_marks(self, marks: Mapping[str, Tensor]) -> None:
+        """Look at scalars that are finite exactly if their leaves are."""
+        self._unread += [((path,), mark) for path, mark in marks.items()]
+
     def found(self) -> list[str]:
         """The leaves, as far as this rank knows; others of the same bucket may be among them."""
         for device in dict.fromkeys(largest.device for _, largest in self._unread):  # one host read for each

@@ -1,0 +1,52 @@
+"""`AfterReducer`: a transform with state that follows the last reducer of a chain, as in ``optax.chain``."""
+
+from __future__ import annotations
+
+import copy
+import functools
+from dataclasses import dataclass
+
+from ptcollect.foundation.leaves.tree import Leaves
+from ptcollect.foundation.state.layout import StageStates
+from ptcollect.stages.comm.context import Context
+from ptcollect.stages.hidden_values import mark_leaves, restore_nan
+from ptcollect.stages.stage import Stage
+from ptcollect.stages.transform import Transform, Wrapped
+
+
+def can_follow_reducer(transform: Transform) -> bool:
+    """Return whether `transform` does something by itself. One that is about sending needs a reducer after it."""
+    is_about_sending = transform.sends or transform.loses or transform.in_fragments or transform.round_schedule
+    if is_about_sending or "residual" in transform.merges:
+        return False
+    return transform.stateful or (transform.uses_step and not transform.is_builtin)
+
+
+@dataclass(frozen=True, repr=False)
+class AfterReducer(Wrapped):
+    """A transform around the identity."""
+
+    restores_nan = True
+
+    def __post_init__(self) -> None:
+        self.transform._check_fields()
+        self.transform.check(self.inner)
+
+    def __repr__(self) -> str:
+        return repr(self.transform)
+
+    @property
+    def leafwise(self) -> bool:  # type: ignore[override]
+        return self.transform.leafwise
+
+    @functools.cached_property
+    def keepers(self) -> tuple[Stage, ...]:
+        # Its state follows from the mean. Added up or reset for another world size, it would differ between the ranks.
+        keeper = copy.copy(self.transform)
+        vars(keeper)["merges"] = {entry: merge for entry, merge in keeper.merges.items() if merge == "same"}
+        return (keeper,) if keeper.stateful else ()
+
+    async def apply(self, tree: Leaves, state: StageStates, context: Context) -> tuple[Leaves, StageStates]:
+        marks = mark_leaves(tree) if self.transform.runs_user_code else {}
+        out, state = await super().apply(tree, state, context)
+        return restore_nan(out, marks), state

@@ -1,0 +1,53 @@
+"""Restores NaN where custom code has hidden it, as ``sign()`` does, without waiting for a device (law 12)."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Mapping
+
+import torch
+from torch import Tensor
+
+from ptcollect.foundation.leaves.dtypes import fractional, restrided, wide_dtype
+from ptcollect.foundation.leaves.finite import all_finite
+from ptcollect.foundation.leaves.traced import inspect_values
+from ptcollect.foundation.leaves.tree import Leaves
+from ptcollect.foundation.torch_internals import find_largest_each
+from ptcollect.foundation.torch_internals.func import in_transform
+
+
+def mark_leaves(tree: Leaves, *, skips_finite: bool = True) -> Leaves:
+    """Return a *mark* for each floating-point leaf: a scalar that is finite exactly if the leaf is.
+
+    With `skips_finite`, a leaf that the host can read and finds finite gets none.
+    """
+    leaves = {
+        path: leaf.detach() if leaf.itemsize > 1 else leaf.detach().float()  # float8 has no reductions
+        for path, leaf in fractional(tree).items()
+        if leaf.numel() and not leaf.is_meta and not (skips_finite and leaf.is_cpu and inspect_values(all_finite, leaf))
+    }
+    if in_transform() or not leaves:
+        return {path: torch.linalg.vector_norm(leaf, torch.inf) for path, leaf in leaves.items()}
+    return dict(zip(leaves, find_largest_each(list(leaves.values())), strict=True))
+
+
+def restore_nan(tree: Leaves, marks: Mapping[str, Tensor]) -> Leaves:
+    """Return `tree` with NaN throughout each leaf that is finite although its mark is not.
+
+    A leaf that still has NaN or Inf keeps its values, so a mask of infinities passes unchanged.
+    """
+    own = mark_leaves({path: tree[path] for path in marks if path in tree}, skips_finite=False)
+    by_device = defaultdict[torch.device, list[str]](list)
+    for path, mark in own.items():
+        by_device[mark.device].append(path)
+    restored = {}
+    for device, paths in by_device.items():
+        before, after = (torch.stack([each[path].to(device) for path in paths]) for each in (marks, own))
+        factors = torch.where(after.isfinite() & ~before.isfinite(), torch.nan, 1.0)
+        restored |= {path: _multiply(tree[path], factor) for path, factor in zip(paths, factors.unbind(), strict=True)}
+    return {**tree, **restored} if restored else tree
+
+
+def _multiply(leaf: Tensor, factor: Tensor) -> Tensor:
+    values = leaf if leaf.itemsize > 1 else leaf.to(wide_dtype(leaf.dtype))
+    return restrided((values * factor).to(leaf.dtype), leaf)

@@ -1,0 +1,162 @@
+"""Laws 1, 7 and 12 hold whatever a custom stage does with its input."""
+
+import copy
+import math
+
+import optree
+import pytest
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
+from torch.nn.parallel import DistributedDataParallel
+
+import ptcollect as pc
+from tests.support.custom_stages import HIDING, delayed, robust_vote, take_signs, vote
+from tests.support.ranks import on_ranks
+
+SHAPES = {"bias": (4,), "weight": (6, 5)}
+
+
+def draw(rank, step, bad=None):
+    generator = torch.Generator().manual_seed(100 * step + rank)
+    tree = {name: torch.randn(shape, generator=generator) for name, shape in SHAPES.items()}
+    if bad is not None and rank == 1:
+        tree["weight"][2, 3] = bad
+    return tree
+
+
+def list_tensors(state):
+    return [x for x in optree.tree_leaves(state) if isinstance(x, torch.Tensor)]
+
+
+@pytest.mark.parametrize("options", [{}, {"backend": "nccl"}, {"nodes": 2, "loss_scale": 8.0}], ids=str)
+@pytest.mark.parametrize("bad", [math.nan, math.inf])
+@pytest.mark.parametrize("name", HIDING)
+def test_a_nonfinite_input_reaches_all_ranks_and_leaves_the_state(name, bad, options):
+    pipeline = HIDING[name]
+    first = pc.simulate(pipeline, [draw(rank, 0) for rank in range(4)], **options)
+    assert all(leaf.isfinite().all() for leaf in first.trees[0].values())
+    second = pc.simulate(pipeline, [draw(rank, 1, bad) for rank in range(4)], first.states, **options)
+    for tree, before, after in zip(second.trees, first.states, second.states, strict=True):
+        assert not tree["weight"].isfinite().all()
+        assert tree["bias"].isfinite().all() != pipeline.stateful
+        torch.testing.assert_close(list_tensors(after), list_tensors(before), rtol=0, atol=0)
+
+
+@pytest.mark.parametrize("name", HIDING)
+def test_virtual_ranks_see_it_too(name):
+    pipeline = HIDING[name]
+    trees = [draw(rank, 0, math.nan) for rank in range(3)]
+    stacked = optree.tree_map(lambda *leaves: torch.stack(leaves), *trees)
+    result = pc.vmap(lambda tree: pipeline.update(tree, pipeline.init(tree, differentiable=False))[0])(stacked)
+    assert result["weight"].isnan().flatten(1).any(1).all()
+
+
+def test_the_marks_are_no_payload_on_the_host_and_one_all_reduce_in_a_stream():
+    trees = [draw(rank, 0) for rank in range(2)]
+    plain, custom = pc.chain(pc.bucketize(), pc.average()), HIDING["lion"]
+    assert pc.simulate(custom, trees).rounds == pc.simulate(plain, trees).rounds
+    assert pc.simulate(custom, trees, backend="nccl").rounds == [2, 2]
+    assert pc.simulate(HIDING["sign after"], trees, backend="nccl").rounds == [len(SHAPES)] * 2
+
+
+def test_a_rank_without_weight_does_not_count():
+    run = pc.simulate(HIDING["lion"], [draw(rank, 0, math.nan) for rank in range(2)], weights=[1, 0])
+    torch.testing.assert_close(run.trees[1], take_signs(draw(0, 0)))
+
+
+@pytest.mark.parametrize("pipeline", [robust_vote(), pc.chain(pc.linear(torch.neg, torch.neg), pc.median_avg())])
+def test_a_robust_reducer_may_drop_it(pipeline):
+    assert pc.simulate(pipeline, [draw(rank, 0, math.nan) for rank in range(3)]).trees[0]["weight"].isfinite().all()
+
+
+def test_a_mask_of_infinities_passes_unchanged():
+    @pc.reducer
+    async def mean(x, comm):
+        return await comm.all_reduce(x) / comm.size
+
+    mask = {"mask": torch.tensor([0.0, -math.inf])}
+    pipeline = pc.chain(mean(), pc.stateless(copy.deepcopy))
+    torch.testing.assert_close(pc.simulate(pipeline, [mask] * 2).trees[0], mask)
+
+
+def test_an_overflow_along_one_mesh_dim_stays_there():
+    trees = [draw(rank, 0, math.nan) for rank in range(4)]
+    run = pc.simulate(vote(axis="local"), trees, axes={"node": 2, "local": 2})
+    assert [bool(tree["weight"].isnan().any()) for tree in run.trees] == [True, True, False, False]
+
+
+@pytest.mark.parametrize("pipeline", [HIDING["delay"], pc.chain(pc.average(), delayed())], ids=repr)
+def test_the_state_shares_no_memory_with_a_tree(pipeline):
+    states = None
+    for step in range(2):
+        trees = [draw(rank, step) for rank in range(2)]
+        run = pc.simulate(pipeline, trees, states)
+        expected = copy.deepcopy([states, run.states])
+        for leaf in list_tensors([trees, run.trees]):
+            leaf.fill_(7.0)
+        torch.testing.assert_close([states, run.states], expected)
+        states = run.states
+
+
+class Net(nn.Module):
+    """Its gradients are its inputs."""
+
+    def __init__(self):
+        super().__init__()
+        for name, shape in SHAPES.items():
+            self.register_parameter(name, nn.Parameter(torch.zeros(shape)))
+
+    def forward(self, grads):
+        return sum((self.get_parameter(name) * grad).sum() for name, grad in grads.items())
+
+
+def run_adapter(adapter, pipeline, bad_step):
+    """Yield the gradients of four steps."""
+    model, rank = Net(), dist.get_rank()
+    net, state = model, None
+    if adapter in ("hook", "ddp"):
+        model = DistributedDataParallel(net, gradient_as_bucket_view=adapter == "ddp")
+    elif adapter in ("fsdp", "hsdp"):
+        shape, names = ((2,), None) if adapter == "fsdp" else ((2, 1), ("replicate", "shard"))
+        fully_shard(model, mesh=init_device_mesh("cpu", shape, mesh_dim_names=names))
+    if adapter == "hook":
+        model.register_comm_hook(None, pc.as_ddp_hook(pipeline, model))
+    elif adapter != "sync_grads":
+        pc.attach(pipeline, model)
+    for step in range(4):
+        model.zero_grad(set_to_none=False)
+        model(draw(rank, step, math.inf if step == bad_step else None)).backward()
+        if adapter == "sync_grads":
+            state = pc.sync_grads(pipeline, model, state)
+        yield {name: getattr(p.grad, "full_tensor", p.grad.clone)() for name, p in net.named_parameters()}
+
+
+def assert_equals_update(adapter, pipeline):
+    states = None
+    for step, got in enumerate(run_adapter(adapter, pipeline, bad_step=2)):
+        run = pc.simulate(pipeline, [draw(rank, step, math.inf if step == 2 else None) for rank in range(2)], states)
+        states = run.states
+        if step == 2:
+            assert not got["weight"].isfinite().all()
+        else:
+            torch.testing.assert_close(got, run.trees[0], rtol=0, atol=0)
+
+
+@on_ranks(2, adapter=("hook", "ddp", "plain", "sync_grads", "hsdp"), name=HIDING)
+def test_adapters_give_what_update_gives(rank, n, adapter, name):
+    assert_equals_update(adapter, HIDING[name])
+
+
+@on_ranks(2)
+def test_an_elementwise_transform_runs_between_shards(rank, n):
+    assert_equals_update("fsdp", HIDING["lion"])
+
+
+@on_ranks(1)
+def test_it_is_not_skipped_where_there_is_one_shard(rank, n):
+    model = fully_shard(Net(), mesh=init_device_mesh("cpu", (1,)))
+    with pytest.raises(pc.PipelineError, match="has one shard, so FSDP calls no collective"):
+        pc.attach(HIDING["lion"], model)

@@ -1,0 +1,87 @@
+"""A stage with state follows the reducer, as in ``optax.chain``."""
+
+import pickle
+
+import pytest
+import torch
+from torch import nn
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
+
+import ptcollect as pc
+from ptcollect.testing import check_pipeline
+from tests.support.custom_stages import lion
+from tests.support.ranks import on_ranks
+
+MOMENTUM = pc.chain(pc.bucketize(), pc.average(), pc.momentum(0.5))
+
+
+def draw(step, size):
+    return [{"w": torch.randn(9, generator=torch.Generator().manual_seed(10 * step + rank))} for rank in range(size)]
+
+
+def average(trees):
+    return torch.stack([tree["w"] for tree in trees]).double().mean(0)
+
+
+def test_stages_run_in_order_on_the_mean():
+    pipeline = pc.chain(MOMENTUM, pc.scale(lambda step: 1.0 + step), pc.clip_by_value(0.5), pc.momentum(0.25))
+    states, first, second = None, 0, 0
+    for step in range(4):
+        run = pc.simulate(pipeline, draw(step, 3), states)
+        states = run.states
+        first = 0.5 * first + 0.5 * average(draw(step, 3))
+        second = 0.25 * second + 0.75 * (first * (1 + step)).clamp(-0.5, 0.5)
+        torch.testing.assert_close(run.trees[2]["w"], second.float())
+
+
+@pytest.mark.parametrize("size", [2, 5])
+def test_ranks_stay_equal_at_another_world_size(size):
+    states = pc.reshard(MOMENTUM, pc.simulate(MOMENTUM, draw(0, 3)).states, size)
+    expected = 0.25 * average(draw(0, 3)) + 0.5 * average(draw(1, size))
+    for tree in pc.simulate(MOMENTUM, draw(1, size), states).trees:
+        torch.testing.assert_close(tree["w"], expected.float())
+
+
+@pytest.mark.parametrize("stage", [pc.momentum(), pc.skip_nonfinite(), lion()], ids=repr)
+def test_it_obeys_the_laws(stage):
+    check_pipeline(pc.chain(pc.error_feedback(), pc.compress("int8"), pc.average(), stage))
+
+
+def test_it_is_a_value():
+    assert repr(MOMENTUM) == "chain(bucketize(), average(), momentum(0.5))"
+    assert pc.parse(repr(MOMENTUM)) == pickle.loads(pickle.dumps(MOMENTUM)) == MOMENTUM
+
+
+def test_a_stage_that_splits_the_ranks_ends_the_consensus():
+    class personal(lion):
+        consensus = False
+
+    assert MOMENTUM.consensus
+    assert not pc.chain(MOMENTUM, personal(), pc.scale(2.0)).consensus
+
+
+@pytest.mark.parametrize(
+    "stage", [pc.compress("bf16"), pc.error_feedback(), pc.low_rank(), pc.diloco(2), pc.local_sgd(2)], ids=repr
+)
+def test_a_stage_that_is_about_sending_still_needs_a_reducer(stage):
+    with pytest.raises(pc.PipelineError, match="no reducer after it"):
+        pc.chain(pc.average(), stage)
+
+
+def test_it_needs_a_reducer_before_it():
+    with pytest.raises(pc.PipelineError, match="no reducer after it"):
+        pc.chain(pc.scale(2.0), pc.momentum())
+
+
+@on_ranks(2)
+def test_it_is_refused_between_shards(rank, n):
+    model = fully_shard(nn.Linear(2, 2), mesh=init_device_mesh("cpu", (n,)))
+    with pytest.raises(pc.PipelineError, match=r"lion\(\) cannot run between shards: a stage after the reducer"):
+        pc.attach(pc.chain(pc.average(), lion()), model)
+
+
+@pytest.mark.parametrize("function", [lambda tree: tree["w"], lambda step: None, lambda step: float("nan")])
+def test_a_schedule_must_return_a_number(function):
+    with pytest.raises((ValueError, pc.PipelineError), match=r"finite number; .* stateless\(f\)"):
+        pc.simulate(pc.scale(function), draw(0, 2))
