@@ -36,7 +36,7 @@ from ptcollect.stages.comm.comm import Comm
 from ptcollect.stages.comm.context import Context
 from ptcollect.stages.comm.fillers import add_fillers, remove_fillers
 from ptcollect.stages.comm.requests import About
-from ptcollect.stages.comm.residual import Residual, allocate_residuals
+from ptcollect.stages.comm.residual import Residual, Residuals, allocate_residuals
 from ptcollect.stages.comm.span_residual import SpanResidual
 from ptcollect.stages.comm.wire import BucketSpec
 
@@ -46,8 +46,10 @@ class Bucket:
     """A leaf, or several of one dtype and device, on their way."""
 
     leaves: Leaves
+    tensors: list[Tensor]
+    """The leaves, and the fillers between them."""
     sizes: list[int]
-    """Real numbers in each, and in the fillers between them."""
+    """Real numbers in each of those."""
     comm: Comm
     """How it sees the ranks."""
     donated: bool
@@ -59,11 +61,10 @@ class Bucket:
     padding: Padding | None = None
     """What keeps the leaves in separate blocks of a quantizer."""
     _new_residuals: list[Tensor] = field(default_factory=list)
-    _tensors: list[Tensor] = field(default_factory=list)  # the leaves with their fillers, once it is packed
 
     async def reduce_chunk(self, reduce: Callable[[Chunk], Awaitable[Any]], access: Access = Access.ANY) -> Leaves:
         """Run `reduce` on the bucket. With a fused codec, leaves are read and written where they lie."""
-        leaves, residuals = self._list_tensors(), self.context.residuals
+        leaves, residuals = self.tensors, self.context.residuals
         if access is Access.IN_PLACE and self._can_sum_in_place(leaves):
             return await self._sum_in_place(reduce, leaves)
         if access is Access.PART and residuals and residuals.keeps_spans and leaves[0].dtype == self.comm.dtype:
@@ -100,14 +101,8 @@ class Bucket:
             chunk.deferred.append(mark_written)
         return self.leaves
 
-    def _list_tensors(self) -> list[Tensor]:
-        if not self._tensors:
-            leaves = list(self.leaves.values())
-            self._tensors = leaves if self.padding is None else add_fillers(leaves, self.padding)
-        return self._tensors
-
-    def _take_residuals(self) -> list[Tensor]:
-        old = [] if self.context.residuals is None else self.context.residuals.take(self.leaves)
+    def _take_residuals(self, residuals: Residuals) -> list[Tensor]:
+        old = residuals.take(self.leaves)
         return add_fillers(old, self.padding) if old and self.padding else old
 
     def _name_items(self, items: Sequence[Any]) -> dict[str, Any]:
@@ -153,7 +148,7 @@ class Bucket:
     def _build_chunk(self, leaves: list[Tensor], *, has_cpu_kernels: bool) -> Chunk:
         """Return the chunk that writes its results over `leaves`, and decide when it does and where its residual is."""
         comm, residuals, source = self.comm, self.context.residuals, Row.over(*leaves)
-        old = self._take_residuals()
+        old = [] if residuals is None else self._take_residuals(residuals)
         chunk = Chunk(comm, source, source, Row.over(*map(Tensor.contiguous, old)) if old else None, self.donated)
         if self.context.nonfinite is not None:
             chunk.check = functools.partial(self.context.nonfinite.look, self.leaves)
@@ -175,8 +170,8 @@ class Bucket:
 
     def packed(self) -> Tensor:
         """A flat tensor in the accumulation dtype that may be overwritten; what earlier steps owe is in it."""
-        leaves, dtype, scale = self._list_tensors(), self.comm.dtype, self.comm._leaf_scale
-        owed = self._take_residuals()
+        leaves, dtype, scale = self.tensors, self.comm.dtype, self.comm._leaf_scale
+        owed = [] if self.context.residuals is None else self._take_residuals(self.context.residuals)
         self._allocate_residuals(owed)
         view = flat_view(leaves[0]) if self.donated and len(leaves) == 1 else None
         with span("pack {}", self.comm.about.leaf):
@@ -198,7 +193,7 @@ class Bucket:
 
     def unpacked(self, x: Tensor) -> Leaves:
         """The leaves with the values in `x`: views of it, or written over them; and what they lost is kept."""
-        like, sizes = self._tensors, self.sizes
+        like, sizes = self.tensors, self.sizes
         x = x[: sum(sizes)]
         if self.context.nonfinite is not None:
             self.context.nonfinite.look(self.leaves, x)
@@ -224,7 +219,7 @@ class Bucket:
     def _allocate_residuals(self, old: list[Tensor]) -> None:
         if self.context.residuals is not None and self.comm.dtype.is_floating_point and self.comm.residual is None:
             in_place = self.context.residuals.owed_is_temporary and old and are_addressable(old)
-            new = self._new_residuals = old if in_place else allocate_residuals(self._tensors)
+            new = self._new_residuals = old if in_place else allocate_residuals(self.tensors)
             row = Row.over(*(map(torch.view_as_real, new) if new[0].is_complex() else new))
             self.comm.residual = Residual(row.pad(self.comm.size))
             if self.context.residuals.reuse is not None:
@@ -304,8 +299,11 @@ async def reduce_buckets(
             like = tree[spec.paths[0]]
             padding = pad(spec.sizes) if pad is not None and has_fractions(like) else None
             inside = comm_for(spec, like, context, axis, stage, padding)
-            allocator, sizes = context.allocators.get(inside.about.axis), padding.lengths if padding else spec.sizes
-            buckets.append(Bucket(leaves, sizes, inside, donated, context, allocator, padding))
+            allocator = context.allocators.get(inside.about.axis)
+            tensors, sizes = list(leaves.values()), spec.sizes
+            if padding is not None:
+                tensors, sizes = add_fillers(tensors, padding), padding.lengths
+            buckets.append(Bucket(leaves, tensors, sizes, inside, donated, context, allocator, padding))
         sizes = [
             each.comm._count_held_bytes(sum(each.sizes), scatters=scatters, is_one_leaf=not each.sizes[1:])
             for each in buckets

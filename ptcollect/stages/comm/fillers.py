@@ -20,9 +20,10 @@ def count_parts(context: Context, axes: Iterable[str | None]) -> int:
     """Return a multiple of every number of parts into which reducers along `axes` may cut a bucket."""
     parts = 1 if context.twins is None else context.twins.size
     for axis in axes:
-        nodes = None if context.find_nodes is None else context.find_nodes(axis)
+        size = context.axes[axis].size
+        nodes = context.find_nodes(axis) if context.find_nodes is not None and size > 2 else None  # it may connect
         rows = nodes.smallest * len(nodes.ranks) if nodes is not None and nodes.has_two_levels else 1
-        parts *= math.lcm(context.axes[axis].size, rows)
+        parts *= math.lcm(size, rows)
     return parts
 
 

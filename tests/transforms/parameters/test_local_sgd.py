@@ -412,7 +412,8 @@ def test_digits_over_8_ranks_are_as_accurate_as_averaging_at_every_step(name, de
     assert accuracy > 0.93
     assert training.accuracy >= accuracy - 0.015
     tree = 4 * (64 * 64 + 64 + 64 * 10 + 10)
-    sent = (0.26 if "int8" in name else 1) * 6 * tree
+    padded = 8 * 5 * (128 + 4)  # in int8, the leaves take 39 blocks of 128 with a scale each, and a rank gets 5
+    sent = 6 * (padded if "int8" in name else tree)
     sent -= 4 * 64 * 64 if name == "streaming DiLoCo" else 0  # the last fragment is used after the end
     assert training.sent == pytest.approx(sent * 2 * 7 / 8, rel=0.03), "6 rounds of a ring over 8 ranks"
 
