@@ -45,7 +45,7 @@ def zero_nans(tree):
 def pipelines() -> dict[str, pc.Pipeline]:
     """The pipeline of each row in the tables with a column of stages, by the row's first cell."""
     rows = re.findall(r"^\| `([^`]+)` \| `([^`]+)` \|.*\|$", PAGE.read_text(encoding="utf-8"), flags=re.MULTILINE)
-    namespace = vars(pc) | {"dense": page()["dense"], "f": zero_nans}
+    namespace = vars(pc) | {"dense": page()["dense"], "f": zero_nans, "schedule": lambda step: 0.5}
     return {name: eval(f"chain({stages})", namespace) for name, stages in rows}
 
 
@@ -96,14 +96,14 @@ class Meaning:
 FP16, BF16 = 5 * 2.0**-11, 5 * 2.0**-8  # rounded once at the ranks, at each of 3 sums, and as the result
 INT8 = 2.01 / 254  # once for its owner and once as the result, each to half a step of the block's largest
 INT4 = 2.01 / 14
+INT8_BYTES = 6 * 13 * (32 + 4)  # the leaves take 48 + 2 blocks of 32, so a rank gets 13, each with a scale
 
 MEANINGS: dict[str, Meaning] = {
     "allreduce_hook": Meaning(),
     "fp16_compress_hook": Meaning(bytes=4752, rounding=FP16),
     "bf16_compress_hook": Meaning(bytes=4752, rounding=BF16),
-    # Chunks of 396, which `average` pads to 400: their codes and one scale.
-    "quantization_pertensor_hook": Meaning(bytes=6 * (400 + 4), off=INT8),
-    "quantization_perchannel_hook": Meaning(bytes=6 * (400 + 4), off=INT8),
+    "quantization_pertensor_hook": Meaning(bytes=INT8_BYTES, off=INT8),
+    "quantization_perchannel_hook": Meaning(bytes=INT8_BYTES, off=INT8),
     # P with the vector, then Q: 48 * 4 + 48 and 32 * 4 numbers.
     "powerSGD_hook": Meaning(later=(2, 2 * 3 * (60 + 32) * 4)),
     "fp16_compress_wrapper(powerSGD_hook)": Meaning(later=(2, 2 * 3 * (60 + 32) * 2)),
@@ -119,17 +119,19 @@ MEANINGS: dict[str, Meaning] = {
     "gradient_clipping: 1.0": Meaning(clipped),
     # Chunks of 396, padded to 7 blocks of 64: 224 bytes and 7 scales.
     "zero_quantized_gradients": Meaning(bytes=6 * (224 + 28), off=INT4),
-    "OneBitAdam": Meaning(later=(400, 6 * (50 + 4))),
+    "OneBitAdam": Meaning(later=(400, 6 * (64 + 4))),  # the leaves take 3 + 1 blocks of 512 signs
     "gradient_allreduce": Meaning(),
     "average=False": Meaning(total, off=4e-6),
-    "bytegrad": Meaning(bytes=6 * (400 + 8), off=INT8),
-    "qadam": Meaning(later=(100, 6 * (400 + 8))),
+    "bytegrad": Meaning(bytes=INT8_BYTES, off=INT8),
+    "qadam": Meaning(later=(100, INT8_BYTES)),
     "decentralized": Meaning(),
     "lax.pmean": Meaning(),
     "lax.psum": Meaning(total, off=4e-6),
     "optax.clip_by_global_norm(1.0)": Meaning(clipped),
     "optax.clip(0.1)": Meaning(clamped),
     "optax.scale(0.5)": Meaning(half),
+    "optax.scale_by_schedule(schedule)": Meaning(half),
+    "optax.ema(0.5, debias=False)": Meaning(half),
     "optax.stateless(f)": Meaning(),
     "optax.apply_if_finite(..., 5)": Meaning(),
     # The vector dense, the matrix in half the bytes.

@@ -22,6 +22,7 @@ from tests.gpu.devices import (
     run_on_device,
 )
 from tests.support import emulated_nccl
+from tests.support.custom_stages import HIDING
 
 RING = pc.ring_reduce()
 
@@ -96,6 +97,21 @@ def check_host_waits(rank, n):
 @needs_counters
 def test_the_host_waits_only_for_the_finite_flag_of_a_stateful_pipeline():
     run_on_device(2, check_host_waits)
+
+
+def check_custom_stages(rank, n):
+    for name in ("sign before", "sign after", "lion", "lion after", "reducer", "codec"):
+        ddp = build_ddp(HIDING[name])
+        waits = take_step(ddp)
+        assert len(waits) == HIDING[name].stateful, (name, waits)
+        ddp.zero_grad()
+        ddp(torch.full((1, 64), torch.inf if rank else 1.0, device=DEVICE)).sum().backward()
+        assert not ddp.module[0].weight.grad.cpu().isfinite().all(), name
+
+
+@needs_counters
+def test_an_overflow_passes_a_custom_stage_without_a_further_host_wait():
+    run_on_device(2, check_custom_stages)
 
 
 def check_background(rank, n):

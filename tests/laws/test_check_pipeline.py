@@ -85,6 +85,18 @@ class remembers(pc.Transform):
         return out, {"last": {path: self.keep(x) for path, x in tree.items()}, "inner": rest}
 
 
+class keeps_input(pc.Pipeline):
+    """A transform's state would be copied, but a pipeline manages its own."""
+
+    keepers = property(lambda self: (self,))
+
+    def begin(self, params):
+        return ({"last": {path: torch.zeros_like(x) for path, x in params.items()}},)
+
+    async def apply(self, tree, state, context):
+        return tree, ({"last": dict(tree)},)
+
+
 class hides_nan(pc.Codec):
     def wire_bytes(self, numel):
         return numel
@@ -186,10 +198,10 @@ FAULTS = {
     "agreement.*`merges` says": pc.chain(shares_state(), RING),
     "purity.*in place": pc.chain(remembers(lambda x: x.mul_(2).clone()), RING),
     "purity.*global random": pc.chain(remembers(torch.rand_like), RING),
-    "purity.*shares memory": pc.chain(remembers(torch.detach), RING),
+    "purity.*shares memory": keeps_input(),
     "determinism": pc.chain(remembers(lambda x: x + next(CALLS)), RING),
     "exact resume.*plain data": pc.chain(remembers(lambda x: Fraction(1)), RING),
-    "NaN propagation": pc.chain(pc.compress(hides_nan()), RING),
+    "NaN propagation": pc.chain(pc.compress(hides_nan()), pc.reducer(robust=True)(take_mean)()),
     "conservation": pc.chain(pc.error_feedback(), pc.compress("int4"), misplaces_residual()),
     "true declarations.*declare uses_step": declare(lambda x, tree, comm: comm.step > 500),
     "true declarations.*`leafwise`": declare(

@@ -175,7 +175,7 @@ def test_a_deadlock_is_reported_with_each_ranks_waiting_line():
         pattern = rf"rank {rank} waits for rank {peer}\b.*'a'.*{lines_of(deadlocks)}"
         assert re.search(pattern, str(caught.value)), f"{pattern} not in {caught.value}"
     with pytest.raises(pc.PipelineError, match="deadlock") as caught:
-        pc.simulate(pc.reducer(misses_one)(), [torch.ones(3)] * 2)
+        pc.simulate(pc.reducer(robust=True)(misses_one)(), [torch.ones(3)] * 2)  # no message about NaN follows
     assert "rank 0 has ended" in str(caught.value)
     assert re.search(rf"rank 1 waits for .*rank 0.*{lines_of(misses_one)}", str(caught.value))
 
