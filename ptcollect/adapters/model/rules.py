@@ -1,0 +1,28 @@
+"""Checks the rules of a `partition` against the whole model, before an adapter passes on any part of it."""
+
+from __future__ import annotations
+
+import math
+
+from ptcollect.adapters.model.layout import ModelLayout
+from ptcollect.adapters.model.ranks import find_peers
+from ptcollect.foundation.options import Group
+from ptcollect.stages.pipeline import Pipeline
+from ptcollect.stages.unused_rules import View, check_rules, count_world
+
+
+def check_model_rules(pipeline: Pipeline, layout: ModelLayout, group: Group | None) -> None:
+    """Warn about the rules that match nothing in the model, unless other ranks may hold other stages of it."""
+    if pipeline.unchecked_partitions:
+        model = dict.fromkeys(layout.parameters) if layout.module is None else layout.module
+        check_rules(pipeline, [model], _find_view(pipeline, layout, group))
+
+
+def _find_view(pipeline: Pipeline, layout: ModelLayout, group: Group | None) -> View:
+    if count_world() == 1:
+        return "all ranks" if group is None else "one replica"
+    dims = {ranks for wrapper in layout.wrappers for ranks in (wrapper.averages, wrapper.shards) if ranks}
+    if group is not None or not dims:
+        dims.add(find_peers(pipeline, group))
+    holders = math.prod(len(ranks) for ranks in dims if not any(ranks < other for other in dims))
+    return "one replica" if holders >= count_world() else "part"

@@ -1,0 +1,116 @@
+"""The warning about a `partition` rule that matches nothing.
+
+A stage sees only a part of the tree during backward, under FSDP2 and in a fragment. The rules are therefore checked
+where a pipeline first meets a whole tree or model. Each `Partition` records the result, so later parts change nothing.
+Nothing is sent: a rank stays quiet about a rule whose leaves may be on other ranks.
+"""
+
+from __future__ import annotations
+
+import difflib
+import math
+from collections.abc import Collection, Iterable, Iterator
+from contextlib import suppress
+from fnmatch import fnmatchcase
+from typing import Any, Literal, TypeAlias
+
+import torch
+import torch.distributed as dist
+from torch.distributed.device_mesh import DeviceMesh
+
+from ptcollect.errors import warn_caller
+from ptcollect.foundation.leaves.modules import buffers_of, parameters_of
+from ptcollect.foundation.leaves.tree import flatten, sorted_paths
+
+View: TypeAlias = Literal["all ranks", "one replica", "part"]
+"""Whose leaves the paths name: those of all ranks, of one rank that has all shared leaves, or perhaps fewer."""
+
+
+def check_rules(pipeline: Any, trees: Iterable[Any], view: View, *, is_final: bool = True) -> None:
+    """Warn about the rules in `pipeline` that match no leaf of `trees`, which may be modules.
+
+    Unless `is_final`, the rules about which this `view` is not conclusive stay open for the next check.
+    """
+    paths: list[str] = []
+    with suppress(TypeError, ValueError):  # the call reports an invalid tree, and to all ranks
+        paths = sorted_paths({path for tree in trees for path in _list_paths(tree)})
+    if not paths:
+        return
+    axes = _find_axes(pipeline)
+    messages = []
+    for partition, own_paths, parts in _route_paths(pipeline, paths):
+        for (pattern, rule), matched in zip(partition.cases, parts, strict=True):
+            if pattern in partition.checked_patterns:
+                continue
+            if matched or pattern == "*":
+                partition.checked_patterns.add(pattern)
+            elif _is_mistake(pattern, own_paths, view, is_shared=_find_axes(rule) == axes):
+                partition.checked_patterns.add(pattern)
+                messages.append(_describe_unused(pattern, own_paths))
+    if is_final:
+        for partition in pipeline.unchecked_partitions:
+            partition.checked_patterns.update(pattern for pattern, _ in partition.cases)
+        pipeline.unchecked_partitions.clear()
+    for message in messages:
+        warn_caller(message)
+
+
+def find_view(pipeline: Any, group: Any) -> View:
+    """Return what a rank sees that calls `pipeline` on `group`; ranks outside may hold other stages of the model."""
+    if count_world() == 1 and group is None:
+        return "all ranks"
+    axes = _find_axes(pipeline)
+    if isinstance(group, DeviceMesh) and group.mesh_dim_names and None not in axes:
+        size = math.prod(size for name, size in zip(group.mesh_dim_names, group.shape, strict=True) if name in axes)
+    else:
+        size = group.size() if hasattr(group, "size") else count_world()
+    return "one replica" if size >= count_world() else "part"
+
+
+def count_world() -> int:
+    """Return the number of processes that torch.distributed knows."""
+    return dist.get_world_size() if dist.is_initialized() else 1
+
+
+def _list_paths(tree: Any) -> Collection[str]:
+    """Frozen parameters and missing gradients count: their rules are not mistakes."""
+    if isinstance(tree, torch.nn.Module):
+        return parameters_of(tree) | buffers_of(tree)
+    return flatten(tree, sparse=True)[1].paths
+
+
+def _find_axes(pipeline: Any) -> set[str | None]:
+    return {stage.axis for stage in pipeline.all_stages() if stage.sends}
+
+
+def _route_paths(pipeline: Any, paths: list[str]) -> Iterator[tuple[Any, list[str], list[list[str]]]]:
+    """Yield each partition with the paths that reach it, and those that fall to each of its rules."""
+    if not paths or not (pipeline.wrapper or pipeline).is_builtin:  # a custom stage may rename the leaves
+        return
+    parts = [paths] * len(pipeline.children())
+    if pipeline.routes_by_path:
+        parts = pipeline.split_paths(paths, allows_unmatched=True)
+        yield pipeline, paths, parts
+    for child, part in zip(pipeline.children(), parts, strict=True):
+        yield from _route_paths(child, part)
+
+
+def _is_mistake(pattern: str, paths: list[str], view: View, *, is_shared: bool) -> bool:
+    if view == "one replica" and not is_shared:  # experts, which this rank may not have
+        return any(fnmatchcase(path, variant) for variant in _list_variants(pattern) for path in paths)
+    return view != "part"
+
+
+def _list_variants(pattern: str) -> tuple[str, ...]:
+    """Return what `pattern` may have been meant to be: most mistakes are in its first or last component."""
+    return pattern.removeprefix("module."), f"*.{pattern}", f"{pattern}.*", f"*.{pattern}.*"
+
+
+def _describe_unused(pattern: str, paths: list[str]) -> str:
+    start = f"partition: the rule {pattern!r} is never used"
+    if taken := next((path for path in paths if fnmatchcase(path, pattern)), None):
+        return f"{start}, because earlier rules take all its leaves, such as {taken!r}; move it before them"
+    closest = ", ".join(map(repr, difflib.get_close_matches(pattern, paths, n=3, cutoff=0)))
+    variant = next((each for each in _list_variants(pattern) if any(fnmatchcase(path, each) for path in paths)), None)
+    fix = "correct or remove it" if variant is None else f"write {variant!r}"
+    return f"{start}, because it matches the whole path of no leaf; the closest paths are {closest}; {fix}"
