@@ -15,6 +15,7 @@ from ptcollect.adapters.fsdp.shards import ShardSync
 from ptcollect.adapters.model.arguments import read_gradient_pipeline
 from ptcollect.adapters.model.fsdp_modules import fsdp_modules
 from ptcollect.adapters.model.layout import describe_model
+from ptcollect.adapters.model.rules import check_model_rules
 from ptcollect.codecs.codec import Codec
 from ptcollect.errors import PipelineError
 from ptcollect.foundation.options import LossScale, Options
@@ -101,6 +102,7 @@ def sync_fsdp(
     if group is not ... and weights is not None:
         raise TypeError("sync_fsdp(weights=...): replicas exchange no weights; pass it to a call without a group")
     layout = describe_model(model)
+    check_model_rules(pipeline, layout, None if group is ... else group)
     handle = ShardSync(pipeline, layout, weights, options) if group is ... else FSDPSync(pipeline, layout, options, {})
     try:
         if isinstance(handle, FSDPSync):

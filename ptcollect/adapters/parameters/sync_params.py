@@ -12,6 +12,7 @@ from ptcollect.adapters.model.arguments import Parameters, check_options_in_plac
 from ptcollect.adapters.model.conflicts import check_conflicts
 from ptcollect.adapters.model.layout import describe_model
 from ptcollect.adapters.model.replicas import BeforeWrite, compare_replicas, write_tensors
+from ptcollect.adapters.model.rules import check_model_rules
 from ptcollect.errors import PipelineError, TreeMismatchError
 from ptcollect.foundation.compiling import eager
 from ptcollect.foundation.leaves.buffers import BufferChoice, select_buffers
@@ -91,6 +92,8 @@ def sync_params(
     if (after := skip_idle_step(pipeline, state)) is not None and _covers_parameters(pipeline, after, source):
         return after
     layout, chosen = describe_model(source), {}
+    if pipeline.unchecked_partitions:
+        check_model_rules(pipeline, layout, group)
     if layout.module is not None:
         chosen = select_buffers(layout.module, buffers, copies=pipeline.copies)
     elif buffers:

@@ -8,6 +8,7 @@ from ptcollect.adapters.model.arguments import Parameters, read_gradient_pipelin
 from ptcollect.adapters.model.conflicts import refuse_fsdp1_shards, refuse_inner_ddp
 from ptcollect.adapters.model.layout import describe_model
 from ptcollect.adapters.model.replicas import align_replicas
+from ptcollect.adapters.model.rules import check_model_rules
 from ptcollect.adapters.plain.overlap_handle import Overlap
 from ptcollect.errors import PipelineError
 from ptcollect.foundation.leaves.buffers import select_buffers, select_replicated_buffers
@@ -94,6 +95,7 @@ def overlap(
             f"overlap({pipeline!r}, ...): parameter {cut!r} is a DTensor; where FSDP2 shards the model write "
             'sync_fsdp(pipeline, model, mesh["replicate"]), elsewhere sync_grads after backward'
         )
+    check_model_rules(pipeline, layout, group)
     align_replicas(pipeline, layout.plain_parameters | buffers, group, replicas)
     handle = Overlap(pipeline, params, state, options, module)
     handle.drift.is_enabled &= replicas != "trust"

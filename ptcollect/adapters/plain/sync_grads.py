@@ -14,6 +14,7 @@ from ptcollect.adapters.model.arguments import Parameters, check_options_in_plac
 from ptcollect.adapters.model.conflicts import check_conflicts
 from ptcollect.adapters.model.layout import ModelLayout, describe_model
 from ptcollect.adapters.model.replicas import compare_replicas
+from ptcollect.adapters.model.rules import check_model_rules
 from ptcollect.adapters.watch.drift import DriftCheck
 from ptcollect.errors import PipelineError, TreeMismatchError
 from ptcollect.foundation.compiling import eager
@@ -72,6 +73,8 @@ def sync_grads(
     pipeline = read_gradient_pipeline("sync_grads", pipeline, module_or_params)
     layout = describe_model(module_or_params)
     params = {name: p for name, p in layout.parameters.items() if p.requires_grad}
+    if pipeline.unchecked_partitions:
+        check_model_rules(pipeline, layout, options.get("group"))
     check_conflicts("sync_grads", pipeline, layout, options.get("group"))
     drift = DriftCheck(is_enabled=False)
     if options.get("check") != "off" and pipeline.communicates:

@@ -34,6 +34,7 @@ from ptcollect.reducers.averaging import split_evenly
 from ptcollect.stages.comm.collectives import Collective
 from ptcollect.stages.comm.requests import AllReduce, Exchange, Request
 from ptcollect.stages.pipeline import Pipeline, read_pipeline
+from ptcollect.stages.unused_rules import check_rules
 
 Tree = TypeVar("Tree", default=Any)  # the default keeps a bare `Simulation` valid under --strict
 
@@ -141,6 +142,8 @@ def simulate(
             raise ValueError(f"simulate: expected {n} {name}, one per tree, got {len(values)}")
     if in_transform() or has_tangent((trees, states, weights)):
         trees, states, weights = strip_derivatives((trees, states, weights))
+    if pipeline.unchecked_partitions:
+        check_rules(pipeline, trees, "all ranks")
     if states is None:
         with suspend_transforms():
             states = [pipeline.init(tree, differentiable=False) for tree in trees]

@@ -1,0 +1,209 @@
+"""A `partition` rule that matches nothing warns once; no part of a tree or model causes a false alarm.
+
+Warnings are errors in this suite, so a test without `pytest.warns` checks that there is none.
+"""
+
+import pickle
+from dataclasses import dataclass
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
+from torch.nn.parallel import DistributedDataParallel
+
+import ptcollect as pc
+from tests.support.costs import calls, echo_group
+from tests.support.ranks import on_ranks
+
+MEAN = pc.average()
+INT8 = pc.parse("int8")
+UNUSED = r"the rule '1\.bais' is never used.*closest paths are '1\.bias'"
+
+
+def build_model():
+    torch.manual_seed(0)
+    return nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 4))
+
+
+def make_grads(model=None):
+    return {name: torch.ones_like(param) for name, param in (model or build_model()).named_parameters()}
+
+
+def build_pipeline(pattern, rule=MEAN, default=INT8):
+    return pc.partition({pattern: rule, "*": default})
+
+
+def shard(model, mesh):
+    for module in (*model, model):
+        fully_shard(module, mesh=mesh)
+    return model
+
+
+def train(model, after_backward=lambda: None):
+    for _ in range(2):
+        model(torch.ones(2, 4)).sum().backward()
+        after_backward()
+
+
+def call_directly(sync, model):
+    state = sync.init(model)
+    grads = {name: torch.ones_like(param) for name, param in model.named_parameters() if param.requires_grad}
+    sync.update(grads, sync.start(grads, state).wait()[1])
+
+
+def run_hook(sync, model):
+    ddp = DistributedDataParallel(model)
+    ddp.register_comm_hook(None, pc.as_ddp_hook(sync, ddp))
+    train(ddp)
+
+
+def run_attached(sync, model):
+    handle = pc.attach(sync, model)
+    train(model)
+    handle.load_state_dict(handle.state_dict())
+    handle.remove()
+
+
+def run_overlap(sync, model):
+    handle = pc.overlap(sync, model)
+    train(model, handle.wait)
+    handle.remove()
+
+
+def run_fsdp(sync, model):
+    handle = pc.sync_fsdp(sync, shard(model, init_device_mesh("cpu", (dist.get_world_size(),))))
+    train(model)
+    handle.remove()
+
+
+def run_fragments(sync, model):
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    handle = pc.attach(pc.chain(pc.streaming_diloco(2, fragments=2), sync), model, optimizer)
+    train(model, optimizer.step)
+    handle.finish()
+    handle.remove()
+
+
+WAYS = {
+    "update": call_directly,
+    "hook": run_hook,
+    "attach": run_attached,
+    "attach to DDP": lambda sync, model: run_attached(sync, DistributedDataParallel(model)),
+    "attach to FSDP2": lambda sync, model: run_attached(
+        sync, shard(model, init_device_mesh("cpu", (dist.get_world_size(),)))
+    ),
+    "overlap": run_overlap,
+    "sync_fsdp": run_fsdp,
+    "sync_grads": lambda sync, model: train(model, lambda: pc.sync_grads(sync, model, None)),
+    "sync_params": lambda sync, model: pc.sync_params(sync, model, None),
+    "fragments": run_fragments,
+}
+
+
+@pytest.mark.parametrize("way", WAYS)
+@on_ranks(1, 2)
+def test_each_way_warns_once_and_not_about_a_frozen_layer(rank, n, way):
+    with pytest.warns(UserWarning, match=UNUSED) as caught:
+        WAYS[way](build_pipeline("1.bais"), build_model())
+    assert [each.filename for each in caught] == [__file__]
+
+    WAYS[way](build_pipeline("1.bias"), build_model())
+    model = build_model()
+    model[0].requires_grad_(False)
+    WAYS[way](build_pipeline("0.*"), model)
+
+
+@pytest.mark.parametrize(
+    "run",
+    [
+        lambda sync: sync.init(build_model()),
+        lambda sync: sync.init(make_grads()),
+        lambda sync: sync(make_grads(), group=pc.Peers(("a",), "a", "localhost:0/unused")),
+        lambda sync: pc.simulate(sync, [make_grads()] * 2, [{}, {}]),
+        lambda sync: pc.simulate(pc.chain(pc.skip_nonfinite(), pc.piecewise({0: MEAN, 9: sync})), [make_grads()] * 2),
+    ],
+)
+def test_it_warns_once_without_a_process_group(run):
+    sync = build_pipeline("1.bais", default=MEAN)
+    with pytest.warns(UserWarning, match=UNUSED) as caught:
+        run(sync)
+    assert len(caught) == 1
+    run(sync)
+
+
+@pytest.mark.parametrize(("pattern", "fix"), [("bias", "*.bias"), ("module.0.*", "0.*"), ("1", "1.*")])
+def test_the_suggested_pattern_matches(pattern, fix):
+    with pytest.warns(UserWarning, match="is never used") as caught:
+        build_pipeline(pattern).init(build_model())
+    assert str(caught[0].message).endswith(f"write {fix!r}")
+    build_pipeline(fix).init(build_model())
+
+
+def test_a_rule_behind_the_default_is_told_to_move():
+    with pytest.warns(UserWarning, match=r"'\*bias' is never used, because earlier rules .* '0\.bias'; move it"):
+        pc.partition({"*": INT8, "*bias": MEAN}).init(build_model())
+
+
+def test_a_nested_rule_is_checked_against_the_leaves_that_reach_it():
+    with pytest.warns(UserWarning, match=r"'1\.\*' is never used"):
+        build_pipeline("0.*", build_pipeline("1.*")).init(build_model())
+    pc.partition({"0.*": MEAN, "1.*": MEAN, "*": build_pipeline("other")}).init(build_model())
+
+
+@dataclass(frozen=True, repr=False)
+class prefixed(pc.Transform):
+    async def update(self, inner, tree, state, context):
+        out, rest = await inner.apply({f"new.{path}": leaf for path, leaf in tree.items()}, state["inner"], context)
+        return {path: out[f"new.{path}"] for path in tree}, {"inner": rest}
+
+
+def test_trees_that_give_no_reason_to_warn():
+    grads = make_grads()
+    pc.simulate(build_pipeline("0.bias"), [grads | {"0.bias": None}] * 2)
+    pc.simulate(build_pipeline("expert", pc.scale(0.5)), [grads, grads | {"expert": torch.ones(1)}])
+    build_pipeline("expert", pc.scale(0.5)).init(grads)
+    pc.simulate(pc.recipes.demo(vectors=["*.bias", "*.weight"]), [grads] * 2)
+    pc.simulate(prefixed()(build_pipeline("new.0.*", default=MEAN)), [grads] * 2)
+
+
+@on_ranks(2)
+def test_a_rank_may_have_no_experts(rank, n):
+    model = nn.ModuleDict({"trunk": build_model(), "moe": nn.ModuleDict({"experts": build_model()} if rank else {})})
+    pc.sync_grads(build_pipeline("moe.experts.*", pc.scale(0.5)), model, None)
+    build_pipeline("moe.experts.*", pc.scale(0.5), MEAN)(make_grads(model))
+
+    model.moe["experts"] = build_model()
+    with pytest.warns(UserWarning, match=r"write '\*\.experts\.\*'"):
+        pc.sync_grads(build_pipeline("experts.*", pc.scale(0.5)), model, None)
+
+
+@on_ranks(4)
+def test_a_pipeline_stage_has_only_some_layers(rank, n):
+    mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("pp", "dp"))
+    group, along = mesh["dp"].get_group(), pc.average(axis="dp")
+
+    def build_stage():
+        return build_model()[rank // 2 : rank // 2 + 1]
+
+    sync = build_pipeline("0.*")
+    sync.update(make_grads(build_stage()), sync.init(build_stage()), group=group)
+    build_pipeline("0.*", along, along)(make_grads(build_stage()), group=mesh)
+    pc.attach(build_pipeline("0.*"), build_stage(), group=group).remove()
+    run_attached(build_pipeline("0.*"), DistributedDataParallel(build_stage(), process_group=group))
+    pc.attach(build_pipeline("0.*"), shard(build_stage(), mesh["dp"])).remove()
+
+    with pytest.warns(UserWarning, match=UNUSED):  # under HSDP, all ranks hold all layers
+        run_attached(build_pipeline("1.bais"), shard(build_model(), mesh))
+
+
+def test_the_check_leaves_the_value_alone_and_costs_later_steps_nothing():
+    sync, grads = build_pipeline("0.*", default=MEAN), make_grads()
+    before = pickle.dumps(sync), hash(sync)
+    with echo_group(2):
+        sync(grads)
+        assert calls(lambda: sync(grads), pc.stages.unused_rules.__file__) == 0
+    assert not sync.unchecked_partitions
+    assert (pickle.dumps(sync), hash(sync)) == before
