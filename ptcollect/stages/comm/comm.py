@@ -72,6 +72,7 @@ class Comm:
     _on_weights: bool = False
     _has_codec: bool = False  # whether `compress` has chosen the codec, and not the dtype of the leaves
     _in_place: bool = False  # see `Access.IN_PLACE`
+    _may_be_unaligned: bool = False  # a custom reducer may cut its packets out of gathered bytes
     _piece_unit: int = 1  # the length of a piece is a multiple of it
     _offset: int = 0  # of the piece that the reducer sees, in the leaf
     _hop: int = 0
@@ -159,17 +160,24 @@ class Comm:
         self._works("decode", packet.numel)
         if self.device.type == "meta":
             return torch.empty(packet.numel, dtype=self.dtype, device="meta")
-        return self.codec.decode(packet.data, packet.numel, self.dtype)
+        data = self._realign(packet.data) if self._may_be_unaligned else packet.data
+        return self.codec.decode(data, packet.numel, self.dtype)
 
     def accumulate(self, packet: Packet, into: Tensor | Row, *, keep: float = 1.0, alpha: float = 1.0) -> None:
         """Compute ``into = keep * into + alpha * decode(packet)``, without a decoded copy if the codec allows."""
         self._works("decode", packet.numel)
         if not packet.data.is_meta:
+            data = self._realign(packet.data) if self._may_be_unaligned else packet.data
             with span("decode and add {!r}, {}", self.codec, self.about.leaf):
                 if isinstance(into, Row):
-                    accumulate_row(self.codec, packet.data, into, self.dtype, keep, alpha)
+                    accumulate_row(self.codec, data, into, self.dtype, keep, alpha)
                 else:
-                    self.codec.accumulate(packet.data, into, keep, alpha)
+                    self.codec.accumulate(data, into, keep, alpha)
+
+    def _realign(self, data: Tensor) -> Tensor:
+        """Return a slice of gathered bytes at an offset where the codec can view it as wider elements."""
+        width = self.codec.dtype.itemsize if isinstance(self.codec, Cast) else max(8, self.dtype.itemsize)
+        return data.clone() if data.storage_offset() % width else data
 
     def exchange(
         self, *, send: Mapping[int, Packet], recv: Mapping[int, int | Tensor], paired: bool | None = None

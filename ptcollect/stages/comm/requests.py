@@ -26,6 +26,8 @@ T = TypeVar("T")
 class Packet:
     """An encoded payload: `data` is a flat uint8 tensor that represents `numel` elements.
 
+    `data` may be a slice of a larger tensor, such as one rank's part of the result of `Comm.all_gather`.
+
     >>> import torch, ptcollect as pc
     >>> pc.Packet(torch.zeros(4, dtype=torch.uint8), numel=2)
     Packet(data=tensor([0, 0, 0, 0], dtype=torch.uint8), numel=2)
