@@ -7,7 +7,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import torch
@@ -28,6 +28,7 @@ def check_pipeline(
     like: Any = None,
     ranks: int = 3,
     axes: Mapping[str, int] | None = None,
+    nodes: int | Sequence[int | str] | None = None,
     steps: int | None = None,
 ) -> None:
     """Simulate `pipeline` on random trees, and raise if it violates one of the library's invariants (laws).
@@ -42,6 +43,9 @@ def check_pipeline(
         like: a tree whose structure, shapes and dtypes to use; by default a small one with odd shapes.
         ranks: the world size, at least 2.
         axes: the dims of a mesh and their sizes, in place of `ranks`.
+        nodes: the number of consecutive ranks in a node, or the node of each rank, as for `simulate`; None: one node.
+            A number raises `ranks` to at least two full nodes, and a list replaces it. `vmap` has no nodes, so with
+            this option its results are not compared.
         steps: the number of steps to run; by default two rounds and one step.
 
     Returns:
@@ -59,10 +63,10 @@ def check_pipeline(
     AssertionError: keeps_own() breaks the law of agreement...
     """
     pipeline = read_pipeline("check_pipeline", pipeline, takes="pipeline")
-    ranks = whole_number("check_pipeline(ranks=...)", math.prod(axes.values()) if axes else ranks, least=2)
+    ranks = whole_number("check_pipeline(ranks=...)", _count_ranks(ranks, axes, nodes), least=2)
     steps = whole_number("check_pipeline(steps=...)", 2 * pipeline.period + 1 if steps is None else steps)
     like = {path: torch.zeros(shape) for path, shape in _SHAPES.items()} if like is None else like
-    trial = Trial(pipeline, like, ranks, axes, torch.Generator().manual_seed(0))
+    trial = Trial(pipeline, like, ranks, axes, nodes, torch.Generator().manual_seed(0))
     with torch.random.fork_rng(devices=[]):
         start = trial.draw_tree()
         states = [pipeline.init(start) for _ in range(ranks)]
@@ -76,8 +80,18 @@ def check_pipeline(
             trial.check_resume(trees, states, run)
             trial.check_conservation(trees, states, run)
             trial.check_nan(trees, states, step)
-            if step == steps - 1:
+            if step == steps - 1 and nodes is None:
                 trial.check_virtual_ranks(trees, states, run)
             states = run.states
         trial.check_transposes()
         check_declarations(trial)
+
+
+def _count_ranks(ranks: int, axes: Mapping[str, int] | None, nodes: int | Sequence[int | str] | None) -> int:
+    if axes:
+        return math.prod(axes.values())
+    if nodes is None:
+        return ranks
+    if isinstance(nodes, Sequence) and not isinstance(nodes, str):
+        return len(nodes)
+    return max(ranks, 2 * whole_number("check_pipeline(nodes=...)", nodes))

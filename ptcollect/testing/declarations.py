@@ -58,7 +58,8 @@ def _check_uses_step(trial: Trial) -> None:
         return
     trees, counting = [trial.draw_tree() for _ in range(trial.ranks)], _Counting(trial.pipeline)
     first, *later = (
-        simulate(counting, trees, [{"step": step}] * trial.ranks, axes=trial.axes).trees for step in (0, 1, 100_000)
+        simulate(counting, trees, [{"step": step}] * trial.ranks, axes=trial.axes, nodes=trial.nodes).trees
+        for step in (0, 1, 100_000)
     )
     trial.require_equal([first, first], later, _LAW, "it reads the step, which stays 0; declare uses_step=True")
 
@@ -69,7 +70,7 @@ def _draw_leaves(trial: Trial) -> list[Leaves]:
 
 def _run_two_steps(trial: Trial, pipeline: Pipeline, trees: Sequence[Leaves]) -> list[Leaves]:
     states = [pipeline.init({path: torch.zeros_like(leaf) for path, leaf in trees[0].items()})] * len(trees)
-    run = functools.partial(simulate, pipeline, trees, axes=trial.axes)
+    run = functools.partial(simulate, pipeline, trees, axes=trial.axes, nodes=trial.nodes)
     return run(run(states).states).trees
 
 
@@ -118,29 +119,31 @@ def _check_reducer(trial: Trial, stage: Reducer) -> None:
     ranks = (trial.axes or {}).get(stage.axis or "", trial.ranks)
     stage = Reducer(stage.factory, tuple((dict(stage.options) | {"axis": None}).items()))
     rows = torch.randn(ranks, 64, generator=trial.generator, dtype=torch.float32, device="cpu")
+    nodes = trial.nodes if ranks == trial.ranks else None  # one dim of a mesh runs alone
     try:
-        _reduce_rows(stage, rows)
+        _reduce_rows(stage, rows, nodes)
     except Exception:  # it insists on its codec or on other sizes
         return
     if stage.result in ("mean", "sum"):
         # Constants survive any rounding. Only equal ones have a known mean if it gossips, or samples ranks by the step.
         levels = torch.arange(ranks, device="cpu").eq(0) * 8.0 * (stage.consensus and not stage.uses_step) + 1.0
         expected = levels.mean() if stage.result == "mean" else levels.sum()
-        got = _reduce_rows(stage, levels.unsqueeze(1).expand_as(rows).contiguous()).mean()
+        got = _reduce_rows(stage, levels.unsqueeze(1).expand_as(rows).contiguous(), nodes).mean()
         fix = 'declare averages="unweighted" or False'
         trial.require(abs(got / expected - 1) < 0.02, _LAW, f"{stage!r} takes no {stage.result}; {fix}")
     if stage.copies:
-        is_copy = _reduce_rows(stage, rows).unsqueeze(1).eq(rows).all(2).any(1).all()
+        is_copy = _reduce_rows(stage, rows, nodes).unsqueeze(1).eq(rows).all(2).any(1).all()
         trial.require(is_copy, _LAW, f"{stage!r} changes the values; remove `copies`")
     if stage.keeps_dropped:
-        drift = (_reduce_rows(compress("int4")(stage), rows) - rows).sum(0).abs().max()
+        drift = (_reduce_rows(compress("int4")(stage), rows, nodes) - rows).sum(0).abs().max()
         trial.require(drift < 1e-3, _LAW, f"with a codec {stage!r} changes the sum; remove `keeps_dropped`")
     if stage.same_peers:
-        trial.require(_has_same_peers(stage, rows), _LAW, f"the peers of {stage!r} change; remove `same_peers`")
+        has_same_peers = _has_same_peers(stage, rows, None if stage.same_peers == "on_one_node" else nodes)
+        trial.require(has_same_peers, _LAW, f"the peers of {stage!r} change; remove `same_peers`")
 
 
-def _reduce_rows(pipeline: Pipeline, rows: Tensor) -> Tensor:
-    return torch.stack(simulate(pipeline, list(rows)).trees)
+def _reduce_rows(pipeline: Pipeline, rows: Tensor, nodes: Any) -> Tensor:
+    return torch.stack(simulate(pipeline, list(rows), nodes=nodes).trees)
 
 
 class _RecordingComm:
@@ -161,7 +164,7 @@ class _RecordingComm:
         return request
 
 
-def _has_same_peers(stage: Reducer, rows: Tensor) -> bool:
+def _has_same_peers(stage: Reducer, rows: Tensor, nodes: Any) -> bool:
     recorders: list[Any] = []
 
     async def record(x: Tensor, comm: Comm) -> Tensor:
@@ -172,5 +175,5 @@ def _has_same_peers(stage: Reducer, rows: Tensor) -> bool:
     recording = dataclasses.replace(
         stage.factory, function=record, on_chunks=None, pointwise=False, check=None, convert={}, transpose=None
     )
-    _reduce_rows(recording(), rows)
+    _reduce_rows(recording(), rows, nodes)
     return all(len(each.requests) < 2 for each in recorders)

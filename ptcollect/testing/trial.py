@@ -41,6 +41,7 @@ class Trial:
     like: Any
     ranks: int
     axes: Mapping[str, int] | None
+    nodes: int | Sequence[int | str] | None
     generator: torch.Generator
 
     def draw_tree(self) -> Any:
@@ -53,11 +54,20 @@ class Trial:
     def simulate(self, trees: Sequence[Any], states: Sequence[State]) -> Simulation:
         # With a loss scale, skip_nonfinite does not warn of the NaN that is put in on purpose.
         scale = None if self.pipeline.works_on == "parameters" or all(map(_is_finite, trees)) else 1.0
-        return simulate(self.pipeline, trees, states, axes=self.axes, loss_scale=scale)
+        return simulate(
+            self.pipeline, trees, states, axes=self.axes, nodes=self._list_nodes(len(trees)), loss_scale=scale
+        )
+
+    def _list_nodes(self, ranks: int) -> int | Sequence[int | str] | None:
+        """Return the nodes of `ranks` ranks; twice as many get a second set of nodes."""
+        if isinstance(self.nodes, Sequence) and ranks > self.ranks:
+            return [f"{copy}: {label!r}" for copy in range(2) for label in self.nodes]
+        return self.nodes
 
     def require(self, holds: object, law: str, complaint: str) -> None:
         if not holds:
-            raise AssertionError(f"{self.pipeline!r} breaks the law of {law} on {self.ranks} ranks: {complaint}")
+            ranks = f"{self.ranks} ranks" if self.nodes is None else f"{self.ranks} ranks with nodes={self.nodes}"
+            raise AssertionError(f"{self.pipeline!r} breaks the law of {law} on {ranks}: {complaint}")
 
     def require_equal(self, one: Any, other: Any, law: str, complaint: str) -> None:
         place = _find_difference(one, other)
@@ -106,7 +116,7 @@ class Trial:
         resumed = self.simulate(trees, [checkpoint] * self.ranks)
         self.require_equal(_outputs(run), _outputs(resumed), "exact resume", "a resumed run differs; check `merges`")
         if self.axes is None and self.pipeline.consensus:  # a topology may exist for one world size only
-            for size in (self.ranks + 1, 2 * self.ranks):
+            for size in (self.ranks + 1, 2 * self.ranks) if self.nodes is None else (2 * self.ranks,):
                 if all(_accepts_size(stage, size) for stage in self.pipeline.reducers()):
                     grown = self.simulate((trees * 2)[:size], [checkpoint] * size)
                     self.require(_is_finite(grown.trees), "fitting state", "on more ranks it gives NaN; check `merges`")

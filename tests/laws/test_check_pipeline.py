@@ -223,3 +223,30 @@ FAULTS = {
 def test_a_fault_is_named(law):
     with pytest.raises(AssertionError, match=f"breaks the law of {law}"):
         check_pipeline(FAULTS[law])
+
+
+@pytest.mark.parametrize("nodes", [2, [0, 0, 0, 1, 1]])
+@pytest.mark.parametrize("text", ["dense", "int8", "low_rank", "recipes.diloco(2)"])
+def test_short_names_keep_the_laws_in_two_levels(text, nodes):
+    check_pipeline(text, nodes=nodes)
+
+
+@pc.reducer
+async def mean_within_node(x, comm):
+    return (await comm.all_gather(x, among=comm.within_node)).view(-1, len(x)).mean(0)
+
+
+@pc.reducer
+async def mean_of_node_means(x, comm):
+    rows = (await comm.all_gather(x)).view(-1, len(x))
+    return torch.stack([rows[list(node)].mean(0) for node in comm.nodes]).mean(0)
+
+
+@pytest.mark.parametrize(
+    ("faulty", "nodes", "law"),
+    [(mean_within_node(), 2, "agreement on 4"), (mean_of_node_means(), ["a", "a", "b"], "true declarations on 3")],
+)
+def test_a_fault_that_needs_several_nodes_is_found(faulty, nodes, law):
+    check_pipeline(faulty)
+    with pytest.raises(AssertionError, match=f"law of {law} ranks with nodes="):
+        check_pipeline(faulty, nodes=nodes)
