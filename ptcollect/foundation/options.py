@@ -92,7 +92,26 @@ class TwinGroup(NamedTuple):
 
 
 class RunOptions(TypedDict, total=False):
-    """Options of ``pipeline(tree)``, `update`, `start` and the adapters; all but `weight` must match across ranks.
+    """Options of ``pipeline(tree)``, `Pipeline.update` and the adapters; all but `weight` must match across ranks.
+
+    Attributes:
+        group: the ranks to synchronize: a process group, a DeviceMesh (reducers select a dim with ``axis=``), or
+            `Peers`, which needs no ``init_process_group``; None: all. Unregistered groups, such as torchft's, work too.
+        weight: the number of samples over which this rank's tree is a mean, or a function that returns it. The result
+            is the mean over the samples of all ranks. None: equal weights.
+        loss_scale: the `torch.amp.GradScaler` that scaled the loss, its factor, or a function that returns the factor.
+            Stages act as on unscaled gradients, and the result is scaled. A scaler or a function is not read if the
+            pipeline does not depend on the value, as with ``"dense"`` and ``"bf16"``.
+        missing: whether a leaf that is ``None`` on only some ranks raises (``"error"``, the default) or counts as
+            ``"zeros"``. A leaf that is ``None`` on all ranks stays ``None``.
+        check: when ranks check that their trees, pipelines, steps and options match: before every call
+            (``"every_step"``, the default), before a pipeline's ``"first"`` call on the group, or never (``"off"``).
+            An unchecked mismatch can abort the process.
+        donate: whether the tree may be overwritten and returned, which saves memory and a copy. By default it is left
+            unchanged.
+        differentiable: whether derivatives pass through the call; then all ranks must run backward. By default they do
+            under `torch.func`, `vmap` and forward-mode AD, and otherwise a non-scalar leaf with a ``grad_fn`` gives a
+            warning.
 
     >>> import torch, ptcollect as pc
     >>> pc.scale(2.0)(torch.ones(1), donate=True)
@@ -100,25 +119,12 @@ class RunOptions(TypedDict, total=False):
     """
 
     group: Group | None
-    """The ranks to synchronize: a process group, a DeviceMesh (reducers select a dim with ``axis=``), or `Peers`, which
-    needs no ``init_process_group``; None: all. Unregistered groups, such as torchft's, work too."""
     weight: float | Tensor | Callable[[], float | Tensor] | None
-    """The number of samples over which this rank's tree is a mean, or a function that returns it. The result is the
-    mean over the samples of all ranks. None: equal weights."""
     loss_scale: LossScale | None
-    """The `torch.amp.GradScaler` that scaled the loss, its factor, or a function that returns the factor; the same on
-    all ranks. Stages act as on unscaled gradients, and the result is scaled. A scaler or a function is not read if the
-    pipeline does not depend on the value, as with ``"dense"`` and ``"bf16"``."""
     missing: Literal["error", "zeros"]
-    """Whether a leaf that is ``None`` on only some ranks raises (default) or is zeros. None on all ranks stays None."""
     check: Literal["every_step", "first", "off"]
-    """When ranks check that their trees, pipelines, steps and options match: before every call (default), before a
-    pipeline's first call on the group, or never. An unchecked mismatch can abort the process."""
     donate: bool
-    """The tree may be overwritten and returned, which saves memory and a copy. Default False: it is left unchanged."""
     differentiable: bool
-    """Whether derivatives pass through a call or `update`; then all ranks must run backward. By default they do under
-    `torch.func`, `vmap` and forward-mode AD, and otherwise a non-scalar leaf with a ``grad_fn`` gives a warning."""
 
 
 @dataclass(frozen=True)

@@ -49,6 +49,8 @@ def step(params: Grads, grads: Grads, state: pc.State) -> Result:
 def use(grads: Grads, x: Tensor) -> None:
     assert_type(pc.ring_reduce()(x), Tensor)
     assert_type(sync([x]), list[Tensor])
+    assert_type(pc.parse("int8"), pc.Pipeline)
+    pc.compress(pc.parse("topk(0.1)"))
     assert_type(sync.start(grads).wait(), Result)
     assert_type(pc.simulate(sync, [grads, grads]).trees, list[Grads])
     assert_type(pc.vmap(step)(grads, grads, state), Result)

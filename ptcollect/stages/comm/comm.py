@@ -36,10 +36,12 @@ class Comm:
 
     >>> import torch, ptcollect as pc
     >>> @pc.reducer
-    ... async def rank_and_size(x, comm):
-    ...     return x * 0 + torch.tensor([comm.rank, comm.size])
-    >>> pc.simulate(rank_and_size(), [torch.zeros(2)] * 3).trees[1]
-    tensor([1., 3.])
+    ... async def gathered_avg(x, comm):
+    ...     data = await comm.all_gather(comm.encode(x).data)
+    ...     packets = [pc.Packet(part, len(x)) for part in data.chunk(comm.size)]
+    ...     return sum(map(comm.decode, packets)) / comm.size
+    >>> pc.simulate(gathered_avg(), [torch.zeros(2), torch.ones(2)]).trees[1]
+    tensor([0.5000, 0.5000])
     """
 
     about: About

@@ -1,0 +1,52 @@
+"""What `help` shows, and that the examples of custom stages in it keep the laws."""
+
+import doctest
+import inspect
+import pydoc
+import re
+import typing
+
+import pytest
+
+import ptcollect as pc
+from ptcollect import parsing
+from ptcollect.reducers.reducer import ReducerFactory
+
+REDUCERS = [name for name in pc.__all__ if isinstance(getattr(pc, name), ReducerFactory)]
+
+
+def show_help(value):
+    return pydoc.render_doc(value, renderer=pydoc.plaintext)
+
+
+@pytest.mark.parametrize("option", pc.RunOptions.__annotations__)
+def test_every_option_of_a_call_is_explained(option):
+    assert re.search(rf"^ \|  +{option}: \w+ \S+", show_help(pc.RunOptions), flags=re.MULTILINE)
+
+
+@pytest.mark.parametrize("name", REDUCERS)
+def test_a_reducer_shows_its_signature_and_docstring(name):
+    text = show_help(getattr(pc, name))
+    assert re.search(rf"^{name}\([^)]*axis=None\s*\)", text, flags=re.MULTILINE)
+    assert inspect.getdoc(getattr(pc, name)).splitlines()[0] in text
+
+
+@pytest.mark.parametrize(
+    ("name", "code"),
+    [
+        ("reducer", "neighbour_avg()"),
+        ("Comm", 'pc.chain(pc.error_feedback(), pc.compress("int8"), gathered_avg())'),
+        ("Transform", "pipeline"),
+        ("Codec", "pipeline"),
+        ("deliver", "sync"),
+    ],
+)
+def test_the_example_of_an_extension_point_keeps_the_laws(name, code):
+    names = {"__name__": __name__}
+    for example in doctest.DocTestParser().get_examples(inspect.getdoc(getattr(pc, name))):
+        exec(example.source, names)
+    pc.testing.check_pipeline(eval(code, names))
+
+
+def test_type_checkers_know_all_short_names():
+    assert set(typing.get_args(parsing.ShortName)) == set(parsing.ALL_SHORT_NAMES)
