@@ -46,6 +46,8 @@ async def deliver(
     >>> from dataclasses import dataclass
     >>> @dataclass(frozen=True, repr=False)
     ... class delivered_part(pc.Transform):
+    ...     consensus = False
+    ...
     ...     async def update(self, inner, tree, state, context):
     ...         _, sent, rest = await pc.deliver(inner, tree, state["inner"], context)
     ...         return sent, {"inner": rest}
