@@ -24,7 +24,7 @@ PIPELINES = {
     "plain": LOSSY,
     "loco": pc.recipes.loco(),
     "kept": pc.chain(pc.error_feedback(0.9, keep=0.1, store="bf16"), INT4),
-    "partition": pc.partition({"*.bias": pc.average(), "none": LOSSY, "*": pc.parse("topk")}),
+    "partition": pc.partition({"*.bias": pc.average(), "nothing": LOSSY, "*": pc.parse("topk")}),
     "piecewise": pc.piecewise({0: pc.average(), 1: pc.chain(pc.clip_by_value(9.0), LOSSY), 3: pc.parse("int8")}),
 }
 

@@ -192,6 +192,7 @@ def test_buffers_are_averaged_where_parameters_are(sync: pc.Pipeline, expected: 
     assert got["own.mean"] == ([expected] * 4 if expected else [0, 1, 2, 3])
 
 
+@pytest.mark.filterwarnings("ignore:partition. the rule .* is never used")
 def test_gossip_of_some_leaves_is_not_for_all_buffers():
     sync = pc.local_sgd(1)(pc.partition({"emb.*": pc.gossip_avg("ring"), "*": pc.ring_reduce()}))
     run = pc.simulate(

@@ -93,6 +93,7 @@ def test_any_json_is_read_or_the_error_names_the_file(file, content):
     assert all(message.startswith(str(file)) for message in messages)
 
 
+@pytest.mark.filterwarnings("ignore:partition. the rule .* is never used")
 def test_patterns_stay_text(tmp_path):
     pattern = "*.[qkv][/.]$a_$:smile:scale("
     pipeline = pc.partition({pattern: pc.ring_reduce(), "*": pc.ring_reduce()})

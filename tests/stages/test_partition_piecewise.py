@@ -75,7 +75,8 @@ def test_order_of_rules_decides():
     trees = [{"w": torch.tensor([1.0, 0.001])}, {"w": torch.tensor([1.0, 0.001])}]
     dense, sparse = RING, pc.chain(pc.compress(C.topk(0.5)), pc.all_gather_avg())
     assert pc.simulate(pc.partition({"w": dense, "*": sparse}), trees).trees[0]["w"][1] > 0
-    assert pc.simulate(pc.partition({"*": sparse, "w": dense}), trees).trees[0]["w"][1] == 0
+    with pytest.warns(UserWarning, match="'w' is never used"):
+        assert pc.simulate(pc.partition({"*": sparse, "w": dense}), trees).trees[0]["w"][1] == 0
 
 
 def test_patterns_are_shell_patterns_over_dotted_paths():
@@ -84,10 +85,11 @@ def test_patterns_are_shell_patterns_over_dotted_paths():
         run = pc.simulate(pc.partition({pattern: pc.chain(), "*": RING}), trees)
         assert run.trees[1]["a"]["b"]["weight"].item() == 1.0, pattern
         assert run.trees[1]["abc"].item() == 0.5
-    with pytest.raises(pc.PipelineError, match="'abc'"):
+    with pytest.raises(pc.PipelineError, match="'abc'"), pytest.warns(UserWarning, match="never used"):
         pc.simulate(pc.partition({"a.*": RING, "A*": RING}), trees)  # case counts
 
 
+@pytest.mark.filterwarnings("ignore:partition. the rule .* is never used")
 def test_unmatched_leaves_are_all_listed():
     rules = pc.partition({"*.weight": RING, "norm.*": RING})
     for run in (lambda: pc.simulate(rules, [tree(0)] * 2), lambda: pc.partition({"x": INT8}).init(tree(0))):
@@ -100,7 +102,8 @@ def test_unmatched_leaves_are_all_listed():
 def test_a_rule_that_no_leaf_matches_does_no_harm():
     trees = [flat(rank) for rank in range(3)]
     for unused in (INT8, LOW, RING, pc.chain(pc.bucketize(), RING), pc.clip_by_global_norm(1.0)):
-        run = pc.simulate(pc.partition({"zz.*": unused, "*": RING}), trees)
+        with pytest.warns(UserWarning, match="never used"):
+            run = pc.simulate(pc.partition({"zz.*": unused, "*": RING}), trees)
         assert oracle.same_bits(run.trees[0], pc.simulate(RING, trees).trees[0])
 
 

@@ -480,6 +480,7 @@ def test_torchopt_where_leaves_come_and_go(rounds: pc.Transform):
             torch.testing.assert_close(got[path], wanted[path])
 
 
+@pytest.mark.filterwarnings("ignore:partition. the rule .* is never used")
 def test_who_joins_does_not_set_back_what_an_outer_optimiser_counts():
     counts: list[int] = []
 
