@@ -1,1 +1,1 @@
-"""Adapters: pipelines in the training loops that people have, one a file."""
+"""Adapters that run pipelines in training loops: on plain modules, under DDP and FSDP2, and on parameters."""

@@ -1,1 +1,1 @@
-"""What `python -m ptcollect` offers, one file a command."""
+"""The subcommands of ``python -m ptcollect``."""

@@ -1,1 +1,1 @@
-"""Rounds among whoever is there: processes may die, return and join while the others train."""
+"""Fault-tolerant training, in which workers can fail, restart and join while the others continue."""

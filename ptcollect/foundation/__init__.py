@@ -1,1 +1,1 @@
-"""What all other parts build on: trees, state, options, and the private names of torch."""
+"""Modules that all other layers use: pytrees, state, options, and wrappers of torch's private APIs."""

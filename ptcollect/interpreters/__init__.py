@@ -1,1 +1,1 @@
-"""What performs a pipeline's requests: on real ranks, in a simulation or plan, and under `torch.func`."""
+"""Interpreters, which perform a pipeline's requests on real ranks, in a simulation, or under `torch.func`."""

@@ -1,1 +1,1 @@
-"""Fused kernels for codecs, and the memory they work on. The eager code in `codecs` defines their results."""
+"""Fused kernels for codecs, and their memory pool. The eager code in `codecs` defines their results."""

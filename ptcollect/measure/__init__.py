@@ -1,1 +1,1 @@
-"""Measuring links, codecs and pipelines, one subject a file; for `python -m ptcollect bench` and `benchmarks/`."""
+"""Measurements of links, codecs and pipelines, for ``python -m ptcollect bench`` and the benchmarks."""

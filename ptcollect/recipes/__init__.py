@@ -1,6 +1,6 @@
-"""Published ways to train with little communication, each as one value out of public stages.
+"""Published methods for communication-efficient training, each built as a pipeline of public stages.
 
-A recipe prints as the code that builds it: copy that line into a program of your own and change what you like.
+A recipe prints as the code that builds it, which you can copy and modify.
 
 >>> import ptcollect as pc
 >>> pc.recipes.power_sgd()

@@ -1,1 +1,1 @@
-"""Reducers: pipelines that combine the ranks' trees, one algorithm a file."""
+"""Reducers, the pipelines that combine the trees of all ranks."""

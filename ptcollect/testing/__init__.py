@@ -1,4 +1,4 @@
-"""Check a pipeline with custom stages against the laws that the built-in ones keep.
+"""Check that a pipeline with custom stages satisfies the same invariants as the built-in ones.
 
 >>> import ptcollect as pc
 >>> pc.testing.check_pipeline(pc.ring_reduce())

@@ -1,4 +1,4 @@
-"""Topologies: who talks to whom, by step. `gossip_avg` and `push_sum` take those for any world size by name.
+"""Communication graphs for `gossip_avg` and `push_sum`, which also accept them by name.
 
 >>> import torch, ptcollect as pc
 >>> pc.topologies.by_name("torus")

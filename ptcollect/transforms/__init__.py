@@ -1,1 +1,1 @@
-"""Transforms: functions from pipelines to pipelines, one a file."""
+"""Transforms, which wrap a pipeline and process its input and output."""

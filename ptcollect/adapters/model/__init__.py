@@ -1,1 +1,1 @@
-"""The description of a model: which ranks hold each tensor, and who already averages or shards it."""
+"""The layout of a model: which ranks hold each tensor, and which wrappers already average or shard it."""

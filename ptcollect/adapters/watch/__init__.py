@@ -1,1 +1,1 @@
-"""All that watches the training loop: optimizer steps, backward passes, discarded gradients, and the guard."""
+"""Observers of the training loop: optimizer steps, backward passes, discarded gradients, and the guard."""

@@ -1,1 +1,1 @@
-"""Checks of a launch before training, one subject a file; `python -m ptcollect doctor` runs them."""
+"""The checks of a distributed launch that ``python -m ptcollect doctor`` runs."""

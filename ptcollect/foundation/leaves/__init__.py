@@ -1,1 +1,1 @@
-"""Trees of tensors, their dtypes, and state by their paths."""
+"""Pytrees as tensors by path, and functions for their dtypes, layouts and memory."""

@@ -1,4 +1,4 @@
-"""What the package uses of torch without being promised it: all such names but those of `compiling`.
+"""Wrappers of the private torch APIs that the package uses, except for those in `compiling`.
 
 A public way is taken where a version has one. Where a version lacks a name, either a slower way does the same, or an
 error names the version and what to do instead; never an AttributeError in the middle of training.

@@ -1,1 +1,1 @@
-"""The same calls on virtual ranks, with counts and clocks."""
+"""Simulation and planning on virtual ranks, with traffic counts and predicted times."""

@@ -1,1 +1,1 @@
-"""How a call is performed on torch.distributed."""
+"""The engine that runs pipelines on torch.distributed process groups."""

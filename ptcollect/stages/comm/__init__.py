@@ -1,1 +1,1 @@
-"""What stages and reducers may ask for, as values; nothing here sends."""
+"""The communication requests that stages and reducers await, and that an interpreter performs."""

@@ -1,1 +1,1 @@
-"""Averaging of parameters instead of gradients, now and then instead of at every step; one file each."""
+"""Transforms that periodically average parameters instead of gradients, such as local SGD and DiLoCo."""

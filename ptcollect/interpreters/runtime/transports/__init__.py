@@ -1,1 +1,1 @@
-"""The ways in which bytes reach another rank. Each file implements `Transport`; `choice.py` selects one."""
+"""Transports, which move bytes between ranks. Each implements `Transport`, and `choice.py` selects one."""
