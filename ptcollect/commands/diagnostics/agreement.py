@@ -9,7 +9,7 @@ from typing import Any
 from ptcollect.commands.diagnostics.facts import Facts
 from ptcollect.commands.diagnostics.finding import Finding, ranks
 from ptcollect.commands.diagnostics.launch import HOW_TO_LAUNCH
-from ptcollect.foundation.torch_internals import TESTED, tested
+from ptcollect.foundation.torch_internals import SUPPORTED, TESTED, get_release
 
 INSIDE = ("docker", "br-", "veth", "virbr")
 """How interfaces are called that lead to containers and virtual machines of the same host."""
@@ -60,8 +60,9 @@ def versions(facts: Sequence[Facts]) -> list[Finding]:
             fix = f"install one version of {package} on all hosts; which one is used: python -m ptcollect doctor there"
             findings.append(Finding("versions", "failed", f"{package} {said}", fix))
     first = facts[0]
-    known = tested(first.torch)
-    torch = f"torch {first.torch} ({'tested' if known else 'not tested'})"
+    known = get_release(first.torch) in SUPPORTED
+    status = "tested" if get_release(first.torch) in TESTED else "ran with an earlier ptcollect"
+    torch = f"torch {first.torch} ({status if known else 'not tested'})"
     same = f"python {first.python}, {torch}, ptcollect {first.ptcollect} on all ranks"
     fix = f"nothing, if all goes well; else take a torch that this ptcollect was tested with: {', '.join(TESTED)}"
     return findings or [Finding("versions", "ok" if known else "warning", same, "" if known else fix)]

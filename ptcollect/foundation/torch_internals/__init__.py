@@ -20,13 +20,15 @@ from torch import Tensor
 from ptcollect.errors import PipelineError
 from ptcollect.foundation.compiling import skip_frames
 
-TESTED = ("2.11", "2.13", "2.14", "2.15", "2.16")
-"""Minor versions on which the tests of the core, gloo, DDP, FSDP2 and training loops passed."""
+TESTED = ("2.13", "2.14")
+"""The torch releases on which the test suite of this version runs."""
+SUPPORTED = ("2.11", "2.12", *TESTED, "2.15", "2.16")
+"""The releases that have run this version or an earlier one. A test compares both lists with docs/limits.md."""
 
 
-def tested(version: str) -> bool:
-    """Whether the suite was run on this version of torch, or another patch of it."""
-    return ".".join(version.split(".")[:2]) in TESTED
+def get_release(version: str) -> str:
+    """Return the release to which a version of torch belongs, such as "2.13" for "2.13.0+cpu"."""
+    return ".".join(version.split(".")[:2])
 
 
 @functools.cache
