@@ -17,7 +17,9 @@ def list_releases(text):
 
 
 def test_the_limits_page_names_the_releases_that_doctor_knows():
-    entry = re.search(r"^- \*\*torch\.\*\* (.*(?:\n  .*)*)", (DOCS / "limits.md").read_text(encoding="utf-8"), re.MULTILINE)[1]
+    entry = re.search(
+        r"^- \*\*torch\.\*\* (.*(?:\n  .*)*)", (DOCS / "limits.md").read_text(encoding="utf-8"), re.MULTILINE
+    )[1]
     assert list_releases(re.split(r"\.\s", entry)[0]) == set(TESTED)
     assert list_releases(entry) == set(SUPPORTED)
     assert f'"torch>={SUPPORTED[0]}"' in (ROOT / "pyproject.toml").read_text(encoding="utf-8")
