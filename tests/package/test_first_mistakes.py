@@ -3,6 +3,7 @@
 import gc
 import inspect
 import re
+import textwrap
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -11,6 +12,7 @@ import torch
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
+from torch.nn.parallel import DistributedDataParallel
 
 import ptcollect as pc
 from ptcollect import parsing
@@ -24,7 +26,7 @@ def evaluate(code):
     model = nn.Linear(2, 2)
     names = {name: getattr(pc, name) for name in pc.__all__}
     names |= {"torch": torch, "grads": GRADS, "model": model, "optimizer": torch.optim.SGD(model.parameters())}
-    return eval(code, names | {"int8": pc.codecs.int8, "pipeline": INT8, "Half": Half})
+    return eval(code, names | {"pc": pc, "int8": pc.codecs.int8, "pipeline": INT8, "Half": Half})
 
 
 def assert_runs(pipeline):
@@ -38,6 +40,12 @@ def assert_runs(pipeline):
         ('compress("int8")(grads)', 'chain(compress("int8"), average())'),
         ('chain(bucketize(), compress("int8"))(grads)', 'chain(chain(bucketize(), compress("int8")), average())'),
         ('attach("low_rank(2)", model)', "chain(low_rank(2), average())"),
+        ("error_feedback()(grads)", 'chain(error_feedback(), compress("int8"), average())'),
+        ("attach(error_feedback(), model)", 'chain(error_feedback(), compress("int8"), average())'),
+        (
+            'attach("chain(error_feedback(), bucketize())", model)',
+            'chain(chain(error_feedback(), bucketize()), compress("int8"), average())',
+        ),
         ("attach(int8(), model)", "chain(compress(int8()), average())"),
         ("ring_reduce(grads)", "ring_reduce()"),
         ("scale(grads)", "scale(0.5)"),
@@ -78,6 +86,14 @@ def test_the_suggested_pipeline_runs(mistake, fix):
     ("mistake", "error", "fix"),
     [
         ('attach(model, optimizer, "int8")', pc.PipelineError, 'attach("dense", model, optimizer)'),
+        ("pipeline(model)", TypeError, "pc.attach(pipeline, model, optimizer)"),
+        ("average()(model)", TypeError, "pc.attach(pipeline, model, optimizer)"),
+        ("pipeline.update(model, None)", TypeError, "{name: p.grad for name, p in model.named_parameters()}"),
+        ("pc.power_sgd", AttributeError, "pc.recipes.power_sgd()"),
+        ("pc.int8", AttributeError, "pc.codecs.int8()"),
+        ("pc.int8", AttributeError, 'pc.parse("int8")'),
+        ("pc.dense", AttributeError, 'pc.parse("dense")'),
+        ("pc.torus", AttributeError, "pc.topologies.torus()"),
         ("compress(torch.float16)", TypeError, '"fp16"'),
         ("chain(int8(), ring_reduce())", pc.PipelineError, "compress(int8())"),
         ('compress("topk", ratio=0.1)', TypeError, "compress(codecs.topk(ratio=0.05))"),
@@ -313,3 +329,47 @@ def test_a_predicate_or_labels_in_partition_get_rules_that_run(mistake):
     fixed = eval(str(caught.value)[str(caught.value).rindex("partition({") :], names)
     assert fixed == pc.partition({"weight": "int8", "bias": "dense"})
     pc.simulate(fixed, [dict(model.named_parameters())] * 2)
+
+
+def run_advice(message, names):
+    """Run the indented lines at the end of `message`."""
+    exec(textwrap.dedent(str(message).split("\n", 1)[1]), names)
+
+
+def test_a_with_statement_gets_lines_that_run_on_the_same_model():
+    model = nn.Linear(2, 2)
+    optimizer = torch.optim.SGD(model.parameters())
+    with pytest.raises(TypeError, match="not a context manager") as caught, pc.attach("int8", model, optimizer):
+        pass
+    run_advice(caught.value, {"pc": pc, "pipeline": INT8, "model": model, "optimizer": optimizer})
+
+
+def test_a_function_that_returns_the_scaler_is_told_to_pass_it():
+    scaler = torch.amp.GradScaler("cpu")
+    with pytest.raises(ValueError, match=r"got a GradScaler; pass the scaler itself: loss_scale=scaler$"):
+        pc.simulate(INT8, [GRADS] * 2, loss_scale=lambda: scaler)
+    torch.testing.assert_close(pc.simulate(INT8, [GRADS] * 2, loss_scale=scaler).trees[0], GRADS)
+
+
+@on_ranks(2, text=("dense", "recipes.local_sgd(1)"))
+def test_attach_before_ddp_is_told_to_wrap_first(rank, n, text):
+    def take_step(model):
+        model(torch.tensor([float(rank)])).backward()
+        optimizer.step()
+
+    model = nn.Linear(1, 1, bias=False)
+    nn.init.zeros_(model.weight)
+    optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
+    handle = pc.attach(text, model, optimizer)
+    with pytest.warns(RuntimeWarning, match=r"^attach\(.*DDP averages.*call attach after wrapping") as caught:
+        take_step(DistributedDataParallel(model))
+    handle.remove()
+
+    model = nn.Linear(1, 1, bias=False)
+    nn.init.zeros_(model.weight)
+    optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
+    names = {"pipeline": text, "model": model, "optimizer": optimizer}
+    run_advice(caught[0].message, names := names | {"pc": pc, "DistributedDataParallel": DistributedDataParallel})
+    take_step(names["ddp"])
+    assert model.weight.item() == -0.5
+    names["handle"].remove()

@@ -23,6 +23,11 @@ from ptcollect.interpreters.step.shards import refuse_to_mix
 from ptcollect.stages.pipeline import Pipeline
 
 _USE_THE_HOOK = "give it the pipeline instead,\n    ddp.register_comm_hook(None, pc.as_ddp_hook(pipeline, ddp))\n"
+_WRAP_FIRST = (
+    "call attach after wrapping the model, not before:\n"
+    "    ddp = DistributedDataParallel(model)\n"
+    "    handle = pc.attach(pipeline, ddp, optimizer)"
+)
 _FIXES = {
     "DDP": "use pc.attach(pipeline, ddp, optimizer), which replaces that",
     "FSDP": "use pc.attach(pipeline, model, optimizer), which replaces that",
@@ -54,9 +59,11 @@ def check_conflicts(caller: str, pipeline: Pipeline, layout: ModelLayout, group:
         if len(ranks) > 1:
             has_local_steps = pipeline.works_on == "parameters"
             cost = "no step is local and no traffic is saved" if has_local_steps else "they are sent twice"
+            owner, fix = f"{caller}({pipeline!r}, ...)", _FIXES[wrapper.kind]
+            if wrapper.kind == "DDP" and (claims := [claim for claim in layout.claims if claim.ranks == ranks]):
+                owner, fix = claims[0].owner, _WRAP_FIRST
             warn_caller(
-                f"{caller}({pipeline!r}, ...): {wrapper.kind} averages the gradients over the same ranks at every "
-                f"step, so {cost}; {_FIXES[wrapper.kind]}",
+                f"{owner}: {wrapper.kind} averages the gradients over the same ranks at every step, so {cost}; {fix}",
                 RuntimeWarning,
             )
             return

@@ -45,6 +45,9 @@ def check_loss_scale(pipeline: Pipeline, scale: Any) -> None:
     """Raise a ValueError if `scale` is invalid, or if `pipeline` does not work on gradients."""
     if scale is None or (callable(scale) and not _needs_scale(pipeline)):
         return
+    if isinstance(scale, torch.amp.GradScaler):  # `Options.read` has replaced one that was passed directly
+        fix = "pass the scaler itself: loss_scale=scaler"
+        raise ValueError(f"loss_scale: expected the function to return a number, got a GradScaler; {fix}")  # noqa: TRY004
     if isinstance(scale, bool) or not isinstance(scale, (int, float)) or not 0 < scale < math.inf:
         raise ValueError(
             f"loss_scale: expected a GradScaler, a positive number or a function that returns one, got {scale!r}; a "
