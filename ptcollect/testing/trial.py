@@ -67,7 +67,7 @@ class Trial:
     def require(self, holds: object, law: str, complaint: str) -> None:
         if not holds:
             ranks = f"{self.ranks} ranks" if self.nodes is None else f"{self.ranks} ranks with nodes={self.nodes}"
-            raise AssertionError(f"{self.pipeline!r} breaks the law of {law} on {ranks}: {complaint}")
+            raise AssertionError(f"{self.pipeline.as_typed} breaks the law of {law} on {ranks}: {complaint}")
 
     def require_equal(self, one: Any, other: Any, law: str, complaint: str) -> None:
         place = _find_difference(one, other)

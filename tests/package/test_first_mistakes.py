@@ -2,6 +2,7 @@
 
 import gc
 import inspect
+import pickle
 import re
 import textwrap
 from dataclasses import dataclass
@@ -16,6 +17,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 import ptcollect as pc
 from ptcollect import parsing
+from ptcollect.foundation.value import canonical
 from tests.support.ranks import on_ranks
 
 GRADS = {"w": torch.ones(4, 4)}
@@ -373,3 +375,12 @@ def test_attach_before_ddp_is_told_to_wrap_first(rank, n, text):
     take_step(names["ddp"])
     assert model.weight.item() == -0.5
     names["handle"].remove()
+
+
+def test_the_typed_text_is_no_part_of_the_value():
+    typed = pc.attach("int8", nn.Linear(2, 2)).pipeline
+    written = pc.parse(repr(typed))
+    assert (typed.as_typed, written.as_typed) == ('"int8"', repr(written))
+    assert typed == written
+    for describe in (repr, str, hash, canonical, pickle.dumps):
+        assert describe(typed) == describe(written)
