@@ -178,7 +178,8 @@ def require_state(caller: str, pipeline: Pipeline, params: Leaves, state: State 
         kept = ", ".join(pipeline.state_names) or "a count of steps"
         first = "None" if caller == "sync_grads" else "sync_params(pipeline, module, None)  # before the first step"
         raise PipelineError(
-            f"{caller}({pipeline!r}, ...) was given no state, and would begin anew at every step ({kept}); write\n"
+            f"{caller}({pipeline.as_typed}, ...) was given no state, and would begin anew at every step ({kept}); "
+            "write\n"
             f"    state = {first}\n"
             "    for batch in data:\n"
             "        ...\n"

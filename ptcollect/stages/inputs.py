@@ -30,7 +30,7 @@ def check_inputs(pipeline: Pipeline) -> None:
             harm = "is meant for weights" if stage.works_on == "parameters" else ""
             fix = "keep only one stage that takes local steps"
         if harm:
-            warn_caller(f"in {pipeline!r}, {stage!r} receives {received} and {harm}; {fix}", RuntimeWarning)
+            warn_caller(f"in {pipeline.as_typed}, {stage!r} receives {received} and {harm}; {fix}", RuntimeWarning)
             return
 
 

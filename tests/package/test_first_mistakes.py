@@ -384,3 +384,24 @@ def test_the_typed_text_is_no_part_of_the_value():
     assert typed == written
     for describe in (repr, str, hash, canonical, pickle.dumps):
         assert describe(typed) == describe(written)
+
+
+@pytest.mark.parametrize(
+    ("mistake", "text"),
+    [
+        ('as_ddp_hook("int8")', '"int8"'),
+        ('as_ddp_hook("topk(0.05)")', '"topk(0.05)"'),
+        ('as_ddp_hook("recipes.diloco()", model)', '"recipes.diloco()"'),
+        ('attach("int8", model, offload=True)', '"int8"'),
+        ('attach("dense", model)(grads)', '"dense"'),
+        ('[attach("int8", model), attach("int8", model)]', '"int8"'),
+        ('overlap("rounds", model)', '"rounds"'),
+        ('sync_params("int8", model)', '"int8"'),
+        ('parse("int8")(grads)', '"int8"'),
+        ('simulate("int8", [grads], [{"step": 0}])', '"int8"'),
+    ],
+)
+def test_an_error_shows_the_text_that_was_typed(mistake, text):
+    with pytest.raises((pc.PipelineError, TypeError), match=re.escape(text)) as caught:
+        evaluate(mistake)
+    assert "bucketize" not in str(caught.value)

@@ -120,8 +120,8 @@ def read_fsdp_pipeline(pipeline: Pipeline | str, model: torch.nn.Module) -> Pipe
     pipeline = read_gradient_pipeline("sync_fsdp", pipeline, model, takes="pipeline, model, group")
     if not pipeline.communicates or not all(reducer.consensus for reducer in pipeline.reducers()):
         raise PipelineError(
-            f"sync_fsdp({pipeline!r}, ...): it leaves ranks with different gradients, and replicas need the same on "
-            "all; use a pipeline that reaches consensus, such as average()"
+            f"sync_fsdp({pipeline.as_typed}, ...): it leaves ranks with different gradients, and replicas need the "
+            "same on all; use a pipeline that reaches consensus, such as average()"
         )
     if not fsdp_modules(model):
         raise TypeError(

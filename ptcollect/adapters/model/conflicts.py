@@ -53,13 +53,13 @@ def check_conflicts(caller: str, pipeline: Pipeline, layout: ModelLayout, group:
             continue
         if caller == "sync_grads" and wrapper.module is ddp_of(layout.module):
             raise PipelineError(
-                f"sync_grads({pipeline!r}, ddp): DDP has averaged these gradients already; {_USE_THE_HOOK}"
+                f"sync_grads({pipeline.as_typed}, ddp): DDP has averaged these gradients already; {_USE_THE_HOOK}"
                 "or run forward and backward within ddp.no_sync()"
             )
         if len(ranks) > 1:
             has_local_steps = pipeline.works_on == "parameters"
             cost = "no step is local and no traffic is saved" if has_local_steps else "they are sent twice"
-            owner, fix = f"{caller}({pipeline!r}, ...)", _FIXES[wrapper.kind]
+            owner, fix = f"{caller}({pipeline.as_typed}, ...)", _FIXES[wrapper.kind]
             if wrapper.kind == "DDP" and (claims := [claim for claim in layout.claims if claim.ranks == ranks]):
                 owner, fix = claims[0].owner, _WRAP_FIRST
             warn_caller(
@@ -86,7 +86,7 @@ def refuse_sharded_optimizer(pipeline: Pipeline, optimizer: Any, group: Group | 
     """Raise a PipelineError if ZeRO shards `optimizer` over ranks that are to take local steps."""
     if is_zero(optimizer) and len(shared := ranks_of(optimizer.process_group) & find_peers(pipeline, group)) > 1:
         raise PipelineError(
-            f"attach({pipeline!r}, ...): ZeroRedundancyOptimizer expects equal gradients on ranks "
+            f"attach({pipeline.as_typed}, ...): ZeroRedundancyOptimizer expects equal gradients on ranks "
             f"{sorted(shared)}, and with local steps each parameter would learn from one rank's data; use a plain "
             'optimizer, or a gradient pipeline such as "int8"'
         )
@@ -104,8 +104,8 @@ def refuse_fsdp1_shards(caller: str, pipeline: Pipeline, layout: ModelLayout, gr
     for fsdp in (wrapper for wrapper in layout.wrappers if wrapper.kind == "FullyShardedDataParallel"):
         if len(mixed := find_peers(pipeline, group) & fsdp.shards) > 1:
             raise PipelineError(
-                f"{caller}({pipeline!r}, ...): FullyShardedDataParallel gives the ranks {sorted(mixed)} different "
-                "shards, and the pipeline would mix them; pass the ranks that hold the same shard, as in "
+                f"{caller}({pipeline.as_typed}, ...): FullyShardedDataParallel gives the ranks {sorted(mixed)} "
+                "different shards, and the pipeline would mix them; pass the ranks that hold the same shard, as in "
                 'group=mesh["replicate"]'
             )
 
@@ -115,5 +115,6 @@ def refuse_inner_ddp(pipeline: Pipeline, layout: ModelLayout, group: Group | Non
     for ddp in () if layout.module is None else layout.module.modules():
         if isinstance(ddp, DistributedDataParallel) and find_peers(pipeline, group) <= find_ddp_ranks(ddp):
             raise PipelineError(
-                f"overlap({pipeline!r}, ddp): DDP averages these gradients itself; {_USE_THE_HOOK}or leave DDP out"
+                f"overlap({pipeline.as_typed}, ddp): DDP averages these gradients itself; {_USE_THE_HOOK}"
+                "or leave DDP out"
             )

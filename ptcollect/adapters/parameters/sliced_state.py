@@ -86,10 +86,10 @@ def restart_gaps(handle: Handle, slices: Slices | None, params: Leaves, assemble
         has_gaps = slices.ask_twins(_CALLER, has_gaps, options)
     if has_gaps:
         warn_caller(
-            f"each rank of a node kept one slice of the state of {handle.pipeline!r}, and the checkpoint of step "
-            f"{handle.steps} lacks some slices, as it does if only the first rank has saved. Those restart from the "
-            "first rank's weights, with zero momentum and residuals. To resume exactly, call handle.state_dict() on "
-            "all ranks and write the file on the first, or save with gather=False on all ranks; with other nodes, "
+            f"each rank of a node kept one slice of the state of {handle.pipeline.as_typed}, and the checkpoint of "
+            f"step {handle.steps} lacks some slices, as it does if only the first rank has saved. Those restart from "
+            "the first rank's weights, with zero momentum and residuals. To resume exactly, call handle.state_dict() "
+            "on all ranks and write the file on the first, or save with gather=False on all ranks; with other nodes, "
             "load such a folder before the first step",
             RuntimeWarning,
         )

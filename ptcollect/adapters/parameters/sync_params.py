@@ -82,7 +82,7 @@ def sync_params(
     pipeline = read_pipeline("sync_params", pipeline, module_or_params, takes="pipeline, module")
     if pipeline.works_on == "gradients":
         raise PipelineError(
-            f"{pipeline!r} works on gradients, not on parameters; use sync_grads(pipeline, module, state), with "
+            f"{pipeline.as_typed} works on gradients, not on parameters; use sync_grads(pipeline, module, state), with "
             "state=None before the first step"
         )
     refuse_slices(state)
@@ -153,7 +153,7 @@ def _compare_start(pipeline: Pipeline, params: Leaves, group: Group | None) -> N
         compare_replicas(pipeline, params, group)
     except TreeMismatchError as error:
         raise TreeMismatchError(
-            f"{pipeline!r} keeps the parameters that its first round begins with: before the first step write\n"
+            f"{pipeline.as_typed} keeps the parameters that its first round begins with: before the first step write\n"
             "    state = pc.sync_params(pipeline, module, None)\n"
             f"Now {error}"
         ) from None

@@ -40,8 +40,8 @@ class PlainAttachment(Attachment):
         params = {name: param for name, param in shared.items() if name in layout.plain_parameters or is_lazy(param)}
         if not pipeline.consensus:
             raise PipelineError(
-                f"attach({pipeline!r}, ...): ranks would end with different gradients; use a pipeline that reaches "
-                "consensus, such as average(), or sync_grads if some parameters belong to one rank"
+                f"attach({pipeline.as_typed}, ...): ranks would end with different gradients; use a pipeline that "
+                "reaches consensus, such as average(), or sync_grads if some parameters belong to one rank"
             )
         if any(map(is_dtensor, params.values())) or any(wrapper.kind != "DDP" for wrapper in layout.wrappers):
             raise PipelineError(
@@ -91,8 +91,8 @@ class _AutomaticOverlap(Overlap):
     def _record(self, name: str) -> None:
         if in_compiled_autograd():
             raise PipelineError(
-                f"attach({self.pipeline!r}): compiled autograd does not tell when a backward pass has ended; call "
-                "remove(), and use state = sync_grads(pipeline, model, state) after the compiled function"
+                f"attach({self.pipeline.as_typed}): compiled autograd does not tell when a backward pass has ended; "
+                "call remove(), and use state = sync_grads(pipeline, model, state) after the compiled function"
             )
         super()._record(name)
 

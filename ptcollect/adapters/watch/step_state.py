@@ -303,7 +303,7 @@ class StepState(StepListener):
     def _warn(self, kind: str, message: str) -> None:
         if kind not in self._warned and self._pipeline.state_names:
             self._warned.add(kind)
-            warn_caller(f"{self._pipeline!r}: {message}", RuntimeWarning)
+            warn_caller(f"{self._pipeline.as_typed}: {message}", RuntimeWarning)
 
     def _roll_back(self, names: Collection[str]) -> State:
         """Return the current state with the entries that `names` had before their gradients."""

@@ -113,7 +113,7 @@ def drop_owner(state: State) -> State:
     return {key: value for key, value in state.items() if key not in ("rank", "ranks")}
 
 
-def check_keys(state: State, expected: list[str], pipeline: object) -> None:
+def check_keys(state: State, expected: list[str], pipeline: str) -> None:
     """Raise a PipelineError unless `state` is a rank state with the keys that `pipeline` expects."""
     if set(state) - {"rank", "ranks", "shard"} == set(expected):
         return
@@ -125,7 +125,7 @@ def check_keys(state: State, expected: list[str], pipeline: object) -> None:
             "update() returns"
         )
     raise PipelineError(
-        f"state is not that of {pipeline!r}: expected the keys {expected}, got {list(state)}; make it with "
+        f"state is not that of {pipeline}: expected the keys {expected}, got {list(state)}; make it with "
         "pipeline.init(params) or load the one saved with this pipeline"
     )
 

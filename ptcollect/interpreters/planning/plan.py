@@ -179,7 +179,7 @@ def plan(
             if "meta" not in str(error).lower():
                 raise
             raise PipelineError(
-                f"plan: {pipeline!r} looks at values, and a plan has none: {str(error).splitlines()[0]}; use "
+                f"plan: {pipeline.as_typed} looks at values, and a plan has none: {str(error).splitlines()[0]}; use "
                 "simulate(..., link=link) with real tensors instead"
             ) from error
     peak = functools.partial(estimate_peak, pipeline, tree, states, cluster)

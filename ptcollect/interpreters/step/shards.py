@@ -42,7 +42,7 @@ def refuse_to_mix(
                 if path in paths and len(along & ranks) > 1:
                     raise PipelineError(
                         f"leaf {path!r} is a DTensor cut up along {dim!r}: the ranks {sorted(along & ranks)} hold "
-                        f"different parts of it, and {pipeline!r} would average those; synchronise the ranks that hold "
-                        'the same part, as in group=mesh["replicate"], or on a mesh with more dims by '
+                        f"different parts of it, and {pipeline.as_typed} would average those; synchronise the ranks "
+                        'that hold the same part, as in group=mesh["replicate"], or on a mesh with more dims by '
                         'ring_reduce(axis="replicate")'
                     )

@@ -94,7 +94,8 @@ def _strip_compression(pipeline: Pipeline, path: str) -> Pipeline:
         supported = bool(children) or pipeline.leafwise
     if not supported:
         raise PipelineError(
-            f"the gradient of {path!r} is sparse, and {pipeline!r} needs dense gradients in this position; give it a "
-            f'rule of its own, partition({{"{path}": ring_reduce(), "*": pipeline}}), or use Embedding(sparse=False)'
+            f"the gradient of {path!r} is sparse, and {pipeline.as_typed} needs dense gradients in this position; give "
+            f'it a rule of its own, partition({{"{path}": ring_reduce(), "*": pipeline}}), or use '
+            "Embedding(sparse=False)"
         )
     return pipeline.with_children(children) if children else pipeline

@@ -126,8 +126,8 @@ def check_weighted(pipeline: Pipeline, weight: float | None) -> None:
     check_weight(weight)
     if pipeline.prefetches:
         raise ValueError(
-            f"weight={weight}: {pipeline!r} uses what was sent some steps ago, when the weight was another; leave the "
-            "weight out, or the delay"
+            f"weight={weight}: {pipeline.as_typed} uses what was sent some steps ago, when the weight was another; "
+            "leave the weight out, or the delay"
         )
     first = next((stage for stage in pipeline.sequence() if stage.communicates), pipeline)
     for stage in first.walk():
