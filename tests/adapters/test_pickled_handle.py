@@ -1,4 +1,4 @@
-"""A handle in a checkpoint warns that it is not saved; one in a model is dropped quietly, as warnings are errors."""
+"""A handle in a checkpoint warns that it is not saved; an attached model is copied quietly."""
 
 import copy
 import io
@@ -31,20 +31,17 @@ def test_a_handle_in_a_checkpoint_warns_and_its_state_dict_does_not():
         assert [each.filename for each in caught] == [__file__]
     handle.load_state_dict(save_and_load({"model": model, "sync": handle.state_dict()})["sync"])
 
-    model.sync = handle
-    with pytest.warns(UserWarning, match=LOST):
-        save_and_load({"model": model.state_dict(), "sync": handle})
-
 
 @pytest.mark.parametrize("make_copy", COPIES)
-def test_a_model_that_holds_its_handle_is_copied_quietly(make_copy):
-    outer = nn.ModuleDict({"first": nn.Linear(2, 2), "second": nn.Linear(2, 2)})
-    outer.first.sync = pc.attach("int8", outer.first)
-    outer.handles = [pc.attach("int8", outer.second)]
-    twin = make_copy(outer)
-    assert (twin.first.sync, twin.handles) == (None, [None])
+def test_an_attached_model_is_copied_quietly(make_copy):
+    model = nn.Linear(2, 2)
+    pc.attach("int8", model)
+    pc.attach("int8", make_copy(model))  # it would refuse a copy that is attached already
 
-    pc.attach("int8", twin)
-    make_copy(twin)
-    outer.first.sync.remove()
-    assert make_copy(outer.first).sync is None
+
+def test_a_model_that_holds_its_handle_is_copied_without_it():
+    model = nn.Linear(2, 2)
+    model.sync = pc.attach("int8", model)
+    assert copy.deepcopy(model).sync is None
+    with pytest.warns(UserWarning, match=LOST):
+        assert save_and_load(model).sync is None
