@@ -166,16 +166,21 @@ def _end_closure(optimizer: Any, listeners: list[StepListener]) -> None:
 
 @eager
 def _end_step(optimizer: Any, *hook_arguments: object) -> None:
-    if any(listener._stepping is optimizer for listener in _listeners.values()):
+    if any(listener._stepping is optimizer for listener in _list_listeners()):
         for listener in _find_listeners(optimizer, in_hook=bool(hook_arguments)):
             if listener._stepping is optimizer:
                 listener._stepping = None
                 listener.after_step(optimizer)
 
 
+def _list_listeners() -> list[StepListener]:
+    """Return a copy, because a garbage collection may remove a listener at any time."""
+    return [listener for reference in _listeners.valuerefs() if (listener := reference()) is not None]
+
+
 def _find_listeners(optimizer: Any, *, in_hook: bool) -> list[StepListener]:
     """Return the listeners for which this is an outermost step."""
-    listeners = [listener for listener in _listeners.values() if listener.follows(optimizer)]
+    listeners = [listener for listener in _list_listeners() if listener.follows(optimizer)]
     running = list_running_steps() if listeners else None
     if running is None:
         return []
@@ -215,7 +220,7 @@ def _remove_listener(number: int) -> None:
     _seeing_skipped.discard(number)
     if not _seeing_skipped:
         _scaler_patch.restore()
-    if not list(_listeners.values()) and list_running_steps() == []:  # a running step iterates over the hooks
+    if not _list_listeners() and list_running_steps() == []:  # a running step iterates over the hooks
         while _global_hooks:
             _global_hooks.pop().remove()
 
@@ -236,7 +241,7 @@ _scaler_patch = Patch(torch.amp.GradScaler, "step", _wrap_scaler_step)
 
 @eager
 def _expect_step() -> None:
-    for listener in _listeners.values():
+    for listener in _list_listeners():
         listener._has_stepped = False
 
 
