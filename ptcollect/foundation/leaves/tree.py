@@ -68,7 +68,11 @@ def flatten(tree: Any, *, sparse: bool = False) -> tuple[Leaves, Structure]:
         TypeError: a leaf is not a plain dense tensor; the message names its path and the fix.
         ValueError: two leaves would have the same dotted path.
     """
-    flat, spec = optree.tree_flatten(tree, none_is_leaf=True, namespace=NAMESPACE)
+    try:
+        flat, spec = optree.tree_flatten(tree, none_is_leaf=True, namespace=NAMESPACE)
+    except RuntimeError:  # optree sorts the keys of dicts
+        _refuse_tensor_keys(tree)
+        raise
     paths, written = _layout(spec)
     found = dict(zip(written, flat, strict=True))
     leaves: Leaves = {path: leaf for path in paths if (leaf := found[path]) is not None}
@@ -85,6 +89,7 @@ def flatten(tree: Any, *, sparse: bool = False) -> tuple[Leaves, Structure]:
 
 def name_leaves(tree: Any) -> dict[str, Any]:
     """Return the leaves of `tree` by path, as they are and whatever they are."""
+    _refuse_tensor_keys(tree)
     flat, spec = optree.tree_flatten(adopt_containers(tree), namespace=NAMESPACE)
     return dict(zip(_layout(spec)[1], flat, strict=True))
 
@@ -94,6 +99,15 @@ def adopt_containers(tree: Any) -> Any:
     while any(map(_adopt_torch_node, set(map(type, optree.tree_leaves(tree, namespace=NAMESPACE))))):
         pass
     return tree
+
+
+def _refuse_tensor_keys(tree: Any) -> None:
+    def check(node: Any) -> bool:
+        for key in node if isinstance(node, dict) else ():
+            _name_key(key)
+        return False
+
+    optree.tree_leaves(tree, is_leaf=check, namespace=NAMESPACE)
 
 
 def _adopt_torch_node(kind: type) -> bool:
@@ -162,7 +176,18 @@ def _layout(spec: optree.PyTreeSpec) -> tuple[tuple[str, ...], tuple[str, ...]]:
 
 def _entry_name(entry: Any) -> str:
     # NamedTuple and dataclass entries know their field; dict and sequence entries only their key or index.
-    return str(getattr(entry, "field", entry.entry))
+    return _name_key(getattr(entry, "field", entry.entry))
+
+
+def _name_key(key: Any) -> str:
+    # The order of insertion would not do: an optimizer's follows the first gradients, which may differ between ranks.
+    if isinstance(key, Tensor):
+        raise TypeError(
+            f"expected names as the keys of a dict, got a tensor of shape {tuple(key.shape)}, which other ranks cannot "
+            "identify; for an optimizer's state, pass {name: optimizer.state[p] for name, p in "
+            "model.named_parameters() if p in optimizer.state}"
+        ) from None
+    return str(key)
 
 
 _PLAIN = (Tensor, torch.nn.Parameter)
