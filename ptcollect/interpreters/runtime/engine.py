@@ -79,6 +79,11 @@ def start_in_backward(
     return _communicator(pipeline, read).start(pipeline, tree, state, read, arrivals)
 
 
+def list_passes(group: Group | None) -> list[Arrivals]:
+    """Return the backward passes of the unfinished calls on `group`, which a new call would have to wait for."""
+    return list(_communicator_of(group).queue.passes)
+
+
 @eager
 def send_control(control: Control, options: Mapping[str, Any]) -> Reply:
     """Perform a control message and wait for it."""
