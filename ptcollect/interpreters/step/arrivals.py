@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import threading
 import weakref
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from concurrent.futures import Future
 from datetime import timedelta
 from time import monotonic
@@ -47,6 +47,8 @@ class Arrivals:
         """See `Options.deferred`."""
         self.delivered_at: dict[str, int] = {}
         """Path -> the number of leaves that earlier deliveries brought."""
+        self.is_empty = False
+        """Whether the call has found that no rank had samples."""
         self._here: Leaves = {}
         self._awaited: set[str] = set()  # other leaves are not worth waking a thread for
         self._unused: set[str] = set()
@@ -86,6 +88,17 @@ class Arrivals:
                 self._news += 1
                 self._changed.notify_all()
         self.listener()
+
+    def select(self, paths: Collection[str]) -> Arrivals:
+        """Return a finished pass with only the delivered leaves `paths`."""
+        like = {path: leaf for path, leaf in self.like.items() if path in paths}
+        usage = Usage(self.usage.paths.intersection(paths), self.usage.sparse.intersection(paths))
+        part = Arrivals(like, usage, certain=self.certain, early=self.certain)
+        part.failure = self.failure
+        part.deliver({path: self._here[path] for path in like}, self._unused.intersection(paths))
+        part._ready = {path: event for path, event in self._ready.items() if path in paths}  # in their own streams
+        part.finish()
+        return part
 
     def finish(self) -> None:
         """Nothing more comes: what has not arrived counts as zeros here."""
@@ -192,26 +205,40 @@ class Arrivals:
             self._readers.add(stream)
         return {path: self.usage.conform(path, self._here.get(path), self.like[path]) for path in paths}
 
+    def take_zeros(self, paths: Iterable[str]) -> Leaves:
+        """Return zeros in place of the leaves `paths`, as the result of a pass in which no rank had samples."""
+        self.is_empty = True
+        return {path: torch.zeros_like(leaf) for path, leaf in self.take(paths).items()}
+
     def _late(self, wanted: Sequence[str], timeout: timedelta) -> PeerLostError:
         absent = [path for path in wanted if path not in self._here]
         others = f" and {len(absent) - 1} more" if len(absent) > 1 else ""
         return PeerLostError(
             f"no gradient of {absent[0]!r}{others} arrived from backward within {timeout.total_seconds():g} s; under "
             "DDP give the DDP module itself to as_ddp_hook, which knows what it manages; with overlap call "
-            "handle.wait() after each backward"
+            f"handle.wait() after each backward; {UNSEEN_WAIT}"
         )
 
 
+UNSEEN_WAIT = (
+    "a wrapper of the DDP hook that waits for a bucket must call future.wait(), and not torch.futures.wait_all, "
+    "collect_all or future.done()"
+)
 _BROKEN = "the backward pass on this rank broke off before its end"
 _END = "<the end of the pass>"  # never delivered
 _LOOK_AGAIN = 0.2  # seconds
 
 
-def refuse_to_wait(passes: Sequence[Arrivals]) -> None:
-    """Raise if one of `passes` still waits for backward, and a call behind it for that."""
+def is_any_open(passes: Sequence[Arrivals]) -> bool:
+    """Return whether one of `passes` still waits for backward, after interrupting those that can be."""
     for arrivals in list(passes):
         arrivals.interrupt()
-    if any(arrivals.open and not arrivals.broke_off for arrivals in list(passes)):
+    return any(arrivals.open and not arrivals.broke_off for arrivals in list(passes))
+
+
+def refuse_to_wait(passes: Sequence[Arrivals]) -> None:
+    """Raise if one of `passes` still waits for backward, and a call behind it for that."""
+    if passes and is_any_open(passes):
         raise PipelineError(
             "this call waits for gradients of the same group that are still expected from backward, and would do so "
             "forever; make it after backward, or on another group"

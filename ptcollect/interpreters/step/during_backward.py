@@ -34,7 +34,11 @@ class DuringBackward(Pipeline):
 
     async def apply(self, tree: Leaves, state: StageStates, context: Context) -> tuple[Leaves, StageStates]:
         arrivals = self.arrivals
-        stages = tuple([await _exchange_weights(stage, arrivals, context) for stage in self.inner.sequence()])
+        weighted = [await _exchange_weights(stage, arrivals, context) for stage in self.inner.sequence()]
+        stages = tuple([stage for stage in weighted if stage is not None])
+        if len(stages) < len(weighted):  # no rank has samples, so no stage runs, and residuals stay where they are
+            usage = await _settle_usage(arrivals, self.inner.sent(frozenset(arrivals.like), context), context)
+            return Donated(arrivals.take_zeros(sorted_paths(usage.paths))), state
         split = next((i for i, stage in enumerate(stages) if stage.communicates), len(stages)) + 1
         head, rest = Chain(stages[:split]), stages[split:]
         expected = arrivals.usage
@@ -73,7 +77,7 @@ class DuringBackward(Pipeline):
         return self.arrivals.early and is_shared and stages_allow
 
 
-async def _exchange_weights(stage: Pipeline, arrivals: Arrivals, context: Context) -> Pipeline:
+async def _exchange_weights(stage: Pipeline, arrivals: Arrivals, context: Context) -> Pipeline | None:
     """The ranks exchange their weights once, before the first bucket."""
     return await stage.exchange_weights(arrivals.like, context) if isinstance(stage, Weighted) else stage
 

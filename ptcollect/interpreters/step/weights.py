@@ -24,6 +24,11 @@ from ptcollect.stages.pipeline import Pipeline
 from ptcollect.stages.stage import Sent, by_axes
 
 ALL_ZERO = "weight: the weights of all ranks are zero, so there is no mean; skip the call when no rank has samples"
+_Dims = tuple[str | None, ...]
+
+
+class RoundWeight(float):
+    """The weight of an attached model's local steps. If all ranks have zero, they count equally."""
 
 
 @dataclass(frozen=True, repr=False)
@@ -37,17 +42,31 @@ class Weighted(Pipeline):
     along: Sent
 
     async def apply(self, tree: Leaves, state: StageStates, context: Context) -> tuple[Leaves, StageStates]:
-        return await (await self.exchange_weights(tree, context)).apply(tree, state, context)
+        pipeline, empty_dims = await self._exchange_shares(tree, context)
+        if empty_dims:
+            raise ValueError(ALL_ZERO)
+        return await pipeline.apply(tree, state, context)
 
-    async def exchange_weights(self, paths: Iterable[str], context: Context) -> Pipeline:
-        """Return the same for the leaves `paths` as a pipeline that knows its factors, and can run bucket by bucket."""
+    async def exchange_weights(self, paths: Iterable[str], context: Context) -> Pipeline | None:
+        """Return the same for the leaves `paths` as a pipeline that knows its factors, and can run bucket by bucket.
+
+        Returns None if no rank of the call has samples.
+        """
+        pipeline, empty_dims = await self._exchange_shares(paths, context)
+        return None if any(context.along(dims).size == context.size for dims in empty_dims) else pipeline
+
+    async def _exchange_shares(self, paths: Iterable[str], context: Context) -> tuple[Pipeline, list[_Dims]]:
+        """Return the pipeline with its factors, and the dims along which all weights are zero."""
         shares: dict[str, tuple[float, float]] = {}
-        for axes, shared in by_axes(self.along, paths, context.axes).items():
-            shares |= dict.fromkeys(shared, await self._share(axes, context))
-        return _WithShares(self.inner, shares)
+        empty_dims = []
+        for dims, shared in by_axes(self.along, paths, context.axes).items():
+            if (share := await self._share(dims, context)) is None:
+                empty_dims.append(dims)
+            shares |= dict.fromkeys(shared, share or (0.0, 1.0))
+        return _WithShares(self.inner, shares), empty_dims
 
-    async def _share(self, dims: tuple[str | None, ...], context: Context) -> tuple[float, float]:
-        """This rank's factor among the ranks of `dims`, and a power of two that no rank's is above."""
+    async def _share(self, dims: _Dims, context: Context) -> tuple[float, float] | None:
+        """This rank's factor among the ranks of `dims`, and a power of two that no rank's is above; None: no mean."""
         if not dims:  # it stays here
             return 1.0, 1.0
         weights = [self.weight]
@@ -56,7 +75,7 @@ class Weighted(Pipeline):
             weights = [weight for row in rows for weight in row]
         total = math.fsum(weights)
         if total == 0:
-            raise ValueError(ALL_ZERO)
+            return (1.0, 1.0) if isinstance(self.weight, RoundWeight) else None
         return len(weights) * self.weight / total, _power_of_two(len(weights) * max(weights) / total)
 
 
