@@ -14,7 +14,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.nn.parameter import is_lazy
 
 from ptcollect.adapters.model.arguments import Parameters, named
-from ptcollect.adapters.model.fsdp_modules import find_units, fsdp_modules
+from ptcollect.adapters.model.fsdp_modules import find_added, find_units, fsdp_modules
 from ptcollect.adapters.model.ranks import find_ranks_along, ranks_of
 from ptcollect.adapters.model.wrappers import find_ddps, find_fsdp1, register_wrapper
 from ptcollect.errors import PipelineError
@@ -132,9 +132,20 @@ class ModelLayout:
             return frozenset()
         ids = find_ignored(self.module) | self.excluded_by_replicate
         if self.units:
-            ids |= {id(param) for each in fsdp_modules(self.module).values() for param in each.parameters()}
-            ids -= {id(shard) for unit in self.units.values() for shard in unit.list_shards()}
+            inside = {id(p): p for each in fsdp_modules(self.module).values() for p in each.parameters()}
+            shards = {id(shard) for unit in self.units.values() for shard in unit.list_shards()}
+            plain = {key for key in inside.keys() - shards if not is_dtensor(inside[key])}
+            ids = (ids | (inside.keys() - (plain and plain & find_added(self.module)))) - shards
         return frozenset(name for name, param in self.parameters.items() if id(param) in ids)
+
+    @cached_property
+    def possibly_added(self) -> Leaves:
+        """Those of `ignored` that may instead have been added after wrapping, because torch keeps no record."""
+        if self.module is None or not self.ignored:
+            return {}
+        declared = find_ignored(self.module) | set(map(id, list_replicate_excluded(self.module, only_certain=True)))
+        params = {name: param for name, param in self.plain_parameters.items() if name in self.ignored}
+        return {name: param for name, param in params.items() if id(param) not in declared and not is_dtensor(param)}
 
     @cached_property
     def unmanaged(self) -> Leaves:
@@ -182,8 +193,8 @@ def find_routes(pipeline: Pipeline, tensors: Mapping[str, Tensor], group: Group 
 def find_ddp_ranks(ddp: DistributedDataParallel) -> frozenset[int]:
     """Return the ranks over which `ddp` is known to average."""
     for hook in ddp_hooks(ddp):
-        if isinstance(peers := getattr(hook, "peers", None), frozenset):  # a pipeline
-            return peers
+        if hasattr(hook, "find_ranks_for"):  # a pipeline
+            return frozenset(hook.find_ranks_for(ddp))
         if hook is not None and not hook.__module__.endswith(("default_hooks", "powerSGD_hook", "quantization_hooks")):
             return frozenset()
     return ranks_of(getattr(ddp, "process_group", None))

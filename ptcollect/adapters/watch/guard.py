@@ -10,18 +10,18 @@ from __future__ import annotations
 import weakref
 from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterable
-from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
-import torch
 from torch import Tensor, nn
 
 from ptcollect.adapters.model.layout import Claim, ModelLayout
+from ptcollect.adapters.model.replicas import find_groups_within_replica
 from ptcollect.adapters.watch.optimizer_steps import StepListener, list_parameters
-from ptcollect.adapters.watch.samples import Sample, choose_witnesses
+from ptcollect.adapters.watch.samples import Course, Sample, choose_witnesses
 from ptcollect.errors import warn_caller
 from ptcollect.foundation.compiling import eager
+from ptcollect.foundation.leaves.dtensors import is_dtensor
 from ptcollect.foundation.leaves.gradients import on_gradient
 from ptcollect.foundation.leaves.modules import find_rescaled, parameters_of
 
@@ -29,26 +29,6 @@ _WITNESSES = 4  # parameters whose gradients are watched
 _QUIET_SIGNALS = 2  # that pass without a look at the weights
 _CHANGES = 4  # of the weights without synchronization, before a warning
 _SURVEY_EVERY = 64  # optimizer steps, after the powers of two up to it
-
-
-@dataclass
-class _Course:
-    """The values that some weights have taken since the last synchronization."""
-
-    pending: list[Sample] = field(default_factory=list)
-    values: list[Tensor] = field(default_factory=list)
-
-    def count_changes(self, sample: Sample) -> int:
-        """Add `sample`, and return how often the weights have moved on to new values."""
-        self.pending.append(sample)
-        while self.pending and self.pending[0].has_arrived:
-            value = self.pending.pop(0).read()
-            distances = [float(torch.dist(value, each)) for each in self.values if each.shape == value.shape]
-            if not distances or min(distances) < 0.01 * distances[-1]:  # perturbed and restored, as by SAM
-                self.values = [value]
-            elif distances[-1]:
-                self.values.append(value)
-        return len(self.values) - 1
 
 
 class Guard(StepListener):
@@ -66,15 +46,23 @@ class Guard(StepListener):
         self._claim, self._model, self._count_steps, self._advice = claim, model, count_steps, advice
         self._count = count_steps()
         self._signals: dict[int, int] = {}
-        self._courses: defaultdict[int, _Course] = defaultdict(_Course)
+        self._courses: defaultdict[int, Course] = defaultdict(Course)
         self._optimizer_steps: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()
         self._reported: set[str] = set()
         self._hooks: list[Any] = []
+        layout = ModelLayout(parameters_of(model), model)
+        # Within a replica only a wrapper averages, and under FSDP2 the adapter, for the parameters that exist now.
+        self._relies_on_wrappers = bool(find_groups_within_replica(layout, claim.ranks))
+        doubtful = layout.possibly_added | (layout.unmanaged if self._relies_on_wrappers and not layout.units else {})
+        ids = set(map(id, doubtful.values()))
+        self._covered = {id(param): param for param in claim.parameters.values() if id(param) not in ids}
         self.choose_witnesses()
 
     def choose_witnesses(self) -> None:
         """Watch the gradients of a few of the parameters that are trained now."""
         self._remove_hooks()
+        claimed = set(map(id, self._claim.parameters.values()))
+        self._covered = {key: param for key, param in self._covered.items() if key in claimed}
         rescaled = find_rescaled(self._model)
         params = [param for param in self._claim.parameters.values() if id(param) not in rescaled]
         hook = partial(_report_gradient, weakref.ref(self))  # a parameter that held its guard would never be freed
@@ -98,9 +86,7 @@ class Guard(StepListener):
         return self._claim.level != "weights"  # that adapter follows optimizers itself
 
     def after_step(self, optimizer: Any) -> None:
-        steps = self._optimizer_steps[optimizer] = self._optimizer_steps.get(optimizer, 0) + 1
-        if steps % _SURVEY_EVERY == 0 or _SURVEY_EVERY % steps == 0:
-            self._survey(optimizer)
+        self.survey(optimizer)
         self._observe(id(optimizer), lambda: self._select_claimed(optimizer))
 
     def note_gradient(self, param: Tensor) -> None:
@@ -123,20 +109,34 @@ class Guard(StepListener):
         ids = {id(param) for param in self._claim.parameters.values()}
         return [param for param in list_parameters(optimizer) if id(param) in ids]
 
-    def _survey(self, optimizer: Any) -> None:
-        """Look for parameters that `optimizer` trains, that belong to the model, and that nothing synchronizes."""
+    def survey(self, optimizer: Any) -> None:
+        """Count a step of `optimizer`. In some, look for parameters that it trains and that nothing synchronizes."""
+        steps = self._optimizer_steps[optimizer] = self._optimizer_steps.get(optimizer, 0) + 1
+        if steps % _SURVEY_EVERY and _SURVEY_EVERY % steps:
+            return
         suspects = {id(param) for param in list_parameters(optimizer) if param.grad is not None}
-        suspects.difference_update(map(id, self._claim.parameters.values()))
-        if not suspects or "uncovered" in self._reported:
+        suspects.difference_update(self._covered)
+        if not suspects or self._reported >= {"uncovered", "ignored"}:
             return
         layout = ModelLayout(parameters_of(self._model), self._model)  # this may be inside FSDP's backward: no reshard
-        suspects.intersection_update(map(id, layout.parameters.values()))
-        for claim in layout.claims:
-            suspects.difference_update(map(id, claim.parameters.values()))
-        if suspects and (name := next((name for name, p in layout.unmanaged.items() if id(p) in suspects), "")):
+        if suspects.isdisjoint(map(id, layout.parameters.values())):
+            return
+        for claim in layout.claims:  # those on a sharded model leave out its ignored parameters
+            if claim is not self._claim and not any(map(is_dtensor, claim.parameters.values())):
+                suspects.difference_update(map(id, claim.parameters.values()))
+        if names := [name for name, param in layout.possibly_added.items() if id(param) in suspects]:
+            self.warn(
+                "ignored",
+                f"parameter {names[0]!r} is trained and not synchronized. The model's wrapper does not manage it, and "
+                "torch does not record whether it was ignored or added later. If it was added, wrap the model after "
+                "that. If it belongs to one rank, list its name in model._ddp_params_and_buffers_to_ignore",
+            )
+        if self._claim.level == "weights" and not self._relies_on_wrappers:  # rounds follow the model
+            return
+        if names := [name for name, param in layout.unmanaged.items() if id(param) in suspects]:
             self.warn(
                 "uncovered",
-                f"parameter {name!r} is trained and not synchronized, because it was added, replaced or unfrozen "
+                f"parameter {names[0]!r} is trained and not synchronized, because it was added, replaced or unfrozen "
                 "after the model was wrapped or attached; call remove(), wrap the model again, and attach again",
             )
 

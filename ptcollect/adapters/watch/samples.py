@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
 
 import torch
 from torch import Tensor
@@ -44,6 +45,26 @@ class Sample:
         if not self.has_arrived and self._copied is not None:
             self._copied.synchronize()
         return self._values
+
+
+@dataclass
+class Course:
+    """The values that some weights have taken."""
+
+    pending: list[Sample] = field(default_factory=list)
+    values: list[Tensor] = field(default_factory=list)
+
+    def count_changes(self, sample: Sample) -> int:
+        """Add `sample`, and return how often the weights have moved on to new values."""
+        self.pending.append(sample)
+        while self.pending and self.pending[0].has_arrived:
+            value = self.pending.pop(0).read()
+            distances = [float(torch.dist(value, each)) for each in self.values if each.shape == value.shape]
+            if not distances or min(distances) < 0.01 * distances[-1]:  # perturbed and restored, as by SAM
+                self.values = [value]
+            elif distances[-1]:
+                self.values.append(value)
+        return len(self.values) - 1
 
 
 class WeightMarks:

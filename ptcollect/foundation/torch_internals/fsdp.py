@@ -225,6 +225,11 @@ def fsdp_units(module: Any) -> list[FSDPUnit]:
     return [FSDPUnit(group) for group in groups if group is not None]
 
 
+def was_seen_by_fsdp(module: torch.nn.Module) -> bool:
+    """Return whether `module` was part of a model at ``fully_shard``, and held more than ``ignored_params``."""
+    return bool(vars(module).get("_is_fsdp_managed_module"))
+
+
 def after_fsdp_backward(module: Any, function: Callable[[], None]) -> Callable[[], None]:
     """Call `function` whenever `module`, as a root, has finalized a backward pass; return a function that stops it."""
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import sys
 from collections.abc import Callable, Collection, Sequence
 from contextlib import ExitStack
@@ -68,7 +69,10 @@ def ddp_parameters(ddp: Any) -> Sequence[Tensor]:
 
 
 def ddp_bucketed_parameters(ddp: Any) -> list[Tensor]:
-    """Return the parameters in the buckets of `ddp`: those that required a gradient when it was built."""
+    """Return the parameters in the buckets of `ddp`: those that required a gradient when it was built.
+
+    Within a communication hook this would deadlock, because the reducer holds its lock.
+    """
     params = list(ddp_parameters(ddp))
     count = ddp._get_ddp_logging_data().get("num_parameter_tensors") if params else 0
     if count == len(params):
@@ -168,7 +172,7 @@ def collect_parameter_ids(module: torch.nn.Module) -> set[int]:
 
 # replicate() --------------------------------------------------------------------------------------------------------
 
-_excluded: WeakKeyDictionary[Any, list[Tensor]] = WeakKeyDictionary()
+_excluded: WeakKeyDictionary[Any, tuple[list[Tensor], bool]] = WeakKeyDictionary()
 
 
 def build_replicate_ddps(model: torch.nn.Module) -> None:
@@ -215,14 +219,28 @@ def is_replicate_ddp(ddp: Any) -> bool:
     return isinstance(ddp.module, torch.nn.ParameterList)
 
 
-def list_replicate_excluded(model: torch.nn.Module) -> list[Tensor]:
-    """Return the parameters that ``replicate()`` leaves out of its DDP, such as those of ``ignored_modules``."""
+def find_replicated_module(ddp: Any) -> torch.nn.Module | None:
+    """Return the module for which ``replicate()`` has built `ddp`, if it has. Only the heap leads back to it."""
+    api = sys.modules.get("torch.distributed._composable.replicate")
+    if api is None or not is_replicate_ddp(ddp):
+        return None
+    states = (each for each in gc.get_objects() if type(each) is api._ReplicateState)
+    return next((state.module for state in states if getattr(state, "_ddp", None) is ddp), None)
+
+
+def list_replicate_excluded(model: torch.nn.Module, *, only_certain: bool = False) -> list[Tensor]:
+    """Return the parameters that ``replicate()`` leaves out of its DDP, such as those of ``ignored_modules``.
+
+    It forgets its arguments in the first forward pass. A layer that is added between that and the first call of this
+    function is listed too, unless `only_certain`.
+    """
     built = [(module, state) for module, state in _find_replicate_states(model) if hasattr(state, "_ddp")]
     for module, state in built:
         if state not in _excluded:  # torch keeps no list, and layers that are added later do not belong on it
             managed = set(map(id, state._ddp.parameters()))
-            _excluded[state] = [param for param in module.parameters() if id(param) not in managed]
-    return [param for _, state in built for param in _excluded[state]]
+            _excluded[state] = [p for p in module.parameters() if id(p) not in managed], bool(state._init_args)
+    entries = [_excluded[state] for _, state in built]
+    return [param for params, is_certain in entries if is_certain or not only_certain for param in params]
 
 
 def pause_replicate_ddps(model: torch.nn.Module) -> ExitStack:
