@@ -10,7 +10,9 @@ import torch
 
 from ptcollect.adapters.checkpoint import find_position, find_slot, make_checkpoint
 from ptcollect.adapters.model.ranks import find_peers
+from ptcollect.adapters.sample_weights import GradientScaling
 from ptcollect.adapters.watch.drift import DriftCheck
+from ptcollect.adapters.watch.empty_passes import EmptyPassCheck
 from ptcollect.adapters.watch.step_state import StepState
 from ptcollect.errors import PeerLostError, PipelineError
 from ptcollect.foundation.leaves.dtensors import shard_of
@@ -108,6 +110,8 @@ class GradientHandle(Handle):
     """
 
     _span_keepers: Sequence[str] = ()
+    scaling: GradientScaling | None = None
+    """What applies the option ``weight``, if a wrapper averages before the pipeline does."""
 
     def __init__(self, pipeline: Pipeline, options: dict[str, Any], *, keeps_spans: bool = False) -> None:
         super().__init__(pipeline, options)
@@ -115,6 +119,17 @@ class GradientHandle(Handle):
             self._span_keepers, self._options["keeps_spans"] = keepers, True
         self.step_state = StepState(pipeline, self._meter)
         self.drift = DriftCheck(is_enabled=options["check"] != "off")
+        self.empty_passes = EmptyPassCheck()
+
+    @property
+    def _lacks_samples(self) -> bool:
+        """Whether no rank has had a sample in this step. Then the pipeline must not send its residuals."""
+        return self.scaling is not None and self.scaling.has_samples is False
+
+    def _count_step(self) -> None:
+        self.steps += 1
+        if self.scaling is not None:
+            self.scaling.end_step()
 
     @property
     def state(self) -> State:
@@ -176,7 +191,7 @@ def require_state(caller: str, pipeline: Pipeline, params: Leaves, state: State 
         with suppress(PipelineError, PeerLostError):
             run_for_adapter(pipeline, {"state": None}, state, options)  # notifies the ranks that have one
         kept = ", ".join(pipeline.state_names) or "a count of steps"
-        first = "None" if caller == "sync_grads" else "sync_params(pipeline, module, None)  # before the first step"
+        first = "None" if caller == "sync_grads" else "pipeline.init(module)  # before the first step"
         raise PipelineError(
             f"{caller}({pipeline.as_typed}, ...) was given no state, and would begin anew at every step ({kept}); "
             "write\n"

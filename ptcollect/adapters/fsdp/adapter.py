@@ -42,7 +42,7 @@ class ShardAttachment(Attachment):
         unmanaged = Unmanaged(layout, self._claim, arguments.replicas)
         handle = ShardSync(arguments.pipeline, layout, arguments.weights, arguments.run_options, unmanaged)
         undo.callback(handle.remove)
-        self._scale_gradients(unmanaged.groups, layout, undo)
+        handle.scaling = self._scale_gradients(unmanaged.groups, layout, undo)
         handle.residuals.warn_of_size(self._claim.owner, handle.state)
         meshes = [unit.mesh.mesh for unit in layout.units.values()]
         self._claim.ranks = frozenset(rank for mesh in meshes for rank in mesh.flatten().tolist())
@@ -70,7 +70,7 @@ class ReplicaAttachment(Attachment):
         aligned = layout.parameters if arguments.replicas == "trust" else tensors
         handle = self._choose_handle()(arguments.pipeline, layout, arguments.run_options, unmanaged.parameters, aligned)
         undo.callback(handle.remove)
-        self._scale_gradients([*unmanaged.groups, *list_groups(arguments.group)], layout, undo)
+        handle.scaling = self._scale_gradients([*unmanaged.groups, *list_groups(arguments.group)], layout, undo)
         compress_all_gathers(layout, arguments.weights, handle.run_options | {"check": arguments.check}, undo)
         return handle
 

@@ -53,12 +53,14 @@ class PlainAttachment(Attachment):
             confine_all_reduces(layout, self._claim.ranks, undo)
         disable_all_reduces(layout, self._claim.ranks, undo, self.finish)
         options = arguments.run_options | {"missing": "zeros"}
+        scaling = None
         if within := find_groups_within_replica(layout, self._claim.ranks):
-            self._scale_gradients([*within, *list_groups(arguments.group)], layout, undo)
+            scaling = self._scale_gradients([*within, *list_groups(arguments.group)], layout, undo)
         else:
             options["weight"] = arguments.weight
         handle = self._joinable = _AutomaticOverlap(pipeline, params, None, options, model)
         undo.callback(handle.remove)
+        handle.scaling = scaling
         if ddps:
             handle.is_accumulating = lambda: not all(ddp.require_backward_grad_sync for ddp in ddps)
         self._claim.parameters, handle.twins = params, count_twins(layout, self._claim.ranks)

@@ -89,7 +89,7 @@ class Overlap(GradientHandle, Joinable):
         if state is not None:
             self.load_state_dict(state)
         self._probe: ReplicaProbe | None = None
-        self._paused = self._removed = False
+        self._paused = self._removed = self._was_empty = False
         self._in_join = self._divides_by_active = False
         self._turn = self._skipped = 0
         self.is_accumulating: Callable[[], bool] = lambda: False
@@ -122,7 +122,9 @@ class Overlap(GradientHandle, Joinable):
         grads, self.step_state.current = self._finish(step, self._start)
         write_gradients(self._params, grads)
         self.step_state.end_pass(lambda: with_gradients(step.params))
-        self.steps += 1
+        self._count_step()
+        if self.scaling is not None or self._options.get("weight") is not None:
+            self.empty_passes.note_pass(step.params.values(), is_empty=self._was_empty)
         check_conflicts("overlap", self.pipeline, ModelLayout(dict(step.params)), self._options["group"])
         self.drift.report(self._probe)
 
@@ -213,6 +215,8 @@ class Overlap(GradientHandle, Joinable):
             state = quiet(state, self.pipeline.by_state_key)
         if self._in_join:
             options["weight"] = choose_join_weight(self.pipeline, options, joined, self._divides_by_active)
+        elif self._lacks_samples:
+            options["weight"] = 0.0
         self._turn, self._skipped = self._count_call(), self._meter.skipped
         return start_in_backward(self.pipeline, arrivals, state, options | {"probe": None if joined else self._probe})
 
@@ -244,7 +248,7 @@ class Overlap(GradientHandle, Joinable):
             job = start(step.arrivals)
         result = job.result()
         run_deferred(step.arrivals.deferred)
-        self._expected = step.arrivals.usage
+        self._expected, self._was_empty = step.arrivals.usage, step.arrivals.is_empty
         return result
 
     def _vote(self, **flags: bool) -> set[str]:
