@@ -306,10 +306,8 @@ def test_only_consensus_is_accepted(row: Row):
         assert "average()" in str(caught.value)
 
 
-@pytest.mark.parametrize(
-    "pipeline", [MOMENTUM.pipeline, CLIPPED.pipeline, CLIPPED_FIRST.pipeline, FRAGILE["after"].pipeline]
-)
-def test_whole_tree_and_state_need_the_module(pipeline: pc.Pipeline):
+def test_state_needs_the_module():
+    pipeline = MOMENTUM.pipeline
     with pytest.raises(pc.PipelineError, match=r"write as_ddp_hook\(pipeline, module\)") as caught:
         pc.as_ddp_hook(pipeline)
     assert repr(pipeline) in str(caught.value)
@@ -317,9 +315,10 @@ def test_whole_tree_and_state_need_the_module(pipeline: pc.Pipeline):
 
 
 @pytest.mark.parametrize(
-    "pipeline", [LEAFWISE.pipeline, pc.ring_reduce(), fragile(), pc.chain(pc.bucketize(), pc.all_reduce())]
+    "pipeline",
+    [LEAFWISE.pipeline, CLIPPED.pipeline, pc.ring_reduce(), fragile(), pc.chain(pc.bucketize(), pc.all_reduce())],
 )
-def test_leafwise_pipelines_need_no_module(pipeline: pc.Pipeline):
+def test_stateless_pipelines_need_no_module(pipeline: pc.Pipeline):
     assert pc.as_ddp_hook(pipeline).state_dict() == {}
 
 

@@ -51,7 +51,8 @@ def test_freezing_between_ddp_and_the_hook(rank, n, inner):
     model.terms[2].requires_grad_(True)  # DDP does not manage it
     ddp.register_comm_hook(None, pc.as_ddp_hook(MEAN, model if inner else ddp))
     model.requires_grad_(True)
-    ddp(1.0 + rank, [0, 1, 2]).backward()
+    with pytest.warns(RuntimeWarning, match="'terms.2' has a gradient that DDP does not synchronize"):
+        ddp(1.0 + rank, [0, 1, 2]).backward()
     assert gradients(model) == [1.5, 1.5, 1 + rank, None]
 
 

@@ -5,6 +5,7 @@ import torch
 from torch.distributed.algorithms.join import Join
 
 import ptcollect as pc
+from ptcollect.foundation.leaves.dtensors import local
 from tests.adapters import layouts
 from tests.adapters.replicas import (
     LR,
@@ -108,12 +109,90 @@ def test_an_average_of_weights_is_weighted_by_the_sums_of_its_steps(rank, n, cas
     assert_close(model, replicas[0])
 
 
-@on_ranks(2, layout=("plain", "ddp", "fsdp"))
-def test_weights_that_are_all_zero_raise(rank, n, layout):
-    model = layouts.build(layout)
-    pc.attach(MEAN, model, weight=lambda: 0)
-    with pytest.raises(ValueError, match="the weights of all ranks are zero"):
+def run_with_empty_steps(rank, layout, pipeline, counts, scale=1.0):
+    """Return the weights after steps with these token counts. Without tokens the loss is NaN."""
+    model, tokens = layouts.build(layout), []
+    optimizer, scaler = build_sgd(model), torch.amp.GradScaler("cpu", init_scale=scale, enabled=scale != 1)
+    handle = layouts.attach(layout, pipeline, model, optimizer, weight=lambda: tokens[-1], loss_scale=scaler)
+    for count in counts:
+        tokens.append(count * (1 + rank))
+        optimizer.zero_grad()
+        scaler.scale(compute_loss(model, count, rank) * (1 if count else torch.nan)).backward()
+        assert count or not any(local(param.grad).any() for param in model.parameters())
+        scaler.step(optimizer)
+        scaler.update()
+    assert (handle.state["step"], handle.metrics()["skipped"], scaler.get_scale()) == (len(counts), 0, scale)
+    return model
+
+
+def check_empty_steps(rank, layout, pipeline, scale):
+    """A residual that such a step sent or lost would show in the later ones."""
+    scale = 1.0 if layout.endswith("in_part") else scale  # a GradScaler cannot mix tensors and DTensors
+    got = run_with_empty_steps(rank, layout, pipeline, [0, 1, 0, 0, 2, 3], scale)
+    assert_close(got, run_with_empty_steps(rank, layout, pipeline, [1, 2, 3], scale), atol=0)
+
+
+CLIPPED = pc.chain(pc.error_feedback(), pc.compress("int4"), pc.average(), pc.clip_by_value(0.5))
+
+
+@on_ranks(2, layout=layouts.TWO_RANKS, pipeline=in_turn(["int8", CLIPPED]), scale=in_turn([1.0, 1.0, 256.0]))
+def test_a_step_without_samples_has_zero_gradients(rank, n, layout, pipeline, scale):
+    check_empty_steps(rank, layout, pipeline, scale)
+
+
+@on_ranks(4, layout=layouts.FOUR_RANKS, scale=in_turn([1.0, 256.0]))
+def test_a_step_without_samples_on_two_nodes(rank, n, layout, scale):
+    check_empty_steps(rank, layout, "int8", scale)
+
+
+@on_ranks(4)
+def test_replicas_send_what_they_accumulated_before_a_pass_without_samples(rank, n):
+    model, reference, tokens = layouts.build("hsdp"), build_model().double(), []
+    handle = pc.attach(pc.chain(MEAN, pc.clip_by_value(1e9)), model, weight=lambda: tokens[-1])
+    tokens.append(1)
+    with handle.no_sync():
         compute_loss(model, 0, rank).backward()
+    tokens.append(0)
+    (compute_loss(model, 1, rank) * torch.nan).backward()
+    sum(compute_loss(reference, 0, other) / n for other in range(n)).backward()
+    assert_close(*([param.grad for param in each.parameters()] for each in (model, reference)))
+
+
+@on_ranks(2, layout=("plain", "ddp", "ddp_view"))
+def test_a_pass_without_samples_warns_of_the_passes_that_it_clears(rank, n, layout):
+    model, tokens = layouts.build(layout), [1]
+    pc.attach(MEAN, model, weight=lambda: tokens[-1])
+    for step in range(2):
+        compute_loss(model, step, rank).backward()
+    tokens.append(0)
+    with pytest.warns(RuntimeWarning, match=r"earlier passes had accumulated.*no_sync"):
+        compute_loss(model, 2, rank).backward()
+
+
+@on_ranks(2, pipeline=("recipes.local_sgd(2)", "recipes.diloco(2)"))
+def test_a_round_without_samples_counts_the_ranks_equally(rank, n, pipeline):
+    def run(**options):
+        model = build_model()
+        optimizer = build_sgd(model)
+        handle = pc.attach(pipeline, model, optimizer, **options)
+        for step in range(3):
+            optimizer.zero_grad()
+            (compute_loss(model, step, rank) * (torch.nan if options else 0)).backward()
+            model[0].bias.grad += rank  # as momentum would
+            optimizer.step()
+        handle.finish()
+        return model
+
+    assert_close(run(weight=lambda: 0), run())
+
+
+@on_ranks(2)
+def test_a_direct_call_without_samples_raises(rank, n):
+    model = build_model()
+    compute_loss(model, 0, rank).backward()
+    for call in (pc.sync_grads, pc.sync_params):
+        with pytest.raises(ValueError, match="the weights of all ranks are zero"):
+            call(MEAN, model, weight=0)
 
 
 def test_a_weight_that_is_no_function_or_has_no_mean_is_refused():

@@ -1,9 +1,11 @@
 """Training under each wrapper and kind of pipeline: the weights, and the host waits that docs/gpu.md promises."""
 
 import pytest
+import torch
 
 import ptcollect as pc
 from tests.adapters.replicas import build_diloco
+from tests.adapters.test_ddp_callers import wrap
 from tests.cuda.process_groups import EAGER, run_on_gpus
 from tests.cuda.standins import findings
 from tests.cuda.standins.counters import count_overlapping_launches, read_counters
@@ -131,3 +133,34 @@ def check_overlap(rank, n):
 
 def test_buckets_are_sent_while_backward_continues():
     run_on_gpus(2, check_overlap, environment=EAGER)
+
+
+def check_wrapped_hooks(rank, n):
+    expected = train_on_cpu(n, STEPS)
+    for how, name in (("wait", "int8"), ("then, wait", "dense"), ("previous", "dense"), ("then", "int8")):
+        model = wrap_model("ddp", build_model(), bucket_cap_mb=1e-3)
+        model.register_comm_hook(None, wrap(pc.as_ddp_hook(name, None if name == "dense" else model), how))
+        train(model, build_sgd(model), range(STEPS))
+        assert measure_error(finish_training(model, None), expected) < TOLERANCES[name], how
+
+
+def test_a_wrapper_of_the_hook_may_wait():
+    run_on_gpus(2, check_wrapped_hooks, environment=EAGER)
+
+
+def check_step_without_samples(rank, n, adapter):
+    tokens = [1]
+    model, optimizer, handle = attach_to_new_model(adapter, "int8", weight=lambda: tokens[-1])
+    train(model, optimizer, range(2))
+    tokens.append(0)
+    optimizer.zero_grad()
+    (compute_loss(model, make_batch(rank, 0).cuda()) * torch.nan).backward()
+    optimizer.step()
+    tokens.append(1)
+    train(model, optimizer, range(2, STEPS))
+    assert finish_training(model, handle).equal(train_new_model(adapter, "int8", weight=lambda: 1))
+
+
+@pytest.mark.parametrize(("adapter", "n"), [("ddp", 2), ("fsdp", 2), ("hsdp", 4)])
+def test_a_step_without_samples_changes_nothing(adapter, n):
+    run_on_gpus(n, check_step_without_samples, environment=EAGER, adapter=adapter)

@@ -3,46 +3,33 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable
 from concurrent.futures import Future as Job
-from functools import partial
 from typing import Any
-from weakref import WeakSet
 
 import torch
 from torch import Tensor
 from torch.futures import Future
 
+from ptcollect.adapters.ddp.binding import Binding
 from ptcollect.adapters.handle import GradientHandle
 from ptcollect.adapters.join import choose_join_weight
 from ptcollect.errors import PipelineError
 from ptcollect.foundation.leaves.gradients import run_deferred
 from ptcollect.foundation.state.checkpoint import merged, quiet
+from ptcollect.foundation.state.layout import State
 from ptcollect.foundation.torch_internals import graph_task, in_autograd_node
 from ptcollect.foundation.torch_internals.models import ddp_divides_by_active_ranks, ddp_is_joining
 from ptcollect.interpreters.runtime.engine import start_in_backward
 from ptcollect.interpreters.step.arrivals import Arrivals
 from ptcollect.interpreters.step.replica_probe import ReplicaProbe
-from ptcollect.interpreters.step.usage import Usage
-from ptcollect.stages.comm.reuse import ResidualReuse
-
-
-class BucketHandle(GradientHandle):
-    """What a `BackwardPass` uses of its hook."""
-
-    _names: dict[Tensor, str] | None
-    """Those of the parameters; None if each bucket is a tree of its own."""
-    _ddps: WeakSet[torch.nn.Module] | None
-    _expected: Usage
-    _reuse: ResidualReuse
-    _postponed: list[Callable[[], None]]
 
 
 class BackwardPass:
     """Starts the call at its first bucket, and completes the futures of all buckets when that has ended."""
 
-    def __init__(self, hook: BucketHandle, arrivals: Arrivals, probe: ReplicaProbe | None) -> None:
+    def __init__(self, hook: GradientHandle, binding: Binding, arrivals: Arrivals, probe: ReplicaProbe | None) -> None:
         self.hook = hook
+        self.binding = binding
         self.arrivals = arrivals
         self.probe = probe
         self.buckets: dict[str, Tensor] = {}
@@ -50,21 +37,23 @@ class BackwardPass:
         self.ended = False
         self._failure: BaseException | None = None
         self._waiting: list[tuple[Tensor, Future[Tensor]]] = []
+        self._postponed: Job[Any] | None = None
         self._lock = threading.Lock()
         self._done = threading.Event()
         self._started = self._is_untracked = False
+        self._is_on_host = True
         self._joined = graph_task() == -1
 
     @property
     def complete(self) -> bool:
         """Whether all buckets have come."""
-        return self.hook._like.keys() <= self.buckets.keys()
+        return self.binding.like.keys() <= self.buckets.keys()
 
     def take(
         self, buffer: Tensor, gradients: dict[str, Tensor], unused: set[str], failure: Exception | None
     ) -> torch.futures.Future[torch.Tensor]:
         """Hand over the gradients of a bucket; the future is complete when the results are in `buffer`."""
-        future: Future[Tensor] = Future(devices=[buffer.device] if buffer.device.type in ("cuda", "xpu") else [])
+        future = self._make_future([buffer.device] if buffer.device.type in ("cuda", "xpu") else [])
         with self._lock:
             if self.ended:
                 future.set_result(buffer)
@@ -74,69 +63,105 @@ class BackwardPass:
             self.arrivals.abort(failure)
         self.arrivals.watch()
         self.buckets |= gradients
+        self._is_on_host, like = buffer.is_cpu, self.arrivals.like
+        if any(gradient.dtype != like[name].dtype for name, gradient in gradients.items()):  # a wrapper casts only some
+            gradients = {name: gradient.to(like[name].dtype) for name, gradient in gradients.items()}
         self.arrivals.deliver(gradients, unused)
-        if not self._started:
-            self._started = True
-            job = self._start_call()
-            if job.done() and not buffer.is_cpu and in_autograd_node():
-                # The rest of backward would wait for this bucket's transfers if it took the result now.
-                self.hook._postponed.append(partial(self._end, job))
-            else:
-                job.add_done_callback(self._end)
+        self._advance()
         return future
 
-    def _start_call(self) -> Job[Any]:
-        hook, arrivals, ddps = self.hook, self.arrivals, list(self.hook._ddps or ())
-        options = {**hook._options, "donate": arrivals.certain, "deferred": arrivals.deferred, "probe": self.probe}
+    def finish(self) -> None:
+        """Note that no further bucket comes."""
+        self.arrivals.finish()
+        self._advance()
+
+    def run_postponed(self) -> None:
+        """Take the result of a call on a device, which has been left for the end of backward."""
+        job, self._postponed = self._postponed, None
+        if job is not None:
+            self._end(job)
+
+    def _make_future(self, devices: list[Any]) -> Future[Tensor]:
+        return Future(devices=devices)
+
+    def _advance(self) -> None:
+        """Start the call, unless it is under way."""
+        if self._started:
+            return
+        self._started = True
+        state, options = self._prepare_call()
+        self.arrivals.reuse = None if self._joined else self.binding.reuse
+        job = start_in_backward(self.hook.pipeline, self.arrivals, state, options)
+        if job.done() and not self._is_on_host and in_autograd_node():
+            self._postponed = job  # the rest of backward would wait for this bucket's transfers
+        else:
+            job.add_done_callback(self._end)
+
+    def _prepare_call(self) -> tuple[State, dict[str, Any]]:
+        """Begin the step, and return its state and the options of its call."""
+        hook, binding, arrivals, ddps = self.hook, self.binding, self.arrivals, list(self.binding.ddps)
+        options = {**hook._options, "group": binding.group, "probe": self.probe}
+        options |= {"donate": arrivals.certain, "deferred": arrivals.deferred}
         if is_joining := any(map(ddp_is_joining, ddps)):
             divides_by_active = any(map(ddp_divides_by_active_ranks, ddps))
             options["weight"] = choose_join_weight(hook.pipeline, options, self._joined, divides_by_active)
         if self._joined:
-            return start_in_backward(hook.pipeline, arrivals, quiet(hook.state, hook.pipeline.by_state_key), options)
-        arrivals.reuse = hook._reuse
+            return quiet(hook.state, hook.pipeline.by_state_key), options
         # The last pass has shown whether giving up the earlier state saves any memory.
-        is_in_place, hook._reuse.was_offered = hook._reuse.was_offered, False
+        is_in_place, binding.reuse.was_offered = binding.reuse.was_offered, False
         if hook.step_state.begin_pass(is_in_place=is_in_place, is_joining=is_joining):
-            hook._reuse.release()
-        return start_in_backward(hook.pipeline, arrivals, hook.step_state.current, options)
+            binding.reuse.release()
+        return hook.step_state.current, options
 
     def _end(self, job: Job[Any]) -> None:
         """Write the results and complete the futures, also after an error."""
         try:
             result, state = job.result()
             run_deferred(self.arrivals.deferred)
-            self._write(result)
-            if self._joined:
-                self.hook.state = merged(self.hook.state, state, self.hook.pipeline.by_state_key)
-            else:
-                self.hook.step_state.current, self._is_untracked = state, True
-            self.hook.steps += 1
-            if self.hook._names is not None:
-                self.hook._expected = self.arrivals.usage
+            self._write(result, self.arrivals.usage.paths)
+            self._store(state)
         except BaseException as error:  # whatever it is, DDP waits for the futures
             self._failure = self.arrivals.failure or error
-        self.hook._reuse.end_step()
+        self._close()
+
+    def _store(self, state: State) -> None:
+        if self._joined:
+            self.hook.state = merged(self.hook.state, state, self.hook.pipeline.by_state_key)
+        else:
+            self.hook.step_state.current, self._is_untracked = state, True
+        self.hook.steps += 1
+        self.binding.expected = self.arrivals.usage
+
+    def _close(self) -> None:
+        self.binding.reuse.end_step()
         with self._lock:
             self.ended = True
-        for buffer, future in self._waiting:
-            future.set_result(buffer)
-        self._waiting.clear()
+        self._complete_futures()
         self._done.set()
 
+    def _complete_futures(self) -> None:
+        waiting, self._waiting = self._waiting, []
+        for buffer, future in waiting:
+            future.set_result(buffer)
+
     def track_gradients(self) -> None:
-        """Report the results to the hook's `StepState`, once DDP has written them to ``.grad``."""
+        """Report the results to the hook's `StepState` and checks, once DDP has written them to ``.grad``."""
         if self._is_untracked:
             self._is_untracked = False
-            paths, names = self.arrivals.usage.paths, self.hook._names or {}
+            paths, names = self.arrivals.usage.paths, self.binding.names or {}
             self.hook.step_state.end_pass(lambda: {name: param for param, name in names.items() if name in paths})
+            if self.hook._options.get("weight") is not None:
+                self.hook.empty_passes.note_pass(names, is_empty=self.arrivals.is_empty)
+            for ddp in self.binding.ddps:
+                self.binding.undelivered.note_pass(ddp, self.buckets)
 
     @torch.no_grad()
-    def _write(self, result: dict[str, Tensor]) -> None:
+    def _write(self, result: dict[str, Tensor], used: frozenset[str]) -> None:
         for name, gradient in self.buckets.items():
             value = result.get(name)
-            if value is None and name not in self.arrivals.usage.paths:
+            if value is None and name not in used:
                 continue  # no rank used it, and DDP leaves such a gradient alone
-            self._check(name, gradient, value)
+            self._check(name, self.arrivals.like[name], value)
             if value is not gradient and value is not None:
                 gradient.copy_(value)
 

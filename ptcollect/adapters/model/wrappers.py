@@ -42,6 +42,11 @@ def register_wrapper(module: Any, *_: object) -> None:
         _live_wrappers()[module] = None
 
 
+def search_wrappers() -> None:
+    """Search the heap for wrappers that have gone unnoticed, such as copies."""
+    _wrappers.update({each: None for each in gc.get_objects() if _is_wrapper(type(each))})
+
+
 def _is_wrapper(kind: type) -> bool:
     names = ("DistributedDataParallel", "FullyShardedDataParallel")  # by name: importing FSDP takes a second
     return issubclass(kind, nn.Module) and any(base.__name__ in names for base in kind.__mro__)
@@ -59,7 +64,7 @@ def _live_wrappers() -> WeakKeyDictionary[nn.Module, None]:
     if not _hooks:
         never_compile(register_wrapper)  # compiled autograd builds modules where the compiler catches every frame
         _hooks.append(nn.modules.module.register_module_module_registration_hook(register_wrapper))
-        _wrappers.update({each: None for each in gc.get_objects() if _is_wrapper(type(each))})
+        search_wrappers()
     if dist.is_initialized():
         call_after_destruction(stop_watching_modules)
     return _wrappers

@@ -1,0 +1,175 @@
+"""`Binding`: what a hook knows of the DDP module that calls it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Mapping
+from typing import Any
+from weakref import WeakSet
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+from torch.distributed import GradBucket  # type: ignore[attr-defined]  # public, but not in its __all__
+from torch.distributed.device_mesh import DeviceMesh
+
+from ptcollect.adapters.ddp.buckets import split_bucket
+from ptcollect.adapters.model.ranks import ranks_of
+from ptcollect.adapters.model.wrappers import find_ddps
+from ptcollect.adapters.watch.drift import DriftCheck
+from ptcollect.adapters.watch.undelivered import UndeliveredCheck
+from ptcollect.errors import PipelineError
+from ptcollect.foundation.leaves.dtypes import has_fractions
+from ptcollect.foundation.leaves.gradients import on_gradient
+from ptcollect.foundation.leaves.modules import parameters_of, trained
+from ptcollect.foundation.leaves.sparse import predict_sparse
+from ptcollect.foundation.leaves.tree import Leaves, sorted_paths
+from ptcollect.foundation.torch_internals import exists, graph_task
+from ptcollect.foundation.torch_internals.models import (
+    ddp_has_run,
+    ddp_hooks,
+    ddp_is_joining,
+    ddp_parameters,
+    find_replicated_module,
+)
+from ptcollect.interpreters.step.arrivals import Arrivals
+from ptcollect.interpreters.step.replica_probe import ReplicaProbe
+from ptcollect.interpreters.step.usage import Usage
+from ptcollect.stages.comm.reuse import ResidualReuse
+from ptcollect.stages.pipeline import Pipeline
+
+
+class Binding:
+    """The names, the group and the usage of the parameters of one DDP module, which it holds only weakly.
+
+    Args:
+        names: those of the parameters, in the order of the tree; None if each bucket is a tree of its own.
+        expected: the parameters that the next pass is expected to use.
+        drift: the check of their replicas.
+        certain: whether every pass uses all of them on every rank.
+    """
+
+    def __init__(
+        self, names: Mapping[Tensor, str] | None, expected: Usage, drift: DriftCheck, *, certain: bool
+    ) -> None:
+        self.names, self.expected, self.drift, self.certain = names, expected, drift, certain
+        self.like = {name: param.detach() for param, name in (names or {}).items()}
+        self.group: Any = None
+        self.ddps: WeakSet[Any] = WeakSet()
+        """The caller, if it is known."""
+        self.ends_with_last_bucket = False
+        """Whether no other DDP module delivers some of the parameters."""
+        self.reuse = ResidualReuse()
+        self.undelivered = UndeliveredCheck()
+        self._used: set[str] = set()  # they got a gradient, and their bucket has not come yet
+        watched = {} if certain else names or {}
+        self._hooks = [on_gradient(param, _note(name, self._used)) for param, name in watched.items()]
+
+    def remove(self) -> None:
+        """Stop watching the gradients."""
+        for hook in filter(None, self._hooks):
+            hook.remove()
+
+    def name_gradients(self, bucket: GradBucket, owner: object) -> Leaves:
+        """Return the gradients in `bucket`, by name.
+
+        Raises:
+            PipelineError: one belongs to another module.
+        """
+        params, gradients = bucket.parameters(), split_bucket(bucket)
+        if self.names is None:
+            return {f"{bucket.index()}.{index}": gradient for index, gradient in enumerate(gradients)}
+        try:
+            return dict(zip(map(self.names.__getitem__, params), gradients, strict=True))
+        except KeyError as error:
+            raise PipelineError(
+                f"{owner!r}: DDP delivered a parameter of shape {tuple(error.args[0].shape)} that the module it was "
+                "made for does not have; pass the module inside this DDP"
+            ) from None
+
+    def make_arrivals(self, bucket: GradBucket, gradients: Leaves) -> Arrivals:
+        """Return those of a pass that begins with the `gradients` of `bucket`."""
+        like, expected, param = self.like, self.expected, bucket.parameters()[0]
+        dtype = next((gradient.dtype for gradient in gradients.values()), param.dtype)
+        if self.names is None:
+            sparse = {name: param.detach() for name, gradient in gradients.items() if gradient.is_sparse}
+            like, expected = gradients | sparse, Usage(frozenset(gradients), frozenset(sparse))
+        elif dtype != param.dtype:  # a wrapper casts the buckets, as fp16_compress_wrapper does
+            like = {name: _cast_template(leaf, dtype) for name, leaf in like.items()}
+        return Arrivals(like, expected, certain=self.certain)
+
+    def make_probe(self, pipeline: Pipeline, bucket: GradBucket, *, is_checked: bool) -> ReplicaProbe | None:
+        """Count the pass that begins with `bucket`, and return what its call compares of the replicas."""
+        if self.names is None and bucket.index():
+            return None
+        self.drift.count_step()
+        # A rank that has joined has older weights. Only the consistency check tells the others that it has no probe.
+        if not self.drift.is_due or graph_task() == -1 or (not is_checked and any(map(ddp_is_joining, self.ddps))):
+            return None
+        names = self.names or {param: f"{bucket.index()}.{i}" for i, param in enumerate(bucket.parameters())}
+        return self.drift.make_probe(pipeline, {name: param for param, name in names.items()}, self.group)
+
+    def take_unused(self, names: Collection[str]) -> set[str]:
+        """Return those of a bucket's parameters `names` that have got no gradient; DDP delivers them too."""
+        if self.certain:
+            return set()
+        unused = set(names) - self._used
+        self._used.difference_update(names)
+        return unused
+
+
+def bind_caller(ddp: Any, drift: DriftCheck) -> Binding:
+    """Return a binding for `ddp`, which is calling its hook.
+
+    Its reducer cannot be asked now which parameters were frozen when it was built. If it allows unused parameters, a
+    frozen one may be in a bucket, so the binding has those too, as unused.
+    """
+    module, certain = find_replicated_module(ddp) or ddp, uses_all_parameters(ddp)
+    ids = set(map(id, ddp_parameters(ddp)))
+    params = {name: param for name, param in parameters_of(module).items() if id(param) in ids}
+    expected = trained(params)
+    plain = {name: p for name, p in params.items() if type(p) is nn.Parameter and has_fractions(p)}
+    params = expected if certain else expected | plain
+    usage = Usage(frozenset(expected), predict_sparse(module, expected))
+    binding = Binding({params[name]: name for name in sorted_paths(params)}, usage, drift, certain=certain)
+    binding.ends_with_last_bucket = True
+    binding._used.update(name for name, param in params.items() if param.grad is not None)  # before it watched them
+    return binding
+
+
+def uses_all_parameters(ddp: Any) -> bool:
+    """Return whether `ddp` insists on a gradient for each parameter in every pass."""
+    return not (ddp.find_unused_parameters or ddp.static_graph or ddp.skip_all_reduce_unused_params)
+
+
+def find_callers(hook: object, params: Iterable[Tensor]) -> list[Any]:
+    """Return the DDP modules around `params` that may be calling `hook`, the newest first."""
+    ddps = [ddp for ddp in find_ddps(params) if exists(ddp.process_group)]
+    if len(ddps) < 2:
+        return ddps
+    ddps = [ddp for ddp in ddps if ddp_has_run(ddp)] or ddps
+    return [ddp for ddp in ddps if hook in ddp_hooks(ddp)] or [ddp for ddp in ddps if ddp_hooks(ddp)] or ddps
+
+
+def choose_group(hook: object, state: object, callers: list[Any]) -> Any:
+    """Return the group that is the `state` of `hook`, or else that of its `callers`; None if there are none.
+
+    Raises:
+        PipelineError: they have different ranks.
+    """
+    if isinstance(state, (dist.ProcessGroup, DeviceMesh)):
+        return state
+    if len(callers) > 1 and len(groups := {ranks_of(ddp.process_group) for ddp in callers}) > 1:
+        raise PipelineError(
+            f"{hook!r}: expected one group for its parameters, got DDP modules over the ranks "
+            f"{' and '.join(map(str, sorted(map(sorted, groups))))}; make one hook for each with "
+            "as_ddp_hook(pipeline, ddp, group=ddp.process_group)"
+        )
+    return callers[0].process_group if callers else None
+
+
+def _cast_template(leaf: Tensor, dtype: torch.dtype) -> Tensor:
+    return leaf.new_empty((), dtype=dtype).expand(leaf.shape) if leaf.is_floating_point() else leaf
+
+
+def _note(name: str, used: set[str]) -> Callable[[Tensor], None]:
+    return lambda _: used.add(name)

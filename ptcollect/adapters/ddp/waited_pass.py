@@ -1,0 +1,177 @@
+"""A backward pass under a wrapper of the hook, which may wait for a bucket before DDP delivers the next.
+
+The call on the whole tree would then wait for the wrapper, and the wrapper for the call. So that call starts only with
+the second bucket. After a wait before that, each wait runs the pipeline on the buckets that have come since the last.
+All these calls begin from the same state, and their states are merged by leaf.
+"""
+
+from __future__ import annotations
+
+import math
+import threading
+import weakref
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.futures import Future
+
+from ptcollect.adapters.ddp.backward_pass import BackwardPass
+from ptcollect.errors import PipelineError, TreeMismatchError
+from ptcollect.foundation.leaves.gradients import run_deferred
+from ptcollect.foundation.state.layout import State, merged
+from ptcollect.interpreters.runtime.engine import list_passes, start_in_backward
+from ptcollect.interpreters.runtime.process_groups import members_of
+from ptcollect.interpreters.step.arrivals import UNSEEN_WAIT, Arrivals, is_any_open
+from ptcollect.interpreters.step.usage import Usage
+
+
+class WaitedPass(BackwardPass):
+    """A `BackwardPass` whose futures can be waited for."""
+
+    _parts: list[tuple[frozenset[str], Usage, State]] | None = None
+    """Once a wait has been served: the leaves of each call, which of them were used, and its state."""
+    _ahead: Sequence[Arrivals] = ()
+    """The passes of other hooks that its call on the whole tree is queued behind."""
+    _is_void = False
+    _timer: threading.Timer | None = None
+
+    def _make_future(self, devices: list[Any]) -> Future[Tensor]:
+        self._thread = threading.get_ident()
+        return _WaitableFuture(self, devices)
+
+    def _advance(self) -> None:
+        self._stop_timer()
+        if self._started:
+            return
+        if self._parts is None and (len(self._waiting) > 1 or not self.arrivals.open):
+            self._ahead = list_passes(self.binding.group)
+            super()._advance()
+        elif not self.arrivals.open:
+            self._run_part()
+        else:  # without a call, nothing else would end a wait that cannot be seen
+            seconds = max(each.timeout for each in members_of(self.binding.group)).total_seconds()
+            error = PipelineError(f"{self.hook!r}: no further bucket came within {seconds:g} s; {UNSEEN_WAIT}")
+            self._timer = threading.Timer(seconds, self._fail, [error])
+            self._timer.daemon = True
+            self._timer.start()
+
+    def _stop_timer(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+
+    def serve_wait(self) -> None:
+        """Make sure that the futures so far complete without further buckets, if backward's own thread waits."""
+        if threading.get_ident() != self._thread:
+            return
+        self._stop_timer()
+        try:
+            self._refuse_wait()
+        except PipelineError as error:
+            self.arrivals.abort(error)
+            super()._advance()  # the call tells the other ranks
+            raise
+        if self._started:
+            self.run_postponed()
+        else:
+            self._run_part()
+
+    def _refuse_wait(self) -> None:
+        """Raise if a wait could end only after backward has gone on."""
+        if self.arrivals.open and not self.hook.pipeline.leafwise:
+            reason = "a stage needs the gradients of all buckets"
+        elif self.arrivals.open and self._started:
+            reason = "the first one was not waited for, so all are sent in one call"
+        elif is_any_open(self._ahead if self._started else list_passes(self.binding.group)):
+            reason = "the call of another module on the same group waits for backward"
+        else:
+            return
+        raise PipelineError(
+            f"{self.hook!r}: cannot wait for a bucket, because {reason}; return future.then(callback) without waiting"
+        )
+
+    def _run_part(self) -> None:
+        try:
+            if self._parts is None:
+                self._parts, (self._state, self._options) = [], self._prepare_call()
+            paths = frozenset(self.buckets).difference(*(paths for paths, _, _ in self._parts))
+            if self.arrivals.failure is not None or (paths and not self._is_void):
+                self._parts.append((paths, *self._reduce(paths)))
+            if self._is_void:
+                self._fill_buckets()
+        except TreeMismatchError as error:
+            self._fail(TreeMismatchError(f"{error}. This rank waits for DDP's buckets; all ranks must, or none"))
+        except BaseException as error:  # whatever it is, DDP waits for the futures
+            self._fail(self.arrivals.failure or error)
+        else:
+            if self.arrivals.open:
+                self._complete_futures()
+            else:
+                self._end_parts()
+
+    def _reduce(self, paths: frozenset[str]) -> tuple[Usage, State]:
+        hook, skipped = self.hook, self.hook._meter.skipped
+        arrivals = self.arrivals.select(paths)
+        # Only the consistency check can tell a rank that waits from one that does not.
+        options = self._options | {"deferred": arrivals.deferred, "check": "every_step"}
+        self._options["probe"] = None
+        result, state = start_in_backward(hook.pipeline, arrivals, self._state, options).result()
+        run_deferred(arrivals.deferred)
+        self._write(result, arrivals.usage.paths)
+        self._is_void = hook._meter.skipped > skipped
+        return arrivals.usage, state
+
+    @torch.no_grad()
+    def _fill_buckets(self) -> None:
+        """Skip the step in the earlier and later buckets too. DDP reads them only at the end of backward."""
+        fills = [stage.engine_hints.skips_with for stage in self.hook.pipeline.keepers]
+        fill = next((fill for fill in fills if fill is not None and not math.isnan(fill)), math.nan)
+        for gradient in self.buckets.values():
+            if not gradient.is_sparse:
+                gradient.fill_(fill)
+            elif fill == 0:
+                gradient.zero_()
+
+    def _end_parts(self) -> None:
+        paths, usages, states = zip(*self._parts or (), strict=True)
+        state = states[-1] if self._is_void else states[-1] | merged(self._state, list(zip(paths, states, strict=True)))
+        used, sparse, _ = (frozenset[str]().union(*each) for each in zip(*usages, strict=True))
+        if not self._is_void:
+            self.arrivals.usage = Usage(used, sparse)
+        self._started = True
+        self._store(state)
+        self._close()
+
+    def _fail(self, error: BaseException) -> None:
+        self._started, self._failure = True, error
+        self._close()
+
+
+class _WaitableFuture(Future[Any]):
+    """Tells its pass of a wait, also for the futures that `then` derives from it."""
+
+    def __init__(self, backward_pass: WaitedPass, devices: list[Any]) -> None:
+        super().__init__(devices=devices)
+        self._pass, self._devices = weakref.ref(backward_pass), devices
+
+    def wait(self) -> Any:
+        if not self.done() and (backward_pass := self._pass()) is not None:
+            backward_pass.serve_wait()
+        return super().wait()
+
+    def then(self, callback: Callable[[Future[Any]], Any]) -> Future[Any]:
+        if self.done() or (backward_pass := self._pass()) is None:
+            return super().then(callback)
+        derived = _WaitableFuture(backward_pass, self._devices)
+
+        def complete(source: Future[Any]) -> None:
+            try:
+                derived.set_result(callback(source))
+            except Exception as error:  # DDP cannot read an exception that Python has put into a future
+                backward_pass._failure = backward_pass._failure or error
+                derived.set_result(source.value())
+
+        self.add_done_callback(complete)
+        return derived

@@ -1,0 +1,262 @@
+"""The hook takes names and group from the DDP module that calls it, and a wrapper may wait for its futures."""
+
+import copy
+import gc
+import weakref
+from datetime import timedelta
+from unittest import mock
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.distributed._composable import replicate
+from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_wrapper
+from torch.nn.parallel import DistributedDataParallel
+
+import ptcollect as pc
+from tests.support import oracle
+from tests.support.ddp_and_loop import batch
+from tests.support.ranks import in_turn, on_ranks
+
+MEAN = pc.chain(pc.bucketize(), pc.ring_reduce())
+BY_NAME = pc.partition({"*bias": MEAN, "*": pc.chain(pc.compress("sign"), pc.all_gather_avg())})
+CLIPPED = pc.chain(MEAN, pc.clip_by_global_norm(0.1))
+FEEDBACK = pc.chain(pc.error_feedback(), pc.compress("int4"), pc.all_to_all_avg())  # each leaf is encoded alone
+SMALL = {"bucket_cap_mb": 1e-4}
+
+
+def build_model():
+    torch.manual_seed(0)
+    return nn.Sequential(nn.Linear(9, 11), nn.Linear(11, 7), nn.Linear(7, 5))
+
+
+def compute_loss(model, step, rank):
+    return model(batch(step, rank, 4, 9)).square().mean()
+
+
+def read_gradients(model):
+    return {name.removeprefix("module."): p.grad for name, p in model.named_parameters() if p.grad is not None}
+
+
+def compare_with_update(model, twin, pipeline, steps=3, state=None, factor=lambda step: 1.0, group=None):
+    """Require the bits that `update` gives on the gradients of `twin`, and return its state."""
+    for step in range(steps):
+        for each in (model, twin):
+            each.zero_grad()
+            hook = [*each.parameters()][2].register_hook(lambda grad, step=step: grad * factor(step))
+            compute_loss(each, step, dist.get_rank()).backward()
+            hook.remove()
+        expected, state = pipeline.update(read_gradients(twin), state, group=group)
+        torch.testing.assert_close(read_gradients(model), expected, rtol=0, atol=0, equal_nan=True)
+    return state
+
+
+@on_ranks(2, kind=("ddp", "copy", "replicate", "frozen", "frozen later", "static"), clips=in_turn([False, True]))
+def test_without_a_module_it_gives_what_update_gives(rank, n, kind, clips):
+    pipeline = pc.chain(BY_NAME, pc.clip_by_global_norm(0.1)) if clips else BY_NAME
+    model, twin = build_model(), build_model()
+    for each in (model, twin):
+        each[0].weight.requires_grad_(kind not in ("frozen", "static"))
+    options = {"find_unused_parameters": kind == "frozen later", "static_graph": kind == "static", **SMALL}
+    model = replicate(model, **SMALL) if kind == "replicate" else DistributedDataParallel(model, **options)
+    model = copy.deepcopy(model) if kind == "copy" else model
+    for each in (model, twin) if kind == "frozen later" else ():
+        next(each.parameters()).requires_grad_(False)
+    model.register_comm_hook(None, pc.as_ddp_hook(pipeline))
+    compare_with_update(model, twin, pipeline)
+
+
+@on_ranks(2)
+def test_a_caller_that_cannot_be_found_is_served_by_bucket_or_refused(rank, n):
+    by_leaf = pc.chain(pc.compress("sign"), pc.all_gather_avg())
+    with mock.patch("ptcollect.adapters.ddp.hook.find_callers", return_value=[]):
+        ddp = DistributedDataParallel(build_model(), **SMALL)
+        ddp.register_comm_hook(None, pc.as_ddp_hook(by_leaf))
+        compare_with_update(ddp, build_model(), by_leaf)
+        for pipeline in (BY_NAME, CLIPPED):
+            ddp = DistributedDataParallel(build_model())
+            ddp.register_comm_hook(None, pc.as_ddp_hook(pipeline))
+            with pytest.raises(pc.PipelineError, match=r"cannot find the DDP module.*as_ddp_hook\(pipeline, module\)"):
+                compute_loss(ddp, 0, rank).backward()
+
+
+class Terms(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.terms = nn.ParameterList(torch.zeros(40) for _ in range(3))
+
+    def forward(self):
+        return [term * 1 for term in self.terms]
+
+
+def backward_in_turns(ddps, rank):
+    outputs = list(zip(*[ddp() for ddp in ddps], strict=True))
+    for index, terms in enumerate(outputs):
+        for term in terms:
+            term.grad_fn._set_sequence_nr(10**9 + index)  # the buckets of the modules take turns
+    (sum(term.sum() for terms in outputs for term in terms) * rank).backward()
+
+
+def make_pair(rank):
+    return [dist.new_group([0, 1]), dist.new_group([2, 3])][rank // 2]
+
+
+@on_ranks(4, own_group=(False, True), waits=in_turn([False, True]))
+def test_one_hook_serves_two_modules_in_one_backward_pass(rank, n, own_group, waits):
+    hook, groups = pc.as_ddp_hook(MEAN), [None, make_pair(rank) if own_group else None]
+    ddps = [DistributedDataParallel(Terms(), process_group=group, **SMALL) for group in groups]
+    for ddp in ddps:
+        ddp.register_comm_hook(None, wrap(hook, "wait") if waits else hook)
+    for _ in range(3):
+        backward_in_turns(ddps, rank)
+        for ddp, mean in zip(ddps, [1.5, rank // 2 * 2 + 0.5 if own_group else 1.5], strict=True):
+            assert all(param.grad.eq(mean).all() for param in ddp.parameters())
+            ddp.zero_grad()
+    reference = weakref.ref(ddps[0])
+    del ddps, ddp
+    gc.collect()
+    assert reference() is None
+
+
+@on_ranks(4, given=(False, True))
+def test_it_follows_a_model_into_another_ddp(rank, n, given):
+    model, pair = build_model(), make_pair(rank)
+    hook = pc.as_ddp_hook(BY_NAME, model if given else None)
+    for group in (None, pair):
+        ddp = DistributedDataParallel(model, process_group=group, **SMALL)
+        ddp.register_comm_hook(None, hook)
+        compare_with_update(ddp, build_model(), BY_NAME, group=group)
+    other = DistributedDataParallel(model)
+    other.register_comm_hook(None, hook)
+    with pytest.raises(pc.PipelineError, match=r"expected one group for its parameters.*group=ddp.process_group"):
+        compute_loss(other, 0, rank).backward()
+
+
+def wrap(hook, how):
+    futures = []
+
+    def wrapper(state, bucket):
+        if bucket.index() == 0:
+            futures.clear()
+        elif how == "previous":
+            futures[-1].wait()
+        future = hook(state, bucket)
+        futures.append(future := future.then(lambda done: done.value()) if how.startswith("then") else future)
+        if how.endswith("wait") or (how == "second" and bucket.index() == 1) or (how == "first" and not bucket.index()):
+            future.wait()
+        elif how == "wait_all":
+            torch.futures.wait_all([future])
+        return future
+
+    return wrapper
+
+
+def hook_up(pipeline, how, **options):
+    ddp = DistributedDataParallel(build_model(), **SMALL, **options)
+    hook = pc.as_ddp_hook(pipeline, ddp)
+    ddp.register_comm_hook(None, wrap(hook, how))
+    return ddp, hook
+
+
+STATEFUL = {
+    "feedback": FEEDBACK,
+    "zeros": pc.chain(pc.skip_nonfinite(zeros=True), FEEDBACK),
+    "piecewise": pc.piecewise({0: pc.ring_reduce(), 1: FEEDBACK, 4: pc.ring_reduce()}),
+}
+
+
+@on_ranks(2, how=("wait", "then, wait", "previous", "first", "then"), name=STATEFUL, unused=in_turn([False, True]))
+def test_a_wrapper_may_wait(rank, n, how, name, unused):
+    ddp, hook = hook_up(STATEFUL[name], how, find_unused_parameters=unused)
+    twin = build_model()
+    overflow = lambda step: torch.inf if (step, rank) == (2, 1) else 1.0  # noqa: E731
+    state = compare_with_update(ddp, twin, STATEFUL[name], 6, STATEFUL[name].init(twin), overflow)
+    oracle.same_state(hook.state, state, "state")
+    assert (hook.steps, hook.metrics()["skipped"]) == (6, 1)
+
+
+@on_ranks(2)
+def test_a_wrapper_may_wait_in_join(rank, n):
+    def run(how):
+        ddp, hook = hook_up(FEEDBACK, how)
+        with ddp.join():
+            for step in range(3 + rank):
+                ddp.zero_grad()
+                compute_loss(ddp, step, rank).backward()
+        return read_gradients(ddp), hook.state
+
+    torch.testing.assert_close(run("wait"), run("then"), rtol=0, atol=0)
+
+
+@on_ranks(2, case=((CLIPPED, "wait", "needs the gradients of all"), (MEAN, "second", "first one was not waited for")))
+def test_a_wait_that_cannot_be_served_raises(rank, n, case):
+    ddp, _ = hook_up(*case[:2])
+    compute_loss(ddp, 0, rank).backward()  # the first pass has one bucket
+    with pytest.raises(pc.PipelineError, match=rf"{case[2]}.*future.then"):
+        compute_loss(ddp, 1, rank).backward()
+
+
+@on_ranks(2)
+def test_a_wait_behind_the_call_of_another_module_raises(rank, n):
+    hook, ddps = pc.as_ddp_hook(MEAN), [DistributedDataParallel(Terms(), **SMALL) for _ in range(2)]
+    for ddp, each in zip(ddps, (hook, wrap(hook, "wait")), strict=True):
+        ddp.register_comm_hook(None, each)
+        backward_in_turns([ddp], rank)
+    with pytest.raises(pc.PipelineError, match="another module on the same group waits for backward"):
+        backward_in_turns(ddps, rank)
+
+
+@on_ranks(2, change=("add", "unfreeze"), given=(False, True), unused=in_turn([False, True]))
+def test_a_parameter_that_ddp_does_not_know_is_named(rank, n, change, given, unused):
+    model = build_model()
+    model[1].bias.requires_grad_(change == "add")
+    ddp = DistributedDataParallel(model, find_unused_parameters=unused)
+    model.append(nn.PReLU()) if change == "add" else model[1].bias.requires_grad_()
+    ddp.register_comm_hook(None, pc.as_ddp_hook(MEAN, ddp if given else None))
+    with pytest.warns(RuntimeWarning, match="'3.weight' has a" if change == "add" else "'1.bias' has a"):
+        compute_loss(ddp, 0, rank).backward()
+
+
+@on_ranks(2, 3)
+def test_all_ranks_are_told_if_only_one_waits(rank, n):
+    ddp, hook = hook_up(FEEDBACK, "then" if rank else "wait")
+    compute_loss(ddp, 0, rank).backward()
+    for step in range(2):
+        with pytest.raises(pc.TreeMismatchError, match="leaf" if rank else "all ranks must, or none"):
+            compute_loss(ddp, step, rank).backward()
+    assert hook.state["step"] == 1
+
+
+@on_ranks(2)
+def test_a_wait_that_cannot_be_seen_ends_with_advice(rank, n):
+    ddp, _ = hook_up(MEAN, "wait_all")
+    compute_loss(ddp, 0, rank).backward()
+    short = [mock.Mock(timeout=timedelta(seconds=0.1))]
+    advice = r"must call future.wait\(\), and not torch.futures.wait_all"
+    with (
+        mock.patch("ptcollect.adapters.ddp.waited_pass.members_of", return_value=short),
+        pytest.raises(pc.PipelineError, match=advice),
+    ):
+        compute_loss(ddp, 1, rank).backward()
+
+
+@on_ranks(2)
+def test_an_error_in_a_callback_is_raised_by_backward(rank, n):
+    ddp, hook = DistributedDataParallel(build_model(), **SMALL), pc.as_ddp_hook(MEAN)
+    ddp.register_comm_hook(None, lambda state, bucket: hook(state, bucket).then(lambda _: {}["no key"]))
+    for step in range(2):
+        with pytest.raises((KeyError, RuntimeError), match="no key"):
+            compute_loss(ddp, step, rank).backward()
+
+
+@on_ranks(2, view=(False, True))
+def test_the_fp16_wrapper_of_torch_gets_the_mean_of_halves(rank, n, view):
+    ddp, twin = DistributedDataParallel(build_model(), gradient_as_bucket_view=view, **SMALL), build_model()
+    ddp.register_comm_hook(None, fp16_compress_wrapper(pc.as_ddp_hook(MEAN)))
+    for step in range(3):
+        for each in (ddp, twin):
+            each.zero_grad()
+            compute_loss(each, step, rank).backward()
+        expected = MEAN({name: grad.half() for name, grad in read_gradients(twin).items()})
+        torch.testing.assert_close(read_gradients(ddp), expected, rtol=0, atol=0, check_dtype=False)
