@@ -30,7 +30,8 @@ def read_gradient_pipeline(adapter: str, given: Any, second: Any, *, takes: str 
     if pipeline.works_on == "parameters":
         raise PipelineError(
             f"{adapter}: {pipeline.as_typed} works on parameters, not on gradients; use sync_params(pipeline, module, "
-            "state), with state=None before the first step, or under DDP attach(pipeline, ddp, optimizer)"
+            "state), with state = pipeline.init(module) before the first step, or under DDP attach(pipeline, ddp, "
+            "optimizer)"
         )
     return pipeline
 

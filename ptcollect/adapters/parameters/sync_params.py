@@ -13,6 +13,7 @@ from ptcollect.adapters.model.conflicts import check_conflicts
 from ptcollect.adapters.model.layout import describe_model
 from ptcollect.adapters.model.replicas import BeforeWrite, compare_replicas, write_tensors
 from ptcollect.adapters.model.rules import check_model_rules
+from ptcollect.adapters.watch.dropped_state import note_step
 from ptcollect.errors import PipelineError, TreeMismatchError
 from ptcollect.foundation.compiling import eager
 from ptcollect.foundation.leaves.buffers import BufferChoice, select_buffers
@@ -54,9 +55,10 @@ def sync_params(
     Args:
         pipeline: the pipeline to run on the parameters, such as ``broadcast(root=0)``, or its text for `parse`.
         module_or_params: as for `sync_grads`; plain tensors, as in ``module.state_dict()``, are all included.
-        state: the result of the previous call, or None for the first; required for a stateful pipeline. With `diloco`,
-            make the first call before the first optimizer step: it only compares the initial parameters across the
-            ranks and stores them.
+        state: the result of the previous call, or ``pipeline.init(module)`` from before the first optimizer step;
+            required for a stateful pipeline. Each call with a state counts as one step. None stands for the initial
+            state, and that call counts too, except with a pipeline that stores the initial weights, such as `diloco`:
+            then it must come before the first optimizer step, and only compares and stores them.
         buffers: which buffers of a module take part: True, False, or shell patterns over their names. By default all
             but those on DDP's ignore list; averages also skip non-persistent buffers and the vectors of spectral norm.
         offload: keep the state on the CPU and run rounds there, so that the device holds only the parameters.
@@ -90,6 +92,7 @@ def sync_params(
     if not isinstance(source, torch.nn.Module):
         source = named(source)  # it may be an iterator
     if (after := skip_idle_step(pipeline, state)) is not None and _covers_parameters(pipeline, after, source):
+        note_step("sync_params", pipeline, source, step)
         return after
     layout, chosen = describe_model(source), {}
     if pipeline.unchecked_partitions:
@@ -106,7 +109,9 @@ def sync_params(
         check_conflicts("sync_params", pipeline, layout, group)
     if state is None and pipeline.works_on == "parameters":
         check_inputs(pipeline)
-    return sync_tensors(pipeline, params, chosen, state, options, offload=offload)
+    state = sync_tensors(pipeline, params, chosen, state, options, offload=offload)
+    note_step("sync_params", pipeline, source, step)
+    return state
 
 
 def sync_tensors(

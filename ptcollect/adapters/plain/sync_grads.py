@@ -16,12 +16,14 @@ from ptcollect.adapters.model.layout import ModelLayout, describe_model
 from ptcollect.adapters.model.replicas import compare_replicas
 from ptcollect.adapters.model.rules import check_model_rules
 from ptcollect.adapters.watch.drift import DriftCheck
+from ptcollect.adapters.watch.dropped_state import note_step
 from ptcollect.errors import PipelineError, TreeMismatchError
 from ptcollect.foundation.compiling import eager
 from ptcollect.foundation.leaves.gradients import run_deferred, write_gradients
 from ptcollect.foundation.leaves.modules import find_rescaled
 from ptcollect.foundation.leaves.tree import Leaves
 from ptcollect.foundation.options import Group, RunOptions
+from ptcollect.foundation.state.formats import read_step
 from ptcollect.foundation.state.layout import State
 from ptcollect.interpreters.functional.dispatch import run_for_adapter
 from ptcollect.interpreters.runtime.engine import compared_in
@@ -79,11 +81,12 @@ def sync_grads(
     drift = DriftCheck(is_enabled=False)
     if options.get("check") != "off" and pipeline.communicates:
         drift = _compare_new_parameters(pipeline, layout, options.get("group")) or drift
-    state = require_state("sync_grads", pipeline, params, state, options)
+    step, state = read_step(state), require_state("sync_grads", pipeline, params, state, options)
     drift.count_step()
     probe = drift.make_probe(pipeline, params, options.get("group"))
     state = reduce_gradients(pipeline, params, state, {**options, "probe": probe})
     drift.report(probe)
+    note_step("sync_grads", pipeline, params if layout.module is None else layout.module, step)
     return state
 
 

@@ -1,0 +1,65 @@
+"""Notices a loop that drops the state which `sync_grads` or `sync_params` returns."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from dataclasses import dataclass, field
+from typing import Any
+
+from torch import Tensor, nn
+from torch.utils.weak import WeakIdKeyDictionary
+
+from ptcollect.adapters.watch.samples import Course, Sample, choose_witnesses
+from ptcollect.errors import warn_caller
+from ptcollect.foundation.leaves.dtensors import local
+from ptcollect.foundation.leaves.tree import Leaves
+from ptcollect.stages.pipeline import Pipeline
+
+_CHANGES = 8  # of the weights at one step of the state; a retry changes none, and a rollback returns to earlier ones
+_WITNESSES = 4
+
+
+@dataclass
+class _Repeats:
+    """The calls that were given the same step."""
+
+    step: int | None
+    course: Course = field(default_factory=Course)
+    has_warned: bool = False
+
+
+_repeats: Any = WeakIdKeyDictionary()  # by the module, or by the storage of the first parameter
+
+
+def note_step(caller: str, pipeline: Pipeline, source: nn.Module | Leaves, step: int | None) -> None:
+    """Record a successful call that was given a state at `step`, and warn once if training goes on at that step."""
+    if not pipeline.stateful or not (isinstance(source, nn.Module) or source):
+        return
+    owner, offset = (source, 0) if isinstance(source, nn.Module) else _locate(next(iter(source.values())))
+    by_stages = _repeats.setdefault(owner, {})
+    repeats = by_stages.get(key := (caller, pipeline.state_names, offset))
+    if repeats is None or repeats.step != step:
+        by_stages[key] = _Repeats(step)
+    elif not repeats.has_warned and _count_changes(repeats.course, _list_parameters(source)) >= _CHANGES:
+        repeats.has_warned = True
+        given = "state=None" if step is None else f"the state of step {step}"
+        warn_caller(
+            f"{caller}({pipeline!r}, ...) keeps getting {given} while the weights change, so its residuals are lost "
+            f"and its rounds never advance; keep the result: state = {caller}(pipeline, module, state)",
+            RuntimeWarning,
+        )
+
+
+def _locate(param: Tensor) -> tuple[object, int]:
+    """A weak reference to the parameter itself would make ``swap_tensors`` raise."""
+    data = local(param)
+    return data.untyped_storage(), int(data.storage_offset())
+
+
+def _list_parameters(source: nn.Module | Leaves) -> Collection[Tensor]:
+    return list(source.parameters()) if isinstance(source, nn.Module) else source.values()
+
+
+def _count_changes(course: Course, params: Collection[Tensor]) -> int:
+    witnesses = choose_witnesses(params, _WITNESSES)
+    return course.count_changes(Sample(witnesses)) if witnesses else 0
