@@ -341,7 +341,7 @@ def test_used_on_no_rank_keeps_its_gradient(rank: int, n: int, mode: str, given:
     ddp.register_comm_hook(None, pc.as_ddp_hook(GIVEN[given].pipeline, ddp if given == "ddp" else None))
     for step, each in itertools.product(range(3), (plain, ddp)):
         # Where gradients are views of buckets DDP reduces an old gradient again; a hook with names does not.
-        again = mode == "find unused, view" and each is plain
+        again = mode == "find unused, view" and (each is plain or given == "nothing")
         old = 7.0 + ((n - 1) / 2 if again else rank)
         each.zero_grad()
         kept = each.module.branches[2].weight

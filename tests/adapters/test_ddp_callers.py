@@ -20,6 +20,7 @@ from tests.support.ddp_and_loop import batch
 from tests.support.ranks import in_turn, on_ranks
 
 MEAN = pc.chain(pc.bucketize(), pc.ring_reduce())
+NAMED_MEAN = pc.partition({"*": MEAN})  # a hook without a module needs the names for it
 BY_NAME = pc.partition({"*bias": MEAN, "*": pc.chain(pc.compress("sign"), pc.all_gather_avg())})
 CLIPPED = pc.chain(MEAN, pc.clip_by_global_norm(0.1))
 FEEDBACK = pc.chain(pc.error_feedback(), pc.compress("int4"), pc.all_to_all_avg())  # each leaf is encoded alone
@@ -81,6 +82,25 @@ def test_a_caller_that_cannot_be_found_is_served_by_bucket_or_refused(rank, n):
                 compute_loss(ddp, 0, rank).backward()
 
 
+@on_ranks(2)
+def test_an_elementwise_pipeline_runs_on_the_buckets_of_ddp(rank, n):
+    ddp = DistributedDataParallel(build_model())
+    hook = pc.as_ddp_hook(pc.all_gather_avg())
+    ddp.register_comm_hook(None, wrap(hook, "wait_all" if rank else "then"))
+    compare_with_update(ddp, build_model(), pc.all_gather_avg())
+    with pc.traffic() as traffic:
+        compute_loss(ddp, 0, rank).backward()
+    assert traffic.messages == 1  # and not one for each parameter
+
+
+@on_ranks(2)
+def test_a_rule_that_matches_nothing_in_the_caller_warns(rank, n):
+    ddp = DistributedDataParallel(build_model())
+    ddp.register_comm_hook(None, pc.as_ddp_hook(pc.partition({"bias": MEAN, "*": MEAN})))
+    with pytest.warns(UserWarning, match=r"the rule 'bias' is never used.*write '\*.bias'"):
+        compute_loss(ddp, 0, rank).backward()
+
+
 class Terms(nn.Module):
     def __init__(self):
         super().__init__()
@@ -102,9 +122,9 @@ def make_pair(rank):
     return [dist.new_group([0, 1]), dist.new_group([2, 3])][rank // 2]
 
 
-@on_ranks(4, own_group=(False, True), waits=in_turn([False, True]))
-def test_one_hook_serves_two_modules_in_one_backward_pass(rank, n, own_group, waits):
-    hook, groups = pc.as_ddp_hook(MEAN), [None, make_pair(rank) if own_group else None]
+@on_ranks(4, pipeline=(MEAN, NAMED_MEAN), own_group=(False, True), waits=in_turn([False, True]))
+def test_one_hook_serves_two_modules_in_one_backward_pass(rank, n, pipeline, own_group, waits):
+    hook, groups = pc.as_ddp_hook(pipeline), [None, make_pair(rank) if own_group else None]
     ddps = [DistributedDataParallel(Terms(), process_group=group, **SMALL) for group in groups]
     for ddp in ddps:
         ddp.register_comm_hook(None, wrap(hook, "wait") if waits else hook)
@@ -199,7 +219,7 @@ def test_a_wait_that_cannot_be_served_raises(rank, n, case):
 
 @on_ranks(2)
 def test_a_wait_behind_the_call_of_another_module_raises(rank, n):
-    hook, ddps = pc.as_ddp_hook(MEAN), [DistributedDataParallel(Terms(), **SMALL) for _ in range(2)]
+    hook, ddps = pc.as_ddp_hook(NAMED_MEAN), [DistributedDataParallel(Terms(), **SMALL) for _ in range(2)]
     for ddp, each in zip(ddps, (hook, wrap(hook, "wait")), strict=True):
         ddp.register_comm_hook(None, each)
         backward_in_turns([ddp], rank)
@@ -243,17 +263,17 @@ def test_a_wait_that_cannot_be_seen_ends_with_advice(rank, n):
 
 @on_ranks(2)
 def test_an_error_in_a_callback_is_raised_by_backward(rank, n):
-    ddp, hook = DistributedDataParallel(build_model(), **SMALL), pc.as_ddp_hook(MEAN)
+    ddp, hook = DistributedDataParallel(build_model(), **SMALL), pc.as_ddp_hook(NAMED_MEAN)
     ddp.register_comm_hook(None, lambda state, bucket: hook(state, bucket).then(lambda _: {}["no key"]))
     for step in range(2):
         with pytest.raises((KeyError, RuntimeError), match="no key"):
             compute_loss(ddp, step, rank).backward()
 
 
-@on_ranks(2, view=(False, True))
-def test_the_fp16_wrapper_of_torch_gets_the_mean_of_halves(rank, n, view):
+@on_ranks(2, pipeline=(MEAN, NAMED_MEAN), view=(False, True))
+def test_the_fp16_wrapper_of_torch_gets_the_mean_of_halves(rank, n, pipeline, view):
     ddp, twin = DistributedDataParallel(build_model(), gradient_as_bucket_view=view, **SMALL), build_model()
-    ddp.register_comm_hook(None, fp16_compress_wrapper(pc.as_ddp_hook(MEAN)))
+    ddp.register_comm_hook(None, fp16_compress_wrapper(pc.as_ddp_hook(pipeline)))
     for step in range(3):
         for each in (ddp, twin):
             each.zero_grad()

@@ -51,14 +51,14 @@ def test_on_two_nodes(rank, n, layout, pipeline):
         assert not texts
 
 
-@on_ranks(2, kind=("named", "found", "sync_grads"))
+@on_ranks(2, kind=("named", "buckets", "sync_grads"))
 def test_without_attach(rank, n, kind):
     model = layouts.build("plain" if kind == "sync_grads" else "ddp")
     if kind == "sync_grads":
         assert_named_once(train_with_drift(model, rank, lambda: pc.sync_grads(MEAN, model)))
     else:
         model.register_comm_hook(None, pc.as_ddp_hook(MEAN, model if kind == "named" else None))
-        assert_named_once(train_with_drift(model, rank), "'0.bias'")
+        assert_named_once(train_with_drift(model, rank), "'0.bias'" if kind == "named" else "'0.0'")
 
 
 @on_ranks(2, option=({"check": "off"}, {"replicas": "trust"}), layout=("plain", "ddp"))

@@ -17,6 +17,7 @@ from ptcollect.adapters.model.ranks import ranks_of
 from ptcollect.adapters.model.wrappers import find_ddps
 from ptcollect.adapters.watch.drift import DriftCheck
 from ptcollect.adapters.watch.undelivered import UndeliveredCheck
+from ptcollect.codecs.cast import Cast
 from ptcollect.errors import PipelineError
 from ptcollect.foundation.leaves.dtypes import has_fractions
 from ptcollect.foundation.leaves.gradients import on_gradient
@@ -36,6 +37,7 @@ from ptcollect.interpreters.step.replica_probe import ReplicaProbe
 from ptcollect.interpreters.step.usage import Usage
 from ptcollect.stages.comm.reuse import ResidualReuse
 from ptcollect.stages.pipeline import Pipeline
+from ptcollect.transforms.compress import list_codecs
 
 
 class Binding:
@@ -46,12 +48,20 @@ class Binding:
         expected: the parameters that the next pass is expected to use.
         drift: the check of their replicas.
         certain: whether every pass uses all of them on every rank.
+        is_flat: whether a bucket without names is one leaf, and not one for each parameter.
     """
 
     def __init__(
-        self, names: Mapping[Tensor, str] | None, expected: Usage, drift: DriftCheck, *, certain: bool
+        self,
+        names: Mapping[Tensor, str] | None,
+        expected: Usage,
+        drift: DriftCheck,
+        *,
+        certain: bool,
+        is_flat: bool = False,
     ) -> None:
         self.names, self.expected, self.drift, self.certain = names, expected, drift, certain
+        self.is_flat = is_flat
         self.like = {name: param.detach() for param, name in (names or {}).items()}
         self.group: Any = None
         self.ddps: WeakSet[Any] = WeakSet()
@@ -75,7 +85,10 @@ class Binding:
         Raises:
             PipelineError: one belongs to another module.
         """
-        params, gradients = bucket.parameters(), split_bucket(bucket)
+        params = bucket.parameters()
+        if self.is_flat and not (bucket.buffer().is_sparse or params[0].is_complex()):
+            return {f"bucket{bucket.index()}": bucket.buffer().detach()}
+        gradients = split_bucket(bucket)
         if self.names is None:
             return {f"{bucket.index()}.{index}": gradient for index, gradient in enumerate(gradients)}
         try:
@@ -134,6 +147,13 @@ def bind_caller(ddp: Any, drift: DriftCheck) -> Binding:
     binding.ends_with_last_bucket = True
     binding._used.update(name for name, param in params.items() if param.grad is not None)  # before it watched them
     return binding
+
+
+def treats_elements_alike(pipeline: Pipeline) -> bool:
+    """Return whether the result of `pipeline` does not depend on where a leaf ends, apart from the order of sums."""
+    stages = list(pipeline.all_stages())
+    is_elementwise = all(stage.elementwise and not stage.engine_hints.reads_paths for stage in stages)
+    return is_elementwise and all(isinstance(codec, Cast) for codec in list_codecs(pipeline))
 
 
 def uses_all_parameters(ddp: Any) -> bool:

@@ -7,7 +7,6 @@ All these calls begin from the same state, and their states are merged by leaf.
 
 from __future__ import annotations
 
-import math
 import threading
 import weakref
 from collections.abc import Callable, Sequence
@@ -25,6 +24,7 @@ from ptcollect.interpreters.runtime.engine import list_passes, start_in_backward
 from ptcollect.interpreters.runtime.process_groups import members_of
 from ptcollect.interpreters.step.arrivals import UNSEEN_WAIT, Arrivals, is_any_open
 from ptcollect.interpreters.step.usage import Usage
+from ptcollect.interpreters.step.void_steps import choose_fill
 
 
 class WaitedPass(BackwardPass):
@@ -126,8 +126,7 @@ class WaitedPass(BackwardPass):
     @torch.no_grad()
     def _fill_buckets(self) -> None:
         """Skip the step in the earlier and later buckets too. DDP reads them only at the end of backward."""
-        fills = [stage.engine_hints.skips_with for stage in self.hook.pipeline.keepers]
-        fill = next((fill for fill in fills if fill is not None and not math.isnan(fill)), math.nan)
+        fill = choose_fill(self.hook.pipeline)
         for gradient in self.buckets.values():
             if not gradient.is_sparse:
                 gradient.fill_(fill)

@@ -44,8 +44,8 @@ def note_step(caller: str, pipeline: Pipeline, source: nn.Module | Leaves, step:
         repeats.has_warned = True
         given = "state=None" if step is None else f"the state of step {step}"
         warn_caller(
-            f"{caller}({pipeline!r}, ...) keeps getting {given} while the weights change, so its residuals are lost "
-            f"and its rounds never advance; keep the result: state = {caller}(pipeline, module, state)",
+            f"{caller}({pipeline.as_typed}, ...) keeps getting {given} while the weights change, so its residuals "
+            f"are lost and its rounds never advance; keep the result: state = {caller}(pipeline, module, state)",
             RuntimeWarning,
         )
 

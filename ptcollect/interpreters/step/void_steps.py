@@ -36,7 +36,7 @@ async def is_void(pipeline: Pipeline, out: Leaves, sent: Sent, context: Context)
 def warn_of_nan(pipeline: Pipeline) -> None:
     """Warn if `skip_nonfinite` returns NaN gradients; without a loss scale, no GradScaler will skip the step."""
     is_counted = any(stage.engine_hints.skips_with is not None for stage in pipeline.keepers)
-    if is_counted and math.isnan(_choose_fill(pipeline)) and pipeline.works_on != "parameters":
+    if is_counted and math.isnan(choose_fill(pipeline)) and pipeline.works_on != "parameters":
         warn_caller(
             "skip_nonfinite() returns NaN gradients for this step, and optimizer.step() would make the weights NaN; "
             "write skip_nonfinite(zeros=True), or pass loss_scale= (1.0 if your loop skips such steps itself)",
@@ -49,14 +49,15 @@ def void(
 ) -> tuple[Leaves, StageStates]:
     """Return the result and the state of a skipped step; `weights` is the input of a call on weights."""
     assert context.nonfinite is not None  # noqa: S101
-    found, fill = context.nonfinite.found(), _choose_fill(pipeline)
+    found, fill = context.nonfinite.found(), choose_fill(pipeline)
     after = tuple(stage.record_skipped_step(own, found) for stage, own in zip(pipeline.keepers, before, strict=True))
     if weights is not None and not math.isnan(fill):
         return _return_to_global_weights(pipeline, weights, before, context), after
     return Donated(out | {path: _full_like(leaf, fill) for path, leaf in fractional(out).items()}), after
 
 
-def _choose_fill(pipeline: Pipeline) -> float:
+def choose_fill(pipeline: Pipeline) -> float:
+    """Return the value of all gradients in a step that `pipeline` skips."""
     fills = (stage.engine_hints.skips_with for stage in pipeline.keepers)
     return next((fill for fill in fills if fill is not None and not math.isnan(fill)), math.nan)
 
