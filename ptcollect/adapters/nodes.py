@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -9,15 +10,15 @@ import torch.distributed as dist
 
 from ptcollect.adapters.model.layout import ModelLayout
 from ptcollect.adapters.model.ranks import find_twin_groups
-from ptcollect.errors import PipelineError
+from ptcollect.errors import PipelineError, warn_caller
 from ptcollect.foundation.leaves.tree import Leaves
 from ptcollect.foundation.options import TwinGroup
 from ptcollect.foundation.torch_internals import exists
 from ptcollect.foundation.torch_internals.groups import defer_communicators
 from ptcollect.foundation.torch_internals.models import ddp_bucketed_parameters, ddp_hooks
-from ptcollect.foundation.value import fingerprint
-from ptcollect.interpreters.runtime.control import gather_counts
-from ptcollect.interpreters.runtime.nodes import read_launcher_node
+from ptcollect.interpreters.runtime.control import gather_nodes
+from ptcollect.interpreters.runtime.launchers import find_launcher
+from ptcollect.interpreters.runtime.nodes import describe_placement
 from ptcollect.interpreters.runtime.process_groups import members_of
 
 _subgroups: WeakKeyDictionary[Any, dict[str, Any]] = WeakKeyDictionary()  # by default group: groups are never freed
@@ -27,20 +28,28 @@ def connect_nodes() -> dist.ProcessGroup:
     """Return the group of this rank and its counterparts in all other nodes. All ranks must call this.
 
     Raises:
-        PipelineError: the nodes differ in size, or their ranks are not consecutive.
+        PipelineError: the nodes differ in size, or their ranks follow no pattern that a mesh could have.
     """
-    name, ranks_per_node = read_launcher_node()
-    digest = fingerprint(str(dist.get_rank() // ranks_per_node) if ranks_per_node else name)
     # A control message, because the default group may need no NCCL communicator otherwise.
-    names = gather_counts('attach(group="nodes")', [int.from_bytes(digest[:6], "little")], None)
-    nodes = [[rank for rank, each in enumerate(names) if each == name] for name in dict.fromkeys(names)]
-    if len({len(node) for node in nodes}) > 1 or any(node[-1] - node[0] >= len(node) for node in nodes):
+    nodes = gather_nodes('attach(group="nodes")', None)
+    counterparts = [list(ranks) for ranks in zip(*nodes.ranks, strict=False)]
+    launcher = find_launcher(os.environ)
+    evidence = f"under {launcher.name} (this rank has {describe_placement()})"
+    # The adapters infer the nodes from one group of counterparts.
+    if nodes.smallest < nodes.largest or find_twin_groups(counterparts[0]) != counterparts:
         raise PipelineError(
-            f'attach(group="nodes"): expected nodes with equally many consecutive ranks, got {nodes}; start torchrun '
-            "with the same --nproc-per-node on all of them"
+            'attach(group="nodes"): expected nodes with equally many consecutive or cyclic ranks, got '
+            f"{list(map(list, nodes.ranks))} {evidence}; {launcher.placement}"
+        )
+    if len(nodes.ranks) == 1:
+        warn_caller(
+            f'attach(group="nodes"): found only one node, of size {nodes.largest}, {evidence}, so the pipeline sends '
+            f"nothing; {launcher.placement}, or leave out the group to run the pipeline between all ranks. To emulate "
+            "nodes on one machine, give the ranks of each their own GROUP_RANK",
+            RuntimeWarning,
         )
     with defer_communicators():  # pipelines send on a private one
-        return join_subgroup([list(ranks) for ranks in zip(*nodes, strict=True)])
+        return join_subgroup(counterparts)
 
 
 def join_subgroup(partition: list[list[int]]) -> dist.ProcessGroup:

@@ -1,6 +1,7 @@
 """A pipeline between nodes, on a DDP that was built over all ranks."""
 
 import os
+from contextlib import nullcontext
 from statistics import fmean
 from unittest import mock
 
@@ -12,6 +13,7 @@ from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
 import ptcollect as pc
+from tests.support.nodes import launch_as
 from tests.support.ranks import on_ranks
 
 LOCAL_SGD = pc.chain(pc.local_sgd(3), pc.ring_reduce())
@@ -27,6 +29,10 @@ def make_model(wrap=DistributedDataParallel):
 def attach_on_node(pipeline, model, optimizer, node):
     with mock.patch.dict(os.environ, GROUP_RANK=str(node)):
         return pc.attach(pipeline, model, optimizer, group="nodes")
+
+
+def expect_nodes(count):
+    return pytest.warns(RuntimeWarning, match="found only one node") if count == 1 else nullcontext()
 
 
 def take_step(model, optimizer, rank):
@@ -56,7 +62,8 @@ def assert_runs_between_nodes(model, optimizer, handle, rank, n, node):
 def test_ddp_averages_within_nodes_and_rounds_between_them(rank, n, size):
     """With a size of 4 there is one node, and with 1 DDP has nothing to average."""
     model, optimizer = make_model()
-    handle = attach_on_node(LOCAL_SGD, model, optimizer, rank // size)
+    with expect_nodes(n // size):
+        handle = attach_on_node(LOCAL_SGD, model, optimizer, rank // size)
     assert_runs_between_nodes(model, optimizer, handle, rank, n, range(n)[rank // size * size :][:size])
 
 
@@ -93,7 +100,8 @@ def test_attaching_again_after_ddp_has_trained(rank, n):
 @on_ranks(4, size=(1, 2, 4))
 def test_a_gradient_pipeline_runs_between_nodes(rank, n, size):
     model, optimizer = make_model()
-    handle = attach_on_node("ring_reduce()", model, optimizer, rank // size)
+    with expect_nodes(n // size):
+        handle = attach_on_node("ring_reduce()", model, optimizer, rank // size)
     mean, nodes, totals = average_gradients(range(n)), n // size, []
     for step in (1, 2, 3):
         assert take_step(model, optimizer, rank) == (mean, -step * mean)
@@ -112,10 +120,61 @@ def test_a_gradient_pipeline_compresses_the_mean_of_the_node(rank, n):
     assert model.module.weight.grad.unique().item() == (1 + 5) / 2
 
 
-@on_ranks(4, nodes=((0, 0, 0, 1), (0, 1, 0, 1)))
-def test_unequal_or_interleaved_nodes_are_refused(rank, n, nodes):
+@on_ranks(4, hosts=("aabb", "abab"), variables=({"SLURM_NODEID": "0"}, {"GROUP_RANK": "0"}, {"LOCAL_WORLD_SIZE": "2"}))
+def test_the_machine_outranks_the_variables(rank, n, hosts, variables):
     model, optimizer = make_model()
-    with pytest.raises(pc.PipelineError, match=r"equally many consecutive ranks, got \[\[0, [12].*--nproc-per-node"):
+    with launch_as(variables, hosts[rank]):
+        handle = pc.attach(LOCAL_SGD, model, optimizer, group="nodes")
+    node = [each for each in range(n) if hosts[each] == hosts[rank]]
+    assert_runs_between_nodes(model, optimizer, handle, rank, n, node)
+
+
+@on_ranks(4)
+def test_a_gradient_pipeline_runs_between_cyclic_nodes(rank, n):
+    """The gradients are no bfloat16 numbers, but the mean of each node is."""
+    model, optimizer = make_model()
+    attach_on_node(pc.chain(pc.compress("bf16"), pc.all_gather_avg()), model, optimizer, rank % 2)
+    model(torch.full((WIDTH,), (1025.0, 2053.0, -1023.0, -2043.0)[rank])).backward()
+    assert model.module.weight.grad.unique().item() == (1 + 5) / 2
+
+
+@on_ranks(4, pipeline=("recipes.local_sgd(3)", "int8"))
+def test_shards_that_cross_cyclic_nodes_are_refused(rank, n, pipeline):
+    mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("replicate", "shard"))
+    model, optimizer = make_model(wrap=lambda net: net)
+    optimizer = torch.optim.SGD(fully_shard(model, mesh=mesh).parameters(), 1.0)
+    with pytest.raises(pc.PipelineError, match="shard"):
+        attach_on_node(pipeline, model, optimizer, rank % 2)
+
+
+LAUNCHERS = {
+    "torchrun": ({"SLURM_NODEID": "0", "GROUP_RANK": "0"}, "--nproc-per-node"),
+    "accelerate": ({"GROUP_RANK": "0", "ACCELERATE_DYNAMO_USE_FULLGRAPH": "False"}, "--num_machines"),
+    "srun": ({"SLURM_NODEID": "0"}, "--ntasks-per-node"),
+    "mpirun": ({"SLURM_NODEID": "0", "OMPI_COMM_WORLD_SIZE": "4"}, "--map-by"),
+    "Ray": ({"NODE_RANK": "0", "RAY_JOB_ID": "01000000"}, "num_workers"),
+    "no known launcher": ({}, "start equally many"),
+}
+
+
+@on_ranks(4)
+def test_messages_name_the_launcher_and_what_the_rank_saw(rank, n):
+    for name, (variables, advice) in LAUNCHERS.items():
+        with launch_as(variables, "a"), pytest.warns(RuntimeWarning, match="only one node, of size 4") as warned:
+            pc.attach(LOCAL_SGD, *make_model(), group="nodes").remove()
+        with launch_as(variables, "aaab"[rank]), pytest.raises(pc.PipelineError, match="equally many") as raised:
+            pc.attach(LOCAL_SGD, *make_model(), group="nodes")
+        for message in (str(warned[0].message), str(raised.value)):
+            assert f"under {name} (this rank has host '" in message
+            assert advice in message
+            assert ("torchrun" in message) == (name == "torchrun")
+            assert ("SLURM_NODEID=0" in message) == ("SLURM_NODEID" in variables)
+
+
+@on_ranks(4, nodes=((0, 0, 0, 1), (0, 1, 1, 0)))
+def test_unequal_or_irregular_nodes_are_refused(rank, n, nodes):
+    model, optimizer = make_model()
+    with pytest.raises(pc.PipelineError, match=r"equally many consecutive or cyclic ranks, got \[\[0, [13]"):
         attach_on_node(LOCAL_SGD, model, optimizer, nodes[rank])
     assert take_step(model, optimizer, rank)[0] == average_gradients(range(n))
 

@@ -1,8 +1,5 @@
 """Collectives and nodes, as a custom reducer sees them."""
 
-import socket
-from unittest import mock
-
 import pytest
 import torch
 
@@ -119,6 +116,8 @@ LAUNCHERS = {
     "srun, cyclic": (lambda rank: {"SLURM_NODEID": str(rank % 2)}, "abab", [0, 1, 0, 1]),
     "mpirun": (lambda rank: {}, "abbc", [0, 1, 1, 2]),
     "mpirun in a Slurm job": (lambda rank: {"SLURM_NODEID": "0"}, "aabb", [0, 0, 1, 1]),
+    "accelerate on MPICH": (lambda rank: {"LOCAL_WORLD_SIZE": "2"}, "abab", [0, 1, 0, 1]),
+    "Ray": (lambda rank: {"NODE_RANK": "0111"[rank], "LOCAL_WORLD_SIZE": "1333"[rank]}, "abbb", [0, 1, 1, 1]),
     "one machine": (lambda rank: {}, "aaaa", [0, 0, 0, 0]),
 }
 
@@ -126,8 +125,7 @@ LAUNCHERS = {
 @on_ranks(4, launcher=list(LAUNCHERS))
 def test_ranks_agree_on_their_nodes(rank, n, launcher):
     read_variables, hosts, expected = LAUNCHERS[launcher]
-    with mock.patch("ptcollect.interpreters.runtime.nodes.socket", mock.Mock(socket, gethostname=lambda: hosts[rank])):
-        group = connect_as(read_variables(rank))
+    group = connect_as(read_variables(rank), hosts[rank])
     assert number_nodes()(torch.zeros(n), group=group, check="off").tolist() == expected
 
 

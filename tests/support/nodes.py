@@ -1,6 +1,8 @@
 """Real ranks on one machine that take themselves for several nodes."""
 
 import os
+import socket
+from contextlib import contextmanager
 from unittest import mock
 
 import torch
@@ -8,14 +10,24 @@ import torch.distributed as dist
 
 import ptcollect as pc
 
-LAUNCHER_VARIABLES = ("GROUP_RANK", "NODE_RANK", "SLURM_NODEID", "LOCAL_WORLD_SIZE")
+LAUNCHER_VARIABLES = ("GROUP_RANK", "NODE_RANK", "LOCAL_", "SLURM_", "OMPI_", "MPI_", "RAY_", "TORCHELASTIC_RUN_ID")
 
 
-def connect_as(variables):
+@contextmanager
+def launch_as(variables, host="one machine"):
+    """Let this rank look as if it ran on `host`, and its launcher had set only `variables`."""
+    environment = {name: value for name, value in os.environ.items() if not name.startswith(LAUNCHER_VARIABLES)}
+    with (
+        mock.patch.dict(os.environ, environment | variables, clear=True),
+        mock.patch("ptcollect.interpreters.runtime.nodes.socket", mock.Mock(socket, gethostname=lambda: host)),
+    ):
+        yield
+
+
+def connect_as(variables, host="one machine"):
     """Return a new group of all ranks, which has connected while this rank's launcher had set only `variables`."""
     group = dist.new_group()
-    environment = {name: value for name, value in os.environ.items() if name not in LAUNCHER_VARIABLES}
-    with mock.patch.dict(os.environ, environment | variables, clear=True):
+    with launch_as(variables, host):
         pc.ring_reduce()(torch.ones(1), group=group)
     return group
 

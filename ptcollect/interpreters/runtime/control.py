@@ -5,17 +5,19 @@ from __future__ import annotations
 import secrets
 from collections.abc import Callable, Mapping, Sequence
 
-from torch.distributed.distributed_c10d import PrefixStore
+from torch.distributed.distributed_c10d import PrefixStore, ProcessGroup
 
 from ptcollect.foundation.options import Group
 from ptcollect.foundation.torch_internals.groups import reconnect_store
 from ptcollect.interpreters.runtime.engine import open_gate, send_control
 from ptcollect.interpreters.runtime.gate import Gate
+from ptcollect.interpreters.runtime.nodes import agree_on_nodes
 from ptcollect.interpreters.runtime.notices import Progress
 from ptcollect.interpreters.runtime.process_groups import BareGloo, members_of
 from ptcollect.interpreters.step.control import Control
 from ptcollect.stages.comm.context import Axis, Context
 from ptcollect.stages.comm.control import for_control, gather_numbers
+from ptcollect.stages.comm.nodes import Nodes
 
 
 def find_flags(caller: str, flags: Mapping[str, bool], group: Group | None) -> list[str]:
@@ -39,6 +41,17 @@ def create_gate(
     store = dims[0].store if len(dims) == 1 and not replica_groups else members_of(None)[0].store
     place = Axis(tokens.index(own), len(tokens))
     return open_gate(group, PrefixStore(f"ptcollect/gate/{tokens[0]}", reconnect_store(store)), place, read_progress)
+
+
+def gather_nodes(caller: str, group: ProcessGroup | None) -> Nodes:
+    """Return the nodes of the ranks of `group`. All of them must call this."""
+    (members,) = members_of(group)
+
+    async def gather(context: Context) -> Nodes:
+        return await agree_on_nodes(for_control(context, None, caller), members.global_ranks)
+
+    nodes: Nodes = send_control(Control(caller, exchange=gather), {"group": group}).result
+    return nodes
 
 
 def gather_counts(caller: str, counts: Sequence[int], group: Group | None) -> list[tuple[int, ...]]:

@@ -1,4 +1,14 @@
-"""Finds out which ranks share a node, under torchrun, ``srun``, ``mpirun`` or no launcher at all."""
+"""Decides which ranks share a node, under any launcher or none.
+
+Ranks share a node only if they are on one machine, by its host name and boot id. Variables are inherited by nested
+launchers, so they never join machines. They can only divide one, as when nodes are emulated on a single host:
+
+* Ranks that differ in ``GROUP_RANK``, or else ``NODE_RANK`` or ``SLURM_NODEID``, are on different nodes.
+* Without ``GROUP_RANK``, a machine that has more ranks than ``LOCAL_WORLD_SIZE`` is cut at its multiples.
+
+A subgroup cannot count the ranks of a machine. It cuts at the same global ranks as the world would, unless its members
+have evidence that ``LOCAL_WORLD_SIZE`` counts a whole machine whose ranks may not be consecutive.
+"""
 
 from __future__ import annotations
 
@@ -6,41 +16,112 @@ import itertools
 import os
 import socket
 import struct
-from collections.abc import Sequence
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
+from typing import NamedTuple
 
 from ptcollect.foundation.value import fingerprint
 from ptcollect.stages.comm.comm import Comm
 from ptcollect.stages.comm.control import gather_records
 from ptcollect.stages.comm.nodes import Nodes
 
-_RECORD = struct.Struct("<16sq")
+_NODE_NAMES = ("GROUP_RANK", "NODE_RANK", "SLURM_NODEID")
+_MACHINE_SIZES = (
+    "OMPI_COMM_WORLD_LOCAL_SIZE",
+    "MPI_LOCALNRANKS",
+    "MV2_COMM_WORLD_LOCAL_SIZE",
+    "SLURM_STEP_TASKS_PER_NODE",
+)
+_RECORD = struct.Struct("<Qqq?")
 
 
-def read_launcher_node() -> tuple[str, int]:
-    """Return the launcher's name for this rank's node, or else the number of consecutive ranks that it puts on each."""
-    if "GROUP_RANK" not in os.environ and os.environ.get("LOCAL_WORLD_SIZE", "").isdecimal():
-        return "", int(os.environ["LOCAL_WORLD_SIZE"])
-    variables = ("GROUP_RANK", "NODE_RANK", "SLURM_NODEID")
-    return next((os.environ[name] for name in variables if name in os.environ), socket.gethostname()), 0
+class Placement(NamedTuple):
+    """What the machine and the launcher say about one rank."""
+
+    host: int
+    """A digest of the machine and of the launcher's name for the node."""
+    local_size: int = 0
+    """``LOCAL_WORLD_SIZE`` if it may divide the host, otherwise 0."""
+    local_rank: int = -1
+    """``LOCAL_RANK``, or -1."""
+    is_whole_host: bool = False
+    """Whether the launcher says that `local_size` counts all ranks of the host."""
+
+
+def identify_machine() -> str:
+    """Return a text that is equal only for processes on one machine. Host names alone are not unique."""
+    boot_id = ""
+    with suppress(OSError):  # Linux only
+        boot_id = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
+    return f"{socket.gethostname()} {boot_id}"
+
+
+def read_placement(environment: Mapping[str, str]) -> Placement:
+    """Return the placement of this process, whose launcher has set `environment`."""
+    name = next((environment[each] for each in _NODE_NAMES if each in environment), "")
+    host = int.from_bytes(fingerprint(f"{name} {identify_machine()}")[:8], "little")
+    size, rank = environment.get("LOCAL_WORLD_SIZE", ""), environment.get("LOCAL_RANK", "")
+    if "GROUP_RANK" in environment or not size.isdecimal():
+        return Placement(host)
+    machine_sizes = [environment.get(each, "").partition("(")[0] for each in _MACHINE_SIZES]  # Slurm writes "8(x2)"
+    is_whole_host = "NODE_RANK" in environment or size in machine_sizes
+    return Placement(host, int(size), int(rank) if rank.isdecimal() else -1, is_whole_host)
+
+
+def describe_placement() -> str:
+    """Return this process's host name and the variables that can divide a machine, for messages."""
+    variables = [f"{name}={os.environ[name]}" for name in (*_NODE_NAMES, "LOCAL_WORLD_SIZE") if name in os.environ]
+    return ", ".join([f"host {socket.gethostname()!r}", *variables])
+
+
+def group_by_node(placements: Mapping[int, Placement]) -> Nodes:
+    """Return the nodes of a group, given the placement of each member by global rank, in the group's order.
+
+    >>> group_by_node(
+    ...     {rank: Placement(host=rank % 2, local_size=2) for rank in range(4)}
+    ... ).ranks
+    ((0, 2), (1, 3))
+    >>> group_by_node(
+    ...     {rank: Placement(host=0, local_size=2) for rank in (1, 2, 3)}
+    ... ).ranks
+    ((0,), (1, 2))
+    """
+    by_host: dict[int, list[Placement]] = defaultdict(list)
+    for each in placements.values():
+        by_host[each.host].append(each)
+    has_blocks = _may_be_consecutive(placements)
+    divided = {host for host, members in by_host.items() if has_blocks or _exceeds_local_size(members)}
+    labels = [
+        (each.host, rank // each.local_size if each.local_size and each.host in divided else 0)
+        for rank, each in placements.items()
+    ]
+    return Nodes(labels, has_siblings=all(b - a > 1 for a, b in itertools.pairwise(sorted(placements))))
+
+
+def _may_be_consecutive(placements: Mapping[int, Placement]) -> bool:
+    """Return whether nothing contradicts that each node is a block of ``LOCAL_WORLD_SIZE`` consecutive ranks."""
+    size, *other_sizes = {each.local_size for each in placements.values()}
+    if other_sizes or not size:
+        return False
+    hosts: dict[int, int] = {}
+    for rank, each in placements.items():
+        is_misplaced = each.local_rank >= 0 and each.local_rank % size != rank % size
+        if each.is_whole_host or is_misplaced or hosts.setdefault(rank // size, each.host) != each.host:
+            return False
+    return True
+
+
+def _exceeds_local_size(members: Sequence[Placement]) -> bool:
+    """Return whether these `members` of one host cannot all be in one node of ``LOCAL_WORLD_SIZE`` ranks."""
+    size = min(each.local_size for each in members)
+    local_ranks = [each.local_rank for each in members if each.local_rank >= 0]
+    return len(members) > size or len(set(local_ranks)) < len(local_ranks) or max(local_ranks, default=0) >= size
 
 
 async def agree_on_nodes(comm: Comm, global_ranks: Sequence[int]) -> Nodes:
-    """Return the nodes of the ranks of `comm`, the same on all of them.
-
-    Ranks share a node only if both the launcher and the machine say so. Variables are inherited by nested launchers,
-    and machines share host names; a wrong guess would leave a slow link uncompressed.
-    """
-    name, ranks_per_node = read_launcher_node()
-    record = _RECORD.pack(fingerprint(f"{name} {socket.gethostname()} {_read_boot_id()}"), ranks_per_node)
-    records = map(_RECORD.unpack, await gather_records(record, comm))
-    pairs = zip(records, global_ranks, strict=True)
-    labels = [(digest, rank // count if count else 0) for (digest, count), rank in pairs]
-    return Nodes(labels, has_siblings=all(b - a > 1 for a, b in itertools.pairwise(sorted(global_ranks))))
-
-
-def _read_boot_id() -> str:
-    with suppress(OSError):  # Linux only
-        return Path("/proc/sys/kernel/random/boot_id").read_text()
-    return ""
+    """Return the nodes of the ranks of `comm`, the same on all of them."""
+    records = await gather_records(_RECORD.pack(*read_placement(os.environ)), comm)
+    placements = (Placement(*_RECORD.unpack(record)) for record in records)
+    return group_by_node(dict(zip(global_ranks, placements, strict=True)))

@@ -89,7 +89,7 @@ class PrivateGroup:
         except (RuntimeError, Silence) as error:
             raise PeerLostError(
                 f"{self.members.named(self.members.rank)} cannot ask the store where the ranks meet: "
-                f"{str(error) or f'no answer within {patience:g} s'}; its host, rank 0 or torchrun, may have ended",
+                f"{str(error) or f'no answer within {patience:g} s'}; its host, rank 0 or the launcher, may have ended",
                 gone=True,
             ) from None
 

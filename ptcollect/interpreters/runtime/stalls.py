@@ -144,7 +144,7 @@ class StallWatcher:
         try:
             found = ask_store(lambda: _read_entries(self._stores[members], list(keys)), _STORE_SECONDS)
         except (RuntimeError, Silence):
-            return "the group's store does not answer; its host, rank 0 or torchrun, may have ended"
+            return "the group's store does not answer; its host, rank 0 or the launcher, may have ended"
         statuses = {members.named(rank): _parse_status(found.get(key)) for key, rank in keys.items()}
         return describe_missing(mine, statuses)
 

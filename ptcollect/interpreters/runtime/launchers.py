@@ -1,0 +1,77 @@
+"""Recognizes the launcher of this process, so that messages give advice in its terms. No result depends on it."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import NamedTuple
+
+
+class Launcher(NamedTuple):
+    """A program that starts ranks."""
+
+    name: str
+    markers: tuple[str, ...]
+    """Variables of which it sets at least one."""
+    placement: str
+    """How to start equally many consecutive ranks on each of several machines."""
+    numbering: str
+    """How to give each rank its ``RANK`` and ``WORLD_SIZE``."""
+
+
+# Inner launchers come first, because they inherit the variables of outer ones.
+_LAUNCHERS = (
+    Launcher(
+        "torchrun",
+        ("TORCHELASTIC_RUN_ID", "GROUP_RANK"),
+        "start torchrun on each machine, with --nnodes and the same --nproc-per-node",
+        "let torchrun set RANK and WORLD_SIZE",
+    ),
+    Launcher(
+        "Ray",
+        ("RAY_RAYLET_PID", "RAY_JOB_ID"),
+        "choose Ray's num_workers and resources_per_worker so that the workers fill several equal machines",
+        "let Ray's TorchTrainer set RANK and WORLD_SIZE",
+    ),
+    Launcher(
+        "mpirun",
+        ("OMPI_COMM_WORLD_SIZE",),
+        "give mpirun several hosts and --map-by ppr:N:node",
+        "in each process of mpirun, set RANK=$OMPI_COMM_WORLD_RANK and WORLD_SIZE=$OMPI_COMM_WORLD_SIZE",
+    ),
+    Launcher(
+        "mpirun",
+        ("MPI_LOCALNRANKS", "MV2_COMM_WORLD_SIZE"),
+        "give mpirun several hosts and -ppn N",
+        "in each process of mpirun, set RANK=$PMI_RANK and WORLD_SIZE=$PMI_SIZE",
+    ),
+    Launcher(
+        "srun",
+        ("SLURM_PROCID", "SLURM_NODEID"),
+        "pass --nodes, --ntasks-per-node and --distribution=block to srun",
+        "in each task of srun, set RANK=$SLURM_PROCID and WORLD_SIZE=$SLURM_NTASKS",
+    ),
+)
+_ACCELERATE = Launcher(
+    "accelerate",
+    ("ACCELERATE_DYNAMO_USE_FULLGRAPH",),  # the Trainer sets some of the others by itself
+    "run accelerate launch on each machine, with a --num_machines that divides --num_processes",
+    "let accelerate launch set RANK and WORLD_SIZE",
+)
+NO_LAUNCHER = Launcher(
+    "no known launcher",
+    (),
+    "start equally many consecutive ranks on each of several machines",
+    "give each process its own RANK, and all the same WORLD_SIZE",
+)
+
+
+def find_launcher(environment: Mapping[str, str]) -> Launcher:
+    """Return the launcher that has set `environment`.
+
+    >>> find_launcher({"SLURM_NODEID": "0", "OMPI_COMM_WORLD_SIZE": "4"}).name
+    'mpirun'
+    """
+    found = next((each for each in _LAUNCHERS if any(name in environment for name in each.markers)), NO_LAUNCHER)
+    # accelerate calls torchrun with options of its own, but leaves the placement to mpirun.
+    is_wrapped = found.name == "torchrun" and any(name in environment for name in _ACCELERATE.markers)
+    return _ACCELERATE if is_wrapped else found
