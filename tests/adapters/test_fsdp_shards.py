@@ -1,7 +1,6 @@
 """`sync_fsdp` without a group, against stock FSDP2."""
 
 import copy
-import os
 from unittest import mock
 
 import pytest
@@ -16,6 +15,7 @@ from torch.utils.checkpoint import checkpoint
 import ptcollect as pc
 from ptcollect.reducers import between_shards
 from tests.support import ranks
+from tests.support.nodes import launch_as
 from tests.support.ranks import in_turn, on_ranks
 
 DENSE = pc.all_to_all_avg()
@@ -132,14 +132,15 @@ def test_a_failed_backward_pass_leaves_no_residual(rank, n, reentrant, reload):
     torch.testing.assert_close(train(fails=True), train(fails=False), rtol=0, atol=0)
 
 
-@on_ranks(4, source=("mesh", "launcher"))
+@on_ranks(4, source=("mesh", "launcher", "hosts"))
 def test_two_levels(rank, n, source):
     mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("node", "local"))._flatten() if source == "mesh" else None
     expected = backward(build())
     exact = pc.chain(pc.bucketize(), pc.shard("local"), pc.all_to_all_avg(axis="node"))
     for pipeline, tolerance in ((exact, 1e-6), (pc.recipes.qgz(), 0.1), (pc.recipes.sdp4bit(), 0.1)):
         model = build(mesh=mesh)
-        with mock.patch.dict(os.environ, LOCAL_WORLD_SIZE="2" if mesh is None else "1"):
+        variables = {"mesh": {"LOCAL_WORLD_SIZE": "1"}, "launcher": {"LOCAL_WORLD_SIZE": "2"}, "hosts": {}}[source]
+        with launch_as(variables, "aabb"[rank] if source == "hosts" else "a"):
             pc.sync_fsdp(pipeline, model)
         with pc.traffic() as traffic:
             torch.testing.assert_close(backward(model), expected, rtol=0, atol=tolerance)

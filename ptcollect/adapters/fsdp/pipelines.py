@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
+import itertools
 import math
-import os
-from collections import Counter
 from typing import NoReturn
 
 from ptcollect.adapters.model.ranks import ranks_of
 from ptcollect.errors import PipelineError
 from ptcollect.foundation.torch_internals.fsdp import FSDPUnit
 from ptcollect.foundation.torch_internals.models import root_mesh
+from ptcollect.interpreters.runtime.control import gather_nodes
 from ptcollect.interpreters.runtime.process_groups import members_of
 from ptcollect.reducers.average import average
 from ptcollect.reducers.between_shards import NodeMeans, ReduceScatter, WithinNodes
@@ -139,9 +139,9 @@ def _adds_level(pipeline: Pipeline) -> bool:
 
 
 def _find_node_size(unit: FSDPUnit, axis: str | None) -> int:
-    """Count the consecutive shards on a node, from the mesh dim `axis` or else from the launcher."""
+    """Count the consecutive shards on a node, from the mesh dim `axis` if there is one. All shards must call this."""
     mesh, ranks = root_mesh(unit.mesh), ranks_of(unit.shard_group)
     if axis in (mesh.mesh_dim_names or ()):
         return math.gcd(len(ranks_of(mesh.get_group(axis)) & ranks), len(ranks))
-    per_node = int(os.environ.get("LOCAL_WORLD_SIZE", "1"))
-    return math.gcd(*Counter(rank // per_node for rank in ranks).values())
+    nodes = gather_nodes("sync_fsdp", unit.shard_group)
+    return math.gcd(*(len(list(run)) for _, run in itertools.groupby(range(len(ranks)), nodes.list_within)))
