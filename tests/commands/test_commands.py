@@ -190,6 +190,13 @@ CASES: dict[str, tuple[Callable[..., list[Finding]], list[Facts], str, str, str]
         "torch 9.1.0 (not tested)",
         "tested with: 2.1",
     ),
+    "nodes": (
+        agreement.check_nodes,
+        [facts(rank, placement=[rank % 2, 2, rank // 2, False], launcher="mpirun") for rank in range(4)],
+        "ok",
+        "2 under mpirun: ranks 0, 2; ranks 1, 3",
+        "",
+    ),
     "ranks that torchrun starts again": (
         agreement.restarts,
         [facts(0, restarts=3), facts(1, restarts=3)],
@@ -297,6 +304,13 @@ def test_in_a_tournament_every_two_ranks_meet_once(n: int):
 # Environments -------------------------------------------------------------------------------------------------------
 
 WELL = {"RANK": "1", "WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": "29500"}
+
+
+@pytest.mark.parametrize("wrong", [{"RANK": ""}, {"RANK": "2"}, {"RANK": "one"}])
+def test_users_of_srun_are_not_sent_to_torchrun(wrong: dict[str, str]):
+    with pytest.raises(LaunchError, match=r"srun, set RANK=\$SLURM_PROCID") as raised:
+        read_launch(WELL | {"SLURM_PROCID": "1"} | wrong)
+    assert "torchrun" not in str(raised.value)
 
 
 @pytest.mark.parametrize(

@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+import os
 from collections import Counter, defaultdict
 from collections.abc import Callable, Sequence
 from typing import Any
 
 from ptcollect.commands.diagnostics.facts import Facts
 from ptcollect.commands.diagnostics.finding import Finding, ranks
-from ptcollect.commands.diagnostics.launch import HOW_TO_LAUNCH
+from ptcollect.commands.diagnostics.launch import explain_launch
 from ptcollect.foundation.torch_internals import SUPPORTED, TESTED, get_release
+from ptcollect.interpreters.runtime.nodes import Placement, group_by_node
 
 INSIDE = ("docker", "br-", "veth", "virbr")
 """How interfaces are called that lead to containers and virtual machines of the same host."""
+_MOST_NODES = 4  # that are listed
 
 
 def world(facts: Sequence[Facts]) -> list[Finding]:
@@ -32,7 +35,7 @@ def world(facts: Sequence[Facts]) -> list[Finding]:
     if twice:
         hosts = ", ".join(sorted({each.host for each in facts if each.rank in twice}))
         what = f"{ranks(twice)} came more than once (from {hosts})"
-        fix = "two processes have the same RANK: let torchrun number them"
+        fix = f"two processes have the same RANK: {facts[0].numbering}"
         findings.append(Finding(name, "failed", what, fix, fatal=True))
     missing = [rank for rank in range(size) if rank not in counted]
     if missing:
@@ -45,6 +48,15 @@ def world(facts: Sequence[Facts]) -> list[Finding]:
     machines = len({each.machine for each in facts})
     where = f"{machines} hosts" if machines > 1 else "one host"
     return findings or [Finding(name, "ok", f"{size} of {size} came, on {where}, and agree on the world")]
+
+
+def check_nodes(facts: Sequence[Facts]) -> list[Finding]:
+    """Report which ranks share a node, as `average` and ``group="nodes"`` will see it."""
+    placements = {each.rank: Placement(*each.placement) for each in facts}
+    numbers = list(placements)
+    nodes = [ranks(numbers[index] for index in node) for node in group_by_node(placements).ranks]
+    listed = "; ".join(nodes if len(nodes) <= _MOST_NODES else [*nodes[:_MOST_NODES], "..."])
+    return [Finding("nodes", "ok", f"{len(nodes)} under {facts[0].launcher}: {listed}")]
 
 
 def versions(facts: Sequence[Facts]) -> list[Finding]:
@@ -158,6 +170,7 @@ def restarts(facts: Sequence[Facts]) -> list[Finding]:
 
 CHECKS: tuple[Callable[[Sequence[Facts]], list[Finding]], ...] = (
     world,
+    check_nodes,
     versions,
     backends,
     check_devices,
@@ -171,7 +184,7 @@ CHECKS: tuple[Callable[[Sequence[Facts]], list[Finding]], ...] = (
 def alone() -> Finding:
     """Nobody launched this process."""
     what = "RANK, WORLD_SIZE, MASTER_ADDR, MASTER_PORT not set: one process, checked by itself"
-    return Finding("environment", "warning", what, HOW_TO_LAUNCH)
+    return Finding("environment", "warning", what, explain_launch(os.environ))
 
 
 def _grouped(facts: Sequence[Facts], key: Callable[[Facts], Any]) -> dict[Any, list[Facts]]:

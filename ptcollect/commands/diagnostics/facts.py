@@ -5,9 +5,10 @@ from __future__ import annotations
 import os
 import platform
 import socket
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -15,6 +16,8 @@ import torch.distributed as dist
 import ptcollect
 from ptcollect.commands.diagnostics.launch import Launch
 from ptcollect.interpreters.runtime.interfaces import find_address
+from ptcollect.interpreters.runtime.launchers import NO_LAUNCHER, find_launcher
+from ptcollect.interpreters.runtime.nodes import identify_machine, read_placement
 from ptcollect.kernels.dispatch import describe_kernels
 from ptcollect.measure.devices import CPU
 
@@ -53,6 +56,11 @@ class Facts:
     """The backend that the job will use."""
     kernels: str = ""
     """The implementation of codecs on that device."""
+    placement: Sequence[Any] = (0,)
+    """The fields of its `Placement`."""
+    launcher: str = NO_LAUNCHER.name
+    numbering: str = NO_LAUNCHER.numbering
+    """See `Launcher`."""
 
     @property
     def bound(self) -> str:
@@ -66,8 +74,7 @@ def gather_facts(
     launch: Launch, environment: Mapping[str, str], device: torch.device = CPU, backend: str = "gloo"
 ) -> Facts:
     """What this process can say about itself."""
-    host = socket.gethostname()
-    machine = f"{host} {_told(Path('/proc/sys/kernel/random/boot_id').read_text).strip()}"
+    host, machine, launcher = socket.gethostname(), identify_machine(), find_launcher(environment)
     return Facts(
         rank=launch.rank,
         world_size=launch.world_size,
@@ -87,6 +94,9 @@ def gather_facts(
         device=str(device),
         backend=backend,
         kernels=describe_kernels(device),
+        placement=read_placement(environment),
+        launcher=launcher.name,
+        numbering=launcher.numbering,
     )
 
 

@@ -13,9 +13,10 @@ from torch.distributed import PrefixStore  # type: ignore[attr-defined]
 
 from ptcollect.commands.diagnostics.finding import Finding
 from ptcollect.foundation.torch_internals.groups import create_local_store, open_tcp_store
+from ptcollect.interpreters.runtime.launchers import NO_LAUNCHER, find_launcher
 
 VARIABLES = ("RANK", "WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT")
-HOW_TO_LAUNCH = (
+_HOW_TO_LAUNCH = (
     "launch all ranks: torchrun --nproc-per-node 4 -m ptcollect doctor; on several hosts add --nnodes 2 "
     "--rdzv-backend c10d --rdzv-endpoint HOST:29500, the same on each"
 )
@@ -50,6 +51,14 @@ class Launch:
         return not self.address
 
 
+def explain_launch(environment: Mapping[str, str], default: str = _HOW_TO_LAUNCH) -> str:
+    """Return how to set `VARIABLES` under the launcher in use, or `default` if there is none."""
+    launcher = find_launcher(environment)
+    if launcher is NO_LAUNCHER:
+        return default
+    return f"{launcher.numbering}; MASTER_ADDR and MASTER_PORT must name rank 0's host and a free port on it"
+
+
 def read_launch(environment: Mapping[str, str]) -> Launch:
     """What the environment says; a world of one if it says nothing.
 
@@ -61,12 +70,12 @@ def read_launch(environment: Mapping[str, str]) -> Launch:
         return Launch(0, 1)
     if missing:
         there = ", ".join(name for name in VARIABLES if name not in missing)
-        fix = f"init_process_group() reads all four: {HOW_TO_LAUNCH}"
+        fix = f"init_process_group() reads all four: {explain_launch(environment)}"
         raise LaunchError("environment", f"{', '.join(missing)} not set, but {there}", fix)
-    rank, world_size, port = (_whole(name, environment[name]) for name in ("RANK", "WORLD_SIZE", "MASTER_PORT"))
+    rank, world_size, port = (_whole(name, environment) for name in ("RANK", "WORLD_SIZE", "MASTER_PORT"))
     if not 0 <= rank < world_size:
         what = f"RANK={rank} with WORLD_SIZE={world_size}: ranks run from 0 to {world_size - 1}"
-        fix = "WORLD_SIZE counts processes, not hosts: hosts x processes per host; let torchrun set both"
+        fix = f"WORLD_SIZE counts processes, not hosts; {find_launcher(environment).numbering}"
         raise LaunchError("environment", what, fix)
     agent = environment.get("TORCHELASTIC_USE_AGENT_STORE") == "True"
     return Launch(
@@ -80,11 +89,12 @@ def read_launch(environment: Mapping[str, str]) -> Launch:
     )
 
 
-def _whole(name: str, text: str) -> int:
+def _whole(name: str, environment: Mapping[str, str]) -> int:
     try:
-        return int(text)
+        return int(environment[name])
     except ValueError:
-        raise LaunchError("environment", f"{name}={text!r} is not a whole number", "let torchrun set it") from None
+        what = f"{name}={environment[name]!r} is not a whole number"
+        raise LaunchError("environment", what, explain_launch(environment)) from None
 
 
 def connect(launch: Launch, timeout: float) -> Any:
