@@ -1,5 +1,6 @@
 """With ``group="nodes"``, the ranks of a node share the traffic of a parameter pipeline."""
 
+import math
 import os
 from unittest import mock
 
@@ -7,13 +8,14 @@ import pytest
 import torch
 import torch.distributed as dist
 from torch import nn
+from torch.distributed.device_mesh import init_device_mesh
 from torch.nn.parallel import DistributedDataParallel
 
 import ptcollect as pc
 from ptcollect.interpreters.runtime import communicator
 from tests.support.codec_table import same_data
 from tests.support.gathering import at_rank_0
-from tests.support.ranks import on_ranks
+from tests.support.ranks import on_ranks, run
 
 SHAPES = {"bias": (7,), "weight": (64, 129)}
 NUMEL = 7 + 64 * 129
@@ -73,8 +75,8 @@ def test_the_result_is_that_of_one_rank_for_each_node(rank, n, text):
     states = [pipeline.init(tree) for tree in trees]
     for number in range(6):
         moved = [{name: x - average_node(node, 2, number)[name] for name, x in trees[node].items()} for node in (0, 1)]
-        run = pc.simulate(pipeline, moved, states)
-        trees, states = run.trees, run.states
+        result = pc.simulate(pipeline, moved, states)
+        trees, states = result.trees, result.states
         weights = step(number)
         torch.testing.assert_close(weights["weight"], trees[rank // 2]["weight"], rtol=0, atol=1e-6)
     handle.finish()
@@ -135,3 +137,45 @@ def test_metrics_count_only_the_bytes_between_nodes(rank, n):
     before = handle.metrics()["bytes"]
     step(0)
     assert handle.metrics()["bytes"] - before == pytest.approx(NUMEL / 2, rel=0.1)
+
+
+MESHES = {
+    "last": {"gpu": 2, "site": 3},
+    "first": {"site": 3, "gpu": 2},
+    "middle": {"rack": 2, "site": 2, "gpu": 2},
+}
+
+
+def train_on_mesh(rank, n, dims, kind):
+    """The pipeline is given the whole mesh, but sends only along one dim."""
+    mesh = init_device_mesh("cpu", tuple(dims.values()), mesh_dim_names=tuple(dims))
+    sites = mesh.mesh.movedim(list(dims).index("site"), 0).flatten(1).tolist()
+    own_site = next(site for site in sites if rank in site)
+    # Only a parameter pipeline confines a DDP that spans the mesh.
+    within = dist.new_subgroups_by_enumeration(sites)[0] if kind == "gradients" else None
+    model, reducer = DistributedDataParallel(Net(), process_group=within), pc.all_to_all_avg(axis="site")
+    optimizer = torch.optim.SGD(model.parameters(), 1.0)
+    pipeline = reducer if kind == "gradients" else pc.chain(pc.diloco(2, outer=pc.sgd(1.0)), reducer)
+    with mock.patch("ptcollect.adapters.parameters.slices.is_large", return_value=kind == "slices"):
+        handle = pc.attach(pipeline, model, optimizer, group=mesh)
+    assert ("shard" in handle.state) == (kind == "slices")
+
+    def average(ranks, step):
+        return sum(draw(each, step)["weight"].double() for each in ranks) / len(ranks)
+
+    for step in range(4):
+        optimizer.zero_grad()
+        model(draw(rank, step)).backward()
+        optimizer.step()
+        is_local = kind != "gradients" and step % 2 == 0
+        expected = -sum(average(own_site if is_local and each == step else range(n), each) for each in range(step + 1))
+        torch.testing.assert_close(model.module.weight.double(), expected, rtol=0, atol=1e-5)
+    handle.load_state_dict(handle.state_dict())
+    handle.finish()
+    handle.remove()
+
+
+@pytest.mark.parametrize("kind", ["gradients", "rounds", "slices"])
+@pytest.mark.parametrize("place", MESHES)
+def test_any_dim_of_a_mesh_may_cross_the_nodes(place, kind):
+    run(math.prod(MESHES[place].values()), train_on_mesh, {"dims": MESHES[place], "kind": kind})

@@ -95,6 +95,8 @@ class Description:
     """Which rank this is, for messages."""
     role: str = ""
     """See `Options.role`."""
+    position: int | None = None
+    """See `Proposal.position`."""
 
 
 @dataclass(frozen=True)
@@ -126,17 +128,25 @@ class Proposal:
             "check options": self.options.check,
             "weight options (one rank passes weight, another does not)": self.options.weight is not None,
             "loss scales (load the same GradScaler state on all ranks)": scale,
-            "positions in their nodes": None if twins is None else f"{twins.rank} of {twins.size}",
+            "numbers of ranks that DDP keeps equal in their nodes": 1 if twins is None else twins.size,
         }
+
+    @property
+    def position(self) -> int | None:
+        """Which twin's slice this rank sends. It must be equal only along `axes`; the twins may lie along others."""
+        twins = self.endpoint.twins
+        return None if twins is None or isinstance(self.pipeline, str) else twins.rank
 
     def digest(self, axis: str | None) -> bytes:
         """16 bytes that are equal on two ranks along `axis` only if what they bring agrees."""
         if self.failure is not None:
             return fingerprint(f"{self.endpoint.name} failed: {self.failure}")
         paths = self.sent if axis in self.axes else ()
+        position = self.position if self.endpoint.twins is not None and axis in self.axes else None
         found = map(self.leaves.get, paths)
         kinds = tuple([None if leaf is None else (leaf.shape, leaf.dtype, leaf.is_sparse) for leaf in found])
-        return fingerprint(f"{self.facts()} {_leaves_print(paths, kinds).hex()} {self.endpoint.last_failed}")
+        leaves = _leaves_print(paths, kinds).hex()
+        return fingerprint(f"{self.facts()} {leaves} {position} {self.endpoint.last_failed}")
 
     def describe(self) -> Description:
         """The same in full, for the ranks to compare when digests differ."""
@@ -149,6 +159,7 @@ class Proposal:
             last_failed=self.endpoint.last_failed,
             rank=self.endpoint.name,
             role=self.options.role,
+            position=self.position,
         )
 
 
@@ -265,6 +276,12 @@ def settle(described: Sequence[Description], mine: Description) -> dict[str, tup
             )
     lines = {tuple(each.line): [other for other in described if other.line == each.line] for each in described}
     # Check the other lines too, so that a mismatch on one of them raises on every rank.
+    for first, *others in lines.values():
+        if (odd := next((each for each in others if each.position != first.position), None)) is not None:
+            raise CallMismatchError(
+                f"ranks brought different positions in their nodes: {first.rank} has {first.position}, {odd.rank} has "
+                f"{odd.position}; a pipeline between nodes must connect ranks with the same position"
+            )
     missing_by_line = {line: _missing_leaves(ranks, mine) for line, ranks in lines.items()}
     return missing_by_line[tuple(mine.line)]
 
