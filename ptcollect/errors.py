@@ -8,7 +8,17 @@ import warnings
 from types import FrameType
 
 _LIBRARIES = frozenset(
-    {"ptcollect", "torch", "accelerate", "transformers", "lightning", "pytorch_lightning", "contextlib", "threading"}
+    {
+        "ptcollect",
+        "torch",
+        "accelerate",
+        "deepspeed",
+        "transformers",
+        "lightning",
+        "pytorch_lightning",
+        "contextlib",
+        "threading",
+    }
 )
 
 
