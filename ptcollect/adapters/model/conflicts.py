@@ -10,6 +10,7 @@ from typing import Any
 
 from torch.nn.parallel import DistributedDataParallel
 
+from ptcollect.adapters.model.deepspeed import check_deepspeed
 from ptcollect.adapters.model.layout import Claim, ModelLayout, find_ddp_ranks, find_routes
 from ptcollect.adapters.model.ranks import find_peers, ranks_of
 from ptcollect.errors import PipelineError, warn_caller
@@ -28,6 +29,7 @@ _WRAP_FIRST = (
     "    ddp = DistributedDataParallel(model)\n"
     "    handle = pc.attach(pipeline, ddp, optimizer)"
 )
+_CONFINE_DDP = 'build DDP with a process_group of the other ranks, or use pc.attach(..., group="nodes")'
 _FIXES = {
     "DDP": "use pc.attach(pipeline, ddp, optimizer), which replaces that",
     "FSDP": "use pc.attach(pipeline, model, optimizer), which replaces that",
@@ -39,13 +41,15 @@ def check_conflicts(caller: str, pipeline: Pipeline, layout: ModelLayout, group:
     """Warn if `pipeline` repeats what a wrapper has done in this step.
 
     Raises:
-        PipelineError: it would mix shards, or `sync_grads` was given the very DDP module that has averaged.
+        PipelineError: it would mix shards, DeepSpeed would spoil its result, or `sync_grads` was given the very DDP
+            module that has averaged.
     """
     if not pipeline.communicates:
         return
     refuse_fsdp1_shards(caller, pipeline, layout, group)
     if caller == "sync_params" and pipeline.works_on != "parameters":
         return  # a broadcast or a single average does not try to save traffic
+    check_deepspeed(caller, pipeline, layout, group)
     averagers = [wrapper for wrapper in layout.wrappers if wrapper.is_running and wrapper.averages]
     ranks = find_peers(pipeline, group) if averagers else frozenset()
     for wrapper in averagers:
@@ -60,7 +64,9 @@ def check_conflicts(caller: str, pipeline: Pipeline, layout: ModelLayout, group:
             has_local_steps = pipeline.works_on == "parameters"
             cost = "no step is local and no traffic is saved" if has_local_steps else "they are sent twice"
             owner, fix = f"{caller}({pipeline.as_typed}, ...)", _FIXES[wrapper.kind]
-            if wrapper.kind == "DDP" and (claims := [claim for claim in layout.claims if claim.ranks == ranks]):
+            if wrapper.kind == "DDP" and ranks < wrapper.averages:
+                fix = _CONFINE_DDP
+            elif wrapper.kind == "DDP" and (claims := [claim for claim in layout.claims if claim.ranks == ranks]):
                 owner, fix = claims[0].owner, _WRAP_FIRST
             warn_caller(
                 f"{owner}: {wrapper.kind} averages the gradients over the same ranks at every step, so {cost}; {fix}",

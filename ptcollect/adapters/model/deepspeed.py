@@ -1,0 +1,95 @@
+"""Whether a pipeline conflicts with a DeepSpeed engine around its model. DeepSpeed is never imported."""
+
+from __future__ import annotations
+
+import gc
+import sys
+import weakref
+from typing import Any
+
+from torch.utils.weak import WeakIdKeyDictionary
+
+from ptcollect.adapters.model.layout import ModelLayout
+from ptcollect.adapters.model.ranks import find_peers, ranks_of
+from ptcollect.errors import PipelineError, warn_caller
+from ptcollect.foundation.options import Group
+from ptcollect.stages.inputs import runs_on_weights
+from ptcollect.stages.pipeline import Pipeline
+
+_ENGINE_MODULE = "deepspeed.runtime.engine"
+_FIXES = (
+    "under ZeRO-0, set engine.enable_backward_allreduce = False and call sync_grads before engine.step(); for ZeRO "
+    "within each node and a pipeline between nodes, see examples/deepspeed_nodes.py"
+)
+_REPEATS = "DeepSpeed averages the gradients over the same ranks at every step, so no traffic is saved"
+
+_engines: Any = WeakIdKeyDictionary()  # weak references to those around a model, by its first parameter
+
+
+def refuse_deepspeed_engine(pipeline: Pipeline, layout: ModelLayout, group: Group | None) -> None:
+    """Raise a PipelineError if `attach` was given an engine itself, and `pipeline` cannot work beside it."""
+    classes = _list_engine_classes()
+    for engine in layout.module.modules() if classes and layout.module is not None else ():
+        if isinstance(engine, classes):
+            bypass = _explain_bypass(engine, "sync_params" if runs_on_weights(pipeline) else "overlap")
+            if bypass or _shares_ranks(engine, pipeline, group):
+                raise PipelineError(f"attach({pipeline!r}, engine): {bypass or _REPEATS}; {_FIXES}")
+
+
+def check_deepspeed(caller: str, pipeline: Pipeline, layout: ModelLayout, group: Group | None) -> None:
+    """Warn if an engine around the model repeats the work of `pipeline`, or does not use its result.
+
+    Raises:
+        PipelineError: the engine averages over the same ranks, and training would be wrong.
+    """
+    for engine in _find_engines(layout) if _ENGINE_MODULE in sys.modules else ():
+        bypass, repeats = _explain_bypass(engine, caller), _shares_ranks(engine, pipeline, group)
+        if repeats and bypass and (caller == "sync_params" or (caller == "overlap" and _reduces_in_parts(engine))):
+            raise PipelineError(f"{caller}({pipeline!r}, ...): {bypass}; {_FIXES}")
+        if repeats or (bypass and len(find_peers(pipeline, group)) > 1):
+            warn_caller(f"{caller}({pipeline!r}, ...): {_REPEATS if repeats else bypass}; {_FIXES}", RuntimeWarning)
+
+
+def _shares_ranks(engine: Any, pipeline: Pipeline, group: Group | None) -> bool:
+    """Return whether `engine` averages gradients between ranks that `pipeline` combines."""
+    is_on = (engine.enable_backward_allreduce or engine.pipeline_parallelism) and not engine.inside_no_sync_ctxt
+    return is_on and len(ranks_of(engine.seq_data_parallel_group) & find_peers(pipeline, group)) > 1
+
+
+def _explain_bypass(engine: Any, caller: str) -> str:
+    """Return why `engine` does not train with the tensors that `caller` writes; "" if it does."""
+    if caller == "sync_params":
+        has_copies = engine.basic_optimizer is not None and engine.optimizer is not engine.basic_optimizer
+        return "DeepSpeed steps its own copy of the weights, which undoes every round" if has_copies else ""
+    # ZeRO-1 takes the gradients after backward, and higher stages during it.
+    if engine.zero_optimization_stage() >= (1 if caller == "sync_grads" else 2):
+        return "DeepSpeed moves the gradients into its own buffers, so its steps miss the pipeline's result"
+    return ""
+
+
+def _reduces_in_parts(engine: Any) -> bool:
+    """Return whether ZeRO-2 frees gradients during backward. Those that `overlap` then writes enter the next step."""
+    if engine.zero_optimization_stage() != 2:
+        return False
+    numel = sum(param.numel() for param in engine.module.parameters() if param.requires_grad)
+    return bool(numel > engine.zero_reduce_bucket_size())
+
+
+def _find_engines(layout: ModelLayout) -> list[Any]:
+    """Return the engines that train any of the parameters. The heap is searched once for each model."""
+    if (first := next(iter(layout.parameters.values()), None)) is None:
+        return []
+    if first not in _engines:
+        classes, ids = _list_engine_classes(), {id(each) for each in layout.parameters.values() if each.requires_grad}
+        engines = [each for each in gc.get_referrers(*classes) if type(each) in classes and "module" in vars(each)]
+        _engines[first] = [weakref.ref(each) for each in engines if not ids.isdisjoint(map(id, each.parameters()))]
+    alive = [engine for reference in _engines[first] if (engine := reference()) is not None]
+    return [engine for engine in alive if not vars(engine).get("_destroyed")]
+
+
+def _list_engine_classes() -> tuple[type, ...]:
+    base = getattr(sys.modules.get(_ENGINE_MODULE), "DeepSpeedEngine", None)
+    classes: list[type] = [] if base is None else [base]
+    for each in classes:
+        classes += each.__subclasses__()
+    return tuple(classes)
