@@ -198,7 +198,6 @@ def check_reset(rank, n, name):
             assert torch.equal(buffers[peer], draw_message(peer, rank, 5000))
 
     exchange_on_every_connection()
-    descriptors = resources.descriptors
     own, everyones = resources.list_connections(), [None] * n
     dist.all_gather_object(everyones, list(own.values()))
     if rank == 0:  # Unix sockets sort first: shared memory sends nothing over TCP
@@ -206,10 +205,12 @@ def check_reset(rank, n, name):
             key for key, (family, here, there) in own.items() if here != there and (family, there, here) in everyones[1]
         ]
         break_connection(min(shared, key=own.get))
-    elif name == "gloo":  # if rank 1 sends before it sees the reset, gloo may not wake the send of rank 0
-        assert wait_until(lambda: descriptors - resources.descriptors)
     dist.barrier()
-    with closing(transport), pytest.raises(RuntimeError, match=r"closed|reset|Broken pipe"):
+    causes = "closed|reset|Broken pipe"
+    if name == "gloo":  # if rank 1 sends before it sees the reset, only the timeout ends the send of rank 0
+        transport.set_timeout(timedelta(seconds=2))
+        causes += "|Timed out|timeout"
+    with closing(transport), pytest.raises(RuntimeError, match=causes):
         exchange_on_every_connection()
     run_checks(rank, n, name, [check_all_pairs_exchange_every_size])
 
