@@ -33,7 +33,7 @@ def refuse_deepspeed_engine(pipeline: Pipeline, layout: ModelLayout, group: Grou
         if isinstance(engine, classes):
             bypass = _explain_bypass(engine, "sync_params" if runs_on_weights(pipeline) else "overlap")
             if bypass or _shares_ranks(engine, pipeline, group):
-                raise PipelineError(f"attach({pipeline!r}, engine): {bypass or _REPEATS}; {_FIXES}")
+                raise PipelineError(f"attach({pipeline.as_typed}, engine): {bypass or _REPEATS}; {_FIXES}")
 
 
 def check_deepspeed(caller: str, pipeline: Pipeline, layout: ModelLayout, group: Group | None) -> None:
@@ -45,9 +45,11 @@ def check_deepspeed(caller: str, pipeline: Pipeline, layout: ModelLayout, group:
     for engine in _find_engines(layout) if _ENGINE_MODULE in sys.modules else ():
         bypass, repeats = _explain_bypass(engine, caller), _shares_ranks(engine, pipeline, group)
         if repeats and bypass and (caller == "sync_params" or (caller == "overlap" and _reduces_in_parts(engine))):
-            raise PipelineError(f"{caller}({pipeline!r}, ...): {bypass}; {_FIXES}")
+            raise PipelineError(f"{caller}({pipeline.as_typed}, ...): {bypass}; {_FIXES}")
         if repeats or (bypass and len(find_peers(pipeline, group)) > 1):
-            warn_caller(f"{caller}({pipeline!r}, ...): {_REPEATS if repeats else bypass}; {_FIXES}", RuntimeWarning)
+            warn_caller(
+                f"{caller}({pipeline.as_typed}, ...): {_REPEATS if repeats else bypass}; {_FIXES}", RuntimeWarning
+            )
 
 
 def _shares_ranks(engine: Any, pipeline: Pipeline, group: Group | None) -> bool:
