@@ -16,11 +16,13 @@ import torch
 from torch import Tensor
 
 from ptcollect.codecs.blocks import BlockCodec
+from ptcollect.codecs.chunks import ChunkedTopK
 from ptcollect.codecs.codec import Codec
 from ptcollect.codecs.rotated import _Rotated
 from ptcollect.codecs.stacks import fit_codec, has_builtin_blocks
+from ptcollect.foundation.leaves.events import get_current_stream
 
-_MIN_UNIT = 8  # elements; their codes fill whole bytes
+_MIN_CODES = 8  # in a unit
 
 
 @dataclass(frozen=True)
@@ -83,35 +85,59 @@ class Padding:
 
     def fill_gaps(self, message: Tensor) -> Tensor:
         """Complete `message` in place, if its gaps are not to hold zeros, and return it."""
-        for start, size, gap in zip(self.starts, self.sizes, self.gaps, strict=True) if self.repeats else ():
-            if gap:
-                stop = start + size
-                message[..., stop : stop + gap] = repeat_tail(message[..., stop - size % self.unit : stop], gap)
+        if self.repeats and any(self.gaps):
+            sources, places = _index_gaps(self, self.starts, message.device)
+            message.index_copy_(-1, places, message.index_select(-1, sources))
         return message
 
+    def gather_gaps(self, values: Tensor) -> Tensor:
+        """Return all repeated elements, given the real `values` of the leaves that have a gap, one after another."""
+        sizes = [size if gap else 0 for size, gap in zip(self.sizes, self.gaps, strict=True)]
+        starts = tuple(itertools.accumulate(sizes[:-1], initial=0))
+        return values.index_select(0, _index_gaps(self, starts, values.device)[0])
 
-def repeat_tail(tail: Tensor, numel: int) -> Tensor:
-    """Return `numel` elements that repeat `tail` along its last dim."""
-    return torch.tile(tail, (-(-numel // tail.shape[-1]),))[..., :numel]
+
+def _index_gaps(padding: Padding, starts: tuple[int, ...], device: torch.device) -> tuple[Tensor, Tensor]:
+    """Return the index of each element that a gap repeats, and that of its place, for leaves at `starts`."""
+    stream = None if device.type in ("cpu", "meta") else get_current_stream(device)
+    return _build_indices(padding, starts, device, stream)
 
 
-def plan_padding(codecs: Sequence[Codec | None], sizes: Sequence[int], parts: int = 1) -> Padding | None:
+@functools.lru_cache(maxsize=256)  # by stream, because only that one is ordered after the kernels that build them
+def _build_indices(
+    padding: Padding, starts: tuple[int, ...], device: torch.device, stream: object
+) -> tuple[Tensor, Tensor]:
+    sources, places = [], []
+    for start, size, gap in zip(starts, padding.sizes, padding.gaps, strict=True):
+        if gap:
+            offsets, tail = torch.arange(gap, device=device), padding.unit - gap
+            sources.append(start + size - tail + offsets % tail)
+            places.append(start + size + offsets)
+    return torch.cat(sources), torch.cat(places)
+
+
+def plan_padding(
+    codecs: Sequence[Codec | None], sizes: Sequence[int], chunk: int | None = None, *, parts: int = 1
+) -> Padding | None:
     """Return the padding with the fewest bytes, or None if no two leaves can share a scale as they are.
 
     Args:
         codecs: those that will encode the message or parts of it; the last one is for the slowest link.
         sizes: the real elements in each leaf; none is 0.
+        chunk: set if `bucketize` has already kept the chunks of `topk` within one leaf.
         parts: the number of equal parts into which the message may be cut.
     """
     quantizers = tuple([codec for codec in codecs if codec is not None and _measure_span(codec)])
-    return _plan_padding(quantizers, tuple(sizes), parts) if quantizers and len(sizes) > 1 else None
+    if not quantizers or len(sizes) < 2 or (chunk is not None and isinstance(quantizers[-1], ChunkedTopK)):
+        return None
+    return _plan_padding(quantizers, tuple(sizes), parts)
 
 
 @functools.lru_cache(maxsize=4096)
 def _plan_padding(codecs: tuple[Codec, ...], sizes: tuple[int, ...], parts: int) -> Padding | None:
     repeats = any(isinstance(codec, BlockCodec) and codec._sums_blocks for codec in codecs)
     units = [math.lcm(2, *map(_measure_span, codecs))]  # even, because a complex element is two real ones
-    while units[-1] % (2 * _MIN_UNIT) == 0:
+    while _can_halve(codecs[-1], units[-1]):
         units.append(units[-1] // 2)
     candidates = []
     for unit in units:
@@ -120,6 +146,13 @@ def _plan_padding(codecs: tuple[Codec, ...], sizes: tuple[int, ...], parts: int)
     best = min(candidates, key=lambda each: confine_codec(codecs[-1], each.unit).wire_bytes(each.numel))
     is_needed = any(best.zeros) or any(confine_codec(codec, best.unit) != codec for codec in codecs)
     return best if is_needed else None
+
+
+def _can_halve(codec: Codec, unit: int) -> bool:
+    """Return whether the codes of half a `unit` would still fill whole bytes."""
+    confined = _confine_codec(codec, unit)
+    count = confined.kept if isinstance(confined, ChunkedTopK) else unit
+    return unit % (2 * _MIN_CODES) == 0 and count % (2 * _MIN_CODES) == 0
 
 
 def fit_row(codec: Codec, sizes: Sequence[int]) -> tuple[Codec, Padding]:
@@ -142,6 +175,10 @@ def _confine_codec(codec: Codec, unit: int) -> Codec:
     if isinstance(codec, _Rotated):
         return replace(codec, codec=_confine_codec(codec.codec, unit), width=unit)
     block = math.gcd(_measure_span(codec), unit)
+    if isinstance(codec, ChunkedTopK):
+        chunked = replace(codec, chunk=block)
+        values = _confine_codec(chunked.codec, chunked.kept)
+        return chunked if values == chunked.codec else replace(chunked, values=values)
     return codec if block == _measure_span(codec) else replace(codec, block=block)  # type: ignore[call-arg]
 
 
@@ -149,4 +186,6 @@ def _measure_span(codec: Codec) -> int:
     """Return how many adjacent elements a built-in quantizer treats together; 0 for any other codec."""
     if isinstance(codec, _Rotated):
         return math.lcm(codec.block, _measure_span(codec.codec))
+    if isinstance(codec, ChunkedTopK):
+        return codec.chunk if has_builtin_blocks(codec.codec) else 0
     return codec.block if isinstance(codec, BlockCodec) and has_builtin_blocks(codec) else 0

@@ -4,18 +4,25 @@ from __future__ import annotations
 
 import copy
 import functools
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 from ptcollect.foundation.leaves.tree import Leaves
 from ptcollect.foundation.state.layout import StageStates
 from ptcollect.stages.comm.context import Context
 from ptcollect.stages.hidden_values import mark_leaves, restore_nan
+from ptcollect.stages.inputs import runs_on_weights
+from ptcollect.stages.pipeline import Pipeline
 from ptcollect.stages.stage import Stage
 from ptcollect.stages.transform import Transform, Wrapped
 
 
-def can_follow_reducer(transform: Transform) -> bool:
-    """Return whether `transform` does something by itself. One that is about sending needs a reducer after it."""
+def can_follow_reducer(transform: Transform, earlier: Sequence[Pipeline]) -> bool:
+    """Return whether `transform` may end a chain after the `earlier` pipelines. One that is about sending may not."""
+    if not any(each.communicates for each in earlier):
+        return False
+    if transform.works_on != "parameters" and any(map(runs_on_weights, earlier)):
+        return False  # it would get the weights in every local step, and not the mean of a round
     is_about_sending = transform.sends or transform.loses or transform.in_fragments or transform.round_schedule
     if is_about_sending or "residual" in transform.merges:
         return False

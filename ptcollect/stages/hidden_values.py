@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Mapping
+from functools import partial
 
 import torch
 from torch import Tensor
@@ -21,10 +22,11 @@ def mark_leaves(tree: Leaves, *, skips_finite: bool = True) -> Leaves:
 
     With `skips_finite`, a leaf that the host can read and finds finite gets none.
     """
+    is_finite = partial(inspect_values, all_finite) if in_transform() else all_finite
     leaves = {
         path: leaf.detach() if leaf.itemsize > 1 else leaf.detach().float()  # float8 has no reductions
         for path, leaf in fractional(tree).items()
-        if leaf.numel() and not leaf.is_meta and not (skips_finite and leaf.is_cpu and inspect_values(all_finite, leaf))
+        if not (skips_finite and leaf.is_cpu and is_finite(leaf)) and leaf.numel() and not leaf.is_meta
     }
     if in_transform() or not leaves:
         return {path: torch.linalg.vector_norm(leaf, torch.inf) for path, leaf in leaves.items()}

@@ -85,7 +85,8 @@ def _find_axes(pipeline: Any) -> set[str | None]:
 
 def _route_paths(pipeline: Any, paths: list[str]) -> Iterator[tuple[Any, list[str], list[list[str]]]]:
     """Yield each partition with the paths that reach it, and those that fall to each of its rules."""
-    if not paths or not (pipeline.wrapper or pipeline).is_builtin:  # a custom stage may rename the leaves
+    stage = pipeline.wrapper or pipeline
+    if not paths or not (stage.is_builtin or stage.leafwise):  # another custom stage may rename the leaves
         return
     parts = [paths] * len(pipeline.children())
     if pipeline.routes_by_path:

@@ -13,7 +13,7 @@ from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
 import ptcollect as pc
-from tests.support.custom_stages import HIDING, delayed, robust_vote, take_signs, vote
+from tests.support.custom_stages import HIDING, delayed, lion, robust_vote, take_signs, vote
 from tests.support.ranks import on_ranks
 
 SHAPES = {"bias": (4,), "weight": (6, 5)}
@@ -70,6 +70,36 @@ def test_a_rank_without_weight_does_not_count():
 @pytest.mark.parametrize("pipeline", [robust_vote(), pc.chain(pc.linear(torch.neg, torch.neg), pc.median_avg())])
 def test_a_robust_reducer_may_drop_it(pipeline):
     assert pc.simulate(pipeline, [draw(rank, 0, math.nan) for rank in range(3)]).trees[0]["weight"].isfinite().all()
+
+
+@pytest.mark.parametrize(
+    "pipeline",
+    [
+        pc.partition({"weight": HIDING["lion"], "*": pc.median_avg()}),
+        pc.piecewise({0: HIDING["reducer"], 100: pc.median_avg()}),
+        pc.chain(vote(), pc.broadcast()),
+        pc.chain(lion(), pc.partition({"bias": pc.median_avg(), "*": pc.average()})),
+    ],
+    ids=repr,
+)
+def test_a_robust_stage_exempts_only_its_own_leaves_and_steps(pipeline):
+    assert pc.simulate(pipeline, [draw(rank, 0, math.nan) for rank in range(3)]).trees[0]["weight"].isnan().all()
+
+
+def test_a_later_stage_does_not_restore_what_a_robust_one_has_dropped():
+    run = pc.simulate(pc.chain(pc.median_avg(), vote()), [draw(rank, 0, math.nan) for rank in range(3)])
+    assert run.trees[0]["weight"].isfinite().all()
+
+
+def test_the_first_state_shares_no_memory_with_the_parameters():
+    class anchored(delayed):
+        def init(self, inner, params):
+            return {"old": dict(params), "inner": inner.begin(params)}
+
+    params = {"w": torch.ones(2)}
+    state = pc.chain(anchored(), pc.average()).init(params)
+    params["w"].add_(1)
+    assert state["anchored"]["old"]["w"].tolist() == [1.0, 1.0]
 
 
 def test_a_mask_of_infinities_passes_unchanged():

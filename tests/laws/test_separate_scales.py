@@ -89,6 +89,14 @@ def test_many_tiny_leaves_get_short_blocks(codec):
     assert pc.simulate(codec, trees).bytes[0] <= 100 * (16 + 4)
 
 
+@pytest.mark.parametrize("reducer", ["average", "all_gather_avg"])
+@pytest.mark.parametrize("values", ["int2", "sign", "int8"])
+def test_chunks_of_top_k_stay_within_a_leaf_of_one_bucket(values, reducer):
+    pipeline = f'chain(bucketize(), compress(topk(1/16, chunk=1024, values="{values}")), {reducer}())'
+    assert_independent(lambda factor: simulate_steps(pipeline, 3, factor))
+    assert pc.simulate(pipeline, [draw(0, 0, 1.0)] * 3).rounds[0] <= 2
+
+
 def test_a_custom_reducer_gets_the_bucket_as_it_is():
     @pc.reducer
     async def count_elements(x, comm):

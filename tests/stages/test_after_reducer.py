@@ -69,6 +69,30 @@ def test_a_stage_that_is_about_sending_still_needs_a_reducer(stage):
         pc.chain(pc.average(), stage)
 
 
+@pytest.mark.parametrize("stage", [pc.momentum(), lion()], ids=repr)
+@pytest.mark.parametrize("before", [pc.recipes.diloco(2), pc.recipes.local_sgd(2), pc.gossip_avg()], ids=repr)
+def test_it_does_not_get_the_weights_by_mistake(before, stage):
+    with pytest.raises(pc.PipelineError, match="no reducer after it"):
+        pc.chain(before, stage)
+
+
+def test_a_trailing_error_feedback_is_moved_and_given_a_codec():
+    with pytest.raises(pc.PipelineError, match=r'write chain\(error_feedback\(\), compress\("int8"\), average\(\)\)$'):
+        pc.chain(pc.average(), pc.error_feedback())
+
+
+@on_ranks(2, text=("dense", "int8"))
+def test_a_schedule_follows_the_reducer_between_shards(rank, n, text):
+    model = nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 2))
+    fully_shard(model[0], mesh=init_device_mesh("cpu", (n,)))  # FSDP does not manage the second layer
+    pc.attach(pc.chain(pc.parse(text), pc.scale(lambda step: step + 1.0)), model)
+    for step in range(3):
+        model.zero_grad()
+        sum(layer(torch.ones(1, 2)).sum() for layer in model).mul(1 + 2 * rank).backward()
+        for grad in (model[0].bias.grad.full_tensor(), model[1].bias.grad):
+            torch.testing.assert_close(grad, torch.full((2,), 2.0 * (step + 1)))
+
+
 def test_it_needs_a_reducer_before_it():
     with pytest.raises(pc.PipelineError, match="no reducer after it"):
         pc.chain(pc.scale(2.0), pc.momentum())

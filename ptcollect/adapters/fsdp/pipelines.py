@@ -24,14 +24,14 @@ _AMONG_ALL = ReduceScatter()
 
 def check_for_shards(pipeline: Pipeline) -> None:
     """Raise a PipelineError that names the stage of `pipeline` which cannot run between shards."""
+    for part in pipeline.walk():
+        if isinstance(part, AfterReducer) and part.keepers:
+            _refuse(part, "a stage after the reducer cannot keep state there, so move that state to the optimizer")
     for stage in pipeline.all_stages():
         if not stage.elementwise and isinstance(stage, Pipeline) and not stage.communicates:
             _refuse(stage, "it needs all gradients at once (torch's clip_grad_norm_ handles shards)")
         if not stage.elementwise:
             _refuse(stage, "each rank gets only its shard of the mean, one module at a time")
-    for part in pipeline.walk():
-        if isinstance(part, AfterReducer) and part.keepers:
-            _refuse(part, "a stage after the reducer cannot keep state there, so move that state to the optimizer")
     levels = [part.wrapper for part in pipeline.walk() if _adds_level(part)]
     if levels and needs_parameters(pipeline):
         _refuse(levels[0], "error_feedback, partition and piecewise choose their own levels, so leave it out")

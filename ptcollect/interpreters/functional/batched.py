@@ -71,7 +71,7 @@ class _BatchedReducer(Reducer):
         pad = self._choose_padding(context)
         for spec in context.wire.buckets({path: leaf[0] for path, leaf in tree.items()}, alone, context.streamed):
             like = tree[spec.paths[0]]
-            padding = pad(spec.sizes) if pad is not None and has_fractions(like) else None
+            padding = pad(spec.sizes, spec.chunk) if pad is not None and has_fractions(like) else None
             inside = comm_for(spec, like, context, self.axis, self.name, padding)
             split = (
                 partial(torch.split, split_size_or_sections=spec.sizes, dim=-1) if padding is None else padding.split

@@ -164,7 +164,8 @@ class CallSteps:
         if options.donate and not inputs.has_sparse and _apart(leaves):
             leaves = Donated(leaves)
         if pipeline.needs_marks and not self.is_local_step:
-            pipeline = watch_inputs(pipeline, weight=options.weight, is_traced=self.is_traced)
+            paths = frozenset(self._expect_leaves(leaves))
+            pipeline = watch_inputs(pipeline, paths, context.step, weight=options.weight, is_traced=self.is_traced)
         if options.weight is not None and not self.is_local_step:
             pipeline = weighted(pipeline, options.weight, inputs.sent)
         if options.loss_scale is not None:

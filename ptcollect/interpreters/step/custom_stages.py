@@ -18,14 +18,38 @@ from ptcollect.stages.chain import Chain
 from ptcollect.stages.comm.context import Context
 from ptcollect.stages.comm.control import any_of
 from ptcollect.stages.hidden_values import mark_leaves, restore_nan
+from ptcollect.stages.partition import Partition
+from ptcollect.stages.piecewise import Piecewise
 from ptcollect.stages.pipeline import Pipeline
 
 
-def watch_inputs(pipeline: Pipeline, *, weight: float | Tensor | None, is_traced: bool) -> Pipeline:
+def watch_inputs(
+    pipeline: Pipeline, paths: frozenset[str], step: int, *, weight: float | Tensor | None, is_traced: bool
+) -> Pipeline:
     """Return `pipeline` between the two stages that do this. The input of a rank whose `weight` is 0 does not count."""
+    watched = _route_leaves(pipeline, paths, step)[0].difference(pipeline.buffer_paths)
     marks: Leaves = {}
-    first = _MarkInputs(marks, pipeline.buffer_paths, weight, is_traced)
-    return Chain((first, *pipeline.sequence(), _ShareMarks(marks, pipeline, is_traced)))
+    first, last = _MarkInputs(marks, watched, weight, is_traced), _ShareMarks(marks, watched, pipeline, is_traced)
+    return Chain((first, *pipeline.sequence(), last))
+
+
+def _route_leaves(pipeline: Pipeline, paths: frozenset[str], step: int) -> tuple[frozenset[str], frozenset[str]]:
+    """Return the leaves whose NaN a stage may hide in `step`, and those whose NaN a stage is meant to drop."""
+    stage, children = pipeline.wrapper or pipeline, pipeline.children()
+    if stage.drops_nonfinite or (pipeline.sends and pipeline.copies):
+        return frozenset(), paths
+    parts = [paths] * len(children)
+    if isinstance(pipeline, Partition):
+        parts = list(map(frozenset, pipeline.split_paths(paths, allows_unmatched=True)))
+    elif isinstance(pipeline, Piecewise):
+        children, parts = (pipeline.get_piece(step),), [paths]
+    hidden, dropped = frozenset[str](), frozenset[str]()
+    for child, part in zip(children, parts, strict=True):
+        child_hidden, child_dropped = _route_leaves(child, part - dropped, step)
+        hidden, dropped = hidden | child_hidden, dropped | child_dropped
+    if stage.may_hide_nonfinite and not pipeline.restores_nan:
+        hidden |= paths - dropped
+    return hidden, dropped
 
 
 @dataclass(frozen=True, repr=False)
@@ -33,12 +57,12 @@ class _MarkInputs(Pipeline):
     leafwise = True
 
     marks: Leaves = field(compare=False)
-    buffers: tuple[str, ...]
+    paths: frozenset[str]
     weight: float | Tensor | None = field(compare=False)
     is_traced: bool
 
     async def apply(self, tree: Leaves, state: StageStates, context: Context) -> tuple[Leaves, StageStates]:
-        watched = {path: leaf for path, leaf in tree.items() if path not in self.buffers}
+        watched = {path: leaf for path, leaf in tree.items() if path in self.paths}
         # Under vmap, the marks must have a batch dim on all ranks or on none.
         marks = mark_leaves(watched, skips_finite=not self.is_traced)
         if isinstance(self.weight, Tensor):
@@ -53,13 +77,14 @@ class _ShareMarks(Pipeline):
     leafwise = True
 
     marks: Leaves = field(compare=False)
+    paths: frozenset[str]
     sender: Pipeline
     is_traced: bool
 
     async def apply(self, tree: Leaves, state: StageStates, context: Context) -> tuple[Leaves, StageStates]:
-        marks, floating = dict(self.marks), fractional(tree)
+        marks, watched = dict(self.marks), self.paths.intersection(fractional(tree))
         for axis, sent in self.sender.sent(frozenset(tree), context).items():
-            paths = sorted(sent & floating.keys())
+            paths = sorted(sent & watched)
             if not paths or context.axes[axis].size == 1:
                 continue
             device = tree[paths[0]].device

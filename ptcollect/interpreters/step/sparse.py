@@ -91,7 +91,7 @@ def _strip_compression(pipeline: Pipeline, path: str) -> Pipeline:
             return children[0]
         supported = not stage.stateful
     else:
-        supported = bool(children) or pipeline.leafwise
+        supported = bool(children) or pipeline.leafwise or not pipeline.sequence()
     if not supported:
         raise PipelineError(
             f"the gradient of {path!r} is sparse, and {pipeline.as_typed} needs dense gradients in this position; give "

@@ -278,12 +278,12 @@ async def reduce_buckets(
     alone: int | None = None,
     *,
     scatters: bool = True,
-    pad: Callable[[list[int]], Padding | None] | None = None,
+    pad: Callable[[list[int], int | None], Padding | None] | None = None,
 ) -> Leaves:
     """`tree` after `reduce` on all that travels for `stage` along `axis`, buckets side by side, and on nothing else.
 
     `alone` is as for `Wire.buckets`. `scatters` says that a rank receives only a share of each peer's bucket.
-    `pad` returns the padding for leaves of the given sizes.
+    `pad` returns the padding of a bucket, given its sizes and its chunk.
 
     Raises:
         PipelineError: a leaf has a dtype without a mean; of all leaves, before any traffic.
@@ -297,7 +297,7 @@ async def reduce_buckets(
         for spec in context.wire.buckets(tree, alone, context.streamed):
             leaves = {path: tree[path] for path in spec.paths}
             like = tree[spec.paths[0]]
-            padding = pad(spec.sizes) if pad is not None and has_fractions(like) else None
+            padding = pad(spec.sizes, spec.chunk) if pad is not None and has_fractions(like) else None
             inside = comm_for(spec, like, context, axis, stage, padding)
             allocator = context.allocators.get(inside.about.axis)
             tensors, sizes = list(leaves.values()), spec.sizes

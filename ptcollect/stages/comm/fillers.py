@@ -9,8 +9,9 @@ from typing import Any, TypeVar
 import torch
 from torch import Tensor
 
-from ptcollect.codecs.padding import Padding, repeat_tail
-from ptcollect.foundation.state.spans import Spans
+from ptcollect.codecs.padding import Padding
+from ptcollect.foundation.leaves.dtypes import flat_values
+from ptcollect.foundation.state.spans import Spans, expand_residual
 from ptcollect.stages.comm.context import Context
 
 Item = TypeVar("Item")
@@ -32,22 +33,19 @@ def add_fillers(items: Sequence[Tensor | Spans], padding: Padding) -> list[Any]:
     if not any(padding.zeros):
         return list(items)
     dtype, device = items[0].dtype, items[0].device
-    width = 2 if dtype.is_complex else 1
-    sizes = [size // width for size in padding.zeros if size]
-    fillers = iter(torch.zeros(sum(sizes), dtype=dtype, device=device).split_with_sizes(sizes))
+    flat = torch.zeros(sum(padding.zeros), dtype=dtype.to_real(), device=device)
+    if padding.repeats and any(padding.gaps):
+        sources = [expand_residual(item) for item, gap in zip(items, padding.gaps, strict=True) if gap]
+        flat[: sum(padding.gaps)] = padding.gather_gaps(flat_values(sources))
+    fillers = flat.split_with_sizes([size for size in padding.zeros if size])
+    remaining = map(_view_as_complex, fillers) if dtype.is_complex else iter(fillers)
     padded: list[Tensor | Spans] = []
-    for item, zeros, gap in zip(items, padding.zeros, padding.gaps, strict=True):
+    for item, zeros in zip(items, padding.zeros, strict=True):
         padded.append(item)
-        if not zeros:
-            continue
-        filler, source = next(fillers), _find_end(item) if isinstance(item, Spans) else item
-        if source is None:  # another rank encodes this part of the bucket
-            padded.append(Spans(filler.shape, dtype, device))
-            continue
-        if padding.repeats and gap:
-            tail = source.reshape(-1)[(gap - padding.unit) // width :]
-            filler[: gap // width] = repeat_tail(tail, gap // width)
-        padded.append(filler)
+        if zeros:
+            filler = next(remaining)
+            is_elsewhere = isinstance(item, Spans) and not _has_end(item)  # another rank encodes this filler
+            padded.append(Spans(filler.shape, dtype, device) if is_elsewhere else filler)
     return padded
 
 
@@ -56,7 +54,9 @@ def remove_fillers(items: Sequence[Item], padding: Padding) -> list[Item]:
     return [items[index] for index in padding.indices]
 
 
-def _find_end(residual: Spans) -> Tensor | None:
-    """Return the range of `residual` that holds its last element, if this rank has it."""
-    ends = (values for start, values in residual.ranges if start + values.numel() == residual.shape.numel())
-    return next(ends, None)
+def _has_end(residual: Spans) -> bool:
+    return any(start + values.numel() == residual.shape.numel() for start, values in residual.ranges)
+
+
+def _view_as_complex(values: Tensor) -> Tensor:
+    return torch.view_as_complex(values.view(-1, 2))

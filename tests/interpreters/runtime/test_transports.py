@@ -21,7 +21,6 @@ from tests.gpu.devices import DEVICE, run_on_device
 from tests.support import ranks
 from tests.support.descriptors import Resources, break_connection
 from tests.support.platforms import IS_LINUX, needs_gloo_tcp, needs_proc, needs_shared_memory
-from tests.support.resources import wait_until
 
 STRIPED = "sockets (up to 3 per peer)"
 SIZES = (1, 4096, 4097, 3_000_001)  # around the largest message that fits a notice of shared memory
