@@ -3,7 +3,7 @@
 Run it with `python examples/deepspeed_nodes.py`, which starts two nodes of two ranks on this machine's CPUs. To use it
 in a script, copy `NodeGroups` and `PartitionSync`. They are no part of the library, and have these limits:
 
-* They rely on DeepSpeed stepping the optimizer once for each partition, as 0.20.4 does. The optimizer must be torch's.
+* They need a torch optimizer, to which DeepSpeed passes each partition once a step, as 0.20.4 does.
 * All nodes must have equally many consecutive ranks, and start from the same weights.
 * The pipeline sees flat partitions, without names or shapes. `partition` and `low_rank` do not apply, and a quantizer's
   block may span two parameters.
@@ -54,22 +54,23 @@ class PartitionSync:
         else:
             optimizer.register_step_pre_hook(self._sync_gradients)
 
-    def _find_partition(self, optimizer: torch.optim.Optimizer) -> tuple[int, torch.Tensor]:
-        (partition,) = (param for group in optimizer.param_groups for param in group["params"])
-        return self._positions.setdefault(partition, len(self._positions)), partition
+    def _number_partitions(self, optimizer: torch.optim.Optimizer) -> dict[int, torch.Tensor]:
+        """Return the partitions of this call of `optimizer.step`, by their position in a training step."""
+        partitions = (param for group in optimizer.param_groups for param in group["params"])
+        return {self._positions.setdefault(each, len(self._positions)): each for each in partitions}
 
     def _sync_gradients(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
-        index, partition = self._find_partition(optimizer)
-        self.states[index] = pc.sync_grads(self.pipeline, [partition], self.states.get(index), group=self.group)
+        for index, partition in self._number_partitions(optimizer).items():
+            self.states[index] = pc.sync_grads(self.pipeline, [partition], self.states.get(index), group=self.group)
 
     def _sync_weights(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
-        index, partition = self._find_partition(optimizer)
-        self.states[index] = pc.sync_params(self.pipeline, [partition], self.states.get(index), group=self.group)
+        for index, partition in self._number_partitions(optimizer).items():
+            self.states[index] = pc.sync_params(self.pipeline, [partition], self.states[index], group=self.group)
 
     def _record_initial_weights(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
-        index, _partition = self._find_partition(optimizer)
-        if index not in self.states:
-            self._sync_weights(optimizer)
+        for index, partition in self._number_partitions(optimizer).items():
+            if index not in self.states:
+                self.states[index] = self.pipeline.init([partition])
 
 
 def main() -> None:

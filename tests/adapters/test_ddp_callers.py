@@ -93,6 +93,14 @@ def test_an_elementwise_pipeline_runs_on_the_buckets_of_ddp(rank, n):
     assert traffic.messages == 1  # and not one for each parameter
 
 
+@on_ranks(2, how=("wait_all", "second"))
+def test_a_wrapper_may_wait_in_any_way_for_a_pipeline_that_needs_no_names(rank, n, how):
+    by_leaf = pc.chain(pc.compress("int8"), pc.average())
+    ddp = DistributedDataParallel(build_model(), **SMALL)
+    ddp.register_comm_hook(None, wrap(pc.as_ddp_hook(by_leaf), how))
+    compare_with_update(ddp, build_model(), by_leaf)
+
+
 @on_ranks(2)
 def test_a_rule_that_matches_nothing_in_the_caller_warns(rank, n):
     ddp = DistributedDataParallel(build_model())

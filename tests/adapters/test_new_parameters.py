@@ -25,10 +25,10 @@ class Adapted(nn.Module):
         return (y := self.base(x)) + self.adapter(y)
 
 
-def adapt(model):
+def adapt(model, index=2):
     model = getattr(model, "module", model)
-    model[2] = Adapted(model[2])
-    return model[2].adapter.weight
+    model[index] = Adapted(model[index])
+    return model[index].adapter.weight
 
 
 def train(model, optimizer, rank):
@@ -52,7 +52,7 @@ def test_an_adapter_that_is_added_after_sharding_is_averaged(rank, n, layout, pi
     if pipeline == "local":
         layout, pipeline = "hsdp", "recipes.local_sgd(1)"
     model, reference = layouts.build(layout), build_model()
-    param, expected = adapt(model), adapt(reference)
+    param, expected = adapt(model, 4), adapt(reference, 4)  # a layer that is no FSDP2 module of its own
     optimizer = torch.optim.SGD([param], LR)
     layouts.attach(layout, pipeline, model, optimizer)
     assert not train(model, optimizer, rank)
@@ -73,6 +73,17 @@ def test_a_parameter_that_may_be_ignored_is_named(rank, n, is_declared):
     assert not text if is_declared else "'4.bias' is trained and not synchronized" in text
     assert is_equal_on_ranks(param)
     assert not is_equal_on_ranks(model[4].bias)
+
+
+@on_ranks(2)
+def test_an_expert_that_shares_an_activation_with_a_sharded_block_stays_local(rank, n):
+    activation, mesh = nn.GELU(), init_device_mesh("cpu", (n,))
+    teacher, expert = (nn.Sequential(nn.Linear(4, 4), activation) for _ in range(2))
+    fully_shard(teacher, mesh=mesh)
+    model = fully_shard(nn.Sequential(nn.Linear(4, 4), expert), mesh=mesh, ignored_params=set(expert.parameters()))
+    nn.init.constant_(expert[0].weight, rank)
+    pc.attach(MEAN, model)
+    assert expert[0].weight.eq(rank).all()
 
 
 def check_late_parameter(rank, layout, pipeline, change, is_after_attach):

@@ -149,10 +149,14 @@ def bind_caller(ddp: Any, drift: DriftCheck) -> Binding:
     return binding
 
 
+def reads_paths(pipeline: Pipeline) -> bool:
+    """Return whether `pipeline` needs the names of the parameters, or all of them at once."""
+    return any(stage.engine_hints.reads_paths for stage in pipeline.all_stages())
+
+
 def treats_elements_alike(pipeline: Pipeline) -> bool:
     """Return whether the result of `pipeline` does not depend on where a leaf ends, apart from the order of sums."""
-    stages = list(pipeline.all_stages())
-    is_elementwise = all(stage.elementwise and not stage.engine_hints.reads_paths for stage in stages)
+    is_elementwise = all(stage.elementwise for stage in pipeline.all_stages()) and not reads_paths(pipeline)
     return is_elementwise and all(isinstance(codec, Cast) for codec in list_codecs(pipeline))
 
 

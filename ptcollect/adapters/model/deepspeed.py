@@ -44,12 +44,11 @@ def check_deepspeed(caller: str, pipeline: Pipeline, layout: ModelLayout, group:
     """
     for engine in _find_engines(layout) if _ENGINE_MODULE in sys.modules else ():
         bypass, repeats = _explain_bypass(engine, caller), _shares_ranks(engine, pipeline, group)
+        owner = next((claim.owner for claim in layout.claims), f"{caller}({pipeline.as_typed}, ...)")
         if repeats and bypass and (caller == "sync_params" or (caller == "overlap" and _reduces_in_parts(engine))):
-            raise PipelineError(f"{caller}({pipeline.as_typed}, ...): {bypass}; {_FIXES}")
+            raise PipelineError(f"{owner}: {bypass}; {_FIXES}")
         if repeats or (bypass and len(find_peers(pipeline, group)) > 1):
-            warn_caller(
-                f"{caller}({pipeline.as_typed}, ...): {_REPEATS if repeats else bypass}; {_FIXES}", RuntimeWarning
-            )
+            warn_caller(f"{owner}: {_REPEATS if repeats else bypass}; {_FIXES}", RuntimeWarning)
 
 
 def _shares_ranks(engine: Any, pipeline: Pipeline, group: Group | None) -> bool:

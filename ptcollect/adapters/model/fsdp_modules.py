@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Iterator
 from functools import cache
 from typing import Any
@@ -30,19 +29,14 @@ def find_units(model: torch.nn.Module) -> dict[str, FSDPUnit]:
 def find_added(model: torch.nn.Module) -> set[int]:
     """Return the ids of the parameters in FSDP2 modules that cannot be among their ``ignored_params``.
 
-    FSDP2 does not keep those, but marks the modules that it has seen. Given ``ignored_params``, it leaves out each
-    module that holds nothing else, also an empty one. So a marked empty module shows that none were given, and an
-    unmarked module around a marked one is newer than the call.
+    FSDP2 does not keep those, but marks each module that holds a parameter which it shards. So an unmarked module
+    around such a parameter is newer than the call, as the wrapper of a LoRA adapter is.
     """
-    uses = Counter(id(module) for _, module in model.named_modules(remove_duplicate=False))
     added: set[int] = set()
     for root in fsdp_modules(model).values():
-        scope = list(_walk_scope(root))
-        ignores_none = any(was_seen_by_fsdp(each) and uses[id(each)] == 1 and _is_empty(each) for each in scope)
-        for module in scope:
-            if ignores_none:
-                added.update(map(id, module.parameters(recurse=False)))
-            elif not was_seen_by_fsdp(module) and any(map(was_seen_by_fsdp, module.modules())):
+        owners = {id(module) for unit in fsdp_units(root) for module in unit.list_owners()}
+        for module in _walk_scope(root):
+            if not was_seen_by_fsdp(module) and not owners.isdisjoint(map(id, module.modules())):
                 new = _walk_scope(module, with_seen=False)
                 added.update(id(param) for each in new for param in each.parameters(recurse=False))
     return added
@@ -61,10 +55,6 @@ def _walk_scope(module: torch.nn.Module, *, with_seen: bool = True) -> Iterator[
             ):
                 seen.add(id(child))
                 unvisited.append(child)
-
-
-def _is_empty(module: torch.nn.Module) -> bool:
-    return not any(True for _ in (*module.children(), *module.parameters(), *module.buffers()))
 
 
 @cache

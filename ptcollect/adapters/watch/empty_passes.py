@@ -28,7 +28,7 @@ class EmptyPassCheck:
         elif witness is not None and witness[0].grad is witness[1] and tensor_version(witness[0]) == witness[2]:
             warn_caller(
                 "attach(weight=...): no rank had samples in this backward pass, so all gradients are zero, including "
-                "those that earlier passes had accumulated; run all passes of a step but the last under no_sync(), and "
-                "let weight count the samples of the whole step",
+                "any that earlier passes had accumulated; if you accumulate, run all passes of a step but the last "
+                "under no_sync(), and let weight count the samples of the whole step",
                 RuntimeWarning,
             )

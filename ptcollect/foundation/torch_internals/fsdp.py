@@ -107,6 +107,10 @@ class FSDPUnit:
         """Return the process groups over which it averages gradients now, that of the shards first."""
         return [group for group in (self.shard_group, self.replicate_group) if group is not None]
 
+    def list_owners(self) -> list[torch.nn.Module]:
+        """Return the module that holds each of its parameters."""
+        return [param._module_info.module for param in self._param_group.fsdp_params]
+
     def parameters(self) -> list[ShardedParameter]:
         """Return all of them."""
         return [self._describe(param) for param in self._param_group.fsdp_params]
