@@ -174,6 +174,7 @@ def refuse_factory(stage: str, value: Any) -> None:
         PipelineError: `value` is such a factory; the message shows the call.
     """
     ours = str(getattr(value, "__module__", "")).startswith("ptcollect.") and callable(value)
+    ours = ours and getattr(value, "__name__", "") != "<lambda>"  # as in a doctest
     if getattr(value, "is_factory", False) or (ours and not isinstance(value, Value)):
         is_recipe = value.__module__.startswith("ptcollect.recipes.")  # a stage may have the same name
         name = f"recipes.{value.__name__}" if is_recipe else value.__name__

@@ -42,7 +42,7 @@ def restore_nan(tree: Leaves, marks: Mapping[str, Tensor]) -> Leaves:
     by_device = defaultdict[torch.device, list[str]](list)
     for path, mark in own.items():
         by_device[mark.device].append(path)
-    restored = {}
+    restored: Leaves = {}
     for device, paths in by_device.items():
         before, after = (torch.stack([each[path].to(device) for path in paths]) for each in (marks, own))
         factors = torch.where(after.isfinite() & ~before.isfinite(), torch.nan, 1.0)

@@ -195,7 +195,8 @@ def test_a_parameter_that_ddp_does_not_average_stays_whole(rank, n):
             model[4].requires_grad_(False)
             run = Run(model=model).train(range(3))
             model[4].requires_grad_(True)
-            run.train(range(3, 4))
+            with pytest.warns(RuntimeWarning, match="'4.weight' is trained and not synchronized"):
+                run.train(range(3, 4))
             assert run.is_sliced == (threshold == 0)
             assert run.handle.state["diloco"]["anchor"]["4.weight"].shape == model[4].weight.shape
             results.append(run.end())

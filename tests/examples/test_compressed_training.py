@@ -42,9 +42,10 @@ def test_topk_without_error_feedback_fails_visibly(trained: dict[str, Training])
 
 
 @pytest.mark.parametrize(
-    ("name", "share"), [("int8", 0.26), ("int4", 0.15), ("sign", 0.04), ("topk(1 %)", 0.02), ("low_rank(2)", 0.11)]
+    ("name", "share"), [("int8", 0.27), ("int4", 0.15), ("sign", 0.042), ("topk(1 %)", 0.02), ("low_rank(2)", 0.11)]
 )
 def test_it_sends_less(name: str, share: float):
+    """The model is so small that its leaves get short blocks, with more scales."""
     sent, dense = (train(PIPELINES[each], Digits.load(), 1, Simulated) for each in (f"{name} + EF", "dense"))
     assert 0 < sent.bytes_per_step <= share * dense.bytes_per_step
 

@@ -112,6 +112,12 @@ def test_a_mask_of_infinities_passes_unchanged():
     torch.testing.assert_close(pc.simulate(pipeline, [mask] * 2).trees[0], mask)
 
 
+def test_the_marks_add_no_round_trip():
+    trees, link = [draw(rank, 0) for rank in range(2)], pc.Link("1gbit", latency="100ms")
+    plain, custom = (pc.simulate(each, trees, link=link) for each in (pc.parse("dense"), HIDING["lion"]))
+    assert custom.seconds == pytest.approx(plain.seconds, rel=0.01)
+
+
 def test_an_overflow_along_one_mesh_dim_stays_there():
     trees = [draw(rank, 0, math.nan) for rank in range(4)]
     run = pc.simulate(vote(axis="local"), trees, axes={"node": 2, "local": 2})

@@ -81,10 +81,10 @@ def test_a_profile_names_stages_and_rounds(rank: int, n: int):
         "scale(2.0)",
         "agreement, round 1",
         "pack <tensor>",
-        "encode int8(), bucket (b to a)",
+        "encode int8(16), bucket (b to a)",
         "ring_reduce, round 1 of bucket (b to a)",
         "ring_reduce, round 2 of bucket (b to a)",
-        "decode and add int8(), bucket (b to a)",
+        "decode and add int8(16), bucket (b to a)",
         "unpack <tensor>",
         "clip_by_global_norm(1.0)",
     ):

@@ -10,6 +10,7 @@ import math
 import re
 from collections.abc import Callable
 
+import pytest
 import torch
 from torch import Tensor
 
@@ -126,6 +127,7 @@ def transform_tiles(x: Tensor, basis: Tensor, *, is_matrix: bool) -> Tensor:
     return map_tiles(lambda tile: (basis @ tile if is_matrix else tile) @ basis.T, x)
 
 
+@pytest.mark.filterwarnings("ignore:partition. the rule")  # each leaf runs alone
 def test_demo():
     index = torch.arange(SIDE, dtype=torch.float64)
     dct = torch.cos(math.pi / SIDE * index[:, None] * (index + 0.5))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import io
+import warnings
 from contextlib import nullcontext
 from dataclasses import dataclass
 
@@ -196,7 +197,9 @@ def run_program(program, adapter, rank):
         elif step.afterwards == "copy":
             copy.deepcopy(run.model)
         elif step.afterwards == "save":
-            torch.save(run.model, io.BytesIO())
+            with warnings.catch_warnings():
+                warnings.filterwarnings("ignore", ".* is pickled as None")  # the model holds its handle
+                torch.save(run.model, io.BytesIO())
         elif step.afterwards == "resume" and run.handle is None:  # the references are not interrupted
             run.model.zero_grad()
         elif step.afterwards == "resume":

@@ -69,6 +69,9 @@ class TracedContext(Context):
         x.mul_(self.size)
         return total if may_have_derivative(x) else x
 
+    async def _sum_along(self, axis: str | None, x: Tensor) -> Tensor:
+        return self.sum_over([axis], x)
+
     def communicate(self, stage: Pipeline, tree: Leaves, state: StageStates) -> tuple[Leaves, StageStates]:
         """Run `stage` as one operation of torch."""
         if not tree:

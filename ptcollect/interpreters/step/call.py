@@ -24,7 +24,7 @@ from ptcollect.foundation.state.layout import StageStates, State, named, unnamed
 from ptcollect.foundation.value import fingerprint
 from ptcollect.interpreters.step.agreement import Endpoint, Proposal, agree, agree_with_twins, canonical_once
 from ptcollect.interpreters.step.arrivals import Arrivals
-from ptcollect.interpreters.step.custom_stages import watch_inputs
+from ptcollect.interpreters.step.custom_stages import BesideMarks, watch_inputs
 from ptcollect.interpreters.step.during_backward import DuringBackward
 from ptcollect.interpreters.step.in_place import can_defer_results
 from ptcollect.interpreters.step.loss_scale import apply_loss_scale, check_loss_scale
@@ -163,14 +163,19 @@ class CallSteps:
         context.window = choose_window(self.endpoint.round_trip, max([axis.size for axis in context.axes.values()]))
         if options.donate and not inputs.has_sparse and _apart(leaves):
             leaves = Donated(leaves)
+        marks = None
         if pipeline.needs_marks and not self.is_local_step:
             paths = frozenset(self._expect_leaves(leaves))
-            pipeline = watch_inputs(pipeline, paths, context.step, weight=options.weight, is_traced=self.is_traced)
+            marks = watch_inputs(pipeline, paths, context.step, options.weight, is_traced=self.is_traced)
+            if self.is_traced or self.arrivals is not None:
+                pipeline, marks = marks.surround(pipeline), None
         if options.weight is not None and not self.is_local_step:
             pipeline = weighted(pipeline, options.weight, inputs.sent)
         if options.loss_scale is not None:
             like = self._expect_leaves(leaves)
             pipeline, context = apply_loss_scale(pipeline, context, options.loss_scale, like, is_traced=self.is_traced)
+        if marks is not None:
+            pipeline = BesideMarks(pipeline, marks)
         if inputs.has_sparse:
             pipeline = WithSparse(pipeline)
         if options.deferred is not None and not options.donate and can_defer_results(pipeline):

@@ -7,6 +7,7 @@ tell each other in one small message which leaves were not finite. On NCCL that 
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -24,13 +25,11 @@ from ptcollect.stages.pipeline import Pipeline
 
 
 def watch_inputs(
-    pipeline: Pipeline, paths: frozenset[str], step: int, *, weight: float | Tensor | None, is_traced: bool
-) -> Pipeline:
-    """Return `pipeline` between the two stages that do this. The input of a rank whose `weight` is 0 does not count."""
+    pipeline: Pipeline, paths: frozenset[str], step: int, weight: float | Tensor | None, *, is_traced: bool
+) -> Marks:
+    """Return the marks of a call of `pipeline`. The input of a rank whose `weight` is 0 does not count."""
     watched = _route_leaves(pipeline, paths, step)[0].difference(pipeline.buffer_paths)
-    marks: Leaves = {}
-    first, last = _MarkInputs(marks, watched, weight, is_traced), _ShareMarks(marks, watched, pipeline, is_traced)
-    return Chain((first, *pipeline.sequence(), last))
+    return Marks(pipeline, watched, weight, is_traced)
 
 
 def _route_leaves(pipeline: Pipeline, paths: frozenset[str], step: int) -> tuple[frozenset[str], frozenset[str]]:
@@ -52,23 +51,70 @@ def _route_leaves(pipeline: Pipeline, paths: frozenset[str], step: int) -> tuple
     return hidden, dropped
 
 
-@dataclass(frozen=True, repr=False)
-class _MarkInputs(Pipeline):
-    leafwise = True
+@dataclass(eq=False)
+class Marks:
+    """The marks of the leaves `paths` that enter `sender`; see `mark_leaves`."""
 
-    marks: Leaves = field(compare=False)
+    sender: Pipeline
     paths: frozenset[str]
-    weight: float | Tensor | None = field(compare=False)
+    weight: float | Tensor | None
     is_traced: bool
+    own: Leaves = field(default_factory=dict)
 
-    async def apply(self, tree: Leaves, state: StageStates, context: Context) -> tuple[Leaves, StageStates]:
+    def record(self, tree: Leaves) -> None:
+        """Mark some of this rank's leaves, before any stage can overwrite them."""
         watched = {path: leaf for path, leaf in tree.items() if path in self.paths}
         # Under vmap, the marks must have a batch dim on all ranks or on none.
         marks = mark_leaves(watched, skips_finite=not self.is_traced)
         if isinstance(self.weight, Tensor):
-            self.marks.update({path: torch.where(self.weight == 0, 0, mark) for path, mark in marks.items()})
+            self.own |= {path: torch.where(self.weight == 0, 0, mark) for path, mark in marks.items()}
         elif self.weight != 0:
-            self.marks.update(marks)
+            self.own |= marks
+
+    async def share(self, tree: Leaves, context: Context) -> Leaves:
+        """Return the marks of all ranks together. Only the dtypes and devices of `tree` are read."""
+        marks, watched = dict(self.own), self.paths.intersection(fractional(tree))
+        for axis, sent in self.sender.sent(frozenset(tree), context).items():
+            paths = sorted(sent & watched)
+            if not paths or context.axes[axis].size == 1:
+                continue
+            device = tree[paths[0]].device
+            if self.is_traced or (axis, device.type) in context.streamed:
+                marks |= await _sum_marks(marks, paths, device, context, axis)
+            else:
+                found = await any_of(paths, _read_marks(marks), context.along([axis]))
+                marks |= {path: torch.tensor(torch.nan, device="cpu") for path in paths if path in found}
+        if context.nonfinite is not None and marks:
+            context.nonfinite.look_at_marks(marks)
+        return marks
+
+    def surround(self, pipeline: Pipeline) -> Pipeline:
+        """Return `pipeline` between a stage that records the marks, part by part, and one that shares them."""
+        return Chain((_RecordMarks(self), *pipeline.sequence(), _ShareMarks(self)))
+
+
+@dataclass(frozen=True, repr=False)
+class BesideMarks(Pipeline):
+    """Shares the marks while `inner` sends, so that they add no round trip. It needs all leaves at the start."""
+
+    inner: Pipeline
+    marks: Marks
+
+    async def apply(self, tree: Leaves, state: StageStates, context: Context) -> tuple[Leaves, StageStates]:
+        self.marks.record(tree)
+        tasks: list[Any] = [self.marks.share(tree, context), self.inner.apply(tree, state, context)]
+        marks, (out, state) = await context.fork(tasks)
+        return restore_nan(out, marks), state
+
+
+@dataclass(frozen=True, repr=False)
+class _RecordMarks(Pipeline):
+    leafwise = True
+
+    marks: Marks
+
+    async def apply(self, tree: Leaves, state: StageStates, context: Context) -> tuple[Leaves, StageStates]:
+        self.marks.record(tree)
         return tree, state
 
 
@@ -76,32 +122,18 @@ class _MarkInputs(Pipeline):
 class _ShareMarks(Pipeline):
     leafwise = True
 
-    marks: Leaves = field(compare=False)
-    paths: frozenset[str]
-    sender: Pipeline
-    is_traced: bool
+    marks: Marks
 
     async def apply(self, tree: Leaves, state: StageStates, context: Context) -> tuple[Leaves, StageStates]:
-        marks, watched = dict(self.marks), self.paths.intersection(fractional(tree))
-        for axis, sent in self.sender.sent(frozenset(tree), context).items():
-            paths = sorted(sent & watched)
-            if not paths or context.axes[axis].size == 1:
-                continue
-            device = tree[paths[0]].device
-            if self.is_traced or (axis, device.type) in context.streamed:
-                marks |= await _sum_marks(marks, paths, device, context.along([axis]))
-            else:
-                found = await any_of(paths, _read_marks(marks), context.along([axis]))
-                marks |= {path: torch.tensor(torch.nan, device="cpu") for path in paths if path in found}
-        if context.nonfinite is not None and marks:
-            context.nonfinite.look_at_marks(marks)
-        return restore_nan(tree, marks), state
+        return restore_nan(tree, await self.marks.share(tree, context)), state
 
 
-async def _sum_marks(marks: Leaves, paths: list[str], device: torch.device, context: Context) -> Leaves:
+async def _sum_marks(
+    marks: Leaves, paths: list[str], device: torch.device, context: Context, axis: str | None
+) -> Leaves:
     finite = torch.zeros((), dtype=torch.float32, device=device)
     own = torch.stack([marks.get(path, finite).to(device) for path in paths])
-    total: Tensor = await context.all_reduce((own * 0).float())  # 0 or NaN, whose sum cannot overflow
+    total = await context._sum_along(axis, (own * 0).float())  # 0 or NaN, whose sum cannot overflow
     return dict(zip(paths, total.unbind(), strict=True))
 
 

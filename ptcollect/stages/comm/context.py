@@ -118,6 +118,9 @@ class Context:
                 total = await AllReduce(About(axis, "context.all_reduce"), [], total)
         return x.copy_(total.view_as(x))
 
+    async def _sum_along(self, axis: str | None, x: Tensor) -> Tensor:
+        return await self.along([axis]).all_reduce(x)
+
     def replace(self, **changes: Any) -> Self:
         """Return a modified copy for the inner pipeline: ``context.replace(step=..., codec=...)``."""
         if "codec" in changes:

@@ -119,6 +119,7 @@ def read_mean_residual(run):
 @on_ranks(6, way=("one file", "folder", "parts"))
 @pretend_large
 def test_the_state_loads_on_other_nodes(rank, n, way):
+    warnings.filterwarnings("ignore", ".* found only one node")  # that of 6 ranks
     changes = {3: (2, None)} | ({2: (3, 6)} if way == "folder" else {})  # of the ranks per node
     for before, sizes in changes.items():
         with share_folder() as folder:
