@@ -5,6 +5,9 @@ Those of the frameworks are resumed in tests/integrations/check_common.py.
 
 import tempfile
 import warnings
+from pathlib import Path
+
+import torch
 
 from ptcollect.foundation.state.formats import FORMAT
 from tests.foundation.state.fixtures import write_runs
@@ -21,3 +24,22 @@ def test_runs_continue(rank, n, name):
     warnings.filterwarnings("ignore", ".* that the ranks have not averaged")  # the runs end between rounds
     with tempfile.TemporaryDirectory() as folder:
         write_runs.assert_run_continues(name, folder)
+
+
+@on_ranks(write_runs.RANKS, version=range(2, FORMAT + 1), wrapper=("module", "ddp"))
+def test_a_residual_of_blocks_that_spanned_leaves_is_sent_in_full(rank, n, version, wrapper):
+    run = write_runs.AttachedRun(write_runs.SETUPS[f"int8_{wrapper}"], resume=True)
+    with tempfile.TemporaryDirectory() as folder:
+        path = Path(folder, write_runs.extract_run(f"runs{version}/attach/int8_{wrapper}_file", folder))
+        saved = torch.load(path / "run.pt", weights_only=True)["sync"]
+        run.load_file(path)
+    residuals = [saved[f"rank{each}"][0]["error_feedback"]["residual"] for each in range(n)]
+    unsent = {name: sum(each[name].double() for each in residuals) / n for name in residuals[0]}
+    assert all(value.abs().max() > 1e-5 for value in unsent.values())
+    for step in range(3):
+        run.model.zero_grad()
+        (0 * write_runs.compute_loss(run.model, write_runs.make_batch(step))).backward()
+        run.optimizers[0].step()
+        for name, param in run.layers.named_parameters():
+            unsent[name] -= param.grad
+    assert all(value.abs().max() < 1e-9 for value in unsent.values())
