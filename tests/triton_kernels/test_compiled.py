@@ -56,14 +56,22 @@ def assert_checked_at_first_use(codec, variant, binaries):
     assert checked == binaries
 
 
-@pytest.mark.parametrize("name", ["int8", "int4", "bf16"])
-def test_a_ring_runs_four_vectorized_kernels(name):
-    # Chunks of 1,160 elements begin within leaves, and their codes follow 5 or 19 scales: neither is a multiple of 16.
-    leaves = [torch.ones(shape) for shape in [(96, 96), 36, 28]]
+@pytest.mark.parametrize(
+    ("name", "small", "codec"),
+    [
+        ("int8", (512, 512), codecs.int8()),
+        ("int8", (36, 28), codecs.int8(64)),  # small leaves shorten the blocks
+        ("int4", (36, 28), codecs.int4()),
+        ("bf16", (36, 28), codecs.bf16()),
+    ],
+)
+def test_a_ring_runs_four_vectorized_kernels(name, small, codec):
+    # Chunks begin within leaves, and their codes follow 5 or 19 scales: neither is a multiple of 16 bytes.
+    leaves = [torch.ones(shape) for shape in [(96, 96), *small]]
     variants, vectors = compile_ring(name, leaves), PER_THREAD // gpu.VECTOR
     assert len(variants) == 4
     for variant, binaries in variants.items():
-        assert_checked_at_first_use(codecs.by_name(name), variant, binaries)
+        assert_checked_at_first_use(codec, variant, binaries)
         loads, stores = (count_accesses(binaries[0], operation) for operation in ("ld", "st"))
         assert loads[16] == vectors * (bool(variant.x) + variant.carried + variant.adds_residual)
         assert stores[16] == vectors * (variant.residual + bool(variant.out))

@@ -32,7 +32,7 @@ _repeats: Any = WeakIdKeyDictionary()  # by the module, or by the storage of the
 
 
 def note_step(caller: str, pipeline: Pipeline, source: nn.Module | Leaves, step: int | None) -> None:
-    """Record a successful call that was given a state at `step`, and warn once if training goes on at that step."""
+    """Record a successful call that was given a state at `step`, and warn once if training continues at that step."""
     if not pipeline.stateful or not (isinstance(source, nn.Module) or source):
         return
     owner, offset = (source, 0) if isinstance(source, nn.Module) else _locate(next(iter(source.values())))
