@@ -2,6 +2,7 @@
 
 import pytest
 import torch
+from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_wrapper
 
 import ptcollect as pc
 from tests.adapters.replicas import build_diloco
@@ -135,17 +136,35 @@ def test_buckets_are_sent_while_backward_continues():
     run_on_gpus(2, check_overlap, environment=EAGER)
 
 
-def check_wrapped_hooks(rank, n):
+def check_wrapped_hooks(rank, n, name, has_module):
     expected = train_on_cpu(n, STEPS)
-    for how, name in (("wait", "int8"), ("then, wait", "dense"), ("previous", "dense"), ("then", "int8")):
+    for how in ("wait", "then, wait", "previous", "then", *([] if has_module else ["wait_all", "second"])):
         model = wrap_model("ddp", build_model(), bucket_cap_mb=1e-3)
-        model.register_comm_hook(None, wrap(pc.as_ddp_hook(name, None if name == "dense" else model), how))
+        model.register_comm_hook(None, wrap(pc.as_ddp_hook(name, model if has_module else None), how))
         train(model, build_sgd(model), range(STEPS))
         assert measure_error(finish_training(model, None), expected) < TOLERANCES[name], how
 
 
-def test_a_wrapper_of_the_hook_may_wait():
-    run_on_gpus(2, check_wrapped_hooks, environment=EAGER)
+@pytest.mark.parametrize(("name", "has_module"), [("int8", True), ("dense", True), ("dense", False), ("bf16", False)])
+def test_a_wrapper_of_the_hook_may_wait(name, has_module):
+    run_on_gpus(2, check_wrapped_hooks, environment=EAGER, name=name, has_module=has_module)
+
+
+def check_overlap_under_a_wrapper(rank, n):
+    model, launches = wrap_model("ddp", build_model(), bucket_cap_mb=1e-3), []
+    model.register_comm_hook(None, fp16_compress_wrapper(pc.as_ddp_hook("dense")))
+
+    def watch_gradient(layer, x, y):
+        y.register_hook(lambda _: launches.append(count_overlapping_launches()))
+
+    model.module[0].register_forward_hook(watch_gradient)
+    train(model, build_sgd(model), range(STEPS))
+    assert launches[-1] >= 1, "backward waited for the buckets of the later layers"
+    assert measure_error(finish_training(model, None), train_on_cpu(n, STEPS)) < TOLERANCES["bf16"]
+
+
+def test_backward_continues_under_a_wrapper_that_does_not_wait():
+    run_on_gpus(2, check_overlap_under_a_wrapper, environment=EAGER)
 
 
 def check_step_without_samples(rank, n, adapter):

@@ -20,6 +20,7 @@ from ptcollect.foundation.state.layout import State
 from ptcollect.foundation.torch_internals import graph_task, in_autograd_node
 from ptcollect.foundation.torch_internals.models import ddp_divides_by_active_ranks, ddp_is_joining
 from ptcollect.interpreters.runtime.engine import start_in_backward
+from ptcollect.interpreters.runtime.streams import StreamFuture
 from ptcollect.interpreters.step.arrivals import Arrivals
 from ptcollect.interpreters.step.replica_probe import ReplicaProbe
 
@@ -42,6 +43,8 @@ class BackwardPass:
         self._done = threading.Event()
         self._started = self._is_untracked = False
         self._is_on_host = True
+        self._future_devices: list[torch.device] = []
+        """Those whose streams a wait for one of its futures orders."""
         self._joined = graph_task() == -1
 
     @property
@@ -53,7 +56,8 @@ class BackwardPass:
         self, buffer: Tensor, gradients: dict[str, Tensor], unused: set[str], failure: Exception | None
     ) -> torch.futures.Future[torch.Tensor]:
         """Hand over the gradients of a bucket; the future is complete when the results are in `buffer`."""
-        future = self._make_future([buffer.device] if buffer.device.type in ("cuda", "xpu") else [])
+        self._future_devices = [buffer.device] if buffer.device.type in ("cuda", "xpu") else []
+        future = self._make_future(self._future_devices)
         with self._lock:
             if self.ended:
                 future.set_result(buffer)
@@ -93,9 +97,13 @@ class BackwardPass:
         self.arrivals.reuse = None if self._joined else self.binding.reuse
         job = start_in_backward(self.hook.pipeline, self.arrivals, state, options)
         if job.done() and not self._is_on_host and in_autograd_node():
-            self._postponed = job  # the rest of backward would wait for this bucket's transfers
+            self._end_queued_call(job)
         else:
             job.add_done_callback(self._end)
+
+    def _end_queued_call(self, job: StreamFuture) -> None:
+        """End a call whose work is all in the device's queue, while backward still runs."""
+        self._postponed = job  # the rest of backward would wait for this bucket's transfers
 
     def _prepare_call(self) -> tuple[State, dict[str, Any]]:
         """Begin the step, and return its state and the options of its call."""

@@ -1,6 +1,6 @@
-"""A backward pass under a wrapper of the hook, which may wait for a bucket before DDP delivers the next.
+"""Backward passes under a wrapper of the hook, which may wait for a bucket before DDP delivers the next.
 
-The call on the whole tree would then wait for the wrapper, and the wrapper for the call. So that call starts only with
+A call on the whole tree would then wait for the wrapper, and the wrapper for the call. So that call starts only with
 the second bucket. After a wait before that, each wait runs the pipeline on the buckets that have come since the last.
 All these calls begin from the same state, and their states are merged by leaf.
 """
@@ -10,6 +10,7 @@ from __future__ import annotations
 import threading
 import weakref
 from collections.abc import Callable, Sequence
+from contextlib import nullcontext
 from typing import Any
 
 import torch
@@ -22,13 +23,23 @@ from ptcollect.foundation.leaves.gradients import run_deferred
 from ptcollect.foundation.state.layout import State, merged
 from ptcollect.interpreters.runtime.engine import list_passes, start_in_backward
 from ptcollect.interpreters.runtime.process_groups import members_of
+from ptcollect.interpreters.runtime.streams import StreamFuture
 from ptcollect.interpreters.step.arrivals import UNSEEN_WAIT, Arrivals, is_any_open
 from ptcollect.interpreters.step.usage import Usage
 from ptcollect.interpreters.step.void_steps import choose_fill
 
 
+class WaitedBucket(BackwardPass):
+    """The pass of one bucket, for a pipeline that needs no names. Its future can be waited for in any way."""
+
+    def _end_queued_call(self, job: StreamFuture) -> None:
+        # Like a future of NCCL, it completes in the side stream, so backward waits only if the wrapper does.
+        with job.enter_streams() if self._future_devices else nullcontext():
+            self._end(job)
+
+
 class WaitedPass(BackwardPass):
-    """A `BackwardPass` whose futures can be waited for."""
+    """The pass of the whole tree, whose futures can be waited for with their method ``wait``."""
 
     _parts: list[tuple[frozenset[str], Usage, State]] | None = None
     """Once a wait has been served: the leaves of each call, which of them were used, and its state."""
@@ -57,6 +68,9 @@ class WaitedPass(BackwardPass):
             self._timer.daemon = True
             self._timer.start()
 
+    def _end_queued_call(self, job: StreamFuture) -> None:
+        self._end(job)
+
     def _stop_timer(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
@@ -73,9 +87,7 @@ class WaitedPass(BackwardPass):
             self.arrivals.abort(error)
             super()._advance()  # the call tells the other ranks
             raise
-        if self._started:
-            self.run_postponed()
-        else:
+        if not self._started:
             self._run_part()
 
     def _refuse_wait(self) -> None:

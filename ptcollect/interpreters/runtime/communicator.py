@@ -130,7 +130,7 @@ class Communicator:
         arrivals: Arrivals | None = None,
         *,
         background: bool = False,
-    ) -> Future[tuple[Any, State]]:
+    ) -> StreamFuture:
         """Start a call after all earlier ones. One in the `background` never blocks, so it goes through host memory."""
         self._refuse_if_ended()
         devices = _find_devices(tree, arrivals)

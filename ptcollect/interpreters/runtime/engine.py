@@ -11,7 +11,6 @@ import ctypes
 import gc
 import threading
 from collections.abc import Callable, Iterable, Mapping
-from concurrent.futures import Future
 from functools import cache, partial
 from typing import Any
 from weakref import WeakValueDictionary
@@ -30,6 +29,7 @@ from ptcollect.interpreters.runtime.forks import call_in_forked_child
 from ptcollect.interpreters.runtime.gate import Gate
 from ptcollect.interpreters.runtime.notices import Progress
 from ptcollect.interpreters.runtime.process_groups import Members, members_of
+from ptcollect.interpreters.runtime.streams import StreamFuture
 from ptcollect.interpreters.step.arrivals import Arrivals, refuse_to_wait
 from ptcollect.interpreters.step.control import Control, Reply
 from ptcollect.interpreters.step.loss_scale import read_options
@@ -71,7 +71,7 @@ def start(pipeline: Pipeline, tree: Any, state: State | None, options: Mapping[s
 
 def start_in_backward(
     pipeline: Pipeline, arrivals: Arrivals, state: State | None, options: Mapping[str, Any]
-) -> Future[tuple[Any, State]]:
+) -> StreamFuture:
     """Start one call, on leaves that a backward pass delivers meanwhile."""
     read = read_options(pipeline, options)
     templates = read.like or arrivals.like  # the first may be DTensors, whose shards arrive
