@@ -1,13 +1,18 @@
 """`Gate`: where ranks that take local steps wait for each other, and which they leave if a peer cannot come.
 
 A rank that has skipped an optimizer step reaches a round late. If its loop enters a collective first, it waits for the
-ranks at the round, and they wait for it. Its `Notices` prove that, so the others leave the gate and continue.
+ranks at the round, and they wait for it. Its watcher thread then publishes the group and number of that collective in
+its `Notices`, from torch's flight recorder. A waiting rank that belongs to the group and has not entered the collective
+has proof of a deadlock, so it leaves the gate and continues. Leaving and opening exclude each other atomically.
 
 A barrier opens when all ranks are at it at once, and a rank arrives only after the collectives of its loop have ended.
 So the program decides which ranks leave, and timing only decides how soon.
 
 Rounds have one sequence of barriers, and the calls that the user makes on all ranks, such as ``finish()``, have
 another. A rank at a round gives way to a rank at such a call.
+
+A delayed round announces its arrival when it sends, and waits only when it applies the result. If that step also
+exchanges buffers or optimizer state, the ranks meet for it.
 """
 
 from __future__ import annotations

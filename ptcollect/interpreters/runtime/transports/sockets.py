@@ -2,6 +2,9 @@
 
 Unlike gloo, it sends without waiting for the receiver, uses several connections per peer, can listen on a given port
 and authenticate its peers, and times out on silence rather than on the length of a transfer.
+
+A call ends with acknowledgments, so no rank runs ahead or exits with data queued. When one connection ends, both ranks
+stop sending and read the others to their end, so a lost frame raises.
 """
 
 from __future__ import annotations
