@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import re
 from pathlib import Path
 from statistics import mean
@@ -16,7 +17,7 @@ from benchmarks.pages.page import PAGES_WITH_TABLES, fill_tables
 
 ROOT = Path(__file__).parents[2]
 ROWS: list[dict[str, Any]] = json.loads((ROOT / "benchmarks" / "results" / "recipes.json").read_text(encoding="utf-8"))
-FLOAT32 = 4 * 150_144  # bytes of the model
+LEAF_SIZES = (128 * 16, 192 * 256, 256, 256 * 256, 256, 256 * 128, 128)  # of the byte-level model
 
 
 @pytest.mark.parametrize("page", PAGES_WITH_TABLES, ids=lambda page: page.name)
@@ -47,9 +48,12 @@ def long(call: str) -> list[dict[str, Any]]:
     return [row for row in ROWS if row["call"] == call and row["steps"] == 3000]
 
 
-def test_sparse_loco_is_near_diloco_with_a_199th_of_the_bytes_of_float32():
+def test_sparse_loco_is_near_diloco_and_sends_whole_chunks_of_each_leaf():
     sparse, dense = long("sparse_loco(10)"), long("diloco(10)")
     assert len(sparse) == len(dense) == 3
     assert mean(row["loss"] for row in sparse) <= 1.05 * mean(row["loss"] for row in dense)
+    # No chunk spans two leaves, and chunks are halved to 2,048 elements here to limit the padding.
+    chunks = sum(math.ceil(size / 2048) for size in LEAF_SIZES)
+    chunk_bytes = 32 * 10 // 8 + 2  # 32 values of 10 bits with their indices, and a 16-bit scale
     for row in sparse:  # a packet to each of three peers, every ten steps
-        assert 3 * FLOAT32 / (10 * row["sent"]) == pytest.approx(199.7, abs=0.1)
+        assert row["sent"] == pytest.approx(3 * chunks * chunk_bytes / 10)
