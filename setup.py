@@ -1,5 +1,6 @@
 """Builds the optional C kernels and the long description. All other settings are in pyproject.toml."""
 
+import copy
 import re
 import zlib
 from pathlib import Path
@@ -10,6 +11,12 @@ from setuptools.command.build_ext import build_ext
 
 SOURCES = sorted(Path("ptcollect/kernels").glob("*.[ch]"))
 CHECKSUM = zlib.crc32(b"".join(source.read_bytes() for source in SOURCES))
+# The kernels must round as torch does, whatever CFLAGS ask for.
+FLAGS = ["-O3", "-g0", "-fno-wrapv", "-fno-fast-math", "-fno-trapping-math", "-ffp-contract=off"]
+MSVC_FLAGS = ["/O2", "/fp:precise", "/std:c11"]
+# This file has a copy of its loops for each format. Unrolling them at -O3 doubles the compile time and gains no speed.
+HOP = "ptcollect/kernels/hop.c"
+HOP_FLAGS = [*FLAGS, "-O2", "-ftree-vectorize", "-falign-loops=32"]
 
 
 class BuildLibrary(build_ext):
@@ -22,10 +29,14 @@ class BuildLibrary(build_ext):
         return []
 
     def build_extension(self, ext: Extension) -> None:
-        # The kernels must round as torch does, whatever CFLAGS ask for.
-        flags = ["-O3", "-g0", "-fno-wrapv", "-fno-fast-math", "-fno-trapping-math", "-ffp-contract=off"]
-        ext.extra_compile_args = ["/O2", "/fp:precise", "/std:c11"] if self.compiler.compiler_type == "msvc" else flags
-        super().build_extension(ext)
+        is_msvc = self.compiler.compiler_type == "msvc"
+        others = copy.copy(ext)
+        others.sources = [source for source in ext.sources if source != HOP]
+        others.extra_compile_args = MSVC_FLAGS if is_msvc else FLAGS
+        others.extra_objects = self.compiler.compile(
+            [HOP], self.build_temp, macros=ext.define_macros, extra_postargs=MSVC_FLAGS if is_msvc else HOP_FLAGS
+        )
+        super().build_extension(others)
 
 
 class BuildWheel(bdist_wheel):

@@ -61,7 +61,13 @@ INLINE void narrow(const float *v, uint16_t *halves, int64_t n, const int kind, 
 /* Rows ---------------------------------------------------------------------------------------------------------- */
 
 INLINE void prefetch(const void *tile, int64_t bytes) {
-    for (int64_t i = 0; i < MIN(bytes, AHEAD); i += 64) PREFETCH((uintptr_t)tile + AHEAD + i);
+    for (int64_t i = 0; i < MIN(bytes, AHEAD); i += 256) { /* four cache lines at a time */
+        const uintptr_t line = (uintptr_t)tile + AHEAD + i;
+        PREFETCH(line);
+        PREFETCH(line + 64);
+        PREFETCH(line + 128);
+        PREFETCH(line + 192);
+    }
 }
 
 /* Advance `row` to element `at` and return its address; `n` is cut to what that tensor holds. */
@@ -80,7 +86,7 @@ INLINE int is_channels_last(const Row *row) { return row->channels && row->chann
 /* Copy `width` pixels of `count` channels between a tile and an image whose pixels are `stride` bytes apart. */
 INLINE void copy_pixels(char *tile, char *image, int64_t count, int64_t width, int64_t stride, int size, int stores) {
     for (int64_t channel = 0; channel < count; channel++, image += size) {
-        for (int64_t i = 0; i < width; i++, tile += size)
+        UNROLL_9 for (int64_t i = 0; i < width; i++, tile += size)
             memcpy(stores ? image + i * stride : tile, stores ? tile : image + i * stride, size);
     }
 }
@@ -133,19 +139,18 @@ INLINE float *locate(Row *row, int64_t at, int64_t count, float *buffer) {
     return n == count && !row->is_bf16 ? address : buffer;
 }
 
-INLINE float *load(Row *row, int64_t at, int64_t count, float *buffer) {
-    float *tile = locate(row, at, count, buffer);
+INLINE int copy_from_row(const Row *row, int64_t at, int64_t count, float *tile) {
     Row cursor = *row;
-    for (int64_t done = 0, n; tile == buffer && (n = count - done); done += n) {
+    for (int64_t done = 0, n; (n = count - done); done += n) {
         const void *from = seek(&cursor, at + done, &n);
-        if (is_channels_last(&cursor)) n = load_channels_last(&cursor, at + done, n, buffer + done);
-        else if (row->is_bf16) { EACH(n) buffer[done + i] = from_bf16(((const uint16_t *)from)[i]); }
-        else memcpy(buffer + done, from, 4 * n);
+        if (is_channels_last(&cursor)) n = load_channels_last(&cursor, at + done, n, tile + done);
+        else if (row->is_bf16) { EACH(n) tile[done + i] = from_bf16(((const uint16_t *)from)[i]); }
+        else memcpy(tile + done, from, 4 * n);
     }
-    return tile;
+    return OK;
 }
 
-INLINE void store(Row *row, int64_t at, int64_t count, const float *tile) {
+INLINE int copy_to_row(Row *row, int64_t at, int64_t count, const float *tile) {
     for (int64_t done = 0, n; (n = count - done); done += n) {
         void *to = seek(row, at + done, &n);
         if (is_channels_last(row)) n = store_channels_last(row, at + done, n, tile + done);
@@ -153,12 +158,23 @@ INLINE void store(Row *row, int64_t at, int64_t count, const float *tile) {
         else if (row->streams) stream_floats(to, tile + done, n);
         else if (to != tile + done) memmove(to, tile + done, 4 * n);
     }
+    return OK;
+}
+
+/* All formats share these. A copy for each operand of each format would take most of the compile time. */
+DISPATCH(gather, copy_from_row, (const Row *row, int64_t at, int64_t count, float *tile), (row, at, count, tile))
+DISPATCH(store, copy_to_row, (Row *row, int64_t at, int64_t count, const float *tile), (row, at, count, tile))
+
+INLINE float *load(Row *row, int64_t at, int64_t count, float *buffer) {
+    float *tile = locate(row, at, count, buffer);
+    if (tile == buffer) gather(row, at, count, buffer);
+    return tile;
 }
 
 INLINE int is_same(Row a, Row b) { return a.addresses && b.addresses && a.addresses[0] == b.addresses[0]; }
 
 /* Round a tile as the bf16 codec does, and add what is lost to the residual. */
-INLINE void round_tile(Row *residual, int64_t at, int64_t count, float *tile, float *spare) {
+INLINE int round_to_bf16(Row *residual, int64_t at, int64_t count, float *tile, float *spare) {
     uint16_t halves[TILE];
     float *lost = load(residual, at, count, spare);
     for (int64_t done = 0, n; (n = MIN(TILE, count - done)); done += n) {
@@ -169,7 +185,11 @@ INLINE void round_tile(Row *residual, int64_t at, int64_t count, float *tile, fl
         }
     }
     store(residual, at, count, lost);
+    return OK;
 }
+
+DISPATCH(round_tile, round_to_bf16, (Row *residual, int64_t at, int64_t count, float *tile, float *spare),
+         (residual, at, count, tile, spare))
 
 /* Blocks -------------------------------------------------------------------------------------------------------- */
 
@@ -378,12 +398,12 @@ INLINE int run_tiles(Hop h, int64_t begin, int64_t end, const int kind, const in
                 float *to = h.adds_residual ? load(&h.residual, at, count, spare) : locate(&h.residual, at, count, spare);
                 if (h.adds_residual) EACH_VALUE(h.packet, codes, 1, to[k] += (v[k] - value) * unit)
                 else EACH_VALUE(h.packet, codes, 1, to[k] = (v[k] - value) * unit)
-                store(&h.residual, at, count, to);
+                if (to == spare) store(&h.residual, at, count, to);
             }
             if (h.out.addresses) {
                 float *to = locate(&h.out, at, count, spare);
                 EACH_VALUE(h.packet, codes, 1, to[k] = value)
-                store(&h.out, at, count, to);
+                if (to == spare) store(&h.out, at, count, to);
             }
         }
     }

@@ -11,11 +11,13 @@
 #define INLINE static __forceinline
 #define OUTLINE static __declspec(noinline)
 #define PREFETCH(address)
+#define UNROLL_9
 #else
 #define EXPORT __attribute__((visibility("default")))
 #define INLINE static inline __attribute__((always_inline))
 #define OUTLINE static __attribute__((noinline))
 #define PREFETCH(address) __builtin_prefetch((const void *)(address))
+#define UNROLL_9 _Pragma("GCC unroll 9")
 #endif
 
 /* A loop whose arrays are identical or disjoint, so that it can be vectorized without alias checks. */
@@ -25,16 +27,23 @@
 #define EACH(n) for (int64_t i = 0; i < (n); i++)
 #endif
 
-/* Export `body` as `name`. On x86-64 it is compiled twice, and AVX2 is chosen at run time. */
+/* Define the function `name`, which calls `body` and whose code is not copied into its callers.
+ * On x86-64 it is compiled twice, and AVX2 is chosen at run time. */
 #if defined(__x86_64__) && defined(__GNUC__) && !defined(BASELINE_ONLY)
-#define KERNEL(name, body, Job)                                                                                   \
-    __attribute__((target("avx2"))) static int name##_avx2(const Job *j, int64_t a, int64_t b) { return body(j, a, b); } \
-    EXPORT int name(const Job *j, int64_t a, int64_t b) {                                                         \
-        return __builtin_cpu_supports("avx2") ? name##_avx2(j, a, b) : body(j, a, b);                             \
+#define DISPATCH(name, body, parameters, arguments)                                                               \
+    __attribute__((target("avx2"))) OUTLINE int name##_avx2 parameters { return body arguments; }                 \
+    OUTLINE int name##_baseline parameters { return body arguments; }                                             \
+    INLINE int name parameters {                                                                                  \
+        return __builtin_cpu_supports("avx2") ? name##_avx2 arguments : name##_baseline arguments;                \
     }
 #else
-#define KERNEL(name, body, Job) EXPORT int name(const Job *j, int64_t a, int64_t b) { return body(j, a, b); }
+#define DISPATCH(name, body, parameters, arguments) OUTLINE int name parameters { return body arguments; }
 #endif
+
+/* Export `body` as `name`. */
+#define KERNEL(name, body, Job)                                                                                   \
+    DISPATCH(dispatch_##name, body, (const Job *job, int64_t begin, int64_t end), (job, begin, end))              \
+    EXPORT int name(const Job *job, int64_t begin, int64_t end) { return dispatch_##name(job, begin, end); }
 
 #define MIN(a, b) ((a) < (b) ? (a) : (b))
 #define MAX(a, b) ((a) > (b) ? (a) : (b))
