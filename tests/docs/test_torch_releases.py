@@ -5,7 +5,7 @@ import re
 import pytest
 
 from ptcollect.commands.diagnostics import agreement
-from ptcollect.foundation.torch_internals import SUPPORTED, TESTED
+from ptcollect.foundation.torch_internals import PARTLY_TESTED, TESTED
 from tests.commands.test_commands import facts
 from tests.support.pages import DOCS, ROOT
 
@@ -21,15 +21,20 @@ def test_the_limits_page_names_the_releases_that_doctor_knows():
         r"^- \*\*torch\.\*\* (.*(?:\n  .*)*)", (DOCS / "limits.md").read_text(encoding="utf-8"), re.MULTILINE
     )[1]
     assert list_releases(re.split(r"\.\s", entry)[0]) == set(TESTED)
-    assert list_releases(entry) == set(SUPPORTED)
-    assert f'"torch>={SUPPORTED[0]}"' in (ROOT / "pyproject.toml").read_text(encoding="utf-8")
+    assert list_releases(entry) == {*TESTED, *PARTLY_TESTED}
+    assert f'"torch>={PARTLY_TESTED[0]}"' in (ROOT / "pyproject.toml").read_text(encoding="utf-8")
+
+
+def test_ci_installs_the_tested_releases():
+    pins = "".join((ROOT / name).read_text(encoding="utf-8") for name in ("constraints.txt", "requirements-ci.txt"))
+    assert tuple(re.findall(r"^torch==(\d+\.\d+)", pins, re.MULTILINE)) == TESTED
 
 
 @pytest.mark.parametrize(
     ("version", "verdict", "words"),
     [
-        ("2.14.1+cpu", "ok", "(tested)"),
-        ("2.12.1", "ok", "(ran with an earlier ptcollect)"),
+        ("2.16.0+cpu", "ok", "(tested)"),
+        ("2.12.1", "ok", "(partly tested)"),
         ("2.17.0", "warning", "(not tested)"),
     ],
 )

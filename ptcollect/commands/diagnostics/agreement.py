@@ -10,7 +10,7 @@ from typing import Any
 from ptcollect.commands.diagnostics.facts import Facts
 from ptcollect.commands.diagnostics.finding import Finding, ranks
 from ptcollect.commands.diagnostics.launch import explain_launch
-from ptcollect.foundation.torch_internals import SUPPORTED, TESTED, get_release
+from ptcollect.foundation.torch_internals import PARTLY_TESTED, TESTED, get_release
 from ptcollect.interpreters.runtime.nodes import Placement, group_by_node
 
 INSIDE = ("docker", "br-", "veth", "virbr")
@@ -72,8 +72,8 @@ def versions(facts: Sequence[Facts]) -> list[Finding]:
             fix = f"install one version of {package} on all hosts; which one is used: python -m ptcollect doctor there"
             findings.append(Finding("versions", "failed", f"{package} {said}", fix))
     first = facts[0]
-    known = get_release(first.torch) in SUPPORTED
-    status = "tested" if get_release(first.torch) in TESTED else "ran with an earlier ptcollect"
+    known = get_release(first.torch) in TESTED + PARTLY_TESTED
+    status = "tested" if get_release(first.torch) in TESTED else "partly tested"
     torch = f"torch {first.torch} ({status if known else 'not tested'})"
     same = f"python {first.python}, {torch}, ptcollect {first.ptcollect} on all ranks"
     fix = f"nothing, if all goes well; else take a torch that this ptcollect was tested with: {', '.join(TESTED)}"
