@@ -17,6 +17,7 @@ _LIBRARIES = frozenset(
         "lightning",
         "pytorch_lightning",
         "contextlib",
+        "functools",
         "threading",
     }
 )

@@ -31,6 +31,7 @@ from tests.adapters.replicas import (
     train,
 )
 from tests.adapters.sample_optimizers import ScheduleFreeSGD
+from tests.support.platforms import needs_torchscript
 from tests.support.ranks import on_ranks
 
 
@@ -49,6 +50,7 @@ def test_lazy_modules(rank, n):
     assert_close(model, reference.train(range(7)).models[rank])
 
 
+@needs_torchscript
 @on_ranks(2, scripted=("model", "layer"))
 def test_scripted_modules(rank, n, scripted):
     model = build_model()

@@ -32,6 +32,7 @@ from tests.adapters.replicas import (
     train,
 )
 from tests.support import ranks
+from tests.support.platforms import needs_torchscript
 from tests.support.ranks import in_turn, on_ranks
 
 FEEDBACK = pc.chain(pc.error_feedback(), pc.compress("bf16"), pc.ring_reduce())
@@ -335,6 +336,7 @@ def test_the_handle_within_inference_mode(rank, n, layout, call, steps):
     assert_close(run(torch.inference_mode), run(nullcontext), atol=0)
 
 
+@needs_torchscript
 @on_ranks(2)
 def test_a_scripted_model_with_buffers(rank, n):
     def run(wrap):

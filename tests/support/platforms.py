@@ -9,6 +9,7 @@ import subprocess
 import sys
 
 import pytest
+import torch
 import torch.distributed as dist
 
 IS_LINUX = sys.platform == "linux"
@@ -20,6 +21,10 @@ KILLED = -9
 
 def needs_linux(feature: str) -> pytest.MarkDecorator:
     return pytest.mark.skipif(not IS_LINUX, reason=f"needs Linux: {feature}")
+
+
+def needs_torch(release: str, feature: str) -> pytest.MarkDecorator:
+    return pytest.mark.skipif(torch.__version__ < release, reason=f"needs torch {release}: {feature}")
 
 
 def require_fork() -> None:
@@ -40,5 +45,6 @@ needs_loopback_aliases = needs_linux("loopback addresses beside 127.0.0.1")
 needs_gloo_tcp = needs_linux("gloo's TCP transport; elsewhere groups use sockets")
 needs_posix = pytest.mark.skipif(sys.platform == "win32", reason="needs POSIX signals and tools")
 needs_hash_store = pytest.mark.skipif(not hasattr(dist, "HashStore"), reason="needs torch's HashStore")
+needs_torchscript = pytest.mark.skipif(not hasattr(torch.jit, "script"), reason="this torch has no torch.jit.script")
 needs_root = pytest.mark.skipif(not hasattr(os, "geteuid") or os.geteuid() != 0, reason="needs root")
 needs_namespaces = pytest.mark.skipif(not can_shape_links(), reason="needs root on Linux, with ip, tc and unshare")
