@@ -280,6 +280,8 @@ MODES: dict[str, dict[str, Any]] = {
 }
 if "batched_grad_copy" not in inspect.signature(DistributedDataParallel).parameters:  # torch 2.11
     del MODES["batched copy"]
+if "lazy_bucket_allocation" in inspect.signature(DistributedDataParallel).parameters:
+    MODES["lazy buckets"] = {"lazy_bucket_allocation": True}
 
 
 # What goes wrong on purpose -------------------------------------------------------------------------------------------

@@ -77,6 +77,8 @@ def disable_all_reduces(
         else:
             undo.callback(ddp.register_forward_pre_hook(_clear_flags).remove)
             undo.callback(ddp.register_forward_hook(_restore_flags, always_call=True).remove)
+        if hasattr(ddp, "finalize_backward"):  # it raises if nothing was reduced
+            undo.callback(wrap_method(ddp, "finalize_backward", lambda _: None))
         undo.callback(wrap_method(ddp, "join_hook", partial(_make_join_hook, ddp, before_join_ends)))
 
 

@@ -90,6 +90,11 @@ def ddp_is_joining(ddp: Any) -> bool:
     return bool(ddp._join_config.enable)
 
 
+def ddp_finalizes_manually(ddp: Any) -> bool:
+    """Whether `ddp` waits for its buckets and writes ``.grad`` only in ``finalize_backward``, where torch has that."""
+    return getattr(ddp, "require_manual_backward_finalization", False)
+
+
 def ddp_uses_python_reducer(ddp: Any) -> bool:
     """Whether `ddp` was built for compiled autograd, and so reduces each gradient in a Python hook."""
     return getattr(ddp, "_use_python_reducer", False)
@@ -139,6 +144,8 @@ def rebuild_ddp_reducer(ddp: Any, without: Any = None) -> None:
         ddp._static_graph_delay_allreduce_enqueued = False
         ddp.reducer._set_static_graph()
         ddp.logger._set_static_graph()
+    if ddp_finalizes_manually(ddp):
+        ddp.require_manual_backward_finalization = True  # the setter informs the new reducer
     for hook, state in hooks:
         ddp.register_comm_hook(state, hook)
 
