@@ -263,6 +263,19 @@ def test_with_a_compiled_step(rank, n, first, layout):
     compare_with_clean_loop(rank, start, lambda model, step, rank: step < first or discard_passes(model, step, rank))
 
 
+@on_ranks(2)
+def test_another_handle_does_not_recompile_a_step(rank, n):
+    warnings.filterwarnings("ignore", ".*torch.jit.script_method", DeprecationWarning)  # from the compiler
+    torch.compiler.reset()
+    model, optimizer, _ = start_run("plain")
+    compiled = SimpleNamespace(step=torch.compile(optimizer.step, backend="eager"))
+    train(model, compiled, range(3))
+    other = pc.attach(INT2, layouts.build("plain"))
+    with torch.compiler.set_stance("fail_on_recompile"):
+        train(model, compiled, [3])
+    assert other.state["step"] == 0
+
+
 @on_ranks(2, layout=("plain", "ddp"))
 def test_a_step_that_a_scaler_skips_drops_its_finite_passes_too(rank, n, layout):
     model, scaler = layouts.build(layout), torch.amp.GradScaler("cpu", init_scale=1.0)

@@ -12,6 +12,7 @@ import itertools
 import operator
 from collections.abc import Callable, Container, Iterable, Sized
 from contextlib import AbstractContextManager
+from types import SimpleNamespace
 from typing import Any, SupportsIndex, TypeAlias
 from weakref import WeakValueDictionary, finalize
 
@@ -65,6 +66,7 @@ class StepListener:
         _listeners[self._number] = self
         if sees_compiled_steps:
             _seeing_compiled.add(self._number)
+            _compiled_steps.are_watched = True
         if sees_skipped_steps:
             _seeing_skipped.add(self._number)
         _install_hooks()
@@ -106,6 +108,8 @@ class StepListener:
 _serial_numbers = itertools.count()
 _listeners: WeakValueDictionary[int, StepListener] = WeakValueDictionary()
 _seeing_compiled: set[int] = set()
+# The compiler guards on this flag. A guard on the set would recompile the step for each new listener.
+_compiled_steps = SimpleNamespace(are_watched=False)
 _seeing_skipped: set[int] = set()
 _global_hooks: list[RemovableHandle] = []
 _without_hooks: list[Any] = []  # wrappers whose step is running
@@ -203,7 +207,7 @@ def _run_step_without_hooks(optimizer: Any, step: Callable[..., Any], *args: Any
 
 
 def _call_if_needed(hook: Callable[..., Any], *arguments: Any) -> Any:
-    return hook(*arguments) if _seeing_compiled or not torch.compiler.is_compiling() else None
+    return hook(*arguments) if _compiled_steps.are_watched or not torch.compiler.is_compiling() else None
 
 
 def _install_hooks() -> None:
@@ -217,6 +221,7 @@ def _install_hooks() -> None:
 def _remove_listener(number: int) -> None:
     _listeners.pop(number, None)
     _seeing_compiled.discard(number)
+    _compiled_steps.are_watched = bool(_seeing_compiled)
     _seeing_skipped.discard(number)
     if not _seeing_skipped:
         _scaler_patch.restore()
