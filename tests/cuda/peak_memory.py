@@ -10,7 +10,7 @@ import torch.distributed as dist
 from torch import nn
 
 import ptcollect as pc
-from tests.cuda.process_groups import run_on_gpus
+from tests.cuda.process_groups import HAS_LEGACY_NCCL, run_on_gpus
 from tests.cuda.training import build_sgd, wrap_model
 
 WITHOUT_LARGE_VALUES = {"STANDIN_MAX_BYTES": "100000", "STANDIN_TRITON_PROGRAMS": "16"}
@@ -52,13 +52,15 @@ def measure_peaks(
     return [max(peaks) for peaks in zip(*by_rank, strict=True)]
 
 
-def finish_step():
+def finish_step(*groups):
     """Wait for the device and for NCCL's watchdog, which holds the buckets that stock DDP replaces in its second step.
 
     The watchdog looks every 0.1 s. Real steps are longer than that, and those of the tests may be shorter.
     """
     torch.cuda.synchronize()
-    dist.group.WORLD._wait_for_pending_works()
+    if HAS_LEGACY_NCCL:  # nccl2 releases the tensors in `Work.wait`
+        for group in (dist.group.WORLD, *groups):
+            group._wait_for_pending_works()
 
 
 def _measure_on_rank(rank, n, build, wrapper, pipeline, build_optimizer, steps, options):

@@ -5,6 +5,7 @@ import os
 import warnings
 from unittest import mock
 
+import pytest
 import torch
 import torch.distributed as dist
 
@@ -13,6 +14,9 @@ from tests.support.ranks import GROUP_TIMEOUT
 
 EAGER = {"PTCOLLECT_KERNELS": "0"}
 """An `environment` without Triton, whose compiler and interpreter take most of the time of a test."""
+HAS_LEGACY_NCCL = dist.ProcessGroupNCCL is not getattr(dist, "ProcessGroupNCCL2", None)
+"""The wheels of torch 2.16 have only nccl2, under both names."""
+LEGACY_NCCL = pytest.param("nccl-legacy", marks=pytest.mark.skipif(not HAS_LEGACY_NCCL, reason="not in this torch"))
 
 
 def run_on_gpus(n, function, *, backend="nccl", nodes=1, environment=None, ends=None, **arguments):
@@ -50,6 +54,8 @@ def connect(backend="nccl", *, eager=False, **options):
     """Select this rank's GPU, create the default group and return the device. `eager` passes ``device_id``."""
     device = torch.device("cuda", int(os.environ["RANK"]))
     torch.cuda.set_device(device)
+    if not HAS_LEGACY_NCCL and os.environ["LOCAL_RANK"] != os.environ["RANK"]:
+        eager = True  # nccl2 would connect on GPU LOCAL_RANK, but the nodes of a test share one machine
     dist.init_process_group(backend, device_id=device if eager else None, **{"timeout": GROUP_TIMEOUT, **options})
     return device
 

@@ -5,7 +5,7 @@ import torch
 import torch.distributed as dist
 
 import ptcollect as pc
-from tests.cuda.process_groups import EAGER, connect, run_on_gpus
+from tests.cuda.process_groups import EAGER, LEGACY_NCCL, connect, run_on_gpus
 from tests.cuda.standins.counters import read_counters
 from tests.cuda.training import TOLERANCES, measure_error, train_new_model, train_on_cpu
 
@@ -74,6 +74,6 @@ def check_setup(rank, n, setup):
     assert (counters["nccl launches"] > 0) == (backend != "gloo")
 
 
-@pytest.mark.parametrize("setup", SETUPS)
+@pytest.mark.parametrize("setup", [LEGACY_NCCL if name == "nccl-legacy" else name for name in SETUPS])
 def test_the_setup_gives_the_mean_and_ends_its_communicators(setup):
     run_on_gpus(3, check_setup, backend=None, environment=EAGER | SETUPS[setup][2], setup=setup)

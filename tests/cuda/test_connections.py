@@ -1,5 +1,6 @@
 """CUDA contexts, NCCL communicators, and the normal end of a group."""
 
+from datetime import timedelta
 from unittest import mock
 
 import pytest
@@ -11,7 +12,7 @@ import ptcollect as pc
 from ptcollect.interpreters.runtime import draining, engine
 from ptcollect.interpreters.runtime.transports.stream_ordered import StreamOrderedTransport
 from tests.cuda.cpp_warnings import show_cpp_warnings
-from tests.cuda.process_groups import EAGER, connect, run_on_gpus
+from tests.cuda.process_groups import EAGER, HAS_LEGACY_NCCL, connect, run_on_gpus
 from tests.cuda.standins.counters import count_overlapping_launches, list_contexts, read_counters
 from tests.cuda.training import (
     build_model,
@@ -48,6 +49,9 @@ def test_a_rank_that_never_sets_its_device_creates_no_context_on_gpu_0():
     run_on_gpus(2, check_contexts, backend=None, environment=EAGER)
 
 
+MESH_GROUPS = ["shards"] if HAS_LEGACY_NCCL else ["world", "shards", "replicas"]  # nccl2 connects unused groups too
+
+
 def count_communicators(rank, n, wrapper, pipeline, eager=False, **options):
     connect(eager=eager)
     model = wrap_model(wrapper, build_model())
@@ -69,7 +73,7 @@ def count_communicators(rank, n, wrapper, pipeline, eager=False, **options):
         ("ddp", "int8", 2, {}, ["world"], ["node", "between nodes"]),
         ("ddp", "int8", 2, {"group": "nodes", "eager": True}, ["world", "node"], ["between nodes"]),
         ("fsdp", "int8", 2, {}, ["world"], ["node", "between nodes"]),
-        ("hsdp", "int8", 2, {"group": "nodes"}, ["shards"], ["replicas"]),
+        ("hsdp", "int8", 2, {"group": "nodes"}, MESH_GROUPS, ["replicas"]),
     ],
 )
 def test_only_communicators_with_launches_are_created(wrapper, pipeline, nodes, options, users, private):
@@ -115,6 +119,18 @@ def test_the_event_that_an_end_waits_for_follows_all_launches_of_a_call():
     run_on_gpus(2, check_commits, environment=EAGER)
 
 
+def check_timeout(rank, n):
+    for timeout in (timedelta(seconds=700), timedelta(seconds=800)):
+        dist.group.WORLD.set_timeout(timeout)
+        pc.all_reduce()(torch.ones(1, device="cuda")).item()
+        (transport,) = engine._communicator_of(dist.group.WORLD).private[None]._devices.values()
+        assert transport._backend.options._timeout == timeout
+
+
+def test_the_private_communicator_follows_the_users_timeout():
+    run_on_gpus(2, check_timeout)
+
+
 def check_normal_end(rank, n):
     show_cpp_warnings()
     assert pc.ring_reduce()(torch.full((5,), float(rank), device="cuda")).tolist() == [1.0] * 5
@@ -131,11 +147,12 @@ def test_ranks_that_end_together_neither_linger_nor_warn(backend):
 def check_lone_end(rank, n):
     show_cpp_warnings()
     store = dist.group.WORLD.get_group_store()
+    users = read_counters()["nccl communicators alive"]  # nccl2 has connected the default group
     mean = pc.ring_reduce()(torch.full((5,), float(rank), device="cuda"))
     if rank:
         store.wait(["ended"])
     engine._end_all()  # as at the exit of the process
-    assert read_counters()["nccl communicators alive"] == 0
+    assert read_counters()["nccl communicators alive"] == users
     store.set("ended", "")
     assert mean.tolist() == [0.5] * 5
 

@@ -11,7 +11,7 @@ from torch import nn
 
 import ptcollect as pc
 from tests.adapters.replicas import build_diloco
-from tests.cuda.process_groups import EAGER, connect, run_on_gpus
+from tests.cuda.process_groups import EAGER, HAS_LEGACY_NCCL, connect, run_on_gpus
 from tests.cuda.standins import findings
 from tests.cuda.standins.counters import read_counters
 from tests.cuda.training import (
@@ -34,13 +34,14 @@ from tests.support.platforms import KILLED
 def check_two_gpus(rank, n, name):
     first, last = 2 * rank, 2 * rank + 1
     torch.cuda.set_device(first)
-    dist.init_process_group("nccl")
+    dist.init_process_group("nccl", device_id=None if HAS_LEGACY_NCCL else first)
     with findings.capture("stray context"):  # torch's first copy between GPUs creates a context on each
         model = build_model().to(first)
         model[2].to(last)
     model[2].register_forward_pre_hook(lambda _, inputs: inputs[0].to(last))
     model.register_forward_hook(lambda _, inputs, output: output.to(first))
-    model = nn.parallel.DistributedDataParallel(model)
+    # A group of nccl2 serves one GPU, so DDP cannot broadcast the weights of the other.
+    model = nn.parallel.DistributedDataParallel(model, init_sync=HAS_LEGACY_NCCL)
     optimizer = build_sgd(model)
     handle = pc.attach(build_diloco(2) if name == "diloco" else name, model, optimizer)
     train(model, optimizer, range(STEPS))

@@ -44,8 +44,7 @@ def start_training():
         optimizer.zero_grad()
         model(x).sum().backward()
         optimizer.step()
-        finish_step()
-        model.process_group._wait_for_pending_works()  # after `attach`, that of the node
+        finish_step(model.process_group)  # after `attach`, that of the node
 
     finish_step()
     return model, optimizer, take_step

@@ -35,6 +35,8 @@ double read_seconds() {
   return std::chrono::duration<double>(std::chrono::steady_clock::now().time_since_epoch()).count();
 }
 
+// Only the legacy backend names its watchdog. That of nccl2 counts as the host, because `Work.wait` orders no stream
+// once it has seen the launch finish.
 bool is_nccl_watchdog() {
   char name[16] = "";
   pthread_getname_np(pthread_self(), name, sizeof name);
