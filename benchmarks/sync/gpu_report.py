@@ -45,7 +45,9 @@ def time_on_rank(device: str, names: list[str], repetitions: int, nodes: int) ->
         # NCCL refuses two ranks on one GPU unless they seem to be on two hosts.
         if torch.cuda.device_count() < int(os.environ["WORLD_SIZE"]):
             os.environ |= {"NCCL_HOSTID": f"host {rank}", "NCCL_SOCKET_IFNAME": "lo"}
-    dist.init_process_group("cpu:gloo,cuda:nccl" if device == "cuda" else "gloo")
+        dist.init_process_group("cpu:gloo,cuda:nccl", device_id=torch.cuda.current_device())  # not GPU LOCAL_RANK
+    else:
+        dist.init_process_group("gloo")
     seconds = time_steps([CONTENDERS[name] for name in names], repetitions, device)
     if rank == 0:
         layout = f"{nodes} x {dist.get_world_size() // nodes} ranks"

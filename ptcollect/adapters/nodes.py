@@ -48,15 +48,16 @@ def connect_nodes() -> dist.ProcessGroup:
             "nodes on one machine, give the ranks of each their own GROUP_RANK",
             RuntimeWarning,
         )
-    with defer_communicators():  # pipelines send on a private one
-        return join_subgroup(counterparts)
+    with defer_communicators() as options:  # pipelines send on a private one
+        return join_subgroup(counterparts, options)
 
 
-def join_subgroup(partition: list[list[int]]) -> dist.ProcessGroup:
-    """Return this rank's group of a `partition` of the world. All ranks must call this."""
+def join_subgroup(partition: list[list[int]], options: Any = None) -> dist.ProcessGroup:
+    """Return this rank's group of a `partition` of the world, on the world's device. All ranks must call this."""
     known = _subgroups.setdefault(dist.group.WORLD, {})
     if str(partition) not in known:
-        known[str(partition)], _ = dist.new_subgroups_by_enumeration(partition, members_of(None)[0].timeout)  # type: ignore[no-untyped-call]  # torch's own
+        timeout = members_of(None)[0].timeout
+        known[str(partition)], _ = dist.new_subgroups_by_enumeration(partition, timeout, pg_options=options)  # type: ignore[no-untyped-call]  # torch's own
     group: dist.ProcessGroup = known[str(partition)]
     return group
 

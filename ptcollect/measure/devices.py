@@ -39,6 +39,12 @@ def select_device(name: str, backend: str) -> tuple[torch.device, str]:
     return device, backend
 
 
+def get_device_id(device: torch.device | str) -> torch.device | None:
+    """Return the ``device_id`` of a group for `device`. Without it, nccl2 guesses a GPU from the rank."""
+    device = torch.device(device)
+    return device if device.type == "cuda" else None
+
+
 def wait_for_ranks(device: torch.device) -> None:
     """Run a barrier of the default group on `device`, which torch would otherwise guess."""
     index = cast("int | None", device.index)  # torch annotates it as int

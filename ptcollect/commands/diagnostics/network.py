@@ -17,6 +17,7 @@ from ptcollect.commands.diagnostics.finding import Finding
 from ptcollect.commands.diagnostics.meeting import Meeting, RankReport
 from ptcollect.interpreters.runtime.engine import describe_transport
 from ptcollect.interpreters.runtime.transports.transport import first_line
+from ptcollect.measure.devices import get_device_id
 from ptcollect.measure.tournament import opponents
 
 SMALL, LARGE = 8, 1 << 20  # bytes
@@ -105,6 +106,7 @@ def check_group(meeting: Meeting, report: RankReport, device: str, backend: str)
             rank=rank,
             world_size=n,
             timeout=timedelta(seconds=meeting.timeout),
+            device_id=get_device_id(device),
         )
 
     def all_reduce() -> None:

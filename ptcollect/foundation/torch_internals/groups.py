@@ -8,7 +8,7 @@ import tempfile
 import time
 import zlib
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from datetime import timedelta
 from typing import Any, cast
 
@@ -36,9 +36,14 @@ def unregistered(group: dist.ProcessGroup) -> Any:
 def backends(group: dist.ProcessGroup) -> dict[str, str]:
     """Type of device -> name of the backend that `group` has for tensors there, such as ``{"cpu": "gloo"}``."""
     if unregistered(group) is not None:
-        return {device.type: group._get_backend(device).name() for device in group._device_types}
+        return {device.type: get_device_backend(group, device).name() for device in group._device_types}
     # Not `get_backend`: it says "undefined" for a group that was made without naming one, as torchrun's users do.
     return dict(entry.split(":", 1) for entry in dist.get_backend_config(group).split(","))
+
+
+def get_device_backend(group: dist.ProcessGroup, device: torch.device | str) -> Any:
+    """Return the backend that `group` has for `device`. Older releases have only the private name."""
+    return (getattr(group, "get_backend", None) or group._get_backend)(torch.device(device))
 
 
 def get_options(group: Any, device_type: str) -> Any:
@@ -48,7 +53,7 @@ def get_options(group: Any, device_type: str) -> Any:
 
 def _get_backend(group: Any, device_type: str) -> Any:
     try:
-        backend = group._get_backend(torch.device(device_type)) if isinstance(group, dist.ProcessGroup) else group
+        backend = get_device_backend(group, device_type) if isinstance(group, dist.ProcessGroup) else group
     except AttributeError:
         return None
     return getattr(backend, "wrapped_pg", backend)  # under TORCH_DISTRIBUTED_DEBUG=DETAIL
@@ -56,7 +61,7 @@ def _get_backend(group: Any, device_type: str) -> Any:
 
 def is_peer_closed(group: dist.ProcessGroup, peer: int) -> bool:
     """Return whether `peer` is known to have closed its gloo connection in `group`. This never blocks."""
-    backend: Any = group._get_backend(torch.device("cpu"))
+    backend = get_device_backend(group, "cpu")
     # The wrapper of TORCH_DISTRIBUTED_DEBUG=DETAIL compares the ranks' counts of operations. A lazy pair would connect.
     if type(backend).__name__ != "ProcessGroupGloo" or os.environ.get("TORCH_GLOO_LAZY_INIT", "0") != "0":
         return False
@@ -90,7 +95,10 @@ def get_timeout(options: Any) -> timedelta:
 
 def set_timeout(backend: Any, timeout: timedelta) -> None:
     """Change how long the operations of `backend` may take."""
-    backend.options._timeout = timeout
+    if _is_nccl2(type(backend)):
+        backend.set_timeout(timeout)
+    else:  # older releases lack that method, and gloo's would also change how long a pair may take to connect
+        backend.options._timeout = timeout
 
 
 _BACKENDS = {
@@ -214,12 +222,13 @@ def connect_device(
 
     Its ``split_from`` is left out, because all ranks of the world would have to take part in a split.
     """
-    _part(f"distributed.{_BACKENDS[name]}._start_coalescing", 'make the group with backend="gloo"')
     kind = type(_get_backend(group, device.type))  # what "nccl" stands for depends on the release and the environment
-    if not any(kind is getattr(dist, known, None) for other, known in _BACKENDS.items() if other != "gloo"):
-        kind = getattr(dist, _BACKENDS[name])  # a wrapper, such as that of torchcomms
     inherited = get_options(group, device.type)
-    options = getattr(dist, _BACKENDS["xccl" if name == "xccl" else "nccl"]).Options()  # all NCCL classes share theirs
+    if any(kind is getattr(dist, known, None) for other, known in _BACKENDS.items() if other != "gloo"):
+        options = kind.Options() if inherited is None else type(inherited)()  # "nccl-lazy" takes another class's
+    else:  # a wrapper, such as that of torchcomms
+        kind = _part(f"distributed.{_BACKENDS[name]}", 'make the group with backend="gloo"')
+        options = getattr(dist, _BACKENDS["xccl" if name == "xccl" else "nccl"]).Options()
     for option in ("is_high_priority_stream", "config", "global_ranks_in_group"):
         if hasattr(inherited, option):
             setattr(options, option, getattr(inherited, option))
@@ -229,9 +238,21 @@ def connect_device(
         suffix = "" if subset is None else f":{zlib.crc32(str(subset).encode()):08x}"
         options.group_name = f"{inherited.group_name}:ptcollect{suffix}"
     options._timeout = timeout
-    backend = kind(store, rank, size, options)
+    backend = _build_backend(kind, (store, rank, size, options), device)
     backend.eager_connect_single_device(device)  # while all ranks are here: the first batch may be between two of them
     return backend
+
+
+def _build_backend(kind: Any, arguments: tuple[Any, ...], device: torch.device) -> Any:
+    # nccl2 connects when it is built, by default on a GPU that it guesses from the rank (pytorch#192895).
+    if _is_nccl2(kind):
+        with suppress(TypeError):  # in torch 2.14 it takes no device, and connects later
+            return kind(*arguments, device_id=device)
+    return kind(*arguments)
+
+
+def _is_nccl2(kind: type) -> bool:
+    return kind.__name__ in (_BACKENDS["nccl2"], _BACKENDS["nccl-lazy"])
 
 
 _COLLECTIVES = {
@@ -245,7 +266,7 @@ _COLLECTIVES = {
 def start_collective(backend: Any, kind: str, out: torch.Tensor, given: torch.Tensor) -> Any:
     """Start a collective with equal parts on `backend`, which is not gloo, and return its Work."""
     newer, older = _COLLECTIVES[kind]
-    start = getattr(backend, older, None) or getattr(backend, newer)
+    start = getattr(backend, newer, None) or getattr(backend, older)
     return start(out, given, [], []) if kind == "all_to_all" else start(out, given)
 
 
@@ -271,16 +292,24 @@ def group_calls(backend: Any) -> Iterator[None]:
 
 def expects_shutdown(backend: Any) -> bool:
     """Return whether `backend` warns if it is freed without ``shutdown``, even after ``abort``."""
-    return type(backend).__name__ in (_BACKENDS["nccl2"], _BACKENDS["nccl-lazy"])
+    return _is_nccl2(type(backend))
 
 
 @contextmanager
-def defer_communicators() -> Iterator[None]:
-    """Let groups that the block creates connect at their first collective, also after ``device_id=``."""
+def defer_communicators() -> Iterator[Any]:
+    """Yield the ``pg_options`` with which a group that the block creates connects only at its first collective."""
     world: Any = dist.group.WORLD
-    device, world.bound_device_id = world.bound_device_id, None
+    device = world.bound_device_id
+    if device is not None and _is_nccl2(type(backend := _get_backend(world, device.type))):
+        # The device stays bound, because nccl2 would otherwise guess one.
+        options = type(backend.options)()
+        if hasattr(options, "lazy_init"):
+            options.lazy_init = True
+        yield options
+        return
+    world.bound_device_id = None  # other backends connect early only on a bound device
     try:
-        yield
+        yield None
     finally:
         world.bound_device_id = device
 
