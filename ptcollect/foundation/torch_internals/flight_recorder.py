@@ -14,7 +14,10 @@ from typing import Any, NamedTuple
 import torch
 import torch.distributed as dist
 
-_HOST_DUMP, _DEVICE_DUMP = "_dump_fr_trace", "_dump_nccl_trace"
+from ptcollect.foundation.torch_internals.groups import get_device_backend
+
+_DEVICE_RECORDERS = "nccl-legacy", "nccl2"  # each backend has its own (pytorch#192233)
+_RECORDERS = "gloo", *_DEVICE_RECORDERS
 _AUTOGRAD_THREAD = "pt_autograd"  # the prefix of the threads that run backward on a device
 
 
@@ -31,7 +34,7 @@ def count_operations() -> dict[str, int]:
     counts: dict[str, int] = {}
     for group, name in list(dist.distributed_c10d._world.pg_names.items()):
         with suppress(AttributeError, RuntimeError):  # not every backend counts
-            backends: set[Any] = set(map(group._get_backend, group._device_types))
+            backends = {get_device_backend(group, device) for device in group._device_types}
             counts[name] = sum(backend._get_sequence_number_for_group() for backend in backends)
     return counts
 
@@ -44,11 +47,12 @@ def list_members(name: str) -> list[int]:
 
 
 def read_activity() -> str:
-    """Return a text that changes whenever a collective begins or ends, or "" if all have ended. This is cheap."""
-    dumps = [_dump(name, has_entries=False) for name in (_HOST_DUMP, _DEVICE_DUMP)]
-    groups = [group for dump in dumps for group in dump.get("pg_status", {}).values()]
+    """Return a text that changes whenever a collective begins or ends; "" only if all have ended. This is cheap."""
+    statuses = {name: _dump(name, has_entries=False).get("pg_status", {}) for name in _RECORDERS}
+    groups = [group for status in statuses.values() for group in status.values()]
     is_idle = all(group["last_enqueued_collective"] == group["last_completed_collective"] for group in groups)
-    return "" if is_idle else str(groups)
+    # nccl2 shares a group's status with gloo, so the last collective can end before an earlier one.
+    return "" if is_idle and not statuses["nccl2"] else str(groups)
 
 
 def list_pending(threads: Collection[int], since: int, *, includes_host: bool = True) -> list[Entry]:
@@ -59,7 +63,7 @@ def list_pending(threads: Collection[int], since: int, *, includes_host: bool = 
         since: the earliest `time.time_ns`. An older entry may belong to a destroyed group of the same name.
         includes_host: whether to list those of gloo, and not only those that are queued on a device.
     """
-    names, known = (_HOST_DUMP, _DEVICE_DUMP) if includes_host else (_DEVICE_DUMP,), count_operations()
+    names, known = _RECORDERS if includes_host else _DEVICE_RECORDERS, count_operations()
     pending = []
     for record in (record for name in names for record in _list_records(name, only_active=True)):
         is_own = int(record["thread_id"]) in threads or record["thread_name"].startswith(_AUTOGRAD_THREAD)
@@ -75,7 +79,7 @@ def find_last_entered() -> dict[str, int]:
     This reads the whole recorder, which can take 0.1 s.
     """
     # The newest entry counts, because older ones may belong to a destroyed group of the same name.
-    newest = [dict(map(_read_entry, _list_records(name, only_active=False))) for name in (_HOST_DUMP, _DEVICE_DUMP)]
+    newest = [dict(map(_read_entry, _list_records(name, only_active=False))) for name in _RECORDERS]
     recorded = dict(sorted(entry for entries in newest for entry in entries.items()))
     return {name: min(count, recorded.get(name, count)) for name, count in count_operations().items()}
 
@@ -90,8 +94,13 @@ def _list_records(name: str, *, only_active: bool) -> list[dict[str, Any]]:
 
 
 def _dump(name: str, *, has_entries: bool, only_active: bool = False) -> dict[str, Any]:
-    dump = getattr(torch._C._distributed_c10d, name, None)  # a build without NCCL has no recorder for it
-    if dump is None:
+    function = "_dump_nccl_trace" if name == "nccl-legacy" else "_dump_fr_trace"
+    dump = getattr(torch._C._distributed_c10d, function, None)
+    if dump is None:  # a build without NCCL has no recorder for it
         return {}
-    trace: dict[str, Any] = pickle.loads(dump(has_entries, False, only_active))
+    try:
+        pickled = dump(has_entries, False, only_active, **({"backend": name} if name == "nccl2" else {}))
+    except TypeError:  # nor has an older release one for nccl2
+        return {}
+    trace: dict[str, Any] = pickle.loads(pickled)
     return trace

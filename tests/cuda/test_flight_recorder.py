@@ -1,0 +1,54 @@
+"""What the gate before a round reads from NCCL's flight recorder, against collectives that the test counts."""
+
+import threading
+import time
+
+import torch
+import torch.distributed as dist
+
+from ptcollect.foundation.torch_internals import flight_recorder
+from tests.cuda.process_groups import run_on_gpus
+
+LAGGING = {"STANDIN_LAG": "inf"}  # a collective stays pending until the host waits for it
+
+
+def list_pending():
+    return flight_recorder.list_pending({threading.get_ident()}, 0, includes_host=False)
+
+
+def check_numbers(rank, n):
+    x, both, name = torch.ones(2, device="cuda"), torch.ones(4, device="cuda"), dist.group.WORLD.group_name
+    collectives = [
+        lambda: dist.all_reduce(x),
+        lambda: dist.broadcast(x, 0),
+        lambda: dist.all_gather(list(both.chunk(2)), x),
+        lambda: dist.reduce_scatter(x, list(both.chunk(2))),
+        lambda: dist.all_to_all_single(torch.empty_like(x), x),
+    ]
+    for number, collective in enumerate(collectives, 1):
+        collective()
+        assert list_pending()[-1:] == [(name, number)]
+        assert flight_recorder.count_operations()[name] >= number
+        assert flight_recorder.find_last_entered() == {name: number}
+    (dist.recv if rank else dist.send)(x, 1 - rank)
+    dist.barrier(device_ids=[rank])
+    assert flight_recorder.find_last_entered() == {name: len(collectives) + 1}
+    torch.cuda.synchronize()
+    while list_pending():  # a rank that sleeps for long fails the test
+        time.sleep(0.05)
+
+
+def test_collectives_are_numbered_without_sends_and_all_end():
+    run_on_gpus(2, check_numbers, environment=LAGGING)
+
+
+def check_overtaken(rank, n):
+    dist.all_reduce(torch.ones(2, device="cuda"))
+    dist.all_reduce(torch.ones(2))
+    assert flight_recorder.read_activity()
+    assert list_pending() == [(dist.group.WORLD.group_name, 1)]
+    torch.cuda.synchronize()
+
+
+def test_a_collective_on_the_device_stays_pending_when_a_later_one_on_the_host_ends():
+    run_on_gpus(1, check_overtaken, backend="cpu:gloo,cuda:nccl", environment=LAGGING)
