@@ -33,7 +33,8 @@ def drain_transports(host: Transport, devices: Collection[StreamOrderedTransport
         for transport in devices:
             transport.wait_for_committed(transport.timeout.total_seconds())
         idle_since = time.monotonic()
-    deadline = idle_since + (_WATCHDOG_SECONDS if are_all_idle else _LINGER_SECONDS)
+    is_aborting = not all(transport.expects_shutdown() for transport in devices)  # a shutdown needs no watchdog
+    deadline = idle_since + (_WATCHDOG_SECONDS * is_aborting if are_all_idle else _LINGER_SECONDS)
     time.sleep(max(deadline - time.monotonic(), 0.0))
     for transport in devices:
         transport.prepare_close(are_all_closing=are_all_idle)
