@@ -8,6 +8,7 @@ import torch
 import torch.distributed as dist
 
 from tests.cuda.cpp_warnings import hide_cpp_errors
+from tests.cuda.preloading import preload_modules
 from tests.cuda.standins import findings, library
 from tests.cuda.standins.counters import list_contexts
 from tests.support import emulated_gpu, emulated_nccl, ranks
@@ -19,6 +20,9 @@ COUNTS_WAITS = EMULATED or ON_STANDINS
 IS_REAL_GPU = DEVICE == "cuda" and not ON_STANDINS
 emulated_only = pytest.mark.skipif(not EMULATED, reason="replaces parts of the emulation")
 needs_counters = pytest.mark.skipif(not COUNTS_WAITS, reason="needs the emulation or the stand-in GPUs")
+
+if ON_STANDINS:
+    preload_modules()
 
 
 def run_on_device(n, function, backend="nccl", environment=None, ends=None, **arguments):

@@ -17,19 +17,20 @@ from tests.gpu.devices import DEVICE, EMULATED, IS_REAL_GPU, enter_new_stream, r
 
 # The emulation cannot pickle its storages. The last row uses find_unused_parameters.
 SELECTION = (setups.accumulation, setups.fp16_with_a_loss_scaler, setups.checkpointed_activations, setups.experts)
-CASES = [(row, sync) for row in setups.ROWS for sync in setups.SYNCS]
+EMULATED_CASES = [(row, [sync]) for row, sync in zip(SELECTION, [*setups.SYNCS] * 2, strict=False)]
 
 
-def check_setup(rank, n, row, sync):
+def check_setup(rank, n, row, syncs):
     setups.DEVICE = DEVICE
-    setups.test_every_way_trains_as_plain_ddp(rank, n, row, sync)
+    for sync in syncs:
+        setups.test_every_way_trains_as_plain_ddp(rank, n, row, sync)
 
 
 @pytest.mark.parametrize(
-    ("row", "sync"), list(zip(SELECTION, [*setups.SYNCS] * 2, strict=False)) if EMULATED else CASES
+    ("row", "syncs"), EMULATED_CASES if EMULATED else [(row, [*setups.SYNCS]) for row in setups.ROWS]
 )
-def test_the_table_of_setups(row, sync):
-    run_on_device(2, check_setup, row=row, sync=sync)
+def test_the_table_of_setups(row, syncs):
+    run_on_device(2, check_setup, row=row, syncs=syncs)
 
 
 def check_adapters(rank, n):

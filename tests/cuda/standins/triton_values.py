@@ -75,8 +75,8 @@ def install() -> None:
 
 
 def _compile_in_turn(*args: Any, **options: Any) -> Any:
-    """Let one process compile at a time, so that the other ranks find the kernel in Triton's cache."""
-    with Path(os.environ["STANDIN_DIR"], "compiling").open("a") as lock:
+    """Let one rank of a launch compile at a time, so that the others find the kernel in Triton's cache."""
+    with Path(os.environ["STANDIN_DIR"], f"compiling {os.getppid()}").open("a") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         return _compile(*args, **options)
 
