@@ -127,10 +127,11 @@ def create_local_store() -> Store:
 
 
 def open_tcp_store(host: str, port: int, **options: Any) -> Store:
-    """Return a ``TCPStore`` that does not wait for its clients. Like torch's own, it uses libuv except on Windows."""
-    use_libuv = os.environ.get("USE_LIBUV", "0" if sys.platform == "win32" else "1") == "1"
+    """Return a ``TCPStore`` that does not wait for its clients. It uses libuv where torch's own does."""
+    if torch.__version__ < "2.16":  # later releases have only libuv, and warn of the option
+        options["use_libuv"] = os.environ.get("USE_LIBUV", "0" if sys.platform == "win32" else "1") == "1"
     stores: Any = dist
-    return cast("Store", stores.TCPStore(host, port, wait_for_workers=False, use_libuv=use_libuv, **options))
+    return cast("Store", stores.TCPStore(host, port, wait_for_workers=False, **options))
 
 
 class PatientStore(Store):
