@@ -17,7 +17,13 @@ T = TypeVar("T")
 def in_thread(function: Callable[[], T], name: str) -> Future[T]:
     """What `function` returns or raises, on a thread of its own."""
     outcome: Future[T] = Future()
-    threading.Thread(target=fulfil, args=(outcome, function), name=name, daemon=True).start()
+    # On a busy machine the thread outlives its result, and must not keep a process group alive through `function`.
+    functions = [function]
+
+    def call_once() -> T:
+        return functions.pop()()
+
+    threading.Thread(target=fulfil, args=(outcome, call_once), name=name, daemon=True).start()
     return outcome
 
 
