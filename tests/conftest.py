@@ -18,12 +18,17 @@ os.environ["OMP_NUM_THREADS"] = "1"
 # The CPU suite forks after torch has looked for GPUs, and the frameworks would choose one by themselves.
 if os.environ.get("GPU_TESTS_ON") != "cuda":
     os.environ["CUDA_VISIBLE_DEVICES"] = "-1"
+    os.environ["PYTORCH_NVML_BASED_CUDA_CHECK"] = "1"  # or a CUDA build makes `spmd` import torch again on each rank
 
 import torch
 
 from tests.cuda.standins import library
-from tests.support import ranks, scheduling
+from tests.support import quick, ranks, scheduling
 from tests.support.platforms import needs_hash_store, needs_shared_memory
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--quick", action="store_true", help="run only the selection in tests/support/quick.py")
 
 
 @pytest.hookimpl(trylast=True)  # after pytest has made its factory of temporary folders
@@ -43,7 +48,16 @@ def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> scheduling.S
     return scheduling.Scheduler(config, log) if config.getoption("dist") == "loadfile" else None
 
 
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    if config.getoption("quick") and collection_path.suffix == ".py":
+        name = collection_path.relative_to(Path(__file__).parent).as_posix()
+        return None if quick.needs_file(name) else True  # False would overrule --ignore
+    return None
+
+
+def pytest_collection_modifyitems(items: list[pytest.Item], config: pytest.Config) -> None:
+    if config.getoption("quick"):
+        items[:] = quick.select_tests(items)
     items.sort(key=scheduling.find_priority)
     for item in items:
         if isinstance(item, pytest.DoctestItem) and "HashStore" in (item.dtest.docstring or ""):

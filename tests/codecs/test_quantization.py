@@ -12,6 +12,7 @@ import ptcollect as pc
 from tests.codecs.payloads import F32, LONG, SUB, C, every_codec, is_random, loss, real, rows
 from tests.support import oracle
 from tests.support.codec_table import KEY, round_trip
+from tests.support.combinations import by_pairs
 
 
 def blocks_of(x: Tensor, block: int) -> list[Tensor]:
@@ -67,10 +68,12 @@ def test_a_pipeline_counts_steps_if_its_codec_draws(codec):
 LEVELS = {"int8": 127, "int4": 7}
 
 
-@pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
-@pytest.mark.parametrize("numel", [1, 5, 63, 64, 65, 1000, 140_001])
-@pytest.mark.parametrize("block", [1, 3, 64, 256, 65536, 100_000])
-@pytest.mark.parametrize("name", LEVELS)
+@by_pairs(
+    name=LEVELS,
+    block=[1, 3, 64, 256, 65536, 100_000],
+    numel=[1, 5, 63, 64, 65, 1000, 140_001],
+    dtype=[torch.float32, torch.float64],
+)
 def test_integers_are_the_nearest_multiples_of_the_scale(name, block, numel, dtype):
     levels, x = LEVELS[name], real(numel, 7, dtype)
     part, got = (rows(row.double(), block) for row in (x, round_trip(getattr(C, name)(block), x)))

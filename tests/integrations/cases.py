@@ -10,7 +10,7 @@ import torch.distributed as dist
 from torch import nn
 
 from benchmarks.harness.trainers import rank, world_size
-from tests.support.ranks import combine_options
+from tests.support.combinations import combine_options
 
 PIPELINES = {"int8": "int8", "diloco": "recipes.diloco(3)"}
 TRAINING_SAMPLES, HELD_OUT_SAMPLES = torch.randn(32, 8, generator=torch.Generator().manual_seed(1)).split([24, 8])

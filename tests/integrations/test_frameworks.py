@@ -29,6 +29,7 @@ from tests.support.platforms import LOOPBACK, require_fork
 WORLD_SIZES = (2, 4, 1)
 """In this order: the later ones resume from checkpoints of two ranks."""
 FAILURES = "failures.txt"
+QUICK_CASES = "dense_equals_plain_ddp|checkpoints_of_every_release"
 
 
 def find_cases(pattern):
@@ -105,9 +106,10 @@ def main(folder, pattern=""):
     print(f"{len(cases)} cases, with {len(failures)} failures on their ranks; see {folder / FAILURES}")
 
 
-def test_frameworks(tmp_path):
+def test_frameworks(tmp_path, pytestconfig):
     require_fork()
-    subprocess.run([sys.executable, "-m", __name__, tmp_path], cwd=ROOT, check=True)
+    pattern = QUICK_CASES if pytestconfig.getoption("quick") else ""
+    subprocess.run([sys.executable, "-m", __name__, tmp_path, pattern], cwd=ROOT, check=True)
     if failures := (tmp_path / FAILURES).read_text():
         pytest.fail(failures, pytrace=False)
 

@@ -15,6 +15,7 @@ from ptcollect.codecs import Hop, Row
 from ptcollect.kernels.dispatch import try_hop
 from ptcollect.stages.comm import buckets
 from tests.support import oracle
+from tests.support.combinations import by_pairs
 from tests.support.hops import KEY, Case, assert_matches_eager, assert_same_bits, draw_values, kernels_off, seeded
 from tests.support.ranks import in_turn, on_ranks
 
@@ -53,9 +54,7 @@ def test_a_hop_that_writes_past_the_caches_gives_the_eager_bytes(place):
     assert_matches_eager(case, try_hop)
 
 
-@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
-@pytest.mark.parametrize("codec", [None, "int8", "topk"])
-@pytest.mark.parametrize("reducer", REDUCERS, ids=repr)
+@by_pairs(reducer=REDUCERS, codec=[None, "int8", "topk"], dtype=[torch.float32, torch.bfloat16])
 def test_strides_change_no_bit_and_are_kept(reducer, codec, dtype):
     pipeline = pc.chain(pc.bucketize(), *([pc.error_feedback(), pc.compress(codec)] if codec else []), reducer)
     plain = [draw_tensors([(200, 150, 3, 3), (7,), (4, 5, 2, 2, 3)], 10 * rank, dtype) for rank in range(3)]

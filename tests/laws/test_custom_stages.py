@@ -13,6 +13,7 @@ from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
 import ptcollect as pc
+from tests.support.combinations import by_pairs
 from tests.support.custom_stages import HIDING, delayed, lion, robust_vote, take_signs, vote
 from tests.support.ranks import on_ranks
 
@@ -31,9 +32,7 @@ def list_tensors(state):
     return [x for x in optree.tree_leaves(state) if isinstance(x, torch.Tensor)]
 
 
-@pytest.mark.parametrize("options", [{}, {"backend": "nccl"}, {"nodes": 2, "loss_scale": 8.0}], ids=str)
-@pytest.mark.parametrize("bad", [math.nan, math.inf])
-@pytest.mark.parametrize("name", HIDING)
+@by_pairs(name=HIDING, bad=[math.nan, math.inf], options=[{}, {"backend": "nccl"}, {"nodes": 2, "loss_scale": 8.0}])
 def test_a_nonfinite_input_reaches_all_ranks_and_leaves_the_state(name, bad, options):
     pipeline = HIDING[name]
     first = pc.simulate(pipeline, [draw(rank, 0) for rank in range(4)], **options)

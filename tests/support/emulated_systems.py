@@ -69,7 +69,8 @@ def install(system):
     if system == "win32":
         sys.modules.update(fcntl=None, resource=None)
         socket.socketpair = _connect_over_loopback
-        dist.TCPStore = partial(_open_store_without_libuv, dist.TCPStore)
+        if torch.__version__ < "2.16":  # later releases have only libuv
+            dist.TCPStore = partial(_open_store_without_libuv, dist.TCPStore)
     for name in ("send", "recv"):
         start = getattr(dist.ProcessGroupGloo, name)
         setattr(dist.ProcessGroupGloo, name, lambda *args, start=start: LibuvWork(start(*args)))

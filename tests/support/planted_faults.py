@@ -2,11 +2,12 @@
 
 `python tests/support/planted_faults.py --count 100 --seed 0`
 flips operators, changes constants and drops statements at random
-places of a copy. Each fault meets the doctests of its file, the tests of its folder, and those of `make check`. What is
+places of a copy. Each fault meets the doctests of its file, the tests of its folder, and those of `make test`. What is
 left over is a gap in these tests, or a line that makes no difference. Before tests judge, they must pass on the copy as
 it is.
 
 `--only codecs stages --tests laws` plants in some folders, and asks some tests alone: what are they worth?
+`--tests=--quick` asks only those of `make test`.
 """
 
 from __future__ import annotations
@@ -15,7 +16,6 @@ import argparse
 import ast
 import os
 import random
-import re
 import shutil
 import subprocess
 import sys
@@ -24,7 +24,6 @@ from collections.abc import Iterator
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
-QUICK = re.search(r"^QUICK := (.*)$", (ROOT / "Makefile").read_text(), re.MULTILINE)[1]  # type: ignore[index]
 ALSO = {
     "adapters": "foundation/state",
     "codecs": "laws/test_conservation.py",
@@ -78,7 +77,7 @@ def replaced(source: str, node: ast.AST, text: str) -> str:
 
 def fails(copy: Path, names: str) -> bool:
     """Whether one of the tests, or a doctest of a file of the package, fails or never ends."""
-    files = [name if name.startswith("ptcollect/") else f"tests/{name}" for name in names.split()]
+    files = [name if name.startswith(("ptcollect/", "--")) else f"tests/{name}" for name in names.split()]
     command = [sys.executable, "-m", "pytest", "-x", "-q", "-p", "no:cacheprovider", *files]
     environment = os.environ | {"PYTHONPATH": str(copy), "PYTHONDONTWRITEBYTECODE": "1"}
     with subprocess.Popen(
@@ -112,7 +111,7 @@ def main() -> None:
             where = path.relative_to(package)
             mirror = where.parts[0] if (ROOT / "tests" / where.parts[0]).is_dir() else ""
             nearby = f"{mirror} {ALSO.get(where.parts[0], '')}".strip()
-            tests = {"file": f"ptcollect/{where}", "folder": nearby, "quick": QUICK}
+            tests = {"file": f"ptcollect/{where}", "folder": nearby, "quick": "--quick"}
             if options.tests:
                 tests = {"chosen": " ".join(options.tests)}
             for names in set(filter(None, tests.values())) - sound:

@@ -14,11 +14,17 @@ WAITING = (
     "tests/interpreters/runtime/test_sockets.py",
 )
 PARALLEL = ("tests/adapters/", "tests/gpu/", "tests/integrations/", "tests/foundation/state/")
+# On a CUDA build of torch, `spmd` stops forking after a compilation and a backward pass, which is much slower.
+FORKING = (
+    "ptcollect/interpreters/functional/spmd.py",
+    "tests/examples/test_examples.py",
+    "tests/interpreters/functional/test_spmd.py",
+)
 
 
 def find_priority(item):
-    """Return a sort key that puts the waiting files first and the parallel ones next."""
-    return not item.nodeid.startswith(WAITING), not item.nodeid.startswith(PARALLEL)
+    """Return a sort key that puts the forking files first, and then the waiting and the parallel ones."""
+    return [not item.nodeid.startswith(files) for files in (FORKING, WAITING, PARALLEL)]
 
 
 class Scheduler(LoadFileScheduling):

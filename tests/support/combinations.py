@@ -1,0 +1,45 @@
+"""Tables of options, covered by pairs: each value of an option meets each value of every other in some case."""
+
+import itertools
+
+import pytest
+
+
+class in_turn(tuple):
+    """Values of an option that take turns over the combinations of the other options, and do not multiply them."""
+
+    __slots__ = ()
+
+
+def cover_pairs(sizes):
+    """Return rows of indices, one for each of `sizes`, in which any two columns have all their combinations."""
+    rows = list(itertools.product(*map(range, sizes)))
+    if len(sizes) < 3:
+        return rows
+    pairs = {row: set(itertools.combinations(enumerate(row), 2)) for row in rows}
+    missing, chosen = set().union(*pairs.values()), []
+    while missing:
+        chosen.append(max(rows, key=lambda row: len(pairs[row] & missing)))
+        missing -= pairs[chosen[-1]]
+    return sorted(chosen)
+
+
+def combine_options(options):
+    """Return the combinations to run, each as the index and the value of every option. All values occur."""
+    indexed = {name: list(enumerate(values)) for name, values in options.items()}
+    turns = [name for name, values in options.items() if isinstance(values, in_turn)]
+    paired = [name for name in options if name not in turns]
+    rows = cover_pairs([len(indexed[name]) for name in paired])
+    combinations = []
+    for i in range(max([len(rows), *(len(indexed[name]) for name in turns)])):
+        chosen = dict(zip(paired, rows[i % len(rows)], strict=True))
+        # Each cycle begins one value later, so that two options of the same length do not move in step.
+        chosen |= {name: (i + i // len(indexed[name])) % len(indexed[name]) for name in turns}
+        combinations.append([indexed[name][chosen[name]] for name in options])
+    return combinations
+
+
+def by_pairs(**options):
+    """Parametrize a test in one process as `on_ranks` does one on ranks."""
+    cases = [[value for _, value in each] for each in combine_options(options)]
+    return pytest.mark.parametrize(tuple(options), cases, ids=lambda value: getattr(value, "__name__", str(value)))

@@ -1,0 +1,139 @@
+"""What ``pytest --quick``, and so `make test`, runs beside the package's doctests.
+
+Each entry is a folder, a file or a function under tests/, and says how many cases of each function run. The longest
+entry that matches a test counts. The files were chosen for the lines of the package that they cover per second.
+"""
+
+from collections import defaultdict
+
+ALL = 10**6
+
+LAWS = {
+    1: "laws/test_laws.py::test_law_1_pure",
+    2: "laws/test_laws.py::test_law_2_structure_shape_dtype_device_strides",
+    3: "laws/test_laws.py::test_law_3_bit_identical_on_every_rank",
+    4: "laws/test_laws.py::test_law_4_within_the_bound_of_the_oracle",
+    5: "laws/test_laws.py::test_law_5_bits_do_not_depend_on_buckets",
+    6: "laws/test_conservation.py::test_nothing_is_lost_at_any_world_size",
+    7: "laws/test_compression_gloo.py::test_gloo_is_the_simulator",
+    8: "laws/test_laws.py::test_law_8_ring_bytes",
+    9: "foundation/state/test_checkpoint.py::test_saved_and_loaded_the_next_step_is_the_same",
+    10: "laws/test_laws.py::test_law_10_twice_the_same_bits",
+    11: "laws/test_mismatches.py::test_law_11_a_rank_that_raises_is_heard_everywhere",
+    12: "laws/test_overflow_and_scale.py::test_law_12_no_state_remembers_it",
+    13: "laws/test_overflow_and_scale.py::test_law_13_scale_does_not_matter",
+    14: "foundation/state/test_state_follows.py::test_what_a_leaf_is_owed_waits_for_it",
+    15: "foundation/state/test_state_follows.py::test_a_damaged_state_is_a_named_error",
+    16: "laws/test_derivatives.py::test_law_16_on_virtual_ranks",
+    17: "adapters/test_guard.py::test_gradients_that_bypass_the_hooks",
+}
+
+FORMATS = {
+    "foundation/state/test_formats.py": 12,
+    "foundation/state/test_run_formats.py": 12,
+    "foundation/state/test_sharded_formats.py::test_residuals_arrive_whole": 3,
+    "foundation/state/test_slices.py::test_the_slices_of_every_format_load": ALL,
+}
+
+ADAPTERS = {
+    "adapters/test_attach.py": 1,
+    "adapters/test_attach_events.py": 1,
+    "adapters/test_attach_optimizers.py": 1,
+    "adapters/test_attach_rounds.py": 1,
+    "adapters/test_attach_torch_features.py": 1,
+    "adapters/test_conflicts.py": 1,
+    "adapters/test_connection.py": 1,
+    "adapters/test_copied_gradients.py": 1,
+    "adapters/test_ddp_callers.py": 1,
+    "adapters/test_ddp_failures.py": 1,
+    "adapters/test_explicit_state.py": 1,
+    "adapters/test_fsdp_shards.py": 1,
+    "adapters/test_guard_quiet.py": 1,
+    "adapters/test_hsdp_overlap.py::test_units_are_sent_during_backward_from_the_first_step": 1,
+    "adapters/test_like_ddp.py": 1,
+    "adapters/test_loop_arguments.py": ALL,
+    "adapters/test_new_parameters.py": 1,
+    "adapters/test_partial_residuals.py": 1,
+    "adapters/test_pickled_handle.py": 1,
+    "adapters/test_sample_weights.py::test_in_each_adapter": 7,
+    "adapters/test_setups.py": 1,
+    "adapters/test_slices.py::test_slices_change_no_result_without_a_codec": 1,
+    "adapters/test_sync_grads.py": 1,
+    "adapters/test_sync_params.py": 1,
+    "adapters/test_unequal_checkpoints.py": 1,
+    "integrations/test_frameworks.py": 1,
+}
+
+OTHERS = {
+    "codecs": 8,
+    "commands": 1,
+    "commands/test_plan_gpus.py": 0,
+    "docs/test_choosing.py": 1,
+    "docs/test_links.py": ALL,
+    "docs/test_torch_releases.py": ALL,
+    "elastic/test_guide.py": 1,
+    "elastic/test_outliers.py": 1,
+    "elastic/test_peers.py": ALL,
+    "elastic/test_rounds.py": 1,
+    "foundation/state/test_first_rank.py": 1,
+    "foundation/state/test_state_follows.py": ALL,
+    "gpu/test_kernel_check.py": 1,
+    "gpu/test_state.py": 1,
+    "gpu/test_training.py": 1,
+    "interpreters/functional": 1,
+    "interpreters/planning/test_command_cost.py": ALL,
+    "interpreters/planning/test_timeline.py": 1,
+    "interpreters/runtime/test_lazy_connections.py": 1,
+    "interpreters/runtime/test_long_links.py": 1,
+    "interpreters/runtime/test_nodes.py": 1,
+    "interpreters/runtime/test_private_group.py": 1,
+    "interpreters/runtime/test_store_barriers.py": 1,
+    "interpreters/runtime/test_transports.py": 1,
+    "interpreters/step": 2,
+    "kernels": 1,
+    "laws": 1,
+    "package": ALL,
+    "package/test_compile.py": 0,
+    "package/test_footprint.py": 0,
+    "package/test_one_graph.py": 0,
+    "package/test_short_names.py": 4,
+    "package/test_typing.py": 0,
+    "recipes": 2,
+    "reducers": 2,
+    "reducers/test_untrusted_ranks.py": 0,
+    "stages": ALL,
+    "support/test_selections.py": ALL,
+    "topologies": ALL,
+    "transforms": 2,
+}
+
+CASES = dict.fromkeys(LAWS.values(), 12) | FORMATS | ADAPTERS | OTHERS
+
+
+def count_cases(name):
+    """Return how many cases run of the function, or of each function in the file, `name` under tests/."""
+    entries = [entry for entry in CASES if name == entry or name.startswith((f"{entry}/", f"{entry}::"))]
+    return CASES[max(entries, key=len)] if entries else 0
+
+
+def needs_file(name):
+    """Return whether any test of the file `name` runs. The others are not even imported."""
+    return count_cases(name) > 0 or any(entry.startswith(f"{name}::") for entry in CASES)
+
+
+def sample_evenly(cases, count):
+    """Return the middle one of each of `count` equal parts of `cases`, or all if they are fewer."""
+    count = min(count, len(cases))
+    return [cases[(2 * part + 1) * len(cases) // (2 * count)] for part in range(count)]
+
+
+def select_tests(items):
+    """Return those of pytest's `items` that run."""
+    by_function = defaultdict(list)
+    for item in items:
+        by_function[item.nodeid.partition("[")[0]].append(item)
+    selected = []
+    for name, cases in by_function.items():
+        count = count_cases(name.removeprefix("tests/")) if name.startswith("tests/") else ALL
+        selected += sample_evenly(cases, count)
+    return selected
