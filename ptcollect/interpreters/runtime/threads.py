@@ -16,15 +16,22 @@ T = TypeVar("T")
 
 def in_thread(function: Callable[[], T], name: str) -> Future[T]:
     """What `function` returns or raises, on a thread of its own."""
-    outcome: Future[T] = Future()
-    # On a busy machine the thread outlives its result, and must not keep a process group alive through `function`.
-    functions = [function]
-
-    def call_once() -> T:
-        return functions.pop()()
-
-    threading.Thread(target=fulfil, args=(outcome, call_once), name=name, daemon=True).start()
+    outcome: _JoiningFuture[T] = _JoiningFuture()
+    outcome.thread = threading.Thread(target=fulfil, args=(outcome, function), name=name, daemon=True)
+    outcome.thread.start()
     return outcome
+
+
+class _JoiningFuture(Future[T]):
+    """Joins its thread, which on a busy machine could otherwise keep a destroyed process group alive."""
+
+    thread: threading.Thread
+
+    def result(self, timeout: float | None = None) -> T:
+        result = super().result(timeout)
+        if self.thread is not threading.current_thread():  # a callback runs on it
+            self.thread.join()
+        return result
 
 
 def fulfil(future: Future[T], function: Callable[[], T]) -> None:
