@@ -16,7 +16,7 @@ from torch import Tensor
 
 from ptcollect.errors import OutOfTurnError, PipelineError
 from ptcollect.foundation.leaves.dtensors import is_dtensor, local
-from ptcollect.foundation.leaves.gradients import gradient_dtype, gradient_template, run_deferred, write_gradients
+from ptcollect.foundation.leaves.gradients import gradient_template, run_deferred, write_gradients
 from ptcollect.foundation.leaves.tree import Leaves
 from ptcollect.foundation.state.layout import State
 from ptcollect.foundation.torch_internals import tensor_version
@@ -44,7 +44,7 @@ def keeps_results_encoded(pipeline: Pipeline) -> bool:
 
 def can_decode_in_place(unit: FSDPUnit) -> bool:
     """Return whether this rank can decode such results over the gradients of `unit`."""
-    is_float32 = all(gradient_dtype(shard) == torch.float32 for shard in unit.list_shards() if shard.requires_grad)
+    is_float32 = all(shard.dtype == torch.float32 for shard in unit.list_shards() if shard.requires_grad)
     return is_float32 and not unit.offloads and (unit.device.type != "cpu" or has_kernels(unit.device))
 
 

@@ -50,7 +50,7 @@ def sync_fsdp(
     each module during backward, as soon as FSDP has reduced it.
 
     That overlap needs a codec with a fused kernel, and no stages but `error_feedback`, `bucketize`, `compress` and one
-    of `average`, `ring_reduce` and `all_to_all_avg`. It also needs float32 gradients that are not offloaded, a group
+    of `average`, `ring_reduce` and `all_to_all_avg`. It also needs float32 shards that are not offloaded, a group
     with one dim, and a power of two as the loss scale if the pipeline reads it. It does not apply under
     `torch.distributed.pipelining` or manual finalization, or if backward makes another call on the group. The results
     stay encoded until backward ends, which with int8 takes a quarter of the gradient. A step that uses other parameters
