@@ -79,6 +79,19 @@ def test_fsdp_gives_the_bits_of_automatic_finalization_after_a_reset(rank, n, sh
     assert_close(manual, automatic, atol=0)
 
 
+@on_ranks(2)
+def test_a_root_that_only_runs_forward_is_not_waited_for(rank, n):
+    mesh = build_mesh(n, 1)
+    model, target = shard(mesh), shard(mesh)
+    pc.attach(TRIPLED, torch.nn.ModuleList([model, target]))
+    model.set_manual_backward_finalization(True)
+    with torch.no_grad():
+        compute_loss(target, 0, rank)
+    compute_loss(model, 0, rank).backward()
+    finalize(model)
+    assert_close(list_gradients(model), [3 * compute_gradients(n).mean(0)])
+
+
 def build_ddp(*, is_manual=True):
     ddp = DistributedDataParallel(build_model(), bucket_cap_mb=1e-4)
     ddp.require_manual_backward_finalization = is_manual
@@ -132,3 +145,19 @@ def test_ddp_raises_the_error_of_a_pipeline_when_it_finalizes(rank, n, has_modul
         compute_loss(ddp, step, rank).backward()
         with pytest.raises(pc.TreeMismatchError, match="bf16"):
             ddp.finalize_backward()
+
+
+@on_ranks(2, fails=(False, True))
+def test_a_bound_method_of_ddp_is_reported_in_the_next_step(rank, n, fails):
+    ddp = build_ddp()
+    ddp.register_comm_hook(None, pc.as_ddp_hook("bf16" if rank and fails else "dense"))
+    finalize_backward = ddp.finalize_backward
+    compute_loss(ddp, 0, rank).backward()
+    finalize_backward()
+    if fails:
+        with pytest.raises(pc.TreeMismatchError, match="bf16"):
+            compute_loss(ddp, 1, rank).backward()
+    else:
+        with pytest.warns(RuntimeWarning, match="instead of keeping the bound method"):
+            run_ddp_backward(ddp, 1, rank)
+        assert_close(list_gradients(ddp), [compute_gradients(n, [1]).mean(0)])

@@ -36,6 +36,8 @@ class BackwardPass:
         self.buckets: dict[str, Tensor] = {}
         """Name -> its place in DDP's buckets, of all parameters that have come."""
         self.ended = False
+        self.awaits_finalization = False
+        """Whether DDP writes its results in ``finalize_backward()``, and not at the end of backward."""
         self._failure: BaseException | None = None
         self._waiting: list[tuple[Tensor, Future[Tensor]]] = []
         self._postponed: Job[Any] | None = None

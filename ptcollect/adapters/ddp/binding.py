@@ -68,8 +68,6 @@ class Binding:
         """The caller, if it is known."""
         self.ends_with_last_bucket = False
         """Whether no other DDP module delivers some of the parameters."""
-        self.unfinalized: list[Any] = []
-        """The backward passes that end with the caller's ``finalize_backward``."""
         self.reuse = ResidualReuse()
         self.undelivered = UndeliveredCheck()
         self._used: set[str] = set()  # they got a gradient, and their bucket has not come yet
