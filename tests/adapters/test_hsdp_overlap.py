@@ -21,6 +21,7 @@ from ptcollect.reducers import replicas
 from tests.adapters.replicas import assert_close, assert_equal_on_ranks
 from tests.adapters.test_fsdp import same
 from tests.adapters.test_fsdp_steps import build_mesh
+from tests.support.platforms import needs_torch
 from tests.support.ranks import in_turn, on_ranks
 
 pytestmark = pytest.mark.skipif(not has_kernels(torch.device("cpu")), reason="without kernels nothing is sent early")
@@ -252,6 +253,7 @@ class BackwardError(Exception):
     pass
 
 
+@needs_torch("2.13", "reset_iter_state")
 @on_ranks(4, failing=((0, 1), (1,)))
 def test_training_continues_after_an_exception_in_backward(rank, n, failing):
     pair = Pair()

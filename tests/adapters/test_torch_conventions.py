@@ -97,7 +97,8 @@ def test_a_compiled_step_may_include_backward(rank, n, layout, kind, has_closure
     with record_warnings(), mock.patch.object(logging.Logger, "callHandlers") as emit:
         model = run(partial(torch.compile, backend="eager"))
     assert not [call for call in emit.call_args_list if "recompile_limit" in call.args[0].getMessage()]
-    assert_close(model, run(lambda function: function), atol=0)
+    # In torch 2.11, a compiled SGD step rounds differently from an eager one, also without a pipeline.
+    assert_close(model, run(lambda function: function), atol=1e-7 if torch.__version__ < "2.12" else 0)
 
 
 @contextmanager
