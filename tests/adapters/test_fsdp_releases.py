@@ -3,6 +3,7 @@
 import warnings
 from unittest import mock
 
+import pytest
 import torch
 from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 from torch.distributed.tensor import Shard
@@ -44,6 +45,22 @@ def test_gradients_of_another_dtype_than_their_parameters(rank, n, shape, dtype,
         grads = run_backward(model, step)
         assert [grad.dtype for grad in grads] == dtypes
         assert_close(grads, [compute_gradients(n, [step]).mean(0)], atol=0.02)
+
+
+@pytest.mark.skipif(torch.__version__ >= "2.15", reason="later releases have finalize_backward")
+@on_ranks(2)
+def test_a_custom_schedule_may_finalize_each_unit(rank, n):
+    model = shard(build_mesh(n, 1))
+    pc.attach(pc.chain(MEAN, pc.scale(3.0)), model)
+    model.set_is_last_backward(False)
+    model.set_requires_gradient_sync(False)
+    run_backward(model)
+    model.set_requires_gradient_sync(True)
+    for module in (model, model[0], model[2]):
+        unit = module._get_fsdp_state()._fsdp_param_group
+        unit.post_backward()
+        unit.finalize_backward()
+    assert_close([param.grad for param in model.parameters()], [3 * compute_gradients(n).mean(0)])
 
 
 @on_ranks(2)
