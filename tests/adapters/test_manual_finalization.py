@@ -2,9 +2,12 @@
 
 import pytest
 import torch
+import torch.distributed as dist
+from torch.distributed.pipelining import PipelineStage, ScheduleLoopedBFS
 from torch.nn.parallel import DistributedDataParallel
 
 import ptcollect as pc
+from tests.adapters import layouts
 from tests.adapters.replicas import (
     MEAN,
     OUTER_LR,
@@ -14,6 +17,7 @@ from tests.adapters.replicas import (
     build_model,
     build_sgd,
     compute_loss,
+    make_batch,
     train,
 )
 from tests.adapters.test_fsdp_steps import INT8, RING, build_mesh, compute_gradients, shard
@@ -92,6 +96,23 @@ def test_a_root_that_only_runs_forward_is_not_waited_for(rank, n):
     assert_close(list_gradients(model), [3 * compute_gradients(n).mean(0)])
 
 
+@on_ranks(2)
+def test_a_step_of_a_schedule_ends_with_its_last_stage(rank, n):
+    """This schedule finalizes the second stage before the first begins its backward pass."""
+    mesh, alone = build_mesh(n, 1), [dist.new_group([each]) for each in range(n)][rank]
+    parts = torch.nn.Sequential(shard(mesh, ()), shard(mesh, ()))
+    handle = pc.attach(TRIPLED, parts)
+    stages = [PipelineStage(part, index, 2, torch.device("cpu"), group=alone) for index, part in enumerate(parts)]
+    batch = make_batch(parts, 0, rank)
+    ScheduleLoopedBFS(stages, 2, torch.nn.MSELoss()).step(batch, target=batch)
+
+    reference = torch.nn.Sequential(build_model(), build_model()).double()
+    batches = torch.cat([make_batch(reference, 0, each) for each in range(n)])
+    (3 * (reference(batches) - batches).square().mean()).backward()
+    assert_close(list_gradients(parts), list_gradients(reference))
+    assert handle.state["step"] == 1
+
+
 def build_ddp(*, is_manual=True):
     ddp = DistributedDataParallel(build_model(), bucket_cap_mb=1e-4)
     ddp.require_manual_backward_finalization = is_manual
@@ -161,3 +182,11 @@ def test_a_bound_method_of_ddp_is_reported_in_the_next_step(rank, n, fails):
         with pytest.warns(RuntimeWarning, match="instead of keeping the bound method"):
             run_ddp_backward(ddp, 1, rank)
         assert_close(list_gradients(ddp), [compute_gradients(n, [1]).mean(0)])
+
+
+@on_ranks(4, layout=("nodes", "inner module"))
+def test_a_pipeline_that_is_not_the_hook_of_ddp_raises(rank, n, layout):
+    ddp = build_ddp()
+    layouts.attach(layout, MEAN, ddp if layout == "nodes" else ddp.module)
+    with pytest.raises(pc.PipelineError, match="require_manual_backward_finalization"):
+        compute_loss(ddp, 0, rank).backward()

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, ExitStack
 from typing import Any
 
@@ -26,6 +26,7 @@ from ptcollect.foundation.compiling import eager
 from ptcollect.foundation.leaves.buffers import select_buffers, select_replicated_buffers
 from ptcollect.foundation.leaves.dtensors import is_dtensor
 from ptcollect.foundation.torch_internals import in_compiled_autograd
+from ptcollect.foundation.torch_internals.models import ddp_finalizes_manually
 
 
 class PlainAttachment(Attachment):
@@ -60,7 +61,7 @@ class PlainAttachment(Attachment):
             options["weight"] = arguments.weight
         handle = self._joinable = _AutomaticOverlap(pipeline, params, None, options, model)
         undo.callback(handle.remove)
-        handle.scaling = scaling
+        handle.scaling, handle.ddps = scaling, ddps
         if ddps:
             handle.is_accumulating = lambda: not all(ddp.require_backward_grad_sync for ddp in ddps)
         self._claim.parameters, handle.twins = params, count_twins(layout, self._claim.ranks)
@@ -88,6 +89,7 @@ class _AutomaticOverlap(Overlap):
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
         self._last_turn = Turn()
+        self.ddps: Sequence[Any] = ()
 
     @eager
     def _record(self, name: str) -> None:
@@ -107,6 +109,12 @@ class _AutomaticOverlap(Overlap):
     def _end_step(self) -> None:
         if self._step is not None:
             self.wait()
+        if any(map(ddp_finalizes_manually, self.ddps)):
+            raise PipelineError(
+                f"attach({self.pipeline.as_typed}): expected DDP to finish with backward, because the pipeline is not "
+                "its hook here, got require_manual_backward_finalization=True; set that to False, or attach to the "
+                "DDP module itself without group="
+            )
 
     def _describe_new_parameter(self, name: str) -> str:
         return (
