@@ -1,5 +1,7 @@
 """A parameter that is added or unfrozen late is synchronized, or a warning names it."""
 
+import itertools
+
 import pytest
 import torch
 import torch.distributed as dist
@@ -112,17 +114,18 @@ def check_late_parameter(rank, layout, pipeline, change, is_after_attach):
     assert is_equal_on_ranks(param) or name in text, text
 
 
-CHANGES = {"pipeline": ("dense", "recipes.local_sgd(1)"), "change": ("add", "unfreeze"), "is_late": (False, True)}
+# The full product, because the outcome depends on all options together.
+CHANGES = list(itertools.product(("dense", "recipes.local_sgd(1)"), ("add", "unfreeze"), (False, True)))
 
 
-@on_ranks(2, layout=("plain", "ddp", "replicate"), **CHANGES)
-def test_a_late_parameter_is_synchronized_or_named(rank, n, layout, pipeline, change, is_late):
-    check_late_parameter(rank, layout, pipeline, change, is_late)
+@on_ranks(2, layout=("plain", "ddp", "replicate"), case=CHANGES)
+def test_a_late_parameter_is_synchronized_or_named(rank, n, layout, case):
+    check_late_parameter(rank, layout, *case)
 
 
-@on_ranks(4, layout=("nodes", "hsdp"), **CHANGES)
-def test_a_late_parameter_is_synchronized_or_named_on_two_nodes(rank, n, layout, pipeline, change, is_late):
-    check_late_parameter(rank, layout, pipeline, change, is_late)
+@on_ranks(4, layout=("nodes", "hsdp"), case=CHANGES)
+def test_a_late_parameter_is_synchronized_or_named_on_two_nodes(rank, n, layout, case):
+    check_late_parameter(rank, layout, *case)
 
 
 @on_ranks(2)

@@ -14,6 +14,7 @@ import torch.distributed as dist
 
 import ptcollect as pc
 from tests.support.platforms import needs_linux, needs_posix, needs_proc
+from tests.support.ranks import discard, run
 from tests.support.scripts import start
 
 
@@ -134,6 +135,18 @@ def test_a_process_that_is_a_rank_spawns():
             pc.spmd(print, 2)(threading.Lock())
     finally:
         dist.destroy_process_group()
+
+
+def look_for_gpus_and_launch(rank, n):
+    del os.environ["PYTORCH_NVML_BASED_CUDA_CHECK"]
+    torch.cuda.is_available()
+    return pc.spmd(torch.cuda._is_in_bad_fork, 1, timeout=None)()
+
+
+@pytest.mark.skipif(not torch.version.cuda, reason="needs a CUDA build of torch")
+def test_ranks_can_use_the_driver_after_the_parent_looked_for_gpus():
+    assert run(1, look_for_gpus_and_launch, group=False, new=True) == [[False]]
+    discard(1)
 
 
 @pytest.mark.parametrize("ranks", [0, 2.0, 1000])
