@@ -255,6 +255,7 @@ def test_updates_that_no_hook_sees_keep_their_residuals(rank, n, kind, layout):
 @on_ranks(2, first=(0, 2), layout=in_turn(["plain", "ddp"]))
 def test_with_a_compiled_step(rank, n, first, layout):
     warnings.filterwarnings("ignore", ".*torch.jit.script_method", DeprecationWarning)  # from the compiler
+    torch.compiler.reset()  # ranks are reused, and the steps of earlier tests count toward the limit on recompilations
 
     def start():
         model, optimizer, handle = start_run(layout)
