@@ -28,8 +28,9 @@ def warn_caller(message: str, category: type[Warning] = UserWarning) -> None:
 
     On a thread without such a line, such as autograd's for a device, it is the line where the main thread waits.
     """
-    here, main = sys._getframe(), threading.main_thread().ident or 0
-    frame = _find_user_frame(here) or _find_user_frame(sys._current_frames().get(main)) or here
+    # This function's own frame in a local would be a cycle, which keeps the tensors of all callers alive.
+    caller, main = sys._getframe(1), threading.main_thread().ident or 0
+    frame = _find_user_frame(caller) or _find_user_frame(sys._current_frames().get(main)) or caller
     module, registry = frame.f_globals.get("__name__", ""), frame.f_globals.setdefault("__warningregistry__", {})
     warnings.warn_explicit(message, category, frame.f_code.co_filename, frame.f_lineno, module, registry)
 
