@@ -16,7 +16,7 @@ FLAGS = ["-O3", "-g0", "-fno-wrapv", "-fno-fast-math", "-fno-trapping-math", "-f
 MSVC_FLAGS = ["/O2", "/fp:precise", "/std:c11"]
 # This file has a copy of its loops for each format. Unrolling them at -O3 doubles the compile time and gains no speed.
 HOP = "ptcollect/kernels/hop.c"
-HOP_FLAGS = [*FLAGS, "-O2", "-ftree-vectorize", "-falign-loops=32"]
+HOP_FLAGS = [*FLAGS, "-O2", "-ftree-vectorize", "-falign-loops=32", "-fno-math-errno"]  # errno keeps sqrtf scalar
 
 
 class BuildLibrary(build_ext):

@@ -106,7 +106,7 @@ class Codec(Named):
     """How often a value may be encoded on its way, which decides the reducer of `average` and of a short name: None for
     any number; 2 for a sparse codec, which would drop most of each partial sum; 1 if even the mean must not be."""
     needs_feedback: ClassVar[bool] = True
-    """Whether its short name adds `error_feedback`; False if its error can exceed its input, so that residuals grow."""
+    """Whether its short name adds `error_feedback`; False if it is accurate enough, or if residuals would grow."""
 
     book = deprecated.book
 

@@ -2,7 +2,7 @@
  * cpu.py checks every pointer and size. */
 #include "portable.h"
 
-enum { INT8, INT4, SIGN, INT2, E2M1, E3M0, BF16, FP16, FP32 };
+enum { INT8, SQRT8, INT4, SIGN, INT2, E2M1, E3M0, BF16, FP16, FP32 };
 enum { MIN_STREAMED = 1 << 19 /* elements */ };
 enum { TILE = 256, AHEAD = 2048 /* bytes to prefetch */, INFINITE = 0x7f800000, QUIET_NAN = 0x7fc00000 };
 
@@ -194,7 +194,7 @@ DISPATCH(round_tile, round_to_bf16, (Row *residual, int64_t at, int64_t count, f
 /* Blocks -------------------------------------------------------------------------------------------------------- */
 
 INLINE int count_bits(const int kind) {
-    return kind == FP32 ? 32 : kind >= BF16 ? 16 : kind == INT8 ? 8 : kind == INT2 ? 2 : kind == SIGN ? 1 : 4;
+    return kind == FP32 ? 32 : kind >= BF16 ? 16 : kind <= SQRT8 ? 8 : kind == INT2 ? 2 : kind == SIGN ? 1 : 4;
 }
 
 INLINE int has_bf16_scales(const int kind) { return kind == INT2 || kind == E2M1 || kind == E3M0; }
@@ -210,7 +210,7 @@ INLINE void write_scale(uint8_t *packet, int64_t index, const int kind, float sc
 
 /* Bound a scale so that no code times it overflows. */
 INLINE float limit_scale(float scale, const int kind) {
-    const int levels = kind == INT8 ? 127 : kind == INT4 ? 7 : kind == INT2 ? 3 : 1;
+    const int levels = kind == INT8 ? 127 : kind == SQRT8 ? 127 * 127 : kind == INT4 ? 7 : kind == INT2 ? 3 : 1;
     const double largest = has_bf16_scales(kind) ? 0x1.fep127 : FLT_MAX;
     return MIN(scale, (float)(largest / levels * (1 - (has_bf16_scales(kind) ? 0x1p-7 : FLT_EPSILON))));
 }
@@ -243,6 +243,15 @@ INLINE int32_t spread_sign(float x) { return (int32_t)to_bits(x) >> 31; } /* -1 
 INLINE float encode_integers(const float *v, int8_t *codes, int64_t n, const int levels) {
     float scale = find_largest(v, n) / levels, divisor = scale > 0x1p-141f ? scale : INFINITY;
     EACH(n) codes[i] = (int8_t)to_bits(v[i] / divisor + 0x1.8p23f); /* the sum rounds; its low byte is the code */
+    return scale;
+}
+
+INLINE float encode_roots(const float *v, int8_t *codes, int64_t n) {
+    float scale = find_largest(v, n) / (127 * 127), divisor = scale > 0x1p-141f ? scale : INFINITY;
+    EACH(n) {
+        float shifted = fabsf(v[i] / divisor) + 0x1p23f; /* the sum rounds */
+        codes[i] = (int8_t)to_bits(copysignf(sqrtf(shifted - 0x1p23f), v[i]) + 0x1.8p23f);
+    }
     return scale;
 }
 
@@ -282,6 +291,7 @@ INLINE float encode_fp4(const float *v, int8_t *codes, int64_t n, float factor, 
 }
 
 INLINE float quantize(const float *v, int8_t *codes, int64_t n, float factor, const int kind, float *scratch) {
+    if (kind == SQRT8) return encode_roots(v, codes, n);
     if (kind == SIGN) return encode_signs(v, codes, n, factor, scratch);
     if (kind == INT2) return encode_int2(v, codes, n, factor, scratch);
     if (kind == E2M1 || kind == E3M0) return encode_fp4(v, codes, n, factor, kind);
@@ -298,7 +308,7 @@ INLINE float encode_block(const float *v, int8_t *codes, int64_t n, const int ki
     float scale = quantize(v, codes, n, 1, kind, scratch), factor = 1;
     if (kind > INT4 && !(scale < 0x1p100f)) scale = quantize_huge(v, codes, n, kind, scratch), factor = 0x1p20f;
     if (magnitude(scale) < INFINITE) return limit_scale(scale * factor, kind);
-    if (has_bf16_scales(kind)) memset(codes, 0, n);
+    if (has_bf16_scales(kind) || kind == SQRT8) memset(codes, 0, n);
     return from_bits(QUIET_NAN);
 }
 
@@ -314,6 +324,7 @@ INLINE float decode(const void *codes, int64_t i, const int kind) {
     if (kind == FP32) return ((const float *)codes)[i];
     if (kind >= BF16) return (kind == BF16 ? from_bf16 : from_fp16)(((const uint16_t *)codes)[i]);
     const int8_t code = ((const int8_t *)codes)[i];
+    if (kind == SQRT8) return (float)code * fabsf((float)code);
     if (kind == E2M1) {
         const int8_t to4 = MIN(code, 4), to6 = MIN(code, 6), within4 = MAX(to4, -4), within6 = MAX(to6, -6);
         return (int8_t)(4 * code - within4 - 2 * within6);
@@ -433,14 +444,15 @@ INLINE int try_copy(Hop h, int64_t begin, int64_t end) {
     }                                                                                                             \
     KERNEL(ptcollect_##kind##_##fixed, run_##kind##_##fixed, Hop)
 
-VARIANT(INT8, 256) VARIANT(INT4, 64) VARIANT(INT2, 128) VARIANT(E2M1, 128)
-VARIANT(INT8, 0) VARIANT(INT4, 0) VARIANT(SIGN, 0) VARIANT(INT2, 0) VARIANT(E2M1, 0) VARIANT(E3M0, 0)
+VARIANT(INT8, 256) VARIANT(SQRT8, 256) VARIANT(INT4, 64) VARIANT(INT2, 128) VARIANT(E2M1, 128)
+VARIANT(INT8, 0) VARIANT(SQRT8, 0) VARIANT(INT4, 0) VARIANT(SIGN, 0) VARIANT(INT2, 0) VARIANT(E2M1, 0) VARIANT(E3M0, 0)
 VARIANT(BF16, TILE) VARIANT(FP16, TILE) VARIANT(FP32, TILE)
 
 /* Elements from `begin`, the start of a group, to `end`. The default block sizes are compiled as constants. */
 EXPORT int ptcollect_hop(const Hop *h, int64_t begin, int64_t end) {
     switch (h->kind) {
     case INT8: return (h->block == 256 ? ptcollect_INT8_256 : ptcollect_INT8_0)(h, begin, end);
+    case SQRT8: return (h->block == 256 ? ptcollect_SQRT8_256 : ptcollect_SQRT8_0)(h, begin, end);
     case INT4: return (h->block == 64 ? ptcollect_INT4_64 : ptcollect_INT4_0)(h, begin, end);
     case SIGN: return ptcollect_SIGN_0(h, begin, end);
     case INT2: return (h->block == 128 ? ptcollect_INT2_128 : ptcollect_INT2_0)(h, begin, end);

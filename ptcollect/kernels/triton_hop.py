@@ -1,4 +1,4 @@
-"""The fused hop in Triton, for int8, int4, bf16 and fp16. It mirrors hop.c; only `gpu.py` imports it.
+"""The fused hop in Triton, for int8, sqrt8, int4, bf16 and fp16. It mirrors hop.c; only `gpu.py` imports it.
 
 A program handles a tile of ROWS blocks, each padded to WIDTH. A row operand is a table (the number of tensors, their
 bounds, their addresses) and the position of the row's first element. Only a tile's own position has 64 bits.
@@ -12,7 +12,8 @@ import triton.language as tl
 
 from ptcollect.kernels.hop import Kind
 
-INT8, INT4, BF16, FP16 = (tl.constexpr(int(kind)) for kind in (Kind.INT8, Kind.INT4, Kind.BF16, Kind.FP16))
+INT8, SQRT8, INT4 = (tl.constexpr(int(kind)) for kind in (Kind.INT8, Kind.SQRT8, Kind.INT4))
+BF16, FP16 = (tl.constexpr(int(kind)) for kind in (Kind.BF16, Kind.FP16))
 
 
 @triton.jit
@@ -40,6 +41,38 @@ def _narrow(x: tl.tensor, KIND: tl.constexpr, SATURATES: tl.constexpr) -> tl.ten
     if SATURATES:
         half = tl.where(_magnitude(x) == 0x7F800000, nan, tl.where(half & 0x7FFF == infinity, half - 1, half))
     return tl.where(_magnitude(x) > 0x7F800000, nan, half).to(tl.int16)
+
+
+@triton.jit
+def _quantize(value: tl.tensor, inside: tl.tensor, KIND: tl.constexpr) -> tuple[tl.tensor, tl.tensor]:
+    """Return the scale of each row of `value`, and its codes. `limit` is the largest scale that no code overflows."""
+    if KIND == INT8:
+        levels, limit = 127.0, 0x7C010203
+    elif KIND == SQRT8:
+        levels, limit = 16129.0, 0x7882060F
+    else:
+        levels, limit = 7.0, 0x7E124923
+    largest = tl.max(tl.where(inside, _magnitude(value), 0), 1, keep_dims=True)
+    scale = tl.div_rn(largest.to(tl.float32, bitcast=True), tl.full((1, 1), levels, tl.float32))
+    size, finite = _magnitude(scale), largest < 0x7F800000
+    step = tl.where(finite & (size > 256), size, 0x7F800000).to(tl.float32, bitcast=True)
+    shifted = tl.div_rn(value, step) + 12582912.0  # the sum rounds; its low byte is the code
+    if KIND == SQRT8:
+        square = shifted - 12582912.0
+        root = tl.sqrt(tl.abs(square))  # approximate, which changes no code; see codecs/sqrt8.py
+        shifted = tl.where(square < 0, -root, root) + 12582912.0
+    codes = shifted.to(tl.int32, bitcast=True).to(tl.int8)
+    codes = tl.where(finite, codes, 0).to(tl.int8)  # a GPU's NaN has other low bits than a CPU's
+    return tl.where(finite, tl.minimum(size, limit), 0x7FC00000).to(tl.float32, bitcast=True), codes
+
+
+@triton.jit
+def _decode(codes: tl.tensor, KIND: tl.constexpr) -> tl.tensor:
+    """Return the values of `codes` in units of their scale."""
+    values = codes.to(tl.float32)
+    if KIND == SQRT8:
+        values *= tl.abs(values)
+    return values
 
 
 @triton.jit
@@ -134,7 +167,7 @@ def sum_packets(
         else:
             codes = tl.load(_align_pointer(packet + head + first, tl.int8, VECTOR) + index, inside, 0)
         scales = tl.load(_align_pointer(packet, tl.float32, 1) + first_block + block, exists, 0.0)
-        total += codes.to(tl.float32) * (scales * alpha)
+        total += _decode(codes, KIND) * (scales * alpha)
         done += 1
     tl.store(_align_pointer(out + first, tl.float32, VECTOR) + index, total, inside)
 
@@ -183,7 +216,7 @@ def run_hop(
         if KIND >= BF16:
             theirs = _widen(theirs, KIND) * (alpha * unscale)
         else:
-            theirs = theirs.to(tl.float32) * (tl.load(received_scales + their_block + block, exists, 0.0) * alpha)
+            theirs = _decode(theirs, KIND) * (tl.load(received_scales + their_block + block, exists, 0.0) * alpha)
         value = theirs if x is None else value * keep + theirs
     if divisor is not None:
         value = tl.div_rn(value, one * divisor)  # the operator is approximate
@@ -194,16 +227,9 @@ def run_hop(
             mine = _narrow(value * wire_scale, KIND, SATURATES)
             decoded = _widen(mine, KIND) * unscale
         else:
-            largest = tl.max(tl.where(inside, _magnitude(value), 0), 1, keep_dims=True)
-            scale = tl.div_rn(largest.to(tl.float32, bitcast=True), one * (127.0 if KIND == INT8 else 7.0))
-            size, finite = _magnitude(scale), largest < 0x7F800000
-            step = tl.where(finite & (size > 256), size, 0x7F800000).to(tl.float32, bitcast=True)
-            mine = (tl.div_rn(value, step) + 12582912.0).to(tl.int32, bitcast=True).to(tl.int8)
-            mine = tl.where(finite, mine, 0).to(tl.int8)  # a GPU's NaN has other low bits than a CPU's
-            limit = 0x7C010203 if KIND == INT8 else 0x7E124923  # the largest scale that no code overflows
-            scale = tl.where(finite, tl.minimum(size, limit), 0x7FC00000).to(tl.float32, bitcast=True)
+            scale, mine = _quantize(value, inside, KIND)
             tl.store(scales + first_block + block, scale, exists)
-            decoded = mine.to(tl.float32) * scale
+            decoded = _decode(mine, KIND) * scale
         tl.store(_align_pointer(codes + first, code_type, VECTOR) + index, mine, inside)
 
     error = (value - decoded) * unit
