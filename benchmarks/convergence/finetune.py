@@ -30,7 +30,7 @@ from benchmarks.harness.hooks import (
 MODEL = "distilbert/distilgpt2"
 DILOCO = 'chain(diloco({}, outer=sgd()), error_feedback(), bucketize(), compress("{}"), all_gather_avg())'
 PIPELINES = {
-    **{name: name for name in ("dense", "bf16", "int8", "int4", "low_rank")},
+    **{name: name for name in ("dense", "bf16", "sqrt8", "int8", "int4", "low_rank")},
     "ring": "dense",
     "diloco_int4": DILOCO.format(4, "int4"),
 }
