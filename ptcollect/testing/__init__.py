@@ -1,4 +1,4 @@
-"""Check that a pipeline with custom stages satisfies the same invariants as the built-in ones.
+"""Check a pipeline in one process: the invariants of its custom stages, and its error in an optimizer's updates.
 
 >>> import ptcollect as pc
 >>> pc.testing.check_pipeline(pc.ring_reduce())
@@ -16,8 +16,9 @@ from ptcollect.foundation.value import whole_number
 from ptcollect.stages.pipeline import Pipeline, read_pipeline
 from ptcollect.testing.declarations import check_declarations
 from ptcollect.testing.trial import Trial
+from ptcollect.testing.update_error import measure_update_error
 
-__all__ = ["check_pipeline"]
+__all__ = ["check_pipeline", "measure_update_error"]
 
 _SHAPES = {"fc.weight": (12, 10), "fc.bias": (13,), "scale": (), "empty": (0, 3)}
 
