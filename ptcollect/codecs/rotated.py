@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import functools
-import math
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, replace
 from operator import attrgetter
@@ -23,9 +22,8 @@ def rotated(codec: str | Codec = "int4", *, block: int = 64) -> Codec:
     .. math:: C'(x) = B^\top C(B x)
 
     where B is the randomized Hadamard transform. It spreads outliers over the whole block, so that few quantization
-    levels suffice, and adds no bytes. The elements of a block are strided across a leaf that is sent alone, and are
-    adjacent in a bucket, so that no block mixes two leaves. The summation order is fixed, so all ranks decode bitwise
-    identical values.
+    levels suffice, and adds no bytes. A block consists of adjacent elements of one leaf. The summation order is fixed,
+    so all ranks decode bitwise identical values.
 
     Args:
         codec: a codec, or its name, such as ``"int4"`` or ``"int2"``.
@@ -100,16 +98,12 @@ class _Rotated(Placing):
         size, start, width = self.block, 0, self.width or x.numel()
         while start < width:
             count = (width - start) // size
-            # With no small factor in common the numbers of a block stand in other columns of a layer's matrix.
-            while count > 210 and math.gcd(count, 210) > 1:
-                count -= 1
             if count:
-                columns = x.view(-1, width)[:, start : start + size * count].view(-1, size, count).transpose(0, 1)
+                columns = x.view(-1, width)[:, start : start + size * count].view(-1, count, size).permute(2, 0, 1)
                 dim = 1 if columns.shape[1] > count else 2
                 yield from columns.tensor_split(min(columns.shape[dim], -(-columns.numel() // get_step(x, _ROOM))), dim)
                 start += size * count
-            if width - start < size:
-                size //= 2
+            size //= 2
 
 
 def _bounded(out: Tensor, before: Callable[[], Tensor]) -> Tensor:

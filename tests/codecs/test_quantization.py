@@ -185,3 +185,11 @@ def test_ternary_keeps_what_is_above_its_threshold_at_their_mean(numel):
         assert torch.equal((got != 0)[clear], kept[clear])
         assert torch.equal(got.sign()[got != 0], part.sign()[got != 0])
         assert got.abs().max() == pytest.approx(float(part[got != 0].abs().mean()), rel=1e-5)
+
+
+@pytest.mark.parametrize("codec", [C.rotated(), C.rotated("int8", block=32), C.rotated("bf16")], ids=repr)
+def test_rotated_mixes_only_adjacent_elements(codec):
+    embedding = torch.zeros(300, 64)
+    embedding[7] = real(64, 0, torch.float32)  # the gradient of the only token in a batch
+    decoded = round_trip(codec, embedding.flatten()).view_as(embedding)
+    assert decoded.any(1).nonzero().tolist() == [[7]]
