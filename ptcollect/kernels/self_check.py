@@ -56,7 +56,9 @@ def _compare_sum(form: Format, device: torch.device, reference: Reference) -> bo
     samples = _draw_samples(8 * max(form.block, 512) + 2 * gpu.VECTOR)
     packets = [cast("Tensor", reference(Hop(Row.over(row)), True)) for row in samples]
     expected = Row.over(torch.zeros_like(samples[0]))
-    for packet in packets:
+    reference(Hop(expected, received=packets[0], keep=0.0, out=expected), False)
+    expected.read().mul_(0.125)
+    for packet in packets[1:]:
         reference(Hop(expected, received=packet, alpha=0.125, out=expected), False)
     total = torch.empty_like(samples[0], device=device)
     gpu.sum_packets(form, torch.cat(packets).to(device), total, 0.125)

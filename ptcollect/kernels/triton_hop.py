@@ -158,6 +158,8 @@ def sum_packets(
     length = _clamp_count(numel - first, ROWS * BLOCK, VECTOR)
     index, exists = block * BLOCK + column, block * BLOCK < length
     inside = (column < BLOCK) & (index < length)
+    code_type: tl.constexpr = tl.int16 if KIND >= BF16 else tl.int8
+    code_bytes: tl.constexpr = 2 if KIND >= BF16 else 1
     total = tl.zeros((ROWS, WIDTH), tl.float32)
     done = count * 0
     while done < count:
@@ -165,9 +167,14 @@ def sum_packets(
         if KIND == INT4:
             codes = _load_nibbles(packet + head, (first, length, index, inside), numel, GROUP, VECTOR)
         else:
-            codes = tl.load(_align_pointer(packet + head + first, tl.int8, VECTOR) + index, inside, 0)
-        scales = tl.load(_align_pointer(packet, tl.float32, 1) + first_block + block, exists, 0.0)
-        total += _decode(codes, KIND) * (scales * alpha)
+            codes = tl.load(_align_pointer(packet + head + first * code_bytes, code_type, VECTOR) + index, inside, 0)
+        if KIND >= BF16:
+            values, scales = _widen(codes, KIND), tl.full((ROWS, 1), 1.0, tl.float32)
+        else:
+            values = _decode(codes, KIND)
+            scales = tl.load(_align_pointer(packet, tl.float32, 1) + first_block + block, exists, 0.0)
+        # As in `sum_in_rank_order`, the first packet is decoded before it is scaled. Subnormals show the difference.
+        total = tl.where(done == 0, values * scales * alpha, total + values * (scales * alpha))
         done += 1
     tl.store(_align_pointer(out + first, tl.float32, VECTOR) + index, total, inside)
 

@@ -38,7 +38,9 @@ def sum_packets(form, packets, out, alpha):
         gpu, "launch", side_effect=lambda *args, **constants: emulated_gpu.kernels.update(["triton"])
     ):
         launch_sum(form, packets, out, alpha)
-    total = Row.over(emulated_gpu.view_on_host(out).zero_())
-    for packet in emulated_gpu.view_on_host(packets).split(form.count_bytes(out.numel())):
+    total = Row.over(emulated_gpu.view_on_host(out))
+    first, *others = emulated_gpu.view_on_host(packets).split(form.count_bytes(out.numel()))
+    cpu.run_hop(form, Hop(total, received=first, keep=0.0, divisor=1 / alpha, out=total), None)
+    for packet in others:
         cpu.run_hop(form, Hop(total, received=packet, alpha=alpha, out=total), None)
     emulated_gpu.moved["triton"] += packets.nbytes + out.nbytes

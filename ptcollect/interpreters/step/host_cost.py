@@ -24,6 +24,8 @@ GPU_STEP = 0.25
 
 def estimate_host_seconds(request: Request[Any], *, in_stream: bool) -> float:
     """Return the host's time for `request`; `in_stream` says whether collectives are native calls."""
+    if isinstance(request, Exchange) and request.is_batched:
+        return _COLLECTIVE + len(request.send) * _PLAIN_MESSAGE
     if isinstance(request, Exchange):
         is_encoded = not request.control and any(each.data.numel() < 4 * each.numel for each in request.send.values())
         return _EXCHANGE + len(request.send) * (_ENCODED_MESSAGE if is_encoded else _PLAIN_MESSAGE)
@@ -54,6 +56,6 @@ class HostCostWarning:
                     f"{stage}() launches every message from Python, which takes the host about {total:.1f} s a call on "
                     "this many ranks, longer than a typical step of a GPU. average() takes the same mean with a few "
                     'collectives a bucket: write bucketize(device_cap="128MiB") and average(), or a short name such as '
-                    '"int8"',
+                    '"sqrt8"',
                     RuntimeWarning,
                 )

@@ -85,6 +85,8 @@ class Exchange(Request["dict[int, Packet]"]):
     """Whether it is about the call and no payload: over the CPU, and counted apart."""
     borrows: bool = False
     """Whether a received packet may be the sender's own memory."""
+    is_batched: bool = False
+    """Whether one kernel has encoded all packets, so that the host launches none for a single message."""
 
 
 @dataclass(eq=False)

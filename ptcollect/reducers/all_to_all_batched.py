@@ -1,0 +1,64 @@
+"""`all_to_all_avg` on a GPU: the same messages and results, with one kernel for the chunks of all peers."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+
+import torch
+from torch import Tensor
+
+from ptcollect.codecs.stacks import ALIGNMENT, fit_exactly, has_gpu_kernel, split_packet, sum_packets
+from ptcollect.kernels.hop import Hop
+from ptcollect.kernels.row import Row
+from ptcollect.reducers.averaging import partial_scale, split_among_ranks
+from ptcollect.stages.comm.chunk import Chunk
+from ptcollect.stages.comm.comm import Comm
+from ptcollect.stages.comm.requests import Packet
+
+
+def split_unless_batched(x: Chunk) -> list[Chunk]:
+    """Return the whole bucket if `average_batched` can take it, and otherwise a chunk for each rank.
+
+    The choice depends only on facts that all ranks share, because it changes how 4-bit codes are packed.
+    """
+    comm = x.comm
+    width, remainder = divmod(x.numel, comm.size)
+    can_batch = comm._in_stream and comm.size > 2 and not remainder and has_gpu_kernel(comm.codec)
+    if can_batch and (codec := fit_exactly(comm.codec, width)) is not None:
+        return [replace(x, comm=comm.replace(codec=codec))]
+    return split_among_ranks(x)
+
+
+async def average_batched(x: Chunk) -> None:
+    """Average a bucket that consists of one equal row for each rank."""
+    comm, width = x.comm, x.numel // x.comm.size
+    packets = await _exchange_rows(_encode_rows(x, width), width, comm)
+
+    alpha = partial_scale(comm.dtype, comm.size)
+    comm._works("decode", x.numel)
+    total = sum_packets(comm.codec, packets, comm.size, width, comm.dtype, alpha, in_order=True)
+    hop = Hop(Row.over(total), comm.dtype, divisor=comm.size * alpha, donated=True)
+    mean = comm.hop(hop, at=x.source.start + comm.rank * width, scale=1 / comm.size)
+    del packets, total, hop  # other buckets run during the next exchange
+
+    x.store_rows(await _exchange_rows([mean.data] * comm.size, width, comm), comm.size)
+
+
+def _encode_rows(x: Chunk, width: int) -> Sequence[Tensor]:
+    """Return the packet of each row, at an address from which NCCL copies at full speed."""
+    rows, size = x.comm.size, x.comm.codec.wire_bytes(width)
+    packets = split_packet(x.comm.codec, x.hop().data, rows, width).view(rows, size)
+    if size % ALIGNMENT:
+        packets = torch.nn.functional.pad(packets, (0, -size % ALIGNMENT))
+    return packets[:, :size].unbind()
+
+
+async def _exchange_rows(packets: Sequence[Tensor], width: int, comm: Comm) -> Tensor:
+    """Send packet i to rank i, and return the packets that all ranks have for this one, concatenated."""
+    send = {rank: Packet(data, width) for rank, data in enumerate(packets)}
+    own = send.pop(comm.rank)
+    request = comm.exchange(send=send, recv=dict.fromkeys(send, width))
+    request.is_batched = True
+    received = {**await request, comm.rank: own}
+    return torch.cat([received[rank].data for rank in range(comm.size)])
