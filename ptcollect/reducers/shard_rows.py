@@ -13,30 +13,36 @@ from ptcollect.kernels.pool import allocate
 from ptcollect.stages.comm.comm import Comm
 from ptcollect.stages.comm.nodes import Grid
 
+MAX_SUMMED = 1 << 28
+"""Elements in one sum within a node. This limits the float32 copy of a large module, such as an embedding, to 1 GiB."""
+
 
 def list_widths(leaves: Sequence[Tensor], count: int) -> list[int]:
     """Return the elements in each of the `count` shards of each leaf, with padding."""
     return [-(-x.shape[0] // count) * (x.numel() // max(x.shape[0], 1)) for x in leaves]
 
 
-def join_rows(leaves: Sequence[Tensor], count: int, dtype: torch.dtype) -> Tensor:
+def join_rows(leaves: Sequence[Tensor], count: int) -> Tensor:
     """Return the matrix of `leaves`. It may be a view of a single leaf."""
     first = leaves[0]
     if len(leaves) == 1 and first.shape[0] % count == 0:
-        return first.reshape(count, -1).to(dtype)
-    return join_chunks(leaves, count).to(dtype)
+        return first.reshape(count, -1)
+    return join_chunks(leaves, count)
 
 
-def join_padded(leaves: Sequence[Tensor], count: int, dtype: torch.dtype, padding: Padding) -> Tensor:
+def join_padded(leaves: Sequence[Tensor], count: int, padding: Padding) -> Tensor:
     """Return the matrix of `leaves`, with `padding` between them."""
-    return padding.fill_gaps(join_rows(padding.interleave(leaves, count), count, dtype))
+    return padding.fill_gaps(join_rows(padding.interleave(leaves, count), count))
 
 
-def split_columns(rows: Tensor, widths: Sequence[int]) -> list[Tensor]:
+def split_columns(rows: Tensor, widths: Sequence[int], dtype: torch.dtype | None = None) -> list[Tensor]:
     """Return a copy of the first columns of `rows` for each of `widths`, each in a storage of its own."""
     sizes = [*widths, rows.shape[1] - sum(widths)]
-    columns = [rows.new_empty(rows.shape[0], size) for size in sizes]
-    torch.split_with_sizes_copy(rows, sizes, 1, out=columns)
+    columns = [rows.new_empty(rows.shape[0], size, dtype=dtype) for size in sizes]
+    if dtype in (None, rows.dtype):
+        torch.split_with_sizes_copy(rows, sizes, 1, out=columns)
+    else:
+        copy_each(columns, rows.split_with_sizes(sizes, 1))
     return columns[:-1]
 
 
@@ -50,6 +56,21 @@ async def sum_within_node(rows: Tensor, comm: Comm, grid: Grid, scale: float) ->
     """Return `scale` times this node's sum of the rows of the ranks at this rank's position in every node."""
     width = rows.shape[1]
     shape = grid.node_size, grid.nodes, width
-    scaled = allocate(rows.numel(), rows.dtype, rows.device)
-    torch.mul(rows.as_strided(shape, (grid.within * width, grid.between * width, 1)), scale, out=scaled.view(shape))
-    return (await comm.reduce_scatter(scaled, among=comm.within_node)).view(grid.nodes, width)
+    by_position = rows.as_strided(shape, (grid.within * width, grid.between * width, 1))
+    sums = []
+    for piece in by_position.tensor_split(max(1, -(-rows.numel() // MAX_SUMMED)), 2):
+        total = await comm.reduce_scatter(_scale_to_flat(piece, scale, comm.dtype), among=comm.within_node)
+        sums.append(total.view(grid.nodes, piece.shape[2]))
+    return sums[0] if len(sums) == 1 else torch.cat(sums, 1)
+
+
+def _scale_to_flat(x: Tensor, scale: float, dtype: torch.dtype) -> Tensor:
+    """Return `scale` times `x` as a flat tensor, computed in `dtype` without a further copy."""
+    flat = allocate(x.numel(), dtype, x.device)
+    if x.dtype == dtype:
+        torch.mul(x, scale, out=flat.view(x.shape))
+    elif x.is_cpu:  # torch would widen `x` into a temporary
+        flat.view(x.shape).copy_(x).mul_(scale)
+    else:  # unlike a scalar, a factor with a dim widens the product
+        torch.mul(x, flat.new_full((1,), scale), out=flat.view(x.shape))
+    return flat

@@ -3,13 +3,16 @@
 import copy
 import math
 from contextlib import nullcontext
+from unittest import mock
 
 import pytest
 import torch
 import torch.distributed as dist
 from torch.distributed.device_mesh import DeviceMesh
+from torch.distributed.fsdp import MixedPrecisionPolicy
 
 import ptcollect as pc
+from ptcollect.reducers import shard_rows
 from tests.adapters.replicas import assert_close, flatten
 from tests.adapters.test_fsdp_steps import CLIPPED, build_mesh, clip, compute_gradients, run_backward, shard
 from tests.foundation.state.test_hsdp_checkpoints import read_residual, sum_gradients, transfer
@@ -140,7 +143,7 @@ def test_an_overflow_on_one_rank_skips_the_step_on_all(rank, n, nodes):
     torch.testing.assert_close(handle.state["error_feedback"], before, rtol=0, atol=0)
 
 
-@on_ranks(4, codec=("int8", "fp8"))
+@on_ranks(4, codec=("int8", "sqrt8", "fp8"))
 def test_weights_take_one_all_gather_and_are_equal_on_all_ranks(rank, n, codec):
     stock, (model, _) = shard(build_mesh(n), root=False), start("dense", CONSECUTIVE, weights=codec)
     inputs = torch.ones(2, stock[0].in_features)
@@ -150,3 +153,23 @@ def test_weights_take_one_all_gather_and_are_equal_on_all_ranks(rank, n, codec):
     assert 0 < (outputs - stock(inputs)).abs().max() < 0.05
     dist.broadcast(first := outputs.clone(), 0)
     assert torch.equal(outputs, first)
+
+
+@on_ranks(4, pipeline=("sqrt8", "int8"))
+def test_a_large_unit_is_summed_in_pieces_with_the_same_result(rank, n, pipeline):
+    whole, in_pieces = (start(pipeline, CYCLIC)[0] for _ in range(2))
+    with mock.patch.object(shard_rows, "MAX_SUMMED", 20):
+        result = run_backward(in_pieces)
+    assert_close(result, run_backward(whole), atol=0)
+
+
+@on_ranks(6, pipeline=("sqrt8", "int8"), nodes=((0, 0, 0, 1, 1, 1), (0,) * 6))
+def test_bfloat16_gradients_are_rounded_only_once_more_than_float32_ones(rank, n, pipeline, nodes):
+    mesh, results = DeviceMesh.from_group(connect_nodes(nodes), "cpu"), []
+    for reduce_dtype in (torch.bfloat16, torch.float32):
+        model = shard(mesh, mp_policy=MixedPrecisionPolicy(torch.bfloat16, reduce_dtype, torch.float32))
+        keeps_whole_residual = pipeline == "int8" and not any(nodes)
+        with pytest.warns(RuntimeWarning, match="GB of residuals") if keeps_whole_residual else nullcontext():
+            pc.attach(pipeline, model)
+        results.append(flatten(run_backward(model)).bfloat16())
+    assert torch.equal(*results)

@@ -44,7 +44,7 @@ def check_for_shards(pipeline: Pipeline) -> None:
 
 def _refuse(stage: object, reason: str) -> NoReturn:
     raise PipelineError(
-        f'sync_fsdp: {stage!r} cannot run between shards: {reason}; use chain(compress("int8"), average()), or '
+        f'sync_fsdp: {stage!r} cannot run between shards: {reason}; use "sqrt8", or '
         'run it between replicas with group=mesh["replicate"]'
     )
 
@@ -124,6 +124,11 @@ def rewrite_for_shards(
         return NodeMeans(grid)(rewrite_for_shards(pipeline, unit, None, ReduceScatter(grid.between, grid.nodes)))
     children = [rewrite_for_shards(child, unit, grid, reducer) for child in pipeline.children()]
     return pipeline.with_children(children) if children else pipeline
+
+
+def begins_with_node_means(pipeline: Pipeline) -> bool:
+    """Return whether no stage of a pipeline from `rewrite_for_shards` sees a gradient before its node has summed it."""
+    return isinstance(pipeline.sequence()[0].wrapper, NodeMeans)
 
 
 def rewrite_for_whole(pipeline: Pipeline) -> Pipeline:
