@@ -10,7 +10,7 @@ from typing import cast
 import torch
 from torch import Tensor
 
-from ptcollect.codecs.cast import Cast
+from ptcollect.codecs.cast import Cast, bf16
 from ptcollect.codecs.stacks import fit_aligned, get_aligned_unit, split_packet, sum_packets
 from ptcollect.foundation.leaves.dtypes import has_little_range, make_divisor
 from ptcollect.foundation.torch_internals import copy_each, cut, divide_each, joined, scale_each
@@ -198,8 +198,11 @@ async def _average_rows(
     """
     total, alpha = await scatter_and_sum(packet, first, owners)
     hop = Hop(Row.over(total), comm.dtype, divisor=comm.size * scale * alpha, donated=True)
-    mean = comm.hop(hop, at=start + owners.index(comm.rank) * total.numel(), scale=1 / comm.size)
+    position = start + owners.index(comm.rank) * total.numel()
+    mean = comm.hop(hop, at=position, scale=1 / comm.size)
     del total, hop
+    if comm._owner_rounds:  # every rank will round the same values, so one residual can take the error of all
+        comm.replace(codec=bf16()).encode(comm.decode(mean), at=position, scale=1 / comm.size)
     return await _gather_rows(mean.data, comm, owners)
 
 

@@ -13,6 +13,7 @@ from tests.support.ranks import in_turn, on_ranks
 
 SHAPES = {"a": (37, 101), "b": (101,), "c": (65, 64), "d": (), "e": (0, 3), "f": (5,)}
 NUMEL = sum(torch.Size(shape).numel() for shape in SHAPES.values())
+DTYPES = (torch.float32, torch.bfloat16)
 LABELS = {3: (0, 1, 0), 4: (0, 0, 1, 1)}
 
 
@@ -28,9 +29,9 @@ class Net(nn.Module):
         return sum((self.get_parameter(name) * grad).sum() for name, grad in grads.items())
 
 
-def draw(rank, step):
+def draw(rank, step, dtype=torch.float32):
     generator = torch.Generator().manual_seed(100 * step + rank)
-    return {name: torch.randn(shape, generator=generator) for name, shape in SHAPES.items()}
+    return {name: torch.randn(shape, generator=generator).to(dtype) for name, shape in SHAPES.items()}
 
 
 def build_pipeline(codec="int8"):
@@ -38,8 +39,8 @@ def build_pipeline(codec="int8"):
 
 
 class Trainer:
-    def __init__(self, pipeline, wrapper, group, **options):
-        self.net = self.model = Net()
+    def __init__(self, pipeline, wrapper, group, dtype=torch.float32, **options):
+        self.net = self.model = Net().to(dtype)
         if wrapper != "plain":
             unused = wrapper == "ddp, unused"
             self.model = nn.parallel.DistributedDataParallel(
@@ -73,9 +74,9 @@ def test_results_and_state_are_those_of_update(rank, n, codec, wrapper, scale):
     torch.testing.assert_close(torch.tensor(trainer.handle.metrics()["residual_norm"]), norm)
 
 
-@on_ranks(3, 4, wrapper=("ddp", "plain"))
-def test_the_ranks_of_a_node_store_one_residual_together(rank, n, wrapper):
-    trainer = Trainer(build_pipeline(), wrapper, connect_nodes(LABELS[n]))
+@on_ranks(3, 4, wrapper=("ddp", "plain"), dtype=DTYPES)
+def test_the_ranks_of_a_node_store_one_residual_together(rank, n, wrapper, dtype):
+    trainer = Trainer(build_pipeline(), wrapper, connect_nodes(LABELS[n]), dtype)
     assert trainer.count_stored() == 0
     trainer.deliver(draw(rank, 0))
     counts = [None] * n
@@ -84,10 +85,10 @@ def test_the_ranks_of_a_node_store_one_residual_together(rank, n, wrapper):
     assert n == 3 or max(counts) < 0.55 * NUMEL
 
 
-@on_ranks(3, 4, wrapper=("ddp", "plain"), reads_state=(False, True))
-def test_a_resumed_run_is_bitwise_equal(rank, n, wrapper, reads_state):
+@on_ranks(3, 4, wrapper=("ddp", "plain"), reads_state=(False, True), dtype=DTYPES)
+def test_a_resumed_run_is_bitwise_equal(rank, n, wrapper, reads_state, dtype):
     group = connect_nodes(LABELS[n])
-    first, second = (Trainer(build_pipeline(), wrapper, group) for _ in range(2))
+    first, second = (Trainer(build_pipeline(), wrapper, group, dtype) for _ in range(2))
     first.deliver(draw(rank, 0))
     if reads_state and rank == 0:
         pc.metrics(first.handle.state)
@@ -122,3 +123,32 @@ def test_an_edit_of_the_state_in_place_is_kept(rank, n, wrapper):
     for residual in trainer.handle.state["error_feedback"]["residual"].values():
         residual.zero_()
     assert not any(grad.any() for grad in trainer.deliver(zeros).values())
+
+
+@on_ranks(3, 4, codec=("int8", "bf16", "topk", "sign"), wrapper=in_turn(("ddp", "plain")), scale=in_turn((1, 1, 64)))
+def test_bfloat16_gradients_lose_nothing_and_get_the_results_of_update(rank, n, codec, wrapper, scale):
+    pipeline, group = build_pipeline(codec), connect_nodes(LABELS[n])
+    trainer = Trainer(pipeline, wrapper, group, torch.bfloat16, loss_scale=scale)
+    state = pipeline.init(trainer.net)
+    state["error_feedback"]["residual"] = draw(rank, 9)  # whole residuals, as release 0.5 saved them
+    trainer.handle.load_state_dict(state)
+    balance = {name: residual.double() for name, residual in draw(rank, 9).items()}
+    for step in range(3):
+        grads = {name: scale * grad for name, grad in draw(rank, step, torch.bfloat16).items()}
+        expected, state = pipeline.update(grads, state, group=group, loss_scale=scale)
+        torch.testing.assert_close(trainer.deliver(grads), expected, rtol=0, atol=0)
+        for name, total in balance.items():
+            total.add_((grads[name].double() - expected[name].double()) / scale)
+    for name, residual in trainer.handle.state["error_feedback"]["residual"].items():
+        torch.distributed.all_reduce(lost := balance[name] - residual)
+        assert (lost.abs() < 1e-5).all(), name
+
+
+def test_a_bfloat16_result_saturates_and_its_excess_enters_the_residual():
+    pipeline, largest = build_pipeline(), torch.finfo(torch.bfloat16).max
+    tree, excess = {"w": torch.full((1024,), largest, dtype=torch.bfloat16)}, 0.003 * largest
+    state = pipeline.init(tree) | {"error_feedback": {"residual": {"w": torch.full((1024,), excess)}}}
+    run = pc.simulate(pipeline, [tree] * 4, [state] * 4, nodes=2)
+    assert torch.equal(run.trees[0]["w"], tree["w"])
+    mean = sum(each["error_feedback"]["residual"]["w"] for each in run.states) / 4
+    torch.testing.assert_close(mean, torch.full((1024,), excess), rtol=1e-3, atol=0)

@@ -14,6 +14,7 @@ from ptcollect.codecs.cast import Cast, GatheringCast
 from ptcollect.codecs.codec import Codec
 from ptcollect.codecs.padding import Padding, confine_codec
 from ptcollect.codecs.sparse import _TopK
+from ptcollect.codecs.stacks import has_builtin_blocks
 from ptcollect.foundation.leaves.dtypes import (
     accumulation_dtype,
     flat_copy,
@@ -67,9 +68,8 @@ class Bucket:
         leaves, residuals = self.tensors, self.context.residuals
         if access is Access.IN_PLACE and self._can_sum_in_place(leaves):
             return await self._sum_in_place(reduce, leaves)
-        if access is Access.PART and residuals and residuals.keeps_spans and leaves[0].dtype == self.comm.dtype:
-            previous = [residuals.owed.pop(path) for path in self.leaves]
-            self.comm.residual = SpanResidual(leaves, add_fillers(previous, self.padding) if self.padding else previous)
+        if access is Access.PART and residuals is not None:
+            self._confine_residual(residuals)
         self.comm.allocate_packet = self.allocate_packet if leaves[0].is_cpu else None
         parks_residual = not leaves[0].is_cpu and self._can_park_residual(leaves)
         may_fuse = parks_residual or self.comm.codec.fused_format is not None or sum(self.sizes) >= _MIN_GATHERED
@@ -100,6 +100,16 @@ class Bucket:
         else:
             chunk.deferred.append(mark_written)
         return self.leaves
+
+    def _confine_residual(self, residuals: Residuals) -> None:
+        """Keep the new residual within the part of the bucket that this rank encodes, where the dtype allows it."""
+        comm, dtype = self.comm, self.tensors[0].dtype
+        # This must not depend on `keeps_spans`, because `update` gives the same bits as a handle.
+        comm._owner_rounds = dtype == torch.bfloat16 and bool(residuals.records_rounding) and residuals.kept_as is None
+        if residuals.keeps_spans and (dtype == comm.dtype or comm._owner_rounds):
+            previous = [residuals.owed.pop(path) for path in self.leaves]
+            previous = add_fillers(previous, self.padding) if self.padding else previous
+            comm.residual = SpanResidual(self.tensors, previous)
 
     def _take_residuals(self, residuals: Residuals) -> list[Tensor]:
         old = residuals.take(self.leaves)
@@ -137,7 +147,9 @@ class Bucket:
             return True
         # Eager code needs memory to work in. On a device, its temporaries cost less than holding every result.
         can_defer = self.context.deferred is not None and _is_accelerator(comm.device)
-        return self.comm.codec.fused_format is not None and (self.donated or can_defer or has_kernels(comm.device))
+        if self.comm.codec.fused_format is None:
+            return can_defer and has_builtin_blocks(comm.codec)
+        return self.donated or can_defer or has_kernels(comm.device)
 
     def _can_park_residual(self, leaves: list[Tensor]) -> bool:
         """Return whether a sparse codec may write its residual over the leaves, which saves a device a second one."""
@@ -162,7 +174,7 @@ class Bucket:
         self._allocate_residuals(old)
         can_defer = not self.donated and (has_cpu_kernels or _is_accelerator(comm.device))
         if residuals is not None and self._rounds_result:
-            if has_cpu_kernels and residuals.records_rounding and isinstance(comm.residual, Residual):
+            if has_cpu_kernels and self._records_rounding and isinstance(comm.residual, Residual):
                 chunk.rounding = comm.residual.row
             can_defer &= chunk.rounding is not None and residuals.kept_as is None  # that needs the residual now
         chunk.deferred = self.context.deferred if can_defer else None
@@ -239,10 +251,14 @@ class Bucket:
         asked = self.context.residuals is not None and self.context.residuals.records_rounding is not None
         return asked and next(iter(self.leaves.values())).dtype in HALVES
 
+    @property
+    def _records_rounding(self) -> bool:
+        residuals = self.context.residuals
+        return residuals is not None and bool(residuals.records_rounding) and not self.comm._owner_rounds
+
     def _round_result(self, wide: Row, out: Row) -> None:
         residual, adds = None, False
-        residuals = self.context.residuals
-        if residuals is not None and residuals.records_rounding and self.comm.residual is not None:
+        if self._records_rounding and self.comm.residual is not None:
             residual, adds = self.comm.residual.claim(0, wide.numel)
         round_result(wide, out, residual, adds=adds)
 

@@ -74,6 +74,7 @@ class Comm:
     _on_weights: bool = False
     _has_codec: bool = False  # whether `compress` has chosen the codec, and not the dtype of the leaves
     _in_place: bool = False  # see `Access.IN_PLACE`
+    _owner_rounds: bool = False  # whether a row's owner records the rounding of its result to bfloat16 for all ranks
     _may_be_unaligned: bool = False  # a custom reducer may cut its packets out of gathered bytes
     _piece_unit: int = 1  # the length of a piece is a multiple of it
     _offset: int = 0  # of the piece that the reducer sees, in the leaf

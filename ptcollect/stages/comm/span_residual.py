@@ -9,6 +9,7 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
+from ptcollect.foundation.leaves.dtypes import wide_dtype
 from ptcollect.foundation.state.spans import Spans
 from ptcollect.kernels.pool import allocate
 from ptcollect.kernels.row import Row
@@ -18,12 +19,13 @@ class SpanResidual:
     """Like `Residual`, but it allocates only the ranges that encoders claim. It also holds the previous residuals.
 
     Args:
-        leaves: those of the bucket, in the dtype of their residuals.
+        leaves: those of the bucket.
         previous: their residuals from the last step, in any layout.
     """
 
     def __init__(self, leaves: Sequence[Tensor], previous: Sequence[Tensor | Spans]) -> None:
-        self._shapes, self._dtype, self._device = [leaf.shape for leaf in leaves], leaves[0].dtype, leaves[0].device
+        self._shapes = [leaf.shape for leaf in leaves]
+        self._dtype, self._device = wide_dtype(leaves[0].dtype), leaves[0].device
         self._bounds = list(itertools.accumulate(map(torch.Size.numel, self._shapes), initial=0))
         self._previous = [
             (offset + start, values)
