@@ -3,7 +3,7 @@
 import pytest
 import torch
 from torch import nn
-from torch.distributed.fsdp import MixedPrecisionPolicy
+from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 from torch.utils.checkpoint import checkpoint
 
 import ptcollect as pc
@@ -16,6 +16,7 @@ from tests.cuda.training import (
     STEPS,
     TOLERANCES,
     attach_to_new_model,
+    build_mesh,
     build_model,
     build_sgd,
     compute_loss,
@@ -50,6 +51,46 @@ def check_overlap(rank, n):
 
 def test_units_are_sent_while_backward_continues():
     run_on_gpus(4, check_overlap, nodes=2, environment=EAGER)
+
+
+def clamp_leaves(tree):
+    return {path: leaf.clamp(-0.01, 0.01) for path, leaf in tree.items()}
+
+
+def check_early_call(rank, pipeline, dtype):
+    mesh = build_mesh("hsdp")
+    model, reference = wrap_model("hsdp", build_model().to(dtype)), build_model().to("cuda", dtype)
+    for module in (*reference, reference):
+        fully_shard(module, mesh=mesh["shard"])
+    handle, state, sent = pc.attach(pipeline, model), None, []
+    watch_first_layer(model, lambda: sent.append(handle.metrics()["bytes"]))
+    for step in range(2):
+        before = handle.metrics()["bytes"]
+        for each in (model, reference):
+            each.zero_grad()
+            compute_loss(each, make_batch(rank, step).to("cuda", dtype)).backward()
+        assert sent[step] > before, pipeline
+        state = pc.sync_grads(pipeline, reference, state, group=mesh["replicate"])
+        for param, expected in zip(model.parameters(), reference.parameters(), strict=True):
+            assert torch.equal(param.grad.to_local().cpu(), expected.grad.to_local().cpu()), pipeline
+    handle.remove()
+
+
+def check_other_early_calls(rank, n):
+    buckets = pc.bucketize("1KiB")
+    sqrt8 = pc.chain(buckets, pc.compress("sqrt8"), pc.average())
+    for pipeline, dtype in (
+        (sqrt8, torch.bfloat16),
+        (pc.parse(INT8), torch.bfloat16),
+        (pc.chain(buckets, pc.compress(pc.codecs.int8(stochastic=True)), pc.average()), torch.float32),
+        (pc.chain(sqrt8, pc.stateless(clamp_leaves)), torch.float32),
+        (pc.chain(buckets, pc.average(), pc.momentum(0.9)), torch.float32),
+    ):
+        check_early_call(rank, pipeline, dtype)
+
+
+def test_bfloat16_shards_stochastic_codecs_and_later_stages_overlap_with_unchanged_results():
+    run_on_gpus(4, check_other_early_calls, nodes=2, environment=EAGER)
 
 
 def compute_shared_loss(model, x, repeats):
@@ -134,6 +175,14 @@ def test_the_peak_has_the_residuals_and_the_packets_but_no_second_gradient():
         max(measure_peaks(build_layers, "hsdp", each, n=4, steps=2, environment=EAGER)) for each in (None, pipeline)
     )
     assert 2 * (int8 - stock) <= 2.5  # in units of a rank's shard
+
+
+def test_a_stochastic_codec_takes_no_second_gradient():
+    pipeline = 'chain(bucketize("1MiB"), compress(int8(stochastic=True)), average())'
+    stock, ours = (
+        max(measure_peaks(build_layers, "hsdp", each, n=4, steps=2, environment=EAGER)) for each in (None, pipeline)
+    )
+    assert 2 * (ours - stock) <= 0.5
 
 
 def check_plain_mean(rank, n, wrapper):

@@ -1,6 +1,6 @@
 """The call between replicas that starts during backward, and sends each unit as soon as FSDP has reduced it.
 
-Like that of `overlap`, it is speculative. It only reads the gradients, and its results stay encoded until backward has
+Like that of `overlap`, it is speculative. It only reads the gradients, and its results are written when backward has
 ended. With the parameters that they used, the ranks then exchange whether any has a reason to discard those results.
 """
 
@@ -29,23 +29,34 @@ from ptcollect.interpreters.step.usage import CHANGED, INTERRUPTED, Usage
 from ptcollect.kernels.dispatch import has_kernels
 from ptcollect.reducers.reducer import Reducer
 from ptcollect.stages.pipeline import Pipeline
-from ptcollect.transforms.compress import Compress
+from ptcollect.transforms.compress import list_codecs
 
 
-def keeps_results_encoded(pipeline: Pipeline) -> bool:
-    """Return whether the results of `pipeline` can be decoded after the call. Others would be a second gradient."""
-    stages = list(pipeline.all_stages())
-    codecs, reducer = [stage.codec for stage in stages if isinstance(stage, Compress)], stages[-1]
-    is_fused = bool(codecs) and codecs[-1].fused_format is not None
+def can_send_by_unit(pipeline: Pipeline) -> bool:
+    """Return whether `pipeline` begins with a mean that can run on one unit after another."""
+    if not pipeline.communicates or not pipeline.consensus:
+        return False
+    head, *tail = pipeline.sequence()
+    *_, reducer = stages = list(head.all_stages())
     # After an all-gather, each rank computes the mean itself.
     gets_packets = isinstance(reducer, Reducer) and reducer.factory.on_chunks is not None and reducer.factory.scatters
-    return is_fused and gets_packets and can_defer_results(pipeline) and all(stage.elementwise for stage in stages)
+    is_mean = gets_packets and can_defer_results(head) and all(stage.elementwise for stage in stages)
+    return is_mean and bool(tail or list_codecs(head))  # FSDP's own all-reduce takes a plain mean in place
 
 
-def can_decode_in_place(unit: FSDPUnit) -> bool:
-    """Return whether this rank can decode such results over the gradients of `unit`."""
+def should_send_early(pipeline: Pipeline, unit: FSDPUnit) -> bool:
+    """Return whether this rank would run a `pipeline` that `can_send_by_unit` on `unit` during backward.
+
+    Results that cannot stay encoded are a second gradient. A GPU accepts that, because a call after backward is slower
+    than FSDP's own all-reduce.
+    """
+    if unit.offloads:
+        return False
+    if unit.device.type != "cpu":
+        return True
     is_float32 = all(shard.dtype == torch.float32 for shard in unit.list_shards() if shard.requires_grad)
-    return is_float32 and not unit.offloads and (unit.device.type != "cpu" or has_kernels(unit.device))
+    stays_encoded = can_defer_results(pipeline) and list_codecs(pipeline)[-1].fused_format is not None
+    return is_float32 and stays_encoded and has_kernels(unit.device)
 
 
 def takes_loss_scale(pipeline: Pipeline, scale: Any) -> bool:

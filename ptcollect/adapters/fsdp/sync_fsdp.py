@@ -46,15 +46,18 @@ def sync_fsdp(
     unsharded model, divided by the size of those nodes.
 
     **With a group** FSDP averages within a replica, and the pipeline averages this rank's shards between the replicas,
-    in place of HSDP's all-reduce. Stages compose as for `sync_grads`. Pipelines such as ``"int8"`` and ``"bf16"`` send
+    in place of HSDP's all-reduce. Stages compose as for `sync_grads`. Pipelines such as ``"sqrt8"`` and ``"bf16"`` send
     each module during backward, as soon as FSDP has reduced it.
 
-    That overlap needs a codec with a fused kernel, and no stages but `error_feedback`, `bucketize`, `compress` and one
-    of `average`, `ring_reduce` and `all_to_all_avg`. It also needs float32 shards that are not offloaded, a group
-    with one dim, and a power of two as the loss scale if the pipeline reads it. It does not apply under
-    `torch.distributed.pipelining` or manual finalization, or if backward makes another call on the group. The results
-    stay encoded until backward ends, which with int8 takes a quarter of the gradient. A step that uses other parameters
-    than the last, or changes a reduced gradient, is sent again.
+    That overlap needs a pipeline that begins with no stages but `error_feedback`, `bucketize`, `compress` and one of
+    `average`, `ring_reduce` and `all_to_all_avg`. On GPUs, any stages may follow. On CPUs none may, the codec must have
+    a fused kernel, and the shards must be float32. The group must have one dim, the shards must not be offloaded, and
+    a loss scale must be a power of two that no stage has to divide by. Overlap does not apply under
+    `torch.distributed.pipelining` or manual finalization, or if backward makes another call on the group.
+
+    The results wait until backward ends. Those of casts and block quantizers wait encoded, in one byte per element
+    with sqrt8. Other codecs, a stage after the reducer, and 16-bit shards with `error_feedback` take a second gradient.
+    A step that uses other parameters than the last, or changes a reduced gradient, is sent again.
 
     Unlike `attach`, it skips parameters that FSDP does not manage. Backward passes under
     ``set_requires_gradient_sync(False)`` or the handle's ``no_sync()`` only accumulate gradients.
