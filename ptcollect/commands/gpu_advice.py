@@ -4,26 +4,27 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+import torch
 from rich.filesize import decimal
 
-from ptcollect.commands.candidates import Candidate
+from ptcollect.commands.candidates import Candidate, as_code
 from ptcollect.commands.gpu_candidates import STOCK
 from ptcollect.interpreters.planning.gpu_step import VOCABULARY, estimate_embedding_share
 from ptcollect.stages.inputs import runs_on_weights
 
 MARGIN = 0.05  # a smaller gain is within the error of the model
-_STOCK_CODE = {
-    "ddp": "model.register_comm_hook(None, "
-    "torch.distributed.algorithms.ddp_comm_hooks.default_hooks.bf16_compress_hook)",
-    "hsdp": "fully_shard(..., mp_policy=MixedPrecisionPolicy(param_dtype=torch.bfloat16, reduce_dtype=torch.bfloat16))",
-}
-_STATELESS_INT8 = 'chain(bucketize(device_cap="128MiB"), compress("int8"), average())'
+_STOCK_HOOK = (
+    "model.register_comm_hook(None, torch.distributed.algorithms.ddp_comm_hooks.default_hooks.bf16_compress_hook)"
+)
+_STOCK_POLICY = (
+    "fully_shard(..., mp_policy=MixedPrecisionPolicy(param_dtype=torch.bfloat16, reduce_dtype=torch.bfloat16))"
+)
 
 
 def choose_winner(rows: Sequence[Candidate], compute: float) -> Candidate:
     """Return the gradient pipeline to use, or the stock row. `rows` are sorted by time.
 
-    Pipelines that are known to converge as DDP does come first. One whose convergence is unknown must also be clearly
+    Pipelines that are taken to converge as DDP does come first. One whose convergence is unknown must also be clearly
     faster than all of those.
     """
     stock = next(row for row in rows if row.name == STOCK)
@@ -34,19 +35,19 @@ def choose_winner(rows: Sequence[Candidate], compute: float) -> Candidate:
     return next((row for row in on_gradients if row.steps is None and _is_clearly_faster(row, known, compute)), stock)
 
 
-def advise_on_gpus(rows: Sequence[Candidate], compute: float, wrapper: str) -> str:
+def advise_on_gpus(rows: Sequence[Candidate], compute: float, wrapper: str, param_dtype: torch.dtype) -> str:
     """Return the setting to use, and the faster ones that change the optimization."""
     winner, stock = choose_winner(rows, compute), next(row for row in rows if row.name == STOCK)
     if winner is stock:
-        lines = [f"keep the stock setting: {_STOCK_CODE[wrapper]}"]
+        lines = [f"keep the stock setting: {_describe_stock(wrapper, param_dtype)}"]
     else:
         ratio = (compute + winner.seconds) / (compute + stock.seconds)
         memory = "" if winner.total_bytes is None else f", and {decimal(winner.total_bytes)} more memory a GPU"
-        lines = [f"use pc.attach({winner.name!r}, model, optimizer): {ratio:.2f} of the stock step time{memory}"]
-        if winner.steps is None:
+        lines = [f"use {_format_attach(winner)}: {ratio:.2f} of the stock step time{memory}"]
+        if winner.steps is None or winner.weights is not None:
             lines.append("its convergence was not measured: compare the loss of a short run with the stock setting's")
         if winner.state_bytes:
-            lines.append(f"if memory is short, int8 without error feedback keeps no state: {_STATELESS_INT8!r}")
+            lines.append("if memory is short, 'sqrt8' sends 8 bits and keeps no state")
     faster = [row for row in rows if _is_clearly_faster(row, winner, compute)]
     if names := [row.name for row in faster if not runs_on_weights(row.pipeline)]:
         lines.append(f"shorter steps, but they lose more and may need more steps: {', '.join(names)}")
@@ -61,14 +62,28 @@ def describe_assumptions(params: int, wrapper: str, *, has_nodes: bool) -> str:
     lines = [
         "These are predictions; no GPU was measured. Backward is taken to be 2/3 of --compute.",
         f"{share:.0%} of the gradients are taken to be sent after it: an embedding of up to {VOCABULARY:,} tokens.",
+        "The host is taken to need 1 to 3 ms for each collective of a pipeline; hosts differ by a factor of two.",
     ]
+    if wrapper == "fsdp":
+        lines.append("All rows have reduce_dtype=bfloat16, and gather the weights in forward and again in backward.")
     if not has_nodes:
         lines.append("Each GPU is taken to have a link of its own, and no NVLink; for nodes, pass --ranks-per-node.")
     elif wrapper == "hsdp":
         lines.append("All rows have reduce_dtype=bfloat16. FSDP2's traffic within a node counts as part of --compute.")
-    else:
+    elif wrapper == "ddp":
         lines.append('On several nodes, local steps are taken to run with group="nodes".')
     return "\n".join(lines)
+
+
+def _describe_stock(wrapper: str, param_dtype: torch.dtype) -> str:
+    if wrapper != "ddp":
+        return _STOCK_POLICY
+    return "plain DDP, which sends the bfloat16 gradients" if param_dtype == torch.bfloat16 else _STOCK_HOOK
+
+
+def _format_attach(row: Candidate) -> str:
+    weights = "" if row.weights is None else f", weights={as_code(row.weights)}"
+    return f"pc.attach({row.name!r}, model, optimizer{weights})"
 
 
 def _is_clearly_faster(row: Candidate, other: Candidate, compute: float) -> bool:

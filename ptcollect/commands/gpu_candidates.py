@@ -11,13 +11,18 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
+from ptcollect.adapters.fsdp.early_call import can_send_by_unit
+from ptcollect.adapters.fsdp.pipelines import is_plain_mean
+from ptcollect.codecs.codec import Codec
 from ptcollect.commands import candidates
 from ptcollect.commands.arguments import read_pipeline
 from ptcollect.commands.candidates import Candidate
+from ptcollect.commands.fsdp_candidates import FSDPJob
 from ptcollect.commands.steps_to_loss import steps_to_loss
 from ptcollect.foundation.value import whole_number
 from ptcollect.interpreters.planning import gpu_step
 from ptcollect.interpreters.planning.cluster import Cluster
+from ptcollect.interpreters.planning.fsdp_load import ShardedModel
 from ptcollect.interpreters.planning.gpu_load import Load, count_load
 from ptcollect.interpreters.planning.link import Link, TwoLevel
 from ptcollect.interpreters.planning.memory import count_bytes
@@ -43,17 +48,20 @@ def compare_on_gpus(
     compute: float,
     memory_bandwidth: float,
     wrapper: str = "ddp",
+    param_dtype: torch.dtype = torch.float32,
+    weights: Codec | None = None,
     codec_speed: Path | None = None,
     ranks_per_node: int | None = None,
     warn: bool = True,
 ) -> list[Candidate]:
     """Return a row for `STOCK` and for each pipeline, fastest first. Its seconds are those that `compute` cannot hide.
 
-    Under DDP, gradients are float32. Under HSDP, each node is a shard group, and FSDP2 reduces in bfloat16. Pipelines
-    on weights run between the nodes, as with ``group="nodes"``.
+    Under DDP, gradients have `param_dtype`. FSDP2 reduces in bfloat16: ``"hsdp"`` shards within each node, and
+    ``"fsdp"`` over all ranks, with the codec `weights` for the all-gathers of every row but the stock one. Pipelines on
+    weights run between the nodes, as with ``group="nodes"``.
 
     Raises:
-        ValueError: the ranks do not fit the link, the nodes or the wrapper.
+        ValueError: the ranks or a pipeline do not fit the link, the nodes or the wrapper.
     """
     read_world(world)
     link.check(world)
@@ -67,8 +75,16 @@ def compare_on_gpus(
             "pass a --ranks-per-node below --world"
         )
     group = _Group(world, ranks_per_node, _make_uniform(link, world, node_size))
-    job = _Job(params, group, wrapper == "hsdp", compute, memory_bandwidth, Speeds(codec_speed))
-    rows = [job.predict_stock(), *itertools.starmap(job.predict_line, pipelines)]
+    speeds = Speeds(codec_speed)
+    if wrapper == "fsdp":
+        if world < 2:
+            raise ValueError(f"--wrapper fsdp: expected a --world of at least 2 shards, got {world}")
+        sharded = FSDPJob(ShardedModel(params, world, group.link), compute, memory_bandwidth, speeds)
+        rows = [sharded.predict_line(STOCK, read_pipeline("dense"), weights=None)]
+        rows += [sharded.predict_line(name, pipeline, weights) for name, pipeline in pipelines]
+    else:
+        job = _Job(params, param_dtype, group, wrapper == "hsdp", compute, memory_bandwidth, speeds)
+        rows = [job.predict_stock(), *itertools.starmap(job.predict_line, pipelines)]
     return sorted((row if warn else replace(row, warnings=()) for row in rows), key=lambda row: row.seconds)
 
 
@@ -93,6 +109,7 @@ class _Group:
 @dataclass(frozen=True)
 class _Job:
     params: int
+    param_dtype: torch.dtype
     world: _Group
     is_hsdp: bool
     compute: float
@@ -100,9 +117,10 @@ class _Job:
     speeds: Speeds
 
     def predict_stock(self) -> Candidate:
-        """Return the row of a bfloat16 all-reduce that needs no consistency check, and in FSDP2 no cast."""
-        row = self.predict_line(STOCK, read_pipeline("dense" if self.is_hsdp else "bf16"), check="off")
-        stages = {"transfer": row.stages["transfer"], "device": 0.0 if self.is_hsdp else row.stages["device"]}
+        """Return the row of a bfloat16 all-reduce that needs no consistency check, and casts only float32."""
+        casts = not self.is_hsdp and self.param_dtype != torch.bfloat16
+        row = self.predict_line(STOCK, read_pipeline("bf16" if casts else "dense"), check="off")
+        stages = {"transfer": row.stages["transfer"], "device": row.stages["device"] if casts else 0.0}
         return replace(row, seconds=sum(stages.values()), stages=stages, warnings=(), peak_bytes=0)
 
     def predict_line(self, name: str, pipeline: Pipeline, check: str = "every_step") -> Candidate:
@@ -113,7 +131,7 @@ class _Job:
         node_size = self.world.link.node_size
         has_twins = on_weights and not has_mesh and 1 < node_size < self.world.size
         group = self.world.select_one_per_node() if self.is_hsdp or has_twins else self.world
-        dtype = torch.bfloat16 if self.is_hsdp and not on_weights else torch.float32
+        dtype = torch.bfloat16 if self.is_hsdp and not on_weights else self.param_dtype
         tree = _make_shard(self.params, group.shards, dtype)
         try:
             row = self._predict_calls(name, pipeline, tree, group, check)
@@ -145,10 +163,13 @@ class _Job:
             for step in cycle
             if not pipeline.quiet(step)
         ]
+        if self.is_hsdp and not (is_plain_mean(pipeline) or can_send_by_unit(pipeline)):
+            loads = [replace(load, starts_early=False) for load in loads]
         times = [self._predict_times(load) for load in loads]
         stages = {stage: sum(each[stage] for each in times) / len(cycle) for stage in times[0]}
         numel = sum(leaf.numel() for leaf in tree.values())
-        can_reuse = not self.is_hsdp and can_defer_results(pipeline) and bool(list_span_keepers(pipeline))
+        is_float32_ddp = not self.is_hsdp and self.param_dtype == torch.float32
+        can_reuse = is_float32_ddp and can_defer_results(pipeline) and bool(list_span_keepers(pipeline))
         state_bytes, peak_bytes = gpu_step.predict_memory(
             loads[0], count_bytes(state), group.link.node_size, can_reuse=can_reuse
         )
@@ -166,7 +187,8 @@ class _Job:
         )
 
     def _predict_times(self, load: Load) -> dict[str, float]:
-        waits = gpu_step.predict_waits(load, self.compute, gpu_step.estimate_embedding_share(self.params))
+        backward = gpu_step.BACKWARD_SHARE * self.compute
+        waits = gpu_step.predict_waits(load, backward, gpu_step.estimate_embedding_share(self.params))
         return waits | {"device": gpu_step.predict_device_seconds(load, self.memory_bandwidth, self.speeds)}
 
 

@@ -21,8 +21,8 @@ ALONE = math.log(3.12, 4)
 RARE = 500
 """Steps from one round to the next at which ranks come no sooner than one alone; seen in an earlier task like this."""
 
-CODECS = {"bf16()": 1.0, "fp16()": 1.0}
-"""What a stage loses -> steps to the loss, in those without it; 16 bits are taken to cost none."""
+CODECS = {"bf16()": 1.0, "fp16()": 1.0, "sqrt8()": 1.0}
+"""What a stage loses -> steps to the loss, in those without it; assumed for these, and not measured."""
 OWED = {**CODECS, "int8()": 1.0, "all but rank 4": 1.52}
 """The same where error feedback sends it later."""
 OWED_IN_ROUNDS = {**OWED, 'topk(0.0625, chunk=4096, values="int2")': 1.19}

@@ -16,8 +16,9 @@ from typer.testing import CliRunner
 import ptcollect as pc
 from ptcollect.commands.arguments import check_output, read_shapes
 from ptcollect.commands.bench import bench
+from ptcollect.commands.candidates import as_code
 from ptcollect.commands.doctor import doctor
-from ptcollect.commands.plan import as_code, plan
+from ptcollect.commands.plan import plan
 from ptcollect.interpreters.planning.speed import Speeds
 
 NODES = {"inside": {"bandwidth": 2}, "between": {"bandwidth": 1}, "ranks_per_node": 2}

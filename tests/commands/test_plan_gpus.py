@@ -15,6 +15,7 @@ from tests.commands.test_input import invoke
 
 JOB = ("--backend", "nccl", "--params", "96M", "--world", 8, "--latency", "0s", "--inside-latency", "0s")
 NODES = ("--ranks-per-node", 4, "--bandwidth", "1GB/s", "--memory-bandwidth", "1000GB/s")
+FSDP = (*NODES, "--wrapper", "fsdp")
 STOCK = "stock bf16"
 INT8_BYTES = 96e6 * 260 / 256  # a block of 256 elements has a float32 scale
 
@@ -86,6 +87,67 @@ def test_measured_codec_speeds_replace_the_memory_bandwidth(run, tmp_path):
     assert rows["bf16"]["stages"]["device"] == close(0.096 + 0.048)
 
 
+def test_on_more_than_two_nodes_the_uplink_carries_a_ring_of_all_ranks(run):
+    rows, _ = run(*NODES, "--world", 16, "--pipelines", "dense")
+    assert rows[STOCK]["stages"]["transfer"] == close(2 * 15 / 16 * 0.192)
+
+
+def test_on_fast_links_the_host_takes_a_millisecond_for_each_collective(run):
+    rows, _ = run(*NODES, "--params", "900k", "--bandwidth", "1e15", "--pipelines", "sqrt8")
+    # One bucket takes two collectives in each level. The consistency check has three rounds of 0.1 ms.
+    assert rows["sqrt8"]["stages"]["host"] == close(4e-3 + 3e-4)
+
+
+def test_with_bfloat16_parameters_the_stock_setting_is_plain_ddp(run):
+    rows, output = run(*NODES, "--param-dtype", "bfloat16", "--compute", "1s", "--pipelines", "dense")
+    assert rows[STOCK]["stages"] == close({"transfer": 0.192 / 3, "device": 0})
+    assert rows["dense"]["bytes"] == close(2 * 7 / 8 * 192e6)
+    assert "keep the stock setting: plain DDP" in output
+
+
+def test_fsdp_gathers_twice_around_a_ring_and_encodes_gradients_only_between_nodes(run):
+    rows, _ = run(*FSDP)
+    ring = 7 / 8 * 0.192
+    expected = {STOCK: 3 * ring, "dense": 3 * ring, "bf16": 3 * ring, "sqrt8": 2 * ring + INT8_BYTES / 2 / 1e9}
+    assert {name: row["stages"]["transfer"] for name, row in rows.items()} == close(expected)
+    assert rows["sqrt8"]["bytes"] == close(2 * 7 / 8 * 192e6 + 3 / 4 * 384e6 + INT8_BYTES / 8)
+
+
+@pytest.mark.parametrize("nodes", [(), ("--ranks-per-node", 8, "--inside-bandwidth", "1GB/s")])
+def test_fsdp_in_one_level_encodes_between_all_ranks(run, nodes):
+    rows, _ = run("--wrapper", "fsdp", "--bandwidth", "1GB/s", *nodes)
+    assert rows["sqrt8"]["stages"]["transfer"] == close(7 / 8 * (2 * 0.192 + INT8_BYTES / 1e9))
+
+
+def test_under_fsdp_forward_and_backward_each_hide_only_their_own_transfer(run):
+    rows, _ = run(*FSDP, "--compute", "450ms")
+    forward, backward = 0.168 - 2 / 3 * 0.150, (0.168 + INT8_BYTES / 2 / 1e9) / 3
+    assert rows["sqrt8"]["stages"]["transfer"] == close(forward + backward)
+
+
+def test_weights_are_compressed_in_every_row_but_the_stock_one(run):
+    rows, output = run(*FSDP, "--weights", "int8", "--compute", "1us")
+    assert rows[STOCK]["seconds"] == close(3 * 0.168)
+    assert rows["sqrt8"]["stages"]["transfer"] == close((2 * 7 / 8 + 1 / 2) * INT8_BYTES / 1e9)
+    assert rows["dense"]["loses"] == "nothing; weights as int8()"
+    assert "use pc.attach('sqrt8', model, optimizer, weights=pc.codecs.int8())" in output
+    assert "compare the loss" in output
+
+
+def test_the_default_advice_is_sqrt8_and_names_its_assumption(run):
+    rows, output = run(*NODES, "--params", "900k", "--bandwidth", "10MB/s", "--compute", "300ms")
+    assert "int8" not in rows
+    assert "use pc.attach('sqrt8', model, optimizer)" in output
+    assert "sqrt8 are assumed to need no more steps" in output
+
+
+def test_under_hsdp_only_a_mean_that_runs_unit_by_unit_overlaps(run):
+    gathered = 'chain(bucketize(), compress("sqrt8"), all_gather_avg())'
+    rows, _ = run(*NODES, "--wrapper", "hsdp", "--compute", "1s", "--pipelines", f"sqrt8,{gathered}")
+    assert rows["sqrt8"]["stages"]["transfer"] == close(INT8_BYTES / 1e9 / 3)
+    assert rows[gathered]["stages"]["transfer"] == close(INT8_BYTES / 1e9)
+
+
 def test_under_hsdp_a_rank_sends_its_shard_in_bfloat16(run):
     rows, _ = run(*NODES, "--wrapper", "hsdp", "--pipelines", "dense,int8")
     assert {name: row["bytes"] for name, row in rows.items()} == close(
@@ -100,8 +162,11 @@ def test_under_hsdp_a_rank_sends_its_shard_in_bfloat16(run):
         (NODES, {"dense": 0, "int8": 1 / 4, "diloco": 2 / 4}),
         (("--ranks-per-node", 8), {"int8": 1, "diloco": 2}),
         ((*NODES, "--wrapper", "hsdp"), {"int8": 1 / 4, "diloco": 2 / 4}),
+        ((*NODES, "--param-dtype", "bfloat16"), {"sqrt8": 0, "int8": 1 / 4}),
+        (FSDP, {"sqrt8": 0, "int8": 1 / 4}),
+        ((*FSDP, "--ranks-per-node", 8), {"int8": 1}),
     ],
-    ids=["nodes", "one node", "hsdp"],
+    ids=["nodes", "one node", "hsdp", "bfloat16", "fsdp", "fsdp on one node"],
 )
 def test_a_rank_keeps_only_the_state_of_what_it_handles(run, options, copies):
     rows, _ = run(*options, "--pipelines", ",".join(copies))
@@ -114,6 +179,11 @@ def test_on_one_node_a_step_of_int8_holds_its_packets_and_no_second_residual(run
     buckets = 256 * 2**20
     assert rows["int8"]["peak_bytes"] == close(96e6 * 260 / 256 + buckets)
     assert rows["topk"]["peak_bytes"] == close(384e6 + buckets)
+
+
+def test_on_one_node_bfloat16_gradients_need_a_second_residual(run):
+    rows, _ = run("--ranks-per-node", 8, "--param-dtype", "bfloat16", "--pipelines", "int8")
+    assert rows["int8"]["peak_bytes"] == close(384e6 + 256 * 2**20)
 
 
 def test_every_rank_keeps_the_whole_residual_of_low_rank(run):
@@ -133,8 +203,7 @@ def test_a_clear_gain_names_the_line_and_what_changes_the_optimization(run):
     assert "use pc.attach('int8', model, optimizer): 0.91 of the stock step time, and 460.4 MB more memory" in output
     assert "may need more steps: low_rank\n" in output
     assert "local steps change the optimization: diloco\n" in output
-    stateless = pc.parse(re.search("if memory is short, .*: '(.*)'", output)[1])
-    assert (stateless.stateful, "int8" in repr(stateless)) == (False, True)
+    assert "if memory is short, 'sqrt8'" in output
 
 
 def test_local_steps_and_low_rank_never_win(run):
@@ -169,7 +238,16 @@ def test_the_chart_has_the_stock_setting(run, tmp_path):
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        (("--wrapper", "fsdp"), '--wrapper: expected "ddp" or "hsdp"'),
+        (("--wrapper", "zero"), '--wrapper: expected "ddp", "fsdp" or "hsdp"'),
+        (("--wrapper", "fsdp", "--backend", "gloo"), "add --backend nccl"),
+        (("--wrapper", "fsdp", "--world", 1), "at least 2 shards"),
+        ((*FSDP, "--pipelines", "diloco"), "diloco: cannot run under --wrapper fsdp"),
+        ((*FSDP, "--pipelines", "hierarchical"), "models only one reducer"),
+        ((*FSDP, "--weights", "int9"), "--weights: "),
+        ((*FSDP, "--weights", "int8(stochastic=True)"), "is random"),
+        (("--weights", "int8"), "--weights is modeled only with"),
+        (("--param-dtype", "float16"), '--param-dtype: expected "float32" or "bfloat16"'),
+        (("--param-dtype", "bfloat16", "--backend", "gloo"), "add --backend nccl"),
         (("--wrapper", "hsdp"), "expected at least two nodes"),
         (("--wrapper", "hsdp", "--ranks-per-node", 8), "expected at least two nodes"),
         (("--wrapper", "hsdp", "--backend", "gloo"), "add --backend nccl"),

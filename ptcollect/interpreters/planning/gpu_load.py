@@ -20,9 +20,13 @@ from ptcollect.interpreters.planning.speed import Speeds
 from ptcollect.interpreters.step.traffic import Traffic
 from ptcollect.reducers.by_collectives import can_sum_natively
 from ptcollect.reducers.reducer import Reducer
+from ptcollect.stages.comm.collectives import Collective
 from ptcollect.stages.comm.comm import Comm
-from ptcollect.stages.comm.requests import AllReduce
+from ptcollect.stages.comm.requests import AllReduce, Request
 from ptcollect.stages.pipeline import Pipeline
+
+_COLLECTIVE_HOST_SECONDS = 1e-3
+"""With its share of the adapter's hooks and the kernels' launches; from ``python -m benchmarks predicted_steps``."""
 
 
 @dataclass
@@ -84,17 +88,23 @@ class _CountingRank(OneRank):
         if not can_sum_natively(comm):
             self.load.encoded_elements += x.numel()
             if reducer.name == "average" and comm.residual is not None and comm._nodes.has_two_levels:
-                self.load.split_residual_bytes += x.nbytes
+                self.load.split_residual_bytes += x.numel() * comm.dtype.itemsize
             elif comm.residual is not None and comm.codec.fused_format is not None:
                 self.load.fused_bytes += comm.codec.wire_bytes(x.numel())
         return await super().reduces(reducer, x, comm)
 
+    def _estimate_host_seconds(self, request: Request[Any]) -> float:
+        if self.cluster.in_stream and isinstance(request, (Collective, AllReduce)):
+            return _COLLECTIVE_HOST_SECONDS
+        return super()._estimate_host_seconds(request)
+
     def _describe_all_reduce(self, request: AllReduce, comm: Comm) -> list[Round]:
-        """Return the rounds of NCCL's tree: it sums within each node first, and has 2 log2(nodes) hops between them."""
+        """Return rounds with the latency of NCCL's tree, and with the bytes of its ring on more than two nodes."""
         node_size, nodes = len(comm.within_node), len(comm.nodes)
         part, hops = request.tensor.nbytes / node_size, 2 * math.ceil(math.log2(nodes))
         within = Round((), tuple(range(1, node_size)), round(part), is_local=True)
-        between = [Round((), (node_size,), round(2 * (nodes - 1) / nodes * part / hops)) for _ in range(hops)]
+        chunks = comm.size if nodes > 2 else nodes
+        between = [Round((), (node_size,), round(2 * (chunks - 1) / chunks * part / hops)) for _ in range(hops)]
         return [within, *between, within]
 
     def _arrival(

@@ -8,7 +8,7 @@ from __future__ import annotations
 from ptcollect.interpreters.planning.gpu_load import Load
 from ptcollect.interpreters.planning.speed import Speeds
 
-_BACKWARD_SHARE = 2 / 3
+BACKWARD_SHARE = 2 / 3
 VOCABULARY = 128_000
 _MAX_EMBEDDING_SHARE = 1 / 3  # small models have smaller vocabularies
 _BYTES_PER_ELEMENT = {
@@ -20,22 +20,32 @@ _BYTES_PER_ELEMENT = {
 _BUFFER_BYTES = 256 << 20  # two buckets in flight
 
 
+def _estimate_width(params: int) -> float:
+    """Return the width of a transformer with one layer of 12 width² for every 64 of width."""
+    return float((params * 64 / 12) ** (1 / 3))
+
+
+def estimate_layers(params: int) -> int:
+    """Return the number of layers in a transformer of this size."""
+    return max(round(_estimate_width(params) / 64), 1)
+
+
 def estimate_embedding_share(params: int) -> float:
-    """Return the share of the input embedding in a transformer with one layer of 12 width² for every 64 of width."""
-    width: float = (params * 64 / 12) ** (1 / 3)
-    return min(VOCABULARY * width / params, _MAX_EMBEDDING_SHARE)
+    """Return the share of the input embedding in a transformer of this size."""
+    return min(VOCABULARY * _estimate_width(params) / params, _MAX_EMBEDDING_SHARE)
 
 
-def predict_waits(load: Load, compute: float, embedding_share: float) -> dict[str, float]:
-    """Return the seconds of the transfer, and then of the host's launches, that a step's `compute` does not hide.
+def predict_waits(load: Load, pass_seconds: float, embedding_share: float) -> dict[str, float]:
+    """Return the seconds of the transfer, and then of the host's launches, that a pass of the model does not hide.
 
     The links within and between nodes work at the same time. Backward has no gradient to send until it has passed the
     output layer, which is as large as the embedding. The embedding's own gradient is ready only when backward ends.
+    FSDP2's forward is the mirror image: it waits for the embedding, and gathers nothing during the output layer.
     """
     transfer = max(load.link_seconds.values(), default=0.0)
-    backward = _BACKWARD_SHARE * compute if load.starts_early else 0.0
-    exposed = max(embedding_share * transfer, transfer - (1 - embedding_share) * backward)
-    return {"transfer": exposed, "host": max(load.host_seconds - backward - exposed, 0.0)}
+    overlap = pass_seconds if load.starts_early else 0.0
+    exposed = max(embedding_share * transfer, transfer - (1 - embedding_share) * overlap)
+    return {"transfer": exposed, "host": max(load.host_seconds - overlap - exposed, 0.0)}
 
 
 def predict_device_seconds(load: Load, memory_bandwidth: float, speeds: Speeds) -> float:

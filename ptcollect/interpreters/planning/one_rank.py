@@ -112,6 +112,9 @@ class OneRank(Tracer):
         else:
             self._wait(what, self.time + self.speeds.seconds(what, numbers))
 
+    def _estimate_host_seconds(self, request: Request[Any]) -> float:
+        return estimate_host_seconds(request, in_stream=self.cluster.in_stream)
+
     def _wait(self, stage: str, until: float) -> None:
         if until > self.time:
             self.stages[stage] += until - self.time
@@ -147,7 +150,7 @@ class OneRank(Tracer):
 
         def post(request: Request[Any], task: Task) -> _Reply:
             traffic.count(request, comm.rank, comm.size)
-            host_seconds.append(estimate_host_seconds(request, in_stream=self.cluster.in_stream))
+            host_seconds.append(self._estimate_host_seconds(request))
             works, self._works = tuple(self._works or ()), []
             if isinstance(request, Collective):
                 rounds.append(Round(works, *self._describe_collective(request, comm)))
@@ -194,7 +197,7 @@ class OneRank(Tracer):
             arrival = self._arrival(axis, offsets, size, request.times, is_local=is_local)
             return _Reply(request.about.stage, arrival, None)
         self.traffic.count(request, self.place[axis], self.shape[axis])
-        self.host_seconds += estimate_host_seconds(request, in_stream=self.cluster.in_stream)
+        self.host_seconds += self._estimate_host_seconds(request)
         assert isinstance(request, Exchange)  # noqa: S101  (only reducers ask for a native all-reduce)
         messages = self._messages(request, self.place[axis], self.shape[axis])
         return _Reply(request.about.stage, self._arrival(axis, *messages), _expected(request))

@@ -11,8 +11,7 @@ from typer.testing import CliRunner
 
 import ptcollect as pc
 from ptcollect.commands.arguments import read_pipeline
-from ptcollect.commands.candidates import cycle_of
-from ptcollect.commands.plan import as_code
+from ptcollect.commands.candidates import as_code, cycle_of
 from ptcollect.commands.steps_to_loss import steps_to_loss
 from ptcollect.foundation.sizes import parse_count
 from ptcollect.interpreters.planning import shapes

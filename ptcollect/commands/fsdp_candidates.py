@@ -1,0 +1,80 @@
+"""The rows of ``plan --backend nccl --wrapper fsdp``: each pipeline as FSDP2's reduce-scatter."""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import dataclass
+
+from ptcollect.adapters.fsdp.pipelines import check_for_shards, is_plain_mean
+from ptcollect.codecs.codec import Codec
+from ptcollect.commands.candidates import Candidate, needs_nodes
+from ptcollect.commands.steps_to_loss import steps_to_loss
+from ptcollect.errors import PipelineError
+from ptcollect.interpreters.planning import gpu_step
+from ptcollect.interpreters.planning.fsdp_load import ShardedModel
+from ptcollect.interpreters.planning.gpu_load import Load
+from ptcollect.interpreters.planning.memory import count_bytes
+from ptcollect.interpreters.planning.shapes import without_values
+from ptcollect.interpreters.planning.speed import Speeds
+from ptcollect.stages.pipeline import Pipeline
+from ptcollect.transforms.compress import list_codecs
+
+
+@dataclass(frozen=True)
+class FSDPJob:
+    """A step that gathers the weights in forward, and again in backward, where it also reduces the gradients."""
+
+    model: ShardedModel
+    compute: float
+    memory_bandwidth: float
+    speeds: Speeds
+
+    def predict_line(self, name: str, pipeline: Pipeline, weights: Codec | None) -> Candidate:
+        """Return the row of ``attach(pipeline, weights=weights)``.
+
+        Raises:
+            ValueError: the pipeline cannot run between shards, or is not modeled there.
+        """
+        codec = _find_codec(name, pipeline)
+        has_residual = "error_feedback" in pipeline.state_names
+        forward, backward = Load(starts_early=True), Load(starts_early=True)
+        self.model.add_all_gather(forward, weights)
+        self.model.add_all_gather(backward, weights)
+        self.model.add_reduce_scatter(backward, codec, has_residual=has_residual)
+        stages = Counter(self._predict_times(forward, 1 - gpu_step.BACKWARD_SHARE))
+        stages.update(self._predict_times(backward, gpu_step.BACKWARD_SHARE))
+
+        state_bytes = count_bytes(pipeline.init(without_values(self.model.params))) // self.model.parts
+        float32_copies = (codec is not None) + has_residual
+        buffer_bytes = 4 * float32_copies * self.model.largest_unit
+        if weights is not None:
+            buffer_bytes += weights.wire_bytes(self.model.largest_unit)
+        return Candidate(
+            name,
+            pipeline,
+            seconds=sum(stages.values()),
+            bytes=forward.traffic.bytes + backward.traffic.bytes,
+            messages=forward.traffic.messages + backward.traffic.messages,
+            stages=dict(stages),
+            steps=steps_to_loss(pipeline, 1, self.model.ranks),
+            state_bytes=state_bytes,
+            peak_bytes=state_bytes + buffer_bytes,  # the next state is built beside the current one
+            weights=weights,
+        )
+
+    def _predict_times(self, load: Load, compute_share: float) -> dict[str, float]:
+        embedding_share = gpu_step.estimate_embedding_share(self.model.params)
+        waits = gpu_step.predict_waits(load, compute_share * self.compute, embedding_share)
+        return waits | {"device": gpu_step.predict_device_seconds(load, self.memory_bandwidth, self.speeds)}
+
+
+def _find_codec(name: str, pipeline: Pipeline) -> Codec | None:
+    """Return the codec of all gradients, or None if they are not compressed."""
+    try:
+        check_for_shards(pipeline)
+    except PipelineError as error:
+        raise ValueError(f"{name}: cannot run under --wrapper fsdp; try --wrapper hsdp. {error}") from error
+    codecs = list_codecs(pipeline)
+    if needs_nodes(pipeline) or len(codecs) > 1 or len(list(pipeline.reducers())) > 1:
+        raise ValueError(f"{name}: --wrapper fsdp models only one reducer and at most one codec, without mesh dims")
+    return codecs[0] if codecs and not is_plain_mean(pipeline) else None

@@ -1,0 +1,92 @@
+"""What plain FSDP2 asks of a GPU, its links and its host, in closed form. It gathers and reduces in bfloat16."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from ptcollect.codecs.cast import Cast
+from ptcollect.codecs.codec import Codec
+from ptcollect.interpreters.planning.gpu_load import Load
+from ptcollect.interpreters.planning.gpu_step import estimate_embedding_share, estimate_layers
+from ptcollect.interpreters.planning.link import TwoLevel
+
+_HOST_SECONDS = 2.5e-3  # for a call on one unit, with its launches; from ``python -m benchmarks predicted_steps``
+
+
+@dataclass(frozen=True)
+class ShardedModel:
+    """A transformer that is sharded over all `ranks`. Each layer is an FSDP2 unit, and so is the embedding."""
+
+    params: int
+    ranks: int
+    link: TwoLevel
+
+    @property
+    def units(self) -> int:
+        """The number of FSDP2 units."""
+        return estimate_layers(self.params) + 1
+
+    @property
+    def largest_unit(self) -> int:
+        """The parameters of the largest unit."""
+        return round(self.params * max(estimate_embedding_share(self.params), 1 / self.units))
+
+    @property
+    def parts(self) -> int:
+        """The number of ranks that sum their gradients exactly, and then each encode one part of the sum."""
+        return self.link.node_size if self.link.node_size < self.ranks else 1
+
+    def add_all_gather(self, load: Load, codec: Codec | None) -> None:
+        """Add an all-gather of every unit to `load`. Without a `codec`, it is FSDP2's own."""
+        if codec is None:
+            self._add_ring(load, 2 * self.params, self.ranks)
+            return
+        self._add_ring(load, codec.wire_bytes(self.params), self.ranks)
+        load.elements[f"encode {codec!r}"] += self.params // self.ranks
+        load.elements[f"decode {codec!r}"] += self.params
+        load.host_seconds += self.units * _HOST_SECONDS
+
+    def add_reduce_scatter(self, load: Load, codec: Codec | None, *, has_residual: bool) -> None:
+        """Add a reduce-scatter of every unit to `load`. Without a `codec`, it is FSDP2's own."""
+        if codec is None:
+            self._add_ring(load, 2 * self.params, self.ranks)
+            return
+        load.host_seconds += self.units * _HOST_SECONDS
+        if isinstance(codec, Cast) and codec.dtype.itemsize > 1 and not has_residual:  # NCCL sums these
+            self._add_ring(load, codec.wire_bytes(self.params), self.ranks)
+            load.elements[f"encode {codec!r}"] += self.params
+            return
+        numel = self.params // self.parts
+        self._add_ring(load, 4 * self.params, self.parts)
+        self._add_all_to_all(load, codec.wire_bytes(numel))
+        load.elements["copy"] += self.params * (2 if has_residual else 1)
+        load.elements[f"encode {codec!r}"] += numel
+        load.elements[f"decode {codec!r}"] += numel
+
+    def _add_ring(self, load: Load, nbytes: int, ranks: int) -> None:
+        """Add a pass around a ring of consecutive `ranks`, which sends the same bytes over every link."""
+        sent = self._count_traffic(load, nbytes, ranks)
+        node_size = self.link.node_size
+        if min(ranks, node_size) > 1:
+            self._occupy_port(load, "rank", sent, hops=1)
+        if ranks > node_size:
+            self._occupy_port(load, "uplink", sent / node_size, hops=ranks // node_size - 1)
+
+    def _add_all_to_all(self, load: Load, nbytes: int) -> None:
+        sent = self._count_traffic(load, nbytes, self.ranks // self.parts)
+        self._occupy_port(load, "uplink" if self.ranks > self.link.node_size else "rank", sent, hops=1)
+
+    def _count_traffic(self, load: Load, nbytes: int, ranks: int) -> int:
+        """Count and return the bytes that a rank sends of a buffer of `nbytes`, which has a chunk for each rank."""
+        sent = nbytes * (ranks - 1) // ranks
+        load.traffic.bytes += sent
+        load.traffic.messages += self.units * (ranks - 1)
+        return sent
+
+    def _occupy_port(self, load: Load, port: str, bytes_per_rank: float, hops: int) -> None:
+        link = self.link.between if port == "uplink" else self.link.inside
+        sharers = self.link.node_size if port == "uplink" and self.link.shared_uplink else 1
+        latency = self.units * hops * (link.latency + link.message_overhead)
+        seconds = latency + sharers * bytes_per_rank / link.bandwidth
+        load.latency_seconds[port] = load.latency_seconds.get(port, 0.0) + latency
+        load.link_seconds[port] = load.link_seconds.get(port, 0.0) + seconds
