@@ -1,16 +1,22 @@
-"""The bounds on what a step asks of a GPU and its links. All are exact counts, and also tests."""
+"""The bounds on what a step asks of a GPU and its links. All are deterministic, and also tests."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
-from benchmarks.cluster.bounds import Bound
-from benchmarks.cluster.device_counts import DeviceCounts
-from benchmarks.cluster.recorded_training import STOCK, STOCK_BF16, Case
+import torch
 
-LATE = "late_share"
+from benchmarks.cluster.bounds import Bound
+from benchmarks.cluster.device_counts import count_step
+from benchmarks.cluster.journal import Entry
+from benchmarks.cluster.recorded_training import STOCK, STOCK_BF16, Case
+from benchmarks.cluster.timeline import MACHINES, TOKENS, predict_step
+
+LATE, STEP = "late_share", "step"
 QUANTITIES = {
+    STEP: "predicted step on A100s over stock's, without the host's time",
+    "triton": "Triton launches over those of average",
     LATE: "share of the uplink's bytes launched after backward",
     "rest": "memory at rest above stock",
     "peak": "peak memory above stock",
@@ -18,7 +24,7 @@ QUANTITIES = {
     "largest": "largest collective in MiB, which nothing overlaps",
     "misaligned": "collectives above 1 MiB with parts not aligned to 16 bytes",
 }
-"""By attribute of `DeviceCounts`."""
+"""All but `STEP` are attributes of `DeviceCounts`."""
 
 
 class DeviceLimit(NamedTuple):
@@ -26,20 +32,41 @@ class DeviceLimit(NamedTuple):
     quantity: str
     limit: float
     """For `LATE`, a factor on the stock setting's share."""
+    baseline: str | None = None
+    """The line to compare with. By default it is `STOCK_BF16` under FSDP2, and `STOCK` under DDP."""
 
     def __str__(self) -> str:
         return f"{self.case}: {QUANTITIES[self.quantity]}"
 
-    def check(self, count: Callable[[Case], DeviceCounts]) -> Bound:
-        value, limit = getattr(count(self.case), self.quantity), self.limit
-        stock = self.case._replace(line=STOCK_BF16 if self.case.wrapper == "hsdp" else STOCK)
-        if self.quantity == LATE:
-            limit *= count(stock).late_share
+    def check(self, record: Callable[[Case], list[Entry]]) -> Bound:
+        """Return the bound with its value. `record` returns the journal of a case."""
+        value, limit = self._measure_case(self.case, record), self.limit
+        stock = STOCK_BF16 if self.case.is_sharded else STOCK
+        baseline = self.case._replace(line=self.baseline or stock)
+        if self.quantity == LATE:  # stock's share is the same for every dtype, so one recording serves
+            limit *= self._measure_case(baseline._replace(param_dtype=torch.float32), record)
+        elif self.quantity in (STEP, "triton"):
+            value /= self._measure_case(baseline, record)
         elif self.quantity in ("rest", "peak", "moved"):
-            value -= getattr(count(stock), self.quantity)
+            value -= self._measure_case(baseline, record)
         return Bound(str(self), value, limit)
 
+    def _measure_case(self, case: Case, record: Callable[[Case], list[Entry]]) -> float:
+        if self.quantity == STEP:
+            return predict_step(record(case), MACHINES["A100"], TOKENS[case.model])
+        return getattr(count_step(record(case), case), self.quantity)
 
+
+def _list_sqrt8_limits(model: str, wrapper: str, *, step: float, peak: float) -> Iterator[DeviceLimit]:
+    """Yield the limits for both dtypes of parameters. `peak` is in float32 gradients of the whole model."""
+    for dtype in (torch.float32, torch.bfloat16):
+        case = Case(model, wrapper, "sqrt8", param_dtype=dtype)
+        yield DeviceLimit(case, STEP, step, STOCK_BF16)
+        yield DeviceLimit(case, "peak", peak * case.shards, STOCK_BF16)
+
+
+STOCHASTIC = 'chain(bucketize(device_cap="128MiB"), compress(int8(stochastic=True)), average())'
+ALL_TO_ALL = 'chain(bucketize(device_cap="128MiB"), compress("sqrt8"), all_to_all_avg())'
 LIMITS = (
     DeviceLimit(Case("llama8b", "hsdp", "int8"), LATE, 1.5),
     DeviceLimit(Case("llama8b", "hsdp", "int8"), "peak", 2.1),
@@ -60,4 +87,13 @@ LIMITS = (
     DeviceLimit(Case("gpt2", "ddp", "int8", nodes=1), "misaligned", 0),
     DeviceLimit(Case("gpt2", "ddp", "int8"), "misaligned", 0),
     DeviceLimit(Case("gpt2", "ddp", "int8"), LATE, 1.1),
+    *_list_sqrt8_limits("llama1b", "ddp", step=0.85, peak=0.05),
+    *_list_sqrt8_limits("llama8b", "hsdp", step=0.88, peak=0.05),
+    *_list_sqrt8_limits("llama8b", "fsdp", step=0.9, peak=0.07),
+    # Under HSDP, every averaging pipeline overlaps with backward as the stock all-reduce does.
+    DeviceLimit(Case("llama1b", "hsdp", "int8", param_dtype=torch.bfloat16), LATE, 1.2),
+    DeviceLimit(Case("llama1b", "hsdp", STOCHASTIC), LATE, 1.2),
+    DeviceLimit(Case("llama1b", "hsdp", "sqrt8 clamped"), LATE, 1.2),
+    DeviceLimit(Case("llama1b", "ddp", "int8", param_dtype=torch.bfloat16), "peak", 0.5, STOCK_BF16),
+    DeviceLimit(Case("llama1b", "hook", ALL_TO_ALL, nodes=1), "triton", 1.5, "sqrt8"),
 )

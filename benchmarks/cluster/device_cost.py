@@ -11,18 +11,25 @@ import argparse
 import functools
 import itertools
 
+import torch
+
 from benchmarks import ROOT
 from benchmarks.cluster.device_bounds import LIMITS
 from benchmarks.cluster.device_counts import DeviceCounts, count_step
+from benchmarks.cluster.journal import Entry
 from benchmarks.cluster.null_device import compile_device
-from benchmarks.cluster.recorded_training import Case, record_training
+from benchmarks.cluster.recorded_training import WRAPPERS, Case, record_training
 from benchmarks.harness.hooks import save_result
 from benchmarks.harness.model_shapes import MODELS
 
 
 @functools.cache
+def record_case(case: Case) -> list[Entry]:
+    return record_training(compile_device(ROOT / "build", records=True), case)
+
+
 def count_case(case: Case) -> DeviceCounts:
-    return count_step(record_training(compile_device(ROOT / "build", records=True), case), case)
+    return count_step(record_case(case), case)
 
 
 def format_counts(counts: DeviceCounts) -> str:
@@ -35,7 +42,7 @@ def format_counts(counts: DeviceCounts) -> str:
 def check_bounds(*, saves: bool) -> int:
     bounds = []
     for limit in LIMITS:
-        bounds.append(limit.check(count_case))
+        bounds.append(limit.check(record_case))
         print(bounds[-1], flush=True)
     missed = sum(not bound.is_met for bound in bounds)
     print(f"{missed} of {len(bounds)} bounds missed")
@@ -51,13 +58,17 @@ def main() -> int:
     output.add_argument("--save", action="store_true", help="update results/device_cost.json")
     output.add_argument("--lines", nargs="+", help='print the counts of: alone, stock, "stock bf16" or TEXT for attach')
     parser.add_argument("--models", nargs="+", choices=MODELS, default=["llama1b"], help="with --lines")
-    parser.add_argument("--wrapper", choices=["ddp", "hsdp"], default="ddp", help="with --lines")
+    parser.add_argument("--wrapper", choices=WRAPPERS, default="ddp", help="with --lines")
     parser.add_argument("--nodes", nargs="+", type=int, default=[8], help="with --lines")
     parser.add_argument("--node-size", type=int, default=8, help="with --lines")
+    parser.add_argument("--param-dtype", choices=["float32", "bfloat16"], default="float32", help="with --lines")
+    parser.add_argument("--micro-batches", type=int, default=1, help="with --lines")
+    parser.add_argument("--weights", help="with --lines: a codec for FSDP2's all-gather")
     args = parser.parse_args()
     if not args.lines:
         return check_bounds(saves=args.save)
+    dtype = getattr(torch, args.param_dtype)
     for model, nodes, line in itertools.product(args.models, args.nodes, args.lines):
-        case = Case(model, args.wrapper, line, nodes, args.node_size)
+        case = Case(model, args.wrapper, line, nodes, args.node_size, dtype, args.micro_batches, args.weights)
         print(case, format_counts(count_case(case)), sep="\n", flush=True)
     return 0

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 
 from benchmarks.cluster.journal import Entry, find_last
 from benchmarks.cluster.recorded_training import Case
+from benchmarks.cluster.timeline import compute_ring_factor
 from benchmarks.harness.model_shapes import MODELS
 
 MIB = 2**20
@@ -27,6 +28,8 @@ class DeviceCounts:
     moved_late: float = 0
     """Those of them after the last layer's backward."""
     kernels: int = 0
+    triton: int = 0
+    """Those of the kernels that Triton launches."""
     within: float = 0
     """Bytes that a rank sends within its node."""
     uplink: float = 0
@@ -54,9 +57,10 @@ def count_parameters(model: str) -> int:
 
 def count_step(journal: list[Entry], case: Case) -> DeviceCounts:
     model_bytes = 4 * count_parameters(case.model)
-    rank_bytes = model_bytes / (case.node_size if case.wrapper == "hsdp" else 1)
+    rank_bytes = model_bytes / case.shards
     start, last_compute = find_last(journal, "step"), find_last(journal, "compute")
     counts = DeviceCounts(*(size / rank_bytes for size in _count_memory(journal, start)))
+    counts.triton = sum(entry.is_triton for entry in journal[start:])
     for index, (_, _, kind, details) in enumerate(journal[start:], start):
         is_late = index > last_compute
         if kind == "kernel":
@@ -105,4 +109,5 @@ def _split_link_bytes(pattern: str, nbytes: int, ranks: int, local_ranks: int, n
     if pattern == "all_to_all":
         return nbytes * (local_ranks - 1) / ranks, node_size * nbytes * (nodes - 1) / nodes
     within = passes * nbytes * (local_ranks - 1) / local_ranks
-    return within, node_size // local_ranks * passes * nbytes * (nodes - 1) / nodes  # NCCL's tree; its ring sends more
+    between = node_size // local_ranks * passes * nbytes * (nodes - 1) / nodes
+    return within, between * compute_ring_factor(pattern, ranks, local_ranks)

@@ -6,11 +6,14 @@ The unit is a rank's float32 gradient. For a pipeline with local steps, the step
 from __future__ import annotations
 
 import argparse
+import functools
 import re
 
 import ptcollect as pc
-from benchmarks.cluster.device_cost import count_case
-from benchmarks.cluster.recorded_training import STOCK, STOCK_BF16, Case
+from benchmarks import ROOT
+from benchmarks.cluster.device_counts import count_step
+from benchmarks.cluster.null_device import compile_device
+from benchmarks.cluster.recorded_training import STOCK, STOCK_BF16, Case, record_training
 from ptcollect.parsing import ALL_SHORT_NAMES
 
 SETTINGS = {
@@ -18,14 +21,18 @@ SETTINGS = {
     "DDP, 8 nodes": Case("llama1b", "ddp", STOCK),
     "HSDP, 8 nodes": Case("llama8b", "hsdp", STOCK_BF16),
 }
-STATELESS_INT8 = 'chain(bucketize(device_cap="128MiB"), compress("int8"), average())'
 LEFT_OUT = ("hierarchical", "randk", "sparse_rounds")  # the first needs a mesh; the others take many minutes
-LINES = [*(name for name in ALL_SHORT_NAMES if name not in LEFT_OUT), STATELESS_INT8]
+LINES = [name for name in ALL_SHORT_NAMES if name not in LEFT_OUT]
+
+
+@functools.cache
+def count_peak(case: Case) -> float:
+    return count_step(record_training(compile_device(ROOT / "build", records=True), case), case).peak
 
 
 def measure_excess(stock: Case, text: str) -> float:
     line = re.sub(r"diloco\(\d*", "diloco(1", repr(pc.parse(text)))
-    return count_case(stock._replace(line=line)).peak - count_case(stock).peak
+    return count_peak(stock._replace(line=line)) - count_peak(stock)
 
 
 def main() -> int:

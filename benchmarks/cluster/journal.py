@@ -19,6 +19,9 @@ The kinds of entries, with their details:
 from __future__ import annotations
 
 import ctypes
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -29,10 +32,14 @@ _device: ctypes.CDLL
 
 class Entry(NamedTuple):
     nanoseconds: int
-    """CPU time of the host."""
+    """CPU time of the host's thread, without that of the recorders."""
     stream: int
     kind: str
     details: tuple[Any, ...]
+
+    @property
+    def is_triton(self) -> bool:
+        return self.kind == "kernel" and self.details[0].startswith("triton::")
 
 
 def open_journal(library: Path) -> None:
@@ -45,6 +52,17 @@ def open_journal(library: Path) -> None:
 
 def add_entry(kind: str, *details: object) -> None:
     _device.add_note(" ".join(map(str, (kind, *details))).encode())
+
+
+@contextmanager
+def pause_clock() -> Iterator[None]:
+    """Leave the CPU time of the body out of all later entries. Pauses may be nested."""
+    excluded = ctypes.c_longlong.in_dll(_device, "shape_nanoseconds")
+    clock = time.thread_time_ns() - excluded.value
+    try:
+        yield
+    finally:
+        excluded.value = time.thread_time_ns() - clock
 
 
 def read_journal() -> list[Entry]:

@@ -3,92 +3,118 @@
 No GPU has run this. The real `attach`, DDP and FSDP2 run on the recording device, and `timeline.py` turns its journal
 into times, from published hardware figures. `plan` gets the same figures, and the predicted compute time.
 
-The exit code is 1 if int8 takes more than 0.9 of the stock step for Llama 8B on A100s, or for Llama 1B on 4090s.
+The host's time is the CPU time of this machine, so run it while the machine is idle. All else is deterministic.
+
+The exit code is 1 if an 8-bit line takes more than 0.9 of the stock step for Llama 8B under HSDP on A100s, or for
+Llama 1B on 4090s.
 """
 
 from __future__ import annotations
 
 import argparse
-import functools
+from collections.abc import Iterator
 from typing import Any, NamedTuple
 
+import torch
+
 import ptcollect as pc
-from benchmarks import ROOT
 from benchmarks.cluster.bounds import Bound
+from benchmarks.cluster.device_cost import record_case
 from benchmarks.cluster.device_counts import count_parameters
-from benchmarks.cluster.null_device import compile_device
-from benchmarks.cluster.recorded_training import ALONE, STOCK_BF16, Case, record_training
+from benchmarks.cluster.recorded_training import ALONE, STOCK_BF16, Case
 from benchmarks.cluster.timeline import COLLECTIVE_SECONDS, MACHINES, TOKENS, predict_step
 from benchmarks.harness.figures import table
 from benchmarks.harness.hooks import save_result
+from ptcollect.commands.arguments import read_codec
 from ptcollect.commands.gpu_advice import MARGIN, choose_winner
 from ptcollect.commands.gpu_candidates import compare_on_gpus
+from ptcollect.commands.plan import DEFAULT
 
-LINES = ("dense", "bf16", "int8")
+EIGHT_BITS = ("int8", "sqrt8")
+LINES = ("dense", "bf16", *EIGHT_BITS)
 
 
 class Setting(NamedTuple):
     title: str
-    model: str
-    wrapper: str
-    machine: str
-    nodes: int = 8
+    case: Case
+    machine: str = "A100"
+    lines: tuple[str, ...] = EIGHT_BITS
     max_ratio: float | None = None
-    """The bound on int8's step time over the stock setting's."""
+    """The bound on the step time of `EIGHT_BITS` over the stock setting's."""
 
 
+HSDP = Case("llama8b", "hsdp", STOCK_BF16)
+FSDP = Case("llama8b", "fsdp", STOCK_BF16)
+DDP = Case("llama1b", "ddp", STOCK_BF16)
+GPT2 = Case("gpt2", "ddp", STOCK_BF16)
 SETTINGS = (
-    Setting("Llama 8B, HSDP, A100", "llama8b", "hsdp", "A100", max_ratio=0.9),
-    Setting("Llama 8B, HSDP, H100", "llama8b", "hsdp", "H100"),
-    Setting("Llama 1B, DDP, A100", "llama1b", "ddp", "A100"),
-    Setting("Llama 1B, DDP, H100", "llama1b", "ddp", "H100"),
-    Setting("Llama 1B, DDP, 4090", "llama1b", "ddp", "4090/25", nodes=2, max_ratio=0.9),
-    Setting("GPT-2, DDP, A100", "gpt2", "ddp", "A100"),
-    Setting("GPT-2, DDP, H100", "gpt2", "ddp", "H100"),
+    Setting("Llama 8B, HSDP, A100", HSDP, lines=LINES, max_ratio=0.9),
+    Setting("Llama 8B, HSDP, A100, bf16 parameters", HSDP._replace(param_dtype=torch.bfloat16)),
+    Setting("Llama 8B, HSDP, A100, 2 nodes", HSDP._replace(nodes=2)),
+    Setting("Llama 8B, HSDP, A100, 25 Gbit/s", HSDP, "A100/25", LINES),
+    Setting("Llama 8B, HSDP, H100", HSDP, "H100", LINES),
+    Setting("Llama 8B, FSDP2, A100", FSDP),
+    Setting('Llama 8B, FSDP2, A100, `weights="int8"`', FSDP._replace(weights="int8")),
+    Setting("Llama 8B, FSDP2, H100", FSDP, "H100"),
+    Setting("Llama 1B, DDP, A100", DDP, lines=LINES),
+    Setting("Llama 1B, DDP, A100, bf16 parameters", DDP._replace(param_dtype=torch.bfloat16)),
+    Setting("Llama 1B, DDP, A100, 2 nodes", DDP._replace(nodes=2)),
+    Setting("Llama 1B, DDP, A100, 4 micro-batches", DDP._replace(micro_batches=4)),
+    Setting("Llama 1B, DDP, A100, 25 Gbit/s", DDP, "A100/25", LINES),
+    Setting("Llama 1B, DDP, H100", DDP, "H100", LINES),
+    Setting("Llama 1B, DDP, 4090", DDP._replace(nodes=2, node_size=4), "4090/25", LINES, max_ratio=0.9),
+    Setting("GPT-2, DDP, A100", GPT2, lines=LINES),
+    Setting("GPT-2, DDP, H100", GPT2, "H100", LINES),
 )
 
-_record_once = functools.cache(record_training)
 
-
-def predict_setting(setting: Setting, *, counts_host: bool) -> dict[str, Any]:
-    """Return the timeline's seconds of each line, and what `plan` says of them."""
-    library, machine, seconds = compile_device(ROOT / "build", records=True), MACHINES[setting.machine], {}
-    for line in (ALONE, STOCK_BF16, *LINES):
-        journal = _record_once(library, Case(setting.model, setting.wrapper, line, setting.nodes, machine.node_size))
-        seconds[line] = predict_step(journal, machine, TOKENS[setting.model], counts_host=counts_host)
-    return {"title": setting.title, "seconds": seconds, **plan_setting(setting, seconds[ALONE])}
+def predict_setting(setting: Setting) -> dict[str, Any]:
+    """Return the timeline's seconds of each line, without and with the host's time, and what `plan` says of them."""
+    machine, tokens = MACHINES[setting.machine], TOKENS[setting.case.model]
+    seconds, with_host = {}, {}
+    for line in (ALONE, STOCK_BF16, *setting.lines):
+        weights = setting.case.weights if line in setting.lines else None
+        journal = record_case(setting.case._replace(line=line, weights=weights))
+        seconds[line] = predict_step(journal, machine, tokens)
+        with_host[line] = predict_step(journal, machine, tokens, counts_host=True)
+    planned = plan_setting(setting, with_host[ALONE])
+    return {"title": setting.title, "seconds": seconds, "seconds_with_host": with_host, **planned}
 
 
 def plan_setting(setting: Setting, compute: float) -> dict[str, Any]:
-    """Return the step times and the advice of `plan --backend nccl`."""
-    machine = MACHINES[setting.machine]
+    """Return the step times of `plan --backend nccl`, and its advice among the lines that it lists by default."""
+    case, machine = setting.case, MACHINES[setting.machine]
     inside, between = pc.Link(machine.within, COLLECTIVE_SECONDS), pc.Link(machine.uplink, machine.hop)
     rows = compare_on_gpus(
-        [(line, pc.parse(line)) for line in LINES],
-        count_parameters(setting.model),
-        world=setting.nodes * machine.node_size,
-        link=pc.two_level(inside, between, machine.node_size),
+        [(line, pc.parse(line)) for line in setting.lines],
+        count_parameters(case.model),
+        world=case.nodes * case.node_size,
+        link=pc.two_level(inside, between, case.node_size),
         compute=compute,
         memory_bandwidth=machine.memory,
-        wrapper=setting.wrapper,
+        wrapper=case.wrapper,
+        param_dtype=case.param_dtype,
+        weights=None if case.weights is None else read_codec(case.weights),
     )
-    seconds = {row.name: compute + row.seconds for row in rows}
-    return {"planned_seconds": seconds, "advice": choose_winner(rows, compute).name}
+    winner = choose_winner([row for row in rows if row.name in (STOCK_BF16, *DEFAULT)], compute)
+    return {"planned_seconds": {row.name: compute + row.seconds for row in rows}, "advice": winner.name}
 
 
 def find_winner(seconds: dict[str, float]) -> str:
-    """Return the fastest of `LINES` if it beats the stock setting by the margin of `plan`, else that setting."""
-    fastest = min(LINES, key=seconds.__getitem__)
+    """Return the fastest default line if it beats the stock setting by the margin of `plan`, else that setting."""
+    fastest = min((line for line in seconds if line in DEFAULT), key=seconds.__getitem__)
     return fastest if seconds[fastest] < (1 - MARGIN) * seconds[STOCK_BF16] else STOCK_BF16
 
 
-def format_steps(rows: list[dict[str, Any]]) -> str:
-    header = ["Predicted step, ms", "Compute alone", "Stock bf16", *(f'`"{line}"`' for line in LINES), "int8 / stock"]
+def format_steps(rows: list[dict[str, Any]], key: str = "seconds") -> str:
+    names = [f'`"{line}"`' for line in LINES]
+    header = ["Predicted step, ms", "Compute alone", "Stock bf16", *names, "sqrt8 / stock", "With host time"]
     lines = []
     for row in rows:
-        seconds = row["seconds"]
-        times = [f"{1000 * seconds[line]:,.0f}" for line in (ALONE, STOCK_BF16, *LINES)]
-        lines.append([row["title"], *times, f"{seconds['int8'] / seconds[STOCK_BF16]:.2f}"])
+        times = {line: f"{1000 * seconds:,.0f}" for line, seconds in row[key].items()}
+        cells = [times.get(line, "") for line in (ALONE, STOCK_BF16, *LINES)]
+        ratios = [f"{each['sqrt8'] / each[STOCK_BF16]:.2f}" for each in (row["seconds"], row["seconds_with_host"])]
+        lines.append([row["title"], *cells, *ratios])
     return table(header, lines)
 
 
@@ -96,25 +122,31 @@ def format_plans(rows: list[dict[str, Any]]) -> str:
     header = ["Setting", "Simulated winner", "Advice of `plan`", "Stock bf16", *(f'`"{line}"`' for line in LINES)]
     lines = []
     for row in rows:
-        errors = [row["planned_seconds"][line] / row["seconds"][line] - 1 for line in (STOCK_BF16, *LINES)]
-        cells = [f"{round(100 * error):+} %" for error in errors]
-        lines.append([row["title"], find_winner(row["seconds"]), row["advice"], *cells])
+        simulated, planned = row["seconds_with_host"], row["planned_seconds"]
+        errors = {line: f"{round(100 * (planned[line] / simulated[line] - 1)):+} %" for line in planned}
+        cells = [errors.get(line, "") for line in (STOCK_BF16, *LINES)]
+        lines.append([row["title"], find_winner(simulated), row["advice"], *cells])
     return table(header, lines, left=3)
+
+
+def list_bounds(setting: Setting, seconds: dict[str, float]) -> Iterator[Bound]:
+    if setting.max_ratio is not None:
+        for line in EIGHT_BITS:
+            title = f"{setting.title}: predicted step of {line} / stock bf16"
+            yield Bound(title, seconds[line] / seconds[STOCK_BF16], setting.max_ratio)
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     output = parser.add_mutually_exclusive_group()
     output.add_argument("--save", action="store_true", help="update results/predicted_steps.json")
-    output.add_argument("--host", action="store_true", help="also count this machine's CPU time for the launches")
+    output.add_argument("--host", action="store_true", help="include the host's time in the step times and the bounds")
     args = parser.parse_args()
-    rows, bounds = [predict_setting(setting, counts_host=args.host) for setting in SETTINGS], []
-    for setting, row in zip(SETTINGS, rows, strict=True):
-        if setting.max_ratio is not None:
-            ratio = row["seconds"]["int8"] / row["seconds"][STOCK_BF16]
-            bounds.append(Bound(f"{setting.title}: predicted step of int8 / stock bf16", ratio, setting.max_ratio))
-    print("Predictions; no GPU was measured.", format_steps(rows), sep="\n")
-    print("\nThe error of `plan`, relative to those:", format_plans(rows), "", *bounds, sep="\n")
+    key = "seconds_with_host" if args.host else "seconds"
+    rows = [predict_setting(setting) for setting in SETTINGS]
+    bounds = [bound for setting, row in zip(SETTINGS, rows, strict=True) for bound in list_bounds(setting, row[key])]
+    print("Predictions; no GPU was measured.", format_steps(rows, key), sep="\n")
+    print("\nThe error of `plan`, relative to those with the host's time:", format_plans(rows), "", *bounds, sep="\n")
     if args.save:
         save_result("predicted_steps", "steps", {"rows": rows, "bounds": [bound._asdict() for bound in bounds]})
     return int(not all(bound.is_met for bound in bounds))

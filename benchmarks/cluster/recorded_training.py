@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
 import gc
+import importlib
 import re
 import sys
+from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -13,7 +16,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
-from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 
 import ptcollect as pc
@@ -26,6 +29,7 @@ from benchmarks.harness.hooks import wrap_in_ddp
 from benchmarks.harness.model_shapes import MODELS, Shapes, build_skeleton
 
 ALONE, STOCK, STOCK_BF16 = "alone", "stock", "stock bf16"
+WRAPPERS = ("ddp", "hook", "hsdp", "fsdp")
 STEPS = 3  # the last is warm, and in it the ranks compare neither the order of their buckets nor their replicas
 
 
@@ -33,15 +37,36 @@ class Case(NamedTuple):
     model: str
     """A key of `MODELS`."""
     wrapper: str
-    """``ddp``, or ``hsdp`` with the node as the shard group."""
+    """One of `WRAPPERS`. ``hook`` is DDP with `as_ddp_hook`; ``hsdp`` shards within a node, ``fsdp`` over all ranks."""
     line: str
-    """`ALONE` (one GPU, or one node under HSDP), `STOCK`, `STOCK_BF16`, or a text for `attach`. A text that ends in
-    `` weighted`` also gets ``weight=``."""
+    """`ALONE` (one GPU, or one node under FSDP2), `STOCK`, `STOCK_BF16`, or a text for `attach`. A text that ends in
+    `` weighted`` also gets ``weight=``, and one that ends in `` clamped`` a custom stage after its reducer."""
     nodes: int = 8
     node_size: int = 8
+    param_dtype: torch.dtype = torch.float32
+    micro_batches: int = 1
+    """Only the last is synchronized between replicas."""
+    weights: str | None = None
+    """The codec of FSDP2's all-gather."""
 
     def __str__(self) -> str:
-        return f"{self.model}, {self.wrapper}, {self.nodes} x {self.node_size}, {self.line}"
+        parts = [self.model, self.wrapper, f"{self.nodes} x {self.node_size}", self.line]
+        for name in ("param_dtype", "micro_batches", "weights"):
+            value = getattr(self, name)
+            if value != self._field_defaults[name]:
+                parts.append(f"{name}={value}")
+        return ", ".join(parts)
+
+    @property
+    def is_sharded(self) -> bool:
+        return self.wrapper in ("hsdp", "fsdp")
+
+    @property
+    def shards(self) -> int:
+        """The number of ranks that divide the model among themselves."""
+        if self.wrapper == "fsdp" and self.line != ALONE:
+            return self.nodes * self.node_size
+        return self.node_size if self.is_sharded else 1
 
 
 class Multiply(torch.autograd.Function):
@@ -76,32 +101,50 @@ class Layers(nn.Module):
 
 def record_training(library: Path, case: Case) -> list[Entry]:
     """Return the journal of `STEPS` steps in a forked process. `library` is the recording device."""
+    importlib.import_module("torch.testing._internal.distributed.fake_pg")  # once for all children
     return run_forked(str(case), partial(_record_here, library, case))
 
 
 def _record_here(library: Path, case: Case) -> list[Entry]:
+    gc.freeze()  # a collection would copy the parent's pages
     open_journal(library)
     torch.autograd.set_multithreading_enabled(False)  # so that one thread's clock sees everything
     stand_ins.install_triton()
     install_recorders(case.node_size)
     stand_ins.join_job(case.nodes * case.node_size)
     sys.modules["torch.optim.sgd"].sgd = lambda *_, **__: add_entry("optimizer")
-    wrap = _wrap_in_hsdp if case.wrapper == "hsdp" else _wrap_in_ddp
-    model = wrap(_build_model(MODELS[case.model]()), case)
+    wrap = _wrap_in_fsdp if case.is_sharded else _wrap_in_ddp
+    model = wrap(_build_model(MODELS[case.model]()).to(case.param_dtype), case)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1, foreach=True)
     if case.line not in (ALONE, STOCK, STOCK_BF16):
         _attach_line(model, optimizer, case)
     # FSDP2 reduces a unit when its input has a gradient. DDP's hook would take that for a sign of discarded passes.
-    x = torch.zeros((), device=DEVICE, requires_grad=case.wrapper == "hsdp")
+    x = torch.zeros((), device=DEVICE, requires_grad=case.is_sharded)
     gc.collect()
     gc.freeze()
     for _ in range(STEPS):
         optimizer.zero_grad()
         add_entry("step")
+        for _ in range(case.micro_batches - 1):
+            with _skip_all_reduce(model, case):
+                model(x).backward()
         model(x).backward()
         add_entry("backward_returned")
         optimizer.step()
     return read_journal()
+
+
+@contextlib.contextmanager
+def _skip_all_reduce(model: nn.Module, case: Case) -> Iterator[None]:
+    if case.line == ALONE or case.wrapper == "fsdp":
+        yield
+    elif case.wrapper == "hsdp":
+        model.set_requires_all_reduce(False)
+        yield
+        model.set_requires_all_reduce(True)
+    else:
+        with model.no_sync():
+            yield
 
 
 def _build_model(shapes: Shapes) -> Layers:
@@ -113,14 +156,21 @@ def _build_model(shapes: Shapes) -> Layers:
     return model
 
 
-def _wrap_in_hsdp(model: Layers, case: Case) -> nn.Module:
+def _build_mesh(case: Case) -> DeviceMesh:
+    if case.wrapper == "fsdp" and case.line != ALONE:
+        return init_device_mesh(DEVICE, (case.shards,), mesh_dim_names=("shard",))
     mesh = init_device_mesh(DEVICE, (case.nodes, case.node_size), mesh_dim_names=("replicate", "shard"))
+    return mesh["shard"] if case.line == ALONE else mesh
+
+
+def _wrap_in_fsdp(model: Layers, case: Case) -> nn.Module:
+    mesh = _build_mesh(case)
     policy = MixedPrecisionPolicy(torch.bfloat16, torch.float32 if case.line == STOCK else torch.bfloat16)
     units = [module for path, module in model.named_modules() if re.search(r"\b(h|layers)\.\d+$", path)]
     if not model.tied:  # as torchtitan does
         units += [model.model.embed_tokens, model.lm_head]
     for module in (*units, model):
-        fully_shard(module, mesh=mesh["shard"] if case.line == ALONE else mesh, mp_policy=policy)
+        fully_shard(module, mesh=mesh, mp_policy=policy)
     return model
 
 
@@ -128,19 +178,30 @@ def _wrap_in_ddp(model: Layers, case: Case) -> nn.Module:
     if case.line == ALONE:
         return model
     ddp = wrap_in_ddp(model, "ddp")
-    if case.line == STOCK_BF16:
+    if case.line == STOCK_BF16 and case.param_dtype != torch.bfloat16:
         ddp._check_comm_hook = lambda hook: None  # it asks for CUDA
         ddp.register_comm_hook(None, add_callback_stream(default_hooks.bf16_compress_hook))
     return ddp
 
 
 def _attach_line(model: nn.Module, optimizer: torch.optim.Optimizer, case: Case) -> None:
-    text, options = case.line.removesuffix(" weighted"), {}
-    if text != case.line:
+    text = case.line.removesuffix(" weighted").removesuffix(" clamped")
+    pipeline = pc.parse(text)
+    if case.line.endswith(" clamped"):
+        pipeline = pc.chain(pipeline, pc.stateless(_clamp_leaves))
+    if case.wrapper == "hook":
+        model.register_comm_hook(None, pc.as_ddp_hook(pipeline, model if pipeline.stateful else None))
+        return
+    options = {"weights": case.weights}
+    if case.line.endswith(" weighted"):
         options["weight"] = lambda: 1000 + dist.get_rank()
     if "diloco" in text and case.wrapper == "ddp" and case.nodes > 1:
         # The stand-ins' peers all answer as rank 0 does, so `attach` could not find the nodes.
         group = dist.new_group(list(range(0, dist.get_world_size(), case.node_size)))
         sys.modules["ptcollect.adapters.attach"].connect_nodes = lambda: group
         options["group"] = "nodes"
-    pc.attach(text, model, optimizer, replicas="trust", **options)
+    pc.attach(pipeline, model, optimizer, replicas="trust", **options)
+
+
+def _clamp_leaves(tree: dict[str, Tensor]) -> dict[str, Tensor]:
+    return {path: leaf.clamp(-1, 1) for path, leaf in tree.items()}

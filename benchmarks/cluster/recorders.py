@@ -14,8 +14,9 @@ import torch.distributed as dist
 from torch import Tensor
 
 from benchmarks.cluster import stand_ins
-from benchmarks.cluster.journal import add_entry
+from benchmarks.cluster.journal import add_entry, pause_clock
 from benchmarks.cluster.null_device import DEVICE
+from ptcollect.codecs import Key
 from ptcollect.foundation.torch_internals import groups
 from ptcollect.kernels import gpu
 
@@ -27,6 +28,7 @@ class Work:
 
     _numbers = itertools.count(1)
 
+    @pause_clock()
     def __init__(self, pattern: str, ranks: list[int], nbytes: int, communicator: object) -> None:
         self._number = next(self._numbers)
         local_ranks = sum(rank < stand_ins.NODE_SIZE for rank in ranks)
@@ -69,6 +71,7 @@ def install_recorders(node_size: int) -> None:
     groups.connect_device = partial(_connect_device, groups.connect_device)
     gpu.run_hop, gpu.sum_packets = partial(_record_hop, gpu.run_hop), partial(_record_sum, gpu.sum_packets)
     sys.modules["ptcollect.reducers.replicas"]._digest = lambda leaf: bytes(16)  # hashing 8B weights takes too long
+    Key.generator = lambda *_, **__: torch.Generator()  # the device has none
 
 
 def add_callback_stream(hook: Callable[..., Any]) -> Callable[..., Any]:
@@ -103,6 +106,7 @@ def _connect_device(
     return backend
 
 
+@pause_clock()
 def _record_user_collective(pattern: str, returns_tensors: bool, *args: Any) -> Any:
     operands = [arg if isinstance(arg, list) else [arg] for arg in args[:2]]
     sizes = [x.nbytes for operand in operands for x in operand if isinstance(x, Tensor)]
@@ -122,14 +126,21 @@ def _record_user_collective(pattern: str, returns_tensors: bool, *args: Any) -> 
 
 
 def _record_hop(run_hop: Callable[..., None], form: Any, hop: Any, packet: Tensor | None) -> None:
+    run_hop(form, hop, packet)
+    _add_hop_entries(form, hop, packet)
+
+
+@pause_clock()
+def _add_hop_entries(form: Any, hop: Any, packet: Tensor | None) -> None:
     variant = gpu.Variant.of(form, hop, encodes=packet is not None)
     rows = [hop.x if variant.x else None, hop.carried if variant.carried else None, hop.residual, hop.out]
     rows += [hop.residual] * variant.adds_residual
     moved = sum(row.numel * row.segments.dtype.itemsize for row in rows if row is not None)
-    run_hop(form, hop, packet)
     moved += sum(x.nbytes for x in (packet, hop.received) if x is not None)
     name = "encode" if variant.encodes else "decode" if variant.received else "add_residual"
     add_entry("kernel", f"triton::{name}{'' if variant.vectorized else '_scalar'}", moved)
+    if variant.encodes and form.bits == 4:  # the unpacked codes are written and read once
+        add_entry("kernel", "triton::pack_nibbles", 2 * hop.x.numel)
 
 
 def _record_sum(sum_packets: Callable[..., None], form: Any, packets: Tensor, out: Tensor, alpha: float) -> None:

@@ -1,9 +1,11 @@
 """Predicts the time of a step from its journal and published hardware figures. No GPU has run this.
 
 Streams and communicators are queues; events order them as the journal says. The device, the links within a node and
-the node's uplink are three resources, each shared equally among what runs on it. The host stops at each read from the
-device. With `counts_host`, it issues each entry at its measured CPU time, plus 5 us a launch and 100 us a control
-round; otherwise it takes no time, and the prediction is the same on every machine.
+the node's uplink are three resources, each shared equally among what runs on it. Collectives start in the order of
+their launches, as with NCCL_LAUNCH_ORDER_IMPLICIT=1 from CUDA 12.3. The host stops at each read from the device.
+
+With `counts_host`, the host issues each entry after its thread's CPU time plus `LAUNCH_SECONDS`, and the step begins
+with an idle device. Otherwise the host takes no time, and the prediction is the same on every machine.
 """
 
 from __future__ import annotations
@@ -32,13 +34,21 @@ class Machine(NamedTuple):
 MACHINES = {
     "H100": Machine(8, 0.4 * 989e12, 0.8 * 3.35e12, 360e9, 0.9 * 400e9, 8e-6),
     "A100": Machine(8, 0.4 * 312e12, 0.8 * 2.04e12, 230e9, 0.9 * 12.5e9, 15e-6),
+    "A100/25": Machine(8, 0.4 * 312e12, 0.8 * 2.04e12, 230e9, 0.9 * 3.125e9, 15e-6),
     "4090/25": Machine(4, 0.4 * 165e12, 0.8 * 1.01e12, 12e9, 0.9 * 3.125e9, 40e-6),
-    "4090/10": Machine(4, 0.4 * 165e12, 0.8 * 1.01e12, 12e9, 0.9 * 1.25e9, 40e-6),
 }
 TOKENS = {"gpt2": 16384, "llama1b": 8192, "llama8b": 8192}
-"""Per rank and step."""
+"""Per rank and micro-batch."""
 KERNEL_SECONDS, COLLECTIVE_SECONDS = 2e-6, 20e-6
-HOST_SECONDS = {"kernel": 5e-6, "collective": 5e-6, "control": 100e-6}
+LAUNCH_SECONDS = {
+    "kernel": 5e-6,
+    "triton": 35e-6,
+    "collective": 40e-6,
+    "control": 100e-6,
+    "compute": 100e-6,  # the eager operators around one weight of a real model
+    "record": 5e-6,
+}
+"""The assumed host time of the calls that the recording device leaves out."""
 
 
 class Task(NamedTuple):
@@ -55,10 +65,22 @@ def predict_step(journal: list[Entry], machine: Machine, tokens: float, *, count
     clock = entries[0].nanoseconds
     for entry in entries:
         if entry.kind not in ("allocate", "free"):
-            host_seconds = max(entry.nanoseconds - clock, 0) / 1e9 + HOST_SECONDS.get(entry.kind, 0)
-            graph.add_entry(entry, host_seconds * counts_host)
-            clock = entry.nanoseconds
+            cpu_seconds = max(entry.nanoseconds - clock, 0) / 1e9
+            launch_seconds = LAUNCH_SECONDS.get("triton" if entry.is_triton else entry.kind, 0)
+            graph.add_entry(entry, cpu_seconds + launch_seconds if counts_host else 0)
+            clock = max(clock, entry.nanoseconds)  # `pause_clock` sets the journal's clock back
     return _run_tasks(graph.tasks)
+
+
+def compute_ring_factor(pattern: str, ranks: int, local_ranks: int) -> float:
+    """Return the bytes that NCCL sends between nodes, relative to a collective among one rank per node.
+
+    A ring carries (ranks - 1) / ranks of the buffer over every link, including the one that leaves a node. An
+    all-reduce on two nodes uses the tree instead.
+    """
+    nodes = ranks // local_ranks
+    is_ring = pattern in ("all_gather", "reduce_scatter") or (pattern == "all_reduce" and nodes > 2)
+    return (1 - 1 / ranks) / (1 - 1 / nodes) if is_ring and nodes > 1 else 1.0
 
 
 class _TaskGraph:
@@ -68,6 +90,7 @@ class _TaskGraph:
         self.tasks: list[Task] = []
         self._machine, self._tokens = machine, tokens
         self._host: int | None = None
+        self._last_launch: int | None = None  # of a collective, on any communicator
         self._tails: dict[Any, int] = {}  # the last task of each stream and communicator
         self._events: dict[int, int] = {}
         self._works: dict[int, int] = {}
@@ -82,7 +105,11 @@ class _TaskGraph:
                 self._enqueue(entry.stream, "device", KERNEL_SECONDS + nbytes / self._machine.memory)
             case "collective", pattern, nbytes, ranks, local_ranks, communicator, work:
                 link, seconds, latency = _time_collective(pattern, nbytes, ranks, local_ranks, self._machine)
-                start = self._add_task(None, latency, [self._enqueue(entry.stream), self._tails.get(communicator)])
+                if link == "uplink":
+                    seconds *= compute_ring_factor(pattern, ranks, local_ranks)
+                predecessors = [self._enqueue(entry.stream), self._tails.get(communicator), self._last_launch]
+                self._last_launch = self._add_task(None, 0, predecessors)
+                start = self._add_task(None, latency, [self._last_launch])
                 self._tails[communicator] = self._works[work] = self._add_task(link, seconds, [start])
             case "wait_work", work:
                 self._waits[entry.stream].append(self._works.get(work))
@@ -112,7 +139,7 @@ class _TaskGraph:
 def _time_collective(
     pattern: str, nbytes: int, ranks: int, local_ranks: int, machine: Machine
 ) -> tuple[str, float, float]:
-    """Return the link that limits a collective, its seconds on that link, and its latency."""
+    """Return the link that limits a collective, its seconds on that link before the ring factor, and its latency."""
     nodes, passes = ranks // local_ranks, 2 if pattern == "all_reduce" else 1
     within = passes * nbytes * (local_ranks - 1) / local_ranks
     between = machine.node_size // local_ranks * passes * nbytes * (nodes - 1) / nodes

@@ -5,11 +5,12 @@ import multiprocessing
 from concurrent.futures import ProcessPoolExecutor
 
 import pytest
+import torch
 
 from benchmarks.cluster.device_bounds import LIMITS
 from benchmarks.cluster.device_counts import count_step
 from benchmarks.cluster.null_device import compile_device, find_compiler
-from benchmarks.cluster.recorded_training import STOCK, Case, record_training
+from benchmarks.cluster.recorded_training import STOCK, STOCK_BF16, Case, record_training
 from tests.support.platforms import needs_linux
 
 pytestmark = [
@@ -19,20 +20,34 @@ pytestmark = [
 
 
 @pytest.fixture(scope="module")
-def count(tmp_path_factory):
+def record(tmp_path_factory):
     """Records each case once. A fresh process forks for it, because this one may have threads and other devices."""
     library = compile_device(tmp_path_factory.mktemp("recording_device"), records=True)
     with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as pool:
-        yield functools.cache(lambda case: count_step(pool.submit(record_training, library, case).result(), case))
+        yield functools.cache(lambda case: pool.submit(record_training, library, case).result())
 
 
-def test_the_counts_of_stock_ddp_are_those_of_its_all_reduces(count):
-    counts = count(Case("llama1b", "ddp", STOCK))
-    assert (counts.rest, counts.within, counts.uplink) == pytest.approx((2, 2 * 7 / 8, 2 * 7 / 8), rel=1e-3)
+def test_the_counts_of_stock_ddp_are_those_of_its_all_reduces(record):
+    case = Case("llama1b", "ddp", STOCK)
+    counts = count_step(record(case), case)
+    assert (counts.rest, counts.within, counts.uplink) == pytest.approx((2, 2 * 7 / 8, 2 * 63 / 64), rel=1e-3)
     assert counts.late_share == pytest.approx(128256 * 2048 / 1_235_814_400, rel=1e-3)  # the tied embedding
 
 
+@pytest.mark.parametrize(
+    ("case", "passes"),
+    [
+        (Case("llama1b", "ddp", STOCK_BF16, param_dtype=torch.bfloat16), 2),
+        (Case("llama8b", "fsdp", STOCK_BF16), 3),  # two all-gathers and a reduce-scatter
+        (Case("gpt2", "ddp", STOCK_BF16, micro_batches=2), 2),
+    ],
+    ids=str,
+)
+def test_the_stock_setting_sends_bfloat16_around_a_ring(record, case, passes):
+    assert count_step(record(case), case).uplink == pytest.approx(passes / 2 * 63 / 64, rel=1e-3)
+
+
 @pytest.mark.parametrize("limit", LIMITS, ids=lambda limit: f"{limit.case}, {limit.quantity}")
-def test_bytes_overlap_and_memory_are_bounded(count, limit):
-    bound = limit.check(count)
+def test_bytes_overlap_memory_and_predicted_steps_are_bounded(record, limit):
+    bound = limit.check(record)
     assert bound.is_met, str(bound)

@@ -31,6 +31,28 @@ def test_the_predicted_time(entries, seconds):
     assert predict_step(make_journal(STEP, *entries, END), MACHINE, tokens=1) == pytest.approx(seconds, abs=1e-3)
 
 
+@pytest.mark.parametrize(
+    ("pattern", "ranks", "seconds"),
+    [("all_gather", 4, 6), ("reduce_scatter", 8, 7), ("all_reduce", 8, 2 * 7), ("all_reduce", 4, 8)],
+)
+def test_a_ring_sends_all_chunks_but_one_over_the_uplink_and_two_nodes_use_a_tree(pattern, ranks, seconds):
+    journal = make_journal(STEP, (0, "collective", pattern, 8, ranks, 2, "world", 1), END)
+    assert predict_step(journal, MACHINE, tokens=1) == pytest.approx(seconds, abs=1e-3)
+
+
+def test_a_collective_waits_for_the_start_of_the_previous_one_but_not_for_its_end():
+    within_node = (1, "collective", "all_reduce", 20, 2, 2, "node", 2)  # from 4 s to 6 s
+    journal = make_journal(STEP, (1, "kernel", "encode", 4), within_node, ALL_REDUCE, END)
+    assert predict_step(journal, MACHINE, tokens=1) == pytest.approx(4 + 3, abs=1e-3)
+
+
+def test_the_host_adds_its_cpu_time_once_and_each_launch():
+    kernels = [Entry(seconds * 10**9, 0, "kernel", ("triton::encode", 0)) for seconds in (2, 1, 3)]
+    journal = [*make_journal(STEP), *kernels]
+    assert predict_step(journal, MACHINE, tokens=1) == pytest.approx(3 * 2e-6)
+    assert predict_step(journal, MACHINE, tokens=1, counts_host=True) == pytest.approx(3 + 3 * 35e-6 + 2e-6)
+
+
 def test_only_the_last_step_is_counted():
     size = 4 * count_parameters("gpt2")
     bucket = (0, "collective", "all_reduce", size // 4, 16, 8, "world", 1)
