@@ -167,7 +167,7 @@ def test_a_large_unit_is_summed_in_pieces_with_the_same_result(rank, n, pipeline
 def test_bfloat16_gradients_are_rounded_only_once_more_than_float32_ones(rank, n, pipeline, nodes):
     mesh, results = DeviceMesh.from_group(connect_nodes(nodes), "cpu"), []
     for reduce_dtype in (torch.bfloat16, torch.float32):
-        model = shard(mesh, mp_policy=MixedPrecisionPolicy(torch.bfloat16, reduce_dtype, torch.float32))
+        model = shard(mesh, mp_policy=MixedPrecisionPolicy(torch.bfloat16, reduce_dtype))
         keeps_whole_residual = pipeline == "int8" and not any(nodes)
         with pytest.warns(RuntimeWarning, match="GB of residuals") if keeps_whole_residual else nullcontext():
             pc.attach(pipeline, model)

@@ -33,7 +33,15 @@ BUILDS = {
     "aarch64-clang": ("clang --target=aarch64-linux-gnu", QEMU),
 }
 PACKAGES = {"clang": "clang", "aarch64-linux-gnu-gcc": "gcc-aarch64-linux-gnu", "qemu-aarch64": "qemu-user"}
-BLOCK_CODECS = [codecs.int8, codecs.int4, codecs.sign, codecs.int2, codecs.fp4, partial(codecs.fp4, "e3m0")]
+BLOCK_CODECS = [
+    codecs.int8,
+    codecs.sqrt8,
+    codecs.int4,
+    codecs.sign,
+    codecs.int2,
+    codecs.fp4,
+    partial(codecs.fp4, "e3m0"),
+]
 CODECS = [
     *(make(**block) for make in BLOCK_CODECS for block in ({}, {"block": 37})),  # default blocks have their own code
     *(codecs.bf16(), codecs.fp16(), codecs.fp16().scaled(1024.0), Cast(torch.float16), GatheringCast(torch.float32)),

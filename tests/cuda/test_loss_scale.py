@@ -87,7 +87,7 @@ def take_step(model, optimizer, scaler, x):
 
 def count_host_waits(rank, n, wrapper):
     counts = {}
-    for name in (None, "dense", "bf16", "fp16", "int8"):
+    for name in (None, "dense", "bf16", "sqrt8", "fp16", "int8"):
         model = wrap_model(wrapper, build_model())
         optimizer, scaler = torch.optim.SGD(model.parameters(), lr=0.1, fused=True), torch.amp.GradScaler()
         if name is not None:
@@ -103,7 +103,7 @@ def count_host_waits(rank, n, wrapper):
 
 @pytest.mark.parametrize("wrapper", ["ddp", "plain"])
 def test_the_host_waits_for_the_scale_only_if_the_pipeline_needs_it(wrapper):
-    expected = {"dense": 0, "bf16": 0, "fp16": 1, "int8": 2}  # error feedback also reads its NaN flag
+    expected = {"dense": 0, "bf16": 0, "sqrt8": 0, "fp16": 1, "int8": 2}  # error feedback also reads its NaN flag
     assert run_on_gpus(2, count_host_waits, environment=EAGER, wrapper=wrapper) == [expected] * 2
 
 
@@ -135,9 +135,9 @@ def check_training(rank, n, wrapper, tolerances):
 @pytest.mark.parametrize(
     ("wrapper", "tolerances", "environment"),
     [
-        ("ddp", {"int8": 1e-2}, None),
+        ("ddp", {"int8": 1e-2, "sqrt8": 1e-2}, None),
         ("ddp", {"dense": 1e-5, "fp16": 1e-3, "low_rank": 1.0}, EAGER),
-        ("fsdp", {"fp16": 1e-3, "int8": 1e-2}, EAGER),
+        ("fsdp", {"fp16": 1e-3, "int8": 1e-2, "sqrt8": 1e-2}, EAGER),
     ],
     ids=["ddp, fused", "ddp", "fsdp"],
 )

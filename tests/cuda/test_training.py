@@ -53,7 +53,13 @@ def check_triton(rank, n, adapter, name):
 
 @pytest.mark.parametrize(
     ("adapter", "name", "n", "nodes"),
-    [("ddp", "int8", 2, 1), ("ddp", "bf16", 2, 1), ("fsdp", "int8", 2, 1), ("ddp", "int8", 4, 2)],
+    [
+        ("ddp", "int8", 2, 1),
+        ("ddp", "bf16", 2, 1),
+        ("fsdp", "int8", 2, 1),
+        ("ddp", "int8", 4, 2),
+        ("hsdp", "sqrt8", 4, 2),
+    ],
 )
 def test_tritons_kernels_follow_the_float64_loop(adapter, name, n, nodes):
     run_on_gpus(n, check_triton, nodes=nodes, environment={"PTCOLLECT_KERNELS": "1"}, adapter=adapter, name=name)
@@ -101,7 +107,7 @@ def test_diloco_follows_the_float64_loop(adapter, replicas, options):
 
 
 def check_host_waits(rank, n, adapter):
-    for name, expected_waits in {"dense": 0, "bf16": 0, "int8": 1}.items():
+    for name, expected_waits in {"dense": 0, "bf16": 0, "sqrt8": 0, "int8": 1}.items():
         model, optimizer, handle = attach_to_new_model(adapter, name)
         train(model, optimizer, range(11))  # DDP waits for its timers in the first ten
         x = make_batch(rank, 11).cuda()

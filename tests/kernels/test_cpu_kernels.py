@@ -30,6 +30,7 @@ from tests.support.hops import (
 BLOCKS = st.sampled_from([64, 128, 256, 65536, 2**40]) | st.integers(1, 1500)
 CODECS = {
     "int8": st.builds(codecs.int8, BLOCKS),
+    "sqrt8": st.builds(codecs.sqrt8, BLOCKS),
     "int4": st.builds(codecs.int4, BLOCKS),
     "sign": st.builds(codecs.sign, BLOCKS),
     "int2": st.builds(codecs.int2, BLOCKS),

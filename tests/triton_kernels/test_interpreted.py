@@ -16,15 +16,18 @@ from ptcollect.codecs.stacks import fit_codec
 from ptcollect.kernels import gpu
 from ptcollect.kernels.dispatch import run_eagerly
 from ptcollect.kernels.self_check import passes_check, passes_sum_check
+from tests.codecs.test_sqrt8 import list_boundaries
 from tests.support.hops import KEY, Case, assert_matches_eager, cases, seeded
 
 BLOCKS = st.sampled_from([64, 256]) | st.integers(1, 3000)
 CODECS = {
     "int8": st.builds(codecs.int8, BLOCKS),
+    "sqrt8": st.builds(codecs.sqrt8, BLOCKS),
     "int4": st.builds(codecs.int4, BLOCKS),
     "bf16": st.sampled_from([codecs.bf16(), Cast(torch.bfloat16)]),
     "fp16": st.sampled_from([codecs.fp16(), codecs.fp16().scaled(1024.0), Cast(torch.float16)]),
 }
+QUANTIZERS = [codecs.int8(), codecs.sqrt8(), codecs.int4(), codecs.int8(100), codecs.int4(3000)]
 
 
 @pytest.fixture(autouse=True)
@@ -94,10 +97,10 @@ def test_the_check_at_first_use_passes(name, encodes, keep, grain):
     assert passes_check(codec.fused_format, variant, torch.device("cpu"), partial(run_eagerly, codec))
 
 
-@pytest.mark.parametrize("codec", [codecs.int8(), codecs.int4(), codecs.int8(100), codecs.int4(3000)], ids=repr)
+@pytest.mark.parametrize("codec", [*QUANTIZERS, codecs.bf16(), codecs.fp16()], ids=repr)
 @pytest.mark.parametrize("least", [3, 1500, 9001])
 def test_the_sum_of_packets_is_that_of_their_decodings_in_order(codec, least):
-    codec, width = fit_codec(codec, least)
+    codec, width = fit_codec(codec, least + -least % 8)
     packets = [codec.encode(row, KEY) for row in torch.randn(5, width)]
     total = torch.empty(width)
     assert gpu.can_sum(codec.fused_format, torch.cat(packets), width)
@@ -105,7 +108,7 @@ def test_the_sum_of_packets_is_that_of_their_decodings_in_order(codec, least):
     assert torch.equal(total, sum(codec.decode(packet, width, torch.float32) / 8 for packet in packets))
 
 
-@pytest.mark.parametrize("codec", [codecs.int8(), codecs.int4(), codecs.int8(100), codecs.int4(3000)], ids=repr)
+@pytest.mark.parametrize("codec", QUANTIZERS, ids=repr)
 @pytest.mark.parametrize(("dtype", "cut"), [(torch.float32, 1000), (torch.bfloat16, 7)])
 def test_the_packets_of_rows_are_decoded_where_they_lie(codec, dtype, cut):
     codec, _ = fit_codec(codec, 70_000)
@@ -120,7 +123,7 @@ def test_the_packets_of_rows_are_decoded_where_they_lie(codec, dtype, cut):
     assert passes_check(form, variant, torch.device("cpu"), partial(run_eagerly, codec))
 
 
-@pytest.mark.parametrize("name", ["int8", "int4"])
+@pytest.mark.parametrize("name", ["int8", "sqrt8", "int4", "bf16", "fp16"])
 def test_the_kernels_of_fitted_codecs_pass_their_checks(name):
     codec, width = fit_codec(codecs.by_name(name), 70_000)
     reference, device = partial(run_eagerly, codec), torch.device("cpu")
@@ -129,3 +132,9 @@ def test_the_kernels_of_fitted_codecs_pass_their_checks(name):
     for hop, encodes in ((Hop(x, residual=x), True), (Hop(x, carried=x, divisor=8.0, out=x), False)):
         variant = gpu.Variant.of(codec.fused_format, hop, encodes=encodes)
         assert passes_check(codec.fused_format, variant, device, reference)
+
+
+def test_sqrt8_gives_the_eager_codes_at_every_boundary():
+    x = list_boundaries()
+    codec = codecs.sqrt8(len(x))
+    assert torch.equal(run_triton(codec, Hop(Row.over(x))), run_eagerly(codec, Hop(Row.over(x)), encodes=True))
