@@ -1,4 +1,4 @@
-"""DeepSpeed's ZeRO (stage 1, 2 or 3) within each node, and a pipeline between the nodes: int8 gradients, or DiLoCo.
+"""DeepSpeed's ZeRO (stage 1, 2 or 3) within each node, and a pipeline between the nodes: sqrt8 gradients, or DiLoCo.
 
 Run it with `python examples/deepspeed_nodes.py`, which starts two nodes of two ranks on this machine's CPUs. To use it
 in a script, copy `NodeGroups` and `PartitionSync`. They are no part of the library, and have these limits:
@@ -81,7 +81,7 @@ def main() -> None:
     inputs = torch.randn(32, 16, generator=torch.Generator().manual_seed(dist.get_rank()))
     targets = inputs.sum(dim=1, keepdim=True)
 
-    for text in ("int8", "recipes.diloco(4)"):
+    for text in ("sqrt8", "recipes.diloco(4)"):
         torch.manual_seed(0)
         model = torch.nn.Sequential(torch.nn.Linear(16, 64), torch.nn.Tanh(), torch.nn.Linear(64, 1))
         optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)

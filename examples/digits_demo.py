@@ -31,7 +31,7 @@ TEST = 357  # of the 1797 images; 1440 are left, 15 steps an epoch
 
 ring = pc.chain(pc.bucketize(), pc.ring_reduce())
 bf16 = pc.chain(pc.bucketize(), pc.compress("bf16"), pc.ring_reduce())
-int8 = pc.chain(pc.error_feedback(), pc.bucketize(), pc.compress("int8"), pc.ring_reduce())
+sqrt8 = pc.chain(pc.bucketize(), pc.compress("sqrt8"), pc.ring_reduce())
 
 Backward = Callable[[Tensor, Tensor], Tensor]
 """Images and labels of this rank's share -> its loss; leaves the averaged gradients in ``.grad``."""
@@ -83,7 +83,7 @@ WAYS: dict[str, Callable[[nn.Module], Backward]] = {
     "custom loop, ring": lambda model: custom_loop(model, ring),
     "DDP hook, ring": lambda model: ddp_hook(model, ring),
     "custom loop, bf16 ring": lambda model: custom_loop(model, bf16),
-    "DDP hook, int8 ring": lambda model: ddp_hook(model, int8),
+    "DDP hook, sqrt8 ring": lambda model: ddp_hook(model, sqrt8),
 }
 
 
@@ -205,7 +205,7 @@ def demo(steps: int, output: Path) -> None:
         test_images=len(digits.test[1]),
         parameters=reference.parameters[-1].numel(),
         largest_parameter=reference.parameters[-1].abs().max().item(),
-        pipelines={"ring": ring, "bf16 ring": bf16, "int8 ring": int8},
+        pipelines={"ring": ring, "bf16 ring": bf16, "sqrt8 ring": sqrt8},
     )
     if dist.get_rank() == 0:
         print_table(outcomes, setting)

@@ -40,7 +40,7 @@ def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("text", type=Path, help='UTF-8 or UTF-16 text, or a .jsonl file with a "text" field')
     parser.add_argument("--model", default="distilbert/distilgpt2", help="a name or folder (default: %(default)s)")
-    parser.add_argument("--sync", default="int8", metavar="TEXT", help='a pipeline, or "ddp" for none (default: int8)')
+    parser.add_argument("--sync", metavar="TEXT", help='a pipeline, or "ddp" for none (default for a new run: sqrt8)')
     parser.add_argument("--nodes", action="store_true", help="run the pipeline between machines, and DDP within each")
     parser.add_argument("--fp16", action="store_true", help="mixed precision with a GradScaler; needs a GPU")
     parser.add_argument("--output", default="finetuned", help="for checkpoints and the model (default: %(default)s)")
@@ -57,10 +57,16 @@ def parse_arguments() -> argparse.Namespace:
     if args.fp16 and not torch.cuda.is_available():
         parser.error("--fp16 needs a GPU, and torch finds none")
     try:
-        args.callback = None if args.sync == "ddp" else SyncCallback(args.sync, group="nodes" if args.nodes else None)
+        if args.sync is not None:
+            build_callback(args)
     except (pc.PipelineError, TypeError, ValueError) as error:
         parser.error(f"--sync: {error}")
     return args
+
+
+def build_callback(args: argparse.Namespace) -> SyncCallback | None:
+    """Return the callback for --sync, or None for plain DDP."""
+    return None if args.sync == "ddp" else SyncCallback(args.sync, group="nodes" if args.nodes else None)
 
 
 def detect_encoding(data: bytes) -> str:
@@ -174,6 +180,9 @@ def main() -> None:
     checkpoint = find_checkpoint(args.output)  # the newest one that is complete on all machines, or None
     if checkpoint:
         check_checkpoint(checkpoint, config)
+    if args.sync is None:  # a run that has saved state began with int8, the default up to ptcollect 0.5
+        args.sync = "int8" if checkpoint and Path(checkpoint, "ptcollect").exists() else "sqrt8"
+    args.callback = build_callback(args)
     model = AutoModelForCausalLM.from_pretrained(checkpoint or args.model, config=config, dtype=torch.float32)
 
     trainer = Trainer(

@@ -15,10 +15,9 @@ import ptcollect as pc
 def main() -> None:
     """Train two copies of a model, one with `overlap` and one with `sync_grads` after backward."""
     rank = dist.get_rank()
-    sync = pc.chain(pc.error_feedback(), pc.bucketize("4KiB"), pc.compress("int8"), pc.ring_reduce())
+    sync = pc.chain(pc.bucketize("4KiB"), pc.compress("sqrt8"), pc.ring_reduce())
     ahead, after = perceptron(), perceptron()
     handle = pc.overlap(sync, ahead)  # checks that all ranks start from the same parameters
-    state = None
 
     torch.manual_seed(1 + rank)
     sent_early = 0
@@ -34,7 +33,7 @@ def main() -> None:
             handle.wait()  # now .grad is what the pipeline made of it
         for part in (half, other):
             loss_of(after, part).backward()
-        state = pc.sync_grads(sync, after, state)
+        pc.sync_grads(sync, after)
         for model in (ahead, after):
             torch.optim.SGD(model.parameters(), lr=0.05).step()
         if rank == 0 and step % 10 == 9:

@@ -23,7 +23,7 @@ from ptcollect.kernels.dispatch import describe_kernels
 
 CONTENDERS = {
     **{hook: hook for hook in TORCH_HOOKS},
-    **{name: f"attach {name}" for name in ("dense", "bf16", "int8")},
+    **{name: f"attach {name}" for name in ("dense", "bf16", "sqrt8", "int8")},
     **{hook if hook == "ring" else f"ring_{hook}": hook for hook in PIPELINES},
 }
 """The name in the report, and the one for `time_steps`."""

@@ -69,7 +69,12 @@ RACES = {
     ],
     "gbit": [
         Race("large", {"call int8/wire": 1.15, "wire/call int8": 1.0}, "1gbit"),  # a faster call has bypassed the link
-        Race("model", {"ddp int8/fp16_hook": 0.7, "bare int8/fp16_hook": 0.7}, "1gbit"),
+        Race(
+            "model",
+            {"ddp sqrt8/fp16_hook": 0.68, "bare sqrt8/fp16_hook": 0.68}
+            | {"ddp int8/fp16_hook": 0.7, "bare int8/fp16_hook": 0.7},
+            "1gbit",
+        ),
         Race("named", {"ddp dense/ddp": 1.08, "ddp int8/ddp": 0.9}, "1gbit"),
     ],
     "recipes": [

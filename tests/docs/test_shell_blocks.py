@@ -28,7 +28,7 @@ RUN_ELSEWHERE = {
     "python examples/elastic_diloco.py --new",
     "python examples/elastic_diloco.py",
     # These two with a tiny model, in test_finetune.py and `python -m benchmarks two_nodes`.
-    "torchrun --nproc-per-node 2 examples/finetune.py book.txt --sync int8",
+    "torchrun --nproc-per-node 2 examples/finetune.py book.txt --sync sqrt8",
     (
         "torchrun --nnodes 2 --node-rank '$NODE' --master-addr '$HOST' --nproc-per-node 2 "
         "examples/finetune.py book.txt --sync 'recipes.diloco(50)' --nodes"

@@ -84,7 +84,7 @@ def test_hsdp_mesh():
     assert dense <= 1e-5
     assert 1e-5 < compressed <= 5e-3
     # The first rank has half of 32 * 16 + 32 numbers, and all 32 + 1 of the last layer, whose only row is not shared.
-    # It sends half of them twice. In int8, its leaves take 16 + 1 + 2 + 1 blocks of 16 bytes and a scale of 4.
+    # It sends half of them twice. In sqrt8, its leaves take 16 + 1 + 2 + 1 blocks of 16 bytes and a scale of 4.
     assert re.findall(r"in each step: (\d+) bytes", output) == ["1220", "400"]
 
 
@@ -152,7 +152,7 @@ def test_digits_demo(n, tmp_path):
     assert max(map(len, output.splitlines())) <= 100
 
     number = r"(\S+)"
-    way = r"(plain DDP|custom loop, ring|DDP hook, ring|custom loop, bf16 ring|DDP hook, int8 ring)"
+    way = r"(plain DDP|custom loop, ring|DDP hook, ring|custom loop, bf16 ring|DDP hook, sqrt8 ring)"
     rows = {
         title: (accuracy, loss, float(sent), difference)
         for title, accuracy, loss, sent, difference in re.findall(
@@ -164,14 +164,14 @@ def test_digits_demo(n, tmp_path):
         "custom loop, ring",
         "DDP hook, ring",
         "custom loop, bf16 ring",
-        "DDP hook, int8 ring",
+        "DDP hook, sqrt8 ring",
     ]
     assert rows["DDP hook, ring"] == rows["custom loop, ring"]
     assert rows["plain DDP"] == (*rows["DDP hook, ring"][:3], "-")
     assert rows["DDP hook, ring"][3] == "0"  # two numbers have one sum, whoever forms it
     ring, bf16 = rows["custom loop, ring"][2], rows["custom loop, bf16 ring"][2]
     assert ring == (0 if n == 1 else 153.1)  # 38,282 * 4 B, half of it twice
-    assert ring * (1 / 4 + 1 / 256) <= rows["DDP hook, int8 ring"][2] <= ring * (1 / 4 + 1 / 64)  # with shorter blocks
+    assert ring * (1 / 4 + 1 / 256) <= rows["DDP hook, sqrt8 ring"][2] <= ring * (1 / 4 + 1 / 64)  # with shorter blocks
     assert bf16 == pytest.approx(ring / 2, abs=0.1)
     assert (float(rows["custom loop, bf16 ring"][3]) > 0) == (n > 1)
 

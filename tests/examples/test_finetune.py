@@ -1,7 +1,8 @@
-"""`examples/finetune.py` with a tiny model. Importing transformers takes seconds, so one subprocess forks all runs."""
+"""The Hugging Face examples with a tiny model. Importing transformers takes seconds, so one subprocess has all runs."""
 
 from __future__ import annotations
 
+import contextlib
 import gc
 import json
 import multiprocessing
@@ -93,6 +94,13 @@ def run_mistakes() -> None:
         run_nodes(f"mistake{index}", options, 1)
 
 
+def run_update_error() -> None:
+    program = shutil.copy(EXAMPLES / "update_error.py", ".")
+    sys.argv = [program, "dense", "fp4(block=32)", "--model", "model", "--text", "text.txt", "--steps", "17"]
+    with Path("update_error.log").open("w") as log, contextlib.redirect_stdout(log):
+        runpy.run_path(program, run_name="__main__")
+
+
 def run_cases() -> None:
     gc.set_threshold(50_000)
     example = runpy.run_path(str(EXAMPLES / "finetune.py"))  # imports only
@@ -104,7 +112,8 @@ def run_cases() -> None:
         Path(name).write_bytes(data)
         Path(f"{name}.read").write_text(json.dumps(example["read_documents"](Path(name))))
     Path("surrogate.read").write_text(example["read_text_field"](r'{"text": "cut \ud83d"}', ""))
-    run_nodes("alone", "text.txt", 1)
+    run_nodes("alone", "text.txt --sync int8", 1)  # the earlier default, so the runs below resume without --sync
+    run_nodes("default", "text.txt", 1)
     shutil.copytree("alone-0/checkpoint-6", "finished-0/checkpoint-6")
     run_nodes("finished", f"text.txt --model {Path('model').resolve()}/", 1)
     shutil.copytree("alone-0/checkpoint-6", "longer-0/checkpoint-6")
@@ -115,6 +124,7 @@ def run_cases() -> None:
     run_nodes("whole", DILOCO, 2)
     run_nodes("resumed", DILOCO, 2, is_interrupted=True)
     run_nodes("resumed", DILOCO, 2)
+    run_update_error()  # last, because a process cannot fork safely after backward
 
 
 @pytest.fixture(scope="module")
@@ -177,6 +187,20 @@ def test_a_mistake_gives_a_message_and_no_traceback(folder: Path, index: int, me
     assert "Traceback" not in log
 
 
+def test_update_error_prints_a_row_per_parameter(folder: Path) -> None:
+    header, *rows = map(str.split, (folder / "update_error.log").read_text().splitlines()[2:])
+    assert header == ["dense", "fp4(block=32)", "parameter"]
+    assert len(rows) == 28
+    for dense, fp4, name in rows:
+        assert float(dense) == 0, name
+        assert 0.1 < float(fp4) < 100, name
+
+
 if __name__ == "__main__":
     os.chdir(sys.argv[1])
     run_cases()
+
+
+def test_a_new_run_uses_a_pipeline_without_state(folder):
+    assert (folder / "default-0/checkpoint-6/model.safetensors").exists()
+    assert not (folder / "default-0/checkpoint-6/ptcollect").exists()

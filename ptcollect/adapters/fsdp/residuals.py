@@ -122,7 +122,7 @@ class ShardResiduals:
             warn_caller(
                 f"{owner}: each rank keeps {size / 1e9:.3g} GB of residuals, and twice that during backward, which is "
                 f"more than the {share / 1e9:.3g} GB of its weights, gradients and Adam's state. To keep none, use "
-                'chain(compress("int8"), average()); under HSDP, the residuals are sharded too',
+                '"sqrt8"; under HSDP, the residuals are sharded too',
                 RuntimeWarning,
             )
 

@@ -94,7 +94,7 @@ def refuse_sharded_optimizer(pipeline: Pipeline, optimizer: Any, group: Group | 
         raise PipelineError(
             f"attach({pipeline.as_typed}, ...): ZeroRedundancyOptimizer expects equal gradients on ranks "
             f"{sorted(shared)}, and with local steps each parameter would learn from one rank's data; use a plain "
-            'optimizer, or a gradient pipeline such as "int8"'
+            'optimizer, or a gradient pipeline such as "sqrt8"'
         )
 
 
