@@ -35,6 +35,7 @@ from ptcollect.transforms.parameters.local_sgd import LocalSgd
 
 _MOVED: dict[str, dict[str, object]] = {
     "ptcollect.adapters.parameters.skipped_steps": {"_report_forward": deprecated.ignore_forward},
+    "ptcollect.adapters.watch.empty_passes": {"EmptyPassCheck": types.NoneType},  # unused; it loads as None
     "ptcollect.chain": {"Chain": Chain, "Prefix": Prefix},
     "ptcollect.pipeline": {"Wrapped": Wrapped},
     "ptcollect.partition": {"Partition": Partition},

@@ -12,7 +12,6 @@ from ptcollect.adapters.checkpoint import find_position, find_slot, make_checkpo
 from ptcollect.adapters.model.ranks import find_peers
 from ptcollect.adapters.sample_weights import GradientScaling
 from ptcollect.adapters.watch.drift import DriftCheck
-from ptcollect.adapters.watch.empty_passes import EmptyPassCheck
 from ptcollect.adapters.watch.step_state import StepState
 from ptcollect.errors import PeerLostError, PipelineError
 from ptcollect.foundation.leaves.dtensors import shard_of
@@ -119,7 +118,6 @@ class GradientHandle(Handle):
             self._span_keepers, self._options["keeps_spans"] = keepers, True
         self.step_state = StepState(pipeline, self._meter)
         self.drift = DriftCheck(is_enabled=options["check"] != "off")
-        self.empty_passes = EmptyPassCheck()
 
     @property
     def _lacks_samples(self) -> bool:

@@ -159,14 +159,16 @@ def test_replicas_send_what_they_accumulated_before_a_pass_without_samples(rank,
 
 
 @on_ranks(2, layout=("plain", "ddp", "ddp_view"))
-def test_a_pass_without_samples_warns_of_the_passes_that_it_clears(rank, n, layout):
-    model, tokens = layouts.build(layout), [1]
-    pc.attach(MEAN, model, weight=lambda: tokens[-1])
-    for step in range(2):
+def test_a_step_without_samples_does_not_warn_under_a_fused_optimizer(rank, n, layout):
+    model, tokens = layouts.build(layout), []
+    optimizer = torch.optim.AdamW(model.parameters(), fused=True)
+    pc.attach(MEAN, model, optimizer, weight=lambda: tokens[-1])
+    for step, count in enumerate([1 + rank, 3, 0, 2]):
+        tokens.append(count)
         compute_loss(model, step, rank).backward()
-    tokens.append(0)
-    with pytest.warns(RuntimeWarning, match=r"earlier passes had accumulated.*no_sync"):
-        compute_loss(model, 2, rank).backward()
+        assert any(param.grad.any() for param in model.parameters()) == bool(count)
+        optimizer.step()
+        optimizer.zero_grad(set_to_none=False)
 
 
 @on_ranks(2, pipeline=("recipes.local_sgd(2)", "recipes.diloco(2)"))

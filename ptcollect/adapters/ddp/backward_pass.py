@@ -160,8 +160,6 @@ class BackwardPass:
             self._is_untracked = False
             paths, names = self.arrivals.usage.paths, self.binding.names or {}
             self.hook.step_state.end_pass(lambda: {name: param for param, name in names.items() if name in paths})
-            if self.hook._options.get("weight") is not None:
-                self.hook.empty_passes.note_pass(names, is_empty=self.arrivals.is_empty)
             for ddp in self.binding.ddps:
                 self.binding.undelivered.note_pass(ddp, self.buckets)
 

@@ -89,7 +89,7 @@ class Overlap(GradientHandle, Joinable):
         if state is not None:
             self.load_state_dict(state)
         self._probe: ReplicaProbe | None = None
-        self._paused = self._removed = self._was_empty = False
+        self._paused = self._removed = False
         self._in_join = self._divides_by_active = False
         self._turn = self._skipped = 0
         self.is_accumulating: Callable[[], bool] = lambda: False
@@ -123,8 +123,6 @@ class Overlap(GradientHandle, Joinable):
         write_gradients(self._params, grads)
         self.step_state.end_pass(lambda: with_gradients(step.params))
         self._count_step()
-        if self.scaling is not None or self._options.get("weight") is not None:
-            self.empty_passes.note_pass(step.params.values(), is_empty=self._was_empty)
         check_conflicts("overlap", self.pipeline, ModelLayout(dict(step.params)), self._options["group"])
         self.drift.report(self._probe)
 
@@ -248,7 +246,7 @@ class Overlap(GradientHandle, Joinable):
             job = start(step.arrivals)
         result = job.result()
         run_deferred(step.arrivals.deferred)
-        self._expected, self._was_empty = step.arrivals.usage, step.arrivals.is_empty
+        self._expected = step.arrivals.usage
         return result
 
     def _vote(self, **flags: bool) -> set[str]:

@@ -47,8 +47,6 @@ class Arrivals:
         """See `Options.deferred`."""
         self.delivered_at: dict[str, int] = {}
         """Path -> the number of leaves that earlier deliveries brought."""
-        self.is_empty = False
-        """Whether the call has found that no rank had samples."""
         self._here: Leaves = {}
         self._awaited: set[str] = set()  # other leaves are not worth waking a thread for
         self._unused: set[str] = set()
@@ -207,7 +205,6 @@ class Arrivals:
 
     def take_zeros(self, paths: Iterable[str]) -> Leaves:
         """Return zeros in place of the leaves `paths`, as the result of a pass in which no rank had samples."""
-        self.is_empty = True
         return {path: torch.zeros_like(leaf) for path, leaf in self.take(paths).items()}
 
     def _late(self, wanted: Sequence[str], timeout: timedelta) -> PeerLostError:
