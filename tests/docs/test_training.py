@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import copy
 import functools
+import io
 import re
+import signal
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import torch
 import torch.distributed as dist
@@ -81,9 +84,10 @@ def test_micro_batches_and_weights(rank: int, n: int):
         run("Micro-batches", page)
     mine = gather_objects(page["micro_batches"])
     assert [len(batches) for batches in mine] == [3, 1]
-    step_alone(alone, optimizer, [batch for batches in mine for batch in batches])
+    for _ in ("scaled loss", "weight"):
+        step_alone(alone, optimizer, [batch for batches in mine for batch in batches])
     equal(page["model"], alone)
-    assert travelled.bytes == 4 * (8 * 4 + 4), "once: half of the numbers, twice"
+    assert travelled.bytes == 2 * 4 * (8 * 4 + 4), "one call in each step"
 
 
 @on_ranks(2)
@@ -111,6 +115,30 @@ def test_while_gradients_travel_and_parameters(rank: int, n: int):
     run("Parameters and buffers", page)
     replicas = gather_objects(page["model"].weight.detach())
     assert torch.equal(replicas[0], replicas[1])
+
+
+@on_ranks(2)
+def test_sigterm_on_one_rank_saves_all_after_that_step(rank: int, n: int):
+    page, alone, optimizer = started(rank)
+    batches = [(torch.randn(4, 8), torch.randint(4, (4,))) for _ in range(3)]
+
+    def load_batches():
+        yield batches[0]
+        if rank == 1:
+            signal.raise_signal(signal.SIGTERM)
+        yield from batches[1:]
+
+    file, save = io.BytesIO(), torch.save
+    with patch("torch.save", lambda value, to, **options: save(value, file if isinstance(to, str) else to, **options)):
+        run("Saving on SIGTERM", page | {"batches": load_batches()})
+    checkpoint = torch.load(io.BytesIO(gather_objects(file.getvalue())[0]))
+    page["sync"] = pc.attach("recipes.diloco(4)", page["model"], page["optimizer"])
+    for name, state in checkpoint.items():
+        page[name].load_state_dict(state)
+    for batch in batches[:2]:
+        step_alone(alone, optimizer, [batch])
+    equal(page["model"], alone)
+    page["sync"].finish()
 
 
 def test_what_a_rank_kept_back_is_sent_after_it_ran_out():
