@@ -65,6 +65,16 @@ def test_retries_and_rollbacks_give_no_warning(rank, n, name):
         state = sync(pipeline, model, state)
 
 
+@on_ranks(2, name=CALLS)
+def test_one_state_per_task_gives_no_warning(rank, n, name):
+    (sync, pipeline), model = CALLS[name], build_model()
+    states = [None if sync is pc.sync_grads else pipeline.init(model) for _ in range(24)]
+    for task in [*range(len(states))] * 2:
+        take_step(model, task)
+        states[task] = sync(pipeline, model, states[task])
+    assert {state["step"] for state in states} == {2}
+
+
 @on_ranks(2, size=(1, 3))
 def test_parameters_as_keys_get_a_fix_that_runs(rank, n, size):
     torch.manual_seed(0)

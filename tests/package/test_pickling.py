@@ -33,3 +33,7 @@ def test_a_pickle_names_public_paths_only(value):
     assert (loaded, repr(loaded)) == (value, repr(value))
     paths = [text for _, text, _ in pickletools.genops(data) if str(text).startswith("ptcollect:")]
     assert {path.partition(":")[2].split(".")[0] for path in paths} <= set(pc.__all__)
+
+
+def test_the_deleted_check_in_hooks_of_release_0_5_loads():
+    assert pickle.loads(b"cptcollect.adapters.watch.empty_passes\nEmptyPassCheck\n(tR.") is None

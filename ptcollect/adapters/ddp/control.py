@@ -24,6 +24,7 @@ from ptcollect.foundation.torch_internals import exists
 from ptcollect.foundation.torch_internals.methods import wrap_method
 from ptcollect.foundation.torch_internals.models import (
     ddp_hooks,
+    disconnect_ddp_reducer,
     is_replicate_ddp,
     pause_python_reducer,
     rebuild_ddp_reducer,
@@ -68,6 +69,7 @@ def disable_all_reduces(
             raise PipelineError(f"attach: the DDP around this model also averages {outside!r}; pass the DDP module")
     for ddp in ddps:
         undo.callback(_restore_reducer, ddp)
+        disconnect_ddp_reducer(ddp)  # a PipelineStage prepares the reducer itself, whatever the flags say
         _disabled[ddp] = _Pause()
         undo.callback(_disabled.pop, ddp)
         ddp.require_forward_param_sync = False

@@ -92,7 +92,7 @@ def sync_params(
     if not isinstance(source, torch.nn.Module):
         source = named(source)  # it may be an iterator
     if (after := skip_idle_step(pipeline, state)) is not None and _covers_parameters(pipeline, after, source):
-        note_step("sync_params", pipeline, source, step)
+        note_step("sync_params", pipeline, source, step, after)
         return after
     layout, chosen = describe_model(source), {}
     if pipeline.unchecked_partitions:
@@ -110,7 +110,7 @@ def sync_params(
     if state is None and pipeline.works_on == "parameters":
         check_inputs(pipeline)
     state = sync_tensors(pipeline, params, chosen, state, options, offload=offload)
-    note_step("sync_params", pipeline, source, step)
+    note_step("sync_params", pipeline, source, step, state)
     return state
 
 

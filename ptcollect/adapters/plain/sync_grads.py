@@ -86,7 +86,7 @@ def sync_grads(
     probe = drift.make_probe(pipeline, params, options.get("group"))
     state = reduce_gradients(pipeline, params, state, {**options, "probe": probe})
     drift.report(probe)
-    note_step("sync_grads", pipeline, params if layout.module is None else layout.module, step)
+    note_step("sync_grads", pipeline, params if layout.module is None else layout.module, step, state)
     return state
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Collection
 from dataclasses import dataclass, field
 from typing import Any
@@ -17,6 +18,7 @@ from ptcollect.stages.pipeline import Pipeline
 
 _CHANGES = 8  # of the weights at one step of the state; a retry changes none, and a rollback returns to earlier ones
 _WITNESSES = 4
+_OWN_REFERENCES = 2  # `_Repeats.result`, and the argument of getrefcount
 
 
 @dataclass
@@ -26,13 +28,15 @@ class _Repeats:
     step: int | None
     course: Course = field(default_factory=Course)
     has_warned: bool = False
+    result: object = None
+    """The state that one of them returned. A dict has no weak references, so it is held, for two steps only."""
 
 
 _repeats: Any = WeakIdKeyDictionary()  # by the module, or by the storage of the first parameter
 
 
-def note_step(caller: str, pipeline: Pipeline, source: nn.Module | Leaves, step: int | None) -> None:
-    """Record a successful call that was given a state at `step`, and warn once if training continues at that step."""
+def note_step(caller: str, pipeline: Pipeline, source: nn.Module | Leaves, step: int | None, result: object) -> None:
+    """Record a call that was given a state at `step`; warn once if that step repeats and the results are not kept."""
     if not pipeline.stateful or not (isinstance(source, nn.Module) or source):
         return
     owner, offset = (source, 0) if isinstance(source, nn.Module) else _locate(next(iter(source.values())))
@@ -40,8 +44,14 @@ def note_step(caller: str, pipeline: Pipeline, source: nn.Module | Leaves, step:
     repeats = by_stages.get(key := (caller, pipeline.state_names, offset))
     if repeats is None or repeats.step != step:
         by_stages[key] = _Repeats(step)
-    elif not repeats.has_warned and _count_changes(repeats.course, _list_parameters(source)) >= _CHANGES:
-        repeats.has_warned = True
+        return
+    changes = 0 if repeats.has_warned else _count_changes(repeats.course, _list_parameters(source))
+    if changes == _CHANGES - 2:  # by the warning, a variable that every step assigns has released it
+        repeats.result = result
+    elif changes >= _CHANGES and (repeats.result is None or sys.getrefcount(repeats.result) > _OWN_REFERENCES):
+        by_stages[key] = _Repeats(step)  # the loop may keep many states, such as one per task
+    elif changes >= _CHANGES:
+        repeats.has_warned, repeats.result = True, None
         given = "state=None" if step is None else f"the state of step {step}"
         warn_caller(
             f"{caller}({pipeline.as_typed}, ...) keeps getting {given} while the weights change, so its residuals "

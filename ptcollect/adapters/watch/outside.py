@@ -13,7 +13,6 @@ from ptcollect.adapters.model.layout import ModelLayout
 from ptcollect.adapters.watch.guard import Guard
 from ptcollect.adapters.watch.optimizer_steps import StepListener, list_parameters
 from ptcollect.foundation.compiling import eager
-from ptcollect.foundation.leaves.dtensors import is_dtensor
 from ptcollect.foundation.leaves.gradients import on_gradient
 from ptcollect.foundation.options import Group
 from ptcollect.foundation.torch_internals.models import collect_parameter_ids
@@ -21,7 +20,7 @@ from ptcollect.interpreters.runtime.engine import compared_in
 
 
 class OutsideParameters(StepListener):
-    """Has `guard` name those of `optimizers` that backward gives local gradients. Master weights get none from it."""
+    """Has `guard` name those of `optimizers` that backward gives gradients. Master weights get none from it."""
 
     def __init__(self, guard: Guard, model: Any, optimizers: Sequence[Any], group: Group | None) -> None:
         super().__init__()
@@ -44,8 +43,7 @@ class OutsideParameters(StepListener):
             self._group_counts[optimizer] = len(optimizer.param_groups)
             known, hook = collect_parameter_ids(self._model), partial(_report_gradient, weakref.ref(self))
             for param in list_parameters(optimizer):
-                # FSDP2 is found only through its modules, so a DTensor may be synchronized unseen.
-                if id(param) not in known and id(param) not in self._hooks and not is_dtensor(param):
+                if id(param) not in known and id(param) not in self._hooks:
                     self._hooks[id(param)] = on_gradient(param, hook)
 
     def follows(self, optimizer: Any) -> bool:
@@ -55,6 +53,8 @@ class OutsideParameters(StepListener):
         self._watch_groups(optimizer)
         if not self._trained:
             return
+        for param in self._trained:
+            self._hooks[id(param)].remove()  # FSDP2 offloads a gradient synchronously if its parameter has a hook
         trained = {id(param) for param in self._trained} - collect_parameter_ids(self._model)
         trained.difference_update(compared_in(self._group))  # by sync_grads
         for i, group in enumerate(optimizer.param_groups):
@@ -65,7 +65,8 @@ class OutsideParameters(StepListener):
                         "outside",
                         f"the optimizer trains {name} of shape {tuple(param.shape)}, which is outside the model, so "
                         "this attachment does not synchronize it. Unless it belongs to one rank or your loop averages "
-                        "it, attach to a module that holds it, such as nn.ModuleList([model, criterion])",
+                        "it, attach to a module that holds it, such as nn.ModuleList([model, criterion]), or to each "
+                        "stage of a pipeline-parallel model",
                     )
         own = set(map(id, list_parameters(optimizer)))
         self._trained = [param for param in self._trained if id(param) not in own]

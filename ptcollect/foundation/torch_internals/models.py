@@ -120,6 +120,12 @@ def ddp_divides_by_active_ranks(ddp: Any) -> bool:
     return not getattr(ddp, "_divide_by_initial_world_size", True) and ddp._join_config.enable
 
 
+def disconnect_ddp_reducer(ddp: Any) -> None:
+    """Hide all gradients from the reducer of `ddp`, until `rebuild_ddp_reducer`."""
+    if hasattr(ddp, "reducer"):
+        ddp._remove_autograd_hooks()
+
+
 def rebuild_ddp_reducer(ddp: Any, without: Any = None) -> None:
     """Give `ddp` a new reducer, as at its construction, with all communication hooks but `without`.
 
