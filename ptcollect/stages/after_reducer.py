@@ -54,6 +54,6 @@ class AfterReducer(Wrapped):
         return (keeper,) if keeper.stateful else ()
 
     async def apply(self, tree: Leaves, state: StageStates, context: Context) -> tuple[Leaves, StageStates]:
-        marks = mark_leaves(tree) if self.transform.runs_user_code else {}
+        marks = mark_leaves(tree) if context.shows_overflow and self.transform.runs_user_code else {}
         out, state = await super().apply(tree, state, context)
         return restore_nan(out, marks), state

@@ -11,8 +11,9 @@ from torch import Tensor
 
 from ptcollect.foundation.leaves.dtypes import fractional, restrided, wide_dtype
 from ptcollect.foundation.leaves.finite import all_finite
-from ptcollect.foundation.leaves.traced import inspect_values
+from ptcollect.foundation.leaves.traced import inspect_values, split_tensors
 from ptcollect.foundation.leaves.tree import Leaves
+from ptcollect.foundation.state.layout import State
 from ptcollect.foundation.torch_internals import find_largest_each
 from ptcollect.foundation.torch_internals.func import in_transform
 
@@ -31,6 +32,19 @@ def mark_leaves(tree: Leaves, *, skips_finite: bool = True) -> Leaves:
     if in_transform() or not leaves:
         return {path: torch.linalg.vector_norm(leaf, torch.inf) for path, leaf in leaves.items()}
     return dict(zip(leaves, find_largest_each(list(leaves.values())), strict=True))
+
+
+def keep_stored_marks(marks: Leaves, before: State, after: State) -> Leaves:
+    """Return the `marks` of a stage's input if it has written NaN or Inf to its state, and otherwise finite ones."""
+    if not marks:
+        return {}
+    unchanged = set(map(id, split_tensors(before)[0]))
+    written = mark_leaves({str(id(x)): x for x in split_tensors(after)[0] if id(x) not in unchanged})
+    if not written:
+        return {}
+    device = next(iter(marks.values())).device
+    is_finite = torch.stack([mark.to(device) for mark in written.values()]).isfinite().all()
+    return {path: mark.to(device).masked_fill(is_finite, 0) for path, mark in marks.items()}
 
 
 def restore_nan(tree: Leaves, marks: Mapping[str, Tensor]) -> Leaves:

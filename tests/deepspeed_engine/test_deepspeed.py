@@ -150,17 +150,19 @@ WARNED = {
     "ZeRO-2 in one bucket": (partial(train_with_attach, stage=2, bucket=1000), "dense"),
     "ZeRO-3": (partial(train_with_attach, stage=3), "dense"),
 }
-REFUSED = {
-    "the engine": (partial(train_with_attach, stage=0, target="engine"), "dense"),
+UNDONE = {
     "rounds under ZeRO-1": (partial(train_with_attach, stage=1), DILOCO),
     "rounds under ZeRO-3": (partial(train_with_attach, stage=3), DILOCO),
+}
+REFUSED = {
+    "the engine": (partial(train_with_attach, stage=0, target="engine"), "dense"),
     "ZeRO-2 in several buckets": (partial(train_with_attach, stage=2), "dense"),
 }
 
 
 def run_world_cases(rank, n):
     import_deepspeed()
-    cases = {name: (case, pipeline) for name, (case, _, pipeline, _) in SILENT.items()} | WARNED | REFUSED
+    cases = {name: (case, pipeline) for name, (case, _, pipeline, _) in SILENT.items()} | WARNED | UNDONE | REFUSED
     return {name: record_outcome(partial(case, pipeline)) for name, (case, pipeline) in cases.items()}
 
 
@@ -182,6 +184,13 @@ def test_a_pipeline_beside_the_all_reduce_warns_and_trains_as_before(world, name
     for outcomes in world:
         assert_matches(outcomes[name], [[0, 1]], WARNED[name][1])
         assert any(re.search(f"no traffic is saved.*{TWO_WAYS}", text) for text in outcomes[name].warnings)
+
+
+@pytest.mark.parametrize("name", UNDONE)
+def test_rounds_that_the_engine_undoes_give_a_warning(world, name):
+    for outcomes in world:
+        assert not outcomes[name].error
+        assert any(re.search(f"undoes every round.*{TWO_WAYS}", text) for text in outcomes[name].warnings)
 
 
 @pytest.mark.parametrize("name", REFUSED)

@@ -99,19 +99,21 @@ def test_the_host_waits_only_for_the_finite_flag_of_a_stateful_pipeline():
     run_on_device(2, check_host_waits)
 
 
-def check_custom_stages(rank, n):
+def check_custom_stages(rank, n, has_scaler):
+    _scaler = torch.amp.GradScaler("cpu", enabled=has_scaler)
     for name in ("sign before", "sign after", "lion", "lion after", "reducer", "codec"):
         ddp = build_ddp(HIDING[name])
         waits = take_step(ddp)
         assert len(waits) == HIDING[name].stateful, (name, waits)
         ddp.zero_grad()
         ddp(torch.full((1, 64), torch.inf if rank else 1.0, device=DEVICE)).sum().backward()
-        assert not ddp.module[0].weight.grad.cpu().isfinite().all(), name
+        assert ddp.module[0].weight.grad.cpu().isfinite().all() != (has_scaler or HIDING[name].stateful), name
 
 
 @needs_counters
-def test_an_overflow_passes_a_custom_stage_without_a_further_host_wait():
-    run_on_device(2, check_custom_stages)
+@pytest.mark.parametrize("has_scaler", [False, True])
+def test_an_overflow_passes_a_custom_stage_without_a_further_host_wait(has_scaler):
+    run_on_device(2, check_custom_stages, has_scaler=has_scaler)
 
 
 def check_background(rank, n):

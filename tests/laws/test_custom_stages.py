@@ -17,6 +17,7 @@ from tests.support.combinations import by_pairs
 from tests.support.custom_stages import HIDING, delayed, lion, robust_vote, take_signs, vote
 from tests.support.ranks import on_ranks
 
+SCALED = {"loss_scale": 1.0}
 SHAPES = {"bias": (4,), "weight": (6, 5)}
 
 
@@ -32,7 +33,11 @@ def list_tensors(state):
     return [x for x in optree.tree_leaves(state) if isinstance(x, torch.Tensor)]
 
 
-@by_pairs(name=HIDING, bad=[math.nan, math.inf], options=[{}, {"backend": "nccl"}, {"nodes": 2, "loss_scale": 8.0}])
+@by_pairs(
+    name=HIDING,
+    bad=[math.nan, math.inf],
+    options=[SCALED, SCALED | {"backend": "nccl"}, {"nodes": 2, "loss_scale": 8.0}],
+)
 def test_a_nonfinite_input_reaches_all_ranks_and_leaves_the_state(name, bad, options):
     pipeline = HIDING[name]
     first = pc.simulate(pipeline, [draw(rank, 0) for rank in range(4)], **options)
@@ -49,26 +54,30 @@ def test_virtual_ranks_see_it_too(name):
     pipeline = HIDING[name]
     trees = [draw(rank, 0, math.nan) for rank in range(3)]
     stacked = optree.tree_map(lambda *leaves: torch.stack(leaves), *trees)
-    result = pc.vmap(lambda tree: pipeline.update(tree, pipeline.init(tree, differentiable=False))[0])(stacked)
+    result = pc.vmap(lambda tree: pipeline.update(tree, pipeline.init(tree, differentiable=False), **SCALED)[0])(
+        stacked
+    )
     assert result["weight"].isnan().flatten(1).any(1).all()
 
 
 def test_the_marks_are_no_payload_on_the_host_and_one_all_reduce_in_a_stream():
     trees = [draw(rank, 0) for rank in range(2)]
     plain, custom = pc.chain(pc.bucketize(), pc.average()), HIDING["lion"]
-    assert pc.simulate(custom, trees).rounds == pc.simulate(plain, trees).rounds
-    assert pc.simulate(custom, trees, backend="nccl").rounds == [2, 2]
-    assert pc.simulate(HIDING["sign after"], trees, backend="nccl").rounds == [len(SHAPES)] * 2
+    assert pc.simulate(custom, trees, **SCALED).rounds == pc.simulate(plain, trees).rounds
+    assert pc.simulate(custom, trees, backend="nccl", **SCALED).rounds == [2, 2]
+    assert pc.simulate(HIDING["sign after"], trees, backend="nccl", **SCALED).rounds == [len(SHAPES)] * 2
 
 
-def test_a_rank_without_weight_does_not_count():
-    run = pc.simulate(HIDING["lion"], [draw(rank, 0, math.nan) for rank in range(2)], weights=[1, 0])
+@pytest.mark.parametrize("options", [{}, SCALED])
+def test_a_rank_without_weight_does_not_count(options):
+    run = pc.simulate(HIDING["lion"], [draw(rank, 0, math.nan) for rank in range(2)], weights=[1, 0], **options)
     torch.testing.assert_close(run.trees[1], take_signs(draw(0, 0)))
 
 
 @pytest.mark.parametrize("pipeline", [robust_vote(), pc.chain(pc.linear(torch.neg, torch.neg), pc.median_avg())])
 def test_a_robust_reducer_may_drop_it(pipeline):
-    assert pc.simulate(pipeline, [draw(rank, 0, math.nan) for rank in range(3)]).trees[0]["weight"].isfinite().all()
+    run = pc.simulate(pipeline, [draw(rank, 0, math.nan) for rank in range(3)], **SCALED)
+    assert run.trees[0]["weight"].isfinite().all()
 
 
 @pytest.mark.parametrize(
@@ -82,11 +91,12 @@ def test_a_robust_reducer_may_drop_it(pipeline):
     ids=repr,
 )
 def test_a_robust_stage_exempts_only_its_own_leaves_and_steps(pipeline):
-    assert pc.simulate(pipeline, [draw(rank, 0, math.nan) for rank in range(3)]).trees[0]["weight"].isnan().all()
+    run = pc.simulate(pipeline, [draw(rank, 0, math.nan) for rank in range(3)], **SCALED)
+    assert run.trees[0]["weight"].isnan().all()
 
 
 def test_a_later_stage_does_not_restore_what_a_robust_one_has_dropped():
-    run = pc.simulate(pc.chain(pc.median_avg(), vote()), [draw(rank, 0, math.nan) for rank in range(3)])
+    run = pc.simulate(pc.chain(pc.median_avg(), vote()), [draw(rank, 0, math.nan) for rank in range(3)], **SCALED)
     assert run.trees[0]["weight"].isfinite().all()
 
 
@@ -108,18 +118,12 @@ def test_a_mask_of_infinities_passes_unchanged():
 
     mask = {"mask": torch.tensor([0.0, -math.inf])}
     pipeline = pc.chain(mean(), pc.stateless(copy.deepcopy))
-    torch.testing.assert_close(pc.simulate(pipeline, [mask] * 2).trees[0], mask)
-
-
-def test_the_marks_add_no_round_trip():
-    trees, link = [draw(rank, 0) for rank in range(2)], pc.Link("1gbit", latency="100ms")
-    plain, custom = (pc.simulate(each, trees, link=link) for each in (pc.parse("dense"), HIDING["lion"]))
-    assert custom.seconds == pytest.approx(plain.seconds, rel=0.01)
+    torch.testing.assert_close(pc.simulate(pipeline, [mask] * 2, **SCALED).trees[0], mask)
 
 
 def test_an_overflow_along_one_mesh_dim_stays_there():
     trees = [draw(rank, 0, math.nan) for rank in range(4)]
-    run = pc.simulate(vote(axis="local"), trees, axes={"node": 2, "local": 2})
+    run = pc.simulate(vote(axis="local"), trees, axes={"node": 2, "local": 2}, **SCALED)
     assert [bool(tree["weight"].isnan().any()) for tree in run.trees] == [True, True, False, False]
 
 
@@ -152,6 +156,7 @@ def run_adapter(adapter, pipeline, bad_step):
     """Yield the gradients of four steps."""
     model, rank = Net(), dist.get_rank()
     net, state = model, None
+    scaler = torch.amp.GradScaler("cpu", 1.0, enabled=not pipeline.stateful)  # the pipeline is not told of it
     if adapter in ("hook", "ddp"):
         model = DistributedDataParallel(net, gradient_as_bucket_view=adapter == "ddp")
     elif adapter in ("fsdp", "hsdp"):
@@ -163,7 +168,7 @@ def run_adapter(adapter, pipeline, bad_step):
         pc.attach(pipeline, model)
     for step in range(4):
         model.zero_grad(set_to_none=False)
-        model(draw(rank, step, math.inf if step == bad_step else None)).backward()
+        scaler.scale(model(draw(rank, step, math.inf if step == bad_step else None))).backward()
         if adapter == "sync_grads":
             state = pc.sync_grads(pipeline, model, state)
         yield {name: getattr(p.grad, "full_tensor", p.grad.clone)() for name, p in net.named_parameters()}

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gc
 import sys
 import weakref
 from typing import Any
@@ -12,6 +11,7 @@ from torch.utils.weak import WeakIdKeyDictionary
 from ptcollect.adapters.model.layout import ModelLayout
 from ptcollect.adapters.model.ranks import find_peers, ranks_of
 from ptcollect.errors import PipelineError, warn_caller
+from ptcollect.foundation.heap import find_instances
 from ptcollect.foundation.options import Group
 from ptcollect.stages.inputs import runs_on_weights
 from ptcollect.stages.pipeline import Pipeline
@@ -28,9 +28,9 @@ _engines: Any = WeakIdKeyDictionary()  # weak references to those around a model
 
 def refuse_deepspeed_engine(pipeline: Pipeline, layout: ModelLayout, group: Group | None) -> None:
     """Raise a PipelineError if `attach` was given an engine itself, and `pipeline` cannot work beside it."""
-    classes = _list_engine_classes()
-    for engine in layout.module.modules() if classes and layout.module is not None else ():
-        if isinstance(engine, classes):
+    engine_class = _get_engine_class()
+    for engine in layout.module.modules() if engine_class and layout.module is not None else ():
+        if isinstance(engine, engine_class):
             bypass = _explain_bypass(engine, "sync_params" if runs_on_weights(pipeline) else "overlap")
             if bypass or _shares_ranks(engine, pipeline, group):
                 raise PipelineError(f"attach({pipeline.as_typed}, engine): {bypass or _REPEATS}; {_FIXES}")
@@ -42,13 +42,14 @@ def check_deepspeed(caller: str, pipeline: Pipeline, layout: ModelLayout, group:
     Raises:
         PipelineError: the engine averages over the same ranks, and training would be wrong.
     """
-    for engine in _find_engines(layout) if _ENGINE_MODULE in sys.modules else ():
+    for engine in _find_engines(layout) if _get_engine_class() else ():
         bypass, repeats = _explain_bypass(engine, caller), _shares_ranks(engine, pipeline, group)
         owner = next((claim.owner for claim in layout.claims), f"{caller}({pipeline.as_typed}, ...)")
-        if repeats and bypass and (caller == "sync_params" or (caller == "overlap" and _reduces_in_parts(engine))):
+        if repeats and bypass and caller == "overlap" and _reduces_in_parts(engine):
             raise PipelineError(f"{owner}: {bypass}; {_FIXES}")
         if repeats or (bypass and len(find_peers(pipeline, group)) > 1):
-            warn_caller(f"{owner}: {_REPEATS if repeats else bypass}; {_FIXES}", RuntimeWarning)
+            problem = bypass if bypass and (caller == "sync_params" or not repeats) else _REPEATS
+            warn_caller(f"{owner}: {problem}; {_FIXES}", RuntimeWarning)
 
 
 def _shares_ranks(engine: Any, pipeline: Pipeline, group: Group | None) -> bool:
@@ -81,16 +82,12 @@ def _find_engines(layout: ModelLayout) -> list[Any]:
     if (first := next(iter(layout.parameters.values()), None)) is None:
         return []
     if first not in _engines:
-        classes, ids = _list_engine_classes(), {id(each) for each in layout.parameters.values() if each.requires_grad}
-        engines = [each for each in gc.get_referrers(*classes) if type(each) in classes and "module" in vars(each)]
+        ids = {id(each) for each in layout.parameters.values() if each.requires_grad}
+        engines = [each for each in find_instances(_get_engine_class()) if "module" in vars(each)]
         _engines[first] = [weakref.ref(each) for each in engines if not ids.isdisjoint(map(id, each.parameters()))]
     alive = [engine for reference in _engines[first] if (engine := reference()) is not None]
     return [engine for engine in alive if not vars(engine).get("_destroyed")]
 
 
-def _list_engine_classes() -> tuple[type, ...]:
-    base = getattr(sys.modules.get(_ENGINE_MODULE), "DeepSpeedEngine", None)
-    classes: list[type] = [] if base is None else [base]
-    for each in classes:
-        classes += each.__subclasses__()
-    return tuple(classes)
+def _get_engine_class() -> Any:
+    return getattr(sys.modules.get(_ENGINE_MODULE), "DeepSpeedEngine", None)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gc
 from collections.abc import Iterable
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -13,6 +12,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.hooks import RemovableHandle
 
 from ptcollect.foundation.compiling import eager
+from ptcollect.foundation.heap import find_instances
 from ptcollect.foundation.torch_internals import never_compile
 from ptcollect.foundation.torch_internals.destruction import call_after_destruction
 from ptcollect.foundation.torch_internals.fsdp import is_flattened_by_fsdp1
@@ -44,7 +44,7 @@ def register_wrapper(module: Any, *_: object) -> None:
 
 def search_wrappers() -> None:
     """Search the heap for wrappers that have gone unnoticed, such as copies."""
-    _wrappers.update({each: None for each in gc.get_objects() if _is_wrapper(type(each))})
+    _wrappers.update({each: None for each in find_instances(nn.Module) if _is_wrapper(type(each))})
 
 
 def _is_wrapper(kind: type) -> bool:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gc
 import sys
 from collections.abc import Callable, Collection, Sequence
 from contextlib import ExitStack
@@ -14,6 +13,7 @@ from torch import Tensor
 
 from ptcollect.errors import PipelineError
 from ptcollect.foundation.compiling import eager
+from ptcollect.foundation.heap import find_instances
 from ptcollect.foundation.torch_internals.methods import wrap_method
 
 
@@ -237,7 +237,7 @@ def find_replicated_module(ddp: Any) -> torch.nn.Module | None:
     api = sys.modules.get("torch.distributed._composable.replicate")
     if api is None or not is_replicate_ddp(ddp):
         return None
-    states = (each for each in gc.get_objects() if type(each) is api._ReplicateState)
+    states = find_instances(api._ReplicateState)
     return next((state.module for state in states if getattr(state, "_ddp", None) is ddp), None)
 
 

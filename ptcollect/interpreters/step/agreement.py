@@ -25,6 +25,7 @@ import torch
 from torch import Tensor
 
 from ptcollect.errors import CallMismatchError, OutOfTurnError, PeerLostError, TreeMismatchError
+from ptcollect.foundation.heap import has_grad_scaler
 from ptcollect.foundation.leaves.sparse import sparse_zeros
 from ptcollect.foundation.leaves.tree import Leaves, sorted_paths
 from ptcollect.foundation.options import Options
@@ -37,7 +38,7 @@ from ptcollect.stages.comm.twins import Twins
 from ptcollect.stages.pipeline import Pipeline
 
 RECORD = 64
-"""Bytes of a record: the flag, the verdict on the replicas, the digests of both, and the longest round-trip time."""
+"""Bytes of a record: the flag, the verdict on the replicas, whether there is a GradScaler, digests and a time."""
 _SECONDS = struct.Struct(">f")  # compares as bytes do
 
 
@@ -68,6 +69,8 @@ class Endpoint:
     """Axis -> `Transport.round_trip`, which only the ranks along it have in common."""
     round_trip: float = 0.0
     """The longest of those on any rank, once all ranks know it. It decides the window."""
+    has_scaler: bool | None = None
+    """Whether any rank had a GradScaler when the ranks last compared a pipeline with custom code."""
     launch_orders: LaunchOrders = field(default_factory=LaunchOrders)
 
     def assume_round_trip(self, seconds: float) -> None:
@@ -206,15 +209,19 @@ async def _agreed(mine: Proposal, context: Context) -> bool:
     """
     probe, axes = mine.options.probe, list(context.axes)
     flags, longest = _AGREES + (_NOT_COMPARED if probe is None else _EQUAL), _SECONDS.pack(0)
+    is_custom = isinstance(mine.pipeline, Pipeline) and mine.pipeline.has_custom_code
+    flags += bytes([is_custom and has_grad_scaler()])
     for axis in axes:
         replicas = b"" if probe is None else probe.digests.get(axis, b"")
         record = (flags + mine.digest(axis) + replicas).ljust(RECORD - 4, b"\0") + longest
         record = await allreduce_record(record, _combine_records, context.along([axis]), "agreement")
         # The axis has been connected by now.
-        flags, longest = record[:2], max(record[-4:], _SECONDS.pack(mine.endpoint.round_trips.get(axis, 0)))
+        flags, longest = record[:3], max(record[-4:], _SECONDS.pack(mine.endpoint.round_trips.get(axis, 0)))
     # What only ranks along the last axis have seen, they tell those along the others.
-    record = await allreduce_record(flags + bytes(2) + longest, _combine_records, context.along(axes[:-1]), "flags")
+    record = await allreduce_record(flags + bytes(1) + longest, _combine_records, context.along(axes[:-1]), "flags")
     (mine.endpoint.round_trip,) = _SECONDS.unpack(record[-4:])
+    if is_custom:
+        mine.endpoint.has_scaler = bool(record[2])
     if probe is not None:
         probe.may_differ = record[1:2] == _UNEQUAL
     return record[:1] == _AGREES
@@ -223,10 +230,10 @@ async def _agreed(mine: Proposal, context: Context) -> bool:
 def _combine_records(mine: bytes, theirs: bytes) -> bytes:
     if mine == theirs:
         return mine
-    own, other = mine[2:-4], theirs[2:-4]
+    own, other = mine[3:-4], theirs[3:-4]
     flag = min(mine[:1], theirs[:1], _AGREES if own[:_DIGEST] == other[:_DIGEST] else _DIFFERS)
     verdict = min(mine[1:2], theirs[1:2], _EQUAL if own[_DIGEST:] == other[_DIGEST:] else _UNEQUAL)
-    return flag + verdict + own + max(mine[-4:], theirs[-4:])
+    return flag + verdict + max(mine[2:3], theirs[2:3]) + own + max(mine[-4:], theirs[-4:])
 
 
 _DIGEST = 16  # bytes

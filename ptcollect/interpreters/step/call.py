@@ -12,6 +12,7 @@ from typing import Any
 
 from torch import Tensor
 
+from ptcollect.foundation.heap import has_grad_scaler
 from ptcollect.foundation.leaves.dtensors import is_dtensor, list_shard_dims, shard_of
 from ptcollect.foundation.leaves.dtypes import fresh_copy
 from ptcollect.foundation.leaves.traced import warn_of_history
@@ -24,7 +25,7 @@ from ptcollect.foundation.state.layout import StageStates, State, named, unnamed
 from ptcollect.foundation.value import fingerprint
 from ptcollect.interpreters.step.agreement import Endpoint, Proposal, agree, agree_with_twins, canonical_once
 from ptcollect.interpreters.step.arrivals import Arrivals
-from ptcollect.interpreters.step.custom_stages import BesideMarks, watch_inputs
+from ptcollect.interpreters.step.custom_stages import watch_inputs
 from ptcollect.interpreters.step.during_backward import DuringBackward
 from ptcollect.interpreters.step.in_place import can_defer_results
 from ptcollect.interpreters.step.loss_scale import apply_loss_scale, check_loss_scale
@@ -163,19 +164,16 @@ class CallSteps:
         context.window = choose_window(self.endpoint.round_trip, max([axis.size for axis in context.axes.values()]))
         if options.donate and not inputs.has_sparse and _apart(leaves):
             leaves = Donated(leaves)
-        marks = None
-        if pipeline.needs_marks and not self.is_local_step:
-            paths = frozenset(self._expect_leaves(leaves))
-            marks = watch_inputs(pipeline, paths, context.step, options.weight, is_traced=self.is_traced)
-            if self.is_traced or self.arrivals is not None:
-                pipeline, marks = marks.surround(pipeline), None
+        if pipeline.has_custom_code:
+            context.shows_overflow = options.loss_scale is not None or self._has_scaler()
+            if not self.is_local_step:
+                paths = frozenset(self._expect_leaves(leaves))
+                pipeline = watch_inputs(pipeline, paths, context, options.weight, is_traced=self.is_traced)
         if options.weight is not None and not self.is_local_step:
             pipeline = weighted(pipeline, options.weight, inputs.sent)
         if options.loss_scale is not None:
             like = self._expect_leaves(leaves)
             pipeline, context = apply_loss_scale(pipeline, context, options.loss_scale, like, is_traced=self.is_traced)
-        if marks is not None:
-            pipeline = BesideMarks(pipeline, marks)
         if inputs.has_sparse:
             pipeline = WithSparse(pipeline)
         if options.deferred is not None and not options.donate and can_defer_results(pipeline):
@@ -212,6 +210,11 @@ class CallSteps:
         stages = named(pipeline.state_names, remembered(inputs.stage_states, stage_states, present))
         owner = position(self.endpoint.axes) if has_own(stages, pipeline.by_state_key) else None
         return tree, make_state(inputs.context.step + 1, stages, inputs.shard, owner)
+
+    def _has_scaler(self) -> bool:
+        """Return whether any rank has a GradScaler. Without a consistency check, each must answer for itself."""
+        agreed = self.endpoint.has_scaler if self.sends and self.options.check != "off" else None
+        return has_grad_scaler() if agreed is None else agreed
 
     def _needs_routes(self, structure: Structure) -> bool:
         if self.compares or (self.sends and self.options.like):

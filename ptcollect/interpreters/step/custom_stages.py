@@ -1,13 +1,13 @@
 """Law 12 for pipelines in which custom code decides what is sent.
 
-The payload of such a pipeline may be signs or votes, which cannot carry NaN. So the ranks look at their inputs, and
-tell each other in one small message which leaves were not finite. On NCCL that is an all-reduce in the stream.
+The payload of such a pipeline may be signs or votes, which cannot carry NaN. Under a loss scale, the ranks therefore
+tell each other in one small message which inputs were not finite. On NCCL that is an all-reduce in the stream.
+Otherwise the result of custom code stands, unless a transform finds NaN in its new state (`Wrapped.apply`).
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import Any
 
 import torch
 from torch import Tensor
@@ -25,11 +25,19 @@ from ptcollect.stages.pipeline import Pipeline
 
 
 def watch_inputs(
-    pipeline: Pipeline, paths: frozenset[str], step: int, weight: float | Tensor | None, *, is_traced: bool
-) -> Marks:
-    """Return the marks of a call of `pipeline`. The input of a rank whose `weight` is 0 does not count."""
-    watched = _route_leaves(pipeline, paths, step)[0].difference(pipeline.buffer_paths)
-    return Marks(pipeline, watched, weight, is_traced)
+    pipeline: Pipeline, paths: frozenset[str], context: Context, weight: float | Tensor | None, *, is_traced: bool
+) -> Pipeline:
+    """Set up `context` for `pipeline`, and return what runs in its place. A rank whose `weight` is 0 does not count."""
+    if pipeline.may_store_nan and (is_traced or any(isinstance(each, Pipeline) for each in pipeline.keepers)):
+        context.shows_overflow = True  # only a transform in an ordinary call checks its state
+    hidden, dropped = _route_leaves(pipeline, paths, context.step)
+    if context.shows_overflow and pipeline.needs_marks:
+        marks = Marks(pipeline, hidden.difference(pipeline.buffer_paths), weight, is_traced)
+        # Shared beside the payload, the marks would deadlock a reducer whose ranks make unequal numbers of requests.
+        return Chain((_RecordMarks(marks), *pipeline.sequence(), _ShareMarks(marks)))
+    if pipeline.may_store_nan and not context.shows_overflow:
+        context.unguarded = dropped.union(pipeline.buffer_paths)
+    return pipeline
 
 
 def _route_leaves(pipeline: Pipeline, paths: frozenset[str], step: int) -> tuple[frozenset[str], frozenset[str]]:
@@ -87,24 +95,6 @@ class Marks:
         if context.nonfinite is not None and marks:
             context.nonfinite.look_at_marks(marks)
         return marks
-
-    def surround(self, pipeline: Pipeline) -> Pipeline:
-        """Return `pipeline` between a stage that records the marks, part by part, and one that shares them."""
-        return Chain((_RecordMarks(self), *pipeline.sequence(), _ShareMarks(self)))
-
-
-@dataclass(frozen=True, repr=False)
-class BesideMarks(Pipeline):
-    """Shares the marks while `inner` sends, so that they add no round trip. It needs all leaves at the start."""
-
-    inner: Pipeline
-    marks: Marks
-
-    async def apply(self, tree: Leaves, state: StageStates, context: Context) -> tuple[Leaves, StageStates]:
-        self.marks.record(tree)
-        tasks: list[Any] = [self.marks.share(tree, context), self.inner.apply(tree, state, context)]
-        marks, (out, state) = await context.fork(tasks)
-        return restore_nan(out, marks), state
 
 
 @dataclass(frozen=True, repr=False)

@@ -25,6 +25,7 @@ def can_commit_after(sender: Pipeline, rest: Sequence[Pipeline], context: Contex
     """Return whether no stage of `sender` reads its results, and nothing after it can fail or skip the step."""
     return (
         context.nonfinite is not None
+        and context.unguarded is None
         and len(context.axes) == 1
         and can_defer_results(sender)
         and all(stage.engine_hints.never_fails for stage in rest)

@@ -27,7 +27,8 @@ async def is_void(pipeline: Pipeline, out: Leaves, sent: Sent, context: Context)
     floating = fractional(out).keys() - {*pipeline.buffer_paths}  # a mask may well be infinite
     for path in floating - frozenset[str]().union(*sent.values()):
         context.nonfinite.look([path], out[path].values() if out[path].is_sparse else out[path])
-    heard = {axis for axis, paths in sent.items() if pipeline.consensus and floating <= paths}
+    is_in_payload = pipeline.consensus and context.unguarded is None
+    heard = {axis for axis, paths in sent.items() if is_in_payload and floating <= paths}
     apart = [axis for axis, place in context.axes.items() if place.size > 1 and axis not in heard]
     found = bool(context.nonfinite.found())
     return await any_rank(found, context.along(apart)) if apart else found

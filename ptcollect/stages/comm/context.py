@@ -70,6 +70,10 @@ class Context:
     """Where what encoding drops is kept, and what is owed from earlier steps; ``None``: nobody asked."""
     nonfinite: NonFinite | None = None
     """Who looks for NaN and infinity in what reducers give; ``None``: nobody, for there is no state to keep from it."""
+    shows_overflow: bool = False
+    """Whether NaN is restored where custom code has hidden it, because a loss scale depends on seeing it."""
+    unguarded: frozenset[str] | None = None
+    """Set where transforms must report NaN that enters their state: the leaves whose NaN a robust stage may drop."""
     common: Mapping[str | None, frozenset[str]] = field(default_factory=dict)
     """Axis -> leaves that the ranks along it have in common, while each has its own part of the others' whole; where an
     axis is not there, every rank's tree is one by itself."""

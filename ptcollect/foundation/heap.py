@@ -1,0 +1,38 @@
+"""Finding objects that the user has created and not passed in."""
+
+from __future__ import annotations
+
+import gc
+import sys
+import weakref
+from typing import Any
+
+import torch
+
+
+def find_instances(base: type) -> list[Any]:
+    """Search the heap for instances of `base`. That is slow, and misses those under ``gc.freeze()``."""
+    classes = set(map(id, _list_classes(base)))
+    return [each for each in gc.get_objects() if id(type(each)) in classes]
+
+
+def has_grad_scaler() -> bool:
+    """Return whether this process has an enabled GradScaler. The heap is searched only when there may be a new one."""
+    # Each instance holds a reference to its class.
+    counts = [sys.getrefcount(each) for each in _list_classes(torch.amp.GradScaler)]
+    scalers: list[Any] = [reference() for reference in _scalers]
+    if counts != _reference_counts or None in scalers:
+        scalers = find_instances(torch.amp.GradScaler)
+        _scalers[:], _reference_counts[:] = map(weakref.ref, scalers), counts
+    return any(scaler.is_enabled() for scaler in scalers)
+
+
+def _list_classes(base: type) -> list[type]:
+    classes = [base]
+    for each in classes:
+        classes += each.__subclasses__()
+    return classes
+
+
+_scalers: list[weakref.ref[Any]] = []
+_reference_counts: list[int] = []
