@@ -70,7 +70,7 @@ def test_without_a_module_it_gives_what_update_gives(rank, n, kind, clips):
 
 @on_ranks(2)
 def test_a_caller_that_cannot_be_found_is_served_by_bucket_or_refused(rank, n):
-    by_leaf = pc.chain(pc.compress("sign"), pc.all_gather_avg())
+    by_leaf = pc.chain(pc.bucketize(1), pc.compress("sign"), pc.all_gather_avg())
     with mock.patch("ptcollect.adapters.ddp.hook.find_callers", return_value=[]):
         ddp = DistributedDataParallel(build_model(), **SMALL)
         ddp.register_comm_hook(None, pc.as_ddp_hook(by_leaf))
@@ -95,7 +95,7 @@ def test_an_elementwise_pipeline_runs_on_the_buckets_of_ddp(rank, n):
 
 @on_ranks(2, how=("wait_all", "second"))
 def test_a_wrapper_may_wait_in_any_way_for_a_pipeline_that_needs_no_names(rank, n, how):
-    by_leaf = pc.chain(pc.compress("int8"), pc.average())
+    by_leaf = pc.chain(pc.bucketize(1), pc.compress("int8"), pc.average())
     ddp = DistributedDataParallel(build_model(), **SMALL)
     ddp.register_comm_hook(None, wrap(pc.as_ddp_hook(by_leaf), how))
     compare_with_update(ddp, build_model(), by_leaf)
@@ -288,3 +288,25 @@ def test_the_fp16_wrapper_of_torch_gets_the_mean_of_halves(rank, n, pipeline, vi
             compute_loss(each, step, rank).backward()
         expected = MEAN({name: grad.half() for name, grad in read_gradients(twin).items()})
         torch.testing.assert_close(read_gradients(ddp), expected, rtol=0, atol=0, check_dtype=False)
+
+
+class Sums(nn.Module):
+    """The gradient of each parameter is its row of the input."""
+
+    def __init__(self):
+        super().__init__()
+        self.rows = nn.ParameterList(torch.zeros(20) for _ in range(10))
+
+    def forward(self, x):
+        return (torch.stack(list(self.rows)) * x).sum()
+
+
+@on_ranks(2)
+def test_a_codec_sends_a_bucket_of_ddp_as_one_with_separate_scales(rank, n):
+    ddp = nn.parallel.DistributedDataParallel(Sums())
+    ddp.register_comm_hook(None, pc.as_ddp_hook(pc.chain(pc.compress("int8"), pc.ring_reduce())))
+    x = torch.outer(1000.0 ** -torch.arange(10), torch.linspace(1, 2, 20))
+    with pc.traffic() as sent:
+        ddp((1 + rank) * x).backward()
+    assert sent.messages == 2
+    torch.testing.assert_close(torch.stack([row.grad for row in ddp.module.rows]), 1.5 * x, rtol=0.02, atol=0)

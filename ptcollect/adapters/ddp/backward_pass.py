@@ -97,7 +97,7 @@ class BackwardPass:
         self._started = True
         state, options = self._prepare_call()
         self.arrivals.reuse = None if self._joined else self.binding.reuse
-        job = start_in_backward(self.hook.pipeline, self.arrivals, state, options)
+        job = start_in_backward(self.binding.fit_pipeline(self.hook.pipeline), self.arrivals, state, options)
         if job.done() and not self._is_on_host and in_autograd_node():
             self._end_queued_call(job)
         else:

@@ -37,6 +37,7 @@ from ptcollect.interpreters.step.replica_probe import ReplicaProbe
 from ptcollect.interpreters.step.usage import Usage
 from ptcollect.stages.comm.reuse import ResidualReuse
 from ptcollect.stages.pipeline import Pipeline
+from ptcollect.transforms.bucketize import Bucketize
 from ptcollect.transforms.compress import list_codecs
 
 
@@ -63,6 +64,7 @@ class Binding:
         self.names, self.expected, self.drift, self.certain = names, expected, drift, certain
         self.is_flat = is_flat
         self.like = {name: param.detach() for param, name in (names or {}).items()}
+        self._bucketed: Pipeline | None = None
         self.group: Any = None
         self.ddps: WeakSet[Any] = WeakSet()
         """The caller, if it is known."""
@@ -78,6 +80,15 @@ class Binding:
         """Stop watching the gradients."""
         for hook in filter(None, self._hooks):
             hook.remove()
+
+    def fit_pipeline(self, pipeline: Pipeline) -> Pipeline:
+        """Return what runs in place of the hook's `pipeline`, so that a bucket of unnamed leaves is sent as one."""
+        if self.names is not None or self.is_flat or reads_paths(pipeline):
+            return pipeline
+        if self._bucketed is None:
+            has_buckets = any(isinstance(stage, Bucketize) for stage in pipeline.all_stages())
+            self._bucketed = pipeline if has_buckets else Bucketize("1024GiB", "forward")(pipeline)
+        return self._bucketed
 
     def name_gradients(self, bucket: GradBucket, owner: object) -> Leaves:
         """Return the gradients in `bucket`, by name.
