@@ -87,7 +87,7 @@ def measure_update_error(
             if path not in comparisons:
                 comparisons[path] = _Comparison(trees[0][path], optimizer)
             comparisons[path].take_step([tree[path] for tree in trees], run.trees[0][path], measure=count >= warmup)
-        count += 1  # noqa: SIM113
+        count += 1
         del step, trees, run
     if count <= warmup:
         raise ValueError(

@@ -1,0 +1,158 @@
+"""Measure the error that codecs cause in AdamW's and Muon's updates, on four pretrained models and 8 simulated ranks.
+
+In each step, each rank draws one of the gradients of `sampled_gradients`. AdamW runs on sampled blocks, which are
+weighted to estimate the error of the whole model. Muon runs on a few whole matrices.
+"""
+
+from __future__ import annotations
+
+import argparse
+import functools
+import math
+from collections.abc import Callable, Iterable
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.overrides import TorchFunctionMode
+
+import ptcollect as pc
+from benchmarks.convergence.sampled_gradients import BATCHES, MODELS, Sample, sample_gradients
+from benchmarks.harness.hooks import save_result
+
+RANKS = 8
+STEPS = 32
+WARMUP = 16
+ADAMW = functools.partial(torch.optim.AdamW, fused=True)
+
+PLAIN = "chain(bucketize(), compress({}), average())"
+FEEDBACK = "chain(error_feedback(), bucketize(), compress({}), average())"
+MAIN = {
+    "all-reduce in bf16": 'chain(bucketize(), compress("bf16"), all_reduce())',  # as torch's bf16 hook
+    '`"sqrt8"`': "sqrt8",
+    '`"fp8"`': "fp8",
+    '`"int8"`': "int8",
+}
+EIGHT_BITS = {
+    "`sqrt8(block=128)`": PLAIN.format("sqrt8(block=128)"),
+    "`sqrt8()` with feedback": FEEDBACK.format("sqrt8()"),
+    "`sqrt8()` with `ring_reduce()`": 'chain(bucketize(), compress("sqrt8"), ring_reduce())',
+    "`fp8()`": PLAIN.format("fp8()"),
+    "`int8()`": PLAIN.format("int8()"),
+}
+FOUR_BITS = {
+    f"`{codec}`{suffix}": template.format(codec)
+    for codec in ("int4()", "rotated()", "fp4()", "fp4(block=32)", 'fp4("e3m0", block=32)')
+    for suffix, template in (("", PLAIN), (" with feedback", FEEDBACK))
+}
+
+
+def draw_steps(grads: dict[str, Tensor], seed: int) -> list[list[dict[str, Tensor]]]:
+    """Return a tree for each step and rank, drawn with replacement from the rows of `grads`."""
+    batches = torch.randint(BATCHES, (STEPS, RANKS), generator=torch.Generator().manual_seed(seed))
+    return [[{path: rows[batch].clone() for path, rows in grads.items()} for batch in step] for step in batches]
+
+
+def sum_squared_updates(steps: list[list[dict[str, Tensor]]], path: str) -> float:
+    """Return the squared norm of a leaf's exact AdamW updates after the warm-up."""
+    update = torch.zeros_like(steps[0][0][path])
+    optimizer = ADAMW([update])
+    squares = []
+    for trees in steps:
+        update.zero_()
+        update.grad = sum(tree[path] for tree in trees) / len(trees)
+        optimizer.step()
+        squares.append(update.square().sum().item())
+    return sum(squares[WARMUP:])
+
+
+def measure_adamw(pipelines: dict[str, str], sample: Sample, seed: int) -> dict[str, dict[str, float]]:
+    """Return the bits per element and the error of the whole model, for each pipeline."""
+    steps = draw_steps(sample["blocks"], seed)
+    shares = {kind: weight * sum_squared_updates(steps, kind) for kind, weight in sample["weights"].items()}
+    dense_bytes = pc.simulate("dense", steps[0], backend="nccl").bytes[0]
+    results = {}
+    for title, pipeline in pipelines.items():
+        errors = pc.testing.measure_update_error(pipeline, steps, ADAMW, warmup=WARMUP)
+        squared_error = sum(share * errors[kind] ** 2 for kind, share in shares.items())
+        results[title] = {
+            "bits": 32 * pc.simulate(pipeline, steps[0], backend="nccl").bytes[0] / dense_bytes,
+            "error": math.sqrt(squared_error / sum(shares.values())),
+        }
+    return results
+
+
+class Float32Products(TorchFunctionMode):
+    """Multiply bfloat16 matrices in float32 and round the result, which is faster on CPUs without bfloat16 units."""
+
+    def __torch_function__(self, func: Callable[..., Any], types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        kwargs = kwargs or {}
+        if func in (Tensor.matmul, torch.addmm) and args[0].dtype == torch.bfloat16:
+            return func(*(matrix.float() for matrix in args), **kwargs).bfloat16()
+        return func(*args, **kwargs)
+
+
+def measure_muon(sample: Sample, seed: int) -> dict[str, dict[str, float]]:
+    """Return the error of each whole matrix under each pipeline of `MAIN`."""
+    results = {path: {} for path in sample["matrices"]}
+    for path, grads in sample["matrices"].items():
+        steps = draw_steps({path: grads}, seed)
+        for title, pipeline in MAIN.items():
+            with Float32Products():
+                errors = pc.testing.measure_update_error(pipeline, steps, torch.optim.Muon, warmup=WARMUP)
+            results[path][title] = errors[path]
+    return results
+
+
+def load_sample(model: str, seed: int, cache: Path | None) -> Sample:
+    """Sample the gradients of `model`, or read them from the folder `cache`."""
+    if cache is None:
+        return sample_gradients(model, seed)
+    path = cache / f"{model}-{seed}.pt"
+    if not path.exists():
+        cache.mkdir(parents=True, exist_ok=True)
+        torch.save(sample_gradients(model, seed), path)
+    return torch.load(path)
+
+
+def format_adamw_table(results: dict[str, Any], titles: Iterable[str]) -> str:
+    """Return a Markdown table with a row for each pipeline and a column for each model."""
+    lines = [f"| Pipeline | Bits | {' | '.join(results)} |", "|:--|--:|" + "--:|" * len(results)]
+    for title in titles:
+        entries = [result["adamw"][title] for result in results.values()]
+        errors = " | ".join(f"{100 * entry['error']:.1f} %" for entry in entries)
+        lines.append(f"| {title} | {entries[0]['bits']:.3g} | {errors} |")
+    return "\n".join(lines)
+
+
+def format_muon_table(results: dict[str, Any]) -> str:
+    """Return a Markdown table with a row for each matrix and a column for each pipeline."""
+    lines = [f"| Matrix | {' | '.join(MAIN)} |", "|:--|" + "--:|" * len(MAIN)]
+    for model, result in results.items():
+        for path, errors in result["muon"].items():
+            cells = " | ".join(f"{100 * errors[title]:.1f} %" for title in MAIN)
+            lines.append(f"| {model}, `{path.removesuffix('.weight')}` | {cells} |")
+    return "\n".join(lines)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--models", nargs="+", choices=MODELS, default=list(MODELS))
+    parser.add_argument("--seed", type=int, default=0, help="selects the batches, the blocks and the ranks' draws")
+    parser.add_argument("--cache", type=Path, help="a folder that keeps the sampled gradients between runs")
+    parser.add_argument("--save", action="store_true", help="update results/update_error.json")
+    args = parser.parse_args()
+    results = {}
+    for model in args.models:
+        sample = load_sample(model, args.seed, args.cache)
+        results[model] = {
+            "seed": args.seed,
+            "adamw": measure_adamw(MAIN | EIGHT_BITS | FOUR_BITS, sample, args.seed),
+            "muon": measure_muon(sample, args.seed),
+        }
+        if args.save:
+            save_result("update_error", model, results[model])
+    for titles in (MAIN, EIGHT_BITS, FOUR_BITS):
+        print(format_adamw_table(results, titles), end="\n\n")
+    print(format_muon_table(results))
