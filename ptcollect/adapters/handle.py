@@ -8,7 +8,7 @@ from typing import Any
 
 import torch
 
-from ptcollect.adapters.checkpoint import find_position, find_slot, make_checkpoint
+from ptcollect.adapters.checkpoint import PerRank, find_position, find_slot, make_checkpoint
 from ptcollect.adapters.model.ranks import find_peers
 from ptcollect.adapters.sample_weights import GradientScaling
 from ptcollect.adapters.watch.drift import DriftCheck
@@ -82,6 +82,10 @@ class Handle:
         """Return the state as a checkpoint, as `consolidate` does; call it on all ranks."""
         state = self._read_for_checkpoint()
         return make_checkpoint(self.pipeline, state, self.find_slot, self._options["group"], gather=gather)
+
+    def per_rank(self) -> PerRank:
+        """Return a ``Stateful`` for `torch.distributed.checkpoint` that saves ``state_dict(gather=False)``."""
+        return PerRank(self)
 
     def _read_for_checkpoint(self) -> State:
         return self.state

@@ -11,6 +11,7 @@ from ptcollect.adapters.fsdp.hybrid import HybridSync
 from ptcollect.adapters.fsdp.pipelines import is_plain_mean, keeps_only_residuals
 from ptcollect.adapters.fsdp.replicas import FSDPSync
 from ptcollect.adapters.fsdp.shards import ShardSync
+from ptcollect.adapters.fsdp.stages import announce_stage
 from ptcollect.adapters.fsdp.sync_fsdp import read_fsdp_pipeline
 from ptcollect.adapters.fsdp.unmanaged import Unmanaged
 from ptcollect.adapters.fsdp.weights import compress_all_gathers
@@ -70,6 +71,7 @@ class ReplicaAttachment(Attachment):
         aligned = layout.parameters if arguments.replicas == "trust" else tensors
         handle = self._choose_handle()(arguments.pipeline, layout, arguments.run_options, unmanaged.parameters, aligned)
         undo.callback(handle.remove)
+        announce_stage(layout, gathers_state=isinstance(handle, HybridSync) and bool(handle.pipeline.state_names))
         handle.scaling = self._scale_gradients([*unmanaged.groups, *list_groups(arguments.group)], layout, undo)
         compress_all_gathers(layout, arguments.weights, handle.run_options | {"check": arguments.check}, undo)
         return handle

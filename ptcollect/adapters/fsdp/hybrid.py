@@ -18,7 +18,7 @@ from ptcollect.adapters.fsdp.residuals import (
     take_means,
     warn_of_stages,
 )
-from ptcollect.adapters.fsdp.shards import find_holders
+from ptcollect.adapters.fsdp.stages import find_holders
 from ptcollect.adapters.fsdp.unmanaged import DENSE, find_widest_unit
 from ptcollect.adapters.model.arguments import named
 from ptcollect.adapters.model.replicas import align_replicas
@@ -42,7 +42,8 @@ class HybridSync(FSDPSync):
         state = self._read_for_checkpoint()
         state = make_state(state["step"], {key: state[key] for key in self.pipeline.by_state_key})
         state = rename_residuals(state, self._find_keepers(), self._name_residuals())
-        checkpoint = make_checkpoint(self.pipeline, state, self.find_slot, find_holders(self._layout), gather=gather)
+        holders = find_holders(self._layout) if gather and state["step"] else None
+        checkpoint = make_checkpoint(self.pipeline, state, self.find_slot, holders, gather=gather)
         return self.step_state.mark_checkpoint(checkpoint)
 
     def load_state_dict(self, state: State) -> None:

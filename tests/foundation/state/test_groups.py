@@ -5,10 +5,12 @@ import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
 from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
 
 import ptcollect as pc
 from ptcollect.foundation.state import checkpoint
+from tests.support.gathering import gather_objects
 from tests.support.ranks import on_ranks, run
 from tests.support.small_runs import Run, flatten, make_model
 
@@ -60,6 +62,35 @@ def test_attached_stages_share_a_key(rank, n, pipeline, layout, steps, gather, t
     resumed = make_successor(training, pipeline, make_model(9), group)
     dcp.load({"sync": resumed.handle}, checkpoint_id=tmp_path)
     assert_continues(resumed, training, step)
+
+
+def resume_sharded_stages(rank, n, dims, first_pipeline):
+    mesh = init_device_mesh("cpu", (2, 2, 1), mesh_dim_names=("pp", "data", "shard"))
+    for pipelines, writer in (((first_pipeline, "int8"), rank // 2 * 2), (("int8", "int8"), 0)):
+        model = fully_shard(make_model(rank // 2), mesh=mesh[dims])
+        handle = pc.attach(pipelines[rank // 2], model)
+        model(torch.randn(4, 16) + rank).square().mean().backward()
+        dist.barrier()  # the stages of a real model take each step together
+        expected = handle.state.get("error_feedback", {})
+        saved = gather_objects(handle.state_dict())[writer]
+        handle.reset()
+        handle.load_state_dict(saved)
+        torch.testing.assert_close(handle.state.get("error_feedback", {}), expected, rtol=0, atol=0)
+        handle.remove()
+
+
+@pytest.mark.parametrize(("dims", "first_pipeline"), [("data", "dense"), (("data", "shard"), "sqrt8")])
+def test_sharded_stages_gather_together_only_if_all_have_state(dims, first_pipeline):
+    run(4, resume_sharded_stages, {"dims": dims, "first_pipeline": first_pipeline}, new=True)
+
+
+@on_ranks(2, pipeline=("int8", "recipes.diloco(2)"))
+def test_per_rank_saves_without_other_ranks(rank, n, pipeline):
+    training = Run(pipeline, make_model(0), None)
+    training.train(0, 2)
+    saved = training.handle.per_rank().state_dict()
+    saved = saved.get("replicas", saved)
+    assert [each for each in range(n) if saved.get(f"rank{each}")] == [rank]
 
 
 def save_attached(rank, n, pipeline, layout, gather, folder):
