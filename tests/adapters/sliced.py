@@ -60,7 +60,7 @@ class Run:
 
     @property
     def is_sliced(self):
-        return "shard" in self.handle.state
+        return bool(self.handle.list_sliced_parameters())
 
     def end(self):
         """Return the weights of this rank's last step, and detach."""

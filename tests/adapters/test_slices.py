@@ -30,7 +30,7 @@ from tests.support.ranks import in_turn, on_ranks
 
 
 def count_anchors(run):
-    return sum(each.numel() for each in run.handle.state["diloco"]["anchor"].values())
+    return sum(each.numel() for each in run.handle._handle.state["diloco"]["anchor"].values())
 
 
 @on_ranks(4, 6, offload=in_turn((False, True)))

@@ -158,7 +158,7 @@ def train_on_mesh(rank, n, dims, kind):
     pipeline = reducer if kind == "gradients" else pc.chain(pc.diloco(2, outer=pc.sgd(1.0)), reducer)
     with mock.patch("ptcollect.adapters.parameters.slices.is_large", return_value=kind == "slices"):
         handle = pc.attach(pipeline, model, optimizer, group=mesh)
-    assert ("shard" in handle.state) == (kind == "slices")
+    assert bool(handle.list_sliced_parameters()) == (kind == "slices")
 
     def average(ranks, step):
         return sum(draw(each, step)["weight"].double() for each in ranks) / len(ranks)

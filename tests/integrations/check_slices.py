@@ -28,7 +28,7 @@ def connect_nodes(small_model):
 def check_slices_resume(setup, folder):
     with connect_nodes(0) as group:
         whole = assert_resumes(setup, DILOCO, folder, options={"group": group})
-    assert whole.handle.state["shard"] == f"shard {rank() % 2} of 2 (twins)"
+    assert whole.handle.state.get("shard") == (None, "shard 1 of 2 (twins)")[rank() % 2]
 
 
 @cases(4)
@@ -38,7 +38,7 @@ def check_a_second_fit_continues_with_frozen_layers(folder):
     for small_model in (100, 1000):
         with connect_nodes(small_model) as group:
             trainer = fit(callback := SyncCallback(DILOCO, group=group), devices=4)
-            assert ("shard" in callback.handle.state) == (small_model == 100)
+            assert bool(callback.handle.list_sliced_parameters()) == (small_model == 100)
             trainer.lightning_module.net.layers[0].requires_grad_(False)
             trainer.fit_loop.max_epochs = 3
             trainer.fit(trainer.lightning_module, torch.stack([make_batch(step) for step in range(4)]))

@@ -39,7 +39,7 @@ def load_optimizer(optimizer: Any, saved: State) -> None:
     def restore(value: Any) -> Any:
         if is_dtensor_mark(value):
             return _rebuild(value, own[value["like"]])
-        return value.clone() if isinstance(value, Tensor) else value
+        return _copy_tensor(value) if isinstance(value, Tensor) else value
 
     load_local_state(optimizer, optree.tree_map(restore, saved["state_dict"], is_leaf=is_dtensor_mark))
 
@@ -87,6 +87,14 @@ def is_state_of(saved: State, optimizer: Any, params: Leaves) -> bool:
     """Return whether `saved` is of an optimizer like `optimizer`."""
     identity = _identify(optimizer, params)
     return saved["class"] == identity["class"] and _has_same_parameters(saved, identity)
+
+
+def can_take_state(optimizer: Any, saved: State, params: Leaves) -> bool:
+    """Return whether `match_optimizers` may pair `optimizer` with `saved`."""
+    identity = _identify(optimizer, params)
+    return _has_same_parameters(saved, identity) and any(
+        saved.get(key) == identity[key] for key in ("class", "options")
+    )
 
 
 def check_weights(weights: Leaves, tensors: Leaves) -> None:
@@ -153,8 +161,17 @@ def _mark(value: Any, params: list[Any]) -> State:
     return mark_dtensor(local(value), on_mesh[0], layout)
 
 
+def _copy_tensor(x: Any) -> Any:
+    """Clone `x`. A subclass that wraps tensors, such as quantized optimizer state, may not implement ``clone``."""
+    if not hasattr(x, "__tensor_flatten__"):
+        return x.clone() if isinstance(x, Tensor) else x
+    names, context = x.__tensor_flatten__()
+    inner = {name: _copy_tensor(getattr(x, name)) for name in names}
+    return type(x).__tensor_unflatten__(inner, context, x.shape, x.stride())
+
+
 def _rebuild(mark: State, like: Any) -> Tensor:
-    shard = mark["dtensor"].to(like.device, copy=True)
+    shard = _copy_tensor(mark["dtensor"]).to(like.device)
     if not mark["layout"]:
         return whole(shard, like)
     placements, shape, stride = mark["layout"]

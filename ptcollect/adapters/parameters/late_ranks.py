@@ -36,6 +36,7 @@ def restore_late_ranks(weights: WeightSync, loaded_step: int, before_write: Befo
         raise PipelineError(f"{problem}; load the files of one save on all ranks, and {_ADVICE}")
     warn_caller(f"{problem}. The late ranks continue from the weights of the others; {_ADVICE}", RuntimeWarning)
 
+    weights.apply_edits()
     params = {name: local(param).detach() for name, param in weights.select_shared().items()}
     # A residual holds this rank's own compression error.
     shared = {key: _drop_residual(weights.state[key]) for key in pipeline.by_state_key}
@@ -44,6 +45,7 @@ def restore_late_ranks(weights: WeightSync, loaded_step: int, before_write: Befo
         write_tensors(params, {name: first["params"][name].to(param) for name, param in params.items()}, before_write)
         stages = {key: weights.state[key] | entries for key, entries in first["state"].items()}
         weights.jump_to(last, weights.state | stages)
+    weights.refresh_mirror()
     return last
 
 

@@ -11,7 +11,7 @@ from ptcollect.adapters.parameters.slices import Slices, cut_slice
 from ptcollect.errors import warn_caller
 from ptcollect.foundation.leaves.tree import Leaves
 from ptcollect.foundation.state.formats import list_shards, read_shard
-from ptcollect.foundation.state.layout import State, named, unnamed
+from ptcollect.foundation.state.layout import State, named, nest_entries, unnamed
 from ptcollect.foundation.state.migrations import migrate_stages
 from ptcollect.foundation.state.slices import (
     Assembled,
@@ -33,10 +33,18 @@ _CALLER = "handle.load_state_dict()"
 
 
 def save_slices(handle: Handle, slices: Slices, params: Leaves, *, gather: bool, is_template: bool) -> State:
-    """Return the checkpoint of `handle`: whole if it may `gather`, and otherwise with this rank's slices."""
+    """Return the checkpoint of `handle`: whole with `gather` or on the first twin, and otherwise with its slices."""
     slot, state, options = handle.find_slot(""), handle.state, handle.run_options
     if gather is True:
         state = slices.join(state, params, options, to_host=True)
+    elif slices.mirror.stages:  # as one long slice: in a folder, all twins must write the same common entries
+        state = map_entries(slices.mirror.join_state(state), slices.locate(params), lambda _, x: x.reshape(-1))
+    elif slices.is_first:
+        warn_caller(
+            f"this checkpoint holds only one slice of the state of {handle.pipeline.as_typed}, because this rank has "
+            "loaded only its slice or the last round has failed; save on all ranks, or after the next round",
+            RuntimeWarning,
+        )
     state = {key: value for key, value in state.items() if key != "shard"}
     shared = slot._replace(is_distinct=False)  # under ZeRO, only the optimizers of twins differ
     checkpoint = make_checkpoint(handle.pipeline, state, lambda _: shared, options["group"], gather=gather)
@@ -45,15 +53,17 @@ def save_slices(handle: Handle, slices: Slices, params: Leaves, *, gather: bool,
     return move_slices_to_band(checkpoint, slices.locate(params), slot, is_template=is_template)
 
 
-def load_slices(handle: Handle, slices: Slices, params: Leaves, assembled: Assembled, *, warns: bool) -> State:
-    """Return this rank's state, with the entries that were saved whole cut to its slices.
+def load_slices(
+    handle: Handle, slices: Slices, params: Leaves, assembled: Assembled, *, warns: bool
+) -> tuple[State, State]:
+    """Return this rank's state, cut to its slices, and on the first twin a host copy of the entries that were cut.
 
     Raises:
         PipelineError: it is the state of another pipeline, model or twin.
     """
     pipeline, slot, saved = handle.pipeline, handle.find_slot(""), assembled.checkpoint
     if list_shards(saved) or read_shard(saved):  # `handle.state`, or what `consolidate` has made of it
-        return resumed(pipeline, saved, slot.rank, slot.ranks, slices.shard, warns=warns)
+        return resumed(pipeline, saved, slot.rank, slot.ranks, slices.shard, warns=warns), {}
     state = resumed(pipeline, saved, slot.rank, slot.ranks, warns=warns)
     stages = migrate_stages(unnamed(pipeline.state_names, state), pipeline.by_state_key, pipeline.begin({}), params)
     places = {name: place for name, place in slices.locate(params).items() if name not in assembled.paths}
@@ -62,8 +72,9 @@ def load_slices(handle: Handle, slices: Slices, params: Leaves, assembled: Assem
         check_shape(keys[-1], entry.shape, places[keys[-1]].shape)
         return cut_slice(entry, places[keys[-1]]).clone()  # a view would keep the whole entry alive
 
-    sliced: State = map_entries(state | named(pipeline.state_names, stages), places, cut)
-    return sliced
+    state = state | named(pipeline.state_names, stages)
+    entries = list_entries(state, places) if slices.is_first else {}
+    return map_entries(state, places, cut), nest_entries({keys: x.to("cpu", copy=True) for keys, x in entries.items()})
 
 
 def restart_gaps(handle: Handle, slices: Slices | None, params: Leaves, assembled: Assembled, *, is_used: bool) -> bool:
@@ -87,7 +98,7 @@ def restart_gaps(handle: Handle, slices: Slices | None, params: Leaves, assemble
     if has_gaps:
         warn_caller(
             f"each rank of a node kept one slice of the state of {handle.pipeline.as_typed}, and the checkpoint of "
-            f"step {handle.steps} lacks some slices, as it does if only the first rank has saved. Those restart from "
+            f"step {handle.steps} lacks some slices, because not all ranks have saved theirs. Those restart from "
             "the first rank's weights, with zero momentum and residuals. To resume exactly, call handle.state_dict() "
             "on all ranks and write the file on the first, or save with gather=False on all ranks; with other nodes, "
             "load such a folder before the first step",

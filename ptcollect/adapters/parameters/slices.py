@@ -18,12 +18,14 @@ from torch import Tensor, nn
 from ptcollect.adapters.model.layout import ModelLayout
 from ptcollect.adapters.model.replicas import BeforeWrite, write_tensors
 from ptcollect.adapters.nodes import list_ddps_of_twins
+from ptcollect.adapters.parameters.mirror import Mirror
 from ptcollect.adapters.transfer import send_for_checkpoint
 from ptcollect.adapters.watch.step_state import is_large
 from ptcollect.codecs.cast import Cast
 from ptcollect.codecs.stacks import get_block_size
 from ptcollect.foundation.leaves.dtensors import shard_of
 from ptcollect.foundation.leaves.dtypes import fractional
+from ptcollect.foundation.leaves.pinned import copy_to_host
 from ptcollect.foundation.leaves.tree import Leaves
 from ptcollect.foundation.options import TwinGroup
 from ptcollect.foundation.state.layout import State
@@ -31,6 +33,7 @@ from ptcollect.foundation.state.slices import (
     MAX_OWNERS,
     MAX_RANKS,
     MAX_TWINS,
+    Keys,
     Slice,
     list_entries,
     map_entries,
@@ -102,6 +105,8 @@ class Slices:
         codecs = [stage.codec for stage in pipeline.all_stages() if isinstance(stage, Compress)]
         self._unit = math.lcm(_UNIT, *(get_block_size(codec, 0) for codec in codecs))
         self.shard = name_slices(self._twin, self._twins)
+        self.is_first = self._twin == 0
+        self.mirror = Mirror(pipeline)
 
     @property
     def are_twins_equal(self) -> bool:
@@ -111,15 +116,18 @@ class Slices:
     def _find_width(self, numel: int) -> int:
         return -(-numel // (self._twins * self._unit)) * self._unit
 
+    def select_sliced(self, params: Leaves) -> Leaves:
+        """Return those of `params` that are sliced."""
+        return {name: param for name, param in params.items() if id(param) in self._params}
+
     def locate(self, params: Leaves) -> dict[str, Slice]:
         """Return this rank's slice of each of `params` that is sliced."""
         slices = {}
-        for name, param in params.items():
-            if id(param) in self._params:
-                numel = param.numel()
-                width = self._find_width(numel)
-                start = min(self._twin * width, numel)
-                slices[name] = Slice(tuple(param.shape), start, min(start + width, numel))
+        for name, param in self.select_sliced(params).items():
+            numel = param.numel()
+            width = self._find_width(numel)
+            start = min(self._twin * width, numel)
+            slices[name] = Slice(tuple(param.shape), start, min(start + width, numel))
         return slices
 
     def cut(self, params: Leaves) -> Leaves:
@@ -168,20 +176,42 @@ class Slices:
 
     def join(self, state: State, params: Leaves, options: dict[str, Any], *, to_host: bool) -> State:
         """Return `state` with whole entries, on the host or where its slices are. All ranks must call this."""
-        slices = self.locate(params)
-        entries, joined = list_entries(state, slices), dict[Any, Tensor]()
+        joined: dict[Keys, Tensor] = {}
 
-        def keep(new: Mapping[Any, Tensor]) -> None:
+        def keep(new: Mapping[Keys, Tensor]) -> None:
             joined.update({keys: x.to("cpu" if to_host else x.device, copy=True) for keys, x in new.items()})
 
+        send_for_checkpoint(*self._prepare_join("handle.state_dict()", state, params, options, keep))
+        whole: State = map_entries(state, self.locate(params), lambda keys, _: joined[keys])
+        return {key: value for key, value in whole.items() if key != "shard"}
+
+    def refresh_mirror(self, state: State, params: Leaves, options: dict[str, Any]) -> None:
+        """Join `state` on the host of the first twin. All ranks must call this; the nodes may be at different steps."""
+        self.mirror = Mirror(self._pipeline)  # frees the old copy first
+        joined: dict[Keys, Tensor] = {}
+
+        def keep(new: Mapping[Keys, Tensor]) -> None:
+            if self.is_first:
+                joined.update(zip(new, copy_to_host(list(new.values())), strict=True))
+
+        control, options = self._prepare_join("the gather of the state", state | {"step": 0}, params, options, keep)
+        send_control(control, options | {"role": "vote"})
+        if self.is_first:
+            self.mirror.store_state(map_entries(state, self.locate(params), lambda keys, _: joined[keys]))
+
+    def _prepare_join(
+        self, caller: str, state: State, params: Leaves, options: dict[str, Any], take: Callable[[Any], None]
+    ) -> tuple[Control, dict[str, Any]]:
+        """Return the message that passes the whole entries of `state` to `take`, and its options."""
+        slices = self.locate(params)
+        entries = list_entries(state, slices)
         given = {keys: (entries[keys], slices[keys[-1]].shape) for keys in sorted(entries)}
         values = {keys[-1]: value for keys, (value, _) in given.items()}
         kept = {name: slices[name] for name in sorted(values)}
-        gather = partial(self._gather, given, take=keep)
-        control = self._make_control("handle.state_dict()", state["step"], values, kept, gather, options)
-        send_for_checkpoint(control, self._list_options(options, kept))
-        whole: State = map_entries(state, slices, lambda keys, _: joined[keys])
-        return {key: value for key, value in whole.items() if key != "shard"}
+        gather = partial(self._gather, given, take=take)
+        return self._make_control(caller, state["step"], values, kept, gather, options), self._list_options(
+            options, kept
+        )
 
     def ask_twins(self, caller: str, flag: bool, options: dict[str, Any]) -> bool:
         """Return whether any twin has set `flag`. All ranks must call this."""

@@ -60,6 +60,10 @@ class StepCounter:
         """Return whether `optimizer` is in use."""
         return optimizer in self._records
 
+    def has_used(self, optimizer: Any) -> bool:
+        """Return whether `optimizer` is in use or has been replaced."""
+        return optimizer in self._records or optimizer in self._replacements
+
     def admit(self, optimizer: Any) -> None:
         """Put `optimizer` in use, in the place of those whose parameters it holds."""
         ids = _list_ids(optimizer)

@@ -4,6 +4,7 @@ A slice is a range of a leaf's elements in row-major order. The checkpoint is an
 place of each slice, and with the shapes of those leaves in its header. The slices are in the upper half of the slots,
 because a template cannot have new keys (see `slots.py`). Each twin has a band there: first the slices of the common
 entries, then those of each rank's own. Bands do not depend on the number of twins, so a template can ask for all.
+Slices may overlap: that of the first twin is usually the whole leaf.
 """
 
 from __future__ import annotations
@@ -184,7 +185,7 @@ def _copy_pieces(pieces: Sequence[tuple[int, Tensor]], target: Slice, dtype: tor
         if begin < end:
             flat[begin:end] = piece[begin - offset : end - offset]
             gaps.append(slice(done, begin))
-            done = end
+            done = max(done, end)
     return flat, [gap for gap in (*gaps, slice(done, len(flat))) if gap.start < gap.stop]
 
 

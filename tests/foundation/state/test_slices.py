@@ -5,7 +5,7 @@ import shutil
 import tempfile
 import warnings
 import zipfile
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from pathlib import Path
 from unittest import mock
 
@@ -23,6 +23,7 @@ from tests.adapters.replicas import assert_close, assert_equal_on_ranks, flatten
 from tests.adapters.sliced import (
     FEEDBACK,
     NESTEROV,
+    WIDTH,
     Reference,
     Run,
     build_model,
@@ -56,8 +57,8 @@ def save(way, handle, folder):
         dist.barrier()
         return lambda other: load_parts(other, folder)
     if way in ("folder", "gathered folder"):
-        dcp.save({"sync": handle.state_dict(gather=way != "folder")}, checkpoint_id=folder)
-        return lambda other: dcp.load({"sync": other}, checkpoint_id=folder)
+        dcp.save({"sync": handle.per_rank() if way == "folder" else handle}, checkpoint_id=folder)
+        return lambda other: dcp.load({"sync": other if way == "folder" else other.per_rank()}, checkpoint_id=folder)
     state = through_file(handle.state_dict(gather=way == "one file"))
     state = at_rank_0(lambda: state) if way == "one file" else state
     return lambda other: other.load_state_dict(state)
@@ -153,12 +154,67 @@ def test_a_whole_state_is_cut(rank, n, case):
             assert torch.equal(resumed.train(range(5, 8)).end(), expected)
 
 
+def assert_first_twin_is_whole(run, reference):
+    if dist.get_rank() % 2:
+        assert not run.handle._handle._slices.mirror.stages
+        return
+    state, names = run.handle.state["diloco"], list(run.module.state_dict())
+    momentum = reference.momentum if reference.outer.state else map(torch.zeros_like, reference.anchors)
+    for actual, expected in ((state["anchor"], reference.anchors), (state["outer"]["momentum"], momentum)):
+        torch.testing.assert_close([actual[name].double() for name in names], list(expected), rtol=0, atol=1e-5)
+
+
+@on_ranks(4)
+@pretend_large
+def test_the_first_twin_has_the_whole_state_at_any_time(rank, n):
+    run, reference = Run(), Reference(2, 2)
+    handle = run.handle
+    for steps in ([], [0], [1], [2, 3]):
+        assert_first_twin_is_whole(run.train(steps), reference.train(steps))
+    consolidated = pc.consolidate(handle.pipeline, handle.state, handle._arguments.group)
+    of_first_rank = gather_objects([handle.state, consolidated])[0]
+    for saved in (handle.state, handle.state_dict(), handle.state_dict(gather=False), *of_first_rank):
+        handle.reset()
+        assert_first_twin_is_whole(run, Reference(2, 2, reference.own))
+        handle.load_state_dict(saved)
+        assert_first_twin_is_whole(run, reference)
+    assert_close([run.train([4, 5]).end()], reference.train([4, 5]).own)
+
+
+@on_ranks(4)
+@pretend_large
+def test_the_first_rank_saves_alone(rank, n):
+    for stop in (0, 1, 3):
+        run, reference = Run().train(range(stop)), Reference(2, 2).train(range(stop))
+        saved = gather_objects(None if rank else through_file(run.handle.state_dict(gather=False)))[0]
+        run.end()
+        resumed = Run(model=replicas.build_model(seed=1, width=WIDTH))
+        with pytest.warns(RuntimeWarning, match="only the first of 2 ranks") if rank >= 2 else nullcontext():
+            resumed.handle.load_state_dict(saved)
+        for first, second in (reference.models, reference.optimizers):
+            replicas.load([first.state_dict()], second)
+        assert_close([resumed.train(range(stop, 4)).end()], reference.train(range(stop, 4)).own)
+
+
+@on_ranks(4)
+@pretend_large
+def test_edits_of_the_state_take_effect(rank, n):
+    run, reference = Run().train(range(2)), Reference(2, 2).train(range(2))
+    momentum = run.handle.state["diloco"]["outer"]["momentum"]
+    momentum["0.weight"] = -momentum["0.weight"]
+    for entry in (momentum["2.weight"], reference.momentum[0], reference.momentum[2]):
+        entry.neg_()
+    assert_close([run.train([2, 3]).end()], reference.train([2, 3]).own)
+
+
 @on_ranks(4, case=(("first rank", 2), ("first rank", None), ("first of each node", 2)))
 @pretend_large
 def test_slices_that_were_not_saved_restart_with_one_warning(rank, n, case):
     savers, size = case
     run, reference = Run().train(range(3)), Reference(2, 2).train(range(3))
-    states = gather_objects(through_file(run.handle.state_dict(gather=False)))
+    run.handle.load_state_dict(run.handle._handle.state)  # only slices, as `handle.state` of release 0.5
+    with nullcontext() if rank % 2 else pytest.warns(RuntimeWarning, match="holds only one slice"):
+        states = gather_objects(through_file(run.handle.state_dict(gather=False)))
     is_saved = [torch.arange(x.numel()).view(x.shape) < (768 if x.numel() > 256 else 256) for x in reference.anchors]
     run.end()
     resumed = Run(size=size)
@@ -176,9 +232,9 @@ def test_slices_that_were_not_saved_restart_with_one_warning(rank, n, case):
 
 @on_ranks(4)
 @pretend_large
-def test_the_state_of_a_rank_loads_only_on_its_own_twin(rank, n):
+def test_slices_load_only_on_their_own_twin(rank, n):
     run = Run().train(range(4))
-    state, pipeline, group = run.handle.state, run.handle.pipeline, run.handle._arguments.group
+    state, pipeline, group = run.handle._handle.state, run.handle.pipeline, run.handle._arguments.group
     expected = read_whole_state(run)
     for own in (state, pc.consolidate(pipeline, state, group)):
         with pytest.raises(pc.PipelineError, match=rf"expected the state of shard {rank % 2} of 2 \(twins\), got"):
@@ -228,6 +284,7 @@ def test_a_node_that_saved_before_a_round_continues_from_the_other(rank, n):
     reference = Reference(2, 2).train(range(4))
     assert_close(anchor, reference.anchors)
     assert_close(momentum, reference.momentum)
+    assert_first_twin_is_whole(resumed, reference)
     assert_close([resumed.end()], reference.own)
 
 
@@ -249,8 +306,9 @@ def test_the_slices_of_every_format_load(rank, n, version, size):
             lambda handle: handle.load_state_dict(whole),
         ):
             load(handle := write_slices.start(size)[2])
-            saved = handle.state_dict()["pipeline"]
+            state, saved = handle.state, handle.state_dict()["pipeline"]
             handle.finish()
             handle.remove()
             if rank == 0:
                 torch.testing.assert_close(read(saved), read(whole["pipeline"]), rtol=0, atol=0)
+                torch.testing.assert_close(state["diloco"], read(whole["pipeline"])[0], rtol=0, atol=0)

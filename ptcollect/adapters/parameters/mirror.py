@@ -1,0 +1,51 @@
+"""`Mirror`: the first twin's host copy of a state that twins hold in slices, so that it can save alone."""
+
+from __future__ import annotations
+
+from torch import Tensor
+
+from ptcollect.adapters.handle import init_state
+from ptcollect.foundation.leaves.tree import Leaves
+from ptcollect.foundation.state.layout import State
+from ptcollect.foundation.state.slices import Keys, list_entries, map_entries
+from ptcollect.stages.pipeline import Pipeline
+from ptcollect.transforms.parameters.offload import move_to_cpu
+
+
+class Mirror:
+    """The whole state of `pipeline`. Its tensors are replaced and never overwritten, because checkpoints share them."""
+
+    def __init__(self, pipeline: Pipeline) -> None:
+        self._pipeline = pipeline
+        self.stages: State = {}
+        """Empty on the other twins, and until the next round if only slices were loaded or the gather has failed."""
+        self.is_exposed = False
+        """Whether ``handle.state`` has returned it since the last round, so that the caller may have edited it."""
+
+    def store_state(self, whole: State) -> None:
+        """Keep the stages of `whole`."""
+        self.stages = {key: whole[key] for key in self._pipeline.by_state_key if key in whole}
+
+    def join_state(self, state: State) -> State:
+        """Return the sliced `state` with whole entries, if this rank has them."""
+        return {key: value for key, value in state.items() if key != "shard"} | self.stages if self.stages else state
+
+    def follow_init(self, before: State, after: State, whole: State, params: Leaves) -> None:
+        """Mirror `after`, which ``init`` has made of `before` for the sliced `params`. `whole` is `before`, joined."""
+        old, known = list_entries(before, params), list_entries(whole, params)
+        self.stages = {}
+        if old.keys() <= known.keys():
+            new = {keys[-1]: params[keys[-1]] for keys in list_entries(after, params) if keys not in old}
+            initial = list_entries(init_state(self._pipeline, move_to_cpu(new)), params)
+            self.store_state(map_entries(after, params, lambda keys, _: (known if keys in old else initial)[keys]))
+
+    def apply_edits(self, state: State, params: Leaves) -> State:
+        """Return the sliced `state` with the changes that the caller has made to ``handle.state``."""
+        if not self.is_exposed:
+            return state
+        own = list_entries(state, params)
+
+        def copy_slice(keys: Keys, whole: Tensor) -> Tensor:
+            return own[keys].copy_(whole.detach().reshape(-1)[: len(own[keys])])
+
+        return {**state, **map_entries(self.stages, params, copy_slice)}

@@ -1,0 +1,75 @@
+"""Optimizers that were built for the model's parameters, and had not stepped when a checkpoint was saved.
+
+Such a successor may replace the optimizer in use at the next step, or much later. The checkpoint holds both, and the
+state that the loop itself loads into the resumed optimizer tells which of them that is.
+"""
+
+from __future__ import annotations
+
+import gc
+from collections.abc import Callable, Collection, Sequence
+from typing import Any
+
+import optree
+from torch import Tensor
+from torch.optim import Optimizer
+
+from ptcollect.adapters.parameters.checkpoint import can_take_state, save_optimizer
+from ptcollect.errors import warn_caller
+from ptcollect.foundation.heap import find_instances
+from ptcollect.foundation.leaves.dtensors import local
+from ptcollect.foundation.leaves.tree import Leaves
+from ptcollect.foundation.state.layout import State
+
+
+def save_successors(saved: Sequence[State], is_known: Callable[[Any], bool], params: Leaves) -> list[State]:
+    """Return the entries of the unused optimizers that could be mistaken for one of `saved` on loading."""
+
+    def search() -> list[State]:
+        unused = [each for each in find_instances(Optimizer) if "state" in vars(each) and not is_known(each)]
+        alike = [each for each in unused if any(can_take_state(each, entry, params) for entry in saved)]
+        return [
+            save_optimizer(each, params) | {"in_use": False} for each in alike if not _has_history(each.state.values())
+        ]
+
+    if not search():
+        return []
+    gc.collect()  # a discarded optimizer may still be in a reference cycle
+    return search()
+
+
+def select_entries(
+    saved: Sequence[State], optimizers: Sequence[Any], loaded: Collection[Any], params: Leaves
+) -> list[State]:
+    """Return `saved` without the successors that `optimizers` are not known to be. The loop has `loaded` some."""
+    dropped = set[int]()
+    for optimizer in optimizers:
+        fitting = [entry for entry in saved if can_take_state(optimizer, entry, params)]
+        used, successors = [x for x in fitting if x["in_use"]], [x for x in fitting if not x["in_use"]]
+        if not (used and successors):
+            continue
+        own, previous = _summarize(save_optimizer(optimizer, params)), _summarize(used[-1])
+        different = [entry for entry in successors if _summarize(entry) != previous]
+        chosen = next((entry for entry in different if optimizer in loaded and _summarize(entry) == own), None)
+        dropped.update(id(entry) for entry in successors if entry is not chosen)
+        is_previous = optimizer in loaded and own[:2] == previous[:2]  # the rates may be another rank's
+        if different and not (chosen or is_previous):
+            warn_caller(
+                f"the checkpoint was saved before the first step of a new optimizer, and this {own[0]} gets the state "
+                "of the previous one. To resume either without this warning, load the optimizer's own state dict "
+                "after attach and before the handle's",
+                RuntimeWarning,
+            )
+    return [entry for entry in saved if id(entry) not in dropped]
+
+
+def _summarize(entry: State) -> tuple[str, bool, list[Any]]:
+    """Return the class of a saved optimizer, whether it has stepped, and its learning rates."""
+    rates = [group.get("lr") for group in entry["state_dict"].get("param_groups", ())]
+    return entry["class"], _has_history([entry["state_dict"].get("state")]), rates
+
+
+def _has_history(states: Any) -> bool:
+    """Return whether `states` hold more than the zeros that torch's ``get_state_dict`` gives a new optimizer."""
+    leaves: list[Any] = [leaf for state in states for leaf in optree.tree_leaves(state)]
+    return any(type(local(x)) is not Tensor or local(x).any() for x in leaves if isinstance(x, Tensor) and x.dim())

@@ -1,0 +1,112 @@
+"""Which saved state a resumed optimizer gets under a parameter pipeline."""
+
+import copy
+
+import pytest
+import torch
+from torch.distributed.checkpoint.state_dict import get_optimizer_state_dict
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.tensor import DTensor, Replicate
+
+import ptcollect as pc
+from ptcollect.adapters.parameters.checkpoint import load_optimizer, save_optimizer
+from tests.adapters.replicas import Reference, assert_close, build_model, load, train
+from tests.support.ranks import on_ranks
+
+
+def build_initialized(model):
+    optimizer = torch.optim.Adam(model.parameters(), 0.01)
+    model.zero_grad()
+    get_optimizer_state_dict(model, optimizer)  # creates its state
+    return optimizer
+
+
+PHASES = {
+    "initialized": (build_initialized, build_initialized),
+    "momentum": (
+        lambda model: torch.optim.SGD(model.parameters(), 0.1, momentum=0.9),
+        lambda model: torch.optim.SGD(model.parameters(), 0.1, momentum=0.9),
+    ),
+    "stateless": (
+        lambda model: torch.optim.SGD(model.parameters(), 0.1),
+        lambda model: torch.optim.SGD(model.parameters(), 0.02),
+    ),
+    "other class": (
+        lambda model: torch.optim.Adam(model.parameters(), 0.01),
+        lambda model: torch.optim.AdamW(model.parameters(), 0.01),
+    ),
+}
+
+
+def start(build_optimizer):
+    optimizer = build_optimizer(model := build_model())
+    return model, optimizer, pc.attach("chain(local_sgd(2), average())", model, optimizer)
+
+
+def save_between_phases(builders):
+    """Return the state dicts of both optimizers and of the handle."""
+    model, first, handle = start(builders[0])
+    train(model, first, range(2))
+    second = builders[1](model)
+    saved = copy.deepcopy([first.state_dict(), second.state_dict(), handle.state_dict(gather=False)])
+    handle.remove()
+    return saved
+
+
+@on_ranks(2, kind=tuple(PHASES))
+def test_the_state_that_the_loop_loads_identifies_the_optimizer(rank, n, kind):
+    saved = save_between_phases(PHASES[kind])
+    for phase, build in enumerate(PHASES[kind]):
+        reference = Reference(n, 2, build_optimizer=PHASES[kind][0]).train(range(2))
+        if phase:
+            reference.optimizers = list(map(build, reference.models))
+        model, optimizer, handle = start(build)
+        load([saved[phase], saved[2]], optimizer, handle)
+        train(model, optimizer, range(2, 4))
+        assert_close(model, reference.train(range(2, 4)).models[rank])
+
+
+@on_ranks(2)
+def test_an_optimizer_that_may_be_either_gets_a_warning(rank, n):
+    saved, build = save_between_phases(PHASES["momentum"]), PHASES["momentum"][0]
+    model, optimizer, handle = start(build)
+    with pytest.warns(RuntimeWarning, match="this SGD gets the state of the previous one"):
+        handle.load_state_dict(saved[2])
+    train(model, optimizer, range(2, 4))
+    assert_close(model, Reference(n, 2, build_optimizer=build).train(range(4)).models[rank])
+
+
+class Quantized(torch.Tensor):
+    """Like torchao's optimizer state: it has no ``clone``, and ``to(copy=True)`` shares its codes."""
+
+    def __new__(cls, codes):
+        self = torch.Tensor._make_wrapper_subclass(cls, codes.shape, dtype=torch.float32)
+        self.codes = codes
+        return self
+
+    def __tensor_flatten__(self):
+        return ["codes"], None
+
+    @staticmethod
+    def __tensor_unflatten__(inner, *_):
+        return Quantized(inner["codes"])
+
+    @classmethod
+    def __torch_dispatch__(cls, function, types, args, kwargs=None):
+        if function.overloadpacket.__name__ not in ("detach", "view", "_to_copy"):
+            raise NotImplementedError(function)
+        return Quantized(args[0].codes)
+
+
+@on_ranks(2, is_sharded=(False, True))
+def test_state_of_a_tensor_subclass_is_copied(rank, n, is_sharded):
+    def distribute(x):
+        return DTensor.from_local(x, init_device_mesh("cpu", (n,)), [Replicate()]) if is_sharded else x
+
+    param, codes = torch.nn.Parameter(distribute(torch.zeros(2))), torch.tensor([rank, 7], dtype=torch.uint8)
+    saved, resumed = torch.optim.SGD([param]), torch.optim.SGD([param])
+    saved.state[param]["average"] = distribute(Quantized(codes))
+    load_optimizer(resumed, save_optimizer(saved, {"w": param}))
+    codes.zero_()
+    entry = resumed.state[param]["average"]
+    assert (entry.to_local() if is_sharded else entry).codes.tolist() == [rank, 7]
