@@ -40,6 +40,9 @@ EXAMPLES = {
     "load_after_first_step": Program(Setup("diloco"), [STEP, LOAD]),
     "load_before_restart": Program(Setup("diloco"), [STEP, LOAD, RESTART]),
     "discarded_passes": Program(Setup("gradients", "ddp", has_state=True), [STEP, DISCARD, RESTART, DISCARD]),
+    "discarded_passes_of_a_large_model": Program(
+        Setup("gradients", "ddp", has_state=True, is_large=True), [STEP, DISCARD, STEP, DISCARD, RESTART, DISCARD]
+    ),
     "drift_from_leftover_momentum": Program(
         Setup("local_sgd", "ddp"), [STEP, Event("reattach", method="gradients"), STEP, DISCARD, STEP, STEP]
     ),
@@ -94,6 +97,10 @@ EXAMPLES = {
     "teacher": Program(Setup("diloco", teacher=True), [STEP, Event("update_teacher"), RESTART, FINISH]),
     "new_layer": Program(Setup("diloco"), [STEP, Event("add_layer", has_new_layer=True), RESTART]),
     "pruning": Program(Setup("diloco"), [STEP, Event("prune", pruned="before_attach"), RESTART]),
+    "sliced_state": Program(
+        Setup("diloco", "ddp_nodes", is_large=True),
+        [LOAD, STEP, SAVE, STEP, Event("prune", pruned="before_attach"), RESTART, SAVE],
+    ),
     "ignore_list": Program(Setup("local_sgd", "ddp_ignore"), [RESTART, STEP, FINISH]),
     "static_graph_after_remove": Program(Setup("diloco", "ddp_static", optimizer="sgd"), [STEP, REMOVE, STEP]),
     "optimizer_state_after_remove": Program(Setup("diloco", "ddp"), [STEP, REMOVE]),
@@ -164,3 +171,8 @@ def test_random_programs_with_hsdp(start, count, summary):
 @pytest.mark.parametrize(("start", "count"), split_batches(max(COUNT // 4, 10)))
 def test_random_programs_with_many_skips(start, count, summary):
     check_random_programs(strategies.SKIPPING_PROGRAMS, count, f"{SEED} {start}", summary)
+
+
+@pytest.mark.parametrize(("start", "count"), split_batches(max(COUNT // 10, 3)))
+def test_random_programs_with_sliced_state(start, count, summary):
+    check_random_programs(strategies.SLICED_PROGRAMS, count, f"{SEED} {start}", summary)

@@ -6,22 +6,26 @@ import faulthandler
 import sys
 import warnings
 from dataclasses import dataclass
+from unittest import mock
 
 import numpy as np
 import torch.distributed as dist
 
 import ptcollect as pc
+from ptcollect.adapters.parameters import slices
+from ptcollect.adapters.watch import step_state
 from tests.support import ranks
 from tests.support.gates import hasten_notices
 from tests.support.lifecycles.mesh_subjects import (
     GPipeSubject,
     HybridGPipeSubject,
     HybridSubject,
+    SlicedSubject,
     TensorParallelSubject,
 )
 from tests.support.lifecycles.plan import Plan, Prediction
 from tests.support.lifecycles.program import Event, Program, Setup
-from tests.support.lifecycles.reference import DRIFT
+from tests.support.lifecycles.reference import DRIFT, SAVES_MEMORY
 from tests.support.lifecycles.subject import Groups, Subject
 
 TOLERANCE = 2e-5
@@ -33,6 +37,7 @@ _SUBJECTS = {
     "gpipe": GPipeSubject,
     "gpipe_hybrid": HybridGPipeSubject,
     "fsdp_hybrid": HybridSubject,
+    "ddp_nodes": SlicedSubject,
 }
 
 
@@ -63,7 +68,8 @@ def observe_runs(rank: int, n: int, runs: list[tuple[Setup, list[Event], bool]])
     try:
         for run in runs:
             faulthandler.dump_traceback_later(DEADLINE, exit=True, file=sys.stderr)
-            with hasten_notices():
+            threshold = mock.patch.object(step_state, "SMALL_MODEL", 0 if run[0].is_large else step_state.SMALL_MODEL)
+            with hasten_notices(), threshold, mock.patch.object(slices, "_UNIT", 2):
                 observations.append(_observe_run(groups, *run))
     finally:
         faulthandler.cancel_dump_traceback_later()
@@ -119,7 +125,9 @@ def _compare_messages(prediction: Prediction, observation: Observation) -> str:
     texts = [text for category, text in observation.warnings if issubclass(category, RuntimeWarning)]
     is_complete = all(any(part in text for text in texts) for part in prediction.warnings)
     is_drift_reported = prediction.has_drifted and any(DRIFT in text for text in texts)
-    if not is_complete or len(observation.warnings) != len(prediction.warnings) + is_drift_reported:
+    is_memory_reported = prediction.may_warn_of_memory and any(SAVES_MEMORY in text for text in texts)
+    count = len(prediction.warnings) + is_drift_reported + is_memory_reported
+    if not is_complete or len(observation.warnings) != count:
         return f"expected the warnings {prediction.warnings}, got {observation.warnings}"
     return ""
 

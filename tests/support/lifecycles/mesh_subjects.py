@@ -65,6 +65,25 @@ class HybridSubject(MeshSubject):
         super().skip_step(**options)
 
 
+class SlicedSubject(HybridSubject):
+    """DiLoCo between two nodes under DDP. Each rank of a node takes half of its batch, and keeps half of the state."""
+
+    def wrap_model(self, model: Model) -> nn.Module:
+        return nn.parallel.DistributedDataParallel(model)
+
+    def select_group(self) -> Any:
+        return self.group
+
+    def _write_checkpoint(self) -> bytes:
+        """Also check that the first rank of a node has the whole state."""
+        file = super()._write_checkpoint()
+        assert self.handle.list_sliced_parameters()
+        whole = self.handle.read_whole_state()
+        if self.groups.grid.get_local_rank("model") == 0:
+            torch.testing.assert_close(self.handle.state, whole, rtol=0, atol=0)
+        return file
+
+
 class GPipeSubject(MeshSubject):
     """One FSDP2 module per stage. The schedule reduces its gradients outside of backward."""
 

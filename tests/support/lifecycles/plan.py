@@ -25,6 +25,7 @@ class Prediction:
     """The name of the exception's class and a part of its message. An error ends the program."""
     has_drifted: bool = False
     """Whether the replicas differed under a gradient pipeline before the event, which the guard may report."""
+    may_warn_of_memory: bool = False
 
 
 @dataclass
@@ -46,7 +47,9 @@ def make_plan(program: Program) -> Plan:
         has_drifted = _has_drifted(reference)
         reference.apply_event(event, seed=len(plan.events))
         weights = [replica.read_weights() for replica in reference.replicas]
-        plan.predictions.append(Prediction(weights, reference.warnings, has_drifted=has_drifted))
+        plan.predictions.append(
+            Prediction(weights, reference.warnings, None, has_drifted, reference.may_warn_of_memory)
+        )
         plan.world_size = max(plan.world_size, reference.setup.world_size)
     return plan
 

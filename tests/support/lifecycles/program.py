@@ -37,6 +37,8 @@ class Setup:
     pruned: str = ""
     """When a restart prunes the model: "before_attach" or "after_attach". Empty if the model is not pruned."""
     has_new_layer: bool = False
+    is_large: bool = False
+    """Whether the mechanisms that start at 8M parameters are on."""
 
     def __repr__(self) -> str:
         changed = [field.name for field in fields(self) if getattr(self, field.name) != field.default]
@@ -62,7 +64,9 @@ class Setup:
 
     @property
     def world_size(self) -> int:
-        return self.replicas * (2 if self.wrapper.startswith(("tensor_parallel", "gpipe", "fsdp_hybrid")) else 1)
+        return self.replicas * (
+            2 if self.wrapper.startswith(("tensor_parallel", "gpipe", "fsdp_hybrid", "ddp_nodes")) else 1
+        )
 
 
 _SETUP_FIELDS = {field.name for field in fields(Setup)}

@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import math
 from dataclasses import dataclass, field
+from itertools import pairwise
 from typing import Any
 
 import torch
@@ -16,6 +17,8 @@ from tests.support.lifecycles.replica import Replica
 WEIGHTS_LOADED = "weights were loaded"
 STATE_DIFFERS = "optimizer state differs"
 DRIFT = "with equal gradients, the replicas differ"
+SAVES_MEMORY = " memory"
+"""In both warnings that a large model may give after discarded gradients."""
 UNFINISHED = "with {} local step"
 ROUNDS_SKIPPED = "every round meets NaN or Inf"
 
@@ -58,6 +61,8 @@ class Reference:
         self.has_run_round = False
         """Whether the last step has ended with a round."""
         self._has_discarded = False
+        self._history: list[str] = []
+        """The events since `attach`."""
         self.saved: tuple[Setup, Rounds, list[dict[str, Any]]] | None = None
 
     def apply_event(self, event: Event, seed: int) -> None:
@@ -73,6 +78,7 @@ class Reference:
             replica.apply_event(event, self.setup, seed)
         if hasattr(self, event.name):
             getattr(self, event.name)(**event.arguments)
+        self._history = [] if event.name in ("restart", "reattach") else [*self._history, event.name]
 
     def predict_last_warnings(self, event: Event) -> list[str]:
         """Return the warnings of an event that then raises."""
@@ -90,6 +96,10 @@ class Reference:
     @property
     def has_outer_optimizer(self) -> bool:
         return self.is_attached and "diloco" in self.setup.method
+
+    @property
+    def may_warn_of_memory(self) -> bool:
+        return self.setup.is_large and self.setup.has_state and not self.has_rounds and "discard" in self._history
 
     @property
     def refuses_edits(self) -> bool:
@@ -220,6 +230,11 @@ class Reference:
 
     def discard(self, passes: int) -> None:
         self._has_discarded = True
+        # A large model gives up the earlier state in a second pass, unless a pass has met discarded gradients before.
+        events = [name for name in self._history if name in ("step", "skip_step", "discard", "roll_back")]
+        is_expected = any(a == "discard" and b != "roll_back" for a, b in pairwise([*events, "discard"]))
+        if self.setup.is_large and not self.has_rounds and passes > 1 and "step" in events and not is_expected:
+            self.rounds.momenta.clear()
 
     def skip_step(self, rank: int, is_explicit: bool = False) -> None:
         if self.has_rounds:

@@ -6,6 +6,7 @@ draw per choice, Hypothesis spends two thirds of its examples on small mutations
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, TypeVar
 
@@ -67,6 +68,16 @@ _HYBRID_EVENTS: list[Kind] = [
     (2, "reattach", {"method": METHODS}),
     (2, "remove", {}),
 ]
+_SLICED_EVENTS: list[Kind] = [
+    *_MESH_EVENTS,
+    (2, "discard", {"passes": (1, 3)}),
+    (3, "skip_step", {"rank": (0, 1)}),
+    (1, "evaluate", {}),
+    (1, "swap_weights", {"by": ("load_state_dict", "copy_")}),
+    (2, "prune", {"pruned": ("before_attach", "after_attach")}),
+    (1, "restart", {"every": PERIODS}),
+    (1, "remove", {}),
+]
 # Skips in a row and skips that meet a round are rare among the other events.
 _SKIP_EVENTS: list[Kind] = [
     *_MESH_EVENTS,
@@ -95,7 +106,10 @@ def _decode_setup(data: Iterator[int], **choices: Sequence[Any]) -> Setup:
     fields = {key: _choose_value(data, values) for key, values in choices.items()}
     fields["between_shards"] &= fields["method"] == "gradients" and fields["wrapper"] in _SHARDED
     can_have_state = not fields["between_shards"] and fields["wrapper"] in (*WRAPPERS, "fsdp_hybrid")
-    return Setup(**fields, has_state=_choose_value(data, (False, True, True)) and can_have_state)
+    has_state, is_large = _choose_value(data, list(itertools.product((False, True, True), (False, True))))
+    return Setup(
+        **fields, has_state=has_state and can_have_state, is_large=is_large or fields["wrapper"] == "ddp_nodes"
+    )
 
 
 def _decode_program(data: Iterator[int]) -> Program:
@@ -121,6 +135,11 @@ def _decode_hybrid_program(data: Iterator[int]) -> Program:
     return Program(setup, list(_decode_events(data, _HYBRID_EVENTS, 10)))
 
 
+def _decode_sliced_program(data: Iterator[int]) -> Program:
+    setup = _decode_setup(data, method=["diloco"], wrapper=["ddp_nodes"])
+    return Program(setup, list(_decode_events(data, _SLICED_EVENTS, 10)))
+
+
 def _decode_skipping_program(data: Iterator[int]) -> Program:
     setup = _decode_setup(data, method=METHODS[1:], wrapper=WRAPPERS)
     return Program(setup, list(_decode_events(data, _SKIP_EVENTS, 10)))
@@ -134,4 +153,5 @@ PROGRAMS = _build_strategy(_decode_program, 9 + 3 * 12)
 TENSOR_PARALLEL_PROGRAMS = _build_strategy(_decode_tensor_parallel_program, 7 + 3 * 6)
 GPIPE_PROGRAMS = _build_strategy(_decode_gpipe_program, 7 + 3 * 6)
 HYBRID_PROGRAMS = _build_strategy(_decode_hybrid_program, 7 + 3 * 10)
+SLICED_PROGRAMS = _build_strategy(_decode_sliced_program, 7 + 3 * 10)
 SKIPPING_PROGRAMS = _build_strategy(_decode_skipping_program, 7 + 3 * 10)
