@@ -9,6 +9,8 @@ from benchmarks.cluster.predicted_steps import SETTINGS, plan_setting
 from benchmarks.convergence import finetune, race
 from benchmarks.harness.hooks import read_results
 from benchmarks.pages.names import FROM_SCRATCH
+from ptcollect.commands.plan import DEFAULT
+from ptcollect.commands.steps_to_loss import steps_to_loss
 from tests.support.pages import DOCS
 
 PAGE = (DOCS / "choosing.md").read_text(encoding="utf-8")
@@ -20,16 +22,21 @@ def read_recommended(start, end):
     return {pc.parse(text) for text in texts}
 
 
+def test_the_rows_for_any_training_are_those_that_plan_lists_and_takes_to_cost_no_steps():
+    for pipeline in read_recommended("**Any training**", "**From scratch**"):
+        assert pipeline in map(pc.parse, DEFAULT)
+        assert steps_to_loss(pipeline, every=1, ranks=4) == 1
+
+
 def test_the_rows_for_training_from_scratch_were_measured():
     measured = {eval(call, vars(pc) | vars(pc.recipes)) for call in FROM_SCRATCH}
     measured |= {pc.parse(contender.pipeline) for contender in race.CONTENDERS.values() if contender.pipeline}
-    assert read_recommended("**Any training**", "**Fine-tuning**") <= {pc.parse("dense"), *measured}
+    assert read_recommended("**From scratch**", "**Fine-tuning**") <= measured
 
 
 def test_the_rows_for_fine_tuning_were_measured():
     texts = [finetune.PIPELINES.get(hook) for hook in finetune.COMPARED]
-    recommended = read_recommended("**Any training**", "**From scratch**")
-    recommended |= read_recommended("**Fine-tuning**", "## Similar names")
+    recommended = read_recommended("**Fine-tuning**", "## Similar names")
     assert recommended <= {pc.parse(text) for text in texts if text}
 
 
