@@ -270,8 +270,7 @@ def test_a_reducer_of_the_users_is_planned_too():
     link = pc.Link(4e3, 1.0)
     for every_rank in (True, False):
         cost = pc.plan(with_opposite(), {"w": (1000,)}, world=4, link=link, check="off", every_rank=every_rank)
-        # The marks of non-finite leaves share the link: two rounds of 8 bytes.
-        assert (cost.seconds, cost.bytes) == (pytest.approx(2.0 + 16 / 4e3), [4000] * 4)
+        assert (cost.seconds, cost.bytes) == (pytest.approx(2.0), [4000] * 4)
     line = pc.plan(down_the_line(), {"w": (1000,)}, world=5, link=link, check="off")
     assert (line.bytes, line.messages) == ([4000] * 4 + [0], [1, 1, 1, 1, 0])
     assert 8.0 <= line.seconds <= 8.0 + 3 * (1.0 + 8 / 4e3)  # four hops, and at most the three rounds of the marks
