@@ -49,15 +49,17 @@ def sync_fsdp(
     in place of HSDP's all-reduce. Stages compose as for `sync_grads`. Pipelines such as ``"sqrt8"`` and ``"bf16"`` send
     each module during backward, as soon as FSDP has reduced it.
 
-    That overlap needs a pipeline that begins with no stages but `error_feedback`, `bucketize`, `compress` and one of
-    `average`, `ring_reduce` and `all_to_all_avg`. On GPUs, any stages may follow. On CPUs none may, the codec must have
-    a fused kernel, and the shards must be float32. The group must have one dim, the shards must not be offloaded, and
-    a loss scale must be a power of two that no stage has to divide by. Overlap does not apply under
-    `torch.distributed.pipelining` or manual finalization, or if backward makes another call on the group.
+    That overlap needs a codec with a fused kernel, float32 shards, and no stages but `error_feedback`, `bucketize`,
+    `compress` and one of `average`, `ring_reduce` and `all_to_all_avg`. On GPUs, the codec may also be stochastic, the
+    shards may have any dtype, and any stages may follow the reducer. The group must have one dim, and the shards must
+    not be offloaded. If the pipeline reads the loss scale, that must be a power of two, and no stage may need unscaled
+    gradients. Overlap does not apply under `torch.distributed.pipelining` or manual finalization, or if backward makes
+    another call on the group.
 
-    The results wait until backward ends. Those of casts and block quantizers wait encoded, in one byte per element
-    with sqrt8. Other codecs, a stage after the reducer, and 16-bit shards with `error_feedback` take a second gradient.
-    A step that uses other parameters than the last, or changes a reduced gradient, is sent again.
+    The results stay encoded until backward ends, which with sqrt8 takes one byte per element. A stage after the
+    reducer, `rotated`, a sparse or custom codec, float16 shards, and bfloat16 shards with `error_feedback` take a
+    second gradient instead. A step that uses other parameters than the last, or changes a reduced gradient, is sent
+    again.
 
     Unlike `attach`, it skips parameters that FSDP does not manage. Backward passes under
     ``set_requires_gradient_sync(False)`` or the handle's ``no_sync()`` only accumulate gradients.
