@@ -3,7 +3,7 @@
 import pytest
 import torch
 import torch.distributed as dist
-from torch.distributed.pipelining import PipelineStage, ScheduleLoopedBFS
+from torch.distributed.pipelining import PipelineStage, ScheduleInterleavedZeroBubble, ScheduleLoopedBFS
 from torch.nn.parallel import DistributedDataParallel
 
 import ptcollect as pc
@@ -96,15 +96,15 @@ def test_a_root_that_only_runs_forward_is_not_waited_for(rank, n):
     assert_close(list_gradients(model), [3 * compute_gradients(n).mean(0)])
 
 
-@on_ranks(2)
-def test_a_step_of_a_schedule_ends_with_its_last_stage(rank, n):
-    """This schedule finalizes the second stage before the first begins its backward pass."""
+@on_ranks(2, schedule=(ScheduleLoopedBFS, ScheduleInterleavedZeroBubble))
+def test_a_step_of_a_schedule_ends_with_its_last_stage(rank, n, schedule):
+    """These schedules finalize the second stage while the first still has gradients to compute."""
     mesh, alone = build_mesh(n, 1), [dist.new_group([each]) for each in range(n)][rank]
     parts = torch.nn.Sequential(shard(mesh, ()), shard(mesh, ()))
     handle = pc.attach(TRIPLED, parts)
     stages = [PipelineStage(part, index, 2, torch.device("cpu"), group=alone) for index, part in enumerate(parts)]
     batch = make_batch(parts, 0, rank)
-    ScheduleLoopedBFS(stages, 2, torch.nn.MSELoss()).step(batch, target=batch)
+    schedule(stages, 2, torch.nn.MSELoss()).step(batch, target=batch)
 
     reference = torch.nn.Sequential(build_model(), build_model()).double()
     batches = torch.cat([make_batch(reference, 0, each) for each in range(n)])

@@ -1,6 +1,5 @@
 """Law 12: without a loss scale, the result of custom code stands unless NaN would enter a state."""
 
-import gc
 import math
 
 import pytest
@@ -11,11 +10,6 @@ from tests.laws.test_custom_stages import draw, list_tensors
 from tests.support import ranks
 from tests.support.custom_stages import HIDING, lion, take_signs, vote
 from tests.support.ranks import on_ranks
-
-
-@pytest.fixture(autouse=True, scope="module")
-def _free_earlier_scalers():
-    gc.collect()
 
 
 def replace_nan(tree):
