@@ -136,7 +136,7 @@ def test_weights_are_compressed_in_every_row_but_the_stock_one(run):
 
 def test_the_default_advice_is_sqrt8_and_names_its_assumption(run):
     rows, output = run(*NODES, "--params", "900k", "--bandwidth", "10MB/s", "--compute", "300ms")
-    assert "int8" not in rows
+    assert rows["int8"]["bytes"] == rows["sqrt8"]["bytes"]
     assert "use pc.attach('sqrt8', model, optimizer)" in output
     assert "sqrt8 are assumed to need no more steps" in output
 
