@@ -1,0 +1,39 @@
+"""The benchmarks `update_error` and `finetune_distance`, and the pages that quote them."""
+
+import pytest
+import torch
+
+import ptcollect as pc
+from benchmarks import RESULTS_DIR, ROOT
+from benchmarks.convergence import finetune_distance, update_error
+from benchmarks.convergence.sampled_gradients import BATCHES, MODELS
+from benchmarks.harness.hooks import read_results
+
+
+def test_weighted_kinds_give_the_error_of_the_whole_model(monkeypatch):
+    monkeypatch.setattr(update_error, "RANKS", 2)
+    monkeypatch.setattr(update_error, "STEPS", 4)
+    monkeypatch.setattr(update_error, "WARMUP", 2)
+    plain, outliers = torch.randn(2, BATCHES, 512, generator=torch.Generator().manual_seed(0))
+    outliers[:, 0] *= 300
+    sample = {"blocks": {"plain": plain, "outliers": outliers}, "weights": {"plain": 2.0, "outliers": 1.0}}
+    steps = update_error.draw_steps({"model": torch.cat([plain, plain, outliers], dim=1)}, seed=0)
+    expected = pc.testing.measure_update_error("sqrt8", steps, torch.optim.AdamW, warmup=2)["model"]
+    result = update_error.measure_adamw({"title": "sqrt8"}, sample, seed=0)["title"]
+    assert result == pytest.approx({"bits": 8.125, "error": expected}, rel=1e-3)
+
+
+def test_the_recorded_error_of_sqrt8_is_within_3_percent():
+    results = read_results("update_error")
+    assert max(results[model]["adamw"]['`"sqrt8"`']["error"] for model in MODELS) <= 0.03
+
+
+def test_the_pages_have_the_tables_of_the_recorded_results():
+    results = read_results("update_error")
+    guide = (ROOT / "docs" / "compression.md").read_text(encoding="utf-8")
+    assert update_error.format_adamw_table(results, update_error.MAIN) in guide
+    assert finetune_distance.format_table(read_results("finetune_distance")) in guide
+    details = (RESULTS_DIR / "convergence.md").read_text(encoding="utf-8")
+    assert update_error.format_adamw_table(results, update_error.EIGHT_BITS) in details
+    assert update_error.format_adamw_table(results, update_error.FOUR_BITS) in details
+    assert update_error.format_muon_table(results) in details
