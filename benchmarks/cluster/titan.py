@@ -1,6 +1,7 @@
 """torchtitan's trainer on two nodes of two gloo ranks: resuming after SIGKILL, and the bytes between the nodes.
 
-It trains the Llama 3 debug model on CPUs, under HSDP and under `replicate()`, and needs root and torchtitan 0.2.2.
+It runs the script in docs/frameworks.md on two layers of the Llama 3 debug model, with gradient accumulation and the
+chunked loss, under HSDP and with interleaved pipeline stages. It runs on CPUs, and needs root and torchtitan 0.4.0.
 A node is a network namespace; both see one checkpoint folder. The text is Python's language reference.
 
 Each pipeline runs uninterrupted, and again with a kill one step after a checkpoint. Every rank's losses after resuming,
@@ -40,8 +41,8 @@ from benchmarks.faults.two_nodes import NODES
 from benchmarks.harness.figures import table
 from benchmarks.harness.hooks import save_result
 
-PIPELINES = {"dense": "dense", "int8": "int8", "diloco": f"recipes.diloco({ROUND})"}
-STATELESS = {"dense"}
+PIPELINES = {"sqrt8": "sqrt8", "int8": "int8", "diloco": f"recipes.diloco({ROUND})"}
+STATELESS = {"sqrt8"}
 RATE = "10gbit"
 LAUNCH_TIMEOUT = 180  # seconds
 VOCABULARY = 2048  # of the debug model
@@ -60,12 +61,14 @@ def write_inputs(root: Path) -> None:
     from tokenizers import ByteLevelBPETokenizer
 
     texts = [topics[name] for name in sorted(topics)]
-    for name in ("tokenizer", "dataset"):
-        (root / name).mkdir()
+    assets = root / "tests" / "assets"
+    for name in ("tokenizer", "c4_test"):
+        (assets / name).mkdir(parents=True)
     tokenizer = ByteLevelBPETokenizer()
-    tokenizer.train_from_iterator(texts, vocab_size=VOCABULARY, show_progress=False)
-    tokenizer.save(str(root / "tokenizer" / "tokenizer.json"))
-    (root / "dataset" / "data.json").write_text("".join(json.dumps({"text": text}) + "\n" for text in texts))
+    tokenizer.train_from_iterator(texts, vocab_size=VOCABULARY, show_progress=False, special_tokens=["<s>", "</s>"])
+    tokenizer.save(str(assets / "tokenizer" / "tokenizer.json"))
+    (assets / "tokenizer" / "tokenizer_config.json").write_text(json.dumps({"bos_token": "<s>", "eos_token": "</s>"}))
+    (assets / "c4_test" / "data.json").write_text("".join(json.dumps({"text": text}) + "\n" for text in texts))
 
 
 def run_launches(launches: list[Launch], root: Path) -> None:
@@ -90,25 +93,31 @@ def compare_records(records: list[Record], references: list[Record]) -> Differen
     )
 
 
+def measure_gradient_error(records: list[Record], references: list[Record]) -> float:
+    """Return the relative error of the first step's gradients. AdamW would hide a layer's wrong scale in the losses."""
+    gradients, expected = (torch.cat([record["gradients"] for record in side]) for side in (records, references))
+    return ((gradients - expected).norm() / expected.norm()).item()
+
+
 def list_warnings(records: list[Record]) -> set[str]:
     return {warning for record in records for warning in record["warnings"]}
 
 
-def summarize_run(records: list[Record], shards: int) -> dict[str, Any]:
+def summarize_run(records: list[Record]) -> dict[str, Any]:
     counters = [record["sent_bytes"] for record in records[::RANKS_PER_NODE]]
     return {
         # torchtitan divides each rank's loss by the tokens of all ranks.
         "losses": [sum(record["losses"][step] for record in records) for step in range(1, STEPS + 1)],
         "bytes_per_step": [(counter[STEPS] - counter[ROUND]) / (STEPS - ROUND) for counter in counters],
         "replicas_agree": all(
-            torch.equal(record["weights"], records[rank % shards]["weights"]) for rank, record in enumerate(records)
+            torch.equal(record["weights"], records[rank % RANKS_PER_NODE]["weights"])
+            for rank, record in enumerate(records)
         ),
     }
 
 
 def measure_layout(layout: str, pipelines: list[str]) -> dict[str, dict[str, Any]]:
     """Return the results of the unmodified trainer and of each pipeline."""
-    _, shards = LAYOUTS[layout]
     launches = [Launch(layout, None, "whole")]
     for sync in pipelines:
         launches += [Launch(layout, sync, kind) for kind in ("whole", "killed", "resumed")]
@@ -119,12 +128,13 @@ def measure_layout(layout: str, pipelines: list[str]) -> dict[str, dict[str, Any
         write_inputs(root)
         run_launches(launches, root)
         baseline = read_records(launches[0], root)
-        runs = {"unmodified": summarize_run(baseline, shards)}
+        runs = {"unmodified": summarize_run(baseline)}
         for sync in pipelines:
             whole, resumed = (read_records(Launch(layout, sync, kind), root) for kind in ("whole", "resumed"))
-            runs[sync] = summarize_run(whole, shards) | {
+            runs[sync] = summarize_run(whole) | {
                 "added_warnings": sorted(list_warnings(whole) - list_warnings(baseline)),
                 "from_unmodified": compare_records(whole, baseline),
+                "gradient_error": measure_gradient_error(whole, baseline),
                 "resumed_from_step": min(resumed[0]["losses"]) - 1,
                 "resumed": compare_records(resumed, whole),
             }

@@ -1,13 +1,15 @@
-"""Lets torchtitan 0.2.2 run on CPUs. Nothing here concerns ptcollect, and the unmodified baseline needs all of it."""
+"""Lets torchtitan 0.4.0 run on CPUs. Nothing here concerns ptcollect, and the unmodified baseline needs all of it."""
 
 from __future__ import annotations
 
 import importlib
-import sys
 from types import SimpleNamespace
-from unittest.mock import Mock, patch
+from typing import Any
+from unittest.mock import patch
 
 import torch
+import torch.nn.functional as F
+from torch import Tensor
 from torch.distributed.fsdp import FSDPModule
 
 
@@ -44,12 +46,34 @@ def sum_gradients(model: torch.nn.Module) -> None:
             module.set_force_sum_reduction_for_comms(True)
 
 
+def attend_within_documents(
+    query: Tensor, key: Tensor, value: Tensor, starts: Tensor, *_: Any, scale: float | None, **options: Any
+) -> Tensor:
+    """Replace causal `varlen_attn`, which has no CPU kernel. The shapes are (tokens, heads, features)."""
+    documents = torch.bucketize(torch.arange(len(query)), starts, right=True)
+    mask = (documents[:, None] == documents).tril()
+    inputs = [tensor.transpose(0, 1) for tensor in (query, key, value)]
+    return F.scaled_dot_product_attention(*inputs, mask, scale=scale, enable_gqa=True).transpose(0, 1).contiguous()
+
+
+def multiply_as(left: Tensor, right: Tensor, dtype: torch.dtype) -> Tensor:
+    """The CPU kernel of ``mm(out_dtype=...)``, which torch lacks."""
+    return left.to(dtype) @ right.to(dtype)
+
+
+def add_product_as(total: Tensor, left: Tensor, right: Tensor, dtype: torch.dtype, **options: Any) -> Tensor:
+    """The CPU kernel of ``addmm(out_dtype=..., out=...)``, which torch lacks."""
+    return torch.addmm(total, left.to(dtype), right.to(dtype), **options)
+
+
 def use_cpu() -> None:
     """Select the CPU, and with it gloo. Call this before importing torchtitan, whose modules copy the device type."""
-    sys.modules["torchtitan.models.moe.kernels"] = Mock()  # imports Triton; the debug model has no experts
+    torch.library.impl("aten::mm.dtype", "cpu", multiply_as)
+    torch.library.impl("aten::addmm.dtype_out", "cpu", add_product_as)
     with (
         patch("torch._utils._get_available_device_type", return_value="cpu"),
         patch("torch._utils._get_device_module", return_value=CpuDevice()),
     ):
         importlib.import_module("torchtitan.tools.utils")
-    importlib.import_module("torchtitan.models.llama3.infra.parallelize").disable_fsdp_gradient_division = sum_gradients
+    importlib.import_module("torchtitan.distributed.fsdp").disable_fsdp_gradient_division = sum_gradients
+    importlib.import_module("torchtitan.models.common.attention.attention").varlen_attn = attend_within_documents

@@ -8,8 +8,9 @@ from typing import NamedTuple, TypedDict
 from torch import Tensor
 
 RANKS_PER_NODE = 2
-LAYOUTS = {"HSDP": (2, 2), "replicate()": (4, 1)}
-"""The data-parallel degrees: replicas and shards."""
+LAYOUTS = {"HSDP": (2, 1), "interleaved": (1, 2)}
+"""The shards and the pipeline-parallel ranks within a node. Each node is one replica."""
+ACCUMULATION = 2
 ROUND = 4
 """DiLoCo's local steps. The first round is the warm-up, whose bytes are left out."""
 STEPS = 3 * ROUND
@@ -45,4 +46,6 @@ class Record(TypedDict):
     sent_bytes: dict[int, int]
     weights: Tensor
     """The rank's own shards after the last step, flattened."""
+    gradients: Tensor
+    """Their gradients in the first step."""
     warnings: list[str]

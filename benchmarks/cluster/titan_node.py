@@ -16,17 +16,19 @@ import sys
 from pathlib import Path
 
 from benchmarks.cluster.titan_cpu import use_cpu
-from benchmarks.cluster.titan_launches import RANKS_PER_NODE, Launch
+from benchmarks.cluster.titan_launches import LAYOUTS, RANKS_PER_NODE, Launch
 
 
 def run_rank(launch: Launch, root: Path, rank: int, port: int) -> None:
     from benchmarks.cluster.titan_rank import train
 
+    node, local_rank = divmod(rank, RANKS_PER_NODE)
+    nodes, (_, pp_ranks) = int(os.environ["WORLD_SIZE"]), LAYOUTS[launch.layout]
     variables = {
-        "GROUP_RANK": rank // RANKS_PER_NODE,
-        "RANK": rank,
-        "LOCAL_RANK": rank % RANKS_PER_NODE,
-        "WORLD_SIZE": int(os.environ["WORLD_SIZE"]) * RANKS_PER_NODE,
+        "GROUP_RANK": node,
+        "RANK": rank if pp_ranks == 1 else local_rank * nodes + node,  # "pp" is the outermost dim of the mesh
+        "LOCAL_RANK": local_rank,
+        "WORLD_SIZE": nodes * RANKS_PER_NODE,
         "LOCAL_WORLD_SIZE": RANKS_PER_NODE,
         "MASTER_PORT": port,
     }
@@ -34,7 +36,7 @@ def run_rank(launch: Launch, root: Path, rank: int, port: int) -> None:
     with launch.get_log(root, rank).open("w") as log:
         for stream in (sys.stdout, sys.stderr):
             os.dup2(log.fileno(), stream.fileno())
-    train(launch, root)
+    train(launch, root, rank)
 
 
 def run_launch(launch: Launch, root: Path, node: int, port: int) -> None:

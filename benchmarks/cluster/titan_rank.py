@@ -1,4 +1,4 @@
-"""One rank of `titan`: torchtitan's trainer, with the lines of docs/frameworks.md and a recorder around it."""
+"""One rank of `titan`: runs the script in docs/frameworks.md, and records its steps."""
 
 from __future__ import annotations
 
@@ -7,98 +7,89 @@ import signal
 import warnings
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import torch
 import torch.distributed as dist
-from torch import Tensor
-from torch.distributed.tensor import DTensor
-from torchtitan.config import ConfigManager, JobConfig
-from torchtitan.tools.logging import init_logger
-from torchtitan.train import Trainer
+from torchtitan.components.checkpointer import CheckpointManager
+from torchtitan.config import ConfigLoader
+from torchtitan.config.parallelism import ParallelismConfig
+from torchtitan.train import Trainer, main
+from torchtitan_recipes.tests.models.llama3 import llama3_debugmodel
 
-import ptcollect as pc
-from benchmarks.cluster.titan_launches import KILL_STEP, LAYOUTS, SAVE_STEP, STEPS, Launch, Record
-from benchmarks.faults.two_nodes import read_sent_bytes
+from benchmarks.cluster.titan_launches import ACCUMULATION, KILL_STEP, LAYOUTS, SAVE_STEP, STEPS, Launch, Record
+from benchmarks.faults.two_nodes import NODES, read_sent_bytes
 
-
-def define_trainer(sync: str) -> type[Trainer]:
-    """Return the class that docs/frameworks.md shows."""
-
-    class SyncTrainer(Trainer):
-        def __init__(self, job_config: JobConfig) -> None:
-            super().__init__(job_config)
-            handle = pc.attach(sync, self.model_parts[0], self.optimizers.optimizers)
-            self.checkpointer.states["sync"] = handle
-
-    return SyncTrainer
+PAGE = Path(__file__).resolve().parents[2] / "docs" / "frameworks.md"
+TOKENS = 16  # of a micro-batch
+LAYERS = 2
 
 
-def add_recorder(trainer_class: type[Trainer], record: Record, is_killed: bool) -> type[Trainer]:
-    """Return a subclass that fills `record`. If `is_killed`, it sends itself SIGKILL after `KILL_STEP`."""
-
-    class RecordedTrainer(trainer_class):
-        def forward_backward_step(self, **batch: Any) -> Tensor:
-            loss = super().forward_backward_step(**batch)
-            record["losses"][self.step] = loss.item()
-            return loss
-
-        def train_step(self, data_iterator: Any) -> None:
-            super().train_step(data_iterator)
-            dist.barrier()  # none of this step's bytes is still to be sent
-            record["sent_bytes"][self.step] = read_sent_bytes(os.environ["GLOO_SOCKET_IFNAME"])
-            dist.barrier()  # and none of the next step's is counted
-            if is_killed and self.step == KILL_STEP:
-                os.kill(os.getpid(), signal.SIGKILL)
-            if self.step == STEPS:
-                record["weights"] = flatten_local_weights(self.model_parts[0])
-
-    return RecordedTrainer
+def read_script(sync: str) -> str:
+    """Return the page's script, with `sync` as its pipeline."""
+    script = PAGE.read_text().split("## torchtitan\n")[1].split("```")[1].removeprefix("text")
+    before, after = script.split('"sqrt8"')
+    return before + repr(sync) + after
 
 
-def flatten_local_weights(model: torch.nn.Module) -> Tensor:
-    shards = [param.to_local() if isinstance(param, DTensor) else param for param in model.parameters()]
-    return torch.cat([shard.detach().flatten() for shard in shards])
+def build_config(launch: Launch, root: Path, rank: int) -> Trainer.Config:
+    """Return torchtitan's debug recipe with fewer layers and tokens. Its loss, optimizer and dtypes are unchanged."""
+    shards, pp_ranks = LAYOUTS[launch.layout]
+    parallelism = ParallelismConfig(
+        data_parallel_replicate_degree=len(NODES),
+        data_parallel_shard_degree=shards,
+        pipeline_parallel_degree=pp_ranks,
+        pipeline_parallel_schedule="Interleaved1F1B",
+        num_pp_microbatches=pp_ranks,
+    )
+    config = llama3_debugmodel(TOKENS, parallelism=parallelism)
+    config.dump_folder = str(launch.get_folder(root))
+    config.model.layers = config.model.layers[:LAYERS]
+    config.model.local_compile_regions = []
+    config.training.steps = STEPS
+    config.training.num_tokens_per_microbatch_per_dp_rank = TOKENS
+    config.training.num_tokens_per_train_step = ACCUMULATION * TOKENS * len(NODES) * shards * pp_ranks
+    config.debug.seed = 0
+    if launch.kind != "whole":
+        excluded = [f"sync_{rank % pp_ranks}_0"] if launch.kind == "control" else []
+        config.checkpointer = CheckpointManager.Config(
+            interval=SAVE_STEP, load_only=launch.kind != "killed", exclude_from_loading=excluded
+        )
+    return config
 
 
-def format_options(launch: Launch, root: Path) -> list[str]:
-    """Return torchtitan's command line."""
-    replicas, shards = LAYOUTS[launch.layout]
-    settings = {
-        "job.dump_folder": launch.get_folder(root),
-        "model.name": "llama3",
-        "model.flavor": "debugmodel",
-        "model.hf_assets_path": root / "tokenizer",
-        "training.dataset": "c4_test",
-        "training.dataset_path": root / "dataset",
-        "training.steps": STEPS,
-        "training.local_batch_size": 1,
-        "training.seq_len": 32,
-        "lr_scheduler.warmup_steps": 2,
-        "activation_checkpoint.mode": "none",
-        "parallelism.data_parallel_replicate_degree": replicas,
-        "parallelism.data_parallel_shard_degree": shards,
-        "checkpoint.interval": SAVE_STEP,
-        "debug.seed": 0,
-    }
-    checkpoints = {
-        "whole": [],
-        "killed": ["--checkpoint.enable"],
-        "resumed": ["--checkpoint.enable", "--checkpoint.load_only"],
-        "control": ["--checkpoint.enable", "--checkpoint.load_only", "--checkpoint.exclude_from_loading=sync"],
-    }
-    return [f"--{name}={value}" for name, value in settings.items()] + checkpoints[launch.kind]
+def record_steps(record: Record, is_killed: bool) -> None:
+    """Make the trainer fill `record`. If `is_killed`, it sends itself SIGKILL after `KILL_STEP`."""
+    train_step = Trainer.train_step
+
+    def take_recorded_step(trainer: Trainer, data_iterator: Any) -> None:
+        train_step(trainer, data_iterator)
+        engine, step = trainer.engine, trainer.engine.num_completed_steps
+        record["losses"][step] = max(engine.loss.item(), 0.0)  # negative on ranks without the last stage
+        dist.barrier()  # none of this step's bytes is still to be sent
+        record["sent_bytes"][step] = read_sent_bytes(os.environ["GLOO_SOCKET_IFNAME"])
+        dist.barrier()  # and none of the next step's is counted
+        if is_killed and step == KILL_STEP:
+            os.kill(os.getpid(), signal.SIGKILL)
+        params = [param for part in engine.model_parts for param in part.parameters()]
+        if step == 1:
+            record["gradients"] = torch.cat([param.grad.to_local().flatten() for param in params])
+        if step == STEPS:
+            record["weights"] = torch.cat([param.detach().to_local().flatten() for param in params])
+
+    Trainer.train_step = take_recorded_step
 
 
-def train(launch: Launch, root: Path) -> None:
-    """Train as torchtitan's `main` does, and write this rank's record."""
-    record = Record(losses={}, sent_bytes={}, weights=torch.empty(0), warnings=[])
-    trainer_class = Trainer if launch.sync is None else define_trainer(launch.sync)
-    init_logger()
-    job_config = ConfigManager().parse_args(format_options(launch, root))
-    with warnings.catch_warnings(record=True) as caught:
-        trainer = add_recorder(trainer_class, record, launch.kind == "killed")(job_config)
-        trainer.train()
-        trainer.close()
-    dist.destroy_process_group()
+def train(launch: Launch, root: Path, rank: int) -> None:
+    """Run the page's script or the unmodified trainer, and write this rank's record."""
+    record = Record(losses={}, sent_bytes={}, weights=torch.empty(0), gradients=torch.empty(0), warnings=[])
+    record_steps(record, launch.kind == "killed")
+    os.chdir(root)  # the recipe names its assets by relative paths
+    config = build_config(launch, root, rank)
+    with warnings.catch_warnings(record=True) as caught, patch.object(ConfigLoader, "load", return_value=config):
+        if launch.sync is None:
+            main()
+        else:
+            exec(read_script(launch.sync), {"__name__": "__main__"})
     record["warnings"] = sorted({f"{warning.category.__name__}: {warning.message}" for warning in caught})
-    torch.save(record, launch.get_record(root, int(os.environ["RANK"])))
+    torch.save(record, launch.get_record(root, rank))
