@@ -12,7 +12,7 @@ def measure_on_both_devices(rank, n):
     errors = []
     for device in ("cpu", DEVICE):
         steps = [[{"w": grad.to(device)} for grad in step] for step in grads]
-        errors.append(pc.testing.measure_update_error("sqrt8", steps, torch.optim.AdamW, warmup=1))
+        errors.append(pc.testing.measure_update_error("sqrt8", steps, torch.optim.SGD, warmup=1))
     return errors
 
 
