@@ -6,7 +6,7 @@ from unittest import mock
 import torch
 import torch.distributed as dist
 
-from benchmarks.harness.trainers import FRAMEWORKS, rank
+from benchmarks.harness.trainers import FRAMEWORKS
 from ptcollect.adapters.parameters import slices
 from ptcollect.adapters.watch import step_state
 from ptcollect.integrations.lightning import SyncCallback
@@ -28,7 +28,7 @@ def connect_nodes(small_model):
 def check_slices_resume(setup, folder):
     with connect_nodes(0) as group:
         whole = assert_resumes(setup, DILOCO, folder, options={"group": group})
-    assert whole.handle.state.get("shard") == (None, "shard 1 of 2 (twins)")[rank() % 2]
+    assert whole.handle.list_sliced_parameters()
 
 
 @cases(4)

@@ -1,4 +1,4 @@
-"""`Mirror`: the first twin's host copy of a state that twins hold in slices, so that it can save alone."""
+"""`Mirror`: a host copy of a state that twins hold in slices, so that a rank can read all of it alone."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from torch import Tensor
 from ptcollect.adapters.handle import init_state
 from ptcollect.foundation.leaves.tree import Leaves
 from ptcollect.foundation.state.layout import State
-from ptcollect.foundation.state.slices import Keys, list_entries, map_entries
+from ptcollect.foundation.state.slices import Keys, Slice, list_entries, map_entries
 from ptcollect.stages.pipeline import Pipeline
 from ptcollect.transforms.parameters.offload import move_to_cpu
 
@@ -18,7 +18,7 @@ class Mirror:
     def __init__(self, pipeline: Pipeline) -> None:
         self._pipeline = pipeline
         self.stages: State = {}
-        """Empty on the other twins, and until the next round if only slices were loaded or the gather has failed."""
+        """Empty until the next round if only slices were loaded or the gather has failed."""
         self.is_exposed = False
         """Whether ``handle.state`` has returned it since the last round, so that the caller may have edited it."""
 
@@ -39,13 +39,14 @@ class Mirror:
             initial = list_entries(init_state(self._pipeline, move_to_cpu(new)), params)
             self.store_state(map_entries(after, params, lambda keys, _: (known if keys in old else initial)[keys]))
 
-    def apply_edits(self, state: State, params: Leaves) -> State:
+    def apply_edits(self, state: State, places: dict[str, Slice]) -> State:
         """Return the sliced `state` with the changes that the caller has made to ``handle.state``."""
         if not self.is_exposed:
             return state
-        own = list_entries(state, params)
+        own = list_entries(state, places)
 
         def copy_slice(keys: Keys, whole: Tensor) -> Tensor:
-            return own[keys].copy_(whole.detach().reshape(-1)[: len(own[keys])])
+            place = places[keys[-1]]
+            return own[keys].copy_(whole.detach().reshape(-1)[place.start : place.stop])
 
-        return {**state, **map_entries(self.stages, params, copy_slice)}
+        return {**state, **map_entries(self.stages, places, copy_slice)}

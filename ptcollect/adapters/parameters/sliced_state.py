@@ -37,7 +37,8 @@ def save_slices(handle: Handle, slices: Slices, params: Leaves, *, gather: bool,
     slot, state, options = handle.find_slot(""), handle.state, handle.run_options
     if gather is True:
         state = slices.join(state, params, options, to_host=True)
-    elif slices.mirror.stages:  # as one long slice: in a folder, all twins must write the same common entries
+    elif slices.is_first and slices.mirror.stages:
+        # It is one long slice, because all twins must write the same common entries to a folder.
         state = map_entries(slices.mirror.join_state(state), slices.locate(params), lambda _, x: x.reshape(-1))
     elif slices.is_first:
         warn_caller(
@@ -56,7 +57,7 @@ def save_slices(handle: Handle, slices: Slices, params: Leaves, *, gather: bool,
 def load_slices(
     handle: Handle, slices: Slices, params: Leaves, assembled: Assembled, *, warns: bool
 ) -> tuple[State, State]:
-    """Return this rank's state, cut to its slices, and on the first twin a host copy of the entries that were cut.
+    """Return this rank's state, cut to its slices, and a host copy of the entries that were cut.
 
     Raises:
         PipelineError: it is the state of another pipeline, model or twin.
@@ -73,7 +74,7 @@ def load_slices(
         return cut_slice(entry, places[keys[-1]]).clone()  # a view would keep the whole entry alive
 
     state = state | named(pipeline.state_names, stages)
-    entries = list_entries(state, places) if slices.is_first else {}
+    entries = list_entries(state, places)
     return map_entries(state, places, cut), nest_entries({keys: x.to("cpu", copy=True) for keys, x in entries.items()})
 
 

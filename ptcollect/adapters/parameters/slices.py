@@ -186,18 +186,16 @@ class Slices:
         return {key: value for key, value in whole.items() if key != "shard"}
 
     def refresh_mirror(self, state: State, params: Leaves, options: dict[str, Any]) -> None:
-        """Join `state` on the host of the first twin. All ranks must call this; the nodes may be at different steps."""
+        """Join `state` on the host of each twin. All ranks must call this; the nodes may be at different steps."""
         self.mirror = Mirror(self._pipeline)  # frees the old copy first
         joined: dict[Keys, Tensor] = {}
 
         def keep(new: Mapping[Keys, Tensor]) -> None:
-            if self.is_first:
-                joined.update(zip(new, copy_to_host(list(new.values())), strict=True))
+            joined.update(zip(new, copy_to_host(list(new.values())), strict=True))
 
         control, options = self._prepare_join("the gather of the state", state | {"step": 0}, params, options, keep)
         send_control(control, options | {"role": "vote"})
-        if self.is_first:
-            self.mirror.store_state(map_entries(state, self.locate(params), lambda keys, _: joined[keys]))
+        self.mirror.store_state(map_entries(state, self.locate(params), lambda keys, _: joined[keys]))
 
     def _prepare_join(
         self, caller: str, state: State, params: Leaves, options: dict[str, Any], take: Callable[[Any], None]
@@ -209,9 +207,8 @@ class Slices:
         values = {keys[-1]: value for keys, (value, _) in given.items()}
         kept = {name: slices[name] for name in sorted(values)}
         gather = partial(self._gather, given, take=take)
-        return self._make_control(caller, state["step"], values, kept, gather, options), self._list_options(
-            options, kept
-        )
+        control = self._make_control(caller, state["step"], values, kept, gather, options)
+        return control, self._list_options(options, kept)
 
     def ask_twins(self, caller: str, flag: bool, options: dict[str, Any]) -> bool:
         """Return whether any twin has set `flag`. All ranks must call this."""

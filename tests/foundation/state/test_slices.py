@@ -154,10 +154,7 @@ def test_a_whole_state_is_cut(rank, n, case):
             assert torch.equal(resumed.train(range(5, 8)).end(), expected)
 
 
-def assert_first_twin_is_whole(run, reference):
-    if dist.get_rank() % 2:
-        assert not run.handle._handle._slices.mirror.stages
-        return
+def assert_state_is_whole(run, reference):
     state, names = run.handle.state["diloco"], list(run.module.state_dict())
     momentum = reference.momentum if reference.outer.state else map(torch.zeros_like, reference.anchors)
     for actual, expected in ((state["anchor"], reference.anchors), (state["outer"]["momentum"], momentum)):
@@ -166,18 +163,18 @@ def assert_first_twin_is_whole(run, reference):
 
 @on_ranks(4)
 @pretend_large
-def test_the_first_twin_has_the_whole_state_at_any_time(rank, n):
+def test_every_twin_has_the_whole_state_at_any_time(rank, n):
     run, reference = Run(), Reference(2, 2)
     handle = run.handle
     for steps in ([], [0], [1], [2, 3]):
-        assert_first_twin_is_whole(run.train(steps), reference.train(steps))
+        assert_state_is_whole(run.train(steps), reference.train(steps))
     consolidated = pc.consolidate(handle.pipeline, handle.state, handle._arguments.group)
     of_first_rank = gather_objects([handle.state, consolidated])[0]
     for saved in (handle.state, handle.state_dict(), handle.state_dict(gather=False), *of_first_rank):
         handle.reset()
-        assert_first_twin_is_whole(run, Reference(2, 2, reference.own))
+        assert_state_is_whole(run, Reference(2, 2, reference.own))
         handle.load_state_dict(saved)
-        assert_first_twin_is_whole(run, reference)
+        assert_state_is_whole(run, reference)
     assert_close([run.train([4, 5]).end()], reference.train([4, 5]).own)
 
 
@@ -284,7 +281,7 @@ def test_a_node_that_saved_before_a_round_continues_from_the_other(rank, n):
     reference = Reference(2, 2).train(range(4))
     assert_close(anchor, reference.anchors)
     assert_close(momentum, reference.momentum)
-    assert_first_twin_is_whole(resumed, reference)
+    assert_state_is_whole(resumed, reference)
     assert_close([resumed.end()], reference.own)
 
 
