@@ -33,6 +33,7 @@ from ptcollect.interpreters.planning.speed import Speeds
 from ptcollect.interpreters.step.in_place import can_defer_results
 from ptcollect.stages.inputs import runs_on_weights
 from ptcollect.stages.pipeline import Pipeline
+from ptcollect.transforms.compress import list_codecs
 from ptcollect.transforms.error_feedback import list_span_keepers
 from ptcollect.transforms.parameters.local_steps import skip_to_step
 
@@ -173,6 +174,8 @@ class _Job:
         state_bytes, peak_bytes = gpu_step.predict_memory(
             loads[0], count_bytes(state), group.link.node_size, can_reuse=can_reuse
         )
+        if self.is_hsdp and can_send_by_unit(pipeline):
+            peak_bytes += self._count_waiting_bytes(pipeline, numel)
         return Candidate(
             name,
             pipeline,
@@ -185,6 +188,18 @@ class _Job:
             state_bytes=state_bytes,
             peak_bytes=peak_bytes + (4 * numel if runs_on_weights(pipeline) else 0),  # the new weights
         )
+
+    def _count_waiting_bytes(self, pipeline: Pipeline, numel: int) -> int:
+        """Return the size of the results that wait for the end of HSDP's backward, above the stock setting's."""
+        is_float32 = self.param_dtype == torch.float32
+        if not can_defer_results(pipeline):  # the input and the result of a later stage
+            waiting = 2 * numel * self.param_dtype.itemsize
+        elif pipeline.state_names and not is_float32:
+            waiting = numel * self.param_dtype.itemsize
+        else:
+            waiting = list_codecs(pipeline)[-1].wire_bytes(numel)
+        stock = 2 * numel if is_float32 else 0  # its bfloat16 buffers
+        return max(waiting - stock, 0)
 
     def _predict_times(self, load: Load) -> dict[str, float]:
         backward = gpu_step.BACKWARD_SHARE * self.compute

@@ -182,7 +182,7 @@ def test_what_cannot_run_between_shards(rank, n):
     model = build()
     clipped, twice = pc.chain(DENSE, pc.clip_by_global_norm(1.0)), pc.chain(DENSE, DENSE)
     for pipeline in (pc.recipes.power_sgd(), pc.median_avg(), pc.ring_reduce("sum"), clipped, twice):
-        with pytest.raises(pc.PipelineError, match=r"cannot run between shards.*average"):
+        with pytest.raises(pc.PipelineError, match=r"cannot run between shards.*sqrt8"):
             pc.sync_fsdp(pipeline, model)
     with pytest.raises(pc.PipelineError, match="the codec is random"):
         pc.sync_fsdp(DENSE, model, weights=pc.codecs.randk(0.5))

@@ -262,3 +262,10 @@ def test_wrong_options_are_named(options, message):
     result = invoke(plan, *JOB, *options)
     assert result.exit_code == 2
     assert message in result.output
+
+
+def test_under_hsdp_the_peak_includes_the_results_that_wait(run):
+    mapped = "chain(bucketize(), average(), scale(2.0))"
+    rows, _ = run(*NODES, "--wrapper", "hsdp", "--param-dtype", "bfloat16", "--pipelines", f"sqrt8,{mapped}")
+    assert rows["sqrt8"]["peak_bytes"] == close((384e6 + INT8_BYTES) / 4)  # float32 buffers, and the packets
+    assert rows[mapped]["peak_bytes"] == close(2 * 192e6 / 4)

@@ -93,6 +93,20 @@ def test_bfloat16_shards_stochastic_codecs_and_later_stages_overlap_with_unchang
     run_on_gpus(4, check_other_early_calls, nodes=2, environment=EAGER)
 
 
+def check_unused_parameter(rank, n):
+    model, seen = build_model(), []
+    model[1].unused = nn.Parameter(torch.ones(4))
+    model = wrap_model("hsdp", model)
+    record = pc.stateless(lambda tree: seen.append(tree["1.unused"]) or tree)
+    pc.attach(pc.chain(pc.bucketize("1KiB"), pc.average(), record), model)
+    train(model, build_sgd(model), range(3))
+    assert seen == [None] * 3
+
+
+def test_a_later_stage_runs_once_and_only_on_final_gradients():
+    run_on_gpus(4, check_unused_parameter, nodes=2, environment=EAGER)
+
+
 def compute_shared_loss(model, x, repeats):
     """FSDP reduces the layer `repeats` twice."""
     for index, layer in enumerate(model):

@@ -41,9 +41,10 @@ def can_send_by_unit(pipeline: Pipeline) -> bool:
     # After an all-gather, each rank computes the mean itself.
     gets_packets = isinstance(reducer, Reducer) and reducer.factory.on_chunks is not None and reducer.factory.scatters
     is_mean = gets_packets and can_defer_results(head) and all(stage.elementwise for stage in stages)
+    if not (codecs := list_codecs(head)):
+        return is_mean and bool(tail)  # FSDP's own all-reduce takes a plain mean in place
     # Other codecs need much more memory during backward than after it, when they may overwrite the gradients.
-    has_early_codec = any(codec.fused_format is not None or codec.draws for codec in list_codecs(head)[-1:])
-    return is_mean and (has_early_codec or bool(tail))
+    return is_mean and (codecs[-1].fused_format is not None or codecs[-1].draws)
 
 
 def should_send_early(pipeline: Pipeline, unit: FSDPUnit) -> bool:

@@ -124,9 +124,10 @@ def check_keys(state: State, expected: list[str], pipeline: str) -> None:
             "expected a per-rank state, got a consolidated checkpoint; pass it to update() and use the state that "
             "update() returns"
         )
+    switch = "" if expected else ". To switch pipelines, skip this state or remove the checkpoint's folder 'ptcollect'"
     raise PipelineError(
         f"state is not that of {pipeline}: expected the keys {expected}, got {list(state)}; make it with "
-        "pipeline.init(params) or load the one saved with this pipeline"
+        f"pipeline.init(params) or load the one saved with this pipeline{switch}"
     )
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 
 from ptcollect.foundation.leaves.tree import Donated, Leaves, Parts, sorted_paths
@@ -24,8 +25,8 @@ from ptcollect.stages.stage import Sent
 class DuringBackward(Pipeline):
     """Starts the pipeline inside before all leaves are there; if others come than were expected, runs it again.
 
-    Only the *head*, the stages up to the first that communicates, can work part by part. The rest needs its whole
-    result. Stages are pure, so a wrong guess costs traffic and changes nothing.
+    Only the *head*, the stages up to the first that communicates, can work part by part. The rest runs once, on its
+    final result. Stages are pure, so a wrong guess costs traffic and changes nothing.
     """
 
     inner: Pipeline
@@ -55,12 +56,13 @@ class DuringBackward(Pipeline):
             sender: Pipeline = _AsTheyCome(head, order.sort_parts(parts), arrivals, order, sent)
             sender = sender if reuse is None else Committing(sender, reuse)
             tail = [WithSparse(stage) if expected.sparse else stage for stage in rest]
-            out, after = await Chain((sender, *tail)).apply(tree, state, context)
+            guess = Usage(frozenset(tree), expected.sparse & tree.keys())
+            with suppress(_WrongGuessError):
+                return await Chain((sender, _ConfirmGuess(guess, arrivals, sent), *tail)).apply(tree, state, context)
             # All ranks get the same usage, so they repeat the call together.
-            usage = await _settle_usage(arrivals, sent, context)
-            if usage.doubts or usage == Usage(frozenset(tree), expected.sparse & tree.keys()):
-                return out, after
             context.discard_deferred()
+            if arrivals.usage.doubts:  # the adapter repeats it
+                return arrivals.take(tree), state
         else:
             await _settle_usage(arrivals, sent, context)
 
@@ -110,6 +112,26 @@ class _AsTheyCome(Pipeline):
         out = {path: leaf for leaves, _ in done for path, leaf in leaves.items()}
         part_states = [(paths, new) for paths, (_, new) in zip([*self.by, sparse], done, strict=False)]
         return {path: out[path] for path in tree}, merged(state, part_states)
+
+
+class _WrongGuessError(Exception):
+    """The head has run on other gradients than the final ones."""
+
+
+@dataclass(frozen=True, repr=False)
+class _ConfirmGuess(Pipeline):
+    """Waits for the end of the pass, and lets later stages run only if the ranks have used the leaves of `guess`."""
+
+    needs_group = True
+
+    guess: Usage
+    arrivals: Arrivals
+    routes: Sent
+
+    async def apply(self, tree: Leaves, state: StageStates, context: Context) -> tuple[Leaves, StageStates]:
+        if await _settle_usage(self.arrivals, self.routes, context) != self.guess:
+            raise _WrongGuessError
+        return tree, state
 
 
 async def _settle_usage(arrivals: Arrivals, sent: Sent, context: Context) -> Usage:
