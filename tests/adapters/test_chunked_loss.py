@@ -2,6 +2,7 @@
 
 from contextlib import nullcontext
 
+import pytest
 import torch
 from torch import nn
 from torch.distributed.fsdp import fully_shard
@@ -84,10 +85,23 @@ def test_replicas_may_use_different_heads(rank, n):
     assert_mean_gradients(model, (0, 1), 3)
 
 
-@on_ranks(2)
-def test_any_pass_after_no_sync_averages_all_gradients(rank, n):
+@on_ranks(2, uses_handle=(False, True))
+def test_a_last_pass_through_the_head_averages_all_accumulated_gradients(rank, n, uses_handle):
     model, _, handle = attach_to_net("sqrt8")
-    with handle.no_sync():
+    model.set_requires_all_reduce(uses_handle)
+    with handle.no_sync() if uses_handle else nullcontext():
         model.heads[0](model(make_input(rank, 0))).square().sum().backward()
+    model.set_requires_all_reduce(True)
     model.heads[0](torch.zeros(1, WIDTH)).sum().backward()
     assert_mean_gradients(model, (0, 0), 1)
+
+
+@on_ranks(2)
+def test_gradients_that_wait_for_a_backward_pass_in_vain_give_a_warning(rank, n):
+    model, x = attach_to_net("sqrt8")[0], make_input(rank, 0)
+    model.set_requires_all_reduce(False)
+    model(x).sum().backward()
+    model.set_requires_all_reduce(True)
+    model.heads[0](model(x).detach()).sum().backward()
+    with pytest.warns(RuntimeWarning, match="have not been averaged between the replicas"):
+        model(x)

@@ -301,12 +301,19 @@ class Sums(nn.Module):
         return (torch.stack(list(self.rows)) * x).sum()
 
 
-@on_ranks(2)
-def test_a_codec_sends_a_bucket_of_ddp_as_one_with_separate_scales(rank, n):
+@pc.reducer
+async def gathered_avg(x, comm):
+    packets = (await comm.all_gather(comm.encode(x).data)).chunk(comm.size)
+    return sum(comm.decode(pc.Packet(data, len(x))) for data in packets) / comm.size
+
+
+@on_ranks(2, case=((pc.ring_reduce(), 2), (gathered_avg(), 10)))
+def test_a_bucket_of_ddp_is_sent_as_one_if_its_scales_stay_separate(rank, n, case):
+    reducer, messages = case
     ddp = nn.parallel.DistributedDataParallel(Sums())
-    ddp.register_comm_hook(None, pc.as_ddp_hook(pc.chain(pc.compress("int8"), pc.ring_reduce())))
+    ddp.register_comm_hook(None, pc.as_ddp_hook(pc.chain(pc.compress("int8"), reducer)))
     x = torch.outer(1000.0 ** -torch.arange(10), torch.linspace(1, 2, 20))
     with pc.traffic() as sent:
         ddp((1 + rank) * x).backward()
-    assert sent.messages == 2
+    assert sent.messages == messages
     torch.testing.assert_close(torch.stack([row.grad for row in ddp.module.rows]), 1.5 * x, rtol=0.02, atol=0)

@@ -27,6 +27,11 @@ async def sum_finite(x, comm):
 
 
 @pc.reducer
+async def average_finite(x, comm):
+    return await comm.all_reduce(comm.decode(comm.encode(x.nan_to_num()))) / comm.size
+
+
+@pc.reducer
 async def through_server(x, comm):
     if comm.rank:
         await comm.exchange(send={0: comm.encode(x)}, recv={})
@@ -45,6 +50,7 @@ async def through_server(x, comm):
         pc.chain(pc.stateless(replace_nan), pc.parse("int8")),
         pc.chain(pc.stateless(replace_nan), lion(), pc.average()),
         pc.chain(careful_lion(), pc.average()),
+        pc.chain(pc.error_feedback(), pc.compress("int8"), average_finite()),
         sum_finite(),
         pc.chain(sum_finite(), pc.momentum()),
     ],

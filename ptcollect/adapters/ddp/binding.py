@@ -87,7 +87,10 @@ class Binding:
             return pipeline
         if self._bucketed is None:
             has_buckets = any(isinstance(stage, Bucketize) for stage in pipeline.all_stages())
-            self._bucketed = pipeline if has_buckets else Bucketize("1024GiB", "forward")(pipeline)
+            would_share_scales = pipeline.has_custom_code and list_codecs(pipeline)  # it gets no padding
+            self._bucketed = (
+                pipeline if has_buckets or would_share_scales else Bucketize("1024GiB", "forward")(pipeline)
+            )
         return self._bucketed
 
     def name_gradients(self, bucket: GradBucket, owner: object) -> Leaves:
