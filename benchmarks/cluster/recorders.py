@@ -16,6 +16,8 @@ from torch import Tensor
 from benchmarks.cluster import stand_ins
 from benchmarks.cluster.journal import add_entry, pause_clock
 from benchmarks.cluster.null_device import DEVICE
+from ptcollect.adapters.parameters import slices
+from ptcollect.adapters.parameters.mirror import Mirror
 from ptcollect.codecs import Key
 from ptcollect.foundation.torch_internals import groups
 from ptcollect.kernels import gpu
@@ -71,6 +73,9 @@ def install_recorders(node_size: int) -> None:
     groups.connect_device = partial(_connect_device, groups.connect_device)
     gpu.run_hop, gpu.sum_packets = partial(_record_hop, gpu.run_hop), partial(_record_sum, gpu.sum_packets)
     sys.modules["ptcollect.reducers.replicas"]._digest = lambda leaf: bytes(16)  # hashing 8B weights takes too long
+    # The host's copy of DiLoCo's state would take 10 GB here, and none of the device's memory.
+    Mirror.follow_init = lambda *_: None
+    slices.copy_to_host = lambda tensors: [torch.empty_like(x, device="meta") for x in tensors]
     Key.generator = lambda *_, **__: torch.Generator()  # the device has none
 
 

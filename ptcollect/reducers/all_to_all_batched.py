@@ -23,9 +23,8 @@ def split_unless_batched(x: Chunk) -> list[Chunk]:
     The choice depends only on facts that all ranks share, because it changes how 4-bit codes are packed.
     """
     comm = x.comm
-    width, remainder = divmod(x.numel, comm.size)
-    can_batch = comm._in_stream and comm.size > 2 and not remainder and has_gpu_kernel(comm.codec)
-    if can_batch and (codec := fit_exactly(comm.codec, width)) is not None:
+    can_batch = comm._in_stream and comm.size > 2 and x.numel % comm.size == 0 and has_gpu_kernel(comm.codec)
+    if can_batch and (codec := fit_exactly(comm.codec, x.numel // comm.size)) is not None:
         return [replace(x, comm=comm.replace(codec=codec))]
     return split_among_ranks(x)
 

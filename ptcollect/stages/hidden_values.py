@@ -36,8 +36,6 @@ def mark_leaves(tree: Leaves, *, skips_finite: bool = True) -> Leaves:
 
 def keep_stored_marks(marks: Leaves, before: State, after: State) -> Leaves:
     """Return the `marks` of a stage's input if it has written NaN or Inf to its state, and otherwise finite ones."""
-    if not marks:
-        return {}
     unchanged = set(map(id, split_tensors(before)[0]))
     written = mark_leaves({str(id(x)): x for x in split_tensors(after)[0] if id(x) not in unchanged})
     if not written:
