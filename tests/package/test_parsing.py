@@ -7,7 +7,7 @@ import inspect
 import pytest
 from hydra.errors import InstantiationException
 from hydra.utils import instantiate
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 import ptcollect as pc
@@ -89,6 +89,7 @@ LITERALS = st.sampled_from(["0", "2", "-1", "1/3", "inf", "None", '"int8"', '"ri
 
 @seeded
 @given(write_calls(st.recursive(LITERALS, write_calls, max_leaves=3)))
+@example("topologies.by_name(0)")
 def test_any_call_gives_a_value_that_round_trips_or_a_value_error(text):
     try:
         value = pc.parse(text)
