@@ -28,10 +28,10 @@ from benchmarks.harness.hooks import save_result
 from ptcollect.commands.arguments import read_codec
 from ptcollect.commands.gpu_advice import MARGIN, choose_winner
 from ptcollect.commands.gpu_candidates import compare_on_gpus
-from ptcollect.commands.plan import DEFAULT
 
 EIGHT_BITS = ("int8", "sqrt8")
 LINES = ("dense", "bf16", *EIGHT_BITS)
+ADVISED = ("dense", "bf16", "sqrt8")  # by default, `plan` lists "int8" only for comparison
 
 
 class Setting(NamedTuple):
@@ -96,13 +96,13 @@ def plan_setting(setting: Setting, compute: float) -> dict[str, Any]:
         param_dtype=case.param_dtype,
         weights=None if case.weights is None else read_codec(case.weights),
     )
-    winner = choose_winner([row for row in rows if row.name in (STOCK_BF16, *DEFAULT)], compute)
+    winner = choose_winner([row for row in rows if row.name in (STOCK_BF16, *ADVISED)], compute)
     return {"planned_seconds": {row.name: compute + row.seconds for row in rows}, "advice": winner.name}
 
 
 def find_winner(seconds: dict[str, float]) -> str:
     """Return the fastest default line if it beats the stock setting by the margin of `plan`, else that setting."""
-    fastest = min((line for line in seconds if line in DEFAULT), key=seconds.__getitem__)
+    fastest = min((line for line in seconds if line in ADVISED), key=seconds.__getitem__)
     return fastest if seconds[fastest] < (1 - MARGIN) * seconds[STOCK_BF16] else STOCK_BF16
 
 

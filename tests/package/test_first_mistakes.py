@@ -313,7 +313,7 @@ def test_text_is_parsed_once(monkeypatch):
 @pytest.mark.parametrize(
     "mistake",
     [
-        'partition({lambda p: p.ndim < 2: "dense", "*": "int8"})',
+        'partition({lambda p: p.ndim < 2: "dense", "*": "sqrt8"})',
         'partition([(lambda p: p.ndim < 2, "dense")])',
         'partition(lambda name: "dense")',
         'partition({"*": lambda p: "dense"})',
@@ -325,11 +325,11 @@ def test_text_is_parsed_once(monkeypatch):
 def test_a_predicate_or_labels_in_partition_get_rules_that_run(mistake):
     model = nn.Linear(2, 2)
     names = {"partition": pc.partition, "nn": nn, "model": model}
-    names |= {"transforms": {"exact": "dense", "lossy": "int8"}, "labels": {"weight": "lossy", "bias": "exact"}}
+    names |= {"transforms": {"exact": "dense", "lossy": "sqrt8"}, "labels": {"weight": "lossy", "bias": "exact"}}
     with pytest.raises((pc.PipelineError, TypeError), match=r"named_parameters\(\)\}\)$") as caught:
         eval(mistake, names)
     fixed = eval(str(caught.value)[str(caught.value).rindex("partition({") :], names)
-    assert fixed == pc.partition({"weight": "int8", "bias": "dense"})
+    assert fixed == pc.partition({"weight": "sqrt8", "bias": "dense"})
     pc.simulate(fixed, [dict(model.named_parameters())] * 2)
 
 
