@@ -13,6 +13,7 @@ import pytest
 import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
+from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 
 import ptcollect as pc
 from ptcollect.adapters.watch import step_state
@@ -309,3 +310,17 @@ def test_the_slices_of_every_format_load(rank, n, version, size):
             if rank == 0:
                 torch.testing.assert_close(read(saved), read(whole["pipeline"]), rtol=0, atol=0)
                 torch.testing.assert_close(state["diloco"], read(whole["pipeline"])[0], rtol=0, atol=0)
+
+
+@on_ranks(4)
+@pretend_large
+def test_a_folder_of_consolidated_slices_loads_through_one_file(rank, n, tmp_path):
+    """Release 0.5 wrote such a folder from ``consolidate(pipeline, handle.state, group)``."""
+    run, file = Run().train(range(2)), tmp_path / f"{rank}.pt"
+    handle = run.handle
+    saved = pc.consolidate(handle.pipeline, handle._handle.state, handle._arguments.group)
+    dcp.save({"sync": saved}, checkpoint_id=tmp_path)
+    handle.reset()
+    dcp_to_torch_save(tmp_path, file)
+    handle.load_state_dict(torch.load(file)["sync"])
+    assert_close([run.train([2, 3]).end()], Reference(2, 2).train(range(4)).own)
