@@ -82,6 +82,9 @@ class Case:
 
         hop = Hop(scatter(0, self.dtype), keep=self.keep, alpha=self.alpha, divisor=self.divisor, unit=self.unit)
         hop.carried, hop.carried_scale = scatter(1) if self.carried else None, self.carried_scale
+        for piece in hop.carried.split() if self.carried else ():
+            # torch may fuse this multiply-add, so its bits are defined only if the product does not overflow.
+            piece[(piece * self.carried_scale).isinf()] /= self.carried_scale
         if self.received:
             with kernels_off():
                 hop.received = self.codec.encode(draw_values(self.kind, self.numel, self.seed + 2), KEY)
