@@ -25,8 +25,8 @@ from ptcollect.stages.stage import Sent
 class DuringBackward(Pipeline):
     """Starts the pipeline inside before all leaves are there; if others come than were expected, runs it again.
 
-    Only the *head*, the stages up to the first that communicates, can work part by part. The rest runs once, on its
-    final result. Stages are pure, so a wrong guess costs traffic and changes nothing.
+    Only the *head*, the stages up to the first that communicates, can work part by part. The rest needs its whole
+    result. Stages are pure, so a wrong guess costs traffic and changes nothing.
     """
 
     inner: Pipeline
@@ -56,9 +56,12 @@ class DuringBackward(Pipeline):
             sender: Pipeline = _AsTheyCome(head, order.sort_parts(parts), arrivals, order, sent)
             sender = sender if reuse is None else Committing(sender, reuse)
             tail = [WithSparse(stage) if expected.sparse else stage for stage in rest]
-            guess = Usage(frozenset(tree), expected.sparse & tree.keys())
+            confirm = _ConfirmGuess(Usage(frozenset(tree), expected.sparse & tree.keys()), arrivals, sent)
+            # In last place, the exchange also tells the peers of an error in a later stage. But those stages must not
+            # see deliveries that may still change.
+            later = (*tail, confirm) if arrivals.doubts is None else (confirm, *tail)
             with suppress(_WrongGuessError):
-                return await Chain((sender, _ConfirmGuess(guess, arrivals, sent), *tail)).apply(tree, state, context)
+                return await Chain((sender, *later)).apply(tree, state, context)
             # All ranks get the same usage, so they repeat the call together.
             context.discard_deferred()
             if arrivals.usage.doubts:  # the adapter repeats it
@@ -120,7 +123,7 @@ class _WrongGuessError(Exception):
 
 @dataclass(frozen=True, repr=False)
 class _ConfirmGuess(Pipeline):
-    """Waits for the end of the pass, and lets later stages run only if the ranks have used the leaves of `guess`."""
+    """Waits for the end of the pass, and raises unless the ranks have used the leaves of `guess`."""
 
     needs_group = True
 
