@@ -76,6 +76,26 @@ def test_an_optimizer_that_may_be_either_gets_a_warning(rank, n):
     assert_close(model, Reference(n, 2, build_optimizer=build).train(range(4)).models[rank])
 
 
+@on_ranks(2, option=("lr", "weight_decay"))
+def test_a_successor_with_inherited_moments_keeps_its_options(rank, n, option):
+    build = PHASES["momentum"][0]
+    model, first, handle = start(build)
+    train(model, first, range(2))
+    second = build(model)
+    second.load_state_dict(first.state_dict())
+    second.param_groups[0][option] = 0.02
+    saved = copy.deepcopy([second.state_dict(), handle.state_dict(gather=False)])
+    handle.remove()
+    reference = Reference(n, 2, build_optimizer=build).train(range(2))
+    for each in reference.optimizers:
+        each.param_groups[0][option] = 0.02
+
+    model, optimizer, handle = start(build)
+    load(saved, optimizer, handle)
+    train(model, optimizer, range(2, 4))
+    assert_close(model, reference.train(range(2, 4)).models[rank])
+
+
 class Quantized(torch.Tensor):
     """Like torchao's optimizer state: it has no ``clone``, and ``to(copy=True)`` shares its codes."""
 

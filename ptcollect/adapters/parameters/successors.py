@@ -8,16 +8,16 @@ from __future__ import annotations
 
 import gc
 from collections.abc import Callable, Collection, Sequence
-from typing import Any
+from typing import Any, cast
 
 import optree
+import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
 from ptcollect.adapters.parameters.checkpoint import can_take_state, save_optimizer
 from ptcollect.errors import warn_caller
 from ptcollect.foundation.heap import find_instances
-from ptcollect.foundation.leaves.dtensors import local
 from ptcollect.foundation.leaves.tree import Leaves
 from ptcollect.foundation.state.layout import State
 
@@ -28,9 +28,8 @@ def save_successors(saved: Sequence[State], is_known: Callable[[Any], bool], par
     def search() -> list[State]:
         unused = [each for each in find_instances(Optimizer) if "state" in vars(each) and not is_known(each)]
         alike = [each for each in unused if any(can_take_state(each, entry, params) for entry in saved)]
-        return [
-            save_optimizer(each, params) | {"in_use": False} for each in alike if not _has_history(each.state.values())
-        ]
+        entries = [save_optimizer(each, params) | {"in_use": False} for each in alike]
+        return [entry for entry in entries if not _has_history(entry) or _inherits_state(entry, saved)]
 
     if not search():
         return []
@@ -64,12 +63,24 @@ def select_entries(
 
 
 def _summarize(entry: State) -> tuple[str, bool, list[Any]]:
-    """Return the class of a saved optimizer, whether it has stepped, and its learning rates."""
-    rates = [group.get("lr") for group in entry["state_dict"].get("param_groups", ())]
-    return entry["class"], _has_history([entry["state_dict"].get("state")]), rates
+    """Return the class of a saved optimizer, whether it has stepped, and its numeric hyperparameters."""
+    groups = [{**group, "params": None} for group in entry["state_dict"].get("param_groups", ())]
+    values: list[Any] = optree.tree_leaves(cast("Any", groups))
+    numbers = [x for x in values if isinstance(x, (int, float)) or (isinstance(x, Tensor) and x.numel() == 1)]
+    return entry["class"], _has_history(entry), numbers
 
 
-def _has_history(states: Any) -> bool:
-    """Return whether `states` hold more than the zeros that torch's ``get_state_dict`` gives a new optimizer."""
-    leaves: list[Any] = [leaf for state in states for leaf in optree.tree_leaves(state)]
-    return any(type(local(x)) is not Tensor or local(x).any() for x in leaves if isinstance(x, Tensor) and x.dim())
+def _has_history(entry: State) -> bool:
+    """Return whether `entry` holds more than the zeros that torch's ``get_state_dict`` gives a new optimizer."""
+    return any(type(moment) is not Tensor or moment.any() for moment in _list_moments(entry))
+
+
+def _inherits_state(entry: State, saved: Sequence[State]) -> bool:
+    """Return whether `entry` has a moment of one of `saved`, unlike an optimizer that was used before `attach`."""
+    pairs = [pair for other in saved for pair in zip(_list_moments(entry), _list_moments(other), strict=False)]
+    return any(type(a) is type(b) is Tensor and a.any() and torch.equal(a, b.to(a)) for a, b in pairs)
+
+
+def _list_moments(entry: State) -> list[Tensor]:
+    leaves: list[Any] = optree.tree_leaves(entry["state_dict"].get("state"))
+    return [leaf for leaf in leaves if isinstance(leaf, Tensor) and leaf.dim()]
