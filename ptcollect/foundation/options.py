@@ -151,7 +151,7 @@ class Options:
     nonfinite: Any = None
     """If given, a `NonFinite` that several calls share. Their caller reads it once, and skips the step itself."""
     role: str = ""
-    """``"early"`` for a call that `overlap` may repeat, ``"vote"`` for the call in which the ranks decide that."""
+    """``"early"`` for a call that an adapter may repeat, ``"vote"`` for the call in which the ranks decide that."""
     twins: TwinGroup | None = None
     """If given, each of them sends only its share of the leaves that they have in common."""
     keeps_spans: bool = False

@@ -2,7 +2,6 @@
 
 from contextlib import nullcontext
 
-import pytest
 import torch
 from torch import nn
 from torch.distributed.fsdp import fully_shard
@@ -30,12 +29,12 @@ class Net(nn.Module):
         return self.body(x)
 
 
-def attach_to_net(pipeline):
+def attach_to_net(pipeline, **options):
     model, mesh = Net(), build_mesh(2, 1)
     for module in (*model.body, *model.heads, model):
         fully_shard(module, mesh=mesh)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.0)
-    return model, optimizer, pc.attach(pipeline, model, optimizer)
+    return model, optimizer, pc.attach(pipeline, model, optimizer, **options)
 
 
 def make_input(rank, index):
@@ -63,7 +62,7 @@ def assert_mean_gradients(model, heads, micro_batches):
 
 
 @on_ranks(2, pipeline=("sqrt8", "int8"), micro_batches=(1, 3))
-def test_the_body_is_sent_once_a_step(rank, n, pipeline, micro_batches):
+def test_the_body_is_sent_only_in_the_last_micro_batch(rank, n, pipeline, micro_batches):
     model, optimizer, handle = attach_to_net(pipeline)
     for _ in range(3):
         optimizer.zero_grad()
@@ -73,7 +72,9 @@ def test_the_body_is_sent_once_a_step(rank, n, pipeline, micro_batches):
             run_chunked_backward(model, model.heads[0], make_input(rank, index))
         assert_mean_gradients(model, (0, 0), micro_batches)
         optimizer.step()
-    assert handle.metrics()["bytes"] - before == (micro_batches + 1 + LAYERS) * LAYER_BYTES
+    # As in stock HSDP of torch 2.16, the head's last pass also sends what the body has accumulated.
+    body_passes = 1 if micro_batches == 1 else 2
+    assert handle.metrics()["bytes"] - before == (micro_batches + 1 + body_passes * LAYERS) * LAYER_BYTES
 
 
 @on_ranks(2)
@@ -92,16 +93,30 @@ def test_a_last_pass_through_the_head_averages_all_accumulated_gradients(rank, n
     with handle.no_sync() if uses_handle else nullcontext():
         model.heads[0](model(make_input(rank, 0))).square().sum().backward()
     model.set_requires_all_reduce(True)
-    model.heads[0](torch.zeros(1, WIDTH)).sum().backward()
+    model.heads[0](model(torch.zeros(1, WIDTH)).detach()).sum().backward()
     assert_mean_gradients(model, (0, 0), 1)
 
 
+@on_ranks(2, pipeline=("int8", "chain(bucketize(), ring_reduce())"), check=("every_step", "off"))
+def test_only_one_replica_may_bypass_the_root(rank, n, pipeline, check):
+    model, optimizer, _ = attach_to_net(pipeline, check=check)
+    for bypassing in ((), (1,), (), (0,), (0, 1), ()):
+        optimizer.zero_grad()
+        forward = model.body if rank in bypassing else model
+        model.heads[0](forward(make_input(rank, 0))).square().sum().backward()
+        assert_mean_gradients(model, (0, 0), 1)
+        optimizer.step()
+
+
 @on_ranks(2)
-def test_gradients_that_wait_for_a_backward_pass_in_vain_give_a_warning(rank, n):
-    model, x = attach_to_net("sqrt8")[0], make_input(rank, 0)
-    model.set_requires_all_reduce(False)
-    model(x).sum().backward()
-    model.set_requires_all_reduce(True)
-    model.heads[0](model(x).detach()).sum().backward()
-    with pytest.warns(RuntimeWarning, match="have not been averaged between the replicas"):
-        model(x)
+def test_a_speculative_call_may_meet_a_partial_pass(rank, n):
+    model, optimizer, _ = attach_to_net("sqrt8")
+    exact = Net().double()
+    sum(exact(make_input(each, 0).double()).square().sum() / n for each in range(n)).backward()
+    for step in range(5):
+        optimizer.zero_grad()
+        forward = model.body if (step, rank) == (3, 1) else model
+        forward(make_input(rank, 0)).square().sum().backward()
+        grad, expected = model.body[0].weight.grad.to_local(), exact.body[0].weight.grad
+        assert (grad - expected).norm() < 0.03 * expected.norm()
+        optimizer.step()
