@@ -218,6 +218,21 @@ CASES: dict[str, tuple[Callable[..., list[Finding]], list[Facts], str, str, str]
         "python 3.11 on rank 0, 3.12 on rank 1",
         "python",
     ),
+    "C kernels": (agreement.check_devices, [facts(0, kernels="fused C kernels")], "ok", "fused C kernels", ""),
+    "no C kernels on one rank": (
+        agreement.check_devices,
+        [facts(0, kernels="fused C kernels"), facts(1, kernels="eager PyTorch (not built)")],
+        "warning",
+        "(not built) on rank 1",
+        "with a C compiler",
+    ),
+    "no Triton": (
+        agreement.check_devices,
+        [facts(0, device="cuda:0", backend="nccl", kernels="eager PyTorch")],
+        "warning",
+        "cuda over nccl",
+        "install Triton",
+    ),
     "no gloo": (agreement.backends, [facts(0), facts(1, backends=["nccl"])], "failed", "no gloo on rank 1", "gloo"),
     "the chosen interface": (agreement.interfaces, [facts(0), facts(1)], "ok", "10.0.0.1, 10.0.0.2", ""),
     "a name like Debian's": (
@@ -430,6 +445,7 @@ def examine_alone(rank: int, n: int, file: Path) -> tuple[int, str]:
         for name in ("RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT"):
             patch.delenv(name)
         patch.delenv("TORCHELASTIC_USE_AGENT_STORE")
+        patch.setattr("ptcollect.kernels.library._load_library", lambda: "the kernels were not built")
         try:
             doctor(json_file=file)
         except typer.Exit as end:
@@ -441,6 +457,7 @@ def test_the_doctor_alone_says_how_to_launch(tmp_path: Path):
     ((code, output),) = on_each(1, examine_alone, {"file": tmp_path / "found.json"}, group=False, new=True)
     assert code == 0, output
     assert "torchrun --nproc-per-node 4 -m ptcollect doctor" in output
+    assert "warning device: without the C kernels" in output
     found = json.loads((tmp_path / "found.json").read_text())
     assert found["ok"]
     assert [finding["check"] for finding in found["findings"]][:2] == ["environment", "ranks"]

@@ -16,6 +16,14 @@ from ptcollect.interpreters.runtime.nodes import Placement, group_by_node
 INSIDE = ("docker", "br-", "veth", "virbr")
 """How interfaces are called that lead to containers and virtual machines of the same host."""
 _MOST_NODES = 4  # that are listed
+_CPU_KERNELS_FIX = (
+    "without the C kernels, compression takes about 2 to 3 times as long; "
+    "unset PTCOLLECT_KERNELS if it is set, or else reinstall ptcollect with a C compiler on the PATH"
+)
+_GPU_KERNELS_FIX = (
+    "without the Triton kernels, compression takes more launches and passes over memory; "
+    "unset PTCOLLECT_KERNELS if it is set, or else install Triton (CUDA and ROCm only)"
+)
 
 
 def world(facts: Sequence[Facts]) -> list[Finding]:
@@ -94,11 +102,14 @@ def backends(facts: Sequence[Facts]) -> list[Finding]:
 
 
 def check_devices(facts: Sequence[Facts]) -> list[Finding]:
-    """Report the device, backend and codec kernels, and fail if ranks have selected different backends."""
+    """Report the device, backend and codec kernels. Fail if backends differ, and warn if kernels are missing."""
     groups = _grouped(facts, lambda each: f"{each.device.partition(':')[0]} over {each.backend}, {each.kernels}")
     found = "; ".join(f"{setup} on {ranks(each.rank for each in group)}" for setup, group in groups.items())
     if len({each.backend for each in facts}) > 1:
         return [Finding("device", "failed", found, "make a GPU visible to every rank, or pass --device", fatal=True)]
+    if eager := [each for each in facts if each.kernels.startswith("eager")]:
+        fixes = sorted({_CPU_KERNELS_FIX if each.device.startswith("cpu") else _GPU_KERNELS_FIX for each in eager})
+        return [Finding("device", "warning", found, "; ".join(fixes))]
     return [Finding("device", "ok", found)]
 
 
