@@ -2,23 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 import torch
 from rich.filesize import decimal
 
-from ptcollect.commands.candidates import Candidate, as_code
+from ptcollect.commands.candidates import Candidate, format_attach
 from ptcollect.commands.gpu_candidates import STOCK
 from ptcollect.interpreters.planning.gpu_step import VOCABULARY, estimate_embedding_share
 from ptcollect.stages.inputs import runs_on_weights
 
 MARGIN = 0.05  # a smaller gain is within the error of the model
-_STOCK_HOOK = (
-    "model.register_comm_hook(None, torch.distributed.algorithms.ddp_comm_hooks.default_hooks.bf16_compress_hook)"
-)
-_STOCK_POLICY = (
-    "fully_shard(..., mp_policy=MixedPrecisionPolicy(param_dtype=torch.bfloat16, reduce_dtype=torch.bfloat16))"
-)
+_STOCK_HOOK = """
+  from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
+  model.register_comm_hook(None, default_hooks.bf16_compress_hook)"""
+_STOCK_POLICY = """
+  fully_shard(..., mp_policy=MixedPrecisionPolicy(
+      param_dtype=torch.bfloat16, reduce_dtype=torch.bfloat16))"""
 
 
 def choose_winner(rows: Sequence[Candidate], compute: float) -> Candidate:
@@ -35,17 +35,24 @@ def choose_winner(rows: Sequence[Candidate], compute: float) -> Candidate:
     return next((row for row in on_gradients if row.steps is None and _is_clearly_faster(row, known, compute)), stock)
 
 
-def advise_on_gpus(rows: Sequence[Candidate], compute: float, wrapper: str, param_dtype: torch.dtype) -> str:
-    """Return the setting to use, and the faster ones that change the optimization."""
+def advise_on_gpus(
+    rows: Sequence[Candidate],
+    compute: float,
+    wrapper: str,
+    param_dtype: torch.dtype,
+    texts: Mapping[str, str] | None = None,
+) -> str:
+    """Return the setting to use, and the faster ones that change the optimization. See `format_attach` for `texts`."""
     winner, stock = choose_winner(rows, compute), next(row for row in rows if row.name == STOCK)
     if winner is stock:
         lines = [f"keep the stock setting: {_describe_stock(wrapper, param_dtype)}"]
     else:
         ratio = (compute + winner.seconds) / (compute + stock.seconds)
-        memory = "" if winner.total_bytes is None else f", and {decimal(winner.total_bytes)} more memory a GPU"
-        lines = [f"use {_format_attach(winner)}: {ratio:.2f} of the stock step time{memory}"]
+        memory = "" if winner.total_bytes is None else f", and {decimal(winner.total_bytes)} more memory per GPU"
+        lines = [f"use {winner.name}: {ratio:.2f} of the stock step time{memory}"]
+        lines.append(f"  {format_attach(winner, texts or {})}")
         if winner.steps is None or winner.weights is not None:
-            lines.append("its convergence was not measured: compare the loss of a short run with the stock setting's")
+            lines.append("its convergence was not measured: compare the loss of a short run with stock")
         if winner.state_bytes:
             lines.append("if memory is short, 'sqrt8' sends 8 bits and keeps no state")
     faster = [row for row in rows if _is_clearly_faster(row, winner, compute)]
@@ -60,18 +67,19 @@ def describe_assumptions(params: int, wrapper: str, *, has_nodes: bool) -> str:
     """Return what the table rests on."""
     share = estimate_embedding_share(params)
     lines = [
-        "These are predictions; no GPU was measured. Backward is taken to be 2/3 of --compute.",
-        f"{share:.0%} of the gradients are taken to be sent after it: an embedding of up to {VOCABULARY:,} tokens.",
-        "The host is taken to need 1 to 3 ms for each collective of a pipeline; hosts differ by a factor of two.",
+        "These are predictions; no GPU was measured. They assume:",
+        "- Backward takes 2/3 of --compute.",
+        f"- {share:.0%} of the gradients are sent after it (an embedding of up to {VOCABULARY:,} tokens).",
+        "- The host needs 1 to 3 ms per collective; hosts differ by a factor of two.",
     ]
     if wrapper == "fsdp":
-        lines.append("All rows have reduce_dtype=bfloat16, and gather the weights in forward and again in backward.")
+        lines.append("- All rows reduce in bfloat16, and gather the weights in forward and backward.")
     if not has_nodes:
-        lines.append("Each GPU is taken to have a link of its own, and no NVLink; for nodes, pass --ranks-per-node.")
+        lines.append("- Each GPU has a link of its own, and no NVLink; see --ranks-per-node.")
     elif wrapper == "hsdp":
-        lines.append("All rows have reduce_dtype=bfloat16. FSDP2's traffic within a node counts as part of --compute.")
+        lines.append("- All rows reduce in bfloat16. --compute includes FSDP2's traffic within a node.")
     elif wrapper == "ddp":
-        lines.append('On several nodes, local steps are taken to run with group="nodes".')
+        lines.append('- On several nodes, local steps run with group="nodes".')
     return "\n".join(lines)
 
 
@@ -79,11 +87,6 @@ def _describe_stock(wrapper: str, param_dtype: torch.dtype) -> str:
     if wrapper != "ddp":
         return _STOCK_POLICY
     return "plain DDP, which sends the bfloat16 gradients" if param_dtype == torch.bfloat16 else _STOCK_HOOK
-
-
-def _format_attach(row: Candidate) -> str:
-    weights = "" if row.weights is None else f", weights={as_code(row.weights)}"
-    return f"pc.attach({row.name!r}, model, optimizer{weights})"
 
 
 def _is_clearly_faster(row: Candidate, other: Candidate, compute: float) -> bool:

@@ -23,6 +23,8 @@ RARE = 500
 
 CODECS = {"bf16()": 1.0, "fp16()": 1.0, "sqrt8()": 1.0}
 """What a stage loses -> steps to the loss, in those without it; assumed for these, and not measured."""
+CODECS_IN_ROUNDS = {**CODECS, "int8()": 1.0}
+"""The same for pseudo-gradients. `recipes.diloco` is assumed to converge like the measured int8 with error feedback."""
 OWED = {**CODECS, "int8()": 1.0, "all but rank 4": 1.52}
 """The same where error feedback sends it later."""
 OWED_IN_ROUNDS = {**OWED, 'topk(0.0625, chunk=4096, values="int2")': 1.19}
@@ -45,7 +47,7 @@ def steps_to_loss(pipeline: Pipeline, every: int, ranks: int) -> float | None:
     [1.0, 1.54, 3.12]
     """
     stages = list(pipeline.all_stages())
-    known = CODECS
+    known = CODECS if every == 1 else CODECS_IN_ROUNDS
     if any(stage.name == "error_feedback" for stage in stages):
         known = OWED if every == 1 else OWED_IN_ROUNDS
     lost = [stage.loses for stage in stages if stage.loses]

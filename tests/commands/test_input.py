@@ -29,10 +29,10 @@ def file(tmp_path_factory):
     return tmp_path_factory.mktemp("input") / "mine.json"
 
 
-def invoke(command, *arguments):
+def invoke(command, *arguments, columns=250):
     app = typer.Typer()
     app.command()(command)
-    return CliRunner().invoke(app, [*map(str, arguments)], env={"COLUMNS": "250"})
+    return CliRunner().invoke(app, [*map(str, arguments)], env={"COLUMNS": str(columns)})
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-be"])
@@ -100,7 +100,7 @@ def test_patterns_stay_text(tmp_path):
     pipeline = pc.partition({pattern: pc.ring_reduce(), "*": pc.ring_reduce()})
     result = invoke(plan, "--params", "1k", "--world", 2, "--pipelines", pipeline, "--plot", tmp_path / "p.svg")
     assert result.exit_code == 0
-    assert any(pattern in line and "│" in line for line in result.output.splitlines())
+    assert f"[1] {pipeline}" in result.output.splitlines()
     assert eval(as_code(pipeline)) == pipeline
 
 

@@ -130,14 +130,14 @@ def test_weights_are_compressed_in_every_row_but_the_stock_one(run):
     assert rows[STOCK]["seconds"] == close(3 * 0.168)
     assert rows["sqrt8"]["stages"]["transfer"] == close((2 * 7 / 8 + 1 / 2) * INT8_BYTES / 1e9)
     assert rows["dense"]["loses"] == "nothing; weights as int8()"
-    assert "use pc.attach('sqrt8', model, optimizer, weights=pc.codecs.int8())" in output
+    assert "\n  pc.attach('sqrt8', model, optimizer, weights=pc.codecs.int8())" in output
     assert "compare the loss" in output
 
 
 def test_the_default_advice_is_sqrt8_and_names_its_assumption(run):
     rows, output = run(*NODES, "--params", "900k", "--bandwidth", "10MB/s", "--compute", "300ms")
     assert rows["int8"]["bytes"] == rows["sqrt8"]["bytes"]
-    assert "use pc.attach('sqrt8', model, optimizer)" in output
+    assert "\n  pc.attach('sqrt8', model, optimizer)" in output
     assert "sqrt8 are assumed to need no more steps" in output
 
 
@@ -194,13 +194,14 @@ def test_every_rank_keeps_the_whole_residual_of_low_rank(run):
 @pytest.mark.parametrize(("wrapper", "code"), [("ddp", "bf16_compress_hook"), ("hsdp", "reduce_dtype=torch.bfloat16")])
 def test_a_small_gain_keeps_the_stock_setting(run, wrapper, code):
     _, output = run(*NODES, "--wrapper", wrapper, "--compute", "1s", "--pipelines", "int8")  # 1,034 ms against 1,065
-    assert re.search(f"^keep the stock setting: .*{code}", output, re.MULTILINE)
+    assert re.search(rf"^keep the stock setting:\n  .*\n  .*{code}", output, re.MULTILINE)
 
 
 def test_a_clear_gain_names_the_line_and_what_changes_the_optimization(run):
     _, output = run(*NODES, "--compute", "300ms", "--pipelines", "int8,low_rank,diloco")  # 334 ms against 365
     # Two residuals of 96 MB, and two buckets of 128 MiB.
-    assert "use pc.attach('int8', model, optimizer): 0.91 of the stock step time, and 460.4 MB more memory" in output
+    assert "use int8: 0.91 of the stock step time, and 460.4 MB more memory" in output
+    assert "\n  pc.attach('int8', model, optimizer)" in output
     assert "may need more steps: low_rank\n" in output
     assert "local steps change the optimization: diloco\n" in output
     assert "if memory is short, 'sqrt8'" in output
@@ -213,7 +214,7 @@ def test_local_steps_and_low_rank_never_win(run):
 
 def test_a_line_whose_convergence_is_unknown_wins_with_a_caution(run):
     _, output = run(*NODES, "--compute", "300ms", "--pipelines", "int4")
-    assert "use pc.attach('int4'" in output
+    assert "\n  pc.attach('int4'" in output
     assert "compare the loss" in output
 
 

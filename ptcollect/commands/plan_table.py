@@ -1,0 +1,102 @@
+"""The table that ``plan`` prints, with its title and legend. It fits in 80 columns, with one line per pipeline."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+
+from ptcollect.commands.candidates import Candidate
+from ptcollect.commands.gpu_candidates import STOCK
+from ptcollect.interpreters.planning.link import Link, TwoLevel
+
+WIDTH = 80
+MAX_NAME_LENGTH = len("recipes.sparse_loco(10)")
+
+
+def format_table(rows: Sequence[Candidate], compute: float, *, by_loss: bool, on_gpus: bool) -> str:
+    """Return the table for a step that computes for `compute` seconds."""
+    baseline_name = STOCK if on_gpus else "dense"
+    baseline = next((compute + row.seconds for row in rows if row.name == baseline_name), None)
+    table = [
+        ["", "Step", "Ratio to", "MB", "Msgs", "Memory", "Time to" if by_loss else "Codec"],
+        ["Pipeline", "time", "stock" if on_gpus else "dense", "sent", "sent", "MB", "loss" if by_loss else "error"],
+    ]
+    for row in rows:
+        seconds = compute + row.seconds
+        marks = ("*" if row.pipeline.period > 1 else "") + ("!" if row.warnings else "")
+        cells = [
+            f"{row.name} {marks}".rstrip(),
+            duration(seconds),
+            _format_number(seconds / baseline) if baseline else "",
+            _format_number(row.bytes / 1e6),
+            _format_number(row.messages),
+            "unknown" if row.total_bytes is None else _format_number(row.total_bytes / 1e6),
+            _format_time_to_loss(row, compute) if by_loss else _describe_codec_error(row),
+        ]
+        table.append(cells)
+
+    widths = [max(map(len, column)) for column in zip(*table, strict=True)]
+    gap = "  " if sum(widths) + 2 * (len(widths) - 1) <= WIDTH else " "
+    lines = [gap.join([name.ljust(widths[0]), *map(str.rjust, cells, widths[1:])]) for name, *cells in table]
+    lines.insert(2, "-" * len(lines[0]))
+    return "\n".join(lines)
+
+
+def label_long_names(rows: Sequence[Candidate]) -> dict[str, str]:
+    """Return a label such as ``[1]`` for each name that does not fit in the table."""
+    names = [row.name for row in rows if len(row.name) > MAX_NAME_LENGTH or not row.name.isprintable()]
+    return {name: f"[{number}]" for number, name in enumerate(names, start=1)}
+
+
+def format_legend(rows: Sequence[Candidate], *, by_loss: bool, on_gpus: bool) -> str:
+    """Return the meaning of the table's columns and marks."""
+    memory = "the peak above stock" if on_gpus else "state plus peak buffers"
+    lines = [f"MB and messages are per rank and step. Memory is {memory}."]
+    if by_loss:
+        lines.append("Time to loss: until the loss that DDP reaches in 1000 steps.")
+    if weights := next((row.weights for row in rows if row.weights is not None), None):
+        lines.append(f"All rows but stock also gather the weights as {weights!r}.")
+    if periods := [str(row.pipeline.period) for row in rows if row.pipeline.period > 1]:
+        lines.append(f"* Local steps between synchronizations, from the top: {', '.join(periods)}.")
+    lines += [f"! Warning for {row.name}: {warning}" for row in rows for warning in row.warnings]
+    return "\n".join(lines)
+
+
+def describe_network(link: Link) -> str:
+    """Return the bandwidth and latency of a link that has no matrices, with one line per level."""
+    if not isinstance(link, TwoLevel):
+        return f"Network: {_describe_link(link)}"
+    return (
+        f"Between nodes: {_describe_link(link.between)}\n"
+        f"Within each node of {link.ranks_per_node}: {_describe_link(link.inside)}"
+    )
+
+
+def duration(seconds: float) -> str:
+    """Format `seconds` with three digits and a suitable unit."""
+    for limit, scale, unit in ((1e-3, 1e-6, "µs"), (1.0, 1e-3, "ms"), (120.0, 1.0, "s"), (7200.0, 60.0, "min")):
+        if seconds < limit:
+            return f"{seconds / scale:.3g} {unit}"
+    return f"{seconds / 3600:.3g} h"
+
+
+def _describe_link(link: Link) -> str:
+    bits = 8 * link.bandwidth
+    scale, unit = (1e9, "Gbit/s") if bits >= 1e9 else (1e6, "Mbit/s")
+    rate = "unlimited bandwidth" if math.isinf(bits) else f"{_format_number(bits / scale)} {unit}"
+    overhead = f", {duration(link.message_overhead)} per message" if link.message_overhead else ""
+    return f"{rate}, {duration(link.latency)} round trip{overhead}"
+
+
+def _describe_codec_error(row: Candidate) -> str:
+    if not any(stage.loses for stage in row.pipeline.all_stages()):
+        return "none"
+    return "fed back" if "error_feedback" in row.pipeline.state_names else "dropped"
+
+
+def _format_number(number: float) -> str:
+    return f"{number:.3g}" if number < 100 else f"{number:.0f}"
+
+
+def _format_time_to_loss(row: Candidate, compute: float) -> str:
+    return "unknown" if row.steps is None else duration(1000 * row.time_to_loss(compute))

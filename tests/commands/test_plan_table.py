@@ -1,0 +1,67 @@
+"""The output of `plan` on a terminal of 80 columns."""
+
+import json
+import re
+
+import pytest
+
+import ptcollect as pc
+from ptcollect.commands.plan import plan
+from tests.commands.test_input import invoke
+
+GPUS = "--backend nccl --world 16 --ranks-per-node 8"
+JOBS = {
+    "cpu": "--params 10k --world 2",
+    "time to loss": "--params 10k --world 2 --bandwidth 1mbit --compute 50ms",
+    "ddp": f"{GPUS} --params 1M --compute 1s",
+    "fsdp": f"{GPUS} --params 405B --wrapper fsdp --weights int8 --compute 1s",
+    "hsdp": f"{GPUS} --params 10k --wrapper hsdp --compute 1s --latency 1s --pipelines recipes.sparse_loco(10)",
+}
+
+
+@pytest.fixture
+def run_plan(tmp_path):
+    def run(job, *options):
+        result = invoke(plan, *job.split(), *options, "--json", tmp_path / "rows.json", columns=80)
+        assert result.exit_code == 0, result.output
+        return json.loads((tmp_path / "rows.json").read_text()), result.output
+
+    return run
+
+
+@pytest.mark.parametrize("job", JOBS)
+def test_the_output_fits_with_one_line_per_row_and_explains_its_marks(run_plan, job):
+    rows, output = run_plan(JOBS[job])
+    assert max(map(len, output.splitlines())) <= 80
+    _, table, legend, *_ = output.split("\n\n")
+    for row, line in zip(rows, table.splitlines()[3:], strict=True):
+        assert line.startswith(f"{row['name']} ")
+        assert ("*" in line) == (row["every"] > 1)
+        assert ("!" in line) == (f"! Warning for {row['name']}:" in legend) == bool(row["warnings"])
+    assert ("*" in table) == ("* Local steps" in legend)
+
+
+def test_the_title_and_the_cells(run_plan):
+    _, output = run_plan("--params 1M --world 2 --bandwidth 8mbit --latency 50us --pipelines dense,bf16,int8")
+    assert output.startswith("Predicted step for 1M parameters on 2 ranks\nNetwork: 8 Mbit/s, 50 µs round trip\n")
+    assert re.search(r"\ndense +4 s +1 +4 .* none\n", output)
+    assert re.search(r"\nbf16 +2 s +0.5 +2 .* dropped\n", output)
+    assert re.search(r"\nint8 .* fed back\n", output)
+
+
+def test_the_default_diloco_is_the_recipe_and_has_a_time_to_loss(run_plan):
+    rows, _ = run_plan(JOBS["time to loss"])
+    (row,) = (row for row in rows if row["name"] == "recipes.diloco(20)")
+    assert row["pipeline"] == repr(pc.recipes.diloco(20))
+    assert row["steps"] == pytest.approx(614 / 400, rel=0.01)  # benchmarks/results/time_to_loss.md
+
+
+@pytest.mark.parametrize("backend", ["gloo", "nccl"])
+def test_a_long_pipeline_has_a_label_and_can_be_copied(run_plan, backend):
+    text = 'chain(error_feedback(), bucketize("24MiB", device_cap="128MiB"), compress("int8"), average())'
+    job = f"--params 100k --world 4 --bandwidth 1mbit --compute 2s --backend {backend}"
+    rows, output = run_plan(job, "--pipelines", text)
+    assert rows[0]["name"] == text
+    assert "---\n[1] " in output
+    long_lines = [line for line in output.splitlines() if len(line) > 80]
+    assert long_lines == [f"[1] {text}", f"  pc.attach({text!r}, model, optimizer)"]
