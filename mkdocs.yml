@@ -25,6 +25,7 @@ nav:
       - Custom stages: extending.md
       - Troubleshooting: troubleshooting.md
   - Reference:
+      - Short names: names.md
       - Benchmarks: benchmarks.md
       - Limits: limits.md
       - Commands: commands.md

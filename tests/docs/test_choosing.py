@@ -17,7 +17,7 @@ PAGE = (DOCS / "choosing.md").read_text(encoding="utf-8")
 
 
 def read_recommended(start, end):
-    texts = re.findall(r"^\|[^|]+\| `['\"]([^`]+)['\"]` \|", PAGE[PAGE.index(start) : PAGE.index(end)], re.MULTILINE)
+    texts = re.findall(r"^\|[^|]+\| `['\"]([^`]+)['\"]`", PAGE[PAGE.index(start) : PAGE.index(end)], re.MULTILINE)
     assert texts
     return {pc.parse(text) for text in texts}
 
@@ -36,7 +36,7 @@ def test_the_rows_for_training_from_scratch_were_measured():
 
 def test_the_rows_for_fine_tuning_were_measured():
     texts = [finetune.PIPELINES.get(hook) for hook in finetune.COMPARED]
-    recommended = read_recommended("**Fine-tuning**", "## Similar names")
+    recommended = read_recommended("**Fine-tuning**", "The evidence comes")
     assert recommended <= {pc.parse(text) for text in texts if text}
 
 
@@ -60,7 +60,8 @@ def test_the_advice_for_gpus_is_that_of_plan(title, advice):
 
 @pytest.mark.parametrize("text", ["recipes.diloco(H)", "rounds", "diloco"])
 def test_similar_names_are_described_correctly(text):
-    row = re.search(rf"^\| `{re.escape(text)}` \| \D*(\d+) \| ([\d.]+) \| (.+) \|$", PAGE, re.MULTILINE)
+    page = (DOCS / "names.md").read_text(encoding="utf-8")
+    row = re.search(rf"^\| `{re.escape(text)}` \| \D*(\d+) \| ([\d.]+) \| (.+) \|$", page, re.MULTILINE)
     stages = [pc.diloco(int(row[1]), outer=pc.nesterov(momentum=float(row[2])))]
     stages += [pc.error_feedback()] * ("error feedback" in row[3])
     stages += [pc.bucketize(device_cap="128MiB"), *[pc.compress("int8")] * ("int8" in row[3]), pc.average()]

@@ -8,7 +8,7 @@ from tests.support.pages import DOCS
 
 
 def test_short_names_stand_for_the_listed_stages():
-    rows = re.findall(r"^\| `(\w+)` \| `(.+)` \|$", (DOCS / "frameworks.md").read_text(encoding="utf-8"), re.MULTILINE)
+    rows = re.findall(r"^\| `(\w+)` \| `(.+)` \|$", (DOCS / "names.md").read_text(encoding="utf-8"), re.MULTILINE)
     listed = {name: pc.parse(f"chain({stages})") for name, stages in rows}
     assert listed == {name: pc.parse(name) for name in (*SHORT_NAMES, "topk", "randk")}
 
