@@ -16,6 +16,7 @@ from typing import Any
 import torch
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
+from torch.utils._pytree import tree_leaves
 
 import ptcollect as pc
 from benchmarks.convergence.sampled_gradients import BATCHES, MODELS, Sample, sample_gradients
@@ -28,7 +29,10 @@ ADAMW = functools.partial(torch.optim.AdamW, fused=True)
 
 PLAIN = "chain(bucketize(), compress({}), average())"
 FEEDBACK = "chain(error_feedback(), bucketize(), compress({}), average())"
-MAIN = {
+CODECS = ("bf16", "fp16", "sqrt8", "fp8", "int8", "int4", 'fp4("e3m0", block=32)', "rotated", "fp4")
+COARSE_CODECS = ("int2", "ternary", "sign", "topk", "randk")
+MAIN = {f"`'{name}'`" if '"' in name else f'`"{name}"`': name for name in CODECS + COARSE_CODECS}
+MUON = {
     "all-reduce in bf16": 'chain(bucketize(), compress("bf16"), all_reduce())',  # as torch's bf16 hook
     '`"sqrt8"`': "sqrt8",
     '`"fp8"`': "fp8",
@@ -46,6 +50,7 @@ FOUR_BITS = {
     for codec in ("int4()", "rotated()", "fp4()", "fp4(block=32)", 'fp4("e3m0", block=32)')
     for suffix, template in (("", PLAIN), (" with feedback", FEEDBACK))
 }
+PIPELINES = MAIN | MUON | EIGHT_BITS | FOUR_BITS
 
 
 def draw_steps(grads: dict[str, Tensor], seed: int) -> list[list[dict[str, Tensor]]]:
@@ -94,11 +99,11 @@ class Float32Products(TorchFunctionMode):
 
 
 def measure_muon(sample: Sample, seed: int) -> dict[str, dict[str, float]]:
-    """Return the error of each whole matrix under each pipeline of `MAIN`."""
+    """Return the error of each whole matrix under each pipeline of `MUON`."""
     results = {path: {} for path in sample["matrices"]}
     for path, grads in sample["matrices"].items():
         steps = draw_steps({path: grads}, seed)
-        for title, pipeline in MAIN.items():
+        for title, pipeline in MUON.items():
             with Float32Products():
                 errors = pc.testing.measure_update_error(pipeline, steps, torch.optim.Muon, warmup=WARMUP)
             results[path][title] = errors[path]
@@ -116,22 +121,32 @@ def load_sample(model: str, seed: int, cache: Path | None) -> Sample:
     return torch.load(path)
 
 
+def count_state_bytes(pipeline: str) -> int:
+    """Return the bytes of state that `pipeline` keeps per element."""
+    param = torch.zeros(4096)
+    state = pc.simulate(pipeline, [param, param]).states[0]
+    return sum(leaf.nbytes for leaf in tree_leaves(state) if isinstance(leaf, Tensor)) // param.numel()
+
+
 def format_adamw_table(results: dict[str, Any], titles: Iterable[str]) -> str:
     """Return a Markdown table with a row for each pipeline and a column for each model."""
-    lines = [f"| Pipeline | Bits | {' | '.join(results)} |", "|:--|--:|" + "--:|" * len(results)]
+    lines = [
+        f"| Pipeline | Bytes sent | Bytes of state | {' | '.join(results)} |",
+        "|:--|--:|--:|" + "--:|" * len(results),
+    ]
     for title in titles:
         entries = [result["adamw"][title] for result in results.values()]
         errors = " | ".join(f"{100 * entry['error']:.1f} %" for entry in entries)
-        lines.append(f"| {title} | {entries[0]['bits']:.3g} | {errors} |")
+        lines.append(f"| {title} | {entries[0]['bits'] / 8:.2f} | {count_state_bytes(PIPELINES[title])} | {errors} |")
     return "\n".join(lines)
 
 
 def format_muon_table(results: dict[str, Any]) -> str:
     """Return a Markdown table with a row for each matrix and a column for each pipeline."""
-    lines = [f"| Matrix | {' | '.join(MAIN)} |", "|:--|" + "--:|" * len(MAIN)]
+    lines = [f"| Matrix | {' | '.join(MUON)} |", "|:--|" + "--:|" * len(MUON)]
     for model, result in results.items():
         for path, errors in result["muon"].items():
-            cells = " | ".join(f"{100 * errors[title]:.1f} %" for title in MAIN)
+            cells = " | ".join(f"{100 * errors[title]:.1f} %" for title in MUON)
             lines.append(f"| {model}, `{path.removesuffix('.weight')}` | {cells} |")
     return "\n".join(lines)
 
@@ -148,7 +163,7 @@ def main() -> None:
         sample = load_sample(model, args.seed, args.cache)
         results[model] = {
             "seed": args.seed,
-            "adamw": measure_adamw(MAIN | EIGHT_BITS | FOUR_BITS, sample, args.seed),
+            "adamw": measure_adamw(PIPELINES, sample, args.seed),
             "muon": measure_muon(sample, args.seed),
         }
         if args.save:
