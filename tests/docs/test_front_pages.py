@@ -8,23 +8,49 @@ import pytest
 import torch
 
 import ptcollect as pc
+from tests.docs.edits import add_before_loop, replace_call
+from tests.support.gathering import gather_objects
 from tests.support.pages import DOCS, ROOT, read_blocks
+from tests.support.platforms import LOOPBACK
 from tests.support.ranks import on_ranks
 from tests.support.scripts import run
 
 README = ROOT / "README.md"
+TEXT = README.read_text(encoding="utf-8")
+TRAIN, HOOK, STAGE = (block.text for block in read_blocks(README, "py"))
+EDITED = {
+    "loop": TRAIN,
+    "ring": TRAIN.replace("all_to_all_avg", "ring_reduce"),
+    "hook": replace_call(TRAIN, HOOK),
+    "stage": add_before_loop(TRAIN, STAGE),
+    "attach": replace_call(TRAIN, re.search(r"`(pc\.attach.*?)`", TEXT)[1] + "\n"),
+}
 
 
-def test_the_example_prints_the_mean_of_different_gradients(tmp_path):
-    example, output = (block.text for block in read_blocks(README, "py", "output"))
-    (tmp_path / "example.py").write_text(example)
-    assert run(tmp_path / "example.py") == output
+def test_the_example_trains_with_the_command_on_the_page(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "train.py").write_text(TRAIN)
+    arguments = re.search(r"`torchrun (.*?)`", TEXT)[1].split()
+    output = run("-m", "torch.distributed.run", *arguments, GLOO_SOCKET_IFNAME=LOOPBACK)
+    assert sorted(re.findall(r"rank (\d): loss 0\.00", output)) == ["0", "1"]
 
-    ranks = [[eval(values) for values in re.findall(r"\[.*?\]", line)] for line in output.splitlines()]
-    inputs, calls, hooks, signs = torch.tensor(ranks).unbind(1)
-    assert not torch.equal(*inputs)
-    mean = inputs.mean(0).expand_as(inputs)
-    torch.testing.assert_close([calls, hooks, signs], [mean, mean, mean.sign()])
+
+def take_first_step(program):
+    """Return the gradients and the parameters after one step in the existing process group."""
+    names = {"print": lambda text: None}
+    exec(re.sub(r"dist\.\w+_process_group.*", "", program).replace("range(100)", "range(1)"), names)
+    params = list(names["model"].parameters())
+    return torch.cat([p.grad.flatten() for p in params]), torch.cat([p.detach().flatten() for p in params])
+
+
+@on_ranks(2, edit=EDITED)
+def test_the_example_steps_with_the_mean_of_different_gradients(rank: int, n: int, edit: str):
+    local, _ = take_first_step(replace_call(TRAIN, ""))
+    mean = torch.stack(gather_objects(local)).mean(0)
+    assert (local - mean).abs().max() > 1
+    grads, params = take_first_step(EDITED[edit])
+    torch.testing.assert_close(grads, mean.clamp(-1, 1) if edit == "stage" else mean, rtol=0, atol=0.08)
+    assert torch.equal(*gather_objects(params))
 
 
 def test_the_long_description_has_no_relative_links(tmp_path, monkeypatch):

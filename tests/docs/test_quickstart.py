@@ -1,26 +1,42 @@
-"""The quickstart's train.py, as a loop and with DDP, prints what the page shows."""
+"""The quickstart's train.py prints what the page shows, also after each edit that the page describes."""
 
+import re
 import shlex
 
+import pytest
+
+from tests.docs.edits import add_before_loop, replace_call
 from tests.support import ranks
 from tests.support.pages import DOCS, read_blocks
 from tests.support.platforms import LOOPBACK
 from tests.support.scripts import run, script
 
 PAGE = DOCS / "quickstart.md"
-TRAIN, DDP_LINES = (block.text for block in read_blocks(PAGE, "py"))
-OUTPUT = read_blocks(PAGE, "output")[0].text
+TRAIN, HOOK, STAGE, ATTACH = (block.text for block in read_blocks(PAGE, "py"))
+COMMANDS, OUTPUT = (block.text for block in read_blocks(PAGE, "sh", "output"))
+INIT, UPDATE = re.findall(r"`([^`]*state = pipeline[^`]*)`", PAGE.read_text(encoding="utf-8"))
+WITH_FEEDBACK = TRAIN.replace("pc.chain(", "pc.chain(pc.error_feedback(),")
+EDITED = {
+    "state": add_before_loop(WITH_FEEDBACK.replace("grads = pipeline(grads)", UPDATE), INIT + "\n"),
+    "hook": replace_call(TRAIN, HOOK),
+    "stage": TRAIN.replace("def train", STAGE + "def train"),
+    "hook and stage": replace_call(TRAIN, HOOK).replace("def train", STAGE + "def train"),
+    "attach": replace_call(TRAIN, ATTACH),
+    "attach to DDP": replace_call(TRAIN, HOOK.splitlines(keepends=True)[0] + ATTACH),
+}
 
 
-def test_the_script_runs_with_the_command_on_the_page(tmp_path, monkeypatch):
+@pytest.mark.parametrize("command", COMMANDS.splitlines())
+def test_the_script_runs_with_the_command_on_the_page(command, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "train.py").write_text(TRAIN)
-    (command,) = (block.text for block in read_blocks(PAGE, "sh") if block.text.startswith("torchrun"))
-    assert OUTPUT in run("-m", "torch.distributed.run", *shlex.split(command)[1:], GLOO_SOCKET_IFNAME=LOOPBACK)
+    program, *arguments = shlex.split(command)
+    launcher = {"python": [], "torchrun": ["-m", "torch.distributed.run"]}[program]
+    assert OUTPUT in run(*launcher, *arguments, GLOO_SOCKET_IFNAME=LOOPBACK)
 
 
-def test_the_script_runs_after_the_edits_for_ddp(tmp_path):
-    (attach_line,) = (line for line in TRAIN.splitlines() if "pc.attach" in line)
+@pytest.mark.parametrize("edit", EDITED)
+def test_the_script_runs_after_an_edit(edit, tmp_path):
     path = tmp_path / "train.py"
-    path.write_text(TRAIN.replace(attach_line, DDP_LINES))
+    path.write_text(EDITED[edit])
     assert ranks.run(2, script, {"path": path, "options": ()}, group=False, new=True) == [OUTPUT, ""]

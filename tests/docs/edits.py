@@ -1,0 +1,16 @@
+"""The edits that the README and the quickstart ask the reader to make to train.py."""
+
+import re
+import textwrap
+
+
+def add_before_loop(program: str, lines: str) -> str:
+    """Insert `lines` before the training loop, at its indentation."""
+    (loop,) = re.finditer(r"^( *)for step in ", program, re.MULTILINE)
+    return program[: loop.start()] + textwrap.indent(lines, loop[1]) + program[loop.start() :]
+
+
+def replace_call(program: str, setup: str) -> str:
+    """Delete the four lines between backward() and step(), and run `setup` before the loop."""
+    (call,) = re.findall(r"backward\(\)\n((?:.*\n){4}) *optimizer\.step", program)
+    return add_before_loop(program.replace(call, ""), setup)
