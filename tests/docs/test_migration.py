@@ -63,6 +63,14 @@ def total(trees: list[Tree]) -> Tree:
     return {name: N * leaf for name, leaf in mean(trees).items()}
 
 
+def maximum(trees: list[Tree]) -> Tree:
+    return {name: torch.stack([tree[name].double() for tree in trees]).amax(0) for name in trees[0]}
+
+
+def minimum(trees: list[Tree]) -> Tree:
+    return {name: torch.stack([tree[name].double() for tree in trees]).amin(0) for name in trees[0]}
+
+
 def clipped(trees: list[Tree]) -> Tree:
     tree = mean(trees)
     norm = torch.cat([leaf.flatten() for leaf in tree.values()]).norm().item()
@@ -127,6 +135,8 @@ MEANINGS: dict[str, Meaning] = {
     "decentralized": Meaning(),
     "lax.pmean": Meaning(),
     "lax.psum": Meaning(total, off=4e-6),
+    "lax.pmax": Meaning(maximum, bytes=2 * 1584 * 4, off=0),  # the whole tree, in each of log2(4) rounds
+    "lax.pmin": Meaning(minimum, bytes=2 * 1584 * 4, off=0),
     "optax.clip_by_global_norm(1.0)": Meaning(clipped),
     "optax.clip(0.1)": Meaning(clamped),
     "optax.scale(0.5)": Meaning(half),

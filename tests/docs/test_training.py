@@ -78,10 +78,18 @@ def test_gradient_accumulation(rank: int, n: int):
 
 
 @on_ranks(2)
+def test_metrics(rank: int, n: int):
+    page = {"pc": pc, "loss": torch.tensor(1.0 + 2 * rank), "inputs": torch.ones(2 + rank)}
+    run("Metrics", page)
+    assert repr([page["logs"], page["samples"], page["worst_loss"]]) == "[{'loss': 2.0, 'batch_size': 2.5}, 5, 3.0]"
+    assert page["losses"].tolist() == [1.0, 3.0]
+
+
+@on_ranks(2)
 def test_micro_batches_and_weights(rank: int, n: int):
     page, alone, optimizer = started(rank)
     with pc.traffic() as travelled:
-        run("Micro-batches", page)
+        run("Weighting by tokens", page)
     mine = gather_objects(page["micro_batches"])
     assert [len(batches) for batches in mine] == [3, 1]
     for _ in ("scaled loss", "weight"):
@@ -93,7 +101,7 @@ def test_micro_batches_and_weights(rank: int, n: int):
 @on_ranks(2)
 def test_ranks_that_run_out_of_data(rank: int, n: int):
     page, alone, optimizer = started(rank)
-    run("Micro-batches", page)
+    run("Weighting by tokens", page)
     alone.load_state_dict(page["model"].state_dict())
     run("Ranks that run out of data", page)
     mine = gather_objects(page["micro_batches"])
@@ -105,7 +113,7 @@ def test_ranks_that_run_out_of_data(rank: int, n: int):
 @on_ranks(2)
 def test_while_gradients_travel_and_parameters(rank: int, n: int):
     page, _, _ = started(rank)
-    run("Micro-batches", page)
+    run("Weighting by tokens", page)
     for p in page["model"].parameters():
         p.grad = torch.full_like(p, 1.0 + 2 * rank)
     run("Overlapping communication", page)
