@@ -288,27 +288,32 @@ def chaos_in_step(n: int, seconds: float, kill_every: float, folder: Path) -> di
 
 
 def draw(found: dict[str, Any], n: int, seconds: float, path: Path) -> None:
-    """Who was there, which rounds each was in, and the goodput over time."""
+    """Plot each worker's outer steps, failures and joins, and the committed steps over time."""
     from ptcollect.foundation.plotting import figure
 
     picture = figure(9, 4)
     axes, below = picture.subplots(2, sharex=True, height_ratios=[3, 1])
-    for event in found["events"]:
-        if event["event"] == "round":
-            axes.plot(event["at"], event["who"], "|", color="tab:blue", markersize=12)
-        elif event["event"] == "joined":
-            axes.plot(event["at"], event["who"], "o", color="tab:green", markersize=4)
-    for at, who in found["killed"]:
-        axes.plot(at, who, "x", color="tab:red")
-    axes.set(xlim=(0, seconds), yticks=range(n), ylabel="process")
-    axes.set_title(f"rounds (blue), deaths (red), who took the state of others (green); goodput {found['goodput']:.0%}")
+    rounds = [event for event in found["events"] if event["event"] == "round"]
+    joins = [event for event in found["events"] if event["event"] == "joined"]
+    failures = [{"at": at, "who": who} for at, who in found["killed"]]
+    for label, events, marker, color, size in (
+        ("outer step", rounds, "|", "tab:blue", 12),
+        ("worker killed", failures, "x", "tab:red", 6),
+        ("joined with a peer's state", joins, "o", "tab:green", 4),
+    ):
+        times = [event["at"] for event in events]
+        workers = [event["who"] for event in events]
+        axes.plot(times, workers, marker, color=color, markersize=size, label=label)
+    axes.set(xlim=(0, seconds), yticks=range(n), ylabel="worker")
+    axes.set_title(f"Fault-tolerant DiLoCo: {found['goodput']:.0%} goodput with {len(failures)} worker failures")
     below.hist(
-        [event["at"] for event in found["events"] if event["event"] == "round"],
-        weights=[event["weight"] for event in found["events"] if event["event"] == "round"],
+        [event["at"] for event in rounds],
+        weights=[event["weight"] for event in rounds],
         bins=[15.0 * i for i in range(int(seconds / 15) + 1)],
     )
-    below.axhline(15 * sum(1 / pace for pace in paces(n)), color="grey", linestyle="--")
-    below.set(xlabel="seconds", ylabel="steps that\ncount, in 15 s")
+    below.axhline(15 * sum(1 / pace for pace in paces(n)), color="grey", linestyle="--", label="ideal throughput")
+    below.set(xlabel="time (s)", ylabel="committed\nsteps per 15 s")
+    picture.legend(loc="outside lower center", ncols=4, frameon=False)
     picture.savefig(path)
 
 
