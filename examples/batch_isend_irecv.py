@@ -4,9 +4,10 @@ Run it with `python examples/batch_isend_irecv.py`, or on more ranks:
 `torchrun --nproc-per-node 4 examples/batch_isend_irecv.py`.
 """
 
+import os
+
 import torch
 import torch.distributed as dist
-from launch import launch
 from torch import Tensor
 
 import ptcollect as pc
@@ -88,4 +89,9 @@ def gradients(rank: int) -> dict[str, Tensor]:
 
 if __name__ == "__main__":
     simulation(5)
-    launch(main, ranks=3)
+    if "RANK" in os.environ:  # started by torchrun
+        dist.init_process_group("gloo")
+        main()
+        dist.destroy_process_group()
+    else:
+        pc.spmd(main, ranks=3, timeout=None)()

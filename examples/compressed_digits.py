@@ -11,6 +11,7 @@ Prints a table, the same for both ways to run, and draws the picture of docs/com
 from __future__ import annotations
 
 import argparse
+import os
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -18,7 +19,6 @@ from pathlib import Path
 import torch
 import torch.distributed as dist
 import torch.nn.functional as F
-from launch import launch
 from sklearn.datasets import load_digits
 from torch import Tensor
 
@@ -300,7 +300,12 @@ def main() -> None:
         parser.error("--output: needs all trainings" if args.only else f"--output: no folder {args.output.parent}")
     names = [name for name in PIPELINES if not args.only or name in {"dense", *args.only}]
     if args.gloo:
-        launch(on_each_rank, args.steps, args.output, names, ranks=RANKS)
+        if "RANK" in os.environ:  # started by torchrun
+            dist.init_process_group("gloo")
+            on_each_rank(args.steps, args.output, names)
+            dist.destroy_process_group()
+        else:
+            pc.spmd(on_each_rank, ranks=RANKS, timeout=None)(args.steps, args.output, names)
     else:
         torch.set_num_threads(1)  # as each process has
         compare(args.steps, args.output, names, Simulated)

@@ -1,51 +1,62 @@
-"""The same pipeline as a communication hook of DistributedDataParallel, next to plain DDP.
+"""Compress the gradients of DistributedDataParallel with a communication hook.
 
-Run it with `python examples/ddp_hook.py`, or on more ranks:
-`torchrun --nproc-per-node 4 examples/ddp_hook.py`.
+Usage:
+
+    python ddp_hook.py                       # two CPU processes
+    torchrun --nproc-per-node 4 ddp_hook.py  # on GPUs, if there is one per process
 """
+
+import os
 
 import torch
 import torch.distributed as dist
 import torch.nn.functional as F
-from launch import launch
+from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 import ptcollect as pc
 
 
+def train(device: torch.device) -> None:
+    """Train a small regression model on this rank's data."""
+    rank = dist.get_rank()
+    torch.manual_seed(0)  # the same initial parameters on every rank
+    model = nn.Sequential(nn.Linear(16, 32), nn.ReLU(), nn.Linear(32, 1)).to(device)
+    model = DistributedDataParallel(model)
+    optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
+
+    pipeline = pc.chain(pc.bucketize("25MiB"), pc.compress("bf16"), pc.ring_reduce())
+    model.register_comm_hook(None, pc.as_ddp_hook(pipeline, model))
+
+    torch.manual_seed(1 + rank)  # different data on every rank
+    for step in range(1, 41):
+        inputs = torch.randn(32, 16).to(device)
+        targets = inputs.sum(dim=1, keepdim=True)
+        optimizer.zero_grad()
+        loss = F.mse_loss(model(inputs), targets)
+        loss.backward()  # runs the pipeline as gradients become ready
+        optimizer.step()
+
+        if step % 10 == 0:
+            metrics = pc.average()({"loss": loss.item()})
+            if rank == 0:
+                print(f"step {step}: mean loss {metrics['loss']:.6f}")
+
+
 def main() -> None:
-    """Train two copies of a model on the same data, one by DDP's own all-reduce and one by the hook."""
-    rank, world_size = dist.get_rank(), dist.get_world_size()
-    pipeline = pc.chain(pc.bucketize("25MiB"), pc.ring_reduce())
+    """Set up the process group and train."""
+    device = torch.device("cpu")
+    if "RANK" not in os.environ:  # not started by torchrun
+        pc.spmd(train, ranks=2, timeout=None)(device)
+        return
 
-    plain, hooked = (DistributedDataParallel(perceptron()) for _ in range(2))
-    hooked.register_comm_hook(None, pc.as_ddp_hook(pipeline, hooked))
-
-    torch.manual_seed(1)
-    inputs = torch.randn(32 * world_size, 16)[rank::world_size]
-    targets = inputs.square().mean(dim=1, keepdim=True)
-    for model in (plain, hooked):
-        optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9)
-        for _ in range(50):
-            optimizer.zero_grad()
-            loss = F.mse_loss(model(inputs), targets)
-            loss.backward()  # the hook runs in here, while gradients appear
-            optimizer.step()
-        if rank == 0:
-            print(f"{'plain DDP' if model is plain else pipeline}: loss on rank 0 after 50 steps {loss.item():.6f}")
-
-    difference = max((p - q).abs().max().item() for p, q in zip(plain.parameters(), hooked.parameters(), strict=True))
-    if difference > 1e-5:  # both form the same means and may round them differently
-        raise SystemExit(f"rank {rank}: the parameters differ by {difference:.1e}")
-    if rank == 0:
-        print(f"largest difference between any two parameters: {difference:.1e}")
-
-
-def perceptron() -> torch.nn.Module:
-    """A small network with the same weights at every call."""
-    torch.manual_seed(0)
-    return torch.nn.Sequential(torch.nn.Linear(16, 32), torch.nn.Tanh(), torch.nn.Linear(32, 1))
+    if torch.cuda.device_count() >= int(os.environ["LOCAL_WORLD_SIZE"]):
+        device = torch.device("cuda", int(os.environ["LOCAL_RANK"]))
+        torch.cuda.set_device(device)
+    dist.init_process_group("nccl" if device.type == "cuda" else "gloo")
+    train(device)
+    dist.destroy_process_group()
 
 
 if __name__ == "__main__":
-    launch(main)
+    main()

@@ -13,11 +13,12 @@ in a script, copy `NodeGroups` and `PartitionSync`. They are no part of the libr
 * No guard watches the training, and the Trainer cannot be used, because it passes no `mpu`.
 """
 
+import os
+
 import deepspeed
 import torch
 import torch.distributed as dist
 import torch.nn.functional as F
-from launch import launch
 from torch.distributed.device_mesh import init_device_mesh
 
 import ptcollect as pc
@@ -101,4 +102,9 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    launch(main, ranks=2 * RANKS_PER_NODE)
+    if "RANK" in os.environ:  # started by torchrun
+        dist.init_process_group("gloo")
+        main()
+        dist.destroy_process_group()
+    else:
+        pc.spmd(main, ranks=2 * RANKS_PER_NODE, timeout=None)()

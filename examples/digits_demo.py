@@ -10,6 +10,7 @@ batches, and leave the averaging of gradients to a ptcollect pipeline. Prints a 
 from __future__ import annotations
 
 import argparse
+import os
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -18,7 +19,6 @@ import torch
 import torch.distributed as dist
 import torch.nn.functional as F
 from digits_report import Outcome, Setting, draw_curves, print_table, progress
-from launch import launch
 from sklearn.datasets import load_digits
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
@@ -226,7 +226,12 @@ def main() -> None:
         parser.error("--steps: at least 1")
     if not args.output.parent.is_dir():
         parser.error(f"--output: there is no folder {args.output.parent}")
-    launch(demo, args.steps, args.output, ranks=args.ranks)
+    if "RANK" in os.environ:  # started by torchrun
+        dist.init_process_group("gloo")
+        demo(args.steps, args.output)
+        dist.destroy_process_group()
+    else:
+        pc.spmd(demo, ranks=args.ranks, timeout=None)(args.steps, args.output)
 
 
 if __name__ == "__main__":

@@ -3,10 +3,11 @@
 Run it with `python examples/experts.py`, which starts 2 ranks, or `torchrun --nproc-per-node 2 examples/experts.py`.
 """
 
+import os
+
 import torch
 import torch.distributed as dist
 import torch.nn.functional as F
-from launch import launch
 
 import ptcollect as pc
 
@@ -97,4 +98,9 @@ def train(model: torch.nn.Module, inputs: torch.Tensor, targets: torch.Tensor, s
 
 
 if __name__ == "__main__":
-    launch(main, ranks=2)
+    if "RANK" in os.environ:  # started by torchrun
+        dist.init_process_group("gloo")
+        main()
+        dist.destroy_process_group()
+    else:
+        pc.spmd(main, ranks=2, timeout=None)()

@@ -4,10 +4,11 @@ Run it with `python examples/hsdp_mesh.py`, which starts 4 ranks, or on more of 
 `torchrun --nproc-per-node 4 examples/hsdp_mesh.py`.
 """
 
+import os
+
 import torch
 import torch.distributed as dist
 import torch.nn.functional as F
-from launch import launch
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 
@@ -69,4 +70,9 @@ def perceptron() -> torch.nn.Sequential:
 
 
 if __name__ == "__main__":
-    launch(main, ranks=4)
+    if "RANK" in os.environ:  # started by torchrun
+        dist.init_process_group("gloo")
+        main()
+        dist.destroy_process_group()
+    else:
+        pc.spmd(main, ranks=4, timeout=None)()

@@ -4,10 +4,11 @@ Run it with `python examples/overlap.py`, or on more ranks:
 `torchrun --nproc-per-node 4 examples/overlap.py`.
 """
 
+import os
+
 import torch
 import torch.distributed as dist
 import torch.nn.functional as F
-from launch import launch
 
 import ptcollect as pc
 
@@ -58,4 +59,9 @@ def perceptron() -> torch.nn.Module:
 
 
 if __name__ == "__main__":
-    launch(main)
+    if "RANK" in os.environ:  # started by torchrun
+        dist.init_process_group("gloo")
+        main()
+        dist.destroy_process_group()
+    else:
+        pc.spmd(main, ranks=2, timeout=None)()

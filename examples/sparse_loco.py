@@ -7,12 +7,12 @@ On Linux, as root, each rank gets a link of its own with 20 Mbit/s:
     python benchmarks/netlab.py -n 4 --rate 20mbit -- python examples/sparse_loco.py
 """
 
+import os
 import time
 
 import torch
 import torch.distributed as dist
 import torch.nn.functional as F
-from launch import launch
 from sklearn.datasets import load_digits
 
 import ptcollect as pc
@@ -61,4 +61,9 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    launch(main, ranks=4)
+    if "RANK" in os.environ:  # started by torchrun
+        dist.init_process_group("gloo")
+        main()
+        dist.destroy_process_group()
+    else:
+        pc.spmd(main, ranks=4, timeout=None)()

@@ -5,11 +5,11 @@ Run it with `python examples/token_weights.py`, or on more ranks:
 """
 
 import copy
+import os
 
 import torch
 import torch.distributed as dist
 import torch.nn.functional as F
-from launch import launch
 from torch import Tensor
 
 import ptcollect as pc
@@ -101,4 +101,9 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    launch(main)
+    if "RANK" in os.environ:  # started by torchrun
+        dist.init_process_group("gloo")
+        main()
+        dist.destroy_process_group()
+    else:
+        pc.spmd(main, ranks=2, timeout=None)()

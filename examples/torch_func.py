@@ -4,11 +4,12 @@ Run it with `python examples/torch_func.py`, or on more ranks:
 `torchrun --nproc-per-node 4 examples/torch_func.py`.
 """
 
+import os
+
 import optree
 import torch
 import torch.distributed as dist
 import torch.nn.functional as F
-from launch import launch
 from torch import Tensor
 from torch.func import functional_call, grad_and_value
 
@@ -58,4 +59,9 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    launch(main)
+    if "RANK" in os.environ:  # started by torchrun
+        dist.init_process_group("gloo")
+        main()
+        dist.destroy_process_group()
+    else:
+        pc.spmd(main, ranks=2, timeout=None)()

@@ -4,12 +4,13 @@ Needs `pip install torchopt`. Run it with `python examples/torch_func_torchopt.p
 `torchrun --nproc-per-node 4 examples/torch_func_torchopt.py`.
 """
 
+import os
+
 import optree
 import torch
 import torch.distributed as dist
 import torch.nn.functional as F
 import torchopt
-from launch import launch
 from torch import Tensor
 from torch.func import functional_call, grad_and_value, vmap
 
@@ -92,4 +93,9 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    launch(main)
+    if "RANK" in os.environ:  # started by torchrun
+        dist.init_process_group("gloo")
+        main()
+        dist.destroy_process_group()
+    else:
+        pc.spmd(main, ranks=2, timeout=None)()

@@ -1,4 +1,4 @@
-"""`examples/finetune.py`, the example that uses GPUs, with a tiny model."""
+"""The examples that use GPUs. `examples/finetune.py` gets a tiny model."""
 
 import contextlib
 import io
@@ -15,12 +15,26 @@ import torch.nn.functional as F
 from benchmarks.harness.tiny_model import write_model, write_text
 from tests.cuda.process_groups import EAGER, keep_driver_unstarted, run_on_gpus
 from tests.cuda.standins.counters import read_counters
+from tests.examples.test_training_loops import REFERENCES, read_losses
 from tests.support.scripts import EXAMPLES, script
 
 with keep_driver_unstarted():
     from transformers import AutoTokenizer, GPT2LMHeadModel, Trainer  # noqa: F401  (once for all ranks)
 
 TINY = "text.txt --model model --length 8 --batch-size 2 --lr 1e-2 --steps 6 --fp16"
+
+
+def run_training_loop(rank, n, name):
+    output = script(rank, n, EXAMPLES / name, [])
+    assert read_counters()["nccl launches"]
+    _, expected = REFERENCES[name](n)  # on a rank, because a backward pass in pytest's process would break forks
+    return read_losses(output), expected
+
+
+@pytest.mark.parametrize("name", REFERENCES)
+def test_the_training_loops_use_nccl(name):
+    (losses, expected), _ = run_on_gpus(2, run_training_loop, backend=None, environment=EAGER, name=name)
+    assert losses == pytest.approx(expected, rel=0.02)
 
 
 def write_inputs(rank, n, folder):

@@ -12,7 +12,7 @@ import compressed_digits
 import pytest
 from compressed_digits import PIPELINES, Digits, Simulated, Training, train
 
-from tests.support.scripts import example
+from tests.examples.standalone import run_copy
 
 STEPS = 200
 ONE_POINT = 0.01
@@ -52,7 +52,7 @@ def test_it_sends_less(name: str, share: float):
 
 def test_processes_print_the_table_that_the_simulation_prints():
     options = ("--steps", "12", "--only", "sign + EF", "low_rank(2) + EF")
-    one, four = (example("compressed_digits.py", *options, *more, n=n) for n, more in ((1, ()), (4, ("--gloo",))))
+    one, four = (run_copy("compressed_digits.py", *options, *more, n=n) for n, more in ((1, ()), (4, ("--gloo",))))
     assert "12 steps of 96 images on 4 simulated ranks" in one
     assert "12 steps of 96 images on 4 processes over gloo" in four
     assert one.splitlines()[1:] == four.splitlines()[1:]

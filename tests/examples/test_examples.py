@@ -7,46 +7,25 @@ Lightning example runs in tests/integrations/check_library.py.
 from __future__ import annotations
 
 import re
-import signal
 import subprocess
 import sys
 
 import digits_demo
 import numpy as np
 import pytest
-import torch.distributed as dist
 from digits_report import STYLES
-from launch import launch
 from matplotlib.colors import to_rgb
 from matplotlib.image import imread
 
 from tests.elastic.test_lighthouse import LIGHTHOUSE, free_ports, started
-from tests.support.platforms import needs_posix
-from tests.support.scripts import EXAMPLES, example, start
+from tests.examples.standalone import run_copy
+from tests.support.scripts import EXAMPLES, start
 
 # The small ones -----------------------------------------------------------------------------------------------------
 
 
-def test_custom_loop():
-    output = example("custom_loop.py")
-    losses = [float(loss) for loss in re.findall(r"step +\d+   loss on rank 0: (\S+)", output)]
-    assert len(losses) == 5
-    assert losses == sorted(losses, reverse=True)
-    assert output.splitlines()[-1] == (
-        'chain(bucketize("25MiB"), ring_reduce(), clip_by_global_norm(5.0)) on 2 ranks found [1.0, -2.0, 3.0] and 0.5'
-    )
-
-
-def test_ddp_hook():
-    output = example("ddp_hook.py")
-    losses = re.findall(r"loss on rank 0 after 50 steps (\d\.\d+)", output)
-    assert len(losses) == 2
-    assert losses[0] == losses[1]
-    assert float(re.findall(r"any two parameters: (\S+)", output)[0]) <= 1e-5
-
-
 def test_overlap():
-    output = example("overlap.py")
+    output = run_copy("overlap.py")
     losses = [float(loss) for loss in re.findall(r"step \d+   loss on rank 0: (\S+)", output)]
     assert len(losses) == 3
     assert losses[-1] < losses[0]
@@ -54,14 +33,14 @@ def test_overlap():
 
 
 def test_torch_func():
-    output = example("torch_func.py")
+    output = run_copy("torch_func.py")
     assert 'chain(bucketize("25MiB"), all_to_all_avg()) on 2 ranks: loss on rank 0 0.0' in output
     assert float(re.findall(r"one process on the whole data: (\S+)", output)[0]) <= 1e-5
 
 
 def test_torch_func_torchopt():
     pytest.importorskip("torchopt")
-    output = example("torch_func_torchopt.py")
+    output = run_copy("torch_func_torchopt.py")
     assert 'chain(bucketize("25MiB"), all_to_all_avg()) on 2 ranks, TorchOpt' in output
     first, last = map(float, re.findall(r"from (\S+) to (\S+) in 30 steps", output)[0])
     assert 0 < last < first / 2
@@ -69,7 +48,7 @@ def test_torch_func_torchopt():
 
 
 def test_token_weights():
-    output = example("token_weights.py")
+    output = run_copy("token_weights.py")
     assert "weights 1 and 3, gradients 1 and 5: both ranks get 4.0" in output
     assert float(re.findall(r"one process on all tokens: (\S+)", output)[0]) <= 1e-5
     assert float(re.findall(r"a mean of the ranks' means: +(\S+)", output)[0]) > 0.01  # so that weights matter here
@@ -77,7 +56,7 @@ def test_token_weights():
 
 
 def test_hsdp_mesh():
-    output = example("hsdp_mesh.py", n=4)
+    output = run_copy("hsdp_mesh.py", n=4)
     assert output.count("one process on all the data") == 1
     assert "chain(bucketize(), ring_reduce()) on 2 replicas of 2 shards" in output
     dense, compressed = map(float, re.findall(r"any two parameters: (\S+)", output))
@@ -89,14 +68,14 @@ def test_hsdp_mesh():
 
 
 def test_experts():
-    output = example("experts.py")
+    output = run_copy("experts.py")
     assert "rank 0 with the experts 0, 1: loss" in output
     assert "rank 1 with the experts 2, 3, 4: loss" in output
     assert all(float(each) <= 1e-5 for each in re.findall(r"(\S+) from one process", output))
 
 
 def test_batch_isend_irecv():
-    output = example("batch_isend_irecv.py", n=3)
+    output = run_copy("batch_isend_irecv.py", n=3)
     assert "5 simulated ranks end with the same bits" in output
     assert "rounds  recursive doubling [4, 2, 2, 2, 2], ring [8, 8, 8, 8, 8]" in output
     assert 'chain(bucketize("25MiB"), compress("bf16"), recursive_doubling_avg()) on 3 processes:' in output
@@ -105,7 +84,7 @@ def test_batch_isend_irecv():
 
 
 def test_sparse_loco():
-    output = example("sparse_loco.py")
+    output = run_copy("sparse_loco.py")
     dense = int(re.findall(r"a dense average: (\S+) bytes", output)[0].replace(",", ""))
     steps = re.findall(r"step +(\d+): (\S+)% of the test images, (\S+) bytes", output)
     assert [int(step) for step, _, _ in steps] == [150, 300, 450, 600]
@@ -144,7 +123,7 @@ def read_until(text: str, process: subprocess.Popen[str]) -> None:
 @pytest.mark.parametrize("n", [1, 2])
 def test_digits_demo(n, tmp_path):
     picture = tmp_path / "curves.png"
-    output = example("digits_demo.py", "--steps", "10", "--output", picture, n=n)
+    output = run_copy("digits_demo.py", "--steps", "10", "--output", picture, n=n, siblings=["digits_report.py"])
 
     ranks = "1 rank x 96 images" if n == 1 else "2 ranks x 48 images"
     assert output.count(f"Digits: 38,282 parameters, 10 steps of {ranks}") == 1  # from one rank only
@@ -196,24 +175,3 @@ def test_the_demo_refuses_what_cannot_work_before_it_starts(option, value, reaso
     with pytest.raises(SystemExit, match="2"):
         digits_demo.main()
     assert reason in capsys.readouterr().err
-
-
-# The launcher -------------------------------------------------------------------------------------------------------
-
-
-def rank_1_raises() -> None:
-    if dist.get_rank() == 1:
-        raise ValueError("rank 1 has had enough")
-    signal.pause()
-
-
-@needs_posix
-def test_a_rank_that_raises_ends_the_launch_with_its_traceback():
-    with pytest.raises(ValueError, match="rank 1 has had enough"):
-        launch(rank_1_raises, ranks=2, timeout=100)
-
-
-@needs_posix
-def test_ranks_that_never_end_are_killed():
-    with pytest.raises(TimeoutError, match=r"ranks \[0, 1\] had not returned after timeout=0\.5 s"):
-        launch(signal.pause, ranks=2, timeout=0.5)

@@ -7,7 +7,7 @@ import pytest
 import torch
 import virtual_gossip
 
-from tests.support.scripts import example
+from tests.examples.standalone import run_copy
 
 
 @pytest.fixture
@@ -42,6 +42,6 @@ def test_better_connected_topologies_learn_faster(run_main):
 
 
 def test_real_ranks_give_what_virtual_ranks_give(run_main):
-    real = read_numbers(example("virtual_gossip.py", "--steps", "5", n=4))
+    real = read_numbers(run_copy("virtual_gossip.py", "--steps", "5", n=4))
     assert len(real) == 4
     assert real == pytest.approx(run_main(virtual_gossip, "--ranks", 4, "--steps", 5), abs=0.2)

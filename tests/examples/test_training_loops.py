@@ -1,0 +1,91 @@
+"""The four introductory examples, against one process that trains without ptcollect."""
+
+import re
+import runpy
+from functools import partial
+
+import pytest
+import torch
+from torch import nn
+from torch.optim.optimizer import register_optimizer_step_post_hook
+
+from tests.examples.standalone import run_copy, run_copy_on_rank
+from tests.support import ranks, scripts
+
+
+def build_model():
+    return nn.Sequential(nn.Linear(16, 32), nn.ReLU(), nn.Linear(32, 1))
+
+
+def build_model_without_biases():
+    linear = partial(nn.Linear, bias=False)
+    return nn.Sequential(linear(16, 32), nn.ReLU(), linear(32, 32), nn.ReLU(), linear(32, 1))
+
+
+def train_reference(n, build=build_model, optimizer_name="AdamW", clip=torch.inf):
+    """Train on the batches of `n` ranks. Return the parameters, and the mean loss of every tenth step."""
+    with torch.random.fork_rng(devices=[]):
+        torch.manual_seed(0)
+        model = build()
+    params = list(model.parameters())
+    optimizer = getattr(torch.optim, optimizer_name)(params, lr=0.1 if optimizer_name == "Muon" else 0.01)
+    generators = [torch.Generator().manual_seed(1 + rank) for rank in range(n)]
+    mean_losses = []
+    for _ in range(40):
+        batches = [torch.randn(32, 16, generator=generator) for generator in generators]
+        losses = [nn.functional.mse_loss(model(batch), batch.sum(1, keepdim=True)) for batch in batches]
+        grads_by_rank = [torch.autograd.grad(loss, params) for loss in losses]
+        for param, *grads in zip(params, *grads_by_rank, strict=True):
+            param.grad = sum(grad.clamp(-clip, clip) for grad in grads) / n
+        optimizer.step()
+        mean_losses.append(sum(loss.item() for loss in losses) / n)
+    return params, mean_losses[9::10]
+
+
+REFERENCES = {
+    "custom_loop.py": train_reference,
+    "ddp_hook.py": train_reference,
+    "custom_stage.py": partial(train_reference, clip=0.1),
+    "sharded_optimizer.py": partial(train_reference, build=build_model_without_biases),
+}
+
+
+def read_losses(output):
+    return [float(loss) for loss in re.findall(r"step \d+: mean loss (\S+)", output)]
+
+
+def check_losses(output, name):
+    _, expected = REFERENCES[name](2)
+    losses = read_losses(output)
+    assert losses == pytest.approx(expected, rel=0.02)
+    assert losses != pytest.approx(expected, abs=1e-5), "bf16 did not round the gradients"
+    assert losses[-1] < losses[0] / 10
+
+
+@pytest.mark.parametrize("name", ["custom_loop.py", "ddp_hook.py", "custom_stage.py"])
+def test_the_losses_are_those_of_one_process(name):
+    check_losses(run_copy(name), name)
+
+
+def test_without_torchrun_the_example_starts_two_ranks(monkeypatch, capfd):
+    monkeypatch.delenv("RANK", raising=False)
+    runpy.run_path(str(scripts.EXAMPLES / "custom_loop.py"), run_name="__main__")
+    check_losses(capfd.readouterr().out, "custom_loop.py")
+
+
+def check_sharded_optimizer(rank, n, optimizer_name):
+    optimizers = set()
+    with register_optimizer_step_post_hook(lambda optimizer, *_: optimizers.add(optimizer)):
+        output = run_copy_on_rank(rank, n, "sharded_optimizer.py", ["--optimizer", optimizer_name])
+    (optimizer,) = optimizers
+    params, losses = train_reference(n, build_model_without_biases, optimizer_name)
+    # The keys of the state are the parameters that this rank has updated.
+    torch.testing.assert_close(list(optimizer.state), params[rank::n], rtol=0, atol=0)
+    assert read_losses(output) == pytest.approx(losses if rank == 0 else [], abs=1e-5)
+    assert losses[-1] < losses[0] / 10
+
+
+@pytest.mark.parametrize("optimizer_name", ["AdamW", "Muon"])
+@pytest.mark.parametrize("n", [2, 3])
+def test_the_sharded_optimizer_equals_the_unsharded_one(n, optimizer_name):
+    ranks.run(n, check_sharded_optimizer, {"optimizer_name": optimizer_name}, group=False, new=True)
