@@ -19,6 +19,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from benchmarks.cluster.null_device import DEVICE
+from benchmarks.cluster.python_backends import coalesce_batches
 from ptcollect.interpreters.runtime.rendezvous import Rendezvous
 from ptcollect.kernels import gpu
 
@@ -209,6 +210,7 @@ def join_job(world: int) -> None:
     dist.Backend.backend_capability["fake"].append(DEVICE)
     dist.init_process_group(f"cpu:fake,{DEVICE}:fake", store=dist.HashStore(), rank=0, world_size=world)
     dist.ProcessGroupNCCL, dist.ProcessGroupGloo = Nccl, Gloo
+    coalesce_batches(Nccl)
     dist.get_backend_config = lambda group=None: f"cpu:gloo,{DEVICE}:nccl"
     Rendezvous.gather = lambda self, topic, entry: [entry] * len(self.names)  # all ranks publish the same
     Rendezvous.wait_for_all = lambda self, topic: None

@@ -315,11 +315,25 @@ def defer_communicators() -> Iterator[Any]:
         world.bound_device_id = device
 
 
-def start_batch(backend: Any) -> None:
-    """Hold back what is sent and received by `backend`, which is not gloo, until `end_batch`."""
-    backend._start_coalescing()
+class PrivateP2POp(dist.P2POp):
+    """A ``P2POp`` on a group that torch has not registered, and whose global ranks it therefore cannot look up."""
+
+    def __init__(self, op: Any, tensor: torch.Tensor, peer: int, group: Any, tag: int = 0) -> None:
+        self.op, self.tensor, self.group, self.tag = op, tensor, group, tag
+        self.peer = self.group_peer = peer
 
 
-def end_batch(backend: Any) -> Any:
-    """Send and receive it all at once, in any order; returns the Work to wait for, None if there was nothing."""
-    return backend._end_coalescing()
+def wrap_backend(backend: Any, device: torch.device) -> Any:
+    """Return an unregistered ProcessGroup around `backend`. On a bare backend, a batch is not one launch."""
+    kind: Any = dist.ProcessGroup
+    group = kind(backend.rank(), backend.size())
+    group.bound_device_id = getattr(backend, "bound_device_id", device)  # registering copies it to the backend
+    group._register_backend(device, kind.BackendType.CUSTOM, backend)
+    return group
+
+
+def close_failed_batch(group: Any, device: torch.device) -> None:
+    """Close the batch that ``batch_isend_irecv`` leaves open when it raises. It would swallow later collectives."""
+    if dist.distributed_c10d._world.pg_coalesce_state.pop(group, None) is not None:
+        with suppress(RuntimeError):  # the first error is the one to report
+            group._end_coalescing(device)

@@ -12,9 +12,11 @@ from functools import partial
 from typing import Any
 
 import torch
+import torch.distributed as dist
 from torch import Tensor
 
 from ptcollect.foundation.torch_internals import groups
+from ptcollect.foundation.torch_internals.groups import PrivateP2POp
 from ptcollect.interpreters.runtime.threads import in_thread
 from ptcollect.interpreters.runtime.transports.backend import BackendTransport
 from ptcollect.interpreters.runtime.transports.transport import CPU, Operation, Transport, TransportError
@@ -72,15 +74,18 @@ class GlooTransport(BackendTransport):
         self, send: Mapping[int, Tensor], receive: Mapping[int, int], buffers: dict[int, Tensor], tag: int
     ) -> list[Operation]:
         self._add_buffers(receive, buffers)
-        backend, rank, lanes, operations = self._get_backend(), self._rank, self._lanes, []
+        backend, rank, lanes = self._get_backend(), self._rank, self._lanes
         tag = self._first_tag + tag * lanes
-        # Each wait takes the whole timeout at once: one that runs out closes every connection of the group.
-        for peer, size in receive.items():
-            work = backend.recv([buffers[peer]], peer, tag + (peer > rank) % lanes)
-            operations += [Operation("receiving", size, peer, partial(work.wait, self.timeout))]
-        for peer, data in send.items():
-            work = backend.send([data], peer, tag + (rank > peer) % lanes)
-            operations += [Operation("sending", data.nbytes, peer, partial(work.wait, self.timeout))]
+        ops: list[dist.P2POp] = []
+        for peer in receive:
+            ops += [PrivateP2POp(dist.irecv, buffers[peer], peer, backend, tag + (peer > rank) % lanes)]
+        for peer in send:
+            ops += [PrivateP2POp(dist.isend, send[peer], peer, backend, tag + (rank > peer) % lanes)]
+        works, operations = dist.batch_isend_irecv(ops) if ops else [], []
+        for op, work in zip(ops, works, strict=True):
+            action = "sending" if op.op is dist.isend else "receiving"
+            # Each wait takes the whole timeout at once: one that runs out closes every connection of the group.
+            operations += [Operation(action, op.tensor.nbytes, op.peer, partial(work.wait, self.timeout))]
         return operations
 
     def all_reduce(self, tensor: Tensor) -> list[Operation]:
