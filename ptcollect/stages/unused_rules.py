@@ -76,7 +76,7 @@ def _list_paths(tree: Any) -> Collection[str]:
     """Frozen parameters and missing gradients count: their rules are not mistakes."""
     if isinstance(tree, torch.nn.Module):
         return parameters_of(tree) | buffers_of(tree)
-    return flatten(tree, sparse=True)[1].paths
+    return flatten(tree, sparse=True, numbers=True)[1].paths
 
 
 def _find_axes(pipeline: Any) -> set[str | None]:

@@ -166,7 +166,7 @@ class Trial:
 
     def check_transposes(self) -> None:
         for stage in self.pipeline.reducers():
-            if isinstance(stage, Reducer) and stage.factory.transpose is not None:
+            if isinstance(stage, Reducer) and stage.is_linear:
                 x, y = torch.randn(2, self.ranks, 17, generator=self.generator, dtype=torch.float64, device="cpu")
                 with torch.enable_grad():
                     result, _ = vmap(stage.update, axes=self.axes)(x.requires_grad_(), stage.init(x))

@@ -15,6 +15,7 @@ import re
 from collections.abc import Iterable, Iterator, Mapping, MappingView
 from contextlib import suppress
 from dataclasses import dataclass, field, is_dataclass
+from numbers import Real
 from typing import Any, TypeAlias
 
 import optree
@@ -51,6 +52,8 @@ class Structure:
     """The same in optree's own order."""
     dtensors: Mapping[str, Tensor] = field(default_factory=dict, compare=False)
     """Those leaves that were DTensors, as they were."""
+    numbers: Mapping[str, Any] = field(default_factory=dict, compare=False)
+    """Those leaves that were Python numbers, as they were."""
 
     def unflatten(self, leaves: Mapping[str, Tensor]) -> Any:
         """Rebuild the tree from `leaves`; a path that `leaves` lacks becomes ``None``."""
@@ -58,11 +61,11 @@ class Structure:
         return optree.tree_unflatten(self.spec, map({**leaves, **wholes}.get, self.written))
 
 
-def flatten(tree: Any, *, sparse: bool = False) -> tuple[Leaves, Structure]:
+def flatten(tree: Any, *, sparse: bool = False, numbers: bool = False) -> tuple[Leaves, Structure]:
     """Split `tree` into its tensors by path and its structure.
 
     ``None`` leaves are in the structure's paths but not among the leaves. Of a DTensor, the leaf is this rank's part.
-    `sparse` admits sparse COO leaves.
+    `sparse` admits sparse COO leaves, and `numbers` admits Python numbers, which become float64 scalars on the CPU.
 
     Raises:
         TypeError: a leaf is not a plain dense tensor; the message names its path and the fix.
@@ -77,14 +80,19 @@ def flatten(tree: Any, *, sparse: bool = False) -> tuple[Leaves, Structure]:
     found = dict(zip(written, flat, strict=True))
     leaves: Leaves = {path: leaf for path in paths if (leaf := found[path]) is not None}
     dtensors: Leaves = {}
+    scalars: dict[str, Any] = {}
     for path, leaf in leaves.items():
         if type(leaf) not in _PLAIN or leaf.layout is not torch.strided or leaf.is_quantized or leaf.is_nested:
             if _adopt_torch_node(type(leaf)):
-                return flatten(tree, sparse=sparse)
-            leaves[path] = leaf if sparse and leaf.is_sparse else _checked(leaf, path)
+                return flatten(tree, sparse=sparse, numbers=numbers)
+            if numbers and isinstance(found[path], Real):
+                scalars[path] = leaf
+                leaves[path] = torch.tensor(float(leaf), dtype=torch.float64, device="cpu")
+            elif not (sparse and leaf.is_sparse):
+                leaves[path] = _checked(leaf, path)
             if is_dtensor(leaf):
                 dtensors[path] = leaf
-    return leaves, Structure(spec, paths, written, dtensors)
+    return leaves, Structure(spec, paths, written, dtensors, scalars)
 
 
 def name_leaves(tree: Any) -> dict[str, Any]:
@@ -239,4 +247,4 @@ def _suggest_tree(value: Any, path: str) -> str:
         return f"register the dataclass first: torch.export.register_dataclass({type(value).__name__})"
     if isinstance(value, str) and path == ROOT:  # a key of a dict that was iterated over
         return "where one tree per rank is expected, pass a list of them, as in simulate(pipeline, [grads, grads])"
-    return "wrap numbers as torch.tensor(x), and register your own containers with optree or torch's pytree"
+    return "convert it with torch.tensor(x), or register your own containers with optree or torch's pytree"

@@ -171,6 +171,8 @@ def _run_call(key: str, tensors: list[Tensor], integers: list[int], obstacle: st
     references, layout = _calls[key]
     pipeline, group = references[0](), references[1]() if references[1:] else None
     tree, state, options = given = join_tree(layout, _unpack(tensors, integers), NAMESPACE)
+    if any(isinstance(leaf, _NUMBERS) for leaf in optree.tree_leaves(tree, namespace=NAMESPACE)):
+        obstacle = f"a call in a graph cannot return a Python number; pass a tensor, or {_OUTSIDE}"
     tree = _Refusal(obstacle) if obstacle else tree
     # `make_fx` can vary these two only as tensors.
     numbers = {"loss_scale": scale.item()} if isinstance(scale := options.get("loss_scale"), Tensor) else {}

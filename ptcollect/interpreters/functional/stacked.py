@@ -25,7 +25,7 @@ from ptcollect.transforms.shard import Shard
 def is_elementwise(pipeline: Pipeline) -> bool:
     """Return whether, without a codec, each element of the result depends on that element of the inputs alone."""
     return all(
-        isinstance(stage, Shard) or (isinstance(stage, Reducer) and stage.factory.formula is not None)
+        isinstance(stage, Shard) or (isinstance(stage, Reducer) and stage.has_formula)
         for stage in pipeline.all_stages()
     )
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from ptcollect.errors import PipelineError
+from ptcollect.interpreters.functional.all_gather import AllGather, SumScatter
 from ptcollect.reducers.reducer import Reducer
 from ptcollect.stages.chain import Chain
 from ptcollect.stages.pipeline import Pipeline
@@ -17,11 +18,13 @@ def linearize(stage: Pipeline, *, transpose: bool) -> Pipeline:
     Raises:
         PipelineError: a stage is not known to be linear.
     """
-    if isinstance(stage, Reducer) and stage.factory.transpose is not None:
+    if isinstance(stage, Reducer) and stage.is_linear:
         if not transpose or stage.factory.transpose == "self":
             return stage
         result: Pipeline = stage.factory.transpose(**dict(stage.options))
         return result
+    if isinstance(stage, AllGather):
+        return SumScatter(stage.axis) if transpose else stage
     if isinstance(stage, Chain):
         children = tuple(linearize(child, transpose=transpose) for child in stage.children())
         return Chain(children[::-1] if transpose else children)

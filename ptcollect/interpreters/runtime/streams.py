@@ -81,7 +81,7 @@ def select_device(target: device) -> AbstractContextManager[object]:
 def find_leaves(tree: Any) -> Collection[Tensor]:
     """Return the tensors of `tree`, or none if it is invalid: the call itself reports that, to all ranks."""
     with suppress(TypeError, ValueError):
-        return flatten(tree, sparse=True)[0].values()
+        return flatten(tree, sparse=True, numbers=True)[0].values()
     return ()
 
 

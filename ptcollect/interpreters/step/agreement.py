@@ -39,6 +39,7 @@ from ptcollect.stages.pipeline import Pipeline
 
 RECORD = 64
 """Bytes of a record: the flag, the verdict on the replicas, whether there is a GradScaler, digests and a time."""
+_NUMBER = "a Python"  # how the description of a number begins
 _SECONDS = struct.Struct(">f")  # compares as bytes do
 
 
@@ -118,6 +119,8 @@ class Proposal:
     """The axes along which something is sent."""
     failure: Exception | None = None
     """Why this rank cannot take part, if it cannot."""
+    numbers: Collection[str] = ()
+    """The leaves that are Python numbers. They are sent through the host, where a peer's tensor may not be."""
 
     def facts(self) -> dict[str, Any]:
         """What must be equal on all ranks, beside the leaves, by what messages call it."""
@@ -149,6 +152,8 @@ class Proposal:
         found = map(self.leaves.get, paths)
         kinds = tuple([None if leaf is None else (leaf.shape, leaf.dtype, leaf.is_sparse) for leaf in found])
         leaves = _leaves_print(paths, kinds).hex()
+        if self.numbers:
+            leaves += "".join(f" {path}" for path in paths if path in self.numbers)
         return fingerprint(f"{self.facts()} {leaves} {position} {self.endpoint.last_failed}")
 
     def describe(self) -> Description:
@@ -156,7 +161,7 @@ class Proposal:
         return Description(
             pipeline=str(self.pipeline),
             facts={} if self.failure is not None else self.facts(),
-            leaves=[_described(path, self.leaves.get(path)) for path in self.sent],
+            leaves=[_described(path, self.leaves.get(path), is_number=path in self.numbers) for path in self.sent],
             line=[place.rank for axis, place in self.endpoint.axes.items() if axis not in self.axes],
             failure=None if self.failure is None else f"{type(self.failure).__name__}: {self.failure}",
             last_failed=self.endpoint.last_failed,
@@ -316,6 +321,8 @@ def _missing_leaves(described: Sequence[Description], mine: Description) -> dict
                 "pass the same shapes and dtypes"
             )
         odd = next((rank for rank in found if rank not in present), None)
+        if odd is not None and dtype.startswith(_NUMBER):
+            raise TreeMismatchError(f"leaf {path!r} is None on {odd} and {dtype} on {first}; pass a number on all")
         if odd is not None and mine.facts["missing options"] != "zeros":
             raise TreeMismatchError(
                 f"leaf {path!r} is None (no gradient) on {odd} and {_show((shape, dtype))} on {first}; "
@@ -328,6 +335,8 @@ def _missing_leaves(described: Sequence[Description], mine: Description) -> dict
 
 def _show(leaf: tuple[list[int] | None, str]) -> str:
     shape, dtype = leaf
+    if dtype.startswith(_NUMBER):
+        return dtype
     return "None" if shape is None else f"{tuple(shape)} {dtype}"
 
 
@@ -341,7 +350,9 @@ def _leaves_print(paths: tuple[str, ...], kinds: tuple[tuple[torch.Size, torch.d
     return fingerprint(repr((paths, kinds)))
 
 
-def _described(path: str, leaf: Tensor | None) -> tuple[str, list[int] | None, str]:
+def _described(path: str, leaf: Tensor | None, *, is_number: bool) -> tuple[str, list[int] | None, str]:
     if leaf is None:
         return path, None, ""
+    if is_number:
+        return path, [], f"{_NUMBER} {type(leaf.item()).__name__}"
     return path, list(leaf.shape), str(leaf.dtype).replace("torch.", "sparse " if leaf.is_sparse else "")

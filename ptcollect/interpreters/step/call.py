@@ -40,6 +40,7 @@ from ptcollect.stages.comm.context import Context, position
 from ptcollect.stages.comm.nonfinite import NonFinite
 from ptcollect.stages.comm.window import choose_window
 from ptcollect.stages.comm.wire import Wire
+from ptcollect.stages.numbers import convert_integers, restore_numbers
 from ptcollect.stages.pipeline import Pipeline
 from ptcollect.stages.stage import Sent
 
@@ -103,8 +104,10 @@ class CallSteps:
         pipeline, endpoint = self.pipeline, self.endpoint
         if self.compares:
             canonical_once(pipeline)  # refuses options that ranks cannot compare
-        leaves, structure = flatten(tree, sparse=bool(self.options.like))
+        leaves, structure = flatten(tree, sparse=bool(self.options.like), numbers=True)
         refuse_empty(structure)
+        if structure.numbers:
+            leaves |= convert_integers(pipeline, structure.numbers, position(endpoint.axes)[1])
         if self.options.differentiable is None and not self.options.like:  # sync_grads keeps the graph of .grad
             warn_of_history({**leaves, **structure.dtensors} if structure.dtensors else leaves)
         dtensors = _find_dtensors(leaves, structure, self.options)
@@ -144,7 +147,8 @@ class CallSteps:
             paths = inputs.structure.paths
             if not any(along.issuperset(paths) for along in inputs.sent.values()):
                 paths = tuple(filter(frozenset[str]().union(*inputs.sent.values()).__contains__, paths))
-            proposal = Proposal(pipeline, self.endpoint, options, context.step, own, paths, tuple(inputs.sent))
+            axes, numbers = tuple(inputs.sent), inputs.structure.numbers
+            proposal = Proposal(pipeline, self.endpoint, options, context.step, own, paths, axes, numbers=numbers)
             inputs.leaves = await agree(proposal, context)
             if context.twins is not None:
                 await agree_with_twins(proposal, context.twins)
@@ -203,6 +207,8 @@ class CallSteps:
         may_share = self.arrivals is not None or self.options.donate or self.options.deferred or inputs.has_sparse
         if not (may_share or isinstance(outputs, Donated)):
             outputs = _private(outputs, inputs.leaves)
+        if inputs.structure.numbers:
+            outputs = restore_numbers(outputs, inputs.structure.numbers)
         tree = inputs.structure.unflatten(outputs)
         if not pipeline.stateful:
             return tree, {}

@@ -1,0 +1,115 @@
+"""`all_gather`: stack every leaf over the ranks. It changes shapes, so it is a function and not a stage."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+
+from ptcollect.errors import PipelineError
+from ptcollect.foundation.compiling import eager
+from ptcollect.foundation.leaves.tree import Donated, Leaves
+from ptcollect.foundation.options import Group, RunOptions
+from ptcollect.foundation.state.layout import StageStates
+from ptcollect.reducers.native import all_reduce
+from ptcollect.stages.comm.buckets import comm_for
+from ptcollect.stages.comm.context import Context
+from ptcollect.stages.comm.wire import BucketSpec
+from ptcollect.stages.pipeline import Pipeline
+from ptcollect.stages.stage import Sent
+
+
+@eager
+def all_gather(
+    tree: Any, *, group: Group | None = None, axis: str | None = None, differentiable: bool | None = None
+) -> Any:
+    r"""Stack every leaf of `tree` over the ranks, along a new first dimension.
+
+    .. math:: y[r] = x_r, \qquad r = 0, \dots, n - 1
+
+    Leaves of any dtype are copied exactly, and all leaves of one dtype and device are sent in one collective.
+
+    Args:
+        tree: a tree of tensors and Python numbers, with the same structure, shapes and dtypes on all ranks.
+        group: the ranks to gather from, as in `RunOptions`; None: all.
+        axis: name of the mesh dim to gather over; ``None`` where the group has one dimension.
+        differentiable: whether derivatives pass through the call, as in `RunOptions`. The gradient of a rank's leaf is
+            the sum, over all ranks, of the gradients of its row.
+
+    Returns:
+        A tree of the same structure, in which a leaf of shape ``(...)`` has the shape ``(n, ...)``. A Python number
+        becomes a CPU tensor of float64, int64 or bool.
+
+    Raises:
+        TreeMismatchError: the ranks passed different trees.
+        PipelineError: a leaf is a DTensor, or `axis` is not a dim of the group.
+
+    Source: ``jax.lax.all_gather``.
+
+    >>> import torch, ptcollect as pc
+    >>> gather = pc.vmap(lambda loss: pc.all_gather({"loss": loss}))
+    >>> gather(torch.tensor([0.5, 2.0]))["loss"][0]  # on the first of two ranks
+    tensor([0.5000, 2.0000])
+    """
+    options = RunOptions(group=group)
+    if differentiable is not None:
+        options["differentiable"] = differentiable
+    return AllGather(axis)(tree, **options)
+
+
+@dataclass(frozen=True, repr=False)
+class AllGather(Pipeline):
+    """See `all_gather`."""
+
+    name = "all_gather"
+    sends = True
+    selects = True
+
+    axis: str | None = None
+
+    def sent(self, paths: frozenset[str], context: Context) -> Sent:
+        for path in context.structure.dtensors if context.structure else ():
+            raise PipelineError(f"all_gather: leaf {path!r} is a DTensor; pass its .to_local(), or call .full_tensor()")
+        return {context.axis(self.axis, self.name): paths}
+
+    async def apply(self, tree: Leaves, state: StageStates, context: Context) -> tuple[Leaves, StageStates]:
+        buckets: defaultdict[tuple[torch.dtype, torch.device], Leaves] = defaultdict(dict)
+        for path, leaf in tree.items():
+            buckets[leaf.dtype, leaf.device][path] = leaf
+        stacked = Donated()
+        for bucket in buckets.values():
+            stacked.update(await self._gather_bucket(bucket, context))
+        return stacked, state
+
+    async def _gather_bucket(self, leaves: Leaves, context: Context) -> Leaves:
+        ranks = context.axes[context.axis(self.axis, self.name)].size
+        sizes = [leaf.numel() for leaf in leaves.values()]
+        flat = torch.cat([leaf.reshape(-1) for leaf in leaves.values()])
+        if ranks > 1 and flat.numel():
+            data, bucket = flat.view(torch.uint8), BucketSpec(next(iter(leaves)), tuple(leaves), sizes)
+            comm = comm_for(bucket, data, context, self.axis, self.name)
+            flat = (await comm.all_gather(data)).view(flat.dtype)
+        columns = flat.view(ranks, sum(sizes)).split_with_sizes(sizes, dim=1)
+        return {
+            path: column.contiguous().view(ranks, *leaf.shape)
+            for (path, leaf), column in zip(leaves.items(), columns, strict=True)
+        }
+
+
+@dataclass(frozen=True, repr=False)
+class SumScatter(Pipeline):
+    """The transpose of `AllGather`: rank r gets the sum of every rank's row r."""
+
+    sends = True
+
+    axis: str | None = None
+
+    def sent(self, paths: frozenset[str], context: Context) -> Sent:
+        return {context.axis(self.axis, self.name): paths}
+
+    async def apply(self, tree: Leaves, state: StageStates, context: Context) -> tuple[Leaves, StageStates]:
+        rank = context.axes[context.axis(self.axis, self.name)].rank
+        sums, _ = await all_reduce("sum", axis=self.axis).apply(tree, (), context)
+        return {path: rows[rank].clone() for path, rows in sums.items()}, state

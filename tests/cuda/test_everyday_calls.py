@@ -1,0 +1,44 @@
+"""The calls of a custom loop on a group that has only NCCL, and the batches that carry exchanges."""
+
+from unittest import mock
+
+import pytest
+import torch
+import torch.distributed as dist
+
+import ptcollect as pc
+from tests.cuda.process_groups import LEGACY_NCCL, run_on_gpus
+
+
+def check_metrics(rank, n):
+    assert pc.average()({"loss": 0.5 * rank, "correct": rank}) == {"loss": 0.5, "correct": 1.0}
+    assert pc.all_reduce("sum")(2**53 + rank) == 3 * 2**53 + 3
+    tree = {"x": torch.tensor([rank, -rank], dtype=torch.bfloat16, device="cuda"), "stop": rank == 1}
+    largest, gathered = pc.all_reduce("max")(tree), pc.all_gather(tree)
+    assert (largest["x"].tolist(), largest["stop"]) == ([2, 0], True)
+    assert (gathered["x"].tolist(), gathered["stop"].tolist()) == ([[0, 0], [1, -1], [2, -2]], [False, True, False])
+
+
+def test_numbers_extremes_and_gathers():
+    run_on_gpus(3, check_metrics)
+
+
+def check_failed_batch(rank, n):
+    x = torch.full((6,), 2.0 * rank, device="cuda")
+    with mock.patch.object(dist, "batch_isend_irecv", wraps=dist.batch_isend_irecv) as start:
+        assert pc.ring_reduce()(x).tolist() == [1] * 6
+    ops = [op for call in start.call_args_list for op in call.args[0]]
+    assert sum(op.tensor.nbytes for op in ops if op.tensor.is_cuda and op.op is dist.isend) == x.nbytes
+
+    failing = mock.patch.object(dist.ProcessGroup, "recv", side_effect=MemoryError("out of memory"))
+    with failing, pytest.raises((MemoryError, pc.PeerLostError), match="out of memory"):
+        pc.ring_reduce()(x)
+    assert not dist.distributed_c10d._world.pg_coalesce_state
+    dist.all_reduce(total := x.clone())
+    assert total.tolist() == [2] * 6
+    assert pc.ring_reduce()(x).tolist() == [1] * 6
+
+
+@pytest.mark.parametrize("backend", ["nccl", "nccl-lazy", LEGACY_NCCL])
+def test_a_failed_batch_does_not_stay_open(backend):
+    run_on_gpus(2, check_failed_batch, backend=backend)
