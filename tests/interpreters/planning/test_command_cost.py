@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from unittest import mock
 
 import pytest
@@ -18,8 +19,8 @@ from tests.interpreters.planning.test_plan import run
 def test_time_a_step_includes_the_compute(params, bandwidth):
     link = ("--bandwidth", bandwidth, "--latency", "0s")
     output = run("--params", params, "--world", "2", *link, "--compute", "6s", "--pipelines", "bf16").output
-    rows = [[cell.strip() for cell in line.split("│")] for line in output.splitlines() if line.startswith("│")]
-    times = {row[1]: (row[2], row[5]) for row in rows}
+    rows = [re.split(" {2,}", line) for line in output.split("\n\n")[1].splitlines()[3:]]
+    times = {row[0]: (row[1], row[2]) for row in rows}
     assert times["dense"] == ("10 s", "1")  # 4 s of communication
     assert times["bf16"] == ("8 s", "0.8")
 

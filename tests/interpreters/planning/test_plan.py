@@ -374,18 +374,25 @@ def run(*arguments: str):
     return CliRunner().invoke(app, [str(argument) for argument in arguments], env={"COLUMNS": "200"})
 
 
+def test_the_default_json_keeps_the_rows_of_earlier_releases(tmp_path):
+    assert run("--params", "1M", "--world", "2", "--json", tmp_path / "rows.json").exit_code == 0
+    seconds = {row["name"]: row["seconds"] for row in json.loads((tmp_path / "rows.json").read_text())}
+    assert {"rounds", "diloco", "recipes.diloco(20)"} <= seconds.keys()
+    assert list(seconds.values()) == sorted(seconds.values())
+
+
 def test_the_command_compares_and_warns(tmp_path):
     out = tmp_path / "rows.json"
     options = ("--params", "2M", "--bandwidth", "1gbit", "--json", out)
-    ring = "chain(bucketize(), ring_reduce())"  # what "diloco" sends its rounds with
-    names = [option for name in ("dense", ring, "int8", "topk", "diloco") for option in ("--pipelines", name)]
+    mean = "chain(bucketize(), average())"  # what "diloco" sends its rounds with
+    names = [option for name in ("dense", mean, "int8", "topk", "diloco") for option in ("--pipelines", name)]
     done = run(*options, "--world", "8", "--latency", "20ms", *names)
     assert done.exit_code == 0, done.output
     rows = {row["name"]: row for row in json.loads(out.read_text())}
     assert list(rows) == [row["name"] for row in sorted(rows.values(), key=lambda row: row["seconds"])]
     assert rows["dense"]["bytes"] == pytest.approx(2 * 7 / 8 * 8e6, rel=1e-4)
     assert rows["int8"]["loses"] == "int8(): error is fed back"
-    assert rows["diloco"]["seconds"] == pytest.approx(rows[ring]["seconds"] / 500)
+    assert rows["diloco"]["seconds"] == pytest.approx(rows[mean]["seconds"] / 500)
     assert any("latency decides" in warning for warning in rows["dense"]["warnings"])
     # 1 % of the numbers with 4 bytes of value and 4 of position: 0.64 bits each, which pay below 100 ranks.
     assert not any("times the bytes" in warning for warning in rows["topk"]["warnings"])
@@ -397,7 +404,7 @@ def test_the_command_compares_and_warns(tmp_path):
         "sends 2 times the bytes of a dense ring; by all-gather 16 bits a number pay below 4 ranks only"
     ]
     assert rows["dense"]["warnings"] == []
-    assert "against dense" in done.output
+    assert "Ratio to" in done.output
 
 
 def test_the_command_takes_a_measured_link_and_draws(tmp_path):
@@ -457,7 +464,7 @@ def test_the_command_says_what_is_wrong(arguments, message):
 @pytest.mark.parametrize(
     ("bandwidth", "latency", "compute", "advice"),
     [
-        ("20mbit", "40ms", "50ms", "soonest at the same loss: sync = pc.chain(pc.diloco(10, outer=pc.sgd()), "),
+        ("20mbit", "40ms", "50ms", "soonest at the same loss: pc.attach('sparse_rounds', model, optimizer)"),
         ("10gbit", "50us", "50ms", "use DDP as it is"),
         ("1mbit", "200ms", "50ms", "train on one machine"),
         ("20mbit", "20ms", "soon", "expected seconds, or text such as"),
@@ -471,8 +478,8 @@ def test_the_command_says_what_pays(bandwidth, latency, compute, advice):
 
 def test_the_command_does_not_advise_against_a_fast_pipeline_that_was_not_measured():
     link = ("--bandwidth", "100mbit", "--compute", "140ms")
-    done = run("--params", "1M", "--world", "2", *link, "--pipelines", "int4,recipes.diloco(10)")
-    assert "steps that they need: recipes.diloco(10), int4" in " ".join(done.output.split())
+    done = run("--params", "1M", "--world", "2", *link, "--pipelines", "int4,recipes.sparse_loco(10)")
+    assert "steps that they need: recipes.sparse_loco(10), int4" in " ".join(done.output.split())
 
 
 def test_what_nobody_has_measured_has_no_price():

@@ -68,5 +68,5 @@ def test_counts_stay_exact_for_many_leaves_that_ranks_do_not_divide():
 def test_no_advice_on_convergence_far_from_what_was_measured(params, world):
     output = invoke(plan, "--params", params, "--world", world, "--compute", "1ms", "--pipelines", "bf16").output
     assert "ranked by step time alone" in output
-    assert "state + peak MB" in output
-    assert not [advice for advice in ("to the loss", "one rank alone", "soonest") if advice in output]
+    assert "state plus peak" in output
+    assert not [advice for advice in ("Time to loss", "one rank alone", "soonest") if advice in output]
