@@ -30,7 +30,7 @@ ADAPTERS = {
 @on_ranks(2, name=ADAPTERS)
 def test_an_adapter_is_connected_before_its_first_step(rank, n, name):
     ADAPTERS[name](layouts.build(name.partition(",")[0]))
-    assert [len(communicator.private) for communicator in _here.of_groups.values()] == [1]
+    assert [len(communicator.groups.private) for communicator in _here.of_groups.values()] == [1]
 
 
 @on_ranks(3, ends={1: 7})
@@ -90,6 +90,6 @@ def destroy_within_lock(rank, n):
     MEAN(torch.ones(1))
     dist.barrier()
     (communicator,) = _here.of_groups.values()
-    with communicator.private[None].host._lock:  # as the interrupted frame would
+    with communicator.groups.private[None].host._lock:  # as the interrupted frame would
         dist.destroy_process_group()
-    return bool(communicator.private)
+    return bool(communicator.groups.private)

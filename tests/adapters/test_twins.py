@@ -12,7 +12,7 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.nn.parallel import DistributedDataParallel
 
 import ptcollect as pc
-from ptcollect.interpreters.runtime import communicator
+from ptcollect.interpreters.runtime import group_set
 from tests.support.codec_table import same_data
 from tests.support.gathering import at_rank_0
 from tests.support.ranks import on_ranks, run
@@ -85,7 +85,7 @@ def test_the_result_is_that_of_one_rank_for_each_node(rank, n, text):
 
 @on_ranks(4, 6, text=("recipes.diloco(1)", "recipes.muloco(1)", "recipes.local_sgd(1)"))
 def test_a_node_sends_one_model_and_its_ranks_keep_the_same_state(rank, n, text):
-    size, between, count = n // 2, [], communicator.count
+    size, between, count = n // 2, [], group_set.count
 
     def note(request, *place):
         before = pc.Traffic()
@@ -95,7 +95,7 @@ def test_a_node_sends_one_model_and_its_ranks_keep_the_same_state(rank, n, text)
 
     handle, step = attach(text, size)
     step(0)
-    with mock.patch.object(communicator, "count", note):
+    with mock.patch.object(group_set, "count", note):
         weights = step(1)
     everyone = [None] * n
     dist.all_gather_object(everyone, (sum(between), handle.state))

@@ -233,7 +233,7 @@ def check_backend_classes(rank, n):
         dist.get_backend_config = lambda _, name=name: f"cpu:gloo,{DEVICE}:{name}"
         with mock.patch.object(dist.ProcessGroup, "_get_backend", return_value=theirs):
             assert RING(torch.full((4,), float(rank), device=DEVICE), group=group).cpu().eq(0.5).all()
-        (transport,) = engine._communicator_of(group).private[None]._devices.values()
+        (transport,) = engine._communicator_of(group).groups.private[None]._devices.values()
         own = transport._backend.options
         assert type(transport._backend) is kind
         assert (own.is_high_priority_stream, own.config, hasattr(own, "split_from")) == (True, "theirs", False)

@@ -131,7 +131,7 @@ def open_gate(group: Group | None, store: Store, place: Axis, read_progress: Cal
 
 def describe_transport(group: Group | None) -> str:
     """Return what has carried the CPU tensors of `group` so far."""
-    return ", ".join(private.host.name for private in list(_communicator_of(group).private.values()))
+    return ", ".join(private.host.name for private in list(_communicator_of(group).groups.private.values()))
 
 
 def release_prefetched(meter: object) -> None:

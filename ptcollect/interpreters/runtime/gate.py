@@ -72,11 +72,11 @@ class Gate:
         self._is_waiting = self._has_left = self._is_abandoned = False
         self.announce_end: Callable[[], None] = partial(_set_flag, store, _ENDED)
         """Tells the peers that this rank's run has ended before the next round. It outlives the gate."""
-        communicator.add_watcher(self)
+        communicator.watchdog.add_watcher(self)
 
     def close(self) -> None:
         """Stop taking part."""
-        self._communicator.remove_watcher(self)
+        self._communicator.watchdog.remove_watcher(self)
 
     def abandon(self) -> None:
         """Let all ranks pass without waiting, from now on. The calls that follow report what is wrong."""
@@ -185,7 +185,7 @@ class Gate:
                 if at is not None and (obstacle := self._find_obstacle(at, round_number)) is not None:
                     return None if is_done() else obstacle
                 # A peer announces its end only after it has closed its connections.
-                failures = failures + 1 if self._communicator.has_lost_peer() else 0
+                failures = failures + 1 if self._communicator.groups.has_lost_peer() else 0
                 if failures > 2 or self._store.check([_ABANDONED]):
                     raise _AbandonedError
                 self._communicator.check_timeout(seconds)
@@ -198,7 +198,7 @@ class Gate:
             return Obstacle("the end of its run", is_call=True)
         if at is self._calls:  # a call cannot be postponed, so it waits for a peer that may only be slow
             return self._notices.find_obstacle(round_number, None)
-        gates = [each for each in self._communicator.watchers if isinstance(each, Gate)]
+        gates = [each for each in self._communicator.watchdog.watchers if isinstance(each, Gate)]
         for gate in gates:
             if gate._calls.has_waiters():
                 is_urgent = gate._store.check([f"urgent/{gate._calls.arrivals}"])

@@ -81,7 +81,8 @@ def select_device(target: device) -> AbstractContextManager[object]:
 def find_leaves(tree: Any) -> Collection[Tensor]:
     """Return the tensors of `tree`, or none if it is invalid: the call itself reports that, to all ranks."""
     with suppress(TypeError, ValueError):
-        return flatten(tree, sparse=True, numbers=True)[0].values()
+        leaves, structure = flatten(tree, sparse=True, numbers=True)
+        return [leaf for path, leaf in leaves.items() if path not in structure.numbers]
     return ()
 
 

@@ -127,7 +127,7 @@ def test_all_ranks_use_gloo_if_one_cannot_set_up_sockets(rank, n, step, error):
     assert engine.describe_transport(None).startswith("gloo (")
     assert f"no sockets: rank 1: {str(error) or 'MemoryError'}" in engine.describe_transport(None)
     dist.barrier()
-    engine._communicator_of(reference).close()  # which costs as much as gloo alone
+    engine._communicator_of(reference).groups.close()  # which costs as much as gloo alone
     wait_until(lambda: count_descriptors() <= start)
     assert count_descriptors() == start
 

@@ -31,7 +31,7 @@ def large_nccl_job():
 
 
 def list_connected(group, n):
-    (private,) = engine._communicator_of(group).private.values()
+    (private,) = engine._communicator_of(group).groups.private.values()
     return set(range(n)) - private.host._unconnected
 
 

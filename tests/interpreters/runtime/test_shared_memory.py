@@ -196,7 +196,7 @@ def test_address_space_follows_the_traffic(rank, n):
 @on_ranks(2, 3)
 def test_a_forwarded_packet_returns_to_its_owner_without_further_exchanges(rank, n):
     DENSE(torch.ones(9))
-    transport = engine._communicator_of(None).private[None].host
+    transport = engine._communicator_of(None).groups.private[None].host
     DENSE(torch.ones(1 << 20))
     for _ in range(n + 1):
         dist.barrier()
@@ -217,7 +217,7 @@ def test_each_call_reuses_the_blocks_of_the_call_before(rank, n):
 @on_ranks(2)
 def test_more_loans_than_fit_one_notice_are_all_returned(rank, n):
     DENSE(torch.ones(9))
-    transport, received = engine._communicator_of(None).private[None].host, []
+    transport, received = engine._communicator_of(None).groups.private[None].host, []
     for size in [5000] * 1500 + [1] * 2:
         received.append({})
         for operation in transport.exchange({1 - rank: torch.ones(size).byte()}, {1 - rank: size}, received[-1], 0):

@@ -89,7 +89,7 @@ def test_idle_connections_are_probed_four_times_per_timeout(store):
     groups = [make_peers(store, me, "ab", timeout=48.0) for me in "ab"]
     assert [call.result()[0].item() for call in [start_mean(group) for group in groups]] == [3.0, 3.0]
     for peer, group in zip((1, 0), groups, strict=True):
-        (stream,) = engine._communicator_of(group).private[None].host._channels[peer]._streams
+        (stream,) = engine._communicator_of(group).groups.private[None].host._channels[peer]._streams
         assert stream.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
         assert stream.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE) == 12
 

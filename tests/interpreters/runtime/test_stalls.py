@@ -12,7 +12,7 @@ import torch.distributed as dist
 
 import ptcollect as pc
 from ptcollect.foundation.torch_internals.groups import get_options
-from ptcollect.interpreters.runtime import communicator, stalls
+from ptcollect.interpreters.runtime import stalls, watchdog
 from ptcollect.interpreters.runtime.stalls import Status, describe_missing
 from tests.adapters.replicas import MEAN, build_diloco, build_model, build_sgd, compute_loss, train
 from tests.support.ranks import on_ranks
@@ -34,7 +34,7 @@ def release_on_log(rank, seconds, expected):
     handler = Handler(logging.WARNING)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(stalls, "LOG_SECONDS", seconds)
-        patch.setattr(communicator, "_WATCH_SECONDS", 0.02)
+        patch.setattr(watchdog, "_WATCH_SECONDS", 0.02)
         stalls.logger.addHandler(handler)
         try:
             yield messages

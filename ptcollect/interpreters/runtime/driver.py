@@ -1,0 +1,89 @@
+"""`Driver`: runs the coroutine of a call, and waits for each transfer that it has started."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine, Generator
+from concurrent.futures import Future
+from typing import Any
+
+from ptcollect.foundation.profiling import span
+from ptcollect.interpreters.runtime.stalls import StallWatcher
+from ptcollect.interpreters.runtime.threads import Worker
+from ptcollect.interpreters.runtime.transfers import FromBackward, Transfer
+from ptcollect.interpreters.step.arrivals import Arrivals
+from ptcollect.interpreters.step.schedule import Order, Task, drive
+from ptcollect.stages.comm.requests import Request
+
+
+class Driver:
+    """Holds the transfers in flight, and tells `stalls` which one the call is waiting for."""
+
+    def __init__(self, stalls: StallWatcher) -> None:
+        self._stalls = stalls
+        self.in_flight: set[Transfer] = set()
+        self._waiter = Worker("ptcollect wait")
+        self._waiting: tuple[Transfer, Future[None]] | None = None
+
+    def run(
+        self,
+        program: Coroutine[Any, Any, Any],
+        post: Callable[[Request[Any], Task], Transfer | FromBackward],
+        order: Order,
+        arrivals: Arrivals | None,
+    ) -> Generator[None, None, Any]:
+        """Wait for each request of `program`. An inline call runs on backward's thread, so it yields to that."""
+        steps: Any = drive(program, post, order)
+        waited: bool | None = None
+        try:
+            while True:
+                posted = steps.send(waited)
+                if arrivals is not None and order is Order.TRANSFERS_FIRST and isinstance(posted, FromBackward):
+                    while not (arrivals.there(posted.request.paths) or arrivals.broke_off):
+                        yield
+                if arrivals is not None and order is Order.BY_TAG and arrivals.open and isinstance(posted, Transfer):
+                    waited = self._wait_beside(posted, arrivals)
+                else:
+                    waited = self.wait(posted)
+                del posted  # it holds what was sent
+        except StopIteration as end:
+            return end.value
+        finally:
+            steps.close()
+
+    def wait(self, posted: Transfer | FromBackward) -> bool:
+        """Block until `posted` has ended, and return True."""
+        self._stalls.waits += 1
+        self._stalls.awaited = posted
+        try:
+            if self._waiting is not None and self._waiting[0] is posted:
+                self._waiting[1].result()
+                self._waiting = None
+            else:
+                with span("{}", posted):
+                    posted.wait()
+        finally:
+            self._stalls.awaited = None
+        if isinstance(posted, Transfer):
+            self.in_flight.discard(posted)
+        return True
+
+    def _wait_beside(self, posted: Transfer, arrivals: Arrivals) -> bool:
+        """Wait for a peer on another thread, so as to post what backward delivers meanwhile."""
+        if self._waiting is None or self._waiting[0] is not posted:
+            if posted.is_done():
+                return self.wait(posted)
+            job = self._waiter.submit(posted.wait)
+            job.add_done_callback(arrivals.wake)
+            self._waiting = (posted, job)
+        return arrivals.wait_beside(self._waiting[1]) and self.wait(posted)
+
+    def forget_transfers(self) -> None:
+        """Release the transfers in flight. A Work keeps its group alive, and tracebacks keep frames with Works."""
+        for posted in list(self.in_flight):  # a copy, because the communication thread may still be running
+            posted.forget()
+        self.in_flight.clear()
+
+    def stop(self, seconds: float) -> None:
+        """End the thread that waits beside backward, and wait up to `seconds` for it."""
+        self._waiter.stop(seconds)
+        self._waiting = None

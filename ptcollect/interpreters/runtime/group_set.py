@@ -1,0 +1,221 @@
+"""`GroupSet`: the private groups of a communicator, from their first request to their failure."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from datetime import timedelta
+from functools import partial
+from typing import Any, cast
+
+import torch
+
+from ptcollect.errors import PeerLostError
+from ptcollect.foundation.options import Options, TwinGroup
+from ptcollect.interpreters.runtime.call_queue import CallQueue
+from ptcollect.interpreters.runtime.call_status import CallStatus
+from ptcollect.interpreters.runtime.driver import Driver
+from ptcollect.interpreters.runtime.nodes import agree_on_nodes
+from ptcollect.interpreters.runtime.notes import Note
+from ptcollect.interpreters.runtime.private_group import PrivateGroup
+from ptcollect.interpreters.runtime.process_groups import Invited, Members, join_twins
+from ptcollect.interpreters.runtime.stalls import Connecting, StallWatcher
+from ptcollect.interpreters.runtime.transfers import FromBackward, Transfer
+from ptcollect.interpreters.runtime.watchdog import Watchdog
+from ptcollect.interpreters.step.agreement import Endpoint
+from ptcollect.interpreters.step.host_cost import HostCostWarning
+from ptcollect.interpreters.step.schedule import Task, drive
+from ptcollect.interpreters.step.traffic import count
+from ptcollect.stages.comm.context import Axis, Context
+from ptcollect.stages.comm.control import any_rank, for_control
+from ptcollect.stages.comm.nodes import Nodes
+from ptcollect.stages.comm.requests import Arrival, Exchange, Request
+from ptcollect.stages.comm.twins import Twins
+
+_FOREVER = timedelta(days=1)
+
+
+class GroupSet:
+    """One private group for each dim of the user's group and for each set of twins, connected at its first use."""
+
+    def __init__(self, dims: list[Members], status: CallStatus, queue: CallQueue) -> None:
+        self.dims = {members.axis: members for members in dims}
+        axes: dict[str | None, Axis] = {axis: Axis(members.rank, members.size) for axis, members in self.dims.items()}
+        ranks = {axis: members.global_ranks for axis, members in self.dims.items()}
+        self.endpoint = Endpoint(axes or {None: Axis(0, 1)}, _name_rank(dims), ranks, find_nodes=self.find_nodes)
+        self.private: dict[str | None, PrivateGroup] = {}
+        self.devices: Collection[torch.device] = ()  # of the tensors for which the groups are connected
+        self.eager: dict[str | None, PrivateGroup] = {}  # the groups with an eager transport that the call has used
+        self.streamed = frozenset(
+            (members.axis, kind)
+            for members in dims
+            for kind in members.backends
+            if members.backend(torch.device(kind)) != "gloo"
+        )
+        self.stalls = StallWatcher(self.endpoint.name, dims)
+        self.driver = Driver(self.stalls)
+        self.watchdog = Watchdog(status, queue, self.private, self.stalls)
+        self.host_cost = HostCostWarning()
+        self._status = status
+        self._twins: dict[str | None, Members] = {}  # by the axis that stands for them in requests
+
+    def post(self, request: Request[Any], task: Task, *, counts: bool = True) -> Transfer | FromBackward:
+        """Start `request` on the group of its axis. Unless it `counts`, it is no part of the traffic."""
+        self._status.refuse_if_ended()
+        if isinstance(request, Arrival):
+            return FromBackward(request, max((members.timeout for members in self.dims.values()), default=_FOREVER))
+        axis = request.about.axis
+        members = self.dims.get(axis) or self._twins.get(axis) or next(iter(self.dims.values()))
+        if counts and axis not in self._twins:  # like DDP's, the traffic of twins stays within a node
+            count(request, members.rank, members.size)
+            if self._status.meter is not None:
+                self._status.meter.traffic.count(request, members.rank, members.size)
+        group = self.connect(members)
+        if group.host.is_eager:
+            self.eager[group.members.axis] = group
+        posted = Transfer(
+            request, task, group, self._explain_loss, self._status.meter, through_host=self._status.through_host
+        )
+        if posted.in_stream:
+            self.watchdog.start()
+            self.host_cost.count(request)
+        self.driver.in_flight.add(posted)
+        posted.post()
+        return posted
+
+    async def confirm_launches(self, groups: list[PrivateGroup], options: Options) -> None:
+        """Check through the host that every peer has launched its part, without waiting for the device.
+
+        NCCL does not report a failed peer, and kernels that are aborted leave garbage behind.
+        """
+        if options.check == "every_step":
+            places = {group.members.axis: Axis(group.members.rank, group.members.size) for group in groups}
+            in_order = [axis for axis in (*self.dims, *self._twins) if axis in places]
+            await any_rank(False, Context(places).along(in_order))
+        for group in groups:
+            group.end_call()
+
+    def confirm_delivery(self) -> None:
+        """Wait until the peers on eager transports have received what the call has sent."""
+        started = [(group, each) for group in self.eager.values() for each in group.host.confirm_delivery()]
+        for group, operation in started:
+            try:
+                operation.wait()
+            except RuntimeError as error:
+                note, peer = group.notes.expect(0), group.members.named(operation.peer or 0)
+                cause = str(error) if note is None else f"{note.who} failed: {note.why}"
+                raise PeerLostError(f"{peer} did not complete the call: {cause}", gone=note is None) from None
+
+    # Connecting.
+
+    def connect(self, members: Members) -> PrivateGroup:
+        """Return the private group of `members`, after connecting it if there is none."""
+        if members.axis not in self.private:
+            # A mesh and its slices are communicators of their own, though they share groups.
+            owner = "+".join(axis or "" for axis in self.dims)
+            if self.stalls.can_explain:
+                self.watchdog.start()
+            self.stalls.waits += 1
+            self.stalls.awaited = Connecting(members)
+            try:
+                group = PrivateGroup(members, owner, self.watchdog.stopped.is_set)
+                group.connect(partial(self.stalls.use_store, members), is_for_control=self._is_for_control(members))
+            finally:
+                self.stalls.awaited = None
+            self.private[members.axis] = group
+            self.endpoint.round_trips[members.axis] = group.host.round_trip
+            if [*self.dims] == [members.axis]:  # also without a consistency check
+                self.endpoint.round_trip = group.host.round_trip
+            if group.host.allocate_packet is not None:
+                self.endpoint.allocators[members.axis] = group.host.allocate_packet
+            if members.axis in self.dims and not isinstance(members, Invited):
+                self._agree_on_nodes(group)
+        return self.private[members.axis]
+
+    def _is_for_control(self, members: Members) -> bool:
+        """Return whether no tensors are expected to pass through the host."""
+        if not self.devices:
+            return bool(self.streamed) and "cpu" not in members.backends
+        return not self._status.through_host and all(members.backend(device) != "gloo" for device in self.devices)
+
+    def _agree_on_nodes(self, group: PrivateGroup) -> None:
+        """Learn the nodes as a part of connecting, so that it depends on no pipeline and counts as no traffic."""
+        members = group.members
+        comm = for_control(Context(self.endpoint.axes), members.axis, "agreement")
+
+        async def learn() -> None:
+            group.nodes = await agree_on_nodes(comm, members.global_ranks)
+
+        for posted in drive(learn(), partial(self.post, counts=False)):
+            self.driver.wait(cast("Transfer", posted))
+
+    def find_nodes(self, axis: str | None) -> Nodes:
+        """Return which ranks along `axis` share a node."""
+        return self.connect(self.dims[axis]).nodes
+
+    def connect_twins(self, twins: TwinGroup) -> Twins:
+        """Connect before anything can fail, so that a failure reaches them at once."""
+        members = next((each for each in self._twins.values() if each.group is twins.group), None)
+        if members is None:
+            members = join_twins(twins.group)
+            self._twins[members.axis] = members
+        self.connect(members)
+        return Twins(str(members.axis), members.rank, members.size, twins.paths)
+
+    # Failures.
+
+    def has_lost_peer(self) -> bool:
+        """Return whether a peer has closed its connections, so that the next call would fail."""
+        if self._status.end_reason or any(group.host.has_lost_peer() for group in list(self.private.values())):
+            return True
+        unconnected = [members for axis, members in self.dims.items() if axis not in self.private]
+        return any(members.find_lost_neighbor() is not None for members in unconnected)
+
+    def drop_twins(self, why: str) -> None:
+        """Tell the twins of an error that is unanimous only in this rank's group."""
+        twins = self.endpoint.twins
+        if twins is not None and (group := self.private.pop(twins.axis, None)) is not None:
+            group.notes.leave(Note(self._status.number, self.endpoint.name, why))
+            group.drop()
+
+    def _explain_loss(self, text: str, note: Note | None, request: Request[Any]) -> Exception:
+        """Return the error of a failed transfer, from a peer's `note` or else from the network's `text`."""
+        if note is None:
+            reason = self.stalls.explain_failure(self.dims.get(request.about.axis) or next(iter(self.dims.values())))
+            return PeerLostError(
+                f"{text}; that rank may have exited, been killed, or been silent for longer than the timeout{reason}",
+                gone=True,
+            )
+        is_control = isinstance(request, Exchange) and request.control
+        if is_control and note.call < self._status.number and not self._status.is_vote:
+            return EarlierFailureError()
+        return PeerLostError(f"{note.who} failed: {note.why} ({text})")
+
+    def drop(self, why: str) -> None:
+        """Tell the peers `why` the call has failed, and close all groups."""
+        for private in list(self.private.values()):
+            private.notes.leave(Note(self._status.number, self.endpoint.name, why))
+        self.endpoint.checked.clear()  # what others have compared in this call is not known
+        self.endpoint.launch_orders.clear()
+        self.close()
+
+    def close(self) -> None:
+        """Drop the private groups; the next call makes new ones."""
+        self.driver.forget_transfers()
+        for private in list(self.private.values()):
+            private.drop()
+        self.private.clear()
+        self.endpoint.allocators.clear()
+        self.endpoint.round_trip = 0.0
+
+
+class EarlierFailureError(Exception):
+    """The private group was dropped by a peer whose previous call failed while this rank's had already ended."""
+
+
+def _name_rank(dims: list[Members]) -> str:
+    if len(dims) == 1:
+        return dims[0].named(dims[0].rank)
+    if not dims:
+        return "this rank"
+    coordinate = ", ".join(f"{members.axis}={members.rank}" for members in dims)
+    return f"rank ({coordinate}; global rank {dims[0].global_ranks[dims[0].rank]})"
