@@ -23,7 +23,7 @@ from ptcollect.codecs.cast import Cast, Saturating
 from ptcollect.codecs.sign import Sign
 from ptcollect.foundation import deprecated
 from ptcollect.foundation.value import Value
-from ptcollect.reducers.reducer import Reducer
+from ptcollect.reducers.factory import Reducer
 from ptcollect.stages import maps
 from ptcollect.stages.chain import Chain, Prefix
 from ptcollect.stages.global_norm import ClipByGlobalNorm
@@ -38,6 +38,7 @@ _MOVED: dict[str, dict[str, object]] = {
     "ptcollect.adapters.watch.empty_passes": {"EmptyPassCheck": types.NoneType},  # unused; it loads as None
     "ptcollect.chain": {"Chain": Chain, "Prefix": Prefix},
     "ptcollect.pipeline": {"Wrapped": Wrapped},
+    "ptcollect.reducers.reducer": {"Reducer": Reducer},
     "ptcollect.partition": {"Partition": Partition},
     "ptcollect.piecewise": {"Piecewise": Piecewise},
     "ptcollect.maps": {

@@ -148,7 +148,8 @@ def fp16() -> Codec:
 
     .. math:: |C(x) - x| \le 2^{-11} |x| \quad\text{for } 2^{-14} \le |x| \le 65504
 
-    With `error_feedback`, the clamped excess is kept in the residual and sent in later steps.
+    With `error_feedback`, the clamped excess is kept in the residual and sent in later steps. Without a loss scale,
+    small gradients underflow, so prefer `bf16` there.
 
     Returns:
         A codec for `compress`; also known as ``"fp16"``.

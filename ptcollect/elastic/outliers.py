@@ -17,7 +17,7 @@ from ptcollect.foundation.leaves.tree import Leaves
 from ptcollect.foundation.options import Peers
 from ptcollect.interpreters.runtime.engine import send_control
 from ptcollect.interpreters.step.control import Control
-from ptcollect.reducers.reducer import Reducer
+from ptcollect.reducers.factory import Reducer
 from ptcollect.reducers.trimmed_mean import median_avg, trimmed_mean
 from ptcollect.stages.comm.context import Context
 from ptcollect.stages.comm.control import for_control, gather_numbers

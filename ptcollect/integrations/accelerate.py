@@ -19,7 +19,8 @@ from ptcollect.foundation.torch_internals.methods import wrap_method
 from ptcollect.foundation.torch_internals.models import is_replicate_ddp
 from ptcollect.integrations.binding import bind, read_metrics, run_averaged
 from ptcollect.integrations.parts import SUBFOLDER, resume, save_part
-from ptcollect.stages.pipeline import Pipeline, read_pipeline
+from ptcollect.stages.arguments import read_pipeline
+from ptcollect.stages.pipeline import Pipeline
 
 __all__ = ["attach"]
 

@@ -24,8 +24,9 @@ from ptcollect.foundation.torch_internals.methods import wrap_method
 from ptcollect.foundation.value import read_boolean
 from ptcollect.integrations.binding import bind, check_options, read_metrics, run_averaged
 from ptcollect.integrations.parts import load_parts, report_fresh_state, save_part
+from ptcollect.stages.arguments import read_pipeline
 from ptcollect.stages.inputs import runs_on_weights
-from ptcollect.stages.pipeline import Pipeline, read_pipeline
+from ptcollect.stages.pipeline import Pipeline
 
 __all__ = ["SyncCallback"]
 

@@ -28,8 +28,9 @@ from ptcollect.integrations.trainer_checkpoints import (
     save_weights_on_each_node,
     tolerate_shared_sentinel,
 )
+from ptcollect.stages.arguments import read_pipeline
 from ptcollect.stages.inputs import runs_on_weights
-from ptcollect.stages.pipeline import Pipeline, read_pipeline
+from ptcollect.stages.pipeline import Pipeline
 
 __all__ = ["SyncCallback", "find_checkpoint"]
 

@@ -12,6 +12,7 @@ from typing import Any, NamedTuple, TypeAlias
 import torch
 from torch import Tensor
 
+from ptcollect.codecs.arithmetic import divide
 from ptcollect.codecs.codec import Codec
 from ptcollect.codecs.rows import can_round_rows, round_rows
 from ptcollect.foundation.leaves.finite import all_finite
@@ -87,3 +88,33 @@ def average_in_order(rows: Tensor) -> Tensor:
 def encode_once(plain: PlainFormula) -> EncodedFormula:
     """Return the formula of a reducer that applies `plain` to every rank's packet."""
     return lambda rows, comm, options: plain(send_and_record(rows, comm), options)
+
+
+def compute_ring(rows: Tensor, comm: Comm, options: Mapping[str, Any]) -> Tensor:
+    """The `EncodedFormula` of `ring_reduce`."""
+    n, results = comm.size, []
+    for first, chunks in split_chunks(rows):
+        arrived, previous = rows.new_zeros(()), 1.0
+        for hop in range(n):
+            # Chunk c is at rank c + hop: on one diagonal, and on another after the ranks wrap around.
+            shift, scale = (first + hop) % n, partial_scale(rows.dtype, hop + 1)
+            held = chunks.diagonal(-shift).mT, chunks.diagonal(n - shift).mT
+            divisor = 1.0 if hop < n - 1 else scale * (1 if options.get("op") == "sum" else n)
+            value = divide(torch.cat(held).mul_(scale).add_(arrived, alpha=scale / previous), divisor)
+            arrived, previous = send_rows(value, comm, shift, hop), scale
+            if options["records"]:
+                errors = value.sub_(arrived).split_with_sizes([len(each) for each in held])
+                for place, error in zip(held, errors, strict=True):
+                    torch.mul(error, divisor / scale, out=place)
+        results.append(arrived.flatten())
+    return torch.cat(results)
+
+
+def compute_all_to_all(rows: Tensor, comm: Comm, options: Mapping[str, Any]) -> Tensor:
+    """The `EncodedFormula` of `all_to_all_avg`."""
+    results = []
+    for first, chunks in split_chunks(rows):
+        means = average_in_order(send_and_record(chunks, comm, 0, first))
+        results.append(send_and_record(means, comm, first, comm.size).flatten())
+        chunks.diagonal(-first).mT.add_(means.mul_(comm.size))  # the owner of a chunk has the error of its mean
+    return torch.cat(results)

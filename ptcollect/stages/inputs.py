@@ -6,7 +6,8 @@ from collections.abc import Iterator
 
 from ptcollect.errors import warn_caller
 from ptcollect.stages.pipeline import Pipeline
-from ptcollect.stages.stage import Input, Stage
+from ptcollect.stages.stage import Stage
+from ptcollect.stages.stage_internals import Input
 
 
 def runs_on_weights(pipeline: Pipeline) -> bool:

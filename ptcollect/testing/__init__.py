@@ -13,7 +13,8 @@ from typing import Any
 import torch
 
 from ptcollect.foundation.value import whole_number
-from ptcollect.stages.pipeline import Pipeline, read_pipeline
+from ptcollect.stages.arguments import read_pipeline
+from ptcollect.stages.pipeline import Pipeline
 from ptcollect.testing.declarations import check_declarations
 from ptcollect.testing.trial import Trial
 from ptcollect.testing.update_error import measure_update_error

@@ -18,7 +18,7 @@ from ptcollect.foundation.leaves.tree import Leaves, flatten
 from ptcollect.foundation.state.layout import StageStates
 from ptcollect.interpreters.planning.simulate import simulate
 from ptcollect.reducers.all_gather import all_gather_avg
-from ptcollect.reducers.reducer import Reducer
+from ptcollect.reducers.factory import Reducer
 from ptcollect.stages.comm.comm import Comm
 from ptcollect.stages.comm.context import Context
 from ptcollect.stages.pipeline import Pipeline

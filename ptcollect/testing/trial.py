@@ -27,7 +27,7 @@ from ptcollect.foundation.state.slots import Slot
 from ptcollect.interpreters.functional.vmap import vmap
 from ptcollect.interpreters.planning.simulate import Simulation, simulate
 from ptcollect.interpreters.step.resume import find_keepers
-from ptcollect.reducers.reducer import Reducer
+from ptcollect.reducers.factory import Reducer
 from ptcollect.stages.pipeline import Pipeline
 from ptcollect.stages.transform import Wrapped
 from ptcollect.transforms.error_feedback import ErrorFeedback

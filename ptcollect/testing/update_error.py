@@ -16,8 +16,9 @@ from ptcollect.foundation.leaves.finite import all_finite
 from ptcollect.foundation.leaves.tree import flatten, sorted_paths
 from ptcollect.foundation.value import whole_number
 from ptcollect.interpreters.planning.simulate import simulate
+from ptcollect.stages.arguments import read_pipeline
 from ptcollect.stages.inputs import runs_on_weights
-from ptcollect.stages.pipeline import Pipeline, read_pipeline
+from ptcollect.stages.pipeline import Pipeline
 
 
 def measure_update_error(

@@ -15,7 +15,7 @@ from ptcollect.foundation.leaves.tree import Leaves, Parts
 from ptcollect.foundation.state.layout import State
 from ptcollect.foundation.value import refuse_tree, whole_number
 from ptcollect.kernels.dct import try_dct
-from ptcollect.reducers.reducer import Reducer
+from ptcollect.reducers.factory import Reducer
 from ptcollect.reducers.senders_avg import senders_avg
 from ptcollect.stages.comm.context import Context
 from ptcollect.stages.pipeline import Pipeline

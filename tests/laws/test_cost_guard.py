@@ -16,7 +16,7 @@ import torch
 from torch import Tensor
 
 import ptcollect as pc
-from ptcollect.transforms import bucketize as bucketize_module
+from ptcollect.transforms import bucket_plan
 from tests.support.costs import Memory, Posted, calls, clear_caches, echo_group, memory
 
 N = 4
@@ -274,7 +274,7 @@ PYTHON = {
     # name: pipeline, donate, functions and torch operations per leaf (of one bucket), functions of a call with one leaf
     # Each leaf is asked for its size and whether it is dense. It is seen flat, cut out of the result, and shaped.
     "ring": (BUCKETS, False, 3, 3, 1340),
-    "direct": (DIRECT_BUCKETS, False, 3, 3, 1057),
+    "direct": (DIRECT_BUCKETS, False, 3, 3, 1057 + 16),  # one P2POp for each message
     # Also where it lies, so that no two that share memory are written over.
     "ring, donated": (BUCKETS, True, 10, 3, 1350),
     # The residual is seen flat too, and takes the shape of the leaf.
@@ -313,7 +313,7 @@ def test_buckets_are_planned_once():
         return {f"planned{leaves}.{path}": leaf for path, leaf in tree(leaves).items()}
 
     pipeline = pc.chain(pc.bucketize(QUARTER), pc.ring_reduce())
-    with echo_group(N), mock.patch.object(bucketize_module, "_bucket", wraps=bucketize_module._bucket) as made:
+    with echo_group(N), mock.patch.object(bucket_plan, "_describe_bucket", wraps=bucket_plan._describe_bucket) as made:
         for _ in range(3):
             pipeline(fresh(16))
         assert made.call_count == 4  # in the first step

@@ -10,7 +10,7 @@ import pytest
 
 import ptcollect as pc
 from ptcollect import parsing
-from ptcollect.reducers.reducer import ReducerFactory
+from ptcollect.reducers.factory import ReducerFactory
 
 REDUCERS = [name for name in pc.__all__ if isinstance(getattr(pc, name), ReducerFactory)]
 

@@ -11,7 +11,7 @@ import torch
 import ptcollect as pc
 from ptcollect.commands import arguments
 from ptcollect.parsing import ALL_SHORT_NAMES, FACTORIES, parse_pipeline
-from ptcollect.stages.pipeline import read_pipeline
+from ptcollect.stages.arguments import read_pipeline
 from tests.support.ranks import on_ranks
 
 CALLS = [

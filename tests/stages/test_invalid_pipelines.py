@@ -169,7 +169,7 @@ def test_options_that_cannot_be(build, kind, parts):
         (lambda: RING(GRADS, check="never"), ValueError, ["check", '"every_step"', '"first"', '"off"', "'never'"]),
         (lambda: RING(GRADS, donate=1), TypeError, ["donate", "True or False", "1"]),
         (lambda: pc.scale(2.0)({}), ValueError, ["the tree is empty"]),
-        (lambda: pc.scale(2.0)({"a": {"b": 1.0}}), TypeError, ["'a.b'", "torch.Tensor", "float", "torch.tensor(x)"]),
+        (lambda: pc.scale(2.0)({"a": {"b": 1j}}), TypeError, ["'a.b'", "torch.Tensor", "complex", "torch.tensor(x)"]),
         (lambda: pc.scale(2.0)("grads"), TypeError, ["torch.Tensor", "str"]),
         (lambda: pc.scale(2.0)({"e": torch.ones(2).to_sparse()}), TypeError, ["'e'", "sparse", "to_dense"]),
         (lambda: pc.scale(0.5)({"n": torch.ones(2, dtype=torch.int32)}), pc.PipelineError, ["'n'", "int32", "0.5"]),

@@ -248,7 +248,10 @@ class doubled(pc.Transform):
             ("doubled() inside error_feedback()", "chain(doubled(), error_feedback(), ...)"),
         ),
         (lambda: pc.chain(FEEDBACK, pc.scale(2.0)), ("no reducer", "chain(")),
-        (lambda: pc.chain(INT8, pc.all_reduce()), ('compress("int8")', "all_reduce()", "not numbers", "average()")),
+        (
+            lambda: pc.chain(INT8, pc.all_reduce()),
+            ('compress("int8")', "all_reduce()", "cannot be summed", "average()"),
+        ),
         (lambda: pc.chain(pc.compress("topk"), pc.all_reduce()), ('compress("topk")', "all_reduce()")),
         (
             lambda: pc.chain(INT8, pc.compress("bf16"), pc.ring_reduce()),

@@ -27,7 +27,7 @@ from ptcollect.interpreters.step.in_place import can_defer_results
 from ptcollect.interpreters.step.loss_scale import can_stay_scaled
 from ptcollect.interpreters.step.usage import CHANGED, INTERRUPTED, Usage
 from ptcollect.kernels.dispatch import has_kernels
-from ptcollect.reducers.reducer import Reducer
+from ptcollect.reducers.factory import Reducer
 from ptcollect.stages.pipeline import Pipeline
 from ptcollect.transforms.compress import list_codecs
 

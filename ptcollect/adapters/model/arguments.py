@@ -14,7 +14,8 @@ from ptcollect.foundation.leaves.modules import parameters_of, without_wrappers
 from ptcollect.foundation.leaves.tree import ROOT, name_leaves
 from ptcollect.foundation.options import RunOptions, refuse_unknown_options
 from ptcollect.interpreters.functional.ranks import active_ranks
-from ptcollect.stages.pipeline import Pipeline, read_pipeline
+from ptcollect.stages.arguments import read_pipeline
+from ptcollect.stages.pipeline import Pipeline
 
 Parameters: TypeAlias = "torch.nn.Module | Mapping[str, Any] | Iterable[Any]"
 """A module, a tree of parameters, an optimizer's ``param_groups``, or ``parameters()`` or ``named_parameters()``."""

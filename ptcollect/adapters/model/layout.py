@@ -33,7 +33,7 @@ from ptcollect.foundation.torch_internals.models import (
 from ptcollect.interpreters.runtime.process_groups import axes_of
 from ptcollect.stages.comm.context import Context
 from ptcollect.stages.pipeline import Pipeline
-from ptcollect.stages.stage import Sent
+from ptcollect.stages.stage_internals import Sent
 
 
 @dataclass(frozen=True, eq=False)

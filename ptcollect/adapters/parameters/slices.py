@@ -46,7 +46,7 @@ from ptcollect.interpreters.runtime.process_groups import axes_of
 from ptcollect.interpreters.step.control import Control
 from ptcollect.interpreters.step.metrics import called
 from ptcollect.kernels.pool import allocate
-from ptcollect.reducers.reducer import Reducer
+from ptcollect.reducers.factory import Reducer
 from ptcollect.stages.comm.comm import Comm
 from ptcollect.stages.comm.context import Axis, Context
 from ptcollect.stages.comm.control import any_rank

@@ -26,8 +26,9 @@ from ptcollect.foundation.state.layout import State, unnamed
 from ptcollect.foundation.state.slices import refuse_slices
 from ptcollect.foundation.value import read_boolean
 from ptcollect.interpreters.functional.dispatch import run_for_adapter
+from ptcollect.stages.arguments import read_pipeline
 from ptcollect.stages.inputs import check_inputs
-from ptcollect.stages.pipeline import Pipeline, read_pipeline
+from ptcollect.stages.pipeline import Pipeline
 from ptcollect.transforms.parameters.buffers import with_buffers
 from ptcollect.transforms.parameters.local_steps import count_anchors, skip_idle_step
 from ptcollect.transforms.parameters.offload import make_placeholders, move_to_cpu, shares_storage

@@ -16,7 +16,7 @@ from ptcollect.foundation.leaves.tree import Leaves
 from ptcollect.foundation.options import Group
 from ptcollect.interpreters.step.replica_probe import ReplicaProbe
 from ptcollect.stages.pipeline import Pipeline
-from ptcollect.stages.stage import Sent
+from ptcollect.stages.stage_internals import Sent
 
 # Intervals are odd, for two models that take turns.
 _FIRST_STEP, _FIRST_INTERVAL, _LONGEST_INTERVAL = 8, 9, 127

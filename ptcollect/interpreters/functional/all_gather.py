@@ -18,7 +18,7 @@ from ptcollect.stages.comm.buckets import comm_for
 from ptcollect.stages.comm.context import Context
 from ptcollect.stages.comm.wire import BucketSpec
 from ptcollect.stages.pipeline import Pipeline
-from ptcollect.stages.stage import Sent
+from ptcollect.stages.stage_internals import Sent
 
 
 @eager
@@ -56,11 +56,11 @@ def all_gather(
     options = RunOptions(group=group)
     if differentiable is not None:
         options["differentiable"] = differentiable
-    return AllGather(axis)(tree, **options)
+    return StackRanks(axis)(tree, **options)
 
 
 @dataclass(frozen=True, repr=False)
-class AllGather(Pipeline):
+class StackRanks(Pipeline):
     """See `all_gather`."""
 
     name = "all_gather"
@@ -100,7 +100,7 @@ class AllGather(Pipeline):
 
 @dataclass(frozen=True, repr=False)
 class SumScatter(Pipeline):
-    """The transpose of `AllGather`: rank r gets the sum of every rank's row r."""
+    """The transpose of `StackRanks`: rank r gets the sum of every rank's row r."""
 
     sends = True
 

@@ -18,7 +18,7 @@ from ptcollect.foundation.leaves.dtypes import has_fractions, wide_dtype
 from ptcollect.foundation.leaves.tree import Leaves
 from ptcollect.foundation.state.layout import StageStates, State
 from ptcollect.kernels.pool import allocate
-from ptcollect.reducers.reducer import Reducer
+from ptcollect.reducers.factory import Reducer
 from ptcollect.stages.chain import Chain
 from ptcollect.stages.comm.buckets import HALVES, comm_for
 from ptcollect.stages.comm.context import Context
@@ -112,11 +112,11 @@ class _StoringFeedback(ErrorFeedback):
 
     name = ErrorFeedback.name
 
-    def _owed(self, before: Leaves, tree: Leaves) -> Leaves:
-        return Waiting(before, lambda path, stored: _map_ranks(unpacked, stored, tree[path]) * self.decay)
+    def _decay_residuals(self, residuals: Leaves, grads: Leaves) -> Leaves:
+        return Waiting(residuals, lambda path, stored: _map_ranks(unpacked, stored, grads[path]) * self.decay)
 
-    def _next(self, waiting: Tensor, lost: Tensor, leaf: Tensor) -> Tensor:
-        return _map_ranks(super()._next, waiting, lost, leaf)
+    def _compute_residual(self, g: Tensor, stored: Tensor, error: Tensor) -> Tensor:
+        return _map_ranks(super()._compute_residual, g, stored, error)
 
 
 class _BatchedTiles(Tiles):

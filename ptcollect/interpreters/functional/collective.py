@@ -24,12 +24,12 @@ from ptcollect.interpreters.functional.stacked import compare_stacked, is_elemen
 from ptcollect.interpreters.functional.transposes import linearize
 from ptcollect.interpreters.planning.simulate import simulate
 from ptcollect.interpreters.runtime import engine
-from ptcollect.reducers.reducer import Reducer
+from ptcollect.reducers.factory import Reducer
 from ptcollect.reducers.replicas import SameEverywhere
 from ptcollect.stages.comm.context import Context
 from ptcollect.stages.comm.wire import Wire
 from ptcollect.stages.pipeline import Pipeline
-from ptcollect.stages.stage import Sent
+from ptcollect.stages.stage_internals import Sent
 
 
 @dataclass(frozen=True, repr=False)

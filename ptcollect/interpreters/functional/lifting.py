@@ -34,7 +34,8 @@ from ptcollect.stages.global_norm import ClipByGlobalNorm
 from ptcollect.stages.maps import scaled
 from ptcollect.stages.piecewise import Piecewise
 from ptcollect.stages.pipeline import Pipeline
-from ptcollect.stages.stage import Stage, by_axes
+from ptcollect.stages.stage import Stage
+from ptcollect.stages.stage_internals import by_axes
 from ptcollect.stages.transform import Wrapped
 from ptcollect.transforms.error_feedback import ErrorFeedback
 from ptcollect.transforms.tiles import Tiles, _cosines

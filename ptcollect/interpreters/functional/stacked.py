@@ -12,8 +12,9 @@ from ptcollect.errors import TreeMismatchError
 from ptcollect.foundation.leaves.dtypes import accumulation_dtype
 from ptcollect.reducers.all_gather import GATHERED_MEAN
 from ptcollect.reducers.averaging import finish_mean, partial_scale
+from ptcollect.reducers.factory import Reducer
 from ptcollect.reducers.formulas import Formula, combine_rows
-from ptcollect.reducers.reducer import Reducer, reducer
+from ptcollect.reducers.reducer import reducer
 from ptcollect.reducers.ring import ring_reduce
 from ptcollect.stages.comm.comm import Comm
 from ptcollect.stages.comm.context import Context

@@ -34,7 +34,7 @@ from ptcollect.interpreters.step.void_steps import void, warn_of_nan
 from ptcollect.stages.comm.context import Axis, Context
 from ptcollect.stages.comm.requests import Request
 from ptcollect.stages.pipeline import Pipeline
-from ptcollect.stages.stage import Sent
+from ptcollect.stages.stage_internals import Sent
 
 _call_counts: WeakKeyDictionary[Any, Counter[Any]] = WeakKeyDictionary()
 """A group, or the first dim of a mesh -> all members -> their traced calls. A new group counts from zero."""

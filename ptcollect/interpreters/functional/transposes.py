@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from ptcollect.errors import PipelineError
-from ptcollect.interpreters.functional.all_gather import AllGather, SumScatter
-from ptcollect.reducers.reducer import Reducer
+from ptcollect.interpreters.functional.all_gather import StackRanks, SumScatter
+from ptcollect.reducers.factory import Reducer
 from ptcollect.stages.chain import Chain
 from ptcollect.stages.pipeline import Pipeline
 from ptcollect.stages.transform import Setting, Wrapped
@@ -23,7 +23,7 @@ def linearize(stage: Pipeline, *, transpose: bool) -> Pipeline:
             return stage
         result: Pipeline = stage.factory.transpose(**dict(stage.options))
         return result
-    if isinstance(stage, AllGather):
+    if isinstance(stage, StackRanks):
         return SumScatter(stage.axis) if transpose else stage
     if isinstance(stage, Chain):
         children = tuple(linearize(child, transpose=transpose) for child in stage.children())

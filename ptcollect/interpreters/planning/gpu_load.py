@@ -19,7 +19,7 @@ from ptcollect.interpreters.planning.shapes import ShapeCache
 from ptcollect.interpreters.planning.speed import Speeds
 from ptcollect.interpreters.step.traffic import Traffic
 from ptcollect.reducers.by_collectives import can_sum_natively
-from ptcollect.reducers.reducer import Reducer
+from ptcollect.reducers.factory import Reducer
 from ptcollect.stages.comm.collectives import Collective
 from ptcollect.stages.comm.comm import Comm
 from ptcollect.stages.comm.requests import AllReduce, Request

@@ -27,7 +27,7 @@ from ptcollect.interpreters.step.call import call
 from ptcollect.interpreters.step.host_cost import estimate_host_seconds
 from ptcollect.interpreters.step.schedule import Task, drive
 from ptcollect.interpreters.step.traffic import Traffic
-from ptcollect.reducers.reducer import Reducer
+from ptcollect.reducers.factory import Reducer
 from ptcollect.stages.comm.collectives import Collective
 from ptcollect.stages.comm.comm import Comm
 from ptcollect.stages.comm.requests import AllReduce, Exchange, Packet, Request

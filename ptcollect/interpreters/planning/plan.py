@@ -24,7 +24,8 @@ from ptcollect.interpreters.planning.simulate import simulate
 from ptcollect.interpreters.planning.speed import CodecSpeed, Speeds
 from ptcollect.interpreters.planning.timeline import Timeline
 from ptcollect.interpreters.step.traffic import by_rank
-from ptcollect.stages.pipeline import Pipeline, read_pipeline
+from ptcollect.stages.arguments import read_pipeline
+from ptcollect.stages.pipeline import Pipeline
 from ptcollect.transforms.parameters.local_steps import skip_to_step
 
 _FEW_MESSAGES = 10_000  # of all ranks: up to so many, each rank is simulated

@@ -31,9 +31,10 @@ from ptcollect.interpreters.step.loss_scale import read_options
 from ptcollect.interpreters.step.schedule import Posted, Task, drive
 from ptcollect.interpreters.step.traffic import Traffic, by_rank
 from ptcollect.reducers.averaging import split_evenly
+from ptcollect.stages.arguments import read_pipeline
 from ptcollect.stages.comm.collectives import Collective
 from ptcollect.stages.comm.requests import AllReduce, Exchange, Request
-from ptcollect.stages.pipeline import Pipeline, read_pipeline
+from ptcollect.stages.pipeline import Pipeline
 from ptcollect.stages.unused_rules import check_rules
 
 Tree = TypeVar("Tree", default=Any)  # the default keeps a bare `Simulation` valid under --strict

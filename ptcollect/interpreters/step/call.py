@@ -42,7 +42,7 @@ from ptcollect.stages.comm.window import choose_window
 from ptcollect.stages.comm.wire import Wire
 from ptcollect.stages.numbers import convert_integers, restore_numbers
 from ptcollect.stages.pipeline import Pipeline
-from ptcollect.stages.stage import Sent
+from ptcollect.stages.stage_internals import Sent
 
 
 def call(

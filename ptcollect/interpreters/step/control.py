@@ -17,7 +17,7 @@ from ptcollect.foundation.leaves.tree import Leaves, sorted_paths
 from ptcollect.foundation.options import Options
 from ptcollect.interpreters.step.agreement import Endpoint, Proposal, agree, agree_with_twins
 from ptcollect.stages.comm.context import Context, position
-from ptcollect.stages.stage import Sent
+from ptcollect.stages.stage_internals import Sent
 
 
 @dataclass(frozen=True, eq=False)

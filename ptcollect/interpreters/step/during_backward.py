@@ -18,7 +18,7 @@ from ptcollect.stages.chain import Chain
 from ptcollect.stages.comm.context import Context
 from ptcollect.stages.comm.requests import About, Arrival
 from ptcollect.stages.pipeline import Pipeline
-from ptcollect.stages.stage import Sent
+from ptcollect.stages.stage_internals import Sent
 
 
 @dataclass(frozen=True, repr=False)

@@ -14,7 +14,7 @@ from collections.abc import Mapping
 from ptcollect.foundation.leaves.tree import Parts, sorted_paths
 from ptcollect.stages.comm.context import Context
 from ptcollect.stages.comm.control import allreduce_record
-from ptcollect.stages.stage import Sent, by_axes
+from ptcollect.stages.stage_internals import Sent, by_axes
 
 _NEVER = 2**31 - 1
 

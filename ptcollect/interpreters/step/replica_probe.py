@@ -5,7 +5,7 @@ from __future__ import annotations
 from ptcollect.foundation.leaves.tree import Leaves, sorted_paths
 from ptcollect.reducers.replicas import describe_differences, digest_leaves
 from ptcollect.stages.comm.context import Context
-from ptcollect.stages.stage import Sent
+from ptcollect.stages.stage_internals import Sent
 
 
 class ReplicaProbe:

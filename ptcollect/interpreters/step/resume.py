@@ -11,7 +11,8 @@ from ptcollect.foundation.state.formats import claim_state, is_checkpoint, open_
 from ptcollect.foundation.state.layout import State, named, unnamed
 from ptcollect.foundation.state.migrations import migrate_stages
 from ptcollect.foundation.value import whole_number
-from ptcollect.stages.pipeline import Pipeline, read_pipeline
+from ptcollect.stages.arguments import read_pipeline
+from ptcollect.stages.pipeline import Pipeline
 from ptcollect.stages.stage import Stage
 
 _MAX_RANKS = 1 << 20

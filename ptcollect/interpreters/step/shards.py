@@ -11,7 +11,7 @@ from typing import Any
 from ptcollect.errors import PipelineError
 from ptcollect.foundation.leaves.dtensors import shards
 from ptcollect.stages.pipeline import Pipeline
-from ptcollect.stages.stage import Sent
+from ptcollect.stages.stage_internals import Sent
 
 
 def in_common(dtensors: Mapping[str, Any], paths: frozenset[str], group: Mapping[str | None, Sequence[int]]) -> Sent:

@@ -13,7 +13,7 @@ from ptcollect.foundation.leaves.sparse import sparse_zeros
 from ptcollect.foundation.leaves.tree import Leaves
 from ptcollect.stages.comm.context import Context
 from ptcollect.stages.comm.control import any_of
-from ptcollect.stages.stage import Sent, by_axes
+from ptcollect.stages.stage_internals import Sent, by_axes
 
 CHANGED, INTERRUPTED = DOUBTS = "changed", "interrupted"
 """A leaf changed after its delivery; another call on the group could not wait for the end of the pass."""

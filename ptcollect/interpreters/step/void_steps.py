@@ -14,7 +14,7 @@ from ptcollect.foundation.state.layout import StageStates
 from ptcollect.stages.comm.context import Context
 from ptcollect.stages.comm.control import any_rank
 from ptcollect.stages.pipeline import Pipeline
-from ptcollect.stages.stage import Sent
+from ptcollect.stages.stage_internals import Sent
 
 
 async def is_void(pipeline: Pipeline, out: Leaves, sent: Sent, context: Context) -> bool:

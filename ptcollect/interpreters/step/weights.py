@@ -21,7 +21,7 @@ from ptcollect.stages.comm.control import for_control, gather_numbers
 from ptcollect.stages.hints import EngineHints
 from ptcollect.stages.maps import scaled
 from ptcollect.stages.pipeline import Pipeline
-from ptcollect.stages.stage import Sent, by_axes
+from ptcollect.stages.stage_internals import Sent, by_axes
 
 ALL_ZERO = "weight: the weights of all ranks are zero, so there is no mean; skip the call when no rank has samples"
 _Dims = tuple[str | None, ...]

@@ -18,7 +18,7 @@ from ptcollect.stages.comm.context import Context
 from ptcollect.stages.comm.prefetch import performed
 from ptcollect.stages.pipeline import Pipeline
 from ptcollect.stages.schedule import Schedule
-from ptcollect.stages.stage import Input, Sent
+from ptcollect.stages.stage_internals import Input, Sent
 from ptcollect.stages.transform import Transform
 from ptcollect.transforms.parameters.migration import migrate_diloco
 from ptcollect.transforms.parameters.outer import DEFAULT, begin_outer, check_outer, step_outer

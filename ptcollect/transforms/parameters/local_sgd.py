@@ -12,7 +12,7 @@ from ptcollect.foundation.value import whole_number
 from ptcollect.stages.comm.context import Context
 from ptcollect.stages.pipeline import Pipeline
 from ptcollect.stages.schedule import Schedule
-from ptcollect.stages.stage import Sent
+from ptcollect.stages.stage_internals import Sent
 from ptcollect.stages.transform import Transform
 
 

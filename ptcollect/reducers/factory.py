@@ -1,0 +1,340 @@
+"""What `@reducer` builds: a factory that takes options, and the pipeline that runs the coroutine on each bucket."""
+
+from __future__ import annotations
+
+import functools
+import inspect
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from dataclasses import dataclass, field
+from functools import partial
+from operator import attrgetter
+from typing import Any, Concatenate, Generic, ParamSpec, Protocol, TypeAlias, overload
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from ptcollect.codecs.padding import Padding, plan_padding
+from ptcollect.errors import PipelineError
+from ptcollect.foundation.leaves.tree import Leaves, Parts
+from ptcollect.foundation.profiling import tracer
+from ptcollect.foundation.state.layout import StageStates
+from ptcollect.foundation.value import OPAQUE, refuse_config, refuse_tree, source
+from ptcollect.reducers.formulas import Formula
+from ptcollect.stages.comm.buckets import Bucket, reduce_buckets
+from ptcollect.stages.comm.chunk import Access, Chunk, OnChunks, cut_chunks, keep_whole
+from ptcollect.stages.comm.comm import Comm
+from ptcollect.stages.comm.context import Context
+from ptcollect.stages.comm.fillers import count_parts
+from ptcollect.stages.comm.pieces import cut_windows, run_pieces
+from ptcollect.stages.comm.twins import Twins, reduce_slice
+from ptcollect.stages.hints import EngineHints
+from ptcollect.stages.pipeline import Pipeline
+from ptcollect.stages.stage_internals import Sent
+from ptcollect.topologies.topology import Topology
+
+P = ParamSpec("P")
+"""The options of a reducer: type checkers and editors see them in its factory."""
+
+ReducerFunction: TypeAlias = Callable[Concatenate[Tensor, Comm, P], Coroutine[Any, Any, Tensor]]
+Decorated: TypeAlias = "ReducerFunction[P] | OnChunks[P]"
+
+_ALONE_BYTES_PER_RANK = 4 << 20
+
+
+class OptionCheck(Protocol):
+    """Raises for options that cannot work; called when a pipeline is built (`size` None) and when it runs."""
+
+    def __call__(self, options: Mapping[str, Any], size: int | None) -> None: ...
+
+
+@dataclass(eq=False, repr=False)
+class ReducerFactory(Generic[P]):
+    """The result of `@reducer`. Calling it with options returns a Pipeline."""
+
+    is_factory = True
+
+    function: ReducerFunction[P]
+    on_chunks: OnChunks[P] | None
+    consensus: bool
+    averages: bool | str
+    native: bool
+    same_peers: bool | str
+    keeps_dropped: bool
+    copies: bool
+    robust: bool
+    is_declared_robust: bool
+    check: OptionCheck | None
+    convert: Mapping[str, Callable[[Any], Any]]
+    transpose: Any
+    uses_step: bool
+    pointwise: bool
+    formula: Formula | None
+
+    def __post_init__(self) -> None:
+        function = self.function
+        if not inspect.iscoroutinefunction(function):
+            raise PipelineError(
+                f"@reducer needs an async def; {getattr(function, '__qualname__', function)} is not one"
+            )
+        parameters = list(inspect.signature(function).parameters.values())
+        options = parameters[2:]
+        if len(parameters) < 2 or any(option.default is option.empty for option in options):
+            raise PipelineError(
+                f"@reducer {function.__qualname__}: expected (x, comm, *, option=default, ...), every option with a "
+                f"default; got {inspect.signature(function)}"
+            )
+        self.defaults = self._convert_options({option.name: option.default for option in options} | {"axis": None})
+        if isinstance(self.transpose, ReducerFactory):
+            fits = self.transpose.defaults.keys() == self.defaults.keys()
+        else:
+            is_function = inspect.isfunction(self.transpose) and not inspect.iscoroutinefunction(self.transpose)
+            fits = is_function or self.transpose in (None, "self")
+        if not fits:
+            raise PipelineError(
+                f'@reducer {function.__qualname__}: expected transpose="self" or an uncalled @reducer with the options '
+                f"{list(self.defaults)}, got {self.transpose!r}"
+            )
+        self.scatters = self.native or (self.on_chunks is not None and self.on_chunks.split is not keep_whole)
+        self.__name__ = function.__name__
+        self.__qualname__ = function.__qualname__
+        self.__module__ = function.__module__
+        self.is_custom = not self.__module__.startswith("ptcollect.")
+        self.__doc__ = function.__doc__
+        self.__wrapped__ = function  # makes doctest treat it as a function
+        signature = [
+            option.replace(kind=option.KEYWORD_ONLY if i else option.POSITIONAL_OR_KEYWORD)
+            for i, option in enumerate(options)
+        ]
+        axis = inspect.Parameter("axis", inspect.Parameter.KEYWORD_ONLY, default=None)
+        self.__signature__ = inspect.Signature([*signature, axis])
+
+    @overload
+    def __call__(self, *args: P.args, **options: P.kwargs) -> Pipeline: ...
+    @overload  # a ParamSpec cannot add the keyword `axis`
+    def __call__(self, *args: Any, axis: str | None, **options: Any) -> Pipeline: ...
+    def __call__(self, *args: Any, **options: Any) -> Pipeline:
+        """Return a Pipeline with these options."""
+        if "op" in self.defaults and not self.is_custom:
+            args = tuple(map(_name_op, args))
+            options = {name: _name_op(value) for name, value in options.items()}
+        for value in args:
+            refuse_config(self.__name__, value)
+            if not self.convert:  # a matrix is a tensor, and no tree
+                refuse_tree(self.__name__, next(iter(self.defaults)), value)
+        try:
+            bound = self.__signature__.bind(*args, **options).arguments
+        except TypeError as error:
+            raise TypeError(f"{self.__name__}{self.__signature__}: {error}") from None
+        bound = self._convert_options(bound)
+        for name, value in bound.items():
+            refuse_tree(self.__name__, name, value)
+        chosen = self.defaults | bound
+        if chosen["axis"] is not None and not isinstance(chosen["axis"], str):
+            raise TypeError(f"{self.__name__}(axis=...): expected the name of a mesh dim, got {chosen['axis']!r}")
+        if self.check is not None:
+            self.check(chosen, None)
+        return Reducer(self, tuple(chosen.items()))
+
+    def __get__(self, instance: object, owner: type | None = None) -> ReducerFactory[P]:
+        return self  # `help` shows a signature only for functions and descriptors
+
+    def _convert_options(self, options: Mapping[str, Any]) -> dict[str, Any]:
+        return {name: self.convert[name](value) if name in self.convert else value for name, value in options.items()}
+
+    def __repr__(self) -> str:
+        return f"<reducer {self.__module__}.{self.__qualname__}>"
+
+    def __reduce__(self) -> str:
+        return self.__qualname__  # pickled by name, as functions are
+
+
+@dataclass(frozen=True, repr=False)
+class Reducer(Pipeline):
+    """A pipeline that reduces every leaf over the ranks of one axis."""
+
+    sends = True
+    leafwise = True
+    reports_residuals = True
+
+    factory: ReducerFactory[...] = field(metadata=OPAQUE)
+    options: tuple[tuple[str, Any], ...] = field(metadata=OPAQUE)
+
+    def __repr__(self) -> str:
+        parts = [
+            self._show(name, value) if name in self.factory.convert else f"{name}={self._show(name, value)}"
+            for name, value in self.options
+            if value != self.factory.defaults[name]
+        ]
+        return f"{self.name}({', '.join(parts)})"
+
+    name = property(attrgetter("factory.__name__"))
+    consensus = property(attrgetter("factory.consensus"))
+    native = property(attrgetter("factory.native"))
+    same_peers = property(attrgetter("factory.same_peers"))
+    keeps_dropped = property(attrgetter("factory.keeps_dropped"))
+    copies = property(attrgetter("factory.copies"))
+    robust = property(attrgetter("factory.robust"))
+
+    @functools.cached_property
+    def engine_hints(self) -> EngineHints:
+        is_mean_or_sum = self.consensus and self.factory.averages is True
+        return EngineHints(reads_paths=False, defers_writes=True, mesh_dim=self.axis, takes_scaled=is_mean_or_sum)
+
+    @property
+    def runs_user_code(self) -> bool:
+        return self.factory.is_custom
+
+    @property
+    def drops_nonfinite(self) -> bool:
+        return self.factory.is_declared_robust if self.runs_user_code else self.robust
+
+    @property
+    def elementwise(self) -> bool:  # type: ignore[override]
+        return self.consensus and self.result == "mean"
+
+    @property
+    def gossips(self) -> bool:  # type: ignore[override]
+        return not self.consensus and self.result == "mean"
+
+    @property
+    def harm_to_weights(self) -> str:
+        return "would multiply the weights by the number of ranks" if self.result == "sum" else ""
+
+    @property
+    def result(self) -> str:  # type: ignore[override]
+        if isinstance(self.factory.averages, str):
+            return self.factory.averages
+        is_mean_or_sum = self.factory.averages and not self._takes_extreme
+        return str(dict(self.options).get("op", "mean")) if is_mean_or_sum else "other"
+
+    @functools.cached_property
+    def _takes_extreme(self) -> bool:
+        return not self.factory.is_custom and dict(self.options).get("op") in ("max", "min")
+
+    @functools.cached_property
+    def selects(self) -> bool:  # type: ignore[override]
+        return self.copies or self._takes_extreme
+
+    @property
+    def is_linear(self) -> bool:
+        """Whether its factory declares a transpose that holds for its options."""
+        return self.factory.transpose is not None and not self._takes_extreme
+
+    @property
+    def has_formula(self) -> bool:
+        """Whether its factory declares a formula that holds for its options."""
+        return self.factory.formula is not None and not self._takes_extreme
+
+    @property
+    def uses_step(self) -> bool:  # type: ignore[override]
+        return self.factory.uses_step or any(isinstance(value, Topology) and value.varies for _, value in self.options)
+
+    @property
+    def axis(self) -> str | None:  # type: ignore[override]
+        """The mesh dim it works along."""
+        axis: str | None = dict(self.options)["axis"]
+        return axis
+
+    def together(self, tree: Leaves, context: Context) -> Parts | None:
+        return context.wire.group_paths(tree, self._find_alone_size(context), context.streamed)
+
+    def _find_alone_size(self, context: Context) -> int | None:
+        """Return the size from which copying a leaf into a bucket costs more than its own messages."""
+        if self.factory.on_chunks is None and not self.native:
+            return None  # its result may depend on what shares a bucket
+        return _ALONE_BYTES_PER_RANK * context.axes[context.axis(self.axis, self.name)].size
+
+    def _choose_padding(self, context: Context) -> Callable[[list[int], int | None], Padding | None] | None:
+        """Return what pads a bucket. A custom reducer that looks at whole buckets gets them as they are."""
+        factory, codec = self.factory, context.wire.codec
+        if self.runs_user_code and not factory.pointwise:
+            return None
+        cuts = factory.scatters if factory.on_chunks else not factory.pointwise
+        parts = count_parts(context, [context.axis(self.axis, self.name)] if cuts else [])
+        return partial(plan_padding, [codec], parts=parts)
+
+    def sent(self, paths: frozenset[str], context: Context) -> Sent:
+        return {context.axis(self.axis, self.name): paths}
+
+    async def apply(self, tree: Leaves, state: StageStates, context: Context) -> tuple[Leaves, StageStates]:
+        options = dict(self.options)
+        if self.factory.check is not None:
+            self.factory.check(options, context.axes[context.axis(self.axis, self.name)].size)
+        del options["axis"]
+        bools = {}
+        if self._takes_extreme and (unordered := [path for path, leaf in tree.items() if leaf.is_complex()]):
+            raise PipelineError(f"{self!r}: leaf {unordered[0]!r} is complex, and has no order; pass its .abs()")
+        if self.selects:
+            bools = {path: leaf.view(torch.uint8) for path, leaf in tree.items() if leaf.dtype == torch.bool}
+        given = type(tree)({**tree, **bools}) if bools else tree
+        reduce, alone = partial(self._reduce, options=options, twins=context.twins), self._find_alone_size(context)
+        pad, scatters = None if context.wire.codec is None else self._choose_padding(context), self.factory.scatters
+        out = await reduce_buckets(given, context, self.axis, self.name, reduce, alone, scatters=scatters, pad=pad)
+        for path in bools:
+            out[path] = out[path].view(torch.bool)
+        return out, state
+
+    async def _reduce(self, bucket: Bucket, options: Mapping[str, Any], twins: Twins | None) -> Leaves:
+        on_chunks = self.factory.on_chunks
+        may_slice = on_chunks is not None or self.factory.pointwise
+        if twins is not None and may_slice and twins.paths.issuperset(bucket.leaves):
+            reduce = partial(self._reduce_pieces, options=options)
+            return bucket.unpacked(await reduce_slice(bucket.packed(), bucket.comm, twins, reduce))
+        if on_chunks is not None:
+            access = Access.ANY if on_chunks.find_access is None else on_chunks.find_access(bucket.comm)
+            return await bucket.reduce_chunk(partial(self._reduce_chunk, on_chunks, options=options), access)
+        return bucket.unpacked(await self._reduce_pieces(bucket.packed(), bucket.comm, options))
+
+    async def _reduce_pieces(self, x: Tensor, comm: Comm, options: Mapping[str, Any]) -> Tensor:
+        windows = cut_windows(x.numel(), comm) if self.factory.pointwise else []
+        if len(windows) < 2:
+            return await self._reduce_tensor(x, comm, options)
+
+        async def reduce_piece(window: slice) -> None:
+            piece = x[window]
+            piece.copy_(await self._reduce_tensor(piece, comm.replace(_offset=window.start), options))
+
+        await run_pieces([reduce_piece(window) for window in windows], comm, x.numel(), scatters=self.factory.scatters)
+        return x
+
+    async def _reduce_tensor(self, x: Tensor, comm: Comm, options: Mapping[str, Any]) -> Tensor:
+        numel, trace = x.numel(), tracer()
+        comm._may_be_unaligned = self.factory.is_custom
+        stand_in = None if trace is None else trace.reduces(self, x, comm)
+        value = await (self.factory.function(x, comm, **options) if stand_in is None else stand_in)
+        self._check(value, numel, comm)
+        return value
+
+    def _reduce_chunk(self, on_chunks: OnChunks[...], x: Chunk, options: Mapping[str, Any]) -> Awaitable[Any]:
+        comm, trace = x.comm, tracer()
+        pieces = []
+        for chunks in cut_chunks(on_chunks.split(x)):
+            stand_in = None
+            if trace is not None:
+                piece = torch.empty(sum(chunk.numel for chunk in chunks), dtype=comm.dtype, device="meta")
+                stand_in = trace.reduces(self, piece, chunks[0].comm)
+            pieces.append(on_chunks.function(chunks, comm, **options) if stand_in is None else stand_in)
+        return run_pieces(pieces, comm, x.numel, scatters=self.factory.scatters)
+
+    def _check(self, value: Any, numel: int, comm: Comm) -> None:
+        where = f"{self.name} ({source(self.factory.function)})"
+        forgotten = comm.forgotten()
+        if forgotten is not None:
+            raise PipelineError(
+                f"{where} made a request and never awaited it: {type(forgotten).__name__} at {forgotten.origin}; "
+                "write await before it"
+            )
+        if not isinstance(value, Tensor) or value.dtype != comm.dtype or value.shape != (numel,):
+            got = f"{tuple(value.shape)} {value.dtype}" if isinstance(value, Tensor) else type(value).__name__
+            raise PipelineError(
+                f"{where}, leaf {comm.about.leaf!r}: expected a tensor ({numel},) {comm.dtype} back, got {got}"
+            )
+
+
+def _name_op(op: Any) -> Any:
+    """Return the name of one of torch's ``ReduceOp`` values, and any other value unchanged."""
+    kind = op.op if type(op) is dist.ReduceOp else op  # type: ignore[attr-defined]
+    if not isinstance(kind, dist.ReduceOp.RedOpType):
+        return op
+    return "mean" if kind == dist.ReduceOp.AVG else kind.name.lower()

@@ -1,0 +1,335 @@
+"""What only the engine, the adapters and other stages ask of a pipeline."""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+import itertools
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any, ClassVar, Generic, Protocol, TypeVar
+
+import torch
+
+from ptcollect.errors import PipelineError
+from ptcollect.foundation.leaves.tree import Leaves, Parts
+from ptcollect.foundation.options import refuse_unknown_options
+from ptcollect.foundation.pending import Pending
+from ptcollect.foundation.state.checkpoint import extend_checkpoint
+from ptcollect.foundation.state.fit import Form, Kind, fitted
+from ptcollect.foundation.state.formats import (
+    check_keys,
+    is_checkpoint,
+    list_shards,
+    make_state,
+    open_checkpoint,
+    read_common,
+)
+from ptcollect.foundation.state.layout import StageStates, State, named, numbered, unnamed
+from ptcollect.foundation.torch_internals.func import suspend_transforms
+from ptcollect.foundation.value import call_cached
+from ptcollect.stages.comm.context import Context
+from ptcollect.stages.schedule import Schedule, measure_period
+from ptcollect.stages.stage import Stage
+from ptcollect.stages.stage_internals import Sent, joined
+
+Tree = TypeVar("Tree")
+P = TypeVar("P", bound="PipelineInternals[Any]")
+
+
+class PipelineInternals(Stage, Generic[P]):
+    """The base of `Pipeline`, for which `P` stands. Most answers are derived from those of its `children`."""
+
+    engine: ClassVar[Engine]
+    """`interpreters/functional/dispatch.py`, which the package puts here: stages know nothing of process groups."""
+    parser: ClassVar[Callable[[str], Any]]
+    """`ptcollect.parsing.parse_pipeline`, which the package puts here: that module imports all stages."""
+    result: str = "mean"
+    """The kind of reduction: ``"mean"``, ``"sum"`` or ``"other"``."""
+    native: bool = False
+    """Whether it uses the backend's own collective, which reports no residual."""
+    selects: bool = False
+    """Whether each element of its result is that of one rank, as in a copy or a maximum."""
+    keeps_dropped: bool = False
+    """Whether the compression error stays in the result of the rank that encoded it."""
+    restores_nan: bool = False
+    """Whether it sends nothing, and restores any NaN that its custom code hides."""
+    buffer_paths: tuple[str, ...] = ()
+    """The leaves that are a module's buffers, in which NaN or Inf is no overflow."""
+    prefetches: bool = False
+    """Whether it can send everything in background calls while training continues; see `Prefetcher`."""
+    routes_by_path: ClassVar[bool] = False
+    """Whether it is a `partition`."""
+
+    # Its structure, and the properties that follow from it.
+
+    def children(self) -> tuple[P, ...]:
+        """The pipelines directly inside this one: its `inner`, if it has one."""
+        inner = getattr(self, "inner", None)
+        return (inner,) if isinstance(inner, PipelineInternals) else ()  # type: ignore[return-value]
+
+    @property
+    def wrapper(self) -> Any:
+        """The Transform around its `inner`, or None if it is not an applied transform."""
+        return None
+
+    def with_children(self: Any, children: Sequence[P]) -> P:
+        """Return a copy with other `children`."""
+        copy: P = dataclasses.replace(self, inner=children[0])
+        return copy
+
+    def sequence(self: Any) -> tuple[P, ...]:
+        """The pipelines that run one after another on the whole tree."""
+        return (self,)
+
+    def walk(self: Any) -> Iterator[P]:
+        """This pipeline and every one inside it, outermost first."""
+        yield self
+        for child in self.children():
+            yield from child.walk()
+
+    def all_stages(self, until: type[Stage] | None = None) -> Iterator[Stage]:
+        """Its stages as the user wrote them, outermost first, with those inside them; not those inside an `until`."""
+        yield self
+        for child in self.children():
+            yield from child.all_stages(until)
+
+    def reducers(self) -> Iterator[P]:
+        """The pipelines inside that send by themselves."""
+        return (each for each in self.walk() if each.sends)
+
+    @functools.cached_property
+    def as_typed(self) -> str:
+        """What messages call it: the short text that it was parsed from, in quotes, or else its ``repr``."""
+        return repr(self)
+
+    @functools.cached_property  # asked for at every step
+    def unchecked_partitions(self) -> list[P]:
+        """The partitions inside, until `check_rules` has seen a whole tree and emptied the list."""
+        return [each for each in self.walk() if each.routes_by_path]
+
+    @functools.cached_property
+    def communicates(self) -> bool:
+        """Whether ranks exchange anything."""
+        return self.sends or any(child.communicates for child in self.children())
+
+    @functools.cached_property
+    def needs_group(self) -> bool:
+        """Whether ranks have to make the call together, even if they exchange only metadata."""
+        return self.sends or any(child.needs_group for child in self.children())
+
+    @functools.cached_property  # asked for at every step
+    def uneven(self) -> bool:
+        """Whether it sends some leaves and not others, or along other dims."""
+        return any(child.uneven for child in self.children())
+
+    @property
+    def copies(self) -> bool:
+        """Whether every rank gets an unchanged copy of one rank's leaves, so that any dtype is supported."""
+        reducers = list(self.reducers())
+        return not self.sends and bool(reducers) and all(each.copies for each in reducers)
+
+    @property
+    def consensus(self) -> bool:
+        """Whether every rank gets a bitwise identical result."""
+        senders = [child for child in self.children() if child.communicates]
+        return bool(senders) and senders[-1].consensus
+
+    @property
+    def leafwise(self) -> bool:  # type: ignore[override]
+        return bool(self.children()) and all(child.leafwise for child in self.children())
+
+    @functools.cached_property  # asked for at every step
+    def works_on(self) -> str:  # type: ignore[override]
+        """``"gradients"``, ``"parameters"`` or ``"any"``: what the pipeline is meant to be given."""
+        kinds = {child.works_on for child in self.children()} - {"any"}
+        return kinds.pop() if len(kinds) == 1 else "any"
+
+    @functools.cached_property
+    def keepers(self) -> tuple[Stage, ...]:
+        """The stateful stages, from left to right."""
+        return tuple(stage for child in self.children() for stage in child.keepers)
+
+    @functools.cached_property  # asked for at every step
+    def state_names(self) -> tuple[str, ...]:
+        """Their names."""
+        return tuple(stage.name for stage in self.keepers)
+
+    @functools.cached_property
+    def by_state_key(self) -> Mapping[str, Stage]:
+        """The stateful stages by their keys in the state."""
+        return dict(zip(numbered(self.state_names), self.keepers, strict=True))
+
+    @functools.cached_property
+    def uses_step(self) -> bool:  # type: ignore[override]
+        """Whether some stage depends on the step count, and so on state, without keeping any of its own."""
+        return any(child.uses_step for child in self.children())
+
+    @functools.cached_property
+    def stateful(self) -> bool:  # type: ignore[override]
+        """Whether results depend on earlier steps; then `init` and `update` replace the plain call."""
+        return bool(self.state_names) or self.uses_step
+
+    @functools.cached_property  # asked for at every step
+    def has_custom_code(self) -> bool:
+        """Whether a stage or a codec of it may hide NaN."""
+        return any(stage.may_hide_nonfinite for stage in self.all_stages())
+
+    @functools.cached_property
+    def may_store_nan(self) -> bool:
+        """Whether NaN may enter a state without showing in the result of a reducer."""
+        is_exposed = (self.wrapper or self) in self.keepers[:1] and self.has_custom_code and not self.restores_nan
+        return not self.prefetches and (is_exposed or any(child.may_store_nan for child in self.children()))
+
+    @functools.cached_property  # asked for at every step
+    def needs_marks(self) -> bool:
+        """Whether its payload cannot be relied on to carry NaN. A delayed round checks that in its own call."""
+        stages = [each.wrapper or each for each in self.walk() if not each.restores_nan]
+        return any(stage.may_hide_nonfinite for stage in stages) and not self.prefetches
+
+    @functools.cached_property
+    def period(self) -> int:
+        """The number of steps in a round, after which its communication repeats."""
+        return max(map(_find_period, self.all_stages()), default=1)
+
+    @functools.cached_property
+    def in_fragments(self) -> bool:  # type: ignore[override]
+        """Whether some leaves are averaged at one step and others at another, so that ranks never agree on all."""
+        return any(stage.in_fragments for stage in self.all_stages() if stage is not self)
+
+    def quiet(self, step: int) -> bool:
+        """Whether nothing is sent at `step`; the consistency check is then skipped too."""
+        return not self.needs_group or (bool(self.children()) and all(child.quiet(step) for child in self.children()))
+
+    def is_idle(self, step: int) -> bool:
+        """Whether `step` changes neither tree nor state. A quiet step may: by a map, or by a delayed send."""
+        return False
+
+    # The leaves that a step reads and sends.
+
+    def split_states(self, kept: StageStates) -> list[StageStates]:
+        """Return the states of each of its children."""
+        rest = iter(kept)
+        return [tuple(itertools.islice(rest, len(child.state_names))) for child in self.children()]
+
+    def find_global_weights(self, stage_states: StageStates, step: int) -> Leaves:
+        """Return the weights that the rounds in progress at `step` began with; none unless a stage keeps them."""
+        children = zip(self.children(), self.split_states(stage_states), strict=True)
+        return {path: leaf for child, own in children for path, leaf in child.find_global_weights(own, step).items()}
+
+    def select_read_paths(self, paths: frozenset[str], stage_states: StageStates, step: int) -> frozenset[str]:
+        """Return those of `paths` whose values `step` may read, so that offloading can leave out the others.
+
+        A step that leaves any out must not write to its input, nor copy the leaves that it does not change.
+        """
+        return paths
+
+    def together(self, tree: Leaves, context: Context) -> Parts | None:
+        """Which leaves `apply` must be given together; ``None``: it treats each of them alone."""
+        if not self.leafwise:
+            return [tuple(tree)]
+        found = [parts for child in self.children() if (parts := child.together(tree, context)) is not None]
+        if not found:
+            return None
+        return found[0] if all(parts == found[0] for parts in found) else [tuple(tree)]
+
+    def sent(self, paths: frozenset[str], context: Context) -> Sent:
+        """What `apply` sends in this step, of leaves called `paths`; what it does not send may differ between ranks."""
+        if self.sends:
+            return dict.fromkeys(context.axes, paths)
+        return joined(child.sent(paths, context) for child in self.children())
+
+    # Its state.
+
+    begin: Callable[[Leaves], StageStates]
+    """See `Pipeline.begin`."""
+
+    def follow(self, kept: StageStates, leaves: Leaves, *, start: bool = False) -> StageStates:
+        """Return `kept` with initial entries for those of `leaves` that are new to it.
+
+        Args:
+            kept: the states of the stages.
+            leaves: path -> tensor.
+            start: whether `leaves` are parameters as they are before a step.
+
+        Raises:
+            PipelineError: `kept` does not fit, or cannot be initialized from these leaves.
+        """
+        like = tuple(leaves), tuple([(leaf.shape, leaf.dtype, leaf.device) for leaf in leaves.values()])
+        return fitted(kept, call_cached(_describe_initial_state, self, *like), leaves, self.begin, start=start)
+
+    def _init_leaves(self, leaves: Leaves, state: State | None, shard: str) -> State:
+        if state is None:
+            return make_state(0, named(self.state_names, self.begin(leaves)), shard)
+        if shard in list_shards(state):
+            return {**state, shard: self._init_leaves(leaves, state[shard], shard)}
+        if is_checkpoint(state):
+            state = open_checkpoint(state, shard)
+            self.checked_state(read_common(state))
+            return extend_checkpoint(state, named(self.state_names, self.begin(leaves)))
+        kept = unnamed(self.state_names, self.checked_state(state))
+        return {**state, **named(self.state_names, self.follow(kept, leaves, start=True))}
+
+    def checked_state(self, state: State | None) -> State:
+        """`state` if it is one of this pipeline's, ``{}`` for the ``None`` of a stateless one."""
+        expected = (["step"] if self.stateful else []) + numbered(self.state_names)
+        if state is None and self.stateful:
+            raise PipelineError(self._explain_missing_state("given no state"))
+        check_keys(state or {}, expected, self.as_typed)
+        return state or {}
+
+    def _explain_missing_state(self, what: str) -> str:
+        stages = ", ".join(self.state_names) or "a stage that counts steps"
+        return (
+            f"{self.as_typed} keeps state ({stages}) and was {what}; write\n"
+            "    state = pipeline.init(params)\n"
+            "    grads, state = pipeline.update(grads, state)"
+        )
+
+
+class Engine(Protocol):
+    """Performs calls on a process group."""
+
+    def run(self, pipeline: Any, tree: Tree, state: State | None, options: Mapping[str, Any]) -> tuple[Tree, State]: ...
+
+    def start(self, pipeline: Any, tree: Any, state: State | None, options: Mapping[str, Any]) -> Pending: ...
+
+    def record(
+        self, pipeline: Any, tree: Tree, state: State | None, options: Mapping[str, Any]
+    ) -> tuple[Tree, State]: ...
+
+
+def record_update(self: PipelineInternals[Any], tree: Tree, state: State | None, **options: Any) -> tuple[Tree, State]:
+    """Do what `Pipeline.update` does, as one operator of a compiled graph."""
+    refuse_unknown_options(options)
+    return self.engine.record(self, tree, state, options)
+
+
+def record_call(self: PipelineInternals[Any], tree: Tree, **options: Any) -> Tree:
+    """Do the same for a plain call."""
+    return record_update(self, tree, None, **options)[0]
+
+
+def _find_period(stage: Any) -> int:
+    if isinstance(stage.round_schedule, Schedule):
+        return stage.round_schedule.every
+    if stage.round_schedule is not None:
+        raise PipelineError(f"{stage!r}.round_schedule: expected a Schedule(every), got {stage.round_schedule!r}")
+    has_own_local_steps = not type(stage).quiet.__module__.startswith("ptcollect.")
+    return measure_period(stage.quiet) if has_own_local_steps else 1
+
+
+@functools.lru_cache(maxsize=256)
+@suspend_transforms()
+def _describe_initial_state(pipeline: PipelineInternals[Any], paths: tuple[str, ...], kinds: tuple[Kind, ...]) -> Form:
+    """Return the layout of the initial state for such leaves."""
+
+    def first(device: str | None) -> StageStates:
+        likes = [torch.zeros(shape, dtype=dtype, device=device or own) for shape, dtype, own in kinds]
+        return pipeline.begin(dict(zip(paths, likes, strict=True)))
+
+    try:
+        kept = first("meta")
+    except RuntimeError:  # a custom stage reads values
+        kept = first("cpu" if any(own.type == "meta" for _, _, own in kinds) else None)
+    devices = {path: device for path, (_, _, device) in zip(paths, kinds, strict=True)}
+    return Form.of(kept, pipeline.by_state_key, devices)

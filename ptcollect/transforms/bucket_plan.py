@@ -1,0 +1,111 @@
+"""Which leaves share a bucket under `bucketize`."""
+
+from __future__ import annotations
+
+import functools
+import re
+from collections import defaultdict
+from collections.abc import Hashable
+
+import torch
+
+from ptcollect.foundation.sizes import size_in_bytes
+from ptcollect.stages.comm.wire import BucketSpec, Streamed
+
+
+@functools.lru_cache(maxsize=1024)
+def plan_buckets(
+    paths: tuple[str, ...],
+    kinds: tuple[tuple[int, torch.dtype, torch.device], ...],
+    cap: int | str,
+    device_cap: int | str | None,
+    order: str,
+    chunk: int | None,
+    alone: int | None,
+    streamed: Streamed,
+) -> tuple[BucketSpec, ...]:
+    """Return the buckets in the order in which they fill up; `kinds` has each leaf's numel, dtype and device.
+
+    A leaf of `alone` bytes or more is sent by itself, which saves a copy. Under `device_cap`, a launch costs more.
+    """
+    host_limits = size_in_bytes(cap, "bucketize(cap)"), alone
+    device_limits: dict[str, tuple[int, int | None]] = {}
+    if device_cap is not None:
+        device_limits = {kind: (size_in_bytes(device_cap, "bucketize(device_cap=...)"), None) for _, kind in streamed}
+    leaves = list(zip(paths, kinds, strict=True))
+    entries: dict[str, int] = {}
+    alike: defaultdict[tuple[torch.dtype, torch.device, int], dict[str, int]] = defaultdict(dict)
+    for path, (numel, dtype, device) in reversed(leaves) if order == "reverse" else leaves:
+        if numel == 0:
+            continue  # nothing to send
+        entries[path], size = numel * (2 if dtype.is_complex else 1), numel * dtype.itemsize
+        width = 1 if chunk is None else min(chunk, entries[path])
+        max_bytes, alone_bytes = device_limits.get(device.type, host_limits)
+        is_large = 2 * size > max_bytes or (alone_bytes is not None and size >= alone_bytes and dtype.itemsize >= 4)
+        if not is_large and entries[path] % width == 0:
+            alike[dtype, device, width][path] = size
+    shared: dict[str, tuple[Hashable, int, int]] = {}
+    for kind, sizes in alike.items():
+        max_bytes = device_limits.get(kind[1].type, host_limits)[0]
+        modules = _assign_modules(sizes, max_bytes // 2)
+        ends = _assign_ends(sizes, modules, max_bytes) if kind[1].type in device_limits else {}
+        shared |= {path: ((kind, module, ends.get(path)), sizes[path], max_bytes) for path, module in modules.items()}
+    buckets: list[list[tuple[str, int]]] = []
+    open_bucket: dict[Hashable, tuple[list[tuple[str, int]], int]] = {}
+    for path, numel in entries.items():
+        if path not in shared:
+            buckets.append([(path, numel)])
+            continue
+        key, size, max_bytes = shared[path]
+        bucket, used = open_bucket.pop(key, ([], 0))
+        if used + size > max_bytes:
+            buckets.append(bucket)
+            bucket, used = [], 0
+        open_bucket[key] = ([*bucket, (path, numel)], used + size)
+    buckets.extend(bucket for bucket, _ in open_bucket.values())
+    return tuple(_describe_bucket(bucket, chunk) for bucket in buckets)
+
+
+def _assign_ends(sizes: dict[str, int], modules: dict[str, str], cap: int) -> dict[str, str]:
+    """Return ``"first"`` or ``"last"`` for the leaves within a quarter of `cap` from an end of a long module.
+
+    A small first bucket leaves early in backward, and a small last one leaves little to send after it.
+    """
+    members: defaultdict[str, list[str]] = defaultdict(list)
+    for path in sizes:
+        members[modules[path]].append(path)
+    ends = {}
+    for paths in members.values():
+        total, before = sum(map(sizes.__getitem__, paths)), 0
+        for path in paths if total > 2 * cap else ():
+            if before + sizes[path] <= cap // 4:
+                ends[path] = "first"
+            elif total - before <= cap // 4:
+                ends[path] = "last"
+            before += sizes[path]
+    return ends
+
+
+def _assign_modules(sizes: dict[str, int], min_bytes: int) -> dict[str, str]:
+    """Return the innermost module around each leaf that has more than `min_bytes` beside such modules, or the root.
+
+    Backward finishes a module before it moves on, but names do not say which is next. A prefix before a number, as in
+    ``h0``, ``h1`` ..., counts as a module too.
+    """
+    members: defaultdict[str, list[str]] = defaultdict(list)
+    for path in sizes:
+        for boundary in re.finditer(r"\.|(?<![0-9.])[0-9]", path):
+            members[path[: boundary.start()]].append(path)
+    modules: dict[str, str] = {}
+    for module in sorted(members, key=len, reverse=True):
+        unassigned = [path for path in members[module] if path not in modules]
+        if sum(sizes[path] for path in unassigned) > min_bytes:
+            modules |= dict.fromkeys(unassigned, module)
+    return dict.fromkeys(sizes, "") | modules
+
+
+def _describe_bucket(leaves: list[tuple[str, int]], chunk: int | None) -> BucketSpec:
+    paths = tuple(path for path, _ in leaves)
+    label = f"bucket ({paths[0]} to {paths[-1]})" if len(paths) > 1 else paths[0]  # the same when made on its own
+    sizes = [size for _, size in leaves]
+    return BucketSpec(label, paths, sizes, min(chunk, *sizes) if chunk and len(sizes) > 1 else None)

@@ -1,0 +1,100 @@
+"""Run a pipeline on gradients plus residuals and collect its compression errors, for `error_feedback`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+
+import torch
+from torch import Tensor
+
+from ptcollect.codecs.cast import saturated
+from ptcollect.foundation.leaves.dtypes import fresh_copy, restrided, wide_dtype
+from ptcollect.foundation.leaves.tree import Donated, Leaves
+from ptcollect.foundation.state.layout import StageStates
+from ptcollect.stages.comm.buckets import HALVES
+from ptcollect.stages.comm.context import Context
+from ptcollect.stages.comm.residual import Residuals
+from ptcollect.stages.pipeline import Pipeline
+from ptcollect.stages.transform import Setting
+from ptcollect.transforms.stored_residuals import Waiting
+
+_RESIDUAL_DTYPES = (torch.float32, torch.float64, torch.complex64, torch.complex128)
+
+
+async def apply_with_residuals(
+    inner: Pipeline,
+    tree: Leaves,
+    addends: Leaves,
+    state: StageStates,
+    context: Context,
+    *,
+    make_residual: Callable[[str, Tensor], Tensor] | None,
+    records_rounding: Callable[[Pipeline, Context], bool],
+) -> tuple[Leaves, Leaves, StageStates]:
+    """Return the result of `inner` on ``tree + addends``, the new residuals, and the next state of `inner`.
+
+    The reducer adds and subtracts bucket by bucket, in its kernels, so that the whole sum is never stored.
+
+    Args:
+        inner: the pipeline that compresses.
+        tree: the gradients.
+        addends: the tensors to add, by path. An entry is removed when its leaf is sent.
+        state: the state of `inner`.
+        context: the context of the call.
+        make_residual: maps a path and its compression error to the residual; None if that is the error itself.
+        records_rounding: returns whether this rank's errors include the rounding of results to a narrow dtype.
+    """
+    paths = set(addends)
+    narrow = [path for path, leaf in tree.items() if leaf.dtype not in _RESIDUAL_DTYPES and path in paths]
+    rounds_in_buckets = bool(narrow) and _rounds_in_buckets(inner, context)
+    adds_rounding = bool(narrow) and records_rounding(inner, context)
+    if rounds_in_buckets:
+        narrow = [path for path in narrow if tree[path].dtype not in HALVES]
+    inputs = _widen_leaves(tree, narrow) if narrow else tree
+
+    residuals = Residuals(
+        addends,
+        leaf_scale=context.wire.leaf_scale,
+        owed_is_temporary=isinstance(addends, Waiting),
+        records_rounding=adds_rounding if rounds_in_buckets else None,
+    )
+    if make_residual is not None:  # the error of a narrow leaf is complete only when its result has been rounded
+        residuals.kept_as = lambda path, error: error if path in narrow else make_residual(path, error)
+    elif not narrow:
+        residuals.reuse = context.reuse
+        residuals.keeps_spans = context.keeps_spans and reaches_reducer(inner)
+    result, next_state = await inner.apply(inputs, state, context.replace(residuals=residuals))
+
+    lossless = paths - residuals.owed.keys() - residuals.dropped.keys()  # nothing was encoded, as on a single rank
+    errors = {path: torch.zeros_like(tree[path], dtype=wide_dtype(tree[path].dtype)) for path in lossless}
+    errors |= {path: residuals.dropped[path] for path in narrow if path in residuals.dropped}
+    rounded = {path: _round_result(result[path], tree[path]) for path in narrow}
+    for path, leaf in rounded.items():
+        if adds_rounding and path in errors and path not in residuals.resized:
+            errors[path] = errors[path] + (result[path] - leaf.to(result[path].dtype))
+    if make_residual is not None:
+        errors = {path: make_residual(path, error) for path, error in errors.items()}
+    return result | rounded if narrow else result, residuals.dropped | errors, next_state
+
+
+def reaches_reducer(inner: Pipeline) -> bool:
+    """Return whether the leaves reach the reducer of `inner` unchanged."""
+    *settings, last = inner.all_stages()
+    return last.sends and all(isinstance(stage, Setting) for stage in settings)
+
+
+def _rounds_in_buckets(inner: Pipeline, context: Context) -> bool:
+    """Return whether the reducer can widen and round 16-bit leaves bucket by bucket."""
+    *_, last = inner.all_stages()
+    return reaches_reducer(inner) and context.axes[context.axis(last.axis, last.name)].size > 1
+
+
+def _round_result(value: Tensor, like: Tensor) -> Tensor:
+    """Return `value` in the dtype and strides of `like`. It saturates, since a residual may push it out of range."""
+    return restrided(value.to(like.dtype) if like.is_complex() else saturated(value, like.dtype), like)
+
+
+def _widen_leaves(tree: Leaves, narrow: Collection[str]) -> Donated:
+    """Return leaves that the inner pipeline may overwrite, with those in `narrow` converted to at least float32."""
+    take = (lambda leaf: leaf) if isinstance(tree, Donated) else fresh_copy
+    return Donated({path: x.to(wide_dtype(x.dtype)) if path in narrow else take(x) for path, x in tree.items()})
