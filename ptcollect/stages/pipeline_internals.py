@@ -240,8 +240,9 @@ class PipelineInternals(Stage, Generic[P]):
 
     # Its state.
 
-    begin: Callable[[Leaves], StageStates]
-    """See `Pipeline.begin`."""
+    def begin(self, params: Leaves) -> StageStates:
+        """See `Pipeline.begin`."""
+        raise NotImplementedError
 
     def follow(self, kept: StageStates, leaves: Leaves, *, start: bool = False) -> StageStates:
         """Return `kept` with initial entries for those of `leaves` that are new to it.
