@@ -1,6 +1,7 @@
 """Which saved state a resumed optimizer gets under a parameter pipeline."""
 
 import copy
+from contextlib import nullcontext
 
 import pytest
 import torch
@@ -61,16 +62,18 @@ def test_the_state_that_the_loop_loads_identifies_the_optimizer(rank, n, kind):
         if phase:
             reference.optimizers = list(map(build, reference.models))
         model, optimizer, handle = start(build)
-        load([saved[phase], saved[2]], optimizer, handle)
+        is_ambiguous = phase and kind in ("initialized", "momentum")
+        with pytest.warns(RuntimeWarning, match="loaded without moments") if is_ambiguous else nullcontext():
+            load([saved[phase], saved[2]], optimizer, handle)
         train(model, optimizer, range(2, 4))
         assert_close(model, reference.train(range(2, 4)).models[rank])
 
 
-@on_ranks(2)
-def test_an_optimizer_that_may_be_either_gets_a_warning(rank, n):
-    saved, build = save_between_phases(PHASES["momentum"]), PHASES["momentum"][0]
+@on_ranks(2, kind=("momentum", "initialized"))
+def test_an_optimizer_that_may_be_either_gets_a_warning(rank, n, kind):
+    saved, build = save_between_phases(PHASES[kind]), PHASES[kind][0]
     model, optimizer, handle = start(build)
-    with pytest.warns(RuntimeWarning, match="this SGD gets the state of the previous one"):
+    with pytest.warns(RuntimeWarning, match="gets the state of the previous one"):
         handle.load_state_dict(saved[2])
     train(model, optimizer, range(2, 4))
     assert_close(model, Reference(n, 2, build_optimizer=build).train(range(4)).models[rank])

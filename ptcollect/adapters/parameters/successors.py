@@ -16,8 +16,10 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from ptcollect.adapters.parameters.checkpoint import can_take_state, save_optimizer
+from ptcollect.adapters.parameters.optimizer_state import iterate_state
 from ptcollect.errors import warn_caller
 from ptcollect.foundation.heap import find_instances
+from ptcollect.foundation.leaves.dtensors import local
 from ptcollect.foundation.leaves.tree import Leaves
 from ptcollect.foundation.state.layout import State
 
@@ -52,6 +54,13 @@ def select_entries(
         chosen = next((entry for entry in different if optimizer in loaded and _summarize(entry) == own), None)
         dropped.update(id(entry) for entry in successors if entry is not chosen)
         is_previous = optimizer in loaded and own[:2] == previous[:2]  # the rates may be another rank's
+        if chosen and not own[1] and (own[0], own[2]) == (previous[0], previous[2]):
+            warn_caller(
+                f"this {own[0]} was loaded without moments, so it resumes the optimizer that had not stepped when the "
+                "checkpoint was saved. If it is the one that was in use, load its moments too (with "
+                "torch.distributed.checkpoint, use get_optimizer_state_dict), or load only the handle",
+                RuntimeWarning,
+            )
         if different and not (chosen or is_previous):
             warn_caller(
                 f"the checkpoint was saved before the first step of a new optimizer, and this {own[0]} gets the state "
@@ -60,6 +69,11 @@ def select_entries(
                 RuntimeWarning,
             )
     return [entry for entry in saved if id(entry) not in dropped]
+
+
+def has_moments(optimizer: Any) -> bool:
+    """Return whether `optimizer` holds more than the zeros that torch's ``get_state_dict`` gives a new one."""
+    return any(_may_be_nonzero(local(value)) for _, _, value in iterate_state(optimizer) if value.dim())
 
 
 def _summarize(entry: State) -> tuple[str, bool, list[Any]]:
@@ -71,8 +85,11 @@ def _summarize(entry: State) -> tuple[str, bool, list[Any]]:
 
 
 def _has_history(entry: State) -> bool:
-    """Return whether `entry` holds more than the zeros that torch's ``get_state_dict`` gives a new optimizer."""
-    return any(type(moment) is not Tensor or moment.any() for moment in _list_moments(entry))
+    return any(map(_may_be_nonzero, _list_moments(entry)))
+
+
+def _may_be_nonzero(moment: Tensor) -> bool:
+    return type(moment) is not Tensor or moment.is_meta or bool(moment.any())
 
 
 def _inherits_state(entry: State, saved: Sequence[State]) -> bool:
