@@ -106,7 +106,7 @@ class RunOptions(TypedDict, total=False):
             ``"zeros"``. A leaf that is ``None`` on all ranks stays ``None``.
         check: when ranks check that their trees, pipelines, steps and options match: before every call
             (``"every_step"``, the default), before a pipeline's ``"first"`` call on the group, or never (``"off"``).
-            An unchecked mismatch can abort the process.
+            An unchecked mismatch can abort the process or give wrong values.
         donate: whether the tree may be overwritten and returned, which saves memory and a copy. By default it is left
             unchanged.
         differentiable: whether derivatives pass through the call; then all ranks must run backward. By default they do

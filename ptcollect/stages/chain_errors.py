@@ -83,6 +83,8 @@ def refuse_non_stage(value: object) -> NoReturn:
         raise PipelineError(f"{expected}, got a tree; it comes afterwards: chain(bucketize(), average())(grads)")
     if isinstance(value, type) and issubclass(value, Stage):
         raise PipelineError(f"{expected}, got the class {value.__name__} itself; call it: {value.__name__}()")
+    if getattr(value, "__name__", None) == "all_gather":
+        raise PipelineError(f"{expected}; all_gather changes shapes, so call it on a tree, or use all_gather_avg()")
     refuse_function("chain", "stage", value)
     fix = ""
     if isinstance(value, (list, tuple)):

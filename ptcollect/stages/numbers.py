@@ -27,9 +27,9 @@ def convert_integers(pipeline: Any, numbers: Mapping[str, Any], ranks: int = 1) 
         if abs(int(number)) > limit:
             raise ValueError(
                 f"leaf {path!r}: expected an int of magnitude at most {limit}, so that the result fits in int64, "
-                f"got {number}; pass it as a float"
+                f"got {number}; pass a smaller one, or a float if it need not be exact"
             )
-        dtype = torch.bool if isinstance(numbers[path], bool) and not results else torch.int64
+        dtype = torch.bool if isinstance(number, bool) and not results else torch.int64
         leaves[path] = torch.tensor(int(number), dtype=dtype, device="cpu")
     return leaves
 

@@ -23,6 +23,19 @@ def test_numbers_extremes_and_gathers():
     run_on_gpus(3, check_metrics)
 
 
+def check_devices(rank, n):
+    x = torch.tensor([2.0, 6.0], device="cuda")
+    for others in ({}, {"accuracy": 0.5}, {"accuracy": 0.5, "bias": x}):
+        mean = pc.average()(others | {"weight": x if rank else None}, missing="zeros")["weight"]
+        assert (mean.device, mean.tolist()) == (x.device, [1, 3])
+    total = pc.all_reduce("sum")
+    assert pc.vmap(lambda own: total(own) / total(1))(x).tolist() == [4, 4]
+
+
+def test_missing_leaves_and_batched_numbers_are_on_the_gpu():
+    run_on_gpus(2, check_devices)
+
+
 def check_failed_batch(rank, n):
     x = torch.full((6,), 2.0 * rank, device="cuda")
     with mock.patch.object(dist, "batch_isend_irecv", wraps=dist.batch_isend_irecv) as start:

@@ -95,7 +95,8 @@ def test_micro_batches_and_weights(rank: int, n: int):
     for _ in ("scaled loss", "weight"):
         step_alone(alone, optimizer, [batch for batches in mine for batch in batches])
     equal(page["model"], alone)
-    assert travelled.bytes == 2 * 4 * (8 * 4 + 4), "one call in each step"
+    token_count_bytes = pc.simulate(pc.all_reduce(op="sum"), [1] * n).bytes[rank]
+    assert travelled.bytes - token_count_bytes == 2 * 4 * (8 * 4 + 4), "one call in each step"
 
 
 @on_ranks(2)

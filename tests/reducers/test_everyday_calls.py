@@ -141,6 +141,11 @@ def test_all_gather_stacks_every_leaf(rank, n):
         assert_same_numbers({key: gathered[key][each].item() for key in make_metrics(0)}, make_metrics(each))
 
 
+def test_all_gather_is_not_a_stage():
+    with pytest.raises(pc.PipelineError, match="call it on a tree, or use all_gather_avg"):
+        pc.chain(pc.bucketize(), pc.all_gather)
+
+
 def test_all_gather_follows_an_axis_of_virtual_ranks():
     gather = pc.vmap(lambda tree: pc.all_gather(tree, axis="node"), axes={"node": 3, "local": 2})
     on_rank_3 = [leaf[3] for leaf in gather(stack_trees(range(6)))]

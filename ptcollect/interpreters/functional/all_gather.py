@@ -29,14 +29,16 @@ def all_gather(
 
     .. math:: y[r] = x_r, \qquad r = 0, \dots, n - 1
 
-    Leaves of any dtype are copied exactly, and all leaves of one dtype and device are sent in one collective.
+    Leaves of any dtype are copied exactly, and all leaves of one dtype and device are sent in one collective. Under
+    `torch.compile` it is a graph break, so it cannot be used with ``fullgraph=True`` or ``make_fx``.
 
     Args:
         tree: a tree of tensors and Python numbers, with the same structure, shapes and dtypes on all ranks.
         group: the ranks to gather from, as in `RunOptions`; None: all.
         axis: name of the mesh dim to gather over; ``None`` where the group has one dimension.
         differentiable: whether derivatives pass through the call, as in `RunOptions`. The gradient of a rank's leaf is
-            the sum, over all ranks, of the gradients of its row.
+            the sum, over all ranks, of the gradients of its row. Beside `attach` or the DDP hook, pass a `group`
+            from ``dist.new_group()``, because those use their own group throughout backward.
 
     Returns:
         A tree of the same structure, in which a leaf of shape ``(...)`` has the shape ``(n, ...)``. A Python number

@@ -166,6 +166,8 @@ class _TracedSteps(CallSteps):
     def rebuild(self, inputs: Inputs, outputs: Leaves, stage_states: StageStates) -> tuple[Any, State]:
         given = set(map(find_storage, inputs.leaves.values()))
         private = Donated({path: fresh_copy(x) if find_storage(x) in given else x for path, x in outputs.items()})
+        if self.virtual is not None:  # unlike a scalar, a batch on the CPU cannot be combined with device tensors
+            private.update({path: private[path].to(self.virtual.rank.device) for path in inputs.structure.numbers})
         tree, state = super().rebuild(inputs, private, stage_states)
         return tree, state if self.virtual is None else drop_owner(state)
 

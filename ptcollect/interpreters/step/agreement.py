@@ -101,6 +101,8 @@ class Description:
     """See `Options.role`."""
     position: int | None = None
     """See `Proposal.position`."""
+    devices: dict[str, str] = field(default_factory=dict)
+    """The device type of each leaf."""
 
 
 @dataclass(frozen=True)
@@ -168,6 +170,7 @@ class Proposal:
             rank=self.endpoint.name,
             role=self.options.role,
             position=self.position,
+            devices={path: leaf.device.type for path, leaf in self.leaves.items()},
         )
 
 
@@ -188,8 +191,8 @@ async def agree(mine: Proposal, context: Context) -> Leaves:
             raise mine.endpoint.unanimous from None
         mine.endpoint.unanimous = error
         raise
-    device = next((leaf.device for leaf in mine.leaves.values()), torch.device("cpu"))
-    where = {path: mine.options.like[path].device if path in mine.options.like else device for path in wanted}
+    kinds = {path: kind for each in everyone for path, kind in each.devices.items()}
+    where = {path: _choose_device(mine, path, kinds[path], context) for path in wanted}
     zeros = {path: _make_zeros(shape, dtype, where[path]) for path, (shape, dtype) in wanted.items()}
     found = mine.leaves | zeros
     return {path: found[path] for path in sorted_paths(found)} if zeros else found
@@ -200,6 +203,16 @@ async def agree_with_twins(mine: Proposal, twins: Twins) -> None:
     axes: dict[str | None, Axis] = {twins.axis: Axis(twins.rank, twins.size)}
     paths = tuple(filter(twins.paths.__contains__, mine.sent))
     await agree(replace(mine, endpoint=Endpoint(axes, mine.endpoint.name), sent=paths, axes=axes), Context(axes))
+
+
+def _choose_device(mine: Proposal, path: str, peer_kind: str, context: Context) -> torch.device:
+    """Return the device for the zeros that replace a missing leaf, which a peer has on a device of `peer_kind`."""
+    if path in mine.options.like:
+        return torch.device(mine.options.like[path].device)
+    devices = [leaf.device for name, leaf in mine.leaves.items() if name not in mine.numbers]
+    if context.streamed:  # the device selects the backend, which must be the peer's
+        return next((device for device in devices if device.type == peer_kind), torch.device(peer_kind))
+    return devices[0] if devices else torch.device("cpu")
 
 
 def _make_zeros(shape: list[int], kind: str, device: torch.device) -> Tensor:

@@ -27,7 +27,7 @@ pytestmark = pytest.mark.usefixtures("_transports_in_turn")
 @on_ranks(2, 3)
 def test_a_leaf_that_is_no_tensor_on_one_rank(rank: int, n: int):
     group = new_group()
-    for kind, leaf, word in ((TypeError, 1.0, "float"), (TypeError, torch.ones(2).to_sparse(), "sparse")):
+    for kind, leaf, word in ((TypeError, "1.0", "str"), (TypeError, torch.ones(2).to_sparse(), "sparse")):
         if rank == 1:
             with pytest.raises(kind, match=all_of("'w'", word)):
                 RING({"w": leaf}, group=group)
