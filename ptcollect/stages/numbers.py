@@ -21,6 +21,7 @@ def convert_integers(pipeline: Any, numbers: Mapping[str, Any], ranks: int = 1) 
     leaves = {}
     for path, number in numbers.items():
         results = {reducer.result for reducer in _find_reducers(pipeline, path) if not reducer.selects}
+        dtype = torch.bool if isinstance(number, bool) and not results else torch.int64
         if not isinstance(number, Integral) or not results <= {"sum"}:
             continue
         limit = torch.iinfo(torch.int64).max // (ranks if results else 1)
@@ -29,7 +30,6 @@ def convert_integers(pipeline: Any, numbers: Mapping[str, Any], ranks: int = 1) 
                 f"leaf {path!r}: expected an int of magnitude at most {limit}, so that the result fits in int64, "
                 f"got {number}; pass a smaller one, or a float if it need not be exact"
             )
-        dtype = torch.bool if isinstance(number, bool) and not results else torch.int64
         leaves[path] = torch.tensor(int(number), dtype=dtype, device="cpu")
     return leaves
 

@@ -34,7 +34,8 @@ def test_the_output_fits_with_one_line_per_row_and_explains_its_marks(run_plan, 
     rows, output = run_plan(JOBS[job])
     assert max(map(len, output.splitlines())) <= 80
     _, table, legend, *_ = output.split("\n\n")
-    for row, line in zip(rows, table.splitlines()[3:], strict=True):
+    shown = [row for row in rows if row["name"] not in ("rounds", "diloco")]  # those are only in the JSON
+    for row, line in zip(shown, table.splitlines()[3:], strict=True):
         assert line.startswith(f"{row['name']} ")
         assert ("*" in line) == (row["every"] > 1)
         assert ("!" in line) == (f"! Warning for {row['name']}:" in legend) == bool(row["warnings"])
