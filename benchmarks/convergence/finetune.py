@@ -35,7 +35,7 @@ PIPELINES = {
     "diloco_int4": DILOCO.format(4, "int4"),
 }
 """The text that `attach` gets for each contender that is not one of torch's."""
-COMPARED = (*TORCH_HOOKS, "dense", "int8", "int4", "low_rank", "diloco_int4")
+COMPARED = (*TORCH_HOOKS, "dense", "sqrt8", "int8", "int4", "low_rank", "diloco_int4")
 LENGTH = 64
 HELD_OUT = 16  # sequences
 

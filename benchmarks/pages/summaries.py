@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-from statistics import mean, median
+from statistics import median
 
 from benchmarks.cluster.hsdp_link import format_contenders, summarize_samples
 from benchmarks.cluster.predicted_steps import format_plans, format_steps
 from benchmarks.convergence.finetune import COMPARED
-from benchmarks.convergence.race import ALONE, DDP
-from benchmarks.harness.hooks import TORCH_HOOKS, read_results
+from benchmarks.harness.hooks import read_results
 from benchmarks.pages.names import FROM_SCRATCH, LINK_TITLES, name_contender
-from benchmarks.pages.race import list_final_rows, read_finalists
+from benchmarks.pages.race import list_final_rows
 from benchmarks.pages.sources import SITE_CONTENDERS, list_source_rows
 from benchmarks.pages.tables import format_shards, format_table
 from benchmarks.sync.link_speed import CONTENDERS, REPETITIONS
@@ -124,38 +123,16 @@ def format_goodput() -> str:
 
 
 def format_headlines() -> str:
-    """The README's table. Each row compares contenders that reach about the same loss."""
-    step = {name: median(each) for name, each in read_results("link_speed")["200mbit"]["seconds"].items()}
-    race = {name: mean(seconds) for name, seconds in read_finalists("seconds").items()}
-    *others, ours = race
-    shown = dict.fromkeys([min(others, key=race.__getitem__), ALONE, DDP])
-    rows = [
-        [
-            "[Training to a loss](docs/benchmarks.md#time-to-a-target-loss) at 100 Mbit/s, from scratch",
-            f"**{race[ours]:.0f} s** with {ours}",
-            "; ".join(f"{race[name]:.0f} s with {name}" for name in shown),
-        ]
-    ]
-    for kind, hook, rivals in (
-        ("at DDP's loss", "int8", ("fp16", "ddp")),
-        ("at a higher loss", "low_rank", ("powersgd",)),
-    ):
-        rows.append(
-            [
-                f"[A step at {LINK_TITLES['200mbit']}](docs/benchmarks.md#training-step), {kind}",
-                f"**{step[hook]:.1f} s** with {name_contender(hook)}",
-                "; ".join(f"{step[rival]:.1f} s with {TORCH_HOOKS[rival]}" for rival in rivals),
-            ]
-        )
-    last = {name: read_results("long_links")[f"distilgpt2, {name}"]["seconds"][-1] for name in SITE_CONTENDERS}
-    rows.append(
-        [
-            "[A float32 DiLoCo round](docs/benchmarks.md#between-sites) at 100 Mbit/s, 80 ms and 0.05 % packet loss",
-            f"**{last['float32']:.1f} s** with [`pc.rounds`](docs/elastic.md)",
-            f"{last['torchft_16']:.1f} s with torchft",
-        ]
-    )
-    return format_table(["Time for", "ptcollect", "Strongest rival measured"], rows, text_columns=3)
+    """The README's table: the step times of three contenders, with their loss and memory."""
+    hooks, rows = ("sqrt8", "fp16", "ddp"), []
+    for link, title in (("200mbit", "at 200 Mbit/s"), ("500mbit", "at 500 Mbit/s"), ("loopback", "on one host")):
+        samples = [read_results("link_speed")[link]["seconds"][hook] for hook in hooks]
+        cells = [f"{median(each):.1f} ({min(each):.1f} to {max(each):.1f})" for each in samples]
+        rows.append([f"Seconds per step {title}", *cells])
+    runs = [read_results("finetune")[f"{hook}, loopback"] for hook in hooks]
+    rows.append(["Held-out loss after 20 steps", *(f"{run['loss']:.4f}" for run in runs)])
+    rows.append(["Peak GB per rank on one host", *(f"{run['peak_bytes'] / 1e9:.1f}" for run in runs)])
+    return format_table(["Measure", *map(name_contender, hooks)], rows)
 
 
 SUMMARIES = {

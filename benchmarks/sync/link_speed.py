@@ -19,8 +19,8 @@ from benchmarks.convergence.finetune import PIPELINES, download_model, load_mode
 from benchmarks.harness.hooks import TORCH_HOOKS, launch, save_result
 from benchmarks.sync.fast_links import format_times, time_in_turns
 
-CONTENDERS = (*TORCH_HOOKS, "dense", "int8", "int4", "low_rank")
-REPETITIONS = {"loopback": 11, "2500mbit": 5, "1gbit": 7, "500mbit": 3, "200mbit": 3}
+CONTENDERS = (*TORCH_HOOKS, "dense", "sqrt8", "int4", "low_rank")
+REPETITIONS = {"loopback": 11, "2500mbit": 5, "1gbit": 7, "500mbit": 5, "200mbit": 5}
 """By link. The slower it is, the less a step varies."""
 BATCH_SIZE = 2  # sequences per rank
 
