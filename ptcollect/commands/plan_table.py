@@ -48,10 +48,12 @@ def label_long_names(rows: Sequence[Candidate]) -> dict[str, str]:
     return {name: f"[{number}]" for number, name in enumerate(names, start=1)}
 
 
-def format_legend(rows: Sequence[Candidate], *, by_loss: bool, on_gpus: bool) -> str:
+def format_legend(rows: Sequence[Candidate], *, by_loss: bool, on_gpus: bool, has_nodes: bool) -> str:
     """Return the meaning of the table's columns and marks."""
     memory = "the peak above stock" if on_gpus else "state plus peak buffers"
-    lines = [f"Traffic is per rank and step, on all links. Memory is {memory}."]
+    lines = [f"Traffic is per rank and step. Memory is {memory}."]
+    if has_nodes:
+        lines.append("Traffic includes the links within a node, so a faster pipeline can send more.")
     if by_loss:
         lines.append("Time to loss: until the loss that DDP reaches in 1000 steps.")
     if weights := next((row.weights for row in rows if row.weights is not None), None):

@@ -8,6 +8,7 @@ import pytest
 import ptcollect as pc
 from ptcollect.commands.plan import plan
 from tests.commands.test_input import invoke
+from tests.support import scripts
 
 GPUS = "--backend nccl --world 16 --ranks-per-node 8"
 JOBS = {
@@ -66,3 +67,15 @@ def test_a_long_pipeline_has_a_label_and_can_be_copied(run_plan, backend):
     assert "---\n[1] " in output
     long_lines = [line for line in output.splitlines() if len(line) > 80]
     assert long_lines == [f"[1] {text}", f"  pc.attach({text!r}, model, optimizer)"]
+
+
+@pytest.mark.parametrize(("job", "has_nodes"), [("cpu", False), ("ddp", True)])
+def test_the_legend_says_when_traffic_includes_the_links_within_a_node(run_plan, job, has_nodes):
+    _, output = run_plan(JOBS[job], "--pipelines", "sqrt8")
+    assert ("Traffic includes the links within a node" in output) == has_nodes
+
+
+def test_the_process_prints_nothing_after_the_advice():
+    """Triton, which comes with torch's CUDA build, reports as leaks the objects that are not collected at exit."""
+    output = scripts.run("-m", "ptcollect", "plan", "--params", "82M", "--world", "4", "--pipelines", "dense")
+    assert output.endswith("pass --codec-speed to add it.\n")
