@@ -211,11 +211,16 @@ def refuse_tree(stage: str, option: str, value: Any, example: str = "") -> None:
     `example` is the code of a pipeline with this stage; by default the stage without options.
     """
     if is_tree(value):
-        raise PipelineError(
-            f"{stage}(...) was given a tree as its option {option!r}; options come first, the tree afterwards: "
-            f"{example or f'{stage}()'}(grads), or init and update if the pipeline keeps state"
-        )
+        raise explain_misplaced_tree(stage, option, example)
     refuse_function(stage, option, value)
+
+
+def explain_misplaced_tree(stage: str, option: str, example: str = "") -> PipelineError:
+    """Return the error of `refuse_tree`."""
+    return PipelineError(
+        f"{stage}(...) was given a tree as its option {option!r}; options come first, the tree afterwards: "
+        f"{example or f'{stage}()'}(grads), or init and update if the pipeline keeps state"
+    )
 
 
 def refuse_function(stage: str, option: str, value: Any) -> None:

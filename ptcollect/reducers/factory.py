@@ -7,6 +7,7 @@ import inspect
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from dataclasses import dataclass, field
 from functools import partial
+from numbers import Real
 from operator import attrgetter
 from typing import Any, Concatenate, Generic, ParamSpec, Protocol, TypeAlias, overload
 
@@ -19,7 +20,7 @@ from ptcollect.errors import PipelineError
 from ptcollect.foundation.leaves.tree import Leaves, Parts
 from ptcollect.foundation.profiling import tracer
 from ptcollect.foundation.state.layout import StageStates
-from ptcollect.foundation.value import OPAQUE, refuse_config, refuse_tree, source
+from ptcollect.foundation.value import OPAQUE, explain_misplaced_tree, refuse_config, refuse_tree, source
 from ptcollect.reducers.formulas import Formula
 from ptcollect.stages.comm.buckets import Bucket, reduce_buckets
 from ptcollect.stages.comm.chunk import Access, Chunk, OnChunks, cut_chunks, keep_whole
@@ -118,10 +119,14 @@ class ReducerFactory(Generic[P]):
         if "op" in self.defaults and not self.is_custom:
             args = tuple(map(_name_op, args))
             options = {name: _name_op(value) for name, value in options.items()}
+        first_option = next(iter(self.defaults))
+        takes_text = first_option in ("op", "axis") and not self.is_custom
         for value in args:
             refuse_config(self.__name__, value)
+            if takes_text and isinstance(value, (Real, dict, list, tuple)):  # as in jax.lax.pmean(loss, "i")
+                raise explain_misplaced_tree(self.__name__, first_option)
             if not self.convert:  # a matrix is a tensor, and no tree
-                refuse_tree(self.__name__, next(iter(self.defaults)), value)
+                refuse_tree(self.__name__, first_option, value)
         try:
             bound = self.__signature__.bind(*args, **options).arguments
         except TypeError as error:

@@ -5,6 +5,7 @@ import os
 import pickle
 from unittest import mock
 
+import numpy as np
 import pytest
 import torch
 import torch.distributed as dist
@@ -40,6 +41,29 @@ def test_python_numbers_come_back_as_python_numbers(rank, n):
         assert_same_numbers(pipeline.start(own).wait()[0], expected)
     mean = pc.average()({"correct": rank**2, "stop": rank == 0})
     assert_same_numbers(mean, {"correct": sum(each**2 for each in range(n)) / n, "stop": 1 / n})
+
+
+@on_ranks(2)
+def test_numpy_scalars_count_as_python_numbers(rank, n):
+    loss = np.mean([0.5, 1.5 + rank])
+    own = {"loss": loss, "stop": loss > 1, "tokens": np.int32(3 + rank), "norm": np.float32(rank)}
+    assert_same_numbers(MAX(own), {"loss": 1.5, "stop": True, "tokens": 4, "norm": 1.0})
+    assert_same_numbers(SUM(own), {"loss": 2.5, "stop": 1, "tokens": 7, "norm": 1.0})
+
+
+@pytest.mark.parametrize(
+    "call",
+    [
+        lambda: pc.all_reduce(1.5, op="max"),
+        lambda: pc.all_reduce({"loss": 1.5}),
+        lambda: pc.average({"loss": 1.5}),
+        lambda: pc.ring_reduce([3, 4]),
+        lambda: pc.all_to_all_avg(7),
+    ],
+)
+def test_numbers_in_the_place_of_options_get_the_advice_that_tensors_get(call):
+    with pytest.raises(pc.PipelineError, match="options come first, the tree afterwards"):
+        call()
 
 
 @on_ranks(2)

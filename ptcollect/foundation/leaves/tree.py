@@ -85,9 +85,9 @@ def flatten(tree: Any, *, sparse: bool = False, numbers: bool = False) -> tuple[
         if type(leaf) not in _PLAIN or leaf.layout is not torch.strided or leaf.is_quantized or leaf.is_nested:
             if _adopt_torch_node(type(leaf)):
                 return flatten(tree, sparse=sparse, numbers=numbers)
-            if numbers and isinstance(found[path], Real):
-                scalars[path] = leaf
-                leaves[path] = torch.tensor(float(leaf), dtype=torch.float64, device="cpu")
+            if numbers and (number := _read_number(leaf)) is not None:
+                scalars[path] = number
+                leaves[path] = torch.tensor(float(number), dtype=torch.float64, device="cpu")
             elif not (sparse and leaf.is_sparse):
                 leaves[path] = _checked(leaf, path)
             if is_dtensor(leaf):
@@ -201,6 +201,14 @@ def _name_key(key: Any) -> str:
 _PLAIN = (Tensor, torch.nn.Parameter)
 
 
+def _read_number(leaf: object) -> Real | bool | None:
+    """Return `leaf` if it is a number. Unlike its other scalars, NumPy's bool is not registered as one."""
+    if isinstance(leaf, Real):
+        return leaf
+    is_numpy_bool = type(leaf).__module__ == "numpy" and type(leaf).__name__ in ("bool", "bool_")
+    return bool(leaf) if is_numpy_bool else None
+
+
 def _checked(leaf: Any, path: str) -> Tensor:
     tensor: Tensor = leaf if type(leaf) in _PLAIN else _unwrapped(leaf, path)
     refuse_sparse(path, tensor)
@@ -247,4 +255,4 @@ def _suggest_tree(value: Any, path: str) -> str:
         return f"register the dataclass first: torch.export.register_dataclass({type(value).__name__})"
     if isinstance(value, str) and path == ROOT:  # a key of a dict that was iterated over
         return "where one tree per rank is expected, pass a list of them, as in simulate(pipeline, [grads, grads])"
-    return "convert it with torch.tensor(x), or register your own containers with optree or torch's pytree"
+    return "leave it out, convert it with torch.tensor(x), or register its container type with optree or torch's pytree"
