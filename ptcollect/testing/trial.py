@@ -161,7 +161,8 @@ class Trial:
         accessors, values, _ = optree.tree_flatten_with_accessor(expected, namespace=NAMESPACE)
         for accessor, a, b in zip(accessors, values, optree.tree_leaves(got, namespace=NAMESPACE), strict=True):
             place = ("tree", "state")[accessor[0].entry] + accessor[1:].codify("")
-            complaint = f"at {place}, pc.vmap differs from real ranks; declare traceable = False"
+            fix = "if 16-bit rounding is the cause, compute in float32, and otherwise declare traceable = False"
+            complaint = f"at {place}, pc.vmap differs from real ranks; {fix}"
             self.require(_is_close(a, b), "the same result everywhere", complaint)
 
     def check_transposes(self) -> None:

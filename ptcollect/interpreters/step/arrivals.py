@@ -238,7 +238,8 @@ def refuse_to_wait(passes: Sequence[Arrivals]) -> None:
     if passes and is_any_open(passes):
         raise PipelineError(
             "this call waits for gradients of the same group that are still expected from backward, and would do so "
-            "forever; make it after backward, or on another group"
+            "forever; make it after backward, or on another group, such as one from dist.new_group(). The backward "
+            "pass of a differentiable call, as of all_gather, always needs another group"
         )
 
 
