@@ -28,7 +28,7 @@ from benchmarks.harness.hooks import (
 )
 
 MODEL = "distilbert/distilgpt2"
-DILOCO = 'chain(diloco({}, outer=sgd()), error_feedback(), bucketize(), compress("{}"), all_gather_avg())'
+DILOCO = 'chain(diloco({}, outer=sgd()), error_feedback(), bucketize(), compress("{}"), average())'
 PIPELINES = {
     **{name: name for name in ("dense", "bf16", "sqrt8", "int8", "int4", "low_rank")},
     "ring": "dense",
