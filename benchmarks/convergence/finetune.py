@@ -18,7 +18,7 @@ from torch import Tensor, nn
 
 import ptcollect as pc
 from benchmarks.harness.hooks import (
-    TORCH_HOOKS,
+    RIVALS,
     launch,
     read_peak_bytes,
     reduce_max,
@@ -35,7 +35,7 @@ PIPELINES = {
     "diloco_int4": DILOCO.format(4, "int4"),
 }
 """The text that `attach` gets for each contender that is not one of torch's."""
-COMPARED = (*TORCH_HOOKS, "dense", "sqrt8", "int8", "int4", "low_rank", "diloco_int4")
+COMPARED = (*RIVALS, "dense", "sqrt8", "int8", "int4", "low_rank", "diloco_int4")
 LENGTH = 64
 HELD_OUT = 16  # sequences
 
@@ -76,7 +76,7 @@ def evaluate(model: nn.Module, held_out: Tensor) -> float:
 def set_up(model: nn.Module, hook: str) -> tuple[nn.Module, torch.optim.Optimizer]:
     """Wrap `model` for a contender. Only torch's get ``gradient_as_bucket_view``, which saves them a copy."""
     optimizer = torch.optim.AdamW(model.parameters(), 1e-4, fused=True)
-    if hook in TORCH_HOOKS:
+    if hook in RIVALS:
         return wrap_in_ddp(model, hook), optimizer
     ddp = nn.parallel.DistributedDataParallel(model)
     pc.attach(PIPELINES[hook], ddp, optimizer)
@@ -105,9 +105,7 @@ def train(hook: str, steps: int, batch_size: int) -> dict[str, Any]:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument(
-        "--hooks", nargs="+", choices=[*TORCH_HOOKS, *PIPELINES, "all"], default=["ddp", "fp16", "int8"]
-    )
+    parser.add_argument("--hooks", nargs="+", choices=[*RIVALS, *PIPELINES, "all"], default=["ddp", "fp16", "int8"])
     parser.add_argument("--link", default="1gbit", help="a rate as tc writes it, or loopback")
     parser.add_argument("--steps", type=int, default=20)
     parser.add_argument("--batch-size", type=int, default=2, help="sequences per rank")

@@ -25,6 +25,8 @@ from benchmarks.harness.figures import machine
 from ptcollect.kernels.library import describe_kernels
 
 TORCH_HOOKS = {"ddp": "plain DDP", "fp16": "torch's fp16 hook", "powersgd": "torch's PowerSGD hook, rank 4"}
+RIVALS = {**TORCH_HOOKS, "stock_bf16": "torch's bf16 hook"}
+"""torch's settings in the benchmarks that fine-tune a real model."""
 _BUCKETS, _RING, _FEEDBACK = pc.bucketize("25MiB"), pc.ring_reduce(), pc.error_feedback()
 PIPELINES = {
     "ring": pc.chain(_BUCKETS, _RING),
@@ -36,13 +38,15 @@ PIPELINES = {
 
 
 def wrap_in_ddp(model: nn.Module, hook: str, *, bucket_view: bool = True) -> nn.parallel.DistributedDataParallel:
-    """Wrap a model that is equal on all ranks, and register a key of `TORCH_HOOKS` or `PIPELINES`."""
+    """Wrap a model that is equal on all ranks, and register a key of `RIVALS` or `PIPELINES`."""
     one_bucket = hook == "powersgd" and dist.get_backend() == "gloo"  # with several, that hook hangs on gloo
     ddp = nn.parallel.DistributedDataParallel(
         model, gradient_as_bucket_view=bucket_view, init_sync=False, bucket_cap_mb=10_000 if one_bucket else None
     )
     if hook == "fp16":
         ddp.register_comm_hook(None, default_hooks.fp16_compress_hook)
+    elif hook == "stock_bf16":  # it runs on gloo, but torch's CPU build refuses a hook of that name
+        ddp.register_comm_hook(None, lambda state, bucket: default_hooks.bf16_compress_hook(state, bucket))  # noqa: PLW0108
     elif hook == "powersgd":
         ddp.register_comm_hook(powerSGD_hook.PowerSGDState(None, 4, start_powerSGD_iter=2), powerSGD_hook.powerSGD_hook)
     elif hook != "ddp":

@@ -8,7 +8,7 @@ from statistics import median
 import matplotlib as mpl
 from matplotlib.figure import Figure
 
-from benchmarks.harness.hooks import TORCH_HOOKS, read_results
+from benchmarks.harness.hooks import RIVALS, read_results
 from benchmarks.pages.names import LINK_TITLES, name_contender
 from benchmarks.sync.link_speed import CONTENDERS, REPETITIONS
 
@@ -17,6 +17,7 @@ LINES = {
     "ddp": ("#212121", "o"),
     "fp16": ("#616161", "s"),
     "powersgd": ("#9e9e9e", "^"),
+    "stock_bf16": ("#8d6e63", "D"),
     "dense": ("#56b4e9", "o"),
     "sqrt8": ("#3f51b5", "s"),
     "int4": ("#009e73", "D"),
@@ -37,7 +38,7 @@ def draw_step_times(path: Path) -> None:
             samples = [results[link]["seconds"][hook] for link in REPETITIONS]
             seconds = [median(each) for each in samples]
             ranges = [(median(each) - min(each), max(each) - median(each)) for each in samples]
-            (color, marker), dashes = LINES[hook], "--" if hook in TORCH_HOOKS else "-"
+            (color, marker), dashes = LINES[hook], "--" if hook in RIVALS else "-"
             places = [place + SPACING * (index - len(CONTENDERS) // 2) for place in range(len(titles))]
             axes.plot(places, seconds, dashes, color=color, marker=marker, label=name_contender(hook).strip("`"))
             axes.errorbar(places, seconds, list(zip(*ranges, strict=True)), fmt="none", color=color, linewidth=1)

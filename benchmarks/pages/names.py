@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from benchmarks.harness.hooks import TORCH_HOOKS
+from benchmarks.harness.hooks import RIVALS
 
 LINK_TITLES = {
     "loopback": "One host",
@@ -24,4 +24,4 @@ FROM_SCRATCH = {
 
 def name_contender(hook: str) -> str:
     """Return the title of a contender of `finetune` or `link_speed`; a short name is shown as it is typed."""
-    return {**TORCH_HOOKS, "diloco_int4": "DiLoCo, int4, every 4"}.get(hook, f'`"{hook}"`')
+    return {**RIVALS, "diloco_int4": "DiLoCo, int4, every 4"}.get(hook, f'`"{hook}"`')

@@ -123,8 +123,8 @@ def format_goodput() -> str:
 
 
 def format_headlines() -> str:
-    """The README's table: the step times of three contenders, with their loss and memory."""
-    hooks, rows = ("sqrt8", "fp16", "ddp"), []
+    """The README's table: the step times of four contenders, with their loss and memory."""
+    hooks, rows = ("sqrt8", "stock_bf16", "fp16", "ddp"), []
     for link, title in (("200mbit", "at 200 Mbit/s"), ("500mbit", "at 500 Mbit/s"), ("loopback", "on one host")):
         samples = [read_results("link_speed")[link]["seconds"][hook] for hook in hooks]
         cells = [f"{median(each):.1f} ({min(each):.1f} to {max(each):.1f})" for each in samples]

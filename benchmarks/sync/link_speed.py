@@ -1,7 +1,7 @@
 """Step time against link speed: distilbert/distilgpt2 on 2 ranks, beside torch's hooks. Shaped links need root.
 
 Pipelines run under `attach` with default settings. The contenders take turns, one step each, so that a change in the
-machine's speed affects all alike. To fit in 16 GB, they train one set of weights and AdamW moments between them.
+machine's speed affects all alike. To fit in 20 GB, they train one set of weights and AdamW moments between them.
 """
 
 from __future__ import annotations
@@ -16,10 +16,10 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from benchmarks.convergence.finetune import PIPELINES, download_model, load_model, load_sequences, set_up, take_step
-from benchmarks.harness.hooks import TORCH_HOOKS, launch, save_result
+from benchmarks.harness.hooks import RIVALS, launch, save_result
 from benchmarks.sync.fast_links import format_times, time_in_turns
 
-CONTENDERS = (*TORCH_HOOKS, "dense", "sqrt8", "int4", "low_rank")
+CONTENDERS = (*RIVALS, "dense", "sqrt8", "int4", "low_rank")
 REPETITIONS = {"loopback": 11, "2500mbit": 5, "1gbit": 7, "500mbit": 5, "200mbit": 5}
 """By link. The slower it is, the less a step varies."""
 BATCH_SIZE = 2  # sequences per rank
@@ -48,8 +48,8 @@ def time_steps(hooks: list[str], repetitions: int) -> dict[str, list[float]]:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--links", nargs="+", default=list(REPETITIONS), help="rates as tc writes them, or loopback")
-    parser.add_argument("--hooks", nargs="+", choices=[*TORCH_HOOKS, *PIPELINES], default=list(CONTENDERS))
-    parser.add_argument("--repetitions", type=int, help="timed steps of each contender (default: 3 to 11, by link)")
+    parser.add_argument("--hooks", nargs="+", choices=[*RIVALS, *PIPELINES], default=list(CONTENDERS))
+    parser.add_argument("--repetitions", type=int, help="timed steps of each contender (default: 5 to 11, by link)")
     parser.add_argument("--save", action="store_true", help="update results/link_speed.json")
     args = parser.parse_args()
     if args.repetitions is not None and args.repetitions < 1:
