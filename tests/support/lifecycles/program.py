@@ -39,6 +39,8 @@ class Setup:
     has_new_layer: bool = False
     is_large: bool = False
     """Whether the mechanisms that start at 8M parameters are on."""
+    has_residuals: bool = False
+    """Whether a gradient pipeline is int8 with error feedback. The reference does not predict those weights."""
 
     def __repr__(self) -> str:
         changed = [field.name for field in fields(self) if getattr(self, field.name) != field.default]

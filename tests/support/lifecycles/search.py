@@ -47,12 +47,16 @@ def check_programs(programs: list[Program], summary: Summary) -> None:
         summary.add_plan(plan)
 
 
-def check_random_programs(strategy: SearchStrategy[Program], count: int, seed: str, summary: Summary) -> None:
-    """Run `count` programs as a batch. If it fails, draw the same programs again and run them one by one to shrink."""
+def draw_programs(strategy: SearchStrategy[Program], count: int, seed: str) -> list[Program]:
     programs: list[Program] = []
     _run_hypothesis(strategy, count, seed, programs.append)
+    return programs
+
+
+def check_random_programs(strategy: SearchStrategy[Program], count: int, seed: str, summary: Summary) -> None:
+    """Run `count` programs as a batch. If it fails, draw the same programs again and run them one by one to shrink."""
     try:
-        check_programs(programs, summary)
+        check_programs(draw_programs(strategy, count, seed), summary)
     except pytest.fail.Exception as failure:
         message = str(failure)
     else:

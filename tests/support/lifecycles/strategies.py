@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
 from typing import Any, TypeVar
 
 from hypothesis import strategies as st
@@ -78,6 +79,15 @@ _SLICED_EVENTS: list[Kind] = [
     (1, "restart", {"every": PERIODS}),
     (1, "remove", {}),
 ]
+_RESIDUAL_EVENTS: list[Kind] = [
+    *_MESH_EVENTS,
+    (2, "step", {"batches": (2, 5)}),
+    (2, "discard", {"passes": (1, 3)}),
+    (2, "skip_step", {"rank": (0, 1)}),
+    (1, "evaluate", {}),
+    (1, "swap_weights", {"by": ("load_state_dict", "copy_")}),
+    (1, "prune", {"pruned": ("before_attach", "after_attach")}),
+]
 # Skips in a row and skips that meet a round are rare among the other events.
 _SKIP_EVENTS: list[Kind] = [
     *_MESH_EVENTS,
@@ -145,6 +155,12 @@ def _decode_skipping_program(data: Iterator[int]) -> Program:
     return Program(setup, list(_decode_events(data, _SKIP_EVENTS, 10)))
 
 
+def _decode_program_with_residuals(data: Iterator[int]) -> Program:
+    setup = _decode_setup(data, method=["gradients"], wrapper=["ddp", "ddp_ignore", "ddp_replicate"])
+    setup = replace(setup, has_state=True, has_residuals=True, is_large=True)
+    return Program(setup, list(_decode_events(data, _RESIDUAL_EVENTS, 10)))
+
+
 def _build_strategy(decode: Callable[[Iterator[int]], Program], size: int) -> st.SearchStrategy[Program]:
     return st.binary(min_size=size, max_size=size).map(iter).map(decode)
 
@@ -155,3 +171,4 @@ GPIPE_PROGRAMS = _build_strategy(_decode_gpipe_program, 7 + 3 * 6)
 HYBRID_PROGRAMS = _build_strategy(_decode_hybrid_program, 7 + 3 * 10)
 SLICED_PROGRAMS = _build_strategy(_decode_sliced_program, 7 + 3 * 10)
 SKIPPING_PROGRAMS = _build_strategy(_decode_skipping_program, 7 + 3 * 10)
+RESIDUAL_PROGRAMS = _build_strategy(_decode_program_with_residuals, 7 + 3 * 10)

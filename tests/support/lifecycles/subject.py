@@ -93,6 +93,8 @@ class Subject:
         every, outer = self.setup.every, pc.nesterov(OUTER_LR, momentum=OUTER_MOMENTUM)
         average = pc.bucketize(), pc.ring_reduce()
         match self.setup.method:
+            case "gradients" if self.setup.has_residuals:
+                return pc.chain(pc.error_feedback(), pc.compress("int8"), *average, pc.scale(SCALE))
             case "gradients":
                 return pc.chain(*[pc.momentum(BETA)] * self.setup.has_state, *average, pc.scale(SCALE))
             case "local_sgd":
