@@ -1,7 +1,7 @@
 """Step time against link speed: distilbert/distilgpt2 on 2 ranks, beside torch's hooks. Shaped links need root.
 
 Pipelines run under `attach` with default settings. The contenders take turns, one step each, so that a change in the
-machine's speed affects all alike. To fit in 20 GB, they train one set of weights and AdamW moments between them.
+machine's speed affects all alike. To fit in 16 GB, they train one set of weights and AdamW moments between them.
 """
 
 from __future__ import annotations
