@@ -290,6 +290,43 @@ def test_a_transform_that_breaks_the_rules_is_shown_with_file_and_line(rule, par
         pc.simulate(pc.chain(broken(rule), RING), [GRADS] * 2)
 
 
+FEEDBACK = pc.chain(pc.error_feedback(), pc.compress("int8"), pc.all_to_all_avg())
+
+
+class forgets_stateful(momentum):
+    stateful = False
+
+
+@pytest.mark.parametrize("inner", [RING, FEEDBACK], ids=["stateless", "stateful"])
+def test_a_transform_that_forgets_to_declare_its_state(inner):
+    with pytest.raises(pc.PipelineError, match=all_of("forgets_stateful", "'m'", "stateful = True")):
+        pc.simulate(pc.chain(forgets_stateful(), inner), [GRADS] * 2)
+
+
+class reads_missing_leaf(pc.Transform):
+    async def update(self, inner, tree, state, context):
+        return {"absent": tree["absent"]}, state
+
+
+def test_another_key_error_of_a_transform_is_unchanged():
+    with pytest.raises(KeyError, match="absent"):
+        pc.simulate(pc.chain(reads_missing_leaf(), RING), [GRADS] * 2)
+
+
+class calls_inner_init(momentum):
+    def init(self, inner, params):
+        return {**super().init(inner, params), "inner": inner.init(params)}
+
+
+def test_a_transform_that_calls_init_instead_of_begin():
+    pattern = all_of("calls_inner_init", "inner.begin(params)") + rf"[\s\S]*{lines_of(calls_inner_init.init)}"
+    with pytest.raises(pc.PipelineError, match=pattern):
+        pc.chain(calls_inner_init(), FEEDBACK).init(GRADS)
+    # Around a stateless pipeline, the two calls mean the same.
+    run = pc.simulate(pc.chain(calls_inner_init(), RING), [{"w": torch.ones(2)}, {"w": torch.full((2,), 3.0)}])
+    assert run.trees[0]["w"].tolist() == [2.0, 2.0]
+
+
 @dataclass(frozen=True, repr=False)
 class forgets_inner(pc.Transform):
     async def update(self, inner, tree, state, comm):
