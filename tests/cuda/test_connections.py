@@ -123,7 +123,7 @@ def check_timeout(rank, n):
     for timeout in (timedelta(seconds=700), timedelta(seconds=800)):
         dist.group.WORLD.set_timeout(timeout)
         pc.all_reduce()(torch.ones(1, device="cuda")).item()
-        (transport,) = engine._communicator_of(dist.group.WORLD).private[None]._devices.values()
+        (transport,) = engine._communicator_of(dist.group.WORLD).groups.private[None]._devices.values()
         assert transport._backend.options._timeout == timeout
 
 
