@@ -19,7 +19,8 @@ from torch import nn
 
 import ptcollect as pc
 
-LEARNING_RATES = {"AdamW": 0.01, "Muon": 0.1}
+# Muon's default momentum of 0.95 overshoots in a run as short as this one.
+OPTIMIZER_OPTIONS = {"AdamW": {"lr": 0.01}, "Muon": {"lr": 0.1, "momentum": 0.7}}
 
 
 def assign_owners(model: nn.Module, world_size: int) -> dict[int, dict[str, nn.Parameter]]:
@@ -45,7 +46,7 @@ def train(device: torch.device, optimizer_name: str) -> None:
     shards = assign_owners(model, dist.get_world_size())
     local_params = list(shards.get(rank, {}).values())  # may be empty if there are more ranks than parameters
     optimizer_class = getattr(torch.optim, optimizer_name)
-    optimizer = optimizer_class([{"params": local_params}], lr=LEARNING_RATES[optimizer_name])
+    optimizer = optimizer_class([{"params": local_params}], **OPTIMIZER_OPTIONS[optimizer_name])
 
     # The pattern "1.*" selects the leaves of shards[1].
     scatter = pc.partition({f"{owner}.*": pc.chain(pc.bucketize(), pc.gather_avg(owner)) for owner in shards})
@@ -72,7 +73,7 @@ def train(device: torch.device, optimizer_name: str) -> None:
 def main() -> None:
     """Set up the process group and train."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--optimizer", choices=LEARNING_RATES, default="AdamW")
+    parser.add_argument("--optimizer", choices=OPTIMIZER_OPTIONS, default="AdamW")
     args = parser.parse_args()
 
     device = torch.device("cpu")

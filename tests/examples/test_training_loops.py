@@ -28,7 +28,8 @@ def train_reference(n, build=build_model, optimizer_name="AdamW", clip=torch.inf
         torch.manual_seed(0)
         model = build()
     params = list(model.parameters())
-    optimizer = getattr(torch.optim, optimizer_name)(params, lr=0.1 if optimizer_name == "Muon" else 0.01)
+    options = {"lr": 0.1, "momentum": 0.7} if optimizer_name == "Muon" else {"lr": 0.01}
+    optimizer = getattr(torch.optim, optimizer_name)(params, **options)
     generators = [torch.Generator().manual_seed(1 + rank) for rank in range(n)]
     mean_losses = []
     for _ in range(40):
@@ -82,8 +83,7 @@ def check_sharded_optimizer(rank, n, optimizer_name):
     # The keys of the state are the parameters that this rank has updated.
     torch.testing.assert_close(list(optimizer.state), params[rank::n], rtol=0, atol=0)
     assert read_losses(output) == pytest.approx(losses if rank == 0 else [], abs=1e-5)
-    # The targets have variance 16. Muon ends between 0.9 and 1.4, depending on how the CPU rounds its bf16 products.
-    assert losses[-1] < 16 / 4
+    assert losses[-1] < losses[0] / 10
 
 
 @pytest.mark.parametrize("optimizer_name", ["AdamW", "Muon"])
