@@ -35,10 +35,18 @@ def namespace(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[dict[
         dist.destroy_process_group()
 
 
+@pytest.fixture
+def single_rank(page: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Set torchrun's variables for a page that creates a group. test_pasted_programs.py runs it on several ranks."""
+    if any("init_process_group" in block.text for block in read_blocks(page, "python")):
+        variables = {"RANK": 0, "WORLD_SIZE": 1, "LOCAL_WORLD_SIZE": 1, "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": 0}
+        for name, value in variables.items():
+            monkeypatch.setenv(name, str(value))
+
+
 @pages_with("python")
+@pytest.mark.usefixtures("single_rank")
 def test_the_page_runs(page: Path, namespace: dict[str, object], capsys: pytest.CaptureFixture[str]):
-    if not hasattr(dist, "HashStore") and any("HashStore" in block.text for block in read_blocks(page, "python")):
-        pytest.skip("needs torch's HashStore")
     printed = None
     for block in read_blocks(page, "python", "py", "sh", "bash", "output"):
         if block.language == "python":

@@ -30,7 +30,7 @@ Batch = tuple[Tensor, Tensor]
 
 @functools.cache
 def blocks(kind: str = "python") -> dict[str, list[str]]:
-    """By heading; the page's group of one is left out."""
+    """By heading; without the line that creates the group."""
     parts = re.split(r"^##? (.*)\n\n", PAGE.read_text(encoding="utf-8"), flags=re.MULTILINE)[1:]
     found = {}
     for title, body in zip(parts[::2], parts[1::2], strict=True):
@@ -117,6 +117,8 @@ def test_while_gradients_travel_and_parameters(rank: int, n: int):
     run("Weighting by tokens", page)
     for p in page["model"].parameters():
         p.grad = torch.full_like(p, 1.0 + 2 * rank)
+    page["model"].rare = nn.Parameter(torch.zeros(1))
+    page["model"].rare.grad = torch.tensor([4.0]) if rank else None
     run("Overlapping communication", page)
     assert all(bool((grad == 2).all()) for grad in page["grads"].values())
     with torch.no_grad():
