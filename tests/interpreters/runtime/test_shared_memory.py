@@ -20,7 +20,7 @@ import ptcollect as pc
 from ptcollect.interpreters.runtime import engine
 from ptcollect.interpreters.runtime.engine import describe_transport
 from ptcollect.interpreters.runtime.rendezvous import Rendezvous
-from ptcollect.interpreters.runtime.transports import arena, same_host
+from ptcollect.interpreters.runtime.transports import arena, memory_file, same_host
 from ptcollect.interpreters.runtime.transports.arena import Arena
 from ptcollect.interpreters.runtime.transports.memory_file import create_file
 from ptcollect.kernels import pool
@@ -50,6 +50,27 @@ def test_ranks_of_one_host_share_memory_without_a_named_file(rank, n):
     mappings = [line for line in Path("/proc/self/maps").read_text().splitlines() if " rw-s " in line]
     assert len([line for line in mappings if line.endswith("/memfd:ptcollect (deleted)")]) >= n
     assert not [line for line in mappings if "/dev/shm" in line and line not in before]
+
+
+def average_without_os_memfd_create(rank, n):
+    vars(os).pop("memfd_create", None)
+    assert_mean_works(rank, n)
+    assert not hasattr(os, "memfd_create")
+    assert not os.get_inheritable(create_file(n))
+    return describe_transport(None)
+
+
+def test_ranks_share_memory_without_os_memfd_create():
+    try:
+        assert set(ranks.run(2, average_without_os_memfd_create, new=True)) == {"shared memory"}
+    finally:
+        ranks.discard(2)
+
+
+def test_a_failure_of_memfd_create_in_libc_has_its_errno(monkeypatch):
+    monkeypatch.delattr(os, "memfd_create", raising=False)
+    with pytest.raises(OSError, match=os.strerror(errno.EINVAL)):
+        memory_file._create_memfd("too long" * 100)
 
 
 def raise_on_rank_1(tree):
@@ -83,7 +104,10 @@ def fall_back(rank, n, obstacle):
     if rank == 1 and obstacle in ("MemoryError", "can't start new thread"):
         same_host.Arena = mock.Mock(side_effect=MemoryError() if obstacle == "MemoryError" else RuntimeError(obstacle))
     if rank == 1 and obstacle == "needs Linux":
-        del os.memfd_create
+        same_host.sys = mock.Mock(platform="darwin")
+    if rank == 2 and obstacle == "no memfd_create":
+        vars(os).pop("memfd_create", None)
+        memory_file.ctypes = mock.Mock(CDLL=mock.Mock(return_value=object()))
     assert_mean_works(rank, n)
     assert not count_shared_bytes()
     assert not count_descriptors("memfd:ptcollect")
@@ -96,6 +120,7 @@ def fall_back(rank, n, obstacle):
         "PTCOLLECT_SHARED_MEMORY",
         "allocate memory",
         "needs Linux",
+        "no memfd_create",
         "File too large",
         "MemoryError",
         "can't start new thread",

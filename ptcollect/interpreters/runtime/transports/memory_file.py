@@ -17,12 +17,13 @@ REGION_BYTES = 1 << 36
 FIRST_SEGMENT_BYTES = 1 << 20
 
 _MAP_FIXED = 0x10
+_MFD_CLOEXEC = 0x1
 
 
 def create_file(ranks: int) -> int:
     """Return the descriptor of a new memory file. It has no name, so it disappears with the last process."""
     with ExitStack() as on_failure:
-        file = os.memfd_create("ptcollect")
+        file = _create_memfd("ptcollect")
         on_failure.callback(os.close, file)
         os.fchmod(file, 0o600)
         os.ftruncate(file, ranks * REGION_BYTES)
@@ -55,6 +56,19 @@ def map_segment(file: int, segment: range) -> mmap.mmap:
 def get_address(memory: mmap.mmap | memoryview) -> int:
     """Return the address of the first byte of `memory`."""
     return ctypes.addressof(ctypes.c_char.from_buffer(memory))
+
+
+def _create_memfd(name: str) -> int:
+    if hasattr(os, "memfd_create"):
+        return os.memfd_create(name)
+    # A Python built against a glibc before 2.27, such as conda-forge's, lacks the function even where libc has it.
+    libc = ctypes.CDLL(None, use_errno=True)
+    if not hasattr(libc, "memfd_create"):
+        raise OSError("the C library has no memfd_create")
+    file: int = libc.memfd_create(name.encode(), _MFD_CLOEXEC)
+    if file < 0:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    return file
 
 
 @functools.cache

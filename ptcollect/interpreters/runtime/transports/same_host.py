@@ -130,8 +130,8 @@ def _create_socket() -> socket.socket:
 def _check_host() -> None:
     if os.environ.get("PTCOLLECT_SHARED_MEMORY", "").lower() in ("0", "off", "false", "no"):
         raise UnavailableError("PTCOLLECT_SHARED_MEMORY turns it off")
-    if sys.platform != "linux" or not hasattr(os, "memfd_create"):
-        raise UnavailableError("it needs Linux and a Python with os.memfd_create")
+    if sys.platform != "linux":
+        raise UnavailableError("it needs Linux")
     if _is_loopback_shaped():
         raise UnavailableError("the loopback interface emulates a link")
 
