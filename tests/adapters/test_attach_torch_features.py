@@ -55,7 +55,7 @@ def test_lazy_modules(rank, n):
 def test_scripted_modules(rank, n, scripted):
     model = build_model()
     with warnings.catch_warnings():
-        warnings.filterwarnings("ignore", ".*torch.jit.* is deprecated")
+        warnings.filterwarnings("ignore", ".*torch.jit.* is (deprecated|not supported in Python)")
         model[2] = torch.jit.script(model[2])
         model = torch.jit.script(model) if scripted == "model" else model
     optimizer = build_sgd(model)

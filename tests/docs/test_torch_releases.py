@@ -27,7 +27,7 @@ def test_the_limits_page_names_the_releases_that_doctor_knows():
 
 def test_ci_installs_the_tested_releases():
     pins = "".join((ROOT / name).read_text(encoding="utf-8") for name in ("constraints.txt", "requirements-ci.txt"))
-    assert tuple(re.findall(r"^torch==(\d+\.\d+)", pins, re.MULTILINE)) == TESTED
+    assert tuple(dict.fromkeys(re.findall(r"^torch==(\d+\.\d+)", pins, re.MULTILINE))) == TESTED
 
 
 @pytest.mark.parametrize(

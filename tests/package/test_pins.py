@@ -1,0 +1,46 @@
+"""The pins admit every supported Python, according to the metadata of the installed releases.
+
+That metadata does not list a release's wheels. The GitHub workflow installs them on the oldest and the newest Python.
+"""
+
+import re
+from importlib.metadata import distributions
+
+import pytest
+from packaging.requirements import Requirement
+from packaging.specifiers import SpecifierSet
+
+from tests.support.pages import ROOT
+
+PYTHONS = re.findall(r"Python :: (3\.\d+)", (ROOT / "pyproject.toml").read_text(encoding="utf-8"))
+
+
+def read_pins(python: str) -> list[Requirement]:
+    """Return the pins that apply to `python`, a version such as "3.12"."""
+    lines = (ROOT / "constraints.txt").read_text(encoding="utf-8").splitlines()
+    pins = [Requirement(line) for line in lines if line and not line.startswith("#")]
+    environment = {"python_version": python, "python_full_version": f"{python}.0"}
+    return [pin for pin in pins if pin.marker is None or pin.marker.evaluate(environment)]
+
+
+@pytest.mark.parametrize("python", PYTHONS)
+def test_the_pins_admit_each_python(python: str) -> None:
+    conflicts = []
+    for pin in read_pins(python):
+        for metadata in (distribution.metadata for distribution in distributions(name=pin.name)):
+            required = SpecifierSet(metadata.get("Requires-Python", ""))
+            if metadata["Version"] in pin.specifier and python not in required:
+                conflicts.append(f"{pin} needs Python {required}")
+    assert not conflicts, "add markers in constraints.txt:\n" + "\n".join(conflicts)
+
+
+@pytest.mark.parametrize("python", PYTHONS)
+def test_each_python_has_one_pin_of_torch(python: str) -> None:
+    assert [pin.name for pin in read_pins(python)].count("torch") == 1
+
+
+def test_the_workflow_runs_the_oldest_and_the_newest_python() -> None:
+    if not (ROOT / ".github").exists():
+        pytest.skip("a source distribution has no workflow")
+    workflow = (ROOT / ".github/workflows/ci.yml").read_text(encoding="utf-8")
+    assert f'python-version: ["{PYTHONS[0]}", "{PYTHONS[-1]}"]' in workflow
