@@ -16,6 +16,7 @@ import torch
 import torch.distributed as dist
 
 import ptcollect as pc
+from tests.support.platforms import require_torchft
 from tests.support.ranks import run
 
 LIGHTHOUSE = """
@@ -135,7 +136,7 @@ def trains_on(rank: int, n: int, outage: str) -> dict[str, Any]:
 
 @pytest.mark.parametrize("outage", ["the lighthouse dies", "one cannot reach it", "one is frozen"])
 def test_an_outage_costs_nobody_a_step(outage):
-    pytest.importorskip("torchft")
+    require_torchft()
     ranks = run(3, trains_on, {"outage": outage}, group=False)
     for one, other in itertools.pairwise(ranks):
         common = one["bits"].keys() & other["bits"].keys()

@@ -17,7 +17,7 @@ from ptcollect.elastic.reachability import Prober, find_refusals
 from ptcollect.elastic.state_server import StateServer
 from ptcollect.interpreters.runtime.threads import in_thread
 from tests.elastic.cluster import MEAN, list_events, make_layer
-from tests.support.platforms import needs_loopback_aliases
+from tests.support.platforms import needs_loopback_aliases, require_torchft
 from tests.support.relay import Relay
 
 pytestmark = needs_loopback_aliases
@@ -95,7 +95,7 @@ def test_an_unreachable_first_member_stays_and_is_named(cluster, stack, caplog):
 
 
 def test_of_holders_that_start_together_the_unreachable_one_is_refused(stack):
-    server = pytest.importorskip("torchft.coordination").LighthouseServer("127.0.0.1:0", 2)
+    server = require_torchft().LighthouseServer("127.0.0.1:0", 2)
     stack.callback(server.shutdown)
     address, (nat, _) = f"http://127.0.0.1:{server.address().rpartition(':')[2]}", build_nat(stack, [0, 1, 2])
     crews = pc.lighthouse(address, name="a", **nat), pc.lighthouse(address, name="b")

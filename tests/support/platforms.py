@@ -7,6 +7,7 @@ import shutil
 import socket
 import subprocess
 import sys
+from types import ModuleType
 
 import pytest
 import torch
@@ -31,6 +32,12 @@ def require_fork() -> None:
     """Skip the running test where processes cannot fork."""
     if not hasattr(os, "fork"):
         pytest.skip("needs fork")
+
+
+def require_torchft() -> ModuleType:
+    """Return ``torchft.coordination``, or skip the running test where the test extra leaves torchft out."""
+    reason = "needs torchft, which has no release for Python 3.14 or newer" if sys.version_info >= (3, 14) else None
+    return pytest.importorskip("torchft.coordination", reason=reason)
 
 
 def can_shape_links() -> bool:
