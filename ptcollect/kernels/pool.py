@@ -24,7 +24,10 @@ MIN_BYTES = 128 << 10
 """Smaller buffers come from torch's allocator, which reuses them already."""
 
 MAX_IDLE_BYTES = 256 << 20
-"""Idle blocks beyond this are released: those of one size at once, others at the next allocation."""
+"""Idle blocks beyond this are released: those of one size at once, others when the pool grows or after `PATIENCE`."""
+
+PATIENCE = 4096
+"""The allocations for which more may stay idle. A large call begins with the blocks of all its results idle."""
 
 
 class Lease(weakref.ref[Any]):
@@ -54,26 +57,35 @@ class Pool:
         self._idle: dict[int, deque[Lease]] = {}  # by size, the longest idle first
         self._last_use: dict[int, int] = {}  # by size
         self._clock = itertools.count()
+        self._last_within_limit = 0
 
     def allocate(self, numel: int, dtype: torch.dtype) -> Tensor:
         """Return an uninitialized flat tensor whose storage has exactly its size."""
         size = numel * dtype.itemsize
         step = max(1 << (size.bit_length() - 4), mmap.PAGESIZE)
         size += -size % step  # eight sizes per power of two, so that similar buffers share blocks
-        self._last_use[size] = next(self._clock)
+        now = self._last_use[size] = next(self._clock)
         if (idle := self._idle.get(size)) is None:
             idle = self._idle.setdefault(size, self._create_queue(size))
         try:
             block = idle.pop().block  # the latest is the likeliest to be in a cache
         except IndexError:
+            self.trim(MAX_IDLE_BYTES)
             block = self._create_block(size)
-        self.trim(MAX_IDLE_BYTES)
+        if self.count_idle_bytes() <= MAX_IDLE_BYTES:
+            self._last_within_limit = now
+        elif now - self._last_within_limit >= PATIENCE:
+            self.trim(MAX_IDLE_BYTES)
         return torch.frombuffer(lease_block(block, idle.append), dtype=dtype, count=numel)
+
+    def count_idle_bytes(self) -> int:
+        """Return the size of the blocks that no tensor uses."""
+        return sum([size * len(idle) for size, idle in self._idle.copy().items()])
 
     def trim(self, limit: int) -> None:
         """Give back idle blocks beyond `limit` bytes, starting with the size that has not been used for longest."""
         queues = self._idle.copy()
-        excess = sum([size * len(idle) for size, idle in queues.items()]) - limit
+        excess = self.count_idle_bytes() - limit
         for size in sorted(queues, key=self._last_use.__getitem__) if excess > 0 else ():
             with suppress(IndexError):
                 while excess > 0:

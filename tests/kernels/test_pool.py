@@ -36,6 +36,27 @@ def test_idle_memory_is_bounded(monkeypatch):
     assert sum(size * len(idle) for size, idle in pool._pool._idle.items()) == 3 << 20
 
 
+def allocate_results(sizes=(2, 3, 4)):
+    return [pool.allocate(size << 20, torch.uint8, CPU) for size in sizes]
+
+
+def test_a_call_larger_than_the_limit_reuses_all_its_blocks(monkeypatch):
+    monkeypatch.setattr(pool, "MAX_IDLE_BYTES", 4 << 20)
+    monkeypatch.setattr(pool, "PATIENCE", 5)
+    for call in range(10):
+        assert [each[:1].add_(1).item() for each in allocate_results()] == [call + 1] * 3  # a new block holds zeros
+
+
+@pytest.mark.parametrize("later_sizes", [[1], [2] * 5], ids=["the pool grows", "smaller calls follow"])
+def test_blocks_that_are_no_longer_needed_are_released(monkeypatch, later_sizes):
+    monkeypatch.setattr(pool, "MAX_IDLE_BYTES", 4 << 20)
+    monkeypatch.setattr(pool, "PATIENCE", 5)
+    allocate_results()
+    for size in later_sizes:
+        allocate_results([size])
+    assert pool._pool.count_idle_bytes() == (4 + size) << 20
+
+
 def test_blocks_that_are_freed_after_a_release_are_not_kept():
     buffer = pool.allocate(NUMEL, torch.float32, CPU).fill_(7)
     pool.release_idle_blocks()
