@@ -23,8 +23,9 @@ from ptcollect.stages.comm.buckets import MIN_IN_PLACE_BYTES
 from ptcollect.stages.comm.chunk import Chunk
 from ptcollect.stages.comm.collectives import Collective
 from ptcollect.stages.comm.comm import Comm
-from ptcollect.stages.comm.requests import AllReduce, Packet
+from ptcollect.stages.comm.requests import Packet
 from ptcollect.stages.comm.span_residual import SpanResidual
+from ptcollect.stages.comm.subgroups import request_all_reduce
 
 
 def is_lossless(comm: Comm) -> bool:
@@ -58,7 +59,7 @@ async def _average_in_place(leaves: list[Tensor], comm: Comm) -> None:
     tensors += [joined(small)] if len(small) > 1 else small
     divisor = comm.size if leaves[0].dtype != comm.dtype else 1 / partial_scale(comm.dtype, comm.size)
     scale_each(tensors, 1 / divisor)
-    await AllReduce(comm.about, [], tensors[0], tensors[1:])
+    await request_all_reduce(comm.about, [], comm.rank, *tensors)
     if divisor != comm.size:
         divide_each(tensors, make_divisor(comm.size / divisor, tensors[0]), in_place=True)
     if len(small) > 1:

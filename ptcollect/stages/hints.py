@@ -30,3 +30,5 @@ class EngineHints(NamedTuple):
     """Whether it commutes with a positive factor, so that it may be given gradients that still have a loss scale."""
     reads_scale: bool = False
     """Whether it then needs the value of that scale, `Wire.leaf_scale`, for its state or its payload."""
+    finds_nodes: bool = False
+    """Whether it has no dim of its own, and divides that of its reducers into nodes, as ``shard()`` does."""

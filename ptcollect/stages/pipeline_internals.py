@@ -97,6 +97,10 @@ class PipelineInternals(Stage, Generic[P]):
         """The pipelines inside that send by themselves."""
         return (each for each in self.walk() if each.sends)
 
+    def list_senders(self) -> list[Stage]:
+        """Return the stages that send along their own `axis`."""
+        return [stage for stage in self.all_stages() if stage.sends and not stage.engine_hints.finds_nodes]
+
     @functools.cached_property
     def as_typed(self) -> str:
         """What messages call it: the short text that it was parsed from, in quotes, or else its ``repr``."""

@@ -80,7 +80,7 @@ def _list_paths(tree: Any) -> Collection[str]:
 
 
 def _find_axes(pipeline: Any) -> set[str | None]:
-    return {stage.axis for stage in pipeline.all_stages() if stage.sends}
+    return {stage.axis for stage in pipeline.list_senders()}
 
 
 def _route_paths(pipeline: Any, paths: list[str]) -> Iterator[tuple[Any, list[str], list[list[str]]]]:

@@ -87,7 +87,7 @@ class Trial:
 
     def check_agreement(self, run: Simulation, step: int) -> None:
         pipeline, keepers = self.pipeline, find_keepers(self.pipeline)
-        sending = {stage.axis for stage in pipeline.all_stages() if stage.sends}
+        sending = {stage.axis for stage in pipeline.list_senders()}
         if len(self.axes or ()) > 1 and (pipeline.uneven or sending != set(self.axes or ())):
             return  # ranks along another dim are meant to differ
         # At some steps only some leaves are averaged, and integers never are where it works on parameters.

@@ -78,9 +78,9 @@ async def apply_with_residuals(
 
 
 def reaches_reducer(inner: Pipeline) -> bool:
-    """Return whether the leaves reach the reducer of `inner` unchanged."""
+    """Return whether the leaves reach the buckets of the reducer of `inner`, or those of ``shard()``, unchanged."""
     *settings, last = inner.all_stages()
-    return last.sends and all(isinstance(stage, Setting) for stage in settings)
+    return last.sends and all(isinstance(stage, Setting) or stage.engine_hints.finds_nodes for stage in settings)
 
 
 def _rounds_in_buckets(inner: Pipeline, context: Context) -> bool:

@@ -356,7 +356,7 @@ def test_pipelines_of_pipelines_are_refused_inside():
     }
 
 
-@pytest.mark.parametrize("axis", [None, 0, ("node", "local"), True])
+@pytest.mark.parametrize("axis", [0, ("node", "local"), True])
 def test_an_axis_is_a_name(axis):
     with pytest.raises(TypeError, match=all_of("shard(axis)", "name of a mesh dim", repr(axis))):
         pc.shard(axis)

@@ -18,12 +18,14 @@ from ptcollect.stages.after_reducer import AfterReducer
 from ptcollect.stages.chain import Chain
 from ptcollect.stages.comm.nodes import Grid
 from ptcollect.stages.pipeline import Pipeline
+from ptcollect.transforms.node_levels import remove_node_levels
 
 _AMONG_ALL = ReduceScatter()
 
 
 def check_for_shards(pipeline: Pipeline) -> None:
     """Raise a PipelineError that names the stage of `pipeline` which cannot run between shards."""
+    pipeline = remove_node_levels(pipeline)
     for part in pipeline.walk():
         if isinstance(part, AfterReducer) and part.keepers:
             _refuse(part, "a stage after the reducer cannot keep state there, so move that state to the optimizer")

@@ -30,6 +30,7 @@ from ptcollect.stages.comm.context import Context
 from ptcollect.stages.comm.wire import Wire
 from ptcollect.stages.pipeline import Pipeline
 from ptcollect.stages.stage_internals import Sent
+from ptcollect.transforms.node_levels import remove_node_levels
 
 
 @dataclass(frozen=True, repr=False)
@@ -106,7 +107,9 @@ class TracedCall:
         if self.is_dry:
             return [torch.zeros_like(tensor) for tensor in tensors]
         pipeline = self._select_pipeline()
-        return self._perform_stacked(pipeline, tensors) if self.is_stacked else self._perform_on_rank(pipeline, tensors)
+        if self.is_stacked:  # virtual ranks are one node
+            return self._perform_stacked(remove_node_levels(pipeline), tensors)
+        return self._perform_on_rank(pipeline, tensors)
 
     def _select_pipeline(self) -> Pipeline:
         if not self.derivatives:

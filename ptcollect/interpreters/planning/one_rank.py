@@ -124,7 +124,7 @@ class OneRank(Tracer):
 
     async def reduces(self, reducer: Reducer, x: Tensor, comm: Comm) -> Tensor:
         wire = repr(comm.codec), comm.dtype, comm.sum_dtype, comm.residual is None
-        key = canonical(reducer), x.numel(), comm.size, wire
+        key = canonical(reducer), x.numel(), comm.size, comm.about.subgroup, wire
         if key not in self._known:
             self._known[key] = self._record(reducer, x, comm)
         rounds, traffic, host_seconds = self._known[key]
@@ -160,7 +160,7 @@ class OneRank(Tracer):
                 rounds.extend([first._replace(works=works), *others])
                 return _Reply("", 0.0, request.tensor)
             assert isinstance(request, Exchange)  # noqa: S101  (the driver posts nothing else)
-            rounds.append(Round(works, *self._messages(request, comm.rank, comm.size)))
+            rounds.append(Round(works, *self._messages(request, comm.about.axis)))
             return _Reply("", 0.0, _expected(request))
 
         options = {name: value for name, value in reducer.options if name != "axis"}
@@ -184,7 +184,8 @@ class OneRank(Tracer):
                 f"{request.about.stage} makes collectives among unequal sets of ranks ({request.origin})"
             )
         self.made += 1
-        offsets = tuple(sorted((peer - comm.rank) % comm.size for peer in request.ranks if peer != comm.rank))
+        rank, size = self.place[comm.about.axis], self.shape[comm.about.axis]
+        offsets = tuple(sorted((peer - rank) % size for peer in request.ranks if peer != rank))
         is_local = len(request.ranks) < comm.size and request.ranks == comm.within_node
         return offsets, request.part * request.tensor.itemsize, is_local
 
@@ -198,12 +199,15 @@ class OneRank(Tracer):
             return _Reply(request.about.stage, arrival, None)
         self.traffic.count(request, self.place[axis], self.shape[axis])
         self.host_seconds += self._estimate_host_seconds(request)
-        assert isinstance(request, Exchange)  # noqa: S101  (only reducers ask for a native all-reduce)
-        messages = self._messages(request, self.place[axis], self.shape[axis])
-        return _Reply(request.about.stage, self._arrival(axis, *messages), _expected(request))
+        exchange = request.as_exchange() if isinstance(request, Collective) else request
+        assert isinstance(exchange, Exchange)  # noqa: S101  (only reducers ask for a native all-reduce)
+        # Outside a reducer, a subgroup is the node in which `shard` exchanges.
+        arrival = self._arrival(axis, *self._messages(exchange, axis), is_local=bool(request.about.subgroup))
+        return _Reply(request.about.stage, arrival, _expected(exchange))
 
-    def _messages(self, request: Exchange, rank: int, size: int) -> tuple[tuple[int, ...], int]:
+    def _messages(self, request: Exchange, axis: str | None) -> tuple[tuple[int, ...], int]:
         """To which offsets this rank sends, and the bytes of the longest message."""
+        rank, size = self.place[axis], self.shape[axis]
         self.made += 1 + len(request.send)
         if len(request.send) != len(request.receive):
             raise NotAlikeError(f"{request.about.stage} does something else on every rank ({request.origin})")

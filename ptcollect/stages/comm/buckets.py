@@ -354,7 +354,7 @@ def comm_for(
         payload_scale = max(wire.loss_scale / _ROOM, 1.0)  # a loss scale is chosen so that float16 just holds gradients
     if payload_scale != wire.leaf_scale:
         codec = codec.scaled(payload_scale / wire.leaf_scale)
-    about = About(axis, stage, bucket.label)
+    about = About(axis, stage, bucket.label, context.subgroups.get(axis, ()))
     in_stream = (axis, like.device.type) in context.streamed
     return Comm(
         about,

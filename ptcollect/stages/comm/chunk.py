@@ -103,6 +103,13 @@ class Chunk:
         """Encode `value`, and store the decoded packet as the result, as every peer will."""
         return self._finish(Hop(Row.over(value.contiguous()), self.comm.dtype), scale)
 
+    def encode_sum(
+        self, total: Tensor, last: Packet, *, keep: float, alpha: float, divisor: float, scale: float
+    ) -> Packet:
+        """Do the same for ``(keep * total + alpha * last) / divisor`` in one pass. Both may be overwritten."""
+        hop = Hop(Row.over(total), self.comm.dtype, None, last.data, keep, alpha, divisor, donated=True)
+        return self._finish(hop, scale)
+
     def _finish(self, hop: Hop, scale: float) -> Packet:
         in_place = self.comm.plain and hop.x is self.result
         writes_now = self.deferred is None and self.rounding is None

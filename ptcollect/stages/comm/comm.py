@@ -22,6 +22,7 @@ from ptcollect.stages.comm.nodes import Nodes, make_one_node
 from ptcollect.stages.comm.requests import About, AllReduce, Exchange, Fork, Packet, Request, T, caller, shown
 from ptcollect.stages.comm.residual import Residual
 from ptcollect.stages.comm.span_residual import SpanResidual
+from ptcollect.stages.comm.subgroups import SubgroupExchange, request_all_reduce
 from ptcollect.stages.comm.window import MIN_WINDOW
 
 
@@ -209,12 +210,13 @@ class Comm:
                     f"{'itself' if peer == self.rank else existing} ({shown(caller())})"
                 )
         borrows = self.allocate_packet is not None
-        return Exchange(self.about, self._outstanding, send, sizes, self.device, places, self.control, borrows)
+        request = SubgroupExchange if self.about.subgroup else Exchange
+        return request(self.about, self._outstanding, send, sizes, self.device, places, self.control, borrows)
 
     def all_reduce(self, x: Tensor, op: str | None = None) -> AllReduce:
         """Request the backend's all-reduce; ``await`` gives `x` summed over the ranks, in place, in its dtype."""
         deprecated.check_op(op)
-        return AllReduce(self.about, self._outstanding, x)
+        return request_all_reduce(self.about, self._outstanding, self.rank, x)
 
     def reduce_scatter(self, x: Tensor, *, among: Sequence[int] | None = None) -> Collective:
         """Sum `x` over the ranks in its dtype; ``await`` gives this rank's part of the sum.
@@ -258,6 +260,8 @@ class Comm:
                 f"got {x.numel()} elements; pad them to a multiple ({shown(caller())})"
             )
         dense = x if x.stride() == (1,) else x.clone(memory_format=torch.contiguous_format)
+        if self.about.subgroup:
+            ranks = tuple([self.about.subgroup[rank] for rank in ranks])
         return Collective(self.about, self._outstanding, kind, dense, ranks, position)
 
     def fork(self, children: Sequence[Coroutine[Any, Any, T]]) -> Fork:

@@ -16,9 +16,10 @@ from ptcollect.foundation.leaves.tree import Leaves, Structure
 from ptcollect.foundation.state.layout import StageStates
 from ptcollect.stages.comm.nodes import Nodes
 from ptcollect.stages.comm.nonfinite import NonFinite
-from ptcollect.stages.comm.requests import About, AllReduce, Fork, T
+from ptcollect.stages.comm.requests import About, Fork, T
 from ptcollect.stages.comm.residual import Residuals
 from ptcollect.stages.comm.reuse import ResidualReuse
+from ptcollect.stages.comm.subgroups import request_all_reduce
 from ptcollect.stages.comm.twins import Twins
 from ptcollect.stages.comm.window import MIN_WINDOW
 from ptcollect.stages.comm.wire import Streamed, Wire
@@ -97,6 +98,8 @@ class Context:
     """Axis -> which ranks along it share a node, as they agreed when they connected. None: all do."""
     twins: Twins | None = None
     """The ranks outside the group that make this call on the same values, and share its traffic."""
+    subgroups: Mapping[str | None, tuple[int, ...]] = field(default_factory=dict)
+    """Axis -> the ranks to which an enclosing ``shard()`` has narrowed it. `axes` then counts only these."""
 
     @property
     def rank(self) -> int:
@@ -119,7 +122,8 @@ class Context:
         total = x.contiguous().view(-1)
         for axis, place in self.axes.items():
             if place.size > 1:
-                total = await AllReduce(About(axis, "context.all_reduce"), [], total)
+                about = About(axis, "context.all_reduce", subgroup=self.subgroups.get(axis, ()))
+                total = await request_all_reduce(about, [], place.rank, total)
         return x.copy_(total.view_as(x))
 
     async def _sum_along(self, axis: str | None, x: Tensor) -> Tensor:

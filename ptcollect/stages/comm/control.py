@@ -66,7 +66,8 @@ def for_control(context: Context, axis: str | None, stage: str) -> Comm:
     """How `stage` sees the ranks along `axis`, for bytes about the call itself: over the CPU, and counted apart."""
     axis = context.axis(axis, stage)
     rank, size = context.axes[axis]
-    return Comm(About(axis, stage), rank, size, Cast(torch.uint8), torch.uint8, control=True)
+    about = About(axis, stage, subgroup=context.subgroups.get(axis, ()))
+    return Comm(about, rank, size, Cast(torch.uint8), torch.uint8, control=True)
 
 
 async def gather_records(mine: bytes, comm: Comm, lengths: Sequence[int] | None = None) -> list[bytes]:

@@ -72,3 +72,9 @@ class Nodes:
 def make_one_node(size: int) -> Nodes:
     """Return the description of `size` ranks on one machine."""
     return Nodes([0] * size)
+
+
+@functools.lru_cache(maxsize=16)
+def make_separate_nodes(size: int) -> Nodes:
+    """Return the description of `size` ranks on as many machines."""
+    return Nodes(range(size))

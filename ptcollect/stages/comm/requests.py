@@ -44,6 +44,8 @@ class About:
     axis: str | None = None
     stage: str = ""
     leaf: str = ""
+    subgroup: tuple[int, ...] = ()
+    """The ranks along the axis among which the stage runs; empty if it runs among all."""
 
 
 @dataclass(eq=False)
@@ -153,7 +155,7 @@ def shown(place: tuple[str, int, str]) -> str:
     return f"{file}:{line} in {function}"
 
 
-_MAKERS = {str(Path(__file__).with_name(name)) for name in ("requests.py", "comm.py", "collectives.py")}
+_MAKERS = {str(Path(__file__).with_name(name)) for name in ("requests.py", "comm.py", "collectives.py", "subgroups.py")}
 _MAKERS.add("<string>")  # dataclasses write __init__
 
 

@@ -1,0 +1,61 @@
+"""Requests among some of the ranks of an axis, for the stages inside ``shard()``.
+
+Such a stage numbers the ranks of its subgroup from 0. Its requests hold their ranks along the whole axis, so the
+interpreters need no further group.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Generator
+from dataclasses import dataclass, field
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from ptcollect.stages.comm.collectives import Collective
+from ptcollect.stages.comm.requests import About, AllReduce, Exchange, Packet, Request
+
+
+class SubgroupExchange(Exchange):
+    """An `Exchange` whose arguments and answer are keyed by positions in ``about.subgroup``."""
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        ranks = self.about.subgroup
+        self._senders = tuple(self.receive)
+        self.send = {ranks[peer]: packet for peer, packet in self.send.items()}
+        self.receive = {ranks[peer]: sizes for peer, sizes in self.receive.items()}
+        self.places = {ranks[peer]: place for peer, place in self.places.items()}
+
+    def __await__(self) -> Generator[Any, Any, dict[int, Packet]]:
+        received = yield from super().__await__()
+        return {peer: received[self.about.subgroup[peer]] for peer in self._senders}
+
+
+@dataclass(eq=False)
+class SubgroupAllReduce(AllReduce):
+    """An `AllReduce` as a reduce-scatter and an all-gather, because the host's transports sum only over all ranks."""
+
+    position: int = field(kw_only=True)
+    """The index of this rank in ``about.subgroup``."""
+
+    def __await__(self) -> Generator[Any, Any, Tensor]:
+        if self in self.outstanding:
+            self.outstanding.remove(self)
+        return self._sum().__await__()
+
+    async def _sum(self) -> Tensor:
+        ranks, values = self.about.subgroup, self.read()
+        padded = torch.nn.functional.pad(values.flatten(), (0, -values.numel() % len(ranks)))
+        part = await Collective(self.about, [], "reduce_scatter", padded, ranks, self.position)
+        total = await Collective(self.about, [], "all_gather", part, ranks, self.position)
+        self.write(total[: values.numel()].view_as(values))
+        return self.tensor
+
+
+def request_all_reduce(about: About, outstanding: list[Request[Any]], rank: int, *tensors: Tensor) -> AllReduce:
+    """Return the request to sum `tensors` in place over the axis or subgroup of `about`, in which this is `rank`."""
+    if about.subgroup:
+        return SubgroupAllReduce(about, outstanding, tensors[0], tensors[1:], position=rank)
+    return AllReduce(about, outstanding, tensors[0], tensors[1:])

@@ -1,0 +1,74 @@
+"""The two levels that ``shard()`` finds along one axis: within a node, and between the nodes."""
+
+from __future__ import annotations
+
+import weakref
+from typing import NamedTuple
+
+from ptcollect.errors import warn_caller
+from ptcollect.stages.comm.context import Axis, Context
+from ptcollect.stages.comm.nodes import Nodes, make_one_node, make_separate_nodes
+from ptcollect.stages.pipeline import Pipeline
+from ptcollect.stages.transform import Setting
+
+_reported: weakref.WeakSet[Nodes] = weakref.WeakSet()  # the unequal nodes for which a warning has been issued
+
+
+class Levels(NamedTuple):
+    """The contexts in which `shard` and its inner pipeline run."""
+
+    axis: str | None
+    """The axis of `within` along which leaves are sharded."""
+    within: Context
+    between: Context
+
+
+def split_into_nodes(context: Context, axis: str | None, inner: Pipeline) -> Levels | None:
+    """Return the levels along `axis`, or None unless it has several equal nodes of several ranks."""
+    rank, size = context.axes[axis]
+    find_nodes = context.find_nodes
+    if size <= 2 or find_nodes is None:
+        return None
+    nodes = find_nodes(axis)
+    if nodes.smallest < nodes.largest:
+        _warn_of_unequal_nodes(nodes, inner)
+        return None
+    if not nodes.has_two_levels:
+        return None
+
+    def narrow(ranks: tuple[int, ...], their_nodes: Nodes) -> Context:
+        return context.replace(
+            axes={**context.axes, axis: Axis(ranks.index(rank), len(ranks))},
+            subgroups={**context.subgroups, axis: ranks},
+            find_nodes=lambda name: their_nodes if name == axis else find_nodes(name),
+            twins=None,  # they may hold other shards
+        )
+
+    within = narrow(nodes.list_within(rank), make_one_node(nodes.largest))
+    between = narrow(nodes.list_between(rank), make_separate_nodes(len(nodes.ranks)))
+    return Levels(axis, within, between)
+
+
+def _warn_of_unequal_nodes(nodes: Nodes, inner: Pipeline) -> None:
+    has_own_levels = all(reducer.same_peers == "on_one_node" for reducer in inner.reducers())  # as `average` has
+    if nodes in _reported or has_own_levels:
+        return
+    _reported.add(nodes)
+    warn_caller(
+        f"shard() expected nodes of equal size, got {nodes.smallest} to {nodes.largest} ranks per node, so the stages "
+        "after it run among all ranks and send more between the nodes; start equally many ranks on each node, or use "
+        "average() as the reducer",
+        RuntimeWarning,
+    )
+
+
+def remove_node_levels(pipeline: Pipeline) -> Pipeline:
+    """Return `pipeline` without ``shard()``, and without a codec that applied only within nodes."""
+    if not any(stage.engine_hints.finds_nodes for stage in pipeline.all_stages()):
+        return pipeline
+    wrapper, children = pipeline.wrapper, [remove_node_levels(child) for child in pipeline.children()]
+    if wrapper is not None and wrapper.engine_hints.finds_nodes:
+        return children[0]
+    if isinstance(wrapper, Setting) and not any(stage.sends for stage in children[0].all_stages(until=type(wrapper))):
+        return children[0]
+    return pipeline.with_children(children)

@@ -1,0 +1,50 @@
+"""The two exchanges of `shard`. On a GPU, equal shards of a cast take one collective each, with the same result."""
+
+from __future__ import annotations
+
+from torch import Tensor
+
+from ptcollect.codecs.cast import Cast
+from ptcollect.codecs.stacks import has_gpu_kernel, sum_packets
+from ptcollect.reducers.all_to_all import gather_results, scatter_chunks, sum_in_rank_order
+from ptcollect.reducers.averaging import split_among_ranks
+from ptcollect.stages.comm.chunk import Chunk
+from ptcollect.stages.comm.requests import Packet
+
+
+async def scatter_shards(x: Chunk, scale: float) -> Tensor:
+    """Return `scale`, a power of two, times the sum of this rank's shard of `x` over the ranks, taken in rank order."""
+    comm = x.comm
+    if not _can_use_collectives(x):
+        return sum_in_rank_order(await scatter_chunks(split_among_ranks(x), comm), comm, scale=scale)
+    received = await comm.all_to_all(x.hop().data)
+    comm._works("decode", x.numel)
+    if not comm.plain:
+        return sum_packets(comm.codec, received, comm.size, x.numel // comm.size, comm.dtype, scale, in_order=True)
+    first, *others = received.view(comm.dtype).chunk(comm.size)
+    total = first * scale
+    for shard in others:
+        total.add_(shard, alpha=scale)
+    return total
+
+
+async def gather_shards(x: Chunk, own: Tensor, scale: float) -> None:
+    """Store the shards of all ranks as the result of `x`. This rank's is `own`, with `scale` as in `Comm.encode`."""
+    comm = x.comm
+    if not _can_use_collectives(x):
+        chunks = split_among_ranks(x)
+        await gather_results(chunks, chunks[comm.rank].encode_result(own, scale=scale), comm)
+        return
+    packet = comm.encode(own, at=comm.rank * own.numel(), scale=scale)
+    request = comm.all_gather(packet.data)
+    if isinstance(inbox := x.inbox, Tensor):
+        request.out = inbox.view(packet.data.dtype)
+    x.store(Packet(await request, x.numel))
+
+
+def _can_use_collectives(x: Chunk) -> bool:
+    """The answer follows from facts that all ranks share. A bucket of one element per rank may include padding."""
+    comm = x.comm
+    is_cast = isinstance(comm.codec, Cast) and (comm.codec.dtype == comm.dtype or has_gpu_kernel(comm.codec))
+    has_equal_shards = x.numel % comm.size == 0 and x.numel > comm.size
+    return comm._in_stream and comm.dtype.is_floating_point and is_cast and has_equal_shards
