@@ -195,7 +195,8 @@ class Communicator:
                 groups.drop_twins(_reason(error))
                 raise
         if launched and isinstance(pipeline, Pipeline):
-            groups.host_cost.end_call(pipeline.period)
+            groups.flat_traffic.end_call(pipeline)
+            groups.host_cost.end_call(pipeline.period, groups.flat_traffic.warned)
         return result
 
     def _keeps_peers(self, pipeline: Pipeline) -> bool:

@@ -22,6 +22,7 @@ from ptcollect.interpreters.runtime.stalls import Connecting, StallWatcher
 from ptcollect.interpreters.runtime.transfers import FromBackward, Transfer
 from ptcollect.interpreters.runtime.watchdog import Watchdog
 from ptcollect.interpreters.step.agreement import Endpoint
+from ptcollect.interpreters.step.flat_traffic import FlatTrafficWarning
 from ptcollect.interpreters.step.host_cost import HostCostWarning
 from ptcollect.interpreters.step.schedule import Task, drive
 from ptcollect.interpreters.step.traffic import count
@@ -55,6 +56,7 @@ class GroupSet:
         self.driver = Driver(self.stalls)
         self.watchdog = Watchdog(status, queue, self.private, self.stalls)
         self.host_cost = HostCostWarning()
+        self.flat_traffic = FlatTrafficWarning()
         self._status = status
         self._twins: dict[str | None, Members] = {}  # by the axis that stands for them in requests
 
@@ -78,6 +80,7 @@ class GroupSet:
         if posted.in_stream:
             self.watchdog.start()
             self.host_cost.count(request)
+            self.flat_traffic.count(request, members.rank, group.nodes)
         self.driver.in_flight.add(posted)
         posted.post()
         return posted

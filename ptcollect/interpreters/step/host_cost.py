@@ -7,6 +7,7 @@ on top, and hosts differ by a factor of two.
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Container
 from typing import Any
 
 from ptcollect.errors import warn_caller
@@ -46,11 +47,14 @@ class HostCostWarning:
         if request.about.stage in self._replaceable:
             self._seconds[request.about.stage] += estimate_host_seconds(request, in_stream=True)
 
-    def end_call(self, steps: int) -> None:
-        """Judge the call that has ended, which is made once in so many training `steps`."""
+    def end_call(self, steps: int, warned: Container[str]) -> None:
+        """Judge the call that has ended, which is made once in so many training `steps`.
+
+        The reducers in `warned` are skipped, because they have already had another warning.
+        """
         seconds, self._seconds = self._seconds, defaultdict(float)
         for stage, total in seconds.items():
-            if total > steps * GPU_STEP:
+            if total > steps * GPU_STEP and stage not in warned:
                 self._replaceable.remove(stage)
                 warn_caller(
                     f"{stage}() launches every message from Python, which takes the host about {total:.1f} s a call on "

@@ -1,0 +1,66 @@
+"""Warns of a mean that ignores the nodes of a GPU cluster, and so sends more over their uplinks than it has to."""
+
+from __future__ import annotations
+
+import functools
+from collections import Counter
+from typing import Any
+
+from ptcollect.errors import warn_caller
+from ptcollect.stages.comm.collectives import Collective
+from ptcollect.stages.comm.nodes import Nodes
+from ptcollect.stages.comm.requests import Exchange, Request
+from ptcollect.stages.pipeline import Pipeline
+from ptcollect.transforms.compress import list_codecs
+
+MIN_BYTES = 32 << 20
+"""The bytes per rank and step above which it matters. Those of 8 ranks occupy an uplink of 100 Gbit/s for 20 ms."""
+
+
+class FlatTrafficWarning:
+    """Warns once for each reducer that communicates with ranks at other positions in other nodes."""
+
+    def __init__(self) -> None:
+        self.warned: set[str] = set()
+        """The names of the reducers for which a warning has been issued."""
+        self._bytes: Counter[tuple[str, Nodes]] = Counter()
+
+    def count(self, request: Request[Any], rank: int, nodes: Nodes) -> None:
+        """Add a request that `rank` has launched in a stream to the call under way."""
+        if not nodes.has_two_levels or request.about.subgroup:
+            return
+        level_peers, key = _find_level_peers(nodes, rank), (request.about.stage, nodes)
+        if isinstance(request, Exchange) and not level_peers.issuperset([*request.send, *request.receive]):
+            self._bytes[key] += sum([packet.data.nbytes for packet in request.send.values()])
+        elif isinstance(request, Collective) and not level_peers.issuperset(request.ranks):
+            self._bytes[key] += (len(request.ranks) - 1) * request.part * request.tensor.itemsize
+
+    def end_call(self, pipeline: Pipeline) -> None:
+        """Check the call of `pipeline` that has ended."""
+        counts, self._bytes = self._bytes, Counter()
+        for (name, nodes), total in counts.items():
+            if total <= pipeline.period * MIN_BYTES or name in self.warned or not _can_add_levels(pipeline, name):
+                continue
+            self.warned.add(name)
+            if nodes.smallest == nodes.largest:
+                fix = f"add shard() after bucketize(), as in chain(bucketize(), shard(), compress(...), {name}())"
+            else:
+                fix = "use average(), which also supports nodes of unequal size"
+            warn_caller(
+                f"{name}() ignores that the GPUs are in {len(nodes.ranks)} nodes, so it sends more between them than "
+                f"necessary, and can be slower than plain DDP. To sum within each node first, {fix}",
+                RuntimeWarning,
+            )
+
+
+@functools.lru_cache(maxsize=16)
+def _find_level_peers(nodes: Nodes, rank: int) -> frozenset[int]:
+    return frozenset([*nodes.list_within(rank), *nodes.list_between(rank)])
+
+
+def _can_add_levels(pipeline: Pipeline, name: str) -> bool:
+    """Return whether the advice applies. With a sparse codec or a robust reducer, it would change the method."""
+    is_mean = any(reducer.name == name and reducer.elementwise for reducer in pipeline.reducers())
+    is_sparse = any(codec.max_encodings is not None for codec in list_codecs(pipeline))
+    has_levels = any(stage.engine_hints.finds_nodes for stage in pipeline.all_stages())
+    return is_mean and not is_sparse and not has_levels

@@ -1,0 +1,71 @@
+"""``shard()`` on a device, and the warning for a chain without it."""
+
+import os
+from unittest import mock
+
+import pytest
+import torch
+from torch import nn
+
+import ptcollect as pc
+from ptcollect.interpreters.step import flat_traffic, host_cost
+from tests.gpu.devices import DEVICE, ON_STANDINS, run_on_device
+from tests.gpu.test_average import BACKEND, Net, draw, use_kernels
+from tests.transforms.test_shard_nodes import CHAIN, SQRT8, gathered_mean
+
+
+def check_hook(rank, n):
+    os.environ["GROUP_RANK"] = str(rank // 2)
+    for pipeline, dtype in (
+        (CHAIN, torch.float32),
+        (pc.chain(pc.error_feedback(), CHAIN), torch.bfloat16),
+        (pc.chain(pc.error_feedback(), pc.shard(), SQRT8, pc.ring_reduce()), torch.float32),
+        (pc.chain(pc.bucketize(), pc.shard(), pc.average()), torch.float32),
+    ):
+        net, states = Net().to(dtype).to(DEVICE), None
+        model = nn.parallel.DistributedDataParallel(net)
+        model.register_comm_hook(None, pc.as_ddp_hook(pipeline, model))
+        for step in range(3):
+            trees = [{name: leaf.to(dtype) for name, leaf in draw(each, step).items()} for each in range(n)]
+            model.zero_grad()
+            with use_kernels(fused=not ON_STANDINS), pc.traffic() as sent:
+                model(trees[rank]).backward()
+            run = pc.simulate(pipeline, trees, states, nodes=2, backend=BACKEND)
+            states = run.states
+            for name, param in net.named_parameters():
+                assert torch.equal(param.grad.cpu(), run.trees[rank][name]), (pipeline, step, name)
+            assert (sent.bytes, sent.messages, sent.rounds) == (run.bytes[rank], run.messages[rank], run.rounds[rank])
+
+
+def test_the_hook_on_two_nodes_equals_the_simulator():
+    run_on_device(4, check_hook)
+
+
+@pc.reducer
+async def flat_mean(x, comm):
+    return (await comm.all_gather(x)).view(comm.size, -1).mean(0)
+
+
+def check_warning(rank, n):
+    os.environ["GROUP_RANK"] = str(rank // 2)
+    x = torch.ones(4096).to(DEVICE)
+    with mock.patch.object(flat_traffic, "MIN_BYTES", 100):
+        # Warnings are errors, and none of these calls has one.
+        pc.all_to_all_avg()(x[:4])
+        pc.all_to_all_avg()(x.cpu())
+        for pipeline in (pc.average(), pc.median_avg(), pc.chain(pc.compress("topk"), pc.all_gather_avg())):
+            pipeline(x)
+        for reducer in (pc.all_to_all_avg(), pc.ring_reduce(), gathered_mean()):
+            pc.chain(pc.shard(), reducer)(x)
+
+        for reducer in (pc.all_to_all_avg(), pc.ring_reduce(), flat_mean()):
+            with mock.patch.object(host_cost, "GPU_STEP", 0):
+                with pytest.warns(RuntimeWarning, match=rf"{reducer.name}\(\) ignores.*add shard\(\)") as caught:
+                    reducer(x)
+                reducer(x)
+            assert len(caught) == 1
+
+
+@pytest.mark.skipif(DEVICE == "cpu", reason="only launches in a stream are counted")
+def test_a_flat_mean_on_two_nodes_warns_once():
+    run_on_device(4, check_warning)
