@@ -67,6 +67,10 @@ def _list_sqrt8_limits(model: str, wrapper: str, *, step: float, peak: float) ->
 
 STOCHASTIC = 'chain(bucketize(device_cap="128MiB"), compress(int8(stochastic=True)), average())'
 ALL_TO_ALL = 'chain(bucketize(device_cap="128MiB"), compress("sqrt8"), all_to_all_avg())'
+README_CHAIN = 'chain(bucketize(), shard(), compress("sqrt8"), {}())'
+README_REDUCERS = ("all_to_all_avg", "ring_reduce")
+README_STEPS = {2: 1.02, 8: 0.88}
+"""The limit of `STEP` for each number of nodes."""
 LIMITS = (
     DeviceLimit(Case("llama8b", "hsdp", "int8"), LATE, 1.5),
     DeviceLimit(Case("llama8b", "hsdp", "int8"), "peak", 2.1),
@@ -96,4 +100,11 @@ LIMITS = (
     DeviceLimit(Case("llama1b", "hsdp", "sqrt8 clamped"), LATE, 1.2),
     DeviceLimit(Case("llama1b", "ddp", "int8", param_dtype=torch.bfloat16), "peak", 0.5, STOCK_BF16),
     DeviceLimit(Case("llama1b", "hook", ALL_TO_ALL, nodes=1), "triton", 1.5, "sqrt8"),
+    *(
+        DeviceLimit(Case("llama1b", "readme", README_CHAIN.format(reducer), nodes), quantity, limit, STOCK_BF16)
+        for nodes, step in README_STEPS.items()
+        for reducer in README_REDUCERS
+        for quantity, limit in ((STEP, step), ("peak", 0.05))
+    ),
+    DeviceLimit(Case("llama1b", "hsdp", README_CHAIN.format("all_to_all_avg")), LATE, 1.2),
 )

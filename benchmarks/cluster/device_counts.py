@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 
 from benchmarks.cluster.journal import Entry, find_last
 from benchmarks.cluster.recorded_training import Case
-from benchmarks.cluster.timeline import compute_ring_factor
+from benchmarks.cluster.timeline import POINT_TO_POINT, compute_ring_factor, split_messages
 from benchmarks.harness.model_shapes import MODELS
 
 MIB = 2**20
@@ -77,7 +77,7 @@ def count_step(journal: list[Entry], case: Case) -> DeviceCounts:
             counts.uplink += between / model_bytes
             counts.uplink_late += between / model_bytes * is_late
             counts.largest = max(counts.largest, nbytes / MIB)
-            has_parts = pattern not in ("all_reduce", "exchange")
+            has_parts = pattern not in ("all_reduce", *POINT_TO_POINT)
             counts.misaligned += has_parts and nbytes > MIB and nbytes // ranks % 16 != 0
         counts.sync += kind in ("sync", "sync_event")
         counts.control += kind == "control"
@@ -104,8 +104,8 @@ def _count_memory(journal: list[Entry], start: int) -> tuple[int, int, int]:
 def _split_link_bytes(pattern: str, nbytes: int, ranks: int, local_ranks: int, node_size: int) -> tuple[float, float]:
     """Return the bytes that one rank sends within its node, and those that its whole node sends to others."""
     nodes, passes = ranks // local_ranks, 2 if pattern == "all_reduce" else 1
-    if pattern == "exchange":  # between two ranks
-        return (nbytes, 0) if nodes == 1 else (0, node_size * nbytes)
+    if pattern in POINT_TO_POINT:
+        return split_messages(pattern, nbytes, ranks, local_ranks, node_size)
     if pattern == "all_to_all":
         return nbytes * (local_ranks - 1) / ranks, node_size * nbytes * (nodes - 1) / nodes
     within = passes * nbytes * (local_ranks - 1) / local_ranks

@@ -29,7 +29,7 @@ from benchmarks.harness.hooks import wrap_in_ddp
 from benchmarks.harness.model_shapes import MODELS, Shapes, build_skeleton
 
 ALONE, STOCK, STOCK_BF16 = "alone", "stock", "stock bf16"
-WRAPPERS = ("ddp", "hook", "hsdp", "fsdp")
+WRAPPERS = ("ddp", "hook", "readme", "hsdp", "fsdp")
 STEPS = 3  # the last is warm, and in it the ranks compare neither the order of their buckets nor their replicas
 
 
@@ -37,7 +37,8 @@ class Case(NamedTuple):
     model: str
     """A key of `MODELS`."""
     wrapper: str
-    """One of `WRAPPERS`. ``hook`` is DDP with `as_ddp_hook`; ``hsdp`` shards within a node, ``fsdp`` over all ranks."""
+    """One of `WRAPPERS`. ``hook`` is DDP with `as_ddp_hook`; ``readme`` also has DDP's default options, and always
+    passes the model to the hook. ``hsdp`` shards within a node, ``fsdp`` over all ranks."""
     line: str
     """`ALONE` (one GPU, or one node under FSDP2), `STOCK`, `STOCK_BF16`, or a text for `attach`. A text that ends in
     `` weighted`` also gets ``weight=``, and one that ends in `` clamped`` a custom stage after its reducer."""
@@ -177,7 +178,7 @@ def _wrap_in_fsdp(model: Layers, case: Case) -> nn.Module:
 def _wrap_in_ddp(model: Layers, case: Case) -> nn.Module:
     if case.line == ALONE:
         return model
-    ddp = wrap_in_ddp(model, "ddp")
+    ddp = wrap_in_ddp(model, "ddp", bucket_view=case.wrapper != "readme")
     if case.line == STOCK_BF16 and case.param_dtype != torch.bfloat16:
         ddp._check_comm_hook = lambda hook: None  # it asks for CUDA
         ddp.register_comm_hook(None, add_callback_stream(default_hooks.bf16_compress_hook))
@@ -189,8 +190,9 @@ def _attach_line(model: nn.Module, optimizer: torch.optim.Optimizer, case: Case)
     pipeline = pc.parse(text)
     if case.line.endswith(" clamped"):
         pipeline = pc.chain(pipeline, pc.stateless(_clamp_leaves))
-    if case.wrapper == "hook":
-        model.register_comm_hook(None, pc.as_ddp_hook(pipeline, model if pipeline.stateful else None))
+    if case.wrapper in ("hook", "readme"):
+        module = model if pipeline.stateful or case.wrapper == "readme" else None
+        model.register_comm_hook(None, pc.as_ddp_hook(pipeline, module))
         return
     options = {"weights": case.weights}
     if case.line.endswith(" weighted"):

@@ -45,6 +45,8 @@ class Work:
 
 
 class RecordingNccl(stand_ins.Nccl):
+    _last_sender = 0
+
     def allreduce(self, tensors: list[Tensor], *_: Any) -> Work:
         return Work("all_reduce", self._ranks, tensors[0].nbytes, id(self))
 
@@ -55,9 +57,16 @@ class RecordingNccl(stand_ins.Nccl):
     _allgather_base = all_gather_single = partialmethod(_launch, "all_gather")
     _reduce_scatter_base = reduce_scatter_single = partialmethod(_launch, "reduce_scatter")
 
+    def recv(self, tensors: list[Tensor], peer: int, tag: int) -> None:
+        super().recv(tensors, peer, tag)
+        self._last_sender = self._ranks[peer]
+
+    @pause_clock()
     def _end_coalescing(self, *_: Any) -> Work:
-        nbytes, self._sends = sum(size for _, size in self._sends), []
-        return Work("exchange", self._ranks, nbytes, id(self))
+        sends, self._sends = dict(self._sends), []
+        # In a ring over all ranks, rank 0 sends within its node and receives from another.
+        is_ring = max(sends, default=0) < stand_ins.NODE_SIZE <= self._last_sender
+        return Work("ring" if is_ring else "exchange", [0, *sends], sum(sends.values()), id(self))
 
 
 class RecordingGloo(stand_ins.Gloo):

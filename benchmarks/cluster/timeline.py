@@ -39,6 +39,7 @@ MACHINES = {
 }
 TOKENS = {"gpt2": 16384, "llama1b": 8192, "llama8b": 8192}
 """Per rank and micro-batch."""
+POINT_TO_POINT = ("exchange", "ring")
 KERNEL_SECONDS, COLLECTIVE_SECONDS = 2e-6, 20e-6
 LAUNCH_SECONDS = {
     "kernel": 5e-6,
@@ -81,6 +82,17 @@ def compute_ring_factor(pattern: str, ranks: int, local_ranks: int) -> float:
     nodes = ranks // local_ranks
     is_ring = pattern in ("all_gather", "reduce_scatter") or (pattern == "all_reduce" and nodes > 2)
     return (1 - 1 / ranks) / (1 - 1 / nodes) if is_ring and nodes > 1 else 1.0
+
+
+def split_messages(pattern: str, nbytes: int, ranks: int, local_ranks: int, node_size: int) -> tuple[float, float]:
+    """Return the point-to-point bytes that one rank sends within its node, and those that leave its whole node.
+
+    In an exchange, a rank sends equal parts of `nbytes` to the other `ranks`. In a ring, one message leaves each node.
+    """
+    if pattern == "ring":
+        return nbytes, nbytes
+    leaving = nbytes * (ranks - local_ranks) / max(ranks - 1, 1)
+    return nbytes - leaving, node_size * leaving
 
 
 class _TaskGraph:
@@ -143,10 +155,11 @@ def _time_collective(
     nodes, passes = ranks // local_ranks, 2 if pattern == "all_reduce" else 1
     within = passes * nbytes * (local_ranks - 1) / local_ranks
     between = machine.node_size // local_ranks * passes * nbytes * (nodes - 1) / nodes
-    if pattern == "exchange":
-        within, between = (nbytes, 0) if nodes == 1 else (0, machine.node_size * nbytes)
-    hops = {"all_reduce": 2 * math.log2(nodes), "all_to_all": 1 + nodes / 8, "exchange": 1}.get(pattern, nodes - 1)
-    latency = COLLECTIVE_SECONDS + hops * machine.hop * (nodes > 1)
+    hops = {"all_reduce": 2 * math.log2(nodes), "all_to_all": 1 + nodes / 8}.get(pattern, nodes - 1)
+    if pattern in POINT_TO_POINT:
+        within, between = split_messages(pattern, nbytes, ranks, local_ranks, machine.node_size)
+        hops = 1
+    latency = COLLECTIVE_SECONDS + hops * machine.hop * (between > 0)
     uplink_seconds, within_seconds = between / machine.uplink, within / machine.within
     if uplink_seconds > within_seconds:
         return "uplink", uplink_seconds, latency

@@ -47,6 +47,15 @@ def test_the_stock_setting_sends_bfloat16_around_a_ring(record, case, passes):
     assert count_step(record(case), case).uplink == pytest.approx(passes / 2 * 63 / 64, rel=1e-3)
 
 
+@pytest.mark.parametrize(
+    ("stages", "gradients"),
+    [("ring_reduce()", 2 * 15 / 16), ("all_to_all_avg()", 8), ("shard(), ring_reduce()", 1)],
+)
+def test_only_messages_to_other_nodes_use_the_uplink(record, stages, gradients):
+    case = Case("gpt2", "readme", f"chain(bucketize(), {stages})", nodes=2)
+    assert count_step(record(case), case).uplink == pytest.approx(gradients, rel=1e-3)
+
+
 @pytest.mark.parametrize("limit", LIMITS, ids=lambda limit: f"{limit.case}, {limit.quantity}")
 def test_bytes_overlap_memory_and_predicted_steps_are_bounded(record, limit):
     bound = limit.check(record)

@@ -1,0 +1,117 @@
+"""The README's chain with both named reducers: predicted steps on GPU nodes, and measured calls on gloo.
+
+The steps are those of Llama 1B under the README's DDP hook, relative to torch's bf16 hook, with the host's time. They
+are predicted as in `predicted_steps`; no GPU has run this. The calls average GPT-2's gradients between two CPU ranks
+without shared memory, relative to flattening them for ``dist.all_reduce``. The contenders take turns.
+
+Run it on an idle machine. The exit code is 1 if a chain with ``shard()`` misses a bound.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import time
+import warnings
+from collections import defaultdict
+from statistics import median
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+import ptcollect as pc
+from benchmarks import ROOT
+from benchmarks.cluster.bounds import Bound
+from benchmarks.cluster.device_bounds import README_CHAIN, README_REDUCERS, README_STEPS
+from benchmarks.cluster.null_device import compile_device
+from benchmarks.cluster.recorded_training import STOCK_BF16, Case, record_training
+from benchmarks.cluster.timeline import MACHINES, TOKENS, predict_step
+from benchmarks.harness.figures import table
+from benchmarks.harness.hooks import launch, reduce_max, save_result
+from benchmarks.harness.model_shapes import MODELS
+
+CHAINS = {f"`{name}`": README_CHAIN.format(name) for name in README_REDUCERS}
+LINES = CHAINS | {'`"sqrt8"`': "sqrt8"}
+FLAT = {"`all_to_all_avg` without `shard()`": README_CHAIN.format("all_to_all_avg").replace("shard(), ", "")}
+PEER = "torch"
+MAX_CALL = 0.55
+RECORDINGS, CALLS = 5, 11
+
+Samples = dict[str, list[float]]
+
+
+def predict_steps(nodes: int) -> dict[str, Samples]:
+    """Return the predicted seconds of each line, for each kind of GPU."""
+    library = compile_device(ROOT / "build", records=True)
+    seconds: dict[str, Samples] = {"A100": defaultdict(list), "H100": defaultdict(list)}
+    for _ in range(RECORDINGS):
+        for name, line in ({PEER: STOCK_BF16} | LINES | FLAT).items():
+            journal = record_training(library, Case("llama1b", "readme", line, nodes))
+            for gpu, samples in seconds.items():
+                samples[name].append(predict_step(journal, MACHINES[gpu], TOKENS["llama1b"], counts_host=True))
+    return seconds
+
+
+def average_flat(grads: dict[str, Tensor]) -> dict[str, Tensor]:
+    flat = torch.cat([grad.view(-1) for grad in grads.values()]).div_(dist.get_world_size())
+    dist.all_reduce(flat)
+    parts = flat.split([grad.numel() for grad in grads.values()])
+    return {name: part.view_as(grads[name]) for name, part in zip(grads, parts, strict=True)}
+
+
+def time_calls() -> Samples:
+    """Return the seconds of each warm call on the slower rank."""
+    os.environ["PTCOLLECT_SHARED_MEMORY"] = "0"
+    torch.manual_seed(dist.get_rank())
+    grads = {path: torch.randn(shape) for path, shape in MODELS["gpt2"]().items()}
+    calls = {PEER: average_flat} | {name: pc.parse(line) for name, line in LINES.items()}
+    seconds: Samples = defaultdict(list)
+    for _ in range(CALLS):
+        for name, call in calls.items():
+            call(grads)  # in a training loop, a call follows one of the same pipeline
+            dist.barrier()
+            start = time.perf_counter()
+            call(grads)
+            seconds[name].append(reduce_max(time.perf_counter() - start))
+    return seconds
+
+
+def compute_ratios(samples: Samples, name: str) -> list[float]:
+    return [ours / peer for ours, peer in zip(samples[name], samples[PEER], strict=True)]
+
+
+def format_ratios(samples: Samples, name: str) -> str:
+    if name not in samples:
+        return ""
+    ratios = compute_ratios(samples, name)
+    spread = f" ({min(ratios):.2f} to {max(ratios):.2f})" if max(ratios) - min(ratios) >= 0.01 else ""
+    return f"{median(ratios):.2f}{spread}"
+
+
+def format_chains(rows: list[dict[str, Any]]) -> str:
+    lines = [[row["title"], *(format_ratios(row["seconds"], name) for name in LINES | FLAT)] for row in rows]
+    return table(["Time relative to torch", *LINES, *FLAT], lines)
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--save", action="store_true", help="replace results/readme_chain.json")
+    args = parser.parse_args()
+    warnings.filterwarnings("ignore", ".* ignores that the GPUs are in")  # the flat chain is measured on purpose
+    rows = [{"title": "Measured call, 2 CPU ranks", "seconds": launch(time_calls), "limit": MAX_CALL}]
+    for nodes, limit in README_STEPS.items():
+        for gpu, seconds in predict_steps(nodes).items():
+            title = f"Predicted step, {nodes} nodes of 8 {gpu}s"
+            rows.append({"title": title, "seconds": seconds, "limit": limit if gpu == "A100" else None})
+    bounds = [
+        Bound(f"{row['title']}, {name}", median(compute_ratios(row["seconds"], name)), row["limit"])
+        for row in rows
+        if row["limit"] is not None
+        for name in CHAINS
+    ]
+    print(format_chains(rows), "", *bounds, sep="\n")
+    if args.save:
+        save_result("readme_chain", "chains", {"rows": rows})
+    return int(not all(bound.is_met for bound in bounds))
