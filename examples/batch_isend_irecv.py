@@ -88,7 +88,8 @@ def gradients(rank: int) -> dict[str, Tensor]:
 
 
 if __name__ == "__main__":
-    simulation(5)
+    if os.environ.get("RANK", "0") == "0":
+        simulation(5)
     if "RANK" in os.environ:  # started by torchrun
         dist.init_process_group("gloo")
         main()

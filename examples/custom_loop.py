@@ -22,7 +22,7 @@ def train(device: torch.device) -> None:
     torch.manual_seed(0)  # the same initial parameters on every rank
     model = nn.Sequential(nn.Linear(16, 32), nn.ReLU(), nn.Linear(32, 1)).to(device)
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
-    pipeline = pc.chain(pc.bucketize("25MiB"), pc.compress("bf16"), pc.all_to_all_avg())
+    pipeline = pc.chain(pc.bucketize(), pc.shard(), pc.compress("sqrt8"), pc.all_to_all_avg())
 
     torch.manual_seed(1 + rank)  # different data on every rank
     for step in range(1, 41):
@@ -33,9 +33,10 @@ def train(device: torch.device) -> None:
         loss.backward()
 
         grads = {name: param.grad for name, param in model.named_parameters()}
-        grads = pipeline(grads)  # returns the mean over all ranks, and leaves its input unchanged
+        # Returns the mean over all ranks. A gradient that is None on only some ranks counts as zeros there.
+        grads = pipeline(grads, missing="zeros")
         for name, param in model.named_parameters():
-            param.grad = grads[name]
+            param.grad = grads.pop(name)  # keep no second reference, so that zero_grad() frees it
         optimizer.step()
 
         if step % 10 == 0:
@@ -54,7 +55,9 @@ def main() -> None:
     if torch.cuda.device_count() >= int(os.environ["LOCAL_WORLD_SIZE"]):
         device = torch.device("cuda", int(os.environ["LOCAL_RANK"]))
         torch.cuda.set_device(device)
-    dist.init_process_group("nccl" if device.type == "cuda" else "gloo")
+        dist.init_process_group("nccl", device_id=device)
+    else:
+        dist.init_process_group("gloo")
     train(device)
     dist.destroy_process_group()
 

@@ -16,9 +16,10 @@ from torch import nn
 import ptcollect as pc
 
 
-def clip_values(grads: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
+def clip_values(grads: dict[str, torch.Tensor | None]) -> dict[str, torch.Tensor | None]:
     """Clip every element to [-0.1, 0.1]. `pc.stateless` turns this pure function into a stage."""
-    return {name: grad.clamp(-0.1, 0.1) for name, grad in grads.items()}
+    # Frozen and unused parameters have no gradient.
+    return {name: None if grad is None else grad.clamp(-0.1, 0.1) for name, grad in grads.items()}
 
 
 @pc.reducer
@@ -38,7 +39,7 @@ def train(device: torch.device) -> None:
     torch.manual_seed(0)  # the same initial parameters on every rank
     model = nn.Sequential(nn.Linear(16, 32), nn.ReLU(), nn.Linear(32, 1)).to(device)
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
-    pipeline = pc.chain(pc.stateless(clip_values), pc.bucketize("25MiB"), pc.compress("bf16"), direct_avg())
+    pipeline = pc.chain(pc.stateless(clip_values), pc.bucketize(), pc.shard(), pc.compress("sqrt8"), direct_avg())
 
     torch.manual_seed(1 + rank)  # different data on every rank
     for step in range(1, 41):
@@ -66,7 +67,9 @@ def main() -> None:
     if torch.cuda.device_count() >= int(os.environ["LOCAL_WORLD_SIZE"]):
         device = torch.device("cuda", int(os.environ["LOCAL_RANK"]))
         torch.cuda.set_device(device)
-    dist.init_process_group("nccl" if device.type == "cuda" else "gloo")
+        dist.init_process_group("nccl", device_id=device)
+    else:
+        dist.init_process_group("gloo")
     train(device)
     dist.destroy_process_group()
 

@@ -22,10 +22,10 @@ def train(device: torch.device) -> None:
     rank = dist.get_rank()
     torch.manual_seed(0)  # the same initial parameters on every rank
     model = nn.Sequential(nn.Linear(16, 32), nn.ReLU(), nn.Linear(32, 1)).to(device)
-    model = DistributedDataParallel(model)
+    model = DistributedDataParallel(model)  # add find_unused_parameters=True if a step can skip parameters
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
 
-    pipeline = pc.chain(pc.bucketize("25MiB"), pc.compress("bf16"), pc.ring_reduce())
+    pipeline = pc.chain(pc.bucketize(), pc.shard(), pc.compress("sqrt8"), pc.all_to_all_avg())
     model.register_comm_hook(None, pc.as_ddp_hook(pipeline, model))
 
     torch.manual_seed(1 + rank)  # different data on every rank
@@ -53,7 +53,9 @@ def main() -> None:
     if torch.cuda.device_count() >= int(os.environ["LOCAL_WORLD_SIZE"]):
         device = torch.device("cuda", int(os.environ["LOCAL_RANK"]))
         torch.cuda.set_device(device)
-    dist.init_process_group("nccl" if device.type == "cuda" else "gloo")
+        dist.init_process_group("nccl", device_id=device)
+    else:
+        dist.init_process_group("gloo")
     train(device)
     dist.destroy_process_group()
 

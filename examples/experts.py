@@ -78,9 +78,9 @@ def main() -> None:
 
     wanted = dict(alone.named_parameters())
     difference = max((p - wanted[name]).abs().max().item() for name, p in model.named_parameters())
-    print(
-        f"rank {rank} with the experts {', '.join(model.experts)}: loss {loss:.4f}, {difference:.1e} from one process"
-    )
+    experts = ", ".join(model.experts)
+    line = f"rank {rank} with the experts {experts}: loss {loss:.4f}, {difference:.1e} from one process"
+    print(line + "\n", end="")  # a single write, so that the ranks' lines do not interleave
     if difference > 1e-5:
         raise SystemExit(f"rank {rank}: parameters differ from those of one process")
 

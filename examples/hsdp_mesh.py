@@ -32,7 +32,7 @@ def main() -> None:
         print(f"one process on all the data: loss after {STEPS} steps {wanted:.6f}")
 
     dense = pc.chain(pc.bucketize(), pc.ring_reduce())
-    compressed = pc.chain(pc.bucketize(), pc.compress("sqrt8"), pc.ring_reduce())
+    compressed = pc.chain(pc.bucketize(), pc.shard(), pc.compress("sqrt8"), pc.all_to_all_avg())
     for pipeline in (dense, compressed):
         model = perceptron()
         for layer in model:

@@ -120,7 +120,7 @@ def main() -> None:
     once = pc.simulate(pipeline, [dict(model.named_parameters())] * RANKS).bytes[rank]
     if sent.bytes != STEPS * once:
         raise SystemExit(f"rank {rank} sent {sent.bytes} bytes, and {STEPS} synchronisations are {STEPS * once}")
-    compressed = pc.chain(pc.error_feedback(), pc.compress("int4"), pc.ring_reduce())
+    compressed = pc.chain(pc.error_feedback(), pc.shard(), pc.compress("int4"), pc.ring_reduce())
     with tempfile.TemporaryDirectory() as folder:
         same = resumed(compressed, Path(model.trainer.strategy.broadcast(folder)))
     if rank == 0:

@@ -16,7 +16,7 @@ import ptcollect as pc
 def main() -> None:
     """Train two copies of a model, one with `overlap` and one with `sync_grads` after backward."""
     rank = dist.get_rank()
-    sync = pc.chain(pc.bucketize("4KiB"), pc.compress("sqrt8"), pc.ring_reduce())
+    sync = pc.chain(pc.bucketize("4KiB"), pc.shard(), pc.compress("sqrt8"), pc.all_to_all_avg())
     ahead, after = perceptron(), perceptron()
     handle = pc.overlap(sync, ahead)  # checks that all ranks start from the same parameters
 

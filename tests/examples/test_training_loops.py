@@ -59,7 +59,7 @@ def check_losses(output, name):
     _, expected = REFERENCES[name](2)
     losses = read_losses(output)
     assert losses == pytest.approx(expected, rel=0.02)
-    assert losses != pytest.approx(expected, abs=1e-5), "bf16 did not round the gradients"
+    assert losses != pytest.approx(expected, abs=1e-5), "sqrt8 did not round the gradients"
     assert losses[-1] < losses[0] / 10
 
 
