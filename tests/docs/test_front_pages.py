@@ -32,7 +32,7 @@ def test_the_example_trains_with_the_command_on_the_page(tmp_path, monkeypatch):
     (tmp_path / "train.py").write_text(TRAIN)
     arguments = re.search(r"`torchrun (.*?)`", TEXT)[1].split()
     output = run("-m", "torch.distributed.run", *arguments, GLOO_SOCKET_IFNAME=LOOPBACK)
-    assert sorted(re.findall(r"rank (\d): loss 0\.00", output)) == ["0", "1"]
+    assert re.fullmatch(r"loss 0\.00\d\d", "\n".join(re.findall(r".*loss.*", output))), output
 
 
 def take_first_step(program):
@@ -74,6 +74,7 @@ def test_the_long_description_has_no_relative_links(tmp_path, monkeypatch):
 def test_the_calls_in_the_picture_run(rank: int, n: int):
     texts = re.findall(r">([^<]+)</text>", (DOCS / "images" / "idea.svg").read_text(encoding="utf-8"))
     (chain,) = (text for text in texts if text.startswith("chain("))
+    assert f"pipeline = {chain}\n" in TRAIN.replace("pc.", "")
     calls = [text for text in texts if "pipeline" in text]
     assert len(calls) == 3
     names = {

@@ -17,7 +17,7 @@ COMMANDS, OUTPUT = (block.text for block in read_blocks(PAGE, "sh", "output"))
 INIT, UPDATE = re.findall(r"`([^`]*state = pipeline[^`]*)`", PAGE.read_text(encoding="utf-8"))
 WITH_FEEDBACK = TRAIN.replace("pc.chain(", "pc.chain(pc.error_feedback(),")
 EDITED = {
-    "state": add_before_loop(WITH_FEEDBACK.replace("grads = pipeline(grads)", UPDATE), INIT + "\n"),
+    "state": add_before_loop(WITH_FEEDBACK.replace('grads = pipeline(grads, missing="zeros")', UPDATE), INIT + "\n"),
     "hook": replace_call(TRAIN, HOOK),
     "stage": TRAIN.replace("def train", STAGE + "def train"),
     "hook and stage": replace_call(TRAIN, HOOK).replace("def train", STAGE + "def train"),
