@@ -1,4 +1,4 @@
-"""Train a small network on scikit-learn's digits with several ranks, five ways, and compare what came of it.
+"""Train a small network on scikit-learn's digits on several ranks in six ways, and compare the results.
 
     python examples/digits_demo.py                             # starts 4 ranks on this machine
     torchrun --nproc-per-node 2 examples/digits_demo.py
@@ -29,15 +29,19 @@ import ptcollect as pc
 BATCH = 96  # images per step, over all ranks
 TEST = 357  # of the 1797 images; 1440 are left, 15 steps an epoch
 
-ring = pc.chain(pc.bucketize(), pc.ring_reduce())
-bf16 = pc.chain(pc.bucketize(), pc.compress("bf16"), pc.ring_reduce())
-sqrt8 = pc.chain(pc.bucketize(), pc.compress("sqrt8"), pc.ring_reduce())
+PIPELINES = {
+    "ring": pc.chain(pc.bucketize(), pc.shard(), pc.ring_reduce()),
+    "all-to-all": pc.chain(pc.bucketize(), pc.shard(), pc.all_to_all_avg()),
+    "bf16 ring": pc.chain(pc.bucketize(), pc.shard(), pc.compress("bf16"), pc.ring_reduce()),
+    "sqrt8 ring": pc.chain(pc.bucketize(), pc.shard(), pc.compress("sqrt8"), pc.ring_reduce()),
+    "sqrt8 all-to-all": pc.chain(pc.bucketize(), pc.shard(), pc.compress("sqrt8"), pc.all_to_all_avg()),
+}
 
 Backward = Callable[[Tensor, Tensor], Tensor]
 """Images and labels of this rank's share -> its loss; leaves the averaged gradients in ``.grad``."""
 
 
-# Five ways to average gradients -------------------------------------------------------------------------------------
+# Six ways to average gradients --------------------------------------------------------------------------------------
 
 
 def plain_ddp(model: nn.Module) -> Backward:
@@ -64,13 +68,13 @@ def ddp_backward(ddp: DistributedDataParallel) -> Backward:
 
 
 def custom_loop(model: nn.Module, pipeline: pc.Pipeline) -> Backward:
-    """A loop of one's own, in which a pipeline maps gradients to gradients."""
+    """A custom loop, in which a pipeline maps gradients to gradients."""
     params = dict(model.named_parameters())
 
     def backward(images: Tensor, labels: Tensor) -> Tensor:
         loss = F.cross_entropy(model(images), labels)
-        grads = dict(zip(params, torch.autograd.grad(loss, params.values()), strict=True))
-        grads = pipeline(grads)
+        loss.backward()
+        grads = pipeline({name: param.grad for name, param in params.items()}, missing="zeros")
         for name, param in params.items():
             param.grad = grads[name]
         return loss
@@ -80,10 +84,11 @@ def custom_loop(model: nn.Module, pipeline: pc.Pipeline) -> Backward:
 
 WAYS: dict[str, Callable[[nn.Module], Backward]] = {
     "plain DDP": plain_ddp,
-    "custom loop, ring": lambda model: custom_loop(model, ring),
-    "DDP hook, ring": lambda model: ddp_hook(model, ring),
-    "custom loop, bf16 ring": lambda model: custom_loop(model, bf16),
-    "DDP hook, sqrt8 ring": lambda model: ddp_hook(model, sqrt8),
+    "custom loop, ring": lambda model: custom_loop(model, PIPELINES["ring"]),
+    "DDP hook, all-to-all": lambda model: ddp_hook(model, PIPELINES["all-to-all"]),
+    "custom loop, bf16 ring": lambda model: custom_loop(model, PIPELINES["bf16 ring"]),
+    "DDP hook, sqrt8 ring": lambda model: ddp_hook(model, PIPELINES["sqrt8 ring"]),
+    "custom loop, sqrt8 all-to-all": lambda model: custom_loop(model, PIPELINES["sqrt8 all-to-all"]),
 }
 
 
@@ -125,15 +130,16 @@ class Digits:
 def network() -> nn.Module:
     """Two convolutions and two linear layers, with the same weights at every call."""
     torch.manual_seed(0)
+    # Smooth layers: ReLU and max pooling can amplify the rounding of another summation order a thousandfold.
     return nn.Sequential(
         nn.Conv2d(1, 16, kernel_size=3, padding=1),
-        nn.ReLU(),
-        nn.MaxPool2d(2),
+        nn.Tanh(),
+        nn.AvgPool2d(2),
         nn.Conv2d(16, 32, kernel_size=3, padding=1),
-        nn.ReLU(),
+        nn.Tanh(),
         nn.Flatten(),
         nn.Linear(512, 64),
-        nn.ReLU(),
+        nn.Tanh(),
         nn.Linear(64, 10),
     )
 
@@ -205,7 +211,7 @@ def demo(steps: int, output: Path) -> None:
         test_images=len(digits.test[1]),
         parameters=reference.parameters[-1].numel(),
         largest_parameter=reference.parameters[-1].abs().max().item(),
-        pipelines={"ring": ring, "bf16 ring": bf16, "sqrt8 ring": sqrt8},
+        pipelines=PIPELINES,
     )
     if dist.get_rank() == 0:
         print_table(outcomes, setting)

@@ -9,6 +9,8 @@ from pathlib import Path
 
 import ptcollect as pc
 
+LINK_MBIT = 100  # per second and rank, for the calculated transfer times
+
 
 @dataclass
 class Setting:
@@ -63,7 +65,7 @@ def progress(total: int, *, shown: bool) -> Iterator[Callable[[str], None]]:
     title, steps = TextColumn("{task.description}"), TextColumn("steps")
     with Progress(title, BarColumn(), MofNCompleteColumn(), steps, TimeElapsedColumn()) as bar:
         task = bar.add_task("", total=total)
-        yield lambda way: bar.update(task, description=f"{way:22s}", advance=1)
+        yield lambda way: bar.update(task, description=f"{way:29s}", advance=1)
 
 
 def print_table(outcomes: list[Outcome], setting: Setting) -> None:
@@ -75,17 +77,19 @@ def print_table(outcomes: list[Outcome], setting: Setting) -> None:
 
     console = Console(highlight=False)
     title = f"Digits: {setting.parameters:,} parameters, {setting.steps} steps of {setting.shares}"
-    table = Table(title=title, title_style="bold", title_justify="left", box=box.SIMPLE_HEAD, padding=(0, 1))
+    table = Table(title=title, title_style="bold", title_justify="left", box=box.SIMPLE_HEAD, padding=(0, 0, 0, 1))
     table.add_column("gradients averaged by", style="bold", no_wrap=True)
-    headings = "test\naccuracy", "training\nloss", "sent per rank\nand step", "difference\nfrom DDP"
+    headings = "test\nacc.", "train\nloss", "sent per\nstep", f"at {LINK_MBIT}\nMbit/s", "diff.\nfrom DDP"
     for heading in headings:
         table.add_column(heading, justify="right")
     for outcome in outcomes:
+        sent = setting.ring_bytes if outcome.bytes_per_step is None else outcome.bytes_per_step
         table.add_row(
             outcome.title,
             f"{outcome.correct / setting.test_images:.1%}",
             f"{outcome.final_loss:.5f}",
-            kilobytes(setting.ring_bytes, "*") if outcome.bytes_per_step is None else kilobytes(outcome.bytes_per_step),
+            kilobytes(sent, "*" if outcome.bytes_per_step is None else " "),
+            f"{8 * sent / (1000 * LINK_MBIT):.1f} ms*",
             "-" if outcome.differences is None else number(outcome.differences[-1]),
         )
     console.print()
@@ -98,14 +102,15 @@ def print_table(outcomes: list[Outcome], setting: Setting) -> None:
     notes.add_row("loss", f"cross-entropy over all {setting.train_images:,} training images after the last step")
     agreement = max(outcome.agreement_bytes_per_step for outcome in outcomes) / 1000
     notes.add_row("sent", f"by pc.traffic() on the rank that sends most; agreement adds {agreement:.1f} kB")
-    notes.add_row("*", "calculated: a ring sends 2(n-1)/n of the float32 gradients")
+    notes.add_row("kB*", "calculated: DDP's ring sends 2(n-1)/n of the gradients")
+    notes.add_row("ms*", f"calculated, not measured: the time to send these bytes at {LINK_MBIT} Mbit/s")
     notes.add_row("difference", f"largest of any parameter at the end; float32 rounds by {setting.rounding:.0e}")
     console.print(Padding(notes, (0, 0, 1, 2)), style="dim")
 
 
-def kilobytes(size: float, mark: str = " ") -> str:
+def kilobytes(size: float, mark: str) -> str:
     """Bytes in kB of 1000, with room for a mark."""
-    return f"{size / 1000:.1f} kB {mark}"
+    return f"{size / 1000:.1f} kB{mark}"
 
 
 def number(difference: float) -> str:
@@ -115,10 +120,11 @@ def number(difference: float) -> str:
 
 STYLES = (
     {"color": "#c9c9c9", "linewidth": 6.0, "solid_capstyle": "round"},  # wide, so that it is seen behind the others
-    {"color": "#1f6fb2", "linewidth": 1.6},
-    {"color": "#e08214", "linewidth": 1.6, "dashes": (3, 2.5)},
+    {"color": "#1f6fb2", "linewidth": 2.4},
+    {"color": "#e08214", "linewidth": 2.4, "dashes": (2, 1.5)},
     {"color": "#5a3d8f", "linewidth": 1.2},
     {"color": "#1b9e77", "linewidth": 1.6, "dashes": (1, 2)},
+    {"color": "#c2185b", "linewidth": 1.2, "dashes": (5, 5)},
 )
 
 
@@ -133,13 +139,14 @@ def draw_curves(outcomes: list[Outcome], setting: Setting, output: Path) -> None
         figure = Figure(figsize=(7.5, 6.2), dpi=160, layout="constrained")
         losses, differences = figure.subplots(2, 1, sharex=True, height_ratios=(3, 2))
         for outcome, style in zip(outcomes, STYLES, strict=True):
-            losses.plot(steps, outcome.losses, label=outcome.title, **style)
+            is_exact = outcome.differences is not None and not any(outcome.differences)
+            label = f"{outcome.title} (identical to DDP)" if is_exact else outcome.title
+            losses.plot(steps, outcome.losses, label=label, **style)
             if outcome.differences is not None:
                 seen = [difference or float("nan") for difference in outcome.differences]  # a log axis has no 0
-                label = outcome.title if any(outcome.differences) else f"{outcome.title}: 0 at every step"
-                differences.plot(steps, seen, label=label, **style)
+                differences.plot(steps, seen, **style)
         losses.set(ylabel="training loss of the batch (cross-entropy)", xlim=(0, 1.02 * setting.steps))
-        losses.set_title(f"Digits, {setting.shares} a step: the same training five ways", loc="left", weight="bold")
+        losses.set_title(f"Digits, {setting.shares} a step: the same training six ways", loc="left", weight="bold")
         reference = outcomes[0].losses
         if max(reference) > 10 * min(reference):
             losses.set_yscale("log")
@@ -162,6 +169,6 @@ def draw_curves(outcomes: list[Outcome], setting: Setting, output: Path) -> None
         )
         for axes in (losses, differences):
             axes.minorticks_off()
-            axes.legend(frameon=False, handlelength=3.5)
+        losses.legend(frameon=False, handlelength=3.5)
         losses.yaxis.set_major_formatter("{x:g}")
         figure.savefig(output)

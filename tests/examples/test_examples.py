@@ -19,6 +19,7 @@ from matplotlib.image import imread
 
 from tests.elastic.test_lighthouse import LIGHTHOUSE, free_ports, started
 from tests.examples.standalone import run_copy
+from tests.support.ranks import on_ranks
 from tests.support.scripts import EXAMPLES, start
 
 # The small ones -----------------------------------------------------------------------------------------------------
@@ -76,7 +77,7 @@ def test_experts():
 
 def test_batch_isend_irecv():
     output = run_copy("batch_isend_irecv.py", n=3)
-    assert "5 simulated ranks end with the same bits" in output
+    assert output.count("5 simulated ranks end with the same bits") == 1
     assert "rounds  recursive doubling [4, 2, 2, 2, 2], ring [8, 8, 8, 8, 8]" in output
     assert 'chain(bucketize("25MiB"), compress("bf16"), recursive_doubling_avg()) on 3 processes:' in output
     # 110 numbers in bf16, once to its partner and once beyond.
@@ -131,26 +132,27 @@ def test_digits_demo(n, tmp_path):
     assert max(map(len, output.splitlines())) <= 100
 
     number = r"(\S+)"
-    way = r"(plain DDP|custom loop, ring|DDP hook, ring|custom loop, bf16 ring|DDP hook, sqrt8 ring)"
-    rows = {
-        title: (accuracy, loss, float(sent), difference)
-        for title, accuracy, loss, sent, difference in re.findall(
-            rf"^  {way} +{number}% +{number} +{number} kB \*? +{number} *$", output, flags=re.MULTILINE
-        )
-    }
+    way = r"(plain DDP|(?:custom loop|DDP hook), .*?(?:ring|all-to-all))"
+    cells = re.findall(rf"(?m)^ +{way} +{number}% +{number} +{number} kB\*? +{number} ms\* +{number} *$", output)
+    rows = {title: (accuracy, loss, float(sent), difference) for title, accuracy, loss, sent, _, difference in cells}
+    for *_, sent, milliseconds, _ in cells:
+        assert float(milliseconds) == pytest.approx(float(sent) / 12.5, abs=0.06)  # 100 Mbit/s are 12.5 kB per ms
+    assert re.search(r"ms\* +calculated, not measured: .* at 100 Mbit/s", output)
     assert list(rows) == [
         "plain DDP",
         "custom loop, ring",
-        "DDP hook, ring",
+        "DDP hook, all-to-all",
         "custom loop, bf16 ring",
         "DDP hook, sqrt8 ring",
+        "custom loop, sqrt8 all-to-all",
     ]
-    assert rows["DDP hook, ring"] == rows["custom loop, ring"]
-    assert rows["plain DDP"] == (*rows["DDP hook, ring"][:3], "-")
-    assert rows["DDP hook, ring"][3] == "0"  # two numbers have one sum, whoever forms it
+    assert rows["DDP hook, all-to-all"] == rows["custom loop, ring"]
+    assert rows["plain DDP"] == (*rows["DDP hook, all-to-all"][:3], "-")
+    assert rows["DDP hook, all-to-all"][3] == "0"  # two numbers have one sum, whoever forms it
     ring, bf16 = rows["custom loop, ring"][2], rows["custom loop, bf16 ring"][2]
     assert ring == (0 if n == 1 else 153.1)  # 38,282 * 4 B, half of it twice
     assert ring * (1 / 4 + 1 / 256) <= rows["DDP hook, sqrt8 ring"][2] <= ring * (1 / 4 + 1 / 64)  # with shorter blocks
+    assert rows["custom loop, sqrt8 all-to-all"][2] == rows["DDP hook, sqrt8 ring"][2]
     assert bf16 == pytest.approx(ring / 2, abs=0.1)
     assert (float(rows["custom loop, bf16 ring"][3]) > 0) == (n > 1)
 
@@ -160,6 +162,16 @@ def test_digits_demo(n, tmp_path):
     for style in STYLES:
         drawn = (np.abs(pixels - to_rgb(style["color"])) < 0.01).all(axis=-1).sum()
         assert drawn > 100, style["color"]
+
+
+@on_ranks(4)
+def test_the_lossless_rows_of_the_default_demo_stay_at_rounding_distance_from_ddp(rank: int, n: int) -> None:
+    digits = digits_demo.Digits.load()
+    ways = [digits_demo.WAYS[title] for title in ("plain DDP", "custom loop, ring", "DDP hook, all-to-all")]
+    ddp, *runs = (digits_demo.train(way, digits, 150, lambda: None) for way in ways)
+    assert sum(ddp.losses[-15:]) < sum(ddp.losses[:15]) / 10
+    for run in runs:
+        assert max((p - q).abs().max() for p, q in zip(run.parameters, ddp.parameters, strict=True)) < 2e-6
 
 
 @pytest.mark.parametrize(
