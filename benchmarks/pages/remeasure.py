@@ -1,6 +1,6 @@
 """Run the timings that docs/benchmarks.md lists again, and update the pages and the README. Needs root and vde.
 
-It takes about 100 minutes on an idle machine with two cores and 16 GB. A benchmark that fails or misses a target does
+It takes about 110 minutes on an idle machine with two cores and 16 GB. A benchmark that fails or misses a target does
 not stop the others, and makes the exit code 1.
 """
 

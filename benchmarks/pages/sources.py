@@ -6,6 +6,7 @@ import re
 from collections.abc import Iterator
 from typing import NamedTuple
 
+from benchmarks import RESULTS_DIR
 from benchmarks.harness.hooks import read_results
 
 
@@ -32,15 +33,19 @@ TIMINGS = (
     Source("Predicted steps on GPUs", "predicted_steps --save"),
     Source("HSDP behind a slow link", "hsdp_link --save"),
     Source("Two nodes", "finetune_nodes --save"),
+    Source("The README's programs", "finetune_readme --save"),
     Source("Fine-tuning, memory", "finetune --link loopback --hooks all --save", "loopback"),
     Source("Failures", "chaos --out docs/images/chaos.png", None),
 )
 
 
 def list_source_rows() -> Iterator[list[str]]:
-    """Yield the title, command and commits of each of `TIMINGS`."""
+    """Yield the title, command and commits of each of `TIMINGS` that has been measured."""
     for title, command, keys in TIMINGS:
-        results = read_results(command.split()[0])
+        name = command.split()[0]
+        if not (RESULTS_DIR / f"{name}.json").exists():
+            continue
+        results = read_results(name)
         runs = [results] if keys is None else [run for key, run in results.items() if re.search(keys, key)]
         commits = {re.sub(r"^(\w{7})\w*", r"`\1`", run["machine"]["revision"]) for run in runs}
         yield [title, f"`{command}`", ", ".join(sorted(commits))]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from statistics import median
 
+from benchmarks.cluster import finetune_readme
 from benchmarks.cluster.hsdp_link import format_contenders, summarize_samples
 from benchmarks.cluster.predicted_steps import format_plans, format_steps
 from benchmarks.convergence.finetune import COMPARED
@@ -89,6 +90,11 @@ def format_nodes() -> str:
     return add_source(format_table(["Contender", "Held-out loss", "MB out of a node per step"], rows), "Two nodes")
 
 
+def format_readme_programs() -> str:
+    rows = finetune_readme.list_rows(read_results("finetune_readme")["programs"]["runs"])
+    return add_source(format_table(finetune_readme.HEADER, rows), "The README's programs")
+
+
 def format_finetune() -> str:
     runs = {hook: read_results("finetune")[f"{hook}, loopback"] for hook in COMPARED}
     rows = [["before training", f"{runs['ddp']['initial_loss']:.4f}", ""]]
@@ -146,6 +152,7 @@ SUMMARIES = {
     "plan_on_gpus": format_plan_errors,
     "hsdp_link": format_hsdp_link,
     "nodes": format_nodes,
+    "readme_programs": format_readme_programs,
     "finetune": format_finetune,
     "from_scratch": format_from_scratch,
     "goodput": format_goodput,
