@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import atexit
 import gc
 import os
 import tempfile
@@ -66,6 +67,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item], config: pytest.Confi
 
 def pytest_collection_finish(session: pytest.Session) -> None:
     gc.freeze()  # otherwise every full collection visits all of torch and thousands of test items
+    atexit.register(gc.unfreeze)  # or Triton reports its frozen objects as leaks
     ranks.prepare()
 
 
