@@ -77,7 +77,7 @@ class Named(Value):
     """Name -> what makes a value of this kind with its defaults; filled by the package."""
 
     @classmethod
-    def called(cls, name: str, *, others: str) -> Any:
+    def called(cls, name: Any, *, others: str) -> Any:
         """The value of that name, with its defaults; `others` says how one writes those that have none.
 
         Raises:
@@ -86,7 +86,7 @@ class Named(Value):
         if name not in cls.known:
             known = ", ".join(map(repr, cls.known))
             kind = cls.__name__.lower()
-            if str(name).partition("(")[0] in cls.known and name.rstrip().endswith(")"):
+            if isinstance(name, str) and name.partition("(")[0] in cls.known and name.rstrip().endswith(")"):
                 fix = f"write parse({name!r}), or within pipeline text, remove the quotes"
                 raise ValueError(f"expected the name of a {kind}, got {name!r}; {fix}")
             raise ValueError(f"unknown {kind} {name!r}; known by name: {known}; others are values: {others}")
