@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import hashlib
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, ClassVar
 
@@ -96,7 +97,7 @@ class Codec(Named):
     tensor([1.5000, 2.0000])
     """
 
-    known: ClassVar = {}
+    known: ClassVar[dict[str, Callable[[], Any]]] = {}
 
     sum_dtype: ClassVar[torch.dtype | None] = None
     """The dtype in which a native collective can sum packets without decoding them; None if it cannot."""

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
-from typing import ClassVar, NamedTuple
+from typing import Any, ClassVar, NamedTuple
 
 from ptcollect.foundation import deprecated
 from ptcollect.foundation.value import Named
@@ -66,7 +66,7 @@ class Topology(Named):
     [tensor([1.5000]), tensor([0.7500]), tensor([1.5000]), tensor([2.2500])]
     """
 
-    known: ClassVar = {}
+    known: ClassVar[dict[str, Callable[[], Any]]] = {}
 
     varies: ClassVar[bool] = False
     """Whether neighbors change from step to step."""

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import inspect
+import re
+from pathlib import Path
 
 import pytest
 from hydra.errors import InstantiationException
@@ -90,6 +92,7 @@ LITERALS = st.sampled_from(["0", "2", "-1", "1/3", "inf", "None", '"int8"', '"ri
 @seeded
 @given(write_calls(st.recursive(LITERALS, write_calls, max_leaves=3)))
 @example("topologies.by_name(0)")
+@example("codecs.by_name(codecs.int8())")
 def test_any_call_gives_a_value_that_round_trips_or_a_value_error(text):
     try:
         value = pc.parse(text)
@@ -124,3 +127,9 @@ def test_hydra_names_the_setting_with_which_it_builds_stages(config, value):
         instantiate(config)
     assert instantiate(config | {"_convert_": "all"}) == value
     assert instantiate({"_target_": "ptcollect.parse", "text": repr(value)}) == value
+
+
+def test_every_class_variable_names_its_type():
+    """Hydra calls ``get_type_hints``, which rejects a bare ``ClassVar`` on Python 3.10."""
+    sources = Path(pc.__file__).parent.rglob("*.py")
+    assert not [path.name for path in sources if re.search(r": ClassVar(?!\[)", path.read_text(encoding="utf-8"))]

@@ -11,7 +11,7 @@ from torch import Tensor
 
 from ptcollect.foundation.leaves.dtypes import fractional, restrided, wide_dtype
 from ptcollect.foundation.leaves.tree import Donated, Leaves
-from ptcollect.foundation.state.layout import StageStates, State
+from ptcollect.foundation.state.layout import Merge, StageStates, State
 from ptcollect.foundation.value import whole_number
 from ptcollect.reducers.replicas import SameEverywhere
 from ptcollect.stages.comm.context import Context
@@ -88,7 +88,13 @@ class OuterRounds(Transform):
     works_on = "parameters"
     stateful = True
     uses_step = True
-    merges: ClassVar = {"fragment": "same", "anchor": "same", "outer": "same", "sent": "same", "sending": "sum"}
+    merges: ClassVar[Mapping[str, Merge]] = {
+        "fragment": "same",
+        "anchor": "same",
+        "outer": "same",
+        "sent": "same",
+        "sending": "sum",
+    }
 
     every: int
     fragments: int = 1
