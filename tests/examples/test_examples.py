@@ -19,6 +19,7 @@ from matplotlib.image import imread
 
 from tests.elastic.test_lighthouse import LIGHTHOUSE, free_ports, started
 from tests.examples.standalone import run_copy
+from tests.support.platforms import require_torchft
 from tests.support.ranks import on_ranks
 from tests.support.scripts import EXAMPLES, start
 
@@ -94,7 +95,7 @@ def test_sparse_loco():
 
 
 def test_elastic_diloco():
-    pytest.importorskip("torchft")
+    require_torchft()
     port = free_ports()[0]
     lighthouse = started(LIGHTHOUSE, port)
     options = (EXAMPLES / "elastic_diloco.py", "--lighthouse", f"http://127.0.0.1:{port}", "--every", "1")
