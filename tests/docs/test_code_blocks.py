@@ -61,6 +61,7 @@ RUN_ELSEWHERE = {
     "quickstart.md": ("docs/test_quickstart.py", 4),
     "frameworks.md": ("integrations/check_page.py", 3),
     "elastic.md": ("elastic/test_guide.py", 4),
+    "meshes.md": ("lora/test_lora.py", 1),
 }
 """The test that runs a page's `py` blocks, and how many it runs."""
 

@@ -69,8 +69,10 @@ def sync_fsdp(
         model: a module to which, or to whose submodules, ``fully_shard`` has been applied.
         group: the replicas of this rank's shards, as in ``mesh["replicate"]``; None: all ranks.
         state: the state to resume from; None: the initial state.
-        weights: between shards, a codec for the all-gather. The optimizer keeps the exact weights. A module whose
-            weights have several dtypes is gathered uncompressed.
+        weights: between shards, a codec for the all-gather, such as ``"sqrt8"``. Training and evaluation see rounded
+            weights, while the optimizer and checkpoints keep the exact ones. A module is gathered uncompressed, with
+            a warning, if it has weights of several dtypes, integer weights, 4-bit layers of bitsandbytes, or a tensor
+            subclass with its own all-gather. Do not use it if other code packs codes into floating-point parameters.
         check: see `RunOptions`.
         loss_scale: the `torch.amp.GradScaler`, if the loss is scaled; see `RunOptions`.
 
