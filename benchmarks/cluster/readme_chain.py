@@ -4,7 +4,7 @@ The steps are those of Llama 1B under the README's DDP hook, relative to torch's
 are predicted as in `predicted_steps`; no GPU has run this. The calls average GPT-2's gradients between two CPU ranks
 without shared memory, relative to flattening them for ``dist.all_reduce``. The contenders take turns.
 
-Run it on an idle machine. The exit code is 1 if a chain with ``shard()`` misses a bound.
+Run it on an idle machine. The exit code is 1 if the README's chain misses a bound with either reducer.
 """
 
 from __future__ import annotations
@@ -34,7 +34,11 @@ from benchmarks.harness.model_shapes import MODELS
 
 CHAINS = {f"`{name}`": README_CHAIN.format(name) for name in README_REDUCERS}
 LINES = CHAINS | {'`"sqrt8"`': "sqrt8"}
-FLAT = {"`all_to_all_avg` without `shard()`": README_CHAIN.format("all_to_all_avg").replace("shard(), ", "")}
+VARIANTS = {
+    "`ring_reduce`, large buckets": CHAINS["`ring_reduce`"].replace("bucketize()", 'bucketize(device_cap="128MiB")'),
+    "`all_to_all_avg`, no `shard()`": CHAINS["`all_to_all_avg`"].replace("shard(), ", ""),
+}
+"""These differ from `CHAINS` only on GPU nodes."""
 PEER = "torch"
 MAX_CALL = 0.55
 RECORDINGS, CALLS = 5, 11
@@ -47,7 +51,7 @@ def predict_steps(nodes: int) -> dict[str, Samples]:
     library = compile_device(ROOT / "build", records=True)
     seconds: dict[str, Samples] = {"A100": defaultdict(list), "H100": defaultdict(list)}
     for _ in range(RECORDINGS):
-        for name, line in ({PEER: STOCK_BF16} | LINES | FLAT).items():
+        for name, line in ({PEER: STOCK_BF16} | LINES | VARIANTS).items():
             journal = record_training(library, Case("llama1b", "readme", line, nodes))
             for gpu, samples in seconds.items():
                 samples[name].append(predict_step(journal, MACHINES[gpu], TOKENS["llama1b"], counts_host=True))
@@ -91,8 +95,8 @@ def format_ratios(samples: Samples, name: str) -> str:
 
 
 def format_chains(rows: list[dict[str, Any]]) -> str:
-    lines = [[row["title"], *(format_ratios(row["seconds"], name) for name in LINES | FLAT)] for row in rows]
-    return table(["Time relative to torch", *LINES, *FLAT], lines)
+    lines = [[row["title"], *(format_ratios(row["seconds"], name) for name in LINES | VARIANTS)] for row in rows]
+    return table(["Time relative to torch", *LINES, *VARIANTS], lines)
 
 
 def main() -> int:
