@@ -50,14 +50,15 @@ def split_into_nodes(context: Context, axis: str | None, inner: Pipeline) -> Lev
 
 
 def _warn_of_unequal_nodes(nodes: Nodes, inner: Pipeline) -> None:
-    has_own_levels = all(reducer.same_peers == "on_one_node" for reducer in inner.reducers())  # as `average` has
-    if nodes in _reported or has_own_levels:
+    follows_nodes = all(reducer.same_peers == "on_one_node" for reducer in inner.reducers())  # as `average` does
+    if nodes in _reported or (follows_nodes and nodes.has_two_levels):
         return
     _reported.add(nodes)
+    alternative = ", or use average() as the reducer" if nodes.has_two_levels else ""
     warn_caller(
-        f"shard() expected nodes of equal size, got {nodes.smallest} to {nodes.largest} ranks per node, so the stages "
-        "after it run among all ranks and send more between the nodes; start equally many ranks on each node, or use "
-        "average() as the reducer",
+        f"shard() expected nodes of equal size, got {nodes.smallest} to {nodes.largest} ranks of the reducer's group "
+        "or mesh dim per node, so the stages after it run among all those ranks and send more between the nodes; "
+        f"place equally many of them on each node{alternative}",
         RuntimeWarning,
     )
 

@@ -11,7 +11,7 @@ import ptcollect as pc
 from ptcollect.interpreters.step import flat_traffic, host_cost
 from tests.gpu.devices import DEVICE, ON_STANDINS, run_on_device
 from tests.gpu.test_average import BACKEND, Net, draw, use_kernels
-from tests.transforms.test_shard_nodes import CHAIN, SQRT8, gathered_mean
+from tests.transforms.test_shard_nodes import CHAIN, FLAT, SQRT8, gathered_mean
 
 
 def check_hook(rank, n):
@@ -46,6 +46,14 @@ async def flat_mean(x, comm):
     return (await comm.all_gather(x)).view(comm.size, -1).mean(0)
 
 
+def check_hook_without_model(rank, n):
+    os.environ["GROUP_RANK"] = str(rank // 2)
+    model = nn.parallel.DistributedDataParallel(nn.Linear(2048, 2048).to(DEVICE))  # less than one of DDP's buckets
+    model.register_comm_hook(None, pc.as_ddp_hook(FLAT))
+    with use_kernels(fused=False), pytest.warns(RuntimeWarning, match=r"add shard\(\) directly before compress"):
+        model(torch.ones(1, 2048).to(DEVICE)).sum().backward()
+
+
 def check_warning(rank, n):
     os.environ["GROUP_RANK"] = str(rank // 2)
     x = torch.ones(4096).to(DEVICE)
@@ -61,11 +69,12 @@ def check_warning(rank, n):
         for reducer in (pc.all_to_all_avg(), pc.ring_reduce(), flat_mean()):
             with mock.patch.object(host_cost, "GPU_STEP", 0):
                 with pytest.warns(RuntimeWarning, match=rf"{reducer.name}\(\) ignores.*add shard\(\)") as caught:
-                    reducer(x)
+                    pc.partition({"a": CHAIN, "b": reducer})({"b": x, "a": None})
                 reducer(x)
             assert len(caught) == 1
 
 
 @pytest.mark.skipif(DEVICE == "cpu", reason="only launches in a stream are counted")
-def test_a_flat_mean_on_two_nodes_warns_once():
-    run_on_device(4, check_warning)
+@pytest.mark.parametrize("check", [check_warning, check_hook_without_model])
+def test_a_flat_mean_on_two_nodes_warns_once(check):
+    run_on_device(4, check)

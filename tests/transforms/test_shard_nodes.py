@@ -102,6 +102,11 @@ def test_unequal_nodes_run_flat_with_one_warning():
     pc.simulate(pc.chain(pc.shard(), pc.average()), trees, nodes=nodes)  # it has its own levels, so nothing warns
 
 
+def test_average_is_not_advised_where_nodes_cut_through_a_mesh_dim():
+    with pytest.warns(RuntimeWarning, match="1 to 2 ranks of the reducer's group or mesh dim.*on each node$"):
+        pc.simulate(pc.chain(pc.shard(), pc.average(axis="data")), draw(6), axes={"data": 3, "tensor": 2}, nodes=3)
+
+
 def test_only_the_shard_between_nodes_is_compressed():
     numel, nodes, node_size = 8 * 3 * 256, 3, 4
     sent = pc.simulate(CHAIN, [torch.ones(numel)] * (nodes * node_size), nodes=node_size).bytes
@@ -188,6 +193,8 @@ def test_it_prints_parses_and_pickles():
         (FLAT, r"write chain\(bucketize\(\), shard\(\)"),
         (pc.chain(pc.error_feedback(), SQRT8, pc.ring_reduce()), r"write chain\(error_feedback\(\), shard\(\)"),
         (pc.median_avg(), r"no mean or sum.*chain\(shard\(\), all_to_all_avg\(\)\)"),
+        (pc.capped_avg(), r"would depend on which ranks share a node; leave shard\(\) out"),
+        (pc.senders_avg(), "would depend on which ranks share a node"),
         (pc.chain(pc.shard("a"), pc.ring_reduce(axis="b")), "finds the nodes along one dim"),
     ],
     ids=repr,

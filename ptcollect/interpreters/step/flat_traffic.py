@@ -13,8 +13,8 @@ from ptcollect.stages.comm.requests import Exchange, Request
 from ptcollect.stages.pipeline import Pipeline
 from ptcollect.transforms.compress import list_codecs
 
-MIN_BYTES = 32 << 20
-"""The bytes per rank and step above which it matters. Those of 8 ranks occupy an uplink of 100 Gbit/s for 20 ms."""
+MIN_BYTES = 4 << 20
+"""The bytes that a rank may send in a call without a warning. A hook's call may hold only one of DDP's buckets."""
 
 
 class FlatTrafficWarning:
@@ -41,11 +41,13 @@ class FlatTrafficWarning:
         for (name, nodes), total in counts.items():
             if total <= pipeline.period * MIN_BYTES or name in self.warned or not _can_add_levels(pipeline, name):
                 continue
-            self.warned.add(name)
             if nodes.smallest == nodes.largest:
-                fix = f"add shard() after bucketize(), as in chain(bucketize(), shard(), compress(...), {name}())"
+                fix = f"add shard() directly before compress(), or before {name}() if there is no codec"
+            elif any(stage.engine_hints.finds_nodes for stage in pipeline.all_stages()):
+                continue  # `shard` has reported the unequal nodes
             else:
                 fix = "use average(), which also supports nodes of unequal size"
+            self.warned.add(name)
             warn_caller(
                 f"{name}() ignores that the GPUs are in {len(nodes.ranks)} nodes, so it sends more between them than "
                 f"necessary, and can be slower than plain DDP. To sum within each node first, {fix}",
@@ -60,7 +62,6 @@ def _find_level_peers(nodes: Nodes, rank: int) -> frozenset[int]:
 
 def _can_add_levels(pipeline: Pipeline, name: str) -> bool:
     """Return whether the advice applies. With a sparse codec or a robust reducer, it would change the method."""
-    is_mean = any(reducer.name == name and reducer.elementwise for reducer in pipeline.reducers())
+    is_mean = any(each.name == name and each.elementwise and not each.robust for each in pipeline.reducers())
     is_sparse = any(codec.max_encodings is not None for codec in list_codecs(pipeline))
-    has_levels = any(stage.engine_hints.finds_nodes for stage in pipeline.all_stages())
-    return is_mean and not is_sparse and not has_levels
+    return is_mean and not is_sparse
