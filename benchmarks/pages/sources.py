@@ -6,7 +6,6 @@ import re
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from benchmarks import RESULTS_DIR
 from benchmarks.harness.hooks import read_results
 
 
@@ -31,6 +30,7 @@ TIMINGS = (
     Source("FSDP2", "shards", "1gbit|loopback"),
     Source("GPU clusters", "cluster_cost scale models shards --save", "scale|models|shards"),
     Source("Predicted steps on GPUs", "predicted_steps --save"),
+    Source("The README's chain", "readme_chain --save"),
     Source("HSDP behind a slow link", "hsdp_link --save"),
     Source("Two nodes", "finetune_nodes --save"),
     Source("The README's programs", "finetune_readme --save"),
@@ -40,12 +40,9 @@ TIMINGS = (
 
 
 def list_source_rows() -> Iterator[list[str]]:
-    """Yield the title, command and commits of each of `TIMINGS` that has been measured."""
+    """Yield the title, command and commits of each of `TIMINGS`."""
     for title, command, keys in TIMINGS:
-        name = command.split()[0]
-        if not (RESULTS_DIR / f"{name}.json").exists():
-            continue
-        results = read_results(name)
+        results = read_results(command.split()[0])
         runs = [results] if keys is None else [run for key, run in results.items() if re.search(keys, key)]
         commits = {re.sub(r"^(\w{7})\w*", r"`\1`", run["machine"]["revision"]) for run in runs}
         yield [title, f"`{command}`", ", ".join(sorted(commits))]

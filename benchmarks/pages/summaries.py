@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from statistics import median
 
-from benchmarks.cluster import finetune_readme
+from benchmarks.cluster import finetune_readme, readme_chain
 from benchmarks.cluster.hsdp_link import format_contenders, summarize_samples
 from benchmarks.cluster.predicted_steps import format_plans, format_steps
 from benchmarks.convergence.finetune import COMPARED
@@ -92,7 +92,7 @@ def format_nodes() -> str:
 
 def format_readme_programs() -> str:
     rows = finetune_readme.list_rows(read_results("finetune_readme")["programs"]["runs"])
-    return add_source(format_table(finetune_readme.HEADER, rows), "The README's programs")
+    return format_table(finetune_readme.HEADER, rows)
 
 
 def format_finetune() -> str:
@@ -152,6 +152,7 @@ SUMMARIES = {
     "plan_on_gpus": format_plan_errors,
     "hsdp_link": format_hsdp_link,
     "nodes": format_nodes,
+    "readme_chain": lambda: readme_chain.format_chains(read_results("readme_chain")["chains"]["rows"]),
     "readme_programs": format_readme_programs,
     "finetune": format_finetune,
     "from_scratch": format_from_scratch,
