@@ -149,7 +149,7 @@ def test_digits_demo(n, tmp_path):
     ]
     assert rows["DDP hook, all-to-all"] == rows["custom loop, ring"]
     assert rows["plain DDP"] == (*rows["DDP hook, all-to-all"][:3], "-")
-    assert rows["DDP hook, all-to-all"][3] == "0"  # two numbers have one sum, whoever forms it
+    assert rows["DDP hook, all-to-all"][3] == "0"  # the sum of two numbers does not depend on their order
     ring, bf16 = rows["custom loop, ring"][2], rows["custom loop, bf16 ring"][2]
     assert ring == (0 if n == 1 else 153.1)  # 38,282 * 4 B, half of it twice
     assert ring * (1 / 4 + 1 / 256) <= rows["DDP hook, sqrt8 ring"][2] <= ring * (1 / 4 + 1 / 64)  # with shorter blocks
