@@ -100,8 +100,15 @@ class BlockCodec(Placing):
                 room.copy_(found)
                 done += len(rows)
             if self.bits < 8:
-                place.copy_(pack(codes.view(-1, min(len(codes), self._group)), self.bits).view(-1))
+                place.copy_(self._pack_codes(codes))
         return packet
+
+    def _pack_codes(self, codes: Tensor) -> Tensor:
+        return pack(codes.view(-1, min(len(codes), self._group)), self.bits).view(-1)
+
+    def _unpack_codes(self, packed: Tensor, numel: int) -> Tensor:
+        width = numel if self.bits == 8 else min(numel, self._group)
+        return unpack(packed.view(-1, packed_bytes(width, self.bits)), self.bits, width).reshape(-1)
 
     def _make_generator(self, key: Key, device: torch.device) -> torch.Generator:
         return key.generator(device)
@@ -153,9 +160,7 @@ class BlockCodec(Placing):
         as_they_are = self.bits == 8 and type(self).numbers is BlockCodec.numbers  # so that nobody overwrites them
         done = 0
         for room, place in zip(rooms, places, strict=True):
-            width = len(room) if self.bits == 8 else min(len(room), self._group)
-            groups = place.view(-1, packed_bytes(width, self.bits))
-            codes = place.view(torch.int8) if as_they_are else unpack(groups, self.bits, width).reshape(-1)
+            codes = place.view(torch.int8) if as_they_are else self._unpack_codes(place, len(room))
             numbers = self.numbers(codes)
             if room.is_cpu or numbers.dtype != torch.int8:  # only devices multiply mixed dtypes without a copy
                 numbers = room.copy_(numbers)

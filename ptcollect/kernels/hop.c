@@ -2,7 +2,7 @@
  * cpu.py checks every pointer and size. */
 #include "portable.h"
 
-enum { INT8, SQRT8, INT4, SIGN, INT2, E2M1, E3M0, BF16, FP16, FP32 };
+enum { INT8, SQRT8, INT4, SQRT4, SIGN, INT2, E2M1, E3M0, BF16, FP16, FP32 };
 enum { MIN_STREAMED = 1 << 19 /* elements */ };
 enum { TILE = 256, AHEAD = 2048 /* bytes to prefetch */, INFINITE = 0x7f800000, QUIET_NAN = 0x7fc00000 };
 
@@ -197,7 +197,7 @@ INLINE int count_bits(const int kind) {
     return kind == FP32 ? 32 : kind >= BF16 ? 16 : kind <= SQRT8 ? 8 : kind == INT2 ? 2 : kind == SIGN ? 1 : 4;
 }
 
-INLINE int has_bf16_scales(const int kind) { return kind == INT2 || kind == E2M1 || kind == E3M0; }
+INLINE int has_bf16_scales(const int kind) { return kind == SQRT4 || kind == INT2 || kind == E2M1 || kind == E3M0; }
 
 INLINE float read_scale(const uint8_t *packet, int64_t index, const int kind) {
     return has_bf16_scales(kind) ? from_bf16(((const uint16_t *)packet)[index]) : ((const float *)packet)[index];
@@ -210,7 +210,8 @@ INLINE void write_scale(uint8_t *packet, int64_t index, const int kind, float sc
 
 /* Bound a scale so that no code times it overflows. */
 INLINE float limit_scale(float scale, const int kind) {
-    const int levels = kind == INT8 ? 127 : kind == SQRT8 ? 127 * 127 : kind == INT4 ? 7 : kind == INT2 ? 3 : 1;
+    const int levels = kind == INT8 ? 127 : kind == SQRT8 ? 127 * 127 : kind == INT4 ? 7 : kind == SQRT4 ? 120
+                     : kind == INT2 ? 3 : 1;
     const double largest = has_bf16_scales(kind) ? 0x1.fep127 : FLT_MAX;
     return MIN(scale, (float)(largest / levels * (1 - (has_bf16_scales(kind) ? 0x1p-7 : FLT_EPSILON))));
 }
@@ -255,6 +256,26 @@ INLINE float encode_roots(const float *v, int8_t *codes, int64_t n) {
     return scale;
 }
 
+INLINE float encode_sqrt4(const float *v, int8_t *codes, int64_t n) {
+    int32_t positive = 0, negative = 0; /* the largest magnitude of each sign */
+    EACH(n) {
+        positive = MAX(positive, (int32_t)to_bits(v[i]));
+        negative = MAX(negative, (int32_t)to_bits(-v[i]));
+    }
+    const float largest = from_bits(MAX(positive, negative)), opposite = from_bits(MIN(positive, negative));
+    if (magnitude(largest) >= INFINITE) return largest;
+    const float needed = MAX(largest * (float)(1.0 / 120), opposite * (float)(1.0 / 91));
+    const float size = from_bf16((uint16_t)round_bf16(limit_scale(needed, SQRT4)));
+    const float scale = from_bits(to_bits(size) | (uint32_t)(positive > negative) << 31);
+    const float divisor = size < 0x1p-120f ? INFINITY : scale * 0.125f;
+    EACH(n) {
+        const float eighths = v[i] / divisor, root = sqrtf((float)(int32_t)fabsf(eighths) + 0.5f);
+        const int8_t code = (int8_t)(int32_t)copysignf((root + 3) * 0.25f, eighths);
+        codes[i] = MIN(code, 7);
+    }
+    return size < 0x1p-120f ? 0 : scale;
+}
+
 INLINE float encode_signs(const float *v, int8_t *codes, int64_t n, float factor, float *sums) {
     EACH(n) { codes[i] = -(v[i] * factor >= 0); sums[i] = fabsf(v[i] * factor); }
     return fold(sums, n) / (float)n;
@@ -292,6 +313,7 @@ INLINE float encode_fp4(const float *v, int8_t *codes, int64_t n, float factor, 
 
 INLINE float quantize(const float *v, int8_t *codes, int64_t n, float factor, const int kind, float *scratch) {
     if (kind == SQRT8) return encode_roots(v, codes, n);
+    if (kind == SQRT4) return encode_sqrt4(v, codes, n);
     if (kind == SIGN) return encode_signs(v, codes, n, factor, scratch);
     if (kind == INT2) return encode_int2(v, codes, n, factor, scratch);
     if (kind == E2M1 || kind == E3M0) return encode_fp4(v, codes, n, factor, kind);
@@ -306,10 +328,24 @@ static float quantize_huge(const float *v, int8_t *codes, int64_t n, int kind, f
 /* Write the codes of a block and return its scale, as BlockCodec._quantise_safely does. */
 INLINE float encode_block(const float *v, int8_t *codes, int64_t n, const int kind, float *scratch) {
     float scale = quantize(v, codes, n, 1, kind, scratch), factor = 1;
-    if (kind > INT4 && !(scale < 0x1p100f)) scale = quantize_huge(v, codes, n, kind, scratch), factor = 0x1p20f;
+    if (kind > SQRT4 && !(scale < 0x1p100f)) scale = quantize_huge(v, codes, n, kind, scratch), factor = 0x1p20f;
     if (magnitude(scale) < INFINITE) return limit_scale(scale * factor, kind);
     if (has_bf16_scales(kind) || kind == SQRT8) memset(codes, 0, n);
     return from_bits(QUIET_NAN);
+}
+
+/* The layout of sqrt4: adjacent codes share a byte, with the first in its low half. */
+INLINE void pack_pairs(uint8_t *bytes, const int8_t *codes, int64_t count) {
+    EACH(count / 2) bytes[i] = (uint8_t)((codes[2 * i] & 15) | codes[2 * i + 1] * 16);
+    if (count % 2) bytes[count / 2] = codes[count - 1] & 15;
+}
+
+INLINE void unpack_pairs(const uint8_t *bytes, int8_t *codes, int64_t count) {
+    EACH(count / 2) {
+        codes[2 * i] = (int8_t)(bytes[i] * 16) >> 4;
+        codes[2 * i + 1] = (int8_t)bytes[i] >> 4;
+    }
+    if (count % 2) codes[count - 1] = (int8_t)(bytes[count / 2] * 16) >> 4;
 }
 
 /* Run `statement` for each block of a tile of `count`. Whole blocks of a `fixed` size get a copy to be unrolled. */
@@ -325,6 +361,7 @@ INLINE float decode(const void *codes, int64_t i, const int kind) {
     if (kind >= BF16) return (kind == BF16 ? from_bf16 : from_fp16)(((const uint16_t *)codes)[i]);
     const int8_t code = ((const int8_t *)codes)[i];
     if (kind == SQRT8) return (float)code * fabsf((float)code);
+    if (kind == SQRT4) return 2 * (float)code * fabsf((float)code) - (float)code;
     if (kind == E2M1) {
         const int8_t to4 = MIN(code, 4), to6 = MIN(code, 6), within4 = MAX(to4, -4), within6 = MAX(to6, -6);
         return (int8_t)(4 * code - within4 - 2 * within6);
@@ -377,7 +414,8 @@ INLINE int run_tiles(Hop h, int64_t begin, int64_t end, const int kind, const in
             }
             if (h.received) {
                 const void *codes = bits < 8 ? (const void *)unpacked : h.received + offset;
-                if (bits < 8) unpack_codes(h.received + offset, bytes, bits, at - group, unpacked, count);
+                if (kind == SQRT4) unpack_pairs(h.received + head + at / 2, unpacked, count);
+                else if (bits < 8) unpack_codes(h.received + offset, bytes, bits, at - group, unpacked, count);
                 if (bits >= 8) prefetch(codes, count * bits / 8);
                 if (v && kind == FP32) { /* rounded once, as by torch's add with alpha */
                     EACH(count) sum[i] = (float)(v[i] * keep + ((const float *)codes)[i] * h.alpha);
@@ -403,7 +441,8 @@ INLINE int run_tiles(Hop h, int64_t begin, int64_t end, const int kind, const in
                 float scale = encode_block(v + first, codes + first, n, kind, spare);
                 write_scale(h.packet, at / block + b, kind, scale);
             })
-            if (bits < 8) pack_codes(h.packet + offset, bytes, bits, at - group, codes, count);
+            if (kind == SQRT4) pack_pairs(h.packet + head + at / 2, codes, count);
+            else if (bits < 8) pack_codes(h.packet + offset, bytes, bits, at - group, codes, count);
 
             if (h.residual.addresses) {
                 float *to = h.adds_residual ? load(&h.residual, at, count, spare) : locate(&h.residual, at, count, spare);
@@ -444,9 +483,9 @@ INLINE int try_copy(Hop h, int64_t begin, int64_t end) {
     }                                                                                                             \
     KERNEL(ptcollect_##kind##_##fixed, run_##kind##_##fixed, Hop)
 
-VARIANT(INT8, 256) VARIANT(SQRT8, 256) VARIANT(INT4, 64) VARIANT(INT2, 128) VARIANT(E2M1, 128)
-VARIANT(INT8, 0) VARIANT(SQRT8, 0) VARIANT(INT4, 0) VARIANT(SIGN, 0) VARIANT(INT2, 0) VARIANT(E2M1, 0) VARIANT(E3M0, 0)
-VARIANT(BF16, TILE) VARIANT(FP16, TILE) VARIANT(FP32, TILE)
+VARIANT(INT8, 256) VARIANT(SQRT8, 256) VARIANT(INT4, 64) VARIANT(SQRT4, 32) VARIANT(INT2, 128) VARIANT(E2M1, 128)
+VARIANT(INT8, 0) VARIANT(SQRT8, 0) VARIANT(INT4, 0) VARIANT(SQRT4, 0) VARIANT(SIGN, 0) VARIANT(INT2, 0)
+VARIANT(E2M1, 0) VARIANT(E3M0, 0) VARIANT(BF16, TILE) VARIANT(FP16, TILE) VARIANT(FP32, TILE)
 
 /* Elements from `begin`, the start of a group, to `end`. The default block sizes are compiled as constants. */
 EXPORT int ptcollect_hop(const Hop *h, int64_t begin, int64_t end) {
@@ -454,6 +493,7 @@ EXPORT int ptcollect_hop(const Hop *h, int64_t begin, int64_t end) {
     case INT8: return (h->block == 256 ? ptcollect_INT8_256 : ptcollect_INT8_0)(h, begin, end);
     case SQRT8: return (h->block == 256 ? ptcollect_SQRT8_256 : ptcollect_SQRT8_0)(h, begin, end);
     case INT4: return (h->block == 64 ? ptcollect_INT4_64 : ptcollect_INT4_0)(h, begin, end);
+    case SQRT4: return (h->block == 32 ? ptcollect_SQRT4_32 : ptcollect_SQRT4_0)(h, begin, end);
     case SIGN: return ptcollect_SIGN_0(h, begin, end);
     case INT2: return (h->block == 128 ? ptcollect_INT2_128 : ptcollect_INT2_0)(h, begin, end);
     case E2M1: return (h->block == 128 ? ptcollect_E2M1_128 : ptcollect_E2M1_0)(h, begin, end);

@@ -61,13 +61,14 @@ class Hop:
 class Kind(enum.IntEnum):
     """The wire formats that have fused kernels, numbered as in hop.c."""
 
-    INT8, SQRT8, INT4, SIGN, INT2, E2M1, E3M0, BF16, FP16, FP32 = range(10)
+    INT8, SQRT8, INT4, SQRT4, SIGN, INT2, E2M1, E3M0, BF16, FP16, FP32 = range(11)
 
 
 _LAYOUTS = {
     Kind.INT8: (8, torch.float32),
     Kind.SQRT8: (8, torch.float32),
     Kind.INT4: (4, torch.float32),
+    Kind.SQRT4: (4, torch.bfloat16),
     Kind.SIGN: (1, torch.float32),
     Kind.INT2: (2, torch.bfloat16),
     Kind.E2M1: (4, torch.bfloat16),

@@ -206,7 +206,7 @@ def test_mixed_magnitudes_across_blocks(codec):
 
 def test_an_unknown_name_lists_the_known_ones():
     known = "'bf16', 'fp16', 'fp4', 'fp8', 'int2', 'int4', 'int8', "
-    known += "'randk', 'rotated', 'sign', 'sqrt8', 'ternary', 'topk'"
+    known += "'randk', 'rotated', 'sign', 'sqrt4', 'sqrt8', 'ternary', 'topk'"
     for call in (lambda: pc.compress("zip"), lambda: C.by_name("zip"), lambda: C.topk(0.1, values="zip")):
         with pytest.raises(ValueError, match=f"'zip'.*{known}"):
             call()

@@ -31,7 +31,9 @@ def test_a_stack_is_its_rows(codec, least):
     torch.testing.assert_close(total.double(), decoded.double().sum(0) / 4, rtol=0, atol=1e-6)
 
 
-@pytest.mark.parametrize("name", ["int8", "sqrt8", "int4", "fp8", "int2", "fp4", "sign", "ternary", "rotated", "topk"])
+@pytest.mark.parametrize(
+    "name", ["int8", "sqrt8", "sqrt4", "int4", "fp8", "int2", "fp4", "sign", "ternary", "rotated", "topk"]
+)
 def test_padding_costs_few_bytes_and_no_precision(name):
     codec = C.by_name(name)
     for least in (3000, 33_000, 70_000, 1_000_001):

@@ -36,6 +36,7 @@ PACKAGES = {"clang": "clang", "aarch64-linux-gnu-gcc": "gcc-aarch64-linux-gnu", 
 BLOCK_CODECS = [
     codecs.int8,
     codecs.sqrt8,
+    lambda block=32: codecs.sqrt4(block + block % 2),
     codecs.int4,
     codecs.sign,
     codecs.int2,

@@ -226,7 +226,7 @@ def test_a_fault_is_named(law):
 
 
 @pytest.mark.parametrize("nodes", [2, [0, 0, 0, 1, 1]])
-@pytest.mark.parametrize("text", ["dense", "int8", "sqrt8", "low_rank", "recipes.diloco(2)"])
+@pytest.mark.parametrize("text", ["dense", "int8", "sqrt8", "sqrt4", "low_rank", "recipes.diloco(2)"])
 def test_short_names_keep_the_laws_in_two_levels(text, nodes):
     check_pipeline(text, nodes=nodes)
 
