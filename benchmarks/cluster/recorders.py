@@ -21,6 +21,7 @@ from ptcollect.adapters.parameters.mirror import Mirror
 from ptcollect.codecs import Key
 from ptcollect.foundation.torch_internals import groups
 from ptcollect.kernels import gpu
+from ptcollect.kernels.hop import Kind
 
 _callback_stream: ContextVar[torch.Stream | None] = ContextVar("callback_stream", default=None)
 
@@ -153,10 +154,10 @@ def _add_hop_entries(form: Any, hop: Any, packet: Tensor | None) -> None:
     moved += sum(x.nbytes for x in (packet, hop.received) if x is not None)
     name = "encode" if variant.encodes else "decode" if variant.received else "add_residual"
     add_entry("kernel", f"triton::{name}{'' if variant.vectorized else '_scalar'}", moved)
-    if variant.encodes and form.bits == 4:  # the unpacked codes are written and read once
+    if variant.encodes and form.kind is Kind.INT4:  # the unpacked codes are written and read once
         add_entry("kernel", "triton::pack_nibbles", 2 * hop.x.numel)
 
 
-def _record_sum(sum_packets: Callable[..., None], form: Any, packets: Tensor, out: Tensor, alpha: float) -> None:
-    sum_packets(form, packets, out, alpha)
+def _record_sum(sum_packets: Callable[..., None], form: Any, packets: Tensor, out: Tensor, *args: Any) -> None:
+    sum_packets(form, packets, out, *args)
     add_entry("kernel", "triton::sum_packets", packets.nbytes + out.nbytes)

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Callable
+from dataclasses import replace
 from typing import cast
 
 import torch
@@ -66,34 +67,31 @@ def _compare_sum(form: Format, device: torch.device, reference: Reference) -> bo
 
 
 def _compare(form: Format, variant: gpu.Variant, device: torch.device, reference: Reference) -> bool:
-    if variant.in_rows:
-        return _compare_rows(form, variant, device, reference)
+    """Compare a stack of two packets, which also checks where the kernel finds each one."""
+    width = 4 * max(form.block, 512) + (2 * gpu.VECTOR if variant.vectorized else 3)
+    samples, size = _draw_samples(2 * width), form.count_bytes(width)
     # The reference runs on the CPU: CUDA divides by a scalar through its reciprocal, which rounds differently.
-    samples = _draw_samples(8 * max(form.block, 512) + (2 * gpu.VECTOR if variant.vectorized else 3))
-    received = reference(Hop(Row.over(samples[-1])), True) if variant.received else None
-    eager, fused = (_build_hop(variant, samples, received, each) for each in (torch.device("cpu"), device))
-    expected = reference(eager, variant.encodes)
-    packet = None if expected is None else torch.empty_like(expected, device=device)
-    gpu.run_hop(form, fused, packet)
+    eager, fused = (_build_hop(variant, samples, each) for each in (torch.device("cpu"), device))
+    fused._packets, fused._gap = 2, -size % 16
+    received, expected = torch.zeros(2, 2, size + fused._gap, dtype=torch.uint8, device="cpu")
+    for index, window in enumerate((slice(width), slice(width, None))):
+        part = slice_hop(eager, window)
+        if variant.received:
+            received[index, :size] = part.received = cast("Tensor", reference(Hop(Row.over(samples[-1, window])), True))
+        if (packet := reference(part, variant.encodes)) is not None:
+            expected[index, :size] = packet
+    fused.received = received.view(-1).to(device) if variant.received else None
+    packets = torch.zeros_like(expected, device=device)
+    gpu.run_hop(form, fused, packets.view(-1) if variant.encodes else None)
     pairs = [(a.read(), b.read()) for a, b in ((eager.residual, fused.residual), (eager.out, fused.out)) if a and b]
-    if expected is not None and packet is not None:
-        pairs.append(
-            (expected, packet) if form.bits < 16 else (form.view_floats(expected, 0), form.view_floats(packet, 0))
-        )
+    pairs.append((expected, packets) if form.bits < 16 else (expected.view(form.dtype), packets.view(form.dtype)))
     return all(torch.allclose(a.float(), b.cpu().float(), rtol=0, atol=0, equal_nan=True) for a, b in pairs)
 
 
-def _compare_rows(form: Format, variant: gpu.Variant, device: torch.device, reference: Reference) -> bool:
-    samples = _draw_samples(3 * gpu.count_row_unit(form))
-    packets = [cast("Tensor", reference(Hop(Row.over(row)), True)) for row in samples]
-    expected = torch.zeros_like(samples, dtype=variant.out)
-    for packet, row in zip(packets, map(Row.over, expected), strict=True):
-        reference(Hop(row, received=packet, keep=0.0, out=row), False)
-    pieces = torch.zeros_like(expected).view(-1).tensor_split([gpu.VECTOR if variant.vectorized else 1, 700])
-    out = Row.over(*(piece.to(device, copy=True) for piece in pieces))
-    hop = Hop(out, received=torch.cat(packets).to(device), keep=0.0, out=out, _received_rows=len(packets))
-    gpu.run_hop(form, hop, None)
-    return torch.allclose(expected.view(-1).float(), out.read().cpu().float(), rtol=0, atol=0, equal_nan=True)
+def slice_hop(hop: Hop, window: slice) -> Hop:
+    """Return the hop on a part of each row."""
+    carried, residual, out = (None if row is None else row[window] for row in (hop.carried, hop.residual, hop.out))
+    return replace(hop, x=hop.x[window], carried=carried, residual=residual, out=out)
 
 
 def _draw_samples(numel: int) -> Tensor:
@@ -108,14 +106,13 @@ def _draw_samples(numel: int) -> Tensor:
     return samples
 
 
-def _build_hop(variant: gpu.Variant, samples: Tensor, received: Tensor | None, device: torch.device) -> Hop:
+def _build_hop(variant: gpu.Variant, samples: Tensor, device: torch.device) -> Hop:
     def scatter(index: int, dtype: torch.dtype = torch.float32) -> Row:
         pieces = samples[index].tensor_split([gpu.VECTOR if variant.vectorized else 1, 700])
         return Row.over(*(piece.to(dtype, copy=True).to(device) for piece in pieces))
 
     hop = Hop(scatter(0, variant.x or torch.float32), keep=0.5 if variant.x else 0.0, alpha=0.5, unit=3.0)
     hop.divisor = 0.75 if variant.divides else 1.0
-    hop.received = None if received is None else received.to(device)
     hop.carried, hop.carried_scale = scatter(1) if variant.carried else None, 2.0
     hop.residual, hop.adds_residual = scatter(2) if variant.residual else None, variant.adds_residual
     hop.out = scatter(3, variant.out) if variant.out else None

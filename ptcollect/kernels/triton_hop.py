@@ -1,7 +1,10 @@
-"""The fused hop in Triton, for int8, sqrt8, int4, bf16 and fp16. It mirrors hop.c; only `gpu.py` imports it.
+"""The fused hop in Triton, for the formats in `gpu.KINDS`. It mirrors hop.c; only `gpu.py` imports it.
 
 A program handles a tile of ROWS blocks, each padded to WIDTH. A row operand is a table (the number of tensors, their
 bounds, their addresses) and the position of the row's first element. Only a tile's own position has 64 bits.
+
+The grid's second axis runs over the packets of a stack, such as one for each peer. Each has `numel` elements, and they
+begin `stride` bytes apart.
 
 The host has checked that all addresses and bounds are multiples of VECTOR elements. Rounding them down to such
 multiples changes nothing, and proves to the compiler that it may vectorize.
@@ -12,7 +15,7 @@ import triton.language as tl
 
 from ptcollect.kernels.hop import Kind
 
-INT8, SQRT8, INT4 = (tl.constexpr(int(kind)) for kind in (Kind.INT8, Kind.SQRT8, Kind.INT4))
+INT8, SQRT8, INT4, SQRT4 = (tl.constexpr(int(kind)) for kind in (Kind.INT8, Kind.SQRT8, Kind.INT4, Kind.SQRT4))
 BF16, FP16 = (tl.constexpr(int(kind)) for kind in (Kind.BF16, Kind.FP16))
 
 
@@ -67,11 +70,34 @@ def _quantize(value: tl.tensor, inside: tl.tensor, KIND: tl.constexpr) -> tuple[
 
 
 @triton.jit
+def _quantize_sqrt4(value: tl.tensor, inside: tl.tensor) -> tuple[tl.tensor, tl.tensor]:
+    """Do the same for sqrt4; see codecs/sqrt4.py. Magnitudes are compared as integers."""
+    magnitudes, is_negative = tl.where(inside, _magnitude(value), 0), value.to(tl.int32, bitcast=True) < 0
+    positive = tl.max(tl.where(is_negative, 0, magnitudes), 1, keep_dims=True)
+    negative = tl.max(tl.where(is_negative, magnitudes, 0), 1, keep_dims=True)
+    largest = tl.maximum(positive, negative).to(tl.float32, bitcast=True)
+    opposite = tl.minimum(positive, negative).to(tl.float32, bitcast=True)
+    needed = tl.maximum(_magnitude(largest * (1 / 120)), _magnitude(opposite * (1 / 91)))
+    limited = tl.minimum(needed, 0x7C070000).to(tl.float32, bitcast=True)  # 120 times it is finite
+    size = _widen(_narrow(limited, BF16, False), BF16)
+    finite = needed < 0x7F800000
+    has_codes = finite & (_magnitude(size) >= 0x03800000)  # 2**-120
+    scale = tl.where(positive > negative, -size, size)
+    eighths = tl.where(has_codes & inside, tl.div_rn(value, scale * 0.125), 0.0)
+    root = tl.sqrt(tl.abs(eighths).to(tl.int32).to(tl.float32) + 0.5)  # approximate, which changes no code
+    level = ((root + 3.0) * 0.25).to(tl.int32)
+    codes = tl.where(eighths < 0, -level, tl.minimum(level, 7)).to(tl.int8)
+    return tl.where(has_codes, scale, tl.where(finite, 0, 0x7FC00000).to(tl.float32, bitcast=True)), codes
+
+
+@triton.jit
 def _decode(codes: tl.tensor, KIND: tl.constexpr) -> tl.tensor:
     """Return the values of `codes` in units of their scale."""
     values = codes.to(tl.float32)
     if KIND == SQRT8:
         values *= tl.abs(values)
+    elif KIND == SQRT4:
+        values = 2.0 * values * tl.abs(values) - values
     return values
 
 
@@ -131,11 +157,56 @@ def _load_nibbles(
     return tl.where(low, byte << 28 >> 28, byte >> 4)
 
 
-@triton.jit(do_not_specialize=range(3))
+@triton.jit
+def _locate_pairs(
+    codes: tl.tensor, tile: tl.tuple, BLOCK: tl.constexpr, VECTOR: tl.constexpr
+) -> tuple[tl.tensor, tl.tensor]:
+    """Return the pointers to the bytes of a tile of sqrt4, each of which holds two adjacent codes, and their mask."""
+    first, length, index, _ = tile
+    size: tl.constexpr = (VECTOR + 1) // 2  # bytes per access
+    block, column = tl.arange(0, index.shape[0])[:, None], tl.arange(0, index.shape[1] // 2)[None, :]
+    byte = block * (BLOCK // 2) + column
+    mask = (column < BLOCK // 2) & (byte < (length + 1) // 2 // size * size)
+    return _align_pointer(codes + first // 2, tl.int8, size) + byte, mask
+
+
+@triton.jit
+def _load_values(
+    codes: tl.tensor, tile: tl.tuple, numel: tl.tensor,
+    KIND: tl.constexpr, BLOCK: tl.constexpr, GROUP: tl.constexpr, VECTOR: tl.constexpr,
+) -> tl.tensor:  # fmt: skip
+    """Return the values of a tile in units of their scales. `codes` points to bytes."""
+    first, _, index, inside = tile
+    if KIND >= BF16:
+        values = _widen(tl.load(_align_pointer(codes + 2 * first, tl.int16, VECTOR) + index, inside, 0), KIND)
+    elif KIND == SQRT4:
+        pointers, mask = _locate_pairs(codes, tile, BLOCK, VECTOR)
+        byte = tl.load(pointers, mask, 0).to(tl.int32)
+        values = _decode(tl.interleave(byte << 28 >> 28, byte >> 4), KIND)
+    elif KIND == INT4:
+        values = _decode(_load_nibbles(codes, tile, numel, GROUP, VECTOR), KIND)
+    else:
+        values = _decode(tl.load(_align_pointer(codes + first, tl.int8, VECTOR) + index, inside, 0), KIND)
+    return values
+
+
+@triton.jit
+def _load_scales(packet: tl.tensor, blocks: tl.tensor, exists: tl.tensor, KIND: tl.constexpr) -> tl.tensor:
+    if KIND == SQRT4:
+        scales = _widen(tl.load(_align_pointer(packet, tl.int16, 1) + blocks, exists, 0), BF16)
+    else:
+        scales = tl.load(_align_pointer(packet, tl.float32, 1) + blocks, exists, 0.0)
+    return scales
+
+
+@triton.jit(do_not_specialize=range(5))
 def pack_nibbles(
-    codes: tl.tensor, packed: tl.tensor, numel: tl.int64, GROUP: tl.constexpr, WIDTH: tl.constexpr, VECTOR: tl.constexpr
-) -> None:
+    codes: tl.tensor, packed: tl.tensor, stride: tl.int64, head: tl.int64, numel: tl.int64,
+    GROUP: tl.constexpr, WIDTH: tl.constexpr, VECTOR: tl.constexpr,
+) -> None:  # fmt: skip
     """Pack int4 codes. The two halves of a byte come from different tiles, so this is a launch of its own."""
+    position = tl.program_id(1).to(tl.int64)
+    codes, packed = codes + position * numel, packed + position * stride + head
     tiles: tl.constexpr = (GROUP // 2 + WIDTH - 1) // WIDTH  # of each group
     origin = (tl.program_id(0) // tiles).to(tl.int64) * GROUP
     byte = tl.program_id(0) % tiles * WIDTH + tl.arange(0, WIDTH)
@@ -148,31 +219,25 @@ def pack_nibbles(
 
 @triton.jit(do_not_specialize=range(7))
 def sum_packets(
-    packets: tl.tensor, out: tl.tensor, count: tl.int32, size: tl.int64, head: tl.int64, numel: tl.int64,
+    packets: tl.tensor, out: tl.tensor, count: tl.int32, stride: tl.int64, head: tl.int64, numel: tl.int64,
     alpha: tl.tensor, KIND: tl.constexpr, BLOCK: tl.constexpr, GROUP: tl.constexpr,
     ROWS: tl.constexpr, WIDTH: tl.constexpr, VECTOR: tl.constexpr,
 ) -> None:  # fmt: skip
-    """Decode one tile of `count` packets, each of `size` bytes with `head` bytes of scales, and add them in order."""
+    """Decode one tile of `count` packets, each with `head` bytes of scales, and add them in order."""
     first_block = tl.program_id(0).to(tl.int64) * ROWS
     first, block, column = first_block * BLOCK, tl.arange(0, ROWS)[:, None], tl.arange(0, WIDTH)[None, :]
     length = _clamp_count(numel - first, ROWS * BLOCK, VECTOR)
     index, exists = block * BLOCK + column, block * BLOCK < length
     inside = (column < BLOCK) & (index < length)
-    code_type: tl.constexpr = tl.int16 if KIND >= BF16 else tl.int8
-    code_bytes: tl.constexpr = 2 if KIND >= BF16 else 1
     total = tl.zeros((ROWS, WIDTH), tl.float32)
     done = count * 0
     while done < count:
-        packet = packets + done * size
-        if KIND == INT4:
-            codes = _load_nibbles(packet + head, (first, length, index, inside), numel, GROUP, VECTOR)
-        else:
-            codes = tl.load(_align_pointer(packet + head + first * code_bytes, code_type, VECTOR) + index, inside, 0)
+        packet = packets + done * stride
+        values = _load_values(packet + head, (first, length, index, inside), numel, KIND, BLOCK, GROUP, VECTOR)
         if KIND >= BF16:
-            values, scales = _widen(codes, KIND), tl.full((ROWS, 1), 1.0, tl.float32)
+            scales = tl.full((ROWS, 1), 1.0, tl.float32)
         else:
-            values = _decode(codes, KIND)
-            scales = tl.load(_align_pointer(packet, tl.float32, 1) + first_block + block, exists, 0.0)
+            scales = _load_scales(packet, first_block + block, exists, KIND)
         # As in `sum_in_rank_order`, the first packet is decoded before it is scaled. Subnormals show the difference.
         total = tl.where(done == 0, values * scales * alpha, total + values * (scales * alpha))
         done += 1
@@ -180,28 +245,26 @@ def sum_packets(
 
 
 # Nothing is specialized on its value or alignment, so that the binary that was checked is the one that runs.
-@triton.jit(do_not_specialize=range(22))
+@triton.jit(do_not_specialize=range(21))
 def run_hop(
     x: tl.tensor, x_start: tl.int64, carried: tl.tensor, carried_start: tl.int64,
     residual: tl.tensor, residual_start: tl.int64, out: tl.tensor, out_start: tl.int64,
-    received_scales: tl.tensor, received_codes: tl.tensor, scales: tl.tensor, codes: tl.tensor, numel: tl.int64,
+    received: tl.tensor, packet: tl.tensor, unpacked: tl.tensor, stride: tl.int64, head: tl.int64, numel: tl.int64,
     carried_scale: tl.tensor, keep: tl.tensor, alpha: tl.tensor, unit: tl.tensor,
-    wire_scale: tl.tensor, unscale: tl.tensor, divisor: tl.tensor, row_numel: tl.tensor, row_bytes: tl.tensor,
+    wire_scale: tl.tensor, unscale: tl.tensor, divisor: tl.tensor,
     KIND: tl.constexpr, BLOCK: tl.constexpr, GROUP: tl.constexpr, SATURATES: tl.constexpr,
     X_BYTES: tl.constexpr, OUT_BYTES: tl.constexpr, ADDS: tl.constexpr,
     ROWS: tl.constexpr, WIDTH: tl.constexpr, VECTOR: tl.constexpr,
 ) -> None:  # fmt: skip
-    """Run one tile of a hop. Absent operands are None.
-
-    With `row_numel`, the received packet is those of several rows, each of `row_bytes`. No tile spans two of them.
-    """
+    """Run one tile of a hop. Absent operands are None. The codes of int4 go to `unpacked`, for `pack_nibbles`."""
+    position = tl.program_id(1).to(tl.int64)
     first_block = tl.program_id(0).to(tl.int64) * ROWS
     first, block, column = first_block * BLOCK, tl.arange(0, ROWS)[:, None], tl.arange(0, WIDTH)[None, :]
     length = _clamp_count(numel - first, ROWS * BLOCK, VECTOR)
     index, exists = block * BLOCK + column, block * BLOCK < length
     inside = (column < BLOCK) & (index < length)
-    tile = first, length, index, inside
-    code_type: tl.constexpr = tl.int16 if KIND >= BF16 else tl.int8
+    packet_tile = first, length, index, inside
+    tile = position * numel + first, length, index, inside
     value = tl.zeros((ROWS, WIDTH), tl.float32)
     one = tl.full((1, 1), 1.0, tl.float32)
 
@@ -209,35 +272,37 @@ def run_hop(
         value = _access(x, x_start, tile, value, X_BYTES, VECTOR, False)
     if carried is not None:
         value += _access(carried, carried_start, tile, value, 4, VECTOR, False) * carried_scale
-    if received_codes is not None:
-        their_first, their_block, their_numel = first, first_block, numel
-        if row_numel is not None:
-            row = first // row_numel
-            received_scales, received_codes = received_scales + row * (row_bytes // 4), received_codes + row * row_bytes
-            their_first, their_numel = first - row * row_numel, row_numel
-            their_block = their_first // BLOCK
-        if KIND == INT4:
-            theirs = _load_nibbles(received_codes, (their_first, length, index, inside), their_numel, GROUP, VECTOR)
-        else:
-            theirs = tl.load(_align_pointer(received_codes + their_first, code_type, VECTOR) + index, inside, 0)
+    if received is not None:
+        received += position * stride
+        theirs = _load_values(received + head, packet_tile, numel, KIND, BLOCK, GROUP, VECTOR)
         if KIND >= BF16:
-            theirs = _widen(theirs, KIND) * (alpha * unscale)
+            theirs *= alpha * unscale
         else:
-            theirs = _decode(theirs, KIND) * (tl.load(received_scales + their_block + block, exists, 0.0) * alpha)
+            theirs *= _load_scales(received, first_block + block, exists, KIND) * alpha
         value = theirs if x is None else value * keep + theirs
     if divisor is not None:
         value = tl.div_rn(value, one * divisor)  # the operator is approximate
 
     decoded = value
-    if codes is not None:
+    if packet is not None:
+        packet += position * stride
         if KIND >= BF16:
-            mine = _narrow(value * wire_scale, KIND, SATURATES)
-            decoded = _widen(mine, KIND) * unscale
+            halves = _narrow(value * wire_scale, KIND, SATURATES)
+            tl.store(_align_pointer(packet + 2 * first, tl.int16, VECTOR) + index, halves, inside)
+            decoded = _widen(halves, KIND) * unscale
+        elif KIND == SQRT4:
+            scale, codes = _quantize_sqrt4(value, inside)
+            tl.store(_align_pointer(packet, tl.int16, 1) + first_block + block, _narrow(scale, BF16, False), exists)
+            low, high = tl.split(tl.reshape(codes, (ROWS, WIDTH // 2, 2)))
+            pointers, mask = _locate_pairs(packet + head, packet_tile, BLOCK, VECTOR)
+            tl.store(pointers, low & 15 | high << 4, mask)
+            decoded = _decode(codes, KIND) * scale
         else:
-            scale, mine = _quantize(value, inside, KIND)
-            tl.store(scales + first_block + block, scale, exists)
-            decoded = _decode(mine, KIND) * scale
-        tl.store(_align_pointer(codes + first, code_type, VECTOR) + index, mine, inside)
+            scale, codes = _quantize(value, inside, KIND)
+            tl.store(_align_pointer(packet, tl.float32, 1) + first_block + block, scale, exists)
+            address = unpacked + position * numel if KIND == INT4 else packet + head
+            tl.store(_align_pointer(address + first, tl.int8, VECTOR) + index, codes, inside)
+            decoded = _decode(codes, KIND) * scale
 
     error = (value - decoded) * unit
     if ADDS:

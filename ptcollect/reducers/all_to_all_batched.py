@@ -8,7 +8,7 @@ from dataclasses import replace
 import torch
 from torch import Tensor
 
-from ptcollect.codecs.stacks import ALIGNMENT, fit_exactly, has_gpu_kernel, split_packet, sum_packets
+from ptcollect.codecs.stacks import fit_exactly, has_gpu_kernel, sum_packets
 from ptcollect.kernels.hop import Hop
 from ptcollect.kernels.row import Row
 from ptcollect.reducers.averaging import partial_scale, split_among_ranks
@@ -47,10 +47,7 @@ async def average_batched(x: Chunk) -> None:
 def _encode_rows(x: Chunk, width: int) -> Sequence[Tensor]:
     """Return the packet of each row, at an address from which NCCL copies at full speed."""
     rows, size = x.comm.size, x.comm.codec.wire_bytes(width)
-    packets = split_packet(x.comm.codec, x.hop().data, rows, width).view(rows, size)
-    if size % ALIGNMENT:
-        packets = torch.nn.functional.pad(packets, (0, -size % ALIGNMENT))
-    return packets[:, :size].unbind()
+    return x.encode_rows(rows, x.comm._count_gap(width)).view(rows, -1)[:, :size].unbind()
 
 
 async def _exchange_rows(packets: Sequence[Tensor], width: int, comm: Comm) -> Tensor:

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from ptcollect.codecs.cast import Cast, bf16
-from ptcollect.codecs.stacks import fit_aligned, get_aligned_unit, split_packet, sum_packets
+from ptcollect.codecs.stacks import fit_aligned, get_aligned_unit, sum_packets
 from ptcollect.foundation.leaves.dtypes import has_little_range, make_divisor
 from ptcollect.foundation.torch_internals import copy_each, cut, divide_each, joined, scale_each
 from ptcollect.kernels.dispatch import try_write_sum
@@ -112,8 +112,11 @@ async def reduce_rows(chunks: list[Chunk], comm: Comm) -> None:
     (x,), (parts, rows), nodes = chunks, _count_rows(comm), comm._nodes
     width = x.numel // (parts * rows)
     if not nodes.has_two_levels:
-        packets = await _average_rows(x.hop(), comm, comm, tuple(range(rows)), start=x.source.start, scale=1.0)
-        x.store_rows(packets, rows)
+        owners = tuple(range(rows))
+        total = sum_rows(await comm.all_to_all(x.encode_rows(rows)), comm, rows, width)
+        mean = _encode_mean(total, comm, owners, start=x.source.start, scale=1.0)
+        del total  # other buckets run during the all-gather
+        x.store_rows(await _gather_rows(mean, comm, owners), rows)
         return
 
     within, between = comm.within_node, comm.between_nodes
@@ -130,9 +133,11 @@ async def reduce_rows(chunks: list[Chunk], comm: Comm) -> None:
         start = x.source.start + position * rows * width
         # Uncompressed 16-bit weights are rounded only once, so that equal ones stay as they are.
         first = comm.replace(codec=Cast(comm.dtype)) if comm._on_weights and not comm._has_codec else comm
-        packet = first.hop(Hop(Row.over(part), comm.dtype, donated=True), at=start, scale=scale)
+        packets = first._hop_rows(Hop(Row.over(part), comm.dtype, donated=True), rows, at=start, scale=scale)
         del part
-        packets = await _average_rows(packet, first, comm, between, start=start, scale=scale)
+        packets = await first.all_to_all(packets, among=between)
+        packets = _encode_mean(sum_rows(packets, first, rows, width), comm, between, start=start, scale=scale)
+        packets = await _gather_rows(packets, comm, between)
     else:
         packets = part.new_empty(0, dtype=torch.uint8)
         await comm.all_gather(packets, among=between)  # every rank must make equally many requests
@@ -184,27 +189,23 @@ def _try_read_scaled(x: Chunk, runs: list[tuple[int, Row]], scale: float) -> Ten
     return flat
 
 
-async def _average_rows(
-    packet: Packet, first: Comm, comm: Comm, owners: tuple[int, ...], *, start: int, scale: float
-) -> Tensor:
-    """Return the encoded mean of each row of `packet`.
+def _encode_mean(total: Tensor, comm: Comm, owners: tuple[int, ...], *, start: int, scale: float) -> Tensor:
+    """Return the packet of the mean of this rank's row.
 
     Args:
-        packet: a row for each of `owners`, which holds `scale` times the sum over the ranks that this one stands for.
-        first: has encoded `packet`.
-        comm: encodes the means. Both codecs are fitted to the rows.
+        total: the result of `sum_rows`, which may be overwritten.
+        comm: has a codec that is fitted to the rows.
         owners: the ranks that take part.
         start: the position of the first row in the bucket.
-        scale: see `packet`.
+        scale: the factor on the inputs in the rows that were summed.
     """
-    total, alpha = await scatter_and_sum(packet, first, owners)
-    hop = Hop(Row.over(total), comm.dtype, divisor=comm.size * scale * alpha, donated=True)
+    divisor = comm.size * scale * partial_scale(comm.dtype, len(owners))
+    hop = Hop(Row.over(total), comm.dtype, divisor=divisor, donated=True)
     position = start + owners.index(comm.rank) * total.numel()
     mean = comm.hop(hop, at=position, scale=1 / comm.size)
-    del total, hop
     if comm._owner_rounds:  # every rank will round the same values, so one residual can take the error of all
         comm.replace(codec=bf16()).encode(comm.decode(mean), at=position, scale=1 / comm.size)
-    return await _gather_rows(mean.data, comm, owners)
+    return mean.data
 
 
 def _gather_rows(packet: Tensor, comm: Comm, owners: tuple[int, ...]) -> Collective:
@@ -214,10 +215,7 @@ def _gather_rows(packet: Tensor, comm: Comm, owners: tuple[int, ...]) -> Collect
     return request
 
 
-async def scatter_and_sum(packet: Packet, comm: Comm, owners: tuple[int, ...]) -> tuple[Tensor, float]:
-    """Send each of `owners` its row of `packet`. Return the sum of this rank's rows, and the factor on that sum."""
-    rows, width = len(owners), packet.numel // len(owners)
-    received = await comm.all_to_all(split_packet(comm.codec, packet.data, rows, width), among=owners)
-    alpha = partial_scale(comm.dtype, rows)
-    comm._works("decode", packet.numel)
-    return sum_packets(comm.codec, received, rows, width, comm.dtype, alpha), alpha
+def sum_rows(packets: Tensor, comm: Comm, rows: int, width: int) -> Tensor:
+    """Return the sum of the rows in `packets`, times their `partial_scale`."""
+    comm._works("decode", rows * width)
+    return sum_packets(comm.codec, packets, rows, width, comm.dtype, partial_scale(comm.dtype, rows))

@@ -11,6 +11,7 @@ from ptcollect.kernels.gpu import run_hop as launch_hop
 from ptcollect.kernels.gpu import sum_packets as launch_sum
 from ptcollect.kernels.hop import Hop
 from ptcollect.kernels.row import Row
+from ptcollect.kernels.self_check import slice_hop
 from tests.support import emulated_gpu
 
 
@@ -19,13 +20,14 @@ def run_hop(form, hop, packet):
         gpu, "launch", side_effect=lambda *args, **constants: emulated_gpu.kernels.update(["triton"])
     ):
         launch_hop(form, hop, packet)
-    if hop._received_rows == 1:
-        cpu.run_hop(form, hop, packet)
-    else:
-        width = hop.x.numel // hop._received_rows
-        for index, received in enumerate(emulated_gpu.view_on_host(hop.received).chunk(hop._received_rows)):
-            row = hop.out[index * width : (index + 1) * width]
-            cpu.run_hop(form, Hop(row, received=received, keep=0.0, out=row), None)
+    width = hop.x.numel // hop._packets
+    for index in range(hop._packets):
+        part = slice_hop(hop, slice(index * width, (index + 1) * width))
+        part.received, place = (
+            None if stack is None else emulated_gpu.view_on_host(stack).view(hop._packets, -1)[index]
+            for stack in (hop.received, packet)
+        )
+        cpu.run_hop(form, part, place)
     variant = gpu.Variant.of(form, hop, encodes=packet is not None)
     rows = variant.x and hop.x, variant.carried and hop.carried, variant.adds_residual and hop.residual
     reads = emulated_gpu.find_tensors([hop.received, *(row.split() for row in rows if row)])
@@ -33,13 +35,13 @@ def run_hop(form, hop, packet):
     emulated_gpu.moved["triton"] += sum(x.nbytes for x in reads + writes)
 
 
-def sum_packets(form, packets, out, alpha):
+def sum_packets(form, packets, out, alpha, gap=0):
     with mock.patch.object(
         gpu, "launch", side_effect=lambda *args, **constants: emulated_gpu.kernels.update(["triton"])
     ):
-        launch_sum(form, packets, out, alpha)
+        launch_sum(form, packets, out, alpha, gap)
     total = Row.over(emulated_gpu.view_on_host(out))
-    first, *others = emulated_gpu.view_on_host(packets).split(form.count_bytes(out.numel()))
+    first, *others = emulated_gpu.view_on_host(packets).split(form.count_bytes(out.numel()) + gap)
     cpu.run_hop(form, Hop(total, received=first, keep=0.0, divisor=1 / alpha, out=total), None)
     for packet in others:
         cpu.run_hop(form, Hop(total, received=packet, alpha=alpha, out=total), None)

@@ -19,7 +19,7 @@ from triton.compiler import CompiledKernel
 
 from ptcollect.kernels import triton_hop
 
-TARGETS = {"sm_80": ("cuda", 80, 32), "sm_90": ("cuda", 90, 32), "gfx942": ("hip", "gfx942", 64)}
+TARGETS = {f"sm_{arch}": ("cuda", arch, 32) for arch in (80, 89, 90, 120)} | {"gfx942": ("hip", "gfx942", 64)}
 
 
 @contextlib.contextmanager

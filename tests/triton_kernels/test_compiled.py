@@ -1,4 +1,4 @@
-"""What the Triton kernels compile to for A100, H100 and MI300. Needs no GPU."""
+"""What the Triton kernels compile to for A100, H100, RTX 4090, RTX 5090 and MI300. Needs no GPU."""
 
 import re
 from functools import partial
@@ -63,6 +63,7 @@ def assert_checked_at_first_use(codec, variant, binaries):
         ("int8", (512, 512), codecs.int8()),
         ("int8", (36, 28), codecs.int8(64)),  # small leaves shorten the blocks
         ("sqrt8", (512, 512), codecs.sqrt8()),
+        ("sqrt4", (64, 192), codecs.sqrt4()),
         ("int4", (36, 28), codecs.int4()),
         ("bf16", (36, 28), codecs.bf16()),
     ],
@@ -78,7 +79,9 @@ def test_a_ring_runs_four_vectorized_kernels(name, small, codec):
         assert loads[16] == vectors * (bool(variant.x) + variant.carried + variant.adds_residual)
         assert stores[16] == vectors * (variant.residual + bool(variant.out))
         for binary in binaries:  # four codes at a time, too
-            assert min(count_accesses(binary, "ld") + count_accesses(binary, "st")) >= (8 if name == "bf16" else 4)
+            assert min(count_accesses(binary, "ld") + count_accesses(binary, "st")) >= {"bf16": 8, "sqrt4": 2}.get(
+                name, 4
+            )
         # Quantization divides each element by its scale, and a thread holds parts of two blocks.
         assert count_divisions(binaries[0]) <= (PER_THREAD + 3 if variant.encodes and name != "bf16" else 0)
 
@@ -98,6 +101,21 @@ def test_only_a_divisor_other_than_one_divides():
     assert min(count_accesses(plain, "ld") + count_accesses(plain, "st")) == 8  # bfloat16 leaves
 
 
+@pytest.mark.parametrize("target", ["sm_89", "sm_120"])
+@pytest.mark.parametrize("name", ["sqrt8", "sqrt4", "int4", "bf16"])
+def test_the_kernels_for_consumer_gpus_are_vectorized_without_spills(name, target):
+    codec = codecs.by_name(name)
+    hop, *packers = compile_hop(Case(codec, 8, residual="added", grain=4), target)
+    assert len(packers) == (name == "int4")
+    with compile_launches(target) as sums:
+        gpu.sum_packets(codec.fused_format, torch.empty(codec.wire_bytes(64), dtype=torch.uint8), torch.empty(64), 0.5)
+    for binary in (hop, *sums):
+        assert f".target {target}" in binary.asm["ptx"]
+        assert count_accesses(binary, "st")[16] > 0
+        assert min(count_accesses(binary, "ld")) >= codec.fused_format.bits * gpu.VECTOR // 8
+        assert measure_registers(binary)[1] == 0
+
+
 # Blocks are padded to a power of two. Each width is compiled once, in the hop with the most operands.
 @pytest.mark.parametrize("power", range(gpu.MAX_BLOCK.bit_length()))
 def test_no_block_size_spills_registers(power):
@@ -115,7 +133,9 @@ def test_other_blocks_are_vectorized_without_spills(codec):
 
 
 @pytest.mark.parametrize(
-    "codec", [codecs.int8(gpu.MAX_BLOCK), codecs.sqrt8(), codecs.int4(), codecs.bf16(), codecs.fp16()], ids=repr
+    "codec",
+    [codecs.int8(gpu.MAX_BLOCK), codecs.sqrt8(), codecs.sqrt4(), codecs.int4(), codecs.bf16(), codecs.fp16()],
+    ids=repr,
 )
 def test_amd_kernels_are_vectorized_without_spills(codec):
     code = compile_hop(Case(codec, 8, residual="added", grain=4), "gfx942")[0].asm["amdgcn"]
@@ -148,7 +168,7 @@ def test_the_packets_of_any_number_of_rows_are_decoded_by_one_vectorized_kernel(
     with compile_launches("sm_90") as binaries:
         for rows, width in ((2, 8192), (63, 3 * 8192)):
             out, packets = Row.over(torch.empty(rows * width)), torch.empty(rows * form.count_bytes(width))
-            gpu.run_hop(form, Hop(out, received=packets.byte(), keep=0.0, out=out, _received_rows=rows), None)
+            gpu.run_hop(form, Hop(out, received=packets.byte(), keep=0.0, out=out, _packets=rows), None)
     (binary,) = binaries
     assert min(count_accesses(binary, "ld")) == 4
     assert list(count_accesses(binary, "st")) == [16]

@@ -16,18 +16,19 @@ from ptcollect.codecs.stacks import fit_codec
 from ptcollect.kernels import gpu
 from ptcollect.kernels.dispatch import run_eagerly
 from ptcollect.kernels.self_check import passes_check, passes_sum_check
-from tests.codecs.test_sqrt8 import list_boundaries
+from tests.codecs import test_sqrt4, test_sqrt8
 from tests.support.hops import KEY, Case, assert_matches_eager, cases, seeded
 
 BLOCKS = st.sampled_from([64, 256]) | st.integers(1, 3000)
 CODECS = {
     "int8": st.builds(codecs.int8, BLOCKS),
     "sqrt8": st.builds(codecs.sqrt8, BLOCKS),
+    "sqrt4": st.builds(codecs.sqrt4, st.just(32) | BLOCKS.map(lambda block: block + block % 2)),
     "int4": st.builds(codecs.int4, BLOCKS),
     "bf16": st.sampled_from([codecs.bf16(), Cast(torch.bfloat16)]),
     "fp16": st.sampled_from([codecs.fp16(), codecs.fp16().scaled(1024.0), Cast(torch.float16)]),
 }
-QUANTIZERS = [codecs.int8(), codecs.sqrt8(), codecs.int4(), codecs.int8(100), codecs.int4(3000)]
+QUANTIZERS = [codecs.int8(), codecs.sqrt8(), codecs.sqrt4(), codecs.int4(), codecs.int8(100), codecs.int4(3000)]
 
 
 @pytest.fixture(autouse=True)
@@ -109,21 +110,31 @@ def test_the_sum_of_packets_is_that_of_their_decodings_in_order(codec, least):
 
 
 @pytest.mark.parametrize("codec", QUANTIZERS, ids=repr)
-@pytest.mark.parametrize(("dtype", "cut"), [(torch.float32, 1000), (torch.bfloat16, 7)])
-def test_the_packets_of_rows_are_decoded_where_they_lie(codec, dtype, cut):
-    codec, _ = fit_codec(codec, 70_000)
-    form = codec.fused_format
-    width = 3 * gpu.count_row_unit(form)
-    packets = [codec.encode(row, KEY) for row in torch.randn(3, width)]
+@pytest.mark.parametrize(("dtype", "cut", "gap"), [(torch.float32, 1000, 12), (torch.bfloat16, 7, 0)])
+def test_the_packets_of_rows_are_written_and_read_where_they_lie(codec, dtype, cut, gap):
+    codec, width = fit_codec(codec, 1250)  # each row ends within a tile
+    form, rows = codec.fused_format, torch.randn(3, width).to(dtype)
+    packets = [codec.encode(row.float(), KEY) for row in rows]
+    decoded = torch.stack([codec.decode(each, width, torch.float32) for each in packets])
+    expected = torch.nn.functional.pad(torch.stack(packets), (0, gap), value=99).view(-1)
+
+    stack = torch.full_like(expected, 99)
+    gpu.run_hop(form, Hop(Row.over(*rows.view(-1).tensor_split([cut])), _packets=3, _gap=gap), stack)
+    assert torch.equal(stack, expected)
+
+    total = torch.empty(width)
+    gpu.sum_packets(form, stack, total, 1.0, gap)
+    assert torch.equal(total, sum(decoded))
+
     out = Row.over(torch.empty(cut, dtype=dtype), torch.empty(3 * width - cut, dtype=dtype))
-    hop = Hop(out, received=torch.cat(packets), keep=0.0, out=out, _received_rows=3)
+    hop = Hop(out, received=stack, keep=0.0, out=out, _packets=3, _gap=gap)
     gpu.run_hop(form, hop, None)
-    assert torch.equal(out.read(), torch.cat([codec.decode(each, width, torch.float32) for each in packets]).to(dtype))
+    assert torch.equal(out.read(), decoded.view(-1).to(dtype))
     variant = gpu.Variant.of(form, hop, encodes=False)
     assert passes_check(form, variant, torch.device("cpu"), partial(run_eagerly, codec))
 
 
-@pytest.mark.parametrize("name", ["int8", "sqrt8", "int4", "bf16", "fp16"])
+@pytest.mark.parametrize("name", CODECS)
 def test_the_kernels_of_fitted_codecs_pass_their_checks(name):
     codec, width = fit_codec(codecs.by_name(name), 70_000)
     reference, device = partial(run_eagerly, codec), torch.device("cpu")
@@ -134,7 +145,8 @@ def test_the_kernels_of_fitted_codecs_pass_their_checks(name):
         assert passes_check(codec.fused_format, variant, device, reference)
 
 
-def test_sqrt8_gives_the_eager_codes_at_every_boundary():
-    x = list_boundaries()
-    codec = codecs.sqrt8(len(x))
+@pytest.mark.parametrize(("make", "tests"), [(codecs.sqrt8, test_sqrt8), (codecs.sqrt4, test_sqrt4)])
+def test_roots_give_the_eager_codes_at_every_boundary(make, tests):
+    x = tests.list_boundaries()
+    codec = make(len(x))
     assert torch.equal(run_triton(codec, Hop(Row.over(x))), run_eagerly(codec, Hop(Row.over(x)), encodes=True))

@@ -99,6 +99,11 @@ class Chunk:
         hop.carried_scale = self.comm._leaf_scale
         return self._finish(hop, scale) if final else self.comm.hop(hop, at=self.source.start, scale=scale)
 
+    def encode_rows(self, rows: int, gap: int = 0) -> Tensor:
+        """Encode the input as the packets of so many equal rows, each followed by `gap` bytes."""
+        hop = Hop(self.source, self.comm.dtype, self.carried, donated=self.donated, carried_scale=self.comm._leaf_scale)
+        return self.comm._hop_rows(hop, rows, gap=gap, at=self.source.start)
+
     def encode_result(self, value: Tensor, *, scale: float) -> Packet:
         """Encode `value`, and store the decoded packet as the result, as every peer will."""
         return self._finish(Hop(Row.over(value.contiguous()), self.comm.dtype), scale)
