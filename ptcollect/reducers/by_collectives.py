@@ -210,8 +210,8 @@ def _encode_mean(total: Tensor, comm: Comm, owners: tuple[int, ...], *, start: i
 
 def _gather_rows(packet: Tensor, comm: Comm, owners: tuple[int, ...]) -> Collective:
     request = comm.all_gather(packet, among=owners)
-    # Between nodes, the next bucket's sum within the node runs meanwhile.
-    request.overlaps_next = comm._nodes.has_two_levels
+    # Meanwhile, the next bucket is encoded, or summed within the node.
+    request.overlaps_next = True
     return request
 
 
