@@ -59,6 +59,8 @@ def check_triton(rank, n, adapter, name):
         ("fsdp", "int8", 2, 1),
         ("ddp", "int8", 4, 2),
         ("hsdp", "sqrt8", 4, 2),
+        ("ddp", "sqrt4", 3, 1),
+        ("fsdp", "sqrt4", 2, 1),
     ],
 )
 def test_tritons_kernels_follow_the_float64_loop(adapter, name, n, nodes):
@@ -107,7 +109,7 @@ def test_diloco_follows_the_float64_loop(adapter, replicas, options):
 
 
 def check_host_waits(rank, n, adapter):
-    for name, expected_waits in {"dense": 0, "bf16": 0, "sqrt8": 0, "int8": 1}.items():
+    for name, expected_waits in {"dense": 0, "bf16": 0, "sqrt8": 0, "sqrt4": 0, "int8": 1}.items():
         model, optimizer, handle = attach_to_new_model(adapter, name)
         train(model, optimizer, range(11))  # DDP waits for its timers in the first ten
         x = make_batch(rank, 11).cuda()

@@ -58,6 +58,7 @@ def check_training(rank, n, nodes):
         ("fp16", can_fuse),
         ("int8", can_fuse),
         ("sqrt8", can_fuse),
+        ("sqrt4", can_fuse),
         ("int4", can_fuse),
         ("sign", False),
         ("topk", False),

@@ -1,0 +1,34 @@
+"""The compressed collectives of FSDP2 have parts of 16 bytes on a device, and their padding changes no result."""
+
+import pytest
+import torch
+
+import ptcollect as pc
+from ptcollect.reducers.between_shards import AllGather, ReduceScatter
+from tests.gpu.devices import DEVICE, ON_STANDINS, run_on_device
+from tests.gpu.test_average import use_kernels
+from tests.gpu.test_buckets_in_flight import record_requests
+from tests.support.codec_table import round_trip
+from tests.support.hops import draw_values
+
+pytestmark = pytest.mark.skipif(DEVICE == "cpu", reason="needs a stream-ordered backend")
+WIDTHS = {"sqrt8": 5 * 256, "sqrt4": 35 * 32, "int4": 17 * 64, "fp8": 3 * 256}  # odd numbers of scales
+
+
+def check_alignment(rank, n):
+    for name, width in WIDTHS.items():
+        codec = pc.codecs.by_name(name)
+        assert codec.wire_bytes(width) % 16
+        inputs = draw_values("normal", n * n * width, 0).view(n, n, width)  # by rank and shard
+        rounded = round_trip(codec, inputs.view(-1)).view(n, n, width)
+        requests, recording = record_requests()
+        with recording, use_kernels(fused=rank == 0 and (name == "sqrt4" or not ON_STANDINS)):
+            means = pc.compress(codec)(ReduceScatter())(inputs[rank].to(DEVICE))
+            gathered = pc.compress(codec)(AllGather())(inputs[rank].to(DEVICE), donate=True)
+        torch.testing.assert_close(means[rank].cpu(), rounded[:, rank].double().mean(0).float())
+        assert torch.equal(gathered.cpu(), rounded[range(n), range(n)])
+        assert [(each.kind, each.part % 16) for each in requests] == [("all_to_all", 0), ("all_gather", 0)]
+
+
+def test_packets_are_aligned_on_ranks_with_and_without_kernels():
+    run_on_device(3, check_alignment)
