@@ -11,11 +11,12 @@ from benchmarks.cluster.bounds import Bound
 from benchmarks.cluster.device_counts import count_step
 from benchmarks.cluster.journal import Entry
 from benchmarks.cluster.recorded_training import STOCK, STOCK_BF16, Case
-from benchmarks.cluster.timeline import MACHINES, TOKENS, predict_step
+from benchmarks.cluster.timeline import MACHINES, TOKENS, predict_on_pcie, predict_step
 
-LATE, STEP = "late_share", "step"
+LATE, STEP, PCIE_STEP = "late_share", "step", "pcie_step"
 QUANTITIES = {
     STEP: "predicted step on A100s over stock's, without the host's time",
+    PCIE_STEP: "the same on 4090s at 4 GB/s",
     "triton": "Triton launches over those of average",
     LATE: "share of the uplink's bytes launched after backward",
     "rest": "memory at rest above stock",
@@ -24,7 +25,7 @@ QUANTITIES = {
     "largest": "largest collective in MiB, which nothing overlaps",
     "misaligned": "collectives above 1 MiB with parts not aligned to 16 bytes",
 }
-"""All but `STEP` are attributes of `DeviceCounts`."""
+"""All but the steps are attributes of `DeviceCounts`."""
 
 
 class DeviceLimit(NamedTuple):
@@ -42,10 +43,10 @@ class DeviceLimit(NamedTuple):
         """Return the bound with its value. `record` returns the journal of a case."""
         value, limit = self._measure_case(self.case, record), self.limit
         stock = STOCK_BF16 if self.case.is_sharded else STOCK
-        baseline = self.case._replace(line=self.baseline or stock)
+        baseline = self.case._replace(line=self.baseline or stock, weights=None)
         if self.quantity == LATE:  # stock's share is the same for every dtype, so one recording serves
             limit *= self._measure_case(baseline._replace(param_dtype=torch.float32), record)
-        elif self.quantity in (STEP, "triton"):
+        elif self.quantity in (STEP, PCIE_STEP, "triton"):
             value /= self._measure_case(baseline, record)
         elif self.quantity in ("rest", "peak", "moved"):
             value -= self._measure_case(baseline, record)
@@ -54,6 +55,8 @@ class DeviceLimit(NamedTuple):
     def _measure_case(self, case: Case, record: Callable[[Case], list[Entry]]) -> float:
         if self.quantity == STEP:
             return predict_step(record(case), MACHINES["A100"], TOKENS[case.model])
+        if self.quantity == PCIE_STEP:
+            return predict_on_pcie(record(case), case.node_size, 4e9)
         return getattr(count_step(record(case), case), self.quantity)
 
 
@@ -71,6 +74,8 @@ README_CHAIN = 'chain(bucketize(), shard(), compress("sqrt8"), {}())'
 README_REDUCERS = ("all_to_all_avg", "ring_reduce")
 README_STEPS = {2: 1.02, 8: 0.88}
 """The limit of `STEP` for each number of nodes."""
+PCIE_SQRT8, PCIE_SQRT4 = (Case("llama1b", "ddp", line, 1, 4, torch.bfloat16) for line in ("sqrt8", "sqrt4"))
+PCIE_LORA = Case("llama8b+lora", "fsdp", "sqrt8", 1, 4, torch.bfloat16, weights="sqrt8")
 LIMITS = (
     DeviceLimit(Case("llama8b", "hsdp", "int8"), LATE, 1.5),
     DeviceLimit(Case("llama8b", "hsdp", "int8"), "peak", 2.1),
@@ -107,4 +112,17 @@ LIMITS = (
         for quantity, limit in ((STEP, step), ("peak", 0.05))
     ),
     DeviceLimit(Case("llama1b", "hsdp", README_CHAIN.format("all_to_all_avg")), LATE, 1.2),
+    DeviceLimit(PCIE_SQRT8, PCIE_STEP, 0.575),
+    DeviceLimit(PCIE_SQRT8, "peak", 0.08),  # 0.4 GB
+    DeviceLimit(PCIE_SQRT8, "moved", 2.4),  # a copy of the packets would add 0.5
+    DeviceLimit(PCIE_SQRT4, PCIE_STEP, 0.375),
+    DeviceLimit(PCIE_SQRT4, "peak", 0.06),  # 0.3 GB
+    DeviceLimit(PCIE_SQRT4, "triton", 1, "sqrt8"),
+    DeviceLimit(PCIE_SQRT4, "misaligned", 0),
+    DeviceLimit(Case("llama1b", "hsdp", "sqrt4"), LATE, 1.2),
+    # Each of the two all-gathers encodes one shard and decodes four, at 0.75 for each shard.
+    DeviceLimit(PCIE_LORA, "moved", 7.7),
+    DeviceLimit(Case("llama1b", "fsdp", "sqrt4", nodes=1, weights="sqrt8"), "misaligned", 0),
+    DeviceLimit(Case("llama1b", "fsdp", "int8", nodes=2, weights="int8"), "misaligned", 0),
+    DeviceLimit(Case("llama8b", "fsdp", "sqrt8", weights="sqrt8"), "misaligned", 0),
 )

@@ -54,7 +54,7 @@ SETTINGS = (
     Setting("Llama 8B, HSDP, A100, 25 Gbit/s", HSDP, "A100/25", LINES),
     Setting("Llama 8B, HSDP, H100", HSDP, "H100", LINES),
     Setting("Llama 8B, FSDP2, A100", FSDP),
-    Setting('Llama 8B, FSDP2, A100, `weights="int8"`', FSDP._replace(weights="int8")),
+    Setting('Llama 8B, FSDP2, A100, `weights="sqrt8"`', FSDP._replace(weights="sqrt8")),
     Setting("Llama 8B, FSDP2, H100", FSDP, "H100"),
     Setting("Llama 1B, DDP, A100", DDP, lines=LINES),
     Setting("Llama 1B, DDP, A100, bf16 parameters", DDP._replace(param_dtype=torch.bfloat16)),

@@ -80,7 +80,10 @@ class Multiply(torch.autograd.Function):
         return x.view_as(x)
 
     @staticmethod
-    def backward(context: Any, gradient: Tensor) -> tuple[Tensor, Tensor, None]:
+    def backward(context: Any, gradient: Tensor) -> tuple[Tensor, Tensor | None, None]:
+        if not context.needs_input_grad[1]:  # a frozen layer
+            add_entry("compute", context.cost)
+            return gradient, None, None
         add_entry("compute", 2 * context.cost)
         return gradient, torch.empty(context.shape, dtype=context.dtype, device=DEVICE), None
 
@@ -152,6 +155,9 @@ def _build_model(shapes: Shapes) -> Layers:
     model = build_skeleton(shapes, DEVICE, Layers)
     for path, module in model.named_modules():
         module.is_lookup = bool(re.search("wte|wpe|embed", path))
+    if any("lora" in path for path in shapes):
+        for path, param in model.named_parameters():
+            param.requires_grad_("lora" in path)
     if "lm_head.weight" not in shapes:
         model.tied = [model.get_submodule(next(iter(shapes)).rpartition(".")[0])]
     return model

@@ -60,6 +60,11 @@ class Task(NamedTuple):
     predecessors: set[int]
 
 
+def predict_on_pcie(journal: list[Entry], ranks: int, rate: float, tokens: int = 2048) -> float:
+    """Return the seconds of a step on one machine of 4090s, whose collectives reach the bus bandwidth `rate`."""
+    return predict_step(journal, MACHINES["4090/25"]._replace(node_size=ranks, within=rate), tokens)
+
+
 def predict_step(journal: list[Entry], machine: Machine, tokens: float, *, counts_host: bool = False) -> float:
     """Return the seconds of the last step in `journal`."""
     entries, graph = journal[find_last(journal, "step") :], _TaskGraph(machine, tokens)

@@ -30,7 +30,7 @@ from benchmarks.harness.hooks import (
 MODEL = "distilbert/distilgpt2"
 DILOCO = 'chain(diloco({}, outer=sgd()), error_feedback(), bucketize(), compress("{}"), average())'
 PIPELINES = {
-    **{name: name for name in ("dense", "bf16", "sqrt8", "int8", "int4", "low_rank")},
+    **{name: name for name in ("dense", "bf16", "sqrt8", "sqrt4", "int8", "int4", "low_rank")},
     "ring": "dense",
     "diloco_int4": DILOCO.format(4, "int4"),
 }
@@ -47,12 +47,12 @@ def load_model() -> nn.Module:
     return AutoModelForCausalLM.from_pretrained(MODEL, resid_pdrop=0.0, embd_pdrop=0.0, attn_pdrop=0.0).train()
 
 
-def load_sequences() -> tuple[Tensor, Tensor]:
+def load_sequences(model: str = MODEL) -> tuple[Tensor, Tensor]:
     """Return shuffled training and held-out sequences. Repeated paragraphs are kept once."""
     from transformers import AutoTokenizer
 
     paragraphs = dict.fromkeys(" ".join(part.split()) for name in sorted(topics) for part in topics[name].split("\n\n"))
-    tokens = torch.tensor(AutoTokenizer.from_pretrained(MODEL)("\n".join(paragraphs), verbose=False).input_ids)
+    tokens = torch.tensor(AutoTokenizer.from_pretrained(model)("\n".join(paragraphs), verbose=False).input_ids)
     sequences = tokens.unfold(0, LENGTH, LENGTH)
     sequences = sequences[torch.randperm(len(sequences), generator=torch.Generator().manual_seed(0))]
     return sequences[HELD_OUT:], sequences[:HELD_OUT]

@@ -9,7 +9,7 @@ from __future__ import annotations
 import argparse
 import functools
 import math
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -29,7 +29,7 @@ ADAMW = functools.partial(torch.optim.AdamW, fused=True)
 
 PLAIN = "chain(bucketize(), compress({}), average())"
 FEEDBACK = "chain(error_feedback(), bucketize(), compress({}), average())"
-CODECS = ("bf16", "fp16", "sqrt8", "fp8", "int8", "int4", 'fp4("e3m0", block=32)', "rotated", "fp4")
+CODECS = ("bf16", "fp16", "sqrt8", "fp8", "int8", "sqrt4", "int4", 'fp4("e3m0", block=32)', "rotated", "fp4")
 COARSE_CODECS = ("int2", "ternary", "sign", "topk", "randk")
 MAIN = {f"`'{name}'`" if '"' in name else f'`"{name}"`': name for name in CODECS + COARSE_CODECS}
 MUON = {
@@ -37,6 +37,7 @@ MUON = {
     '`"sqrt8"`': "sqrt8",
     '`"fp8"`': "fp8",
     '`"int8"`': "int8",
+    '`"sqrt4"`': "sqrt4",
 }
 EIGHT_BITS = {
     "`sqrt8(block=128)`": PLAIN.format("sqrt8(block=128)"),
@@ -47,10 +48,11 @@ EIGHT_BITS = {
 }
 FOUR_BITS = {
     f"`{codec}`{suffix}": template.format(codec)
-    for codec in ("int4()", "rotated()", "fp4()", "fp4(block=32)", 'fp4("e3m0", block=32)')
+    for codec in ("sqrt4()", "int4()", "rotated()", "fp4()", "fp4(block=32)", 'fp4("e3m0", block=32)')
     for suffix, template in (("", PLAIN), (" with feedback", FEEDBACK))
 }
 PIPELINES = MAIN | MUON | EIGHT_BITS | FOUR_BITS
+CENTERED = {f'`"{name}"`, gradients of zero mean': name for name in ("sqrt8", "sqrt4")}
 
 
 def draw_steps(grads: dict[str, Tensor], seed: int) -> list[list[dict[str, Tensor]]]:
@@ -86,6 +88,11 @@ def measure_adamw(pipelines: dict[str, str], sample: Sample, seed: int) -> dict[
             "error": math.sqrt(squared_error / sum(shares.values())),
         }
     return results
+
+
+def center_sample(sample: Sample) -> Sample:
+    """Return `sample` with a mean gradient of zero, as near a minimum."""
+    return sample | {"blocks": {kind: rows - rows.mean(0) for kind, rows in sample["blocks"].items()}}
 
 
 class Float32Products(TorchFunctionMode):
@@ -128,16 +135,16 @@ def count_state_bytes(pipeline: str) -> int:
     return sum(leaf.nbytes for leaf in tree_leaves(state) if isinstance(leaf, Tensor)) // param.numel()
 
 
-def format_adamw_table(results: dict[str, Any], titles: Iterable[str]) -> str:
+def format_adamw_table(results: dict[str, Any], pipelines: dict[str, str]) -> str:
     """Return a Markdown table with a row for each pipeline and a column for each model."""
     lines = [
         f"| Pipeline | Bytes sent | Bytes of state | {' | '.join(results)} |",
         "|:--|--:|--:|" + "--:|" * len(results),
     ]
-    for title in titles:
+    for title, pipeline in pipelines.items():
         entries = [result["adamw"][title] for result in results.values()]
         errors = " | ".join(f"{100 * entry['error']:.1f} %" for entry in entries)
-        lines.append(f"| {title} | {entries[0]['bits'] / 8:.2f} | {count_state_bytes(PIPELINES[title])} | {errors} |")
+        lines.append(f"| {title} | {entries[0]['bits'] / 8:.2f} | {count_state_bytes(pipeline)} | {errors} |")
     return "\n".join(lines)
 
 
@@ -161,13 +168,14 @@ def main() -> None:
     results = {}
     for model in args.models:
         sample = load_sample(model, args.seed, args.cache)
+        centered = measure_adamw(CENTERED, center_sample(sample), args.seed)
         results[model] = {
             "seed": args.seed,
-            "adamw": measure_adamw(PIPELINES, sample, args.seed),
+            "adamw": measure_adamw(PIPELINES, sample, args.seed) | centered,
             "muon": measure_muon(sample, args.seed),
         }
         if args.save:
             save_result("update_error", model, results[model])
-    for titles in (MAIN, EIGHT_BITS, FOUR_BITS):
-        print(format_adamw_table(results, titles), end="\n\n")
+    for pipelines in (MAIN, EIGHT_BITS, FOUR_BITS, CENTERED):
+        print(format_adamw_table(results, pipelines), end="\n\n")
     print(format_muon_table(results))

@@ -95,6 +95,7 @@ MODELS = {
     "llama8b": describe_llama_8b,
     "resnet50": describe_resnet50,
     "lora": describe_lora,
+    "llama8b+lora": lambda: describe_llama_8b() | describe_lora(),
 }
 
 
