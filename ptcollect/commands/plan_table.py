@@ -7,6 +7,7 @@ from collections.abc import Sequence
 
 from ptcollect.commands.candidates import Candidate
 from ptcollect.commands.gpu_candidates import STOCK
+from ptcollect.commands.quantities import duration, format_number
 from ptcollect.interpreters.planning.link import Link, TwoLevel
 
 WIDTH = 80
@@ -27,10 +28,10 @@ def format_table(rows: Sequence[Candidate], compute: float, *, by_loss: bool, on
         cells = [
             f"{row.name} {marks}".rstrip(),
             duration(seconds),
-            _format_number(seconds / baseline) if baseline else "",
-            _format_number(row.bytes / 1e6),
-            _format_number(row.messages),
-            "unknown" if row.total_bytes is None else _format_number(row.total_bytes / 1e6),
+            format_number(seconds / baseline) if baseline else "",
+            format_number(row.bytes / 1e6),
+            format_number(row.messages),
+            "unknown" if row.total_bytes is None else format_number(row.total_bytes / 1e6),
             _format_time_to_loss(row, compute) if by_loss else _describe_codec_error(row),
         ]
         table.append(cells)
@@ -74,18 +75,10 @@ def describe_network(link: Link) -> str:
     )
 
 
-def duration(seconds: float) -> str:
-    """Format `seconds` with three digits and a suitable unit."""
-    for limit, scale, unit in ((1e-3, 1e-6, "µs"), (1.0, 1e-3, "ms"), (120.0, 1.0, "s"), (7200.0, 60.0, "min")):
-        if seconds < limit:
-            return f"{seconds / scale:.3g} {unit}"
-    return f"{seconds / 3600:.3g} h"
-
-
 def _describe_link(link: Link) -> str:
     bits = 8 * link.bandwidth
     scale, unit = (1e9, "Gbit/s") if bits >= 1e9 else (1e6, "Mbit/s")
-    rate = "unlimited bandwidth" if math.isinf(bits) else f"{_format_number(bits / scale)} {unit}"
+    rate = "unlimited bandwidth" if math.isinf(bits) else f"{format_number(bits / scale)} {unit}"
     overhead = f", {duration(link.message_overhead)} per message" if link.message_overhead else ""
     return f"{rate}, {duration(link.latency)} round trip{overhead}"
 
@@ -94,10 +87,6 @@ def _describe_codec_error(row: Candidate) -> str:
     if not any(stage.loses for stage in row.pipeline.all_stages()):
         return "none"
     return "fed back" if "error_feedback" in row.pipeline.state_names else "dropped"
-
-
-def _format_number(number: float) -> str:
-    return f"{number:.3g}" if number < 100 else f"{number:.0f}"
 
 
 def _format_time_to_loss(row: Candidate, compute: float) -> str:

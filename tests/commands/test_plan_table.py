@@ -6,6 +6,7 @@ import re
 import pytest
 
 import ptcollect as pc
+from ptcollect.commands.candidates import describe_host_limit
 from ptcollect.commands.plan import plan
 from tests.commands.test_input import invoke
 from tests.support import scripts
@@ -79,3 +80,7 @@ def test_the_process_prints_nothing_after_the_advice():
     """Triton, which comes with torch's CUDA build, reports as leaks the objects that are not collected at exit."""
     output = scripts.run("-m", "ptcollect", "plan", "--params", "82M", "--world", "4", "--pipelines", "dense")
     assert output.endswith("pass --codec-speed to add it.\n")
+
+
+def test_a_time_has_no_exponent():
+    assert "1.14 s to launch the messages, and the network 1000 ms" in describe_host_limit(pc.average(), 1.14, 0.9999)

@@ -1,0 +1,16 @@
+"""Numbers and times as the commands print them."""
+
+from __future__ import annotations
+
+
+def format_number(number: float) -> str:
+    """Format `number` with three digits, or with all of its whole digits."""
+    return f"{number:.3g}" if number < 100 else f"{number:.0f}"
+
+
+def duration(seconds: float) -> str:
+    """Format `seconds` with three digits and a suitable unit."""
+    for limit, scale, unit in ((1e-3, 1e-6, "µs"), (1.0, 1e-3, "ms"), (120.0, 1.0, "s"), (7200.0, 60.0, "min")):
+        if seconds < limit:
+            return f"{format_number(seconds / scale)} {unit}"
+    return f"{format_number(seconds / 3600)} h"
