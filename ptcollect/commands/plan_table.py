@@ -65,14 +65,14 @@ def format_legend(rows: Sequence[Candidate], *, by_loss: bool, on_gpus: bool, ha
     return "\n".join(lines)
 
 
-def describe_network(link: Link) -> str:
+def describe_network(link: Link, world: int) -> str:
     """Return the bandwidth and latency of a link that has no matrices, with one line per level."""
     if not isinstance(link, TwoLevel):
         return f"Network: {_describe_link(link)}"
-    return (
-        f"Between nodes: {_describe_link(link.between)}\n"
-        f"Within each node of {link.ranks_per_node}: {_describe_link(link.inside)}"
-    )
+    if link.ranks_per_node == world:
+        return f"One node: {_describe_link(link.inside)}"
+    within = f"\nWithin each node of {link.ranks_per_node}: {_describe_link(link.inside)}"
+    return f"Between nodes: {_describe_link(link.between)}{within if link.ranks_per_node > 1 else ''}"
 
 
 def _describe_link(link: Link) -> str:

@@ -1,0 +1,110 @@
+"""The network that the options of ``plan`` describe, with a note on each option that it does not use."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import NamedTuple
+
+from ptcollect.foundation.sizes import parse_rate, parse_seconds
+from ptcollect.interpreters.planning.link import Link, TwoLevel, two_level
+
+INSIDE_BANDWIDTH = {"gloo": "100gbit", "nccl": "230GB/s"}  # for nccl, the bus bandwidth of an A100's NVLink
+_BETWEEN = ("--bandwidth", "--latency", "--overhead")
+_INSIDE = ("--inside-bandwidth", "--inside-latency")
+_NVLINK_NOTE = (
+    "This assumes NVLink within a node. Without it, measure --inside-bandwidth with bench: "
+    "PCIe machines range from 3 to 46 GB/s."
+)
+
+
+class Network(NamedTuple):
+    """The links of a job, and what to tell the user about them."""
+
+    link: Link
+    ranks_per_node: int | None
+    notes: list[str]
+
+
+@dataclass(frozen=True)
+class NetworkOptions:
+    """What the user said about the network."""
+
+    given: dict[str, str]
+    """The rates and times on the command line, by their option."""
+    file: Path | None
+    ranks_per_node: int | None
+    backend: str
+    wrapper: str
+
+    def build_network(self, world: int) -> Network:
+        """Return the network of `world` ranks.
+
+        Raises:
+            ValueError: the file, or a value that is needed, is not valid.
+        """
+        if self.file is None:
+            return self._build_from_options(world)
+        link = Link.load(self.file)
+        if isinstance(link, TwoLevel) or not link.alike:
+            return Network(link, self.ranks_per_node, self._note_replaced(*_BETWEEN, *_INSIDE))
+        network = replace(self, given=self._select(*_INSIDE) | {"--link": str(self.file)})._add_nodes(link, world)
+        return network._replace(notes=self._note_replaced(*_BETWEEN) + network.notes)
+
+    def _build_from_options(self, world: int) -> Network:
+        between = self._read_between()
+        if self.ranks_per_node is None and self._select(*_INSIDE) and not self._select(*_BETWEEN):
+            try:
+                return replace(self, ranks_per_node=world)._add_nodes(between, world)
+            except ValueError as error:  # earlier releases did not read these options here, and so did not fail
+                return Network(between, None, self._note_unused(_INSIDE, str(error)))
+        return self._add_nodes(between, world)
+
+    def _add_nodes(self, between: Link, world: int) -> Network:
+        if self.ranks_per_node is None:
+            return Network(between, None, self._note_unused(_INSIDE, "Pass --ranks-per-node to describe nodes."))
+        inside, notes = self._read_inside(), []
+        has_inside_rate = "--inside-bandwidth" in self.given
+        if self.ranks_per_node == world:
+            if not has_inside_rate and self._select("--bandwidth", "--link"):
+                return self._build_one_node(between, world)
+            fix = "One node takes --inside-bandwidth and --inside-latency; for several, lower --ranks-per-node."
+            notes += self._note_unused((*_BETWEEN, "--link"), fix)
+        if self.ranks_per_node == 1:
+            notes += self._note_unused(_INSIDE, "Each node has one rank; pass --bandwidth and --latency.")
+        elif self.wrapper == "hsdp":
+            notes += self._note_unused(_INSIDE, "Under HSDP, include the traffic within a node in --compute.")
+        elif self.backend == "nccl" and not has_inside_rate:
+            notes.append(_NVLINK_NOTE)
+        return Network(two_level(inside, between, self.ranks_per_node), self.ranks_per_node, notes)
+
+    def _build_one_node(self, link: Link, world: int) -> Network:
+        """Return a node whose ranks are joined by the `link` of ``--bandwidth`` or ``--link``."""
+        has_inside_latency = "--inside-latency" in self.given
+        if has_inside_latency or not self._select("--latency", "--link"):
+            link = replace(link, latency=self._read_inside().latency)
+        notes = self._note_unused(("--latency",), "One node takes --inside-latency.") if has_inside_latency else []
+        return Network(two_level(link, link, world), world, notes)
+
+    def _read_between(self) -> Link:
+        return Link(
+            parse_rate(self.given.get("--bandwidth", "1gbit"), "--bandwidth"),
+            parse_seconds(self.given.get("--latency", "1ms"), "--latency"),
+            parse_seconds(self.given.get("--overhead", "0s"), "--overhead"),
+        )
+
+    def _read_inside(self) -> Link:
+        return Link(
+            parse_rate(self.given.get("--inside-bandwidth", INSIDE_BANDWIDTH[self.backend]), "--inside-bandwidth"),
+            parse_seconds(self.given.get("--inside-latency", "10us"), "--inside-latency"),
+        )
+
+    def _select(self, *options: str) -> dict[str, str]:
+        return {option: self.given[option] for option in options if option in self.given}
+
+    def _note_replaced(self, *options: str) -> list[str]:
+        return self._note_unused(options, "The file describes that link; to set it yourself, leave out --link.")
+
+    def _note_unused(self, options: tuple[str, ...], fix: str) -> list[str]:
+        unused = self._select(*options)
+        return [f"Not used: {', '.join(unused)}. {fix}"] if unused else []

@@ -1,0 +1,93 @@
+"""`plan` uses each rate that it is given, or says that it does not.
+
+A ring of four ranks sends 1.5 times the gradient. For 500,000 parameters in float32, that takes 3 s at 1 MB/s.
+"""
+
+import json
+import re
+from pathlib import Path
+
+import pytest
+
+import ptcollect as pc
+from ptcollect.commands.plan import plan
+from tests.commands.test_input import invoke
+
+
+@pytest.fixture(autouse=True)
+def link_files(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    pc.Link(1e6).save("flat.json")
+    pc.Link([[1e6] * 4] * 4).save("pairs.json")
+    pc.two_level(pc.Link(1e9), pc.Link(1e6), 2).save("nodes.json")
+
+
+def run_plan(options):
+    """Return the seconds of the dense row, and the output."""
+    job = "--backend nccl --params 500k --world 4 --pipelines dense --json rows.json"
+    result = invoke(plan, *job.split(), *options.split())
+    assert result.exit_code == 0, result.output
+    (dense,) = (row for row in json.loads(Path("rows.json").read_text()) if row["name"] == "dense")
+    return dense["seconds"], result.output
+
+
+@pytest.mark.parametrize("backend", ["gloo", "nccl"])
+@pytest.mark.parametrize(
+    ("options", "latency"),
+    [
+        ("--inside-bandwidth 1MB/s", "10 µs"),
+        ("--ranks-per-node 4 --bandwidth 1MB/s", "10 µs"),
+        ("--ranks-per-node 4 --bandwidth 1MB/s --latency 70us", "70 µs"),
+        ("--ranks-per-node 4 --link flat.json", "0 µs"),
+    ],
+)
+def test_one_node_has_the_rate_that_is_given(options, latency, backend):
+    seconds, output = run_plan(f"{options} --backend {backend}")
+    assert seconds == pytest.approx(3, rel=0.01)
+    assert f"\nOne node: 8 Mbit/s, {latency} round trip\n\n" in output
+
+
+@pytest.mark.parametrize(
+    ("options", "unused"),
+    [
+        ("--bandwidth 1gbit", "--inside-bandwidth 5MB/s --inside-latency 1s"),
+        ("", "--inside-bandwidth fast"),
+        ("--ranks-per-node 1", "--inside-latency 1s"),
+        ("--ranks-per-node 2 --wrapper hsdp", "--inside-bandwidth 5MB/s"),
+        ("--ranks-per-node 4", "--latency 1s"),
+        ("--ranks-per-node 4 --inside-bandwidth 1MB/s", "--bandwidth 1gbit --latency 1s --overhead 1s"),
+        ("--ranks-per-node 4 --inside-bandwidth 5MB/s", "--link flat.json"),
+        ("--ranks-per-node 4 --bandwidth 1MB/s --inside-latency 0s", "--latency 1s"),
+        ("--link flat.json", "--bandwidth 5MB/s"),
+        ("--link flat.json", "--inside-bandwidth 5MB/s"),
+        ("--link pairs.json --ranks-per-node 2", "--latency 1s --inside-bandwidth 5MB/s"),
+        ("--link nodes.json", "--inside-latency 1s"),
+        ("--backend gloo", "--memory-bandwidth 5MB/s"),
+    ],
+)
+def test_an_option_without_effect_is_named(options, unused):
+    (seconds, output), (same_seconds, noted) = run_plan(options), run_plan(f"{options} {unused}")
+    assert seconds == same_seconds
+    assert "Not used" not in output
+    assert re.findall(r"Not used: (.*?)\. ", noted) == [", ".join(unused.split()[::2])]
+
+
+@pytest.mark.parametrize(
+    ("options", "assumes_nvlink"),
+    [
+        ("--ranks-per-node 4", True),
+        ("--inside-latency 5us", True),
+        ("--ranks-per-node 2 --bandwidth 1gbit", True),
+        ("--ranks-per-node 2 --inside-bandwidth 230GB/s", False),
+        ("--ranks-per-node 2 --backend gloo", False),
+    ],
+)
+def test_it_says_when_it_assumes_nvlink(options, assumes_nvlink):
+    assert ("assumes NVLink" in run_plan(options)[1]) == assumes_nvlink
+
+
+def test_the_chart_of_one_node_varies_the_size_of_that_node(monkeypatch):
+    drawn = {}
+    monkeypatch.setattr("ptcollect.commands.plan._draw", lambda *arguments: drawn.update(arguments[-1]))
+    run_plan("--inside-bandwidth 1MB/s --plot chart.svg")
+    assert drawn["dense"] == pytest.approx([2, 3], rel=0.01)
