@@ -22,10 +22,10 @@ from ptcollect.transforms.compress import list_codecs
 
 @dataclass(frozen=True)
 class FSDPJob:
-    """A step that gathers the weights in forward, and again in backward, where it also reduces the gradients."""
+    """A step that gathers the weights in every pass, and reduces the gradients in the last backward pass."""
 
     model: ShardedModel
-    compute: float
+    step: gpu_step.Step
     memory_bandwidth: float
     speeds: Speeds
 
@@ -37,24 +37,26 @@ class FSDPJob:
         """
         codec = _find_codec(name, pipeline)
         has_residual = "error_feedback" in pipeline.state_names
-        forward, backward = Load(starts_early=True), Load(starts_early=True)
-        self.model.add_all_gather(forward, weights)
-        self.model.add_all_gather(backward, weights)
-        self.model.add_reduce_scatter(backward, codec, has_residual=has_residual)
-        stages = Counter(self._predict_times(forward, 1 - gpu_step.BACKWARD_SHARE))
-        stages.update(self._predict_times(backward, gpu_step.BACKWARD_SHARE))
+        gather, last = Load(starts_early=True), Load(starts_early=True)
+        self.model.add_all_gather(gather, weights)
+        self.model.add_all_gather(last, weights)
+        self.model.add_reduce_scatter(last, codec, has_residual=has_residual)
+        micro_batches = self.step.micro_batches
+        stages = Counter(self._predict_times(gather, self.step.forward_seconds, passes=micro_batches))
+        stages.update(self._predict_times(gather, self.step.backward_seconds, passes=micro_batches - 1))
+        stages.update(self._predict_times(last, self.step.backward_seconds, passes=1))
 
-        state_bytes = count_bytes(pipeline.init(without_values(self.model.params))) // self.model.parts
+        state_bytes = count_bytes(pipeline.init(without_values(self.model.trained_params))) // self.model.parts
         float32_copies = (codec is not None) + has_residual
-        buffer_bytes = 4 * float32_copies * self.model.largest_unit
+        buffer_bytes = 4 * float32_copies * self.model.largest_unit * self.model.trained_params // self.model.params
         if weights is not None:
             buffer_bytes += weights.wire_bytes(self.model.largest_unit)
         return Candidate(
             name,
             pipeline,
             seconds=sum(stages.values()),
-            bytes=forward.traffic.bytes + backward.traffic.bytes,
-            messages=forward.traffic.messages + backward.traffic.messages,
+            bytes=(2 * micro_batches - 1) * gather.traffic.bytes + last.traffic.bytes,
+            messages=(2 * micro_batches - 1) * gather.traffic.messages + last.traffic.messages,
             stages=dict(stages),
             steps=steps_to_loss(pipeline, 1, self.model.ranks),
             state_bytes=state_bytes,
@@ -62,10 +64,10 @@ class FSDPJob:
             weights=weights,
         )
 
-    def _predict_times(self, load: Load, compute_share: float) -> dict[str, float]:
-        embedding_share = gpu_step.estimate_embedding_share(self.model.params)
-        waits = gpu_step.predict_waits(load, compute_share * self.compute, embedding_share)
-        return waits | {"device": gpu_step.predict_device_seconds(load, self.memory_bandwidth, self.speeds)}
+    def _predict_times(self, load: Load, pass_seconds: float, passes: int) -> dict[str, float]:
+        times = gpu_step.predict_waits(load, pass_seconds, self.step.embedding_share)
+        times["device"] = gpu_step.predict_device_seconds(load, self.memory_bandwidth, self.speeds)
+        return {stage: passes * seconds for stage, seconds in times.items()}
 
 
 def _find_codec(name: str, pipeline: Pipeline) -> Codec | None:

@@ -9,7 +9,7 @@ from rich.filesize import decimal
 
 from ptcollect.commands.candidates import Candidate, format_attach
 from ptcollect.commands.gpu_candidates import STOCK
-from ptcollect.interpreters.planning.gpu_step import VOCABULARY, estimate_embedding_share
+from ptcollect.interpreters.planning.gpu_step import VOCABULARY, Step
 from ptcollect.stages.inputs import runs_on_weights
 
 MARGIN = 0.05  # a smaller gain is within the error of the model
@@ -25,11 +25,14 @@ def choose_winner(rows: Sequence[Candidate], compute: float) -> Candidate:
     """Return the gradient pipeline to use, or the stock row. `rows` are sorted by time.
 
     Pipelines that are taken to converge as DDP does come first. One whose convergence is unknown must also be clearly
-    faster than all of those.
+    faster than all of those. Where compressed weights bring the gain, as under LoRA, the gradients stay exact.
     """
     stock = next(row for row in rows if row.name == STOCK)
     on_gradients = [row for row in rows if not runs_on_weights(row.pipeline)]
     known = next(row for row in on_gradients if row.steps == 1)
+    exact = next((row for row in rows if row.name == "dense" and row.weights is not None), None)
+    if exact and _is_clearly_faster(exact, stock, compute) and not _is_clearly_faster(known, exact, compute):
+        return exact
     if _is_clearly_faster(known, stock, compute):
         return known
     return next((row for row in on_gradients if row.steps is None and _is_clearly_faster(row, known, compute)), stock)
@@ -49,12 +52,16 @@ def advise_on_gpus(
     else:
         ratio = (compute + winner.seconds) / (compute + stock.seconds)
         memory = "" if winner.total_bytes is None else f", and {decimal(winner.total_bytes)} more memory per GPU"
-        lines = [f"use {winner.name}: {ratio:.2f} of the stock step time{memory}"]
+        weights = "" if winner.weights is None else " with compressed weights"
+        lines = [f"use {winner.name}{weights}: {ratio:.2f} of the stock step time{memory}"]
         lines.append(f"  {format_attach(winner, texts or {})}")
         if winner.steps is None or winner.weights is not None:
             lines.append("its convergence was not measured: compare the loss of a short run with stock")
         if winner.state_bytes:
             lines.append("if memory is short, 'sqrt8' sends 8 bits and keeps no state")
+    waits_for_link = winner.stages.get("transfer", 0.0) > 2 * MARGIN * (compute + winner.seconds)  # 8 bits save half
+    if wrapper == "fsdp" and waits_for_link and all(row.weights is None for row in rows):
+        lines.append("most of FSDP2's traffic is weights: also try --weights sqrt8")
     faster = [row for row in rows if _is_clearly_faster(row, winner, compute)]
     if names := [row.name for row in faster if not runs_on_weights(row.pipeline)]:
         lines.append(f"shorter steps, but they lose more and may need more steps: {', '.join(names)}")
@@ -63,17 +70,19 @@ def advise_on_gpus(
     return "\n".join(lines)
 
 
-def describe_assumptions(params: int, wrapper: str, *, has_nodes: bool) -> str:
+def describe_assumptions(step: Step, wrapper: str, *, has_nodes: bool) -> str:
     """Return what the table rests on."""
-    share = estimate_embedding_share(params)
+    share = step.embedding_share
     lines = [
         "These are predictions; no GPU was measured. They assume:",
-        "- Backward takes 2/3 of --compute.",
+        f"- Backward takes {step.backward_share:.0%} of --compute, and hides transfers at no cost.",
         f"- {share:.0%} of the gradients are sent after it (an embedding of up to {VOCABULARY:,} tokens).",
         "- The host needs 1 to 3 ms per collective; hosts differ by a factor of two.",
     ]
+    if step.micro_batches > 1:
+        lines.append(f"- Gradients are sent only in the last of {step.micro_batches} backward passes.")
     if wrapper == "fsdp":
-        lines.append("- All rows reduce in bfloat16, and gather the weights in forward and backward.")
+        lines.append("- All rows reduce in bfloat16, and gather weights in every forward and backward.")
     if not has_nodes:
         lines.append("- Each GPU has a link of its own, and no NVLink; see --ranks-per-node.")
     elif wrapper == "hsdp":

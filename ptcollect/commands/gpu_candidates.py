@@ -54,12 +54,15 @@ def compare_on_gpus(
     codec_speed: Path | None = None,
     ranks_per_node: int | None = None,
     warn: bool = True,
+    micro_batches: int = 1,
+    frozen_params: int = 0,
 ) -> list[Candidate]:
     """Return a row for `STOCK` and for each pipeline, fastest first. Its seconds are those that `compute` cannot hide.
 
     Under DDP, gradients have `param_dtype`. FSDP2 reduces in bfloat16: ``"hsdp"`` shards within each node, and
     ``"fsdp"`` over all ranks, with the codec `weights` for the all-gathers of every row but the stock one. Pipelines on
-    weights run between the nodes, as with ``group="nodes"``.
+    weights run between the nodes, as with ``group="nodes"``. `compute` covers all `micro_batches`, and
+    `frozen_params` are in addition to `params`.
 
     Raises:
         ValueError: the ranks or a pipeline do not fit the link, the nodes or the wrapper.
@@ -77,14 +80,16 @@ def compare_on_gpus(
         )
     group = _Group(world, ranks_per_node, _make_uniform(link, world, node_size))
     speeds = Speeds(codec_speed)
+    step = gpu_step.Step(compute, params, frozen_params, micro_batches)
     if wrapper == "fsdp":
         if world < 2:
             raise ValueError(f"--wrapper fsdp: expected a --world of at least 2 shards, got {world}")
-        sharded = FSDPJob(ShardedModel(params, world, group.link), compute, memory_bandwidth, speeds)
+        model = ShardedModel(params + frozen_params, params, world, group.link)
+        sharded = FSDPJob(model, step, memory_bandwidth, speeds)
         rows = [sharded.predict_line(STOCK, read_pipeline("dense"), weights=None)]
         rows += [sharded.predict_line(name, pipeline, weights) for name, pipeline in pipelines]
     else:
-        job = _Job(params, param_dtype, group, wrapper == "hsdp", compute, memory_bandwidth, speeds)
+        job = _Job(step, param_dtype, group, wrapper == "hsdp", memory_bandwidth, speeds)
         rows = [job.predict_stock(), *itertools.starmap(job.predict_line, pipelines)]
     return sorted((row if warn else replace(row, warnings=()) for row in rows), key=lambda row: row.seconds)
 
@@ -109,11 +114,10 @@ class _Group:
 
 @dataclass(frozen=True)
 class _Job:
-    params: int
+    step: gpu_step.Step
     param_dtype: torch.dtype
     world: _Group
     is_hsdp: bool
-    compute: float
     memory_bandwidth: float
     speeds: Speeds
 
@@ -133,7 +137,7 @@ class _Job:
         has_twins = on_weights and not has_mesh and 1 < node_size < self.world.size
         group = self.world.select_one_per_node() if self.is_hsdp or has_twins else self.world
         dtype = torch.bfloat16 if self.is_hsdp and not on_weights else self.param_dtype
-        tree = _make_shard(self.params, group.shards, dtype)
+        tree = _make_shard(self.step.params, group.shards, dtype)
         try:
             row = self._predict_calls(name, pipeline, tree, group, check)
         except (NotAlikeError, RuntimeError):  # `plan` simulates all ranks, or explains why it cannot
@@ -202,8 +206,7 @@ class _Job:
         return max(waiting - stock, 0)
 
     def _predict_times(self, load: Load) -> dict[str, float]:
-        backward = gpu_step.BACKWARD_SHARE * self.compute
-        waits = gpu_step.predict_waits(load, backward, gpu_step.estimate_embedding_share(self.params))
+        waits = gpu_step.predict_waits(load, self.step.backward_seconds, self.step.embedding_share)
         return waits | {"device": gpu_step.predict_device_seconds(load, self.memory_bandwidth, self.speeds)}
 
 

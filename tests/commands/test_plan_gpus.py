@@ -134,6 +134,38 @@ def test_weights_are_compressed_in_every_row_but_the_stock_one(run):
     assert "compare the loss" in output
 
 
+@pytest.mark.parametrize("wrapper", ["ddp", "hsdp"])
+def test_only_the_last_micro_batch_hides_the_gradients(run, wrapper):
+    rows, output = run(
+        *NODES, "--wrapper", wrapper, "--compute", "900ms", "--micro-batches", 10, "--pipelines", "dense"
+    )
+    assert rows[STOCK]["stages"]["transfer"] == close(0.192 - 2 / 3 * 0.060)
+    assert "only in the last of 10 backward passes" in output
+
+
+def test_fsdp_gathers_for_every_micro_batch_and_reduces_once(run):
+    rows, _ = run(*FSDP, "--compute", "270ms", "--micro-batches", 3)
+    assert rows[STOCK]["bytes"] == close(7 * 168e6)
+    assert rows[STOCK]["seconds"] == close(7 * 0.168 - 2 / 3 * 0.270)
+
+
+def test_frozen_parameters_send_no_gradient_and_shorten_backward(run):
+    rows, _ = run(*NODES, "--frozen-params", "96M", "--compute", "200ms", "--pipelines", "dense")
+    assert rows[STOCK]["stages"]["transfer"] == close(0.192 - 2 / 3 * 0.120)  # backward has 3 of 5 products
+
+
+def test_lora_under_fsdp_gains_from_compressed_weights_alone(run):
+    lora = (*FSDP, "--params", "1M", "--frozen-params", "95M", "--compute", "100ms")
+    rows, output = run(*lora)
+    assert rows[STOCK]["bytes"] == 7 / 8 * (2 * 192e6 + 2e6)
+    assert "keep the stock setting" in output
+    assert "try --weights sqrt8" in output
+    rows, output = run(*lora, "--weights", "sqrt8")
+    assert rows["dense"]["bytes"] == close(7 / 8 * (2 * INT8_BYTES + 2e6))
+    assert "\n  pc.attach('dense', model, optimizer, weights=pc.codecs.sqrt8())" in output
+    assert "try --weights" not in output
+
+
 def test_the_default_advice_is_sqrt8_and_names_its_assumption(run):
     rows, output = run(*NODES, "--params", "900k", "--bandwidth", "10MB/s", "--compute", "300ms")
     assert rows["int8"]["bytes"] == rows["sqrt8"]["bytes"]
@@ -256,6 +288,8 @@ def test_the_chart_has_the_stock_setting(run, tmp_path):
         (("--backend", "mpi"), '--backend: expected "gloo" or "nccl"'),
         (("--memory-bandwidth", "fast"), "--memory-bandwidth: expected"),
         (("--ranks-per-node", 3), "8 ranks do not fill nodes of 3"),
+        (("--micro-batches", 0), "--micro-batches"),
+        (("--frozen-params", "many"), "--frozen-params: expected"),
         (("--world", 0), "plan(world)"),
     ],
 )

@@ -62,6 +62,7 @@ def test_one_node_has_the_rate_that_is_given(options, latency, backend):
         ("--link flat.json", "--inside-bandwidth 5MB/s"),
         ("--link pairs.json --ranks-per-node 2", "--latency 1s --inside-bandwidth 5MB/s"),
         ("--link nodes.json", "--inside-latency 1s"),
+        ("--backend gloo", "--micro-batches 2"),
         ("--backend gloo", "--memory-bandwidth 5MB/s"),
     ],
 )

@@ -18,6 +18,7 @@ class ShardedModel:
     """A transformer that is sharded over all `ranks`. Each layer is an FSDP2 unit, and so is the embedding."""
 
     params: int
+    trained_params: int
     ranks: int
     link: TwoLevel
 
@@ -49,17 +50,17 @@ class ShardedModel:
     def add_reduce_scatter(self, load: Load, codec: Codec | None, *, has_residual: bool) -> None:
         """Add a reduce-scatter of every unit to `load`. Without a `codec`, it is FSDP2's own."""
         if codec is None:
-            self._add_ring(load, 2 * self.params, self.ranks)
+            self._add_ring(load, 2 * self.trained_params, self.ranks)
             return
         load.host_seconds += self.units * _HOST_SECONDS
         if isinstance(codec, Cast) and codec.dtype.itemsize > 1 and not has_residual:  # NCCL sums these
-            self._add_ring(load, codec.wire_bytes(self.params), self.ranks)
-            load.elements[f"encode {codec!r}"] += self.params
+            self._add_ring(load, codec.wire_bytes(self.trained_params), self.ranks)
+            load.elements[f"encode {codec!r}"] += self.trained_params
             return
-        numel = self.params // self.parts
-        self._add_ring(load, 4 * self.params, self.parts)
+        numel = self.trained_params // self.parts
+        self._add_ring(load, 4 * self.trained_params, self.parts)
         self._add_all_to_all(load, codec.wire_bytes(numel))
-        load.elements["copy"] += self.params * (2 if has_residual else 1)
+        load.elements["copy"] += self.trained_params * (2 if has_residual else 1)
         load.elements[f"encode {codec!r}"] += numel
         load.elements[f"decode {codec!r}"] += numel
 

@@ -1,14 +1,16 @@
-"""The model of a training step on GPUs: the time and memory that a `Load` adds. No GPU has confirmed it.
+"""The model of a training step on GPUs: the time and memory that a `Load` adds.
 
-``python -m benchmarks predicted_steps`` compares it with a simulation of the streams of the real code.
+``python -m benchmarks predicted_steps`` compares it with a simulation of the streams of the real code, and
+``published_steps`` with steps of stock torch that others measured. No GPU has confirmed it for a pipeline.
 """
 
 from __future__ import annotations
 
+from dataclasses import dataclass
+
 from ptcollect.interpreters.planning.gpu_load import Load
 from ptcollect.interpreters.planning.speed import Speeds
 
-BACKWARD_SHARE = 2 / 3
 VOCABULARY = 128_000
 _MAX_EMBEDDING_SHARE = 1 / 3  # small models have smaller vocabularies
 _BYTES_PER_ELEMENT = {
@@ -18,6 +20,37 @@ _BYTES_PER_ELEMENT = {
     "multiply": 1,  # one pass over float32 for a product of rank 4
 }
 _BUFFER_BYTES = 256 << 20  # two buckets in flight
+
+
+@dataclass(frozen=True)
+class Step:
+    """The computation of one optimizer step: a forward and a backward pass for each micro-batch."""
+
+    seconds: float
+    params: int
+    """Those that are trained."""
+    frozen_params: int = 0
+    micro_batches: int = 1
+
+    @property
+    def backward_share(self) -> float:
+        """Backward's share of the time. Each pass multiplies once by a weight, and its gradient is a third product."""
+        return (2 * self.params + self.frozen_params) / (3 * self.params + 2 * self.frozen_params)
+
+    @property
+    def backward_seconds(self) -> float:
+        """The time of one backward pass."""
+        return self.backward_share * self.seconds / self.micro_batches
+
+    @property
+    def forward_seconds(self) -> float:
+        """The time of one forward pass."""
+        return (1 - self.backward_share) * self.seconds / self.micro_batches
+
+    @property
+    def embedding_share(self) -> float:
+        """The share of the input embedding. Trained parameters are taken to be spread evenly over the model."""
+        return estimate_embedding_share(self.params + self.frozen_params)
 
 
 def _estimate_width(params: int) -> float:
