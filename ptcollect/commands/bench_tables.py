@@ -13,20 +13,23 @@ from rich.filesize import decimal
 from rich.markup import escape
 from rich.table import Table
 
+from ptcollect.commands.measured_network import format_plan_command, summarize_network
+from ptcollect.commands.quantities import format_number
+
 Candidate = dict[str, Any]
 ALL_PAIRS = 12  # more pairs than that are summed up
 LEGEND = (
     "",
-    "ratio: to dist.all_reduce in the same round",
+    "ratio: to dist.all_reduce in the same round; to bf16: to the same in bfloat16, with its casts",
     "limit: what the bytes sent would take on the fastest link of each rank, latency left out; of limit: limit / time",
     "off by: distance of the first call's result from the mean; error feedback sends what is missing in later calls",
 )
 MARK = "[bold red]FAILED[/bold red]"
 
 
-def show(measured: Candidate) -> None:
-    """Print what was measured, one table a subject."""
-    console = Console(width=None if sys.stdout.isatty() else 120, highlight=False, emoji=False)
+def show(measured: Candidate, params: int | None = None) -> None:
+    """Print what was measured, one table a subject, and the `plan` command for a model of `params` parameters."""
+    console = Console(width=None if sys.stdout.isatty() else 132, highlight=False, emoji=False)
     hosts = len(set(measured["hosts"]))
     console.print(
         f"{measured['world_size']} ranks on {hosts} host{'s' if hosts > 1 else ''} of {measured['cores']} cores, "
@@ -34,6 +37,8 @@ def show(measured: Candidate) -> None:
         + escape(f"{measured['device']} over {measured['backend']}; codecs use {measured['kernels']}\n")
     )
     console.print(_link(measured))
+    if measured["collectives"]:
+        console.print(_tabulate_collectives(measured["collectives"]))
     if measured["codecs"]:
         console.print(_codecs(measured["codecs"]))
     for name, rows in groupby(measured["pipelines"], key=lambda row: str(row["tree"])):
@@ -47,6 +52,9 @@ def show(measured: Candidate) -> None:
         if row["failed"]:
             what = row.get("name") or f"{row['codec']} {row['operation']}"
             console.print(f"{MARK} {escape(what)}: {escape(row['failed'])}", soft_wrap=True)
+    console.print("\nTo predict a training step on this network, set --params and --compute in:")
+    for line in (f"  {format_plan_command(measured, params)}", *summarize_network(measured).notes):
+        console.print(line, soft_wrap=True)
 
 
 def _table(title: str, *headings: str) -> Table:
@@ -72,6 +80,15 @@ def _link(measured: Candidate) -> Table:
     for ends, latency, *speeds in pairs:
         table.add_row(ends, f"{latency * 1e6:.0f} us", *(f"{x / 1e6:.{0 if x >= 1e8 else 1}f} MB/s" for x in speeds))
     table.add_row("each further message", f"{measured['message_overhead'] * 1e6:.1f} us")
+    return table
+
+
+def _tabulate_collectives(levels: dict[str, dict[str, Any]]) -> Table:
+    names = ("all_reduce", "all_to_all", "all_gather")
+    table = _table("\ncollectives, all ranks at once: bus rate of a rank", "links", "buffer", *names)
+    for level, rates in levels.items():
+        cells = [f"{format_number(rates[name] / 1e6)} MB/s" for name in names]
+        table.add_row(f"{level} nodes", decimal(rates["bytes"]), *cells)
     return table
 
 
@@ -101,13 +118,15 @@ def _speed(row: Candidate) -> tuple[str, str, str]:
 def _pipelines(name: str, rows: Sequence[Candidate]) -> Table:
     size, leaves = rows[0]["bytes"], rows[0]["leaves"]
     title = f"\n{name}: {decimal(size)} of float32 in {leaves} {'leaf' if leaves == 1 else 'leaves'}"
-    headings = ("pipeline", "time", "min-max", "ratio", "min-max", "sent", "limit", "of limit", "off by")
+    if bf16 := rows[0]["bf16_seconds"]:
+        title += f"; a bf16 all-reduce takes {_ms(bf16['median'])} ms"
+    headings = ("pipeline", "time", "min-max", "ratio", "min-max", "to bf16", "sent", "limit", "of limit", "off by")
     table = _table(title, *headings)
     for row in rows:
         sent, limit = decimal(max(row["sent_bytes"])), _ms(row["limit_seconds"])
         name = escape(row["name"])
         if row["failed"]:
-            table.add_row(name, MARK, "", "", "", sent, limit, "", "")
+            table.add_row(name, MARK, "", "", "", "", sent, limit, "", "")
             continue
         seconds, ratio = row["seconds"], row["ratio"]
         table.add_row(
@@ -116,6 +135,7 @@ def _pipelines(name: str, rows: Sequence[Candidate]) -> Table:
             f"{_ms(seconds['lowest'])}-{_ms(seconds['highest'])}",
             f"{ratio['median']:.2f}",
             f"{ratio['lowest']:.2f}-{ratio['highest']:.2f}",
+            "" if row["bf16_ratio"] is None else f"{row['bf16_ratio']['median']:.2f}",
             sent,
             f"{limit} ms",
             f"{row['fraction']:.1%}",

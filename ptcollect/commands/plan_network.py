@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import NamedTuple
 
+from ptcollect.commands.measured_network import MeasuredNetwork, read_measured_network
 from ptcollect.foundation.sizes import parse_rate, parse_seconds
+from ptcollect.interpreters.planning.json_files import read_json
 from ptcollect.interpreters.planning.link import Link, TwoLevel, two_level
 
 INSIDE_BANDWIDTH = {"gloo": "100gbit", "nccl": "230GB/s"}  # for nccl, the bus bandwidth of an A100's NVLink
@@ -36,6 +38,8 @@ class NetworkOptions:
     ranks_per_node: int | None
     backend: str
     wrapper: str
+    measured: dict[str, str] = field(default_factory=dict)
+    """The values that ``bench`` found for other options."""
 
     def build_network(self, world: int) -> Network:
         """Return the network of `world` ranks.
@@ -45,11 +49,28 @@ class NetworkOptions:
         """
         if self.file is None:
             return self._build_from_options(world)
+        if measured := read_json(self.file, read_measured_network):
+            return self._build_from_bench(measured, world)
         link = Link.load(self.file)
         if isinstance(link, TwoLevel) or not link.alike:
             return Network(link, self.ranks_per_node, self._note_replaced(*_BETWEEN, *_INSIDE))
         network = replace(self, given=self._select(*_INSIDE) | {"--link": str(self.file)})._add_nodes(link, world)
         return network._replace(notes=self._note_replaced(*_BETWEEN) + network.notes)
+
+    def _build_from_bench(self, measured: MeasuredNetwork, world: int) -> Network:
+        """Return the measured levels. The options describe a level that the job has and the measurement lacks."""
+        node_size = min(measured.ranks_per_node, world) if self.ranks_per_node is None else self.ranks_per_node
+        rates = dict(measured.options)
+        if 1 < world <= measured.ranks_per_node:  # --ranks-per-node can only divide the measured node
+            rates |= {"--bandwidth": rates["--inside-bandwidth"], "--latency": rates["--inside-latency"]}
+        notes = list(measured.notes)
+        if "--bandwidth" in rates:
+            rates["--overhead"] = "0s"  # the measured latency includes it
+        elif node_size < world and "--bandwidth" not in self.given:
+            notes.append("bench measured only one node. Pass --bandwidth and --latency for the link between nodes.")
+        given = {option: text for option, text in self.given.items() if option not in rates}
+        network = replace(self, given=given, measured=rates, ranks_per_node=node_size)._build_from_options(world)
+        return network._replace(notes=self._note_replaced(*rates) + network.notes + notes)
 
     def _build_from_options(self, world: int) -> Network:
         between = self._read_between()
@@ -64,7 +85,7 @@ class NetworkOptions:
         if self.ranks_per_node is None:
             return Network(between, None, self._note_unused(_INSIDE, "Pass --ranks-per-node to describe nodes."))
         inside, notes = self._read_inside(), []
-        has_inside_rate = "--inside-bandwidth" in self.given
+        has_inside_rate = "--inside-bandwidth" in self.given | self.measured
         if self.ranks_per_node == world:
             if not has_inside_rate and self._select("--bandwidth", "--link"):
                 return self._build_one_node(between, world)
@@ -87,16 +108,18 @@ class NetworkOptions:
         return Network(two_level(link, link, world), world, notes)
 
     def _read_between(self) -> Link:
+        texts = self.given | self.measured
         return Link(
-            parse_rate(self.given.get("--bandwidth", "1gbit"), "--bandwidth"),
-            parse_seconds(self.given.get("--latency", "1ms"), "--latency"),
-            parse_seconds(self.given.get("--overhead", "0s"), "--overhead"),
+            parse_rate(texts.get("--bandwidth", "1gbit"), "--bandwidth"),
+            parse_seconds(texts.get("--latency", "1ms"), "--latency"),
+            parse_seconds(texts.get("--overhead", "0s"), "--overhead"),
         )
 
     def _read_inside(self) -> Link:
+        texts = self.given | self.measured
         return Link(
-            parse_rate(self.given.get("--inside-bandwidth", INSIDE_BANDWIDTH[self.backend]), "--inside-bandwidth"),
-            parse_seconds(self.given.get("--inside-latency", "10us"), "--inside-latency"),
+            parse_rate(texts.get("--inside-bandwidth", INSIDE_BANDWIDTH[self.backend]), "--inside-bandwidth"),
+            parse_seconds(texts.get("--inside-latency", "10us"), "--inside-latency"),
         )
 
     def _select(self, *options: str) -> dict[str, str]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import torch
@@ -42,6 +42,10 @@ class PipelineTime:
     What error feedback keeps for the next step counts as missing."""
     failed: str = ""
     """Why there are no figures."""
+    bf16_seconds: Spread | None = None
+    """Of the baseline in bfloat16, with the casts of torch's bf16 hook; None if the backend cannot run it."""
+    bf16_ratio: Spread | None = None
+    """To `bf16_seconds` in the same round."""
 
 
 @dataclass
@@ -89,6 +93,7 @@ def measure_pipelines(
     about = "all_reduce of a flat buffer, divide"
     contenders = [_Contender(BASELINE, about, _all_reduce, flat.clone, traffic=around)]
     contenders += [_contender(name, each, tree) for name, each in pipelines.items()]
+    contenders.append(_Contender(BASELINE, "the same in bfloat16", _all_reduce_bf16, flat.clone))
     calls = SHORT_CALLS if flat.nbytes < SHORT_BYTES else 1
     places = range(len(contenders))
     turns = [(number, contenders[(number + place) % len(places)]) for number in range(-1, repeats) for place in places]
@@ -104,7 +109,8 @@ def measure_pipelines(
                 _first_call(contender, tree, mean)
         except Exception as error:  # whatever one pipeline raises, the others are still worth measuring
             contender.failed = f"rank {rank}: {type(error).__name__}: {error}"
-    return _results(contenders, flat.nbytes, device)
+    *results, bf16 = _results(contenders, flat.nbytes, device)
+    return [_compare_with_bf16(result, bf16.seconds) for result in results]
 
 
 class Carried:
@@ -130,6 +136,17 @@ def _contender(name: str, pipeline: pc.Pipeline, tree: dict[str, Tensor]) -> _Co
 def _all_reduce(flat: Tensor) -> None:
     dist.all_reduce(flat)
     flat /= dist.get_world_size()
+
+
+def _all_reduce_bf16(flat: Tensor) -> None:
+    rounded = flat.bfloat16()
+    _all_reduce(rounded)
+    flat.copy_(rounded)
+
+
+def _compare_with_bf16(time: PipelineTime, bf16_seconds: Spread | None) -> PipelineTime:
+    ratio = ratios(time.seconds.samples, bf16_seconds.samples) if time.seconds and bf16_seconds else None
+    return replace(time, bf16_seconds=bf16_seconds, bf16_ratio=ratio)
 
 
 def _time(contender: _Contender, calls: int, device: torch.device) -> float:

@@ -30,10 +30,12 @@ from ptcollect.commands.diagnostics.facts import Facts, gather_facts
 from ptcollect.commands.diagnostics.finding import Finding, ranks
 from ptcollect.commands.diagnostics.launch import Launch, LaunchError, connect, read_launch
 from ptcollect.commands.doctor import doctor
+from ptcollect.commands.plan import plan
 from ptcollect.foundation.sizes import size_in_bytes
 from ptcollect.measure.link import MeasuredLink
 from ptcollect.measure.pipelines import measure_pipelines
 from ptcollect.measure.tournament import opponents
+from tests.commands.test_input import invoke
 from tests.support.platforms import LOOPBACK
 from tests.support.ranks import on_ranks
 from tests.support.ranks import run as on_each
@@ -518,6 +520,22 @@ def test_bench_relates_times_to_the_link(measured: tuple[Any, dict[str, Any]]):
             baseline = found["pipelines"][0]["seconds"]["samples"]
             expected = sum(ours / theirs for ours, theirs in zip(samples, baseline, strict=True)) / 2
             assert row["ratio"]["median"] == pytest.approx(expected)
+
+
+def test_bench_compares_with_a_bf16_all_reduce(measured: tuple[Any, dict[str, Any]]):
+    done, found = measured
+    int8 = found["pipelines"][2]
+    ours, bf16 = int8["seconds"]["samples"], int8["bf16_seconds"]["samples"]
+    assert bf16 != found["pipelines"][0]["seconds"]["samples"]
+    ratio = (ours[0] / bf16[0] + ours[1] / bf16[1]) / 2
+    assert re.search(rf"\nint8 .* {ratio:.2f} +\d+ bytes", done.stdout)
+
+
+def test_bench_prints_a_plan_command_that_runs(measured: tuple[Any, dict[str, Any]]):
+    (options,) = re.findall(r"python -m ptcollect plan (.*)", measured[0].stdout)
+    result = invoke(plan, *options.split())
+    assert result.exit_code == 0, result.output
+    assert result.output.startswith("Predicted step for 335 parameters on 2 ranks\nOne node: ")
 
 
 def test_bench_shows_what_failed_and_why(measured: tuple[Any, dict[str, Any]]):

@@ -3,7 +3,10 @@
 import contextlib
 import io
 import json
+import math
+import os
 import sys
+from unittest import mock
 
 import pytest
 
@@ -48,7 +51,27 @@ def test_bench_measures_every_link_and_plan_reads_the_result(n, tmp_path):
         [source != target for target in range(n)] for source in range(n)
     ]
     assert [row["failed"] for row in measured["pipelines"]] == [""] * 3
+    assert list(measured["collectives"]) == ["inside"]
+    assert all(row["bf16_ratio"] for row in measured["pipelines"])
 
     model = "--params", "1M", "--world", n, "--pipelines", "int8", "--backend", "nccl"
     printed, _ = launch(1, "plan", *model, "--link", path, "--codec-speed", path)
     assert "int8" in printed
+
+
+def bench_two_nodes(rank, n, min_rate):
+    """Return the output of `bench` with its default sizes, and the bytes of each tree. No pipeline runs."""
+    os.environ["GROUP_RANK"] = str(rank // 2)
+    with (
+        mock.patch("ptcollect.commands.bench._MIN_RATE_FOR_BUCKET", min_rate),
+        mock.patch("ptcollect.commands.bench.measure_pipelines", return_value=[]) as measure,
+    ):
+        printed, _ = run_command(rank, n, ["bench", "--repeats", "1", "--codecs", ""])
+    return printed, [4 * sum(map(math.prod, call.args[1].values())) for call in measure.call_args_list]
+
+
+@pytest.mark.parametrize(("min_rate", "largest"), [(0, 128 << 20), (math.inf, 25 << 20)], ids=["fast", "slow"])
+def test_bench_on_two_nodes_reaches_a_device_bucket_unless_the_link_is_slow(min_rate, largest):
+    printed, sizes = run_on_gpus(4, bench_two_nodes, backend=None, environment=ENVIRONMENT, min_rate=min_rate)[0]
+    assert max(sizes) == largest
+    assert "plan --backend nccl --world 4 --ranks-per-node 2 --inside-bandwidth" in printed
