@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from typing import Any
 
 import pytest
+import torch
 from torch import Tensor
 
 import ptcollect as pc
@@ -74,3 +75,27 @@ KEEPS_STATE = (
     pc.chain(pc.diloco(1), pc.ring_reduce()),
     pc.chain(pc.streaming_diloco(3, fragments=3), EF, pc.compress("int8"), pc.ring_reduce()),  # c, b and then a
 )
+
+
+SIZES = pytest.mark.parametrize(("numel", "n"), [(1, 2), (8, 2), (1, 3), (7, 3), (7, 8), (40, 8)])
+
+
+WIRES = pytest.mark.parametrize(
+    ("codec", "dtype", "width"),
+    [
+        (None, torch.float32, 4),
+        (None, torch.float64, 8),
+        (None, torch.float16, 2),
+        (None, torch.float8_e5m2, 1),
+        (None, torch.complex64, 8),
+        ("bf16", torch.float32, 2),
+        ("fp16", torch.float64, 2),
+        ("bf16", torch.complex64, 4),
+    ],
+    ids=str,
+)
+
+
+def simulated(reducer: pc.Pipeline, codec: str | None, numel: int, n: int, dtype: torch.dtype) -> pc.Simulation:
+    pipeline = reducer if codec is None else pc.chain(pc.compress(codec), reducer)
+    return pc.simulate(pipeline, [torch.ones(numel, dtype=dtype)] * n)

@@ -22,9 +22,12 @@ import ptcollect as pc
 from tests.laws.runs import (
     CODED,
     MEANS,
+    SIZES,
+    WIRES,
     every_mean,
     none_of,
     reduced,
+    simulated,
 )
 from tests.support import oracle
 from tests.support.checks import all_of
@@ -354,53 +357,6 @@ def test_law_5_bits_do_not_depend_on_buckets(reducer, codec, n):
 
 # 8. Honest bytes ----------------------------------------------------------------------------------------------------
 
-SIZES = pytest.mark.parametrize(("numel", "n"), [(1, 2), (8, 2), (1, 3), (7, 3), (7, 8), (40, 8)])
-WIRES = pytest.mark.parametrize(
-    ("codec", "dtype", "width"),
-    [
-        (None, torch.float32, 4),
-        (None, torch.float64, 8),
-        (None, torch.float16, 2),
-        (None, torch.float8_e5m2, 1),
-        (None, torch.complex64, 8),
-        ("bf16", torch.float32, 2),
-        ("fp16", torch.float64, 2),
-        ("bf16", torch.complex64, 4),
-    ],
-    ids=str,
-)
-
-
-def simulated(reducer: pc.Pipeline, codec: str | None, numel: int, n: int, dtype: torch.dtype) -> pc.Simulation:
-    pipeline = reducer if codec is None else pc.chain(pc.compress(codec), reducer)
-    return pc.simulate(pipeline, [torch.ones(numel, dtype=dtype)] * n)
-
-
-@WIRES
-@SIZES
-def test_law_8_ring_bytes(codec, dtype, width, numel, n):
-    sent = simulated(pc.ring_reduce(), codec, numel, n, dtype)
-    # Complex numbers are pairs, which a chunk may cut.
-    parts = max(n, numel * 2 if dtype.is_complex else numel)  # zeros fill up, for no chunk may be empty
-    width = width // 2 if dtype.is_complex else width
-    smallest, largest = parts // n, -(-parts // n)
-    assert sum(sent.bytes) == 2 * (n - 1) * parts * width
-    assert all(2 * (parts - largest) * width <= each <= 2 * (parts - smallest) * width for each in sent.bytes)
-    assert sent.rounds == sent.messages == [2 * (n - 1)] * n
-    if parts % n == 0:
-        assert sent.bytes == [2 * (n - 1) * parts // n * width] * n
-
-
-@WIRES
-@SIZES
-def test_law_8_all_to_all_bytes(codec, dtype, width, numel, n):
-    sent = simulated(pc.all_to_all_avg(), codec, numel, n, dtype)
-    assert sum(sent.bytes) == 2 * (n - 1) * numel * width
-    assert sent.rounds == [2] * n
-    if numel % n == 0:
-        assert sent.bytes == [2 * (n - 1) * numel // n * width] * n
-        assert sent.messages == [2 * (n - 1)] * n
-
 
 @WIRES
 @SIZES
@@ -423,21 +379,6 @@ def test_law_8_native_all_reduce_is_counted_as_a_ring(numel, n):
     assert sum(sent.bytes) == 2 * (n - 1) * numel * 4
     half = simulated(pc.all_reduce(), "bf16", numel, n, torch.float32)
     assert [2 * each for each in half.bytes] == sent.bytes
-
-
-def test_law_8_one_element_of_bf16_is_two_bytes():
-    # numpy doubled it in hivemind PR 524.
-    assert simulated(pc.all_gather_avg(), "bf16", 1, 2, torch.float32).bytes == [2, 2]
-
-
-def test_law_8_buckets_send_the_same_bytes_in_fewer_messages():
-    inputs = [[torch.ones(8) for _ in range(10)]] * 4
-    leaf_by_leaf = pc.simulate(pc.ring_reduce(), inputs)
-    for cap, buckets in ((1, 10), (32, 10), (64, 5), (128, 3), ("1MiB", 1)):
-        bucketed = pc.simulate(pc.chain(pc.bucketize(cap), pc.ring_reduce()), inputs)
-        assert bucketed.bytes == leaf_by_leaf.bytes
-        assert bucketed.messages == [6 * buckets] * 4
-        assert bucketed.rounds == [6 * buckets] * 4
 
 
 @every_pipeline

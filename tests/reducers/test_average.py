@@ -233,18 +233,3 @@ def test_parallel_groups_round_alike_where_a_node_cuts_through_them(backend):
     pipeline = pc.chain(pc.compress("int8"), pc.average(axis="data"))
     run = pc.simulate(pipeline, inputs, axes={"data": 3, "tensor": 2}, nodes=3, backend=backend)
     assert torch.equal(run.trees[0], run.trees[1])
-
-
-def test_a_long_module_begins_and_ends_with_a_small_device_bucket():
-    buckets, streamed = pc.bucketize("16KiB", device_cap="16KiB"), frozenset({(None, "cpu")})
-    tree = {f"layers.{index}": torch.zeros(256) for index in range(40)}
-    plan = buckets.plan(tree, None, streamed)
-    assert sorted((bucket.paths[-1], len(bucket.paths)) for bucket in plan) == [
-        ("layers.0", 4),
-        ("layers.20", 16),
-        ("layers.36", 4),
-        ("layers.4", 16),
-    ]
-    for bucket in plan:  # during backward, the reducer gets one at a time
-        assert buckets.plan({path: tree[path] for path in tree if path in bucket.paths}, None, streamed) == (bucket,)
-    assert [len(bucket.paths) for bucket in buckets.plan(tree)] == [16, 16, 8]

@@ -172,19 +172,6 @@ def test_a_transform_wraps_up_to_the_next_reducer_and_is_undone_after_it():
     assert run(pc.chain(a, b(pc.chain(x, RING, y)), z)) == "a in, b in, x, y, b out, a out, z"
 
 
-def test_what_follows_a_bucketized_reducer_sees_the_whole_tree():
-    seen = []
-
-    def look(tree: Any) -> Any:
-        seen.append(tree)
-        return tree
-
-    inputs = [make("mixed", rank) for rank in range(2)]
-    pipeline = pc.chain(pc.bucketize(16), pc.compress("bf16"), RING, pc.stateless(look))
-    pc.simulate(pipeline, inputs)
-    assert [oracle.structure(tree) for tree in seen] == [oracle.structure(tree) for tree in inputs]
-
-
 def test_what_is_known_before_anything_runs():
     assert (RING.communicates, RING.consensus, RING.stateful) == (True, True, False)
     assert (pc.scale(2.0).communicates, pc.scale(2.0).consensus) == (False, False)

@@ -12,10 +12,8 @@ import torch
 from torch import Tensor
 
 import ptcollect as pc
-from tests.stages.sample_stages import GRADS, RING, lines_of, momentum, quarters
-from tests.support import oracle
+from tests.stages.sample_stages import GRADS, RING, lines_of, momentum
 from tests.support.checks import all_of
-from tests.support.tables import make
 
 # Extension: reducers ------------------------------------------------------------------------------------------------
 
@@ -225,34 +223,6 @@ def test_a_users_transform_keeps_state_and_composes():
     assert inputs[0]["w"].tolist() == [4.0, 8.0]
 
 
-def test_a_users_codec_travels_packed():
-    inputs = [torch.tensor([1.0, 2.1, -3.0]), torch.tensor([2.0, 2.1, 1.0])]
-    run = pc.simulate(pc.chain(pc.compress(quarters()), pc.all_to_all_avg()), inputs)
-    assert run.trees[0].tolist() == run.trees[1].tolist() == [1.5, 2.0, -1.0]
-    assert sum(run.bytes) == 2 * 3
-    run = pc.simulate(pc.chain(pc.compress(quarters(0.5)), pc.all_gather_avg()), inputs)
-    assert run.trees[0].tolist() == run.trees[1].tolist() == [1.5, 2.0, -1.0]
-    assert run.bytes == [3, 3]
-
-
-@dataclass(frozen=True, repr=False)
-class too_long(quarters):
-    def encode(self, x, key):
-        return torch.zeros(x.numel() + 1, dtype=torch.uint8)
-
-
-@dataclass(frozen=True, repr=False)
-class not_bytes(quarters):
-    def encode(self, x, key):
-        return x
-
-
-def test_a_codec_that_breaks_its_promise_is_named():
-    for codec, parts in ((too_long(), ["too_long()", "'a'", "promises"]), (not_bytes(), ["not_bytes()", "float32"])):
-        with pytest.raises(pc.PipelineError, match=all_of(*parts)):
-            pc.simulate(pc.chain(pc.compress(codec), pc.all_gather_avg()), [{"a": torch.ones(3)}] * 2)
-
-
 @dataclass(frozen=True, repr=False)
 class broken(pc.Transform):
     """Breaks one rule, by number."""
@@ -341,31 +311,3 @@ def test_a_transform_that_forgets_await():
     ):
         pc.simulate(pc.chain(forgets_inner(), RING), [GRADS] * 2)
     gc.collect()  # the warnings belong to this test
-
-
-def test_bucketize_packs_and_unpacks_without_communication():
-    tree = make("mixed", 0)
-    for cap in (1, 16, 64, "25MiB"):
-        buckets, undo = pc.bucketize(cap).pack(tree)
-        assert all(bucket.ndim == 1 for bucket in buckets.values())
-        assert oracle.same_bits(undo(buckets), tree)
-        doubled = undo({name: 2 * bucket for name, bucket in buckets.items()})
-        assert oracle.same_bits(doubled, pc.scale(2.0)(tree))
-    with pytest.raises(ValueError, match="not the buckets"):
-        undo({name: bucket[1:] for name, bucket in buckets.items()})
-
-
-@pytest.mark.parametrize(
-    ("sizes", "cap", "expected"),
-    [([3, 3], 4, [3, 3]), ([10], 4, [10]), ([5, 5, 5], 8, [5, 5, 5]), ([8, 1], 4, [1, 8]), ([1, 1, 1, 1], 2, [2, 2])],
-)
-def test_every_leaf_is_in_exactly_one_bucket(sizes, cap, expected):
-    # A tensor that did not fit the remaining room was never reduced, silently (torchft).
-    tree = [torch.full((size,), float(i)) for i, size in enumerate(sizes)]
-    buckets, undo = pc.bucketize(4 * cap).pack(tree)
-    assert sorted(bucket.numel() for bucket in buckets.values()) == sorted(expected)
-    assert oracle.same_bits(undo(buckets), tree)
-    mixed = [*tree, torch.ones(3, dtype=torch.float64), torch.ones(5, dtype=torch.bfloat16)]
-    buckets, undo = pc.bucketize(4 * cap).pack(mixed)
-    assert sum(bucket.numel() for bucket in buckets.values()) == sum(sizes) + 8
-    assert oracle.same_bits(undo(buckets), mixed)

@@ -9,12 +9,8 @@ import torch
 
 import ptcollect as pc
 from tests.stages.sample_stages import GRADS, RING, SOURCES, lines_of, momentum, quarters
-from tests.support import oracle
 from tests.support.checks import all_of
 from tests.support.tables import unchanged
-
-GATHER = pc.all_gather_avg()
-
 
 # What is refused when it is built -----------------------------------------------------------------------------------
 
@@ -59,34 +55,6 @@ def test_what_cannot_work_fails_when_it_is_built_with_the_corrected_order(build,
         build()
     advice = corrected(caught.value)
     assert isinstance(eval(advice, dict(SOURCES)), pc.Pipeline), f"the advice does not work: {advice}"
-
-
-@pytest.mark.parametrize(
-    "stages",
-    [
-        (pc.clip_by_global_norm(1.0), GATHER),
-        (pc.compress("bf16"), pc.scale(2.0), GATHER),
-        (pc.stateless(unchanged), GATHER),
-        (momentum(), GATHER),
-        (pc.skip_nonfinite(), pc.error_feedback(), pc.compress("bf16"), GATHER),
-        (pc.error_feedback(), pc.low_rank(1), GATHER),
-        (pc.partition({"*1*": pc.chain(pc.compress("bf16"), GATHER), "*": GATHER}),),
-        (pc.chain(GATHER, pc.clip_by_value(1.0)),),
-    ],
-    ids=repr,
-)
-def test_stages_inside_bucketize_see_leaves_and_only_messages_are_fewer(stages):
-    torch.manual_seed(1)
-    inputs = [
-        {f"{i}": torch.randn(5 + i, 3, generator=torch.manual_seed(10 * rank + i)) for i in range(8)}
-        for rank in range(3)
-    ]
-    alone, packed = pc.simulate(pc.chain(*stages), inputs), pc.simulate(pc.bucketize()(pc.chain(*stages)), inputs)
-    for _ in range(2):
-        assert all(oracle.same_bits(a, b) for a, b in zip(alone.trees, packed.trees, strict=True))
-        assert packed.messages[0] < alone.messages[0]
-        alone = pc.simulate(pc.chain(*stages), inputs, alone.states)
-        packed = pc.simulate(pc.bucketize()(pc.chain(*stages)), inputs, packed.states)
 
 
 @pytest.mark.parametrize(

@@ -16,7 +16,7 @@ LAWS = {
     5: "laws/test_laws.py::test_law_5_bits_do_not_depend_on_buckets",
     6: "laws/test_conservation.py::test_nothing_is_lost_at_any_world_size",
     7: "laws/test_compression_gloo.py::test_gloo_is_the_simulator",
-    8: "laws/test_laws.py::test_law_8_ring_bytes",
+    8: "reducers/test_ring_reduce.py::test_law_8_ring_bytes",
     9: "foundation/state/test_checkpoint.py::test_saved_and_loaded_the_next_step_is_the_same",
     10: "laws/test_laws.py::test_law_10_twice_the_same_bits",
     11: "laws/test_mismatches.py::test_law_11_a_rank_that_raises_is_heard_everywhere",
@@ -106,6 +106,8 @@ OTHERS = {
     "support/test_selections.py": ALL,
     "topologies": ALL,
     "transforms": 2,
+    "transforms/test_bucketize.py": ALL,
+    "transforms/test_compress.py": ALL,
 }
 
 CASES = dict.fromkeys(LAWS.values(), 12) | FORMATS | ADAPTERS | OTHERS

@@ -1,0 +1,19 @@
+"""`ring_reduce`. What holds for every mean is tested in tests/laws."""
+
+import ptcollect as pc
+from tests.laws.runs import SIZES, WIRES, simulated
+
+
+@WIRES
+@SIZES
+def test_law_8_ring_bytes(codec, dtype, width, numel, n):
+    sent = simulated(pc.ring_reduce(), codec, numel, n, dtype)
+    # Complex numbers are pairs, which a chunk may cut.
+    parts = max(n, numel * 2 if dtype.is_complex else numel)  # zeros fill up, for no chunk may be empty
+    width = width // 2 if dtype.is_complex else width
+    smallest, largest = parts // n, -(-parts // n)
+    assert sum(sent.bytes) == 2 * (n - 1) * parts * width
+    assert all(2 * (parts - largest) * width <= each <= 2 * (parts - smallest) * width for each in sent.bytes)
+    assert sent.rounds == sent.messages == [2 * (n - 1)] * n
+    if parts % n == 0:
+        assert sent.bytes == [2 * (n - 1) * parts // n * width] * n
