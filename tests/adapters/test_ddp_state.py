@@ -86,6 +86,17 @@ def test_a_checkpoint_goes_on_with_other_buckets(rank: int, n: int, row: str):
     assert trio.hook.state["step"] == 6
 
 
+@on_ranks(2)
+def test_the_hook_starts_from_the_state_that_it_is_given(rank: int, n: int):
+    ddp = DistributedDataParallel(nn.Linear(1, 1, bias=False))
+    pipeline = pc.chain(pc.error_feedback(), pc.compress("bf16"), pc.all_to_all_avg())
+    state = pipeline.init(ddp)
+    state["error_feedback"]["residual"]["weight"] = torch.full((1, 1), 4.0)
+    ddp.register_comm_hook(None, pc.as_ddp_hook(pipeline, ddp, state=state))
+    ddp(torch.ones(1)).backward()
+    assert ddp.module.weight.grad.item() == 1 + 4
+
+
 @on_ranks()
 def test_states_are_left_as_they_were(rank: int, n: int):
     ddp = DistributedDataParallel(seeded(Crossed), bucket_cap_mb=CAP)

@@ -170,6 +170,11 @@ def test_all_gather_is_not_a_stage():
         pc.chain(pc.bucketize(), pc.all_gather)
 
 
+def test_the_gradient_of_all_gather_follows_its_axis():
+    gradient = torch.func.grad(lambda x: pc.all_gather(x, axis="b").square().sum())
+    assert pc.vmap(gradient, axes={"a": 2, "b": 2})(torch.arange(4.0)).tolist() == [0, 4, 8, 12]
+
+
 def test_all_gather_follows_an_axis_of_virtual_ranks():
     gather = pc.vmap(lambda tree: pc.all_gather(tree, axis="node"), axes={"node": 3, "local": 2})
     on_rank_3 = [leaf[3] for leaf in gather(stack_trees(range(6)))]

@@ -41,6 +41,12 @@ def test_every_leaf_is_in_exactly_one_bucket(sizes, cap, expected):
     assert oracle.same_bits(undo(buckets), mixed)
 
 
+@pytest.mark.parametrize(("order", "expected"), [("forward", [0, 1]), ("reverse", [1, 0])])
+def test_the_order_decides_which_leaf_is_first(order, expected):
+    buckets, _ = pc.bucketize(order=order).pack({"a": torch.zeros(1), "b": torch.ones(1)})
+    assert buckets["bucket0"].tolist() == expected
+
+
 def test_a_long_module_begins_and_ends_with_a_small_device_bucket():
     buckets, streamed = pc.bucketize("16KiB", device_cap="16KiB"), frozenset({(None, "cpu")})
     tree = {f"layers.{index}": torch.zeros(256) for index in range(40)}
