@@ -83,6 +83,8 @@ def describe_assumptions(step: Step, wrapper: str, *, has_nodes: bool) -> str:
         lines.append(f"- Gradients are sent only in the last of {step.micro_batches} backward passes.")
     if wrapper == "fsdp":
         lines.append("- All rows reduce in bfloat16, and gather weights in every forward and backward.")
+    else:
+        lines.append("- Buffers take two buckets; a large embedding can add gigabytes.")
     if not has_nodes:
         lines.append("- Each GPU has a link of its own, and no NVLink; see --ranks-per-node.")
     elif wrapper == "hsdp":
