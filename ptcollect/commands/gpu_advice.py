@@ -13,6 +13,7 @@ from ptcollect.interpreters.planning.gpu_step import VOCABULARY, Step
 from ptcollect.stages.inputs import runs_on_weights
 
 MARGIN = 0.05  # a smaller gain is within the error of the model
+_SQRT4_COST = "it may need a few percent more steps, notably under Muon"
 _STOCK_HOOK = """
   from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
   model.register_comm_hook(None, default_hooks.bf16_compress_hook)"""
@@ -25,7 +26,8 @@ def choose_winner(rows: Sequence[Candidate], compute: float) -> Candidate:
     """Return the gradient pipeline to use, or the stock row. `rows` are sorted by time.
 
     Pipelines that are taken to converge as DDP does come first. One whose convergence is unknown must also be clearly
-    faster than all of those. Where compressed weights bring the gain, as under LoRA, the gradients stay exact.
+    faster than all of those, and "sqrt4" is the first of these. Where compressed weights bring the gain, as under
+    LoRA, the gradients stay exact.
     """
     stock = next(row for row in rows if row.name == STOCK)
     on_gradients = [row for row in rows if not runs_on_weights(row.pipeline)]
@@ -35,7 +37,8 @@ def choose_winner(rows: Sequence[Candidate], compute: float) -> Candidate:
         return exact
     if _is_clearly_faster(known, stock, compute):
         return known
-    return next((row for row in on_gradients if row.steps is None and _is_clearly_faster(row, known, compute)), stock)
+    unknown = [row for row in on_gradients if row.steps is None and _is_clearly_faster(row, known, compute)]
+    return min(unknown, key=lambda row: row.name != "sqrt4", default=stock)
 
 
 def advise_on_gpus(
@@ -55,19 +58,32 @@ def advise_on_gpus(
         weights = "" if winner.weights is None else " with compressed weights"
         lines = [f"use {winner.name}{weights}: {ratio:.2f} of the stock step time{memory}"]
         lines.append(f"  {format_attach(winner, texts or {})}")
-        if winner.steps is None or winner.weights is not None:
+        if winner.name == "sqrt4":
+            lines.append(_SQRT4_COST)
+        if (winner.steps is None and winner.name != "sqrt4") or winner.weights is not None:
             lines.append("its convergence was not measured: compare the loss of a short run with stock")
         if winner.state_bytes:
             lines.append("if memory is short, 'sqrt8' sends 8 bits and keeps no state")
     waits_for_link = winner.stages.get("transfer", 0.0) > 2 * MARGIN * (compute + winner.seconds)  # 8 bits save half
     if wrapper == "fsdp" and waits_for_link and all(row.weights is None for row in rows):
         lines.append("most of FSDP2's traffic is weights: also try --weights sqrt8")
-    faster = [row for row in rows if _is_clearly_faster(row, winner, compute)]
+    lines += suggest_sqrt4(rows, compute, winner.name)
+    faster = [row for row in rows if _is_clearly_faster(row, winner, compute) and row.name != "sqrt4"]
     if names := [row.name for row in faster if not runs_on_weights(row.pipeline)]:
         lines.append(f"shorter steps, but they lose more and may need more steps: {', '.join(names)}")
     if names := [row.name for row in faster if runs_on_weights(row.pipeline)]:
         lines.append(f"shorter steps, but local steps change the optimization: {', '.join(names)}")
     return "\n".join(lines)
+
+
+def suggest_sqrt4(rows: Sequence[Candidate], compute: float, instead_of: str = "sqrt8") -> list[str]:
+    """Return a line of advice if "sqrt4" is clearly faster than the row `instead_of`, and otherwise no line."""
+    by_name = {row.name: row for row in rows}
+    sqrt4, other = by_name.get("sqrt4"), by_name.get(instead_of)
+    if sqrt4 is None or other is None or not _is_clearly_faster(sqrt4, other, compute):
+        return []
+    ratio = (compute + sqrt4.seconds) / (compute + other.seconds)
+    return [f"the link still limits {instead_of}: try sqrt4 next, at {ratio:.2f} of its step time; {_SQRT4_COST}"]
 
 
 def describe_assumptions(step: Step, wrapper: str, *, has_nodes: bool) -> str:

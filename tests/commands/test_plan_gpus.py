@@ -109,6 +109,7 @@ def test_fsdp_gathers_twice_around_a_ring_and_encodes_gradients_only_between_nod
     rows, _ = run(*FSDP)
     ring = 7 / 8 * 0.192
     expected = {STOCK: 3 * ring, "dense": 3 * ring, "bf16": 3 * ring, "sqrt8": 2 * ring + INT8_BYTES / 2 / 1e9}
+    expected["sqrt4"] = 2 * ring + 96e6 * 4.5 / 8 / 2 / 1e9
     assert {name: row["stages"]["transfer"] for name, row in rows.items()} == close(expected)
     assert rows["sqrt8"]["bytes"] == close(2 * 7 / 8 * 192e6 + 3 / 4 * 384e6 + INT8_BYTES / 8)
 
@@ -171,6 +172,21 @@ def test_the_default_advice_is_sqrt8_and_names_its_assumption(run):
     assert rows["int8"]["bytes"] == rows["sqrt8"]["bytes"]
     assert "\n  pc.attach('sqrt8', model, optimizer)" in output
     assert "sqrt8 are assumed to need no more steps" in output
+
+
+@pytest.mark.parametrize("backend", ["nccl", "gloo"])
+def test_sqrt4_is_named_next_only_where_the_link_limits_sqrt8(run, backend):
+    job = ("--backend", backend, "--params", "500k", "--world", 2, "--bandwidth", "100kB/s")
+    _, output = run(*job, "--compute", "1ms")
+    assert re.search(r"try sqrt4 next, at 0\.55 of .* Muon", output)  # 4.5 bits over 8.125
+    if backend == "nccl":
+        assert output.index("use sqrt8") < output.index("try sqrt4") < output.index("local steps change")
+    assert "try sqrt4" not in run(*job, "--compute", "100s", "--pipelines", "sqrt8,sqrt4")[1]
+
+
+def test_sqrt4_wins_over_a_codec_that_loses_more(run):
+    _, output = run(*NODES, "--compute", "10ms", "--pipelines", "sqrt4,sign")
+    assert "pc.attach('sqrt4', model, optimizer)\nit may need a few percent more steps" in output
 
 
 def test_under_hsdp_only_a_mean_that_runs_unit_by_unit_overlaps(run):
