@@ -25,7 +25,7 @@ class FSDPJob:
     """A step that gathers the weights in every pass, and reduces the gradients in the last backward pass."""
 
     model: ShardedModel
-    step: gpu_step.Step
+    step: gpu_step.StepCompute
     memory_bandwidth: float
     speeds: Speeds
 

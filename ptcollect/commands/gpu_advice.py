@@ -9,7 +9,7 @@ from rich.filesize import decimal
 
 from ptcollect.commands.candidates import Candidate, format_attach
 from ptcollect.commands.gpu_candidates import STOCK
-from ptcollect.interpreters.planning.gpu_step import VOCABULARY, Step
+from ptcollect.interpreters.planning.gpu_step import VOCABULARY, StepCompute
 from ptcollect.stages.inputs import runs_on_weights
 
 MARGIN = 0.05  # a smaller gain is within the error of the model
@@ -86,7 +86,7 @@ def suggest_sqrt4(rows: Sequence[Candidate], compute: float, instead_of: str = "
     return [f"the link still limits {instead_of}: try sqrt4 next, at {ratio:.2f} of its step time; {_SQRT4_COST}"]
 
 
-def describe_assumptions(step: Step, wrapper: str, *, has_nodes: bool) -> str:
+def describe_assumptions(step: StepCompute, wrapper: str, *, has_nodes: bool) -> str:
     """Return what the table rests on."""
     share = step.embedding_share
     lines = [

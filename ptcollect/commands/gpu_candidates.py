@@ -80,7 +80,7 @@ def compare_on_gpus(
         )
     group = _Group(world, ranks_per_node, _make_uniform(link, world, node_size))
     speeds = Speeds(codec_speed)
-    step = gpu_step.Step(compute, params, frozen_params, micro_batches)
+    step = gpu_step.StepCompute(compute, params, frozen_params, micro_batches)
     if wrapper == "fsdp":
         if world < 2:
             raise ValueError(f"--wrapper fsdp: expected a --world of at least 2 shards, got {world}")
@@ -114,7 +114,7 @@ class _Group:
 
 @dataclass(frozen=True)
 class _Job:
-    step: gpu_step.Step
+    step: gpu_step.StepCompute
     param_dtype: torch.dtype
     world: _Group
     is_hsdp: bool

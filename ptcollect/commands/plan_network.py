@@ -20,7 +20,7 @@ _NVLINK_NOTE = (
 )
 
 
-class Network(NamedTuple):
+class JobNetwork(NamedTuple):
     """The links of a job, and what to tell the user about them."""
 
     link: Link
@@ -41,7 +41,7 @@ class NetworkOptions:
     measured: dict[str, str] = field(default_factory=dict)
     """The values that ``bench`` found for other options."""
 
-    def build_network(self, world: int) -> Network:
+    def build_network(self, world: int) -> JobNetwork:
         """Return the network of `world` ranks.
 
         Raises:
@@ -53,11 +53,11 @@ class NetworkOptions:
             return self._build_from_bench(measured, world)
         link = Link.load(self.file)
         if isinstance(link, TwoLevel) or not link.alike:
-            return Network(link, self.ranks_per_node, self._note_replaced(*_BETWEEN, *_INSIDE))
+            return JobNetwork(link, self.ranks_per_node, self._note_replaced(*_BETWEEN, *_INSIDE))
         network = replace(self, given=self._select(*_INSIDE) | {"--link": str(self.file)})._add_nodes(link, world)
         return network._replace(notes=self._note_replaced(*_BETWEEN) + network.notes)
 
-    def _build_from_bench(self, measured: MeasuredNetwork, world: int) -> Network:
+    def _build_from_bench(self, measured: MeasuredNetwork, world: int) -> JobNetwork:
         """Return the measured levels. The options describe a level that the job has and the measurement lacks."""
         node_size = min(measured.ranks_per_node, world) if self.ranks_per_node is None else self.ranks_per_node
         rates = dict(measured.options)
@@ -72,18 +72,18 @@ class NetworkOptions:
         network = replace(self, given=given, measured=rates, ranks_per_node=node_size)._build_from_options(world)
         return network._replace(notes=self._note_replaced(*rates) + network.notes + notes)
 
-    def _build_from_options(self, world: int) -> Network:
+    def _build_from_options(self, world: int) -> JobNetwork:
         between = self._read_between()
         if self.ranks_per_node is None and self._select(*_INSIDE) and not self._select(*_BETWEEN):
             try:
                 return replace(self, ranks_per_node=world)._add_nodes(between, world)
             except ValueError as error:  # earlier releases did not read these options here, and so did not fail
-                return Network(between, None, self._note_unused(_INSIDE, str(error)))
+                return JobNetwork(between, None, self._note_unused(_INSIDE, str(error)))
         return self._add_nodes(between, world)
 
-    def _add_nodes(self, between: Link, world: int) -> Network:
+    def _add_nodes(self, between: Link, world: int) -> JobNetwork:
         if self.ranks_per_node is None:
-            return Network(between, None, self._note_unused(_INSIDE, "Pass --ranks-per-node to describe nodes."))
+            return JobNetwork(between, None, self._note_unused(_INSIDE, "Pass --ranks-per-node to describe nodes."))
         inside, notes = self._read_inside(), []
         has_inside_rate = "--inside-bandwidth" in self.given | self.measured
         if self.ranks_per_node == world:
@@ -97,15 +97,15 @@ class NetworkOptions:
             notes += self._note_unused(_INSIDE, "Under HSDP, include the traffic within a node in --compute.")
         elif self.backend == "nccl" and not has_inside_rate:
             notes.append(_NVLINK_NOTE)
-        return Network(two_level(inside, between, self.ranks_per_node), self.ranks_per_node, notes)
+        return JobNetwork(two_level(inside, between, self.ranks_per_node), self.ranks_per_node, notes)
 
-    def _build_one_node(self, link: Link, world: int) -> Network:
+    def _build_one_node(self, link: Link, world: int) -> JobNetwork:
         """Return a node whose ranks are joined by the `link` of ``--bandwidth`` or ``--link``."""
         has_inside_latency = "--inside-latency" in self.given
         if has_inside_latency or not self._select("--latency", "--link"):
             link = replace(link, latency=self._read_inside().latency)
         notes = self._note_unused(("--latency",), "One node takes --inside-latency.") if has_inside_latency else []
-        return Network(two_level(link, link, world), world, notes)
+        return JobNetwork(two_level(link, link, world), world, notes)
 
     def _read_between(self) -> Link:
         texts = self.given | self.measured

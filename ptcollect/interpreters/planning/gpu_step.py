@@ -23,7 +23,7 @@ _BUFFER_BYTES = 256 << 20  # two buckets in flight
 
 
 @dataclass(frozen=True)
-class Step:
+class StepCompute:
     """The computation of one optimizer step: a forward and a backward pass for each micro-batch."""
 
     seconds: float
