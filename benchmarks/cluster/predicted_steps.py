@@ -94,6 +94,7 @@ def plan_setting(setting: Setting, compute: float) -> dict[str, Any]:
         memory_bandwidth=machine.memory,
         wrapper=case.wrapper,
         param_dtype=case.param_dtype,
+        micro_batches=case.micro_batches,
         weights=None if case.weights is None else read_codec(case.weights),
     )
     winner = choose_winner([row for row in rows if row.name in (STOCK_BF16, *ADVISED)], compute)

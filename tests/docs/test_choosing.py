@@ -6,7 +6,7 @@ import pytest
 
 import ptcollect as pc
 from benchmarks.cluster.predicted_steps import SETTINGS, plan_setting
-from benchmarks.convergence import finetune, race
+from benchmarks.convergence import finetune, further_steps, race
 from benchmarks.harness.hooks import read_results
 from benchmarks.pages.names import FROM_SCRATCH
 from ptcollect.commands.plan import DEFAULT
@@ -23,9 +23,13 @@ def read_recommended(start, end):
 
 
 def test_the_rows_for_any_training_are_those_that_plan_lists_and_takes_to_cost_no_steps():
-    for pipeline in read_recommended("**Any training**", "**From scratch**"):
+    for pipeline in read_recommended("**Any training**", "**At a small cost"):
         assert pipeline in map(pc.parse, DEFAULT)
         assert steps_to_loss(pipeline, every=1, ranks=4) == 1
+
+
+def test_the_cost_in_steps_was_measured():
+    assert read_recommended("**At a small cost", "**From scratch**") <= set(map(pc.parse, further_steps.PIPELINES))
 
 
 def test_the_rows_for_training_from_scratch_were_measured():
