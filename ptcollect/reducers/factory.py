@@ -29,6 +29,7 @@ from ptcollect.stages.comm.context import Context
 from ptcollect.stages.comm.fillers import count_parts
 from ptcollect.stages.comm.pieces import cut_windows, run_pieces
 from ptcollect.stages.comm.twins import Twins, reduce_slice
+from ptcollect.stages.factory import StageFactory
 from ptcollect.stages.hints import EngineHints
 from ptcollect.stages.pipeline import Pipeline
 from ptcollect.stages.stage_internals import Sent
@@ -50,10 +51,10 @@ class OptionCheck(Protocol):
 
 
 @dataclass(eq=False, repr=False)
-class ReducerFactory(Generic[P]):
+class ReducerFactory(StageFactory, Generic[P]):
     """The result of `@reducer`. Calling it with options returns a Pipeline."""
 
-    is_factory = True
+    decorator = "reducer"
 
     function: ReducerFunction[P]
     on_chunks: OnChunks[P] | None
@@ -74,10 +75,7 @@ class ReducerFactory(Generic[P]):
 
     def __post_init__(self) -> None:
         function = self.function
-        if not inspect.iscoroutinefunction(function):
-            raise PipelineError(
-                f"@reducer needs an async def; {getattr(function, '__qualname__', function)} is not one"
-            )
+        self._wrap(function)
         parameters = list(inspect.signature(function).parameters.values())
         options = parameters[2:]
         if len(parameters) < 2 or any(option.default is option.empty for option in options):
@@ -97,18 +95,7 @@ class ReducerFactory(Generic[P]):
                 f"{list(self.defaults)}, got {self.transpose!r}"
             )
         self.scatters = self.native or (self.on_chunks is not None and self.on_chunks.split is not keep_whole)
-        self.__name__ = function.__name__
-        self.__qualname__ = function.__qualname__
-        self.__module__ = function.__module__
-        self.is_custom = not self.__module__.startswith("ptcollect.")
-        self.__doc__ = function.__doc__
-        self.__wrapped__ = function  # makes doctest treat it as a function
-        signature = [
-            option.replace(kind=option.KEYWORD_ONLY if i else option.POSITIONAL_OR_KEYWORD)
-            for i, option in enumerate(options)
-        ]
-        axis = inspect.Parameter("axis", inspect.Parameter.KEYWORD_ONLY, default=None)
-        self.__signature__ = inspect.Signature([*signature, axis])
+        self._set_signature(options, inspect.Parameter("axis", inspect.Parameter.KEYWORD_ONLY, default=None))
 
     @overload
     def __call__(self, *args: P.args, **options: P.kwargs) -> Pipeline: ...
@@ -127,11 +114,7 @@ class ReducerFactory(Generic[P]):
                 raise explain_misplaced_tree(self.__name__, first_option)
             if not self.convert:  # a matrix is a tensor, and no tree
                 refuse_tree(self.__name__, first_option, value)
-        try:
-            bound = self.__signature__.bind(*args, **options).arguments
-        except TypeError as error:
-            raise TypeError(f"{self.__name__}{self.__signature__}: {error}") from None
-        bound = self._convert_options(bound)
+        bound = self._convert_options(self._bind(args, options).arguments)
         for name, value in bound.items():
             refuse_tree(self.__name__, name, value)
         chosen = self.defaults | bound
@@ -141,17 +124,8 @@ class ReducerFactory(Generic[P]):
             self.check(chosen, None)
         return Reducer(self, tuple(chosen.items()))
 
-    def __get__(self, instance: object, owner: type | None = None) -> ReducerFactory[P]:
-        return self  # `help` shows a signature only for functions and descriptors
-
     def _convert_options(self, options: Mapping[str, Any]) -> dict[str, Any]:
         return {name: self.convert[name](value) if name in self.convert else value for name, value in options.items()}
-
-    def __repr__(self) -> str:
-        return f"<reducer {self.__module__}.{self.__qualname__}>"
-
-    def __reduce__(self) -> str:
-        return self.__qualname__  # pickled by name, as functions are
 
 
 @dataclass(frozen=True, repr=False)
