@@ -18,6 +18,7 @@ from ptcollect.stages.after_reducer import AfterReducer
 from ptcollect.stages.chain import Chain
 from ptcollect.stages.comm.nodes import Grid
 from ptcollect.stages.pipeline import Pipeline
+from ptcollect.transforms.compress import Compress
 from ptcollect.transforms.node_levels import remove_node_levels
 
 _AMONG_ALL = ReduceScatter()
@@ -30,6 +31,11 @@ def check_for_shards(pipeline: Pipeline) -> None:
         if isinstance(part, AfterReducer) and part.keepers:
             _refuse(part, "a stage after the reducer cannot keep state there, so move that state to the optimizer")
     for stage in pipeline.all_stages():
+        if isinstance(stage, Compress) and stage.is_scheduled:
+            raise PipelineError(
+                f"sync_fsdp: {stage!r} cannot run between shards, whose layout is planned for known codecs; list them "
+                'with piecewise, as in piecewise({0: "bf16", 100: "sqrt8"})'
+            )
         if not stage.elementwise and isinstance(stage, Pipeline) and not stage.communicates:
             _refuse(stage, "it needs all gradients at once (torch's clip_grad_norm_ handles shards)")
         if not stage.elementwise:

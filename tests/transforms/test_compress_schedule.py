@@ -1,0 +1,133 @@
+"""`compress(schedule)`: each step equals that of its fixed codec, or an error names `piecewise`."""
+
+import pickle
+
+import pytest
+import torch
+from torch import nn
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
+from torch.testing import assert_close
+
+import ptcollect as pc
+from ptcollect.adapters.parameters.slices import can_slice
+from tests.support.ranks import on_ranks
+
+CODECS = ["fp16", "int8", pc.codecs.topk(0.25), pc.codecs.randk(0.5), pc.codecs.int4(block=32)]
+FEEDBACK, BUCKETS, MEAN = pc.error_feedback(), pc.bucketize(), pc.average()
+
+
+def schedule(step):
+    return CODECS[step]
+
+
+SCHEDULED = pc.compress(schedule)
+
+
+def draw(step, ranks=4):
+    rows = torch.randn(ranks, 337, generator=torch.Generator().manual_seed(step))
+    return [{"a": 100 * row[:37], "b": row[37:].view(20, 15)} for row in rows]
+
+
+def stack(trees):
+    return {path: torch.stack([tree[path] for tree in trees]) for path in trees[0]}
+
+
+@pytest.mark.parametrize(
+    ("front", "reducer", "options"),
+    [
+        ((), pc.ring_reduce(), {}),
+        ((FEEDBACK, BUCKETS), MEAN, {"loss_scale": 64.0}),
+        ((FEEDBACK, BUCKETS), MEAN, {"nodes": 2, "backend": "nccl"}),
+        ((FEEDBACK, BUCKETS, pc.shard()), pc.all_to_all_avg(), {"nodes": 2}),
+        ((FEEDBACK, pc.low_rank(2)), MEAN, {}),
+        ((FEEDBACK,), pc.gossip_avg("ring"), {}),
+    ],
+    ids=repr,
+)
+def test_each_step_equals_that_of_its_codec(front, reducer, options):
+    pipeline, states = pc.chain(*front, SCHEDULED, reducer), None
+    for step, codec in enumerate(CODECS):
+        fixed = pc.chain(*front, pc.compress(codec), reducer)
+        expected = pc.simulate(fixed, draw(step), states if fixed.stateful else None, **options)
+        run = pc.simulate(pipeline, draw(step), states, **options)
+        states = run.states
+        assert_close(run.trees, expected.trees, rtol=0, atol=0)
+        assert run.bytes == expected.bytes
+
+
+def test_the_residual_is_conserved_across_changes():
+    pipeline, states, missing = pc.chain(FEEDBACK, BUCKETS, SCHEDULED, MEAN), None, 0
+    for step in range(len(CODECS)):
+        run = pc.simulate(pipeline, draw(step), states)
+        states, missing = run.states, missing + stack(draw(step))["b"].sum(0) - 4 * run.trees[0]["b"]
+    assert_close(sum(state["error_feedback"]["residual"]["b"] for state in states), missing, rtol=0, atol=1e-4)
+    pc.testing.check_pipeline(pipeline)
+
+
+@pytest.mark.parametrize("step", range(len(CODECS)))
+def test_vmap_and_plan_follow_the_schedule(step):
+    pipeline = pc.chain(BUCKETS, SCHEDULED, pc.ring_reduce())
+    run = pc.simulate(pipeline, draw(step), [{"step": step}] * 4)
+    assert_close(pc.vmap(pipeline.update)(stack(draw(step)), {"step": step})[0], stack(run.trees))
+    assert pc.plan(pipeline, draw(0)[0], world=4, link=pc.Link("1gbit"), step=step).bytes == run.bytes
+
+
+def test_inside_diloco_it_counts_rounds_and_keeps_the_state_whole():
+    pipeline = pc.chain(pc.diloco(2), SCHEDULED, MEAN)
+    states = [pipeline.init(draw(0)[0]) | {"step": 3}] * 4
+    fixed = pc.chain(pc.diloco(2), pc.compress(CODECS[1]), MEAN)
+    assert_close(pc.simulate(pipeline, draw(1), states).trees, pc.simulate(fixed, draw(1), states).trees)
+    assert can_slice(fixed)
+    assert not can_slice(pipeline)
+
+
+@on_ranks(2)
+def test_ddp_and_hsdp_follow_the_schedule(rank, n):
+    pipeline = pc.chain(FEEDBACK, BUCKETS, SCHEDULED, MEAN)
+    pieces = pc.piecewise({i: pc.chain(FEEDBACK, BUCKETS, pc.compress(each), MEAN) for i, each in enumerate(CODECS)})
+    mesh = init_device_mesh("cpu", (n, 1), mesh_dim_names=("replicate", "shard"))
+    for model in (nn.parallel.DistributedDataParallel(nn.Linear(37, 1)), fully_shard(nn.Linear(37, 1), mesh=mesh)):
+        optimizer, states = torch.optim.SGD(model.parameters()), None
+        handle = pc.attach(pipeline, model, optimizer)
+        for step in range(len(CODECS)):
+            trees = [{"weight": tree["a"][None], "bias": torch.ones(1)} for tree in draw(step, n)]
+            run = pc.simulate(pieces, trees, states)
+            optimizer.zero_grad()
+            model(trees[rank]["weight"]).sum().backward()
+            states, grad = run.states, next(model.parameters()).grad
+            assert_close(grad.to_local() if hasattr(grad, "to_local") else grad, run.trees[rank]["weight"])
+            optimizer.step()
+        handle.remove()
+
+
+@on_ranks(2)
+def test_between_shards_the_error_names_piecewise(rank, n):
+    model = fully_shard(nn.Linear(1, 2), mesh=init_device_mesh("cpu", (n,)))
+    with pytest.raises(pc.PipelineError, match="piecewise") as caught:
+        pc.attach(pc.chain(SCHEDULED, MEAN), model)
+    handle = pc.attach(str(caught.value).partition("as in ")[2], model)
+    model(torch.full((1, 1), 1.0 + rank)).sum().backward()
+    assert model.weight.grad.to_local().item() == 1.5
+    handle.remove()
+
+
+def test_it_is_a_value():
+    assert repr(SCHEDULED) == "compress(schedule)"
+    assert pickle.loads(pickle.dumps(SCHEDULED)) == SCHEDULED != pc.compress(draw)
+
+
+@pytest.mark.parametrize(
+    ("build", "message"),
+    [
+        (lambda: pc.chain(SCHEDULED, pc.all_reduce()), "piecewise"),
+        (lambda: pc.chain(pc.compress(lambda step: None), MEAN), "at step 0.*got None.*piecewise"),
+        (lambda: pc.chain(pc.compress(lambda step: "dense"), MEAN), "unknown codec.*piecewise"),
+        (lambda: pc.chain(SCHEDULED, pc.compress("bf16"), MEAN), "only the inner one"),
+        (lambda: pc.compress(pc.codecs.int8), r"call it: int8\(\)"),
+        (lambda: pc.compress(type("mine", (pc.Codec,), {"__module__": __name__})), r"call it: mine\(\)"),
+    ],
+)
+def test_mistakes_are_rejected(build, message):
+    with pytest.raises(pc.PipelineError, match=message):
+        pc.simulate(build(), draw(0))
