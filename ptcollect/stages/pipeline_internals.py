@@ -193,7 +193,7 @@ class PipelineInternals(Stage, Generic[P]):
     @functools.cached_property
     def period(self) -> int:
         """The number of steps in a round, after which its communication repeats."""
-        return max(map(_find_period, self.all_stages()), default=1)
+        return max(map(find_period, self.all_stages()), default=1)
 
     @functools.cached_property
     def in_fragments(self) -> bool:  # type: ignore[override]
@@ -314,7 +314,8 @@ def record_call(self: PipelineInternals[Any], tree: Tree, **options: Any) -> Tre
     return record_update(self, tree, None, **options)[0]
 
 
-def _find_period(stage: Any) -> int:
+def find_period(stage: Any) -> int:
+    """Return the number of steps in a round of `stage`; 1 if it takes no local steps."""
     if isinstance(stage.round_schedule, Schedule):
         return stage.round_schedule.every
     if stage.round_schedule is not None:

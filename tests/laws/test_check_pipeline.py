@@ -219,6 +219,7 @@ FAULTS = {
 }
 
 
+@pytest.mark.filterwarnings("ignore:.*reads context.step")
 @pytest.mark.parametrize("law", FAULTS)
 def test_a_fault_is_named(law):
     with pytest.raises(AssertionError, match=f"breaks the law of {law}"):

@@ -8,26 +8,34 @@ Otherwise the result of custom code stands, unless a transform finds NaN in its 
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from functools import partial
+from weakref import WeakSet
 
 import torch
 from torch import Tensor
 
+from ptcollect.errors import warn_caller
 from ptcollect.foundation.leaves.dtypes import fractional
 from ptcollect.foundation.leaves.tree import Leaves
 from ptcollect.foundation.state.layout import StageStates
 from ptcollect.stages.chain import Chain
 from ptcollect.stages.comm.context import Context
 from ptcollect.stages.comm.control import any_of
+from ptcollect.stages.comm.watched_step import watch_step
 from ptcollect.stages.hidden_values import mark_leaves, restore_nan
 from ptcollect.stages.partition import Partition
 from ptcollect.stages.piecewise import Piecewise
 from ptcollect.stages.pipeline import Pipeline
+
+_warned: WeakSet[type] = WeakSet()
 
 
 def watch_inputs(
     pipeline: Pipeline, paths: frozenset[str], context: Context, weight: float | Tensor | None, *, is_traced: bool
 ) -> Pipeline:
     """Set up `context` for `pipeline`, and return what runs in its place. A rank whose `weight` is 0 does not count."""
+    if not pipeline.stateful:
+        watch_step(context, partial(_warn_of_constant_step, pipeline))
     if pipeline.may_store_nan and (is_traced or any(isinstance(each, Pipeline) for each in pipeline.keepers)):
         context.shows_overflow = True  # only a transform in an ordinary call checks its state
     hidden, dropped = _route_leaves(pipeline, paths, context.step)
@@ -38,6 +46,19 @@ def watch_inputs(
     if pipeline.may_store_nan and not context.shows_overflow:
         context.unguarded = dropped.union(pipeline.buffer_paths)
     return pipeline
+
+
+def _warn_of_constant_step(pipeline: Pipeline) -> None:
+    stages = [stage for stage in pipeline.all_stages() if not stage.is_builtin]
+    kinds = {type(stage) for stage in stages}
+    if kinds.issubset(_warned) or any(stage.round_schedule for stage in stages):  # Schedule(1) is right at any step
+        return
+    _warned.update(kinds)
+    warn_caller(
+        f"a stage of {pipeline.as_typed} reads context.step, which stays 0 because no stage counts the steps; declare "
+        "uses_step = True in its class",
+        RuntimeWarning,
+    )
 
 
 def _route_leaves(pipeline: Pipeline, paths: frozenset[str], step: int) -> tuple[frozenset[str], frozenset[str]]:

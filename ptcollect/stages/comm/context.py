@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol, cast
 
 from torch import Tensor
 from typing_extensions import Self
@@ -21,6 +21,7 @@ from ptcollect.stages.comm.residual import Residuals
 from ptcollect.stages.comm.reuse import ResidualReuse
 from ptcollect.stages.comm.subgroups import request_all_reduce
 from ptcollect.stages.comm.twins import Twins
+from ptcollect.stages.comm.watched_step import WatchedStep
 from ptcollect.stages.comm.window import MIN_WINDOW
 from ptcollect.stages.comm.wire import Streamed, Wire
 
@@ -61,8 +62,8 @@ class Context:
 
     axes: Mapping[str | None, Axis]
     """Axis name -> this rank's place on it; ``{None: ...}`` where the group has one dimension."""
-    step: int = 0
-    """The state's step counter. Declare ``uses_step = True`` to read it; otherwise it may stay 0."""
+    step: int = cast("int", WatchedStep())
+    """The state's step counter. Declare ``uses_step = True`` to read it; otherwise it may stay 0, with a warning."""
     structure: Structure | None = None
     """Structure of the tree that the user passed."""
     wire: Wire = field(default_factory=Wire)
@@ -100,6 +101,9 @@ class Context:
     """The ranks outside the group that make this call on the same values, and share its traffic."""
     subgroups: Mapping[str | None, tuple[int, ...]] = field(default_factory=dict)
     """Axis -> the ranks to which an enclosing ``shard()`` has narrowed it. `axes` then counts only these."""
+    _callers: tuple[Any, ...] = ()
+    """The enclosing custom transforms, outermost first; see `stages/inner_checks.py`."""
+    _watched_step: tuple[int, Callable[[], None]] | None = None
 
     @property
     def rank(self) -> int:
@@ -135,7 +139,11 @@ class Context:
             changes["wire"] = replace(changes.get("wire", self.wire), codec=changes.pop("codec"))
         if changes.pop("owned", None) is not None:
             deprecated.ignore_hint("context.replace", "owned")
-        return type(self)(**vars(self) | changes)
+        fields = vars(self) | changes
+        copy = type(self)(**fields)
+        if "step" not in fields:  # see `watch_step`
+            del copy.step
+        return copy
 
     def discard_deferred(self) -> None:
         """Drop the results that wait to be written, because they are not the results of the call."""

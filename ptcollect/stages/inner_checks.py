@@ -1,0 +1,58 @@
+"""Check what a custom transform passes to the built-in transforms inside it."""
+
+from __future__ import annotations
+
+from typing import Any, NamedTuple
+
+from ptcollect.codecs.codec import Codec
+from ptcollect.errors import PipelineError, warn_caller
+from ptcollect.foundation.leaves.tree import Leaves
+from ptcollect.foundation.state.layout import StageStates, State
+from ptcollect.stages.comm.context import Context
+from ptcollect.stages.pipeline import Pipeline
+from ptcollect.stages.stage import Stage
+
+
+class Caller(NamedTuple):
+    """A custom transform that is running, the pipeline that it wraps, and the codec of the context that it got."""
+
+    transform: Stage
+    inner: Pipeline
+    codec: Codec | None
+
+
+def check_inner_call(stage: Stage, tree: Leaves, states: StageStates, context: Context) -> None:
+    """Raise if `tree` does not fit the state of the built-in `stage`, and warn if `stage` overrides a chosen codec."""
+    if stage.name == "compress":
+        _check_codec(stage, context)
+    elif stage.stateful and not stage.engine_hints.packs_state:
+        _check_shapes(stage, tree, states[0], context)
+
+
+def _check_codec(compress: Any, context: Context) -> None:
+    caller = next((each for each in reversed(context._callers) if each.codec is not context.codec), None)
+    if caller is None or context.codec in (None, compress.select_codec(context.step)):
+        return
+    between = list(caller.inner.all_stages(until=type(compress)))
+    if compress in between and not any(stage.sends for stage in between):
+        warn_caller(
+            f"{caller.transform!r} chooses a codec, but {compress!r} after it replaces that codec; to choose one by "
+            "step, remove the custom stage and pass a schedule: compress(lambda step: codec)",
+            RuntimeWarning,
+        )
+
+
+def _check_shapes(stage: Stage, tree: Leaves, state: State, context: Context) -> None:
+    suspects = [each.transform for each in context._callers if not each.transform.elementwise]
+    if not suspects:  # as between FSDP2's shards, where a state has shapes of its own
+        return
+    sums = [state.get(key, {}) for key, merge in stage.merges.items() if merge == "sum"]
+    for entries in sums:
+        for path, leaf in tree.items():
+            if path in entries and entries[path].shape != leaf.shape:
+                raise PipelineError(
+                    f"{' or '.join(map(repr, suspects))} passes on leaf {path!r} with shape {tuple(leaf.shape)}, but "
+                    f"the state of {stage!r} has shape {tuple(entries[path].shape)}; follow it with stages that keep "
+                    'no state, such as parse("sqrt8"), or subclass Transform, and in init, call inner.begin with '
+                    "tensors of the new shapes"
+                )
