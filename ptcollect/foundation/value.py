@@ -139,7 +139,8 @@ def canonical(value: Any) -> str:
     if isinstance(value, functools.partial):
         return f"{name}{canonical((value.func, value.args, value.keywords))}"
     if callable(value):
-        return f"{value.__module__}.{value.__qualname__}" if hasattr(value, "__qualname__") else name
+        module = getattr(value, "__module__", "")  # a method such as Tensor.clone has none
+        return f"{module}.{value.__qualname__}" if hasattr(value, "__qualname__") else name
     try:
         reduce = copyreg.dispatch_table.get(kind)
         parts = value.__reduce_ex__(2) if reduce is None else reduce(value)
@@ -212,7 +213,7 @@ def refuse_tree(stage: str, option: str, value: Any, example: str = "") -> None:
     """
     if is_tree(value):
         raise explain_misplaced_tree(stage, option, example)
-    refuse_function(stage, option, value)
+    refuse_function(stage, option, value, _suggest_piecewise(value))
 
 
 def explain_misplaced_tree(stage: str, option: str, example: str = "") -> PipelineError:
@@ -223,15 +224,25 @@ def explain_misplaced_tree(stage: str, option: str, example: str = "") -> Pipeli
     )
 
 
-def refuse_function(stage: str, option: str, value: Any) -> None:
+def refuse_function(stage: str, option: str, value: Any, advice: str = "") -> None:
     """Raise a PipelineError if `value` is a function, a factory that was not called, or a stage as configuration."""
     refuse_factory(stage, value)
     refuse_config(stage, value)
     if callable(value) and not isinstance(value, Value):
         raise PipelineError(
-            f"{stage}(...) was given the function {getattr(value, '__qualname__', value)} as its option {option!r}; "
-            f"a function of the whole tree joins a chain as stateless(f)"
+            f"{stage}(...) was given the function {getattr(value, '__qualname__', value)} as its option {option!r}"
+            f"{advice}; a function of the whole tree joins a chain as stateless(f)"
         )
+
+
+def _suggest_piecewise(value: Any) -> str:
+    """Return the end of the message for an option that takes no schedule, if `value` may be one; otherwise ""."""
+    if not callable(value) or isinstance(value, (Value, type)):
+        return ""
+    return (
+        "; only scale and compress take a schedule, as in compress(lambda step: codec); to change another stage by "
+        "step, write piecewise({0: pipeline, 100: other_pipeline})"
+    )
 
 
 def explain_arguments(fix: str) -> Callable[[Callable[P, T]], Callable[P, T]]:
@@ -286,7 +297,7 @@ def whole_number(option: str, value: Any, *, least: int = 1) -> int:
         ValueError: it is not.
     """
     if isinstance(value, bool) or not isinstance(value, int) or value < least:
-        raise ValueError(f"{option}: expected a whole number from {least} on, got {value!r}")
+        raise ValueError(f"{option}: expected a whole number from {least} on, got {value!r}{_suggest_piecewise(value)}")
     return value
 
 
@@ -297,7 +308,7 @@ def number(option: str, value: Any, fits: Callable[[float], bool], expected: str
         ValueError: it is not.
     """
     if isinstance(value, bool) or not isinstance(value, (int, float)) or not (math.isfinite(value) and fits(value)):
-        raise ValueError(f"{option}: expected {expected}, got {value!r}")
+        raise ValueError(f"{option}: expected {expected}, got {value!r}{_suggest_piecewise(value)}")
     return float(value)
 
 

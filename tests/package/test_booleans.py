@@ -68,6 +68,13 @@ def declare_reducer(**options):
     return [getattr(factory, name) for name in (*options, "robust")]
 
 
+def declare_transform(**options):
+    async def unchanged(tree, reduce):
+        return await reduce(tree)
+
+    return [getattr(pc.transform(unchanged, **options)(), name) for name in options]
+
+
 def make_callback(framework, **options):
     callback = getattr(pc.integrations, framework).SyncCallback("dense", **options)
     return callback._averages, getattr(callback, "_gather", None), callback._options.get("offload")
@@ -81,6 +88,7 @@ CALLS = {
     "plan": lambda **options: pc.plan(RING, "1k", world=4, link=LINK, **options).every_rank,
     "two_level": partial(pc.two_level, LINK, LINK, 2),
     "reducer": declare_reducer,
+    "transform": declare_transform,
     "consolidate": partial(pc.consolidate, FEEDBACK, {}),
     "Attachment.state_dict": lambda **options: pc.attach(FEEDBACK, make_model()).state_dict(**options),
     "adapters.handle.Handle.state_dict": save_overlap,

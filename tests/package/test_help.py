@@ -39,6 +39,7 @@ def test_a_reducer_shows_its_signature_and_docstring(name):
         ("Transform", "pipeline"),
         ("Codec", "pipeline"),
         ("deliver", "sync"),
+        ("transform", "sync"),
     ],
 )
 def test_the_example_of_an_extension_point_keeps_the_laws(name, code):

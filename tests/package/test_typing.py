@@ -26,11 +26,13 @@ state: pc.State = pc.chain(hops_avg(), mine()).init({})
 """
 
 PROGRAM = """
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Any
 from typing_extensions import assert_type
 
 Grads = dict[str, Tensor]
+Reduce = Callable[[Grads], Awaitable[Grads]]
 Result = tuple[Grads, pc.State]
 
 @dataclass(frozen=True, repr=False)
@@ -39,6 +41,19 @@ class delivered_part(pc.Transform):
         _, sent, rest = await pc.deliver(inner, tree, state["inner"], comm)
         assert_type(sent, Grads)
         return sent, {"inner": rest}
+
+@pc.transform
+async def clamp(tree: Grads, reduce: Reduce, *, limit: float = 1.0) -> Grads:
+    return tree
+
+@pc.transform(init=Tensor.clone)
+async def smooth(tree: Grads, reduce: Reduce, state: Grads, step: int, *, beta: float = 0.9) -> tuple[Grads, Grads]:
+    return tree, state
+
+assert_type(clamp(), pc.Transform)
+assert_type(clamp(2.0), pc.Transform)
+assert_type(smooth(beta=0.5), pc.Transform)
+pc.compress(lambda step: "bf16" if step else pc.codecs.int8())
 
 sync = pc.chain(delivered_part(), pc.compress("int8"), pc.ring_reduce())
 
@@ -75,6 +90,7 @@ def test_a_program_keeps_its_types_and_wrong_calls_are_found(tmp_path: Path, mon
         'pc.gossip_avg("ring", step_size=0.5)',
     )
     wrong = ('hops_avg("2")', "hops_avg(hop=2)", "hops_avg(2, True)", "mine(1)", 'pc.ring_reduce(op="max")')
+    wrong += ("clamp(limt=2.0)", 'smooth(beta="high")', "smooth(step=1)")
     program = tmp_path / "program.py"
     program.write_text(OWN + PROGRAM + "\n".join(right + wrong))
     printed, problems, _ = api.run([str(program)])
