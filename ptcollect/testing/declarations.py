@@ -139,7 +139,8 @@ def _check_reducer(trial: Trial, stage: Reducer) -> None:
         trial.require(drift < 1e-3, _LAW, f"with a codec {stage!r} changes the sum; remove `keeps_dropped`")
     if stage.same_peers:
         has_same_peers = _has_same_peers(stage, rows, None if stage.same_peers == "on_one_node" else nodes)
-        trial.require(has_same_peers, _LAW, f"the peers of {stage!r} change; remove `same_peers`")
+        complaint = f"the peers of {stage!r} change, or it makes a request other than exchange; remove `same_peers`"
+        trial.require(has_same_peers, _LAW, complaint)
 
 
 def _reduce_rows(pipeline: Pipeline, rows: Tensor, nodes: Any) -> Tensor:
@@ -154,7 +155,7 @@ class _RecordingComm:
         self.requests: set[object] = set()
 
     def __getattr__(self, name: str) -> Any:
-        if name in ("all_reduce", "fork"):
+        if name in ("all_reduce", "all_gather", "all_to_all", "reduce_scatter", "fork"):
             self.requests |= {name, "another request"}
         return getattr(self._comm, name)
 
