@@ -102,7 +102,8 @@ def test_the_custom_stages_of_the_guide_accept_missing_gradients(rank: int, n: i
     for stages, expected in (
         ((pc.average(), pc.stateless(page["center"])), [-1, 1]),
         ((pc.compress(page["e5m2"]()), page["direct_avg"]()), [2, 4]),
-        ((page["blend"](), pc.average()), [3, 6] if rank else [1, 2]),
+        ((page["clamp"](6.0), pc.average()), [2, 3]),
+        ((page["transposed"](), pc.average()), [2, 4]),
         ((page["signum"](), pc.average()), [0.5, 0.5]),
     ):
         pipeline = pc.chain(*stages)
