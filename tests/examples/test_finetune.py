@@ -14,8 +14,10 @@ import sys
 from pathlib import Path
 
 import pytest
+import torch
 import torch.distributed as dist
 
+import ptcollect as pc
 from benchmarks.harness.tiny_model import write_model, write_text
 from tests.support.platforms import LOOPBACK, require_fork
 from tests.support.scripts import EXAMPLES, run
@@ -101,6 +103,17 @@ def run_update_error() -> None:
         runpy.run_path(program, run_name="__main__")
 
 
+def run_balance() -> None:
+    sys.argv = [shutil.copy(EXAMPLES / "balance.py", "."), "--model", "model", "--text", "text.txt"]
+    with Path("balance.log").open("w") as log, contextlib.redirect_stdout(log):
+        balance = runpy.run_path(sys.argv[0], run_name="__main__")["balance"]
+    columns = torch.tensor([1e4, 0.0, *[1.0] * 30])
+    grads = torch.randn(3, 64, 32, generator=torch.Generator().manual_seed(0)) * columns
+    results = [pc.simulate(pc.chain(*front, pc.parse("sqrt4")), list(grads)).trees[0] for front in ([], [balance()])]
+    errors = [((each - grads.mean(0))[:, 1:].norm() / grads.mean(0)[:, 1:].norm()).item() for each in results]
+    Path("balance.json").write_text(json.dumps(errors))
+
+
 def run_cases() -> None:
     gc.set_threshold(50_000)
     example = runpy.run_path(str(EXAMPLES / "finetune.py"))  # imports only
@@ -125,6 +138,7 @@ def run_cases() -> None:
     run_nodes("resumed", DILOCO, 2, is_interrupted=True)
     run_nodes("resumed", DILOCO, 2)
     run_update_error()  # last, because a process cannot fork safely after backward
+    run_balance()
 
 
 @pytest.fixture(scope="module")
@@ -194,6 +208,17 @@ def test_update_error_prints_a_row_per_parameter(folder: Path) -> None:
     for dense, fp4, name in rows:
         assert float(dense) == 0, name
         assert 0.1 < float(fp4) < 100, name
+
+
+def test_balance_prints_a_row_per_codec(folder: Path) -> None:
+    sqrt8, sqrt4 = map(str.split, (folder / "balance.log").read_text().splitlines()[-2:])
+    assert (sqrt8[0], sqrt4[0]) == ("sqrt8", "sqrt4")
+    assert 0 < float(sqrt8[1]) < float(sqrt4[1]) < 100
+
+
+def test_balance_protects_the_columns_beside_an_outlier(folder: Path) -> None:
+    plain, balanced = json.loads((folder / "balance.json").read_text())
+    assert balanced < 0.25 * plain
 
 
 if __name__ == "__main__":
