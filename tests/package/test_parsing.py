@@ -34,7 +34,7 @@ def test_every_public_factory_can_be_parsed():
     folders = tuple(f"ptcollect.{name}." for name in ("reducers", "transforms", "stages", "parameters"))
     public = {name: getattr(pc, name) for name in pc.__all__ if not inspect.isclass(getattr(pc, name))}
     factories = {name for name, value in public.items() if getattr(value, "__module__", "").startswith(folders)}
-    assert factories - {"deliver", "reducer", "stateless", "linear"} == FACTORIES[""].keys()
+    assert factories - {"deliver", "reducer", "stateless", "linear", "transform"} == FACTORIES[""].keys()
     assert all(f"``{name}``" in pc.parse.__doc__ for name in SHORT_NAMES)
 
 

@@ -55,7 +55,7 @@ from ptcollect.stages.comm.requests import About
 from ptcollect.stages.pipeline import Pipeline
 from ptcollect.stages.stage import Stage
 from ptcollect.transforms.bucketize import Bucketize
-from ptcollect.transforms.compress import Compress
+from ptcollect.transforms.compress import Compress, list_codecs
 from ptcollect.transforms.error_feedback import ErrorFeedback
 from ptcollect.transforms.parameters.buffers import with_buffers
 from ptcollect.transforms.parameters.diloco import DiLoCo
@@ -79,7 +79,9 @@ def _ignores_shapes(stage: Stage) -> bool:
     if isinstance(stage, Reducer):
         is_pointwise = stage.factory.on_chunks is not None or stage.factory.pointwise
         return is_pointwise and stage.elementwise and not stage.runs_user_code
-    return type(stage) in (Bucketize, Compress, ErrorFeedback) and not stage.engine_hints.packs_state
+    return (
+        type(stage) in (Bucketize, Compress, ErrorFeedback) and stage.elementwise and not stage.engine_hints.packs_state
+    )
 
 
 def choose_slices(pipeline: Pipeline, layout: ModelLayout, ranks: frozenset[int]) -> Slices | None:
@@ -102,8 +104,7 @@ class Slices:
         self._pipeline, self._ddp, self._group = pipeline, ddp, ddp.process_group
         self._params = {id(param): param for param in params}  # which keeps their ids from being reused
         self._twin, self._twins = dist.get_rank(self._group), dist.get_world_size(self._group)
-        codecs = [stage.codec for stage in pipeline.all_stages() if isinstance(stage, Compress)]
-        self._unit = math.lcm(_UNIT, *(get_block_size(codec, 0) for codec in codecs))
+        self._unit = math.lcm(_UNIT, *(get_block_size(codec, 0) for codec in list_codecs(pipeline)))
         self.shard = name_slices(self._twin, self._twins)
         self.is_first = self._twin == 0
         self.mirror = Mirror(pipeline)
