@@ -15,6 +15,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from torch import Tensor
+from torch.distributed import distributed_c10d as c10d  # P2POp rejects a dist.isend that a profiler has wrapped
 
 from ptcollect.measure.devices import CPU, read_clock, wait_for_ranks
 from ptcollect.measure.tournament import opponents
@@ -159,11 +160,11 @@ def _follow(peer: int, device: torch.device) -> None:
 
 
 def _send(tensor: Tensor, peer: int) -> dist.P2POp:
-    return dist.P2POp(dist.isend, tensor, peer)
+    return dist.P2POp(c10d.isend, tensor, peer)
 
 
 def _receive(tensor: Tensor, peer: int) -> dist.P2POp:
-    return dist.P2POp(dist.irecv, tensor, peer)
+    return dist.P2POp(c10d.irecv, tensor, peer)
 
 
 def _run_batches(*batches: list[dist.P2POp]) -> None:

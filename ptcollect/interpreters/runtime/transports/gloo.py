@@ -14,6 +14,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from torch import Tensor
+from torch.distributed import distributed_c10d as c10d  # P2POp rejects a dist.isend that a profiler has wrapped
 
 from ptcollect.foundation.torch_internals import groups
 from ptcollect.foundation.torch_internals.groups import PrivateP2POp
@@ -78,12 +79,12 @@ class GlooTransport(BackendTransport):
         tag = self._first_tag + tag * lanes
         ops: list[dist.P2POp] = []
         for peer in receive:
-            ops += [PrivateP2POp(dist.irecv, buffers[peer], peer, backend, tag + (peer > rank) % lanes)]
+            ops += [PrivateP2POp(c10d.irecv, buffers[peer], peer, backend, tag + (peer > rank) % lanes)]
         for peer in send:
-            ops += [PrivateP2POp(dist.isend, send[peer], peer, backend, tag + (rank > peer) % lanes)]
+            ops += [PrivateP2POp(c10d.isend, send[peer], peer, backend, tag + (rank > peer) % lanes)]
         works, operations = dist.batch_isend_irecv(ops) if ops else [], []
         for op, work in zip(ops, works, strict=True):
-            action = "sending" if op.op is dist.isend else "receiving"
+            action = "sending" if op.op is c10d.isend else "receiving"
             # Each wait takes the whole timeout at once: one that runs out closes every connection of the group.
             operations += [Operation(action, op.tensor.nbytes, op.peer, partial(work.wait, self.timeout))]
         return operations
