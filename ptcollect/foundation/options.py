@@ -160,6 +160,8 @@ class Options:
     """See `Wire.unit`."""
     probe: Any = None
     """If given, a `ReplicaProbe` that the ranks compare along with the call."""
+    is_direct: bool = False
+    """Whether the user receives the results. An adapter only copies them into a model."""
 
     @staticmethod
     def read(options: Mapping[str, Any], *, reads_scale: bool = True) -> Options:

@@ -23,14 +23,18 @@ from ptcollect.stages.pipeline import Pipeline
 record = compiled.record
 
 
-def run(pipeline: Pipeline, tree: Any, state: State | None, options: Mapping[str, Any]) -> tuple[Any, State]:
+def run(
+    pipeline: Pipeline, tree: Any, state: State | None, options: Mapping[str, Any], *, is_direct: bool = True
+) -> tuple[Any, State]:
     """Perform one call and wait for it."""
     if not ("differentiable" in options or may_be_traced()):
-        return engine.run(pipeline, tree, state, options)
+        return engine.run(pipeline, tree, state, {**options, "is_direct": is_direct})
     if not _needs_tracing(tree, state, options):
+        if not in_make_fx():
+            return engine.run(pipeline, tree, state, {**options, "is_direct": is_direct})
         # A single rank sends nothing, so with a constant step the tracer may look inside a call that keeps no tensors.
         is_constant = state is not None and list(state) == ["step"] and isinstance(state["step"], int)
-        records = in_make_fx() and pipeline.needs_group and (not is_constant or _has_peers(options))
+        records = pipeline.needs_group and (not is_constant or _has_peers(options))
         return (record if records else engine.run)(pipeline, tree, state, options)
     _refuse_make_fx(pipeline, options, "a derivative or vmap of", "take the gradient before the call")
     if options.get("differentiable") is False:
@@ -38,8 +42,12 @@ def run(pipeline: Pipeline, tree: Any, state: State | None, options: Mapping[str
     return traced.run(pipeline, tree, state, options)
 
 
-run_for_adapter = eager(run)
-"""`Pipeline.update` with the options that only adapters may pass; see `Options`."""
+@eager
+def run_for_adapter(
+    pipeline: Pipeline, tree: Any, state: State | None, options: Mapping[str, Any]
+) -> tuple[Any, State]:
+    """`Pipeline.update` with the options that only adapters may pass; see `Options`."""
+    return run(pipeline, tree, state, options, is_direct=False)
 
 
 def start(pipeline: Pipeline, tree: Any, state: State | None, options: Mapping[str, Any]) -> Pending:
@@ -47,7 +55,7 @@ def start(pipeline: Pipeline, tree: Any, state: State | None, options: Mapping[s
     _refuse_make_fx(pipeline, options, "start of", "use update")
     if _needs_tracing(tree, state, options):
         raise PipelineError(f"{pipeline!r}.start: autograd and torch.func cannot follow another thread; use update")
-    return engine.start(pipeline, tree, state, options)
+    return engine.start(pipeline, tree, state, {**options, "is_direct": True})
 
 
 def _refuse_make_fx(pipeline: Pipeline, options: Mapping[str, Any], what: str, fix: str) -> None:

@@ -119,7 +119,7 @@ class _TracedSteps(CallSteps):
             inputs.structure,
             nonfinite=None if inputs.context.nonfinite is None else TracedNonFinite(),
             lift=lift,
-            options={"group": self.options.group, "check": self.options.check},
+            options={"group": self.options.group, "check": self.options.check, "is_direct": True},
             call_number=0,
             virtual_rank=None if self.virtual is None else self.virtual.rank,
         )

@@ -30,6 +30,7 @@ from ptcollect.interpreters.step.during_backward import DuringBackward
 from ptcollect.interpreters.step.in_place import can_defer_results
 from ptcollect.interpreters.step.loss_scale import apply_loss_scale, check_loss_scale
 from ptcollect.interpreters.step.metrics import called
+from ptcollect.interpreters.step.results import separate_results
 from ptcollect.interpreters.step.resume import resumed
 from ptcollect.interpreters.step.shards import in_common, refuse_to_mix
 from ptcollect.interpreters.step.sparse import WithSparse
@@ -207,6 +208,8 @@ class CallSteps:
         may_share = self.arrivals is not None or self.options.donate or self.options.deferred or inputs.has_sparse
         if not (may_share or isinstance(outputs, Donated)):
             outputs = _private(outputs, inputs.leaves)
+        if self.options.is_direct:
+            outputs = separate_results(outputs, inputs.leaves)
         if inputs.structure.numbers:
             outputs = restore_numbers(outputs, inputs.structure.numbers)
         tree = inputs.structure.unflatten(outputs)

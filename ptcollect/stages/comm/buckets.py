@@ -28,7 +28,7 @@ from ptcollect.foundation.leaves.dtypes import (
 )
 from ptcollect.foundation.leaves.tree import Donated, Leaves
 from ptcollect.foundation.profiling import span, trace_work
-from ptcollect.foundation.torch_internals import cut
+from ptcollect.foundation.torch_internals import cut, untracked_views
 from ptcollect.kernels.dispatch import has_kernels
 from ptcollect.kernels.pool import allocate
 from ptcollect.kernels.row import Row, are_addressable
@@ -222,7 +222,8 @@ class Bucket:
             elif len(like) == 1:
                 results = [from_flat(x, like[0])]
             else:
-                results = split_flat(x.to(like[0].dtype.to_real()), like)
+                with untracked_views():
+                    results = split_flat(x.to(like[0].dtype.to_real()), like)
             if self.donated:
                 results = overwrite(like, results)
                 trace_work("copy", x.numel() if len(like) > 1 else 0)
@@ -270,7 +271,8 @@ def _is_accelerator(device: torch.device) -> bool:
 def _allocate_results(leaves: list[Tensor], source: Row) -> tuple[list[Tensor], Row]:
     """Return uninitialized tensors like `leaves` in one buffer, and the row of their elements."""
     flat = allocate(source.numel, leaves[0].dtype, leaves[0].device)
-    results = list(cut(flat, leaves))
+    with untracked_views():
+        results = list(cut(flat, leaves))
     if source.segments.channels_last is None:
         return results, Row.over(flat)
     results = [view.as_strided(leaf.shape, leaf.stride()) for view, leaf in zip(results, leaves, strict=True)]
