@@ -162,6 +162,8 @@ class Options:
     """If given, a `ReplicaProbe` that the ranks compare along with the call."""
     is_direct: bool = False
     """Whether the user receives the results. An adapter only copies them into a model."""
+    traced_pipeline: Any = None
+    """Set where the call is only the consistency check for a traced call of this pipeline."""
 
     @staticmethod
     def read(options: Mapping[str, Any], *, reads_scale: bool = True) -> Options:

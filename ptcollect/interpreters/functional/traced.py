@@ -175,7 +175,7 @@ class _TracedSteps(CallSteps):
         return not self.is_local_step
 
     def _shake_hands(self, tree: Any, step: int, error: list[Exception]) -> Any:
-        options = {"group": self.options.group, "missing": self.options.missing}
+        options = {"group": self.options.group, "missing": self.options.missing, "traced_pipeline": self.pipeline}
         with suspend_transforms():
             return engine.run(_Handshake(self.pipeline, error), tree, {"step": step}, options)[0]
 

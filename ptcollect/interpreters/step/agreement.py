@@ -30,6 +30,7 @@ from ptcollect.foundation.leaves.sparse import sparse_zeros
 from ptcollect.foundation.leaves.tree import Leaves, sorted_paths
 from ptcollect.foundation.options import Options
 from ptcollect.foundation.value import call_cached, canonical, fingerprint
+from ptcollect.interpreters.step.devices import LeafDevices, compare_placements, get_device_type, may_use_buckets
 from ptcollect.interpreters.step.launch_order import LaunchOrders
 from ptcollect.stages.comm.context import Axis, Context, Prefetcher
 from ptcollect.stages.comm.control import allreduce_record, for_control, gather_bytes
@@ -40,6 +41,7 @@ from ptcollect.stages.pipeline import Pipeline
 RECORD = 64
 """Bytes of a record: the flag, the verdict on the replicas, whether there is a GradScaler, digests and a time."""
 _NUMBER = "a Python"  # how the description of a number begins
+_NUMBER_DTYPES = {f"{_NUMBER} float": "float64", f"{_NUMBER} int": "int64", f"{_NUMBER} bool": "bool"}
 _SECONDS = struct.Struct(">f")  # compares as bytes do
 
 
@@ -102,7 +104,11 @@ class Description:
     position: int | None = None
     """See `Proposal.position`."""
     devices: dict[str, str] = field(default_factory=dict)
-    """The device type of each leaf."""
+    """The device of each leaf, and of each missing gradient's parameter."""
+    streamed: Sequence[str] = ()
+    """See `LeafDevices.streamed`."""
+    has_buckets: bool = False
+    """See `Proposal.has_buckets`."""
 
 
 @dataclass(frozen=True)
@@ -145,6 +151,18 @@ class Proposal:
         twins = self.endpoint.twins
         return None if twins is None or isinstance(self.pipeline, str) else twins.rank
 
+    @property
+    def has_buckets(self) -> bool:
+        """Whether leaves of one dtype and device may share a message."""
+        return not isinstance(self.pipeline, str) and may_use_buckets(self.options.traced_pipeline or self.pipeline)
+
+    @property
+    def streamed(self) -> tuple[str, ...]:
+        """See `LeafDevices.streamed`. A control message always goes through the host."""
+        if not self.endpoint.streamed or isinstance(self.pipeline, str):
+            return ()
+        return tuple(sorted({kind for axis, kind in self.endpoint.streamed if axis in self.axes}))
+
     def digest(self, axis: str | None) -> bytes:
         """16 bytes that are equal on two ranks along `axis` only if what they bring agrees."""
         if self.failure is not None:
@@ -152,14 +170,17 @@ class Proposal:
         paths = self.sent if axis in self.axes else ()
         position = self.position if self.endpoint.twins is not None and axis in self.axes else None
         found = map(self.leaves.get, paths)
-        kinds = tuple([None if leaf is None else (leaf.shape, leaf.dtype, leaf.is_sparse) for leaf in found])
-        leaves = _leaves_print(paths, kinds).hex()
+        kinds = tuple([None if x is None else (x.shape, x.dtype, x.is_sparse, x.device) for x in found])
+        leaves, groups = _digest_leaves(paths, kinds, self.streamed)
+        if groups and self.has_buckets:
+            leaves += groups
         if self.numbers:
             leaves += "".join(f" {path}" for path in paths if path in self.numbers)
         return fingerprint(f"{self.facts()} {leaves} {position} {self.endpoint.last_failed}")
 
     def describe(self) -> Description:
         """The same in full, for the ranks to compare when digests differ."""
+        like = {path: leaf for path, leaf in self.options.like.items() if path not in self.leaves}
         return Description(
             pipeline=str(self.pipeline),
             facts={} if self.failure is not None else self.facts(),
@@ -170,20 +191,23 @@ class Proposal:
             rank=self.endpoint.name,
             role=self.options.role,
             position=self.position,
-            devices={path: leaf.device.type for path, leaf in self.leaves.items()},
+            devices={path: str(leaf.device) for path, leaf in (self.leaves | like).items()},
+            streamed=self.streamed,
+            has_buckets=self.has_buckets,
         )
 
 
 async def agree(mine: Proposal, context: Context) -> Leaves:
     """This rank's leaves, with zeros for those that only others have; where ranks disagree, all of them raise."""
-    everyone = [] if await _agreed(mine, context) else await _describe_all(mine.describe(), context)
+    own = None if await _agreed(mine, context) else mine.describe()
+    everyone = [] if own is None else await _describe_all(own, context)
     mine.endpoint.last_failed = False  # every rank knows by now
-    if not everyone:
+    if own is None:
         return mine.leaves
     try:
         if mine.failure is not None:
             raise mine.failure
-        wanted = settle(everyone, mine.describe())
+        wanted = settle(everyone, own)
     except Exception as error:
         roles = {each.role for each in everyone}
         if isinstance(error, TreeMismatchError) and "early" in roles and "" not in roles:
@@ -191,9 +215,10 @@ async def agree(mine: Proposal, context: Context) -> Leaves:
             raise mine.endpoint.unanimous from None
         mine.endpoint.unanimous = error
         raise
-    kinds = {path: kind for each in everyone for path, kind in each.devices.items()}
-    where = {path: _choose_device(mine, path, kinds[path], context) for path in wanted}
-    zeros = {path: _make_zeros(shape, dtype, where[path]) for path, (shape, dtype) in wanted.items()}
+    devices = (
+        _choose_devices(own, _find_holders([each for each in everyone if each.line == own.line])) if wanted else {}
+    )
+    zeros = {path: _make_zeros(shape, dtype, torch.device(devices[path])) for path, (shape, dtype) in wanted.items()}
     found = mine.leaves | zeros
     return {path: found[path] for path in sorted_paths(found)} if zeros else found
 
@@ -205,14 +230,43 @@ async def agree_with_twins(mine: Proposal, twins: Twins) -> None:
     await agree(replace(mine, endpoint=Endpoint(axes, mine.endpoint.name), sent=paths, axes=axes), Context(axes))
 
 
-def _choose_device(mine: Proposal, path: str, peer_kind: str, context: Context) -> torch.device:
-    """Return the device for the zeros that replace a missing leaf, which a peer has on a device of `peer_kind`."""
-    if path in mine.options.like:
-        return torch.device(mine.options.like[path].device)
-    devices = [leaf.device for name, leaf in mine.leaves.items() if name not in mine.numbers]
-    if context.streamed:  # the device selects the backend, which must be the peer's
-        return next((device for device in devices if device.type == peer_kind), torch.device(peer_kind))
-    return devices[0] if devices else torch.device("cpu")
+def _find_holders(described: Sequence[Description]) -> dict[str, Description]:
+    """Return for each leaf one rank on which it is not missing."""
+    return {path: each for each in described for path, shape, _ in each.leaves if shape is not None}
+
+
+def _choose_devices(own: Description, holders: Mapping[str, Description]) -> dict[str, str]:
+    """Return the devices of a rank's leaves, including the zeros that replace its missing ones."""
+    numbers = {path for path, _, dtype in own.leaves if dtype.startswith(_NUMBER)}
+    tensors = {path: device for path, device in own.devices.items() if path not in numbers}
+    chosen = dict(own.devices)
+    for path in holders.keys() - chosen.keys():
+        peer = holders[path].devices
+        if own.streamed:  # the device selects the backend, which must be the peer's
+            kind = get_device_type(peer[path])
+            chosen[path] = next((device for device in tensors.values() if get_device_type(device) == kind), kind)
+        else:
+            neighbors = (device for other, device in tensors.items() if peer.get(other) == peer[path])
+            chosen[path] = next(neighbors, next(iter(tensors.values()), "cpu"))
+    return chosen
+
+
+def _compare_devices(described: Sequence[Description]) -> None:
+    """Raise a TreeMismatchError if the ranks' devices disagree once missing leaves are replaced."""
+    used = [set(each.devices.values()) for each in described]
+    if max(map(len, used)) <= 1 and len({get_device_type(device) for devices in used for device in devices}) <= 1:
+        return
+    dtypes = {
+        path: _NUMBER_DTYPES.get(dtype, dtype)
+        for each in described
+        for path, shape, dtype in each.leaves
+        if shape is not None and 0 not in shape
+    }
+    holders, paths, placements = _find_holders(described), sorted_paths(dtypes), {}
+    for each in described:
+        devices = _choose_devices(each, holders)
+        placements[each.rank] = LeafDevices({path: devices[path] for path in paths}, dtypes, each.streamed)
+    compare_placements(placements, has_buckets=described[0].has_buckets)
 
 
 def _make_zeros(shape: list[int], kind: str, device: torch.device) -> Tensor:
@@ -308,6 +362,8 @@ def settle(described: Sequence[Description], mine: Description) -> dict[str, tup
                 f"{odd.position}; a pipeline between nodes must connect ranks with the same position"
             )
     missing_by_line = {line: _missing_leaves(ranks, mine) for line, ranks in lines.items()}
+    for ranks in lines.values():
+        _compare_devices(ranks)
     return missing_by_line[tuple(mine.line)]
 
 
@@ -359,8 +415,19 @@ canonical_once: Callable[[Pipeline], str] = functools.partial(call_cached, _reme
 
 
 @functools.lru_cache(maxsize=256)
-def _leaves_print(paths: tuple[str, ...], kinds: tuple[tuple[torch.Size, torch.dtype, bool] | None, ...]) -> bytes:
-    return fingerprint(repr((paths, kinds)))
+def _digest_leaves(
+    paths: tuple[str, ...],
+    kinds: tuple[tuple[torch.Size, torch.dtype, bool, torch.device] | None, ...],
+    streamed: tuple[str, ...],
+) -> tuple[str, str]:
+    """Return a digest of the leaves and their backends, and one of their groups if a dtype is on several devices."""
+    sent = {path: kind for path, kind in zip(paths, kinds, strict=True) if kind and 0 not in kind[0]}
+    dtypes = {path: (dtype, is_sparse) for path, (_, dtype, is_sparse, _) in sent.items()}
+    placement = LeafDevices({path: str(device) for path, (*_, device) in sent.items()}, dtypes, streamed)
+    leaves = fingerprint(repr((paths, [kind and kind[:3] for kind in kinds], placement.list_streamed())))
+    groups = placement.group_leaves()
+    is_split = len(set(groups.values())) > len(set(dtypes.values()))
+    return leaves.hex(), fingerprint(repr(groups)).hex() if is_split else ""
 
 
 def _described(path: str, leaf: Tensor | None, *, is_number: bool) -> tuple[str, list[int] | None, str]:

@@ -1,0 +1,59 @@
+"""Ranks that have the same leaf on different devices."""
+
+from functools import partial
+
+import pytest
+import torch
+
+import ptcollect as pc
+from tests.cuda.process_groups import EAGER, run_on_gpus
+
+MEAN = pc.chain(pc.bucketize(), pc.average())
+MEANS = {"class": 2, "keypoint": 5, "mask": 100}
+
+
+def make_losses(rank, placeholder, device="cuda"):
+    own = [{"class": 1.0, "mask": 200.0}, {"class": 3.0, "keypoint": 10.0}][rank]
+    return dict.fromkeys(MEANS, placeholder) | {name: torch.tensor(value).to(device) for name, value in own.items()}
+
+
+def read_values(tree):
+    return {name: float(leaf) for name, leaf in tree.items()}
+
+
+def check_placeholders(rank, n, message):
+    for call in (MEAN, pc.all_gather, partial(MEAN, differentiable=True)):
+        with pytest.raises(pc.TreeMismatchError, match=f"{message}.*device=device"):
+            call(make_losses(rank, torch.tensor(0.0)))
+    with pytest.raises(pc.TreeMismatchError, match=message):
+        MEAN(make_losses(rank, [torch.tensor(0.0), None][rank]), missing="zeros")
+    assert read_values(MEAN(make_losses(rank, torch.zeros((), device="cuda")))) == MEANS
+
+    on_host = {"accuracy": torch.tensor(2.0 * rank)}
+    assert read_values(MEAN(on_host | make_losses(rank, None), missing="zeros")) == MEANS | {"accuracy": 1}
+    assert MEAN([rank, torch.zeros(0, device=["cpu", "cuda"][rank])])[0] == 0.5
+
+
+@pytest.mark.parametrize(
+    ("backend", "message"),
+    [
+        ("nccl", "'keypoint': rank 0 has it on cpu, rank 1 on cuda:1"),
+        ("gloo", "'class' and 'keypoint': rank 0 has them on cuda:0 and cpu, rank 1 on cuda:1 and cuda:1"),
+    ],
+    ids=["nccl", "gloo"],
+)
+def test_a_placeholder_on_the_cpu_is_a_mismatch(backend, message):
+    run_on_gpus(2, check_placeholders, backend=backend, environment=EAGER, message=message)
+
+
+def check_matching_messages(rank, n):
+    device, on_host = ["cpu", "cuda"][rank], {"rate": 0.5 * rank, "steps": torch.tensor(4 * rank)}
+    for placeholder in (torch.zeros((), device=device), None):
+        means = MEAN(make_losses(rank, placeholder, device) | on_host, missing="zeros")
+        assert read_values(means) == MEANS | {"rate": 0.25, "steps": 2}
+    for differentiable in (False, True):  # without buckets
+        assert read_values(pc.average()(make_losses(rank, torch.tensor(0.0)), differentiable=differentiable)) == MEANS
+
+
+def test_devices_may_differ_on_gloo_where_the_messages_match():
+    run_on_gpus(2, check_matching_messages, backend="gloo", environment=EAGER)
