@@ -10,10 +10,10 @@ import torch
 
 from ptcollect.errors import PipelineError
 from ptcollect.foundation.compiling import eager
+from ptcollect.foundation.leaves.dtypes import wide_dtype
 from ptcollect.foundation.leaves.tree import Donated, Leaves
 from ptcollect.foundation.options import Group, RunOptions
 from ptcollect.foundation.state.layout import StageStates
-from ptcollect.reducers.native import all_reduce
 from ptcollect.stages.comm.buckets import comm_for
 from ptcollect.stages.comm.context import Context
 from ptcollect.stages.comm.wire import BucketSpec
@@ -77,11 +77,8 @@ class StackRanks(Pipeline):
         return {context.axis(self.axis, self.name): paths}
 
     async def apply(self, tree: Leaves, state: StageStates, context: Context) -> tuple[Leaves, StageStates]:
-        buckets: defaultdict[tuple[torch.dtype, torch.device], Leaves] = defaultdict(dict)
-        for path, leaf in tree.items():
-            buckets[leaf.dtype, leaf.device][path] = leaf
         stacked = Donated()
-        for bucket in buckets.values():
+        for bucket in _group_leaves(tree):
             stacked.update(await self._gather_bucket(bucket, context))
         return stacked, state
 
@@ -112,6 +109,28 @@ class SumScatter(Pipeline):
         return {context.axis(self.axis, self.name): paths}
 
     async def apply(self, tree: Leaves, state: StageStates, context: Context) -> tuple[Leaves, StageStates]:
-        rank = context.axes[context.axis(self.axis, self.name)].rank
-        sums, _ = await all_reduce("sum", axis=self.axis).apply(tree, (), context)
-        return {path: rows[rank].clone() for path, rows in sums.items()}, state
+        sums = Donated()
+        for bucket in _group_leaves(tree):
+            sums.update(await self._scatter_bucket(bucket, context))
+        return sums, state
+
+    async def _scatter_bucket(self, leaves: Leaves, context: Context) -> Leaves:
+        ranks = context.axes[context.axis(self.axis, self.name)].size
+        sizes = [leaf.numel() // ranks for leaf in leaves.values()]
+        flat = torch.cat([leaf.unsqueeze(-1).flatten(1) for leaf in leaves.values()], dim=1).view(-1)
+        if ranks > 1 and flat.numel():
+            comm = comm_for(BucketSpec(next(iter(leaves)), tuple(leaves), sizes), flat, context, self.axis, self.name)
+            if flat.dtype == comm.dtype:
+                flat = await comm.reduce_scatter(flat)
+            else:  # the backend would round each partial sum to 16 bits, and may not support complex numbers
+                rows = (await comm.all_to_all(flat.view(torch.uint8))).view(flat.dtype).view(ranks, -1)
+                flat = rows.to(wide_dtype(flat.dtype)).sum(0).to(flat.dtype)
+        parts = flat.split_with_sizes(sizes)
+        return {path: part.view(leaf.shape[1:]) for (path, leaf), part in zip(leaves.items(), parts, strict=True)}
+
+
+def _group_leaves(tree: Leaves) -> list[Leaves]:
+    buckets: defaultdict[tuple[torch.dtype, torch.device], Leaves] = defaultdict(dict)
+    for path, leaf in tree.items():
+        buckets[leaf.dtype, leaf.device][path] = leaf
+    return list(buckets.values())
