@@ -164,6 +164,8 @@ class Options:
     """Whether the user receives the results. An adapter only copies them into a model."""
     traced_pipeline: Any = None
     """Set where the call is only the consistency check for a traced call of this pipeline."""
+    variables: set[str] | None = None
+    """The leaves of that call that may have a derivative. The check adds those of the other ranks."""
 
     @staticmethod
     def read(options: Mapping[str, Any], *, reads_scale: bool = True) -> Options:

@@ -68,6 +68,7 @@ class StackRanks(Pipeline):
     name = "all_gather"
     sends = True
     selects = True
+    leafwise = True
 
     axis: str | None = None
 

@@ -16,12 +16,19 @@ from torch import Tensor
 
 from ptcollect.errors import PipelineError
 from ptcollect.foundation.leaves.dtypes import fractional, fresh_copy
-from ptcollect.foundation.leaves.traced import find_storage, inspect_values, make_placeholder, map_tensors
+from ptcollect.foundation.leaves.traced import (
+    find_storage,
+    inspect_values,
+    make_placeholder,
+    map_tensors,
+    may_have_derivative,
+    split_tensors,
+)
 from ptcollect.foundation.leaves.tree import Donated, Leaves
 from ptcollect.foundation.options import Options
 from ptcollect.foundation.state.formats import drop_owner, read_step
 from ptcollect.foundation.state.layout import StageStates, State
-from ptcollect.foundation.torch_internals.func import suspend_transforms
+from ptcollect.foundation.torch_internals.func import in_transform, suspend_transforms
 from ptcollect.interpreters.functional.context import TracedContext, TracedNonFinite
 from ptcollect.interpreters.functional.lifting import lift
 from ptcollect.interpreters.functional.ranks import active_ranks, copy_to_ranks
@@ -95,6 +102,7 @@ class _TracedSteps(CallSteps):
             axes = axes_of(options.group)
         super().__init__(pipeline, Endpoint(axes, "this rank"), options, None, step)
         self.compares = self.compares and self.virtual is None
+        self.variables: set[str] = set()  # see `Options.variables`
 
     def read(self, tree: Any, state: State | None) -> Inputs:
         if self.virtual is not None:  # a checkpoint would give every rank the state of the first
@@ -130,11 +138,16 @@ class _TracedSteps(CallSteps):
             self._shake_hands({"failure": None}, 0, [error])
 
     async def agree(self, inputs: Inputs) -> None:
+        own_variables = self._find_variables(inputs)
+        self.variables.update(own_variables)
         if self.compares:
             own = inputs.leaves
             tree = dict.fromkeys(inputs.structure.paths) | {path: make_placeholder(x) for path, x in own.items()}
             agreed = self._shake_hands(tree, inputs.context.step, [])
             inputs.leaves = {path: own.get(path, leaf) for path, leaf in agreed.items() if leaf is not None}
+            if torch.is_grad_enabled() and not in_transform():  # the peers will wait for this rank in backward
+                for path in (self.variables - own_variables) & fractional(inputs.leaves).keys():
+                    inputs.leaves[path] = inputs.leaves[path].detach().requires_grad_()
             if len(inputs.leaves) > len(own) and inputs.stage_states:
                 inputs.stage_states = self.pipeline.follow(inputs.stage_states, inputs.leaves)
         if self.sends and self.virtual is None:
@@ -164,6 +177,7 @@ class _TracedSteps(CallSteps):
         return self._select(skipped, (dict(filled), unchanged), (dict(outputs), stage_states))
 
     def rebuild(self, inputs: Inputs, outputs: Leaves, stage_states: StageStates) -> tuple[Any, State]:
+        outputs = outputs | {path: outputs[path].detach() for path in self._find_constants(outputs)}
         given = set(map(find_storage, inputs.leaves.values()))
         private = Donated({path: fresh_copy(x) if find_storage(x) in given else x for path, x in outputs.items()})
         if self.virtual is not None:  # unlike a scalar, a batch on the CPU cannot be combined with device tensors
@@ -171,11 +185,28 @@ class _TracedSteps(CallSteps):
         tree, state = super().rebuild(inputs, private, stage_states)
         return tree, state if self.virtual is None else drop_owner(state)
 
+    def _find_variables(self, inputs: Inputs) -> set[str]:
+        """Return the leaves that may have a derivative on this rank; that of the weight or the state reaches all."""
+        if any(map(may_have_derivative, split_tensors((self.weight, inputs.stage_states))[0])):
+            return set(inputs.structure.paths)
+        return {path for path, leaf in inputs.leaves.items() if may_have_derivative(leaf)}
+
+    def _find_constants(self, outputs: Leaves) -> set[str]:
+        """Return the results that are known to have no derivative with respect to the inputs of any rank."""
+        knows_peers = self.compares or not self.sends or self.virtual is not None
+        is_leafwise = all(stage.leafwise and not stage.runs_user_code for stage in self.pipeline.all_stages())
+        return outputs.keys() - self.variables if knows_peers and is_leafwise else set()
+
     def _needs_routes(self, structure: Any) -> bool:
         return not self.is_local_step
 
     def _shake_hands(self, tree: Any, step: int, error: list[Exception]) -> Any:
-        options = {"group": self.options.group, "missing": self.options.missing, "traced_pipeline": self.pipeline}
+        options = {
+            "group": self.options.group,
+            "missing": self.options.missing,
+            "traced_pipeline": self.pipeline,
+            "variables": self.variables,
+        }
         with suspend_transforms():
             return engine.run(_Handshake(self.pipeline, error), tree, {"step": step}, options)[0]
 

@@ -109,6 +109,8 @@ class Description:
     """See `LeafDevices.streamed`."""
     has_buckets: bool = False
     """See `Proposal.has_buckets`."""
+    variables: Sequence[str] = ()
+    """See `Options.variables`."""
 
 
 @dataclass(frozen=True)
@@ -174,6 +176,8 @@ class Proposal:
         leaves, groups = _digest_leaves(paths, kinds, self.streamed)
         if groups and self.has_buckets:
             leaves += groups
+        if self.options.variables:
+            leaves += str([path for path in paths if path in self.options.variables])
         if self.numbers:
             leaves += "".join(f" {path}" for path in paths if path in self.numbers)
         return fingerprint(f"{self.facts()} {leaves} {position} {self.endpoint.last_failed}")
@@ -194,6 +198,7 @@ class Proposal:
             devices={path: str(leaf.device) for path, leaf in (self.leaves | like).items()},
             streamed=self.streamed,
             has_buckets=self.has_buckets,
+            variables=sorted(self.options.variables or ()),
         )
 
 
@@ -215,9 +220,10 @@ async def agree(mine: Proposal, context: Context) -> Leaves:
             raise mine.endpoint.unanimous from None
         mine.endpoint.unanimous = error
         raise
-    devices = (
-        _choose_devices(own, _find_holders([each for each in everyone if each.line == own.line])) if wanted else {}
-    )
+    peers = [each for each in everyone if each.line == own.line]
+    if mine.options.variables is not None:
+        mine.options.variables.update(set(mine.sent) & {path for each in peers for path in each.variables})
+    devices = _choose_devices(own, _find_holders(peers)) if wanted else {}
     zeros = {path: _make_zeros(shape, dtype, torch.device(devices[path])) for path, (shape, dtype) in wanted.items()}
     found = mine.leaves | zeros
     return {path: found[path] for path in sorted_paths(found)} if zeros else found
