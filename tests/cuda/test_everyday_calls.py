@@ -23,6 +23,18 @@ def test_numbers_extremes_and_gathers():
     run_on_gpus(3, check_metrics)
 
 
+def check_tiled(rank, n):
+    leaves = [torch.full((rank,), rank, dtype=dtype, device="cuda") for dtype in (torch.float32, torch.bfloat16)]
+    gathered = pc.all_gather([leaf.requires_grad_() for leaf in leaves], tiled=True, differentiable=True)
+    sum((rank * rows**2).sum() for rows in gathered).backward()
+    assert [rows.tolist() for rows in gathered] == [[1, 2, 2]] * 2
+    assert [leaf.grad.tolist() for leaf in leaves] == [[6 * rank] * rank] * 2
+
+
+def test_a_tiled_gather_and_its_backward_pass():
+    run_on_gpus(3, check_tiled)
+
+
 def check_devices(rank, n):
     x = torch.tensor([2.0, 6.0], device="cuda")
     for others in ({}, {"accuracy": 0.5}, {"accuracy": 0.5, "bias": x}):

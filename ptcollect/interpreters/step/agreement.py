@@ -212,7 +212,7 @@ async def agree(mine: Proposal, context: Context) -> Leaves:
     try:
         if mine.failure is not None:
             raise mine.failure
-        wanted = settle(everyone, own)
+        wanted = settle(everyone, own, getattr(mine.options.traced_pipeline or mine.pipeline, "name", ""))
     except Exception as error:
         roles = {each.role for each in everyone}
         if isinstance(error, TreeMismatchError) and "early" in roles and "" not in roles:
@@ -334,8 +334,10 @@ async def _describe_all(mine: Description, context: Context) -> list[Description
     return described
 
 
-def settle(described: Sequence[Description], mine: Description) -> dict[str, tuple[list[int], str]]:
+def settle(described: Sequence[Description], mine: Description, name: str) -> dict[str, tuple[list[int], str]]:
     """What to do where descriptions differ: fill in missing leaves, or raise the same error on every rank.
+
+    `name` is that of the pipeline, and selects the advice.
 
     Returns:
         Path -> (shape, dtype) of leaves that this rank lacks, some other rank has, and ``missing="zeros"`` fills.
@@ -367,13 +369,14 @@ def settle(described: Sequence[Description], mine: Description) -> dict[str, tup
                 f"ranks brought different positions in their nodes: {first.rank} has {first.position}, {odd.rank} has "
                 f"{odd.position}; a pipeline between nodes must connect ranks with the same position"
             )
-    missing_by_line = {line: _missing_leaves(ranks, mine) for line, ranks in lines.items()}
+    missing_by_line = {line: _missing_leaves(ranks, mine, name) for line, ranks in lines.items()}
     for ranks in lines.values():
         _compare_devices(ranks)
     return missing_by_line[tuple(mine.line)]
 
 
-def _missing_leaves(described: Sequence[Description], mine: Description) -> dict[str, tuple[list[int], str]]:
+def _missing_leaves(described: Sequence[Description], mine: Description, name: str) -> dict[str, tuple[list[int], str]]:
+    show = functools.partial(_show, has_length=name != "tiled_all_gather")
     tables = {each.rank: {path: (shape, dtype) for path, shape, dtype in each.leaves} for each in described}
     wanted: dict[str, tuple[list[int], str]] = {}
     for path in sorted_paths({path for table in tables.values() for path in table}):
@@ -383,7 +386,7 @@ def _missing_leaves(described: Sequence[Description], mine: Description) -> dict
         if odd is not None:
             rank, leaf = next(iter(found.items()))
             raise TreeMismatchError(
-                f"leaf {path!r}: {rank} has {_show(leaf)}, {odd} has no such leaf; every rank must pass the same "
+                f"leaf {path!r}: {rank} has {show(leaf)}, {odd} has no such leaf; every rank must pass the same "
                 "structure"
             )
         if not present:
@@ -391,16 +394,24 @@ def _missing_leaves(described: Sequence[Description], mine: Description) -> dict
         first, (shape, dtype) = next(iter(present.items()))
         odd = next((rank for rank, leaf in present.items() if leaf != (shape, dtype)), None)
         if odd is not None:
+            other, fix = found[odd][0], ""
+            if name == "all_gather" and shape and other and shape[0] != other[0] and shape[1:] == other[1:]:
+                fix = "; to concatenate leaves of different lengths, pass tiled=True"
             raise TreeMismatchError(
-                f"leaf {path!r}: {first} has {_show((shape, dtype))}, {odd} has {_show(found[odd])}; every rank must "
-                "pass the same shapes and dtypes"
+                f"leaf {path!r}: {first} has {show((shape, dtype))}, {odd} has {show(found[odd])}; every rank must "
+                f"pass the same shapes and dtypes{fix}"
             )
         odd = next((rank for rank in found if rank not in present), None)
         if odd is not None and dtype.startswith(_NUMBER):
             raise TreeMismatchError(f"leaf {path!r} is None on {odd} and {dtype} on {first}; pass a number on all")
+        if odd is not None and name in ("all_gather", "tiled_all_gather"):
+            raise TreeMismatchError(
+                f"leaf {path!r} is None on {odd} and {show((shape, dtype))} on {first}; pass a tensor on all ranks: "
+                "zeros, or with tiled=True one of length 0"
+            )
         if odd is not None and mine.facts["missing options"] != "zeros":
             raise TreeMismatchError(
-                f"leaf {path!r} is None (no gradient) on {odd} and {_show((shape, dtype))} on {first}; "
+                f"leaf {path!r} is None (no gradient) on {odd} and {show((shape, dtype))} on {first}; "
                 'pass missing="zeros" to count a missing gradient as zeros'
             )
         if mine.rank not in present:
@@ -408,10 +419,12 @@ def _missing_leaves(described: Sequence[Description], mine: Description) -> dict
     return wanted
 
 
-def _show(leaf: tuple[list[int] | None, str]) -> str:
+def _show(leaf: tuple[list[int] | None, str], *, has_length: bool) -> str:
     shape, dtype = leaf
     if dtype.startswith(_NUMBER):
         return dtype
+    if shape and not has_length:
+        return f"({', '.join(['*', *map(str, shape[1:])])}) {dtype}"
     return "None" if shape is None else f"{tuple(shape)} {dtype}"
 
 
