@@ -113,7 +113,7 @@ def test_law_11_a_rank_that_raises_is_heard_everywhere():
 
 
 def test_law_11_a_leaf_that_is_no_tensor_is_named():
-    with pytest.raises(TypeError, match=all_of("'w'", "str", "torch.tensor(x)")):
+    with pytest.raises(TypeError, match=all_of("'w'", "str", "all_gather_object")):
         pc.simulate(pc.ring_reduce(), [{"w": torch.ones(1)}, {"w": "1.0"}])
     with pytest.raises(TypeError, match=all_of("'w'", "sparse", "to_dense")):
         pc.simulate(pc.ring_reduce(), [{"w": torch.ones(2).to_sparse()}] * 2)

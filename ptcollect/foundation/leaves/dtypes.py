@@ -31,9 +31,10 @@ def accumulation_dtype(dtype: torch.dtype, path: str) -> torch.dtype:
     try:
         return _ACCUMULATION[dtype]
     except KeyError:
-        raise PipelineError(
-            f"leaf {path!r} has dtype {dtype}, which has no mean; convert it first, for example leaf.to(torch.float32)"
-        ) from None
+        fix = "convert it first, for example leaf.to(torch.float32)"
+        if dtype == torch.bool:
+            fix = 'pass leaf.long() for a count or leaf.float() for a fraction, or use all_reduce("max") for "any"'
+        raise PipelineError(f"leaf {path!r} has dtype {dtype}, which cannot hold a sum or a mean; {fix}") from None
 
 
 def has_fractions(leaf: Tensor) -> bool:

@@ -199,6 +199,7 @@ def _name_key(key: Any) -> str:
 
 
 _PLAIN = (Tensor, torch.nn.Parameter)
+_GATHER_OBJECTS = "gather it with torch.distributed.all_gather_object"
 
 
 def _read_number(leaf: object) -> Real | bool | None:
@@ -253,6 +254,10 @@ def _suggest_tree(value: Any, path: str) -> str:
         )
     if is_dataclass(value):
         return f"register the dataclass first: torch.export.register_dataclass({type(value).__name__})"
-    if isinstance(value, str) and path == ROOT:  # a key of a dict that was iterated over
-        return "where one tree per rank is expected, pass a list of them, as in simulate(pipeline, [grads, grads])"
+    if isinstance(value, Mapping):
+        return f"pass dict(x) if all ranks have the same keys, and otherwise {_GATHER_OBJECTS}"
+    if isinstance(value, str) and path == ROOT:  # it may be a key of a dict that simulate has iterated over
+        return f"{_GATHER_OBJECTS}; if you called simulate, pass one tree per rank: simulate(pipeline, [grads, grads])"
+    if isinstance(value, (str, bytes, set, frozenset)):
+        return f"leave it out, and {_GATHER_OBJECTS}"
     return "leave it out, convert it with torch.tensor(x), or register its container type with optree or torch's pytree"

@@ -221,7 +221,7 @@ def test_mistakes_are_named():
 
     with pytest.raises(pc.PipelineError, match="its wire_bytes promises 1"):
         pc.vmap(pc.chain(pc.compress(short()), GATHER).update, (0, None))(torch.ones(2, 3), {"step": 0})
-    with pytest.raises(pc.PipelineError, match="has no mean"):
+    with pytest.raises(pc.PipelineError, match="cannot hold a sum or a mean"):
         pc.vmap(pc.chain(INT8, RING))(torch.ones(2, 3, dtype=torch.bool))
     with pytest.raises(ValueError, match="leaves out 2 ranks"):
         pc.vmap(pc.chain(INT8, pc.trimmed_mean(1)))(torch.ones(2, 3))
