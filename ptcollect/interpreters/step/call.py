@@ -30,6 +30,7 @@ from ptcollect.interpreters.step.during_backward import DuringBackward
 from ptcollect.interpreters.step.in_place import can_defer_results
 from ptcollect.interpreters.step.loss_scale import apply_loss_scale, check_loss_scale
 from ptcollect.interpreters.step.metrics import called
+from ptcollect.interpreters.step.number_buckets import bucket_numbers
 from ptcollect.interpreters.step.results import separate_results
 from ptcollect.interpreters.step.resume import resumed
 from ptcollect.interpreters.step.shards import in_common, refuse_to_mix
@@ -130,6 +131,8 @@ class CallSteps:
             context.wire = Wire(sharding=list_shard_dims(dtensors))
         if self.on_weights or self.options.unit:
             context.wire = replace(context.wire, on_weights=self.on_weights, unit=self.options.unit)
+        if len(structure.numbers) > 1:
+            context.wire = bucket_numbers(pipeline, structure.numbers, context)
         stage_states: StageStates = ()
         if pipeline.stateful:
             stage_states = pipeline.follow(unnamed(pipeline.state_names, state), self._expect_leaves(leaves))

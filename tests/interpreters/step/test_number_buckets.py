@@ -1,0 +1,43 @@
+"""Python numbers share their messages. The oracle is one call for each number."""
+
+import math
+import random
+
+import pytest
+import torch
+
+import ptcollect as pc
+from tests.support.ranks import on_ranks
+
+FIXED_ORDER = [pc.average(), pc.all_to_all_avg(), pc.all_gather_avg(), pc.gather_avg(), pc.median_avg()]
+FIXED_ORDER += [pc.all_reduce("max"), pc.broadcast(1)]
+VARYING_ORDER = [pc.ring_reduce(), pc.all_reduce("sum"), pc.auto_reduce()]
+
+
+def make_numbers(rank):
+    generator = random.Random(rank)
+    return [*(generator.gauss(0, 1) for _ in range(18)), math.nan if rank else 1.0, math.inf]
+
+
+@pytest.mark.parametrize("nodes", [[0, 0], [0] * 5, [0, 0, 0, 1, 1, 1, 1], [0, 1, 2, 3, 4, 5, 5]], ids=str)
+@pytest.mark.parametrize("reducer", FIXED_ORDER + VARYING_ORDER, ids=repr)
+def test_results_are_bitwise_those_of_separate_calls(reducer, nodes):
+    trees = [make_numbers(rank) for rank in range(len(nodes))]
+    together = pc.simulate(reducer, trees, nodes=nodes)
+    separate = [pc.simulate(reducer, column, nodes=nodes) for column in zip(*trees, strict=True)]
+    assert repr(together.trees) == repr([[run.trees[rank] for run in separate] for rank in range(len(nodes))])
+    if reducer in FIXED_ORDER or len(nodes) == 2:
+        assert max(together.rounds) == max(separate[0].rounds)
+
+
+@on_ranks(3)
+def test_numbers_beside_tensors_have_the_traffic_of_simulate(rank, n):
+    trees = [[torch.full((3,), 3.0 * each), *(3 * each * index for index in range(10))] for each in range(n)]
+    for reducer, factor in ((pc.average(), 3), (pc.ring_reduce("sum"), 9)):
+        with pc.traffic() as sent:
+            tensor, *numbers = reducer(trees[rank])
+        assert (tensor.tolist(), numbers) == ([factor] * 3, [factor * index for index in range(10)])
+        run = pc.simulate(reducer, trees)
+        assert (sent.bytes, sent.messages, sent.rounds) == (run.bytes[rank], run.messages[rank], run.rounds[rank])
+        assert sent.messages == 2 * 2 * (n - 1)  # two buckets
+    assert pc.average()([rank, 4.0 * rank], weight=[1, 1, 2][rank]) == [1.25, 5]
