@@ -17,14 +17,19 @@ def find_instances(base: type) -> list[Any]:
 
 
 def has_grad_scaler() -> bool:
-    """Return whether this process has an enabled GradScaler. The heap is searched only when there may be a new one."""
+    """Return whether this process has an enabled GradScaler."""
+    return bool(list_grad_scalers())
+
+
+def list_grad_scalers() -> list[Any]:
+    """Return the enabled GradScalers of this process. The heap is searched only when there may be a new one."""
     # Each instance holds a reference to its class.
     counts = [sys.getrefcount(each) for each in _list_classes(torch.amp.GradScaler)]
     scalers: list[Any] = [reference() for reference in _scalers]
     if counts != _reference_counts or None in scalers:
         scalers = find_instances(torch.amp.GradScaler)
         _scalers[:], _reference_counts[:] = map(weakref.ref, scalers), counts
-    return any(scaler.is_enabled() for scaler in scalers)
+    return [scaler for scaler in scalers if scaler.is_enabled()]
 
 
 def _list_classes(base: type) -> list[type]:

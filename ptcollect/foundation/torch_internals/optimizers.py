@@ -51,3 +51,13 @@ def load_local_state(optimizer: Any, state_dict: Any) -> None:
     get_local_optimizer(optimizer).load_state_dict(state_dict)
     if is_zero(optimizer):
         optimizer._sync_param_groups(optimizer.optim.param_groups, optimizer.param_groups)
+
+
+def has_scaled(scaler: Any) -> bool:
+    """Return whether a GradScaler has ever scaled a loss."""
+    return getattr(scaler, "_scale", None) is not None
+
+
+def has_unscaled(scaler: Any) -> bool:
+    """Return whether a GradScaler has unscaled gradients since its last ``update``."""
+    return any(state["stage"].name != "READY" for state in getattr(scaler, "_per_optimizer_states", {}).values())

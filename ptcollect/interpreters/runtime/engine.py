@@ -27,6 +27,7 @@ from ptcollect.foundation.torch_internals.destruction import call_after_destruct
 from ptcollect.interpreters.runtime.communicator import Communicator
 from ptcollect.interpreters.runtime.forks import call_in_forked_child
 from ptcollect.interpreters.runtime.gate import Gate
+from ptcollect.interpreters.runtime.missing_scaler import warn_of_missing_scaler
 from ptcollect.interpreters.runtime.notices import Progress
 from ptcollect.interpreters.runtime.process_groups import Members, members_of
 from ptcollect.interpreters.runtime.streams import StreamFuture
@@ -54,6 +55,7 @@ def connect(group: Group | None, devices: Iterable[torch.device] = ()) -> None:
 def run(pipeline: Pipeline, tree: Any, state: State | None, options: Mapping[str, Any]) -> tuple[Any, State]:
     """Perform one call and wait for it."""
     read = read_options(pipeline, options)
+    warn_of_missing_scaler(pipeline, tree, read)
     communicator = _communicator(pipeline, read)
     if pipeline.prefetches and read.weight is None and len(communicator.dims) == 1:
         return communicator.run_beside(pipeline, tree, state, read)
@@ -64,6 +66,7 @@ def run(pipeline: Pipeline, tree: Any, state: State | None, options: Mapping[str
 def start(pipeline: Pipeline, tree: Any, state: State | None, options: Mapping[str, Any]) -> Pending:
     """Start one call."""
     read = read_options(pipeline, options)
+    warn_of_missing_scaler(pipeline, tree, read)
     communicator = _communicator(pipeline, read)
     check = partial(refuse_to_wait, list(communicator.queue.passes))  # for what is before it in the queue
     return Pending(communicator.start(pipeline, tree, state, read), check)
@@ -76,6 +79,7 @@ def start_in_backward(
     read = read_options(pipeline, options)
     templates = read.like or arrivals.like  # the first may be DTensors, whose shards arrive
     tree = {path: like if path in arrivals.usage.paths else None for path, like in templates.items()}
+    warn_of_missing_scaler(pipeline, tree, read)
     return _communicator(pipeline, read).start(pipeline, tree, state, read, arrivals)
 
 
