@@ -23,6 +23,7 @@ if os.environ.get("GPU_TESTS_ON") != "cuda":
 
 import torch
 
+from ptcollect.interpreters.runtime.process_groups import used_group
 from tests.cuda.standins import library
 from tests.support import quick, ranks, scheduling
 from tests.support.platforms import needs_hash_store, needs_shared_memory
@@ -85,6 +86,7 @@ def _freeze_survivors() -> Iterator[None]:
 
 def pytest_runtest_setup() -> None:
     torch.default_generator.manual_seed(0)  # whatever the tests before have drawn
+    used_group.clear()  # and whichever groups they have destroyed
 
 
 @pytest.hookimpl(wrapper=True)

@@ -97,6 +97,7 @@ class RunOptions(TypedDict, total=False):
     Attributes:
         group: the ranks to synchronize: a process group, a DeviceMesh (reducers select a dim with ``axis=``), or
             `Peers`, which needs no ``init_process_group``; None: all. Unregistered groups, such as torchft's, work too.
+            A single process without a process group acts as one rank.
         weight: the number of samples over which this rank's tree is a mean, or a function that returns it. The result
             is the mean over the samples of all ranks. None: equal weights.
         loss_scale: the `torch.amp.GradScaler` that scaled the loss, its factor, or a function that returns the factor.

@@ -13,7 +13,6 @@ from typing import Any, Literal
 import fsspec
 from torch import nn
 
-from ptcollect.adapters.attach import ALONE
 from ptcollect.adapters.attachment import Attachment
 from ptcollect.adapters.model.fsdp_modules import fsdp_modules
 from ptcollect.codecs.codec import Codec
@@ -24,6 +23,7 @@ from ptcollect.foundation.torch_internals.methods import wrap_method
 from ptcollect.foundation.value import read_boolean
 from ptcollect.integrations.binding import bind, check_options, read_metrics, run_averaged
 from ptcollect.integrations.parts import load_parts, report_fresh_state, save_part
+from ptcollect.interpreters.runtime.process_groups import ALONE
 from ptcollect.stages.arguments import read_pipeline
 from ptcollect.stages.inputs import runs_on_weights
 from ptcollect.stages.pipeline import Pipeline

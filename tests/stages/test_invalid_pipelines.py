@@ -129,8 +129,6 @@ def test_options_that_cannot_be(build, kind, parts):
 @pytest.mark.parametrize(
     ("call", "kind", "parts"),
     [
-        (lambda: RING(GRADS), pc.PipelineError, ["no process group", "init_process_group", "simulate"]),
-        (lambda: RING.start(GRADS), pc.PipelineError, ["no process group", "init_process_group"]),
         (lambda: RING(GRADS, group="world"), TypeError, ["group", "ProcessGroup", "DeviceMesh", "str"]),
         (lambda: RING(GRADS, gruop=None), TypeError, ["'gruop'", "group, weight, loss_scale, missing, check, donate"]),
         (lambda: RING(GRADS, missing="zero"), ValueError, ["missing", '"error"', '"zeros"', "'zero'"]),

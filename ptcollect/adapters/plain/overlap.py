@@ -60,8 +60,7 @@ def overlap(
         PipelineError: the pipeline reaches no consensus or works on parameters.
         TreeMismatchError: the replicas differ; the message names the first parameter that does.
 
-    >>> import torch, ptcollect as pc, torch.distributed as dist
-    >>> dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    >>> import torch, ptcollect as pc
     >>> model = torch.nn.Linear(2, 1, bias=False)
     >>> handle = pc.overlap(pc.chain(pc.bucketize(), pc.ring_reduce()), model)
     >>> with handle.no_sync():  # gradients accumulate
@@ -71,7 +70,6 @@ def overlap(
     >>> model.weight.grad
     tensor([[2., 2.]])
     >>> handle.remove()
-    >>> dist.destroy_process_group()
     """
     pipeline = read_gradient_pipeline("overlap", pipeline, module_or_params)
     layout = describe_model(module_or_params)

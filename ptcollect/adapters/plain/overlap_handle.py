@@ -56,15 +56,13 @@ class Overlap(GradientHandle, Joinable):
 
     It is a `Joinable`: under ``with Join([handle])`` ranks may have uneven inputs, as with DDP.
 
-    >>> import torch, ptcollect as pc, torch.distributed as dist
-    >>> dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    >>> import torch, ptcollect as pc
     >>> model = torch.nn.Linear(2, 1, bias=False)
     >>> with pc.overlap(pc.ring_reduce(), model) as handle:
     ...     model(torch.ones(1, 2)).sum().backward()
     >>> model.weight.grad, handle.state
     (tensor([[1., 1.]]), {})
     >>> handle.remove()
-    >>> dist.destroy_process_group()
     """
 
     def __init__(

@@ -67,9 +67,9 @@ def sync_grads(
     >>> import torch, ptcollect as pc
     >>> model = torch.nn.Linear(1, 1, bias=False)
     >>> model(torch.ones(3, 1)).sum().backward()
-    >>> state = pc.sync_grads(pc.clip_by_value(2.0), model)  # a reducer: on every rank
+    >>> state = pc.sync_grads(pc.average(), model)  # over one rank here
     >>> model.weight.grad
-    tensor([[2.]])
+    tensor([[3.]])
     """
     check_options_in_place("sync_grads", options)
     pipeline = read_gradient_pipeline("sync_grads", pipeline, module_or_params)

@@ -29,7 +29,7 @@ from ptcollect.interpreters.runtime.forks import call_in_forked_child
 from ptcollect.interpreters.runtime.gate import Gate
 from ptcollect.interpreters.runtime.missing_scaler import warn_of_missing_scaler
 from ptcollect.interpreters.runtime.notices import Progress
-from ptcollect.interpreters.runtime.process_groups import Members, members_of
+from ptcollect.interpreters.runtime.process_groups import ALONE, Members, members_of
 from ptcollect.interpreters.runtime.streams import StreamFuture
 from ptcollect.interpreters.step.arrivals import Arrivals, refuse_to_wait
 from ptcollect.interpreters.step.control import Control, Reply
@@ -173,7 +173,7 @@ def _end_those_of_destroyed_groups() -> None:
         for communicator in map(_here.of_groups.pop, keys):
             communicator.finish_calls()
             communicator.end("its process group was destroyed")
-        if keys and not _here.of_groups:
+        if keys and all(group is ALONE for key in _here.of_groups for _, group in key):
             release_idle_blocks()
 
 

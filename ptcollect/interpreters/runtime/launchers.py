@@ -1,4 +1,4 @@
-"""Recognizes the launcher of this process, so that messages give advice in its terms. No result depends on it."""
+"""Recognizes the launcher of this process, to give advice in its terms and to tell whether it started others."""
 
 from __future__ import annotations
 
@@ -63,6 +63,15 @@ NO_LAUNCHER = Launcher(
     "start equally many consecutive ranks on each of several machines",
     "give each process its own RANK, and all the same WORLD_SIZE",
 )
+_SIZES = (
+    "WORLD_SIZE",
+    "OMPI_COMM_WORLD_SIZE",
+    "MV2_COMM_WORLD_SIZE",
+    "PMI_SIZE",
+    "MPI_LOCALNRANKS",
+    "SLURM_STEP_NUM_TASKS",
+    "SLURM_NTASKS",
+)
 
 
 def find_launcher(environment: Mapping[str, str]) -> Launcher:
@@ -75,3 +84,14 @@ def find_launcher(environment: Mapping[str, str]) -> Launcher:
     # accelerate calls torchrun with options of its own, but leaves the placement to mpirun.
     is_wrapped = found.name == "torchrun" and any(name in environment for name in _ACCELERATE.markers)
     return _ACCELERATE if is_wrapped else found
+
+
+def find_size_variable(environment: Mapping[str, str]) -> str | None:
+    """Return the variable by which the innermost launcher shows several ranks, if it does.
+
+    >>> find_size_variable({"SLURM_NTASKS": "4"})
+    'SLURM_NTASKS'
+    >>> find_size_variable({"SLURM_NTASKS": "4", "WORLD_SIZE": "1"})
+    """
+    name = next((name for name in _SIZES if environment.get(name, "").isdecimal()), None)
+    return name if name is not None and int(environment[name]) > 1 else None

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import os
 import socket
+import threading
 from dataclasses import dataclass
 from datetime import timedelta
 from functools import cached_property
@@ -17,7 +19,13 @@ from torch.distributed.distributed_c10d import PrefixStore, Store
 from ptcollect.errors import PipelineError
 from ptcollect.foundation.options import Group, Peers
 from ptcollect.foundation.torch_internals import exists, groups
+from ptcollect.interpreters.runtime.launchers import find_size_variable
 from ptcollect.stages.comm.context import Axis
+
+ALONE = Peers(("this process",), "this process", "localhost:0/unused")
+"""A group of one, which never connects to its store."""
+used_group = threading.Event()
+"""Set once a group of torch.distributed has been used. From then on, a call without one is a mistake."""
 
 
 @dataclass(frozen=True)
@@ -176,10 +184,10 @@ def _connected(address: str, patience: timedelta) -> Store:
 
 
 def members_of(group: Group | None) -> list[Members]:
-    """The dimensions of `group`.
+    """The dimensions of `group`. A single process without a process group is one rank.
 
     Raises:
-        PipelineError: torch.distributed is not initialised, or mesh dims have no names.
+        PipelineError: a process group is missing or has ended, or mesh dims have no names.
         ValueError: this rank is not in the mesh.
     """
     if isinstance(group, DeviceMesh):
@@ -192,13 +200,23 @@ def members_of(group: Group | None) -> list[Members]:
     if group is not None and (own := groups.unregistered(group)) is not None:
         return [Unregistered(None, own, own.rank(), tuple(range(own.size())), group)]
     if not dist.is_initialized():
-        raise PipelineError(
-            "no process group: torch.distributed is not initialized, so there are no ranks to synchronize; call "
-            "torch.distributed.init_process_group(...) first (under torchrun: with no arguments), or run n ranks in "
-            "this process with ptcollect.simulate(pipeline, trees)"
-        )
+        _require_single_process(group)
+        return members_of(ALONE)
     everyone: Any = dist.group.WORLD
     return [_members(None, group or everyone)]
+
+
+def _require_single_process(group: Group | None) -> None:
+    if group is not None or used_group.is_set():
+        raise PipelineError(
+            "no process group: the one that this process used has been destroyed; make this call before "
+            "destroy_process_group(), or call torch.distributed.init_process_group(...) again"
+        )
+    if (name := find_size_variable(os.environ)) is not None:
+        raise PipelineError(
+            f"no process group, although {name}={os.environ[name]} shows several ranks; call "
+            "torch.distributed.init_process_group(...) first, or set WORLD_SIZE=1 if this process runs alone"
+        )
 
 
 _twin_counts: WeakKeyDictionary[Any, int] = WeakKeyDictionary()
@@ -229,4 +247,6 @@ def _dims(mesh: DeviceMesh) -> list[Members]:
 
 
 def _members(axis: str | None, group: dist.ProcessGroup) -> Members:
+    if not used_group.is_set():
+        used_group.set()
     return Members(axis, group, group.rank(), tuple(dist.get_process_group_ranks(group)))
