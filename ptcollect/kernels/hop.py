@@ -55,7 +55,7 @@ class Hop:
     """Allocates a buffer of the given size in bytes that the transport can send without a copy. Its use is optional."""
     carried_scale: float = 1.0
     """A power of two: the loss scale of `x`, which `carried` does not have. It is always 1 for a custom codec."""
-    # Only for the Triton kernel: the rows are cut into so many equal parts, each with its own packet of a block codec.
+    # The rows are cut into so many equal parts, each with its own packet. `Codec.hop` never sees more than one.
     _packets: int = 1
     _gap: int = 0  # unused bytes after each of those packets
 

@@ -133,7 +133,7 @@ async def reduce_rows(chunks: list[Chunk], comm: Comm) -> None:
         start = x.source.start + position * rows * width
         # Uncompressed 16-bit weights are rounded only once, so that equal ones stay as they are.
         first = comm.replace(codec=Cast(comm.dtype)) if comm._on_weights and not comm._has_codec else comm
-        packets = first._hop_rows(Hop(Row.over(part), comm.dtype, donated=True), rows, at=start, scale=scale)
+        packets = first.hop(Hop(Row.over(part), comm.dtype, donated=True, _packets=rows), at=start, scale=scale).data
         del part
         packets = await first.all_to_all(packets, among=between)
         packets = _encode_mean(sum_rows(packets, first, rows, width), comm, between, start=start, scale=scale)

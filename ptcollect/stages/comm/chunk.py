@@ -102,7 +102,8 @@ class Chunk:
     def encode_rows(self, rows: int, gap: int = 0) -> Tensor:
         """Encode the input as the packets of so many equal rows, each followed by `gap` bytes."""
         hop = Hop(self.source, self.comm.dtype, self.carried, donated=self.donated, carried_scale=self.comm._leaf_scale)
-        return self.comm._hop_rows(hop, rows, gap=gap, at=self.source.start)
+        hop._packets, hop._gap = rows, gap
+        return self.comm.hop(hop, at=self.source.start).data
 
     def encode_result(self, value: Tensor, *, scale: float) -> Packet:
         """Encode `value`, and store the decoded packet as the result, as every peer will."""

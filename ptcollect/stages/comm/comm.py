@@ -12,11 +12,10 @@ from torch import Tensor
 
 from ptcollect.codecs.cast import Cast
 from ptcollect.codecs.codec import Codec, Key, accumulate_row
-from ptcollect.codecs.stacks import ALIGNMENT, split_packet
+from ptcollect.codecs.stacks import ALIGNMENT, encode_stack
 from ptcollect.errors import PipelineError
 from ptcollect.foundation import deprecated
 from ptcollect.foundation.profiling import span, trace_work, tracer
-from ptcollect.kernels.dispatch import try_hop_rows
 from ptcollect.kernels.hop import Hop
 from ptcollect.kernels.row import Row
 from ptcollect.stages.comm.collectives import Collective, Kind, find_position
@@ -128,39 +127,20 @@ class Comm:
 
     def hop(self, hop: Hop, *, at: int = 0, scale: float = 1.0) -> Packet:
         """Run `Codec.hop` and record its residual; `at` and `scale` are as for `encode`."""
-        self._prepare_hop(hop, at, scale)
-        return self._run_hop(hop)
-
-    def _hop_rows(self, hop: Hop, rows: int, *, gap: int = 0, at: int = 0, scale: float = 1.0) -> Tensor:
-        """Run `hop` with a fitted codec, and return the packets of so many equal rows, as `split_packet` does."""
-        self._prepare_hop(hop, at, scale)
-        if self._in_stream:
-            with span("encode {!r}, {}", self.codec, self.about.leaf):
-                packets = try_hop_rows(self.codec, hop, rows, gap)
-            if packets is not None:
-                return packets
-        return split_packet(self.codec, self._run_hop(hop).data, rows, hop.x.numel // rows, gap)
-
-    def _count_gap(self, width: int) -> int:
-        """Return the bytes after a packet of `width` elements that align the next one for NCCL, nccl#413."""
-        return -self.codec.wire_bytes(width) % ALIGNMENT if self._in_stream else 0
-
-    def _prepare_hop(self, hop: Hop, at: int, scale: float) -> None:
+        codec, numel = self.codec, hop.x.numel
+        size = codec.wire_bytes(numel) + hop._packets * hop._gap
         if tracer() is not None:
             self._trace_hop(hop)
-        if self.residual is not None and hop.x.segments.device.type != "meta":
-            at += self._offset
-            hop.residual, hop.adds_residual = self.residual.claim(at, at + hop.x.numel)
-            hop.unit = 1 / scale / self._leaf_scale
-        hop.allocate_packet = self.allocate_packet
-
-    def _run_hop(self, hop: Hop) -> Packet:
-        codec, numel = self.codec, hop.x.numel
-        size = codec.wire_bytes(numel)
         if hop.x.segments.device.type == "meta":  # nothing to look at: a packet of the size that was promised
             return Packet(torch.empty(size, dtype=torch.uint8, device="meta"), numel)
+        if self.residual is not None:
+            at += self._offset
+            hop.residual, hop.adds_residual = self.residual.claim(at, at + numel)
+            hop.unit = 1 / scale / self._leaf_scale
+        hop.allocate_packet = self.allocate_packet
         with span("encode {!r}, {}", codec, self.about.leaf):
-            data = codec.hop(hop, Key(self.step, self.draw + self.about.leaf, self.rank, self._hop))
+            key = Key(self.step, self.draw + self.about.leaf, self.rank, self._hop)
+            data = encode_stack(codec, hop, key) if hop._packets > 1 or hop._gap else codec.hop(hop, key)
         self._hop += 1
         if data.dtype != torch.uint8 or data.numel() != size:
             raise PipelineError(
@@ -168,6 +148,10 @@ class Comm:
                 f"{data.dtype}; its wire_bytes promises {size} x torch.uint8"
             )
         return Packet(data, numel)
+
+    def _count_gap(self, width: int) -> int:
+        """Return the bytes after a packet of `width` elements that align the next one for NCCL, nccl#413."""
+        return -self.codec.wire_bytes(width) % ALIGNMENT if self._in_stream else 0
 
     def _trace_hop(self, hop: Hop) -> None:
         numel = hop.x.numel
