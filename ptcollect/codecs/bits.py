@@ -24,7 +24,10 @@ def packed_bytes(count: int, bits: int) -> int:
     >>> pc.codecs.packed_bytes(64, bits=6)
     48
     """
-    return sum(-(-count * width // 8) for width, _ in _pieces(bits))
+    size = 0
+    for width, _ in _pieces(bits):  # every hop asks, and a generator would take twice as long
+        size += -(-count * width // 8)
+    return size
 
 
 def pack(codes: Tensor, bits: int) -> Tensor:

@@ -95,7 +95,11 @@ class PipelineInternals(Stage, Generic[P]):
 
     def reducers(self) -> Iterator[P]:
         """The pipelines inside that send by themselves."""
-        return (each for each in self.walk() if each.sends)
+        return iter(self._reducers)
+
+    @functools.cached_property  # every call asks for them
+    def _reducers(self) -> tuple[P, ...]:
+        return tuple(each for each in self.walk() if each.sends)
 
     def list_senders(self) -> list[Stage]:
         """Return the stages that send along their own `axis`."""

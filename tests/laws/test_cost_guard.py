@@ -278,8 +278,8 @@ PYTHON = {
     # Also where it lies, so that no two that share memory are written over.
     "ring, donated": (BUCKETS, True, 10, 3, 1350),
     # The residual is seen flat too, and takes the shape of the leaf.
-    "int8": (TRAFFIC["int8"][0], False, 5, 5, 2225),
-    "topk": (pc.chain(FEEDBACK, pc.bucketize(), pc.compress("topk"), pc.all_gather_avg()), False, 5, 5, 1445),
+    "int8": (TRAFFIC["int8"][0], False, 5, 5, 2210),
+    "topk": (pc.chain(FEEDBACK, pc.bucketize(), pc.compress("topk"), pc.all_gather_avg()), False, 5, 5, 1430),
 }
 
 
