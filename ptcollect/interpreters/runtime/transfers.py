@@ -25,6 +25,7 @@ Lost: TypeAlias = "Callable[[str, Note | None, Request[Any]], Exception]"
 """Makes the error for a transfer that failed, of what the network said and what a peer left word of."""
 
 _HEARSAY = 0.75  # seconds
+_MAX_NAMED_PEERS = 4
 
 
 class Transfer:
@@ -73,7 +74,7 @@ class Transfer:
         except RuntimeError as error:
             if isinstance(error, PtcollectError) or not is_network_error(error):
                 raise
-            self.failure = self._lost(first_line(error))
+            self.failure = self._lost(self._describe_peers() + first_line(error))
             raise self.failure from None
 
     def _exchange(self, request: Exchange, transport: Transport) -> None:
@@ -154,6 +155,14 @@ class Transfer:
         stage, leaf = self.request.about.stage or "exchange", self.request.about.leaf
         of = f" of leaf {leaf!r}" if leaf else ""
         return f"{stage}, round {self.round}{of}, on {self.members.named(self.members.rank)}"
+
+    def _describe_peers(self) -> str:
+        """Name the peers of an exchange that could not start; gloo does not say which of them has closed."""
+        request = self.request
+        peers = sorted({*request.send, *request.receive}) if isinstance(request, Exchange) else []
+        if not 0 < len(peers) <= _MAX_NAMED_PEERS:
+            return ""
+        return f"the exchange with {' or '.join(map(self.members.named, peers))} failed: "
 
     def _toward(self, operation: Operation) -> str:
         if operation.peer is None:
