@@ -132,7 +132,7 @@ class CallSteps:
         if self.on_weights or self.options.unit:
             context.wire = replace(context.wire, on_weights=self.on_weights, unit=self.options.unit)
         if len(structure.numbers) > 1:
-            context.wire = bucket_numbers(pipeline, structure.numbers, context)
+            context.wire = bucket_numbers(pipeline, structure.numbers, context.wire)
         stage_states: StageStates = ()
         if pipeline.stateful:
             stage_states = pipeline.follow(unnamed(pipeline.state_names, state), self._expect_leaves(leaves))

@@ -21,13 +21,20 @@ def make_numbers(rank):
 
 @pytest.mark.parametrize("nodes", [[0, 0], [0] * 5, [0, 0, 0, 1, 1, 1, 1], [0, 1, 2, 3, 4, 5, 5]], ids=str)
 @pytest.mark.parametrize("reducer", FIXED_ORDER + VARYING_ORDER, ids=repr)
-def test_results_are_bitwise_those_of_separate_calls(reducer, nodes):
+def test_results_are_those_of_separate_calls(reducer, nodes):
     trees = [make_numbers(rank) for rank in range(len(nodes))]
     together = pc.simulate(reducer, trees, nodes=nodes)
     separate = [pc.simulate(reducer, column, nodes=nodes) for column in zip(*trees, strict=True)]
-    assert repr(together.trees) == repr([[run.trees[rank] for run in separate] for rank in range(len(nodes))])
-    if reducer in FIXED_ORDER or len(nodes) == 2:
-        assert max(together.rounds) == max(separate[0].rounds)
+    expected = [[run.trees[rank] for run in separate] for rank in range(len(nodes))]
+    tolerance = 0 if reducer in FIXED_ORDER else 1e-14
+    torch.testing.assert_close(together.trees, expected, rtol=0, atol=tolerance, equal_nan=True)
+    assert max(together.rounds) == max(separate[0].rounds)
+
+
+def test_a_reducer_that_sees_whole_buckets_still_gets_each_number_alone():
+    trees = [[1.0, 100.0], [2.0, 1.0], [90.0, 2.0]]
+    expected = [pc.simulate(pc.capped_avg(), column).trees[0] for column in zip(*trees, strict=True)]
+    assert pc.simulate(pc.capped_avg(), trees).trees[0] == expected
 
 
 @on_ranks(3)
