@@ -53,6 +53,8 @@ def check_matching_messages(rank, n):
         assert read_values(means) == MEANS | {"rate": 0.25, "steps": 2}
     for differentiable in (False, True):  # without buckets
         assert read_values(pc.average()(make_losses(rank, torch.tensor(0.0)), differentiable=differentiable)) == MEANS
+    smoothed, losses = pc.chain(pc.momentum(0.5), pc.average()), make_losses(rank, torch.tensor(0.0))
+    assert read_values(smoothed.update(losses, smoothed.init(losses))[0]) == MEANS
 
 
 def test_devices_may_differ_on_gloo_where_the_messages_match():

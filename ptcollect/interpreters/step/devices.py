@@ -11,9 +11,8 @@ from typing import NamedTuple
 from ptcollect.errors import TreeMismatchError
 from ptcollect.reducers.factory import Reducer
 from ptcollect.stages.pipeline import Pipeline
-from ptcollect.stages.transform import Transform
-from ptcollect.transforms.compress import Compress
-from ptcollect.transforms.error_feedback import ErrorFeedback
+from ptcollect.transforms.bucketize import Bucketize
+from ptcollect.transforms.tiles import Tiles
 
 _FIX = "place the leaves alike on all ranks, and create placeholders with torch.zeros(..., device=device)"
 
@@ -58,11 +57,9 @@ def compare_placements(placements: Mapping[str, LeafDevices], *, has_buckets: bo
 
 
 def may_use_buckets(pipeline: Pipeline) -> bool:
-    """Return False if `pipeline` is known to send each tensor separately."""
-    return any(
-        (stage.sends or isinstance(stage, Transform)) and not isinstance(stage, (Reducer, Compress, ErrorFeedback))
-        for stage in pipeline.all_stages()
-    )
+    """Return False if `pipeline` is known to send each tensor separately, as a reducer does without `bucketize`."""
+    has_other_sender = not all(isinstance(each, Reducer) for each in pipeline.reducers())  # such as `all_gather`
+    return has_other_sender or any(isinstance(stage, (Bucketize, Tiles)) for stage in pipeline.all_stages())
 
 
 def get_device_type(device: str) -> str:
