@@ -24,14 +24,15 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from ptcollect.errors import CallMismatchError, OutOfTurnError, PeerLostError, TreeMismatchError
+from ptcollect.errors import OutOfTurnError, TreeMismatchError
 from ptcollect.foundation.heap import has_grad_scaler
 from ptcollect.foundation.leaves.sparse import sparse_zeros
 from ptcollect.foundation.leaves.tree import Leaves, sorted_paths
 from ptcollect.foundation.options import Options
 from ptcollect.foundation.value import call_cached, canonical, fingerprint
-from ptcollect.interpreters.step.devices import LeafDevices, compare_placements, get_device_type, may_use_buckets
+from ptcollect.interpreters.step.devices import LeafDevices, may_use_buckets
 from ptcollect.interpreters.step.launch_order import LaunchOrders
+from ptcollect.interpreters.step.mismatches import Description, choose_devices, describe_leaf, find_holders, settle
 from ptcollect.stages.comm.context import Axis, Context, Prefetcher
 from ptcollect.stages.comm.control import allreduce_record, for_control, gather_bytes
 from ptcollect.stages.comm.nodes import Nodes
@@ -40,8 +41,6 @@ from ptcollect.stages.pipeline import Pipeline
 
 RECORD = 64
 """Bytes of a record: the flag, the verdict on the replicas, whether there is a GradScaler, digests and a time."""
-_NUMBER = "a Python"  # how the description of a number begins
-_NUMBER_DTYPES = {f"{_NUMBER} float": "float64", f"{_NUMBER} int": "int64", f"{_NUMBER} bool": "bool"}
 _SECONDS = struct.Struct(">f")  # compares as bytes do
 
 
@@ -79,38 +78,6 @@ class Endpoint:
     def assume_round_trip(self, seconds: float) -> None:
         """Take this round-trip time along every axis, as a virtual rank does."""
         self.round_trip, self.round_trips = seconds, dict.fromkeys(self.axes, seconds)
-
-
-@dataclass(frozen=True)
-class Description:
-    """All that ranks must agree on before a call, and what an error needs to say."""
-
-    pipeline: str
-    """The pipeline as code, for messages."""
-    facts: dict[str, Any]
-    """See `Proposal.facts`; empty where that failed."""
-    leaves: list[tuple[str, list[int] | None, str]]
-    """Path, shape (None for a missing leaf) and dtype of every leaf that is sent, in natural order."""
-    line: list[int]
-    """This rank's numbers on the axes along which nothing is sent; where they are the same, leaves must be."""
-    failure: str | None = None
-    """Why this rank cannot take part, if it cannot."""
-    last_failed: bool = False
-    """Whether this rank's previous call on the group failed."""
-    rank: str = ""
-    """Which rank this is, for messages."""
-    role: str = ""
-    """See `Options.role`."""
-    position: int | None = None
-    """See `Proposal.position`."""
-    devices: dict[str, str] = field(default_factory=dict)
-    """The device of each leaf, and of each missing gradient's parameter."""
-    streamed: Sequence[str] = ()
-    """See `LeafDevices.streamed`."""
-    has_buckets: bool = False
-    """See `Proposal.has_buckets`."""
-    variables: Sequence[str] = ()
-    """See `Options.variables`."""
 
 
 @dataclass(frozen=True)
@@ -188,7 +155,7 @@ class Proposal:
         return Description(
             pipeline=str(self.pipeline),
             facts={} if self.failure is not None else self.facts(),
-            leaves=[_described(path, self.leaves.get(path), is_number=path in self.numbers) for path in self.sent],
+            leaves=[describe_leaf(path, self.leaves.get(path), is_number=path in self.numbers) for path in self.sent],
             line=[place.rank for axis, place in self.endpoint.axes.items() if axis not in self.axes],
             failure=None if self.failure is None else f"{type(self.failure).__name__}: {self.failure}",
             last_failed=self.endpoint.last_failed,
@@ -223,7 +190,7 @@ async def agree(mine: Proposal, context: Context) -> Leaves:
     peers = [each for each in everyone if each.line == own.line]
     if mine.options.variables is not None:
         mine.options.variables.update(set(mine.sent) & {path for each in peers for path in each.variables})
-    devices = _choose_devices(own, _find_holders(peers)) if wanted else {}
+    devices = choose_devices(own, find_holders(peers)) if wanted else {}
     zeros = {path: _make_zeros(shape, dtype, torch.device(devices[path])) for path, (shape, dtype) in wanted.items()}
     found = mine.leaves | zeros
     return {path: found[path] for path in sorted_paths(found)} if zeros else found
@@ -234,45 +201,6 @@ async def agree_with_twins(mine: Proposal, twins: Twins) -> None:
     axes: dict[str | None, Axis] = {twins.axis: Axis(twins.rank, twins.size)}
     paths = tuple(filter(twins.paths.__contains__, mine.sent))
     await agree(replace(mine, endpoint=Endpoint(axes, mine.endpoint.name), sent=paths, axes=axes), Context(axes))
-
-
-def _find_holders(described: Sequence[Description]) -> dict[str, Description]:
-    """Return for each leaf one rank on which it is not missing."""
-    return {path: each for each in described for path, shape, _ in each.leaves if shape is not None}
-
-
-def _choose_devices(own: Description, holders: Mapping[str, Description]) -> dict[str, str]:
-    """Return the devices of a rank's leaves, including the zeros that replace its missing ones."""
-    numbers = {path for path, _, dtype in own.leaves if dtype.startswith(_NUMBER)}
-    tensors = {path: device for path, device in own.devices.items() if path not in numbers}
-    chosen = dict(own.devices)
-    for path in holders.keys() - chosen.keys():
-        peer = holders[path].devices
-        if own.streamed:  # the device selects the backend, which must be the peer's
-            kind = get_device_type(peer[path])
-            chosen[path] = next((device for device in tensors.values() if get_device_type(device) == kind), kind)
-        else:
-            neighbors = (device for other, device in tensors.items() if peer.get(other) == peer[path])
-            chosen[path] = next(neighbors, next(iter(tensors.values()), "cpu"))
-    return chosen
-
-
-def _compare_devices(described: Sequence[Description]) -> None:
-    """Raise a TreeMismatchError if the ranks' devices disagree once missing leaves are replaced."""
-    used = [set(each.devices.values()) for each in described]
-    if max(map(len, used)) <= 1 and len({get_device_type(device) for devices in used for device in devices}) <= 1:
-        return
-    dtypes = {
-        path: _NUMBER_DTYPES.get(dtype, dtype)
-        for each in described
-        for path, shape, dtype in each.leaves
-        if shape is not None and 0 not in shape
-    }
-    holders, paths, placements = _find_holders(described), sorted_paths(dtypes), {}
-    for each in described:
-        devices = _choose_devices(each, holders)
-        placements[each.rank] = LeafDevices({path: devices[path] for path in paths}, dtypes, each.streamed)
-    compare_placements(placements, has_buckets=described[0].has_buckets)
 
 
 def _make_zeros(shape: list[int], kind: str, device: torch.device) -> Tensor:
@@ -334,100 +262,6 @@ async def _describe_all(mine: Description, context: Context) -> list[Description
     return described
 
 
-def settle(described: Sequence[Description], mine: Description, name: str) -> dict[str, tuple[list[int], str]]:
-    """What to do where descriptions differ: fill in missing leaves, or raise the same error on every rank.
-
-    `name` is that of the pipeline, and selects the advice.
-
-    Returns:
-        Path -> (shape, dtype) of leaves that this rank lacks, some other rank has, and ``missing="zeros"`` fills.
-    """
-    for each in described:
-        if each.failure is not None:
-            raise PeerLostError(f"{each.rank} could not take part in this call, so no rank did: {each.failure}")
-    first = described[0]
-    for each in described:
-        if each.last_failed != first.last_failed:
-            failed, other = (each, first) if each.last_failed else (first, each)
-            raise PeerLostError(
-                f"the previous call failed on {failed.rank} and not on {other.rank}: their replicas may differ now; "
-                "restore all ranks from the same state, then go on"
-            )
-    for what, fact in first.facts.items():
-        odd = next((each for each in described if each.facts[what] != fact), None)
-        if odd is not None:
-            here, there = (each.pipeline if what == "pipelines" else each.facts[what] for each in (first, odd))
-            raise CallMismatchError(
-                f"ranks brought different {what}: {first.rank} has {here}, {odd.rank} has {there}; every rank must "
-                "make the same call in the same order"
-            )
-    lines = {tuple(each.line): [other for other in described if other.line == each.line] for each in described}
-    # Check the other lines too, so that a mismatch on one of them raises on every rank.
-    for first, *others in lines.values():
-        if (odd := next((each for each in others if each.position != first.position), None)) is not None:
-            raise CallMismatchError(
-                f"ranks brought different positions in their nodes: {first.rank} has {first.position}, {odd.rank} has "
-                f"{odd.position}; a pipeline between nodes must connect ranks with the same position"
-            )
-    missing_by_line = {line: _missing_leaves(ranks, mine, name) for line, ranks in lines.items()}
-    for ranks in lines.values():
-        _compare_devices(ranks)
-    return missing_by_line[tuple(mine.line)]
-
-
-def _missing_leaves(described: Sequence[Description], mine: Description, name: str) -> dict[str, tuple[list[int], str]]:
-    show = functools.partial(_show, has_length=name != "tiled_all_gather")
-    tables = {each.rank: {path: (shape, dtype) for path, shape, dtype in each.leaves} for each in described}
-    wanted: dict[str, tuple[list[int], str]] = {}
-    for path in sorted_paths({path for table in tables.values() for path in table}):
-        found = {rank: table[path] for rank, table in tables.items() if path in table}
-        present = {rank: leaf for rank, leaf in found.items() if leaf[0] is not None}
-        odd = next((rank for rank in tables if rank not in found), None)
-        if odd is not None:
-            rank, leaf = next(iter(found.items()))
-            raise TreeMismatchError(
-                f"leaf {path!r}: {rank} has {show(leaf)}, {odd} has no such leaf; every rank must pass the same "
-                "structure"
-            )
-        if not present:
-            continue
-        first, (shape, dtype) = next(iter(present.items()))
-        odd = next((rank for rank, leaf in present.items() if leaf != (shape, dtype)), None)
-        if odd is not None:
-            other, fix = found[odd][0], ""
-            if name == "all_gather" and shape and other and shape[0] != other[0] and shape[1:] == other[1:]:
-                fix = "; to concatenate leaves of different lengths, pass tiled=True"
-            raise TreeMismatchError(
-                f"leaf {path!r}: {first} has {show((shape, dtype))}, {odd} has {show(found[odd])}; every rank must "
-                f"pass the same shapes and dtypes{fix}"
-            )
-        odd = next((rank for rank in found if rank not in present), None)
-        if odd is not None and dtype.startswith(_NUMBER):
-            raise TreeMismatchError(f"leaf {path!r} is None on {odd} and {dtype} on {first}; pass a number on all")
-        if odd is not None and name in ("all_gather", "tiled_all_gather"):
-            raise TreeMismatchError(
-                f"leaf {path!r} is None on {odd} and {show((shape, dtype))} on {first}; pass a tensor on all ranks: "
-                "zeros, or with tiled=True one of length 0"
-            )
-        if odd is not None and mine.facts["missing options"] != "zeros":
-            raise TreeMismatchError(
-                f"leaf {path!r} is None (no gradient) on {odd} and {show((shape, dtype))} on {first}; "
-                'pass missing="zeros" to count a missing gradient as zeros'
-            )
-        if mine.rank not in present:
-            wanted[path] = (shape or [], dtype)
-    return wanted
-
-
-def _show(leaf: tuple[list[int] | None, str], *, has_length: bool) -> str:
-    shape, dtype = leaf
-    if dtype.startswith(_NUMBER):
-        return dtype
-    if shape and not has_length:
-        return f"({', '.join(['*', *map(str, shape[1:])])}) {dtype}"
-    return "None" if shape is None else f"{tuple(shape)} {dtype}"
-
-
 _remembered = functools.lru_cache(maxsize=256)(canonical)
 canonical_once: Callable[[Pipeline], str] = functools.partial(call_cached, _remembered)
 """`canonical`, remembered."""
@@ -447,11 +281,3 @@ def _digest_leaves(
     groups = placement.group_leaves()
     is_split = len(set(groups.values())) > len(set(dtypes.values()))
     return leaves.hex(), fingerprint(repr(groups)).hex() if is_split else ""
-
-
-def _described(path: str, leaf: Tensor | None, *, is_number: bool) -> tuple[str, list[int] | None, str]:
-    if leaf is None:
-        return path, None, ""
-    if is_number:
-        return path, [], f"{_NUMBER} {type(leaf.item()).__name__}"
-    return path, list(leaf.shape), str(leaf.dtype).replace("torch.", "sparse " if leaf.is_sparse else "")
