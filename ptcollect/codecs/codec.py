@@ -32,8 +32,9 @@ class KeyGenerator(torch.Generator):
 class Key:
     """Identifies one encoding; a stochastic codec must derive all its randomness from it.
 
-    A transform can use one too: ``Key(context.step, "name", 0, 0)`` gives all ranks the same random stream, and
-    ``context.rank`` as the third field gives each rank a different one.
+    A transform can use one too: ``Key(step, "name", 0, 0)`` gives all ranks the same random stream, and
+    ``context.rank`` as the third field gives each rank a different one. Under `transform`, take ``step`` as a
+    parameter; a subclass of `Transform` declares ``uses_step = True`` and reads ``context.step``.
 
     >>> import torch, ptcollect as pc
     >>> key = pc.codecs.Key(step=3, path="fc.weight", rank=1, hop=0)

@@ -89,6 +89,7 @@ OTHERS = {
     "interpreters/runtime/test_nodes.py": 1,
     "interpreters/runtime/test_private_group.py": 1,
     "interpreters/runtime/test_shared_memory.py::test_ranks_share_memory_without_os_memfd_create": 1,
+    "interpreters/runtime/test_single_process.py": 1,
     "interpreters/runtime/test_store_barriers.py": 1,
     "interpreters/runtime/test_transports.py": 1,
     "interpreters/step": 2,
