@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from ptcollect.commands.candidates import Candidate, format_attach, soonest
+from ptcollect.commands.gpu_advice import suggest_sqrt4
 
 
 def advise_on_loss(rows: list[Candidate], computing: float | None, texts: Mapping[str, str]) -> str:
@@ -23,7 +24,8 @@ def advise_on_loss(rows: list[Candidate], computing: float | None, texts: Mappin
         return "use DDP as it is: no pipeline reaches the same loss much sooner"
     if best.name == "one rank alone":
         return "train on one machine: on this network, more ranks save little or no time"
-    return f"soonest at the same loss:\n  {format_attach(best, texts)}"
+    next_step = suggest_sqrt4(rows, computing) if best.name == "sqrt8" else []
+    return "\n".join(["soonest at the same loss:", f"  {format_attach(best, texts)}", *next_step])
 
 
 def advise_on_throughput(rows: list[Candidate], computing: float | None) -> str:
@@ -33,4 +35,5 @@ def advise_on_throughput(rows: list[Candidate], computing: float | None) -> str:
     if not computing:
         return advice
     shares = ", ".join(f"{row.name} {computing / (computing + row.seconds):.0%}" for row in rows)
-    return f"{advice}\nshare of the time spent computing, without overlap: {shares}"
+    lines = [advice, f"share of the time spent computing, without overlap: {shares}"]
+    return "\n".join(lines + suggest_sqrt4(rows, computing))

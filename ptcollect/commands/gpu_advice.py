@@ -62,6 +62,8 @@ def advise_on_gpus(
             lines.append(_SQRT4_COST)
         if (winner.steps is None and winner.name != "sqrt4") or winner.weights is not None:
             lines.append("its convergence was not measured: compare the loss of a short run with stock")
+        if winner.weights is not None and winner.weights.name not in ("sqrt8", "bf16", "fp16"):
+            lines.append("prefer --weights sqrt8: with coarser weights, the saved model can be worse than it evaluates")
         if winner.state_bytes:
             lines.append("if memory is short, 'sqrt8' sends 8 bits and keeps no state")
     waits_for_link = winner.stages.get("transfer", 0.0) > 2 * MARGIN * (compute + winner.seconds)  # 8 bits save half

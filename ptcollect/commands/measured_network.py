@@ -19,6 +19,7 @@ class MeasuredNetwork:
     ranks_per_node: int
     options: dict[str, str]
     notes: list[str]
+    is_on_cpu: bool
 
 
 def summarize_network(measured: dict[str, Any]) -> MeasuredNetwork:
@@ -41,7 +42,7 @@ def summarize_network(measured: dict[str, Any]) -> MeasuredNetwork:
         prefix = "--inside-" if level == "inside" else "--"
         options[f"{prefix}bandwidth"] = f"{format_number(rate / 1e6)}MB/s"
         options[f"{prefix}latency"] = f"{latency * 1e6:.0f}us"
-    return MeasuredNetwork(ranks_per_node, options, notes)
+    return MeasuredNetwork(ranks_per_node, options, notes, is_on_cpu=measured["device"] == "cpu")
 
 
 def read_measured_network(content: Any) -> MeasuredNetwork | None:

@@ -18,6 +18,9 @@ _NVLINK_NOTE = (
     "This assumes NVLink within a node. Without it, measure --inside-bandwidth with bench: "
     "PCIe machines range from 3 to 46 GB/s."
 )
+_ONE_NODE_NOTE = (
+    "There is one node, so this rate is used within it. If it is that of the network, pass --inside-bandwidth."
+)
 
 
 class JobNetwork(NamedTuple):
@@ -64,6 +67,10 @@ class NetworkOptions:
         if 1 < world <= measured.ranks_per_node:  # --ranks-per-node can only divide the measured node
             rates |= {"--bandwidth": rates["--inside-bandwidth"], "--latency": rates["--inside-latency"]}
         notes = list(measured.notes)
+        if measured.is_on_cpu != (self.backend == "gloo"):
+            notes.append(f"bench measured {'CPUs' if measured.is_on_cpu else 'GPUs'}, but --backend is {self.backend}.")
+        if node_size == world and "--bandwidth" in measured.options:
+            notes.append("Not used: the measured rate between nodes. This job has one node.")
         if "--bandwidth" in rates:
             rates["--overhead"] = "0s"  # the measured latency includes it
         elif node_size < world and "--bandwidth" not in self.given:
@@ -73,13 +80,9 @@ class NetworkOptions:
         return network._replace(notes=self._note_replaced(*rates) + network.notes + notes)
 
     def _build_from_options(self, world: int) -> JobNetwork:
-        between = self._read_between()
-        if self.ranks_per_node is None and self._select(*_INSIDE) and not self._select(*_BETWEEN):
-            try:
-                return replace(self, ranks_per_node=world)._add_nodes(between, world)
-            except ValueError as error:  # earlier releases did not read these options here, and so did not fail
-                return JobNetwork(between, None, self._note_unused(_INSIDE, str(error)))
-        return self._add_nodes(between, world)
+        is_one_node = self.ranks_per_node is None and self._select(*_INSIDE) and "--bandwidth" not in self.given
+        options = replace(self, ranks_per_node=world) if is_one_node else self
+        return options._add_nodes(self._read_between(), world)
 
     def _add_nodes(self, between: Link, world: int) -> JobNetwork:
         if self.ranks_per_node is None:
@@ -105,6 +108,7 @@ class NetworkOptions:
         if has_inside_latency or not self._select("--latency", "--link"):
             link = replace(link, latency=self._read_inside().latency)
         notes = self._note_unused(("--latency",), "One node takes --inside-latency.") if has_inside_latency else []
+        notes.append(_ONE_NODE_NOTE)
         return JobNetwork(two_level(link, link, world), world, notes)
 
     def _read_between(self) -> Link:

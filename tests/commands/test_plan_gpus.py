@@ -176,12 +176,25 @@ def test_the_default_advice_is_sqrt8_and_names_its_assumption(run):
 
 @pytest.mark.parametrize("backend", ["nccl", "gloo"])
 def test_sqrt4_is_named_next_only_where_the_link_limits_sqrt8(run, backend):
-    job = ("--backend", backend, "--params", "500k", "--world", 2, "--bandwidth", "100kB/s")
+    job = ("--backend", backend, "--params", "11M", "--world", 2, "--bandwidth", "2200kB/s")
     _, output = run(*job, "--compute", "1ms")
     assert re.search(r"try sqrt4 next, at 0\.55 of .* Muon", output)  # 4.5 bits over 8.125
     if backend == "nccl":
         assert output.index("use sqrt8") < output.index("try sqrt4") < output.index("local steps change")
     assert "try sqrt4" not in run(*job, "--compute", "100s", "--pipelines", "sqrt8,sqrt4")[1]
+
+
+def test_sqrt4_is_not_named_where_one_machine_is_faster(run):
+    job = ("--params", "500k", "--world", 2, "--bandwidth", "100kB/s", "--compute", "1ms")
+    _, output = run("--backend", "gloo", *job, "--pipelines", "sqrt8,sqrt4")
+    assert "train on one machine" in output
+    assert "try sqrt4" not in output
+
+
+@pytest.mark.parametrize("weights", ["sqrt8", "int8"])
+def test_coarser_weights_than_sqrt8_get_a_caution(run, weights):
+    _, output = run(*NODES, "--compute", "10ms", "--wrapper", "fsdp", "--weights", weights)
+    assert ("prefer --weights sqrt8" in output) == (weights == "int8")
 
 
 def test_sqrt4_wins_over_a_codec_that_loses_more(run):

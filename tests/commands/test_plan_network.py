@@ -44,14 +44,22 @@ def run_plan(options):
 def test_one_node_has_the_rate_that_is_given(options, latency, backend):
     seconds, output = run_plan(f"{options} --backend {backend}")
     assert seconds == pytest.approx(3, rel=0.01)
-    assert f"\nOne node: 8 Mbit/s, {latency} round trip\n\n" in output
+    assert f"\nOne node: 8 Mbit/s, {latency} round trip\n" in output
+    assert "Not used" not in output
+    assert ("this rate is used within it" in output) == ("--inside-bandwidth" not in options)
+
+
+def test_an_ambiguous_rate_for_one_node_is_an_error():
+    result = invoke(plan, "--params", "500k", "--world", "4", "--inside-bandwidth", "4gb/s")
+    assert result.exit_code == 2
+    assert "--inside-bandwidth" in result.output
 
 
 @pytest.mark.parametrize(
     ("options", "unused"),
     [
         ("--bandwidth 1gbit", "--inside-bandwidth 5MB/s --inside-latency 1s"),
-        ("", "--inside-bandwidth fast"),
+        ("--inside-bandwidth 1MB/s", "--latency 20us"),
         ("--ranks-per-node 1", "--inside-latency 1s"),
         ("--ranks-per-node 2 --wrapper hsdp", "--inside-bandwidth 5MB/s"),
         ("--ranks-per-node 4", "--latency 1s"),
