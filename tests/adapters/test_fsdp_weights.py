@@ -32,6 +32,15 @@ def test_after_remove_the_model_computes_with_exact_weights(rank, n, install, re
 
 
 @on_ranks(2)
+def test_remove_discards_prefetched_weights(rank, n):
+    model, x = shard(build_layers(2)), torch.randn(4, 64) + rank
+    handle = pc.attach("sqrt8", model, weights="sqrt8")
+    model[0].unshard(async_op=True)
+    handle.remove()
+    assert torch.equal(model(x), build_layers(2)(x))
+
+
+@on_ranks(2)
 def test_one_warning_names_the_uncompressed_modules_and_the_reasons(rank, n):
     def build(dtypes):
         model = build_layers(len(dtypes))
@@ -40,7 +49,7 @@ def test_one_warning_names_the_uncompressed_modules_and_the_reasons(rank, n):
         return model
 
     model, x = shard(build([torch.uint8] + [torch.bfloat16] * 5)), torch.randn(4, 64) + rank
-    message = r"module '0', they are already quantized.*'1', '2', '3' and 2 more, they mix torch.bfloat16.*param_dtype"
+    message = r"module '0', weights are already.*'1', '2', '3' and 2 more, weights mix torch.bfloat16.*param_dtype"
     with pytest.warns(RuntimeWarning, match=message) as caught:
         pc.attach("sqrt8", model, weights="sqrt8")
     assert len(caught) == 1

@@ -66,4 +66,4 @@ def test_the_logits_stay_close_and_only_packed_layers_are_reported(results, name
     for error, messages in (each[name] for each in results):
         assert 0 < error < 0.05
         assert len(messages) == (name != "lora")
-        assert all(re.search(r"layers\.0', '.*layers\.1', they are already quantized", each) for each in messages)
+        assert all(re.search(r"layers\.0', '.*layers\.1', weights are already quantized", each) for each in messages)
