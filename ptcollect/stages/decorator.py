@@ -29,6 +29,7 @@ _Function: TypeAlias = Callable[Concatenate[Any, Any, P], Awaitable[Any]]
 _Init: TypeAlias = Callable[[Tensor], "Tensor | dict[str, Tensor]"]
 
 _INPUTS = ("state", "step", "context")
+_SCATTERING = ("reduce_scatter", "within_nodes")  # the reducers between FSDP2's shards
 _SINGLE = "state"
 """The key under which the state of a leaf is stored if it is one tensor."""
 
@@ -83,16 +84,18 @@ def transform(  # type: ignore[misc]  # the last overload leaves the list of dec
     Args:
         function: the coroutine function.
         init: ``init(param)`` returns the initial state of one leaf, a tensor or a dict of tensors. It is stored as
-            ``state[name][key][path]``, where the key of a single tensor is ``"state"``.
+            ``state[name][key][path]``, where the key of a single tensor is ``"state"``. Under a loss scale, float16
+            leaves reach the function as float32, so give them a float32 state.
         merges: how the state is converted to another world size: ``"same"``, ``"sum"``, ``"new"`` or ``"copy"`` (the
             default), as in `Transform.merges`. If `init` returns a dict, a dict of these by key.
         consensus: whether ranks that get the same result from `reduce` return the same result.
         leafwise: whether it treats each leaf alone. It may then be called on a part of the tree, during backward.
-        elementwise: whether it treats each element alone, so that it can run between FSDP2's shards.
+        elementwise: whether it treats each element alone, so that it can run between FSDP2's shards. There, it
+            cannot keep state, and can call `reduce` only once.
         works_on: ``"parameters"`` makes `attach` run it on the weights, after the optimizer step; ``"gradients"``
             says that it does not suit weights.
-        round_schedule: a `Schedule` of local steps, or a function that takes the options and returns one. The
-            coroutine is not called in steps that neither send nor apply anything.
+        round_schedule: a `Schedule` of local steps, or a function that takes all options and returns one. The
+            coroutine is not called in steps that neither send nor apply anything. It requires `works_on`.
         traceable: whether autograd and `vmap` can trace it.
         gossips: whether it averages with only some ranks.
         robust: whether it limits the influence of single ranks, and may drop their NaN or Inf.
@@ -101,9 +104,10 @@ def transform(  # type: ignore[misc]  # the last overload leaves the list of dec
         A factory: calling it with options gives a `Transform`.
 
     Raises:
-        ValueError: `merges` or `works_on` has an unknown value.
+        ValueError: `merges` or `works_on` has an unknown value, or `round_schedule` comes without `works_on`.
         PipelineError: the function has another signature, or only one of ``state`` and `init` is there. At run time,
-            with the file and line, if it does not await `reduce` or returns something else than described.
+            with the file and line, if it does not await `reduce`, returns something other than described, or passes
+            a leaf twice to a mean that keeps state.
 
     >>> import torch, ptcollect as pc
     >>> @pc.transform(init=torch.zeros_like, consensus=True, leafwise=True)
@@ -119,6 +123,11 @@ def transform(  # type: ignore[misc]  # the last overload leaves the list of dec
     """
     if works_on not in ("any", "gradients", "parameters"):
         raise ValueError(f'transform(works_on=...): expected "any", "gradients" or "parameters", got {works_on!r}')
+    if round_schedule is not None and works_on == "any":
+        raise ValueError(
+            'transform(round_schedule=...): also declare works_on="parameters"; otherwise attach would run it on the '
+            "gradients, and the ranks' weights would drift apart"
+        )
     by_key = {_SINGLE: merges} if isinstance(merges, str) else dict(merges or {})
     if any(merge not in get_args(Merge) for merge in by_key.values()):
         raise ValueError(f'transform(merges=...): expected "same", "sum", "new" or "copy", got {merges!r}')
@@ -229,10 +238,14 @@ class FunctionTransform(Transform):
             return tree, state
         own = dict(state)
         inner_state = own.pop("inner")
+        sent_paths: set[str] = set()
 
         async def reduce(leaves: Leaves) -> Leaves:
             nonlocal inner_state
             leaves = self._check_leaves(leaves, "call reduce with")
+            if sent_paths:
+                self._check_further_call(inner, sent_paths & leaves.keys())
+            sent_paths.update(leaves)
             result, inner_state = await inner.apply(leaves, inner_state, context)
             return result
 
@@ -265,6 +278,16 @@ class FunctionTransform(Transform):
                 for call in forgotten:
                     call.close()
                 self._refuse("calls reduce without awaiting it; write await reduce(...)")
+
+    def _check_further_call(self, inner: Pipeline, repeated_paths: set[str]) -> None:
+        fix = "send statistics with await context.all_reduce(x)"
+        if any(each.is_builtin and each.name in _SCATTERING for each in inner.reducers()):
+            self._refuse(f"calls reduce twice between FSDP2's shards, where a rank gets only its part of a mean; {fix}")
+        if repeated_paths and inner.keepers and inner.consensus:  # gossip may repeat its rounds
+            self._refuse(
+                f"passes leaf {min(repeated_paths)!r} to reduce twice, and the state of {inner.keepers[0]!r} would mix "
+                f"the two values; {fix}"
+            )
 
     def _store_state(self, own: State, new_state: Mapping[str, Any]) -> State:
         stored = {key: dict(by_path) for key, by_path in own.items()}

@@ -56,6 +56,8 @@ async def deliver(
     >>> pc.simulate(sync, [torch.tensor([1.0, 4.0]), torch.tensor([3.0, 2.0])]).trees
     [tensor([0., 4.]), tensor([3., 0.])]
     """
+    if not isinstance(inner, Pipeline):
+        raise TypeError(f"deliver: expected the inner pipeline of a Transform subclass, got {type(inner).__name__}")
     is_lossy = context.codec is not None or any(stage.loses for stage in inner.all_stages())
     if is_lossy and (native := next((each for each in inner.reducers() if each.native), None)):
         raise PipelineError(f"deliver: {native!r} cannot report what a codec loses; use ring_reduce()")

@@ -304,3 +304,31 @@ def test_a_mistake_is_reported_with_the_function(inputs, body, declarations, mes
 def test_a_wrong_call_is_rejected(build, kind, message):
     with pytest.raises(kind, match=message):
         build()
+
+
+@pc.transform(elementwise=True, leafwise=True)
+async def variance(tree, reduce):
+    mean = await reduce(tree)
+    return await reduce({path: (g - mean[path]).square() for path, g in tree.items()})
+
+
+def test_a_second_reduce_is_right_or_raises_where_a_residual_would_mix_both():
+    assert_close(pc.simulate(pc.chain(variance(), MEAN), list(GRADS[0])).trees[0], GRADS[0].var(0, correction=0))
+    with pytest.raises(pc.PipelineError, match=r"to reduce twice.*error_feedback.*context\.all_reduce"):
+        pc.simulate(pc.chain(variance(), pc.parse("int8")), list(GRADS[0]))
+
+
+@on_ranks(2)
+def test_between_shards_no_result_can_reach_a_later_reduce(rank, n):
+    model = fully_shard(nn.Linear(4, 4), mesh=init_device_mesh("cpu", (n,)))
+    stateful = pc.transform(init=torch.zeros_like, elementwise=True)(lion.function)
+    with pytest.raises(pc.PipelineError, match="a state that uses it would be wrong"):
+        pc.attach(pc.chain(stateful(), MEAN), model)
+    pc.attach(pc.chain(variance(), MEAN), model)
+    with pytest.raises(pc.PtcollectError, match="calls reduce twice between FSDP2's shards"):
+        model(torch.ones(4)).sum().backward()
+
+
+def test_local_steps_must_say_what_they_work_on():
+    with pytest.raises(ValueError, match='works_on="parameters"'):
+        pc.transform(consensus=True, round_schedule=pc.Schedule(8))

@@ -17,6 +17,7 @@ from ptcollect.reducers.between_shards import NodeMeans, ReduceScatter, WithinNo
 from ptcollect.stages.after_reducer import AfterReducer
 from ptcollect.stages.chain import Chain
 from ptcollect.stages.comm.nodes import Grid
+from ptcollect.stages.decorator import FunctionTransform
 from ptcollect.stages.pipeline import Pipeline
 from ptcollect.transforms.compress import Compress
 from ptcollect.transforms.node_levels import remove_node_levels
@@ -36,6 +37,8 @@ def check_for_shards(pipeline: Pipeline) -> None:
                 f"sync_fsdp: {stage!r} cannot run between shards, whose layout is planned for known codecs; list them "
                 'with piecewise, as in piecewise({0: "bf16", 100: "sqrt8"})'
             )
+        if isinstance(stage, FunctionTransform) and stage.stateful:
+            _refuse(stage, "reduce gives each rank only its shard of the mean, so a state that uses it would be wrong")
         if not stage.elementwise and isinstance(stage, Pipeline) and not stage.communicates:
             _refuse(stage, "it needs all gradients at once (torch's clip_grad_norm_ handles shards)")
         if not stage.elementwise:
