@@ -86,7 +86,11 @@ def _freeze_survivors() -> Iterator[None]:
 
 def pytest_runtest_setup() -> None:
     torch.default_generator.manual_seed(0)  # whatever the tests before have drawn
-    used_group.clear()  # and whichever groups they have destroyed
+
+
+def pytest_runtest_protocol() -> None:
+    """Forget the groups that earlier tests destroyed. Unlike the setup hook, this also runs for the doctests."""
+    used_group.clear()
 
 
 @pytest.hookimpl(wrapper=True)

@@ -326,7 +326,7 @@ def test_between_shards_no_result_can_reach_a_later_reduce(rank, n):
         pc.attach(pc.chain(stateful(), MEAN), model)
     pc.attach(pc.chain(variance(), MEAN), model)
     with pytest.raises(pc.PtcollectError, match="calls reduce twice between FSDP2's shards"):
-        model(torch.ones(4)).sum().backward()
+        model(torch.ones(2, 4)).sum().backward()
 
 
 def test_local_steps_must_say_what_they_work_on():
