@@ -1,4 +1,4 @@
-"""Update the tables and the chart of the README, docs/benchmarks.md and results/*.md from results/; measures nothing.
+"""Update the tables and the chart of the README, the manual and results/*.md from results/; measures nothing.
 
 A generated table stands between `<!-- table: NAME -->` and `<!-- end -->`, with NAME a key of `TABLES` or `SUMMARIES`.
 The text around it is edited directly.
@@ -15,7 +15,7 @@ from benchmarks.pages.summaries import SUMMARIES
 from benchmarks.pages.tables import TABLES
 
 PAGE = ROOT / "docs" / "benchmarks.md"
-PAGES_WITH_TABLES = (ROOT / "README.md", PAGE, *sorted(RESULTS_DIR.glob("*.md")))
+PAGES_WITH_TABLES = (ROOT / "README.md", PAGE, ROOT / "docs" / "compression.md", *sorted(RESULTS_DIR.glob("*.md")))
 MARKED_TABLE = re.compile(r"(<!-- table: (\w+) -->).*?(<!-- end -->)", re.DOTALL)
 
 

@@ -20,6 +20,7 @@ class Source(NamedTuple):
 SITE_CONTENDERS = ("torchft_16", "float32", "int8")
 TIMINGS = (
     Source("Training step", "link_speed --save"),
+    Source("Four bits, and LoRA", "finetune_smol --save"),
     Source("Other models", "fast_links --only steps shapes --save", "steps|shapes"),
     Source("Time to a target loss", "race --phases final", "seed [1-9]"),
     Source(
@@ -30,6 +31,7 @@ TIMINGS = (
     Source("FSDP2", "shards", "1gbit|loopback"),
     Source("GPU clusters", "cluster_cost scale models shards --save", "scale|models|shards"),
     Source("Predicted steps on GPUs", "predicted_steps --save"),
+    Source("One machine without NVLink", "one_machine --save"),
     Source("The README's chain", "readme_chain --save"),
     Source("HSDP behind a slow link", "hsdp_link --save"),
     Source("Two nodes", "finetune_nodes --save"),

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from statistics import median
 
-from benchmarks.cluster import finetune_readme, readme_chain
+from benchmarks.cluster import finetune_readme, one_machine, readme_chain
 from benchmarks.cluster.hsdp_link import format_contenders, summarize_samples
 from benchmarks.cluster.predicted_steps import format_plans, format_steps
+from benchmarks.convergence import finetune_smol, further_steps
 from benchmarks.convergence.finetune import COMPARED
 from benchmarks.harness.hooks import read_results
 from benchmarks.pages.names import FROM_SCRATCH, LINK_TITLES, name_contender
@@ -149,6 +150,9 @@ SUMMARIES = {
     "shards": lambda: add_source(format_shards(), "FSDP2"),
     "clusters": format_clusters,
     "predicted_steps": format_predicted_steps,
+    "one_machine": lambda: one_machine.format_rows(read_results("one_machine")["steps"]["rows"]),
+    "finetune_smol": lambda: finetune_smol.format_runs(read_results("finetune_smol")["200mbit"]["runs"]),
+    "further_steps": lambda: further_steps.format_table(read_results("further_steps")),
     "plan_on_gpus": format_plan_errors,
     "hsdp_link": format_hsdp_link,
     "nodes": format_nodes,

@@ -23,17 +23,19 @@ def test_weighted_kinds_give_the_error_of_the_whole_model(monkeypatch):
     assert result == pytest.approx({"bits": 8.125, "error": expected}, rel=1e-3)
 
 
-def test_the_recorded_error_of_sqrt8_is_within_3_percent():
+@pytest.mark.parametrize(("name", "limit"), [("sqrt8", 0.03), ("sqrt4", 0.18)])
+def test_the_recorded_error_is_within_its_limit(name, limit):
     results = read_results("update_error")
-    assert max(results[model]["adamw"]['`"sqrt8"`']["error"] for model in MODELS) <= 0.03
+    assert max(results[model]["adamw"][f'`"{name}"`']["error"] for model in MODELS) <= limit
 
 
 def test_the_pages_have_the_tables_of_the_recorded_results():
     results = read_results("update_error")
     guide = (ROOT / "docs" / "compression.md").read_text(encoding="utf-8")
     assert update_error.format_adamw_table(results, update_error.MAIN) in guide
-    assert finetune_distance.format_table(read_results("finetune_distance")) in guide
     details = (RESULTS_DIR / "convergence.md").read_text(encoding="utf-8")
     assert update_error.format_adamw_table(results, update_error.EIGHT_BITS) in details
     assert update_error.format_adamw_table(results, update_error.FOUR_BITS) in details
+    assert update_error.format_adamw_table(results, update_error.CENTERED) in details
+    assert finetune_distance.format_table(read_results("finetune_distance")) in details
     assert update_error.format_muon_table(results) in details
