@@ -80,8 +80,8 @@ class NetworkOptions:
         return network._replace(notes=self._note_replaced(*rates) + network.notes + notes)
 
     def _build_from_options(self, world: int) -> JobNetwork:
-        is_one_node = self.ranks_per_node is None and self._select(*_INSIDE) and "--bandwidth" not in self.given
-        options = replace(self, ranks_per_node=world) if is_one_node else self
+        is_one_node = self.ranks_per_node is None and self._select(*_INSIDE) and not self._select(*_BETWEEN)
+        options = replace(self, ranks_per_node=world) if is_one_node and world > 0 else self
         return options._add_nodes(self._read_between(), world)
 
     def _add_nodes(self, between: Link, world: int) -> JobNetwork:

@@ -59,7 +59,7 @@ def test_an_ambiguous_rate_for_one_node_is_an_error():
     ("options", "unused"),
     [
         ("--bandwidth 1gbit", "--inside-bandwidth 5MB/s --inside-latency 1s"),
-        ("--inside-bandwidth 1MB/s", "--latency 20us"),
+        ("--latency 20us", "--inside-bandwidth 1MB/s"),
         ("--ranks-per-node 1", "--inside-latency 1s"),
         ("--ranks-per-node 2 --wrapper hsdp", "--inside-bandwidth 5MB/s"),
         ("--ranks-per-node 4", "--latency 1s"),
