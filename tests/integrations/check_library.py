@@ -16,7 +16,9 @@ from tests.support.scripts import EXAMPLES
 
 def check_the_lightning_example(folder):
     # Lightning deletes this variable after a fit, and accelerate then sets it to 1.
-    with mock.patch.dict(os.environ, WORLD_SIZE="2"), contextlib.redirect_stdout(io.StringIO()) as printed:
+    environment = mock.patch.dict(os.environ, WORLD_SIZE="2")
+    with environment, warnings.catch_warnings(), contextlib.redirect_stdout(io.StringIO()) as printed:
+        warnings.filterwarnings("ignore", "a GradScaler is in use")  # that of an earlier check in this process
         runpy.run_path(str(EXAMPLES / "lightning_ddp.py"), run_name="__main__")
     if rank() > 0:
         return

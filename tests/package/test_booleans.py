@@ -94,7 +94,7 @@ CALLS = {
     "adapters.handle.Handle.state_dict": save_overlap,
     "Overlap.state_dict": save_overlap,
     "Pipeline.init": init_state,
-    "all_gather": partial(pc.all_gather, torch.ones(2), group=ALONE),
+    "all_gather": lambda **options: pc.all_gather(torch.ones(2), group=ALONE, **options).shape,
     "RunOptions": partial(RING, torch.ones(2), group=ALONE),
     "integrations.lightning.SyncCallback": partial(make_callback, "lightning"),
     "integrations.transformers.SyncCallback": partial(make_callback, "transformers"),
