@@ -54,7 +54,8 @@ def check_matching_messages(rank, n):
     for differentiable in (False, True):  # without buckets
         assert read_values(pc.average()(make_losses(rank, torch.tensor(0.0)), differentiable=differentiable)) == MEANS
     smoothed, losses = pc.chain(pc.momentum(0.5), pc.average()), make_losses(rank, torch.tensor(0.0))
-    assert read_values(smoothed.update(losses, smoothed.init(losses))[0]) == MEANS
+    halves, _ = smoothed.update(losses, smoothed.init(losses))  # the moving average starts at zero
+    assert read_values(halves) == {name: mean / 2 for name, mean in MEANS.items()}
 
 
 def test_devices_may_differ_on_gloo_where_the_messages_match():
