@@ -8,6 +8,7 @@ import runpy
 import warnings
 from unittest import mock
 
+from ptcollect.foundation.heap import list_grad_scalers
 from tests.adapters import test_launch_order
 from tests.integrations.cases import cases, rank
 from tests.package import test_booleans
@@ -15,10 +16,10 @@ from tests.support.scripts import EXAMPLES
 
 
 def check_the_lightning_example(folder):
+    for scaler in list_grad_scalers():  # those of earlier checks in this process would cause a warning
+        scaler._enabled = False
     # Lightning deletes this variable after a fit, and accelerate then sets it to 1.
-    environment = mock.patch.dict(os.environ, WORLD_SIZE="2")
-    with environment, warnings.catch_warnings(), contextlib.redirect_stdout(io.StringIO()) as printed:
-        warnings.filterwarnings("ignore", "a GradScaler is in use")  # that of an earlier check in this process
+    with mock.patch.dict(os.environ, WORLD_SIZE="2"), contextlib.redirect_stdout(io.StringIO()) as printed:
         runpy.run_path(str(EXAMPLES / "lightning_ddp.py"), run_name="__main__")
     if rank() > 0:
         return
