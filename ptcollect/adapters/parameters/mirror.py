@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import torch
 from torch import Tensor
 
 from ptcollect.adapters.handle import init_state
@@ -10,6 +11,8 @@ from ptcollect.foundation.state.layout import State
 from ptcollect.foundation.state.slices import Keys, Slice, list_entries, map_entries
 from ptcollect.stages.pipeline import Pipeline
 from ptcollect.transforms.parameters.offload import move_to_cpu
+
+_COMPARED_ELEMENTS = 1 << 20  # at a time
 
 
 class Mirror:
@@ -33,11 +36,28 @@ class Mirror:
     def follow_init(self, before: State, after: State, whole: State, params: Leaves) -> None:
         """Mirror `after`, which ``init`` has made of `before` for the sliced `params`. `whole` is `before`, joined."""
         old, known = list_entries(before, params), list_entries(whole, params)
-        self.stages = {}
+        new = {keys[-1]: params[keys[-1]] for keys in list_entries(after, params) if keys not in old}
+        # The twins share the entries that were joined in `attach`, whereas each would hold its own copy of new ones.
+        reusable = {name for name, param in new.items() if self._holds_initial_state(name, param)}
+        initial, self.stages = list_entries(self.stages, reusable), {}
         if old.keys() <= known.keys():
-            new = {keys[-1]: params[keys[-1]] for keys in list_entries(after, params) if keys not in old}
-            initial = list_entries(init_state(self._pipeline, move_to_cpu(new)), params)
+            initial |= self._init_entries({name: param for name, param in new.items() if name not in reusable})
             self.store_state(map_entries(after, params, lambda keys, _: (known if keys in old else initial)[keys]))
+
+    def _init_entries(self, params: Leaves) -> dict[Keys, Tensor]:
+        return list_entries(init_state(self._pipeline, move_to_cpu(params)), params)
+
+    def _holds_initial_state(self, name: str, param: Tensor) -> bool:
+        """Return whether the entries of `name` equal those that ``init`` would create for `param` now."""
+        entries = list_entries(self.stages, [name])
+        if not entries or not all(entry.is_cpu and entry.shape == param.shape for entry in entries.values()):
+            return False
+        pieces = {keys: torch.split(entry.reshape(-1), _COMPARED_ELEMENTS) for keys, entry in entries.items()}
+        return all(
+            keys in entries and entries[keys].dtype == expected.dtype and torch.equal(pieces[keys][index], expected)
+            for index, piece in enumerate(torch.split(param.detach().reshape(-1), _COMPARED_ELEMENTS))
+            for keys, expected in self._init_entries({name: piece}).items()
+        )
 
     def apply_edits(self, state: State, places: dict[str, Slice]) -> State:
         """Return the sliced `state` with the changes that the caller has made to ``handle.state``."""

@@ -19,6 +19,7 @@ from ptcollect.adapters.model.layout import ModelLayout
 from ptcollect.adapters.model.replicas import BeforeWrite, write_tensors
 from ptcollect.adapters.nodes import list_ddps_of_twins
 from ptcollect.adapters.parameters.mirror import Mirror
+from ptcollect.adapters.parameters.shared_state import join_in_shared_memory
 from ptcollect.adapters.transfer import send_for_checkpoint
 from ptcollect.adapters.watch.step_state import is_large
 from ptcollect.codecs.cast import Cast
@@ -182,33 +183,38 @@ class Slices:
         def keep(new: Mapping[Keys, Tensor]) -> None:
             joined.update({keys: x.to("cpu" if to_host else x.device, copy=True) for keys, x in new.items()})
 
-        send_for_checkpoint(*self._prepare_join("handle.state_dict()", state, params, options, keep))
+        gather = partial(self._gather, take=keep)
+        send_for_checkpoint(*self._prepare_join("handle.state_dict()", state, params, options, gather))
         whole: State = map_entries(state, self.locate(params), lambda keys, _: joined[keys])
         return {key: value for key, value in whole.items() if key != "shard"}
 
     def refresh_mirror(self, state: State, params: Leaves, options: dict[str, Any]) -> None:
-        """Join `state` on the host of each twin. All ranks must call this; the nodes may be at different steps."""
+        """Join `state` in the host memory of the node. All ranks must call this; nodes may be at different steps."""
         self.mirror = Mirror(self._pipeline)  # frees the old copy first
-        joined: dict[Keys, Tensor] = {}
+        slices, joined = self.locate(params), dict[Keys, Tensor]()
 
         def keep(new: Mapping[Keys, Tensor]) -> None:
             joined.update(zip(new, copy_to_host(list(new.values())), strict=True))
 
-        control, options = self._prepare_join("the gather of the state", state | {"step": 0}, params, options, keep)
+        async def gather(given: dict[Keys, Any], twins: Context) -> None:
+            joined.update(await join_in_shared_memory(list_entries(state, slices), slices, twins))
+            if not joined:  # each twin keeps a copy of its own
+                await self._gather(given, twins, keep)
+
+        control, options = self._prepare_join("the gather of the state", state | {"step": 0}, params, options, gather)
         send_control(control, options | {"role": "vote"})
-        self.mirror.store_state(map_entries(state, self.locate(params), lambda keys, _: joined[keys]))
+        self.mirror.store_state(map_entries(state, slices, lambda keys, _: joined.pop(keys)))
 
     def _prepare_join(
-        self, caller: str, state: State, params: Leaves, options: dict[str, Any], take: Callable[[Any], None]
+        self, caller: str, state: State, params: Leaves, options: dict[str, Any], gather: Callable[..., Awaitable[None]]
     ) -> tuple[Control, dict[str, Any]]:
-        """Return the message that passes the whole entries of `state` to `take`, and its options."""
+        """Return the message that runs `gather` on the sliced entries of `state`, and the options of that message."""
         slices = self.locate(params)
         entries = list_entries(state, slices)
         given = {keys: (entries[keys], slices[keys[-1]].shape) for keys in sorted(entries)}
         values = {keys[-1]: value for keys, (value, _) in given.items()}
         kept = {name: slices[name] for name in sorted(values)}
-        gather = partial(self._gather, given, take=take)
-        control = self._make_control(caller, state["step"], values, kept, gather, options)
+        control = self._make_control(caller, state["step"], values, kept, partial(gather, given), options)
         return control, self._list_options(options, kept)
 
     def ask_twins(self, caller: str, flag: bool, options: dict[str, Any]) -> bool:

@@ -1,7 +1,7 @@
-"""The anonymous file in which the ranks of one host keep their packets.
+"""Anonymous files through which the ranks of one host share memory.
 
-It is sparse, and each rank allocates in a region of its own. A region consists of segments that double in size, and a
-process maps a segment when it first needs it. So memory and address space both follow the traffic.
+The file for packets is sparse, and each rank allocates in a region of its own. A region consists of segments that
+double in size, and a process maps a segment when it first needs it. So memory and address space follow the traffic.
 """
 
 from __future__ import annotations
@@ -10,8 +10,12 @@ import ctypes
 import functools
 import mmap
 import os
-from contextlib import ExitStack, suppress
-from typing import Any
+import secrets
+import sys
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+from typing import Any, BinaryIO
 
 REGION_BYTES = 1 << 36
 FIRST_SEGMENT_BYTES = 1 << 20
@@ -20,15 +24,44 @@ _MAP_FIXED = 0x10
 _MFD_CLOEXEC = 0x1
 
 
-def create_file(ranks: int) -> int:
-    """Return the descriptor of a new memory file. It has no name, so it disappears with the last process."""
+def check_sharing_allowed() -> None:
+    """Raise an OSError if the environment or the platform rules out shared memory."""
+    if os.environ.get("PTCOLLECT_SHARED_MEMORY", "").lower() in ("0", "off", "false", "no"):
+        raise OSError("PTCOLLECT_SHARED_MEMORY turns it off")
+    if sys.platform != "linux":
+        raise OSError("it needs Linux")
+
+
+def create_file(ranks: int, label: str = "ptcollect") -> int:
+    """Return the descriptor of a new memory file. It has no path, so it disappears with the last process."""
     with ExitStack() as on_failure:
-        file = _create_memfd("ptcollect")
+        file = _create_memfd(label)
         on_failure.callback(os.close, file)
         os.fchmod(file, 0o600)
         os.ftruncate(file, ranks * REGION_BYTES)
         on_failure.pop_all()
     return file
+
+
+@contextmanager
+def offer_file() -> Iterator[bytes]:
+    """Create a memory file, and yield the address by which this user's processes can open it within the block."""
+    check_sharing_allowed()
+    label = f"ptcollect-{secrets.token_hex(16)}"
+    file = create_file(1, label)
+    try:
+        yield f"{os.getpid()} {file} {label}".encode()
+    finally:
+        os.close(file)
+
+
+def open_offered_file(address: bytes) -> BinaryIO:
+    """Open the file of `offer_file`, or raise an OSError if it is on another host or in another container."""
+    process, file, label = address.decode().split()
+    path = Path(f"/proc/{process}/fd/{file}")
+    if not str(path.readlink()).startswith(f"/memfd:{label} "):
+        raise OSError(f"{path} is not the memory file {label}")
+    return path.open("r+b")
 
 
 def find_segment(offset: int) -> range:

@@ -9,7 +9,6 @@ import os
 import secrets
 import socket
 import struct
-import sys
 from collections.abc import Callable
 from contextlib import ExitStack, closing
 from pathlib import Path
@@ -18,7 +17,7 @@ from torch.distributed.distributed_c10d import Store
 
 from ptcollect.interpreters.runtime.rendezvous import Rendezvous
 from ptcollect.interpreters.runtime.transports.arena import Arena
-from ptcollect.interpreters.runtime.transports.memory_file import create_file
+from ptcollect.interpreters.runtime.transports.memory_file import check_sharing_allowed, create_file
 
 MAX_RANKS = 16  # every pair of ranks has a socket
 _GREETING_SECONDS = 60.0
@@ -128,10 +127,7 @@ def _create_socket() -> socket.socket:
 
 
 def _check_host() -> None:
-    if os.environ.get("PTCOLLECT_SHARED_MEMORY", "").lower() in ("0", "off", "false", "no"):
-        raise UnavailableError("PTCOLLECT_SHARED_MEMORY turns it off")
-    if sys.platform != "linux":
-        raise UnavailableError("it needs Linux")
+    check_sharing_allowed()
     if _is_loopback_shaped():
         raise UnavailableError("the loopback interface emulates a link")
 

@@ -1,0 +1,92 @@
+"""The ranks of a node share one whole copy of DiLoCo's sliced state."""
+
+import errno
+import gc
+import os
+import sys
+from contextlib import nullcontext
+from pathlib import Path
+from unittest import mock
+
+import optree
+import pytest
+import torch
+
+from ptcollect.adapters.parameters import mirror, shared_state
+from ptcollect.interpreters.runtime.transports.memory_file import offer_file, open_offered_file
+from tests.adapters import replicas
+from tests.adapters.sliced import WIDTH, Reference, Run, pretend_large
+from tests.foundation.state.test_slices import assert_state_is_whole
+from tests.support.gathering import gather_objects
+from tests.support.ranks import on_ranks
+
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="memory files need Linux")
+
+
+def list_mapped_files():
+    """Return the address range of each memory file with a state that this process maps."""
+    rows = [line.split() for line in Path("/proc/self/maps").read_text().splitlines() if "memfd:ptcollect-" in line]
+    return {row[5]: range(*(int(bound, 16) for bound in row[0].split("-"))) for row in rows}
+
+
+def locate_entries(run):
+    """Return the memory file of each tensor of ``handle.state``; None for private memory."""
+    files, entries = list_mapped_files(), optree.tree_leaves(run.handle.state["diloco"])
+    return [next((name for name in files if entry.data_ptr() in files[name]), None) for entry in entries]
+
+
+@on_ranks(4, 6)
+@pretend_large
+def test_a_node_has_one_whole_copy_from_attach_onward(rank, n):
+    gc.collect()
+    size, earlier = n // 2, list_mapped_files().keys()
+    with mock.patch.dict(os.environ, PTCOLLECT_SHARED_MEMORY="1"):
+        run, reference = Run(size=size), Reference(2, size)
+        for steps in ([], [0], [1], [2, 3]):
+            assert_state_is_whole(run.train(steps), reference.train(steps))
+            files = locate_entries(run)
+            assert set(files) == list_mapped_files().keys() - earlier
+            assert [each == files for each in gather_objects(files)] == [r // size == rank // size for r in range(n)]
+    run.end()
+
+
+@on_ranks(4)
+@pretend_large
+def test_an_edit_or_a_later_round_does_not_change_the_state_that_another_rank_has_read(rank, n):
+    run = Run().train(range(2))
+    anchor = run.handle.state["diloco"]["anchor"]["2.weight"]
+    expected = anchor.clone()
+    if rank % 2:
+        anchor.zero_()
+    run.train([2, 3]).end()
+    assert torch.equal(anchor, expected * (rank % 2 == 0))
+
+
+@on_ranks(4)
+@pretend_large
+def test_the_whole_state_follows_weights_that_change_between_attach_and_the_first_step(rank, n):
+    run, model = Run(), replicas.build_model(width=WIDTH)
+    for each in (run.module, model):
+        each[2].weight.data[-1, -1] = 0.5
+    with mock.patch.object(mirror, "_COMPARED_ELEMENTS", 100):
+        assert_state_is_whole(run.train([0]), Reference(2, 2, model).train([0]))
+    run.end()
+
+
+@on_ranks(4, obstacle=("turned off", "open_offered_file", "_write_slices"))
+@pretend_large
+def test_a_node_falls_back_to_private_copies_if_one_rank_cannot_share(rank, n, obstacle):
+    failure = mock.patch.object(shared_state, obstacle, side_effect=OSError(errno.ENOSPC, "no space"))
+    if obstacle == "turned off":
+        failure = mock.patch.dict(os.environ, PTCOLLECT_SHARED_MEMORY="0")
+    run = Run().train(range(2))
+    with mock.patch.dict(os.environ, PTCOLLECT_SHARED_MEMORY="1"), failure if rank == 1 else nullcontext():
+        assert_state_is_whole(run.train([2, 3]), Reference(2, 2).train(range(4)))
+    assert {file is None for file in locate_entries(run)} == {rank < 2}
+    run.end()
+
+
+def test_an_unrelated_file_with_the_same_process_id_and_descriptor_is_not_opened(monkeypatch):
+    monkeypatch.delenv("PTCOLLECT_SHARED_MEMORY", raising=False)
+    with offer_file() as address, offer_file() as other, pytest.raises(OSError, match="is not the memory file"):
+        open_offered_file(b" ".join([*other.split()[:2], address.split()[2]]))
