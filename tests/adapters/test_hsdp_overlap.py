@@ -4,6 +4,7 @@ import copy
 import math
 import time
 from contextlib import nullcontext
+from types import SimpleNamespace
 from unittest import mock
 
 import pytest
@@ -105,13 +106,13 @@ def count_bytes(handle):
     return handle.metrics()["bytes"]
 
 
-def wait_for_bytes(handle):
+def wait_for_bytes(handle, least=1):
     before = count_bytes(handle)
 
     def wait():
         deadline = time.monotonic() + 30
-        while count_bytes(handle) == before:
-            assert time.monotonic() < deadline, "nothing was sent during backward"
+        while count_bytes(handle) < before + least:
+            assert time.monotonic() < deadline, "too little was sent during backward"
             time.sleep(0.002)
 
     return wait
@@ -131,6 +132,30 @@ def test_units_are_sent_during_backward_from_the_first_step(rank, n, pipeline, s
     for fsdp in ({}, {"mp_policy": policy}):
         pair = Pair(pipeline, build_mesh(*shape), fsdp)
         assert len({pair.take_step(is_early=True) for _ in range(3)}) == 1
+
+
+class Body(Net):
+    """Leaves the last layer to its caller. `wrap` may hide the output from FSDP."""
+
+    def forward(self, x, wrap, probe):
+        x = self.layers[0](x).tanh()
+        x.register_hook(lambda _: probe())
+        return wrap(hidden=self.layers[1](x).tanh())
+
+
+@on_ranks(4, wrap=(dict, SimpleNamespace))
+def test_a_head_outside_the_root_is_sent_during_backward(rank, n, wrap):
+    model, mesh = Body(), build_mesh(2, 2)
+    for module in (*model.layers, model):
+        fully_shard(module, mesh=mesh)
+    handle, step_bytes = pc.attach("chain(compress('bf16'), average())", model), 0
+    for step in range(3):
+        model.zero_grad()
+        probe = wait_for_bytes(handle, 2 * step_bytes // 3)  # two of the three layers, from the second step
+        output = model(make_input(step, rank), wrap, probe)
+        model.layers[2](output["hidden"] if wrap is dict else output.hidden).tanh().square().mean().backward()
+        assert_close([param.grad for param in model.parameters()], compute_mean(n, step), atol=1e-3)
+        step_bytes = count_bytes(handle) // (step + 1)
 
 
 @on_ranks(4)

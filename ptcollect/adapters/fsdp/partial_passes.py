@@ -24,13 +24,13 @@ class PartialPasses:
     def __init__(self, layout: ModelLayout, undo: ExitStack) -> None:
         self._units = layout.units
         self.unaveraged: set[FSDPUnit] = set()
-        self.has_reached_root = False
+        self._is_in_root = self._has_seen_root = False
         for module in () if layout.module is None else fsdp_modules(layout.module).values():
             undo.callback(on_root_backward(module, layout.module, self._note_root))
 
     def is_partial(self, reduced: Collection[FSDPUnit]) -> bool:
         """Return whether the running pass, in which FSDP has `reduced` these units, is partial on this rank."""
-        bypasses_root = bool(reduced) and not self.has_reached_root
+        bypasses_root = bool(reduced) and not self._is_in_root
         return bypasses_root or any(unit.defers_all_reduce for unit in self._units.values())
 
     def select_due(self, params: Leaves, group: Group | None) -> Leaves:
@@ -46,5 +46,15 @@ class PartialPasses:
         others = {id(shard) for unit in self._units.values() if unit not in due for shard in unit.list_shards()}
         return {name: param for name, param in params.items() if id(param) not in others}
 
+    def end_pass(self, reduced: Collection[FSDPUnit]) -> None:
+        """Prepare for the next pass, after one in which FSDP has `reduced` these units.
+
+        FSDP never reports a root in whose output it finds no tensor. There, the pass that follows one through all
+        units averages the whole model, which is valid for a partial pass too.
+        """
+        others = (unit for unit in self._units.values() if unit not in reduced)
+        trained = (shard.requires_grad for unit in others for shard in unit.list_shards())
+        self._is_in_root = not self._has_seen_root and not any(trained)
+
     def _note_root(self) -> None:
-        self.has_reached_root = True
+        self._is_in_root = self._has_seen_root = True
