@@ -62,7 +62,7 @@ def test_the_state_that_the_loop_loads_identifies_the_optimizer(rank, n, kind):
         if phase:
             reference.optimizers = list(map(build, reference.models))
         model, optimizer, handle = start(build)
-        is_ambiguous = phase and kind in ("initialized", "momentum")
+        is_ambiguous = phase and kind != "other class"
         with pytest.warns(RuntimeWarning, match="loaded without moments") if is_ambiguous else nullcontext():
             load([saved[phase], saved[2]], optimizer, handle)
         train(model, optimizer, range(2, 4))
@@ -77,6 +77,23 @@ def test_an_optimizer_that_may_be_either_gets_a_warning(rank, n, kind):
         handle.load_state_dict(saved[2])
     train(model, optimizer, range(2, 4))
     assert_close(model, Reference(n, 2, build_optimizer=build).train(range(4)).models[rank])
+
+
+@on_ranks(2, kind=("momentum", "stateless"))
+def test_a_fresh_optimizer_that_resembles_a_spare_one_gets_a_warning(rank, n, kind):
+    """accelerate's ``prepare`` loads an optimizer's own state dict into it, which looks like loading the spare's."""
+    build = PHASES[kind][0]
+    model, first, handle = start(build)
+    spare = build(model)
+    train(model, first, range(2))
+    first.param_groups[0]["lr"] = spare.param_groups[0]["lr"] / 2
+    saved = copy.deepcopy([first.state_dict(), handle.state_dict(gather=False)])
+    handle.remove()
+    _, optimizer, handle = start(build)
+    with pytest.warns(RuntimeWarning, match="loaded without moments"):
+        load([optimizer.state_dict(), saved[1]], optimizer, handle)
+    load(saved, optimizer, handle)  # as the warning advises
+    assert optimizer.param_groups[0]["lr"] == 0.05
 
 
 @on_ranks(2, option=("lr", "weight_decay"))

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import gc
 from collections.abc import Callable, Collection, Sequence
-from typing import Any, cast
+from typing import Any, NamedTuple, cast
 
 import optree
 import torch
@@ -22,6 +22,14 @@ from ptcollect.foundation.heap import find_instances
 from ptcollect.foundation.leaves.dtensors import local
 from ptcollect.foundation.leaves.tree import Leaves
 from ptcollect.foundation.state.layout import State
+
+
+class _Summary(NamedTuple):
+    """The properties by which saved optimizers of the same parameters are told apart."""
+
+    kind: str
+    has_moments: bool
+    hyperparameters: list[Any]
 
 
 def save_successors(saved: Sequence[State], is_known: Callable[[Any], bool], params: Leaves) -> list[State]:
@@ -53,18 +61,19 @@ def select_entries(
         different = [entry for entry in successors if _summarize(entry) != previous]
         chosen = next((entry for entry in different if optimizer in loaded and _summarize(entry) == own), None)
         dropped.update(id(entry) for entry in successors if entry is not chosen)
-        is_previous = optimizer in loaded and own[:2] == previous[:2]  # the rates may be another rank's
-        if chosen and not own[1] and (own[0], own[2]) == (previous[0], previous[2]):
+        # The learning rates are not compared, because they may be another rank's.
+        is_previous = optimizer in loaded and (own.kind, own.has_moments) == (previous.kind, previous.has_moments)
+        if chosen and not own.has_moments and own.kind == previous.kind:
             warn_caller(
-                f"this {own[0]} was loaded without moments, so it resumes the optimizer that had not stepped when the "
-                "checkpoint was saved. If it is the one that was in use, load its moments too (with "
-                "torch.distributed.checkpoint, use get_optimizer_state_dict), or load only the handle",
+                f"this {own.kind} was loaded without moments, so it resumes the optimizer that had not stepped when "
+                "the checkpoint was saved. If it is the one that was in use, load its saved state dict before the "
+                "handle's (with torch.distributed.checkpoint, use get_optimizer_state_dict), or load only the handle",
                 RuntimeWarning,
             )
         if different and not (chosen or is_previous):
             warn_caller(
-                f"the checkpoint was saved before the first step of a new optimizer, and this {own[0]} gets the state "
-                "of the previous one. To resume either without this warning, load the optimizer's own state dict "
+                f"the checkpoint was saved before the first step of a new optimizer, and this {own.kind} gets the "
+                "state of the previous one. To resume either without this warning, load the optimizer's own state dict "
                 "after attach and before the handle's",
                 RuntimeWarning,
             )
@@ -76,12 +85,11 @@ def has_moments(optimizer: Any) -> bool:
     return any(_may_be_nonzero(local(value)) for _, _, value in iterate_state(optimizer) if value.dim())
 
 
-def _summarize(entry: State) -> tuple[str, bool, list[Any]]:
-    """Return the class of a saved optimizer, whether it has stepped, and its numeric hyperparameters."""
+def _summarize(entry: State) -> _Summary:
     groups = [{**group, "params": None} for group in entry["state_dict"].get("param_groups", ())]
     values: list[Any] = optree.tree_leaves(cast("Any", groups))
     numbers = [x for x in values if isinstance(x, (int, float)) or (isinstance(x, Tensor) and x.numel() == 1)]
-    return entry["class"], _has_history(entry), numbers
+    return _Summary(entry["class"], _has_history(entry), numbers)
 
 
 def _has_history(entry: State) -> bool:
