@@ -317,3 +317,12 @@ def test_a_bucket_of_ddp_is_sent_as_one_if_its_scales_stay_separate(rank, n, cas
         ddp((1 + rank) * x).backward()
     assert sent.messages == messages
     torch.testing.assert_close(torch.stack([row.grad for row in ddp.module.rows]), 1.5 * x, rtol=0.02, atol=0)
+
+
+def test_a_topk_hook_warns_only_if_it_would_select_from_whole_buckets():
+    topk = pc.chain(pc.compress(pc.codecs.topk(0.01)), pc.all_gather_avg())
+    with pytest.warns(RuntimeWarning, match=r"may never train; write as_ddp_hook\(pipeline, module\)"):
+        pc.as_ddp_hook(topk)
+    pc.as_ddp_hook(topk, torch.nn.Linear(2, 1))
+    pc.as_ddp_hook(pc.partition({"*": topk}))
+    pc.as_ddp_hook("sqrt8")
