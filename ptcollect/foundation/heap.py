@@ -27,9 +27,17 @@ def list_grad_scalers() -> list[Any]:
     counts = [sys.getrefcount(each) for each in _list_classes(torch.amp.GradScaler)]
     scalers: list[Any] = [reference() for reference in _scalers]
     if counts != _reference_counts or None in scalers:
-        scalers = find_instances(torch.amp.GradScaler)
+        scalers += find_instances(torch.amp.GradScaler)  # ``gc.freeze()`` may have hidden the known ones
+        scalers = list({id(each): each for each in scalers if each is not None}.values())
         _scalers[:], _reference_counts[:] = map(weakref.ref, scalers), counts
-    return [scaler for scaler in scalers if scaler.is_enabled()]
+    return [scaler for scaler in scalers if _is_enabled(scaler)]
+
+
+def _is_enabled(scaler: Any) -> bool:
+    try:
+        return bool(scaler.is_enabled())
+    except AttributeError:  # a subclass that skips ``__init__``
+        return False
 
 
 def _list_classes(base: type) -> list[type]:
