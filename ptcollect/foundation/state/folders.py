@@ -13,7 +13,7 @@ import torch
 from ptcollect.errors import PipelineError
 from ptcollect.foundation.state.formats import list_shards, select_shard
 from ptcollect.foundation.state.layout import State, nest_entries
-from ptcollect.foundation.state.slices import count_saved_twins, list_slice_slots
+from ptcollect.foundation.state.slices import count_saved_twins, list_slice_slots, name_slices
 from ptcollect.foundation.state.slots import Slot, count_bands, find_band, move_from_band, name_slot
 
 Keys: TypeAlias = "tuple[str, ...]"
@@ -36,6 +36,10 @@ class Folder:
             found = sorted({str(keys[0]) for keys in nested.values()})
             raise PipelineError(f"{os.fspath(path)} has no pipeline state under key={key!r}; its keys are {found}")
         roots = {nested[name][-2]: tuple(nested[name][:-1]) for name in steps}
+        twins = [name_slices(twin, len(roots)) for twin in range(len(roots))]
+        self.twins = twins if not shard and set(twins) == roots.keys() else []
+        """The shards of a folder in which each rank of a node has saved its slices; see `join_twin_checkpoints`."""
+        shard = self.twins[0] if self.twins else shard
         root = tuple(select_shard(roots, shard)) if list_shards(roots) else next(iter(roots.values()))
         self._names: dict[Keys, str] = {
             tuple(keys[len(root) :]): name for name, keys in nested.items() if tuple(keys[: len(root)]) == root

@@ -19,7 +19,7 @@ from torch import Tensor
 from ptcollect.errors import PipelineError
 from ptcollect.foundation.state.formats import check_format, is_checkpoint, read_header, read_shard
 from ptcollect.foundation.state.layout import State, nest_entries
-from ptcollect.foundation.state.slots import SLOTS, Slot, count_bands, find_band, name_slot
+from ptcollect.foundation.state.slots import SLOTS, Slot, count_bands, find_band, list_filled, name_slot
 
 MAX_TWINS = 16
 MAX_RANKS = SLOTS // 2
@@ -174,6 +174,41 @@ def assemble_slices(checkpoint: State, wanted: Mapping[str, Slice], rank: int, r
             result[name_slot(owner)] = own, saved[1]
             is_complete = is_complete and not (missing and owner in replaced)
     return Assembled(result, frozenset(targets), gaps, is_complete)
+
+
+def join_twin_checkpoints(parts: Sequence[State], shapes: Mapping[str, Sequence[int]]) -> State:
+    """Return an ordinary checkpoint, given one of each twin's slices, as `consolidate` made them in release 0.5.
+
+    Raises:
+        PipelineError: the parts of a leaf are neither slices of its shape nor equal.
+    """
+
+    def join(states: Sequence[State]) -> Any:
+        entries = [list_entries(state, shapes) for state in states]
+
+        def concatenate(keys: Keys, first: Tensor) -> Tensor:
+            pieces, shape = [each[keys] for each in entries], shapes[keys[-1]]
+            if sum(map(torch.numel, pieces)) == math.prod(shape):
+                return torch.cat(pieces).view(shape)
+            if not all(torch.equal(piece, first) for piece in pieces):
+                raise PipelineError(
+                    f"expected slices of leaf {keys[-1]!r} of shape {tuple(shape)}, got different tensors of shapes "
+                    f"{[tuple(piece.shape) for piece in pieces]}; pass the model that was saved, or convert the folder "
+                    "with torch's dcp_to_torch_save and pass the state in that file to handle.load_state_dict"
+                )
+            return first
+
+        return map_entries(states[0], shapes, concatenate)
+
+    # If `consolidate` got no group, the slots count all ranks, and the first twin may have gathered the others'.
+    owners = [list_filled(part) for part in parts]
+    owners[0] = sorted(set(owners[0]).difference(*owners[1:])) or owners[0]
+    result = {"step": parts[0]["step"], "ranks": len(owners[0]) or parts[0]["ranks"]}
+    result["common"] = join([part["common"][0] for part in parts]), read_header(parts[0])
+    for node, ranks in enumerate(zip(*owners, strict=True)):
+        slots = [part[name_slot(rank)] for part, rank in zip(parts, ranks, strict=True)]
+        result[name_slot(node)] = join([slot[0] for slot in slots]), slots[0][1]
+    return result
 
 
 def _copy_pieces(pieces: Sequence[tuple[int, Tensor]], target: Slice, dtype: torch.dtype) -> tuple[Tensor, list[slice]]:

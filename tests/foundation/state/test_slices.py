@@ -312,6 +312,29 @@ def test_the_slices_of_every_format_load(rank, n, version, size):
                 torch.testing.assert_close(state["diloco"], read(whole["pipeline"])[0], rtol=0, atol=0)
 
 
+@on_ranks(write_slices.RANKS, name=("world-False", "world-True", "nodes-False", "nodes-True"))
+@pretend_large
+def test_read_checkpoint_joins_the_slices_that_release_0_5_consolidated(rank, n, name):
+    between_nodes, _ = dist.new_subgroups_by_enumeration([[0, 2], [1, 3]])
+    model, _, handle = write_slices.start(write_slices.NODE_SIZE)
+    path = Path(write_slices.__file__).with_name("consolidated5.zip")
+    with tempfile.TemporaryDirectory() as folder, zipfile.ZipFile(path) as archive:
+        archive.extractall(folder)
+        whole = torch.load(Path(folder, "whole.pt"), weights_only=True)["pipeline"]
+        with pytest.raises(pc.PipelineError, match=r"expected slices of leaf 'weight' of shape \(3, 91\)"):
+            pc.read_checkpoint(handle.pipeline, torch.nn.Linear(91, 3), Path(folder, name))
+        model.module.weight.requires_grad_(False)
+        handle.load_state_dict(pc.read_checkpoint(handle.pipeline, model, Path(folder, name), group=between_nodes))
+    expected = {
+        "step": write_slices.STEPS,
+        "diloco": whole["common"][0]["diloco"],
+        "error_feedback": whole[f"rank{rank // 2}"][0]["error_feedback"],
+    }
+    torch.testing.assert_close({key: handle.state[key] for key in expected}, expected, rtol=0, atol=0)
+    handle.finish()
+    handle.remove()
+
+
 @on_ranks(4)
 @pretend_large
 def test_a_folder_of_consolidated_slices_loads_through_one_file(rank, n, tmp_path):
