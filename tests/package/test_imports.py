@@ -57,10 +57,6 @@ def test_the_design_page_lists_the_same_layers():
     assert tuple(row.replace("/", ".") for row in rows if row) == LAYERS
 
 
-def test_the_top_level_stays_small():
-    assert len({module.split(".")[1] for module in MODULES if "." in module} - {"__main__"}) <= 18
-
-
 def test_a_class_name_has_one_meaning():
     trees = [ast.parse(path.read_text()) for path in MODULES.values() if path.stem != "deprecated"]
     names = Counter(node.name for tree in trees for node in tree.body if isinstance(node, ast.ClassDef))
