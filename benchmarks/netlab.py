@@ -163,11 +163,16 @@ def _plug_in(switch: int, namespace: int, rank: int) -> None:
         _run(*here, "ip", "link", "set", device, "up")
 
 
-def _shape(inside: tuple[str, ...], device: str, rate: str) -> None:
+def set_own_rate(rate: str) -> None:
+    """Change the rate at which the calling rank of a `shaped_network` sends, up to the rate of that network."""
+    _shape((), "eth0", rate, action="change")
+
+
+def _shape(inside: tuple[str, ...], device: str, rate: str, action: str = "add") -> None:
     """Limit what leaves a device."""
     burst = max(16_000, round(bits_per_second(rate) / 8 * BURST_SECONDS))
     bucket = ("tbf", "rate", rate, "burst", str(burst), "latency", "100ms")
-    _run(*inside, "tc", "qdisc", "add", "dev", device, "root", *bucket)
+    _run(*inside, "tc", "qdisc", action, "dev", device, "root", *bucket)
 
 
 def _use_tcp(namespace: int, congestion_control: str | None) -> None:

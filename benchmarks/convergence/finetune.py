@@ -1,4 +1,4 @@
-"""Fine-tune distilbert/distilgpt2 under DDP on 2 ranks, with default settings: step time, held-out loss and memory.
+"""Fine-tune distilbert/distilgpt2 under DDP on 2 ranks: step time, held-out loss and memory.
 
 Pipelines run under `attach`. Shaped links need root. The text is Python's language reference, from `pydoc_data`.
 """
@@ -35,7 +35,7 @@ PIPELINES = {
     "diloco_int4": DILOCO.format(4, "int4"),
 }
 """The text that `attach` gets for each contender that is not one of torch's."""
-COMPARED = (*RIVALS, "dense", "sqrt8", "int8", "int4", "low_rank", "diloco_int4")
+COMPARED = (*RIVALS, "dense", "sqrt8", "sqrt4", "int8", "int4", "low_rank", "diloco_int4")
 LENGTH = 64
 HELD_OUT = 16  # sequences
 
@@ -74,12 +74,11 @@ def evaluate(model: nn.Module, held_out: Tensor) -> float:
 
 
 def set_up(model: nn.Module, hook: str) -> tuple[nn.Module, torch.optim.Optimizer]:
-    """Wrap `model` for a contender. Only torch's get ``gradient_as_bucket_view``, which saves them a copy."""
+    """Wrap `model` for a contender. All get ``gradient_as_bucket_view``, which saves a copy of the gradients."""
     optimizer = torch.optim.AdamW(model.parameters(), 1e-4, fused=True)
-    if hook in RIVALS:
-        return wrap_in_ddp(model, hook), optimizer
-    ddp = nn.parallel.DistributedDataParallel(model)
-    pc.attach(PIPELINES[hook], ddp, optimizer)
+    ddp = wrap_in_ddp(model, hook if hook in RIVALS else "ddp")
+    if hook not in RIVALS:
+        pc.attach(PIPELINES[hook], ddp, optimizer)
     return ddp, optimizer
 
 

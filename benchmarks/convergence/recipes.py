@@ -38,10 +38,11 @@ class Run(NamedTuple):
     """Whether it is for hidden layers alone, while embeddings and the last layer are averaged densely."""
 
 
-DENSE, INT8 = "chain(bucketize(), ring_reduce())", 'parse("int8")'
+DENSE, SQRT8, INT8 = "chain(bucketize(), ring_reduce())", 'parse("sqrt8")', 'parse("int8")'
 RUNS = [
     Run(DENSE),
     Run(DENSE, ranks=1),
+    Run(SQRT8),
     Run(INT8),
     Run("power_sgd()"),
     Run("dion()", dion, hidden=True),
@@ -80,14 +81,14 @@ def measure(run: Run) -> dict[str, Any]:
 def main() -> None:
     """Read the command line; results are written after each training."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--only", nargs="+", help="names of recipes, dense or int8")
+    parser.add_argument("--only", nargs="+", help="names of recipes, dense, sqrt8 or int8")
     parser.add_argument("--steps", type=int, choices=sorted({run.steps for run in RUNS}), help="only runs this long")
     parser.add_argument("--page", action="store_true", help="train nothing")
     options = parser.parse_args()
     torch.set_num_threads(1)  # matrices this small gain nothing from more
     results = {_key(each): each for each in json.loads(RESULTS.read_text())} if RESULTS.exists() else {}
     for run in [] if options.page else RUNS:
-        name = {DENSE: "dense", INT8: "int8"}.get(run.call, run.call.partition("(")[0])
+        name = {DENSE: "dense", SQRT8: "sqrt8", INT8: "int8"}.get(run.call, run.call.partition("(")[0])
         if (options.only is None or name in options.only) and options.steps in (None, run.steps):
             results[_key(run._asdict())] = row = measure(run)
             print(row, flush=True)

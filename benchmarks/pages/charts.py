@@ -10,7 +10,7 @@ from matplotlib.figure import Figure
 
 from benchmarks.harness.hooks import RIVALS, read_results
 from benchmarks.pages.names import LINK_TITLES, name_contender
-from benchmarks.sync.link_speed import CONTENDERS, REPETITIONS
+from benchmarks.sync.link_speed import CONTENDERS, LINKS
 
 STYLE = {"svg.hashsalt": "ptcollect", "svg.fonttype": "none", "font.size": 10}
 LINES = {
@@ -20,6 +20,7 @@ LINES = {
     "stock_bf16": ("#8d6e63", "D"),
     "dense": ("#56b4e9", "o"),
     "sqrt8": ("#3f51b5", "s"),
+    "sqrt4": ("#cc3399", "v"),
     "int4": ("#009e73", "D"),
     "low_rank": ("#e69f00", "^"),
 }
@@ -30,17 +31,19 @@ SPACING = 0.03
 
 def draw_step_times(path: Path) -> None:
     """Draw the results of `link_speed`. The same results give the same SVG file."""
-    results, titles = read_results("link_speed"), [LINK_TITLES[link] for link in REPETITIONS]
+    results, titles = read_results("link_speed"), [LINK_TITLES[link] for link in LINKS]
     with mpl.rc_context(STYLE):
         figure = Figure(figsize=(8.5, 4), layout="constrained")
         axes = figure.subplots()
         for index, hook in enumerate(CONTENDERS):
-            samples = [results[link]["seconds"][hook] for link in REPETITIONS]
+            samples = [results[link]["seconds"][hook] for link in LINKS]
             seconds = [median(each) for each in samples]
             ranges = [(median(each) - min(each), max(each) - median(each)) for each in samples]
             (color, marker), dashes = LINES[hook], "--" if hook in RIVALS else "-"
             places = [place + SPACING * (index - len(CONTENDERS) // 2) for place in range(len(titles))]
-            axes.plot(places, seconds, dashes, color=color, marker=marker, label=name_contender(hook).strip("`"))
+            label = name_contender(hook).strip("`")
+            axes.plot(places[0], seconds[0], color=color, marker=marker)  # loopback is measured in a run of its own
+            axes.plot(places[1:], seconds[1:], dashes, color=color, marker=marker, label=label)
             axes.errorbar(places, seconds, list(zip(*ranges, strict=True)), fmt="none", color=color, linewidth=1)
         axes.set_xticks(range(len(titles)), titles)
         axes.set_title("Fine-tuning distilgpt2 on 2 CPU ranks: median and range; lower is better", loc="left")

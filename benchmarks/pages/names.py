@@ -13,6 +13,7 @@ LINK_TITLES = {
 }
 FROM_SCRATCH = {
     "chain(bucketize(), ring_reduce())": "uncompressed",
+    'parse("sqrt8")': '`"sqrt8"`',
     'parse("int8")': '`"int8"`',
     "power_sgd()": '`"low_rank"`',
     "diloco(10)": '`"recipes.diloco(10)"`',

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 from benchmarks.harness.hooks import read_results
@@ -18,7 +18,7 @@ class Source(NamedTuple):
 
 
 SITE_CONTENDERS = ("torchft_16", "float32", "int8")
-TIMINGS = (
+ON_MAIN_PAGE = (
     Source("Training step", "link_speed --save"),
     Source("Four bits, and LoRA", "finetune_smol --save"),
     Source("Other models", "fast_links --only steps shapes --save", "steps|shapes"),
@@ -28,22 +28,25 @@ TIMINGS = (
         f"long_links --only distilgpt2 --contenders {' '.join(SITE_CONTENDERS)}",
         "|".join(SITE_CONTENDERS),
     ),
-    Source("FSDP2", "shards", "1gbit|loopback"),
-    Source("GPU clusters", "cluster_cost scale models shards --save", "scale|models|shards"),
-    Source("Predicted steps on GPUs", "predicted_steps --save"),
+    Source("Predicted step times", "predicted_steps --save"),
     Source("One machine without NVLink", "one_machine --save"),
     Source("The README's chain", "readme_chain --save"),
+    Source("The README's programs", "finetune_readme --save"),
+    Source("Fine-tuning", "finetune --link loopback --hooks all --save", "loopback"),
+)
+IN_RESULTS = (
+    Source("FSDP2", "shards", "1gbit|loopback"),
+    Source("GPU clusters", "cluster_cost scale models shards --save", "scale|models|shards"),
     Source("HSDP behind a slow link", "hsdp_link --save"),
     Source("Two nodes", "finetune_nodes --save"),
-    Source("The README's programs", "finetune_readme --save"),
-    Source("Fine-tuning, memory", "finetune --link loopback --hooks all --save", "loopback"),
     Source("Failures", "chaos --out docs/images/chaos.png", None),
 )
+TIMINGS = ON_MAIN_PAGE + IN_RESULTS
 
 
-def list_source_rows() -> Iterator[list[str]]:
-    """Yield the title, command and commits of each of `TIMINGS`."""
-    for title, command, keys in TIMINGS:
+def list_source_rows(sources: Iterable[Source]) -> Iterator[list[str]]:
+    """Yield the title, command and commits of each of `sources`."""
+    for title, command, keys in sources:
         results = read_results(command.split()[0])
         runs = [results] if keys is None else [run for key, run in results.items() if re.search(keys, key)]
         commits = {re.sub(r"^(\w{7})\w*", r"`\1`", run["machine"]["revision"]) for run in runs}

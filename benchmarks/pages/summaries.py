@@ -12,9 +12,9 @@ from benchmarks.convergence.finetune import COMPARED
 from benchmarks.harness.hooks import read_results
 from benchmarks.pages.names import FROM_SCRATCH, LINK_TITLES, name_contender
 from benchmarks.pages.race import list_final_rows
-from benchmarks.pages.sources import SITE_CONTENDERS, list_source_rows
+from benchmarks.pages.sources import IN_RESULTS, ON_MAIN_PAGE, SITE_CONTENDERS, list_source_rows
 from benchmarks.pages.tables import format_shards, format_table
-from benchmarks.sync.link_speed import CONTENDERS, REPETITIONS
+from benchmarks.sync.link_speed import CONTENDERS, LINKS
 
 MODEL_TITLES = {"gpt2": "GPT-2", "llama1b": "Llama 1B", "resnet50": "ResNet-50", "lora": "LoRA", "llama8b": "Llama 8B"}
 CLUSTER_ROWS = (
@@ -33,14 +33,14 @@ SITE_TITLES = {
 
 def add_source(table: str, title: str) -> str:
     """Return `table` above the command and the commits of the source called `title`."""
-    ((command, commits),) = (row[1:] for row in list_source_rows() if row[0] == title)
+    ((command, commits),) = (row[1:] for row in list_source_rows(IN_RESULTS) if row[0] == title)
     return f"{table}\n\n`python -m benchmarks {command.strip('`')}`, commit {commits}."
 
 
 def format_link_speed() -> str:
-    columns = [read_results("link_speed")[link]["seconds"] for link in REPETITIONS]
+    columns = [read_results("link_speed")[link]["seconds"] for link in LINKS]
     rows = ([name_contender(hook), *(f"{median(each[hook]):.2f}" for each in columns)] for hook in CONTENDERS)
-    return format_table(["Seconds per step", *(LINK_TITLES[link] for link in REPETITIONS)], rows)
+    return format_table(["Seconds per step", *(LINK_TITLES[link] for link in LINKS)], rows)
 
 
 def format_race() -> str:
@@ -130,8 +130,8 @@ def format_goodput() -> str:
 
 
 def format_headlines() -> str:
-    """The README's table: the step times of four contenders, with their loss and memory."""
-    hooks, rows = ("sqrt8", "stock_bf16", "fp16", "ddp"), []
+    """Return the README's table: the step times of five contenders, with their loss and memory."""
+    hooks, rows = ("sqrt8", "sqrt4", "stock_bf16", "fp16", "ddp"), []
     for link, title in (("200mbit", "at 200 Mbit/s"), ("500mbit", "at 500 Mbit/s"), ("loopback", "on one host")):
         samples = [read_results("link_speed")[link]["seconds"][hook] for hook in hooks]
         cells = [f"{median(each):.1f} ({min(each):.1f} to {max(each):.1f})" for each in samples]
@@ -140,6 +140,12 @@ def format_headlines() -> str:
     rows.append(["Held-out loss after 20 steps", *(f"{run['loss']:.4f}" for run in runs)])
     rows.append(["Peak GB per rank on one host", *(f"{run['peak_bytes'] / 1e9:.1f}" for run in runs)])
     return format_table(["Measure", *map(name_contender, hooks)], rows)
+
+
+def format_sources() -> str:
+    """Return the sources of docs/benchmarks.md. A table in results/ has its source below it."""
+    rows = list_source_rows(ON_MAIN_PAGE)
+    return format_table(["Results", "`python -m benchmarks`", "Commit"], rows, text_columns=3)
 
 
 SUMMARIES = {
@@ -161,7 +167,5 @@ SUMMARIES = {
     "finetune": format_finetune,
     "from_scratch": format_from_scratch,
     "goodput": format_goodput,
-    "sources": lambda: format_table(
-        ["Results", "`python -m benchmarks`", "Commit"], list_source_rows(), text_columns=3
-    ),
+    "sources": format_sources,
 }

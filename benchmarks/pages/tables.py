@@ -80,9 +80,13 @@ def find_ratio(workload: str, row: str) -> str:
 
 
 def format_shapes() -> str:
-    entries = ("ddp dense", "ddp int8", "bare dense", "bare int8")
+    entries = {
+        f"{entry} {name}": f'{title}, `"{name}"`'
+        for entry, title in (("ddp", "DDP"), ("bare", "Plain module"))
+        for name in ("dense", "sqrt8", "int8")
+    }
     rows = ([title, *(find_ratio(name, f"{entry}/ddp") for entry in entries)] for name, title in SHAPES.items())
-    return format_table(["Model", "DDP, `dense`", "DDP, `int8`", "Plain module, `dense`", "Plain module, `int8`"], rows)
+    return format_table(["Model", *entries.values()], rows)
 
 
 def format_calls() -> str:

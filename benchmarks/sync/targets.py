@@ -33,6 +33,7 @@ def _sweep_caps(workload: str, link: str, *pipelines: str) -> Race:
 
 
 _SHOWN_CODECS = ("fp8", "stochastic", "topk", "low_rank", "sparse_loco")
+_SQRT8: dict[str, float | None] = {"ddp sqrt8/ddp": None, "bare sqrt8/ddp": None}
 RACES = {
     "sizes": [
         Race("small", {"call dense/all_reduce": None, "call int8/all_reduce": None}),
@@ -53,15 +54,19 @@ RACES = {
         Race(
             "model",
             {"ddp dense/ddp": 0.95, "ddp bf16/ddp": 0.95, "ddp int8/ddp": 1.0, "unused int8/ddp": 1.25}
-            | {"bare dense/ddp": 1.0, "bare int8/ddp": 1.0, "bare/ddp": None},
+            | {"bare dense/ddp": 1.0, "bare int8/ddp": 1.0, "bare/ddp": None}
+            | _SQRT8,
         ),
-        Race("deep", {"ddp dense/ddp": None, "ddp int8/ddp": None, "bare dense/ddp": None, "bare int8/ddp": None}),
+        Race(
+            "deep",
+            {"ddp dense/ddp": None, "ddp int8/ddp": None, "bare dense/ddp": None, "bare int8/ddp": None} | _SQRT8,
+        ),
     ],
     "shapes": [
-        Race("tiny", {"ddp dense/ddp": None, "bare dense/ddp": None}),
-        Race("adapters", {"ddp dense/ddp": 1.2, "bare dense/ddp": 1.2}),
-        Race("channels_last", {"ddp dense/ddp": 1.4, "ddp int8/ddp": 1.2}),
-        Race("bfloat16", {"ddp dense/ddp": 1.05, "ddp int8/ddp": 1.2}),
+        Race("tiny", {"ddp dense/ddp": None, "bare dense/ddp": None} | _SQRT8),
+        Race("adapters", {"ddp dense/ddp": 1.2, "bare dense/ddp": 1.2} | _SQRT8),
+        Race("channels_last", {"ddp dense/ddp": 1.4, "ddp int8/ddp": 1.2} | _SQRT8),
+        Race("bfloat16", {"ddp dense/ddp": 1.05, "ddp int8/ddp": 1.2} | _SQRT8),
     ],
     "four": [
         Race("large", {"call dense/all_reduce": 0.8}, ranks=4),
