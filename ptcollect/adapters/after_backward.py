@@ -1,4 +1,4 @@
-"""Work that must follow everything else at the end of backward, in the same order on all ranks."""
+"""Callbacks that run after all other end-of-backward callbacks, in the same order on all ranks."""
 
 from __future__ import annotations
 
@@ -14,13 +14,19 @@ _thread = threading.local()
 
 
 class Turn:
-    """A place in the order. Turns run in order of creation; the order in which backward reaches them may differ."""
+    """A fixed position in the order of the callbacks that run after backward.
+
+    Turns run in order of creation, even if backward reaches them in another order.
+    """
 
     def __init__(self) -> None:
         self._number = next(_serial_numbers)
 
     def queue(self, function: Callable[[], None]) -> None:
-        """From a callback at the end of backward: call `function` after those of DDP, FSDP and other handles."""
+        """Schedule `function` to run after the end-of-backward callbacks of DDP, FSDP and other handles.
+
+        Call this from an end-of-backward callback.
+        """
         # Only autograd holds the queue, so a pass that fails leaves nothing behind.
         queue = _thread.queue() if hasattr(_thread, "queue") else None
         if queue is None or queue.has_run:

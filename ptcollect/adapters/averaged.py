@@ -1,4 +1,4 @@
-"""`LocalValues`: what `Attachment.averaged` must restore of this rank's model."""
+"""`LocalValues`: a backup of this rank's weights and buffers, which `Attachment.averaged` restores on exit."""
 
 from __future__ import annotations
 
@@ -26,20 +26,26 @@ class LocalValues:
         """The weights and their checksums, if only buffers have been copied."""
 
     def keep(self, name: str, tensor: Tensor, _: Tensor | None = None) -> None:
-        """Copy `tensor` before it is overwritten; on a mesh that happens once per dim."""
+        """Back up `tensor` before it is first overwritten; on a mesh it is overwritten once per dim."""
         if (key := (tensor.device, tensor.data_ptr())) not in self.pairs:
             self.pairs[key] = tensor, tensor.to("cpu", copy=True)
 
     def keep_side_effects(self) -> None:
-        """Also copy what the model may compute from the averaged weights: its buffers, and what ``eval()`` merges."""
+        """Back up the training modes and the tensors that the model may update from the averaged weights.
+
+        These are its buffers, and the parameters that ``eval()`` may merge, as in LoRA layers.
+        """
         self._modes = _read_modes(self._model)
         self._keep_all([*select_replicated_buffers(self._model).values(), *_list_switching_parameters(self._model)])
 
     def keep_buffers(self) -> None:
-        """Copy the buffers when nothing was averaged. They are not restored if the weights change, as by a load."""
+        """Back up only the buffers, for the case that no tensor was averaged.
+
+        They are not restored if the weights change in the meantime, for example because a checkpoint is loaded.
+        """
         reshard(self._model)
         trained = [param for param in self._model.parameters() if param.requires_grad and _is_plain(param)]
-        params = [param for param in trained if param.is_floating_point()] + _list_beside_buffers(self._model)
+        params = [param for param in trained if param.is_floating_point()] + _list_buffer_owner_parameters(self._model)
         self._checksums = [(param, compute_checksum(param)) for param in params]
         self._keep_all(select_replicated_buffers(self._model).values())
 
@@ -48,14 +54,14 @@ class LocalValues:
             self.keep("", local(tensor).data)  # restoring it must not invalidate a graph that awaits backward
 
     def read(self, value: Any) -> Any:
-        """Return `value`, or this rank's own value of it if it is a tensor that has been copied."""
+        """Return the backup of `value` if it is a tensor that has one, and otherwise `value` itself."""
         if not isinstance(value, Tensor) or value.is_sparse or not local(value).numel():  # empty ones have no address
             return value
         key = value.device, local(value).data_ptr()
         return self.pairs[key][1] if key in self.pairs else value
 
     def restore(self) -> None:
-        """Write the copies back. A model that has changed its weights with its mode returns to the earlier mode."""
+        """Restore the backed-up tensors, and also the train/eval mode if switching it changes the weights."""
         if not (self.pairs or self._checksums):
             return
         reshard(self._model)
@@ -72,7 +78,7 @@ class LocalValues:
 
 
 def list_switching_modules(model: nn.Module) -> list[nn.Module]:
-    """Return the modules with their own ``train`` or ``eval``, such as LoRA layers that merge."""
+    """Return the modules that override ``train`` or ``eval``, such as LoRA layers that merge their weights."""
     return [each for each in model.modules() if _overrides(each, "train") or _overrides(each, "eval")]
 
 
@@ -81,8 +87,11 @@ def _list_switching_parameters(model: nn.Module) -> list[Tensor]:
     return [param for param in params.values() if _is_plain(param) and param.is_floating_point()]
 
 
-def _list_beside_buffers(model: nn.Module) -> list[Tensor]:
-    """Return the parameters of modules with buffers, such as BatchNorm's; a load of those buffers changes them too."""
+def _list_buffer_owner_parameters(model: nn.Module) -> list[Tensor]:
+    """Return the parameters of modules with buffers, such as BatchNorm.
+
+    Loading those buffers from a checkpoint changes these parameters too.
+    """
     buffers = set(map(id, select_replicated_buffers(model).values()))
     owners = [each for each in model.modules() if not buffers.isdisjoint(map(id, each.buffers(recurse=False)))]
     switching = set(list_switching_modules(model))  # a merge changes their weights without a load

@@ -28,7 +28,7 @@ from ptcollect.stages.pipeline import Pipeline
 from ptcollect.transforms.error_feedback import list_span_keepers
 
 NO_STATE: State = {}
-"""That of a pipeline that keeps none."""
+"""The state of a stateless pipeline."""
 
 
 class Handle:
@@ -37,25 +37,25 @@ class Handle:
     pipeline: Pipeline
     state: State
     steps = 0
-    """How many steps it has synchronized."""
+    """The number of steps that this handle has synchronized."""
     twins = 1
     """How many groups hold the same state, because DDP averages their gradients."""
     _like: Leaves
 
     def __init__(self, pipeline: Pipeline, options: dict[str, Any]) -> None:
-        Options.read(options | {"weight": None}, reads_scale=False)  # their functions may work only during training
+        Options.read(options | {"weight": None}, reads_scale=False)  # callable options may work only during training
         self.pipeline = pipeline
         self._meter = Meter()
         self._options = {**options, "meter": self._meter}
 
     @property
     def peers(self) -> frozenset[int]:
-        """The global ranks that it synchronizes."""
+        """The global ranks that this handle synchronizes."""
         return find_peers(self.pipeline, self._options["group"])
 
     @property
     def run_options(self) -> dict[str, Any]:
-        """The options for a further call on its group that counts in its metrics."""
+        """The options for an additional pipeline call that uses this handle's group and counts in its metrics."""
         return {"group": self._options["group"], "meter": self._meter}
 
     @property
@@ -64,7 +64,7 @@ class Handle:
         return shard_of(self._like.values())
 
     def find_slot(self, shard: str) -> Slot:
-        """Return this rank's place in a checkpoint of `shard`."""
+        """Return the slot that identifies this rank in a checkpoint of the model shard `shard`."""
         return find_slot(self._options["group"], shard, self.twins)
 
     def metrics(self) -> dict[str, float]:
@@ -94,7 +94,7 @@ class Handle:
         """Resume from `state`: what `state_dict` returned, at any world size, or this rank's own ``.state``.
 
         Raises:
-            PipelineError: it is not a state of this pipeline, or does not fit its parameters.
+            PipelineError: `state` is not a state of this pipeline, or does not fit its parameters.
         """
         self._load(state, warns=True)
 
@@ -114,7 +114,7 @@ class GradientHandle(Handle):
 
     _span_keepers: Sequence[str] = ()
     scaling: GradientScaling | None = None
-    """What applies the option ``weight``, if a wrapper averages before the pipeline does."""
+    """The scaling that applies the ``weight`` option, if a wrapper averages before the pipeline does."""
 
     def __init__(self, pipeline: Pipeline, options: dict[str, Any], *, keeps_spans: bool = False) -> None:
         super().__init__(pipeline, options)
@@ -125,7 +125,7 @@ class GradientHandle(Handle):
 
     @property
     def _lacks_samples(self) -> bool:
-        """Whether no rank has had a sample in this step. Then the pipeline must not send its residuals."""
+        """Whether all ranks had a sample weight of zero in this step, in which case residuals must not be sent."""
         return self.scaling is not None and self.scaling.has_samples is False
 
     def _count_step(self) -> None:
@@ -185,13 +185,13 @@ def require_state(caller: str, pipeline: Pipeline, params: Leaves, state: State 
     """Return `state`, or the initial state for None.
 
     Raises:
-        PipelineError: it was left out, and the pipeline keeps state.
+        PipelineError: `state` was omitted, and the pipeline is stateful.
     """
     if state is None:
         return pipeline.init(params)
     if not state and pipeline.stateful:
         with suppress(PipelineError, PeerLostError):
-            run_for_adapter(pipeline, {"state": None}, state, options)  # notifies the ranks that have one
+            run_for_adapter(pipeline, {"state": None}, state, options)  # notifies the ranks that passed a state
         kept = ", ".join(pipeline.state_names) or "a count of steps"
         first = "None" if caller == "sync_grads" else "pipeline.init(module)  # before the first step"
         raise PipelineError(

@@ -1,4 +1,4 @@
-"""How modules keep their handles alive."""
+"""Strong references from modules to their handles, which keep a handle alive as long as its model."""
 
 from __future__ import annotations
 

@@ -14,7 +14,7 @@ from ptcollect.stages.pipeline import Pipeline
 def choose_join_weight(
     pipeline: Pipeline, options: Mapping[str, Any], has_joined: bool, divides_by_active: bool
 ) -> Any:
-    """Return the option ``weight`` under `Join`, with which a mean counts only the ranks that still have inputs."""
+    """Return this rank's ``weight`` option under `Join`, so that a mean can exclude ranks that ran out of inputs."""
     if options.get("weight") is not None:
         return 0.0 if has_joined else options["weight"]
     takes_mean = all(reducer.result == "mean" for reducer in pipeline.reducers())

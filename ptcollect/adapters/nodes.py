@@ -1,4 +1,4 @@
-"""``group="nodes"``: the ranks that have the same place in different nodes."""
+"""Process groups for ``group="nodes"``, which connects the ranks that have the same local rank on different nodes."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def connect_nodes() -> dist.ProcessGroup:
             "nodes on one machine, give the ranks of each their own GROUP_RANK",
             RuntimeWarning,
         )
-    with defer_communicators() as options:  # pipelines send on a private one
+    with defer_communicators() as options:  # pipelines send on a private group
         return join_subgroup(counterparts, options)
 
 
@@ -63,7 +63,10 @@ def join_subgroup(partition: list[list[int]], options: Any = None) -> dist.Proce
 
 
 def list_ddps_of_twins(layout: ModelLayout, ranks: frozenset[int]) -> list[Any]:
-    """Return the DDP modules that keep this rank equal to one rank of each group that is parallel to `ranks`."""
+    """Return the DDP modules without a communication hook that average within this rank's node.
+
+    `ranks` has one rank of each node, so such a module spans one rank of each group that is parallel to `ranks`.
+    """
     if len(ranks) < 2 or not layout.ddps:
         return []
     nodes = [list(node) for node in zip(*find_twin_groups(ranks), strict=True) if len(node) > 1]
@@ -72,7 +75,10 @@ def list_ddps_of_twins(layout: ModelLayout, ranks: frozenset[int]) -> list[Any]:
 
 
 def find_twins(layout: ModelLayout, ranks: frozenset[int], params: Leaves) -> TwinGroup | None:
-    """Return the ranks that DDP keeps equal to this one in all of `params`, each in a group parallel to `ranks`."""
+    """Return this rank's twins: the ranks of its node on which DDP keeps all `params` equal; None if it has none.
+
+    `ranks` has one rank of each node, and each twin is in a group parallel to it.
+    """
     for ddp in list_ddps_of_twins(layout, ranks):
         if set(map(id, ddp_bucketed_parameters(ddp))).issuperset(map(id, params.values())):
             return TwinGroup(ddp.process_group, frozenset(params))

@@ -26,7 +26,7 @@ from ptcollect.stages.comm.context import Context
 from ptcollect.stages.comm.control import any_rank, for_control
 from ptcollect.stages.comm.requests import Packet
 
-_ABANDONED_CALLS = 3  # that an interrupt can leave on a rank: a step, its vote, and the report of their failure
+_ABANDONED_CALLS = 3  # calls that an interrupt can leave on a rank: a step, its vote, and their failure report
 _PATIENCE = 30.0  # seconds
 _CALLER = "state_dict() or consolidate() (to save on one rank alone, use state_dict(gather=False))"
 _REMINDER = (
@@ -36,13 +36,13 @@ _REMINDER = (
 
 
 def gather_entries(own: State, slot: int, step: int, group: Group | None) -> dict[int, State]:
-    """Return the entries `own` of all ranks by `slot` on the first rank, and nothing on the others."""
+    """Gather each rank's checkpoint entries `own` on the first rank, keyed by `slot`; other ranks get ``{}``."""
     control = Control(_CALLER, step=step, exchange=partial(_collect_entries, move_to_cpu(own), slot))
     return {int(rank): entries for rank, entries in send_for_checkpoint(control, {"group": group}).items()}
 
 
 def send_for_checkpoint(control: Control, options: Mapping[str, Any]) -> Any:
-    """Return the result of a control message of ``state_dict()``, with a warning if other ranks do not come."""
+    """Send a control message for ``state_dict()`` and return its result; warn if other ranks are slow to join."""
     reminder = threading.Timer(_PATIENCE, warn_caller, (_REMINDER, RuntimeWarning))
     reminder.daemon = True
     reminder.start()
@@ -57,7 +57,7 @@ def send_for_checkpoint(control: Control, options: Mapping[str, Any]) -> Any:
 
 
 def broadcast_entries(entries: State, group: Group | None, root: int = 0) -> State:
-    """Return the `entries` of rank `root` on all ranks. The others pass entries with the same types."""
+    """Broadcast `entries` from rank `root` and return them. The other ranks must pass entries of the same types."""
     stages = []
     for axis, place in reversed(axes_of(group).items()):  # a mesh is numbered in row-major order
         root, index = divmod(root, place.size)
@@ -71,24 +71,24 @@ def broadcast_entries(entries: State, group: Group | None, root: int = 0) -> Sta
 
 
 async def _collect_entries(own: State, slot: int, context: Context) -> State:
-    """Return the entries of all ranks by slot on the first of them, dim by dim."""
-    found = {str(slot): own}
+    """Gather the checkpoint entries of all ranks on the first rank, keyed by slot, one mesh dim at a time."""
+    entries = {str(slot): own}
     for axis in context.axes:
-        along = for_control(context, axis, "state_dict")
-        if along.rank:
-            mine = serialize(found)
-            await along.exchange(send={0: _size(mine)}, recv={})
-            await along.exchange(send={0: Packet(mine, mine.numel())}, recv={})
-            found = {}
+        comm = for_control(context, axis, "state_dict")
+        if comm.rank:
+            payload = serialize(entries)
+            await comm.exchange(send={0: _encode_size(payload)}, recv={})
+            await comm.exchange(send={0: Packet(payload, payload.numel())}, recv={})
+            entries = {}
             continue
-        others = range(1, along.size)
-        sizes = await along.exchange(send={}, recv=dict.fromkeys(others, 8))
-        numbers = {peer: int(packet.data.view(torch.int64)) for peer, packet in sizes.items()}
-        for packet in (await along.exchange(send={}, recv=numbers)).values():
-            found |= deserialize(packet.data, own)
+        peers = range(1, comm.size)
+        sizes = await comm.exchange(send={}, recv=dict.fromkeys(peers, 8))
+        byte_counts = {peer: int(packet.data.view(torch.int64)) for peer, packet in sizes.items()}
+        for packet in (await comm.exchange(send={}, recv=byte_counts)).values():
+            entries |= deserialize(packet.data, own)
     await any_rank(False, context)  # the senders must fail too if the first rank could not read their entries
-    return found
+    return entries
 
 
-def _size(data: Tensor) -> Packet:
+def _encode_size(data: Tensor) -> Packet:
     return Packet(torch.tensor([data.numel()], device="cpu").view(torch.uint8), 8)

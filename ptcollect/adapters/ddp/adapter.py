@@ -19,7 +19,7 @@ from ptcollect.foundation.torch_internals.models import find_replicate_ddps, is_
 
 
 def find_whole_ddp(arguments: AttachArguments, layout: ModelLayout) -> DistributedDataParallel | None:
-    """Return the DDP module inside the model whose hook can do all the work, if there is one."""
+    """Return the model's DDP module if its communication hook can synchronize all parameters, or else None."""
     inside = (each for each in arguments.model.modules() if isinstance(each, DistributedDataParallel))
     ddp = next(chain(inside, find_replicate_ddps(arguments.model)), None)
     ids = {*map(id, layout.parameters.values())} - layout.excluded_by_replicate
@@ -31,7 +31,7 @@ def find_whole_ddp(arguments: AttachArguments, layout: ModelLayout) -> Distribut
 
 
 class DDPAttachment(Attachment):
-    """The adapter for a gradient pipeline on a model that `find_whole_ddp` accepts."""
+    """The adapter that runs a gradient pipeline as DDP's communication hook; see `find_whole_ddp`."""
 
     def _install(self, layout: ModelLayout, undo: ExitStack) -> DDPHook:
         ddp: Any = find_whole_ddp(self._arguments, layout)

@@ -1,4 +1,4 @@
-"""One backward pass under the DDP hook: its buckets, and the call that works on them."""
+"""`BackwardPass`: collects DDP's buckets during one backward pass, and runs the pipeline on them."""
 
 from __future__ import annotations
 
@@ -26,7 +26,10 @@ from ptcollect.interpreters.step.replica_probe import ReplicaProbe
 
 
 class BackwardPass:
-    """Starts the call at its first bucket, and completes the futures of all buckets when that has ended."""
+    """One backward pass under the DDP communication hook.
+
+    It starts the pipeline call at the first bucket, and completes the futures of all buckets when the call has ended.
+    """
 
     def __init__(self, hook: GradientHandle, binding: Binding, arrivals: Arrivals, probe: ReplicaProbe | None) -> None:
         self.hook = hook
@@ -34,7 +37,7 @@ class BackwardPass:
         self.arrivals = arrivals
         self.probe = probe
         self.buckets: dict[str, Tensor] = {}
-        """Name -> its place in DDP's buckets, of all parameters that have come."""
+        """Parameter name -> its gradient's view of a DDP bucket, for all buckets delivered so far."""
         self.ended = False
         self.awaits_finalization = False
         """Whether DDP writes its results in ``finalize_backward()``, and not at the end of backward."""
@@ -46,18 +49,18 @@ class BackwardPass:
         self._started = self._is_untracked = False
         self._is_on_host = True
         self._future_devices: list[torch.device] = []
-        """Those whose streams a wait for one of its futures orders."""
+        """The devices whose streams are synchronized by a wait on one of this pass's futures."""
         self._joined = graph_task() == -1
 
     @property
     def complete(self) -> bool:
-        """Whether all buckets have come."""
+        """Whether DDP has delivered all buckets."""
         return self.binding.like.keys() <= self.buckets.keys()
 
     def take(
         self, buffer: Tensor, gradients: dict[str, Tensor], unused: set[str], failure: Exception | None
     ) -> torch.futures.Future[torch.Tensor]:
-        """Hand over the gradients of a bucket; the future is complete when the results are in `buffer`."""
+        """Pass a bucket's gradients to the pipeline; return a future that completes once `buffer` has the results."""
         self._future_devices = [buffer.device] if buffer.device.type in ("cuda", "xpu") else []
         future = self._make_future(self._future_devices)
         with self._lock:
@@ -77,12 +80,12 @@ class BackwardPass:
         return future
 
     def finish(self) -> None:
-        """Note that no further bucket comes."""
+        """Record that DDP will deliver no more buckets in this pass."""
         self.arrivals.finish()
         self._advance()
 
     def run_postponed(self) -> None:
-        """Take the result of a call on a device, which has been left for the end of backward."""
+        """Write the results of a pipeline call on an accelerator, if that was postponed to the end of backward."""
         job, self._postponed = self._postponed, None
         if job is not None:
             self._end(job)
@@ -91,7 +94,7 @@ class BackwardPass:
         return Future(devices=devices)
 
     def _advance(self) -> None:
-        """Start the call, unless it is under way."""
+        """Start the pipeline call, unless it has started already."""
         if self._started:
             return
         self._started = True
@@ -104,11 +107,11 @@ class BackwardPass:
             job.add_done_callback(self._end)
 
     def _end_queued_call(self, job: StreamFuture) -> None:
-        """End a call whose work is all in the device's queue, while backward still runs."""
+        """Handle a pipeline call that is fully enqueued on the device, by postponing its end until after backward."""
         self._postponed = job  # the rest of backward would wait for this bucket's transfers
 
     def _prepare_call(self) -> tuple[State, dict[str, Any]]:
-        """Begin the step, and return its state and the options of its call."""
+        """Begin the step, and return the state and the options for the pipeline call."""
         hook, binding, arrivals, ddps = self.hook, self.binding, self.arrivals, list(self.binding.ddps)
         options = {**hook._options, "group": binding.group, "probe": self.probe}
         options |= {"donate": arrivals.certain, "deferred": arrivals.deferred}
@@ -130,7 +133,7 @@ class BackwardPass:
             run_deferred(self.arrivals.deferred)
             self._write(result, self.arrivals.usage.paths)
             self._store(state)
-        except BaseException as error:  # whatever it is, DDP waits for the futures
+        except BaseException as error:  # DDP waits for the futures, so they must complete after any error
             self._failure = self.arrivals.failure or error
         self._close()
 
@@ -155,7 +158,7 @@ class BackwardPass:
             future.set_result(buffer)
 
     def track_gradients(self) -> None:
-        """Report the results to the hook's `StepState` and checks, once DDP has written them to ``.grad``."""
+        """Report this pass's gradients to `StepState` and `UndeliveredCheck`, once DDP has written ``.grad``."""
         if self._is_untracked:
             self._is_untracked = False
             paths, names = self.arrivals.usage.paths, self.binding.names or {}
@@ -174,7 +177,10 @@ class BackwardPass:
                 gradient.copy_(value)
 
     def _check(self, name: str, gradient: Tensor, result: Tensor | None) -> None:
-        """A wrong result in a future fails far away, so it is an error here."""
+        """Raise if `result` is missing or differs from `gradient` in shape or dtype.
+
+        Inside a future, a wrong result would fail far from its cause.
+        """
         if result is None or (result.shape, result.dtype) != (gradient.shape, gradient.dtype):
             got = "nothing" if result is None else f"{tuple(result.shape)} {result.dtype}"
             raise PipelineError(
@@ -183,7 +189,10 @@ class BackwardPass:
             )
 
     def raise_failure(self, *, wait: bool = False) -> None:
-        """Raise what went wrong, once; earlier than after DDP's own end it would break DDP's next step."""
+        """Raise the error recorded in this pass, if any, and clear it.
+
+        Call this only after DDP has finalized backward; raising earlier would break DDP's next step.
+        """
         if wait:
             self._done.wait()
         failure, self._failure = self._failure, None

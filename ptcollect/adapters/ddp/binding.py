@@ -1,4 +1,4 @@
-"""`Binding`: what a hook knows of the DDP module that calls it."""
+"""`Binding`: the data that a communication hook keeps for each DDP module that calls it."""
 
 from __future__ import annotations
 
@@ -42,13 +42,13 @@ from ptcollect.transforms.compress import list_codecs
 
 
 class Binding:
-    """The names, the group and the usage of the parameters of one DDP module, which it holds only weakly.
+    """The parameter names, process group and parameter usage of one DDP module, which is referenced weakly.
 
     Args:
-        names: those of the parameters, in the order of the tree; None if each bucket is a tree of its own.
+        names: the parameters' names, in pytree order; None if each bucket is a separate pytree.
         expected: the parameters that the next pass is expected to use.
-        drift: the check of their replicas.
-        certain: whether every pass uses all of them on every rank.
+        drift: the check that the parameters stay equal across replicas.
+        certain: whether every pass uses all parameters on every rank.
         is_flat: whether a bucket without names is one leaf, and not one for each parameter.
     """
 
@@ -67,14 +67,14 @@ class Binding:
         self._bucketed: Pipeline | None = None
         self.group: Any = None
         self.ddps: WeakSet[Any] = WeakSet()
-        """The caller, if it is known."""
+        """The DDP module that calls the hook, if it is known."""
         self.ends_with_last_bucket = False
         """Whether no other DDP module delivers some of the parameters."""
         self.reuse = ResidualReuse()
         self.undelivered = UndeliveredCheck()
-        self._used: set[str] = set()  # they got a gradient, and their bucket has not come yet
+        self._used: set[str] = set()  # parameters that have a gradient, but whose bucket is not delivered yet
         watched = {} if certain else names or {}
-        self._hooks = [on_gradient(param, _note(name, self._used)) for param, name in watched.items()]
+        self._hooks = [on_gradient(param, _make_usage_hook(name, self._used)) for param, name in watched.items()]
 
     def remove(self) -> None:
         """Stop watching the gradients."""
@@ -82,7 +82,7 @@ class Binding:
             hook.remove()
 
     def fit_pipeline(self, pipeline: Pipeline) -> Pipeline:
-        """Return what runs in place of the hook's `pipeline`, so that a bucket of unnamed leaves is sent as one."""
+        """Return `pipeline`, wrapped in `bucketize` where a DDP bucket's unnamed gradients can be sent together."""
         if self.names is not None or self.is_flat or reads_paths(pipeline):
             return pipeline
         if self._bucketed is None:
@@ -97,7 +97,7 @@ class Binding:
         """Return the gradients in `bucket`, by name.
 
         Raises:
-            PipelineError: one belongs to another module.
+            PipelineError: a parameter in `bucket` belongs to another module.
         """
         params = bucket.parameters()
         if self.is_flat and not (bucket.buffer().is_sparse or params[0].is_complex()):
@@ -114,7 +114,7 @@ class Binding:
             ) from None
 
     def make_arrivals(self, bucket: GradBucket, gradients: Leaves) -> Arrivals:
-        """Return those of a pass that begins with the `gradients` of `bucket`."""
+        """Return the `Arrivals` that collects the gradients of a backward pass whose first bucket is `bucket`."""
         like, expected, param = self.like, self.expected, bucket.parameters()[0]
         dtype = next((gradient.dtype for gradient in gradients.values()), param.dtype)
         if self.names is None:
@@ -125,7 +125,7 @@ class Binding:
         return Arrivals(like, expected, certain=self.certain)
 
     def make_probe(self, pipeline: Pipeline, bucket: GradBucket, *, is_checked: bool) -> ReplicaProbe | None:
-        """Count the pass that begins with `bucket`, and return what its call compares of the replicas."""
+        """Count the backward pass that begins with `bucket`, and return a probe for replica drift if one is due."""
         if self.names is None and bucket.index():
             return None
         self.drift.count_step()
@@ -136,7 +136,10 @@ class Binding:
         return self.drift.make_probe(pipeline, {name: param for param, name in names.items()}, self.group)
 
     def take_unused(self, names: Collection[str]) -> set[str]:
-        """Return those of a bucket's parameters `names` that have got no gradient; DDP delivers them too."""
+        """Return the parameters among `names` that received no gradient, and reset the usage record of `names`.
+
+        DDP's buckets include unused parameters too.
+        """
         if self.certain:
             return set()
         unused = set(names) - self._used
@@ -159,7 +162,8 @@ def bind_caller(ddp: Any, drift: DriftCheck) -> Binding:
     usage = Usage(frozenset(expected), predict_sparse(module, expected))
     binding = Binding({params[name]: name for name in sorted_paths(params)}, usage, drift, certain=certain)
     binding.ends_with_last_bucket = True
-    binding._used.update(name for name, param in params.items() if param.grad is not None)  # before it watched them
+    # Gradients from before the hooks were registered.
+    binding._used.update(name for name, param in params.items() if param.grad is not None)
     return binding
 
 
@@ -169,13 +173,13 @@ def reads_paths(pipeline: Pipeline) -> bool:
 
 
 def treats_elements_alike(pipeline: Pipeline) -> bool:
-    """Return whether the result of `pipeline` does not depend on where a leaf ends, apart from the order of sums."""
+    """Return whether `pipeline` gives the same result on concatenated tensors, up to the order of summation."""
     is_elementwise = all(stage.elementwise for stage in pipeline.all_stages()) and not reads_paths(pipeline)
     return is_elementwise and all(isinstance(codec, Cast) for codec in list_codecs(pipeline))
 
 
 def uses_all_parameters(ddp: Any) -> bool:
-    """Return whether `ddp` insists on a gradient for each parameter in every pass."""
+    """Return whether `ddp` requires a gradient for each parameter in every pass."""
     return not (ddp.find_unused_parameters or ddp.static_graph or ddp.skip_all_reduce_unused_params)
 
 
@@ -189,10 +193,10 @@ def find_callers(hook: object, params: Iterable[Tensor]) -> list[Any]:
 
 
 def choose_group(hook: object, state: object, callers: list[Any]) -> Any:
-    """Return the group that is the `state` of `hook`, or else that of its `callers`; None if there are none.
+    """Return the hook's process group: `state` if it is a group or mesh, else that of the DDP `callers`, else None.
 
     Raises:
-        PipelineError: they have different ranks.
+        PipelineError: the groups of the callers have different ranks.
     """
     if isinstance(state, (dist.ProcessGroup, DeviceMesh)):
         return state
@@ -209,5 +213,5 @@ def _cast_template(leaf: Tensor, dtype: torch.dtype) -> Tensor:
     return leaf.new_empty((), dtype=dtype).expand(leaf.shape) if leaf.is_floating_point() else leaf
 
 
-def _note(name: str, used: set[str]) -> Callable[[Tensor], None]:
+def _make_usage_hook(name: str, used: set[str]) -> Callable[[Tensor], None]:
     return lambda _: used.add(name)

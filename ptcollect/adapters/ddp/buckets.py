@@ -25,20 +25,20 @@ def find_managed(module: torch.nn.Module) -> dict[str, Tensor]:
 
 
 def split_bucket(bucket: GradBucket) -> list[Tensor]:
-    """Each parameter's gradient, as a view of the bucket's buffer.
+    """Return each parameter's gradient as a view of the bucket's buffer.
 
-    Not by ``bucket.gradients()``: torch 2.13 cuts it as if every parameter were real and row-major, and is wrong for
-    complex ones (the buffer holds real numbers, twice as many) and for channels_last.
+    This avoids ``bucket.gradients()``: torch 2.13 splits the buffer as if every parameter were real and row-major,
+    which is wrong for complex ones (the buffer holds twice as many real elements) and for channels_last.
     """
     if bucket.buffer().is_sparse:  # the gradient of one parameter
         return [bucket.buffer()]
     params = bucket.parameters()
-    numbers = bucket.buffer().detach()
+    flat = bucket.buffer().detach()
     if params[0].is_complex():
-        numbers = torch.view_as_complex(numbers.view(-1, 2))
+        flat = torch.view_as_complex(flat.view(-1, 2))
     return [
         view if param.is_contiguous() else view.as_strided(param.shape, _bucket_strides(param))
-        for view, param in zip(cut(numbers, params), params, strict=True)
+        for view, param in zip(cut(flat, params), params, strict=True)
     ]
 
 

@@ -62,9 +62,11 @@ def disable_all_reduces(
         PipelineError: one of them also manages parameters outside the model.
     """
     ddps = [ddp for ddp in layout.ddps if ranks_of(ddp.process_group) == ranks]
-    own = {*map(id, layout.parameters.values())}
+    parameter_ids = {*map(id, layout.parameters.values())}
     for ddp in ddps:
-        outside = next((name for name, p in ddp.named_parameters() if p.requires_grad and id(p) not in own), None)
+        outside = next(
+            (name for name, p in ddp.named_parameters() if p.requires_grad and id(p) not in parameter_ids), None
+        )
         if outside is not None:
             raise PipelineError(f"attach: the DDP around this model also averages {outside!r}; pass the DDP module")
     for ddp in ddps:
@@ -99,7 +101,7 @@ def confine_all_reduces(layout: ModelLayout, ranks: frozenset[int], undo: ExitSt
 
 
 def count_twins(layout: ModelLayout, ranks: frozenset[int]) -> int:
-    """Return over how many ranks DDP averages, if that is across the groups of which `ranks` is one."""
+    """Return the size of the largest DDP group that shares exactly one rank with `ranks`, or 1 if there is none."""
     across = [members for ddp in layout.ddps if len((members := ranks_of(ddp.process_group)) & ranks) == 1]
     return max(map(len, across), default=1)
 
@@ -147,7 +149,7 @@ def _call_without_flags(method: Any, /, *args: Any, **kwargs: Any) -> Any:
 def _make_join_hook(
     ddp: DistributedDataParallel, before_end: Callable[[], None], make_hook: Callable[..., JoinHook], **options: Any
 ) -> JoinHook:
-    """Return DDP's hook for ``join()``, extended so that all ranks raise where they would wait for each other."""
+    """Return DDP's hook for ``join()``, extended so that uneven inputs raise on all ranks instead of deadlocking."""
     hook, pause = make_hook(**options), _disabled[ddp]
     pause.in_join = True
 
@@ -157,7 +159,7 @@ def _make_join_hook(
 
     def end_join(is_last_joiner: bool) -> None:
         pause.in_join = False
-        before_end()  # DDP is about to give all ranks the model of one
+        before_end()  # DDP is about to broadcast one rank's model
         hook.post_hook(is_last_joiner)
 
     return CallbackJoinHook(shadow_step, end_join)

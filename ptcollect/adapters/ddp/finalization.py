@@ -1,4 +1,7 @@
-"""DDP's manual finalization: only ``finalize_backward()`` waits for the buckets, so the hook's passes end there."""
+"""Support for DDP's manual finalization, in which only ``finalize_backward()`` waits for the buckets.
+
+The communication hook's backward passes therefore end in that method.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +28,10 @@ def defer_to_finalization(ddp: Any, backward_pass: BackwardPass, end_pass: Calla
 
 
 class _Finalization:
-    """The wrapper of one call. A hook without names has a pass for each bucket."""
+    """Wraps the next call of ``ddp.finalize_backward()`` to end the pending backward passes.
+
+    There may be several: a hook without parameter names has one pass for each bucket.
+    """
 
     def __init__(self, ddp: Any) -> None:
         self.passes: dict[BackwardPass, Callable[[BackwardPass], None]] = {}

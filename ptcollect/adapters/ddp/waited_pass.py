@@ -1,8 +1,8 @@
-"""Backward passes under a wrapper of the hook, which may wait for a bucket before DDP delivers the next.
+"""Backward passes for a wrapped DDP hook, whose wrapper may block on one bucket before DDP delivers the next.
 
-A call on the whole tree would then wait for the wrapper, and the wrapper for the call. So that call starts only with
-the second bucket. After a wait before that, each wait runs the pipeline on the buckets that have come since the last.
-All these calls begin from the same state, and their states are merged by leaf.
+A pipeline call on the whole pytree would deadlock with such a wrapper, so that call starts only at the second bucket.
+If the wrapper waits before then, each wait runs the pipeline on the buckets delivered since the previous wait. All
+these calls begin from the same state, and their states are merged by leaf.
 """
 
 from __future__ import annotations
@@ -30,7 +30,10 @@ from ptcollect.interpreters.step.void_steps import choose_fill
 
 
 class WaitedBucket(BackwardPass):
-    """The pass of one bucket, for a pipeline that needs no names. Its future can be waited for in any way."""
+    """A `BackwardPass` for a single bucket under a wrapped hook, for a pipeline that needs no parameter names.
+
+    The wrapper may wait for the bucket's future in any way.
+    """
 
     def _end_queued_call(self, job: StreamFuture) -> None:
         # Like a future of NCCL, it completes in the side stream, so backward waits only if the wrapper does.
@@ -39,7 +42,7 @@ class WaitedBucket(BackwardPass):
 
 
 class WaitedPass(BackwardPass):
-    """The pass of the whole tree, whose futures can be waited for with their method ``wait``."""
+    """A `BackwardPass` over all gradients that lets a hook's wrapper call ``wait()`` on each bucket's future."""
 
     _parts: list[tuple[frozenset[str], Usage, State]] | None = None
     """Once a wait has been served: the leaves of each call, which of them were used, and its state."""
@@ -61,7 +64,7 @@ class WaitedPass(BackwardPass):
             super()._advance()
         elif not self.arrivals.open:
             self._run_part()
-        else:  # without a call, nothing else would end a wait that cannot be seen
+        else:  # no pipeline call is running, so only this timer can end an undetected wait
             seconds = max(each.timeout for each in members_of(self.binding.group)).total_seconds()
             error = PipelineError(f"{self.hook!r}: no further bucket came within {seconds:g} s; {UNSEEN_WAIT}")
             self._timer = threading.Timer(seconds, self._fail, [error])
@@ -77,7 +80,7 @@ class WaitedPass(BackwardPass):
             self._timer = None
 
     def serve_wait(self) -> None:
-        """Make sure that the futures so far complete without further buckets, if backward's own thread waits."""
+        """Reduce the buckets delivered so far if the backward thread waits on a future, to avoid a deadlock."""
         if threading.get_ident() != self._thread:
             return
         self._stop_timer()
@@ -85,13 +88,13 @@ class WaitedPass(BackwardPass):
             self._refuse_wait()
         except PipelineError as error:
             self.arrivals.abort(error)
-            super()._advance()  # the call tells the other ranks
+            super()._advance()  # the call propagates the error to the other ranks
             raise
         if not self._started:
             self._run_part()
 
     def _refuse_wait(self) -> None:
-        """Raise if a wait could end only after backward has gone on."""
+        """Raise if waiting for a bucket would deadlock, because its result needs backward to continue."""
         if self.arrivals.open and not self.hook.pipeline.leafwise:
             reason = "a stage needs the gradients of all buckets"
         elif self.arrivals.open and self._started:
@@ -115,7 +118,7 @@ class WaitedPass(BackwardPass):
                 self._fill_buckets()
         except TreeMismatchError as error:
             self._fail(TreeMismatchError(f"{error}. This rank waits for DDP's buckets; all ranks must, or none"))
-        except BaseException as error:  # whatever it is, DDP waits for the futures
+        except BaseException as error:  # DDP waits for the futures, so they must complete after any error
             self._fail(self.arrivals.failure or error)
         else:
             if self.arrivals.open:
@@ -137,7 +140,10 @@ class WaitedPass(BackwardPass):
 
     @torch.no_grad()
     def _fill_buckets(self) -> None:
-        """Skip the step in the earlier and later buckets too. DDP reads them only at the end of backward."""
+        """Overwrite all delivered buckets with the value that marks a skipped step.
+
+        This includes completed buckets, because DDP reads them only at the end of backward.
+        """
         fill = choose_fill(self.hook.pipeline)
         for gradient in self.buckets.values():
             if not gradient.is_sparse:
@@ -161,7 +167,7 @@ class WaitedPass(BackwardPass):
 
 
 class _WaitableFuture(Future[Any]):
-    """Tells its pass of a wait, also for the futures that `then` derives from it."""
+    """A future that notifies its `WaitedPass` when `wait` is called on it, or on a future derived with `then`."""
 
     def __init__(self, backward_pass: WaitedPass, devices: list[Any]) -> None:
         super().__init__(devices=devices)

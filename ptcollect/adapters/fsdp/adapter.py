@@ -23,10 +23,11 @@ from ptcollect.stages.pipeline import Pipeline
 
 
 def stays_between_shards(pipeline: Pipeline) -> bool:
-    """Whether a gradient pipeline leaves HSDP's all-reduce in place, unless it is given the replicas as its group.
+    """Return whether `pipeline` by default runs only between shards, and leaves HSDP's all-reduce in place.
 
-    The plain mean would send the same bytes, later and with other rounding. A pipeline that names mesh dims has levels
-    among the shards.
+    Passing the replicas as the group overrides this. Between replicas, the plain mean would send the same bytes as
+    HSDP, but later and with different rounding. A pipeline that names mesh dims reduces hierarchically among the
+    shards.
     """
     return is_plain_mean(pipeline) or any(stage.sends and stage.axis for stage in pipeline.all_stages())
 
@@ -84,7 +85,7 @@ class ReplicaAttachment(Attachment):
 
 
 class HybridAttachment(ReplicaAttachment):
-    """The adapter for a gradient pipeline that is given no group under HSDP."""
+    """The adapter that runs a gradient pipeline between HSDP's replicas when `attach` is given no group."""
 
     _level = "replicas"  # another gradient pipeline may run between several such meshes
 

@@ -12,7 +12,7 @@ from ptcollect.errors import PipelineError
 
 
 def find_replica_group(layout: ModelLayout) -> Any:
-    """Return the process group of the mesh's replicas, if there are several and all units have the same."""
+    """Return the process group of the replicas, or None unless there are several and all FSDP units share it."""
     groups = {ranks_of(unit.mesh_replicate_group): unit.mesh_replicate_group for unit in layout.units.values()}
     return next((group for ranks, group in groups.items() if len(groups) == 1 and len(ranks) > 1), None)
 
@@ -37,7 +37,11 @@ def exclude_from_all_reduces(layout: ModelLayout, ranks: frozenset[int], undo: E
 
 
 def _join_complement(ranks: frozenset[int], replicas: frozenset[int]) -> Any:
-    """Return the group of those `replicas` that have this rank's position in their groups like `ranks`."""
+    """Create and return the subgroup of `replicas` within which FSDP still averages.
+
+    The replicas are partitioned into groups parallel to `ranks`. The subgroup takes from each of them the member at
+    this rank's position.
+    """
     lines = find_twin_groups(ranks)
     grids = [[line for line in lines if {*line} <= {*members}] for members in find_twin_groups(replicas)]
     if not grids or any(len(grid) * len(ranks) != len(replicas) for grid in grids):

@@ -1,7 +1,7 @@
-"""The call between replicas that starts during backward, and sends each unit as soon as FSDP has reduced it.
+"""A pipeline call between replicas that overlaps with backward, sending each unit once FSDP has reduced it.
 
-Like that of `overlap`, it is speculative. It only reads the gradients, and its results are written when backward has
-ended. With the parameters that they used, the ranks then exchange whether any has a reason to discard those results.
+As with `overlap`, the call is speculative. It only reads the gradients, and its results are written when backward has
+ended. The ranks then exchange which parameters they used, and whether any rank must discard those results.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from ptcollect.transforms.compress import list_codecs
 
 
 def can_send_by_unit(pipeline: Pipeline) -> bool:
-    """Return whether `pipeline` begins with a mean that can run on one unit after another."""
+    """Return whether `pipeline` begins with a mean that can run on each FSDP unit separately during backward."""
     if not pipeline.communicates or not pipeline.consensus:
         return False
     head, *tail = pipeline.sequence()
@@ -48,10 +48,10 @@ def can_send_by_unit(pipeline: Pipeline) -> bool:
 
 
 def should_send_early(pipeline: Pipeline, unit: FSDPUnit) -> bool:
-    """Return whether this rank would run a `pipeline` that `can_send_by_unit` on `unit` during backward.
+    """Return whether this rank should send `unit` during backward, given a pipeline that passes `can_send_by_unit`.
 
-    Results that cannot stay encoded are a second gradient. A GPU accepts that, because a call after backward is slower
-    than FSDP's own all-reduce.
+    Results that cannot stay encoded take the memory of a second gradient. On a GPU that cost is accepted, because a
+    call after backward is slower than FSDP's own all-reduce.
     """
     if unit.offloads:
         return False
@@ -63,24 +63,30 @@ def should_send_early(pipeline: Pipeline, unit: FSDPUnit) -> bool:
 
 
 def takes_loss_scale(pipeline: Pipeline, scale: Any) -> bool:
-    """Return whether the results stay encoded under `scale`, the value of `Options.loss_scale`."""
+    """Return whether the results of `pipeline` can stay encoded until backward ends, given `Options.loss_scale`."""
     return scale is None or callable(scale) or can_stay_scaled(pipeline, scale, {torch.float32})
 
 
 @dataclass(frozen=True)
 class StepPattern:
-    """What the last call has shown. It is the same on all replicas, and decides only when they send."""
+    """Observations from the previous step, which decide whether the next step sends gradients during backward.
+
+    They are the same on all replicas, and affect only the timing.
+    """
 
     usage: Usage | None = None
     """The parameters that any replica used; None: all."""
     is_regular: bool = True
-    """Whether those were the expected ones, and no gradient changed after its reduction."""
+    """Whether the expected parameters were used, and no gradient changed after its reduction."""
     shares_group: bool = False
     """Whether backward makes other calls on the group, which cannot wait for an early one."""
 
 
 class EarlyCall:
-    """The call of one step on the gradients of `params`. After an irregular step, it is started only at the end."""
+    """One step's speculative pipeline call on the gradients of `params`, overlapped with backward.
+
+    After an irregular step (see `StepPattern`), it starts only at the end of backward.
+    """
 
     def __init__(self, params: Leaves, pattern: StepPattern) -> None:
         self._params, self._names = params, {id(param): name for name, param in params.items()}
@@ -96,7 +102,7 @@ class EarlyCall:
         self.has_started = False
 
     def start(self, pipeline: Pipeline, state: State, options: dict[str, Any]) -> None:
-        """Start the call, which then waits for gradients."""
+        """Start the pipeline call, which then waits for gradients to be delivered."""
         arrivals, self.has_started = self._arrivals, True
         like = {name: param if is_dtensor(param) else arrivals.like[name] for name, param in self._params.items()}
         options = options | {"missing": "zeros", "like": like, "deferred": arrivals.deferred, "role": "early"}
@@ -109,7 +115,7 @@ class EarlyCall:
             self._arrivals.wait_for_readers()
 
     def deliver_unit(self, unit: FSDPUnit) -> None:
-        """Hand over the gradients of `unit`, which FSDP has written in the current stream."""
+        """Pass the gradients of `unit`, which FSDP has written in the current stream, to the pipeline call."""
         self._units.add(unit)
         if not self._doubts:
             grads = self._read_gradients(
@@ -144,10 +150,10 @@ class EarlyCall:
         return next_state
 
     def close(self) -> StepPattern:
-        """Make the call fail on all ranks if it is unfinished, and return the pattern that the next step expects."""
+        """Abort the pipeline call on all ranks if it is unfinished, and return the `StepPattern` for the next step."""
         if self._arrivals.open:
             self._arrivals.abort(PipelineError("the backward pass on this rank broke off before its end"))
-        if (usage := self._arrivals.usage) is self._expected:  # the ranks have not exchanged theirs
+        if (usage := self._arrivals.usage) is self._expected:  # the ranks have not exchanged their parameter usage
             return StepPattern(shares_group=self._is_out_of_turn)
         return StepPattern(usage, usage == self._expected, INTERRUPTED in usage.doubts)
 
@@ -167,5 +173,5 @@ class EarlyCall:
 
 
 def _read_versions(tensor: Tensor) -> tuple[int, int]:
-    """Return the version counters of `tensor`. A DTensor and its local tensor count their writes apart."""
+    """Return the version counters of `tensor` and of its local tensor; a DTensor counts their writes separately."""
     return tensor_version(tensor), tensor_version(local(tensor))

@@ -1,4 +1,4 @@
-"""The checkpoint of error feedback between HSDP's replicas, which has the form of the one between shards.
+"""Checkpoints of error feedback between HSDP's replicas, in the same format as those between FSDP's shards.
 
 ``attach(pipeline, model)`` may load a checkpoint on another mesh, and `torch.distributed.checkpoint` loads only the
 keys that were saved. So slots are numbered by global rank, and the residual of a shard is saved as a partial one.
@@ -80,15 +80,17 @@ class HybridSync(FSDPSync):
                 keys[name] = name_partial(name, range(index, index + 1), count, param.shape, count / unit.mean_multiple)
         return keys
 
-    def _convert(self, own: State, stage: Keeper) -> State:
-        """Return this rank's shards of the replica's mean residuals, whatever layout they had."""
+    def _convert(self, stage_state: State, stage: Keeper) -> State:
+        """Return a stage's state with its residuals, of any layout, averaged over the shard group and resharded."""
         shards = {}
         for unit, params in self._list_parameters().items():
-            own, means = take_means(own, stage, params, unit)
+            stage_state, means = take_means(stage_state, stage, params, unit)
             for name, mean in means.items():
                 start = unit.shard_group.rank() * count_padded(params[name], unit.shard_group.size())
                 like = local(params[name].shard)
                 shards[name] = mean[start:][: like.numel()].view(like.shape) * unit.mean_multiple
-        means = average_over_shards(stage.opened(own)["residual"], self._unmanaged, find_widest_unit(self._layout))
+        means = average_over_shards(
+            stage.opened(stage_state)["residual"], self._unmanaged, find_widest_unit(self._layout)
+        )
         shards |= {name: mean.view(self._unmanaged[name].shape) for name, mean in means.items()}
-        return stage.closed(own | {"residual": shards})
+        return stage.closed(stage_state | {"residual": shards})

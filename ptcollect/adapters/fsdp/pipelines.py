@@ -72,7 +72,7 @@ def has_maps(pipeline: Pipeline) -> bool:
 
 
 def has_custom_transform(pipeline: Pipeline) -> bool:
-    """Whether `pipeline` has a transform that must run even where nothing is sent."""
+    """Return whether `pipeline` has a user-defined transform, which must run even if nothing is communicated."""
     return any(part.wrapper is not None and part.wrapper.runs_user_code for part in pipeline.walk())
 
 
@@ -82,14 +82,14 @@ def is_plain_mean(pipeline: Pipeline) -> bool:
 
 
 def can_leave_to_fsdp(pipeline: Pipeline, unit: FSDPUnit) -> bool:
-    """Whether FSDP's own reduce-scatter does what `pipeline` would. Over gloo, the engine's transports are faster."""
+    """Return whether FSDP's own reduce-scatter can replace `pipeline`; not on gloo, where the engine is faster."""
     (members,) = members_of(unit.shard_group)
     is_one_mean = is_plain_mean(pipeline) and not pipeline.stateful and not any(map(_adds_level, pipeline.walk()))
     return is_one_mean and members.backend(unit.device) != "gloo"
 
 
 def split_after_reducers(pipeline: Pipeline) -> tuple[Pipeline, Pipeline]:
-    """Return `pipeline` up to its reducers, with all its state, and the maps after them.
+    """Split `pipeline` into a head, which has the reducers and all state, and a tail of the local maps after them.
 
     The reduce-scatter is not FSDP's whole reduction: a division and an all-reduce between replicas may follow.
     """
@@ -104,7 +104,7 @@ def split_after_reducers(pipeline: Pipeline) -> tuple[Pipeline, Pipeline]:
 
 
 def keep_maps(pipeline: Pipeline) -> Pipeline:
-    """Return what `pipeline` does on one rank: its maps."""
+    """Return `pipeline` with only its local maps, which is equivalent to it on a single rank."""
     if pipeline.sends:
         return Chain(())
     children = [keep_maps(child) for child in pipeline.children()]
@@ -114,7 +114,10 @@ def keep_maps(pipeline: Pipeline) -> Pipeline:
 
 
 def keeps_only_residuals(pipeline: Pipeline) -> bool:
-    """Whether `pipeline` has state, of no other kind than built-in stages keep between shards."""
+    """Return whether `pipeline` is stateful and elementwise, and all stages that keep state are built in.
+
+    Such state, for example error-feedback residuals, can also be kept between shards.
+    """
     is_elementwise = all(stage.elementwise for stage in pipeline.all_stages())
     return pipeline.stateful and is_elementwise and all(stage.is_builtin for stage in pipeline.keepers)
 
@@ -138,12 +141,15 @@ def rewrite_for_shards(
 
 
 def begins_with_node_means(pipeline: Pipeline) -> bool:
-    """Return whether no stage of a pipeline from `rewrite_for_shards` sees a gradient before its node has summed it."""
+    """Return whether a pipeline from `rewrite_for_shards` begins by averaging the gradients within each node."""
     return isinstance(pipeline.sequence()[0].wrapper, NodeMeans)
 
 
 def rewrite_for_whole(pipeline: Pipeline) -> Pipeline:
-    """Return `pipeline` for parameters that are not sharded, with one level on a group without named dims."""
+    """Return `pipeline` for unsharded parameters: each reducer, hierarchical or not, becomes a plain `average`.
+
+    The result runs on a group without named dims.
+    """
     if pipeline.sends or _adds_level(pipeline):
         return average()
     children = [rewrite_for_whole(child) for child in pipeline.children()]

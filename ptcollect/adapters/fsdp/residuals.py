@@ -1,4 +1,4 @@
-"""Which residuals a rank keeps between FSDP2's shards, and their conversion from a state of another layout."""
+"""The layout of error-feedback residuals between FSDP2's shards, and the conversion of states with another layout."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ async def _read_grid(context: Context) -> Grid | None:
 
 
 def find_grid(group: Any) -> Grid | None:
-    """Return the nodes of `group`, if they have two regular levels. All its ranks must call this."""
+    """Return the ranks of `group` as a regular grid of nodes and local ranks, or None. All its ranks must call this."""
     if group.size() < _MIN_GRID:
         return None
     grid: Grid | None = send_control(Control("read_grid()", exchange=_read_grid), {"group": group}).result
@@ -43,7 +43,9 @@ def find_grid(group: Any) -> Grid | None:
 
 
 class ShardResiduals:
-    """The residuals of a pipeline between shards: partial for the units in `grids`, and unsharded for the others.
+    """Manages the error-feedback residuals of a pipeline that runs as FSDP2's reduce-scatter.
+
+    For the shard groups in `grids`, a rank keeps only a part of each residual; for the others it keeps them unsharded.
 
     A step sees them by parameter name. In a stored state, partial ones have the keys of `name_partial`.
     """
@@ -65,7 +67,7 @@ class ShardResiduals:
         return self._grids[unit.shard_group].list_between(unit.shard_group.rank())
 
     def make_templates(self) -> Leaves:
-        """Return zeros without memory in the shapes that the pipeline's state has for the trained parameters."""
+        """Return zero templates, expanded from a scalar, in the shape of each trainable parameter's pipeline state."""
         templates = {}
         for unit, params in self._params.items():
             grid, count = self._grids.get(unit.shard_group), unit.shard_group.size()
@@ -77,7 +79,7 @@ class ShardResiduals:
         return templates
 
     def to_stored(self, state: State) -> State:
-        """Return the state of a step with the keys that say where partial residuals belong."""
+        """Return `state` in its stored form, in which each partial residual's key records the shards that it covers."""
         return rename_residuals(state, self._keepers, self._keys)
 
     def from_stored(self, state: State) -> State:
@@ -85,31 +87,33 @@ class ShardResiduals:
         return rename_residuals(state, self._keepers, {key: name for name, key in self._keys.items()})
 
     def convert(self, state: State) -> State:
-        """Return a stored rank state with this rank's partial residuals, whatever layout it had.
+        """Return a loaded per-rank state with its residuals converted to this rank's layout of partial residuals.
 
         All ranks must call this: a conversion averages the residuals over the shards, which preserves their total.
         """
         state = dict(state)
         for group in self._grids:
             units = [unit for unit in self._params if unit.shard_group is group]
-            own = {name: self._keys[name] for unit in units for name in self._params[unit]}
-            converts = find_flags("load_state_dict", {"converts": is_foreign(state, self._keepers, own)}, group)
+            residual_keys = {name: self._keys[name] for unit in units for name in self._params[unit]}
+            converts = find_flags(
+                "load_state_dict", {"converts": is_foreign(state, self._keepers, residual_keys)}, group
+            )
             for unit in units if converts else ():
                 for key, stage in self._keepers.items():
                     state[key] = self._convert_unit(state[key], stage, unit)
         return state
 
-    def _convert_unit(self, own: State, stage: Keeper, unit: FSDPUnit) -> State:
+    def _convert_unit(self, stage_state: State, stage: Keeper, unit: FSDPUnit) -> State:
         params, shards, count = self._params[unit], self._list_shards(unit), unit.shard_group.size()
-        own, means = take_means(own, stage, params, unit)
+        stage_state, means = take_means(stage_state, stage, params, unit)
         partial = {}
         for name, mean in means.items():
             rows = torch.nn.functional.pad(mean, (0, count * count_padded(params[name], count) - mean.numel()))
             partial[self._keys[name]] = rows.view(count, -1)[shards.start : shards.stop : shards.step].clone()
-        return own | {"residual": own["residual"] | stage.closed({"residual": partial})["residual"]}
+        return stage_state | {"residual": stage_state["residual"] | stage.closed({"residual": partial})["residual"]}
 
     def warn_of_size(self, owner: str, state: State) -> None:
-        """Warn if the residuals in a stored `state` outweigh this rank's share of the model and of Adam's state."""
+        """Warn if the residuals in `state` take more memory than this rank's share of the model and Adam's state."""
         names = {self._keys.get(name, name) for params in self._params.values() for name in params}
         size = sum(x.nbytes for key in self._keepers for name, x in state[key]["residual"].items() if name in names)
         share = sum(
@@ -128,7 +132,10 @@ class ShardResiduals:
 
 
 def warn_of_stages(state: State, layout: ModelLayout) -> None:
-    """Warn if `state` is of another world size, and other ranks hold other layers, whose slots this one would read."""
+    """Warn if `state` was saved at another world size and the model spans only some of the ranks.
+
+    Under pipeline parallelism, this rank would then read the checkpoint slots of ranks that hold other layers.
+    """
     world, saved = dist.get_world_size(), read_world_size(state, dist.get_world_size())
     if saved != world and state["step"] and count_holders(layout) < world:
         warn_caller(
@@ -156,7 +163,7 @@ def rename_residuals(state: State, stages: Collection[str], keys: Mapping[str, s
 
 
 def is_foreign(state: State, stages: Collection[str], keys: Mapping[str, str]) -> bool:
-    """Return whether a rank state has a residual under another key than `keys` gives its parameter."""
+    """Return whether a per-rank state has another layout: some residual's key differs from its entry in `keys`."""
     return any(keys.get(read_path(key), key) != key for stage in stages for key in state[stage]["residual"])
 
 
@@ -180,7 +187,7 @@ def take_means(
 
 
 def average_over_shards(residuals: Leaves, names: Collection[str], unit: FSDPUnit) -> Leaves:
-    """Return the flat means of the `residuals` called `names` that any rank of the unit's shard group has."""
+    """Average the residuals in `names` over the unit's shard group; return them flattened, omitting any no rank has."""
     tree = {name: residuals[name].reshape(-1).to(unit.device) if name in residuals else None for name in names}
     means = DENSE(tree, group=unit.shard_group, missing="zeros") if tree else {}
     return {name: mean for name, mean in means.items() if mean is not None}

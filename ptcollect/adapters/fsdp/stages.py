@@ -1,7 +1,7 @@
-"""The ranks among which ``state_dict()`` gathers when FSDP2's model is one stage of a larger mesh.
+"""Choosing the ranks that ``state_dict()`` gathers from when an FSDP2 model is one pipeline-parallel stage.
 
-If all stages have state, the first rank of that mesh gets all of it. A stage without state does not communicate when it
-saves, so each rank records in the store whether it takes part.
+If all stages have state, the first rank of the root mesh gets all of it. A stage without state does not communicate
+when it saves, so each rank records in the store whether it takes part.
 """
 
 from __future__ import annotations
@@ -20,30 +20,30 @@ _PATIENCE = timedelta(seconds=30)
 
 
 def announce_stage(layout: ModelLayout, *, gathers_state: bool) -> None:
-    """Tell the other stages, if there are any, whether a new handle on this rank joins their ``state_dict()``."""
-    own, root = _find_meshes(layout)
-    if own.size() < root.size():
+    """Record in the store whether this rank takes part in ``state_dict()``, for any other pipeline-parallel stages."""
+    model_mesh, root = _find_meshes(layout)
+    if model_mesh.size() < root.size():
         with suppress(RuntimeError):  # the fake backend has no working store
             _get_store().add(_KEY.format(dist.get_rank()), int(gathers_state))
 
 
 def find_holders(layout: ModelLayout) -> Any:
-    """Return the mesh of the ranks that gather their state with this one, or None if all do."""
-    own, root = _find_meshes(layout)
-    if own.size() < root.size():
+    """Return the mesh over which ``state_dict()`` gathers this rank's state, or None for the whole world."""
+    model_mesh, root = _find_meshes(layout)
+    if model_mesh.size() < root.size():
         store, keys = _get_store(), list(map(_KEY.format, root.mesh.flatten().tolist()))
         with suppress(RuntimeError):  # a rank has no handle, and the gather reports that it waits
             store.wait(keys, _PATIENCE)
             if not all(map(int, store.multi_get(keys))):
-                return own
+                return model_mesh
     return root if root.size() < dist.get_world_size() else None
 
 
 def _find_meshes(layout: ModelLayout) -> tuple[Any, Any]:
     """Return the mesh of the model, and the mesh that it was sliced from."""
     shards: list[Any] = [shard for unit in layout.units.values() for shard in unit.list_shards()]
-    own = max((shard.device_mesh for shard in shards), key=lambda each: int(each.size()))
-    return own, max((root_mesh(unit.mesh) for unit in layout.units.values()), key=lambda each: int(each.size()))
+    model_mesh = max((shard.device_mesh for shard in shards), key=lambda each: int(each.size()))
+    return model_mesh, max((root_mesh(unit.mesh) for unit in layout.units.values()), key=lambda each: int(each.size()))
 
 
 def _get_store() -> Any:

@@ -21,7 +21,7 @@ DENSE = chain(bucketize(device_cap=DEVICE_CAP), average())
 
 
 def find_widest_unit(layout: ModelLayout) -> FSDPUnit:
-    """Return the unit over whose groups the parameters outside of FSDP are averaged."""
+    """Return the FSDP unit with the largest mesh; parameters outside FSDP are averaged over its process groups."""
     return max(layout.units.values(), key=lambda unit: int(unit.mesh.size()))
 
 
@@ -36,14 +36,14 @@ class Unmanaged:
             align_replicas(DENSE, trained(self.parameters), group, replicas)
 
     def select(self) -> Leaves:
-        """Return those that are trained, unless another attachment averages their gradients over the shards."""
+        """Return the trainable unmanaged parameters, except any that another attachment averages over the shards."""
         params, ranks = trained(self.parameters), ranks_of(self.groups[0])
         others = [each for each in ModelLayout(params).claims if each is not self._claim and each.level != "weights"]
         covered = {id(param) for each in others if ranks <= each.ranks for param in each.parameters.values()}
         return {name: param for name, param in params.items() if id(param) not in covered}
 
     def average_over_shards(self, layout: ModelLayout, undo: ExitStack) -> None:
-        """From now on average their gradients uncompressed, as FSDP does for the others."""
+        """Install hooks that average the unmanaged parameters' gradients uncompressed, as FSDP does for its own."""
 
         def average(_: Step) -> None:
             for group in self.groups if (params := self.select()) else ():

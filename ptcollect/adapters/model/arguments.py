@@ -1,4 +1,4 @@
-"""What every adapter is given: a pipeline first, then parameters."""
+"""Validation and normalization of the arguments that all adapters take: the pipeline and the parameters."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def read_gradient_pipeline(adapter: str, given: Any, second: Any, *, takes: str 
     """Like `read_pipeline`, for adapters that synchronize gradients.
 
     Raises:
-        PipelineError: also where the pipeline is meant for parameters.
+        PipelineError: as for `read_pipeline`, or the pipeline is meant for parameters.
     """
     pipeline = read_pipeline(adapter, given, second, takes=takes)
     if pipeline.works_on == "parameters":
@@ -45,10 +45,10 @@ def check_options_in_place(caller: str, options: RunOptions) -> None:
 
 
 def named(module_or_params: Parameters) -> dict[str, Tensor]:
-    """Parameters by name.
+    """Return a dict from name to parameter, for a module or any other form that `Parameters` allows.
 
     Raises:
-        TypeError: it is none of the things that `Parameters` lists.
+        TypeError: the argument has none of those forms.
     """
     if isinstance(module_or_params, torch.nn.Module):
         reshard(module_or_params)

@@ -1,6 +1,6 @@
-"""Whether a pipeline conflicts with what already averages or shards a model.
+"""Checks for conflicts between a pipeline and the wrappers or attachments that already average or shard a model.
 
-The answer depends on process groups. A wrapper that averages over other ranks is part of a hierarchy. One that averages
+A conflict depends on process groups. A wrapper that averages over other ranks is part of a hierarchy. One that averages
 over the pipeline's ranks wastes traffic, and one that shards over them corrupts the model.
 """
 
@@ -38,7 +38,7 @@ _FIXES = {
 
 
 def check_conflicts(caller: str, pipeline: Pipeline, layout: ModelLayout, group: Group | None) -> None:
-    """Warn if `pipeline` repeats what a wrapper has done in this step.
+    """Warn if a wrapper such as DDP has already averaged this step's gradients over the ranks of `pipeline`.
 
     Raises:
         PipelineError: it would mix shards, DeepSpeed would spoil its result, or `sync_grads` was given the very DDP
@@ -76,7 +76,7 @@ def check_conflicts(caller: str, pipeline: Pipeline, layout: ModelLayout, group:
 
 
 def refuse_second_attachment(claim: Claim, layout: ModelLayout) -> None:
-    """Raise a PipelineError if an attachment already does what `claim` describes."""
+    """Raise a PipelineError if another attachment already synchronizes the model in the way that `claim` describes."""
     for other in layout.claims:
         levels = {claim.level, other.level}
         # One pipeline at each level of gradients; local steps may be nested in anything over other ranks.

@@ -23,11 +23,11 @@ _FIXES = (
 )
 _REPEATS = "DeepSpeed averages the gradients over the same ranks at every step, so no traffic is saved"
 
-_engines: Any = WeakIdKeyDictionary()  # weak references to those around a model, by its first parameter
+_engines: Any = WeakIdKeyDictionary()  # weak references to a model's engines, by its first parameter
 
 
 def refuse_deepspeed_engine(pipeline: Pipeline, layout: ModelLayout, group: Group | None) -> None:
-    """Raise a PipelineError if `attach` was given an engine itself, and `pipeline` cannot work beside it."""
+    """Raise a PipelineError if the model passed to `attach` has a DeepSpeed engine that conflicts with `pipeline`."""
     engine_class = _get_engine_class()
     for engine in layout.module.modules() if engine_class and layout.module is not None else ():
         if isinstance(engine, engine_class):
@@ -70,7 +70,7 @@ def _explain_bypass(engine: Any, caller: str) -> str:
 
 
 def _reduces_in_parts(engine: Any) -> bool:
-    """Return whether ZeRO-2 frees gradients during backward. Those that `overlap` then writes enter the next step."""
+    """Return whether ZeRO-2 frees gradients during backward, so that `overlap`'s results leak into the next step."""
     if engine.zero_optimization_stage() != 2:
         return False
     numel = sum(param.numel() for param in engine.module.parameters() if param.requires_grad)

@@ -1,4 +1,4 @@
-"""What adapters need to know of models that FSDP2 shards."""
+"""Finding and resharding the modules, parameter groups and parameters of a model that FSDP2 shards."""
 
 from __future__ import annotations
 
@@ -27,10 +27,10 @@ def find_units(model: torch.nn.Module) -> dict[str, FSDPUnit]:
 
 
 def find_added(model: torch.nn.Module) -> set[int]:
-    """Return the ids of the parameters in FSDP2 modules that cannot be among their ``ignored_params``.
+    """Return the ids of the parameters that are known to have been added to FSDP2 modules after ``fully_shard``.
 
-    FSDP2 does not keep those, but marks each module that holds a parameter which it shards. So an unmarked module
-    around such a parameter is newer than the call, as the wrapper of a LoRA adapter is.
+    These cannot be among the ``ignored_params``. FSDP2 does not store that list, but it marks each module that holds a
+    parameter which it shards. An unmarked module around such a parameter, such as a LoRA wrapper, was added later.
     """
     added: set[int] = set()
     for root in fsdp_modules(model).values():
@@ -43,7 +43,7 @@ def find_added(model: torch.nn.Module) -> set[int]:
 
 
 def _walk_scope(module: torch.nn.Module, *, with_seen: bool = True) -> Iterator[torch.nn.Module]:
-    """Yield `module` and its descendants, down to other FSDP2 modules."""
+    """Yield `module` and its descendants, without entering nested FSDP2 modules."""
     seen, unvisited = {id(module)}, [module]
     for each in unvisited:
         yield each
@@ -59,14 +59,14 @@ def _walk_scope(module: torch.nn.Module, *, with_seen: bool = True) -> Iterator[
 
 @cache
 def _is_sharded(kinds: tuple[type, ...]) -> bool:
-    """By the names of its classes, as torch takes a second to import it."""
+    """Return whether the classes `kinds` include ``FSDPModule``. Names are compared, as its import takes a second."""
     return any(kind.__name__ == "FSDPModule" for kind in kinds)
 
 
 def reshard(module: torch.nn.Module) -> None:
-    """Have `module` show this rank's shards.
+    """Reshard all FSDP2 modules in `module`, so that their parameters are this rank's shards.
 
-    After a forward pass without backward FSDP leaves its root gathered, and what is written to it there is lost.
+    After a forward pass without backward, FSDP leaves its root unsharded, and writes to those parameters are lost.
     """
     for each in fsdp_modules(module).values():
         each.reshard()

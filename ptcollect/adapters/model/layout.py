@@ -1,4 +1,4 @@
-"""`ModelLayout`: for each tensor of a model, which ranks hold the same values, and who averages or shards it."""
+"""`ModelLayout`: for each tensor of a model, which ranks replicate it, and which wrapper averages or shards it."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ from ptcollect.stages.stage_internals import Sent
 
 @dataclass(frozen=True, eq=False)
 class Wrapper:
-    """A wrapper of torch that manages some parameters. DTensors also record their own shards."""
+    """Describes a DDP or FSDP wrapper that manages some parameters. DTensors also record their own shards."""
 
     kind: Literal["DDP", "FSDP", "FullyShardedDataParallel"]
     module: Any
@@ -47,14 +47,14 @@ class Wrapper:
     averages: frozenset[int]
     """The ranks that hold the same values, and whose gradients it averages."""
     shards: frozenset[int] = frozenset()
-    """The ranks to which it gives different parts."""
+    """The ranks over which the wrapper shards the parameters."""
     is_running: bool = True
     """False for a DDP whose latest forward pass did not prepare an all-reduce."""
 
 
 @dataclass(eq=False)
 class Claim:
-    """What an attachment synchronizes. It is in force from `publish` until `withdraw`."""
+    """A record of the parameters and ranks that an attachment synchronizes, active from `publish` until `withdraw`."""
 
     owner: str
     level: Literal["shards", "replicas", "gradients", "weights"]
@@ -62,7 +62,7 @@ class Claim:
     parameters: Leaves
 
     def publish(self) -> None:
-        """Make the claim visible in every layout of its parameters."""
+        """Register this claim, so that it appears in `ModelLayout.claims` for any of its parameters."""
         _claims.add(self)
 
     def withdraw(self) -> None:
@@ -75,7 +75,7 @@ _claims: WeakSet[Claim] = WeakSet()
 
 @dataclass(frozen=True, eq=False)
 class ModelLayout:
-    """A description of a model at one moment. Its parts are computed when first needed, and nothing is sent."""
+    """A snapshot of how a model's parameters are replicated and sharded, computed lazily and without communication."""
 
     parameters: Leaves
     module: nn.Module | None = None
@@ -99,7 +99,7 @@ class ModelLayout:
 
     @cached_property
     def wrappers(self) -> list[Wrapper]:
-        """Everything of torch that averages or shards some of the parameters."""
+        """All DDP and FSDP wrappers that average or shard some of the parameters."""
         return list(self._find_wrappers())
 
     def _find_wrappers(self) -> Iterator[Wrapper]:
@@ -115,7 +115,7 @@ class ModelLayout:
 
     @property
     def claims(self) -> list[Claim]:
-        """What attachments currently synchronize of the trained parameters."""
+        """The claims of all attachments that currently synchronize any of the trainable parameters."""
         ids = {id(param) for param in self.parameters.values() if param.requires_grad}
         return [claim for claim in list(_claims) if not ids.isdisjoint(map(id, claim.parameters.values()))]
 
@@ -140,7 +140,7 @@ class ModelLayout:
 
     @cached_property
     def possibly_added(self) -> Leaves:
-        """Those of `ignored` that may instead have been added after wrapping, because torch keeps no record."""
+        """The parameters in `ignored` that may instead have been added after wrapping; torch does not record which."""
         if self.module is None or not self.ignored:
             return {}
         declared = find_ignored(self.module) | set(map(id, list_replicate_excluded(self.module, only_certain=True)))
@@ -154,9 +154,10 @@ class ModelLayout:
         return {name: p for name, p in self.plain_parameters.items() if id(p) not in ids and name not in self.ignored}
 
     def find_rank_local(self, pipeline: Pipeline, group: Group | None) -> frozenset[str]:
-        """Return the ignored parameters that `pipeline` would combine over all ranks of the wrapper that ignores them.
+        """Return the names of the parameters that DDP or FSDP2 ignores and that `pipeline` must leave on their rank.
 
-        A pipeline that sends them to other ranks, such as experts between nodes, is taken to mean that.
+        These are the ones that `pipeline` would combine over all ranks of the wrapper that ignores them. If it sends
+        them to other ranks instead, as with experts between nodes, that is assumed to be intended.
         """
         if not self.ignored or not pipeline.communicates:
             return frozenset()
@@ -179,10 +180,10 @@ def describe_model(source: Parameters) -> ModelLayout:
 
 
 def find_routes(pipeline: Pipeline, tensors: Mapping[str, Tensor], group: Group | None) -> Sent:
-    """Return, by mesh dim, which of `tensors` the ranks along it have in common, because `pipeline` sends them there.
+    """Return, for each mesh dim, the names of the `tensors` that `pipeline` synchronizes along that dim.
 
     Raises:
-        PipelineError: it cannot send them.
+        PipelineError: `pipeline` cannot send these tensors.
     """
     context = Context(axes_of(group))
     with suppress(PipelineError):  # a partition needs no rule for what is not trained

@@ -1,4 +1,4 @@
-"""The global ranks that a process group holds, and that a pipeline combines."""
+"""Finding the global ranks of a process group, and the ranks that a pipeline synchronizes."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def list_groups(group: Group | None) -> list[Any]:
 
 
 def find_twin_groups(ranks: Collection[int]) -> list[list[int]]:
-    """Return the groups that tile the world in the pattern of `ranks`, as the slices of a mesh do; none if none do."""
+    """Partition the world into shifted copies of `ranks`, like the slices of a mesh; return [] if that fails."""
     world, offsets = dist.get_world_size(), [rank - min(ranks) for rank in sorted(ranks)]
     groups, covered = [], set[int]()
     for first in range(world):
@@ -46,10 +46,10 @@ def find_twin_groups(ranks: Collection[int]) -> list[list[int]]:
 
 
 def drop_shard_dims(group: Group | None, shard: str) -> Group | None:
-    """Return the dims of `group` along which all ranks hold the part `shard` of the model."""
+    """Return the submesh of `group` without the dims that shard the model, so that all its ranks hold `shard`."""
     dims = (group.mesh_dim_names or ()) if isinstance(group, DeviceMesh) else ()
-    kept = tuple(dim for dim in dims if dim not in count_shards(shard))
-    return group[kept] if isinstance(group, DeviceMesh) and 0 < len(kept) < len(dims) else group
+    replica_dims = tuple(dim for dim in dims if dim not in count_shards(shard))
+    return group[replica_dims] if isinstance(group, DeviceMesh) and 0 < len(replica_dims) < len(dims) else group
 
 
 def find_peers(pipeline: Pipeline, group: Group | None) -> frozenset[int]:

@@ -1,4 +1,4 @@
-"""Comparing, broadcasting and averaging the tensors that ranks are to have in common."""
+"""Comparing, broadcasting and averaging the tensors that should be equal across ranks."""
 
 from __future__ import annotations
 
@@ -49,12 +49,12 @@ def find_differences(caller: str, pipeline: Pipeline, tensors: Leaves, group: Gr
         return {}
     leaves, _ = flatten({name: each.detach() for name, each in tensors.items()})
     control = Control(caller, leaves=leaves, routes=routes, exchange=partial(describe_differences, leaves, routes))
-    found: dict[str, str] = send_control(control, {"group": group}).result
-    return found
+    differences: dict[str, str] = send_control(control, {"group": group}).result
+    return differences
 
 
 def align_replicas(pipeline: Pipeline, tensors: Leaves, group: Group | None, mode: str) -> None:
-    """Connect, and compare or broadcast the `tensors` that `pipeline` sends, as the option ``replicas=mode`` says."""
+    """Connect the ranks, then compare (``mode="check"``) or broadcast the `tensors` that `pipeline` sends."""
     if mode not in ("check", "broadcast", "trust"):
         raise ValueError(f'replicas: expected "check", "broadcast" or "trust", got {mode!r}')
     tensors = {name: each for name, each in tensors.items() if not is_lazy(each)}
@@ -76,7 +76,10 @@ def average_replicas(
     *,
     robust: bool = True,
 ) -> None:
-    """Replace `tensors` with their uncompressed mean over the ranks of `pipeline`, or a `robust` one's median."""
+    """Replace `tensors` with their uncompressed mean over the ranks of `pipeline`.
+
+    If `robust` is set and `pipeline` has a robust stage, the median is used instead.
+    """
     reducer = median_avg if robust and any(stage.robust for stage in pipeline.all_stages()) else average
     for axis, names in find_routes(pipeline, tensors, options["group"]).items():
         mean = chain(bucketize(device_cap=DEVICE_CAP), reducer(axis=axis))
@@ -86,7 +89,7 @@ def average_replicas(
 def broadcast_within_replica(
     layout: ModelLayout, ranks: frozenset[int], buffers: Leaves, before_write: BeforeWrite | None
 ) -> None:
-    """Give the ranks that form one replica its first rank's `buffers`, as DDP does. `ranks` has one of each replica."""
+    """Broadcast `buffers` from the first rank within each replica, as DDP does. `ranks` has one rank per replica."""
     for group in find_groups_within_replica(layout, ranks) if buffers else ():
         combine_tensors(chain(bucketize(), broadcast()), buffers, {"group": group}, before_write)
 

@@ -12,7 +12,7 @@ from ptcollect.stages.unused_rules import View, check_rules, count_world
 
 
 def check_model_rules(pipeline: Pipeline, layout: ModelLayout, group: Group | None) -> None:
-    """Warn about the rules that match nothing in the model, unless other ranks may hold other stages of it."""
+    """Warn about `partition` rules that match nothing in the model, unless other ranks may hold other layers."""
     if pipeline.unchecked_partitions:
         model = dict.fromkeys(layout.parameters) if layout.module is None else layout.module
         check_rules(pipeline, [model], _find_view(pipeline, layout, group))

@@ -37,7 +37,10 @@ def find_fsdp1(params: Iterable[Tensor]) -> list[Any]:
 
 
 def register_wrapper(module: Any, *_: object) -> None:
-    """Remember `module` if it is a wrapper. Copies, unpickled modules and those under gc.freeze go unnoticed."""
+    """Record `module` if it is a DDP or FSDP1 wrapper.
+
+    Automatic discovery misses copies, unpickled modules and modules under ``gc.freeze``.
+    """
     if _is_wrapper(type(module)):
         _live_wrappers()[module] = None
 
@@ -53,14 +56,17 @@ def _is_wrapper(kind: type) -> bool:
 
 
 def stop_watching_modules() -> None:
-    """Remove the global hook for new wrappers, unless there is a default process group that they could use."""
+    """Remove the global hook that detects new DDP and FSDP1 wrappers, unless a default process group exists."""
     while _hooks and not dist.is_initialized():
         _hooks.pop().remove()
 
 
 @eager
 def _live_wrappers() -> WeakKeyDictionary[nn.Module, None]:
-    """Search the heap once, then watch for new modules. Importing the package installs no global hook."""
+    """Return the live DDP and FSDP1 wrappers.
+
+    The first call searches the heap and installs a global hook for new modules; importing the package installs none.
+    """
     if not _hooks:
         never_compile(register_wrapper)  # compiled autograd builds modules where the compiler catches every frame
         _hooks.append(nn.modules.module.register_module_module_registration_hook(register_wrapper))

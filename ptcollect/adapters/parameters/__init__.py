@@ -1,1 +1,1 @@
-"""Pipelines on the weights, such as DiLoCo: `sync_params`, and the adapter that follows the optimizers."""
+"""Pipelines on the weights, such as DiLoCo: `sync_params`, and the adapter that runs after optimizer steps."""

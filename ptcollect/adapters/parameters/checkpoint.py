@@ -27,47 +27,50 @@ from ptcollect.stages.chain import chain
 def save_optimizer(optimizer: Any, params: Leaves) -> State:
     """Return the state dict of `optimizer`, in whatever layout it has, and what identifies the optimizer."""
     local_optimizer = get_local_optimizer(optimizer)
-    own = list_parameters(local_optimizer)
-    state_dict = optree.tree_map(lambda x: _mark(x, own) if is_dtensor(x) else x, local_optimizer.state_dict())
+    local_params = list_parameters(local_optimizer)
+    state_dict = optree.tree_map(lambda x: _mark(x, local_params) if is_dtensor(x) else x, local_optimizer.state_dict())
     return {"state_dict": state_dict, **_identify(optimizer, params)}
 
 
 def load_optimizer(optimizer: Any, saved: State) -> None:
     """Undo `save_optimizer`; the optimizer shares no storage with `saved`."""
-    own = list_parameters(get_local_optimizer(optimizer))
+    local_params = list_parameters(get_local_optimizer(optimizer))
 
     def restore(value: Any) -> Any:
         if is_dtensor_mark(value):
-            return _rebuild(value, own[value["like"]])
+            return _rebuild(value, local_params[value["like"]])
         return _copy_tensor(value) if isinstance(value, Tensor) else value
 
     load_local_state(optimizer, optree.tree_map(restore, saved["state_dict"], is_leaf=is_dtensor_mark))
 
 
 def match_optimizers(saved: Sequence[State], optimizers: Sequence[Any], params: Leaves) -> list[tuple[Any, State]]:
-    """Pair saved optimizers with today's, the newest of each kind first.
+    """Pair the saved optimizer states with the current optimizers, matching the newest of each kind first.
 
     Raises:
-        PipelineError: one that was given to `attach` has no counterpart, and others do not hold all its parameters.
+        PipelineError: a saved optimizer that was given to `attach` has no counterpart, and the other optimizers do not
+            hold all its parameters.
     """
-    free = {optimizer: _identify(optimizer, params) for optimizer in optimizers}
+    unmatched = {optimizer: _identify(optimizer, params) for optimizer in optimizers}
     pairs, covered = [], set[str]()
     for entry in reversed(saved):
         names = {name for group in entry.get("parameters", ()) for name in group}
-        fitting = [each for each, identity in free.items() if _has_same_parameters(entry, identity)]
-        same_kind = [each for each in fitting if entry.get("class", free[each]["class"]) == free[each]["class"]]
-        if chosen := same_kind or [each for each in fitting if entry["options"] == free[each]["options"]]:
+        fitting = [each for each, identity in unmatched.items() if _has_same_parameters(entry, identity)]
+        same_kind = [
+            each for each in fitting if entry.get("class", unmatched[each]["class"]) == unmatched[each]["class"]
+        ]
+        if chosen := same_kind or [each for each in fitting if entry["options"] == unmatched[each]["options"]]:
             pairs.append((chosen[-1], entry))
-            del free[chosen[-1]]
+            del unmatched[chosen[-1]]
             covered |= names
         elif entry.get("is_given", entry["in_use"]) and not (names and names <= covered):
-            given = ", ".join(f"{each['class']} {each['sizes']}" for each in free.values()) or "no other"
+            given = ", ".join(f"{each['class']} {each['sizes']}" for each in unmatched.values()) or "no other"
             problem = (
                 f"the checkpoint has the state of {entry.get('class', 'an optimizer')} with parameter groups of sizes "
                 f"{entry['sizes']}, and attach knows {given}"
             )
             advice = "build the optimizers that were in use and pass them to attach before loading"
-            held = {name for each in free.values() for group in each["parameters"] for name in group}
+            held = {name for each in unmatched.values() for group in each["parameters"] for name in group}
             if not (names and names <= held | covered):
                 raise PipelineError(f'{problem}; {advice}, or load only state["pipeline"]')
             # It may have been saved just after its successor was built.
@@ -84,7 +87,7 @@ def load_late(optimizer: Any, saved: State) -> None:
 
 
 def is_state_of(saved: State, optimizer: Any, params: Leaves) -> bool:
-    """Return whether `saved` is of an optimizer like `optimizer`."""
+    """Return whether `saved` comes from an optimizer with the same class and parameters as `optimizer`."""
     identity = _identify(optimizer, params)
     return saved["class"] == identity["class"] and _has_same_parameters(saved, identity)
 
@@ -98,7 +101,7 @@ def can_take_state(optimizer: Any, saved: State, params: Leaves) -> bool:
 
 
 def check_weights(weights: Leaves, tensors: Leaves) -> None:
-    """Raise a PipelineError unless the model's `tensors` can take the saved `weights`."""
+    """Raise a PipelineError unless each of the saved `weights` matches one of `tensors` in name and local shape."""
     for name, weight in weights.items():
         shape = tuple(local(tensors[name]).shape) if name in tensors else None
         if shape != weight.shape:
@@ -109,12 +112,12 @@ def check_weights(weights: Leaves, tensors: Leaves) -> None:
 
 
 def choose_replica(replicas: Replicas, ranks: int, group: Group | None, describe_own: Callable[[], State]) -> State:
-    """Return the saved replica that this rank continues. If the world has grown, all ranks must call it."""
-    own = replicas.entries[0] if replicas.entries else replicas.stand_in
-    if ranks > replicas.ranks and find_flags("handle.load_state_dict()", {"lacks": not own}, group):
-        first = broadcast_entries(own or describe_own(), group)  # from a folder, a new rank has read nothing
-        return own or first
-    return own
+    """Return the saved replica that this rank resumes from. If the world size has grown, all ranks must call this."""
+    replica = replicas.entries[0] if replicas.entries else replicas.stand_in
+    if ranks > replicas.ranks and find_flags("handle.load_state_dict()", {"lacks": not replica}, group):
+        first = broadcast_entries(replica or describe_own(), group)  # from a folder, a new rank has read nothing
+        return replica or first
+    return replica
 
 
 def fold_weights(replicas: Sequence[State], name: str) -> Tensor:

@@ -12,7 +12,7 @@ from ptcollect.foundation.leaves.tree import Leaves
 
 
 def find_copies(owner: Any, params: Leaves, selected: Leaves) -> Iterator[Leaves]:
-    """Yield each copy's counterparts of the tensors `selected`, by name.
+    """For each copy of the model in `owner`, such as an EMA, yield its tensors that match `selected`, by name.
 
     A copy is `owner` if that is a module. Otherwise it is an attribute: a dict by name, or a list in the order of
     `params` or of the trained ones.

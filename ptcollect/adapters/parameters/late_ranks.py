@@ -1,4 +1,4 @@
-"""Resuming from files that the ranks saved on their own, one before a round and another after it.
+"""Resuming from per-rank checkpoints of which some were saved before a synchronization round and others after it.
 
 A rank that has skipped a step saves before the round that its peers have already taken. That round cannot be repeated,
 and it holds the late rank's steps anyway, so the late rank continues from the model of a rank that is ahead.
@@ -18,7 +18,7 @@ _ADVICE = "to resume exactly, save handle.state_dict() with gather=True, which f
 
 
 def restore_late_ranks(weights: WeightSync, loaded_step: int, before_write: BeforeWrite) -> int:
-    """Give the ranks that have missed a round the state of one that has not. Return the largest count of steps.
+    """Copy weights and state from an up-to-date rank to the ranks that missed a round; return the largest step.
 
     All ranks must call this before the first round after loading.
 

@@ -1,4 +1,7 @@
-"""`Meetings`: when a rank with local steps waits for its peers, and what it does if one cannot come; see `Gate`."""
+"""`Meetings`: the rendezvous of ranks that take local steps, which postpones a round if a peer is absent.
+
+See `Gate` for the protocol.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +30,7 @@ _UNEQUAL_STEPS = (
 
 @contextmanager
 def explain_mismatch() -> Iterator[None]:
-    """Add to the error of ranks that make different calls what that means under `attach`."""
+    """Re-raise a `CallMismatchError` with advice about ranks that take unequal numbers of steps under `attach`."""
     try:
         yield
     except CallMismatchError as error:
@@ -35,7 +38,10 @@ def explain_mismatch() -> Iterator[None]:
 
 
 class Meetings:
-    """Decides whether the next step of `weights` can be taken now. All ranks must create it together."""
+    """Waits for the peers before a synchronization round, and postpones the round if one of them cannot join.
+
+    All ranks must create it together.
+    """
 
     def __init__(self, weights: WeightSync, passes: PassCounter, check: str, warn: Callable[[str, str], None]) -> None:
         self._weights, self._pipeline, self._passes, self._warn = weights, weights.pipeline, passes, warn
@@ -52,7 +58,7 @@ class Meetings:
         self._is_due = False  # whether `finish` runs that round; a checkpoint does not record it
 
     def stop(self) -> None:
-        """Stop taking part."""
+        """Stop taking part in the rendezvous with the other ranks."""
         if gate := self._find_gate():
             gate.close()
         self.announce_end = lambda: None
@@ -62,14 +68,17 @@ class Meetings:
         self._rounds_by_step, self.postponed, self._is_due = {}, 0, False
 
     def has_event(self, step: int) -> bool:
-        """Return whether `step` sends or applies anything."""
+        """Return whether the pipeline communicates or applies a round's result at `step`."""
         return not self._pipeline.quiet(step) or sends_in_background(self._pipeline, step)
 
     def wait_for_step(self, step: int, *, needs_all: bool) -> bool:
-        """Wait for the ranks that `step` needs, or for all. Return False if it is postponed to this rank's next one."""
-        gate, began = self._find_gate(), monotonic()
+        """Wait for the ranks that `step` needs, or for all with `needs_all`.
+
+        Return False if the step is postponed until this rank's next optimizer step.
+        """
+        gate, start_time = self._find_gate(), monotonic()
         obstacle = None if gate is None else self._wait(gate, step, needs_all=needs_all)
-        self._weights.record_wait(monotonic() - began)
+        self._weights.record_wait(monotonic() - start_time)
         self._is_due = obstacle is not None
         if gate is None or obstacle is None:
             self.postponed = 0
@@ -117,14 +126,14 @@ class Meetings:
         return obstacle
 
     def announce_step(self, step: int) -> None:
-        """Tell the peers if `step`, which is about to be taken, sends a delayed round."""
+        """Notify the peers if the upcoming `step` starts a round that is sent in the background and applied later."""
         if self._pipeline.prefetches and (gate := self._find_gate()):
             self._rounds_by_step.pop(find_send_step(self._pipeline, step), None)
             if sends_in_background(self._pipeline, step):
                 self._rounds_by_step[step] = gate.commit_to_round()
 
     def find_last_step(self, *, includes_due: bool) -> int:
-        """Wait for all ranks in a call, and return their largest count of steps, or of steps and a postponed round."""
+        """Wait for all ranks and return their largest step count; with `includes_due`, a postponed round adds one."""
         steps = self._weights.steps
         if includes_due:
             steps, self.postponed, self._is_due = steps + self._is_due, 0, False

@@ -92,14 +92,14 @@ def sync_params(
     step, group, source = read_step(state), options.get("group"), module_or_params
     if not isinstance(source, torch.nn.Module):
         source = named(source)  # it may be an iterator
-    if (after := skip_idle_step(pipeline, state)) is not None and _covers_parameters(pipeline, after, source):
-        note_step("sync_params", pipeline, source, step, after)
-        return after
-    layout, chosen = describe_model(source), {}
+    if (next_state := skip_idle_step(pipeline, state)) is not None and _covers_parameters(pipeline, next_state, source):
+        note_step("sync_params", pipeline, source, step, next_state)
+        return next_state
+    layout, selected_buffers = describe_model(source), {}
     if pipeline.unchecked_partitions:
         check_model_rules(pipeline, layout, group)
     if layout.module is not None:
-        chosen = select_buffers(layout.module, buffers, copies=pipeline.copies)
+        selected_buffers = select_buffers(layout.module, buffers, copies=pipeline.copies)
     elif buffers:
         raise TypeError(f"sync_params(buffers={buffers!r}): expected a module, got {type(module_or_params).__name__}")
     # A copy to evaluate may be frozen as a whole.
@@ -110,7 +110,7 @@ def sync_params(
         check_conflicts("sync_params", pipeline, layout, group)
     if state is None and pipeline.works_on == "parameters":
         check_inputs(pipeline)
-    state = sync_tensors(pipeline, params, chosen, state, options, offload=offload)
+    state = sync_tensors(pipeline, params, selected_buffers, state, options, offload=offload)
     note_step("sync_params", pipeline, source, step, state)
     return state
 
@@ -147,7 +147,7 @@ def sync_tensors(
 
 
 def _select_read_paths(pipeline: Pipeline, paths: frozenset[str], state: State | None) -> frozenset[str]:
-    """Return the leaves whose values the next step needs; all, unless `state` is ready for that step as it is."""
+    """Return the paths of the leaves that the next step reads; all paths if `state` is missing or incomplete."""
     step, keys = read_step(state), pipeline.by_state_key
     if state is None or step is None or not all(isinstance(state.get(key), dict) for key in keys):
         return paths
@@ -166,7 +166,10 @@ def _compare_start(pipeline: Pipeline, params: Leaves, group: Group | None) -> N
 
 
 def _covers_parameters(pipeline: Pipeline, state: State, source: torch.nn.Module | Leaves) -> bool:
-    """Return whether the checks of a call can wait until the next round; a layer that was just unfrozen cannot."""
+    """Return whether `state` covers all trainable parameters, so that validation can wait until the next round.
+
+    That is not the case just after a layer has been unfrozen.
+    """
     anchors = count_anchors(pipeline, pipeline.checked_state(state))
     params = source.parameters() if isinstance(source, torch.nn.Module) else source.values()
     return anchors is None or sum(p.requires_grad for p in params) <= anchors

@@ -30,7 +30,7 @@ from ptcollect.foundation.torch_internals.models import ddp_finalizes_manually
 
 
 class PlainAttachment(Attachment):
-    """The adapter for a gradient pipeline where no wrapper can run it. DDP may still average over other ranks."""
+    """The adapter for a gradient pipeline that runs outside DDP and FSDP2. DDP may still average over other ranks."""
 
     _handle: _AutomaticOverlap
 
@@ -84,7 +84,7 @@ class PlainAttachment(Attachment):
 
 
 class _AutomaticOverlap(Overlap):
-    """Waits at the end of each backward pass."""
+    """An `Overlap` that calls `wait` automatically at the end of each backward pass."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)

@@ -1,7 +1,7 @@
-"""One step of `overlap`: its backward passes, and the call that starts during the last of them.
+"""One step of `overlap`: its backward passes, and the pipeline call that starts during the last of them.
 
-Nothing announces which pass is the last, or when a gradient is final. A step assumes that it repeats the previous one
-and records whether that held. The call only reads gradients, so its result can be discarded if it did not.
+Autograd does not report which pass is the last, or when a gradient is final. A step assumes that it repeats the
+previous one and records whether that held. The call only reads gradients, so its result can be discarded if it did not.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from ptcollect.interpreters.step.arrivals import Arrivals
 
 @dataclass(frozen=True)
 class Forecast:
-    """What the previous step did."""
+    """The backward pattern of the previous step, used to predict when this step's gradients are final."""
 
     passes: int = 1
     """Number of backward passes outside of ``no_sync``."""
@@ -64,7 +64,10 @@ class BackwardStep:
             self.arrivals.deliver({name: grad.detach()})
 
     def end_pass(self, *, snapshot: bool) -> None:
-        """Let the call finish. With `snapshot`, `was_edited` detects later changes to the gradients."""
+        """End a backward pass, and deliver the remaining gradients if the pipeline call has started.
+
+        With `snapshot`, `was_edited` detects later changes to the gradients.
+        """
         self.in_pass = False
         for name, (grad, version) in self._versions.items():  # other hooks run after ours
             # Views of one buffer share a version counter, which the accumulation into any of them advances.
@@ -88,7 +91,7 @@ class BackwardStep:
 
 
 class GradientSnapshot:
-    """Enough about the gradients of `params` to notice a change, without a copy."""
+    """The identities, versions and norms of the gradients of `params`, to detect changes without copying them."""
 
     @torch.no_grad()
     def __init__(self, params: Mapping[str, Tensor]) -> None:
@@ -100,5 +103,5 @@ class GradientSnapshot:
         self._norms = [float(torch.linalg.vector_norm(grad)).hex() for grad in readable]  # as text, NaN equals NaN
 
     def matches(self, other: GradientSnapshot) -> bool:
-        """Whether no difference from `other` shows."""
+        """Return whether this snapshot and `other` record the same gradient tensors, versions and norms."""
         return (self._versions, self._norms) == (other._versions, other._norms)

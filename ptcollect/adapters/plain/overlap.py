@@ -1,4 +1,4 @@
-"""`overlap`: gradients synchronised while backward goes on, without DDP."""
+"""`overlap`: gradient synchronization that overlaps with the backward pass, without DDP."""
 
 from __future__ import annotations
 

@@ -48,7 +48,7 @@ from ptcollect.interpreters.step.usage import Usage
 from ptcollect.reducers.broadcast import broadcast
 from ptcollect.stages.pipeline import Pipeline
 
-_calls: Counter[int] = Counter()  # made by handles, by the id of their group
+_calls: Counter[int] = Counter()  # the number of calls that handles have made, by the id of their group
 
 
 class Overlap(GradientHandle, Joinable):
@@ -127,11 +127,11 @@ class Overlap(GradientHandle, Joinable):
     @contextmanager
     def no_sync(self) -> Iterator[None]:
         """Return a context in which gradients only accumulate; the next backward outside it synchronizes their sum."""
-        before, self._paused = self._paused, True
+        was_paused, self._paused = self._paused, True
         try:
             yield
         finally:
-            self._paused = before
+            self._paused = was_paused
 
     def remove(self) -> None:
         """Remove the hooks from the parameters."""
@@ -219,7 +219,7 @@ class Overlap(GradientHandle, Joinable):
     # After backward.
 
     def _finish(self, step: BackwardStep, start: Callable[[Arrivals], Future[Any]]) -> Any:
-        """Return the result of the step's call, or of a second call if any rank cannot vouch for the first.
+        """Return the result of the step's speculative pipeline call, or repeat the call if it is stale on any rank.
 
         The first call began during backward, on a guess that the gradients were final. Each rank knows only whether
         its own guess held, so the ranks vote. The call has changed nothing yet: its writes are deferred until here.
@@ -248,7 +248,10 @@ class Overlap(GradientHandle, Joinable):
         return result
 
     def _vote(self, **flags: bool) -> set[str]:
-        """Return the `flags` that any rank has set, and each rank's count of calls since it started this step's."""
+        """Exchange `flags` between the ranks, and return the names that any rank has set.
+
+        The result also has ``age<n>`` flags: each rank's number of calls (modulo 16) since it started this step's call.
+        """
         options = {"group": self._options["group"], "role": "vote"}
         while True:
             age = self._count_call() - self._turn
@@ -271,10 +274,10 @@ class Overlap(GradientHandle, Joinable):
         if step.arrivals.open:
             step.arrivals.abort(PipelineError(f"overlap: {reason}"))
         elif not futures.wait([job], timeout=1).done or job.exception() is None:
-            # The call has all it needs, so the peers will come to the vote.
+            # The call has all its gradients, so the peers will reach the vote.
             self._count_call()
             start_control(Control("handle.wait()", failure=f"overlap: {reason}"), self._options["group"])
-        futures.wait([job], timeout=1)  # so that the peers are told before this thread does anything else
+        futures.wait([job], timeout=1)  # so that the peers are notified before this thread continues
 
     def _refuse_removed(self) -> None:
         if self._removed:
@@ -300,7 +303,7 @@ class Overlap(GradientHandle, Joinable):
         return group.get_group() if isinstance(group, DeviceMesh) else group or dist.group.WORLD
 
     def _shadow_step(self) -> None:
-        """Take part in a step of the other ranks with zeros. This rank's residual is not sent."""
+        """Contribute zeros to a step of the other ranks, after this rank has joined. Its residual is not sent."""
         step = BackwardStep({}, Arrivals(self._like, self._expected, certain=False), self._forecast)
         _, state = self._finish(step, lambda arrivals: self._start(arrivals, joined=True))
         self.state = merged(self.state, state, self.pipeline.by_state_key)

@@ -92,17 +92,17 @@ def sync_grads(
 
 def reduce_gradients(pipeline: Pipeline, params: Leaves, state: State, options: Any) -> State:
     """Replace the gradients of `params` with the result of `pipeline`, and return the next state."""
-    given = {name: p.grad if p.requires_grad else None for name, p in params.items()}
+    local_grads = {name: p.grad if p.requires_grad else None for name, p in params.items()}
     writes: list[Callable[[], None]] = []
     options = {"missing": "zeros", **options, "like": params, "deferred": writes}
-    grads, state = run_for_adapter(pipeline, given, state, options)
+    grads, state = run_for_adapter(pipeline, local_grads, state, options)
     run_deferred(writes)
     write_gradients(params, grads)
     return state
 
 
 def _compare_new_parameters(pipeline: Pipeline, layout: ModelLayout, group: Group | None) -> DriftCheck | None:
-    """Compare the parameters whose gradients the ranks share for the first time; return the check for later drift."""
+    """Check that parameters not seen before are equal across ranks, and return the group's `DriftCheck`, if any."""
     known = compared_in(group)
     # Other tensors may be new at every step.
     new = {name: p for name, p in layout.plain_parameters.items() if isinstance(p, nn.Parameter) and id(p) not in known}
@@ -115,7 +115,7 @@ def _compare_new_parameters(pipeline: Pipeline, layout: ModelLayout, group: Grou
     try:
         compare_replicas(pipeline, {name: param for name, param in new.items() if id(param) not in rescaled}, group)
     except PipelineError:
-        pass  # what cannot be sent is for the call to explain
+        pass  # the pipeline call itself reports tensors that cannot be sent
     except TreeMismatchError as error:
         raise TreeMismatchError(f"{error}; and call sync_grads before optimizer.step(), not after it") from None
     known.update({id(p): p for p in new.values()})

@@ -1,4 +1,4 @@
-"""Which optimizers are in use, and which of their steps are steps of the pipeline.
+"""`StepCounter`: tracks which optimizers are in use, and which of their steps advance the pipeline.
 
 The steps of one optimizer, the leader, are counted; at first that is the last one given. Three rules cover the others:
 
@@ -21,18 +21,18 @@ from ptcollect.foundation.state.layout import State
 from ptcollect.foundation.torch_internals import count_autograd_nodes
 
 _REGULAR = 2  # steps in a row in which an optimizer must have taken part to be waited for
-_COMEBACKS = 2  # after which an optimizer is taken to alternate with the one that replaced it
+_COMEBACKS = 2  # replacements after which an optimizer is assumed to alternate with the one that replaced it
 
 
 @dataclass
 class _Record:
     uncounted: int = 0
-    """Its steps since the leader's last."""
+    """This optimizer's steps since the leader's last step."""
     took_part: bool = True
     """Whether it stepped in the leader's last step, before or after the leader."""
     streak: int = _REGULAR
     run: int = 0
-    """Its steps since the last one of the preferred leader."""
+    """This optimizer's steps since the preferred leader's last step."""
     usual_run: int = 1
 
 
@@ -53,7 +53,7 @@ class StepCounter:
 
     @property
     def in_use(self) -> list[Any]:
-        """The optimizers that were given or have stepped, and have not been replaced."""
+        """The optimizers that were passed to `attach` or have stepped, and have not been replaced."""
         return list(self._records)
 
     def uses(self, optimizer: Any) -> bool:
@@ -65,7 +65,7 @@ class StepCounter:
         return optimizer in self._records or optimizer in self._replacements
 
     def admit(self, optimizer: Any) -> None:
-        """Put `optimizer` in use, in the place of those whose parameters it holds."""
+        """Start tracking `optimizer`, replacing the optimizers that share parameters with it."""
         ids = _list_ids(optimizer)
         overlapping = [each for each in self._records if each is not optimizer and not ids.isdisjoint(_list_ids(each))]
         if self.leader in overlapping:
@@ -128,7 +128,7 @@ class StepCounter:
         return due
 
     def describe(self, optimizer: Any) -> State:
-        """Return what a checkpoint holds of `optimizer`, besides its state."""
+        """Return the step-counting metadata of `optimizer` for a checkpoint."""
         roles = {"is_given": optimizer in self._given, "is_preferred": optimizer is self._preferred}
         due = {"due": self._due} if optimizer is self.leader else {}
         return {"in_use": True, "record": asdict(self._records[optimizer]), **roles, **due}

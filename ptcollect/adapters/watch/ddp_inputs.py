@@ -1,4 +1,7 @@
-"""Inputs that require a gradient, as in an attack or a generator's step, announce discarded gradients."""
+"""Detects DDP inputs that require a gradient, a sign that the parameters' gradients will be discarded.
+
+Examples are an adversarial attack and the generator step of a GAN.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,7 @@ _states: weakref.WeakKeyDictionary[nn.Module, weakref.ref[StepState]] = weakref.
 
 
 def watch_inputs(module: nn.Module, state: StepState) -> Callable[[], None]:
-    """Have `state` expect discards once an input of `module` requires a gradient; return a function that stops it."""
+    """Make `state` expect discarded gradients once an input of `module` requires grad; return an undo function."""
     _states[module] = weakref.ref(state)
     return module.register_forward_pre_hook(_inspect_inputs, with_kwargs=True).remove
 

@@ -23,9 +23,9 @@ _FIRST_STEP, _FIRST_INTERVAL, _LONGEST_INTERVAL = 8, 9, 127
 
 
 class DriftCheck:
-    """Has samples of the weights compared in steps 8, 17, 36, 75, 154 and then every 127, and warns once.
+    """Compares samples of the weights across ranks in steps 8, 17, 36, 75, 154 and then every 127; warns once.
 
-    They are taken in the step before, so that the host does not wait for the device.
+    The samples are taken in the step before, so that the host does not wait for the device.
     """
 
     _listener: _Resampler | None = None
@@ -56,12 +56,12 @@ class DriftCheck:
         return self.is_enabled and self._steps >= self._next_step - 1
 
     def make_probe(self, pipeline: Pipeline, params: Leaves, group: Group | None) -> ReplicaProbe | None:
-        """Return the option ``probe`` for this step's call on `group`: None, unless a comparison is due."""
+        """Return the weight samples for this step's pipeline call to compare on `group`, or None if none are due."""
         if not self.is_due:
             return None
         if self._steps < self._next_step:
             if params and pipeline.communicates and all(reducer.consensus for reducer in pipeline.reducers()):
-                # It stays, because each change of torch's global hooks recompiles a compiled step.
+                # The listener is kept, because each change of torch's global hooks recompiles a compiled step.
                 self._listener = self._listener or _Resampler(self._samples)
                 self._samples[group] = _WeightSample(params), find_routes(pipeline, params, group)
             return None
@@ -71,7 +71,7 @@ class DriftCheck:
         return ReplicaProbe(sample.read(), routes)
 
     def report(self, probe: ReplicaProbe | None) -> None:
-        """Warn if the call with `probe` has found a difference."""
+        """Warn once if the pipeline call that carried `probe` found that the weights differ between ranks."""
         if probe is not None and probe.difference and self.is_enabled:
             self.is_enabled = False
             warn_caller(
@@ -84,7 +84,7 @@ class DriftCheck:
 
 
 class _Resampler(StepListener):
-    """Takes `samples` again after a step: during backward, a rank may have perturbed its weights, as SAM does."""
+    """Resamples the weights after an optimizer step, as a rank may have perturbed them during backward (SAM)."""
 
     def __init__(self, samples: dict[Any, tuple[_WeightSample, Sent]]) -> None:
         super().__init__()
@@ -112,7 +112,7 @@ class _WeightSample:
 
 
 def _flatten_real(param: Tensor) -> Tensor:
-    """Return the real numbers of this rank's part of `param`, without gaps. Only rare layouts need a copy."""
+    """Return the local shard of `param` as a dense, real-valued tensor. Only rare layouts need a copy."""
     data = local(param).detach()
     data = torch.view_as_real(data) if data.is_complex() else data
     return data if data.is_contiguous(memory_format=torch.channels_last) else data.contiguous()

@@ -16,27 +16,27 @@ from ptcollect.foundation.leaves.dtensors import local
 from ptcollect.foundation.leaves.tree import Leaves
 from ptcollect.stages.pipeline import Pipeline
 
-_CHANGES = 8  # of the weights at one step of the state; a retry changes none, and a rollback returns to earlier ones
+_CHANGES = 8  # weight changes at one state step before a warning; a retry or a rollback produces no new weights
 _WITNESSES = 4
 _OWN_REFERENCES = 2  # `_Repeats.result`, and the argument of getrefcount
 
 
 @dataclass
 class _Repeats:
-    """The calls that were given the same step."""
+    """A record of consecutive `sync_grads` or `sync_params` calls that were passed a state of the same step."""
 
     step: int | None
     course: Course = field(default_factory=Course)
     has_warned: bool = False
     result: object = None
-    """The state that one of them returned. A dict has no weak references, so it is held, for two steps only."""
+    """The state that one of the calls returned. It is held for two steps only; a dict has no weak references."""
 
 
 _repeats: Any = WeakIdKeyDictionary()  # by the module, or by the storage of the first parameter
 
 
 def note_step(caller: str, pipeline: Pipeline, source: nn.Module | Leaves, step: int | None, result: object) -> None:
-    """Record a call that was given a state at `step`; warn once if that step repeats and the results are not kept."""
+    """Record a call with a state at `step`, and warn once if the loop keeps discarding the returned state."""
     if not pipeline.stateful or not (isinstance(source, nn.Module) or source):
         return
     owner, offset = (source, 0) if isinstance(source, nn.Module) else _locate(next(iter(source.values())))
@@ -61,7 +61,7 @@ def note_step(caller: str, pipeline: Pipeline, source: nn.Module | Leaves, step:
 
 
 def _locate(param: Tensor) -> tuple[object, int]:
-    """A weak reference to the parameter itself would make ``swap_tensors`` raise."""
+    """Return the storage and offset that identify `param`; a weak reference to it would break ``swap_tensors``."""
     data = local(param)
     return data.untyped_storage(), int(data.storage_offset())
 

@@ -1,4 +1,4 @@
-"""What has become of the gradients of a backward pass: whether they were cleared, or mixed with other values."""
+"""Checks that detect whether the gradients of a backward pass were later cleared, or mixed with other values."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _WITNESSES = 8
 
 
 class ClearingCheck:
-    """Tells which gradients of `params` have been cleared since now."""
+    """Detects which gradients of `params` have been cleared since this object was created."""
 
     def __init__(self, params: Leaves, groups: Iterable[Collection[str]] = ()) -> None:
         # Zeros count only after a write if reading them would stall a device, or if a sparse codec has left them.
@@ -29,7 +29,7 @@ class ClearingCheck:
         self._versions = {name: tensor_version(grad) for name, grad in grads.items() if grad is not None}
 
     def find_cleared(self, params: Leaves, groups: Iterable[Collection[str]]) -> set[str]:
-        """Return those of `params` whose gradients are None, or zero like all others in one of `groups`."""
+        """Return the names of the `params` whose gradient is None, or whose whole group in `groups` was zeroed."""
         names = {name for name, param in params.items() if param.grad is None}
         for group in groups:
             is_untouched = any(self._is_untouched(name, params[name].grad) for name in group)
@@ -42,7 +42,7 @@ class ClearingCheck:
 
 
 class MixingCheck:
-    """Tells whether the gradients of `params` still are what they are now, as PCGrad, GEM and PGD do not leave them.
+    """Detects whether the gradients of `params` are later mixed with other values, as by PCGrad, GEM and PGD.
 
     Clipping and unscaling keep the sign of every element, and mixing in another gradient does not.
     """
@@ -53,7 +53,7 @@ class MixingCheck:
         self._grads = [None if param.grad is None else weakref.ref(param.grad) for param in self._witnesses]
 
     def find_mixed(self, params: Iterable[Tensor]) -> Tensor | None:
-        """Return one of `params` whose gradient holds other values. One that is None or was cleared does not."""
+        """Return one of `params` whose gradient was mixed with other values, or None. Clearing does not count."""
         ids = set(map(id, params)) if self._witnesses else ()
         for param, before in zip(self._witnesses, self._samples, strict=True):
             if id(param) in ids and (self.was_replaced(param) or _has_new_signs(before, _sample_gradient(param))):
@@ -61,7 +61,7 @@ class MixingCheck:
         return None
 
     def was_replaced(self, param: Tensor) -> bool:
-        """Return whether the sharded `param` has another gradient tensor, which all ranks see alike."""
+        """Return whether the ``.grad`` of the sharded `param` is now another tensor; all ranks get the same answer."""
         grad = next(each for witness, each in zip(self._witnesses, self._grads, strict=True) if witness is param)
         return is_dtensor(param.grad) and (grad is None or grad() is not param.grad)
 

@@ -26,19 +26,21 @@ from ptcollect.foundation.leaves.gradients import on_gradient
 from ptcollect.foundation.leaves.modules import find_rescaled, parameters_of
 
 _WITNESSES = 4  # parameters whose gradients are watched
-_QUIET_SIGNALS = 2  # that pass without a look at the weights
-_CHANGES = 4  # of the weights without synchronization, before a warning
+_QUIET_SIGNALS = 2  # signals that are ignored before the weights are sampled
+_CHANGES = 4  # unsynchronized weight changes before a warning
 _SURVEY_EVERY = 64  # optimizer steps, after the powers of two up to it
 
 
 class Guard(StepListener):
-    """Warns once for each kind of problem, and never raises.
+    """Watches the training loop for parameters that are updated without being synchronized.
+
+    It warns once for each kind of problem, and never raises.
 
     Args:
         claim: what the attachment synchronizes.
         model: the attached module.
         count_steps: returns a value that changes whenever the adapter has handled a step.
-        advice: what the user can do if that stops.
+        advice: the fix that the warning suggests if `count_steps` stops changing.
     """
 
     def __init__(self, claim: Claim, model: nn.Module, count_steps: Callable[[], Hashable], advice: str) -> None:
@@ -90,7 +92,7 @@ class Guard(StepListener):
         self._observe(id(optimizer), lambda: self._select_claimed(optimizer))
 
     def note_gradient(self, param: Tensor) -> None:
-        """Handle a gradient of a witness."""
+        """Record that a watched parameter received a gradient, and check for unsynchronized weight changes."""
         self._observe(id(param), lambda: [param])
 
     def _observe(self, source: int, list_weights: Callable[[], Iterable[Tensor]]) -> None:
@@ -110,7 +112,7 @@ class Guard(StepListener):
         return [param for param in list_parameters(optimizer) if id(param) in ids]
 
     def survey(self, optimizer: Any) -> None:
-        """Count a step of `optimizer`. In some, look for parameters that it trains and that nothing synchronizes."""
+        """Count a step of `optimizer`, and periodically warn about parameters that it trains unsynchronized."""
         steps = self._optimizer_steps[optimizer] = self._optimizer_steps.get(optimizer, 0) + 1
         if steps % _SURVEY_EVERY and _SURVEY_EVERY % steps:
             return

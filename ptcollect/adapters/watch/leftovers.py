@@ -1,4 +1,4 @@
-"""After a parameter pipeline is removed, each rank's optimizer still has the state of its own local steps."""
+"""Warns if optimizer state that diverged during local steps is still used after the parameter pipeline is removed."""
 
 from __future__ import annotations
 
@@ -20,7 +20,10 @@ _listeners: weakref.WeakKeyDictionary[Any, _Leftover] = weakref.WeakKeyDictionar
 def watch_leftover_state(
     optimizers: Collection[Any], model: nn.Module, owner: str, ranks: frozenset[int], averaged: Collection[str]
 ) -> None:
-    """Warn at the next step of `optimizers` if their state, except the keys `averaged`, meets averaged gradients."""
+    """Warn at the next step of `optimizers` if they apply averaged gradients with state that differs between ranks.
+
+    The state keys in `averaged` are exempt.
+    """
     state = (each for optimizer in optimizers for each in iterate_state(get_local_optimizer(optimizer)))
     if entries := [(key, value) for _, key, value in state if value.dim() and key not in averaged]:
         _listeners.update(dict.fromkeys(optimizers, _Leftover(model, owner, ranks, entries)))
@@ -45,7 +48,7 @@ class _Leftover(StepListener):
         return _listeners.get(optimizer) is self
 
     def is_in(self, optimizer: Any) -> bool:
-        """Return whether `optimizer` still has the state; it may have been cleared or loaded."""
+        """Return whether `optimizer` still holds the state tensors from local steps; a clear or load removes them."""
         return any(id(value) in self._entries for _, _, value in iterate_state(get_local_optimizer(optimizer)))
 
     def before_step(self, optimizer: Any) -> None:

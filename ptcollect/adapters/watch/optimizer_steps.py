@@ -50,7 +50,9 @@ def select_held(optimizer: Any, params: Leaves) -> list[str]:
 
 
 class StepListener:
-    """Is notified once per outermost step of the optimizers that it `follows`, while something else keeps it alive.
+    """Base class for observers of optimizer steps, notified once per outermost step of each optimizer it `follows`.
+
+    Listeners are referenced weakly, so the owner must keep them alive.
 
     Args:
         sees_compiled_steps: whether it is also notified of compiled steps, which costs graph breaks.
@@ -94,7 +96,7 @@ class StepListener:
         """Handle an optimizer that steps inside another."""
 
     def listen_to(self, optimizer: Any) -> Callable[[], None]:
-        """Cover what the global hooks miss of `optimizer`, and return a function that undoes that."""
+        """Hook `optimizer` directly, for cases that the global step hooks miss, and return an undo function."""
         if runs_step_hooks(optimizer):  # hooks that the user adds later see the weights after the round
             hook: RemovableHandle = optimizer.register_step_post_hook(_end_step)
             return hook.remove
@@ -178,12 +180,12 @@ def _end_step(optimizer: Any, *hook_arguments: object) -> None:
 
 
 def _list_listeners() -> list[StepListener]:
-    """Return a copy, because a garbage collection may remove a listener at any time."""
+    """Return the live listeners as a new list, because a garbage collection may remove one at any time."""
     return [listener for reference in _listeners.valuerefs() if (listener := reference()) is not None]
 
 
 def _find_listeners(optimizer: Any, *, in_hook: bool) -> list[StepListener]:
-    """Return the listeners for which this is an outermost step."""
+    """Return the listeners of `optimizer`, except those that also follow an optimizer whose step encloses this one."""
     listeners = [listener for listener in _list_listeners() if listener.follows(optimizer)]
     running = list_running_steps() if listeners else None
     if running is None:

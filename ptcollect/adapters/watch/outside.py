@@ -20,7 +20,10 @@ from ptcollect.interpreters.runtime.engine import compared_in
 
 
 class OutsideParameters(StepListener):
-    """Has `guard` name those of `optimizers` that backward gives gradients. Master weights get none from it."""
+    """Warns through `guard` about unsynchronized parameters that `optimizers` train outside the attached model.
+
+    Only parameters that get a gradient from backward count, which excludes master weights.
+    """
 
     def __init__(self, guard: Guard, model: Any, optimizers: Sequence[Any], group: Group | None) -> None:
         super().__init__()
@@ -28,7 +31,7 @@ class OutsideParameters(StepListener):
         self._hooks: dict[int, Any] = {}
         self._seen: set[int] = set()
         self._trained: list[Tensor] = []
-        """Those that have had their first gradient, until their step."""
+        """The outside parameters that have received their first gradient, until their optimizer steps."""
         self._group_counts: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()
         for optimizer in optimizers:
             self._watch_groups(optimizer)
@@ -68,8 +71,8 @@ class OutsideParameters(StepListener):
                         "it, attach to a module that holds it, such as nn.ModuleList([model, criterion]), or to each "
                         "stage of a pipeline-parallel model",
                     )
-        own = set(map(id, list_parameters(optimizer)))
-        self._trained = [param for param in self._trained if id(param) not in own]
+        optimizer_ids = set(map(id, list_parameters(optimizer)))
+        self._trained = [param for param in self._trained if id(param) not in optimizer_ids]
 
 
 def _is_synchronized(param: Tensor) -> bool:

@@ -1,4 +1,4 @@
-"""`PassCounter`: the backward passes of a loop with local steps, and those whose gradients no step has used."""
+"""`PassCounter`: counts backward passes during local steps, and detects passes whose gradients were discarded."""
 
 from __future__ import annotations
 
@@ -21,7 +21,10 @@ _CANDIDATES = 8  # of which the smallest are taken, because their gradients are 
 
 
 class PassCounter:
-    """Counts by the gradients of a few parameters, and calls `on_drop` in a pass that follows a dropped one."""
+    """Counts backward passes through gradient hooks on a few parameters.
+
+    It calls `on_drop` in a pass if the previous pass's gradients were cleared without an optimizer step.
+    """
 
     def __init__(self, on_drop: weakref.WeakMethod[Callable[[], None]]) -> None:
         self._on_drop = on_drop
@@ -34,20 +37,20 @@ class PassCounter:
         """Each witness with a gradient that no step has used: that gradient, and its version."""
 
     def watch(self, params: Iterable[Tensor]) -> None:
-        """Watch a few of `params`, instead of the earlier ones."""
+        """Register gradient hooks on a few of `params`, replacing the previous hooks."""
         self.stop()
         hook = partial(_report_gradient, weakref.ref(self))
         witnesses = sorted(choose_witnesses(params, _CANDIDATES), key=Tensor.numel)[:_WITNESSES]
         self._hooks = [on_gradient(param, hook) for param in witnesses]
 
     def stop(self) -> None:
-        """Stop watching."""
+        """Remove the gradient hooks."""
         self._unused = {}
         while self._hooks:
             self._hooks.pop().remove()
 
     def restart(self) -> None:
-        """Count from zero."""
+        """Reset the counts of backward passes to zero."""
         self._passes, self._has_dropped = 0, False
         self.end_step()
 
@@ -60,7 +63,7 @@ class PassCounter:
         self._unused, self.dropped, self._is_stepping = {}, 0, False
 
     def read_progress(self) -> Progress:
-        """Return how far the loop is. Any thread may call this."""
+        """Return the number of backward passes, and whether this rank seems to have skipped a step. Thread-safe."""
         # Reading ``param.grad`` here would crash if the loop's thread is just freeing it.
         is_cleared = [not is_held_by_torch(grad) for grad, _ in list(self._unused.values())]
         is_behind = all(is_cleared) if is_cleared else self._has_dropped

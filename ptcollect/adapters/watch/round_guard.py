@@ -1,4 +1,4 @@
-"""The guard of a parameter pipeline, which also watches the rounds and the local steps between them."""
+"""`RoundGuard`: warns about training loops that defeat a parameter pipeline's rounds or its local steps."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from ptcollect.foundation.torch_internals import at_end_of_backward, count_colle
 from ptcollect.foundation.torch_internals.models import watch_state_dict
 
 _WITNESSES = 8  # parameters whose values are sampled
-_LEAST = 12  # elements of a parameter that is judged alone
+_LEAST = 12  # the fewest sampled elements with which a parameter is checked separately
 _IN_A_ROW = {"not local": 3, "undone": 2, "skipped": 3}  # occurrences before a warning
 _INTERVALS = {"not local": 16, "undone": 64}  # steps between checks, after they have passed often enough
 _PASSES = {"not local": 16, "undone": 3}
@@ -31,13 +31,13 @@ _ADVICE = (
 
 @dataclass
 class _RoundSamples:
-    """The weights around one round."""
+    """Samples of the weights from before and after one synchronization round."""
 
     step_before: Sample
     before: Sample
     after: Sample | None = None
     updates: list[tuple[Sample, Sample]] = field(default_factory=list)
-    """Before and after each optimizer step in the next step. What the loop does between them, as clipping, is right."""
+    """Samples around each optimizer update of the next step. Edits between updates, such as clipping, are valid."""
     step_after: Sample | None = None
 
     @property
@@ -63,14 +63,18 @@ class _RoundSamples:
 
 
 class RoundGuard(Guard):
-    """Takes samples in the steps around a round, and reads them at the next round, where the host waits anyway."""
+    """A `Guard` that also warns about undone or skipped rounds, communication in local steps, and loaded weights.
+
+    It samples the weights in the steps around a round, and reads the samples at the next round, when the host waits for
+    the device anyway.
+    """
 
     def __init__(self, claim: Claim, model: nn.Module) -> None:
         self._updates, self._is_updating = 0, False
         self._collectives, self._has_communicated = 0, False
         self._collectives_at_step = 0
         self.allowed_collectives: int | None = None
-        """In a whole step. None: only backward and the optimizer are watched; a custom loop knows its own."""
+        """The collectives allowed per step. None (a custom loop): only backward and the optimizer are watched."""
         self._streaks, self._passes = Counter[str](), Counter[str]()
         self._steps = 0
         self._next_checks = dict.fromkeys(_INTERVALS, 0)
@@ -81,7 +85,7 @@ class RoundGuard(Guard):
         self._update_start: Sample | None = None
         self._loads: dict[str, Sample] = {}
         self._load_witnesses: list[Tensor] = []
-        """Those of `_loads`; the model may change between a load and the next step."""
+        """The parameters sampled in `_loads`; the model may change between a load and the next step."""
         self._load_hooks = ExitStack()
         self.accesses = 0
         """Grows whenever the model is saved or loaded."""
@@ -111,7 +115,7 @@ class RoundGuard(Guard):
         self._upcoming, self._round, self._loads = None, None, {}
 
     def note_average(self) -> None:
-        """Handle an average of the weights outside of a round, or its end."""
+        """Drop the weight samples that are invalid after an average outside a round, or after it is reverted."""
         self._upcoming, self._round = None, None
         if "after" not in self._loads or self._loads["after"].read().equal(self._loads["before"].read()):
             self._loads = {}  # there was no load, or a swap that has been undone
@@ -157,7 +161,10 @@ class RoundGuard(Guard):
     # Steps of the pipeline.
 
     def begin_step(self, *, is_round: bool, precedes_round: bool, is_indirect: bool) -> None:
-        """Handle a step of the pipeline. `is_indirect`: an optimizer holds tensors that the model does not."""
+        """Run the checks and take the weight samples that are due at the start of a pipeline step.
+
+        `is_indirect` means that an optimizer holds tensors that the model does not, such as master weights.
+        """
         if self._is_due("not local"):
             self._check_locality(is_round=is_round)
         self._steps += 1
@@ -188,7 +195,7 @@ class RoundGuard(Guard):
         )
 
     def end_round(self, *, was_skipped: bool) -> None:
-        """Handle the result of a round."""
+        """Sample the weights after a round, and warn if several rounds in a row were skipped for NaN or Inf."""
         if self._round is not None and not was_skipped:
             self._round.after = Sample(self._witnesses)
         self._tally(
@@ -211,7 +218,7 @@ class RoundGuard(Guard):
     # Loading of weights.
 
     def settle_loads(self, keeps_global_weights: Callable[[], bool]) -> None:
-        """Report the loads so far and forget them, because a step is about to change the weights."""
+        """Warn about weights loaded since the last step, then drop their samples, as a step is about to change them."""
         self.report_loads(keeps_global_weights)
         self._loads = {}
 

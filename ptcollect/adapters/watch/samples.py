@@ -24,7 +24,7 @@ def choose_witnesses(params: Iterable[Tensor], count: int) -> list[Tensor]:
 
 
 class Sample:
-    """Some elements of `tensors`, as they are now, on their way to the host."""
+    """A snapshot of a few elements of each of `tensors`, copied to the host asynchronously."""
 
     def __init__(self, tensors: Sequence[Tensor]) -> None:
         parts = [_pick_elements(local(tensor).detach()) for tensor in tensors] or [torch.empty(0, device="cpu")]
@@ -49,13 +49,13 @@ class Sample:
 
 @dataclass
 class Course:
-    """The values that some weights have taken."""
+    """A history of weight samples, used to count how often the weights have changed."""
 
     pending: list[Sample] = field(default_factory=list)
     values: list[Tensor] = field(default_factory=list)
 
     def count_changes(self, sample: Sample) -> int:
-        """Add `sample`, and return how often the weights have moved on to new values."""
+        """Add `sample`, and return how often the weights have changed without returning to an earlier value."""
         self.pending.append(sample)
         while self.pending and self.pending[0].has_arrived:
             value = self.pending.pop(0).read()
@@ -68,7 +68,10 @@ class Course:
 
 
 class WeightMarks:
-    """Enough about `params` to notice an update. One through ``.data`` shows only in the few that are sampled."""
+    """Version counters and samples of `params`, used to detect updates.
+
+    An update through ``.data`` is detected only in the few parameters that are sampled.
+    """
 
     def __init__(self, params: Mapping[str, Tensor]) -> None:
         self._params, self._versions = dict(params), {name: tensor_version(param) for name, param in params.items()}
@@ -76,7 +79,7 @@ class WeightMarks:
         self._sample = Sample(self._witnesses) if self._witnesses else None
 
     def have_changed(self, names: Collection[str]) -> bool:
-        """Return whether an update of the parameters `names` shows."""
+        """Return whether an update to any of the parameters `names` is detected."""
         if any(tensor_version(self._params[name]) != self._versions[name] for name in names):
             return True
         ids = {id(self._params[name]) for name in names}

@@ -1,12 +1,12 @@
-"""`StepState`: the state of a gradient pipeline, which keeps no trace of gradients that no optimizer step uses.
+"""`StepState`: holds a gradient pipeline's state, and rolls it back when gradients are discarded without a step.
 
 A backward pass advances the state at once, because the next pass may add to its gradients. Those gradients are
 *pending* until an optimizer steps on them, and the state before them is kept that long. If the next pass finds them
 cleared and their weights unchanged, their entries of the state are rolled back. Nothing is sent: all ranks see the same
 loop. Only parameters of a known optimizer are rolled back: one that `attach` was given, or that has stepped.
 
-A rollback is checked. If the weights change outside a step on the pending gradients, or a step uses other values than
-those of the last pass, the loop may work with copies. Rolling back then stops for good.
+Rollbacks are verified. If the weights change outside a step on the pending gradients, or a step uses other values than
+those of the last pass, the loop may be using copies of the gradients. Rollback is then disabled permanently.
 
 A step holds the old and the new residuals anyway, so keeping the old ones is free, except in a second pass and where
 residuals are updated in place. There, a large model gives them up after its first step, until a pass is discarded.
@@ -45,12 +45,15 @@ _OTHER_VALUES = "the loop clears gradients and then writes others, which may be 
 
 
 def is_large(params: Iterable[Tensor]) -> bool:
-    """Return whether a `StepState` of `params` may give up the earlier state to save memory."""
+    """Return whether `params` are so large that `StepState` may drop its rollback copy of the state to save memory."""
     return sum(param.numel() for param in params) > SMALL_MODEL
 
 
 class StepState(StepListener):
-    """Holds the state of `pipeline` for an adapter, whose calls count in `meter`."""
+    """Holds the state of `pipeline` for an adapter, and rolls back the backward passes that no optimizer step uses.
+
+    `meter` is the counter of that adapter's pipeline calls.
+    """
 
     def __init__(self, pipeline: Pipeline, meter: Meter) -> None:
         self._is_active = pipeline.stateful
@@ -97,30 +100,33 @@ class StepState(StepListener):
             hook.remove()
 
     def mark_checkpoint(self, checkpoint: State) -> State:
-        """Return `checkpoint` with a note if rolling back has stopped, so that a resumed run does not try it again."""
+        """Return `checkpoint`, marked if rollback has been disabled, so that a resumed run keeps it disabled."""
         return checkpoint if self._rolls_back else extend_header(checkpoint, {_ROLLS_BACK: False})
 
     def read_mark(self, checkpoint: State | None) -> None:
-        """Undo `mark_checkpoint`, after loading it. The user is told again at the next discard."""
+        """Disable rollback if `mark_checkpoint` marked the loaded `checkpoint`. The next discard warns again."""
         if checkpoint and find_in_header(checkpoint, _ROLLS_BACK) is False:
             self._stop_rolling_back(_OTHER_UPDATE, warns=False)
 
     # Reading changes nothing, because some ranks may read and others not.
 
     def read(self) -> State:
-        """Return the state without the gradients that have been discarded."""
+        """Return the pipeline state with the effects of discarded gradients rolled back."""
         if not self._pending or graph_task() != -1:
             return self.current
         return self._roll_back(self._select_unused(self._find_cleared()))
 
     def read_for_checkpoint(self) -> State:
-        """Return the state without any pending gradients, since a checkpoint holds no gradients."""
+        """Return the pipeline state from before any pending gradients, since a checkpoint holds no gradients."""
         if self._has_seen_step and not self._is_lost:
             return self._roll_back(self._select_unused(self._pending))
         return self.read()
 
     def _list_held(self) -> list[list[str]]:
-        """Return the pending parameters of each known optimizer. Nothing tells what the others' gradients are for."""
+        """Return, for each known optimizer, the names of its parameters that have pending gradients.
+
+        Other parameters are left out, because it is unknown how their gradients are used.
+        """
         return [select_held(optimizer, self._pending) for optimizer in self._optimizers]
 
     def _find_cleared(self) -> set[str]:
@@ -159,10 +165,10 @@ class StepState(StepListener):
             self._release(cleared)
 
     def begin_pass(self, *, is_in_place: bool = False, is_joining: bool = False) -> bool:
-        """Prepare for a call on `current`, and return whether that state must not be overwritten.
+        """Prepare for a backward pass, and return whether the `current` state must be preserved for a rollback.
 
         Args:
-            is_in_place: whether the call would otherwise overwrite it.
+            is_in_place: whether the pipeline call would otherwise overwrite that state.
             is_joining: whether other ranks may have run out of inputs, and take part without a loop.
         """
         if self._pending:
@@ -289,7 +295,10 @@ class StepState(StepListener):
             self._stop_rolling_back(_OTHER_VALUES)
 
     def _stop_rolling_back(self, reason: str, *, warns: bool = True) -> None:
-        """Keep all passes in the state. Until the user has been told, the loop is still watched for discards."""
+        """Disable rollback, so that every backward pass stays in the state.
+
+        Until the warning has been issued, the loop is still watched for discarded gradients.
+        """
         self.reset(self.current)
         self._rolls_back = False
         if warns:
@@ -306,14 +315,16 @@ class StepState(StepListener):
             warn_caller(f"{self._pipeline.as_typed}: {message}", RuntimeWarning)
 
     def _roll_back(self, names: Collection[str]) -> State:
-        """Return the current state with the entries that `names` had before their gradients."""
+        """Return the current state with the entries of the parameters `names` as before their pending gradients."""
         state, keepers, has_skipped = self.current, self._pipeline.by_state_key, self._has_skipped
         if not names or (self._is_lost and has_skipped):
             return state
         earlier = quiet(state, keepers) | self._earlier if self._is_lost else self._earlier
-        if self._is_joining:  # what all ranks have in common must stay so
-            own = {key: [entry for entry in state[key] if merge_of(keepers[key], entry) == "sum"] for key in keepers}
-            earlier = {key: {entry: earlier.get(key, {}).get(entry) for entry in own[key]} for key in keepers}
+        if self._is_joining:  # state that is equal on all ranks must stay equal
+            per_rank = {
+                key: [entry for entry in state[key] if merge_of(keepers[key], entry) == "sum"] for key in keepers
+            }
+            earlier = {key: {entry: earlier.get(key, {}).get(entry) for entry in per_rank[key]} for key in keepers}
         elif self._is_whole and len(names) == len(self._pending) and not has_skipped:
             return earlier
         return restore_leaves(state, earlier, names)

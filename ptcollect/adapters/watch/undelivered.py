@@ -1,4 +1,4 @@
-"""Notices trained parameters that DDP never delivers to its hook. Under `attach`, the guard does that."""
+"""Detects trained parameters that DDP never passes to its communication hook. `attach` uses its `Guard` instead."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ _SURVEY_EVERY = 64  # passes, after the powers of two up to it
 
 
 class UndeliveredCheck:
-    """Looks at the module of a DDP after some backward passes, and warns once."""
+    """Periodically checks a DDP module for gradients that are in none of its buckets, and warns once."""
 
     def __init__(self) -> None:
         self._passes, self._has_warned = 0, False

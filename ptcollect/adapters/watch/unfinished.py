@@ -19,7 +19,7 @@ from ptcollect.stages.pipeline import Pipeline
 from ptcollect.transforms.parameters.local_steps import count_unaveraged_steps
 
 _runs: list[LocalSteps] = []
-"""Those that have not ended. They outlive their models, which a training function may free when it returns."""
+"""The runs that have not ended. They outlive their models, which a training function may free when it returns."""
 
 
 class LocalSteps:
@@ -53,7 +53,7 @@ class LocalSteps:
         self._reported_at = self._steps
 
     def restart(self, steps: int) -> None:
-        """Continue from a checkpoint after `steps` steps. The run that saved it has given its own warning."""
+        """Reset the counters to a checkpoint at `steps` steps. The run that saved it has warned about those steps."""
         self._steps, self._averaged_at, self._reported_at, self._postponed = steps, 0, steps, 0
 
     def count_unaveraged(self) -> int:
@@ -61,7 +61,7 @@ class LocalSteps:
         return min(count_unaveraged_steps(self._pipeline, self._steps), self._steps - self._averaged_at)
 
     def end(self, how: str) -> None:
-        """Warn if steps are lost, unless an exception ends the run."""
+        """End the run, and warn if it has local steps that were never averaged, unless an exception ends it."""
         if self not in _runs:
             return
         _runs.remove(self)
@@ -100,6 +100,6 @@ def _end_all_runs() -> None:
 
 
 def _end_runs(runs: list[LocalSteps], how: str) -> None:
-    with ExitStack() as stack:  # a warning may be an error, and all of them end
+    with ExitStack() as stack:  # a warning may raise, and all runs must still end
         for run in runs:
             stack.callback(run.end, how)
