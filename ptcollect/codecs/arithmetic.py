@@ -26,20 +26,20 @@ def accumulate(numbers: Tensor, into: Tensor, keep: float, alpha: float) -> None
     # Mixed dtypes make torch convert the operand first; here that copy is small, and into the same place each time.
     # A device converts inside its kernel, except for float8.
     step, direct = get_step(into), numbers.dtype == into.dtype or (not into.is_cpu and numbers.itemsize > 1)
-    room = None if direct else into.new_empty(min(into.numel(), step))
+    scratch = None if direct else into.new_empty(min(into.numel(), step))
     for block, part in zip(parts(into, step), parts(numbers, step), strict=True):
         if keep != 1:
             block.mul_(keep)
-        same = part if room is None else room[: len(part)].copy_(part)
-        block.add_(same, alpha=alpha if alpha != 1 else 1)  # ints: no float
+        operand = part if scratch is None else scratch[: len(part)].copy_(part)
+        block.add_(operand, alpha=alpha if alpha != 1 else 1)  # ints: no float
 
 
 def add_residual(numbers: Tensor, x: Tensor, into: Tensor, keep: float, alpha: float) -> None:
     """``into = keep * into + alpha * (x - numbers)`` in blocks that stay in cache."""
     step = get_step(x)
-    room = x.new_empty(min(x.numel(), step))
-    for part, given, place in zip(parts(numbers, step), parts(x, step), parts(into, step), strict=True):
-        book_block(room[: len(part)].copy_(part), given, place, keep, alpha)
+    scratch = x.new_empty(min(x.numel(), step))
+    for part, original, target in zip(parts(numbers, step), parts(x, step), parts(into, step), strict=True):
+        book_block(scratch[: len(part)].copy_(part), original, target, keep, alpha)
 
 
 def book_block(decoded: Tensor, x: Tensor, into: Tensor, keep: float, alpha: float) -> None:
@@ -56,12 +56,12 @@ def record_residual(lost: Tensor, into: Tensor, keep: float, alpha: float) -> No
 
 
 def add_at(positions: Tensor, values: Tensor, into: Tensor, keep: float, alpha: float) -> None:
-    """``into = keep * into``, and `alpha` times `values` more at some positions."""
+    """Compute ``into *= keep``, then ``into[positions] += alpha * values``; all NaN if a value is not finite."""
     if not into.is_cpu:  # the same without reading a value on the host
         factor = torch.where(values.isfinite().all(), values.new_full((), keep), torch.nan)
         (into.mul_ if keep else into.copy_)(factor).index_add_(0, positions, values, alpha=alpha)
         return
-    if not all_finite(values):  # others that are not may have stayed behind
+    if not all_finite(values):  # other non-finite elements may not have been selected
         into.fill_(torch.nan)
         return
     if keep == 0:
@@ -85,10 +85,10 @@ def divide(total: Tensor, divisor: float) -> Tensor:
 
 
 def get_step(x: Tensor, cached: int = STEP) -> int:
-    """Return how many elements to process at a time: `cached` on a CPU, and all on a device, where launches cost."""
+    """Return how many elements to process at a time: `cached` on a CPU, and all on a GPU, to save kernel launches."""
     return cached if x.is_cpu else max(1, x.numel())
 
 
 def parts(row: Tensor, size: int) -> Sequence[Tensor]:
-    """A flat tensor in parts of `size` and what is left."""
+    """Split a flat tensor into views of `size` elements; the last may be shorter."""
     return torch.split(row, size) if row.numel() > size else (row,) if row.numel() else ()

@@ -1,4 +1,4 @@
-"""Packing of narrow codes: whole numbers of 1 to 8 bits, without a pass per bit."""
+"""Vectorized packing and unpacking of integer codes of 1 to 8 bits."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def packed_bytes(count: int, bits: int) -> int:
     48
     """
     size = 0
-    for width, _ in _pieces(bits):  # every hop asks, and a generator would take twice as long
+    for width, _ in _split_bit_fields(bits):  # this runs at every hop, and a generator would take twice as long
         size += -(-count * width // 8)
     return size
 
@@ -51,8 +51,8 @@ def pack(codes: Tensor, bits: int) -> Tensor:
     >>> packed.shape, pc.codecs.unpack(packed, bits=2, count=5)
     (torch.Size([2]), tensor([-2, -1,  0,  1,  1], dtype=torch.int8))
     """
-    pieces = _pieces(bits)
-    # The first one last: it overwrites.
+    pieces = _split_bit_fields(bits)
+    # Pack the lowest field last, because that overwrites `codes`.
     packed = [_pack_piece(codes >> shift if shift else codes, width) for width, shift in reversed(pieces)]
     return packed[0] if len(packed) == 1 else torch.cat(packed[::-1], -1)
 
@@ -74,7 +74,7 @@ def unpack(packed: Tensor, bits: int, count: int) -> Tensor:
     >>> pc.codecs.unpack(packed, bits=3, count=3) & 7
     tensor([5, 0, 7], dtype=torch.int8)
     """
-    pieces = _pieces(bits)
+    pieces = _split_bit_fields(bits)
     if len(pieces) == 1:
         return _unpack_piece(packed, bits, count)
     parts = torch.split(packed, [-(-count * width // 8) for width, _ in pieces], -1)
@@ -95,24 +95,25 @@ def _pack_piece(codes: Tensor, bits: int) -> Tensor:
     first, *others = codes.view(*codes.shape[:-1], parts, -1).unbind(-2)
     packed = first.bitwise_and((1 << bits) - 1)
     for place, part in enumerate(others, 1):
-        part = part if place == parts - 1 else part.bitwise_and_((1 << bits) - 1)  # the last one's others fall off
+        # The last part's high bits overflow and need no mask.
+        part = part if place == parts - 1 else part.bitwise_and_((1 << bits) - 1)
         value = 1 << place * bits
-        packed.add_(part, alpha=value if value < 128 else value - 256)  # as int8 has it
+        packed.add_(part, alpha=value if value < 128 else value - 256)  # wrapped to the range of int8
     return packed.view(torch.uint8)
 
 
 def _unpack_piece(packed: Tensor, bits: int, count: int) -> Tensor:
     """`unpack` for a width that divides 8."""
     if bits == 8:
-        return packed.view(torch.int8).clone()  # like all others, it may be overwritten
+        return packed.view(torch.int8).clone()  # the caller may overwrite the result, as for other widths
     # Shifted to the top by a multiplication, and down by an arithmetic shift, which carries the sign.
     top = packed.view(torch.int8).unsqueeze(-2) * (_cached_shifts if packed.is_cpu else _shifts)(bits, packed.device)
     return top.bitwise_right_shift_(8 - bits).flatten(-2)[..., :count]
 
 
 @functools.lru_cache(maxsize=8)
-def _pieces(bits: int) -> tuple[tuple[int, int], ...]:
-    """`bits` as a sum of widths that divide 8, each with the place of its lowest bit, from there on."""
+def _split_bit_fields(bits: int) -> tuple[tuple[int, int], ...]:
+    """Split a code of `bits` bits into fields whose widths divide 8; return (width, bit offset), lowest first."""
     if whole_number("bits", bits) > 8:
         raise ValueError(f"bits: expected at most 8, got {bits}")
     widths = [width for width in (8, 4, 2, 1) if bits & width]
@@ -120,7 +121,7 @@ def _pieces(bits: int) -> tuple[tuple[int, int], ...]:
 
 
 def _shifts(bits: int, device: torch.device) -> Tensor:
-    """What each code of a byte must be multiplied by to stand at the top of it, as int8, in a column."""
+    """Return an int8 column of the multipliers that shift each code in a byte to the byte's highest bits."""
     shifts = torch.arange(8 - bits, -1, -bits, device=device)  # a copy from the host would block it
     return (torch.ones_like(shifts) << shifts).to(torch.int8).unsqueeze(1)
 

@@ -1,4 +1,4 @@
-"""Codecs with one scale for each block of numbers, and a code of a few bits for each number."""
+"""`BlockCodec`: blockwise quantization, with one scale per block and a code of a few bits per element."""
 
 from __future__ import annotations
 
@@ -94,10 +94,10 @@ class BlockCodec(Placing):
         generator, done = self._make_generator(key, x.device) if self.draws else None, 0
         for span, place in zip(self._split(x), places, strict=True):
             codes = place.view(torch.int8) if self.bits == 8 else torch.empty_like(span, dtype=torch.int8)
-            for rows, room in zip(self._rows(span), self._rows(codes), strict=True):
-                scale, found = self._quantise_safely(rows, generator)
+            for rows, code_rows in zip(self._rows(span), self._rows(codes), strict=True):
+                scale, new_codes = self._quantise_safely(rows, generator)
                 scales[done : done + len(rows)] = scale
-                room.copy_(found)
+                code_rows.copy_(new_codes)
                 done += len(rows)
             if self.bits < 8:
                 place.copy_(self._pack_codes(codes))
@@ -136,7 +136,7 @@ class BlockCodec(Placing):
         if try_accumulate(self, packet, into, into.dtype, keep, alpha):
             return
         places = self._split(into)
-        decoded = self._decoded(places if keep == 0 else _rooms(places), packet, into, alpha)
+        decoded = self._decode_spans(places if keep == 0 else _make_scratch_views(places), packet, into, alpha)
         for place, values in zip(places, decoded, strict=True):
             if keep != 0 and not into.is_cpu:  # one pass, where no cache holds the operands
                 torch.add(values, place, alpha=keep, out=place)
@@ -145,33 +145,36 @@ class BlockCodec(Placing):
 
     def add_residual(self, packet: Tensor, x: Tensor, into: Tensor, keep: float, alpha: float) -> None:
         places = self._split(into)
-        decoded = self._decoded(_rooms(places), packet, into, 1.0)
+        decoded = self._decode_spans(_make_scratch_views(places), packet, into, 1.0)
         for place, numbers, values in zip(places, self._split(x), decoded, strict=True):
             book_block(values, numbers, place, keep, alpha)
 
-    def _decoded(self, rooms: Sequence[Tensor], packet: Tensor, like: Tensor, alpha: float) -> Iterator[Tensor]:
-        """`alpha` times the numbers in `packet`, as many as in `like`: one group after the other, each in its room."""
+    def _decode_spans(self, buffers: Sequence[Tensor], packet: Tensor, like: Tensor, alpha: float) -> Iterator[Tensor]:
+        """Decode `packet` span by span into `buffers`, scaled by `alpha`, and yield each buffer once it is filled.
+
+        `like` gives the number of elements and the dtype.
+        """
         scales, places = self._parts(packet, like)
-        # In float64 and then rounded: what a tensor times the float ``alpha * scale`` would be.
-        by = alpha * self.unit
-        exact = abs(math.frexp(by)[0]) == 0.5  # a power of two needs no float64, which some devices lack
+        # Multiply in float64 and then round, to match a tensor times the Python float ``alpha * scale``.
+        multiplier = alpha * self.unit
+        exact = abs(math.frexp(multiplier)[0]) == 0.5  # a power of two needs no float64, which some devices lack
         factors = scales.to(like.dtype if exact else torch.float64)
-        factors = (factors if by == 1 else factors * by).to(like.dtype).unsqueeze(1)
-        as_they_are = self.bits == 8 and type(self).numbers is BlockCodec.numbers  # so that nobody overwrites them
+        factors = (factors if multiplier == 1 else factors * multiplier).to(like.dtype).unsqueeze(1)
+        skips_copy = self.bits == 8 and type(self).numbers is BlockCodec.numbers  # an override may overwrite the codes
         done = 0
-        for room, place in zip(rooms, places, strict=True):
-            codes = place.view(torch.int8) if as_they_are else self._unpack_codes(place, len(room))
+        for buffer, place in zip(buffers, places, strict=True):
+            codes = place.view(torch.int8) if skips_copy else self._unpack_codes(place, len(buffer))
             numbers = self.numbers(codes)
-            if room.is_cpu or numbers.dtype != torch.int8:  # only devices multiply mixed dtypes without a copy
-                numbers = room.copy_(numbers)
-            for given, rows in zip(self._rows(numbers), self._rows(room), strict=True):
-                torch.mul(given, factors[done : done + len(rows)], out=rows)
+            if buffer.is_cpu or numbers.dtype != torch.int8:  # only devices multiply mixed dtypes without a copy
+                numbers = buffer.copy_(numbers)
+            for unscaled, rows in zip(self._rows(numbers), self._rows(buffer), strict=True):
+                torch.mul(unscaled, factors[done : done + len(rows)], out=rows)
                 done += len(rows)
-            yield room
+            yield buffer
 
     @functools.cached_property
     def _group(self) -> int:
-        """How many narrow codes are packed together: whole blocks, and whole bytes whatever the width of codes."""
+        """The number of codes that are bit-packed together; it spans whole blocks and whole bytes at any code width."""
         return max(1, STEP // self.block // 8) * 8 * self.block
 
     def _regroup(self, block: int, group: int) -> BlockCodec:
@@ -182,7 +185,7 @@ class BlockCodec(Placing):
         return codec
 
     def _rows(self, group: Tensor) -> list[Tensor]:
-        """A matrix with a block in each row, and one of what is left."""
+        """Return `group` as matrices: one with a full block per row, and one row for a shorter last block, if any."""
         rest = len(group) % self.block
         if not rest:
             return [group.view(-1, self.block)]
@@ -199,7 +202,7 @@ class BlockCodec(Placing):
         return parts(x, self._measure_span(x))
 
     def _parts(self, packet: Tensor, like: Tensor) -> tuple[Tensor, Sequence[Tensor]]:
-        """The scales in the packet of a tensor such as `like`, and the codes of each span."""
+        """Split the encoded `packet` of a tensor like `like` into its scales and the packed codes of each span."""
         check_packet(packet, self.wire_bytes(like.numel()), like.numel())
         head, span = self._head_bytes(like.numel()), packed_bytes(self._measure_span(like), self.bits)
         return packet[:head].view(self.scale_dtype), parts(packet[head:], span)
@@ -211,9 +214,9 @@ class BlockCodec(Placing):
         return self.scale_dtype.itemsize * -(-numel // self.block)
 
 
-def _rooms(places: Sequence[Tensor]) -> Sequence[Tensor]:
-    """One room, as long as each of `places` in turn; the first of those is the longest."""
+def _make_scratch_views(places: Sequence[Tensor]) -> Sequence[Tensor]:
+    """Return views of one scratch buffer, each as long as one of `places`, whose first must be the longest."""
     if not places:
         return ()
-    room = torch.empty_like(places[0])
-    return [room if len(place) == len(room) else room[: len(place)] for place in places]
+    scratch = torch.empty_like(places[0])
+    return [scratch if len(place) == len(scratch) else scratch[: len(place)] for place in places]

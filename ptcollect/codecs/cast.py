@@ -1,4 +1,4 @@
-"""Codecs that send numbers in another float dtype: bf16, fp16, and each leaf's own."""
+"""Codecs that cast tensors to a floating-point wire dtype: bf16, fp16, or the leaf's own dtype."""
 
 from __future__ import annotations
 
@@ -18,19 +18,19 @@ from ptcollect.kernels.hop import Format, Kind, check_packet
 
 @dataclass(frozen=True, repr=False)
 class Cast(Codec):
-    """Numbers rounded to `dtype`, to nearest even; `dtype` equal to the accumulation dtype costs nothing."""
+    """A codec that casts to `dtype`, rounding to nearest even; it is free if that is the accumulation dtype."""
 
     dtype: torch.dtype
     scale: float = 1.0
-    """What the numbers are multiplied by while they travel."""
+    """The factor by which values are multiplied in the wire format."""
 
     @property
     def sum_dtype(self) -> torch.dtype:  # type: ignore[override]
-        """Cast packets are numbers: native collectives may sum them."""
+        """The dtype in which native collectives may sum the packets, which hold plain values."""
         return self.dtype
 
     def scaled(self, scale: float) -> Cast:
-        """The same, with numbers that travel scaled if their dtype has no room for small ones."""
+        """Return this codec with values sent multiplied by `scale`, if small values would underflow in its dtype."""
         return replace(self, scale=scale) if scale != 1 and has_little_range(self.dtype) else self
 
     def wire_bytes(self, numel: int) -> int:
@@ -49,7 +49,7 @@ class Cast(Codec):
         return self.cast(x if self.scale == 1 else x * self.scale).view(torch.uint8)
 
     def cast(self, x: Tensor) -> Tensor:
-        """`x` in `dtype`; finite numbers of 8 bits stay finite, for which torch cares from 2.12 on."""
+        """Cast `x` to `dtype`. Finite values saturate in 8-bit dtypes, which torch itself does only from 2.12 on."""
         return saturated(x, self.dtype) if self.dtype.itemsize == 1 and x.is_floating_point() else x.to(self.dtype)
 
     def decode(self, packet: Tensor, numel: int, dtype: torch.dtype) -> Tensor:
@@ -74,7 +74,7 @@ _KINDS = {torch.bfloat16: Kind.BF16, torch.float16: Kind.FP16}
 
 
 class GatheringCast(Cast):
-    """float32 in a packet of its own. It lets a kernel read a dense bucket's leaves where they lie."""
+    """A float32 codec that always copies into a new packet, so that a kernel can read a bucket's leaves in place."""
 
     @functools.cached_property
     def fused_format(self) -> Format | None:
@@ -85,7 +85,7 @@ class GatheringCast(Cast):
 
 
 class Saturating(Cast):
-    """A cast that somebody chose: finite numbers stay finite."""
+    """A cast that clamps finite values to the range of `dtype`; the base of the casts that users select."""
 
     def cast(self, x: Tensor) -> Tensor:
         if x.is_cpu or x.dtype != torch.float32 or self.dtype not in _KINDS or not x.numel():
@@ -99,13 +99,16 @@ class Saturating(Cast):
 
 @functools.cache
 def _make_limits(dtype: torch.dtype, device: torch.device) -> Tensor:
-    """Return the finite range of `dtype`, and slopes too small for a finite float32 to move it by a rounding step."""
+    """Return the clamp bounds of `dtype`, and slopes by which the input's largest magnitude widens them.
+
+    The slopes are so small that no finite float32 moves a bound by a rounding step, while Inf makes it infinite.
+    """
     most, slope = torch.finfo(dtype).max, 2.0**-126
     return torch.tensor([[[-most], [most]], [[-slope], [slope]]], dtype=torch.float32, device="cpu").to(device)
 
 
 def saturated(x: Tensor, dtype: torch.dtype) -> Tensor:
-    """`x` in a narrower `dtype`, whose largest number stands for finite ones beyond it; NaN and infinity stay."""
+    """Cast `x` to a narrower `dtype`, clamping finite values to its range; NaN and Inf stay non-finite."""
     if x.dtype == dtype:
         return x
     if x.is_cpu and all_finite(narrow := x.to(dtype)):  # on a device this would block the host

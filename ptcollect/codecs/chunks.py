@@ -1,4 +1,4 @@
-"""The largest numbers of every chunk, with their places in one byte each: top-k for a few thousandths of the bytes."""
+"""Chunked top-k sparsification, with indices of about one byte; it can send a few thousandths of the dense bytes."""
 
 from __future__ import annotations
 
@@ -21,35 +21,35 @@ from ptcollect.kernels.hop import check_packet
 
 try:
     import numpy
-except ImportError:  # torch does without, and so does this, more slowly
+except ImportError:  # numpy is optional, as it is for torch; the fallback is slower
     numpy = None  # type: ignore[assignment]
 
 
 class Part(NamedTuple):
-    """Chunks of one width, and how many bytes each of them takes."""
+    """The layout of a run of equally wide top-k chunks, and of their encoded indices."""
 
     start: int
-    """Position of the first number."""
+    """The index of the first element."""
     rows: int
     width: int
     kept: int
-    """Numbers that each chunk sends."""
+    """The number of elements that each chunk sends."""
     low: int
-    """Bits of a place that travel as they are; those above are counted in unary."""
+    """The number of low bits of an index that are sent verbatim; the higher bits are unary-coded."""
 
     @property
     def sizes(self) -> tuple[int, int]:
-        """Bytes of a chunk's low bits and of its high ones."""
+        """The bytes that one chunk needs for the low bits and for the high bits of its indices."""
         low = packed_bytes(self.kept, self.low) if self.low else 0
         return low, packed_bytes(self.kept + ((self.width - 1) >> self.low), 1)
 
 
 @dataclass(frozen=True, repr=False)
 class ChunkedTopK(Placing):
-    """See `topk` with `chunk`. A packet is the places of all chunks, then the values there, encoded by `values`.
+    """The codec of `topk` with `chunk`. A packet holds the indices of all chunks, then their encoded values.
 
-    Places are ascending, in the code of Elias and Fano: each one's low bits as they are, and its high bits h as a 1 at
-    position h + i of a row of bits, for the i-th place. That is at most half a bit a place above the least possible.
+    Indices are ascending and Elias-Fano coded: the low bits are stored verbatim, and the high bits h of the i-th index
+    set position h + i of a bit vector. That is at most half a bit per index above the minimum.
 
     Source: Elias 1974, Efficient storage and retrieval by content and address of static files; Fano 1971.
     """
@@ -61,15 +61,15 @@ class ChunkedTopK(Placing):
     values: str | Codec | None = field(default=None, metadata=OPAQUE)
 
     def __post_init__(self) -> None:
-        _ = self.codec  # a name that does not exist is an error now
+        _ = self.codec  # raise now if the codec name is unknown
 
     @functools.cached_property
     def codec(self) -> Codec:
-        """What encodes the values; for signs and 2 bits one scale a chunk."""
+        """The codec for the selected values; ``"sign"`` and ``"int2"`` get one scale per chunk."""
         if self.values == "sign":
             return ShortSign(self.kept)
         if self.values == "int2":
-            return Int2(self.kept, ratio=1.4, threshold=1.1)  # the largest numbers of a chunk are nearly alike
+            return Int2(self.kept, ratio=1.4, threshold=1.1)  # a chunk's largest magnitudes are nearly equal
         return value_codec(self.values)
 
     @property
@@ -79,7 +79,7 @@ class ChunkedTopK(Placing):
 
     @property
     def draws(self) -> bool:  # type: ignore[override]
-        """Whether its codec for values does."""
+        """Whether the codec for the selected values is stochastic."""
         return self.codec.draws
 
     def scaled(self, scale: float) -> Codec:
@@ -90,7 +90,7 @@ class ChunkedTopK(Placing):
         return replace(self, chunk=numel) if numel < self.chunk else self
 
     def parts(self, numel: int) -> list[Part]:
-        """The whole chunks, then what is left."""
+        """Return the layout of `numel` elements: a `Part` for the full chunks, and one for any shorter last chunk."""
         whole = numel // self.chunk
         sizes = [(0, whole, self.chunk), (whole * self.chunk, 1, numel - whole * self.chunk)]
         return [self._part(*size) for size in sizes if size[1] and size[2]]
@@ -130,104 +130,103 @@ class ChunkedTopK(Placing):
         head, counts = self._head_bytes(numel), [part.rows * part.kept for part in parts]
         # A copy, since values need not start at a multiple of their size.
         values = self.codec.decode(packet[head:].clone(), sum(counts), dtype)
-        start, found = 0, []
-        for part, chosen in zip(parts, torch.split(values, counts), strict=True):
+        start, all_indices = 0, []
+        for part, part_values in zip(parts, torch.split(values, counts), strict=True):
             stop = start + part.rows * sum(part.sizes)
-            places = _unpack_places(packet[start:stop], part)
-            again = places[:, 1:] == places[:, :-1]
-            chosen.view(part.rows, part.kept)[:, 1:].masked_fill_(again, 0)  # one that is told again counts once
-            places += torch.arange(part.rows, device=packet.device).mul_(part.width).add_(part.start).unsqueeze(1)
-            found.append(places.view(-1))
+            indices = _unpack_places(packet[start:stop], part)
+            is_repeat = indices[:, 1:] == indices[:, :-1]
+            part_values.view(part.rows, part.kept)[:, 1:].masked_fill_(is_repeat, 0)  # a repeated index counts once
+            indices += torch.arange(part.rows, device=packet.device).mul_(part.width).add_(part.start).unsqueeze(1)
+            all_indices.append(indices.view(-1))
             start = stop
-        return torch.cat(found), values
+        return torch.cat(all_indices), values
 
 
 def _select(rows: Tensor, part: Part) -> tuple[Tensor, Tensor]:
-    places, chosen = largest(rows, part.kept)
-    return _pack_places(places, part), chosen.view(-1)
+    indices, values = largest(rows, part.kept)
+    return _pack_places(indices, part), values.view(-1)
 
 
 def largest(rows: Tensor, k: int) -> tuple[Tensor, Tensor]:
-    """The `k` largest magnitudes of each row: their places, ascending, as int64, and the numbers there.
+    """Return the ascending int64 indices and the values of the `k` largest magnitudes in each row.
 
-    Of equal ones those that come first. Magnitudes are compared as float32 with as many bits less as a place has: the
-    place stands there in the key, so keys are unique and are the answer at once. A row with fewer numbers that are not
-    zero has places more than once.
+    The lowest index wins ties. Magnitudes are compared as float32 with the lowest bits replaced by the index, so the
+    sort keys are unique and contain the result. A row with fewer than `k` nonzero elements repeats indices.
     """
     width = rows.shape[1]
     mask = (1 << (width - 1).bit_length()) - 1
     last = torch.arange(width - 1, -1, -1, dtype=torch.int32, device=rows.device)
-    found = []
-    # Fresh memory costs more than the work.
-    room = torch.empty_like(rows[: max(1, get_step(rows) // width)], dtype=torch.int32)
-    for part in torch.split(rows, len(room)):
+    selections = []
+    # Reuse one buffer, because allocation costs more than the computation.
+    scratch = torch.empty_like(rows[: max(1, get_step(rows) // width)], dtype=torch.int32)
+    for part in torch.split(rows, len(scratch)):
         bits = part.to(torch.float32).view(torch.int32)
-        keys = torch.bitwise_and(bits, 0x7FFFFFFF & ~mask, out=room[: len(part)]).bitwise_or_(last)
-        places = _sorted((width - 1) - _largest(keys, k, mask).bitwise_and_(mask)).long()
-        values = part.gather(1, places)
+        keys = torch.bitwise_and(bits, 0x7FFFFFFF & ~mask, out=scratch[: len(part)]).bitwise_or_(last)
+        indices = _sort_rows((width - 1) - _find_largest_keys(keys, k, mask).bitwise_and_(mask)).long()
+        values = part.gather(1, indices)
         if not (rows.is_cpu and bool(values.all())):
-            places = _without_zeros(places, values)
-            values = part.gather(1, places)
-        found.append((places, values))
-    places, values = (torch.cat(each) for each in zip(*found, strict=True))
-    return places, values
+            indices = _replace_zero_indices(indices, values)
+            values = part.gather(1, indices)
+        selections.append((indices, values))
+    indices, values = (torch.cat(each) for each in zip(*selections, strict=True))
+    return indices, values
 
 
-def _by_numpy(rows: Tensor) -> bool:
-    """Whether numpy can work on it: it sorts and selects along rows ten times as fast as torch on a CPU."""
+def _can_use_numpy(rows: Tensor) -> bool:
+    """Return whether numpy can process `rows`; on a CPU it sorts and selects along rows ten times as fast as torch."""
     return bool(numpy) and rows.is_cpu
 
 
-def _largest(keys: Tensor, k: int, mask: int) -> Tensor:
-    """The `k` largest keys of each row, in any order.
+def _find_largest_keys(keys: Tensor, k: int, mask: int) -> Tensor:
+    """Return the `k` largest keys of each row, in any order.
 
-    Columns that are far apart form groups, so many that as much is left in the first step as in the second: the k
-    largest keys stand in the k groups whose largest keys are largest.
+    Strided columns form groups, and the k largest keys lie in the k groups with the largest maxima. So this first
+    selects groups and then keys, with a group size that makes both selections about equally large.
     """
     width = keys.shape[1]
     size = 1 << ((width // k).bit_length() - 1) // 2  # about the root of width / k
     if size > 1 and width % size == 0:
         groups = keys.view(len(keys), size, -1)
-        best = _selected(groups.amax(1), k)
+        best = _select_top_keys(groups.amax(1), k)
         where = (width - 1 - best.bitwise_and_(mask)).remainder_(groups.shape[2]).long()
         keys = groups.gather(2, where.unsqueeze(1).expand(-1, size, -1)).view(len(keys), -1)
-    return _selected(keys, k)
+    return _select_top_keys(keys, k)
 
 
-def _selected(keys: Tensor, k: int) -> Tensor:
-    if not _by_numpy(keys):
+def _select_top_keys(keys: Tensor, k: int) -> Tensor:
+    if not _can_use_numpy(keys):
         return keys.topk(k, dim=1, sorted=False).values
     keys.numpy().partition(keys.shape[1] - k, axis=1)
     return keys[:, -k:]
 
 
-def _sorted(rows: Tensor) -> Tensor:
-    if not _by_numpy(rows):
+def _sort_rows(rows: Tensor) -> Tensor:
+    if not _can_use_numpy(rows):
         return rows.sort(dim=1).values
     rows.numpy().sort(axis=1)
     return rows
 
 
-def _without_zeros(places: Tensor, chosen: Tensor) -> Tensor:
-    """`places` with the one before told again where a chosen number is zero: noise there would cost energy."""
-    some = torch.where(chosen != 0, places, -1)
-    first = torch.where(chosen != 0, places, torch.iinfo(torch.int64).max).amin(1, keepdim=True)
-    return torch.maximum(some.cummax(1).values, torch.where(first > places.amax(1, keepdim=True), 0, first))
+def _replace_zero_indices(indices: Tensor, values: Tensor) -> Tensor:
+    """Replace each index whose value is zero by a repeat of the previous one, so zeros get no quantization noise."""
+    nonzero = torch.where(values != 0, indices, -1)
+    first = torch.where(values != 0, indices, torch.iinfo(torch.int64).max).amin(1, keepdim=True)
+    return torch.maximum(nonzero.cummax(1).values, torch.where(first > indices.amax(1, keepdim=True), 0, first))
 
 
-def _pack_places(places: Tensor, part: Part) -> Tensor:
-    """The low bits of all chunks, then the high ones, as bytes."""
+def _pack_places(indices: Tensor, part: Part) -> Tensor:
+    """Encode the top-k `indices` as Elias-Fano bytes: the low bits of all chunks, then the high bits."""
     _, high = part.sizes
-    marks = torch.zeros(part.rows, 8 * high, dtype=torch.int8, device=places.device)
-    marks.scatter_(1, (places >> part.low).add_(torch.arange(part.kept, device=places.device)), 1)
+    marks = torch.zeros(part.rows, 8 * high, dtype=torch.int8, device=indices.device)
+    marks.scatter_(1, (indices >> part.low).add_(torch.arange(part.kept, device=indices.device)), 1)
     packed = [pack(marks, 1)]
     if part.low:
-        packed.insert(0, pack(places.to(torch.int8), part.low))  # the lowest 8 bits, at least as many as are wanted
+        packed.insert(0, pack(indices.to(torch.int8), part.low))  # the lowest 8 bits, at least as many as are wanted
     return torch.cat([each.view(-1) for each in packed])
 
 
 def _unpack_places(packed: Tensor, part: Part) -> Tensor:
-    """Return the indices within each chunk.
+    """Decode the Elias-Fano bytes `packed` into the top-k indices within each chunk.
 
     Raises:
         ValueError: they are corrupt. A device cannot tell without blocking the host, and clamps them instead.
@@ -242,16 +241,16 @@ def _unpack_places(packed: Tensor, part: Part) -> Tensor:
     elif bool((marks.sum(1, dtype=torch.int32) != -part.kept).any()):
         raise ValueError(f"corrupt top-k packet: expected {part.kept} indices in every chunk; {_SAME_CODEC}")
     else:
-        hits = torch.from_numpy(numpy.flatnonzero(marks.numpy())) if _by_numpy(marks) else marks.view(-1).nonzero()
+        hits = torch.from_numpy(numpy.flatnonzero(marks.numpy())) if _can_use_numpy(marks) else marks.view(-1).nonzero()
         hits = hits.view(part.rows, part.kept) - torch.arange(part.rows, device="cpu").mul_(8 * high).unsqueeze(1)
-    places = hits.sub_(torch.arange(part.kept, device=packed.device)) << part.low
+    indices = hits.sub_(torch.arange(part.kept, device=packed.device)) << part.low
     if part.low:
-        places.add_(unpack(lows.view(part.rows, low), part.low, part.kept).long().bitwise_and_((1 << part.low) - 1))
+        indices.add_(unpack(lows.view(part.rows, low), part.low, part.kept).long().bitwise_and_((1 << part.low) - 1))
     if not packed.is_cpu:
-        return places.clamp_(0, part.width - 1)
-    if (last := int(places.amax())) >= part.width:
+        return indices.clamp_(0, part.width - 1)
+    if (last := int(indices.amax())) >= part.width:
         raise ValueError(f"corrupt top-k packet: expected indices below {part.width}, got {last}; {_SAME_CODEC}")
-    return places
+    return indices
 
 
 _SAME_CODEC = "decode with the codec and the element count that it was encoded with"

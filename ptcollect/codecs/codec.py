@@ -1,4 +1,4 @@
-"""The extension point for codecs: what a row of numbers becomes on the wire."""
+"""`Codec`: the base class that defines how a flat tensor is encoded as bytes for sending, and decoded again."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ BLOCK = 1 << 16  # elements in a block of the wire formats
 
 
 class KeyGenerator(torch.Generator):
-    """The generator of a `Key`. Its class tells `vmap` that all virtual ranks draw the same from it."""
+    """The random generator of a `Key`. Its type signals to `vmap` that all virtual ranks draw the same values."""
 
 
 @dataclass(frozen=True)
@@ -193,7 +193,7 @@ class Codec(Named):
         return packet
 
     def _run_reference(self, hop: Hop, encodes: bool) -> Tensor | None:
-        """Compute what a kernel is checked against: the hop, or only its sum."""
+        """Compute the reference result that a fused kernel is checked against: the whole `hop`, or only its sum."""
         if encodes or hop.out is None:
             return self.hop(hop, Key(0, "", 0, 0))
         hop.out.write(_sum_operands(self, hop))
@@ -201,7 +201,7 @@ class Codec(Named):
 
 
 def _sum_operands(codec: Codec, hop: Hop) -> Tensor:
-    """Return the value that `hop` encodes."""
+    """Return the tensor to encode: the local chunk plus any carried residual and received packet, over the divisor."""
     value, carried = hop.x.view(hop.dtype), hop.carried
     if value is None:
         value = hop.x.read().to(hop.dtype)
@@ -235,7 +235,7 @@ def accumulate_row(
 
 
 class Placing(Codec):
-    """A codec that writes what it decodes where it is wanted: subclass with `accumulate`."""
+    """Base class of codecs that decode directly into an output tensor; subclasses implement `accumulate`."""
 
     def decode(self, packet: Tensor, numel: int, dtype: torch.dtype) -> Tensor:
         out = torch.empty(numel, dtype=dtype, device=packet.device)
@@ -244,7 +244,7 @@ class Placing(Codec):
 
 
 def totals(rows: Tensor) -> Tensor:
-    """The sum of each row, in an order that does not depend on the number of threads, as that of ``sum()`` does."""
+    """Return the sum of each row. Unlike with ``sum()``, the summation order does not depend on the thread count."""
     while rows.shape[1] > 256:
         short = -rows.shape[1] % 256
         whole = torch.nn.functional.pad(rows, (0, short)) if short else rows
@@ -253,9 +253,9 @@ def totals(rows: Tensor) -> Tensor:
 
 
 def random_fractions(like: Tensor, generator: torch.Generator) -> Tensor:
-    """Odd multiples of 2**-17 between 0 and 1, at random, in the shape and dtype of `like`.
+    """Return uniform random values in (0, 1), as odd multiples of 2**-17, in the shape and dtype of `like`.
 
-    Four numbers to one draw of 64 bits take a fifth of the time of `torch.rand`.
+    Taking four values from each 64-bit draw needs a fifth of the time of `torch.rand`.
     """
     numel = like.numel()
     draws = torch.empty(-(-numel // 4), dtype=torch.int64, device=like.device).random_(

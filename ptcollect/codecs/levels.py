@@ -84,7 +84,7 @@ def fp4(form: str = "e2m1", block: int = 128) -> Codec:
 
 @dataclass(frozen=True, repr=False)
 class Int2(BlockCodec):
-    """See `int2`."""
+    """The 2-bit block codec that `int2` returns."""
 
     name = "int2"
     bits = 2
@@ -93,7 +93,7 @@ class Int2(BlockCodec):
     ratio: float = 3.0
     """The larger level in units of the smaller one."""
     threshold: float = 1.25
-    """From which magnitude on the larger one is taken, in units of the mean."""
+    """The magnitude above which the larger level is used, in units of the block's mean magnitude."""
 
     @functools.cached_property
     def fused_format(self) -> Format | None:
@@ -126,7 +126,7 @@ class _Fp4(BlockCodec):
 
     @property
     def unit(self) -> float:  # type: ignore[override]
-        """The smallest step of e2m1, so that its levels are whole numbers."""
+        """The constant factor of decoded values: 1/12 for e2m1, which makes its levels integers, and 1 for e3m0."""
         return 1 / 12 if self.form == "e2m1" else 1
 
     @functools.cached_property
@@ -135,11 +135,11 @@ class _Fp4(BlockCodec):
 
     def quantised(self, rows: Tensor) -> tuple[Tensor, Tensor]:
         scale = self.rounded(rows.abs().amax(1))
-        # Nothing is left of blocks that are next to nothing: their steps would have too few digits.
+        # Blocks with a tiny scale become zeros: their quantization steps would have too little precision.
         divisor = torch.where(scale < 1e-35, torch.inf, scale).unsqueeze(1)
         if self.form == "e2m1":
-            # Codes rise by 1 for each 1/12, from 4/12 on for each 1/6, and from 8/12 on for each 1/3: a sum of lines,
-            # each of which is flat from somewhere on.
+            # Codes rise by 1 for each 1/12, from 4/12 on for each 1/6, and from 8/12 on for each 1/3. That is computed
+            # as a sum of clamped linear functions.
             steps = rows / divisor.mul_(1 / 12)
             codes = steps.clamp(-4, 4).mul_(2).add_(steps.clamp(-8, 8)).add_(steps).mul_(0.25).round_()
             return scale, codes

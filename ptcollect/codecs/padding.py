@@ -27,7 +27,7 @@ _MIN_CODES = 8  # in a unit
 
 @dataclass(frozen=True)
 class Padding:
-    """Where the leaves of a message lie. Sizes count real elements."""
+    """The layout of the leaves and of their padding in a flat message. Sizes count real-valued elements."""
 
     unit: int
     sizes: tuple[int, ...]
@@ -45,12 +45,12 @@ class Padding:
 
     @functools.cached_property
     def starts(self) -> tuple[int, ...]:
-        """The position of each leaf."""
+        """The offset of each leaf in the padded message."""
         return tuple(itertools.accumulate(map(sum, zip(self.sizes[:-1], self.gaps, strict=False)), initial=0))
 
     @functools.cached_property
     def zeros(self) -> tuple[int, ...]:
-        """All elements between each leaf and the next one, or the end."""
+        """The number of padding elements after each leaf; the last entry includes `end`."""
         return (*self.gaps[:-1], self.gaps[-1] + self.end)
 
     @functools.cached_property
@@ -64,7 +64,7 @@ class Padding:
         return tuple(itertools.accumulate([2 if size else 1 for size in self.zeros[:-1]], initial=0))
 
     def extend(self, numel: int) -> Padding:
-        """Return the same with zeros up to `numel` elements."""
+        """Return this padding with trailing zeros added, so that the message has `numel` elements."""
         return self if numel == self.numel else replace(self, end=self.end + numel - self.numel)
 
     def split(self, message: Tensor) -> list[Tensor]:
@@ -73,7 +73,7 @@ class Padding:
         return [parts[index] for index in self.indices]
 
     def interleave(self, leaves: Sequence[Tensor], rows: int) -> list[Tensor]:
-        """Return `leaves` and the matrices of zeros between them, each with so many `rows`."""
+        """Return `leaves` interleaved with their padding, as matrices of zeros with `rows` rows."""
         if not any(self.zeros):
             return list(leaves)
         flat = leaves[0].new_zeros(rows * sum(self.zeros))
@@ -84,21 +84,21 @@ class Padding:
         return parts
 
     def fill_gaps(self, message: Tensor) -> Tensor:
-        """Complete `message` in place, if its gaps are not to hold zeros, and return it."""
+        """If `repeats` is set, fill each gap of `message` in place with its leaf's last elements; return `message`."""
         if self.repeats and any(self.gaps):
             sources, places = _index_gaps(self, self.starts, message.device)
             message.index_copy_(-1, places, message.index_select(-1, sources))
         return message
 
     def gather_gaps(self, values: Tensor) -> Tensor:
-        """Return all repeated elements, given the real `values` of the leaves that have a gap, one after another."""
+        """Return the elements that fill all gaps, given the concatenated real `values` of the leaves that have one."""
         sizes = [size if gap else 0 for size, gap in zip(self.sizes, self.gaps, strict=True)]
         starts = tuple(itertools.accumulate(sizes[:-1], initial=0))
         return values.index_select(0, _index_gaps(self, starts, values.device)[0])
 
 
 def _index_gaps(padding: Padding, starts: tuple[int, ...], device: torch.device) -> tuple[Tensor, Tensor]:
-    """Return the index of each element that a gap repeats, and that of its place, for leaves at `starts`."""
+    """Return the source and destination indices that fill the padding gaps, for leaves that begin at `starts`."""
     stream = None if device.type in ("cpu", "meta") else get_current_stream(device)
     return _build_indices(padding, starts, device, stream)
 
@@ -122,7 +122,7 @@ def plan_padding(
     """Return the padding with the fewest bytes, or None if no two leaves can share a scale as they are.
 
     Args:
-        codecs: those that will encode the message or parts of it; the last one is for the slowest link.
+        codecs: the codecs that will encode the message or parts of it; the last one is for the slowest link.
         sizes: the real elements in each leaf; none is 0.
         chunk: set if `bucketize` has already kept the chunks of `topk` within one leaf.
         parts: the number of equal parts into which the message may be cut.

@@ -1,4 +1,4 @@
-"""Another orthonormal basis before rounding, so that a few large values do not cost the others their precision."""
+"""`rotated`: a Hadamard rotation before quantization, so that outliers do not cost other values their precision."""
 
 from __future__ import annotations
 
@@ -70,23 +70,23 @@ class _Rotated(Placing):
         return self.codec.wire_bytes(numel)
 
     def encode(self, x: Tensor, key: Key) -> Tensor:
-        return self.codec.encode(_bounded(self._turned(x, torch.empty_like(x), back=False), lambda: x), key)
+        return self.codec.encode(_clamp_overflow(self._rotate(x, torch.empty_like(x), back=False), lambda: x), key)
 
     def accumulate(self, packet: Tensor, into: Tensor, keep: float, alpha: float) -> None:
         if keep != 0 or alpha != 1:
             super().accumulate(packet, into, keep, alpha)
             return
         self.codec.accumulate(packet, into, 0.0, 1.0)
-        self._turned(into, into, back=True)
-        _bounded(into, lambda: self.codec.decode(packet, into.numel(), into.dtype))
+        self._rotate(into, into, back=True)
+        _clamp_overflow(into, lambda: self.codec.decode(packet, into.numel(), into.dtype))
 
-    def _turned(self, x: Tensor, out: Tensor, *, back: bool) -> Tensor:
-        """`x` in the other basis, in `out`, which may be `x` itself."""
-        # Fresh memory costs more than sums.
-        rooms = x.new_empty(2, max((columns.numel() for columns in self._blocks(x)), default=0))
+    def _rotate(self, x: Tensor, out: Tensor, *, back: bool) -> Tensor:
+        """Apply the blockwise rotation to `x`, or its inverse if `back`, writing to `out`, which may be `x`."""
+        # Reuse two buffers, because allocation costs more than the additions.
+        buffers = x.new_empty(2, max((columns.numel() for columns in self._blocks(x)), default=0))
         for columns, place in zip(self._blocks(x), self._blocks(out), strict=True):
             size = len(columns)
-            first, second = (room[: columns.numel()].view(columns.shape) for room in rooms)
+            first, second = (buffer[: columns.numel()].view(columns.shape) for buffer in buffers)
             # Divided by the size at first, so that only the last step can overflow.
             signs = _signs(size, x.dtype, x.device).unsqueeze(2)
             before, after = (1 / size, signs * size**0.5) if back else (signs / size, size**0.5)
@@ -106,22 +106,22 @@ class _Rotated(Placing):
             size //= 2
 
 
-def _bounded(out: Tensor, before: Callable[[], Tensor]) -> Tensor:
-    """`out` without infinity, unless what it was made of, `before`, has some."""
+def _clamp_overflow(out: Tensor, get_source: Callable[[], Tensor]) -> Tensor:
+    """Clamp `out` to its finite range in place, unless its source, which `get_source` returns, has NaN or Inf."""
     if not out.is_cpu:  # the same without reading a value on the host
         most = torch.finfo(out.dtype).max
-        return torch.where(before().isfinite().all(), out.clamp(-most, most), out, out=out)
-    if not bool(out.sum().isfinite()) and bool(before().isfinite().all()):
+        return torch.where(get_source().isfinite().all(), out.clamp(-most, most), out, out=out)
+    if not bool(out.sum().isfinite()) and bool(get_source().isfinite().all()):
         most = torch.finfo(out.dtype).max
         out.clamp_(-most, most)
     return out
 
 
-_ROOM = 1 << 16  # elements worked on at a time: both rooms stay in the innermost caches
+_ROOM = 1 << 16  # elements processed at a time, so that both scratch buffers stay in the innermost caches
 
 
 def _hadamard(columns: Tensor, other: Tensor) -> Tensor:
-    """The Hadamard matrix of ones times `columns`, by log2(size) rounds of sums from one tensor into the other."""
+    """Return the unnormalized Hadamard transform of `columns`, in log2(size) passes between it and `other`."""
     size, count, width = len(columns), columns.shape[1:].numel(), 1
     while width < size:
         first, second = columns.view(-1, 2, width * count).unbind(1)
@@ -135,6 +135,6 @@ def _hadamard(columns: Tensor, other: Tensor) -> Tensor:
 
 @functools.lru_cache(maxsize=64)
 def _signs(size: int, dtype: torch.dtype, device: torch.device) -> Tensor:
-    """Random signs, in a column: the same at all steps and on all ranks."""
+    """Return a column of `size` random signs that is the same at all steps and on all ranks."""
     bits = torch.randint(0, 2, (size, 1), generator=torch.Generator("cpu").manual_seed(0), device="cpu")
     return bits.mul_(2).sub_(1).to(device, dtype)

@@ -18,7 +18,10 @@ def select_largest(rows: Tensor, k: int) -> Tensor:
 
 
 def _select_by_threshold(rows: Tensor, k: int) -> Tensor:
-    """torch.topk takes any of the elements that equal the k-th magnitude, so the first such ones replace those."""
+    """Return the columns of each row's `k` largest magnitudes, using ``torch.topk``; the lowest index wins ties.
+
+    ``torch.topk`` picks arbitrarily among elements that equal the k-th magnitude, so the first ones replace its picks.
+    """
     keys = _compute_keys(rows).contiguous()
     if keys.numel() >= 1 << 31:
         keys = keys.long()
@@ -33,7 +36,7 @@ def _select_by_threshold(rows: Tensor, k: int) -> Tensor:
 
 
 def _compute_keys(rows: Tensor) -> Tensor:
-    """Return new integers in the order of the magnitudes, with one largest value for every NaN."""
+    """Return new integer keys that sort like the magnitudes of `rows`; all NaNs share the largest key."""
     if not rows.is_floating_point():
         return rows.abs().long()
     if rows.dtype == torch.float64:

@@ -44,7 +44,7 @@ def sign(block: int = 65536) -> Codec:
 
 @dataclass(frozen=True, repr=False)
 class Sign(BlockCodec):
-    """See `sign`."""
+    """The 1-bit block codec that `sign` returns."""
 
     name = "sign"
     bits = 1
@@ -67,7 +67,7 @@ class Sign(BlockCodec):
 
 
 class ShortSign(Sign):
-    """The same with half the bytes for the scale."""
+    """A `Sign` codec whose scales are bfloat16 instead of float32."""
 
     scale_dtype = torch.bfloat16
 

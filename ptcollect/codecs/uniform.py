@@ -112,18 +112,18 @@ def fp8(block: int = 256) -> Codec:
 
 
 class _Scaled(BlockCodec):
-    """A codec whose largest code is for the largest number of each block."""
+    """Base class of absmax codecs, whose scale maps each block's largest magnitude to the largest code."""
 
     scale_dtype = torch.float32
     _sums_blocks = False
 
     def divided(self, rows: Tensor) -> tuple[Tensor, Tensor]:
-        """The scale of each block, and its numbers in units of that, from -levels to levels."""
+        """Return each block's scale, and its elements divided by that scale, which range from -levels to levels."""
         scale, divisor = self.find_scales(rows)
         return scale, rows / divisor
 
     def find_scales(self, rows: Tensor) -> tuple[Tensor, Tensor]:
-        """Return the scale of each block, and a column of what its elements are divided by."""
+        """Return the scale of each block, and a column of the divisors that normalize the blocks."""
         if rows.is_cpu:  # several times faster there than the norm
             largest = torch.maximum(rows.amax(1), -rows.amin(1)).abs_()  # a block of zeros gets +0.0
         else:
@@ -135,7 +135,7 @@ class _Scaled(BlockCodec):
 
 @dataclass(frozen=True, repr=False)
 class Integer(_Scaled):
-    """Whole numbers times a scale, rounded to the nearest or at random."""
+    """Base class of codecs that quantize to integers times a scale, with nearest or stochastic rounding."""
 
     block: int
     stochastic: bool = False
@@ -143,7 +143,7 @@ class Integer(_Scaled):
 
     @property
     def draws(self) -> bool:  # type: ignore[override]
-        """Whether it is stochastic."""
+        """Whether this codec uses stochastic rounding."""
         return self.stochastic
 
     def quantised(self, rows: Tensor) -> tuple[Tensor, Tensor]:
@@ -165,7 +165,7 @@ class Integer(_Scaled):
     def drawn(self, rows: Tensor, generator: torch.Generator) -> tuple[Tensor, Tensor]:
         scale, numbers = self.divided(rows)
         numbers.add_(random_fractions(numbers, generator)).floor_()
-        return scale, numbers.clamp_(-self.levels, self.levels)  # the largest was rounded when it was divided
+        return scale, numbers.clamp_(-self.levels, self.levels)  # the division may round the largest value up
 
 
 @dataclass(frozen=True, repr=False)
@@ -200,6 +200,6 @@ class _Fp8(_Scaled):
         return scale, numbers.to(torch.float8_e4m3fn).view(torch.int8)
 
     def numbers(self, codes: Tensor) -> Tensor:
-        # torch converts float8 number by number. The same bits 7 places up are a float16 with 1/256 of the value,
-        # subnormal numbers included; bit 14, a copy of the sign, is cleared.
+        # torch converts float8 one element at a time. The same bits shifted left by 7 are a float16 with 1/256 of the
+        # value, subnormal numbers included; bit 14, a copy of the sign, is cleared.
         return codes.to(torch.int16).mul_(128).bitwise_and_(~(1 << 14)).view(torch.float16)
