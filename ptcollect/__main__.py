@@ -5,7 +5,7 @@ from __future__ import annotations
 import importlib.util
 
 COMMANDS = ("doctor", "bench", "plan")
-"""Modules of `ptcollect.commands`, each with a function of its own name, in the order in which a user needs them."""
+"""The command names, in order of typical use. Command ``x`` is the function ``ptcollect.commands.x.x``."""
 
 
 def main() -> None:

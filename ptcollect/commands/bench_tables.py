@@ -17,7 +17,7 @@ from ptcollect.commands.measured_network import format_plan_command, summarize_n
 from ptcollect.commands.quantities import format_number
 
 Candidate = dict[str, Any]
-ALL_PAIRS = 12  # more pairs than that are summed up
+ALL_PAIRS = 12  # with more rank pairs than this, the table shows a summary
 LEGEND = (
     "",
     "ratio: to dist.all_reduce in the same round; to bf16: to the same in bfloat16, with its casts",
@@ -28,7 +28,7 @@ MARK = "[bold red]FAILED[/bold red]"
 
 
 def show(measured: Candidate, params: int | None = None) -> None:
-    """Print what was measured, one table a subject, and the `plan` command for a model of `params` parameters."""
+    """Print the results of `bench` as tables, and the `plan` command for a model of `params` parameters."""
     console = Console(width=None if sys.stdout.isatty() else 132, highlight=False, emoji=False)
     hosts = len(set(measured["hosts"]))
     console.print(
@@ -40,9 +40,9 @@ def show(measured: Candidate, params: int | None = None) -> None:
     if measured["collectives"]:
         console.print(_tabulate_collectives(measured["collectives"]))
     if measured["codecs"]:
-        console.print(_codecs(measured["codecs"]))
+        console.print(_tabulate_codecs(measured["codecs"]))
     for name, rows in groupby(measured["pipelines"], key=lambda row: str(row["tree"])):
-        console.print(_pipelines(name, list(rows)))
+        console.print(_tabulate_pipelines(name, list(rows)))
     for line in LEGEND:
         console.print(f"[dim]{line}[/dim]", soft_wrap=True)
     for name, code in {row["name"]: row["pipeline"] for row in measured["pipelines"]}.items():
@@ -92,19 +92,19 @@ def _tabulate_collectives(levels: dict[str, dict[str, Any]]) -> Table:
     return table
 
 
-def _codecs(rows: Sequence[Candidate]) -> Table:
+def _tabulate_codecs(rows: Sequence[Candidate]) -> Table:
     size = rows[0]["bytes"] / 2**20
     title = f"\ncodecs on rank 0, {size:.3g} MiB of float32; copies: time of copying the same, the limit"
     table = _table(title, "codec", "wire", "encode", "copies", "min-max", "decode", "copies", "min-max")
     copy, *others = rows
-    table.add_row("copy", "100 %", *_speed(copy))
+    table.add_row("copy", "100 %", *_format_speed(copy))
     for encode, decode in zip(others[::2], others[1::2], strict=True):
         wire = f"{encode['wire_bytes'] / encode['bytes']:.1%}"
-        table.add_row(escape(encode["codec"]), wire, *_speed(encode), *_speed(decode))
+        table.add_row(escape(encode["codec"]), wire, *_format_speed(encode), *_format_speed(decode))
     return table
 
 
-def _speed(row: Candidate) -> tuple[str, str, str]:
+def _format_speed(row: Candidate) -> tuple[str, str, str]:
     if row["seconds"] is None:
         return MARK, "", ""
     copies = row["copies"]
@@ -115,7 +115,7 @@ def _speed(row: Candidate) -> tuple[str, str, str]:
     )
 
 
-def _pipelines(name: str, rows: Sequence[Candidate]) -> Table:
+def _tabulate_pipelines(name: str, rows: Sequence[Candidate]) -> Table:
     size, leaves = rows[0]["bytes"], rows[0]["leaves"]
     title = f"\n{name}: {decimal(size)} of float32 in {leaves} {'leaf' if leaves == 1 else 'leaves'}"
     if bf16 := rows[0]["bf16_seconds"]:

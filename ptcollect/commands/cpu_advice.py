@@ -29,7 +29,7 @@ def advise_on_loss(rows: list[Candidate], computing: float | None, texts: Mappin
 
 
 def advise_on_throughput(rows: list[Candidate], computing: float | None) -> str:
-    """Return what can be said without knowing how each pipeline converges."""
+    """Return advice based on step time alone, for when the convergence of the pipelines is unknown."""
     advice = "convergence was measured only with 1M parameters on 4 ranks, so these are ranked by step time alone"
     advice += '; the manual\'s page "Which pipeline?" has further advice'
     if not computing:

@@ -57,7 +57,7 @@ def doctor(
     try:
         launch = read_launch(os.environ)
         meeting, examination = examine(launch, gather_facts(launch, os.environ, device, backend), timeout)
-    except LaunchError as error:  # this rank cannot reach the others, so nobody else can say so
+    except LaunchError as error:  # this rank cannot reach the others, so it must report the error itself
         examination = Examination([error.finding])
         if not first:
             sys.stderr.write(f"doctor: {error}\n")
@@ -77,7 +77,7 @@ def doctor(
 
 
 def _show(examination: Examination) -> None:
-    """The table, and below it what to do."""
+    """Print the findings as a table, followed by the suggested fixes."""
     console = Console(width=None if sys.stdout.isatty() else 120, highlight=False)
     table = Table(title=None, box=None, pad_edge=False)
     for heading in ("check", "", "found"):

@@ -22,7 +22,7 @@ from ptcollect.transforms.compress import list_codecs
 
 @dataclass(frozen=True)
 class FSDPJob:
-    """A step that gathers the weights in every pass, and reduces the gradients in the last backward pass."""
+    """The cost model of an FSDP2 step: weights are gathered in every pass, and gradients reduced in the last one."""
 
     model: ShardedModel
     step: gpu_step.StepCompute
@@ -30,7 +30,7 @@ class FSDPJob:
     speeds: Speeds
 
     def predict_line(self, name: str, pipeline: Pipeline, weights: Codec | None) -> Candidate:
-        """Return the row of ``attach(pipeline, weights=weights)``.
+        """Return the predicted cost of ``attach(pipeline, weights=weights)``, as a row of the ``plan`` table.
 
         Raises:
             ValueError: the pipeline cannot run between shards, or is not modeled there.

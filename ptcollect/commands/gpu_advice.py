@@ -23,7 +23,7 @@ _STOCK_POLICY = """
 
 
 def choose_winner(rows: Sequence[Candidate], compute: float) -> Candidate:
-    """Return the gradient pipeline to use, or the stock row. `rows` are sorted by time.
+    """Return the recommended gradient pipeline, or the stock PyTorch baseline. `rows` must be sorted by time.
 
     Pipelines that are taken to converge as DDP does come first. One whose convergence is unknown must also be clearly
     faster than all of those, and "sqrt4" is the first of these. Where compressed weights bring the gain, as under
@@ -48,7 +48,10 @@ def advise_on_gpus(
     param_dtype: torch.dtype,
     texts: Mapping[str, str] | None = None,
 ) -> str:
-    """Return the setting to use, and the faster ones that change the optimization. See `format_attach` for `texts`."""
+    """Return advice on which setting to use, and on faster ones that may affect convergence.
+
+    See `format_attach` for `texts`.
+    """
     winner, stock = choose_winner(rows, compute), next(row for row in rows if row.name == STOCK)
     if winner is stock:
         lines = [f"keep the stock setting: {_describe_stock(wrapper, param_dtype)}"]
@@ -89,7 +92,7 @@ def suggest_sqrt4(rows: Sequence[Candidate], compute: float, instead_of: str = "
 
 
 def describe_assumptions(step: StepCompute, wrapper: str, *, has_nodes: bool) -> str:
-    """Return what the table rests on."""
+    """Return the text that lists the assumptions behind the predicted GPU step times."""
     share = step.embedding_share
     lines = [
         "These are predictions; no GPU was measured. They assume:",

@@ -57,7 +57,9 @@ def compare_on_gpus(
     micro_batches: int = 1,
     frozen_params: int = 0,
 ) -> list[Candidate]:
-    """Return a row for `STOCK` and for each pipeline, fastest first. Its seconds are those that `compute` cannot hide.
+    """Predict the cost of the `STOCK` baseline and of each pipeline on GPUs, and return the rows, fastest first.
+
+    A row's seconds are the time that is not overlapped with `compute`.
 
     Under DDP, gradients have `param_dtype`. FSDP2 reduces in bfloat16: ``"hsdp"`` shards within each node, and
     ``"fsdp"`` over all ranks, with the codec `weights` for the all-gathers of every row but the stock one. Pipelines on
@@ -122,14 +124,14 @@ class _Job:
     speeds: Speeds
 
     def predict_stock(self) -> Candidate:
-        """Return the row of a bfloat16 all-reduce that needs no consistency check, and casts only float32."""
+        """Predict the stock baseline: a bfloat16 all-reduce with no consistency check, and a cast only for float32."""
         casts = not self.is_hsdp and self.param_dtype != torch.bfloat16
         row = self.predict_line(STOCK, read_pipeline("bf16" if casts else "dense"), check="off")
         stages = {"transfer": row.stages["transfer"], "device": row.stages["device"] if casts else 0.0}
         return replace(row, seconds=sum(stages.values()), stages=stages, warnings=(), peak_bytes=0)
 
     def predict_line(self, name: str, pipeline: Pipeline, check: str = "every_step") -> Candidate:
-        """Return the row of `pipeline`, in the group and on the tensors that `attach` gives it."""
+        """Predict the cost of `pipeline` on the ranks and tensors that `attach` would run it on."""
         on_weights, has_mesh = runs_on_weights(pipeline), candidates.needs_nodes(pipeline)
         if self.is_hsdp and has_mesh:
             raise ValueError(f"{name}: expected a pipeline without mesh dims, since HSDP runs it between the nodes")
@@ -194,7 +196,7 @@ class _Job:
         )
 
     def _count_waiting_bytes(self, pipeline: Pipeline, numel: int) -> int:
-        """Return the size of the results that wait for the end of HSDP's backward, above the stock setting's."""
+        """Return the bytes of results that are held until HSDP's backward ends, minus the stock setting's buffers."""
         is_float32 = self.param_dtype == torch.float32
         if not can_defer_results(pipeline):  # the input and the result of a later stage
             waiting = 2 * numel * self.param_dtype.itemsize
@@ -211,7 +213,10 @@ class _Job:
 
 
 def _make_uniform(link: Link, world: int, node_size: int) -> TwoLevel:
-    """Return `link` as two levels. Of a matrix, each level gets its slowest pair, since collectives wait for that."""
+    """Convert `link` to a `TwoLevel` link, with one speed within nodes and one between them.
+
+    For a matrix of links, each level takes its slowest pair, since collectives wait for that pair.
+    """
     if isinstance(link, TwoLevel):
         return replace(link, ranks_per_node=node_size)
     if link.alike:

@@ -1,4 +1,4 @@
-"""Checks of what all ranks say about themselves; they need no network beyond the store, and run on rank 0."""
+"""Checks of the `Facts` that all ranks report. They run on rank 0, and need no network beyond the store."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from ptcollect.foundation.torch_internals import PARTLY_TESTED, TESTED, get_rele
 from ptcollect.interpreters.runtime.nodes import Placement, group_by_node
 
 INSIDE = ("docker", "br-", "veth", "virbr")
-"""How interfaces are called that lead to containers and virtual machines of the same host."""
+"""Name prefixes of the interfaces that lead to containers and virtual machines on the same host."""
 _MOST_NODES = 4  # that are listed
 _CPU_KERNELS_FIX = (
     "without the C kernels, compression takes about 2 to 3 times as long; "
@@ -27,22 +27,22 @@ _GPU_KERNELS_FIX = (
 
 
 def world(facts: Sequence[Facts]) -> list[Finding]:
-    """Every rank from 0 on is here, once, and all mean the same world."""
+    """Check that every rank is present exactly once, and that all agree on the world size."""
     name = "ranks"
     findings: list[Finding] = []
     sizes = Counter(each.world_size for each in facts)
     size = max(sizes)
     if len(sizes) > 1:
-        said = "; ".join(
+        details = "; ".join(
             f"{ranks(each.rank for each in facts if each.world_size == n)} with WORLD_SIZE={n}" for n in sorted(sizes)
         )
         fix = "WORLD_SIZE must be hosts x processes per host on every rank"
-        findings.append(Finding(name, "failed", said, fix, fatal=True))
+        findings.append(Finding(name, "failed", details, fix, fatal=True))
     counted = Counter(each.rank for each in facts)
-    twice = [rank for rank, times in counted.items() if times > 1]
-    if twice:
-        hosts = ", ".join(sorted({each.host for each in facts if each.rank in twice}))
-        what = f"{ranks(twice)} came more than once (from {hosts})"
+    duplicates = [rank for rank, times in counted.items() if times > 1]
+    if duplicates:
+        hosts = ", ".join(sorted({each.host for each in facts if each.rank in duplicates}))
+        what = f"{ranks(duplicates)} came more than once (from {hosts})"
         fix = f"two processes have the same RANK: {facts[0].numbering}"
         findings.append(Finding(name, "failed", what, fix, fatal=True))
     missing = [rank for rank in range(size) if rank not in counted]
@@ -68,7 +68,7 @@ def check_nodes(facts: Sequence[Facts]) -> list[Finding]:
 
 
 def versions(facts: Sequence[Facts]) -> list[Finding]:
-    """The same python (to the minor), torch and ptcollect everywhere, and a torch that was tested."""
+    """Check that all ranks have the same Python minor version, torch and ptcollect, and that this torch is tested."""
     findings = []
     for package in ("python", "torch", "ptcollect"):
         groups = defaultdict(list)
@@ -76,9 +76,9 @@ def versions(facts: Sequence[Facts]) -> list[Finding]:
             version = str(getattr(each, package))
             groups[".".join(version.split(".")[:2]) if package == "python" else version].append(each.rank)
         if len(groups) > 1:
-            said = ", ".join(f"{version} on {ranks(group)}" for version, group in groups.items())
+            details = ", ".join(f"{version} on {ranks(group)}" for version, group in groups.items())
             fix = f"install one version of {package} on all hosts; which one is used: python -m ptcollect doctor there"
-            findings.append(Finding("versions", "failed", f"{package} {said}", fix))
+            findings.append(Finding("versions", "failed", f"{package} {details}", fix))
     first = facts[0]
     known = get_release(first.torch) in TESTED + PARTLY_TESTED
     status = "tested" if get_release(first.torch) in TESTED else "partly tested"
@@ -89,21 +89,23 @@ def versions(facts: Sequence[Facts]) -> list[Finding]:
 
 
 def backends(facts: Sequence[Facts]) -> list[Finding]:
-    """Every rank's torch has gloo, which ptcollect needs beside any other backend, and all have the same others."""
+    """Check that all ranks have the same backends, including gloo, which ptcollect always needs."""
     without = [each.rank for each in facts if "gloo" not in each.backends]
     if without:
         fix = "this build of torch lacks gloo (USE_GLOO=0): install one from pytorch.org"
         return [Finding("backends", "failed", f"no gloo on {ranks(without)}", fix, fatal=True)]
     kinds = {tuple(each.backends) for each in facts}
     if len(kinds) > 1:
-        said = "; ".join(f"{', '.join(k)} on {ranks(r.rank for r in facts if tuple(r.backends) == k)}" for k in kinds)
-        return [Finding("backends", "warning", said, "different builds of torch: install the same one on all hosts")]
+        details = "; ".join(
+            f"{', '.join(k)} on {ranks(r.rank for r in facts if tuple(r.backends) == k)}" for k in kinds
+        )
+        return [Finding("backends", "warning", details, "different builds of torch: install the same one on all hosts")]
     return [Finding("backends", "ok", f"{', '.join(facts[0].backends)} on all ranks")]
 
 
 def check_devices(facts: Sequence[Facts]) -> list[Finding]:
     """Report the device, backend and codec kernels. Fail if backends differ, and warn if kernels are missing."""
-    groups = _grouped(facts, lambda each: f"{each.device.partition(':')[0]} over {each.backend}, {each.kernels}")
+    groups = _group_facts(facts, lambda each: f"{each.device.partition(':')[0]} over {each.backend}, {each.kernels}")
     found = "; ".join(f"{setup} on {ranks(each.rank for each in group)}" for setup, group in groups.items())
     if len({each.backend for each in facts}) > 1:
         return [Finding("device", "failed", found, "make a GPU visible to every rank, or pass --device", fatal=True)]
@@ -114,13 +116,13 @@ def check_devices(facts: Sequence[Facts]) -> list[Finding]:
 
 
 def interfaces(facts: Sequence[Facts]) -> list[Finding]:
-    """Gloo will listen where the other ranks can reach it."""
+    """Check that gloo will listen on an address that the other ranks can reach."""
     findings = []
     several = len({each.network for each in facts}) > 1
-    for (chosen, host, bound), group in _grouped(facts, lambda each: (each.chosen, each.host, each.bound)).items():
+    for (chosen, host, bound), group in _group_facts(facts, lambda each: (each.chosen, each.host, each.bound)).items():
         one = group[0]
         who = f"{ranks(each.rank for each in group)} on {host}"
-        usable = [name for name, at in one.interfaces.items() if at and not _loopback(at)]
+        usable = [name for name, at in one.interfaces.items() if at and not _is_loopback(at)]
         best, *others = sorted(usable, key=lambda name: name.startswith(INSIDE)) or ["NAME"]
         export = f"export GLOO_SOCKET_IFNAME={best} there"
         if others:
@@ -133,7 +135,7 @@ def interfaces(facts: Sequence[Facts]) -> list[Finding]:
         elif chosen and not bound:
             what = f"{who}: interface {chosen} has no usable address"
             findings.append(Finding("interfaces", "warning", what, f"it may be down (ip addr show {chosen}); {export}"))
-        elif several and _loopback(bound) and (chosen or "gloo" in one.backend):
+        elif several and _is_loopback(bound) and (chosen or "gloo" in one.backend):
             cause = f"GLOO_SOCKET_IFNAME={chosen}" if chosen else f"the name {host} stands for {bound} in /etc/hosts"
             if not chosen and not one.resolved:
                 cause = f"the name {host} stands for no address"
@@ -143,31 +145,31 @@ def interfaces(facts: Sequence[Facts]) -> list[Finding]:
         return [Finding("interfaces", "ok", "gloo follows NCCL_SOCKET_IFNAME, or the route to the store")]
     used = sorted({each.bound for each in facts})
     shared = "" if several else "; all ranks share one network"
-    if not several and all(_loopback(address) for address in used):
+    if not several and all(_is_loopback(address) for address in used):
         shared += ", across hosts it must be another one: GLOO_SOCKET_IFNAME"
     return findings or [Finding("interfaces", "ok", f"gloo listens on {', '.join(used)}{shared}")]
 
 
 def threads(facts: Sequence[Facts]) -> list[Finding]:
-    """The threads of all ranks on a host fit on its cores."""
+    """Check that the ranks on each host do not use more threads in total than it has cores."""
     findings = []
-    for group in _grouped(facts, lambda each: each.machine).values():
+    for group in _group_facts(facts, lambda each: each.machine).values():
         wanted, host = sum(each.threads for each in group), group[0].host
         cores = len({core for each in group for core in each.cores})
         if wanted <= cores:
             continue
-        said = f"{host}: {len(group)} ranks with {wanted} threads on {cores} cores"
+        details = f"{host}: {len(group)} ranks with {wanted} threads on {cores} cores"
         fair = max(1, cores // len(group))
         fix = f"OMP_NUM_THREADS={fair}; torch takes all cores in every rank where it is not set"
         if all(each.threads == 1 for each in group):
             fix = "fewer ranks on this host: they take turns on its cores, and each collective waits for the slowest"
-        findings.append(Finding("threads", "warning", said, fix))
+        findings.append(Finding("threads", "warning", details, fix))
     most = max(each.threads for each in facts)
     return findings or [Finding("threads", "ok", f"at most {most} a rank, and they fit on the cores of every host")]
 
 
 def restarts(facts: Sequence[Facts]) -> list[Finding]:
-    """Ranks that torchrun starts again will find each other."""
+    """Warn if ranks that torchrun restarts would reuse the old store, and so might fail to rendezvous."""
     times = max(each.restarts for each in facts)
     if not times:
         return []
@@ -189,21 +191,21 @@ CHECKS: tuple[Callable[[Sequence[Facts]], list[Finding]], ...] = (
     threads,
     restarts,
 )
-"""In the order in which they are reported."""
+"""All checks, in the order in which they are reported."""
 
 
 def alone() -> Finding:
-    """Nobody launched this process."""
+    """Return the warning that no distributed launcher started this process."""
     what = "RANK, WORLD_SIZE, MASTER_ADDR, MASTER_PORT not set: one process, checked by itself"
     return Finding("environment", "warning", what, explain_launch(os.environ))
 
 
-def _grouped(facts: Sequence[Facts], key: Callable[[Facts], Any]) -> dict[Any, list[Facts]]:
+def _group_facts(facts: Sequence[Facts], key: Callable[[Facts], Any]) -> dict[Any, list[Facts]]:
     groups: dict[Any, list[Facts]] = {}
     for each in facts:
         groups.setdefault(key(each), []).append(each)
     return groups
 
 
-def _loopback(address: str) -> bool:
+def _is_loopback(address: str) -> bool:
     return address.startswith("127.") or address == "::1"

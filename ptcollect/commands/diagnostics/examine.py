@@ -1,4 +1,4 @@
-"""The whole examination, from one rank's point of view."""
+"""Runs all checks of the ``doctor`` command on each rank, and summarizes their results on rank 0."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ TIMED = {
     "all_reduce": "first {first all_reduce:.1f} ms, second {second all_reduce:.1f} ms; the values are right",
     "ring_reduce": "first {first ring_reduce:.1f} ms, second {second ring_reduce:.1f} ms; the values are right",
 }
-"""What is said of the slowest rank's times, by check."""
+"""The message template of each timed check, filled in with the slowest rank's times."""
 
 
 @dataclass(frozen=True)
 class Examination:
-    """What rank 0 knows in the end."""
+    """The results of ``doctor`` that rank 0 collects: the findings, and each rank's facts and network report."""
 
     findings: list[Finding]
     facts: list[Facts] = field(default_factory=list)
@@ -40,7 +40,7 @@ class Examination:
 
 
 def examine(launch: Launch, facts: Facts, timeout: float) -> tuple[Meeting, Examination | None]:
-    """Run all checks; all ranks call this. Only rank 0 is given the result, and then owes the others `Meeting.dismiss`.
+    """Run all checks; all ranks must call this. Only rank 0 gets the result, and must then call `Meeting.dismiss`.
 
     Raises:
         LaunchError: this rank cannot reach the others.
@@ -49,30 +49,30 @@ def examine(launch: Launch, facts: Facts, timeout: float) -> tuple[Meeting, Exam
     meeting.arrive(facts)
     if launch.rank != 0:
         if meeting.decision():
-            meeting.report(_network(meeting, facts))
+            meeting.report(_check_network(meeting, facts))
         return meeting, None
-    everyone = sorted(meeting.roll_call(), key=lambda each: each.rank)
-    findings = [finding for check in CHECKS for finding in check(everyone)]
+    all_facts = sorted(meeting.roll_call(), key=lambda each: each.rank)
+    findings = [finding for check in CHECKS for finding in check(all_facts)]
     if launch.alone:
         findings.insert(0, alone())
-    go = not any(finding.fatal for finding in findings)
-    meeting.decide(go)
-    if not go:
-        return meeting, Examination(findings, everyone)
-    meeting.report(_network(meeting, facts))
+    can_continue = not any(finding.fatal for finding in findings)
+    meeting.decide(can_continue)
+    if not can_continue:
+        return meeting, Examination(findings, all_facts)
+    meeting.report(_check_network(meeting, facts))
     reports, silent = meeting.reports(timeout)
-    return meeting, Examination([*findings, *silent, *_summary(everyone, reports)], everyone, reports)
+    return meeting, Examination([*findings, *silent, *_summarize_reports(all_facts, reports)], all_facts, reports)
 
 
-def _network(meeting: Meeting, facts: Facts) -> RankReport:
+def _check_network(meeting: Meeting, facts: Facts) -> RankReport:
     report = RankReport()
     meeting.at("pairs")
     if "gloo" in facts.backend:  # otherwise the private group finds its own address, which ring_reduce checks
         check_pairs(meeting, report)
-    well = not report.broken_pairs and not report.findings
-    # A rank that knows already that something is wrong is counted, and waits for nobody.
-    all_came = meeting.together("after pairs", meeting.timeout if well else POLL_SECONDS)
-    if all_came and not meeting.store.add("broken", 0):
+    is_healthy = not report.broken_pairs and not report.findings
+    # A rank that has already found a problem enters the barrier, but does not wait in it.
+    all_arrived = meeting.together("after pairs", meeting.timeout if is_healthy else POLL_SECONDS)
+    if all_arrived and not meeting.store.add("broken", 0):
         check_group(meeting, report, facts.device, facts.backend)
     if dist.is_initialized():
         with suppress(RuntimeError):
@@ -80,21 +80,21 @@ def _network(meeting: Meeting, facts: Facts) -> RankReport:
     return report
 
 
-def _summary(facts: Sequence[Facts], reports: dict[int, RankReport]) -> list[Finding]:
-    """What the ranks found on the network, in one line a subject."""
-    findings = _pairs(facts, reports)
+def _summarize_reports(facts: Sequence[Facts], reports: dict[int, RankReport]) -> list[Finding]:
+    """Merge the network reports of all ranks into findings, one per topic."""
+    findings = _summarize_pairs(facts, reports)
     findings += dict.fromkeys(finding for report in reports.values() for finding in report.findings)
     seconds = [report.seconds for report in reports.values()]
     slowest = {step: 1e3 * max(each[step] for each in seconds) for step in set.intersection(*map(set, seconds))}
     for name, text in TIMED.items():
-        with suppress(KeyError):  # some rank did not come so far
+        with suppress(KeyError):  # some rank did not reach this check
             findings.append(Finding(name, "ok", text.format_map(slowest)))
     if transport := reports[min(reports)].transport:
         findings.append(Finding("transport", "ok", f"CPU tensors use {transport}"))
     return findings
 
 
-def _pairs(facts: Sequence[Facts], reports: dict[int, RankReport]) -> list[Finding]:
+def _summarize_pairs(facts: Sequence[Facts], reports: dict[int, RankReport]) -> list[Finding]:
     bound = {each.rank: each.bound for each in facts}
     findings = []
     broken = {pair: why for report in reports.values() for pair, why in report.broken_pairs.items()}

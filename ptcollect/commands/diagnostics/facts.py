@@ -1,4 +1,4 @@
-"""What one rank can say about its process, its host and its interfaces."""
+"""Collects information about one rank's process, host and network interfaces for the ``doctor`` command."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from ptcollect.measure.devices import CPU
 
 @dataclass(frozen=True)
 class Facts:
-    """Of one rank; travels to rank 0 as JSON."""
+    """One rank's software versions, host, network interfaces and device; sent to rank 0 as JSON."""
 
     rank: int
     world_size: int
@@ -38,19 +38,19 @@ class Facts:
     torch: str
     ptcollect: str
     backends: list[str]
-    """Of torch.distributed, as far as this build has them."""
+    """The backends of torch.distributed that this build has."""
     chosen: str
     """GLOO_SOCKET_IFNAME; empty if not set."""
     interfaces: dict[str, str]
     """Names and IP addresses; the address is empty where there is none."""
     resolved: str
-    """The address that the host's own name stands for; empty if for none."""
+    """The address that the host's own name resolves to; empty if it does not resolve."""
     cores: list[int]
-    """The numbers of those on which it may run."""
+    """The ids of the CPU cores on which this rank may run."""
     threads: int
-    """That torch uses in one operation."""
+    """The number of torch's intra-op threads."""
     restarts: int = 0
-    """How often torchrun will start all ranks again with the store, and so the addresses, of those that failed."""
+    """How often torchrun may restart all ranks with the same store, which still has the failed ranks' addresses."""
     device: str = "cpu"
     backend: str = "gloo"
     """The backend that the job will use."""
@@ -73,21 +73,21 @@ class Facts:
 def gather_facts(
     launch: Launch, environment: Mapping[str, str], device: torch.device = CPU, backend: str = "gloo"
 ) -> Facts:
-    """What this process can say about itself."""
+    """Collect the `Facts` about this process and its host."""
     host, machine, launcher = socket.gethostname(), identify_machine(), find_launcher(environment)
     return Facts(
         rank=launch.rank,
         world_size=launch.world_size,
         host=host,
         machine=machine,
-        network=f"{machine} {_told(lambda: str(Path('/proc/self/ns/net').readlink()))}",
+        network=f"{machine} {_query_or_empty(lambda: str(Path('/proc/self/ns/net').readlink()))}",
         python=platform.python_version(),
         torch=torch.__version__,
         ptcollect=ptcollect.__version__,
         backends=[name for name in ("gloo", "nccl", "mpi", "ucc") if getattr(dist, f"is_{name}_available")()],
         chosen=environment.get("GLOO_SOCKET_IFNAME", ""),
         interfaces={name: find_address(name) for _, name in socket.if_nameindex()},
-        resolved=_told(lambda: str(socket.getaddrinfo(host, None, socket.AF_INET)[0][4][0])),
+        resolved=_query_or_empty(lambda: str(socket.getaddrinfo(host, None, socket.AF_INET)[0][4][0])),
         cores=sorted(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else [*range(os.cpu_count() or 1)],
         threads=torch.get_num_threads(),
         restarts=int(environment.get("TORCHELASTIC_MAX_RESTARTS", "0")) if launch.agents_store else 0,
@@ -100,9 +100,9 @@ def gather_facts(
     )
 
 
-def _told(ask: Callable[[], str]) -> str:
-    """What the system answers, or "" if it does not."""
+def _query_or_empty(query: Callable[[], str]) -> str:
+    """Return the result of `query`, or an empty string if it raises an OSError."""
     try:
-        return ask()
+        return query()
     except OSError:
         return ""

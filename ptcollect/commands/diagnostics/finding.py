@@ -1,4 +1,4 @@
-"""What a check found."""
+"""`Finding`: the result of one check of the ``doctor`` command."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ Level = Literal["ok", "warning", "failed"]
 
 @dataclass(frozen=True)
 class Finding:
-    """One line of the report.
+    """The result of one check, shown as one line in the report of ``doctor``.
 
     >>> Finding(
     ...     "versions",
@@ -23,11 +23,11 @@ class Finding:
     """
 
     check: str
-    """What was looked at."""
+    """The name of the check."""
     level: Level
     """``"warning"``: training will work, but not as it should. ``"failed"``: it will not work."""
     what: str
-    """What is there, with the ranks it concerns."""
+    """The observation, with the ranks that it concerns."""
     fix: str = ""
     """The likely cause and what to do about it, in one line; empty when all is well."""
     fatal: bool = False
@@ -35,12 +35,12 @@ class Finding:
 
     @property
     def bad(self) -> bool:
-        """Whether it makes the command fail."""
+        """Whether this finding makes the command fail."""
         return self.level == "failed"
 
 
 def ranks(numbers: Iterable[int]) -> str:
-    """Ranks as messages name them; many that follow each other as a span.
+    """Format rank numbers for a message, with consecutive ranks collapsed into ranges.
 
     >>> ranks([3]), ranks([0, 1, 2, 3, 6]), ranks([])
     ('rank 3', 'ranks 0-3, 6', 'no rank')

@@ -1,4 +1,4 @@
-"""What the launcher told this process, and the store through which the ranks find each other."""
+"""Reads the launcher's environment variables, and connects to the rendezvous store."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _HOW_TO_LAUNCH = (
 
 
 class LaunchError(Exception):
-    """This process cannot take part; carries the finding."""
+    """Raised if this process cannot join the other ranks; its `finding` describes the problem."""
 
     def __init__(self, check: str, what: str, fix: str) -> None:
         super().__init__(f"{check}: {what}; {fix}")
@@ -32,7 +32,7 @@ class LaunchError(Exception):
 
 @dataclass(frozen=True)
 class Launch:
-    """What `VARIABLES` and torchrun's own say."""
+    """The launch configuration, from RANK, WORLD_SIZE, MASTER_ADDR, MASTER_PORT and torchrun's own variables."""
 
     rank: int
     world_size: int
@@ -43,7 +43,7 @@ class Launch:
     agents_store: bool = False
     """Whether torchrun's agent hosts it."""
     attempt: str = "0"
-    """Of torchrun, which starts all ranks again after a failure, with the same store."""
+    """The restart count of torchrun, which restarts all ranks after a failure with the same store."""
 
     @property
     def alone(self) -> bool:
@@ -60,19 +60,19 @@ def explain_launch(environment: Mapping[str, str], default: str = _HOW_TO_LAUNCH
 
 
 def read_launch(environment: Mapping[str, str]) -> Launch:
-    """What the environment says; a world of one if it says nothing.
+    """Read the launch configuration from `environment`; the world size is 1 if none of `VARIABLES` is set.
 
     Raises:
-        LaunchError: it says only part, or something that cannot be.
+        LaunchError: only some of the variables are set, or a value is invalid.
     """
     missing = [name for name in VARIABLES if not environment.get(name)]
     if len(missing) == len(VARIABLES):
         return Launch(0, 1)
     if missing:
-        there = ", ".join(name for name in VARIABLES if name not in missing)
+        present = ", ".join(name for name in VARIABLES if name not in missing)
         fix = f"init_process_group() reads all four: {explain_launch(environment)}"
-        raise LaunchError("environment", f"{', '.join(missing)} not set, but {there}", fix)
-    rank, world_size, port = (_whole(name, environment) for name in ("RANK", "WORLD_SIZE", "MASTER_PORT"))
+        raise LaunchError("environment", f"{', '.join(missing)} not set, but {present}", fix)
+    rank, world_size, port = (_read_integer(name, environment) for name in ("RANK", "WORLD_SIZE", "MASTER_PORT"))
     if not 0 <= rank < world_size:
         what = f"RANK={rank} with WORLD_SIZE={world_size}: ranks run from 0 to {world_size - 1}"
         fix = f"WORLD_SIZE counts processes, not hosts; {find_launcher(environment).numbering}"
@@ -89,7 +89,7 @@ def read_launch(environment: Mapping[str, str]) -> Launch:
     )
 
 
-def _whole(name: str, environment: Mapping[str, str]) -> int:
+def _read_integer(name: str, environment: Mapping[str, str]) -> int:
     try:
         return int(environment[name])
     except ValueError:
@@ -98,7 +98,7 @@ def _whole(name: str, environment: Mapping[str, str]) -> int:
 
 
 def connect(launch: Launch, timeout: float) -> Any:
-    """The store of the launch, with nobody's presence assumed.
+    """Connect to the launch's rendezvous store and return it, without waiting for the other ranks.
 
     Raises:
         LaunchError: it cannot be reached within `timeout` seconds.
@@ -107,16 +107,16 @@ def connect(launch: Launch, timeout: float) -> Any:
         return create_local_store()
     start = time.monotonic()
     try:
-        # Asked first, since a TCPStore would try a name that does not resolve until its time is over.
+        # Resolve the name first, since a TCPStore would retry an unresolvable one until its timeout.
         socket.getaddrinfo(launch.address, launch.port)
         patience = timedelta(seconds=timeout)
         store = open_tcp_store(launch.address, launch.port, is_master=launch.hosts_store, timeout=patience)
     except (OSError, RuntimeError) as error:
-        raise _unreachable(launch, error, time.monotonic() - start) from None
+        raise _make_connection_error(launch, error, time.monotonic() - start) from None
     return PrefixStore(f"ptcollect/commands/diagnostics/{launch.attempt}", store)
 
 
-def _unreachable(launch: Launch, error: Exception, seconds: float) -> LaunchError:
+def _make_connection_error(launch: Launch, error: Exception, seconds: float) -> LaunchError:
     place = f"MASTER_ADDR={launch.address} MASTER_PORT={launch.port}"
     what = f"rank {launch.rank} reaches no store at {place} ({seconds:.0f} s)"
     if isinstance(error, socket.gaierror):

@@ -1,4 +1,4 @@
-"""Checks that send: between every two ranks, in one group of all, and through ptcollect itself."""
+"""The network checks of ``doctor``: transfers between all pairs of ranks, collectives, and a ptcollect call."""
 
 from __future__ import annotations
 
@@ -24,17 +24,17 @@ SMALL, LARGE = 8, 1 << 20  # bytes
 
 
 class PairError(Exception):
-    """Two ranks cannot talk."""
+    """Raised if two ranks cannot exchange data."""
 
 
 # Pairs --------------------------------------------------------------------------------------------------------------
 
 
 def check_pairs(meeting: Meeting, report: RankReport) -> None:
-    """Send between every two ranks, both ways, small and large.
+    """Send small and large messages in both directions between every pair of ranks, and fill in `report`.
 
-    Each pair has a group of its own, because gloo closes all connections of a group when one wait times out. Pairs
-    meet in rounds, so that a rank which waited in vain for one peer does not come late to the next.
+    Each pair has its own group, because gloo closes all connections of a group when one wait times out. Pairs are
+    tested in synchronized rounds, so that a rank that timed out on one peer is not late for the next.
     """
     rank, n = meeting.launch.rank, meeting.launch.world_size
     patience = max(2.0, meeting.timeout / 3)
@@ -59,16 +59,16 @@ def check_pairs(meeting: Meeting, report: RankReport) -> None:
 
 
 def _try_pair(meeting: Meeting, peer: int, pair: str, patience: float) -> dict[str, float]:
-    """Seconds of the small and of the large round trip.
+    """Return the round-trip times to `peer` in seconds, for a small and for a large message.
 
     Raises:
         PairError: says what failed, and in which direction.
     """
     rank = meeting.launch.rank
     deadline = time.monotonic() + patience
-    me = int(rank > peer)
+    pair_rank = int(rank > peer)
     try:
-        gloo: Any = dist.ProcessGroupGloo(meeting.below(f"pair/{pair}"), me, 2, timedelta(seconds=patience))
+        gloo: Any = dist.ProcessGroupGloo(meeting.below(f"pair/{pair}"), pair_rank, 2, timedelta(seconds=patience))
     except RuntimeError as error:
         raise PairError(f"no connection: {first_line(error)}") from None
     low, high = sorted((rank, peer))
@@ -81,7 +81,7 @@ def _try_pair(meeting: Meeting, peer: int, pair: str, patience: float) -> dict[s
             post = gloo.send if rank == source else gloo.recv
             try:
                 left = max(0.01, deadline - time.monotonic())
-                post([buffer], 1 - me, 0).wait(timedelta(seconds=left))
+                post([buffer], 1 - pair_rank, 0).wait(timedelta(seconds=left))
             except RuntimeError as error:
                 way = f"{size} bytes from rank {source} to rank {target}"
                 raise PairError(f"{way}: {first_line(error)}") from None
@@ -95,7 +95,7 @@ def _try_pair(meeting: Meeting, peer: int, pair: str, patience: float) -> dict[s
 
 
 def check_group(meeting: Meeting, report: RankReport, device: str, backend: str) -> None:
-    """Make a group of all ranks, time its first collectives, and a call of ptcollect, each against known values."""
+    """Create a process group of all ranks, then time and verify its first all-reduces and `ring_reduce` calls."""
     rank, n = meeting.launch.rank, meeting.launch.world_size
     total = float(n * (n + 1) // 2)
 
@@ -115,8 +115,8 @@ def check_group(meeting: Meeting, report: RankReport, device: str, backend: str)
         assert_close(numbers.cpu(), torch.full((1000,), total))
 
     def ring_reduce() -> None:
-        mine = {"w": torch.arange(1000.0) + rank, "b": torch.tensor(rank + 1.0)}
-        mean = pc.ring_reduce()({path: leaf.to(device) for path, leaf in mine.items()})
+        tree = {"w": torch.arange(1000.0) + rank, "b": torch.tensor(rank + 1.0)}
+        mean = pc.ring_reduce()({path: leaf.to(device) for path, leaf in tree.items()})
         assert_close(mean, {"w": torch.arange(1000.0) + (n - 1) / 2, "b": torch.tensor(total / n)}, check_device=False)
 
     steps: list[tuple[str, Callable[[], None]]] = [
@@ -132,13 +132,13 @@ def check_group(meeting: Meeting, report: RankReport, device: str, backend: str)
         try:
             step()
         except Exception as error:
-            report.findings.append(_failed(name, rank, error))
+            report.findings.append(_describe_failure(name, rank, error))
             return
         report.seconds[name] = time.monotonic() - start
     report.transport = describe_transport(None)
 
 
-def _failed(step: str, rank: int, error: Exception) -> Finding:
+def _describe_failure(step: str, rank: int, error: Exception) -> Finding:
     what = f"rank {rank}: {type(error).__name__}: {first_line(error)}"
     if isinstance(error, AssertionError):
         return Finding(step, "failed", what, "versions of torch differ between ranks, or memory is faulty")
