@@ -1,4 +1,4 @@
-"""What ``plan`` takes from the results of ``bench``: one rate and one latency for each level of the network."""
+"""Summarizes the results of ``bench`` for ``plan``: one rate and one latency for each level of the network."""
 
 from __future__ import annotations
 
@@ -23,7 +23,10 @@ class MeasuredNetwork:
 
 
 def summarize_network(measured: dict[str, Any]) -> MeasuredNetwork:
-    """Return the all-reduce's rate for each level, or that of its slowest pair if no collective was measured."""
+    """Convert ``bench`` results to a bandwidth and latency within nodes and between nodes.
+
+    The bandwidth is the all-reduce's rate, or that of the slowest pair of ranks if no collective was measured.
+    """
     levels, options, notes = measured["levels"], {}, []
     ranks_per_node = len(levels["inside"][0]) if "inside" in levels else 1
     for level, groups in levels.items():
@@ -60,7 +63,7 @@ def read_measured_network(content: Any) -> MeasuredNetwork | None:
 
 
 def format_plan_command(measured: dict[str, Any], params: int | None) -> str:
-    """Return the ``plan`` command for the measured job. Its compute time is an example, as is a missing `params`."""
+    """Return the ``plan`` command for the measured job, with placeholders for compute time and a missing `params`."""
     network = summarize_network(measured)
     options = {"--backend": "gloo" if measured["device"] == "cpu" else "nccl", "--world": measured["world_size"]}
     if 1 < network.ranks_per_node < measured["world_size"]:

@@ -24,7 +24,7 @@ _ONE_NODE_NOTE = (
 
 
 class JobNetwork(NamedTuple):
-    """The links of a job, and what to tell the user about them."""
+    """The network links of a job, and the notes about them to print for the user."""
 
     link: Link
     ranks_per_node: int | None
@@ -33,7 +33,7 @@ class JobNetwork(NamedTuple):
 
 @dataclass(frozen=True)
 class NetworkOptions:
-    """What the user said about the network."""
+    """The command-line options of ``plan`` that describe the network."""
 
     given: dict[str, str]
     """The rates and times on the command line, by their option."""
@@ -61,7 +61,7 @@ class NetworkOptions:
         return network._replace(notes=self._note_replaced(*_BETWEEN) + network.notes)
 
     def _build_from_bench(self, measured: MeasuredNetwork, world: int) -> JobNetwork:
-        """Return the measured levels. The options describe a level that the job has and the measurement lacks."""
+        """Build the network from ``bench`` results, using the command-line options for any level not measured."""
         node_size = min(measured.ranks_per_node, world) if self.ranks_per_node is None else self.ranks_per_node
         rates = dict(measured.options)
         if 1 < world <= measured.ranks_per_node:  # --ranks-per-node can only divide the measured node

@@ -66,7 +66,7 @@ def format_legend(rows: Sequence[Candidate], *, by_loss: bool, on_gpus: bool, ha
 
 
 def describe_network(link: Link, world: int) -> str:
-    """Return the bandwidth and latency of a link that has no matrices, with one line per level."""
+    """Format the bandwidth and latency of a link without per-pair values, with one line per network level."""
     if not isinstance(link, TwoLevel):
         return f"Network: {_describe_link(link)}"
     if link.ranks_per_node == world:

@@ -1,4 +1,4 @@
-"""Numbers and times as the commands print them."""
+"""Formatting of numbers and durations for command-line output."""
 
 from __future__ import annotations
 
