@@ -1,4 +1,4 @@
-"""What processes tell each other through the lighthouse, signed with their token."""
+"""The messages that processes exchange through the lighthouse, signed with their token."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class Announcement:
     origin: str
     """Address of its state server, without the secret."""
     nonce: str
-    """Gives that secret, together with the token."""
+    """The secret is derived from this nonce and the token."""
     round_address: str
     """Address of its port for rounds; "" if that is any port."""
     awaited: list[str]
@@ -36,7 +36,7 @@ class Announcement:
 
     @property
     def identity(self) -> Identity:
-        """The identity of its state."""
+        """The identity of the announcing process's training state."""
         return Identity.decode(self.made_at)
 
     def encode(self, token: str) -> dict[str, Any]:

@@ -1,4 +1,4 @@
-"""`Crew`: who knows which processes there are, as rounds see it."""
+"""`Crew`: the interface of the membership service that `rounds` uses to find the live processes."""
 
 from __future__ import annotations
 
@@ -11,21 +11,21 @@ from ptcollect.foundation.options import Peers
 
 
 class Gathering(NamedTuple):
-    """Who makes the next round."""
+    """The result of `Crew.ask`: the members of the next round, and where to download the newest state."""
 
     peers: Peers | None
-    """Those who have the newest state, if this process does."""
+    """The members that have the newest state, or None if this process does not have it."""
     newest: int
-    """How many rounds are in that state; -1: nobody has one."""
+    """The number of rounds in that state, or -1 if no process has a state."""
     source: str
-    """Where it can be had."""
+    """The address from which that state can be downloaded."""
 
 
 class Download(Future[dict[str, Any]]):
     """A result of `Crew.fetch` whose progress `rounds` logs."""
 
     progress = (0, 0)
-    """Bytes received, and bytes in all."""
+    """Bytes received, and total bytes."""
     awaits_shards = False
     """Whether other ranks of this island may still be downloading."""
 

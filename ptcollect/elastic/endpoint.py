@@ -1,4 +1,4 @@
-"""Where a process listens, and the addresses that it advertises to the others."""
+"""Chooses the address on which a process listens, and the addresses that it advertises to its peers."""
 
 from __future__ import annotations
 
@@ -15,22 +15,22 @@ class ListenAddress(NamedTuple):
     """The addresses of one process."""
 
     host: str
-    """Where it listens; may be a wildcard."""
+    """The address to listen on; may be a wildcard."""
     local: str
-    """Where it reaches itself, since many NATs do not forward connections from the inside."""
+    """The address at which the process reaches itself, since many NATs do not forward connections from the inside."""
     public: str
-    """Where the others reach it."""
+    """The address at which peers reach the process."""
     offset: int = 0
     """A forwarded port minus the port that listens."""
 
     def advertise_port(self, port: int) -> str:
-        """Return the ``"host:port"`` at which the others reach `port`, or only the host for port 0."""
+        """Return the ``"host:port"`` at which peers reach `port`, or only the host for port 0."""
         host = f"[{self.public}]" if ":" in self.public else self.public
         return f"{host}:{port + self.offset}" if port else host
 
 
 def choose_endpoint(head: str, host: str, advertise: str, ports: Sequence[int]) -> ListenAddress:
-    """Return the endpoint for these options of `lighthouse`, whose own host is `head`."""
+    """Return this process's addresses, given the options of `lighthouse`. `head` is the lighthouse server's host."""
     local = own_address(head) if not host or host in _WILDCARDS else host
     public, port = (local, None) if advertise in ("", None) else split_address(advertise, "lighthouse(advertise=...)")
     if public in _WILDCARDS:

@@ -15,7 +15,7 @@ from ptcollect.foundation.state.layout import Keepers, State, merge_of
 
 
 def drop_residuals(state: State, keepers: Keepers) -> State:
-    """Return `state` without the entries that sum over members, of which a joiner keeps its own."""
+    """Return `state` without its residuals, the entries that sum over members. A joiner keeps its local residuals."""
     return state | {
         key: {entry: value for entry, value in state[key].items() if merge_of(stage, entry) != "sum"}
         for key, stage in keepers.items()
@@ -23,12 +23,12 @@ def drop_residuals(state: State, keepers: Keepers) -> State:
 
 
 def restore_residuals(shared: State, own: State, keepers: Keepers) -> State:
-    """Return the result of `drop_residuals`, completed from `own`."""
+    """Return `shared`, a result of `drop_residuals`, with the residuals of this process's state `own` added back."""
     return shared | {key: own[key] | shared[key] for key in keepers}
 
 
 def placed(state: Any, like: Any) -> Any:
-    """`state`, which was loaded, with its tensors on the devices of those in `like`."""
+    """Return the loaded `state` with each tensor moved to the device of the matching tensor in `like`."""
     if isinstance(state, dict) and isinstance(like, dict):
         return {key: placed(each, like.get(key)) for key, each in state.items()}
     return state.to(like.device) if isinstance(state, Tensor) and isinstance(like, Tensor) else state
@@ -56,5 +56,5 @@ def compute_checksums(params: Mapping[str, Tensor]) -> Tensor:
 
 
 def measure_distance(params: Mapping[str, Tensor], checksums: Tensor) -> float:
-    """Return how far `params` are from the weights that gave `checksums`; 0 on a rank that holds none."""
+    """Return the L1 distance between the checksums of `params` and the saved `checksums`; 0 if `params` is empty."""
     return float((compute_checksums(params).cpu() - checksums.cpu()).abs().sum()) if params else 0.0

@@ -1,4 +1,4 @@
-"""The identity of a run: which run continues when several meet, and who may join it."""
+"""Identifies training runs, to decide which of several runs continues and which processes may join it."""
 
 from __future__ import annotations
 
@@ -15,7 +15,10 @@ UNKNOWN_ID = "unknown"
 
 @dataclass(frozen=True)
 class Identity:
-    """Describes a state; equal on all members that hold it. A crew receives it as the text `made_at`."""
+    """Identifies a training state and its run.
+
+    It is equal on all members that hold the state. The membership service receives it as the text `made_at`.
+    """
 
     id: str = ""
     """Drawn in the first round and kept in checkpoints; empty before."""
@@ -37,12 +40,12 @@ class Identity:
         return f"run {self.name!r} ({self.id or 'new'})" if self.name else f"run {self.id or '(new)'}"
 
     def encode(self) -> str:
-        """Return the text that `decode` reads."""
+        """Serialize this identity as JSON, which `decode` parses."""
         return json.dumps(asdict(self))
 
     @staticmethod
     def decode(text: str) -> Identity:
-        """Invert `encode`; any other text names only a place."""
+        """Parse the result of `encode`. Any other text gives an identity with only `place` set."""
         return Identity(**json.loads(text)) if text.startswith("{") else Identity(place=text)
 
     def advance(self, place: str, time: float, *, moved: bool) -> Identity:
@@ -68,7 +71,7 @@ class Identity:
 
 
 def select_run(states: Collection[tuple[int, str]]) -> list[tuple[int, str]]:
-    """Return those of `states`, pairs of a round count and an encoded identity, whose run continues."""
+    """Select the run that continues, and return its `states`: pairs of a round count and an encoded identity."""
     identities = {text: Identity.decode(text) for _, text in states}
     named = [each for each in identities.values() if each.trained and each.name]
     runs = defaultdict(list)
@@ -80,7 +83,7 @@ def select_run(states: Collection[tuple[int, str]]) -> list[tuple[int, str]]:
             runs[each.parts, each.name, each.id, each.pipeline, each.model].append((rounds, text))
 
     def rank_run(members: list[tuple[int, str]]) -> tuple[object, ...]:
-        """Running before starting, then trained before untrained, older before younger, larger before smaller."""
+        """Return a run's priority: running over starting, then trained over untrained, then older, then larger."""
         running = [identities[text].since for _, text in members if identities[text].since]
         trained = any(identities[text].trained for _, text in members)
         return bool(running), trained, -min(running, default=0.0), len(members), max(members)[0]

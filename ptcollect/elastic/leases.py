@@ -18,7 +18,7 @@ class _Lease:
 
 
 class Leases:
-    """The joiners that one member serves. Together they postpone a round by at most `limit` seconds."""
+    """Tracks the joiners that download one member's state. Together they postpone a round by up to `limit` seconds."""
 
     def __init__(self, limit: float) -> None:
         self._limit = limit

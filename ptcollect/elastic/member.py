@@ -1,4 +1,4 @@
-"""`Rounds`: one member of an elastic run, which asks who is there and then averages or catches up."""
+"""`Rounds`: one member of an elastic run, which averages with the live members or downloads their newer state."""
 
 from __future__ import annotations
 
@@ -84,18 +84,18 @@ class Rounds:
         self._weight, self._steps = 0.0, 0  # of the local work that is in no round yet
         self._baseline = (0.0, 0.0)  # norm and steps of the last typical update
         self._progress_due = 0.0
-        self._in_doubt = False  # whether the others may have a round that this process has not
+        self._in_doubt = False  # whether other members may have committed a round that this process has not
         self._failures = 0
         self._last_round: float | None = None  # when the last good round ended
         self._created = time.monotonic()
         self._failed_attempts, self._warning_due = 0, 0.0  # since that round
-        self._longest = 0.0  # seconds of a step since the last question
-        self._next = 0.0  # when to ask again
+        self._longest = 0.0  # seconds of the longest step since the last quorum request
+        self._next = 0.0  # when to request the next quorum
         self._answer_due = math.inf
         self._program = self._take_part()
         self._under_way: Future[Any] | None = None  # what the program waits for
         self._question: Future[Any] | None = None
-        self._me = ""  # among peers
+        self._me = ""  # this process's name among its peers
         # Why there is no round yet; not the error itself, which would keep copies of the parameters alive.
         self._hindrance = (
             "nobody told who is there; a lighthouse waits for its min_replicas, and for members that are in a round: "
@@ -109,13 +109,13 @@ class Rounds:
             elif not new:
                 self._state["step"] = -1  # until it has a state from the others
             self._join(patience)
-        except BaseException:  # the others would wait for who still counts as there
+        except BaseException:  # leave the run, or the other members would keep waiting for this process
             self.close()
             raise
-        self._stepped = time.monotonic()  # what it waited until now was no step
+        self._stepped = time.monotonic()  # the wait to join does not count as step time
 
     def _resume(self, saved: State) -> None:
-        """Continue from a checkpoint, with the local work in the module if it holds the weights that were saved."""
+        """Resume from a checkpoint. Local steps since its last round are kept if the module has the saved weights."""
         run, work = saved.pop("run", {"id": UNKNOWN_ID, "name": "", "contributors": {}}), saved.pop("local", None)
         name = self._identity.name or run["name"]
         if run["name"] not in ("", name):
@@ -209,10 +209,10 @@ class Rounds:
             raise
 
     def _join(self, patience: float) -> None:
-        """Take part in a round, or take the state of one."""
-        deadline, begun = time.monotonic() + self._every + patience, self._state
+        """Block until this process has completed a round, or downloaded the state from another member."""
+        deadline, initial_state = time.monotonic() + self._every + patience, self._state
         idle, longest = time.monotonic(), 0.0  # a round or download that fails late deserves another attempt
-        while self._state is begun:
+        while self._state is initial_state:
             if self._under_way not in (None, self._question):
                 longest = max(longest, time.monotonic() - idle)
             elif self._island.sum((idle := time.monotonic()) > deadline + longest):
@@ -223,7 +223,7 @@ class Rounds:
             time.sleep(0.02)
 
     def _advance(self) -> None:
-        """Let the program go on if what it waits for has come, on all ranks of this island."""
+        """Resume the main loop if the future or time that it waits for is ready on all ranks of the island."""
         awaited = self._under_way
         if isinstance(awaited, Download) and awaited.progress[1] and time.monotonic() >= self._progress_due:
             self._progress_due = time.monotonic() + _PROGRESS_SECONDS
@@ -236,7 +236,7 @@ class Rounds:
             self._under_way = self._program.send(None if awaited is None else self._island.outcome(awaited))
 
     def _take_part(self) -> Program:
-        """Round after round; yields what it waits for, None until it is time to ask again."""
+        """Run the main loop of rounds. Yield each future to wait for, or None to wait until the next round is due."""
         while True:
             made_at = self._identity.encode()
             self._question = self._island.ask(self._state["step"], made_at, self._failures, self._longest)
@@ -244,17 +244,17 @@ class Rounds:
             answer = yield self._question
             self._next = time.monotonic() + self._every
             try:
-                told = answer.result()
+                gathering = answer.result()
             except PipelineError:  # refused
                 raise
-            except Exception as error:  # who tells is away for a while: train on
+            except Exception as error:  # the membership service is temporarily unreachable, so keep training
                 self._hindrance = repr(error)
                 self._log_failure({"event": "nobody tells who is there", "error": str(error)})
             else:
-                peers, newest, source = self._island.told(told)
+                peers, newest, source = self._island.told(gathering)
                 if peers is not None:
                     yield from self._round(peers)
-                elif newest >= 0:  # they make the next round now, and this process is in the one after it
+                elif newest >= 0:  # the members run the next round now, and this process joins the one after it
                     yield from self._catch_up(source, newest + 1)
                 else:
                     self._hindrance = (
@@ -264,39 +264,39 @@ class Rounds:
             yield None
 
     def _round(self, peers: Peers) -> Program:
-        """Average parameters as they are now with those who are there."""
+        """Run one round, which averages the current parameters with `peers`."""
         began, self._me = time.monotonic(), peers.me
         params, buffers = self._island.brings()
-        odd = next((name for name, p in params.items() if not all_finite(local(p))), None)
-        if self._island.sum(odd is not None):
+        bad_name = next((name for name, p in params.items() if not all_finite(local(p))), None)
+        if self._island.sum(bad_name is not None):
             raise NonFiniteError(
-                f"rounds: {'a parameter of another rank' if odd is None else repr(odd)} is not finite after "
+                f"rounds: {'a parameter of another rank' if bad_name is None else repr(bad_name)} is not finite after "
                 f"{self._state['step']} rounds, so this process has nothing to give; start it again, without new=True, "
                 "to resume from the other workers' parameters"
             )
-        sent = self._snapshot({**params, **self._sound(buffers)})
+        sent = self._snapshot({**params, **self._restore_nan_buffers(buffers)})
         own, steps = self._weight, self._steps
         weight, norm = self._island.sum(own), math.sqrt(self._island.sum(sum_squared_update(sent, self._anchor)))
         report = Report(*self._island.share([self._member, time.time(), self._limit, norm, steps, *self._baseline]))
         event = {"round": self._state["step"] + 1, "peers": len(peers.names), "weight": weight}
         call: Future[Any] = done(([], {}, of_nothing(event["round"])))
         if sent:
-            group = replace(peers, store=f"{peers.store}/{self._island.rank}")  # of other islands those with this part
+            group = replace(peers, store=f"{peers.store}/{self._island.rank}")  # the ranks that hold this shard
             call = in_thread(lambda: self._average(sent, weight, report, group), "ptcollect round")
             self._island.watch_round(call)
         call = yield call
         try:
             reports, new, state = call.result()
         except (PeerLostError, TreeMismatchError, NonFiniteError) as error:
-            # Nothing has changed: the next round has it all. It comes at the time that was set, not at once: others may
-            # have this round, and ask only then.
+            # Nothing has changed, so the next round includes these updates. It starts on schedule, not at once, because
+            # other members may have committed this round and will not request a quorum earlier.
             self._failures, self._hindrance = self._failures + 1, repr(error)
             self._in_doubt = self._island.sum(self._in_doubt) > 0
             if isinstance(error, TreeMismatchError) and self._state["step"] == 0:
-                raise  # processes that begin a run begin with other parameters
+                raise  # the processes that start this run have different initial parameters
             self._log_failure({"event": "failed", **event, "seconds": time.monotonic() - began, "error": str(error)})
             return
-        # Whose it is says nothing where members change.
+        # The state's owner rank is meaningless when the membership changes.
         self._state = drop_owner(state)
         reports, index = [Report(*row) for row in self._island.share(reports)], peers.names.index(peers.me)
         # Members may reach the store at different addresses.
@@ -321,7 +321,7 @@ class Rounds:
     def _average(self, sent: Leaves, weight: float, report: Report, group: Peers) -> tuple[list[Report], Any, State]:
         """Perform the communication of a round, in the background; an outlier takes part with an update of zero."""
         reports = exchange_reports(report, group)
-        weight = max(weight, 1e-9)  # if nobody has trained yet, all count alike
+        weight = max(weight, 1e-9)  # if no member has trained yet, all have equal weight
         if is_outlier(reports, group.names.index(group.me)):
             weight, last = 0.0, {**self._buffers, **self._anchor}
             for name, leaf in sent.items():
@@ -341,32 +341,32 @@ class Rounds:
         about = {"made at": self._identity.encode(), "model": self._island.describe_model()}
         self._island.serve({"state": state, "buffers": self._buffers, "contributors": self._contributors, **about})
 
-    def _sound(self, buffers: Leaves) -> Leaves:
-        """`buffers`, or those of the last round if a bad batch has put NaN where there was none.
+    def _restore_nan_buffers(self, buffers: Leaves) -> Leaves:
+        """Return `buffers`, or the buffers of the last round if a bad batch has introduced NaN.
 
-        All of them, for it leaves infinity in others, and that alone proves nothing: masks have it too.
+        All buffers are replaced, because such a batch leaves Inf in others. Inf alone is no error: masks contain it.
         """
         last = {name: self._buffers[name].to(buffer) for name, buffer in buffers.items()}
-        spoilt = any(bool((buffer.isnan() & ~last[name].isnan()).any()) for name, buffer in buffers.items())
-        return last if spoilt else buffers
+        has_new_nan = any(bool((buffer.isnan() & ~last[name].isnan()).any()) for name, buffer in buffers.items())
+        return last if has_new_nan else buffers
 
     def _confirmed(self, pending: Pending, group: Peers) -> tuple[Any, State]:
-        """The result of a round that all of its members have."""
+        """Wait for a round's result, check that it is finite and equal on all members, and return it."""
         new, state = pending.wait()
-        self._in_doubt = True  # until here nobody can have this round if one of them has not
+        self._in_doubt = True  # from here on, some members may commit this round while others fail
         SameEverywhere().update(new, None, group=group)
         if not all(all_finite(local(new[name])) for name in self._anchor):
             raise NonFiniteError("the round came to numbers that are not finite")
         return new, state
 
     def _catch_up(self, source: str, rounds: int) -> Program:
-        """Take the state after so many rounds from one who has it."""
+        """Download the state after `rounds` rounds from the member at `source`, and adopt it."""
         began, before = time.monotonic(), self._anchor
         self._progress_due = began + _PROGRESS_SECONDS
         payload = yield self._island.fetch(source, rounds)
         try:
             newest = self._island.fetched(payload)
-        except OSError as error:  # gone as well
+        except OSError as error:  # the source has left too
             self._hindrance = repr(error)
             self._log_failure({"event": "no state", "error": str(error)})
             return
@@ -374,7 +374,7 @@ class Rounds:
         conflict = find_difference(self._island.describe_model(), newest["model"])
         if conflict := conflict or self._identity.find_conflict(running):
             raise PipelineError(f"rounds: this process is refused: {conflict}")
-        # Local work and residuals come along, unless a round that this process does not know of has counted them.
+        # Local work and residuals are kept, unless a round that this process did not commit has included them.
         counted = newest["contributors"].get(str(self._member), -1) > self._state["step"]
         lost = self._island.sum(counted or self._in_doubt or self._state["step"] < 0) > 0
         state, keepers = handover.placed(newest["state"], self._state), self._pipeline.by_state_key

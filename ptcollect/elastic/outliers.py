@@ -1,4 +1,4 @@
-"""Finds the members of a round whose update is far out of line, before it is averaged."""
+"""Finds the members of a round whose update is abnormally large, before it is averaged."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ _TYPICAL = 2.0  # an update of up to so many times its peers' becomes the member
 
 
 class Report(NamedTuple):
-    """What a member tells its peers before a round."""
+    """The statistics of its update that a member sends to its peers before a round."""
 
     member: float
     """A random whole number that identifies the member across restarts."""
@@ -43,7 +43,7 @@ class Report(NamedTuple):
     baseline_steps: float = 0.0
 
     def compare(self, norm: float, steps: float) -> float:
-        """Return the ratio of this update to another, allowing it to grow linearly with additional steps."""
+        """Return this update's norm relative to `norm`, divided by the ratio of local steps if this one has more."""
         return self.norm / norm / max(1.0, self.steps / max(steps, 1.0)) if norm else math.inf
 
 
@@ -57,7 +57,10 @@ def is_outlier(reports: Sequence[Report], index: int) -> bool:
 
 
 def is_typical(reports: Sequence[Report], index: int) -> bool:
-    """Return whether an update may become the member's baseline, which must not follow a gradual divergence."""
+    """Return whether an update's norm is close enough to its peers' to become the member's outlier baseline.
+
+    The baseline must not follow a gradual divergence.
+    """
     return reports[index].norm > 0 and _compare_to_peers(reports, index) <= _TYPICAL
 
 

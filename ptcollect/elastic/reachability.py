@@ -24,7 +24,7 @@ RETRY_SECONDS = 0.5
 
 
 class Prober:
-    """The probes of the process `name`."""
+    """Tests whether the process `name` can connect to its peers, and stores the results."""
 
     def __init__(self, name: str) -> None:
         self._name = name
@@ -55,12 +55,12 @@ class Prober:
 
 
 def find_refusals(present: Sequence[Announcement]) -> dict[str, str]:
-    """Return the reason for each newcomer that has a broken link to a process which stays."""
+    """Return the newcomers that are rejected for a broken link to an admitted process, each with the reason."""
     names = {each.name for each in present}
     broken = [(a.name, b, problem) for a in present for b, problem in a.probes.items() if problem and b in names]
 
     def rank_blame(each: Announcement) -> tuple[bool, bool, int, int]:
-        """Members come first, then holders of a state, then those with fewer broken links, or fewer inbound ones."""
+        """Return the sort key for admission: members, state holders, fewer broken links, fewer broken inbound links."""
         inbound = [target == each.name for source, target, _ in broken if each.name in (source, target)]
         return not each.identity.since, each.rounds < 0, len(inbound), sum(inbound)
 

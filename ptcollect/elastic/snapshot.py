@@ -26,7 +26,7 @@ class Snapshot:
         self.nbytes = self._starts[-1]
 
     def view_range(self, start: int, stop: int) -> Iterator[memoryview]:
-        """Yield these bytes in chunks, each valid until the next. Only those of device tensors are copies."""
+        """Yield bytes `start` to `stop` in chunks, each valid until the next. Only device tensors are copied."""
         while start < stop:
             index = bisect_right(self._starts, start) - 1
             chunk = self._storages[index][start - self._starts[index] :][: min(stop - start, _CHUNK_BYTES)].cpu()
@@ -69,7 +69,7 @@ def _is_plain(leaf: Any) -> bool:
 
 
 def _shrink_zeros(leaf: Any) -> Any:
-    """Return a tensor of zeros as a view of one element, which is all that torch.save writes of it."""
+    """Replace an all-zero tensor with an expanded scalar, so that torch.save writes only one element."""
     if _is_plain(leaf) and leaf.is_contiguous() and not leaf.as_strided((leaf.numel(),), (1,)).view(torch.uint8).any():
         return leaf.new_zeros(()).expand(leaf.shape)
     return leaf

@@ -42,7 +42,7 @@ def build_probe_path(nonce: str) -> str:
 
 
 class StateServer:
-    """Serves one payload at a time, to those who know `address`; `on_renew` receives the names given to `renew`."""
+    """Serves one payload at a time over HTTP, at the secret `address`. Lease renewals call `on_renew(name)`."""
 
     def __init__(
         self,
@@ -136,7 +136,7 @@ class _Handler(BaseHTTPRequestHandler):
         self.end_headers()
 
     def log_message(self, *_: Any) -> None:
-        """Say nothing."""
+        """Suppress the default logging of requests."""
 
 
 def renew(address: str, name: str, timeout: float) -> None:
@@ -149,11 +149,11 @@ def renew(address: str, name: str, timeout: float) -> None:
 def fetched(
     address: str, rounds: int, part: int, timeout: float, report: Callable[[int, int], None] = lambda *_: None
 ) -> dict[str, Any]:
-    """Download the payload at `address` once it holds so many rounds; `report` gets the bytes received and due.
+    """Download the payload at `address` once it has `rounds` rounds; `report` gets the bytes received and the total.
 
     Raises:
-        OSError: it is gone, is silent for `timeout` seconds, or has nothing for ten times as long. The time for which
-            the awaited round runs does not count, but that of its repetitions does.
+        OSError: the server has exited, is silent for `timeout` seconds, or has no such payload for ten times as long.
+            The duration of the awaited round does not count, but that of its retries does.
     """
     try:
         with closing(Connection(address, timeout)) as connection:
