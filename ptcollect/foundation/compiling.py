@@ -1,4 +1,4 @@
-"""Under `torch.compile` a call that communicates is a graph break, unless it can be recorded as an operator."""
+"""Decorators that make a communicating call a graph break in `torch.compile`, unless it is traced as an operator."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ _REASON = (
 def eager(function: Callable[P, R]) -> Callable[P, R]:
     """Keep the compiler out of `function` and all that it calls.
 
-    `torch.compiler.disable` does that too, but takes a second to import the compiler. Here that is left to those who
-    have imported it.
+    `torch.compiler.disable` does that too, but takes a second to import the compiler. This decorator calls it only
+    if the compiler is already imported.
     """
     return _forbid_inlining(_wrap(function, None))
 
@@ -31,7 +31,7 @@ def eager(function: Callable[P, R]) -> Callable[P, R]:
 def eager_unless(
     can_record: Callable[[], bool], record: Callable[..., Any]
 ) -> Callable[[Callable[P, R]], Callable[P, R]]:
-    """Like `eager`, but where `can_record` says so the compiler traces `record` in place of the function."""
+    """Like `eager`, but if `can_record` returns True, the compiler traces `record` in place of the function."""
     return lambda function: _wrap(function, (can_record, record))
 
 

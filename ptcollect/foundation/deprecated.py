@@ -1,4 +1,4 @@
-"""Spellings of earlier releases. Each still works, with a DeprecationWarning that names its replacement."""
+"""Deprecated APIs of earlier releases. Each still works, with a DeprecationWarning that names its replacement."""
 
 from __future__ import annotations
 
@@ -108,7 +108,7 @@ _FLAGS = ("takes_donated", "reads_paths", "defers_writes", "never_fails", "start
 
 
 class StageSpellings:
-    """The flags that are now the fields of `EngineHints`, and ``comm=`` in the methods of built-in stages."""
+    """A mixin that supports deprecated stage APIs: flags that are now in `EngineHints`, and the keyword ``comm=``."""
 
     def __init_subclass__(cls, **kwargs: Any) -> None:
         super().__init_subclass__(**kwargs)
@@ -138,7 +138,7 @@ class Turn(NamedTuple):
 
 
 class Part(NamedTuple):
-    """Deprecated, see `Neighbours`: the weight of a rank's own tensor, and its turns."""
+    """Deprecated, see `Neighbours`: the mixing weight of a rank's own tensor, and its exchanges with peers."""
 
     own: float
     turns: tuple[Turn, ...]
@@ -226,7 +226,7 @@ def _map_per_rank(state: State, change: Callable[[State], State]) -> State:
 
 
 def _is_derived(key: str, stage: State) -> bool:
-    """Folders of format 0 lack these entries, and the migrations restore them."""
+    """Return whether `key` is a state entry that format 0 checkpoints lack and that the migrations restore."""
     return (key == "divisor" and "numerator" in stage) or (key == "gossip" and "estimate" in stage)
 
 

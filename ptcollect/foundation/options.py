@@ -1,4 +1,4 @@
-"""The options of a call, the same wherever a pipeline runs."""
+"""The run-time options of a pipeline call, such as its group and weight, and their validation."""
 
 from __future__ import annotations
 
@@ -77,14 +77,17 @@ def split_address(address: object, what: str) -> tuple[str, int | None]:
 
 
 Group: TypeAlias = "dist.ProcessGroup | dist.ProcessGroupGloo | DeviceMesh | Peers"
-"""Whom a call may be made with."""
+"""The types that the option ``group`` accepts."""
 
 LossScale: TypeAlias = float | torch.amp.GradScaler | Callable[[], float]
 """What the option ``loss_scale`` takes."""
 
 
 class TwinGroup(NamedTuple):
-    """The ranks that make the same call as this one, each on a group of its own; see `stages/comm/twins.py`."""
+    """Ranks that hold identical replicas ("twins") and make the same call, each on a different process group.
+
+    See `stages/comm/twins.py`.
+    """
 
     group: dist.ProcessGroup
     paths: frozenset[str]
@@ -130,7 +133,7 @@ class RunOptions(TypedDict, total=False):
 
 @dataclass(frozen=True)
 class Options:
-    """Checked options: the `RunOptions`, and from `like` on those that only adapters may pass."""
+    """The validated options of a call: the `RunOptions`, followed from `like` on by internal options for adapters."""
 
     group: Group | None = None
     weight: float | None = None
@@ -142,7 +145,7 @@ class Options:
     differentiable: bool | None = False
     """None: autograd is recording and the caller has not chosen, so a cut of the graph gets a warning."""
     like: Mapping[str, Any] = field(default_factory=dict)
-    """What `sync_grads` knows of leaves that may be missing: path -> parameter."""
+    """Templates from `sync_grads` for leaves that may be missing: path -> parameter."""
     meter: Any = None
     """The `Meter` of the handle that makes the call."""
     on_weights: bool = False
@@ -170,11 +173,11 @@ class Options:
 
     @staticmethod
     def read(options: Mapping[str, Any], *, reads_scale: bool = True) -> Options:
-        """`options` with the defaults filled in. Without `reads_scale`, a function ``loss_scale`` is not called.
+        """Validate `options` and fill in the defaults. A callable ``loss_scale`` is called only if `reads_scale`.
 
         Raises:
             TypeError: an option has the wrong type.
-            ValueError: an option has a value that it cannot have.
+            ValueError: an option has an invalid value.
         """
         if (scale := options.get("loss_scale")) is not None:
             scale = _read_scale(scale, calls_function=reads_scale)
@@ -210,7 +213,7 @@ def refuse_unknown_options(options: Mapping[str, Any]) -> None:
 
 
 def read_weight(function: Callable[[], Any]) -> Any:
-    """Return the result of `function`, the option ``weight``.
+    """Call the `function` that was passed as the option ``weight``, and return its result.
 
     Raises:
         TypeError: it is None, which would mean equal weights on this rank alone.

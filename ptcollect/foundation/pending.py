@@ -1,4 +1,4 @@
-"""What an asynchronous call gives back."""
+"""`Pending`: the handle that an asynchronous pipeline call returns."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Pictures that are written to files."""
+"""Creates matplotlib figures for saving to files."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from typing import Any
 
 
 def figure(width: float, height: float) -> Any:
-    """An empty matplotlib figure, in inches; it belongs to no window.
+    """Return an empty matplotlib figure of this size in inches, without a GUI window.
 
     Raises:
         ImportError: matplotlib is not installed.

@@ -1,6 +1,6 @@
-"""Names for `torch.profiler`: what a pipeline does shows up as ``ptcollect: ...``.
+"""Labels a pipeline's work as ``ptcollect: ...`` in `torch.profiler`, and reports it to the planner.
 
-Spans cover what runs without a pause, and each wait for the network: coroutines take turns, and spans must nest.
+A span covers either uninterrupted computation or one network wait, because coroutines interleave and spans must nest.
 """
 
 from __future__ import annotations
@@ -26,13 +26,13 @@ def span(what: str, *about: object) -> AbstractContextManager[object]:
 
 
 class Tracer:
-    """Who is told of the work that a rank does between messages; the planner's clock is one."""
+    """An observer of the computation that a rank does between messages, such as the planner's simulated clock."""
 
     def trace_work(self, what: str, numbers: int) -> None:
-        """This rank now does `what`, such as ``"encode int8()"`` or ``"copy"``, on so many numbers."""
+        """Record that this rank runs `what`, such as ``"encode int8()"`` or ``"copy"``, on `numbers` elements."""
 
     def reduces(self, reducer: Any, x: Tensor, comm: Any) -> Coroutine[Any, Any, Tensor] | None:
-        """What stands in for a reducer on one leaf; ``None``: the reducer itself."""
+        """Return a coroutine to run in place of `reducer` on one leaf, or ``None`` to run the reducer itself."""
         return None
 
 
@@ -45,7 +45,7 @@ _watching = _Watching()
 
 @contextmanager
 def traced(by: Tracer | None) -> Iterator[None]:
-    """Tell `by` of all work on this thread while the block runs."""
+    """Make `by` this thread's `Tracer` for the duration of the block."""
     before, _watching.by = tracer(), by
     try:
         yield
@@ -54,12 +54,12 @@ def traced(by: Tracer | None) -> Iterator[None]:
 
 
 def tracer() -> Tracer | None:
-    """Who is told of work on this thread."""
+    """Return this thread's active `Tracer`, or None."""
     return _watching.by
 
 
 def trace_work(what: str, numbers: int) -> None:
-    """Say that this rank does `what` on so many numbers, for a plan to take the time into account."""
+    """Report the operation `what` on `numbers` elements to the active `Tracer`, so that `plan` can count its time."""
     by = _watching.by
     if by is not None:
         by.trace_work(what, numbers)

@@ -143,7 +143,7 @@ def _parse_real(value: object, units: Callable[[str, Fraction], Units], problem:
 
 
 def _parse_text(text: str, units: Callable[[str, Fraction], Units], problem: str) -> Fraction:
-    """Return the only reading of `text`, or raise `problem` with the readings there are."""
+    """Parse a number with a unit. Raise ``ValueError(problem)`` if invalid, or if ambiguous, listing the choices."""
     # Pasted text has non-breaking spaces, and Unicode has two signs for micro.
     plain = " ".join(text.split()).replace("\N{MICRO SIGN}", "μ")
     match = _QUANTITY.fullmatch(plain) if len(plain) <= _MAX_LENGTH else None
@@ -162,7 +162,7 @@ def _parse_text(text: str, units: Callable[[str, Fraction], Units], problem: str
 
 
 def _read_digits(digits: str) -> list[str]:
-    """Return the readings of `digits` as plain decimals: a comma separates thousands or begins the fraction."""
+    """Return the possible meanings of `digits` as plain decimals; a comma can separate thousands or decimals."""
     if re.fullmatch(r"(\d+(_\d+)*)?\.?\d*", digits):
         return [digits.replace("_", "")]
     readings = []

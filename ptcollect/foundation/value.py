@@ -1,4 +1,4 @@
-"""What stages and codecs have in common: frozen dataclasses that print as the code that builds them."""
+"""The base class of stages and codecs, which print as the code that builds them, and validators for their options."""
 
 from __future__ import annotations
 
@@ -58,11 +58,11 @@ class Value:
         return f"{self.name}({', '.join(parts)})"
 
     def as_option(self) -> str:
-        """How it reads as an option of another value."""
+        """Return the source text of this value as an argument of another stage or codec."""
         return repr(self)
 
     def _show(self, field: str, value: Any) -> str:
-        """How one option reads in source code."""
+        """Return the source text of the option `value`, for ``repr``."""
         if isinstance(value, Value):
             return value.as_option()
         if isinstance(value, str):
@@ -71,14 +71,14 @@ class Value:
 
 
 class Named(Value):
-    """A value that options of others may also be given by its name, such as ``"int8"`` or ``"ring"``."""
+    """A value that can also be specified by a string name in an option, such as ``"int8"`` or ``"ring"``."""
 
     known: ClassVar[dict[str, Callable[[], Any]]]
-    """Name -> what makes a value of this kind with its defaults; filled by the package."""
+    """Name -> the factory of a value of this kind with its defaults; filled by the package."""
 
     @classmethod
     def called(cls, name: Any, *, others: str) -> Any:
-        """The value of that name, with its defaults; `others` says how one writes those that have none.
+        """Return the value registered as `name`, with default options. `others` is the error's hint on unnamed values.
 
         Raises:
             ValueError: there is none of that name; the message lists those that exist.
@@ -103,19 +103,19 @@ def _list_fields(value: Any) -> tuple[dataclasses.Field[Any], ...]:
 
 
 def source(function: Any) -> str:
-    """``file:line`` of a function, or what it is where it has no line."""
+    """Return the ``file:line`` where `function` is defined, or its ``repr`` if it has no code object."""
     code = getattr(function, "__code__", None)
     return f"{code.co_filename}:{code.co_firstlineno}" if code else repr(function)
 
 
 def canonical(value: Any) -> str:
-    """`value` as text that is equal wherever it means the same: by qualified names, never `hash` or an address.
+    """Return a text form of `value` that ranks can compare. It uses qualified names, never `hash` or an address.
 
-    Functions, classes and callable objects are compared by name alone, since they may do something of their own on each
-    rank, such as logging. What else is not known here is taken apart as for pickling.
+    Functions, classes and callable objects are compared by name alone, since they may behave differently on each rank,
+    for example by logging. Other unknown types are decomposed as for pickling.
 
     Raises:
-        PipelineError: `value` cannot be taken apart, so nobody could tell whether ranks have the same.
+        PipelineError: `value` cannot be decomposed, so ranks cannot compare it.
     """
     kind = type(value)
     name = f"{kind.__module__}.{kind.__qualname__}"
@@ -156,12 +156,12 @@ def canonical(value: Any) -> str:
 
 
 def fingerprint(text: str) -> bytes:
-    """16 bytes that two texts share only if they are equal."""
+    """Return a 16-byte BLAKE2b hash of `text`."""
     return hashlib.blake2b(text.encode(), digest_size=16).digest()
 
 
 def call_cached(function: functools._lru_cache_wrapper[T], *args: Any) -> T:
-    """Call a function with an ``lru_cache``, past the cache if a custom stage or topology has an unhashable option."""
+    """Call an ``lru_cache`` function, bypassing the cache if a custom stage or topology has an unhashable option."""
     try:
         return function(*args)
     except TypeError:
@@ -169,7 +169,7 @@ def call_cached(function: functools._lru_cache_wrapper[T], *args: Any) -> T:
 
 
 def refuse_factory(stage: str, value: Any) -> None:
-    """Raise for a factory of ours that was not called.
+    """Raise if `value` is a ptcollect factory that was passed without calling it, such as ``ring_reduce``.
 
     Raises:
         PipelineError: `value` is such a factory; the message shows the call.
@@ -217,7 +217,7 @@ def refuse_tree(stage: str, option: str, value: Any, example: str = "") -> None:
 
 
 def explain_misplaced_tree(stage: str, option: str, example: str = "") -> PipelineError:
-    """Return the error of `refuse_tree`."""
+    """Return the error for a tree of tensors that was passed as an option of `stage`."""
     return PipelineError(
         f"{stage}(...) was given a tree as its option {option!r}; options come first, the tree afterwards: "
         f"{example or f'{stage}()'}(grads), or init and update if the pipeline keeps state"
@@ -236,7 +236,7 @@ def refuse_function(stage: str, option: str, value: Any, advice: str = "") -> No
 
 
 def _suggest_piecewise(value: Any) -> str:
-    """Return the end of the message for an option that takes no schedule, if `value` may be one; otherwise ""."""
+    """Return an error-message suffix that suggests `piecewise` if `value` may be a schedule function; otherwise ""."""
     if not callable(value) or isinstance(value, (Value, type)):
         return ""
     return (
@@ -291,7 +291,7 @@ def refuse_text(option: str, value: object) -> None:
 
 
 def whole_number(option: str, value: Any, *, least: int = 1) -> int:
-    """`value` if it is an int from `least` on; `option` is what messages call it.
+    """Check that `value` is an int of at least `least`, and return it. `option` is its name in the error.
 
     Raises:
         ValueError: it is not.
@@ -302,7 +302,7 @@ def whole_number(option: str, value: Any, *, least: int = 1) -> int:
 
 
 def number(option: str, value: Any, fits: Callable[[float], bool], expected: str) -> float:
-    """`value` if it is a finite number that fits; `option` and `expected` are for messages.
+    """Return `value` as a float if it is finite and ``fits(value)`` is true. `option` and `expected` word the error.
 
     Raises:
         ValueError: it is not.
@@ -313,10 +313,10 @@ def number(option: str, value: Any, fits: Callable[[float], bool], expected: str
 
 
 def positive(option: str, value: Any) -> float:
-    """`value` if it is a positive finite number; see `number`."""
+    """Check that `value` is a positive finite number, and return it as a float; see `number`."""
     return number(option, value, lambda given: given > 0, "a positive number")
 
 
 def below_one(option: str, value: Any) -> float:
-    """`value` if it is a share of which something is left, from 0 to below 1; see `number`."""
+    """Check that `value` is a number in [0, 1), and return it as a float; see `number`."""
     return number(option, value, lambda given: 0 <= given < 1, "a number from 0 to below 1")

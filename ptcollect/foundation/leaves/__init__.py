@@ -1,1 +1,1 @@
-"""Pytrees as tensors by path, and functions for their dtypes, layouts and memory."""
+"""Flattening of pytrees into ``{path: tensor}`` dicts, and functions for the tensors' dtypes, layouts and memory."""

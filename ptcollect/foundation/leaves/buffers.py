@@ -19,10 +19,11 @@ def select_buffers(module: nn.Module, choice: BufferChoice = None, *, copies: bo
     """Return the buffers of `module` to average, or with `copies` to broadcast.
 
     Only floating-point buffers are averaged. The default leaves out those on DDP's ignore list. For averages it also
-    leaves out non-persistent buffers, which are caches, and the unit vectors of spectral norm, whose mean is none.
+    leaves out non-persistent buffers, which are caches, and the unit vectors of spectral norm, whose mean is not a unit
+    vector.
 
     Raises:
-        TypeError: `choice` is no `BufferChoice`.
+        TypeError: `choice` is not a `BufferChoice`.
         ValueError: a pattern matches no buffer.
     """
     buffers = {name: each for name, each in buffers_of(module).items() if copies or each.is_floating_point()}

@@ -1,4 +1,4 @@
-"""DTensors among the leaves: a pipeline works on the tensor that this rank holds, and gives a DTensor back."""
+"""Support for DTensor leaves: a pipeline works on this rank's local shard, and the result is wrapped as a DTensor."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from ptcollect.foundation.torch_internals import whole_of
 
 
 def is_dtensor(leaf: object) -> bool:
-    """Whether `leaf` is a DTensor; by name, as torch takes a second to import the class."""
+    """Return whether `leaf` is a DTensor. It checks the class name, because importing the class takes a second."""
     return type(leaf).__name__ == "DTensor"
 
 
@@ -30,7 +30,7 @@ def leave_inference_mode(tensors: Iterable[Tensor]) -> Iterator[None]:
 
 
 def local(leaf: Any) -> Tensor:
-    """What this rank holds of `leaf`, which may be a plain tensor."""
+    """Return this rank's local shard of a DTensor, or a plain tensor unchanged."""
     held = leaf
     if is_dtensor(leaf):
         with torch.no_grad():
@@ -39,7 +39,7 @@ def local(leaf: Any) -> Tensor:
 
 
 def whole(held: Tensor, like: Any) -> Tensor:
-    """The DTensor of which this rank holds `held` and which is like `like`; `like` may be a plain tensor."""
+    """Wrap the local shard `held` as a DTensor with the layout of `like`. Return `held` if `like` is a plain tensor."""
     if not is_dtensor(like):
         return held
     if held is local(like):
@@ -48,8 +48,8 @@ def whole(held: Tensor, like: Any) -> Tensor:
 
 
 def shards(leaf: Any) -> Mapping[str, frozenset[int]]:
-    """The mesh dims along which a DTensor is cut up -> the global ranks that hold the parts."""
-    return _lines(leaf.device_mesh, leaf.placements)[0]
+    """Map each mesh dim along which a DTensor is sharded to the global ranks that hold the shards."""
+    return _find_ranks_by_dim(leaf.device_mesh, leaf.placements)[0]
 
 
 def list_shard_dims(leaves: Mapping[str, Any]) -> dict[str, tuple[str, ...]]:
@@ -58,13 +58,15 @@ def list_shard_dims(leaves: Mapping[str, Any]) -> dict[str, tuple[str, ...]]:
 
 
 def copies(leaf: Any) -> Mapping[str, frozenset[int]]:
-    """The mesh dims along which a DTensor is replicated -> the global ranks that hold the same."""
-    return _lines(leaf.device_mesh, leaf.placements)[1]
+    """Map each mesh dim along which a DTensor is replicated to the global ranks that hold the replicas."""
+    return _find_ranks_by_dim(leaf.device_mesh, leaf.placements)[1]
 
 
 def shard_of(leaves: Iterable[Any]) -> str:
-    """Which part of a model this rank holds, such as ``"shard 1 of 4 (fsdp)"``; "" where no leaf is cut up."""
-    parts = {part for leaf in leaves if is_dtensor(leaf) for part in _parts(leaf.device_mesh, leaf.placements)}
+    """Return the name of this rank's model shard, such as ``"shard 1 of 4 (fsdp)"``, or "" if no leaf is sharded."""
+    parts = {
+        part for leaf in leaves if is_dtensor(leaf) for part in _name_shard_positions(leaf.device_mesh, leaf.placements)
+    }
     return f"shard {', '.join(sorted(parts))}" if parts else ""
 
 
@@ -74,21 +76,23 @@ def count_shards(shard: str) -> dict[str, int]:
 
 
 @functools.lru_cache(maxsize=256)
-def _parts(mesh: Any, placements: tuple[Any, ...]) -> tuple[str, ...]:
-    """``"1 of 4 (fsdp)"`` for each mesh dim along which such a leaf is cut up."""
-    here, names = mesh.get_coordinate(), mesh.mesh_dim_names
-    cut = [dim for dim, each in enumerate(placements) if mesh.size(dim) > 1 and not each.is_replicate()]
-    return tuple([f"{here[dim]} of {mesh.size(dim)} ({names[dim] if names else dim})" for dim in cut])
+def _name_shard_positions(mesh: Any, placements: tuple[Any, ...]) -> tuple[str, ...]:
+    """Return this rank's position, such as ``"1 of 4 (fsdp)"``, on each mesh dim that `placements` shard."""
+    coordinate, names = mesh.get_coordinate(), mesh.mesh_dim_names
+    sharded_dims = [dim for dim, each in enumerate(placements) if mesh.size(dim) > 1 and not each.is_replicate()]
+    return tuple([f"{coordinate[dim]} of {mesh.size(dim)} ({names[dim] if names else dim})" for dim in sharded_dims])
 
 
-@functools.lru_cache(maxsize=256)  # asked for of every leaf at every step
-def _lines(mesh: Any, placements: tuple[Any, ...]) -> tuple[dict[str, frozenset[int]], dict[str, frozenset[int]]]:
-    here, names = mesh.get_coordinate(), mesh.mesh_dim_names
-    cut: dict[str, frozenset[int]] = {}
-    same: dict[str, frozenset[int]] = {}
+@functools.lru_cache(maxsize=256)  # called for every leaf at every step
+def _find_ranks_by_dim(
+    mesh: Any, placements: tuple[Any, ...]
+) -> tuple[dict[str, frozenset[int]], dict[str, frozenset[int]]]:
+    coordinate, names = mesh.get_coordinate(), mesh.mesh_dim_names
+    sharded: dict[str, frozenset[int]] = {}
+    replicated: dict[str, frozenset[int]] = {}
     for dim, placement in enumerate(placements):
         if mesh.size(dim) > 1:
-            along = tuple(slice(None) if i == dim else at for i, at in enumerate(here))
-            ranks = frozenset(mesh.mesh[along].tolist())
-            (same if placement.is_replicate() else cut)[names[dim] if names else str(dim)] = ranks
-    return cut, same
+            index = tuple(slice(None) if i == dim else at for i, at in enumerate(coordinate))
+            ranks = frozenset(mesh.mesh[index].tolist())
+            (replicated if placement.is_replicate() else sharded)[names[dim] if names else str(dim)] = ranks
+    return sharded, replicated

@@ -1,4 +1,4 @@
-"""Which dtype a leaf is summed in, and how it gets in and out of the flat tensor that reducers work on."""
+"""Accumulation dtypes, and conversions between leaves and the flat tensors that reducers work on."""
 
 from __future__ import annotations
 
@@ -38,23 +38,23 @@ def accumulation_dtype(dtype: torch.dtype, path: str) -> torch.dtype:
 
 
 def has_fractions(leaf: Tensor) -> bool:
-    """Whether it holds floating or complex numbers, and not integers."""
+    """Return whether `leaf` has a floating-point or complex dtype."""
     return leaf.is_floating_point() or leaf.is_complex()
 
 
 def fractional(tree: Mapping[str, Tensor]) -> dict[str, Tensor]:
-    """The leaves that do: others are counters, which no stage takes a share of."""
-    # Not by `has_fractions`: a call for each leaf at every step would be a fifth of all.
+    """Return the floating-point and complex leaves. The others are counters, which stages do not scale."""
+    # The test is inlined, because a call per leaf and step would make up a fifth of the total.
     return {path: leaf for path, leaf in tree.items() if leaf.is_floating_point() or leaf.is_complex()}
 
 
 def wide_zeros(tree: Mapping[str, Tensor]) -> dict[str, Tensor]:
-    """Zeros in the shapes of such leaves, in the dtypes in which state is kept."""
+    """Return zeros in the shape of each leaf, in the dtype used for state (at least float32)."""
     return {path: torch.zeros(x.shape, dtype=wide_dtype(x.dtype), device=x.device) for path, x in tree.items()}
 
 
 def make_divisor(number: float, like: Tensor) -> float | Tensor:
-    """Return `number` in a form by which `like` is divided with the same bits on every device.
+    """Return `number` as a divisor for `like` that gives bitwise identical quotients on every device.
 
     CUDA divides by a Python number through its reciprocal, which is exact only for powers of two.
     """
@@ -64,17 +64,17 @@ def make_divisor(number: float, like: Tensor) -> float | Tensor:
 
 
 def wide_dtype(dtype: torch.dtype) -> torch.dtype:
-    """The dtype of at least float32's precision in which values of a floating or complex `dtype` are kept exactly."""
+    """Return the dtype of at least float32 precision that represents a floating-point or complex `dtype` exactly."""
     return torch.promote_types(dtype, torch.float32) if dtype.itemsize > 1 else torch.float32
 
 
 def has_little_range(dtype: torch.dtype) -> bool:
-    """Whether gradients may be too small for `dtype`, so that losses are scaled for its sake: float16 and float8."""
+    """Return whether gradients can underflow in `dtype`, so that it needs loss scaling: float16 and float8."""
     return (dtype.is_floating_point or dtype.is_complex) and torch.finfo(dtype).smallest_normal > 2.0**-100
 
 
 def flat_view(leaf: Tensor) -> Tensor | None:
-    """`leaf` as one row of real numbers over the same storage, or None where only a copy could be that."""
+    """Return a 1-D real view of `leaf`, or None if flattening it would need a copy."""
     if not leaf.is_contiguous() or leaf.is_conj() or leaf.is_neg():
         return None
     real = torch.view_as_real(leaf) if leaf.is_complex() else leaf
@@ -82,7 +82,7 @@ def flat_view(leaf: Tensor) -> Tensor | None:
 
 
 def flat_copy(leaf: Tensor, flat: Tensor, plus: Tensor | None = None, *, alpha: float = 1.0) -> None:
-    """Fill the row of real numbers `flat` with ``leaf + alpha * plus``, in row-major order."""
+    """Fill the 1-D real tensor `flat` with ``leaf + alpha * plus``, in row-major order."""
     real = _real(leaf)
     if plus is None:
         flat.view(real.shape).copy_(real)
@@ -96,14 +96,14 @@ def _real(leaf: Tensor) -> Tensor:
 
 
 def flat_values(leaves: list[Tensor]) -> Tensor:
-    """The values of `leaves`, all of one dtype, as one row of real numbers; that of one leaf may share its storage."""
+    """Concatenate `leaves` of one dtype into a 1-D real tensor. For a single leaf, the result may be a view."""
     if leaves[0].is_complex():
         return torch.cat([torch.view_as_real(leaf.resolve_conj()).reshape(-1) for leaf in leaves])
     return joined(leaves)
 
 
 def split_flat(flat: Tensor, like: list[Tensor]) -> list[Tensor]:
-    """`flat`, made by `flat_values`, as tensors of `like`'s shapes, dtypes and strides; views where they can be."""
+    """Split a result of `flat_values` into tensors with `like`'s shapes, dtypes and strides, as views if possible."""
     if like[0].is_complex():
         rows = torch.split(flat, [flat_numel(leaf) for leaf in like])
         return [from_flat(row, leaf) for row, leaf in zip(rows, like, strict=True)]
@@ -112,41 +112,41 @@ def split_flat(flat: Tensor, like: list[Tensor]) -> list[Tensor]:
 
 
 def shaped(rows: Sequence[Tensor], like: list[Tensor]) -> list[Tensor]:
-    """Views of `rows` of real numbers in the shapes of `like`, complex if those are."""
+    """Return views of the 1-D real tensors `rows` in the shapes of `like`, as complex tensors if `like` is complex."""
     if like[0].is_complex():
         return [torch.view_as_complex(row.view(*leaf.shape, 2)) for row, leaf in zip(rows, like, strict=True)]
     return [row if leaf.dim() == 1 else row.view(leaf.shape) for row, leaf in zip(rows, like, strict=True)]
 
 
 def flat_numel(leaf: Tensor) -> int:
-    """How many real numbers `leaf` holds: twice its elements where it is complex."""
+    """Return the number of real values in `leaf`; a complex element counts as two."""
     return leaf.numel() * (2 if leaf.is_complex() else 1)
 
 
 def from_flat(flat: Tensor, like: Tensor) -> Tensor:
-    """`flat` (row-major real numbers) as a tensor of `like`'s shape, dtype and strides; shares storage where it can."""
+    """Convert the row-major real tensor `flat` to `like`'s shape, dtype and strides, without a copy if possible."""
     if flat.dtype == like.dtype and like.is_contiguous():
         return flat.view(like.shape)
     return restrided(shaped([flat.to(like.dtype.to_real())], [like])[0], like)
 
 
 def restrided(value: Tensor, like: Tensor) -> Tensor:
-    """`value` with the strides of `like`, copied only if it has others."""
+    """Return `value` with the strides of `like`, copying it only if the strides differ."""
     return value if value.stride() == like.stride() else with_strides(value, like)
 
 
 def overwrite(leaves: list[Tensor], results: list[Tensor]) -> list[Tensor]:
-    """Write `results`, of the same shapes, over `leaves` and return them; a leaf that repeats memory is replaced."""
+    """Copy `results` into `leaves` and return them. A leaf whose elements overlap in memory is replaced instead."""
     pairs = zip(leaves, results, strict=True)
     places = [leaf if leaf.is_contiguous() or has_distinct_elements(leaf) else result for leaf, result in pairs]
-    # What was reduced in place is there already.
-    elsewhere = [(p, r) for p, r in zip(places, results, strict=True) if p.data_ptr() != r.data_ptr()]
-    copy_each([place for place, _ in elsewhere], [result for _, result in elsewhere])
+    # Results that were reduced in place need no copy.
+    copies = [(p, r) for p, r in zip(places, results, strict=True) if p.data_ptr() != r.data_ptr()]
+    copy_each([place for place, _ in copies], [result for _, result in copies])
     return places
 
 
 def fresh_copy(leaf: Tensor) -> Tensor:
-    """A copy of `leaf` in storage of its own, with its strides."""
+    """Return a copy of `leaf` in new storage, with the same strides."""
     if leaf.is_contiguous():
         return leaf.clone()
     out = with_strides(leaf, leaf)
@@ -154,7 +154,7 @@ def fresh_copy(leaf: Tensor) -> Tensor:
 
 
 def with_strides(value: Tensor, like: Tensor) -> Tensor:
-    """Copy `value` to fresh storage with `like`'s strides; `value` itself where separate elements cannot have them."""
+    """Copy `value` to new storage with `like`'s strides. Return `value` itself if different values would overlap."""
     if in_transform():  # a new tensor could not hold a batch
         return value.clone()
     if value.numel() <= 1 or not _may_repeat(like):
@@ -164,13 +164,13 @@ def with_strides(value: Tensor, like: Tensor) -> Tensor:
         return torch.empty_strided(like.shape, like.stride(), dtype=value.dtype, device=value.device)
     # An expanded leaf: keep it expanded if the mean still repeats (it does unless another rank's leaf did not).
     first = tuple(slice(0, 1) if stride == 0 else slice(None) for stride in like.stride())
-    if torch.equal(_comparable(value[first].expand_as(value)), _comparable(value)):
+    if torch.equal(_view_for_comparison(value[first].expand_as(value)), _view_for_comparison(value)):
         return with_strides(value[first], like[first]).expand_as(value)
     return value
 
 
-def _comparable(x: Tensor) -> Tensor:
-    """Its bytes where torch does not compare the numbers, as those of 8 bits."""
+def _view_for_comparison(x: Tensor) -> Tensor:
+    """Return `x` in a form that `torch.equal` supports, by viewing 8-bit dtypes as uint8."""
     return x.view(torch.uint8) if x.dtype.itemsize == 1 else x
 
 
@@ -179,7 +179,7 @@ def _may_repeat(like: Tensor) -> bool:
 
 
 def has_distinct_elements(like: Tensor) -> bool:
-    """Whether no two elements of `like` share memory, judged from strides alone (a window over itself is not)."""
+    """Return whether the strides of `like` guarantee that no two elements share memory, as sliding windows do."""
     extent = 1
     for stride, size in sorted(zip(like.stride(), like.shape, strict=True)):
         if size > 1:

@@ -21,7 +21,7 @@ def record_use(tensors: Iterable[torch.Tensor | None]) -> None:
 
 
 def get_current_stream(device: torch.device) -> Any:
-    """Return the stream as its device's own class, where it has one.
+    """Return the current stream of `device`, as a device-specific class such as ``torch.cuda.Stream`` if possible.
 
     The events of ``torch.accelerator`` create a CUDA context on the current device, which may still be GPU 0.
     """

@@ -56,7 +56,7 @@ def _read_values(grad: Tensor) -> Tensor:
 
 @torch.no_grad()
 def run_deferred(writes: list[Callable[[], None]]) -> None:
-    """Run the `writes` that a call has left to its caller, and release each one's packet at once."""
+    """Run and remove the deferred result `writes` of a call, freeing each one's encoded payload immediately."""
     writes.reverse()
     while writes:
         writes.pop()()

@@ -1,4 +1,4 @@
-"""What a module holds, by the names that torch's own state dicts use, whatever it is wrapped in."""
+"""Lists a module's parameters and buffers by their state dict names, without the prefixes that wrappers add."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from torch import Tensor
 from torch.nn.parallel import DataParallel, DistributedDataParallel
 
 _WRAPPED = {"_orig_mod", "_checkpoint_wrapped_module", "_fsdp_wrapped_module"}
-"""What torch.compile, activation checkpointing and FSDP call the module inside, as no module of a model is called."""
+"""The names of the wrapped module in torch.compile, activation checkpointing and FSDP. Models do not use them."""
 
 
 def without_wrappers(name: str) -> str:
-    """`name` without the parts that wrappers put into it.
+    """Return `name` without the components that torch.compile, activation checkpointing and FSDP insert.
 
     >>> without_wrappers("_orig_mod.blocks.0._checkpoint_wrapped_module.weight")
     'blocks.0.weight'
@@ -25,21 +25,21 @@ def without_wrappers(name: str) -> str:
 
 def parameters_of(module: torch.nn.Module) -> dict[str, Tensor]:
     """All parameters of `module`, by name."""
-    return _renamed(module, module.named_parameters())
+    return _strip_wrapper_names(module, module.named_parameters())
 
 
 def buffers_of(module: torch.nn.Module) -> dict[str, Tensor]:
     """All buffers of `module`, by name."""
-    return _renamed(module, module.named_buffers())
+    return _strip_wrapper_names(module, module.named_buffers())
 
 
 def ddp_of(module: object) -> DistributedDataParallel | None:
-    """`module` if it is in DDP, or the DDP that a wrapper holds first, as those of torch.compile and trainers do.
+    """Return the DDP module that `module` is or wraps, as under torch.compile or a trainer, or None.
 
-    To look through a whole model would cost a step of `sync_grads` as much again.
+    Only first children are followed, because searching the whole model would double the cost of a `sync_grads` step.
     """
     within = module.modules() if isinstance(module, torch.nn.Module) else ()
-    for each in within:  # which comes once, for a child may hold its parent
+    for each in within:  # modules() yields each module once, although a child may hold its parent
         if isinstance(each, DistributedDataParallel):
             return each
         if next(each.children(), None) is None:
@@ -54,22 +54,22 @@ def find_rescaled(module: torch.nn.Module | None) -> set[int]:
 
 
 def trained(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
-    """Those of `tensors` that are not frozen parameters."""
+    """Return `tensors` without the frozen parameters."""
     return {
         name: each for name, each in tensors.items() if each.requires_grad or not isinstance(each, torch.nn.Parameter)
     }
 
 
-def _renamed(module: torch.nn.Module, named: Iterable[tuple[str, Tensor]]) -> dict[str, Tensor]:
-    """Also without the ``module.`` of DDP, which may be part of a name elsewhere."""
+def _strip_wrapper_names(module: torch.nn.Module, named: Iterable[tuple[str, Tensor]]) -> dict[str, Tensor]:
+    """Return the `named` tensors without wrapper prefixes. ``module.`` is removed only where a wrapper added it."""
     found = dict(named)
-    inside = []
+    prefixes = []
     if any("module." in name for name in found):
         parallel = (DataParallel, DistributedDataParallel)
-        inside = [f"{name}." if name else "" for name, part in module.named_modules() if isinstance(part, parallel)]
+        prefixes = [f"{name}." if name else "" for name, part in module.named_modules() if isinstance(part, parallel)]
     renamed = {}
     for name, tensor in found.items():
-        for prefix in reversed(inside):  # the innermost first: the prefixes of the others are still as they were
+        for prefix in reversed(prefixes):  # the innermost first: the prefixes of the others are still as they were
             if name.startswith(f"{prefix}module."):
                 name = prefix + name.removeprefix(f"{prefix}module.")
         renamed[without_wrappers(name)] = tensor

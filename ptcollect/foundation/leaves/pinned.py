@@ -20,14 +20,14 @@ _ALIGNMENT = 16  # the widest dtype
 
 
 class _Piece(NamedTuple):
-    """Flat views of the same elements."""
+    """A chunk to copy: 1-D views of corresponding elements on the host and on the device."""
 
     on_host: Tensor
     on_device: Tensor
 
 
 def copy_to_host(tensors: Sequence[Tensor]) -> list[Tensor]:
-    """Return copies of `tensors` in ordinary host memory, with the same strides. All have arrived on return."""
+    """Return copies of `tensors` in ordinary host memory, with the same strides. Blocks until they are complete."""
     copies: list[Tensor] = []
     pieces: list[_Piece] = []
     for tensor in tensors:
@@ -87,7 +87,7 @@ def _order_dims(tensor: Tensor) -> list[int]:
 
 
 def _cut_pieces(on_host: Tensor, on_device: Tensor) -> list[_Piece]:
-    """Return pieces that each fit into a buffer. Those of `on_host` are copies if it has other strides."""
+    """Split both tensors into chunks that fit into a pinned buffer. `on_host` is copied if its strides differ."""
     dims, step = _order_dims(on_device), BUFFER_BYTES // on_device.itemsize
     host, device = on_host.permute(dims).reshape(-1), on_device.permute(dims).view(-1)
     return [_Piece(host[start : start + step], device[start : start + step]) for start in range(0, len(device), step)]
@@ -113,7 +113,7 @@ def _count_bytes(piece: _Piece) -> int:
 
 
 def _allocate_pinned(batch: list[_Piece]) -> list[Tensor]:
-    """Return a place for each piece in one pinned buffer."""
+    """Allocate one pinned buffer, and return a view of it for each piece of `batch`."""
     sizes = list(map(_count_bytes, batch))
     places = torch.empty(sum(sizes), dtype=torch.uint8, device="cpu", pin_memory=True).split_with_sizes(sizes)
     return [place[: like.nbytes].view(like.dtype) for place, (_, like) in zip(places, batch, strict=True)]

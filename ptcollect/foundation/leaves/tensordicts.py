@@ -1,4 +1,4 @@
-"""The batch size of gathered TensorDicts. Their pytree rule guesses it from the shapes of the leaves."""
+"""Corrects the batch size of gathered TensorDicts, which unflattening only guesses from the shapes of the leaves."""
 
 from __future__ import annotations
 
@@ -27,7 +27,10 @@ def restore_batch_sizes(gathered: Any, tree: Any, *, tiled: bool) -> None:
 
 
 def _has_lazy_stack(batch: Any) -> bool:
-    """A lazy stack keeps its own dim before that of the ranks, and its batch size cannot be set."""
+    """Return whether `batch` contains a ``LazyStackedTensorDict``.
+
+    A lazy stack keeps its stack dim before the rank dim, and its batch size cannot be set.
+    """
     kind = sys.modules["tensordict"].LazyStackedTensorDict
     nodes = optree.tree_leaves(batch, lambda node: isinstance(node, kind), namespace=NAMESPACE)
     return any(isinstance(node, kind) for node in nodes)

@@ -1,4 +1,4 @@
-"""Leaves that autograd or a transform of `torch.func` follows."""
+"""Functions for tensors that are tracked by autograd or wrapped by a `torch.func` transform."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ Rebuild: TypeAlias = "Callable[[Iterable[Tensor]], Any]"
 
 
 def split_tensors(tree: Any) -> tuple[list[Tensor], Rebuild]:
-    """Return the tensors in `tree`, and a function that puts others in their places."""
+    """Return the tensors in `tree`, and a function that rebuilds the tree from replacement tensors."""
     values, spec = optree.tree_flatten(tree, namespace=NAMESPACE)
     constants = [None if isinstance(value, Tensor) else value for value in values]
 
@@ -40,7 +40,7 @@ def map_tensors(function: Callable[[Tensor], Tensor], tree: Any) -> Any:
 
 
 def inspect_values(predicate: Callable[[Tensor], Any], tensor: Tensor) -> bool:
-    """Return `predicate` of the plain values of `tensor`; under vmap, those of the whole batch."""
+    """Apply `predicate` to `tensor` with its `torch.func` wrappers removed; under vmap, it sees the whole batch."""
     with suspend_transforms():
         return bool(predicate(list_layers(tensor)[-1].detach()))
 
@@ -59,7 +59,7 @@ def is_batched(tensor: Tensor) -> bool:
 
 
 def may_have_derivative(tensor: Tensor) -> bool:
-    """Return False only if no derivative can be asked of what is computed from `tensor`."""
+    """Return whether `tensor` may be tracked by reverse-mode or forward-mode AD. False means that it is not."""
     return in_forward_ad() or any(layer.requires_grad for layer in list_layers(tensor))
 
 
@@ -70,7 +70,7 @@ def has_tangent(tree: Any) -> bool:
 
 
 def warn_of_history(leaves: Mapping[str, Tensor]) -> None:
-    """Warn if a call cuts the graph of a leaf. Parameters have none, and a scalar is mostly a loss for a logger."""
+    """Warn if a call detaches a leaf that has a ``grad_fn``. Scalars are exempt, since most are losses for logging."""
     if any(map(attrgetter("requires_grad"), leaves.values())):
         path = next((path for path, leaf in leaves.items() if leaf.ndim and leaf.grad_fn is not None), None)
         if path is not None:
@@ -101,7 +101,7 @@ def make_placeholder(like: Tensor) -> Tensor:
 
 
 def init_from_shapes(init: F) -> F:
-    """Hide a `Transform.init` that reads only shapes from `torch.func`, whose vmap would batch its random draws."""
+    """Decorate a shape-only `Transform.init` to run outside `torch.func`, whose vmap would batch its random draws."""
 
     @functools.wraps(init)
     def run(self: Any, inner: Any, params: Leaves) -> Any:

@@ -1,4 +1,4 @@
-"""Trees of tensors behind one door: `flatten` to `{path: leaf}`, `Structure.unflatten` back.
+"""Converts pytrees of tensors to ``{path: leaf}`` dicts with `flatten`, and back with `Structure.unflatten`.
 
 A tree is whatever optree understands: dicts, lists, tuples, NamedTuples, dataclasses registered with optree (globally
 or in the namespace ``"ptcollect"``), or one bare tensor. Types that are registered with torch's pytree, such as
@@ -31,7 +31,7 @@ Leaves: TypeAlias = "dict[str, Tensor]"
 
 
 class Donated(dict[str, Tensor]):
-    """Leaves that nobody else holds, so that whoever is given them may overwrite them; any other tree is only lent."""
+    """A flat tree whose tensors the callee may overwrite, because no other code holds them. Others are read-only."""
 
 
 Parts: TypeAlias = "list[tuple[str, ...]]"
@@ -43,7 +43,7 @@ ROOT = "<tensor>"  # the path of a tree that is one bare tensor
 
 @dataclass(frozen=True)
 class Structure:
-    """What a tree looks like without its leaves: enough to put other leaves back in."""
+    """The structure of a pytree without its leaves, from which the tree can be rebuilt with new leaves."""
 
     spec: optree.PyTreeSpec
     paths: tuple[str, ...]
@@ -51,9 +51,9 @@ class Structure:
     written: tuple[str, ...]
     """The same in optree's own order."""
     dtensors: Mapping[str, Tensor] = field(default_factory=dict, compare=False)
-    """Those leaves that were DTensors, as they were."""
+    """The original DTensor leaves, by path."""
     numbers: Mapping[str, Any] = field(default_factory=dict, compare=False)
-    """Those leaves that were Python numbers, as they were."""
+    """The original Python number leaves, by path."""
 
     def unflatten(self, leaves: Mapping[str, Tensor]) -> Any:
         """Rebuild the tree from `leaves`; a path that `leaves` lacks becomes ``None``."""
@@ -89,21 +89,21 @@ def flatten(tree: Any, *, sparse: bool = False, numbers: bool = False) -> tuple[
                 scalars[path] = number
                 leaves[path] = torch.tensor(float(number), dtype=torch.float64, device="cpu")
             elif not (sparse and leaf.is_sparse):
-                leaves[path] = _checked(leaf, path)
+                leaves[path] = _check_leaf(leaf, path)
             if is_dtensor(leaf):
                 dtensors[path] = leaf
     return leaves, Structure(spec, paths, written, dtensors, scalars)
 
 
 def name_leaves(tree: Any) -> dict[str, Any]:
-    """Return the leaves of `tree` by path, as they are and whatever they are."""
+    """Return the leaves of `tree` by path, without checking or converting them."""
     _refuse_tensor_keys(tree)
     flat, spec = optree.tree_flatten(adopt_containers(tree), namespace=NAMESPACE)
     return dict(zip(_layout(spec)[1], flat, strict=True))
 
 
 def adopt_containers(tree: Any) -> Any:
-    """Return `tree`, after registering the containers in it that only torch knows."""
+    """Register with optree the container types in `tree` that only torch's pytree supports, and return `tree`."""
     while any(map(_adopt_torch_node, set(map(type, optree.tree_leaves(tree, namespace=NAMESPACE))))):
         pass
     return tree
@@ -146,7 +146,7 @@ def refuse_empty(structure: Structure) -> None:
     """Raise for a tree without leaves.
 
     Raises:
-        ValueError: there is nothing in the tree, which is hardly what was meant.
+        ValueError: the tree is empty, which is almost certainly a mistake.
     """
     if not structure.paths:
         raise ValueError(
@@ -163,13 +163,13 @@ def natural_order(path: str) -> tuple[Any, ...]:
 
 
 def sorted_paths(paths: Iterable[str]) -> list[str]:
-    """`paths` in natural order."""
+    """Return `paths` sorted in natural order, with ``layers.2`` before ``layers.10``."""
     return sorted(paths, key=natural_order)
 
 
 @functools.lru_cache(maxsize=256)
 def _layout(spec: optree.PyTreeSpec) -> tuple[tuple[str, ...], tuple[str, ...]]:
-    """Paths in natural order, equal for dicts that were filled in different orders, and in optree's."""
+    """Return the leaf paths of `spec` twice: in natural order, which ignores insertion order, and in optree's order."""
     names = [".".join(_entry_name(entry) for entry in accessor) or ROOT for accessor in spec.accessors()]
     written = [without_wrappers(name) for name in names]
     paths = sorted_paths(written)
@@ -210,8 +210,8 @@ def _read_number(leaf: object) -> Real | bool | None:
     return bool(leaf) if is_numpy_bool else None
 
 
-def _checked(leaf: Any, path: str) -> Tensor:
-    tensor: Tensor = leaf if type(leaf) in _PLAIN else _unwrapped(leaf, path)
+def _check_leaf(leaf: Any, path: str) -> Tensor:
+    tensor: Tensor = leaf if type(leaf) in _PLAIN else _unwrap_subclass(leaf, path)
     refuse_sparse(path, tensor)
     if tensor.is_quantized or tensor.is_nested:
         raise TypeError(
@@ -229,8 +229,8 @@ def refuse_sparse(path: str, leaf: Tensor) -> None:
         )
 
 
-def _unwrapped(leaf: Any, path: str) -> Tensor:
-    """Look through the tensor subclasses that mean a plain tensor; refuse the others by name."""
+def _unwrap_subclass(leaf: Any, path: str) -> Tensor:
+    """Unwrap a tensor subclass to a plain local tensor. Raise a TypeError for a non-tensor or a partial DTensor."""
     kind = type(leaf).__name__
     if not isinstance(leaf, Tensor):
         expected = f"leaf {path!r}: expected a torch.Tensor or None"
@@ -246,7 +246,7 @@ def _unwrapped(leaf: Any, path: str) -> Tensor:
 
 
 def _suggest_tree(value: Any, path: str) -> str:
-    """Return the fix for `value`, which is neither a tensor nor a known container."""
+    """Return the error message's advice for a `value` that is neither a tensor nor a known container."""
     if isinstance(value, (torch.nn.Module, torch.optim.Optimizer, Iterator, MappingView)):
         return (
             "pass a dict or a list, such as dict(model.named_parameters()), or for gradients "

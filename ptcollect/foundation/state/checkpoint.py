@@ -1,4 +1,4 @@
-"""State across checkpoints and numbers of ranks: what is a rank's own, and what becomes of it.
+"""Packs pipeline state into checkpoints, and redistributes its per-rank entries when the world size changes.
 
 A checkpoint holds the entries that all ranks share once, and one slot per rank for the others; see `slots.py`.
 """
@@ -21,7 +21,7 @@ from ptcollect.foundation.state.spans import name_spans, read_spans
 
 
 def has_own(state: State, keepers: Keepers) -> bool:
-    """Whether something in `state` may differ between ranks."""
+    """Return whether any entry of `state` may differ between ranks."""
     return any(
         merge_of(stage, entry) != "same" and (not isinstance(value, dict) or bool(value))
         for key, stage in keepers.items()
@@ -36,7 +36,7 @@ def pack_checkpoint(state: State, keepers: Keepers, slot: Slot, others: Mapping[
     if step:
         own = {**others, slot.rank: own_part(state, keepers)}
         common = common_part(state, keepers)
-    else:  # all ranks have the same; as a template for loading, a new rank asks for the first rank's too
+    else:  # all ranks have the same state; when this is a template for loading, a new rank also requests rank 0's slot
         own = {0: None} if _has_entries(state, keepers, "copy") else {}
         common = {key: state[key] for key in keepers}
     options = {key: dict(each) for key, stage in keepers.items() if (each := stage.list_state_options(step))}
@@ -46,7 +46,10 @@ def pack_checkpoint(state: State, keepers: Keepers, slot: Slot, others: Mapping[
 def pack_slots(
     step: int, slot: Slot, shard: str, common: State, own: Mapping[int, State | None], options: State
 ) -> State:
-    """Return a checkpoint with the entries `own` by rank, and with the empty slots that the rank of `slot` loads."""
+    """Build a checkpoint from the `common` entries and the per-rank entries `own`.
+
+    It also gets an empty placeholder for each further per-rank key that the rank of `slot` loads.
+    """
     header = {"format": FORMAT} | ({"options": options} if options else {})
     checkpoint = {"step": step, "ranks": slot.ranks, "common": (move_to_cpu(common), header)}
     for rank in sorted({*range(slot.rank, max(SLOTS, slot.ranks), slot.ranks), *own}):
@@ -72,19 +75,19 @@ def _has_entries(state: State, keepers: Keepers, merge: Merge) -> bool:
 def unpack_checkpoint(
     saved: State, keepers: Keepers, first: State, rank: int, ranks: int, *, op: str, warns: bool = True
 ) -> State:
-    """The state of `rank` among `ranks`, out of what `pack_checkpoint` made on as many, more or fewer.
+    """Return the state of `rank` at world size `ranks`, from a checkpoint that was saved at any world size.
 
     Args:
-        saved: what `pack_checkpoint` made.
-        keepers: by key in the state.
-        first: what they begin with where there are no parameters.
-        rank: whose state it is to be.
-        ranks: how many there are now.
-        op: what reducers take of all ranks, ``"mean"`` or ``"sum"``.
+        saved: the result of `pack_checkpoint`.
+        keepers: the stateful stages, by their key in the state.
+        first: the initial state of those stages for a tree without parameters.
+        rank: the rank whose state is returned.
+        ranks: the current world size.
+        op: the pipeline's reduction, ``"mean"`` or ``"sum"``.
         warns: whether to warn if only the first rank has saved.
 
     Raises:
-        PipelineError: what a rank had of its own is missing.
+        PipelineError: the per-rank entries of a rank are missing.
     """
     common, before = read_common(saved), saved["ranks"]
     _check_options(saved, keepers)
@@ -93,7 +96,7 @@ def unpack_checkpoint(
     # If the pipeline keeps nothing per rank, nothing was gathered, and the file of any rank serves all.
     if saved["step"] and (not present or any(has_own(entries, keepers) for entries in present)):
         slots = range(rank, before, ranks)
-        # What belongs to the whole group, such as gossip's estimates, cannot continue on the first rank alone.
+        # State that depends on all ranks, such as gossip's estimates, cannot continue on the first rank alone.
         if is_from_first_rank(saved, slots) and not _has_entries(present[0], keepers, "new"):
             slots = slots[: rank == 0]
             if warns:
@@ -105,7 +108,7 @@ def unpack_checkpoint(
 
 
 def is_from_first_rank(saved: State, slots: range) -> bool:
-    """Return whether only the first rank has saved, and `slots` include others."""
+    """Return whether only rank 0 saved its per-rank entries, although `slots` requests those of other ranks."""
     return any(slots) and list_filled(saved) == [0]
 
 
@@ -151,7 +154,7 @@ def read_slot(saved: State, slot: int) -> State:
 
 
 def extend_checkpoint(saved: State, first: State) -> State:
-    """Return a checkpoint with the entries of `first` for leaves that are new to it, on every rank."""
+    """Return `saved` with entries from the initial state `first` for the leaves that it lacks, for every rank."""
 
     def extend(part: State) -> State:
         return {
@@ -166,7 +169,10 @@ def extend_checkpoint(saved: State, first: State) -> State:
 
 
 def _drop_known(first: Any, saved: Any) -> Any:
-    """Leave out the leaves of which `saved` has a partial residual, or they would seem to need no migration."""
+    """Return the initial entries `first` without the leaves for which `saved` has a partial residual.
+
+    Otherwise those leaves would seem to need no migration.
+    """
     if not isinstance(first, dict) or not isinstance(saved, dict):
         return first
     partial = {read_path(key) for key in saved if isinstance(key, str)} - saved.keys()
@@ -176,20 +182,20 @@ def _drop_known(first: Any, saved: Any) -> Any:
 def of_rank(
     own: Sequence[State], common: State, keepers: Keepers, first: State, before: int, ranks: int, *, op: str
 ) -> State:
-    """A state of one of `ranks` ranks, from what some of the ranks `before` had of their own."""
+    """Build one rank's state at world size `ranks` from the per-rank entries `own`, saved at world size `before`."""
     factor = ranks / before if op == "mean" else 1.0
     state: State = {"step": common["step"]}
     for key, stage in keepers.items():
         entries = [each[key] for each in own]
         if entries and before != ranks:
-            entries = [stage.closed(_merged([stage.opened(each) for each in entries], stage, factor))]
-        mine: Any = optree.tree_map(_copied, entries[0]) if entries else {}
-        state[key] = {**first[key], **common[key], **mine}
+            entries = [stage.closed(_merge_rank_entries([stage.opened(each) for each in entries], stage, factor))]
+        own_entries: Any = optree.tree_map(_clone_if_tensor, entries[0]) if entries else {}
+        state[key] = {**first[key], **common[key], **own_entries}
     return {"step": state.pop("step"), "ranks": ranks, **state} if has_own(state, keepers) else state
 
 
-def _merged(entries: Sequence[State], stage: Keeper, factor: float) -> State:
-    """What becomes of several ranks' own entries for `stage` where the number of ranks changes."""
+def _merge_rank_entries(entries: Sequence[State], stage: Keeper, factor: float) -> State:
+    """Merge the per-rank entries that several ranks saved for `stage`, after a change of the world size."""
     merges = {key: merge_of(stage, key) for each in entries for key in each}
     found = {key: [each[key] for each in entries if key in each] for key, merge in merges.items() if merge != "new"}
     merged = {key: added(each, factor) if merges[key] == "sum" else each[0] for key, each in found.items()}
@@ -199,12 +205,12 @@ def _merged(entries: Sequence[State], stage: Keeper, factor: float) -> State:
 
 
 def own_part(state: State, keepers: Keepers) -> State:
-    """What `state` has that may differ between ranks."""
+    """Return the entries of `state` that may differ between ranks."""
     return _part(state, keepers, own=True)
 
 
 def common_part(state: State, keepers: Keepers) -> State:
-    """What `state` has that is the same on all ranks."""
+    """Return the entries of `state` that are the same on all ranks."""
     return _part(state, keepers, own=False)
 
 
@@ -216,18 +222,18 @@ def _part(state: State, keepers: Keepers, *, own: bool) -> State:
 
 
 def quiet(state: State, keepers: Keepers) -> State:
-    """`state` with zeros where it adds up, for a rank that still takes part and has nothing to add."""
-    return _changed(state, keepers, lambda key, entry, value: added([value], 0.0))
+    """Return `state` with its additive entries, such as residuals, zeroed, for a rank that contributes nothing."""
+    return _map_additive_entries(state, keepers, lambda key, entry, value: added([value], 0.0))
 
 
 def merged(before: State, after: State, keepers: Keepers) -> State:
-    """`after`, reached from ``quiet(before)``, with what `before` had added back."""
+    """Return `after` plus the additive entries of `before`, such as residuals, which were zeroed to compute `after`."""
     opened = {key: stage.opened(before[key]) for key, stage in keepers.items()}
-    return _changed(after, keepers, lambda key, entry, value: added([opened[key][entry], value]))
+    return _map_additive_entries(after, keepers, lambda key, entry, value: added([opened[key][entry], value]))
 
 
-def _changed(state: State, keepers: Keepers, change: Callable[[str, str, Any], Any]) -> State:
-    """`state` with `change` in the place of what adds up."""
+def _map_additive_entries(state: State, keepers: Keepers, change: Callable[[str, str, Any], Any]) -> State:
+    """Return `state` with `change` applied to each additive entry, whose merge rule is ``"sum"``."""
     out = dict(state)
     for key, stage in keepers.items():
         own = stage.opened(state[key])
@@ -237,7 +243,7 @@ def _changed(state: State, keepers: Keepers, change: Callable[[str, str, Any], A
 
 
 def added(entries: Sequence[Any], factor: float = 1.0) -> Any:
-    """The sum of entries, number by number, times `factor`; where some lack a path, that of the others."""
+    """Return the elementwise sum of `entries` times `factor`. A path that an entry lacks counts as zero."""
     if isinstance(entries[0], dict):
         keys = dict.fromkeys(key for entry in entries for key in entry)
         return {key: added([entry[key] for entry in entries if key in entry], factor) for key in keys}
@@ -247,5 +253,5 @@ def added(entries: Sequence[Any], factor: float = 1.0) -> Any:
     return total.to(entries[0].dtype) if isinstance(total, Tensor) else type(entries[0])(total)
 
 
-def _copied(value: Any) -> Any:
+def _clone_if_tensor(value: Any) -> Any:
     return value.clone() if isinstance(value, Tensor) else value

@@ -1,7 +1,7 @@
-"""Whether what stages keep fits the leaves of a call, and what becomes of leaves that are new to it.
+"""Checks that the stages' states match the leaves of a call, and initializes state for new leaves.
 
-What fits is what the stages would begin with for these leaves: the same entries, shapes and dtypes. So no stage has to
-check its state, or to begin in the middle of a run.
+A state matches if it has the same entries, shapes and dtypes as the initial state for these leaves. No stage therefore
+has to validate its state, or to initialize it in the middle of a run.
 """
 
 from __future__ import annotations
@@ -22,12 +22,12 @@ from ptcollect.foundation.state.migrations import migrate_stages
 from ptcollect.foundation.state.spans import Spans
 
 Kind: TypeAlias = "tuple[torch.Size, torch.dtype, torch.device]"
-"""Of a tensor."""
+"""The shape, dtype and device of a tensor."""
 Keys: TypeAlias = "tuple[str, ...]"
 
 
 def has_start(state: State, keepers: Keepers) -> bool:
-    """Whether a stage keeps something of the parameters as they are before a step, which no later call can give."""
+    """Return whether a stage's state derives from the parameters before a step, so it cannot be initialized later."""
     return any(
         stage.works_on == "parameters" and any(isinstance(entry, dict) for entry in state[key].values())
         for key, stage in keepers.items()
@@ -36,14 +36,14 @@ def has_start(state: State, keepers: Keepers) -> bool:
 
 @dataclass(frozen=True)
 class Form:
-    """Where stages keep what, for certain leaves."""
+    """The expected structure of the stages' states for a set of leaves: keys, shapes, dtypes and devices."""
 
     keepers: Keepers
-    """The stages, by what users call their states."""
+    """The stages, by their key in the state."""
     by_path: Mapping[tuple[int, Keys], Mapping[str, Kind | type]]
-    """Stage and keys of a dict by path -> what it holds for each of the leaves: a tensor on its device, or a number."""
+    """Stage index and keys of each per-leaf dict -> for each leaf, its tensor's `Kind` or its number's type."""
     others: Mapping[tuple[int, Keys], type | str]
-    """Stage and keys of anything else -> its type; or its text, which says what the state was made for."""
+    """Stage index and keys of each other entry -> its type, or the string that identifies the state's configuration."""
     devices: Mapping[tuple[int, Keys], torch.device]
     """Those of `others` that are tensors and belong on an accelerator -> that device."""
     layout: StageStates
@@ -51,7 +51,7 @@ class Form:
 
     @staticmethod
     def of(first: StageStates, keepers: Keepers, devices: Mapping[str, torch.device]) -> Form:
-        """The form of `first`, what stages begin with for leaves on `devices`, by path."""
+        """Return the structure of `first`, the stages' initial states. `devices` gives each leaf's device by path."""
         by_path: dict[tuple[int, Keys], dict[str, Kind | type]] = {}
         others: dict[tuple[int, Keys], type | str] = {}
         placed: dict[tuple[int, Keys], torch.device] = {}
@@ -71,61 +71,67 @@ class Form:
         return Form(keepers, by_path, others, placed, _to_meta(first))
 
     def matches(self, kept: StageStates) -> bool:
-        """Return whether `kept` needs no change; asked at every step."""
+        """Return whether the stage states `kept` have this structure. This runs at every step."""
         for (stage, keys), needed in self.others.items():
-            found = _at(kept[stage], keys)
+            found = _get_nested(kept[stage], keys)
             fits = found == needed if isinstance(needed, str) else isinstance(found, needed)
             if not fits:
                 return False
-        if any(_at(kept[stage], keys).is_cpu for stage, keys in self.devices):
+        if any(_get_nested(kept[stage], keys).is_cpu for stage, keys in self.devices):
             return False
-        return all(_same(_at(kept[stage], keys), kinds) for (stage, keys), kinds in self.by_path.items())
+        return all(
+            _matches_kinds(_get_nested(kept[stage], keys), kinds) for (stage, keys), kinds in self.by_path.items()
+        )
 
     def where(self, stage: int, keys: Keys) -> str:
-        """How users find an entry."""
+        """Return the dotted name of a state entry, for error messages."""
         return ".".join((list(self.keepers)[stage], *keys))
 
 
 def fitted(
     kept: StageStates, form: Form, leaves: Leaves, begin: Callable[[Leaves], StageStates], *, start: bool
 ) -> StageStates:
-    """`kept` migrated, with what is new to it begun, on the devices of `leaves`.
+    """Return the stage states `kept` migrated, extended to new leaves, and moved to the devices of `leaves`.
 
     Args:
-        kept: what the stages keep; left unchanged.
-        form: that of the first state for `leaves`.
-        leaves: the leaves that are to come.
-        begin: makes the first state of leaves.
+        kept: the stages' states, which are not modified.
+        form: the structure of the initial state for `leaves`.
+        leaves: the leaves of the next call.
+        begin: returns the initial state for the given leaves.
         start: whether `leaves` are parameters as they are before a step.
 
     Raises:
-        PipelineError: an entry is missing, or is not what its leaf needs.
+        PipelineError: an entry is missing, or does not match its leaf.
     """
     if form.matches(kept):
         return kept
     kept = migrate_stages(kept, form.keepers, form.layout, leaves)
     for (stage, keys), needed in form.others.items():
-        found = _at(kept[stage], keys)
+        found = _get_nested(kept[stage], keys)
         if isinstance(needed, str) and isinstance(found, str) and found != needed:
             raise _misfit(f"was made for {found}, and this is {needed}")
         if not isinstance(found, str if isinstance(needed, str) else needed):
             raise _misfit(f"has no {form.where(stage, keys)}")
     for (stage, keys), device in form.devices.items():
         kept = (*kept[:stage], _move_entry(kept[stage], keys, device), *kept[stage + 1 :])
-    odd = [(stage, keys) for (stage, keys), kinds in form.by_path.items() if not _same(_at(kept[stage], keys), kinds)]
-    if not odd:
+    mismatched = [
+        (stage, keys)
+        for (stage, keys), kinds in form.by_path.items()
+        if not _matches_kinds(_get_nested(kept[stage], keys), kinds)
+    ]
+    if not mismatched:
         return kept
     new: set[str] = set()
-    for stage, keys in odd:
-        entries, kinds, where = _at(kept[stage], keys), form.by_path[stage, keys], form.where(stage, keys)
+    for stage, keys in mismatched:
+        entries, kinds, where = _get_nested(kept[stage], keys), form.by_path[stage, keys], form.where(stage, keys)
         if not isinstance(entries, dict):
             raise _misfit(f"has no {where}")
         missing = [path for path in kinds if entries.get(path) is None]
         for path in kinds.keys() - missing:
             entry = entries[path]
             if not _fits(entry, kinds[path]):
-                has = _shown(entry if isinstance(entry, (Tensor, Spans)) else type(entry))
-                raise _misfit(f"has {has} as {where} of leaf {path!r}, which needs {_shown(kinds[path])}")
+                has = _describe_kind(entry if isinstance(entry, (Tensor, Spans)) else type(entry))
+                raise _misfit(f"has {has} as {where} of leaf {path!r}, which needs {_describe_kind(kinds[path])}")
         keeper = list(form.keepers.values())[stage]
         if missing and keeper.works_on == "parameters" and not start:
             raise PipelineError(
@@ -133,23 +139,23 @@ def fitted(
                 "may have changed by now; where parameters join, write before the next step\n"
                 "    state = pipeline.init(module, state)"
             )
-        if merge_of(keeper, keys[0]) == "same":  # begun on one rank and not on the others, it would be another one
+        if merge_of(keeper, keys[0]) == "same":  # initializing it on only some ranks would make the ranks differ
             for path in missing:
                 _refuse_part(kept, form, path, where)
         new.update(missing)
-    kept = _moved(kept, leaves)
+    kept = _move_to_leaf_devices(kept, leaves)
     return joined(begin({path: leaf for path, leaf in leaves.items() if path in new}), kept) if new else kept
 
 
-def _refuse_part(kept: StageStates, form: Form, path: str, where: str) -> None:
-    """Raise if `kept` has something for a leaf that has nothing at `where`."""
+def _refuse_part(states: StageStates, form: Form, path: str, where: str) -> None:
+    """Raise if the leaf `path`, which lacks the state entry `where`, has other state entries."""
     for (stage, keys), kinds in form.by_path.items():
-        if path in kinds and path in (_at(kept[stage], keys) or ()):
+        if path in kinds and path in (_get_nested(states[stage], keys) or ()):
             raise _misfit(f"has a {form.where(stage, keys)} for leaf {path!r} and no {where}")
 
 
-def _same(entries: Any, kinds: Mapping[str, Kind | type]) -> bool:
-    """Whether all of `kinds` are there; asked at every step."""
+def _matches_kinds(entries: Any, kinds: Mapping[str, Kind | type]) -> bool:
+    """Return whether `entries` has every path of `kinds` with the expected type or tensor metadata. Runs every step."""
     if not isinstance(entries, dict):
         return False
     found: list[Any] = list(map(entries.get, kinds))
@@ -160,37 +166,40 @@ def _same(entries: Any, kinds: Mapping[str, Kind | type]) -> bool:
 
 
 def _fits(entry: Any, kind: Kind | type) -> bool:
-    """Whether `entry` is of that kind, or float32 for float16, as stages see leaves without their `loss_scale`."""
+    """Return whether `entry` has the type, or the shape and dtype, that `kind` specifies.
+
+    float32 is accepted for float16, because stages see such leaves in float32 once their `loss_scale` is removed.
+    """
     if not isinstance(entry, (Tensor, Spans)) or not isinstance(kind, tuple):
         return type(entry) is kind
     shape, dtype, _ = kind
     return entry.shape == shape and entry.dtype in (dtype, wide_dtype(dtype) if has_little_range(dtype) else dtype)
 
 
-def _shown(kind: Any) -> str:
+def _describe_kind(kind: Any) -> str:
     if isinstance(kind, (Tensor, Spans)):
         kind = kind.shape, kind.dtype
     return f"{tuple(kind[0])} {kind[1]}" if isinstance(kind, tuple) else f"a number ({kind.__name__})"
 
 
 def remembered(before: StageStates, after: StageStates, leaves: Mapping[str, Any]) -> StageStates:
-    """`after` with what `before` has for leaves that were away in this call."""
+    """Return the stage states `after`, with the entries of `before` for leaves that were absent from this call."""
     return tuple(
         [
-            {key: _remembered(was.get(key), value, leaves) for key, value in own.items()}
+            {key: _carry_over_entries(was.get(key), value, leaves) for key, value in own.items()}
             for was, own in zip(before, after, strict=True)
         ]
     )
 
 
-def _remembered(before: Any, after: Any, leaves: Mapping[str, Any]) -> Any:
+def _carry_over_entries(before: Any, after: Any, leaves: Mapping[str, Any]) -> Any:
     if before is after or not isinstance(before, dict) or not isinstance(after, dict):
         return after
     if len(after) < len(before) and after.keys() <= leaves.keys():
         return {path: entry for path, entry in before.items() if path not in leaves} | after
-    if isinstance(next(iter(after.values()), None), (Tensor, Spans)):  # by path, and all are there
+    if isinstance(next(iter(after.values()), None), (Tensor, Spans)):  # a per-leaf dict with no leaf missing
         return after
-    return {key: _remembered(before.get(key), value, leaves) for key, value in after.items()}
+    return {key: _carry_over_entries(before.get(key), value, leaves) for key, value in after.items()}
 
 
 def _misfit(what: str) -> PipelineError:
@@ -201,7 +210,7 @@ def _misfit(what: str) -> PipelineError:
 
 
 def _entries(state: Mapping[str, Any], keys: Keys = ()) -> Iterator[tuple[Keys, Any]]:
-    """All that is in nested dicts; an empty one is an entry."""
+    """Yield the keys and value of every entry in nested dicts. An empty dict counts as an entry."""
     for key, value in state.items():
         if isinstance(value, dict) and value:
             yield from _entries(value, (*keys, key))
@@ -209,14 +218,14 @@ def _entries(state: Mapping[str, Any], keys: Keys = ()) -> Iterator[tuple[Keys, 
             yield (*keys, key), value
 
 
-def _at(state: Any, keys: Keys) -> Any:
+def _get_nested(state: Any, keys: Keys) -> Any:
     for key in keys:
         state = state.get(key) if isinstance(state, dict) else None
     return state
 
 
 def joined(first: Any, kept: Any) -> Any:
-    """Both, `kept` where there are two of one name."""
+    """Merge two nested states recursively, preferring `kept` over `first` where both have a key."""
     if isinstance(kept, tuple):
         return tuple([joined(*each) for each in zip(first, kept, strict=True)])
     if not isinstance(kept, dict) or not isinstance(first, dict):
@@ -237,11 +246,11 @@ def _move_entry(state: Any, keys: Keys, device: torch.device) -> Any:
     return {**state, keys[0]: _move_entry(state[keys[0]], keys[1:], device)}
 
 
-def _moved(kept: Any, leaves: Leaves, keys: Keys = ()) -> Any:
-    """`kept` with the entries of each leaf on its device."""
-    if isinstance(kept, tuple):
-        return tuple([_moved(each, leaves) for each in kept])
-    if isinstance(kept, dict):
-        return {key: _moved(value, leaves, (*keys, key)) for key, value in kept.items()}
-    by_path = isinstance(kept, (Tensor, Spans)) and len(keys) > 1 and keys[-1] in leaves
-    return kept.to(leaves[keys[-1]].device) if by_path else kept
+def _move_to_leaf_devices(states: Any, leaves: Leaves, keys: Keys = ()) -> Any:
+    """Return the stage states with each leaf's entries moved to that leaf's device."""
+    if isinstance(states, tuple):
+        return tuple([_move_to_leaf_devices(each, leaves) for each in states])
+    if isinstance(states, dict):
+        return {key: _move_to_leaf_devices(value, leaves, (*keys, key)) for key, value in states.items()}
+    by_path = isinstance(states, (Tensor, Spans)) and len(keys) > 1 and keys[-1] in leaves
+    return states.to(leaves[keys[-1]].device) if by_path else states

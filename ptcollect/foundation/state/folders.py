@@ -1,4 +1,4 @@
-"""Read state from a folder of `torch.distributed.checkpoint` by what the folder holds, without a template."""
+"""Reads pipeline state from a `torch.distributed.checkpoint` folder using its metadata, without a template."""
 
 from __future__ import annotations
 
@@ -47,11 +47,11 @@ class Folder:
 
     @property
     def is_consolidated(self) -> bool:
-        """Whether it holds what `consolidate` made; otherwise it holds rank states."""
+        """Whether the folder holds a result of `consolidate`, rather than individual rank states."""
         return ("common",) in self._names
 
     def read_slots(self, slot: Slot) -> State:
-        """Return the checkpoint, with the slots that the rank of `slot` needs."""
+        """Read the checkpoint's common entries, and the per-rank entries that the rank of `slot` needs."""
         checkpoint = nest_entries(self._read([("step",), ("ranks",), ("common",)]))
         checkpoint |= self._read_slots(list_slice_slots(range(count_saved_twins(checkpoint)), slot.rank, slot.ranks))
         if not (groups := count_bands(checkpoint)):

@@ -1,4 +1,4 @@
-"""The three forms of state, and the format version. No other package tells them apart.
+"""Defines the three forms of pipeline state and the format version. Only this package distinguishes the forms.
 
 * A **rank state** is what `init` and `update` return: ``{"step": int, stage: {...}}``. It names its owner with
   ``"rank"`` and ``"ranks"`` if it differs between ranks, and with ``"shard"`` if the model is sharded.
@@ -55,7 +55,7 @@ def extend_header(checkpoint: State, entries: State) -> State:
 
 
 def find_in_header(state: State, key: str) -> Any:
-    """Return an entry of `extend_header` from a state in any form, or None."""
+    """Return the header entry `key` of a checkpoint, sharded or not; None if `state` has no such entry."""
     if is_checkpoint(state):
         return read_header(state).get(key)
     return next((find_in_header(state[shard], key) for shard in list_shards(state)), None)
@@ -107,7 +107,7 @@ def make_state(step: int, stages: State, shard: str = "", owner: tuple[int, int]
 
 
 def drop_owner(state: State) -> State:
-    """Return a rank state that any rank of any world size accepts. A checkpoint is returned unchanged."""
+    """Return `state` without its rank and world size, so that any rank accepts it. A checkpoint is unchanged."""
     if is_checkpoint(state):
         return state
     return {key: value for key, value in state.items() if key not in ("rank", "ranks")}

@@ -1,7 +1,7 @@
-"""State is data: nested dicts with string keys, keyed by stage name at the top, flat by parameter path below.
+"""The layout of pipeline state: nested dicts with string keys, by stage name at the top and by leaf path below.
 
 A pipeline's state is ``{"step": int, stage: {...}, ...}``; where a stage occurs twice the later one, reading from the
-left, gets the suffix ``_1``. Names are for the door: inside, what stages keep is a tuple, from the left.
+left, gets the suffix ``_1``. Only the public API uses the names. Internally, the states are a tuple in stage order.
 """
 
 from __future__ import annotations
@@ -15,54 +15,54 @@ State: TypeAlias = dict[str, Any]
 """``{"step": int, stage name: {...}}``: strings, tensors and ints only, so that ``weights_only=True`` loads it."""
 
 StageStates: TypeAlias = "tuple[dict[str, Any], ...]"
-"""What the stages of a pipeline keep, from the left."""
+"""The states of a pipeline's stages, in stage order."""
 
 
 Merge: TypeAlias = Literal["same", "sum", "new", "copy"]
-"""What an entry of a stage's state is on other ranks, and becomes where there are more or fewer of them:
+"""How an entry of a stage's state differs between ranks, and how it is merged when the world size changes:
 
 * ``"same"``: it is the same on all ranks, so a checkpoint has it once;
-* ``"sum"``: it is each rank's own and adds up; the mean over ranks stays what it was;
-* ``"new"``: it is each rank's own and belongs to so many ranks; it begins again;
-* ``"copy"``: it is each rank's own; those that stay keep theirs, and new ranks begin with another's.
+* ``"sum"``: it is per-rank and additive; its mean over the ranks is preserved;
+* ``"new"``: it is per-rank and specific to the world size; it is reinitialized;
+* ``"copy"``: it is per-rank; remaining ranks keep their value, and new ranks copy another rank's.
 """
 
 
 class Keeper(Protocol):
-    """What must be known of a stage that keeps state."""
+    """The interface of a stateful stage that state validation and checkpointing rely on."""
 
     @property
     def merges(self) -> Mapping[str, Merge]:
-        """By entry; those that are not there are ``"copy"``."""
+        """The `Merge` rule of each state entry for a change of the world size. The default is ``"copy"``."""
 
     @property
     def works_on(self) -> str:
-        """``"parameters"`` where it begins from those that a step begins with."""
+        """The kind of tree that the stage takes; ``"parameters"`` if its state starts from the pre-step parameters."""
 
     def list_state_options(self, step: int) -> Mapping[str, int | str]:
-        """Return the options that give its state its meaning."""
+        """Return the stage's options that must be unchanged for its saved state to be valid."""
 
     def opened(self, own: State) -> State:
-        """What it keeps, in numbers that can be added up."""
+        """Decode the stage's state `own` into values that can be summed across ranks."""
 
     def closed(self, own: State) -> State:
-        """Undo `opened`."""
+        """Encode the stage's state back into its stored form; the inverse of `opened`."""
 
     def migrate(self, saved: State, expected: State) -> State:
-        """Return what an earlier release saved for this stage, in today's layout."""
+        """Convert the state that an earlier release saved for this stage to the current layout."""
 
 
 Keepers: TypeAlias = "Mapping[str, Keeper]"
-"""Key in the state -> the stage that keeps what is there."""
+"""Key in the state -> the stage that owns that entry."""
 
 
 def merge_of(stage: Keeper, entry: str) -> Merge:
-    """What becomes of an entry of the stage's state on more or fewer ranks."""
+    """Return the rule by which a stage's state `entry` is merged when the world size changes."""
     return stage.merges.get(entry, "copy")
 
 
 def numbered(names: Sequence[str]) -> list[str]:
-    """State keys for stages called `names`, in order.
+    """Return a unique state key for each of the stage `names`, by adding a numeric suffix to repeated names.
 
     >>> numbered(["momentum", "error_feedback", "momentum"])
     ['momentum', 'error_feedback', 'momentum_1']
@@ -76,12 +76,12 @@ def numbered(names: Sequence[str]) -> list[str]:
 
 
 def named(names: Sequence[str], kept: StageStates) -> State:
-    """What stages called `names` keep, under the keys that users see."""
+    """Convert the tuple of stage states `kept` to a dict with keys derived from the stage `names`."""
     return dict(zip(numbered(names), kept, strict=True))
 
 
 def unnamed(names: Sequence[str], state: State) -> StageStates:
-    """Undo `named`."""
+    """Return the stages' entries of `state` as a tuple, in the order of the stage `names`."""
     return tuple([state[key] for key in numbered(names)])
 
 
@@ -131,7 +131,7 @@ def restore_leaves(state: State, earlier: State, paths: Collection[str]) -> Stat
 
 
 def updated(kept: Any, after: Any, paths: Collection[str]) -> Any:
-    """`kept` with what `after`, which may lack leaves that joined since, has for the leaves `paths`.
+    """Return the state `kept` with the entries for `paths` taken from `after`, which may lack newer leaves.
 
     >>> updated(
     ...     {"residual": {"w": 1, "b": 2, "new": 0}},
@@ -150,9 +150,9 @@ def updated(kept: Any, after: Any, paths: Collection[str]) -> Any:
 
 
 def merged(kept: Any, after: Sequence[tuple[Collection[str], Any]]) -> Any:
-    """What `kept` became where different leaves were treated apart: the paths of each part, and its state afterwards.
+    """Merge the updates of the state `kept` from separate groups of leaves; `after` has each group's paths and state.
 
-    What is kept for a leaf is taken from its own part; all the rest from the first in which it changed.
+    A leaf's entries come from its group. Every other entry comes from the first group that changed it.
 
     >>> w = {"residual": {"w": 1, "b": 9}, "piece": 1}
     >>> b = {"residual": {"w": 9, "b": 2}, "piece": 1}

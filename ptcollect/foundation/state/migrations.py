@@ -1,4 +1,4 @@
-"""Bring what an earlier release saved into today's layout.
+"""Converts state that an earlier release saved to the current layout.
 
 A rank state has no version, so migrations go by structure: they run when a state does not fit, and leave a current
 one unchanged. Paths are migrated here; each stage migrates its own entries in `Stage.migrate`.
@@ -17,7 +17,7 @@ from ptcollect.foundation.state.partial import complete_residuals
 def migrate_stages(
     saved: Sequence[Any], keepers: Keepers, expected: StageStates, paths: Collection[str]
 ) -> StageStates:
-    """Return the stages' states in today's layout; `expected` is the initial state for the leaves `paths`."""
+    """Return the stages' states in the current layout; `expected` is the initial state for the leaves `paths`."""
     return tuple(
         stage.migrate(complete_residuals(_rename_paths(own, paths), stage, paths), layout)
         if isinstance(own, dict)
@@ -27,7 +27,7 @@ def migrate_stages(
 
 
 def _rename_paths(entry: Any, paths: Collection[str]) -> Any:
-    """Format 0 kept the names that torch.compile, activation checkpointing and DDP put into paths."""
+    """Remove the torch.compile, activation checkpointing and DDP prefixes that format 0 kept in leaf paths."""
     if type(entry) is not dict:
         return entry
     renamed: dict[Any, Any] = {}

@@ -1,4 +1,4 @@
-"""Residuals of some shards of a leaf, which ranks keep under FSDP2 (format 4).
+"""Partial error-feedback residuals, which cover only some FSDP2 shards of a leaf (checkpoint format 4).
 
 Its key says where such a residual belongs, and by what to multiply it, because it stands for several ranks:
 ``"fc.weight [shards 3:64:8 of 64, shape 4096x1024, times 8.0]"``. So checkpoints and `reshard` add up only residuals of
@@ -21,7 +21,7 @@ _KEY = re.compile(r"(.*) \[shards (\d+):(\d+):(\d+) of (\d+), shape ([\dx]+), ti
 
 
 def name_partial(path: str, shards: range, count: int, shape: Sequence[int], factor: float) -> str:
-    """Return the key for `shards` of the `count` shards of a leaf."""
+    """Return the state key of a residual that covers only `shards` out of a leaf's `count` shards."""
     where = f"shards {shards.start}:{min(shards.stop, count)}:{shards.step} of {count}"
     return f"{path} [{where}, shape {'x'.join(map(str, shape))}, times {float(factor)}]"
 

@@ -1,6 +1,6 @@
-"""Checkpoints of replicas that differ between rounds.
+"""Checkpoints of per-rank weights and optimizer state, for replicas that diverge between synchronizations.
 
-They have the slots of any checkpoint. That of a rank holds:
+Like any checkpoint, they have one slot per rank, which holds:
 
 * ``"weights"``: local tensors by name, of all parameters and buffers that training may have changed;
 * ``"last_trained"``: the last step in which each parameter required a gradient;
@@ -35,18 +35,18 @@ class Replicas(NamedTuple):
     ranks: int
     """The world size that saved it."""
     entries: list[State]
-    """Those of the saved ranks that this rank replaces; none if the world has grown and this rank is new."""
+    """The states of the saved ranks that this rank replaces; none if the world has grown and this rank is new."""
     stand_in: State
-    """For a new rank, those of another rank, if the checkpoint at hand has them."""
+    """For a new rank, the state of another rank, if this checkpoint has one."""
 
 
 def pack_replicas(entries: Mapping[int, State], step: int, slot: Slot, shard: str) -> State:
-    """Return the checkpoint of the rank of `slot`, which holds `entries` by rank."""
+    """Return the checkpoint that the rank of `slot` saves, given the replica states `entries` by rank."""
     return pack_slots(step, slot, shard, {_KEY: {}}, {rank: {_KEY: each} for rank, each in entries.items()}, {})
 
 
 def read_replicas(checkpoint: State, slot: Slot, shard: str, *, warns: bool = True) -> Replicas:
-    """Return what the rank of `slot` loads, in today's layout. Warns if only the first rank has saved.
+    """Return the replica states that the rank of `slot` loads, in the current layout. Warn if only rank 0 saved.
 
     Raises:
         PipelineError: its entries are missing, or the checkpoint is of another shard.
@@ -67,7 +67,7 @@ def read_replicas(checkpoint: State, slot: Slot, shard: str, *, warns: bool = Tr
 
 
 def list_steps(checkpoint: State, slot: Slot, shard: str) -> list[int]:
-    """Return the steps that a handle's `checkpoint` records, that of `slot` first. A skipped step makes them differ.
+    """Return all step counts in a handle's `checkpoint`, starting with this rank's. A skipped step makes them differ.
 
     torch.distributed.checkpoint takes each entry that the ranks share from any one of them.
     """
@@ -100,7 +100,7 @@ def is_dtensor_mark(value: object) -> bool:
 
 
 def _migrate(replica: State) -> State:
-    """Return a replica in today's layout. Format 2 held each optimizer's state dict in torch's layout only."""
+    """Return a replica in the current layout. Format 2 held each optimizer's state dict in torch's layout only."""
     last_trained = replica.get("last_trained", dict.fromkeys(replica["weights"], LONG_AGO))
     optimizers = [each if "state_dict" in each else _migrate_optimizer(each) for each in replica["optimizers"]]
     return {"new": []} | replica | {"last_trained": last_trained, "optimizers": optimizers}

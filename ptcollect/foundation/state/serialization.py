@@ -1,4 +1,4 @@
-"""State as bytes, for another rank or a file."""
+"""Serializes state to bytes for another rank or a file, and loads it with restricted unpickling."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def deserialize(data: Tensor, like: Any) -> Any:
 
 
 def view_bytes(tensor: Tensor) -> memoryview:
-    """Return the memory of a tensor that is not empty, without numpy, which may be missing."""
+    """Return a byte view of a non-empty CPU tensor, without using numpy, which may not be installed."""
     if not (tensor.is_cpu and tensor.is_contiguous()):
         raise ValueError(f"expected a contiguous CPU tensor, got strides {tensor.stride()} on {tensor.device}")
     return memoryview((ctypes.c_ubyte * tensor.nbytes).from_address(tensor.data_ptr())).cast("B")

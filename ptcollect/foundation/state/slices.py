@@ -1,4 +1,6 @@
-"""Checkpoints of a state that twins hold in slices (format 5); see `adapters/parameters/slices.py`.
+"""Checkpoints of a state that is sliced across a node's identical replicas, called twins (format 5).
+
+See `adapters/parameters/slices.py`.
 
 A slice is a range of a leaf's elements in row-major order. The checkpoint is an ordinary one with an empty tensor in
 place of each slice, and with the shapes of those leaves in its header. The slices are in the upper half of the slots,
@@ -39,7 +41,7 @@ class Slice(NamedTuple):
 
 
 class Assembled(NamedTuple):
-    """What `assemble_slices` has made of a checkpoint."""
+    """The result of `assemble_slices`: the reassembled checkpoint, and the elements that were missing from it."""
 
     checkpoint: State
     paths: frozenset[str] = frozenset()
@@ -65,7 +67,7 @@ def list_entries(state: State, paths: Collection[str]) -> dict[Keys, Tensor]:
 
 
 def name_slices(twin: int, twins: int) -> str:
-    """Return the ``"shard"`` of a rank state with the slices of `twin`, so that no other twin loads it."""
+    """Return the ``"shard"`` label for the state slices of node-local rank `twin`, so that no other rank loads them."""
     return f"shard {twin} of {twins} (twins)"
 
 
@@ -79,13 +81,13 @@ def refuse_slices(state: State | None) -> None:
 
 
 def count_saved_twins(checkpoint: State) -> int:
-    """Return among how many twins `checkpoint` was sliced; 0 if it is whole, or a state of another form."""
+    """Return across how many ranks of a node `checkpoint` was sliced; 0 if it is not a sliced checkpoint."""
     twins: int = read_header(checkpoint).get("twins", 0) if is_checkpoint(checkpoint) else 0
     return twins
 
 
 def list_slice_slots(twins: Iterable[int], rank: int, ranks: int) -> list[int]:
-    """Return the slots in the bands of `twins` that `rank` of `ranks` loads."""
+    """Return the checkpoint slots from which `rank` of `ranks` loads the slices of the node-local ranks `twins`."""
     return [_find_slot(twin, owner) for twin in twins for owner in (None, *range(rank, MAX_OWNERS, ranks))]
 
 
@@ -94,7 +96,7 @@ def _find_slot(twin: int, owner: int | None) -> int:
 
 
 def request_slices(checkpoint: State, slot: Slot) -> State:
-    """Return `checkpoint` as a template that also loads the slices of any number of twins.
+    """Return `checkpoint` as a load template, with empty slots for the slices of any number of ranks per node.
 
     No rank may save slices beside it: `torch.distributed.checkpoint` could keep the empty slots in their place.
     """
@@ -106,7 +108,7 @@ def request_slices(checkpoint: State, slot: Slot) -> State:
 
 
 def keep_own_band(checkpoint: State, slot: Slot) -> State:
-    """Return `checkpoint` without the bands of other groups, parts of which `request_slices` has asked for."""
+    """Return `checkpoint` without the slots of other rank groups, which `request_slices` may have caused to load."""
     if not is_checkpoint(checkpoint) or count_bands(checkpoint) != slot.groups:
         return checkpoint
     band = find_band(slot.group, slot.groups)
@@ -116,9 +118,9 @@ def keep_own_band(checkpoint: State, slot: Slot) -> State:
 
 
 def move_slices_to_band(checkpoint: State, slices: Mapping[str, Slice], slot: Slot, *, is_template: bool) -> State:
-    """Return the checkpoint that twin ``slot.group`` saves alone, given an ordinary one that holds its `slices`.
+    """Return `checkpoint` with its `slices` moved to the slots reserved for the node-local rank ``slot.group``.
 
-    A template holds no slices, and asks for all.
+    That rank can save the result without gathering. A load template holds no slices, and requests all of them.
     """
     upper = set(map(name_slot, range(MAX_RANKS, SLOTS)))
     result = {key: value for key, value in checkpoint.items() if key not in upper}
@@ -137,7 +139,7 @@ def move_slices_to_band(checkpoint: State, slices: Mapping[str, Slice], slot: Sl
 
 
 def assemble_slices(checkpoint: State, wanted: Mapping[str, Slice], rank: int, ranks: int) -> Assembled:
-    """Return an ordinary checkpoint for `rank` of `ranks`, with the slices `wanted` and all other leaves whole.
+    """Reassemble a sliced checkpoint for `rank` of `ranks`. Leaves in `wanted` get that slice; others are whole.
 
     Raises:
         PipelineError: a leaf was saved with another shape.
@@ -212,7 +214,7 @@ def join_twin_checkpoints(parts: Sequence[State], shapes: Mapping[str, Sequence[
 
 
 def _copy_pieces(pieces: Sequence[tuple[int, Tensor]], target: Slice, dtype: torch.dtype) -> tuple[Tensor, list[slice]]:
-    """Return the elements `target`, given pieces and their starts in ascending order, and the gaps between those."""
+    """Assemble the slice `target` from sorted ``(start, values)`` pieces, and return it with the uncovered ranges."""
     flat, gaps, done = torch.zeros(target.stop - target.start, dtype=dtype, device="cpu"), [], 0
     for start, piece in pieces:
         offset = start - target.start

@@ -1,4 +1,4 @@
-"""The slots of a checkpoint, which hold what differs between ranks, and how several groups share them.
+"""The per-rank entries (slots) of a checkpoint, and how they are divided among several groups of ranks.
 
 `torch.distributed.checkpoint` keeps one value per key, loads only the keys that it is asked for, and fails on one that
 was not saved. So empty slots pad every checkpoint to `SLOTS`, and any world size up to that can ask for all of them.
@@ -46,13 +46,13 @@ def list_filled(checkpoint: State) -> list[int]:
 
 
 def find_band(group: int, groups: int) -> range:
-    """Return the slots of one of so many groups."""
+    """Return the range of checkpoint slots (the band) that is reserved for rank group `group` out of `groups`."""
     width = len(_BANDS) // groups
     return _BANDS[group * width : (group + 1) * width]
 
 
 def move_to_band(checkpoint: State, slot: Slot) -> State:
-    """Return `checkpoint` in the band of its group, if it needs one and fits."""
+    """Move the entries of `checkpoint` to its group's reserved slots, if groups have distinct states and it fits."""
     band = find_band(slot.group, slot.groups)
     if not slot.is_distinct or slot.ranks >= len(band):
         return checkpoint
@@ -69,13 +69,13 @@ def move_to_band(checkpoint: State, slot: Slot) -> State:
 
 
 def count_bands(checkpoint: State) -> int:
-    """Return among how many groups the slots of `checkpoint` are divided; 0 if it has no bands."""
+    """Return the number of rank groups among which the slots of `checkpoint` are divided; 0 if they are undivided."""
     count: int = checkpoint["common"][1].get("bands", 0) if len(checkpoint["common"]) > 1 else 0
     return count
 
 
 def move_from_band(checkpoint: State) -> State:
-    """Undo `move_to_band`.
+    """Move a group's entries from its reserved slots back to the ordinary layout; the inverse of `move_to_band`.
 
     Raises:
         PipelineError: it was loaded with the template of another number of groups.

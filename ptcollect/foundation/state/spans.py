@@ -1,7 +1,7 @@
 """Residuals that are zero outside a few ranges of their elements (format 5).
 
-In two levels, a rank encodes only its part of each bucket, so a handle keeps only those elements. Its live state holds
-them as `Spans`, which users never see. A checkpoint has a key for each range, such as
+In a two-level reduction, a rank encodes only its part of each bucket, so a handle keeps only those elements. Its live
+state holds them as `Spans`, which users never see. A checkpoint has a key for each range, such as
 ``"fc.weight [elements 1024:2048 of shape 4096x1024]"``, so any reader can convert them to the whole leaf.
 """
 
@@ -39,7 +39,7 @@ class Spans:
         return whole
 
     def to(self, device: torch.device) -> Spans:
-        """Return the same on `device`."""
+        """Return this residual moved to `device`."""
         return replace(self, device=device, ranges=tuple((start, values.to(device)) for start, values in self.ranges))
 
 
@@ -74,7 +74,7 @@ def drop_values(residuals: State) -> State:
 
 
 def name_spans(residuals: State) -> State:
-    """Return `residuals` as they are stored: with a key for each range, or one for an empty range."""
+    """Return `residuals` in checkpoint form, with one key per stored range. A `Spans` with none gets an empty range."""
     stored = {}
     for path, residual in residuals.items():
         if not isinstance(residual, Spans):
@@ -87,7 +87,7 @@ def name_spans(residuals: State) -> State:
 
 
 def read_spans(stored: State, paths: Collection[str] | None = None) -> State:
-    """Undo `name_spans`, for `paths` or for all leaves.
+    """Rebuild `Spans` from the per-range checkpoint keys of `name_spans`, for `paths` or for all leaves.
 
     A rank that replaces several may get overlapping ranges of a leaf, or its whole residual too. Those are added up.
     """

@@ -1,4 +1,4 @@
-"""Which of torch's program transforms are active, and how to step outside them."""
+"""Detects and suspends `torch.func` transforms, and detects forward-mode AD and tracing, through private APIs."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ in_transform = torch._C._are_functorch_transforms_active
 
 
 def may_be_traced() -> bool:
-    """Return whether a transform, forward-mode AD or a dispatch mode is active; asked at every call."""
+    """Return whether a transform, forward-mode AD or a dispatch mode is active. This runs at every call."""
     return in_transform() or forward_ad._current_level >= 0 or torch._C._len_torch_dispatch_stack() > 0
 
 

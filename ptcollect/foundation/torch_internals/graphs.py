@@ -46,7 +46,7 @@ def define_ordered_operator(name: str, schema: str, real: Callable[..., Any], fa
 
 
 def unwrap_group(group: Any) -> Any:
-    """Return the process group or mesh for which the compiler passes a stand-in."""
+    """Return the real process group or mesh if `group` is the compiler's ``FakeScriptObject``, or else `group`."""
     return group.real_obj if type(group).__name__ == "FakeScriptObject" else group
 
 

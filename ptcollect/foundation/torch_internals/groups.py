@@ -1,4 +1,4 @@
-"""The private names of torch.distributed that private groups need."""
+"""Wrappers of the private torch.distributed APIs with which ptcollect creates and uses its internal process groups."""
 
 from __future__ import annotations
 
@@ -22,9 +22,9 @@ _PROBE_TAG = 2**31 - 1009
 
 
 def unregistered(group: dist.ProcessGroup) -> Any:
-    """The group that `group` is or stands for, if torch.distributed was never told of it; None if it was.
+    """Return `group`, or the group that it wraps, if that is not registered with torch.distributed; otherwise None.
 
-    torchft wraps one like that, another after each change of members.
+    torchft wraps such a group, and replaces it after each membership change.
     """
     own = getattr(group, "parent", group)
     try:
@@ -34,7 +34,7 @@ def unregistered(group: dist.ProcessGroup) -> Any:
 
 
 def backends(group: dist.ProcessGroup) -> dict[str, str]:
-    """Type of device -> name of the backend that `group` has for tensors there, such as ``{"cpu": "gloo"}``."""
+    """Return the name of the backend of `group` for each device type, such as ``{"cpu": "gloo"}``."""
     if unregistered(group) is not None:
         return {device.type: get_device_backend(group, device).name() for device in group._device_types}
     # Not `get_backend`: it says "undefined" for a group that was made without naming one, as torchrun's users do.
@@ -135,10 +135,10 @@ def open_tcp_store(host: str, port: int, **options: Any) -> Store:
 
 
 class PatientStore(Store):
-    """A store whose waits leave its connection free for other threads, by asking again and again.
+    """A store that waits by polling, so that other threads can use its connection in the meantime.
 
-    A thread that waits for a key keeps all others of its connection waiting. So a rank whose main thread was about to
-    tell its address, in `torch.distributed.new_group`, never came to it, and all ranks waited in a circle.
+    A blocking wait stalls every thread on the connection. A main thread in `torch.distributed.new_group` could then
+    never publish its address, and all ranks would deadlock.
     """
 
     def __init__(self, store: Any, patience: timedelta, ended: Callable[[], bool]) -> None:
@@ -148,27 +148,27 @@ class PatientStore(Store):
         self._ended = ended
 
     def set(self, key: str, value: Any) -> None:
-        """As `torch.distributed.Store` has it."""
+        """Set `key` to `value` in the wrapped store."""
         self._store.set(key, value)
 
     def get(self, key: str) -> bytes:
-        """As `torch.distributed.Store` has it."""
+        """Wait for `key` by polling, and return its value."""
         self.wait([key])
         value: bytes = self._store.get(key)
         return value
 
     def check(self, keys: list[str]) -> bool:
-        """As `torch.distributed.Store` has it."""
+        """Return whether all `keys` are set."""
         return bool(self._store.check(keys))
 
     def wait(self, keys: list[str], timeout: timedelta | None = None) -> None:
-        """As `torch.distributed.Store` has it."""
+        """Poll until all `keys` are set. Raise a RuntimeError on timeout, or once ``ended()`` is true."""
         begin = time.monotonic()
         end = begin + (timeout or self._patience).total_seconds()
         while not self._store.check(keys):
             if self._ended() or time.monotonic() > end:
                 raise RuntimeError(f"wait timeout, {keys[0]} did not come")
-            time.sleep(min(0.1, 0.002 + (time.monotonic() - begin) / 10))  # who starts late finds a store at rest
+            time.sleep(min(0.1, 0.002 + (time.monotonic() - begin) / 10))  # back off, to keep the store responsive
 
 
 def connect_gloo(
@@ -181,7 +181,7 @@ def connect_gloo(
     *,
     lazily: bool = False,
 ) -> Any:
-    """Connect the ranks that meet in `store`, without registering a group in torch.distributed.
+    """Create a gloo backend by a rendezvous in `store`, without registering a group in torch.distributed.
 
     `listen` has a ``hostname``, an ``interface``, or nothing for torch's choice. `dist.new_group` is no alternative: it
     needs all ranks of the world, or members that have made the same groups before, and it sorts the ranks.
@@ -190,7 +190,7 @@ def connect_gloo(
     If `lazily`, a pair connects at its first message, on the first interface, and the caller must keep `store` alive.
 
     Raises:
-        RuntimeError: not all ranks came.
+        RuntimeError: some rank did not connect in time.
     """
     kind = _part("distributed.ProcessGroupGloo", "use a build of torch that has gloo")
     interfaces = filter(None, os.environ.get("GLOO_SOCKET_IFNAME", "").split(","))
@@ -217,7 +217,7 @@ def connect_device(
     group: Any,
     subset: list[int] | None = None,
 ) -> Any:
-    """The same for NCCL or XCCL, with the backend class and the options of the user's `group`.
+    """Create an unregistered NCCL or XCCL backend, with the backend class and the options of the user's `group`.
 
     `subset` has the global ranks that take part, unless they are those of `group`.
 
@@ -298,7 +298,7 @@ def expects_shutdown(backend: Any) -> bool:
 
 @contextmanager
 def defer_communicators() -> Iterator[Any]:
-    """Yield the ``pg_options`` with which a group that the block creates connects only at its first collective."""
+    """Make groups created in the block connect only at their first collective; yield the ``pg_options`` to pass."""
     world: Any = dist.group.WORLD
     device = world.bound_device_id
     if device is not None and _is_nccl2(type(backend := _get_backend(world, device.type))):
@@ -324,7 +324,7 @@ class PrivateP2POp(dist.P2POp):
 
 
 def wrap_backend(backend: Any, device: torch.device) -> Any:
-    """Return an unregistered ProcessGroup around `backend`. On a bare backend, a batch is not one launch."""
+    """Wrap `backend` in an unregistered ProcessGroup, which batched sends and receives need to be coalesced."""
     kind: Any = dist.ProcessGroup
     group = kind(backend.rank(), backend.size())
     group.bound_device_id = getattr(backend, "bound_device_id", device)  # registering copies it to the backend

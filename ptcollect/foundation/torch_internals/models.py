@@ -1,4 +1,4 @@
-"""The private names that adapters use of DDP, of ``replicate()``, of modules and of torch's pytree registry."""
+"""Wrappers of the private APIs of DDP, ``replicate()``, modules and torch's pytree registry that the adapters use."""
 
 from __future__ import annotations
 
@@ -36,7 +36,9 @@ def spectral_norm_buffers(module: torch.nn.Module) -> Collection[str]:
 
 
 def watch_state_dict(module: torch.nn.Module, before: Callable[[], None], after_load: Callable[[], None]) -> ExitStack:
-    """Call functions around the saving and loading of the tensors of `module` itself, until the result is closed.
+    """Call `before` ahead of saving or loading the module's own tensors, and `after_load` after loading.
+
+    Closing the returned stack undoes this.
 
     torch's hooks for this would end up in pickles of the module, and scripted modules refuse them.
     """
@@ -204,7 +206,10 @@ def build_replicate_ddps(model: torch.nn.Module) -> None:
 
 
 def _refuse_changes(module: torch.nn.Module) -> None:
-    """Raise in the first forward pass if the parameters have changed, which a DDP that is built then would follow."""
+    """Make the first forward pass raise if a parameter's dtype, device or ``requires_grad`` has changed.
+
+    A lazily built DDP would pick up such a change, but this one is already built.
+    """
 
     def describe() -> dict[str, object]:
         return {name: (param.dtype, param.device, param.requires_grad) for name, param in module.named_parameters()}
@@ -233,7 +238,7 @@ def is_replicate_ddp(ddp: Any) -> bool:
 
 
 def find_replicated_module(ddp: Any) -> torch.nn.Module | None:
-    """Return the module for which ``replicate()`` has built `ddp`, if it has. Only the heap leads back to it."""
+    """Return the module for which ``replicate()`` built `ddp`, or None. With no back-reference, it scans the heap."""
     api = sys.modules.get("torch.distributed._composable.replicate")
     if api is None or not is_replicate_ddp(ddp):
         return None

@@ -1,4 +1,4 @@
-"""The private names that adapters use of optimizers."""
+"""Wrappers of the private optimizer and GradScaler APIs that the adapters use."""
 
 from __future__ import annotations
 
@@ -29,12 +29,12 @@ def list_running_steps() -> list[Any] | None:
 
 
 def runs_step_hooks(optimizer: Any) -> bool:
-    """Return whether its ``step`` runs torch's hooks. That of a wrapper that skips ``Optimizer.__init__`` does not."""
+    """Return whether ``optimizer.step`` runs torch's hooks; a wrapper that skips ``Optimizer.__init__`` does not."""
     return getattr(getattr(type(optimizer), "step", None), "hooked", False)
 
 
 def is_zero(optimizer: Any) -> bool:
-    """Return whether it is a ZeroRedundancyOptimizer, without the slow import."""
+    """Return whether `optimizer` is a ZeroRedundancyOptimizer, without the slow import of that class."""
     return isinstance(optimizer, getattr(sys.modules.get("torch.distributed.optim"), "ZeroRedundancyOptimizer", ()))
 
 
