@@ -35,7 +35,7 @@ def bind(
     list_companions: ListCompanions = dict,
     collectives: int = 0,
 ) -> Attachment:
-    """Attach `pipeline` with what the framework knows about the run; see `Attachment.follow_loop`."""
+    """Attach `pipeline` with a framework's scaler, schedulers and accumulation state; see `Attachment.follow_loop`."""
     defaults: dict[str, Any] = {} if scaler is None else {"loss_scale": scaler.get_scale}
     handle = attach(pipeline, model, optimizers, **(defaults | options))
     # A step that the scaler skips holds back that rank's scheduler.
@@ -47,7 +47,7 @@ def bind(
 def run_averaged(
     handle: Attachment, averages: Callable[[], bool], method: Callable[..., Any], /, *args: Any, **kwargs: Any
 ) -> Any:
-    """Call a framework's `method`; on the average of the replicas, if `averages` says so."""
+    """Call a framework's `method`, with the weights averaged across replicas if ``averages()`` is true."""
     with handle.evaluating() if averages() else nullcontext():
         return method(*args, **kwargs)
 

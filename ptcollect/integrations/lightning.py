@@ -155,7 +155,7 @@ class SyncCallback(*_import_bases()):  # type: ignore[misc]  # the bases depend 
         *args: Any,
         **kwargs: Any,
     ) -> None:
-        """Write the parts, then the checkpoint. Until that has replaced an older one, the older parts stay."""
+        """Write the per-rank state files, then the checkpoint. Older state files are deleted only after that."""
         if self.handle is None or not self._uses_folder or "callbacks" not in checkpoint:  # as with weights_only
             save(checkpoint, filepath, *args, **kwargs)
             return
@@ -223,7 +223,7 @@ class SyncCallback(*_import_bases()):  # type: ignore[misc]  # the bases depend 
 
 
 def _find_companions(trainer: Any, pl_module: Any) -> dict[str, Any]:
-    """Return what callbacks derive from this rank's weights: copies of the model, and the state of custom ones."""
+    """Return the callback state to save per rank: copies of the model, such as an EMA, and custom callbacks."""
     companions: dict[str, Any] = {}
     own = parameters_of(pl_module)
     for callback in trainer.callbacks:

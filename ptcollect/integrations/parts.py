@@ -1,4 +1,4 @@
-"""A handle's state in a framework's checkpoint folder: one file per rank, written without other ranks."""
+"""Saves and loads a handle's state in a framework's checkpoint folder. Each rank independently writes one file."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ _NAME = re.compile(r"group(\d+)-rank(\d+)-of-(\d+)\.pt")
 
 
 class _Report(NamedTuple):
-    """What one rank has found in a folder."""
+    """The result of one rank's attempt to read its state files (parts) from a checkpoint folder."""
 
     group: int
     steps: dict[str, int | None]
@@ -44,7 +44,7 @@ class _Report(NamedTuple):
 
 
 def save_part(handle: Attachment, folder: str | Path) -> None:
-    """Write this rank's part into `folder`, which may be a URL. It appears completely or not at all."""
+    """Atomically write this rank's state file into `folder`, which may be a URL."""
     if not (state := handle.state_dict(gather=False)):
         return
     (files, root), slot = fsspec.core.url_to_fs(str(folder)), handle.slot
@@ -109,7 +109,7 @@ def _list_parts(files: Any, root: str) -> list[tuple[int, int, int]]:
 
 
 def _choose_parts(found: list[tuple[int, int, int]], slot: Slot) -> list[tuple[int, int, int]]:
-    """Return the parts of the ranks that this one replaces; without any, the part of the first rank."""
+    """Return the state files of the saved ranks that this rank replaces, or rank 0's file if there are none."""
     for group in (slot.group,) if slot.is_distinct else (slot.group, 0):
         parts = [key for key in found if key[0] == group]
         own = [key for key in parts if key[1] % slot.ranks == slot.rank or key[1] == slot.rank % key[2]]
@@ -119,7 +119,7 @@ def _choose_parts(found: list[tuple[int, int, int]], slot: Slot) -> list[tuple[i
 
 
 def _list_needed_twins(handle: Attachment, part: State) -> range:
-    """Return the groups whose slices of the state this rank needs, unless it slices the state as `part` does."""
+    """Return the node-local ranks whose saved state slices this rank must read; none if the slicing is unchanged."""
     twins = count_saved_twins(part.get("pipeline", {}))
     if twins != handle.slot.groups:
         return range(twins)
@@ -184,7 +184,7 @@ def _check_reports(handle: Attachment, reports: list[_Report], folder: str | Pat
 
 
 def _are_replicas_whole(reports: list[_Report]) -> bool:
-    """Return whether all parts of each replica are of one step. A replica that has skipped steps is behind in all."""
+    """Return whether each replica's files all have the same step. Skipped steps affect all its files equally."""
     steps = {(path.rpartition("-rank")[2], step) for report in reports for path, step in report.steps.items()}
     return len(dict(steps)) == len(steps) and all(step is not None for _, step in steps)
 

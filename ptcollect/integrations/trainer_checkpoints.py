@@ -1,4 +1,4 @@
-"""Checkpoints of the Hugging Face Trainer that are complete on all ranks, or are not resumed from."""
+"""Saves Hugging Face Trainer checkpoints so that training resumes only from those that all ranks completed."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ def save_checkpoint(
 
 
 def tolerate_shared_sentinel(save: Callable[[], None]) -> None:
-    """Call `save`, the Trainer's method for preemptions, which fails if another rank removes its sentinel file first.
+    """Call the Trainer's preemption `save`, ignoring the error if another rank removed the sentinel file first.
 
     On a shared disk all ranks use one such file. Removing it is the method's last action, so the checkpoint is whole.
     """
