@@ -129,7 +129,7 @@ def _join_rows(stacked: Tensor, lengths: list[int]) -> Tensor:
 
 @dataclass(frozen=True, repr=False)
 class StackRanks(Pipeline):
-    """See `all_gather`."""
+    """The pipeline that stacks each leaf over the ranks along a new first dimension; see `all_gather`."""
 
     name = "all_gather"
     sends = True
@@ -166,7 +166,7 @@ class StackRanks(Pipeline):
 
 @dataclass(frozen=True, repr=False)
 class _GatherLengths(StackRanks):
-    """Gathers `lengths` through the host. Its tree has no rows, and only serves the consistency check."""
+    """All-gathers the leaves' `lengths` on the CPU. Its input tensors are empty, and serve the consistency check."""
 
     name = "tiled_all_gather"
 

@@ -101,14 +101,14 @@ class _BatchedReducer(Reducer):
 
 
 def _spread(x: Tensor, ranks: int, shape: torch.Size) -> Tensor:
-    """Return a contiguous tensor of `shape` for each rank; `x` is that already, or what all ranks share."""
+    """Return `x` as a contiguous tensor of shape ``(ranks, *shape)``, copying it to all ranks if it has no rank dim."""
     if x.ndim > len(shape):
         return x.contiguous()
     return allocate(ranks * x.numel(), x.dtype, x.device).view(ranks, *shape).copy_(x)
 
 
 class _StoringFeedback(ErrorFeedback):
-    """Each rank's residual is a packet of its own."""
+    """Error feedback with compressed residuals, batched over virtual ranks. Each residual is encoded separately."""
 
     name = ErrorFeedback.name
 
@@ -134,12 +134,12 @@ def _map_ranks(function: Callable[..., Tensor], *tensors: Tensor) -> Tensor:
 
 
 def split_batch(tensors: Sequence[Tensor]) -> Iterator[tuple[Tensor, ...]]:
-    """Yield the tensors of each index of the first dim. Packets are copied, because their scales must be aligned."""
+    """Unbind `tensors` together along dim 0. Encoded uint8 payloads are copied, so that their scales are aligned."""
     return zip(*(map(torch.clone, x) if x.dtype == torch.uint8 else x for x in tensors), strict=True)
 
 
 class _BatchedLowRank(LowRank):
-    """All ranks get the same P and Q, which are therefore orthonormalized and multiplied once."""
+    """`low_rank` batched over virtual ranks. They share P and Q, which are orthonormalized and multiplied only once."""
 
     name = LowRank.name
 

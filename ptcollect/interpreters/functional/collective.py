@@ -1,4 +1,4 @@
-"""A communicating stage as one operation of torch.
+"""Wraps a communicating stage as a single `torch.autograd.Function`.
 
 Its rules for backward, jvp and vmap are such operations again, which gives derivatives of any order.
 """
@@ -35,7 +35,7 @@ from ptcollect.transforms.node_levels import remove_node_levels
 
 @dataclass(frozen=True, repr=False)
 class _Section(Pipeline):
-    """A part of a pipeline as a call of its own, in the context that it has within the whole."""
+    """Runs a part of a pipeline as a separate call, with the context that it has within the full pipeline."""
 
     uses_step = True
 
@@ -69,7 +69,7 @@ class StateLayout:
 
 @dataclass(frozen=True)
 class TracedCall:
-    """All of a collective that is no tensor. Its tensors are the leaves `paths`, followed by those of the state."""
+    """The non-tensor arguments of a traced collective. Its tensors are the leaves `paths`, then the state's tensors."""
 
     stage: Pipeline
     paths: tuple[str, ...]
@@ -87,7 +87,7 @@ class TracedCall:
 
     @property
     def is_elementwise(self) -> bool:
-        """Whether a batch can be treated as more elements of each leaf."""
+        """Whether the collective is elementwise and uncompressed, so that a whole vmap batch can run in one call."""
         return self.context.wire.codec is None and is_elementwise(self._select_pipeline())
 
     def differentiate(self, kind: str, paths: Sequence[str]) -> TracedCall:
@@ -103,7 +103,7 @@ class TracedCall:
         )
 
     def perform(self, tensors: Sequence[Tensor]) -> Sequence[Tensor]:
-        """Run it on plain tensors."""
+        """Run the collective on plain tensors, and return the result leaves followed by the new state's tensors."""
         if self.is_dry:
             return [torch.zeros_like(tensor) for tensor in tensors]
         pipeline = self._select_pipeline()
@@ -173,7 +173,7 @@ def _refuse_different_numbers(pipeline: Pipeline, states: Sequence[StageStates])
 
 
 def run_collective(operation: TracedCall, rank: Tensor | None, tensors: Sequence[Tensor]) -> tuple[Tensor, ...]:
-    """Run `operation` where transforms see it. `rank` is batched by the vmap over virtual ranks, and by no other."""
+    """Run `operation` as an autograd function. `rank` is batched only by the vmap over virtual ranks."""
     return tuple(_Collective.apply(operation, rank, *tensors))  # type: ignore[no-untyped-call]  # torch's is untyped
 
 

@@ -1,6 +1,6 @@
-"""A whole call as one ordered operator in a graph of `torch.compile` or `make_fx`.
+"""Records a whole pipeline call as one ordered custom operator in a graph of `torch.compile` or `make_fx`.
 
-The operator runs the engine, so its bits, checks and errors are those of an eager call. Tensors and numbers are its
+The operator runs the engine, so its results, checks and errors match an eager call. Tensors and numbers are its
 arguments. The pipeline, the group and the layout of the arguments stay in a table of this process.
 """
 
@@ -43,7 +43,7 @@ _serials = itertools.count()
 
 @dataclasses.dataclass
 class _Refusal:
-    """A tree that cannot be read, so that the engine raises `reason` and tells the other ranks."""
+    """A pytree node that raises `reason` when it is flattened, so that the engine reports the error to all ranks."""
 
     reason: str
 
@@ -56,7 +56,7 @@ optree.register_pytree_node(cast("Any", _Refusal), _raise_refusal, _raise_refusa
 
 
 def record(pipeline: Pipeline, tree: Any, state: State | None, options: Mapping[str, Any]) -> tuple[Any, State]:
-    """Put what `Pipeline.update` does into the graph that is being traced."""
+    """Record a `Pipeline.update` call in the graph that is being traced."""
     in_dynamo, state, group = torch.compiler.is_dynamo_compiling(), state or {}, options.get("group")
     options = {**options, "group": None, "donate": False}
     if in_dynamo and callable(options.get("loss_scale")):
@@ -113,7 +113,7 @@ def _find_obstacle(leaves: list[Any], state: State, options: Mapping[str, Any]) 
 
 
 def _find_frozen_value(state: State, options: Mapping[str, Any], *, has_counters: bool) -> str:
-    """Return what `make_fx` would keep constant although it changes; empty if nothing."""
+    """Return an error message if `make_fx` would bake a changing value into the graph; otherwise ""."""
     if callable(options.get("loss_scale")):
         return "make_fx would freeze the result of the function loss_scale; pass the scale as a 0-dim tensor"
     if has_counters:
@@ -127,7 +127,7 @@ def _find_frozen_value(state: State, options: Mapping[str, Any], *, has_counters
 def _register(
     pipeline: Pipeline, group: Any, layout: Layout, obstacle: str, *guarded_ids: int
 ) -> tuple[str, tuple[int, int] | None, str]:
-    """Add a call to the table. Return its key, the owner of its state, and why it cannot be in a graph."""
+    """Register a traced call. Return its key, its state's rank and world size, and any reason it cannot be traced."""
     _define_operator()
     group = Options.read({"group": graphs.unwrap_group(group)}).group
     objects = [pipeline] if group is None else [pipeline, group]
@@ -158,7 +158,7 @@ def _pack(leaves: list[Any]) -> tuple[list[Tensor], list[Any]]:
 
 
 def _unpack(tensors: list[Tensor], integers: list[int]) -> Callable[[str], Any]:
-    """Undo `_pack`, leaf by leaf."""
+    """Return a function that reads the next leaf of a given kind from the results of `_pack`."""
     tensor, integer = iter(tensors), iter(integers)
     return lambda kind: next(integer) if kind == "int" else next(tensor) if kind == "tensor" else next(tensor).item()
 
@@ -194,7 +194,7 @@ def _run_call(key: str, tensors: list[Tensor], integers: list[int], obstacle: st
 
 
 def _fit_result(like: Any, value: Any, taken: set[int]) -> Any:
-    """Return `value` as `_describe_results` promises it. The compiler reuses its memory, so it may share none."""
+    """Return `value` with the layout of `like`, in unshared storage, because the compiler reuses output memory."""
     before, after = _describe_leaf(like), _describe_leaf(value)
     if before != after:
         raise ValueError(f"Expected {before}, got {after}.")
@@ -209,7 +209,7 @@ def _fit_result(like: Any, value: Any, taken: set[int]) -> Any:
 
 
 def _describe_leaf(leaf: Any) -> Any:
-    """Return what a graph fixes of `leaf`."""
+    """Return the properties of `leaf` that a compiled graph assumes constant, such as shape, dtype and device."""
     if isinstance(leaf, Tensor):
         return tuple(leaf.shape), leaf.dtype, leaf.device
     return type(leaf) if type(leaf) in _NUMBERS else leaf

@@ -1,4 +1,4 @@
-"""Dataclasses and mappings in the arguments and results of `vmap`, which are no pytrees but hold batches."""
+"""Lets `vmap` batch the tensors inside dataclasses and mappings that are not registered as pytrees."""
 
 from __future__ import annotations
 
@@ -41,12 +41,12 @@ optree.register_pytree_node(cast("Any", _Opened), _split, _rebuild, namespace=NA
 
 
 def is_container(value: Any) -> bool:
-    """Return whether `value` is of a kind that only holds data."""
+    """Return whether `value` is a plain data holder: a non-callable dataclass, ``UserDict`` or ``SimpleNamespace``."""
     return (dataclasses.is_dataclass(value) or isinstance(value, (UserDict, SimpleNamespace))) and not callable(value)
 
 
 def open_object(value: Any, parents: tuple[int, ...] = ()) -> Any:
-    """Return `value` as a pytree of its attributes, with the containers among them opened too."""
+    """Return `value` as a pytree of its attributes, converting nested containers too."""
     fields = dataclasses.fields(value) if dataclasses.is_dataclass(value) else ()
     attributes = {each.name: getattr(value, each.name) for each in fields if hasattr(value, each.name)}
     attributes |= getattr(value, "__dict__", {})

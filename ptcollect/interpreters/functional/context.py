@@ -46,11 +46,11 @@ class TracedNonFinite(NonFinite):
 
 @dataclass(eq=False, kw_only=True)
 class TracedContext(Context):
-    """A context in which communication is an operation of torch, and not a request."""
+    """A context that communicates through differentiable torch operations, instead of requests to an interpreter."""
 
     lift: Callable[[Pipeline], Pipeline]
     options: Mapping[str, Any]
-    """Of the engine's calls."""
+    """The options for the calls to the engine."""
     call_number: int
     virtual_rank: Tensor | None
     """The batched rank under `vmap`; None on real ranks."""
@@ -73,7 +73,7 @@ class TracedContext(Context):
         return self.sum_over([axis], x)
 
     def communicate(self, stage: Pipeline, tree: Leaves, state: StageStates) -> tuple[Leaves, StageStates]:
-        """Run `stage` as one operation of torch."""
+        """Run the communicating `stage` as a single autograd function."""
         if not tree:
             return tree, state
         state_tensors, rebuild = split_tensors(state)
@@ -86,7 +86,7 @@ class TracedContext(Context):
         return dict(zip(tree, results, strict=False)), layout.after(results[len(tree) :])
 
     def reduce_exactly(self, reducer: Pipeline, x: Tensor) -> Tensor:
-        """Return `reducer` of one tensor, whatever codec encloses this context."""
+        """Apply `reducer` to `x` without compression, ignoring this context's codec."""
         return self.replace(wire=Wire()).communicate(reducer, {"value": x}, ())[0]["value"]
 
     def sum_over(self, axes: Iterable[str | None], x: Tensor) -> Tensor:

@@ -1,4 +1,4 @@
-"""Choose who performs a call: the engine, unless autograd, a transform or a tracer has to follow it."""
+"""Dispatches a pipeline call to the engine, or to a traceable path under autograd, `torch.func` or a tracer."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Rewrite a pipeline so that autograd and `torch.func` can follow it.
+"""Rewrite a pipeline so that autograd and `torch.func` can trace it.
 
 Most stages are torch code already. Those that send become `Opaque`, and the few that read values or work on raw
 memory are replaced by an equivalent here.
@@ -42,7 +42,7 @@ from ptcollect.transforms.tiles import Tiles, _cosines
 
 
 def lift(pipeline: Pipeline) -> Pipeline:
-    """Return the equivalent of `pipeline` for a `TracedContext`, with the same state."""
+    """Return a traceable equivalent of `pipeline`, which runs in a `TracedContext` and has the same state."""
     stage = pipeline.transform if isinstance(pipeline, Wrapped) else pipeline
     if isinstance(stage, Opaque):
         return pipeline
@@ -82,7 +82,7 @@ def _lower(pipeline: Pipeline) -> Pipeline:
 
 @dataclass(frozen=True, repr=False)
 class Opaque(Pipeline):
-    """The pipeline inside as one operation of torch."""
+    """Runs the pipeline `inner` as a single autograd function, without tracing into it."""
 
     inner: Pipeline
 
@@ -104,7 +104,7 @@ class Opaque(Pipeline):
 
 
 class _TracedUserCode(Opaque):
-    """A stage that is traced if it can be. One that needs values or a Python rank runs rank by rank under `vmap`."""
+    """Traces a custom stage if possible. If it reads values or needs an int rank, it runs rank by rank under `vmap`."""
 
     async def apply(self, tree: Leaves, state: StageStates, context: Context) -> tuple[Leaves, StageStates]:
         rank = cast("TracedContext", context).virtual_rank
@@ -117,7 +117,7 @@ class _TracedUserCode(Opaque):
 
 
 class _TracedFeedback(Opaque):
-    """Error feedback: its true values, with the derivative that it would have if codecs lost nothing."""
+    """Error feedback with a straight-through derivative, which treats the codecs as lossless."""
 
     async def apply(self, tree: Leaves, state: StageStates, context: Context) -> tuple[Leaves, StageStates]:
         inputs = dict(tree), state

@@ -1,4 +1,4 @@
-"""Virtual ranks as user code sees them: their numbers, and random draws that real ranks would share."""
+"""The virtual ranks of `vmap`: batched rank indices, and random draws that are shared as on real ranks."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def differs_by_rank(x: Tensor, rank: Tensor) -> bool:
 
 
 def copy_to_ranks(x: Tensor, rank: Tensor) -> Tensor:
-    """Batch a floating tensor that all ranks share, so that each can write its own values to what it computes of it."""
+    """Give each virtual rank a copy of the shared floating-point `x`, so that per-rank in-place writes work."""
     if differs_by_rank(x, rank) or not (x.is_floating_point() or x.is_complex()):
         return x
     return torch.where(rank.to(x.device) >= 0, x, x)
@@ -56,7 +56,7 @@ def copy_to_ranks(x: Tensor, rank: Tensor) -> Tensor:
 class _RankNumber(PlainSubclass):
     """A Python number that differs by rank, as a batched tensor.
 
-    Among numbers it has Python's arithmetic, because a tensor's differs silently: there ``2 ** -1`` is 0.
+    With other numbers it follows Python's arithmetic, because tensors silently differ: for them ``2 ** -1`` is 0.
     """
 
     by_rank: list[Any]

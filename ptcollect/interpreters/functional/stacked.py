@@ -1,4 +1,4 @@
-"""Reducers on virtual ranks, where the first dim of a tensor is the rank: their results, without their messages."""
+"""Computes the results of reducers directly, without messages, on tensors whose first dim is the virtual rank."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def is_elementwise(pipeline: Pipeline) -> bool:
 
 
 def reduce_stacked(pipeline: Pipeline, path: str, leaf: Tensor, context: Context) -> Tensor:
-    """Return what an elementwise pipeline makes of a leaf of all ranks, up to rounding."""
+    """Return the result of an elementwise `pipeline`, up to rounding, on a `leaf` whose first dim is the rank."""
     real = torch.view_as_real(leaf.resolve_conj()) if leaf.is_complex() else leaf
     values = real if pipeline.copies else real.to(accumulation_dtype(leaf.dtype, path))
     values = values.resolve_neg().reshape(*(axis.size for axis in context.axes.values()), real[0].numel())
@@ -74,7 +74,7 @@ async def average_once(x: Tensor, comm: Comm) -> Tensor:
 
 
 def simplify(pipeline: Pipeline, *, compressed: bool) -> Pipeline:
-    """Return `pipeline` with `average_once` wherever that gives the same; hops that encode again must be made."""
+    """Replace reducers with the cheaper `average_once` if the result is the same. Those that re-encode are kept."""
     if isinstance(pipeline, Reducer):
         formula = pipeline.factory.formula
         is_mean = formula is not None and formula.plain is combine_rows and pipeline.result == "mean"

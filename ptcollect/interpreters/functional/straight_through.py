@@ -1,4 +1,4 @@
-"""The derivative of error feedback, with codecs taken for the identity.
+"""The straight-through derivative of error feedback, which treats codecs as the identity.
 
 Without loss, error feedback is linear in its tree and its state. So its derivative does not depend on values, and
 comes from a dry run of that linear map, in which nothing is sent.
@@ -20,7 +20,7 @@ Step: TypeAlias = "tuple[Leaves, StageStates]"
 
 
 async def attach_feedback_derivative(pipeline: Wrapped, inputs: Step, values: Step, context: Context) -> Step:
-    """Return `values`, the constant results of error feedback on `inputs`, with derivatives."""
+    """Attach straight-through derivatives to `values`, the detached results of error feedback on `inputs`."""
     (tree, (own, *inner_states)), (results, (own_after, *inner_after)) = inputs, values
     feedback, dry = cast("ErrorFeedback", pipeline.transform), context.replace(is_dry=True, nonfinite=None)
     leaves = {path: leaf.to(wide_dtype(leaf.dtype)) for path, leaf in fractional(tree).items()}
@@ -36,8 +36,10 @@ async def attach_feedback_derivative(pipeline: Wrapped, inputs: Step, values: St
             raise PipelineError(f'{feedback!r} has no derivative: its momentum is stored as int8; use store="bf16"')
         sent = leaves | {path: leaves[path] + feedback.decay * e for path, e in residuals.items()}
         outputs, _ = await dry.apply(pipeline.inner, sent, tuple(inner_states))
-        remembered = residuals if feedback.keep or feedback.mix != 1 else {}
-        entries = {"residual": {p: (1 - feedback.mix) * e + feedback.keep * sent[p] for p, e in remembered.items()}}
+        retained_residuals = residuals if feedback.keep or feedback.mix != 1 else {}
+        entries = {
+            "residual": {p: (1 - feedback.mix) * e + feedback.keep * sent[p] for p, e in retained_residuals.items()}
+        }
     for name, surrogates in entries.items():
         absent = {path: entry for path, entry in own[name].items() if path not in tree}
         own_after = own_after | {name: _attach(own_after[name], surrogates) | absent}

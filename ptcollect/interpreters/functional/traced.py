@@ -1,4 +1,4 @@
-"""One call that autograd and `torch.func` can follow: the steps of `step.call`, on a lifted pipeline."""
+"""Runs a pipeline call so that autograd and `torch.func` can trace it: `step.call` on the result of `lift`."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ _call_counts: WeakKeyDictionary[Any, Counter[Any]] = WeakKeyDictionary()
 
 
 def run(pipeline: Pipeline, tree: Any, state: State | None, options: Mapping[str, Any]) -> tuple[Any, State]:
-    """Do what `Pipeline.update` does."""
+    """Run `Pipeline.update` in a form that autograd and `torch.func` can trace."""
     try:
         next(drive(_TracedSteps(pipeline, options, read_step(state)).run(tree, state), _refuse_request))
     except StopIteration as end:
@@ -65,7 +65,7 @@ def _refuse_request(request: Request[Any], task: Task) -> NoReturn:
 
 @dataclass(frozen=True, repr=False)
 class _Handshake(Pipeline):
-    """Stands for a traced call when the ranks compare their calls, and does nothing else."""
+    """A no-op pipeline that represents a traced call in the consistency check between ranks."""
 
     sends = True
     uses_step = True
@@ -163,10 +163,10 @@ class _TracedSteps(CallSteps):
         for path in fractional(outputs).keys() - frozenset[str]().union(*inputs.sent.values()):
             found.look([path], outputs[path])
         floating = fractional(outputs).keys()
-        heard = {axis for axis, paths in inputs.sent.items() if self.pipeline.consensus and floating <= paths}
+        propagated_axes = {axis for axis, paths in inputs.sent.items() if self.pipeline.consensus and floating <= paths}
         # An empty sum of the outputs has their batch dims, whether or not this rank has found anything.
         flag = sum((x.detach().flatten()[:0].bool().sum().cpu() for x in outputs.values()), found.flag.long())
-        skipped = context.sum_over([axis for axis in context.axes if axis not in heard], flag) > 0
+        skipped = context.sum_over([axis for axis in context.axes if axis not in propagated_axes], flag) > 0
         if not inspect_values(torch.any, skipped):
             return outputs, stage_states
         filled, unchanged = void(self.pipeline, outputs, inputs.stage_states, context)
@@ -186,7 +186,7 @@ class _TracedSteps(CallSteps):
         return tree, state if self.virtual is None else drop_owner(state)
 
     def _find_variables(self, inputs: Inputs) -> set[str]:
-        """Return the leaves that may have a derivative on this rank; that of the weight or the state reaches all."""
+        """Return the paths of the leaves that may have a derivative on this rank; all, if the weight or state may."""
         if any(map(may_have_derivative, split_tensors((self.weight, inputs.stage_states))[0])):
             return set(inputs.structure.paths)
         return {path for path, leaf in inputs.leaves.items() if may_have_derivative(leaf)}

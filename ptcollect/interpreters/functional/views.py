@@ -11,7 +11,7 @@ from torch import Tensor
 
 
 def dump_tensors(value: Any) -> bytes:
-    """Return what ``pickle.loads`` turns into a copy of `value`."""
+    """Pickle `value`, writing each shared tensor storage only once. ``pickle.loads`` reads the result."""
     file = io.BytesIO()
     _Pickler(file).dump(value)
     return file.getvalue()

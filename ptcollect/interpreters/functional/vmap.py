@@ -92,7 +92,7 @@ def vmap(
 
 
 def _split_arguments(in_dims: Any, args: Any) -> tuple[list[Tensor], Rebuild, list[int | None], int]:
-    """Return the tensors in `args`, a function that replaces them, their dimensions of ranks, and the ranks."""
+    """Return the tensors in `args`, a function that rebuilds `args`, each tensor's rank dim, and the world size."""
     try:
         every_dim: list[Any] = optree.broadcast_prefix(in_dims, args, none_is_leaf=True, namespace=NAMESPACE)
     except ValueError:
@@ -127,7 +127,7 @@ def _has_ranks(tensor: Tensor, dim: int, ranks: int) -> bool:
 
 
 def _open_batch(value: Any, name: str, dim: int, ranks: int) -> Any:
-    """Return `value` as a pytree if it is a container of batches, and warn if all ranks get its tensors whole."""
+    """Return `value` as a pytree if it holds per-rank tensors. Warn if its tensors cannot be split by rank."""
     if callable(value):
         return value
     opened = open_object(value)

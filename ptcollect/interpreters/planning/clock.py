@@ -1,4 +1,4 @@
-"""Virtual time: events in order, ports that carry one message at a time, and what waits for what."""
+"""A discrete-event simulation of message timing, in which each network port carries one message at a time."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ Done = Callable[[float], None]
 
 
 class Label(NamedTuple):
-    """What a message belongs to."""
+    """The stage, leaf and communication round that a message belongs to."""
 
     stage: str
     leaf: str
@@ -25,7 +25,7 @@ class Label(NamedTuple):
 
 
 class TimedTransfer(NamedTuple):
-    """A message whose two sides have met."""
+    """A simulated message whose send and receive have been matched."""
 
     source: int
     destination: int
@@ -38,11 +38,10 @@ class TimedTransfer(NamedTuple):
 
 
 class Clock:
-    """Lets messages between ranks take the time that a link gives them.
+    """A discrete-event clock that times the messages between ranks according to a `Link`.
 
-    A message may start when both sides are ready, its port out of the sender is free, and its port into the receiver
-    will be when it gets there. Of those that wait, the one that has waited longest goes first; one that must wait for
-    its receiver's port holds up no other.
+    A message may start when both sides are ready, the sender's port is free, and the receiver's port will be free on
+    arrival. The message that has waited longest goes first, but one that waits for its receiver's port blocks no other.
     """
 
     def __init__(self, link: Link, ranks: int) -> None:
@@ -56,15 +55,15 @@ class Clock:
         self._route = functools.cache(link.route)
 
     def at(self, time: float, action: Callable[[], None]) -> None:
-        """Have `action` done at `time`; at the same time in the order in which it was asked for."""
+        """Schedule `action` at `time`. Actions with the same time run in the order in which they were scheduled."""
         heapq.heappush(self._events, (time, False, next(self._numbers), action))
 
     def _start_at(self, time: float, transfer: TimedTransfer) -> None:
-        # After all else that happens at that time: then whoever is ready too has been heard of.
+        # This runs after all other events at that time, so that every message that is also ready has been posted.
         heapq.heappush(self._events, (time, True, transfer.order, lambda: self._start(transfer)))
 
     def run(self) -> None:
-        """Let time pass until nothing more happens."""
+        """Process events in time order until none are left."""
         while self._events:
             self.now, _, _, action = heapq.heappop(self._events)
             action()
@@ -72,10 +71,10 @@ class Clock:
     def send(
         self, box: Hashable, source: int, destination: int, size: int, at: float, label: Label, done: Done
     ) -> None:
-        """`source` is ready at `at` to send `size` bytes by `box`; `done` when they have left."""
+        """Post a send of `size` bytes to the mailbox `box` at time `at`. `done` is called once they are all sent."""
         order = next(self._numbers)
 
-        def meet() -> None:
+        def match_receive() -> None:
             def pair(received: Done) -> None:
                 route = self._route(source, destination)
                 self._start_at(self.now, TimedTransfer(source, destination, size, route, label, done, received, order))
@@ -85,18 +84,18 @@ class Clock:
             else:
                 self._senders[box].append(pair)
 
-        self.at(at, meet)
+        self.at(at, match_receive)
 
     def receive(self, box: Hashable, at: float, done: Done) -> None:
-        """The receiver is ready at `at` for the next message by `box`; `done` when it is there."""
+        """Post a receive from the mailbox `box` at time `at`. `done` is called once the message has arrived."""
 
-        def meet() -> None:
+        def match_send() -> None:
             if self._senders[box]:
                 self._senders[box].popleft()(done)
             else:
                 self._receivers[box].append(done)
 
-        self.at(at, meet)
+        self.at(at, match_send)
 
     def _start(self, transfer: TimedTransfer) -> None:
         route, now = transfer.route, self.now
@@ -105,16 +104,16 @@ class Clock:
         if ready > now * (1 + 1e-12):
             self._start_at(ready, transfer)
             return
-        gone = now + route.busy(transfer.size)
-        there = gone + route.latency
-        self._free[out], self._free[into] = gone, there
-        self.at(gone, lambda: transfer.sent(gone))
-        self.at(there, lambda: transfer.received(there))
-        times = now, gone, now + route.latency, there
+        sent_at = now + route.busy(transfer.size)
+        arrived_at = sent_at + route.latency
+        self._free[out], self._free[into] = sent_at, arrived_at
+        self.at(sent_at, lambda: transfer.sent(sent_at))
+        self.at(arrived_at, lambda: transfer.received(arrived_at))
+        times = now, sent_at, now + route.latency, arrived_at
         self.timeline.messages.append(Message(*transfer[:3], *transfer.label, *times))
 
     def ring(self, ranks: Sequence[int], sizes: Sequence[int], label: Label, done: Sequence[Done]) -> None:
-        """A native all-reduce that starts now, as a ring: chunk c of `sizes[c]` bytes, two times around."""
+        """Simulate a native all-reduce that starts now, as two passes around a ring. Chunk c has `sizes[c]` bytes."""
         n = len(ranks)
         waiting = [0] * n  # what is left of the round
         rounds = [0] * n
@@ -130,10 +129,12 @@ class Clock:
             box = (id(waiting), place, number)  # the ring, its link, the round
             before = (id(waiting), (place - 1) % n, number)
             sending = label._replace(round=rounds[place])
-            self.send(box, ranks[place], ranks[(place + 1) % n], size, self.now, sending, lambda _: ended(place))
-            self.receive(before, self.now, lambda _: ended(place))
+            self.send(
+                box, ranks[place], ranks[(place + 1) % n], size, self.now, sending, lambda _: finish_transfer(place)
+            )
+            self.receive(before, self.now, lambda _: finish_transfer(place))
 
-        def ended(place: int) -> None:
+        def finish_transfer(place: int) -> None:
             waiting[place] -= 1
             if not waiting[place]:
                 next_round(place)
@@ -143,7 +144,7 @@ class Clock:
 
 
 class Wait:
-    """Something with several parts that a rank may wait for."""
+    """Tracks the completion time of a request that consists of several `parts`, such as sends and receives."""
 
     def __init__(self, parts: int, at: float) -> None:
         self.parts = parts
@@ -151,7 +152,7 @@ class Wait:
         self.then: Done | None = None
 
     def part(self, time: float) -> None:
-        """One part has ended."""
+        """Record that one part completed at `time`, and call `then` if it was the last."""
         self.parts -= 1
         if not self.parts:
             self.done_at = time

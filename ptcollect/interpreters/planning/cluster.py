@@ -1,4 +1,4 @@
-"""`Cluster`: what real ranks find out about their nodes and their backend, as virtual ranks are told it."""
+"""`Cluster`: the node layout and backend of virtual ranks, which real ranks would detect at run time."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ Backend: TypeAlias = Literal["gloo", "nccl"]
 
 
 class Cluster:
-    """The ranks of a mesh of this `shape`; `caller` takes `nodes` and `backend` as `simulate` does."""
+    """A simulated mesh of this `shape`, with `nodes` and `backend` as in `simulate`. Errors name the `caller`."""
 
     def __init__(
         self,
@@ -42,7 +42,7 @@ class Cluster:
         self._nodes: dict[range, Nodes] = {}
 
     def make_endpoint(self, rank: int, name: str, tree: Any) -> Endpoint:
-        """Return the place of `rank`. With NCCL, all leaves of its `tree` count as tensors on a GPU."""
+        """Return the `Endpoint` with the mesh position of `rank`. With NCCL, all leaves of `tree` count as on a GPU."""
         groups = {axis: members(self.shape, rank, axis) for axis in self.shape}
         axes: dict[str | None, Axis] = {axis: Axis(group.index(rank), len(group)) for axis, group in groups.items()}
         endpoint = Endpoint(axes, name, find_nodes=lambda axis: self._find_nodes(groups[axis]))

@@ -1,4 +1,4 @@
-"""What plain FSDP2 asks of a GPU, its links and its host, in closed form. It gathers and reduces in bfloat16."""
+"""A closed-form model of the GPU, network and host load of plain FSDP2, which gathers and reduces in bfloat16."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class ShardedModel:
 
     @property
     def largest_unit(self) -> int:
-        """The parameters of the largest unit."""
+        """The number of parameters in the largest FSDP2 unit."""
         return round(self.params * max(estimate_embedding_share(self.params), 1 / self.units))
 
     @property

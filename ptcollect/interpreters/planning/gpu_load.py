@@ -1,4 +1,4 @@
-"""What one call of a pipeline asks of a GPU, its links and its host, counted by running one rank on meta tensors."""
+"""Counts the GPU, network and host load of one pipeline call by running one rank on meta tensors."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ def _can_start_early(pipeline: Pipeline) -> bool:
 
 
 class _CountingRank(OneRank):
-    """Adds each message and each pass to `load`, in place of advancing a clock."""
+    """A simulated rank that adds each message and memory pass to `load`, instead of advancing a clock."""
 
     def __init__(self, cluster: Cluster, link: Link, load: Load) -> None:
         super().__init__(cluster, 0, link, Speeds(None))
@@ -99,7 +99,7 @@ class _CountingRank(OneRank):
         return super()._estimate_host_seconds(request)
 
     def _describe_all_reduce(self, request: AllReduce, comm: Comm) -> list[Round]:
-        """Return rounds with the latency of NCCL's tree, and with the bytes of its ring on more than two nodes."""
+        """Model an NCCL all-reduce as rounds, with a tree's latency and, above two nodes, a ring's traffic."""
         node_size, nodes = len(comm.within_node), len(comm.nodes)
         part, hops = request.tensor.nbytes / node_size, 2 * math.ceil(math.log2(nodes))
         within = Round((), tuple(range(1, node_size)), round(part), is_local=True)

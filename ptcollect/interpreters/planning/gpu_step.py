@@ -28,13 +28,16 @@ class StepCompute:
 
     seconds: float
     params: int
-    """Those that are trained."""
+    """The number of trained parameters."""
     frozen_params: int = 0
     micro_batches: int = 1
 
     @property
     def backward_share(self) -> float:
-        """Backward's share of the time. Each pass multiplies once by a weight, and its gradient is a third product."""
+        """The fraction of the compute time that the backward pass takes.
+
+        Each weight costs one matmul in forward and one in backward, and a trained weight a third for its gradient.
+        """
         return (2 * self.params + self.frozen_params) / (3 * self.params + 2 * self.frozen_params)
 
     @property
@@ -54,7 +57,7 @@ class StepCompute:
 
 
 def _estimate_width(params: int) -> float:
-    """Return the width of a transformer with one layer of 12 width² for every 64 of width."""
+    """Estimate a transformer's hidden size, assuming width / 64 layers of 12 * width² parameters each."""
     return float((params * 64 / 12) ** (1 / 3))
 
 
@@ -69,7 +72,7 @@ def estimate_embedding_share(params: int) -> float:
 
 
 def predict_waits(load: Load, pass_seconds: float, embedding_share: float) -> dict[str, float]:
-    """Return the seconds of the transfer, and then of the host's launches, that a pass of the model does not hide.
+    """Return the exposed transfer and host launch times, which a forward or backward pass does not overlap.
 
     The links within and between nodes work at the same time. Backward has no gradient to send until it has passed the
     output layer, which is as large as the embedding. The embedding's own gradient is ready only when backward ends.
@@ -82,7 +85,7 @@ def predict_waits(load: Load, pass_seconds: float, embedding_share: float) -> di
 
 
 def predict_device_seconds(load: Load, memory_bandwidth: float, speeds: Speeds) -> float:
-    """Return the time of the passes over device memory, which compete with the model. Measured `speeds` come first."""
+    """Return the GPU time of codecs and copies, which competes with the model. Measured `speeds` take precedence."""
     return sum(
         speeds.seconds(what, numel) or _BYTES_PER_ELEMENT.get(what.split()[0], 0) * numel / memory_bandwidth
         for what, numel in load.elements.items()
@@ -90,7 +93,7 @@ def predict_device_seconds(load: Load, memory_bandwidth: float, speeds: Speeds) 
 
 
 def predict_memory(load: Load, state_bytes: int, node_size: int, *, can_reuse: bool) -> tuple[int, int]:
-    """Return the bytes that a rank keeps of a state of `state_bytes`, and those that a step allocates beside them.
+    """Return the bytes that a rank stores of a state of `state_bytes`, and the extra bytes that a step allocates.
 
     A step builds the next state beside the current one, so that a non-finite step changes nothing. If the adapter
     `can_reuse` the residuals, it holds the encoded results instead.

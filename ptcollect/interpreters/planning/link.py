@@ -1,4 +1,4 @@
-"""Links between ranks, as the planner sees them: how long a message takes, and which port it occupies meanwhile."""
+"""The planner's network models, which give the duration of a message and the ports that it occupies."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def _parse_entry(name: str, entry: Any, row: int, column: int, parse: Callable[[
 
 
 class Route(NamedTuple):
-    """What a message from one rank to another meets."""
+    """The ports, bandwidth, latency and overhead of a message from one rank to another."""
 
     out: tuple[str, int]
     """The port that it leaves by; one message at a time."""
@@ -110,7 +110,7 @@ class Link:
             raise ValueError(f"Link: expected matrices for one number of ranks, got some for {sorted(sizes)}")
 
     def check(self, ranks: int) -> None:
-        """Raise if it does not join that many ranks.
+        """Raise if this link cannot describe a world of `ranks` ranks.
 
         Raises:
             ValueError: a matrix is for another number of ranks.
@@ -121,12 +121,12 @@ class Link:
 
     @property
     def alike(self) -> bool:
-        """Whether it is the same between any two ranks of a node, and between any two nodes."""
+        """Whether the link is uniform: the same between any two ranks of a node, and between any two nodes."""
         return not any(isinstance(each, tuple) for each in self._quantities())
 
     @property
     def node_size(self) -> int:
-        """Ranks in a node; 1 where nothing is said about nodes."""
+        """The number of ranks per node; 1 if the link does not model nodes."""
         return 1
 
     def node(self, rank: int) -> int:
@@ -134,7 +134,7 @@ class Link:
         return 0
 
     def route(self, source: int, destination: int) -> Route:
-        """What a message between two ranks meets."""
+        """Return the ports and costs of a message from rank `source` to rank `destination`."""
         bandwidth, latency, overhead = (
             each[source][destination] if isinstance(each, tuple) else each for each in self._quantities()
         )
@@ -166,7 +166,7 @@ class Link:
 
 @dataclass(frozen=True)
 class TwoLevel(Link):
-    """See `two_level`."""
+    """A network with one link within each node and another between nodes; see `two_level`."""
 
     bandwidth: Any = math.inf
     inside: Link = Link(math.inf)
@@ -190,12 +190,12 @@ class TwoLevel(Link):
         return rank // self.ranks_per_node
 
     def route(self, source: int, destination: int) -> Route:
-        here, there = self.node(source), self.node(destination)
-        if here == there:
+        source_node, destination_node = self.node(source), self.node(destination)
+        if source_node == destination_node:
             return self.inside.route(source, destination)
-        # A port of its own: what goes out does not hold up what stays in the node.
-        ends = (here, there) if self.shared_uplink else (source, destination)
-        route = self.between.route(here, there)
+        # The uplink is a separate port, so inter-node messages do not delay intra-node ones.
+        ends = (source_node, destination_node) if self.shared_uplink else (source, destination)
+        route = self.between.route(source_node, destination_node)
         return route._replace(out=("uplink", ends[0]), into=("uplink", ends[1]))
 
     def _json(self) -> dict[str, Any]:

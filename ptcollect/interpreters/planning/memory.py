@@ -1,4 +1,4 @@
-"""Memory in a plan: the size of the state, and the most that a step allocates beside it."""
+"""Memory estimates for `plan`: the size of the state, and the peak that a step allocates in addition."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def count_bytes(state: State) -> int:
 
 
 def estimate_peak(pipeline: Pipeline, tree: Any, states: Sequence[State], cluster: Any) -> int | None:
-    """Return the most bytes that one rank allocates in a step from any of `states`; None if ranks are not alike."""
+    """Return the peak bytes that a rank allocates in a step from any of `states`; None if ranks behave differently."""
     if not isinstance(cluster, Cluster):  # the shape of a mesh, in a plan that 0.3 has pickled
         cluster = Cluster("plan", pipeline, cluster, None, "gloo", None)
     tracker = _AllocationTracker((flatten(tree)[0], states))

@@ -1,4 +1,4 @@
-"""What passes between virtual ranks: mailboxes, collectives under way, and what a rank waits for."""
+"""The simulated network between virtual ranks: mailboxes, collectives in progress, and pending requests."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from ptcollect.stages.comm.requests import AllReduce, Exchange, Packet, Request
 
 
 def members(shape: Mapping[Any, int], rank: int, axis: Any) -> range:
-    """The ranks that `rank` meets along `axis` of such a mesh, itself included, in order.
+    """Return the ranks in the group of `rank` along `axis` of a mesh of this `shape`, in order and including `rank`.
 
     >>> (
     ...     members({"node": 2, "local": 4}, 5, "node"),
@@ -37,7 +37,7 @@ class Network:
     def __init__(self) -> None:
         self.mail: defaultdict[tuple[Any, ...], deque[Packet]] = defaultdict(deque)
         self.expected: Counter[tuple[Any, ...]] = Counter()
-        """How many messages have been asked for: gloo's end to be sent when their receiver has a place for them."""
+        """The number of receives posted per mailbox. In gloo, a send completes only once its receive is posted."""
         self.sent: Counter[tuple[Any, ...]] = Counter()
         self.collectives: defaultdict[tuple[Any, ...], dict[int, Tensor]] = defaultdict(dict)
         self.sums: dict[tuple[Any, ...], Tensor] = {}
@@ -58,7 +58,7 @@ class _Waiting:
 
 
 class WaitingForMail(_Waiting):
-    """Messages from peers."""
+    """A virtual rank's pending point-to-point exchange with its peers."""
 
     request: Exchange
 
@@ -75,13 +75,13 @@ class WaitingForMail(_Waiting):
                 self.sends[peer] = (box, network.sent[box])
 
     def ready(self) -> bool:
-        return not self._silent()
+        return not self._list_unmatched_peers()
 
     def describe(self) -> str:
-        return f"{', '.join(f'rank {peer}' for peer in self._silent())} {self._where()}"
+        return f"{', '.join(f'rank {peer}' for peer in self._list_unmatched_peers())} {self._where()}"
 
-    def _silent(self) -> list[int]:
-        """The peers that have not sent what is expected, or have no place yet for what they are sent."""
+    def _list_unmatched_peers(self) -> list[int]:
+        """Return the peers that have not yet posted a matching send or receive."""
         network = self.network
         waiting = [peer for peer, box in self.boxes.items() if not network.mail[box]]
         return waiting + [peer for peer, (box, number) in self.sends.items() if network.expected[box] < number]
@@ -105,7 +105,7 @@ class WaitingForMail(_Waiting):
 
 
 class WaitingForAll(_Waiting):
-    """A native all-reduce, which needs every rank; `number` counts those of the group."""
+    """A pending native all-reduce, which needs every rank. `number` is its sequence number in the group."""
 
     request: AllReduce
 
@@ -133,4 +133,4 @@ class WaitingForAll(_Waiting):
 
 
 Waiting: TypeAlias = WaitingForMail | WaitingForAll
-"""What a rank waits for."""
+"""A pending request of a virtual rank."""

@@ -1,7 +1,7 @@
-"""One rank that stands for all of a large world: what it sends, others send too, and so it receives as much.
+"""Plans a large world by simulating one representative rank, which is assumed to receive as much as it sends.
 
-That holds where all ranks do the same but for a rotation, as in a ring. A reducer runs once for each size of leaf; what
-it asked for is then played again for all leaves of that size.
+That holds if all ranks behave identically up to a rotation, as in a ring. A reducer runs once per leaf size, and its
+requests are then replayed for all leaves of that size.
 """
 
 from __future__ import annotations
@@ -35,11 +35,11 @@ from ptcollect.stages.pipeline import Pipeline
 
 
 class NotAlikeError(Exception):
-    """One rank cannot stand for the others; the text says which stage shows it."""
+    """Ranks behave differently, so one cannot represent them all. The message names the stage or link at fault."""
 
 
 class Round(NamedTuple):
-    """What a rank does up to an exchange, and the exchange: a message of `size` bytes to each rank at an offset."""
+    """One communication round: the local computation `works`, then a message of `size` bytes to each rank offset."""
 
     works: tuple[tuple[str, int], ...]
     offsets: tuple[int, ...]
@@ -49,7 +49,7 @@ class Round(NamedTuple):
 
 
 class _Again(Exchange):
-    """A round that a reducer is known to make, so many times."""
+    """A request that replays a recorded communication round `times` times."""
 
     def __init__(self, comm: Comm, made: Round, times: int) -> None:
         self.about, self.made, self.times = comm.about, made, times
@@ -59,7 +59,7 @@ class _Again(Exchange):
 
 
 class _Reply(NamedTuple):
-    """The answer to a request, and when it is there."""
+    """The result of a request, and the simulated time at which it is available."""
 
     stage: str
     at: float
@@ -70,7 +70,7 @@ class _Reply(NamedTuple):
 
 
 class OneRank(Tracer):
-    """A call on one rank of a world, with a clock."""
+    """Simulates and times a pipeline call on one rank that represents all ranks."""
 
     def __init__(self, cluster: Cluster, rank: int, link: Link, speeds: Speeds, *, replays: int | None = None) -> None:
         self.replays = replays
@@ -84,7 +84,7 @@ class OneRank(Tracer):
         self.stages: defaultdict[str, float] = defaultdict(float)
         """Seconds by stage waited for and by work, as in `Plan`."""
         self.made = 0
-        """How many messages were made, and not only played again."""
+        """The number of messages that were simulated, not counting replays."""
         self._known: dict[Any, tuple[list[Round], Traffic, float]] = {}  # what a reducer does on a leaf of some size
         self._works: list[tuple[str, int]] | None = None  # since its last round, while it is recorded
         self._ways: dict[Any, _Way] = {}
@@ -92,7 +92,7 @@ class OneRank(Tracer):
         self._last = 0.0  # when the last rank that shares a port has its message
 
     def run(self, pipeline: Pipeline, tree: Any, state: State | None, check: str) -> None:
-        """Perform the call.
+        """Simulate one call of `pipeline` on this rank, accumulating its time and traffic.
 
         Raises:
             NotAlikeError: this rank does not receive as many messages as it sends, or links differ.
@@ -133,7 +133,7 @@ class OneRank(Tracer):
         self.traffic.messages += traffic.messages
         self.traffic.rounds += traffic.rounds
         for made, alike in groupby(rounds[: self.replays]):
-            # Thousands of alike rounds count as 512 long ones: they take as long, and are planned much faster.
+            # Thousands of equal rounds count as 512 long ones: they take as long, and are planned much faster.
             times = len(list(alike))
             parts = min(times, 512)
             for i in range(parts):
@@ -144,7 +144,7 @@ class OneRank(Tracer):
         return x
 
     def _record(self, reducer: Reducer, x: Tensor, comm: Comm) -> tuple[list[Round], Traffic, float]:
-        """What the reducer does on `x` and what that costs the host, with an answer to every request at once."""
+        """Run `reducer` on `x`, completing each request at once, and return its rounds, traffic and host seconds."""
         rounds, traffic, host_seconds = [], Traffic(), []
         self._works = []
 
@@ -161,7 +161,7 @@ class OneRank(Tracer):
                 return _Reply("", 0.0, request.tensor)
             assert isinstance(request, Exchange)  # noqa: S101  (the driver posts nothing else)
             rounds.append(Round(works, *self._messages(request, comm.about.axis)))
-            return _Reply("", 0.0, _expected(request))
+            return _Reply("", 0.0, _make_incoming_packets(request))
 
         options = {name: value for name, value in reducer.options if name != "axis"}
         for _ in drive(reducer.factory.function(x, comm, **options), post):
@@ -171,13 +171,13 @@ class OneRank(Tracer):
         return rounds, traffic, sum(host_seconds)
 
     def _describe_all_reduce(self, request: AllReduce, comm: Comm) -> list[Round]:
-        """Return the rounds of a ring."""
+        """Return the communication rounds of an all-reduce, modeled as a ring."""
         self.even &= request.tensor.numel() % comm.size == 0
         chunk = -(-request.tensor.numel() // comm.size) * request.tensor.element_size()
         return [Round((), (1,), chunk)] * max(2 * comm.size - 2, 1)
 
     def _describe_collective(self, request: Collective, comm: Comm) -> tuple[tuple[int, ...], int, bool]:
-        """Return the fields of its `Round` after the first."""
+        """Return a collective's peer offsets, its message size in bytes, and whether it stays within a node."""
         is_level = len(request.ranks) == comm.size or request.ranks in (comm.within_node, comm.between_nodes)
         if not is_level or len(set(map(len, comm.nodes))) > 1:
             raise NotAlikeError(
@@ -203,10 +203,10 @@ class OneRank(Tracer):
         assert isinstance(exchange, Exchange)  # noqa: S101  (only reducers ask for a native all-reduce)
         # Outside a reducer, a subgroup is the node in which `shard` exchanges.
         arrival = self._arrival(axis, *self._messages(exchange, axis), is_local=bool(request.about.subgroup))
-        return _Reply(request.about.stage, arrival, _expected(exchange))
+        return _Reply(request.about.stage, arrival, _make_incoming_packets(exchange))
 
     def _messages(self, request: Exchange, axis: str | None) -> tuple[tuple[int, ...], int]:
-        """To which offsets this rank sends, and the bytes of the longest message."""
+        """Return the rank offsets that this rank sends to, and the size of the largest message in bytes."""
         rank, size = self.place[axis], self.shape[axis]
         self.made += 1 + len(request.send)
         if len(request.send) != len(request.receive):
@@ -218,7 +218,7 @@ class OneRank(Tracer):
     def _arrival(
         self, axis: Any, offsets: Sequence[int], size: int, times: int = 1, *, is_local: bool = False
     ) -> float:
-        """When the last message of an exchange arrives: here, as at the rank that it was sent to."""
+        """Return the arrival time of an exchange's last message, which by symmetry is the same on this rank."""
         done = self.time
         for offset in offsets:
             way = self._ways.get((axis, offset, is_local)) or self._way(axis, offset, is_local=is_local)
@@ -229,7 +229,7 @@ class OneRank(Tracer):
         return done
 
     def _way(self, axis: Any, offset: int, *, is_local: bool) -> _Way:
-        """What messages of all ranks to this offset meet, seen from the ranks of one node."""
+        """Compute and cache the cost of every rank sending to the rank at `offset`, from the routes of one node."""
         if not self.link.alike:
             raise NotAlikeError("the link differs from rank to rank")
         senders = [self.rank] if is_local else range(self.link.node_size)
@@ -249,7 +249,7 @@ class OneRank(Tracer):
 
 
 class _Way(NamedTuple):
-    """What messages to one offset meet."""
+    """The port and the time costs of messages that every rank sends to the same rank offset."""
 
     port: str
     port_overhead: float
@@ -261,8 +261,8 @@ class _Way(NamedTuple):
     seconds_per_byte: float
 
 
-def _expected(request: Exchange) -> dict[int, Packet]:
-    """What others send: about the call the same as this rank, otherwise tensors without values."""
+def _make_incoming_packets(request: Exchange) -> dict[int, Packet]:
+    """Return simulated incoming packets: this rank's own for a control message, and otherwise meta tensors."""
     same = next(iter(request.send.values()), None) if request.control else None
     return {
         peer: same

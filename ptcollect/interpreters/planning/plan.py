@@ -1,4 +1,4 @@
-"""Says what a pipeline would cost before anything runs: bytes, messages, rounds and seconds, from shapes alone."""
+"""Predicts the cost of a pipeline from shapes alone: bytes, messages, communication rounds and seconds."""
 
 from __future__ import annotations
 
@@ -28,10 +28,10 @@ from ptcollect.stages.arguments import read_pipeline
 from ptcollect.stages.pipeline import Pipeline
 from ptcollect.transforms.parameters.local_steps import skip_to_step
 
-_FEW_MESSAGES = 10_000  # of all ranks: up to so many, each rank is simulated
-_LEAF_MESSAGES = 10  # planning a leaf takes as long as so many messages
+_FEW_MESSAGES = 10_000  # up to this total over all ranks, every rank is simulated
+_LEAF_MESSAGES = 10  # planning a leaf takes as long as this many messages
 _MOST_RANKS = 1 << 16
-_MANY_RANKS = 512  # beyond them none but one is simulated
+_MANY_RANKS = 512  # above this world size, ranks that differ raise an error instead of being simulated
 
 
 @dataclass(frozen=True)
@@ -173,7 +173,8 @@ def plan(
     with torch.no_grad():
         try:
             plans = [
-                (None if every_rank else _one_for_all(every_rank is False, *case)) or _each_rank(*case)
+                (None if every_rank else _plan_representative_rank(every_rank is False, *case))
+                or _plan_all_ranks(*case)
                 for case in cases
             ]
         except RuntimeError as error:
@@ -211,7 +212,7 @@ def _add_plans(first: Plan, second: Plan) -> Plan:
     return replace(first, seconds=seconds, stages=stages, timeline=None, every_rank=every_rank, **counts)
 
 
-def _each_rank(
+def _plan_all_ranks(
     pipeline: Pipeline, tree: Any, state: State, cluster: Cluster, link: Link, speed: Any, check: Any
 ) -> Plan:
     """Simulate all ranks."""
@@ -227,7 +228,7 @@ def _each_rank(
     return Plan(pipeline, n, run.seconds[last], run.stages[last], *counts, timeline=run.timeline, host_seconds=host)
 
 
-def _one_for_all(
+def _plan_representative_rank(
     must: bool,
     pipeline: Pipeline,
     tree: Any,
@@ -237,7 +238,10 @@ def _one_for_all(
     speed: Any,
     check: Any,
 ) -> Plan | None:
-    """Run one rank, and others where that is quick; None where all should be simulated: few, or ranks that differ."""
+    """Plan from one representative rank, and run the other ranks individually if that is fast.
+
+    Return None if all ranks should be simulated together, because there are few messages or the ranks differ.
+    """
     shape_cache = ShapeCache()
 
     def run(rank: int, replays: int | None = None) -> OneRank:
@@ -270,7 +274,7 @@ def _one_for_all(
 
 
 def read_world(world: Any) -> dict[Any, int]:
-    """Return the size of each mesh dim; a number of ranks is the dim None."""
+    """Validate `world` and return the size of each mesh dim. An int n becomes ``{None: n}``."""
     shape = dict(world) if isinstance(world, Mapping) else {None: world}
     if not shape:
         raise ValueError("plan(world): expected a number of ranks, or dims with their sizes, got no dims")

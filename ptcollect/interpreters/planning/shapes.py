@@ -1,4 +1,4 @@
-"""Parameters without values, for plans: trees of meta tensors from shapes, modules or a count."""
+"""Builds trees of meta tensors for `plan` from shapes, a module or a parameter count."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from ptcollect.foundation.leaves.tree import NAMESPACE
 from ptcollect.foundation.sizes import parse_count
 
 Shapes: TypeAlias = dict[str, tuple[int, ...]]
-"""Those of parameters, by path."""
+"""The shapes of parameters, by path."""
 
 _VOCABULARY = 50_257
 _ARITHMETIC = {torch.add, torch.sub, torch.mul, Tensor.add, Tensor.sub, Tensor.mul}
@@ -42,17 +42,17 @@ class ShapeCache(TorchFunctionMode):
 
 
 def _describe_operand(operand: Any) -> Any:
-    """Return what decides the layout of a result; None for anything but a number or a plain meta tensor."""
+    """Return the layout cache key of `operand`, or None unless it is a number or a plain meta tensor."""
     if type(operand) is Tensor and operand.is_meta and not operand.requires_grad:
         return operand.shape, operand.stride(), operand.dtype
     return type(operand) if isinstance(operand, (int, float)) else None
 
 
 def without_values(params: Any) -> Any:
-    """`params` as a tree of meta tensors: a tree of tensors or of shapes, a module, or how many there are in all.
+    """Convert `params` to a tree of meta tensors. It is a tree of tensors or shapes, a module, or a parameter count.
 
     Raises:
-        ValueError: a count that is none.
+        ValueError: the parameter count is invalid.
         TypeError: a leaf is neither a tensor nor a shape.
     """
     if isinstance(params, torch.nn.Module):
@@ -79,7 +79,7 @@ def _leaf(leaf: Any) -> Tensor | None:
 
 
 def of_size(params: int | str) -> Shapes:
-    """Path -> shape of a decoder-only transformer with exactly so many parameters.
+    """Return the parameter shapes, by path, of a decoder-only transformer with exactly `params` parameters.
 
     Width and depth grow together as in the GPT-2 and GPT-3 families; what the blocks and the embedding do not use up
     is one vector. Fewer than a million parameters are one leaf.
@@ -88,16 +88,19 @@ def of_size(params: int | str) -> Shapes:
     if total < 1_000_000:
         return {"weight": (total,)}
     width = 128
-    while _of_blocks(width + 128, _depth(width + 128)) + (width + 128) * min(_VOCABULARY, width * 40) <= total:
+    while (
+        _count_block_parameters(width + 128, _depth(width + 128)) + (width + 128) * min(_VOCABULARY, width * 40)
+        <= total
+    ):
         width += 128
     vocabulary = min(_VOCABULARY, width * 40)
-    depth = max(1, (total - vocabulary * width - 2 * width) // _of_blocks(width, 1))
+    depth = max(1, (total - vocabulary * width - 2 * width) // _count_block_parameters(width, 1))
     shapes: Shapes = {"embedding.weight": (vocabulary, width)}
     for block in range(depth):
         for name, shape in _block(width).items():
             shapes[f"blocks.{block}.{name}"] = shape
     shapes |= {"norm.weight": (width,), "norm.bias": (width,)}
-    rest = total - _of_blocks(width, depth) - vocabulary * width - 2 * width
+    rest = total - _count_block_parameters(width, depth) - vocabulary * width - 2 * width
     if rest < 0:  # too few for one block of that width
         return {"weight": (total // 128, 128), **({"bias": (total % 128,)} if total % 128 else {})}
     return {**shapes, "positions.weight": (rest,)} if rest else shapes
@@ -107,7 +110,7 @@ def _depth(width: int) -> int:
     return max(1, width // 64)
 
 
-def _of_blocks(width: int, depth: int) -> int:
+def _count_block_parameters(width: int, depth: int) -> int:
     return depth * (12 * width * width + 13 * width)
 
 

@@ -1,4 +1,4 @@
-"""Performs pipelines on n virtual ranks in one thread, without a process group, bit-equal to the engine."""
+"""Runs pipelines on virtual ranks in one thread, without a process group, and bitwise identically to the engine."""
 
 from __future__ import annotations
 
@@ -172,12 +172,12 @@ def simulate(
 @torch.no_grad()
 @suspend_transforms()
 def _run(ranks: Sequence[_Rank], clock: Clock | None = None) -> dict[str, Any]:
-    """Let every rank go on as far as it can, until all have ended, one fails, or none can go on."""
+    """Advance every rank until it finishes, fails or blocks. Return the results, or raise on failure or deadlock."""
     try:
         if clock is not None:
             clock.run()
         while sum(rank.advance() for rank in ranks):
-            pass  # somebody got on
+            pass  # some rank made progress
         failures = [rank.failure for rank in ranks if rank.failure is not None]
         if failures:
             raise next((error for error in failures if not isinstance(error, PeerLostError)), failures[0])
@@ -219,7 +219,7 @@ class _Rank:
         self.failure: Exception | None = None
 
     def advance(self) -> bool:
-        """Go on as far as possible; whether anything happened."""
+        """Run this rank until it blocks or finishes, and return whether it made progress."""
         moved = False
         while not self.ended and (self.handle is None or self.handle.ready()):
             moved = True
@@ -227,7 +227,7 @@ class _Rank:
         return moved
 
     def step(self) -> None:
-        """Go on to the next wait."""
+        """Run this rank up to its next wait for a request."""
         try:
             with traced(self.tracer):
                 self.handle = next(self.steps)  # type: ignore[assignment]
@@ -237,7 +237,7 @@ class _Rank:
             self.ended, self.failure = True, error
 
     def waits_for(self) -> str:
-        """What this rank is waiting for, in words."""
+        """Describe what this rank is waiting for, for the deadlock error."""
         if self.handle and not self.ended:
             return f"rank {self.rank} waits for {self.handle.describe()}"
         return f"rank {self.rank} has ended"
@@ -256,7 +256,7 @@ class _Rank:
 
 
 class _TimedRank(_Rank, Tracer):
-    """One virtual rank with a clock of its own, which shows `time`."""
+    """A virtual rank that tracks its simulated time in `time`."""
 
     def __init__(self, clock: Clock, speeds: Speeds, *call: Any) -> None:
         super().__init__(*call)
@@ -265,21 +265,21 @@ class _TimedRank(_Rank, Tracer):
         self.tracer = self
         self.time = self.host_seconds = 0.0
         self.stages: defaultdict[str, float] = defaultdict(float)
-        clock.at(0.0, self.go_on)
+        clock.at(0.0, self.run_until_blocked)
 
-    def go_on(self) -> None:
-        """Go on until something is not done yet."""
+    def run_until_blocked(self) -> None:
+        """Run this rank until it blocks on an incomplete request, and schedule it to resume when that completes."""
         while not self.ended:
             if self.handle is not None:
                 wait, stage = self.handle.wait, self.handle.request.about.stage
                 if wait.done_at is None:
-                    wait.then = lambda time: self.clock.at(max(time, self.time), self.go_on)
+                    wait.then = lambda time: self.clock.at(max(time, self.time), self.run_until_blocked)
                     return
                 self._pass(wait.done_at, stage, f"{stage}, round {self.handle.round}", waits=True)
             self.step()
 
     def trace_work(self, what: str, numbers: int) -> None:
-        """Let time pass for work."""
+        """Advance this rank's time by the duration of the operation `what` on `numbers` elements."""
         self._pass(self.time + self.speeds.seconds(what, numbers), what, what, waits=False)
 
     def _pass(self, until: float, stage: str, name: str, *, waits: bool) -> None:

@@ -1,4 +1,4 @@
-"""How long a rank's own work takes, for plans: so many numbers a second, by codec."""
+"""Compute-time estimates for `plan`, from each codec's throughput in elements per second."""
 
 from __future__ import annotations
 
@@ -15,24 +15,24 @@ from ptcollect.interpreters.planning.json_files import find_similar, read_json
 from ptcollect.parsing import parse
 
 CodecSpeed = Mapping[str, "tuple[float, float] | float"]
-"""Codec -> numbers per second that it encodes, and decodes (or adds)."""
+"""Codec -> elements per second that it encodes, and decodes (or adds)."""
 
 
 class Speeds:
-    """Seconds of work, by what is done.
+    """Estimates the duration of local operations, such as encoding, from a table of throughputs.
 
-    A codec is found by its code (``"int8(block=64)"``), then by its name (``"int8"``); numbers that travel as they are
-    by their dtype (``"float32"``). ``"copy"`` is every pass that writes fresh memory, as packing does; ``"multiply"``
-    counts those of `low_rank` and `tiles`, ``"orthonormal"`` the numbers in its bases. What is not named costs
-    nothing.
+    A codec is looked up by its code (``"int8(block=64)"``), then by its name (``"int8"``), and uncompressed data by its
+    dtype (``"float32"``). ``"copy"`` is every pass that writes new memory, as packing does. ``"multiply"`` counts the
+    multiplications of `low_rank` and `tiles`, and ``"orthonormal"`` the elements of `low_rank`'s bases. Unlisted
+    operations take no time.
     """
 
     def __init__(self, speed: CodecSpeed | str | Path | None) -> None:
-        self.table = read_json(speed, _from_json) if isinstance(speed, (str, Path)) else _checked(speed or {})
+        self.table = read_json(speed, _from_json) if isinstance(speed, (str, Path)) else _validate_speeds(speed or {})
         self._rate = functools.cache(self._seconds_per_number)
 
     def seconds(self, what: str, numbers: int) -> float:
-        """How long `what` takes on so many numbers."""
+        """Return the duration of the operation `what` on `numbers` elements."""
         return numbers * self._rate(what)
 
     def _seconds_per_number(self, what: str) -> float:
@@ -44,7 +44,7 @@ class Speeds:
         return 0.0
 
 
-def _checked(speed: Mapping[str, Any]) -> dict[str, tuple[float, float]]:
+def _validate_speeds(speed: Mapping[str, Any]) -> dict[str, tuple[float, float]]:
     table = {}
     for name, rates in speed.items():
         pair = rates if isinstance(rates, (tuple, list)) else (rates, rates)
@@ -76,12 +76,12 @@ def _is_dtype(name: str) -> bool:
 
 
 def _from_json(found: Any) -> dict[str, tuple[float, float]]:
-    """A mapping as JSON, or what ``bench --json`` has written."""
+    """Return the throughput table from parsed JSON: a mapping by codec, or the output of ``bench --json``."""
     if not isinstance(found, dict):
         kind = type(found).__name__
         raise TypeError(f"expected a mapping from codec to numbers per second, got a {kind}")
     if "codecs" not in found:
-        return _checked(found)
+        return _validate_speeds(found)
     # Gigabytes of float32 a second; none where a codec failed.
     try:
         rows = found["codecs"]

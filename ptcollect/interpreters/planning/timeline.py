@@ -1,4 +1,4 @@
-"""What happened when: messages and work of every rank, as a Chrome trace or a picture."""
+"""The timeline of every rank's simulated messages and computation, exported as a Chrome trace or a plot."""
 
 from __future__ import annotations
 
@@ -28,11 +28,11 @@ class Message(NamedTuple):
     arrives: float
     """When its first byte arrives."""
     arrived: float
-    """When all of it is there."""
+    """When its last byte has arrived."""
 
 
 class Span(NamedTuple):
-    """What one rank did, or waited for, from `start` to `end`."""
+    """An interval from `start` to `end` in which one rank computes or waits."""
 
     rank: int
     start: float

@@ -1,7 +1,7 @@
-"""Where the private gloo group listens.
+"""Chooses the network address on which ptcollect's private gloo group listens.
 
 By default gloo listens where the host name resolves, which is loopback on Debian. A job that only uses NCCL has had no
-reason to correct that, so the address is derived from what such a job does have.
+reason to correct that, so the address is derived from ``NCCL_SOCKET_IFNAME`` or from the route to the store.
 """
 
 from __future__ import annotations
