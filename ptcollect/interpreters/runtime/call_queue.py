@@ -30,7 +30,7 @@ Steps: TypeAlias = Generator[None, None, tuple[Any, State]]
 
 @dataclass(eq=False)
 class Job:
-    """An asynchronous call."""
+    """An asynchronous pipeline call in the queue, with its inputs and its future."""
 
     steps: Steps
     future: StreamFuture
@@ -41,7 +41,7 @@ class Job:
 
 
 class CallQueue:
-    """The calls of one communicator."""
+    """The ordered queue of the calls of one communicator."""
 
     def __init__(self) -> None:
         self.passes: list[Arrivals] = []

@@ -1,4 +1,4 @@
-"""`CallStatus`: the current call of a communicator, as its parts and threads see it."""
+"""`CallStatus`: the status of a communicator's current call, shared between its components and threads."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ from ptcollect.interpreters.step.metrics import Meter
 
 @dataclasses.dataclass
 class CallStatus:
-    """Only the communicator writes it."""
+    """The status of a communicator's current call. Only the communicator modifies it."""
 
     number: int = 0
     """How many calls have begun."""
     meter: Meter | None = None
     is_vote: bool = False
-    """Whether the call fails if the previous one has."""
+    """Whether the call is a vote, which fails if the previous call has failed."""
     through_host: bool = False
     """Whether the call stays off stream-ordered backends."""
     end_reason: str = ""

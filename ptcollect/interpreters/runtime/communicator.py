@@ -41,14 +41,17 @@ class Communicator:
         self.stalls, self.watchdog = self.groups.stalls, self.groups.watchdog
         self.entered = self.ended = 0  # the calls that the program has begun and ended, without those in the background
         self.names = [f"calls {fingerprint(str((list(self.dims), each.identity))).hex()}" for each in dims]
-        """One for each dim, which the ranks along that dim have in common."""
+        """A name for each dim, identical on all ranks along that dim."""
         self.compared: WeakValueDictionary[int, Tensor] = WeakValueDictionary()  # by id, as tensors are hard to compare
         self.begun: list[Begun] = []  # calls whose results are needed later
         self._streams = SideStreams()
         self._has_connected = False
 
     def connect(self, devices: Collection[torch.device]) -> None:
-        """Connect for tensors on `devices`, if nothing has yet. After a failure, only some ranks may need to again."""
+        """Connect the private groups for tensors on `devices`, unless this communicator has been used before.
+
+        After a failure this does nothing, because only some ranks may need to reconnect.
+        """
         if not (self._status.number or self._has_connected or self.queue.passes):
             self._has_connected = True
             self.queue.run(self._connect_dims([each for each in self.dims.values() if each.size > 1], devices))
@@ -86,7 +89,10 @@ class Communicator:
         *,
         background: bool = False,
     ) -> StreamFuture:
-        """Start a call after all earlier ones. One in the `background` never blocks, so it goes through host memory."""
+        """Start an asynchronous call after all earlier calls.
+
+        A `background` call must never block, so it sends through host memory.
+        """
         self._status.refuse_if_ended()
         devices = _find_devices(tree, arrivals)
         backends = {members.backend(device) for members in self.dims.values() for device in devices}
@@ -102,7 +108,7 @@ class Communicator:
         return future
 
     def run_beside(self, pipeline: Pipeline, tree: Any, state: State | None, options: Options) -> tuple[Any, State]:
-        """Perform a call that prefetches all it needs, whatever else is under way."""
+        """Run a pipeline whose communication is all prefetched, without queueing it behind the calls in flight."""
         self._status.refuse_if_ended()
         refuse_to_wait(self.queue.passes)
         inside = dataclasses.replace(options, donate=False)  # what is sent is state
@@ -124,7 +130,7 @@ class Communicator:
         return max(self.dims.values(), key=lambda members: members.size)
 
     def check_timeout(self, seconds: float) -> None:
-        """Fail as a call does, if a wait of `seconds` for the other ranks exceeds the group's timeout."""
+        """Drop the private groups and raise PeerLostError if a wait of `seconds` exceeds the group's timeout."""
         members = self.widest_dim
         if seconds > members.timeout.total_seconds():
             text = f"{self.endpoint.name} has waited {seconds:.0f} s for the other ranks, which exceeds the timeout"
@@ -145,7 +151,7 @@ class Communicator:
         inline: bool = False,
         through_host: bool = False,
     ) -> Steps:
-        """Run the call's program; on a failure that peers cannot know of, tell them and drop the private groups.
+        """Run one call. If it fails without the peers' knowledge, notify them and drop the private groups.
 
         Dropping closes the connections, which wakes every peer that waits for this rank. An error that all ranks raise
         alike needs none of that. The loop repeats only if the connections were dropped for a failure in an earlier
@@ -200,9 +206,10 @@ class Communicator:
         return result
 
     def _keeps_peers(self, pipeline: Pipeline) -> bool:
-        """Whether `drive` may go by tag: tasks only send messages with tags of their own, always to the same peers.
+        """Return whether `Order.BY_TAG` is safe: each task sends only under its own tag, always to the same peers.
 
-        A native collective is matched by order; where forks are inside forks, their tags depend on which began first.
+        That excludes native collectives, which are matched by order, and nested forks, whose tags depend on which fork
+        began first.
         """
         stages = list(pipeline.all_stages())
         if len(self.dims) != 1 or not all(stage.same_peers for stage in stages):
@@ -217,7 +224,7 @@ class Communicator:
             self.queue.worker.stop(_LAST_SECONDS)
 
     def end(self, why: str) -> None:
-        """Close the private groups, break off what is under way, and wait for the threads that were at it."""
+        """Close the private groups, abort the calls in flight, and wait for the worker threads to stop."""
         self._status.end_reason = why
         self.watchdog.stopped.set()
         if self.queue.runner is None and not self.queue.passes:

@@ -1,4 +1,4 @@
-"""Connecting on a thread, because a backend keeps waiting for peers that have given up."""
+"""Connects a transport on a separate thread, because a backend would keep waiting for peers that have failed."""
 
 from __future__ import annotations
 

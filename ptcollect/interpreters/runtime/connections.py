@@ -33,7 +33,7 @@ def read_setting() -> int | None:
 
 
 def parse_setting(text: str) -> int | None:
-    """Return the number of connections that a value of the variable stands for; None selects it by the link."""
+    """Parse a value of ``PTCOLLECT_CONNECTIONS``. None means that the link's latency determines the number."""
     if not (text := text.strip()) or text.lower() == "auto":
         return None
     if not text.isdecimal() or not 1 <= int(text) <= MAX_CONNECTIONS:

@@ -1,4 +1,4 @@
-"""The control messages that adapters send."""
+"""Small collectives with which adapters exchange flags, counts and node placement between ranks."""
 
 from __future__ import annotations
 
@@ -28,9 +28,9 @@ def find_flags(caller: str, flags: Mapping[str, bool], group: Group | None) -> l
 def create_gate(
     group: Group | None, replica_groups: Sequence[Group], read_progress: Callable[[], Progress | None]
 ) -> Gate | None:
-    """Return a gate for the ranks of `group`, and for all that share a replica with one of them. All must call this.
+    """Create a `Gate` (a barrier in the store) for the ranks of `group` and all ranks of their model replicas.
 
-    Returns None if there is only one replica, or if the ranks have no store in common.
+    All of these ranks must call this. Returns None if there is only one replica, or if the ranks share no store.
     """
     dims = members_of(group)
     if all(members.size == 1 for members in dims) or isinstance(dims[0], BareGloo):
@@ -44,7 +44,7 @@ def create_gate(
 
 
 def gather_nodes(caller: str, group: ProcessGroup | None) -> Nodes:
-    """Return the nodes of the ranks of `group`. All of them must call this."""
+    """Determine which ranks of `group` share a node. All ranks of the group must call this."""
     (members,) = members_of(group)
 
     async def gather(context: Context) -> Nodes:
@@ -55,7 +55,7 @@ def gather_nodes(caller: str, group: ProcessGroup | None) -> Nodes:
 
 
 def gather_counts(caller: str, counts: Sequence[int], group: Group | None) -> list[tuple[int, ...]]:
-    """Return the `counts` of all ranks of `group`, which have equally many."""
+    """All-gather `counts` over `group`. Every rank must pass the same number of counts."""
 
     async def gather(context: Context) -> list[float]:
         numbers: list[float] = list(counts)

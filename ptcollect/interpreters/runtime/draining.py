@@ -19,16 +19,16 @@ from ptcollect.interpreters.runtime.transports.transport import CPU, Transport
 
 _LINGER_SECONDS = 1.0
 _WATCHDOG_SECONDS = 0.2  # it polls every 0.1 s, and torch has no bounded wait for it
-_TAG = 2**29  # no call uses it, so a peer that has begun another takes these messages for none of its own
+_TAG = 2**29  # unused by calls, so a peer that has begun another call cannot receive these messages by mistake
 
 
 def drain_transports(host: Transport, devices: Collection[StreamOrderedTransport], rank: int, size: int) -> None:
-    """Close `host`, and return once the committed launches of `devices` need this rank no longer."""
+    """Close `host`, and wait until the committed transfers on `devices` have finished and can be shut down safely."""
     is_idle = all(transport.wait_for_committed(_LINGER_SECONDS) for transport in devices)
     idle_since = time.monotonic()
     are_all_idle = is_idle and _try_barrier(host, rank, size, idle_since + _LINGER_SECONDS)
     host.flush()
-    host.close()  # peers that go on to another call must not wait for this rank's devices
+    host.close()  # peers that start another call must not wait for this rank's devices
     if not is_idle:
         for transport in devices:
             transport.wait_for_committed(transport.timeout.total_seconds())
@@ -41,7 +41,7 @@ def drain_transports(host: Transport, devices: Collection[StreamOrderedTransport
 
 
 def _try_barrier(host: Transport, rank: int, size: int, deadline: float) -> bool:
-    """Return whether all ranks get here before `deadline`. It uses the peers of other control messages."""
+    """Run a barrier, and return whether it completes before `deadline`. It uses the same peers as control messages."""
     timeout, byte, distance = host.timeout, torch.zeros(1, dtype=torch.uint8, device=CPU), 1
     try:
         while distance < size:

@@ -31,7 +31,10 @@ class Driver:
         order: Order,
         arrivals: Arrivals | None,
     ) -> Generator[None, None, Any]:
-        """Wait for each request of `program`. An inline call runs on backward's thread, so it yields to that."""
+        """Run `program`, posting and awaiting each of its requests.
+
+        An inline call runs on the backward thread, so it yields whenever it needs gradients that are not ready.
+        """
         steps: Any = drive(program, post, order)
         waited: bool | None = None
         try:
@@ -41,7 +44,7 @@ class Driver:
                     while not (arrivals.there(posted.request.paths) or arrivals.broke_off):
                         yield
                 if arrivals is not None and order is Order.BY_TAG and arrivals.open and isinstance(posted, Transfer):
-                    waited = self._wait_beside(posted, arrivals)
+                    waited = self._wait_during_backward(posted, arrivals)
                 else:
                     waited = self.wait(posted)
                 del posted  # it holds what was sent
@@ -67,8 +70,8 @@ class Driver:
             self.in_flight.discard(posted)
         return True
 
-    def _wait_beside(self, posted: Transfer, arrivals: Arrivals) -> bool:
-        """Wait for a peer on another thread, so as to post what backward delivers meanwhile."""
+    def _wait_during_backward(self, posted: Transfer, arrivals: Arrivals) -> bool:
+        """Wait for `posted` on a helper thread. Return False early if backward delivers gradients that can be sent."""
         if self._waiting is None or self._waiting[0] is not posted:
             if posted.is_done():
                 return self.wait(posted)
@@ -84,6 +87,6 @@ class Driver:
         self.in_flight.clear()
 
     def stop(self, seconds: float) -> None:
-        """End the thread that waits beside backward, and wait up to `seconds` for it."""
+        """Stop the helper thread that awaits transfers during backward, and wait up to `seconds` for it."""
         self._waiter.stop(seconds)
         self._waiting = None

@@ -1,4 +1,4 @@
-"""Performs pipelines on torch.distributed: finds the communicator of the user's group, and ends it in time.
+"""Runs pipelines on torch.distributed, and manages the lifetime of each process group's communicator.
 
 Communicators hold connections and threads of gloo. They are closed when the user's group is destroyed and before the
 process ends, and a forked child leaves those of its parent alone.
@@ -43,44 +43,44 @@ def connect(group: Group | None, devices: Iterable[torch.device] = ()) -> None:
     """Connect the private groups of `group` now, unless it has been used. All its ranks must call this.
 
     Args:
-        group: as for a call.
+        group: the group, as in a pipeline call's ``group`` option.
         devices: where the tensors of later calls are. By default, the CPU if the group has a backend for it.
 
     Raises:
-        PeerLostError: not all ranks came.
+        PeerLostError: not all ranks connected.
     """
     _communicator_of(group).connect(set(devices))
 
 
 def run(pipeline: Pipeline, tree: Any, state: State | None, options: Mapping[str, Any]) -> tuple[Any, State]:
-    """Perform one call and wait for it."""
-    read = read_options(pipeline, options)
-    warn_of_missing_scaler(pipeline, tree, read)
-    communicator = _communicator(pipeline, read)
-    if pipeline.prefetches and read.weight is None and len(communicator.dims) == 1:
-        return communicator.run_beside(pipeline, tree, state, read)
-    result: tuple[Any, State] = communicator.run(pipeline, tree, state, read)
+    """Run `pipeline` on `tree`, block until it has finished, and return the result and the new state."""
+    call_options = read_options(pipeline, options)
+    warn_of_missing_scaler(pipeline, tree, call_options)
+    communicator = _communicator(pipeline, call_options)
+    if pipeline.prefetches and call_options.weight is None and len(communicator.dims) == 1:
+        return communicator.run_beside(pipeline, tree, state, call_options)
+    result: tuple[Any, State] = communicator.run(pipeline, tree, state, call_options)
     return result
 
 
 def start(pipeline: Pipeline, tree: Any, state: State | None, options: Mapping[str, Any]) -> Pending:
-    """Start one call."""
-    read = read_options(pipeline, options)
-    warn_of_missing_scaler(pipeline, tree, read)
-    communicator = _communicator(pipeline, read)
-    check = partial(refuse_to_wait, list(communicator.queue.passes))  # for what is before it in the queue
-    return Pending(communicator.start(pipeline, tree, state, read), check)
+    """Start running `pipeline` on `tree` asynchronously."""
+    call_options = read_options(pipeline, options)
+    warn_of_missing_scaler(pipeline, tree, call_options)
+    communicator = _communicator(pipeline, call_options)
+    check = partial(refuse_to_wait, list(communicator.queue.passes))  # covers the calls queued before this one
+    return Pending(communicator.start(pipeline, tree, state, call_options), check)
 
 
 def start_in_backward(
     pipeline: Pipeline, arrivals: Arrivals, state: State | None, options: Mapping[str, Any]
 ) -> StreamFuture:
-    """Start one call, on leaves that a backward pass delivers meanwhile."""
-    read = read_options(pipeline, options)
-    templates = read.like or arrivals.like  # the first may be DTensors, whose shards arrive
+    """Start `pipeline` asynchronously on gradients that the running backward pass delivers through `arrivals`."""
+    call_options = read_options(pipeline, options)
+    templates = call_options.like or arrivals.like  # the first may be DTensors, whose shards arrive
     tree = {path: like if path in arrivals.usage.paths else None for path, like in templates.items()}
-    warn_of_missing_scaler(pipeline, tree, read)
-    return _communicator(pipeline, read).start(pipeline, tree, state, read, arrivals)
+    warn_of_missing_scaler(pipeline, tree, call_options)
+    return _communicator(pipeline, call_options).start(pipeline, tree, state, call_options, arrivals)
 
 
 def list_passes(group: Group | None) -> list[Arrivals]:
@@ -91,8 +91,8 @@ def list_passes(group: Group | None) -> list[Arrivals]:
 @eager
 def send_control(control: Control, options: Mapping[str, Any]) -> Reply:
     """Perform a control message and wait for it."""
-    read = Options.read({**options, "missing": "zeros"})
-    reply: Reply = _communicator_of(read.group).run(control, control.leaves, None, read)
+    call_options = Options.read({**options, "missing": "zeros"})
+    reply: Reply = _communicator_of(call_options.group).run(control, control.leaves, None, call_options)
     return reply
 
 
@@ -102,13 +102,13 @@ def start_control(control: Control, group: Group | None) -> None:
 
 
 class _Communicators:
-    """Those of this process."""
+    """The registry of this process's communicators."""
 
     def __init__(self) -> None:
         self.begin()
 
     def begin(self) -> None:
-        """There are none yet."""
+        """Reset the registry to its empty state."""
         self.of_groups: dict[Any, Communicator] = {}
         self.alone = Communicator([])  # for pipelines that send nothing, and so need no group
         self.lock = threading.RLock()
@@ -119,27 +119,30 @@ _here = _Communicators()
 
 
 def compared_in(group: Group | None) -> WeakValueDictionary[int, Tensor]:
-    """The parameters that ranks of `group` have compared, by id."""
+    """Return the parameters that have already been compared across the ranks of `group`, by id."""
     return _communicator_of(group).compared
 
 
 def follow_steps(group: Group | None, count_steps: Callable[[], int | None]) -> None:
-    """Report `count_steps`, the number of this rank's local steps, when ranks of `group` wait for each other."""
+    """Register `count_steps`, which returns this rank's local step count, for the stall reports of `group`."""
     _communicator_of(group).stalls.count_steps = count_steps
 
 
 def open_gate(group: Group | None, store: Store, place: Axis, read_progress: Callable[[], Progress | None]) -> Gate:
-    """Return this rank's `place` at a gate in `store`, before the calls on `group`. It ends with the group."""
+    """Create a `Gate` in `store` that precedes the calls on `group`, with this rank at index `place.rank`.
+
+    The gate ends with the group.
+    """
     return Gate(store, place, _communicator_of(group), lambda: list(_here.of_groups.values()), read_progress)
 
 
 def describe_transport(group: Group | None) -> str:
-    """Return what has carried the CPU tensors of `group` so far."""
+    """Return the names of the transports that are connected for the CPU tensors of `group`."""
     return ", ".join(private.host.name for private in list(_communicator_of(group).groups.private.values()))
 
 
 def release_prefetched(meter: object) -> None:
-    """Forget the calls that the handle with `meter` began and has not used. Those in flight still run to their end."""
+    """Discard the unused prefetched calls of the handle that owns `meter`. Calls in flight still run to completion."""
     for communicator in list(_here.of_groups.values()):
         communicator.begun[:] = [call for call in communicator.begun if call.meter is not meter]
 
@@ -159,15 +162,15 @@ def _communicator_of(group: Group | None) -> Communicator:
             _watch_process()
             _here.has_had_groups = True
             if any(type(members) is Members for members in dims):
-                call_after_destruction(_end_those_of_destroyed_groups)
-            _end_those_of_destroyed_groups()  # torchft replaces its groups without telling torch
+                call_after_destruction(_end_stale_communicators)
+            _end_stale_communicators()  # torchft replaces its groups without telling torch
             if isinstance(group, Peers):
                 leave(group.me)
             _here.of_groups[key] = Communicator(dims)
         return _here.of_groups[key]
 
 
-def _end_those_of_destroyed_groups() -> None:
+def _end_stale_communicators() -> None:
     with _here.lock:
         keys = [key for key, each in _here.of_groups.items() if not all(dim.exist for dim in each.dims.values())]
         for communicator in map(_here.of_groups.pop, keys):
@@ -178,7 +181,7 @@ def _end_those_of_destroyed_groups() -> None:
 
 
 def leave(me: str) -> None:
-    """End the connections to the `Peers` among which this process is `me`; whoever waits for it there hears at once."""
+    """Close the connections of all `Peers` groups in which this process is named `me`. Waiting peers fail at once."""
     with _here.lock:
         for key, communicator in list(_here.of_groups.items()):
             if any(isinstance(peers, Peers) and peers.me == me for _, peers in key):
@@ -189,21 +192,22 @@ def leave(me: str) -> None:
 @cache
 def _watch_process() -> None:
     atexit.register(_end_all)
-    call_in_forked_child(_begin_anew)
+    call_in_forked_child(_reset_after_fork)
 
 
 def _end_all() -> None:
-    """End while the interpreter is whole: gloo aborts a process that ends before its threads."""
+    """Close all communicators before interpreter shutdown, because gloo aborts if its threads outlive the process."""
     for communicator in [*_here.of_groups.values(), _here.alone]:
         communicator.end("its process ended")
 
 
-def _begin_anew() -> None:
-    """In a forked child: its copies of the parent's connections have no threads behind them.
+def _reset_after_fork() -> None:
+    """Reset the registry in a forked child, and deliberately leak the communicators inherited from the parent.
 
-    To close them would close the parent's, and to free them would wait for those threads for ever.
+    Their threads do not exist in the child. Closing them would close the parent's connections, and freeing them would
+    wait for those threads forever.
     """
     if _here.has_had_groups:
-        ctypes.pythonapi.Py_IncRef(ctypes.py_object(_here.of_groups))  # nothing frees them, nor the interpreter's end
-        gc.freeze()  # nor those that were garbage already, torch's own among them
+        ctypes.pythonapi.Py_IncRef(ctypes.py_object(_here.of_groups))  # never freed, even at interpreter shutdown
+        gc.freeze()  # also leak the groups that were already garbage, including torch's
     _here.begin()

@@ -1,4 +1,4 @@
-"""`Gate`: where ranks that take local steps wait for each other, and which they leave if a peer cannot come.
+"""`Gate`: a barrier in the store before each round of local SGD, which a rank can leave to avoid a deadlock.
 
 A rank that has skipped an optimizer step reaches a round late. If its loop enters a collective first, it waits for the
 ranks at the round, and they wait for it. Its watcher thread then publishes the group and number of that collective in
@@ -12,7 +12,7 @@ Rounds have one sequence of barriers, and the calls that the user makes on all r
 another. A rank at a round gives way to a rank at such a call.
 
 A delayed round announces its arrival when it sends, and waits only when it applies the result. If that step also
-exchanges buffers or optimizer state, the ranks meet for it.
+exchanges buffers or optimizer state, the ranks wait at a barrier for it.
 """
 
 from __future__ import annotations
@@ -46,14 +46,14 @@ class _AbandonedError(Exception):
 
 
 class Gate:
-    """One rank's place at a gate before the calls of `communicator`, which owns the gate.
+    """A barrier in the store that precedes the calls of `communicator`, and that a rank leaves if it would deadlock.
 
     Args:
-        store: where the ranks meet.
-        place: this rank's index among them, and their number.
-        communicator: performs the calls that follow.
+        store: holds the barrier's keys.
+        place: this rank's index among the participating ranks, and their number.
+        communicator: owns the gate, and performs the calls that follow.
         list_communicators: returns all communicators of this process.
-        read_progress: returns how far the loop is, or None once the gate's user is gone.
+        read_progress: returns the training loop's progress, or None once the object that uses the gate is gone.
     """
 
     def __init__(
@@ -75,17 +75,17 @@ class Gate:
         communicator.watchdog.add_watcher(self)
 
     def close(self) -> None:
-        """Stop taking part."""
+        """Unregister the gate from the communicator's watchdog."""
         self._communicator.watchdog.remove_watcher(self)
 
     def abandon(self) -> None:
-        """Let all ranks pass without waiting, from now on. The calls that follow report what is wrong."""
+        """Disable the barrier permanently for all ranks. The calls that follow it report the failure."""
         if not self._is_abandoned:
             self._is_abandoned = True
             _set_flag(self._store, _ABANDONED)
 
     def look(self) -> None:
-        """Publish this rank's notices; the communicator's watcher calls this."""
+        """Publish where this rank is blocked, if it is. The communicator's watchdog thread calls this periodically."""
         if (progress := self._read_progress()) is None:
             self.close()
         elif not self._is_abandoned:
@@ -96,17 +96,23 @@ class Gate:
     # Rounds.
 
     def meet_for_round(self) -> Obstacle | None:
-        """Wait until all ranks are at the next round, or leave it and return what keeps a peer away."""
+        """Wait at the next round's barrier. If a peer is blocked elsewhere, leave and return what blocks it."""
         return self._run(partial(self._meet, self._rounds))
 
     def commit_to_round(self) -> int:
-        """Arrive at the next round for good, without waiting for a peer's host. Return its number."""
+        """Irrevocably mark this rank's arrival at the next round's barrier, and return the round's number.
+
+        This waits for pending device collectives, but not for the peers to arrive.
+        """
         number = self._rounds.arrivals
         self._run(self._commit)
         return number
 
     def wait_for_round(self, number: int) -> Obstacle | None:
-        """Wait until all ranks have committed to round `number`, as this one has, or return what keeps a peer away."""
+        """Wait until all ranks have committed to round `number`. If a peer is blocked elsewhere, return what blocks it.
+
+        This rank must have committed to the round already.
+        """
         return self._run(partial(self._wait_until, partial(self._rounds.is_open, number), self._rounds, number))
 
     def _commit(self) -> None:
@@ -117,7 +123,7 @@ class Gate:
     # Calls.
 
     def meet_for_call(self, value: int, *, is_urgent: bool) -> int:
-        """Wait until all ranks are at the next call, and return the largest of their values.
+        """Wait at the barrier before a user's call such as ``finish()``, and return the maximum `value` over all ranks.
 
         If a peer does something else, this returns `value`, and the call that follows reports the mismatch.
         """
@@ -176,7 +182,7 @@ class Gate:
         return obstacle if obstacle is not None and barriers.leave() else None
 
     def _wait_until(self, is_done: Callable[[], bool], at: StoreBarriers | None, round_number: int) -> Obstacle | None:
-        """Poll `is_done`. Unless `at` is None, stop at an obstacle that keeps a peer from those barriers."""
+        """Poll until `is_done`. If `at` is given, return early with any obstacle that keeps a peer from it."""
         began, failures = monotonic(), 0
         next_look = began if self._has_left else began + _LOOK_SECONDS
         while not is_done():
@@ -203,7 +209,7 @@ class Gate:
             if gate._calls.has_waiters():
                 is_urgent = gate._store.check([f"urgent/{gate._calls.arrivals}"])
                 return Obstacle("finish(), averaged() or state_dict()", is_call=True, is_urgent=is_urgent)
-        # The loop reaches a later handle's round without this one's, so that one has the right of way.
+        # The loop can reach a later handle's round without this handle's round, so the later handle has priority.
         if any(gate._rounds.has_waiters() for gate in gates[gates.index(self) + 1 :]):
             return Obstacle("the round of another handle")
         return self._notices.find_obstacle(round_number, self._read_progress())

@@ -1,4 +1,4 @@
-"""`GroupSet`: the private groups of a communicator, from their first request to their failure."""
+"""`GroupSet`: connects the private groups of a communicator, posts requests on them, and drops them on failure."""
 
 from __future__ import annotations
 
@@ -36,7 +36,10 @@ _FOREVER = timedelta(days=1)
 
 
 class GroupSet:
-    """One private group for each dim of the user's group and for each set of twins, connected at its first use."""
+    """The lazily connected private groups of a communicator.
+
+    There is one for each dim of the user's group, and one for each set of twins (ranks of a node that DDP keeps equal).
+    """
 
     def __init__(self, dims: list[Members], status: CallStatus, queue: CallQueue) -> None:
         self.dims = {members.axis: members for members in dims}
@@ -61,7 +64,7 @@ class GroupSet:
         self._twins: dict[str | None, Members] = {}  # by the axis that stands for them in requests
 
     def post(self, request: Request[Any], task: Task, *, counts: bool = True) -> Transfer | FromBackward:
-        """Start `request` on the group of its axis. Unless it `counts`, it is no part of the traffic."""
+        """Start `request` on the group of its axis. If `counts` is False, omit it from the traffic statistics."""
         self._status.refuse_if_ended()
         if isinstance(request, Arrival):
             return FromBackward(request, max((members.timeout for members in self.dims.values()), default=_FOREVER))
@@ -98,7 +101,7 @@ class GroupSet:
             group.end_call()
 
     def confirm_delivery(self) -> None:
-        """Wait until the peers on eager transports have received what the call has sent."""
+        """Wait for the peers to acknowledge this call's messages, on transports whose sends finish before delivery."""
         started = [(group, each) for group in self.eager.values() for each in group.host.confirm_delivery()]
         for group, operation in started:
             try:
@@ -135,13 +138,16 @@ class GroupSet:
         return self.private[members.axis]
 
     def _is_for_control(self, members: Members) -> bool:
-        """Return whether no tensors are expected to pass through the host."""
+        """Return whether the CPU transport is expected to carry only control messages, and no tensors."""
         if not self.devices:
             return bool(self.streamed) and "cpu" not in members.backends
         return not self._status.through_host and all(members.backend(device) != "gloo" for device in self.devices)
 
     def _agree_on_nodes(self, group: PrivateGroup) -> None:
-        """Learn the nodes as a part of connecting, so that it depends on no pipeline and counts as no traffic."""
+        """Determine which ranks share a node.
+
+        This is part of connecting, so that it is independent of the pipeline and is not counted as traffic.
+        """
         members = group.members
         comm = for_control(Context(self.endpoint.axes), members.axis, "agreement")
 
@@ -156,7 +162,7 @@ class GroupSet:
         return self.connect(self.dims[axis]).nodes
 
     def connect_twins(self, twins: TwinGroup) -> Twins:
-        """Connect before anything can fail, so that a failure reaches them at once."""
+        """Connect to this rank's twins (its DDP peers on the node) up front, so that a failure propagates at once."""
         members = next((each for each in self._twins.values() if each.group is twins.group), None)
         if members is None:
             members = join_twins(twins.group)
@@ -174,7 +180,10 @@ class GroupSet:
         return any(members.find_lost_neighbor() is not None for members in unconnected)
 
     def drop_twins(self, why: str) -> None:
-        """Tell the twins of an error that is unanimous only in this rank's group."""
+        """Notify this rank's twins (its DDP peers on the node) of a failure, and drop their private group.
+
+        They are in other groups, so they miss even an error that all ranks of this rank's group raise.
+        """
         twins = self.endpoint.twins
         if twins is not None and (group := self.private.pop(twins.axis, None)) is not None:
             group.notes.leave(Note(self._status.number, self.endpoint.name, why))
@@ -197,7 +206,7 @@ class GroupSet:
         """Tell the peers `why` the call has failed, and close all groups."""
         for private in list(self.private.values()):
             private.notes.leave(Note(self._status.number, self.endpoint.name, why))
-        self.endpoint.checked.clear()  # what others have compared in this call is not known
+        self.endpoint.checked.clear()  # it is unknown which consistency checks the peers have completed
         self.endpoint.launch_orders.clear()
         self.close()
 

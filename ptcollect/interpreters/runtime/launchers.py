@@ -1,4 +1,4 @@
-"""Recognizes the launcher of this process, to give advice in its terms and to tell whether it started others."""
+"""Detects this process's launcher (torchrun, Slurm, ...), to tailor error messages and to detect multi-rank jobs."""
 
 from __future__ import annotations
 
@@ -87,7 +87,7 @@ def find_launcher(environment: Mapping[str, str]) -> Launcher:
 
 
 def find_size_variable(environment: Mapping[str, str]) -> str | None:
-    """Return the variable by which the innermost launcher shows several ranks, if it does.
+    """Return the name of the innermost launcher's world-size variable if its value exceeds 1, otherwise None.
 
     >>> find_size_variable({"SLURM_NTASKS": "4"})
     'SLURM_NTASKS'

@@ -38,7 +38,7 @@ _RECORD = struct.Struct("<Qqq?")
 
 
 class Placement(NamedTuple):
-    """What the machine and the launcher say about one rank."""
+    """The location of one rank, according to its machine's identity and the launcher's environment variables."""
 
     host: int
     """A digest of the machine and of the launcher's name for the node."""
@@ -71,7 +71,7 @@ def read_placement(environment: Mapping[str, str]) -> Placement:
 
 
 def describe_placement() -> str:
-    """Return this process's host name and the variables that can divide a machine, for messages."""
+    """Return the host name and the environment variables that determine this rank's node, for error messages."""
     variables = [f"{name}={os.environ[name]}" for name in (*_NODE_NAMES, "LOCAL_WORLD_SIZE") if name in os.environ]
     return ", ".join([f"host {socket.gethostname()!r}", *variables])
 
@@ -101,7 +101,7 @@ def group_by_node(placements: Mapping[int, Placement]) -> Nodes:
 
 
 def _may_be_consecutive(placements: Mapping[int, Placement]) -> bool:
-    """Return whether nothing contradicts that each node is a block of ``LOCAL_WORLD_SIZE`` consecutive ranks."""
+    """Return whether `placements` are consistent with nodes of ``LOCAL_WORLD_SIZE`` consecutive ranks each."""
     size, *other_sizes = {each.local_size for each in placements.values()}
     if other_sizes or not size:
         return False

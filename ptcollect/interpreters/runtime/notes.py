@@ -1,4 +1,4 @@
-"""Word that a failing rank leaves for its peers, in the store where the group met."""
+"""Failure notes: a failing rank writes the cause to the group's store, so that its peers can report it."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ Silence = FutureTimeoutError  # the builtin TimeoutError only from Python 3.11 o
 
 @dataclass(frozen=True)
 class Note:
-    """What a failing rank tells its peers."""
+    """A failure report for the peers: the call's number, the failing rank's name, and the cause."""
 
     call: int
     who: str
@@ -27,36 +27,36 @@ class Note:
 
 
 class Notes:
-    """The one note that a private group has room for."""
+    """Reads and writes a private group's failure note in its store. Only the first failure is recorded."""
 
     def __init__(self, store: Store, patience: float) -> None:
         self._store = store
         self._patience = min(patience, _PATIENCE)
 
     def leave(self, note: Note) -> None:
-        """Leave word before the connections close; the first note stays."""
+        """Write `note` to the store, unless it already holds one. Call this before closing the connections."""
         text = json.dumps(asdict(note))
         with suppress(RuntimeError, Silence):
             ask_store(lambda: self._store.compare_set(_KEY, "", text), self._patience)
 
     def read(self, patience: float) -> Note | None:
-        """The note that a peer left, if one did and the store answers within `patience` seconds."""
+        """Return the failure note, or None if there is none or the store does not answer within `patience` seconds."""
         with suppress(RuntimeError, Silence):
             return self.surely_read(patience)
         return None
 
     def surely_read(self, patience: float) -> Note | None:
-        """The note that a peer left, if one did.
+        """Return the failure note, or None if there is none. Unlike `read`, this propagates store errors.
 
         Raises:
             RuntimeError: the store cannot be reached.
-            Silence: it did not answer within `patience` seconds.
+            Silence: the store did not answer within `patience` seconds.
         """
         text = ask_store(lambda: self._store.get(_KEY) if self._store.check([_KEY]) else None, patience)
         return None if text is None else Note(**json.loads(text))
 
     def expect(self, seconds: float) -> Note | None:
-        """The note that a peer leaves, if it comes within `seconds`; a store that is silent is given longer."""
+        """Poll up to `seconds` for a failure note, and return it or None. An unresponsive store can take longer."""
         end = time.monotonic() + seconds
         with suppress(RuntimeError, Silence):  # a store that is gone stays so, and torch prints 20 lines each time
             while (note := self.surely_read(self._patience)) is None and time.monotonic() < end:
@@ -66,14 +66,14 @@ class Notes:
 
 
 def ask_store(question: Callable[[], Any], patience: float) -> Any:
-    """Return the answer of a store, which has no timeout of its own that would fit.
+    """Run the store operation `question` on a separate thread, and wait up to `patience` seconds for its result.
 
-    Its host may be what failed; it may be silent for some seconds and then answer; and while another thread of this
-    process waits for a key, the connection to it is taken.
+    The store's own timeout is unsuitable. Its host may have failed, it may answer only after several seconds, and its
+    connection is busy while another thread of this process waits for a key.
     """
     return in_thread(question, "ptcollect store").result(patience)
 
 
 _KEY = "failure"
-_PATIENCE = 10.0  # seconds; only a store that is silent takes them
+_PATIENCE = 10.0  # seconds; only reached if the store is unresponsive
 _POLL_SECONDS = 0.02

@@ -1,4 +1,4 @@
-"""`Notices`: a rank that is held up says where, so that ranks at a `Gate` can tell that it waits for them.
+"""`Notices`: a blocked rank publishes where it is blocked, so that ranks waiting at a `Gate` can detect a deadlock.
 
 A notice names the barrier that its writer has not reached, and something that the writer has entered first:
 
@@ -28,40 +28,43 @@ _STILL_LOOKS = 3  # without progress, before an unrecorded wait is reported
 
 
 class Progress(NamedTuple):
-    """How far a rank's loop is."""
+    """The progress of a rank's training loop."""
 
     passes: int
-    """The backward passes that it has run since all ranks last met."""
+    """The number of backward passes since the ranks last synchronized."""
     is_behind: bool
-    """Whether it has dropped the gradients of such a pass, and has now used or dropped those of its last one."""
+    """Whether the rank has discarded the gradients of such a pass, and has used or discarded its latest gradients."""
 
 
 class Obstacle(NamedTuple):
-    """What a peer waits in, instead of coming to the gate."""
+    """The operation in which a peer is blocked, which prevents it from reaching the gate's barrier."""
 
     name: str
     is_call: bool = False
-    """Whether a call that is made all the same fails at once, and does not hang."""
+    """Whether a call that is made despite the obstacle fails at once instead of hanging."""
     is_urgent: bool = False
-    """Whether the peer has been interrupted, and will not train on."""
+    """Whether the peer has been interrupted, and will not continue training."""
     is_proven: bool = True
-    """False if the peer only stands still, and may just be slow."""
+    """False if the only evidence is a lack of progress, so the peer may just be slow."""
 
 
 class Notices:
-    """Writes this rank's notices to `store`, and reads those of its peers."""
+    """Publishes in `store` which operation this rank is blocked in, and reads the same about its peers."""
 
     def __init__(self, store: Store, list_communicators: Callable[[], Sequence[Communicator]]) -> None:
         self._store, self._list_communicators = store, list_communicators
         self._since = time.time_ns()
         self.threads = {threading.get_ident()}
-        """Those that run the loop. A collective of another, as of an asynchronous save, does not hold the loop up."""
+        """The training loop's threads. Collectives of other threads, such as an asynchronous save, do not block it."""
         self._status: object = None
         self._looks = 0  # since the status has changed
         self._settled: object = None
 
     def has_pending(self, *, includes_host: bool) -> bool:
-        """Return whether the loop has an unfinished collective or call, on a device or also on the host."""
+        """Return whether the training loop has an unfinished device collective.
+
+        With `includes_host`, CPU collectives and ptcollect calls count too.
+        """
         if includes_host and self._count_open_calls():
             return True
         if (counts := flight_recorder.count_operations()) == self._settled:
@@ -73,7 +76,7 @@ class Notices:
         return False
 
     def publish(self, barrier: int, progress: Progress) -> None:
-        """Report what has held this rank up since the last look. Another thread calls this every second or so."""
+        """Publish the operations that have blocked this rank since the last poll. A thread polls about every second."""
         activity, calls = flight_recorder.read_activity(), self._count_open_calls()
         status = barrier, progress, activity, calls
         self._looks = self._looks + 1 if status == self._status else 0
@@ -86,9 +89,9 @@ class Notices:
             self._store.set(f"{barrier}/passes {progress.passes}", "")
 
     def find_obstacle(self, barrier: int, progress: Progress | None) -> Obstacle | None:
-        """Return what a peer has entered before `barrier`, and cannot leave until this rank enters it too.
+        """Return an operation that blocks a peer before `barrier` until this rank also enters it, or None.
 
-        Without this rank's `progress`, only proof counts, and not a peer that stands still.
+        If `progress` is None, only a proven deadlock counts, and not a peer that merely makes no progress.
         """
         for communicator in self._list_communicators():
             if any(self._read(barrier, name) > communicator.entered for name in communicator.names):
@@ -115,7 +118,7 @@ class Notices:
 
 
 def _name_group(name: str) -> str:
-    """Groups that are split off together can have one name."""
+    """Return a unique store key for a process group. Groups from one split can share a name, so it adds the members."""
     return f"group {name} {fingerprint(str(flight_recorder.list_members(name))).hex()}"
 
 

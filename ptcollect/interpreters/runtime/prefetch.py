@@ -1,7 +1,7 @@
-"""Calls on the communication thread whose results are needed in later calls.
+"""Prefetched calls, which run on the communication thread and whose results are consumed in later steps.
 
-They are a cache of a pure function, and no state: what has not begun here, as after a restart, begins when it is asked
-for.
+They are a cache of a pure function, not state: a call that this process has not started, for example after a restart,
+starts when its result is requested.
 """
 
 from __future__ import annotations
@@ -19,21 +19,21 @@ from ptcollect.foundation.state.layout import StageStates, State, named, unnamed
 from ptcollect.stages.pipeline import Pipeline
 
 Submit: TypeAlias = "Callable[[Pipeline, Leaves, State], Future[tuple[Leaves, State]]]"
-"""Has a call performed after all that was submitted before it."""
+"""Queues a call after all calls submitted before it."""
 
 
 @dataclass(eq=False)
 class Begun:
-    """A call that has begun."""
+    """A prefetched call that has been started: its pipeline, its input and the future of its result."""
 
     pipeline: Pipeline
     tree: Leaves
     outcome: Future[tuple[Leaves, State]]
     meter: object
-    """That of the handle that began it, if one did."""
+    """The meter of the handle that started the call, if any."""
 
-    def is_of(self, pipeline: Pipeline, tree: Leaves) -> bool:
-        """Whether it is the call of `pipeline` on `tree`, or on a copy of that."""
+    def matches_call(self, pipeline: Pipeline, tree: Leaves) -> bool:
+        """Return whether this is the call of `pipeline` on `tree`, or on an equal copy of `tree`."""
         if self.tree.keys() != tree.keys() or self.pipeline != pipeline:
             return False
         return all(_is_same(leaf, tree[path]) for path, leaf in self.tree.items())
@@ -45,31 +45,31 @@ def _is_same(a: torch.Tensor, b: torch.Tensor) -> bool:
 
 @dataclass(eq=False)
 class Prefetched:
-    """Those that have begun on one group and have not been asked for."""
+    """The prefetched calls on one group whose results have not been consumed yet. Implements `Prefetcher`."""
 
     submit: Submit
     calls: list[Begun]
     meter: object
 
     def begin(self, pipeline: Pipeline, tree: Leaves, state: StageStates, step: int) -> None:
-        """See `Prefetcher`."""
+        """Start `pipeline` on `tree` in the background, unless it has been started already. See `Prefetcher`."""
         if tree:
-            self._begun(pipeline, tree, state, step)
+            self._find_or_start(pipeline, tree, state, step)
 
     def result(self, pipeline: Pipeline, tree: Leaves, state: StageStates, step: int) -> tuple[Leaves, StageStates]:
-        """See `Prefetcher`."""
+        """Wait for the result of `pipeline` on `tree`, starting the call if necessary. See `Prefetcher`."""
         if not tree:  # as where no leaf of a fragment is trained
             return {}, state
-        call = self._begun(pipeline, tree, state, step)
+        call = self._find_or_start(pipeline, tree, state, step)
         self.calls.remove(call)
         with span("wait for {!r}", pipeline):
-            out, after = call.outcome.result()
-        return out, updated(state, unnamed(pipeline.state_names, after), tree)
+            out, new_state = call.outcome.result()
+        return out, updated(state, unnamed(pipeline.state_names, new_state), tree)
 
-    def _begun(self, pipeline: Pipeline, tree: Leaves, state: StageStates, step: int) -> Begun:
-        found = next((call for call in self.calls if call.is_of(pipeline, tree)), None)
+    def _find_or_start(self, pipeline: Pipeline, tree: Leaves, state: StageStates, step: int) -> Begun:
+        found = next((call for call in self.calls if call.matches_call(pipeline, tree)), None)
         if found is None:
-            given = {"step": step, **named(pipeline.state_names, state)} if pipeline.stateful else {}
-            found = Begun(pipeline, tree, self.submit(pipeline, tree, given), self.meter)
+            named_state = {"step": step, **named(pipeline.state_names, state)} if pipeline.stateful else {}
+            found = Begun(pipeline, tree, self.submit(pipeline, tree, named_state), self.meter)
             self.calls.append(found)
         return found

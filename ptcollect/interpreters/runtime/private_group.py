@@ -1,4 +1,4 @@
-"""The engine's own group beside the user's, created by its members at first use or by `engine.connect`.
+"""`PrivateGroup`: an internal duplicate of the user's process group, created at first use or by `engine.connect`.
 
 It is dropped when a call fails: the peers' transfers then fail at once, the user's group stays usable, and the next
 call creates another. It always has a transport for control messages and CPU tensors, and one for each device whose
@@ -37,7 +37,7 @@ _PEERS_ADVICE = "each member's port must be open to the others, at the address i
 
 
 class _SupersededError(Exception):
-    """This rank is connecting among entries from an earlier life of the group."""
+    """This rank is connecting with stale store entries from an earlier generation of the group."""
 
 
 class _LostError(Exception):
@@ -45,14 +45,14 @@ class _LostError(Exception):
 
 
 class PrivateGroup:
-    """The private group of one dimension of the user's group. It is usable after `connect`."""
+    """ptcollect's internal duplicate of one dimension of the user's process group. It is usable after `connect`."""
 
     host: Transport
     """The transport for CPU tensors and control messages."""
 
     def __init__(self, members: Members, owner: str, ended: Callable[[], bool]) -> None:
         self.members = members
-        self.ended = ended  # whether nobody needs the group any more
+        self.ended = ended  # returns True once the group is no longer needed
         self.timeout = members.timeout
         self._prefix = f"ptcollect/{owner}/{members.axis or ''}/{members.size}"  # a world may grow or shrink
         self.launched = False
@@ -65,16 +65,19 @@ class PrivateGroup:
         self._everyone = tuple(range(members.size))
 
     def connect(self, on_meeting: Callable[[Store], None], *, is_for_control: bool) -> None:
-        """Connect the `host` transport. `on_meeting` receives the store of each generation in which this is tried."""
+        """Connect the `host` transport, and call `on_meeting` with the store of each connection attempt."""
         while True:
-            self._meet()
+            self._enter_usable_generation()
             on_meeting(self.store)
             with suppress(_SupersededError):
                 self.host = self._connect_host(is_for_control)
                 return
 
-    def _meet(self) -> None:
-        """Find the first generation that no member has given up, perhaps before this rank ever tried it."""
+    def _enter_usable_generation(self) -> None:
+        """Enter the first generation (connection attempt) in the store for which no member has reported a failure.
+
+        A peer may have abandoned a generation before this rank ever tried it.
+        """
         patience = self.timeout.total_seconds()
         try:
             enter_next = partial(enter_generation, self.members.store, self._prefix, self.members.rank)
@@ -103,7 +106,7 @@ class PrivateGroup:
         def check() -> None:
             nonlocal next_probe
             is_stale = False
-            with suppress(RuntimeError, Silence):  # before the note, which a rank that fails leaves before it moves on
+            with suppress(RuntimeError, Silence):  # check before the note, which a failing rank writes first
                 is_stale = ask_store(partial(is_superseded, store), self._look)
             self._check_peers()
             if is_stale:
@@ -144,7 +147,7 @@ class PrivateGroup:
         return choice.has_device_transport(self.members, device)
 
     def open_device(self, device: torch.device, ranks: tuple[int, ...] | None = None) -> StreamOrderedTransport:
-        """Return the transport of `device` for a launch among `ranks`, by default all; they connect at first use."""
+        """Return the transport for `device` among `ranks` (by default all ranks), connecting it at first use."""
         ranks = ranks or self._everyone
         transport = self._devices.get((device, ranks))
         self._raise_failure()
@@ -157,7 +160,7 @@ class PrivateGroup:
         return transport
 
     def begin_call(self) -> None:
-        """Follow a timeout that the user has changed."""
+        """Apply the user's group timeout to the transports, if it has changed."""
         if (timeout := self.members.timeout) != self.timeout:
             self.timeout = timeout
             for transport in (self.host, *self._devices.values()):
@@ -169,7 +172,7 @@ class PrivateGroup:
             self.host.return_loans()
 
     def end_call(self) -> None:
-        """Raise if this call's launches were aborted. Otherwise they must now be allowed to finish."""
+        """Raise if this call's device operations were aborted. Otherwise commit them, so that they can finish."""
         self._raise_failure()
         self.launched = False
         for transport in list(self._devices.values()):
@@ -197,7 +200,7 @@ class PrivateGroup:
             self.host.flush()
 
     def drop(self) -> None:
-        """Close every connection, so that peers fail at once, and let go."""
+        """Close and release every connection, so that peers fail at once."""
         self.is_dropped = True
         self.host.close()
         self._close_devices()

@@ -1,4 +1,4 @@
-"""The user's groups, as the members of each of their dimensions see them."""
+"""Describes each dimension of the user's process group, device mesh or `Peers` as a `Members` object."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ class Members:
 
     @property
     def identity(self) -> tuple[str, tuple[int, ...]]:
-        """What tells the group from others, and is the same on all its members."""
+        """A key that identifies the group, and is the same on all its members."""
         return self.group.group_name if type(self) is Members else "", self.global_ranks
 
     @property
@@ -63,7 +63,7 @@ class Members:
 
     @property
     def host(self) -> str:
-        """The address of this machine at which gloo listens; "": that which torch finds."""
+        """The local address on which gloo listens; an empty string selects torch's default."""
         return ""
 
     @property
@@ -73,7 +73,7 @@ class Members:
 
     @cached_property
     def store(self) -> Store:
-        """Where the members meet."""
+        """The store that the members use for rendezvous."""
         store: Store = self.group.get_group_store()
         return store
 
@@ -83,14 +83,14 @@ class Members:
         return groups.backends(self.group)
 
     def backend(self, device: torch.device) -> str:
-        """What carries tensors on `device`: gloo, through the CPU, wherever the group has nothing better."""
+        """Return the backend for tensors on `device`. The fallback is gloo, through host memory."""
         name = self.backends.get(device.type, "gloo")
         return name if device.type != "cpu" and groups.connects(name) else "gloo"
 
     def find_lost_neighbor(self) -> int | None:
         """Return an adjacent rank whose connection in the user's group has closed. Only gloo can tell.
 
-        Every lost rank has a neighbor that lives or is lost too, and a rank that notices tells all others.
+        Checking neighbors suffices: some lost rank has a live neighbor, which then notifies all other ranks.
         """
         if type(self) is not Members or self.backends.get("cpu") != "gloo":
             return None
@@ -98,13 +98,13 @@ class Members:
         return next((peer for peer in neighbors if groups.is_peer_closed(self.group, peer)), None)
 
     def named(self, rank: int) -> str:
-        """Group rank `rank` as messages call it."""
+        """Return the name of group rank `rank` for use in error messages."""
         other = self.global_ranks[rank]
         return f"rank {rank}" if other == rank else f"rank {rank} (global rank {other})"
 
 
 class Invited(Members):
-    """Those of a `Peers`, whom torch.distributed does not know."""
+    """The members of a `Peers` group, which exists outside of torch.distributed."""
 
     group: Peers
 
@@ -117,7 +117,7 @@ class Invited(Members):
         return self.timeout if self.group.connect is None else timedelta(seconds=self.group.connect)
 
     @property
-    def host(self) -> str:  # torch takes that of the host's name, which is 127.0.1.1 on Debian
+    def host(self) -> str:  # torch would resolve the host name, which gives 127.0.1.1 on Debian
         store: Any = self.store
         return self.group.host or own_address(store.underlying_store.host)
 
@@ -128,7 +128,7 @@ class Invited(Members):
     @cached_property
     def store(self) -> Store:
         address, _, prefix = self.group.store.partition("/")
-        return PrefixStore(prefix, _connected(address, self.patience))
+        return PrefixStore(prefix, _connect_to_store(address, self.patience))
 
     @cached_property
     def backends(self) -> dict[str, str]:
@@ -140,7 +140,7 @@ class Invited(Members):
 
 @dataclass(frozen=True)
 class Unregistered(Members):
-    """Those of a group of which torch.distributed knows nothing, such as torchft's."""
+    """The members of a process group that is not registered with torch.distributed, such as torchft's."""
 
     given: dist.ProcessGroup
 
@@ -166,25 +166,25 @@ class BareGloo(Members):
 
 
 def own_address(host: str) -> str:
-    """The address of this machine from which it reaches `host`."""
+    """Return the local IP address from which this machine reaches `host`."""
     family, kind, _, _, place = min(socket.getaddrinfo(host, 80, type=socket.SOCK_DGRAM))  # by IPv4 if it can
-    with socket.socket(family, kind) as way:  # nothing is sent
-        way.connect(place)
-        return str(way.getsockname()[0])
+    with socket.socket(family, kind) as probe:  # nothing is sent
+        probe.connect(place)
+        return str(probe.getsockname()[0])
 
 
-def _connected(address: str, patience: timedelta) -> Store:
-    """The store of that address, by a connection of its own: one that broke would stay broken.
+def _connect_to_store(address: str, patience: timedelta) -> Store:
+    """Open a new connection to the TCP store at `address`. It is not shared, because a broken one never recovers.
 
     Raises:
-        RuntimeError: it does not answer, for its host has ended, say.
+        RuntimeError: the store does not answer, for example because its host has exited.
     """
     host, _, port = address.rpartition(":")
     return groups.open_tcp_store(host.strip("[]"), int(port), is_master=False, timeout=patience)
 
 
 def members_of(group: Group | None) -> list[Members]:
-    """The dimensions of `group`. A single process without a process group is one rank.
+    """Return the `Members` of each dimension of `group`. A process without a process group counts as one rank.
 
     Raises:
         PipelineError: a process group is missing or has ended, or mesh dims have no names.
@@ -193,17 +193,17 @@ def members_of(group: Group | None) -> list[Members]:
     if isinstance(group, DeviceMesh):
         return _dims(group)
     if isinstance(group, Peers):
-        # Their global ranks are none of torch.distributed's, over which a DTensor may be cut up.
+        # Negative global ranks cannot collide with those of torch.distributed, over which a DTensor may be sharded.
         return [Invited(None, group, group.names.index(group.me), tuple(range(-len(group.names), 0)))]
     if isinstance(group, dist.ProcessGroupGloo):
         return [BareGloo(None, group, group.rank(), tuple(range(-group.size(), 0)))]
-    if group is not None and (own := groups.unregistered(group)) is not None:
-        return [Unregistered(None, own, own.rank(), tuple(range(own.size())), group)]
+    if group is not None and (inner_group := groups.unregistered(group)) is not None:
+        return [Unregistered(None, inner_group, inner_group.rank(), tuple(range(inner_group.size())), group)]
     if not dist.is_initialized():
         _require_single_process(group)
         return members_of(ALONE)
-    everyone: Any = dist.group.WORLD
-    return [_members(None, group or everyone)]
+    world: Any = dist.group.WORLD
+    return [_members(None, group or world)]
 
 
 def _require_single_process(group: Group | None) -> None:
@@ -223,13 +223,13 @@ _twin_counts: WeakKeyDictionary[Any, int] = WeakKeyDictionary()
 
 
 def join_twins(group: dist.ProcessGroup) -> Members:
-    """Return the members of `group` under a new axis name, since several communicators may meet in its store."""
+    """Return the members of `group` under a unique axis name, because several communicators may share its store."""
     _twin_counts[group] = _twin_counts.get(group, 0) + 1
     return _members(f"twins {_twin_counts[group]}", group)
 
 
 def axes_of(group: Group | None) -> dict[str | None, Axis]:
-    """This rank's place on the dimensions of `group`."""
+    """Return this rank's index and the number of ranks for each dimension of `group`."""
     return {members.axis: Axis(members.rank, members.size) for members in members_of(group)}
 
 

@@ -11,7 +11,7 @@ from typing import Any
 
 @dataclass(frozen=True)
 class Rendezvous:
-    """One rank's access to the store of its group.
+    """Gathers small entries from all ranks of a group through its store.
 
     Where the store can append, the entries of a topic share one key, so a gather takes one or two round trips however
     many ranks there are.
@@ -20,7 +20,7 @@ class Rendezvous:
     store: Any
     rank: int
     names: Sequence[str]
-    """What messages call each rank."""
+    """The name of each rank in error messages."""
     patience: float
     """Seconds after the last arrival at which the missing ranks are given up."""
     has_ended: Callable[[], bool]
@@ -73,4 +73,4 @@ class Rendezvous:
 
 
 def _pause(since: float) -> None:
-    time.sleep(min(0.1, 0.002 + (time.monotonic() - since) / 10))  # a late rank finds the store at rest
+    time.sleep(min(0.1, 0.002 + (time.monotonic() - since) / 10))  # back off, so that the store is idle for late ranks

@@ -1,4 +1,4 @@
-"""Signatures with the token that the members of an elastic run share."""
+"""HMAC signatures, keyed by the token that the members of an elastic run share."""
 
 from __future__ import annotations
 

@@ -32,7 +32,7 @@ Phase: TypeAlias = Literal["between calls", "backward", "communicating"]
 
 
 class Status(NamedTuple):
-    """What a rank is doing."""
+    """A rank's progress, as published for stall reports."""
 
     call: int
     """The number of calls that it has started on the group."""
@@ -42,7 +42,7 @@ class Status(NamedTuple):
 
 
 class Connecting(NamedTuple):
-    """The wait for a private group of `members`."""
+    """Describes, for stall reports, a wait for the private group of `members` to connect."""
 
     members: Members
 
@@ -51,7 +51,7 @@ class Connecting(NamedTuple):
 
 
 class AtGate(NamedTuple):
-    """The wait of `members` at a `Gate`, before their next call."""
+    """Describes, for stall reports, a wait of `members` at the `Gate` barrier before their next call."""
 
     members: Members
 
@@ -78,16 +78,16 @@ class StallWatcher:
 
     @property
     def can_explain(self) -> bool:
-        """Whether the ranks have a store in common."""
+        """Whether stalls can be diagnosed, which requires a store that is shared with other ranks."""
         return any(members.size > 1 for members in self._dims)
 
     def use_store(self, members: Members, store: Store) -> None:
-        """Keep the statuses of `members` in the `store` of their private group, which has none from an earlier life."""
+        """Publish the statuses of `members` in their private group's `store`, which holds no stale entries."""
         if members in self._dims:
             self._stores[members], self._is_published = store, False
 
     def look(self, call: int, phase: Phase) -> None:
-        """Publish this rank's status if it has lasted, and log its wait if that has."""
+        """Publish this rank's status if it has not changed for a while, and log the current wait if it is long."""
         if self.meeting is not None:
             call, phase = call + (phase == "between calls"), "communicating"
         now, status = monotonic(), Status(call, phase, self.count_steps())
@@ -122,7 +122,7 @@ class StallWatcher:
         return ""
 
     def _find_quiet_seconds(self) -> float:
-        """Return a time after which a status is published, well before a peer logs its wait or times out."""
+        """Return how long a status must be unchanged to be published: well before a peer logs its wait or times out."""
         return min([LOG_SECONDS / 2, *(members.timeout.total_seconds() / 4 for members in self._dims)])
 
     def _publish_status(self) -> None:
@@ -134,11 +134,11 @@ class StallWatcher:
             ask_store(publish, _STORE_SECONDS)
 
     def _find_missing(self, members: Members) -> str:
-        """Return which of `members` have not come to the running call; "" if all have, or if that is unknown."""
-        mine = self._status
+        """Describe the `members` that have not reached the current call; "" if all have, or if that is unknown."""
+        own_status = self._status
         # Ranks that came at about the same time as this one need time to publish too.
         has_lasted = monotonic() - self._status_since >= 1.5 * self._find_quiet_seconds()
-        if members not in self._stores or mine.phase != "communicating" or not has_lasted:
+        if members not in self._stores or own_status.phase != "communicating" or not has_lasted:
             return ""
         keys = {f"status/{rank}": rank for rank in range(members.size) if rank != members.rank}
         try:
@@ -146,11 +146,11 @@ class StallWatcher:
         except (RuntimeError, Silence):
             return "the group's store does not answer; its host, rank 0 or the launcher, may have ended"
         statuses = {members.named(rank): _parse_status(found.get(key)) for key, rank in keys.items()}
-        return describe_missing(mine, statuses)
+        return describe_missing(own_status, statuses)
 
 
 def describe_missing(mine: Status, others: Mapping[str, Status | None]) -> str:
-    """Return a description of those `others` that have not come to the call of `mine`; "" if there are none."""
+    """Describe the ranks in `others` that have not reached this rank's call, given by `mine`; "" if there are none."""
     missing = {name: place for name, status in others.items() if (place := _locate_rank(mine, status)) is not None}
     if not missing:
         return ""
@@ -168,15 +168,19 @@ def describe_missing(mine: Status, others: Mapping[str, Status | None]) -> str:
     return f"{text}. This rank is at step {mine.step}"
 
 
-def _locate_rank(mine: Status, theirs: Status | None) -> str | None:
-    """Return where a missing rank is, which may be unknown; None if it is not missing."""
-    if theirs is None or theirs.call < mine.call - 1:
+def _locate_rank(own_status: Status, peer_status: Status | None) -> str | None:
+    """Describe where a missing peer was last seen. Return "" if that is unknown, and None if it is not missing."""
+    if peer_status is None or peer_status.call < own_status.call - 1:
         return ""
-    if theirs.call >= mine.call:
-        return " (in its backward pass)" if (theirs.call, theirs.phase) == (mine.call, "backward") else None
-    if theirs.phase != "between calls":
+    if peer_status.call >= own_status.call:
+        return (
+            " (in its backward pass)"
+            if (peer_status.call, peer_status.phase) == (own_status.call, "backward")
+            else None
+        )
+    if peer_status.phase != "between calls":
         return ""
-    return " (idle since the previous call)" if theirs.step is None else f" (last seen at step {theirs.step})"
+    return " (idle since the previous call)" if peer_status.step is None else f" (last seen at step {peer_status.step})"
 
 
 def _parse_status(text: bytes | None) -> Status | None:
@@ -184,7 +188,7 @@ def _parse_status(text: bytes | None) -> Status | None:
 
 
 def _read_entries(store: Any, keys: list[str]) -> dict[str, bytes]:
-    """Return the entries that exist. A store can only check for all of some keys, so this bisects them."""
+    """Return the values of the `keys` that exist. ``Store.check`` only tests all keys at once, so this bisects."""
     if store.check(keys):
         values = store.multi_get(keys) if store.has_extended_api() else map(store.get, keys)
         return dict(zip(keys, values, strict=True))

@@ -1,4 +1,4 @@
-"""`StoreBarriers`: a sequence of barriers in a store, which a rank can leave again until they open."""
+"""`StoreBarriers`: a sequence of barriers in a store, from which a rank can withdraw until all ranks have arrived."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ class StoreBarriers:
         """How many barriers this rank has arrived at, which is also the number of its next one."""
 
     def arrive(self) -> bool:
-        """Arrive at the next barrier, and return whether that has opened it."""
+        """Register this rank at the next barrier, and return whether all ranks have now arrived."""
         number = self.arrivals
         is_open = self._store.add(str(number), 1) % _STAMP == self._place.size
         self.arrivals += 1
@@ -37,7 +37,7 @@ class StoreBarriers:
         return self._store.check([key]) and int(self._store.get(key)) % _STAMP > 0
 
     def leave(self) -> bool:
-        """Take back the last arrival, unless that barrier has opened; return whether it was taken back."""
+        """Withdraw from the last barrier unless all ranks have arrived at it, and return whether that succeeded."""
         key = str(self.arrivals - 1)
         while (count := int(value := self._store.get(key)) % _STAMP) < self._place.size:
             # compare_set returns only the current value, so the stamp tells whose write it is.

@@ -44,7 +44,7 @@ class StreamFuture(Future[tuple[Any, State]]):
 
     @contextmanager
     def enter_streams(self) -> Iterator[None]:
-        """Queue work in the side streams, after all that the caller's streams held when the call was made."""
+        """Make the side streams current, ordered after the work that the caller had queued when it made the call."""
         with ExitStack() as stack:
             for stream, started in zip(self._streams, self._started, strict=True):
                 stack.enter_context(select_device(stream.device))

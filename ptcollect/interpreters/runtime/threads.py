@@ -1,4 +1,4 @@
-"""Work on threads that do not keep the process from ending, whatever they wait for."""
+"""Runs functions on daemon threads, which cannot block the exit of the process."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ T = TypeVar("T")
 
 
 def in_thread(function: Callable[[], T], name: str) -> Future[T]:
-    """What `function` returns or raises, on a thread of its own."""
+    """Run `function` on a new daemon thread, and return a future of its result."""
     outcome: _JoiningFuture[T] = _JoiningFuture()
     outcome.thread = threading.Thread(target=fulfil, args=(outcome, function), name=name, daemon=True)
     outcome.thread.start()
@@ -23,7 +23,10 @@ def in_thread(function: Callable[[], T], name: str) -> Future[T]:
 
 
 class _JoiningFuture(Future[T]):
-    """Joins its thread, which on a busy machine could otherwise keep a destroyed process group alive."""
+    """A future whose `result` also joins its thread, which could otherwise keep a destroyed process group alive.
+
+    The thread can linger for that long on a busy machine.
+    """
 
     thread: threading.Thread
 
@@ -35,7 +38,7 @@ class _JoiningFuture(Future[T]):
 
 
 def fulfil(future: Future[T], function: Callable[[], T]) -> None:
-    """Give `future` what `function` returns or raises."""
+    """Call `function`, and set its result or exception on `future`."""
     try:
         future.set_result(function())
     except BaseException as error:
@@ -43,7 +46,7 @@ def fulfil(future: Future[T], function: Callable[[], T]) -> None:
 
 
 class Worker:
-    """One lasting thread, started at first use, that runs functions in order."""
+    """A persistent thread, started at first use, that runs submitted functions in order."""
 
     def __init__(self, name: str) -> None:
         self._jobs: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()

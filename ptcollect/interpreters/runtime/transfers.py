@@ -1,4 +1,4 @@
-"""Requests under way: what has been handed to a transport, and the waits for it."""
+"""In-flight requests: transfers posted on a transport, and waits for gradients from the backward pass."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from ptcollect.stages.comm.collectives import Collective
 from ptcollect.stages.comm.requests import AllReduce, Arrival, Exchange, Packet, Request
 
 Lost: TypeAlias = "Callable[[str, Note | None, Request[Any]], Exception]"
-"""Makes the error for a transfer that failed, of what the network said and what a peer left word of."""
+"""Builds the error for a failed transfer from the network's error text and a peer's failure note."""
 
 _HEARSAY = 0.75  # seconds
 _MAX_NAMED_PEERS = 4
@@ -59,7 +59,7 @@ class Transfer:
         """Start the sends and receives, or the collective."""
         request = self.request
         if self.group.is_dropped:
-            raise PeerLostError(f"{self._what()}: the connection is gone")
+            raise PeerLostError(f"{self._describe_request()}: the connection is gone")
         try:
             if isinstance(request, Exchange):
                 self._exchange(request, self.group.open_device(self.device) if self.in_stream else self.group.host)
@@ -74,7 +74,7 @@ class Transfer:
         except RuntimeError as error:
             if isinstance(error, PtcollectError) or not is_network_error(error):
                 raise
-            self.failure = self._lost(self._describe_peers() + first_line(error))
+            self.failure = self._build_error(self._describe_peers() + first_line(error))
             raise self.failure from None
 
     def _exchange(self, request: Exchange, transport: Transport) -> None:
@@ -92,31 +92,31 @@ class Transfer:
         self.pending = transport.exchange(self.sent, sizes, self.buffers, self.tag)
 
     def is_done(self) -> bool:
-        """Return whether `wait` is known to end at once."""
+        """Return whether the transfer is known to be complete, so that `wait` will not block."""
         return all(operation.is_done is not None and operation.is_done() for operation in self.pending)
 
     def wait(self) -> None:
-        """Block until everything is done; `result` then answers or raises."""
+        """Block until all operations have finished or one has failed. A failure is raised later, by `result`."""
         began = monotonic()
         trouble = self._wait_each()
         waited(monotonic() - began, self.meter)
         if trouble is not None:
-            self.failure = self._lost(trouble)
+            self.failure = self._build_error(trouble)
             self.forget()
 
-    def _lost(self, trouble: str) -> Exception:
-        # The peer may itself have waited for another, and be leaving word of that now: gloo closes every connection of
-        # a rank at its first timeout, before the rank can say why. Who is silent from the start has heard of nobody.
-        alone = self.round == 1 and "timed out" in trouble.lower()
-        note = None if self.group.is_dropped else self.group.notes.expect(0 if alone else _HEARSAY)
-        return self.lost(f"{self._what()}: {trouble}", note, self.request)
+    def _build_error(self, trouble: str) -> Exception:
+        # The peer may itself have timed out on another rank, and be writing its note now: gloo closes every connection
+        # of a rank at its first timeout, before the rank can report why. A timeout in round 1 expects no note.
+        is_first_round_timeout = self.round == 1 and "timed out" in trouble.lower()
+        note = None if self.group.is_dropped else self.group.notes.expect(0 if is_first_round_timeout else _HEARSAY)
+        return self.lost(f"{self._describe_request()}: {trouble}", note, self.request)
 
-    def __str__(self) -> str:  # what a profile calls the wait
+    def __str__(self) -> str:  # the wait's name in a profile
         leaf = f" of {self.request.about.leaf}" if self.request.about.leaf else ""
         return f"{self.request.about.stage or 'exchange'}, round {self.round}{leaf}"
 
     def _wait_each(self) -> str | None:
-        # Returns words, not the exception: its traceback would hold the Work, and that the group.
+        # Return text, not the exception: its traceback would keep the Work alive, and the Work would keep the group.
         for operation in self.pending:
             try:
                 operation.wait()
@@ -148,10 +148,10 @@ class Transfer:
         return buffer.to(request.device) if place is None else place.copy_(buffer)
 
     def forget(self) -> None:
-        """Let go of everything that keeps the group alive."""
+        """Release the pending operations, which keep the group alive."""
         self.pending = []
 
-    def _what(self) -> str:
+    def _describe_request(self) -> str:
         stage, leaf = self.request.about.stage or "exchange", self.request.about.leaf
         of = f" of leaf {leaf!r}" if leaf else ""
         return f"{stage}, round {self.round}{of}, on {self.members.named(self.members.rank)}"
@@ -182,7 +182,7 @@ class FromBackward:
         return f"backward, {', '.join(self.request.paths)[:100]}"
 
     def wait(self) -> None:
-        """Block until the leaves are there."""
+        """Block until the backward pass has produced the requested gradients."""
         try:
             self.request.arrivals.wait(self.request.paths, self.timeout)
         except Exception as error:

@@ -1,4 +1,4 @@
-"""`Watchdog`: the thread that notices what a blocked call cannot."""
+"""`Watchdog`: a background thread that detects peer failures, failed backward passes and stalls while a call blocks."""
 
 from __future__ import annotations
 
@@ -16,13 +16,16 @@ _WATCH_SECONDS = 1.0
 
 
 class Watcher(Protocol):
-    """Something that a communicator keeps until its end, and calls from another thread about once a second."""
+    """An object whose `look` method the watchdog thread calls about once a second, until the communicator ends."""
 
     def look(self) -> None: ...
 
 
 class Watchdog:
-    """Looks at the calls in `queue` and at the connected `groups` about once a second, from `start` until `stop`."""
+    """A thread that checks the calls in `queue` and the connected `groups` for failures and stalls about once a second.
+
+    It runs from `start` until `stop`.
+    """
 
     def __init__(
         self, status: CallStatus, queue: CallQueue, groups: Mapping[str | None, PrivateGroup], stalls: StallWatcher
@@ -46,7 +49,7 @@ class Watchdog:
         self.watchers = []  # they refer to the communicator
 
     def add_watcher(self, watcher: Watcher) -> None:
-        """Keep `watcher`, and start calling it."""
+        """Register `watcher` to be polled, and start the thread if necessary."""
         self.watchers = [*self.watchers, watcher]
         self.start()
 

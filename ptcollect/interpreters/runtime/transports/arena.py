@@ -1,4 +1,4 @@
-"""One rank's packets in shared memory, and those that it has borrowed.
+"""`Arena`: allocates a rank's packets in shared memory, and tracks the packets that it lends to or borrows from peers.
 
 A rank lends a tensor by naming its offset in the group's file. The borrower reads the tensor there, and returns the
 loan when it has freed it.
@@ -33,16 +33,16 @@ _ADVICE = "set PTCOLLECT_SHARED_MEMORY=0"
 
 
 class Loan(NamedTuple):
-    """A tensor that a peer may read."""
+    """A reference to a tensor in shared memory that a peer may read in place."""
 
     offset: int
     """Where it lies in the file. That is outside the lender's region if the tensor is forwarded."""
     number: int
-    """Tells the loans of a lender apart."""
+    """An id that is unique among the lender's loans."""
 
 
 class Arena(Pool):
-    """One rank's view of the memory `file` of its group. It has a descriptor of its own until it is closed."""
+    """One rank's allocator in its group's shared-memory `file`. It holds a duplicate descriptor until it is closed."""
 
     def __init__(self, rank: int, file: int) -> None:
         super().__init__()
@@ -73,7 +73,7 @@ class Arena(Pool):
         return shared
 
     def lend(self, shared: Tensor) -> Loan:
-        """Keep a tensor of `share` alive until `end_loan`."""
+        """Return a `Loan` by which a peer can read `shared`, a result of `share`. The tensor lives until `end_loan`."""
         with self._lock:
             self._get_file()
             offset, number = self._find_offset(shared.data_ptr()), next(self._numbers)
@@ -82,17 +82,17 @@ class Arena(Pool):
         return Loan(offset, number)
 
     def borrow(self, lender: int, loan: Loan, size: int) -> Tensor:
-        """Return the `size` bytes of `loan` where they lie."""
+        """Return a zero-copy tensor over the `size` bytes of shared memory that `loan` refers to."""
         buffer = lease_block(self._view(loan.offset, size), self._freed[lender].append, loan.number)
         return torch.frombuffer(buffer, dtype=torch.uint8)
 
     def list_freed_lenders(self, size: int) -> list[int]:
-        """Return the lenders for which `pop_freed` has a loan of at least `size` bytes."""
+        """Return the peers from which this rank has borrowed, and since freed, a block of at least `size` bytes."""
         queues = self._freed.copy().items()
         return [lender for lender, freed in queues if freed and any(len(each.block) >= size for each in list(freed))]
 
     def pop_freed(self, lender: int, most: int) -> list[int]:
-        """Return the numbers of at most `most` loans of `lender` that this rank has freed, each only once."""
+        """Remove and return the ids of up to `most` blocks that this rank has borrowed from `lender` and freed."""
         freed = self._freed[lender]
         return [freed.popleft().label for _ in range(min(most, len(freed)))]
 

@@ -1,4 +1,4 @@
-"""What the transports over a backend of torch.distributed have in common."""
+"""The base class of the transports that use a torch.distributed backend."""
 
 from __future__ import annotations
 
@@ -48,5 +48,5 @@ class BackendTransport(Transport):
 
 
 def is_network_error(error: RuntimeError) -> bool:
-    """Return whether starting an operation failed for a peer, and not for a lack of memory or a wrong argument."""
+    """Return whether `error` is a connection or peer failure, rather than a lack of memory or a wrong argument."""
     return isinstance(error, (TransportError, dist.DistError)) or bool(_NETWORK.search(str(error)))

@@ -50,7 +50,7 @@ class Channel:
         return message
 
     def receive(self, size: int, buffer: Tensor | None, tag: int) -> FramedMessage:
-        """Start receiving the next message of `tag`. If it has begun to arrive, its `data` is not `buffer`."""
+        """Start receiving the next message of `tag`. If it has begun to arrive, `buffer` is not used."""
         return self._receiver.receive(size, buffer, tag)
 
     def send_notice(self) -> None:

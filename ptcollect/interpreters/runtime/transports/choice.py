@@ -103,7 +103,7 @@ class _GlooConnector:
         return GlooTransport(backend, rank, size, members.timeout, self.has_peer_failed)
 
     def connect_later(self, has_lost_peer: Callable[[], bool]) -> GlooTransport:
-        """Connect in the middle of a call, beside another transport."""
+        """Connect gloo on demand during a call, in addition to the group's main transport."""
 
         def check_peers() -> None:
             if has_lost_peer():
@@ -113,7 +113,7 @@ class _GlooConnector:
 
 
 def _connect_network(members: Members, rendezvous: Rendezvous, gloo: _GlooConnector, reason: str) -> Transport:
-    """Return sockets where gloo is worse, on long links and under libuv, and otherwise gloo."""
+    """Connect the socket transport on high-latency links or if gloo uses libuv, and gloo otherwise."""
     address = gloo.find_address(rendezvous.has_ended)
     is_distant, wants_sockets = _survey_ranks(rendezvous)
     round_trip = None
@@ -140,7 +140,7 @@ def _connect_network(members: Members, rendezvous: Rendezvous, gloo: _GlooConnec
 
 
 def build_rendezvous(members: Members, store: Store, has_ended: Callable[[], bool]) -> Rendezvous:
-    """Return this rank's access to `store`."""
+    """Return a `Rendezvous` of `members` on `store`."""
     names = members.group.names if isinstance(members, Invited) else list(map(members.named, range(members.size)))
     return Rendezvous(store, members.rank, names, members.patience.total_seconds(), has_ended)
 
@@ -160,9 +160,10 @@ def _has_device_backend(members: Members) -> bool:
 
 
 def _connects_lazily(members: Members) -> bool:
-    """Beside a device's backend, gloo mostly carries control messages, which use 2 log2(n) of the peers.
+    """Return whether gloo should connect each pair of ranks only at its first message.
 
-    It can connect lazily only over plain TCP, and with one connection for each pair, as large groups have.
+    If the group has a device backend, gloo mostly carries control messages, which use 2 log2(n) of the peers. gloo can
+    connect lazily only over plain TCP, and with one connection for each pair, as large groups have.
     """
     return _has_device_backend(members) and members.size > _MAX_EAGER_RANKS and _is_gloo_plain() and not _has_libuv()
 
@@ -182,7 +183,7 @@ def _connect_named_peers(members: Invited, rendezvous: Rendezvous) -> SocketTran
 
 
 def _survey_ranks(rendezvous: Rendezvous) -> tuple[bool, bool]:
-    """Return whether a link may be long, and whether to try sockets."""
+    """Gather all ranks' latencies and settings; return whether a link may be distant, and whether to try sockets."""
     if len(rendezvous.names) > MAX_SOCKET_RANKS:
         rendezvous.wait_for_all("present")  # so that a rank killed while it waits leaves no address of gloo behind
         return False, False
@@ -197,7 +198,7 @@ def _survey_ranks(rendezvous: Rendezvous) -> tuple[bool, bool]:
 def _connect_sockets(
     members: Members, rendezvous: Rendezvous, address: Mapping[str, str], connect_gloo: ConnectGloo | None
 ) -> tuple[float, SocketTransport | None]:
-    """Return the longest round-trip time, and the transport unless every link turns out to be short.
+    """Connect TCP sockets. Return the longest round-trip time and the transport, which is None if gloo suffices.
 
     Raises:
         UnavailableError: on all ranks or on none.
@@ -241,7 +242,7 @@ def _end_at_key(rendezvous: Rendezvous, key: str) -> Rendezvous:
 
 
 def _measure_round_trip(transport: Transport, members: Members) -> float:
-    """Return the seconds that an exchange with all peers takes. The first also waits for ranks that are late."""
+    """Return the best time in seconds of three exchanges with all peers. The first one also waits for late ranks."""
     peers, seconds = [peer for peer in range(members.size) if peer != members.rank], []
     byte = torch.zeros(1, dtype=torch.uint8, device=CPU)
     for _ in range(3):
@@ -253,7 +254,7 @@ def _measure_round_trip(transport: Transport, members: Members) -> float:
 
 
 def has_device_transport(members: Members, device: torch.device) -> bool:
-    """Return whether tensors on `device` stay there, and warn once if they only would in the user's group."""
+    """Return whether tensors on `device` are sent without a host copy. Warn once if their backend is unsupported."""
     name = members.backends.get(device.type, "gloo")
     if name == "gloo":
         return False

@@ -29,7 +29,7 @@ from ptcollect.interpreters.runtime.rendezvous import Rendezvous
 from ptcollect.interpreters.runtime.signatures import sign, verify
 
 MAX_PER_PROCESS = 256
-"""A group takes at most half of the connections that are left of these, but always one for each peer."""
+"""The connection budget of a process. A group takes at most half of the remainder, but at least one per peer."""
 
 _HELLO = struct.Struct("<3q64s")  # rank, index of the connection, their number, signature
 _POLL_SECONDS = 0.01
@@ -45,11 +45,11 @@ _Address = tuple[socket.AddressFamily, tuple[Any, ...]]
 
 
 class UnreachableError(RuntimeError):
-    """All ranks have come, but some cannot connect. Every rank of the group raises it."""
+    """All ranks have joined the rendezvous, but some cannot connect. Every rank of the group raises this error."""
 
 
 class Place(NamedTuple):
-    """Where a rank listens."""
+    """The addresses and port on which a rank listens, and the address that it advertises."""
 
     host: str
     """Its addresses, separated by commas; empty if it has none."""
@@ -78,9 +78,9 @@ class _Contact(NamedTuple):
 class _Dial(NamedTuple):
     peer: int
     number: int
-    """Among the connections to `peer`."""
+    """The index among the connections to `peer`."""
     addresses: list[_Address]
-    """The one being dialed, and those to try next."""
+    """The address being dialed, followed by the fallback addresses."""
     began: float
 
 
@@ -93,7 +93,7 @@ def connect_peers(
         rendezvous: where the ranks exchange their addresses.
         place: where this rank listens.
         patience: seconds without a new connection after which the missing ones are given up.
-        secret: what the ranks prove to each other.
+        secret: the shared secret with which the ranks authenticate each other.
         connections: their number per peer; None: the user's setting, or else by the round-trip time.
 
     Raises:
@@ -271,7 +271,10 @@ class _Handshake:
                 self._start_dial(dial.peer, dial.number, _rotate(dial.addresses, 1))
 
     def _finish_dial(self, stream: socket.socket) -> None:
-        """Send the hello. The first connection to a peer measures the link, and starts the others."""
+        """Complete an outgoing connection by sending the signed handshake.
+
+        The first connection to a peer measures the round-trip time, and starts the remaining connections.
+        """
         peer, number, candidates, began = dial = self._dials[stream]
         contact, own = self._contacts[peer], self._contacts[self._rank]
         try:
@@ -352,7 +355,7 @@ def _rotate(candidates: list[_Address], steps: int) -> list[_Address]:
 
 
 def _close_inherited_streams() -> None:
-    """A forked child's copies would keep the connections open after its parent has been killed."""
+    """Close the sockets that a forked child has inherited; they would keep a killed parent's connections open."""
     global _lock  # noqa: PLW0603  (another thread may have held it)
     _lock = threading.Lock()
     for stream in list(_streams):

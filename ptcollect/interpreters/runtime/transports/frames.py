@@ -33,7 +33,7 @@ class FramedMessage:
 
 
 def describe_error(error: Exception) -> str:
-    """Return the text for the messages that `error` interrupts."""
+    """Return the error text with which to fail the messages that `error` has interrupted."""
     if isinstance(error, EOFError):
         return CLOSED
     return f"{CLOSED}: {error}" if isinstance(error, OSError) else repr(error)

@@ -1,4 +1,4 @@
-"""CPU tensors over a gloo backend."""
+"""The transport that sends CPU tensors over a gloo backend."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def count_lanes(size: int) -> int:
 
 
 class GlooTransport(BackendTransport):
-    """See `Transport`.
+    """A `Transport` for CPU tensors over a gloo backend.
 
     Args:
         backend: a ``ProcessGroupGloo``.
@@ -137,7 +137,7 @@ class GlooTransport(BackendTransport):
 
 
 class LazyGlooTransport(GlooTransport):
-    """For a `backend` that connects a pair at its first message, for which it needs `store` to stay alive."""
+    """A gloo transport whose `backend` connects each pair at its first message. It keeps `store` alive for that."""
 
     def __init__(
         self, backend: Any, rank: int, size: int, timeout: timedelta, has_peer_failed: Callable[[], bool], store: object
@@ -164,9 +164,10 @@ class LazyGlooTransport(GlooTransport):
 
 
 class DeferredAllReduce:
-    """The all-reduces of a transport that has none. gloo costs a port, threads and sockets, and most runs need none.
+    """Provides all-reduce, through a lazily connected gloo backend, to transports that do not implement it.
 
-    It is connected in the first wait, so that starting an all-reduce never waits for a peer.
+    gloo costs a port, threads and sockets, and most runs need no all-reduce. It is connected in the first wait, so that
+    starting an all-reduce never waits for a peer.
     """
 
     def __init__(self, connect: ConnectGloo, timeout: timedelta) -> None:

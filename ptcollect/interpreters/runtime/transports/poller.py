@@ -122,7 +122,7 @@ def _run_job(handler: Handler, job: Job) -> None:
 
 
 class Pollers:
-    """The threads of the process. With one for each direction, the kernel copies both ways in parallel."""
+    """The sending and receiving threads of the process. With two threads, the kernel copies both ways in parallel."""
 
     _lock = threading.Lock()
     _current: Pollers | None = None

@@ -19,7 +19,7 @@ from ptcollect.interpreters.runtime.transports.transport import CPU
 from ptcollect.kernels.pool import allocate
 
 DRAIN_SECONDS = 5.0
-"""Once a connection has ended, the silence after which the others are given up. A NAT may reset only one side."""
+"""How long the remaining connections may be idle after one has ended. A NAT may reset only one side."""
 
 _BUFFER_BYTES = 64 << 10  # shorter reads go through a buffer, so that one system call takes several frames
 _MAX_READ = 1 << 30  # macOS refuses a read of 2 GiB
@@ -72,7 +72,7 @@ class Receiver:
             self._poller.watch(connection.stream, self, partial(self._read, connection))
 
     def receive(self, size: int, buffer: Tensor | None, tag: int) -> FramedMessage:
-        """Start receiving the next message of `tag`. If it has begun to arrive, its `data` is not `buffer`."""
+        """Start receiving the next message of `tag`. If it has begun to arrive, `buffer` is not used."""
         with self._lock:
             self._counts[tag] += 1
             message = self._find_message(key := (tag, self._counts[tag]), size, buffer)
@@ -112,7 +112,7 @@ class Receiver:
                 return
 
     def _read_once(self, connection: _Connection) -> bool:
-        """Return whether more bytes may be waiting."""
+        """Read once from `connection`, and return whether more bytes may be waiting."""
         is_direct = len(connection.unfilled) >= _BUFFER_BYTES
         target = connection.unfilled[:_MAX_READ] if is_direct else self._buffer
         try:

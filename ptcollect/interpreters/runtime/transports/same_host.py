@@ -115,7 +115,7 @@ class _Handshake:
 
 
 def is_same_user(connection: socket.socket) -> bool:
-    """Return whether the process at the other end has this one's user; anybody can reach an abstract address."""
+    """Return whether the peer process runs as the same user. Any user can connect to an abstract address."""
     _, user, _ = struct.unpack("=iII", connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
     return bool(user == os.geteuid())
 

@@ -67,11 +67,11 @@ class Sender:
             message.fail(CLOSED)
 
     def send_notice(self) -> None:
-        """Send a notice ahead of all messages."""
+        """Queue a notice that this rank is receiving payload, ahead of all pending messages."""
         self._poller.submit(self, partial(self._enqueue, (0, 0, 0, None)))
 
     def stop(self, error: Exception) -> None:
-        """Fail the unsent messages, and end every connection behind the bytes that the kernel has."""
+        """Fail the unsent messages, and shut down writing on all connections. The kernel still sends buffered bytes."""
         with self._lock:
             if self._error:
                 return

@@ -1,4 +1,4 @@
-"""CPU tensors between the ranks of one host, through shared memory.
+"""The transport that sends CPU tensors between the ranks of one host through shared memory.
 
 An exchange sends one notice to each of its peers on a Unix socket. The notice says where in the `Arena` the message
 lies, or carries a small one itself, and whether a receive has been started. It also returns the peer's loans; unlike a
@@ -43,7 +43,7 @@ _Key = tuple[_Channel, int]
 
 
 class SharedMemoryTransport(Transport):
-    """See `Transport`. All-reduces stay with gloo, which is connected for the first one."""
+    """A `Transport` over shared memory. All-reduces use gloo, which is connected when the first one is needed."""
 
     name = "shared memory"
 
@@ -74,7 +74,7 @@ class SharedMemoryTransport(Transport):
     def exchange(
         self, send: Mapping[int, Tensor], receive: Mapping[int, int], buffers: dict[int, Tensor], tag: int
     ) -> list[Operation]:
-        for peer in receive:  # loans that it has returned may free some of its own, which the notice below returns
+        for peer in receive:  # the peer's returned loans may free blocks borrowed from it, which are returned below
             while self._read_notice(peer):
                 pass
         operations = []
@@ -150,7 +150,10 @@ class SharedMemoryTransport(Transport):
             del returns[:]
 
     def return_loans(self) -> None:
-        """Return large loans without waiting for an exchange. A forwarded packet would take one for each hop."""
+        """Notify peers now of the large borrowed blocks that this rank has freed, instead of at the next exchange.
+
+        Otherwise, releasing a forwarded packet would take one exchange for each hop.
+        """
         for peer in self._arena.list_freed_lenders(_LARGE_BYTES):
             with suppress(OSError):  # the socket is full or closed; a later notice takes them
                 self._send_notice(peer, (0, False, 0, *_NO_LOAN), b"")
@@ -180,7 +183,7 @@ class SharedMemoryTransport(Transport):
             ctypes.memmove(buffer.data_ptr(), data.data_ptr(), size)
 
     def _poll(self, started: float, writing_to: int | None = None) -> None:
-        """Wait for a notice from any peer; a full socket that nobody reads could block a cycle of ranks."""
+        """Wait for a notice from any peer. All sockets are read, because a full one could deadlock a cycle of ranks."""
         if monotonic() - started > self.timeout.total_seconds():
             raise TransportError(f"Timed out waiting {1000 * self.timeout.total_seconds():.0f}ms")
         with self._lock:

@@ -1,4 +1,4 @@
-"""CPU tensors over TCP connections of our own: for `Peers`, long links, and systems other than Linux.
+"""The transport for CPU tensors over plain TCP sockets, used for `Peers`, high-latency links and non-Linux systems.
 
 Unlike gloo, it sends without waiting for the receiver, uses several connections per peer, can listen on a given port
 and authenticate its peers, and times out on silence rather than on the length of a transfer.
@@ -37,7 +37,7 @@ _CLOSE_SECONDS = 5.0
 
 
 class _Activity:
-    """When a rank of the group last received payload, as far as this one knows.
+    """Tracks the last time at which any rank is known to have received payload, for the inactivity timeout.
 
     A rank that receives payload sends notices to all peers, because they may be waiting for it behind a slow link.
     Notices cause no notices, so a rank that hangs still times out.
@@ -57,9 +57,10 @@ class _Activity:
 
 
 class SocketTransport(Transport):
-    """See `Transport`. With `connect_collectives`, all-reduces use the transport that it returns at the first one.
+    """A `Transport` for CPU tensors over TCP sockets.
 
-    The transport owns `connections`, and closes them also if it cannot be created.
+    If `connect_collectives` is given, the first all-reduce calls it, and all-reduces use the transport that it returns.
+    The transport owns `connections`, and closes them even if its construction fails.
     """
 
     is_eager = True
@@ -118,7 +119,10 @@ class SocketTransport(Transport):
         return operations
 
     def confirm_delivery(self) -> list[Operation]:
-        """Without receipts, a sender could run calls ahead of its receiver, or exit with its data still queued."""
+        """Start exchanging acknowledgments with the peers.
+
+        Without them, a sender could run several calls ahead of its receiver, or exit with its data still queued.
+        """
         receipt = torch.zeros(1, dtype=torch.uint8, device=CPU)
         send, receive = dict.fromkeys(_pop_due(self._received), receipt), dict.fromkeys(_pop_due(self._sent), 1)
         return self.exchange(send, receive, {}, _RECEIPT_TAG)
@@ -173,7 +177,7 @@ class SocketTransport(Transport):
             self._collectives.set_timeout(timeout)
 
     def flush(self) -> None:
-        """Wait until the peers have read everything. After `close`, a notice from them would discard the rest."""
+        """Wait until the peers have read all sent data. After `close`, any incoming bytes would discard the rest."""
         for channel in self._channels.values():
             channel.stop_sending()
         self._wait_until_closed(self._activity.last + _FLUSH_SECONDS)
@@ -196,7 +200,7 @@ def _close_channels(channels: Iterable[Channel]) -> None:
 
 
 def _pop_due(unconfirmed: Counter[int]) -> list[int]:
-    """Return the peers for which a receipt is due, and reset their counts."""
+    """Return the peers with enough unacknowledged bytes to need an acknowledgment, and reset their counts."""
     peers = [peer for peer, size in unconfirmed.items() if size >= _UNCONFIRMED_BYTES]
     for peer in peers:
         del unconfirmed[peer]

@@ -15,7 +15,7 @@ CPU = torch.device("cpu")
 
 
 class TransportError(RuntimeError):
-    """A peer is gone, silent or out of step. Backends of torch.distributed raise their own RuntimeErrors for that."""
+    """A peer has exited, timed out or sent an unexpected message. torch's backends raise their own RuntimeErrors."""
 
 
 @dataclass(slots=True)
@@ -46,7 +46,7 @@ class Transport(ABC):
     round_trip = 0.0
     """Seconds, of the longest link in the group and the same on all ranks; 0 where it is known to be short."""
     allocate_packet: Callable[[int], Tensor] | None = None
-    """Returns bytes that peers read where they lie, so they must not change once they are sent; None without such."""
+    """Allocates a buffer that peers read in place, so it must not change once it is sent; None if unsupported."""
 
     def __init__(self, timeout: timedelta) -> None:
         self.timeout = timeout
@@ -77,7 +77,7 @@ class Transport(ABC):
         return False
 
     def confirm_delivery(self) -> list[Operation]:
-        """Start confirming what this rank has received, and awaiting the same from the peers that it has sent to."""
+        """Start sending acknowledgments for the data received, and receiving acknowledgments for the data sent."""
         return []
 
     def is_connected(self, peer: int) -> bool:
@@ -93,6 +93,6 @@ class Transport(ABC):
 
 
 def first_line(error: Exception) -> str:
-    """Return what the network said, without gloo's source positions and advice."""
+    """Return the first line of a network error's message, without gloo's source location and advice."""
     text = str(error).splitlines()[0] if str(error) else type(error).__name__
     return re.sub(r"^\[\S*\] ", "", text).split(". This is typically")[0]
