@@ -1,13 +1,13 @@
-"""Agreement before traffic: no rank sends a tensor before all ranks know that they brought the same call.
+"""The consistency check: before any tensor is sent, the ranks verify that they are all making the same call.
 
-Each rank has a fixed-size record: a digest of all that must be equal, and a flag. Records go round by dissemination, in
-ceil(log2 n) rounds of one send and one receive: in round k a rank hears from the rank 2**k to its left, compares
-digests, and passes on whether it has seen a difference. After round k it has covered the 2**(k+1) ranks up to itself,
-so at the end every rank knows whether all agree. Only if they do not, they exchange full descriptions and all raise the
-same error.
+Each rank builds a fixed-size record: a digest of everything that must be equal, and a flag. The records are combined by
+dissemination, in ceil(log2 n) rounds of one send and one receive: in round k a rank receives from the rank 2**k to its
+left, compares digests, and forwards whether it has seen a difference. After round k it has covered the 2**(k+1) ranks
+up to itself, so at the end every rank has the same verdict. Only on a mismatch do the ranks exchange full descriptions,
+and then all raise the same error.
 
-Leaves that are not sent need not agree, and those that are need not along a mesh dim along which nothing is: so ranks
-may have experts of their own, and other shards of a model.
+Leaves that are not sent may differ between ranks, and all leaves may differ along a mesh dim on which nothing is sent.
+Ranks can therefore hold rank-local experts, or different shards of a model.
 
 Source: Hensgen, Finkel and Manber 1988, Two algorithms for barrier synchronization, section 3.
 """
@@ -46,7 +46,7 @@ _SECONDS = struct.Struct(">f")  # compares as bytes do
 
 @dataclass
 class Endpoint:
-    """Where a call happens: the axes that this rank sees, what it is called in messages, and what happened before."""
+    """One rank's view of a group, kept across calls: its axes, its name in error messages, and cached check results."""
 
     axes: dict[str | None, Axis]
     name: str
@@ -54,9 +54,9 @@ class Endpoint:
     """Axis -> the global ranks along it; empty where there are no real ones."""
     last_failed: bool = False
     unanimous: Exception | None = None
-    """The error of the present call that every rank raises; the connection is sound then."""
+    """The current call's error if every rank raises it, in which case the connections remain usable."""
     prefetcher: Prefetcher | None = None
-    """Who performs calls while the ranks go on, where a call leaves all that it sends to such calls."""
+    """Runs calls in the background during local steps. Set only if all of a call's communication is prefetched."""
     checked: set[bytes] = field(default_factory=set)
     """Digests of the pipelines that have been called here with ``check="first"``."""
     allocators: dict[str | None, Callable[[int], Tensor]] = field(default_factory=dict)
@@ -66,26 +66,26 @@ class Endpoint:
     find_nodes: Callable[[str | None], Nodes] | None = None
     """See `Context.find_nodes`."""
     twins: Twins | None = None
-    """Those of the present call."""
+    """The twins (ranks of this node that DDP keeps equal) in the current call."""
     round_trips: dict[str | None, float] = field(default_factory=dict)
     """Axis -> `Transport.round_trip`, which only the ranks along it have in common."""
     round_trip: float = 0.0
-    """The longest of those on any rank, once all ranks know it. It decides the window."""
+    """The longest round-trip time on any rank, once the ranks have agreed on it. It determines the window."""
     has_scaler: bool | None = None
     """Whether any rank had a GradScaler when the ranks last compared a pipeline with custom code."""
     launch_orders: LaunchOrders = field(default_factory=LaunchOrders)
 
     def assume_round_trip(self, seconds: float) -> None:
-        """Take this round-trip time along every axis, as a virtual rank does."""
+        """Set the round-trip time along every axis to `seconds`, for a simulated rank."""
         self.round_trip, self.round_trips = seconds, dict.fromkeys(self.axes, seconds)
 
 
 @dataclass(frozen=True)
 class Proposal:
-    """What one rank brings to a call, and the ranks must agree on."""
+    """One rank's input to the consistency check: the properties of a call that must match across ranks."""
 
     pipeline: Pipeline | str
-    """Or the caller of a control message."""
+    """The pipeline, or the name of the caller of a control message."""
     endpoint: Endpoint
     options: Options
     step: int = 0
@@ -100,7 +100,7 @@ class Proposal:
     """The leaves that are Python numbers. They are sent through the host, where a peer's tensor may not be."""
 
     def facts(self) -> dict[str, Any]:
-        """What must be equal on all ranks, beside the leaves, by what messages call it."""
+        """Return the values other than the leaves that must be equal on all ranks, keyed by their names in errors."""
         twins, scale = self.endpoint.twins, self.options.loss_scale
         if scale is not None and callable(scale):
             scale = "not read"
@@ -116,7 +116,10 @@ class Proposal:
 
     @property
     def position(self) -> int | None:
-        """Which twin's slice this rank sends. It must be equal only along `axes`; the twins may lie along others."""
+        """This rank's index among its twins (its DDP peers on the node), which selects the slice that it sends.
+
+        It must be equal only along `axes`; the twins may lie along other axes.
+        """
         twins = self.endpoint.twins
         return None if twins is None or isinstance(self.pipeline, str) else twins.rank
 
@@ -127,13 +130,16 @@ class Proposal:
 
     @property
     def streamed(self) -> tuple[str, ...]:
-        """See `LeafDevices.streamed`. A control message always goes through the host."""
+        """The device types that their own backend sends; see `LeafDevices.streamed`.
+
+        It is empty for a control message, which always goes through the host.
+        """
         if not self.endpoint.streamed or isinstance(self.pipeline, str):
             return ()
         return tuple(sorted({kind for axis, kind in self.endpoint.streamed if axis in self.axes}))
 
     def digest(self, axis: str | None) -> bytes:
-        """16 bytes that are equal on two ranks along `axis` only if what they bring agrees."""
+        """Return a 16-byte hash that is equal on two ranks along `axis` only if their calls match."""
         if self.failure is not None:
             return fingerprint(f"{self.endpoint.name} failed: {self.failure}")
         paths = self.sent if axis in self.axes else ()
@@ -150,7 +156,7 @@ class Proposal:
         return fingerprint(f"{self.facts()} {leaves} {position} {self.endpoint.last_failed}")
 
     def describe(self) -> Description:
-        """The same in full, for the ranks to compare when digests differ."""
+        """Return the full description of this rank's call, which the ranks compare when their digests differ."""
         like = {path: leaf for path, leaf in self.options.like.items() if path not in self.leaves}
         return Description(
             pipeline=str(self.pipeline),
@@ -170,24 +176,27 @@ class Proposal:
 
 
 async def agree(mine: Proposal, context: Context) -> Leaves:
-    """This rank's leaves, with zeros for those that only others have; where ranks disagree, all of them raise."""
-    own = None if await _agreed(mine, context) else mine.describe()
-    everyone = [] if own is None else await _describe_all(own, context)
-    mine.endpoint.last_failed = False  # every rank knows by now
+    """Run the consistency check, and return this rank's leaves with zeros for leaves that only other ranks have.
+
+    On a mismatch, all ranks raise.
+    """
+    own = None if await _compare_digests(mine, context) else mine.describe()
+    descriptions = [] if own is None else await _describe_all(own, context)
+    mine.endpoint.last_failed = False  # the check has reported it to every rank
     if own is None:
         return mine.leaves
     try:
         if mine.failure is not None:
             raise mine.failure
-        wanted = settle(everyone, own, getattr(mine.options.traced_pipeline or mine.pipeline, "name", ""))
+        wanted = settle(descriptions, own, getattr(mine.options.traced_pipeline or mine.pipeline, "name", ""))
     except Exception as error:
-        roles = {each.role for each in everyone}
+        roles = {each.role for each in descriptions}
         if isinstance(error, TreeMismatchError) and "early" in roles and "" not in roles:
             mine.endpoint.unanimous = OutOfTurnError(str(error))
             raise mine.endpoint.unanimous from None
         mine.endpoint.unanimous = error
         raise
-    peers = [each for each in everyone if each.line == own.line]
+    peers = [each for each in descriptions if each.line == own.line]
     if mine.options.variables is not None:
         mine.options.variables.update(set(mine.sent) & {path for each in peers for path in each.variables})
     devices = choose_devices(own, find_holders(peers)) if wanted else {}
@@ -197,7 +206,10 @@ async def agree(mine: Proposal, context: Context) -> Leaves:
 
 
 async def agree_with_twins(mine: Proposal, twins: Twins) -> None:
-    """Raise on all `twins` unless they bring the same call. The ranks of their groups are not told here."""
+    """Run the consistency check among `twins`, this rank's DDP peers on the node, and raise on all of them if it fails.
+
+    The other ranks of their groups are not notified here.
+    """
     axes: dict[str | None, Axis] = {twins.axis: Axis(twins.rank, twins.size)}
     paths = tuple(filter(twins.paths.__contains__, mine.sent))
     await agree(replace(mine, endpoint=Endpoint(axes, mine.endpoint.name), sent=paths, axes=axes), Context(axes))
@@ -208,38 +220,38 @@ def _make_zeros(shape: list[int], kind: str, device: torch.device) -> Tensor:
     return (sparse_zeros if sparse else torch.zeros)(shape, dtype=getattr(torch, dtype), device=device)
 
 
-async def _agreed(mine: Proposal, context: Context) -> bool:
-    """Whether ranks along every axis have the same digest; the same answer on all of them.
+async def _compare_digests(proposal: Proposal, context: Context) -> bool:
+    """Return whether the ranks along every axis have the same digest. All ranks get the same answer.
 
     The records also compare the call's `ReplicaProbe`, and spread the longest round-trip time over the whole mesh.
     """
-    probe, axes = mine.options.probe, list(context.axes)
+    probe, axes = proposal.options.probe, list(context.axes)
     flags, longest = _AGREES + (_NOT_COMPARED if probe is None else _EQUAL), _SECONDS.pack(0)
-    is_custom = isinstance(mine.pipeline, Pipeline) and mine.pipeline.has_custom_code
+    is_custom = isinstance(proposal.pipeline, Pipeline) and proposal.pipeline.has_custom_code
     flags += bytes([is_custom and has_grad_scaler()])
     for axis in axes:
         replicas = b"" if probe is None else probe.digests.get(axis, b"")
-        record = (flags + mine.digest(axis) + replicas).ljust(RECORD - 4, b"\0") + longest
+        record = (flags + proposal.digest(axis) + replicas).ljust(RECORD - 4, b"\0") + longest
         record = await allreduce_record(record, _combine_records, context.along([axis]), "agreement")
         # The axis has been connected by now.
-        flags, longest = record[:3], max(record[-4:], _SECONDS.pack(mine.endpoint.round_trips.get(axis, 0)))
-    # What only ranks along the last axis have seen, they tell those along the others.
+        flags, longest = record[:3], max(record[-4:], _SECONDS.pack(proposal.endpoint.round_trips.get(axis, 0)))
+    # Propagate the findings of the last axis along the other axes.
     record = await allreduce_record(flags + bytes(1) + longest, _combine_records, context.along(axes[:-1]), "flags")
-    (mine.endpoint.round_trip,) = _SECONDS.unpack(record[-4:])
+    (proposal.endpoint.round_trip,) = _SECONDS.unpack(record[-4:])
     if is_custom:
-        mine.endpoint.has_scaler = bool(record[2])
+        proposal.endpoint.has_scaler = bool(record[2])
     if probe is not None:
         probe.may_differ = record[1:2] == _UNEQUAL
     return record[:1] == _AGREES
 
 
-def _combine_records(mine: bytes, theirs: bytes) -> bytes:
-    if mine == theirs:
-        return mine
-    own, other = mine[3:-4], theirs[3:-4]
-    flag = min(mine[:1], theirs[:1], _AGREES if own[:_DIGEST] == other[:_DIGEST] else _DIFFERS)
-    verdict = min(mine[1:2], theirs[1:2], _EQUAL if own[_DIGEST:] == other[_DIGEST:] else _UNEQUAL)
-    return flag + verdict + max(mine[2:3], theirs[2:3]) + own + max(mine[-4:], theirs[-4:])
+def _combine_records(own_record: bytes, peer_record: bytes) -> bytes:
+    if own_record == peer_record:
+        return own_record
+    own, other = own_record[3:-4], peer_record[3:-4]
+    flag = min(own_record[:1], peer_record[:1], _AGREES if own[:_DIGEST] == other[:_DIGEST] else _DIFFERS)
+    verdict = min(own_record[1:2], peer_record[1:2], _EQUAL if own[_DIGEST:] == other[_DIGEST:] else _UNEQUAL)
+    return flag + verdict + max(own_record[2:3], peer_record[2:3]) + own + max(own_record[-4:], peer_record[-4:])
 
 
 _DIGEST = 16  # bytes
@@ -248,9 +260,9 @@ _DIFFERS, _AGREES = b"\0", b"\1"
 _NOT_COMPARED, _UNEQUAL, _EQUAL = b"\0", b"\1", b"\2"
 
 
-async def _describe_all(mine: Description, context: Context) -> list[Description]:
-    """What all ranks describe, in order."""
-    described = [mine]
+async def _describe_all(description: Description, context: Context) -> list[Description]:
+    """All-gather the ranks' descriptions of the call, and return them in order."""
+    described = [description]
     for axis in context.axes:
         known = json.dumps([asdict(each) for each in described]).encode()
         lists = await gather_bytes(known, for_control(context, axis, "agreement"))
@@ -264,7 +276,7 @@ async def _describe_all(mine: Description, context: Context) -> list[Description
 
 _remembered = functools.lru_cache(maxsize=256)(canonical)
 canonical_once: Callable[[Pipeline], str] = functools.partial(call_cached, _remembered)
-"""`canonical`, remembered."""
+"""A cached version of `canonical`."""
 
 
 @functools.lru_cache(maxsize=256)
@@ -273,7 +285,10 @@ def _digest_leaves(
     kinds: tuple[tuple[torch.Size, torch.dtype, bool, torch.device] | None, ...],
     streamed: tuple[str, ...],
 ) -> tuple[str, str]:
-    """Return a digest of the leaves and their backends, and one of their groups if a dtype is on several devices."""
+    """Return a digest of the leaves and their backends, and a digest of which leaves share a dtype and device.
+
+    The second is empty unless some dtype is on several devices.
+    """
     sent = {path: kind for path, kind in zip(paths, kinds, strict=True) if kind and 0 not in kind[0]}
     dtypes = {path: (dtype, is_sparse) for path, (_, dtype, is_sparse, _) in sent.items()}
     placement = LeafDevices({path: str(device) for path, (*_, device) in sent.items()}, dtypes, streamed)

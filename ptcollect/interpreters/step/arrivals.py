@@ -1,4 +1,4 @@
-"""Gradients that arrive while the call that synchronises them is already under way.
+"""`Arrivals`: passes gradients from a running backward pass to the call that is already synchronizing them.
 
 A backward pass delivers leaves, and the call waits only for those that it needs next. So the first buckets are sent
 while later gradients are still being computed.
@@ -26,17 +26,17 @@ from ptcollect.stages.comm.reuse import ResidualReuse
 
 
 class Arrivals:
-    """What one backward pass has delivered so far."""
+    """The gradients that one backward pass has produced so far, shared with the call that synchronizes them."""
 
     def __init__(self, like: Leaves, expected: Usage, *, certain: bool, early: bool = True) -> None:
         self.early = early
         """Whether the call may send before it knows which leaves were used; the same on all ranks."""
         self.like = like
-        """Path -> a tensor of the shape, dtype, device and strides of the leaf to come, for every leaf there may be."""
+        """Path -> a template with the leaf's shape, dtype, device and strides, for every leaf that may be delivered."""
         self.usage = expected
         """The leaves that the call starts with, the same on all ranks; when it has ended, those that any rank used."""
         self.certain = certain
-        """Whether all of them come on every rank; else the ranks compare at the end which ones did."""
+        """Whether every rank delivers all expected leaves. Otherwise the ranks compare their used leaves at the end."""
         self.reuse: ResidualReuse | None = None
         """Set by an adapter whose residuals may be updated in place."""
         self.doubts: set[str] | None = None
@@ -70,11 +70,11 @@ class Arrivals:
         return new
 
     def deliver(self, leaves: Mapping[str, Tensor], unused: Iterable[str] = ()) -> None:
-        """`leaves` have their values; they stay as they are until the call has ended.
+        """Hand over the ready gradients `leaves` to the call. They must not be modified until the call has ended.
 
         `unused` names those that this pass did not add to. Their values count only if another rank used them.
         """
-        # Backward may run in other streams than the one it began in; who takes a leaf waits for that.
+        # Backward may run in other streams than the one it began in, so `take` waits for these events.
         if devices := {leaf.device for leaf in leaves.values() if not leaf.is_cpu}:
             events = {device: record_event(device) for device in devices}
             self._ready |= {path: events[leaf.device] for path, leaf in leaves.items() if not leaf.is_cpu}
@@ -88,7 +88,7 @@ class Arrivals:
         self.listener()
 
     def select(self, paths: Collection[str]) -> Arrivals:
-        """Return a finished pass with only the delivered leaves `paths`."""
+        """Return a finished `Arrivals` that holds only the delivered gradients `paths`."""
         like = {path: leaf for path, leaf in self.like.items() if path in paths}
         usage = Usage(self.usage.paths.intersection(paths), self.usage.sparse.intersection(paths))
         part = Arrivals(like, usage, certain=self.certain, early=self.certain)
@@ -99,7 +99,7 @@ class Arrivals:
         return part
 
     def finish(self) -> None:
-        """Nothing more comes: what has not arrived counts as zeros here."""
+        """Mark the backward pass as complete. Gradients that were not delivered count as zeros on this rank."""
         with self._changed:
             self._over = True
             self._news += 1
@@ -107,18 +107,18 @@ class Arrivals:
         self.listener()
 
     def interrupt(self) -> None:
-        """End a pass whose result can be discarded, so that a later call need not wait for backward."""
+        """End a speculative pass early and mark its result as invalid, so that a later call need not wait for it."""
         if self.doubts is not None and self.open:
             self.doubts.add(INTERRUPTED)
             self.finish()
 
     def wait_for_readers(self) -> None:
-        """Order the current streams after what the call has queued so far, before they overwrite a delivered leaf."""
+        """Make the current streams wait for the call's queued work, so that a delivered gradient can be overwritten."""
         for stream in list(self._readers):
             get_current_stream(stream.device).wait_stream(stream)
 
     def abort(self, failure: Exception) -> None:
-        """The pass has failed: whoever waits for leaves gets `failure`."""
+        """Mark the backward pass as failed, so that every wait for gradients raises `failure`."""
         with self._changed:
             self.failure = self.failure or failure
             self._news += 1
@@ -126,7 +126,7 @@ class Arrivals:
         self.listener()
 
     def abort_if_broken(self) -> None:
-        """Abort if leaves are still missing and autograd has given the pass up."""
+        """Abort if gradients are still missing and the backward pass has stopped with an exception."""
         if self.open and self.broke_off:
             self.abort(PipelineError(_BROKEN))
 
@@ -138,13 +138,13 @@ class Arrivals:
 
     @property
     def broke_off(self) -> bool:
-        """Whether autograd has given the pass up, because something in it raised."""
+        """Whether autograd has stopped the backward pass because of an exception."""
         return any(map(_GraphTask.broke_off, list(self._graph_tasks.values())))
 
     # On the thread that runs the call.
 
     def there(self, paths: Sequence[str]) -> bool:
-        """Whether `wait` would return at once. If not, the last missing leaf will count as news when it arrives."""
+        """Return whether `wait` would return at once. If not, request a wake-up when the last missing leaf arrives."""
         with self._changed:
             for path in () if self._over or self.failure is not None else reversed(paths):
                 if path not in self._here:
@@ -156,8 +156,8 @@ class Arrivals:
         """Block until `paths` have arrived or the pass is over.
 
         Raises:
-            PipelineError: the pass broke off.
-            PeerLostError: they did not arrive within `timeout`.
+            PipelineError: the backward pass was aborted.
+            PeerLostError: the gradients did not arrive within `timeout`.
         """
         end = monotonic() + timeout.total_seconds()
         with self._changed:
@@ -165,18 +165,18 @@ class Arrivals:
                 if self.broke_off:
                     self.failure = PipelineError(_BROKEN)
                 elif monotonic() > end:
-                    raise self._late(paths, timeout)
+                    raise self._build_timeout_error(paths, timeout)
             if self.failure is not None:
                 raise self.failure
 
     @property
     def open(self) -> bool:
-        """Whether something may still arrive."""
+        """Whether the backward pass may still deliver gradients."""
         is_complete = self.doubts is None and self.like.keys() <= self._here.keys()
         return not (self._over or self.failure is not None or is_complete)
 
     def list_awaited(self) -> list[str]:
-        """Return the paths for which to wait until nothing is left to come."""
+        """Return the paths to pass to `wait` in order to block until the backward pass can deliver nothing more."""
         return [*reversed(self.like), *([] if self.doubts is None else [_END])]
 
     def wait_beside(self, job: Future[Any]) -> bool:
@@ -189,12 +189,12 @@ class Arrivals:
             return False
 
     def wake(self, _: object = None) -> None:
-        """Have `wait_beside` look again."""
+        """Wake the thread that is blocked in `wait_beside`, so that it rechecks its condition."""
         with self._changed:
             self._changed.notify_all()
 
     def take(self, paths: Iterable[str]) -> Leaves:
-        """Return the leaves `paths` after waiting for them, with zeros for those that did not arrive."""
+        """Return the gradients `paths`, with zeros for undelivered ones. The caller must have waited for them."""
         paths = list(paths)
         events = {self._ready.pop(path): path for path in paths if path in self._ready}  # one for each delivery
         for event, path in events.items():
@@ -207,7 +207,7 @@ class Arrivals:
         """Return zeros in place of the leaves `paths`, as the result of a pass in which no rank had samples."""
         return {path: torch.zeros_like(leaf) for path, leaf in self.take(paths).items()}
 
-    def _late(self, wanted: Sequence[str], timeout: timedelta) -> PeerLostError:
+    def _build_timeout_error(self, wanted: Sequence[str], timeout: timedelta) -> PeerLostError:
         absent = [path for path in wanted if path not in self._here]
         others = f" and {len(absent) - 1} more" if len(absent) > 1 else ""
         return PeerLostError(
@@ -227,14 +227,14 @@ _LOOK_AGAIN = 0.2  # seconds
 
 
 def is_any_open(passes: Sequence[Arrivals]) -> bool:
-    """Return whether one of `passes` still waits for backward, after interrupting those that can be."""
+    """Interrupt the speculative backward `passes`, and return whether any other pass still expects gradients."""
     for arrivals in list(passes):
         arrivals.interrupt()
     return any(arrivals.open and not arrivals.broke_off for arrivals in list(passes))
 
 
 def refuse_to_wait(passes: Sequence[Arrivals]) -> None:
-    """Raise if one of `passes` still waits for backward, and a call behind it for that."""
+    """Raise a PipelineError if one of `passes` still expects gradients, since a call queued after it would deadlock."""
     if passes and is_any_open(passes):
         raise PipelineError(
             "this call waits for gradients of the same group that are still expected from backward, and would do so "
@@ -244,7 +244,7 @@ def refuse_to_wait(passes: Sequence[Arrivals]) -> None:
 
 
 class _GraphTask:
-    """One run of the autograd engine; the engine drops its callbacks unrun if the run breaks off."""
+    """Detects whether a run of the autograd engine was aborted, which frees its callbacks without running them."""
 
     def __init__(self) -> None:
         ended = self._ended = threading.Event()

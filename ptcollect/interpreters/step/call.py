@@ -1,6 +1,6 @@
-"""One call of a pipeline on one rank, as a coroutine: read, agree, apply, guard, rebuild.
+"""One call of a pipeline on one rank, as a coroutine: flatten, check consistency, apply, check for NaN, unflatten.
 
-Both interpreters run this very program, so that a simulated call does all that a real one does.
+The runtime and the simulator both run this coroutine, so a simulated call does everything that a real one does.
 """
 
 from __future__ import annotations
@@ -55,7 +55,10 @@ def call(
     options: Options,
     arrivals: Arrivals | None = None,
 ) -> Coroutine[Any, Any, tuple[Any, State]]:
-    """What `Pipeline.update` does, on one rank; with `arrivals`, `tree` only shows what the leaves will look like."""
+    """Return the coroutine that implements `Pipeline.update` on one rank.
+
+    With `arrivals`, `tree` holds only templates of the gradients that backward will deliver.
+    """
     return CallSteps(pipeline, endpoint, options, arrivals, read_step(state)).run(tree, state)
 
 
@@ -74,7 +77,7 @@ class Inputs:
 
 
 class CallSteps:
-    """The steps of `call`."""
+    """The five phases of one pipeline call on one rank: `read`, `agree`, `apply`, `guard` and `rebuild`."""
 
     is_traced = False
     """Whether autograd or `vmap` follows the call."""
@@ -90,7 +93,7 @@ class CallSteps:
         self.compares = self.sends and _must_compare(pipeline, endpoint, options)
 
     async def run(self, tree: Any, state: State | None) -> tuple[Any, State]:
-        """Take the five steps."""
+        """Run all phases of the call in order, and return the result and the new state."""
         try:
             inputs = self.read(tree, state)
         except Exception as error:
@@ -105,7 +108,7 @@ class CallSteps:
         """Flatten the tree, and check it with the state and the options. Nothing is sent."""
         pipeline, endpoint = self.pipeline, self.endpoint
         if self.compares:
-            canonical_once(pipeline)  # refuses options that ranks cannot compare
+            canonical_once(pipeline)  # raises for options that ranks cannot compare
         leaves, structure = flatten(tree, sparse=bool(self.options.like), numbers=True)
         refuse_empty(structure)
         if structure.numbers:
@@ -139,7 +142,7 @@ class CallSteps:
         return Inputs(leaves, structure, stage_states, read_shard(state), sent, context)
 
     async def report(self, error: Exception) -> None:
-        """Send this rank's error to the peers, in the place where they expect its proposal."""
+        """Propagate this rank's `error` to the peers through the consistency check, if the call has one."""
         if self.compares:
             proposal = Proposal(self.pipeline, self.endpoint, self.options, failure=error)
             await agree(proposal, Context(self.endpoint.axes))
@@ -167,10 +170,10 @@ class CallSteps:
             inputs.stage_states = pipeline.follow(inputs.stage_states, inputs.leaves)
 
     async def apply(self, inputs: Inputs) -> tuple[Leaves, StageStates]:
-        """Run the pipeline, inside the stages that the options ask for."""
+        """Run the pipeline, wrapped in the extra stages that options such as `weight` and `loss_scale` require."""
         pipeline, options, leaves, context = self.pipeline, self.options, inputs.leaves, inputs.context
         context.window = choose_window(self.endpoint.round_trip, max([axis.size for axis in context.axes.values()]))
-        if options.donate and not inputs.has_sparse and _apart(leaves):
+        if options.donate and not inputs.has_sparse and _have_disjoint_memory(leaves):
             leaves = Donated(leaves)
         if pipeline.has_custom_code:
             context.shows_overflow = options.loss_scale is not None or self._has_scaler()
@@ -206,11 +209,11 @@ class CallSteps:
         return outputs, stage_states
 
     def rebuild(self, inputs: Inputs, outputs: Leaves, stage_states: StageStates) -> tuple[Any, State]:
-        """Return the tree and the state as the caller sees them."""
+        """Restore the input's pytree structure around `outputs`, and return that tree with the new state dict."""
         pipeline = self.pipeline
         may_share = self.arrivals is not None or self.options.donate or self.options.deferred or inputs.has_sparse
         if not (may_share or isinstance(outputs, Donated)):
-            outputs = _private(outputs, inputs.leaves)
+            outputs = _copy_aliased_leaves(outputs, inputs.leaves)
         if self.options.is_direct:
             outputs = separate_results(outputs, inputs.leaves)
         if inputs.structure.numbers:
@@ -224,7 +227,7 @@ class CallSteps:
         return tree, make_state(inputs.context.step + 1, stages, inputs.shard, owner)
 
     def _has_scaler(self) -> bool:
-        """Return whether any rank has a GradScaler. Without a consistency check, each must answer for itself."""
+        """Return whether any rank has a GradScaler. Without a consistency check, only this rank is considered."""
         agreed = self.endpoint.has_scaler if self.sends and self.options.check != "off" else None
         return has_grad_scaler() if agreed is None else agreed
 
@@ -235,7 +238,7 @@ class CallSteps:
         return bool(needed) and not self.is_local_step
 
     def _expect_leaves(self, leaves: Leaves) -> Leaves:
-        """Return all leaves that may come: backward may deliver others than were expected."""
+        """Return every leaf that the call may process, since backward may deliver unexpected leaves."""
         return leaves if self.arrivals is None else self.arrivals.like
 
 
@@ -253,23 +256,23 @@ def _find_dtensors(leaves: Leaves, structure: Structure, options: Options) -> Ma
     return {path: leaf for path, leaf in found.items() if leaf is not None and is_dtensor(leaf)}
 
 
-def _apart(leaves: Leaves) -> bool:
-    """Whether no two leaves share memory, so that a donated one can be overwritten while another is read."""
-    sizes = [leaf.nbytes if leaf.is_contiguous() else _extent(leaf) for leaf in leaves.values()]
+def _have_disjoint_memory(leaves: Leaves) -> bool:
+    """Return whether no two leaves share memory, so that a donated one can be overwritten while another is read."""
+    sizes = [leaf.nbytes if leaf.is_contiguous() else _count_spanned_bytes(leaf) for leaf in leaves.values()]
     extents = sorted(zip([leaf.data_ptr() for leaf in leaves.values()], sizes, strict=True))
     return all(map(operator.le, [start + size for start, size in extents], [start for start, _ in extents[1:]]))
 
 
-def _extent(leaf: Tensor) -> int:
-    """Bytes from the first number to the end of the last."""
+def _count_spanned_bytes(leaf: Tensor) -> int:
+    """Return the number of bytes from the start of the leaf's first element to the end of its last."""
     last = sum((size - 1) * stride for size, stride in zip(leaf.shape, leaf.stride(), strict=True))
     return (last + 1) * leaf.dtype.itemsize
 
 
-def _private(out: Leaves, inputs: Leaves) -> Leaves:
-    """`out` with copies of those leaves that share storage with an input."""
-    theirs = {_identify_storage(leaf) for leaf in inputs.values()}
-    return {path: fresh_copy(leaf) if _identify_storage(leaf) in theirs else leaf for path, leaf in out.items()}
+def _copy_aliased_leaves(out: Leaves, inputs: Leaves) -> Leaves:
+    """Return `out`, with a copy in place of each leaf that shares storage with an input."""
+    input_storages = {_identify_storage(leaf) for leaf in inputs.values()}
+    return {path: fresh_copy(leaf) if _identify_storage(leaf) in input_storages else leaf for path, leaf in out.items()}
 
 
 def _identify_storage(leaf: Tensor) -> int:

@@ -1,7 +1,8 @@
-"""A control message: a call in which the ranks tell each other about the run, and no pipeline runs.
+"""Control messages: collective calls that exchange flags or other metadata between ranks, without running a pipeline.
 
-It takes its turn among the calls on a group and begins with the same consistency check, so a rank that makes another
-call instead gets an error that names both. That check also combines the flags: a unanimous vote costs one record.
+A control message is queued in order with the group's other calls and begins with the same consistency check, so a rank
+that makes another call instead gets an error that names both. That check also combines the flags: a unanimous vote
+costs one record.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from ptcollect.stages.stage_internals import Sent
 
 @dataclass(frozen=True, eq=False)
 class Control:
-    """What one rank brings to a control message."""
+    """One rank's arguments to a control message, a collective call that exchanges metadata instead of gradients."""
 
     caller: str
     """Names the call in errors; it must be the same on all ranks, as must `step` and the names of the flags."""
@@ -44,7 +45,7 @@ class Reply(NamedTuple):
     """The outcome of a control message."""
 
     flags: list[str]
-    """Those that any rank has set."""
+    """The flags that at least one rank has set."""
     result: Any
     """What `Control.exchange` has returned."""
 

@@ -1,4 +1,4 @@
-"""Law 12 for pipelines in which custom code decides what is sent.
+"""Propagates NaN and Inf to all ranks (law 12 in docs/design.md) if custom code decides what a pipeline sends.
 
 The payload of such a pipeline may be signs or votes, which cannot carry NaN. Under a loss scale, the ranks therefore
 tell each other in one small message which inputs were not finite. On NCCL that is an all-reduce in the stream.
@@ -33,7 +33,10 @@ _warned: WeakSet[type] = WeakSet()
 def watch_inputs(
     pipeline: Pipeline, paths: frozenset[str], context: Context, weight: float | Tensor | None, *, is_traced: bool
 ) -> Pipeline:
-    """Set up `context` for `pipeline`, and return what runs in its place. A rank whose `weight` is 0 does not count."""
+    """Return `pipeline`, wrapped if necessary so that custom stages cannot hide NaN or Inf in the inputs.
+
+    This also sets up `context`. The inputs of a rank whose `weight` is 0 are ignored.
+    """
     if not pipeline.stateful:
         watch_step(context, partial(_warn_of_constant_step, pipeline))
     if pipeline.may_store_nan and (is_traced or any(isinstance(each, Pipeline) for each in pipeline.keepers)):
@@ -82,7 +85,7 @@ def _route_leaves(pipeline: Pipeline, paths: frozenset[str], step: int) -> tuple
 
 @dataclass(eq=False)
 class Marks:
-    """The marks of the leaves `paths` that enter `sender`; see `mark_leaves`."""
+    """Tracks which of the leaves `paths` hold NaN or Inf on entering `sender`, as scalar marks; see `mark_leaves`."""
 
     sender: Pipeline
     paths: frozenset[str]
@@ -91,7 +94,7 @@ class Marks:
     own: Leaves = field(default_factory=dict)
 
     def record(self, tree: Leaves) -> None:
-        """Mark some of this rank's leaves, before any stage can overwrite them."""
+        """Record which tracked leaves of `tree` hold NaN or Inf, before any stage can overwrite them."""
         watched = {path: leaf for path, leaf in tree.items() if path in self.paths}
         # Under vmap, the marks must have a batch dim on all ranks or on none.
         marks = mark_leaves(watched, skips_finite=not self.is_traced)
@@ -101,7 +104,7 @@ class Marks:
             self.own |= marks
 
     async def share(self, tree: Leaves, context: Context) -> Leaves:
-        """Return the marks of all ranks together. Only the dtypes and devices of `tree` are read."""
+        """Return the combined NaN and Inf marks of all ranks. Only the dtypes and devices of `tree` are read."""
         marks, watched = dict(self.own), self.paths.intersection(fractional(tree))
         for axis, sent in self.sender.sent(frozenset(tree), context).items():
             paths = sorted(sent & watched)

@@ -1,4 +1,4 @@
-"""What ranks must agree on about devices: which backend sends each leaf, and which leaves can share a bucket.
+"""Checks that ranks place their leaves compatibly: the same backend sends each leaf, and the buckets are the same.
 
 The devices themselves may differ. On gloo, a rank on the CPU can work with one on a GPU.
 """
@@ -18,7 +18,7 @@ _FIX = "place the leaves alike on all ranks, and create placeholders with torch.
 
 
 class LeafDevices(NamedTuple):
-    """Where one rank has the leaves that it sends. Empty leaves are left out."""
+    """The devices and dtypes of the leaves that one rank sends, excluding empty leaves."""
 
     devices: Mapping[str, str]
     """Path -> device, such as ``"cuda:1"``, in natural order."""
@@ -27,7 +27,7 @@ class LeafDevices(NamedTuple):
     """The device types that have their own backend. All others are sent through the host."""
 
     def list_streamed(self) -> list[str]:
-        """Return the leaves that their device's backend sends."""
+        """Return the paths of the leaves that are sent by a device backend such as NCCL, and not through the host."""
         return [path for path, device in self.devices.items() if get_device_type(device) in self.streamed]
 
     def group_leaves(self) -> dict[str, str]:

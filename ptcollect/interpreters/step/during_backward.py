@@ -23,7 +23,7 @@ from ptcollect.stages.stage_internals import Sent
 
 @dataclass(frozen=True, repr=False)
 class DuringBackward(Pipeline):
-    """Starts the pipeline inside before all leaves are there; if others come than were expected, runs it again.
+    """Starts `inner` while backward is still producing gradients, and reruns it if the used leaves were mispredicted.
 
     Only the *head*, the stages up to the first that communicates, can work part by part. The rest needs its whole
     result. Stages are pure, so a wrong guess costs traffic and changes nothing.
@@ -70,26 +70,29 @@ class DuringBackward(Pipeline):
             await _settle_usage(arrivals, sent, context)
 
         # Backward has ended: run on the leaves that it has really delivered.
-        came = arrivals.take(sorted_paths(arrivals.usage.paths))
+        delivered = arrivals.take(sorted_paths(arrivals.usage.paths))
         whole = WithSparse(Chain(stages)) if reuse is None else Chain((Committing(head, reuse), *rest))
-        return await whole.apply(Donated(came) if isinstance(tree, Donated) else came, state, context)
+        return await whole.apply(Donated(delivered) if isinstance(tree, Donated) else delivered, state, context)
 
     def _can_start_early(self, sent: Sent) -> bool:
         dims = {stage.engine_hints.mesh_dim for stage in self.inner.all_stages()} - {None}
-        # Ranks that have leaves of their own along one of these would not repeat the call together.
+        # Ranks with rank-local leaves along one of these dims would not repeat the call together.
         is_shared = all(sent.get(axis) == self.arrivals.like.keys() for axis in dims)
         stages_allow = all(stage.engine_hints.starts_early for stage in self.inner.sequence())
         return self.arrivals.early and is_shared and stages_allow
 
 
 async def _exchange_weights(stage: Pipeline, arrivals: Arrivals, context: Context) -> Pipeline | None:
-    """The ranks exchange their weights once, before the first bucket."""
+    """Exchange the ranks' sample weights once, before the first bucket, if `stage` is `Weighted`.
+
+    Returns the stage to run, or None if no rank has samples.
+    """
     return await stage.exchange_weights(arrivals.like, context) if isinstance(stage, Weighted) else stage
 
 
 @dataclass(frozen=True, repr=False)
 class _AsTheyCome(Pipeline):
-    """Runs the pipeline inside on each part of the tree as soon as backward has delivered that."""
+    """Runs `inner` on each part of the tree, such as a bucket, as soon as backward has produced its gradients."""
 
     inner: Pipeline
     by: Parts
@@ -98,7 +101,7 @@ class _AsTheyCome(Pipeline):
     routes: Sent
 
     async def apply(self, tree: Leaves, state: StageStates, context: Context) -> tuple[Leaves, StageStates]:
-        async def one(paths: Sequence[str]) -> tuple[Leaves, StageStates]:
+        async def run_part(paths: Sequence[str]) -> tuple[Leaves, StageStates]:
             await Arrival(About(), [], self.arrivals, paths)
             part = self.arrivals.take(sorted(paths, key=place.__getitem__))  # in the order of the tree
             return await WithSparse(self.inner).apply(
@@ -107,10 +110,10 @@ class _AsTheyCome(Pipeline):
 
         place = {path: i for i, path in enumerate(tree)}
         sizes = [sum([tree[path].nbytes for path in paths]) for paths in self.by]
-        done = await context.fork([one(paths) for paths in self.by], sizes)
+        done = await context.fork([run_part(paths) for paths in self.by], sizes)
         sparse = tuple(path for path in tree if path in self.arrivals.usage.sparse)
         if sparse:  # after the others: the exchange of row indices has other peers than the reducer
-            done.append(await one(sparse))
+            done.append(await run_part(sparse))
         await self.order.update(self.arrivals.delivered_at, self.routes, context)
         out = {path: leaf for leaves, _ in done for path, leaf in leaves.items()}
         part_states = [(paths, new) for paths, (_, new) in zip([*self.by, sparse], done, strict=False)]
@@ -118,12 +121,12 @@ class _AsTheyCome(Pipeline):
 
 
 class _WrongGuessError(Exception):
-    """The head has run on other gradients than the final ones."""
+    """The stages that started during backward ran on gradients that differ from the final ones."""
 
 
 @dataclass(frozen=True, repr=False)
 class _ConfirmGuess(Pipeline):
-    """Waits for the end of the pass, and raises unless the ranks have used the leaves of `guess`."""
+    """Waits for backward to end, and raises unless the ranks used exactly the leaves that `guess` predicted."""
 
     needs_group = True
 
@@ -138,7 +141,7 @@ class _ConfirmGuess(Pipeline):
 
 
 async def _settle_usage(arrivals: Arrivals, sent: Sent, context: Context) -> Usage:
-    """The leaves that have come on some rank which shares them, when nothing is left to come."""
+    """Wait for backward to deliver all gradients, and return which leaves were used by any rank that shares them."""
     await Arrival(About(), [], arrivals, arrivals.list_awaited())
     if not arrivals.certain:
         arrivals.usage = await exchange_usage(arrivals.like, arrivals.delivered, sent, context, arrivals.doubts)

@@ -1,4 +1,4 @@
-"""Warns of a mean that ignores the nodes of a GPU cluster, and so sends more over their uplinks than it has to."""
+"""Warns when a reducer ignores the node topology of a GPU cluster, and so causes unnecessary inter-node traffic."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ MIN_BYTES = 4 << 20
 
 
 class FlatTrafficWarning:
-    """Warns once for each reducer that communicates with ranks at other positions in other nodes."""
+    """Warns once for each non-hierarchical reducer, which exchanges data between different local ranks of two nodes."""
 
     def __init__(self) -> None:
         self.warned: set[str] = set()
@@ -26,7 +26,7 @@ class FlatTrafficWarning:
         self._bytes: Counter[tuple[str, Nodes]] = Counter()
 
     def count(self, request: Request[Any], rank: int, nodes: Nodes) -> None:
-        """Add a request that `rank` has launched in a stream to the call under way."""
+        """Add the bytes of a device request by `rank` to the current call's total, if the request ignores the nodes."""
         if not nodes.has_two_levels or request.about.subgroup:
             return
         level_peers, key = _find_level_peers(nodes, rank), (request.about.stage, nodes)
@@ -36,7 +36,7 @@ class FlatTrafficWarning:
             self._bytes[key] += (len(request.ranks) - 1) * request.part * request.tensor.itemsize
 
     def end_call(self, pipeline: Pipeline) -> None:
-        """Check the call of `pipeline` that has ended."""
+        """Warn if the finished call of `pipeline` sent too many bytes without regard to nodes, and reset the counts."""
         counts, self._bytes = self._bytes, Counter()
         for (name, nodes), total in counts.items():
             if total <= pipeline.period * MIN_BYTES or name in self.warned or not _can_add_levels(pipeline, name):
@@ -61,7 +61,10 @@ def _find_level_peers(nodes: Nodes, rank: int) -> frozenset[int]:
 
 
 def _can_add_levels(pipeline: Pipeline, name: str) -> bool:
-    """Return whether the advice applies. With a sparse codec or a robust reducer, it would change the method."""
+    """Return whether to advise a hierarchical reduction for the reducer `name`.
+
+    With a sparse codec or a robust reducer, that would change the method.
+    """
     is_mean = any(each.name == name and each.elementwise and not each.robust for each in pipeline.reducers())
     is_sparse = any(codec.max_encodings is not None for codec in list_codecs(pipeline))
     return is_mean and not is_sparse

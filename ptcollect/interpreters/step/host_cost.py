@@ -1,7 +1,7 @@
-"""What requests cost the host: the Python that prepares, launches and completes them, apart from work on elements.
+"""Estimates the CPU overhead of preparing, launching and completing requests in Python, excluding tensor arithmetic.
 
-The figures are CPU times on a device that only counts, from ``python -m benchmarks cluster_cost``. Real launches come
-on top, and hosts differ by a factor of two.
+The figures are CPU times on a mock device that only counts operations, from ``python -m benchmarks cluster_cost``. Real
+launches add to them, and hosts differ by a factor of two.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ GPU_STEP = 0.25
 
 
 def estimate_host_seconds(request: Request[Any], *, in_stream: bool) -> float:
-    """Return the host's time for `request`; `in_stream` says whether collectives are native calls."""
+    """Estimate the CPU overhead of `request` in seconds. `in_stream` says whether collectives are native calls."""
     if isinstance(request, Exchange) and request.is_batched:
         return _COLLECTIVE + len(request.send) * _PLAIN_MESSAGE
     if isinstance(request, Exchange):
@@ -43,12 +43,12 @@ class HostCostWarning:
         self._replaceable = {"ring_reduce", "all_to_all_avg", "auto_reduce"}
 
     def count(self, request: Request[Any]) -> None:
-        """Add a request that is launched in a stream to the call under way."""
+        """Add the estimated host time of a device request to the current call's total."""
         if request.about.stage in self._replaceable:
             self._seconds[request.about.stage] += estimate_host_seconds(request, in_stream=True)
 
     def end_call(self, steps: int, warned: Container[str]) -> None:
-        """Judge the call that has ended, which is made once in so many training `steps`.
+        """Warn if the finished call's host time exceeds `steps` typical GPU steps, the interval between two calls.
 
         The reducers in `warned` are skipped, because they have already had another warning.
         """

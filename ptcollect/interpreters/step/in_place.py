@@ -1,4 +1,4 @@
-"""When a call may defer its writes, and where it commits those to its residuals; see `stages/comm/reuse.py`."""
+"""Decides when a call may defer its in-place writes, and commits the residual updates; see `stages/comm/reuse.py`."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from ptcollect.stages.pipeline import Pipeline
 
 
 def can_defer_results(pipeline: Pipeline) -> bool:
-    """Return whether no stage of `pipeline` reads the results of its reducer."""
+    """Return whether writing the reducer's results may be deferred, because no stage of `pipeline` reads them."""
     return (
         pipeline.consensus
         and all(stage.engine_hints.defers_writes for stage in pipeline.all_stages())
@@ -22,7 +22,10 @@ def can_defer_results(pipeline: Pipeline) -> bool:
 
 
 def can_commit_after(sender: Pipeline, rest: Sequence[Pipeline], context: Context) -> bool:
-    """Return whether no stage of `sender` reads its results, and nothing after it can fail or skip the step."""
+    """Return whether residuals may be updated in place right after `sender`.
+
+    That requires that no stage of `sender` reads its results, and that no later stage can fail or skip the step.
+    """
     return (
         context.nonfinite is not None
         and context.unguarded is None
@@ -34,7 +37,7 @@ def can_commit_after(sender: Pipeline, rest: Sequence[Pipeline], context: Contex
 
 @dataclass(frozen=True, repr=False)
 class Committing(Pipeline):
-    """Runs the pipeline inside with deferred writes, and commits them if its whole result is finite."""
+    """Runs `inner` with its in-place residual updates deferred, and commits them only if the whole result is finite."""
 
     inner: Pipeline
     reuse: ResidualReuse

@@ -1,4 +1,4 @@
-"""The order in which a call starts its buckets during backward: that in which earlier passes delivered them.
+"""Chooses the launch order of buckets during backward, from the order in which earlier passes produced the gradients.
 
 Names say little about backward: GPT-2's embedding ``wte`` sorts last and gets its gradient last. So the ranks compare
 what they have observed, and agree on one order for later calls. It decides when a bucket is sent, never what it holds,
@@ -20,7 +20,7 @@ _NEVER = 2**31 - 1
 
 
 class LaunchOrder:
-    """The agreed order of the leaves `paths`, which this rank sends. It starts as the reverse of their names."""
+    """The order in which all ranks start sending the leaves `paths`. Initially it is the reverse order of names."""
 
     def __init__(self, paths: frozenset[str]) -> None:
         self._positions = {path: position for position, path in enumerate(reversed(sorted_paths(paths)))}
@@ -36,7 +36,7 @@ class LaunchOrder:
         return sorted(parts, key=lambda paths: positions.get(paths[-1], sys.maxsize) if paths else sys.maxsize)
 
     async def update(self, delivered_at: Mapping[str, int], sent: Sent, context: Context) -> None:
-        """Count a call. In calls 1, 2, 4, 8 ..., order the leaves by their latest delivery on any rank."""
+        """Update the launch order in calls 1, 2, 4, 8 ...: sort the leaves by their latest delivery on any rank."""
         self._calls += 1
         if self._calls.bit_count() > 1:
             return
@@ -51,7 +51,7 @@ class LaunchOrder:
 
 
 class LaunchOrders(dict[frozenset[str], LaunchOrder]):
-    """The orders on one group, by the leaves that are sent. All ranks clear it after a failed call."""
+    """A group's `LaunchOrder` for each set of sent leaves. All ranks clear it after a failed call."""
 
     def __missing__(self, paths: frozenset[str]) -> LaunchOrder:
         return self.setdefault(paths, LaunchOrder(paths))

@@ -60,7 +60,7 @@ def check_loss_scale(pipeline: Pipeline, scale: Any) -> None:
 def apply_loss_scale(
     pipeline: Pipeline, context: Context, scale: float | Callable[[], float], like: Leaves, *, is_traced: bool
 ) -> tuple[Pipeline, Context]:
-    """Return the pipeline and the context that take scaled gradients with the dtypes of `like`."""
+    """Return `pipeline` and `context` adapted to loss-scaled gradients with the dtypes of `like`."""
     if callable(scale) or (scale != 1 and not _needs_scale(pipeline)):
         scale = _ANY_SCALE
     dtypes = {path: leaf.dtype for path, leaf in like.items()}

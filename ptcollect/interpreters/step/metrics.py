@@ -1,4 +1,4 @@
-"""`metrics`: numbers for a logger, whatever way pipelines are run."""
+"""`metrics`: communication statistics for logging, which cover every way of running a pipeline."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ def metrics(state: State | None = None) -> dict[str, float]:
 
 @dataclass(eq=False)
 class Meter:
-    """The totals of the calls that one handle has made."""
+    """Accumulates the traffic, wait time and other metrics of one handle's calls."""
 
     traffic: Traffic = field(default_factory=Traffic)
     seconds_waited: float = 0.0
@@ -86,7 +86,7 @@ class Meter:
 
 
 def waited(seconds: float, meter: Meter | None = None) -> None:
-    """This process has waited so long for a message."""
+    """Add `seconds` to the time spent waiting for messages, in the process's totals and in `meter`."""
     with _lock:
         _totals["seconds_waited"] += seconds
         if meter is not None:
@@ -94,7 +94,7 @@ def waited(seconds: float, meter: Meter | None = None) -> None:
 
 
 def called(measured: Mapping[str, Tensor], meter: Meter | None = None, *, skipped: bool) -> None:
-    """A call has ended in which stages measured this."""
+    """Record a finished call's `measured` values and whether it was `skipped`, for the process and in `meter`."""
     with _lock:
         _totals["skipped"] += skipped
         _latest.update(measured)
@@ -104,12 +104,12 @@ def called(measured: Mapping[str, Tensor], meter: Meter | None = None, *, skippe
 
 
 def _residual_norm(state: State) -> float:
-    return math.sqrt(sum(float(torch.linalg.vector_norm(leaf)) ** 2 for leaf in _residuals(state)))
+    return math.sqrt(sum(float(torch.linalg.vector_norm(leaf)) ** 2 for leaf in _iterate_residuals(state)))
 
 
-def _residuals(state: Mapping[str, Any]) -> Iterator[Tensor]:
+def _iterate_residuals(state: Mapping[str, Any]) -> Iterator[Tensor]:
     for name, value in state.items():
         if name == "residual":
             yield from (unpacked(tensor) for residual in value.values() for tensor in list_tensors(residual))
         elif isinstance(value, dict):
-            yield from _residuals(value)
+            yield from _iterate_residuals(value)

@@ -19,7 +19,7 @@ _NUMBER_DTYPES = {f"{_NUMBER} float": "float64", f"{_NUMBER} int": "int64", f"{_
 
 @dataclass(frozen=True)
 class Description:
-    """All that ranks must agree on before a call, and what an error needs to say."""
+    """One rank's full description of a call: the values that must match across ranks, and details for errors."""
 
     pipeline: str
     """The pipeline as code, for messages."""
@@ -28,7 +28,7 @@ class Description:
     leaves: list[tuple[str, list[int] | None, str]]
     """Path, shape (None for a missing leaf) and dtype of every leaf that is sent, in natural order."""
     line: list[int]
-    """This rank's numbers on the axes along which nothing is sent; where they are the same, leaves must be."""
+    """This rank's coordinates on the axes along which nothing is sent. Ranks with equal ones need matching leaves."""
     failure: str | None = None
     """Why this rank cannot take part, if it cannot."""
     last_failed: bool = False
@@ -59,7 +59,7 @@ def describe_leaf(path: str, leaf: Tensor | None, *, is_number: bool) -> tuple[s
 
 
 def settle(described: Sequence[Description], mine: Description, name: str) -> dict[str, tuple[list[int], str]]:
-    """What to do where descriptions differ: fill in missing leaves, or raise the same error on every rank.
+    """Resolve differing descriptions of a call: find the leaves to fill with zeros, or raise on every rank alike.
 
     `name` is that of the pipeline, and selects the advice.
 
@@ -80,9 +80,9 @@ def settle(described: Sequence[Description], mine: Description, name: str) -> di
     for what, fact in first.facts.items():
         odd = next((each for each in described if each.facts[what] != fact), None)
         if odd is not None:
-            here, there = (each.pipeline if what == "pipelines" else each.facts[what] for each in (first, odd))
+            expected, found = (each.pipeline if what == "pipelines" else each.facts[what] for each in (first, odd))
             raise CallMismatchError(
-                f"ranks brought different {what}: {first.rank} has {here}, {odd.rank} has {there}; every rank must "
+                f"ranks brought different {what}: {first.rank} has {expected}, {odd.rank} has {found}; every rank must "
                 "make the same call in the same order"
             )
     lines = {tuple(each.line): [other for other in described if other.line == each.line] for each in described}
@@ -93,13 +93,15 @@ def settle(described: Sequence[Description], mine: Description, name: str) -> di
                 f"ranks brought different positions in their nodes: {first.rank} has {first.position}, {odd.rank} has "
                 f"{odd.position}; a pipeline between nodes must connect ranks with the same position"
             )
-    missing_by_line = {line: _missing_leaves(ranks, mine, name) for line, ranks in lines.items()}
+    missing_by_line = {line: _find_missing_leaves(ranks, mine, name) for line, ranks in lines.items()}
     for ranks in lines.values():
         _compare_devices(ranks)
     return missing_by_line[tuple(mine.line)]
 
 
-def _missing_leaves(described: Sequence[Description], mine: Description, name: str) -> dict[str, tuple[list[int], str]]:
+def _find_missing_leaves(
+    described: Sequence[Description], own: Description, name: str
+) -> dict[str, tuple[list[int], str]]:
     show = functools.partial(_show, has_length=name != "tiled_all_gather")
     tables = {each.rank: {path: (shape, dtype) for path, shape, dtype in each.leaves} for each in described}
     wanted: dict[str, tuple[list[int], str]] = {}
@@ -133,12 +135,12 @@ def _missing_leaves(described: Sequence[Description], mine: Description, name: s
                 f"leaf {path!r} is None on {odd} and {show((shape, dtype))} on {first}; pass a tensor on all ranks: "
                 "zeros, or with tiled=True one of length 0"
             )
-        if odd is not None and mine.facts["missing options"] != "zeros":
+        if odd is not None and own.facts["missing options"] != "zeros":
             raise TreeMismatchError(
                 f"leaf {path!r} is None (no gradient) on {odd} and {show((shape, dtype))} on {first}; "
                 'pass missing="zeros" to count a missing gradient as zeros'
             )
-        if mine.rank not in present:
+        if own.rank not in present:
             wanted[path] = (shape or [], dtype)
     return wanted
 

@@ -1,4 +1,4 @@
-"""Sends the Python numbers of a call together under a bare reducer."""
+"""Packs the Python scalars of a tree into shared buckets when the pipeline is a single reducer."""
 
 from __future__ import annotations
 
@@ -28,7 +28,10 @@ _ELEMENTWISE = (
 
 
 def bucket_numbers(pipeline: Pipeline, numbers: Collection[str], wire: Wire) -> Wire:
-    """Return `wire` with a bucket for the `numbers` of each dtype, if `pipeline` is a built-in, elementwise reducer."""
+    """Return `wire` set to pack the Python scalars `numbers` into one bucket per dtype.
+
+    `wire` is unchanged unless `pipeline` is a built-in, elementwise reducer.
+    """
     if not isinstance(pipeline, Reducer) or pipeline.runs_user_code:
         return wire
     if not (pipeline.selects or pipeline.name in _ELEMENTWISE):

@@ -1,4 +1,4 @@
-"""A comparison of the replicas' weights whose digests are part of the consistency check of a call."""
+"""Detects diverged replicas, by adding digests of sampled weights to the consistency check of a call."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from ptcollect.stages.stage_internals import Sent
 
 
 class ReplicaProbe:
-    """CPU `samples` of this rank's weights, of which the ranks along each mesh dim should have `routes` in common."""
+    """Compares CPU `samples` of the weights across ranks. `routes` lists the leaves that must match, by mesh dim."""
 
     def __init__(self, samples: Leaves, routes: Sent) -> None:
         self.samples, self.routes = {path: samples[path] for path in sorted_paths(samples)}, routes

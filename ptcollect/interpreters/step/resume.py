@@ -1,4 +1,4 @@
-"""The state that a rank goes on from: its own, its part of a checkpoint, or what other ranks have left."""
+"""Restores a rank's pipeline state from a per-rank state or a checkpoint, and reshards states to another world size."""
 
 from __future__ import annotations
 
@@ -21,10 +21,12 @@ _MAX_RANKS = 1 << 20
 def resumed(
     pipeline: Pipeline, state: State | None, rank: int, ranks: int, shard: str = "", *, warns: bool = True
 ) -> State:
-    """`state` as that of `pipeline` on this rank of so many, which holds `shard` of the model ("": all of it).
+    """Validate `state`, and return it as the per-rank state of `pipeline` for `rank` in a world of size `ranks`.
+
+    `state` may be a checkpoint. `shard` names the model shard that this rank holds; "" means the whole model.
 
     Raises:
-        PipelineError: it is another pipeline's, another rank's, or that of another shard.
+        PipelineError: the state belongs to another pipeline, rank or shard.
     """
     if not state:
         return pipeline.checked_state(state) if pipeline.stateful else {}
@@ -32,16 +34,22 @@ def resumed(
     if is_checkpoint(state):
         pipeline.checked_state(read_common(state))
         state = unpack_checkpoint(
-            state, find_keepers(pipeline), _first(pipeline), rank, ranks, op=_op(pipeline), warns=warns
+            state,
+            find_keepers(pipeline),
+            _init_empty_state(pipeline),
+            rank,
+            ranks,
+            op=_find_reduce_op(pipeline),
+            warns=warns,
         )
     return claim_state(pipeline.checked_state(state), rank, ranks, shard)
 
 
 def find_keepers(pipeline: Pipeline) -> dict[str, Stage]:
-    """Return the stages by state key, with the `merges` by which a checkpoint may treat their entries.
+    """Return the stateful stages by state key, each with the `merges` rules that a checkpoint may apply to its entries.
 
-    DiLoCo's global parameters are the same on all ranks only if the results inside it are. Where custom code there
-    does not declare that, each rank saves its own.
+    DiLoCo's global parameters are the same on all ranks only if the results of its inner pipeline are. If custom code
+    in that pipeline does not declare this, each rank saves its own copy.
     """
     unproven = [
         each.wrapper
@@ -57,7 +65,7 @@ def find_keepers(pipeline: Pipeline) -> dict[str, Stage]:
 
 
 def migrate_state(pipeline: Pipeline, state: State) -> State:
-    """Return a rank state in today's layout, as far as that is possible without the leaves."""
+    """Convert a per-rank state to the current layout, as far as that is possible without the leaves."""
     saved = unnamed(pipeline.state_names, pipeline.checked_state(state))
     return state | named(pipeline.state_names, migrate_stages(saved, pipeline.by_state_key, pipeline.begin({}), ()))
 
@@ -112,19 +120,20 @@ def reshard(pipeline: Pipeline | str, states: Sequence[State], ranks: int) -> li
     if not pipeline.stateful:
         return [{} for _ in range(ranks)]
     states = [migrate_state(pipeline, state) for state in states]
-    keepers, first = find_keepers(pipeline), _first(pipeline)
+    keepers, first = find_keepers(pipeline), _init_empty_state(pipeline)
     own, new = [own_part(state, keepers) for state in states], own_part(quiet(states[0], keepers), keepers)
     common = {"step": states[0]["step"], **common_part(states[0], keepers)}
     before = read_world_size(states[0], len(states))
     return [
-        of_rank(own[q::ranks] or [new], common, keepers, first, before, ranks, op=_op(pipeline)) for q in range(ranks)
+        of_rank(own[q::ranks] or [new], common, keepers, first, before, ranks, op=_find_reduce_op(pipeline))
+        for q in range(ranks)
     ]
 
 
-def _first(pipeline: Pipeline) -> State:
-    """What its stages begin with where there are no parameters."""
+def _init_empty_state(pipeline: Pipeline) -> State:
+    """Return the initial stage states of `pipeline` for a tree without parameters."""
     return named(pipeline.state_names, pipeline.begin({}))
 
 
-def _op(pipeline: Pipeline) -> str:
+def _find_reduce_op(pipeline: Pipeline) -> str:
     return "sum" if any(reducer.result == "sum" for reducer in pipeline.reducers()) else "mean"

@@ -1,13 +1,13 @@
-"""Runs one rank's coroutines: which one goes next, and in which order requests are made.
+"""Schedules one rank's coroutines, and determines the order in which their communication requests are posted.
 
-`drive` is a generator, so it knows neither sockets nor clocks. It posts requests through the `post` it is given and
-yields the handle it must wait for: always the oldest. The order in which requests are posted is therefore a function of
-the program alone, never of timing, which is what NCCL demands and gloo forgives until it deadlocks.
+`drive` is a generator, so it uses neither sockets nor clocks. It posts requests through the given `post` and yields the
+handle to wait for, always the oldest. The order in which requests are posted therefore depends only on the program,
+never on timing. NCCL requires this, and gloo hides violations until it deadlocks.
 
-The one exception is `Order.BY_TAG`: a task that waits for backward does not hold up the others, so
-ranks may take tasks in different orders. That needs messages matched by tag, and more: a rank that waits for an answer
-must still post what has become ready, and a task must exchange with the same peers in all its rounds. Then whatever a
-rank waits for was posted before what its peer waits for, on and on, and there can be no circle.
+The one exception is `Order.BY_TAG`: a task that waits for backward does not block other tasks, so ranks may run tasks
+in different orders. That has three conditions: messages are matched by tag, a waiting rank still posts the requests
+that become ready, and a task exchanges with the same peers in all its rounds. Then the request that a rank waits for
+was always posted before the one that its peer waits for, so the waits cannot form a cycle.
 """
 
 from __future__ import annotations
@@ -34,14 +34,14 @@ class Order(enum.Enum):
     then launched at once. Only a transfer that `overlaps_next` lets the next bucket start first, and is waited for
     after that one's first launch. This too is a function of the program alone."""
     BY_TAG = enum.auto()
-    """The same, but leaves that have arrived come first."""
+    """The oldest transfer too, but tasks whose gradients have arrived come first."""
 
 
 class Posted(Protocol):
-    """A posted request."""
+    """The handle of a communication request that has been started."""
 
     def result(self) -> Any:
-        """The answer, or raises; called once, when the driver says that it is there."""
+        """Return the request's result, or raise its error. It is called once, after the request has been waited for."""
 
 
 @dataclass(eq=False)
@@ -66,7 +66,7 @@ class Task:
 
 @dataclass(eq=False)
 class _Join:
-    """A fork under way."""
+    """Tracks the child tasks of a running fork, and collects their results for the parent."""
 
     parent: Task
     waiting: deque[Task]
@@ -82,9 +82,10 @@ Post = Callable[[Request[Any], Task], Posted]
 def drive(
     main: Coroutine[Any, Any, Any], post: Post, order: Order = Order.OLDEST_FIRST
 ) -> Generator[Posted, bool | None, Any]:
-    """Run `main` to its end; yields each posted handle when it is that handle's turn to be waited for.
+    """Run the coroutine `main` to completion, yielding each posted handle that the caller must wait for next.
 
-    Sent ``False``, it is told that leaves have arrived and that the handle has not been waited for yet.
+    The caller sends ``False`` to signal that gradients have arrived and that it has not finished waiting for the
+    handle.
 
     Args:
         main: the program.
@@ -118,13 +119,13 @@ class _Driver:
                     self._advance(*self.ready.pop())
                 if self.outcome:
                     return self.outcome[0]
-                position = self._turn()
+                position = self._choose_next_wait()
                 handle, task = self.posted[position]
                 if (yield handle) is False:  # leaves have arrived meanwhile, so another task may be next
                     continue
                 del self.posted[position]
                 if task.closed:
-                    continue  # its fork failed elsewhere; the transfer is over, nobody wants the answer
+                    continue  # a sibling task has failed, so the result of this finished transfer is not needed
                 try:
                     answer = handle.result()
                 except Exception as error:  # raised at the task's await, where it can clean up
@@ -136,8 +137,8 @@ class _Driver:
         finally:
             self._close(self.main)
 
-    def _turn(self) -> int:
-        """Whose turn it is to be waited for: a position in `posted`."""
+    def _choose_next_wait(self) -> int:
+        """Return the index in `posted` of the request to wait for next."""
         if self.order is Order.OLDEST_FIRST:
             return 0
         requests = [task.request for _, task in self.posted]
@@ -166,7 +167,7 @@ class _Driver:
             self._start(task, request)
         elif isinstance(request, (Exchange, Collective, AllReduce, Arrival)):
             try:
-                self.posted.append((self._posted(request, task), task))
+                self.posted.append((self._post_request(request, task), task))
             except Exception as error:
                 self.ready.append((task, None, error))
         else:
@@ -177,7 +178,7 @@ class _Driver:
             )
             self.ready.append((task, None, misuse))
 
-    def _posted(self, request: Request[Any], task: Task) -> Posted:
+    def _post_request(self, request: Request[Any], task: Task) -> Posted:
         before, about = task.request, request.about
         same = before is not None and before.about.stage == about.stage and before.about.leaf == about.leaf
         task.request = request
@@ -199,7 +200,7 @@ class _Driver:
         self._admit(task.join)
 
     def _admit(self, join: _Join) -> None:
-        """Start the waiting children that fit the window; always two, so that one is sent while another is encoded."""
+        """Start the waiting children that fit the window. At least two run, so that sending overlaps with encoding."""
         first, waiting = len(self.ready), join.waiting
         while waiting and (waiting[0].size <= join.room or len(join.running) < 2):
             child = waiting.popleft()
@@ -248,7 +249,7 @@ class _Driver:
 
 
 def innermost_line(coroutine: Any) -> str:
-    """``file:line in function`` of the deepest coroutine that `coroutine` is suspended in, asyncio's own left out."""
+    """Return ``file:line in function`` of the deepest frame outside asyncio in which `coroutine` is suspended."""
     while hasattr(getattr(coroutine, "cr_await", None), "cr_frame"):
         if "asyncio" in Path(coroutine.cr_await.cr_code.co_filename).parts:
             break

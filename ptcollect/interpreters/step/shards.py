@@ -1,4 +1,4 @@
-"""DTensors in a call: ranks that hold different parts of one may not average them, and have no norm by themselves.
+"""Checks for sharded DTensors: different shards must not be averaged, and one shard does not determine the norm.
 
 A group is given as axis -> the global ranks along it.
 """
@@ -15,9 +15,9 @@ from ptcollect.stages.stage_internals import Sent
 
 
 def in_common(dtensors: Mapping[str, Any], paths: frozenset[str], group: Mapping[str | None, Sequence[int]]) -> Sent:
-    """Axis -> the leaves that the ranks along it have in common, for every axis along which some are cut up.
+    """Return, for each axis along which some DTensor is sharded, the leaves that are not sharded along it.
 
-    What is cut up over other ranks than those along an axis has the name of its own mesh dim in brackets.
+    A sharded mesh dim whose ranks match no axis of `group` is keyed by its name in parentheses.
     """
     axes = {frozenset(ranks): axis for axis, ranks in group.items()}
     parts: dict[str | None, set[str]] = {}
@@ -33,7 +33,7 @@ def refuse_to_mix(
     """Raise if `pipeline` would average different parts of a DTensor.
 
     Raises:
-        PipelineError: it names the leaf, the ranks, and the group to pass.
+        PipelineError: the message names the leaf, the ranks, and the group to pass.
     """
     for axis, paths in sent.items():
         along = frozenset(group.get(axis, ()))

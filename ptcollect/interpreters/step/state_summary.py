@@ -1,4 +1,4 @@
-"""`state_summary`: what a state holds, for a reader."""
+"""`state_summary`: formats a pipeline's state as a human-readable table."""
 
 from __future__ import annotations
 
@@ -29,23 +29,23 @@ def state_summary(state: State) -> str:
       a                      norm 2          largest 1
       b                      norm 0          largest 0
     """
-    rows = list(_rows(state, ""))
+    rows = list(_format_rows(state, ""))
     width = max((len(name) for name, _ in rows), default=0)
     return "\n".join(f"{name:<{width}}  {what}" for name, what in rows)
 
 
-def _rows(state: State, prefix: str) -> Iterator[tuple[str, object]]:
+def _format_rows(state: State, prefix: str) -> Iterator[tuple[str, object]]:
     for key, value in state.items():
         name = f"{prefix}{key}"
         if not isinstance(value, dict):
             yield name, tuple(value.shape) if isinstance(value, Tensor) else value
         elif value and all(isinstance(leaf, Tensor) for leaf in value.values()):
-            yield from _of_tensors(name, value, norms=key == "residual")
+            yield from _format_tensor_rows(name, value, norms=key == "residual")
         else:
-            yield from _rows(value, f"{name}.")
+            yield from _format_rows(value, f"{name}.")
 
 
-def _of_tensors(name: str, leaves: dict[str, Tensor], *, norms: bool) -> Iterator[tuple[str, str]]:
+def _format_tensor_rows(name: str, leaves: dict[str, Tensor], *, norms: bool) -> Iterator[tuple[str, str]]:
     held = f"{len(leaves)} tensors, {sum(leaf.nbytes for leaf in leaves.values())} bytes"
     if not norms:
         yield name, held

@@ -38,7 +38,7 @@ class Traffic:
     """Bytes of metadata sent for the consistency check that precedes the payload."""
 
     def count(self, request: Request[object], rank: int, size: int) -> None:
-        """Add what `rank` of `size` sends for one request."""
+        """Add the traffic that `rank`, in a group of `size` ranks, sends for `request`."""
         if isinstance(request, Exchange):
             sizes = [packet.data.nbytes for packet in request.send.values() if packet.data.nbytes]
             if request.control:
@@ -61,7 +61,7 @@ class Traffic:
 
 
 def by_rank(ranks: Sequence[Traffic]) -> dict[str, Any]:
-    """Each count as a list over `ranks`, under its name."""
+    """Return a dict from the name of each `Traffic` counter to the list of its values on `ranks`."""
     return {field.name: [getattr(each, field.name) for each in ranks] for field in fields(Traffic)}
 
 
@@ -87,7 +87,7 @@ def traffic() -> Iterator[Traffic]:
 
 
 def count_for_good() -> Traffic:
-    """A counter of everything from now on."""
+    """Register and return a counter of all traffic that this process sends from now on."""
     counter = Traffic()
     with _lock:
         _active.append(counter)
@@ -95,7 +95,7 @@ def count_for_good() -> Traffic:
 
 
 def count(request: Request[object], rank: int, size: int) -> None:
-    """Tell every open `traffic` block of one request."""
+    """Add the traffic of `request` to every active counter, such as those of open `traffic` blocks."""
     with _lock:
         for counter in _active:
             counter.count(request, rank, size)

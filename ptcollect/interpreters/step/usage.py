@@ -16,7 +16,7 @@ from ptcollect.stages.comm.control import any_of
 from ptcollect.stages.stage_internals import Sent, by_axes
 
 CHANGED, INTERRUPTED = DOUBTS = "changed", "interrupted"
-"""A leaf changed after its delivery; another call on the group could not wait for the end of the pass."""
+"""Reasons to discard a speculative result: a leaf changed after its delivery, or another call interrupted the pass."""
 
 
 class Usage(NamedTuple):
@@ -24,9 +24,9 @@ class Usage(NamedTuple):
 
     paths: frozenset[str]
     sparse: frozenset[str] = frozenset()
-    """Those of `paths` that are sparse on every rank that has them."""
+    """The subset of `paths` that is sparse on every rank that has a gradient."""
     doubts: frozenset[str] = frozenset()
-    """Those of `DOUBTS` that any rank has; see `Arrivals.doubts`."""
+    """The entries of `DOUBTS` that any rank has reported; see `Arrivals.doubts`."""
 
     def conform(self, path: str, leaf: Tensor | None, template: Tensor) -> Tensor:
         """Return `leaf` in the layout that the other ranks expect, or zeros in its place."""
@@ -42,7 +42,10 @@ class Usage(NamedTuple):
 async def exchange_usage(
     paths: Iterable[str], leaves: Leaves, sent: Sent, context: Context, doubts: Collection[str] | None = None
 ) -> Usage:
-    """Tell the ranks that share each of `paths` whether it is among `leaves`, in two bits a path, and the `doubts`."""
+    """Return which of `paths` have a dense or sparse gradient in `leaves` on any rank that shares them.
+
+    The exchange takes two bits per path. It also combines the ranks' `doubts`, their reasons to discard the result.
+    """
     own_flags = {("s" if leaf.is_sparse else "d") + path for path, leaf in leaves.items()}.union(doubts or ())
     extra = () if doubts is None else DOUBTS
     flags: set[str] = set()

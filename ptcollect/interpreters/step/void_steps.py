@@ -1,4 +1,4 @@
-"""Steps in which some rank had NaN or infinity: every rank gets NaN, and none remembers anything of them."""
+"""Skipped steps: if any rank has NaN or Inf, all ranks return NaN and the step's values stay out of the state."""
 
 from __future__ import annotations
 
@@ -18,20 +18,20 @@ from ptcollect.stages.stage_internals import Sent
 
 
 async def is_void(pipeline: Pipeline, out: Leaves, sent: Sent, context: Context) -> bool:
-    """Whether NaN or infinity came into the step on any rank; the same answer on all of them.
+    """Return whether any rank had NaN or Inf in this step. All ranks get the same answer.
 
-    What all ranks get of what they send has it on all of them alike. Only where some of it stays on a rank, or ends
-    with other bits elsewhere, do they ask each other.
+    A reduced result that is identical on all ranks already carries this information. The ranks exchange a flag only if
+    some leaves are rank-local, or if the results may differ between ranks.
     """
-    assert context.nonfinite is not None  # noqa: S101  (the call that asks has put it there)
+    assert context.nonfinite is not None  # noqa: S101  (set by the caller)
     floating = fractional(out).keys() - {*pipeline.buffer_paths}  # a mask may well be infinite
     for path in floating - frozenset[str]().union(*sent.values()):
         context.nonfinite.look([path], out[path].values() if out[path].is_sparse else out[path])
     is_in_payload = pipeline.consensus and context.unguarded is None
-    heard = {axis for axis, paths in sent.items() if is_in_payload and floating <= paths}
-    apart = [axis for axis, place in context.axes.items() if place.size > 1 and axis not in heard]
+    covered_axes = {axis for axis, paths in sent.items() if is_in_payload and floating <= paths}
+    flag_axes = [axis for axis, place in context.axes.items() if place.size > 1 and axis not in covered_axes]
     found = bool(context.nonfinite.found())
-    return await any_rank(found, context.along(apart)) if apart else found
+    return await any_rank(found, context.along(flag_axes)) if flag_axes else found
 
 
 def warn_of_nan(pipeline: Pipeline) -> None:
@@ -48,7 +48,10 @@ def warn_of_nan(pipeline: Pipeline) -> None:
 def void(
     pipeline: Pipeline, out: Leaves, before: StageStates, context: Context, weights: Leaves | None = None
 ) -> tuple[Leaves, StageStates]:
-    """Return the result and the state of a skipped step; `weights` is the input of a call on weights."""
+    """Return the result and the state of a step that is skipped because of NaN or Inf.
+
+    `weights` is the call's input if it works on parameters, and None if it works on gradients.
+    """
     assert context.nonfinite is not None  # noqa: S101
     found, fill = context.nonfinite.found(), choose_fill(pipeline)
     after = tuple(stage.record_skipped_step(own, found) for stage, own in zip(pipeline.keepers, before, strict=True))
@@ -64,7 +67,7 @@ def choose_fill(pipeline: Pipeline) -> float:
 
 
 def _return_to_global_weights(pipeline: Pipeline, weights: Leaves, before: StageStates, context: Context) -> Leaves:
-    """Return the weights after a round without progress. Buffers and rank-local leaves are unchanged."""
+    """Return `weights` reset to the global weights, for a skipped round. Buffers and rank-local leaves are kept."""
     start = pipeline.find_global_weights(before, context.step)
     trained = frozenset(fractional(weights)).difference(pipeline.buffer_paths)
     if lost := frozenset[str]().union(*pipeline.sent(trained, context).values()) - start.keys():

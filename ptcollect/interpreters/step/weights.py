@@ -1,4 +1,4 @@
-"""Means of ranks that bring different numbers of samples."""
+"""Weighted means, for ranks that have different numbers of samples."""
 
 from __future__ import annotations
 
@@ -28,12 +28,12 @@ _Dims = tuple[str | None, ...]
 
 
 class RoundWeight(float):
-    """The weight of an attached model's local steps. If all ranks have zero, they count equally."""
+    """A rank's sample weight for a round of local steps under `attach`. If all are zero, the ranks count equally."""
 
 
 @dataclass(frozen=True, repr=False)
 class Weighted(Pipeline):
-    """The pipeline inside, on this rank's tree times n*w/sum(w), over the ranks with which it shares a leaf."""
+    """Runs `inner` on this rank's tree scaled by ``n * w / sum(w)``, taken over the n ranks that share each leaf."""
 
     engine_hints = EngineHints(takes_scaled=True)
 
@@ -48,26 +48,29 @@ class Weighted(Pipeline):
         return await pipeline.apply(tree, state, context)
 
     async def exchange_weights(self, paths: Iterable[str], context: Context) -> Pipeline | None:
-        """Return the same for the leaves `paths` as a pipeline that knows its factors, and can run bucket by bucket.
+        """Exchange the ranks' weights, and return an equivalent pipeline with fixed scale factors for `paths`.
 
-        Returns None if no rank of the call has samples.
+        That pipeline can run bucket by bucket. Returns None if no rank of the call has samples.
         """
         pipeline, empty_dims = await self._exchange_shares(paths, context)
         return None if any(context.along(dims).size == context.size for dims in empty_dims) else pipeline
 
     async def _exchange_shares(self, paths: Iterable[str], context: Context) -> tuple[Pipeline, list[_Dims]]:
-        """Return the pipeline with its factors, and the dims along which all weights are zero."""
+        """Exchange the weights; return a pipeline that applies them, and the dims whose weights are all zero."""
         shares: dict[str, tuple[float, float]] = {}
         empty_dims = []
         for dims, shared in by_axes(self.along, paths, context.axes).items():
-            if (share := await self._share(dims, context)) is None:
+            if (share := await self._compute_share(dims, context)) is None:
                 empty_dims.append(dims)
             shares |= dict.fromkeys(shared, share or (0.0, 1.0))
         return _WithShares(self.inner, shares), empty_dims
 
-    async def _share(self, dims: _Dims, context: Context) -> tuple[float, float] | None:
-        """This rank's factor among the ranks of `dims`, and a power of two that no rank's is above; None: no mean."""
-        if not dims:  # it stays here
+    async def _compute_share(self, dims: _Dims, context: Context) -> tuple[float, float] | None:
+        """Gather the weights along `dims`; return this rank's scale factor and a power-of-two bound on all factors.
+
+        Returns None if the mean is undefined because all weights are zero.
+        """
+        if not dims:  # a rank-local leaf
             return 1.0, 1.0
         weights = [self.weight]
         for axis in dims:
@@ -81,21 +84,22 @@ class Weighted(Pipeline):
 
 @dataclass(frozen=True, repr=False)
 class _WithShares(Pipeline):
-    """`Weighted`, once the ranks have exchanged their weights."""
+    """Runs `inner` on leaves scaled by fixed factors. It replaces `Weighted` once the weights have been exchanged."""
 
     engine_hints = EngineHints(takes_scaled=True)
 
     inner: Pipeline
     shares: Mapping[str, tuple[float, float]] = field(compare=False)
-    """Path -> this rank's factor, and a power of two that no rank's is above."""
+    """Path -> this rank's scale factor, and a power-of-two upper bound on all ranks' factors."""
 
     async def apply(self, tree: Leaves, state: StageStates, context: Context) -> tuple[Leaves, StageStates]:
-        # Down by a power of two that makes every rank's factor at most 1, and up again after the mean: 40000 in float16
-        # times 1.8 would overflow. Not where state is kept, which must mean the same at every step.
+        # Divide by a power of two that makes every rank's factor at most 1, and undo that after the mean: 40000 in
+        # float16 times 1.8 would overflow. Stateful pipelines skip this, because state needs the same scale at every
+        # step.
         shifts = {path: self.shares[path][1] for path in (() if self.inner.stateful else fractional(tree))}
         factors = {path: self.shares[path][0] / shifts.get(path, 1.0) for path in tree}
-        out, after = await self.inner.apply(Donated(_scale_leaves(tree, factors)), state, context)
-        return _scale_leaves(out, {path: shift for path, shift in shifts.items() if shift != 1}), after
+        out, new_state = await self.inner.apply(Donated(_scale_leaves(tree, factors)), state, context)
+        return _scale_leaves(out, {path: shift for path, shift in shifts.items() if shift != 1}), new_state
 
 
 def _scale_leaves(tree: Leaves, factors: Mapping[str, float]) -> Leaves:
@@ -116,16 +120,19 @@ def _scale_leaves(tree: Leaves, factors: Mapping[str, float]) -> Leaves:
 
 
 def weighted(pipeline: Pipeline, weight: float, along: Sent) -> Pipeline:
-    """`pipeline`, which sends `along`, with weights around its first stage that does; maps before it see plain leaves.
+    """Return `pipeline` with the sample `weight` applied at its first communicating stage.
 
-    Where that works on parameters, weights count for what the ranks moved by, and so stand inside it.
+    Earlier maps see unweighted leaves. `along` lists the leaves that are sent along each axis. If that stage works on
+    parameters, the weight applies to the parameter deltas, so it is inserted inside the stage.
     """
     stages = pipeline.sequence()
     at = next((i for i, stage in enumerate(stages) if stage.communicates), len(stages))
-    return Chain((*stages[:at], *[_weighted(stage, weight, along) for stage in stages[at : at + 1]], *stages[at + 1 :]))
+    return Chain(
+        (*stages[:at], *[_weight_stage(stage, weight, along) for stage in stages[at : at + 1]], *stages[at + 1 :])
+    )
 
 
-def _weighted(stage: Pipeline, weight: float, along: Sent) -> Pipeline:
+def _weight_stage(stage: Pipeline, weight: float, along: Sent) -> Pipeline:
     if stage.works_on != "parameters" or not stage.children():
         return Weighted(stage, weight, along)
     moves = stage.wrapper is not None and stage.wrapper.works_on == "parameters"
@@ -134,12 +141,12 @@ def _weighted(stage: Pipeline, weight: float, along: Sent) -> Pipeline:
 
 
 def check_weight(weight: float) -> None:
-    """Raise unless `weight` is a number of samples."""
+    """Raise unless `weight` is a finite, non-negative number."""
     number("weight", weight, lambda given: given >= 0, "a number of samples, finite and not negative")
 
 
 def check_weighted(pipeline: Pipeline, weight: float | None) -> None:
-    """Raise a ValueError for a weight that is none, or for a pipeline that takes no mean of all ranks."""
+    """Raise a ValueError if `weight` is invalid, or if `pipeline` is delayed or does not give every rank the mean."""
     if weight is None:
         return
     check_weight(weight)
@@ -159,6 +166,6 @@ def check_weighted(pipeline: Pipeline, weight: float | None) -> None:
 
 
 def _power_of_two(number: float) -> float:
-    """The smallest power of two that is not below `number`."""
+    """Return the smallest power of two that is at least `number`."""
     mantissa, exponent = math.frexp(number)
     return math.ldexp(1.0, exponent - 1 if mantissa == 0.5 else exponent)
