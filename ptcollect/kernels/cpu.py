@@ -36,7 +36,7 @@ class _TopK(Structure):
 
 
 def run_hop(form: Format, hop: Hop, packet: Tensor | None) -> None:
-    """Run a hop whose operands `dispatch` has checked."""
+    """Run the fused C kernel that decodes, accumulates and encodes `hop`. `dispatch` must have checked the operands."""
     numel = hop.x.numel
     inputs = (hop.x, hop.carried) if hop.received is None or hop.keep else (None, None)
     rows = map(_describe_row, (*inputs, hop.residual, hop.out))

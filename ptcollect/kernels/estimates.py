@@ -23,7 +23,10 @@ def try_subtract(x: Tensor, estimate: Tensor) -> list[Tensor] | None:
 
 
 def try_advance(x: Tensor, estimate: Tensor, pull: Tensor, mixed: Tensor, dropped: Tensor) -> list[Tensor] | None:
-    """Return the float32 result, the next estimate and the next pull, or None without a kernel."""
+    """Advance gossip's error-feedback state with the fused CPU kernel; see transforms/estimates.py.
+
+    Returns the float32 result and the updated `estimate` and `pull`, or None if no kernel applies.
+    """
     operands = [(estimate, float32), (pull, float64), (mixed, float64), (dropped, float64)]
     return _try_elementwise("advance_estimate", x, operands, [float32, float32, float64])
 
@@ -31,7 +34,7 @@ def try_advance(x: Tensor, estimate: Tensor, pull: Tensor, mixed: Tensor, droppe
 def _try_elementwise(
     name: str, x: Tensor, operands: Sequence[tuple[Tensor, torch.dtype]], dtypes: Sequence[torch.dtype]
 ) -> list[Tensor] | None:
-    """Run a kernel whose job is the addresses of `x`, of `operands`, and of new outputs of `dtypes`."""
+    """Run the C kernel `name` on `x` and `operands`; return new outputs of `dtypes`, or None if it does not apply."""
     if x.numel() < _MIN_NUMEL or not x.is_cpu or x.dtype not in (float32, torch.bfloat16) or not has_kernels(x.device):
         return None
     if not all(each.is_cpu and each.dtype == dtype and each.shape == x.shape for each, dtype in operands):

@@ -1,4 +1,4 @@
-"""`Hop`: all that a rank does to a chunk between receiving one packet and sending the next."""
+"""`Hop`: the fused decode, accumulate and encode step that a rank applies to a chunk between a receive and a send."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ class Hop:
     """Allocates a buffer of the given size in bytes that the transport can send without a copy. Its use is optional."""
     carried_scale: float = 1.0
     """A power of two: the loss scale of `x`, which `carried` does not have. It is always 1 for a custom codec."""
-    # The rows are cut into so many equal parts, each with its own packet. `Codec.hop` never sees more than one.
+    # The number of equal parts of the rows, each with its own packet. `Codec.hop` never sees more than one.
     _packets: int = 1
     _gap: int = 0  # unused bytes after each of those packets
 
@@ -103,11 +103,11 @@ class Format(NamedTuple):
         return _LAYOUTS[self.kind][1]
 
     def count_head_bytes(self, numel: int) -> int:
-        """Return the size of the scales."""
+        """Return the size in bytes of the block scales in a packet of `numel` elements."""
         return 0 if self.kind >= Kind.BF16 else self.dtype.itemsize * -(-numel // self.block)
 
     def count_bytes(self, numel: int) -> int:
-        """Return the size of a packet."""
+        """Return the size in bytes of a packet of `numel` elements."""
         return self.count_head_bytes(numel) + -(-numel * self.bits // 8)
 
     def view_floats(self, packet: Tensor, numel: int) -> Tensor:

@@ -27,11 +27,11 @@ MAX_IDLE_BYTES = 256 << 20
 """Idle blocks beyond this are released: those of one size at once, others when the pool grows or after `PATIENCE`."""
 
 PATIENCE = 4096
-"""The allocations for which more may stay idle. A large call begins with the blocks of all its results idle."""
+"""For how many allocations `MAX_IDLE_BYTES` may be exceeded. A large call starts with all its result blocks idle."""
 
 
 class Lease(weakref.ref[Any]):
-    """The use of a `block` of memory by a tensor and its views."""
+    """A weak reference that tracks the use of a memory `block` by a tensor and its views, to recycle it afterwards."""
 
     __slots__ = ("block", "label")
     block: memoryview
@@ -50,7 +50,7 @@ def lease_block(block: memoryview, on_free: Callable[[Any], None], label: int = 
 
 
 class Pool:
-    """Hands out blocks of private memory. A subclass may take them from elsewhere."""
+    """A caching allocator for blocks of process-private CPU memory. Subclasses may use another source of memory."""
 
     def __init__(self) -> None:
         # A lock could be held during a fork. The operations on dicts and deques are atomic.
@@ -93,7 +93,7 @@ class Pool:
                     excess -= size
 
     def forget_blocks(self) -> None:
-        """Give back the idle blocks, and those in use as soon as all of their size have been freed."""
+        """Release the idle blocks now. Blocks in use are released once all blocks of the same size have been freed."""
         self.trim(0)
         self._idle = {}
 
@@ -124,5 +124,5 @@ def allocate(numel: int, dtype: torch.dtype, device: torch.device) -> Tensor:
 
 
 def release_idle_blocks() -> None:
-    """Give the blocks back to the operating system, also those that are freed later."""
+    """Release the pool's idle blocks to the operating system. Blocks still in use are released after they are freed."""
     _pool.forget_blocks()

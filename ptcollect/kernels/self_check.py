@@ -21,18 +21,18 @@ Reference = Callable[[Hop, bool], Tensor | None]
 """Runs a hop eagerly, with or without encoding, and returns its packet."""
 
 verdicts: dict[tuple[torch.device, gpu.Variant | Format], bool] = {}
-"""By the variant of a hop, or by the format of a sum of packets."""
+"""The cached check results, keyed by device and by the variant of a hop or the format of a sum of packets."""
 
 
 def passes_check(form: Format, variant: gpu.Variant, device: torch.device, reference: Reference) -> bool:
-    """Return whether `variant` gives the eager bits on `device`; warn once if it does not."""
+    """Return whether the Triton kernel `variant` matches the eager code bitwise on `device`; warn once if not."""
     if (device, variant) not in verdicts:
         _record_verdict(form, device, variant, lambda: _compare(form, variant, device, reference))
     return verdicts[device, variant]
 
 
 def passes_sum_check(form: Format, device: torch.device, reference: Reference) -> bool:
-    """Return the same for `gpu.sum_packets`."""
+    """Return whether `gpu.sum_packets` matches the eager code bitwise on `device`; warn once if it does not."""
     if (device, form) not in verdicts:
         _record_verdict(form, device, form, lambda: _compare_sum(form, device, reference))
     return verdicts[device, form]
@@ -67,7 +67,7 @@ def _compare_sum(form: Format, device: torch.device, reference: Reference) -> bo
 
 
 def _compare(form: Format, variant: gpu.Variant, device: torch.device, reference: Reference) -> bool:
-    """Compare a stack of two packets, which also checks where the kernel finds each one."""
+    """Return whether the kernel matches the eager code on two stacked packets, which also checks their offsets."""
     width = 4 * max(form.block, 512) + (2 * gpu.VECTOR if variant.vectorized else 3)
     samples, size = _draw_samples(2 * width), form.count_bytes(width)
     # The reference runs on the CPU: CUDA divides by a scalar through its reciprocal, which rounds differently.
@@ -89,7 +89,7 @@ def _compare(form: Format, variant: gpu.Variant, device: torch.device, reference
 
 
 def slice_hop(hop: Hop, window: slice) -> Hop:
-    """Return the hop on a part of each row."""
+    """Return a copy of `hop` with every operand row sliced to `window`."""
     carried, residual, out = (None if row is None else row[window] for row in (hop.carried, hop.residual, hop.out))
     return replace(hop, x=hop.x[window], carried=carried, residual=residual, out=out)
 

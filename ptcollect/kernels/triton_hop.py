@@ -21,7 +21,7 @@ BF16, FP16 = (tl.constexpr(int(kind)) for kind in (Kind.BF16, Kind.FP16))
 
 @triton.jit
 def _magnitude(x: tl.tensor) -> tl.tensor:
-    """An integer that is ordered as |x| is, with NaN last."""
+    """Return an int32 key that sorts like ``|x|``, with NaN last."""
     return x.to(tl.int32, bitcast=True) & 0x7FFFFFFF
 
 
@@ -71,7 +71,10 @@ def _quantize(value: tl.tensor, inside: tl.tensor, KIND: tl.constexpr) -> tuple[
 
 @triton.jit
 def _quantize_sqrt4(value: tl.tensor, inside: tl.tensor) -> tuple[tl.tensor, tl.tensor]:
-    """Do the same for sqrt4; see codecs/sqrt4.py. Magnitudes are compared as integers."""
+    """Return the scale of each row of `value`, and its sqrt4 codes; see codecs/sqrt4.py.
+
+    Magnitudes are compared as integers.
+    """
     magnitudes, is_negative = tl.where(inside, _magnitude(value), 0), value.to(tl.int32, bitcast=True) < 0
     positive = tl.max(tl.where(is_negative, 0, magnitudes), 1, keep_dims=True)
     negative = tl.max(tl.where(is_negative, magnitudes, 0), 1, keep_dims=True)
@@ -117,7 +120,10 @@ def _access(
     table: tl.tensor, start: tl.tensor, tile: tl.tuple, values: tl.tensor,
     BYTES: tl.constexpr, VECTOR: tl.constexpr, STORES: tl.constexpr,
 ) -> tl.tensor:  # fmt: skip
-    """Store `values` in a row, or return them with the row's elements loaded; one tensor at a time."""
+    """Store one tile of `values` in the row that `table` describes, or load and return that tile if not `STORES`.
+
+    The row's tensors are accessed one at a time.
+    """
     first, length, index, inside = tile
     first += start
     count = tl.load(table).to(tl.int32)
@@ -144,7 +150,10 @@ def _access(
 def _load_nibbles(
     codes: tl.tensor, tile: tl.tuple, numel: tl.tensor, GROUP: tl.constexpr, VECTOR: tl.constexpr
 ) -> tl.tensor:
-    """The first half of a group is in the low nibbles of its bytes, and the second half in the high ones."""
+    """Load one tile of packed int4 codes.
+
+    The first half of a group is in the low nibbles of its bytes, and the second half in the high ones.
+    """
     first, _, index, inside = tile
     origin = first // GROUP * GROUP
     index += (first - origin).to(tl.int32)
@@ -256,7 +265,10 @@ def run_hop(
     X_BYTES: tl.constexpr, OUT_BYTES: tl.constexpr, ADDS: tl.constexpr,
     ROWS: tl.constexpr, WIDTH: tl.constexpr, VECTOR: tl.constexpr,
 ) -> None:  # fmt: skip
-    """Run one tile of a hop. Absent operands are None. The codes of int4 go to `unpacked`, for `pack_nibbles`."""
+    """Decode, accumulate and encode one tile of a `Hop`.
+
+    Absent operands are None. The codes of int4 go to `unpacked`, for `pack_nibbles`.
+    """
     position = tl.program_id(1).to(tl.int64)
     first_block = tl.program_id(0).to(tl.int64) * ROWS
     first, block, column = first_block * BLOCK, tl.arange(0, ROWS)[:, None], tl.arange(0, WIDTH)[None, :]
