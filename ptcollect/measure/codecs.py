@@ -1,4 +1,4 @@
-"""How fast codecs pack and unpack, beside copying the same float32 numbers."""
+"""Measures the encode and decode speed of codecs, relative to a plain copy of the same float32 tensor."""
 
 from __future__ import annotations
 
@@ -18,24 +18,24 @@ KEY = pc.codecs.Key(step=0, path="bench", rank=0, hop=0)
 
 @dataclass(frozen=True)
 class CodecSpeed:
-    """One operation of one codec, by the clock on the wall."""
+    """The wall-clock timing of one operation (encode, decode or baseline copy) of one codec."""
 
     codec: str
     operation: str
-    """``"encode"``; ``"decode"`` into numbers that are there; ``"copy"`` of the numbers, the limit."""
+    """``"encode"``, ``"decode"`` into an existing tensor, or ``"copy"`` of the input, which is the lower bound."""
     bytes: int
-    """Of the float32 numbers."""
+    """The size of the float32 input."""
     wire_bytes: int
-    """Of the packet."""
+    """The size of the encoded packet."""
     seconds: Spread | None
     copies: Spread | None
-    """In units of a copy of the numbers in the same round."""
+    """The time relative to a copy of the input in the same repetition."""
     failed: str = ""
-    """Why there is no figure."""
+    """The error message, if the measurement failed."""
 
     @property
     def gigabytes_per_second(self) -> float | None:
-        """Of float32 numbers, by the median."""
+        """The throughput in GB/s of float32 data, from the median time; None if the measurement failed."""
         return None if self.seconds is None else self.bytes / self.seconds.median / 1e9
 
 
@@ -46,31 +46,31 @@ def measure_codecs(
     track: Callable[[Sequence[Any], str], Iterable[Any]],
     device: torch.device = CPU,
 ) -> list[CodecSpeed]:
-    """Time each codec on this process alone, in turn, round after round, each with a copy just before it.
+    """Time each codec in this process. The codecs alternate across repetitions, and a copy is timed before each.
 
     Args:
-        codecs: which.
-        size: bytes of float32 numbers to work on.
-        repeats: rounds that count, after one that warms up.
-        track: gives back what it is given, and shows how far that is.
+        codecs: the codecs to measure.
+        size: the size of the float32 input in bytes.
+        repeats: the number of timed repetitions, after one warm-up.
+        track: yields the items that it is given, and shows the progress.
         device: where the tensors are.
 
     Returns:
-        The copy first, then encode and decode of each codec; a codec that fails says why.
+        The copy first, then encode and decode of each codec. The entries of a failed codec hold its error.
     """
     numbers = torch.randn(max(1, size // 4), generator=torch.Generator().manual_seed(0)).to(device)
     into = torch.zeros_like(numbers)
     size = numbers.nbytes
-    taken: dict[pc.Codec, list[tuple[float, ...]]] = {codec: [] for codec in codecs}
+    timings: dict[pc.Codec, list[tuple[float, ...]]] = {codec: [] for codec in codecs}
     failed: dict[pc.Codec, str] = {}
-    for codec in track([*taken] * (repeats + 1), "codecs"):
+    for codec in track([*timings] * (repeats + 1), "codecs"):
         try:
-            taken[codec].append(_round(codec, numbers, into))
-        except Exception as error:  # somebody's codec: the others are still worth measuring
+            timings[codec].append(_time_codec(codec, numbers, into))
+        except Exception as error:  # if a custom codec fails, the other codecs are still measured
             failed[codec] = f"{type(error).__name__}: {error}"
     speeds: list[CodecSpeed] = []
     copies: list[float] = []
-    for codec, rounds in taken.items():
+    for codec, rounds in timings.items():
         copy, encode, decode = ((), (), ()) if codec in failed else zip(*rounds[1:], strict=True)
         copies += copy
         for what, seconds in (("encode", encode), ("decode", decode)):
@@ -80,17 +80,17 @@ def measure_codecs(
     return [copied, *speeds] if speeds else []
 
 
-def _round(codec: pc.Codec, numbers: Tensor, into: Tensor) -> tuple[float, float, float]:
-    """Seconds of a copy, of encoding, and of decoding."""
+def _time_codec(codec: pc.Codec, numbers: Tensor, into: Tensor) -> tuple[float, float, float]:
+    """Return the seconds that one copy, one encode and one decode of `numbers` take."""
     packet = codec.encode(numbers, KEY)
     return (
-        _seconds(into.device, lambda: into.copy_(numbers)),
-        _seconds(into.device, lambda: codec.encode(numbers, KEY)),
-        _seconds(into.device, lambda: codec.accumulate(packet, into, 0.0, 1.0)),
+        _time_call(into.device, lambda: into.copy_(numbers)),
+        _time_call(into.device, lambda: codec.encode(numbers, KEY)),
+        _time_call(into.device, lambda: codec.accumulate(packet, into, 0.0, 1.0)),
     )
 
 
-def _seconds(device: torch.device, run: Callable[[], object]) -> float:
+def _time_call(device: torch.device, run: Callable[[], object]) -> float:
     start = read_clock(device)
     result = run()
     seconds = read_clock(device) - start

@@ -1,4 +1,4 @@
-"""The bus rates of the backend's collectives while all ranks send, which can be far below the rate of one pair."""
+"""Measures the bus bandwidth of the backend's collectives while all ranks send, which can be far below one pair's."""
 
 from __future__ import annotations
 

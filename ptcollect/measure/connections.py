@@ -1,4 +1,4 @@
-"""The rate of links over which ptcollect opens several connections per peer."""
+"""Measures the bandwidth of links over which ptcollect opens several TCP connections per peer."""
 
 from __future__ import annotations
 

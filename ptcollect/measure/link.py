@@ -1,4 +1,4 @@
-r"""How fast the links between ranks are, as messages of the process group see them.
+r"""Measures the bandwidth, latency and per-message overhead between ranks, with the process group's own messages.
 
 The model: a message of m bytes takes :math:`latency + message\_overhead + m / bandwidth`, and occupies its sender for
 all of that but the latency.
@@ -24,7 +24,7 @@ SMALL = 8  # bytes
 BURST = 64  # messages
 FIRST_LARGE, LAST_LARGE = 1 << 20, 16 << 20  # bytes
 LONG_ENOUGH = 0.05  # seconds: a shaped link lets the first megabyte pass as a burst
-ALL_AT_A_TIME = 16  # ranks up to which each pair has the network to itself; beyond, as many as can send at once
+ALL_AT_A_TIME = 16  # up to this many ranks, pairs are measured one at a time; above it, concurrently
 
 Matrix = list[list[float | None]]
 """``matrix[source][destination]``, None on the diagonal."""
@@ -32,17 +32,17 @@ Matrix = list[list[float | None]]
 
 @dataclass(frozen=True)
 class MeasuredLink:
-    """What `plan` needs to know of the network."""
+    """The measured bandwidth, latency and per-message overhead between all ranks, as `plan` needs them."""
 
     bandwidth: Matrix
-    """Bytes per second, one way, with nothing coming back; medians."""
+    """The median one-way rate in bytes per second, without traffic in the opposite direction."""
     latency: Matrix
-    """Seconds from when both ranks are ready until a message is there; medians."""
+    """The median time in seconds from when both ranks are ready until a message has arrived."""
     message_overhead: float
     """Seconds by which each further small message delays those behind it; the median over all pairs."""
 
     def limit(self, rank_bytes: list[int]) -> float:
-        """The least seconds in which every rank can send so many bytes, each over the fastest of its links."""
+        """Return a lower bound on the seconds to send `rank_bytes`, if each rank uses the fastest of its links."""
         rates = [max(rate for rate in row if rate is not None) for row in self.bandwidth]
         return max(sent / rate for sent, rate in zip(rank_bytes, rates, strict=True))
 
@@ -50,11 +50,13 @@ class MeasuredLink:
 def measure_link(
     repeats: int, track: Callable[[Sequence[Any], str], Iterable[Any]], device: torch.device = CPU
 ) -> MeasuredLink:
-    """Measure every pair of ranks of the default group, two at least; all ranks call this, and all get the result.
+    """Measure the link between every pair of ranks of the default group, which needs at least two ranks.
+
+    All ranks must call this, and all get the result.
 
     Args:
-        repeats: how many times large messages are timed, and a quarter of how many times small ones are.
-        track: gives back what it is given, and shows how far that is.
+        repeats: the number of timings of large messages; small messages are timed four times as often.
+        track: yields the items that it is given, and shows the progress.
         device: where the tensors are.
 
     Returns:
@@ -70,17 +72,17 @@ def measure_link(
     dist.all_reduce(tables := tables.to(device))
     bandwidth, latency, overheads = tables.cpu()
     off_diagonal = ~torch.eye(n, dtype=torch.bool)
-    return MeasuredLink(_matrix(bandwidth), _matrix(latency), float(overheads[off_diagonal].median()))
+    return MeasuredLink(_to_matrix(bandwidth), _to_matrix(latency), float(overheads[off_diagonal].median()))
 
 
 def list_peers(rank: int, n: int) -> list[int | None]:
-    """Whom this rank measures in each round; None: it waits."""
+    """Return the peer that `rank` is paired with in each measurement round, or None for a round in which it is idle."""
     if n > ALL_AT_A_TIME:
         return list(opponents(rank, n))
     return [sum(pair) - rank if rank in pair else None for pair in itertools.combinations(range(n), 2)]
 
 
-def _matrix(table: Tensor) -> Matrix:
+def _to_matrix(table: Tensor) -> Matrix:
     return [[None if i == j else number for j, number in enumerate(row)] for i, row in enumerate(table.tolist())]
 
 
@@ -88,22 +90,22 @@ def _matrix(table: Tensor) -> Matrix:
 
 
 def _measure_pair(peer: int, repeats: int, device: torch.device) -> tuple[float, float, float]:
-    """Bandwidth, latency and overhead of messages from this rank to `peer`, who calls this at the same time."""
-    swaps = [_swap(peer, device) for _ in range(4 * repeats + 1)][1:]  # the first one wakes both sides up
+    """Return the bandwidth, latency and overhead of messages to `peer`, which must call this at the same time."""
+    swaps = [_time_exchange(peer, device) for _ in range(4 * repeats + 1)][1:]  # the first one wakes both sides up
     first = dist.get_rank() < peer
     bandwidth = overhead = 0.0
-    for mine in (first, not first):
-        if mine:
-            bandwidth, overhead = _lead(peer, repeats, device)
+    for is_sender in (first, not first):
+        if is_sender:
+            bandwidth, overhead = _run_sender(peer, repeats, device)
         else:
-            _follow(peer, device)
+            _run_receiver(peer, device)
     return bandwidth, max(0.0, median(swaps) - overhead), overhead
 
 
-def _swap(peer: int, device: torch.device) -> float:
-    """Seconds of a small message each way at once, as reducers send them.
+def _time_exchange(peer: int, device: torch.device) -> float:
+    """Return the seconds that a simultaneous send and receive of a small message take, as in a reducer's exchange.
 
-    Gloo sends when it has heard that the message is expected, so this is the time there and back.
+    gloo sends only after it is notified that the receive is posted, so this is the round-trip time.
     """
     content = torch.ones(SMALL, dtype=torch.uint8, device=device)
     batch = [_receive(torch.empty_like(content), peer), _send(content, peer)]
@@ -112,23 +114,23 @@ def _swap(peer: int, device: torch.device) -> float:
     return read_clock(device) - start
 
 
-def _lead(peer: int, repeats: int, device: torch.device) -> tuple[float, float]:
-    """Bandwidth and overhead: say what comes, send it, and wait for the answer."""
-    _ask(peer, SMALL, 1, device)  # the first one wakes both sides up
-    singles = [_ask(peer, SMALL, 1, device) for _ in range(4 * repeats)]
-    bursts = [_ask(peer, SMALL, BURST, device) for _ in range(4 * repeats)]
+def _run_sender(peer: int, repeats: int, device: torch.device) -> tuple[float, float]:
+    """Measure the bandwidth and per-message overhead to `peer`, by timing announced and acknowledged messages."""
+    _time_messages(peer, SMALL, 1, device)  # the first one wakes both sides up
+    singles = [_time_messages(peer, SMALL, 1, device) for _ in range(4 * repeats)]
+    bursts = [_time_messages(peer, SMALL, BURST, device) for _ in range(4 * repeats)]
     size = FIRST_LARGE
-    while (seconds := _ask(peer, size, 1, device)) < LONG_ENOUGH and size < LAST_LARGE:
+    while (seconds := _time_messages(peer, size, 1, device)) < LONG_ENOUGH and size < LAST_LARGE:
         size *= 4
-    seconds = median([seconds, *(_ask(peer, size, 1, device) for _ in range(repeats - 1))])
+    seconds = median([seconds, *(_time_messages(peer, size, 1, device) for _ in range(repeats - 1))])
     _announce(peer, 0, 0, device)
-    # Differences of the least: a wake-up that takes a millisecond now and then would drown a message's microseconds.
+    # Subtract minima: an occasional wake-up delay of a millisecond would swamp the microseconds of a message.
     overhead = max(0.0, (min(bursts) - min(singles)) / (BURST - 1))
     return size / max(seconds - min(singles), 1e-9), overhead
 
 
-def _ask(peer: int, size: int, count: int, device: torch.device) -> float:
-    """Seconds from sending `count` messages of `size` bytes until the answer is there."""
+def _time_messages(peer: int, size: int, count: int, device: torch.device) -> float:
+    """Send `count` messages of `size` bytes, and return the seconds until the peer's acknowledgment arrives."""
     _announce(peer, size, count, device)
     messages = [[_send(torch.ones(size, dtype=torch.uint8, device=device), peer)]] * count
     answer = [_receive(torch.empty(SMALL, dtype=torch.uint8, device=device), peer)]
@@ -143,16 +145,16 @@ def _announce(peer: int, size: int, count: int, device: torch.device) -> None:
     _run_batches([_send(torch.tensor([size, count], device=device), peer)])
 
 
-def _follow(peer: int, device: torch.device) -> None:
-    """Receive what is announced, and answer, until nothing more is."""
-    told = torch.zeros(2, dtype=torch.int64, device=device)
+def _run_receiver(peer: int, device: torch.device) -> None:
+    """Receive and acknowledge the messages that `_run_sender` announces on `peer`, until it announces a count of 0."""
+    announcement = torch.zeros(2, dtype=torch.int64, device=device)
     answer = _send(torch.zeros(SMALL, dtype=torch.uint8, device=device), peer)
     while True:
-        _run_batches([_receive(told, peer)])
-        size, count = told.tolist()
+        _run_batches([_receive(announcement, peer)])
+        size, count = announcement.tolist()
         if count == 0:
             return
-        # Written to before, as the engine's scratch is: page faults on fresh memory cost more than a fast link.
+        # Touch the pages first, like the engine's reused buffers: page faults cost more than a fast link.
         buffers = [torch.ones(size, dtype=torch.uint8, device=device) for _ in range(count)]
         # One batch: in a stream, a separate answer would wait behind the receives, which wait for the answer.
         _run_batches([*(_receive(buffer, peer) for buffer in buffers), answer])

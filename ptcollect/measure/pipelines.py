@@ -1,4 +1,4 @@
-"""How long pipelines take on trees of given shapes, beside one `dist.all_reduce` of a flat buffer."""
+"""Times pipelines on trees of given shapes, against a baseline of one `dist.all_reduce` of a flat buffer."""
 
 from __future__ import annotations
 
@@ -16,36 +16,36 @@ from ptcollect.measure.gather import gather_json
 from ptcollect.measure.spread import Spread, ratios, spread_of
 
 BASELINE = "dist.all_reduce"
-SHORT_BYTES, SHORT_CALLS = 256 << 10, 10  # below so many bytes a sample is the mean of so many calls
+SHORT_BYTES, SHORT_CALLS = 256 << 10, 10  # below SHORT_BYTES, a sample is the mean of SHORT_CALLS calls
 
 
 @dataclass(frozen=True)
 class PipelineTime:
-    """One contender on one tree; all ranks hold the same."""
+    """The benchmark result of one pipeline, or of the baseline, on one tree. It is identical on all ranks."""
 
     name: str
     pipeline: str
-    """As code; of the baseline, what it does."""
+    """The pipeline's ``repr``, or a description of the baseline."""
     bytes: int
-    """Of the tree on one rank, in float32."""
+    """The size of one rank's tree in float32."""
     sent_bytes: list[int]
-    """By rank, in one call, headers left out: those of `simulate`. Of the baseline: of a ring."""
+    """The bytes that each rank sends per call, without headers, as in `simulate`. The baseline counts as a ring."""
     messages: int
-    """Of one rank in one call, the most over ranks; rounds likewise."""
+    """The messages that a rank sends per call, as the maximum over the ranks. `rounds` is a maximum too."""
     rounds: int
     seconds: Spread | None
-    """Of one call, from a barrier until it returns, on the rank that takes longest."""
+    """The time of one call on the slowest rank, from a barrier until the call returns."""
     ratio: Spread | None
-    """To the baseline in the same round."""
+    """The time relative to the baseline in the same repetition."""
     off: float | None
-    """How far the first call's result is from the mean over ranks: norm of the difference over norm of the mean.
-    What error feedback keeps for the next step counts as missing."""
+    """The relative error of the first call: the norm of its difference from the exact mean, over the norm of the mean.
+    The error-feedback residual counts as error."""
     failed: str = ""
-    """Why there are no figures."""
+    """The error message, if the measurement failed."""
     bf16_seconds: Spread | None = None
-    """Of the baseline in bfloat16, with the casts of torch's bf16 hook; None if the backend cannot run it."""
+    """The baseline's time in bfloat16, with the casts of torch's bf16 hook; None if the backend cannot run it."""
     bf16_ratio: Spread | None = None
-    """To `bf16_seconds` in the same round."""
+    """The time relative to `bf16_seconds` in the same repetition."""
 
 
 @dataclass
@@ -54,7 +54,7 @@ class _Contender:
     text: str
     run: Callable[[Any], Any]
     given: Callable[[], Any]
-    """Makes what `run` is called with, which is not timed."""
+    """Builds the argument of `run`, outside the timed region."""
     samples: list[float] = field(default_factory=list)
     traffic: pc.Traffic = field(default_factory=pc.Traffic)
     off: float | None = None
@@ -68,16 +68,16 @@ def measure_pipelines(
     track: Callable[[Sequence[Any], str], Iterable[Any]],
     device: torch.device = CPU,
 ) -> list[PipelineTime]:
-    """Time each pipeline in turn, round after round, on random gradients of these shapes; all ranks call this.
+    """Time the pipelines in interleaved repetitions, on random gradients of `shapes`. All ranks must call this.
 
-    State is carried from call to call. A contender that raises on any rank, or gives numbers that are not finite, is
-    left out from then on and reported as failed.
+    State is carried from call to call. A pipeline that raises on any rank, or returns non-finite values, is skipped
+    from then on and reported as failed.
 
     Args:
-        pipelines: by name.
-        shapes: of the tree's leaves, by path.
-        repeats: rounds that count, after one that warms up and is checked.
-        track: gives back what it is given, and shows how far that is.
+        pipelines: the pipelines to time, by name.
+        shapes: the shapes of the tree's leaves, by path.
+        repeats: the number of timed repetitions, after one warm-up whose result is checked.
+        track: yields the items that it is given, and shows the progress.
         device: where the tensors are.
 
     Returns:
@@ -89,10 +89,10 @@ def measure_pipelines(
     flat = torch.cat([leaf.reshape(-1) for leaf in tree.values()])
     mean = flat.clone()
     _all_reduce(mean)
-    around = pc.Traffic(2 * (n - 1) * flat.nbytes // n, 2 * (n - 1), 2 * (n - 1))
+    ring_traffic = pc.Traffic(2 * (n - 1) * flat.nbytes // n, 2 * (n - 1), 2 * (n - 1))
     about = "all_reduce of a flat buffer, divide"
-    contenders = [_Contender(BASELINE, about, _all_reduce, flat.clone, traffic=around)]
-    contenders += [_contender(name, each, tree) for name, each in pipelines.items()]
+    contenders = [_Contender(BASELINE, about, _all_reduce, flat.clone, traffic=ring_traffic)]
+    contenders += [_build_contender(name, each, tree) for name, each in pipelines.items()]
     contenders.append(_Contender(BASELINE, "the same in bfloat16", _all_reduce_bf16, flat.clone))
     calls = SHORT_CALLS if flat.nbytes < SHORT_BYTES else 1
     places = range(len(contenders))
@@ -102,19 +102,19 @@ def measure_pipelines(
             continue
         try:
             if number >= 0:
-                contender.samples.append(_time(contender, calls, device))
+                contender.samples.append(_time_contender(contender, calls, device))
             elif contender.name == BASELINE:
-                _time(contender, calls, device)
+                _time_contender(contender, calls, device)
             else:
-                _first_call(contender, tree, mean)
+                _check_first_call(contender, tree, mean)
         except Exception as error:  # whatever one pipeline raises, the others are still worth measuring
             contender.failed = f"rank {rank}: {type(error).__name__}: {error}"
-    *results, bf16 = _results(contenders, flat.nbytes, device)
+    *results, bf16 = _gather_results(contenders, flat.nbytes, device)
     return [_compare_with_bf16(result, bf16.seconds) for result in results]
 
 
 class Carried:
-    """A pipeline called like a function: each call goes on from the state that the last one left."""
+    """Wraps a pipeline as a function of the tree alone, by carrying its state from one call to the next."""
 
     def __init__(self, pipeline: pc.Pipeline, like: Any, **options: Any) -> None:
         self.pipeline = pipeline
@@ -126,10 +126,10 @@ class Carried:
         return result
 
 
-def _contender(name: str, pipeline: pc.Pipeline, tree: dict[str, Tensor]) -> _Contender:
+def _build_contender(name: str, pipeline: pc.Pipeline, tree: dict[str, Tensor]) -> _Contender:
     try:
         return _Contender(name, repr(pipeline), Carried(pipeline, tree), lambda: tree)
-    except Exception as error:  # no first state for such a tree
+    except Exception as error:  # `init` has rejected this tree
         return _Contender(name, repr(pipeline), _all_reduce, lambda: tree, failed=f"{type(error).__name__}: {error}")
 
 
@@ -149,8 +149,8 @@ def _compare_with_bf16(time: PipelineTime, bf16_seconds: Spread | None) -> Pipel
     return replace(time, bf16_seconds=bf16_seconds, bf16_ratio=ratio)
 
 
-def _time(contender: _Contender, calls: int, device: torch.device) -> float:
-    """Seconds of one of so many calls, each from a barrier on."""
+def _time_contender(contender: _Contender, calls: int, device: torch.device) -> float:
+    """Return the mean time in seconds of `calls` calls of `contender`, each timed from a barrier."""
     total = 0.0
     for _ in range(calls):
         given = contender.given()
@@ -162,11 +162,11 @@ def _time(contender: _Contender, calls: int, device: torch.device) -> float:
     return total / calls
 
 
-def _first_call(contender: _Contender, tree: dict[str, Tensor], mean: Tensor) -> None:
-    """Count what it sends, and see whether what comes out can be meant.
+def _check_first_call(contender: _Contender, tree: dict[str, Tensor], mean: Tensor) -> None:
+    """Run `contender` once, and record its traffic and its relative error from the exact `mean`.
 
     Raises:
-        ValueError: it cannot.
+        ValueError: the result is not finite.
     """
     with pc.traffic() as contender.traffic:
         result = contender.run(tree)
@@ -177,19 +177,24 @@ def _first_call(contender: _Contender, tree: dict[str, Tensor], mean: Tensor) ->
 
 
 def _failed_anywhere(contender: _Contender, device: torch.device) -> bool:
-    """Whether it failed on any rank: all ranks leave it out together. Waits for all ranks, as a barrier does."""
+    """Return whether `contender` has failed on any rank, so that all ranks skip it. This also acts as a barrier."""
     flag = torch.tensor([float(bool(contender.failed))], device=device)
     dist.all_reduce(flag, op=dist.ReduceOp.MAX)
     return bool(flag)
 
 
-def _results(contenders: Sequence[_Contender], size: int, device: torch.device) -> list[PipelineTime]:
-    """What all ranks measured: the longest time of each round, and the first error that is not about another rank's."""
-    everyone = gather_json([(each.samples, vars(each.traffic), each.off, each.failed) for each in contenders], device)
+def _gather_results(contenders: Sequence[_Contender], size: int, device: torch.device) -> list[PipelineTime]:
+    """Gather all ranks' measurements, keeping the slowest rank's time in each repetition.
+
+    The reported failure is the first that is not a PeerLostError, which only reflects another rank's failure.
+    """
+    reports_by_rank = gather_json(
+        [(each.samples, vars(each.traffic), each.off, each.failed) for each in contenders], device
+    )
     baseline: list[float] = []
     results = []
-    for contender, said in zip(contenders, zip(*everyone, strict=True), strict=True):
-        samples, traffic, off, errors = zip(*said, strict=True)
+    for contender, reports in zip(contenders, zip(*reports_by_rank, strict=True), strict=True):
+        samples, traffic, off, errors = zip(*reports, strict=True)
         failed = min(filter(None, errors), key=lambda error: "PeerLostError" in error, default="")
         seconds = [] if failed else [max(each) for each in zip(*samples, strict=True)]
         baseline = baseline or seconds

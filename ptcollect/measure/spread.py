@@ -1,4 +1,4 @@
-"""What is left of repeated measurements."""
+"""Summary statistics of repeated measurements."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from statistics import median
 
 @dataclass(frozen=True)
 class Spread:
-    """The middle, the ends, and everything between.
+    """The median, minimum and maximum of repeated measurements, with the raw samples.
 
     >>> spread_of([3.0, 1.0, 2.0])
     Spread(median=2.0, lowest=1.0, highest=3.0, samples=[3.0, 1.0, 2.0])
@@ -22,10 +22,10 @@ class Spread:
 
 
 def spread_of(samples: Sequence[float]) -> Spread | None:
-    """Their spread; None: there are none."""
+    """Return the median, minimum and maximum of `samples`, or None if there are no samples."""
     return Spread(median(samples), min(samples), max(samples), list(samples)) if samples else None
 
 
 def ratios(ours: Sequence[float], theirs: Sequence[float]) -> Spread | None:
-    """The spread of the ratios of the same round: what slows one round down slows both."""
+    """Summarize the ratios ``ours[i] / theirs[i]``. Pairing by repetition cancels slowdowns that affect both."""
     return spread_of([one / other for one, other in zip(ours, theirs, strict=True)])

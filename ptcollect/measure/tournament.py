@@ -1,4 +1,4 @@
-"""In which order every two ranks meet."""
+"""A round-robin schedule that pairs every rank with every other rank once."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 
 def opponents(rank: int, n: int) -> Iterator[int | None]:
-    """Whom `rank` of `n` meets in each round of a tournament in which everybody meets everybody; None: nobody.
+    """Yield the peer of `rank` in each round of a round-robin schedule of `n` ranks, or None if it is idle.
 
     >>> [list(opponents(rank, 3)) for rank in range(3)]
     [[None, 1, 2], [2, 0, None], [1, None, 0]]
