@@ -1,4 +1,4 @@
-"""All-gather mean: everybody sends everything to everybody and averages what came."""
+"""All-gather mean: every rank sends its whole tensor to all other ranks, and averages the tensors locally."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ async def all_gather_avg(chunks: list[Chunk], comm: Comm) -> None:
 
 
 async def gathered(x: Tensor, comm: Comm) -> dict[int, Packet]:
-    """What every rank has sent to all others, this one included, by rank."""
+    """Encode `x` and all-gather it. Return the packets of all ranks, including this one, keyed by rank."""
     return await _gather_packets(comm.encode(x), comm)
 
 

@@ -45,7 +45,7 @@ async def average_batched(x: Chunk) -> None:
 
 
 def _encode_rows(x: Chunk, width: int) -> Sequence[Tensor]:
-    """Return the packet of each row, at an address from which NCCL copies at full speed."""
+    """Encode each rank's row of `x`, and return the packets, aligned so that NCCL copies them at full speed."""
     rows, size = x.comm.size, x.comm.codec.wire_bytes(width)
     return x.encode_rows(rows, x.comm._count_gap(width)).view(rows, -1)[:, :size].unbind()
 

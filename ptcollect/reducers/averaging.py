@@ -1,9 +1,10 @@
-"""The arithmetic of a mean over ranks: sums that cannot overflow on the way, and the rule for integers.
+"""The arithmetic of a mean over ranks: scaled partial sums that cannot overflow, and the rounding of integers.
 
-A partial sum of k ranks is kept times ``partial_scale(k)`` = 2**-ceil(log2 k). A power of two costs no rounding (save
-for subnormals), and the scaled sum never exceeds the largest input, so a mean that fits the dtype never overflows on
-the way; dividing each input by n before the sum instead would lose small values, and dividing after it would overflow.
-Sums are kept so too: they may fit although a part of them does not, least of all in a narrow dtype on the wire.
+A partial sum of k ranks is stored multiplied by ``partial_scale(k)`` = 2**-ceil(log2 k). A power of two causes no
+rounding (except for subnormals), and the scaled sum never exceeds the largest input, so a mean that fits the dtype has
+no intermediate overflow. Dividing each input by n before the sum would lose small values, and dividing after it would
+overflow. Sum reductions are scaled in the same way: the total may fit although a partial sum does not, especially in a
+narrow wire dtype.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from ptcollect.stages.comm.chunk import Chunk
 
 
 def partial_scale(dtype: torch.dtype, ranks: int) -> float:
-    """The factor at which a partial sum over `ranks` ranks is kept on the way; 1 for integers."""
+    """Return the power of two by which a partial sum over `ranks` ranks is scaled to avoid overflow; 1 for integers."""
     return 0.5 ** (ranks - 1).bit_length() if dtype.is_floating_point else 1.0
 
 
@@ -32,7 +33,7 @@ def finish_mean(total: Tensor, ranks: int) -> Tensor:
 
 
 def finish_sum(total: Tensor, ranks: int) -> Tensor:
-    """Turn a sum over `ranks` ranks, kept at `partial_scale`, into itself, in place."""
+    """Undo the `partial_scale` of a sum over `ranks` ranks, in place, and return the true sum."""
     return divide(total, partial_scale(total.dtype, ranks))
 
 
@@ -42,7 +43,7 @@ def split_among_ranks(x: Chunk) -> list[Chunk]:
 
 
 def split_evenly(numel: int, parts: int) -> list[tuple[int, int]]:
-    """`parts` bounds (start, stop) that cover `numel` elements in order, sizes differing by one at most."""
+    """Split `numel` elements into `parts` consecutive ``(start, stop)`` ranges whose sizes differ by at most 1."""
     size, longer = divmod(numel, parts)
     starts = [i * size + min(i, longer) for i in range(parts + 1)]
     return list(itertools.pairwise(starts))

@@ -1,4 +1,4 @@
-"""The algorithms of `average` that make a fixed number of collectives for a bucket, whatever the number of ranks."""
+"""The algorithms of `average` that issue a fixed number of collectives per bucket, independent of the world size."""
 
 from __future__ import annotations
 
@@ -67,7 +67,10 @@ async def _average_in_place(leaves: list[Tensor], comm: Comm) -> None:
 
 
 async def sum_natively(x: Chunk, scatter_among: tuple[int, ...] | None = None) -> tuple[Comm, Packet]:
-    """Return the `Comm` that decodes the mean of `x`, and its packet: the whole, or this rank's part of a scatter."""
+    """Average `x` with the backend's all-reduce, or with its reduce-scatter over the ranks `scatter_among`.
+
+    Returns the `Comm` that decodes the result, and the packet of the whole mean or of this rank's shard of it.
+    """
     comm, dtype = x.comm, cast("Cast", x.comm.codec).dtype
     count = comm.size if scatter_among is None else len(scatter_among)
     # A narrow dtype gets what torch's fp16 hook gives it: a division by exactly n, and the whole loss scale. With a
@@ -91,7 +94,10 @@ async def sum_natively(x: Chunk, scatter_among: tuple[int, ...] | None = None) -
 
 
 def _count_rows(comm: Comm) -> tuple[int, int]:
-    """Return the parts of a bucket, each of which one rank of a node sends, and the rows of a part."""
+    """Return the number of parts in a bucket (one per sending rank of a node), and of rows in a part (one per node).
+
+    Without a two-level topology, there is one part with a row for each rank.
+    """
     nodes = comm._nodes
     return (nodes.smallest, len(nodes.ranks)) if nodes.has_two_levels else (1, comm.size)
 
@@ -177,7 +183,7 @@ def _read_scaled(x: Chunk, numel: int, scale: float) -> Tensor:
 
 
 def _try_read_scaled(x: Chunk, runs: list[tuple[int, Row]], scale: float) -> Tensor | None:
-    """Do that by a kernel for each of the residual's `runs` and for each gap, or return None."""
+    """Compute `_read_scaled` with one fused kernel for each range in `runs` and each gap; None if no kernel applies."""
     comm, flat = x.comm, allocate(x.numel, x.comm.dtype, x.comm.device)
     out, carried = Row.over(flat), dict(runs)
     cuts = sorted({0, x.numel, *carried, *(position + row.numel for position, row in runs)})

@@ -1,4 +1,4 @@
-"""`capped_avg`: a mean in which no rank counts for more than most ranks do."""
+"""`capped_avg`: a robust mean that clips each rank's tensor to a multiple of the median norm."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from ptcollect.stages.comm.comm import Comm
 
 
 def positive_cap(options: Mapping[str, Any], size: int | None) -> None:
-    """The check of `capped_avg`."""
+    """Raise a ValueError unless the `times` option of `capped_avg` is a positive finite number."""
     positive("capped_avg(times)", options["times"])
 
 
@@ -68,7 +68,10 @@ async def capped_avg(x: Tensor, comm: Comm, times: float = 1.0) -> Tensor:
 
 
 def _measure_norms(rows: Sequence[Tensor]) -> list[float]:
-    """Return the Euclidean norms, with the same bits on any device and one host read; infinite for NaN as well."""
+    """Return the Euclidean norms of `rows`, or Inf for a non-finite row.
+
+    The norms are bitwise identical on all devices, and take a single device-to-host copy.
+    """
     if rows[0].is_meta or not rows[0].numel():
         return [1.0] * len(rows)
     squares = torch.cat([_sum_squares(row) for row in rows]).tolist()

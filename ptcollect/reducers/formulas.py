@@ -1,7 +1,7 @@
 """Reducers as formulas over ``[ranks, elements]``, which `vmap` computes without simulating their messages.
 
-With a codec, a formula uses the chunks and the keys of real ranks, and sums in their order: a codec can turn another
-last bit into another level.
+With a codec, a formula uses the chunks and the random keys of real ranks, and sums in their order, because a difference
+in the last bit can change the quantization level.
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ from ptcollect.stages.comm.comm import Comm
 PlainFormula: TypeAlias = Callable[[Tensor, Mapping[str, Any]], Tensor]
 """From ``[ranks, elements]`` and the reducer's options to a new tensor of that shape, or to one row for all ranks."""
 EncodedFormula: TypeAlias = Callable[[Tensor, Comm, Mapping[str, Any]], Tensor]
-"""The same with a codec. It may overwrite the rows; with ``options["records"]`` they become the ranks' residuals."""
+"""A `PlainFormula` with a codec. It may overwrite the rows; with ``options["records"]`` they become the residuals."""
 
 
 class Formula(NamedTuple):
-    """The result of a reducer that treats each element alone."""
+    """Functions that compute an elementwise reducer's result from all ranks' stacked inputs, without communication."""
 
     plain: PlainFormula
     encoded: EncodedFormula | None = None
@@ -49,7 +49,10 @@ def combine_rows(rows: Tensor, options: Mapping[str, Any]) -> Tensor:
 
 
 def send_rows(x: Tensor, comm: Comm, first_rank: int = 0, first_hop: int = 0) -> Tensor:
-    """Return what arrives of ``[ranks, elements]`` or ``[ranks, hops, elements]``."""
+    """Return `x` after each row is encoded and decoded, as a receiver would see it.
+
+    `x` has the shape ``[ranks, elements]`` or ``[ranks, hops, elements]``.
+    """
     arrived = allocate(x.numel(), x.dtype, x.device).view(x.shape)
     rows, places, hops = x.flatten(0, -2), arrived.flatten(0, -2), x.shape[1:-1].numel()
     # On a device, a cast stops saturating all of its input if any element is not finite.
@@ -63,14 +66,17 @@ def send_rows(x: Tensor, comm: Comm, first_rank: int = 0, first_hop: int = 0) ->
 
 
 def send_and_record(x: Tensor, comm: Comm, first_rank: int = 0, first_hop: int = 0) -> Tensor:
-    """Return what arrives, and leave the error in `x`."""
+    """Return `x` after encoding and decoding, and overwrite `x` with the compression error."""
     arrived = send_rows(x, comm, first_rank, first_hop)
     x.sub_(arrived)
     return arrived
 
 
 def split_chunks(rows: Tensor) -> Iterator[tuple[int, Tensor]]:
-    """Yield the longer chunks and then the shorter: the index of the first, and ``[ranks, chunks, elements]``."""
+    """Split the columns of `rows` into one chunk per rank, and yield the chunks grouped by length, the longer first.
+
+    Each group is the index of its first chunk, and a ``[ranks, chunks, elements]`` view.
+    """
     size, longer = divmod(rows.shape[1], len(rows))
     for first, count, length in ((0, longer, size + 1), (longer, len(rows) - longer, size)):
         if count and length:  # a ring pads empty chunks, but no result depends on the padding
@@ -86,12 +92,12 @@ def average_in_order(rows: Tensor) -> Tensor:
 
 
 def encode_once(plain: PlainFormula) -> EncodedFormula:
-    """Return the formula of a reducer that applies `plain` to every rank's packet."""
+    """Return a formula that encodes and decodes each rank's row once, and then applies `plain`."""
     return lambda rows, comm, options: plain(send_and_record(rows, comm), options)
 
 
 def compute_ring(rows: Tensor, comm: Comm, options: Mapping[str, Any]) -> Tensor:
-    """The `EncodedFormula` of `ring_reduce`."""
+    """Compute the result of `ring_reduce` with a codec from all ranks' stacked `rows`; see `EncodedFormula`."""
     n, results = comm.size, []
     for first, chunks in split_chunks(rows):
         arrived, previous = rows.new_zeros(()), 1.0
@@ -111,7 +117,7 @@ def compute_ring(rows: Tensor, comm: Comm, options: Mapping[str, Any]) -> Tensor
 
 
 def compute_all_to_all(rows: Tensor, comm: Comm, options: Mapping[str, Any]) -> Tensor:
-    """The `EncodedFormula` of `all_to_all_avg`."""
+    """Compute the result of `all_to_all_avg` with a codec from all ranks' stacked `rows`; see `EncodedFormula`."""
     results = []
     for first, chunks in split_chunks(rows):
         means = average_in_order(send_and_record(chunks, comm, 0, first))
