@@ -1,4 +1,4 @@
-"""Recipes that take the place of averaging gradients: call them at every step, before the optimizer's."""
+"""Recipes that replace gradient averaging. Call them at every step, before ``optimizer.step()``."""
 
 from __future__ import annotations
 
