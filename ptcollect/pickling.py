@@ -1,4 +1,4 @@
-"""Pickles of stages, codecs and topologies that outlive a release.
+"""Pickle support for stages, codecs and topologies that stays compatible across releases.
 
 A built-in value is pickled as the public call that builds it, such as ``ptcollect:codecs.int8`` with its arguments,
 so classes and modules are free to move. Earlier releases pickled classes by module and fields; those names are mapped
@@ -101,7 +101,7 @@ def _keep_old_paths() -> None:
 
 @dataclasses.dataclass(frozen=True)
 class _Public:
-    """Stands for a public callable, which pickle would name by the module that defines it."""
+    """A reference to a public callable that pickles by its public name, instead of by its defining module."""
 
     path: str
 
