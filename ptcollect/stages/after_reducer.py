@@ -18,7 +18,7 @@ from ptcollect.stages.transform import Transform, Wrapped
 
 
 def can_follow_reducer(transform: Transform, earlier: Sequence[Pipeline]) -> bool:
-    """Return whether `transform` may end a chain after the `earlier` pipelines. One that is about sending may not."""
+    """Return whether `transform` may end a chain after the `earlier` pipelines; not if it controls communication."""
     if not any(each.communicates for each in earlier):
         return False
     if transform.works_on != "parameters" and any(map(runs_on_weights, earlier)):
@@ -31,7 +31,7 @@ def can_follow_reducer(transform: Transform, earlier: Sequence[Pipeline]) -> boo
 
 @dataclass(frozen=True, repr=False)
 class AfterReducer(Wrapped):
-    """A transform around the identity."""
+    """A transform placed after the last reducer of a chain, where its inner pipeline is the identity."""
 
     restores_nan = True
 
@@ -48,7 +48,8 @@ class AfterReducer(Wrapped):
 
     @functools.cached_property
     def keepers(self) -> tuple[Stage, ...]:
-        # Its state follows from the mean. Added up or reset for another world size, it would differ between the ranks.
+        # The state derives from the mean. Summing or resetting it at another world size would make it differ between
+        # ranks.
         keeper = copy.copy(self.transform)
         vars(keeper)["merges"] = {entry: merge for entry, merge in keeper.merges.items() if merge == "same"}
         return (keeper,) if keeper.stateful else ()

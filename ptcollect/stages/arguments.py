@@ -1,4 +1,4 @@
-"""Read a pipeline from an argument, and suggest a fix for anything else."""
+"""Convert a user's argument to a pipeline, or raise an error that suggests a fix."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def read_pipeline(caller: str, pipeline: Any, second: Any = None, *, takes: str 
 
 
 def _suggest_pipeline(value: Any) -> str:
-    """Return the end of a message that makes a pipeline of a codec, a stage or a list of stages; otherwise ""."""
+    """Return an error-message suffix on how to turn a codec, stage or list of stages into a pipeline, or else ""."""
     if isinstance(value, (list, tuple)) and value and all(isinstance(each, Stage) for each in value):
         return f"; compose them: chain({', '.join(map(repr, value))})"
     feedback = "; a biased approximation also needs error_feedback() as the first stage"
@@ -56,7 +56,7 @@ def _suggest_pipeline(value: Any) -> str:
 
 
 def suggest_ending(transform: Any) -> str:
-    """Return the code of the stages that complete a chain which begins with `transform`."""
+    """Return the code of the stages that would complete a chain that starts with `transform`, for error messages."""
     reducer: str = transform.example_reducer() if hasattr(transform, "example_reducer") else "average()"
     stages = transform.list_chained_stages()
     needs_codec = any(stage.name == "error_feedback" for stage in stages) and not any(stage.loses for stage in stages)

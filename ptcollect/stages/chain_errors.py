@@ -1,4 +1,4 @@
-"""The errors of invalid chains, each with the code of a valid one."""
+"""Error messages for invalid chains, each of which suggests the code of a valid chain."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def refuse_late_feedback(stages: Sequence[Pipeline | Transform], build: Build) -
 
 
 def _find_first_lossy(stages: Sequence[Pipeline | Transform]) -> int | None:
-    """Return the index of the first lossy transform of the last reducer that has any."""
+    """Return the index of the first lossy transform around the last reducer that has one, or None."""
     first = None
     for index, stage in reversed(list(enumerate(stages))):
         if isinstance(stage, Transform) and stage.loses:
@@ -67,7 +67,10 @@ def _find_first_lossy(stages: Sequence[Pipeline | Transform]) -> int | None:
 
 
 def moved_out(stage: Stage, outer: Transform, inner: Pipeline) -> str:
-    """Code for `outer` around `inner` with `stage` taken out: before `outer`, or at the end if a reducer came first."""
+    """Return the code of a chain in which `stage` is moved out of ``outer(inner)``, for error messages.
+
+    The stage goes before `outer`, or to the end if it follows a reducer.
+    """
     stages = list(inner.all_stages())
     at = next((i for i, each in enumerate(stages) if each is stage), 0)
     others = [each for each in stages if each is not stage]

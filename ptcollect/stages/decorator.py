@@ -105,9 +105,9 @@ def transform(  # type: ignore[misc]  # the last overload leaves the list of dec
 
     Raises:
         ValueError: `merges` or `works_on` has an unknown value, or `round_schedule` comes without `works_on`.
-        PipelineError: the function has another signature, or only one of ``state`` and `init` is there. At run time,
-            with the file and line, if it does not await `reduce`, returns something other than described, or passes
-            a leaf twice to a mean that keeps state.
+        PipelineError: the function has another signature, or only one of ``state`` and `init` is given. At run time,
+            with the file and line, if it does not await `reduce`, returns something other than described, or passes a
+            leaf twice to a mean that keeps state.
 
     >>> import torch, ptcollect as pc
     >>> @pc.transform(init=torch.zeros_like, consensus=True, leafwise=True)
@@ -194,7 +194,7 @@ class TransformFactory(StageFactory, Generic[P]):
 
 @dataclass(frozen=True, repr=False)
 class FunctionTransform(Transform):
-    """A decorated function with its options."""
+    """The Transform that runs a function decorated with `@transform`, with its options bound."""
 
     is_builtin = False
 
@@ -264,7 +264,7 @@ class FunctionTransform(Transform):
         return self._check_leaves(answer, "return"), own | {"inner": inner_state}
 
     async def _call_function(self, tree: Leaves, reduce: Callable[[Leaves], Any], inputs: list[Any]) -> Any:
-        """Return the function's answer. A missing ``await`` is reported in place of any error that it causes."""
+        """Return the result of the user's function; report a missing ``await`` instead of any error it causes."""
         calls: list[Coroutine[Any, Any, Leaves]] = []
 
         def record_call(tree: Leaves) -> Awaitable[Leaves]:
@@ -274,8 +274,8 @@ class FunctionTransform(Transform):
         try:
             return await self.factory.function(tree, record_call, *inputs, **dict(self.options))
         finally:
-            if forgotten := [call for call in calls if inspect.getcoroutinestate(call) == inspect.CORO_CREATED]:
-                for call in forgotten:
+            if unawaited := [call for call in calls if inspect.getcoroutinestate(call) == inspect.CORO_CREATED]:
+                for call in unawaited:
                     call.close()
                 self._refuse("calls reduce without awaiting it; write await reduce(...)")
 

@@ -1,4 +1,4 @@
-"""`StageFactory`: what `@reducer` and `@transform` put in the place of a coroutine function."""
+"""`StageFactory`: base class of the objects that the `@reducer` and `@transform` decorators return."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from typing_extensions import Self
 from ptcollect.errors import PipelineError
 
 _factories: weakref.WeakValueDictionary[str, StageFactory] = weakref.WeakValueDictionary()
-"""By a random token, so that a factory which is unpickled twice is one object, and its stages compare equal."""
+"""Factories by random token, so that a factory that is unpickled twice is one object, and its stages compare equal."""
 
 
 class StageFactory:
-    """Takes options and returns a stage. It has the name and docstring of its function, and pickles as functions do."""
+    """A callable that builds a stage from options. It has its function's name and docstring, and pickles like it."""
 
     is_factory = True
     decorator: ClassVar[str]
@@ -35,7 +35,7 @@ class StageFactory:
         self._prepare_pickling()
 
     def _set_signature(self, options: Sequence[inspect.Parameter], *keywords: inspect.Parameter) -> None:
-        """Accept `options`, of which only the first may be positional, and `keywords`."""
+        """Set the factory's signature to `options`, of which only the first may be positional, and `keywords`."""
         first = [option.replace(kind=option.POSITIONAL_OR_KEYWORD) for option in options[:1]]
         others = [option.replace(kind=option.KEYWORD_ONLY) for option in options[1:]]
         self.__signature__ = inspect.Signature([*first, *others, *keywords])

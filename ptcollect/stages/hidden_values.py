@@ -1,4 +1,4 @@
-"""Restores NaN where custom code has hidden it, as ``sign()`` does, without waiting for a device (law 12)."""
+"""Restore NaN that custom code such as ``sign()`` made finite, without a device sync (docs/design.md, law 12)."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from ptcollect.foundation.torch_internals.func import in_transform
 def mark_leaves(tree: Leaves, *, skips_finite: bool = True) -> Leaves:
     """Return a *mark* for each floating-point leaf: a scalar that is finite exactly if the leaf is.
 
-    With `skips_finite`, a leaf that the host can read and finds finite gets none.
+    With `skips_finite`, finite CPU leaves are omitted.
     """
     is_finite = partial(inspect_values, all_finite) if in_transform() else all_finite
     leaves = {
@@ -35,7 +35,7 @@ def mark_leaves(tree: Leaves, *, skips_finite: bool = True) -> Leaves:
 
 
 def keep_stored_marks(marks: Leaves, before: State, after: State) -> Leaves:
-    """Return the `marks` of a stage's input if it has written NaN or Inf to its state, and otherwise finite ones."""
+    """Return the NaN/Inf `marks` of a stage's input if the stage wrote NaN or Inf to its state; else clear them."""
     unchanged = set(map(id, split_tensors(before)[0]))
     written = mark_leaves({str(id(x)): x for x in split_tensors(after)[0] if id(x) not in unchanged})
     if not written:
@@ -46,17 +46,17 @@ def keep_stored_marks(marks: Leaves, before: State, after: State) -> Leaves:
 
 
 def restore_nan(tree: Leaves, marks: Mapping[str, Tensor]) -> Leaves:
-    """Return `tree` with NaN throughout each leaf that is finite although its mark is not.
+    """Fill with NaN each leaf that is finite now although `marks` shows that it contained NaN or Inf earlier.
 
     A leaf that still has NaN or Inf keeps its values, so a mask of infinities passes unchanged.
     """
-    own = mark_leaves({path: tree[path] for path in marks if path in tree}, skips_finite=False)
+    current_marks = mark_leaves({path: tree[path] for path in marks if path in tree}, skips_finite=False)
     by_device = defaultdict[torch.device, list[str]](list)
-    for path, mark in own.items():
+    for path, mark in current_marks.items():
         by_device[mark.device].append(path)
     restored: Leaves = {}
     for device, paths in by_device.items():
-        before, after = (torch.stack([each[path].to(device) for path in paths]) for each in (marks, own))
+        before, after = (torch.stack([each[path].to(device) for path in paths]) for each in (marks, current_marks))
         factors = torch.where(after.isfinite() & ~before.isfinite(), torch.nan, 1.0)
         restored |= {path: _multiply(tree[path], factor) for path, factor in zip(paths, factors.unbind(), strict=True)}
     return {**tree, **restored} if restored else tree

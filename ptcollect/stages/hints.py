@@ -1,4 +1,4 @@
-"""`EngineHints`: what the engine's fast paths may assume of a built-in stage."""
+"""`EngineHints`: the properties of a built-in stage that the engine's fast paths may rely on."""
 
 from __future__ import annotations
 
@@ -6,12 +6,12 @@ from typing import NamedTuple
 
 
 class EngineHints(NamedTuple):
-    """Facts that let the engine do less work. The defaults are safe for any stage, so a custom one needs none."""
+    """Stage properties that enable the engine's fast paths. The defaults are safe for any stage, even a custom one."""
 
     takes_donated: bool = False
     """Whether a transform may be given a `Donated` tree, and passes on as `Donated` only what it no longer holds."""
     reads_paths: bool = True
-    """Whether it needs one leaf per parameter, by name; otherwise it may be given a flat buffer."""
+    """Whether the stage needs one leaf per parameter, by name; otherwise it may be given a flat buffer."""
     defers_writes: bool = False
     """Whether it never reads the results of a reducer, so that they can be written when the step has proved finite."""
     never_fails: bool = False
@@ -25,10 +25,10 @@ class EngineHints(NamedTuple):
     packs_state: bool = False
     """Whether its state holds packets, which autograd cannot trace."""
     mesh_dim: str | None = None
-    """The mesh dim that it names, if any."""
+    """The mesh dim that the stage's options name, if any."""
     takes_scaled: bool = False
     """Whether it commutes with a positive factor, so that it may be given gradients that still have a loss scale."""
     reads_scale: bool = False
-    """Whether it then needs the value of that scale, `Wire.leaf_scale`, for its state or its payload."""
+    """Whether the stage needs the value of the loss scale, `Wire.leaf_scale`, for its state or its payload."""
     finds_nodes: bool = False
     """Whether it has no dim of its own, and divides that of its reducers into nodes, as ``shard()`` does."""

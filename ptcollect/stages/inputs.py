@@ -18,7 +18,7 @@ def runs_on_weights(pipeline: Pipeline) -> bool:
 
 
 def check_inputs(pipeline: Pipeline) -> None:
-    """Warn if a stage of a pipeline on weights would harm training with what it receives."""
+    """Warn if a pipeline that runs on weights passes weights or pseudo-gradients to a stage unsuited to them."""
     for part, received in _list_inputs(pipeline, "weights"):
         stage: Stage = part.wrapper or part
         if stage is part and part.children():

@@ -13,7 +13,7 @@ from ptcollect.foundation.torch_internals.func import list_batch_levels
 
 
 def convert_integers(pipeline: Any, numbers: Mapping[str, Any], ranks: int = 1) -> Leaves:
-    """Return integer or bool tensors for those of `numbers` whose result has no fraction. The others stay float64.
+    """Convert the Python ints and bools whose reduction is integral to int64 or bool tensors; others stay float64.
 
     Raises:
         ValueError: an int, or its sum over `ranks` ranks, may not fit in int64.
@@ -35,7 +35,7 @@ def convert_integers(pipeline: Any, numbers: Mapping[str, Any], ranks: int = 1) 
 
 
 def restore_numbers(results: Leaves, numbers: Mapping[str, Any]) -> dict[str, Any]:
-    """Return `results` with Python numbers at the paths of `numbers`, except for a stack or a batch of them."""
+    """Convert the results at the paths of `numbers` back to Python numbers, unless they are stacked or batched."""
     scalars = [path for path in numbers if results[path].ndim == 0 and not list_batch_levels(results[path])]
     return {**results, **{path: results[path].item() for path in scalars}}
 

@@ -1,4 +1,4 @@
-"""What only the engine, the adapters and other stages ask of a pipeline."""
+"""The internal interface of `Pipeline`, used only by the engine, the adapters and other stages."""
 
 from __future__ import annotations
 
@@ -37,67 +37,67 @@ P = TypeVar("P", bound="PipelineInternals[Any]")
 
 
 class PipelineInternals(Stage, Generic[P]):
-    """The base of `Pipeline`, for which `P` stands. Most answers are derived from those of its `children`."""
+    """Base class with the internal members of `Pipeline` (the type `P`), mostly derived from its `children`."""
 
     engine: ClassVar[Engine]
-    """`interpreters/functional/dispatch.py`, which the package puts here: stages know nothing of process groups."""
+    """Runs calls (`interpreters/functional/dispatch.py`); set on import, so stages do not depend on process groups."""
     parser: ClassVar[Callable[[str], Any]]
-    """`ptcollect.parsing.parse_pipeline`, which the package puts here: that module imports all stages."""
+    """`ptcollect.parsing.parse_pipeline`; set on import of the package, because that module imports all stages."""
     result: str = "mean"
     """The kind of reduction: ``"mean"``, ``"sum"`` or ``"other"``."""
     native: bool = False
-    """Whether it uses the backend's own collective, which reports no residual."""
+    """Whether the pipeline uses the backend's own collective, which reports no residual."""
     selects: bool = False
-    """Whether each element of its result is that of one rank, as in a copy or a maximum."""
+    """Whether each element of the result is taken from a single rank, as in a copy or a maximum."""
     keeps_dropped: bool = False
     """Whether the compression error stays in the result of the rank that encoded it."""
     restores_nan: bool = False
-    """Whether it sends nothing, and restores any NaN that its custom code hides."""
+    """Whether the pipeline sends nothing, and restores any NaN that its custom code hides."""
     buffer_paths: tuple[str, ...] = ()
-    """The leaves that are a module's buffers, in which NaN or Inf is no overflow."""
+    """The paths of leaves that are module buffers, in which NaN or Inf does not indicate an overflow."""
     prefetches: bool = False
-    """Whether it can send everything in background calls while training continues; see `Prefetcher`."""
+    """Whether the pipeline can send everything in background calls while training continues; see `Prefetcher`."""
     routes_by_path: ClassVar[bool] = False
-    """Whether it is a `partition`."""
+    """Whether the pipeline is a `partition`."""
 
-    # Its structure, and the properties that follow from it.
+    # The structure of the pipeline, and the properties that follow from it.
 
     def children(self) -> tuple[P, ...]:
-        """The pipelines directly inside this one: its `inner`, if it has one."""
+        """Return the directly nested pipelines: by default `inner`, if this pipeline has one."""
         inner = getattr(self, "inner", None)
         return (inner,) if isinstance(inner, PipelineInternals) else ()  # type: ignore[return-value]
 
     @property
     def wrapper(self) -> Any:
-        """The Transform around its `inner`, or None if it is not an applied transform."""
+        """The Transform that wraps `inner`, or None if this pipeline is not an applied transform."""
         return None
 
     def with_children(self: Any, children: Sequence[P]) -> P:
-        """Return a copy with other `children`."""
+        """Return a copy of this pipeline with its nested pipelines replaced by `children`."""
         copy: P = dataclasses.replace(self, inner=children[0])
         return copy
 
     def sequence(self: Any) -> tuple[P, ...]:
-        """The pipelines that run one after another on the whole tree."""
+        """Return the pipelines that run one after another on the whole tree; by default only this pipeline."""
         return (self,)
 
     def walk(self: Any) -> Iterator[P]:
-        """This pipeline and every one inside it, outermost first."""
+        """Yield this pipeline and all nested pipelines, outermost first."""
         yield self
         for child in self.children():
             yield from child.walk()
 
     def all_stages(self, until: type[Stage] | None = None) -> Iterator[Stage]:
-        """Its stages as the user wrote them, outermost first, with those inside them; not those inside an `until`."""
+        """Yield all stages as the user wrote them, outermost first, without descending into stages of type `until`."""
         yield self
         for child in self.children():
             yield from child.all_stages(until)
 
     def reducers(self) -> Iterator[P]:
-        """The pipelines inside that send by themselves."""
+        """Iterate over the reducers: the pipelines in `walk` that send tensors directly."""
         return iter(self._reducers)
 
-    @functools.cached_property  # every call asks for them
+    @functools.cached_property  # read on every call
     def _reducers(self) -> tuple[P, ...]:
         return tuple(each for each in self.walk() if each.sends)
 
@@ -107,12 +107,12 @@ class PipelineInternals(Stage, Generic[P]):
 
     @functools.cached_property
     def as_typed(self) -> str:
-        """What messages call it: the short text that it was parsed from, in quotes, or else its ``repr``."""
+        """The pipeline's name in error messages: the quoted text that it was parsed from, or else its ``repr``."""
         return repr(self)
 
-    @functools.cached_property  # asked for at every step
+    @functools.cached_property  # read at every step
     def unchecked_partitions(self) -> list[P]:
-        """The partitions inside, until `check_rules` has seen a whole tree and emptied the list."""
+        """The nested partitions whose rules are not yet validated; `check_rules` empties this after a whole tree."""
         return [each for each in self.walk() if each.routes_by_path]
 
     @functools.cached_property
@@ -125,9 +125,9 @@ class PipelineInternals(Stage, Generic[P]):
         """Whether ranks have to make the call together, even if they exchange only metadata."""
         return self.sends or any(child.needs_group for child in self.children())
 
-    @functools.cached_property  # asked for at every step
+    @functools.cached_property  # read at every step
     def uneven(self) -> bool:
-        """Whether it sends some leaves and not others, or along other dims."""
+        """Whether the pipeline sends only some leaves, or sends different leaves along different mesh dims."""
         return any(child.uneven for child in self.children())
 
     @property
@@ -146,7 +146,7 @@ class PipelineInternals(Stage, Generic[P]):
     def leafwise(self) -> bool:  # type: ignore[override]
         return bool(self.children()) and all(child.leafwise for child in self.children())
 
-    @functools.cached_property  # asked for at every step
+    @functools.cached_property  # read at every step
     def works_on(self) -> str:  # type: ignore[override]
         """``"gradients"``, ``"parameters"`` or ``"any"``: what the pipeline is meant to be given."""
         kinds = {child.works_on for child in self.children()} - {"any"}
@@ -157,9 +157,9 @@ class PipelineInternals(Stage, Generic[P]):
         """The stateful stages, from left to right."""
         return tuple(stage for child in self.children() for stage in child.keepers)
 
-    @functools.cached_property  # asked for at every step
+    @functools.cached_property  # read at every step
     def state_names(self) -> tuple[str, ...]:
-        """Their names."""
+        """The names of the stateful stages, from left to right."""
         return tuple(stage.name for stage in self.keepers)
 
     @functools.cached_property
@@ -169,7 +169,7 @@ class PipelineInternals(Stage, Generic[P]):
 
     @functools.cached_property
     def uses_step(self) -> bool:  # type: ignore[override]
-        """Whether some stage depends on the step count, and so on state, without keeping any of its own."""
+        """Whether any stage reads the step count, which makes the pipeline stateful even without other state."""
         return any(child.uses_step for child in self.children())
 
     @functools.cached_property
@@ -177,9 +177,9 @@ class PipelineInternals(Stage, Generic[P]):
         """Whether results depend on earlier steps; then `init` and `update` replace the plain call."""
         return bool(self.state_names) or self.uses_step
 
-    @functools.cached_property  # asked for at every step
+    @functools.cached_property  # read at every step
     def has_custom_code(self) -> bool:
-        """Whether a stage or a codec of it may hide NaN."""
+        """Whether the pipeline has a stage or codec with custom code that may hide NaN."""
         return any(stage.may_hide_nonfinite for stage in self.all_stages())
 
     @functools.cached_property
@@ -188,15 +188,18 @@ class PipelineInternals(Stage, Generic[P]):
         is_exposed = (self.wrapper or self) in self.keepers[:1] and self.has_custom_code and not self.restores_nan
         return not self.prefetches and (is_exposed or any(child.may_store_nan for child in self.children()))
 
-    @functools.cached_property  # asked for at every step
+    @functools.cached_property  # read at every step
     def needs_marks(self) -> bool:
-        """Whether its payload cannot be relied on to carry NaN. A delayed round checks that in its own call."""
+        """Whether NaN must be flagged to other ranks separately, because the payload may not preserve it.
+
+        A delayed round makes that check in its own background call.
+        """
         stages = [each.wrapper or each for each in self.walk() if not each.restores_nan]
         return any(stage.may_hide_nonfinite for stage in stages) and not self.prefetches
 
     @functools.cached_property
     def period(self) -> int:
-        """The number of steps in a round, after which its communication repeats."""
+        """The number of steps after which the pipeline's communication pattern repeats."""
         return max(map(find_period, self.all_stages()), default=1)
 
     @functools.cached_property
@@ -209,30 +212,33 @@ class PipelineInternals(Stage, Generic[P]):
         return not self.needs_group or (bool(self.children()) and all(child.quiet(step) for child in self.children()))
 
     def is_idle(self, step: int) -> bool:
-        """Whether `step` changes neither tree nor state. A quiet step may: by a map, or by a delayed send."""
+        """Return whether `step` leaves both the tree and the state unchanged.
+
+        A `quiet` step may still change them, through a map or a delayed send.
+        """
         return False
 
     # The leaves that a step reads and sends.
 
     def split_states(self, kept: StageStates) -> list[StageStates]:
-        """Return the states of each of its children."""
+        """Split the flat tuple of stage states `kept` into one tuple per child pipeline."""
         rest = iter(kept)
         return [tuple(itertools.islice(rest, len(child.state_names))) for child in self.children()]
 
     def find_global_weights(self, stage_states: StageStates, step: int) -> Leaves:
-        """Return the weights that the rounds in progress at `step` began with; none unless a stage keeps them."""
+        """Return the global weights from the start of the rounds in progress at `step`, if any stage stores them."""
         children = zip(self.children(), self.split_states(stage_states), strict=True)
         return {path: leaf for child, own in children for path, leaf in child.find_global_weights(own, step).items()}
 
     def select_read_paths(self, paths: frozenset[str], stage_states: StageStates, step: int) -> frozenset[str]:
-        """Return those of `paths` whose values `step` may read, so that offloading can leave out the others.
+        """Return the subset of `paths` whose values `step` may read, so that offloading can skip the other leaves.
 
         A step that leaves any out must not write to its input, nor copy the leaves that it does not change.
         """
         return paths
 
     def together(self, tree: Leaves, context: Context) -> Parts | None:
-        """Which leaves `apply` must be given together; ``None``: it treats each of them alone."""
+        """Return the groups of leaves that must be passed to `apply` together, or None if all are independent."""
         if not self.leafwise:
             return [tuple(tree)]
         found = [parts for child in self.children() if (parts := child.together(tree, context)) is not None]
@@ -241,19 +247,19 @@ class PipelineInternals(Stage, Generic[P]):
         return found[0] if all(parts == found[0] for parts in found) else [tuple(tree)]
 
     def sent(self, paths: frozenset[str], context: Context) -> Sent:
-        """What `apply` sends in this step, of leaves called `paths`; what it does not send may differ between ranks."""
+        """Return the subset of `paths` that this step sends, per mesh dim. Unsent leaves may differ between ranks."""
         if self.sends:
             return dict.fromkeys(context.axes, paths)
         return joined(child.sent(paths, context) for child in self.children())
 
-    # Its state.
+    # The state of the pipeline.
 
     def begin(self, params: Leaves) -> StageStates:
-        """See `Pipeline.begin`."""
+        """Return the initial states of the stages; see `Pipeline.begin`."""
         raise NotImplementedError
 
     def follow(self, kept: StageStates, leaves: Leaves, *, start: bool = False) -> StageStates:
-        """Return `kept` with initial entries for those of `leaves` that are new to it.
+        """Return the stage states `kept`, extended with initial entries for any `leaves` that they do not cover.
 
         Args:
             kept: the states of the stages.
@@ -275,11 +281,11 @@ class PipelineInternals(Stage, Generic[P]):
             state = open_checkpoint(state, shard)
             self.checked_state(read_common(state))
             return extend_checkpoint(state, named(self.state_names, self.begin(leaves)))
-        kept = unnamed(self.state_names, self.checked_state(state))
-        return {**state, **named(self.state_names, self.follow(kept, leaves, start=True))}
+        stage_states = unnamed(self.state_names, self.checked_state(state))
+        return {**state, **named(self.state_names, self.follow(stage_states, leaves, start=True))}
 
     def checked_state(self, state: State | None) -> State:
-        """`state` if it is one of this pipeline's, ``{}`` for the ``None`` of a stateless one."""
+        """Validate the keys of `state` and return it; for a stateless pipeline, None becomes ``{}``."""
         expected = (["step"] if self.stateful else []) + numbered(self.state_names)
         if state is None and self.stateful:
             raise PipelineError(self._explain_missing_state("given no state"))
@@ -296,7 +302,7 @@ class PipelineInternals(Stage, Generic[P]):
 
 
 class Engine(Protocol):
-    """Performs calls on a process group."""
+    """The interface through which a pipeline runs its calls on a process group."""
 
     def run(self, pipeline: Any, tree: Tree, state: State | None, options: Mapping[str, Any]) -> tuple[Tree, State]: ...
 
@@ -308,13 +314,13 @@ class Engine(Protocol):
 
 
 def record_update(self: PipelineInternals[Any], tree: Tree, state: State | None, **options: Any) -> tuple[Tree, State]:
-    """Do what `Pipeline.update` does, as one operator of a compiled graph."""
+    """Record `Pipeline.update` as one operator of a compiled graph."""
     refuse_unknown_options(options)
     return self.engine.record(self, tree, state, options)
 
 
 def record_call(self: PipelineInternals[Any], tree: Tree, **options: Any) -> Tree:
-    """Do the same for a plain call."""
+    """Record a stateless call, ``pipeline(tree)``, as one operator of a compiled graph."""
     return record_update(self, tree, None, **options)[0]
 
 
@@ -331,15 +337,17 @@ def find_period(stage: Any) -> int:
 @functools.lru_cache(maxsize=256)
 @suspend_transforms()
 def _describe_initial_state(pipeline: PipelineInternals[Any], paths: tuple[str, ...], kinds: tuple[Kind, ...]) -> Form:
-    """Return the layout of the initial state for such leaves."""
+    """Return the layout of the initial state for leaves with the given paths, shapes, dtypes and devices."""
 
-    def first(device: str | None) -> StageStates:
-        likes = [torch.zeros(shape, dtype=dtype, device=device or own) for shape, dtype, own in kinds]
-        return pipeline.begin(dict(zip(paths, likes, strict=True)))
+    def init_on(device: str | None) -> StageStates:
+        placeholders = [
+            torch.zeros(shape, dtype=dtype, device=device or leaf_device) for shape, dtype, leaf_device in kinds
+        ]
+        return pipeline.begin(dict(zip(paths, placeholders, strict=True)))
 
     try:
-        kept = first("meta")
+        stage_states = init_on("meta")
     except RuntimeError:  # a custom stage reads values
-        kept = first("cpu" if any(own.type == "meta" for _, _, own in kinds) else None)
+        stage_states = init_on("cpu" if any(leaf_device.type == "meta" for _, _, leaf_device in kinds) else None)
     devices = {path: device for path, (_, _, device) in zip(paths, kinds, strict=True)}
-    return Form.of(kept, pipeline.by_state_key, devices)
+    return Form.of(stage_states, pipeline.by_state_key, devices)

@@ -79,9 +79,9 @@ def check_rounds(caller: str, every: int, fragments: int, delay: int) -> None:
 
 
 def measure_period(is_quiet: Callable[[int], bool]) -> int:
-    """Return the length of a round of a stage that declares only its local steps.
+    """Infer the number of steps between a stage's communication rounds from its `is_quiet` predicate.
 
-    It is the third that has any, because a warm-up makes the first ones longer or shorter.
+    It uses the third round that has local steps, because a warm-up makes the first rounds longer or shorter.
     """
     rounds = itertools.filterfalse(is_quiet, range(_SEARCHED_STEPS))
     lengths = (step - previous for previous, step in itertools.pairwise(itertools.chain([-1], rounds)))

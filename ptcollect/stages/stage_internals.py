@@ -1,4 +1,4 @@
-"""What only the engine and the checks of a composition ask of a stage. The defaults suit any custom stage."""
+"""The internal interface of `Stage`, for the engine and composition checks. The defaults suit any custom stage."""
 
 from __future__ import annotations
 
@@ -12,49 +12,49 @@ from ptcollect.foundation.value import Value
 from ptcollect.stages.hints import EngineHints
 
 Input: TypeAlias = Literal["gradients", "pseudo-gradients", "weights"]
-"""What a stage receives."""
+"""The kind of tensors that a stage receives."""
 _NO_HINTS = EngineHints()
 
 
 class StageInternals(deprecated.StageSpellings, Value):
-    """The base of `Stage`. A method with ``self: Any`` reads the declarations of that subclass."""
+    """Base class with the internal members of `Stage`. Methods with ``self: Any`` read attributes of `Stage`."""
 
     sends: ClassVar[bool] = False
-    """Whether it sends tensors itself, and not only through an inner pipeline."""
+    """Whether the stage sends tensors itself, and not only through an inner pipeline."""
     loses: str = ""
-    """The lossy approximation that it makes, for messages; empty if it is lossless."""
+    """A description of the stage's lossy approximation, for error messages; empty if the stage is lossless."""
     reports_residuals: ClassVar[bool] = False
-    """Whether compression errors inside it are in units of its input, so that `error_feedback` may wrap it."""
+    """Whether compression errors inside the stage are in units of its input, so that `error_feedback` may wrap it."""
     same_peers: ClassVar[bool | str] = True
-    """Whether it has the same peers in all rounds and no nested forks, so that leaves may overtake each other."""
+    """Whether the stage has the same peers in all rounds and no nested forks, so that leaves may run out of order."""
     in_fragments: ClassVar[bool] = False
-    """Whether it averages some leaves at one step and others at another, so that ranks never agree on all."""
+    """Whether the stage averages different leaves at different steps, so that ranks never agree on all leaves."""
     axis: str | None
-    """The mesh dim that it sends along, if it sends."""
+    """The mesh dim along which the stage communicates, if it does."""
 
     @property
     def engine_hints(self) -> EngineHints:
-        """What the engine's fast paths may assume."""
+        """The properties of this stage that the engine's fast paths may rely on."""
         return _NO_HINTS
 
     @property
     def is_builtin(self) -> bool:
-        """Whether ptcollect defines it, so that its declarations can be relied on."""
+        """Whether ptcollect defines this stage, so that its declarations can be relied on."""
         return type(self).__module__.startswith("ptcollect.")
 
     @property
     def runs_user_code(self) -> bool:
-        """Whether code that ptcollect does not define sees its tensors."""
+        """Whether this stage passes its tensors to user-defined code."""
         return not self.is_builtin
 
     @property
     def may_hide_nonfinite(self) -> bool:
-        """Whether what it sends may be finite although its input is not."""
+        """Whether this stage may send finite values although its input contains NaN or Inf."""
         return self.runs_user_code
 
     @property
     def drops_nonfinite(self: Any) -> bool:
-        """Whether it is meant to ignore the NaN of some ranks."""
+        """Whether this stage deliberately ignores NaN from some ranks, as robust reducers do."""
         return bool(self.robust)
 
     @property
@@ -64,31 +64,31 @@ class StageInternals(deprecated.StageSpellings, Value):
 
     @property
     def harm_to_weights(self: Any) -> str:
-        """What goes wrong if it receives weights in place of gradients; empty if nothing does."""
+        """Why this stage must not receive weights in place of gradients, for error messages; empty if it may."""
         return "is meant for gradients" if self.works_on == "gradients" else ""
 
     def list_chained_stages(self) -> tuple[Any, ...]:
-        """Return the stages that it stands for in a chain: itself, unless it is a chain of transforms."""
+        """Return the stages that this stage expands to in a chain: itself, unless it is a chain of transforms."""
         return (self,)
 
     def get_global_weights(self, own: State) -> Leaves | None:
-        """Return the weights that the current round began with, from its state `own`; None if it keeps none."""
+        """Return the global weights from the start of the round, or None if the stage's state `own` has none."""
         return None
 
     def list_state_options(self, step: int) -> Mapping[str, int | str]:
-        """Return the options that give its state after `step` steps its meaning; a checkpoint records them."""
+        """Return the options needed to interpret the stage's state after `step` steps; a checkpoint records them."""
         return {}
 
     def record_skipped_step(self, own: State, found: Sequence[str]) -> State:
-        """Return its state after a step that is skipped, in which this rank `found` leaves with NaN or Inf."""
+        """Return the stage's state after a skipped step; `found` lists this rank's leaves with NaN or Inf."""
         return own
 
     def opened(self, own: State) -> State:
-        """Return its state with encoded entries decoded, so that they can be summed."""
+        """Return the stage's state `own` with encoded entries decoded, so that they can be summed."""
         return own
 
     def closed(self, own: State) -> State:
-        """Undo `opened`."""
+        """Return the stage's state `own` with its entries encoded for storage; the inverse of `opened`."""
         return own
 
 
@@ -97,7 +97,7 @@ Sent: TypeAlias = "dict[str | None, frozenset[str]]"
 
 
 def joined(several: Iterable[Sent]) -> Sent:
-    """Return the union of `several`."""
+    """Merge several mappings from mesh dim to sent paths, taking the union of the paths for each dim."""
     out: Sent = {}
     for each in several:
         for axis, paths in each.items():
@@ -106,11 +106,11 @@ def joined(several: Iterable[Sent]) -> Sent:
 
 
 def by_axes(sent: Sent, paths: Iterable[str], axes: Iterable[str | None]) -> dict[tuple[str | None, ...], list[str]]:
-    """`paths` by the `axes` that they are sent along; those that some ranks share come in the same order on these."""
+    """Group `paths` by the `axes` that they are sent along, with the groups in the same order on every rank."""
     paths, axes = list(paths), tuple(axes)
     if paths and all(sent.get(axis, frozenset()).issuperset(paths) for axis in axes):
         return {axes: paths}
     out: dict[tuple[str | None, ...], list[str]] = {}
     for path in paths:
         out.setdefault(tuple([axis for axis in axes if path in sent.get(axis, ())]), []).append(path)
-    return {along: out[along] for along in sorted(out, key=str)}
+    return {sent_axes: out[sent_axes] for sent_axes in sorted(out, key=str)}

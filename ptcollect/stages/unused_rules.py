@@ -23,7 +23,7 @@ from ptcollect.foundation.leaves.modules import buffers_of, parameters_of
 from ptcollect.foundation.leaves.tree import flatten, sorted_paths
 
 View: TypeAlias = Literal["all ranks", "one replica", "part"]
-"""Whose leaves the paths name: those of all ranks, of one rank that has all shared leaves, or perhaps fewer."""
+"""Which leaves a check sees: those of all ranks, of one rank that has all shared leaves, or possibly only a part."""
 
 
 def check_rules(pipeline: Any, trees: Iterable[Any], view: View, *, is_final: bool = True) -> None:
@@ -56,7 +56,7 @@ def check_rules(pipeline: Any, trees: Iterable[Any], view: View, *, is_final: bo
 
 
 def find_view(pipeline: Any, group: Any) -> View:
-    """Return what a rank sees that calls `pipeline` on `group`; ranks outside may hold other stages of the model."""
+    """Return how much of the model a rank in `group` sees; ranks outside it may hold other pipeline-parallel stages."""
     if count_world() == 1 and group is None:
         return "all ranks"
     axes = _find_axes(pipeline)
@@ -68,12 +68,12 @@ def find_view(pipeline: Any, group: Any) -> View:
 
 
 def count_world() -> int:
-    """Return the number of processes that torch.distributed knows."""
+    """Return the world size, or 1 if torch.distributed is not initialized."""
     return dist.get_world_size() if dist.is_initialized() else 1
 
 
 def _list_paths(tree: Any) -> Collection[str]:
-    """Frozen parameters and missing gradients count: their rules are not mistakes."""
+    """List all paths of a tree or module, including frozen parameters and missing gradients; rules may match them."""
     if isinstance(tree, torch.nn.Module):
         return parameters_of(tree) | buffers_of(tree)
     return flatten(tree, sparse=True, numbers=True)[1].paths
@@ -84,7 +84,7 @@ def _find_axes(pipeline: Any) -> set[str | None]:
 
 
 def _route_paths(pipeline: Any, paths: list[str]) -> Iterator[tuple[Any, list[str], list[list[str]]]]:
-    """Yield each partition with the paths that reach it, and those that fall to each of its rules."""
+    """Yield each partition with the paths that reach it, and those paths split by the rule that they match."""
     stage = pipeline.wrapper or pipeline
     if not paths or not (stage.is_builtin or stage.leafwise):  # another custom stage may rename the leaves
         return
@@ -103,7 +103,7 @@ def _is_mistake(pattern: str, paths: list[str], view: View, *, is_shared: bool) 
 
 
 def _list_variants(pattern: str) -> tuple[str, ...]:
-    """Return what `pattern` may have been meant to be: most mistakes are in its first or last component."""
+    """Return likely corrections of `pattern`; most mistakes are in its first or last component."""
     return pattern.removeprefix("module."), f"*.{pattern}", f"{pattern}.*", f"*.{pattern}.*"
 
 

@@ -1,4 +1,4 @@
-"""What travels together, flat: the one place where leaves are copied on their way to the wire and back."""
+"""Pack leaves into flat buckets for a reducer and unpack the results; the only place that copies leaves for sending."""
 
 from __future__ import annotations
 
@@ -44,27 +44,27 @@ from ptcollect.stages.comm.wire import BucketSpec
 
 @dataclass(eq=False)
 class Bucket:
-    """A leaf, or several of one dtype and device, on their way."""
+    """One or more leaves of the same dtype and device that are reduced together as one flat tensor."""
 
     leaves: Leaves
     tensors: list[Tensor]
-    """The leaves, and the fillers between them."""
+    """The leaves, and the padding tensors (fillers) between them."""
     sizes: list[int]
-    """Real numbers in each of those."""
+    """The number of real elements in each of `tensors`."""
     comm: Comm
-    """How it sees the ranks."""
+    """The communicator that reduces this bucket."""
     donated: bool
     """Whether the leaves may be overwritten."""
     context: Context
-    """Who keeps the residuals, looks for NaN and infinity in the result, and collects deferred writes."""
+    """The call's context: it stores residuals, checks the result for NaN and Inf, and collects deferred writes."""
     allocate_packet: Callable[[int], Tensor] | None
     """See `Context.allocators`."""
     padding: Padding | None = None
-    """What keeps the leaves in separate blocks of a quantizer."""
+    """The padding that keeps the leaves in separate quantization blocks."""
     _new_residuals: list[Tensor] = field(default_factory=list)
 
     async def reduce_chunk(self, reduce: Callable[[Chunk], Awaitable[Any]], access: Access = Access.ANY) -> Leaves:
-        """Run `reduce` on the bucket. With a fused codec, leaves are read and written where they lie."""
+        """Run `reduce` on the bucket. With a fused codec, leaves are read and written directly, without a flat copy."""
         leaves, residuals = self.tensors, self.context.residuals
         if access is Access.IN_PLACE and self._can_sum_in_place(leaves):
             return await self._sum_in_place(reduce, leaves)
@@ -104,7 +104,7 @@ class Bucket:
     def _confine_residual(self, residuals: Residuals) -> None:
         """Keep the new residual within the part of the bucket that this rank encodes, where the dtype allows it."""
         comm, dtype = self.comm, self.tensors[0].dtype
-        # This must not depend on `keeps_spans`, because `update` gives the same bits as a handle.
+        # This must not depend on `keeps_spans`, because `update` and a handle give bitwise identical results.
         comm._owner_rounds = dtype == torch.bfloat16 and bool(residuals.records_rounding) and residuals.kept_as is None
         if residuals.keeps_spans and (dtype == comm.dtype or comm._owner_rounds):
             previous = [residuals.owed.pop(path) for path in self.leaves]
@@ -116,11 +116,14 @@ class Bucket:
         return add_fillers(old, self.padding) if old and self.padding else old
 
     def _name_items(self, items: Sequence[Any]) -> dict[str, Any]:
-        """Return by path those of `items` that belong to leaves and not to fillers."""
+        """Return a dict from leaf path to item, dropping the `items` that belong to padding tensors."""
         return dict(zip(self.leaves, remove_fillers(items, self.padding) if self.padding else items, strict=True))
 
     def _can_sum_in_place(self, leaves: list[Tensor]) -> bool:
-        """Return whether large leaves are sent where they lie. No rank's strides or donation may decide that."""
+        """Return whether to all-reduce the leaves in place, without packing them into a flat buffer.
+
+        All ranks must agree, so the answer must not depend on strides or donation.
+        """
         dtype, is_stateless = leaves[0].dtype, self.context.nonfinite is None and self.context.residuals is None
         is_unchanged = dtype in _IN_PLACE and self.comm.codec == Cast(dtype)
         has_large_leaf = max(self.sizes) * dtype.itemsize >= MIN_IN_PLACE_BYTES
@@ -135,13 +138,16 @@ class Bucket:
         return self.leaves if flat is None else self.unpacked(flat)
 
     def _prepare_fusion(self, leaves: list[Tensor], *, has_cpu_kernels: bool) -> bool:
-        """Return whether the leaves need no flat copy. A large dense bucket gets a codec that gathers them."""
-        comm, tiny = self.comm, sum(self.sizes) < self.comm.size  # that is padded, which needs views
+        """Return whether the codec can read the leaves directly, without first packing them into a flat buffer.
+
+        For a large uncompressed bucket, this also switches to a codec that gathers the leaves as it encodes.
+        """
+        comm, tiny = self.comm, sum(self.sizes) < self.comm.size  # a tiny bucket is padded, which needs views
         if leaves[0].dtype not in _IN_PLACE or not are_addressable(leaves, channels_last=has_cpu_kernels and not tiny):
             return False
         if has_cpu_kernels and comm.codec == Cast(torch.float32) and sum(self.sizes) >= _MIN_GATHERED:
             is_flat = len(leaves) == 1 and leaves[0].is_contiguous()
-            if not (is_flat and self.donated and comm.allocate_packet is None):  # or it is sent from where it lies
+            if not (is_flat and self.donated and comm.allocate_packet is None):  # otherwise it is sent in place
                 self.comm = comm.replace(codec=GatheringCast(torch.float32))
         if not leaves[0].is_cpu and self._can_park_residual(leaves):
             return True
@@ -152,13 +158,13 @@ class Bucket:
         return self.donated or can_defer or has_kernels(comm.device)
 
     def _can_park_residual(self, leaves: list[Tensor]) -> bool:
-        """Return whether a sparse codec may write its residual over the leaves, which saves a device a second one."""
+        """Return whether a sparse codec may store its new residual in the leaves' memory, to save a device buffer."""
         comm, residuals = self.comm, self.context.residuals
         can_reuse = residuals is not None and residuals.reuse is not None and comm.residual is None and self.donated
         return can_reuse and isinstance(comm.codec, _TopK) and leaves[0].dtype == comm.dtype
 
     def _build_chunk(self, leaves: list[Tensor], *, has_cpu_kernels: bool) -> Chunk:
-        """Return the chunk that writes its results over `leaves`, and decide when it does and where its residual is."""
+        """Return a chunk that overwrites `leaves`; choose its residual buffer and whether its writes are deferred."""
         comm, residuals, source = self.comm, self.context.residuals, Row.over(*leaves)
         old = [] if residuals is None else self._take_residuals(residuals)
         chunk = Chunk(comm, source, source, Row.over(*map(Tensor.contiguous, old)) if old else None, self.donated)
@@ -181,30 +187,30 @@ class Bucket:
         return chunk
 
     def packed(self) -> Tensor:
-        """A flat tensor in the accumulation dtype that may be overwritten; what earlier steps owe is in it."""
+        """Return the leaves plus their residuals as one writable flat tensor in the accumulation dtype."""
         leaves, dtype, scale = self.tensors, self.comm.dtype, self.comm._leaf_scale
-        owed = [] if self.context.residuals is None else self._take_residuals(self.context.residuals)
-        self._allocate_residuals(owed)
+        residuals = [] if self.context.residuals is None else self._take_residuals(self.context.residuals)
+        self._allocate_residuals(residuals)
         view = flat_view(leaves[0]) if self.donated and len(leaves) == 1 else None
         with span("pack {}", self.comm.about.leaf):
             if view is not None and view.dtype == dtype:
                 x = view
             elif len(leaves) == 1 or (leaves[0].is_cpu and sum(self.sizes) >= _MIN_MEAN_LEAF * len(leaves)):
                 x = allocate(sum(self.sizes), dtype, self.comm.device)
-                for i, place in enumerate(x.split_with_sizes(self.sizes) if len(leaves) > 1 else [x]):
-                    flat_copy(leaves[i], place, *owed[i : i + 1], alpha=scale)
+                for i, segment in enumerate(x.split_with_sizes(self.sizes) if len(leaves) > 1 else [x]):
+                    flat_copy(leaves[i], segment, *residuals[i : i + 1], alpha=scale)
                 trace_work("copy", x.numel())
                 return x
             else:
                 x = flat_values(leaves).to(dtype)
                 trace_work("copy", x.numel())
-            if owed:
-                x.add_(flat_values(owed), alpha=scale)
+            if residuals:
+                x.add_(flat_values(residuals), alpha=scale)
                 trace_work("copy", x.numel())
             return x
 
     def unpacked(self, x: Tensor) -> Leaves:
-        """The leaves with the values in `x`: views of it, or written over them; and what they lost is kept."""
+        """Split the flat result `x` into leaves, as views or by overwriting donated leaves, and store the residuals."""
         like, sizes = self.tensors, self.sizes
         x = x[: sum(sizes)]
         if self.context.nonfinite is not None:
@@ -249,8 +255,8 @@ class Bucket:
 
     @property
     def _rounds_result(self) -> bool:
-        asked = self.context.residuals is not None and self.context.residuals.records_rounding is not None
-        return asked and next(iter(self.leaves.values())).dtype in HALVES
+        is_requested = self.context.residuals is not None and self.context.residuals.records_rounding is not None
+        return is_requested and next(iter(self.leaves.values())).dtype in HALVES
 
     @property
     def _records_rounding(self) -> bool:
@@ -269,7 +275,7 @@ def _is_accelerator(device: torch.device) -> bool:
 
 
 def _allocate_results(leaves: list[Tensor], source: Row) -> tuple[list[Tensor], Row]:
-    """Return uninitialized tensors like `leaves` in one buffer, and the row of their elements."""
+    """Return uninitialized tensors like `leaves` in one buffer, and a flat `Row` view over them."""
     flat = allocate(source.numel, leaves[0].dtype, leaves[0].device)
     with untracked_views():
         results = list(cut(flat, leaves))
@@ -298,13 +304,13 @@ async def reduce_buckets(
     scatters: bool = True,
     pad: Callable[[list[int], int | None], Padding | None] | None = None,
 ) -> Leaves:
-    """`tree` after `reduce` on all that travels for `stage` along `axis`, buckets side by side, and on nothing else.
+    """Split `tree` into buckets, run `reduce` on them concurrently along `axis`, and return the reduced tree.
 
-    `alone` is as for `Wire.buckets`. `scatters` says that a rank receives only a share of each peer's bucket.
-    `pad` returns the padding of a bucket, given its sizes and its chunk.
+    Leaves that are not sent bypass `reduce`. `alone` is as for `Wire.buckets`. `scatters` means that a rank receives
+    only a share of each peer's bucket. `pad` returns the padding of a bucket, given its sizes and its chunk.
 
     Raises:
-        PipelineError: a leaf has a dtype without a mean; of all leaves, before any traffic.
+        PipelineError: a leaf has a dtype that cannot be averaged. All leaves are checked before anything is sent.
     """
     for dtype in {leaf.dtype for leaf in tree.values()}:
         accumulation_dtype(dtype, next(path for path, leaf in tree.items() if leaf.dtype == dtype))
@@ -316,12 +322,12 @@ async def reduce_buckets(
             leaves = {path: tree[path] for path in spec.paths}
             like = tree[spec.paths[0]]
             padding = pad(spec.sizes, spec.chunk) if pad is not None and has_fractions(like) else None
-            inside = comm_for(spec, like, context, axis, stage, padding)
-            allocator = context.allocators.get(inside.about.axis)
+            comm = comm_for(spec, like, context, axis, stage, padding)
+            allocator = context.allocators.get(comm.about.axis)
             tensors, sizes = list(leaves.values()), spec.sizes
             if padding is not None:
                 tensors, sizes = add_fillers(tensors, padding), padding.lengths
-            buckets.append(Bucket(leaves, tensors, sizes, inside, donated, context, allocator, padding))
+            buckets.append(Bucket(leaves, tensors, sizes, comm, donated, context, allocator, padding))
         sizes = [
             each.comm._count_held_bytes(sum(each.sizes), scatters=scatters, is_one_leaf=not each.sizes[1:])
             for each in buckets
@@ -339,11 +345,11 @@ async def reduce_buckets(
 def comm_for(
     bucket: BucketSpec, like: Tensor, context: Context, axis: str | None, stage: str, padding: Padding | None = None
 ) -> Comm:
-    """How `stage` sees the ranks along `axis`, to reduce a bucket of leaves like this one."""
+    """Create the `Comm` with which `stage` reduces `bucket` along `axis`; `like` gives the dtype and device."""
     axis, wire = context.axis(axis, stage), context.wire
     rank, size = context.axes[axis]
     total = accumulation_dtype(like.dtype, bucket.label)
-    # Integers travel as the int64 they are summed in, exactly; codecs are for floating numbers.
+    # Integers are sent exactly, as the int64 in which they are summed; codecs apply only to floating-point values.
     codec: Codec = Cast(wire.dtype(bucket.paths[0], like) if total.is_floating_point else total)
     payload_scale = wire.loss_scale
     summed_in = None
@@ -379,4 +385,4 @@ def comm_for(
 
 
 _ROOM = 16
-"""How many times as large as that a gradient may be which was summed in float32."""
+"""Headroom under a loss scale: the factor by which a gradient summed in float32 may exceed the float16 range."""

@@ -1,4 +1,4 @@
-"""`Chunk`: a range of a bucket that a reducer encodes and overwrites where it lies."""
+"""`Chunk`: a range of a bucket that a reducer encodes and overwrites in place."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ P = ParamSpec("P")
 
 @dataclass(slots=True)
 class Chunk:
-    """The input and the result of a reducer. Each element is read by one `hop` and then gets its result once."""
+    """A range of a reducer's input and output buffers. Each element is read by one `hop` and then written once."""
 
     comm: Comm
     source: Row
@@ -39,13 +39,13 @@ class Chunk:
     donated: bool = True
     """Whether `source` may be used as scratch space."""
     check: Callable[[Tensor], None] | None = None
-    """Is given tensors that are finite exactly if the result is."""
+    """A NaN/Inf check, called with tensors that are finite if and only if the result is."""
     deferred: list[Callable[[], None]] | None = None
     """Collects the writes to `result` instead of running them."""
     moves_residual: bool = False
     """Whether the new residual waits in `result` until such a write moves it to `carried`; see `ResidualReuse`."""
     rounding: Row | None = None
-    """The new residual, if it also takes what is lost when a 16-bit `result` is written."""
+    """The new residual, if it also accumulates the rounding error of writing a 16-bit `result`."""
 
     @classmethod
     def over(cls, x: Tensor, comm: Comm) -> Chunk:
@@ -100,7 +100,7 @@ class Chunk:
         return self._finish(hop, scale) if final else self.comm.hop(hop, at=self.source.start, scale=scale)
 
     def encode_rows(self, rows: int, gap: int = 0) -> Tensor:
-        """Encode the input as the packets of so many equal rows, each followed by `gap` bytes."""
+        """Split the input into `rows` equal parts, and encode each as a packet followed by `gap` bytes of padding."""
         hop = Hop(self.source, self.comm.dtype, self.carried, donated=self.donated, carried_scale=self.comm._leaf_scale)
         hop._packets, hop._gap = rows, gap
         return self.comm.hop(hop, at=self.source.start).data
@@ -112,7 +112,10 @@ class Chunk:
     def encode_sum(
         self, total: Tensor, last: Packet, *, keep: float, alpha: float, divisor: float, scale: float
     ) -> Packet:
-        """Do the same for ``(keep * total + alpha * last) / divisor`` in one pass. Both may be overwritten."""
+        """Encode ``(keep * total + alpha * last) / divisor`` in one pass, and store its decoding as the result.
+
+        `total` and `last` may be overwritten.
+        """
         hop = Hop(Row.over(total), self.comm.dtype, None, last.data, keep, alpha, divisor, donated=True)
         return self._finish(hop, scale)
 
@@ -128,29 +131,29 @@ class Chunk:
         return packet
 
     def allocate_scratch(self) -> Tensor | None:
-        """Return a buffer that can receive uncompressed partial sums in round after round."""
+        """Return a reusable buffer for receiving uncompressed partial sums, or None if packets are encoded."""
         return allocate(self.numel, self.comm.dtype, self.comm.device) if self.comm.plain else None
 
     @property
     def inbox(self) -> int | Tensor:
-        """The ``recv`` entry for a peer's result: uncompressed values are received in place."""
+        """The ``recv`` value for `Comm.exchange`: the result buffer if uncompressed, or else the element count."""
         return self.result.read() if self.comm.plain else self.numel
 
     def store(self, packet: Packet) -> None:
-        """Make a packet that was received by `inbox` the result."""
+        """Decode a packet received through `inbox` into the result; an uncompressed one is already in place."""
         if not self.comm.plain:
             self._check_packet(packet)
             self._write(packet)
 
     def store_result(self, packet: Packet) -> None:
-        """Make a packet that lies elsewhere the result."""
+        """Write a packet that was received into a separate buffer to the result."""
         if self.comm.plain:
             self._write(packet.data.view(self.comm.dtype))
         else:
             self.store(packet)
 
     def store_rows(self, packets: Tensor, rows: int) -> None:
-        """Make the `packets` of so many equal rows the result. A device decodes them without joining them first."""
+        """Decode `rows` concatenated packets of equal size into the result; a device need not merge them first."""
         form, is_on_host = self.comm.codec.fused_format, packets.is_cpu or packets.is_meta
         if form is None or form.bits >= 16 or is_on_host or packets.numel() // rows % form.dtype.itemsize:
             self.store_result(self._join_rows(packets, rows))
@@ -163,9 +166,9 @@ class Chunk:
         return Packet(join_packets(self.comm.codec, packets, rows, self.numel // rows), self.numel)
 
     def store_computed(self, compute: Callable[[Tensor | None], Tensor], own: Packet) -> None:
-        """Make ``compute(out)`` the result; `out` is the result's own memory if that can be written now.
+        """Store ``compute(out)`` as the result, where `out` is the result buffer if it is writable now, or else None.
 
-        It cannot if `own`, this rank's packet, is a view of it, as a plain one or that of a custom codec may be.
+        The buffer is not writable if this rank's packet `own` aliases it, as an uncompressed or custom one may.
         """
         out = self.result.view(self.comm.dtype) if self.deferred is None and not self.comm.plain else None
         if out is not None and own.data.untyped_storage() is out.untyped_storage():
@@ -218,7 +221,7 @@ class Chunk:
 
 @dataclass(frozen=True)
 class _RowPackets(Packet):
-    """The packets of so many `rows`, one after another."""
+    """A concatenation of `rows` packets of equal size."""
 
     rows: int
 
@@ -227,7 +230,7 @@ _FLOAT32 = GatheringCast(torch.float32)
 
 
 def round_result(wide: Row, out: Row, residual: Row | None, *, adds: bool = True) -> None:
-    """Write a float32 result to 16-bit leaves. That is one more lossy encoding, with its own `residual`."""
+    """Round the float32 result `wide` into the 16-bit leaves `out`, and record the rounding error in `residual`."""
     if out.segments.device.type != "meta":
         Saturating(out.segments.dtype).hop(Hop(wide, residual=residual, adds_residual=adds, out=out), Key(0, "", 0, 0))
 
@@ -238,12 +241,12 @@ ChunkFunction = Callable[Concatenate[list[Chunk], Comm, P], Coroutine[Any, Any, 
 
 
 def keep_whole(x: Chunk) -> list[Chunk]:
-    """The `Split` of a reducer that sends whole buckets."""
+    """Return the bucket as a single chunk: the `Split` of a reducer that sends whole buckets."""
     return [x]
 
 
 class Access(enum.Enum):
-    """How a reducer uses a bucket. It follows from facts that all ranks share."""
+    """How a reducer accesses a bucket's memory. It must be derived from values that are the same on all ranks."""
 
     ANY = enum.auto()
     PART = enum.auto()
@@ -261,7 +264,7 @@ class OnChunks(Generic[P]):
     find_access: Callable[[Comm], Access] | None = None
 
     def on_tensors(self) -> Callable[Concatenate[Tensor, Comm, P], Coroutine[Any, Any, Tensor]]:
-        """Return the same as an ordinary reducer function."""
+        """Return an equivalent reducer function that takes and returns a flat tensor instead of chunks."""
 
         @functools.wraps(self.function)
         async def reduce_tensor(x: Tensor, comm: Comm, /, *args: P.args, **options: P.kwargs) -> Tensor:
@@ -282,6 +285,9 @@ def on_chunks(
 
 
 def cut_chunks(chunks: list[Chunk]) -> list[list[Chunk]]:
-    """Return the pieces of a bucket. Each has the same range of every chunk, so no element changes its owner."""
+    """Split a bucket's chunks into pieces for pipelining.
+
+    Each piece has the same range of every chunk, so every element is still reduced by the same rank.
+    """
     windows = cut_windows(chunks[-1].numel, chunks[0].comm)
     return [chunks] if len(windows) == 1 else [[chunk[window] for chunk in chunks] for window in windows]

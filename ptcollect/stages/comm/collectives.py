@@ -29,7 +29,7 @@ class Collective(Request[Tensor]):
     kind: Kind
     tensor: Tensor
     ranks: tuple[int, ...]
-    """Those who take part, in the order of their parts."""
+    """The participating ranks, in the order of their parts."""
     position: int
     """The index of this rank in `ranks`."""
 
@@ -37,7 +37,7 @@ class Collective(Request[Tensor]):
         super().__post_init__()
         self.device, count = self.tensor.device, len(self.ranks)
         self.part = self.tensor.numel() // (1 if self.kind == "all_gather" else count)
-        """The elements that this rank sends to each of the others."""
+        """The number of elements that this rank sends to each other rank."""
         numel = self.part if self.kind == "reduce_scatter" else self.part * count
         self.out = allocate(numel, self.tensor.dtype, self.device)
 
@@ -48,7 +48,7 @@ class Collective(Request[Tensor]):
         return self.out
 
     def as_exchange(self) -> Exchange:
-        """Return the sends and receives that it amounts to."""
+        """Return the point-to-point sends and receives that are equivalent to this collective."""
         peers = {rank: index for index, rank in enumerate(self.ranks) if index != self.position}
         send = {rank: Packet(self._get_input(index).view(torch.uint8), self.part) for rank, index in peers.items()}
         receive = dict.fromkeys(peers, (self.part, self.part * self.tensor.itemsize))
@@ -60,7 +60,7 @@ class Collective(Request[Tensor]):
         return exchange
 
     def _complete(self, received: dict[int, Packet]) -> None:
-        """Add this rank's own part to what the exchange has delivered. Sums are taken in the order of `ranks`."""
+        """Combine this rank's own part with the received parts in `out`. Sums are taken in the order of `ranks`."""
         own = self._get_input(self.position)
         if self.kind != "reduce_scatter":
             self._get_part(self.out, self.position).copy_(own)
@@ -79,6 +79,6 @@ class Collective(Request[Tensor]):
 
 @functools.lru_cache(maxsize=1024)
 def find_position(ranks: tuple[int, ...], rank: int, size: int) -> int | None:
-    """Return the index of `rank` in `ranks`, or None unless those are distinct ranks below `size` and include it."""
+    """Return the index of `rank` in `ranks`; None if it is absent, or `ranks` has duplicates or invalid ranks."""
     is_valid = rank in ranks and len(set(ranks)) == len(ranks) and set(ranks) <= set(range(size))
     return ranks.index(rank) if is_valid else None

@@ -1,4 +1,4 @@
-"""`Comm`: how a reducer sees the launch, for one leaf on one axis."""
+"""`Comm`: the communicator with which a reducer encodes and exchanges one leaf along one mesh axis."""
 
 from __future__ import annotations
 
@@ -61,11 +61,11 @@ class Comm:
     step: int = 0
     """The state's step counter. Declare ``uses_step=True`` to read it; otherwise it may stay 0."""
     draw: str = ""
-    """Tells apart several packets of one leaf in a call, for codecs that draw random numbers."""
+    """A label in the random key that distinguishes several encodings of one leaf in a call, for stochastic codecs."""
     residual: Residual | SpanResidual | None = None
-    """Where what encoding drops is written down; ``None``: nobody asked."""
+    """Records the compression error of each encoding; None if no stage needs it."""
     control: bool = False
-    """Whether what it exchanges is about the call, and no payload."""
+    """Whether this communicator exchanges control metadata rather than tensor payloads."""
     allocate_packet: Callable[[int], Tensor] | None = None
     """Allocates packets that peers read without a copy; set only for reducers that never modify a sent packet."""
     _in_stream: bool = False  # see `Context.streamed`
@@ -79,14 +79,14 @@ class Comm:
     _owner_rounds: bool = False  # whether a row's owner records the rounding of its result to bfloat16 for all ranks
     _may_be_unaligned: bool = False  # a custom reducer may cut its packets out of gathered bytes
     _piece_unit: int = 1  # the length of a piece is a multiple of it
-    _offset: int = 0  # of the piece that the reducer sees, in the leaf
+    _offset: int = 0  # the offset in the leaf of the piece that the reducer receives
     _hop: int = 0
     _outstanding: list[Request[Any]] = field(default_factory=list)
 
     wire_bytes = deprecated.wire_bytes
 
     def replace(self, **changes: Any) -> Comm:
-        """A copy with other values."""
+        """Return a copy with the given fields changed."""
         fields = vars(self) | {"_outstanding": []} | changes  # dataclasses.replace takes three times as long
         fields.pop("plain", None)
         return type(self)(**fields)
@@ -112,7 +112,7 @@ class Comm:
 
     @property
     def between_nodes(self) -> tuple[int, ...]:
-        """The rank at this rank's position in every node; this rank alone if some node has no such position."""
+        """The ranks with this rank's local index, one per node; only this rank if some node lacks that index."""
         return self._nodes.list_between(self.rank)
 
     def encode(self, x: Tensor, *, at: int = 0, scale: float = 1.0) -> Packet:
@@ -131,7 +131,7 @@ class Comm:
         size = codec.wire_bytes(numel) + hop._packets * hop._gap
         if tracer() is not None:
             self._trace_hop(hop)
-        if hop.x.segments.device.type == "meta":  # nothing to look at: a packet of the size that was promised
+        if hop.x.segments.device.type == "meta":  # meta tensors have no values, so return a packet of the declared size
             return Packet(torch.empty(size, dtype=torch.uint8, device="meta"), numel)
         if self.residual is not None:
             at += self._offset
@@ -150,7 +150,7 @@ class Comm:
         return Packet(data, numel)
 
     def _count_gap(self, width: int) -> int:
-        """Return the bytes after a packet of `width` elements that align the next one for NCCL, nccl#413."""
+        """Return the padding in bytes after a packet of `width` elements that aligns the next for NCCL (nccl#413)."""
         return -self.codec.wire_bytes(width) % ALIGNMENT if self._in_stream else 0
 
     def _trace_hop(self, hop: Hop) -> None:
@@ -185,7 +185,7 @@ class Comm:
                     self.codec.accumulate(data, into, keep, alpha)
 
     def _realign(self, data: Tensor) -> Tensor:
-        """Return a slice of gathered bytes at an offset where the codec can view it as wider elements."""
+        """Return the bytes `data`, cloned if their offset is misaligned for the dtype that the codec views them as."""
         width = self.codec.dtype.itemsize if isinstance(self.codec, Cast) else max(8, self.dtype.itemsize)
         return data.clone() if data.storage_offset() % width else data
 
@@ -275,20 +275,23 @@ class Comm:
         return Fork(self.about, self._outstanding, children, window=self._window)
 
     def forgotten(self) -> Request[Any] | None:
-        """A request that was made on this comm and never awaited, if there is one."""
+        """Return the first request that was created on this communicator but never awaited, or None."""
         return self._outstanding[0] if self._outstanding else None
 
     def _count_held_bytes(self, numel: int, *, scatters: bool, is_one_leaf: bool = True) -> int:
-        """Return what reducing `numel` elements takes of the window. Unless it `scatters`, all peers may send all."""
+        """Return the bytes that a reduction of `numel` elements counts toward the in-flight limit (the window).
+
+        Unless the reducer `scatters`, every peer may send its whole tensor.
+        """
         size = numel * self.dtype.itemsize
         if not scatters:
             size = max(size, (self.size - 1) * self.codec.wire_bytes(numel))
         # A large leaf is sent piece by piece, and would leave the link idle if it took the whole window.
         return self._window // 4 if is_one_leaf and 4 * size > self._window else size
 
-    def _works(self, what: str, numbers: int) -> None:
+    def _works(self, operation: str, numel: int) -> None:
         if tracer() is not None:
-            trace_work(f"{what} {named(self.codec)}", numbers)
+            trace_work(f"{operation} {named(self.codec)}", numel)
 
     def _place(self, tensor: Tensor) -> Tensor:
         if not self.plain or tensor.dtype != self.dtype or not tensor.is_contiguous():
@@ -300,5 +303,5 @@ class Comm:
 
 
 def named(codec: Codec) -> str:
-    """What a plan calls a codec: as code, or the dtype of numbers that travel as they are."""
+    """Return the name of `codec` in a plan: its ``repr``, or the name of the dtype for a plain cast."""
     return str(codec.dtype).removeprefix("torch.") if type(codec) is Cast else repr(codec)

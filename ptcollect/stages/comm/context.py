@@ -1,4 +1,4 @@
-"""`Context`: what a stage hands to the pipeline inside, beside the tree and the state."""
+"""`Context`: the ranks and settings that a stage passes to its inner pipeline, along with the tree and state."""
 
 from __future__ import annotations
 
@@ -27,14 +27,14 @@ from ptcollect.stages.comm.wire import Streamed, Wire
 
 
 class Axis(NamedTuple):
-    """One dimension of the launch as a rank sees it: its group rank and the group's size."""
+    """One dimension of the process group or mesh: this rank's index along it, and its size."""
 
     rank: int
     size: int
 
 
 def position(axes: Mapping[str | None, Axis]) -> tuple[int, int]:
-    """This rank's number among the ranks of all `axes`, row by row, and how many there are."""
+    """Return this rank's row-major index in the mesh that `axes` span, and the number of ranks in that mesh."""
     rank, ranks = 0, 1
     for axis in axes.values():
         rank, ranks = rank * axis.size + axis.rank, ranks * axis.size
@@ -42,13 +42,13 @@ def position(axes: Mapping[str | None, Axis]) -> tuple[int, int]:
 
 
 class Prefetcher(Protocol):
-    """Performs calls beside the one that asks for them. To ask for the same again does not make it again."""
+    """Runs pipeline calls in the background. Requesting the same call twice runs it only once."""
 
     def begin(self, pipeline: Any, tree: Leaves, state: StageStates, step: int) -> None:
-        """Have `pipeline` called on `tree`, which stays as it is until the result has been asked for."""
+        """Start `pipeline` on `tree` in the background; `tree` must stay unchanged until `result` is called."""
 
     def result(self, pipeline: Any, tree: Leaves, state: StageStates, step: int) -> tuple[Leaves, StageStates]:
-        """What it gives, and `state` with what has changed for the leaves of `tree`."""
+        """Return the output of the background call, and `state` with the entries for the leaves of `tree` updated."""
 
 
 @dataclass(eq=False)
@@ -61,46 +61,48 @@ class Context:
     """
 
     axes: Mapping[str | None, Axis]
-    """Axis name -> this rank's place on it; ``{None: ...}`` where the group has one dimension."""
+    """Maps each axis name to this rank's index and the axis size; ``{None: ...}`` for a one-dimensional group."""
     step: int = cast("int", WatchedStep())
     """The state's step counter. Declare ``uses_step = True`` to read it; otherwise it may stay 0, with a warning."""
     structure: Structure | None = None
     """Structure of the tree that the user passed."""
     wire: Wire = field(default_factory=Wire)
-    """How leaves travel."""
+    """The settings that determine how leaves are sent, such as the codec and the buckets."""
     residuals: Residuals | None = None
-    """Where what encoding drops is kept, and what is owed from earlier steps; ``None``: nobody asked."""
+    """Holds the error-feedback residuals of earlier steps and collects the new ones; None if no stage needs them."""
     nonfinite: NonFinite | None = None
-    """Who looks for NaN and infinity in what reducers give; ``None``: nobody, for there is no state to keep from it."""
+    """Checks the results of reducers for NaN and Inf; None if there is no state to protect from them."""
     shows_overflow: bool = False
     """Whether NaN is restored where custom code has hidden it, because a loss scale depends on seeing it."""
     unguarded: frozenset[str] | None = None
-    """Set where transforms must report NaN that enters their state: the leaves whose NaN a robust stage may drop."""
+    """The leaves whose NaN a robust stage may drop; None unless transforms must report NaN that enters their state."""
     common: Mapping[str | None, frozenset[str]] = field(default_factory=dict)
-    """Axis -> leaves that the ranks along it have in common, while each has its own part of the others' whole; where an
-    axis is not there, every rank's tree is one by itself."""
+    """Maps an axis along which the model is split to the leaves that are replicated along it.
+
+    Each rank holds a different part of the other leaves. Along an axis without an entry, each rank's tree is complete.
+    """
     measured: dict[str, Tensor] = field(default_factory=dict)
-    """What stages have found out that a logger may want, by name: see `metrics`."""
+    """Values that stages have measured for logging, by name; see `metrics`."""
     prefetcher: Prefetcher | None = None
-    """Who performs calls while the ranks go on; ``None``: nobody, all is sent within this one."""
+    """Runs calls in the background during local steps; if None, all communication happens within the current call."""
     reuse: ResidualReuse | None = None
     """Set where the caller owns the state and commits in-place updates of residuals after the step."""
     keeps_spans: bool = False
-    """See `Options.keeps_spans`."""
+    """Whether a residual may be stored for only the part that this rank encodes; see `Options.keeps_spans`."""
     deferred: list[Callable[[], None]] | None = None
-    """See `Options.deferred`; set where no stage reads the results of the reducer."""
+    """Postponed writes of results (see `Options.deferred`); set only if no stage reads the results of the reducer."""
     allocators: Mapping[str | None, Callable[[int], Tensor]] = field(default_factory=dict)
-    """Axis -> the source of CPU packets that peers along it read without a copy, where its transport has one."""
+    """Maps an axis to an allocator of CPU packets that peers can read without a copy, if its transport has one."""
     streamed: Streamed = frozenset()
     """The pairs of an axis and a device type whose transfers are queued in the device's stream."""
     window: int = MIN_WINDOW
-    """The most bytes of buckets in flight; the same on all ranks."""
+    """The maximum total size in bytes of the buckets in flight; the same on all ranks."""
     find_nodes: Callable[[str | None], Nodes] | None = None
-    """Axis -> which ranks along it share a node, as they agreed when they connected. None: all do."""
+    """Returns which ranks along an axis share a node, as agreed when they connected; if None, all share one node."""
     twins: Twins | None = None
     """The ranks outside the group that make this call on the same values, and share its traffic."""
     subgroups: Mapping[str | None, tuple[int, ...]] = field(default_factory=dict)
-    """Axis -> the ranks to which an enclosing ``shard()`` has narrowed it. `axes` then counts only these."""
+    """Maps an axis to the ranks to which an enclosing ``shard()`` has narrowed it; `axes` counts only these ranks."""
     _callers: tuple[Any, ...] = ()
     """The enclosing custom transforms, outermost first; see `stages/inner_checks.py`."""
     _watched_step: tuple[int, Callable[[], None]] | None = None
@@ -146,12 +148,12 @@ class Context:
         return copy
 
     def discard_deferred(self) -> None:
-        """Drop the results that wait to be written, because they are not the results of the call."""
+        """Cancel the deferred writes of reducer results, because the call will return other values."""
         if self.deferred is not None:
             self.deferred.clear()
 
     def along(self, axes: Iterable[str | None]) -> Context:
-        """The same on these axes alone."""
+        """Return a copy of this context that is restricted to the given axes."""
         return self.replace(axes={axis: self.axes[axis] for axis in axes})
 
     def apply(self, pipeline: Any, tree: Leaves, state: StageStates) -> Awaitable[tuple[Leaves, StageStates]]:
@@ -160,17 +162,17 @@ class Context:
         return result
 
     async def fork(self, children: Sequence[Coroutine[Any, Any, T]], sizes: Sequence[int] | None = None) -> list[T]:
-        """The results of coroutines that run concurrently, as many at a time as their `sizes` in bytes allow."""
+        """Run coroutines concurrently and return their results; `sizes`, in bytes, limit how many run at a time."""
         if len(children) < 2:
             return [await child for child in children]
         results: list[T] = await Fork(About(), [], children, sizes=sizes, window=self.window)
         return results
 
     def axis(self, name: str | None, stage: str) -> str | None:
-        """The axis that `stage` means by `name`.
+        """Resolve the axis `name` that was passed to `stage`; None selects the group's only axis.
 
         Raises:
-            PipelineError: there is no such axis, or there are several and `name` names none.
+            PipelineError: there is no such axis, or `name` is None and the group has several axes.
         """
         if name is None and len(self.axes) == 1:
             (name,) = self.axes

@@ -1,4 +1,4 @@
-"""Small things that ranks tell each other about a call: flags, numbers, texts. They travel over the CPU."""
+"""Collectives for small control messages, such as flags, numbers and text. They are sent as CPU tensors."""
 
 from __future__ import annotations
 
@@ -15,27 +15,29 @@ from ptcollect.stages.comm.requests import About, Packet
 
 
 async def any_rank(flag: bool, context: Context) -> bool:
-    """Whether `flag` holds on some rank, the same answer on all of them."""
+    """Return whether `flag` is true on any rank; all ranks get the same answer."""
     return bool(await any_of(["flag"], ["flag"] * flag, context))
 
 
 async def any_of(names: Sequence[str], mine: Collection[str], context: Context) -> frozenset[str]:
-    """Those of `names` that are in `mine` on some rank, the same answer on all of them."""
+    """Return the `names` that any rank lists in `mine`; all ranks get the same answer."""
 
-    def either(a: bytes, b: bytes) -> bytes:
+    def bitwise_or(a: bytes, b: bytes) -> bytes:
         return (int.from_bytes(a, "little") | int.from_bytes(b, "little")).to_bytes(len(a), "little")
 
     flags = sum(1 << i for i, name in enumerate(names) if name in mine)
     size = 8 * (1 + len(names) // 64)
-    seen = int.from_bytes(await allreduce_record(flags.to_bytes(size, "little"), either, context, "flags"), "little")
-    return frozenset(name for i, name in enumerate(names) if seen >> i & 1)
+    union = int.from_bytes(
+        await allreduce_record(flags.to_bytes(size, "little"), bitwise_or, context, "flags"), "little"
+    )
+    return frozenset(name for i, name in enumerate(names) if union >> i & 1)
 
 
 async def are_equal(record: bytes, context: Context, stage: str) -> bool:
-    """Return whether all ranks have the same `record`, of which they must have the same length."""
+    """Return whether all ranks have the same `record`, which must have the same length on every rank."""
 
-    def compare(mine: bytes, theirs: bytes) -> bytes:
-        return mine if mine == theirs else b"\0" + mine[1:]
+    def compare(local: bytes, remote: bytes) -> bytes:
+        return local if local == remote else b"\0" + local[1:]
 
     return bool((await allreduce_record(b"\1" + record, compare, context, stage))[0])
 
@@ -43,12 +45,15 @@ async def are_equal(record: bytes, context: Context, stage: str) -> bool:
 async def allreduce_record(
     record: bytes, combined: Callable[[bytes, bytes], bytes], context: Context, stage: str
 ) -> bytes:
-    """The records of all ranks together, dim by dim, each in ceil(log2 n) rounds; what is combined twice stays so."""
+    """All-reduce a byte string with the function `combined`, in ceil(log2 n) rounds per mesh dim.
+
+    The function must be idempotent, because a rank's record may be included more than once.
+    """
     for axis, place in context.axes.items():
-        along, distance = for_control(context, axis, stage), 1
+        comm, distance = for_control(context, axis, stage), 1
         while distance < place.size:
             target, source = (place.rank + distance) % place.size, (place.rank - distance) % place.size
-            received = await _exchange({target: record}, {source: len(record)}, along)
+            received = await _exchange({target: record}, {source: len(record)}, comm)
             record = combined(record, received[source])
             distance *= 2
     return record
@@ -63,7 +68,7 @@ async def _exchange(send: Mapping[int, bytes], recv: Mapping[int, int], comm: Co
 
 
 def for_control(context: Context, axis: str | None, stage: str) -> Comm:
-    """How `stage` sees the ranks along `axis`, for bytes about the call itself: over the CPU, and counted apart."""
+    """Create a `Comm` for control messages along `axis`, which use the CPU and are counted apart from payloads."""
     axis = context.axis(axis, stage)
     rank, size = context.axes[axis]
     about = About(axis, stage, subgroup=context.subgroups.get(axis, ()))
@@ -71,7 +76,7 @@ def for_control(context: Context, axis: str | None, stage: str) -> Comm:
 
 
 async def gather_records(mine: bytes, comm: Comm, lengths: Sequence[int] | None = None) -> list[bytes]:
-    """Return the records of all ranks in rank order, which have these `lengths`, or all that of `mine`.
+    """All-gather byte strings of known `lengths`, by default all ``len(mine)``, and return them in rank order.
 
     It takes ceil(log2 n) rounds, with the peers of `allreduce_record`, so control needs no other connections.
 
@@ -80,23 +85,26 @@ async def gather_records(mine: bytes, comm: Comm, lengths: Sequence[int] | None 
     """
     size, rank = comm.size, comm.rank
     lengths = lengths or [len(mine)] * size
-    known = [mine]  # this rank's, then those of the ranks to its left
-    while len(known) < size:
-        count = min(len(known), size - len(known))
-        target, source = (rank + len(known)) % size, (rank - len(known)) % size
+    records = [mine]  # this rank's, then those of the ranks to its left
+    while len(records) < size:
+        count = min(len(records), size - len(records))
+        target, source = (rank + len(records)) % size, (rank - len(records)) % size
         bounds = list(itertools.accumulate([lengths[source - index] for index in range(count)], initial=0))
-        received = await _exchange({target: b"".join(known[:count])}, {source: bounds[-1]}, comm)
-        known += [received[source][start:stop] for start, stop in itertools.pairwise(bounds)]
-    return [known[(rank - other) % size] for other in range(size)]
+        received = await _exchange({target: b"".join(records[:count])}, {source: bounds[-1]}, comm)
+        records += [received[source][start:stop] for start, stop in itertools.pairwise(bounds)]
+    return [records[(rank - other) % size] for other in range(size)]
 
 
 async def gather_bytes(mine: bytes, comm: Comm) -> list[bytes]:
-    """The byte strings of all ranks in rank order; lengths first, since a longer message than expected aborts gloo."""
+    """All-gather byte strings of any length, and return them in rank order.
+
+    The lengths are gathered first, because gloo aborts on a message that is longer than expected.
+    """
     lengths = await gather_records(len(mine).to_bytes(8, "little"), comm)
     return await gather_records(mine, comm, [int.from_bytes(length, "little") for length in lengths])
 
 
 async def gather_numbers(mine: Sequence[float], comm: Comm) -> list[tuple[float, ...]]:
-    """The numbers of all ranks in rank order, as many from each."""
+    """All-gather the same number of floats from every rank, and return them in rank order."""
     layout = struct.Struct(f"<{len(mine)}d")
     return list(map(layout.unpack, await gather_records(layout.pack(*mine), comm))) if mine else [()] * comm.size

@@ -1,4 +1,4 @@
-"""Fillers: the padding of a bucket as further tensors, so that its leaves are still read where they lie."""
+"""Pad a bucket by inserting separate tensors (fillers) between its leaves, so that the leaves need not be copied."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ Item = TypeVar("Item")
 
 
 def count_parts(context: Context, axes: Iterable[str | None]) -> int:
-    """Return a multiple of every number of parts into which reducers along `axes` may cut a bucket."""
+    """Return a common multiple of the numbers of parts into which reducers along `axes` may split a bucket."""
     parts = 1 if context.twins is None else context.twins.size
     for axis in axes:
         size = context.axes[axis].size
@@ -50,7 +50,7 @@ def add_fillers(items: Sequence[Tensor | Spans], padding: Padding) -> list[Any]:
 
 
 def remove_fillers(items: Sequence[Item], padding: Padding) -> list[Item]:
-    """Undo `add_fillers`."""
+    """Return `items` without the padding tensors that `add_fillers` inserted."""
     return [items[index] for index in padding.indices]
 
 

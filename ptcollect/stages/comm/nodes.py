@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 
 class Grid(NamedTuple):
-    """Equal nodes, in which position j of node i has the rank ``i * between + j * within``."""
+    """A regular layout of equal-sized nodes: local rank j of node i is rank ``i * between + j * within``."""
 
     nodes: int
     node_size: int
@@ -20,7 +20,7 @@ class Grid(NamedTuple):
         return rank // self.between % self.nodes
 
     def list_between(self, rank: int) -> range:
-        """Return the rank at the same position in every node."""
+        """Return the ranks, one per node, that have the same local rank as `rank`."""
         first = rank - self.find_node(rank) * self.between
         return range(first, first + self.nodes * self.between, self.between)
 
@@ -28,8 +28,9 @@ class Grid(NamedTuple):
 class Nodes:
     """The ranks of an axis, grouped by their `labels`. Nodes may differ in size, and their ranks may be interleaved.
 
-    `has_siblings` says that other groups lie between the ranks, as under tensor parallelism. If nodes cut through those
-    groups, each sees other nodes, and would round the leaves that they share differently. So only a `grid` has levels.
+    `has_siblings` means that the ranks are interleaved with those of other groups, as under tensor parallelism. With an
+    irregular layout, those groups would have different nodes, and would round their shared leaves differently. In that
+    case, only a `grid` is reduced in two levels.
 
     >>> nodes = Nodes("aabba")
     >>> nodes.ranks, nodes.list_within(1), nodes.list_between(1), nodes.list_between(4)
@@ -45,7 +46,7 @@ class Nodes:
         self.smallest, self.largest = min(map(len, self.ranks)), max(map(len, self.ranks))
         has_both_links = len(self.ranks) > 1 and self.largest > 1
         self.grid = self._find_grid() if has_both_links else None
-        """Their regular form, if they are equal and have consecutive or cyclic ranks, and there are two levels."""
+        """The regular layout, if there are two levels and equal-sized nodes with consecutive or cyclic ranks."""
         self.has_two_levels = has_both_links and (self.grid is not None or not has_siblings)
         """Whether reducers treat the links within a node and those between nodes differently."""
         self._node_of = {rank: node for node in self.ranks for rank in node}
@@ -76,5 +77,5 @@ def make_one_node(size: int) -> Nodes:
 
 @functools.lru_cache(maxsize=16)
 def make_separate_nodes(size: int) -> Nodes:
-    """Return the description of `size` ranks on as many machines."""
+    """Return the description of `size` ranks that are each on a separate machine."""
     return Nodes(range(size))

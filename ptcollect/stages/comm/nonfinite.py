@@ -1,4 +1,4 @@
-"""NaN and infinity in what reducers give: what all ranks hear of, without asking each other."""
+"""Detect NaN and Inf in the results of reducers, where they reach all ranks without extra communication."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ from ptcollect.foundation.leaves.finite import all_finite
 
 
 class NonFinite:
-    """Notes which leaves had a number that is not finite."""
+    """Records which leaves contain NaN or Inf."""
 
     def __init__(self) -> None:
         self._found: list[str] = []
         self._unread: list[tuple[tuple[str, ...], Tensor]] = []  # names only: `paths` may be a dict of tensors
 
     def look(self, paths: Collection[str], x: Tensor) -> None:
-        """Look at `x`, the numbers of the leaves `paths`, without waiting for a device."""
+        """Check `x`, the values of the leaves `paths`, for NaN and Inf, without synchronizing with the device."""
         if x.is_cpu or x.is_meta:
             self._found += () if all_finite(x) else paths
             return
@@ -30,16 +30,16 @@ class NonFinite:
             self._unread.append((tuple(paths), torch.linalg.vector_norm(values, torch.inf)))
 
     def look_at_leaves(self, tree: Mapping[str, Tensor]) -> None:
-        """Look at each leaf of `tree` by itself."""
+        """Check each leaf of `tree` separately for NaN and Inf."""
         for path, leaf in tree.items():
             self.look([path], leaf)
 
     def look_at_marks(self, marks: Mapping[str, Tensor]) -> None:
-        """Look at scalars that are finite exactly if their leaves are."""
+        """Queue a NaN/Inf check of `marks`: one scalar per leaf, which is finite if and only if the leaf is."""
         self._unread += [((path,), mark) for path, mark in marks.items()]
 
     def found(self) -> list[str]:
-        """The leaves, as far as this rank knows; others of the same bucket may be among them."""
+        """Return the paths in which this rank found NaN or Inf, possibly with other leaves of the same bucket."""
         for device in dict.fromkeys(largest.device for _, largest in self._unread):  # one host read for each
             unread = [entry for entry in self._unread if entry[1].device == device]
             values = torch.stack([largest for _, largest in unread]).cpu().tolist()

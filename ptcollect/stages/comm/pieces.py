@@ -17,13 +17,13 @@ from ptcollect.stages.comm.comm import Comm
 from ptcollect.stages.comm.requests import Fork
 
 PIECE = 1 << 21
-"""Elements in a message. Shorter ones cost more in Python than they hide."""
+"""The number of elements per piece. Smaller pieces cost more Python overhead than their overlap saves."""
 STREAM_PIECE = 1 << 25
-"""The same in a stream: a bucket of the short names."""
+"""The number of elements per piece on a stream-ordered backend: one bucket of the pipelines with short names."""
 
 
 def cut_windows(numel: int, comm: Comm) -> list[slice]:
-    """Return the pieces of a message of `numel` elements. The last is open, for messages that are a little longer."""
+    """Return slices that split `numel` elements into pieces. The last is open-ended, for slightly longer messages."""
     piece = STREAM_PIECE if comm._in_stream else PIECE
     if numel < 2 * piece or (comm._in_stream and not (comm._piece_unit > 1 and comm._nodes.has_two_levels)):
         return [slice(0, None)]
@@ -38,7 +38,7 @@ def cut_windows(numel: int, comm: Comm) -> list[slice]:
 
 
 def run_pieces(pieces: Sequence[Coroutine[Any, Any, Any]], comm: Comm, numel: int, *, scatters: bool) -> Awaitable[Any]:
-    """Return what runs the reductions of the pieces of a leaf of `numel` elements, within the window."""
+    """Return an awaitable that reduces the `pieces` of a leaf concurrently, within the limit on bytes in flight."""
     if len(pieces) == 1:
         return pieces[0]
     sizes = [comm._count_held_bytes(numel // len(pieces), scatters=scatters)] * len(pieces)

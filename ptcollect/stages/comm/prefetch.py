@@ -1,4 +1,4 @@
-"""Calls that begin before their result is needed, so that ranks train on while messages travel."""
+"""Collect the results of pipeline calls that were started early to overlap communication with training."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ from ptcollect.stages.comm.context import Context
 async def performed(
     pipeline: Any, tree: Leaves, state: StageStates, step: int, context: Context
 ) -> tuple[Leaves, StageStates]:
-    """What `pipeline` gives for `tree`: by a call that has begun earlier, or else here and now."""
+    """Return the result of `pipeline` on `tree`: from the prefetcher if there is one, or else by running it now."""
     if context.prefetcher is None:
         return await context.replace(step=step).apply(pipeline, tree, state)
-    out, after = context.prefetcher.result(pipeline, tree, state, step)
+    out, new_state = context.prefetcher.result(pipeline, tree, state, step)
     if context.nonfinite is not None:
         context.nonfinite.look_at_leaves(out)
-    return out, after
+    return out, new_state

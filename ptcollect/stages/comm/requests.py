@@ -1,4 +1,4 @@
-"""What coroutines ask for by ``await``: the only things that reach an interpreter, as plain values.
+"""The communication requests that reducers ``await``: plain values, and the only things that reach an interpreter.
 
 `schedule.drive` hands each of them to `engine` or `simulate`, which performs it and resumes the coroutine with the
 answer. Nothing here sends anything.
@@ -39,7 +39,7 @@ class Packet:
 
 @dataclass(frozen=True)
 class About:
-    """Who made a request, for errors, profiles and plans."""
+    """The axis, stage and leaf that a request belongs to, for error messages, profiles and plans."""
 
     axis: str | None = None
     stage: str = ""
@@ -50,7 +50,7 @@ class About:
 
 @dataclass(eq=False)
 class Request(Generic[T]):
-    """Something a coroutine asks for by ``await``."""
+    """Base class of the operations that a coroutine awaits and an interpreter performs."""
 
     about: About
     outstanding: list[Request[Any]] = field(repr=False)
@@ -64,7 +64,7 @@ class Request(Generic[T]):
 
     @property
     def origin(self) -> str:
-        """``file:line in function`` where it was made."""
+        """The source location that created this request, as ``file:line in function``."""
         return shown(self.made_at)
 
     def __await__(self) -> Generator[Request[T], T, T]:
@@ -79,12 +79,12 @@ class Exchange(Request["dict[int, Packet]"]):
 
     send: Mapping[int, Packet]
     receive: Mapping[int, tuple[int, int]]
-    """Peer -> (numbers, bytes) that it will send."""
+    """Maps a peer to the (elements, bytes) that it will send."""
     device: torch.device
     places: Mapping[int, Tensor]
-    """Peer -> where its bytes go; elsewhere the interpreter allocates."""
+    """Maps a peer to its receive buffer; the interpreter allocates buffers for the other peers."""
     control: bool
-    """Whether it is about the call and no payload: over the CPU, and counted apart."""
+    """Whether this is a control message, which uses the CPU and is counted apart from payloads."""
     borrows: bool = False
     """Whether a received packet may be the sender's own memory."""
     is_batched: bool = False
@@ -100,11 +100,11 @@ class AllReduce(Request[Tensor]):
     """Contiguous tensors of the same dtype that are summed in the same launch."""
 
     def read(self) -> Tensor:
-        """Return `tensor`, or with `others` a flat copy of all."""
+        """Return the values to sum: `tensor`, or a flat concatenation of `tensor` and `others` if there are any."""
         return Row.over(self.tensor, *self.others).read() if self.others else self.tensor
 
     def write(self, total: Tensor) -> None:
-        """Store the sum of what `read` has returned."""
+        """Copy the all-reduced `total`, laid out like the result of `read`, back into `tensor` and `others`."""
         if self.others:
             Row.over(self.tensor, *self.others).write(total.to(self.tensor.device))
         else:
@@ -113,7 +113,7 @@ class AllReduce(Request[Tensor]):
 
 @dataclass(eq=False)
 class Fork(Request["list[Any]"]):
-    """Run `children` concurrently; answers with their results in order."""
+    """A request to run the coroutines `children` concurrently; awaiting it gives their results in order."""
 
     children: Sequence[Coroutine[Any, Any, Any]]
     shares_tag: bool = False
@@ -132,25 +132,25 @@ class Fork(Request["list[Any]"]):
 
 
 class Source(Protocol):
-    """A backward pass that delivers leaves."""
+    """The interface for waiting on the gradients that a running backward pass produces."""
 
     def there(self, paths: Sequence[str]) -> bool:
-        """Whether `wait` would return at once."""
+        """Return whether the gradients at `paths` are ready, so that `wait` would not block."""
 
     def wait(self, paths: Sequence[str], timeout: timedelta) -> None:
-        """Block until `paths` have arrived."""
+        """Block until the backward pass has produced the gradients at `paths`."""
 
 
 @dataclass(eq=False)
 class Arrival(Request[None]):
-    """A wait until the backward pass has delivered the leaves `paths`."""
+    """A request to wait until the backward pass has produced the gradients at `paths`."""
 
     arrivals: Source
     paths: Sequence[str]
 
 
 def shown(place: tuple[str, int, str]) -> str:
-    """A place in source code, for messages."""
+    """Format a source location as ``file:line in function``, for error messages."""
     file, line, function = place
     return f"{file}:{line} in {function}"
 
@@ -160,7 +160,7 @@ _MAKERS.add("<string>")  # dataclasses write __init__
 
 
 def caller() -> tuple[str, int, str]:
-    """File, line and function of the code that asked."""
+    """Return the file, line and function of the code that created the current request."""
     frame = sys._getframe(1)
     while frame.f_back is not None and frame.f_code.co_filename in _MAKERS:
         frame = frame.f_back

@@ -1,4 +1,4 @@
-"""What encoding drops, written down where it happens, and what earlier steps have dropped."""
+"""Error-feedback residuals: the compression errors recorded during encoding, and those carried from earlier steps."""
 
 from __future__ import annotations
 
@@ -22,20 +22,20 @@ from ptcollect.stages.comm.reuse import ResidualReuse
 
 @dataclass
 class Residuals:
-    """Those of a tree, by path, in the shapes of the leaves and in units of this rank's input."""
+    """A tree's error-feedback residuals by path, in the shapes of the leaves and in units of this rank's input."""
 
     owed: dict[str, Any] = field(default_factory=dict)
-    """What earlier steps have dropped and nobody has sent yet; it is added to a leaf when that is packed."""
+    """The unsent residuals from earlier steps; each is added to its leaf when the leaf is packed."""
     dropped: dict[str, Any] = field(default_factory=dict)
-    """What this step drops, in storage of its own."""
+    """The new residuals of this step, in separate storage."""
     keeps_spans: bool = False
     """Whether `owed` and `dropped` may hold `Spans` in place of tensors."""
     kept_as: Callable[[str, Tensor], Tensor] | None = None
-    """What makes of each residual what is kept of it, as soon as it is known; ``None``: it is kept as it is."""
+    """Converts each new residual to its stored form as soon as it is computed; None stores it unchanged."""
     resized: set[str] = field(default_factory=set)
-    """Leaves whose results are of another size than the mean: nobody owes what a narrow dtype cannot hold of them."""
+    """Leaves whose result has a different magnitude from the mean, so its rounding error is not added to a residual."""
     records_rounding: bool | None = None
-    """Whether this rank's residuals take the rounding of 16-bit results; None: the caller sees to that rounding."""
+    """Whether this rank's residuals include the rounding error of 16-bit results; None if the caller rounds them."""
     owed_is_temporary: bool = False
     """Whether `take` computes new tensors, which may be overwritten."""
     reuse: ResidualReuse | None = None
@@ -44,7 +44,7 @@ class Residuals:
     """The factor by which `owed` is multiplied when it is added to a leaf; see `Wire.leaf_scale`."""
 
     def drop(self, leaves: Iterable[tuple[str, Tensor]]) -> None:
-        """Write down what this step drops."""
+        """Store this step's new residuals, given as (path, tensor) pairs."""
         if self.kept_as is None:
             self.dropped.update(leaves)
             return
@@ -57,7 +57,7 @@ class Residuals:
         return list(map(expand_residual, residuals)) if Spans in map(type, residuals) else residuals
 
     def added(self, tree: Leaves) -> Leaves:
-        """`tree` with what is owed, for those who need the sums before anything is packed."""
+        """Return `tree` plus the previous residuals, consuming them; for stages that need the sum before packing."""
         return {p: restrided(self._add(p, leaf), leaf) if p in self.owed else leaf for p, leaf in tree.items()}
 
     def _add(self, path: str, leaf: Tensor) -> Tensor:
@@ -77,7 +77,7 @@ def allocate_residuals(leaves: list[Tensor]) -> list[Tensor]:
 
 
 class Residual:
-    """The residual of a bucket so far, in units of this rank's input.
+    """Accumulates the compression error of a bucket, in units of this rank's input.
 
     It is not zeroed first: most elements are written exactly once.
     """
@@ -87,7 +87,7 @@ class Residual:
         self._written: list[tuple[int, int]] = []
 
     def claim(self, start: int, stop: int) -> tuple[Row, bool]:
-        """Return the elements that an encoder is about to write, and whether it must add to them."""
+        """Return the residual range that an encoder is about to write, and whether it must add to the values there."""
         adds = any(begin < stop and start < end for begin, end in self._written)
         if adds:
             self.close(start, stop)
@@ -96,11 +96,11 @@ class Residual:
         return self.row[start:stop], adds
 
     def pad(self, numel: int) -> None:
-        """Make room for the errors of a bucket's padding, up to `numel` elements."""
+        """Extend the residual buffer to `numel` elements, to cover the bucket's padding."""
         self.row = self.row.pad(numel)
 
     def close(self, start: int = 0, stop: int | None = None) -> None:
-        """Zero the elements of a range that nothing has been written to."""
+        """Zero the elements from `start` to `stop` that no encoder has written."""
         stop = self.row.numel if stop is None else stop
         done = start
         for begin, end in sorted([*self._written, (stop, stop)]):

@@ -19,7 +19,7 @@ from ptcollect.foundation.state.layout import State
 
 
 class ResidualReuse:
-    """Tracks which residuals only the adapter refers to, and the writes that wait for the end of a step."""
+    """Tracks which residual tensors can safely be updated in place, and the writes deferred to the end of a step."""
 
     def __init__(self) -> None:
         self._owned: WeakValueDictionary[int, Tensor] = WeakValueDictionary()
@@ -46,17 +46,17 @@ class ResidualReuse:
         return owned
 
     def hand_out(self, get_state: Callable[[], State]) -> State:
-        """Return the adapter's state such that it never changes afterwards."""
+        """Return a snapshot of the adapter's state that later in-place updates will not modify."""
         with self._lock:
             if self._committer != threading.get_ident():
                 self._idle.wait()
-            if self._overwriting:  # asked for during backward
+            if self._overwriting:  # requested during backward
                 return copy.deepcopy(get_state())
             self._owned.clear()
             return get_state()
 
     def release(self) -> None:
-        """Record that something else refers to the present residuals, between two steps."""
+        """Give up ownership of the current residuals between two steps, because other code now refers to them."""
         with self._lock:
             self._owned.clear()
 

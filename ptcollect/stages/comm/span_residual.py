@@ -19,7 +19,7 @@ class SpanResidual:
     """Like `Residual`, but it allocates only the ranges that encoders claim. It also holds the previous residuals.
 
     Args:
-        leaves: those of the bucket.
+        leaves: the leaves of the bucket.
         previous: their residuals from the last step, in any layout.
     """
 
@@ -35,7 +35,7 @@ class SpanResidual:
         self._claimed: dict[int, Row] = {}
 
     def list_previous(self, start: int, stop: int) -> list[tuple[int, Row]]:
-        """Return each run of adjacent previous values from `start` to `stop`, with its position from `start`."""
+        """Return the previous residual from `start` to `stop` as contiguous runs, each with its offset from `start`."""
         runs: list[tuple[int, list[Tensor]]] = []
         end = None
         for position, values in self._previous:
@@ -48,7 +48,10 @@ class SpanResidual:
         return [(position, Row.over(*tensors)) for position, tensors in runs]
 
     def claim(self, start: int, stop: int) -> tuple[Row, bool]:
-        """As `Residual.claim`, for a range that is new or lies within an earlier one."""
+        """Return the residual range that an encoder is about to write, and whether it must add to the values there.
+
+        Unlike in `Residual.claim`, the range must be new or lie within an earlier one.
+        """
         for first, row in self._claimed.items():
             if first <= start and stop <= first + row.numel:
                 return row[start - first : stop - first], True
@@ -56,10 +59,10 @@ class SpanResidual:
         return self._claimed[start], False
 
     def pad(self, numel: int) -> None:
-        """Do nothing: any range can be claimed."""
+        """Do nothing: ranges are allocated on demand, so padding needs no extra space."""
 
     def close(self, start: int = 0, stop: int | None = None) -> None:
-        """Do nothing: what has not been claimed is zero."""
+        """Do nothing: ranges that no encoder has written are implicitly zero."""
 
     def split_by_leaf(self) -> list[Spans]:
         """Return the new residual of each leaf."""

@@ -55,7 +55,7 @@ class SubgroupAllReduce(AllReduce):
 
 
 def request_all_reduce(about: About, outstanding: list[Request[Any]], rank: int, *tensors: Tensor) -> AllReduce:
-    """Return the request to sum `tensors` in place over the axis or subgroup of `about`, in which this is `rank`."""
+    """Return a request to sum `tensors` in place over the axis or subgroup of `about`; `rank` is the index in it."""
     if about.subgroup:
         return SubgroupAllReduce(about, outstanding, tensors[0], tensors[1:], position=rank)
     return AllReduce(about, outstanding, tensors[0], tensors[1:])

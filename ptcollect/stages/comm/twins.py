@@ -20,31 +20,34 @@ from ptcollect.stages.comm.residual import Residual
 
 
 class Twins(NamedTuple):
-    """This rank's place among its twins."""
+    """Describes this rank's twins: the ranks in other groups that hold the same values and share the traffic."""
 
     axis: str
-    """The name under which requests reach them; it is no dim of the call."""
+    """The axis name that requests use to reach the twins; it is not one of the call's mesh dims."""
     rank: int
     size: int
     paths: frozenset[str]
-    """The leaves that they have in common."""
+    """The paths of the leaves that are equal on all twins."""
 
 
 async def reduce_slice(
     x: Tensor, comm: Comm, twins: Twins, reduce: Callable[[Tensor, Comm], Awaitable[Tensor]]
 ) -> Tensor:
-    """Return the result of `reduce`, which treats all elements alike, on `x`. Twins end with the same residual too."""
+    """Reduce this rank's slice of `x`, then all-gather the results and residuals among its twins.
+
+    `reduce` must treat all elements alike.
+    """
     width = -(-x.numel() // twins.size)
     width += -width % get_block_size(comm.codec, width)
-    own = x[twins.rank * width : (twins.rank + 1) * width]
-    if own.numel() < width:
-        own = torch.nn.functional.pad(own, (0, width - own.numel()))
-    residual = None if comm.residual is None else Residual(Row.over(torch.empty_like(own)))
-    result = await reduce(own, comm.replace(residual=residual, draw=f"{comm.draw}slice {twins.rank} of "))
+    own_slice = x[twins.rank * width : (twins.rank + 1) * width]
+    if own_slice.numel() < width:
+        own_slice = torch.nn.functional.pad(own_slice, (0, width - own_slice.numel()))
+    residual = None if comm.residual is None else Residual(Row.over(torch.empty_like(own_slice)))
+    result = await reduce(own_slice, comm.replace(residual=residual, draw=f"{comm.draw}slice {twins.rank} of "))
 
-    within = comm.replace(about=replace(comm.about, axis=twins.axis), rank=twins.rank, size=twins.size)
+    twins_comm = comm.replace(about=replace(comm.about, axis=twins.axis), rank=twins.rank, size=twins.size)
     if comm.residual is not None and residual is not None:
         residual.close()
-        errors = await within.all_gather(residual.row.read())
+        errors = await twins_comm.all_gather(residual.row.read())
         comm.residual.claim(0, x.numel())[0].write(errors[: x.numel()])
-    return (await within.all_gather(result))[: x.numel()]
+    return (await twins_comm.all_gather(result))[: x.numel()]

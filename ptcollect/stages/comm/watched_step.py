@@ -1,4 +1,4 @@
-"""Notice when custom code reads ``context.step`` although nothing counts the steps."""
+"""Detect custom code that reads ``context.step`` in a pipeline that has no step counter."""
 
 from __future__ import annotations
 
@@ -14,7 +14,10 @@ def watch_step(context: Any, report: Callable[[], None]) -> None:
 
 
 class WatchedStep:
-    """The class attribute `Context.step`. Python asks it only if the instance has no step, so others pay nothing."""
+    """A descriptor for `Context.step` that reports reads by custom code.
+
+    Python calls it only if the instance has no ``step`` attribute, so unwatched contexts have no overhead.
+    """
 
     def __get__(self, context: Any, owner: type | None = None) -> int:
         if context is None:

@@ -8,16 +8,16 @@ a piece of one, counts as a quarter of the window at most.
 from __future__ import annotations
 
 LONG_ROUND_TRIP = 0.01
-"""Seconds from which a link counts as long."""
+"""The round-trip time in seconds from which a link counts as long."""
 
 MIN_WINDOW = 32 << 20
 """Enough to encode one bucket while another is sent. More would only cost memory and cache hits on a short link."""
 MAX_WINDOW = 512 << 20
 
 UNKNOWN_SIZE = 8 << 20
-"""What a coroutine counts as if its fork gives no sizes: a default bucket."""
+"""The size in bytes assumed for a coroutine whose fork gives no sizes: that of a default bucket."""
 MIN_SIZE = 512 << 10
-"""The least that a coroutine counts as, which bounds the number of open requests."""
+"""The minimum size in bytes counted for a coroutine, which bounds the number of open requests."""
 
 _SHORT_ROUND_TRIP = 1e-4  # seconds
 _RATE = 1.25e9  # bytes per second: 10 Gbit/s
