@@ -1,4 +1,4 @@
-"""The mean over those ranks that sent something at a place."""
+"""`senders_avg`: average each element over only the ranks that sent a nonzero value for it."""
 
 from __future__ import annotations
 

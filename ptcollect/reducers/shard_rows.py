@@ -1,4 +1,4 @@
-"""Leaves that are sharded along dim 0, as one matrix whose row i has shard i of each, padded with zeros."""
+"""Pack leaves that are sharded along dim 0 into a matrix whose row i holds every leaf's zero-padded shard i."""
 
 from __future__ import annotations
 
@@ -14,16 +14,16 @@ from ptcollect.stages.comm.comm import Comm
 from ptcollect.stages.comm.nodes import Grid
 
 MAX_SUMMED = 1 << 28
-"""Elements in one sum within a node. This limits the float32 copy of a large module, such as an embedding, to 1 GiB."""
+"""Maximum elements per intra-node sum. It limits the float32 copy of a large module, such as an embedding, to 1 GiB."""
 
 
 def list_widths(leaves: Sequence[Tensor], count: int) -> list[int]:
-    """Return the elements in each of the `count` shards of each leaf, with padding."""
+    """Return each leaf's number of elements per shard, padding included, when dim 0 is split into `count` shards."""
     return [-(-x.shape[0] // count) * (x.numel() // max(x.shape[0], 1)) for x in leaves]
 
 
 def join_rows(leaves: Sequence[Tensor], count: int) -> Tensor:
-    """Return the matrix of `leaves`. It may be a view of a single leaf."""
+    """Pack `leaves` into a matrix with one row for each of `count` shards. It may be a view of a single leaf."""
     first = leaves[0]
     if len(leaves) == 1 and first.shape[0] % count == 0:
         return first.reshape(count, -1)
@@ -31,12 +31,12 @@ def join_rows(leaves: Sequence[Tensor], count: int) -> Tensor:
 
 
 def join_padded(leaves: Sequence[Tensor], count: int, padding: Padding) -> Tensor:
-    """Return the matrix of `leaves`, with `padding` between them."""
+    """Pack `leaves` into a matrix with one row for each of `count` shards, with `padding` between the leaves."""
     return padding.fill_gaps(join_rows(padding.interleave(leaves, count), count))
 
 
 def split_columns(rows: Tensor, widths: Sequence[int], dtype: torch.dtype | None = None) -> list[Tensor]:
-    """Return a copy of the first columns of `rows` for each of `widths`, each in a storage of its own."""
+    """Split `rows` into column blocks of the given `widths`, each copied to its own storage; drop the remainder."""
     sizes = [*widths, rows.shape[1] - sum(widths)]
     columns = [rows.new_empty(rows.shape[0], size, dtype=dtype) for size in sizes]
     if dtype in (None, rows.dtype):
@@ -47,13 +47,16 @@ def split_columns(rows: Tensor, widths: Sequence[int], dtype: torch.dtype | None
 
 
 def write_shards(leaves: Sequence[Tensor], index: int, shards: Sequence[Tensor]) -> None:
-    """Write the padded `shards` to shard `index` of the contiguous `leaves`, where it may be shorter or empty."""
+    """Copy the padded `shards` into shard `index` of the contiguous `leaves`, truncating at the end of each leaf."""
     places = [x.view(-1)[index * shard.numel() :][: shard.numel()] for x, shard in zip(leaves, shards, strict=True)]
     copy_each(places, [shard[: place.numel()] for shard, place in zip(shards, places, strict=True)])
 
 
 async def sum_within_node(rows: Tensor, comm: Comm, grid: Grid, scale: float) -> Tensor:
-    """Return `scale` times this node's sum of the rows of the ranks at this rank's position in every node."""
+    """Reduce-scatter ``scale * rows`` within this node.
+
+    The result has one row per node: the row of the rank that has the same position in that node as this rank.
+    """
     width = rows.shape[1]
     shape = grid.node_size, grid.nodes, width
     by_position = rows.as_strided(shape, (grid.within * width, grid.between * width, 1))

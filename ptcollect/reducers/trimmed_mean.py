@@ -1,4 +1,4 @@
-"""Means without the outermost ranks, number by number: `trimmed_mean` and `median_avg`."""
+"""Robust reducers that drop the extreme values of each element across ranks: `trimmed_mean` and `median_avg`."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from ptcollect.stages.comm.requests import Packet
 
 
 def leaves_some(options: Mapping[str, Any], size: int | None) -> None:
-    """The check of `trimmed_mean`."""
+    """Raise a ValueError unless ``f`` is a positive integer and trimming 2f of `size` ranks leaves at least one."""
     f = whole_number("trimmed_mean(f)", options["f"])
     if size is not None and 1 < size <= 2 * f:
         raise ValueError(f"trimmed_mean({f}) leaves out {2 * f} ranks at every number, and there are {size}")
@@ -65,7 +65,7 @@ async def trimmed_mean(x: Tensor, comm: Comm, f: int = 1) -> Tensor:
     ... ).trees[0]
     tensor([1.5000])
     """
-    return mean_between(await gathered(x, comm), comm, f)
+    return compute_trimmed_mean(await gathered(x, comm), comm, f)
 
 
 @reducer(same_peers=True, averages=False, pointwise=True, formula=_FORMULA)
@@ -92,33 +92,33 @@ async def median_avg(x: Tensor, comm: Comm) -> Tensor:
     ... ).trees[0]
     tensor([1.])
     """
-    return mean_between(await gathered(x, comm), comm, (comm.size - 1) // 2)
+    return compute_trimmed_mean(await gathered(x, comm), comm, (comm.size - 1) // 2)
 
 
-def mean_between(packets: Mapping[int, Packet], comm: Comm, drop: int) -> Tensor:
-    """The mean over the ranks of each number without the `drop` largest and smallest."""
+def compute_trimmed_mean(packets: Mapping[int, Packet], comm: Comm, drop: int) -> Tensor:
+    """Return the elementwise mean of the ranks' packets, without the `drop` largest and `drop` smallest values."""
     rows = [comm.decode(packets[rank]) for rank in range(comm.size)]
     out = torch.empty_like(rows[0])
-    kept = comm.size - 2 * drop
-    scale = partial_scale(comm.dtype, kept)
-    trace_work("copy", len(out) * (comm.size + drop * (2 * kept + 2 * drop - 1)))
-    # In blocks that stay in cache, since each number is passed over many times.
+    count = comm.size - 2 * drop
+    scale = partial_scale(comm.dtype, count)
+    trace_work("copy", len(out) * (comm.size + drop * (2 * count + 2 * drop - 1)))
+    # Work in blocks that stay in cache, because each element is read many times.
     for place, *parts in zip(*(torch.split(row, BLOCK) for row in (out, *rows)), strict=True):
         total = place.zero_()
-        for middle in _ordered(parts, drop)[drop : drop + kept]:
+        for middle in _sort_extremes(parts, drop)[drop : drop + count]:
             total.add_(middle, alpha=scale if middle.is_floating_point() else 1)
-    return finish_mean(out, kept)
+    return finish_mean(out, count)
 
 
-def _ordered(rows: list[Tensor], outermost: int) -> list[Tensor]:
-    """The numbers of `rows` sorted between the rows, as far as the `outermost` rows at either end.
+def _sort_extremes(rows: list[Tensor], outermost: int) -> list[Tensor]:
+    """Partially sort `rows` elementwise, so that the `outermost` rows at each end hold the extreme values.
 
-    By comparing two rows at a time, which is vectorised; sorting along a dim takes ten times as long.
+    It compares two rows at a time, which is vectorized; sorting along a dim takes ten times as long.
     """
     rows = [row.nan_to_num(nan=torch.inf, posinf=torch.inf, neginf=-torch.inf) for row in rows]  # copies integers too
     spare = torch.empty_like(rows[0])
 
-    def order(low: int) -> None:
+    def sort_pair(low: int) -> None:
         nonlocal spare
         one, other = rows[low : low + 2]
         torch.minimum(one, other, out=spare)
@@ -128,7 +128,7 @@ def _ordered(rows: list[Tensor], outermost: int) -> list[Tensor]:
     for done in range(outermost):
         last = len(rows) - 1 - done
         for low in range(done, last):  # carries the largest to the end
-            order(low)
+            sort_pair(low)
         for low in reversed(range(done, last - 1)):  # and the smallest to the beginning
-            order(low)
+            sort_pair(low)
     return rows
