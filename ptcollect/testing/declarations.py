@@ -1,4 +1,7 @@
-"""Checks of what a stage declares. Each runs the stage alone, so that no codec or bucket hides or causes a fault."""
+"""Check that custom stages have the properties that they declare.
+
+Each check runs the stage alone, so that no codec or bucket hides or causes a fault.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +32,7 @@ _LAW = "true declarations"
 
 
 def check_declarations(trial: Trial) -> None:
-    """Raise an AssertionError for a custom stage that does not do what its attributes say."""
+    """Raise an AssertionError if a custom stage does not behave as its attributes declare."""
     _check_uses_step(trial)
     for part in trial.pipeline.walk():
         stage = part.wrapper or part
@@ -78,9 +81,9 @@ def _run_two_steps(trial: Trial, pipeline: Pipeline, trees: Sequence[Leaves]) ->
 
 
 def _isolate(trial: Trial, part: Pipeline) -> Pipeline | None:
-    """Return the stage of `part` around an exact mean, or None if it cannot run that way."""
+    """Return a pipeline that runs only the stage of `part`, around an exact mean; None if it cannot run that way."""
     mean = all_gather_avg(axis=next(iter(trial.axes or [None])))
-    with suppress(Exception):  # it may insist on a codec, a reducer or some leaves
+    with suppress(Exception):  # the stage may require a specific codec, reducer or leaves
         alone = part if part.wrapper is None else compress(Cast(torch.float64))(part.wrapper(mean))
         _run_two_steps(trial, alone, _draw_leaves(trial))
         return alone
@@ -122,7 +125,7 @@ def _check_reducer(trial: Trial, stage: Reducer) -> None:
     nodes = trial.nodes if ranks == trial.ranks else None  # one dim of a mesh runs alone
     try:
         _reduce_rows(stage, rows, nodes)
-    except Exception:  # it insists on its codec or on other sizes
+    except Exception:  # the reducer requires its codec or other sizes
         return
     if stage.result in ("mean", "sum"):
         # Constants survive any rounding. Only equal ones have a known mean if it gossips, or samples ranks by the step.

@@ -1,4 +1,4 @@
-"""The laws that `check_pipeline` checks on simulated steps of a whole pipeline."""
+"""The invariants (laws) that `check_pipeline` checks on simulated steps of a whole pipeline."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ from ptcollect.transforms.error_feedback import ErrorFeedback
 
 @dataclass(frozen=True)
 class Trial:
-    """A pipeline on trial, and the source of its random trees."""
+    """A pipeline under test, with its simulated ranks, a generator of random inputs, and the invariant checks."""
 
     pipeline: Pipeline
     like: Any
@@ -59,7 +59,7 @@ class Trial:
         )
 
     def _list_nodes(self, ranks: int) -> int | Sequence[int | str] | None:
-        """Return the nodes of `ranks` ranks; twice as many get a second set of nodes."""
+        """Return the node layout for `ranks` ranks; at twice the world size, the nodes are duplicated."""
         if isinstance(self.nodes, Sequence) and ranks > self.ranks:
             return [f"{copy}: {label!r}" for copy in range(2) for label in self.nodes]
         return self.nodes
@@ -156,7 +156,7 @@ class Trial:
                 step = vmap(self.pipeline.update, axes=self.axes)
                 got: Any = step(_stack(trees), _stack(list(map(drop_owner, states))))
             expected: Any = _stack(run.trees), _stack(list(map(drop_owner, run.states)))
-        except (PipelineError, RuntimeError):  # a refusal is no wrong result
+        except (PipelineError, RuntimeError):  # raising an error is allowed; only a wrong result fails
             return
         accessors, values, _ = optree.tree_flatten_with_accessor(expected, namespace=NAMESPACE)
         for accessor, a, b in zip(accessors, values, optree.tree_leaves(got, namespace=NAMESPACE), strict=True):
@@ -186,7 +186,7 @@ def _accepts_size(stage: Pipeline, size: int) -> bool:
     if isinstance(stage, Reducer) and stage.factory.check is not None:
         try:
             stage.factory.check(dict(stage.options), size)
-        except Exception:  # the check is the user's, and so is the type
+        except Exception:  # a user-defined check may raise any exception type
             return False
     return True
 
@@ -205,7 +205,7 @@ def _stack(trees: Sequence[Any]) -> Any:
 
 
 def _is_close(a: Any, b: Any) -> bool:
-    """Return whether `a` and `b` differ by no more than a codec makes of a rounding error."""
+    """Return whether `a` and `b` are close, with a tolerance for rounding differences that a codec amplifies."""
     if not isinstance(a, Tensor):
         return repr(a) == repr(b) or (isinstance(a, float) and math.isclose(a, b, rel_tol=0.02, abs_tol=1e-4))
     if not has_fractions(a):  # a packet of stored residuals may have other codes

@@ -105,7 +105,7 @@ def measure_update_error(
 
 
 class _Comparison:
-    """The two optimizers of one leaf, and the norms of its measured updates."""
+    """Compares one leaf's optimizer updates from exact and from compressed gradients, and accumulates the norms."""
 
     def __init__(self, like: Tensor, optimizer: Callable[[list[Tensor]], Optimizer]) -> None:
         self.exact = torch.zeros(like.shape, dtype=wide_dtype(like.dtype), device=like.device, requires_grad=True)
@@ -117,7 +117,10 @@ class _Comparison:
 
     @torch.no_grad()
     def take_step(self, grads: list[Tensor], result: Tensor, *, measure: bool) -> None:
-        """Step with the mean of `grads` and with `result`. Each parameter starts at zero, and ends as its update."""
+        """Step one optimizer with the exact mean of `grads`, and the other with the pipeline's `result`.
+
+        Each parameter is zeroed first, so that it equals its update afterwards.
+        """
         self.exact.grad = torch.zeros_like(self.exact)
         for grad in grads:
             self.exact.grad.add_(grad, alpha=1 / len(grads))
@@ -168,7 +171,7 @@ def _create_optimizer(factory: Callable[[list[Tensor]], Optimizer], param: Tenso
 
 
 def _read_step(step: object, location: str) -> list[dict[str, Any]]:
-    """Return each rank's checked gradients by path, with zeros for those that only other ranks have."""
+    """Validate one step's gradients and return them per rank by path, with zeros where only other ranks have one."""
     if not isinstance(step, (list, tuple)):
         raise TypeError(
             f"{location}: expected a list with one pytree per rank, got {type(step).__name__}; pass steps as "
