@@ -13,7 +13,7 @@ from ptcollect.topologies.topology import Neighbours, Topology, both_ways
 
 Ranks = Sequence[int]
 Meeting = tuple[int, int, float]
-"""Two ranks, and the weight of the other's tensor on both sides."""
+"""An edge: two ranks, and the weight that each gives to the other's tensor."""
 Step = list[Meeting]
 
 
@@ -52,28 +52,34 @@ class base_k(Topology):
 
     def neighbours(self, n: int, step: int, rank: int) -> Neighbours:
         steps = _steps(n, self.k)
-        meetings = steps[step % len(steps)] if steps else []
-        met = {a + b - rank: weight for a, b, weight in meetings if rank in (a, b)}
-        return both_ways(rank, met)
+        edges = steps[step % len(steps)] if steps else []
+        peer_weights = {a + b - rank: weight for a, b, weight in edges if rank in (a, b)}
+        return both_ways(rank, peer_weights)
 
 
 @functools.lru_cache(maxsize=32)
 def _steps(n: int, k: int) -> list[Step]:
-    """Algorithm 3: simple graphs inside p groups of q ranks, then averages across the groups; or one simple graph."""
+    """Return the edges of each step of the base-(k+1) graph on `n` ranks (algorithm 3 of the paper).
+
+    It uses simple graphs inside p groups of q ranks and then averages across the groups, or one simple graph.
+    """
     p = math.prod(_factors(n, k)[0])
     q = n // p
-    simple = _simple(range(n), k)
+    simple = _build_simple_graph(range(n), k)
     if p == 1 or q == 1:
         return simple
-    inside = [_simple(range(g * q, (g + 1) * q), k) for g in range(p)]
-    across = [_cube(range(i, n, q), k) for i in range(q)]
+    inside = [_build_simple_graph(range(g * q, (g + 1) * q), k) for g in range(p)]
+    across = [_build_hypercube(range(i, n, q), k) for i in range(q)]
     if len(simple) < len(inside[0]) + len(across[0]):
         return simple
-    return _together(inside) + _together(across)
+    return _merge_steps(inside) + _merge_steps(across)
 
 
-def _cube(ranks: Ranks, k: int) -> list[Step]:
-    """Algorithm 1: the exact mean of `ranks`, whose number has factors up to k+1 only, one factor a step."""
+def _build_hypercube(ranks: Ranks, k: int) -> list[Step]:
+    """Return the steps that average `ranks` exactly, one per factor of their count (algorithm 1 of the paper).
+
+    The count must have no prime factor above k+1.
+    """
     steps, distance = [], 1
     for size in _factors(len(ranks), k)[0]:
         starts = [i for i in range(len(ranks)) if i // distance % size == 0]
@@ -83,25 +89,25 @@ def _cube(ranks: Ranks, k: int) -> list[Step]:
     return steps
 
 
-def _simple(ranks: Ranks, k: int) -> list[Step]:
-    """Algorithm 2: the exact mean of any number of ranks."""
+def _build_simple_graph(ranks: Ranks, k: int) -> list[Step]:
+    """Return the steps of the simple base-(k+1) graph, which averages any number of ranks exactly (algorithm 2)."""
     n = len(ranks)
     if _factors(n, k)[1] == 1:
-        return _cube(ranks, k)
-    parts = _digits(ranks, k + 1)  # lists of blocks, a power of k+1 ranks in each, the largest first
+        return _build_hypercube(ranks, k)
+    parts = _split_by_digits(ranks, k + 1)  # lists of blocks, a power of k+1 ranks in each, the largest first
     sizes = [sum(map(len, blocks)) for blocks in parts]
-    whole = [_cube([rank for block in blocks for rank in block], k) for blocks in parts]
-    steps = [_together([[cube[m % len(cube)]] for cube in whole if cube])[0] for m in range(len(whole[0]))]
+    whole = [_build_hypercube([rank for block in blocks for rank in block], k) for blocks in parts]
+    steps = [_merge_steps([[cube[m % len(cube)]] for cube in whole if cube])[0] for m in range(len(whole[0]))]
 
-    # Every rank of a smaller part meets one rank of each block of part `large`, and takes what is its share of the
-    # mean; those it met have in turn what makes the mean of their block right.
+    # Every rank of a smaller part exchanges with one rank of each block of part `large`, and receives that part's share
+    # of the mean. Its peers in turn receive the values that make the mean of their block correct.
     exchanges: list[Step] = []
     for large, blocks in enumerate(parts[:-1]):
         share = sizes[large] / sum(sizes[large:]) / len(blocks)
         smaller = [rank for later in parts[large + 1 :] for block in later for rank in block]
         exchanges.append([(block[place], rank, share) for place, rank in enumerate(smaller) for block in blocks])
-    # Then each block of it averages inside, while smaller parts go on.
-    settling = [_together([_cube(block, k) for block in blocks]) for blocks in parts]
+    # Then each block of that part averages internally, while the smaller parts continue.
+    settling = [_merge_steps([_build_hypercube(block, k) for block in blocks]) for blocks in parts]
     after = [exchanges[m] if m < len(exchanges) else [] for m in range(1 + len(settling[0]))]
     for large, cubes in enumerate(settling[:-1]):
         for m, step in enumerate(cubes, start=large + 1):
@@ -109,8 +115,11 @@ def _simple(ranks: Ranks, k: int) -> list[Step]:
     return steps + after
 
 
-def _digits(ranks: Ranks, base: int) -> list[list[Ranks]]:
-    """`ranks` split by the digits of their number in `base`: digit times blocks of a power of it, largest first."""
+def _split_by_digits(ranks: Ranks, base: int) -> list[list[Ranks]]:
+    """Split `ranks` by the digits of their count in `base`, largest first: digit d at place i gives d blocks.
+
+    Each of these blocks has ``base**i`` ranks.
+    """
     power = 1
     while power * base <= len(ranks):
         power *= base
@@ -124,24 +133,28 @@ def _digits(ranks: Ranks, base: int) -> list[list[Ranks]]:
     return parts
 
 
-def _together(groups: Sequence[list[Step]]) -> list[Step]:
-    """Steps of groups that share no rank, side by side."""
+def _merge_steps(groups: Sequence[list[Step]]) -> list[Step]:
+    """Merge the step sequences of disjoint groups of ranks into one sequence in which they run in parallel."""
     longest = max(map(len, groups), default=0)
-    return [[meeting for steps in groups if m < len(steps) for meeting in steps[m]] for m in range(longest)]
+    return [[edge for steps in groups if m < len(steps) for edge in steps[m]] for m in range(longest)]
 
 
 def _factors(n: int, k: int) -> tuple[list[int], int]:
-    """As few factors from 2 to k+1 as make the largest divisor of n that has such factors only; and the rest of n."""
+    """Factor as much of `n` as possible into the fewest factors from 2 to k+1; return them and the cofactor."""
     smooth, rest = 1, n
     for prime in range(2, k + 2):
         while rest % prime == 0:
             smooth, rest = smooth * prime, rest // prime
-    return _fewest(smooth, k), rest
+    return _find_fewest_factors(smooth, k), rest
 
 
 @functools.lru_cache(maxsize=1024)
-def _fewest(smooth: int, k: int) -> list[int]:
+def _find_fewest_factors(smooth: int, k: int) -> list[int]:
     if smooth == 1:
         return []
-    options = [[*_fewest(smooth // size, k), size] for size in range(min(k + 1, smooth), 1, -1) if smooth % size == 0]
+    options = [
+        [*_find_fewest_factors(smooth // size, k), size]
+        for size in range(min(k + 1, smooth), 1, -1)
+        if smooth % size == 0
+    ]
     return min(options, key=len)

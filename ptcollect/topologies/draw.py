@@ -1,4 +1,4 @@
-"""A picture of a topology: who meets whom, and the weights."""
+"""Plot a topology's communication graph and mixing matrix."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from ptcollect.topologies import TopologyLike
 from ptcollect.topologies.mixing import checked, mixing_matrix
 
 MOST_STEPS = 6
-"""Panels drawn where the step is not given."""
+"""The maximum number of steps to draw if no step is given."""
 
 
 def draw_topology(topology: TopologyLike, n: int, output: str | Path, *, step: int | None = None) -> Path:
@@ -60,7 +60,7 @@ def draw_topology(topology: TopologyLike, n: int, output: str | Path, *, step: i
 
 
 def _draw_graph(axes: Any, weights: Tensor) -> None:
-    """Ranks in a circle: a line for two that meet, an arrow for a message one way, wider for a larger weight."""
+    """Draw the ranks on a circle, joined by lines, or by arrows if `weights` is asymmetric; width shows the weight."""
     import networkx as nx  # type: ignore[import-untyped]
 
     both_ways = torch.equal(weights, weights.T)

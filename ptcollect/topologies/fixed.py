@@ -39,12 +39,12 @@ class ring(Undirected):
     """
 
     def peers(self, n: int, rank: int) -> Collection[int]:
-        return _beside(n, rank)
+        return _list_ring_neighbors(n, rank)
 
 
-def _beside(n: int, place: int) -> list[int]:
-    """The places beside one in a circle of `n`: two, or fewer in a circle of less than three."""
-    return [other for other in dict.fromkeys(((place - 1) % n, (place + 1) % n)) if other != place]
+def _list_ring_neighbors(n: int, index: int) -> list[int]:
+    """Return the neighbors of `index` in a ring of size `n`: two, or fewer if `n` is less than three."""
+    return [other for other in dict.fromkeys(((index - 1) % n, (index + 1) % n)) if other != index]
 
 
 @dataclass(frozen=True, repr=False)
@@ -79,8 +79,8 @@ class torus(Undirected):
         rows = self.rows or max(d for d in range(1, math.isqrt(n) + 1) if n % d == 0)
         columns = n // rows
         row, column = divmod(rank, columns)
-        along = [row * columns + other for other in _beside(columns, column)]
-        return [*along, *(other * columns + column for other in _beside(rows, row))]
+        along = [row * columns + other for other in _list_ring_neighbors(columns, column)]
+        return [*along, *(other * columns + column for other in _list_ring_neighbors(rows, row))]
 
 
 @dataclass(frozen=True, repr=False)
@@ -122,7 +122,7 @@ class exponential(Topology):
 
 
 def one_way(n: int, rank: int, distances: Collection[int]) -> Neighbours:
-    """All ranks send to those at some distances on, and hear from those as far back, with equal weights."""
+    """Return equally weighted neighbors for a rank that sends `distances` ahead and receives from as far behind."""
     weight = 1 / (1 + len(distances))
     senders = [rank, *((rank - distance) % n for distance in distances)]
     return Neighbours(dict.fromkeys(senders, weight), tuple([(rank + distance) % n for distance in distances]))

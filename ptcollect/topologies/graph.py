@@ -1,4 +1,4 @@
-"""Topologies of the user's own for one world size: a mixing matrix, an undirected graph, a directed graph."""
+"""Custom topologies for a fixed world size, from a mixing matrix, an undirected graph or a directed graph."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ Edge = tuple[int, int]
 Rows = Sequence[Mapping[int, float]]
 """A mixing matrix: for each rank, rank -> weight, without zeros."""
 TOLERANCE = 1e-6
-"""How far from 1 a row may sum, so that float32 will do for weights like 1/3."""
+"""The allowed deviation of a row sum from 1, large enough for float32 weights such as 1/3."""
 
 
 @dataclass(frozen=True, repr=False)
 class _Given(Topology):
-    """A topology that is given as a whole, and so for one world size."""
+    """Base class of topologies that are defined by an explicit matrix or edge list, and thus for one world size."""
 
     @functools.cached_property
     def rows(self) -> Rows:
@@ -33,7 +33,7 @@ class _Given(Topology):
 
     @functools.cached_property
     def receivers(self) -> Sequence[tuple[int, ...]]:
-        """For each rank, whom it sends to."""
+        """For each rank, the ranks that it sends to."""
         return [tuple([i for i, row in enumerate(self.rows) if j in row and i != j]) for j in range(len(self.rows))]
 
     def check(self, n: int) -> None:
@@ -50,14 +50,14 @@ class _Given(Topology):
     @property
     def leaks(self) -> str | None:
         columns = [math.fsum(row.get(rank, 0.0) for row in self.rows) for rank in range(len(self.rows))]
-        return _not_one("column", columns)
+        return _describe_bad_sum("column", columns)
 
     @property
     def unbalanced(self) -> str | None:
-        return self.leaks or _not_one("row", [math.fsum(row.values()) for row in self.rows])
+        return self.leaks or _describe_bad_sum("row", [math.fsum(row.values()) for row in self.rows])
 
     def check_connected(self) -> None:
-        """Raise a ValueError if some rank never hears of another, not even through others."""
+        """Raise a ValueError unless the graph is strongly connected, so that every rank can reach every other."""
         for what, links in (("never hears of", self.receivers), ("is never heard of by", self.rows)):
             reached, new = {0}, {0}
             while new:
@@ -70,9 +70,9 @@ class _Given(Topology):
                 )
 
 
-def _not_one(what: str, totals: Sequence[float]) -> str | None:
-    odd = next((rank for rank, total in enumerate(totals) if abs(total - 1) > TOLERANCE), None)
-    return None if odd is None else f"{what} {odd} of the mixing matrix sums to {totals[odd]:.6g}, not 1"
+def _describe_bad_sum(what: str, totals: Sequence[float]) -> str | None:
+    bad_rank = next((rank for rank, total in enumerate(totals) if abs(total - 1) > TOLERANCE), None)
+    return None if bad_rank is None else f"{what} {bad_rank} of the mixing matrix sums to {totals[bad_rank]:.6g}, not 1"
 
 
 @deprecated.accept_rows
@@ -108,22 +108,22 @@ class matrix(_Given):
         for i, row in enumerate(rows):
             if len(row) != len(rows):
                 raise ValueError(f"matrix: row {i} has {len(row)} weights, expected {len(rows)}, one for each row")
-            odd = next((j for j, weight in enumerate(row) if not 0 <= weight < math.inf), None)
-            if odd is not None:
+            peer = next((j for j, weight in enumerate(row) if not 0 <= weight < math.inf), None)
+            if peer is not None:
                 raise ValueError(
-                    f"matrix: row {i} has the weight {row[odd]} for rank {odd}; weights are finite and not negative"
+                    f"matrix: row {i} has the weight {row[peer]} for rank {peer}; weights are finite and not negative"
                 )
-        wrong = _not_one("row", list(map(math.fsum, rows)))
-        if wrong and _not_one("column", list(map(math.fsum, zip(*rows, strict=True)))):
+        wrong = _describe_bad_sum("row", list(map(math.fsum, rows)))
+        if wrong and _describe_bad_sum("column", list(map(math.fsum, zip(*rows, strict=True)))):
             raise ValueError(f"matrix: {wrong}; divide it by its sum, or give the edges to graph(...) for weights")
         object.__setattr__(self, "weights", rows)
         self.check_connected()
 
     @functools.cached_property
     def rows(self) -> Rows:
-        # The own weight is what the others leave of 1, and not what float32 may have made of it.
+        # Recompute each diagonal weight as 1 minus the other weights, to remove any float32 rounding error.
         given: Any = self.weights  # checked by now
-        by_row = _not_one("row", list(map(math.fsum, given))) is None
+        by_row = _describe_bad_sum("row", list(map(math.fsum, given))) is None
         lines = given if by_row else tuple(zip(*given, strict=True))
         own = [max(0.0, 1 - math.fsum((*line[:i], *line[i + 1 :]))) for i, line in enumerate(lines)]
         return [
@@ -228,23 +228,23 @@ def _checked_edges(name: str, edges: Any, *, loops: bool = False) -> list[Edge]:
 
 
 def from_networkx(given: Any) -> Topology:
-    """A topology of a networkx graph, whose nodes are the ranks 0 to n-1.
+    """Convert a networkx graph whose nodes are the ranks 0 to n-1 to a topology.
 
     Raises:
-        ValueError: other nodes, one without an edge, or edges of which some have a ``weight`` and others none.
+        ValueError: the nodes are not 0 to n-1, a node has no edge, or only some edges have a ``weight``.
     """
     import networkx as nx  # type: ignore[import-untyped]
 
     n = len(given)
-    odd = next((node for node in given if node not in range(n)), None)
-    if odd is not None:
+    label = next((node for node in given if node not in range(n)), None)
+    if label is not None:
         raise ValueError(
-            f"a graph of {n} nodes: expected the nodes 0 to {n - 1}, which are the ranks, got the node {odd!r}; see "
+            f"a graph of {n} nodes: expected the nodes 0 to {n - 1}, which are the ranks, got the node {label!r}; see "
             "networkx.convert_node_labels_to_integers"
         )
-    alone = next(nx.isolates(given), None)
-    if alone is not None:
-        raise ValueError(f"a graph of {n} nodes: node {alone} has no edge, so it never meets any")
+    isolated_node = next(nx.isolates(given), None)
+    if isolated_node is not None:
+        raise ValueError(f"a graph of {n} nodes: node {isolated_node} has no edge, so it never meets any")
     weighted = nx.get_edge_attributes(given, "weight")
     if not weighted:
         edges = tuple((a, b) for a, b in given.edges if a != b)
@@ -252,7 +252,7 @@ def from_networkx(given: Any) -> Topology:
     missing = next((edge for edge in given.edges if edge not in weighted), None)
     if missing is not None:
         raise ValueError(f"the edge {missing} has no weight, and other edges have one; give all or none")
-    rows = nx.to_numpy_array(given, nodelist=range(n)).T.tolist()  # there a row is what a node sends
+    rows = nx.to_numpy_array(given, nodelist=range(n)).T.tolist()  # in networkx, a row holds a node's outgoing weights
     for i, row in enumerate(rows):
-        row[i] = row[i] or 1 - math.fsum(each[i] for each in rows)  # what it does not send
+        row[i] = row[i] or 1 - math.fsum(each[i] for each in rows)  # the fraction that the node keeps
     return matrix(rows)

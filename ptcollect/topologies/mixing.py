@@ -1,4 +1,4 @@
-"""What a topology does to a vector: its mixing matrices, their spectral gap, and the steps to consensus."""
+"""Analyze how a topology mixes values: its mixing matrices, their spectral gap, and the steps to consensus."""
 
 from __future__ import annotations
 
@@ -84,7 +84,7 @@ def spectral_gap(topology: TopologyLike, n: int) -> float:
         return 1 - math.sqrt(0.5 - (0.5 / (n - 1) if n % 2 == 0 else 0))
     sizes = torch.linalg.eigvals(_period(chosen, n)).abs().sort(descending=True).values
     gap = 1 - float(sizes[1])
-    # Rounding leaves 1e-16 of an eigenvalue 0, and its square root where the product is no more than nilpotent.
+    # Rounding turns a zero eigenvalue into about 1e-16, or its square root if the product is only nilpotent.
     return gap if 1e-12 < gap < 1 - 1e-7 else float(round(gap))
 
 
@@ -121,7 +121,7 @@ def rounds_to_consensus(topology: TopologyLike, n: int, tol: float) -> int:
         return 0
     period = chosen.period(n)
     product, done = torch.eye(n, dtype=torch.float64, device="cpu"), 0
-    if period is not None:  # whole periods by squaring: as many as leave more than tol
+    if period is not None:  # by repeated squaring, skip all whole periods after which the distance exceeds tol
         powers = [_period(chosen, n)]
         while _distance(powers[-1]) > tol:
             if len(powers) > 20:
@@ -139,13 +139,13 @@ def rounds_to_consensus(topology: TopologyLike, n: int, tol: float) -> int:
 
 
 def _distance(product: Tensor) -> float:
-    """The largest share of a difference between ranks that `product` leaves; rows are divided by their sums."""
+    """Return the spectral-norm distance of the row-normalized mixing matrix `product` from exact averaging."""
     ratios = product / product.sum(1, keepdim=True)
     return float(torch.linalg.matrix_norm(ratios - 1 / len(product), ord=2))
 
 
 def _period(topology: Topology, n: int) -> Tensor:
-    """The product over one period, the first step to the right."""
+    """Return the product of the mixing matrices of one period, with the first step as the rightmost factor."""
     product = torch.eye(n, dtype=torch.float64, device="cpu")
     for step in range(topology.period(n) or 1):
         product = mixing_matrix(topology, n, step) @ product
@@ -153,7 +153,7 @@ def _period(topology: Topology, n: int) -> Tensor:
 
 
 def checked(function: str, topology: TopologyLike, n: int) -> Topology:
-    """The topology that `function` was given, if there is one of `n` ranks."""
+    """Convert `topology` to a `Topology` and validate it for `n` ranks; `function` names the caller in errors."""
     whole_number(f"{function}(n)", n)
     chosen = read(topology)
     chosen.check(n)

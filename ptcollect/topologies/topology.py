@@ -1,4 +1,4 @@
-"""The extension point for topologies: who talks to whom in a step, as a pure function of (world size, step, rank)."""
+"""The base class of topologies, which give a rank's peers as a pure function of (world size, step, rank)."""
 
 from __future__ import annotations
 
@@ -101,12 +101,12 @@ class Topology(Named):
 class Undirected(Topology):
     """A fixed graph whose edges carry messages both ways.
 
-    Weights are Metropolis and Hastings', 1 / (1 + larger degree): symmetric whatever the degrees, and the same for a
-    rank and all its neighbours where all degrees are equal.
+    It has Metropolis-Hastings weights, 1 / (1 + larger degree). They are always symmetric, and if all degrees are
+    equal, a rank and all its neighbors have the same weight.
     """
 
     def peers(self, n: int, rank: int) -> Collection[int]:
-        """Whom `rank` is joined with."""
+        """Return the neighbors of `rank` in the graph of `n` ranks."""
         raise NotImplementedError(f"{type(self).__qualname__}.peers")
 
     def neighbours(self, n: int, step: int, rank: int) -> Neighbours:

@@ -1,4 +1,4 @@
-"""Topologies with one peer a step, another one in the next: one-peer exponential, random matching, bipartite."""
+"""Time-varying topologies with one peer per step: one-peer exponential, random matching and bipartite."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ class random_matching(Topology):
 
 @functools.lru_cache(maxsize=64)
 def _matching(seed: int, n: int, step: int) -> dict[int, int]:
-    """Whom every rank meets, but for one that idles where n is odd."""
+    """Return the random matching of `step` as a dict from rank to peer; if `n` is odd, one rank is left out."""
     draw = random.Random(f"{seed}/{n}/{step}").random  # the one method that Python promises never to change
     order = [rank for _, rank in sorted((draw(), rank) for rank in range(n))]
     pairs = list(zip(order[::2], order[1::2], strict=False))
@@ -103,7 +103,7 @@ class bipartite(Topology):
         return len(_shifts(n))
 
     def neighbours(self, n: int, step: int, rank: int) -> Neighbours:
-        shifts, side = _shifts(n), (n + 1) // 2  # places on either side; of an odd n the last odd one stays empty
+        shifts, side = _shifts(n), (n + 1) // 2  # slots per side; for odd n, the last odd slot is empty
         shift = shifts[step % len(shifts)]
         place, odd = divmod(rank, 2)
         peer = 2 * ((place - shift) % side) if odd else 2 * ((place + shift) % side) + 1
