@@ -1,4 +1,4 @@
-"""Which leaves share a bucket under `bucketize`."""
+"""Assign leaves to buckets for `bucketize`."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def plan_buckets(
         device_limits = {kind: (size_in_bytes(device_cap, "bucketize(device_cap=...)"), None) for _, kind in streamed}
     leaves = list(zip(paths, kinds, strict=True))
     entries: dict[str, int] = {}
-    alike: defaultdict[tuple[torch.dtype, torch.device, int], dict[str, int]] = defaultdict(dict)
+    sizes_by_kind: defaultdict[tuple[torch.dtype, torch.device, int], dict[str, int]] = defaultdict(dict)
     for path, (numel, dtype, device) in reversed(leaves) if order == "reverse" else leaves:
         if numel == 0:
             continue  # nothing to send
@@ -43,9 +43,9 @@ def plan_buckets(
         max_bytes, alone_bytes = device_limits.get(device.type, host_limits)
         is_large = 2 * size > max_bytes or (alone_bytes is not None and size >= alone_bytes and dtype.itemsize >= 4)
         if not is_large and entries[path] % width == 0:
-            alike[dtype, device, width][path] = size
+            sizes_by_kind[dtype, device, width][path] = size
     shared: dict[str, tuple[Hashable, int, int]] = {}
-    for kind, sizes in alike.items():
+    for kind, sizes in sizes_by_kind.items():
         max_bytes = device_limits.get(kind[1].type, host_limits)[0]
         modules = _assign_modules(sizes, max_bytes // 2)
         ends = _assign_ends(sizes, modules, max_bytes) if kind[1].type in device_limits else {}
@@ -67,9 +67,9 @@ def plan_buckets(
 
 
 def _assign_ends(sizes: dict[str, int], modules: dict[str, str], cap: int) -> dict[str, str]:
-    """Return ``"first"`` or ``"last"`` for the leaves within a quarter of `cap` from an end of a long module.
+    """Label the leaves within ``cap / 4`` bytes of either end of a large module as ``"first"`` or ``"last"``.
 
-    A small first bucket leaves early in backward, and a small last one leaves little to send after it.
+    A small first bucket is sent early in backward, and a small last one leaves little to send after it.
     """
     members: defaultdict[str, list[str]] = defaultdict(list)
     for path in sizes:
@@ -87,7 +87,7 @@ def _assign_ends(sizes: dict[str, int], modules: dict[str, str], cap: int) -> di
 
 
 def _assign_modules(sizes: dict[str, int], min_bytes: int) -> dict[str, str]:
-    """Return the innermost module around each leaf that has more than `min_bytes` beside such modules, or the root.
+    """Assign each leaf to its innermost module with more than `min_bytes` of unassigned leaves, or else to the root.
 
     Backward finishes a module before it moves on, but names do not say which is next. A prefix before a number, as in
     ``h0``, ``h1`` ..., counts as a module too.

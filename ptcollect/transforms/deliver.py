@@ -1,4 +1,4 @@
-"""`deliver`: runs a transform's inner pipeline, and reports how much of the input arrived."""
+"""`deliver`: run a transform's inner pipeline, and also return the input minus its compression error."""
 
 from __future__ import annotations
 
@@ -91,4 +91,4 @@ class _Reporting(ErrorFeedback):
         return False
 
     def _records_rounding(self, inner: Pipeline, context: Context) -> bool:
-        return False  # that of a 16-bit result is no part of what this rank sent
+        return False  # the rounding error of a 16-bit result is not part of what this rank sent

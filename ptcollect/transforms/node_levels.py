@@ -1,4 +1,4 @@
-"""The two levels that ``shard()`` finds along one axis: within a node, and between the nodes."""
+"""Split one mesh axis into the two levels that ``shard()`` uses: within a node, and between nodes."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ class Levels(NamedTuple):
 
 
 def split_into_nodes(context: Context, axis: str | None, inner: Pipeline) -> Levels | None:
-    """Return the levels along `axis`, or None unless it has several equal nodes of several ranks."""
+    """Return the intra-node and inter-node contexts for `axis`; None unless it has several equal multi-rank nodes."""
     rank, size = context.axes[axis]
     find_nodes = context.find_nodes
     if size <= 2 or find_nodes is None:

@@ -1,8 +1,8 @@
-"""Products and orthonormal bases with the same bits on every rank, whatever its CPU, GPU or number of threads.
+"""Matrix products and orthonormal bases that are bitwise identical on any CPU or GPU, with any number of threads.
 
-Libraries add up a product in an order of their own, so that ranks which compute the same one may end with other last
-bits, and their replicas drift apart. Here factors are cut to so few bits that float64 holds every sum of their products
-exactly: then no order matters. All else is done number by number, which IEEE 754 defines.
+BLAS libraries choose their own summation order, so ranks that compute the same product may differ in the last bits, and
+their replicas drift apart. Here the factors are rounded to so few bits that every sum of their products is exact in
+float64, which makes the order irrelevant. All other operations are elementwise, and defined by IEEE 754.
 
 Source: Demmel and Nguyen 2013, Fast reproducible floating-point summation; Ozaki et al. 2012, Error-free
 transformations of matrix multiplication.
@@ -32,23 +32,23 @@ def group_paths(tree: Leaves, key: Callable[[Tensor], Hashable] = lambda _: None
 
 
 def orthonormal(matrices: Leaves) -> Leaves:
-    """Orthonormal columns that span those of each tall matrix, in its dtype; others where columns are dependent."""
-    found: Leaves = {}
-    for alike in group_paths(matrices, lambda matrix: matrix.shape[-1]):
-        groups = group_paths({path: matrices[path] for path in alike}, Tensor.size)
+    """Orthonormalize the columns of each tall matrix, in its dtype; dependent columns are replaced by random ones."""
+    bases: Leaves = {}
+    for same_width in group_paths(matrices, lambda matrix: matrix.shape[-1]):
+        groups = group_paths({path: matrices[path] for path in same_width}, Tensor.size)
         batches = [torch.stack([matrices[path].mT for path in paths]).double().flatten(0, -3) for paths in groups]
         for paths, rows in zip(groups, _orthonormalize(batches), strict=True):
             like = matrices[paths[0]]
-            found |= zip(paths, rows.mT.to(like.dtype).contiguous().view(-1, *like.shape).unbind(), strict=True)
-    return {path: found[path] for path in matrices}
+            bases |= zip(paths, rows.mT.to(like.dtype).contiguous().view(-1, *like.shape).unbind(), strict=True)
+    return {path: bases[path] for path in matrices}
 
 
 def _orthonormalize(batches: list[Tensor]) -> list[Tensor]:
-    """The same for the rows of float64 matrices that have equally many. Dependent rows are replaced by random ones."""
+    """Orthonormalize the rows of float64 matrices with equal row counts, replacing dependent rows by random ones."""
     if batches[0].is_meta:
         return batches
     first = _apply_cholesky(batches)
-    if batches[0].is_cpu and not any(bool(dependent.any()) for _, dependent in first):  # a device does not ask
+    if batches[0].is_cpu and not any(bool(dependent.any()) for _, dependent in first):  # avoids a device sync
         return [rows for rows, _ in first]
     refilled = [
         torch.where(dependent.unsqueeze(-1), _draw_rows(rows.shape, rows.device), rows) for rows, dependent in first
@@ -90,51 +90,54 @@ def _draw_once(shape: torch.Size, device: torch.device) -> Tensor:
 
 
 def _inverse_factor(gram: Tensor) -> tuple[Tensor, Tensor]:
-    """The inverse of L in G = L L', and which rows depend on those before them: theirs are zeros."""
+    """Return the inverse Cholesky factor of `gram`, and a mask of the rows that depend on earlier rows.
+
+    The dependent rows of the inverse are zero.
+    """
     count, size = gram.shape[-1], gram.diagonal(dim1=-2, dim2=-1).clone()
-    left = torch.empty_like(size)
-    # Gauss makes of [G, 1] what is L' and the inverse of L, but for the square roots of what is left on the diagonal.
-    both = torch.cat((gram, torch.eye(count, dtype=gram.dtype, device=gram.device).expand_as(gram)), -1)
+    pivots = torch.empty_like(size)
+    # Gaussian elimination turns [G, I] into [L', inverse of L], up to the square roots of the pivots.
+    augmented = torch.cat((gram, torch.eye(count, dtype=gram.dtype, device=gram.device).expand_as(gram)), -1)
     for i in range(count):
-        pivot = both[..., i, i]
-        left[..., i] = torch.where(pivot <= size[..., i] * _DEPENDENT, torch.inf, pivot)
-        factors = both[..., i + 1 :, i] / left[..., i, None]
-        both[..., i + 1 :, :] -= factors.unsqueeze(-1) * both[..., i : i + 1, :]
-    return both[..., count:] / left.sqrt().unsqueeze(-1), left.isinf() & size.isfinite()
+        pivot = augmented[..., i, i]
+        pivots[..., i] = torch.where(pivot <= size[..., i] * _DEPENDENT, torch.inf, pivot)
+        factors = augmented[..., i + 1 :, i] / pivots[..., i, None]
+        augmented[..., i + 1 :, :] -= factors.unsqueeze(-1) * augmented[..., i : i + 1, :]
+    return augmented[..., count:] / pivots.sqrt().unsqueeze(-1), pivots.isinf() & size.isfinite()
 
 
 _DEPENDENT = 2.0**-22
-"""Share of a row's square below which what is left of it may be rounding."""
+"""A row counts as dependent if at most this fraction of its squared norm remains after orthogonalization."""
 
 _ROUNDING = 2.0**-20
-"""Share of the longest column below which another may be rounding errors of float32."""
+"""A column smaller than this fraction of the largest column is treated as float32 rounding error."""
 
 _EXACT = 53
-"""Bits of a whole number that float64 holds."""
+"""The number of bits of an integer that float64 represents exactly."""
 
 
 def _log2(terms: int) -> int:
-    """How many more bits than each of them a sum of so many numbers may have."""
+    """Return ``ceil(log2(terms))``: the number of extra bits that a sum of `terms` values may need."""
     return (terms - 1).bit_length()
 
 
 def _power(x: Tensor) -> Tensor:
-    """For each row the power of two that its largest magnitude reaches."""
+    """Return each row's largest magnitude, rounded down to a power of two."""
     return x.abs().amax(-1, keepdim=True).view(torch.int64).bitwise_and_(0x7FF << 52).view(torch.float64)
 
 
 def _cut(x: Tensor, power: Tensor | float, bits: int) -> Tensor:
-    """`x`, whose rows are below twice `power`, to so many bits below that."""
-    shift = power * (1.5 * 2.0 ** (_EXACT - bits))  # so large that a sum with it has no smaller ones
+    """Round `x`, whose magnitudes are below ``2 * power``, to a fixed-point grid with `bits` bits below that bound."""
+    shift = power * (1.5 * 2.0 ** (_EXACT - bits))  # large enough that adding it rounds away the lower bits
     return (x + shift).sub_(shift)
 
 
 def product(x: Tensor, matrix: Tensor) -> Tensor:
-    """``x @ matrix`` in the dtype of `x`, float32 or float64, for a small matrix of float64."""
+    """Compute ``x @ matrix`` reproducibly in the dtype of `x` (float32 or float64), for a small float64 `matrix`."""
     trace_work("multiply", x.numel() * matrix.shape[1])
     if x.is_meta:
         return x.new_empty(*x.shape[:-1], matrix.shape[1])
-    if x.dtype == torch.float64:  # there are no wider numbers in which sums would be exact
+    if x.dtype == torch.float64:  # there is no wider dtype in which sums would be exact
         return sum((x[..., i : i + 1] * row for i, row in enumerate(matrix)), x.new_zeros(()))
     right, shift = round_matrix(matrix)
     rows = x.reshape(-1, len(matrix))
@@ -148,13 +151,13 @@ def product(x: Tensor, matrix: Tensor) -> Tensor:
 
 
 def round_matrix(matrix: Tensor) -> tuple[Tensor, float]:
-    """Return `matrix` as `product` rounds it, and the shift of `_cut` that rounds the rows of the other factor."""
+    """Round `matrix` for an exact `product`; also return the shift that rounds the other factor's rows (see `_cut`)."""
     bits = (_EXACT - _log2(len(matrix))) // 2
     return _cut(matrix, _power(matrix.reshape(1, -1)), bits), 1.5 * 2.0 ** (_EXACT - bits)
 
 
 def unit_columns(matrix: Tensor) -> Tensor:
-    """The columns of a thin matrix divided by their lengths; those of zeros, or of rounding errors, become zeros."""
+    """Normalize the columns of a thin matrix to unit length; columns that are zero or negligible become zero."""
     if matrix.is_meta:
         return matrix
     rows = matrix.mT.double()
@@ -180,7 +183,7 @@ def write_outer(p: Tensor, q: Tensor, out: Tensor) -> None:
     """Write ``p @ q.mT`` to `out`, for factors from `round_factors`."""
     if out.is_meta:
         return
-    if out.dtype == torch.float64:  # there are no wider numbers in which sums would be exact
+    if out.dtype == torch.float64:  # there is no wider dtype in which sums would be exact
         torch.mul(p[..., :1], q.mT[..., :1, :], out=out)
         for i in range(1, p.shape[-1]):
             out += p[..., i : i + 1] * q.mT[..., i : i + 1, :]
@@ -190,9 +193,9 @@ def write_outer(p: Tensor, q: Tensor, out: Tensor) -> None:
         for operands in zip(p, q, out, strict=True):
             write_outer(*operands)
     else:
-        right, room = q.t().contiguous(), q.new_empty(max(1, _BLOCK // len(q)), len(q))  # stays in a cache
-        for part, place in zip(torch.split(p, len(room)), torch.split(out, len(room)), strict=True):
-            place.copy_(torch.mm(part, right, out=room[: len(part)]))
+        right, scratch = q.t().contiguous(), q.new_empty(max(1, _BLOCK // len(q)), len(q))  # stays in a cache
+        for part, place in zip(torch.split(p, len(scratch)), torch.split(out, len(scratch)), strict=True):
+            place.copy_(torch.mm(part, right, out=scratch[: len(part)]))
 
 
-_BLOCK = 1 << 16  # numbers
+_BLOCK = 1 << 16  # elements

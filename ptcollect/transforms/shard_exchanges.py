@@ -1,4 +1,7 @@
-"""The two exchanges of `shard`. On a GPU, equal shards of a cast take one collective each, with the same result."""
+"""The reduce-scatter and the all-gather of `shard`.
+
+On a GPU, equal shards that are only cast to a dtype take one native collective each, with the same result.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +16,7 @@ from ptcollect.stages.comm.requests import Packet
 
 
 async def scatter_shards(x: Chunk, scale: float) -> Tensor:
-    """Return `scale`, a power of two, times the sum of this rank's shard of `x` over the ranks, taken in rank order."""
+    """Reduce-scatter `x`: return this rank's shard, summed in rank order and multiplied by `scale`, a power of two."""
     comm = x.comm
     if not _can_use_collectives(x):
         return sum_in_rank_order(await scatter_chunks(split_among_ranks(x), comm), comm, scale=scale)
@@ -29,7 +32,7 @@ async def scatter_shards(x: Chunk, scale: float) -> Tensor:
 
 
 async def gather_shards(x: Chunk, own: Tensor, scale: float) -> None:
-    """Store the shards of all ranks as the result of `x`. This rank's is `own`, with `scale` as in `Comm.encode`."""
+    """All-gather the shards into the result of `x`; `own` is this rank's shard, and `scale` is as in `Comm.encode`."""
     comm = x.comm
     if not _can_use_collectives(x):
         chunks = split_among_ranks(x)
@@ -43,7 +46,10 @@ async def gather_shards(x: Chunk, own: Tensor, scale: float) -> None:
 
 
 def _can_use_collectives(x: Chunk) -> bool:
-    """The answer follows from facts that all ranks share. A bucket of one element per rank may include padding."""
+    """Return whether native collectives can exchange the shards of `x`; the answer is the same on all ranks.
+
+    A bucket with one element per rank is excluded, because it may include padding.
+    """
     comm = x.comm
     is_cast = isinstance(comm.codec, Cast) and (comm.codec.dtype == comm.dtype or has_gpu_kernel(comm.codec))
     has_equal_shards = x.numel % comm.size == 0 and x.numel > comm.size

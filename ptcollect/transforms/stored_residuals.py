@@ -1,4 +1,4 @@
-"""How residuals wait from one step to the next: as they are, in bfloat16, or as packets of `int8`, which are bytes."""
+"""Storage formats of error-feedback residuals between steps: full precision, bfloat16, or `int8` packets (bytes)."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ from ptcollect.foundation.profiling import trace_work
 
 STORES = ("int8", "bf16")
 
-SMALL = 4096  # numbers: packing fewer costs time and saves next to nothing
+SMALL = 4096  # elements; compressing a smaller residual costs time and saves almost no memory
 
 _INT8 = int8()
 
 
 def empty(leaf: Tensor, store: str | None) -> Tensor:
-    """What waits for `leaf` where nothing does."""
-    if _stays(leaf, store):
+    """Return a zero residual for `leaf` in the storage format `store`."""
+    if _is_stored_uncompressed(leaf, store):
         return torch.zeros(leaf.shape, dtype=wide_dtype(leaf.dtype), device=leaf.device)
     if store == "bf16":
         return torch.zeros(leaf.shape, dtype=torch.bfloat16, device=leaf.device)
@@ -31,8 +31,8 @@ def empty(leaf: Tensor, store: str | None) -> Tensor:
 
 
 def packed(residual: Tensor, store: str | None) -> Tensor:
-    """`residual` as it waits."""
-    if _stays(residual, store):
+    """Convert `residual` to the storage format `store`."""
+    if _is_stored_uncompressed(residual, store):
         return residual
     if store == "bf16":
         trace_work("copy", residual.numel())
@@ -42,13 +42,16 @@ def packed(residual: Tensor, store: str | None) -> Tensor:
 
 
 def unpacked(waiting: Tensor, leaf: Tensor | None = None) -> Tensor:
-    """What `packed` was given, in the shape and wide dtype of `leaf`; without one packets become flat and float32."""
+    """Decode a stored residual to the shape of `leaf`, in at least float32.
+
+    Without `leaf`, a packet is decoded to a flat float32 tensor.
+    """
     if waiting.dtype == torch.bfloat16:
         return waiting.to(torch.float32 if leaf is None else wide_dtype(leaf.dtype))
     if waiting.dtype != torch.uint8:
         return waiting
     size = len(waiting)
-    if leaf is None:  # packets of more numbers are longer
+    if leaf is None:  # packet size grows with the number of elements
         numel = bisect.bisect_left(range(size + 1), size, key=_INT8.wire_bytes)
         return _INT8.decode(waiting, numel, torch.float32)
     trace_work("decode int8()", leaf.numel())
@@ -57,12 +60,12 @@ def unpacked(waiting: Tensor, leaf: Tensor | None = None) -> Tensor:
     return _INT8.decode(waiting, leaf.numel(), wide_dtype(leaf.dtype)).view(leaf.shape)
 
 
-def _stays(leaf: Tensor, store: str | None) -> bool:
+def _is_stored_uncompressed(leaf: Tensor, store: str | None) -> bool:
     return store is None or leaf.is_complex() or leaf.numel() < SMALL
 
 
 class Waiting(dict[str, Tensor]):
-    """Residuals by path that are made ready one by one, when they are taken out."""
+    """A dict of residuals by path that converts each one lazily, when it is popped."""
 
     def __init__(self, waiting: dict[str, Tensor], ready: Callable[[str, Tensor], Tensor]) -> None:
         super().__init__(waiting)

@@ -16,7 +16,7 @@ _SHRINK = 2.0**-20  # keeps the product with a unit vector of up to 2**40 elemen
 
 
 def project(matrices: Leaves, bases: Leaves, *, transposed: bool = False) -> Leaves:
-    """Return ``M @ B`` or ``M.mT @ B`` for orthonormal bases B. Products of finite matrices saturate."""
+    """Return ``M @ B`` or ``M.mT @ B`` for orthonormal bases B. For finite M, overflow is clamped to a finite value."""
 
     def multiply(paths: list[str], factor: float) -> tuple[Tensor, list[Tensor]]:
         products = [_multiply(matrices[path], bases[path], factor, transposed=transposed) for path in paths]
@@ -51,7 +51,10 @@ def subtract_outer(matrix: Tensor, p: Tensor, q: Tensor, out: Tensor) -> None:
 
 
 def _align(x: Tensor) -> Tensor:
-    """The last bits of a product depend on the alignment of its factors, and a view of DDP's bucket lies anywhere."""
+    """Return `x`, copied if necessary so that it is aligned to 64 bytes.
+
+    The last bits of a product depend on the alignment of its factors, and a view of DDP's bucket can have any offset.
+    """
     if x.is_meta or x.storage_offset() * x.itemsize % _ALIGNMENT == 0:
         return x
     return allocate(x.numel(), x.dtype, x.device).view(x.shape).copy_(x)

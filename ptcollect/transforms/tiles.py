@@ -1,4 +1,4 @@
-"""`tiles`: matrices travel tile by tile, so that a codec that works on chunks sees what stands together."""
+"""`tiles`: reorder matrices into tiles, so that each chunk of a chunked codec covers neighboring elements."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ def tiles(side: int = 64, *, basis: Literal["dct"] | None = None) -> Transform:
 
 @dataclass(frozen=True, repr=False)
 class Tiles(Linear):
-    """See `tiles`."""
+    """The transform that `tiles` returns."""
 
     name = "tiles"
 
@@ -96,14 +96,14 @@ class Tiles(Linear):
         return cut.transpose(1, 2).reshape(like.shape)
 
     def _sizes(self, leaf: Tensor) -> tuple[int, int, int, int]:
-        """Tiles in a column and their height, tiles in a row and their width."""
-        down = leaf.shape[0] if leaf.dim() > 1 else 1
-        along = leaf.numel() // down
-        height, width = _find_divisor(down, self.side), _find_divisor(along, self.side)
-        return down // height, height, along // width, width
+        """Return the tiling of `leaf` as (rows of tiles, tile height, columns of tiles, tile width)."""
+        rows = leaf.shape[0] if leaf.dim() > 1 else 1
+        columns = leaf.numel() // rows
+        height, width = _find_divisor(rows, self.side), _find_divisor(columns, self.side)
+        return rows // height, height, columns // width, width
 
     def _turned(self, cut: Tensor, *, back: bool) -> Tensor:
-        """Both directions of each tile in the other basis."""
+        """Apply the 2-D DCT to each tile, or its inverse if `back`; without a basis, return the tiles unchanged."""
         if not self.basis:
             return cut
         if (fused := try_dct(cut, _round_cosines, inverse=back)) is not None:
@@ -121,7 +121,7 @@ def _find_divisor(size: int, limit: int) -> int:
 
 @functools.lru_cache(maxsize=64)
 def _cosines(size: int, dtype: torch.dtype, device: torch.device) -> Tensor:
-    """The orthonormal cosine transform of type II, a basis vector in each row."""
+    """Return the orthonormal DCT-II matrix, with one basis vector per row."""
     place = torch.arange(size, dtype=torch.float64, device="cpu")
     rows = torch.cos(math.pi / size * (place + 0.5) * place.unsqueeze(1)) * math.sqrt(2 / size)
     rows[0] /= math.sqrt(2)

@@ -1,4 +1,4 @@
-"""Buffers beside parameters that ranks average now and then: running statistics have no gradient and no momentum."""
+"""Average module buffers, such as running statistics, along with the parameters, but without outer momentum."""
 
 from __future__ import annotations
 
@@ -20,10 +20,10 @@ from ptcollect.transforms.bucketize import DEVICE_CAP, bucketize
 
 @dataclass(frozen=True, repr=False)
 class WithBuffers(Pipeline):
-    """The pipeline inside on what is trained; in its rounds buffers are averaged as they are and uncompressed.
+    """Runs `inner` on the trained parameters, and averages the buffers uncompressed whenever `inner` communicates.
 
-    An outer momentum would drive a running variance below zero, and so may a codec. Where the pipeline takes no plain
-    mean, as not every rank is trusted, buffers get the median.
+    Outer momentum would drive a running variance below zero, and so may a codec. If the pipeline uses a robust reducer
+    against Byzantine ranks instead of a plain mean, buffers get the median.
     """
 
     works_on = "parameters"
@@ -38,7 +38,7 @@ class WithBuffers(Pipeline):
         return repr(self.inner)
 
     def begin(self, params: Leaves) -> StageStates:
-        return self.inner.begin(self._trained(params))
+        return self.inner.begin(self._drop_buffers(params))
 
     def select_read_paths(self, paths: frozenset[str], stage_states: StageStates, step: int) -> frozenset[str]:
         trained = paths.difference(self.buffers)
@@ -46,19 +46,19 @@ class WithBuffers(Pipeline):
         return read_paths if self.inner.quiet(step) else read_paths | (paths - trained)
 
     async def apply(self, tree: Leaves, state: StageStates, context: Context) -> tuple[Leaves, StageStates]:
-        trained = self._trained(tree)
+        trained = self._drop_buffers(tree)
         buffers = {path: leaf for path, leaf in tree.items() if path not in trained}
-        out, after = await self.inner.apply(trained, state, context)
+        out, new_state = await self.inner.apply(trained, state, context)
         if not self.inner.quiet(context.step):
             for mean, paths in choose_averages(self.inner, frozenset(buffers), context):
                 part = {path: leaf for path, leaf in buffers.items() if path in paths}
-                # A mask may well be infinite: that is no overflow, and no reason to call the round void.
-                quietly, rounds = context.replace(nonfinite=None), context.step // self.inner.period
+                # A mask may contain Inf, which is not an overflow and must not cause the round to be skipped.
+                unchecked_context, rounds = context.replace(nonfinite=None), context.step // self.inner.period
                 if part:  # from a fresh state, push-sum gives a convex combination of the neighbors' values
-                    buffers |= (await performed(mean, part, mean.begin(part), rounds, quietly))[0]
-        return {path: buffers[path] if path in buffers else out[path] for path in tree}, after
+                    buffers |= (await performed(mean, part, mean.begin(part), rounds, unchecked_context))[0]
+        return {path: buffers[path] if path in buffers else out[path] for path in tree}, new_state
 
-    def _trained(self, tree: Leaves) -> Leaves:
+    def _drop_buffers(self, tree: Leaves) -> Leaves:
         buffers = {*self.buffers}
         return {path: leaf for path, leaf in tree.items() if path not in buffers}
 
@@ -66,24 +66,24 @@ class WithBuffers(Pipeline):
 def choose_averages(
     pipeline: Pipeline, paths: frozenset[str], context: Context
 ) -> Iterator[tuple[Pipeline, frozenset[str]]]:
-    """Yield, for each mesh dim of a round of `pipeline`, its uncompressed average and the `paths` that it covers."""
-    reducers = sorted(_find_reducers(pipeline), key=lambda each: each.consensus)  # who wants the mean has it
-    along = {context.axis(each.axis, each.name): each for each in reducers}
+    """Yield, per mesh dim that `pipeline` sends along, an uncompressed averaging pipeline and the paths it covers."""
+    reducers = sorted(_find_reducers(pipeline), key=lambda each: each.consensus)  # consensus reducers take precedence
+    reducer_by_axis = {context.axis(each.axis, each.name): each for each in reducers}
     for axis, sent in pipeline.sent(paths, context).items():
-        reducer = along.get(axis)
+        reducer = reducer_by_axis.get(axis)
         if reducer is None or reducer.consensus:
-            trusting = reducer is None or reducer.result == "mean"
-            reducer = (average if trusting else median_avg)(axis=axis)
+            is_plain_mean = reducer is None or reducer.result == "mean"
+            reducer = (average if is_plain_mean else median_avg)(axis=axis)
         yield chain(bucketize(device_cap=DEVICE_CAP), reducer), sent
 
 
 def with_buffers(pipeline: Pipeline, buffers: Iterable[str]) -> Pipeline:
-    """`pipeline` for a tree that has `buffers` in it: where it takes averages, it does no more than that to buffers."""
+    """Wrap `pipeline` if needed, so that `buffers` are only averaged, without compression or an outer optimizer."""
     names, averages = tuple(buffers), all(map(_averages, _find_reducers(pipeline)))
-    more = any(
+    alters_buffers = any(
         stage.works_on == "parameters" or stage.loses or isinstance(stage, PushSum) for stage in pipeline.all_stages()
     )
-    return WithBuffers(pipeline, names) if names and more and averages else pipeline
+    return WithBuffers(pipeline, names) if names and alters_buffers and averages else pipeline
 
 
 def _find_reducers(pipeline: Pipeline) -> list[Pipeline]:
@@ -93,7 +93,7 @@ def _find_reducers(pipeline: Pipeline) -> list[Pipeline]:
 
 
 def _averages(reducer: Pipeline) -> bool:
-    """Whether it takes an average, and not a sum or a copy."""
+    """Return whether `reducer` computes an average, rather than a sum or a copy."""
     if isinstance(reducer, PushSum):
         return True
     return reducer.result == "mean" or (reducer.consensus and reducer.result != "sum" and not reducer.copies)

@@ -1,4 +1,4 @@
-"""`diloco`: an outer optimizer on the mean of what the ranks' parameters have moved by in their local steps."""
+"""`diloco`: take local steps, then apply an outer optimizer to the mean change of the ranks' parameters."""
 
 from __future__ import annotations
 
@@ -80,7 +80,7 @@ def diloco(every: int = 500, *, outer: Any = None) -> DiLoCo:
 
 
 class OuterRounds(Transform):
-    """DiLoCo's round, on all parameters at once; `streaming_diloco` runs the same steps on fragments.
+    """Base class that implements DiLoCo's outer step on all parameters; `streaming_diloco` runs it on fragments.
 
     The *anchor* is the global parameters that a round begins with.
     """
@@ -121,12 +121,12 @@ class OuterRounds(Transform):
     async def finish_round(
         self, inner: Pipeline, messages: Leaves, tree: Leaves, state: State, context: Context, *, is_first: bool
     ) -> tuple[Leaves, State]:
-        """Return the parameters and the state after the round in which this rank sends `messages`."""
+        """Average `messages` over the ranks and take the outer step; return the new parameters and state."""
         keys = choose_keys(inner)
 
         # 2. Average over the ranks.
         mean, inner_state, reusable = await self._average(inner, messages, state, context)
-        if is_first:  # a mean of movements would never reveal that the ranks began with different parameters
+        if is_first:  # mean pseudo-gradients would never reveal that the ranks began with different parameters
             replicas = inner.sent(frozenset(state[keys.anchor]), context.replace(step=0))
             await performed(SameEverywhere(replicas), state[keys.anchor], (), 0, context)
 
@@ -161,14 +161,14 @@ class OuterRounds(Transform):
         return dict(mean), inner_state, reusable
 
     def merge(self, own: Tensor, anchor: Tensor) -> Tensor:
-        """Return this rank's parameter after a round, in the dtype and strides of `own` and in new storage."""
+        """Blend the local parameter `own` with the global `anchor` by `alpha`, into a new tensor like `own`."""
         value = self.alpha * own.to(anchor.dtype) + (1 - self.alpha) * anchor if self.alpha else anchor
         return restrided(copy_as(value, own.dtype), own)
 
     def sent(self, inner: Pipeline, paths: frozenset[str], context: Context) -> Sent:
-        along = inner.sent(paths, context.replace(step=max(context.step - self.delay, 0) // self.every))
-        # Ranks with leaves of their own would cut what they share into other fragments.
-        return along if self.fragments == 1 else dict.fromkeys(along, paths)
+        paths_by_axis = inner.sent(paths, context.replace(step=max(context.step - self.delay, 0) // self.every))
+        # Ranks that also have rank-local leaves would assign the shared leaves to different fragments.
+        return paths_by_axis if self.fragments == 1 else dict.fromkeys(paths_by_axis, paths)
 
     def select_read_paths(self, inner: Pipeline, paths: frozenset[str], state: State, step: int) -> frozenset[str]:
         due = {self.round_schedule.find_sent_fragment(step)}
@@ -195,7 +195,7 @@ class OuterRounds(Transform):
 
 @dataclass(frozen=True, repr=False)
 class DiLoCo(OuterRounds):
-    """See `diloco`."""
+    """The transform that `diloco` returns."""
 
     name = "diloco"
 
@@ -205,7 +205,7 @@ class DiLoCo(OuterRounds):
 
 @dataclass(frozen=True, repr=False)
 class InnerCall(Pipeline):
-    """The pipeline inside, in a call of its own: ranks compare the stage around it and the step as well."""
+    """Runs DiLoCo's inner pipeline as a separate call whose consistency check also covers the outer stage and step."""
 
     around: OuterRounds
     inner: Pipeline
@@ -229,13 +229,13 @@ class StateKeys(NamedTuple):
 
 
 def choose_keys(inner: Pipeline) -> StateKeys:
-    """Return the names of the entries, which have a prefix where ranks differ."""
+    """Return DiLoCo's state keys, prefixed with ``own_`` under gossip, where the entries differ between ranks."""
     prefix = "own_" if _sends_parameters(inner) else ""
     return StateKeys(f"{prefix}anchor", f"{prefix}outer", f"{prefix}sending")
 
 
 def compute_messages(inner: Pipeline, state: State, params: Leaves) -> Leaves:
-    """Return what this rank sends of `params`: their pseudo-gradients, or under gossip their values."""
+    """Return the tensors that this rank sends: the pseudo-gradients of `params`, or under gossip their values."""
     anchor, sends_parameters = state[choose_keys(inner).anchor], _sends_parameters(inner)
     messages = {}
     for path, leaf in params.items():
@@ -245,14 +245,17 @@ def compute_messages(inner: Pipeline, state: State, params: Leaves) -> Leaves:
 
 
 def _compute_movement(anchor: Tensor, leaf: Tensor) -> Tensor:
-    """Return ``anchor - leaf``, without the error of rounding `anchor` to a narrower parameter, which moved nothing."""
+    """Return the pseudo-gradient ``anchor - leaf``, excluding the error of rounding `anchor` to the dtype of `leaf`."""
     if leaf.dtype != anchor.dtype:
         anchor, leaf = copy_as(copy_as(anchor, leaf.dtype), anchor.dtype), copy_as(leaf, anchor.dtype)
     return subtract(anchor, leaf)
 
 
 def _sends_parameters(inner: Pipeline) -> bool:
-    """Gossip mixes parameters. A custom transform around a mean gets pseudo-gradients, even if ranks then differ."""
+    """Return whether `inner` receives parameters, as gossip does, rather than pseudo-gradients.
+
+    A custom transform around a mean gets pseudo-gradients, even if its results differ between ranks.
+    """
     if inner.consensus:
         return False
     is_by_transform = any(isinstance(stage, Transform) and stage.consensus is False for stage in inner.all_stages())

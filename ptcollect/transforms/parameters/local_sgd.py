@@ -82,7 +82,7 @@ def post_local_sgd(dense: int, *, every: int) -> LocalSgd:
 
 @dataclass(frozen=True, repr=False)
 class LocalSgd(Transform):
-    """See `local_sgd` and `post_local_sgd`."""
+    """The transform that `local_sgd` and `post_local_sgd` return."""
 
     name = "local_sgd"
     works_on = "parameters"
@@ -102,11 +102,11 @@ class LocalSgd(Transform):
         return inner.sent(paths, self._in_rounds(context))
 
     def _in_rounds(self, context: Context) -> Context:
-        # Inside, steps are rounds: with a topology that changes by step, ranks would else meet the same peers always.
+        # The inner pipeline counts rounds as steps; otherwise a time-varying topology could always pick the same peers.
         return context.replace(step=self.round_schedule.count_rounds(context.step))
 
     async def update(self, inner: Pipeline, tree: Leaves, state: State, context: Context) -> tuple[Leaves, State]:
         if self.quiet(context.step):
             return tree, state
-        averaged, after = await inner.apply(fractional(tree), state["inner"], self._in_rounds(context))
-        return {path: averaged.get(path, leaf) for path, leaf in tree.items()}, {"inner": after}
+        averaged, inner_state = await inner.apply(fractional(tree), state["inner"], self._in_rounds(context))
+        return {path: averaged.get(path, leaf) for path, leaf in tree.items()}, {"inner": inner_state}

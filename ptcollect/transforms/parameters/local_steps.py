@@ -1,4 +1,4 @@
-"""The steps between two rounds, in which a pipeline only counts."""
+"""Count and skip the local steps between two communication rounds, in which a pipeline only advances its counter."""
 
 from __future__ import annotations
 
@@ -11,12 +11,15 @@ from ptcollect.stages.schedule import Schedule
 
 
 def count_quiet_steps(pipeline: Pipeline, steps: int) -> int:
-    """Return how many of the last of `steps` steps were local."""
+    """Return the number of consecutive local steps at the end of the first `steps` steps."""
     return next((count for count in range(steps) if not pipeline.quiet(steps - 1 - count)), steps)
 
 
 def skip_idle_step(pipeline: Pipeline, state: State | None) -> State | None:
-    """Return the next state if this step only counts, and otherwise None. The first step checks its input."""
+    """Return the state with its step counter advanced if this step has nothing else to do; otherwise None.
+
+    The first step is never skipped, because it validates its input.
+    """
     step = read_step(state)
     if state is None or not step or not pipeline.is_idle(step) or is_consolidated(state):
         return None
@@ -30,17 +33,17 @@ def sends_in_background(pipeline: Pipeline, step: int) -> bool:
 
 
 def find_send_step(pipeline: Pipeline, step: int) -> int:
-    """Return the step that has sent the fragment which `step` applies, if it applies one."""
+    """Return the step at which the fragment that is applied at `step`, if any, was sent."""
     return step - _find_delay(pipeline)
 
 
 def are_in_one_round(pipeline: Pipeline, steps: Collection[int]) -> bool:
-    """Return whether the counts `steps` are at most a round apart, as skipped steps can leave them."""
+    """Return whether the step counters `steps` are at most one round apart, as they can be after skipped steps."""
     return max(steps) - min(steps) < max(pipeline.period, 2)
 
 
 def count_steps_to_sync(pipeline: Pipeline) -> int:
-    """Return within how many steps a local update has gone through a round, including its own step."""
+    """Return the maximum number of steps until a local update is synchronized, including the step that made it."""
     return pipeline.period + _find_delay(pipeline)
 
 
@@ -53,7 +56,7 @@ def _list_schedules(pipeline: Pipeline) -> list[Schedule]:
 
 
 def count_unaveraged_steps(pipeline: Pipeline, steps: int) -> int:
-    """Return how many of the last of `steps` steps have left the ranks with different weights."""
+    """Return how many of the most recent steps, out of `steps`, are not yet fully averaged across the ranks."""
     if not all(reducer.consensus for reducer in pipeline.reducers()):
         return steps
     if any(schedule.fragments > 1 or schedule.delay for schedule in _list_schedules(pipeline)):
@@ -69,7 +72,7 @@ def count_anchors(pipeline: Pipeline, state: State) -> int | None:
 
 
 def skip_to_step(pipeline: Pipeline, state: State, step: int) -> State:
-    """Return an initial `state` with the schedule that it has at `step`, for plans: delayed fragments are in flight."""
+    """Fast-forward an initial `state` to `step` for planning, and mark delayed fragments as in flight."""
     skipped = {**state, "step": step} if state else state
     for key, stage in pipeline.by_state_key.items():
         schedule = stage.round_schedule

@@ -20,7 +20,7 @@ STEPPED = -2
 
 
 def migrate_diloco(saved: State, outer: Any, fragments: int) -> State:
-    """Return the state of `diloco` or `streaming_diloco` in today's layout."""
+    """Convert a saved state of `diloco` or `streaming_diloco` to the current layout."""
     prefix = "own_" if "own_anchor" in saved else ""
     anchor, optimizer = saved.get(f"{prefix}anchor"), saved.get(f"{prefix}outer")
     if not isinstance(anchor, dict) or not isinstance(optimizer, dict):

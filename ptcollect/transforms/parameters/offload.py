@@ -21,13 +21,13 @@ def move_to_cpu(leaves: Leaves, *, copy: bool = False) -> Leaves:
 
 
 def make_placeholders(leaves: Leaves, read_paths: Collection[str]) -> Leaves:
-    """Return a CPU tensor of one repeated zero for each leaf on a device whose values are not read."""
+    """Return zero-stride CPU placeholders for the device leaves that are not in `read_paths`, to avoid copying them."""
     unread = {path: leaf for path, leaf in leaves.items() if path not in read_paths and not local(leaf).is_cpu}
     return {path: whole(_repeat_zero(local(leaf)), leaf) for path, leaf in unread.items()}
 
 
 def shares_storage(value: Tensor, leaf: Tensor) -> bool:
-    """Return whether a pipeline has returned `leaf` itself as `value`; a DTensor gets a new wrapper on the way."""
+    """Return whether `value` and `leaf` share storage; an identity test would miss a rewrapped DTensor."""
     return local(value).untyped_storage().data_ptr() == local(leaf).untyped_storage().data_ptr()
 
 

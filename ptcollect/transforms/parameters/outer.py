@@ -1,4 +1,4 @@
-"""Outer optimizers: what becomes of the parameters of a round, given the mean of what all ranks moved by.
+"""Outer optimizers for DiLoCo, which update the global parameters from the averaged pseudo-gradient.
 
 Any pair of functions in the manner of torchopt will do: ``init(params) -> state`` and
 ``update(gradients, state, params) -> (updates, state)``, pure, where updates are added to the parameters.
@@ -76,7 +76,7 @@ def nesterov(lr: float = 0.7, *, momentum: float = 0.9) -> Nesterov:
 
 @dataclass(frozen=True, repr=False)
 class Sgd(Value):
-    """See `sgd`."""
+    """The outer optimizer that `sgd` returns."""
 
     name = "sgd"
 
@@ -84,11 +84,11 @@ class Sgd(Value):
     momentum: float = 0.0
 
     def init(self, params: Leaves) -> State:
-        """Momentum of zero, if there is any."""
+        """Return the initial state: zero momentum buffers, or an empty dict without momentum."""
         return {"momentum": {path: make_zeros(leaf) for path, leaf in params.items()}} if self.momentum else {}
 
     def update(self, gradients: Leaves, state: State, params: Leaves) -> tuple[Leaves, State]:
-        """What to add to the parameters, and the momentum after it."""
+        """Return the updates to add to the parameters, and the new momentum state."""
         if not self.momentum:
             return {path: -self.lr * gradient for path, gradient in gradients.items()}, state
         momentum = {path: state["momentum"][path] * self.momentum + gradient for path, gradient in gradients.items()}
@@ -96,13 +96,13 @@ class Sgd(Value):
         return updates, {"momentum": momentum}
 
     def step(self, gradient: Tensor, momentum: Tensor) -> Tensor:
-        """The way to go, in the units of the gradient."""
+        """Return the update direction, before scaling by the learning rate."""
         return momentum
 
 
 @dataclass(frozen=True, repr=False)
 class Nesterov(Sgd):
-    """See `nesterov`."""
+    """The outer optimizer that `nesterov` returns."""
 
     name = "nesterov"
 
@@ -114,16 +114,16 @@ class Nesterov(Sgd):
 
 
 DEFAULT = Nesterov()
-"""DiLoCo's choice."""
+"""The default outer optimizer, as in the DiLoCo paper."""
 
 
 def check_outer(outer: Any) -> None:
-    """Raise for anything that is no (init, update) pair.
+    """Check that `outer` is an optimizer with callable ``init`` and ``update``, or a pair of such functions.
 
     Raises:
-        PipelineError: `outer` is none; the message shows what would be.
+        PipelineError: `outer` is neither; the message gives valid examples.
     """
-    if not all(callable(function) for function in _pair(outer)):
+    if not all(callable(function) for function in _get_init_and_update(outer)):
         raise PipelineError(
             f"outer: expected an optimizer with init(params) and update(gradients, state, params), such as "
             f"nesterov(lr=0.7, momentum=0.9) or torchopt.sgd(lr=0.7), got {outer!r}"
@@ -131,43 +131,45 @@ def check_outer(outer: Any) -> None:
 
 
 def begin_outer(outer: Any, params: Leaves) -> State:
-    """The first state of `outer`, as data in which every leaf has its own: some may be away at times."""
-    return _by_leaf(_plain(_pair(outer)[0](dict(params))), params)
+    """Return the initial state of `outer` as plain dicts with an entry per leaf, since a step may omit some leaves."""
+    return _by_leaf(_convert_to_dicts(_get_init_and_update(outer)[0](dict(params))), params)
 
 
 def migrate_outer(outer: Any, saved: State, params: Leaves) -> State:
-    """Return the state of `outer` in format 0, which numbered the tensors of an optimizer without dicts, by leaf."""
-    initial = _pair(outer)[0](dict(params))
+    """Convert a format-0 state of `outer` to per-leaf entries; format 0 numbered the tensors of a non-dict state."""
+    initial = _get_init_and_update(outer)[0](dict(params))
     if _is_data(initial):
         return _by_leaf(saved, params)
     structure = optree.tree_structure(initial, namespace="torchopt")
     keys = [str(index) for index in range(structure.num_leaves)]
     if saved.keys() != set(keys):
         return saved  # another optimizer's state, which the check that follows reports
-    return _by_leaf(_plain(structure.unflatten(saved[key] for key in keys)), params)
+    return _by_leaf(_convert_to_dicts(structure.unflatten(saved[key] for key in keys)), params)
 
 
 def step_outer(
     outer: Any, gradients: Leaves, state: State, params: Leaves, donated: Collection[str]
 ) -> tuple[Leaves, State, Leaves]:
-    """Return the parameters that have gradients after one step of `outer`, its state, and copies of some parameters.
+    """Take one step of `outer`; return the updated parameters, the new state, and copies of some of the parameters.
 
-    Entries are removed from `gradients` once they are used. The copies are gradients at `donated` paths that a kernel
-    has overwritten; no other tensor is changed.
+    Only parameters with gradients are returned. Entries are removed from `gradients` once they are used. The copies are
+    gradients at `donated` paths that a kernel has overwritten; no other tensor is changed.
     """
     if not gradients:
         return {}, state, {}
     if type(outer) in (Sgd, Nesterov):  # another optimizer may couple leaves, as global clipping does
         return _step_leafwise(outer, gradients, state, params, donated)
-    init, update = _pair(outer)
+    init, update = _get_init_and_update(outer)
     params = {path: params[path] for path in gradients}
-    gradients = {path: gradients.pop(path).clone() for path in params}  # somebody's optimizer may write there
+    gradients = {path: gradients.pop(path).clone() for path in params}  # a custom optimizer may modify them
     options = {"inplace": False} if "inplace" in inspect.signature(update).parameters else {}
-    first = init(dict(params))
-    before = _restored(_of_leaves(state, _plain(first), list(params)), first)
-    updates, after = update(gradients, before, params=dict(params), **options)
+    initial_state = init(dict(params))
+    old_state = _restore_structure(
+        _select_leaf_states(state, _convert_to_dicts(initial_state), list(params)), initial_state
+    )
+    updates, new_state = update(gradients, old_state, params=dict(params), **options)
     stepped = {path: leaf + updates[path].to(leaf.dtype) for path, leaf in params.items()}
-    return stepped, joined(state, _by_leaf(_plain(after), params)), {}
+    return stepped, joined(state, _by_leaf(_convert_to_dicts(new_state), params)), {}
 
 
 def _step_leafwise(
@@ -191,21 +193,21 @@ def _step_leafwise(
     return stepped, after, copies
 
 
-def _pair(outer: Any) -> tuple[Callable[..., Any], Callable[..., Any]]:
+def _get_init_and_update(outer: Any) -> tuple[Callable[..., Any], Callable[..., Any]]:
     if isinstance(outer, tuple) and len(outer) == 2 and not hasattr(outer, "update"):
         return outer
     return getattr(outer, "init", None), getattr(outer, "update", None)  # type: ignore[return-value]
 
 
 def _by_leaf(state: State, paths: Collection[str]) -> State:
-    """The state of an optimizer of `paths` with every number of its own once for each path.
+    """Key an optimizer's state by leaf path, repeating shared values such as the step count for each path.
 
     >>> _by_leaf({"count": 3, "momentum": {"a": 0.5, "b": 0.1}}, ["a", "b"])
     {'count': {'a': 3, 'b': 3}, 'momentum': {'a': 0.5, 'b': 0.1}}
     """
     if _is_by_path(state, paths):
         return state
-    if _by_position(state, paths):
+    if _is_by_position(state, paths):
         return {path: state[f"[{i}]"] for i, path in enumerate(sorted(paths))}
     return {
         key: _by_leaf(value, paths) if isinstance(value, dict) else dict.fromkeys(paths, value)
@@ -213,14 +215,14 @@ def _by_leaf(state: State, paths: Collection[str]) -> State:
     }
 
 
-def _of_leaves(state: State, like: State, paths: Sequence[str]) -> State:
-    """The state of an optimizer of `paths`, shaped as `like`, from what `_by_leaf` made for these and others."""
+def _select_leaf_states(state: State, like: State, paths: Sequence[str]) -> State:
+    """Rebuild the optimizer state for `paths`, structured as `like`, from the entries of `_by_leaf`."""
     if _is_by_path(like, paths):
         return {path: state[path] for path in like}
-    if _by_position(like, paths):
+    if _is_by_position(like, paths):
         return {f"[{i}]": state[path] for i, path in enumerate(sorted(paths))}
     return {
-        key: _of_leaves(state[key], value, paths)
+        key: _select_leaf_states(state[key], value, paths)
         if isinstance(value, dict)
         else max((state[key][path] for path in paths), key=_steps)
         for key, value in like.items()
@@ -228,7 +230,7 @@ def _of_leaves(state: State, like: State, paths: Sequence[str]) -> State:
 
 
 def _steps(count: Any) -> float:
-    """What a number that leaves share has come to; one that joined late has a smaller one of its own."""
+    """Return a shared counter as a float, or 0 if it is not a scalar; a leaf that was added later has a lower count."""
     return float(count) if not isinstance(count, Tensor) or count.numel() == 1 else 0.0
 
 
@@ -236,42 +238,44 @@ def _is_by_path(state: State, paths: Collection[str]) -> bool:
     return state.keys() <= set(paths) and not any(isinstance(value, dict) for value in state.values())
 
 
-def _by_position(state: State, paths: Collection[str]) -> bool:
-    """Whether it has a tensor for each leaf, in the order of their names: torchopt's optimizers keep lists."""
+def _is_by_position(state: State, paths: Collection[str]) -> bool:
+    """Return whether `state` has one tensor per leaf, indexed in sorted path order, as torchopt's lists are."""
     return state.keys() == {f"[{i}]" for i in range(len(paths))} and all(isinstance(x, Tensor) for x in state.values())
 
 
-def _plain(state: Any) -> State:
-    """An optimizer's state as data: as it is if it is made of dicts, otherwise dicts by the names of its fields."""
+def _convert_to_dicts(state: Any) -> State:
+    """Convert an optimizer's state to nested dicts keyed by field name; a state made of dicts keeps its structure."""
     if _is_data(state):
         return dict(state)
     leaves = optree.tree_leaves(state, namespace="torchopt")
-    odd = next((leaf for leaf in leaves if not isinstance(leaf, (Tensor, int, float, bool))), None)
-    if odd is not None:
+    item = next((leaf for leaf in leaves if not isinstance(leaf, (Tensor, int, float, bool))), None)
+    if item is not None:
         raise PipelineError(
-            f"outer: the optimizer keeps a {type(odd).__name__} in its state, which cannot be saved as data; expected "
+            f"outer: the optimizer keeps a {type(item).__name__} in its state, which cannot be saved as data; expected "
             "tensors and numbers"
         )
-    return nest_entries(dict(zip(_places(state), leaves, strict=True)))
+    return nest_entries(dict(zip(_list_key_paths(state), leaves, strict=True)))
 
 
-def _places(state: Any) -> list[tuple[str, ...]]:
-    """Where the leaves of an optimizer's state are: by names of fields, numbers in tuples, and paths."""
+def _list_key_paths(state: Any) -> list[tuple[str, ...]]:
+    """Return the key path of each value in an optimizer's state, made of field names, indices and leaf paths."""
     spec = optree.tree_structure(state, namespace="torchopt")
     return [tuple(getattr(entry, "field", None) or _name(entry.entry) for entry in path) for path in spec.accessors()]
 
 
 def _name(entry: Any) -> str:
-    """What no leaf is called, for a position."""
+    """Return the dict key for a pytree entry; an index becomes ``[i]``, which cannot clash with a leaf's name."""
     return f"[{entry}]" if isinstance(entry, int) else str(entry)
 
 
-def _restored(state: State, like: Any) -> Any:
-    """The state that `_plain` was given; `like` has its structure."""
+def _restore_structure(state: State, like: Any) -> Any:
+    """Convert nested dicts back to an optimizer state with the structure of `like`."""
     if _is_data(like):
         return state
     structure = optree.tree_structure(like, namespace="torchopt")
-    return optree.tree_unflatten(structure, [functools.reduce(dict.__getitem__, at, state) for at in _places(like)])
+    return optree.tree_unflatten(
+        structure, [functools.reduce(dict.__getitem__, at, state) for at in _list_key_paths(like)]
+    )
 
 
 def _is_data(state: Any) -> bool:

@@ -1,4 +1,4 @@
-"""Tensors of a round in memory from `kernels.pool`, because page faults cost more than the arithmetic."""
+"""Tensor operations for the outer step that allocate from `kernels.pool`, as page faults cost more than the math."""
 
 from __future__ import annotations
 

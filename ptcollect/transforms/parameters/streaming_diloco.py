@@ -79,7 +79,7 @@ def streaming_diloco(
 
 @dataclass(frozen=True, repr=False)
 class StreamingDiLoCo(OuterRounds):
-    """See `streaming_diloco`."""
+    """The transform that `streaming_diloco` returns."""
 
     name = "streaming_diloco"
     in_fragments = True
@@ -97,7 +97,7 @@ class StreamingDiLoCo(OuterRounds):
         state, keys = super().init(inner, params), choose_keys(inner)
         anchor = state[keys.anchor]
         if self.fragments > 1:
-            state = {"fragment": _divided(anchor, self.fragments), **state}
+            state = {"fragment": _assign_fragments(anchor, self.fragments), **state}
         if self.delay:
             state["sent"] = dict.fromkeys(anchor, -1)
             state[keys.sending] = {path: torch.zeros_like(leaf) for path, leaf in anchor.items()}
@@ -144,7 +144,7 @@ class StreamingDiLoCo(OuterRounds):
                 context.prefetcher.begin(exchange, messages, state["inner"], step // self.every)
 
     def _merge_migrated(self, tree: Leaves, state: State, fragment: int) -> Leaves:
-        """Return the new parameters of `fragment` whose outer step an earlier release has taken; see `STEPPED`."""
+        """Merge the parameters of `fragment` whose outer step was already taken in a migrated state; see `STEPPED`."""
         sent, numbers, anchor = state.get("sent", {}), state.get("fragment", {}), self.get_global_weights(state)
         paths = [path for path in tree if sent.get(path) == STEPPED and numbers.get(path, 0) == fragment]
         return {path: self.merge(tree[path], anchor[path]) for path in paths}
@@ -156,11 +156,11 @@ def _select_messages(inner: Pipeline, state: State, step: int) -> Leaves:
     return {path: leaf for path, leaf in sending.items() if state["sent"][path] == step}
 
 
-def _divided(leaves: Leaves, count: int) -> dict[str, int]:
-    """Path -> its fragment: the lightest of `count` so far, for the largest leaf first."""
+def _assign_fragments(leaves: Leaves, count: int) -> dict[str, int]:
+    """Map each path to one of `count` fragments, greedily assigning the largest leaf to the smallest fragment."""
     loads, number = [0] * count, dict[str, int]()
     for path in sorted(sorted_paths(leaves), key=lambda path: -leaves[path].numel()):
         number[path] = lightest = loads.index(min(loads))
-        # In powers of two: ranks that hold uneven shards of one leaf must choose alike for the leaves that all hold.
+        # Round to powers of two, so that ranks with uneven shards of a leaf assign their shared leaves identically.
         loads[lightest] += 1 << leaves[path].numel().bit_length()
     return number
