@@ -1,4 +1,4 @@
-"""The bounds that a step's cost must meet. Those on counts are also tests; those on times are not."""
+"""Upper bounds on the cost of a training step. The test suite checks the bounds on counts, but not those on times."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ class Bound(NamedTuple):
 
 
 class Limits(NamedTuple):
-    """For a step of GPT-2. The first three are relative to the baseline: the fp16 hook, or stock FSDP2."""
+    """Cost limits for one GPT-2 step. The first three are relative to the baseline: the fp16 hook, or stock FSDP2."""
 
     launches: float
     kernels: float
@@ -80,7 +80,7 @@ def bound_traffic(method: str, world: int, cost: StepCost) -> list[Bound]:
 
 
 def bound_growth(small: StepCost, large: StepCost) -> list[Bound]:
-    """Bound the cost in `LARGE_WORLD` by that in `SMALL_WORLD`, and its sockets by the peers that control uses."""
+    """Return bounds on how the step cost grows from `SMALL_WORLD` to `LARGE_WORLD` ranks, and on gloo sockets."""
     return [
         Bound(f"NCCL launches / those on {SMALL_WORLD} ranks", large.launches / small.launches, 1),
         Bound(f"Python calls / those on {SMALL_WORLD} ranks", large.python / small.python, MAX_PYTHON_GROWTH),
@@ -89,7 +89,7 @@ def bound_growth(small: StepCost, large: StepCost) -> list[Bound]:
 
 
 def bound_fixed_cost(calls: dict[str, int], cpu_ms: dict[str, float]) -> list[Bound]:
-    """Bound the contenders of `fixed_cost`. These bounds only guard against regressions."""
+    """Return regression bounds on the Python calls and CPU times that `fixed_cost` measures."""
     return [
         Bound("tiny: Python calls of the library in a step", calls["tiny: dense"], 750),
         Bound("tiny: CPU time / that of DDP", cpu_ms["tiny: dense"] / cpu_ms["tiny: DDP"], 2.6),

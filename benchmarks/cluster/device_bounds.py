@@ -1,4 +1,4 @@
-"""The bounds on what a step asks of a GPU and its links. All are deterministic, and also tests."""
+"""Upper bounds on a step's GPU memory, device work and link traffic. All are deterministic, and are run as tests."""
 
 from __future__ import annotations
 
@@ -34,13 +34,13 @@ class DeviceLimit(NamedTuple):
     limit: float
     """For `LATE`, a factor on the stock setting's share."""
     baseline: str | None = None
-    """The line to compare with. By default it is `STOCK_BF16` under FSDP2, and `STOCK` under DDP."""
+    """The `Case.line` to compare with. By default it is `STOCK_BF16` under FSDP2, and `STOCK` under DDP."""
 
     def __str__(self) -> str:
         return f"{self.case}: {QUANTITIES[self.quantity]}"
 
     def check(self, record: Callable[[Case], list[Entry]]) -> Bound:
-        """Return the bound with its value. `record` returns the journal of a case."""
+        """Measure the quantity and return it with its limit as a `Bound`; `record` returns a case's device trace."""
         value, limit = self._measure_case(self.case, record), self.limit
         stock = STOCK_BF16 if self.case.is_sharded else STOCK
         baseline = self.case._replace(line=self.baseline or stock, weights=None)
@@ -61,7 +61,10 @@ class DeviceLimit(NamedTuple):
 
 
 def _list_sqrt8_limits(model: str, wrapper: str, *, step: float, peak: float) -> Iterator[DeviceLimit]:
-    """Yield the limits for both dtypes of parameters. `peak` is in float32 gradients of the whole model."""
+    """Yield sqrt8's step-time and peak-memory limits, for float32 and for bfloat16 parameters.
+
+    `peak` is in multiples of the size of the whole model's float32 gradient.
+    """
     for dtype in (torch.float32, torch.bfloat16):
         case = Case(model, wrapper, "sqrt8", param_dtype=dtype)
         yield DeviceLimit(case, STEP, step, STOCK_BF16)

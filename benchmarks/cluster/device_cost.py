@@ -33,7 +33,7 @@ def count_case(case: Case) -> DeviceCounts:
 
 
 def format_counts(counts: DeviceCounts) -> str:
-    """Return the totals in one line, and the kernels that move most in another."""
+    """Format the totals on one line, and the kernels with the most memory traffic on a second line."""
     totals = [f"{name}={value:.3g}" for name, value in vars(counts).items() if name != "moved_by_kernel"]
     kernels = [f"{name.split('::')[-1]}={moved:.3g}" for name, moved in counts.moved_by_kernel.most_common(9)]
     return f"  {' '.join(totals)}\n  {' '.join(kernels)}"

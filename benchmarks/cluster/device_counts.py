@@ -1,4 +1,4 @@
-"""Counts the bytes, launches and memory of the last step in a journal."""
+"""Count the bytes, launches and memory of the last step in a recorded device trace (the journal)."""
 
 from __future__ import annotations
 
@@ -16,7 +16,10 @@ MIB = 2**20
 
 @dataclass
 class DeviceCounts:
-    """Memory and device bytes are in sizes of a rank's float32 gradient, and link bytes in those of the model's."""
+    """The memory use, device work and link traffic of one recorded training step.
+
+    Memory and device bytes are in multiples of a rank's float32 gradient size, and link bytes of the whole model's.
+    """
 
     rest: float = 0
     """Memory at the start of the step."""
@@ -26,10 +29,10 @@ class DeviceCounts:
     moved: float = 0
     """Bytes that kernels read and write."""
     moved_late: float = 0
-    """Those of them after the last layer's backward."""
+    """The part of `moved` that comes after the last layer's backward."""
     kernels: int = 0
     triton: int = 0
-    """Those of the kernels that Triton launches."""
+    """The number of kernels that are Triton kernels."""
     within: float = 0
     """Bytes that a rank sends within its node."""
     uplink: float = 0

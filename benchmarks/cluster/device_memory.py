@@ -1,4 +1,4 @@
-"""The peak device memory of each short name above stock torch, counted as in `device_cost`. It prints a table.
+"""Print each named pipeline's peak device memory above stock torch, counted as in `device_cost`.
 
 The unit is a rank's float32 gradient. For a pipeline with local steps, the step that is counted is a round.
 """

@@ -1,4 +1,4 @@
-"""`examples/finetune.py` on two nodes of two gloo ranks: int8's loss beside DDP's, and its bytes beside `plan`.
+"""Run `examples/finetune.py` on 2 x 2 gloo ranks; compare int8's loss with DDP's, and its bytes with `plan`.
 
 A node is a network namespace, so this needs root. The model is distilbert/distilgpt2, and the text Python's language
 reference. The bytes are the kernel's count at each node's interface, between the end of the second step and the end of

@@ -1,4 +1,4 @@
-"""One rank of `finetune_nodes`: runs `examples/finetune.py` unchanged, and reads its node's counter at each step.
+"""One rank of `finetune_nodes`: runs `examples/finetune.py` unchanged, and records the node's sent bytes per step.
 
     torchrun ... -m benchmarks.cluster.finetune_rank {ddp,example} ARGUMENTS
 
@@ -51,7 +51,7 @@ class Recorder(TrainerCallback):
 
 
 def exit_after_training(accelerator: Any) -> None:
-    """Plain DDP can deadlock when it frees the last reference to a gloo group, so never return to do that."""
+    """Exit the process without cleanup, because plain DDP can deadlock when it frees its gloo group."""
     accelerator.wait_for_everyone()
     sys.stdout.flush()
     os._exit(0)

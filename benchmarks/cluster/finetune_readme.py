@@ -1,4 +1,4 @@
-"""The README's three programs fine-tune distilgpt2 on two nodes of two gloo ranks, beside torch's bf16 hook.
+"""Fine-tune distilgpt2 with the README's three examples on 2 x 2 gloo ranks, and compare with torch's bf16 hook.
 
 The pipeline, the lines that call it, the DDP wrapper, the hook and the custom stage are read from README.md. torch's
 hook and ``attach("sqrt8")`` use the same DDP wrapper. AdamW trains all but the first transformer block.
@@ -50,7 +50,7 @@ class Program(NamedTuple):
 
 
 def read_programs() -> dict[str, Program]:
-    """Return the program for each key of `TITLES`."""
+    """Extract the code examples from README.md, and return a `Program` for each key of `TITLES`."""
     loop, hook, stage = re.findall(r"```py\n(.*?)```", (ROOT / "README.md").read_text("utf-8"), re.DOTALL)
     (pipeline,) = re.findall(r"^pipeline = .*\n", loop, re.MULTILINE)
     (call,) = map(textwrap.dedent, re.findall(r"backward\(\)\n(.*?) *optimizer\.step", loop, re.DOTALL))
@@ -66,7 +66,7 @@ def read_programs() -> dict[str, Program]:
 
 
 class Training:
-    """A model and its optimizer, synchronized by a program."""
+    """A model and its optimizer, with gradients synchronized by executing the source code of a `Program`."""
 
     def __init__(self, program: Program, model: nn.Module) -> None:
         self._program = program
@@ -106,7 +106,7 @@ def measure_contender(name: str, steps: int, batch_size: int) -> dict[str, Any]:
 
 
 def list_rows(runs: dict[str, dict[str, Any]]) -> list[list[str]]:
-    """Return the cells below `HEADER`. Times are medians with their ranges, and bytes those of the busier node."""
+    """Return the rows of the results table: loss, median step time with its range, and the busier node's bytes."""
     rows = [["before training", f"{next(iter(runs.values()))['initial_loss']:.4f}", "", ""]]
     for name, run in runs.items():
         seconds = f"{median(run['seconds']):.1f} ({min(run['seconds']):.1f} to {max(run['seconds']):.1f})"

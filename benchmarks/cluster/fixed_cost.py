@@ -1,4 +1,4 @@
-"""The fixed cost of a step or a call on two real CPU ranks, with payloads so small that little else remains."""
+"""Measure the fixed overhead of a training step or a pipeline call on two real CPU ranks, using tiny payloads."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ REPETITIONS = 5
 
 @contextmanager
 def prepare_step(text: str | None, *, uses_ddp: bool = True, **options: Any) -> Iterator[Callable[[], None]]:
-    """Yield a training step of 10,000 parameters."""
+    """Yield a function that takes one training step on a model with 10,000 parameters."""
     model, shape = build_workload("tiny")
     if uses_ddp:
         model = nn.parallel.DistributedDataParallel(model)
@@ -46,7 +46,7 @@ def prepare_step(text: str | None, *, uses_ddp: bool = True, **options: Any) -> 
 
 
 def prepare_call(average: Callable[[dict[str, Tensor]], object], leaves: int) -> AbstractContextManager[Any]:
-    """Yield a call of `average` on leaves of 24 KiB."""
+    """Return a context manager that yields a function which calls `average` on `leaves` tensors of 24 KiB each."""
     return nullcontext(partial(average, {f"adapter{index}.weight": torch.randn(8, 768) for index in range(leaves)}))
 
 
@@ -115,6 +115,6 @@ def count_library_calls() -> dict[str, dict[str, int]]:
 
 
 def measure_fixed_cost() -> dict[str, dict[str, Any]]:
-    """Return the times and the calls of each contender."""
+    """Return the CPU time, wall time and Python call counts of each configuration in `CONTENDERS`."""
     times, calls = (launch(function, pins=False, timeout=600) for function in (time_contenders, count_library_calls))
     return {name: {**times[name], "calls": sum(calls[name].values()), "by_folder": calls[name]} for name in CONTENDERS}

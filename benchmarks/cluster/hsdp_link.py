@@ -62,7 +62,7 @@ class Layer(nn.Module):
 
 
 class Training:
-    """The model of one of `CONTENDERS`."""
+    """An FSDP2 model and its optimizer, set up with one of the synchronization methods in `CONTENDERS`."""
 
     def __init__(self, name: str, mesh: DeviceMesh) -> None:
         self._model, self._works = nn.Sequential(*(Layer() for _ in range(LAYERS))), []
@@ -97,7 +97,7 @@ class Training:
 
 
 def measure_contenders(repeats: int) -> dict[str, list[tuple[float, int]]]:
-    """Let the contenders take turns, and return their samples after a warm-up."""
+    """Run the compared methods in alternation, and return each one's (seconds, bytes) samples after a warm-up step."""
     mesh = init_device_mesh("cpu", (NODES, RANKS_PER_NODE), mesh_dim_names=("replicate", "shard"))
     trainings = {name: Training(name, mesh) for name in CONTENDERS}
     turns = [{name: training.take_step() for name, training in trainings.items()} for _ in range(1 + repeats)]

@@ -1,4 +1,4 @@
-"""The journal of the recording device: what a rank asks of its GPU and of NCCL, in program order.
+"""The journal: a trace of a rank's GPU and NCCL operations in program order, written by the mock recording device.
 
 The kinds of entries, with their details:
 

@@ -1,4 +1,4 @@
-"""Compiles and registers the device of `null_device.cpp`, which has no memory and whose kernels only count."""
+"""Compile and register the mock device of `null_device.cpp`, which has no memory and only counts kernel launches."""
 
 from __future__ import annotations
 

@@ -29,7 +29,7 @@ CASES = {
 
 
 def predict_row(title: str, ranks: int) -> dict[str, Any]:
-    """Return the step over the stock setting's for each of `COLUMNS`, and the bytes by which the peak is higher."""
+    """Return the predicted step time relative to stock torch for each of `COLUMNS`, and the extra peak memory."""
     case = CASES[title]._replace(nodes=1, node_size=ranks, param_dtype=torch.bfloat16)
     stock = case._replace(line=STOCK_BF16, weights=None)
     ratios = []

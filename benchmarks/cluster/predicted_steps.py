@@ -69,7 +69,7 @@ SETTINGS = (
 
 
 def predict_setting(setting: Setting) -> dict[str, Any]:
-    """Return the timeline's seconds of each line, without and with the host's time, and what `plan` says of them."""
+    """Return each pipeline's simulated step time, without and with host time, and the predictions of `plan`."""
     machine, tokens = MACHINES[setting.machine], TOKENS[setting.case.model]
     seconds, with_host = {}, {}
     for line in (ALONE, STOCK_BF16, *setting.lines):
@@ -82,7 +82,7 @@ def predict_setting(setting: Setting) -> dict[str, Any]:
 
 
 def plan_setting(setting: Setting, compute: float) -> dict[str, Any]:
-    """Return the step times of `plan --backend nccl`, and its advice among the lines that it lists by default."""
+    """Return the step times that `plan --backend nccl` predicts, and which of its default pipelines it recommends."""
     case, machine = setting.case, MACHINES[setting.machine]
     inside, between = pc.Link(machine.within, COLLECTIVE_SECONDS), pc.Link(machine.uplink, machine.hop)
     rows = compare_on_gpus(
@@ -102,7 +102,7 @@ def plan_setting(setting: Setting, compute: float) -> dict[str, Any]:
 
 
 def find_winner(seconds: dict[str, float]) -> str:
-    """Return the fastest default line if it beats the stock setting by the margin of `plan`, else that setting."""
+    """Return the fastest default pipeline if it beats stock bf16 by the margin of `plan`; otherwise `STOCK_BF16`."""
     fastest = min((line for line in seconds if line in ADVISED), key=seconds.__getitem__)
     return fastest if seconds[fastest] < (1 - MARGIN) * seconds[STOCK_BF16] else STOCK_BF16
 

@@ -58,7 +58,7 @@ RUNS = (
 
 
 def predict_steps(run: Run) -> dict[str, float]:
-    """Return the milliseconds of a step for each row of `plan`."""
+    """Return the step time in milliseconds that `plan` predicts for each method, in the setting of `run`."""
     options = run.options | {"compute": f"{run.compute}ms", "micro_batches": run.micro_batches}
     with tempfile.TemporaryDirectory() as folder, contextlib.redirect_stdout(io.StringIO()):
         file = Path(folder, "rows.json")

@@ -10,7 +10,7 @@ from ptcollect.foundation.torch_internals import groups
 
 
 def coalesce_batches(kind: type[Any]) -> None:
-    """Make a batch on a backend of class `kind` one launch, as torch does on a ProcessGroup. This cannot be undone."""
+    """Permanently patch ``batch_isend_irecv`` to use one launch on backends of class `kind`, as on a ProcessGroup."""
     start_each = dist.batch_isend_irecv
 
     def start_together(ops: list[dist.P2POp]) -> list[Any]:

@@ -1,4 +1,4 @@
-"""The README's chain with both named reducers: predicted steps on GPU nodes, and measured calls on gloo.
+"""Benchmark the README's chain with all-to-all and ring: predicted steps on GPU nodes, and measured calls on gloo.
 
 The steps are those of Llama 1B under the README's DDP hook, relative to torch's bf16 hook, with the host's time. They
 are predicted as in `predicted_steps`; no GPU has run this. The calls average GPT-2's gradients between two CPU ranks
@@ -47,7 +47,7 @@ Samples = dict[str, list[float]]
 
 
 def predict_steps(nodes: int) -> dict[str, Samples]:
-    """Return the predicted seconds of each line, for each kind of GPU."""
+    """Return the predicted step times in seconds on `nodes` nodes, by GPU type and pipeline."""
     library = compile_device(ROOT / "build", records=True)
     seconds: dict[str, Samples] = {"A100": defaultdict(list), "H100": defaultdict(list)}
     for _ in range(RECORDINGS):

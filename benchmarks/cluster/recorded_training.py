@@ -1,4 +1,4 @@
-"""Trains a model's skeleton as rank 0 on the recording device, under the real `attach`, DDP and FSDP2."""
+"""Record the device operations of rank 0 training a shape-only model under the real `attach`, DDP and FSDP2."""
 
 from __future__ import annotations
 
@@ -89,7 +89,7 @@ class Multiply(torch.autograd.Function):
 
 
 class Layers(nn.Module):
-    """Uses its parameters, then its submodules, then the embeddings that are `tied` to its output."""
+    """A mock module whose forward pass uses its parameters, then its submodules, then any `tied` embeddings."""
 
     is_lookup, tied = False, ()
 
@@ -104,7 +104,7 @@ class Layers(nn.Module):
 
 
 def record_training(library: Path, case: Case) -> list[Entry]:
-    """Return the journal of `STEPS` steps in a forked process. `library` is the recording device."""
+    """Train `STEPS` steps in a forked process and return the device trace; `library` is the compiled mock device."""
     importlib.import_module("torch.testing._internal.distributed.fake_pg")  # once for all children
     return run_forked(str(case), partial(_record_here, library, case))
 

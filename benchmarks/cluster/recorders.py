@@ -1,4 +1,4 @@
-"""Versions of the stand-ins for NCCL, gloo and Triton that write to the journal."""
+"""Mocks of NCCL, gloo and Triton that record their operations in the device trace (the journal)."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ _callback_stream: ContextVar[torch.Stream | None] = ContextVar("callback_stream"
 
 
 class Work:
-    """A collective in its communicator's own stream."""
+    """A mock work handle that records a collective, which runs in its communicator's stream, and waits on it."""
 
     _numbers = itertools.count(1)
 
@@ -77,7 +77,7 @@ class RecordingGloo(stand_ins.Gloo):
 
 
 def install_recorders(node_size: int) -> None:
-    """Replace the stand-ins. Call it before `stand_ins.join_job`."""
+    """Replace the counting mocks with recording ones. Call this before `stand_ins.join_job`."""
     stand_ins.NODE_SIZE, stand_ins.Nccl, stand_ins.Gloo = node_size, RecordingNccl, RecordingGloo
     stand_ins.run_user_collective = _record_user_collective
     groups.connect_device = partial(_connect_device, groups.connect_device)
@@ -115,7 +115,7 @@ def _connect_device(
     group: dist.ProcessGroup,
     subset: Any = None,
 ) -> RecordingNccl:
-    """Tell a private communicator its global ranks, which the stand-in would otherwise guess."""
+    """Create a mock NCCL communicator and set its global ranks, which it would otherwise guess."""
     backend = connect(name, store, rank, size, timeout, target, group, subset)
     backend._ranks = subset or dist.get_process_group_ranks(group)
     return backend

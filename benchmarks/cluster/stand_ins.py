@@ -1,4 +1,4 @@
-"""Stand-ins for NCCL, gloo and Triton that only count, and make one process rank 0 of a job in nodes of 8."""
+"""Mocks of NCCL, gloo and Triton that count calls, so that one process can act as rank 0 of a job on 8-GPU nodes."""
 
 from __future__ import annotations
 
@@ -127,7 +127,7 @@ class Nccl:
 
 
 class Gloo:
-    """Stands in for ProcessGroupGloo: what this rank sends comes back as what its peers send.
+    """A mock ProcessGroupGloo that echoes each message this rank sends into its next receive buffer.
 
     A device connects to all peers at once, or with ``lazy_init`` to each at its first message.
     """

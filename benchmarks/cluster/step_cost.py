@@ -1,4 +1,4 @@
-"""Measures what one training step costs the host of rank 0, in a forked process with the stand-ins installed."""
+"""Measure the host-side cost of one training step on rank 0, in a forked process with mocked NCCL, gloo and Triton."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ MIN_SAMPLES, MAX_SAMPLES = 2, 11
 
 @dataclass(frozen=True)
 class StepCost:
-    """The cost of one warm step, less that of the model alone. Counts are exact; times are the least of a few."""
+    """The cost that synchronization adds to a warmed-up step. Counts are exact; times are the minimum of a few runs."""
 
     ms: float
     """CPU time."""
@@ -102,7 +102,7 @@ def synchronize_model(model: nn.Module, optimizer: torch.optim.Optimizer | None,
 
 
 def read_counters(device_counters: dict[str, Any]) -> Counter[str]:
-    """Return the counts so far, and this thread's CPU time outside the stand-ins."""
+    """Return the operation counts so far, and this thread's CPU time excluding the time spent in mocks."""
     counters = stand_ins.counts.copy()
     excluded = device_counters["shape_nanoseconds"].value + counters["stand_in_nanoseconds"]
     counters["ms"] = (time.thread_time_ns() - excluded) / 1e6
@@ -112,7 +112,7 @@ def read_counters(device_counters: dict[str, Any]) -> Counter[str]:
 
 
 class Training:
-    """A model on the null device that `method` synchronizes, or that runs alone."""
+    """A model on the mock device, synchronized by `method`, or unsynchronized if `is_alone`."""
 
     def __init__(self, name: str, method: str, read: Callable[[], Counter[str]], *, is_alone: bool = False) -> None:
         model = build_skeleton(MODELS[name](), DEVICE)
@@ -121,7 +121,7 @@ class Training:
         self._input, self._read = torch.zeros((), device=DEVICE), read
 
     def take_step(self) -> Counter[str]:
-        """Return what the counters gain in one step."""
+        """Take one training step, and return the increase of each counter."""
         self._model.zero_grad()
         before = self._read()
         self._model(self._input).backward()

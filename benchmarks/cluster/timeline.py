@@ -1,4 +1,4 @@
-"""Predicts the time of a step from its journal and published hardware figures. No GPU has run this.
+"""Predict a step's time from its recorded device trace (journal) and published hardware figures; not run on a GPU.
 
 Streams and communicators are queues; events order them as the journal says. The device, the links within a node and
 the node's uplink are three resources, each shared equally among what runs on it. Collectives start in the order of
@@ -56,7 +56,7 @@ class Task(NamedTuple):
     resource: str | None
     """None for a delay, which shares nothing."""
     seconds: float
-    """With the resource to itself."""
+    """The duration if no other task shares the resource."""
     predecessors: set[int]
 
 
@@ -101,7 +101,7 @@ def split_messages(pattern: str, nbytes: int, ranks: int, local_ranks: int, node
 
 
 class _TaskGraph:
-    """The tasks of a step. Each is known by its index."""
+    """The dependency graph of a step's host, device and link tasks, each identified by its index."""
 
     def __init__(self, machine: Machine, tokens: float) -> None:
         self.tasks: list[Task] = []
@@ -156,7 +156,7 @@ class _TaskGraph:
 def _time_collective(
     pattern: str, nbytes: int, ranks: int, local_ranks: int, machine: Machine
 ) -> tuple[str, float, float]:
-    """Return the link that limits a collective, its seconds on that link before the ring factor, and its latency."""
+    """Return a collective's bottleneck link, its transfer time before `compute_ring_factor`, and its latency."""
     nodes, passes = ranks // local_ranks, 2 if pattern == "all_reduce" else 1
     within = passes * nbytes * (local_ranks - 1) / local_ranks
     between = machine.node_size // local_ranks * passes * nbytes * (nodes - 1) / nodes
@@ -172,7 +172,7 @@ def _time_collective(
 
 
 def _run_tasks(tasks: list[Task]) -> float:
-    """Return when the last task ends."""
+    """Simulate the tasks, sharing each resource equally, and return the time at which the last one ends."""
     missing, successors = [len(task.predecessors) for task in tasks], defaultdict(list)
     for index, task in enumerate(tasks):
         for predecessor in task.predecessors:

@@ -49,7 +49,7 @@ VOCABULARY = 2048  # of the debug model
 
 
 class Difference(TypedDict):
-    """Between two launches, over all ranks. Losses are compared at the steps that both took."""
+    """The largest differences in weights and losses between two runs, over all ranks and the steps that both took."""
 
     bitwise: bool
     weights: float
@@ -144,7 +144,10 @@ def measure_layout(layout: str, pipelines: list[str]) -> dict[str, dict[str, Any
 
 
 def has_resumed(run: dict[str, Any]) -> bool:
-    """Whether the run resumed exactly. One that started over would also end with the same weights."""
+    """Return whether the run resumed from the checkpoint bitwise exactly, while its control run, if any, did not.
+
+    The step is checked too, because a run that started over would also end with the same weights.
+    """
     is_sensitive = "control" not in run or not run["control"]["bitwise"]
     return run["resumed_from_step"] == SAVE_STEP and run["resumed"]["bitwise"] and is_sensitive
 
@@ -156,7 +159,7 @@ def format_difference(difference: Difference | None) -> str:
 
 
 def format_runs(layout: str, runs: dict[str, dict[str, Any]]) -> str:
-    """Return a table, in which a difference is the largest of any final weight."""
+    """Format the runs as a table; each comparison shows the largest absolute difference of any final weight."""
     comparisons = {"from_unmodified": "from unmodified", "resumed": "resumed", "control": "without the entry"}
     header = [layout, "last loss", *(f"MB a step from node {node}" for node in NODES), *comparisons.values()]
     lines = [

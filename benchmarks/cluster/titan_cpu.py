@@ -1,4 +1,4 @@
-"""Lets torchtitan 0.4.0 run on CPUs. Nothing here concerns ptcollect, and the unmodified baseline needs all of it."""
+"""Patches that let torchtitan 0.4.0 run on CPUs. They are unrelated to ptcollect, and the baseline needs them too."""
 
 from __future__ import annotations
 

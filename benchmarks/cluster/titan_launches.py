@@ -1,4 +1,4 @@
-"""What `titan` asks its nodes to run, and what each rank hands back."""
+"""The launch configurations of the `titan` benchmark, and the results that each rank records."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ KILL_STEP = SAVE_STEP + 1
 
 
 class Launch(NamedTuple):
-    """One start of all ranks."""
+    """The configuration of one torchtitan run on all ranks: its parallel layout, pipeline and checkpoint mode."""
 
     layout: str
     sync: str | None
@@ -40,7 +40,7 @@ class Launch(NamedTuple):
 
 
 class Record(TypedDict):
-    """One rank's launch. Losses and counters are by step."""
+    """The results of one rank in one run. Losses and sent bytes are keyed by step."""
 
     losses: dict[int, float]
     sent_bytes: dict[int, int]

@@ -40,7 +40,7 @@ def run_rank(launch: Launch, root: Path, rank: int, port: int) -> None:
 
 
 def run_launch(launch: Launch, root: Path, node: int, port: int) -> None:
-    """Run this node's ranks; exit with the log of one that does not end as the launch intends."""
+    """Run this node's ranks; if one has an unexpected exit code, exit and print its log."""
     launch.get_folder(root).mkdir(exist_ok=True)
     ranks = range(node * RANKS_PER_NODE, (node + 1) * RANKS_PER_NODE)
     fork = multiprocessing.get_context("fork")

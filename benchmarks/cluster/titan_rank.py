@@ -26,7 +26,7 @@ LAYERS = 2
 
 
 def read_script(sync: str) -> str:
-    """Return the page's script, with `sync` as its pipeline."""
+    """Return the torchtitan script from docs/frameworks.md, with `sync` as its pipeline."""
     script = PAGE.read_text().split("## torchtitan\n")[1].split("```")[1].removeprefix("text")
     before, after = script.split('"sqrt8"')
     return before + repr(sync) + after
@@ -81,7 +81,7 @@ def record_steps(record: Record, is_killed: bool) -> None:
 
 
 def train(launch: Launch, root: Path, rank: int) -> None:
-    """Run the page's script or the unmodified trainer, and write this rank's record."""
+    """Run the script from docs/frameworks.md or the unmodified trainer, and save this rank's results."""
     record = Record(losses={}, sent_bytes={}, weights=torch.empty(0), gradients=torch.empty(0), warnings=[])
     record_steps(record, launch.kind == "killed")
     os.chdir(root)  # the recipe names its assets by relative paths

@@ -1,4 +1,4 @@
-"""A small language model of bytes, trained by several virtual ranks on the text of Python's own library."""
+"""A small byte-level language model, trained by simulated ranks on the source of Python's standard library."""
 
 from __future__ import annotations
 
@@ -18,22 +18,22 @@ import ptcollect as pc
 
 RANKS, BATCH, CONTEXT, BYTES = 4, 32, 12, 128
 WARM_UP = 50  # steps
-EXAMPLES = 16384  # held out, to judge by
+EXAMPLES = 16384  # held out for evaluation
 
 Optimisers = Callable[[nn.Module], Sequence[torch.optim.Optimizer]]
 
 
 class Trained(NamedTuple):
-    """How a training ended."""
+    """The result of a training run: its final loss and its traffic."""
 
     loss: float
-    """In nats a byte, of the mean of the ranks' parameters, on files that were held out."""
+    """The held-out loss of the ranks' mean parameters, in nats per byte."""
     sent: float
-    """Bytes that rank 0 sent a step, as `pc.traffic` counts them."""
+    """The bytes that rank 0 sent per step, as `pc.traffic` counts them."""
 
 
 class ByteModel(nn.Module):
-    """The next byte from the 12 before it: 150,144 parameters."""
+    """An MLP with 150,144 parameters that predicts the next byte from the previous 12."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -48,13 +48,13 @@ class ByteModel(nn.Module):
 
 
 def loss(model: nn.Module, text: Tensor) -> Tensor:
-    """Cross entropy of the last column, given the others."""
+    """Return the cross-entropy of predicting the last byte of each row of `text` from the preceding bytes."""
     return nn.functional.cross_entropy(model(text[:, :-1]), text[:, -1])
 
 
 @functools.cache
 def library() -> tuple[Tensor, Tensor]:
-    """The text to train on, and that of whole files to judge by: one in sixteen."""
+    """Load the standard library's source as training bytes and held-out bytes; one file in sixteen is held out."""
     parts: tuple[list[bytes], list[bytes]] = ([], [])
     for file in sorted(Path(sysconfig.get_path("stdlib")).rglob("*.py")):
         if not {"site-packages", "dist-packages", "test", "tests"} & {*file.parts}:
@@ -65,20 +65,20 @@ def library() -> tuple[Tensor, Tensor]:
 
 
 def draw(source: Tensor, count: int, random: torch.Generator) -> Tensor:
-    """So many examples from anywhere in a text, each of 12 bytes and the one that follows."""
+    """Sample `count` random examples from `source`, each with 12 context bytes and the byte that follows."""
     start = torch.randint(len(source) - CONTEXT, (count, 1), generator=random)
     return source[start + torch.arange(CONTEXT + 1)].long()
 
 
 def rate(step: int, steps: int) -> float:
-    """The learning rate as a share of the highest: a warm-up, then half a cosine down to a tenth."""
+    """Return the learning-rate multiplier at `step`: a linear warm-up, then cosine decay to 0.1."""
     return min(1.0, (step + 1) / WARM_UP) * (0.1 + 0.45 * (1 + math.cos(math.pi * step / steps)))
 
 
 def train(
     sync: pc.Pipeline, optimisers: Optimisers, *, steps: int, seed: int = 0, ranks: int = RANKS, mesh: bool = False
 ) -> Trained:
-    """Train from one start, each rank on examples of its own; `sync` does all that passes between them."""
+    """Train on simulated ranks with the same initial weights and different batches, synchronized by `sync`."""
     torch.manual_seed(seed)
     random = torch.Generator().manual_seed(seed)
     text, held_out = library()

@@ -1,4 +1,4 @@
-"""Who is compared by `time_to_loss.py`: how gradients or parameters travel, and at which learning rates it is tried."""
+"""The synchronization methods that `time_to_loss.py` compares, and the learning rates tried for each."""
 
 from __future__ import annotations
 
@@ -9,14 +9,14 @@ import ptcollect as pc
 
 @dataclass(frozen=True)
 class Contender:
-    """A way to train on four ranks."""
+    """One training configuration for four ranks: its pipeline, learning rates and gradient accumulation."""
 
     sync: pc.Pipeline | None = None
-    """None: the mean of gradients at every step, as DDP takes it."""
+    """The pipeline; None averages the gradients at every step, as DDP does."""
     rates: tuple[float, ...] = (2e-3, 4e-3)
-    """Learning rates that are tried, of which the best counts."""
+    """The learning rates to try; the best result is reported."""
     accumulate: int = 1
-    """Backward passes to one exchange."""
+    """The number of backward passes per synchronization."""
     alone: bool = False
     """One rank with a quarter of the data, and no network."""
     signs: bool = False

@@ -52,7 +52,7 @@ def build_model() -> nn.Module:
 
 
 def build_optimizers(model: nn.Module, name: str) -> list[torch.optim.Optimizer]:
-    """Muon takes the matrices of the layers, and leaves the other parameters to AdamW."""
+    """Build AdamW for all parameters or, for ``"Muon"``, Muon for the layers' matrices and AdamW for the rest."""
     matrices, others = [], []
     for path, param in model.named_parameters():
         uses_muon = name == "Muon" and ".layers." in path and param.ndim == 2
@@ -109,7 +109,7 @@ def measure_seed(optimizer: str, seed: int, sequences: Tensor) -> dict[str, Any]
 
 
 def format_table(results: dict[str, Any]) -> str:
-    """Return the mean and the range over the seeds, in percent."""
+    """Format a table of each codec's extra steps in percent, with the mean and range over the seeds."""
     rows = []
     for name in PIPELINES:
         cells = []

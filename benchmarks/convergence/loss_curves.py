@@ -1,9 +1,9 @@
-"""Loss by step of the contenders of `time_to_loss`, on simulated ranks.
+"""Compute the loss curves of the methods that `time_to_loss` compares, on simulated ranks.
 
-All ranks train in one process, and what travels between them goes through `ptcollect.simulate`, with the bits of a real
-run. The learning rate is constant after a warm-up, and a running mean of the weights is judged: there is no schedule,
-so one curve answers every target. Curves are kept as data in benchmarks/results/loss_curves; those that are there are
-not made again.
+All ranks train in one process and communicate through `ptcollect.simulate`, which is bitwise identical to a real run.
+The learning rate is constant after a warm-up, and a running mean of the weights is evaluated. Without a decay schedule,
+one curve serves every target loss. Curves are saved in benchmarks/results/loss_curves, and existing ones are not
+recomputed.
 """
 
 from __future__ import annotations
@@ -24,17 +24,17 @@ from benchmarks.convergence.transformer_task import ROWS, batch, losses, sources
 
 CURVES = RESULTS_DIR / "loss_curves"
 RANKS, WARM_UP, EVERY, MEAN_OF = 4, 30, 40, 12
-TARGET_STEPS, MOST_STEPS = 400, 1600  # the target is what DDP has after so many steps; who needs more gives up
+TARGET_STEPS, MOST_STEPS = 400, 1600  # the target is DDP's loss after TARGET_STEPS; runs stop at MOST_STEPS
 
 
 class Run:
-    """A training; a step is 256 bytes on every rank."""
+    """One simulated training run, in which each rank processes 256 bytes of text per step."""
 
     def __init__(self, who: Contender, rate: float, seed: int, *, replicas: int = RANKS) -> None:
         self.who, self.rate, self.step, self.means = who, rate, 0, 0
         self.text, self.random = sources(), torch.Generator().manual_seed(1000 + seed)
         self.exam = batch(self.text["held out"], 1, 128, torch.Generator().manual_seed(7))
-        self.replicas = replicas if who.sync is not None else 1  # equal ones are kept once
+        self.replicas = replicas if who.sync is not None else 1  # identical replicas share one copy
         self.rows = ROWS * (1 if who.sync is not None or who.alone else RANKS)
         start = start_parameters(seed)
         self.params = {name: p.repeat(self.replicas, 1, 1).requires_grad_() for name, p in start.items()}
@@ -47,7 +47,7 @@ class Run:
         self.states = None if who.sync is None else [who.sync.init(start) for _ in range(RANKS)]
 
     def advance(self) -> None:
-        """One forward and backward pass on every rank, and what follows."""
+        """Run forward and backward on every rank; unless accumulating, also synchronize and step the optimizer."""
         sync = self.who.sync
         loss = losses(self.params, batch(self.text["train"], self.replicas, self.rows, self.random)).sum()
         (loss / self.who.accumulate).backward()
@@ -65,18 +65,18 @@ class Run:
         if sync is not None and sync.works_on == "parameters":
             self.exchange(sync, self.params)
             if sync.quiet(self.step - 1):
-                return  # rank 0 has nothing new from the others
+                return  # a local step, in which rank 0 received nothing
         self.average()
 
     def average(self) -> None:
-        """Take the parameters of rank 0 into the running mean."""
+        """Update the running mean of the weights with the parameters of rank 0."""
         self.means += 1
         weight = 1 - (1 - 1 / self.means) ** (MEAN_OF + 1)
         for name, p in self.params.items():
             self.mean[name].lerp_(p[:1].detach(), weight)
 
     def exchange(self, sync: pc.Pipeline, tree: Mapping[str, Tensor]) -> None:
-        """Put what the pipeline makes of the ranks' trees in their place."""
+        """Simulate `sync` on `tree`, whose leaves are stacked by rank, and write the results back in place."""
         trees = [{name: leaf[rank].detach() for name, leaf in tree.items()} for rank in range(RANKS)]
         run = pc.simulate(sync, trees, self.states)
         self.states = run.states
@@ -85,13 +85,13 @@ class Run:
                 tree[name].data[rank].copy_(leaf)
 
     def loss(self) -> float:
-        """Of the running mean of the weights, on files that were held out."""
+        """Return the held-out loss of the running mean of the weights."""
         with torch.no_grad():
             return round(losses(self.mean, self.exam).item(), 4)
 
 
 def curve(name: str, rate: float, seed: int, target: float | None) -> list[tuple[int, float]]:
-    """Step and loss, until the loss is below `target`; without one, for `TARGET_STEPS`."""
+    """Train and return (step, loss) pairs, until the loss is below `target` or, without one, for `TARGET_STEPS`."""
     run, points = Run(CONTENDERS[name], rate, seed), []
     last = TARGET_STEPS if target is None else MOST_STEPS
     while run.step < last and not (target is not None and points and points[-1][1] < target):
@@ -102,23 +102,23 @@ def curve(name: str, rate: float, seed: int, target: float | None) -> list[tuple
 
 
 def place(name: str, rate: float, seed: int) -> Path:
-    """Where a curve is kept."""
+    """Return the path of the JSON file that stores a loss curve."""
     return CURVES / f"{name.replace(' ', '_').replace(',', '')}-{rate:g}-{seed}.json"
 
 
 def target_of(seed: int) -> float:
-    """What DDP has after `TARGET_STEPS`, at its best rate."""
+    """Return the target loss: the lowest that DDP reaches in `TARGET_STEPS`, at its best learning rate."""
     return min(loss for curve in kept("DDP", seed).values() for _, loss in curve)
 
 
 def kept(name: str, seed: int) -> dict[float, list[tuple[int, float]]]:
-    """The curves that there are, by learning rate."""
+    """Load the saved loss curves of the method `name` for `seed`, keyed by learning rate."""
     places = {rate: place(name, rate, seed) for rate in CONTENDERS[name].rates}
     return {rate: json.loads(file.read_text())["curve"] for rate, file in places.items() if file.exists()}
 
 
 def rates(name: str, seed: int) -> tuple[float, ...]:
-    """Those to try: with the first seed all, then the one that came to the target soonest."""
+    """Return the learning rates to try: all for seed 0, and otherwise the one that reached the target soonest."""
     found = kept(name, 0)
     if seed == 0 or not found:
         return CONTENDERS[name].rates
@@ -126,7 +126,7 @@ def rates(name: str, seed: int) -> tuple[float, ...]:
 
 
 def main() -> None:
-    """Make the curves that are missing."""
+    """Compute and save the loss curves that do not exist yet."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--minutes", type=float, default=60.0, help="no curve begins after this time")
     parser.add_argument("--seeds", type=int, default=1, help="how many of each")
