@@ -32,17 +32,17 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 
 TOOLS = {"ip": "iproute2", "tc": "iproute2", "unshare": "util-linux", "nsenter": "util-linux", "setpriv": "util-linux"}
-BURST_SECONDS = 2.5e-3  # what a link that was idle may send at full speed; shorter ones slow a gigabit link down
-GRACE_SECONDS = 10.0  # what the other ranks get to end by themselves after one has failed
+BURST_SECONDS = 2.5e-3  # the burst that an idle link may send at full speed; less slows a gigabit link down
+GRACE_SECONDS = 10.0  # time for the other ranks to exit after one has failed
 
 
 class NetlabError(RuntimeError):
-    """The network cannot be made here, or the ranks did not all end well."""
+    """Raised if the emulated network cannot be created, or if a rank fails or times out."""
 
 
 @dataclass(frozen=True)
 class Network:
-    """Where ranks run: what goes before each rank's command, and how ranks find one another."""
+    """An emulated network: the command prefix that enters each rank's namespace, and the rendezvous address."""
 
     prefixes: tuple[tuple[str, ...], ...]
     interface: str
@@ -50,7 +50,7 @@ class Network:
     port: int
 
     def run(self, argv: Sequence[str], timeout: float, env: Mapping[str, str] | None = None) -> None:
-        """Run `argv` once per rank; return when all ended well, raise NetlabError otherwise, and leave none running."""
+        """Run `argv` once per rank; raise NetlabError if a rank fails or times out. No rank is left running."""
         ranks: list[subprocess.Popen[bytes]] = []
         # Even SIGKILL, which runs no `finally`, must not leave ranks behind.
         die_with_us = ("setpriv", "--pdeathsig", "KILL", "--") if shutil.which("setpriv") else ()
@@ -66,7 +66,7 @@ class Network:
                 _kill(process)
 
     def environment(self, rank: int) -> dict[str, str]:
-        """The variables torch.distributed reads for this rank, and one thread per rank."""
+        """Return the environment variables that configure torch.distributed for `rank` and limit it to one thread."""
         return {
             "RANK": str(rank),
             "LOCAL_RANK": "0",
@@ -86,7 +86,7 @@ def run_ranks(
     env: Mapping[str, str] | None = None,
     tcp: str | None = None,
 ) -> None:
-    """Run `argv` on `n` ranks behind links of `rate` (as tc writes it, or None), for `timeout` seconds at most."""
+    """Run `argv` on `n` ranks with links limited to `rate` (tc's notation, or None), for at most `timeout` seconds."""
     with shaped_network(n, rate, tcp) as net:
         net.run(argv, timeout, env)
 
@@ -95,7 +95,7 @@ def run_ranks(
 def shaped_network(n: int, rate: str | None, tcp: str | None = None, *, down: str | None = None) -> Iterator[Network]:
     """A network of `n` ranks with every link limited to `rate` in both directions; None is plain loopback.
 
-    `tcp` is the congestion control that ranks use; None: the machine's. `down` is what ranks receive, if not `rate`.
+    `tcp` is the ranks' congestion control, by default the machine's. `down` is the download rate, by default `rate`.
     """
     if rate is None:
         yield Network(prefixes=((),) * n, interface=_find_loopback(), address="127.0.0.1", port=_free_port())
@@ -138,7 +138,7 @@ def node_network(nodes: int, ranks_per_node: int, rate: str, tcp: str | None = N
 
 @contextmanager
 def _bridge() -> Iterator[int]:
-    """A namespace with a bridge in it, which joins what is plugged in."""
+    """Create a network namespace with a bridge device, and yield the PID of the process that keeps it alive."""
     with _namespace() as switch:
         _run(*_inside(switch), "ip", "link", "add", "bridge", "type", "bridge")
         _run(*_inside(switch), "ip", "link", "set", "bridge", "up")
@@ -155,12 +155,12 @@ def _uplink(core: int, switch: int, node: int) -> None:
 
 def _plug_in(switch: int, namespace: int, rank: int) -> None:
     """Join a rank's namespace to the bridge by a veth pair."""
-    here, port = _inside(namespace), f"port{rank}"
+    prefix, port = _inside(namespace), f"port{rank}"
     _run(*_inside(switch), "ip", "link", "add", port, "type", "veth", "peer", "name", "eth0", "netns", str(namespace))
     _run(*_inside(switch), "ip", "link", "set", port, "master", "bridge", "up")
-    _run(*here, "ip", "addr", "add", f"{_address(rank)}/16", "dev", "eth0")
+    _run(*prefix, "ip", "addr", "add", f"{_address(rank)}/16", "dev", "eth0")
     for device in ("lo", "eth0"):
-        _run(*here, "ip", "link", "set", device, "up")
+        _run(*prefix, "ip", "link", "set", device, "up")
 
 
 def set_own_rate(rate: str) -> None:
@@ -169,7 +169,7 @@ def set_own_rate(rate: str) -> None:
 
 
 def _shape(inside: tuple[str, ...], device: str, rate: str, action: str = "add") -> None:
-    """Limit what leaves a device."""
+    """Limit the outgoing traffic of a network device to `rate`."""
     burst = max(16_000, round(bits_per_second(rate) / 8 * BURST_SECONDS))
     bucket = ("tbf", "rate", rate, "burst", str(burst), "latency", "100ms")
     _run(*inside, "tc", "qdisc", action, "dev", device, "root", *bucket)
@@ -196,7 +196,7 @@ def _namespace() -> Iterator[int]:
 
 
 def _inside(namespace: int) -> tuple[str, ...]:
-    """What goes before a command to run it in the namespace of this process."""
+    """Return the command prefix that enters the network namespace of the process with PID `namespace`."""
     return ("nsenter", f"--net=/proc/{namespace}/ns/net", "--")
 
 
@@ -217,7 +217,7 @@ def _free_port() -> int:
 
 
 def _require_root_and_tools() -> None:
-    """Say what is missing before anything is made."""
+    """Raise NetlabError if a required tool is missing or this process is not root."""
     missing = [f"`{tool}` (package {package})" for tool, package in TOOLS.items() if shutil.which(tool) is None]
     if missing:
         raise NetlabError(f"shaped links need {', '.join(missing)}; install it, or use plain loopback instead")
@@ -226,9 +226,9 @@ def _require_root_and_tools() -> None:
 
 
 def _run(*argv: str) -> None:
-    done = subprocess.run(argv, capture_output=True, text=True, check=False)
-    if done.returncode:
-        raise NetlabError(f"`{' '.join(argv)}` failed: {done.stderr.strip() or done.stdout.strip()}")
+    result = subprocess.run(argv, capture_output=True, text=True, check=False)
+    if result.returncode:
+        raise NetlabError(f"`{' '.join(argv)}` failed: {result.stderr.strip() or result.stdout.strip()}")
 
 
 def _wait(ranks: Sequence[subprocess.Popen[bytes]], timeout: float) -> None:
@@ -241,11 +241,11 @@ def _wait(ranks: Sequence[subprocess.Popen[bytes]], timeout: float) -> None:
         time.sleep(0.05)
     codes = {rank: process.poll() for rank, process in enumerate(ranks)}
     if any(code != 0 for code in codes.values()):
-        stories = [f"rank {rank} {_story(code)}" for rank, code in codes.items() if code != 0]
-        raise NetlabError(f"{', '.join(stories)} (limit {timeout:g} s)")
+        failures = [f"rank {rank} {_describe_exit(code)}" for rank, code in codes.items() if code != 0]
+        raise NetlabError(f"{', '.join(failures)} (limit {timeout:g} s)")
 
 
-def _story(code: int | None) -> str:
+def _describe_exit(code: int | None) -> str:
     if code is None:
         return "was still running and is stopped"
     return f"ended by {signal.Signals(-code).name}" if code < 0 else f"exited with {code}"
@@ -263,16 +263,16 @@ def exit_on_sigterm() -> None:
 
 
 def link_rate(text: str) -> str | None:
-    """A rate from the command line: as tc writes it, or `loopback` for None."""
+    """Parse a command-line rate: return None for `loopback`, and a rate in tc's notation unchanged."""
     return None if text == "loopback" else text
 
 
 def bits_per_second(rate: str) -> float:
-    """The number behind a rate such as 200mbit."""
-    found = re.fullmatch(r"([0-9.]+)([kmg]?)bit", rate)
-    if found is None:
+    """Convert a rate such as 200mbit to bits per second."""
+    match = re.fullmatch(r"([0-9.]+)([kmg]?)bit", rate)
+    if match is None:
         raise NetlabError(f"a rate is written like 200mbit or 1gbit, or is loopback; got {rate!r}")
-    return float(found[1]) * {"": 1.0, "k": 1e3, "m": 1e6, "g": 1e9}[found[2]]
+    return float(match[1]) * {"": 1.0, "k": 1e3, "m": 1e6, "g": 1e9}[match[2]]
 
 
 def main() -> None:

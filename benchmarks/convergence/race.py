@@ -1,6 +1,6 @@
-"""Real seconds to a held-out loss: a transformer of 1M parameters, from scratch on 2 ranks at 100 Mbit/s; needs root.
+"""Wall-clock time to train a 1M-parameter transformer to a held-out loss, on 2 ranks at 100 Mbit/s; needs root.
 
-Three phases add to results/race.json:
+Training starts from scratch. Three phases add to results/race.json:
 
   tune    searches each contender's learning rate, for the fewest batches to the target. Nothing is timed.
   screen  times a few batches of each contender across the link, which ranks them.
@@ -60,7 +60,7 @@ def tune(name: str) -> dict[str, Any]:
     fewest = MAX_BATCHES
 
     def compute_cost(rate: float) -> tuple[float, float]:
-        """Return the batches to the target and the last loss. A trial stops once it cannot win."""
+        """Return the batches needed to reach the target loss, and the last loss; stop at the best count so far."""
         nonlocal fewest
         result = run(name, rate, 0, fewest, "loopback")
         fewest = result["batches"]
@@ -72,14 +72,14 @@ def tune(name: str) -> dict[str, Any]:
 
 
 def screen(name: str, tuned: Mapping[str, Any]) -> dict[str, Any]:
-    """Estimate the seconds to the target, without the first batches: PowerSGD does not compress them."""
+    """Estimate the time to the target loss from a short run, omitting the first batches (PowerSGD's warm-up)."""
     first, *_, last = run(name, tuned["rate"], 0, 4 * INTERVAL)["curve"]
     pace = (last[1] - first[1]) / (last[0] - first[0])
     return {"seconds_per_batch": pace, "seconds": pace * tuned["batches"]}
 
 
 def select_finalists(results: Mapping[str, Any]) -> list[str]:
-    """Return the baselines, and the hook of torch, the local SGD and the pipeline that screened fastest."""
+    """Return the two baselines, and the torch hook, local SGD and pipeline that were fastest in the screening phase."""
     ranking = sorted(CONTENDERS.keys() - {ALONE, DDP}, key=lambda name: results[f"{name} / screen"]["seconds"])
     kinds = ("hook", "averaging_period", "pipeline")
     return [ALONE, DDP, *(next(name for name in ranking if getattr(CONTENDERS[name], kind)) for kind in kinds)]
@@ -90,7 +90,7 @@ def read_tuned(name: str) -> dict[str, Any]:
 
 
 def run_phase(phase: str, names: list[str], seeds: list[int]) -> Iterator[tuple[str, dict[str, Any]]]:
-    """Yield each result with its key."""
+    """Run one phase for the named contenders, and yield each result with its key in results/race.json."""
     if phase == "final":
         for seed, name in product(seeds, select_finalists(read_results("race"))):
             if name in names:

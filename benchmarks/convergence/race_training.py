@@ -25,14 +25,14 @@ MAX_PROGRESS = 0.002  # loss per batch near the target; spaces the evaluations
 
 
 class Contender(NamedTuple):
-    """A way to train. With no hook, pipeline or averaging period, one rank trains alone."""
+    """A training configuration to compare. With no hook, pipeline or averaging period, one rank trains alone."""
 
     hook: str = ""
     """One of torch's DDP hooks, or "ddp" for none."""
     accumulation: int = 1
     """Batches per optimizer step under that hook; only the last one communicates."""
     averaging_period: int = 0
-    """That of torch's post-local SGD."""
+    """Steps between parameter averages in torch's post-local SGD; 0 disables it."""
     pipeline: str = ""
 
     @property
@@ -54,7 +54,7 @@ class Transformer(nn.Module):
 
 
 def train(contender: Contender, model: nn.Module, text: Tensor, rate: float, seed: int) -> Iterator[int]:
-    """Yield 0 after the setup, and then the number of batches after every `INTERVAL`."""
+    """Train `model`, yielding the number of batches so far: 0 after the setup, and then every `INTERVAL` batches."""
     optimizer = torch.optim.AdamW(model.parameters(), rate, betas=(0.9, 0.95), fused=True)
     averager = None
     if contender.hook:
@@ -93,7 +93,10 @@ def evaluate(model: nn.Module, sequences: Tensor) -> float:
 
 
 def train_to_target(fields: list[Any], rate: float, seed: int, max_batches: int) -> dict[str, Any]:
-    """Train the `Contender` with these fields. The clock starts at the first batch and pauses for evaluation."""
+    """Train ``Contender(*fields)`` to the target loss or `max_batches`; return the batches, seconds and loss curve.
+
+    The clock starts at the first batch and pauses for evaluation.
+    """
     model, texts = Transformer(seed), sources()
     held_out = batch(texts["held out"], 1, HELD_OUT_SEQUENCES, torch.Generator().manual_seed(0))[0]
     progress = train(Contender(*fields), model, texts["train"], rate, seed)

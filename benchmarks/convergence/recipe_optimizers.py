@@ -1,4 +1,4 @@
-"""What the recipes want for an inner optimiser, for the model of `byte_model.py`."""
+"""The inner optimizers that the recipes need, configured for the model of `byte_model.py`."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import torch
 from torch import Tensor, nn
 
 MATRICES = ("first.weight", "second.weight")
-"""The hidden ones; embeddings, biases and the last layer are for Adam in all of the papers."""
+"""The hidden weight matrices. All of the papers train embeddings, biases and the last layer with Adam."""
 
 
 def adam(model: nn.Module) -> Sequence[torch.optim.Optimizer]:
@@ -17,7 +17,7 @@ def adam(model: nn.Module) -> Sequence[torch.optim.Optimizer]:
 
 
 def slow_adam(model: nn.Module) -> Sequence[torch.optim.Optimizer]:
-    """With half the rate, for longer trainings."""
+    """Return Adam with half the learning rate, for longer runs."""
     return [_adam([*model.parameters()], lr=0.005)]
 
 
@@ -29,23 +29,23 @@ def muon(model: nn.Module) -> Sequence[torch.optim.Optimizer]:
 
 
 def signs(model: nn.Module) -> Sequence[torch.optim.Optimizer]:
-    """Steps of one length in every parameter, for DeMo."""
+    """Return sign SGD, the inner optimizer of DeMo."""
     return [_Signs(model.parameters(), lr=0.004)]
 
 
 def one_bit_adam(model: nn.Module) -> Sequence[torch.optim.Optimizer]:
-    """Adam, whose variance stays as it is after 150 steps."""
+    """Return an Adam whose variance estimate is frozen after 150 steps."""
     return [_OneBitAdam(model.parameters(), warm_up=150)]
 
 
 def dion(model: nn.Module) -> Sequence[torch.optim.Optimizer]:
-    """The hidden matrices move by what comes, the rest by Adam."""
+    """Return optimizers that apply Dion's synchronized update to the hidden matrices, and Adam to the rest."""
     hidden, others = _split(model)
     return [_Updates(hidden, lr=0.1), _adam(others)]
 
 
 class _Simple(torch.optim.Optimizer):
-    """Each parameter minus the learning rate times what `update` makes of its gradient."""
+    """Base class of optimizers that subtract ``lr * self.update(grad)`` from each parameter."""
 
     def __init__(self, parameters: Iterable[nn.Parameter], lr: float) -> None:
         super().__init__(parameters, {"lr": lr})
@@ -84,7 +84,8 @@ class _OneBitAdam(torch.optim.Adam):
         for group in self.param_groups:
             for parameter in group["params"]:
                 variance = self.state[parameter]["exp_avg_sq"]
-                size = variance.clamp(min=0.1 * float(variance.mean())).sqrt()  # signs are noise where it is next to 0
+                # Signs are noise where the variance is near 0.
+                size = variance.clamp(min=0.1 * float(variance.mean())).sqrt()
                 parameter.addcdiv_(parameter.grad, size, value=-group["lr"])
 
 

@@ -25,17 +25,17 @@ STEPS = 1000
 
 
 class Run(NamedTuple):
-    """One training of the table."""
+    """The settings of one training run in the results table."""
 
     call: str
-    """The recipe as it is called, or another pipeline."""
+    """The Python expression that builds the recipe or pipeline."""
     optimisers: Optimisers = adam
     steps: int = STEPS
     seed: int = 0
     ranks: int = RANKS
     mesh: bool = False
     hidden: bool = False
-    """Whether it is for hidden layers alone, while embeddings and the last layer are averaged densely."""
+    """Whether the recipe applies to hidden layers only, while embeddings and the last layer are averaged densely."""
 
 
 DENSE, SQRT8, INT8 = "chain(bucketize(), ring_reduce())", 'parse("sqrt8")', 'parse("int8")'
@@ -65,21 +65,21 @@ RUNS = [
 
 
 def measure(run: Run) -> dict[str, Any]:
-    """Train once; what the page needs to know of it."""
+    """Train once, and return the run's settings, loss, bytes sent and CPU time."""
     sync = eval(run.call, vars(pc) | vars(pc.recipes))
     if run.hidden:
         dense = pc.chain(pc.bucketize(), pc.ring_reduce())
         sync = pc.partition({"embedding.*": dense, "last.*": dense, "*": sync})
-    began = time.process_time()
+    start = time.process_time()
     trained = train(sync, run.optimisers, steps=run.steps, seed=run.seed, ranks=run.ranks, mesh=run.mesh)
-    seconds = round(time.process_time() - began)
-    about = {"call": run.call, "steps": run.steps, "seed": run.seed, "ranks": run.ranks}
-    about["machine"] = {"revision": machine("machine")["revision"]}
-    return about | {"loss": round(trained.loss, 4), "sent": round(trained.sent, 1), "processor_seconds": seconds}
+    seconds = round(time.process_time() - start)
+    metadata = {"call": run.call, "steps": run.steps, "seed": run.seed, "ranks": run.ranks}
+    metadata["machine"] = {"revision": machine("machine")["revision"]}
+    return metadata | {"loss": round(trained.loss, 4), "sent": round(trained.sent, 1), "processor_seconds": seconds}
 
 
 def main() -> None:
-    """Read the command line; results are written after each training."""
+    """Run the selected recipes, save the results after each run, and update the tables."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--only", nargs="+", help="names of recipes, dense, sqrt8 or int8")
     parser.add_argument("--steps", type=int, choices=sorted({run.steps for run in RUNS}), help="only runs this long")
@@ -92,7 +92,7 @@ def main() -> None:
         if (options.only is None or name in options.only) and options.steps in (None, run.steps):
             results[_key(run._asdict())] = row = measure(run)
             print(row, flush=True)
-            RESULTS.write_text("[\n" + ",\n".join(map(json.dumps, _in_order(results))) + "\n]\n")
+            RESULTS.write_text("[\n" + ",\n".join(map(json.dumps, _sort_results(results))) + "\n]\n")
     update_tables()
 
 
@@ -100,8 +100,8 @@ def _key(run: Mapping[str, Any]) -> tuple[Any, ...]:
     return (run["call"], run["steps"], run["seed"], run["ranks"])
 
 
-def _in_order(results: Mapping[tuple[Any, ...], dict[str, Any]]) -> list[dict[str, Any]]:
-    """The results as `RUNS` has them; those of other runs are left out."""
+def _sort_results(results: Mapping[tuple[Any, ...], dict[str, Any]]) -> list[dict[str, Any]]:
+    """Return the results in the order of `RUNS`, omitting runs that it does not list."""
     return [results[key] for key in (_key(run._asdict()) for run in RUNS) if key in results]
 
 

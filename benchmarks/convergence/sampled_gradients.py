@@ -36,7 +36,10 @@ BLOCKS = 768  # per model, before each kind's share is rounded up
 
 
 class Sample(TypedDict):
-    """Gradients with one row per batch. A kind comprises the same matrix of all layers, all biases, or all norms."""
+    """Sampled gradients with one row per batch, grouped by kind of parameter.
+
+    A kind is the same weight matrix across all layers, all biases, or all normalization weights.
+    """
 
     blocks: dict[str, Tensor]
     """The sampled blocks of each kind."""
@@ -71,7 +74,10 @@ def sample_gradients(name: str, seed: int) -> Sample:
 def choose_blocks(
     model: nn.Module, generator: torch.Generator
 ) -> tuple[dict[str, list[tuple[Tensor, int]]], dict[str, float]]:
-    """Return random blocks of each kind, as a parameter and an offset, and the weight of each kind's blocks."""
+    """Sample random blocks from each kind of parameter (see `Sample`).
+
+    Return the blocks as (parameter, offset) pairs, and the number of blocks that one sampled block represents, by kind.
+    """
     places_by_kind = defaultdict(list)
     for path, param in model.named_parameters():
         vector_kind = "biases" if "bias" in path else "norms"

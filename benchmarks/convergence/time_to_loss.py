@@ -1,4 +1,4 @@
-"""Step times behind emulated links, against which `who_wins` checks the advice of `plan`; needs root.
+"""Measure step times over emulated links, which `who_wins` uses to validate `plan`'s recommendations; needs root.
 
 Four gloo ranks synchronize a language model of a million parameters, with real DDP and real pipelines. Forward and
 backward are sleeps, as if an accelerator computed. The results are kept beside the curves of `loss_curves.py`, which
@@ -31,16 +31,16 @@ from benchmarks.harness.distant import LINKS, network
 
 RESULTS = CURVES / "seconds_a_step.json"
 COMPUTE = 0.05
-"""Seconds that a step computes: a third of them forward."""
+"""Simulated compute time per step, in seconds; the forward pass takes a third of it."""
 MEASURED_LINKS = ("home", "office", "loopback")
 SEEDS = [seed for seed in range(3) if kept("DDP", seed)]
 TURNS = 3
-"""How often each contender is timed, one after the other; the median counts."""
+"""The number of interleaved timing repetitions per contender; the median is used."""
 TIMED = ("DDP float32", "DDP float16", "DDP PowerSGD 4", *(name for name in CONTENDERS if not name.startswith("DDP")))
 
 
 class Slowly(torch.autograd.Function):
-    """A tensor as it is, whose gradient takes some seconds."""
+    """An identity function whose backward pass sleeps for `seconds`."""
 
     @staticmethod
     def forward(ctx: Any, x: Tensor, seconds: float) -> Tensor:
@@ -54,7 +54,7 @@ class Slowly(torch.autograd.Function):
 
 
 class Noise(nn.Module):
-    """Parameters whose gradients are noise and come one after the other."""
+    """A model that simulates compute with sleeps, and produces its random gradients one at a time."""
 
     def __init__(self, compute: float, start: Iterable[Tensor]) -> None:
         super().__init__()
@@ -64,18 +64,18 @@ class Noise(nn.Module):
         self.backward_seconds = (compute - self.forward_seconds) / sum(p.numel() for p in self.all)
 
     def forward(self) -> Tensor:
-        """Something whose gradients are noise."""
+        """Sleep for the forward time, and return a loss whose gradients are fixed noise."""
         time.sleep(self.forward_seconds)
-        late = [Slowly.apply(p, self.backward_seconds * p.numel()) for p in self.all]
-        return torch.stack([(p * noise).sum() for p, noise in zip(late, self.noise, strict=True)]).sum()
+        delayed_params = [Slowly.apply(p, self.backward_seconds * p.numel()) for p in self.all]
+        return torch.stack([(p * noise).sum() for p, noise in zip(delayed_params, self.noise, strict=True)]).sum()
 
 
-def stepper(name: str, compute: float, start: Iterable[Tensor]) -> tuple[Callable[[], None], int]:
-    """One step of training without its optimiser, and how many make a measurement."""
+def build_step(name: str, compute: float, start: Iterable[Tensor]) -> tuple[Callable[[], None], int]:
+    """Return a function that runs one training step without an optimizer, and the number of steps per measurement."""
     model = Noise(compute, start)
     sync = CONTENDERS[name].sync if name in CONTENDERS else None
     if name.startswith("DDP") or (sync is not None and sync.works_on != "parameters"):
-        # In one bucket where torch's PowerSGD is asked for: with several it hangs on gloo.
+        # torch's PowerSGD gets one bucket, because it hangs on gloo with several.
         ddp = nn.parallel.DistributedDataParallel(model, bucket_cap_mb=64 if name == "DDP PowerSGD 4" else None)
         if sync is not None:
             ddp.register_comm_hook(None, pc.as_ddp_hook(sync, ddp))
@@ -99,10 +99,10 @@ def stepper(name: str, compute: float, start: Iterable[Tensor]) -> tuple[Callabl
 
 
 def rank_main(compute: float, names: Sequence[str], out: Path, start: Sequence[Tensor]) -> None:
-    """Time every contender on this rank, in turn; the first one writes seconds a step beyond `compute`, each time."""
+    """Time the contenders in turn; rank 0 writes each repetition's seconds per step in excess of `compute` to `out`."""
     torch.set_num_threads(1)
     dist.init_process_group("gloo")
-    steppers = {name: stepper(name, compute, [p.clone() for p in start]) for name in names}
+    steppers = {name: build_step(name, compute, [p.clone() for p in start]) for name in names}
     exposed: dict[str, list[float]] = {name: [] for name in names}
     for turn in range(TURNS + 1):
         for name, (step, steps) in steppers.items():
@@ -112,7 +112,7 @@ def rank_main(compute: float, names: Sequence[str], out: Path, start: Sequence[T
             for _ in range(steps):
                 step()
             dist.barrier()
-            if turn:  # at first connections are made, DDP makes its buckets anew, and first rounds compare anchors
+            if turn:  # skip the warm-up: ranks connect, DDP rebuilds its buckets, and global parameters are compared
                 exposed[name].append((time.perf_counter() - begin) / steps - compute)
             if name.startswith("streaming"):
                 time.sleep(1)  # until its last fragment has arrived
@@ -123,8 +123,8 @@ def rank_main(compute: float, names: Sequence[str], out: Path, start: Sequence[T
 
 
 def list_steps_to_target(name: str) -> list[float]:
-    """Where the contender's curves cross the target, by a straight line between two points: for each seed the best."""
-    found = []
+    """Return the fewest steps to the target loss for each seed that reaches it, interpolating the curves linearly."""
+    steps_by_seed = []
     for seed in SEEDS:
         target, best = target_of(seed), math.inf
         for curve in kept(name, seed).values():
@@ -132,12 +132,12 @@ def list_steps_to_target(name: str) -> list[float]:
                 if low <= target:
                     best = min(best, before + (after - before) * (high - target) / (high - low))
                     break
-        found.append(best)
-    return [steps for steps in found if steps < math.inf]
+        steps_by_seed.append(best)
+    return [steps for steps in steps_by_seed if steps < math.inf]
 
 
 def main() -> None:
-    """Measure steps behind every link and write the results."""
+    """Measure step times over each selected link, and write the results."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--links", nargs="+", choices=LINKS, default=MEASURED_LINKS)
     parser.add_argument(
@@ -147,16 +147,16 @@ def main() -> None:
     options = parser.parse_args()
     if options.rank:
         return rank_main(COMPUTE, options.only, options.rank, [*start_parameters(0).values()])
-    kept = json.loads(RESULTS.read_text()) if RESULTS.exists() else {}
-    found = {link: kept[link] for link in LINKS if link in kept}
+    saved_results = json.loads(RESULTS.read_text()) if RESULTS.exists() else {}
+    results = {link: saved_results[link] for link in LINKS if link in saved_results}
     for link in options.links:
-        out, before = RESULTS.with_suffix(".new"), found.setdefault(link, {})
+        out, before = RESULTS.with_suffix(".new"), results.setdefault(link, {})
         with network(4, LINKS[link]) as net:
             command = [sys.executable, "-W", "ignore", "-m", __spec__.name, "--rank", str(out)]
             net.run([*command, "--only", *options.only], 900)
         before.update(json.loads(out.read_text()))
         out.unlink()
-        RESULTS.write_text(json.dumps(found, indent=1) + "\n")
+        RESULTS.write_text(json.dumps(results, indent=1) + "\n")
     return None
 
 

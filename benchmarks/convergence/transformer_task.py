@@ -1,6 +1,6 @@
-"""A language model of bytes for several virtual ranks: a million parameters, on the sources of Python's own library.
+"""A byte-level language model of 1M parameters for virtual ranks, trained on the source of Python's standard library.
 
-All ranks live in one tensor for each parameter, [ranks, ...], so that one process trains them together.
+Each parameter is one tensor of shape [ranks, ...], so that one process trains all ranks together.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ ROWS = 4  # sequences of a rank in a step: 256 bytes, 1024 on 4 ranks
 
 
 def sources() -> dict[str, Tensor]:
-    """The bytes to train on; 5 % of the files are held out, by a hash of their path."""
+    """Return the training and held-out text as byte tensors; 5 % of the files are held out, by a hash of their path."""
     root = Path(sysconfig.get_paths()["stdlib"])
     parts: dict[str, list[bytes]] = {"train": [], "held out": []}
     for path in sorted(root.rglob("*.py")):
@@ -31,19 +31,19 @@ def sources() -> dict[str, Tensor]:
 
 
 def batch(source: Tensor, ranks: int, rows: int, random: torch.Generator) -> Tensor:
-    """[ranks, rows, CONTEXT + 1] bytes from random places."""
+    """Return byte sequences from random offsets in `source`, with shape [ranks, rows, CONTEXT + 1]."""
     start = torch.randint(0, len(source) - CONTEXT, (ranks, rows, 1), generator=random)
     return source[start + torch.arange(CONTEXT + 1)].long()
 
 
 def start_parameters(seed: int) -> dict[str, Tensor]:
-    """Those that every rank begins with."""
+    """Return the initial parameters, which all ranks share."""
     random = torch.Generator().manual_seed(seed)
 
     def matrix(rows: int, columns: int, gain: float = 1.0) -> Tensor:
         return torch.randn(rows, columns, generator=random) * gain / math.sqrt(rows)
 
-    deep = 1 / math.sqrt(2 * LAYERS)
+    depth_gain = 1 / math.sqrt(2 * LAYERS)
     params = {
         "embedding": torch.randn(BYTES, WIDTH, generator=random) * 0.5,
         "position": torch.randn(CONTEXT, WIDTH, generator=random) * 0.1,
@@ -51,14 +51,14 @@ def start_parameters(seed: int) -> dict[str, Tensor]:
     }
     for layer in range(LAYERS):
         params[f"{layer}.qkv"] = matrix(WIDTH, 3 * WIDTH)
-        params[f"{layer}.out"] = matrix(WIDTH, WIDTH, deep)
+        params[f"{layer}.out"] = matrix(WIDTH, WIDTH, depth_gain)
         params[f"{layer}.up"] = matrix(WIDTH, 4 * WIDTH)
-        params[f"{layer}.down"] = matrix(4 * WIDTH, WIDTH, deep)
+        params[f"{layer}.down"] = matrix(4 * WIDTH, WIDTH, depth_gain)
     return params
 
 
 def losses(params: dict[str, Tensor], text: Tensor) -> Tensor:
-    """[ranks] mean losses in nats a byte; `text` is [ranks, rows, CONTEXT + 1]."""
+    """Return each rank's mean loss in nats per byte; `text` has shape [ranks, rows, CONTEXT + 1]."""
     ranks, rows, _ = text.shape
     table = params["embedding"].reshape(ranks * BYTES, WIDTH)
     x = F.embedding(text[..., :-1] + BYTES * torch.arange(ranks).view(-1, 1, 1), table)
@@ -69,6 +69,6 @@ def losses(params: dict[str, Tensor], text: Tensor) -> Tensor:
         mixed = F.scaled_dot_product_attention(q, k, v, is_causal=True).transpose(1, 2)
         x = x + torch.bmm(mixed.reshape(ranks, rows * CONTEXT, WIDTH), params[f"{layer}.out"])
         x = x + torch.bmm(F.gelu(torch.bmm(F.rms_norm(x, (WIDTH,)), params[f"{layer}.up"])), params[f"{layer}.down"])
-    guess = torch.bmm(F.rms_norm(x, (WIDTH,)), params["head"]).float()
-    each = F.cross_entropy(guess.flatten(0, 1), text[..., 1:].flatten(), reduction="none")
-    return each.view(ranks, -1).mean(1)
+    logits = torch.bmm(F.rms_norm(x, (WIDTH,)), params["head"]).float()
+    token_losses = F.cross_entropy(logits.flatten(0, 1), text[..., 1:].flatten(), reduction="none")
+    return token_losses.view(ranks, -1).mean(1)

@@ -91,7 +91,7 @@ def measure_adamw(pipelines: dict[str, str], sample: Sample, seed: int) -> dict[
 
 
 def center_sample(sample: Sample) -> Sample:
-    """Return `sample` with a mean gradient of zero, as near a minimum: half of its batches, and their negatives."""
+    """Return a zero-mean sample, like gradients near a minimum, from half of `sample`'s batches and their negatives."""
     # Subtracting the mean of so few batches would leave the mean of their rounding errors as a false signal.
     return sample | {"blocks": {kind: torch.cat([rows[::2], -rows[::2]]) for kind, rows in sample["blocks"].items()}}
 

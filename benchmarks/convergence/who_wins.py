@@ -1,9 +1,10 @@
 """Map of the method that `plan` recommends, by model, ranks, link and compute time.
 
-`plan` names the winner in 80 cells. In seven of them it is told how fast link and codecs are there, and then it is
-measured who wins, behind the links of `distant.py`: `--measure` does that, as root, but for three cells that
-`time_to_loss.py` has measured. Steps to the loss are those of `plan` in both. The table printed says what the named one
-costs beside the best; results/who_wins.svg is the map.
+`plan` predicts the fastest method for 80 configurations (cells). For seven of them it is given measured link and codec
+speeds, and its choice is checked against step times measured over the links of `distant.py`. `--measure` takes those
+measurements, as root, except for the three cells that `time_to_loss.py` covers. Prediction and measurement both use the
+steps to the target loss that `plan` estimates. The printed table gives the time of the recommended method relative to
+the fastest; results/who_wins.svg is the map.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ from ptcollect.interpreters.planning.shapes import of_size
 
 RESULTS = RESULTS_DIR / "who_wins.json"
 CONTENDERS = {
-    # What plan calls it: what time_to_loss does, and in the legend.
+    # Name in `plan` -> (name in time_to_loss, title in the legend).
     "dense": ("DDP float32", "plain DDP"),
     "bf16": ("DDP float16", "DDP in 16 bits"),
     "int8": ("int8 at every step", "int8 at every step"),
@@ -50,7 +51,7 @@ BEHIND = {**LINKS, "campus": Distant("1gbit", about="1 Gbit/s")}
 
 
 class Cell(NamedTuple):
-    """Where training happens."""
+    """One training configuration on the map: model size, world size, link and compute time."""
 
     model: str
     ranks: int
@@ -74,11 +75,11 @@ ELSEWHERE = (
     Cell("10M", 4, "office", 0.2),
     Cell("1M", 4, "campus", 0.05),
 )
-"""Measured here."""
+"""The cells that `--measure` times, in addition to those of `time_to_loss.py`."""
 
 
-def described(link: str, ranks: int) -> pc.Link:
-    """A link as one knows it before anything is measured."""
+def build_nominal_link(link: str, ranks: int) -> pc.Link:
+    """Return the named link with its nominal bandwidth and latency."""
     rates = [["20mbit" if source == ranks - 1 else "200mbit"] * ranks for source in range(ranks)]
     return {
         "home": pc.Link("20mbit", "40ms"),
@@ -89,22 +90,24 @@ def described(link: str, ranks: int) -> pc.Link:
     }[link]
 
 
-def planned(model: str, ranks: int, link: str, found: Mapping[str, Any] | None = None) -> list[Candidate]:
-    """What `plan` says of all contenders: on the link as described, or as `on_rank` has found it."""
+def plan_contenders(model: str, ranks: int, link: str, found: Mapping[str, Any] | None = None) -> list[Candidate]:
+    """Return predictions for all methods, from the measured speeds in `found` or else from the nominal link."""
     chosen = [(name, read_pipeline(name)) for name in CONTENDERS if name != "one rank alone"]
-    between, speed = (pc.Link(**found["link"]), found["codec_speed"]) if found else (described(link, ranks), None)
-    rows = compare(chosen, parse_count(model, "model"), world=ranks, link=between, codec_speed=speed, warn=False)
+    link_model, speed = (
+        (pc.Link(**found["link"]), found["codec_speed"]) if found else (build_nominal_link(link, ranks), None)
+    )
+    rows = compare(chosen, parse_count(model, "model"), world=ranks, link=link_model, codec_speed=speed, warn=False)
     return [*rows, one_rank_alone(ranks)]
 
 
 def on_rank(out: Path) -> None:
-    """Measure what a plan rests on, as `plan_accuracy.py` does: all neighbours and all codecs at once."""
+    """Measure the link and codec speeds for `plan` on all ranks at once, as `plan_accuracy.py` does."""
     torch.set_num_threads(1)
     dist.init_process_group("gloo")
     rank, n = dist.get_rank(), dist.get_world_size()
-    around = (rank + 1) % n, (rank - 1) % n
-    link = measure_link(*around)
-    speed = measure_codecs(*around, 0.1 * link["bandwidth"], (pc.codecs.bf16(), pc.codecs.int8(), SPARSE))
+    neighbors = (rank + 1) % n, (rank - 1) % n
+    link = measure_link(*neighbors)
+    speed = measure_codecs(*neighbors, 0.1 * link["bandwidth"], (pc.codecs.bf16(), pc.codecs.int8(), SPARSE))
     if rank == 0:
         out.write_text(json.dumps({"link": link, "codec_speed": speed}))
     dist.barrier()
@@ -112,43 +115,45 @@ def on_rank(out: Path) -> None:
 
 
 def measure(cell: Cell, machine: Mapping[str, Any]) -> dict[str, list[float]]:
-    """Seconds a step beyond its own compute, of those that come to the loss in three times the best one's time."""
-    totals = {row.name: row.time_to_loss(cell.compute) for row in planned(*cell[:3], machine)}
+    """Measure the per-step overhead of each method whose predicted time to loss is within 3 times the best."""
+    totals = {row.name: row.time_to_loss(cell.compute) for row in plan_contenders(*cell[:3], machine)}
     names = [CONTENDERS[name][0] for name, total in totals.items() if total <= 3 * min(totals.values())]
-    return on_all(cell.link, cell.ranks, cell.model, f"{cell.compute:g}", *names)
+    return run_on_ranks(cell.link, cell.ranks, cell.model, f"{cell.compute:g}", *names)
 
 
-def on_all(link: str, ranks: int, *what: str) -> Any:
-    """Run this file on all ranks behind a link, and read what the first one writes."""
+def run_on_ranks(link: str, ranks: int, *what: str) -> Any:
+    """Run this module on all ranks over an emulated link, and return the results that rank 0 writes."""
     out = RESULTS.with_suffix(".new")
     with network(ranks, BEHIND[link]) as net:
         command = [sys.executable, "-W", "ignore", "-m", __spec__.name, "--rank", str(out), *what]
         net.run(command, 900)
-    found = json.loads(out.read_text())
+    results = json.loads(out.read_text())
     out.unlink()
-    return found
+    return results
 
 
-def measured() -> dict[Cell, Mapping[str, list[float]]]:
-    """Seconds a step beyond its own compute, by cell and contender."""
+def read_measurements() -> dict[Cell, Mapping[str, list[float]]]:
+    """Return the saved seconds per step in excess of the compute time, by cell and method."""
     of_four = json.loads(OF_FOUR.read_text())
-    found = {Cell("1M", 4, link, STEP_COMPUTE): of_four[link] for link in MEASURED_LINKS}
-    return found | {Cell(*cell): seconds for cell, seconds in json.loads(RESULTS.read_text())["cells"]}
+    results = {Cell("1M", 4, link, STEP_COMPUTE): of_four[link] for link in MEASURED_LINKS}
+    return results | {Cell(*cell): seconds for cell, seconds in json.loads(RESULTS.read_text())["cells"]}
 
 
-def cost_of_the_named(cell: Cell, rows: list[Candidate], seconds: Mapping[str, list[float]]) -> tuple[str, str, float]:
-    """Whom `plan` names, who wins, and how many times as long the first one takes."""
+def evaluate_recommendation(
+    cell: Cell, rows: list[Candidate], seconds: Mapping[str, list[float]]
+) -> tuple[str, str, float]:
+    """Return the method that `plan` recommends, the fastest measured method, and the ratio of their times to loss."""
     totals = {
         row.name: row.steps * (cell.compute + statistics.median(seconds[timed]))
         for row in rows
         if (timed := CONTENDERS[row.name][0]) in seconds and row.steps is not None
     }
-    named, best = soonest(rows, cell.compute).name, min(totals, key=totals.__getitem__)
-    return named, best, totals[named] / totals[best]
+    recommended, best = soonest(rows, cell.compute).name, min(totals, key=totals.__getitem__)
+    return recommended, best, totals[recommended] / totals[best]
 
 
 def draw(winners: Mapping[Cell, str], right: Mapping[Cell, bool], path: Path) -> None:
-    """A square for each cell in the colour of its winner; measured ones have a dot, or a cross where it is wrong."""
+    """Plot each cell in its recommended method's color; mark measured cells with a dot, or a cross if mispredicted."""
     from matplotlib.colors import ListedColormap
     from matplotlib.patches import Patch
 
@@ -184,37 +189,37 @@ def draw(winners: Mapping[Cell, str], right: Mapping[Cell, bool], path: Path) ->
 
 
 def main() -> None:
-    """Plan 80 cells, compare seven with measurement, and draw."""
+    """Predict the fastest method for 80 configurations, check seven against measurements, and draw the map."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--measure", action="store_true", help="measure the cells that time_to_loss.py does not")
     parser.add_argument("--rank", nargs="+", help=argparse.SUPPRESS)
     options = parser.parse_args()
     if options.rank:
-        out, *what = options.rank
-        if not what:
+        out, *arguments = options.rank
+        if not arguments:
             return on_rank(Path(out))
-        model, compute, *names = what
+        model, compute, *names = arguments
         torch.manual_seed(0)
         start = [torch.randn(tuple(shape)) for shape in of_size(model).values()]
         return rank_main(float(compute), names, Path(out), start)
     if options.measure:
-        where = dict.fromkeys(
+        networks = dict.fromkeys(
             [*((link, 4) for link in MEASURED_LINKS), *((cell.link, cell.ranks) for cell in ELSEWHERE)]
         )
-        machines = {f"{link} {ranks}": on_all(link, ranks) for link, ranks in where}
+        machines = {f"{link} {ranks}": run_on_ranks(link, ranks) for link, ranks in networks}
         cells = [(cell, measure(cell, machines[f"{cell.link} {cell.ranks}"])) for cell in ELSEWHERE]
         RESULTS.write_text(json.dumps({"machines": machines, "cells": cells}, indent=1) + "\n")
     places = list(product(MODELS, RANKS, PLACES))
     with ProcessPoolExecutor() as pool:
-        rows = dict(zip(places, pool.map(planned, *zip(*places, strict=True)), strict=True))
+        rows = dict(zip(places, pool.map(plan_contenders, *zip(*places, strict=True)), strict=True))
     winners = {Cell(*place, compute): soonest(rows[place], compute).name for place in places for compute in COMPUTE}
     right, machines = {}, json.loads(RESULTS.read_text())["machines"]
-    for cell, seconds in measured().items():
+    for cell, seconds in read_measurements().items():
         machine = machines[f"{cell.link} {cell.ranks}"]
-        named, best, ratio = cost_of_the_named(cell, planned(*cell[:3], machine), seconds)
-        winners[cell] = named
-        right[cell] = ratio <= 1.1  # below that `plan` does not care either
-        print(f"{' '.join(map(str, cell)):25} named: {named:15} best: {best:15} {ratio:.2f} times as long")
+        recommended, best, ratio = evaluate_recommendation(cell, plan_contenders(*cell[:3], machine), seconds)
+        winners[cell] = recommended
+        right[cell] = ratio <= 1.1  # `plan` also ignores smaller differences
+        print(f"{' '.join(map(str, cell)):25} named: {recommended:15} best: {best:15} {ratio:.2f} times as long")
     print(f"the winner, or within a tenth of it, in {sum(right.values())} of {len(right)}")
     draw(winners, right, RESULTS_DIR / "who_wins.svg")
     return None

@@ -1,11 +1,12 @@
-"""Training while processes die: what share of all steps ends up in the common parameters.
+"""Goodput under worker failures: the fraction of all possible training steps that reach the global parameters.
 
-`python -m benchmarks chaos --out docs/images/chaos.png` trains on digits with 8 processes, one of them at a fifth of
-the speed. Every 15 seconds one is killed; a new one comes 3 seconds later. First with `rounds`, and beside it the same
-where nobody dies; then in step: gradients averaged at every step, and all begin again from a checkpoint when one dies.
-With `rounds`, one replacement also downloads for five rounds, one diverges, and a process of another run arrives.
-Steps are sleeps, as if accelerators computed. `--outages` instead takes the lighthouse away for 20 seconds, and later
-freezes a process for as long. Needs `pip install '.[elastic,demo]'`.
+`python -m benchmarks chaos --out docs/images/chaos.png` trains on digits with 8 workers, one of them at a fifth of the
+speed. Every 15 seconds a worker is killed, and it is replaced 3 seconds later. The first run uses `rounds`, alongside a
+reference run without failures. The second is synchronous: it averages gradients at every step, and all workers restart
+from a checkpoint after a failure. With `rounds`, one replacement also takes five rounds to download the state, one
+diverges, and a worker of another run tries to join. Sleeps simulate the compute time of accelerators. `--outages`
+instead stops the lighthouse for 20 seconds, and later freezes a worker for as long. Needs `pip install
+'.[elastic,demo]'`.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
-os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "FATAL")  # it prints pages where processes die,
+os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "FATAL")  # torch logs many lines when a process dies,
 os.environ.setdefault("RUST_LOG", "error")  # and so does torchft
 
 import torch
@@ -40,7 +41,7 @@ from benchmarks import RESULTS_DIR
 from benchmarks.harness.figures import machine
 from benchmarks.harness.processes import forked, free_port, kill, victims
 
-PACE, SLOW, RESTART = 0.1, 5, 3.0  # seconds of a step; how much slower one process is; seconds until a new one comes
+PACE, SLOW, RESTART = 0.1, 5, 3.0  # seconds per step; slowdown of one worker; seconds until a replacement starts
 AWAY = 20.0  # seconds of an outage
 MISHAPS = {2: "slow download", 4: "diverges", 6: "stranger"}  # by the number of deaths so far
 SYNC = pc.chain(
@@ -53,7 +54,7 @@ SYNC = pc.chain(
 
 
 class Training:
-    """A small network on digits, one step at a time."""
+    """One worker's model, optimizer and data for digit classification, with steps of `pace` seconds."""
 
     def __init__(self, seed: int, pace: float) -> None:
         self.x, self.y = digits()
@@ -63,30 +64,30 @@ class Training:
         self.random, self.pace, self.due = torch.Generator().manual_seed(seed), pace, time.time()
 
     def gradient(self) -> None:
-        """Forward and backward on a batch, in the time that a step takes."""
-        chosen = torch.randint(0, 1500, (16,), generator=self.random)
+        """Run forward and backward on a random batch, and sleep for the rest of the step time."""
+        indices = torch.randint(0, 1500, (16,), generator=self.random)
         self.optimiser.zero_grad()
-        cross_entropy(self.model(self.x[chosen]), self.y[chosen]).backward()
+        cross_entropy(self.model(self.x[indices]), self.y[indices]).backward()
         self.due = max(self.due, time.time() - 2 * self.pace) + self.pace
         time.sleep(max(0.0, self.due - time.time()))
 
     def loss(self, params: dict[str, torch.Tensor]) -> float:
-        """Of `params`, on digits that nobody trains on."""
+        """Return the loss of `params` on the held-out digits."""
         with torch.no_grad():
             return float(cross_entropy(functional_call(self.model, params, self.x[1500:]), self.y[1500:]))
 
 
 @functools.cache
 def digits() -> tuple[torch.Tensor, torch.Tensor]:
-    """1797 pictures of 8 x 8 numbers, and what they show."""
+    """Return scikit-learn's 1797 digit images of 8 x 8 pixels, and their labels."""
     from sklearn.datasets import load_digits
 
-    found = load_digits()
-    return torch.tensor(found.data / 16, dtype=torch.float32), torch.tensor(found.target)
+    dataset = load_digits()
+    return torch.tensor(dataset.data / 16, dtype=torch.float32), torch.tensor(dataset.target)
 
 
 def warm_up() -> None:
-    """Import all that training needs, before processes are forked: a loaded machine is not to decide the result."""
+    """Trigger all lazy imports before forking, so that import time on a busy machine does not affect the result."""
     training = Training(0, 0.0)
     training.gradient()
     training.optimiser.step()
@@ -95,13 +96,13 @@ def warm_up() -> None:
 
 
 def save(content: Any, path: Path) -> None:
-    """Whole or not at all, whenever this process dies."""
+    """Write `content` atomically, so that a killed process leaves no partial file at `path`."""
     torch.save(content, path.with_suffix(".new"))
     path.with_suffix(".new").replace(path)
 
 
-def paces(n: int) -> list[float]:
-    """Seconds of a step, by process."""
+def list_step_times(n: int) -> list[float]:
+    """Return the seconds per step of each worker; the last worker is slower."""
     return [PACE] * (n - 1) + [SLOW * PACE]
 
 
@@ -117,14 +118,14 @@ time.sleep(10000)
 
 
 class Watched:
-    """A crew that notes what its process serves."""
+    """A wrapper of the membership service that logs each state that the worker publishes to its peers."""
 
     def __init__(self, crew: Any, training: Training, note: Callable[..., None]) -> None:
         self.ask, self.fetch, self.close, self._crew = crew.ask, crew.fetch, crew.close, crew
         self._training, self._note = training, note
 
     def serve(self, payload: dict[str, Any]) -> str:
-        """Pass it on, with a digest and the loss of the parameters in the log."""
+        """Log the digest and loss of the global parameters in `payload`, and forward it to the wrapped service."""
         anchor = payload["state"]["diloco"]["anchor"]
         content = b"".join(leaf.numpy().tobytes() for leaf in anchor.values())
         digest, loss = hashlib.blake2b(content, digest_size=8).hexdigest(), self._training.loss(anchor)
@@ -132,18 +133,20 @@ class Watched:
         return self._crew.serve(payload)
 
 
-def in_rounds(who: int, n: int, address: str, every: float, end: float, log: Path, *, new: bool, mishap: str) -> None:
-    """Train until `end`, in a round every so many seconds."""
+def train_with_rounds(
+    who: int, n: int, address: str, every: float, end: float, log: Path, *, new: bool, mishap: str
+) -> None:
+    """Train one worker with `pc.rounds` until the time `end`, with an outer step every `every` seconds."""
 
-    def note(**event: Any) -> None:
+    def log_event(**event: Any) -> None:
         with log.open("a") as lines:
             lines.write(json.dumps({"at": time.time(), "who": who, **event}) + "\n")
 
-    training, steps = Training(os.getpid(), paces(n)[who]), 0
-    kept = log.with_name(f"optimiser {who}.pt")  # an empty one would shake all parameters in its first steps
-    if not new and kept.exists():
-        training.optimiser.load_state_dict(torch.load(kept, weights_only=True))
-    crew = Watched(pc.lighthouse(address, name=str(who), host="127.0.0.1"), training, note)
+    training, steps = Training(os.getpid(), list_step_times(n)[who]), 0
+    optimizer_path = log.with_name(f"optimiser {who}.pt")  # a fresh optimizer would perturb all parameters at first
+    if not new and optimizer_path.exists():
+        training.optimiser.load_state_dict(torch.load(optimizer_path, weights_only=True))
+    crew = Watched(pc.lighthouse(address, name=str(who), host="127.0.0.1"), training, log_event)
     if mishap == "slow download":
         load = torch.load
         torch.load = lambda *args, **options: time.sleep(5 * every) or load(*args, **options)
@@ -152,8 +155,8 @@ def in_rounds(who: int, n: int, address: str, every: float, end: float, log: Pat
         try:
             pc.rounds(SYNC, training.model, pc.lighthouse(address, name="stranger", host="127.0.0.1"), state=foreign)
         except pc.PipelineError:
-            note(event="refused")
-    rounds = pc.rounds(SYNC, training.model, crew, every=every, new=new, log=lambda event: note(**event))
+            log_event(event="refused")
+    rounds = pc.rounds(SYNC, training.model, crew, every=every, new=new, log=lambda event: log_event(**event))
     while time.time() < end:
         training.gradient()
         training.optimiser.param_groups[0]["lr"] = 1.0 if mishap == "diverges" and 50 <= steps < 60 else 1e-3
@@ -161,21 +164,21 @@ def in_rounds(who: int, n: int, address: str, every: float, end: float, log: Pat
         rounds.step()
         steps += 1
         if steps % 10 == 0:
-            save(training.optimiser.state_dict(), kept)
-    note(event="end")
+            save(training.optimiser.state_dict(), optimizer_path)
+    log_event(event="end")
 
 
-def started_house(port: int) -> subprocess.Popen[bytes]:
-    """A lighthouse in a process of its own: those that are forked must not inherit its threads."""
+def start_lighthouse(port: int) -> subprocess.Popen[bytes]:
+    """Start a lighthouse server in a separate process, so that forked workers do not inherit its threads."""
     return subprocess.Popen([sys.executable, "-c", HOUSE.format(port)], stderr=subprocess.DEVNULL)
 
 
 def chaos_with_rounds(
     n: int, seconds: float, kill_every: float, folder: Path, *, outages: bool = False
 ) -> dict[str, Any]:
-    """Goodput, loss and what happened."""
+    """Train with `pc.rounds` while injecting failures; return the goodput, loss, failure statistics and event log."""
     port = free_port()
-    house = started_house(port)
+    lighthouse = start_lighthouse(port)
     address = f"http://127.0.0.1:{port}"
     log, every = folder / f"rounds{kill_every}.jsonl", 2.0
     log.touch()
@@ -183,15 +186,15 @@ def chaos_with_rounds(
     end = begin + seconds
 
     def start(who: int, *, new: bool, wait: float = 0.0, mishap: str = "") -> int:
-        return forked(lambda: in_rounds(who, n, address, every, end, log, new=new, mishap=mishap), wait)
+        return forked(lambda: train_with_rounds(who, n, address, every, end, log, new=new, mishap=mishap), wait)
 
     processes = [start(who, new=True) for who in range(n)]
     killed = []
     if outages:
         time.sleep(max(0.0, begin + seconds / 4 - time.time()))
-        kill(house.pid)
+        kill(lighthouse.pid)
         time.sleep(AWAY)
-        house = started_house(port)
+        lighthouse = start_lighthouse(port)
         time.sleep(max(0.0, begin + seconds / 2 - time.time()))
         os.kill(processes[1], signal.SIGSTOP)
         time.sleep(AWAY)
@@ -204,8 +207,8 @@ def chaos_with_rounds(
     time.sleep(max(0.0, end + 5 - time.time()))
     for process in processes:
         kill(process)
-    house.kill()
-    house.wait()
+    lighthouse.kill()
+    lighthouse.wait()
     events = [json.loads(line) for line in log.read_text().splitlines()]
     bits, losses = defaultdict(set), dict[int, float]()
     for event in events:
@@ -214,12 +217,12 @@ def chaos_with_rounds(
             losses[event["round"]] = event["loss"]
     useful = sum(event["weight"] for event in events if event["event"] == "round")
     return {
-        "goodput": useful / sum(seconds / pace for pace in paces(n)),
-        "loss": statistics.mean(losses[each] for each in sorted(losses)[-10:]),  # one round's alone is noisy
+        "goodput": useful / sum(seconds / pace for pace in list_step_times(n)),
+        "loss": statistics.mean(losses[each] for each in sorted(losses)[-10:]),  # a single round is noisy
         "rounds": len(bits),
         "with other bits": sum(len(each) > 1 for each in bits.values()),
         "hung": n - sum(event["event"] == "end" for event in events),
-        "rounds until a newcomer is in one": max(waits(events), default=0),
+        "rounds until a newcomer is in one": max(list_join_delays(events), default=0),
         "strangers refused": sum(event["event"] == "refused" for event in events),
         "updates left out": sum(event.get("reset", False) for event in events),
         "longest download": max((event["seconds"] for event in events if event["event"] == "joined"), default=0),
@@ -228,49 +231,49 @@ def chaos_with_rounds(
     }
 
 
-def waits(events: list[dict[str, Any]]) -> list[int]:
-    """How many rounds after that whose state it took a newcomer was in one itself."""
-    found, joined = [], dict[int, int]()
+def list_join_delays(events: list[dict[str, Any]]) -> list[int]:
+    """Return, for each joining worker, the outer steps from the state it downloaded to its first participation."""
+    delays, joined = [], dict[int, int]()
     for event in events:
         if event["event"] == "joined":
             joined[event["who"]] = event["round"]
         elif event["event"] == "round" and event["who"] in joined:
-            found.append(event["round"] - joined.pop(event["who"]))
-    return found
+            delays.append(event["round"] - joined.pop(event["who"]))
+    return delays
 
 
-# In step ------------------------------------------------------------------------------------------------------------
+# Synchronous baseline -----------------------------------------------------------------------------------------------
 
 
-def in_step(who: int, n: int, port: int, end: float, checkpoint: Path) -> None:
-    """Average gradients at every step, from the last checkpoint on."""
-    training, steps = Training(os.getpid(), paces(n)[who]), 0
+def train_synchronously(who: int, n: int, port: int, end: float, checkpoint: Path) -> None:
+    """Resume one worker from the last checkpoint, and train with gradient averaging at every step until `end`."""
+    training, steps = Training(os.getpid(), list_step_times(n)[who]), 0
     if checkpoint.exists():
         saved = torch.load(checkpoint, weights_only=True)
         training.model.load_state_dict(saved["model"])
         training.optimiser.load_state_dict(saved["optimiser"])
         steps = saved["steps"]
-    meeting_point = f"tcp://127.0.0.1:{port}"
-    dist.init_process_group("gloo", init_method=meeting_point, rank=who, world_size=n, timeout=timedelta(seconds=20))
+    rendezvous = f"tcp://127.0.0.1:{port}"
+    dist.init_process_group("gloo", init_method=rendezvous, rank=who, world_size=n, timeout=timedelta(seconds=20))
     while time.time() < end:
         training.gradient()
         pc.sync_grads(pc.chain(pc.bucketize(), pc.ring_reduce()), training.model)
         training.optimiser.step()
         steps += 1
         if who == 0 and steps % 10 == 0:
-            whole = {"model": training.model.state_dict(), "optimiser": training.optimiser.state_dict(), "steps": steps}
-            save(whole, checkpoint)
+            state = {"model": training.model.state_dict(), "optimiser": training.optimiser.state_dict(), "steps": steps}
+            save(state, checkpoint)
 
 
-def chaos_in_step(n: int, seconds: float, kill_every: float, folder: Path) -> dict[str, Any]:
-    """Goodput of the same processes."""
+def run_synchronous_chaos(n: int, seconds: float, kill_every: float, folder: Path) -> dict[str, Any]:
+    """Return the goodput of synchronous training, in which all workers restart from a checkpoint after each failure."""
     checkpoint = folder / "checkpoint.pt"
     begin = time.time() + 2
     end = begin + seconds
 
     def start_all(wait: float) -> list[int]:
         port = free_port()
-        return [forked(lambda who=who: in_step(who, n, port, end, checkpoint), wait) for who in range(n)]
+        return [forked(lambda who=who: train_synchronously(who, n, port, end, checkpoint), wait) for who in range(n)]
 
     processes = start_all(0.0)
     for _ in victims(n, begin, end, kill_every):
@@ -281,10 +284,10 @@ def chaos_in_step(n: int, seconds: float, kill_every: float, folder: Path) -> di
     for process in processes:
         kill(process)
     steps = torch.load(checkpoint, weights_only=True)["steps"] if checkpoint.exists() else 0
-    return {"goodput": n * steps / sum(seconds / pace for pace in paces(n))}
+    return {"goodput": n * steps / sum(seconds / pace for pace in list_step_times(n))}
 
 
-# Picture ------------------------------------------------------------------------------------------------------------
+# Plot ---------------------------------------------------------------------------------------------------------------
 
 
 def draw(found: dict[str, Any], n: int, seconds: float, path: Path) -> None:
@@ -311,14 +314,16 @@ def draw(found: dict[str, Any], n: int, seconds: float, path: Path) -> None:
         weights=[event["weight"] for event in rounds],
         bins=[15.0 * i for i in range(int(seconds / 15) + 1)],
     )
-    below.axhline(15 * sum(1 / pace for pace in paces(n)), color="grey", linestyle="--", label="ideal throughput")
+    below.axhline(
+        15 * sum(1 / pace for pace in list_step_times(n)), color="grey", linestyle="--", label="ideal throughput"
+    )
     below.set(xlabel="time (s)", ylabel="committed\nsteps per 15 s")
     picture.legend(loc="outside lower center", ncols=4, frameon=False)
     picture.savefig(path)
 
 
 def main() -> None:
-    """Run both, print them, and draw the first."""
+    """Run fault-tolerant and synchronous training, print their goodput, and optionally plot the fault-tolerant run."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--processes", type=int, default=8)
     parser.add_argument("--seconds", type=float, default=180.0, help="of each run")
@@ -329,18 +334,18 @@ def main() -> None:
     options = parser.parse_args()
     result = {"machine": machine("machine"), "pipeline": repr(SYNC)}
     warm_up()
-    with tempfile.TemporaryDirectory() as name, tempfile.TemporaryDirectory() as calm:
+    with tempfile.TemporaryDirectory() as name, tempfile.TemporaryDirectory() as reference_folder:
         shape = options.processes, options.seconds, options.kill_every, Path(name)
-        undisturbed = Path(calm, "loss.json")
+        undisturbed = Path(reference_folder, "loss.json")
 
-        def nobody_dies() -> None:
-            found = chaos_with_rounds(options.processes, options.seconds, 0.0, Path(calm))
-            undisturbed.write_text(json.dumps(found["loss"]))
+        def run_without_failures() -> None:
+            report = chaos_with_rounds(options.processes, options.seconds, 0.0, Path(reference_folder))
+            undisturbed.write_text(json.dumps(report["loss"]))
 
-        beside = forked(nobody_dies, 0.0)
-        found = chaos_with_rounds(*shape, outages=options.outages)
-        os.waitpid(beside, 0)
-        found["loss over that of the undisturbed run"] = found["loss"] / json.loads(undisturbed.read_text())
+        reference_pid = forked(run_without_failures, 0.0)
+        report = chaos_with_rounds(*shape, outages=options.outages)
+        os.waitpid(reference_pid, 0)
+        report["loss over that of the undisturbed run"] = report["loss"] / json.loads(undisturbed.read_text())
         shown = (
             "rounds",
             "with other bits",
@@ -352,16 +357,16 @@ def main() -> None:
             "loss over that of the undisturbed run",
         )
         print(
-            f"rounds   {found['goodput']:6.1%} of all steps are in the common parameters; "
-            f"{len(found['killed'])} deaths, " + ", ".join(f"{key} {found[key]:.4g}" for key in shown)
+            f"rounds   {report['goodput']:6.1%} of all steps are in the common parameters; "
+            f"{len(report['killed'])} deaths, " + ", ".join(f"{key} {report[key]:.4g}" for key in shown)
         )
         if not options.only_rounds and not options.outages:
-            result["goodput in step"] = chaos_in_step(*shape)["goodput"]
+            result["goodput in step"] = run_synchronous_chaos(*shape)["goodput"]
             print(f"in step  {result['goodput in step']:6.1%}")
     if options.out:
-        result |= {key: value for key, value in found.items() if key != "events"}
+        result |= {key: value for key, value in report.items() if key != "events"}
         (RESULTS_DIR / "chaos.json").write_text(json.dumps(result, indent=1) + "\n")
-        draw(found, options.processes, options.seconds, options.out)
+        draw(report, options.processes, options.seconds, options.out)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Seconds until a joiner contributes: a 100 MB model behind 100 Mbit/s, with rounds every 5 seconds.
+"""Time until a newly joined worker contributes: a 100 MB model at 100 Mbit/s, with an outer step every 5 seconds.
 
 One member is running. The clock starts when the joiner calls `rounds` and stops at the end of the first round that
 holds its work. The lighthouse has its default timeouts; a step is a sleep of 0.25 s and a fixed update. Needs root.

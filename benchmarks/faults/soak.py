@@ -1,12 +1,12 @@
-"""Does anything grow or slow down over a long time? Mixed pipelines on real ranks, with errors in between.
+"""Soak test for leaks and slowdowns: run several pipelines on real ranks for a long time, with injected errors.
 
     python -m benchmarks soak --minutes 30 --ranks 4 --json benchmarks/results/soak.json
 
-Every round runs each pipeline once on every rank. After every tenth round one rank brings another tree, or raises in
-the middle of a call, which is an error on all ranks, and the next call works again. Now and then each rank notes its
-resident memory, open descriptors and threads, when it has collected garbage and malloc has given back what is free:
-what malloc keeps for later would look like a leak. In the end: the slope of memory with a 95 % interval (`trend.py`),
-and how the medians of times in the last third compare with the first.
+Each iteration runs every pipeline once on every rank. After every tenth iteration, one rank passes a mismatched tree or
+raises during a call. That call fails on all ranks, and the next one must work. Each rank periodically records its
+resident memory, open file descriptors and threads. It first collects garbage and trims the heap, because memory that
+malloc caches would look like a leak. The report gives the slope of memory with a 95 % confidence interval (`trend.py`),
+and the median times in the last third of the run relative to the first third.
 """
 
 from __future__ import annotations
@@ -43,8 +43,8 @@ Run = Callable[[], object]
 # One rank -----------------------------------------------------------------------------------------------------------
 
 
-def runs(tree: Tree) -> dict[str, Run]:
-    """What every round runs, by name; each ends with nothing under way."""
+def build_workloads(tree: Tree) -> dict[str, Run]:
+    """Return the workloads of one iteration, by name; each completes all of its communication before it returns."""
     feedback, buckets = pc.error_feedback(), pc.bucketize("1MiB")
     ring = pc.chain(buckets, pc.ring_reduce())
     direct = pc.all_to_all_avg()
@@ -59,20 +59,20 @@ def runs(tree: Tree) -> dict[str, Run]:
         "low rank, error feedback": lambda: low_rank(tree),
         "topk, error feedback": lambda: topk(tree),
         "start, wait": lambda: ring.start(tree).wait(),
-        "overlap": overlapped(ring),
-        "DDP hook": hooked(pc.chain(feedback, buckets, pc.compress("bf16"), pc.ring_reduce())),
+        "overlap": build_overlap_step(ring),
+        "DDP hook": build_ddp_step(pc.chain(feedback, buckets, pc.compress("bf16"), pc.ring_reduce())),
     }
 
 
-def model() -> nn.Module:
-    """Half a million parameters."""
+def build_model() -> nn.Module:
+    """Return an MLP with half a million parameters."""
     torch.manual_seed(0)
     return nn.Sequential(nn.Linear(256, 512), nn.ReLU(), nn.Linear(512, 512), nn.ReLU(), nn.Linear(512, 256))
 
 
-def overlapped(pipeline: pc.Pipeline) -> Run:
-    """Training steps under `pc.overlap`."""
-    net = model()
+def build_overlap_step(pipeline: pc.Pipeline) -> Run:
+    """Return a function that runs forward and backward under `pc.overlap`."""
+    net = build_model()
     handle = pc.overlap(pipeline, net)
     x = torch.randn(8, 256)
 
@@ -84,9 +84,9 @@ def overlapped(pipeline: pc.Pipeline) -> Run:
     return run
 
 
-def hooked(pipeline: pc.Pipeline) -> Run:
-    """Training steps under DDP with a hook."""
-    ddp = nn.parallel.DistributedDataParallel(model())
+def build_ddp_step(pipeline: pc.Pipeline) -> Run:
+    """Return a function that runs forward and backward under DDP, with `pipeline` as the communication hook."""
+    ddp = nn.parallel.DistributedDataParallel(build_model())
     ddp.register_comm_hook(None, pc.as_ddp_hook(pipeline, ddp))
     x = torch.randn(8, 256)
 
@@ -97,8 +97,8 @@ def hooked(pipeline: pc.Pipeline) -> Run:
     return run
 
 
-def fail(rank: int, turn: int) -> None:
-    """An error on all ranks: rank 1 brings a leaf of another shape, or raises in the middle of a call."""
+def inject_error(rank: int, turn: int) -> None:
+    """Check that a call raises when rank 1 passes a leaf of another shape or fails during the call."""
     mismatch = turn % (2 * ERROR_EVERY) != 0
     expected: type[Exception] = pc.TreeMismatchError if mismatch else Exception
     try:
@@ -112,50 +112,53 @@ def fail(rank: int, turn: int) -> None:
 
 
 def raise_on_rank_1(tree: Tree) -> Tree:
-    """A map that fails on one rank."""
+    """Raise on rank 1, and return `tree` unchanged on the other ranks."""
     if dist.get_rank() == 1:
         raise RuntimeError("on purpose")
     return tree
 
 
 def soak(seconds: float, out: str) -> None:
-    """Run rounds for so long; every rank writes what it saw."""
+    """Repeat the workloads for `seconds`, and write this rank's timings and resource usage to a file."""
     torch.set_num_threads(1)
     dist.init_process_group("gloo", timeout=timedelta(seconds=60))
     rank = dist.get_rank()
-    every = runs(gradients(transformer(blocks=1, vocabulary=1024)))  # 4 MB
-    # Room for all that is noted, touched in advance: a list that grows would look like a leak.
+    workloads = build_workloads(gradients(transformer(blocks=1, vocabulary=1024)))  # 4 MB
+    # Preallocate and touch the sample buffers, because a growing list would look like a leak.
     capacity = 1000 + round(50 * seconds)
-    taken = torch.zeros(capacity, len(every), dtype=torch.float64)
+    timings = torch.zeros(capacity, len(workloads), dtype=torch.float64)
     levels = torch.zeros(400, 4, dtype=torch.float64)
-    apart = max(1.0, seconds / 390)
-    turn = noted = errors = 0
-    go_on = torch.ones(1)
+    sample_interval = max(1.0, seconds / 390)
+    turn = sample_count = errors = 0
+    keep_running = torch.ones(1)
     begin = time.monotonic()
-    while go_on and turn < capacity:
-        for place, run in enumerate(every.values()):
+    while keep_running and turn < capacity:
+        for place, run in enumerate(workloads.values()):
             dist.barrier()
             start = time.perf_counter()
             run()
-            taken[turn, place] = time.perf_counter() - start
+            timings[turn, place] = time.perf_counter() - start
         turn += 1
         if turn % ERROR_EVERY == 0:
-            fail(rank, turn)
+            inject_error(rank, turn)
             errors += 1
         now = time.monotonic() - begin
-        if now >= noted * apart and noted < len(levels):
-            levels[noted] = torch.tensor([now, *level()], dtype=torch.float64)
-            noted += 1
-        go_on.fill_(now < seconds)
-        dist.broadcast(go_on, 0)
-    seen = {"taken": dict(zip(every, taken[:turn].t().tolist(), strict=True)), "levels": levels[:noted].tolist()}
-    Path(f"{out}.{rank}").write_text(json.dumps({**seen, "errors": errors}))
+        if now >= sample_count * sample_interval and sample_count < len(levels):
+            levels[sample_count] = torch.tensor([now, *read_resource_usage()], dtype=torch.float64)
+            sample_count += 1
+        keep_running.fill_(now < seconds)
+        dist.broadcast(keep_running, 0)
+    measurements = {
+        "taken": dict(zip(workloads, timings[:turn].t().tolist(), strict=True)),
+        "levels": levels[:sample_count].tolist(),
+    }
+    Path(f"{out}.{rank}").write_text(json.dumps({**measurements, "errors": errors}))
     dist.barrier()
     dist.destroy_process_group()
 
 
-def level() -> tuple[int, int, int]:
-    """Bytes of resident memory, open descriptors, threads."""
+def read_resource_usage() -> tuple[int, int, int]:
+    """Return the resident memory in bytes, the number of open file descriptors, and the number of threads."""
     gc.collect()
     ctypes.CDLL(None).malloc_trim(0)
     pages = int(Path("/proc/self/statm").read_text().split()[1])
@@ -163,11 +166,11 @@ def level() -> tuple[int, int, int]:
     return pages * os.sysconf("SC_PAGE_SIZE"), descriptors, threads
 
 
-# What the ranks saw -------------------------------------------------------------------------------------------------
+# Summary ------------------------------------------------------------------------------------------------------------
 
 
-def summary(ranks: Sequence[dict[str, Any]]) -> dict[str, Any]:
-    """The figures of the run; the worst rank's where ranks differ."""
+def summarize_run(ranks: Sequence[dict[str, Any]]) -> dict[str, Any]:
+    """Summarize resource growth and timing drift, using the worst rank for each figure."""
     slopes = [slope([row[0] for row in each["levels"]], [row[1] for row in each["levels"]]) for each in ranks]
     pipelines = {}
     for name in ranks[0]["taken"]:
@@ -183,12 +186,12 @@ def summary(ranks: Sequence[dict[str, Any]]) -> dict[str, Any]:
         "descriptors": growth([[row[2] for row in each["levels"]] for each in ranks]),
         "threads": growth([[row[3] for row in each["levels"]] for each in ranks]),
         "pipelines": pipelines,
-        "levels": [thinned(each["levels"]) for each in ranks],
+        "levels": [downsample(each["levels"]) for each in ranks],
     }
 
 
-def thinned(levels: Sequence[Sequence[float]]) -> list[list[float]]:
-    """At most 120 of the samples, evenly."""
+def downsample(levels: Sequence[Sequence[float]]) -> list[list[float]]:
+    """Return evenly spaced samples, rounded to one decimal; a long series is reduced to between 120 and 239."""
     step = max(1, len(levels) // 120)
     return [[round(value, 1) for value in row] for row in levels[::step]]
 
@@ -197,7 +200,7 @@ def thinned(levels: Sequence[Sequence[float]]) -> list[list[float]]:
 
 
 def main() -> None:
-    """Run the ranks, print what they saw, and write it."""
+    """Launch the ranks, print the summary, and optionally write it as JSON."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--minutes", type=float, default=30)
     parser.add_argument("--ranks", type=int, default=4)
@@ -208,7 +211,7 @@ def main() -> None:
         soak(60 * args.minutes, args.on_rank)
         return
     netlab.exit_on_sigterm()
-    about = machine("machine")
+    machine_info = machine("machine")
     with tempfile.TemporaryDirectory() as folder:
         out = f"{folder}/rank"
         command = [sys.executable, "-m", __spec__.name, "--minutes", str(args.minutes), "--on-rank", out]
@@ -218,17 +221,17 @@ def main() -> None:
             sys.exit(f"soak: {error}")
         except KeyboardInterrupt:
             sys.exit(130)
-        seen = [json.loads(Path(f"{out}.{rank}").read_text()) for rank in range(args.ranks)]
-    found = {"machine": about, "minutes": args.minutes, **summary(seen)}
-    for each in found["memory_slopes"]:
+        measurements = [json.loads(Path(f"{out}.{rank}").read_text()) for rank in range(args.ranks)]
+    report = {"machine": machine_info, "minutes": args.minutes, **summarize_run(measurements)}
+    for each in report["memory_slopes"]:
         print(f"memory {each['mb_per_hour']:+.1f} MB/hour, 95 % between {each['low']:+.1f} and {each['high']:+.1f}")
-    print(f"descriptors {found['descriptors']}, threads {found['threads']}, errors {found['errors_recovered']}")
-    for name, each in found["pipelines"].items():
-        shown = f"{each['first_third'] * 1e3:.1f} -> {each['last_third'] * 1e3:.1f} ms, x {each['drift']:.2f}"
-        print(f"  {name:26} {each['calls']} calls, {shown}")
+    print(f"descriptors {report['descriptors']}, threads {report['threads']}, errors {report['errors_recovered']}")
+    for name, each in report["pipelines"].items():
+        text = f"{each['first_third'] * 1e3:.1f} -> {each['last_third'] * 1e3:.1f} ms, x {each['drift']:.2f}"
+        print(f"  {name:26} {each['calls']} calls, {text}")
     if args.json:
         args.json.parent.mkdir(parents=True, exist_ok=True)
-        args.json.write_text(json.dumps(found, separators=(",", ":")) + "\n")
+        args.json.write_text(json.dumps(report, separators=(",", ":")) + "\n")
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""PowerSGD as a communication hook of DistributedDataParallel: torch's own beside `pc.as_ddp_hook(low_rank)`.
+"""Compare the robustness of two PowerSGD hooks for DDP: torch's, and `pc.as_ddp_hook(low_rank)`.
 
 Each case trains a small model for 20 steps on 4 gloo ranks, in processes of its own that are ended after a time limit,
 since torch's hook hangs. Training stops at gradients that are NaN or infinite.
@@ -34,7 +34,7 @@ HOOKS = {"torch": "torch powerSGD_hook, rank 2", "ptcollect": "pc.as_ddp_hook, l
 
 
 def train(hook: str, case: str, out: Path) -> None:
-    """Train on this rank, and write how it went after every step, so that an abort leaves its mark too."""
+    """Train on this rank, and write the progress to a file after every step, so that it survives an abort."""
     torch.set_num_threads(1)
     torch.manual_seed(0)
     dist.init_process_group("gloo", timeout=timedelta(seconds=10))
@@ -57,7 +57,7 @@ def train(hook: str, case: str, out: Path) -> None:
 
 
 def register(hook: str, ddp: nn.parallel.DistributedDataParallel) -> None:
-    """Give `ddp` the hook, with a rank of 2 from the first step that torch allows on."""
+    """Register torch's or ptcollect's rank-2 PowerSGD hook on `ddp`, compressing from the earliest possible step."""
     if hook == "ptcollect":
         sync = pc.chain(pc.error_feedback(), pc.low_rank(2), pc.bucketize(), pc.ring_reduce())
         ddp.register_comm_hook(None, pc.as_ddp_hook(sync, ddp))
@@ -70,25 +70,25 @@ def register(hook: str, ddp: nn.parallel.DistributedDataParallel) -> None:
     ddp.register_comm_hook(state, powerSGD_hook.powerSGD_hook)
 
 
-# All ----------------------------------------------------------------------------------------------------------------
+# Launcher -----------------------------------------------------------------------------------------------------------
 
 
 def outcome(hook: str, case: str, limit: float) -> tuple[int, str]:
-    """Run one case on all ranks, for `limit` seconds at most: steps made by all ranks, and how it ended."""
+    """Run one case for at most `limit` seconds; return the steps that all ranks completed, and how the run ended."""
     with tempfile.TemporaryDirectory() as folder:
         out = Path(folder) / "rank"
         command = [sys.executable, "-m", __spec__.name, hook, case, str(out)]
         try:
             netlab.run_ranks(command, WORLD_SIZE, None, limit, {"TORCH_CPP_LOG_LEVEL": "FATAL"})
-            ended = "finishes"
+            status = "finishes"
         except netlab.NetlabError as error:
-            ended = f"hangs, stopped after {limit:g} s" if "still running" in str(error) else f"fails: {error}"
-        wrote = [tuple(map(int, file.read_text().split())) for file in Path(folder).iterdir()]
-    steps = min((step for step, _ in wrote), default=0) if len(wrote) == WORLD_SIZE else 0
-    bad = max((numbers for _, numbers in wrote), default=0)
+            status = f"hangs, stopped after {limit:g} s" if "still running" in str(error) else f"fails: {error}"
+        reports = [tuple(map(int, file.read_text().split())) for file in Path(folder).iterdir()]
+    steps = min((step for step, _ in reports), default=0) if len(reports) == WORLD_SIZE else 0
+    bad = max((numbers for _, numbers in reports), default=0)
     if bad:
         return steps - 1, f"{bad} numbers of the gradients not finite at step {steps}"
-    return steps, ended
+    return steps, status
 
 
 if __name__ == "__main__":

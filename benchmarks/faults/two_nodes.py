@@ -123,7 +123,7 @@ class Run:
             self.wait_until(lambda: all(process.poll() == 0 for process in processes), processes, 0.1)
 
     def train_until_killed(self, kill: Kill) -> dict[str, Any]:
-        """Launch, carry out `kill`, and return where it landed."""
+        """Launch training, kill nodes as `kill` specifies, and report the timing and the files left on disk."""
         watched = self.get_output(kill.nodes[0])
         with self.launch_nodes() as processes:
             self.wait_until(lambda: find_newest_step(watched) >= kill.step, processes, 0.002)
@@ -169,7 +169,7 @@ def is_saving(output: Path) -> bool:
 
 
 def draw_kills(generator: random.Random) -> list[Kill]:
-    """Draw one kill in each `STRIDE` steps, late enough to follow a checkpoint of the same launch."""
+    """Schedule one random kill per `STRIDE` steps, late enough that each launch first completes a checkpoint."""
     in_saves, kills = generator.sample(range(KILLS), KILLS_IN_SAVES), []
     for index in range(KILLS):
         step = (index + 1) * STRIDE - generator.choice((0, SAVE_STEPS))
@@ -200,7 +200,10 @@ def measure_kills(network: netlab.Network, inputs: Path, name: str, sync: str, k
 
 
 def read_sent_bytes(interface: str, prefix: Sequence[str] = ()) -> int:
-    """Read the counter of the link of the node that `prefix` enters. Traffic within it uses the loopback device."""
+    """Return the bytes sent on `interface`, in the network namespace that the command prefix `prefix` enters.
+
+    Traffic within a node uses the loopback device, and is not counted.
+    """
     command = [*prefix, "ip", "-json", "-stats", "link", "show", interface]
     return json.loads(subprocess.check_output(command))[0]["stats64"]["tx"]["bytes"]
 

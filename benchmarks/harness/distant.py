@@ -1,11 +1,11 @@
-"""Links as they are: a rate each way, a delay that varies, frames that get lost, and one rank slower than the others.
+"""Emulate wide-area links: upload and download rates, delay with jitter, packet loss, and one slower rank.
 
     python -m benchmarks distant -n 4 --link home -- python -m ptcollect bench
     python -m benchmarks distant --rate 10mbit --down 50mbit --round-trip 60 --jitter 20 --loss 0.1 -- python x.py
 
-Kernels without netem know no delay. So each rank's namespace gets two taps: the first has the rank's address, and vde's
-`wirefilter` carries frames from it to the second, late; that one is bridged with the port that netlab shapes. Needs
-Debian's vde-switch and vde-wirefilter beside what netlab needs.
+Kernels without netem cannot add delay, so each rank's namespace gets two tap devices. The first has the rank's address,
+and vde's `wirefilter` forwards its frames to the second with a delay. The second is bridged with the port that netlab
+shapes. Needs Debian's vde-switch and vde-wirefilter in addition to netlab's requirements.
 """
 
 from __future__ import annotations
@@ -28,24 +28,24 @@ NEAR, FAR, BRIDGE = "wan0", "wan1", "wan"
 
 @dataclass(frozen=True)
 class Distant:
-    """What lies between the ranks."""
+    """The properties of an emulated wide-area link between ranks."""
 
     rate: str | None
-    """What each rank can send, as tc writes it; None: plain loopback."""
+    """Each rank's upload rate, in tc's notation; None means plain loopback."""
     down: str | None = None
-    """What it can receive, if that is another rate."""
+    """Each rank's download rate, if it differs from `rate`."""
     round_trip: float = 0.0
-    """Milliseconds."""
+    """The round-trip time in milliseconds."""
     jitter: float = 0.0
-    """Milliseconds by which that may be more or less."""
+    """The largest deviation of the round-trip time, in milliseconds."""
     loss: float = 0.0
-    """Percent of the frames that get lost on their way."""
+    """The percentage of frames that are dropped."""
     slowest: str | None = None
-    """What the last rank can send, where that is less."""
+    """The last rank's upload rate, if it is lower than `rate`."""
     tcp: str | None = None
     """The congestion control of the ranks; None: the machine's."""
     about: str = ""
-    """In words."""
+    """A description for display."""
 
 
 LINKS = {
@@ -60,7 +60,7 @@ LINKS = {
 
 @contextmanager
 def network(n: int, link: Distant) -> Iterator[netlab.Network]:
-    """`n` ranks with such links between them."""
+    """Create and yield a network of `n` ranks whose links have the properties in `link`."""
     wired = link.round_trip or link.jitter or link.loss
     missing = [tool for tool in ("vde_switch", "wirefilter") if wired and shutil.which(tool) is None]
     if missing:
@@ -79,7 +79,7 @@ def network(n: int, link: Distant) -> Iterator[netlab.Network]:
 
 @contextmanager
 def _wire(inside: tuple[str, ...], rank: int, folder: Path, link: Distant) -> Iterator[None]:
-    """Put a wire that is slow and loses frames between a rank and its port."""
+    """Add delay and packet loss between a rank and its network port, for the duration of the context."""
     # A frame passes two wires on its way, and an answer two more.
     delay, loss = f"{link.round_trip / 4:g}+{link.jitter / 4:g}U", f"{link.loss / 2:g}"
     address = f"10.77.0.{rank + 1}/16"
@@ -100,23 +100,23 @@ def _wire(inside: tuple[str, ...], rank: int, folder: Path, link: Distant) -> It
         ("vde_switch", "--hub", "--tap", NEAR, "--sock", str(folder)),
         ("wirefilter", "-v", f"{folder}:tap://{FAR}", "-d", delay, "-l", loss),
     )
-    started: list[subprocess.Popen[bytes]] = []
+    processes: list[subprocess.Popen[bytes]] = []
     try:
         for command in wires:
             die_with_us = ("setpriv", "--pdeathsig", "KILL", "--")  # alone, a wirefilter spins
             argv = [*die_with_us, *inside, *command]
-            started.append(subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL))
+            processes.append(subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL))
             while not (folder / "ctl").exists():
                 time.sleep(0.02)
         yield
     finally:
-        for process in reversed(started):
+        for process in reversed(processes):
             process.kill()
             process.wait()
 
 
 def main() -> None:
-    """Run a command on every rank behind such links."""
+    """Run a command on every rank over emulated wide-area links."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("-n", type=int, default=4, help="ranks (default 4)")
     parser.add_argument("--link", choices=LINKS, help="one of those in the benchmarks, in place of the options below")

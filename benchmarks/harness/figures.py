@@ -1,4 +1,4 @@
-"""What the harness measures: a `Row` of samples with the limit that physics sets, and what is made of it."""
+"""Benchmark results: rows of samples with their theoretical limits, ratios, formatting, and machine details."""
 
 from __future__ import annotations
 
@@ -19,13 +19,16 @@ from benchmarks import ROOT
 
 @dataclass(frozen=True)
 class Row:
-    """One contender of one scenario. Rows of one scenario, link, world and size were measured in turn, in one run."""
+    """The samples of one method in one scenario.
+
+    Rows with the same scenario, link, world size and tree size were measured interleaved, in one run.
+    """
 
     scenario: str
     link: str
-    """As tc writes it, ``loopback``, or empty where nothing travels."""
+    """The rate in tc's notation, ``loopback``, or empty if nothing is sent."""
     world: int
-    """Ranks; 1 where nothing travels."""
+    """The world size; 1 if nothing is sent."""
     size: int
     """Bytes of the tree; 0 where there is none."""
     key: str
@@ -34,25 +37,25 @@ class Row:
     """``s``, ``B``, ``copies`` or ``steps``."""
     samples: list[float]
     baseline: str = ""
-    """Key of the row that ratios are to."""
+    """The key of the row that is the denominator of ratios."""
     limit: float | None = None
-    """The least that is possible, in `unit`."""
+    """The best possible value, in `unit`."""
     limit_is: str = ""
     note: str = ""
 
     @property
     def median(self) -> float:
-        """Of the samples."""
+        """The median of the samples."""
         return median(self.samples)
 
     @property
     def group(self) -> tuple[str, str, int, int]:
-        """What rows that may be compared have in common."""
+        """The key that comparable rows share: scenario, link, world size and tree size."""
         return (self.scenario, self.link, self.world, self.size)
 
     @property
     def reached(self) -> float | None:
-        """The share of the limit that the median reaches: 1 is as good as can be."""
+        """The efficiency of the median relative to the theoretical limit, where 1 is optimal; None without a limit."""
         if self.limit is None:
             return None
         return self.median / self.limit if self.unit == "steps" else self.limit / self.median
@@ -60,7 +63,7 @@ class Row:
 
 @dataclass(frozen=True)
 class Ratio:
-    """The quotients of two rows, sample by sample: what slows one round down slows both."""
+    """The median and spread of the ratios of paired samples. Pairing cancels noise that slows a whole repetition."""
 
     median: float
     low: float
@@ -72,7 +75,7 @@ class Ratio:
 
 
 def ratio(ours: Sequence[float], theirs: Sequence[float]) -> Ratio:
-    """Compare two lists of samples round by round."""
+    """Return the median and spread of the ratios ``ours[i] / theirs[i]``."""
     values = [a / b for a, b in zip(ours, theirs, strict=True)]
     if len(values) < 4:
         return Ratio(median(values), min(values), max(values))
@@ -82,7 +85,7 @@ def ratio(ours: Sequence[float], theirs: Sequence[float]) -> Ratio:
 
 @dataclass(frozen=True)
 class Results:
-    """One run: the machine, and every row."""
+    """The results of one benchmark run, with a description of the machine."""
 
     machine: Mapping[str, Any]
     rows: list[Row]
@@ -90,45 +93,45 @@ class Results:
     """What was not measured, and why."""
 
     def find(self, scenario: str, link: str, world: int, size: int, key: str) -> Row | None:
-        """The row of these, if there is one; size 0 stands for any."""
+        """Return the first row that matches the arguments, or None; a `size` of 0 matches any size."""
         for row in self.rows:
             if (row.scenario, row.link, row.world, row.key) == (scenario, link, world, key) and size in (0, row.size):
                 return row
         return None
 
     def groups(self) -> dict[tuple[str, str, int, int], list[Row]]:
-        """The rows by what they have in common, in the order in which they were measured."""
-        found: dict[tuple[str, str, int, int], list[Row]] = {}
+        """Return the rows grouped by `Row.group`, in the order in which they were measured."""
+        rows_by_group: dict[tuple[str, str, int, int], list[Row]] = {}
         for row in self.rows:
-            found.setdefault(row.group, []).append(row)
-        return found
+            rows_by_group.setdefault(row.group, []).append(row)
+        return rows_by_group
 
     def as_json(self) -> dict[str, Any]:
-        """What `from_json` reads; samples have six digits."""
+        """Return a JSON-serializable dict for `from_json`, with samples rounded to six significant digits."""
         rows = [{**asdict(row), "samples": [float(f"{x:.6g}") for x in row.samples]} for row in self.rows]
         return {"machine": dict(self.machine), "rows": rows, "skipped": self.skipped}
 
     @classmethod
     def from_json(cls, data: Mapping[str, Any]) -> Results:
-        """The results that a run wrote."""
+        """Rebuild the results from the output of `as_json`."""
         return cls(data["machine"], [Row(**row) for row in data["rows"]], data["skipped"])
 
 
-# Numbers as people read them ----------------------------------------------------------------------------------------
+# Formatting ---------------------------------------------------------------------------------------------------------
 
 
 def in_unit(value: float, unit: str) -> str:
-    """A value with three digits and a fitting unit."""
+    """Format `value` with about three significant digits and a suitable unit."""
     if unit == "s":
         scale, name = next(((s, n) for s, n in ((1.0, "s"), (1e-3, "ms")) if value >= s), (1e-6, "us"))
-        return f"{_three(value / scale)} {name}"
+        return f"{_format_three_digits(value / scale)} {name}"
     if unit == "B":
         return byte_size(round(value))
-    return _three(value) if unit == "copies" else f"{value:g} {unit}"
+    return _format_three_digits(value) if unit == "copies" else f"{value:g} {unit}"
 
 
 def byte_size(size: int) -> str:
-    """Bytes in powers of 1024, or of 1000 where those are rounder."""
+    """Format a byte count in KiB or MiB if it is an exact multiple, and otherwise in decimal units."""
     for scale, name in ((2**20, "MiB"), (2**10, "KiB")):
         if scale <= size < 1024 * scale and size % scale == 0:
             return f"{size // scale} {name}"
@@ -138,7 +141,7 @@ def byte_size(size: int) -> str:
     return f"{size} B"
 
 
-def _three(value: float) -> str:
+def _format_three_digits(value: float) -> str:
     return f"{value:.0f}" if value >= 100 else f"{value:.1f}" if value >= 10 else f"{value:.2f}"
 
 
@@ -154,34 +157,34 @@ def table(header: Sequence[str], lines: Iterable[Sequence[str]], left: int = 1) 
     return "\n".join(f"| {' | '.join(line)} |" for line in [aligned[0], rule, *aligned[1:]])
 
 
-# Where it was measured ----------------------------------------------------------------------------------------------
+# Machine details ----------------------------------------------------------------------------------------------------
 
 
 def machine(tcp: str) -> dict[str, Any]:
-    """The machine, its software, the date and the revision of this code."""
+    """Return a description of the hardware, software versions, date and git revision."""
     system = Path("/proc/sys/net/ipv4/tcp_congestion_control")
-    own = system.read_text().strip() if system.exists() else "unknown"
+    default_tcp = system.read_text().strip() if system.exists() else "unknown"
     return {
-        "cpu": _cpu(),
+        "cpu": _read_cpu_name(),
         "cores": os.cpu_count(),
         "load_before": round(os.getloadavg()[0], 2),
         "kernel": platform.release(),
         "python": platform.python_version(),
         "torch": version("torch"),
-        "tcp_loopback": own,
-        "tcp_shaped": own if tcp == "machine" else tcp,
+        "tcp_loopback": default_tcp,
+        "tcp_shaped": default_tcp if tcp == "machine" else tcp,
         "date": datetime.now(timezone.utc).strftime("%Y-%m-%d %H:%M UTC"),
-        "revision": _revision(),
+        "revision": _read_revision(),
     }
 
 
-def _cpu() -> str:
-    found = re.search(r"model name\s*:\s*(.+)", Path("/proc/cpuinfo").read_text())
-    return found[1].strip() if found else platform.processor()
+def _read_cpu_name() -> str:
+    match = re.search(r"model name\s*:\s*(.+)", Path("/proc/cpuinfo").read_text())
+    return match[1].strip() if match else platform.processor()
 
 
-def _revision() -> str:
-    # The owner of the files need not be who runs this, which is root behind shaped links.
+def _read_revision() -> str:
+    # Shaped links run as root, which may not own the repository.
     git = ["git", "-c", f"safe.directory={ROOT}", "-C", str(ROOT)]
     revision = subprocess.run([*git, "rev-parse", "--short=10", "HEAD"], capture_output=True, text=True, check=False)
     outputs = [":!benchmarks/results", ":!docs", ":!README.md"]  # an earlier benchmark may have written them

@@ -38,7 +38,10 @@ PIPELINES = {
 
 
 def wrap_in_ddp(model: nn.Module, hook: str, *, bucket_view: bool = True) -> nn.parallel.DistributedDataParallel:
-    """Wrap a model that is equal on all ranks, and register a key of `RIVALS` or `PIPELINES`."""
+    """Wrap `model` in DDP and register the communication hook named `hook`, a key of `RIVALS` or `PIPELINES`.
+
+    The model must already be equal on all ranks.
+    """
     one_bucket = hook == "powersgd" and dist.get_backend() == "gloo"  # with several, that hook hangs on gloo
     ddp = nn.parallel.DistributedDataParallel(
         model, gradient_as_bucket_view=bucket_view, init_sync=False, bucket_cap_mb=10_000 if one_bucket else None

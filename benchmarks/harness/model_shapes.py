@@ -1,4 +1,4 @@
-"""Names and shapes of the trainable parameters of well-known models, and a module that has only those."""
+"""Names and shapes of the trainable parameters of well-known models, and a stub module with those parameters."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ Shapes = dict[str, tuple[int, ...]]
 
 
 def describe_gpt2() -> Shapes:
-    """GPT-2 small, with 124M parameters."""
+    """Return the parameter shapes of GPT-2 small, with 124M parameters."""
     width = 768
     layer = {
         "ln_1": (width,),
@@ -31,7 +31,7 @@ def describe_gpt2() -> Shapes:
 
 
 def describe_llama(*, layers: int, width: int, kv_width: int, mlp_width: int, is_tied: bool) -> Shapes:
-    """Llama 3. With `is_tied`, the output layer shares the embedding."""
+    """Return the parameter shapes of Llama 3. With `is_tied`, the output layer shares the embedding."""
     embedding = (128256, width)
     layer = {
         "self_attn.q_proj": (width, width),
@@ -58,7 +58,7 @@ describe_llama_8b = partial(describe_llama, layers=32, width=4096, kv_width=1024
 
 
 def describe_lora() -> Shapes:
-    """Adapters of rank 16 on every projection of Llama 8B."""
+    """Return the shapes of rank-16 LoRA adapters on every projection of Llama 8B."""
     shapes = {}
     for path, shape in describe_llama_8b().items():
         if path.endswith("_proj.weight"):
@@ -69,7 +69,7 @@ def describe_lora() -> Shapes:
 
 
 def describe_resnet50() -> Shapes:
-    """ResNet-50, with torchvision's names."""
+    """Return the parameter shapes of ResNet-50, with torchvision's names."""
     shapes, channels = {}, 64
 
     def add_convolution(name: str, norm: str, *shape: int) -> None:

@@ -16,16 +16,16 @@ import torch
 
 
 def victims(n: int, begin: float, end: float, every: float) -> Any:
-    """Who is to be killed, when it is time; nobody in the last 15 seconds."""
-    chance, at = random.Random(1), begin + every
-    while every and at < end - 15:
-        time.sleep(max(0.0, at - time.time()))
-        yield chance.randrange(n)
-        at += every
+    """Yield the index of a random worker to kill every `every` seconds, except in the last 15 seconds."""
+    generator, kill_time = random.Random(1), begin + every
+    while every and kill_time < end - 15:
+        time.sleep(max(0.0, kill_time - time.time()))
+        yield generator.randrange(n)
+        kill_time += every
 
 
 def forked(function: Callable[[], None], wait: float) -> int:
-    """A process that runs `function` after `wait` seconds."""
+    """Fork a process that runs `function` after `wait` seconds, and return its PID."""
     process = os.fork()
     if not process:
         try:
@@ -41,13 +41,13 @@ def forked(function: Callable[[], None], wait: float) -> int:
 
 
 def kill(process: int) -> None:
-    """As an outage would."""
+    """Kill a child process with SIGKILL, to simulate a crash, and wait for it."""
     os.kill(process, signal.SIGKILL)
     os.waitpid(process, 0)
 
 
 def free_port() -> int:
-    """One that nobody listens on."""
-    with socket.socket() as taken:
-        taken.bind(("127.0.0.1", 0))
-        return int(taken.getsockname()[1])
+    """Return an unused TCP port on localhost."""
+    with socket.socket() as probe:
+        probe.bind(("127.0.0.1", 0))
+        return int(probe.getsockname()[1])

@@ -20,7 +20,7 @@ LOSSLESS, BF16 = 1e-5, 2e-2  # how far a result may be from the baseline's, rela
 
 @dataclass(frozen=True)
 class Contender:
-    """One way to average a tree; `prepare` is not timed, and without a tolerance the result is not checked."""
+    """An averaging method to benchmark; `prepare` is not timed, and without a tolerance the result is not checked."""
 
     key: str
     title: str
@@ -31,15 +31,15 @@ class Contender:
 
 @dataclass(frozen=True)
 class Measured:
-    """One number per round, the worst over the ranks: seconds or bytes."""
+    """One method's samples, in seconds or bytes: one per repetition, from the worst rank."""
 
     key: str
     title: str
     samples: list[float]
     baseline: str = ""
-    """Key of the contender that ratios are to."""
+    """The key of the contender that is the denominator of ratios."""
     sent_bytes: float | None = None
-    """By one rank in one call, headers left out."""
+    """The bytes that one rank sends in one call, excluding headers."""
     size: int = 0
     """Bytes of the tree."""
 
@@ -73,7 +73,7 @@ def block(width: int) -> Tree:
 
 
 def gradients(shapes: Tree) -> Tree:
-    """Random gradients of these shapes, other ones on every rank."""
+    """Return random gradients of the given shapes, different on every rank."""
     generator = torch.Generator().manual_seed(dist.get_rank())
     tree: Tree = rebuild(shapes, (torch.randn(shape, generator=generator) for shape in leaves(shapes)))
     return tree
@@ -86,12 +86,12 @@ def leaves(tree: Any) -> list[Any]:
 
 def paths(tree: Tree) -> list[str]:
     """The dotted paths of the leaves, in the order of `leaves`."""
-    below = {name: paths(child) if isinstance(child, dict) else [""] for name, child in tree.items()}
-    return [f"{name}.{path}".rstrip(".") for name, rest in below.items() for path in rest]
+    child_paths = {name: paths(child) if isinstance(child, dict) else [""] for name, child in tree.items()}
+    return [f"{name}.{path}".rstrip(".") for name, rest in child_paths.items() for path in rest]
 
 
 def rebuild(tree: Any, values: Iterator[Any]) -> Any:
-    """Nested dicts of the same shape with these leaves."""
+    """Return nested dicts with the structure of `tree` and leaves taken from `values`."""
     return {name: rebuild(child, values) for name, child in tree.items()} if isinstance(tree, dict) else next(values)
 
 
@@ -101,13 +101,13 @@ def nbytes(tree: Tree) -> int:
 
 
 def copied(tree: Tree) -> Tree:
-    """The tree in storage of its own, for contenders that overwrite it."""
+    """Return a deep copy of `tree`, for methods that overwrite their input."""
     result: Tree = rebuild(tree, (leaf.clone() for leaf in leaves(tree)))
     return result
 
 
 def flatten(tree: Tree) -> torch.Tensor:
-    """All leaves in one new vector."""
+    """Concatenate all leaves into a new vector."""
     return torch.cat([leaf.reshape(-1) for leaf in leaves(tree)])
 
 
@@ -119,7 +119,7 @@ def unflatten(flat: torch.Tensor, tree: Tree) -> Tree:
 
 
 def flat_all_reduce(tree: Tree) -> Tree:
-    """What one writes by hand: flatten, all_reduce, divide, unflatten (as views)."""
+    """Average `tree` with plain torch, as a baseline: flatten, all-reduce, divide, and unflatten as views."""
     flat = flatten(tree)
     dist.all_reduce(flat)
     flat /= dist.get_world_size()
@@ -130,18 +130,21 @@ def flat_all_reduce(tree: Tree) -> Tree:
 
 
 def check(contender: Contender, tree: Tree, expected: Tree | None = None) -> float:
-    """The bytes that a call sends from here; raise if its result, with what it keeps back, is too far from the mean."""
+    """Run `contender` once, and return the bytes that this rank sent.
+
+    Raise if the result, plus any error-feedback residual, differs from the mean by more than the tolerance.
+    """
     with pc.traffic() as traffic:
         result = contender.run(contender.prepare(tree))
     n = dist.get_world_size()
-    sent = traffic.bytes or nbytes(tree) * 2 * (n - 1) / n  # not ours: a dense ring
+    sent = traffic.bytes or nbytes(tree) * 2 * (n - 1) / n  # assume a dense ring if ptcollect sent nothing
     if contender.tolerance is None:
         return sent
     wanted, got = leaves(flat_all_reduce(tree) if expected is None else expected), leaves(result)
     if isinstance(contender.run, Carried):
-        # The first call of this state: nothing is lost, so the mean is what came out and what all ranks keep of it.
-        kept = pc.ring_reduce()(contender.run.state["error_feedback"]["residual"])
-        got = [have + kept[path] for have, path in zip(got, paths(tree), strict=True)]
+        # After the first call, the result plus the mean residual equals the exact mean.
+        residual = pc.ring_reduce()(contender.run.state["error_feedback"]["residual"])
+        got = [have + residual[path] for have, path in zip(got, paths(tree), strict=True)]
     for index, (want, have) in enumerate(zip(wanted, got, strict=True)):
         error = float((have - want).abs().max() / want.abs().max())
         if not error <= contender.tolerance:
@@ -179,32 +182,32 @@ def compare(
 def time_in_turn(
     contenders: Sequence[Contender], tree: Tree, *, seconds: float, calls: int = 1, rounds: int = 30, least: int = 3
 ) -> list[list[float]]:
-    """Seconds of one call, per contender and round; every round starts with another contender.
+    """Return the seconds per call, by contender and repetition; the order of the contenders rotates each repetition.
 
     Args:
-        contenders: what to time; warm already.
-        tree: what each is given.
-        seconds: no round begins after this time.
-        calls: in a row in one sample.
-        rounds: at most.
-        least: rounds, however long they take.
+        contenders: the methods to time, already warmed up.
+        tree: the input of each method.
+        seconds: the time budget, after which no further repetition starts.
+        calls: the number of consecutive calls in one sample.
+        rounds: the maximum number of repetitions.
+        least: the minimum number of repetitions, regardless of the time budget.
     """
-    taken: list[list[float]] = [[] for _ in contenders]
+    timings: list[list[float]] = [[] for _ in contenders]
     begin = time.perf_counter()
     for turn in range(rounds):
-        if turn >= least and slowest(time.perf_counter() - begin) > seconds:
+        if turn >= least and reduce_max_seconds(time.perf_counter() - begin) > seconds:
             break
         for offset in range(len(contenders)):
             index = (turn + offset) % len(contenders)
-            taken[index].append(time_calls(contenders[index], tree, calls))
-    samples = torch.tensor(taken, dtype=torch.float64)
+            timings[index].append(time_calls(contenders[index], tree, calls))
+    samples = torch.tensor(timings, dtype=torch.float64)
     dist.all_reduce(samples, op=dist.ReduceOp.MAX)
     listed: list[list[float]] = samples.tolist()
     return listed
 
 
 def time_calls(contender: Contender, tree: Tree, calls: int) -> float:
-    """Seconds of one of `calls` calls in a row on this rank, from a barrier on."""
+    """Return this rank's mean seconds per call over `calls` consecutive calls, starting after a barrier."""
     prepared = contender.prepare(tree)
     dist.barrier()
     result = None
@@ -216,8 +219,8 @@ def time_calls(contender: Contender, tree: Tree, calls: int) -> float:
     return seconds / calls
 
 
-def slowest(seconds: float) -> float:
-    """The same number on all ranks: the largest."""
+def reduce_max_seconds(seconds: float) -> float:
+    """Return the maximum of `seconds` over all ranks."""
     numbers = torch.tensor([seconds], dtype=torch.float64)
     dist.all_reduce(numbers, op=dist.ReduceOp.MAX)
     return float(numbers)

@@ -1,4 +1,4 @@
-"""What a link gives to plain TCP: every rank sends to the right and receives from the left, in one stream each."""
+"""A plain TCP baseline for link throughput: each rank sends one stream to the next rank of a ring."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from ptcollect.interpreters.runtime.interfaces import find_address
 
 
 class RawRing:
-    """Connections to the neighbours; a call moves `size` bytes, which nobody looks at, and waits for as many."""
+    """TCP connections to both ring neighbors. A call sends `size` dummy bytes and receives as many."""
 
     def __init__(self, size: int) -> None:
         rank, n = dist.get_rank(), dist.get_world_size()
@@ -21,7 +21,7 @@ class RawRing:
             dist.all_gather_object(addresses, server.getsockname())
             right = addresses[(rank + 1) % n]
             assert right is not None
-            self.right = socket.create_connection(right)  # the listener's backlog takes it before anybody accepts
+            self.right = socket.create_connection(right)  # waits in the listener's backlog until it is accepted
             self.left, _ = server.accept()
         self.data, self.room = bytearray(size), bytearray(2**20)
 
@@ -30,7 +30,7 @@ class RawRing:
         sender.start()
         missing = len(self.data)
         while missing:
-            got = self.left.recv_into(self.room, min(missing, len(self.room)))  # no more: the next call's may follow
+            got = self.left.recv_into(self.room, min(missing, len(self.room)))  # leave the next call's bytes
             if not got:
                 raise RuntimeError("the left neighbour closed its connection")
             missing -= got

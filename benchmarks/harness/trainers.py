@@ -29,7 +29,7 @@ BATCH, MICRO_BATCHES = 2, 2
 
 @dataclass
 class Job:
-    """What to train, and afterwards what came of it."""
+    """The settings of a training run, and the handle, logs and weights that the run fills in."""
 
     pipeline: pc.Pipeline | None
     folder: Path
@@ -70,7 +70,7 @@ def world_size() -> int:
 
 
 def make_samples(job: Job) -> Tensor:
-    """Return an epoch of `SAVE_AT` steps."""
+    """Return random inputs for one epoch of `SAVE_AT` steps."""
     count = SAVE_AT * MICRO_BATCHES * world_size() * BATCH
     return torch.randn(count, job.width, generator=torch.Generator().manual_seed(1))
 
@@ -232,7 +232,7 @@ def train_accelerate(job: Job) -> None:
 
 @contextmanager
 def enable_fsdp2_in_accelerate(**options: Any) -> Iterator[None]:
-    """Put accelerate, and so the Trainer, in the state that a launch with FSDP2 gives it. On CPUs it would use DDP."""
+    """Patch accelerate, which the Trainer also uses, to act as if launched with FSDP2. On CPUs it would use DDP."""
     import accelerate
 
     plugin = accelerate.FullyShardedDataParallelPlugin(fsdp_version=2, **options)

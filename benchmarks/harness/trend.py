@@ -1,4 +1,4 @@
-"""What a series of samples says about growth: the slope of memory with its uncertainty, first level and last."""
+"""Trend estimates for leak detection: the slope of memory with a confidence interval, and early and late medians."""
 
 from __future__ import annotations
 
@@ -9,14 +9,14 @@ from statistics import median
 
 BLOCKS = 20
 STUDENT = {1: 12.7, 2: 4.3, 3: 3.2, 4: 2.8, 5: 2.6, 6: 2.4, 7: 2.4, 8: 2.3, 9: 2.3, 10: 2.2, 11: 2.2, 12: 2.2}
-"""97.5 % quantiles by degrees of freedom; 2.1 to 2.2 above."""
+"""The 97.5 % quantiles of Student's t by degrees of freedom; beyond 12 they are 2.1 to 2.2."""
 
 
 def slope(seconds: Sequence[float], memory: Sequence[float]) -> dict[str, float]:
-    """MB/hour over the last two thirds of the samples, with a 95 % interval.
+    """Return the memory growth in MB/hour over the last two thirds of the samples, with a 95 % confidence interval.
 
-    A line by least squares through the means of up to 20 blocks: neighbouring samples are alike, so that each of them
-    alone would promise too much. The interval is Student's, from the scatter of the means about the line.
+    The line is a least-squares fit to the means of up to 20 blocks. Neighboring samples are correlated, so fitting them
+    individually would understate the uncertainty. The interval uses Student's t and the residuals of the block means.
     """
     begin = len(seconds) // 3
     x, y = list(seconds[begin:]), [value / 1e6 for value in memory[begin:]]
@@ -35,10 +35,10 @@ def slope(seconds: Sequence[float], memory: Sequence[float]) -> dict[str, float]
 
 
 def growth(ranks: Sequence[Sequence[float]]) -> dict[str, float]:
-    """The medians of the second tenth and the last tenth, on the rank where it grew most."""
-    found = []
+    """Return the medians of the second tenth and the last tenth of the samples, for the rank with the most growth."""
+    medians = []
     for values in ranks:
         tenth = max(1, len(values) // 10)
-        found.append((median(values[tenth : 2 * tenth] or values), median(values[-tenth:])))
-    first, last = max(found, key=lambda pair: pair[1] - pair[0])
+        medians.append((median(values[tenth : 2 * tenth] or values), median(values[-tenth:])))
+    first, last = max(medians, key=lambda pair: pair[1] - pair[0])
     return {"first": first, "last": last}

@@ -28,7 +28,7 @@ PIPELINES = {
     **{f"dense {cap}MiB": f'chain(bucketize("{cap}MiB"), ring_reduce())' for cap in CAPS},
     **{f"int8 {cap}MiB": _WITH_FEEDBACK(f'"{cap}MiB"', "int8()") for cap in CAPS},
 }
-"""Other names are short names of `pc.parse`."""
+"""Pipeline expressions by benchmark name. Any other name is passed directly to `pc.parse`."""
 
 
 class _Adapter(nn.Sequential):
@@ -62,7 +62,7 @@ def build_workload(name: str) -> tuple[nn.Module, tuple[int, ...]]:
 def build_contender(
     name: str, model: nn.Module, shape: tuple[int, ...], get_grads: Callable[[], dict[str, Tensor]]
 ) -> Callable[[], object]:
-    """Return one training step or one call.
+    """Return a function that runs one training step or one synchronization call, as selected by `name`.
 
     Steps: ``ddp``, ``unused`` (DDP with ``find_unused_parameters``) and ``bare`` (a plain module), under `pc.attach`
     if a pipeline is named, and ``fp16_hook``. Calls: ``call``, ``donate`` and ``sync_grads``. Their baselines:

@@ -37,7 +37,7 @@ def format_calls(results: Mapping[str, Any]) -> str:
 
 
 def format_plan(results: Mapping[str, Any]) -> str:
-    """Tabulate the section `plan`: the measured round, each prediction with its error, and the 350M prediction."""
+    """Tabulate measured and predicted outer step times with their errors, and the prediction for a 350M model."""
     if not (plan := results.get("plan")):
         return ""
     rows = []
@@ -50,7 +50,7 @@ def format_plan(results: Mapping[str, Any]) -> str:
 
 
 def format_sites(results: Mapping[str, Any]) -> str:
-    """Tabulate the section `distilgpt2`, with the relative distance of each total update from the first row's."""
+    """Tabulate the two-site distilgpt2 runs, with each run's relative difference in weight update from the first."""
     runs = {title: run for name, title in SITE_CONTENDERS.items() if (run := results.get(f"distilgpt2, {name}"))}
     rows = []
     for title, run in runs.items():

@@ -1,4 +1,4 @@
-"""How tables and charts name links and contenders."""
+"""Display names of network links and benchmarked methods, for tables and charts."""
 
 from __future__ import annotations
 
@@ -24,5 +24,5 @@ FROM_SCRATCH = {
 
 
 def name_contender(hook: str) -> str:
-    """Return the title of a contender of `finetune` or `link_speed`; a short name is shown as it is typed."""
+    """Return the display title of a method in `finetune` or `link_speed`; pipeline names are shown as quoted code."""
     return {**RIVALS, "diloco_int4": "DiLoCo, int4, every 4"}.get(hook, f'`"{hook}"`')

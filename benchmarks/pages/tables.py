@@ -70,7 +70,7 @@ def format_codecs() -> str:
 
 
 def find_ratio(workload: str, row: str) -> str:
-    """Return a figure of the races in `fast_links` on 2 ranks of one host, or nothing if it is not among them."""
+    """Return the formatted time ratio `row` that `fast_links` measured on 2 local ranks, or "" if there is none."""
     results = read_results("fast_links")
     for scenario, races in targets.RACES.items():
         for race, seconds in zip(races, results[scenario]["races"], strict=True):
@@ -133,7 +133,7 @@ def format_hierarchical() -> str:
 
 
 def format_steps_to_loss() -> str:
-    """The steps that each contender of `loss_curves` needs."""
+    """Tabulate the steps that each method of `loss_curves` needs to reach the target loss."""
     runs = {name: steps for name in SIMULATED if (steps := list_steps_to_target(name))}
     rows = (
         [name, f"{median(steps):.0f} ({min(steps):.0f} to {max(steps):.0f})"]
@@ -143,7 +143,7 @@ def format_steps_to_loss() -> str:
 
 
 def format_recipes(steps: int, omitted: Container[str] = ()) -> str:
-    """Bytes and loss after `steps` steps, with one loss per seed, of all calls but the `omitted` ones."""
+    """Tabulate each recipe's bytes sent and loss per seed after `steps` steps, except for the recipes in `omitted`."""
     runs_by_title: dict[str, list[dict[str, Any]]] = {}
     for run in sorted(read_results("recipes"), key=lambda run: -run["sent"]):
         if run["steps"] == steps and run["call"] not in omitted:

@@ -1,4 +1,4 @@
-"""Peak memory on the first of 4 ranks for a checkpoint of error feedback, in sizes of the model. Linux only."""
+"""Peak memory of rank 0 of 4 while checkpointing error-feedback state, in multiples of the model size. Linux only."""
 
 import json
 import re

@@ -1,4 +1,4 @@
-"""Time of reducers beside torch's own, by size and link.
+"""Compare the time of ptcollect's reducers with torch's collectives, by message size and link speed.
 
     sudo python -m benchmarks collectives --json benchmarks/results/collectives.json
     python -m benchmarks collectives --links loopback --quick    # without root
@@ -24,13 +24,13 @@ from benchmarks import netlab
 from benchmarks.harness.figures import Results, Row, in_unit, machine, ratio
 
 SHAPED_BYTES = 1e6
-"""What is sent behind a link below this passes as a burst, so that its rate says little."""
+"""Smaller transfers pass a shaped link as a burst, so the link's rate does not bound their time."""
 KIB, MIB = 2**10, 2**20
 
 
 @dataclass(frozen=True)
 class Choice:
-    """What the command line chose."""
+    """The command-line settings of a run."""
 
     links: Sequence[str]
     quick: bool
@@ -41,44 +41,44 @@ class Choice:
     """What was not measured, and why."""
 
     def seconds(self, most: float) -> float:
-        """Time for one scenario's rounds."""
+        """Return a scenario's time budget: `most` seconds, scaled by `repeats_scale`."""
         return most * self.repeats_scale
 
     def left(self) -> float:
-        """Seconds until everything must have ended."""
+        """Return the seconds that remain until the run's deadline."""
         return self.deadline - time.monotonic()
 
 
 class OutOfTimeError(Exception):
-    """The whole run has taken as long as it may."""
+    """Raised when the run has used up its time budget."""
 
 
 # Scenarios: each yields rows, one launch at a time ------------------------------------------------------------------
 
 
 def sizes(choice: Choice) -> Iterator[list[Row]]:
-    """Dense sync by size."""
-    whole = [4 * KIB, 16 * KIB, 64 * KIB, 256 * KIB, MIB, 4 * MIB, 32 * MIB, 128 * MIB]
+    """Yield timings of uncompressed synchronization by message size, for each link."""
+    all_sizes = [4 * KIB, 16 * KIB, 64 * KIB, 256 * KIB, MIB, 4 * MIB, 32 * MIB, 128 * MIB]
     for link in choice.links:
         quick = [4 * KIB, 64 * KIB, MIB] + ([32 * MIB] if link == "loopback" else [])
         seconds = choice.seconds(30 if link == "200mbit" else 20)
-        yield _on_ranks("sizes", link, 4, choice, seconds=seconds, sizes=quick if choice.quick else whole)
+        yield _run_scenario("sizes", link, 4, choice, seconds=seconds, sizes=quick if choice.quick else all_sizes)
 
 
 def hierarchical(choice: Choice) -> Iterator[list[Row]]:
-    """Two nodes with one uplink each, where links are shaped at all."""
+    """Yield timings on two nodes with one uplink each; skipped in quick and loopback-only runs."""
     if any(link != "loopback" for link in choice.links) and not choice.quick:
-        yield _on_ranks("hierarchical", "100mbit", 4, choice, seconds=choice.seconds(12))
+        yield _run_scenario("hierarchical", "100mbit", 4, choice, seconds=choice.seconds(12))
 
 
 def tuning(choice: Choice) -> Iterator[list[Row]]:
-    """Every choice of bucket size and number of buckets in flight; only when asked for."""
+    """Yield timings for each bucket size and number of buckets in flight; not run by default."""
     for link in choice.links:
-        yield _on_ranks("tuning", link, 4, choice, seconds=choice.seconds(40))
+        yield _run_scenario("tuning", link, 4, choice, seconds=choice.seconds(40))
 
 
 def hooks(choice: Choice) -> Iterator[list[Row]]:
-    """Which PowerSGD hooks survive 20 steps under DDP on 4 ranks."""
+    """Yield how many of 20 DDP steps each PowerSGD hook completes on 4 ranks."""
     if choice.quick:
         return
     from benchmarks.faults.surviving_hooks import CASES, HOOKS, STEPS, outcome
@@ -86,7 +86,7 @@ def hooks(choice: Choice) -> Iterator[list[Row]]:
     rows = []
     for case in CASES:
         for hook, title in HOOKS.items():
-            steps, story = outcome(hook, case, limit=min(20.0, choice.left()))
+            steps, status = outcome(hook, case, limit=min(20.0, choice.left()))
             rows.append(
                 Row(
                     "hooks",
@@ -97,13 +97,13 @@ def hooks(choice: Choice) -> Iterator[list[Row]]:
                     f"{title}, {case}",
                     "steps",
                     [float(steps)],
-                    note=story,
+                    note=status,
                 )
             )
     yield [replace(row, limit=float(STEPS), limit_is="steps asked for") for row in rows]
 
 
-# Those without a time of their own to keep to come first: what is late is at the cost of the longest.
+# Scenarios without a time budget run first, so that any delay cuts into the longest scenario.
 SCENARIOS: dict[str, Callable[[Choice], Iterator[list[Row]]]] = {
     "hooks": hooks,
     "hierarchical": hierarchical,
@@ -115,27 +115,27 @@ SCENARIOS: dict[str, Callable[[Choice], Iterator[list[Row]]]] = {
 # One launch ---------------------------------------------------------------------------------------------------------
 
 
-def _on_ranks(scenario: str, link: str, world: int, choice: Choice, **settings: Any) -> list[Row]:
-    """The rows of one scenario on the ranks of one network."""
+def _run_scenario(scenario: str, link: str, world: int, choice: Choice, **settings: Any) -> list[Row]:
+    """Run one scenario on an emulated network, and return its result rows."""
     if choice.left() < 10:
         raise OutOfTimeError
-    shown = f"{scenario}, {link}, {world} ranks"
-    print(f"{shown} ...", end=" ", flush=True)
+    label = f"{scenario}, {link}, {world} ranks"
+    print(f"{label} ...", end=" ", flush=True)
     begin = time.monotonic()
     with tempfile.TemporaryDirectory() as folder:
         out = Path(folder) / "measured.json"
-        chosen = json.dumps({"link": link, **settings})
-        command = [sys.executable, "-m", "benchmarks.sync.rank_main", scenario, chosen, str(out)]
+        settings_json = json.dumps({"link": link, **settings})
+        command = [sys.executable, "-m", "benchmarks.sync.rank_main", scenario, settings_json, str(out)]
         try:
             with _network(scenario, link, world, choice.tcp) as net:
                 net.run(command, min(200.0, choice.left()))
         except netlab.NetlabError as error:
             print("failed", flush=True)
-            choice.skipped.append(f"{shown}: {error}")
+            choice.skipped.append(f"{label}: {error}")
             return []
         measured = json.loads(out.read_text())
     print(f"{time.monotonic() - begin:.0f} s", flush=True)
-    return _limited([_row(scenario, link, world, each) for each in measured], measured)
+    return _add_limits([_row(scenario, link, world, each) for each in measured], measured)
 
 
 def _network(
@@ -150,21 +150,24 @@ def _row(scenario: str, link: str, world: int, each: dict[str, Any]) -> Row:
     return Row(scenario, link, world, each["size"], each["key"], each["title"], "s", each["samples"], each["baseline"])
 
 
-def _limited(rows: list[Row], measured: list[dict[str, Any]]) -> list[Row]:
-    """The rows with what the link, or else memory, allows at best."""
+def _add_limits(rows: list[Row], measured: list[dict[str, Any]]) -> list[Row]:
+    """Return the rows with the shortest time that the link rate, or on loopback the memory bandwidth, allows."""
     sent = {(each["key"], each["size"]): each["sent_bytes"] for each in measured}
     out = []
     for row in rows:
-        same = {other.key: other for other in rows if other.group == row.group}
-        crossing = sent[row.key, row.size]
-        limit, what = None, ""
+        rows_by_key = {other.key: other for other in rows if other.group == row.group}
+        sent_bytes = sent[row.key, row.size]
+        limit, description = None, ""
         if row.link == "loopback":
-            if "copy" in same and crossing and row.key != "copy":
+            if "copy" in rows_by_key and sent_bytes and row.key != "copy":
                 # In and out of a socket: two copies of what one rank sends, while all others do the same.
-                limit, what = 2 * crossing / row.size * same["copy"].median, "bytes sent, copied twice in memory"
-        elif crossing and crossing >= SHAPED_BYTES:
-            limit, what = crossing * 8 / netlab.bits_per_second(row.link), "bytes sent / link rate"
-        out.append(replace(row, limit=limit, limit_is=what))
+                limit, description = (
+                    2 * sent_bytes / row.size * rows_by_key["copy"].median,
+                    "bytes sent, copied twice in memory",
+                )
+        elif sent_bytes and sent_bytes >= SHAPED_BYTES:
+            limit, description = sent_bytes * 8 / netlab.bits_per_second(row.link), "bytes sent / link rate"
+        out.append(replace(row, limit=limit, limit_is=description))
     return out
 
 
@@ -172,7 +175,7 @@ def _limited(rows: list[Row], measured: list[dict[str, Any]]) -> list[Row]:
 
 
 def measure(names: Sequence[str], choice: Choice, tcp: str) -> Results:
-    """The rows of the chosen scenarios; one that fails or finds no time is noted, and the others go on."""
+    """Run the named scenarios and return their results, listing failed or timed-out scenarios as skipped."""
     results = Results(machine(tcp), [], choice.skipped)
     for name in names:
         try:
@@ -193,23 +196,25 @@ def measure(names: Sequence[str], choice: Choice, tcp: str) -> Results:
 def show(results: Results) -> None:
     """Print every row."""
     for (scenario, link, world, size), rows in results.groups().items():
-        what = f", {size} bytes" if size else ""
-        print(f"\n{scenario}{f', {link}' if link else ''}{f', {world} ranks' if world > 1 else ''}{what}")
-        same = {row.key: row for row in rows}
+        description = f", {size} bytes" if size else ""
+        print(f"\n{scenario}{f', {link}' if link else ''}{f', {world} ranks' if world > 1 else ''}{description}")
+        rows_by_key = {row.key: row for row in rows}
         for row in rows:
-            base = same.get(row.baseline)
+            base = rows_by_key.get(row.baseline)
             quotient = str(ratio(row.samples, base.samples)) if base is not None and base is not row else ""
             used = "" if row.reached is None else f"{row.reached:.1%} of the limit"
             print(f"  {in_unit(row.median, row.unit):>10}  {quotient:>20}  {used:>20}  {row.note or row.title}")
-    for what in results.skipped:
-        print(f"not measured: {what}")
+    for description in results.skipped:
+        print(f"not measured: {description}")
 
 
 def main() -> None:
     """Run the chosen scenarios, print what they measured, and write it."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    every = [name for name in SCENARIOS if name != "tuning"]
-    parser.add_argument("--only", nargs="+", choices=SCENARIOS, default=every, help="default: all but tuning")
+    default_scenarios = [name for name in SCENARIOS if name != "tuning"]
+    parser.add_argument(
+        "--only", nargs="+", choices=SCENARIOS, default=default_scenarios, help="default: all but tuning"
+    )
     links = "loopback, or as tc writes it (default: loopback 200mbit 1gbit; with --quick not 200mbit)"
     parser.add_argument("--links", nargs="+", help=links)
     parser.add_argument("--quick", action="store_true", help="fewer sizes and rounds, 2 minutes")

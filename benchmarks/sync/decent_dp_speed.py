@@ -1,13 +1,14 @@
-"""Gossip on parameters: the decent-dp package beside `gossip_avg`, on the topologies that both have.
+"""Compare parameter gossip in the decent-dp package with `gossip_avg`, on the topologies that both support.
 
     sudo .venv/bin/python -m benchmarks decent_dp_speed             # 4 ranks behind links of 1 Gbit/s
     .venv/bin/python -m benchmarks decent_dp_speed --rate loopback  # without root; bytes on the wire are not counted
 
-Every contender trains the same 25 MB of parameters: backward, a step of SGD, and the average of its topology. First
-both must come to the same mean of parameters that differ from rank to rank. Then contenders run in turn, blocks of
-`STEPS` steps from a barrier on until all is sent, the slowest rank counts, and ratios are medians over rounds. All let
-parameters travel during backward, and step with the gradient of what they were. At last, which numbers of ranks either
-runs on. Needs `pip install decent-dp`; measured with 0.2.3.
+Every contender trains the same 25 MB of parameters: backward, an SGD step, and averaging over its topology. The
+benchmark first measures how closely parameters that differ between ranks converge to their mean. It then times the
+contenders in turn, in blocks of `STEPS` steps, from a barrier until all communication is complete. Times are those of
+the slowest rank, and ratios are medians over repetitions. All contenders send parameters during backward, and apply the
+gradient computed before averaging. Finally, it checks which world sizes each library supports. Needs `pip install
+decent-dp`; measured with 0.2.3.
 """
 
 from __future__ import annotations
@@ -41,14 +42,14 @@ SIZES = (3, 4, 6)
 
 @dataclass(frozen=True)
 class Pair:
-    """A topology of decent-dp and pipelines that do the same on 4 ranks."""
+    """A decent-dp topology, and the ptcollect pipelines that are equivalent to it on 4 ranks."""
 
     topology: str
     ours: tuple[pc.Pipeline, ...]
 
 
 def gossip(name: str) -> pc.Pipeline:
-    """Gossip in buckets."""
+    """Return a bucketed gossip pipeline for the topology `name`."""
     return pc.chain(pc.bucketize(), pc.gossip_avg(name))
 
 
@@ -61,16 +62,16 @@ PAIRS = (
 
 @dataclass(frozen=True)
 class Row:
-    """One contender; the first of a topology is the baseline."""
+    """The measurements of one method; the first row of each topology is the baseline."""
 
     topology: str
     contender: str
     off: float
     """Largest difference of a parameter from the mean over ranks, relative, after `SETTLE` steps."""
     seconds: list[float]
-    """Of one step, the slowest rank's, by round."""
+    """The slowest rank's seconds per step, for each repetition."""
     sent_bytes: float | None
-    """By one rank in one step, headers included; None: not counted."""
+    """The bytes that one rank sends per step, including headers; None if they were not counted."""
     ratio: float = 1.0
     lowest: float = 1.0
     highest: float = 1.0
@@ -80,7 +81,7 @@ class Row:
 
 
 class Weights(nn.Module):
-    """Parameters, and a loss whose gradient is the number that it is given."""
+    """A model whose loss is linear in its parameters, so that every gradient element equals the input `slope`."""
 
     def __init__(self, shapes: list[tuple[int, ...]]) -> None:
         super().__init__()
@@ -92,14 +93,14 @@ class Weights(nn.Module):
 
 @dataclass(frozen=True)
 class Training:
-    """A training step, and a wait for what it has left under way."""
+    """Two functions: `step` runs a training step, and `drain` waits for pending communication."""
 
     step: Callable[[float], None]
     drain: Callable[[], None] = lambda: None
 
 
 def theirs(topology: str, model: Weights) -> Training:
-    """Training by decent-dp's wrapper."""
+    """Return a `Training` that uses decent-dp's wrapper."""
     from decent_dp.ddp import DecentralizedDataParallel
 
     wrapped = DecentralizedDataParallel(
@@ -115,7 +116,7 @@ def theirs(topology: str, model: Weights) -> Training:
 
 
 def ours(pipeline: pc.Pipeline, model: Weights) -> Training:
-    """The same with a pipeline: parameters travel while backward runs."""
+    """Return a `Training` that averages the parameters with `pipeline` while backward runs."""
     optimizer, states = torch.optim.SGD(model.parameters(), lr=1.0), [pipeline.init(model)]
 
     def step(slope: float) -> None:
@@ -135,15 +136,15 @@ Make = Callable[[Weights], Training]
 
 
 def contenders(pair: Pair) -> dict[str, Make]:
-    """What makes a training of a model, by what it is called."""
-    found: dict[str, Any] = {f'decent-dp "{pair.topology}"': lambda model: theirs(pair.topology, model)}
+    """Return the `Training` factories to compare for one topology, by display name."""
+    factories: dict[str, Any] = {f'decent-dp "{pair.topology}"': lambda model: theirs(pair.topology, model)}
     for pipeline in pair.ours:
-        found[repr(pipeline)] = lambda model, pipeline=pipeline: ours(pipeline, model)
-    return found
+        factories[repr(pipeline)] = lambda model, pipeline=pipeline: ours(pipeline, model)
+    return factories
 
 
-def settled(make: Make) -> float:
-    """How far from the mean parameters are that began as rank + 1 and were only averaged since."""
+def measure_consensus_error(make: Make) -> float:
+    """Return the largest relative distance from the mean after `SETTLE` averaging steps, starting from rank + 1."""
     model = Weights([(40, 7), (7,)])
     training = make(model)
     training.step(-float(dist.get_rank() + 1))
@@ -156,70 +157,79 @@ def settled(make: Make) -> float:
     return float(worst)
 
 
-def transmitted() -> int | None:
-    """Bytes that this rank's own link has sent; None on loopback, which ranks share."""
-    own = os.environ["GLOO_SOCKET_IFNAME"] == "eth0"
-    for line in Path("/proc/net/dev").read_text().splitlines() if own else ():
+def read_sent_bytes() -> int | None:
+    """Return the bytes sent on this rank's interface; None on loopback, which the ranks share."""
+    has_own_link = os.environ["GLOO_SOCKET_IFNAME"] == "eth0"
+    for line in Path("/proc/net/dev").read_text().splitlines() if has_own_link else ():
         if line.strip().startswith("eth0:"):
             return int(line.split()[9])
     return None
 
 
 def measure(rounds: int) -> list[Row]:
-    """Every topology's contenders in turn."""
+    """Measure the consensus error, step time and bytes sent of each method on each topology."""
     shapes = [tuple(shape) for shape in ranks.leaves(ranks.transformer(blocks=6))]
     rows = []
     for pair in PAIRS:
         steps = {name: make(Weights(shapes)) for name, make in contenders(pair).items()}
-        off = {name: settled(make) for name, make in contenders(pair).items()}
+        off = {name: measure_consensus_error(make) for name, make in contenders(pair).items()}
         seconds: dict[str, list[float]] = {name: [] for name in steps}
         sent: dict[str, list[int]] = {name: [] for name in steps}
         names = list(steps)
         for number in range(rounds + 1):
-            turned = names[number % len(names) :] + names[: number % len(names)]
-            for name in turned:
-                taken, count = block(steps[name])
+            order = names[number % len(names) :] + names[: number % len(names)]
+            for name in order:
+                step_seconds, count = time_steps(steps[name])
                 if number:  # the first is a warm-up
-                    seconds[name].append(taken)
+                    seconds[name].append(step_seconds)
                     sent[name].extend([] if count is None else [count])
         base = seconds[names[0]]
         for name in names:
             ratios = [own / theirs for own, theirs in zip(seconds[name], base, strict=True)]
-            weighed = median(sent[name]) if sent[name] else None
+            median_bytes = median(sent[name]) if sent[name] else None
             rows.append(
-                Row(pair.topology, name, off[name], seconds[name], weighed, median(ratios), min(ratios), max(ratios))
+                Row(
+                    pair.topology,
+                    name,
+                    off[name],
+                    seconds[name],
+                    median_bytes,
+                    median(ratios),
+                    min(ratios),
+                    max(ratios),
+                )
             )
     return rows
 
 
-def block(training: Training) -> tuple[float, int | None]:
-    """Seconds and bytes of a step, the mean of a block of them; seconds on the slowest rank."""
+def time_steps(training: Training) -> tuple[float, int | None]:
+    """Run `STEPS` steps; return the slowest rank's seconds per step, and this rank's bytes sent per step."""
     dist.barrier()
-    before, began = transmitted(), time.perf_counter()
+    before, start = read_sent_bytes(), time.perf_counter()
     for _ in range(STEPS):
         training.step(1e-3)
     training.drain()
-    taken = torch.tensor((time.perf_counter() - began) / STEPS, dtype=torch.float64)
-    dist.all_reduce(taken, op=dist.ReduceOp.MAX)  # and so all have sent all
-    after = transmitted()
-    return float(taken), None if after is None or before is None else (after - before) // STEPS
+    step_seconds = torch.tensor((time.perf_counter() - start) / STEPS, dtype=torch.float64)
+    dist.all_reduce(step_seconds, op=dist.ReduceOp.MAX)  # also ensures that all ranks have finished sending
+    after = read_sent_bytes()
+    return float(step_seconds), None if after is None or before is None else (after - before) // STEPS
 
 
 def worlds() -> dict[str, str]:
-    """What comes of each contender on this number of ranks."""
-    found = {}
+    """Return each method's consensus error at the current world size, or the exception that it raises, as text."""
+    outcomes = {}
     for pair in PAIRS:
         for name, make in contenders(pair).items():
             try:
-                off = settled(make)
-                found[name] = f"{off:.0e} off the mean" if off > 1e-6 else "the mean"
+                off = measure_consensus_error(make)
+                outcomes[name] = f"{off:.0e} off the mean" if off > 1e-6 else "the mean"
             except Exception as error:
-                found[name] = f"{type(error).__name__}" + f": {error}" * bool(str(error))
-    return found
+                outcomes[name] = f"{type(error).__name__}" + f": {error}" * bool(str(error))
+    return outcomes
 
 
 def on_rank(what: str, rounds: int, out: Path) -> None:
-    """What every rank runs."""
+    """Run the speed or world-size measurement on this rank; rank 0 writes the result to `out`."""
     from loguru import logger
 
     logger.remove()
@@ -232,11 +242,11 @@ def on_rank(what: str, rounds: int, out: Path) -> None:
     dist.destroy_process_group()
 
 
-# All ----------------------------------------------------------------------------------------------------------------
+# Launcher -----------------------------------------------------------------------------------------------------------
 
 
-def launched(what: str, n: int, rate: str | None, rounds: int) -> Any:
-    """What `on_rank` found."""
+def launch_ranks(what: str, n: int, rate: str | None, rounds: int) -> Any:
+    """Run `on_rank` on `n` ranks, and return its result."""
     with tempfile.TemporaryDirectory() as folder:
         out = Path(folder) / "out.json"
         command = [sys.executable, "-m", __spec__.name, "--on-rank", what, "--repeats", str(rounds), "--out", str(out)]
@@ -247,8 +257,8 @@ def launched(what: str, n: int, rate: str | None, rounds: int) -> Any:
 HEADER = ("decent-dp's topology", "contender", "off", "step", "ratio", "min-max", "MB sent", "ratio of bytes")
 
 
-def table(rows: list[Row]) -> str:
-    """The rows in Markdown."""
+def format_table(rows: list[Row]) -> str:
+    """Format the rows as a Markdown table."""
     lines = [HEADER, (":--", ":--", *["--:"] * 6)]
     base = rows[0]
     for row in rows:
@@ -270,7 +280,7 @@ def table(rows: list[Row]) -> str:
 
 
 def main() -> None:
-    """Measure and print."""
+    """Run the speed and world-size comparisons, and print their tables."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--rate", default="1gbit", help='of each link, as tc writes it, or "loopback" (default 1gbit)')
     parser.add_argument("--repeats", type=int, default=7, help="rounds after the warm-up (default 7)")
@@ -283,9 +293,9 @@ def main() -> None:
         return
     netlab.exit_on_sigterm()
     try:
-        rows = [Row(**row) for row in launched("speed", WORLD_SIZE, netlab.link_rate(args.rate), args.repeats)]
-        print(f"{WORLD_SIZE} ranks, links of {args.rate}\n\n{table(rows)}\n", flush=True)
-        outcomes = {n: launched("worlds", n, None, 1) for n in SIZES}
+        rows = [Row(**row) for row in launch_ranks("speed", WORLD_SIZE, netlab.link_rate(args.rate), args.repeats)]
+        print(f"{WORLD_SIZE} ranks, links of {args.rate}\n\n{format_table(rows)}\n", flush=True)
+        outcomes = {n: launch_ranks("worlds", n, None, 1) for n in SIZES}
     except netlab.NetlabError as error:
         sys.exit(f"decent_dp_speed: {error}")
     print(f"| contender | {' | '.join(f'{n} ranks' for n in SIZES)} |\n|:--|{':--|' * len(SIZES)}")

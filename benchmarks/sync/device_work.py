@@ -1,4 +1,4 @@
-"""Count what a DDP step of GPT-2 small asks of a GPU, on 2 ranks of the emulated device. Needs 12 GB of memory.
+"""Count the GPU work of a DDP step of GPT-2 small, on 2 ranks of the emulated device. Needs 12 GB of memory.
 
 A launch is one torch operator, so a lower bound for CUDA. Memory traffic is operands and results, ignoring caches, in
 sizes of the gradients. Every row includes DDP's own copies. No time is measured.
@@ -26,7 +26,7 @@ ROWS = ("ddp", "fp16", "ring", "bf16", "bf16+triton", "int8", "int8+triton", "lo
 
 
 class InjectGradient(torch.autograd.Function):
-    """Gives a parameter a gradient without a counted kernel."""
+    """Produces a parameter's gradient without adding to the emulated GPU's kernel count."""
 
     @staticmethod
     def forward(ctx: Any, x: Tensor, param: Tensor, noise: Tensor) -> Tensor:
@@ -51,7 +51,7 @@ class Model(nn.Module):
 
 
 def count_step(hook: str, noise: Tensor) -> dict[str, Any]:
-    """Count the second step, by line of the package."""
+    """Return the host synchronizations, kernel launches and memory traffic of the second step, by source line."""
     ddp, one = wrap_in_ddp(Model(noise), hook, bucket_view=False), torch.ones((), device=emulated_gpu.DEVICE)
     counters = {"syncs": emulated_gpu.syncs, "launches": emulated_gpu.kernels, "traffic": emulated_gpu.moved}
     for _ in range(2):

@@ -1,4 +1,4 @@
-"""How long ranks wait for messages that travel while they train, drawn from torch's profiler.
+"""Measure the communication time that streaming DiLoCo does not hide behind compute, with torch's profiler.
 
 As root, on Linux: `python -m benchmarks exposed_time --out benchmarks/results/exposed_time.png`. Four ranks behind
 20 Mbit/s train 2 million parameters; a step is a sleep, as if an accelerator computed. `streaming_diloco` sends a
@@ -28,13 +28,13 @@ DELAYS = {"used at once": 0, "used 5 steps later": 5}
 
 
 def pipeline(delay: int) -> pc.Pipeline:
-    """Streaming DiLoCo by int8 with error feedback."""
+    """Return streaming DiLoCo with int8 compression and error feedback."""
     rounds = pc.streaming_diloco(EVERY, fragments=FRAGMENTS, delay=delay)
     return pc.chain(rounds, pc.error_feedback(), pc.bucketize(), pc.compress("int8"), pc.ring_reduce())
 
 
 def rank_main(delay: int, out: Path) -> None:
-    """Train on this rank; the first one writes when it waited, and when its messages travelled."""
+    """Train on this rank; rank 0 writes the time intervals of its blocking calls and of its transfers to `out`."""
     dist.init_process_group("gloo")
     torch.manual_seed(0)
     model = torch.nn.Sequential(*[torch.nn.Linear(500, 500) for _ in range(8)])
@@ -66,7 +66,7 @@ def rank_main(delay: int, out: Path) -> None:
 
 
 def draw(found: dict[str, Any], path: Path) -> None:
-    """One row for each way: when rank 0 trained, when it waited, and when messages travelled."""
+    """Plot a timeline of rank 0's compute, waiting and transfers for each delay setting."""
     from ptcollect.foundation.plotting import figure
 
     picture = figure(9, 2.6)
@@ -82,7 +82,7 @@ def draw(found: dict[str, Any], path: Path) -> None:
 
 
 def main() -> None:
-    """Measure both ways, print them, and draw them."""
+    """Measure the waiting time with and without a delay, print it, and optionally plot it."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--rate", default="20mbit", help="of each rank's link, as tc writes it, or loopback")
     parser.add_argument("--out", type=Path, help="where to draw it")
@@ -90,21 +90,21 @@ def main() -> None:
     options = parser.parse_args()
     if options.rank:
         return rank_main(int(options.rank[0]), Path(options.rank[1]))
-    found = {}
+    results = {}
     for name, delay in DELAYS.items():
         with tempfile.TemporaryDirectory() as folder:
             out = Path(folder, "run.json")
             command = [sys.executable, "-m", __spec__.name, "--rank", str(delay), str(out)]
             netlab.run_ranks(command, 4, netlab.link_rate(options.rate), timeout=200)
-            found[name] = json.loads(out.read_text())
-        waited, wall = [end - start for start, end in found[name]["calls"]], found[name]["wall"]
+            results[name] = json.loads(out.read_text())
+        wait_times, wall = [end - start for start, end in results[name]["calls"]], results[name]["wall"]
         print(
-            f"{name:20} waits for {statistics.mean(waited) / STEP:6.1%} of a step, "
-            f"{statistics.mean(waited[EVERY:]) / STEP:.1%} after the first round, which connects; "
-            f"{max(waited[EVERY:]):.2f} s at most; {wall:.1f} s in all, of which {STEPS * STEP:.1f} s are sleep"
+            f"{name:20} waits for {statistics.mean(wait_times) / STEP:6.1%} of a step, "
+            f"{statistics.mean(wait_times[EVERY:]) / STEP:.1%} after the first round, which connects; "
+            f"{max(wait_times[EVERY:]):.2f} s at most; {wall:.1f} s in all, of which {STEPS * STEP:.1f} s are sleep"
         )
     if options.out:
-        draw(found, options.out)
+        draw(results, options.out)
     return None
 
 

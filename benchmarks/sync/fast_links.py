@@ -1,4 +1,4 @@
-"""Time and peak memory on fast links, beside torch's own. Shaped links need root.
+"""Compare step time and peak memory on fast links with DDP and torch's hooks. Shaped links need root.
 
 The model is a transformer with 101 MB of gradients and a batch of 16 tokens, so synchronization dominates the step.
 Contenders take turns, and a ratio is the median of the ratios within repetitions. The exit code is 1 if a figure
@@ -84,7 +84,7 @@ def time_steps(hooks: list[str], repetitions: int, device: str = "cpu") -> dict[
 
 
 def time_codecs(repetitions: int) -> dict[str, list[float]]:
-    """Encode 96 MiB in pieces of 4 MiB, beside a copy and torch's own 8-bit packing."""
+    """Time each codec on 96 MiB in pieces of 4 MiB, with a copy and torch's 8-bit packing as baselines."""
     pieces, copies, key = torch.randn(24, 1 << 20), torch.zeros(24, 1 << 20), pc.codecs.Key(0, "", 0, 0)
 
     def apply_to_pieces(function: Callable[[torch.Tensor], object]) -> None:
@@ -98,7 +98,7 @@ def time_codecs(repetitions: int) -> dict[str, list[float]]:
 
 
 def measure_peak(hook: str) -> float:
-    """Return the peak resident memory of five warm steps, shared pages included, in sizes of the gradients."""
+    """Return the peak resident memory of five warm steps, including shared pages, divided by the gradients' size."""
     step, size = build_step(hook)
     for i in range(WARMUP + 5):
         if i == WARMUP:

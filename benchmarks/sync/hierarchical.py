@@ -21,7 +21,10 @@ INT8 = pc.chain(pc.bucketize(), pc.shard("local"), pc.compress("int8"), pc.ring_
 
 
 def hierarchical(settings: Settings) -> list[Measured]:
-    """The dense tree; `sent_bytes` is what leaves a node, which says what the time over that of the ring should be."""
+    """Time flat and hierarchical averaging of a transformer's gradients.
+
+    `sent_bytes` counts the bytes that leave a node, which predict the time relative to the flat ring.
+    """
     mesh = init_device_mesh("cpu", (NODES, LOCAL), mesh_dim_names=("node", "local"))
     on_mesh: Callable[[pc.Pipeline], Any] = lambda pipeline: partial(pipeline, group=mesh)  # noqa: E731
     contenders = [
@@ -46,13 +49,16 @@ def hierarchical(settings: Settings) -> list[Measured]:
 
 
 def flat_uplink_bytes(tree: Tree) -> int:
-    """What the flat ring sends out of a node: ranks send to the right only, so all that a node's last rank sends."""
+    """Return the bytes that leave a node in the flat ring.
+
+    Each rank sends only to the next, so these are the bytes that the node's last rank sends.
+    """
     sent = pc.simulate(FLAT, [tree] * (NODES * LOCAL)).bytes
     return max(sent[node * LOCAL + LOCAL - 1] for node in range(NODES))
 
 
 def sharded_uplink_bytes(pipeline: pc.Pipeline, tree: Tree) -> int:
-    """What it sends out of a node: all that the node's ranks send, less what they would send if it were alone."""
+    """Return the bytes that leave a node: the total that its ranks send, minus their total in a single-node run."""
     whole = pc.simulate(pipeline, [tree] * (NODES * LOCAL), axes={"node": NODES, "local": LOCAL}).bytes
     alone = sum(pc.simulate(pipeline, [tree] * LOCAL, axes={"node": 1, "local": LOCAL}).bytes)
     return max(sum(whole[node * LOCAL : (node + 1) * LOCAL]) - alone for node in range(NODES))

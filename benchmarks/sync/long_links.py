@@ -66,7 +66,7 @@ def measure_latency(repetitions: int, small: bool) -> dict[str, Any]:
 
 
 def measure_loss(repetitions: int, small: bool) -> dict[str, Any]:
-    """Time "dense" on 16 MB beside gloo's all-reduce."""
+    """Time the "dense" pipeline and gloo's all-reduce on 16 MB, for the scenario with packet loss."""
     flat = torch.randn(100_000 if small else 4_000_000)
     leaves = [part.clone() for part in flat.chunk(16)]
     calls = {"all_reduce": partial(dist.all_reduce, flat), "dense": partial(pc.parse("dense"), leaves)}
@@ -74,7 +74,7 @@ def measure_loss(repetitions: int, small: bool) -> dict[str, Any]:
 
 
 def time_rounds(pipeline: pc.Pipeline, shapes: ranks.Tree, repetitions: int) -> list[float]:
-    """Time rounds after one warm-up; each follows an update that differs between ranks."""
+    """Time outer steps after one warm-up; each follows a parameter update that differs between ranks."""
     params = ranks.rebuild(shapes, map(torch.zeros, ranks.leaves(shapes)))
     state, seconds = pipeline.init(params), []
 
@@ -90,7 +90,7 @@ def time_rounds(pipeline: pc.Pipeline, shapes: ranks.Tree, repetitions: int) -> 
 
 
 def measure_plan(repetitions: int, small: bool) -> dict[str, Any]:
-    """Time rounds of 30M parameters, and predict them from the bandwidth and codec speeds that are measured first."""
+    """Time outer steps on 30M parameters, and predict those times from the measured bandwidth and codec speeds."""
     shapes = ranks.transformer(1) if small else ranks.transformer(8, width=512, vocabulary=9400)
     rank, world, round_trip = dist.get_rank(), dist.get_world_size(), LINKS["plan"].round_trip / 1000
     neighbors = (rank + 1) % world, (rank - 1) % world
@@ -111,7 +111,7 @@ def measure_plan(repetitions: int, small: bool) -> dict[str, Any]:
 
 
 def run_section(section: str, link: Distant, args: argparse.Namespace) -> Iterator[tuple[str, dict[str, Any]]]:
-    """Yield the results of a section with their keys; each has its own processes."""
+    """Run one section of the benchmark, and yield (key, result) pairs; each result comes from new processes."""
     if section == "distilgpt2":
         download_model()
         options = {"link": link, "pins": False, "timeout": (args.rounds + 1) * two_sites.TIMEOUT_SECONDS}

@@ -3,9 +3,9 @@
     python -m benchmarks plan_accuracy                                   # 1 Gbit/s, 200 and 50 Mbit/s; needs root
     python -m benchmarks plan_accuracy --rates 200mbit --repeats 5 --json out.json
 
-Four ranks behind shaped links of netlab.py synchronise 25 MB of gradients; for hierarchical sync they are two
-nodes of two that share an uplink. Nothing that a prediction rests on comes from a timed pipeline: messages between all
-neighbours at once give bandwidth, latency and overhead, and codecs are timed on all ranks at once.
+Four ranks on the shaped links of netlab.py synchronize 25 MB of gradients. For hierarchical synchronization they form
+two nodes of two ranks that share an uplink. No input of a prediction comes from a timed pipeline: simultaneous messages
+between all neighbors give bandwidth, latency and overhead, and codecs are timed on all ranks at once.
 """
 
 from __future__ import annotations
@@ -44,9 +44,9 @@ TIMEOUT_SECONDS = 230.0
 GOAL = 0.10
 """How far a prediction may be from the measured median."""
 MANY = 32  # small messages in a row
-ROW = 1 << 18  # numbers in a chunk of a bucket; 24 of them are the tree
+ROW = 1 << 18  # elements in a chunk of a bucket; the tree has 24 such chunks
 LONG = 2 << 20  # bytes of a long message: about what a ring of 4 sends of a bucket
-LONG_ONES = 8  # of them in a row
+LONG_ONES = 8  # long messages in a row
 
 FLAT = {
     "dense ring": pc.chain(pc.bucketize(), pc.ring_reduce()),
@@ -61,15 +61,15 @@ SHAPES = ranks.transformer(blocks=6)
 
 @dataclass(frozen=True)
 class Row:
-    """One pipeline behind one kind of link."""
+    """The measured and predicted times of one pipeline at one link rate."""
 
     rate: str
     pipeline: str
     measured: list[float]
-    """Seconds of each round, the slowest rank's."""
+    """The slowest rank's seconds in each repetition."""
     predicted: float
     off: float
-    """Prediction over median, less 1."""
+    """The relative error of the prediction: predicted / median - 1."""
     met: bool
     bytes: int
     exact: bool
@@ -87,11 +87,11 @@ def on_rank(kind: str, rounds: int, out: Path) -> None:
     rank, n = dist.get_rank(), dist.get_world_size()
     if kind == "flat":
         link = {"all": measure_link((rank + 1) % n, (rank - 1) % n)}
-        contenders = [ranks.Contender(name, name, carried(pipe)) for name, pipe in FLAT.items()]
+        contenders = [ranks.Contender(name, name, bind_state(pipe)) for name, pipe in FLAT.items()]
     else:
         mesh = init_device_mesh("cpu", (NODES, LOCAL), mesh_dim_names=tuple(AXES))
-        beside, across = rank ^ 1, (rank + LOCAL) % n
-        link = {"between": measure_link(across, across), "inside": measure_link(beside, beside)}
+        local_peer, remote_peer = rank ^ 1, (rank + LOCAL) % n
+        link = {"between": measure_link(remote_peer, remote_peer), "inside": measure_link(local_peer, local_peer)}
         contenders = [ranks.Contender(name, name, partial(pipe, group=mesh)) for name, pipe in HIERARCHICAL.items()]
     to, source = (rank + 1) % n, (rank - 1) % n
     load = 0.1 * next(iter(link.values()))["bandwidth"]  # a tenth of a second
@@ -101,31 +101,34 @@ def on_rank(kind: str, rounds: int, out: Path) -> None:
     for contender in contenders:
         with pc.traffic() as traffic:
             contender.run(tree)
-        everyone: list[Any] = [None] * n
-        dist.all_gather_object(everyone, (traffic.bytes, traffic.messages, traffic.rounds))
-        sent.append(everyone)
+        counts_by_rank: list[Any] = [None] * n
+        dist.all_gather_object(counts_by_rank, (traffic.bytes, traffic.messages, traffic.rounds))
+        sent.append(counts_by_rank)
     seconds = ranks.time_in_turn(contenders, tree, seconds=120.0, rounds=rounds)
     after = measure_codecs(to, source, load)  # the machine may have become busier meanwhile
     speed = {
         name: [2 / (1 / a + 1 / b) for a, b in zip(pair, after[name], strict=True)] for name, pair in before.items()
     }
     if rank == 0:
-        found = {"link": link, "codec_speed": speed, "seconds": seconds, "sent": sent}
-        out.write_text(json.dumps(found))
+        results = {"link": link, "codec_speed": speed, "seconds": seconds, "sent": sent}
+        out.write_text(json.dumps(results))
     dist.barrier()
     dist.destroy_process_group()
 
 
-def carried(pipeline: pc.Pipeline) -> Callable[[Any], Any]:
-    """The pipeline as a function, with its state carried along."""
+def bind_state(pipeline: pc.Pipeline) -> Callable[[Any], Any]:
+    """Return `pipeline` as a function of the tree alone, which keeps any state between calls."""
     tree = ranks.rebuild(SHAPES, map(torch.zeros, ranks.leaves(SHAPES)))
     return ranks.Carried(pipeline, tree) if pipeline.stateful else pipeline
 
 
 def measure_link(to: int, source: int) -> dict[str, float]:
-    """Seconds of exchanges around, all ranks at once: one of a byte, many of a byte in a row, and a long one."""
-    byte, room = torch.zeros(1, dtype=torch.uint8), torch.zeros(1, dtype=torch.uint8)
-    long, long_room = torch.zeros(LONG, dtype=torch.uint8), torch.zeros(LONG, dtype=torch.uint8)
+    """Estimate bandwidth, latency and per-message overhead, while all ranks exchange messages at once.
+
+    The estimates come from timing a one-byte message, a series of one-byte messages, and a series of long messages.
+    """
+    byte, buffer = torch.zeros(1, dtype=torch.uint8), torch.zeros(1, dtype=torch.uint8)
+    long, long_buffer = torch.zeros(LONG, dtype=torch.uint8), torch.zeros(LONG, dtype=torch.uint8)
 
     def exchange(data: Tensor, into: Tensor, times: int) -> None:
         works = [dist.irecv(into, source) for _ in range(times)] + [dist.isend(data, to) for _ in range(times)]
@@ -133,9 +136,9 @@ def measure_link(to: int, source: int) -> dict[str, float]:
             assert work is not None
             work.wait()
 
-    one = slowest(lambda: [exchange(byte, room, 1) for _ in range(20)], 5) / 20
-    many = slowest(lambda: exchange(byte, room, MANY), 5)
-    row = slowest(lambda: exchange(long, long_room, LONG_ONES), 3)
+    one = time_slowest_rank(lambda: [exchange(byte, buffer, 1) for _ in range(20)], 5) / 20
+    many = time_slowest_rank(lambda: exchange(byte, buffer, MANY), 5)
+    row = time_slowest_rank(lambda: exchange(long, long_buffer, LONG_ONES), 3)
     overhead = max(0.0, (many - one) / (MANY - 1))
     return {
         "bandwidth": LONG_ONES * LONG / (row - one - (LONG_ONES - 1) * overhead),
@@ -147,19 +150,19 @@ def measure_link(to: int, source: int) -> dict[str, float]:
 def measure_codecs(
     to: int, source: int, load: float, codecs: Sequence[pc.Codec] = (pc.codecs.bf16(), pc.codecs.int8())
 ) -> dict[str, tuple[float, float]]:
-    """Numbers per second, while all ranks are at it and messages travel, on as many rows as a call goes through.
+    """Return encoding and decoding speeds in elements per second, measured on all ranks at once under network load.
 
-    `load` is how many bytes travel meanwhile: what the kernel does for them, and that caches are cold afterwards,
-    makes codecs several times slower than they are alone.
+    The input is as large as that of a pipeline call. `load` is the number of bytes sent meanwhile: the kernel's network
+    work and the resulting cold caches make codecs several times slower than in isolation.
     """
-    message, room = torch.zeros(int(load), dtype=torch.uint8), torch.zeros(int(load), dtype=torch.uint8)
+    message, buffer = torch.zeros(int(load), dtype=torch.uint8), torch.zeros(int(load), dtype=torch.uint8)
     numbers = torch.randn(24 * ROW, generator=torch.Generator().manual_seed(dist.get_rank()))
     rows, into = numbers.split(ROW), torch.zeros_like(numbers).split(ROW)
     key = pc.codecs.Key(0, "w", 0, 0)
     speed = {}
 
     def rate(count: int, run: Callable[[], object]) -> float:
-        return count / slowest(run, 5, beside=lambda: [dist.irecv(room, source), dist.isend(message, to)])
+        return count / time_slowest_rank(run, 5, beside=lambda: [dist.irecv(buffer, source), dist.isend(message, to)])
 
     for codec in codecs:
         packets = [codec.encode(row, key) for row in rows]
@@ -172,7 +175,7 @@ def measure_codecs(
         )
         speed[repr(codec)] = (encode, decode)
     add = rate(24 * ROW, lambda: [row.mul_(0.5).add_(other) for row, other in zip(into, rows, strict=True)])
-    speed["float32"] = (1e15, add)  # what travels as it is needs no encoding
+    speed["float32"] = (1e15, add)  # uncompressed data needs no encoding
     copy = rate(24 * ROW, lambda: [row.clone() for row in rows])
     matrices = {str(index): row.view(1024, 256) for index, row in enumerate(rows)}
     right, left = ({path: torch.randn(side, 4) for path in matrices} for side in (256, 1024))
@@ -183,8 +186,8 @@ def measure_codecs(
     return speed
 
 
-def slowest(run: Callable[[], object], repeats: int, beside: Callable[[], list[Any]] = list) -> float:
-    """The median over repeats of the slowest rank's seconds, after one to warm up; `beside` begins what travels."""
+def time_slowest_rank(run: Callable[[], object], repeats: int, beside: Callable[[], list[Any]] = list) -> float:
+    """Return the median time of `run` on the slowest rank, after a warm-up; `beside` starts concurrent transfers."""
     samples = torch.zeros(repeats + 1, dtype=torch.float64)
     for turn in range(repeats + 1):
         dist.barrier()
@@ -202,17 +205,17 @@ def slowest(run: Callable[[], object], repeats: int, beside: Callable[[], list[A
 
 
 def measure(rate: str, tcp: str | None, rounds: int) -> list[Row]:
-    """Both networks at one rate."""
+    """Measure and predict all pipelines at one link rate, on both the flat and the two-node network."""
     flat = netlab.shaped_network(NODES * LOCAL, rate, tcp)
     rows = []
     for kind, network in (("flat", flat), ("nodes", netlab.node_network(NODES, LOCAL, rate, tcp))):
-        found = _on_network(kind, network, rounds)
-        link, world = _link(kind, found["link"])
+        results = _on_network(kind, network, rounds)
+        link, world = _link(kind, results["link"])
         print(f"{rate}, {kind}: {link}", file=sys.stderr)
-        print(f"  numbers/s: {found['codec_speed']}", file=sys.stderr)
+        print(f"  numbers/s: {results['codec_speed']}", file=sys.stderr)
         pipelines = FLAT if kind == "flat" else HIERARCHICAL
-        for (name, pipeline), seconds, sent in zip(pipelines.items(), found["seconds"], found["sent"], strict=True):
-            cost = pc.plan(pipeline, SHAPES, world=world, link=link, codec_speed=found["codec_speed"])
+        for (name, pipeline), seconds, sent in zip(pipelines.items(), results["seconds"], results["sent"], strict=True):
+            cost = pc.plan(pipeline, SHAPES, world=world, link=link, codec_speed=results["codec_speed"])
             planned = [list(each) for each in zip(cost.bytes, cost.messages, cost.rounds, strict=True)]
             off = cost.seconds / median(seconds) - 1
             exact = planned == sent
@@ -227,8 +230,8 @@ def _on_network(kind: str, network: AbstractContextManager[netlab.Network], roun
         out = Path(folder) / "found.json"
         command = [sys.executable, "-m", __spec__.name, "--repeats", str(rounds), "--on-rank", kind, "--out", str(out)]
         net.run(command, TIMEOUT_SECONDS)
-        found: dict[str, Any] = json.loads(out.read_text())
-    return found
+        results: dict[str, Any] = json.loads(out.read_text())
+    return results
 
 
 def _link(kind: str, found: dict[str, dict[str, float]]) -> tuple[pc.Link, Any]:
@@ -244,7 +247,7 @@ def _link(kind: str, found: dict[str, dict[str, float]]) -> tuple[pc.Link, Any]:
 
 
 def format_table(rows: Sequence[Row]) -> Table:
-    """The rows in Markdown."""
+    """Format the rows as a Markdown table."""
     heads = "rate", "pipeline", "measured", "min-max", "predicted", "off", "within 10 %?", "MB", "counts exact?"
     table = Table(*heads, box=MARKDOWN)
     for row in rows:

@@ -1,4 +1,4 @@
-"""One rank of a scenario: `collectives` starts as many as the scenario has ranks; rank 0 writes what was measured."""
+"""The entry point of each rank that the `collectives` benchmark launches; rank 0 writes the measurements."""
 
 from __future__ import annotations
 

@@ -1,7 +1,8 @@
-"""What rounds cost on large models: peak memory, the local step, bytes of stacked experts, and planning Llama 8B.
+"""Benchmark large models: peak memory of outer steps, local step time, bytes for stacked experts, and planning time.
 
-Memory is the rise of rank 0's resident set above parameters and state, over the first two rounds on 2 ranks, in units
-of a model of 50M parameters in 96 leaves. Each recipe gets fresh processes, so reused buffers count. Linux only.
+Memory is the rise of rank 0's resident set above parameters and state, over the first two outer steps on 2 ranks, in
+units of a model of 50M parameters in 96 leaves. Each recipe gets fresh processes, so reused buffers count. Planning is
+timed on Llama 8B. Linux only.
 """
 
 from __future__ import annotations
@@ -49,7 +50,7 @@ def measure_memory(text: str, dtype: str) -> dict[str, float]:
 
 
 def compare_experts() -> float:
-    """Return PowerSGD's bytes for 8 experts in one tensor, over those for 8 separate matrices."""
+    """Return the ratio of PowerSGD's bytes for 8 experts in one tensor to its bytes for 8 separate matrices."""
     experts = torch.randn(8, 256, 512)
     stacked, separate = (pc.simulate(pc.recipes.power_sgd(), [tree] * 2).bytes[0] for tree in (experts, list(experts)))
     return stacked / separate

@@ -19,7 +19,7 @@ from benchmarks.harness.hooks import launch, save_result
 from benchmarks.sync.trainers import read_sent_bytes
 
 CODECS = {"stock": None, "bf16": ("bf16", None), "int8 / int8": ("int8", "int8"), "int4 / int8": ("int4", "int8")}
-"""Of gradients and of weights."""
+"""The gradient codec and the weight codec of each configuration."""
 
 
 class Linear(nn.Linear):
@@ -66,7 +66,7 @@ def build_model(name: str, width: int, layers: int, seed: int = 0, **options: An
 
 
 def time_passes(repeats: int) -> dict[str, Any]:
-    """Interleave forward and backward passes of 64 tokens through 12.9M parameters."""
+    """Measure each codec's time and bytes for a forward and backward pass of 64 tokens through 12.9M parameters."""
     text = torch.randint(BYTES, (1, CONTEXT + 1), generator=torch.Generator().manual_seed(dist.get_rank()))
     models = {name: build_model(name, 512, 4) for name in CODECS}
     results: dict[str, Any] = {name: {"seconds": [], "bytes": []} for name in CODECS}
@@ -84,7 +84,7 @@ def time_passes(repeats: int) -> dict[str, Any]:
 
 
 def measure_losses(seed: int, steps: int = 400) -> dict[str, float]:
-    """Train 0.14M parameters on the sources of Python's standard library."""
+    """Return each codec's held-out loss after training 0.14M parameters on the source of Python's standard library."""
     data, losses, rank = sources(), {}, dist.get_rank()
     for name in ("stock", "int8 / int8", "int4 / int8"):
         model, generator = (

@@ -1,4 +1,4 @@
-"""The scenarios of `fast_links` that have targets: every entry point with default settings, beside its peer."""
+"""Performance targets of `fast_links`: the time of each entry point with default settings, relative to a baseline."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from benchmarks.harness.workloads import CAPS, build_contender, build_workload
 
 
 class Race(NamedTuple):
-    """Contenders that take turns on one workload."""
+    """A comparison of methods that are timed in turn on one workload, with limits on their time ratios."""
 
     workload: str
     limits: dict[str, float | None]
@@ -103,7 +103,7 @@ NAMES = {
     "encoder, decoder": [f"{half}{i}" for half in ("encoder", "decoder") for i in range(6)],
 }
 LEAST_SHARES = (0.25, 0.75)
-"""Of a step's bytes, sent after the gradients of 5 and of 11 out of 12 layers."""
+"""The minimum fractions of a step's bytes that must be sent once 5 and 11 of 12 layers have their gradients."""
 _CALLS_IN_SAMPLE = {"small": 20, "medium": 10, "tiny": 10}
 _WARMUP = 3
 
@@ -127,7 +127,7 @@ def time_contenders(workload: str, names: list[str], repetitions: int) -> dict[s
 
 
 def run_race(race: Race, repetitions: int) -> dict[str, list[float]]:
-    """Return the seconds of every contender of `race`."""
+    """Launch the ranks for one comparison, and return each method's timing samples in seconds."""
     names = sorted({name for row in race.limits for name in row.split("/")})
     return launch(time_contenders, race.workload, names, repetitions, ranks=race.ranks, link=race.link, pins=False)
 
@@ -149,7 +149,10 @@ def report_race(race: Race, seconds: dict[str, list[float]]) -> bool:
 
 
 def measure_shares_sent() -> dict[str, list[float]]:
-    """Return the shares that `LEAST_SHARES` bounds, for layers of one bucket each with a sleep as compute."""
+    """Return the fraction of a step's bytes that is sent once 5 and 11 of 12 layers have their gradients.
+
+    `LEAST_SHARES` gives the targets. Each layer fills one bucket, and a sleep simulates its compute.
+    """
     shares = {}
     for reducer in (pc.ring_reduce(), pc.all_reduce()):  # the second keeps program order, as all do on NCCL
         for label, names in NAMES.items():

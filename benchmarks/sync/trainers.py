@@ -1,4 +1,4 @@
-"""`attach` and the integrations in six setups: equality with plain DDP, exact resuming, and bytes at the interface."""
+"""Check `attach` and the integrations in six setups: equality with plain DDP, exact resuming, and bytes sent."""
 
 from __future__ import annotations
 

@@ -33,11 +33,11 @@ BASELINE = "cat, dist.all_reduce, divide, unflatten"
 
 @dataclass(frozen=True)
 class Settings:
-    """What the harness chose for one scenario."""
+    """The settings that the harness passes to one scenario."""
 
     link: str
     seconds: float
-    """Time for one list of contenders."""
+    """The time budget for one list of contenders."""
     sizes: Sequence[int] = SIZES
     caps: Sequence[str] = ("1MiB", "4MiB", "8MiB", "25MiB")
     in_flight: Sequence[int] = (2, 4, 8)
@@ -47,15 +47,15 @@ class Settings:
 
 
 def sizes(settings: Settings) -> list[Measured]:
-    """Trees of one leaf up to 4 MiB, above that of leaves of 4 MiB, against dist.all_reduce of one flat buffer."""
-    return [row for size in settings.sizes for row in _of_size(size, settings)]
+    """Time the reducers at each size against dist.all_reduce of a flat buffer; leaves are at most 4 MiB each."""
+    return [row for size in settings.sizes for row in _measure_size(size, settings)]
 
 
-def _of_size(size: int, settings: Settings) -> list[Measured]:
-    most = 4 * MIB
-    tree = gradients({f"leaf{i}": (min(size, most) // 4,) for i in range(max(1, size // most))})
+def _measure_size(size: int, settings: Settings) -> list[Measured]:
+    max_leaf_bytes = 4 * MIB
+    tree = gradients({f"leaf{i}": (min(size, max_leaf_bytes) // 4,) for i in range(max(1, size // max_leaf_bytes))})
     several = len(tree) > 1
-    around = (pc.bucketize("4MiB"),) if several else ()  # a leaf as large as a bucket is not packed
+    bucket_stages = (pc.bucketize("4MiB"),) if several else ()  # a leaf as large as a bucket is not packed
     reducers = {"ring": pc.ring_reduce(), "direct": pc.all_to_all_avg()}
     if hasattr(pc, "auto_reduce"):
         reducers["auto"] = pc.auto_reduce()
@@ -64,7 +64,7 @@ def _of_size(size: int, settings: Settings) -> list[Measured]:
     flat = "dist.all_reduce of one flat buffer, not even divided"
     contenders = [Contender("all_reduce", flat, dist.all_reduce, prepare=flatten, tolerance=None)]
     for key, reducer in reducers.items():
-        pipeline = pc.chain(*around, reducer)
+        pipeline = pc.chain(*bucket_stages, reducer)
         if key == "ring" or not long:
             contenders.append(Contender(key, repr(pipeline), pipeline))
         if size <= 256 * KIB and key != "ring":
@@ -81,14 +81,14 @@ def _of_size(size: int, settings: Settings) -> list[Measured]:
     seconds = settings.seconds * share
     if long:  # the same pipeline is checked, and the connection warm, at 32 MiB
         return compare(contenders, tree, seconds=seconds, least=2, checked=False)
-    return _with_limits(contenders, tree, settings, seconds, calls)
+    return _compare_with_limits(contenders, tree, settings, seconds, calls)
 
 
 # Whole trees --------------------------------------------------------------------------------------------------------
 
 
 def tuning(settings: Settings) -> list[Measured]:
-    """The dense tree with every choice of bucket size and number of buckets in flight: what the defaults rest on."""
+    """Time the uncompressed ring for each bucket size and number of buckets in flight, as a basis for the defaults."""
     contenders = [Contender("all_reduce", BASELINE, flat_all_reduce)]
     for cap in settings.caps:
         pipeline = pc.chain(pc.bucketize(cap), pc.ring_reduce())
@@ -96,15 +96,15 @@ def tuning(settings: Settings) -> list[Measured]:
             Contender(
                 f"{cap} {count}",
                 f"{pipeline!r}, {count} in flight",
-                limited(pipeline, count * size_in_bytes(cap, "cap")),
+                override_window(pipeline, count * size_in_bytes(cap, "cap")),
             )
             for count in settings.in_flight
         )
     return compare(contenders, gradients(transformer(blocks=6)), seconds=settings.seconds)
 
 
-def limited(pipeline: Callable[[Tree], Tree], window: int) -> Callable[[Tree], Tree]:
-    """The pipeline with another window; the library has no switch for it on purpose."""
+def override_window(pipeline: Callable[[Tree], Tree], window: int) -> Callable[[Tree], Tree]:
+    """Return `pipeline` with its limit on bytes in flight patched to `window`, which is deliberately not an option."""
 
     def run(tree: Tree) -> Tree:
         before, call.choose_window = call.choose_window, lambda *_: window
@@ -119,10 +119,10 @@ def limited(pipeline: Callable[[Tree], Tree], window: int) -> Callable[[Tree], T
 # Limits -------------------------------------------------------------------------------------------------------------
 
 
-def _with_limits(
+def _compare_with_limits(
     contenders: Sequence[Contender], tree: Tree, settings: Settings, seconds: float, calls: int
 ) -> list[Measured]:
-    """Time the contenders beside what sets their limit: copies in memory on loopback, plain TCP on a link."""
+    """Time the contenders together with a lower bound: a memory copy on loopback, or plain TCP on a shaped link."""
     n = dist.get_world_size()
     size = nbytes(tree)
     sent = size * 2 * (n - 1) // n
@@ -130,8 +130,10 @@ def _with_limits(
     ring = None
     if settings.link == "loopback":
         numbers = flatten(tree)
-        room = torch.empty_like(numbers)
-        extra = [Contender("copy", "copy the same bytes in memory", lambda _: room.copy_(numbers), tolerance=None)]
+        destination = torch.empty_like(numbers)
+        extra = [
+            Contender("copy", "copy the same bytes in memory", lambda _: destination.copy_(numbers), tolerance=None)
+        ]
     elif size >= MIB:
         ring = RawRing(sent)
         extra = [Contender("tcp", "as many bytes through one TCP connection", ring, tolerance=None)]

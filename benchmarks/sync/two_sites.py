@@ -36,7 +36,7 @@ TIMEOUT_SECONDS = 1500  # for one round
 def use_torchft(
     model: nn.Module, optimizer: torch.optim.Optimizer, lighthouse: str, *, connections: int
 ) -> Iterator[Callable[[], None]]:
-    """Run torchft's DiLoCo, whose rounds block in `optimizer.step`, so nothing remains to finish afterwards.
+    """Start torchft's DiLoCo, and yield a no-op wait function, because its outer steps block in `optimizer.step`.
 
     With one connection, all parameters share one bucket. With more, each parameter has its own all-reduce, because
     gloo opens a connection for each entry of GLOO_SOCKET_IFNAME and assigns whole collectives to them in turn.
@@ -63,7 +63,10 @@ def use_torchft(
 def use_rounds(
     model: nn.Module, _: torch.optim.Optimizer, lighthouse: str, *, pipeline: pc.Pipeline
 ) -> Iterator[Callable[[], None]]:
-    """Run `pc.rounds` with a token; yield a function that blocks for one round, where training would overlap it."""
+    """Start `pc.rounds` with an authentication token, and yield a function that runs one outer step and waits for it.
+
+    Real training would overlap the outer step with compute.
+    """
     events: list[str] = []
 
     def record_event(event: dict[str, Any]) -> None:

@@ -1,4 +1,4 @@
-"""Time of a step under pc.vmap against hand-written batched torch and the memory floor, and the start of pc.spmd."""
+"""Compare a step's time under pc.vmap with hand-written batched torch and a plain mean; time pc.spmd's startup."""
 
 import ctypes
 import json
