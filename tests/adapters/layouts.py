@@ -1,4 +1,4 @@
-"""The small model of `replicas` in each layout that `attach` has an adapter for."""
+"""Builds the test model of `replicas.py` in each parallel layout that `attach` supports: plain, DDP, FSDP2, HSDP."""
 
 import os
 import warnings
@@ -35,7 +35,7 @@ def build(layout, seed=0):
 
 
 def attach(layout, pipeline, model, *args, **options):
-    """Attach as on nodes of two ranks."""
+    """Call `pc.attach` with the group that `layout` needs, in an environment that simulates two ranks per node."""
     group = {"nodes": "nodes", "hsdp_shards": "shards"}.get(layout)
     nodes = {"GROUP_RANK": str(dist.get_rank() // 2), "LOCAL_RANK": str(dist.get_rank() % 2), "LOCAL_WORLD_SIZE": "2"}
     with mock.patch.dict(os.environ, nodes), warnings.catch_warnings():
@@ -45,7 +45,10 @@ def attach(layout, pipeline, model, *args, **options):
 
 @contextmanager
 def record_warnings():
-    """Yield a list that gets the text of each warning at the end; an error on one rank would leave others waiting."""
+    """Record warnings, and yield a list that is filled with their messages on exit.
+
+    Raising a warning as an error on one rank would leave the other ranks waiting.
+    """
     texts = []
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")

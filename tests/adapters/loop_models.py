@@ -17,7 +17,7 @@ SYNCS: Sequence[Callable[..., Any]] = (pc.sync_grads, pc.sync_params)
 
 
 def parameters(rank: int, step: int = 0, dtype: torch.dtype = torch.float32) -> dict[str, nn.Parameter]:
-    """The same values on every rank, with gradients that differ; one is strided, one has no dims."""
+    """Return parameters that are equal on all ranks, with rank-specific gradients; one is transposed, one is 0-dim."""
     params = {
         "b.10": nn.Parameter(batch(1, 0, 3, 4, dtype=dtype)),
         "b.2": nn.Parameter(batch(2, 0, 5, dtype=dtype)),

@@ -83,10 +83,10 @@ def assert_close(actual, expected, atol=1e-5):
 
 
 def assert_equal_on_ranks(tensors, group=None):
-    own = flatten(tensors)
-    everyone = [torch.empty_like(own) for _ in range(dist.get_world_size(group))]
-    dist.all_gather(everyone, own, group)
-    torch.testing.assert_close(everyone, [own] * len(everyone), rtol=0, atol=0)
+    local = flatten(tensors)
+    gathered = [torch.empty_like(local) for _ in range(dist.get_world_size(group))]
+    dist.all_gather(gathered, local, group)
+    torch.testing.assert_close(gathered, [local] * len(gathered), rtol=0, atol=0)
 
 
 def save_on_first_rank(*parts):
@@ -102,7 +102,9 @@ def load(saved, *parts):
 
 
 class Reference:
-    """DiLoCo with outer SGD on `n` copies of `model`. The entries `moved` of the optimizers' state follow each round.
+    """Reference DiLoCo with outer SGD on `n` copies of `model`.
+
+    The optimizer state entries named in `moved` shift with the parameters in each outer step.
 
     With ``outer_lr=1`` it is local SGD. With ``every=1`` too, and plain SGD inside, it equals averaging the gradients.
     """

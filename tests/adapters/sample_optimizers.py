@@ -20,7 +20,7 @@ class _Elementwise(Optimizer):
 
 
 class MasterSGD(_Elementwise):
-    """SGD on a copy of the weights under `key`."""
+    """SGD on master weights, which the optimizer state stores under `key`."""
 
     def update(self, param, state, group):
         master = state.setdefault(group["key"], param.to(group["dtype"], copy=True))
@@ -28,7 +28,7 @@ class MasterSGD(_Elementwise):
 
 
 class DisplacementSGD(_Elementwise):
-    """SGD whose copy is the distance from the initial weights, which its values do not reveal."""
+    """SGD that stores master weights as offsets from the initial weights, so they cannot be recognized by value."""
 
     def __init__(self, model):
         super().__init__(model)
@@ -40,7 +40,7 @@ class DisplacementSGD(_Elementwise):
 
 
 class ScheduleFreeSGD(_Elementwise):
-    """The weights interpolate between the iterate ``z`` and its running mean."""
+    """Schedule-free SGD, whose weights interpolate between the iterate ``z`` and its running mean."""
 
     def __init__(self, model):
         super().__init__(model, weight_sum=0.0, train_mode=True)
@@ -69,7 +69,7 @@ class ScheduleFreeSGD(_Elementwise):
 
 
 class FtrlLike(_Elementwise):
-    """Its ``z`` is a sum of gradients, and no copy of the weights."""
+    """An FTRL-like optimizer whose state ``z`` is a sum of gradients, not a copy of the weights."""
 
     def update(self, param, state, group):
         param.sub_(state.setdefault("z", torch.zeros_like(param)).add_(param.grad), alpha=group["lr"] / 4)
@@ -84,7 +84,7 @@ class BroadcastingSGD(_Elementwise):
 
 
 class Lookahead:
-    """A wrapper that is no `Optimizer`."""
+    """A Lookahead wrapper around SGD that does not subclass `Optimizer`."""
 
     def __init__(self, model):
         self.inner = torch.optim.SGD(model.parameters(), lr=LR)

@@ -1,4 +1,4 @@
-"""Loops in which a rank skips steps under a parameter pipeline, and a reference for them."""
+"""Training loops in which a rank skips optimizer steps under DiLoCo or local SGD, and a single-process reference."""
 
 import torch
 import torch.distributed as dist
@@ -8,7 +8,7 @@ from tests.adapters.replicas import OUTER_LR, Reference, build_diloco, build_sgd
 
 
 def take_guarded_step(model, optimizer, step, rank, bad, after=lambda: None):
-    """The gradient of `rank` is NaN in the iterations `bad[rank]`."""
+    """Run one iteration, skipping the optimizer step if the loss is NaN, as it is in the iterations `bad[rank]`."""
     loss = compute_loss(model, step, rank) * (torch.nan if step in bad.get(rank, ()) else 1)
     loss.backward()
     if loss.isfinite():

@@ -1,4 +1,4 @@
-"""DiLoCo between nodes on a model that counts as large, so that the ranks of a node hold its state in slices."""
+"""Test helpers for DiLoCo between nodes on a model treated as large, so that a node's ranks shard the state."""
 
 import functools
 import os
@@ -14,7 +14,7 @@ from ptcollect.adapters.watch import step_state
 from tests.adapters import replicas
 
 WIDTH = 37
-"""The middle layer has 1,369 weights: uneven slices on two and three twins, and an empty one on four."""
+"""Gives the middle layer 1,369 weights: uneven slices with two or three ranks per node, an empty one with four."""
 NESTEROV = "chain(diloco(2, outer=nesterov(0.5, momentum=0.5)), bucketize(), average())"
 FEEDBACK = "chain(diloco(2), error_feedback(), bucketize(), compress('int4'), average())"
 
@@ -45,7 +45,7 @@ def build_zero(model):
 
 
 class Run:
-    """A model under DDP and `pipeline` between nodes of `size` ranks; without a size, between all ranks."""
+    """A DDP run with `pipeline` attached between nodes of `size` ranks, or between all ranks without `size`."""
 
     def __init__(self, pipeline=NESTEROV, size=2, model=None, build_optimizer=build_sgd, **options):
         self.module = build_model() if model is None else model
@@ -63,7 +63,7 @@ class Run:
         return bool(self.handle.list_sliced_parameters())
 
     def end(self):
-        """Return the weights of this rank's last step, and detach."""
+        """Finish training and remove the handle; return this rank's weights from before the final average."""
         weights = replicas.flatten(self.module)
         self.handle.finish()
         self.handle.remove()
@@ -71,7 +71,7 @@ class Run:
 
 
 class Reference(replicas.Reference):
-    """`NESTEROV` in float64, with torch's SGD as the outer optimizer."""
+    """A float64 reference for the `NESTEROV` DiLoCo pipeline, with torch's SGD as the outer optimizer."""
 
     def __init__(self, nodes, size, model=None):
         super().__init__(nodes, 2, model=build_model() if model is None else model, build_optimizer=build_sgd)
@@ -107,7 +107,7 @@ class Reference(replicas.Reference):
 
 
 def read_whole_state(run):
-    """Return the anchor and the momentum of a gathered checkpoint, in the order of the parameters."""
+    """Return DiLoCo's global parameters and outer momentum from a gathered checkpoint, in parameter order."""
     state = run.handle.state_dict()["pipeline"]["common"][0]["diloco"]
     names = [name for name, _ in run.module.named_parameters()]
     return [state["anchor"][name] for name in names], [state["outer"]["momentum"][name] for name in names]

@@ -1,4 +1,4 @@
-"""`attach` on a module, DDP and FSDP2. Its gradients are also compared in test_differential.py."""
+"""Tests of `attach` on a plain module, DDP and FSDP2. test_differential.py also checks the resulting gradients."""
 
 import copy
 import gc
@@ -64,10 +64,10 @@ def test_steps_are_local_under_ddp_until_the_handle_is_removed(rank, n, kind):
 
 
 @on_ranks(2, fused=(False, True))
-def test_a_step_that_one_scaler_skips_still_counts(rank, n, fused):
+def test_step_skipped_by_one_ranks_grad_scaler_counts_toward_the_sync_period(rank, n, fused):
     model, scaler = Sum(), torch.amp.GradScaler("cpu")
     optimizer = torch.optim.SGD(model.parameters(), 1.0, fused=fused)
-    pc.attach(LOCAL, model, optimizer)  # not told of the scaler
+    pc.attach(LOCAL, model, optimizer)  # attach is not given the scaler
     for x in (2.0, torch.inf if rank else 2.0):
         optimizer.zero_grad()
         scaler.scale(model(x)).backward()
@@ -90,7 +90,7 @@ def test_weights_are_loaded_and_unfrozen_after_attach(rank, n):
 
 
 @on_ranks(2)
-def test_one_file_after_finish_has_the_finished_model_and_each_ranks_optimizer(rank, n):
+def test_checkpoint_after_finish_restores_averaged_weights_and_per_rank_optimizer_state(rank, n):
     def start():
         model = Sum()
         optimizer = torch.optim.SGD(model.parameters(), 1.0, momentum=0.5)
@@ -145,7 +145,7 @@ def test_one_process_needs_no_group_and_no_reference_to_the_handle():
     assert gradients(model) + gradients(twin) == [2, 8]
 
 
-def test_wrong_arguments(monkeypatch):
+def test_attach_rejects_invalid_arguments(monkeypatch):
     with pytest.raises(TypeError, match=r"expected a torch\.optim\.Optimizer"):
         pc.attach(LOCAL, Sum())
     with pytest.raises(TypeError, match="expected a module"):

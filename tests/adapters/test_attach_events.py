@@ -57,7 +57,7 @@ def test_a_new_layer_is_saved_before_its_first_step(rank, n):
 
 
 @on_ranks(2, 3)
-def test_averaged_shows_the_mean_and_leaves_no_trace(rank, n):
+def test_averaged_context_exposes_mean_weights_without_affecting_training(rank, n):
     (model, optimizer, handle), twin, resumed = start(build_model()), start(build_model()), start(build_model(1))
     train(model, optimizer, range(5))
     with handle.averaged():
@@ -75,7 +75,7 @@ def test_averaged_shows_the_mean_and_leaves_no_trace(rank, n):
 
 
 @on_ranks(2, 3)
-def test_ddp_join_averages_even_inputs_and_refuses_uneven_ones(rank, n):
+def test_ddp_join_averages_weights_with_even_inputs_and_raises_with_uneven_inputs(rank, n):
     model, optimizer, _ = start(DistributedDataParallel(build_model()))
     with model.join():
         train(model, optimizer, range(5))
@@ -149,7 +149,7 @@ def interrupt(*_):
 
 
 @on_ranks(2, kind=("plain", "ddp", "diloco"))
-def test_saving_in_the_handler_of_an_interrupt(rank, n, kind):
+def test_state_dict_in_an_interrupt_handler_returns_the_last_completed_step(rank, n, kind):
     """Rank 1 is interrupted between steps, when rank 0 has begun to communicate for the next one."""
     int8 = pc.chain(pc.error_feedback(), pc.bucketize(16), pc.compress("int8"), pc.ring_reduce())
     model = DistributedDataParallel(build_model(), bucket_cap_mb=1e-5) if kind == "ddp" else build_model()
@@ -182,7 +182,7 @@ class Schedule:
 
 
 @on_ranks(2)
-def test_optimizer_state_may_hold_objects_whose_classes_all_ranks_use(rank, n):
+def test_gathered_checkpoint_accepts_custom_optimizer_objects_only_if_all_ranks_use_their_class(rank, n):
     first, resumed = start(build_model()), start(build_model(1))
     model, optimizer, handle = first
     train(model, optimizer, range(2))
@@ -201,7 +201,7 @@ def test_optimizer_state_may_hold_objects_whose_classes_all_ranks_use(rank, n):
 
 
 @on_ranks(3)
-def test_fewer_ranks_that_load_their_own_parts_start_from_the_mean_of_those(rank, n):
+def test_resuming_on_fewer_ranks_averages_the_loaded_per_rank_weights(rank, n):
     model, optimizer, handle = start(build_model())
     train(model, optimizer, range(5))
     saved, pair = copy.deepcopy(handle.state_dict(gather=False)), dist.new_group([0, 1])

@@ -42,7 +42,7 @@ def test_parameters_that_are_trained_in_turn_are_all_averaged(rank, n, stage, of
 
 
 @on_ranks(2, stage=STAGES, steps=(1, 2, 3, 4))
-def test_a_frozen_parameter_is_averaged_and_then_stays(rank, n, stage, steps):
+def test_newly_frozen_parameter_is_averaged_and_then_stays_constant(rank, n, stage, steps):
     run = Run(rank, stage)
     run.train(steps)
     run.model.terms[0].requires_grad_(False)
@@ -52,7 +52,7 @@ def test_a_frozen_parameter_is_averaged_and_then_stays(rank, n, stage, steps):
 
 
 @on_ranks(2, saved_after=(1, 3))
-def test_a_checkpoint_knows_whether_a_frozen_parameter_was_averaged(rank, n, saved_after):
+def test_checkpoint_records_whether_a_frozen_parameter_was_averaged(rank, n, saved_after):
     run, resumed = Run(rank, "diloco"), Run(rank, "diloco")
     run.train(1)
     run.model.terms[0].requires_grad_(False)
@@ -63,7 +63,7 @@ def test_a_checkpoint_knows_whether_a_frozen_parameter_was_averaged(rank, n, sav
 
 
 @on_ranks(2)
-def test_a_checkpoint_without_that_record_loads(rank, n):
+def test_checkpoint_without_the_last_trained_entry_loads(rank, n):
     run, resumed = Run(rank, "diloco"), Run(rank, "diloco")
     run.train(1)
     saved = run.handle.state_dict(gather=False)

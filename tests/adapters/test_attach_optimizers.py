@@ -1,4 +1,4 @@
-"""Parameter pipelines under `attach`, beside torch's distributed tools for optimizers."""
+"""Tests of parameter pipelines under `attach` with torch's distributed checkpoints and ZeroRedundancyOptimizer."""
 
 import warnings
 
@@ -46,13 +46,13 @@ def resume(rank, n, folder):
     return weight
 
 
-def test_a_folder_resumes_on_more_ranks_after_get_state_dict(tmp_path):
+def test_dcp_checkpoint_resumes_on_more_ranks_after_get_state_dict(tmp_path):
     ranks.run(2, save, {"folder": tmp_path})
     assert ranks.run(3, resume, {"folder": tmp_path}) == pytest.approx([-(3 + 6) / 2 - 1] * 3)
 
 
 @on_ranks(2)
-def test_zero_may_not_shard_the_optimizer_over_the_replicas(rank, n):
+def test_zero_redundancy_optimizer_sharded_across_replicas_is_rejected(rank, n):
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")  # it uses the deprecated torch.jit
         from torch.distributed.optim import ZeroRedundancyOptimizer
@@ -75,5 +75,5 @@ def resume_in_groups(rank, n, folder):
     return take_step(model, optimizer, 1.0)
 
 
-def test_groups_share_a_folder_under_their_own_keys(tmp_path):
+def test_process_groups_resume_from_one_dcp_checkpoint_with_separate_keys(tmp_path):
     assert ranks.run(4, resume_in_groups, {"folder": tmp_path}) == [-2, -2, -6, -6]

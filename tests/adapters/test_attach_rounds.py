@@ -1,4 +1,4 @@
-"""Rounds under `attach` with optimizers that keep copies of the weights, wrap others, or take turns."""
+"""Tests of outer steps under `attach` with optimizers that keep weight copies, wrap an optimizer, or alternate."""
 
 import copy
 import warnings
@@ -39,7 +39,7 @@ def list_state(optimizer, key):
 
 
 @on_ranks(2, 3)
-def test_master_weights_in_the_state_move_with_the_rounds(rank, n):
+def test_outer_steps_update_master_weights_in_the_optimizer_state(rank, n):
     reference = Reference(n, 3, OUTER_LR).train(range(11))
     for key, dtype, master_dtype, atol in (
         ("master_param", torch.float32, torch.float64, 1e-5),
@@ -54,7 +54,7 @@ def test_master_weights_in_the_state_move_with_the_rounds(rank, n):
 
 
 @on_ranks(2)
-def test_master_weights_are_recognized_by_name_where_values_prove_nothing(rank, n):
+def test_zero_initialized_master_weights_are_recognized_by_name(rank, n):
     model = nn.Linear(3, 1, bias=False, dtype=torch.bfloat16)
     nn.init.zeros_(model.weight)
     optimizer = samples.MasterSGD(model, key="fp32_master", dtype=torch.float32, lr=1 / 8)
@@ -74,7 +74,7 @@ ITERATES = {
 
 
 @on_ranks(2, 3, kind=ITERATES)
-def test_iterates_move_with_the_rounds_and_finish_averages_them(rank, n, kind):
+def test_optimizer_iterates_follow_outer_steps_and_are_averaged_by_finish(rank, n, kind):
     (build_optimizer, key), model = ITERATES[kind], DistributedDataParallel(build_model())
     optimizer = build_optimizer(model)
     handle = pc.attach(build_diloco(3), model, optimizer)
@@ -91,7 +91,7 @@ def test_iterates_move_with_the_rounds_and_finish_averages_them(rank, n, kind):
 
 
 @on_ranks(2)
-def test_z_of_ftrl_stays_local(rank, n):
+def test_ftrl_accumulator_is_not_synchronized(rank, n):
     model = build_model()
     optimizer = samples.FtrlLike(model)
     handle = pc.attach(build_diloco(3), model, optimizer)
@@ -103,7 +103,7 @@ def test_z_of_ftrl_stays_local(rank, n):
 
 
 @on_ranks(2)
-def test_container_with_its_own_state_dict_resumes(rank, n):
+def test_optimizer_container_with_a_custom_state_dict_resumes_exactly(rank, n):
     def start(seed):
         model = build_model(seed)
         optimizer = samples.Container(model)
@@ -119,7 +119,7 @@ def test_container_with_its_own_state_dict_resumes(rank, n):
 
 
 @on_ranks(4)
-def test_zero_within_nodes_resumes(rank, n):
+def test_zero_redundancy_optimizer_within_nodes_resumes_exactly(rank, n):
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")  # it uses the deprecated torch.jit
         from torch.distributed.optim import ZeroRedundancyOptimizer
@@ -148,7 +148,7 @@ def test_zero_within_nodes_resumes(rank, n):
 
 
 @on_ranks(2, idle_steps=(4, 5, 99))
-def test_rounds_go_on_while_the_last_optimizer_is_idle(rank, n, idle_steps):
+def test_outer_steps_continue_while_the_last_optimizer_is_idle(rank, n, idle_steps):
     def build_optimizers(model):
         return [build_sgd(model[:4]), build_sgd(model[4])]
 
@@ -167,7 +167,7 @@ def test_rounds_go_on_while_the_last_optimizer_is_idle(rank, n, idle_steps):
 
 
 @on_ranks(2, n_critic=(2, 3))
-def test_a_gan_counts_the_steps_of_its_last_optimizer(rank, n, n_critic):
+def test_step_count_of_a_gan_follows_its_last_optimizer(rank, n, n_critic):
     model, take_step = build_gan(), partial(take_gan_step, n_critic=n_critic)
     optimizers = build_gan_optimizers(model)
     handle = pc.attach(build_diloco(4), model, optimizers)

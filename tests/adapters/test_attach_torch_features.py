@@ -36,7 +36,7 @@ from tests.support.ranks import on_ranks
 
 
 @on_ranks(2)
-def test_lazy_modules(rank, n):
+def test_uninitialized_lazy_module_is_rejected_for_gradient_sync_but_trains_under_diloco(rank, n):
     model = build_model()
     model[0] = nn.LazyLinear(5)
     optimizer = build_sgd(model)
@@ -52,7 +52,7 @@ def test_lazy_modules(rank, n):
 
 @needs_torchscript
 @on_ranks(2, scripted=("model", "layer"))
-def test_scripted_modules(rank, n, scripted):
+def test_torchscript_modules_match_the_diloco_reference(rank, n, scripted):
     model = build_model()
     with warnings.catch_warnings():
         warnings.filterwarnings("ignore", ".*torch.jit.* is (deprecated|not supported in Python)")
@@ -75,7 +75,7 @@ def test_a_pickled_model_does_not_need_ptcollect(rank, n, kind):
 
 
 @on_ranks(2)
-def test_an_embedding_that_renormalizes_in_forward(rank, n):
+def test_embedding_with_max_norm_matches_the_local_sgd_reference(rank, n):
     def take_step(model, optimizer, step, rank):
         model.zero_grad()
         for index in range(8):
@@ -93,7 +93,7 @@ def test_an_embedding_that_renormalizes_in_forward(rank, n):
 
 
 @on_ranks(2)
-def test_the_running_average_of_asgd_is_no_copy_of_the_weights(rank, n):
+def test_asgd_running_average_is_not_treated_as_master_weights(rank, n):
     def build_optimizer(model):
         return torch.optim.ASGD(model.parameters(), LR, lambd=0, t0=4)
 
@@ -106,7 +106,7 @@ def test_the_running_average_of_asgd_is_no_copy_of_the_weights(rank, n):
 
 
 @on_ranks(2, order=(1, -1))
-def test_optimizers_that_step_in_backward(rank, n, order):
+def test_optimizers_stepping_in_backward_match_the_diloco_reference(rank, n, order):
     model = build_model()
     optimizers = {param: torch.optim.SGD([param], LR) for param in model.parameters()}
 
@@ -128,7 +128,7 @@ class DelegatingSGD(torch.optim.SGD):
 
 
 @on_ranks(2)
-def test_a_compiled_step_that_calls_another_step(rank, n):
+def test_compiled_optimizer_step_that_calls_super_matches_the_reference(rank, n):
     model = DistributedDataParallel(build_model())
     build_sgd(model)  # the step of the base class now runs hooks too
     optimizer = DelegatingSGD(model.parameters(), LR)
@@ -147,7 +147,7 @@ def test_a_compiled_step_that_calls_another_step(rank, n):
 
 
 @on_ranks(2)
-def test_resume_where_attach_was_given_one_of_two_optimizers(rank, n):
+def test_resume_matches_the_reference_when_attach_gets_only_one_of_two_optimizers(rank, n):
     def start():
         model = build_gan()
         optimizers = build_gan_optimizers(model)
@@ -162,7 +162,7 @@ def test_resume_where_attach_was_given_one_of_two_optimizers(rank, n):
 
 
 @on_ranks(2)
-def test_the_last_optimizer_counts_again_after_a_long_first_turn_of_another(rank, n):
+def test_step_count_returns_to_the_generator_optimizer_after_many_initial_critic_steps(rank, n):
     model = build_gan()
     optimizers = build_gan_optimizers(model)
     handle = pc.attach(build_diloco(4), model, optimizers)
@@ -174,7 +174,7 @@ def test_the_last_optimizer_counts_again_after_a_long_first_turn_of_another(rank
 
 
 @on_ranks(2)
-def test_averaged_includes_the_iterate_of_a_schedule_free_optimizer(rank, n):
+def test_averaged_context_also_averages_the_schedule_free_iterate(rank, n):
     model = build_model()
     optimizer = ScheduleFreeSGD(model)
     handle = pc.attach(build_diloco(3), model, optimizer)
@@ -188,8 +188,8 @@ def test_averaged_includes_the_iterate_of_a_schedule_free_optimizer(rank, n):
 
 
 @on_ranks(2, steps=(3, 5), is_saved=(False, True))
-def test_an_optimizer_that_is_left_in_evaluation_mode_by_averaged(rank, n, steps, is_saved):
-    """The Trainer calls ``eval()`` within the context, and ``train()`` at the next step."""
+def test_optimizer_eval_inside_the_averaged_context_does_not_alter_training(rank, n, steps, is_saved):
+    """The Hugging Face Trainer calls ``optimizer.eval()`` inside ``averaged()``, and ``train()`` at the next step."""
 
     def start():
         model = build_model()
@@ -214,7 +214,7 @@ def test_an_optimizer_that_is_left_in_evaluation_mode_by_averaged(rank, n, steps
 
 
 @on_ranks(2, average=("averaged", "finish"))
-def test_a_swap_of_weights_after_saving_the_average_gets_no_warning(rank, n, average):
+def test_temporary_weight_swap_after_averaging_does_not_warn(rank, n, average):
     model = build_model()
     optimizer = build_sgd(model)
     handle = pc.attach(pc.chain(pc.local_sgd(4), MEAN), model, optimizer)
@@ -235,7 +235,7 @@ def test_a_swap_of_weights_after_saving_the_average_gets_no_warning(rank, n, ave
 
 
 @on_ranks(2)
-def test_remove_in_inference_mode(rank, n):
+def test_ddp_trains_correctly_after_removing_the_handle_in_inference_mode(rank, n):
     model = DistributedDataParallel(build_model())
     optimizer = build_sgd(model)
     handle = pc.attach(MEAN, model, optimizer)

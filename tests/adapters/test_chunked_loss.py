@@ -62,7 +62,7 @@ def assert_mean_gradients(model, heads, micro_batches):
 
 
 @on_ranks(2, pipeline=("sqrt8", "int8"), micro_batches=(1, 3))
-def test_the_body_is_sent_only_in_the_last_micro_batch(rank, n, pipeline, micro_batches):
+def test_body_gradients_are_sent_only_in_the_last_micro_batch(rank, n, pipeline, micro_batches):
     model, optimizer, handle = attach_to_net(pipeline)
     for _ in range(3):
         optimizer.zero_grad()
@@ -98,7 +98,7 @@ def test_a_last_pass_through_the_head_averages_all_accumulated_gradients(rank, n
 
 
 @on_ranks(2, pipeline=("int8", "chain(bucketize(), ring_reduce())"), check=("every_step", "off"))
-def test_only_one_replica_may_bypass_the_root(rank, n, pipeline, check):
+def test_gradients_are_averaged_when_some_replicas_bypass_the_fsdp_root(rank, n, pipeline, check):
     model, optimizer, _ = attach_to_net(pipeline, check=check)
     for bypassing in ((), (1,), (), (0,), (0, 1), ()):
         optimizer.zero_grad()
@@ -109,7 +109,7 @@ def test_only_one_replica_may_bypass_the_root(rank, n, pipeline, check):
 
 
 @on_ranks(2)
-def test_a_speculative_call_may_meet_a_partial_pass(rank, n):
+def test_gradients_stay_correct_when_one_rank_unexpectedly_runs_a_partial_pass(rank, n):
     model, optimizer, _ = attach_to_net("sqrt8")
     exact = Net().double()
     sum(exact(make_input(each, 0).double()).square().sum() / n for each in range(n)).backward()

@@ -1,4 +1,4 @@
-"""Wrappers that average or shard beside a pipeline, the choice of buffers, and containers of parameters."""
+"""Tests of pipelines on models that DDP or FSDP also manages, of buffer selection, and of parameter containers."""
 
 import dataclasses
 import gc
@@ -34,7 +34,7 @@ def test_ddp_over_the_same_ranks_gets_a_warning(rank, n):
 
 
 @on_ranks(4, adapter=("sync_grads", "overlap", "attach"))
-def test_ddp_within_nodes_and_a_pipeline_between_them(rank, n, adapter):
+def test_ddp_within_nodes_and_a_pipeline_between_nodes_give_the_global_mean(rank, n, adapter):
     mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("node", "local"))
     ddp = DistributedDataParallel(Sum(), process_group=mesh["local"].get_group())
     handle = None if adapter == "sync_grads" else getattr(pc, adapter)(MEAN, ddp, group=mesh["node"])
@@ -48,7 +48,7 @@ def test_ddp_within_nodes_and_a_pipeline_between_them(rank, n, adapter):
 
 
 @on_ranks(2)
-def test_hybrid_sharding_that_averages_the_replicas_itself(rank, n):
+def test_sync_params_warns_if_hsdp_already_averages_the_replicas(rank, n):
     mesh = init_device_mesh("cpu", (2, 1), mesh_dim_names=("replicate", "shard"))
     model = fully_shard(Sum(), mesh=mesh)
     with pytest.warns(RuntimeWarning, match=r"FSDP averages.*use pc.attach\(pipeline, model"):
@@ -56,7 +56,7 @@ def test_hybrid_sharding_that_averages_the_replicas_itself(rank, n):
 
 
 @on_ranks(2, original=(False, True))
-def test_shards_of_fsdp1_are_not_mixed(rank, n, original):
+def test_averaging_different_fsdp1_shards_raises(rank, n, original):
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")
         model = FullyShardedDataParallel(nn.Linear(4, 4), device_id=torch.device("cpu"), use_orig_params=original)
@@ -74,33 +74,33 @@ def synchronize_fsdp1_after_gc_freeze(rank, n):
         pc.sync_params(MEAN, model)
 
 
-def test_shards_of_fsdp1_are_not_mixed_after_gc_freeze():
+def test_averaging_different_fsdp1_shards_raises_after_gc_freeze():
     run(2, synchronize_fsdp1_after_gc_freeze, new=True)
 
 
 @on_ranks(2)
-def test_which_buffers_are_averaged(rank, n):
+def test_buffers_option_selects_the_averaged_buffers(rank, n):
     norms = nn.utils.spectral_norm, nn.utils.parametrizations.spectral_norm
     model = nn.Sequential(nn.BatchNorm1d(2), *(norm(nn.Linear(2, 2)) for norm in norms))
     for name in ("cache", "ignored", "codebook"):
         model.register_buffer(name, torch.zeros(2), persistent=name != "cache")
     model._ddp_params_and_buffers_to_ignore = ["ignored"]
 
-    def averaged(choice):
+    def find_averaged_buffers(choice):
         for buffer in model.buffers():
             buffer.fill_(2 * rank)
         pc.sync_params(LOCAL, model, None, buffers=choice)
         return {name for name, buffer in model.named_buffers() if (buffer == 1).all()}
 
-    assert averaged(None) == {"0.running_mean", "0.running_var", "codebook"}
-    assert averaged(["*_var", "cache"]) == {"0.running_var", "cache"}
-    assert (len(averaged(False)), len(averaged(True))) == (0, 9)
+    assert find_averaged_buffers(None) == {"0.running_mean", "0.running_var", "codebook"}
+    assert find_averaged_buffers(["*_var", "cache"]) == {"0.running_var", "cache"}
+    assert (len(find_averaged_buffers(False)), len(find_averaged_buffers(True))) == (0, 9)
     with pytest.raises(ValueError, match="'cash' matches no buffer"):
-        averaged("cash")
+        find_averaged_buffers("cash")
 
 
 @on_ranks(2)
-def test_statistics_get_no_outer_momentum_under_push_sum(rank, n):
+def test_batch_norm_statistics_get_no_outer_momentum_under_push_sum(rank, n):
     norm, pipeline = nn.BatchNorm1d(1), pc.chain(pc.diloco(1), pc.push_sum("ring"))
     state = pc.sync_params(pipeline, norm, None)
     norm.running_var.fill_(0.01 + 0.02 * rank)
@@ -114,7 +114,7 @@ class Pair:
     rest: list
 
 
-def test_containers_of_parameters():
+def test_sync_grads_accepts_nested_containers_of_parameters():
     from tensordict import TensorDict
 
     torch.export.register_dataclass(Pair)

@@ -1,4 +1,4 @@
-"""Adapters connect when they are made, and let go when their group is destroyed."""
+"""Tests that adapters connect when they are created, and release resources when their process group is destroyed."""
 
 import gc
 import os
@@ -34,7 +34,7 @@ def test_an_adapter_is_connected_before_its_first_step(rank, n, name):
 
 
 @on_ranks(3, ends={1: 7})
-def test_a_death_before_the_first_step_raises_on_the_others(rank, n):
+def test_rank_exit_before_the_first_step_raises_on_its_peers(rank, n):
     model = layouts.build("ddp")
     pc.attach("int8", model)
     if rank == 1:
@@ -44,15 +44,15 @@ def test_a_death_before_the_first_step_raises_on_the_others(rank, n):
 
 
 @on_ranks(2, pipeline=("dense", "int8", "recipes.diloco(2)"))
-def test_a_fold_that_has_destroyed_its_group_frees_ddp_without_a_garbage_collection(rank, n, pipeline):
-    """Otherwise the group's store keeps its port, and the next fold cannot start."""
+def test_ddp_is_freed_without_garbage_collection_after_its_group_is_destroyed(rank, n, pipeline):
+    """A leaked DDP module would keep the store's port bound, so the next cross-validation fold could not start."""
 
     def run_fold():
         model = layouts.build("ddp")
         optimizer = build_sgd(model)
         pc.attach(pipeline, model, optimizer)
         train(model, optimizer, range(8))
-        gc.collect()  # of what DDP's constructor leaves
+        gc.collect()  # collect the garbage of DDP's constructor
         dist.barrier()
         dist.destroy_process_group()
         return weakref.ref(model)
@@ -65,7 +65,7 @@ def test_a_fold_that_has_destroyed_its_group_frees_ddp_without_a_garbage_collect
 
 
 @on_ranks(2)
-def test_an_adapter_after_a_failure_on_one_rank_does_not_wait_alone(rank, n):
+def test_attach_after_a_failure_on_one_rank_does_not_hang(rank, n):
     def fail_on_first_rank(tree):
         if rank == 0:
             raise KeyError("only here")
@@ -81,7 +81,7 @@ def test_an_adapter_after_a_failure_on_one_rank_does_not_wait_alone(rank, n):
 
 
 @needs_shared_memory
-def test_a_signal_handler_can_destroy_the_group_in_the_middle_of_a_notice(monkeypatch):
+def test_signal_handler_can_destroy_the_group_while_the_shared_memory_lock_is_held(monkeypatch):
     monkeypatch.setenv(ranks.SHARED_MEMORY, "1")
     assert ranks.run(2, destroy_within_lock) == [False, False]
 

@@ -1,4 +1,7 @@
-"""A loop that updates from copies of cleared gradients keeps its error feedback, because a rollback is checked."""
+"""Tests that error feedback is preserved in loops that copy gradients, clear them, and update from the copies.
+
+Clearing unused gradients normally rolls the pipeline state back, so each rollback is checked.
+"""
 
 import copy
 
@@ -52,7 +55,7 @@ def build_update(how, model):
 
 
 @on_ranks(2, how=("main_grad", "master weights", "by hand", "put back"), layout=("plain", "ddp"))
-def test_the_run_equals_one_that_steps_on_the_gradients_themselves(rank, n, how, layout):
+def test_updating_from_gradient_copies_matches_a_standard_loop(rank, n, how, layout):
     expected, optimizer, _ = start_run(layout)
     train(expected, optimizer, range(6))
     model = layouts.build(layout)
@@ -68,7 +71,7 @@ def test_the_run_equals_one_that_steps_on_the_gradients_themselves(rank, n, how,
 
 
 @on_ranks(2, layout=("plain", "ddp"))
-def test_a_loop_that_has_ended_the_rollbacks_resumes_bitwise(rank, n, layout):
+def test_resume_is_bitwise_exact_after_state_rollback_was_disabled(rank, n, layout):
     def start():
         model = layouts.build(layout)
         optimizer, update = build_update("put back", model)
@@ -94,7 +97,7 @@ def test_a_loop_that_has_ended_the_rollbacks_resumes_bitwise(rank, n, layout):
 
 
 @on_ranks(2, layout=("plain", "ddp"))
-def test_copies_that_are_put_back_before_the_next_pass_are_an_accumulation(rank, n, layout):
+def test_gradients_restored_before_the_next_backward_count_as_accumulation(rank, n, layout):
     runs = []
     for puts_back in (False, True):
         model, optimizer, _ = start_run(layout)
@@ -110,7 +113,7 @@ def test_copies_that_are_put_back_before_the_next_pass_are_an_accumulation(rank,
 
 
 @on_ranks(2, first=(3, 5, 6), layout=in_turn(["plain", "ddp"]))
-def test_mixing_that_starts_in_any_step_is_noticed_in_that_step(rank, n, first, layout):
+def test_adding_back_cleared_gradients_warns_in_the_first_step_that_does_it(rank, n, first, layout):
     model, optimizer, handle = start_run(layout)
 
     def take_step(step):
@@ -132,8 +135,8 @@ def test_mixing_that_starts_in_any_step_is_noticed_in_that_step(rank, n, first, 
 
 
 @on_ranks(2, layout=("plain", "ddp", "fsdp"))
-def test_weights_that_move_after_a_discard_end_the_rollbacks_with_one_warning(rank, n, layout):
-    """As SAM moves them along its first gradient."""
+def test_weight_change_after_discarded_gradients_disables_state_rollback_and_warns_once(rank, n, layout):
+    """Sharpness-aware minimization (SAM) does this: it perturbs the weights along a gradient that it then clears."""
     model, optimizer, handle = start_run(layout)
     with layouts.record_warnings() as texts:
         for step in range(4):
@@ -151,7 +154,7 @@ def test_weights_that_move_after_a_discard_end_the_rollbacks_with_one_warning(ra
 
 
 @on_ranks(2, layout=("plain", "ddp"))
-def test_clipping_the_weights_after_an_overflow_does_not_end_the_rollbacks(rank, n, layout):
+def test_weight_clipping_after_an_overflow_keeps_state_rollback_enabled(rank, n, layout):
     def start():
         model, scaler = layouts.build(layout), torch.amp.GradScaler("cpu", init_scale=1.0)
         optimizer = build_sgd(model)
@@ -167,7 +170,7 @@ def test_clipping_the_weights_after_an_overflow_does_not_end_the_rollbacks(rank,
 
 
 @on_ranks(2)
-def test_passes_stay_in_the_state_until_an_optimizer_is_known(rank, n):
+def test_discarded_gradients_are_rolled_back_only_once_an_optimizer_is_detected(rank, n):
     model, optimizer, handle = start_run("ddp", gives_optimizer=False)
     twin = build_model()
     compute_loss(twin, 50, rank).backward()

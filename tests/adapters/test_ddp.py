@@ -1,4 +1,4 @@
-"""`as_ddp_hook` under DistributedDataParallel on real ranks: every way in which gradients come, of every parameter."""
+"""Tests of `as_ddp_hook` on real ranks, across DDP's modes and kinds of parameters."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ from tests.support.tables import PIPELINES, Row
 
 
 @on_ranks(view=in_turn([False, True]), given=("ddp", "module", "nothing"))
-def test_fresh_tensors_arrive(rank: int, n: int, view: bool, given: str):
+def test_hook_results_reach_the_gradients_in_every_iteration(rank: int, n: int, view: bool, given: str):
     # The tensor that a hook made was lost after the first iteration: pytorch#43307.
     row = LEAFWISE if given == "nothing" else RING
     trio = Trio(seeded(Crossed), row, given=given, watch=True, gradient_as_bucket_view=view)
@@ -56,7 +56,7 @@ def test_fresh_tensors_arrive(rank: int, n: int, view: bool, given: str):
 
 
 @on_ranks(mode=MODES, row=in_turn(["ring", "clipped", "momentum"]))
-def test_every_mode_equals_the_loop(rank: int, n: int, mode: str, row: str):
+def test_hook_matches_sync_grads_in_every_ddp_mode(rank: int, n: int, mode: str, row: str):
     trio = Trio(seeded(Crossed), ROWS[row], **MODES[mode])
     for step in range(3):
         trio.step(squares(batch(step, rank, 3, 4)), to_none=step != 1)
@@ -78,8 +78,8 @@ UNUSED = {
 
 
 @on_ranks(mode=("find unused", "static", "skip unused"))
-def test_buckets_come_as_the_modes_promise(rank: int, n: int, mode: str):
-    # What the other checks rest on. `is_last` cannot be relied on: pytorch#63210.
+def test_ddp_delivers_the_expected_buckets_in_each_mode(rank: int, n: int, mode: str):
+    # The other tests assume this behavior. `is_last` is unreliable: pytorch#63210.
     trio = Trio(seeded(Branches), UNUSED["clipped"], watch=True, cap=80 / 2**20, **MODES[mode])
     counts = []
     for step in range(4):
@@ -93,7 +93,7 @@ def test_buckets_come_as_the_modes_promise(rank: int, n: int, mode: str):
 
 
 @on_ranks()
-def test_two_forwards_before_one_backward(rank: int, n: int):
+def test_hook_supports_two_forward_passes_before_one_backward(rank: int, n: int):
     trio = Trio(seeded(Crossed), CLIPPED, static_graph=True)
     for step in range(4):
         x, y = batch(step, rank, 3, 4), batch(step + 50, rank, 3, 4)
@@ -101,7 +101,7 @@ def test_two_forwards_before_one_backward(rank: int, n: int):
 
 
 @on_ranks(view=(False, True))
-def test_no_sync_reduces_the_sum_once(rank: int, n: int, view: bool):
+def test_gradients_accumulated_under_no_sync_are_reduced_once(rank: int, n: int, view: bool):
     # pytorch#69031
     trio = Trio(seeded(Crossed), CLIPPED, watch=True, gradient_as_bucket_view=view)
     for step in range(3):
@@ -126,7 +126,7 @@ def test_no_sync_reduces_the_sum_once(rank: int, n: int, view: bool):
 
 
 class Products(nn.Module):
-    """One product with the input per parameter."""
+    """A model that multiplies each parameter by its own input, and concatenates the results."""
 
     def __init__(self, *params: Tensor) -> None:
         super().__init__()
@@ -149,8 +149,8 @@ def products(*params: Tensor) -> Products:
     return Products(*params)
 
 
-def number(*shape: int, dtype: torch.dtype = torch.float32) -> Tensor:
-    """Parameters that are the same on every rank."""
+def make_values(*shape: int, dtype: torch.dtype = torch.float32) -> Tensor:
+    """Return random parameter values that are the same on every rank."""
     return batch(7, 0, *shape, dtype=dtype)
 
 
@@ -165,9 +165,9 @@ GIVEN = {"ddp": RING, "nothing": LEAFWISE}
 
 
 @on_ranks(mode=("plain", "view", "static"), given=in_turn(GIVEN))
-def test_dtypes_side_by_side(rank: int, n: int, mode: str, given: str):
+def test_hook_supports_parameters_of_mixed_dtypes(rank: int, n: int, mode: str, given: str):
     dtypes = (torch.float32, torch.float64, torch.bfloat16, torch.float16)
-    model = products(*(number(size, dtype=dtype) for size in (5, 30) for dtype in dtypes))
+    model = products(*(make_values(size, dtype=dtype) for size in (5, 30) for dtype in dtypes))
     trio = train(rank, model, GIVEN[given], given=given, watch=True, **MODES[mode])
     first = trio.calls[:4]
     assert sum(count for *_, count in first) == 8, f"{trio.calls}"
@@ -176,36 +176,36 @@ def test_dtypes_side_by_side(rank: int, n: int, mode: str, given: str):
 
 
 @on_ranks(view=in_turn([False, True]), given=GIVEN)
-def test_complex_parameters(rank: int, n: int, view: bool, given: str):
+def test_hook_supports_complex_parameters(rank: int, n: int, view: bool, given: str):
     # pytorch#158753, #74039; torch's own views of a bucket of complex gradients are wrong from the second on.
     def pairs(*shape: int) -> Tensor:
-        return torch.view_as_complex(number(*shape, 2))
+        return torch.view_as_complex(make_values(*shape, 2))
 
-    model = products(pairs(3, 2), pairs(4), pairs(), pairs(2, 5).T, pairs(7).to(torch.complex128), number(6))
+    model = products(pairs(3, 2), pairs(4), pairs(), pairs(2, 5).T, pairs(7).to(torch.complex128), make_values(6))
     trio = train(rank, model, GIVEN[given], given=given, gradient_as_bucket_view=view)
     assert trio.loop.params[1].grad.imag.abs().min() > 0
 
 
 @on_ranks(2)
-def test_a_parameter_without_dims(rank: int, n: int):
+def test_hook_supports_scalar_parameters(rank: int, n: int):
     # torch's PowerSGD hook ends with an IndexError.
     for row in PIPELINES[::3]:
         if row.pipeline.consensus and row.ranks <= n and not row.mesh:
-            train(rank, products(number(), number(3)), row, steps=2)
+            train(rank, products(make_values(), make_values(3)), row, steps=2)
     for row in (CLIPPED_FIRST, MOMENTUM):
-        train(rank, products(number()), row, steps=2)
-    train(rank, products(number()), LEAFWISE, steps=2, given="nothing")
+        train(rank, products(make_values()), row, steps=2)
+    train(rank, products(make_values()), LEAFWISE, steps=2, given="nothing")
 
 
 @on_ranks(4)
-def test_a_mesh_as_the_group_of_the_hook(rank: int, n: int):
+def test_hook_on_a_device_mesh_matches_the_simulation(rank: int, n: int):
     mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("node", "local"))
     dense = pc.chain(pc.bucketize(64), pc.shard("local"), pc.all_to_all_avg(axis="node"))
     int8 = pc.chain(
         pc.error_feedback(), pc.bucketize(64), pc.shard("local"), pc.compress("int8"), pc.ring_reduce(axis="node")
     )
     for pipeline in (dense, int8):
-        model = products(number(3, 4), number(7), number())
+        model = products(make_values(3, 4), make_values(7), make_values())
         ddp = DistributedDataParallel(copy.deepcopy(model), bucket_cap_mb=CAP)
         hook = pc.as_ddp_hook(pipeline, ddp, group=mesh)
         ddp.register_comm_hook(None, hook)
@@ -213,9 +213,9 @@ def test_a_mesh_as_the_group_of_the_hook(rank: int, n: int):
         for step in range(3):
             trees = []
             for each in range(n):
-                alone = copy.deepcopy(model)
-                squares(alone.inputs(step, each))(alone)
-                trees.append({name: p.grad for name, p in alone.named_parameters()})
+                local_model = copy.deepcopy(model)
+                squares(local_model.inputs(step, each))(local_model)
+                trees.append({name: p.grad for name, p in local_model.named_parameters()})
             ddp.zero_grad()
             squares(model.inputs(step, rank))(ddp)
             want = pc.simulate(pipeline, trees, states, axes={"node": 2, "local": 2})
@@ -227,26 +227,26 @@ def test_a_mesh_as_the_group_of_the_hook(rank: int, n: int):
 SEEN: list[dict[str, Tensor | None]] = []
 
 
-def seeing(tree: Any) -> Any:
+def record_inputs(tree: Any) -> Any:
     SEEN.append({name: None if leaf is None else leaf.clone() for name, leaf in tree.items()})
     return tree
 
 
 @on_ranks(given=GIVEN)
-def test_parameters_without_elements(rank: int, n: int, given: str):
-    train(rank, products(number(0, 3), number(4), number(0)), GIVEN[given], given=given)
+def test_hook_supports_empty_parameters(rank: int, n: int, given: str):
+    train(rank, products(make_values(0, 3), make_values(4), make_values(0)), GIVEN[given], given=given)
 
 
 STRIDED = {
     "leafwise": LEAFWISE,
     "clipped": CLIPPED,
     "momentum": MOMENTUM,
-    "seen": Row(pc.chain(pc.stateless(seeing), pc.bucketize(256), pc.all_to_all_avg()), MEAN),
+    "seen": Row(pc.chain(pc.stateless(record_inputs), pc.bucketize(256), pc.all_to_all_avg()), MEAN),
 }
 
 
 @on_ranks(row=STRIDED)
-def test_strides_of_parameters(rank: int, n: int, row: str):
+def test_hook_supports_noncontiguous_parameters(rank: int, n: int, row: str):
     torch.manual_seed(0)
     net = nn.Sequential(nn.Conv2d(2, 3, 2), nn.Tanh(), nn.Conv2d(3, 2, 2), nn.Flatten(), nn.Linear(8, 3))
     net = net.to(memory_format=torch.channels_last)
@@ -264,7 +264,7 @@ def test_strides_of_parameters(rank: int, n: int, row: str):
 
 
 class Odd(nn.Module):
-    """With a frozen parameter, one that DDP ignores, and one with two names."""
+    """A model with a frozen layer, a parameter that DDP ignores, and a tied weight."""
 
     width = 4
 
@@ -281,7 +281,7 @@ class Odd(nn.Module):
 
 
 @on_ranks(given=("ddp", "module"), row=in_turn(["clipped", "momentum"]))
-def test_frozen_ignored_and_tied_parameters(rank: int, n: int, given: str, row: str):
+def test_hook_skips_frozen_and_ignored_parameters_and_reduces_tied_ones_once(rank: int, n: int, given: str, row: str):
     trio = Trio(seeded(Odd), ROWS[row], given=given, ignored=["own.bias"], watch=True)
     for step in range(4):
         trio.calls.clear()
@@ -293,11 +293,11 @@ def test_frozen_ignored_and_tied_parameters(rank: int, n: int, given: str, row: 
 
 
 @on_ranks(view=in_turn([False, True]), row=UNUSED)
-def test_used_on_one_rank_only(rank: int, n: int, view: bool, row: str):
-    # Zeros elsewhere, and the mean everywhere: pytorch#28294, #151503.
+def test_parameter_used_on_one_rank_gets_a_gradient_on_all_ranks(rank: int, n: int, view: bool, row: str):
+    # The other ranks contribute zeros, and all ranks get the mean: pytorch#28294, #151503.
     trio = Trio(seeded(Branches, n + 2), UNUSED[row], find_unused_parameters=True, gradient_as_bucket_view=view)
     for step in range(4):
-        trio.step(squares(batch(step, rank, 3, 4), [0, 1 + (rank + step) % n]))  # the last one on none
+        trio.step(squares(batch(step, rank, 3, 4), [0, 1 + (rank + step) % n]))  # no rank uses the last branch
         unused = trio.ddp.module.branches[n + 1]
         assert unused.weight.grad is None
         assert unused.bias.grad is None
@@ -305,11 +305,11 @@ def test_used_on_one_rank_only(rank: int, n: int, view: bool, row: str):
 
 
 @on_ranks(given=in_turn(["ddp", "module"]), mode=("find unused", "static"))
-def test_heads_in_turn_lose_nothing(rank: int, n: int, given: str, mode: str):
-    # What error feedback sent of an unused parameter's residual DDP threw away: Lightning#20866.
+def test_error_feedback_conserves_gradients_with_alternating_heads(rank: int, n: int, given: str, mode: str):
+    # DDP discarded the residual that error feedback sent for an unused parameter: Lightning#20866.
     sparse = Row(pc.chain(pc.error_feedback(), pc.compress(pc.codecs.topk(0.1)), pc.ring_reduce()), ())
     trio = Trio(seeded(Branches), sparse, given=given, **MODES[mode])
-    put: dict[str, Tensor] = {}
+    unapplied: dict[str, Tensor] = {}
     for step in range(8):
         head = 1 + (step % 2 if mode == "find unused" else 0)
         for model in trio.models:
@@ -317,50 +317,50 @@ def test_heads_in_turn_lose_nothing(rank: int, n: int, given: str, mode: str):
             squares(batch(step, rank, 3, 4), [0, head])(model)
         for name, p in trio.loop.named_parameters():
             if p.grad is not None:
-                put[name] = put.get(name, torch.zeros(())) + p.grad.double()
+                unapplied[name] = unapplied.get(name, torch.zeros(())) + p.grad.double()
         trio.compare()
         for name, p in trio.ddp.module.named_parameters():
             if p.grad is not None:
-                put[name] = put[name] - p.grad.double()
+                unapplied[name] = unapplied[name] - p.grad.double()
         trio.descend()
     dropped = 0.0
-    for name, rest in put.items():
-        owed = trio.hook.state["error_feedback"]["residual"][name].double()
+    for name, rest in unapplied.items():
+        residual = trio.hook.state["error_feedback"]["residual"][name].double()
         dist.all_reduce(rest)
-        dist.all_reduce(owed)
+        dist.all_reduce(residual)
         dropped = max(dropped, float(rest.abs().max()))
-        assert float((rest - owed).abs().max()) < 1e-5, f"{name}: {rest} is not accounted for by {owed}"
+        assert float((rest - residual).abs().max()) < 1e-5, f"{name}: {rest} is not accounted for by {residual}"
     assert dropped > 1e-3, "nothing was owed, so this test sees nothing"
 
 
 @on_ranks(mode=("find unused", "find unused, view", "skip unused", "static"), given=GIVEN)
-def test_used_on_no_rank_keeps_its_gradient(rank: int, n: int, mode: str, given: str):
+def test_parameter_unused_on_all_ranks_keeps_its_gradient(rank: int, n: int, mode: str, given: str):
     model = seeded(Branches)
     plain = DistributedDataParallel(copy.deepcopy(model), bucket_cap_mb=CAP, **MODES[mode])
     ddp = DistributedDataParallel(model, bucket_cap_mb=CAP, **MODES[mode])
     ddp.register_comm_hook(None, pc.as_ddp_hook(GIVEN[given].pipeline, ddp if given == "ddp" else None))
     for step, each in itertools.product(range(3), (plain, ddp)):
         # Where gradients are views of buckets DDP reduces an old gradient again; a hook with names does not.
-        again = mode == "find unused, view" and (each is plain or given == "nothing")
-        old = 7.0 + ((n - 1) / 2 if again else rank)
+        is_reduced_again = mode == "find unused, view" and (each is plain or given == "nothing")
+        old = 7.0 + ((n - 1) / 2 if is_reduced_again else rank)
         each.zero_grad()
-        kept = each.module.branches[2].weight
-        kept.grad = torch.full((4, 4), 7.0 + rank) if step % 2 else None
+        unused_weight = each.module.branches[2].weight
+        unused_weight.grad = torch.full((4, 4), 7.0 + rank) if step % 2 else None
         squares(batch(step, rank, 3, 4), (1, 3))(each)
         for name, p in each.module.named_parameters():
-            what = f"step {step}, {name!r} of {'the hook' if each is ddp else 'plain DDP'}: {p.grad}"
-            if p is kept and step % 2:
-                assert p.grad is not None, what
-                assert bool((p.grad == old).all()), what
+            message = f"step {step}, {name!r} of {'the hook' if each is ddp else 'plain DDP'}: {p.grad}"
+            if p is unused_weight and step % 2:
+                assert p.grad is not None, message
+                assert bool((p.grad == old).all()), message
             else:
-                assert (p.grad is not None) == name.startswith(("branches.1.", "branches.3.")), what
+                assert (p.grad is not None) == name.startswith(("branches.1.", "branches.3.")), message
 
 
-# Autograd's corners -------------------------------------------------------------------------------------------------
+# Autograd edge cases ------------------------------------------------------------------------------------------------
 
 
 class Recomputed(nn.Module):
-    """Its middle layers are computed again in the backward pass, in a pass of their own if it is reentrant."""
+    """A model whose middle layers use activation checkpointing; if reentrant, each has a nested backward pass."""
 
     width = 4
 
@@ -378,7 +378,7 @@ class Recomputed(nn.Module):
 
 
 @on_ranks(reentrant=(False, True), mode=("plain", "static"), row=in_turn(["clipped", "momentum", "ring"]))
-def test_activation_checkpointing(rank: int, n: int, reentrant: bool, mode: str, row: str):
+def test_hook_supports_activation_checkpointing(rank: int, n: int, reentrant: bool, mode: str, row: str):
     trio = Trio(seeded(Recomputed, reentrant), ROWS[row], watch=True, **MODES[mode])
     for step in range(4):
         trio.calls.clear()
@@ -387,9 +387,9 @@ def test_activation_checkpointing(rank: int, n: int, reentrant: bool, mode: str,
 
 
 @on_ranks(given=GIVEN)
-def test_create_graph(rank: int, n: int, given: str):
+def test_hook_supports_backward_with_create_graph(rank: int, n: int, given: str):
     # pytorch#63812. In torch 2.13 plain DDP itself fails if a bucket has two parameters, so each has its own here.
-    model = products(number(3), number(), number(2, 2), torch.view_as_complex(number(3, 2)))
+    model = products(make_values(3), make_values(), make_values(2, 2), torch.view_as_complex(make_values(3, 2)))
     trio = Trio(
         model, GIVEN[given], given=given, watch=True, cap=1 / 2**20, find_unused_parameters=True, ignored=["nothing"]
     )
@@ -408,13 +408,13 @@ def test_create_graph(rank: int, n: int, given: str):
             each.zero_grad()  # else a reference cycle
 
 
-# What the pipeline sees and gives -----------------------------------------------------------------------------------
+# Pipeline inputs and outputs ----------------------------------------------------------------------------------------
 
 
 @on_ranks(mode=("plain", "static", "find unused", "skip unused"))
 def test_the_pipeline_gets_raw_local_gradients_once(rank: int, n: int, mode: str):
     # DDP divides by the world size before a hook of its own sees them: pytorch#42399.
-    pipeline = pc.chain(pc.stateless(seeing), pc.bucketize(256), pc.ring_reduce())
+    pipeline = pc.chain(pc.stateless(record_inputs), pc.bucketize(256), pc.ring_reduce())
     trio = Trio(seeded(Branches), Row(pipeline, MEAN), cap=80 / 2**20, **MODES[mode])
     for step in range(3):
         SEEN.clear()
@@ -432,22 +432,22 @@ PLACES: list[int] = []
 
 @pc.reducer
 async def placed(x: Tensor, comm: pc.Comm) -> Tensor:
-    """The mean; notes where it is formed."""
+    """Average `x` with a ring, and record its memory address in `PLACES`."""
     PLACES.append(x.data_ptr())
     return await pc.ring_reduce.function(x, comm)
 
 
 @on_ranks(2, given=("ddp", "nothing"))
-def test_buckets_are_reduced_where_they_lie(rank: int, n: int, given: str):
-    # A copy of a large one, there and back, takes a seventh of a step.
+def test_ddp_buckets_are_reduced_in_place(rank: int, n: int, given: str):
+    # Copying a large bucket out and back takes a seventh of a step.
     ddp, buffers = DistributedDataParallel(seeded(Crossed)), []
     hook = pc.as_ddp_hook(placed(), ddp if given == "ddp" else None)
 
-    def noting(state, bucket):  # DDP refuses annotations that are text
+    def record_address(state, bucket):  # DDP rejects string annotations
         buffers.append(bucket.buffer().data_ptr())
         return hook(state, bucket)
 
-    ddp.register_comm_hook(None, noting)
+    ddp.register_comm_hook(None, record_address)
     PLACES.clear()
     squares(batch(0, rank, 3, 4))(ddp)
     assert len(buffers) == 1
@@ -474,27 +474,27 @@ def test_half_precision_neither_overflows_nor_underflows(rank: int, n: int, give
 
 
 @on_ranks()
-def test_a_momentum_follows_its_formula(rank: int, n: int):
+def test_momentum_stage_matches_its_formula(rank: int, n: int):
     trio = Trio(seeded(Crossed), MOMENTUM, gradient_as_bucket_view=True)
     momenta: dict[str, Tensor] = {}
     for step in range(5):
         for model in trio.models:
             model.zero_grad()
             squares(batch(step, rank, 3, 4))(model)
-        everyone: list[Any] = [None] * n
-        dist.all_gather_object(everyone, gradients(trio.loop))
+        grads_by_rank: list[Any] = [None] * n
+        dist.all_gather_object(grads_by_rank, gradients(trio.loop))
         trio.compare()
         trio.descend()
         for name, p in trio.ddp.module.named_parameters():
-            mean = torch.stack([grads[name].double() for grads in everyone]).mean(0)
+            mean = torch.stack([grads[name].double() for grads in grads_by_rank]).mean(0)
             momenta[name] = 0.5 * momenta.get(name, torch.zeros_like(mean)) + mean
-            largest = max(float(grads[name].abs().max()) for grads in everyone)
-            off = float((p.grad - momenta[name]).abs().max())
-            assert off <= 20 * n * oracle.eps(torch.float32) * largest, f"step {step}, {name!r} is off by {off}"
+            largest = max(float(grads[name].abs().max()) for grads in grads_by_rank)
+            error = float((p.grad - momenta[name]).abs().max())
+            assert error <= 20 * n * oracle.eps(torch.float32) * largest, f"step {step}, {name!r} is off by {error}"
 
 
 @on_ranks(4, given=("ddp", "module"))
-def test_ddp_on_a_subgroup(rank: int, n: int, given: str):
+def test_hook_supports_ddp_on_a_subgroup(rank: int, n: int, given: str):
     groups = [dist.new_group([0, 2]), dist.new_group([1, 3])]
     trio = Trio(seeded(Crossed), CLIPPED, given=given, group=groups[rank % 2])
     for step in range(3):
@@ -512,7 +512,7 @@ def test_ddp_on_a_subgroup(rank: int, n: int, given: str):
     ),
     row=in_turn(["ring", "momentum"]),
 )
-def test_parameters_that_ddp_does_not_manage(rank: int, n: int, case: tuple[str, str], row: str):
+def test_hook_skips_parameters_that_ddp_does_not_manage(rank: int, n: int, case: tuple[str, str], row: str):
     # The hook never sees them: those of delay_all_reduce_named_params, and a module that contains the one in DDP.
     model = seeded(Branches)
     parent = nn.ModuleList([model, nn.Linear(2, 2)])
@@ -521,7 +521,7 @@ def test_parameters_that_ddp_does_not_manage(rank: int, n: int, case: tuple[str,
     if extra == "delayed":
         options["delay_all_reduce_named_params"] = [("branches.0.bias", model.branches[0].bias)]
         options["param_to_hook_all_reduce"] = model.branches[0].weight
-    cap = 1 if torch.__version__.startswith("2.11.") else CAP  # with "delayed" it takes whole megabytes alone
+    cap = 1 if torch.__version__.startswith("2.11.") else CAP  # with "delayed", 2.11 needs whole megabytes
     loop = copy.deepcopy(model)
     ddp = DistributedDataParallel(model, bucket_cap_mb=cap, **options, **MODES[mode])
     ddp.register_comm_hook(None, pc.as_ddp_hook(ROWS[row].pipeline, ddp if extra == "delayed" else parent))

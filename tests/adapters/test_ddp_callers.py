@@ -1,4 +1,4 @@
-"""The hook takes names and group from the DDP module that calls it, and a wrapper may wait for its futures."""
+"""Tests of how the hook infers parameter names and group from DDP, and of hook wrappers that wait on its futures."""
 
 import copy
 import gc
@@ -41,7 +41,7 @@ def read_gradients(model):
 
 
 def compare_with_update(model, twin, pipeline, steps=3, state=None, factor=lambda step: 1.0, group=None):
-    """Require the bits that `update` gives on the gradients of `twin`, and return its state."""
+    """Assert that `model`'s gradients bitwise equal `pipeline.update` of `twin`'s gradients; return the state."""
     for step in range(steps):
         for each in (model, twin):
             each.zero_grad()
@@ -54,7 +54,7 @@ def compare_with_update(model, twin, pipeline, steps=3, state=None, factor=lambd
 
 
 @on_ranks(2, kind=("ddp", "copy", "replicate", "frozen", "frozen later", "static"), clips=in_turn([False, True]))
-def test_without_a_module_it_gives_what_update_gives(rank, n, kind, clips):
+def test_hook_without_a_module_matches_pipeline_update(rank, n, kind, clips):
     pipeline = pc.chain(BY_NAME, pc.clip_by_global_norm(0.1)) if clips else BY_NAME
     model, twin = build_model(), build_model()
     for each in (model, twin):
@@ -69,7 +69,7 @@ def test_without_a_module_it_gives_what_update_gives(rank, n, kind, clips):
 
 
 @on_ranks(2)
-def test_a_caller_that_cannot_be_found_is_served_by_bucket_or_refused(rank, n):
+def test_hook_runs_per_bucket_or_raises_if_the_ddp_module_cannot_be_found(rank, n):
     by_leaf = pc.chain(pc.bucketize(1), pc.compress("sign"), pc.all_gather_avg())
     with mock.patch("ptcollect.adapters.ddp.hook.find_callers", return_value=[]):
         ddp = DistributedDataParallel(build_model(), **SMALL)
@@ -94,7 +94,7 @@ def test_an_elementwise_pipeline_runs_on_the_buckets_of_ddp(rank, n):
 
 
 @on_ranks(2, how=("wait_all", "second"))
-def test_a_wrapper_may_wait_in_any_way_for_a_pipeline_that_needs_no_names(rank, n, how):
+def test_hook_wrapper_can_wait_on_any_bucket_if_the_pipeline_needs_no_parameter_names(rank, n, how):
     by_leaf = pc.chain(pc.bucketize(1), pc.compress("int8"), pc.average())
     ddp = DistributedDataParallel(build_model(), **SMALL)
     ddp.register_comm_hook(None, wrap(pc.as_ddp_hook(by_leaf), how))
@@ -102,7 +102,7 @@ def test_a_wrapper_may_wait_in_any_way_for_a_pipeline_that_needs_no_names(rank, 
 
 
 @on_ranks(2)
-def test_a_rule_that_matches_nothing_in_the_caller_warns(rank, n):
+def test_partition_rule_that_matches_no_parameter_warns(rank, n):
     ddp = DistributedDataParallel(build_model())
     ddp.register_comm_hook(None, pc.as_ddp_hook(pc.partition({"bias": MEAN, "*": MEAN})))
     with pytest.warns(UserWarning, match=r"the rule 'bias' is never used.*write '\*.bias'"):
@@ -148,7 +148,7 @@ def test_one_hook_serves_two_modules_in_one_backward_pass(rank, n, pipeline, own
 
 
 @on_ranks(4, given=(False, True))
-def test_it_follows_a_model_into_another_ddp(rank, n, given):
+def test_hook_uses_the_new_group_when_the_model_is_rewrapped_in_ddp(rank, n, given):
     model, pair = build_model(), make_pair(rank)
     hook = pc.as_ddp_hook(BY_NAME, model if given else None)
     for group in (None, pair):
@@ -195,7 +195,7 @@ STATEFUL = {
 
 
 @on_ranks(2, how=("wait", "then, wait", "previous", "first", "then"), name=STATEFUL, unused=in_turn([False, True]))
-def test_a_wrapper_may_wait(rank, n, how, name, unused):
+def test_hook_wrapper_that_waits_on_futures_gives_the_same_gradients_and_state(rank, n, how, name, unused):
     ddp, hook = hook_up(STATEFUL[name], how, find_unused_parameters=unused)
     twin = build_model()
     overflow = lambda step: torch.inf if (step, rank) == (2, 1) else 1.0  # noqa: E731
@@ -205,7 +205,7 @@ def test_a_wrapper_may_wait(rank, n, how, name, unused):
 
 
 @on_ranks(2)
-def test_a_wrapper_may_wait_in_join(rank, n):
+def test_hook_wrapper_can_wait_on_futures_inside_ddp_join(rank, n):
     def run(how):
         ddp, hook = hook_up(FEEDBACK, how)
         with ddp.join():
@@ -218,7 +218,7 @@ def test_a_wrapper_may_wait_in_join(rank, n):
 
 
 @on_ranks(2, case=((CLIPPED, "wait", "needs the gradients of all"), (MEAN, "second", "first one was not waited for")))
-def test_a_wait_that_cannot_be_served_raises(rank, n, case):
+def test_waiting_on_a_future_that_needs_later_buckets_raises(rank, n, case):
     ddp, _ = hook_up(*case[:2])
     compute_loss(ddp, 0, rank).backward()  # the first pass has one bucket
     with pytest.raises(pc.PipelineError, match=rf"{case[2]}.*future.then"):
@@ -226,7 +226,7 @@ def test_a_wait_that_cannot_be_served_raises(rank, n, case):
 
 
 @on_ranks(2)
-def test_a_wait_behind_the_call_of_another_module_raises(rank, n):
+def test_waiting_on_a_future_queued_behind_another_module_raises(rank, n):
     hook, ddps = pc.as_ddp_hook(NAMED_MEAN), [DistributedDataParallel(Terms(), **SMALL) for _ in range(2)]
     for ddp, each in zip(ddps, (hook, wrap(hook, "wait")), strict=True):
         ddp.register_comm_hook(None, each)
@@ -236,7 +236,7 @@ def test_a_wait_behind_the_call_of_another_module_raises(rank, n):
 
 
 @on_ranks(2, change=("add", "unfreeze"), given=(False, True), unused=in_turn([False, True]))
-def test_a_parameter_that_ddp_does_not_know_is_named(rank, n, change, given, unused):
+def test_warning_names_a_parameter_added_or_unfrozen_after_ddp_was_built(rank, n, change, given, unused):
     model = build_model()
     model[1].bias.requires_grad_(change == "add")
     ddp = DistributedDataParallel(model, find_unused_parameters=unused)
@@ -247,7 +247,7 @@ def test_a_parameter_that_ddp_does_not_know_is_named(rank, n, change, given, unu
 
 
 @on_ranks(2, 3)
-def test_all_ranks_are_told_if_only_one_waits(rank, n):
+def test_all_ranks_raise_if_only_one_waits_on_the_hook_future(rank, n):
     ddp, hook = hook_up(FEEDBACK, "then" if rank else "wait")
     compute_loss(ddp, 0, rank).backward()
     for step in range(2):
@@ -257,7 +257,7 @@ def test_all_ranks_are_told_if_only_one_waits(rank, n):
 
 
 @on_ranks(2)
-def test_a_wait_that_cannot_be_seen_ends_with_advice(rank, n):
+def test_wait_all_on_the_hook_future_times_out_and_suggests_future_wait(rank, n):
     ddp, _ = hook_up(MEAN, "wait_all")
     compute_loss(ddp, 0, rank).backward()
     short = [mock.Mock(timeout=timedelta(seconds=0.1))]
@@ -279,7 +279,7 @@ def test_an_error_in_a_callback_is_raised_by_backward(rank, n):
 
 
 @on_ranks(2, pipeline=(MEAN, NAMED_MEAN), view=(False, True))
-def test_the_fp16_wrapper_of_torch_gets_the_mean_of_halves(rank, n, pipeline, view):
+def test_torch_fp16_compress_wrapper_gives_the_mean_of_fp16_gradients(rank, n, pipeline, view):
     ddp, twin = DistributedDataParallel(build_model(), gradient_as_bucket_view=view, **SMALL), build_model()
     ddp.register_comm_hook(None, fp16_compress_wrapper(pc.as_ddp_hook(pipeline)))
     for step in range(3):
@@ -291,7 +291,7 @@ def test_the_fp16_wrapper_of_torch_gets_the_mean_of_halves(rank, n, pipeline, vi
 
 
 class Sums(nn.Module):
-    """The gradient of each parameter is its row of the input."""
+    """A model in which the gradient of parameter i equals row i of the input."""
 
     def __init__(self):
         super().__init__()
@@ -308,7 +308,7 @@ async def gathered_avg(x, comm):
 
 
 @on_ranks(2, case=((pc.ring_reduce(), 2), (gathered_avg(), 10)))
-def test_a_bucket_of_ddp_is_sent_as_one_if_its_scales_stay_separate(rank, n, case):
+def test_ddp_bucket_is_sent_whole_only_if_parameters_keep_separate_quantization_scales(rank, n, case):
     reducer, messages = case
     ddp = nn.parallel.DistributedDataParallel(Sums())
     ddp.register_comm_hook(None, pc.as_ddp_hook(pc.chain(pc.compress("int8"), reducer)))

@@ -1,4 +1,4 @@
-"""`as_ddp_hook` where something goes wrong: what is refused, and what ranks hear of each other."""
+"""Tests of failures under `as_ddp_hook`: rejected arguments, and errors that propagate between ranks."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ from tests.support.tables import PIPELINES, Row
 
 pytestmark = pytest.mark.usefixtures("_transports_in_turn")
 
-# A backward pass that breaks off --------------------------------------------------------------------------------------
+# A backward pass that fails -------------------------------------------------------------------------------------------
 
 
 def no_gradient(grad: Tensor) -> Tensor:
@@ -53,7 +53,7 @@ def no_gradient(grad: Tensor) -> Tensor:
 
 
 @on_ranks(mode=("plain", "find unused", "static"), row=in_turn(["clipped", "momentum"]))
-def test_a_backward_that_breaks_off_before_the_first_bucket(rank: int, n: int, mode: str, row: str):
+def test_training_continues_after_backward_fails_before_the_first_bucket(rank: int, n: int, mode: str, row: str):
     trio = Trio(seeded(Crossed), ROWS[row], **MODES[mode])
     for step in range(5):
         if step in (1, 3):
@@ -65,8 +65,8 @@ def test_a_backward_that_breaks_off_before_the_first_bucket(rank: int, n: int, m
 
 
 @on_ranks(mode=("plain", "find unused", "static, view"), row=("momentum",))
-def test_a_backward_that_breaks_off_between_buckets(rank: int, n: int, mode: str, row: str):
-    # DDP itself cannot go on then, with any hook or none; a new DDP around the model can, with the same hook.
+def test_hook_is_reusable_in_a_new_ddp_after_backward_fails_between_buckets(rank: int, n: int, mode: str, row: str):
+    # DDP itself cannot continue, with or without a hook; a new DDP around the model can reuse the hook.
     trio = Trio(seeded(Branches), ROWS[row], watch=True, **MODES[mode])
     used = range(5)
     for step in range(3):
@@ -98,8 +98,8 @@ def test_a_backward_that_breaks_off_between_buckets(rank: int, n: int, mode: str
 
 
 @on_ranks(mode=("plain", "view"))
-def test_a_backward_that_breaks_off_on_one_rank(rank: int, n: int, mode: str):
-    # The others had begun, and waited for it until the group's timeout. (With find_unused_parameters they still do, in
+def test_backward_failure_on_one_rank_raises_peer_lost_error_on_its_peers(rank: int, n: int, mode: str):
+    # The peers must not wait for the failed rank until the group's timeout. (With find_unused_parameters they do, in
     # a collective of DDP's own.)
     trio = Trio(seeded(Branches), MOMENTUM, **MODES[mode])
     for step in range(3):
@@ -115,7 +115,7 @@ def test_a_backward_that_breaks_off_on_one_rank(rank: int, n: int, mode: str):
         assert "backward pass on this rank broke off" in str(caught.value), str(caught.value)
     del caught
     loop = trio.loop
-    for step in range(2):  # the group is as good as new
+    for step in range(2):  # the group still works
         loop.zero_grad()
         squares(batch(step, rank, 3, 4), range(5))(loop)
         raw = gradients(loop)
@@ -128,7 +128,7 @@ def test_a_backward_that_breaks_off_on_one_rank(rank: int, n: int, mode: str):
 
 @dataclass(frozen=True, repr=False)
 class halving(pc.Transform):
-    """Wrong: gives another dtype back."""
+    """An invalid transform that changes the dtype of the leaves to float16."""
 
     async def update(self, inner: pc.Pipeline, tree: Any, state: Any, comm: pc.Comm) -> Any:
         out, inner_state = await inner.apply(tree, state["inner"], comm)
@@ -137,7 +137,7 @@ class halving(pc.Transform):
 
 @dataclass(frozen=True, repr=False)
 class shortening(pc.Pipeline):
-    """Wrong: gives one element of each leaf back, which would broadcast."""
+    """An invalid pipeline that returns one element of each leaf, which would silently broadcast."""
 
     async def apply(self, tree: Any, state: Any, comm: pc.Comm) -> Any:
         return {path: leaf.reshape(-1)[:1] for path, leaf in tree.items()}, state
@@ -145,7 +145,7 @@ class shortening(pc.Pipeline):
 
 @dataclass(frozen=True, repr=False)
 class dropping(pc.Pipeline):
-    """Wrong: loses a leaf."""
+    """An invalid pipeline that drops the first leaf."""
 
     async def apply(self, tree: Any, state: Any, comm: pc.Comm) -> Any:
         return dict(list(tree.items())[1:]), state
@@ -159,8 +159,8 @@ WRONG = {
 
 
 @on_ranks(which=WRONG)
-def test_a_stage_that_gives_something_else_back_is_named(rank: int, n: int, which: str):
-    # The wrong thing in DDP's future fails far away: pytorch#62074.
+def test_error_names_a_stage_that_changes_dtype_shape_or_tree_structure(rank: int, n: int, which: str):
+    # An invalid tensor in DDP's future causes an error far from its source: pytorch#62074.
     ddp = DistributedDataParallel(seeded(Crossed), bucket_cap_mb=CAP)
     ddp.register_comm_hook(None, pc.as_ddp_hook(WRONG[which], ddp))
     for _ in range(2):
@@ -169,7 +169,7 @@ def test_a_stage_that_gives_something_else_back_is_named(rank: int, n: int, whic
 
 
 @on_ranks(given=("ddp", "nothing"))
-def test_sparse_gradients_are_those_of_plain_ddp(rank: int, n: int, given: str):
+def test_sparse_gradients_match_plain_ddp(rank: int, n: int, given: str):
     class Words(nn.Module):
         def __init__(self) -> None:
             super().__init__()
@@ -198,7 +198,7 @@ def test_sparse_gradients_are_those_of_plain_ddp(rank: int, n: int, given: str):
 
 @pc.reducer
 async def fragile(x: Tensor, comm: pc.Comm) -> Tensor:
-    """The mean, or a blown fuse."""
+    """Return the mean over the ranks, or raise `Boom` if the test has scheduled a failure through `FUSE`."""
     others = [peer for peer in range(comm.size) if peer != comm.rank]
     received = await comm.exchange(
         send=dict.fromkeys(others, comm.encode(fused(x))), recv=dict.fromkeys(others, x.numel())
@@ -215,8 +215,8 @@ FRAGILE = {
 }
 
 
-def failing(trio: Trio, x: Tensor, kind: type[Exception] | None, *parts: str) -> None:
-    """A backward pass that raises just that."""
+def assert_backward_raises(trio: Trio, x: Tensor, kind: type[Exception] | None, *parts: str) -> None:
+    """Assert that backward raises exactly `kind` with all `parts` in its message, or succeeds if `kind` is None."""
     trio.ddp.zero_grad()
     caught: Exception | None = None
     try:
@@ -229,46 +229,48 @@ def failing(trio: Trio, x: Tensor, kind: type[Exception] | None, *parts: str) ->
 
 
 @on_ranks(2, 2, 2, 3, where=FRAGILE, mode=("plain", "find unused", "static"))
-def test_a_rank_that_raises_at_step_2(rank: int, n: int, where: str, mode: str):
+def test_stage_error_on_one_rank_propagates_and_later_steps_succeed(rank: int, n: int, where: str, mode: str):
     # The others hung, or the next step was poisoned: pytorch#53212.
     given = "nothing" if "bucket" in where else "ddp"
     trio = Trio(seeded(Crossed), FRAGILE[where], given=given, **MODES[mode])
     trio.step(squares(batch(0, rank, 3, 4)))
     culprit = n - 1
-    ends_earlier = where == "after" and mode == "plain"  # else ranks tell each other what was used
+    ends_earlier = where == "after" and mode == "plain"  # otherwise ranks exchange usage flags
     if rank == culprit:
         FUSE["left"] = 1
-        failing(trio, batch(1, rank, 3, 4), Boom, "the fuse blew")
+        assert_backward_raises(trio, batch(1, rank, 3, 4), Boom, "the fuse blew")
     elif ends_earlier:
-        failing(trio, batch(1, rank, 3, 4), None)  # it had ended here
+        assert_backward_raises(trio, batch(1, rank, 3, 4), None)  # this rank's call had already finished
     else:
-        failing(trio, batch(1, rank, 3, 4), pc.PeerLostError, f"rank {culprit}", "Boom", "the fuse blew")
+        assert_backward_raises(trio, batch(1, rank, 3, 4), pc.PeerLostError, f"rank {culprit}", "Boom", "the fuse blew")
     if ends_earlier:
-        failing(trio, batch(2, rank, 3, 4), pc.PeerLostError, f"rank {culprit}", "previous call failed", "restore")
+        assert_backward_raises(
+            trio, batch(2, rank, 3, 4), pc.PeerLostError, f"rank {culprit}", "previous call failed", "restore"
+        )
     for step in range(3, 5):
         trio.step(squares(batch(step, rank, 3, 4)))
 
 
 @on_ranks(where=in_turn(["before", "after"]), mode=("plain", "find unused", "static"))
-def test_all_ranks_raise(rank: int, n: int, where: str, mode: str):
+def test_training_continues_after_a_stage_raises_on_all_ranks(rank: int, n: int, where: str, mode: str):
     trio = Trio(seeded(Crossed), FRAGILE[where], **MODES[mode])
     for step in range(4):
         if step in (0, 2):
             FUSE["left"] = 1
-            failing(trio, batch(9, rank, 3, 4), Boom, "the fuse blew")
+            assert_backward_raises(trio, batch(9, rank, 3, 4), Boom, "the fuse blew")
         trio.step(squares(batch(step, rank, 3, 4)))
 
 
 @on_ranks()
-def test_ranks_with_other_hooks_are_told(rank: int, n: int):
+def test_different_pipelines_across_ranks_raise_call_mismatch_error(rank: int, n: int):
     trio = Trio(seeded(Crossed), CLIPPED if rank == 1 else CLIPPED_FIRST)
     for _ in range(2):
-        failing(trio, batch(0, rank, 3, 4), CallMismatchError, "different pipelines", "rank 0", "rank 1")
+        assert_backward_raises(trio, batch(0, rank, 3, 4), CallMismatchError, "different pipelines", "rank 0", "rank 1")
     Trio(seeded(Crossed), CLIPPED).step(squares(batch(1, rank, 3, 4)))
 
 
 @on_ranks()
-def test_the_module_of_another_ddp_is_refused(rank: int, n: int):
+def test_hook_built_for_a_different_module_raises(rank: int, n: int):
     ddp = DistributedDataParallel(seeded(Crossed))
     ddp.register_comm_hook(None, pc.as_ddp_hook(RING.pipeline, seeded(Crossed)))
     for _ in range(3):
@@ -278,7 +280,7 @@ def test_the_module_of_another_ddp_is_refused(rank: int, n: int):
 
 @pytest.mark.usefixtures("_both_transports")
 @on_ranks(2)
-def test_parameters_that_never_come_are_named_in_time(rank: int, n: int):
+def test_timeout_error_names_parameters_whose_gradients_never_arrive(rank: int, n: int):
     # With static_graph DDP waits in the first backward's last callback, so no callback can tell the hook the end.
     model = seeded(Branches)
     parent = nn.ModuleList([model, nn.Linear(2, 2)])
@@ -289,11 +291,11 @@ def test_parameters_that_never_come_are_named_in_time(rank: int, n: int):
         squares(batch(0, rank, 3, 4), range(5))(ddp)
 
 
-# What is refused before any training ----------------------------------------------------------------------------------
+# Arguments that are rejected before training --------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("row", PIPELINES, ids=lambda row: row.id)
-def test_only_consensus_is_accepted(row: Row):
+def test_hook_accepts_only_pipelines_with_equal_results_on_all_ranks(row: Row):
     model = Crossed()
     if row.pipeline.consensus:
         hook = pc.as_ddp_hook(row.pipeline, model)
@@ -306,7 +308,7 @@ def test_only_consensus_is_accepted(row: Row):
         assert "average()" in str(caught.value)
 
 
-def test_state_needs_the_module():
+def test_stateful_pipeline_requires_the_module_argument():
     pipeline = MOMENTUM.pipeline
     with pytest.raises(pc.PipelineError, match=r"write as_ddp_hook\(pipeline, module\)") as caught:
         pc.as_ddp_hook(pipeline)
@@ -322,7 +324,7 @@ def test_stateless_pipelines_need_no_module(pipeline: pc.Pipeline):
     assert pc.as_ddp_hook(pipeline).state_dict() == {}
 
 
-def test_what_is_no_pipeline_is_refused():
+def test_non_pipeline_argument_is_rejected():
     with pytest.raises(pc.PipelineError, match="the pipeline comes first; got dict"):
         pc.as_ddp_hook({"w": torch.ones(2)})
     with pytest.raises(pc.PipelineError, match=r"function squares.*stateless"):
@@ -333,14 +335,14 @@ def test_what_is_no_pipeline_is_refused():
         pc.as_ddp_hook("ring_reduce")
 
 
-def test_pipelines_that_work_on_parameters_are_refused():
+def test_parameter_pipelines_are_rejected():
     with pytest.raises(pc.PipelineError, match=r"averaging\(\).*works on parameters.*use sync_params"):
         pc.as_ddp_hook(averaging(), Crossed())
     with pytest.raises(pc.PipelineError, match=r"works on parameters.*use sync_params"):
         pc.as_ddp_hook(pc.chain(pc.clip_by_value(1.0), averaging()), Crossed())
 
 
-def test_state_of_another_pipeline_is_refused():
+def test_state_of_another_pipeline_is_rejected():
     model = Crossed()
     hook = pc.as_ddp_hook(MOMENTUM.pipeline, model)
     assert hook.state["step"] == 0

@@ -1,4 +1,4 @@
-"""The hook updates residuals in place, and nothing but its memory shows that."""
+"""Tests that the DDP hook updates residuals in place, with no observable effect other than memory use."""
 
 import copy
 
@@ -24,7 +24,7 @@ PIPELINES = {
 
 
 class Trainer:
-    """Takes each step through the hook, and through the pure eager `update` as the oracle."""
+    """Runs each step through the DDP hook, and checks the gradients against `pipeline.update` without fused kernels."""
 
     def __init__(self, pipeline, rank, scale=None):
         torch.manual_seed(0)

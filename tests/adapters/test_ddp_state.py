@@ -1,4 +1,4 @@
-"""`as_ddp_hook` over many steps: its state, several models at once, uneven batches, and the end."""
+"""Tests of `as_ddp_hook` over many steps: state, checkpoints, several models, uneven inputs and cleanup."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def bytes_of(value: Any) -> io.BytesIO:
 
 
 @on_ranks(2, 4, 3, 2, row=in_turn(["low rank", "residuals"]), mode=("plain", "view", "find unused", "static"))
-def test_state_equals_the_loops(rank: int, n: int, row: str, mode: str):
+def test_hook_state_matches_sync_grads_state(rank: int, n: int, row: str, mode: str):
     # Residuals by bucket index were mixed up when DDP rebuilt its buckets: pytorch#48867, #51427, #55271.
     # torch's PowerSGD hook aborts on 4 ranks with several buckets.
     trio = Trio(seeded(Crossed), STATEFUL[row], watch=True, **MODES[mode])
@@ -60,7 +60,7 @@ def test_state_equals_the_loops(rank: int, n: int, row: str, mode: str):
 
 
 @on_ranks(2, row=STATEFUL)
-def test_a_checkpoint_goes_on_with_other_buckets(rank: int, n: int, row: str):
+def test_checkpoint_resumes_exactly_with_a_different_bucket_size(rank: int, n: int, row: str):
     # pytorch#75666, #102721: state by bucket index did not survive.
     view = [*STATEFUL].index(row) % 2 == 1
     trio = Trio(seeded(Crossed), STATEFUL[row], watch=True)
@@ -74,15 +74,15 @@ def test_a_checkpoint_goes_on_with_other_buckets(rank: int, n: int, row: str):
     params, state = torch.load(saved, weights_only=True)
     model = seeded(Crossed)
     model.load_state_dict(params)
-    again = Trio(model, STATEFUL[row], cap=3 * CAP, gradient_as_bucket_view=view, find_unused_parameters=view)
-    again.hook.load_state_dict(state)
-    assert again.hook.state["step"] == 3
-    again.state = state
+    resumed = Trio(model, STATEFUL[row], cap=3 * CAP, gradient_as_bucket_view=view, find_unused_parameters=view)
+    resumed.hook.load_state_dict(state)
+    assert resumed.hook.state["step"] == 3
+    resumed.state = state
     for step in range(3, 6):
-        again.step(squares(batch(step, rank, 3, 4)))
+        resumed.step(squares(batch(step, rank, 3, 4)))
     same(gradients(model), gradients(trio.ddp.module), "gradients")
     same(dict(model.named_parameters()), dict(trio.ddp.module.named_parameters()), "parameters")
-    same_state(again.hook.state, trio.hook.state, "state")
+    same_state(resumed.hook.state, trio.hook.state, "state")
     assert trio.hook.state["step"] == 6
 
 
@@ -98,24 +98,24 @@ def test_the_hook_starts_from_the_state_that_it_is_given(rank: int, n: int):
 
 
 @on_ranks()
-def test_states_are_left_as_they_were(rank: int, n: int):
+def test_later_steps_do_not_mutate_a_previously_read_state(rank: int, n: int):
     ddp = DistributedDataParallel(seeded(Crossed), bucket_cap_mb=CAP)
     hook = pc.as_ddp_hook(MOMENTUM.pipeline, ddp)
     ddp.register_comm_hook(None, hook)
     squares(batch(0, rank, 3, 4))(ddp)
     before = hook.state
-    kept = copy.deepcopy(before)
+    snapshot = copy.deepcopy(before)
     squares(batch(1, rank, 3, 4))(ddp)
     assert before["step"] == 1
     assert hook.state["step"] == 2
-    same_state(before, kept, "the state of the step before")
+    same_state(before, snapshot, "the state of the step before")
 
 
-# Several at once, and the end ---------------------------------------------------------------------------------------
+# Several models, cleanup and uneven inputs --------------------------------------------------------------------------
 
 
 @on_ranks(row=in_turn(["clipped", "momentum"]), mode=("plain", "view", "find unused"))
-def test_two_models_in_one_backward(rank: int, n: int, row: str, mode: str):
+def test_two_hooked_models_can_share_one_backward_pass(rank: int, n: int, row: str, mode: str):
     one, other = Trio(seeded(Branches), ROWS[row], **MODES[mode]), Trio(seeded(Crossed), ROWS[row], **MODES[mode])
     for step in range(4):
         x = batch(step, rank, 3, 4)
@@ -129,7 +129,7 @@ def test_two_models_in_one_backward(rank: int, n: int, row: str, mode: str):
 
 
 @on_ranks(2, row=("ring", "residuals"))
-def test_a_replicated_module_takes_the_hook(rank: int, n: int, row: str):
+def test_hook_supports_composable_replicate(rank: int, n: int, row: str):
     # torch's composable replicate is DDP behind a module of the same kind.
     pipeline = {**ROWS, **STATEFUL}[row].pipeline
     loop = seeded(Crossed)
@@ -156,11 +156,11 @@ def test_ddp_is_freed_with_its_hook(rank: int, n: int, row: str, mode: str):
         squares(batch(step, rank, 3, 4))(ddp)
     parameter = weakref.ref(ddp.module.scale)
     alive = {"ddp": weakref.ref(ddp), "module": weakref.ref(ddp.module), "hook": weakref.ref(hook)}
-    gc.collect()  # of what DDP's constructor leaves, with any hook or none
+    gc.collect()  # collect the garbage that DDP's constructor leaves, with or without a hook
     gc.disable()
     try:
         del ddp, hook
-        for _ in range(100):  # the communication thread may still be putting its things away
+        for _ in range(100):  # the communication thread may still hold references
             left = [name for name, ref in {**alive, "parameter": parameter}.items() if ref() is not None]
             time.sleep(0.01 * bool(left))
         assert not left, f"still alive: {left}"
@@ -169,7 +169,7 @@ def test_ddp_is_freed_with_its_hook(rank: int, n: int, row: str, mode: str):
 
 
 @on_ranks(row=("ring", "clipped", "leafwise", "residuals", "low rank"), mode=in_turn(["plain", "find unused"]))
-def test_joining_with_uneven_batches(rank: int, n: int, row: str, mode: str):
+def test_ddp_join_with_uneven_batches_matches_sync_grads(rank: int, n: int, row: str, mode: str):
     # Collectives did not match: pytorch#61020.
     pipeline = {**ROWS, **STATEFUL, "leafwise": LEAFWISE}[row].pipeline
     batches = (3, 5, 4, 1)[rank]
@@ -190,17 +190,17 @@ def test_joining_with_uneven_batches(rank: int, n: int, row: str, mode: str):
                 model.zero_grad()
                 squares(batch(step, rank, 3, 4))(model)
                 descend(model)
-    for step in range(5):  # one that has joined adds zeros, and keeps what it had still to add
+    for step in range(5):  # a joined rank contributes zeros, and keeps its residual
         loop.zero_grad()
-        kept = {}
+        residuals = {}
         if step < batches:
             squares(batch(step, rank, 3, 4))(loop)
         elif "error_feedback" in (state or {}):
-            kept = state["error_feedback"]["residual"]
-            zeros = {name: torch.zeros_like(e) for name, e in kept.items()}
+            residuals = state["error_feedback"]["residual"]
+            zeros = {name: torch.zeros_like(e) for name, e in residuals.items()}
             state = {**state, "error_feedback": {"residual": zeros}}
         state = pc.sync_grads(pipeline, loop, state)
-        for name, e in kept.items():
+        for name, e in residuals.items():
             state["error_feedback"]["residual"][name] += e
         descend(loop)
     same_state(hook.state, state, "state")

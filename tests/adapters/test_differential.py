@@ -25,7 +25,7 @@ def compare_all(rank, n, programs):
 
 
 @pytest.mark.parametrize("batch", range(-(-COUNT // BATCH)))
-def test_random_programs(batch):
+def test_random_training_programs_match_plain_ddp_gradients(batch):
     n = 3 if batch % 25 == 1 else 2
     programs = draw_programs(min(BATCH, COUNT - batch * BATCH), n, batch)
     failures = [failure for found in ranks.run(n, compare_all, {"programs": programs}) for failure in found]

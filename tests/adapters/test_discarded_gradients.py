@@ -1,4 +1,7 @@
-"""Gradients that no optimizer step uses leave no trace: the run is bitwise that of a loop without their passes."""
+"""Tests that backward passes whose gradients are cleared without an optimizer step have no effect on training.
+
+The run must be bitwise identical to a loop without those passes.
+"""
 
 import copy
 import warnings
@@ -66,7 +69,7 @@ def discard_passes(model, step, rank, count=2, clear="zero_grad"):
 
 
 def compare_with_clean_loop(rank, start, discard, steps=range(4), skipped=0):
-    """Train twice from `start`, and call `discard` before each step of the second run."""
+    """Assert that calling `discard` before each step changes neither the final weights nor the pipeline state."""
     runs = []
     for has_discards in (False, True):
         model, optimizer, handle = start()
@@ -89,28 +92,28 @@ def start_run(layout, pipeline=INT2, gives_optimizer=True):
 
 
 @on_ranks(2, layout=layouts.TWO_RANKS, clear=in_turn(CLEAR), gives_optimizer=(True, False))
-def test_in_each_adapter(rank, n, layout, clear, gives_optimizer):
+def test_discarded_gradients_have_no_effect_in_any_adapter(rank, n, layout, clear, gives_optimizer):
     start = partial(start_run, layout, gives_optimizer=gives_optimizer)
 
     def discard(model, step, rank):
-        if gives_optimizer or step:  # otherwise it is known from its first step
+        if gives_optimizer or step:  # otherwise the optimizer is detected at its first step
             discard_passes(model, step, rank, clear=clear)
 
     compare_with_clean_loop(rank, start, discard)
 
 
 @on_ranks(4, layout=layouts.FOUR_RANKS, clear=in_turn(["zero_grad", "in place"]))
-def test_on_two_nodes(rank, n, layout, clear):
+def test_discarded_gradients_have_no_effect_on_two_nodes(rank, n, layout, clear):
     compare_with_clean_loop(rank, partial(start_run, layout), partial(discard_passes, clear=clear))
 
 
 @on_ranks(2, 3, name=PIPELINES, layout=("plain", "ddp"))
-def test_every_kind_of_state(rank, n, name, layout):
+def test_discarded_gradients_leave_every_kind_of_pipeline_state_unchanged(rank, n, name, layout):
     compare_with_clean_loop(rank, partial(start_run, layout, PIPELINES[name]), discard_passes)
 
 
 @on_ranks(2)
-def test_under_the_hook_alone_and_only_late_in_a_run(rank, n):
+def test_gradients_discarded_late_in_a_run_have_no_effect_under_as_ddp_hook(rank, n):
     def start():
         model = layouts.build("ddp")
         model.register_comm_hook(None, hook := pc.as_ddp_hook(INT2, model))
@@ -122,8 +125,8 @@ def test_under_the_hook_alone_and_only_late_in_a_run(rank, n):
 
 
 @on_ranks(2, layout=("plain", "ddp", "fsdp"))
-def test_accumulated_passes_all_enter_the_state(rank, n, layout):
-    """Error feedback loses nothing: the steps and the mean residual add up to the mean of all gradients."""
+def test_error_feedback_accounts_for_every_accumulated_backward_pass(rank, n, layout):
+    """The applied gradients plus the mean residual equal the exact mean of all gradients."""
     model, optimizer, handle = start_run(layout)
     reference, applied = build_model().double(), 0
     optimizer.param_groups[0]["lr"] = 0
@@ -141,8 +144,8 @@ def test_accumulated_passes_all_enter_the_state(rank, n, layout):
 
 
 @on_ranks(2, layout=("plain", "ddp"), discards=(False, True))
-def test_zeros_that_a_sparse_codec_returns_are_not_cleared_gradients(rank, n, layout, discards):
-    """With so few elements, one of two optimizers often gets only zeros. One optimizer for all gives the same run."""
+def test_zeros_from_a_sparse_codec_are_not_mistaken_for_cleared_gradients(rank, n, layout, discards):
+    """Top-k often gives one of two optimizers only zero gradients; the run must match that of a single optimizer."""
     sparse = pc.chain(pc.error_feedback(), pc.bucketize(), pc.compress(pc.codecs.topk(0.02)), pc.all_gather_avg())
     runs = []
     for count in (1, 2):
@@ -162,9 +165,9 @@ def test_zeros_that_a_sparse_codec_returns_are_not_cleared_gradients(rank, n, la
 
 
 @on_ranks(2, kind=("plain", "ddp", "one handle"), is_large=(False, True))
-def test_a_gan_needs_no_no_sync(rank, n, kind, is_large):
+def test_gan_without_no_sync_matches_a_run_that_freezes_the_critic(rank, n, kind, is_large):
     def freeze_critic(model, optimizers, step, rank):
-        """The generator's pass gives the critic no gradient that a pipeline sees."""
+        """Take a GAN step whose generator pass uses a frozen copy of the critic, so no gradient is discarded."""
         generator, critic = model
         x = make_batch(model, step, rank)
         model.zero_grad()
@@ -190,7 +193,7 @@ def test_a_gan_needs_no_no_sync(rank, n, kind, is_large):
 
 
 @on_ranks(2, case=("topk", "weight", "decay"))
-def test_a_large_model_keeps_the_earlier_state_unless_its_residuals_are_updated_in_place(rank, n, case):
+def test_large_model_rolls_back_exactly_if_residuals_are_not_updated_in_place(rank, n, case):
     decaying = pc.chain(pc.error_feedback(0.9), pc.compress("int2"), pc.ring_reduce())
     pipeline = {"topk": "topk(0.25)", "weight": INT2, "decay": decaying}[case]
 
@@ -206,7 +209,7 @@ def test_a_large_model_keeps_the_earlier_state_unless_its_residuals_are_updated_
 
 
 @on_ranks(2, layout=("plain", "ddp", "fsdp"))
-def test_a_checkpoint_holds_no_pending_gradient(rank, n, layout):
+def test_checkpoint_excludes_a_backward_pass_that_has_no_optimizer_step_yet(rank, n, layout):
     model, optimizer, handle = start_run(layout)
     train(model, optimizer, range(2))
     expected = copy.deepcopy(handle.state_dict(gather=False))
@@ -233,7 +236,7 @@ def update_in_closure(model, optimizer, step, rank):
     kind=("by hand", "beside an optimizer", "closure", "compiled", "one of two compiled", "compiled later"),
     layout=in_turn(["plain", "ddp"]),
 )
-def test_updates_that_no_hook_sees_keep_their_residuals(rank, n, kind, layout):
+def test_manual_closure_and_compiled_updates_keep_error_feedback(rank, n, kind, layout):
     expected, optimizer, _ = start_run(layout)
     train(expected, optimizer, range(5))
     model = layouts.build(layout)
@@ -253,7 +256,7 @@ def test_updates_that_no_hook_sees_keep_their_residuals(rank, n, kind, layout):
 
 
 @on_ranks(2, first=(0, 2), layout=in_turn(["plain", "ddp"]))
-def test_with_a_compiled_step(rank, n, first, layout):
+def test_discarded_gradients_have_no_effect_with_a_compiled_optimizer_step(rank, n, first, layout):
     warnings.filterwarnings("ignore", ".*torch.jit.script_method", DeprecationWarning)  # from the compiler
     torch.compiler.reset()  # ranks are reused, and the steps of earlier tests count toward the limit on recompilations
 
@@ -265,7 +268,7 @@ def test_with_a_compiled_step(rank, n, first, layout):
 
 
 @on_ranks(2)
-def test_another_handle_does_not_recompile_a_step(rank, n):
+def test_attaching_another_model_does_not_recompile_the_optimizer_step(rank, n):
     warnings.filterwarnings("ignore", ".*torch.jit.script_method", DeprecationWarning)  # from the compiler
     torch.compiler.reset()
     model, optimizer, _ = start_run("plain")
@@ -278,7 +281,7 @@ def test_another_handle_does_not_recompile_a_step(rank, n):
 
 
 @on_ranks(2, layout=("plain", "ddp"))
-def test_a_step_that_a_scaler_skips_drops_its_finite_passes_too(rank, n, layout):
+def test_step_skipped_by_grad_scaler_also_rolls_back_residuals_of_finite_micro_batches(rank, n, layout):
     model, scaler = layouts.build(layout), torch.amp.GradScaler("cpu", init_scale=1.0)
     optimizer = build_sgd(model)
     handle = pc.attach(pc.chain(pc.skip_nonfinite(), INT2), model, optimizer, loss_scale=scaler.get_scale)
@@ -294,7 +297,7 @@ def test_a_step_that_a_scaler_skips_drops_its_finite_passes_too(rank, n, layout)
 
 
 @on_ranks(2)
-def test_ranks_that_have_joined_stay_in_step(rank, n):
+def test_step_counts_stay_equal_under_join_with_discarded_gradients(rank, n):
     model, optimizer, handle = start_run("plain", PIPELINES["low rank"])
     with Join([handle]):
         for step in range(2 + 2 * rank):
@@ -318,21 +321,21 @@ def test_a_large_model_under_ddp_still_updates_its_residuals_in_place(rank, n):
 
 
 @on_ranks(2, layout=("plain", "ddp", "fsdp"))
-def test_a_large_model_that_discards_in_every_step_is_exact_and_is_told_of_the_memory(rank, n, layout):
+def test_large_model_discarding_in_every_step_is_exact_and_warns_about_memory(rank, n, layout):
     with pretend_large(), layouts.record_warnings() as texts:
         compare_with_clean_loop(rank, partial(start_run, layout), discard_passes)
     assert [("a second copy of the state" in text) for text in texts] == [True]
 
 
 @on_ranks(2)
-def test_a_discard_that_takes_no_memory_is_not_reported(rank, n):
+def test_discarding_gradients_does_not_warn_if_rollback_needs_no_extra_memory(rank, n):
     with pretend_large(), layouts.record_warnings() as texts:
         compare_with_clean_loop(rank, partial(start_run, "plain"), partial(discard_passes, count=1))
     assert not texts
 
 
 @on_ranks(2)
-def test_the_first_unexpected_discard_of_a_large_model_warns_and_later_ones_are_exact(rank, n):
+def test_large_model_resets_residuals_at_its_first_gradient_discard_and_rolls_back_later_ones(rank, n):
     with pretend_large(), layouts.record_warnings() as texts:
         model, optimizer, handle = start_run("ddp")
         train(model, optimizer, range(3))
@@ -348,7 +351,7 @@ def test_the_first_unexpected_discard_of_a_large_model_warns_and_later_ones_are_
 
 @on_ranks(2, layout=("plain", "ddp"), clears_last=(False, True))
 def test_a_loop_that_combines_copies_of_cleared_gradients_keeps_its_error_feedback(rank, n, layout, clears_last):
-    """As PCGrad does. From the second step on, the residuals are those of calls on each task's gradients in turn."""
+    """The loop mimics PCGrad. From the second step on, residuals must match one `sync_grads` call per task."""
     model, optimizer, handle = start_run(layout)
     twin = build_model()
 
@@ -391,7 +394,7 @@ STEPS = {
 
 
 @on_ranks(2, how=WRITES, call=STEPS, layout=in_turn(["plain", "ddp"]))
-def test_copies_that_are_written_back_in_any_way_are_noticed(rank, n, how, call, layout):
+def test_writing_cleared_gradients_back_warns_for_every_write_method(rank, n, how, call, layout):
     model, optimizer, handle = start_run(layout)
 
     def mix_gradients(step):
@@ -406,11 +409,11 @@ def test_copies_that_are_written_back_in_any_way_are_noticed(rank, n, how, call,
     with pytest.warns(RuntimeWarning, match="clears gradients and then writes others"):
         STEPS[call](optimizer, partial(mix_gradients, 0))
     STEPS[call](optimizer, partial(mix_gradients, 1))
-    assert handle.state["step"] == 3  # the first pass was rolled back before anything showed
+    assert handle.state["step"] == 3  # the first pass was rolled back before the reuse was detected
 
 
 @on_ranks(2, layout=("plain", "ddp"))
-def test_clipping_into_new_tensors_is_no_copy_of_discarded_gradients(rank, n, layout):
+def test_out_of_place_clipping_is_not_mistaken_for_reuse_of_discarded_gradients(rank, n, layout):
     def start():
         model, optimizer, handle = start_run(layout)
 
@@ -426,7 +429,7 @@ def test_clipping_into_new_tensors_is_no_copy_of_discarded_gradients(rank, n, la
 
 
 @on_ranks(2, layout=("plain", "ddp"))
-def test_an_optimizer_that_writes_its_gradients_after_a_closure_is_no_mixing(rank, n, layout):
+def test_optimizer_mutating_gradients_after_a_closure_keeps_state_rollback_enabled(rank, n, layout):
     models = []
     for has_discards in (False, True):
         model = layouts.build(layout)
@@ -446,7 +449,7 @@ def test_an_optimizer_that_writes_its_gradients_after_a_closure_is_no_mixing(ran
 
 
 @on_ranks(2, kind=("plain", "ddp", "one handle"), by_keyword=(False, True))
-def test_a_gan_whose_closures_clear_the_gradients(rank, n, kind, by_keyword):
+def test_gan_that_clears_gradients_in_closures_matches_the_plain_loop(rank, n, kind, by_keyword):
     def step_with_closures(model, optimizers, step, rank):
         generator, critic = model
         x = make_batch(model, step, rank)
@@ -484,7 +487,7 @@ class ClearingSGD(torch.optim.Optimizer):
 
 
 @on_ranks(2, layout=("plain", "ddp"))
-def test_gradients_that_a_step_uses_after_an_idle_closure_stay_in_the_state(rank, n, layout):
+def test_step_with_a_no_op_closure_keeps_error_feedback(rank, n, layout):
     expected, optimizer, _ = start_run(layout)
     train(expected, optimizer, range(5))
     model = layouts.build(layout)

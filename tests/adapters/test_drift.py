@@ -1,4 +1,4 @@
-"""Replicas that drift apart are named in every adapter, and so are trained parameters outside the model."""
+"""Tests of each adapter's warnings about diverging replicas and about trained parameters outside the model."""
 
 import pytest
 import torch
@@ -13,7 +13,7 @@ from tests.support.ranks import in_turn, on_ranks
 
 
 def train_with_drift(model, rank, after_backward=lambda: None, steps=40):
-    """Rank 1 halves its learning rate after step 10. Return the warnings."""
+    """Train with rank 1 halving its learning rate after step 10, and return the warning messages."""
     optimizer = build_sgd(model)
     with layouts.record_warnings() as texts:
         for step in range(steps):
@@ -32,14 +32,14 @@ def assert_named_once(texts, name="'0.bias'"):
 
 
 @on_ranks(2, 3, layout=("plain", "ddp", "ddp_unused", "replicate"), check=("every_step", "first"))
-def test_under_attach(rank, n, layout, check):
+def test_replica_drift_warns_once_under_attach(rank, n, layout, check):
     model = layouts.build(layout)
     pc.attach("int8", model, check=check)
     assert_named_once(train_with_drift(model, rank))
 
 
 @on_ranks(4, layout=("hsdp", "hsdp_shards", "nodes", "fsdp_in_part"), pipeline=("dense", "int8"))
-def test_on_two_nodes(rank, n, layout, pipeline):
+def test_replica_drift_on_two_nodes_warns_on_the_affected_ranks(rank, n, layout, pipeline):
     model = layouts.build(layout)
     layouts.attach(layout, pipeline, model)
     texts = train_with_drift(model, rank)
@@ -52,7 +52,7 @@ def test_on_two_nodes(rank, n, layout, pipeline):
 
 
 @on_ranks(2, kind=("named", "buckets", "sync_grads"))
-def test_without_attach(rank, n, kind):
+def test_replica_drift_warns_once_under_as_ddp_hook_and_sync_grads(rank, n, kind):
     model = layouts.build("plain" if kind == "sync_grads" else "ddp")
     if kind == "sync_grads":
         assert_named_once(train_with_drift(model, rank, lambda: pc.sync_grads(MEAN, model)))
@@ -62,14 +62,14 @@ def test_without_attach(rank, n, kind):
 
 
 @on_ranks(2, option=({"check": "off"}, {"replicas": "trust"}), layout=("plain", "ddp"))
-def test_it_can_be_switched_off(rank, n, option, layout):
+def test_drift_check_can_be_disabled(rank, n, option, layout):
     model = layouts.build(layout)
     pc.attach(MEAN, model, **option)
     assert not train_with_drift(model, rank, steps=20)
 
 
 @on_ranks(2, 3, layout=("plain", "ddp"))
-def test_the_comparison_sends_no_message_of_its_own(rank, n, layout):
+def test_drift_check_sends_no_extra_bytes(rank, n, layout):
     model = layouts.build(layout)
     optimizer, counts = build_sgd(model), {}
     pc.attach(MEAN, model)
@@ -81,7 +81,7 @@ def test_the_comparison_sends_no_message_of_its_own(rank, n, layout):
 
 
 @on_ranks(2, check=("every_step", "first"))
-def test_a_rank_that_has_joined_is_not_compared(rank, n, check):
+def test_drift_check_skips_ranks_that_finished_early_under_ddp_join(rank, n, check):
     model = layouts.build("ddp")
     handle = pc.attach(MEAN, model, check=check)
     with model.join():
@@ -89,7 +89,7 @@ def test_a_rank_that_has_joined_is_not_compared(rank, n, check):
     assert handle.metrics()["bytes"] > 0
 
 
-def test_the_intervals_grow_to_a_bound():
+def test_drift_check_interval_grows_up_to_a_limit():
     check, due = DriftCheck(), []
     for step in range(1, 700):
         check.count_step()
@@ -108,7 +108,7 @@ def train_with_temperature(model, optimizer, temperature, rank, after_backward=l
 
 
 @on_ranks(2, layout=("plain", "ddp", "fsdp"), when=("before", "after"), on_weights=in_turn([False, True]))
-def test_a_parameter_outside_the_model_is_named(rank, n, layout, when, on_weights):
+def test_warning_names_a_trained_parameter_outside_the_model(rank, n, layout, when, on_weights):
     model, temperature = layouts.build(layout), nn.Linear(1, 1, bias=False)
     optimizer = build_sgd(model)
     if when == "before":
@@ -121,7 +121,7 @@ def test_a_parameter_outside_the_model_is_named(rank, n, layout, when, on_weight
 
 
 @on_ranks(2, by=("ddp", "attach", "sync_grads", "frozen"))
-def test_one_that_something_else_synchronizes_is_not(rank, n, by):
+def test_parameter_outside_the_model_does_not_warn_if_frozen_or_synchronized_separately(rank, n, by):
     model = build_model()
     temperature = nn.Linear(1, 1, bias=False).requires_grad_(by != "frozen")
     optimizer = build_sgd(nn.ModuleList([model, temperature]))
@@ -136,7 +136,7 @@ def test_one_that_something_else_synchronizes_is_not(rank, n, by):
 
 
 @on_ranks(2, layout=("plain", "ddp"))
-def test_weights_that_each_rank_perturbs_for_its_backward_pass_have_not_drifted(rank, n, layout):
+def test_temporary_per_rank_weight_perturbation_is_not_reported_as_drift(rank, n, layout):
     model = layouts.build(layout)
     optimizer, handle = build_sgd(model), pc.attach(MEAN, model)
     for step in range(10):
@@ -152,7 +152,7 @@ def test_weights_that_each_rank_perturbs_for_its_backward_pass_have_not_drifted(
 
 
 @on_ranks(4, layout=("hsdp", "plain"))
-def test_replicas_that_differ_at_the_first_step_get_advice_for_their_adapter(rank, n, layout):
+def test_replicas_that_differ_at_the_first_step_raise_with_adapter_specific_advice(rank, n, layout):
     model = layouts.build(layout)
     if layout == "hsdp":
         pc.attach(pc.chain(pc.momentum(0.5), MEAN), model)

@@ -1,4 +1,4 @@
-"""Loops that pass the state themselves: which calls count, and a state that is dropped."""
+"""Tests of loops that pass pipeline state explicitly: step counting, and the warning for an ignored new state."""
 
 import copy
 
@@ -14,7 +14,7 @@ from tests.support.ranks import in_turn, on_ranks
 
 
 @on_ranks(2, stage=(pc.local_sgd(2), pc.diloco(2, outer=pc.sgd(1.0))), offload=(False, True))
-def test_after_init_each_call_is_one_step(rank, n, stage, offload):
+def test_each_sync_params_call_after_init_counts_as_one_step(rank, n, stage, offload):
     torch.manual_seed(0)
     pipeline, model, rounds = pc.chain(stage, pc.average()), nn.Sequential(nn.Linear(4, 2), nn.BatchNorm1d(2)), []
     state = pipeline.init(model)
@@ -40,7 +40,7 @@ def take_step(model, step):
 
 
 @on_ranks(2, name=CALLS, kept=(None, 0, 2), as_module=in_turn([True, False]))
-def test_a_dropped_state_warns_once(rank, n, name, kept, as_module):
+def test_ignoring_the_returned_state_warns_once(rank, n, name, kept, as_module):
     (sync, pipeline), model = CALLS[name], build_model()
     state = None if kept is None else pipeline.init(model)
     with record_warnings() as texts:
@@ -76,7 +76,7 @@ def test_one_state_per_task_gives_no_warning(rank, n, name):
 
 
 @on_ranks(2, size=(1, 3))
-def test_parameters_as_keys_get_a_fix_that_runs(rank, n, size):
+def test_error_for_tensor_dict_keys_suggests_working_code(rank, n, size):
     torch.manual_seed(0)
     model = nn.Linear(size, size)  # keys of one element can be sorted, by their values
     optimizer = torch.optim.SGD(model.parameters(), 0.1, momentum=0.9)

@@ -1,4 +1,4 @@
-"""Two replicas of a model that two ranks share by FSDP2, against one process on all the data and `simulate`."""
+"""Tests of two FSDP2 replicas with two shards each, against single-process training and `simulate`."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ PIPELINES = (RESIDUALS, pc.chain(pc.skip_nonfinite(), pc.partition(BY_NAME)))
 
 
 class Net(nn.Module):
-    """Layers of sizes that two ranks cannot share evenly, and parameters of the root's own."""
+    """A model whose layers shard unevenly over two ranks, with further parameters in the root module."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -52,7 +52,7 @@ class Net(nn.Module):
         return self.unused(x + self.shift) if more else x + self.shift
 
 
-def seeded(dtype: torch.dtype = torch.float32) -> Net:
+def build_seeded_net(dtype: torch.dtype = torch.float32) -> Net:
     torch.manual_seed(3)
     return Net().to(dtype)
 
@@ -65,20 +65,20 @@ def loss_of(model: nn.Module, x: Tensor, **options: Any) -> Tensor:
     return model(x, **options).square().mean()
 
 
-def meshed() -> DeviceMesh:
+def build_replica_mesh() -> DeviceMesh:
     return init_device_mesh("cpu", (2, 2), mesh_dim_names=("replicate", "shard"))
 
 
-def sharded(mesh: DeviceMesh, dtype: torch.dtype = torch.float32, **options: Any) -> Net:
-    """A replica of the model, cut up over the ranks of ``mesh["shard"]``."""
-    model = seeded(dtype)
+def build_sharded_net(mesh: DeviceMesh, dtype: torch.dtype = torch.float32, **options: Any) -> Net:
+    """Return a replica of the model, sharded over ``mesh["shard"]``."""
+    model = build_seeded_net(dtype)
     for layer in model.layers:
         fully_shard(layer, mesh=mesh["shard"], **options)
     return fully_shard(model, mesh=mesh["shard"], **options)
 
 
 def step(model: nn.Module) -> None:
-    """Plain SGD."""
+    """Take a plain SGD step, and clear the gradients."""
     with torch.no_grad():
         for p in model.parameters():
             if p.grad is not None:
@@ -90,8 +90,8 @@ def locals_of(tensors: Any) -> list[Tensor | None]:
     return [None if each is None else each.to_local().clone() for each in tensors]
 
 
-def equal_gradients(model: nn.Module, alone: nn.Module, tolerance: float) -> None:
-    """Those of `model` are those of `alone`, to so many times the largest number."""
+def assert_gradients_close(model: nn.Module, alone: nn.Module, tolerance: float) -> None:
+    """Assert that `model`'s gradients match those of the reference `alone`, relative to each one's largest element."""
     for (name, p), q in zip(model.named_parameters(), alone.parameters(), strict=True):
         if q.grad is None:
             continue
@@ -99,9 +99,9 @@ def equal_gradients(model: nn.Module, alone: nn.Module, tolerance: float) -> Non
         assert error <= tolerance * q.grad.abs().max(), f"{name}: off by {error}"
 
 
-def alone_on_all(dtype: torch.dtype, *steps: int) -> Net:
-    """One process in float64 on the batches of all ranks, that of each step added."""
-    model = seeded(dtype).double()
+def compute_reference(dtype: torch.dtype, *steps: int) -> Net:
+    """Return an unsharded float64 model with gradients accumulated over all ranks' batches of the given steps."""
+    model = build_seeded_net(dtype).double()
     for step in steps:
         loss_of(model, torch.cat([batch(step, rank) for rank in range(4)]).double()).backward()
     return model
@@ -119,54 +119,54 @@ def same(got: Any, wanted: Any) -> None:
 
 
 @on_ranks(4, dtype=(torch.float32, torch.float64, torch.bfloat16), group=in_turn(["mesh", "group"]))
-def test_the_mean_is_exact(rank: int, n: int, dtype: torch.dtype, group: str):
-    mesh = meshed()
+def test_averaged_gradients_match_a_single_process(rank: int, n: int, dtype: torch.dtype, group: str):
+    mesh = build_replica_mesh()
     replicas = mesh["replicate"] if group == "mesh" else mesh["replicate"].get_group()
     options = {}
     if dtype == torch.bfloat16:  # bf16 reduces, on float32 parameters
         options["mp_policy"] = MixedPrecisionPolicy(reduce_dtype=dtype)
         dtype = torch.float32
-    model = sharded(mesh, dtype, **options)
+    model = build_sharded_net(mesh, dtype, **options)
     pc.sync_fsdp(RING, model, replicas)
     loss_of(model, batch(0, rank).to(dtype)).backward()
-    equal_gradients(model, alone_on_all(dtype, 0), 2.0**-7 if options else 4 * torch.finfo(dtype).eps)
-    mine = locals_of(p.grad for p in model.parameters())
-    for other in gather_objects(mine, mesh["replicate"].get_group()):
-        same(dict(enumerate(other)), dict(enumerate(mine)))
+    assert_gradients_close(model, compute_reference(dtype, 0), 2.0**-7 if options else 4 * torch.finfo(dtype).eps)
+    local_grads = locals_of(p.grad for p in model.parameters())
+    for other in gather_objects(local_grads, mesh["replicate"].get_group()):
+        same(dict(enumerate(other)), dict(enumerate(local_grads)))
 
 
 @on_ranks(4, sync=range(len(PIPELINES)))
-def test_steps_are_those_of_the_simulation(rank: int, n: int, sync: int):
-    mesh, pipeline = meshed(), PIPELINES[sync]
-    model, twin = sharded(mesh), sharded(mesh)
+def test_gradients_and_state_match_the_simulation_bitwise(rank: int, n: int, sync: int):
+    mesh, pipeline = build_replica_mesh(), PIPELINES[sync]
+    model, twin = build_sharded_net(mesh), build_sharded_net(mesh)
     handle = pc.sync_fsdp(pipeline, model, mesh["replicate"])
-    states, replicas, mine = None, mesh["replicate"].get_group(), mesh["replicate"].get_local_rank()
+    states, replicas, replica = None, mesh["replicate"].get_group(), mesh["replicate"].get_local_rank()
     names = [name for name, p in model.named_parameters() if not name.startswith("unused")]
     for number in range(3):
         loss_of(model, batch(number, rank)).backward()
         loss_of(twin, batch(number, rank)).backward()
-        own = {name: p.grad.to_local() for name, p in twin.named_parameters() if p.grad is not None}
+        local_grads = {name: p.grad.to_local() for name, p in twin.named_parameters() if p.grad is not None}
         run = pc.simulate(
-            pipeline, gather_objects(own, replicas), states or [pipeline.init(model)] * 2, missing="zeros"
+            pipeline, gather_objects(local_grads, replicas), states or [pipeline.init(model)] * 2, missing="zeros"
         )
         states = run.states
         for name, p in twin.named_parameters():
             got = dict(model.named_parameters())[name].grad
             if name in names:
-                same(got.to_local(), run.trees[mine][name])
+                same(got.to_local(), run.trees[replica][name])
                 p.grad = got.clone()
             else:
                 assert got is None
-        same(handle.state, {"shard": handle.state["shard"], **states[mine]})
+        same(handle.state, {"shard": handle.state["shard"], **states[replica]})
         step(model)
         step(twin)
 
 
 @on_ranks(4)
 def test_accumulated_gradients_are_synchronised_once(rank: int, n: int):
-    mesh = meshed()
+    mesh = build_replica_mesh()
     for way in ("FSDP", "no_sync"):
-        model = sharded(mesh)
+        model = build_sharded_net(mesh)
         handle = pc.sync_fsdp(RING, model, mesh["replicate"])
         with pc.traffic() as nothing, handle.no_sync() if way == "no_sync" else nullcontext():
             model.set_requires_gradient_sync(way == "no_sync")
@@ -174,28 +174,28 @@ def test_accumulated_gradients_are_synchronised_once(rank: int, n: int):
         assert nothing.messages == 0
         model.set_requires_gradient_sync(True)
         loss_of(model, batch(1, rank)).backward()
-        equal_gradients(model, alone_on_all(torch.float32, 0, 1), 4 * torch.finfo(torch.float32).eps)
+        assert_gradients_close(model, compute_reference(torch.float32, 0, 1), 4 * torch.finfo(torch.float32).eps)
 
 
 @on_ranks(4, reentrant=(False, True))
-def test_checkpointed_activations(rank: int, n: int, reentrant: bool):
-    mesh = meshed()
-    model = sharded(mesh)
+def test_gradients_are_sent_once_with_activation_checkpointing(rank: int, n: int, reentrant: bool):
+    mesh = build_replica_mesh()
+    model = build_sharded_net(mesh)
     for layer in model.layers:
         layer.forward = functools.partial(checkpoint, layer.forward, use_reentrant=reentrant)
     one_bucket = pc.chain(pc.bucketize(), pc.ring_reduce())  # a bucket of one element would be padded
     pc.sync_fsdp(one_bucket, model, mesh["replicate"])
     with pc.traffic() as sent:
         loss_of(model, batch(0, rank).requires_grad_()).backward()
-    equal_gradients(model, alone_on_all(torch.float32, 0), 4 * torch.finfo(torch.float32).eps)
+    assert_gradients_close(model, compute_reference(torch.float32, 0), 4 * torch.finfo(torch.float32).eps)
     once = 4 * sum(p.grad.to_local().numel() for p in model.parameters() if p.grad is not None)
     assert sent.bytes == once, f"{sent} instead of {once} bytes"
 
 
 @on_ranks(4, over=("replicas", "mesh"))
-def test_a_checkpoint_goes_on_with_the_same_bits(rank: int, n: int, over: str, tmp_path: Path):
+def test_checkpoint_resumes_bitwise_and_loads_on_fewer_replicas(rank: int, n: int, over: str, tmp_path: Path):
     # State exists before the first step, so that there is something to load into.
-    mesh, folder = meshed(), tmp_path
+    mesh, folder = build_replica_mesh(), tmp_path
     pipeline, group = RESIDUALS, mesh["replicate"]
     if over == "mesh":
         reducer = pc.ring_reduce(axis="replicate")
@@ -203,36 +203,36 @@ def test_a_checkpoint_goes_on_with_the_same_bits(rank: int, n: int, over: str, t
             pc.error_feedback(), pc.low_rank(1), pc.compress("int8"), reducer, pc.clip_by_global_norm(0.1)
         )
         group = mesh
-    model = sharded(mesh)
+    model = build_sharded_net(mesh)
     handle = pc.sync_fsdp(pipeline, model, group)
     for number in range(4):
         if number == 2:
             dcp.save({"model": model.state_dict(), "sync": handle}, checkpoint_id=folder)
-            owed = handle.state["error_feedback"]["residual"]
+            residuals = handle.state["error_feedback"]["residual"]
         loss_of(model, batch(number, rank)).backward()
         step(model)
-    other = sharded(mesh)
+    other = build_sharded_net(mesh)
     resumed = pc.sync_fsdp(pipeline, other, group)
     saved = {"model": other.state_dict(), "sync": resumed}
     dcp.load(saved, checkpoint_id=folder)
     other.load_state_dict(saved["model"])
-    same(resumed.state["error_feedback"]["residual"], owed)
+    same(resumed.state["error_feedback"]["residual"], residuals)
     assert resumed.state["step"] == 2
-    assert any(leaf.any() for leaf in owed.values())
+    assert any(leaf.any() for leaf in residuals.values())
     for number in (2, 3):
         loss_of(other, batch(number, rank)).backward()
         step(other)
     same(dict(enumerate(locals_of(other.parameters()))), dict(enumerate(locals_of(model.parameters()))))
     same(resumed.state, handle.state)
-    resumed.load_state_dict(handle.state)  # this rank's own will do too
+    resumed.load_state_dict(handle.state)  # a per-rank state also loads
 
     fewer = DeviceMesh("cpu", [[0, 1]], mesh_dim_names=("replicate", "shard"))  # one replica is left
-    everyones = gather_objects(owed)
+    residuals_by_rank = gather_objects(residuals)
     if rank < 2:
-        last = pc.sync_fsdp(pipeline, sharded(fewer), fewer if over == "mesh" else fewer["replicate"])
+        last = pc.sync_fsdp(pipeline, build_sharded_net(fewer), fewer if over == "mesh" else fewer["replicate"])
         dcp.load({"sync": last}, checkpoint_id=folder, process_group=fewer["shard"].get_group())
         for name, leaf in last.state["error_feedback"]["residual"].items():
-            torch.testing.assert_close(leaf, (everyones[rank][name] + everyones[rank + 2][name]) / 2)
+            torch.testing.assert_close(leaf, (residuals_by_rank[rank][name] + residuals_by_rank[rank + 2][name]) / 2)
         with pytest.raises(
             pc.PipelineError, match=r"expected the state of shard \d of 2 \(shard\), got that of shard 0 of 3"
         ):
@@ -240,46 +240,46 @@ def test_a_checkpoint_goes_on_with_the_same_bits(rank: int, n: int, over: str, t
 
 
 @on_ranks(4)
-def test_a_model_clipped_by_the_norm_of_the_whole(rank: int, n: int):
-    mesh = meshed()
-    model, alone = sharded(mesh), alone_on_all(torch.float32, 0)
+def test_clipping_uses_the_global_norm_over_all_shards(rank: int, n: int):
+    mesh = build_replica_mesh()
+    model, reference = build_sharded_net(mesh), compute_reference(torch.float32, 0)
     pc.sync_fsdp(pc.chain(pc.ring_reduce(axis="replicate"), pc.clip_by_global_norm(0.1)), model, mesh)
     loss_of(model, batch(0, rank)).backward()
-    assert torch.nn.utils.clip_grad_norm_(alone.parameters(), 0.1) > 0.2
-    equal_gradients(model, alone, 2e-5)  # torch adds 1e-6 to the norm
+    assert torch.nn.utils.clip_grad_norm_(reference.parameters(), 0.1) > 0.2
+    assert_gradients_close(model, reference, 2e-5)  # torch adds 1e-6 to the norm
 
 
 @on_ranks(4)
-def test_tensor_parallel_replicas_are_clipped_by_the_norm_of_the_whole(rank: int, n: int):
-    mesh = meshed()
+def test_clipping_uses_the_global_norm_under_tensor_parallelism(rank: int, n: int):
+    mesh = build_replica_mesh()
     for clip in (pc.clip_by_global_norm(0.1), pc.clip_by_global_norm(0.1, axis="shard")):
         torch.manual_seed(3)
         model = nn.Sequential(nn.Linear(5, 8), nn.Linear(8, 3), nn.Linear(3, 3))  # the last is whole on every rank
-        alone = copy.deepcopy(model).double()
+        reference = copy.deepcopy(model).double()
         parallelize_module(model, mesh["shard"], {"0": ColwiseParallel(), "1": RowwiseParallel()})
         for replica in range(2):
-            (loss_of(alone, batch(0, replica).double()) / 2).backward()
+            (loss_of(reference, batch(0, replica).double()) / 2).backward()
         loss_of(model, batch(0, rank // 2)).backward()
         pc.sync_grads(pc.chain(pc.ring_reduce(axis="replicate"), clip), model, group=mesh)
-        assert torch.nn.utils.clip_grad_norm_(alone.parameters(), 0.1) > 0.2
-        for p, q in zip(model.parameters(), alone.parameters(), strict=True):
+        assert torch.nn.utils.clip_grad_norm_(reference.parameters(), 0.1) > 0.2
+        for p, q in zip(model.parameters(), reference.parameters(), strict=True):
             grad = p.grad.full_tensor() if isinstance(p.grad, DTensor) else p.grad
             torch.testing.assert_close(grad.double(), q.grad, rtol=2e-5, atol=1e-7)
 
 
 @on_ranks(4)
-def test_parameters_used_in_some_steps_or_on_some_replicas(rank: int, n: int):
-    mesh = meshed()
+def test_parameters_unused_in_some_steps_or_replicas_get_correct_gradients(rank: int, n: int):
+    mesh = build_replica_mesh()
     for pipeline, tolerance in ((RING, 1e-6), (RESIDUALS, 0.1)):
-        model = sharded(mesh)
+        model = build_sharded_net(mesh)
         pc.sync_fsdp(pipeline, model, mesh["replicate"])
         for used in ((), (0, 1), (1,), ()):
-            alone = seeded().double()
+            reference = build_seeded_net().double()
             for other in range(4):
-                (loss_of(alone, batch(0, other).double(), more=other // 2 in used) / 4).backward()
+                (loss_of(reference, batch(0, other).double(), more=other // 2 in used) / 4).backward()
             loss_of(model, batch(0, rank), more=rank // 2 in used).backward()
             assert (model.unused.weight.grad is None) == (not used)
-            equal_gradients(model, alone, tolerance)
+            assert_gradients_close(model, reference, tolerance)
             model.zero_grad()
 
 
@@ -298,20 +298,20 @@ class raising(pc.Transform):
     late: bool = False
 
     async def update(self, inner: pc.Pipeline, tree: Any, state: Any, comm: pc.Comm) -> Any:
-        mine = dist.get_rank() == self.rank and ARMED
-        if mine and not self.late:
+        should_raise = dist.get_rank() == self.rank and ARMED
+        if should_raise and not self.late:
             raise Boom("of the stage")
         out, inner_state = await inner.apply(tree, state["inner"], comm)
-        if mine:
+        if should_raise:
             raise Boom("of the stage")
         return out, {"inner": inner_state}
 
 
 @on_ranks(4, late=(False, True))
-def test_a_raising_stage_is_an_error_on_its_replicas_and_the_next_step_works(rank: int, n: int, late: bool):
-    mesh, culprit, replica = meshed(), 2, 0
+def test_stage_error_propagates_to_peer_replicas_and_the_next_step_works(rank: int, n: int, late: bool):
+    mesh, culprit, replica = build_replica_mesh(), 2, 0
     pipeline = pc.chain(raising(culprit, late=late), RESIDUALS)
-    model, good = sharded(mesh), sharded(mesh)
+    model, good = build_sharded_net(mesh), build_sharded_net(mesh)
     handles = [pc.sync_fsdp(pipeline, each, mesh["replicate"]) for each in (model, good)]
     for each in (model, good):
         loss_of(each, batch(0, rank)).backward()
@@ -324,7 +324,7 @@ def test_a_raising_stage_is_an_error_on_its_replicas_and_the_next_step_works(ran
     except (Boom, pc.PeerLostError) as error:
         caught = error
     ARMED.clear()
-    if late and rank == replica:  # it has finished that call, and learns of it by the next
+    if late and rank == replica:  # this rank finished the call, and sees the error in the next
         assert caught is None
     else:
         assert isinstance(caught, {culprit: Boom, replica: pc.PeerLostError}.get(rank, type(None))), repr(caught)
@@ -345,9 +345,9 @@ def test_a_raising_stage_is_an_error_on_its_replicas_and_the_next_step_works(ran
 
 
 @on_ranks(4)
-def test_what_cannot_be_right_is_refused_before_the_first_step(rank: int, n: int):
-    mesh = meshed()
-    model = sharded(mesh)
+def test_invalid_group_or_unequal_replicas_raise_before_the_first_step(rank: int, n: int):
+    mesh = build_replica_mesh()
+    model = build_sharded_net(mesh)
     for group in (None, mesh["shard"]):
         with pytest.raises(pc.PipelineError, match=r"cut up along 'shard'.*group=mesh\[\"replicate\"\]"):
             pc.sync_fsdp(RING, model, group)  # type: ignore[arg-type]
@@ -359,36 +359,36 @@ def test_what_cannot_be_right_is_refused_before_the_first_step(rank: int, n: int
         pc.sync_fsdp(RING, model, mesh["replicate"])
 
 
-# Without a hook: DTensors in a loop of one's own ----------------------------------------------------------------------
+# Without a hook: DTensors in a custom loop ----------------------------------------------------------------------------
 
 
 @on_ranks(4, over=("replicas", "mesh"))
 def test_gradients_of_shards_are_synchronised_after_backward(rank: int, n: int, over: str):
-    mesh = meshed()
+    mesh = build_replica_mesh()
     group, axis = (mesh, "replicate") if over == "mesh" else (mesh["replicate"], None)
-    model, alone = sharded(mesh), alone_on_all(torch.float32, 0)
+    model, reference = build_sharded_net(mesh), compute_reference(torch.float32, 0)
     loss_of(model, batch(0, rank)).backward()
     before = [p.grad for p in model.parameters()]
     pc.sync_grads(pc.chain(pc.bucketize(64), pc.ring_reduce(axis=axis)), model, group=group)
-    equal_gradients(model, alone, 4 * torch.finfo(torch.float32).eps)
+    assert_gradients_close(model, reference, 4 * torch.finfo(torch.float32).eps)
     assert all(p.grad is grad for p, grad in zip(model.parameters(), before, strict=True))
-    if over == "mesh":  # the norm of the whole, as torch takes it of the whole model
-        limit = float(torch.nn.utils.clip_grad_norm_(alone.parameters(), 0.1)) / 2
+    if over == "mesh":  # clip by the norm over all shards, as torch does for the unsharded model
+        limit = float(torch.nn.utils.clip_grad_norm_(reference.parameters(), 0.1)) / 2
         assert limit > 0.1
         for sync in (
             pc.clip_by_global_norm(0.1, axis="shard"),
             pc.chain(pc.ring_reduce(axis="replicate"), pc.clip_by_global_norm(0.1)),
         ):
-            loss_of(model := sharded(mesh), batch(0, rank)).backward()
+            loss_of(model := build_sharded_net(mesh), batch(0, rank)).backward()
             pc.sync_grads(pc.ring_reduce(axis="replicate"), model, group=mesh)
             pc.sync_grads(sync, model, group=mesh)
-            equal_gradients(model, alone, 2e-5)  # torch adds 1e-6 to the norm
+            assert_gradients_close(model, reference, 2e-5)  # torch adds 1e-6 to the norm
 
 
 @on_ranks(4)
-def test_what_ranks_hold_different_parts_of_is_not_averaged(rank: int, n: int):
-    mesh = meshed()
-    model = sharded(mesh)
+def test_averaging_across_different_shards_raises(rank: int, n: int):
+    mesh = build_replica_mesh()
+    model = build_sharded_net(mesh)
     loss_of(model, batch(0, rank)).backward()
     for group in (None, mesh["shard"]):
         with pytest.raises(
@@ -403,9 +403,9 @@ def test_what_ranks_hold_different_parts_of_is_not_averaged(rank: int, n: int):
 
 
 @on_ranks(4)
-def test_a_missing_gradient_of_a_shard(rank: int, n: int):
-    mesh = meshed()
-    model = sharded(mesh)
+def test_gradient_missing_on_one_replica_counts_as_zero(rank: int, n: int):
+    mesh = build_replica_mesh()
+    model = build_sharded_net(mesh)
     loss_of(model, batch(0, rank)).backward()
     wanted = {name: p.grad.full_tensor() / 2 for name, p in model.named_parameters() if p.grad is not None}
     if rank >= 2:
@@ -419,10 +419,10 @@ def test_a_missing_gradient_of_a_shard(rank: int, n: int):
 
 
 @on_ranks(4)
-def test_diloco_on_a_sharded_model(rank: int, n: int, tmp_path: Path):
-    """As on the shards by hand, in float64 in one process."""
-    mesh = meshed()
-    model = sharded(mesh)
+def test_diloco_on_a_sharded_model_matches_the_reference_and_resumes(rank: int, n: int, tmp_path: Path):
+    """The reference computes the outer step directly, in float64, from both replicas' full parameters."""
+    mesh = build_replica_mesh()
+    model = build_sharded_net(mesh)
     sync = pc.chain(pc.diloco(2, outer=pc.sgd(0.5)), pc.bucketize(), pc.ring_reduce())
     start, state = {name: p.full_tensor().detach().clone() for name, p in model.named_parameters()}, None
     state = sync.init(model)
@@ -441,9 +441,9 @@ def test_diloco_on_a_sharded_model(rank: int, n: int, tmp_path: Path):
         wanted = start[name] + 0.5 * (sum(ends) / 2 - start[name])
         torch.testing.assert_close(p.full_tensor().double(), wanted, rtol=1e-6, atol=1e-7)
 
-    folder, replicas = tmp_path, mesh["replicate"]  # each rank finds its own shards again
+    folder, replicas = tmp_path, mesh["replicate"]  # each rank reloads its own shards
     dcp.save({"sync": pc.consolidate(sync, state, replicas)}, checkpoint_id=folder)
-    saved = {"sync": pc.consolidate(sync, sync.init(sharded(mesh)), replicas)}
+    saved = {"sync": pc.consolidate(sync, sync.init(build_sharded_net(mesh)), replicas)}
     dcp.load(saved, checkpoint_id=folder)
     same(pc.consolidate(sync, saved["sync"], replicas), saved["sync"])  # saved again before the next step
     again = pc.sync_params(sync, model, saved["sync"], group=replicas)
@@ -459,7 +459,7 @@ PAGE = Path(__file__).parents[2] / "docs" / "meshes.md"
 
 
 @on_ranks(4)
-def test_the_page_trains_as_one_process(rank: int, n: int, tmp_path: Path):
+def test_examples_in_the_mesh_docs_match_single_process_training(rank: int, n: int, tmp_path: Path):
     parts = re.split(r"^###? (.*)\n", PAGE.read_text(), flags=re.MULTILINE)[1:]
     code = {
         title: "\n".join(re.findall(r"^```python\n(.*?)^```$", body, flags=re.MULTILINE | re.DOTALL))
@@ -471,34 +471,34 @@ def test_the_page_trains_as_one_process(rank: int, n: int, tmp_path: Path):
         source = code[title].replace("(1, 1)", "(2, 2)").replace("dist.destroy_process_group()", "")
         exec(compile(source.replace('"checkpoint"', repr(str(tmp_path))), str(PAGE), "exec"), page)
 
-    def apart() -> float:
+    def measure_error() -> float:
         return max(
             float((p.full_tensor() - q).detach().abs().max())
-            for p, q in zip(page["model"].parameters(), alone.parameters(), strict=True)
+            for p, q in zip(page["model"].parameters(), reference.parameters(), strict=True)
         )
 
     run("Hybrid sharding (HSDP) with FSDP2")
-    everything = gather_objects((page["inputs"], page["targets"]))
+    all_data = gather_objects((page["inputs"], page["targets"]))
     torch.manual_seed(0)
-    alone = nn.Sequential(nn.Linear(8, 16), nn.Tanh(), nn.Linear(16, 1)).double()
-    optimizer = torch.optim.SGD(alone.parameters(), lr=0.1)
-    inputs, targets = (torch.cat(numbers).double() for numbers in zip(*everything, strict=True))
+    reference = nn.Sequential(nn.Linear(8, 16), nn.Tanh(), nn.Linear(16, 1)).double()
+    optimizer = torch.optim.SGD(reference.parameters(), lr=0.1)
+    inputs, targets = (torch.cat(numbers).double() for numbers in zip(*all_data, strict=True))
 
     def step_alone(times: int) -> None:
         optimizer.zero_grad()
-        (times * nn.functional.mse_loss(alone(inputs), targets)).backward()
+        (times * nn.functional.mse_loss(reference(inputs), targets)).backward()
         optimizer.step()
 
     step_alone(1)
-    assert apart() < 1e-3, apart()  # what int8 rounds in a step of 0.1
+    assert measure_error() < 1e-3, measure_error()  # int8's rounding error at a learning rate of 0.1
     run("Accumulation")
     step_alone(2)
-    assert apart() < 2e-3, apart()
+    assert measure_error() < 2e-3, measure_error()
     before = page["handle"].state
     run("Checkpoints")
     same(page["handle"].state, before)
     run("DiLoCo between sharded replicas")
-    assert apart() < 2e-3, apart()  # replicas that are alike stay where they are
+    assert measure_error() < 2e-3, measure_error()  # equal replicas do not change
 
 
 @pytest.mark.parametrize(
@@ -510,12 +510,12 @@ def test_the_page_trains_as_one_process(rank: int, n: int, tmp_path: Path):
         (pc.bucketize(), "expected a pipeline, got Bucketize"),
     ],
 )
-def test_pipelines_that_leave_replicas_apart(pipeline: Any, message: str):
+def test_sync_fsdp_rejects_pipelines_that_do_not_equalize_gradients(pipeline: Any, message: str):
     with pytest.raises(pc.PipelineError, match=message):
-        pc.sync_fsdp(pipeline, nn.Linear(1, 1), None)  # type: ignore[arg-type]  # told before the rest
+        pc.sync_fsdp(pipeline, nn.Linear(1, 1), None)  # type: ignore[arg-type]  # checked first
 
 
-def test_models_and_groups():
+def test_sync_fsdp_rejects_unsharded_models_and_invalid_groups():
     with pytest.raises(TypeError, match=r"Linear is not sharded by FSDP2; call fully_shard\(module, mesh=mesh"):
         pc.sync_fsdp(RING, nn.Linear(1, 1), None)  # type: ignore[arg-type]
     with pytest.raises(TypeError, match="group: expected a ProcessGroup"):
@@ -524,7 +524,7 @@ def test_models_and_groups():
 
 @needs_hash_store
 @pytest.mark.filterwarnings("ignore::FutureWarning", "ignore::UserWarning")  # torch's about FSDP1
-def test_other_adapters_name_the_one_for_fsdp(monkeypatch: pytest.MonkeyPatch):
+def test_errors_of_other_adapters_on_fsdp_models_suggest_sync_fsdp(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", LOOPBACK)
     dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
     try:

@@ -48,7 +48,7 @@ def test_gradients_match_float64(rank, n, nodes):
 
 
 @on_ranks(6, nodes=((0, 0, 0, 1, 1, 1), (0, 1, 2, 0, 1, 2), (0, 0, 1, 2, 1, 2)))
-def test_error_feedback_loses_nothing(rank, n, nodes):
+def test_applied_gradients_plus_residual_equal_the_exact_mean(rank, n, nodes):
     with pytest.warns(RuntimeWarning, match="GB of residuals") if nodes[2:4] == (1, 2) else nullcontext():
         model, _ = start(LOSSY, nodes)
     missing = compute_gradients(n, range(3)).mean(0) - sum_gradients(model, range(3))
@@ -57,7 +57,7 @@ def test_error_feedback_loses_nothing(rank, n, nodes):
 
 
 @on_ranks(4, pipeline=("int8", INT4))
-def test_a_unit_is_one_message_within_the_node_and_one_between_nodes(rank, n, pipeline):
+def test_each_fsdp_unit_sends_one_message_within_the_node_and_one_between_nodes(rank, n, pipeline):
     model = shard(DeviceMesh.from_group(connect_nodes(CONSECUTIVE), "cpu"), (0, 2, 4), root=False)
     pc.attach(pipeline, model)
     with pc.traffic() as traffic:
@@ -66,7 +66,7 @@ def test_a_unit_is_one_message_within_the_node_and_one_between_nodes(rank, n, pi
 
 
 @on_ranks(4, nodes=(CONSECUTIVE, CYCLIC))
-def test_a_rank_keeps_the_residual_of_its_part_only(rank, n, nodes):
+def test_rank_stores_residuals_only_for_the_shards_that_it_encodes(rank, n, nodes):
     model, handle = start(LOSSY, nodes)
     run_backward(model)
     residuals, shape = handle.state["error_feedback"]["residual"], model[0].weight.shape
@@ -90,7 +90,7 @@ def test_resume_is_exact(rank, n, name, steps, tmp_path):
     layouts=((CONSECUTIVE, CYCLIC), (CONSECUTIVE, ONE_NODE), (ONE_NODE, CONSECUTIVE), (CYCLIC, "hsdp")),
     way=in_turn(["folder", "file", "state"]),
 )
-def test_residuals_arrive_whole_in_another_layout(rank, n, layouts, way, tmp_path):
+def test_residuals_are_preserved_when_loaded_into_another_node_layout(rank, n, layouts, way, tmp_path):
     before, handle = start(LOSSY, layouts[0])
     missing = compute_gradients(n, range(2)).mean(0) - sum_gradients(before, range(2))
     if layouts[1] == "hsdp":
@@ -115,14 +115,14 @@ def load_residuals(rank, n, saved):
 
 
 @pytest.mark.parametrize("after", [2, 6])
-def test_residuals_arrive_whole_on_another_number_of_shards(after):
+def test_residuals_are_preserved_when_loaded_on_another_number_of_shards(after):
     saved, missing = ranks.run(4, save_residuals)[0]
     assert_close([ranks.run(after, load_residuals, {"saved": saved})[-1]], [missing])
 
 
 @pytest.mark.parametrize("extends", [False, True])
-def test_a_direct_call_sends_partial_residuals(extends):
-    """Rank 1 of a node of two has kept shards 1 and 3 of 4, of which the last is padding."""
+def test_direct_pipeline_call_applies_residuals_saved_for_a_subset_of_shards(extends):
+    """The state is that of rank 1 in a two-rank node: residuals for shards 1 and 3 of 4, where shard 3 is padding."""
     key = "w [shards 1:4:2 of 4, shape 5x2, times 2.0]"
     state = {"step": 1, "error_feedback": {"residual": {key: torch.tensor([[1.0, 2, 3, 4], [9, 9, 9, 9]])}}}
     pipeline, tree = pc.chain(pc.error_feedback(), pc.compress("bf16"), pc.average()), {"w": torch.zeros(5, 2)}
@@ -156,7 +156,7 @@ def test_weights_take_one_all_gather_and_are_equal_on_all_ranks(rank, n, codec):
 
 
 @on_ranks(4, pipeline=("sqrt8", "int8"))
-def test_a_large_unit_is_summed_in_pieces_with_the_same_result(rank, n, pipeline):
+def test_reducing_a_large_fsdp_unit_in_chunks_gives_the_same_result(rank, n, pipeline):
     whole, in_pieces = (start(pipeline, CYCLIC)[0] for _ in range(2))
     with mock.patch.object(shard_rows, "MAX_SUMMED", 20):
         result = run_backward(in_pieces)

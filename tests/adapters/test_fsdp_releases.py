@@ -1,4 +1,4 @@
-"""FSDP2 in different releases of torch: the layouts that only the newest has, and the warning for an untested one."""
+"""Tests of FSDP2 features that depend on the torch version, and of the warning for an untested version."""
 
 import warnings
 from unittest import mock
@@ -17,7 +17,7 @@ from tests.support.ranks import on_ranks
 
 @needs_torch("2.16", "uneven shards along other dims than the first")
 @on_ranks(4, shape=((4,), (2, 2)))
-def test_uneven_shards_along_the_last_dim(rank, n, shape):
+def test_uneven_shards_along_the_last_dim_synchronize_and_resume(rank, n, shape):
     mesh, rows = build_mesh(*shape), compute_gradients(n)
     model = shard(mesh, shard_placement_fn=lambda param: Shard(param.ndim - 1))
     handle = pc.attach(CLIPPED, model, group="shards")
@@ -34,7 +34,7 @@ def test_uneven_shards_along_the_last_dim(rank, n, shape):
 
 @needs_torch("2.16", "grad_dtype of sharded parameters")
 @on_ranks(4, shape=((4,), (2, 2)), dtype=(torch.float32, torch.bfloat16), line=("dense", "int8"))
-def test_gradients_of_another_dtype_than_their_parameters(rank, n, shape, dtype, line):
+def test_grad_dtype_that_differs_from_the_parameter_dtype_is_preserved(rank, n, shape, dtype, line):
     model = build_model().to(dtype)
     for layer in model[::2]:
         layer.weight.grad_dtype = torch.bfloat16 if dtype == torch.float32 else torch.float32

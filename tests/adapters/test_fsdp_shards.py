@@ -1,4 +1,4 @@
-"""`sync_fsdp` without a group, against stock FSDP2."""
+"""Tests of `sync_fsdp` between shards (without a `group` argument), against stock FSDP2."""
 
 import copy
 from unittest import mock
@@ -30,7 +30,7 @@ OPTIONS = {
 
 
 class Net(nn.Module):
-    """Uneven shards, some of them empty, and two heads of one size in one unit."""
+    """A model with uneven and empty shards, and two heads of equal size in one FSDP unit."""
 
     def __init__(self):
         super().__init__()
@@ -54,7 +54,7 @@ def backward(model, step=0, factor=1.0):
 
 
 @on_ranks(2, kind=OPTIONS, by_parameter=in_turn([False, True]))
-def test_dense_has_the_bits_of_fsdp(rank, n, kind, by_parameter):
+def test_uncompressed_pipeline_matches_stock_fsdp_bitwise(rank, n, kind, by_parameter):
     stock, model = build(**OPTIONS[kind]), build(**OPTIONS[kind])
     handle = pc.sync_fsdp(pc.partition({"trunk.*": DENSE, "heads.*": DENSE}) if by_parameter else DENSE, model)
     stock.set_requires_gradient_sync(False)
@@ -69,7 +69,7 @@ def test_dense_has_the_bits_of_fsdp(rank, n, kind, by_parameter):
     assert handle.metrics()["bytes"] == sent > 0
 
 
-def lose_nothing(rank, n):
+def check_gradient_conservation(rank, n):
     stock, model = build(), build()
     handle = pc.sync_fsdp(FEEDBACK, model)
     with mock.patch.object(between_shards, "_PIECE", 5):
@@ -86,14 +86,14 @@ def load_residual(rank, n, saved):
     return pc.sync_fsdp(FEEDBACK, build(), state=saved).state["error_feedback"]["residual"]["trunk.weight"]
 
 
-def test_feedback_loses_nothing_and_loads_on_fewer_shards():
-    saved, missing = ranks.run(3, lose_nothing)[0]
+def test_error_feedback_conserves_gradients_and_loads_on_fewer_shards():
+    saved, missing = ranks.run(3, check_gradient_conservation)[0]
     assert missing.abs().max() > 1e-4
     torch.testing.assert_close(sum(ranks.run(2, load_residual, {"saved": saved})) / 2, missing)
 
 
 @on_ranks(2)
-def test_an_overflow_in_one_unit_leaves_all_residuals(rank, n):
+def test_overflow_in_one_fsdp_unit_leaves_all_residuals_unchanged(rank, n):
     model = build()
     handle = pc.sync_fsdp(pc.recipes.loco(), model, loss_scale=4.0)
     backward(model, factor=4.0)
@@ -133,7 +133,7 @@ def test_a_failed_backward_pass_leaves_no_residual(rank, n, reentrant, reload):
 
 
 @on_ranks(4, source=("mesh", "launcher", "hosts"))
-def test_two_levels(rank, n, source):
+def test_hierarchical_pipelines_match_stock_fsdp_with_two_messages_per_unit(rank, n, source):
     mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("node", "local"))._flatten() if source == "mesh" else None
     expected = backward(build())
     exact = pc.chain(pc.bucketize(), pc.shard("local"), pc.all_to_all_avg(axis="node"))
@@ -158,14 +158,14 @@ def test_weights_are_rounded_in_the_all_gather_only(rank, n):
 
 
 @on_ranks(2, codec=("int8", "fp8", "bf16"))
-def test_weights_under_mixed_precision(rank, n, codec):
+def test_compressed_weights_under_mixed_precision_give_gradients_close_to_stock_fsdp(rank, n, codec):
     stock, model = build(**OPTIONS["mixed"]), build(**OPTIONS["mixed"])
     pc.attach(DENSE, model, weights=codec)
     torch.testing.assert_close(backward(model), backward(stock), rtol=0, atol=0 if codec == "bf16" else 0.06)
 
 
 @on_ranks(4)
-def test_shards_and_replicas(rank, n):
+def test_sharded_replicas_get_the_global_mean_or_warn_if_unsynchronized(rank, n):
     mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("replicate", "shard"))
     both, hybrid, forgotten = build(mesh=mesh["shard"]), build(mesh=mesh), build(mesh=mesh["shard"])
     for model in (both, hybrid, forgotten):
@@ -178,7 +178,7 @@ def test_shards_and_replicas(rank, n):
 
 
 @on_ranks(2)
-def test_what_cannot_run_between_shards(rank, n):
+def test_unsupported_pipelines_and_weight_codecs_between_shards_are_rejected(rank, n):
     model = build()
     clipped, twice = pc.chain(DENSE, pc.clip_by_global_norm(1.0)), pc.chain(DENSE, DENSE)
     for pipeline in (pc.recipes.power_sgd(), pc.median_avg(), pc.ring_reduce("sum"), clipped, twice):

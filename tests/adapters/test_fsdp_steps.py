@@ -1,4 +1,4 @@
-"""One step of an FSDP2 model: where it ends, what maps see, and what becomes of parameters that are not sharded."""
+"""Tests of an FSDP2 step: step boundaries, the inputs of elementwise stages, and unsharded parameters."""
 
 import copy
 import math
@@ -65,7 +65,7 @@ def clip(rows, factor=1):
 
 
 @on_ranks(2)
-def test_several_roots_are_one_step(rank, n):
+def test_backward_through_several_fsdp_roots_counts_as_one_step(rank, n):
     model = shard(build_mesh(n), (0, 2, 4), root=False)
     handle = pc.attach(pc.piecewise({0: RING, 2: pc.chain(RING, pc.scale(3.0))}), model)
     for step, factor in enumerate((1, 1, 3)):
@@ -74,7 +74,7 @@ def test_several_roots_are_one_step(rank, n):
 
 
 @on_ranks(2)
-def test_maps_see_gradients_in_their_own_units(rank, n):
+def test_clipping_thresholds_are_unaffected_by_fsdp_gradient_predivision(rank, n):
     mesh, rows = build_mesh(n), compute_gradients(n)
     model = shard(mesh, mp_policy=MixedPrecisionPolicy(reduce_dtype=torch.float16))
     pc.attach(CLIPPED, model)
@@ -109,26 +109,26 @@ def check_maps(mesh, n):
 
 
 @on_ranks(2)
-def test_maps_inside_partition_and_piecewise_with_accumulation(rank, n):
+def test_clipping_works_inside_partition_and_piecewise_with_accumulation(rank, n):
     check_maps(build_mesh(n), n)
 
 
 @on_ranks(4)
-def test_maps_between_the_shards_of_hsdp(rank, n):
+def test_clipping_and_scaling_work_between_hsdp_shards(rank, n):
     check_maps(build_mesh(2, 2), n)
 
 
 @on_ranks(4, group=("shards", None))
-def test_overflow_under_hsdp(rank, n, group):
+def test_overflow_under_hsdp_skips_the_step_and_keeps_the_residuals(rank, n, group):
     mesh = build_mesh(2, 2)
     model, twin = shard(mesh), shard(mesh)
     handle, _ = pc.attach(INT8, model, group=group), pc.attach(INT8, twin, group=group)
     run_backward(model)
     run_backward(twin)
-    owed = handle.metrics()["owed_norm"]
+    residual_norm = handle.metrics()["owed_norm"]
     assert not flatten(run_backward(model, 1, math.inf if rank == 3 else 1.0)).isfinite().all()
-    assert (handle.metrics()["owed_norm"], handle.metrics()["skipped"]) == (owed, 1)
-    assert owed > 0
+    assert (handle.metrics()["owed_norm"], handle.metrics()["skipped"]) == (residual_norm, 1)
+    assert residual_norm > 0
     assert_close(run_backward(model, 2), run_backward(twin, 2), atol=0)
 
 
@@ -159,7 +159,7 @@ def test_a_checkpoint_needs_only_the_ranks_that_hold_the_model(rank, n):
 
 
 @on_ranks(2)
-def test_a_plain_head_is_averaged_between_shards_and_ignored_parameters_are_not(rank, n):
+def test_unsharded_head_is_averaged_and_ignored_parameters_stay_local(rank, n):
     mesh, rows = build_mesh(n), compute_gradients(n)
     model = shard(mesh, root=False)
     model[4].bias.detach().add_(rank)  # attach starts from the first rank's
@@ -174,7 +174,7 @@ def test_a_plain_head_is_averaged_between_shards_and_ignored_parameters_are_not(
 
 
 @on_ranks(4)
-def test_sharded_replicas_with_several_roots_and_a_plain_head(rank, n):
+def test_replicas_with_several_fsdp_roots_and_an_unsharded_head_match_the_reference(rank, n):
     mesh = build_mesh(2, 2)
     model = shard(mesh["shard"], root=False)
     pc.attach(pc.ring_reduce(op="sum"), model, group=mesh["replicate"])  # a sum shows a pipeline that runs twice
@@ -193,7 +193,7 @@ def test_sharded_replicas_with_several_roots_and_a_plain_head(rank, n):
 
 
 @on_ranks(2)
-def test_the_users_all_reduce_hook_runs_before_maps_and_survives_remove(rank, n):
+def test_user_all_reduce_hook_runs_before_clipping_and_survives_remove(rank, n):
     model, mean = shard(build_mesh(n), ()), compute_gradients(n).mean(0)
     model.set_all_reduce_hook(lambda output: output.mul_(0.5))
     handle = pc.attach(pc.chain(RING, pc.clip_by_value(AFTER)), model)
@@ -237,7 +237,7 @@ def test_replicated_parameters_stay_equal_under_tensor_parallelism(rank, n):
 
 
 @on_ranks(4)
-def test_pipeline_stages_are_not_taken_for_replicas(rank, n):
+def test_pipeline_parallel_stages_are_not_mistaken_for_replicas(rank, n):
     model = shard(init_device_mesh("cpu", (2, 2), mesh_dim_names=("pp", "dp"))["dp"])
     pc.attach(MEAN, model)
     run_backward(model)  # as by a custom schedule

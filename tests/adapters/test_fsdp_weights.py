@@ -1,4 +1,8 @@
-"""``weights=`` rounds only numbers, says what it leaves out, and ends with its handle. See also tests/lora/."""
+"""Tests of ``weights=``, which compresses FSDP2's weight all-gather.
+
+It rounds only floating-point weights, warns about modules that it skips, and stops when its handle is removed. See also
+tests/lora/.
+"""
 
 import pytest
 import torch

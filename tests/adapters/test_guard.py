@@ -1,4 +1,4 @@
-"""Each warning of the guard is issued once, at the user's line, and its advice gives the right weights.
+"""Tests that each misuse warning of `attach` is issued once, at the user's line, and that its suggested fix works.
 
 The training loops are in this file, because a warning names the nearest line outside the libraries.
 """
@@ -42,7 +42,10 @@ NOT_LOCAL = "steps that should be local communicate"
 
 @contextlib.contextmanager
 def expect_one_warning(pattern, ranks=all):
-    """Expect it on `all` ranks, or on `any` where each rank judges by its own samples of the weights."""
+    """Assert that the block issues one warning that matches `pattern`, on `all` ranks or on `any` rank.
+
+    Use `any` for checks in which each rank decides from its own sample of the weights.
+    """
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
         yield
@@ -67,7 +70,7 @@ def attach_new(pipeline, build_optimizer=build_sgd, wrap=lambda model: model, **
 
 
 @on_ranks(2, cause=("assigned_gradients", "module_inside_ddp"))
-def test_gradients_that_bypass_the_hooks(rank, n, cause):
+def test_gradients_that_bypass_the_hooks_warn(rank, n, cause):
     model, optimizer, handle = attach_new(MEAN, wrap=DistributedDataParallel if "ddp" in cause else lambda x: x)
     module, params = getattr(model, "module", model), list(model.parameters())
 
@@ -92,7 +95,7 @@ def test_gradients_that_bypass_the_hooks(rank, n, cause):
 
 
 @on_ranks(2)
-def test_updates_without_an_optimizer(rank, n):
+def test_weight_updates_without_an_optimizer_warn(rank, n):
     pipeline = build_diloco(3)
     model, _, handle = attach_new(pipeline)
 
@@ -115,7 +118,7 @@ def test_updates_without_an_optimizer(rank, n):
 
 
 @on_ranks(2)
-def test_swapped_parameters(rank, n):
+def test_swapping_parameter_tensors_after_attach_warns(rank, n):
     model, optimizer, handle = attach_new(MEAN)
     with mock.patch("torch.__future__._swap_module_params_on_conversion", True):
         model.load_state_dict(build_model(seed=1).state_dict())
@@ -129,7 +132,7 @@ def test_swapped_parameters(rank, n):
 
 
 @on_ranks(2, steps_before=(0, 5))
-def test_parameter_unfrozen_after_ddp_was_built(rank, n, steps_before):
+def test_unfreezing_a_parameter_after_ddp_was_built_warns(rank, n, steps_before):
     module = build_model()
     module[2].bias.requires_grad_(False)
     model, optimizer = DistributedDataParallel(module), build_sgd(module)
@@ -147,7 +150,7 @@ def test_parameter_unfrozen_after_ddp_was_built(rank, n, steps_before):
 
 
 @on_ranks(2, copied=("all", "matrices", "last_layer"))
-def test_separate_master_weights(rank, n, copied):
+def test_master_weights_outside_the_attached_model_warn(rank, n, copied):
     def run_loop(attach_to_masters):
         model = build_model()
         params = list(model.parameters())
@@ -171,8 +174,11 @@ def test_separate_master_weights(rank, n, copied):
 
 
 @on_ranks(2, key=("shadow", "displacement"))
-def test_unrecognized_copy_in_the_optimizer_state(rank, n, key):
-    """A named copy follows the outer step. Any other named entry is averaged, which suffices for local SGD."""
+def test_unrecognized_weight_copy_in_the_optimizer_state_warns(rank, n, key):
+    """Listing the key in ``optimizer_state=`` fixes the run.
+
+    A listed weight copy follows the outer step. Any other listed entry is averaged, which suffices for local SGD.
+    """
     build, outer_lr = (
         (partial(MasterSGD, key=key, dtype=torch.float32), OUTER_LR) if key == "shadow" else (DisplacementSGD, 1.0)
     )
@@ -185,7 +191,7 @@ def test_unrecognized_copy_in_the_optimizer_state(rank, n, key):
 
 
 @on_ranks(2)
-def test_optimizer_that_broadcasts(rank, n):
+def test_optimizer_that_broadcasts_during_local_steps_warns(rank, n):
     model, optimizer, _ = attach_new(build_diloco(4), BroadcastingSGD, DistributedDataParallel)
     with expect_one_warning(f"{NOT_LOCAL}.*use a single-device optimizer"):
         train(model, optimizer, 10)
@@ -195,7 +201,7 @@ def test_optimizer_that_broadcasts(rank, n):
 
 
 @on_ranks(2, layer=(0, 2, 4))
-def test_all_reduce_hidden_in_backward(rank, n, layer):
+def test_all_reduce_in_backward_during_local_steps_warns(rank, n, layer):
     model, optimizer, handle = attach_new(build_diloco(4))
     hook = model[layer].weight.register_post_accumulate_grad_hook(lambda param: dist.all_reduce(param.grad))
     with expect_one_warning(f"{NOT_LOCAL}.*with 1 collectives per step"):
@@ -210,7 +216,7 @@ def test_all_reduce_hidden_in_backward(rank, n, layer):
 
 
 @on_ranks(2, loader=("load_state_dict", "dcp", "set_model_state_dict"))
-def test_weights_loaded_without_the_handle(rank, n, loader, tmp_path):
+def test_loading_weights_without_the_handle_state_warns(rank, n, loader, tmp_path):
     pretrained = build_model(seed=1)
     if loader != "load_state_dict":
         dcp.save({"model": pretrained}, checkpoint_id=tmp_path)
@@ -249,7 +255,7 @@ def test_weights_loaded_without_the_handle(rank, n, loader, tmp_path):
 
 
 @on_ranks(2)
-def test_drift_of_replicas_with_equal_gradients(rank, n):
+def test_replicas_that_drift_despite_equal_gradients_warn(rank, n):
     model, optimizer, _ = attach_new(MEAN)
     hook = optimizer.register_step_post_hook(lambda *_: model[0].bias.detach().add_(1e-3 * rank))
     with expect_one_warning(r"after 8 steps with equal gradients.*0\.bias.*step on .grad after it is synchronized"):
@@ -261,8 +267,8 @@ def test_drift_of_replicas_with_equal_gradients(rank, n):
 
 
 @on_ranks(2, problem=("undone", "not_local"))
-def test_a_problem_that_begins_late_in_a_run(rank, n, problem):
-    """Checks that keep passing become rare, and do not stop."""
+def test_misuse_that_begins_late_in_a_run_still_warns(rank, n, problem):
+    """The guard's checks run less often while they pass, but never stop."""
     model, optimizer, _ = attach_new(build_diloco(8))
     train(model, optimizer, 100)
     if problem == "undone":
@@ -274,7 +280,7 @@ def test_a_problem_that_begins_late_in_a_run(rank, n, problem):
 
 
 @on_ranks(4, shape=((4,), (2, 2)))
-def test_assigned_gradients_of_a_sharded_model(rank, n, shape):
+def test_manually_assigned_gradients_of_a_sharded_model_warn(rank, n, shape):
     model, optimizer, _ = attach_new("int8", wrap=partial(fully_shard, mesh=build_mesh(*shape)))
     train(model, optimizer, 8)
     with expect_one_warning(SILENT):
@@ -285,7 +291,7 @@ def test_assigned_gradients_of_a_sharded_model(rank, n, shape):
 
 
 @on_ranks(4)
-def test_weights_that_are_loaded_into_a_sharded_model(rank, n):
+def test_loading_weights_into_a_sharded_model_without_the_handle_state_warns(rank, n):
     wrap = partial(fully_shard, mesh=build_mesh(2, 2))
     model, optimizer, _ = attach_new(build_diloco(2), wrap=wrap)
     train(model, optimizer, 9)

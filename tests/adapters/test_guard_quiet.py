@@ -1,4 +1,7 @@
-"""Unusual but correct training loops get no warning from the guard, which sends nothing. Warnings are errors."""
+"""Tests that the misuse checks of `attach` send nothing, and do not warn about unusual but correct training loops.
+
+Warnings are errors in the test run.
+"""
 
 import contextlib
 import copy
@@ -65,7 +68,7 @@ def take_sam_step(model, optimizer, step, rank, no_sync=contextlib.nullcontext):
 
 
 @on_ranks(2, loop=in_turn(["accumulation", "sam"]), kind=("plain", "ddp", "diloco"))
-def test_many_backward_passes_in_a_step(rank, n, loop, kind):
+def test_many_backward_passes_per_step_do_not_warn(rank, n, loop, kind):
     function, steps = (take_accumulated_step, range(1, 3)) if loop == "accumulation" else (take_sam_step, range(1, 7))
     model = DistributedDataParallel(build_model()) if kind == "ddp" else build_model()
     optimizer = build_sgd(model)
@@ -77,7 +80,7 @@ def test_many_backward_passes_in_a_step(rank, n, loop, kind):
 
 
 @on_ranks(2, kind=("gan", "wgan"))
-def test_gan_with_a_gradient_pipeline_per_model(rank, n, kind):
+def test_gan_with_a_gradient_pipeline_per_model_does_not_warn(rank, n, kind):
     model, stock = build_gan(), nn.ModuleList(map(DistributedDataParallel, build_gan()))
     for part in model:
         pc.attach(MEAN, part)
@@ -87,7 +90,7 @@ def test_gan_with_a_gradient_pipeline_per_model(rank, n, kind):
 
 
 @on_ranks(2, kind=GANS)
-def test_gan_under_diloco(rank, n, kind):
+def test_gan_under_diloco_does_not_warn(rank, n, kind):
     model, function = build_gan(), partial(take_gan_step, **GANS[kind])
     optimizers = build_gan_optimizers(model)
     pc.attach(build_diloco(6), model, optimizers)
@@ -114,7 +117,7 @@ def take_lbfgs_step(model, optimizer, step, rank):
 
 
 @on_ranks(2)
-def test_lbfgs(rank, n):
+def test_lbfgs_matches_the_reference_without_warnings(rank, n):
     model, stock = build_model().double(), DistributedDataParallel(build_model().double())
     pc.attach(MEAN, model)
     for each in (model, stock):
@@ -130,7 +133,7 @@ def test_lbfgs(rank, n):
 
 
 @on_ranks(2, restore=("load_state_dict", "copy_"))
-def test_ema_swaps_and_logging_between_steps(rank, n, restore):
+def test_ema_weight_swaps_and_logging_collectives_do_not_warn(rank, n, restore):
     model, ema = build_model(), build_model()
     optimizer = build_sgd(model)
     pc.attach(build_diloco(4), model, optimizer)

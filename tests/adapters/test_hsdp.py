@@ -31,7 +31,7 @@ CLIP_FIRST = pc.chain(pc.clip_by_value(BEFORE), RING)  # the result shows what w
 
 
 def build(layout, root=True, **options):
-    """Return a model on four ranks. Without `root`, its last layer is a plain one."""
+    """Return a model distributed over four ranks. Without `root`, FSDP does not manage its last layer."""
     if layout != "replicate":
         return shard(build_mesh(*layout), root=root, **options)
     model, mesh = build_model(), init_device_mesh("cpu", (4,), mesh_dim_names=("replicate",))
@@ -46,13 +46,13 @@ def attach(pipeline, model, *args, **options):
 
 
 def clip_parts(rows, size):
-    """Return the result of `CLIP_FIRST` between parts of `size` consecutive ranks."""
+    """Return the expected result of `CLIP_FIRST`: average each group of `size` ranks, clip, and average the groups."""
     return rows.view(-1, size, rows.shape[1]).mean(1).clamp(-BEFORE, BEFORE).mean(0)
 
 
 @contextmanager
 def forbid_all_reduce(size):
-    """Let FSDP average only within this rank's part of `size` consecutive ranks."""
+    """Assert that every all-reduce in the block stays within one group of `size` consecutive ranks."""
     with mock.patch.object(dist, "all_reduce", wraps=dist.all_reduce) as all_reduce:
         yield
     for call in all_reduce.call_args_list:
@@ -123,7 +123,7 @@ def test_a_parameter_pipeline_switches_the_all_reduce_off(rank, n, case, root):
 
 
 @on_ranks(4, layout=((2, 2), (4, 1)), group=in_turn([None, "nodes"]))
-def test_a_divide_factor_keeps_its_meaning(rank, n, layout, group):
+def test_custom_gradient_divide_factor_is_respected(rank, n, layout, group):
     stock, model = build(layout), build(layout)
     attach(pc.chain(RING, pc.scale(2.0)), model, group=group)
     for module in (stock, stock[0], stock[2], model, model[0], model[2]):
@@ -134,7 +134,7 @@ def test_a_divide_factor_keeps_its_meaning(rank, n, layout, group):
 
 
 @on_ranks(4, reduce_dtype=(torch.float32, torch.bfloat16, torch.float16))
-def test_mixed_precision(rank, n, reduce_dtype):
+def test_mixed_precision_gradients_match_stock_hsdp(rank, n, reduce_dtype):
     policy = MixedPrecisionPolicy(torch.bfloat16, reduce_dtype)
     stock, dense, lossy = (build((2, 2), mp_policy=policy) for _ in range(3))
     attach("dense", dense)
@@ -148,7 +148,7 @@ def test_mixed_precision(rank, n, reduce_dtype):
 
 
 @on_ranks(4)
-def test_other_ways_to_choose_the_link(rank, n):
+def test_group_argument_selects_synchronization_between_shards_or_replicas(rank, n):
     mesh, rows = build_mesh(2, 2), compute_gradients(n)
     model = shard(mesh)
     for install, size in (
@@ -165,7 +165,7 @@ def test_other_ways_to_choose_the_link(rank, n):
 
 
 @on_ranks(4)
-def test_a_second_pipeline_between_hsdp_meshes(rank, n):
+def test_second_pipeline_can_synchronize_between_hsdp_meshes(rank, n):
     mesh = init_device_mesh("cpu", (2, 2, 1), mesh_dim_names=("site", "replicate", "shard"))
     model = shard(mesh["replicate", "shard"])
     pc.attach(CLIP_FIRST, model)
@@ -175,7 +175,7 @@ def test_a_second_pipeline_between_hsdp_meshes(rank, n):
 
 @on_ranks(4)
 def test_ignored_dtensors_stay_local(rank, n):
-    """An expert that differs between the replicas."""
+    """The ignored parameter stands for a mixture-of-experts weight that differs between the replicas."""
     mesh, model = build_mesh(2, 2), build_model()
     model.expert = torch.nn.Parameter(DTensor.from_local(torch.tensor([float(rank)]), mesh["replicate"], [Shard(0)]))
     pc.attach(CLIP_FIRST, fully_shard(model, mesh=mesh, ignored_params={model.expert}))
@@ -186,7 +186,7 @@ def test_ignored_dtensors_stay_local(rank, n):
 
 
 @on_ranks(4)
-def test_weights_are_rounded_while_gradients_are_sent_between_replicas(rank, n):
+def test_weight_compression_works_with_a_gradient_pipeline_between_replicas(rank, n):
     model, rounded = build((2, 2)), build((2, 2))
     for param in rounded.parameters():
         param.detach().copy_(param.detach().bfloat16())
@@ -196,7 +196,7 @@ def test_weights_are_rounded_while_gradients_are_sent_between_replicas(rank, n):
 
 
 @on_ranks(4)
-def test_local_steps_after_a_pipeline_between_shards(rank, n):
+def test_adding_diloco_to_a_gradient_pipeline_keeps_gradients_within_each_replica(rank, n):
     model = build((2, 2), root=False)
     optimizer = build_sgd(model)
     attach("dense", model)
@@ -206,7 +206,7 @@ def test_local_steps_after_a_pipeline_between_shards(rank, n):
 
 
 @on_ranks(4)
-def test_attach_before_the_model_has_values(rank, n):
+def test_attach_supports_a_model_on_the_meta_device(rank, n):
     mesh = build_mesh(2, 2)
     model, twin = fully_shard(build_model().to("meta"), mesh=mesh), shard(mesh, ())
     attach(INT8, model)
@@ -217,7 +217,7 @@ def test_attach_before_the_model_has_values(rank, n):
 
 
 @on_ranks(4)
-def test_errors(rank, n):
+def test_invalid_groups_duplicate_pipelines_and_missing_gradients_raise(rank, n):
     mesh = build_mesh(2, 2)
     model = shard(mesh)
     optimizer = build_sgd(model)

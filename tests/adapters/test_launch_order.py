@@ -1,4 +1,4 @@
-"""Buckets leave in the order of backward, whatever the layers are called."""
+"""Tests that buckets are sent in the order in which backward completes them, regardless of the layers' names."""
 
 import threading
 import time
@@ -20,7 +20,10 @@ PATIENCE = 20.0  # seconds; only a failing test takes them
 
 
 def assert_overlaps(model, compute_loss, reducer, *, ddp=False, check="every_step", cap="16KiB"):
-    """Stop backward at half and at four fifths of the gradients, until most of those have been sent."""
+    """Assert that communication overlaps backward.
+
+    The check pauses backward at 50 % and at 80 % of the gradients, until most of those gradients have been sent.
+    """
     params = [param for param in model.parameters() if param.requires_grad]
     wrapped = nn.parallel.DistributedDataParallel(model, bucket_cap_mb=0.01) if ddp else model
     handle = pc.attach(pc.chain(pc.bucketize(cap), reducer), wrapped, check=check)
@@ -55,7 +58,10 @@ class LoRA(nn.Module):
 
 
 def check_architectures(rank):
-    """This imports transformers, so it runs in tests/integrations/check_library.py."""
+    """Check that communication overlaps backward in GPT-2, T5, ViT and a LoRA model.
+
+    This function imports transformers, so tests/integrations/check_library.py runs it.
+    """
     import transformers as hf
 
     hf.logging.set_verbosity_error()
@@ -87,7 +93,7 @@ class Backwards(nn.Sequential):
 
 
 @on_ranks(2, reducer=(pc.ring_reduce(), pc.all_reduce()), ddp=(False, True))
-def test_neither_names_nor_the_order_of_registration_matter(rank, n, reducer, ddp):
+def test_overlap_is_independent_of_layer_names_and_registration_order(rank, n, reducer, ddp):
     model = Backwards(OrderedDict((f"layer{i}", nn.Linear(64, 64, False)) for i in range(12)))
     assert_overlaps(model, lambda model: model(torch.ones(1, 64)).sum(), reducer, ddp=ddp)
 
@@ -99,7 +105,7 @@ def fail_on_rank_1(tree):
 
 
 @on_ranks(3, reducer=(pc.ring_reduce(), pc.all_reduce()), check=("every_step", "off"))
-def test_ranks_that_see_different_orders_agree_on_one(rank, n, reducer, check):
+def test_ranks_with_different_backward_orders_agree_on_one_launch_order(rank, n, reducer, check):
     names = ("abc", "cab", "bca")[rank]
     model = nn.ParameterDict([(name, torch.zeros(4)) for name in names])
     pc.attach(reducer, model, check=check)
@@ -124,7 +130,7 @@ def test_the_order_is_negotiated_in_calls_1_2_4_and_8(rank, n):
 
 
 @on_ranks(2)
-def test_the_end_of_a_transfer_wakes_a_call_while_backward_delivers_nothing(rank, n):
+def test_completed_transfer_resumes_the_reduction_while_backward_is_stalled(rank, n):
     model = nn.Sequential(nn.Linear(64, 64, False), nn.Linear(64, 64, False))
     pc.attach(pc.ring_reduce(), model)
     model(torch.ones(64)).sum().backward()

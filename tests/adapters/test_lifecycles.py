@@ -144,35 +144,35 @@ def split_batches(count):
 
 
 @pytest.mark.parametrize("name", EXAMPLES)
-def test_example(name, summary):
+def test_example_program_matches_the_reference(name, summary):
     check_programs([EXAMPLES[name]], summary)
 
 
 @pytest.mark.parametrize(("start", "count"), split_batches(COUNT))
-def test_random_programs(start, count, summary):
+def test_random_programs_match_the_reference(start, count, summary):
     check_random_programs(strategies.PROGRAMS, count, f"{SEED} {start}", summary)
 
 
 @pytest.mark.parametrize(("start", "count"), split_batches(max(COUNT // 50, 3)))
-def test_random_programs_with_tensor_parallelism(start, count, summary):
+def test_random_programs_with_tensor_parallelism_match_the_reference(start, count, summary):
     check_random_programs(strategies.TENSOR_PARALLEL_PROGRAMS, count, f"{SEED} {start}", summary)
 
 
 @pytest.mark.parametrize(("start", "count"), split_batches(max(COUNT // 50, 3)))
-def test_random_programs_with_gpipe(start, count, summary):
+def test_random_programs_with_gpipe_match_the_reference(start, count, summary):
     check_random_programs(strategies.GPIPE_PROGRAMS, count, f"{SEED} {start}", summary)
 
 
 @pytest.mark.parametrize(("start", "count"), split_batches(max(COUNT // 10, 4)))
-def test_random_programs_with_hsdp(start, count, summary):
+def test_random_programs_with_hsdp_match_the_reference(start, count, summary):
     check_random_programs(strategies.HYBRID_PROGRAMS, count, f"{SEED} {start}", summary)
 
 
 @pytest.mark.parametrize(("start", "count"), split_batches(max(COUNT // 4, 10)))
-def test_random_programs_with_many_skips(start, count, summary):
+def test_random_programs_with_many_skipped_steps_match_the_reference(start, count, summary):
     check_random_programs(strategies.SKIPPING_PROGRAMS, count, f"{SEED} {start}", summary)
 
 
 @pytest.mark.parametrize(("start", "count"), split_batches(max(COUNT // 10, 3)))
-def test_random_programs_with_sliced_state(start, count, summary):
+def test_random_programs_with_sliced_state_match_the_reference(start, count, summary):
     check_random_programs(strategies.SLICED_PROGRAMS, count, f"{SEED} {start}", summary)

@@ -1,4 +1,4 @@
-"""Over random lifecycles, a large model's residuals, which DDP's hook updates in place, give a small model's weights.
+"""Tests on random training runs that in-place residual updates, used for large models under DDP, change no weight.
 
 A lossy codec has no reference in plain torch, so the oracle is the same run as a small model that reuses no residual.
 """
@@ -45,7 +45,7 @@ def assert_same_run(plan, large_run, small_run):
 
 
 @pytest.mark.parametrize(("start", "count"), split_batches(max(COUNT // 4, 12)))
-def test_residuals_in_place_change_no_weight(start, count):
+def test_in_place_residual_updates_give_identical_weights(start, count):
     plans = [make_plan(program) for program in draw_programs(RESIDUAL_PROGRAMS, count, f"{SEED} {start}")]
 
     def observe(is_large):

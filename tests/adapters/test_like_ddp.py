@@ -1,4 +1,4 @@
-"""Situations that DDP handles and random programs do not reach. Expected values are arithmetic."""
+"""Tests of edge cases that DDP handles and the randomized tests do not cover, with directly computed expectations."""
 
 import copy
 import io
@@ -19,7 +19,7 @@ FEEDBACK = pc.chain(pc.error_feedback(), pc.compress("bf16"), pc.ring_reduce())
 
 
 class Sum(nn.Module):
-    """The gradient of each parameter that is used equals the input."""
+    """A model in which the gradient of every used parameter equals the input."""
 
     def __init__(self, size=3):
         super().__init__()
@@ -34,7 +34,7 @@ def gradients(model):
 
 
 @on_ranks(2)
-def test_an_unused_parameter_sends_what_it_has_accumulated(rank, n):
+def test_unused_parameter_contributes_its_accumulated_gradient(rank, n):
     ddp = DistributedDataParallel(Sum(), find_unused_parameters=True)
     ddp.register_comm_hook(None, pc.as_ddp_hook(MEAN, ddp))
     ddp(100.0, [0, 1]).backward()
@@ -43,7 +43,7 @@ def test_an_unused_parameter_sends_what_it_has_accumulated(rank, n):
 
 
 @on_ranks(2, inner=(False, True))
-def test_freezing_between_ddp_and_the_hook(rank, n, inner):
+def test_hook_syncs_the_parameters_that_were_trainable_when_ddp_was_built(rank, n, inner):
     model = Sum(4)
     model.terms[2].requires_grad_(False)
     ddp = DistributedDataParallel(model, find_unused_parameters=True)
@@ -57,7 +57,7 @@ def test_freezing_between_ddp_and_the_hook(rank, n, inner):
 
 
 @on_ranks(2)
-def test_a_saved_hook_says_what_it_lost(rank, n):
+def test_copied_hook_raises_if_its_loss_scale_could_not_be_copied(rank, n):
     ddp = DistributedDataParallel(Sum())
     hook = pc.as_ddp_hook(MEAN, ddp, loss_scale=lambda: 2.0)
     ddp.register_comm_hook(None, hook)
@@ -69,7 +69,7 @@ def test_a_saved_hook_says_what_it_lost(rank, n):
 
 
 @on_ranks(3, adapter=("ddp", "overlap", "attach"), initial=(True, False))
-def test_uneven_inputs(rank, n, adapter, initial):
+def test_join_averages_gradients_with_uneven_inputs(rank, n, adapter, initial):
     model = DistributedDataParallel(Sum()) if adapter == "ddp" else Sum()
     handle = (pc.overlap if adapter == "overlap" else pc.attach)(FEEDBACK, model)
     optimizer, expected = torch.optim.SGD(model.parameters(), 1.0), [6, 4, 2] if initial else [6, 6, 6]
@@ -107,7 +107,7 @@ EDITS = {
 
 
 @on_ranks(2, edit=EDITS)
-def test_an_edit_before_wait_counts_and_is_expected_the_next_time(rank, n, edit):
+def test_gradient_edited_before_wait_is_used_and_resent_only_in_the_first_step(rank, n, edit):
     model = Sum()
     handle = pc.overlap(FEEDBACK, model)
     for _ in range(3):
@@ -122,7 +122,7 @@ def test_an_edit_before_wait_counts_and_is_expected_the_next_time(rank, n, edit)
 
 
 @on_ranks(2, 3, size=(3, 2))
-def test_two_handles_that_backward_reaches_in_different_orders(rank, n, size):
+def test_two_handles_average_correctly_when_backward_order_differs_across_ranks(rank, n, size):
     models = Sum(), Sum(size)
     handles = [pc.overlap(MEAN, model) for model in models]
     for odd_order in ([0, 1], [1, 0], [0], [1], [], [0, 1]):
@@ -143,7 +143,7 @@ def test_overlap_reports_different_shapes(rank, n):
 
 
 @on_ranks(2, used=([0], [0, 1, 2]))
-def test_wait_after_a_backward_pass_that_raised(rank, n, used):
+def test_wait_raises_after_a_failed_backward_and_the_next_step_works(rank, n, used):
     model, x = Sum(), torch.ones((), requires_grad=True) * 1
     handle = pc.overlap(MEAN, model)
     if rank:
@@ -162,7 +162,7 @@ def test_wait_after_a_backward_pass_that_raised(rank, n, used):
 
 
 @on_ranks(2, adapter=("overlap", "sync_grads"))
-def test_grad_dtype_with_unused_parameters(rank, n, adapter):
+def test_grad_dtype_is_preserved_with_unused_parameters(rank, n, adapter):
     model = Sum().bfloat16()
     for param in model.parameters():
         param.grad_dtype = torch.float32
@@ -218,7 +218,7 @@ def test_replicas_that_drift_get_a_warning(rank, n, adapter):
 
 
 @on_ranks(2)
-def test_freezing_before_and_after_ddp_beside_a_sparse_embedding(rank, n):
+def test_frozen_parameters_get_no_gradient_under_ddp_with_a_sparse_embedding(rank, n):
     net = nn.Sequential(nn.Embedding.from_pretrained(torch.tensor([[2.0], [4.0]]), freeze=False, sparse=True), Sum())
     net[1].terms[0].requires_grad_(False)
     ddp = DistributedDataParallel(net, find_unused_parameters=True)

@@ -21,13 +21,13 @@ LOCAL = pc.clip_by_value(1.0)  # sends nothing, and so needs no ranks
 
 @pytest.mark.parametrize("sync", SYNCS)
 @pytest.mark.parametrize("params", [torch.ones(2), nn.Parameter(torch.ones(2)), None, 3])
-def test_what_are_no_parameters_is_refused(sync: Callable[..., Any], params: Any):
+def test_argument_that_is_not_a_parameter_collection_raises(sync: Callable[..., Any], params: Any):
     with pytest.raises(TypeError, match=rf"module\.parameters\(\).*got {type(params).__name__}"):
         sync(LOCAL, params)
 
 
 @pytest.mark.parametrize("sync", SYNCS)
-def test_options_are_checked(sync: Callable[..., Any]):
+def test_invalid_options_raise(sync: Callable[..., Any]):
     with pytest.raises(TypeError, match="unknown option 'grop'"):
         sync(LOCAL, nn.Linear(1, 1), grop=None)
     with pytest.raises(ValueError, match='missing: expected "error" or "zeros"'):
@@ -36,12 +36,12 @@ def test_options_are_checked(sync: Callable[..., Any]):
 
 @dataclass(frozen=True, repr=False)
 class descending(pc.Pipeline):
-    """Meant for gradients."""
+    """A stub pipeline that declares that it works on gradients."""
 
     works_on = "gradients"
 
 
-def test_pipelines_for_the_other_are_refused():
+def test_sync_grads_rejects_parameter_pipelines_and_vice_versa():
     with pytest.raises(pc.PipelineError, match=r"averaging\(\).*works on parameters.*use sync_params"):
         pc.sync_grads(pc.chain(LOCAL, averaging()), nn.Linear(1, 1))
     with pytest.raises(pc.PipelineError, match=r"descending\(\).*works on gradients.*use sync_grads"):
@@ -49,7 +49,7 @@ def test_pipelines_for_the_other_are_refused():
 
 
 @pytest.mark.parametrize("sync", SYNCS)
-def test_state_of_another_pipeline_is_refused(sync: Callable[..., Any]):
+def test_state_of_another_pipeline_is_rejected(sync: Callable[..., Any]):
     model = nn.Linear(1, 1)
     with pytest.raises(pc.PipelineError, match=r"expected the keys \[\]"):
         sync(LOCAL, model, {"step": 1})

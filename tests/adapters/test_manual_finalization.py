@@ -43,8 +43,8 @@ def finalize(root, *, is_async=False):
 
 
 @on_ranks(4, shape=((4,), (2, 2)), syncs=(False, True), is_async=(False, True), has_root=(True, False))
-def test_a_step_of_fsdp_ends_with_the_last_finalization(rank, n, shape, syncs, is_async, has_root):
-    """With `syncs`, backward reduces all units but the first, whose input needs no gradient."""
+def test_fsdp_step_ends_when_the_last_root_calls_finalize_backward(rank, n, shape, syncs, is_async, has_root):
+    """If `syncs` is set, backward already reduces every FSDP unit but the first, whose input needs no gradient."""
     model = shard(build_mesh(*shape), (0, 2, 4), root=has_root)
     roots = [model] if has_root else list(model[::2])
     handle = pc.attach(TRIPLED, model, weight=lambda: rank + 1)
@@ -63,7 +63,7 @@ def test_a_step_of_fsdp_ends_with_the_last_finalization(rank, n, shape, syncs, i
 
 
 @on_ranks(4, shape=((4,), (2, 2)))
-def test_fsdp_gives_the_bits_of_automatic_finalization_after_a_reset(rank, n, shape):
+def test_manual_finalization_matches_automatic_bitwise_after_reset_iter_state(rank, n, shape):
     def take_step(model, optimizer, step, rank):
         compute_loss(model, 9, rank).backward()
         model.reset_iter_state()
@@ -84,7 +84,7 @@ def test_fsdp_gives_the_bits_of_automatic_finalization_after_a_reset(rank, n, sh
 
 
 @on_ranks(2)
-def test_a_root_that_only_runs_forward_is_not_waited_for(rank, n):
+def test_fsdp_root_that_only_runs_forward_needs_no_finalization(rank, n):
     mesh = build_mesh(n, 1)
     model, target = shard(mesh), shard(mesh)
     pc.attach(TRIPLED, torch.nn.ModuleList([model, target]))
@@ -97,7 +97,7 @@ def test_a_root_that_only_runs_forward_is_not_waited_for(rank, n):
 
 
 @on_ranks(2, schedule=(ScheduleLoopedBFS, ScheduleInterleavedZeroBubble))
-def test_a_step_of_a_schedule_ends_with_its_last_stage(rank, n, schedule):
+def test_pipeline_parallel_step_ends_when_all_stages_are_finalized(rank, n, schedule):
     """These schedules finalize the second stage while the first still has gradients to compute."""
     mesh, alone = build_mesh(n, 1), [dist.new_group([each]) for each in range(n)][rank]
     parts = torch.nn.Sequential(shard(mesh, ()), shard(mesh, ()))
@@ -169,7 +169,7 @@ def test_ddp_raises_the_error_of_a_pipeline_when_it_finalizes(rank, n, has_modul
 
 
 @on_ranks(2, fails=(False, True))
-def test_a_bound_method_of_ddp_is_reported_in_the_next_step(rank, n, fails):
+def test_calling_a_cached_finalize_backward_method_is_reported_in_the_next_step(rank, n, fails):
     ddp = build_ddp()
     ddp.register_comm_hook(None, pc.as_ddp_hook("bf16" if rank and fails else "dense"))
     finalize_backward = ddp.finalize_backward
@@ -185,7 +185,7 @@ def test_a_bound_method_of_ddp_is_reported_in_the_next_step(rank, n, fails):
 
 
 @on_ranks(4, layout=("nodes", "inner module"))
-def test_a_pipeline_that_is_not_the_hook_of_ddp_raises(rank, n, layout):
+def test_manual_finalization_raises_unless_the_pipeline_is_the_ddp_comm_hook(rank, n, layout):
     ddp = build_ddp()
     layouts.attach(layout, MEAN, ddp if layout == "nodes" else ddp.module)
     with pytest.raises(pc.PipelineError, match="require_manual_backward_finalization"):

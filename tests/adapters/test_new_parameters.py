@@ -50,7 +50,7 @@ def is_equal_on_ranks(param):
 
 
 @on_ranks(4, layout=("fsdp", "hsdp", "hsdp_shards"), pipeline=(MEAN, pc.chain(MEAN, pc.clip_by_value(1e9)), "local"))
-def test_an_adapter_that_is_added_after_sharding_is_averaged(rank, n, layout, pipeline):
+def test_adapter_layer_added_after_sharding_is_averaged(rank, n, layout, pipeline):
     if pipeline == "local":
         layout, pipeline = "hsdp", "recipes.local_sgd(1)"
     model, reference = layouts.build(layout), build_model()
@@ -65,7 +65,7 @@ def test_an_adapter_that_is_added_after_sharding_is_averaged(rank, n, layout, pi
 
 
 @on_ranks(2, is_declared=(False, True))
-def test_a_parameter_that_may_be_ignored_is_named(rank, n, is_declared):
+def test_parameter_ignored_by_fsdp_warns_unless_declared_as_ignored(rank, n, is_declared):
     model = build_model()
     fully_shard(model, mesh=init_device_mesh("cpu", (n,)), ignored_params={model[4].bias})
     param = adapt(model)
@@ -119,12 +119,12 @@ CHANGES = list(itertools.product(("dense", "recipes.local_sgd(1)"), ("add", "unf
 
 
 @on_ranks(2, layout=("plain", "ddp", "replicate"), case=CHANGES)
-def test_a_late_parameter_is_synchronized_or_named(rank, n, layout, case):
+def test_parameter_added_or_unfrozen_late_is_synchronized_or_reported(rank, n, layout, case):
     check_late_parameter(rank, layout, *case)
 
 
 @on_ranks(4, layout=("nodes", "hsdp"), case=CHANGES)
-def test_a_late_parameter_is_synchronized_or_named_on_two_nodes(rank, n, layout, case):
+def test_parameter_added_or_unfrozen_late_is_synchronized_or_reported_on_two_nodes(rank, n, layout, case):
     check_late_parameter(rank, layout, *case)
 
 

@@ -1,4 +1,4 @@
-"""A pipeline between nodes, on a DDP that was built over all ranks."""
+"""Tests of `attach` between nodes, on a DDP module that was built over all ranks."""
 
 import os
 from contextlib import nullcontext
@@ -36,7 +36,7 @@ def expect_nodes(count):
 
 
 def take_step(model, optimizer, rank):
-    """Return the gradient and the new weight. Before averaging, the gradient is 2 ** rank."""
+    """Take an SGD step with a local gradient of 2 ** rank; return the synchronized gradient and the new weight."""
     optimizer.zero_grad()
     model(torch.full((WIDTH,), 2.0**rank)).backward()
     optimizer.step()
@@ -59,8 +59,8 @@ def assert_runs_between_nodes(model, optimizer, handle, rank, n, node):
 
 
 @on_ranks(4, size=(1, 2, 4))
-def test_ddp_averages_within_nodes_and_rounds_between_them(rank, n, size):
-    """With a size of 4 there is one node, and with 1 DDP has nothing to average."""
+def test_ddp_averages_within_nodes_and_local_sgd_between_them(rank, n, size):
+    """`size` is the number of ranks per node: 4 gives a single node, and 1 leaves DDP nothing to average."""
     model, optimizer = make_model()
     with expect_nodes(n // size):
         handle = attach_on_node(LOCAL_SGD, model, optimizer, rank // size)
@@ -68,7 +68,7 @@ def test_ddp_averages_within_nodes_and_rounds_between_them(rank, n, size):
 
 
 @on_ranks(4, 6, names=(("node", "local"), ("local", "node")))
-def test_a_slice_of_a_mesh_confines_ddp_too(rank, n, names):
+def test_submesh_as_the_group_restricts_ddp_to_the_other_mesh_dim(rank, n, names):
     mesh = init_device_mesh("cpu", (2, n // 2), mesh_dim_names=names)
     model, optimizer = make_model()
     handle = pc.attach(LOCAL_SGD, model, optimizer, group=mesh["node"])
@@ -76,7 +76,7 @@ def test_a_slice_of_a_mesh_confines_ddp_too(rank, n, names):
 
 
 @on_ranks(4, variable=("LOCAL_WORLD_SIZE", "NODE_RANK", "SLURM_NODEID"))
-def test_nodes_of_other_launchers(rank, n, variable):
+def test_nodes_are_detected_from_other_launchers_environment_variables(rank, n, variable):
     model, optimizer = make_model()
     with pytest.MonkeyPatch.context() as patch:
         for name in ("GROUP_RANK", "LOCAL_WORLD_SIZE", "NODE_RANK"):
@@ -87,8 +87,8 @@ def test_nodes_of_other_launchers(rank, n, variable):
 
 
 @on_ranks(4)
-def test_attaching_again_after_ddp_has_trained(rank, n):
-    """DDP rebuilds its buckets after its first step."""
+def test_attaching_between_nodes_works_after_ddp_has_trained(rank, n):
+    """Attaching must work even though DDP rebuilds its buckets after its first step."""
     model, optimizer = make_model()
     for _ in range(2):
         assert take_step(model, optimizer, rank)[0] == average_gradients(range(n))
@@ -113,7 +113,7 @@ def test_a_gradient_pipeline_runs_between_nodes(rank, n, size):
 
 @on_ranks(4)
 def test_a_gradient_pipeline_compresses_the_mean_of_the_node(rank, n):
-    """The gradients are no bfloat16 numbers, but the mean of each node is."""
+    """Each node's mean is exact in bfloat16 and the ranks' gradients are not, so compressing too early would show."""
     model, optimizer = make_model()
     attach_on_node(pc.chain(pc.compress("bf16"), pc.all_gather_avg()), model, optimizer, rank // 2)
     model(torch.full((WIDTH,), (1025.0, -1023.0, 2053.0, -2043.0)[rank])).backward()
@@ -121,7 +121,7 @@ def test_a_gradient_pipeline_compresses_the_mean_of_the_node(rank, n):
 
 
 @on_ranks(4, hosts=("aabb", "abab"), variables=({"SLURM_NODEID": "0"}, {"GROUP_RANK": "0"}, {"LOCAL_WORLD_SIZE": "2"}))
-def test_the_machine_outranks_the_variables(rank, n, hosts, variables):
+def test_host_identity_overrides_launcher_variables_in_node_detection(rank, n, hosts, variables):
     model, optimizer = make_model()
     with launch_as(variables, hosts[rank]):
         handle = pc.attach(LOCAL_SGD, model, optimizer, group="nodes")
@@ -130,8 +130,8 @@ def test_the_machine_outranks_the_variables(rank, n, hosts, variables):
 
 
 @on_ranks(4)
-def test_a_gradient_pipeline_runs_between_cyclic_nodes(rank, n):
-    """The gradients are no bfloat16 numbers, but the mean of each node is."""
+def test_gradient_pipeline_supports_round_robin_rank_placement(rank, n):
+    """Each node's mean is exact in bfloat16 and the ranks' gradients are not, so a wrong grouping would show."""
     model, optimizer = make_model()
     attach_on_node(pc.chain(pc.compress("bf16"), pc.all_gather_avg()), model, optimizer, rank % 2)
     model(torch.full((WIDTH,), (1025.0, 2053.0, -1023.0, -2043.0)[rank])).backward()
@@ -139,7 +139,7 @@ def test_a_gradient_pipeline_runs_between_cyclic_nodes(rank, n):
 
 
 @on_ranks(4, pipeline=("recipes.local_sgd(3)", "int8"))
-def test_shards_that_cross_cyclic_nodes_are_refused(rank, n, pipeline):
+def test_shard_groups_that_span_nodes_under_round_robin_placement_are_rejected(rank, n, pipeline):
     mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("replicate", "shard"))
     model, optimizer = make_model(wrap=lambda net: net)
     optimizer = torch.optim.SGD(fully_shard(model, mesh=mesh).parameters(), 1.0)
@@ -158,7 +158,7 @@ LAUNCHERS = {
 
 
 @on_ranks(4)
-def test_messages_name_the_launcher_and_what_the_rank_saw(rank, n):
+def test_node_layout_messages_name_the_launcher_host_and_environment(rank, n):
     for name, (variables, advice) in LAUNCHERS.items():
         with launch_as(variables, "a"), pytest.warns(RuntimeWarning, match="only one node, of size 4") as warned:
             pc.attach(LOCAL_SGD, *make_model(), group="nodes").remove()
@@ -172,7 +172,7 @@ def test_messages_name_the_launcher_and_what_the_rank_saw(rank, n):
 
 
 @on_ranks(4, nodes=((0, 0, 0, 1), (0, 1, 1, 0)))
-def test_unequal_or_irregular_nodes_are_refused(rank, n, nodes):
+def test_unequal_or_irregular_nodes_are_rejected(rank, n, nodes):
     model, optimizer = make_model()
     with pytest.raises(pc.PipelineError, match=r"equally many consecutive or cyclic ranks, got \[\[0, [13]"):
         attach_on_node(LOCAL_SGD, model, optimizer, nodes[rank])
@@ -180,7 +180,7 @@ def test_unequal_or_irregular_nodes_are_refused(rank, n, nodes):
 
 
 @on_ranks(4, pipeline=("recipes.local_sgd(3)", "int8"))
-def test_a_model_without_ddp_is_refused(rank, n, pipeline):
+def test_nodes_group_rejects_a_model_without_ddp(rank, n, pipeline):
     model, optimizer = make_model(wrap=lambda net: net)
     with pytest.raises(pc.PipelineError, match=r"nothing averages the gradients within a node.*wrap the model in DDP"):
         attach_on_node(pipeline, model, optimizer, rank // 2)
@@ -195,20 +195,20 @@ def test_nodes_of_one_rank_need_no_ddp(rank, n):
 
 
 @pytest.mark.parametrize("pipeline", [LOCAL_SGD, "ring_reduce()"], ids=["parameters", "gradients"])
-def test_without_a_process_group(pipeline):
+def test_nodes_group_trains_locally_without_a_process_group(pipeline):
     model, optimizer = make_model(wrap=lambda net: net)
     handle = pc.attach(pipeline, model, optimizer, group="nodes")
     assert [take_step(model, optimizer, 0) for _ in range(4)] == [(1, -step) for step in (1, 2, 3, 4)]
     handle.remove()
 
 
-def test_other_names_of_groups_are_refused():
+def test_unknown_group_name_raises():
     with pytest.raises(ValueError, match=r"group: expected .*\"nodes\" or None, got 'node'"):
         pc.attach(LOCAL_SGD, *make_model(wrap=lambda net: net), group="node")
 
 
 @on_ranks(4, wrapper=("ddp", "fsdp"))
-def test_averaged_and_finish_give_the_ranks_of_a_node_the_same_statistics(rank, n, wrapper):
+def test_averaged_context_and_finish_equalize_batch_norm_statistics_within_a_node(rank, n, wrapper):
     norm = nn.BatchNorm1d(1, momentum=1.0)
     if wrapper == "fsdp":
         model = fully_shard(norm, mesh=init_device_mesh("cpu", (2, 2), mesh_dim_names=("node", "local"))["local"])

@@ -1,4 +1,4 @@
-"""`overlap` on real ranks: after every step gradients and state equal those of `sync_grads`, bit for bit."""
+"""Tests of `overlap` on real ranks: after every step, gradients and state bitwise equal those of `sync_grads`."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ class Net(nn.Module):
         return self.last(x)
 
 
-def seeded() -> Net:
+def build_overlap_net() -> Net:
     torch.manual_seed(5)
     return Net()
 
@@ -91,7 +91,7 @@ class Pair:
 
     def __init__(self, pipeline: pc.Pipeline, **options: Any) -> None:
         self.pipeline = pipeline
-        self.model, self.loop = seeded(), seeded()
+        self.model, self.loop = build_overlap_net(), build_overlap_net()
         self.handle = pc.overlap(pipeline, self.model, **options)
         self.group = options.get("group")
         self.state: Any = None
@@ -103,10 +103,10 @@ class Pair:
     def compare(self) -> None:
         self.handle.wait()
         self.state = pc.sync_grads(self.pipeline, self.loop, self.state, group=self.group)
-        same(
+        assert_bitwise_equal(
             {n: p.grad for n, p in self.model.named_parameters()}, {n: p.grad for n, p in self.loop.named_parameters()}
         )
-        same(self.handle.state, self.state)
+        assert_bitwise_equal(self.handle.state, self.state)
         with torch.no_grad():
             for model in (self.model, self.loop):
                 for p in model.parameters():
@@ -116,11 +116,11 @@ class Pair:
             model.zero_grad()
 
 
-def same(got: Any, wanted: Any) -> None:
+def assert_bitwise_equal(got: Any, wanted: Any) -> None:
     if isinstance(wanted, dict):
         assert got.keys() == wanted.keys()
         for key, value in wanted.items():
-            same(got[key], value)
+            assert_bitwise_equal(got[key], value)
     elif isinstance(wanted, Tensor):
         assert oracle.same_bits(got, wanted), f"got {got}, expected {wanted}"
     else:
@@ -128,7 +128,7 @@ def same(got: Any, wanted: Any) -> None:
 
 
 @on_ranks(2, 2, 2, 3, name=PIPELINES)
-def test_every_pipeline_equals_the_loop(rank: int, n: int, name: str):
+def test_overlap_matches_sync_grads_for_every_pipeline(rank: int, n: int, name: str):
     pair = Pair(PIPELINES[name])
     for step in range(3):
         pair.backward(lambda net, step=step: net(batch(step, rank)))
@@ -136,7 +136,7 @@ def test_every_pipeline_equals_the_loop(rank: int, n: int, name: str):
 
 
 @on_ranks(2)
-def test_a_layer_that_was_replaced_is_not_passed_over(rank: int, n: int):
+def test_replaced_layer_raises_until_the_handle_is_recreated(rank: int, n: int):
     model = nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 4))
     sync = pc.chain(pc.error_feedback(), pc.compress("int8"), pc.ring_reduce())
     handle = pc.overlap(sync, model, replicas="broadcast")
@@ -157,7 +157,7 @@ def test_a_layer_that_was_replaced_is_not_passed_over(rank: int, n: int):
 
 
 @on_ranks(2)
-def test_layers_are_frozen_and_unfrozen(rank: int, n: int):
+def test_freezing_and_unfreezing_layers_keeps_replicas_equal(rank: int, n: int):
     # A layer that is unfrozen later was never synchronised, and replicas drifted apart: Lightning#20340.
     pair = Pair(PIPELINES["residuals"])
     pair.state = pair.handle.state
@@ -170,39 +170,39 @@ def test_layers_are_frozen_and_unfrozen(rank: int, n: int):
         pair.compare()
     replicas: list[Any] = [None] * n
     dist.all_gather_object(replicas, dict(pair.model.state_dict()))
-    same(replicas[0], replicas[1])
+    assert_bitwise_equal(replicas[0], replicas[1])
 
 
 @on_ranks(2)
-def test_a_checkpoint_keeps_every_ranks_own(rank: int, n: int, tmp_path: Path):
+def test_checkpoint_restores_each_ranks_residuals(rank: int, n: int, tmp_path: Path):
     pair = Pair(PIPELINES["residuals"])
     for step in range(3):
         pair.backward(lambda net, step=step: net(batch(step, rank)))
         pair.compare()
-    handle, hook = pair.handle, pc.as_ddp_hook(PIPELINES["residuals"], seeded())
+    handle, hook = pair.handle, pc.as_ddp_hook(PIPELINES["residuals"], build_overlap_net())
     dcp.save({"model": pair.model, "sync": handle}, checkpoint_id=tmp_path)
-    dcp.load({"model": seeded(), "sync": hook}, checkpoint_id=tmp_path)
-    same(hook.state, handle.state)
-    whole: list[Any] = [handle.state_dict() if rank == 0 else handle.state_dict()["step"]]
-    dist.broadcast_object_list(whole)  # as a file that the first rank wrote
-    again = pc.overlap(PIPELINES["residuals"], seeded(), whole[0])
-    same(again.state, handle.state)
+    dcp.load({"model": build_overlap_net(), "sync": hook}, checkpoint_id=tmp_path)
+    assert_bitwise_equal(hook.state, handle.state)
+    checkpoint: list[Any] = [handle.state_dict() if rank == 0 else handle.state_dict()["step"]]
+    dist.broadcast_object_list(checkpoint)  # as a file that the first rank wrote
+    resumed = pc.overlap(PIPELINES["residuals"], build_overlap_net(), checkpoint[0])
+    assert_bitwise_equal(resumed.state, handle.state)
 
 
 @on_ranks(2, 4)
-def test_the_result_is_the_mean(rank: int, n: int):
-    model = seeded()
+def test_overlap_produces_the_mean_gradient(rank: int, n: int):
+    model = build_overlap_net()
     handle = pc.overlap(PIPELINES["ring"], model)
     model(batch(0, rank)).sum().backward()
     handle.wait()
     wanted = []
     for other in range(n):
-        alone = seeded()
-        alone(batch(0, other)).sum().backward()
-        wanted.append([p.grad for p in alone.parameters() if p.grad is not None])
-    for mine, *theirs in zip([p for p in model.parameters() if p.requires_grad], *wanted, strict=True):
-        mean = torch.stack([t.double() for t in theirs]).mean(0)
-        assert torch.allclose(mine.grad.double(), mean, rtol=1e-6, atol=1e-7)
+        reference = build_overlap_net()
+        reference(batch(0, other)).sum().backward()
+        wanted.append([p.grad for p in reference.parameters() if p.grad is not None])
+    for param, *rank_grads in zip([p for p in model.parameters() if p.requires_grad], *wanted, strict=True):
+        mean = torch.stack([t.double() for t in rank_grads]).mean(0)
+        assert torch.allclose(param.grad.double(), mean, rtol=1e-6, atol=1e-7)
 
 
 USES: dict[str, Callable[[int, int], Sequence[int]]] = {
@@ -215,7 +215,7 @@ USES: dict[str, Callable[[int, int], Sequence[int]]] = {
 
 
 @on_ranks(2, 2, 2, 3, use=USES, name=in_turn(["ring", "residuals", "clipped before", "low rank", "native"]))
-def test_unused_parameters_follow_the_loop(rank: int, n: int, use: str, name: str):
+def test_overlap_matches_sync_grads_with_unused_parameters(rank: int, n: int, use: str, name: str):
     pair = Pair(PIPELINES[name])
     for step in range(5):
         pair.backward(lambda net, step=step: net(batch(step, rank), USES[use](step, rank)))
@@ -223,7 +223,7 @@ def test_unused_parameters_follow_the_loop(rank: int, n: int, use: str, name: st
 
 
 @on_ranks(2, name=("ring", "residuals"))
-def test_one_rank_has_no_gradient_at_all(rank: int, n: int, name: str):
+def test_overlap_matches_sync_grads_when_a_rank_skips_backward(rank: int, n: int, name: str):
     pair = Pair(PIPELINES[name])
     for step in range(3):
         if rank == 0 or step == 1:
@@ -235,17 +235,17 @@ def test_one_rank_has_no_gradient_at_all(rank: int, n: int, name: str):
 def test_accumulation_is_synchronised_once(rank: int, n: int, name: str):
     pair = Pair(PIPELINES[name])
     for step in range(3):
-        with pc.traffic() as nothing, pair.handle.no_sync():
+        with pc.traffic() as traffic, pair.handle.no_sync():
             # A branch that only the first micro-batch uses counts too.
             pair.backward(lambda net, step=step: net(batch(step, rank), (0, 1)))
             pair.backward(lambda net, step=step: net(batch(step + 50, rank), (0,)))
-        assert nothing.bytes == 0
+        assert traffic.bytes == 0
         pair.backward(lambda net, step=step: net(batch(step + 99, rank), (0, 3)))
         pair.compare()
 
 
 @on_ranks(2, name=("ring", "residuals"))
-def test_several_backward_passes_before_wait(rank: int, n: int, name: str):
+def test_several_backward_passes_before_wait_match_sync_grads(rank: int, n: int, name: str):
     pair = Pair(PIPELINES[name])
     for step, passes in enumerate((2, 2, 1, 1 + rank, 3, 3)):
         for i in range(passes):
@@ -254,7 +254,7 @@ def test_several_backward_passes_before_wait(rank: int, n: int, name: str):
 
 
 @on_ranks(2)
-def test_another_call_between_backward_and_wait(rank: int, n: int):
+def test_another_reduction_can_run_between_backward_and_wait(rank: int, n: int):
     pair = Pair(PIPELINES["ring"])
     pair.backward(lambda net: net(batch(0, rank), (0,)))  # leaves parameters unused
     assert pc.ring_reduce(op="sum")(torch.ones(1)).item() == n
@@ -270,7 +270,7 @@ def explode(*_: Any) -> None:
 
 
 @on_ranks(2, 3, name=("ring", "residuals", "native"))
-def test_a_backward_that_breaks_off_and_a_good_one(rank: int, n: int, name: str):
+def test_training_continues_after_a_failed_backward(rank: int, n: int, name: str):
     pair = Pair(PIPELINES[name])
     for step in range(4):
         if step in (1, 2):
@@ -284,8 +284,8 @@ def test_a_backward_that_breaks_off_and_a_good_one(rank: int, n: int, name: str)
 
 
 @on_ranks(2, 4)
-def test_a_backward_that_breaks_off_on_one_rank(rank: int, n: int):
-    model = seeded()
+def test_backward_failure_on_one_rank_raises_on_all_and_keeps_the_state(rank: int, n: int):
+    model = build_overlap_net()
     handle = pc.overlap(PIPELINES["residuals"], model)
     culprit = n - 1
     before = copy.deepcopy(handle.state)
@@ -294,28 +294,30 @@ def test_a_backward_that_breaks_off_on_one_rank(rank: int, n: int):
     with pytest.raises(Boom if rank == culprit else pc.PeerLostError) as caught, handle:
         model(batch(0, rank).requires_grad_()).sum().backward()
     assert rank == culprit or f"rank {culprit} failed" in str(caught.value), str(caught.value)
-    same(handle.state, before)
+    assert_bitwise_equal(handle.state, before)
 
 
 @on_ranks(2)
-def test_a_raising_stage_leaves_gradients_and_state(rank: int, n: int):
+def test_stage_error_leaves_gradients_unchanged(rank: int, n: int):
     def raising(tree: Any) -> Any:
         if rank == 0:
             raise Boom("stage")
         return tree
 
-    model = seeded()
+    model = build_overlap_net()
     handle = pc.overlap(pc.chain(pc.ring_reduce(), pc.stateless(raising)), model)
     model(batch(0, rank)).sum().backward()
     raw = [p.grad.clone() for p in model.parameters() if p.grad is not None]
     with pytest.raises(Boom if rank == 0 else pc.PeerLostError, match="stage"):
         handle.wait()
-    same(dict(enumerate(p.grad for p in model.parameters() if p.grad is not None)), dict(enumerate(raw)))
+    assert_bitwise_equal(
+        dict(enumerate(p.grad for p in model.parameters() if p.grad is not None)), dict(enumerate(raw))
+    )
 
 
 @on_ranks(2, 4)
-def test_replicas_that_start_different_are_named(rank: int, n: int):
-    model = seeded()
+def test_unequal_initial_replicas_raise_with_the_tensor_name(rank: int, n: int):
+    model = build_overlap_net()
     if rank == n - 1:
         with torch.no_grad():
             model.branches[1].weight[2, 3] += 1e-6
@@ -326,54 +328,56 @@ def test_replicas_that_start_different_are_named(rank: int, n: int):
         pc.overlap(PIPELINES["ring"], model)
     pc.overlap(PIPELINES["ring"], model, replicas="trust").remove()
     handle = pc.overlap(PIPELINES["ring"], model, replicas="broadcast")
-    same(dict(model.named_parameters()), dict(seeded().named_parameters()))
+    assert_bitwise_equal(dict(model.named_parameters()), dict(build_overlap_net().named_parameters()))
     handle.remove()
-    other = seeded()
+    other = build_overlap_net()
     other.shift += rank
     with pytest.raises(pc.TreeMismatchError, match="'shift' has other values on rank 1"):
         pc.overlap(PIPELINES["ring"], other)
 
 
-def equal_to_the_loop(sync: pc.Pipeline, model: nn.ModuleDict, rank: int, **options: Any) -> None:
-    """Steps in which other layers are used on some ranks, the first ones everywhere."""
+def assert_matches_sync_grads(sync: pc.Pipeline, model: nn.ModuleDict, rank: int, **options: Any) -> None:
+    """Assert that `overlap` matches `sync_grads` while the number of layers in use varies by step and rank."""
     handle, loop = pc.overlap(sync, model, **options), copy.deepcopy(model)
     for step, used in enumerate((3, 3, 2 + rank % 3, 1, 3)):
         for each in (model, loop):
             sum(layer(batch(step, rank)).square().sum() for layer in list(each.values())[:used]).backward()
         handle.wait()
         pc.sync_grads(sync, loop, group=options.get("group"))
-        same(dict(enumerate(p.grad for p in model.parameters())), dict(enumerate(p.grad for p in loop.parameters())))
+        assert_bitwise_equal(
+            dict(enumerate(p.grad for p in model.parameters())), dict(enumerate(p.grad for p in loop.parameters()))
+        )
         model.zero_grad()
         loop.zero_grad()
 
 
 @on_ranks(4, replicas=("check", "broadcast"))
-def test_replicas_of_the_stages_of_a_model(rank: int, n: int, replicas: str):
+def test_overlap_supports_replicas_of_pipeline_parallel_stages(rank: int, n: int, replicas: str):
     mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("pipe", "data"))
     clip = pc.clip_by_global_norm(0.1, axis="pipe")
     torch.manual_seed(rank if replicas == "broadcast" else rank // 2)
     model = nn.ModuleDict({f"{rank // 2}{i}": nn.Linear(4, 2 + 40 * (rank // 2)) for i in range(3 + rank // 2)})
     first = copy.deepcopy(model)
-    equal_to_the_loop(
+    assert_matches_sync_grads(
         pc.chain(pc.bucketize(256), pc.ring_reduce(axis="data"), clip), model, rank, group=mesh, replicas=replicas
     )
     assert rank % 2 or all(map(torch.equal, first.parameters(), model.parameters())), "that of the first replica"
 
 
 @on_ranks(4)
-def test_experts_with_replicas_of_their_own(rank: int, n: int):
+def test_overlap_supports_experts_replicated_along_one_mesh_dim(rank: int, n: int):
     mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("copy", "expert"))
     torch.manual_seed(rank % 2)
     experts = {f"expert{i}": nn.Linear(4, 3 + i) for i in range(2)}
     torch.manual_seed(2)
     everywhere = pc.chain(pc.ring_reduce(axis="copy"), pc.ring_reduce(axis="expert"))
     sync = pc.partition({"expert*": pc.ring_reduce(axis="copy"), "*": everywhere})
-    equal_to_the_loop(sync, nn.ModuleDict({"router": nn.Linear(4, 2), **experts}), rank, group=mesh)
+    assert_matches_sync_grads(sync, nn.ModuleDict({"router": nn.Linear(4, 2), **experts}), rank, group=mesh)
 
 
 @dataclass(frozen=True)
 class OnlyNew(pc.Transform):
-    """Momentum whose state has the leaves of this step, as in the docstring of `Transform`."""
+    """A momentum transform that returns state only for the current step's leaves, like the example in `Transform`."""
 
     stateful = True
 
@@ -399,7 +403,7 @@ def test_state_of_parameters_without_a_gradient_is_kept(rank: int, n: int):
 
 
 @on_ranks(2)
-def test_state_goes_on_in_a_new_handle(rank: int, n: int):
+def test_new_handle_resumes_from_the_previous_handles_state(rank: int, n: int):
     pair = Pair(PIPELINES["residuals"])
     for step in range(4):
         if step == 2:
@@ -410,7 +414,7 @@ def test_state_goes_on_in_a_new_handle(rank: int, n: int):
 
 
 @on_ranks(4)
-def test_a_subgroup(rank: int, n: int):
+def test_overlap_on_a_subgroup_matches_sync_grads(rank: int, n: int):
     groups = [dist.new_group([0, 2]), dist.new_group([1, 3])]
     pair = Pair(PIPELINES["residuals"], group=groups[rank % 2])
     for step in range(3):
@@ -419,7 +423,7 @@ def test_a_subgroup(rank: int, n: int):
 
 
 @on_ranks(2)
-def test_it_works_while_backward_goes_on(rank: int, n: int):
+def test_buckets_are_sent_while_backward_is_running(rank: int, n: int):
     # The last layer's bucket has been sent before the first layer's gradient is made.
     model = nn.Sequential(*(nn.Linear(8, 8, bias=False) for _ in range(4)))
     for i, layer in enumerate(model):
@@ -427,13 +431,13 @@ def test_it_works_while_backward_goes_on(rank: int, n: int):
     handle = pc.overlap(pc.chain(pc.bucketize(8 * 8 * 4), pc.ring_reduce()), model)
     sent: list[int] = []
 
-    def look(*_: Any) -> None:
+    def wait_for_messages(*_: Any) -> None:
         end = time.monotonic() + 60
         while t.messages < 2 * (n - 1) and time.monotonic() < end:
             time.sleep(0.01)
         sent.append(t.messages)
 
-    model[0].register_full_backward_pre_hook(look)
+    model[0].register_full_backward_pre_hook(wait_for_messages)
     with pc.traffic() as t:
         model(batch(0, rank).repeat(1, 2).requires_grad_()).sum().backward()
         handle.wait()
@@ -442,7 +446,7 @@ def test_it_works_while_backward_goes_on(rank: int, n: int):
 
 
 class Dawdle(torch.autograd.Function):
-    """Its backward takes a while, another one on every rank."""
+    """An identity function whose backward pass sleeps for `seconds`, to give the ranks different speeds."""
 
     @staticmethod
     def forward(ctx: Any, x: Tensor, seconds: float) -> Tensor:
@@ -456,20 +460,20 @@ class Dawdle(torch.autograd.Function):
 
 
 @on_ranks(4, name=("ring", "without buckets", "residuals"))
-def test_ranks_at_different_paces_never_wait_in_a_circle(rank: int, n: int, name: str):
-    # Two earlier versions of the schedule did, within a few steps.
+def test_ranks_with_different_speeds_do_not_deadlock(rank: int, n: int, name: str):
+    # A faulty schedule deadlocks here within a few steps.
     pipeline = PIPELINES[name]
-    mine = random.Random(rank)
+    generator = random.Random(rank)
     torch.manual_seed(1)
     layers = nn.ModuleList(nn.Linear(60, 60) for _ in range(12))
     handle = pc.overlap(pipeline, layers)
     for step in range(7):
         order = random.Random(step).sample(range(12), 12)
         if step % 3 == 1:
-            mine.shuffle(order)  # even in another order
+            generator.shuffle(order)  # even in another order
         x = torch.full((2, 60), float(rank + 1))
         for i in order:
-            x = Dawdle.apply(torch.tanh(layers[i](x)), mine.choice([0.0, 0.001, 0.01]) * mine.random())
+            x = Dawdle.apply(torch.tanh(layers[i](x)), generator.choice([0.0, 0.001, 0.01]) * generator.random())
         x.sum().backward()
         raw = {name: p.grad.clone() for name, p in layers.named_parameters()}
         handle.wait()
@@ -482,7 +486,7 @@ def test_ranks_at_different_paces_never_wait_in_a_circle(rank: int, n: int, name
 
 
 @on_ranks(2)
-def test_a_forward_pass_that_fails_is_told_to_the_others(rank: int, n: int):
+def test_forward_failure_propagates_to_the_other_ranks(rank: int, n: int):
     pair, skipped = Pair(PIPELINES["ring"]), 0
     for step in range(4):
         try:
@@ -499,19 +503,19 @@ def test_a_forward_pass_that_fails_is_told_to_the_others(rank: int, n: int):
 
 
 @on_ranks(3)
-def test_leaves_with_fewer_numbers_than_ranks_in_other_orders(rank: int, n: int):
+def test_tensors_smaller_than_the_world_size_are_averaged_in_any_arrival_order(rank: int, n: int):
     model = nn.Module()
     model.a, model.b = nn.Parameter(torch.ones(1)), nn.Parameter(torch.ones(1))
     handle = pc.overlap(pc.ring_reduce(), model)
     (model.a + 2 * model.b, 3 * model.b, 4 * model.a)[rank].sum().backward()
-    time.sleep(0.5)  # what still has no gradient begins when the handle is waited for
+    time.sleep(0.5)  # parameters without a gradient are sent only in wait()
     handle.wait()
     assert [model.a.grad.item(), model.b.grad.item()] == pytest.approx([5 / 3, 5 / 3])
 
 
 @on_ranks(2)
-def test_a_handle_is_freed(rank: int, n: int):
-    model = seeded()
+def test_handle_is_freed_without_garbage_collection(rank: int, n: int):
+    model = build_overlap_net()
     handle = pc.overlap(PIPELINES["ring"], model)
     model(batch(0, rank)).sum().backward()
     handle.wait()
@@ -525,11 +529,11 @@ def test_a_handle_is_freed(rank: int, n: int):
         assert alive() is None
     finally:
         gc.enable()
-    model(batch(0, rank)).sum().backward()  # nobody listens any more
+    model(batch(0, rank)).sum().backward()  # no handle receives these gradients
 
 
-def test_what_cannot_be_overlapped_is_refused():
-    model = seeded()
+def test_overlap_rejects_invalid_pipelines_models_and_options():
+    model = build_overlap_net()
     with pytest.raises(pc.PipelineError, match="ranks would end with different bits"):
         pc.overlap(pc.gather_avg(), model)
     ddp = DistributedDataParallel.__new__(DistributedDataParallel)  # needs no group like this
@@ -550,7 +554,7 @@ def test_what_cannot_be_overlapped_is_refused():
 
 
 @on_ranks(2)
-def test_a_gradient_that_is_a_view_and_grows_again_is_sent_again(rank, n):
+def test_gradient_view_that_accumulates_twice_is_sent_again(rank, n):
     """Views share a version counter, so only the second accumulation shows that the gradient was not final."""
     torch.manual_seed(0)
     layer = nn.Linear(4, 4)

@@ -1,4 +1,4 @@
-"""In two levels, a handle keeps only the parts of its residuals that its rank encodes. Only memory shows that."""
+"""Tests that hierarchical averaging stores only the residuals that a rank encodes, with unchanged results."""
 
 import io
 
@@ -18,7 +18,7 @@ LABELS = {3: (0, 1, 0), 4: (0, 0, 1, 1)}
 
 
 class Net(nn.Module):
-    """Its gradients are its inputs."""
+    """A model whose parameter gradients equal the tensors passed to `forward`."""
 
     def __init__(self):
         super().__init__()
@@ -59,7 +59,7 @@ class Trainer:
 
 
 @on_ranks(3, 4, codec=("int8", "bf16", "topk", "sign"), wrapper=("ddp", "plain", "ddp, unused"), scale=in_turn((1, 64)))
-def test_results_and_state_are_those_of_update(rank, n, codec, wrapper, scale):
+def test_gradients_and_state_match_pipeline_update(rank, n, codec, wrapper, scale):
     pipeline, group = build_pipeline(codec), connect_nodes(LABELS[n])
     trainer, state = Trainer(pipeline, wrapper, group, loss_scale=scale), pipeline.init(Net())
     for step in range(5):
@@ -75,7 +75,7 @@ def test_results_and_state_are_those_of_update(rank, n, codec, wrapper, scale):
 
 
 @on_ranks(3, 4, wrapper=("ddp", "plain"), dtype=DTYPES)
-def test_the_ranks_of_a_node_store_one_residual_together(rank, n, wrapper, dtype):
+def test_residual_is_partitioned_among_the_ranks_of_a_node(rank, n, wrapper, dtype):
     trainer = Trainer(build_pipeline(), wrapper, connect_nodes(LABELS[n]), dtype)
     assert trainer.count_stored() == 0
     trainer.deliver(draw(rank, 0))
@@ -126,7 +126,7 @@ def test_an_edit_of_the_state_in_place_is_kept(rank, n, wrapper):
 
 
 @on_ranks(3, 4, codec=("int8", "bf16", "topk", "sign"), wrapper=in_turn(("ddp", "plain")), scale=in_turn((1, 1, 64)))
-def test_bfloat16_gradients_lose_nothing_and_get_the_results_of_update(rank, n, codec, wrapper, scale):
+def test_bfloat16_gradients_are_conserved_and_match_pipeline_update(rank, n, codec, wrapper, scale):
     pipeline, group = build_pipeline(codec), connect_nodes(LABELS[n])
     trainer = Trainer(pipeline, wrapper, group, torch.bfloat16, loss_scale=scale)
     state = pipeline.init(trainer.net)

@@ -1,4 +1,4 @@
-"""A handle in a checkpoint warns that it is not saved; an attached model is copied quietly."""
+"""Tests that pickling a handle warns that its state is lost, and that copying an attached model does not warn."""
 
 import copy
 import io
@@ -33,7 +33,7 @@ def test_a_handle_in_a_checkpoint_warns_and_its_state_dict_does_not():
 
 
 @pytest.mark.parametrize("make_copy", COPIES)
-def test_an_attached_model_is_copied_quietly(make_copy):
+def test_copying_an_attached_model_does_not_warn(make_copy):
     model = nn.Linear(2, 2)
     pc.attach("int8", model)
     pc.attach("int8", make_copy(model))  # it would refuse a copy that is attached already

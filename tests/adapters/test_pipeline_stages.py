@@ -1,4 +1,4 @@
-"""Attachments on the stages of a pipeline-parallel model."""
+"""Tests of `attach` on the stages of a pipeline-parallel model."""
 
 import copy
 
@@ -17,7 +17,7 @@ from tests.support.ranks import on_ranks
 
 
 @on_ranks(2, pipeline=("recipes.diloco(2)", "sqrt8"), attached=(1, 2))
-def test_only_a_sharded_part_without_a_handle_is_named(rank, n, pipeline, attached):
+def test_only_sharded_stages_without_a_handle_trigger_a_warning(rank, n, pipeline, attached):
     torch.manual_seed(0)
     mesh = init_device_mesh("cpu", (n, 1), mesh_dim_names=("replicate", "shard"))
     parts = nn.ModuleList(fully_shard(nn.Linear(4, width, bias=False), mesh=mesh) for width in (2, 3))

@@ -1,4 +1,4 @@
-"""torch's composable ``replicate()`` is DDP, whether or not its first forward pass has built the DDP module."""
+"""Tests that `attach` treats torch's composable ``replicate()`` as DDP, before and after its first forward pass."""
 
 import copy
 import os
@@ -83,7 +83,7 @@ def take_node_step(model, optimizer, step, node):
 
 
 @on_ranks(4)
-def test_pipelines_between_nodes(rank, n):
+def test_replicate_supports_gradient_and_parameter_pipelines_between_nodes(rank, n):
     model = replicate(build_model())
     optimizer = build_sgd(model)
     with mock.patch.dict(os.environ, GROUP_RANK=str(rank // 2)):
@@ -112,7 +112,7 @@ def test_ignored_modules_stay_local(rank, n):
 
 
 @on_ranks(2)
-def test_state_has_the_names_of_the_attached_module(rank, n):
+def test_state_keys_are_relative_to_the_attached_module(rank, n):
     plain, model = (nn.ModuleDict({"net": wrap(build_model())}) for wrap in (lambda x: x, replicate))
     first, second = pc.attach("topk", plain), pc.attach("topk", model)
     run_backward(plain["net"])
@@ -121,7 +121,7 @@ def test_state_has_the_names_of_the_attached_module(rank, n):
 
 
 @on_ranks(2, wrapper=("replicate", "ddp"), views=(False, True))
-def test_a_wrapper_that_comes_after_attach_is_waited_for(rank, n, wrapper, views):
+def test_ddp_added_after_attach_reduces_before_the_pipeline_and_warns(rank, n, wrapper, views):
     model = build_model()
     pc.attach(SUM, model)
     model = (replicate if wrapper == "replicate" else DistributedDataParallel)(model, gradient_as_bucket_view=views)
@@ -139,7 +139,7 @@ def test_a_wrapper_that_comes_after_attach_is_waited_for(rank, n, wrapper, views
 
 
 @on_ranks(2)
-def test_errors(rank, n):
+def test_attach_rejects_an_existing_comm_hook_and_meta_tensors(rank, n):
     model = replicate(build_model())
     model.register_comm_hook(None, allreduce_hook)
     with pytest.raises(pc.PipelineError, match="has a communication hook already"):
@@ -153,7 +153,7 @@ def test_errors(rank, n):
 
 
 @on_ranks(2)
-def test_a_compiled_model(rank, n):
+def test_attach_supports_a_compiled_replicate_model(rank, n):
     model = torch.compile(replicate(build_model()), backend="eager")
     optimizer = build_sgd(model)
     with warnings.catch_warnings():
@@ -167,7 +167,7 @@ def test_a_compiled_model(rank, n):
 
 
 @on_ranks(2, change=("cast", "freeze"))
-def test_a_change_between_attach_and_the_first_forward_pass_is_refused(rank, n, change):
+def test_casting_or_freezing_between_attach_and_the_first_forward_raises(rank, n, change):
     model = replicate(build_model())
     pc.attach("dense", model)
     if change == "cast":

@@ -22,7 +22,7 @@ from tests.support.ranks import in_turn, on_ranks
 
 
 def count_tokens(step, rank):
-    """Rank 1 sits out step 1."""
+    """Return the token count of `rank` in `step`; rank 1 has no tokens in step 1."""
     return 0 if (step, rank) == (1, 1) else 1 + 3 * rank + step
 
 
@@ -45,17 +45,17 @@ def run_weighted(rank, n, layout, pipeline, batches=1):
 
 
 @on_ranks(2, 3, layout=layouts.TWO_RANKS, batches=(1, 2))
-def test_in_each_adapter(rank, n, layout, batches):
+def test_every_adapter_weights_gradients_by_sample_count(rank, n, layout, batches):
     assert_close(*run_weighted(rank, n, layout, "dense", batches))
 
 
 @on_ranks(4, layout=layouts.FOUR_RANKS, pipeline=("dense", "int8"), batches=in_turn([1, 2]))
-def test_on_two_nodes(rank, n, layout, pipeline, batches):
+def test_gradients_are_weighted_by_sample_count_on_two_nodes(rank, n, layout, pipeline, batches):
     assert_close(*run_weighted(rank, n, layout, pipeline, batches), atol=1e-5 if pipeline == "dense" else 3e-3)
 
 
 @on_ranks(2, layout=("plain", "ddp"))
-def test_a_rank_that_has_joined_has_no_weight(rank, n, layout):
+def test_rank_that_finished_early_under_join_has_zero_weight(rank, n, layout):
     model, reference = layouts.build(layout), build_model().double()
     handle = pc.attach(MEAN, model, weight=lambda: 5)
     with Join([handle]):
@@ -73,8 +73,8 @@ ROUNDS = {
 
 
 @on_ranks(2, 4, case=ROUNDS, resumes=(False, True))
-def test_an_average_of_weights_is_weighted_by_the_sums_of_its_steps(rank, n, case, resumes):
-    """Four ranks are two nodes, each with DDP."""
+def test_parameter_average_is_weighted_by_the_samples_since_the_last_average(rank, n, case, resumes):
+    """With four ranks, each replica is a node of two ranks under DDP."""
     text, steps, averages = ROUNDS[case]
     layout, size = ("plain", 1) if n == 2 else ("nodes", 2)
 
@@ -126,7 +126,7 @@ def run_with_empty_steps(rank, layout, pipeline, counts, scale=1.0):
 
 
 def check_empty_steps(rank, layout, pipeline, scale):
-    """A residual that such a step sent or lost would show in the later ones."""
+    """Assert that steps without samples do not change the final weights, so they neither send nor lose a residual."""
     scale = 1.0 if layout.endswith("in_part") else scale  # a GradScaler cannot mix tensors and DTensors
     got = run_with_empty_steps(rank, layout, pipeline, [0, 1, 0, 0, 2, 3], scale)
     assert_close(got, run_with_empty_steps(rank, layout, pipeline, [1, 2, 3], scale), atol=0)
@@ -141,12 +141,12 @@ def test_a_step_without_samples_has_zero_gradients(rank, n, layout, pipeline, sc
 
 
 @on_ranks(4, layout=layouts.FOUR_RANKS, scale=in_turn([1.0, 256.0]))
-def test_a_step_without_samples_on_two_nodes(rank, n, layout, scale):
+def test_step_without_samples_has_zero_gradients_on_two_nodes(rank, n, layout, scale):
     check_empty_steps(rank, layout, "int8", scale)
 
 
 @on_ranks(4)
-def test_replicas_send_what_they_accumulated_before_a_pass_without_samples(rank, n):
+def test_accumulated_gradients_are_averaged_when_the_last_micro_batch_is_empty(rank, n):
     model, reference, tokens = layouts.build("hsdp"), build_model().double(), []
     handle = pc.attach(pc.chain(MEAN, pc.clip_by_value(1e9)), model, weight=lambda: tokens[-1])
     tokens.append(1)
@@ -172,7 +172,7 @@ def test_a_step_without_samples_does_not_warn_under_a_fused_optimizer(rank, n, l
 
 
 @on_ranks(2, pipeline=("recipes.local_sgd(2)", "recipes.diloco(2)"))
-def test_a_round_without_samples_counts_the_ranks_equally(rank, n, pipeline):
+def test_outer_step_without_samples_weights_the_ranks_equally(rank, n, pipeline):
     def run(**options):
         model = build_model()
         optimizer = build_sgd(model)
@@ -197,7 +197,7 @@ def test_a_direct_call_without_samples_raises(rank, n):
             call(MEAN, model, weight=0)
 
 
-def test_a_weight_that_is_no_function_or_has_no_mean_is_refused():
+def test_weight_must_be_a_function_returning_a_number_and_needs_a_mean_reducer():
     model = build_model()
     with pytest.raises(TypeError, match=r"expected a function such as lambda: tokens, got 'int8'.*weights="):
         pc.attach(MEAN, model, weight="int8")

@@ -1,10 +1,10 @@
-"""Training as people do it, by every way of synchronising gradients: a row is a training loop, a column is a way.
+"""Tests of common training loops (`ROWS`) under each way of synchronizing gradients.
 
 Each loop runs in plain DDP, with `sync_grads`, with DDP's hook and with `overlap`. Then
 
-    the last three end with the same bits, in parameters and in state;
-    at every step, what has not come out of a mean gradient is owed, and nothing else;
-    dense, they end where plain DDP ends but for rounding, and near it with int8 and error feedback.
+    the last three end with bitwise identical parameters and state;
+    at every step, the residual is exactly the part of the mean gradient that has not been applied;
+    they match plain DDP up to rounding without compression, and end close to it with int8 and error feedback.
 """
 
 from __future__ import annotations
@@ -31,13 +31,13 @@ SYNCS = {
     "int8": pc.chain(pc.error_feedback(), pc.bucketize(256), pc.compress("int8"), pc.ring_reduce()),
 }
 TOLERANCE = {"dense": 1e-5, "int8": 0.01}
-"""How far from plain DDP a training may end, in parts of the way that its parameters went."""
+"""The allowed distance from plain DDP's final parameters, as a fraction of the distance that those moved."""
 
 
-# One training -------------------------------------------------------------------------------------------------------
+# One training run ---------------------------------------------------------------------------------------------------
 
 DEVICE = "cpu"
-"""Where models are; tests/gpu has another."""
+"""The device of the models; tests/gpu overrides it."""
 STEPS = 3
 IN, OUT = 6, 4
 
@@ -68,7 +68,7 @@ def train(
     fp16: bool = False,
     **options: Any,
 ) -> nn.Module:
-    """The loop that most people have."""
+    """Train `model` in a standard SGD loop, optionally with fp16 loss scaling, synchronizing gradients with `way`."""
     scaler = torch.amp.GradScaler(DEVICE, init_scale=2.0**18, growth_interval=2, enabled=fp16)
     net = way.begin(model.to(DEVICE), scale=scaler.get_scale if fp16 else None, **options)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.5)
@@ -86,7 +86,7 @@ def train(
     return model
 
 
-# Rows ---------------------------------------------------------------------------------------------------------------
+# Training loops -----------------------------------------------------------------------------------------------------
 
 
 def fp16_with_a_loss_scaler(way: Plain) -> nn.Module:
@@ -163,7 +163,7 @@ def batch_norm(way: Plain) -> nn.Module:
 
 
 class Experts(nn.Module):
-    """Every rank has an expert of its own."""
+    """A model with shared first and last layers, and a different expert layer on each rank."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -215,7 +215,7 @@ def tied_weights(way: Plain) -> nn.Module:
 
 
 def gan(way: Plain) -> nn.Module:
-    """The critic gets gradients from the generator's loss too, which are thrown away and must not be owed."""
+    """Train a GAN. The critic's gradients from the generator's loss are discarded, and must not enter the residual."""
     generator, critic, judging = nn.Linear(IN, IN), network(), type(way)(way.sync)
     make, judge = way.begin(generator.to(DEVICE)), judging.begin(critic.to(DEVICE))
     optimizers = [torch.optim.SGD(model.parameters(), lr=0.1) for model in (generator, critic)]
@@ -233,7 +233,10 @@ def gan(way: Plain) -> nn.Module:
 
 
 def another_default_device(way: Plain) -> nn.Module:
-    """As after `torch.set_default_device("cuda")`, for what stays on the CPU; no number on "meta" can be used."""
+    """Train a CPU model under another default device, as after `torch.set_default_device("cuda")`.
+
+    The default is "meta", so using the values of any tensor that is created on it fails.
+    """
     model = network()
     with torch.device("meta"):
         train(way, model)
@@ -241,8 +244,8 @@ def another_default_device(way: Plain) -> nn.Module:
     return model
 
 
-def resumed(way: Plain, *sizes: int) -> nn.Module:
-    """On so many ranks, and from a checkpoint on so many."""
+def train_with_restarts(way: Plain, *sizes: int) -> nn.Module:
+    """Train at each world size in `sizes` in turn, resuming from a checkpoint each time."""
     model, state = network(), None
     for leg, size in enumerate(sizes):
         group = dist.new_group(range(size))
@@ -257,11 +260,11 @@ def resumed(way: Plain, *sizes: int) -> nn.Module:
 
 
 def resumed_on_more_ranks(way: Plain) -> nn.Module:
-    return resumed(way, dist.get_world_size() // 2, dist.get_world_size())
+    return train_with_restarts(way, dist.get_world_size() // 2, dist.get_world_size())
 
 
 def resumed_on_fewer_ranks(way: Plain) -> nn.Module:
-    return resumed(way, dist.get_world_size(), dist.get_world_size() // 2)
+    return train_with_restarts(way, dist.get_world_size(), dist.get_world_size() // 2)
 
 
 ROWS = (
@@ -287,49 +290,53 @@ ROWS = (
 
 
 @on_ranks(2, 2, 2, 2, 2, 3, row=ROWS, sync=["int8"])
-def test_every_way_trains_as_plain_ddp(rank: int, n: int, row: Callable[[Plain], nn.Module], sync: str):
+def test_all_sync_methods_agree_bitwise_and_stay_close_to_plain_ddp(
+    rank: int, n: int, row: Callable[[Plain], nn.Module], sync: str
+):
     plain, loop, *others = [way(SYNCS[sync]) for way in (Plain, Loop, Hook, Overlap)]
-    wanted, ended = trained(row, plain), trained(row, loop)
-    near(plain, wanted, ended, TOLERANCE[sync])
+    expected, actual = run_training_loop(row, plain), run_training_loop(row, loop)
+    assert_near_plain_ddp(plain, expected, actual, TOLERANCE[sync])
     for way in others:
-        name, other = type(way).__name__, trained(row, way)
-        assert oracle.same_bits(other, ended), f"{name}: {other}, and in a loop {ended}"
+        name, other = type(way).__name__, run_training_loop(row, way)
+        assert oracle.same_bits(other, actual), f"{name}: {other}, and in a loop {actual}"
         oracle.same_state(way.state(), loop.state(), f"{name}, state")
 
 
 @on_ranks(2, row=(fp16_and_clipped, bf16_autocast, batch_norm, experts, gan))
-def test_dense_ends_where_plain_ddp_ends(rank: int, n: int, row: Callable[[Plain], nn.Module]):
-    """For loops that test_differential.py does not draw."""
+def test_uncompressed_training_matches_plain_ddp(rank: int, n: int, row: Callable[[Plain], nn.Module]):
+    """Covers the training loops that the random programs of test_differential.py do not generate."""
     plain, loop = Plain(SYNCS["dense"]), Loop(SYNCS["dense"])
-    near(plain, trained(row, plain), trained(row, loop), TOLERANCE["dense"])
+    assert_near_plain_ddp(plain, run_training_loop(row, plain), run_training_loop(row, loop), TOLERANCE["dense"])
 
 
 @on_ranks(2, codec=("fp16", "low rank"))
-def test_a_loss_scaler_beside_other_codecs(rank: int, n: int, codec: str):
+def test_grad_scaler_with_fp16_or_low_rank_compression_stays_close_to_plain_ddp(rank: int, n: int, codec: str):
     # pytorch#136009, fairscale#179, CocktailSGD#2: what overflowed stayed in residuals and bases.
     lossy = pc.compress("fp16") if codec == "fp16" else pc.low_rank(4)
     plain, loop = Plain(pc.ring_reduce()), Loop(pc.chain(pc.error_feedback(), lossy, pc.ring_reduce()))
-    near(plain, trained(fp16_with_a_loss_scaler, plain), trained(fp16_with_a_loss_scaler, loop), 0.02)
+    assert_near_plain_ddp(
+        plain, run_training_loop(fp16_with_a_loss_scaler, plain), run_training_loop(fp16_with_a_loss_scaler, loop), 0.02
+    )
 
 
 @on_ranks(2, 4, row=(fp16_with_a_loss_scaler, accumulation), sync=in_turn(SYNCS))
 def test_fsdp2_trains_as_plain_ddp(rank: int, n: int, row: Callable[[Plain], nn.Module], sync: str):
     plain, loop, hooked = [way(SYNCS[sync]) for way in (Plain, FSDPLoop, FSDP)]
-    wanted, ended = trained(row, plain), trained(row, loop)
-    near(plain, wanted, ended, TOLERANCE[sync])
-    assert oracle.same_bits(trained(row, hooked), ended)
+    expected, actual = run_training_loop(row, plain), run_training_loop(row, loop)
+    assert_near_plain_ddp(plain, expected, actual, TOLERANCE[sync])
+    assert oracle.same_bits(run_training_loop(row, hooked), actual)
     oracle.same_state(hooked.state(), loop.state(), "state")
 
 
-def trained(row: Callable[[Plain], nn.Module], way: Plain) -> dict[str, Tensor]:
-    """What the parameters are in the end."""
+def run_training_loop(row: Callable[[Plain], nn.Module], way: Plain) -> dict[str, Tensor]:
+    """Run the training loop `row` with the synchronization method `way`, and return the final parameters."""
     torch.manual_seed(0)
     params = {name: p.detach() for name, p in row(way).named_parameters()}
     return {name: p.full_tensor() if isinstance(p, DTensor) else p for name, p in params.items()}
 
 
-def near(plain: Plain, wanted: dict[str, Tensor], ended: dict[str, Tensor], tolerance: float) -> None:
-    """Raise unless a training ended near one in plain DDP."""
-    went = torch.stack([(p - plain.began[name]).norm() for name, p in wanted.items()]).norm()
-    apart = torch.stack([(p - ended[name]).norm() for name, p in wanted.items()]).norm()
-    assert apart <= tolerance * went, f"{float(apart / went):.2g} of the way from plain DDP"
+def assert_near_plain_ddp(plain: Plain, wanted: dict[str, Tensor], ended: dict[str, Tensor], tolerance: float) -> None:
+    """Assert that the parameters `ended` are close to plain DDP's, `wanted`, relative to how far those moved."""
+    distance_moved = torch.stack([(p - plain.began[name]).norm() for name, p in wanted.items()]).norm()
+    error = torch.stack([(p - ended[name]).norm() for name, p in wanted.items()]).norm()
+    assert error <= tolerance * distance_moved, f"{float(error / distance_moved):.2g} of the way from plain DDP"

@@ -24,7 +24,7 @@ INNER = {
 
 
 def build_model(dtype=torch.float32):
-    """The first weight is large enough to be read where it lies, and the second layer is frozen."""
+    """Return an MLP with a first weight that is large enough to be read without a copy, and a frozen second layer."""
     torch.manual_seed(0)
     layers = nn.Linear(520, 512), nn.Linear(512, 70).requires_grad_(False), nn.Linear(70, 70), nn.Linear(70, 3)
     return nn.Sequential(*layers).to(dtype)
@@ -39,7 +39,7 @@ def run_backward(model, rank, step):
 
 @pytest.mark.usefixtures("_both_transports")
 @on_ranks(4, inner=tuple(INNER), nodes=in_turn([(0, 0, 1, 1), (0, 1, 0, 1)]))
-def test_a_call_equals_the_simulator(rank, n, inner, nodes):
+def test_hierarchical_pipeline_on_real_ranks_matches_the_simulator(rank, n, inner, nodes):
     pipeline, group = pc.chain(pc.bucketize("1KiB"), pc.shard(), INNER[inner]), connect_nodes(nodes)
     with pc.traffic() as sent:
         result = pipeline(draw(n)[rank], group=group)
@@ -49,7 +49,7 @@ def test_a_call_equals_the_simulator(rank, n, inner, nodes):
 
 
 @on_ranks(4)
-def test_a_call_has_the_derivative_of_a_mean(rank, n):
+def test_hierarchical_pipeline_has_the_derivative_of_a_mean(rank, n):
     x = draw(n)[rank]["weight"].requires_grad_()
     weights = torch.stack([tree["weight"] for tree in draw(n, step=1)])
     CHAIN(x, group=connect_nodes((0, 0, 1, 1)), differentiable=True).backward(weights[rank])
@@ -99,7 +99,7 @@ def check_mean(grads, n, step):
 
 
 @on_ranks(4, wrapper=("fsdp", "hsdp"), has_feedback=(False, True), nodes=LAYOUTS)
-def test_under_fsdp2_and_hsdp_it_equals_the_chain_without_it(rank, n, wrapper, has_feedback, nodes):
+def test_shard_stage_has_no_effect_under_fsdp2_and_hsdp(rank, n, wrapper, has_feedback, nodes):
     if wrapper == "fsdp":
         mesh = DeviceMesh.from_group(connect_nodes(nodes), "cpu")
     else:
@@ -111,7 +111,7 @@ def test_under_fsdp2_and_hsdp_it_equals_the_chain_without_it(rank, n, wrapper, h
 
 
 @on_ranks(4, has_feedback=(False, True))
-def test_replicas_of_hsdp_that_share_a_node_are_summed_there(rank, n, has_feedback):
+def test_hsdp_replicas_on_the_same_node_are_reduced_within_it_first(rank, n, has_feedback):
     with launch_as({"GROUP_RANK": str(rank // 2)}):
         groups = [connect_nodes((0, 0, 1, 1)), torch.distributed.new_subgroups(1)[0]]
         mesh = DeviceMesh.from_group(groups, "cpu", torch.arange(4).view(4, 1), mesh_dim_names=("replicate", "shard"))

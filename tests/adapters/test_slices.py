@@ -35,7 +35,7 @@ def count_anchors(run):
 
 @on_ranks(4, 6, offload=in_turn((False, True)))
 @pretend_large
-def test_rounds_follow_the_float64_loop(rank, n, offload):
+def test_diloco_with_sliced_state_matches_the_float64_reference(rank, n, offload):
     size = n // 2
     with mock.patch.object(slices, "_BUCKET_BYTES", 6000 if offload else 1 << 20):
         run, reference = Run(size=size, offload=offload).train(range(6)), Reference(2, size).train(range(6))
@@ -52,7 +52,7 @@ def test_rounds_follow_the_float64_loop(rank, n, offload):
 
 
 class Odd(nn.Module):
-    """Parameters in channels_last, without dims and without elements, and running statistics."""
+    """A model with channels_last, scalar and empty parameters, and batch norm statistics."""
 
     def __init__(self):
         super().__init__()
@@ -67,7 +67,7 @@ class Odd(nn.Module):
 
 
 def build_tiny():
-    """All of it is in the slices of the first twin."""
+    """Return a model so small that the first rank of each node holds all of its sliced state."""
     return replicas.build_model()
 
 
@@ -99,8 +99,8 @@ def test_slices_change_no_result_without_a_codec(rank, n, setting):
 
 
 @on_ranks(4, text=("recipes.diloco(2)", "recipes.muloco(2)", FEEDBACK))
-def test_a_codec_sends_as_many_bytes_and_keeps_the_ranks_equal(rank, n, text):
-    sent, moved = [], []
+def test_slicing_with_a_codec_keeps_the_byte_count_and_equal_replicas(rank, n, text):
+    sent, updates = [], []
     for threshold in (0, step_state.SMALL_MODEL):
         with mock.patch.object(step_state, "SMALL_MODEL", threshold):
             run = Run(text, model=replicas.build_model(width=128))
@@ -108,9 +108,9 @@ def test_a_codec_sends_as_many_bytes_and_keeps_the_ranks_equal(rank, n, text):
             assert run.train(range(4)).is_sliced == (threshold == 0)
             assert_equal_on_ranks(run.module)
             sent.append(sum(gather_objects(run.handle.metrics()["bytes"])))
-            moved.append(run.end() - start)
+            updates.append(run.end() - start)
     assert sent[0] == pytest.approx(sent[1], rel=0.02)
-    assert torch.cosine_similarity(*moved, dim=0) > 0.8
+    assert torch.cosine_similarity(*updates, dim=0) > 0.8
 
 
 OTHERS = (
@@ -125,7 +125,7 @@ OTHERS = (
 )
 
 
-def test_pipelines_that_look_at_more_than_an_element_are_not_sliced():
+def test_state_of_non_elementwise_pipelines_is_not_sliced():
     outer = pc.sgd(0.5)
     custom = pc.chain(pc.diloco(2, outer=(outer.init, outer.update)), pc.average())
     assert not [each for each in (custom, *map(pc.parse, OTHERS)) if slices.can_slice(each)]
@@ -138,14 +138,14 @@ def test_nan_in_one_slice_reaches_the_whole_model_and_not_the_state(rank, n):
     run = Run(FEEDBACK).train(range(3))
     before = {key: value for key, value in run.handle.state.items() if key not in ("step", "shard")}
 
-    def spoil(model, optimizer, step, rank):
+    def take_overflowing_step(model, optimizer, step, rank):
         model.zero_grad()
         replicas.compute_loss(model, step, rank).backward()
         if rank >= 2:
             run.module[2].weight.grad[-1, -1] = math.inf
         optimizer.step()
 
-    run.train([3], spoil)
+    run.train([3], take_overflowing_step)
     assert flatten(run.module).isnan().all()
     assert run.handle.metrics()["skipped"] == 1
     torch.testing.assert_close({key: run.handle.state[key] for key in before}, before, rtol=0, atol=0)
@@ -166,7 +166,7 @@ def test_an_error_on_one_rank_reaches_all(rank, n, where, check):
 
 @on_ranks(4)
 @pretend_large
-def test_twins_that_train_different_parameters_raise(rank, n):
+def test_ranks_of_a_node_that_train_different_parameters_raise(rank, n):
     run = Run().train(range(2))
     run.module[0].bias.requires_grad_(rank % 2 == 0)
     with pytest.raises(pc.PtcollectError, match=r"0\.bias"):
@@ -177,7 +177,7 @@ def test_twins_that_train_different_parameters_raise(rank, n):
 
 @on_ranks(4)
 @pretend_large
-def test_a_communication_hook_makes_the_state_whole(rank, n):
+def test_registering_a_ddp_comm_hook_disables_state_slicing(rank, n):
     run = Run().train(range(3))
     run.model.register_comm_hook(run.model.process_group, allreduce_hook)
     run.train(range(3, 6))
@@ -186,8 +186,8 @@ def test_a_communication_hook_makes_the_state_whole(rank, n):
 
 
 @on_ranks(4)
-def test_a_parameter_that_ddp_does_not_average_stays_whole(rank, n):
-    """It is unfrozen after DDP was built, so each rank of a node has its own."""
+def test_state_of_a_parameter_that_ddp_does_not_average_is_not_sliced(rank, n):
+    """The parameter is unfrozen after DDP was built, so its value differs between the ranks of a node."""
     results = []
     for threshold in (0, step_state.SMALL_MODEL):
         with mock.patch.object(step_state, "SMALL_MODEL", threshold):

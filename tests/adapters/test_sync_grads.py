@@ -40,40 +40,40 @@ from tests.support.ranks import in_turn, on_ranks
 from tests.support.tables import PIPELINES
 
 
-def places(params: Mapping[str, Tensor]) -> dict[str, Any]:
-    """Which tensor objects and memory the gradients are."""
+def describe_grad_storage(params: Mapping[str, Tensor]) -> dict[str, Any]:
+    """Return each gradient's object id, data pointer and strides, to check that updates are in place."""
     return {name: p.grad is not None and (id(p.grad), p.grad.data_ptr(), p.grad.stride()) for name, p in params.items()}
 
 
 @on_ranks(form=FORMS, donate=in_turn([False, True]))
 def test_gradients_become_means_in_place(rank: int, n: int, form: str, donate: bool):
     params = parameters(rank)
-    raw, before = gradients(params), places(params)
+    raw, before = gradients(params), describe_grad_storage(params)
     values = {name: p.detach().clone() for name, p in params.items()}
     state = pc.sync_grads(RING.pipeline, FORMS[form](params), donate=donate)
     assert state == {}, state
     right(gradients(params), RING, raw, form)
-    assert places(params) == before, "not the same tensors"
+    assert describe_grad_storage(params) == before, "not the same tensors"
     same({name: p.detach() for name, p in params.items()}, values, "parameters")
     assert all(p.requires_grad and not p.grad.requires_grad for p in params.values())
 
 
 @on_ranks()
-def test_pipelines_of_the_table(rank: int, n: int):
+def test_shared_test_pipelines_match_the_reference_and_the_simulator(rank: int, n: int):
     for index, (row, donate) in enumerate(zip(PIPELINES[::2], itertools.cycle((False, True)), strict=False)):
         if n == max(2 + (index % 3 == 0), row.ranks):  # each on one number of ranks
             params = parameters(rank)
-            raw, before = gradients(params), places(params)
+            raw, before = gradients(params), describe_grad_storage(params)
             pc.sync_grads(row.pipeline, params, donate=donate, group=row.group(n))
             right(gradients(params), row, raw, row.id)
-            assert places(params) == before, f"{row.id}: not the same tensors"
+            assert describe_grad_storage(params) == before, f"{row.id}: not the same tensors"
             expected = row.simulate(gather_objects(raw)).trees[rank]
             if "all_reduce" not in row.id:  # to rounding only
                 same(gradients(params), expected, f"{row.id} and the simulator")
 
 
 @on_ranks(form=("dict", "list", "module"))
-def test_state_is_threaded_by_name(rank: int, n: int, form: str):
+def test_state_is_keyed_by_parameter_name_across_steps(rank: int, n: int, form: str):
     names = {
         "dict": ["b.10", "b.2", "a", "t"],
         "list": ["0", "1", "2", "3"],
@@ -84,43 +84,45 @@ def test_state_is_threaded_by_name(rank: int, n: int, form: str):
     for step in range(4):
         params = parameters(rank, step)
         raw = gather_objects(list(gradients(params).values()))
-        kept = copy.deepcopy(state)
+        snapshot = copy.deepcopy(state)
         new = pc.sync_grads(MOMENTUM.pipeline, FORMS[form](params), state)
         if state is not None:
-            assert state["step"] == kept["step"], "the old state changed"
-            same(state["momentum"]["m"], kept["momentum"]["m"], "the old state")
+            assert state["step"] == snapshot["step"], "the old state changed"
+            same(state["momentum"]["m"], snapshot["momentum"]["m"], "the old state")
         state = new
         assert state["step"] == step + 1
         assert sorted(state["momentum"]["m"]) == sorted(names)
         for i, p in enumerate(params.values()):
             momenta[i] = 0.5 * momenta[i] + torch.stack([grads[i].double() for grads in raw]).mean(0)
             largest = max(float(grads[i].abs().max()) for grads in raw)
-            off = float((p.grad - momenta[i]).abs().max())
-            assert off <= 20 * n * oracle.eps(torch.float32) * (1 + largest), f"step {step}, {names[i]}: off by {off}"
+            error = float((p.grad - momenta[i]).abs().max())
+            assert error <= 20 * n * oracle.eps(torch.float32) * (1 + largest), (
+                f"step {step}, {names[i]}: off by {error}"
+            )
 
 
 @on_ranks()
-def test_one_that_is_missing_on_some_ranks_counts_as_zeros(rank: int, n: int):
+def test_gradient_missing_on_some_ranks_counts_as_zeros(rank: int, n: int):
     params = parameters(rank)
     params["none"] = nn.Parameter(torch.ones(2))
     if rank != 1:
         params["t"].grad = None
     if rank == 0:
         params["a"].grad = None
-    raw, before = gradients(params), places(params)
+    raw, before = gradients(params), describe_grad_storage(params)
     with pytest.raises(pc.TreeMismatchError, match=r"'a' is None.*rank 0.*rank 1.*missing=\"zeros\""):
         pc.sync_grads(RING.pipeline, params, missing="error")
     same(gradients(params), raw, "after the error")
-    assert places(params) == before
+    assert describe_grad_storage(params) == before
     pc.sync_grads(RING.pipeline, params)
     right(gradients(params), RING, raw, "missing")
     for name, p in params.items():
-        assert not before[name] or places(params)[name] == before[name], f"{name}: not the same tensor"
+        assert not before[name] or describe_grad_storage(params)[name] == before[name], f"{name}: not the same tensor"
         assert p.grad is None or (p.grad.dtype == p.dtype and p.grad.shape == p.shape)
     assert params["none"].grad is None
-    mine = [params["t"].grad.data_ptr(), params["a"].grad.data_ptr()]
-    pc.sync_grads(RING.pipeline, params)  # and now it is the gradient, in place
-    assert [params["t"].grad.data_ptr(), params["a"].grad.data_ptr()] == mine
+    addresses = [params["t"].grad.data_ptr(), params["a"].grad.data_ptr()]
+    pc.sync_grads(RING.pipeline, params)  # the new gradients are now updated in place
+    assert [params["t"].grad.data_ptr(), params["a"].grad.data_ptr()] == addresses
     for p in params.values():
         p.grad = None
     assert pc.sync_grads(RING.pipeline, params) == {}
@@ -128,7 +130,7 @@ def test_one_that_is_missing_on_some_ranks_counts_as_zeros(rank: int, n: int):
 
 
 @on_ranks(2)
-def test_frozen_weights_in_a_format_of_their_own(rank: int, n: int):
+def test_frozen_tensor_subclass_weights_are_skipped(rank: int, n: int):
     # As 4-bit weights under LoRA: they take no part, and cannot be compared as numbers.
     model = nn.Linear(3, 2)
     frozen = TwoTensor(torch.ones(2), torch.ones(2))
@@ -148,20 +150,20 @@ def test_frozen_weights_in_a_format_of_their_own(rank: int, n: int):
 
 
 @on_ranks(2)
-def test_a_frozen_copy_is_averaged_as_a_whole(rank: int, n: int):
+def test_sync_params_averages_a_fully_frozen_model(rank: int, n: int):
     model = nn.Sequential(nn.Linear(1, 1, bias=False), nn.BatchNorm1d(1))
     nn.init.constant_(model[0].weight, 10.0 * rank)
     pc.sync_params(pc.ring_reduce(), model.requires_grad_(False))
     assert model[0].weight.item() == 5.0
 
 
-def test_who_counts_for_nothing_may_bring_nan():
-    # As the mean of a loss over no tokens is.
+def test_nan_from_a_zero_weight_rank_is_ignored():
+    # The mean loss over zero tokens is NaN.
     run = pc.simulate(pc.ring_reduce(), [torch.ones(1), torch.full((1,), math.nan)], weights=[1, 0])
     assert [tree.item() for tree in run.trees] == [1.0, 1.0]
 
 
-def test_buffers_are_averaged_as_they_are():
+def test_buffers_are_averaged_without_compression():
     # Frequencies of rotary embeddings, rounded to bf16, are radians off at position 4096.
     sync = with_buffers(pc.chain(pc.compress("bf16"), pc.all_to_all_avg()), ["frequencies"])
     tree = {"w": torch.tensor([1.001]), "frequencies": torch.tensor([1.001])}
@@ -182,7 +184,7 @@ def test_buffers_are_averaged_as_they_are():
     ],
     ids=repr,
 )
-def test_buffers_are_averaged_where_parameters_are(sync: pc.Pipeline, expected: float | None):
+def test_buffers_are_averaged_over_the_same_ranks_as_parameters(sync: pc.Pipeline, expected: float | None):
     trees = [
         {"w": torch.ones(1), "own.mean": torch.tensor([r]), "bn.mean": torch.tensor([r])} for r in (0.0, 1.0, 2.0, 3.0)
     ]
@@ -193,7 +195,7 @@ def test_buffers_are_averaged_where_parameters_are(sync: pc.Pipeline, expected: 
 
 
 @pytest.mark.filterwarnings("ignore:partition. the rule .* is never used")
-def test_gossip_of_some_leaves_is_not_for_all_buffers():
+def test_gossip_in_one_partition_does_not_apply_to_other_buffers():
     sync = pc.local_sgd(1)(pc.partition({"emb.*": pc.gossip_avg("ring"), "*": pc.ring_reduce()}))
     run = pc.simulate(
         with_buffers(sync, ["mean"]), [{"w": torch.ones(1), "mean": torch.tensor([float(r)])} for r in range(4)]
@@ -201,7 +203,7 @@ def test_gossip_of_some_leaves_is_not_for_all_buffers():
     assert [tree["mean"].item() for tree in run.trees] == [1.5] * 4
 
 
-def test_an_infinite_buffer_that_stays_is_no_overflow():
+def test_infinite_rank_local_buffer_is_not_treated_as_an_overflow():
     rounds = pc.chain(pc.diloco(1), pc.ring_reduce())
     sync = with_buffers(pc.partition({"own.*": pc.chain(), "*": rounds}), ["own.mask"])
     tree = {"w": torch.ones(1), "own.mask": torch.tensor([0.0, -torch.inf])}
@@ -209,7 +211,7 @@ def test_an_infinite_buffer_that_stays_is_no_overflow():
     assert oracle.same_bits(got, tree)
 
 
-def test_maps_come_before_weights_whatever_buffers_there_are():
+def test_clipping_precedes_rank_weighting_and_skips_buffers():
     sync = with_buffers(pc.chain(pc.clip_by_value(1.0), pc.compress("bf16"), pc.all_to_all_avg()), ["mean"])
     tree = {"w": torch.tensor([3.0]), "mean": torch.tensor([5.0])}
     assert pc.simulate(sync, [tree] * 2, weights=[1, 3]).trees[0] == {
@@ -219,7 +221,7 @@ def test_maps_come_before_weights_whatever_buffers_there_are():
 
 
 @on_ranks(2, check=("first", "off"))
-def test_heads_that_take_turns_are_not_mixed_up(rank: int, n: int, check: str):
+def test_gradients_of_different_heads_on_different_ranks_are_not_mixed(rank: int, n: int, check: str):
     model = nn.ModuleDict({"a": nn.Linear(2, 1, bias=False), "b": nn.Linear(2, 1, bias=False)})
     pc.sync_params(pc.broadcast(), model)
     for heads in ("aa", "ab"):
@@ -234,7 +236,7 @@ def test_heads_that_take_turns_are_not_mixed_up(rank: int, n: int, check: str):
 
 
 @on_ranks(4)
-def test_a_replica_without_gradients_clips_shards_as_the_others_do(rank: int, n: int):
+def test_replica_without_gradients_still_clips_its_shards_by_the_global_norm(rank: int, n: int):
     mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("data", "tensor"))
     p = nn.Parameter(distribute_tensor(torch.zeros(8), mesh["tensor"], [Shard(0)]))
     sync = pc.chain(pc.bucketize(), pc.ring_reduce(axis="data"), pc.clip_by_global_norm(1.0))
@@ -247,24 +249,24 @@ def test_a_replica_without_gradients_clips_shards_as_the_others_do(rank: int, n:
 
 
 @on_ranks(2)
-def test_parameters_are_compared_when_they_are_new(rank: int, n: int):
+def test_parameters_are_compared_across_ranks_only_on_first_use(rank: int, n: int):
     params = {name: nn.Parameter(torch.full((2,), float(rank * (name == "odd")))) for name in ("body", "head", "odd")}
 
-    def compared(*names: str) -> int:
+    def count_check_bytes(*names: str) -> int:
         with pc.traffic() as sent:
             pc.sync_grads(pc.ring_reduce(), {name: params[name] for name in names})
         return sent.agreement_bytes
 
     for p in params.values():
         p.grad = torch.ones(2)
-    first = compared("body", "head")
-    assert compared("body") == compared("body", "head") == compared("head", "body") < first
+    first = count_check_bytes("body", "head")
+    assert count_check_bytes("body") == count_check_bytes("body", "head") == count_check_bytes("head", "body") < first
     with pytest.raises(pc.TreeMismatchError, match="'odd' has other values on rank 1"):
-        compared("body", "odd")
+        count_check_bytes("body", "odd")
 
 
 @on_ranks()
-def test_what_requires_no_gradient_is_left_out(rank: int, n: int):
+def test_frozen_parameters_are_skipped(rank: int, n: int):
     params = parameters(rank)
     params["b.2"].requires_grad_(False)
     params["a"].requires_grad_(False)
@@ -275,7 +277,7 @@ def test_what_requires_no_gradient_is_left_out(rank: int, n: int):
     assert oracle.same_bits(params["b.2"].grad, raw["b.2"])
     assert params["a"].grad is None
     listed = pc.sync_grads(MOMENTUM.pipeline, list(params.values()), None)
-    assert sorted(listed["momentum"]["m"]) == ["0", "3"]  # places in the list that was given
+    assert sorted(listed["momentum"]["m"]) == ["0", "3"]  # indices in the list that was passed
 
 
 FRAGILE = {
@@ -285,9 +287,9 @@ FRAGILE = {
 
 
 @on_ranks(where=FRAGILE)
-def test_gradients_are_what_they_were_after_an_error(rank: int, n: int, where: str):
+def test_gradients_are_unchanged_after_a_stage_error(rank: int, n: int, where: str):
     params = parameters(rank)
-    raw, before = gradients(params), places(params)
+    raw, before = gradients(params), describe_grad_storage(params)
     if rank == n - 1:
         FUSE["left"] = 1
         with pytest.raises(Boom, match="the fuse blew"):
@@ -301,27 +303,27 @@ def test_gradients_are_what_they_were_after_an_error(rank: int, n: int, where: s
         pc.sync_grads(FRAGILE[where], params)
     if where == "after":
         params = parameters(rank)
-        before = places(params)
+        before = describe_grad_storage(params)
         with pytest.raises(pc.PeerLostError, match=f"previous call failed on rank {n - 1}"):
             pc.sync_grads(FRAGILE[where], params)
         same(gradients(params), raw, "after the error that tells of the error")
-    assert places(params) == before
+    assert describe_grad_storage(params) == before
     pc.sync_grads(FRAGILE[where], params)
     right(gradients(params), RING, raw, "the next call")
 
 
 @on_ranks()
-def test_gradients_are_what_they_were_after_a_mismatch(rank: int, n: int):
+def test_gradients_are_unchanged_after_a_shape_mismatch(rank: int, n: int):
     params = parameters(rank)
     if rank == 1:
         params["b.2"] = nn.Parameter(torch.zeros(6))
         params["b.2"].grad = torch.ones(6)
-    raw, before = gradients(params), places(params)
+    raw, before = gradients(params), describe_grad_storage(params)
     state = MOMENTUM.pipeline.init(params)
     with pytest.raises(pc.TreeMismatchError, match=r"'b\.2'.*rank 0 has \(5,\).*rank 1 has \(6,\)"):
         pc.sync_grads(MOMENTUM.pipeline, params, state)
     same(gradients(params), raw, "after the error")
-    assert places(params) == before
+    assert describe_grad_storage(params) == before
     assert state["step"] == 0
     with pytest.raises(pc.TreeMismatchError, match=r"'b\.2'"):
         pc.sync_grads(RING.pipeline, params)
@@ -329,7 +331,7 @@ def test_gradients_are_what_they_were_after_a_mismatch(rank: int, n: int):
 
 
 @on_ranks()
-def test_a_sparse_gradient_that_a_stage_cannot_take_is_named(rank: int, n: int):
+def test_error_names_a_sparse_gradient_that_a_stage_does_not_support(rank: int, n: int):
     torch.manual_seed(0)
     embedding = nn.Embedding(4, 2, sparse=True)
     linear = nn.Linear(2, 2)
@@ -345,7 +347,7 @@ def test_a_sparse_gradient_that_a_stage_cannot_take_is_named(rank: int, n: int):
 
 
 @on_ranks()
-def test_gradients_that_repeat_memory(rank: int, n: int):
+def test_expanded_stride_zero_gradients_are_averaged(rank: int, n: int):
     params = parameters(rank)
     params["b.2"].grad = torch.full((1,), 1.0 + rank).expand(5)
     params["t"].grad = torch.arange(2.0).add(rank).expand(3, 2)
@@ -359,16 +361,16 @@ def test_gradients_that_repeat_memory(rank: int, n: int):
 
 
 @on_ranks()
-def test_all_ranks_refuse_state_of_another_pipeline(rank: int, n: int):
+def test_state_of_another_pipeline_raises_on_all_ranks(rank: int, n: int):
     params = parameters(rank)
     raw = gradients(params)
     for sync in SYNCS:
         with pytest.raises(pc.PipelineError, match=r"expected the keys \['step', 'momentum'\], got \['step'\]"):
             sync(MOMENTUM.pipeline, params, {"step": 1})
-        # On one rank only: the others hear of it.
+        # An invalid state on one rank also raises on the other ranks.
         state = MOMENTUM.pipeline.init(params) if rank else {}
-        error, says = (pc.PeerLostError, "rank 0.*got \\[\\]") if rank else (pc.PipelineError, "was given no state")
-        with pytest.raises(error, match=says):
+        error, message = (pc.PeerLostError, "rank 0.*got \\[\\]") if rank else (pc.PipelineError, "was given no state")
+        with pytest.raises(error, match=message):
             sync(MOMENTUM.pipeline, params, state)
     same(gradients(params), raw, "after the errors")
     pc.sync_grads(MOMENTUM.pipeline, params, MOMENTUM.pipeline.init(params))
@@ -376,7 +378,7 @@ def test_all_ranks_refuse_state_of_another_pipeline(rank: int, n: int):
 
 
 @on_ranks(2)
-def test_one_gradient_of_two_parameters(rank: int, n: int):
+def test_gradient_tensor_shared_by_two_parameters_is_averaged_in_place(rank: int, n: int):
     for donate in (False, True):
         shared = torch.full((3,), 1.0 + rank)
         params = [nn.Parameter(torch.zeros(3)) for _ in range(2)]
@@ -388,7 +390,7 @@ def test_one_gradient_of_two_parameters(rank: int, n: int):
 
 
 @on_ranks()
-def test_options_are_passed_on(rank: int, n: int):
+def test_weight_and_group_options_are_forwarded(rank: int, n: int):
     params = parameters(rank)
     raw = gradients(params)
     weights = [float(r + 1) for r in range(n)]
@@ -403,20 +405,20 @@ def test_options_are_passed_on(rank: int, n: int):
 
 @on_ranks(dtype=(torch.float64, torch.float32))
 def test_training_equals_one_process_on_all_data(rank: int, n: int, dtype: torch.dtype):
-    model, whole = seeded(Crossed).to(dtype), seeded(Crossed).to(torch.float64)
+    model, reference = seeded(Crossed).to(dtype), seeded(Crossed).to(torch.float64)
     for step in range(6):
-        for each in (model, whole):
+        for each in (model, reference):
             each.zero_grad()
         squares(batch(step, rank, 3, 4, dtype=dtype))(model)
         pc.sync_grads(RING.pipeline, model)
         for each_rank in range(n):
             x = batch(step, each_rank, 3, 4, dtype=dtype).double()
-            (whole(x).pow(2).sum() / n).backward()
+            (reference(x).pow(2).sum() / n).backward()
         with torch.no_grad():
-            for p in (*model.parameters(), *whole.parameters()):
+            for p in (*model.parameters(), *reference.parameters()):
                 p -= 0.02 * p.grad
     bound = 1e-12 if dtype == torch.float64 else 1e-3
-    for p, q in zip(model.parameters(), whole.parameters(), strict=True):
+    for p, q in zip(model.parameters(), reference.parameters(), strict=True):
         assert float((p - q).detach().abs().max()) <= bound
     values = gather_objects({name: p.detach() for name, p in model.named_parameters()})
     for other in values:

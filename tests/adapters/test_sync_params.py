@@ -46,8 +46,8 @@ class Net(nn.Module):
         return self.norm(self.linear(x)) * self.low.float().sum()
 
 
-def diverged(rank: int) -> Net:
-    """A model that differs from rank to rank, buffers too."""
+def build_diverged_model(rank: int) -> Net:
+    """Return a model whose parameters and buffers differ between ranks."""
     torch.manual_seed(rank)
     net = Net()
     net(batch(0, rank, 8, 4))
@@ -61,7 +61,7 @@ def diverged(rank: int) -> Net:
 
 @on_ranks(root=(0, 1), donate=(False, True))
 def test_broadcast_makes_replicas_equal(rank: int, n: int, root: int, donate: bool):
-    net = diverged(rank)
+    net = build_diverged_model(rank)
     net.linear.weight.grad = torch.full((6, 4), float(rank))
     before = {name: (id(p), p.data_ptr(), p.requires_grad) for name, p in net.named_parameters()}
     net.register_buffer("mask", torch.arange(4) > rank)
@@ -82,7 +82,7 @@ def test_broadcast_makes_replicas_equal(rank: int, n: int, root: int, donate: bo
 
 @on_ranks(donate=(False, True))
 def test_parameters_are_averaged_in_place(rank: int, n: int, donate: bool):
-    net = diverged(rank)
+    net = build_diverged_model(rank)
     del net.low
     start = copy.deepcopy(net.state_dict())
     raw = {name: value for name, value in start.items() if name not in ("frozen", "norm.num_batches_tracked")}
@@ -112,17 +112,17 @@ def test_parameters_are_averaged_by_consensus_pipelines(rank: int, n: int):
 
 
 @on_ranks()
-def test_what_int8_drops_of_parameters_is_booked(rank: int, n: int):
+def test_int8_quantization_error_of_parameters_is_stored_in_the_residual(rank: int, n: int):
     params = {"w": batch(41, rank, 300)}
     total = torch.stack([other["w"].double() for other in gather_objects(params)]).sum(0)
     state = pc.sync_params(RESIDUALS.pipeline, params, None)
-    kept_back = torch.stack(gather_objects(state["error_feedback"]["residual"]["w"].double())).sum(0)
-    assert float(kept_back.abs().max()) > 1e-3, "int8 drops something of these"
-    assert float((n * params["w"].double() + kept_back - total).abs().max()) <= 1e-5
+    residual = torch.stack(gather_objects(state["error_feedback"]["residual"]["w"].double())).sum(0)
+    assert float(residual.abs().max()) > 1e-3, "int8 drops something of these"
+    assert float((n * params["w"].double() + residual - total).abs().max()) <= 1e-5
 
 
 @on_ranks()
-def test_forms_of_parameters(rank: int, n: int):
+def test_every_kind_of_parameter_container_is_averaged(rank: int, n: int):
     for form, make in FORMS.items():
         params = parameters(rank)
         with torch.no_grad():
@@ -134,7 +134,7 @@ def test_forms_of_parameters(rank: int, n: int):
 
 
 @on_ranks()
-def test_state_of_parameters_is_threaded(rank: int, n: int):
+def test_pipeline_state_carries_over_between_calls(rank: int, n: int):
     state: Any = None
     for step in range(3):
         params = {"w": torch.full((3,), float(rank + step))}
@@ -146,7 +146,7 @@ def test_state_of_parameters_is_threaded(rank: int, n: int):
 
 
 @on_ranks()
-def test_running_statistics_have_no_momentum(rank: int, n: int):
+def test_batch_norm_statistics_get_no_outer_momentum(rank: int, n: int):
     # An outer momentum drove variances below zero, and every evaluation after a round was NaN: flower#1060.
     sync = pc.chain(pc.diloco(3), pc.error_feedback(), pc.compress("int4"), pc.ring_reduce())
     torch.manual_seed(0)
@@ -168,13 +168,13 @@ def test_running_statistics_have_no_momentum(rank: int, n: int):
                 same(other, net.state_dict(), "replicas after a round")
 
 
-def test_a_list_of_modules_is_told_how_to_become_one():
+def test_list_of_modules_raises_and_suggests_module_list():
     with pytest.raises(TypeError, match=r"got list with a Linear; for several modules write torch\.nn\.ModuleList"):
         pc.sync_grads(RING.pipeline, [nn.Linear(1, 1)])  # type: ignore[arg-type]
 
 
 @on_ranks(2)
-def test_a_child_may_hold_its_parent(rank: int, n: int):
+def test_module_graph_with_a_cycle_is_supported(rank: int, n: int):
     torch.manual_seed(0)
     layer = nn.Linear(2, 1, bias=False)
     net = nn.Sequential(nn.Sequential(layer))
@@ -186,7 +186,7 @@ def test_a_child_may_hold_its_parent(rank: int, n: int):
 
 
 @on_ranks()
-def test_what_a_first_call_finds_out(rank: int, n: int):
+def test_first_call_detects_ddp_averaging_missing_state_and_unequal_replicas(rank: int, n: int):
     torch.manual_seed(0)
     net = nn.Linear(4, 2)
     ddp = nn.parallel.DistributedDataParallel(net)
@@ -201,7 +201,7 @@ def test_what_a_first_call_finds_out(rank: int, n: int):
         with pytest.raises(pc.PipelineError, match=rf"(?s)was given no state.*state = {sync.__name__}\(pipeline"):
             sync(RESIDUALS.pipeline, net)
     with torch.no_grad():
-        net.weight += rank  # ranks drift apart: found at the first call only, for it takes time
+        net.weight += rank  # this drift goes unnoticed: the costly comparison runs only in the first call
     pc.sync_grads(RING.pipeline, net)
     seeds = nn.Linear(4, 2)
     with torch.no_grad():
@@ -216,8 +216,8 @@ def test_what_a_first_call_finds_out(rank: int, n: int):
 
 
 @on_ranks()
-def test_parameters_are_what_they_were_after_an_error(rank: int, n: int):
-    net = diverged(rank)
+def test_parameters_are_unchanged_after_an_error(rank: int, n: int):
+    net = build_diverged_model(rank)
     before = copy.deepcopy(net.state_dict())
     if rank == 0:
         FUSE["left"] = 1
@@ -225,10 +225,10 @@ def test_parameters_are_what_they_were_after_an_error(rank: int, n: int):
         pc.sync_params(pc.chain(pc.stateless(fused), pc.broadcast()), net)
     same(net.state_dict(), before, "after the error")
     other = nn.Linear(3, 2 + (rank == 1))
-    kept = copy.deepcopy(other.state_dict())
+    snapshot = copy.deepcopy(other.state_dict())
     with pytest.raises(pc.TreeMismatchError, match=r"'bias'.*\(2,\).*\(3,\)"):
         pc.sync_params(pc.broadcast(), other)
-    same(other.state_dict(), kept, "after the mismatch")
+    same(other.state_dict(), snapshot, "after the mismatch")
     pc.sync_params(pc.broadcast(), net)
     replicas = gather_objects({name: p.detach() for name, p in net.named_parameters()})
     for replica in replicas:
@@ -236,7 +236,7 @@ def test_parameters_are_what_they_were_after_an_error(rank: int, n: int):
 
 
 @on_ranks()
-def test_a_loop_that_starts_from_one_ranks_parameters(rank: int, n: int):
+def test_replicas_stay_equal_when_training_starts_from_a_broadcast(rank: int, n: int):
     torch.manual_seed(rank)
     model = Branches()
     pc.sync_params(pc.chain(pc.bucketize(), pc.broadcast(n - 1)), model)

@@ -1,4 +1,4 @@
-"""The hook's group, compiled autograd, and what `averaged` and checkpoints must leave as it was."""
+"""Tests of the DDP hook's group, of compiled steps, and that `handle.averaged()` and checkpoints preserve state."""
 
 import copy
 import logging
@@ -39,7 +39,7 @@ FEEDBACK = pc.chain(pc.error_feedback(), pc.compress("bf16"), pc.ring_reduce())
 
 
 @on_ranks(4, source=("state", "ddp", "inner module", "state over ddp", "option over state", "wrapped hook"))
-def test_the_hook_finds_its_group(rank, n, source):
+def test_ddp_hook_infers_its_process_group(rank, n, source):
     pair = [dist.new_group([0, 1]), dist.new_group([2, 3])][rank // 2]
     is_wider = source in ("state over ddp", "option over state", "wrapped hook")
     ddp = DistributedDataParallel(nn.Linear(1, 1, bias=False), process_group=None if is_wider else pair)
@@ -128,7 +128,7 @@ def check_compiled_autograd(rank, n):
         assert_close(model, Reference(n).train(range(2)).models[rank])
 
 
-def test_compiled_autograd_works_or_is_refused_with_advice_that_works():
+def test_compiled_autograd_supports_diloco_and_requires_sync_grads_for_gradients():
     try:
         ranks.run(2, check_compiled_autograd)
     finally:
@@ -160,7 +160,7 @@ def start_run(model, steps=3):
 
 
 @on_ranks(2, inside=("eval", "eval and train", "train"))
-def test_averaged_restores_a_model_that_merges_in_eval(rank, n, inside):
+def test_averaged_context_restores_a_lora_model_that_merges_weights_in_eval(rank, n, inside):
     torch.manual_seed(0)
     model = nn.Sequential(MergingLoRA(), nn.Dropout(0.0))
     _, handle = start_run(model)
@@ -174,7 +174,7 @@ def test_averaged_restores_a_model_that_merges_in_eval(rank, n, inside):
 
 
 @on_ranks(2, stays_merged=(False, True))
-def test_a_merge_is_no_load_when_the_ranks_agree(rank, n, stays_merged):
+def test_lora_merge_in_the_averaged_context_is_not_mistaken_for_a_weight_load(rank, n, stays_merged):
     torch.manual_seed(0)
     model = nn.Sequential(MergingLoRA(), nn.BatchNorm1d(4))
     model[0].register_buffer("scale", torch.ones(()))
@@ -187,7 +187,7 @@ def test_a_merge_is_no_load_when_the_ranks_agree(rank, n, stays_merged):
 
 
 @on_ranks(2)
-def test_averaged_restores_buffers_beside_a_layer_that_has_not_run(rank, n):
+def test_averaged_context_restores_buffers_of_a_model_with_uninitialized_layers(rank, n):
     model = nn.Sequential(build_model(), nn.BatchNorm1d(4))
     model[1].head = nn.LazyLinear(2)
     model[1].scale = nn.UninitializedParameter()
@@ -198,8 +198,8 @@ def test_averaged_restores_buffers_beside_a_layer_that_has_not_run(rank, n):
 
 
 @on_ranks(4, step=(4, 5))
-def test_an_evaluation_within_averaged_leaves_fsdp_sharded(rank, n, step):
-    """Otherwise ``model.zero_grad()`` would miss the gradients of the shards."""
+def test_evaluation_in_the_averaged_context_leaves_fsdp_sharded(rank, n, step):
+    """If the parameters stayed unsharded, ``model.zero_grad()`` would miss the gradients of the shards."""
 
     def run(is_evaluated):
         mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("replicate", "shard"))
@@ -215,7 +215,7 @@ def test_an_evaluation_within_averaged_leaves_fsdp_sharded(rank, n, step):
 
 
 @on_ranks(2, place=("around", "within", "not undone"), steps=(3, 4))
-def test_a_load_of_each_ranks_own_weights_beside_averaged_is_reported_unless_undone(rank, n, place, steps):
+def test_weight_swap_around_or_in_the_averaged_context_warns_only_if_not_undone(rank, n, place, steps):
     model = build_model()
     optimizer, handle = start_run(model, steps)
 
@@ -244,7 +244,7 @@ class FreezingNorm(nn.Sequential):
 
 
 @on_ranks(2, kind=(nn.Sequential, FreezingNorm))
-def test_averaged_restores_buffers_and_keeps_a_mode_that_changes_no_weight(rank, n, kind):
+def test_averaged_context_restores_buffers_and_keeps_eval_mode(rank, n, kind):
     model = kind(build_model(), nn.BatchNorm1d(4), nn.BatchNorm1d(4)).train()
     _, handle = start_run(model)
     before = copy.deepcopy(model.state_dict())
@@ -256,7 +256,7 @@ def test_averaged_restores_buffers_and_keeps_a_mode_that_changes_no_weight(rank,
 
 
 @on_ranks(2, steps=(0, 3, 4))
-def test_averaged_restores_buffers_also_when_the_ranks_agree(rank, n, steps):
+def test_averaged_context_restores_buffers_even_if_replicas_are_already_equal(rank, n, steps):
     model = nn.Sequential(build_model(), nn.BatchNorm1d(4))
     _, handle = start_run(model, steps)
     before = copy.deepcopy(model.state_dict())
@@ -268,7 +268,7 @@ def test_averaged_restores_buffers_also_when_the_ranks_agree(rank, n, steps):
 
 
 @on_ranks(2, is_frozen=(False, True), layer=(1, 3, 5))
-def test_a_part_that_is_loaded_within_averaged_after_finish_keeps_its_buffers(rank, n, is_frozen, layer):
+def test_submodule_loaded_in_the_averaged_context_after_finish_keeps_its_buffers(rank, n, is_frozen, layer):
     model = nn.Sequential(*(each for seed in range(3) for each in (build_model(seed), nn.BatchNorm1d(4))))
     _, handle = start_run(model)
     handle.finish()
@@ -280,7 +280,7 @@ def test_a_part_that_is_loaded_within_averaged_after_finish_keeps_its_buffers(ra
 
 
 @on_ranks(2, kind=(nn.Sequential, FreezingNorm), how=("load_state_dict", "data"))
-def test_a_model_that_is_loaded_within_averaged_after_finish_stays_whole(rank, n, kind, how):
+def test_model_loaded_in_the_averaged_context_after_finish_keeps_all_loaded_values(rank, n, kind, how):
     model, best = (kind(build_model(seed), nn.BatchNorm1d(4), nn.BatchNorm1d(4)) for seed in (0, 1))
     _, handle = start_run(model)
     handle.finish()
@@ -294,8 +294,8 @@ def test_a_model_that_is_loaded_within_averaged_after_finish_stays_whole(rank, n
 
 
 @on_ranks(2, steps=(3, 4))
-def test_averaged_keeps_tensors_that_are_assigned_within_it(rank, n, steps):
-    """An EMA may be swapped in before an evaluation and out within it, and pruning assigns new masks."""
+def test_averaged_context_keeps_tensors_assigned_inside_it(rank, n, steps):
+    """Users assign tensors inside the context when they swap out EMA weights there, or when pruning sets new masks."""
     model = build_model()
     model.register_buffer("best", torch.tensor(9.0))
     _, handle = start_run(model, steps)
@@ -312,7 +312,7 @@ def test_averaged_keeps_tensors_that_are_assigned_within_it(rank, n, steps):
 
 
 @on_ranks(2)
-def test_averaged_between_forward_and_backward_right_after_a_round(rank, n):
+def test_averaged_context_after_an_outer_step_does_not_break_a_pending_backward(rank, n):
     model = nn.Sequential(build_model(), nn.BatchNorm1d(4))
     _, handle = start_run(model, steps=4)
     model[1].eval()  # so that the ranks' statistics stay equal, and backward needs them
@@ -324,7 +324,7 @@ def test_averaged_between_forward_and_backward_right_after_a_round(rank, n):
 
 
 @on_ranks(2, layout=("plain", "ddp", "hsdp"), call=("averaged", "finish", "state_dict"), steps=(3, 4))
-def test_the_handle_within_inference_mode(rank, n, layout, call, steps):
+def test_handle_methods_work_in_inference_mode(rank, n, layout, call, steps):
     def run(context):
         model = layouts.build(layout)
         model.register_buffer("count", torch.zeros(()))
@@ -339,7 +339,7 @@ def test_the_handle_within_inference_mode(rank, n, layout, call, steps):
 
 @needs_torchscript
 @on_ranks(2)
-def test_a_scripted_model_with_buffers(rank, n):
+def test_averaged_context_supports_a_scripted_model_with_buffers(rank, n):
     def run(wrap):
         model = wrap(nn.Sequential(build_model(), nn.BatchNorm1d(4)))
         _, handle = start_run(model, steps=5)
@@ -351,7 +351,7 @@ def test_a_scripted_model_with_buffers(rank, n):
 
 
 @on_ranks(4, steps=(3, 4))
-def test_a_checkpoint_within_averaged_holds_empty_shards_as_they_are(rank, n, steps):
+def test_checkpoint_in_the_averaged_context_preserves_empty_shards(rank, n, steps):
     model = build_model(width=1)
     fully_shard(model, mesh=init_device_mesh("cpu", (2, 2), mesh_dim_names=("replicate", "shard")))
     _, handle = start_run(model, steps)
@@ -363,7 +363,7 @@ def test_a_checkpoint_within_averaged_holds_empty_shards_as_they_are(rank, n, st
 
 
 @on_ranks(2, gather=(True, False))
-def test_a_checkpoint_gives_the_warning_of_loaded_weights_once(rank, n, gather):
+def test_state_dict_warns_once_about_weights_loaded_without_the_handle(rank, n, gather):
     model = build_model()
     optimizer, handle = start_run(model, steps=1)
     own = copy.deepcopy(model.state_dict())
@@ -377,7 +377,7 @@ def test_a_checkpoint_gives_the_warning_of_loaded_weights_once(rank, n, gather):
 
 
 class Closure:
-    """Keeps its loss, as Lightning's closure does."""
+    """An optimizer closure that stores its loss as an attribute, as Lightning's does."""
 
     def __init__(self, model, step, rank):
         self.compute_loss, self.loss, self.is_used = partial(compute_loss, model, step, rank), None, False

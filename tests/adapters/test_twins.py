@@ -27,7 +27,7 @@ def draw(rank, step):
 
 
 class Net(nn.Module):
-    """Its gradients are its inputs."""
+    """A model whose parameter gradients equal the tensors passed to `forward`."""
 
     def __init__(self):
         super().__init__()
@@ -68,14 +68,16 @@ PIPELINES = (
 
 
 @on_ranks(4, text=PIPELINES)
-def test_the_result_is_that_of_one_rank_for_each_node(rank, n, text):
+def test_result_matches_a_simulation_with_one_rank_per_node(rank, n, text):
     pipeline = pc.parse(text)
     handle, step = attach(pipeline, 2)
     trees = [{name: torch.zeros(shape) for name, shape in SHAPES.items()}] * 2
     states = [pipeline.init(tree) for tree in trees]
     for number in range(6):
-        moved = [{name: x - average_node(node, 2, number)[name] for name, x in trees[node].items()} for node in (0, 1)]
-        result = pc.simulate(pipeline, moved, states)
+        updated_trees = [
+            {name: x - average_node(node, 2, number)[name] for name, x in trees[node].items()} for node in (0, 1)
+        ]
+        result = pc.simulate(pipeline, updated_trees, states)
         trees, states = result.trees, result.states
         weights = step(number)
         torch.testing.assert_close(weights["weight"], trees[rank // 2]["weight"], rtol=0, atol=1e-6)
@@ -84,32 +86,32 @@ def test_the_result_is_that_of_one_rank_for_each_node(rank, n, text):
 
 
 @on_ranks(4, 6, text=("recipes.diloco(1)", "recipes.muloco(1)", "recipes.local_sgd(1)"))
-def test_a_node_sends_one_model_and_its_ranks_keep_the_same_state(rank, n, text):
-    size, between, count = n // 2, [], group_set.count
+def test_node_sends_one_model_worth_of_bytes_and_its_ranks_keep_equal_state(rank, n, text):
+    size, inter_node_bytes, count = n // 2, [], group_set.count
 
-    def note(request, *place):
+    def record_request(request, *place):
         before = pc.Traffic()
         before.count(request, *place)
-        between.append(before.bytes if request.about.axis is None else 0)
+        inter_node_bytes.append(before.bytes if request.about.axis is None else 0)
         count(request, *place)
 
     handle, step = attach(text, size)
     step(0)
-    with mock.patch.object(group_set, "count", note):
+    with mock.patch.object(group_set, "count", record_request):
         weights = step(1)
-    everyone = [None] * n
-    dist.all_gather_object(everyone, (sum(between), handle.state))
+    gathered = [None] * n
+    dist.all_gather_object(gathered, (sum(inter_node_bytes), handle.state))
     codec = {"recipes.diloco(1)": pc.codecs.int8(), "recipes.muloco(1)": pc.codecs.int2()}.get(text)
     one_model = 4 * NUMEL if codec is None else codec.wire_bytes(NUMEL)
-    assert sum(sent for sent, _ in everyone[:size]) == pytest.approx(one_model, rel=0.07)
-    assert same_data(everyone[rank][1], everyone[rank // size * size][1])
+    assert sum(sent for sent, _ in gathered[:size]) == pytest.approx(one_model, rel=0.07)
+    assert same_data(gathered[rank][1], gathered[rank // size * size][1])
     assert same_data(weights, at_rank_0(lambda: weights))
     handle.remove()
 
 
 @on_ranks(4)
-def test_parameters_that_differ_within_a_node_are_not_shared(rank, n):
-    """DDP ignores the bias, so each rank of a node has its own, and averages it with its counterpart."""
+def test_parameters_that_differ_within_a_node_are_averaged_per_local_rank(rank, n):
+    """DDP ignores the bias, so each rank averages its bias with that of the same local rank on the other node."""
     net = Net()
     DistributedDataParallel._set_params_and_buffers_to_ignore_for_model(net, ["bias", ".bias"])  # the reducer's name
     handle, step = attach(pc.recipes.local_sgd(1), 2, net)
@@ -147,7 +149,7 @@ MESHES = {
 
 
 def train_on_mesh(rank, n, dims, kind):
-    """The pipeline is given the whole mesh, but sends only along one dim."""
+    """Train and check the weights with a pipeline that gets the whole mesh, but communicates only along "site"."""
     mesh = init_device_mesh("cpu", tuple(dims.values()), mesh_dim_names=tuple(dims))
     sites = mesh.mesh.movedim(list(dims).index("site"), 0).flatten(1).tolist()
     own_site = next(site for site in sites if rank in site)
@@ -177,5 +179,5 @@ def train_on_mesh(rank, n, dims, kind):
 
 @pytest.mark.parametrize("kind", ["gradients", "rounds", "slices"])
 @pytest.mark.parametrize("place", MESHES)
-def test_any_dim_of_a_mesh_may_cross_the_nodes(place, kind):
+def test_any_mesh_dim_can_be_the_inter_node_axis(place, kind):
     run(math.prod(MESHES[place].values()), train_on_mesh, {"dims": MESHES[place], "kind": kind})

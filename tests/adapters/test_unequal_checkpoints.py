@@ -52,7 +52,7 @@ def test_a_gathered_checkpoint_resumes_bitwise(rank, n, name, stop):
 
 
 @on_ranks(2, how=("dcp", "parts", "own"), stop=(7, 8))
-def test_each_rank_resumes_from_its_part_at_its_own_step(rank, n, how, stop, tmp_path):
+def test_per_rank_checkpoints_resume_each_rank_at_its_own_step(rank, n, how, stop, tmp_path):
     with hasten_notices():
         first, resumed = start_run(pipeline=PIPELINES["diloco"]), start_run(pipeline=PIPELINES["diloco"])
         train(*first[:2], range(stop), take_logged_step)
@@ -69,7 +69,7 @@ def test_each_rank_resumes_from_its_part_at_its_own_step(rank, n, how, stop, tmp
 
 
 @on_ranks(2, name=PIPELINES, then=("train", "finish"))
-def test_a_rank_that_saved_before_a_round_continues_from_those_that_saved_after_it(rank, n, name, then):
+def test_rank_saved_before_an_outer_step_adopts_the_weights_of_ranks_saved_after_it(rank, n, name, then):
     model, optimizer, handle = start_run(pipeline=PIPELINES[name])
     stop = 7 if name == "delayed" else 8
     train(model, optimizer, range(stop), partial(take_guarded_step, bad={1: [5]}))
@@ -90,7 +90,7 @@ def test_a_rank_that_saved_before_a_round_continues_from_those_that_saved_after_
 
 
 @on_ranks(2)
-def test_files_that_are_rounds_apart_are_refused(rank, n):
+def test_per_rank_checkpoints_several_outer_steps_apart_are_rejected(rank, n):
     model, optimizer, handle = start_run()
     saves = []
     for first in (0, 9):
@@ -102,7 +102,7 @@ def test_files_that_are_rounds_apart_are_refused(rank, n):
 
 
 @on_ranks(4, layout=("hsdp", "nodes"))
-def test_a_replica_is_not_put_together_from_two_saves(rank, n, layout, tmp_path):
+def test_loading_one_replica_from_files_of_different_steps_raises(rank, n, layout, tmp_path):
     model, optimizer, handle = start_run(layout, pc.chain(pc.diloco(8), MEAN))
     train(model, optimizer, range(2))
     save_part(handle, tmp_path)
@@ -116,7 +116,7 @@ def test_a_replica_is_not_put_together_from_two_saves(rank, n, layout, tmp_path)
 
 
 @on_ranks(2)
-def test_a_checkpoint_between_building_an_optimizer_and_its_first_step_opens(rank, n):
+def test_checkpoint_of_another_optimizer_type_loads_with_a_warning(rank, n):
     model, optimizer, handle = start_run()
     train(model, optimizer, range(6))
     saved, resumed = save_on_first_rank(handle), layouts.build("plain")

@@ -1,4 +1,4 @@
-"""Under a parameter pipeline, a round waits for the rank that has skipped steps, whatever the loop does meanwhile."""
+"""Tests that an outer step is postponed, without deadlock, until a rank that skipped optimizer steps catches up."""
 
 import itertools
 import os
@@ -59,18 +59,18 @@ def check_guarded_loop(n, when, after, layout="plain"):
 
 
 @on_ranks(2, 3, when=SKIPS, layout=in_turn(["plain", "ddp"]))
-def test_a_round_is_postponed_while_the_late_rank_is_in_a_collective(rank, n, when, layout):
+def test_outer_step_is_postponed_while_the_lagging_rank_is_in_a_collective(rank, n, when, layout):
     with hasten_notices():
         check_guarded_loop(n, when, log, layout)
 
 
 @on_ranks(2)
-def test_the_same_at_the_usual_pace_of_notices(rank, n):
+def test_outer_step_is_postponed_with_the_default_polling_interval(rank, n):
     check_guarded_loop(n, "round", log)
 
 
 @on_ranks(3, how=("ptcollect", "after a send", "subgroup"))
-def test_other_collectives_are_proof_too(rank, n, how):
+def test_outer_step_is_postponed_for_ptcollect_calls_and_other_collectives(rank, n, how):
     pair = dist.new_group([0, 1])  # rank 2 stays at the round meanwhile, and takes no further step
     for _ in range(3 if how == "after a send" and rank != 1 else 0):  # gloo's sequence numbers then differ
         dist.send(torch.ones(1), 0) if rank else dist.recv(torch.ones(1), 2)
@@ -90,7 +90,7 @@ def test_other_collectives_are_proof_too(rank, n, how):
 
 
 @on_ranks(2)
-def test_a_collective_that_the_recorder_has_dropped(rank, n):
+def test_no_deadlock_when_the_flight_recorder_has_evicted_a_groups_collectives(rank, n):
     rare = dist.new_group()
     dist.barrier(rare)
     with hasten_notices():
@@ -104,7 +104,7 @@ def test_a_collective_that_the_recorder_has_dropped(rank, n):
 
 
 @on_ranks(2, how=("recv", "monitored"), when=in_turn(["round", "first"]))
-def test_a_wait_that_torch_does_not_record(rank, n, how, when):
+def test_rank_blocked_in_recv_or_monitored_barrier_postpones_the_outer_step_with_a_warning(rank, n, how, when):
     def exchange():
         dist.send(torch.ones(1), 0) if rank else dist.recv(torch.ones(1), 1)
         dist.recv(torch.ones(1), 0) if rank else dist.send(torch.ones(1), 1)
@@ -115,7 +115,7 @@ def test_a_wait_that_torch_does_not_record(rank, n, how, when):
 
 
 @on_ranks(2)
-def test_a_wait_in_the_store_itself(rank, n):
+def test_outer_step_is_postponed_while_the_lagging_rank_waits_on_the_store(rank, n):
     """The late rank blocks its connection to a TCPStore, as in ``new_group``."""
     server = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
     dist.broadcast_object_list(port := [server.port])
@@ -131,7 +131,7 @@ def test_a_wait_in_the_store_itself(rank, n):
 
 
 @on_ranks(2, pause=("between steps", "before a step", "in another thread"))
-def test_a_slow_rank_that_drops_nothing_postpones_no_round(rank, n, pause):
+def test_slow_rank_that_skips_no_step_does_not_postpone_the_outer_step(rank, n, pause):
     group, threads = dist.new_group(), []
 
     def take_slow_step(model, optimizer, step, rank):
@@ -164,7 +164,7 @@ def test_finish_waits_for_a_rank_that_has_skipped_and_is_slow(rank, n):
 
 
 @on_ranks(2)
-def test_a_pass_that_was_dropped_before_the_last_round_postpones_no_round(rank, n):
+def test_gradients_discarded_before_the_previous_outer_step_do_not_postpone_the_next(rank, n):
     with hasten_notices():
         model, optimizer, _ = start_run()
         if rank:
@@ -177,7 +177,7 @@ def test_a_pass_that_was_dropped_before_the_last_round_postpones_no_round(rank, 
 
 
 @on_ranks(2, logs=(False, True), every=(1, 4))
-def test_a_loop_that_repeats_a_skipped_step_keeps_its_rounds(rank, n, logs, every):
+def test_retrying_a_skipped_step_keeps_the_outer_step_schedule(rank, n, logs, every):
     def repeat_until_finite(model, optimizer, step, rank, after=lambda: None):
         if rank and step in (1, 3):
             take_guarded_step(model, optimizer, step, rank, {1: [step]})
@@ -191,7 +191,7 @@ def test_a_loop_that_repeats_a_skipped_step_keeps_its_rounds(rank, n, logs, ever
 
 
 @on_ranks(2)
-def test_a_step_that_the_scaler_skips_counts(rank, n):
+def test_step_skipped_by_grad_scaler_counts_toward_the_sync_period(rank, n):
     model, optimizer, handle = start_run(loss_scale=(scaler := torch.amp.GradScaler("cpu", init_scale=1.0)).get_scale)
     for step in range(8):
         optimizer.zero_grad()
@@ -203,7 +203,7 @@ def test_a_step_that_the_scaler_skips_counts(rank, n):
 
 
 @on_ranks(2, lacking=(1, 2, 7))
-def test_finish_runs_the_round_that_a_rank_without_data_has_not_reached(rank, n, lacking):
+def test_finish_runs_the_pending_outer_step_when_a_rank_runs_out_of_data(rank, n, lacking):
     model, optimizer, handle = start_run()
     train(model, optimizer, range(12 - lacking * rank))
     handle.finish()
@@ -213,7 +213,7 @@ def test_finish_runs_the_round_that_a_rank_without_data_has_not_reached(rank, n,
 
 
 @on_ranks(2, call=("state_dict", "averaged"))
-def test_a_save_or_an_evaluation_before_finish_keeps_the_round_that_is_due(rank, n, call):
+def test_save_or_evaluation_before_finish_keeps_the_pending_outer_step(rank, n, call):
     model, optimizer, handle = start_run()
     train(model, optimizer, range(8), partial(take_guarded_step, bad={1: [6]}))
     if call == "state_dict":
@@ -226,9 +226,9 @@ def test_a_save_or_an_evaluation_before_finish_keeps_the_round_that_is_due(rank,
 
 
 @on_ranks(4, layout=("hsdp", "nodes"), group=("world", "one shard"))
-def test_the_ranks_of_a_replica_postpone_a_round_together(rank, n, layout, group):
+def test_ranks_of_a_replica_postpone_an_outer_step_together(rank, n, layout, group):
     def take_replica_step(model, optimizer, step, replica, bad):
-        """A replica's gradient is the mean of its two ranks'."""
+        """Take a reference step on the mean gradient of the replica's two ranks, unless `bad` lists the step."""
         optimizer.zero_grad()
         ((compute_loss(model, step, 2 * replica) + compute_loss(model, step, 2 * replica + 1)) / 2).backward()
         if step not in bad.get(replica, ()):
@@ -244,7 +244,7 @@ def test_the_ranks_of_a_replica_postpone_a_round_together(rank, n, layout, group
 
 
 @on_ranks(3, kind=("delayed", "gossip", "unchecked gossip"), bad=([5], [4, 5, 6]), logs=(True, False))
-def test_delayed_rounds_and_gossip_end_with_equal_replicas(rank, n, kind, bad, logs):
+def test_streaming_diloco_and_gossip_end_with_equal_replicas_after_skipped_steps(rank, n, kind, bad, logs):
     def run(slow_rank):
         def after():
             time.sleep(0.1 * (rank == slow_rank))
@@ -266,7 +266,7 @@ def test_delayed_rounds_and_gossip_end_with_equal_replicas(rank, n, kind, bad, l
 
 
 @on_ranks(2, extra=("first round", "buffers", "optimizer state", "mesh"), late=(2, 3))
-def test_a_delayed_round_that_exchanges_more_on_arrival_is_postponed_too(rank, n, extra, late):
+def test_streaming_diloco_tolerates_skipped_steps_when_applying_a_fragment_communicates(rank, n, extra, late):
     model, pipeline, options = build_model(), DELAYED, {}
     if extra == "buffers":
         model.append(torch.nn.BatchNorm1d(4))
@@ -285,8 +285,8 @@ def test_a_delayed_round_that_exchanges_more_on_arrival_is_postponed_too(rank, n
 
 
 @on_ranks(4, kind=("delayed", "gossip"))
-def test_a_straggler_holds_up_no_rank_that_does_not_need_it(rank, n, kind, tmp_path):
-    """Rank 2 starts only when rank 0 has sent a fragment and gone on, or has finished a round with its neighbors."""
+def test_straggler_blocks_only_ranks_that_depend_on_it(rank, n, kind, tmp_path):
+    """Rank 2 starts only after rank 0 has trained past sending a fragment, or has gossiped with its neighbors."""
     delayed = pc.chain(pc.streaming_diloco(4, fragments=1, delay=3), MEAN)
     steps = 6 if kind == "delayed" else 4
     model, optimizer, handle = start_run(pipeline=delayed if kind == "delayed" else GOSSIP, check="off")
@@ -301,7 +301,7 @@ def test_a_straggler_holds_up_no_rank_that_does_not_need_it(rank, n, kind, tmp_p
 
 
 @on_ranks(2)
-def test_the_rounds_of_two_handles_do_not_cross(rank, n):
+def test_outer_steps_of_two_handles_are_not_mixed_up_after_a_skipped_step(rank, n):
     model = build_model()
     parts = [(part, build_sgd(part)) for part in (model[:2], model[2:])]
     handles = [pc.attach(build_diloco(4), *part) for part in parts]
@@ -317,7 +317,7 @@ def test_the_rounds_of_two_handles_do_not_cross(rank, n):
 
 
 @on_ranks(2, logs=(False, True))
-def test_a_round_restores_a_rank_whose_weights_hold_nan(rank, n, logs):
+def test_outer_step_restores_a_rank_with_nan_weights(rank, n, logs):
     with hasten_notices():
         model, optimizer, handle = start_run(pipeline=pc.chain(pc.diloco(4), pc.skip_nonfinite(zeros=True), MEAN))
         for step in range(16):
@@ -330,7 +330,7 @@ def test_a_round_restores_a_rank_whose_weights_hold_nan(rank, n, logs):
 
 
 @on_ranks(2)
-def test_the_samples_of_postponed_steps_count_in_their_round(rank, n):
+def test_sample_weights_include_steps_taken_while_averaging_was_postponed(rank, n):
     """Rank 0 takes five steps of weight 1, and rank 1 four of weight 3."""
     with hasten_notices():
         model, optimizer, _ = start_run(pipeline=pc.chain(pc.local_sgd(4), MEAN), weight=lambda: 1 + 2 * rank)
@@ -340,7 +340,7 @@ def test_the_samples_of_postponed_steps_count_in_their_round(rank, n):
 
 
 @on_ranks(2)
-def test_a_rank_that_stays_away_is_reported_once(rank, n):
+def test_long_postponement_of_an_outer_step_warns_once(rank, n):
     with hasten_notices(), layouts.record_warnings() as texts:
         model, optimizer, handle = start_run()
         train(model, optimizer, range(30 if rank else 2))
@@ -351,14 +351,14 @@ def test_a_rank_that_stays_away_is_reported_once(rank, n):
 
 
 @on_ranks(2, call=("finish", "state_dict"))
-def test_a_rank_that_stops_a_round_too_early_gets_an_error(rank, n, call):
+def test_rank_that_stops_many_steps_before_its_peer_raises(rank, n, call):
     model, optimizer, handle = start_run()
     with pytest.raises(pc.TreeMismatchError, match="about the same number of optimizer steps"):
         train(model, optimizer, range(30)) if rank else getattr(handle, call)()
 
 
 @on_ranks(2)
-def test_weights_that_are_edited_after_a_skipped_first_step_get_advice_that_works(rank, n):
+def test_editing_weights_after_a_skipped_first_step_raises_with_a_working_fix(rank, n):
     def take_clipped_step(model, optimizer, step, rank, follows_advice=False):
         if (rank, step) != (1, 0):
             compute_loss(model, step, rank).backward()
@@ -376,7 +376,7 @@ def test_weights_that_are_edited_after_a_skipped_first_step_get_advice_that_work
 
 
 @on_ranks(2)
-def test_a_run_may_end_on_a_round_that_one_rank_does_not_reach(rank, n):
+def test_remove_warns_instead_of_hanging_if_a_rank_misses_the_last_outer_step(rank, n):
     model, optimizer, handle = start_run()
     with layouts.record_warnings() as texts:
         train(model, optimizer, range(8), partial(take_guarded_step, bad={1: [5]}))
@@ -386,7 +386,7 @@ def test_a_run_may_end_on_a_round_that_one_rank_does_not_reach(rank, n):
 
 @pytest.mark.usefixtures("_both_transports")
 @on_ranks(3, ends={2: 9})
-def test_a_dead_rank_is_noticed_at_the_round(rank, n):
+def test_dead_rank_is_detected_at_the_next_outer_step(rank, n):
     model, optimizer, _ = start_run()
     train(model, optimizer, range(5))
     if rank == 2:

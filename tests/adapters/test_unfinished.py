@@ -1,4 +1,4 @@
-"""A run that ends with unaveraged local steps is told once, with their number. Other runs are not."""
+"""Tests that a run warns once, with the step count, only if it ends with local steps that were never averaged."""
 
 import gc
 import subprocess
@@ -34,7 +34,7 @@ def start_run(pipeline, steps, **options):
 
 
 @on_ranks(2, case=CASES, end=("remove", "destroy"))
-def test_the_end_of_a_run_names_its_unaveraged_steps(rank, n, case, end):
+def test_ending_a_run_warns_with_the_number_of_unaveraged_steps(rank, n, case, end):
     pipeline, steps, expected = CASES[case]
     handle = start_run(pipeline, steps)[2]
     with record_warnings() as texts:
@@ -50,7 +50,7 @@ def test_the_end_of_a_run_names_its_unaveraged_steps(rank, n, case, end):
 
 
 @on_ranks(2)
-def test_only_the_destruction_of_its_own_group_ends_a_run(rank, n):
+def test_unaveraged_steps_warn_only_when_the_handles_own_group_is_destroyed(rank, n):
     own, other = dist.new_group(), dist.new_group()
     start_run("diloco", 2, group=own)
     dist.destroy_process_group(other)
@@ -60,7 +60,7 @@ def test_only_the_destruction_of_its_own_group_ends_a_run(rank, n):
 
 
 @on_ranks(2, last=("finish", "export", "evaluate", "checkpoint"), more=in_turn([0, 0, 0, 0, 1, 1, 1, 1]))
-def test_saving_and_evaluating_are_quiet_and_only_an_average_may_end_a_run(rank, n, last, more):
+def test_remove_warns_unless_the_run_ended_with_finish_or_an_averaged_export(rank, n, last, more):
     model, optimizer, handle = start_run(build_diloco(8), 3)
     if last == "finish":
         handle.finish()
@@ -88,7 +88,7 @@ def test_a_resumed_run_counts_the_steps_before_its_checkpoint(rank, n, more):
 
 
 @on_ranks(2)
-def test_an_error_is_not_followed_by_the_warning(rank, n):
+def test_unaveraged_steps_do_not_warn_while_an_exception_propagates(rank, n):
     handle = start_run("diloco", 2)[2]
 
     def fail():
@@ -114,7 +114,7 @@ assert not dist.get_rank(), "rank 1 crashes"
 """
 
 
-def test_a_process_that_exits_is_told_unless_it_has_crashed(tmp_path, monkeypatch):
+def test_process_exit_warns_of_unaveraged_steps_unless_it_crashed(tmp_path, monkeypatch):
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", LOOPBACK)
     command = [sys.executable, "-c", SCRIPT, (tmp_path / "store").as_uri()]
     processes = [subprocess.Popen([*command, str(rank)], stderr=subprocess.PIPE, text=True) for rank in range(2)]
