@@ -1,4 +1,4 @@
-"""What a step of GPT-2 costs one rank of a large NCCL job, in the exact counts of `benchmarks/cluster`."""
+"""Tests of the per-rank operation and traffic counts of a GPT-2 step in a large NCCL job (`benchmarks/cluster`)."""
 
 import functools
 import multiprocessing
@@ -24,7 +24,10 @@ OTHER_BLOCK_CODECS = ("int4", "fp8", "int2", "fp4", "sign", "ternary", "rotated"
 
 @pytest.fixture(scope="module")
 def measure(tmp_path_factory):
-    """Measures each case once. A fresh process forks for it, because this one may have threads and other devices."""
+    """Yield a cached function that measures one case.
+
+    It forks from a fresh process, because the test process may have threads and other devices.
+    """
     library = compile_device(tmp_path_factory.mktemp("null_device"))
     with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as pool:
 
@@ -39,13 +42,13 @@ def list_missed(case_bounds):
     return [str(bound) for bound in case_bounds if not bound.is_met]
 
 
-def test_the_counts_of_the_fp16_hook_are_those_of_its_all_reduces(measure):
+def test_fp16_hook_launch_and_traffic_counts_match_its_all_reduces(measure):
     cost = measure("fp16 hook", 64)
     assert (cost.launches, cost.p2p, cost.control, cost.peers, cost.sockets) == (13, 0, 0, 0, 0)
     assert cost.uplink == pytest.approx(63 / 64)
 
 
-def test_the_counts_of_a_ring_are_those_of_its_hops(measure):
+def test_ring_launch_and_traffic_counts_match_its_number_of_hops(measure):
     cost = measure("chain(bucketize(), ring_reduce())", 16)
     assert cost.launches > 0
     assert cost.launches % (2 * 15) == 0
@@ -64,7 +67,7 @@ def test_uplink_bytes_control_rounds_and_nccl_peers_are_bounded(measure, method,
 
 
 @pytest.mark.parametrize("world", [8, 32])
-def test_the_counts_between_shards_are_bounded(measure, world):
+def test_fsdp_int8_launch_and_traffic_counts_are_bounded(measure, world):
     cost = measure("fsdp int8", world)
     assert not list_missed(bounds.bound_host_counts("fsdp int8", cost, measure("fsdp", world)))
     assert not list_missed(bounds.bound_traffic("fsdp int8", world, cost))

@@ -1,4 +1,4 @@
-"""What a step asks of a GPU and its links in a large NCCL job, in the exact counts of `benchmarks/cluster`."""
+"""Tests of the GPU memory and link traffic of a step in a large NCCL job, as `benchmarks/cluster` counts them."""
 
 import functools
 import multiprocessing
@@ -21,13 +21,16 @@ pytestmark = [
 
 @pytest.fixture(scope="module")
 def record(tmp_path_factory):
-    """Records each case once. A fresh process forks for it, because this one may have threads and other devices."""
+    """Yield a cached function that records one case.
+
+    It forks from a fresh process, because the test process may have threads and other devices.
+    """
     library = compile_device(tmp_path_factory.mktemp("recording_device"), records=True)
     with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as pool:
         yield functools.cache(lambda case: pool.submit(record_training, library, case).result())
 
 
-def test_the_counts_of_stock_ddp_are_those_of_its_all_reduces(record):
+def test_stock_ddp_traffic_matches_the_all_reduce_formula(record):
     case = Case("llama1b", "ddp", STOCK)
     counts = count_step(record(case), case)
     assert (counts.rest, counts.within, counts.uplink) == pytest.approx((2, 2 * 7 / 8, 2 * 63 / 64), rel=1e-3)
@@ -43,7 +46,7 @@ def test_the_counts_of_stock_ddp_are_those_of_its_all_reduces(record):
     ],
     ids=str,
 )
-def test_the_stock_setting_sends_bfloat16_around_a_ring(record, case, passes):
+def test_stock_bf16_uplink_traffic_matches_the_ring_formula(record, case, passes):
     assert count_step(record(case), case).uplink == pytest.approx(passes / 2 * 63 / 64, rel=1e-3)
 
 

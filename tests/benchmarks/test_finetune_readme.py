@@ -15,7 +15,7 @@ class Model(nn.Linear):
 
 
 @on_ranks(2, name=TITLES)
-def test_each_contender_averages_the_gradients(rank: int, n: int, name: str) -> None:
+def test_each_readme_program_averages_the_gradients(rank: int, n: int, name: str) -> None:
     model = Model(2, 1)
     model.bias.requires_grad_(False)
     Training(read_programs()[name], model).take_step(torch.tensor([rank, 4.0]))

@@ -1,4 +1,4 @@
-"""The parts of benchmarks that choose what is reported, or that use the package's internals."""
+"""Tests of the benchmark code that selects the reported results, or that depends on the package's internals."""
 
 import math
 import re
@@ -17,7 +17,7 @@ from tests.support.ranks import on_ranks
 
 
 @pytest.mark.parametrize(("best", "trials"), [(1.0, 3), (0.25, 4), (4.0, 5)])
-def test_the_rate_search_ends_between_two_worse_rates(best, trials):
+def test_learning_rate_search_brackets_the_best_rate(best, trials):
     rates = [rate for _, rate in search_rate(lambda rate: math.log(rate / best) ** 2, 1.0)]
     assert min(rates) < rates[0] == best < max(rates)
     assert len(rates) == trials
@@ -30,7 +30,7 @@ def test_the_finalists_are_the_baselines_and_the_fastest_of_each_kind():
 
 
 @on_ranks(2, name=[name for name in CONTENDERS if name != ALONE])
-def test_the_replicas_of_a_race_are_equal_where_they_are_evaluated(rank, n, name):
+def test_race_benchmark_replicas_are_equal_at_evaluation_steps(rank, n, name):
     text, model = torch.arange(256, dtype=torch.uint8).repeat(4), race_training.Transformer(0)
     with mock.patch.object(race_training, "BATCH_SIZE", 1):
         progress = race_training.train(CONTENDERS[name], model, text, 1e-2, 0)
@@ -48,7 +48,7 @@ def test_plan_uses_the_codec_speeds_that_its_benchmark_measures(rank, n):
 
 
 @on_ranks(2)
-def test_long_links_tabulates_the_calls_that_it_times(rank, n):
+def test_long_links_benchmark_formats_its_timings_as_a_table(rank, n):
     results = {"latency": long_links.measure_latency(2, small=True), "loss": long_links.measure_loss(2, small=True)}
     assert [len(samples) for result in results.values() for samples in result["seconds"].values()] == [2] * 5
     text = distance.format_results(results)
@@ -56,7 +56,7 @@ def test_long_links_tabulates_the_calls_that_it_times(rank, n):
     assert "`dense` of 0.4 MB" in text
 
 
-def test_the_table_of_two_sites_estimates_the_distance_between_updates():
+def test_two_site_table_reports_the_relative_distance_between_weight_updates():
     update, noise = torch.randn(2, 10_000, generator=torch.Generator().manual_seed(1))
     run = {"seconds": [1.0], "initial_loss": 2.0, "loss": 1.0, "sites_agree": True}
     results = {

@@ -33,10 +33,10 @@ def test_a_slope_is_found_with_its_uncertainty():
     leak = slope(seconds, [2e8 + 1e4 * t + noise.gauss(0, 1e6) for t in seconds])  # 36 MB an hour
     assert leak["low"] < 36 < leak["high"]
     assert leak["low"] > 30
-    warm = slope(seconds, [min(2e8, 1e8 + 1e6 * t) for t in seconds])  # what is over in the first third does not count
+    warm = slope(seconds, [min(2e8, 1e8 + 1e6 * t) for t in seconds])  # growth in the first third is ignored
     assert warm["mb_per_hour"] == pytest.approx(0, abs=1e-6)
     assert math.isnan(slope([0.0], [1.0])["mb_per_hour"])
 
 
-def test_growth_is_that_of_the_rank_where_it_is_largest():
+def test_growth_reports_the_rank_with_the_largest_increase():
     assert growth([[5.0] * 100, [3.0] * 50 + [9.0] * 50]) == {"first": 3.0, "last": 9.0}

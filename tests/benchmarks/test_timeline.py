@@ -1,4 +1,4 @@
-"""The counts and the predicted time of small journals, against figures that are worked out by hand."""
+"""Tests of the counts and step times predicted from small traces of GPU events, against directly derived values."""
 
 import pytest
 
@@ -27,7 +27,7 @@ def make_journal(*entries):
     ],
     ids=["overlap", "wait for a collective", "shared device", "event", "host wait"],
 )
-def test_the_predicted_time(entries, seconds):
+def test_predicted_step_time_accounts_for_overlap_and_stream_waits(entries, seconds):
     assert predict_step(make_journal(STEP, *entries, END), MACHINE, tokens=1) == pytest.approx(seconds, abs=1e-3)
 
 
@@ -35,7 +35,7 @@ def test_the_predicted_time(entries, seconds):
     ("pattern", "ranks", "seconds"),
     [("all_gather", 4, 6), ("reduce_scatter", 8, 7), ("all_reduce", 8, 2 * 7), ("all_reduce", 4, 8)],
 )
-def test_a_ring_sends_all_chunks_but_one_over_the_uplink_and_two_nodes_use_a_tree(pattern, ranks, seconds):
+def test_collective_time_follows_the_ring_formula_or_a_tree_on_two_nodes(pattern, ranks, seconds):
     journal = make_journal(STEP, (0, "collective", pattern, 8, ranks, 2, "world", 1), END)
     assert predict_step(journal, MACHINE, tokens=1) == pytest.approx(seconds, abs=1e-3)
 
@@ -46,7 +46,7 @@ def test_a_collective_waits_for_the_start_of_the_previous_one_but_not_for_its_en
     assert predict_step(journal, MACHINE, tokens=1) == pytest.approx(4 + 3, abs=1e-3)
 
 
-def test_the_host_adds_its_cpu_time_once_and_each_launch():
+def test_host_time_is_cpu_time_plus_an_overhead_per_launch():
     kernels = [Entry(seconds * 10**9, 0, "kernel", ("triton::encode", 0)) for seconds in (2, 1, 3)]
     journal = [*make_journal(STEP), *kernels]
     assert predict_step(journal, MACHINE, tokens=1) == pytest.approx(3 * 2e-6)

@@ -10,7 +10,7 @@ from benchmarks.convergence.sampled_gradients import BATCHES, MODELS
 from benchmarks.harness.hooks import read_results
 
 
-def test_weighted_kinds_give_the_error_of_the_whole_model(monkeypatch):
+def test_weighted_block_samples_reproduce_the_error_of_the_whole_model(monkeypatch):
     monkeypatch.setattr(update_error, "RANKS", 2)
     monkeypatch.setattr(update_error, "STEPS", 4)
     monkeypatch.setattr(update_error, "WARMUP", 2)
@@ -29,7 +29,7 @@ def test_the_recorded_error_is_within_its_limit(name, limit):
     assert max(results[model]["adamw"][f'`"{name}"`']["error"] for model in MODELS) <= limit
 
 
-def test_the_pages_have_the_tables_of_the_recorded_results():
+def test_documented_tables_match_the_recorded_results():
     results = read_results("update_error")
     guide = (ROOT / "docs" / "compression.md").read_text(encoding="utf-8")
     assert update_error.format_adamw_table(results, update_error.MAIN) in guide
