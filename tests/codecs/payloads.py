@@ -25,7 +25,7 @@ def loss(codec: pc.Codec, x: Tensor, key: C.Key = KEY) -> Tensor:
 
 
 def rows(x: Tensor, block: int) -> Tensor:
-    """One block a row, the last filled up with zeros."""
+    """Reshape `x` to one block per row, padding the last block with zeros."""
     return torch.nn.functional.pad(x, (0, -x.numel() % block)).view(-1, block)
 
 

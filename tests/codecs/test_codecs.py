@@ -1,4 +1,4 @@
-"""What holds for every codec: payload size, purity, extreme values and invalid options."""
+"""Tests of properties that all codecs share: payload size, purity, extreme values and invalid options."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ from tests.support.codec_table import CODECS, KEY, SIZES, round_trip
 # Every codec --------------------------------------------------------------------------------------------------------
 
 
-def test_every_codec_is_in_the_table():
+def test_every_registered_codec_has_a_test_case():
     assert {codec.name for codec in CODECS} == pc.Codec.known.keys()
 
 
 @every_codec
-def test_packets_are_as_long_as_promised(codec):
+def test_payload_size_equals_wire_bytes(codec):
     assert codec.wire_bytes(0) == 0
     assert tuple(codec.wire_bytes(numel) for numel in (1, 9, 1000, 65537)) == SIZES[codec]
     for numel in (0, 1, 2, 3, 7, 8, 9, 31, 64, 65, 255, 256, 257, 1000, 65535, 65536, 65537, 200_003):
@@ -33,13 +33,13 @@ def test_packets_are_as_long_as_promised(codec):
             packet = codec.encode(x, KEY)
             assert packet.dtype == torch.uint8
             assert packet.shape == (codec.wire_bytes(numel),)
-            back = codec.decode(packet, numel, dtype)
-            assert back.dtype == dtype
-            assert back.shape == (numel,)
-            assert torch.isfinite(back).all()
+            decoded = codec.decode(packet, numel, dtype)
+            assert decoded.dtype == dtype
+            assert decoded.shape == (numel,)
+            assert torch.isfinite(decoded).all()
 
 
-def test_one_bit_is_one_bit():
+def test_sign_codec_packs_one_bit_per_element():
     assert C.sign().wire_bytes(9) == 2 + 4  # grace#3
     assert C.sign(block=8).wire_bytes(9) == 2 + 8
     assert C.bf16().wire_bytes(1) == 2  # hivemind PR 524
@@ -56,10 +56,10 @@ def test_encoding_is_a_pure_function(codec):
         before, rng, default = oracle.bits(x), torch.get_rng_state(), torch.get_default_dtype()
         packet = codec.encode(x, KEY)
         sent = oracle.bits(packet)
-        back = oracle.bits(codec.decode(packet, numel, torch.float32))
+        decoded = oracle.bits(codec.decode(packet, numel, torch.float32))
         torch.rand(3, generator=torch.Generator().manual_seed(9))
         assert oracle.bits(codec.encode(x, KEY)) == sent
-        assert oracle.bits(codec.decode(packet, numel, torch.float32)) == back
+        assert oracle.bits(codec.decode(packet, numel, torch.float32)) == decoded
         assert oracle.bits(x) == before
         assert oracle.bits(packet) == sent
         assert torch.equal(torch.get_rng_state(), rng)
@@ -94,14 +94,14 @@ def test_accumulate_is_decode_and_add(codec):
         for keep, alpha in ((1.0, 1.0), (0.5, 0.25), (1.0, 0.5), (0.25, 1.0)):
             into = start.clone()
             codec.accumulate(packet, into, keep, alpha)
-            off = into.double() - (keep * start.double() + alpha * decoded)
+            error = into.double() - (keep * start.double() + alpha * decoded)
             # Two additions may be rounded (sign adds 2 s and takes away s).
             size = start.abs().double() + 2 * decoded.abs().max()
-            assert (off.abs() <= 2 * oracle.eps(dtype) * size).all()
+            assert (error.abs() <= 2 * oracle.eps(dtype) * size).all()
 
 
 @every_codec
-def test_long_rows_decode_as_a_whole(codec):
+def test_decode_and_accumulate_agree_on_long_tensors(codec):
     x, start = real(LONG, 41), real(LONG, 42)
     packet = codec.encode(x, KEY)
     decoded = codec.decode(packet, LONG, torch.float32)
@@ -116,23 +116,23 @@ def test_long_rows_decode_as_a_whole(codec):
 
 @every_codec
 @pytest.mark.parametrize("numel", [0, 1, 9, 1000, LONG])
-def test_what_was_lost_is_booked_in_its_place(codec, numel):
+def test_add_residual_accumulates_the_compression_error(codec, numel):
     x, before = real(numel, 43), real(numel, 44)
     packet = codec.encode(x, KEY)
-    lost = x.double() - codec.decode(packet, numel, torch.float32).double()
+    error = x.double() - codec.decode(packet, numel, torch.float32).double()
     sent = oracle.bits(packet), oracle.bits(x)
     for keep, alpha in ((1.0, 4.0), (0.0, 3.0), (1.0, 1.0), (0.0, 1.0))[: 2 if numel == LONG else 4]:
         into = before.clone() if keep else torch.full((numel,), math.nan)
         codec.add_residual(packet, x, into, keep, alpha)
-        want = (before.double() if keep else 0) + alpha * lost
+        want = (before.double() if keep else 0) + alpha * error
         # The difference, its multiple, and the sum are rounded once each.
-        size = before.abs().double() + 3 * alpha * (x.abs().double() + lost.abs())
+        size = before.abs().double() + 3 * alpha * (x.abs().double() + error.abs())
         assert ((into.double() - want).abs() <= oracle.eps(torch.float32) * size).all()
     assert (oracle.bits(packet), oracle.bits(x)) == sent
 
 
 @every_codec
-def test_codecs_are_values(codec):
+def test_codecs_stay_equal_after_repr_pickle_and_deepcopy(codec):
     names = {name: getattr(C, name) for name in C.__all__}
     same = eval(repr(codec), names)
     for other in (same, pickle.loads(pickle.dumps(codec)), copy.deepcopy(codec)):
@@ -142,7 +142,7 @@ def test_codecs_are_values(codec):
     assert sum(codec == other for other in CODECS) == 1
 
 
-def test_names_of_plain_codecs():
+def test_codec_name_resolves_to_the_codec_with_default_options():
     for name in pc.Codec.known:
         assert C.by_name(name) == getattr(C, name)()
         assert pc.compress(name) == pc.compress(getattr(C, name)())
@@ -155,9 +155,9 @@ def test_names_of_plain_codecs():
 
 @pytest.mark.parametrize("bad", [math.nan, math.inf, -math.inf])
 @every_codec
-def test_what_is_not_finite_does_not_become_finite_silently(codec, bad):
+def test_nonfinite_input_stays_nonfinite_after_a_round_trip(codec, bad):
     if isinstance(codec, type(C.randk())):
-        codec = C.randk(1.0)  # of fewer it may well drop that one
+        codec = C.randk(1.0)  # a lower ratio may drop the non-finite element
     for numel in (1, 100, 70_001):
         x = torch.ones(numel)
         x[numel // 3] = bad
@@ -166,14 +166,14 @@ def test_what_is_not_finite_does_not_become_finite_silently(codec, bad):
 
 @every_codec
 def test_large_numbers_stay_finite(codec):
-    most = F32.max * (1 - 2.0**-9)
-    for x in (torch.tensor([most]), torch.tensor([most, -most, most / 2, 1.0] * 40)):
-        back = round_trip(codec, x)
-        assert torch.isfinite(back).all(), back[:4]
-        if "rotated" not in repr(codec):  # there the errors of one number go to all of its block
-            assert (back - x).double().abs().max() <= most
-            assert not (back.sign() * x.sign() < 0).any()
-        assert back.any() or "randk" in repr(codec)
+    largest = F32.max * (1 - 2.0**-9)
+    for x in (torch.tensor([largest]), torch.tensor([largest, -largest, largest / 2, 1.0] * 40)):
+        decoded = round_trip(codec, x)
+        assert torch.isfinite(decoded).all(), decoded[:4]
+        if "rotated" not in repr(codec):  # rotation spreads an element's error over its block
+            assert (decoded - x).double().abs().max() <= largest
+            assert not (decoded.sign() * x.sign() < 0).any()
+        assert decoded.any() or "randk" in repr(codec)
 
 
 @every_codec
@@ -182,26 +182,26 @@ def test_the_largest_number_does_not_overflow(codec):
 
 
 @every_codec
-def test_subnormals_get_no_worse_than_if_they_were_dropped(codec):
-    for most in (1, 2, 10, 100, 127, 128, 189, 190, 447, 448, 500, 670, 3000):
-        x = torch.tensor([most, -most, most // 2, 1, 0, -1], dtype=torch.float64) * SUB
+def test_error_on_subnormals_is_at_most_the_largest_input_magnitude(codec):
+    for largest in (1, 2, 10, 100, 127, 128, 189, 190, 447, 448, 500, 670, 3000):
+        x = torch.tensor([largest, -largest, largest // 2, 1, 0, -1], dtype=torch.float64) * SUB
         x = x.to(torch.float32)
-        off = loss(codec, x).abs()
-        assert torch.isfinite(off).all()
-        assert off.max() <= most * SUB, f"{most}: {(round_trip(codec, x) / SUB).tolist()}"
+        error = loss(codec, x).abs()
+        assert torch.isfinite(error).all()
+        assert error.max() <= largest * SUB, f"{largest}: {(round_trip(codec, x) / SUB).tolist()}"
         assert not (round_trip(codec, x)[:2].sign() * x[:2].sign() < 0).any()
 
 
 @pytest.mark.parametrize("codec", [C.int8(), C.int4(), C.fp8()], ids=repr)
-def test_mixed_magnitudes_across_blocks(codec):
+def test_blocks_of_very_different_magnitudes_keep_their_precision(codec):
     block = codec.block
     x = torch.cat([torch.full((block,), size) for size in (1e-38, 1e38, 1e-44, 0.0, 1.0)])
-    back = round_trip(codec, x)
-    assert torch.allclose(back[: 2 * block], x[: 2 * block], rtol=1e-5)
-    assert torch.allclose(back[3 * block :], x[3 * block :], rtol=1e-5)
+    decoded = round_trip(codec, x)
+    assert torch.allclose(decoded[: 2 * block], x[: 2 * block], rtol=1e-5)
+    assert torch.allclose(decoded[3 * block :], x[3 * block :], rtol=1e-5)
 
 
-# Mistakes -----------------------------------------------------------------------------------------------------------
+# Invalid arguments --------------------------------------------------------------------------------------------------
 
 
 def test_an_unknown_name_lists_the_known_ones():
@@ -229,25 +229,25 @@ def test_an_unknown_name_lists_the_known_ones():
         (lambda: C.randk("0.1"), "randk(ratio)"),
     ],
 )
-def test_bad_options(make, message):
+def test_invalid_codec_options_raise(make, message):
     with pytest.raises(ValueError, match=re.escape(message)):
         make()
 
 
-def test_what_is_no_codec():
+def test_non_codec_argument_raises_type_error():
     with pytest.raises(TypeError, match=r"values: expected a codec, or its name such as .*, got 3"):
         C.topk(0.1, values=3)
     with pytest.raises(TypeError, match=re.escape("compress(codec): expected a codec, or its name")):
         pc.compress(3)
 
 
-def test_a_packet_of_another_size_than_promised_is_an_error():
+def test_payload_size_that_differs_from_wire_bytes_raises():
     with pytest.raises(pc.PipelineError, match=r"packed 3 numbers.*wire_bytes promises 6"):
         pc.simulate(pc.chain(pc.compress(_Liar()), pc.all_gather_avg()), [torch.ones(3)] * 2)
 
 
 class _Liar(type(C.bf16())):  # type: ignore[misc]
-    """Promises another size than it packs."""
+    """A faulty codec whose payload is one byte shorter than `wire_bytes` reports."""
 
     def encode(self, x: Tensor, key: C.Key) -> Tensor:
         return super().encode(x, key)[:-1]
@@ -262,12 +262,12 @@ def test_each_chunk_has_a_scale_of_its_own(values: str):
         assert torch.allclose(row[row != 0], torch.tensor(size), rtol=0.5)
 
 
-def test_next_to_nothing_is_nothing():
+def test_fp4_rounds_a_tiny_value_to_zero():
     assert round_trip(C.fp4("e3m0"), torch.tensor([16.0, 1e-45, -16.0])).tolist() == [16.0, 0.0, -16.0]
 
 
 @pytest.mark.parametrize("values", [None, "int2"])
-def test_without_numpy_chunks_have_the_same_packets(values, monkeypatch):
+def test_chunked_topk_payload_is_identical_without_numpy(values, monkeypatch):
     codec, x = C.topk(1 / 16, chunk=256, values=values), torch.randn(3000, generator=torch.Generator().manual_seed(0))
     packet = codec.encode(x, KEY)
     decoded = codec.decode(packet, 3000, torch.float32)

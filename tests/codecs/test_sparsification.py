@@ -1,4 +1,4 @@
-"""`topk` and `randk`."""
+"""Tests of the sparsifying codecs `topk` and `randk`."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.support.codec_table import KEY, round_trip
 
 
 def positions_sent(codec: pc.Codec, x: Tensor) -> list[int]:
-    """Read from the packet itself, so that values that are zero count."""
+    """Return the indices in the encoded payload, which include selected elements whose value is zero."""
     width = 1 if x.numel() <= 256 else 2 if x.numel() <= 65536 else 4
     k = codec.wire_bytes(x.numel()) // (width + 4)
     head = bytes(codec.encode(x, KEY)[: k * width].tolist())
@@ -26,7 +26,7 @@ def positions_sent(codec: pc.Codec, x: Tensor) -> list[int]:
 
 
 def largest_by_sorting(x: Tensor, k: int) -> list[int]:
-    """Of equal ones the first."""
+    """Return the sorted indices of the `k` largest magnitudes; ties go to the lower index."""
     return sorted(x.abs().sort(descending=True, stable=True).indices[:k].tolist())
 
 
@@ -61,20 +61,20 @@ ADVERSARIES = {
 
 
 @pytest.mark.parametrize("name", ADVERSARIES)
-def test_topk_is_what_sorting_finds(name):
+def test_topk_selects_the_same_elements_as_sorting(name):
     x = ADVERSARIES[name]
     for ratio in (0.0001, 0.01, 0.1):
         k = max(1, math.floor(ratio * x.numel() + 0.5))
         codec = C.topk(ratio)
         want = largest_by_sorting(x, k)
         assert positions_sent(codec, x) == want
-        back = torch.zeros_like(x)
-        back[want] = x[want]
-        assert torch.equal(round_trip(codec, x), back)
+        decoded = torch.zeros_like(x)
+        decoded[want] = x[want]
+        assert torch.equal(round_trip(codec, x), decoded)
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
-def test_topk_takes_nan_for_the_largest(dtype):
+def test_topk_treats_nan_as_the_largest_magnitude(dtype):
     for numel, bad in ((10, [3]), (1000, [0, 999]), (LARGE, [5, 77_777, LARGE - 1]), (LARGE, range(0, LARGE, 3))):
         x = real(numel, 33, dtype)
         x[list(bad)] = -math.nan
@@ -92,22 +92,22 @@ def test_topk_sends_exactly_k():
         assert (round_trip(C.randk(ratio), real(numel)) != 0).sum() == k
 
 
-def test_topk_takes_ties_from_the_front():
+def test_topk_breaks_ties_by_lowest_index():
     assert round_trip(C.topk(0.5), torch.tensor([1.0, -1.0, 1.0, -1.0])).tolist() == [1.0, -1.0, 0.0, 0.0]
     assert round_trip(C.topk(0.5), torch.tensor([1.0, 2.0, -1.0, 1.0])).tolist() == [1.0, 2.0, 0.0, 0.0]
 
 
 @pytest.mark.parametrize(("numel", "width"), [(256, 1), (257, 2), (65536, 2), (65537, 4)])
-def test_positions_are_as_wide_as_they_must_be(numel, width):
+def test_topk_indices_use_the_narrowest_integer_type(numel, width):
     codec = C.topk(4 / numel)
     assert codec.wire_bytes(numel) == 4 * (width + 4)
     x = torch.zeros(numel)
-    where = sorted({0, 1, numel // 2 + 1, numel - 1})
-    x[where] = torch.tensor([5.0, -6.0, 7.0, -8.0])
+    indices = sorted({0, 1, numel // 2 + 1, numel - 1})
+    x[indices] = torch.tensor([5.0, -6.0, 7.0, -8.0])
     assert torch.equal(round_trip(codec, x), x)
 
 
-def test_topk_contracts_and_only_constants_reach_the_bound():
+def test_topk_error_reaches_the_contraction_bound_only_for_constant_input():
     for seed, numel, ratio in ((0, 100, 0.1), (1, 1000, 0.01), (2, 65537, 0.01), (3, 7, 0.5)):
         d, k = numel, max(1, math.floor(ratio * numel + 0.5))
         x = real(numel, seed, torch.float64)
@@ -116,32 +116,32 @@ def test_topk_contracts_and_only_constants_reach_the_bound():
         assert float((loss(C.topk(ratio), constant) ** 2).sum()) == 9 * (d - k)
 
 
-def test_values_go_through_their_own_codec():
+def test_topk_compresses_selected_values_with_the_values_codec():
     x = real(1000, 27)
     codec = C.topk(0.1, values="int8")
     assert codec == C.topk(0.1, values=C.int8())
-    back, where = round_trip(codec, x), largest_by_sorting(x, 100)
+    decoded, indices = round_trip(codec, x), largest_by_sorting(x, 100)
     s = float(x.abs().max())
-    assert torch.equal((back != 0).nonzero().view(-1), torch.tensor(where))
-    assert ((back - x)[where].abs() <= s / 254 * 1.0001).all()
+    assert torch.equal((decoded != 0).nonzero().view(-1), torch.tensor(indices))
+    assert ((decoded - x)[indices].abs() <= s / 254 * 1.0001).all()
     assert codec.wire_bytes(1000) == 200 + 104
 
 
 # randk --------------------------------------------------------------------------------------------------------------
 
 
-def test_randk_keeps_what_it_chose_and_nothing_else():
+def test_randk_preserves_k_elements_and_zeros_the_rest():
     x = real(50, 29)
     for step in range(20):
-        back = round_trip(C.randk(0.2), x, replace(KEY, step=step))
-        kept = back != 0
-        assert kept.sum() == 10
-        assert torch.equal(back[kept], x[kept])
+        decoded = round_trip(C.randk(0.2), x, replace(KEY, step=step))
+        is_kept = decoded != 0
+        assert is_kept.sum() == 10
+        assert torch.equal(decoded[is_kept], x[is_kept])
         scaled = round_trip(C.randk(0.2, unbiased=True), x, replace(KEY, step=step))
-        assert torch.allclose(scaled, back * 5, rtol=1e-6)
+        assert torch.allclose(scaled, decoded * 5, rtol=1e-6)
 
 
-def test_randk_chooses_evenly():
+def test_randk_samples_indices_uniformly():
     # Each position is kept with probability k/d: over N keys a binomial count, 5 deviations from N k/d at most.
     d, k, N = 40, 8, 1500
     x = torch.ones(d)
@@ -150,9 +150,9 @@ def test_randk_chooses_evenly():
     assert counts.sum() == N * k
     assert (counts - N * k / d).abs().max() <= 5 * deviation
     # Pairs too: positions are drawn without replacement, and not as a run of neighbours.
-    together = sum(float(round_trip(C.randk(k / d), x, C.Key(i, "w", 0, 0))[:2].prod()) for i in range(N))
+    pair_count = sum(float(round_trip(C.randk(k / d), x, C.Key(i, "w", 0, 0))[:2].prod()) for i in range(N))
     p = k / d * (k - 1) / (d - 1)
-    assert abs(together - N * p) <= 5 * math.sqrt(N * p * (1 - p))
+    assert abs(pair_count - N * p) <= 5 * math.sqrt(N * p * (1 - p))
 
 
 def test_topk_indices_beyond_int32_take_eight_bytes():

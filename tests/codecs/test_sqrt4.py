@@ -1,4 +1,4 @@
-"""sqrt4 has the levels and the packet that its reference gives, and its short name needs no state."""
+"""Tests that sqrt4 has the documented quantization levels and payload, and that the "sqrt4" pipeline is stateless."""
 
 import pytest
 import torch
@@ -13,14 +13,14 @@ STARTS = torch.tensor([0.0, 3, 10, 21, 36, 55, 78, 105]) + 0.125  # of each leve
 
 
 def list_boundaries():
-    """Return a block with a scale of 1: all levels, their first values, and the floats before those."""
+    """Return a block with scale 1 that holds all levels, their rounding thresholds, and the floats just below those."""
     sizes = torch.cat([LEVELS, STARTS, STARTS.nextafter(LEVELS[0])])
     return torch.cat([-sizes, sizes[(sizes > 0) & (sizes <= 91)]])
 
 
 @either_way
 @pytest.mark.parametrize("scale", [1.0, -1.0, 2.0**-119, -(2.0**121)])
-def test_each_value_gets_its_level(mode, scale):
+def test_values_round_to_the_expected_quantization_level(mode, scale):
     x = list_boundaries()
     expected = LEVELS[(x.abs()[:, None] >= STARTS).sum(1)] * x.sign()
     with mode():
@@ -28,7 +28,7 @@ def test_each_value_gets_its_level(mode, scale):
 
 
 @either_way
-def test_a_packet_is_signed_scales_and_then_pairs_of_codes(mode):
+def test_payload_holds_signed_scales_followed_by_two_codes_per_byte(mode):
     with mode():
         packet = pc.codecs.sqrt4(2).encode(torch.tensor([-120.0, 6, 240, 30, 0]), KEY)
     assert packet[:6].view(torch.bfloat16).tolist() == [1, -2, 0]
@@ -37,7 +37,7 @@ def test_a_packet_is_signed_scales_and_then_pairs_of_codes(mode):
 
 @either_way
 @pytest.mark.parametrize("block", [32, 7])
-def test_clamped_gradients_keep_both_signs_equally_large(mode, block):
+def test_equal_magnitudes_of_both_signs_are_preserved(mode, block):
     x = draw_values("normal", 1001, 0).sign()
     with mode():
         torch.testing.assert_close(round_trip(pc.codecs.sqrt4(block), x), x, rtol=2**-8, atol=0)
@@ -67,7 +67,7 @@ def test_small_gradients_survive_beside_an_outlier(mode, nodes, backend):
 
 
 @pytest.mark.parametrize("scale", [2.0**15, 2.0**16])
-def test_a_loss_scale_changes_no_bit(scale):
+def test_power_of_two_loss_scale_gives_bitwise_identical_results(scale):
     grads = [draw_values("normal", 1000, rank) for rank in range(3)]
     scaled = pc.simulate("sqrt4", [grad * scale for grad in grads], loss_scale=scale)
     assert torch.equal(scaled.trees[0] / scale, pc.simulate("sqrt4", grads).trees[0])

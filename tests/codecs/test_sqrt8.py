@@ -1,4 +1,4 @@
-"""sqrt8 rounds to the nearest signed square, and its short name needs no state."""
+"""Tests that the sqrt8 codec rounds to the nearest signed square, and that the "sqrt8" pipeline is stateless."""
 
 import contextlib
 
@@ -64,7 +64,7 @@ def test_an_overflow_reaches_all_ranks_and_no_other_leaf(mode, value):
 
 
 @pytest.mark.parametrize("scale", [2.0**15, 2.0**16])  # the root of an odd power of two is not exact
-def test_a_loss_scale_changes_no_bit(scale):
+def test_power_of_two_loss_scale_gives_bitwise_identical_results(scale):
     grads = [draw_values("normal", 1000, rank) for rank in range(3)]
     scaled = pc.simulate("sqrt8", [grad * scale for grad in grads], loss_scale=scale)
     assert torch.equal(scaled.trees[0] / scale, pc.simulate("sqrt8", grads).trees[0])

@@ -1,4 +1,4 @@
-"""All rows of a buffer are encoded at once, with the bytes that each row would have alone."""
+"""Tests that encoding all rows of a buffer in one call gives the same bytes as encoding each row separately."""
 
 import pytest
 import torch
@@ -15,19 +15,19 @@ DETERMINISTIC = [codec for codec in CODECS + MORE if not codec.draws]
 
 @pytest.mark.parametrize("codec", DETERMINISTIC, ids=repr)
 @pytest.mark.parametrize("least", [1, 77, 5000, 140_000])
-def test_a_stack_is_its_rows(codec, least):
-    fitted, width = fit_codec(codec, least)
+def test_batched_encoding_matches_encoding_each_row(codec, least):
+    stack_codec, width = fit_codec(codec, least)
     rows = torch.randn(3, width)
-    packet = fitted.encode(rows.view(-1), KEY)
-    alone = [fitted.encode(row, KEY) for row in rows]
-    decoded = torch.stack([fitted.decode(each, width, torch.float32) for each in alone])
+    packet = stack_codec.encode(rows.view(-1), KEY)
+    row_packets = [stack_codec.encode(row, KEY) for row in rows]
+    decoded = torch.stack([stack_codec.decode(each, width, torch.float32) for each in row_packets])
 
-    assert not isinstance(fitted, RowByRow)
-    assert fit_codec(fitted, width)[1] == width >= least
-    assert torch.equal(split_packet(fitted, packet, 3, width), torch.cat(alone))
-    assert torch.equal(join_packets(fitted, torch.cat(alone), 3, width), packet)
-    assert torch.equal(fitted.decode(packet, 3 * width, torch.float32), decoded.view(-1))
-    total = sum_packets(fitted, torch.cat(alone), 3, width, torch.float32, 0.25)
+    assert not isinstance(stack_codec, RowByRow)
+    assert fit_codec(stack_codec, width)[1] == width >= least
+    assert torch.equal(split_packet(stack_codec, packet, 3, width), torch.cat(row_packets))
+    assert torch.equal(join_packets(stack_codec, torch.cat(row_packets), 3, width), packet)
+    assert torch.equal(stack_codec.decode(packet, 3 * width, torch.float32), decoded.view(-1))
+    total = sum_packets(stack_codec, torch.cat(row_packets), 3, width, torch.float32, 0.25)
     torch.testing.assert_close(total.double(), decoded.double().sum(0) / 4, rtol=0, atol=1e-6)
 
 
@@ -37,18 +37,20 @@ def test_a_stack_is_its_rows(codec, least):
 def test_padding_costs_few_bytes_and_no_precision(name):
     codec = C.by_name(name)
     for least in (3000, 33_000, 70_000, 1_000_001):
-        fitted, width = fit_codec(codec, least)
-        assert fitted.wire_bytes(width) <= 1.065 * codec.wire_bytes(least)
+        stack_codec, width = fit_codec(codec, least)
+        assert stack_codec.wire_bytes(width) <= 1.065 * codec.wire_bytes(least)
     x = torch.randn(width)
-    ours, usual = ((each.decode(each.encode(x, KEY), width, x.dtype) - x).norm() for each in (fitted, codec))
-    assert ours < 1.01 * usual
+    stack_error, plain_error = (
+        (each.decode(each.encode(x, KEY), width, x.dtype) - x).norm() for each in (stack_codec, codec)
+    )
+    assert stack_error < 1.01 * plain_error
 
 
-def test_a_block_codec_from_elsewhere_keeps_its_blocks():
+def test_custom_block_codec_is_encoded_row_by_row_without_padding():
     class custom(type(C.int8())):
         pass
 
-    fitted, width = fit_codec(custom(), 77)
+    stack_codec, width = fit_codec(custom(), 77)
     rows = torch.randn(3, 77)
     assert width == 77
-    assert torch.equal(fitted.encode(rows.view(-1), KEY), torch.cat([C.int8().encode(row, KEY) for row in rows]))
+    assert torch.equal(stack_codec.encode(rows.view(-1), KEY), torch.cat([C.int8().encode(row, KEY) for row in rows]))

@@ -16,13 +16,13 @@ SAMPLES = 8_000
 POINTS = torch.tensor([1.0, -0.95, 0.9, 0.61, -0.43, 0.25, -0.1, 0.033, 0.004, -0.0007, 0.0, 0.5])
 
 
-def samples(codec: pc.Codec) -> Tensor:
-    """`POINTS` encoded many times, each in a block of its own, with numbers of their own drawn."""
+def draw_samples(codec: pc.Codec) -> Tensor:
+    """Return `SAMPLES` independent round trips of `POINTS`, one per row; each is encoded as a separate block."""
     return round_trip(codec, POINTS.repeat(SAMPLES)).double().view(SAMPLES, -1)
 
 
-def farthest(drawn: Tensor, variance: Tensor) -> tuple[float, float]:
-    """How many deviations the sample's mean and its mean square error are off, at worst, if that is the variance."""
+def compute_z_scores(drawn: Tensor, variance: Tensor) -> tuple[float, float]:
+    """Return the largest z-scores of the sample's bias and of its mean squared error, given the expected `variance`."""
     error = drawn - POINTS.double()
     slack = 1e-6  # of the scale in float32
     mean = (error.mean(0).abs() - slack).clamp(min=0) / (variance / SAMPLES).sqrt().clamp(min=1e-12)
@@ -52,8 +52,8 @@ UNBIASED = {
 @pytest.mark.parametrize("name", UNBIASED)
 def test_stochastic_rounding_is_unbiased_with_the_variance_of_its_formula(name):
     codec, variance = UNBIASED[name]
-    drawn = samples(codec)
-    off_mean, off_variance = farthest(drawn, variance)
+    drawn = draw_samples(codec)
+    off_mean, off_variance = compute_z_scores(drawn, variance)
     assert off_mean <= 5
     assert off_variance <= 5
     # QSGD, lemma 3.1, whole vectors: E |C(x) - x|^2 is the sum of the variances.
@@ -62,11 +62,13 @@ def test_stochastic_rounding_is_unbiased_with_the_variance_of_its_formula(name):
 
 
 @pytest.mark.parametrize("name", UNBIASED)
-def test_that_test_can_fail(name):
+def test_unbiasedness_check_detects_bias_and_wrong_variance(name):
     codec, variance = UNBIASED[name]
-    assert farthest(samples(replace(codec, stochastic=False)), variance)[0] > 50  # rounding to nearest is biased
-    assert farthest(samples(codec), variance * 1.2)[1] > 5  # another variance is noticed
-    assert farthest(samples(codec) * 1.02, variance)[0] > 5  # and another scale
+    assert (
+        compute_z_scores(draw_samples(replace(codec, stochastic=False)), variance)[0] > 50
+    )  # rounding to nearest is biased
+    assert compute_z_scores(draw_samples(codec), variance * 1.2)[1] > 5  # another variance is noticed
+    assert compute_z_scores(draw_samples(codec) * 1.02, variance)[0] > 5  # and another scale
 
 
 def test_randk_unbiased_has_the_variance_of_its_formula():
