@@ -1,4 +1,4 @@
-"""`python -m ptcollect doctor` and `bench`: on real ranks, on launches that are wrong, and what users type."""
+"""Tests of `python -m ptcollect doctor` and `bench`: argument parsing, real ranks, and misconfigured launches."""
 
 from __future__ import annotations
 
@@ -69,12 +69,12 @@ def command(*arguments: str, bound: float = 60, **environment: str) -> subproces
 @pytest.mark.parametrize(
     ("text", "size"), [("1", 1), ("4KiB", 4096), ("25MiB", 26214400), ("1.5 mb", 1500000), ("2GiB", 2147483648)]
 )
-def test_sizes(text: str, size: int):
+def test_size_strings_parse_to_bytes(text: str, size: int):
     assert size_in_bytes(text, "size") == size
 
 
 @pytest.mark.parametrize("text", ["", "MiB", "4 Kib s", "-4KiB", "0", "4TiBs", "nan"])
-def test_what_is_no_size_is_refused(text: str):
+def test_invalid_size_string_raises(text: str):
     with pytest.raises(ValueError, match=rf"size: expected .*size.*, got {re.escape(repr(text))}"):
         size_in_bytes(text, "size")
 
@@ -94,9 +94,9 @@ LARGE_BUCKETS = pc.bucketize("24MiB", device_cap="128MiB")
         ("partition({'*': ring_reduce()})", pc.partition({"*": pc.ring_reduce()})),
     ],
 )
-def test_pipelines(text: str, pipeline: pc.Pipeline):
+def test_pipeline_names_and_expressions_are_parsed(text: str, pipeline: pc.Pipeline):
     assert arguments.read_pipeline(text) == pipeline
-    assert arguments.read_pipeline(repr(pipeline)) == pipeline  # what is printed
+    assert arguments.read_pipeline(repr(pipeline)) == pipeline  # the repr parses too
 
 
 @pytest.mark.parametrize(
@@ -115,7 +115,7 @@ def test_pipelines(text: str, pipeline: pc.Pipeline):
         ("partition({**x})", "not a call, a public name or a literal"),
     ],
 )
-def test_what_is_no_pipeline_is_refused(text: str, message: str):
+def test_invalid_pipeline_expression_raises(text: str, message: str):
     with pytest.raises(ValueError, match=message):
         arguments.read_pipeline(text)
 
@@ -143,12 +143,12 @@ def test_shapes_are_read_from_json(tmp_path: Path):
             arguments.read_shapes(file)
 
 
-# What every rank says, judged without a network ---------------------------------------------------------------------
+# Checks of the ranks' reports, without a network --------------------------------------------------------------------
 
 
 def facts(rank: int, **changes: Any) -> Facts:
-    """Of rank `rank` of two, each on a host of its own, all well."""
-    well = Facts(
+    """Return the diagnostic `Facts` of one rank in a healthy two-host job, with `changes` applied."""
+    healthy = Facts(
         rank=rank,
         world_size=2,
         host=f"host{rank}",
@@ -164,7 +164,7 @@ def facts(rank: int, **changes: Any) -> Facts:
         cores=[*range(8)],
         threads=8,
     )
-    return dataclasses.replace(well, **changes)
+    return dataclasses.replace(healthy, **changes)
 
 
 CASES: dict[str, tuple[Callable[..., list[Finding]], list[Facts], str, str, str]] = {
@@ -298,24 +298,24 @@ CASES: dict[str, tuple[Callable[..., list[Finding]], list[Facts], str, str, str]
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_what_the_ranks_say(case: str):
-    check, everyone, level, what, fix = CASES[case]
-    (finding,) = check(everyone)
+def test_doctor_checks_report_the_expected_level_message_and_fix(case: str):
+    check, reports, level, what, fix = CASES[case]
+    (finding,) = check(reports)
     assert (finding.level, what in finding.what, fix in finding.fix) == (level, True, True), finding
     assert bool(finding.fix) == (level != "ok")
 
 
-def test_ranks_are_named_as_spans():
+def test_consecutive_ranks_are_formatted_as_ranges():
     assert ranks([5, 0, 1, 2]) == "ranks 0-2, 5"
 
 
 @pytest.mark.parametrize("n", range(1, 10))
-def test_in_a_tournament_every_two_ranks_meet_once(n: int):
+def test_round_robin_schedule_pairs_every_two_ranks_once(n: int):
     rounds = list(zip(*(opponents(rank, n) for rank in range(n)), strict=True))
     for peers in rounds:
         assert all(peer is None or peers[peer] == rank for rank, peer in enumerate(peers))
-    met = sorted((rank, peer) for peers in rounds for rank, peer in enumerate(peers) if peer is not None)
-    assert met == [(a, b) for a in range(n) for b in range(n) if a != b]
+    pairs = sorted((rank, peer) for peers in rounds for rank, peer in enumerate(peers) if peer is not None)
+    assert pairs == [(a, b) for a in range(n) for b in range(n) if a != b]
 
 
 # Environments -------------------------------------------------------------------------------------------------------
@@ -324,7 +324,7 @@ WELL = {"RANK": "1", "WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT
 
 
 @pytest.mark.parametrize("wrong", [{"RANK": ""}, {"RANK": "2"}, {"RANK": "one"}])
-def test_users_of_srun_are_not_sent_to_torchrun(wrong: dict[str, str]):
+def test_launch_error_under_slurm_gives_srun_advice_instead_of_torchrun(wrong: dict[str, str]):
     with pytest.raises(LaunchError, match=r"srun, set RANK=\$SLURM_PROCID") as raised:
         read_launch(WELL | {"SLURM_PROCID": "1"} | wrong)
     assert "torchrun" not in str(raised.value)
@@ -338,12 +338,12 @@ def test_users_of_srun_are_not_sent_to_torchrun(wrong: dict[str, str]):
         ({"RANK": "one"}, "RANK='one' is not a whole number"),
     ],
 )
-def test_environments_that_cannot_be(changes: dict[str, str], message: str):
+def test_invalid_launch_environment_raises(changes: dict[str, str], message: str):
     with pytest.raises(LaunchError, match=message):
         read_launch({**WELL, **changes})
 
 
-def test_a_store_that_nobody_hosts_is_named():
+def test_unreachable_store_raises_with_its_address():
     with pytest.raises(LaunchError, match=r"rank 1 reaches no store at MASTER_ADDR=127\.0\.0\.1 .*not started"):
         connect(read_launch({**WELL, "MASTER_PORT": str(free_port())}), 1.0)
     with pytest.raises(LaunchError, match=r"no[.]such[.]host[.]invalid is no name that this host can resolve"):
@@ -351,9 +351,9 @@ def test_a_store_that_nobody_hosts_is_named():
 
 
 def free_port() -> int:
-    with socket.socket() as taken:
-        taken.bind(("127.0.0.1", 0))
-        return int(taken.getsockname()[1])
+    with socket.socket() as probe:
+        probe.bind(("127.0.0.1", 0))
+        return int(probe.getsockname()[1])
 
 
 # Launches: three processes go through all of them -------------------------------------------------------------------
@@ -370,26 +370,26 @@ LAUNCHES: dict[str, dict[str, Any]] = {
 
 
 def go_through_launches(rank: int, n: int) -> dict[str, Any]:
-    """What each of the three ranks does, and what it was told."""
+    """Run the doctor on this rank for each scenario in `LAUNCHES`; return the exit codes and findings that it gets."""
     told = {}
     for name, launch in LAUNCHES.items():
         place = Launch(rank, n, "127.0.0.1", int(os.environ["MASTER_PORT"]), attempt=name)
-        mine = gather_facts(place, os.environ)
+        local_facts = gather_facts(place, os.environ)
         if launch.get("changed") == rank:
-            mine = dataclasses.replace(
-                mine, **{field: launch[field] for field in ("chosen", "torch", "world_size") if field in launch}
+            local_facts = dataclasses.replace(
+                local_facts, **{field: launch[field] for field in ("chosen", "torch", "world_size") if field in launch}
             )
         if launch.get("dies") == rank:
             from ptcollect.commands.diagnostics.meeting import Meeting
 
             meeting = Meeting(connect(place, TIMEOUT), place, TIMEOUT)
-            meeting.arrive(mine)
+            meeting.arrive(local_facts)
             meeting.decision()
             os._exit(7)
         with pytest.MonkeyPatch.context() as patch:
             if rank in launch.get("apart", ()):
-                patch.setattr(network, "_try_pair", unless_apart(launch["apart"], network._try_pair))
-            meeting, examination = examine(place, mine, TIMEOUT)
+                patch.setattr(network, "_try_pair", fail_between(launch["apart"], network._try_pair))
+            meeting, examination = examine(place, local_facts, TIMEOUT)
         if examination is None:
             assert meeting.dismissed(10 * TIMEOUT) in (0, 1)
             continue
@@ -399,8 +399,8 @@ def go_through_launches(rank: int, n: int) -> dict[str, Any]:
     return told
 
 
-def unless_apart(apart: tuple[int, int], connected: Callable[..., Any]) -> Callable[..., Any]:
-    """Sends between two ranks as before, unless it is these two."""
+def fail_between(apart: tuple[int, int], connected: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap the connection probe `connected`, so that it fails between the two ranks in `apart`."""
 
     def try_pair(meeting: Any, peer: int, pair: str, patience: float) -> Any:
         if {meeting.launch.rank, peer} == set(apart):
@@ -412,7 +412,7 @@ def unless_apart(apart: tuple[int, int], connected: Callable[..., Any]) -> Calla
 
 @pytest.fixture(scope="module")
 def told() -> dict[str, Any]:
-    """What rank 0 was told in each of `LAUNCHES`."""
+    """Return the doctor's exit code and findings on rank 0 for each scenario in `LAUNCHES`."""
     answers: list[dict[str, Any]] = on_each(3, go_through_launches, group=False, ends={2: 7})
     return answers[0]
 
@@ -429,21 +429,23 @@ def told() -> dict[str, Any]:
         ("a rank that dies", 1, ["rank 2 never reported back"]),
     ],
 )
-def test_the_doctor_finds(told: dict[str, Any], name: str, code: int, failures: list[str]):
-    found = told[name]
-    failed = [f"{finding['what']}" for finding in found["findings"] if finding["level"] == "failed"]
-    assert found["code"] == code
-    if name != "a rank that dies":  # there the pairs with it fail too
+def test_doctor_reports_the_expected_failures_for_each_launch(
+    told: dict[str, Any], name: str, code: int, failures: list[str]
+):
+    report = told[name]
+    failed = [f"{finding['what']}" for finding in report["findings"] if finding["level"] == "failed"]
+    assert report["code"] == code
+    if name != "a rank that dies":  # the probes to a dead rank fail too
         assert len(failed) == len(failures), failed
     for expected in failures:
         assert any(expected in what for what in failed), (expected, failed)
-    checks = {finding["check"] for finding in found["findings"]}
+    checks = {finding["check"] for finding in report["findings"]}
     on_the_network = {"pairs", "group", "all_reduce", "ring_reduce", "transport"}
     assert on_the_network <= checks if name in ("well", "another torch") else not {"ring_reduce"} & checks
 
 
 def examine_alone(rank: int, n: int, file: Path) -> tuple[int, str]:
-    with pytest.MonkeyPatch.context() as patch, contextlib.redirect_stdout(io.StringIO()) as shown:
+    with pytest.MonkeyPatch.context() as patch, contextlib.redirect_stdout(io.StringIO()) as output:
         for name in ("RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT"):
             patch.delenv(name)
         patch.delenv("TORCHELASTIC_USE_AGENT_STORE")
@@ -451,18 +453,18 @@ def examine_alone(rank: int, n: int, file: Path) -> tuple[int, str]:
         try:
             doctor(json_file=file)
         except typer.Exit as end:
-            return end.exit_code, shown.getvalue()
+            return end.exit_code, output.getvalue()
     pytest.fail("the doctor returned without an exit code")
 
 
-def test_the_doctor_alone_says_how_to_launch(tmp_path: Path):
+def test_doctor_without_a_launcher_prints_a_torchrun_command(tmp_path: Path):
     ((code, output),) = on_each(1, examine_alone, {"file": tmp_path / "found.json"}, group=False, new=True)
     assert code == 0, output
     assert "torchrun --nproc-per-node 4 -m ptcollect doctor" in output
     assert "warning device: without the C kernels" in output
-    found = json.loads((tmp_path / "found.json").read_text())
-    assert found["ok"]
-    assert [finding["check"] for finding in found["findings"]][:2] == ["environment", "ranks"]
+    report = json.loads((tmp_path / "found.json").read_text())
+    assert report["ok"]
+    assert [finding["check"] for finding in report["findings"]][:2] == ["environment", "ranks"]
 
 
 # bench --------------------------------------------------------------------------------------------------------------
@@ -473,17 +475,17 @@ SHAPES = {"a": [300], "b": [5, 7]}
 
 @pytest.fixture(scope="module")
 def measured(tmp_path_factory: pytest.TempPathFactory) -> tuple[subprocess.CompletedProcess[str], dict[str, Any]]:
-    """One run on two local ranks, and what it wrote."""
+    """Run `bench` once on two local ranks; return the completed process and its JSON output."""
     folder = tmp_path_factory.mktemp("bench")
     (folder / "shapes.json").write_text(json.dumps(SHAPES))
     options = ["--pipelines", ",".join(MEASURED), "--model-shapes", str(folder / "shapes.json"), "--repeats", "2"]
     options += ["--codecs", "int8", "--codec-size", "64KiB", "--json", str(folder / "out.json"), "--limit", "50"]
-    done = command("bench", "--local", "2", *options)
-    assert (folder / "out.json").exists(), done.stderr
-    return done, json.loads((folder / "out.json").read_text())
+    process = command("bench", "--local", "2", *options)
+    assert (folder / "out.json").exists(), process.stderr
+    return process, json.loads((folder / "out.json").read_text())
 
 
-def test_bench_counts_the_bytes_of_the_simulator(measured: tuple[Any, dict[str, Any]]):
+def test_bench_byte_counts_match_the_simulator(measured: tuple[Any, dict[str, Any]]):
     rows = {row["name"]: row for row in measured[1]["pipelines"]}
     assert list(rows) == ["dist.all_reduce", *MEASURED], "the order in which they were asked for"
     trees = [{name: torch.full(shape, rank + 1.0) for name, shape in SHAPES.items()} for rank in range(2)]
@@ -495,21 +497,21 @@ def test_bench_counts_the_bytes_of_the_simulator(measured: tuple[Any, dict[str, 
 
 
 @on_ranks(2)
-def test_the_slowest_rank_counts(rank: int, n: int):
+def test_bench_timings_are_identical_on_all_ranks(rank: int, n: int):
     times = measure_pipelines({"ring": pc.ring_reduce()}, {"a": (5,)}, 3, lambda turns, _: turns)
-    everyone: list[Any] = [None] * n
-    dist.all_gather_object(everyone, [time.seconds for time in times])
-    assert everyone[0] == everyone[1]  # two clocks never agree to the nanosecond by themselves
+    reports: list[Any] = [None] * n
+    dist.all_gather_object(reports, [time.seconds for time in times])
+    assert reports[0] == reports[1]  # two clocks never agree to the nanosecond by themselves
 
 
-def test_bench_relates_times_to_the_link(measured: tuple[Any, dict[str, Any]]):
-    found = measured[1]
-    assert found["world_size"] == 2
-    (_, forth), (back, _) = found["bandwidth"]
-    assert (found["bandwidth"][0][0], found["latency"][1][1]) == (None, None)
+def test_bench_reports_times_relative_to_the_bandwidth_limit(measured: tuple[Any, dict[str, Any]]):
+    report = measured[1]
+    assert report["world_size"] == 2
+    (_, forth), (back, _) = report["bandwidth"]
+    assert (report["bandwidth"][0][0], report["latency"][1][1]) == (None, None)
     assert min(forth, back) > 1e6
-    assert 0 <= found["message_overhead"] < 0.1
-    for row in found["pipelines"]:
+    assert 0 <= report["message_overhead"] < 0.1
+    for row in report["pipelines"]:
         limit = max(row["sent_bytes"][0] / forth, row["sent_bytes"][1] / back)
         assert row["limit_seconds"] == pytest.approx(limit, rel=1e-12)
         if not row["failed"]:
@@ -517,18 +519,18 @@ def test_bench_relates_times_to_the_link(measured: tuple[Any, dict[str, Any]]):
             assert len(samples) == 2
             assert row["seconds"]["median"] == pytest.approx(sum(samples) / 2)
             assert row["fraction"] == pytest.approx(limit / row["seconds"]["median"], rel=1e-12)
-            baseline = found["pipelines"][0]["seconds"]["samples"]
+            baseline = report["pipelines"][0]["seconds"]["samples"]
             expected = sum(ours / theirs for ours, theirs in zip(samples, baseline, strict=True)) / 2
             assert row["ratio"]["median"] == pytest.approx(expected)
 
 
 def test_bench_compares_with_a_bf16_all_reduce(measured: tuple[Any, dict[str, Any]]):
-    done, found = measured
-    int8 = found["pipelines"][2]
+    process, report = measured
+    int8 = report["pipelines"][2]
     ours, bf16 = int8["seconds"]["samples"], int8["bf16_seconds"]["samples"]
-    assert bf16 != found["pipelines"][0]["seconds"]["samples"]
+    assert bf16 != report["pipelines"][0]["seconds"]["samples"]
     ratio = (ours[0] / bf16[0] + ours[1] / bf16[1]) / 2
-    assert re.search(rf"\nint8 .* {ratio:.2f} +\d+ bytes", done.stdout)
+    assert re.search(rf"\nint8 .* {ratio:.2f} +\d+ bytes", process.stdout)
 
 
 def test_bench_prints_a_plan_command_that_runs(measured: tuple[Any, dict[str, Any]]):
@@ -539,16 +541,16 @@ def test_bench_prints_a_plan_command_that_runs(measured: tuple[Any, dict[str, An
 
 
 def test_bench_shows_what_failed_and_why(measured: tuple[Any, dict[str, Any]]):
-    done, found = measured
-    failed = found["pipelines"][-1]
+    process, report = measured
+    failed = report["pipelines"][-1]
     assert failed["failed"] == "rank 0: ValueError: the result of the first call is not finite"
     assert (failed["seconds"], failed["fraction"]) == (None, None)
-    assert done.returncode == 1
-    assert re.search(r"chain\(scale\(1e39\), ring_reduce\(\)\) +FAILED", done.stdout)
-    assert "FAILED chain(scale(1e39), ring_reduce()): rank 0: ValueError: the result" in done.stdout
+    assert process.returncode == 1
+    assert re.search(r"chain\(scale\(1e39\), ring_reduce\(\)\) +FAILED", process.stdout)
+    assert "FAILED chain(scale(1e39), ring_reduce()): rank 0: ValueError: the result" in process.stdout
 
 
-def test_bench_says_how_far_results_are_off(measured: tuple[Any, dict[str, Any]]):
+def test_bench_reports_the_numerical_error_of_each_pipeline(measured: tuple[Any, dict[str, Any]]):
     dense, int8 = measured[1]["pipelines"][1:3]
     assert 0 <= dense["off"] < 1e-6
     assert 1e-4 < int8["off"] < 5e-2  # 1/254 of a block's largest number, roughly
@@ -562,23 +564,23 @@ def test_bench_times_codecs(measured: tuple[Any, dict[str, Any]]):
         assert row["gigabytes_per_second"] == pytest.approx(65536 / row["seconds"]["median"] / 1e9)
 
 
-def benches(rank: int, n: int) -> None:
+def run_bench_with_stub_codecs(rank: int, n: int) -> None:
     def measure_codecs(*_: Any) -> list[Any]:
         assert not dist.is_initialized(), "the other ranks wait, and not for longer than the timeout"
         return []
 
-    with pytest.MonkeyPatch.context() as patch, contextlib.redirect_stdout(io.StringIO()) as shown:
+    with pytest.MonkeyPatch.context() as patch, contextlib.redirect_stdout(io.StringIO()) as output:
         patch.setattr("ptcollect.commands.bench.measure_codecs", measure_codecs)
         with contextlib.suppress(typer.Exit):
             bench(["dense"], "1KiB", repeats=1)
-    assert ("dense" in shown.getvalue()) == (rank == 0)
+    assert ("dense" in output.getvalue()) == (rank == 0)
 
 
-def test_nobody_waits_for_the_rank_that_times_codecs():
-    on_each(2, benches, group=False, new=True)
+def test_bench_times_codecs_after_destroying_the_process_group():
+    on_each(2, run_bench_with_stub_codecs, group=False, new=True)
 
 
-def test_the_limit_is_that_of_the_slowest_rank():
+def test_bandwidth_time_limit_is_set_by_the_slowest_rank():
     link = MeasuredLink([[None, 10.0, 40.0], [20.0, None, 5.0], [1.0, 2.0, None]], [], 0.0)
     assert link.limit([80, 10, 1]) == 2.0  # rank 0: 80 bytes at 40 bytes per second
     assert link.limit([80, 100, 1]) == 5.0
@@ -586,9 +588,9 @@ def test_the_limit_is_that_of_the_slowest_rank():
 
 
 def test_local_ranks_that_take_too_long_are_killed():
-    done = run(["bench", "--local", "2", "--limit", "1", "--repeats", "1000"])
-    assert done.exit_code == 1
-    assert "all ranks were killed" in done.stderr
+    process = run(["bench", "--local", "2", "--limit", "1", "--repeats", "1000"])
+    assert process.exit_code == 1
+    assert "all ranks were killed" in process.stderr
 
 
 @pytest.mark.parametrize(
@@ -604,10 +606,10 @@ def test_local_ranks_that_take_too_long_are_killed():
         (["bench", "--local", "2", "--codecs", "ring_reduce()"], "expected a codec, got"),
     ],
 )
-def test_what_bench_refuses(options: list[str], message: str):
-    done = run(options)
-    assert done.exit_code == 2
-    assert message in re.sub(r"[│\s]+", " ", done.output)
+def test_bench_rejects_invalid_arguments(options: list[str], message: str):
+    process = run(options)
+    assert process.exit_code == 2
+    assert message in re.sub(r"[│\s]+", " ", process.output)
 
 
 @pytest.mark.parametrize(
@@ -620,17 +622,17 @@ def test_what_bench_refuses(options: list[str], message: str):
         ),
     ],
 )
-def test_help(name: str, parts: list[str]):
-    done = run([name, "--help"])
-    assert done.exit_code == 0
+def test_help_lists_the_options_of_each_command(name: str, parts: list[str]):
+    process = run([name, "--help"])
+    assert process.exit_code == 0
     for part in parts:
-        assert part in done.output
+        assert part in process.output
 
 
 def run(options: list[str]) -> Any:
-    """The command line in this process, with room for its messages and no launcher."""
+    """Invoke the CLI in this process, with a wide terminal and without the launcher's environment variables."""
     app = typer.Typer()
     app.command("doctor")(doctor)
     app.command("bench")(bench)
-    nobody = dict.fromkeys(("RANK", "WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT"))
-    return CliRunner().invoke(app, options, env={**nobody, "COLUMNS": "200", "NO_COLOR": "1"})
+    unset_variables = dict.fromkeys(("RANK", "WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT"))
+    return CliRunner().invoke(app, options, env={**unset_variables, "COLUMNS": "200", "NO_COLOR": "1"})
