@@ -1,4 +1,4 @@
-"""Files and options as users write them."""
+"""Tests how the commands read and validate input files, options and output paths."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def invoke(command, *arguments, columns=250):
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-be"])
-def test_json_in_any_encoding(file, encoding):
+def test_json_files_load_in_utf8_and_utf16(file, encoding):
     file.write_text('{"bandwidth": "1gbit",\r\n"latency": "50 µs"}', encoding)
     assert pc.Link.load(file) == pc.Link(125e6, 50e-6)
     file.write_text('{"größe": [2, 3]}', encoding)
@@ -58,13 +58,13 @@ def test_json_in_any_encoding(file, encoding):
         (json.dumps(NODES | {"shared_uplink": "false"}), "without quotes"),
     ],
 )
-def test_mistakes_in_a_link_name_the_file(file, content, message):
+def test_errors_in_a_link_file_name_the_file(file, content, message):
     file.write_text(content)
     with pytest.raises(ValueError, match=f"mine.json: .*{message}"):
         pc.Link.load(file)
 
 
-def test_unknown_quantities_warn(file):
+def test_unknown_keys_in_link_and_speed_settings_warn(file):
     file.write_text('{"bandwidth": 1, "rtt": "20ms", "note": "office"}')
     with pytest.warns(UserWarning, match=r"mine.json: the keys \['rtt'\] have no effect"):
         pc.Link.load(file)
@@ -95,7 +95,7 @@ def test_any_json_is_read_or_the_error_names_the_file(file, content):
 
 
 @pytest.mark.filterwarnings("ignore:partition. the rule .* is never used")
-def test_patterns_stay_text(tmp_path):
+def test_special_characters_in_partition_patterns_are_printed_verbatim(tmp_path):
     pattern = "*.[qkv][/.]$a_$:smile:scale("
     pipeline = pc.partition({pattern: pc.ring_reduce(), "*": pc.ring_reduce()})
     result = invoke(plan, "--params", "1k", "--world", 2, "--pipelines", pipeline, "--plot", tmp_path / "p.svg")
@@ -140,7 +140,9 @@ def deny(**_):
         ("new.svg", "Permission denied"),
     ],
 )
-def test_an_output_that_cannot_be_written_is_reported_first(monkeypatch, command, arguments, option, path, reason):
+def test_an_unwritable_output_path_is_reported_before_the_command_runs(
+    monkeypatch, command, arguments, option, path, reason
+):
     Path("old.svg").touch()
     Path("link.svg").symlink_to("missing/out.svg")
     with monkeypatch.context() as patch:  # permissions do not stop root
@@ -152,7 +154,7 @@ def test_an_output_that_cannot_be_written_is_reported_first(monkeypatch, command
 
 
 @pytest.mark.usefixtures("no_work")
-def test_an_unknown_picture_format_is_reported_first():
+def test_an_unknown_plot_format_is_reported_before_the_command_runs():
     assert "--plot: expected a file name that ends in .png" in invoke(plan, *PLAN, "--plot", "out.txt").output
 
 

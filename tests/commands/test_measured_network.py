@@ -22,14 +22,14 @@ LEVELS = {  # by the node of each rank
 
 
 @on_ranks(4)
-def test_the_levels_follow_the_nodes(rank, n):
+def test_ranks_are_grouped_into_intra_node_and_inter_node_levels(rank, n):
     for nodes, levels in LEVELS.items():
         with mock.patch.dict(os.environ, GROUP_RANK=nodes[rank]):
             assert collectives.find_levels() == levels
 
 
 @on_ranks(4)
-def test_bus_rates_are_those_of_the_slowest_rank_and_a_slow_link_gets_a_small_buffer(rank, n):
+def test_bus_rates_come_from_the_slowest_rank_and_a_slow_link_gets_a_small_buffer(rank, n):
     def measure(groups, seconds):
         clock = itertools.count(step=seconds if rank == 3 else 0.001)
         with mock.patch.multiple(collectives, HOST_BUCKET=8192, read_clock=lambda _: next(clock)):
@@ -40,7 +40,7 @@ def test_bus_rates_are_those_of_the_slowest_rank_and_a_slow_link_gets_a_small_bu
 
 
 def make_results(nodes, all_to_all=1e9):
-    """Return results in which a pair has 24 Gbit/s, and a rank in an all-reduce 8 Gbit/s."""
+    """Return fake `bench` results with 24 Gbit/s between each pair of ranks and 8 Gbit/s per rank in an all-reduce."""
     rates = {"bytes": 1 << 27, "all_reduce": 1e9, "all_to_all": all_to_all, "all_gather": 1e9}
     link = {"bandwidth": [[3e9] * 4] * 4, "latency": [[15e-6] * 4] * 4, "message_overhead": 5e-6}
     levels = {"levels": LEVELS[nodes], "collectives": dict.fromkeys(LEVELS[nodes], rates)}
@@ -65,7 +65,7 @@ def plan_from_file(tmp_path):
         ("0123", ": 8 Gbit/s"),
     ],
 )
-def test_the_command_and_the_file_give_plan_the_rate_of_the_collectives(plan_from_file, nodes, network):
+def test_plan_gets_the_measured_collective_rate_from_the_suggested_command_or_the_file(plan_from_file, nodes, network):
     results = make_results(nodes)
     options = format_plan_command(results, 500_000).removeprefix("python -m ptcollect plan").split()
     for output in (invoke(plan, *options, "--pipelines", "dense").output, plan_from_file(results)):
@@ -83,7 +83,7 @@ def test_the_command_and_the_file_give_plan_the_rate_of_the_collectives(plan_fro
         ("--inside-bandwidth 5gbit", "8 Gbit/s, 20 µs round trip\nNot used: --inside-bandwidth."),
     ],
 )
-def test_a_measured_node_in_another_job(plan_from_file, options, expected):
+def test_plan_applies_a_single_node_measurement_to_other_cluster_layouts(plan_from_file, options, expected):
     assert expected in plan_from_file(make_results("0000"), options)
 
 
@@ -91,7 +91,7 @@ def test_a_slow_all_to_all_is_reported(plan_from_file):
     assert "reach 20% of the all-reduce's rate" in plan_from_file(make_results("0000", all_to_all=1e9 / 9))
 
 
-def test_without_collectives_the_pairs_count(plan_from_file):
+def test_pairwise_bandwidth_is_used_when_no_collectives_were_measured(plan_from_file):
     results = make_results("0011") | {"collectives": {}}
     assert "--bandwidth 3000MB/s" in format_plan_command(results, None)
     del results["collectives"], results["levels"]  # as earlier releases wrote it

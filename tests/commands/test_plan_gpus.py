@@ -35,7 +35,7 @@ def close(value):
 
 
 @pytest.mark.parametrize(("compute", "exposed"), [("0s", 0.192), ("90ms", 0.192 - 0.04), ("900ms", 0.192 / 3)])
-def test_backward_hides_what_fits_between_the_output_layer_and_the_embedding(run, compute, exposed):
+def test_transfer_overlaps_backward_between_the_output_layer_and_the_embedding(run, compute, exposed):
     rows, _ = run(*NODES, "--compute", compute, "--pipelines", "bf16")
     casts = 2 * (4 + 2) * 96e6 / 1000e9
     assert rows[STOCK]["stages"] == close({"transfer": exposed, "device": casts})
@@ -43,7 +43,7 @@ def test_backward_hides_what_fits_between_the_output_layer_and_the_embedding(run
     assert rows["bf16"]["seconds"] == close(exposed + casts)
 
 
-def test_low_rank_and_rounds_hide_nothing(run):
+def test_low_rank_and_diloco_transfers_do_not_overlap_compute(run):
     options = (
         *NODES,
         "--inside-bandwidth",
@@ -57,7 +57,7 @@ def test_low_rank_and_rounds_hide_nothing(run):
 
 
 @pytest.mark.parametrize(("inside", "seconds"), [("10GB/s", INT8_BYTES / 1e9), ("1GB/s", 0.75 * (0.384 + 0.0975))])
-def test_the_slower_of_the_two_links_decides(run, inside, seconds):
+def test_the_slower_of_the_intra_and_inter_node_links_sets_the_transfer_time(run, inside, seconds):
     rows, _ = run(*NODES, "--inside-bandwidth", inside, "--pipelines", "int8")
     assert rows["int8"]["stages"]["transfer"] == close(seconds)
 
@@ -67,13 +67,13 @@ def test_a_node_has_nvlink_by_default(run):
     assert rows[STOCK]["stages"]["transfer"] == close(2 * 7 / 8 * 192e6 / 230e9)
 
 
-def test_without_nodes_each_gpu_has_a_link_and_the_output_says_so(run):
+def test_without_ranks_per_node_plan_assumes_and_reports_one_link_per_gpu(run):
     rows, output = run("--bandwidth", "1GB/s", "--pipelines", "dense")
     assert rows[STOCK]["stages"]["transfer"] == close(2 * 7 / 8 * 0.192)
     assert "a link of its own, and no NVLink" in output
 
 
-def test_a_measured_link_counts_with_its_slowest_pair(run, tmp_path):
+def test_the_slowest_pair_of_a_measured_link_sets_the_transfer_time(run, tmp_path):
     rates = [[1e11 if a // 4 == b // 4 else 2e9 for b in range(8)] for a in range(8)]
     rates[6][1] = 1e9
     pc.Link(rates).save(tmp_path / "link.json")
@@ -87,7 +87,7 @@ def test_measured_codec_speeds_replace_the_memory_bandwidth(run, tmp_path):
     assert rows["bf16"]["stages"]["device"] == close(0.096 + 0.048)
 
 
-def test_on_more_than_two_nodes_the_uplink_carries_a_ring_of_all_ranks(run):
+def test_transfer_time_on_more_than_two_nodes_follows_the_ring_formula(run):
     rows, _ = run(*NODES, "--world", 16, "--pipelines", "dense")
     assert rows[STOCK]["stages"]["transfer"] == close(2 * 15 / 16 * 0.192)
 
@@ -98,7 +98,7 @@ def test_on_fast_links_the_host_takes_a_millisecond_for_each_collective(run):
     assert rows["sqrt8"]["stages"]["host"] == close(4e-3 + 3e-4)
 
 
-def test_with_bfloat16_parameters_the_stock_setting_is_plain_ddp(run):
+def test_with_bfloat16_parameters_the_baseline_is_plain_ddp(run):
     rows, output = run(*NODES, "--param-dtype", "bfloat16", "--compute", "1s", "--pipelines", "dense")
     assert rows[STOCK]["stages"] == close({"transfer": 0.192 / 3, "device": 0})
     assert rows["dense"]["bytes"] == close(2 * 7 / 8 * 192e6)
@@ -115,7 +115,7 @@ def test_fsdp_gathers_twice_around_a_ring_and_encodes_gradients_only_between_nod
 
 
 @pytest.mark.parametrize("nodes", [(), ("--ranks-per-node", 8, "--inside-bandwidth", "1GB/s")])
-def test_fsdp_in_one_level_encodes_between_all_ranks(run, nodes):
+def test_fsdp_without_a_node_hierarchy_compresses_gradients_between_all_ranks(run, nodes):
     rows, _ = run("--wrapper", "fsdp", "--bandwidth", "1GB/s", *nodes)
     assert rows["sqrt8"]["stages"]["transfer"] == close(7 / 8 * (2 * 0.192 + INT8_BYTES / 1e9))
 
@@ -126,7 +126,7 @@ def test_under_fsdp_forward_and_backward_each_hide_only_their_own_transfer(run):
     assert rows["sqrt8"]["stages"]["transfer"] == close(forward + backward)
 
 
-def test_weights_are_compressed_in_every_row_but_the_stock_one(run):
+def test_the_weights_option_applies_to_every_pipeline_except_the_baseline(run):
     rows, output = run(*FSDP, "--weights", "int8", "--compute", "1us")
     assert rows[STOCK]["seconds"] == close(3 * 0.168)
     assert rows["sqrt8"]["stages"]["transfer"] == close((2 * 7 / 8 + 1 / 2) * INT8_BYTES / 1e9)
@@ -136,7 +136,7 @@ def test_weights_are_compressed_in_every_row_but_the_stock_one(run):
 
 
 @pytest.mark.parametrize("wrapper", ["ddp", "hsdp"])
-def test_only_the_last_micro_batch_hides_the_gradients(run, wrapper):
+def test_only_the_last_micro_batch_overlaps_the_gradient_transfer(run, wrapper):
     rows, output = run(
         *NODES, "--wrapper", wrapper, "--compute", "900ms", "--micro-batches", 10, "--pipelines", "dense"
     )
@@ -175,7 +175,7 @@ def test_the_default_advice_is_sqrt8_and_names_its_assumption(run):
 
 
 @pytest.mark.parametrize("backend", ["nccl", "gloo"])
-def test_sqrt4_is_named_next_only_where_the_link_limits_sqrt8(run, backend):
+def test_sqrt4_is_suggested_only_when_sqrt8_is_bandwidth_bound(run, backend):
     job = ("--backend", backend, "--params", "11M", "--world", 2, "--bandwidth", "2200kB/s")
     _, output = run(*job, "--compute", "1ms")
     assert re.search(r"try sqrt4 next, at 0\.55 of .* Muon", output)  # 4.5 bits over 8.125
@@ -184,7 +184,7 @@ def test_sqrt4_is_named_next_only_where_the_link_limits_sqrt8(run, backend):
     assert "try sqrt4" not in run(*job, "--compute", "100s", "--pipelines", "sqrt8,sqrt4")[1]
 
 
-def test_sqrt4_is_not_named_where_one_machine_is_faster(run):
+def test_sqrt4_is_not_suggested_when_one_machine_is_faster(run):
     job = ("--params", "500k", "--world", 2, "--bandwidth", "100kB/s", "--compute", "1ms")
     _, output = run("--backend", "gloo", *job, "--pipelines", "sqrt8,sqrt4")
     assert "train on one machine" in output
@@ -192,17 +192,17 @@ def test_sqrt4_is_not_named_where_one_machine_is_faster(run):
 
 
 @pytest.mark.parametrize("weights", ["sqrt8", "int8"])
-def test_coarser_weights_than_sqrt8_get_a_caution(run, weights):
+def test_a_weight_codec_less_precise_than_sqrt8_gets_a_warning(run, weights):
     _, output = run(*NODES, "--compute", "10ms", "--wrapper", "fsdp", "--weights", weights)
     assert ("prefer --weights sqrt8" in output) == (weights == "int8")
 
 
-def test_sqrt4_wins_over_a_codec_that_loses_more(run):
+def test_sqrt4_is_recommended_over_a_lossier_codec(run):
     _, output = run(*NODES, "--compute", "10ms", "--pipelines", "sqrt4,sign")
     assert "pc.attach('sqrt4', model, optimizer)\nit may need a few percent more steps" in output
 
 
-def test_under_hsdp_only_a_mean_that_runs_unit_by_unit_overlaps(run):
+def test_under_hsdp_only_a_reducer_that_runs_per_fsdp_unit_overlaps_backward(run):
     gathered = 'chain(bucketize(), compress("sqrt8"), all_gather_avg())'
     rows, _ = run(*NODES, "--wrapper", "hsdp", "--compute", "1s", "--pipelines", f"sqrt8,{gathered}")
     assert rows["sqrt8"]["stages"]["transfer"] == close(INT8_BYTES / 1e9 / 3)
@@ -229,13 +229,13 @@ def test_under_hsdp_a_rank_sends_its_shard_in_bfloat16(run):
     ],
     ids=["nodes", "one node", "hsdp", "bfloat16", "fsdp", "fsdp on one node"],
 )
-def test_a_rank_keeps_only_the_state_of_what_it_handles(run, options, copies):
+def test_predicted_state_size_covers_only_the_ranks_share_of_the_gradient(run, options, copies):
     rows, _ = run(*options, "--pipelines", ",".join(copies))
     assert {name: rows[name]["state_bytes"] / 384e6 for name in copies} == close(copies)
     assert (rows[STOCK]["state_bytes"], rows[STOCK]["peak_bytes"]) == (0, 0)
 
 
-def test_on_one_node_a_step_of_int8_holds_its_packets_and_no_second_residual(run):
+def test_int8_peak_memory_on_one_node_includes_payloads_but_no_second_residual(run):
     rows, _ = run("--ranks-per-node", 8, "--pipelines", "int8,topk")
     buckets = 256 * 2**20
     assert rows["int8"]["peak_bytes"] == close(96e6 * 260 / 256 + buckets)
@@ -253,12 +253,12 @@ def test_every_rank_keeps_the_whole_residual_of_low_rank(run):
 
 
 @pytest.mark.parametrize(("wrapper", "code"), [("ddp", "bf16_compress_hook"), ("hsdp", "reduce_dtype=torch.bfloat16")])
-def test_a_small_gain_keeps_the_stock_setting(run, wrapper, code):
+def test_stock_pytorch_is_recommended_when_the_speedup_is_small(run, wrapper, code):
     _, output = run(*NODES, "--wrapper", wrapper, "--compute", "1s", "--pipelines", "int8")  # 1,034 ms against 1,065
     assert re.search(rf"^keep the stock setting:\n  .*\n  .*{code}", output, re.MULTILINE)
 
 
-def test_a_clear_gain_names_the_line_and_what_changes_the_optimization(run):
+def test_advice_for_a_clear_speedup_gives_the_attach_call_and_convergence_caveats(run):
     _, output = run(*NODES, "--compute", "300ms", "--pipelines", "int8,low_rank,diloco")  # 334 ms against 365
     # Two residuals of 96 MB, and two buckets of 128 MiB.
     assert "use int8: 0.91 of the stock step time, and 460.4 MB more memory" in output
@@ -268,18 +268,18 @@ def test_a_clear_gain_names_the_line_and_what_changes_the_optimization(run):
     assert "if memory is short, 'sqrt8'" in output
 
 
-def test_local_steps_and_low_rank_never_win(run):
+def test_local_steps_and_low_rank_are_never_recommended(run):
     _, output = run(*NODES, "--compute", "300ms", "--pipelines", "low_rank,diloco")
     assert "keep the stock setting" in output
 
 
-def test_a_line_whose_convergence_is_unknown_wins_with_a_caution(run):
+def test_a_pipeline_with_unknown_convergence_is_recommended_with_a_caution(run):
     _, output = run(*NODES, "--compute", "300ms", "--pipelines", "int4")
     assert "\n  pc.attach('int4'" in output
     assert "compare the loss" in output
 
 
-def test_ranks_that_differ_are_all_simulated(run):
+def test_all_ranks_are_simulated_for_an_asymmetric_reducer(run):
     rows, _ = run("--params", "1000", "--pipelines", "gather_avg()")
     assert rows["gather_avg()"]["bytes"] == 4000
     assert "no overlap is counted" in rows["gather_avg()"]["warnings"][-1]
@@ -292,7 +292,7 @@ def test_the_warnings_name_latency_and_excess_bytes(run):
     assert rows[wide]["warnings"][0].startswith("sends 2 times the bytes of a dense ring")
 
 
-def test_the_chart_has_the_stock_setting(run, tmp_path):
+def test_the_chart_includes_the_stock_pytorch_baseline(run, tmp_path):
     run(*NODES, "--pipelines", "dense", "--plot", tmp_path / "chart.svg")
     assert STOCK in (tmp_path / "chart.svg").read_text()
 
@@ -322,13 +322,13 @@ def test_the_chart_has_the_stock_setting(run, tmp_path):
         (("--world", 0), "plan(world)"),
     ],
 )
-def test_wrong_options_are_named(options, message):
+def test_invalid_options_exit_with_a_usage_error(options, message):
     result = invoke(plan, *JOB, *options)
     assert result.exit_code == 2
     assert message in result.output
 
 
-def test_under_hsdp_the_peak_includes_the_results_that_wait(run):
+def test_hsdp_peak_memory_includes_pending_results(run):
     mapped = "chain(bucketize(), average(), scale(2.0))"
     rows, _ = run(*NODES, "--wrapper", "hsdp", "--param-dtype", "bfloat16", "--pipelines", f"sqrt8,{mapped}")
     assert rows["sqrt8"]["peak_bytes"] == close((384e6 + INT8_BYTES) / 4)  # float32 buffers, and the packets

@@ -1,4 +1,4 @@
-"""`plan` uses each rate that it is given, or says that it does not.
+"""Tests that `plan` uses each bandwidth and latency option, or reports the option as unused.
 
 A ring of four ranks sends 1.5 times the gradient. For 500,000 parameters in float32, that takes 3 s at 1 MB/s.
 """
@@ -23,7 +23,7 @@ def link_files(tmp_path, monkeypatch):
 
 
 def run_plan(options):
-    """Return the seconds of the dense row, and the output."""
+    """Run `plan` with `options`; return the dense pipeline's predicted seconds, and the printed output."""
     job = "--backend nccl --params 500k --world 4 --pipelines dense --json rows.json"
     result = invoke(plan, *job.split(), *options.split())
     assert result.exit_code == 0, result.output
@@ -41,7 +41,7 @@ def run_plan(options):
         ("--ranks-per-node 4 --link flat.json", "0 µs"),
     ],
 )
-def test_one_node_has_the_rate_that_is_given(options, latency, backend):
+def test_a_single_node_plan_uses_the_given_bandwidth(options, latency, backend):
     seconds, output = run_plan(f"{options} --backend {backend}")
     assert seconds == pytest.approx(3, rel=0.01)
     assert f"\nOne node: 8 Mbit/s, {latency} round trip\n" in output
@@ -74,7 +74,7 @@ def test_an_ambiguous_rate_for_one_node_is_an_error():
         ("--backend gloo", "--memory-bandwidth 5MB/s"),
     ],
 )
-def test_an_option_without_effect_is_named(options, unused):
+def test_an_option_without_effect_is_reported_as_unused(options, unused):
     (seconds, output), (same_seconds, noted) = run_plan(options), run_plan(f"{options} {unused}")
     assert seconds == same_seconds
     assert "Not used" not in output
@@ -91,11 +91,11 @@ def test_an_option_without_effect_is_named(options, unused):
         ("--ranks-per-node 2 --backend gloo", False),
     ],
 )
-def test_it_says_when_it_assumes_nvlink(options, assumes_nvlink):
+def test_the_output_reports_when_nvlink_is_assumed(options, assumes_nvlink):
     assert ("assumes NVLink" in run_plan(options)[1]) == assumes_nvlink
 
 
-def test_the_chart_of_one_node_varies_the_size_of_that_node(monkeypatch):
+def test_the_single_node_chart_varies_the_number_of_gpus_in_the_node(monkeypatch):
     drawn = {}
     monkeypatch.setattr("ptcollect.commands.plan._draw", lambda *arguments: drawn.update(arguments[-1]))
     run_plan("--inside-bandwidth 1MB/s --plot chart.svg")

@@ -44,7 +44,7 @@ def test_the_output_fits_with_one_line_per_row_and_explains_its_marks(run_plan, 
     assert ("*" in table) == ("* Local steps" in legend)
 
 
-def test_the_title_and_the_cells(run_plan):
+def test_the_table_shows_the_expected_title_and_cell_values(run_plan):
     _, output = run_plan("--params 1M --world 2 --bandwidth 8mbit --latency 50us --pipelines dense,bf16,int8")
     assert output.startswith("Predicted step for 1M parameters on 2 ranks\nNetwork: 8 Mbit/s, 50 µs round trip\n")
     assert re.search(r"\ndense +4 s +1 +4 .* none\n", output)
@@ -52,7 +52,7 @@ def test_the_title_and_the_cells(run_plan):
     assert re.search(r"\nint8 .* fed back\n", output)
 
 
-def test_the_default_diloco_is_the_recipe_and_has_a_time_to_loss(run_plan):
+def test_the_default_table_includes_the_diloco_recipe_with_its_steps_to_target_loss(run_plan):
     rows, _ = run_plan(JOBS["time to loss"])
     (row,) = (row for row in rows if row["name"] == "recipes.diloco(20)")
     assert row["pipeline"] == repr(pc.recipes.diloco(20))
@@ -60,7 +60,7 @@ def test_the_default_diloco_is_the_recipe_and_has_a_time_to_loss(run_plan):
 
 
 @pytest.mark.parametrize("backend", ["gloo", "nccl"])
-def test_a_long_pipeline_has_a_label_and_can_be_copied(run_plan, backend):
+def test_a_long_pipeline_gets_a_footnote_label_and_is_printed_unwrapped(run_plan, backend):
     text = 'chain(error_feedback(), bucketize("24MiB", device_cap="128MiB"), compress("int8"), average())'
     job = f"--params 100k --world 4 --bandwidth 1mbit --compute 2s --backend {backend}"
     rows, output = run_plan(job, "--pipelines", text)
@@ -77,10 +77,10 @@ def test_the_legend_says_when_traffic_includes_the_links_within_a_node(run_plan,
 
 
 def test_the_process_prints_nothing_after_the_advice():
-    """Triton, which comes with torch's CUDA build, reports as leaks the objects that are not collected at exit."""
+    """No leak report may follow at exit; Triton, part of torch's CUDA build, prints one for uncollected objects."""
     output = scripts.run("-m", "ptcollect", "plan", "--params", "82M", "--world", "4", "--pipelines", "dense")
     assert output.endswith("pass --codec-speed to add it.\n")
 
 
-def test_a_time_has_no_exponent():
+def test_times_are_formatted_without_scientific_notation():
     assert "1.14 s to launch the messages, and the network 1000 ms" in describe_host_limit(pc.average(), 1.14, 0.9999)
