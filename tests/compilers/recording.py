@@ -17,7 +17,7 @@ from ptcollect.kernels.row import Row
 
 @dataclass(frozen=True)
 class Call:
-    """A call and what the installed library made of it."""
+    """A recorded call of a C kernel, with the result that the installed library produced."""
 
     name: str
     request: bytes
@@ -27,7 +27,7 @@ class Call:
 
 
 class _Recorder:
-    """Stands in for the library."""
+    """A proxy for the C kernel library that records each call."""
 
     def __init__(self) -> None:
         self.calls: list[Call] = []
@@ -90,7 +90,7 @@ def _round_up(size: int) -> int:
 
 
 def record_calls(function: Callable[[], object]) -> list[Call]:
-    """Run `function` on the installed kernels, with one thread, and return its calls of them."""
+    """Run `function` on the installed C kernels, with one thread, and return the kernel calls that it made."""
     assert library.is_available(), library.describe_kernels()
     recorder = _Recorder()
     with (

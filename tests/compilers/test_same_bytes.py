@@ -1,4 +1,7 @@
-"""Other compilers and aarch64 give the bytes of the installed C kernels. `make test-compilers` runs this on x86-64."""
+"""Tests that Clang and aarch64 builds of the C kernels produce the same bytes as the installed build.
+
+`make test-compilers` runs this on x86-64.
+"""
 
 import itertools
 import os
@@ -51,7 +54,10 @@ CODECS = [
 
 def run_hops(kind: str, seed: int) -> None:
     def allocate_packet(size: int) -> torch.Tensor:
-        """Tell the recorder that a dense packet holds floats; other packets must match even in their NaNs."""
+        """Allocate a payload buffer, and register it with the recorder as floats if it is uncompressed.
+
+        Other payloads are compared as bytes, so even their NaNs must match.
+        """
         packet = torch.zeros(size // 4) if codec.fused_format.bits == 32 else torch.zeros(size, dtype=torch.uint8)
         packet.data_ptr()
         return packet.view(torch.uint8)
@@ -105,7 +111,10 @@ def replay_command(request, tmp_path_factory):
 
 
 def unify_nans(result: bytes, call: Call) -> bytearray:
-    """The NaN that an invalid operation gives, and which of two NaNs survives, depend on the processor."""
+    """Return `result` with every NaN replaced by one canonical NaN.
+
+    The NaN that an invalid operation gives, and which of two NaNs propagates, depend on the processor.
+    """
     memory = bytearray(result)
     for window, dtype in call.floats:
         values = torch.frombuffer(memoryview(memory)[window], dtype=dtype)
@@ -120,7 +129,7 @@ def test_every_kernel_is_recorded():
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_a_build_gives_the_installed_bytes(replay_command, kind):
+def test_each_compilers_build_matches_the_installed_kernels_bitwise(replay_command, kind):
     calls = record_kind(kind)
     requests = b"".join(call.request for call in calls)
     output = subprocess.run(replay_command, input=requests, stdout=subprocess.PIPE, check=True).stdout
