@@ -1,4 +1,4 @@
-"""Runs tests under `on_ranks` on real ranks; see support/ranks.py."""
+"""Shared pytest hooks and fixtures. Tests marked `on_ranks` run in several processes; see support/ranks.py."""
 
 from __future__ import annotations
 
@@ -78,14 +78,14 @@ def pytest_sessionfinish(session: pytest.Session) -> None:
 
 @pytest.fixture(scope="module", autouse=True)
 def _freeze_survivors() -> Iterator[None]:
-    """Keep what earlier files have cached out of later collections, which it would slow down to seconds."""
+    """Freeze the objects that outlive a test module; otherwise later garbage collections would take seconds."""
     yield
     gc.collect()
     gc.freeze()
 
 
 def pytest_runtest_setup() -> None:
-    torch.default_generator.manual_seed(0)  # whatever the tests before have drawn
+    torch.default_generator.manual_seed(0)  # independent of earlier tests
 
 
 def pytest_runtest_protocol() -> None:
@@ -95,7 +95,7 @@ def pytest_runtest_protocol() -> None:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_call() -> Iterator[None]:
-    """Fail a test if the stand-in GPUs have found a mistake in any of its processes."""
+    """Fail a test if the stand-in (emulated) GPUs have logged a problem in any of its processes."""
     if not library.IS_ACTIVE:
         return (yield)
     log = Path(os.environ["STANDIN_LOG"])
@@ -108,18 +108,18 @@ def pytest_runtest_call() -> Iterator[None]:
 
 @pytest.fixture
 def rank() -> None:
-    """Each rank has its own."""
+    """Declare the `rank` argument for pytest; `on_ranks` passes the real value in each process."""
 
 
 @pytest.fixture(params=["gloo", pytest.param("shared memory", marks=needs_shared_memory)])
 def _both_transports(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Ranks of one host would never use gloo otherwise."""
+    """Run the test on both gloo and shared memory. Ranks on one host would otherwise never use gloo."""
     monkeypatch.setenv(ranks.SHARED_MEMORY, str(int(request.param != "gloo")))
 
 
 @pytest.fixture
 def _transports_in_turn(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The cases of `on_ranks` alternate between shared memory and gloo. A single case needs `_both_transports`."""
+    """Alternate the `on_ranks` cases between shared memory and gloo. For a single case, use `_both_transports`."""
     if request.node.get_closest_marker("on_ranks") and "_both_transports" not in request.fixturenames:
         monkeypatch.setenv(ranks.SHARED_MEMORY, str(1 - request.node.callspec.indices["n"] % 2))
 
