@@ -1,4 +1,4 @@
-"""These tests read the stand-ins' counters, so they cannot run without them."""
+"""Requires the stand-in (emulated) GPUs for tests/cuda, whose tests read the emulator's counters."""
 
 import os
 

@@ -6,7 +6,7 @@ _WARNING, _FATAL = 1, 3
 
 
 def show_cpp_warnings():
-    """Print them from now on, which fails a test on ranks. The test suite otherwise hides them."""
+    """Enable torch's C++ warnings, which the suite otherwise hides. A printed warning fails a multi-rank test."""
     _set_log_level(_WARNING)
 
 

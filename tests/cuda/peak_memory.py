@@ -31,18 +31,18 @@ def build_equal_layers():
 def measure_peaks(
     build, wrapper, pipeline, *, n=2, nodes=1, steps=3, build_optimizer=build_sgd, environment=None, **options
 ):
-    """Return the peak of each step, on the rank where it is highest. Each call has new processes.
+    """Return the peak device memory of each step, as the maximum over the ranks. Each call starts new processes.
 
     Args:
         build: returns a Sequential that begins with a Linear.
         wrapper: see `wrap_model`.
-        pipeline: to attach; None for stock torch.
+        pipeline: the pipeline to attach; None for stock torch.
         n: the world size.
-        nodes: over how many the ranks are spread.
-        steps: how many to take.
+        nodes: the number of nodes.
+        steps: the number of training steps.
         build_optimizer: takes the model.
         environment: more variables for the ranks.
-        **options: of `attach`.
+        **options: passed to `attach`.
     """
     setup = {"build": build, "wrapper": wrapper, "pipeline": pipeline, "build_optimizer": build_optimizer}
     environment = WITHOUT_LARGE_VALUES | (environment or {})

@@ -1,4 +1,4 @@
-"""Does once, before the ranks are forked, what each of several hundred ranks would otherwise repeat."""
+"""Preloads modules before the ranks are forked, so that several hundred ranks need not each import them."""
 
 import atexit
 import gc
@@ -14,7 +14,7 @@ _LAZY_MODULES = (
 
 
 def preload_modules():
-    """Nothing here may start the driver, which a forked rank could then not use."""
+    """Import the lazily loaded modules. This must not initialize the CUDA driver, or forked ranks could not use it."""
     for name in _LAZY_MODULES:
         importlib.import_module(name)
     importlib.import_module("triton.runtime.cache").triton_key()  # a cached hash of Triton's whole library

@@ -26,11 +26,11 @@ def run_on_gpus(n, function, *, backend="nccl", nodes=1, environment=None, ends=
 
     Args:
         n: the world size, at most 4. Rank r has GPU r.
-        function: one that can be imported by its name.
+        function: a function that can be imported by its name.
         backend: of the default group, which is destroyed afterwards. With None, there is none and CUDA is untouched.
-        nodes: over how many nodes the launcher says that the ranks are spread.
+        nodes: the number of nodes that the launcher's environment variables describe.
         environment: variables to set on the ranks before CUDA starts.
-        ends: the ranks that end in the function, with their exit codes.
+        ends: the ranks that exit inside the function, with their exit codes.
         **arguments: more arguments of the function.
     """
     options = {"backend": None, "environment": environment, "ends": ends}
@@ -62,7 +62,7 @@ def connect(backend="nccl", *, eager=False, **options):
 
 @contextlib.contextmanager
 def keep_driver_unstarted():
-    """Import frameworks that look for GPUs. Only NVML finds them without starting the driver, which breaks forks."""
+    """Let frameworks detect GPUs on import through NVML, because initializing the CUDA driver would break forks."""
     with mock.patch.dict(os.environ, PYTORCH_NVML_BASED_CUDA_CHECK="1"), warnings.catch_warnings():
-        warnings.simplefilter("ignore")  # of their own dependencies
+        warnings.simplefilter("ignore")  # warnings of the frameworks' dependencies
         yield

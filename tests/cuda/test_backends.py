@@ -1,4 +1,4 @@
-"""Each way to set up NCCL: training, direct calls, a subgroup, and the end of the group."""
+"""Tests training, direct calls, subgroups and teardown under each way to initialize NCCL."""
 
 import pytest
 import torch
@@ -39,7 +39,7 @@ def assert_mean(pipeline, group=None):
 
 
 def assert_mean_in_place():
-    """Large leaves are summed where they lie, by a group of all-reduces."""
+    """Check the mean of donated tensors, of which the large ones are summed in place by grouped all-reduces."""
     sizes, mean = (1 << 18, 5, 3, (1 << 18) + 1), (dist.get_world_size() - 1) / 2
     tree = [torch.full((size,), dist.get_rank() + 10.0 * index, device="cuda") for index, size in enumerate(sizes)]
     for index, leaf in enumerate(pc.parse("dense")(tree, donate=True)):
@@ -75,5 +75,5 @@ def check_setup(rank, n, setup):
 
 
 @pytest.mark.parametrize("setup", [LEGACY_NCCL if name == "nccl-legacy" else name for name in SETUPS])
-def test_the_setup_gives_the_mean_and_ends_its_communicators(setup):
+def test_each_backend_setup_averages_correctly_and_destroys_its_communicators(setup):
     run_on_gpus(3, check_setup, backend=None, environment=EAGER | SETUPS[setup][2], setup=setup)

@@ -71,7 +71,7 @@ def bench_two_nodes(rank, n, min_rate):
 
 
 @pytest.mark.parametrize(("min_rate", "largest"), [(0, 128 << 20), (math.inf, 25 << 20)], ids=["fast", "slow"])
-def test_bench_on_two_nodes_reaches_a_device_bucket_unless_the_link_is_slow(min_rate, largest):
+def test_bench_on_two_nodes_measures_up_to_the_gpu_bucket_size_unless_the_link_is_slow(min_rate, largest):
     printed, sizes = run_on_gpus(4, bench_two_nodes, backend=None, environment=ENVIRONMENT, min_rate=min_rate)[0]
     assert max(sizes) == largest
     assert "plan --backend nccl --world 4 --ranks-per-node 2 --inside-bandwidth" in printed

@@ -1,4 +1,4 @@
-"""CUDA contexts, NCCL communicators, and the normal end of a group."""
+"""Tests the creation of CUDA contexts and NCCL communicators, and the clean shutdown of a process group."""
 
 from datetime import timedelta
 from unittest import mock
@@ -76,7 +76,7 @@ def count_communicators(rank, n, wrapper, pipeline, eager=False, **options):
         ("hsdp", "int8", 2, {"group": "nodes"}, MESH_GROUPS, ["replicas"]),
     ],
 )
-def test_only_communicators_with_launches_are_created(wrapper, pipeline, nodes, options, users, private):
+def test_only_nccl_communicators_that_are_used_are_created(wrapper, pipeline, nodes, options, users, private):
     setup = {"backend": None, "nodes": nodes, "environment": EAGER}
     counts = run_on_gpus(4, count_communicators, **setup, wrapper=wrapper, pipeline=pipeline, **options)
     assert counts == [len(users) + len(private)] * 4
@@ -115,7 +115,7 @@ def check_commits(rank, n):
     assert set(unawaited[2:]) == {0}
 
 
-def test_the_event_that_an_end_waits_for_follows_all_launches_of_a_call():
+def test_the_event_awaited_at_shutdown_is_recorded_after_all_nccl_launches_of_a_call():
     run_on_gpus(2, check_commits, environment=EAGER)
 
 
@@ -140,7 +140,7 @@ def check_normal_end(rank, n):
 
 
 @pytest.mark.parametrize("backend", ["nccl", "cpu:gloo,cuda:nccl", "nccl2", "nccl-lazy"])
-def test_ranks_that_end_together_neither_linger_nor_warn(backend):
+def test_destroying_the_group_on_all_ranks_neither_stalls_nor_warns(backend):
     run_on_gpus(3, check_normal_end, backend=backend)
 
 
@@ -158,5 +158,5 @@ def check_lone_end(rank, n):
 
 
 @pytest.mark.parametrize("backend", ["nccl", "nccl2"])
-def test_a_rank_that_ends_alone_finishes_its_transfers_and_waits_for_no_peer(backend):
+def test_a_rank_that_exits_first_finishes_its_transfers_without_waiting_for_peers(backend):
     run_on_gpus(2, check_lone_end, backend=backend)

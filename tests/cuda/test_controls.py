@@ -1,4 +1,4 @@
-"""The stand-ins themselves: correct programs give correct values, and each planted mistake is found."""
+"""Tests the stand-in (emulated) GPUs: correct programs give correct values, and each injected bug is detected."""
 
 import subprocess
 import sys
@@ -18,7 +18,7 @@ from tests.cuda.standins.counters import list_contexts, read_counters
 from tests.cuda.training import wrap_model
 
 NEVER_FINISHES = {"STANDIN_LAG": "inf"}
-"""Otherwise a slow machine could let the device finish, and thereby order two accesses."""
+"""Keeps device work pending. On a slow machine it could otherwise finish, and thereby order two racing accesses."""
 
 
 def build_transformer():
@@ -47,7 +47,7 @@ def check_gradients(rank, n, wrapper):
 
 
 @pytest.mark.parametrize("wrapper", ["ddp", "fsdp"])
-def test_stock_wrappers_give_the_mean_gradient_without_findings(wrapper):
+def test_stock_ddp_and_fsdp_give_the_mean_gradient_without_emulator_errors(wrapper):
     run_on_gpus(2, check_gradients, wrapper=wrapper)
 
 
@@ -100,7 +100,7 @@ def check_planted_race(rank, n, program, names):
     ],
     ids=["wait_stream", "record_stream", "Work.wait"],
 )
-def test_a_missing_call_is_found_as_a_race(program, names):
+def test_a_missing_stream_synchronization_is_detected_as_a_race(program, names):
     run_on_gpus(2, check_planted_race, environment=NEVER_FINISHES, program=program, names=names)
 
 
@@ -112,7 +112,7 @@ def check_pipeline_without_waits(rank, n):
     assert races
 
 
-def test_a_missing_wait_in_the_package_is_found_as_a_race():
+def test_a_missing_event_wait_inside_ptcollect_is_detected_as_a_race():
     run_on_gpus(2, check_pipeline_without_waits, environment=NEVER_FINISHES)
 
 
@@ -128,7 +128,7 @@ def check_early_abort(rank, n):
     torch.cuda.synchronize()
 
 
-def test_an_abort_of_unfinished_launches_is_found():
+def test_aborting_a_group_with_unfinished_collectives_is_detected():
     run_on_gpus(1, check_early_abort, environment=NEVER_FINISHES)
 
 
@@ -148,7 +148,7 @@ def race_on_rank_1(rank, n):
         (use_gpu_0, None, r"rank 1 has contexts on GPUs \[0\]"),
     ],
 )
-def test_a_finding_on_one_rank_fails_the_test(function, backend, message, tmp_path):
+def test_a_race_or_stray_context_on_one_rank_fails_the_test(function, backend, message, tmp_path):
     environment = NEVER_FINISHES | {"STANDIN_LOG": str(tmp_path / "findings")}
     with pytest.raises(pytest.fail.Exception, match=message):
         run_on_gpus(2, function, backend=backend, environment=environment)
@@ -164,7 +164,7 @@ def test_race():
 """
 
 
-def test_a_finding_in_a_subprocess_fails_the_test_even_if_nobody_reads_its_output(tmp_path):
+def test_a_race_in_a_subprocess_fails_the_test_even_if_its_output_is_discarded(tmp_path):
     (tmp_path / "test_race.py").write_text(SILENT_RACE)
     command = [sys.executable, "-m", "pytest", "-p", "tests.conftest", "test_race.py"]
     run = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
@@ -176,7 +176,7 @@ def test_a_finding_in_a_subprocess_fails_the_test_even_if_nobody_reads_its_outpu
     ("code", "exit_code"),
     [("pass", 0), ("raise SystemExit(5)", 5), ("import os; print(file=open(os.environ['STANDIN_LOG'], 'a'))", 3)],
 )
-def test_the_launcher_fails_if_python_fails_or_leaves_a_finding(code, exit_code):
+def test_the_launcher_fails_if_python_fails_or_the_emulator_logs_a_problem(code, exit_code):
     command = [Path(findings.__file__).with_name("run"), "-c", code]
     assert subprocess.run(command, check=False).returncode == exit_code
 
@@ -195,7 +195,7 @@ def check_rules_of_cuda(rank, n):
     assert len(waits) == 1
 
 
-def test_the_checks_of_torchs_cuda_code_run_and_new_memory_holds_nan():
+def test_emulated_gpus_run_torchs_cuda_checks_and_fill_new_memory_with_nan():
     run_on_gpus(1, check_rules_of_cuda, backend=None)
 
 

@@ -1,4 +1,4 @@
-"""The calls of a custom loop on a group that has only NCCL, and the batches that carry exchanges."""
+"""Tests direct collective calls on an NCCL-only process group, and recovery from a failed `batch_isend_irecv`."""
 
 from unittest import mock
 
@@ -19,7 +19,7 @@ def check_metrics(rank, n):
     assert (gathered["x"].tolist(), gathered["stop"].tolist()) == ([[0, 0], [1, -1], [2, -2]], [False, True, False])
 
 
-def test_numbers_extremes_and_gathers():
+def test_python_scalars_max_reduction_and_all_gather_work_on_nccl():
     run_on_gpus(3, check_metrics)
 
 
@@ -31,7 +31,7 @@ def check_tiled(rank, n):
     assert [leaf.grad.tolist() for leaf in leaves] == [[6 * rank] * rank] * 2
 
 
-def test_a_tiled_gather_and_its_backward_pass():
+def test_tiled_all_gather_gives_correct_values_and_gradients():
     run_on_gpus(3, check_tiled)
 
 
@@ -44,7 +44,7 @@ def check_devices(rank, n):
     assert pc.vmap(lambda own: total(own) / total(1))(x).tolist() == [4, 4]
 
 
-def test_missing_leaves_and_batched_numbers_are_on_the_gpu():
+def test_zero_filled_leaves_and_scalars_under_vmap_are_placed_on_the_gpu():
     run_on_gpus(2, check_devices)
 
 
@@ -65,5 +65,5 @@ def check_failed_batch(rank, n):
 
 
 @pytest.mark.parametrize("backend", ["nccl", "nccl-lazy", LEGACY_NCCL])
-def test_a_failed_batch_does_not_stay_open(backend):
+def test_the_group_stays_usable_after_a_failed_batch_isend_irecv(backend):
     run_on_gpus(2, check_failed_batch, backend=backend)

@@ -1,4 +1,4 @@
-"""What the gate before a round reads from NCCL's flight recorder, against collectives that the test counts."""
+"""Tests the collective sequence numbers that ptcollect reads from NCCL's flight recorder before an outer step."""
 
 import threading
 import time
@@ -38,7 +38,7 @@ def check_numbers(rank, n):
         time.sleep(0.05)
 
 
-def test_collectives_are_numbered_without_sends_and_all_end():
+def test_sequence_numbers_skip_point_to_point_ops_and_no_collective_stays_pending():
     run_on_gpus(2, check_numbers, environment=LAGGING)
 
 
@@ -50,5 +50,5 @@ def check_overtaken(rank, n):
     torch.cuda.synchronize()
 
 
-def test_a_collective_on_the_device_stays_pending_when_a_later_one_on_the_host_ends():
+def test_a_gpu_collective_stays_pending_when_a_later_cpu_collective_finishes():
     run_on_gpus(1, check_overtaken, backend="cpu:gloo,cuda:nccl", environment=LAGGING)

@@ -1,4 +1,4 @@
-"""The Trainer, accelerate and Lightning in fp16 on two GPUs, beside plain DDP and with a resumed run."""
+"""Tests the Trainer, accelerate and Lightning in fp16 on two GPUs: each matches plain DDP and resumes bitwise."""
 
 import contextlib
 import io
@@ -22,7 +22,7 @@ with keep_driver_unstarted():
     from ptcollect.integrations import transformers as transformers_integration
 
 SAMPLES = torch.cat([make_batch(0, step) for step in range(4)])
-"""Each framework gives the ranks different ones."""
+"""The training data. Each framework gives the ranks different samples."""
 
 
 class Regression(lightning.LightningModule):

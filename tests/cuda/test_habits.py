@@ -1,4 +1,4 @@
-"""What users of GPUs commonly do around a training loop."""
+"""Tests ptcollect with common GPU training features, such as GradScaler, checkpoints, autocast and side streams."""
 
 import copy
 
@@ -87,7 +87,7 @@ def check_local_steps(rank, n, pipeline, rounds):
     ("pipeline", "rounds"),
     [("recipes.diloco(8)", [7, 15]), ("recipes.streaming_diloco(8, fragments=2, delay=0)", [3, 7, 11, 15])],
 )
-def test_local_steps_wait_for_the_device_only_in_rounds(pipeline, rounds):
+def test_local_sgd_steps_synchronize_with_the_gpu_only_in_outer_steps(pipeline, rounds):
     run_on_gpus(2, check_local_steps, environment=EAGER, pipeline=pipeline, rounds=rounds)
 
 
@@ -228,7 +228,7 @@ def check_fsdp_policy(rank, n, policy, rounding):
     ],
     ids=["offload", "mixed precision"],
 )
-def test_the_policies_of_fsdp_follow_the_float64_loop(policy, rounding):
+def test_fsdp_offload_and_mixed_precision_match_the_float64_reference(policy, rounding):
     run_on_gpus(2, check_fsdp_policy, environment=EAGER, policy=policy, rounding=rounding)
 
 

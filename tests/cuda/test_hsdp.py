@@ -1,4 +1,4 @@
-"""HSDP on devices: units are sent during backward, in little memory, and the plain mean is left to FSDP."""
+"""Tests HSDP on GPUs: gradients are sent during backward with little extra memory; FSDP computes the dense mean."""
 
 import pytest
 import torch
@@ -49,7 +49,7 @@ def check_overlap(rank, n):
     assert measure_error(finish_training(model, handle), train_on_cpu(n, STEPS)) < TOLERANCES["int8"]
 
 
-def test_units_are_sent_while_backward_continues():
+def test_gradients_of_fsdp_units_are_sent_while_backward_continues():
     run_on_gpus(4, check_overlap, nodes=2, environment=EAGER)
 
 
@@ -103,19 +103,19 @@ def check_unused_parameter(rank, n):
     assert seen == [None] * 3
 
 
-def test_a_later_stage_runs_once_and_only_on_final_gradients():
+def test_a_stage_after_the_reducer_runs_once_per_step_on_the_final_gradients():
     run_on_gpus(4, check_unused_parameter, nodes=2, environment=EAGER)
 
 
 def compute_shared_loss(model, x, repeats):
-    """FSDP reduces the layer `repeats` twice."""
+    """Return the loss with the layer at index `repeats` applied twice, so that FSDP reduces its gradient twice."""
     for index, layer in enumerate(model):
         x = checkpoint(layer, layer(x), use_reentrant=True) if index == repeats else layer(x)
     return x.square().mean()
 
 
 def assert_mean_gradients(model, n, step, repeats=(None, None)):
-    """Compare with float64, where each replica repeats its layer in `repeats`."""
+    """Check the gradients against a float64 reference; `repeats` gives the layer that each replica applies twice."""
     exact = build_model().double()
     for rank in range(n):
         (
@@ -140,7 +140,7 @@ def check_second_reduction(rank, n):
         assert_mean_gradients(model, n, step, repeats)
 
 
-def test_a_second_reduction_does_not_race_with_the_call():
+def test_reducing_a_layer_twice_does_not_race_with_the_running_gradient_sync():
     run_on_gpus(4, check_second_reduction, nodes=2, environment=EAGER)
 
 
@@ -156,7 +156,7 @@ def check_accumulation(rank, n):
     assert_mean_gradients(model, n, 0)
 
 
-def test_accumulation_does_not_race_with_the_call():
+def test_gradient_accumulation_does_not_race_with_the_running_gradient_sync():
     run_on_gpus(4, check_accumulation, nodes=2, environment=EAGER)
 
 
@@ -183,7 +183,7 @@ def build_layers():
     return nn.Sequential(*(nn.Linear(1024, 1024, bias=False) for _ in range(16)))
 
 
-def test_the_peak_has_the_residuals_and_the_packets_but_no_second_gradient():
+def test_peak_memory_includes_residuals_and_payloads_but_no_gradient_copy():
     pipeline = INT8.replace("1KiB", "2MiB")
     stock, int8 = (
         max(measure_peaks(build_layers, "hsdp", each, n=4, steps=2, environment=EAGER)) for each in (None, pipeline)
@@ -191,7 +191,7 @@ def test_the_peak_has_the_residuals_and_the_packets_but_no_second_gradient():
     assert 2 * (int8 - stock) <= 2.5  # in units of a rank's shard
 
 
-def test_a_stochastic_codec_takes_no_second_gradient():
+def test_a_stochastic_codec_allocates_no_copy_of_the_gradient():
     pipeline = 'chain(bucketize("1MiB"), compress(int8(stochastic=True)), average())'
     stock, ours = (
         max(measure_peaks(build_layers, "hsdp", each, n=4, steps=2, environment=EAGER)) for each in (None, pipeline)
@@ -221,7 +221,7 @@ def check_plain_mean(rank, n, wrapper):
 
 
 @pytest.mark.parametrize(("wrapper", "n"), [("fsdp", 2), ("hsdp", 4)])
-def test_the_plain_mean_is_fsdps_own_and_is_still_counted_and_compared(wrapper, n):
+def test_dense_uses_fsdps_native_reduction_but_keeps_metrics_and_the_consistency_check(wrapper, n):
     run_on_gpus(n, check_plain_mean, nodes=n // 2, environment=EAGER, wrapper=wrapper)
 
 
@@ -234,5 +234,5 @@ def check_uploads(rank, n):
     assert not (read_counters() - before)["pageable bytes to device"]
 
 
-def test_low_rank_uploads_nothing_in_a_step():
+def test_low_rank_makes_no_pageable_host_to_device_copy_in_a_step():
     run_on_gpus(2, check_uploads, environment=EAGER)

@@ -1,4 +1,4 @@
-"""Unusual starts and ends of a job."""
+"""Tests unusual job setups and exits on GPUs: two GPUs per rank, a recreated group, and peers that die or exit."""
 
 import atexit
 import os

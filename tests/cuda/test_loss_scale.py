@@ -1,4 +1,4 @@
-"""`loss_scale=` on the stand-in GPUs: what it adds to memory, launches and host waits, and a GradScaler's training."""
+"""Tests `loss_scale=` on emulated GPUs: its cost in memory, launches and host syncs, and training with GradScaler."""
 
 import math
 import warnings
@@ -27,7 +27,7 @@ LAYERS, FEATURES = 8, 128
 
 
 def measure_step(wrapper, name, loss_scale, earlier_runs):
-    """Return the peak memory of a second step in gradients, and its launches."""
+    """Return the second step's peak memory, in units of the gradient size, and its number of launches and copies."""
     allocated = torch.cuda.memory_allocated()
     torch.default_generator.manual_seed(0)
     model = nn.Sequential(*(nn.Linear(FEATURES, FEATURES) for _ in range(LAYERS)))
@@ -74,7 +74,7 @@ def test_a_loss_scale_adds_no_copy_and_no_launch_per_parameter(wrapper, n):
 
 
 @pytest.mark.parametrize("wrapper", ["ddp", "plain"])
-def test_a_loss_scale_adds_nothing_to_the_fused_kernels(wrapper):
+def test_a_loss_scale_adds_no_memory_or_launches_with_fused_kernels(wrapper):
     assert_extra_costs(2, wrapper, {"fp16": 0, "int8": 0}, WITHOUT_LARGE_VALUES)
 
 

@@ -1,4 +1,4 @@
-"""Device memory by torch's caching allocator, in units of the unsharded float32 gradient."""
+"""Tests GPU memory use, as torch's caching allocator reports it, in units of the unsharded float32 gradient."""
 
 import functools
 import gc
@@ -31,7 +31,7 @@ def test_error_feedback_under_fsdp_adds_two_residuals_and_no_unsharded_gradients
     assert int8 - stock <= 2.15
 
 
-def test_error_feedback_under_ddp_in_two_levels_adds_two_parts_of_a_residual_in_every_step():
+def test_error_feedback_under_multi_node_ddp_adds_two_residual_shards_to_peak_memory():
     def measure(name):
         return max(measure_peaks(build_many_layers, "ddp", name, n=4, nodes=2))
 
@@ -78,13 +78,13 @@ def test_a_loss_scale_does_not_raise_the_peak(name):
 
 
 def measure_kept_memory(wrapper, pipeline):
-    """Return the most that stays allocated between steps, beyond what was before the model was built."""
+    """Return the most memory that a new model's training holds between steps, in gradient sizes, and the model."""
     gc.collect()
     before = torch.cuda.memory_allocated()
     torch.manual_seed(0)
     model = nn.Sequential(*(nn.Linear(256, 256, bias=False) for _ in range(4)))
     gradient_bytes, model = 4 * sum(param.numel() for param in model.parameters()), wrap_model(wrapper, model)
-    optimizer, kept = build_sgd(model), []
+    optimizer, allocations = build_sgd(model), []
     if pipeline is not None:
         pc.attach(pipeline, model, optimizer)
     for _ in range(3):
@@ -92,15 +92,15 @@ def measure_kept_memory(wrapper, pipeline):
         optimizer.step()
         optimizer.zero_grad()
         finish_step()
-        kept.append((torch.cuda.memory_allocated() - before) / gradient_bytes)
-    return max(kept), model
+        allocations.append((torch.cuda.memory_allocated() - before) / gradient_bytes)
+    return max(allocations), model
 
 
 def check_kept_memory(rank, n, wrapper, residual):
     gc.disable()  # a reference cycle must not hold a tensor either
     # The first run allocates cuBLAS's workspaces. The models stay alive, so that no run frees an earlier one's memory.
     runs = [measure_kept_memory(wrapper, pipeline) for pipeline in (None, None, "dense", "int8")]
-    _, stock, dense, int8 = (kept for kept, _ in runs)
+    _, stock, dense, int8 = (memory for memory, _ in runs)
     assert dense - stock <= 0.02
     assert int8 - stock <= residual + 0.02
 
@@ -132,12 +132,12 @@ def check_selection(rank, n):
             assert columns.tolist() == [select_in_python(row, k) for row in rows]
 
 
-def test_selection_on_a_device_takes_nan_first_and_then_the_first_of_equal_magnitudes():
+def test_topk_selection_on_gpu_ranks_nan_highest_and_breaks_ties_by_lowest_index():
     run_on_gpus(1, check_selection)
 
 
 def measure_encoding(codec, rows):
-    """Return the temporaries of encoding a bucket of so many rows, in buckets, and the launches."""
+    """Encode a bucket of `rows` rows; return the temporary memory, in bucket sizes, and the kernel launch count."""
     codec, width = fit_codec(codec, (1 << 24) // rows) if rows else (codec, 1 << 24)
     bucket = torch.zeros(max(rows, 1) * width, device="cuda")
     torch.cuda.reset_peak_memory_stats()
@@ -153,5 +153,5 @@ def check_temporaries(rank, n):
         assert max(launches[2:]) <= launches[1], (codec, launches)
 
 
-def test_topk_takes_about_one_bucket_and_no_more_launches_on_more_ranks():
+def test_topk_scratch_memory_is_about_one_bucket_and_launches_do_not_grow_with_world_size():
     run_on_gpus(1, check_temporaries, environment=WITHOUT_LARGE_VALUES)

@@ -42,7 +42,7 @@ def check_placeholders(rank, n, message):
     ],
     ids=["nccl", "gloo"],
 )
-def test_a_placeholder_on_the_cpu_is_a_mismatch(backend, message):
+def test_a_leaf_on_cpu_on_one_rank_and_on_gpu_on_another_raises(backend, message):
     run_on_gpus(2, check_placeholders, backend=backend, environment=EAGER, message=message)
 
 
@@ -58,5 +58,5 @@ def check_matching_messages(rank, n):
     assert read_values(halves) == {name: mean / 2 for name, mean in MEANS.items()}
 
 
-def test_devices_may_differ_on_gloo_where_the_messages_match():
+def test_leaf_devices_may_differ_between_gloo_ranks_if_the_bucket_layouts_match():
     run_on_gpus(2, check_matching_messages, backend="gloo", environment=EAGER)

@@ -38,7 +38,7 @@ def take_local_step(params, rank, step, nan_step=None):
 
 @dataclass(frozen=True, repr=False)
 class Recenter(StreamingDiLoCo):
-    """It reads every leaf, which the class that it derives from does not."""
+    """A `StreamingDiLoCo` subclass that, unlike its base class, reads parameters outside the current fragment."""
 
     async def update(self, inner, tree, state, context):
         shift = 0 if self.quiet(context.step) else tree["a"].max() + tree["b"].max()
@@ -83,12 +83,12 @@ def check_results(rank, n):
             torch.testing.assert_close(params, trees[rank], **exactly, msg=f"{pipeline!r} in step {step}")
 
 
-def test_offloaded_rounds_give_the_simulators_bits():
+def test_offloaded_outer_steps_match_the_simulator_bitwise():
     run_on_gpus(2, check_results)
 
 
 def count_copies(pipeline, params):
-    """Return the models that two rounds copy, by kind, once fragments are in flight."""
+    """Return the host-device traffic of two steady-state rounds, by counter name, in units of the model size."""
     state = pc.sync_params(pipeline, params, None, offload=True)
     for step in range(12):
         if step == 4:
@@ -121,12 +121,12 @@ def check_shards(rank, n):
     assert [local(param).unique().tolist() for param in params.values()] == [[rank + 1], [rank % 2 + 2]]
 
 
-def test_only_the_local_shards_of_a_fragment_move():
+def test_offload_copies_only_the_local_shards_of_the_current_fragment():
     run_on_gpus(4, check_shards)
 
 
 class LateDevice(TorchDispatchMode):
-    """Makes an asynchronous copy to the host only when the host waits for an event that follows it."""
+    """A dispatch mode that delays each asynchronous device-to-host copy until the host waits for a later event."""
 
     def __init__(self):
         super().__init__()

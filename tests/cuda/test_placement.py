@@ -1,4 +1,4 @@
-"""ptcollect connects on the GPU of a rank's tensors, which neither its rank nor LOCAL_RANK need tell."""
+"""Tests that ptcollect creates communicators on the GPU that holds the tensors, whatever RANK and LOCAL_RANK are."""
 
 import os
 
@@ -63,7 +63,7 @@ def check_wrong_guess(rank, n, gpu):
     assert pc.ring_reduce()(torch.full((5,), float(rank), device=gpu)).tolist() == [0.5] * 5
 
 
-def test_a_call_follows_its_tensors_where_torch_has_guessed_another_gpu():
+def test_a_collective_runs_on_its_tensors_gpu_even_if_torch_chose_another():
     run_on_nodes(check_wrong_guess, [[2, 3]], has_local_rank=True)
 
 

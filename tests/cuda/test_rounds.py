@@ -1,4 +1,4 @@
-"""`pc.rounds` with parameters on GPUs, around a real lighthouse on loopback."""
+"""Tests `pc.rounds` with parameters on GPUs, using a real torchft lighthouse server on loopback."""
 
 import pytest
 import torch
@@ -42,7 +42,7 @@ def test_members_join_and_average_their_updates(cluster, offload):  # noqa: F811
 
 
 def check_islands(rank, n, address, offload):
-    """Two islands of two GPUs. Each rank's step adds its island's number plus one."""
+    """Train two replica groups of two GPUs and return the weights. Each rank adds its group's index plus one."""
     island, _ = dist.new_subgroups(2)
     model = torch.nn.parallel.DistributedDataParallel(build_layer(0.0, "cuda"), process_group=island)
     weight, events = model.module.weight.detach(), []
@@ -63,5 +63,5 @@ def check_islands(rank, n, address, offload):
 
 
 @pytest.mark.parametrize("offload", [False, True])
-def test_islands_of_gpus_average_their_updates(cluster, offload):  # noqa: F811
+def test_multi_gpu_replica_groups_average_their_updates(cluster, offload):  # noqa: F811
     assert run_on_gpus(4, check_islands, address=cluster.address, offload=offload) == [[1.5]] * 4

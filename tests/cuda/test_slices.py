@@ -29,7 +29,7 @@ LAYERS = 20  # of 1 MiB each
 
 
 def ignore_values(leaf):
-    """Stand in for the digest that compares replicas, because large tensors have no values here."""
+    """Return a constant in place of the replica checksum, because the emulated GPUs do not compute large tensors."""
     return bytes(16)
 
 
@@ -62,7 +62,7 @@ def measure(function):
 @mock.patch.object(slices, "_BUCKET_BYTES", 1 << 20)  # as small beside this model as beside a real one
 @mock.patch.object(replicas, "_digest", ignore_values)
 def measure_phases(rank, n):
-    """Return `measure` of each phase, beyond a step of stock DDP."""
+    """Return the peak and final memory of each training phase, in model sizes, minus those of a stock DDP step."""
     warnings.filterwarnings("ignore", ".*(replicas|weights|ranks)")  # the guard has no values to compare
     _, stock = [measure(take_step) for take_step in [start_training()[2]] * 3][-1]
     gc.collect()
@@ -77,8 +77,11 @@ def measure_phases(rank, n):
     return {name: (each - stock).tolist() for name, each in phases.items()}
 
 
-def test_a_rank_holds_half_of_the_state():
-    """The whole anchor and momentum are two models. A round has the old and new halves, and half of the weights."""
+def test_each_of_a_nodes_two_ranks_holds_half_of_the_diloco_state():
+    """DiLoCo's global parameters and momentum take two model sizes if they are not divided.
+
+    During an outer step, a rank holds its old and new halves of that state, and half of the weights.
+    """
     limits = {"attach": 0, "first round": 2.5, "round": 2.5, "save": 1, "load": 2}  # `attach` precedes the gradients
     for phases in run_on_gpus(4, measure_phases, nodes=2, environment=WITHOUT_LARGE_VALUES):
         assert {name: peak for name, (peak, _) in phases.items() if peak > limits[name] + 0.2} == {}, phases
@@ -92,5 +95,5 @@ def check_weights(rank, n, offload):
 
 
 @pytest.mark.parametrize("offload", [False, True])
-def test_rounds_follow_the_float64_loop(offload):
+def test_sliced_diloco_matches_the_float64_reference(offload):
     run_on_gpus(4, check_weights, nodes=2, environment=EAGER, offload=offload)

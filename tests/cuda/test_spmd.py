@@ -1,4 +1,4 @@
-"""`pc.spmd` on a machine with GPUs, where a fork cannot always train."""
+"""Tests `pc.spmd` on a machine with GPUs, where a forked process cannot use CUDA once its parent has queried it."""
 
 from tests.support import scripts
 
@@ -33,6 +33,6 @@ def test_a_script_without_a_main_guard_still_forks(tmp_path):
     assert scripts.run(script) == "[1.5, 1.5]\n"
 
 
-def test_spmd_trains_after_the_script_has_asked_for_a_gpu(tmp_path):
+def test_spmd_trains_after_the_script_has_called_cuda_is_available(tmp_path):
     (script := tmp_path / "train.py").write_text(SCRIPT)
     assert scripts.run(script) == "[(-0.5, 1.5), (-0.5, 1.5)]\n"

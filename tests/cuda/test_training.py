@@ -1,4 +1,4 @@
-"""Training under each wrapper and kind of pipeline: the weights, and the host waits that docs/gpu.md promises."""
+"""Tests GPU training under each wrapper and pipeline: the weights, and the host syncs that docs/gpu.md documents."""
 
 import pytest
 import torch
@@ -42,7 +42,7 @@ def check_short_names(rank, n, adapter):
         *((adapter, 4, 2) for adapter in ("ddp", "fsdp", "hsdp")),
     ],
 )
-def test_the_short_names_follow_the_float64_loop(adapter, n, nodes):
+def test_preset_pipelines_match_the_float64_reference(adapter, n, nodes):
     run_on_gpus(n, check_short_names, nodes=nodes, environment=EAGER, adapter=adapter)
 
 
@@ -63,7 +63,7 @@ def check_triton(rank, n, adapter, name):
         ("fsdp", "sqrt4", 2, 1),
     ],
 )
-def test_tritons_kernels_follow_the_float64_loop(adapter, name, n, nodes):
+def test_training_with_triton_kernels_matches_the_float64_reference(adapter, name, n, nodes):
     run_on_gpus(n, check_triton, nodes=nodes, environment={"PTCOLLECT_KERNELS": "1"}, adapter=adapter, name=name)
 
 
@@ -84,7 +84,7 @@ def check_against_gloo(rank, n, pipeline):
         "recipes.noloco(3)",
     ],
 )
-def test_other_pipelines_train_as_on_the_cpu(pipeline):
+def test_low_rank_sparse_and_local_step_pipelines_match_cpu_training(pipeline):
     run_on_gpus(2, check_against_gloo, environment=EAGER, pipeline=pipeline)
 
 
@@ -103,7 +103,7 @@ def check_diloco(rank, n, adapter, replicas, options):
     ],
     ids=["ddp", "offload", "nodes", "hsdp"],
 )
-def test_diloco_follows_the_float64_loop(adapter, replicas, options):
+def test_diloco_matches_the_float64_reference(adapter, replicas, options):
     n = sum(map(len, replicas))
     run_on_gpus(n, check_diloco, nodes=n // 2, environment=EAGER, adapter=adapter, replicas=replicas, options=options)
 
@@ -154,7 +154,7 @@ def check_wrapped_hooks(rank, n, name, has_module):
 
 
 @pytest.mark.parametrize(("name", "has_module"), [("int8", True), ("dense", True), ("dense", False), ("bf16", False)])
-def test_a_wrapper_of_the_hook_may_wait(name, has_module):
+def test_a_wrapper_around_the_ddp_hook_may_wait_on_its_future(name, has_module):
     run_on_gpus(2, check_wrapped_hooks, environment=EAGER, name=name, has_module=has_module)
 
 
@@ -171,7 +171,7 @@ def check_overlap_under_a_wrapper(rank, n):
     assert measure_error(finish_training(model, None), train_on_cpu(n, STEPS)) < TOLERANCES["bf16"]
 
 
-def test_backward_continues_under_a_wrapper_that_does_not_wait():
+def test_backward_overlaps_communication_under_fp16_compress_wrapper():
     run_on_gpus(2, check_overlap_under_a_wrapper, environment=EAGER)
 
 

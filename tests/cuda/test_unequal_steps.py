@@ -36,7 +36,10 @@ def train_with_skip(rank, model, optimizer, *, is_late, reads_log):
 
 
 def train_replicas_on_cpu(replicas, rounds_after):
-    """Return the final mean in float64. `replicas` lists the ranks of each, and the last one skips."""
+    """Return the final weights of a float64 local SGD reference in which the last replica skips one step.
+
+    `replicas` lists the ranks of each replica.
+    """
     models = [build_model().double() for _ in replicas]
     for iteration in range(ITERATIONS):
         for model, ranks in zip(models, replicas, strict=True):
@@ -66,7 +69,7 @@ def check_postponed_round(rank, n, wrapper, group):
 
 
 @pytest.mark.parametrize(("n", "wrapper", "group"), [(2, "ddp", None), (4, "hsdp", None), (4, "ddp", "nodes")])
-def test_a_round_is_postponed_while_the_late_rank_is_in_a_collective(n, wrapper, group):
+def test_an_outer_step_is_postponed_while_a_lagging_rank_is_in_a_user_collective(n, wrapper, group):
     run_on_gpus(n, check_postponed_round, nodes=n // 2, environment=EAGER, wrapper=wrapper, group=group)
 
 
@@ -104,5 +107,5 @@ def check_discards(rank, n, wrapper):
 
 
 @pytest.mark.parametrize("wrapper", ["ddp", "fsdp"])
-def test_discarded_gradients_leave_no_trace(wrapper):
+def test_discarded_gradients_do_not_affect_the_final_weights(wrapper):
     run_on_gpus(2, check_discards, environment=EAGER, wrapper=wrapper)

@@ -17,7 +17,7 @@ WIDTH = 24
 LEARNING_RATE = 0.1
 STEPS = 4
 TOLERANCES = {"dense": 1e-5, "bf16": 0.02, "fp16": 0.002, "int8": 0.02, "sqrt8": 0.02, "sqrt4": 0.3}
-"""Of `measure_error`, by short name."""
+"""The upper bound on `measure_error` for each preset pipeline."""
 
 
 def build_model():
@@ -60,7 +60,7 @@ def build_mesh(wrapper):
 
 
 def train(model, optimizer, steps, device="cuda"):
-    """Take the steps with these numbers on this rank's batches."""
+    """Take one optimizer step on this rank's batch for each index in `steps`."""
     for step in steps:
         optimizer.zero_grad()
         compute_loss(model, make_batch(dist.get_rank(), step).to(device)).backward()
@@ -68,7 +68,7 @@ def train(model, optimizer, steps, device="cuda"):
 
 
 def train_on_cpu(n, steps):
-    """Return the weights after so many steps of SGD on the mean loss of `n` ranks, in float64."""
+    """Return the weights after `steps` steps of SGD on the mean loss of `n` ranks, in float64."""
     model = build_model().double()
     optimizer = build_sgd(model)
     for step in range(steps):
@@ -128,7 +128,7 @@ def train_new_model(adapter, pipeline, steps=STEPS, **options):
 
 
 def finish_training(model, handle):
-    """End the attachment, if there is one, and return the weights, which must be the same on all ranks."""
+    """Finish and remove `handle`, if given, and return the weights after checking that all ranks agree on them."""
     if handle is not None:
         handle.finish()
         handle.remove()

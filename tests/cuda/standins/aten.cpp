@@ -1,4 +1,4 @@
-// Gives aten's CUDA operators their values.
+// Computes the results of aten's CUDA operators on the CPU.
 //
 // Each operator first makes a dry run of torch's CUDA code, whose launches do nothing but whose checks, allocations and
 // launch counts are real. Then the CPU kernel computes the values, on CPU views of the same memory.

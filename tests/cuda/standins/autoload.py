@@ -1,4 +1,4 @@
-"""Installs the stand-ins at the end of `import torch`, through the entry point that build.mk declares."""
+"""Installs the emulated GPUs at the end of `import torch`, through the entry point that build.mk declares."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.cuda.standins import findings, triton_values
 
 
 def install() -> None:
-    """Give the CUDA operators and Triton's kernels their values, and report findings."""
+    """Make CUDA operators and Triton kernels compute their results on the CPU, and start logging detected problems."""
     ctypes.CDLL(str(Path(os.environ["STANDIN_BUILD"], "aten.so"))).standin_override_aten()
     findings.start_listening()
     triton_values.install()

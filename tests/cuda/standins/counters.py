@@ -1,4 +1,4 @@
-"""What the stand-ins have counted in this process."""
+"""Reads the stand-in GPUs' counters for this process, such as kernel launches, copies and NCCL calls."""
 
 from __future__ import annotations
 

@@ -48,7 +48,7 @@ bool has_finished_job(uint64_t number);
 
 // streams.cpp: computation runs at once, and vector clocks record what would be ordered if it ran later.
 
-// All that is known to have finished before some point.
+// The operations that are known to have finished before some point.
 struct Clock {
   std::map<int, uint64_t> ticks;  // the number of operations, by stream
   uint64_t job = 0;

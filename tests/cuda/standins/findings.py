@@ -1,4 +1,4 @@
-"""Reports the mistakes that the stand-ins find, with the Python stack that made them.
+"""Reports the problems that the stand-in GPUs detect, with the Python stack that caused them.
 
 A finding is printed and appended to the file STANDIN_LOG, which fails the running test, or `run`. Its kinds are:
 
@@ -27,7 +27,10 @@ _FRAMES_SHOWN = 12
 
 
 class Finding(NamedTuple):
-    """A mistake or a host wait. `stack` has entries such as "cuda/streams.py:97", innermost first."""
+    """A problem or a host synchronization that the stand-in GPUs have detected.
+
+    `stack` has entries such as "cuda/streams.py:97", innermost first.
+    """
 
     kind: str
     text: str
@@ -44,7 +47,7 @@ _reported: set[tuple[str, str]] = set()
 
 @contextlib.contextmanager
 def capture(*kinds: str) -> Iterator[list[Finding]]:
-    """Collect the findings of these kinds from all threads, and do not report them. "host wait" is a kind too."""
+    """Yield a list that collects these kinds of problems, or "host wait", from all threads instead of logging them."""
     captured: list[Finding] = []
     _captures.append((kinds, captured))
     try:
@@ -54,12 +57,12 @@ def capture(*kinds: str) -> Iterator[list[Finding]]:
 
 
 def ignore(kind: str) -> None:
-    """Report no more findings of this kind in this process."""
+    """Stop reporting problems of this `kind`, such as "race", in this process."""
     _captures.insert(0, ((kind,), []))
 
 
 def start_listening() -> None:
-    """Receive findings until the interpreter exits."""
+    """Register the callback through which the stand-in driver reports problems, until the interpreter exits."""
     load_driver().standin_set_listener(_receive)
     atexit.register(load_driver().standin_set_listener, None)
 

@@ -1,4 +1,4 @@
-"""Prints why the stand-ins cannot work here, or nothing: ``python obstacles.py machine|torch``.
+"""Prints any missing requirement of the stand-in GPUs: ``python obstacles.py machine|torch``.
 
 "machine" runs before the CUDA build of torch is downloaded, and needs only the standard library. "torch" runs in the
 environment that has it.
@@ -17,7 +17,7 @@ _PROBE = '#include <string>\n_Float16 half;\nbool has_suffix = std::string("a").
 
 
 def find_machine_obstacle() -> str:
-    """Return what this machine lacks, or an empty string."""
+    """Return the reason why this machine cannot run the emulated GPUs, or an empty string."""
     if (sys.platform, platform.machine()) != ("linux", "x86_64"):
         return f"they need x86-64 Linux, and this is {platform.machine()} {platform.system()}"
     if platform.libc_ver()[0] != "glibc":
@@ -31,7 +31,7 @@ def find_machine_obstacle() -> str:
 
 
 def find_torch_obstacle() -> str:
-    """Return what the installed torch lacks, or an empty string."""
+    """Return the reason why the installed torch cannot run on the emulated GPUs, or an empty string."""
     import torch
 
     if not (torch.version.cuda or "").startswith("13."):

@@ -1,4 +1,7 @@
-"""Gives Triton kernels their values. A kernel is compiled and launched, which does nothing, and then interpreted."""
+"""Computes the results of Triton kernels on the stand-in GPUs.
+
+A kernel is compiled and launched, which does nothing, and then runs in Triton's interpreter.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +29,7 @@ _patched_modules: set[str] = set()
 
 
 class DeviceMemory:
-    """The interpreter's loads and stores, at device addresses and with the check for races."""
+    """Performs the Triton interpreter's loads and stores on emulated device memory, and checks them for races."""
 
     def __init__(self, host_memory: Any) -> None:
         self.host_memory = host_memory
