@@ -1,4 +1,4 @@
-"""Pipelines beside the real DeepSpeed, against float64 training in one process. `make test-deepspeed` runs this.
+"""Tests pipelines with DeepSpeed against float64 training in one process. `make test-deepspeed` runs this.
 
 DeepSpeed keeps its groups in globals and is slow to import, so each fixture runs all its cases on one set of ranks.
 """
@@ -27,7 +27,7 @@ EXACT = 2e-6
 
 
 def build_model(dtype=torch.float32):
-    """The optimizer has two groups, so that ZeRO makes two partitions."""
+    """Return a model and an optimizer with two parameter groups, so that ZeRO makes two partitions."""
     torch.manual_seed(0)
     model = torch.nn.Sequential(*(torch.nn.Linear(7, 7) for _ in range(3))).to(dtype)
     groups = [{"params": [layer.weight for layer in model]}, {"params": [layer.bias for layer in model], "lr": 0.02}]
@@ -180,21 +180,21 @@ def test_a_pipeline_replaces_the_all_reduce_of_zero_0(world, name):
 
 
 @pytest.mark.parametrize("name", WARNED)
-def test_a_pipeline_beside_the_all_reduce_warns_and_trains_as_before(world, name):
+def test_a_pipeline_with_deepspeeds_all_reduce_still_enabled_warns_and_trains_correctly(world, name):
     for outcomes in world:
         assert_matches(outcomes[name], [[0, 1]], WARNED[name][1])
         assert any(re.search(f"no traffic is saved.*{TWO_WAYS}", text) for text in outcomes[name].warnings)
 
 
 @pytest.mark.parametrize("name", UNDONE)
-def test_rounds_that_the_engine_undoes_give_a_warning(world, name):
+def test_diloco_warns_if_zero_overwrites_its_outer_steps(world, name):
     for outcomes in world:
         assert not outcomes[name].error
         assert any(re.search(f"undoes every round.*{TWO_WAYS}", text) for text in outcomes[name].warnings)
 
 
 @pytest.mark.parametrize("name", REFUSED)
-def test_the_engine_and_wrong_results_are_refused(world, name):
+def test_attach_raises_for_an_all_reducing_engine_or_zero_2_with_several_buckets(world, name):
     for outcomes in world:
         assert re.search(f"DeepSpeed.*{TWO_WAYS}", outcomes[name].error)
 
@@ -267,7 +267,7 @@ def test_diloco_between_nodes_resumes_bitwise(nodes):
 
 
 @pytest.mark.parametrize("pipeline", ["dense", DILOCO])
-def test_attach_beside_an_engine_on_other_ranks_warns_only_where_zero_bypasses_it(nodes, pipeline):
+def test_attach_across_per_node_engines_warns_only_if_zero_bypasses_the_pipeline(nodes, pipeline):
     for outcomes in nodes:
         assert_matches(outcomes["attach", pipeline, 0], REPLICAS[pipeline], pipeline)
         assert not outcomes["attach", pipeline, 0].warnings
