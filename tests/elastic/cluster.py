@@ -1,4 +1,4 @@
-"""Members of an elastic run in one process, around a real lighthouse on loopback."""
+"""Runs several workers of an elastic run in one process, with a real torchft lighthouse server on loopback."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ class Cluster:
             time.sleep(0.005)
 
     def finish_round(self):
-        """Step every member to the end of one and the same round, and no further."""
+        """Step all workers until they have completed the same round together."""
         while True:
             goal = 1 + max(member.rounds.state["step"] for member in self.members)
             while waiting := [member for member in self.members if member.rounds.state["step"] < goal]:
@@ -57,7 +57,7 @@ class Cluster:
                 return
 
     def train_round(self, *updates):
-        """Move each member by its update, with a weight of 1, and return the weights after the round."""
+        """Add each worker's update to its parameters, run an equally weighted round, and return the results."""
         self.finish_round()
         for member, update in zip(self.members, updates, strict=True):
             member.model.weight.data += update

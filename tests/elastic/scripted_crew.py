@@ -1,4 +1,4 @@
-"""A membership service that follows a script, and the pipeline that tests run with it."""
+"""A fake membership service for elastic tests, whose members in each round are fixed in advance."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from ptcollect.interpreters.runtime.threads import in_thread
 
 
 class Scripted:
-    """A crew whose members are known beforehand: ``"ab"`` in the first round, ``"abc"`` in the second ..."""
+    """A fake membership service with predefined members, such as ``"ab"`` in round one and ``"abc"`` in round two."""
 
     def __init__(self, rank: int, members: Sequence[str], first: int, test: str) -> None:
         self.me, self.members, self.epoch = "abcd"[rank], members, first
@@ -28,21 +28,21 @@ class Scripted:
         self.server = StateServer("127.0.0.1")
 
     def ask(self, rounds: int, made_at: str, failures: int, delay: float) -> Future[Gathering]:
-        here, names = self.epoch, self.members[self.epoch]
+        epoch, names = self.epoch, self.members[self.epoch]
         self.epoch += 1
 
         def ask() -> Gathering:
             if not names:
                 raise OSError("nobody is there to tell")
-            self.store.set(f"{here}/{self.me}", json.dumps([rounds, made_at, self.server.address]))
-            while not self.store.check([f"{here}/{name}" for name in names]):
+            self.store.set(f"{epoch}/{self.me}", json.dumps([rounds, made_at, self.server.address]))
+            while not self.store.check([f"{epoch}/{name}" for name in names]):
                 time.sleep(0.01)
-            said = {name: json.loads(self.store.get(f"{here}/{name}")) for name in names}
-            best = newest([(rounds, place) for rounds, place, _ in said.values()])
-            holders = tuple(name for name in names if tuple(said[name][:2]) == best)
-            meets = self.me in holders and best[0] >= 0
-            peers = pc.Peers(holders, self.me, f"{self.place}/{self.test} {here} {holders}") if meets else None
-            return Gathering(peers, best[0], said[holders[0]][2])
+            reports = {name: json.loads(self.store.get(f"{epoch}/{name}")) for name in names}
+            best = newest([(rounds, place) for rounds, place, _ in reports.values()])
+            holders = tuple(name for name in names if tuple(reports[name][:2]) == best)
+            takes_part = self.me in holders and best[0] >= 0
+            peers = pc.Peers(holders, self.me, f"{self.place}/{self.test} {epoch} {holders}") if takes_part else None
+            return Gathering(peers, best[0], reports[holders[0]][2])
 
         return in_thread(ask, "ask")
 

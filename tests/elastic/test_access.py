@@ -1,4 +1,4 @@
-"""Where members listen, and what a process without the token gets."""
+"""Tests which addresses and ports elastic workers listen on, and that access requires the shared token."""
 
 from __future__ import annotations
 
@@ -61,11 +61,11 @@ def test_members_use_only_the_given_ports_and_free_them(cluster, monkeypatch):
         pc.lighthouse(cluster.address, **options)
     cluster.members.pop().rounds.close()
     cluster.add(make_layer(), crew=options)
-    cluster.add(make_layer())  # one without a firewall
+    cluster.add(make_layer())  # a member without port restrictions
     assert cluster.train_round(1.0, 2.0, 3.0) == pytest.approx([4.0] * 3)
 
 
-def test_a_process_without_the_token_gets_nothing(cluster, monkeypatch):
+def test_a_process_without_the_token_can_neither_join_nor_download_the_state(cluster, monkeypatch):
     server = cluster.add(make_layer(1.0), crew={"token": "sesame"}).crew._server
     for token in (None, "barley"):
         with pytest.raises(pc.PipelineError, match=r"'outsider:.*lacks the token"):
@@ -82,14 +82,14 @@ def test_a_process_without_the_token_gets_nothing(cluster, monkeypatch):
 
 
 @pytest.mark.parametrize("options", [{"ports": 29600}, {"ports": (29600, 29610)}, {"token": ""}, {"timeout": 0}])
-def test_bad_options_are_named(options):
+def test_invalid_lighthouse_options_raise_an_error_that_names_the_option(options):
     with pytest.raises(ValueError, match=rf"lighthouse\({next(iter(options))}="):
         pc.lighthouse("http://127.0.0.1:1", host="127.0.0.1", **options)
 
 
 @pytest.fixture
 def start_calls():
-    """Starts one call for each token, among peers that are threads of this process."""
+    """Yield a function that starts a pipeline call on in-process peers, each with the given access token."""
     store = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
     before = set(threading.enumerate())
 
@@ -108,7 +108,7 @@ def start_calls():
 
 
 @pytest.mark.parametrize("reducer", [pc.ring_reduce(), pc.all_to_all_avg(), pc.all_reduce()], ids=repr)
-def test_tcp_carries_the_mean_and_reports_a_lost_peer(start_calls, reducer):
+def test_averaging_over_tcp_is_correct_and_a_lost_peer_raises(start_calls, reducer):
     sizes = (1, 0, 7, 2**20)
     trees = [[torch.arange(float(size)) * factor for size in sizes] for factor in (1, 2, 6)]
     for call in start_calls(reducer, trees, "xxx"):

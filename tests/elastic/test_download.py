@@ -1,4 +1,4 @@
-"""A joiner's download, over one connection and over several."""
+"""Tests how a joining worker downloads the training state, over one connection and over several."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def server():
 
 @pytest.fixture
 def link(server, monkeypatch):
-    """A relay to the server, and the address through it. Downloads take four connections."""
+    """Yield a TCP relay to the state server, and the relayed address. Downloads use four connections."""
     monkeypatch.setenv("PTCOLLECT_CONNECTIONS", "4")
     relay, address = relay_server(server.address)
     with relay:
@@ -42,7 +42,7 @@ def link(server, monkeypatch):
 
 
 @pytest.mark.parametrize("connections", [1, 4])
-def test_every_kind_of_tensor_arrives_with_its_bits(server, link, monkeypatch, connections):
+def test_every_kind_of_tensor_is_downloaded_bitwise_intact(server, link, monkeypatch, connections):
     monkeypatch.setenv("PTCOLLECT_CONNECTIONS", str(connections))
     (relay, address), base = link, torch.randn(701, 1003)
     tensors = {
@@ -70,7 +70,7 @@ def test_every_kind_of_tensor_arrives_with_its_bits(server, link, monkeypatch, c
     wait_until(lambda: len(relay.streams) == connections and not server.snapshots)
 
 
-def test_a_download_keeps_its_round_when_the_payload_is_replaced(server, link):
+def test_a_running_download_keeps_its_snapshot_when_the_served_state_changes(server, link):
     relay, address = link
     relay.limit = 50_000
     download = in_thread(lambda: fetched(address, 1, 0, 60.0), "fetch")
@@ -81,7 +81,7 @@ def test_a_download_keeps_its_round_when_the_payload_is_replaced(server, link):
     assert download.result()["state"]["w"].eq(1).all()
 
 
-def test_the_timeout_measures_silence(link):
+def test_the_download_times_out_only_when_no_data_arrives(link):
     (relay, address), reports = link, [(0, 0)]
     relay.limit = 50_000
     download = in_thread(lambda: fetched(address, 1, 0, 1.5, lambda *progress: reports.append(progress)), "fetch")
@@ -94,7 +94,7 @@ def test_the_timeout_measures_silence(link):
 
 
 @pytest.mark.parametrize("limit", [0, 50_000])
-def test_a_source_that_dies_in_its_answer_is_gone(link, limit):
+def test_the_download_raises_if_the_server_dies_mid_response(link, limit):
     relay, address = link
     relay.limit = limit
     download = in_thread(lambda: fetched(address, 1, 0, 60.0), "fetch")
@@ -104,7 +104,7 @@ def test_a_source_that_dies_in_its_answer_is_gone(link, limit):
         download.result(30)
 
 
-def test_a_joiner_waits_for_a_long_round_but_not_for_its_repetitions(server, monkeypatch):
+def test_a_joining_worker_waits_for_a_slow_round_but_not_for_its_retries(server, monkeypatch):
     clock = iter(range(0, 10**9, 100))  # ten timeouts pass in a few requests
     monkeypatch.setattr(
         "ptcollect.elastic.state_server.time", type("Time", (), {"monotonic": clock.__next__, "sleep": id})

@@ -1,4 +1,4 @@
-"""The code of docs/elastic.md runs, with loopback for the host `head`."""
+"""Runs the code examples of docs/elastic.md, with the host name `head` replaced by a loopback address."""
 
 from __future__ import annotations
 
@@ -39,5 +39,5 @@ def run_island_and_peers(rank, n, address):
     return rounds.state["step"], mean.item()
 
 
-def test_an_island_and_named_peers(cluster):
+def test_the_replica_group_and_named_peers_examples_run(cluster):
     assert run(2, run_island_and_peers, {"address": cluster.address}) == [(1, 0.5)] * 2

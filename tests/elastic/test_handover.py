@@ -1,4 +1,4 @@
-"""Joining over a slow link, and resuming with the work since the last round."""
+"""Tests joining an elastic run over a slow link, and resuming with the local steps taken since the last round."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def test_a_second_joiner_does_not_wait_for_the_first(cluster, monkeypatch):
     assert cluster.train_round(1.0, 3.0) == [3.0, 3.0], "a joiner that left postpones nothing"
 
 
-def test_a_lease_lasts_while_other_shards_arrive(cluster, monkeypatch):
+def test_a_download_lease_is_renewed_while_other_shards_are_downloading(cluster, monkeypatch):
     monkeypatch.setattr(sys.modules[pc.lighthouse.__module__], "RENEW_SECONDS", 0.05)
     server, renewals = cluster.add(make_layer()).crew._server, []
     server.on_renew = renewals.append
@@ -58,7 +58,7 @@ def test_a_lease_lasts_while_other_shards_arrive(cluster, monkeypatch):
         assert not download.awaits_shards
 
 
-def test_a_member_shows_joiners_that_its_round_is_running(cluster):
+def test_the_state_server_reports_a_round_in_progress(cluster):
     first, second = (cluster.add(make_layer()) for _ in range(2))
     cluster.finish_round()
     second.rounds.step()
@@ -69,7 +69,7 @@ def test_a_member_shows_joiners_that_its_round_is_running(cluster):
     cluster.finish_round()
 
 
-def test_a_dead_or_endless_download_stops_postponing_rounds(monkeypatch):
+def test_a_stalled_or_overlong_state_download_stops_delaying_rounds(monkeypatch):
     now = 1
     monkeypatch.setattr(leases, "time", SimpleNamespace(monotonic=lambda: now))
     granted, awaited = leases.Leases(limit=20), {}
@@ -82,7 +82,7 @@ def test_a_dead_or_endless_download_stops_postponing_rounds(monkeypatch):
     assert awaited == {2: ["dead", "endless"], 10: ["endless"], 30: []}
 
 
-def test_a_joiner_fetches_neither_residuals_nor_zeros(cluster):
+def test_a_joining_worker_downloads_neither_residuals_nor_all_zero_tensors(cluster):
     member, sizes = cluster.add(make_layer(1.0, 2**14), pc.recipes.muloco(1)), []
     for _ in range(2):
         relay, address = relay_server(member.crew._server.address)
@@ -101,7 +101,7 @@ def save(rounds):
 
 @pytest.fixture
 def saved():
-    """The last round ended at 1, and a local step led to 3."""
+    """Return a checkpoint taken after a round left the weights at 1 and one local step moved them to 3."""
     model = make_layer(1.0)
     rounds = pc.rounds(MEAN, model, Alone(), every="1h", new=True, run="ours")
     model.weight.data += 2
@@ -111,7 +111,7 @@ def saved():
 
 
 @pytest.mark.parametrize(("loaded", "expected", "weight"), [(3.0, 3.0, 512), (0.0, 1.0, 0), (9.0, 1.0, 0)])
-def test_resuming_keeps_saved_work_or_says_that_it_is_lost(saved, caplog, loaded, expected, weight):
+def test_resuming_keeps_saved_local_steps_or_logs_that_they_are_lost(saved, caplog, loaded, expected, weight):
     model, events = make_layer(loaded), []
     rounds = pc.rounds(MEAN, model, Alone(), state=saved, log=events.append)
     assert (model.weight.mean().item(), events[0]["weight"]) == (expected, weight)
@@ -119,7 +119,7 @@ def test_resuming_keeps_saved_work_or_says_that_it_is_lost(saved, caplog, loaded
     assert rounds.state["run"]["id"] == saved["run"]["id"]
 
 
-def test_a_state_of_another_run_or_model_leaves_the_weights_alone(saved):
+def test_a_checkpoint_of_another_run_or_model_raises_and_leaves_the_weights_unchanged(saved):
     for model, run, message in ((make_layer(), "new", "to run 'ours'"), (make_layer(width=6), None, r"\(4, 6\) among")):
         with pytest.raises(pc.PipelineError, match=message):
             pc.rounds(MEAN, model, Alone(), state=saved, run=run)
@@ -127,7 +127,7 @@ def test_a_state_of_another_run_or_model_leaves_the_weights_alone(saved):
 
 
 @pytest.mark.parametrize("counted", [False, True])
-def test_saved_work_enters_the_run_exactly_once(cluster, counted):
+def test_checkpointed_local_steps_are_averaged_exactly_once(cluster, counted):
     cluster.add(make_layer())
     leaving = cluster.add(make_layer())
     cluster.finish_round()

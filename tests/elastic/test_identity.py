@@ -1,4 +1,4 @@
-"""A run keeps its model when a process of another run, pipeline or model arrives."""
+"""Tests that a worker from another run, pipeline or model cannot overwrite an elastic run's model by joining."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ SAVED = Identity(id="b", trained=True)
         pytest.param((5, replace(SAVED, name="x")), (9, Identity("c", "x", since=1.0)), id="a named run from scratch"),
     ],
 )
-def test_one_process_prevails_over_a_majority(winner, loser):
+def test_the_highest_priority_run_state_is_chosen_even_against_a_majority(winner, loser):
     states = [(rounds, identity.encode()) for rounds, identity in (winner, loser, loser)]
     assert {newest(order) for order in itertools.permutations(states)} == {states[0]}
 
@@ -39,7 +39,7 @@ def test_only_an_untrained_run_merges_into_another():
     assert "run b, the members to run a" in Identity(id="b", since=200.0, trained=True).find_conflict(RUNNING)
 
 
-def test_strangers_are_refused_by_name_and_the_run_continues(cluster, caplog):
+def test_incompatible_workers_are_rejected_and_logged_and_the_run_continues(cluster, caplog):
     member = cluster.add(make_layer(1.0), run="ours")
     theirs = MEAN.init(make_layer(-5.0)) | {"step": 10**6}
     strangers = [

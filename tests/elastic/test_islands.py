@@ -1,4 +1,4 @@
-"""Rounds among islands: each of two ranks that train one model by DDP, `sync_grads` or FSDP2."""
+"""Tests `pc.rounds` among islands (replica groups) of two ranks, which use DDP, `sync_grads` or FSDP2 internally."""
 
 from __future__ import annotations
 
@@ -29,14 +29,14 @@ from tests.support.ranks import on_ranks, run
 MEMBERS = ("a", "ab", "ab", "ab", "ab", "ab")
 """Island b joins in the second round, and can average in the third."""
 BREAKS = 3
-"""In the round after so many, one rank of island b fails."""
+"""The number of rounds after which one rank of island b fails."""
 broken: list[int] = []
 RATE = 2.0**-6
 
 
 @dataclass(frozen=True, repr=False)
 class Breaks(Pipeline):
-    """Leaves the tree as it is, and fails once, on the second rank or the one that speaks for it."""
+    """An identity pipeline that raises `PeerLostError` once, at step `BREAKS`, on the rank where `broken` is set."""
 
     async def apply(self, tree: Leaves, state: StageStates, comm: Context) -> tuple[Leaves, StageStates]:
         if comm.step == BREAKS and broken:
@@ -46,7 +46,7 @@ class Breaks(Pipeline):
 
 
 class Line(nn.Module):
-    """Its loss has the same gradient wherever the parameters are, so that what a step moves them by is known."""
+    """A model whose loss is linear in its parameters, so that each step's update is known in advance."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -57,11 +57,11 @@ class Line(nn.Module):
         return x * (self.first.sum() + self.second.sum())
 
 
-def joined_world(rank: int, n: int, name: str) -> tuple[int, int]:
-    """Have torch.distributed know only the two ranks of this island, as where each machine has a torchrun of its own.
+def init_island_group(rank: int, n: int, name: str) -> tuple[int, int]:
+    """Create a default process group of only this replica group's two ranks, as with one torchrun per machine.
 
     Returns:
-        Which island this is, and the rank in it; the last of an odd number of ranks is alone.
+        The index of the island, and the rank within it. If `n` is odd, the last rank gets no process group.
     """
     island, me = divmod(rank, 2)
     if rank < n - n % 2:
@@ -70,9 +70,9 @@ def joined_world(rank: int, n: int, name: str) -> tuple[int, int]:
     return island, me
 
 
-def trains(rank: int, n: int, way: str) -> dict[str, Any]:
-    """For five rounds; returns what it was told, and where each round ended."""
-    island, me = joined_world(rank, n, way)
+def train_five_rounds(rank: int, n: int, way: str) -> dict[str, Any]:
+    """Train for five rounds; return the logged events, the global parameters by round, and the step counts."""
+    island, me = init_island_group(rank, n, way)
     model: nn.Module = Line()
     group = dist.group.WORLD if dist.is_initialized() else None
     if way == "ddp" and group is not None:
@@ -80,11 +80,11 @@ def trains(rank: int, n: int, way: str) -> dict[str, Any]:
     elif way == "fsdp":
         fully_shard(model, mesh=init_device_mesh("cpu", (2,)))
     broken[:] = [1] * (rank == (3 if way == "fsdp" else 2))
-    told: list[dict[str, Any]] = []
+    events: list[dict[str, Any]] = []
     sync = pc.chain(Breaks(), pc.diloco(1, outer=pc.sgd(1.0)), pc.bucketize(), pc.all_to_all_avg())
     crew = Scripted(island, MEMBERS, island, f"{way} {n}")
-    rounds = pc.rounds(sync, model, crew, every=0.0, island=group, new=island == 0, log=told.append, patience=60.0)
-    optimiser, places, steps = torch.optim.SGD(model.parameters(), lr=RATE), {}, 0
+    rounds = pc.rounds(sync, model, crew, every=0.0, island=group, new=island == 0, log=events.append, patience=60.0)
+    optimizer, anchors_by_round, steps = torch.optim.SGD(model.parameters(), lr=RATE), {}, 0
     while True:
         if group is not None:
             whole = [(p.full_tensor() if way == "fsdp" else p).tolist() for p in model.parameters()]
@@ -92,53 +92,56 @@ def trains(rank: int, n: int, way: str) -> dict[str, Any]:
             dist.all_gather_object(both, whole)
             assert both[0] == both[1], "replicas differ"
         anchor = rounds.state["diloco"]["anchor"].values()
-        places[rounds.state["step"]] = [x for each in anchor for x in each.flatten().tolist()]
+        anchors_by_round[rounds.state["step"]] = [x for each in anchor for x in each.flatten().tolist()]
         if rounds.state["step"] == 5:
             break
-        optimiser.zero_grad()
+        optimizer.zero_grad()
         model(torch.tensor(1.0 + rank)).backward()
         if way == "sync_grads":
             pc.sync_grads(pc.ring_reduce(), model)
-        optimiser.step()
+        optimizer.step()
         rounds.step(weight=1.0 + me)
         steps += 1
         time.sleep(0.05)  # leave the cores to the ranks that a round waits for
-    return {"told": told, "places": places, "steps": steps, "left": rounds._weight}
+    return {"told": events, "places": anchors_by_round, "steps": steps, "left": rounds._weight}
 
 
-def ended(rounds: list[dict[int, float]], moves: list[float]) -> dict[int, float]:
-    """Where the rounds end, from the weights of the islands in each and what a step with weight 1 moves them by."""
-    place, places = 1.0, {}
+def compute_expected_parameters(rounds: list[dict[int, float]], moves: list[float]) -> dict[int, float]:
+    """Return the expected parameter value after each round.
+
+    `rounds` has each island's averaging weight by round, and `moves` its parameter update per unit of weight.
+    """
+    value, values = 1.0, {}
     for number in range(1, 6):
         weights = [each.get(number, 0.0) for each in rounds]
-        moved = sum(weight * weight * move for weight, move in zip(weights, moves, strict=True))
-        place += moved / max(sum(weights), 1e-9)
-        places[number] = place
-    return places
+        weighted_update = sum(weight * weight * move for weight, move in zip(weights, moves, strict=True))
+        value += weighted_update / max(sum(weights), 1e-9)
+        values[number] = value
+    return values
 
 
 @pytest.mark.parametrize(("way", "n"), [("ddp", 4), ("sync_grads", 4), ("fsdp", 4), ("ddp", 3)])
-def test_islands_average_what_their_ranks_have_learnt(way, n):
-    ranks = run(n, trains, {"way": way}, group=False)
+def test_rounds_compute_the_weighted_mean_of_the_replica_groups_updates(way, n):
+    ranks = run(n, train_five_rounds, {"way": way}, group=False)
     a, b = ranks[0], ranks[2]
-    for island, heavy in ((ranks[:2], 3), (ranks[2:], 3 if n == 4 else 1)):
+    for island, step_weight in ((ranks[:2], 3), (ranks[2:], 3 if n == 4 else 1)):
         merged = sum(event["weight"] for event in island[0]["told"] if event["event"] == "round")
         left = sum(each["left"] for each in island)
-        assert merged + left == heavy * island[0]["steps"], "work was lost or counted twice"
+        assert merged + left == step_weight * island[0]["steps"], "work was lost or counted twice"
     weights = [{e["round"]: e["weight"] for e in each["told"] if e["event"] == "round"} for each in (a, b)]
-    # Of a mean gradient of 1.5 in steps that weigh 3, and of 3.5 likewise; who is alone has 3 in steps that weigh 1.
-    right = ended(weights, [-RATE * 1.5 / 3, -RATE * (3.5 / 3 if n == 4 else 3.0)])
+    # The islands' mean gradients are 1.5 and 3.5, in steps of weight 3. A single rank has gradient 3 and weight 1.
+    expected = compute_expected_parameters(weights, [-RATE * 1.5 / 3, -RATE * (3.5 / 3 if n == 4 else 3.0)])
     for each in ranks:
         for number, place in each["places"].items():
             # The busier the machine, the more steps in a round, and float32 rounds larger numbers more.
-            assert place == pytest.approx([right[number]] * len(place), abs=1e-5, rel=1e-6)
+            assert place == pytest.approx([expected[number]] * len(place), abs=1e-5, rel=1e-6)
     assert [event["event"] for event in a["told"]] == ["round"] * 3 + ["failed"] + ["round"] * 2
     assert [event["event"] for event in b["told"]] == ["joined", "round", "failed", "round", "round"]
     assert len(a["places"][5]) == (6 if way == "fsdp" else 10)
 
 
-def shards_in_another_way(rank: int, n: int) -> str:
-    island, _ = joined_world(rank, n, "shards")
+def join_with_different_sharding(rank: int, n: int) -> str:
+    island, _ = init_island_group(rank, n, "shards")
     model: nn.Module = Line()
     if island == 0:
         fully_shard(model, mesh=init_device_mesh("cpu", (2,)))
@@ -151,18 +154,20 @@ def shards_in_another_way(rank: int, n: int) -> str:
     return f"{rounds.state['step']} rounds"
 
 
-def test_islands_that_shard_a_model_in_another_way_are_told_so():
-    one, other, alone = run(3, shards_in_another_way, group=False)
+def test_a_replica_group_with_different_sharding_raises():
+    one, other, alone = run(3, join_with_different_sharding, group=False)
     assert one == other == "1 rounds"
     assert "holds the model in 1 parts, the others in 2" in alone
 
 
-def loses_a_rank(rank: int, n: int) -> Any:
-    island, _ = joined_world(rank, n, "loses")
-    told: list[dict[str, Any]] = []
+def train_while_a_rank_dies(rank: int, n: int) -> Any:
+    island, _ = init_island_group(rank, n, "loses")
+    events: list[dict[str, Any]] = []
     crew = Scripted(island, ["ab", "ab", "a", "a"], 0, "loses")
     sync = pc.chain(pc.diloco(1), pc.all_to_all_avg())
-    rounds = pc.rounds(sync, Line(), crew, every=0.0, island=dist.group.WORLD, new=True, log=told.append, patience=60.0)
+    rounds = pc.rounds(
+        sync, Line(), crew, every=0.0, island=dist.group.WORLD, new=True, log=events.append, patience=60.0
+    )
     try:
         while rounds.state["step"] < 4:
             if rank == 3 and rounds.state["step"] == 2:
@@ -170,23 +175,23 @@ def loses_a_rank(rank: int, n: int) -> Any:
             rounds.step()
     except pc.PeerLostError as error:
         return str(error)
-    return [event.get("peers") for event in told]
+    return [event.get("peers") for event in events]
 
 
-def test_an_island_that_loses_a_rank_is_told_and_the_others_go_on():
-    one, other, left, _ = run(4, loses_a_rank, group=False, ends={3: 3})
+def test_a_replica_group_that_loses_a_rank_raises_and_other_groups_continue():
+    one, other, left, _ = run(4, train_while_a_rank_dies, group=False, ends={3: 3})
     assert one == other == [2, 2, 1, 1]
     assert "all_reduce" in left
 
 
 @on_ranks(2)
-def test_ranks_that_torch_knows_say_whether_they_are_one(rank: int, n: int):
+def test_rounds_requires_the_island_argument_in_a_multi_rank_process_group(rank: int, n: int):
     with pytest.raises(pc.PipelineError, match=r"one of 2 that torch.distributed knows; pass island="):
         pc.rounds(pc.chain(pc.diloco(1), pc.ring_reduce()), Line(), None)  # type: ignore[arg-type]
 
 
 def diverge_in_one_shard(rank: int, n: int, address: str) -> tuple[list[bool], bool]:
-    island, _ = joined_world(rank, n, "diverges")
+    island, _ = init_island_group(rank, n, "diverges")
     model, events = Line(), []
     fully_shard(model, mesh=init_device_mesh("cpu", (2,)))
     sync, shard = pc.chain(pc.diloco(1, outer=pc.sgd(1.0)), pc.ring_reduce()), model.second.detach().to_local()
@@ -202,13 +207,13 @@ def diverge_in_one_shard(rank: int, n: int, address: str) -> tuple[list[bool], b
     return [event["reset"] for event in events if event["event"] == "left out"], shard.tolist() == [3.0, 3.0]
 
 
-def test_a_sharded_island_is_reset_as_a_whole(cluster):
+def test_divergence_in_one_shard_resets_the_whole_replica_group(cluster):
     ranks = run(4, diverge_in_one_shard, {"address": cluster.address}, group=False)
     assert ranks == [([False], True)] * 2 + [([True], True)] * 2
 
 
 def join_through_forwarded_ports(rank: int, n: int, address: str) -> tuple[list[bool], list[float]]:
-    island, _ = joined_world(rank, n, "forwarded")
+    island, _ = init_island_group(rank, n, "forwarded")
     model, events = Line(), []
     fully_shard(model, mesh=init_device_mesh("cpu", (2,)))
     shard = model.second.detach().to_local().fill_(rank)
@@ -223,7 +228,7 @@ def join_through_forwarded_ports(rank: int, n: int, address: str) -> tuple[list[
 
 
 @needs_loopback_aliases
-def test_each_rank_of_a_sharded_island_advertises_its_own_ports(cluster):
+def test_each_rank_of_a_sharded_replica_group_advertises_its_own_ports(cluster):
     ranks = run(4, join_through_forwarded_ports, {"address": cluster.address}, group=False)
     assert [used for used, _ in ranks[:2]] == [[True, True, True], [False, True, True]]
     assert [shard for _, shard in ranks] == [[0.0, 0.0], [1.0, 1.0]] * 2

@@ -1,4 +1,4 @@
-"""Rounds with a lighthouse that is real: it dies and returns, one process cannot reach it, or one is frozen."""
+"""Tests `pc.rounds` with a real torchft lighthouse when it restarts, a worker cannot reach it, or a worker freezes."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ asyncio.run(serve())
 
 
 def started(program: str, *ports: int) -> subprocess.Popen[bytes]:
-    """A process that listens on the last of `ports`."""
+    """Start `program` in a subprocess, and return the process once it listens on the last of `ports`."""
     command = [sys.executable, "-c", program.format(*ports)]
     process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
     while True:
@@ -58,22 +58,29 @@ def started(program: str, *ports: int) -> subprocess.Popen[bytes]:
 
 
 def free_ports() -> list[int]:
-    """Two that nobody listens on."""
+    """Return two unused loopback ports."""
     with socket.socket() as one, socket.socket() as other:
         one.bind(("127.0.0.1", 0))
         other.bind(("127.0.0.1", 0))
         return [each.getsockname()[1] for each in (one, other)]
 
 
-def ended(outage: str, told: list[dict[str, Any]], begun: float) -> bool:
-    """Without a lighthouse nobody can have a round; without one process the others must."""
+def should_end_outage(outage: str, told: list[dict[str, Any]], begun: float) -> bool:
+    """Return whether the simulated outage has lasted long enough.
+
+    No round can run without the lighthouse, so that outage lasts 2 s. With one worker missing, the other two must
+    complete a round.
+    """
     if outage == "the lighthouse dies":
         return time.monotonic() > begun + 2
     return bool(told[-1].get("peers") == 2)
 
 
-def trains_on(rank: int, n: int, outage: str) -> dict[str, Any]:
-    """Until all have been in a round of all after the outage; returns what it was told, and its anchors by round."""
+def train_through_outage(rank: int, n: int, outage: str) -> dict[str, Any]:
+    """Train until all workers have completed a round together after the outage.
+
+    Return the logged events, the global parameters by round, and the number of lost steps.
+    """
     store: Any = dist.TCPStore("127.0.0.1", int(os.environ["MASTER_PORT"]), is_master=False, wait_for_workers=False)
     store = dist.PrefixStore(outage, store)
     if rank == 0:
@@ -84,27 +91,27 @@ def trains_on(rank: int, n: int, outage: str) -> dict[str, Any]:
     if rank == 2:
         store.set("frozen", str(os.getpid()))
 
-    def note(event: dict[str, Any]) -> None:
-        told.append({**event, "in the outage": store.check(["begun"]) and not store.check(["over"])})
+    def record_event(event: dict[str, Any]) -> None:
+        events.append({**event, "in the outage": store.check(["begun"]) and not store.check(["over"])})
 
-    told: list[dict[str, Any]] = []
+    events: list[dict[str, Any]] = []
     model = torch.nn.Linear(2, 1)
     torch.nn.init.zeros_(model.weight)
     torch.nn.init.zeros_(model.bias)
     crew = pc.lighthouse(f"http://127.0.0.1:{port}", name="abc"[rank], host="127.0.0.1")
     sync = pc.chain(pc.diloco(1, outer=pc.sgd(1.0)), pc.all_to_all_avg())
-    rounds = pc.rounds(sync, model, crew, every=0.2, new=True, log=note)
-    bits, steps, begun, over = {}, 0, 0.0, False
+    rounds = pc.rounds(sync, model, crew, every=0.2, new=True, log=record_event)
+    anchors_by_round, steps, begun, over = {}, 0, 0.0, False
     while not store.check([f"done {each}" for each in range(n)]):
         with torch.no_grad():
             model.weight += 1.0 + rank
         rounds.step()
         steps += 1
         time.sleep(0.01)
-        together = bool(told) and told[-1].get("peers") == n
+        together = bool(events) and events[-1].get("peers") == n
         if not store.check([f"done {rank}"]):
-            bits[rounds.state["step"]] = rounds.state["diloco"]["anchor"]["weight"].tolist()
-            if together and store.check(["over"]) and not told[-1]["in the outage"]:
+            anchors_by_round[rounds.state["step"]] = rounds.state["diloco"]["anchor"]["weight"].tolist()
+            if together and store.check(["over"]) and not events[-1]["in the outage"]:
                 store.set(f"done {rank}", "")
         if rank == 0 and together and not begun:
             begun = time.monotonic()
@@ -117,7 +124,7 @@ def trains_on(rank: int, n: int, outage: str) -> dict[str, Any]:
         if rank == 2 and outage == "one is frozen" and store.check(["begun"]) and not over and not rounds._under_way:
             over = True
             os.kill(os.getpid(), signal.SIGSTOP)
-        if rank == 0 and begun and not over and ended(outage, told, begun):
+        if rank == 0 and begun and not over and should_end_outage(outage, events, begun):
             over = True
             if outage == "the lighthouse dies":
                 lighthouse = started(LIGHTHOUSE, ports[0])
@@ -130,14 +137,14 @@ def trains_on(rank: int, n: int, outage: str) -> dict[str, Any]:
         relay.kill()
         lighthouse.wait()
         relay.wait()
-    merged = sum(event["weight"] for event in told if event["event"] == "round")
-    return {"told": told, "bits": bits, "lost": steps - merged - rounds._weight}
+    merged = sum(event["weight"] for event in events if event["event"] == "round")
+    return {"told": events, "bits": anchors_by_round, "lost": steps - merged - rounds._weight}
 
 
 @pytest.mark.parametrize("outage", ["the lighthouse dies", "one cannot reach it", "one is frozen"])
-def test_an_outage_costs_nobody_a_step(outage):
+def test_no_worker_loses_a_step_in_an_outage(outage):
     require_torchft()
-    ranks = run(3, trains_on, {"outage": outage}, group=False)
+    ranks = run(3, train_through_outage, {"outage": outage}, group=False)
     for one, other in itertools.pairwise(ranks):
         common = one["bits"].keys() & other["bits"].keys()
         assert len(common) > 1

@@ -1,4 +1,4 @@
-"""A diverging member is left out and reset; members that are merely fast, slow or new are not."""
+"""Tests that a diverging worker is excluded from the mean and reset, but a fast, slow or new worker is not."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from tests.elastic.cluster import list_events, make_layer
 
 
 def make_reports(*rows):
-    """Each row has the norm, the steps, and optionally those of the baseline."""
+    """Return a `Report` for each row of update norm, step count and, optionally, the baseline's norm and steps."""
     return [Report(0, 0, 10.0, *row) for row in rows]
 
 
@@ -28,11 +28,11 @@ def make_reports(*rows):
         pytest.param([(90, 9, 1, 9)] * 3, [], id="all raise their rate"),
     ],
 )
-def test_who_is_an_outlier(rows, expected):
+def test_only_workers_with_diverging_update_norms_are_outliers(rows, expected):
     assert [i for i in range(len(rows)) if is_outlier(make_reports(*rows), i)] == expected
 
 
-def test_the_baseline_does_not_follow_a_gradual_divergence():
+def test_a_gradually_diverging_update_norm_is_excluded_from_the_baseline():
     assert [is_typical(make_reports((1, 9), (norm, 9)), 1) for norm in (0, 1.5, 5)] == [False, True, False]
 
 
@@ -50,7 +50,7 @@ def test_an_outlier_is_left_out_logged_and_reset(cluster, offload):
 @pytest.mark.parametrize(
     ("reducer", "of_two", "of_three"), [(pc.median_avg(), 2, 4), (pc.trimmed_mean(1), 2, 4), (pc.capped_avg(), 1, 3)]
 )
-def test_robust_reducers_work_at_any_membership(cluster, reducer, of_two, of_three):
+def test_robust_reducers_work_with_two_and_three_workers(cluster, reducer, of_two, of_three):
     pipeline = pc.chain(pc.diloco(1, outer=pc.sgd(1.0)), pc.bucketize(), reducer)
     for _ in range(2):
         cluster.add(make_layer(), pipeline)

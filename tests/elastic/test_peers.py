@@ -1,4 +1,4 @@
-"""Calls among `Peers`, which are no group of torch.distributed."""
+"""Tests pipeline calls over `pc.Peers`, a set of named processes that needs no torch.distributed process group."""
 
 from __future__ import annotations
 
@@ -14,32 +14,32 @@ import ptcollect as pc
 from tests.support.ranks import run
 
 
-def company(rank: int, names: str, prefix: str, **options: float) -> pc.Peers:
-    """Those of rank a, b, c ... whose letters are in `names`."""
+def make_peers(rank: int, names: str, prefix: str, **options: float) -> pc.Peers:
+    """Return the `Peers` group of the processes in `names`, where ranks 0, 1, 2 and 3 are named a, b, c and d."""
     return pc.Peers(tuple(names), "abcd"[rank], f"127.0.0.1:{os.environ['MASTER_PORT']}/{prefix}", **options)
 
 
-def meets_in_turn(rank: int, n: int) -> list[float]:
-    """All, then two of them, then all again."""
+def average_with_changing_members(rank: int, n: int) -> list[float]:
+    """Return the means of three calls: among all three ranks, among two of them, and among all again."""
     assert not dist.is_initialized()
-    mean, found = pc.chain(pc.bucketize(), pc.ring_reduce()), []
+    mean, means = pc.chain(pc.bucketize(), pc.ring_reduce()), []
     for names, prefix in (("abc", "1"), ("ac", "2"), ("abc", "3")):
         if "abcd"[rank] in names:
-            found.append(float(mean({"w": torch.tensor([10.0**rank])}, group=company(rank, names, prefix))["w"]))
-    return found
+            means.append(float(mean({"w": torch.tensor([10.0**rank])}, group=make_peers(rank, names, prefix))["w"]))
+    return means
 
 
-def test_membership_is_an_input():
-    everyone, two = 111 / 3, 101 / 2
-    assert run(3, meets_in_turn, group=False) == [
-        pytest.approx([everyone, two, everyone]),
-        pytest.approx([everyone, everyone]),
-        pytest.approx([everyone, two, everyone]),
+def test_each_call_can_average_over_a_different_set_of_peers():
+    mean_of_all, mean_of_two = 111 / 3, 101 / 2
+    assert run(3, average_with_changing_members, group=False) == [
+        pytest.approx([mean_of_all, mean_of_two, mean_of_all]),
+        pytest.approx([mean_of_all, mean_of_all]),
+        pytest.approx([mean_of_all, mean_of_two, mean_of_all]),
     ]
 
 
 class Reconfigured(dist.ProcessGroup):
-    """Stands for another group after each change of members, as torchft's do."""
+    """A process group wrapper that, like torchft's, replaces its inner group after each membership change."""
 
     def __init__(self) -> None:
         super().__init__(0, 1)
@@ -52,22 +52,22 @@ class Reconfigured(dist.ProcessGroup):
         self.parent._register_backend(torch.device("cpu"), dist.ProcessGroup.BackendType.GLOO, gloo)
 
 
-def asks_groups_that_torch_does_not_know(rank: int, n: int) -> list[float]:
-    group, found = Reconfigured(), []
+def average_over_unregistered_group(rank: int, n: int) -> list[float]:
+    group, means = Reconfigured(), []
     for members in ((0, 1, 2), (0, 1)):
         if rank in members:
             group.configure(str(members), rank, len(members))
-            found.append(float(pc.ring_reduce()(torch.tensor(10.0**rank), group=group)))
-    return found
+            means.append(float(pc.ring_reduce()(torch.tensor(10.0**rank), group=group)))
+    return means
 
 
-def test_groups_outside_of_torchs_world():
+def test_a_reconfigurable_group_unregistered_with_torch_distributed_works():
     both = [pytest.approx(37.0), pytest.approx(5.5)]
-    assert run(3, asks_groups_that_torch_does_not_know, group=False) == [both, both, both[:1]]
+    assert run(3, average_over_unregistered_group, group=False) == [both, both, both[:1]]
 
 
-def loses_one(rank: int, n: int) -> str:
-    peers = company(rank, "abc", "lost", timeout=60.0, connect=60.0)
+def average_while_a_peer_dies(rank: int, n: int) -> str:
+    peers = make_peers(rank, "abc", "lost", timeout=60.0, connect=60.0)
     pc.ring_reduce()(torch.ones(2), group=peers)
     if rank == 2:
         os._exit(3)
@@ -75,32 +75,32 @@ def loses_one(rank: int, n: int) -> str:
         for _ in range(2):
             pc.ring_reduce()(torch.ones(2), group=peers)
     except pc.PeerLostError as error:
-        rest = company(rank, "ab", "rest")
+        rest = make_peers(rank, "ab", "rest")
         assert pc.ring_reduce()(torch.tensor([float(rank)]), group=rest).tolist() == [0.5]
         return str(error)
     return "nothing"
 
 
-def test_who_is_left_goes_on_with_other_peers():
-    for told in run(3, loses_one, group=False, ends={2: 3})[:2]:
-        assert "rank" in told
-        assert "(c)" in told or "(a)" in told or "(b)" in told
+def test_survivors_of_a_lost_peer_continue_in_a_new_group():
+    for message in run(3, average_while_a_peer_dies, group=False, ends={2: 3})[:2]:
+        assert "rank" in message
+        assert "(c)" in message or "(a)" in message or "(b)" in message
 
 
-def waits_for_one_who_never_comes(rank: int, n: int) -> str:
-    peers = company(rank, "abc", "alone", timeout=60.0, connect=0.5 if rank == 0 else 60.0)
+def wait_for_absent_peer(rank: int, n: int) -> str:
+    peers = make_peers(rank, "abc", "alone", timeout=60.0, connect=0.5 if rank == 0 else 60.0)
     with pytest.raises(pc.PeerLostError, match="found no connection to all 3 ranks") as caught:
         pc.ring_reduce()(torch.ones(2), group=peers)
     return str(caught.value)
 
 
-def test_who_gives_up_is_heard_by_those_who_still_wait():
-    patient = run(2, waits_for_one_who_never_comes, group=False)[1]
-    assert "rank 0 (a) has given up" in patient
+def test_a_connect_timeout_on_one_peer_propagates_to_the_waiting_peers():
+    message = run(2, wait_for_absent_peer, group=False)[1]
+    assert "rank 0 (a) has given up" in message
 
 
 @pytest.mark.parametrize("toward", ["127.0.0.1", "192.0.2.1"])
-def test_peers_listen_where_they_reach_their_store(toward, monkeypatch):
+def test_peers_listen_on_the_interface_that_routes_to_the_store(toward, monkeypatch):
     # Gloo took the address of the host's name, which is 127.0.1.1 on Debian.
     monkeypatch.delenv("GLOO_SOCKET_IFNAME", raising=False)
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as way:
@@ -122,6 +122,6 @@ def test_peers_listen_where_they_reach_their_store(toward, monkeypatch):
         (("a", "b"), "a", "h:1", "host:port/prefix"),
     ],
 )
-def test_peers_that_cannot_be(names, me, store, message):
+def test_invalid_peers_arguments_raise(names, me, store, message):
     with pytest.raises(ValueError, match=message):
         pc.Peers(names, me, store)

@@ -1,4 +1,4 @@
-"""Processes behind forwarded ports, and processes that the others cannot reach."""
+"""Tests elastic workers behind NAT with forwarded ports, and the rejection of workers that peers cannot reach."""
 
 from __future__ import annotations
 
@@ -31,7 +31,10 @@ def stack():
 
 
 def build_nat(stack, blocked=()):
-    """Return the options of a process whose three ports are forwarded but for `blocked`, and the public sockets."""
+    """Emulate a NAT that forwards a worker's three ports, except those whose indices are in `blocked`.
+
+    Return the worker's `pc.lighthouse` options and the public sockets.
+    """
     while True:
         with ExitStack() as attempt:
             public = [attempt.enter_context(socket.socket()) for _ in range(3)]
@@ -56,7 +59,7 @@ def list_warnings(caplog):
     return [record.getMessage() for record in caplog.records if record.levelno >= logging.WARNING]
 
 
-def test_members_meet_through_forwarded_ports(cluster, stack):
+def test_workers_connect_through_forwarded_ports(cluster, stack):
     options, relays = build_nat(stack)
     first = cluster.add(make_layer(1.0), crew={"name": "a", "token": "sesame", **options})
     second = cluster.add(make_layer(), crew={"name": "b", "token": "sesame"})
@@ -85,7 +88,7 @@ def test_an_unreachable_joiner_is_refused(cluster, stack, caplog, name, token, b
     assert not [event for member in members for event in list_events(member, "failed")]
 
 
-def test_an_unreachable_first_member_stays_and_is_named(cluster, stack, caplog):
+def test_an_unreachable_first_worker_keeps_running_and_is_named_in_the_joiners_error(cluster, stack, caplog):
     nat, public = build_nat(stack, [1])
     cluster.add(make_layer(), crew={"name": "first", **nat})
     with pytest.raises(pc.PipelineError, match=rf"reach 'first:\w+' at 127.0.0.1:{public[1].getsockname()[1]} "):
@@ -94,7 +97,7 @@ def test_an_unreachable_first_member_stays_and_is_named(cluster, stack, caplog):
     assert ["cannot reach 'first:" in warning for warning in list_warnings(caplog)] == [True]
 
 
-def test_of_holders_that_start_together_the_unreachable_one_is_refused(stack):
+def test_the_unreachable_one_of_two_workers_that_start_together_is_rejected(stack):
     server = require_torchft().LighthouseServer("127.0.0.1:0", 2)
     stack.callback(server.shutdown)
     address, (nat, _) = f"http://127.0.0.1:{server.address().rpartition(':')[2]}", build_nat(stack, [0, 1, 2])
@@ -108,7 +111,10 @@ def test_of_holders_that_start_together_the_unreachable_one_is_refused(stack):
 
 
 def announce(name, broken=""):
-    """Capitals are members, "j" has no state, and the rest are new holders."""
+    """Return the announcement of a worker that cannot reach the workers in `broken`.
+
+    Uppercase names are established members, "j" is a joiner without state, and other names are new workers with state.
+    """
     made_at, rounds = Identity(since=float(name.isupper())).encode(), -1 if name == "j" else 0
     return Announcement(rounds, made_at, 0, 0.0, name, 1.0, "", "", "", "", [], dict.fromkeys(broken, "there:1"))
 
@@ -122,14 +128,14 @@ def announce(name, broken=""):
         ({"a": "", "b": "a", "c": "a"}, "a"),
         ({"a": "", "j": "a"}, "j"),
         ({"A": "", "b": "Z"}, ""),  # Z has died since
-        ({"A": "b", "b": "c", "c": ""}, "b"),  # the word of a refused process does not count
+        ({"A": "b", "b": "c", "c": ""}, "b"),  # a rejected worker's reports are ignored
     ],
 )
-def test_the_process_at_fault_is_refused(broken, refused):
+def test_the_worker_responsible_for_broken_links_is_rejected(broken, refused):
     assert "".join(sorted(find_refusals([announce(*each) for each in broken.items()]))) == refused
 
 
-def test_a_probe_fails_the_second_time_and_knows_another_process(monkeypatch):
+def test_a_probe_answered_by_the_wrong_process_fails_only_after_a_retry(monkeypatch):
     monkeypatch.setattr("ptcollect.elastic.reachability.RETRY_SECONDS", 0.0)
     with closing(StateServer("127.0.0.1")) as server:
         address, prober = server.origin.removeprefix("http://"), Prober("A")
@@ -141,7 +147,7 @@ def test_a_probe_fails_the_second_time_and_knows_another_process(monkeypatch):
     assert prober.results == {"b": f"{address} (another process answers)", "c": ""}
 
 
-def test_a_wildcard_host_advertises_the_route_to_the_lighthouse():
+def test_a_wildcard_host_advertises_the_local_address_that_reaches_the_lighthouse():
     assert choose_endpoint("127.0.0.1", "0.0.0.0", "", (0, 0, 0)) == ("0.0.0.0", "127.0.0.1", "127.0.0.1", 0)
     endpoint = choose_endpoint("127.0.0.1", "0.0.0.0", "[2001:db8::5]:41000", range(29600, 29606))
     assert (endpoint.local, endpoint.advertise_port(29604)) == ("127.0.0.1", "[2001:db8::5]:41004")
@@ -157,6 +163,6 @@ def test_a_wildcard_host_advertises_the_route_to_the_lighthouse():
         ("127.0.0.1:65535", range(29600, 29603), "from 65535 to 65537"),
     ],
 )
-def test_a_bad_advertised_address_is_named(cluster, advertise, ports, message):
+def test_an_invalid_advertise_address_raises(cluster, advertise, ports, message):
     with pytest.raises(ValueError, match=rf"lighthouse\(advertise=.*{message}"):
         pc.lighthouse(cluster.address, advertise=advertise, ports=ports)

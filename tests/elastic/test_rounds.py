@@ -1,4 +1,4 @@
-"""`rounds`: starting, joining, leaving and non-finite parameters."""
+"""Tests elastic training with `pc.rounds`: starting, joining, leaving and non-finite parameters."""
 
 from __future__ import annotations
 
@@ -32,56 +32,58 @@ SYNC = pc.chain(pc.diloco(1), pc.error_feedback(), pc.bucketize(), pc.compress("
 @pytest.mark.parametrize(
     "rounds", [pc.diloco(1, outer=pc.sgd(1.0)), pc.local_sgd(1), pc.streaming_diloco(1, fragments=1, outer=pc.sgd(1.0))]
 )
-def test_weights_count_for_what_ranks_moved_by(rounds):
+def test_rank_weights_apply_to_the_pseudo_gradients(rounds):
     sync, start = pc.chain(rounds, pc.all_to_all_avg()), {"w": torch.tensor([5.0, 7.0])}
     steps = [10.0, 30.0, 0.0]
-    moved = [torch.tensor([1.0, -1.0]), torch.tensor([2.0, 4.0]), torch.tensor([100.0, 100.0])]
-    trees = [{"w": start["w"] + each} for each in moved]
+    updates = [torch.tensor([1.0, -1.0]), torch.tensor([2.0, 4.0]), torch.tensor([100.0, 100.0])]
+    trees = [{"w": start["w"] + each} for each in updates]
     run = pc.simulate(sync, trees, [sync.init(start)] * 3, weights=steps)
-    right = start["w"] + sum(w * m for w, m in zip(steps, moved, strict=True)) / 40
+    expected = start["w"] + sum(w * m for w, m in zip(steps, updates, strict=True)) / 40
     for tree in run.trees:
-        torch.testing.assert_close(tree["w"], right)
+        torch.testing.assert_close(tree["w"], expected)
 
 
 MEMBERS = ("ab", "ab", "abc", "", "abc", "bc", "bc")
-"""Rank c joins in the third round; then nobody can tell who is there; rank a leaves after the fourth round."""
+"""Worker c joins in the third round; then the membership service fails once; worker a leaves after round four."""
 
 
-def trains(rank: int, n: int) -> dict[str, Any]:
-    """Until its last round has ended; returns what it was told, and the bits of its anchor by round."""
-    mine = [i for i, names in enumerate(MEMBERS) if "abc"[rank] in names]
-    last = sum(map(bool, MEMBERS[: mine[-1] + 1]))
+def train_with_changing_members(rank: int, n: int) -> dict[str, Any]:
+    """Train through this worker's last round; return its logged events and its global parameters' bytes by round."""
+    epochs = [i for i, names in enumerate(MEMBERS) if "abc"[rank] in names]
+    last = sum(map(bool, MEMBERS[: epochs[-1] + 1]))
     torch.manual_seed(0)
     model = torch.nn.Sequential(torch.nn.Linear(4, 8), torch.nn.BatchNorm1d(8), torch.nn.Linear(8, 1))
-    told: list[dict[str, Any]] = []
+    events: list[dict[str, Any]] = []
     rounds = pc.rounds(
         SYNC,
         model,
-        Scripted(rank, MEMBERS, mine[0], "trains"),
+        Scripted(rank, MEMBERS, epochs[0], "trains"),
         every=0.0,
         new=rank != 2,
-        log=told.append,
+        log=events.append,
         patience=60.0,
     )
-    optimiser, bits, steps = torch.optim.SGD(model.parameters(), lr=0.01), {}, 0
+    optimizer, anchors_by_round, steps = torch.optim.SGD(model.parameters(), lr=0.01), {}, 0
     random = torch.Generator().manual_seed(rank)
     while True:
-        bits[rounds.state["step"]] = b"".join(x.numpy().tobytes() for x in rounds.state["diloco"]["anchor"].values())
+        anchors_by_round[rounds.state["step"]] = b"".join(
+            x.numpy().tobytes() for x in rounds.state["diloco"]["anchor"].values()
+        )
         if rounds.state["step"] == last:
             break
         x = torch.randn(16, 4, generator=random)
-        optimiser.zero_grad()
+        optimizer.zero_grad()
         (model(x) - x.sum(1, keepdim=True)).square().mean().backward()
-        optimiser.step()
+        optimizer.step()
         rounds.step(weight=16)
         steps += 1
-    merged = sum(event["weight"] for event in told if event["event"] == "round")
+    merged = sum(event["weight"] for event in events if event["event"] == "round")
     assert merged + rounds._weight == 16 * steps, "work was lost or counted twice"
-    return {"told": told, "bits": bits}
+    return {"told": events, "bits": anchors_by_round}
 
 
-def test_rounds_go_on_while_processes_join_and_leave():
-    a, b, c = run(3, trains, group=False)
+def test_rounds_continue_while_workers_join_and_leave():
+    a, b, c = run(3, train_with_changing_members, group=False)
     for one, other in ((a, b), (b, c)):
         common = one["bits"].keys() & other["bits"].keys()
         assert len(common) > 2
@@ -90,7 +92,7 @@ def test_rounds_go_on_while_processes_join_and_leave():
     assert [event["peers"] for event in b["told"] if event["event"] == "round"] == [2, 2, 2, 3, 2, 2]
 
 
-def begins_anywhere(rank: int, n: int) -> str:
+def start_with_different_weights(rank: int, n: int) -> str:
     model = torch.nn.Linear(2, 1, bias=False)
     torch.nn.init.constant_(model.weight, float(rank))
     sync = pc.chain(pc.diloco(1), pc.all_to_all_avg())
@@ -99,19 +101,19 @@ def begins_anywhere(rank: int, n: int) -> str:
     return str(caught.value)
 
 
-def test_who_begins_a_run_together_begins_alike():
-    assert all("'weight' has other values" in told for told in run(2, begins_anywhere, group=False))
+def test_workers_that_start_a_run_with_different_weights_raise():
+    assert all("'weight' has other values" in message for message in run(2, start_with_different_weights, group=False))
 
 
-def test_a_state_goes_where_the_model_is():
+def test_a_loaded_state_moves_to_the_models_device():
     saved = {"step": 3, "diloco": {"anchor": {"w": torch.ones(2)}}}
-    there = placed(saved, {"step": 0, "diloco": {"anchor": {"w": torch.ones(2, device="meta")}}})
-    assert there["diloco"]["anchor"]["w"].is_meta
-    assert there["step"] == 3
+    state = placed(saved, {"step": 0, "diloco": {"anchor": {"w": torch.ones(2, device="meta")}}})
+    assert state["diloco"]["anchor"]["w"].is_meta
+    assert state["step"] == 3
 
 
 class Unlucky:
-    """A crew that names this process alone, then somebody who has died, then others who have made a round since."""
+    """A fake membership service that reports this worker alone, then a dead peer, then peers one round ahead."""
 
     def __init__(self) -> None:
         self.store = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
@@ -137,25 +139,25 @@ class Unlucky:
         self.answers.clear()
 
 
-def test_what_was_learnt_outlives_a_round_that_nobody_can_have():
-    model, told = torch.nn.Linear(1, 1), []
+def test_local_steps_survive_a_failed_round_and_a_rejoin():
+    model, events = torch.nn.Linear(1, 1), []
     torch.nn.init.zeros_(model.weight)
     torch.nn.init.zeros_(model.bias)
     sync = pc.chain(pc.diloco(1), pc.all_to_all_avg())
-    rounds = pc.rounds(sync, model, Unlucky(), every=0.0, new=True, patience=10.0, log=told.append)
+    rounds = pc.rounds(sync, model, Unlucky(), every=0.0, new=True, patience=10.0, log=events.append)
     with torch.no_grad():
         model.weight += 10
     end = time.monotonic() + 60
-    while (not told or told[-1]["event"] != "joined") and time.monotonic() < end:
+    while (not events or events[-1]["event"] != "joined") and time.monotonic() < end:
         rounds.step()
         time.sleep(0.01)
-    assert [event["event"] for event in told] == ["round", "failed", "joined"]
-    assert told[-1]["dropped"] == 0
+    assert [event["event"] for event in events] == ["round", "failed", "joined"]
+    assert events[-1]["dropped"] == 0
     assert (model.weight.item(), model.bias.item()) == (110.0, 100.0)
 
 
 class Others(Unlucky):
-    """Those have something else."""
+    """A fake membership service that passes the peers' downloaded state through `changed`, to make it incompatible."""
 
     def __init__(self, changed: Callable[[dict[str, Any]], dict[str, Any]]) -> None:
         super().__init__()
@@ -180,8 +182,8 @@ def with_a_layer_more(theirs: dict[str, Any]) -> dict[str, Any]:
         (with_a_layer_more, "'more' takes part here or with the others"),
     ],
 )
-def test_who_runs_something_else_does_not_join(changed, message):
-    # Once in, every round of everybody would fail.
+def test_a_worker_with_another_pipeline_or_model_cannot_join(changed, message):
+    # If it joined, every later round would fail on all workers.
     sync = pc.chain(pc.diloco(1), pc.all_to_all_avg())
     rounds = pc.rounds(sync, torch.nn.Linear(1, 1), Others(changed), every=0.0, new=True, patience=10.0)
     with pytest.raises(pc.PipelineError, match=message):
@@ -189,7 +191,7 @@ def test_who_runs_something_else_does_not_join(changed, message):
 
 
 class Alone:
-    """A crew of this process."""
+    """A fake membership service whose only member is this process."""
 
     def __init__(self) -> None:
         self.store = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
@@ -211,7 +213,7 @@ class Alone:
 
 
 class Useless(Alone):
-    """A crew with which no round begins: it says that, fails with that, or never answers."""
+    """A fake membership service that starts no round: it returns `answer`, raises it or, for None, never responds."""
 
     def __init__(self, answer: Gathering | OSError | None) -> None:
         super().__init__()
@@ -238,22 +240,25 @@ class Useless(Alone):
         (Gathering(None, 3, "http://127.0.0.1:1/"), "Connection refused"),
     ],
 )
-def test_who_cannot_begin_is_told_why_and_leaves(answer, why):
+def test_a_worker_that_cannot_join_times_out_with_the_cause_and_disconnects(answer, why):
     sync, crew = pc.chain(pc.diloco(1), pc.all_to_all_avg()), Useless(answer)
     with pytest.raises(TimeoutError, match=why):
         pc.rounds(sync, torch.nn.Linear(1, 1), crew, every=0.0, patience=0.5)
     assert crew.closed, "the others would wait for it"
 
 
-def test_waiting_to_join_is_no_step():
-    # The others wait for so long for whoever is in a step.
+def test_time_spent_joining_does_not_count_as_step_time():
+    # Peers extend their timeout by a worker's step time.
     crew = Alone()
     rounds = pc.rounds(pc.chain(pc.diloco(1), pc.all_to_all_avg()), torch.nn.Linear(1, 1), crew, every=1e9, new=True)
     assert rounds._stepped > crew.asked
 
 
 class Flaky(Alone):
-    """A crew whose attempts follow `script`: "r" is a round, "q" fails to ask, "d" to download and "f" in the round."""
+    """A fake membership service that succeeds or fails according to one letter of `script` per attempt.
+
+    "r" is a successful round, "q" a failed quorum request, "d" a failed download, and "f" a failure during the round.
+    """
 
     def __init__(self, script: str, seconds: float = 0.0) -> None:
         super().__init__()
@@ -277,9 +282,9 @@ class Flaky(Alone):
     ("script", "cause"), [("rqrdr", None), ("rdqqqq", "away"), ("rqddd", "gone"), ("rqf", "no connection")]
 )
 def test_repeated_failures_give_one_warning(caplog, script, cause):
-    sync, told = pc.chain(pc.diloco(1), pc.all_to_all_avg()), []
-    rounds = pc.rounds(sync, torch.nn.Linear(1, 1), Flaky(script), every=0.0, new=True, log=told.append)
-    until(rounds, told, len(script) + 1)
+    sync, events = pc.chain(pc.diloco(1), pc.all_to_all_avg()), []
+    rounds = pc.rounds(sync, torch.nn.Linear(1, 1), Flaky(script), every=0.0, new=True, log=events.append)
+    until(rounds, events, len(script) + 1)
     rounds.close()
     warnings = [record.getMessage() for record in caplog.records if record.levelname == "WARNING"]
     assert len(warnings) == bool(cause)
@@ -296,67 +301,67 @@ def test_an_overdue_quorum_gives_a_warning(caplog, monkeypatch):
     assert re.search(r"no quorum has formed, .* since its last good round; .*min_replicas", caplog.text)
 
 
-def test_a_long_download_that_fails_does_not_use_up_the_patience():
+def test_time_in_a_failed_download_does_not_count_toward_the_join_timeout():
     sync = pc.chain(pc.diloco(1), pc.all_to_all_avg())
     rounds = pc.rounds(sync, torch.nn.Linear(1, 1), Flaky("d", 1.2), every=0.0, new=True, patience=1.0)
     assert rounds.state["step"] == 1
 
 
 def until(rounds: Any, told: list[dict[str, Any]], count: int) -> None:
-    """Take steps until so many things have happened."""
+    """Call `rounds.step()` until the list `told` holds `count` events, for at most 60 seconds."""
     end = time.monotonic() + 60
     while len(told) < count and time.monotonic() < end:
         rounds.step()
         time.sleep(0.005)
 
 
-def test_who_has_nan_ends_and_gives_it_to_nobody():
+def test_a_worker_with_nan_parameters_raises_and_leaves_the_global_state_finite():
     model, crew = torch.nn.Linear(2, 1), Alone()
     rounds = pc.rounds(pc.chain(pc.diloco(1), pc.all_to_all_avg()), model, crew, every=0.0, new=True)
     with torch.no_grad():
         model.bias.fill_(math.nan)
     with pytest.raises(pc.NonFiniteError, match=r"'bias' is not finite after 1 rounds.*without new=True"):
         until(rounds, [], 1)
-    rounds.step()  # has no meaning any more, and does no harm
+    rounds.step()  # a no-op after the error
     assert all(torch.isfinite(each).all() for each in rounds.state["diloco"]["anchor"].values())
     assert crew.closed, "the others would wait for it"
 
 
-def test_a_bad_batch_spoils_no_statistics():
-    model, told = torch.nn.BatchNorm1d(2), []
+def test_non_finite_batch_norm_statistics_are_rolled_back():
+    model, events = torch.nn.BatchNorm1d(2), []
     model.register_buffer("mask", torch.tensor([0.0, -math.inf]))
     rounds = pc.rounds(
-        pc.chain(pc.diloco(1), pc.all_to_all_avg()), model, Alone(), every=0.0, new=True, log=told.append
+        pc.chain(pc.diloco(1), pc.all_to_all_avg()), model, Alone(), every=0.0, new=True, log=events.append
     )
     model(torch.tensor([[1.0, 2.0], [3.0, math.inf]]))  # one of the means is infinite now, and its variance NaN
-    until(rounds, told, 3)
+    until(rounds, events, 3)
     for buffers in (dict(model.named_buffers()), rounds.state["buffers"]):
         assert buffers["running_mean"].tolist() == [0.0, 0.0]
         assert buffers["running_var"].tolist() == [1.0, 1.0]
         assert buffers["mask"].tolist() == [0.0, -math.inf]
 
 
-def test_nan_that_was_always_there_is_no_damage():
-    model, told = torch.nn.BatchNorm1d(2), []
+def test_a_buffer_that_starts_as_nan_does_not_trigger_a_rollback():
+    model, events = torch.nn.BatchNorm1d(2), []
     model.register_buffer("not_yet", torch.tensor(math.nan))
     sync = pc.chain(pc.diloco(1), pc.all_to_all_avg())
-    rounds = pc.rounds(sync, model, Alone(), every=0.0, new=True, log=told.append)
+    rounds = pc.rounds(sync, model, Alone(), every=0.0, new=True, log=events.append)
     model(torch.tensor([[1.0, 2.0], [3.0, 8.0]]))
-    until(rounds, told, 3)
+    until(rounds, events, 3)
     assert model.running_mean.tolist() == [pytest.approx(0.2), pytest.approx(0.5)]
 
 
 def test_layers_may_be_frozen_and_unfrozen():
-    model, told = torch.nn.Linear(2, 1), []
+    model, events = torch.nn.Linear(2, 1), []
     sync = pc.chain(pc.diloco(1), pc.all_to_all_avg())
-    rounds = pc.rounds(sync, model, Alone(), every=0.0, new=True, log=told.append)
-    for trains in (False, True):
-        model.bias.requires_grad_(trains)
-        until(rounds, told, len(told) + 2)
-    assert [event["event"] for event in told] == ["round"] * 5
+    rounds = pc.rounds(sync, model, Alone(), every=0.0, new=True, log=events.append)
+    for is_trainable in (False, True):
+        model.bias.requires_grad_(is_trainable)
+        until(rounds, events, len(events) + 2)
+    assert [event["event"] for event in events] == ["round"] * 5
 
 
-def test_who_trains_what_is_in_no_round_is_told_so():
+def test_unfreezing_a_parameter_that_was_frozen_at_the_start_raises():
     model = torch.nn.Linear(2, 1)
     model.bias.requires_grad_(False)
     rounds = pc.rounds(pc.chain(pc.diloco(1), pc.all_to_all_avg()), model, Alone(), every=0.0, new=True)
@@ -365,76 +370,76 @@ def test_who_trains_what_is_in_no_round_is_told_so():
         until(rounds, [], 1)
 
 
-def test_who_has_left_asks_no_more():
-    model, told = torch.nn.Linear(2, 1), []
+def test_step_starts_no_round_after_close():
+    model, events = torch.nn.Linear(2, 1), []
     sync = pc.chain(pc.diloco(1), pc.all_to_all_avg())
-    rounds = pc.rounds(sync, model, Alone(), every=0.0, new=True, log=told.append)
+    rounds = pc.rounds(sync, model, Alone(), every=0.0, new=True, log=events.append)
     rounds.close()
     for _ in range(20):
         rounds.step()
         time.sleep(0.01)
-    assert [event["event"] for event in told] == ["round"]
+    assert [event["event"] for event in events] == ["round"]
 
 
-def leaves_in_a_round(rank: int, n: int) -> tuple[list[str], list[str]]:
-    """Rank a, which then has no thread left; rank b has the round all the same."""
-    model, told, before = torch.nn.Linear(2, 1), [], threading.enumerate()
+def close_during_a_round(rank: int, n: int) -> tuple[list[str], list[str]]:
+    """Close worker a during a round that worker b still completes; return the events and a's leftover threads."""
+    model, events, before = torch.nn.Linear(2, 1), [], threading.enumerate()
     torch.nn.init.zeros_(model.weight)
     torch.nn.init.zeros_(model.bias)
     crew = Scripted(rank, ["ab", "ab", "b"], 0, "leaves")
     rounds = pc.rounds(
-        pc.chain(pc.diloco(1), pc.all_to_all_avg()), model, crew, every=0.0, new=True, patience=60.0, log=told.append
+        pc.chain(pc.diloco(1), pc.all_to_all_avg()), model, crew, every=0.0, new=True, patience=60.0, log=events.append
     )
     end = time.monotonic() + 60
     if rank == 0:
         while rounds._under_way in (None, rounds._question):
             rounds.step()
         rounds.close()
-    while (len(told) < 2 if rank else set(threading.enumerate()) - set(before)) and time.monotonic() < end:
+    while (len(events) < 2 if rank else set(threading.enumerate()) - set(before)) and time.monotonic() < end:
         if rank:
             rounds.step()
         time.sleep(0.01)
     left = [thread.name for thread in threading.enumerate() if thread not in before]
-    return [event["event"] for event in told], left if rank == 0 else []
+    return [event["event"] for event in events], left if rank == 0 else []
 
 
-def test_who_leaves_in_a_round_ends_its_connections_after_it():
-    assert run(2, leaves_in_a_round, group=False) == [(["round"], []), (["round", "round"], [])]
+def test_closing_mid_round_lets_the_peer_finish_and_leaks_no_threads():
+    assert run(2, close_during_a_round, group=False) == [(["round"], []), (["round", "round"], [])]
 
 
-def test_a_round_that_comes_to_infinity_does_not_count():
-    model, told = torch.nn.Linear(2, 1), []
+def test_a_round_with_an_infinite_result_is_discarded():
+    model, events = torch.nn.Linear(2, 1), []
     sync = pc.chain(pc.diloco(1, outer=pc.sgd(1e30)), pc.all_to_all_avg())
-    rounds = pc.rounds(sync, model, Alone(), every=0.0, new=True, log=told.append)
+    rounds = pc.rounds(sync, model, Alone(), every=0.0, new=True, log=events.append)
     with torch.no_grad():
         model.weight.fill_(1e20)
-    until(rounds, told, 3)
-    assert [event["event"] for event in told] == ["round", "failed", "failed"]
+    until(rounds, events, 3)
+    assert [event["event"] for event in events] == ["round", "failed", "failed"]
     assert model.weight.tolist() == [[pytest.approx(1e20)] * 2]
 
 
-def test_a_checkpoint_has_buffers_in_it():
-    model, told = torch.nn.BatchNorm1d(2), []
+def test_a_checkpoint_restores_the_models_buffers():
+    model, events = torch.nn.BatchNorm1d(2), []
     sync = pc.chain(pc.diloco(1), pc.all_to_all_avg())
-    rounds = pc.rounds(sync, model, Alone(), every=0.0, new=True, log=told.append)
+    rounds = pc.rounds(sync, model, Alone(), every=0.0, new=True, log=events.append)
     model(torch.tensor([[1.0, 2.0], [3.0, 8.0]]))
     mean = model.running_mean.clone()
-    until(rounds, told, 3)
+    until(rounds, events, 3)
     file = io.BytesIO()
     torch.save({"sync": rounds.state}, file)
     file.seek(0)
-    saved, again = torch.load(file, weights_only=True)["sync"], torch.nn.BatchNorm1d(2)
-    restarted = pc.rounds(sync, again, Alone(), every=1e9, state=saved)
-    assert mean.tolist() == again.running_mean.tolist() == [pytest.approx(0.2), pytest.approx(0.5)]
+    saved, new_model = torch.load(file, weights_only=True)["sync"], torch.nn.BatchNorm1d(2)
+    restarted = pc.rounds(sync, new_model, Alone(), every=1e9, state=saved)
+    assert mean.tolist() == new_model.running_mean.tolist() == [pytest.approx(0.2), pytest.approx(0.5)]
     assert restarted.state["step"] == saved["step"] + 1
 
 
-def test_members_wait_for_a_step_to_end(monkeypatch):
-    there = {}
+def test_peer_timeouts_grow_with_the_slowest_workers_step_time(monkeypatch):
+    participants = {}
 
     def quorum(name: str, **about: Any) -> SimpleNamespace:
-        there[name] = SimpleNamespace(replica_id=name, **about)
-        return SimpleNamespace(quorum_id=1, participants=list(there.values()))
+        participants[name] = SimpleNamespace(replica_id=name, **about)
+        return SimpleNamespace(quorum_id=1, participants=list(participants.values()))
 
     monkeypatch.setattr("ptcollect.elastic.lighthouse._client", lambda _: SimpleNamespace(quorum=quorum))
     one, other = (pc.lighthouse("http://127.0.0.1:1") for _ in "ab")
@@ -453,8 +458,8 @@ def test_members_wait_for_a_step_to_end(monkeypatch):
     other.close()
 
 
-def test_no_heartbeat_outlives_its_process(monkeypatch):
-    # One process in twelve was aborted at its end.
+def test_the_heartbeat_thread_stops_at_exit(monkeypatch):
+    # A running heartbeat thread aborted one process in twelve at exit.
     ends, client = [], SimpleNamespace(quorum=lambda *_, **__: None, heartbeat=lambda *_, **__: time.sleep(0.5))
     monkeypatch.setattr("ptcollect.elastic.lighthouse._client", lambda _: client)
     monkeypatch.setattr(atexit, "register", ends.append)
@@ -465,7 +470,7 @@ def test_no_heartbeat_outlives_its_process(monkeypatch):
     assert "ptcollect heartbeat" not in [thread.name for thread in threading.enumerate()]
 
 
-def test_what_is_nearly_right():
+def test_peers_accepts_a_list_and_malformed_elastic_arguments_raise():
     assert pc.Peers(["a", "b"], "a", "h:1/x") == pc.Peers(("a", "b"), "a", "h:1/x")
     with pytest.raises(ValueError, match=r"expected seconds, .*got '60 steps'"):
         pc.rounds(SYNC, torch.nn.Linear(1, 1), None, every="60 steps")
@@ -475,7 +480,7 @@ def test_what_is_nearly_right():
         pc.lighthouse("head:29510")
 
 
-def test_rounds_want_a_call_to_be_a_round():
+def test_rounds_rejects_a_pipeline_without_an_outer_step_in_every_call():
     for sync in (pc.chain(pc.diloco(500), pc.ring_reduce()), pc.ring_reduce()):
         with pytest.raises(pc.PipelineError, match=r"expected chain\(diloco\(1\), ..., reducer\)"):
             pc.rounds(sync, torch.nn.Linear(1, 1), None)
