@@ -1,4 +1,4 @@
-"""Compressed training on digits: as accurate as dense within one point with error feedback, and not without.
+"""Tests that compressed training on digits is within one accuracy point of dense only with error feedback.
 
 One point is 3.57 of the 357 test images. Measured with these seeds: dense and all trainings with error feedback
 recognise 345, topk(1 %) without it 308. Signs are covered by tests/transforms/test_error_feedback.py.
@@ -16,7 +16,7 @@ from tests.examples.standalone import run_copy
 
 STEPS = 200
 ONE_POINT = 0.01
-LOSING_MUCH = ["topk(1 %)", "low_rank(2)"]  # what int8 and int4 lose is too little to see
+LOSING_MUCH = ["topk(1 %)", "low_rank(2)"]  # the error of int8 and int4 is too small to affect accuracy
 
 
 @pytest.fixture(scope="module")
@@ -26,12 +26,12 @@ def trained() -> dict[str, Training]:
     return {name: train(PIPELINES[name], digits, STEPS, Simulated) for name in names}
 
 
-def test_dense_learns(trained: dict[str, Training]):
+def test_dense_training_exceeds_95_percent_accuracy(trained: dict[str, Training]):
     assert trained["dense"].accuracy > 0.95
 
 
 @pytest.mark.parametrize("name", LOSING_MUCH)
-def test_with_error_feedback_it_is_as_accurate_as_dense(trained: dict[str, Training], name: str):
+def test_compression_with_error_feedback_is_as_accurate_as_dense(trained: dict[str, Training], name: str):
     assert trained[f"{name} + EF"].accuracy >= trained["dense"].accuracy - ONE_POINT
     assert trained[f"{name} + EF"].curve[-1] <= 1.1 * trained["dense"].curve[-1]
 
@@ -44,13 +44,13 @@ def test_topk_without_error_feedback_fails_visibly(trained: dict[str, Training])
 @pytest.mark.parametrize(
     ("name", "share"), [("int8", 0.27), ("int4", 0.15), ("sign", 0.042), ("topk(1 %)", 0.02), ("low_rank(2)", 0.11)]
 )
-def test_it_sends_less(name: str, share: float):
-    """The model is so small that its leaves get short blocks, with more scales."""
+def test_each_codec_sends_at_most_its_expected_fraction_of_dense_bytes(name: str, share: float):
+    """The bounds allow for extra quantization scales, because the tiny model's tensors get short blocks."""
     sent, dense = (train(PIPELINES[each], Digits.load(), 1, Simulated) for each in (f"{name} + EF", "dense"))
     assert 0 < sent.bytes_per_step <= share * dense.bytes_per_step
 
 
-def test_processes_print_the_table_that_the_simulation_prints():
+def test_gloo_and_simulated_runs_print_the_same_results_table():
     options = ("--steps", "12", "--only", "sign + EF", "low_rank(2) + EF")
     one, four = (run_copy("compressed_digits.py", *options, *more, n=n) for n, more in ((1, ()), (4, ("--gloo",))))
     assert "12 steps of 96 images on 4 simulated ranks" in one
@@ -67,7 +67,7 @@ def test_processes_print_the_table_that_the_simulation_prints():
         (("--output", "curves.png", "--only", "sign"), "--output: needs all trainings"),
     ],
 )
-def test_it_refuses_what_cannot_work_before_it_starts(options, reason, monkeypatch, capsys):
+def test_invalid_options_exit_before_training(options, reason, monkeypatch, capsys):
     monkeypatch.setattr(sys, "argv", ["compressed_digits.py", *options])
     with pytest.raises(SystemExit, match="2"):
         compressed_digits.main()

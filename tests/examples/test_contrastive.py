@@ -32,6 +32,6 @@ def train_reference():
 
 
 @pytest.mark.parametrize("n", [1, 3])
-def test_plain_python_and_three_ranks_match_a_plain_loop(n):
+def test_the_example_on_one_and_three_ranks_matches_a_reference_loop(n):
     output = scripts.run(PATH) if n == 1 else run_copy(PATH.name, n=n)
     assert list(map(float, re.findall(r"[\d.]+", output))) == pytest.approx(train_reference(), abs=1e-4)

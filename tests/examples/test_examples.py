@@ -1,6 +1,6 @@
-"""Every example runs and prints what it says. Warnings are errors in there too.
+"""Tests that the example scripts run and print the expected results, with warnings treated as errors.
 
-Most run on ranks that are there already, which they find by the same environment variables as under torchrun. The
+Most run in existing rank processes, which are configured by the same environment variables as under torchrun. The
 Lightning example runs in tests/integrations/check_library.py.
 """
 
@@ -23,10 +23,10 @@ from tests.support.platforms import require_torchft
 from tests.support.ranks import on_ranks
 from tests.support.scripts import EXAMPLES, start
 
-# The small ones -----------------------------------------------------------------------------------------------------
+# Small examples -----------------------------------------------------------------------------------------------------
 
 
-def test_overlap():
+def test_overlap_example_learns_and_matches_sync_grads():
     output = run_copy("overlap.py")
     losses = [float(loss) for loss in re.findall(r"step \d+   loss on rank 0: (\S+)", output)]
     assert len(losses) == 3
@@ -34,13 +34,13 @@ def test_overlap():
     assert "the same bits as sync_grads" in output
 
 
-def test_torch_func():
+def test_torch_func_example_matches_single_process_training():
     output = run_copy("torch_func.py")
     assert 'chain(bucketize("25MiB"), all_to_all_avg()) on 2 ranks: loss on rank 0 0.0' in output
     assert float(re.findall(r"one process on the whole data: (\S+)", output)[0]) <= 1e-5
 
 
-def test_torch_func_torchopt():
+def test_torchopt_example_learns_and_matches_torch_optim():
     pytest.importorskip("torchopt")
     output = run_copy("torch_func_torchopt.py")
     assert 'chain(bucketize("25MiB"), all_to_all_avg()) on 2 ranks, TorchOpt' in output
@@ -49,7 +49,7 @@ def test_torch_func_torchopt():
     assert float(re.findall(r"samples and torch\.optim: (\S+)", output)[0]) <= 1e-9
 
 
-def test_token_weights():
+def test_token_weights_example_matches_one_process_on_all_tokens():
     output = run_copy("token_weights.py")
     assert "weights 1 and 3, gradients 1 and 5: both ranks get 4.0" in output
     assert float(re.findall(r"one process on all tokens: (\S+)", output)[0]) <= 1e-5
@@ -57,7 +57,7 @@ def test_token_weights():
     assert "sent in each step: 816 bytes" in output  # 12 * 8 + 8 * 12 + 12 numbers of 4 bytes: half of them twice
 
 
-def test_hsdp_mesh():
+def test_hsdp_mesh_example_matches_one_process_and_reports_its_bytes():
     output = run_copy("hsdp_mesh.py", n=4)
     assert output.count("one process on all the data") == 1
     assert "chain(bucketize(), ring_reduce()) on 2 replicas of 2 shards" in output
@@ -69,23 +69,23 @@ def test_hsdp_mesh():
     assert re.findall(r"in each step: (\d+) bytes", output) == ["1220", "400"]
 
 
-def test_experts():
+def test_experts_example_matches_single_process_training():
     output = run_copy("experts.py")
     assert "rank 0 with the experts 0, 1: loss" in output
     assert "rank 1 with the experts 2, 3, 4: loss" in output
     assert all(float(each) <= 1e-5 for each in re.findall(r"(\S+) from one process", output))
 
 
-def test_batch_isend_irecv():
+def test_batch_isend_irecv_example_matches_the_simulator():
     output = run_copy("batch_isend_irecv.py", n=3)
     assert output.count("5 simulated ranks end with the same bits") == 1
     assert "rounds  recursive doubling [4, 2, 2, 2, 2], ring [8, 8, 8, 8, 8]" in output
     assert 'chain(bucketize("25MiB"), compress("bf16"), recursive_doubling_avg()) on 3 processes:' in output
-    # 110 numbers in bf16, once to its partner and once beyond.
+    # 110 bf16 elements, sent once to rank 0's partner and once to the extra rank.
     assert "the bits and the bytes of the simulation; rank 0 sent 440 bytes" in output
 
 
-def test_sparse_loco():
+def test_sparse_loco_example_learns_with_a_thousandth_of_the_dense_bytes():
     output = run_copy("sparse_loco.py")
     dense = int(re.findall(r"a dense average: (\S+) bytes", output)[0].replace(",", ""))
     steps = re.findall(r"step +(\d+): (\S+)% of the test images, (\S+) bytes", output)
@@ -94,7 +94,7 @@ def test_sparse_loco():
     assert int(steps[-1][2].replace(",", "")) < dense / 1000
 
 
-def test_elastic_diloco():
+def test_elastic_diloco_example_continues_after_a_worker_is_killed():
     require_torchft()
     port = free_ports()[0]
     lighthouse = started(LIGHTHOUSE, port)
@@ -104,7 +104,7 @@ def test_elastic_diloco():
             read_until("'peers': 2", second)
             read_until("'peers': 2", first)
             second.kill()
-            read_until("'peers': 1", first)  # it goes on alone
+            read_until("'peers': 1", first)  # the first worker continues alone
         finally:
             for process in (first, second, lighthouse):
                 process.kill()
@@ -123,7 +123,7 @@ def read_until(text: str, process: subprocess.Popen[str]) -> None:
 
 
 @pytest.mark.parametrize("n", [1, 2])
-def test_digits_demo(n, tmp_path):
+def test_digits_demo_prints_its_table_and_plots_the_loss_curves(n, tmp_path):
     picture = tmp_path / "curves.png"
     output = run_copy("digits_demo.py", "--steps", "10", "--output", picture, n=n, siblings=["digits_report.py"])
 
@@ -166,7 +166,7 @@ def test_digits_demo(n, tmp_path):
 
 
 @on_ranks(4)
-def test_the_lossless_rows_of_the_default_demo_stay_at_rounding_distance_from_ddp(rank: int, n: int) -> None:
+def test_the_demos_uncompressed_pipelines_match_ddp_up_to_rounding(rank: int, n: int) -> None:
     digits = digits_demo.Digits.load()
     ways = [digits_demo.WAYS[title] for title in ("plain DDP", "custom loop, ring", "DDP hook, all-to-all")]
     ddp, *runs = (digits_demo.train(way, digits, 150, lambda: None) for way in ways)
@@ -183,7 +183,7 @@ def test_the_lossless_rows_of_the_default_demo_stay_at_rounding_distance_from_dd
         ("--steps", "0", "--steps: at least 1"),
     ],
 )
-def test_the_demo_refuses_what_cannot_work_before_it_starts(option, value, reason, monkeypatch, capsys):
+def test_the_demo_rejects_invalid_options_before_training(option, value, reason, monkeypatch, capsys):
     monkeypatch.setattr(sys, "argv", ["digits_demo.py", option, value])
     with pytest.raises(SystemExit, match="2"):
         digits_demo.main()

@@ -154,7 +154,7 @@ def read_weights(output: Path) -> bytes:
     return (output / "model.safetensors").read_bytes()
 
 
-def test_a_longer_run_reports_its_own_loss(folder: Path) -> None:
+def test_a_run_resumed_with_more_steps_reports_its_new_final_loss(folder: Path) -> None:
     entry = json.loads((folder / "longer-0/checkpoint-8/trainer_state.json").read_text())["log_history"][-1]
     assert entry["step"] == 8
     assert f"Saved to longer-0: loss {entry['loss']:.4f}," in (folder / "longer-0.log").read_text()
@@ -181,7 +181,7 @@ def test_a_finished_run_is_saved_without_another_step(folder: Path) -> None:
 
 
 @pytest.mark.parametrize("name", FILES)
-def test_text_is_read_as_people_save_it(folder: Path, name: str) -> None:
+def test_text_and_jsonl_files_are_read_in_utf8_and_utf16(folder: Path, name: str) -> None:
     documents = json.loads((folder / f"{name}.read").read_text())
     assert documents == [TEXT] * (2 if ".jsonl" in name else 1)
 
@@ -190,12 +190,12 @@ def test_half_of_a_surrogate_pair_is_replaced(folder: Path) -> None:
     assert (folder / "surrogate.read").read_text() == "cut ?"
 
 
-def test_json_lines_and_a_bare_codec_train_like_plain_text_on_one_rank(folder: Path) -> None:
+def test_on_one_rank_jsonl_input_with_a_topk_codec_gives_the_same_weights_as_plain_text(folder: Path) -> None:
     assert read_weights(folder / "codec-0") == read_weights(folder / "alone-0")
 
 
 @pytest.mark.parametrize(("index", "message"), list(enumerate(MISTAKES.values())))
-def test_a_mistake_gives_a_message_and_no_traceback(folder: Path, index: int, message: str) -> None:
+def test_invalid_input_gives_a_message_and_no_traceback(folder: Path, index: int, message: str) -> None:
     log = (folder / f"mistake{index}-0.log").read_text()
     assert message in log
     assert "Traceback" not in log
@@ -210,13 +210,13 @@ def test_update_error_prints_a_row_per_parameter(folder: Path) -> None:
         assert 0.1 < float(fp4) < 100, name
 
 
-def test_balance_prints_a_row_per_codec(folder: Path) -> None:
+def test_the_balance_example_prints_a_row_per_codec(folder: Path) -> None:
     sqrt8, sqrt4 = map(str.split, (folder / "balance.log").read_text().splitlines()[-2:])
     assert (sqrt8[0], sqrt4[0]) == ("sqrt8", "sqrt4")
     assert 0 < float(sqrt8[1]) < float(sqrt4[1]) < 100
 
 
-def test_balance_protects_the_columns_beside_an_outlier(folder: Path) -> None:
+def test_the_balance_stage_reduces_quantization_error_next_to_an_outlier_column(folder: Path) -> None:
     plain, balanced = json.loads((folder / "balance.json").read_text())
     assert balanced < 0.25 * plain
 

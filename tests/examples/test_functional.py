@@ -1,4 +1,4 @@
-"""The examples of derivatives and virtual ranks show what they say."""
+"""Tests the examples that differentiate through a pipeline and that simulate gossip on virtual ranks."""
 
 import re
 
@@ -27,7 +27,7 @@ def read_numbers(text):
     return [float(number) for number in re.findall(r"\d+\.\d+", text)]
 
 
-def test_the_corrupted_rank_loses_its_weight(run_main, tmp_path):
+def test_the_learned_averaging_weight_of_a_corrupted_rank_drops_to_near_zero(run_main, tmp_path):
     *shares, equal, learned = run_main(learned_weights, "--output", tmp_path / "weights.png")
     corrupted = shares.pop(learned_weights.CORRUPTED)
     assert corrupted < 0.005 < min(shares)
@@ -41,7 +41,7 @@ def test_better_connected_topologies_learn_faster(run_main):
     assert exact > torus > ring
 
 
-def test_real_ranks_give_what_virtual_ranks_give(run_main):
+def test_the_gossip_example_agrees_on_real_and_simulated_ranks(run_main):
     real = read_numbers(run_copy("virtual_gossip.py", "--steps", "5", n=4))
     assert len(real) == 4
     assert real == pytest.approx(run_main(virtual_gossip, "--ranks", 4, "--steps", 5), abs=0.2)

@@ -64,7 +64,7 @@ def check_losses(output, name):
 
 
 @pytest.mark.parametrize("name", ["custom_loop.py", "ddp_hook.py", "custom_stage.py"])
-def test_the_losses_are_those_of_one_process(name):
+def test_example_losses_match_single_process_training(name):
     check_losses(run_copy(name), name)
 
 
