@@ -1,4 +1,4 @@
-"""State is data: saved, loaded in other processes, moved to another number of ranks, and printed."""
+"""Tests saving pipeline state, loading it in new processes, resharding it to another world size, and printing it."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from tests.support.ranks import run as run_on_ranks
 C = pc.codecs
 
 
-def through_a_file(state: Any) -> Any:
+def save_and_load(state: Any) -> Any:
     file = io.BytesIO()
     torch.save(state, file)
     file.seek(0)
@@ -55,9 +55,9 @@ KEPT = (
 
 
 @pytest.mark.parametrize("sync", KEPT, ids=repr)
-def test_saved_and_loaded_the_next_step_is_the_same(sync):
+def test_a_saved_and_loaded_state_gives_the_same_next_step(sync):
     states, _ = run(sync, 2, 3)
-    loaded = [through_a_file(state) for state in states]
+    loaded = [save_and_load(state) for state in states]
     assert same_data(loaded, states)
     trees = [gradients(rank, 3) for rank in range(2)]
     one, other = pc.simulate(sync, trees, states), pc.simulate(sync, trees, loaded)
@@ -65,7 +65,7 @@ def test_saved_and_loaded_the_next_step_is_the_same(sync):
     assert same_data(one.states, other.states)
 
 
-def test_state_holds_nothing_but_data():
+def test_state_contains_only_dicts_ints_and_tensors():
     def check(value: Any, where: str) -> None:
         if isinstance(value, dict):
             for key, each in value.items():
@@ -80,7 +80,7 @@ def test_state_holds_nothing_but_data():
 
 @dataclass(frozen=True, repr=False)
 class Momentum(pc.Transform):
-    """Somebody's own stage, with a buffer that each rank has of its own."""
+    """A custom stage with a momentum buffer that differs between ranks."""
 
     stateful = True
     merges: ClassVar = {"m": "sum"}
@@ -106,26 +106,28 @@ SAVED = {
 
 
 def train_and_save(rank: int, n: int, folder: Path) -> dict[str, Any]:
-    """Train, save in all ways, and go on."""
+    """Train, save the states in every checkpoint layout, and return the results of one more step."""
     states = {name: sync.init(gradients(rank, 0)) for name, sync in SAVED.items()}
     for step in range(SAVED_AT):
         states = {name: SAVED[name].update(gradients(rank, step), state)[1] for name, state in states.items()}
     save(rank, folder / "saved0", states)
-    return goes_on(rank, states)
+    return take_next_step(rank, states)
 
 
-def resumed(rank: int, n: int, folder: Path) -> dict[str, Any]:
-    """In new processes, as many, fewer or more: load in all ways, take the next step, and save again."""
+def resume_and_step(rank: int, n: int, folder: Path) -> dict[str, Any]:
+    """Load the latest checkpoint from every layout, at any world size; take one step and save again."""
     last = max(folder.glob("saved*"))
-    ended = {way: goes_on(rank, states) for way, states in found(rank, last).items()}
+    results = {way: take_next_step(rank, states) for way, states in load_states(rank, last).items()}
     save(
-        rank, folder / f"saved{int(last.name[5:]) + 1}", {name: after for name, (_, after) in ended["together"].items()}
+        rank,
+        folder / f"saved{int(last.name[5:]) + 1}",
+        {name: after for name, (_, after) in results["together"].items()},
     )
-    return ended
+    return results
 
 
 def save(rank: int, folder: Path, states: dict[str, Any]) -> None:
-    """As people do: a file of each rank, all together, one file for all."""
+    """Save `states` in three layouts: one file per rank, a distributed checkpoint, and one consolidated file."""
     folder.mkdir(exist_ok=True)
     torch.save(states, folder / f"rank{rank}.pt")
     dcp.save(
@@ -138,9 +140,9 @@ def save(rank: int, folder: Path, states: dict[str, Any]) -> None:
     dist.barrier()
 
 
-def found(rank: int, folder: Path) -> dict[str, dict[str, Any]]:
-    """What was saved, by way of saving and name."""
-    # As it is before anything ran, and with fewer parameters than were saved.
+def load_states(rank: int, folder: Path) -> dict[str, dict[str, Any]]:
+    """Return the states saved in `folder`, by checkpoint layout and pipeline name."""
+    # The template is an initial state, with fewer parameters than were saved.
     together = {name: pc.consolidate(sync, sync.init({"m": torch.zeros(1)})) for name, sync in SAVED.items()}
     dcp.load(together, checkpoint_id=folder / "checkpoint")
     ways = {"together": together, "one file": torch.load(folder / "whole.pt", weights_only=True)}
@@ -149,37 +151,42 @@ def found(rank: int, folder: Path) -> dict[str, dict[str, Any]]:
     return ways | ({"a file of each": torch.load(files[rank], weights_only=True)} if as_many else {})
 
 
-def goes_on(rank: int, states: dict[str, Any]) -> dict[str, Any]:
-    """The next step of each: tree and state."""
+def take_next_step(rank: int, states: dict[str, Any]) -> dict[str, Any]:
+    """Run one step of each pipeline, and return its output and new state by pipeline name."""
     return {name: SAVED[name].update(gradients(rank, state["step"]), state) for name, state in states.items()}
 
 
 @functools.cache
-def trained() -> dict[int, list[Any]]:
-    """Four steps on 3 ranks, one more in 3 new processes, another on 2, another on 3: by how many steps were taken."""
+def run_with_restarts() -> dict[int, list[Any]]:
+    """Train four steps on 3 ranks, then resume three times, on 3, 2 and 3 ranks, for one step each.
+
+    Return each launch's results by rank, under the keys 4 to 7.
+    """
     with tempfile.TemporaryDirectory() as name:
         folder = {"folder": Path(name)}
         steps = {4: run_on_ranks(3, train_and_save, folder)}
         for step, n in ((5, 3), (6, 2), (7, 3)):
-            steps[step] = run_on_ranks(n, resumed, folder, new=step == 5)
+            steps[step] = run_on_ranks(n, resume_and_step, folder, new=step == 5)
         return steps
 
 
 @pytest.mark.timeout(900)  # of four launches
 @pytest.mark.parametrize("way", ["a file of each", "together", "one file"])
-def test_new_processes_go_on_where_the_old_ones_were(way):
-    for rank, (uninterrupted, resumed) in enumerate(zip(trained()[4], trained()[5], strict=True)):
-        assert same_data(resumed[way], uninterrupted), f"rank {rank}"
-    owed = [dict(residuals(ended["trained"][1])) for ended in trained()[4]]
-    assert all(not same_data(owed[r], owed[s]) for r in range(3) for s in range(r)), "a copy would do as well"
+def test_resuming_in_new_processes_matches_uninterrupted_training(way):
+    for rank, (uninterrupted, restarted) in enumerate(zip(run_with_restarts()[4], run_with_restarts()[5], strict=True)):
+        assert same_data(restarted[way], uninterrupted), f"rank {rank}"
+    rank_residuals = [dict(residuals(result["trained"][1])) for result in run_with_restarts()[4]]
+    assert all(not same_data(rank_residuals[r], rank_residuals[s]) for r in range(3) for s in range(r)), (
+        "a copy would do as well"
+    )
 
 
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("way", ["together", "one file"])
 @pytest.mark.parametrize("step", [6, 7])
-def test_what_is_owed_arrives_whole_on_fewer_and_on_more_ranks(step, way):
-    """Per rank, for what is owed is owed to a mean."""
-    before, after = trained()[step - 1], trained()[step]
+def test_the_mean_residual_is_preserved_at_a_smaller_or_larger_world_size(step, way):
+    """Residuals are compared by their mean over the ranks, because the pipeline averages the gradients."""
+    before, after = run_with_restarts()[step - 1], run_with_restarts()[step]
     before = [ranks.get("together", ranks) for ranks in before]
     after = [ranks[way] for ranks in after]
 
@@ -187,23 +194,29 @@ def test_what_is_owed_arrives_whole_on_fewer_and_on_more_ranks(step, way):
         values = [value.double() for value in values]
         return sum(values) / len(values)
 
-    given = [gradients(rank, step - 2) for rank in range(len(after))]
-    most = 0.0
+    inputs = [gradients(rank, step - 2) for rank in range(len(after))]
+    largest_residual = 0.0
     for path, _ in residuals(after[0]["trained"][1]):
-        owed = mean(dict(residuals(each["trained"][1]))[path] for each in before)
-        rest = mean(dict(residuals(each["trained"][1]))[path] for each in after)
-        arrived = mean(each["trained"][0][path] for each in after)
-        most = max([most, *owed.abs().flatten().tolist()])
-        torch.testing.assert_close(arrived + rest, mean(tree[path] for tree in given) + owed, rtol=0, atol=1e-5)
-    assert most > 0.01, "nothing was owed, so this test sees nothing"
-    for name in ("choco", "push"):  # they begin again, and keep the mean
+        old_residual = mean(dict(residuals(each["trained"][1]))[path] for each in before)
+        new_residual = mean(dict(residuals(each["trained"][1]))[path] for each in after)
+        output = mean(each["trained"][0][path] for each in after)
+        largest_residual = max([largest_residual, *old_residual.abs().flatten().tolist()])
+        torch.testing.assert_close(
+            output + new_residual, mean(tree[path] for tree in inputs) + old_residual, rtol=0, atol=1e-5
+        )
+    assert largest_residual > 0.01, "nothing was owed, so this test sees nothing"
+    for name in ("choco", "push"):  # these reset their state, and preserve the mean
         for path in ("double", "matrix"):
-            kept = mean(each[name][0][path] for each in after)
-            assert name == "push" or torch.allclose(kept, mean(tree[path] for tree in given), atol=1e-5)
+            mean_output = mean(each[name][0][path] for each in after)
+            assert name == "push" or torch.allclose(mean_output, mean(tree[path] for tree in inputs), atol=1e-5)
     for path in ("double", "matrix"):
-        was, now = (mean(ended["momentum"][1]["Momentum"]["m"][path] for ended in ranks) for ranks in (before, after))
-        torch.testing.assert_close(now, mean(tree[path] for tree in given) + was / 2, rtol=0, atol=1e-6)
-    assert {ended["trained"][1]["ranks"] for ended in after} == {len(after)}
+        old_momentum, new_momentum = (
+            mean(result["momentum"][1]["Momentum"]["m"][path] for result in ranks) for ranks in (before, after)
+        )
+        torch.testing.assert_close(
+            new_momentum, mean(tree[path] for tree in inputs) + old_momentum / 2, rtol=0, atol=1e-6
+        )
+    assert {result["trained"][1]["ranks"] for result in after} == {len(after)}
 
 
 # reshard by hand ----------------------------------------------------------------------------------------------------
@@ -212,7 +225,7 @@ def test_what_is_owed_arrives_whole_on_fewer_and_on_more_ranks(step, way):
 NUMBERED = pc.chain(pc.skip_nonfinite(), pc.error_feedback(), pc.low_rank(2), pc.ring_reduce())
 
 
-def numbered(ranks: int) -> list[Any]:
+def make_states(ranks: int) -> list[Any]:
     basis = torch.eye(2)
     return [
         {
@@ -227,8 +240,8 @@ def numbered(ranks: int) -> list[Any]:
 
 @pytest.mark.parametrize("before", [1, 2, 3, 4, 5])
 @pytest.mark.parametrize("after", [1, 2, 3, 4, 8])
-def test_what_is_owed_to_a_mean_stays(before, after):
-    states = numbered(before)
+def test_reshard_preserves_the_mean_residual(before, after):
+    states = make_states(before)
     moved = pc.reshard(NUMBERED, states, after)
     assert len(moved) == after
     w = sum(state["error_feedback"]["residual"]["w"] for state in moved) / after
@@ -243,18 +256,18 @@ def test_what_is_owed_to_a_mean_stays(before, after):
     assert len(set(pointers)) == before + after  # nothing is shared
 
 
-def test_as_many_ranks_as_before_change_nothing():
-    assert same_data(pc.reshard(NUMBERED, numbered(3), 3), [{**state, "ranks": 3} for state in numbered(3)])
+def test_reshard_to_the_same_world_size_changes_no_values():
+    assert same_data(pc.reshard(NUMBERED, make_states(3), 3), [{**state, "ranks": 3} for state in make_states(3)])
 
 
-def test_a_sum_is_owed_whole():
+def test_reshard_preserves_the_total_residual_of_a_sum_reducer():
     sums = pc.chain(pc.skip_nonfinite(), pc.error_feedback(), pc.low_rank(2), pc.ring_reduce(op="sum"))
-    fewer = pc.reshard(sums, numbered(4), 2)
+    fewer = pc.reshard(sums, make_states(4), 2)
     assert sum(state["error_feedback"]["residual"]["w"] for state in fewer).tolist() == [1111.0, -4.0]
 
 
-def test_what_a_lost_rank_leaves_behind():
-    """States know of how many ranks they are, so that those that are left owe what they owed."""
+def test_survivors_of_a_lost_rank_must_reshard_their_states():
+    """A state records its world size, so `reshard` can preserve each surviving residual's contribution to the mean."""
     sync = pc.chain(pc.error_feedback(), pc.compress("int4"), pc.all_to_all_avg())
     states = pc.simulate(sync, [gradients(rank, 0) for rank in range(4)]).states
     with pytest.raises(
@@ -263,14 +276,14 @@ def test_what_a_lost_rank_leaves_behind():
         pc.simulate(sync, [gradients(rank, 1) for rank in range(3)], [states[0], states[1], states[3]])
     with pytest.raises(pc.PipelineError, match="that of rank 0 of 4, and this is rank 1 of 4"):
         pc.simulate(sync, [gradients(rank, 1) for rank in range(4)], [states[0]] * 4)
-    alone = [pc.reshard(sync, [states[rank]], 3)[0] for rank in (0, 1, 3)]  # each rank has only its own at hand
+    alone = [pc.reshard(sync, [states[rank]], 3)[0] for rank in (0, 1, 3)]  # each rank has only its own state
     for rank, state in zip((0, 1, 3), alone, strict=True):
         for path, residual in residuals(state):
             torch.testing.assert_close(residual / 3, dict(residuals(states[rank]))[path] / 4)
     pc.simulate(sync, [gradients(rank, 1) for rank in range(3)], alone)
 
 
-def test_new_ranks_find_anchors_in_one_file():
+def test_added_ranks_get_diloco_global_parameters_from_a_consolidated_checkpoint():
     sync = pc.chain(pc.diloco(2), pc.gossip_avg("ring"))
     start = {"w": torch.zeros(3)}
     states = [sync.init(start)] * 2
@@ -278,14 +291,14 @@ def test_new_ranks_find_anchors_in_one_file():
         run = pc.simulate(sync, [{"w": torch.full((3,), float(step + rank))} for rank in range(2)], states)
         states = run.states
     saved = pack_checkpoint(states[0], sync.by_state_key, Slot(0, 2), {1: own_part(states[1], sync.by_state_key)})
-    run = pc.simulate(sync, [start] * 5, [through_a_file(saved)] * 5)
+    run = pc.simulate(sync, [start] * 5, [save_and_load(saved)] * 5)
     assert all(bool(tree["w"].isfinite().all()) for tree in run.trees)
     for rank in range(5):
         again = resumed_state(sync, saved, rank, 5)["diloco"]["own_anchor"]["w"]
         assert torch.equal(again, states[rank % 2]["diloco"]["own_anchor"]["w"])
 
 
-def test_a_layer_is_unfrozen_after_a_restart():
+def test_unfreezing_a_layer_after_a_restart_matches_an_uninterrupted_run():
     sync = pc.chain(pc.diloco(2), pc.error_feedback(), pc.compress("int4"), pc.ring_reduce())
     head, both = {"head": torch.zeros(3)}, {"head": torch.zeros(3), "trunk": torch.ones(2)}
     states = [sync.init(head)] * 2
@@ -293,14 +306,14 @@ def test_a_layer_is_unfrozen_after_a_restart():
         states = pc.simulate(sync, [{"head": torch.tensor([0.1, 0.5, r])} for r in (1.0, 2.0)], states).states
     saved = pack_checkpoint(states[0], sync.by_state_key, Slot(0, 2), {1: own_part(states[1], sync.by_state_key)})
     moved = [{path: leaf + r for path, leaf in both.items()} for r in (0.3, 0.7)]
-    run = pc.simulate(sync, moved, [sync.init(both, through_a_file(saved))] * 2)
+    run = pc.simulate(sync, moved, [sync.init(both, save_and_load(saved))] * 2)
     uncut = pc.simulate(sync, moved, [sync.init(both, state) for state in states])
     assert same_data([run.trees, run.states], [uncut.trees, uncut.states])
 
 
-def test_places_on_their_way_between_gossiping_ranks_are_not_added_up():
+def test_reshard_does_not_sum_parameters_in_flight_between_gossip_ranks():
     sync = pc.chain(pc.streaming_diloco(2, fragments=2, delay=1), pc.gossip_avg("ring"))
-    tree = {"w": torch.full((3,), 10.0)}  # where all ranks are, and stay
+    tree = {"w": torch.full((3,), 10.0)}  # the weights of all ranks, which must not change
     states = [sync.init(tree)] * 2
     for _ in range(2):
         states = pc.simulate(sync, [tree] * 2, states).states
@@ -308,23 +321,23 @@ def test_places_on_their_way_between_gossiping_ranks_are_not_added_up():
     assert [each["w"].tolist() for each in run.trees] == [[10.0] * 3] * 5
 
 
-def test_what_cannot_be_resharded():
+def test_reshard_and_consolidate_reject_invalid_arguments():
     for ranks in (0, -1, 1.5, True):
         with pytest.raises(
             ValueError, match=re.escape(f"reshard(ranks): expected a whole number from 1 on, got {ranks}")
         ):
-            pc.reshard(NUMBERED, numbered(2), ranks)
+            pc.reshard(NUMBERED, make_states(2), ranks)
     with pytest.raises(ValueError, match="expected the states of all ranks, got none"):
         pc.reshard(NUMBERED, [], 2)
     with pytest.raises(pc.PipelineError, match=r"state is not that of chain.*skip_nonfinite"):
-        pc.reshard(NUMBERED, [*numbered(2), {"step": 5}], 1)
+        pc.reshard(NUMBERED, [*make_states(2), {"step": 5}], 1)
     for function in (pc.reshard, pc.consolidate):
         with pytest.raises(TypeError, match="the pipeline comes first; got list"):
-            function(numbered(2), NUMBERED, 1)
+            function(make_states(2), NUMBERED, 1)
 
 
-def test_states_of_different_steps_are_not_put_together():
-    states = numbered(2)
+def test_reshard_rejects_states_of_different_steps():
+    states = make_states(2)
     states[1]["step"] = 6
     with pytest.raises(ValueError, match=r"reshard: the states differ.*step"):
         pc.reshard(NUMBERED, states, 1)
@@ -368,13 +381,13 @@ def test_every_state_has_a_summary(sync):
     assert pc.state_summary({}) == ""
 
 
-def test_a_state_that_was_forgotten_is_asked_for():
+def test_consolidate_raises_if_the_state_is_none():
     with pytest.raises(pc.PipelineError, match="given no state"):
         pc.consolidate(pc.chain(pc.error_feedback(), pc.compress("int8"), pc.ring_reduce()), None)  # type: ignore[arg-type]
 
 
 @on_ranks(2)
-def test_who_has_saved_with_all_others_is_not_reminded_of_them(rank: int, n: int):
+def test_consolidate_on_all_ranks_cancels_its_stall_warning_timer(rank: int, n: int):
     pipeline = feedback(pc.compress("int8"), pc.ring_reduce())
     _, state = pipeline.update(gradients(rank, 0), pipeline.init(gradients(rank, 0)))
     pc.consolidate(pipeline, state)
@@ -384,7 +397,7 @@ def test_who_has_saved_with_all_others_is_not_reminded_of_them(rank: int, n: int
 
 
 @on_ranks(2)
-def test_a_state_that_one_rank_saves_alone_is_an_error(rank: int, n: int):
+def test_consolidate_on_only_one_rank_raises(rank: int, n: int):
     pipeline = feedback(pc.compress("int8"), pc.ring_reduce())
     _, state = pipeline.update(gradients(rank, 0), pipeline.init(gradients(rank, 0)))
     with pytest.raises(pc.TreeMismatchError, match=r"rank 0 has .*gather=False\)\), rank 1 has chain\(error_feedback"):

@@ -1,4 +1,4 @@
-"""Checkpoints that each rank writes for itself, on any number of ranks."""
+"""Tests torch.distributed.checkpoint saves in which each rank writes its own state, and loading at any world size."""
 
 import threading
 from dataclasses import dataclass
@@ -44,7 +44,7 @@ def load_parts(rank, n, folder):
         assert GOSSIP.update(ZEROS, state)[1]["diloco"]["own_anchor"]["w"][0] == rank % 2 + 1
 
 
-def test_parts_load_on_fewer_as_many_and_more_ranks(tmp_path):
+def test_per_rank_checkpoints_load_at_smaller_equal_and_larger_world_sizes(tmp_path):
     run(2, save_parts, {"folder": tmp_path})
     for n in (1, 2, 3):
         run(n, load_parts, {"folder": tmp_path})
@@ -65,8 +65,8 @@ def test_each_shard_reads_its_own_part(tmp_path):
 
 
 @on_ranks(4)
-def test_a_state_fits_leaves_on_fewer_and_on_more_shard_dims(rank, n):
-    """An expert is sharded on two dims, and has no gradient in some steps."""
+def test_a_state_stays_valid_when_the_number_of_sharded_mesh_dims_changes(rank, n):
+    """This happens when a mixture-of-experts weight, sharded on two mesh dims, has no gradient in some steps."""
     mesh = init_device_mesh("cpu", (1, 2, 2), mesh_dim_names=("replicate", "shard", "expert"))
     dense = {"w": DTensor.from_local(torch.full((2,), 1.0 + rank // 2), mesh["shard"], [Shard(0)])}
     expert = {"e": DTensor.from_local(torch.ones(1, 1), mesh["shard", "expert"], [Shard(0), Shard(1)])}
@@ -86,7 +86,7 @@ def pack_parts(states):
 
 
 @pytest.mark.filterwarnings("ignore:torch.distributed is")
-def test_more_ranks_than_slots(tmp_path):
+def test_read_checkpoint_handles_more_saved_ranks_than_the_dcp_template_has_keys(tmp_path):
     ranks = SLOTS + 3
     dcp.save({"sync": pack_parts([make_state(rank) for rank in range(ranks)])}, checkpoint_id=tmp_path)
     residual = pc.read_checkpoint(SYNC, ZEROS, tmp_path)["error_feedback"]["residual"]["w"]
@@ -119,7 +119,7 @@ class scalars(pc.Transform):
         return {"norm": like.new_zeros(()), "count": torch.zeros(()), "inner": inner.begin(params)}
 
 
-def test_loaded_entries_return_to_the_device_where_they_began():
+def test_loaded_state_tensors_move_to_the_devices_that_init_chooses():
     sync = pc.chain(scalars(), SYNC)
     state = sync.init({"w": torch.zeros(2, device="meta")}, sync.init(ZEROS))
     assert state["error_feedback"]["residual"]["w"].is_meta
@@ -129,7 +129,7 @@ def test_loaded_entries_return_to_the_device_where_they_began():
 
 @on_ranks(2, pipeline=("int8", "recipes.muloco(3)"))
 def test_training_continues_during_an_asynchronous_save(rank, n, pipeline, tmp_path):
-    """The hook updates residuals in place, and DiLoCo's checkpoint refers to the live weights."""
+    """The save must snapshot its tensors: residuals change in place, and DiLoCo's state refers to the live weights."""
     has_trained = threading.Event()
 
     class LateWriter(dcp.FileSystemWriter):

@@ -45,7 +45,7 @@ def resume(rank, n, pipeline, folder):
 @pytest.mark.parametrize(
     ("name", "n"), [("int8", 3), ("int8", 4), ("low_rank", 2), ("diloco", 3), ("diloco with feedback", 1)]
 )
-def test_all_ranks_resume_from_the_first_of_three(name, n, tmp_path):
+def test_all_ranks_resume_from_a_checkpoint_saved_only_by_rank_0(name, n, tmp_path):
     arguments = {"pipeline": PIPELINES[name], "folder": tmp_path}
     first, second, _ = run(3, save_on_first_rank, arguments)
     own = "weights" if "diloco" in name else "residuals"
@@ -63,7 +63,7 @@ def test_all_ranks_resume_from_the_first_of_three(name, n, tmp_path):
 
 
 @on_ranks(2, 3)
-def test_gossip_estimates_need_all_ranks(rank, n, tmp_path):
+def test_choco_gossip_cannot_resume_from_a_checkpoint_saved_only_by_rank_0(rank, n, tmp_path):
     training = Run("recipes.choco()", make_model(0))
     training.train(0, 2)
     if rank == 0:
@@ -80,7 +80,7 @@ def test_gossip_estimates_need_all_ranks(rank, n, tmp_path):
 
 
 @on_ranks(2, pipeline=("int8", "recipes.diloco(3)"))
-def test_gathering_on_one_rank_names_the_remedy(rank, n, pipeline):
+def test_state_dict_on_only_one_rank_raises_and_suggests_gather_false(rank, n, pipeline):
     training = Run(pipeline, make_model(0))
     training.train(0, 4)
     with pytest.raises(pc.TreeMismatchError, match="gather=False"):

@@ -1,4 +1,4 @@
-"""What every release saved loads here, and training continues as it did there."""
+"""Tests that checkpoints and pickles of every released format load, and that training resumes with the same results."""
 
 import functools
 import pickle
@@ -38,7 +38,7 @@ def assert_continues(run, state):
 
 @pytest.mark.parametrize("key", load(0, "rank0.pt"))
 @pytest.mark.parametrize("version", VERSIONS)
-def test_files_continue(version, key):
+def test_torch_save_checkpoints_of_every_format_resume_with_the_recorded_results(version, key):
     runs = [load(version, f"rank{rank}.pt")[key] for rank in range(write.RANKS)]
     sync, own = write.build(write.STATEFUL[runs[0]["name"]]), [run["state"] for run in runs]
     other_way = [load(version, "gathered.pt")[key]] * write.RANKS if version else pc.reshard(sync, own, write.RANKS)
@@ -52,7 +52,7 @@ def test_files_continue(version, key):
 
 
 @on_ranks(write.RANKS, version=VERSIONS)
-def test_folders_continue(rank, n, version):
+def test_distributed_checkpoints_of_every_format_resume_with_the_recorded_results(rank, n, version):
     runs = load(version, f"rank{rank}.pt")
     with tempfile.TemporaryDirectory() as name, open_fixture(version) as archive:
         archive.extractall(name)
@@ -71,7 +71,7 @@ def test_folders_continue(rank, n, version):
 
 
 @pytest.mark.parametrize("version", VERSIONS)
-def test_a_folder_keeps_the_mean_residual_on_one_rank(version, tmp_path):
+def test_a_distributed_checkpoint_loaded_on_one_rank_keeps_the_mean_residual(version, tmp_path):
     with open_fixture(version) as archive:
         archive.extractall(tmp_path)
     sync = write.build(write.STATEFUL["in_flight"])
@@ -101,7 +101,7 @@ def test_pickled_pipelines_load(version):
 
 
 @pytest.mark.parametrize("old", ["module.fc.w", "fc.module.w", "module._orig_mod.fc._checkpoint_wrapped_module.w"])
-def test_a_residual_under_a_wrapped_name_is_sent(old):
+def test_a_residual_saved_under_a_wrapper_prefix_is_applied_to_its_parameter(old):
     saved = {"step": 3, "error_feedback": {"residual": {old: torch.ones(1)}}}
     run = pc.simulate(FEEDBACK, [{"fc.w": torch.zeros(1)}] * 2, [saved] * 2)
     assert run.trees[0]["fc.w"].item() == 1
@@ -142,7 +142,7 @@ class offset(pc.Transform):
         return out, state | {"inner": rest}
 
 
-def test_a_custom_stage_migrates_a_shape():
+def test_a_custom_stage_can_reshape_its_saved_state_in_migrate():
     saved = {"step": 1, "offset": {"offset": {"w": torch.arange(4.0)}}}
     run = pc.simulate(pc.chain(offset(), pc.ring_reduce()), [{"w": torch.zeros(2, 2)}], [saved])
     assert run.trees[0]["w"].tolist() == [[0, 1], [2, 3]]

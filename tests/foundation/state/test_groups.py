@@ -1,4 +1,4 @@
-"""Checkpoints of several groups with different states: pipeline stages and the shards of tensor parallelism."""
+"""Tests checkpoints of several process groups with different states, under pipeline and tensor parallelism."""
 
 import pytest
 import torch
@@ -21,7 +21,7 @@ ZEROS = {"w": torch.zeros(2)}
 
 
 def join_stage(n, layout):
-    """Return this rank's stage and the group of the ranks that hold it too."""
+    """Return this rank's pipeline-parallel stage index and the data-parallel mesh of that stage."""
     sizes = {"stage": 2, "data": n // 2}
     names = ("stage", "data") if layout == "contiguous" else ("data", "stage")
     mesh = init_device_mesh("cpu", tuple(sizes[name] for name in names), mesh_dim_names=names)
@@ -29,7 +29,10 @@ def join_stage(n, layout):
 
 
 def make_successor(training, pipeline, model, group):
-    """Return a new run on `model`, with what the user restores beside the handle."""
+    """Return a new run on `model` that is ready to load the handle checkpoint of `training`.
+
+    For "int8", the weights and optimizer state are copied, because that handle does not restore them.
+    """
     successor = Run(pipeline, model, group)
     if pipeline == "int8":
         successor.load_training_state(training.copy_training_state())
@@ -54,7 +57,9 @@ def assert_continues(resumed, training, step):
     ],
 )
 @on_ranks(4)
-def test_attached_stages_share_a_key(rank, n, pipeline, layout, steps, gather, tmp_path):
+def test_handles_of_pipeline_parallel_stages_resume_from_one_checkpoint_key(
+    rank, n, pipeline, layout, steps, gather, tmp_path
+):
     stage, group = join_stage(n, layout)
     training, step = Run(pipeline, make_model(stage), group), steps and steps + stage
     training.train(0, step)
@@ -80,12 +85,12 @@ def resume_sharded_stages(rank, n, dims, first_pipeline):
 
 
 @pytest.mark.parametrize(("dims", "first_pipeline"), [("data", "dense"), (("data", "shard"), "sqrt8")])
-def test_sharded_stages_gather_together_only_if_all_have_state(dims, first_pipeline):
+def test_fsdp_pipeline_stages_gather_one_checkpoint_only_if_all_are_stateful(dims, first_pipeline):
     run(4, resume_sharded_stages, {"dims": dims, "first_pipeline": first_pipeline}, new=True)
 
 
 @on_ranks(2, pipeline=("int8", "recipes.diloco(2)"))
-def test_per_rank_saves_without_other_ranks(rank, n, pipeline):
+def test_per_rank_state_dict_contains_only_the_local_ranks_state(rank, n, pipeline):
     training = Run(pipeline, make_model(0), None)
     training.train(0, 2)
     saved = training.handle.per_rank().state_dict()
@@ -116,7 +121,9 @@ def average_stage(results, stage, key):
     ("pipeline", "before", "after", "layout", "gather"),
     [("recipes.diloco(3)", 4, 2, "strided", False), ("int8", 2, 4, "contiguous", True)],
 )
-def test_attached_stages_keep_their_means_on_other_ranks(pipeline, before, after, layout, gather, tmp_path):
+def test_each_pipeline_parallel_stage_keeps_its_mean_state_at_another_world_size(
+    pipeline, before, after, layout, gather, tmp_path
+):
     arguments = {"pipeline": pipeline, "layout": layout, "gather": gather, "folder": tmp_path}
     saved, loaded = run(before, save_attached, arguments), run(after, load_attached, arguments)
     for key in ("residuals",) if pipeline == "int8" else ("weights", "common"):
@@ -156,7 +163,7 @@ def load_states(rank, n, layout, gather, folder):
 
 
 @pytest.mark.parametrize(("layout", "gather", "sizes"), [("contiguous", False, (4, 6)), ("strided", True, (2,))])
-def test_explicit_states_of_stages_share_a_key(layout, gather, sizes, tmp_path):
+def test_consolidated_states_of_pipeline_parallel_stages_load_from_one_checkpoint_key(layout, gather, sizes, tmp_path):
     arguments = {"layout": layout, "gather": gather, "folder": tmp_path}
     run(4, save_states, arguments)
     for n in sizes:
@@ -164,15 +171,15 @@ def test_explicit_states_of_stages_share_a_key(layout, gather, sizes, tmp_path):
 
 
 @on_ranks(2)
-def test_another_number_of_stages_is_refused(rank, n, tmp_path):
+def test_loading_with_another_number_of_pipeline_parallel_stages_raises(rank, n, tmp_path):
     save_states(rank, n, "contiguous", False, tmp_path)
     with pytest.raises(pc.PipelineError, match=r"states of 2 groups.*as many groups as it was saved with"):
         pc.read_checkpoint(FEEDBACK, ZEROS, tmp_path, key="feedback")
 
 
 @on_ranks(4)
-def test_a_key_per_stage_in_format_2_loads(rank, n, tmp_path):
-    """Format 2 has no bands: the slots of every group begin at 0."""
+def test_a_format_2_checkpoint_with_one_key_per_pipeline_stage_loads(rank, n, tmp_path):
+    """In format 2, every process group numbers its per-rank entries from 0, without a per-group offset (band)."""
     stage, group = join_stage(n, "contiguous")
     key, place, state = f"sync{stage}", group.get_local_rank(), make_feedback_state(4 * rank)
     saved = {"step": 1, "ranks": 2, "common": ({"error_feedback": {}}, {"format": 2})}
@@ -186,7 +193,7 @@ def test_a_key_per_stage_in_format_2_loads(rank, n, tmp_path):
 
 
 @on_ranks(4)
-def test_a_key_per_attached_stage_loads_without_bands(rank, n, tmp_path):
+def test_a_checkpoint_with_one_key_per_stage_and_no_group_offsets_loads(rank, n, tmp_path):
     pipeline, (stage, group) = "recipes.diloco(3)", join_stage(n, "strided")
     training = Run(pipeline, make_model(stage), group)
     training.train(0, 4)
@@ -212,7 +219,7 @@ def exchange_through_files(saved, mesh, folder):
 
 
 @on_ranks(4, names=MESH_DIMS[:1])
-def test_rounds_under_tensor_parallelism_save_one_file_per_shard(rank, n, names, tmp_path):
+def test_diloco_under_tensor_parallelism_resumes_from_one_file_per_shard(rank, n, names, tmp_path):
     mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=names)
     sync, replica = pc.chain(pc.diloco(3), pc.ring_reduce(axis="data")), mesh["data"].get_local_rank()
     training = Run(sync, make_shards(mesh, 0), mesh, data_seed=replica)

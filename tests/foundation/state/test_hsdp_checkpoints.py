@@ -1,4 +1,4 @@
-"""Checkpoints of ``attach(pipeline, model)`` under HSDP, including those that were saved between its shards."""
+"""Tests checkpoints of ``attach(pipeline, model)`` under HSDP, including those saved with ``group="shards"``."""
 
 import copy
 import warnings
@@ -61,7 +61,7 @@ def test_resume_is_exact(rank, n, name, steps, tmp_path):
 
 
 @on_ranks(4, way=("folder", "file", "state"), shape=in_turn([(2, 2), (1, 4)]))
-def test_residuals_from_between_shards_arrive_whole(rank, n, way, shape, tmp_path):
+def test_residuals_saved_with_group_shards_are_preserved_under_hsdp(rank, n, way, shape, tmp_path):
     before, handle = start(shape=shape, root=False, group="shards")
     missing = compute_gradients(n, range(2)).mean(0) - sum_gradients(before, range(2))
     assert missing.abs().max() > 1e-3
@@ -73,7 +73,7 @@ def test_residuals_from_between_shards_arrive_whole(rank, n, way, shape, tmp_pat
 
 
 @on_ranks(4, store=("int8", "bf16"))
-def test_packed_residuals_of_summed_gradients_from_between_shards(rank, n, store, tmp_path):
+def test_compressed_residuals_of_summed_gradients_saved_with_group_shards_are_preserved(rank, n, store, tmp_path):
     pipeline = pc.chain(pc.error_feedback(store=store), pc.compress("int4"), pc.ring_reduce())
     mesh, stock = build_mesh(2, 2), build_model(width=101)
     before, model = (fully_shard(copy.deepcopy(stock), mesh=mesh) for _ in range(2))
@@ -108,7 +108,7 @@ def test_another_number_of_replicas_gets_the_same_mean_residual(before, after, t
 
 
 @on_ranks(4)
-def test_from_the_first_rank_alone(rank, n):
+def test_hsdp_resumes_from_a_checkpoint_saved_only_by_rank_0(rank, n):
     (before, handle), (model, new) = start(root=False), start(root=False)
     run_backward(before)
     saved = [handle.state_dict(gather=False)]
@@ -121,7 +121,7 @@ def test_from_the_first_rank_alone(rank, n):
 
 
 @on_ranks(4, shape=((4, 1), (1, 4), (2, 2)), way=in_turn(["folder", "file"]))
-def test_residuals_arrive_whole_on_another_mesh(rank, n, shape, way, tmp_path):
+def test_residuals_are_preserved_on_another_mesh(rank, n, shape, way, tmp_path):
     before, handle = start(root=False)
     missing = compute_gradients(n, range(2)).mean(0) - sum_gradients(before, range(2))
     model, new = start(shape=shape, root=False, group="shards" if shape == (2, 2) else None)
@@ -130,7 +130,7 @@ def test_residuals_arrive_whole_on_another_mesh(rank, n, shape, way, tmp_path):
 
 
 @on_ranks(4)
-def test_residuals_of_summed_gradients_arrive_whole_between_shards(rank, n, tmp_path):
+def test_residuals_of_summed_gradients_are_preserved_when_loaded_with_group_shards(rank, n, tmp_path):
     (before, handle), (model, new) = start(), start(group="shards")
     for each in (before[0], before[2], before, model[0], model[2], model):
         each.set_gradient_divide_factor(1.0)
@@ -141,7 +141,7 @@ def test_residuals_of_summed_gradients_arrive_whole_between_shards(rank, n, tmp_
 
 
 @on_ranks(4)
-def test_residuals_are_refused_with_an_explicit_group(rank, n, tmp_path):
+def test_loading_hsdp_residuals_into_a_handle_with_an_explicit_group_raises(rank, n, tmp_path):
     model, handle = start()
     run_backward(model)
     with pytest.raises(pc.PipelineError, match="does not fit"):
@@ -150,7 +150,7 @@ def test_residuals_are_refused_with_an_explicit_group(rank, n, tmp_path):
 
 @on_ranks(4)
 def test_local_steps_resume_in_the_middle_of_a_round(rank, n, tmp_path):
-    """The mesh says that replicas are equal, so the folder has one copy of the model; the handle has each rank's."""
+    """DCP saves one copy of the replicated model, so the handle must restore each replica's diverged weights."""
     runs = []
     for _ in range(2):
         model = shard(build_mesh(2, 2))
@@ -191,5 +191,5 @@ def load_stage(rank, n, saved):
         handle.load_state_dict(saved)
 
 
-def test_pipeline_stages_are_told_that_another_world_size_loses_residuals():
+def test_pipeline_stages_warn_that_another_world_size_loses_residuals():
     ranks.run(4, load_stage, {"saved": ranks.run(2, save_stage)[0]})

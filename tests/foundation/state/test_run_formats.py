@@ -1,6 +1,6 @@
-"""The checkpoints of whole training runs that every release saved load here, and training continues as it did there.
+"""Tests that training-run checkpoints of every released format load and resume with the recorded results.
 
-Those of the frameworks are resumed in tests/integrations/check_common.py.
+The frameworks' checkpoints are resumed in tests/integrations/check_common.py.
 """
 
 import tempfile
@@ -20,14 +20,14 @@ def test_every_format_has_a_fixture():
 
 
 @on_ranks(write_runs.RANKS, name=write_runs.list_saved_runs("attach", "rounds", "pickle"))
-def test_runs_continue(rank, n, name):
+def test_saved_runs_of_every_format_resume_with_the_recorded_weights(rank, n, name):
     warnings.filterwarnings("ignore", ".* that the ranks have not averaged")  # the runs end between rounds
     with tempfile.TemporaryDirectory() as folder:
         write_runs.assert_run_continues(name, folder)
 
 
 @on_ranks(write_runs.RANKS, version=range(2, FORMAT + 1), wrapper=("module", "ddp"))
-def test_a_residual_of_blocks_that_spanned_leaves_is_sent_in_full(rank, n, version, wrapper):
+def test_a_residual_saved_with_unpadded_quantization_blocks_is_fully_applied(rank, n, version, wrapper):
     run = write_runs.AttachedRun(write_runs.SETUPS[f"int8_{wrapper}"], resume=True)
     with tempfile.TemporaryDirectory() as folder:
         path = Path(folder, write_runs.extract_run(f"runs{version}/attach/int8_{wrapper}_file", folder))

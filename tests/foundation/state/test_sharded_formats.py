@@ -1,4 +1,4 @@
-"""The residuals that each format has saved under FSDP2, HSDP and DDP on two nodes are delivered after loading."""
+"""Tests that error-feedback residuals saved in each format under FSDP2, HSDP and DDP are applied after loading."""
 
 import tempfile
 import zipfile
@@ -16,17 +16,17 @@ CASES = (("fsdp", "fsdp", 2), ("fsdp", "fsdp", 4), ("fsdp", "hsdp", 2), ("hsdp",
 
 
 @on_ranks(write_sharded.RANKS, version=range(3, FORMAT + 1), case=CASES)
-def test_residuals_arrive_whole(rank, n, version, case):
+def test_saved_fsdp_and_hsdp_residuals_are_fully_applied_after_loading(rank, n, version, case):
     check_delivery(n, version, case)
 
 
 @on_ranks(4, version=range(5, FORMAT + 1), case=[("ddp", "ddp", 2), ("ddp", "ddp", 4), ("ddp", "fsdp", 2)])
-def test_the_partial_residuals_of_ddp_arrive_whole(rank, n, version, case):
+def test_saved_ddp_residual_shards_are_fully_applied_after_loading(rank, n, version, case):
     check_delivery(n, version, case)
 
 
 @on_ranks(2, 3, 5, version=range(5, FORMAT + 1))
-def test_the_partial_residuals_of_ddp_arrive_whole_on_other_numbers_of_ranks(rank, n, version):
+def test_saved_ddp_residual_shards_are_fully_applied_at_another_world_size(rank, n, version):
     check_delivery(n, version, ("ddp", "ddp", 2))
 
 

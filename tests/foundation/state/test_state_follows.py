@@ -1,4 +1,4 @@
-"""State follows the parameters: under torch's own names, of what is trained, through layers that come and go."""
+"""Tests how pipeline state tracks parameters: wrapper prefixes, frozen parameters, and layers that some steps skip."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ WRAPPED = {
 
 
 @pytest.mark.parametrize("wrapped", WRAPPED)
-def test_names_are_the_models_own(alone, wrapped):
+def test_state_keys_and_partition_rules_ignore_wrapper_prefixes(alone, wrapped):
     plain = net()
     model = WRAPPED[wrapped](plain)
     sync = pc.partition({"0.*": INT4, "*": pc.chain(pc.scale(0.0), pc.ring_reduce())})
@@ -57,7 +57,7 @@ def test_names_are_the_models_own(alone, wrapped):
         pc.sync_grads(pc.partition({"1.*": pc.ring_reduce()}), model)
 
 
-def test_a_tree_with_wrapped_names_is_the_same_tree():
+def test_the_torch_compile_prefix_is_kept_in_results_and_stripped_from_state_keys():
     params = {name: p.detach() for name, p in torch.compile(net(), backend="eager").named_parameters()}
     assert all(name.startswith("_orig_mod.") for name in params)
     run = pc.simulate(INT4, [params] * 2)
@@ -70,7 +70,7 @@ def test_a_module_called_module_keeps_its_name():
     assert INT4.init(model)["error_feedback"]["residual"].keys() == {"module.weight"}
 
 
-# What is trained ----------------------------------------------------------------------------------------------------
+# Frozen parameters --------------------------------------------------------------------------------------------------
 
 
 def test_frozen_parameters_have_no_state():
@@ -78,11 +78,11 @@ def test_frozen_parameters_have_no_state():
     model[0].requires_grad_(False)
     for params in (model, dict(model.named_parameters())):
         assert INT4.init(params)["error_feedback"]["residual"].keys() == {"1.weight", "1.bias"}
-    tensors = {name: p.detach() for name, p in model.named_parameters()}  # plain tensors are what they are
+    tensors = {name: p.detach() for name, p in model.named_parameters()}  # plain tensors never count as frozen
     assert INT4.init(tensors)["error_feedback"]["residual"].keys() == tensors.keys()
 
 
-# Leaves that come and go --------------------------------------------------------------------------------------------
+# Leaves absent in some steps ----------------------------------------------------------------------------------------
 
 STEPS: dict[str, list[str]] = {
     "heads in turn": ["trunk a", "trunk b"] * 4,
@@ -104,30 +104,32 @@ def gradient(rank: int, step: int, path: str) -> torch.Tensor:
 
 @pytest.mark.parametrize("steps", STEPS)
 @pytest.mark.parametrize("sync", SYNCS)
-def test_what_a_leaf_is_owed_waits_for_it(sync, steps):
-    """All that was put in has arrived or is owed: a loop over ranks in float64 counts."""
+def test_a_residual_is_kept_while_its_parameter_has_no_gradient(sync, steps):
+    """The sum of all inputs equals the sum of all outputs plus the residuals, computed in float64."""
     n, states = 3, [SYNCS[sync].init({"a": torch.zeros(6, 7)})] * 3
-    put: dict[str, torch.Tensor] = {}
+    undelivered: dict[str, torch.Tensor] = {}
     for step, names in enumerate(STEPS[steps]):
         trees = [{path: gradient(rank, step, path) for path in names.split()} for rank in range(n)]
         run = pc.simulate(SYNCS[sync], trees, states)
         for path in trees[0]:
-            put[path] = put.get(path, torch.zeros(6, 7, dtype=torch.float64)) - n * run.trees[0][path].double()
-            put[path] += sum(tree[path].double() for tree in trees)
+            undelivered[path] = (
+                undelivered.get(path, torch.zeros(6, 7, dtype=torch.float64)) - n * run.trees[0][path].double()
+            )
+            undelivered[path] += sum(tree[path].double() for tree in trees)
         states = run.states
-    owed = {path: torch.zeros(6, 7, dtype=torch.float64) for path in put}
+    residual_sums = {path: torch.zeros(6, 7, dtype=torch.float64) for path in undelivered}
     for state in states:
         for key in ("error_feedback", "error_feedback_1"):
             for path, residual in state.get(key, {"residual": {}})["residual"].items():
-                owed[path] += residual.double()
-    for path, rest in put.items():
+                residual_sums[path] += residual.double()
+    for path, rest in undelivered.items():
         assert float(rest.abs().max()) > 0.1, f"{path}: nothing was dropped, so this test sees nothing"
-        torch.testing.assert_close(owed[path], rest, rtol=0, atol=1e-4)
+        torch.testing.assert_close(residual_sums[path], rest, rtol=0, atol=1e-4)
 
 
 @dataclass(frozen=True, repr=False)
 class Forgetful(pc.Transform):
-    """Momentum as people write it: only of what is there."""
+    """A custom momentum stage that returns state only for the parameters present in the current step."""
 
     stateful = True
 
@@ -140,7 +142,7 @@ class Forgetful(pc.Transform):
         return out, {"m": m, "inner": inner_state}
 
 
-def test_ones_own_stage_need_not_know():
+def test_a_custom_stages_state_is_kept_for_absent_parameters():
     sync = pc.chain(Forgetful(), pc.ring_reduce())
     one, states = torch.ones(2), [sync.init({"a": torch.zeros(2)})] * 2
     for names, expected in (("a", [1.0]), ("b", [1.0]), ("a b", [1.5, 1.5]), ("b", [1.75]), ("a", [1.75])):
@@ -150,35 +152,35 @@ def test_ones_own_stage_need_not_know():
 
 
 @pytest.mark.parametrize("rounds", [pc.diloco(2), pc.streaming_diloco(2), pc.streaming_diloco(2, delay=1)], ids=repr)
-def test_anchors_need_a_call_before_the_step(rounds):
+def test_diloco_requires_init_before_it_accepts_a_new_parameter(rounds):
     sync = pc.chain(rounds, pc.ring_reduce())
     before, both = {"a": torch.zeros(2)}, {"a": torch.zeros(2), "b": torch.ones(2)}
-    kept = pc.simulate(sync, [before] * 2, [sync.init(before)] * 2).states
+    old_states = pc.simulate(sync, [before] * 2, [sync.init(before)] * 2).states
     with pytest.raises(pc.PipelineError, match=r"(?s)has none for 'b'.*state = pipeline.init\(module, state\)"):
-        pc.simulate(sync, [both] * 2, kept)
-    states = [sync.init(both, state) for state in kept]
+        pc.simulate(sync, [both] * 2, old_states)
+    states = [sync.init(both, state) for state in old_states]
     assert states[0]["step"] == 1
     for step in range(4):
         moved = [{path: leaf + rank + step for path, leaf in both.items()} for rank in range(2)]
         run = pc.simulate(sync, moved, states)
         states = run.states
-    # Each parameter moved as the others did, from where it was.
+    # Both parameters got the same update, from their different initial values.
     assert torch.equal(run.trees[0]["b"] - 1, run.trees[0]["a"])
 
 
-def test_only_anchors_make_the_first_call_wait_for_a_step(alone):
+def test_the_first_sync_params_call_counts_as_a_step_for_local_sgd_but_not_for_diloco(alone):
     averaging = pc.piecewise({0: pc.ring_reduce(), 5: pc.chain(pc.local_sgd(2), pc.ring_reduce())})
     for pipeline, step in ((averaging, 1), (pc.chain(pc.diloco(2), pc.ring_reduce()), 0)):
         assert pc.sync_params(pipeline, net(), None)["step"] == step
 
 
-# What does not fit --------------------------------------------------------------------------------------------------
+# Mismatched states --------------------------------------------------------------------------------------------------
 
 
-def damaged(change) -> list:
+def make_damaged_states(change) -> list:
     sync = SYNCS["low_rank"]
     states = pc.simulate(sync, [{"w": torch.eye(9)}] * 2).states
-    states[1] = copy.deepcopy(states[1])  # on one rank only: the other must hear of it
+    states[1] = copy.deepcopy(states[1])  # on one rank only: the error must reach the other rank
     change(states[1])
     return states
 
@@ -203,18 +205,18 @@ def change_residual(function):
         (lambda state: state.pop("low_rank"), r"expected the keys .*'low_rank'"),
     ],
 )
-def test_a_damaged_state_is_a_named_error(change, says):
+def test_a_corrupted_state_raises_an_error_that_names_the_entry(change, says):
     with pytest.raises(pc.PipelineError, match=says):
-        pc.simulate(SYNCS["low_rank"], [{"w": torch.eye(9)}] * 2, damaged(change))
+        pc.simulate(SYNCS["low_rank"], [{"w": torch.eye(9)}] * 2, make_damaged_states(change))
 
 
-def test_another_rank_of_low_rank_is_not_gone_on_with():
+def test_a_low_rank_state_of_another_approximation_rank_raises():
     other = pc.chain(pc.error_feedback(), pc.low_rank(2), pc.ring_reduce())
     with pytest.raises(pc.PipelineError, match=r"\(9, 1\) .* as low_rank.basis of leaf 'w', which needs \(9, 2\)"):
-        pc.simulate(other, [{"w": torch.eye(9)}] * 2, damaged(lambda state: None))
+        pc.simulate(other, [{"w": torch.eye(9)}] * 2, make_damaged_states(lambda state: None))
 
 
-def test_estimates_are_gone_on_with_by_the_same_neighbours_alone():
+def test_a_choco_gossip_state_of_another_topology_raises():
     def choco(topology):
         return pc.chain(pc.error_feedback(), pc.compress("int8"), pc.gossip_avg(topology))
 
@@ -229,7 +231,7 @@ def test_estimates_are_gone_on_with_by_the_same_neighbours_alone():
 
 
 @pytest.mark.parametrize("adapter", [pc.sync_grads, pc.sync_params, pc.overlap, pc.as_ddp_hook])
-def test_arguments_the_wrong_way_round(adapter):
+def test_swapped_pipeline_and_model_arguments_raise(adapter):
     with pytest.raises(TypeError, match=rf"{adapter.__name__}\(pipeline, \w+\): the pipeline comes first; got Linear"):
         adapter(nn.Linear(1, 1), pc.ring_reduce())
     with pytest.raises(TypeError, match=r"simulate\(pipeline, trees\): the pipeline comes first; got list"):
@@ -240,7 +242,7 @@ def test_arguments_the_wrong_way_round(adapter):
         pc.sync_fsdp(nn.Linear(1, 1), pc.ring_reduce(), None)
 
 
-def test_overlap_takes_an_iterator(alone):
+def test_overlap_accepts_an_iterator_of_parameters(alone):
     model = net()
     handle = pc.overlap(pc.ring_reduce(), model.parameters())
     with handle:
