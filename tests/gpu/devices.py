@@ -1,4 +1,4 @@
-"""Runs a test on ranks with a device: the emulated one, or with GPU_TESTS_ON=cuda real or stand-in GPUs and NCCL."""
+"""Runs tests on ranks with an emulated device or, with GPU_TESTS_ON=cuda, with CUDA (real or stand-in) and NCCL."""
 
 import contextlib
 import os
@@ -26,7 +26,7 @@ if ON_STANDINS:
 
 
 def run_on_device(n, function, backend="nccl", environment=None, ends=None, **arguments):
-    """Return ``function(rank, n, **arguments)`` of each rank. A finding of the stand-ins fails the test.
+    """Return ``function(rank, n, **arguments)`` of each rank. Any problem that the GPU emulator detects fails the test.
 
     With ``backend=None``, the function selects its GPU and creates its group. `environment` is set before CUDA starts.
     """
@@ -60,7 +60,7 @@ def _connect(rank, n, backend):
 
 
 def allow_aborts():
-    """Let this rank abort unfinished launches, as it must after a failure. A background thread may do so later."""
+    """Stop reporting aborts of unfinished NCCL launches, which a failure causes, possibly later in another thread."""
     findings.ignore("early abort")
     if DEVICE == "cuda":  # NCCL's watchdog may log the aborted launches
         hide_cpp_errors()
@@ -68,7 +68,10 @@ def allow_aborts():
 
 @contextlib.contextmanager
 def record_host_waits():
-    """Yield a list that says afterwards where the host waited for the device. It stays empty without `COUNTS_WAITS`."""
+    """Yield a list that, on exit, holds the code location of each host-device synchronization.
+
+    The list stays empty unless `COUNTS_WAITS` is true.
+    """
     places = []
     emulated_gpu.syncs.clear()
     with findings.capture("host wait") as waits:

@@ -1,4 +1,4 @@
-"""Ranks on different hardware decode the same packets, and must end with the same bits."""
+"""Tests that ranks on different hardware decode the same payloads to bitwise identical results."""
 
 import itertools
 

@@ -1,4 +1,4 @@
-"""`all_to_all_avg` on a device handles the chunks of all peers at once, with the bits and messages of the host."""
+"""Tests that `all_to_all_avg` on a GPU, which batches all peers' chunks, matches the CPU's results and traffic."""
 
 import pytest
 import torch
@@ -38,7 +38,7 @@ def move_tree(tree, device):
     ],
     ids=str,
 )
-def test_the_backend_changes_no_result_residual_or_count(codec, n, sizes, dtype):
+def test_simulated_nccl_and_gloo_give_equal_results_residuals_and_traffic(codec, n, sizes, dtype):
     states = None
     for step in range(2):
         trees = [draw_tree(10 * step + rank, sizes, dtype) for rank in range(n)]
@@ -61,7 +61,7 @@ def check_bits(rank, n):
         assert same_data(residuals, expected.states[rank]["error_feedback"]["residual"]), codec
 
 
-def test_a_device_gives_the_bits_of_the_host():
+def test_gpu_results_match_the_cpu_bitwise():
     run_on_device(3, check_bits)
 
 
@@ -77,5 +77,5 @@ def check_launches(rank, n):
 
 
 @emulated_only
-def test_a_bucket_takes_four_kernels():
+def test_a_bucket_takes_four_kernel_launches():
     run_on_device(4, check_launches)

@@ -22,13 +22,13 @@ BACKEND = "gloo" if DEVICE == "cpu" else "nccl"
 
 
 def draw(rank, step):
-    """Multiples of 2**-10, whose sums are exact in any order."""
+    """Return random gradients that are multiples of 2**-10, so that their sums are exact in any order."""
     generator = torch.Generator().manual_seed(100 * step + rank)
     return {name: torch.randint(-4096, 4096, shape, generator=generator) / 1024 for name, shape in SHAPES.items()}
 
 
 class Net(nn.Module):
-    """Its gradients are its inputs."""
+    """A model whose parameter gradients equal its inputs."""
 
     def __init__(self):
         super().__init__()
@@ -82,7 +82,7 @@ def check_training(rank, n, nodes):
 
 
 @pytest.mark.parametrize("nodes", [(0, 0), (0, 0, 0), (0, 0, 1, 1), (0, 1, 0), (0, 1, 0, 1, 0)], ids=str)
-def test_ddp_with_the_short_names_equals_the_simulator(nodes):
+def test_ddp_with_preset_pipelines_matches_the_simulator(nodes):
     run_on_device(len(nodes), check_training, nodes=nodes)
 
 
@@ -91,7 +91,7 @@ def check_custom_reducer(rank, n):
     check_collectives(rank, None, DEVICE)
 
 
-def test_collectives_of_a_custom_reducer():
+def test_a_custom_reducer_can_use_collectives_on_the_device():
     run_on_device(4, check_custom_reducer)
 
 
@@ -147,5 +147,5 @@ def check_warning(rank, n):
 
 
 @pytest.mark.skipif(DEVICE == "cpu", reason="only launches in a stream are counted")
-def test_named_reducers_warn_once_where_the_host_is_slower_than_a_step():
+def test_point_to_point_reducers_warn_once_if_launch_overhead_exceeds_a_step():
     run_on_device(3, check_warning)

@@ -1,4 +1,4 @@
-"""What `average` does differently in a stream: sums in place, aligned rows, pieces, and two buckets at a time."""
+"""Tests the NCCL optimizations of `average`: in-place sums, aligned chunks, split buckets and two buckets in flight."""
 
 import os
 from unittest import mock
@@ -17,7 +17,7 @@ pytestmark = pytest.mark.skipif(DEVICE == "cpu", reason="needs a stream-ordered 
 
 
 class Net(nn.Module):
-    """Its gradients are its inputs, and come in the reverse order of their names."""
+    """A model whose parameter gradients equal its inputs and become ready in reverse parameter order."""
 
     def __init__(self, sizes):
         super().__init__()
@@ -28,7 +28,7 @@ class Net(nn.Module):
 
 
 def draw(sizes, rank, step=0):
-    """Multiples of 2**-4, whose sums are exact in any order, also in bfloat16."""
+    """Return random gradients that are multiples of 2**-4, whose sums are exact in any order, even in bfloat16."""
     generator = torch.Generator().manual_seed(100 * step + rank)
     return [torch.randint(-16, 16, (size,), generator=generator) / 16 for size in sizes]
 
@@ -39,7 +39,7 @@ def compute_mean(sizes, weights, step=0):
 
 
 def record_requests():
-    """Return a list that gets the requests launched in a stream, and the context in which it does."""
+    """Return a list, and a context manager that appends each communication request launched on a GPU stream to it."""
     requests, post = [], Transfer.post
 
     def record(transfer):
@@ -68,7 +68,7 @@ def check_dense(rank, n, dtype):
 
 
 @pytest.mark.parametrize(("n", "dtype"), [(2, torch.bfloat16), (3, torch.float32)])
-def test_large_dense_leaves_are_summed_where_they_lie_by_one_launch(n, dtype):
+def test_large_dense_tensors_are_all_reduced_in_place_by_one_launch(n, dtype):
     run_on_device(n, check_dense, dtype=dtype)
 
 
@@ -110,7 +110,7 @@ def check_two_levels(rank, n):
     assert sorted(sizes)[1:] == [1 << 15, 1 << 15, 45_056]
 
 
-def test_buckets_in_two_levels_are_aligned_pipelined_and_cut_and_weights_keep_the_overlap():
+def test_multi_node_buckets_are_aligned_pipelined_and_split_and_overlap_with_rank_weights():
     run_on_device(4, check_two_levels)
 
 
@@ -142,9 +142,9 @@ def check_topk(rank, n):
 
 
 @pytest.mark.parametrize("n", [2, 3])
-def test_topk_in_place_equals_update_also_after_an_overflow(n):
+def test_the_in_place_topk_hook_matches_functional_update_even_after_an_overflow(n):
     run_on_device(n, check_topk)
 
 
-def test_residuals_that_are_updated_in_place_on_one_node_lose_nothing():
+def test_in_place_residual_updates_on_one_node_conserve_the_gradient_sum():
     run_on_device(3, check_one_node)

@@ -27,7 +27,7 @@ def shard_model(mesh, **options):
 
 
 def accumulate_gradients(model, rank, passes, factor=1.0):
-    """Return the host's waits during backward."""
+    """Run `passes` forward and backward passes, and return the host-device synchronizations that they cause."""
     model.zero_grad()
     batches = [make_batch(model, index, rank).mul(factor).to(DEVICE) for index in range(passes)]
     with record_host_waits() as waits:
@@ -73,7 +73,7 @@ def check_unfinalized_backward(rank, n):
         assert_mean_of_ranks(model, shards, n, 1, 0.02)
 
 
-def test_a_step_waits_for_the_reductions_when_fsdp_does_not():
+def test_a_step_waits_for_the_reductions_even_if_is_last_backward_is_false():
     run_on_device(2, check_unfinalized_backward)
 
 
@@ -115,7 +115,7 @@ def check_two_roots(rank, n):
     assert (len(reads), handle.metrics()["skipped"]) == (2, 1)
 
 
-def test_a_step_reads_the_loss_scale_once_and_spoils_no_gradient_of_another_root():
+def test_a_step_reads_the_loss_scale_once_and_an_overflow_stays_within_its_fsdp_root():
     run_on_device(2, check_two_roots)
 
 
@@ -161,12 +161,12 @@ def check_two_levels(rank, n):
         assert_mean_of_ranks(model, mesh, n, 2, tolerance)
 
 
-def test_two_levels_between_shards():
+def test_fsdp_across_two_nodes_gives_the_mean_gradient():
     run_on_device(4, check_two_levels)
 
 
 class TwoHeads(torch.nn.Module):
-    """The heads have one size and share the root's unit, which is reduced last."""
+    """A model with two heads of equal size in the root FSDP unit, which is reduced last."""
 
     def __init__(self):
         super().__init__()
@@ -189,5 +189,5 @@ def check_different_heads(rank, n):
 
 
 @pytest.mark.skipif(DEVICE == "cpu", reason="on CPUs the ranks compare at each unit")
-def test_ranks_that_reduce_different_parameters_are_told_at_the_end_of_the_step():
+def test_ranks_that_reduce_different_parameters_raise_at_the_end_of_the_step():
     run_on_device(2, check_different_heads)

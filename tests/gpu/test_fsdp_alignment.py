@@ -1,4 +1,4 @@
-"""The compressed collectives of FSDP2 have parts of 16 bytes on a device, and their padding changes no result."""
+"""Tests that FSDP2's compressed collectives pad each rank's chunk to 16 bytes on a GPU, without changing results."""
 
 import pytest
 import torch
@@ -30,5 +30,5 @@ def check_alignment(rank, n):
         assert [(each.kind, each.part % 16) for each in requests] == [("all_to_all", 0), ("all_gather", 0)]
 
 
-def test_packets_are_aligned_on_ranks_with_and_without_kernels():
+def test_payloads_are_16_byte_aligned_with_and_without_fused_kernels():
     run_on_device(3, check_alignment)

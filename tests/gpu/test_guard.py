@@ -1,4 +1,4 @@
-"""The guard does not make the host wait for the device."""
+"""Tests the training-loop checks of `attach` (the guard) on a GPU, where they must add no host synchronization."""
 
 import contextlib
 
@@ -20,7 +20,10 @@ from tests.gpu.devices import DEVICE, needs_counters, record_host_waits, run_on_
 
 
 def take_step(model, optimizer, step, rank, no_sync=contextlib.nullcontext):
-    """Take a step, every third with enough micro-batches for the guard to sample; return the host's waits."""
+    """Take an optimizer step, and return its host-device synchronizations.
+
+    Every third step accumulates enough micro-batches for the guard (the misuse checks of `attach`) to sample gradients.
+    """
     device, count = next(model.parameters()).device, 6 if step % 3 == 1 else 1
     batches = [make_batch(model, 10 * step + index, rank).to(device) for index in range(count)]
     with record_host_waits() as waits:
@@ -33,7 +36,7 @@ def take_step(model, optimizer, step, rank, no_sync=contextlib.nullcontext):
 
 
 def record_samples():
-    """Return a list that gets the shape of every later copy to the host that does not wait."""
+    """Patch `Tensor.to`, and return a list that records the shape of every later non-blocking copy to the CPU."""
     move, copies = torch.Tensor.to, []
 
     def to(self, *args, **kwargs):
@@ -73,7 +76,10 @@ def test_ordinary_steps_and_accumulation_add_no_host_wait():
 
 
 def check_discarded_gradients(rank, n):
-    """Only a gradient whose version has changed is read."""
+    """Check that gradients discarded with `zero_()` do not affect the final weights.
+
+    ptcollect inspects a gradient only if its version counter has changed.
+    """
     pipeline = pc.chain(pc.error_feedback(), pc.compress("int2"), pc.ring_reduce())
     for wrap in (DistributedDataParallel, lambda model: model):
         runs = []
@@ -93,7 +99,7 @@ def check_discarded_gradients(rank, n):
         assert_close(*runs, atol=0)
 
 
-def test_gradients_that_are_zeroed_in_place_leave_no_trace():
+def test_gradients_zeroed_in_place_do_not_affect_the_final_weights():
     run_on_device(2, check_discarded_gradients)
 
 
@@ -112,5 +118,5 @@ def check_skipped_round(rank, n):
     assert all(param.isfinite().all() for param in model.parameters())
 
 
-def test_a_step_without_gradients_runs_its_round():
+def test_the_outer_step_runs_even_if_one_rank_has_no_gradients():
     run_on_device(2, check_skipped_round)

@@ -37,5 +37,5 @@ def check_kernel(rank, n):
 
 
 @emulated_only
-def test_a_kernel_that_fails_or_differs_is_replaced_with_one_warning():
+def test_a_failing_or_wrong_kernel_falls_back_to_eager_with_one_warning():
     run_on_device(1, check_kernel)

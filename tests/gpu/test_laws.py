@@ -1,4 +1,4 @@
-"""The laws on a device. The emulation and the stand-ins run a selection, and real GPUs the whole table."""
+"""Tests the pipeline invariants (laws) on a device. Emulated GPUs run a subset of the cases, and real GPUs run all."""
 
 import optree
 import pytest
@@ -42,7 +42,7 @@ def check_table(rank, n):
 
 
 @pytest.mark.parametrize("n", [1, 2, 4])
-def test_the_table_of_laws(n):
+def test_pipelines_on_a_device_match_the_simulator_and_the_reference(n):
     run_on_device(n, check_table)
 
 
@@ -105,5 +105,5 @@ def check_custom_stream(rank, n):
             assert call({"w": x.mul(0).add(rank)})["w"].cpu().eq((n - 1) / 2).all()
 
 
-def test_a_call_follows_the_callers_stream():
+def test_a_call_is_ordered_after_the_work_in_the_callers_stream():
     run_on_device(2, check_custom_stream)

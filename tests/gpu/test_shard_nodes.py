@@ -1,4 +1,4 @@
-"""``shard()`` on a device, and the warning for a chain without it."""
+"""Tests hierarchical averaging with ``shard()`` on GPUs, and the warning for a multi-node pipeline that lacks it."""
 
 import os
 from unittest import mock
@@ -76,5 +76,5 @@ def check_warning(rank, n):
 
 @pytest.mark.skipif(DEVICE == "cpu", reason="only launches in a stream are counted")
 @pytest.mark.parametrize("check", [check_warning, check_hook_without_model])
-def test_a_flat_mean_on_two_nodes_warns_once(check):
+def test_a_non_hierarchical_reducer_on_two_nodes_warns_once(check):
     run_on_device(4, check)

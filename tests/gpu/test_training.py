@@ -29,7 +29,7 @@ def check_setup(rank, n, row, syncs):
 @pytest.mark.parametrize(
     ("row", "syncs"), EMULATED_CASES if EMULATED else [(row, [*setups.SYNCS]) for row in setups.ROWS]
 )
-def test_the_table_of_setups(row, syncs):
+def test_each_training_setup_on_a_device_matches_plain_ddp(row, syncs):
     run_on_device(2, check_setup, row=row, syncs=syncs)
 
 
@@ -61,7 +61,7 @@ def check_adapters(rank, n):
         torch.testing.assert_close(results[-1], results[0], rtol=1e-4, atol=1e-5)
 
 
-def test_adapters_train_as_a_ddp_that_was_built_in_another_stream():
+def test_hook_and_attach_match_plain_ddp_when_ddp_is_built_in_a_side_stream():
     run_on_device(2, check_adapters)
 
 
@@ -83,7 +83,7 @@ def check_offload(rank, n):
         replicas.assert_close([param.detach().cpu() for param in model.parameters()], reference.models[rank])
 
 
-def test_offloaded_rounds_keep_their_state_on_the_cpu():
+def test_offloaded_diloco_keeps_its_state_on_the_cpu():
     run_on_device(2, check_offload)
 
 

@@ -1,4 +1,4 @@
-"""NCCL's rules: one launch order, no host waits, aborts on failure and a flush at exit."""
+"""Tests the NCCL transport: the same launch order on all ranks, no host syncs, abort on failure and a flush at exit."""
 
 import threading
 import types
@@ -28,7 +28,7 @@ RING = pc.ring_reduce()
 
 
 def build_ddp(pipeline, before_gradient=lambda layer: None):
-    """Four layers, each a bucket of its own; `before_gradient` runs inside backward."""
+    """Return a hooked DDP model of four layers with one bucket each; `before_gradient` runs inside backward."""
     torch.manual_seed(0)
     model = nn.Sequential(*[nn.Linear(64, 64, bias=False) for _ in range(4)]).to(DEVICE)
     for i, layer in enumerate(model):
@@ -40,7 +40,7 @@ def build_ddp(pipeline, before_gradient=lambda layer: None):
 
 
 def take_step(ddp):
-    """Return the host's waits during backward."""
+    """Run forward and backward, and return the host-device synchronizations during backward."""
     loss = ddp(torch.full((1, 64), dist.get_rank() + 1.0, device=DEVICE)).sum()
     emulated_nccl.launches.clear()
     with record_host_waits() as waits:
@@ -49,7 +49,10 @@ def take_step(ddp):
 
 
 def assert_launch_order(expected):
-    """The stand-ins record no order, but deadlock if the ranks differ in it."""
+    """Check the order of the collectives that the emulated NCCL has recorded.
+
+    The stand-in GPUs record no order, but they deadlock if the ranks' orders differ.
+    """
     assert not EMULATED or [owner for owner, _ in emulated_nccl.launches] == expected
 
 
@@ -80,7 +83,7 @@ def check_skipped_layer(rank, n):
 
 
 @needs_counters
-def test_a_layer_that_one_rank_always_skips_is_launched_last_on_all():
+def test_the_bucket_of_a_layer_that_one_rank_always_skips_is_launched_last_on_all_ranks():
     run_on_device(2, check_skipped_layer)
 
 
@@ -112,7 +115,7 @@ def check_custom_stages(rank, n, has_scaler):
 
 @needs_counters
 @pytest.mark.parametrize("has_scaler", [False, True])
-def test_an_overflow_passes_a_custom_stage_without_a_further_host_wait(has_scaler):
+def test_an_overflow_propagates_through_a_custom_stage_without_an_extra_host_sync(has_scaler):
     run_on_device(2, check_custom_stages, has_scaler=has_scaler)
 
 
@@ -129,7 +132,7 @@ def check_background(rank, n):
     assert not emulated_nccl.launches
 
 
-def test_delayed_rounds_go_over_gloo():
+def test_delayed_outer_steps_communicate_over_gloo():
     run_on_device(2, check_background)
 
 
@@ -143,7 +146,7 @@ def check_long_leaf(rank, n):
 
 
 @needs_counters
-def test_a_long_leaf_is_not_cut_where_pieces_would_only_add_launches():
+def test_a_long_tensor_is_split_into_messages_on_cpu_but_not_on_gpu():
     run_on_device(2, check_long_leaf)
 
 
@@ -157,7 +160,7 @@ def check_failed_peer(rank, n, host):
     aborted = threading.Event()
 
     class Deaf(emulated_nccl.Nccl):
-        """As NCCL, it does not notice that a peer has aborted."""
+        """An emulated backend that, like real NCCL, does not detect that a peer has aborted."""
 
         def _end_coalescing(self):
             try:
@@ -200,7 +203,7 @@ def check_broken_backward(rank, n):
     assert_mean_works(rank, n)
 
 
-def test_a_backward_pass_that_raises_on_one_rank_releases_the_others():
+def test_a_backward_pass_that_raises_on_one_rank_unblocks_its_peers():
     run_on_device(2, check_broken_backward)
 
 
@@ -240,7 +243,7 @@ def check_backend_classes(rank, n):
 
 
 @emulated_only
-def test_the_private_communicator_has_the_class_and_the_options_of_the_users():
+def test_the_private_communicator_inherits_the_backend_class_and_options_of_the_user_group():
     run_on_device(2, check_backend_classes)
 
 
