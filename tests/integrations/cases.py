@@ -1,4 +1,4 @@
-"""How a `check_*` function declares its cases, and what the checks of all frameworks share."""
+"""The `cases` decorator that parametrizes `check_*` functions, and helpers shared by the framework checks."""
 
 import warnings
 from contextlib import contextmanager
@@ -17,7 +17,7 @@ TRAINING_SAMPLES, HELD_OUT_SAMPLES = torch.randn(32, 8, generator=torch.Generato
 
 
 def cases(ranks=2, **options):
-    """Run a check of ``(folder, **options)`` on so many ranks, with the options combined as in `on_ranks`."""
+    """Return a decorator that runs ``check(folder, **options)`` on `ranks` ranks, combining options like `on_ranks`."""
 
     def mark(check):
         combinations = [
@@ -36,7 +36,7 @@ class Net(nn.Module):
         self.layers = nn.Sequential(nn.Linear(8, 8), nn.Tanh(), nn.Linear(8, 8))
 
     def forward(self, x, labels=None, **kwargs):
-        """With labels and keyword arguments, the Trainer counts the tokens of all ranks."""
+        """Return the loss. Accepting `labels` and `**kwargs` makes the Trainer count the tokens of all ranks."""
         return {"loss": (self.layers(x) - x.flip(1)).square().mean()}
 
 
@@ -77,7 +77,7 @@ def score(weights):
 
 @contextmanager
 def use_own_disk(folder):
-    """Make each rank the first of a machine, whose relative paths lead to a folder that no other rank reads."""
+    """Emulate nodes without a shared disk: give each rank LOCAL_RANK=0 and a separate working directory."""
     from accelerate.state import AcceleratorState
 
     disk = folder / f"disk{rank()}"

@@ -50,7 +50,10 @@ class Run:
 
 
 def check_ddp_is_switched_off_after_gc_freeze(folder):
-    """Must run first: after one call, ptcollect notices each DDP as it is built."""
+    """Check that after `gc.freeze()`, `attach` needs the model argument and then disables DDP's all-reduce.
+
+    This must run first: after one call, ptcollect registers each DDP model when it is constructed.
+    """
     accelerator, net = accelerate.Accelerator(cpu=True), torch.nn.Linear(1, 1)
     model, _ = accelerator.prepare(net, torch.optim.SGD(net.parameters()))
     gc.freeze()

@@ -1,4 +1,7 @@
-"""What all three integrations promise: stock results with a dense pipeline, and exact resuming, also with FSDP2."""
+"""Checks that the Trainer, Lightning and accelerate integrations match stock training and resume exactly.
+
+The comparison with stock training uses a dense pipeline. The checks cover both DDP and FSDP2.
+"""
 
 import functools
 import shutil
@@ -31,7 +34,7 @@ DENSE, INT8, DILOCO = PIPELINES.values()
 
 
 def count_calls(setup, job):
-    """Lightning's strategy for FSDP2 reduces both micro-batches of a step."""
+    """Return the expected number of pipeline calls. Lightning's FSDP2 strategy reduces both micro-batches of a step."""
     return 16 if job.sharded and setup == "Lightning" else 8
 
 
@@ -84,7 +87,7 @@ def check_diloco_resumes_when_one_rank_skips_a_step(setup, folder):
     assert whole.handle.metrics()["bytes"] > 4 * 2 * (64 + 8), "the replicas differed, so finish() averaged them"
 
 
-def check_state_in_a_folder(folder):
+def check_lightning_resumes_from_per_rank_state_files(folder):
     assert_resumes("Lightning", DILOCO, folder, options={"gather": False})
     if rank() == 0:
         shutil.rmtree(folder / "whole" / f"step={SAVE_AT}.ckpt.ptcollect")
@@ -125,7 +128,10 @@ def check_diloco_between_shards_is_refused(setup, folder):
 
 
 def check_sharded_gpt2_with_evaluation(folder):
-    """accelerate puts tied weights in one unit of several modules, and evaluation leaves some units gathered."""
+    """Check that GPT-2 under FSDP2 trains like the stock Trainer and resumes exactly, with evaluation between epochs.
+
+    accelerate puts tied weights in one FSDP unit of several modules, and evaluation leaves some units unsharded.
+    """
 
     def fit(name, *callbacks, resume=None):
         torch.manual_seed(0)
@@ -149,12 +155,12 @@ def check_sharded_gpt2_with_evaluation(folder):
 
 
 @cases(1, setup=FRAMEWORKS)
-def check_one_device(setup, folder):
+def check_a_single_device_run_resumes_exactly(setup, folder):
     assert_resumes(setup, INT8, folder / "gradients")
     assert_resumes(setup, DILOCO, folder / "parameters")
 
 
 @cases(1, setup=FRAMEWORKS)
-def check_one_device_resumes_two_ranks(setup, folder):
+def check_one_device_resumes_from_a_two_rank_checkpoint(setup, folder):
     saved = folder.with_name(f"common.diloco_resumes_when_one_rank_skips_a_step,setup={setup}") / "whole"
     assert train(setup, Job(DILOCO, folder, saved, scaler=True)).handle.state["step"] == 8

@@ -1,4 +1,4 @@
-"""Checks from other folders that import a framework, which takes seconds anywhere else."""
+"""Checks that belong to other test folders, but run here to share the slow import of Lightning and transformers."""
 
 import contextlib
 import io

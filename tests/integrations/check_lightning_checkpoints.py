@@ -31,7 +31,10 @@ def name_files(checkpoint, step):
 
 @cases(gather=(True, False), saved_at=in_turn(["validation_end", "epoch_end"]))
 def check_top_k_checkpoints_have_the_reported_score(folder, gather, saved_at):
-    """The highest loss counts as best, so that the best checkpoints are early ones between two rounds."""
+    """Check that each top-k checkpoint holds the averaged weights whose validation loss was reported.
+
+    The highest loss counts as best, so that the best checkpoints are early ones between two outer steps.
+    """
     at_epoch_end, recorder = saved_at == "epoch_end", WeightRecorder()
     best = ModelCheckpoint(folder, "{step}", "held_out", save_top_k=2, mode="max", save_on_train_epoch_end=at_epoch_end)
     options = {"validates": True, "max_epochs": 3, "val_check_interval": 1.0 if at_epoch_end else 2}
@@ -82,7 +85,10 @@ def check_an_interrupted_overwrite_keeps_the_last_checkpoint(folder):
             super().save_checkpoint(checkpoint, *args, **kwargs)
 
     class FailingPeer(ModelCheckpoint):
-        """Only the first rank writes the file. The others fail at the barrier after it, as if that rank had died."""
+        """A checkpoint callback that makes the nonzero ranks fail as if rank 0 had died while writing the file.
+
+        Only rank 0 writes the file; the other ranks fail at the barrier that follows.
+        """
 
         def on_train_epoch_end(self, trainer, module):
             if trainer.global_step == 8 and rank() > 0:

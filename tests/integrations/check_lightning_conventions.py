@@ -1,4 +1,4 @@
-"""The callback and the handle follow Lightning's conventions: both distributions, Fabric, and named options."""
+"""Checks the integration with the `lightning` and `pytorch_lightning` packages, Fabric and LightningCLI."""
 
 import importlib.util
 import inspect
@@ -16,7 +16,7 @@ from tests.integrations.lightning_runs import fit_weights
 
 
 def import_integration_without(*packages):
-    """Return a new copy of the integration's module, as it is where `packages` are not installed."""
+    """Import a fresh copy of the Lightning integration as if `packages` were not installed, and return it."""
     spec = importlib.util.find_spec("ptcollect.integrations.lightning")
     module = importlib.util.module_from_spec(spec)
     with pytest.MonkeyPatch.context() as patch:
@@ -71,7 +71,7 @@ def check_fabric_saves_and_loads_the_handle(folder, pipeline):
 
 @cases(1)
 def check_the_signature_names_every_option_of_attach(folder):
-    """LightningCLI offers only the arguments that the signature names and annotates."""
+    """Check that `SyncCallback` declares each option of `attach`; LightningCLI sees only named, annotated arguments."""
     named, options = inspect.signature(SyncCallback).parameters, inspect.signature(pc.attach).parameters
     for option in (each for each in options.values() if each.kind is each.KEYWORD_ONLY):
         assert option.name in named
@@ -83,7 +83,10 @@ def check_the_signature_names_every_option_of_attach(folder):
 
 @cases(accumulation=(1, 2))
 def check_a_plain_fit_does_not_warn(folder, accumulation):
-    """Lightning's own collectives, at every batch and around validation and checkpoints, are not the user's."""
+    """Check that Lightning's internal collectives do not trigger the warning about communication in local steps.
+
+    Lightning issues them at every batch, and around validation and checkpoints.
+    """
     callbacks = SyncCallback("recipes.diloco(5)"), lightning.pytorch.callbacks.ModelCheckpoint(folder)
     with record_warnings("attach") as caught:
         weights = fit_weights(*callbacks, validates=True, max_epochs=4, accumulate_grad_batches=accumulation)

@@ -14,7 +14,7 @@ RATE = 0.2
 
 
 class TensorEMA(pl.Callback):
-    """Keeps the average in a list of tensors."""
+    """An EMA callback that stores the averaged weights in a list of tensors."""
 
     def setup(self, trainer, module, stage):
         self.average = [param.detach().clone() for param in module.parameters()]
@@ -35,7 +35,7 @@ class TensorEMA(pl.Callback):
 
 
 class ModuleEMA(TensorEMA):
-    """Keeps the average in a copy of the model."""
+    """An EMA callback that stores the averaged weights in a copy of the model."""
 
     def setup(self, trainer, module, stage):
         self.average = copy.deepcopy(module)
@@ -45,7 +45,7 @@ class ModuleEMA(TensorEMA):
 
 
 class DictEMA(TensorEMA):
-    """Keeps the average by name."""
+    """An EMA callback that stores the averaged weights in a dict, by parameter name."""
 
     def setup(self, trainer, module, stage):
         self.average = {name: param.detach().clone() for name, param in module.named_parameters()}
@@ -70,7 +70,10 @@ def check_the_average_resumes_exactly(folder, kind, order):
 
 @cases(kind=("built_in", "module", "tensors", "dict"), order=in_turn(["sync_last", "sync_first"]))
 def check_the_average_ends_equal_on_all_ranks(folder, kind, order):
-    """Both averages are linear, so the mean of the ranks' averages is the average of the mean weights."""
+    """Check that all ranks end with the same moving average of the weights.
+
+    Both kinds of moving average are linear, so their mean over the ranks is the moving average of the mean weights.
+    """
     recorder = WeightRecorder()
     final = fit_average(kind, order, recorder)
     means = [average(weights) for weights in recorder.weights.values()]
@@ -89,6 +92,6 @@ class ThresholdTuner(pl.Callback):
         module.threshold.add_(1)
 
 
-def check_a_buffer_that_validation_tunes_right_after_a_round_stays(folder):
+def check_buffer_updates_from_validation_right_after_an_outer_step_are_kept(folder):
     callbacks = SyncCallback("recipes.diloco(4)"), ThresholdTuner()
     assert fit(*callbacks, validates=True).lightning_module.threshold == 2

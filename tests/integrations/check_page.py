@@ -1,4 +1,4 @@
-"""The code blocks of docs/frameworks.md."""
+"""Runs the code examples of docs/frameworks.md."""
 
 import accelerate
 import lightning
@@ -13,7 +13,11 @@ from tests.support.pages import DOCS, read_blocks
 
 @cases(setup=FRAMEWORKS)
 def check_the_page_with_other_features(setup, folder):
-    """Run the page's block with DiLoCo: on GPT-2 twice, with two optimizers by hand, and beside a frozen teacher."""
+    """Run a framework's example from docs/frameworks.md with DiLoCo, in a less common setup.
+
+    The Trainer trains GPT-2 and then resumes, Lightning uses two optimizers with manual optimization, and accelerate
+    also prepares a frozen teacher model.
+    """
     blocks = dict(zip(FRAMEWORKS, read_blocks(DOCS / "frameworks.md", "py"), strict=True))
     page, net = {"sync": "recipes.diloco(3)", "lightning": lightning}, Net(Job(None, folder))
     batches = torch.randn(5, 2, 8, generator=torch.Generator().manual_seed(rank()))

@@ -19,7 +19,11 @@ DILOCO = "chain(diloco(3), average())"
 
 @contextmanager
 def connect_nodes(small_model):
-    """Yield the group between the nodes. A model with more than `small_model` parameters is sliced finely."""
+    """Yield the inter-node process group of two emulated nodes.
+
+    In this context, the ranks of a node divide the DiLoCo state of any model with more than `small_model` parameters,
+    in small slices.
+    """
     with mock.patch.object(step_state, "SMALL_MODEL", small_model), mock.patch.object(slices, "_UNIT", 4):
         yield dist.new_subgroups_by_enumeration([[0, 2], [1, 3]])[0]
 
@@ -33,7 +37,7 @@ def check_slices_resume(setup, folder):
 
 @cases(4)
 def check_a_second_fit_continues_with_frozen_layers(folder):
-    """What is still trained is too small to be sliced."""
+    """Check a second `fit` after freezing so much that the trainable parameters fall below the slicing threshold."""
     results = []
     for small_model in (100, 1000):
         with connect_nodes(small_model) as group:

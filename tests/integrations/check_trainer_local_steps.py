@@ -1,4 +1,4 @@
-"""The Trainer between rounds: what it evaluates, and what it sends."""
+"""Checks what the Hugging Face Trainer evaluates and communicates during DiLoCo's local steps."""
 
 import itertools
 
@@ -37,7 +37,10 @@ def record_weights(trainer):
 
 @cases(strategy=("steps", "best"))
 def check_the_best_model_has_the_reported_score(folder, strategy):
-    """The highest loss counts as best, so that the best checkpoint is an early one between two rounds."""
+    """Check that the best model that the Trainer loads at the end has the evaluation loss that it reported.
+
+    The highest loss counts as best, so that the best checkpoint is an early one between two outer steps.
+    """
     best = {"load_best_model_at_end": True, "metric_for_best_model": "loss", "greater_is_better": True}
     trainer = make_trainer(folder, "diloco", save_strategy=strategy, save_steps=2, **EVALUATION, **best)
     weights = record_weights(trainer)
@@ -64,8 +67,11 @@ def check_evaluation_sees_the_mean_and_leaves_training_unchanged(folder):
 
 @cases(swap=("assign", "copy"), averages=(True, False))
 def check_weights_that_a_callback_swaps_back_after_evaluation(folder, swap, averages):
-    """The Trainer has no event before an evaluation, so an EMA is swapped in at the end of the step."""
-    own = []
+    """Check that swapping in other weights for evaluation, as an EMA does, leaves training unchanged or warns.
+
+    The Trainer has no event before an evaluation, so the callback swaps them in at the end of the step.
+    """
+    training_weights = []
 
     def load(values):
         for param, value in zip(trainer.model.parameters(), values, strict=True):
@@ -73,11 +79,11 @@ def check_weights_that_a_callback_swaps_back_after_evaluation(folder, swap, aver
 
     def swap_in(step, control):
         if control.should_evaluate:
-            own[:] = [param.detach().clone() for param in trainer.model.parameters()]
-            load([value / 2 for value in own])
+            training_weights[:] = [param.detach().clone() for param in trainer.model.parameters()]
+            load([value / 2 for value in training_weights])
 
     def swap_out(step, control):
-        load(own)
+        load(training_weights)
         trainer.model.train()
 
     callbacks = call_on("on_step_end", swap_in), call_on("on_evaluate", swap_out)
@@ -90,7 +96,7 @@ def check_weights_that_a_callback_swaps_back_after_evaluation(folder, swap, aver
         assert torch.equal(train(trainer), train_uninterrupted("diloco"))
 
 
-def check_edits_in_an_evaluation_right_after_a_round_stay(folder):
+def check_edits_during_an_evaluation_right_after_an_outer_step_are_kept(folder):
     def edit(step, control):
         trainer.model.threshold.add_(1)
         trainer.model.layers[0].weight.data.mul_(0.5)

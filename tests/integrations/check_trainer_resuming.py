@@ -1,4 +1,4 @@
-"""Resuming the Trainer: from separate disks, at another world size, after preemption, and from damaged parts."""
+"""Checks resuming the Trainer from separate disks, at another world size, after preemption, and from corrupt files."""
 
 import os
 import re
@@ -18,7 +18,7 @@ from tests.support.ranks import in_turn
 
 
 def copy_own_values(trainer, pipeline):
-    """Return what differs between ranks: the residuals or the weights."""
+    """Return a flat copy of the per-rank state: the residuals for "int8", and otherwise the weights."""
     return flatten(get_handle(trainer).state["error_feedback"] if pipeline == "int8" else trainer.model)
 
 
@@ -33,7 +33,7 @@ def check_separate_disks_resume_exactly(folder, pipeline):
 
 @cases(pipeline=PIPELINES)
 def check_two_ranks_save(folder, pipeline):
-    """Leaves a checkpoint, and the float64 mean of the ranks' own values, for the other world sizes."""
+    """Save a two-rank checkpoint, and the float64 mean of its per-rank state, for the checks at other world sizes."""
     values = {}
     trainer = make_trainer(folder, pipeline)
     trainer.add_callback(call_on("on_save", lambda step, _: values.update({step: copy_own_values(trainer, pipeline)})))
@@ -64,7 +64,10 @@ def check_fewer_ranks_preserve_the_mean(folder, pipeline):
 
 
 def lose_the_race_for_the_sentinel():
-    """On a shared disk, another rank can remove the Trainer's sentinel between this rank's check and its removal."""
+    """Return a patch that emulates another rank deleting the Trainer's incomplete-checkpoint marker first.
+
+    On a shared disk, that can happen between this rank's check for the file and its removal.
+    """
     remove = os.remove
 
     def remove_second(path, **options):
@@ -77,7 +80,7 @@ def lose_the_race_for_the_sentinel():
 
 @cases(pipeline=in_turn(PIPELINES), signal=("before_step", "in_backward", "in_optimizer"))
 def check_the_preemption_checkpoint_resumes_exactly(folder, pipeline, signal):
-    """The signal arrives in the fifth step."""
+    """Check that a checkpoint saved on a preemption signal during the fifth step resumes exactly."""
     trainer = make_trainer(folder, pipeline, save_strategy="no", enable_jit_checkpoint=True)
     manager = next(each.jit_manager for each in trainer.callback_handler.callbacks if hasattr(each, "jit_manager"))
 

@@ -26,7 +26,7 @@ def interrupt(*args, **kwargs):
 
 
 def make_independent_trainer(out, callback, **options):
-    """Return a Trainer without the one collective of its own save, which counts operations."""
+    """Return a Trainer that saves without collectives, by disabling `store_flos`, which sums FLOPs over the ranks."""
     trainer = make_trainer(out, "diloco", callback, **options)
     trainer.store_flos = lambda: None
     return trainer
@@ -80,23 +80,26 @@ def assert_survives_interruption(out, stage, failing_rank, **options):
 
 
 @cases(stage=STAGES)
-def check_an_interrupted_save_is_passed_over(folder, stage):
+def check_resuming_skips_an_interrupted_save(folder, stage):
     assert_survives_interruption(folder, stage, failing_rank=0)
 
 
 @cases(stage=("part", "random_state"))
-def check_a_save_that_only_the_first_rank_completed_is_passed_over(folder, stage):
+def check_resuming_skips_a_save_that_only_rank_0_completed(folder, stage):
     assert_survives_interruption(folder, stage, failing_rank=1)
 
 
 @cases(stage=("part", "trainer_state"))
-def check_a_save_that_only_one_disk_completed_is_passed_over(folder, stage):
+def check_resuming_skips_a_save_that_only_one_disk_completed(folder, stage):
     with use_own_disk(folder):
         assert_survives_interruption(Path("out"), stage, failing_rank=1, save_on_each_node=True)
 
 
 def check_all_parts_exist_before_rotation(folder):
-    """Rotation is also the last stage at which a save can be interrupted, and the checkpoint is complete by then."""
+    """Check that every rank's state file is written before the Trainer deletes older checkpoints.
+
+    That rotation is also the last stage at which a save can be interrupted, and the checkpoint is complete by then.
+    """
     parts = []
 
     def list_parts_and_fail(*args, **kwargs):

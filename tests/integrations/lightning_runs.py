@@ -26,7 +26,7 @@ def make_module(package):
 
 
 def fit(*callbacks, checkpoint=None, validates=False, package=pl, **changes):
-    """Return the Trainer, when all ranks have written their files."""
+    """Fit a small model with Lightning, and return the Trainer once all ranks have written their files."""
     options = {"accelerator": "cpu", "devices": 2, "max_epochs": 2, "num_sanity_val_steps": 0, "logger": False}
     options |= {"enable_progress_bar": False, "enable_model_summary": False}
     options |= {"enable_checkpointing": any(isinstance(each, package.callbacks.Checkpoint) for each in callbacks)}

@@ -33,7 +33,7 @@ QUICK_CASES = "dense_equals_plain_ddp|checkpoints_of_every_release"
 
 
 def find_cases(pattern):
-    """Return the number of ranks, the function and its options by the name of the case."""
+    """Return ``{case name: (world size, check function, options)}`` for the cases that match `pattern`."""
     found = {}
     for file in sorted(Path(__file__).parent.glob("check_*.py")):
         module = importlib.import_module(f"tests.integrations.{file.stem}")
@@ -106,7 +106,7 @@ def main(folder, pattern=""):
     print(f"{len(cases)} cases, with {len(failures)} failures on their ranks; see {folder / FAILURES}")
 
 
-def test_frameworks(tmp_path, pytestconfig):
+def test_all_trainer_lightning_and_accelerate_checks_pass(tmp_path, pytestconfig):
     require_fork()
     pattern = QUICK_CASES if pytestconfig.getoption("quick") else ""
     subprocess.run([sys.executable, "-m", __name__, tmp_path, pattern], cwd=ROOT, check=True)

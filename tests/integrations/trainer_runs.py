@@ -19,7 +19,7 @@ def call_on(event, function):
 
 
 def make_trainer(folder, pipeline, *callbacks, trainer_class=transformers.Trainer, **changes):
-    """`pipeline` is a key of `PIPELINES`, a `SyncCallback`, or None for the stock Trainer."""
+    """Return a small CPU Trainer. `pipeline` is a key of `PIPELINES`, a `SyncCallback`, or None for a stock Trainer."""
     options = {"max_steps": 8, "save_steps": 4, "learning_rate": 0.03, "per_device_train_batch_size": 2}
     options |= {"optim": "adamw_torch", "logging_strategy": "no", "prediction_loss_only": True}
     options |= {"use_cpu": True, "report_to": [], "disable_tqdm": True}
@@ -36,7 +36,7 @@ def get_handle(trainer):
 
 
 def train(trainer, checkpoint=None):
-    """Return the final weights, when all ranks have written their files."""
+    """Run `trainer`, and return the final weights once all ranks have written their files."""
     trainer.train(checkpoint if checkpoint in (None, True) else str(checkpoint))
     if dist.is_initialized():
         dist.barrier()
