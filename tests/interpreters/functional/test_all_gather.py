@@ -47,7 +47,7 @@ def compute_grads(parts):
 
 
 @on_ranks(3, lengths=[(2, 0, 5), (0, 0, 0)])
-def test_tiled_rows_have_the_derivatives_of_one_process(rank, n, lengths):
+def test_tiled_all_gather_gradients_match_a_single_process(rank, n, lengths):
     def gather(x):
         return pc.all_gather(x, tiled=True, differentiable=True)
 
@@ -59,14 +59,14 @@ def test_tiled_rows_have_the_derivatives_of_one_process(rank, n, lengths):
     torch.testing.assert_close(own.grad, None if rank == 1 else expected)
 
 
-def test_tiled_rows_on_virtual_ranks():
+def test_tiled_all_gather_gradients_are_correct_under_vmap():
     parts = [make_rows(rank, 4) for rank in range(3)]
     grad = torch.func.grad(lambda x, rank: compute_loss(pc.all_gather(x, tiled=True), rank))
     torch.testing.assert_close(list(pc.vmap(grad)(torch.stack(parts), torch.arange(3))), compute_grads(parts))
 
 
 @on_ranks(4)
-def test_tiled_rows_follow_an_axis_of_a_mesh(rank, n):
+def test_tiled_all_gather_runs_along_one_mesh_axis(rank, n):
     mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("node", "local"))
     own = torch.full((rank,), float(rank), requires_grad=True)
     rows = pc.all_gather(own, group=mesh, axis="node", tiled=True, differentiable=True)
@@ -76,7 +76,7 @@ def test_tiled_rows_follow_an_axis_of_a_mesh(rank, n):
 
 
 @on_ranks(2, differentiable=[False, True])
-def test_the_advice_for_unequal_leaves_works(rank, n, differentiable):
+def test_the_fixes_suggested_by_shape_mismatch_errors_work(rank, n, differentiable):
     def gather(score, **options):
         return pc.all_gather({"score": score}, differentiable=differentiable, **options)["score"].tolist()
 
@@ -94,7 +94,7 @@ def test_the_advice_for_unequal_leaves_works(rank, n, differentiable):
 
 
 @on_ranks(2)
-def test_tiled_trees_must_agree_in_all_but_their_lengths(rank, n):
+def test_tiled_all_gather_requires_inputs_to_match_except_in_dim_0(rank, n):
     own = {"x": torch.ones(4, 2)}
     for other, message in [
         ({"x": torch.ones(1, 3)}, r"rank 0 has \(\*, 2\) float32, rank 1 has \(\*, 3\) float32.*dtypes$"),

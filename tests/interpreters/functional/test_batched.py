@@ -1,4 +1,4 @@
-"""Lossy pipelines run on all virtual ranks at once, with the results and the states of `simulate`."""
+"""Tests that under `pc.vmap`, lossy pipelines run batched over all virtual ranks and match `simulate`."""
 
 import itertools
 from dataclasses import dataclass
@@ -20,7 +20,7 @@ SHAPES = {"w": (23, 29), "conv": (6, 3, 5), "b": (3,), "ties": (300,), "scalar":
 
 @dataclass(frozen=True, repr=False)
 class keyed(pc.Codec):
-    """Its error depends on every field of the key, and on the whole packet."""
+    """A test codec whose noise depends on every field of the random key and on the whole input tensor."""
 
     draws = True
 
@@ -75,7 +75,10 @@ def stack(trees):
 
 
 def compare(sync, ranks, *, batched=True, dtype=torch.float32, shapes=SHAPES, weights=None, axes=None, **options):
-    """Compare three steps, each from the state of `simulate`. The last has NaN and infinity."""
+    """Check that `pc.vmap` matches `simulate` for three steps of `sync`.
+
+    Each step starts from the simulator's state. The inputs of the last step contain NaN and infinity.
+    """
     generator, states = torch.Generator().manual_seed(ranks), None
     # An uncompressed mean has other last bits, and a 16-bit result may then be rounded the other way.
     is_loose = dtype.itemsize == 2 and not any(stage.name == "compress" for stage in sync.all_stages())
@@ -128,7 +131,7 @@ TABLE = [
 
 
 @pytest.mark.parametrize(("sync", "ranks"), TABLE)
-def test_codecs_and_reducers(sync, ranks):
+def test_batched_codecs_and_reducers_match_simulate(sync, ranks):
     compare(sync, ranks)
 
 
@@ -158,7 +161,7 @@ OTHER_DTYPES = itertools.cycle([torch.bfloat16, torch.float64, torch.float16])
 
 
 @pytest.mark.parametrize(("sync", "dtype"), list(zip(PIPELINES, OTHER_DTYPES, strict=False)), ids=str)
-def test_pipelines_and_dtypes(sync, dtype):
+def test_batched_pipelines_match_simulate_in_several_dtypes(sync, dtype):
     compare(sync, 3)
     compare(sync, 3, dtype=dtype)
 
@@ -169,14 +172,14 @@ def test_a_rank_without_neighbours_encodes_nothing(front):
 
 
 @pytest.mark.parametrize(("store", "last"), [("int8", RING), ("bf16", RING), ("int8", custom_mean())], ids=str)
-def test_stored_residuals(store, last):
-    """Two ranks' residuals of "middle" are large enough to be packed, but one rank's is not."""
+def test_compressed_residual_storage_under_vmap_matches_simulate(store, last):
+    """The residual of "middle" is below the size threshold for compression per rank, but above it when stacked."""
     sync = pc.chain(pc.error_feedback(0.9, mix=0.5, store=store), BUCKETS, pc.compress("int4"), last)
     compare(sync, 2, batched=last is RING, shapes=SHAPES | {"w": (65, 65), "middle": (3000,)})
 
 
 @pytest.mark.parametrize("sync", [R.power_sgd(2), R.dion(2)], ids=repr)
-def test_stacks_of_matrices(sync):
+def test_batched_low_rank_on_stacked_matrices_matches_simulate(sync):
     compare(sync, 2, shapes=SHAPES | {"experts": (2, 64, 65)})
 
 
@@ -186,12 +189,12 @@ def test_stacks_of_matrices(sync):
     ids=str,
 )
 @pytest.mark.parametrize("sync", [pc.chain(EF, BUCKETS, pc.compress("fp16"), RING), R.power_sgd(2)], ids=repr)
-def test_weights_and_loss_scale(sync, options):
+def test_batched_calls_with_rank_weights_or_a_loss_scale_match_simulate(sync, options):
     compare(sync, 4, **options)
 
 
 @pytest.mark.parametrize("last", [RING, GOSSIP], ids=repr)
-def test_leaves_that_real_ranks_cut_into_pieces(last, monkeypatch):
+def test_batched_calls_match_simulate_for_tensors_split_into_several_messages(last, monkeypatch):
     monkeypatch.setattr(pieces, "PIECE", 64)
     compare(pc.chain(EF, pc.compress("bf16"), last), 3)
 
@@ -210,11 +213,11 @@ def test_leaves_that_real_ranks_cut_into_pieces(last, monkeypatch):
     ],
     ids=str,
 )
-def test_the_rest_is_simulated(sync, options):
+def test_pipelines_that_cannot_be_batched_fall_back_to_simulate(sync, options):
     compare(sync, **{"ranks": 4} | options, batched=False)
 
 
-def test_mistakes_are_named():
+def test_a_wrong_payload_size_bool_dtype_or_too_few_ranks_raise_under_vmap():
     class short(keyed):
         def wire_bytes(self, numel):
             return 1

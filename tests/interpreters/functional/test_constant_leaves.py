@@ -1,4 +1,4 @@
-"""In a differentiable call, a leaf is constant only if it is constant on all ranks."""
+"""Tests that in a differentiable call, a result requires grad if its input leaf requires grad on any rank."""
 
 import torch
 
@@ -9,7 +9,7 @@ SUM = pc.chain(pc.bucketize(), pc.ring_reduce("sum"))
 
 
 @on_ranks(1, 2)
-def test_detached_keys_can_be_used_in_the_next_step(rank, n):
+def test_the_result_of_a_detached_leaf_is_detached_and_reusable_in_the_next_step(rank, n):
     for call in (pc.all_gather, SUM):
         weight, queue = torch.tensor(1.0 + rank, requires_grad=True), torch.zeros(())
         for _ in range(2):
@@ -21,7 +21,7 @@ def test_detached_keys_can_be_used_in_the_next_step(rank, n):
 
 
 @on_ranks(2, check=["every_step", "first", "off"])
-def test_a_leaf_that_is_constant_on_one_rank_passes_on_its_gradient(rank, n, check):
+def test_a_rank_whose_leaf_does_not_require_grad_still_contributes_to_its_peers_gradient(rank, n, check):
     for _ in range(2):
         leaves = [torch.ones(1, requires_grad=index == rank) for index in range(n)]
         (10**rank * sum(SUM(leaves, differentiable=True, check=check))).backward()
@@ -35,7 +35,7 @@ def test_a_rank_with_only_a_placeholder_takes_part_in_backward(rank, n, is_missi
     assert leaf.grad is None if rank else leaf.grad == 11
 
 
-def test_a_constant_leaf_has_a_derivative_where_a_stage_mixes_the_leaves():
+def test_a_constant_leafs_result_is_differentiable_after_global_norm_clipping():
     x = torch.tensor(3.0, requires_grad=True)
     pc.clip_by_global_norm(1.0)([x, torch.tensor(4.0)], differentiable=True)[1].backward()
     torch.testing.assert_close(x.grad, torch.tensor(-3 * 4 / 5**3))

@@ -1,4 +1,4 @@
-"""Derivatives of any order through calls, and what happens where none is asked for."""
+"""Tests first- and higher-order derivatives through pipeline calls, and the warnings when a call detaches its input."""
 
 import functools
 
@@ -38,7 +38,10 @@ def stacked_mean(x, weight=None):
 
 
 def run_programs(x, mean, grad=func.grad, jvp=func.jvp):
-    """On one rank, or with `stacked_mean` on all, where a sum is that of all ranks' losses."""
+    """Return several kinds of derivatives (grad, MAML, weight, HVP and JVP) of functions that call `mean`.
+
+    `x` is one rank's input or, with `stacked_mean`, all ranks' stacked inputs; a sum then covers all ranks' losses.
+    """
 
     def loss(p):
         return (p.sin() * p).sum()
@@ -61,7 +64,7 @@ def hessian_rows(mean):
 
 
 @on_ranks(3)
-def test_transforms_and_autograd_on_real_ranks(rank, n):
+def test_torch_func_and_autograd_derivatives_on_real_ranks_match_the_reference(rank, n):
     expected = {name: value[rank] for name, value in run_programs(X, stacked_mean).items()}
     close(run_programs(X[rank], MEAN), expected)
     close(run_programs(X[rank], functools.partial(MEAN, differentiable=True), tape_grad, tape_jvp), expected)
@@ -69,7 +72,7 @@ def test_transforms_and_autograd_on_real_ranks(rank, n):
     close(hessian_rows(MEAN)(X[rank]), hessian_rows(stacked_mean)(X).sum(2)[rank])  # all ranks move at once
 
 
-def test_transforms_inside_and_around_virtual_ranks():
+def test_derivatives_inside_and_outside_vmap_match_the_reference():
     expected = run_programs(X, stacked_mean)
     close(pc.vmap(run_programs)(X, MEAN), expected)
     around = pc.vmap(lambda x, weight: MEAN(x, weight=weight))
@@ -79,7 +82,7 @@ def test_transforms_inside_and_around_virtual_ranks():
 
 
 class lossless(pc.Codec):
-    """With it, the straight-through derivative is the true one."""
+    """A lossless codec, for which the straight-through gradient is exact."""
 
     def wire_bytes(self, numel):
         return 8 * numel
@@ -129,7 +132,7 @@ def unroll(sync, x, **options):
 
 
 @on_ranks(3, sync=UNROLLED)
-def test_derivatives_through_state_match_differences_of_ordinary_calls(rank, n, sync):
+def test_derivatives_through_state_match_finite_differences(rank, n, sync):
     x, direction = X[rank], X[rank].cos()
     gradient = tape_grad(lambda p: unroll(sync, p, differentiable=True))(x).detach()
     slope = (unroll(sync, x + 1e-6 * direction) - unroll(sync, x - 1e-6 * direction)) / 2e-6
@@ -151,7 +154,7 @@ def test_a_custom_reducer_has_no_derivative_until_it_declares_one():
 
 
 @on_ranks(2)
-def test_odd_leaves_and_options(rank, n):
+def test_gradients_are_correct_with_expanded_complex_integer_and_missing_leaves(rank, n):
     x = X[rank].clone().requires_grad_()
     tree = {"expanded": x[0].expand(2), "complex": x * 1j, "count": torch.tensor(2 * rank), "rare": None if rank else x}
     out = MEAN(tree, differentiable=True, missing="zeros", loss_scale=4.0)
@@ -162,7 +165,7 @@ def test_odd_leaves_and_options(rank, n):
 
 
 @on_ranks(2)
-def test_a_batch_is_sent_in_one_exchange_unless_a_codec_would_mix_it(rank, n):
+def test_torch_vmap_sends_a_batch_in_one_exchange_unless_a_codec_would_mix_its_samples(rank, n):
     with pc.traffic() as sent:
         close(func.vmap(pc.all_gather_avg(), in_dims=1)(X + rank), X.T + 0.5)
     assert sent.rounds == 1
@@ -178,7 +181,7 @@ def test_a_batch_is_sent_in_one_exchange_unless_a_codec_would_mix_it(rank, n):
 
 
 @on_ranks(2)
-def test_ranks_that_disagree_get_named_errors(rank, n):
+def test_mismatched_differentiable_calls_and_invalid_weights_raise(rank, n):
     x = X[rank].clone().requires_grad_()
     first, second, third = (MEAN(x, differentiable=True).sum() for _ in range(3))
     with pytest.raises(pc.TreeMismatchError, match="the backward pass of ring_reduce"):
@@ -195,7 +198,7 @@ def test_ranks_that_disagree_get_named_errors(rank, n):
 
 
 @on_ranks(2)
-def test_a_cut_is_never_silent(rank, n):
+def test_a_call_that_would_detach_the_autograd_graph_warns_or_raises(rank, n):
     x = X[rank].clone().requires_grad_()
     with pytest.warns(UserWarning, match="leaf 'w'.*differentiable=True") as caught:
         assert not MEAN({"w": x * 2})["w"].requires_grad
@@ -213,7 +216,7 @@ def test_a_cut_is_never_silent(rank, n):
         MEAN(x, differentiable="yes")
 
 
-def test_simulate_warns_of_a_cut():
+def test_simulate_warns_that_it_detaches_the_autograd_graph():
     def simulated(x):
         return (pc.simulate(MEAN, list(x)).trees[0] * x).sum()
 

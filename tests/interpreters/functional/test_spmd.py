@@ -1,4 +1,4 @@
-"""`spmd` returns what ranks return or raise, and leaves no process behind."""
+"""Tests that `pc.spmd` returns the ranks' results, re-raises their exceptions, and leaks no process."""
 
 import os
 import signal
@@ -69,7 +69,7 @@ def fail_unpicklably():
         (lambda: os._exit(7), pc.PeerLostError, "rank 1 died with exit code 7"),
     ],
 )
-def test_the_cause_comes_back_and_nothing_is_left(failure, error, message, tmp_path):
+def test_a_ranks_exception_is_reraised_and_no_process_is_leaked(failure, error, message, tmp_path):
     def step():
         child = subprocess.Popen(["sleep", "1000"])
         for pid in (os.getpid(), child.pid):
@@ -117,7 +117,7 @@ def test_a_timeout_names_the_ranks():
 
 
 @needs_proc
-def test_ranks_end_with_a_killed_parent():
+def test_ranks_exit_when_the_parent_is_killed():
     code = "import os, signal, ptcollect as pc; "
     code += "pc.spmd(lambda: (os.write(1, b'%d\\n' % os.getpid()), signal.pause()), 2)()"
     with start("-c", code) as parent:
@@ -127,7 +127,7 @@ def test_ranks_end_with_a_killed_parent():
 
 
 @needs_linux("spmd forks only there")
-def test_a_process_that_is_a_rank_spawns():
+def test_spmd_spawns_instead_of_forking_if_the_parent_has_a_process_group():
     dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
     try:
         assert pc.spmd(dist.get_backend, 1, timeout=None)() == ["gloo"]
@@ -150,7 +150,7 @@ def test_ranks_can_use_the_driver_after_the_parent_looked_for_gpus():
 
 
 @pytest.mark.parametrize("ranks", [0, 2.0, 1000])
-def test_bad_counts_are_refused(ranks):
+def test_invalid_rank_counts_raise(ranks):
     with pytest.raises(ValueError, match=r"spmd\(ranks\)"):
         pc.spmd(print, ranks)
 

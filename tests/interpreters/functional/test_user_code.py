@@ -1,4 +1,4 @@
-"""User code on virtual ranks gives what it gives on real ones, or raises."""
+"""Tests that custom stages and containers under `pc.vmap` give the same results as on real ranks, or raise."""
 
 import collections
 import types
@@ -67,7 +67,7 @@ RANK_BY_RANK = {
 
 
 @pytest.mark.parametrize("name", [*TRACED, *RANK_BY_RANK])
-def test_a_transform_equals_its_simulation(name):
+def test_a_custom_transform_under_vmap_matches_simulate(name):
     sync = pc.chain(before((TRACED | RANK_BY_RANK)[name]), pc.clip_by_global_norm(9.0), pc.gossip_avg("ring"))
     states, state = None, sync.init(X[0])
     for _ in range(3):
@@ -79,7 +79,7 @@ def test_a_transform_equals_its_simulation(name):
         assert simulator.called == (name in RANK_BY_RANK)
 
 
-def test_the_functions_of_maps_draw_the_same_on_all_ranks():
+def test_seeded_randomness_in_stateless_and_linear_stages_is_equal_on_all_ranks():
     def flip(x):
         return x * torch.randn(6, generator=seed(1)).sign()
 
@@ -87,7 +87,7 @@ def test_the_functions_of_maps_draw_the_same_on_all_ranks():
         torch.testing.assert_close(pc.vmap(sync)(X), torch.stack(pc.simulate(sync, list(X)).trees))
 
 
-def test_a_generator_that_outlives_the_call_advances_from_rank_to_rank():
+def test_a_persistent_random_generator_gives_each_virtual_rank_different_values():
     generator = seed(0)
     sync = pc.chain(pc.stateless(lambda x: x + torch.randn(6, generator=generator)), pc.gossip_avg("ring"))
     again = seed(0)
@@ -95,7 +95,7 @@ def test_a_generator_that_outlives_the_call_advances_from_rank_to_rank():
     torch.testing.assert_close(pc.vmap(sync)(X).sum(0), X.sum(0) + noise)  # gossip keeps the sum
 
 
-def test_outside_a_pipeline_only_the_generator_of_a_key_is_shared():
+def test_outside_a_pipeline_only_key_generators_draw_the_same_values_on_all_ranks():
     def draw(generator):
         return pc.vmap(lambda _: torch.rand(3, generator=generator()))(X)
 
@@ -106,7 +106,7 @@ def test_outside_a_pipeline_only_the_generator_of_a_key_is_shared():
         pc.vmap(lambda rank: Key(0, "own", rank, 0).generator(CPU))(torch.arange(RANKS))
 
 
-def test_a_stage_that_runs_rank_by_rank_has_no_derivative_and_keeps_its_own_errors():
+def test_an_untraceable_stage_is_not_differentiable_and_its_exceptions_propagate():
     sync = pc.chain(before(RANK_BY_RANK["a branch on the rank"]), RING)
     with pytest.raises(pc.PipelineError, match=r"has no derivative; .* needs Python values"):
         pc.vmap(torch.func.grad(lambda x: sync.update(x, {"step": 0})[0].sum()))(X)
@@ -116,7 +116,7 @@ def test_a_stage_that_runs_rank_by_rank_has_no_derivative_and_keeps_its_own_erro
 
 @dataclass(frozen=True, repr=False)
 class normalized(pc.Transform):
-    """Divides by the norm over all ranks, which it sums in place or takes from the result."""
+    """A stage that divides by the global norm, reading either the in-place operand or the result of `all_reduce`."""
 
     in_place: bool
 
@@ -128,7 +128,7 @@ class normalized(pc.Transform):
 
 
 @pytest.mark.parametrize("in_place", [False, True])
-def test_the_derivative_of_all_reduce_with_shared_weights(in_place):
+def test_all_reduce_gradients_are_correct_for_weights_shared_by_all_ranks(in_place):
     sync, w = pc.chain(normalized(in_place), RING), X[0] + 1
     expected = torch.func.grad(lambda ws: (ws.mean(0) / ws.norm() * X).sum())(w.repeat(RANKS, 1))
     gradients = pc.vmap(torch.func.grad(lambda w, x: (sync(w) * x).sum()), (None, 0))
@@ -136,7 +136,7 @@ def test_the_derivative_of_all_reduce_with_shared_weights(in_place):
     torch.testing.assert_close(torch.vmap(gradients, (0, None))(torch.stack([w, 2 * w]), X)[1], expected / 2)
 
 
-def test_the_derivative_of_all_reduce_of_a_tensor_from_outside_the_tree():
+def test_all_reduce_gradients_are_correct_for_a_tensor_captured_by_a_stage():
     def compute_loss(factor, x):
         class scaled(before):
             async def update(self, inner, tree, state, comm):
@@ -162,7 +162,7 @@ class remembers_a_number(pc.Transform):
         return out, {"number": self.function(*tree.values(), *out.values()).item(), "inner": rest}
 
 
-def test_a_number_in_the_state_must_be_the_same_on_all_ranks():
+def test_a_python_scalar_in_the_state_must_be_equal_on_all_ranks():
     shared, own = (pc.chain(remembers_a_number(f), RING) for f in (lambda x, y: y.sum(), lambda x, y: x.sum()))
     _, state = pc.vmap(shared.update)(X, shared.init(X[0]))
     assert state["remembers_a_number"]["number"] == pytest.approx(float(X.sum()) / RANKS)
@@ -201,13 +201,13 @@ torch.export.register_dataclass(Registered, serialized_type_name="tests.Register
 
 
 @pytest.mark.parametrize("kind", [Batch, Registered, Encoding, types.SimpleNamespace])
-def test_containers_are_split_and_stacked(kind):
+def test_vmap_splits_and_stacks_dataclasses_and_other_containers(kind):
     result = pc.vmap(lambda batch: kind(x=F.relu(batch.x.x[0]).sum()), 1)(kind(x=Batch([X.T])))
     assert type(result) is kind
     torch.testing.assert_close(result.x, X.relu().sum(1))
 
 
-def test_a_scalar_in_a_container_is_shared():
+def test_vmap_broadcasts_a_scalar_tensor_in_a_container_to_all_ranks():
     torch.testing.assert_close(pc.vmap(lambda batch: batch.x * batch.name)(Batch(X, torch.tensor(2.0))), 2 * X)
     with pytest.raises(TypeError, match=r"an int or None in in_dims for all of args\[0\]"):
         pc.vmap(print, (Batch(0, None),))(Batch(X, X[0]))
@@ -219,7 +219,7 @@ def test_a_container_may_refer_to_itself():
     torch.testing.assert_close(pc.vmap(lambda x, config: x * config.optimizer.parent.factor)(X, config), 2 * X)
 
 
-def test_tensors_that_are_not_split_give_a_warning():
+def test_vmap_warns_about_tensors_in_a_container_that_it_cannot_split():
     class Custom:
         def __init__(self, x):
             self.x = x

@@ -1,4 +1,4 @@
-"""Virtual ranks give what `simulate` gives, for every built-in pipeline."""
+"""Tests that every built-in pipeline gives the same results under `pc.vmap` as under `simulate`."""
 
 from dataclasses import dataclass
 
@@ -70,7 +70,7 @@ def test_steps_with_state_and_nan_match_simulate(sync):
     assert state.get("skip_nonfinite") == states[0].get("skip_nonfinite")
 
 
-def test_a_thousand_ranks():
+def test_reducers_are_correct_on_a_thousand_virtual_ranks():
     x = torch.arange(1000.0)
     assert pc.vmap(RING)({"x": x, "count": x.long() * 2})["count"].unique().tolist() == [999]
     assert pc.vmap(pc.median_avg())(x).unique().tolist() == [499.5]
@@ -78,7 +78,7 @@ def test_a_thousand_ranks():
     torch.testing.assert_close(pc.vmap(RING)(torch.full((1000,), 3e38))[0], torch.tensor(3e38))
 
 
-def test_arguments_randomness_and_shared_inputs():
+def test_vmap_handles_nested_in_dims_keyword_arguments_and_randomness():
     def step(data, *, factor):
         return pc.ring_reduce("sum")(data["shared"]) * factor + data["own"], torch.rand(()), "text"
 
@@ -88,7 +88,7 @@ def test_arguments_randomness_and_shared_inputs():
     assert len(pc.vmap(lambda _: torch.rand(()), randomness="same")(torch.arange(3)).unique()) == 1
 
 
-def test_weights_skip_a_rank_without_samples_and_do_not_overflow():
+def test_weighted_mean_ignores_nan_from_a_zero_weight_rank_and_does_not_overflow_fp16():
     x, weights = torch.tensor([torch.nan, 40000, 40000], dtype=torch.float16), torch.tensor([0, 9, 1])
     assert pc.vmap(lambda x, w: RING(x, weight=w))(x, weights).tolist() == [40000] * 3
 
@@ -110,11 +110,11 @@ class reads_values(by_rank):
 
 
 @pytest.mark.parametrize("stage", [by_rank(), reads_values()], ids=repr)
-def test_custom_transforms(stage):
+def test_traceable_and_untraceable_custom_transforms_run_under_vmap(stage):
     torch.testing.assert_close(pc.vmap(pc.chain(stage, RING))(torch.tensor([1.0, 2, 5])), torch.full((3,), 1.5))
 
 
-def test_mistakes_are_named():
+def test_invalid_vmap_usage_raises_descriptive_errors():
     x, diloco = torch.arange(3.0), pc.chain(pc.diloco(1), RING)
     with pytest.raises(ValueError, match=r"3 ranks in dim 0 of args\[1\]\['diloco'\].*in_dims=None"):
         pc.vmap(diloco.update)(x, diloco.init(x[0]))

@@ -1,4 +1,4 @@
-"""Plans for clusters of nodes: the host's term, and one rank that stands for all in two levels."""
+"""Tests `plan` on multi-node clusters: the host's launch overhead, and estimates from one representative rank."""
 
 import pytest
 
@@ -8,7 +8,7 @@ LINK = pc.two_level(pc.Link("2400gbit", latency="5us"), pc.Link("25gbit", latenc
 RING = pc.chain(pc.error_feedback(), pc.bucketize("24MiB"), pc.compress("int8"), pc.ring_reduce())
 
 
-def test_the_host_is_the_limit_of_a_ring_on_32_nodes_and_not_of_the_short_name():
+def test_host_overhead_dominates_a_ring_on_32_nodes_but_not_the_int8_preset():
     ring, ours, native = (
         pc.plan(each, "124M", world=256, link=LINK, backend="nccl")
         for each in (RING, pc.parse("int8"), pc.parse("dense"))
@@ -27,7 +27,7 @@ def test_on_nccl_the_launches_and_the_host_time_do_not_grow_with_the_nodes(text)
 
 @pytest.mark.parametrize("backend", ["gloo", "nccl"])
 @pytest.mark.parametrize("text", ["dense", "int8", "sign", "topk"])
-def test_one_rank_stands_for_all_in_two_levels(text, backend):
+def test_planning_one_representative_rank_matches_all_ranks_on_several_nodes(text, backend):
     link = pc.two_level(pc.Link("100gbit", latency="10us"), pc.Link("1gbit", latency="100us"), ranks_per_node=3)
     tree = {"large": (5_000_004,), "small": (12, 1000)}
     one, every = (
@@ -45,7 +45,7 @@ def test_unequal_nodes_are_planned_rank_by_rank():
         pc.plan(pc.parse("int8"), "1M", every_rank=False, **options)
 
 
-def test_delayed_rounds_are_planned_through_the_host_on_nccl_too():
+def test_delayed_outer_steps_have_the_same_planned_host_cost_on_nccl_and_gloo():
     pipeline = pc.parse("recipes.streaming_diloco(4, delay=1)")
     gloo, nccl = (pc.plan(pipeline, "10M", world=8, link=LINK, backend=each) for each in ("gloo", "nccl"))
     assert (nccl.rounds, nccl.host_seconds) == (gloo.rounds, gloo.host_seconds)

@@ -16,7 +16,7 @@ from tests.interpreters.planning.test_plan import run
 
 
 @pytest.mark.parametrize(("params", "bandwidth"), [("1M", "8mbit"), ("20M", "160mbit")])
-def test_time_a_step_includes_the_compute(params, bandwidth):
+def test_the_reported_step_time_includes_compute(params, bandwidth):
     link = ("--bandwidth", bandwidth, "--latency", "0s")
     output = run("--params", params, "--world", "2", *link, "--compute", "6s", "--pipelines", "bf16").output
     rows = [re.split(" {2,}", line) for line in output.split("\n\n")[1].splitlines()[3:]]
@@ -26,14 +26,14 @@ def test_time_a_step_includes_the_compute(params, bandwidth):
 
 
 @pytest.mark.parametrize(("latency", "plans", "warnings"), [("1ms", 1, 0), ("1s", 2, 1)])
-def test_a_second_plan_is_made_only_where_latency_may_decide(latency, plans, warnings):
+def test_a_second_plan_is_made_only_if_latency_may_dominate(latency, plans, warnings):
     link = pc.Link("100mbit", latency)
     with mock.patch.object(candidates, "plan", wraps=pc.plan) as plan:
         (row,) = candidates.compare([("dense", pc.parse("dense"))], "1M", world=4, link=link)
     assert (plan.call_count, len(row.warnings)) == (plans, warnings)
 
 
-def test_cached_layouts_are_those_of_torch():
+def test_cached_shapes_strides_and_dtypes_match_torch():
     matrix = torch.empty(4, 4, device="meta")
     tensors = [matrix, matrix.T, matrix[0], matrix[:1], matrix.half(), matrix.long()]
 
@@ -49,7 +49,7 @@ def test_cached_layouts_are_those_of_torch():
 
 
 @pytest.mark.parametrize("every_rank", [False, True])
-def test_equal_layers_are_computed_once(every_rank):
+def test_plan_infers_the_shapes_of_identical_layers_only_once(every_rank):
     calls = []
 
     class Recorder(TorchFunctionMode):

@@ -1,4 +1,4 @@
-"""`plan`: bytes, messages and rounds are those of `simulate`; times are those that paper and pencil give."""
+"""Tests that `plan` counts the same bytes, messages and rounds as `simulate`, and that its times match formulas."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.support import tables
 
 MILLI = pc.Link("1gbit", latency="1ms")
 EF, BUCKETS, RING = pc.error_feedback(), pc.bucketize(), pc.ring_reduce()
-STAGES = (  # what the table of lossless rows has not
+STAGES = (  # lossy and stateful pipelines, which tables.PIPELINES does not cover
     pc.chain(EF, BUCKETS, pc.compress("int8"), RING),
     pc.chain(EF, pc.bucketize(64), pc.compress("topk"), pc.all_gather_avg()),
     pc.chain(EF, pc.compress("sign"), pc.all_to_all_avg()),
@@ -38,8 +38,8 @@ def counts(run):
     return run.bytes, run.messages, run.rounds, run.agreement_bytes
 
 
-def tree_of(numbers: int) -> dict[str, torch.Tensor]:
-    """Two matrices and some vectors, of about so many numbers in all."""
+def make_tree(numbers: int) -> dict[str, torch.Tensor]:
+    """Return a dict of two small matrices, and three vectors with about `numbers` elements in total."""
     return {
         "a.w": torch.ones(24, 16),
         "b.w": torch.ones(8, 32),
@@ -51,7 +51,7 @@ def tree_of(numbers: int) -> dict[str, torch.Tensor]:
 
 
 @pytest.mark.parametrize("row", tables.PIPELINES, ids=lambda row: row.id)
-def test_counts_are_those_of_simulate_for_every_pipeline_and_tree(row):
+def test_traffic_counts_match_simulate_for_every_pipeline_and_tree(row):
     for n in (max(3, row.ranks),) if row.mesh is None else (4,):
         world = row.mesh(n) if row.mesh else n
         for name in TREES[tables.PIPELINES.index(row) % 4 :: 4]:
@@ -63,9 +63,9 @@ def test_counts_are_those_of_simulate_for_every_pipeline_and_tree(row):
 
 
 @pytest.mark.parametrize("pipeline", STAGES, ids=repr)
-def test_counts_are_those_of_simulate_for_stages_with_state(pipeline):
+def test_traffic_counts_match_simulate_for_stateful_stages(pipeline):
     for n, step in ((2, 0), (5, 9)):
-        trees = [tree_of(301)] * n
+        trees = [make_tree(301)] * n
         states = [{**pipeline.init(trees[0]), **({"step": step} if pipeline.stateful else {})}] * n
         run = pc.simulate(pipeline, trees, states)
         for every_rank in (True, None):
@@ -73,8 +73,8 @@ def test_counts_are_those_of_simulate_for_stages_with_state(pipeline):
             assert counts(planned) == counts(run)
 
 
-def test_counts_by_hand():
-    # 10 numbers on 4 ranks are chunks of 3, 3, 2, 2; rank r sends all but chunk r+1, then all but chunk r+2.
+def test_ring_traffic_counts_match_a_manual_calculation():
+    # 10 elements on 4 ranks are chunks of 3, 3, 2, 2; rank r sends all but chunk r+1, then all but chunk r+2.
     cost = pc.plan(RING, {"w": (10,)}, world=4, link=MILLI, check="off")
     assert cost.bytes == [4 * (20 - 3 - 2), 4 * (20 - 2 - 2), 4 * (20 - 2 - 3), 4 * (20 - 3 - 3)]
     assert cost.messages == cost.rounds == [6] * 4
@@ -82,14 +82,14 @@ def test_counts_by_hand():
 
 
 @pytest.mark.parametrize("pipeline", ROTATING, ids=repr)
-def test_one_rank_stands_for_all(pipeline):
+def test_planning_one_representative_rank_matches_planning_all_ranks(pipeline):
     to_all = any("all_to_all" in repr(stage) or "all_gather" in repr(stage) for stage in pipeline.walk())
     for n, numbers in ((2, 3), (7, 3), (7 if to_all else 11, 499)):
-        tree = tree_of(numbers)
+        tree = make_tree(numbers)
         all_ranks, one = (pc.plan(pipeline, tree, world=n, link=MILLI, every_rank=every) for every in (True, False))
         assert counts(one) == counts(all_ranks)
-        # One number more per message, where n does not divide; an empty chunk counts as one number. And where all send
-        # to all the ports of every rank are busy all the time, which not every order of messages allows.
+        # The estimate adds one element per message if n does not divide the size, and an empty chunk counts as one.
+        # For all-to-all traffic it also assumes that every port is always busy, which not every message order allows.
         assert one.seconds == pytest.approx(all_ranks.seconds, rel=0.1 if numbers > 100 else 0.5)
         assert sum(one.stages.values()) == pytest.approx(one.seconds)
         assert sum(all_ranks.stages.values()) == pytest.approx(all_ranks.seconds)
@@ -100,7 +100,7 @@ def test_one_rank_stands_for_all(pipeline):
     [(RING, 4), (pc.all_reduce(), 8), (STAGES[0], 8), (pc.chain(pc.bucketize("20KB"), pc.all_reduce()), 16)],
     ids=repr,
 )
-def test_where_ranks_are_alike_one_takes_exactly_as_long_as_all(pipeline, n):
+def test_for_symmetric_ranks_the_single_rank_estimate_gives_the_exact_time(pipeline, n):
     tree = {f"w{i}": (32, 16 * (i + 1)) for i in range(9)}
     speed = {"int8": (1e8, 2e8), "copy": 1e9, "float32": (1e15, 5e8)}
     for link in (MILLI, pc.Link(1e6, 0.0, 2e-3), pc.Link(1e9, 0.1)):
@@ -110,7 +110,7 @@ def test_where_ranks_are_alike_one_takes_exactly_as_long_as_all(pipeline, n):
 
 
 @pytest.mark.parametrize("shape", [{"node": 4, "local": 2}, {"node": 3, "local": 3}, {"node": 2, "local": 5}])
-def test_one_rank_of_each_kind_on_a_mesh(shape):
+def test_planning_representative_ranks_on_a_mesh_matches_planning_all_ranks(shape):
     link = pc.two_level(pc.Link("10gbit", 1e-5), pc.Link("100mbit", 1e-3), ranks_per_node=shape["local"])
     for pipeline in (
         pc.chain(BUCKETS, pc.shard("local"), pc.ring_reduce(axis="node")),
@@ -118,7 +118,7 @@ def test_one_rank_of_each_kind_on_a_mesh(shape):
         pc.chain(BUCKETS, pc.shard("node"), pc.all_to_all_avg(axis="local")),
         pc.chain(pc.ring_reduce(axis="local"), pc.ring_reduce(axis="node")),
     ):
-        tree = tree_of(4999)
+        tree = make_tree(4999)
         planned = [pc.plan(pipeline, tree, world=shape, link=link, every_rank=every) for every in (True, False)]
         n = math.prod(shape.values())
         states = [pipeline.init(tree)] * n
@@ -144,14 +144,14 @@ def test_a_ring_takes_as_long_as_its_formula_says(p, seconds, every_rank):
 @pytest.mark.parametrize(
     ("pipeline", "messages", "latencies"),
     [
-        (pc.all_gather_avg(), 5, 1),  # everybody sends and receives five
+        (pc.all_gather_avg(), 5, 1),  # each rank sends and receives five messages
         (pc.gather_avg(), 5, 1),  # all into one port
         (pc.broadcast(), 3, 2),  # the root sends three, one after the other; the farthest ranks are two hops away
         (pc.all_to_all_avg(), 2 * 5 / 6, 2),
     ],
     ids=repr,
 )
-def test_other_reducers_by_hand(pipeline, messages, latencies):
+def test_gather_broadcast_and_all_to_all_times_match_a_manual_calculation(pipeline, messages, latencies):
     size, overhead = 6 * 1000, 1e-4
     tree = {"w": (size // 4,)}
     cost = pc.plan(pipeline, tree, world=6, link=pc.Link(1e6, latency=0.5), check="off")
@@ -160,22 +160,22 @@ def test_other_reducers_by_hand(pipeline, messages, latencies):
     assert cost.seconds == pytest.approx(0.5 + 5 * overhead)
 
 
-def test_agreement_is_part_of_the_time_and_told_apart():
+def test_the_consistency_check_time_is_included_and_listed_separately():
     cost = pc.plan(RING, {"w": (4,)}, world=8, link=pc.Link(math.inf, 1.0))
     assert cost.stages == {"agreement": 3.0, "ring_reduce": 14.0}
     assert cost.seconds == 17.0
 
 
 @pytest.mark.parametrize(("leaves", "turns"), [(1, 1), (42, 1), (43, 2), (84, 2), (85, 3)])
-def test_one_window_of_leaves_is_in_flight_at_a_time(leaves, turns):
+def test_planned_time_respects_the_limit_on_bytes_in_flight(leaves, turns):
     tree = {str(i): (3 << 20,) for i in range(leaves)}  # 42 of these 12 MiB fit 512 MiB
     cost = pc.plan(RING, tree, world=2, link=pc.Link(math.inf, 1.0), check="off")
     assert cost.seconds == 2.0 * turns
 
 
-def test_work_takes_time_between_messages():
-    # Rank r encodes its half; adds what came; encodes the mean of its chunk and decodes it for itself; the other's
-    # comes, and is decoded. 500 numbers each time.
+def test_encoding_and_decoding_add_to_the_planned_time():
+    # Each rank encodes one half, decodes and adds the received half, encodes and decodes its chunk's mean, and
+    # decodes the peer's chunk. Each operation handles 500 elements.
     sync = pc.chain(pc.compress("bf16"), RING)
     speed = {"bf16": (1e3, 2e3)}
     cost = pc.plan(sync, {"w": (1000,)}, world=2, link=pc.Link(1e3, 0.0), codec_speed=speed, check="off")
@@ -197,7 +197,7 @@ def test_ranks_of_a_node_share_its_uplink():
             assert cost.seconds == pytest.approx(between * 1.0, rel=0.01)
 
 
-def test_a_slow_pair_holds_up_a_ring():
+def test_one_slow_link_limits_the_whole_ring():
     fast = [[1e6] * 4 for _ in range(4)]
     fast[2][3] = 1e3
     ring = pc.plan(RING, {"w": (1000,)}, world=4, link=pc.Link(fast), check="off")
@@ -205,7 +205,7 @@ def test_a_slow_pair_holds_up_a_ring():
     assert pc.plan(pc.gather_avg(), {"w": (1000,)}, world=4, link=pc.Link(fast), check="off").seconds < 0.1
 
 
-def test_simulate_with_a_link_gives_the_same_bits_and_the_planned_time():
+def test_a_timed_simulation_gives_unchanged_results_and_the_planned_time():
     sync = STAGES[0]
     trees = [{"w": torch.randn(1000, generator=torch.Generator().manual_seed(r))} for r in range(5)]
     plain, timed = pc.simulate(sync, trees), pc.simulate(sync, trees, link=MILLI)
@@ -215,14 +215,14 @@ def test_simulate_with_a_link_gives_the_same_bits_and_the_planned_time():
     assert plain.seconds is plain.timeline is None
 
 
-def test_the_busiest_rank_of_a_graph_decides():
+def test_the_busiest_rank_of_a_gossip_graph_sets_the_step_time():
     star = pc.gossip_avg(pc.topologies.graph([(4, leaf) for leaf in (0, 1, 2, 3, 5)]))
     for every_rank in (True, False):
         cost = pc.plan(star, {"w": (250,)}, world=6, link=pc.Link(1e3), check="off", every_rank=every_rank)
         assert cost.seconds == sum(cost.stages.values()) == 5.0  # a kilobyte to each of five
 
 
-def test_a_deadlock_is_found_by_the_clock_too():
+def test_a_timed_simulation_detects_a_deadlock():
     @pc.reducer
     async def one_sided(x, comm):
         await comm.exchange(send={}, recv={1 - comm.rank: x.numel()})
@@ -235,11 +235,11 @@ def test_a_deadlock_is_found_by_the_clock_too():
 # Large worlds -------------------------------------------------------------------------------------------------------
 
 
-def test_four_thousand_ranks_and_a_billion_parameters():
+def test_plan_scales_to_4096_ranks_and_a_billion_parameters():
     link = pc.two_level(pc.Link("100gbit", 1e-5), pc.Link("10gbit", 1e-4), ranks_per_node=8)
     hierarchical = pc.chain(BUCKETS, pc.shard("local"), pc.ring_reduce(axis="node"))
     cost = pc.plan(hierarchical, "1B", world={"node": 512, "local": 8}, link=link)
-    # Each rank sends 7/8 of it twice in its node, and of its eighth what a ring of 512 does.
+    # Each rank sends 7/8 of the gradient twice within its node, and reduces its eighth in a ring of 512 nodes.
     share = 4e9 * (2 * 7 / 8 + 2 * 511 / 512 / 8)
     assert cost.bytes == pytest.approx([share] * 4096, rel=1e-5)
     assert len(set(cost.messages)) == 1
@@ -247,7 +247,7 @@ def test_four_thousand_ranks_and_a_billion_parameters():
     assert cost.seconds - cost.stages["host"] == pytest.approx(4e9 * 2 * 511 / 512 / 1.25e9, rel=0.25)
 
 
-def test_a_reducer_of_the_users_is_planned_too():
+def test_custom_reducers_can_be_planned_unless_they_read_values():
     @pc.reducer
     async def with_opposite(x, comm):
         peer = (comm.rank + comm.size // 2) % comm.size
@@ -280,10 +280,10 @@ def test_a_reducer_of_the_users_is_planned_too():
         pc.plan(down_the_line(), {"w": (10,)}, world=5, link=link, every_rank=False)
 
 
-# What it is given ---------------------------------------------------------------------------------------------------
+# Arguments ------ ---------------------------------------------------------------------------------------------------
 
 
-def test_parameters_in_every_form():
+def test_plan_accepts_modules_shapes_tensors_and_parameter_counts():
     module = torch.nn.Linear(3, 5)
     forms = (module, {"w": (5, 3), "b": torch.Size([5])}, [torch.zeros(5, 3), torch.zeros(5, device="meta")])
     for params in forms:
@@ -301,11 +301,11 @@ def test_parameters_in_every_form():
     ("text", "bandwidth"),
     [("1gbit", 1.25e8), ("200mbit", 2.5e7), ("0.5 Gbit/s", 6.25e7), ("100kbps", 12500.0), (7.0, 7.0)],
 )
-def test_bandwidths(text, bandwidth):
+def test_bandwidth_strings_are_parsed_to_bytes_per_second(text, bandwidth):
     assert pc.Link(text).bandwidth == bandwidth
 
 
-def test_links_say_what_is_wrong():
+def test_invalid_links_world_sizes_and_codec_speeds_raise_descriptive_errors():
     for wrong in ("fast", "20ms", 0, -1.0, True, None):
         with pytest.raises(ValueError, match=r'bandwidth.*such as "1gbit", got'):
             pc.Link(wrong)
@@ -334,7 +334,7 @@ def test_links_say_what_is_wrong():
         pc.simulate(RING, [torch.ones(1)] * 2, codec_speed={"int8": 1.0})
 
 
-def test_links_are_kept_as_json(tmp_path):
+def test_links_round_trip_through_json(tmp_path):
     path = tmp_path / "link.json"
     matrix = pc.Link([[1.0, 2.0], [3.0, 4.0]], latency=[[0, "1ms"], ["2ms", 0]])
     for link in (MILLI, matrix, pc.two_level(pc.Link(5.0), MILLI, 2, shared_uplink=False)):
@@ -381,10 +381,10 @@ def test_the_default_json_keeps_the_rows_of_earlier_releases(tmp_path):
     assert list(seconds.values()) == sorted(seconds.values())
 
 
-def test_the_command_compares_and_warns(tmp_path):
+def test_the_command_ranks_pipelines_and_warns_of_latency_and_excess_bytes(tmp_path):
     out = tmp_path / "rows.json"
     options = ("--params", "2M", "--bandwidth", "1gbit", "--json", out)
-    mean = "chain(bucketize(), average())"  # what "diloco" sends its rounds with
+    mean = "chain(bucketize(), average())"  # the reducer of the "diloco" preset
     names = [option for name in ("dense", mean, "int8", "topk", "diloco") for option in ("--pipelines", name)]
     done = run(*options, "--world", "8", "--latency", "20ms", *names)
     assert done.exit_code == 0, done.output
@@ -394,7 +394,7 @@ def test_the_command_compares_and_warns(tmp_path):
     assert rows["int8"]["loses"] == "int8(): error is fed back"
     assert rows["diloco"]["seconds"] == pytest.approx(rows[mean]["seconds"] / 500)
     assert any("latency decides" in warning for warning in rows["dense"]["warnings"])
-    # 1 % of the numbers with 4 bytes of value and 4 of position: 0.64 bits each, which pay below 100 ranks.
+    # 1 % of the elements with a 4-byte value and a 4-byte index: 0.64 bits each, which saves bytes below 100 ranks.
     assert not any("times the bytes" in warning for warning in rows["topk"]["warnings"])
     wide = 'chain(compress("bf16"), all_gather_avg())'
     options = ("--params", "8000", *options[2:])  # without buckets, every leaf is simulated by itself
@@ -407,7 +407,7 @@ def test_the_command_compares_and_warns(tmp_path):
     assert "Ratio to" in done.output
 
 
-def test_the_command_takes_a_measured_link_and_draws(tmp_path):
+def test_the_command_loads_a_link_file_and_plots_a_chart(tmp_path):
     link, picture = tmp_path / "link.json", tmp_path / "plot.svg"
     pc.Link("100mbit", "5ms").save(link)
     done = run(
@@ -424,7 +424,7 @@ def test_the_command_takes_a_measured_link_and_draws(tmp_path):
     assert "--plot" in run("--params", "2M", "--world", "4", "--link", link, "--plot", picture).output
 
 
-def test_gossip_costs_the_mean_over_the_steps_of_its_topology(tmp_path):
+def test_gossip_traffic_is_averaged_over_the_period_of_its_topology(tmp_path):
     file = tmp_path / "rows.json"
     sync = pc.gossip_avg(pc.topologies.base_k(3))
     for pipeline in (sync, pc.chain(pc.local_sgd(2), sync)):
@@ -438,7 +438,7 @@ def test_gossip_costs_the_mean_over_the_steps_of_its_topology(tmp_path):
         assert json.loads(file.read_text())[0]["bytes"] == sum(sent) / 12
 
 
-def test_seconds_in_json_are_those_of_a_step(tmp_path):
+def test_stage_times_in_the_json_add_up_to_the_time_per_step(tmp_path):
     file = tmp_path / "rows.json"
     run("--params", "2M", "--world", "4", "--pipelines", "diloco", "--pipelines", "int8", "--json", file)
     for row in json.loads(file.read_text()):
@@ -455,7 +455,7 @@ def test_seconds_in_json_are_those_of_a_step(tmp_path):
         (("--params", "2M", "--latency", "soon"), "20ms"),
     ],
 )
-def test_the_command_says_what_is_wrong(arguments, message):
+def test_the_command_reports_invalid_options(arguments, message):
     done = run(*arguments, "--world", "4")
     assert done.exit_code == 2
     assert message in " ".join(done.output.replace("│", " ").split())
@@ -470,7 +470,7 @@ def test_the_command_says_what_is_wrong(arguments, message):
         ("20mbit", "20ms", "soon", "expected seconds, or text such as"),
     ],
 )
-def test_the_command_says_what_pays(bandwidth, latency, compute, advice):
+def test_the_commands_recommendation_depends_on_the_link_speed(bandwidth, latency, compute, advice):
     link = ("--bandwidth", bandwidth, "--latency", latency)
     done = run("--params", "1M", "--world", "4", *link, "--compute", compute)
     assert advice in " ".join(done.output.replace("│", " ").split())
@@ -482,14 +482,14 @@ def test_the_command_does_not_advise_against_a_fast_pipeline_that_was_not_measur
     assert "steps that they need: recipes.sparse_loco(10), int4" in " ".join(done.output.split())
 
 
-def test_what_nobody_has_measured_has_no_price():
+def test_steps_to_loss_is_none_for_unmeasured_pipelines():
     sparse = read_pipeline("sparse_rounds")
     assert steps_to_loss(sparse, 10, 4) == pytest.approx(655 / 400, rel=0.01)  # benchmarks/results/time_to_loss.md
     assert steps_to_loss(sparse, 1, 4) is None
     assert steps_to_loss(read_pipeline("topk"), 1, 4) is None
 
 
-def test_the_table_tells_of_a_thousand_steps(tmp_path):
+def test_the_table_shows_the_time_for_a_thousand_steps(tmp_path):
     file = tmp_path / "rows.json"
     link = ("--bandwidth", "8mbit", "--latency", "0s")
     done = run("--params", "1M", "--world", "4", *link, "--compute", "1s", "--pipelines", "dense", "--json", file)
@@ -498,14 +498,14 @@ def test_the_table_tells_of_a_thousand_steps(tmp_path):
     assert f"{1000 * (1 + seconds) / 60:.3g} min" in done.output
 
 
-def test_the_advice_is_about_ddp_whatever_was_asked_for():
+def test_plain_ddp_can_be_recommended_even_if_it_was_not_among_the_pipelines():
     done = run(
         "--params", "1M", "--world", "4", "--bandwidth", "10gbit", "--compute", "200ms", "--pipelines", "topk,int8"
     )
     assert "use DDP as it is" in done.output
 
 
-def test_a_measured_link_knows_its_nodes(tmp_path):
+def test_a_measured_link_matrix_works_with_ranks_per_node(tmp_path):
     matrix = [[None if i == j else 1e8 if i // 2 == j // 2 else 1e7 for j in range(4)] for i in range(4)]
     path = tmp_path / "link.json"
     path.write_text(json.dumps({"bandwidth": matrix, "latency": 0.001}))
@@ -515,7 +515,7 @@ def test_a_measured_link_knows_its_nodes(tmp_path):
     assert "nan" not in done.output
 
 
-def test_short_names_are_pipelines():
+def test_preset_names_and_code_strings_parse_to_pipelines():
     for name in SHORT_NAMES:
         assert read_pipeline(name).communicates
     assert read_pipeline("diloco").period == 500

@@ -1,4 +1,4 @@
-"""Plans of whole rounds, their memory, and the limits of the command's advice."""
+"""Tests `plan` over a full period of local steps, its memory estimates, and when it omits convergence advice."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ MODEL = 4 * 32 * 256 * 256
 @pytest.mark.parametrize(
     "recipe", ["diloco(6)", "local_sgd(6)", "streaming_diloco(6, delay=0, fragments=6)", "streaming_diloco(6, delay=5)"]
 )
-def test_a_plan_covers_a_whole_round(recipe):
+def test_a_plan_covers_a_full_period_of_local_steps(recipe):
     pipeline, tree = pc.parse(f"recipes.{recipe}"), [torch.ones(size) for size in (600, 400, 200)]
     states, sent = None, []
     for _ in range(12):
@@ -59,13 +59,13 @@ def test_an_all_gather_needs_memory_for_every_rank():
     assert peaks[1] is None
 
 
-def test_counts_stay_exact_for_many_leaves_that_ranks_do_not_divide():
+def test_byte_counts_are_exact_for_tensor_sizes_not_divisible_by_the_world_size():
     one = pc.simulate(pc.ring_reduce(), [torch.ones(100)] * 24).bytes
     assert pc.plan(pc.ring_reduce(), [(100,)] * 100, world=24, link=LINK).bytes == [100 * each for each in one]
 
 
 @pytest.mark.parametrize(("params", "world"), [("20M", 2), ("100k", 32)])
-def test_no_advice_on_convergence_far_from_what_was_measured(params, world):
+def test_convergence_advice_is_omitted_outside_the_benchmarked_model_and_world_sizes(params, world):
     output = invoke(plan, "--params", params, "--world", world, "--compute", "1ms", "--pipelines", "bf16").output
     assert "ranked by step time alone" in output
     assert "state plus peak" in output

@@ -1,4 +1,4 @@
-"""What happened when: traces that Perfetto opens, and pictures."""
+"""Tests the timeline of a simulated call, its export as a Perfetto trace, and its plots."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def timeline(n=3, **options):
     return pc.simulate(sync, [torch.ones(1500)] * n, link=LINK, codec_speed={"bf16": 1e5}, **options).timeline
 
 
-def test_messages_take_the_time_that_the_link_says():
+def test_message_times_follow_the_links_bandwidth_latency_and_overhead():
     run = pc.simulate(pc.gather_avg(), [torch.ones(250_000)] * 3, link=LINK, check="off")
     first, second = run.timeline.messages
     assert (first.source, first.destination, first.size) == (1, 0, 1_000_000)
@@ -42,7 +42,7 @@ def test_no_port_carries_two_messages_at_a_time():
                 ports[rank] = end
 
 
-def test_a_rank_does_one_thing_at_a_time():
+def test_the_spans_of_a_rank_do_not_overlap():
     run = timeline()
     for rank in range(3):
         spans = sorted((span.start, span.end) for span in run.spans if span.rank == rank)
@@ -50,7 +50,7 @@ def test_a_rank_does_one_thing_at_a_time():
         assert sum(end - start for start, end in spans) == pytest.approx(run.seconds, rel=0.2)
 
 
-def test_a_trace_is_one_that_perfetto_opens(tmp_path):
+def test_a_saved_timeline_is_a_valid_perfetto_trace(tmp_path):
     path = tmp_path / "trace.json"
     run = timeline()
     run.save(path)
@@ -78,7 +78,7 @@ def test_a_trace_is_one_that_perfetto_opens(tmp_path):
     assert names == {"rank 0", "rank 1", "rank 2"}
 
 
-def test_pictures(tmp_path):
+def test_draw_writes_svg_and_png_files(tmp_path):
     for name in ("schedule.svg", "schedule.png"):
         timeline(check="off").draw(tmp_path / name, title="a ring of three")
         assert (tmp_path / name).stat().st_size > 5000
@@ -87,7 +87,7 @@ def test_pictures(tmp_path):
     assert "ring_reduce" in text
 
 
-def test_work_is_drawn_where_it_was(monkeypatch, tmp_path):
+def test_compute_spans_are_drawn_at_their_start_times_and_durations(monkeypatch, tmp_path):
     drawn = []
     figure = sys.modules["ptcollect.interpreters.planning.timeline"].figure
     monkeypatch.setattr(
@@ -107,13 +107,13 @@ def test_work_is_drawn_where_it_was(monkeypatch, tmp_path):
     assert [bar.get_width() for bar in bars] == pytest.approx([1e3 * (span.end - span.start) for span in work])
 
 
-def test_pictures_without_matplotlib(monkeypatch, tmp_path):
+def test_draw_without_matplotlib_raises_an_import_error(monkeypatch, tmp_path):
     monkeypatch.setitem(sys.modules, "matplotlib.figure", None)
     with pytest.raises(ImportError, match="pip install matplotlib"):
         timeline().draw(tmp_path / "x.png")
 
 
-def test_plans_of_small_worlds_have_one():
+def test_a_plan_for_a_small_world_size_has_a_timeline():
     cost = pc.plan(pc.ring_reduce(), {"w": (10,)}, world=3, link=LINK)
     assert cost.timeline.seconds == pytest.approx(cost.seconds)
     assert len(cost.timeline.messages) == sum(cost.messages) + 3 * 2

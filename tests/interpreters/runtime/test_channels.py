@@ -1,4 +1,4 @@
-"""Channels over loopback connections whose other ends the test can hold, and the threads that serve them."""
+"""Tests the socket transport's `Channel` and its I/O threads, over loopback connections that the tests control."""
 
 import os
 import signal
@@ -22,7 +22,7 @@ PATIENCE = 60.0
 
 
 class Network(ExitStack):
-    """Closes the connections and channels that it has made."""
+    """A context manager that creates loopback connections and channels, and closes them on exit."""
 
     def connect(self, count):
         """Return the near ends and the far ends of `count` connections."""
@@ -83,7 +83,7 @@ def test_a_frame_lost_with_its_connection_fails_both_sides(network, monkeypatch,
 
 
 @pytest.mark.parametrize("end", [reset, socket.socket.close], ids=["reset", "closed"])
-def test_a_peer_that_has_ended_still_delivers_on_its_slower_connections(network, monkeypatch, end):
+def test_data_on_slower_connections_is_delivered_after_the_peer_closes_one(network, monkeypatch, end):
     monkeypatch.setattr(receiver, "DRAIN_SECONDS", 3600.0)
     near, (fast, slow) = network.connect(2)
     channel = network.open_channel(near)
@@ -111,7 +111,7 @@ def test_a_frame_may_arrive_byte_by_byte(network):
 
 
 @pytest.mark.parametrize("count", [1, 3])
-def test_a_peer_that_does_not_read_delays_no_other(network, count):
+def test_a_peer_that_does_not_read_does_not_block_other_channels(network, count):
     stalled, far = network.connect(count)
     for stream in stalled:
         stream.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 100_000)
@@ -193,8 +193,8 @@ def test_a_forked_child_has_its_own_threads_and_leaves_the_parents_channels_open
 
 @needs_linux("only Linux paces a socket")
 @pytest.mark.parametrize("count", [1, 3])
-def test_only_striped_connections_are_paced(network, count):
-    """The kernel paces a socket whose maximum rate differs from the default."""
+def test_tcp_pacing_is_enabled_only_with_several_connections_per_peer(network, count):
+    """The Linux kernel paces a socket whose maximum pacing rate is not the default, so the test reads that rate."""
 
     def read_maximum_rate(stream):
         return struct.unpack("112xQ", stream.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 120))[0]

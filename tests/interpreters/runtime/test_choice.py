@@ -1,4 +1,4 @@
-"""Which transports a group connects, what they cost, and how all ranks fall back together."""
+"""Tests which transport a process group selects, its file descriptor use, and the fallback of all ranks to gloo."""
 
 import os
 import time
@@ -99,7 +99,7 @@ def check_first_call_on_device(rank, n):
 
 
 @emulated_only
-def test_a_first_call_on_devices_shares_no_memory():
+def test_a_first_call_with_gpu_tensors_sets_up_no_shared_memory():
     run_on_device(2, check_first_call_on_device)
 
 
@@ -137,14 +137,14 @@ def read_round_trip():
 
 
 @on_ranks(2)
-def test_a_slow_store_is_not_taken_for_a_long_link(rank, n):
+def test_a_slow_store_is_not_mistaken_for_a_high_latency_link(rank, n):
     with use_network("1", store_round_trip=3600.0):
         trace_work(n)
     assert read_round_trip() < 3600
 
 
 @on_ranks(3, connections=("1", ""))
-def test_gloo_gets_the_window_of_the_longest_link(rank, n, connections):
+def test_all_ranks_on_gloo_use_the_largest_measured_round_trip_time(rank, n, connections):
     with (
         use_network(connections, store_round_trip=0.02 * (rank == 2)),
         mock.patch.object(choice, "connect_peers", side_effect=OSError("refused")),

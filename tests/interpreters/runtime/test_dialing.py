@@ -58,7 +58,7 @@ def count_threads_of_three_groups(rank, n):
     return start.call_count, sum(call.args[0].is_alive() for call in start.call_args_list)
 
 
-def test_all_groups_and_their_handshakes_start_two_threads():
+def test_all_socket_transports_of_a_process_share_two_threads():
     assert ranks.run(3, count_threads_of_three_groups, new=True) == [(2, 0)] * 3
 
 
@@ -144,7 +144,7 @@ def test_refused_socket_options_are_not_fatal(rank, n):
 
 
 @on_ranks(2)
-def test_strangers_are_not_waited_for_and_only_a_few_stay_connected(rank, n):
+def test_unauthenticated_connections_do_not_block_the_handshake_and_are_limited(rank, n):
     strangers = []
 
     def dial_after_strangers(family, address):

@@ -1,4 +1,4 @@
-"""Ranks that raise, fall silent or die: the others hear who and why, and can go on where that is possible."""
+"""Tests that if a rank raises, hangs or dies, its peers' errors name it and the cause, and they recover if possible."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ pytestmark = pytest.mark.usefixtures("_transports_in_turn")
 
 
 @on_ranks(2, 3)
-def test_a_leaf_that_is_no_tensor_on_one_rank(rank: int, n: int):
+def test_an_invalid_leaf_on_one_rank_raises_on_all_ranks(rank: int, n: int):
     group = new_group()
     for kind, leaf, word in ((TypeError, "1.0", "str"), (TypeError, torch.ones(2).to_sparse(), "sparse")):
         if rank == 1:
@@ -38,8 +38,8 @@ def test_a_leaf_that_is_no_tensor_on_one_rank(rank: int, n: int):
 
 
 @on_ranks(2, 3)
-def test_an_error_that_every_rank_makes_by_itself_harms_nothing(rank: int, n: int):
-    # Ranks are not equally fast: one drops its connections while another still agrees or connects.
+def test_the_group_stays_usable_after_all_ranks_raise_the_same_error(rank: int, n: int):
+    # One rank may drop its connections while a slower rank is still connecting or in the consistency check.
     group = new_group()
     for turn in range(12):
         with pytest.raises(pc.PipelineError, match=all_of("'flags'")):
@@ -51,8 +51,8 @@ def test_an_error_that_every_rank_makes_by_itself_harms_nothing(rank: int, n: in
 
 
 @on_ranks(2, 3)
-def test_a_rank_that_raises_ends_the_call_on_all(rank: int, n: int):
-    # The others would wait for the group's timeout.
+def test_an_exception_on_one_rank_fails_the_call_on_all_ranks(rank: int, n: int):
+    # Otherwise the other ranks would wait for the group's timeout.
     group = new_group()
     for culprit in range(n):
 
@@ -83,7 +83,7 @@ def test_a_rank_that_raises_ends_the_call_on_all(rank: int, n: int):
 
 @pc.reducer
 async def stumbles(x: Tensor, comm: pc.Comm, *, culprit: int = 0) -> Tensor:
-    """Passes x round, and fails on one rank between the rounds."""
+    """Send `x` around the ring, and raise on rank `culprit` between two exchanges."""
     left, right = (comm.rank - 1) % comm.size, (comm.rank + 1) % comm.size
     for hop in range(4):
         if hop == 2 and comm.rank == culprit:
@@ -93,7 +93,7 @@ async def stumbles(x: Tensor, comm: pc.Comm, *, culprit: int = 0) -> Tensor:
 
 
 @on_ranks(2, 3)
-def test_a_reducer_that_raises_between_rounds(rank: int, n: int):
+def test_an_exception_between_a_reducers_exchanges_propagates_to_all_ranks(rank: int, n: int):
     group = new_group()
     for culprit in (0, n - 1):
         tree = {name: torch.ones(1000) for name in "abcdefgh"}
@@ -107,7 +107,7 @@ def test_a_reducer_that_raises_between_rounds(rank: int, n: int):
 
 
 @on_ranks(2, 3)
-def test_calls_in_flight_when_one_fails(rank: int, n: int):
+def test_a_failed_async_call_does_not_affect_other_pending_calls(rank: int, n: int):
     def fails(tree: Any) -> Any:
         if dist.get_rank() == 0:
             raise ZeroDivisionError("cannot")
@@ -124,27 +124,27 @@ def test_calls_in_flight_when_one_fails(rank: int, n: int):
 
 
 @on_ranks(2, 3)
-def test_a_failure_after_others_had_finished_is_told_at_the_next_call(rank: int, n: int):
+def test_a_failure_after_peers_have_returned_is_raised_in_the_next_call(rank: int, n: int):
     def fails(tree: Any) -> Any:
         if dist.get_rank() == 0:
             raise ZeroDivisionError("too late")
         return tree
 
     group = new_group()
-    pipeline = pc.chain(pc.gather_avg(), pc.stateless(fails))  # the others are done when they have sent
+    pipeline = pc.chain(pc.gather_avg(), pc.stateless(fails))  # the non-root ranks return once they have sent
     for _ in range(3):
-        heard = False
+        has_raised = False
         try:
             pipeline([torch.ones(1)], group=group)
         except ZeroDivisionError:
-            heard = True
+            has_raised = True
         except pc.PeerLostError as error:
-            heard = True
-            assert "too late" in str(error)  # noqa: PT017  (whether a rank hears now is a matter of time)
-        # Every rank hears of it at the next call, unless every rank did before.
-        everyone: list[Any] = [None] * n
-        dist.all_gather_object(everyone, heard)
-        if all(everyone):
+            has_raised = True
+            assert "too late" in str(error)  # noqa: PT017  (whether a rank raises now depends on timing)
+        # The next call raises on every rank, unless every rank has raised already.
+        raised_by_rank: list[Any] = [None] * n
+        dist.all_gather_object(raised_by_rank, has_raised)
+        if all(raised_by_rank):
             trace_work(n, group)
         else:
             with pytest.raises(pc.PeerLostError, match="the previous call failed on rank"):
@@ -153,7 +153,7 @@ def test_a_failure_after_others_had_finished_is_told_at_the_next_call(rank: int,
 
 
 @on_ranks(2, 3)
-def test_a_first_call_that_one_rank_makes_alone(rank: int, n: int):
+def test_a_first_call_made_by_only_one_rank_times_out_and_the_group_recovers(rank: int, n: int):
     group = new_group(SHORT)
     if rank == 0:
         with pytest.raises(pc.PeerLostError, match=all_of("rank 0", "did every rank make this call?")):
@@ -164,11 +164,11 @@ def test_a_first_call_that_one_rank_makes_alone(rank: int, n: int):
 
 @pytest.mark.usefixtures("_both_transports")
 @on_ranks(4)
-def test_a_silent_peer_is_named_after_the_groups_timeout(rank: int, n: int):
+def test_the_timeout_error_names_the_unresponsive_peer(rank: int, n: int):
     # The group's timeout was ignored: pytorch#165422.
     group, sleeper, write = new_group(SHORT), n - 1, Notes.leave
 
-    def late(*arguments: Any) -> None:  # gloo closes a rank's connections at its timeout, before it can leave word
+    def late(*arguments: Any) -> None:  # at a timeout, gloo closes a rank's connections before it can record the cause
         time.sleep(0.4)
         write(*arguments)
 
@@ -187,7 +187,7 @@ def test_a_silent_peer_is_named_after_the_groups_timeout(rank: int, n: int):
 
 @pytest.mark.usefixtures("_both_transports")
 @on_ranks(3)
-def test_a_peer_that_falls_silent_in_a_call_is_named_with_round_and_leaf(rank: int, n: int):
+def test_the_error_for_a_peer_that_hangs_mid_call_names_the_rank_round_and_leaf(rank: int, n: int):
     def sleeps(tree: Any) -> Any:
         if dist.get_rank() == n - 1:
             dist.barrier()
@@ -195,7 +195,7 @@ def test_a_peer_that_falls_silent_in_a_call_is_named_with_round_and_leaf(rank: i
 
     group = new_group(SHORT)
     trace_work(n, group)
-    # Between two reducers: before the first one a rank that sleeps has not agreed yet, and there is no leaf to name.
+    # Sleep between two reducers: before the first, the consistency check is pending and there is no leaf to name.
     pipeline = pc.chain(pc.ring_reduce(), pc.stateless(sleeps), pc.all_to_all_avg())
     if rank == n - 1:
         with pytest.raises(pc.PeerLostError, match="rank"):
@@ -209,7 +209,7 @@ def test_a_peer_that_falls_silent_in_a_call_is_named_with_round_and_leaf(rank: i
 
 @pytest.mark.usefixtures("_both_transports")
 @on_ranks(3, ends={1: 0})
-def test_a_rank_that_dies_before_its_call(rank: int, n: int):
+def test_peers_raise_if_a_rank_dies_before_the_call(rank: int, n: int):
     used, unused = new_group(), new_group(SHORT)
     trace_work(n, used)
     if rank == 1:
@@ -222,7 +222,7 @@ def test_a_rank_that_dies_before_its_call(rank: int, n: int):
 
 @pytest.mark.usefixtures("_both_transports")
 @on_ranks(4, ends={2: KILLED})
-def test_a_rank_that_is_killed_in_its_call(rank: int, n: int):
+def test_peers_raise_if_a_rank_is_killed_during_the_call(rank: int, n: int):
     def killed(tree: Any) -> Any:
         if dist.get_rank() == 2:
             os.kill(os.getpid(), signal.SIGKILL)
@@ -236,7 +236,7 @@ def test_a_rank_that_is_killed_in_its_call(rank: int, n: int):
 
 @pytest.mark.usefixtures("_both_transports")
 @on_ranks(2, ends={0: 0})
-def test_a_rank_that_leaves_right_after_its_call(rank: int, n: int):
+def test_data_from_a_rank_that_exits_right_after_its_call_still_arrives(rank: int, n: int):
     # The peer saw "Connection closed": pytorch#75512.
     tree = {"w": torch.full((500_000,), float(rank))}
     pipeline = pc.gather_avg(root=1)
@@ -248,8 +248,8 @@ def test_a_rank_that_leaves_right_after_its_call(rank: int, n: int):
     assert bool((got["w"] == 0.5).all()), f"{got}"
 
 
-def test_a_store_that_is_gone_is_asked_once():
-    # Torch prints 20 lines for each question.
+def test_an_unreachable_store_is_queried_only_once():
+    # Torch prints 20 lines for each failed query.
     store = mock.Mock(check=mock.Mock(side_effect=RuntimeError("Broken pipe")))
     assert Notes(store, 10.0).expect(0.2) is None
     assert store.check.call_count == 1

@@ -22,15 +22,15 @@ from tests.support.tables import make
 
 @on_ranks(2, 3, 4)
 def test_subgroups_are_called_by_their_members_only(rank: int, n: int):
-    # Members only made some, others came first: pytorch#76446.
+    # Setting up a subgroup's private group must involve only its members: pytorch#76446.
     members = [n - 1, 0]
     group = dist.new_group(members)
     if rank in members:
         inputs = [torch.full((5,), float(r + 1)) for r in sorted(members)]
-        mine = inputs[sorted(members).index(rank)]
+        own_input = inputs[sorted(members).index(rank)]
         for pipeline in (pc.ring_reduce(), pc.gather_avg(root=1), pc.broadcast(root=1), pc.all_reduce()):
             want = pc.simulate(pipeline, inputs).trees[sorted(members).index(rank)]
-            equal(pipeline(mine, group=group), want, f"{pipeline!r} on {members}")
+            equal(pipeline(own_input, group=group), want, f"{pipeline!r} on {members}")
     else:
         with pytest.raises(ValueError, match=all_of("not in the group", "members only")):
             RING(torch.ones(1), group=group)
@@ -57,7 +57,7 @@ def test_a_group_of_one_sends_nothing(rank: int, n: int):
 
 
 @on_ranks(2, 3)
-def test_a_mesh_with_one_dim_is_a_group(rank: int, n: int):
+def test_a_one_dimensional_mesh_works_as_a_process_group(rank: int, n: int):
     trees = [make("mixed", r) for r in range(n)]
     for names in (("data",), None):
         mesh = init_device_mesh("cpu", (n,), mesh_dim_names=names)
@@ -69,7 +69,7 @@ def test_a_mesh_with_one_dim_is_a_group(rank: int, n: int):
 
 
 @on_ranks(4)
-def test_both_dims_of_a_mesh(rank: int, n: int):
+def test_reducers_along_either_mesh_dim_match_the_simulator(rank: int, n: int):
     mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("node", "local"))
     trees = [make("mixed", r) for r in range(n)]
     for pipeline in (
@@ -94,7 +94,7 @@ def test_both_dims_of_a_mesh(rank: int, n: int):
 
 
 @on_ranks(4)
-def test_compression_between_the_parts_of_a_mesh(rank: int, n: int):
+def test_hierarchical_compression_on_a_mesh_matches_the_simulator(rank: int, n: int):
     axes = {"node": 2, "local": 2}
     mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("node", "local"))
     stochastic, feedback = pc.codecs.int8(stochastic=True), pc.error_feedback()
@@ -123,7 +123,7 @@ def test_compression_between_the_parts_of_a_mesh(rank: int, n: int):
 
 
 @on_ranks(4)
-def test_a_mesh_wants_an_axis(rank: int, n: int):
+def test_a_two_dimensional_mesh_requires_a_valid_axis(rank: int, n: int):
     mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("node", "local"))
     for _ in range(3):
         with pytest.raises(pc.PipelineError, match=all_of("ring_reduce", "'node', 'local'", "axis='node'")):
@@ -134,7 +134,7 @@ def test_a_mesh_wants_an_axis(rank: int, n: int):
 
 
 @on_ranks(4)
-def test_slices_of_a_mesh_beside_the_mesh(rank: int, n: int):
+def test_a_submesh_gives_the_same_result_as_the_mesh_with_an_axis(rank: int, n: int):
     mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("node", "local"))
     inputs = [torch.full((3,), 10.0**r) for r in range(n)]
     for axis in ("node", "local"):
@@ -153,7 +153,7 @@ def test_a_group_can_be_destroyed_and_made_again(rank: int, n: int):
         with pytest.raises(pc.PipelineError, match=all_of("init_process_group")):
             RING([torch.ones(1)])
         lives.begin()
-        time.sleep(0.1 * (rank == turn))  # the others find its entries of the turn before
+        time.sleep(0.1 * (rank == turn))  # the other ranks first see this rank's stale store entries
         trace_work(n)
         equal(SYNC.start([torch.ones(4)]).wait()[0], [torch.full((4,), 2.0)], "again")
         transports.add(describe_transport(None))
@@ -166,8 +166,8 @@ def test_a_group_can_be_destroyed_and_made_again(rank: int, n: int):
 
 
 @on_ranks(4)
-def test_groups_are_made_while_a_call_meets_its_peers(rank: int, n: int):
-    # Both ask the store, and the one that waited kept the other from telling what the peers waited for.
+def test_groups_can_be_created_while_an_async_call_is_connecting(rank: int, n: int):
+    # Both use the store, so a blocking wait in one must not keep the other from publishing keys that peers need.
     for turn in range(4):
         group = dist.new_group(list(range(n)))
         time.sleep(0.02 * ((rank + turn) % n))

@@ -1,4 +1,4 @@
-"""Beside NCCL, a large group's gloo connects a pair of ranks only at its first message."""
+"""Tests that in a large NCCL job, the private gloo group connects a pair of ranks only at their first message."""
 
 import contextlib
 import time
@@ -36,7 +36,7 @@ def list_connected(group, n):
 
 
 @on_ranks(6)
-def test_control_connects_only_to_its_peers_and_payloads_to_theirs(rank, n):
+def test_ranks_connect_only_to_peers_that_they_exchange_messages_with(rank, n):
     with large_nccl_job() as group:
         model = torch.nn.Linear(1, 1)
         torch.nn.init.ones_(model.weight), torch.nn.init.ones_(model.bias)

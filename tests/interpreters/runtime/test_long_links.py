@@ -1,4 +1,4 @@
-"""When a process group gets several connections per peer, and that only its speed changes."""
+"""Tests when high-latency links get several TCP connections per peer, and that the results stay the same."""
 
 import os
 from contextlib import contextmanager
@@ -21,7 +21,7 @@ from tests.support.ranks import on_ranks
 
 @contextmanager
 def pretend_distance(*, store=0.08, peers=0.08, setting=""):
-    """Give the ranks of this host the round-trip times of distant ones; the connections are real."""
+    """Mock the measured round-trip times so that local ranks appear distant; the connections are real."""
     with (
         mock.patch.dict(os.environ, {"PTCOLLECT_SHARED_MEMORY": "0", VARIABLE: setting}),
         mock.patch.object(Rendezvous, "measure_round_trip", return_value=store),
@@ -42,7 +42,7 @@ def check_the_mean(rank, n, group=None):
 
 @needs_gloo_tcp
 @on_ranks(3)
-def test_distant_ranks_get_sixteen_connections_and_the_same_bits(rank, n):
+def test_high_latency_peers_get_sixteen_connections_and_bitwise_identical_results(rank, n):
     trees = draw_trees(n)
     with pretend_distance():
         for reducer in (pc.ring_reduce(), pc.all_to_all_avg(), pc.all_gather_avg(), pc.gossip_avg("ring")):
@@ -65,7 +65,7 @@ def test_distant_ranks_get_sixteen_connections_and_the_same_bits(rank, n):
         ({"store": 1e-4, "peers": 1e-4, "setting": "3"}, "sockets (up to 3 per peer)", 3),
     ),
 )
-def test_the_link_or_the_setting_selects_the_transport(rank, n, case):
+def test_latency_or_the_connections_variable_selects_the_transport(rank, n, case):
     options, transport, connections = case
     with pretend_distance(**options) as dials:
         check_the_mean(rank, n)
@@ -74,7 +74,7 @@ def test_the_link_or_the_setting_selects_the_transport(rank, n, case):
 
 
 @on_ranks(2)
-def test_the_lower_of_two_settings_holds(rank, n):
+def test_the_lower_connection_count_applies_if_ranks_configure_different_ones(rank, n):
     with pretend_distance(setting=("5", "2")[rank]):
         check_the_mean(rank, n)
     assert describe_transport(None) == "sockets (up to 2 per peer)"
@@ -113,7 +113,7 @@ def test_ranks_that_cannot_connect_use_gloo_and_warn(rank, n, obstacle):
 
 
 @on_ranks(2)
-def test_a_bad_setting_is_named_on_every_rank(rank, n):
+def test_an_invalid_connections_variable_raises_on_every_rank(rank, n):
     with (
         pretend_distance(setting="many" * rank),
         pytest.raises((ValueError, pc.PeerLostError), match=f"{VARIABLE}: expected a number.*'many'"),
@@ -172,7 +172,7 @@ class MinimalStore(dist.Store):
 
 
 @pytest.mark.parametrize("kind", [pytest.param("HashStore", marks=needs_hash_store), "MinimalStore"])
-def test_ranks_meet_in_any_store(kind):
+def test_rendezvous_works_with_a_hash_store_and_a_minimal_custom_store(kind):
     store = dist.HashStore() if kind == "HashStore" else MinimalStore()
     first, second = (Rendezvous(dist.PrefixStore("group", store), rank, "ab", 0.0, lambda: False) for rank in (0, 1))
     with pytest.raises(RuntimeError, match="a did not come"):

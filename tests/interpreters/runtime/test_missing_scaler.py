@@ -1,4 +1,7 @@
-"""A clipping or custom stage beside a GradScaler that was not passed. Any unexpected warning fails a test."""
+"""Tests the warning for a clipping or custom stage that runs under a GradScaler not passed as `loss_scale`.
+
+Any unexpected warning fails a test.
+"""
 
 import pytest
 import torch
@@ -42,7 +45,7 @@ def train(rank, stage, adapter, *, passes_scaler=False, unscales=False):
 
 
 @on_ranks(2, name=list(STAGES), adapter=["sync_grads", "hook", "attach"])
-def test_one_warning_whose_advice_works(rank, n, name, adapter):
+def test_a_missing_loss_scale_warns_once_and_passing_the_scaler_fixes_it(rank, n, name, adapter):
     with pytest.warns(RuntimeWarning, match=f"{name}.*pass loss_scale=scaler") as caught:
         assert train(rank, STAGES[name], adapter) == pytest.approx(2 / 64)
     assert len(caught) == 1

@@ -1,4 +1,4 @@
-"""Which ranks share a node, for the variables that launchers set, in the world and in each of its subgroups."""
+"""Tests how ranks are grouped into nodes from the launchers' environment variables, in the world and in subgroups."""
 
 import itertools
 import os
@@ -68,7 +68,7 @@ def place_ranks(hosts, read_variables):
 
 
 @pytest.mark.parametrize("launch", LAUNCHES)
-def test_every_subgroup_has_the_nodes_of_the_world(launch):
+def test_node_grouping_in_every_subgroup_is_consistent_with_the_world(launch):
     hosts, read_variables, nodes = LAUNCHES[launch]
     placements, world = place_ranks(hosts, read_variables), range(len(hosts))
     for group in (group for size in world for group in itertools.combinations(world, size + 1)):
@@ -77,7 +77,7 @@ def test_every_subgroup_has_the_nodes_of_the_world(launch):
         assert {tuple(group[index] for index in node) for node in found.ranks} == expected
 
 
-def test_a_stale_node_rank_does_not_undo_emulated_nodes():
+def test_a_stale_node_rank_variable_does_not_override_local_world_size():
     placements = place_ranks("aaaa", lambda hosts, rank: {"NODE_RANK": 0, "LOCAL_WORLD_SIZE": 2})
     assert group_by_node(dict(enumerate(placements))).ranks == ((0, 1), (2, 3))
 

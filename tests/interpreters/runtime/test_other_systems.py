@@ -1,4 +1,4 @@
-"""macOS and Windows, as modelled in support/emulated_systems.py."""
+"""Tests ptcollect on macOS and Windows, as emulated by support/emulated_systems.py."""
 
 import os
 

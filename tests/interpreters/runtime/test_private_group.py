@@ -1,4 +1,4 @@
-"""How the private group follows the user's: timeouts, addresses, bare backends and threads."""
+"""Tests ptcollect's private process group: inherited timeouts, address selection, bare gloo backends and threads."""
 
 import socket
 import threading
@@ -30,7 +30,7 @@ def test_a_timeout_that_was_changed_after_the_first_call_is_followed(rank, n):
 
 
 @on_ranks(2, 3)
-def test_a_bare_gloo_backend_is_a_group_and_stays_open(rank, n):
+def test_a_bare_gloo_backend_works_as_a_group_and_is_not_closed(rank, n):
     group = dist.ProcessGroupGloo(dist.PrefixStore("bare", dist.group.WORLD.get_group_store()), rank, n)
     torch.manual_seed(0)
     model = nn.Linear(1, 1)

@@ -1,4 +1,4 @@
-"""Processes that fork, end, or have groups of other kinds: calls go on, and nobody is left waiting."""
+"""Tests that calls work and no rank hangs when processes fork, exit, or use a group without a named backend."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def exit_code(child: int) -> int:
 
 @on_ranks(2)
 def test_ranks_may_be_forked_from_processes_that_made_calls(rank: int, n: int):
-    # accelerate's notebook_launcher does.
+    # accelerate's notebook_launcher forks like this.
     trace_work(n)
     pc.scale(2.0).start(torch.ones(2)).wait()
     dist.destroy_process_group()
@@ -50,7 +50,7 @@ def test_ranks_may_be_forked_from_processes_that_made_calls(rank: int, n: int):
 
 
 @on_ranks(2)
-def test_a_forked_child_that_ends_harms_nobody(rank: int, n: int):
+def test_the_exit_of_a_forked_child_keeps_the_parents_connections_working(rank: int, n: int):
     trace_work(n)
     child = os.fork()
     if not child:
@@ -61,13 +61,13 @@ def test_a_forked_child_that_ends_harms_nobody(rank: int, n: int):
 
 
 @on_ranks(2)
-def test_a_forked_child_leaves_connections_alone_that_were_garbage(rank: int, n: int):
+def test_garbage_collection_in_a_forked_child_does_not_hang_on_a_destroyed_group(rank: int, n: int):
     gc.disable()
-    circle: list[Any] = [new_group()]
-    dist.all_reduce(torch.ones(1), group=circle[0])
-    dist.destroy_process_group(circle[0])
-    circle.append(circle)
-    del circle
+    cycle: list[Any] = [new_group()]
+    dist.all_reduce(torch.ones(1), group=cycle[0])
+    dist.destroy_process_group(cycle[0])
+    cycle.append(cycle)
+    del cycle
     child = os.fork()
     if not child:
         signal.alarm(60)
@@ -78,7 +78,7 @@ def test_a_forked_child_leaves_connections_alone_that_were_garbage(rank: int, n:
 
 
 @on_ranks(2, ends={0: 0, 1: 0}, how=("calls", "fragments", "backward"))
-def test_a_process_may_end_while_calls_are_under_way(rank: int, n: int, how: str):
+def test_a_process_exits_cleanly_with_calls_in_flight(rank: int, n: int, how: str):
     trace_work(n)
     if how == "calls":
         for _ in range(2):
@@ -97,7 +97,7 @@ def test_a_process_may_end_while_calls_are_under_way(rank: int, n: int, how: str
 
 
 @on_ranks(2)
-def test_whatever_a_stage_raises_comes_out_of_backward(rank: int, n: int):
+def test_a_keyboard_interrupt_in_a_stage_propagates_out_of_backward(rank: int, n: int):
     def stopped(tree: Any) -> Any:
         if dist.get_rank() == 0:
             raise KeyboardInterrupt("stopped")
@@ -110,13 +110,13 @@ def test_whatever_a_stage_raises_comes_out_of_backward(rank: int, n: int):
 
 
 @on_ranks(2)
-def test_a_silent_store_does_not_hide_the_cause(rank: int, n: int):
+def test_a_failures_cause_reaches_peers_while_the_store_connection_is_busy(rank: int, n: int):
     def fails(tree: Any) -> Any:
         if dist.get_rank() == 0:
             raise ZeroDivisionError("cannot")
         return tree
 
-    def occupy() -> None:  # a connection to the store is taken while somebody waits for a key
+    def occupy() -> None:  # waiting for a key blocks the connection to the store
         with suppress(RuntimeError):
             group.get_group_store().wait(["nobody sets it"], timedelta(seconds=3))
 

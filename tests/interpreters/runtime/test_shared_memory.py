@@ -1,4 +1,4 @@
-"""When ranks share memory, what that memory holds, and who can reach it."""
+"""Tests the shared-memory transport: when it is selected, how its buffers are reused and freed, and access control."""
 
 import ctypes
 import errno
@@ -153,7 +153,7 @@ def connect_in_namespace(rank, n, command, moved):
         ("tc qdisc add dev lo root tbf rate 1gbit burst 1mb latency 9ms", "emulates a link"),
     ],
 )
-def test_an_emulated_link_is_not_bypassed(command, reason):
+def test_shared_memory_is_not_used_across_network_namespaces_or_throttled_loopback(command, reason):
     try:
         reasons = ranks.run(2, connect_in_namespace, {"command": command, "moved": [1]})
     finally:
@@ -162,7 +162,7 @@ def test_an_emulated_link_is_not_bypassed(command, reason):
 
 
 def connect_beside_another_user(rank, n):
-    """Another user's process connects to rank 0 before rank 1 does, and must get no file."""
+    """Check that another user's process, which connects to rank 0 before rank 1 does, gets no shared-memory file."""
     store, connect, children = dist.group.WORLD.get_group_store(), same_host._Handshake.connect, []
 
     def connect_second(handshake):
@@ -188,7 +188,7 @@ def connect_beside_another_user(rank, n):
 
 @needs_root
 @pytest.mark.skipif(sys.version_info >= (3, 12), reason="forking with threads warns")
-def test_another_user_gets_no_memory_and_keeps_nobody_out():
+def test_another_users_process_gets_no_shared_memory_and_does_not_block_the_handshake():
     try:
         ranks.run(2, connect_beside_another_user)
     finally:
@@ -209,7 +209,7 @@ def test_memory_stays_bounded_if_a_sender_could_run_ahead(rank, n):
 
 
 @on_ranks(2, 3)
-def test_address_space_follows_the_traffic(rank, n):
+def test_mapped_memory_is_proportional_to_the_message_size(rank, n):
     DENSE(torch.ones(9))
     assert count_shared_bytes() == 1 << 20
     x = torch.ones(1 << 20)
@@ -219,7 +219,7 @@ def test_address_space_follows_the_traffic(rank, n):
 
 
 @on_ranks(2, 3)
-def test_a_forwarded_packet_returns_to_its_owner_without_further_exchanges(rank, n):
+def test_a_forwarded_buffer_is_released_to_its_owner_without_further_exchanges(rank, n):
     DENSE(torch.ones(9))
     transport = engine._communicator_of(None).groups.private[None].host
     DENSE(torch.ones(1 << 20))
@@ -240,7 +240,7 @@ def test_each_call_reuses_the_blocks_of_the_call_before(rank, n):
 
 
 @on_ranks(2)
-def test_more_loans_than_fit_one_notice_are_all_returned(rank, n):
+def test_all_borrowed_buffers_are_released_even_if_they_exceed_one_control_message(rank, n):
     DENSE(torch.ones(9))
     transport, received = engine._communicator_of(None).groups.private[None].host, []
     for size in [5000] * 1500 + [1] * 2:
@@ -255,7 +255,7 @@ def test_more_loans_than_fit_one_notice_are_all_returned(rank, n):
 
 @pc.reducer(consensus=False)
 async def scribbling(x, comm):
-    """Overwrites what it has sent and what it has received, as a custom reducer may."""
+    """Pass `x` around the ring and zero each buffer after sending it, as a custom reducer is allowed to do."""
     left, right = (comm.rank - 1) % comm.size, (comm.rank + 1) % comm.size
     packet = comm.encode(x.clone())
     for _ in range(2):
@@ -333,7 +333,7 @@ def test_blocks_are_reused_where_their_pages_cannot_be_given_back(arenas, monkey
     assert len({loan.offset for loan in loans}) == 1
 
 
-def test_blocks_of_any_sizes_lie_apart_and_reach_the_borrower(arenas):
+def test_blocks_of_any_size_do_not_overlap_and_are_readable_by_a_peer(arenas):
     sizes = [5000, 1 << 20, 900_000, 5 << 20, 5000, 3 << 20, (8 << 20) + 1]
     borrowed = [pass_on(arenas, 2, 0, arenas[2].allocate_bytes(size).fill_(i)) for i, size in enumerate(sizes)]
     assert all(tensor.eq(i).all() for i, tensor in enumerate(borrowed))
@@ -366,7 +366,7 @@ def test_freeing_a_buffer_runs_no_python_code(arenas):
     assert arenas[1].pop_freed(0, 9) == [0]
 
 
-def test_idle_blocks_of_several_sizes_share_one_bound(monkeypatch):
+def test_pooled_blocks_of_all_sizes_count_toward_one_idle_memory_limit(monkeypatch):
     monkeypatch.setattr(pool, "MAX_IDLE_BYTES", 6 << 20)
     blocks = pool.Pool()
     for mebibytes in (3, 4, 2, 1):

@@ -34,7 +34,7 @@ def check_world_of_one(rank, n):
     dist.destroy_process_group()
 
 
-def test_results_and_state_are_those_of_a_world_of_one():
+def test_results_and_state_without_a_group_match_world_size_one():
     ranks.run(1, check_world_of_one, group=False, new=True)
 
 
@@ -48,12 +48,12 @@ def check_later_group(rank, n):
             pc.average()(3**rank)
 
 
-def test_a_later_group_is_used_and_its_end_is_an_error():
+def test_a_group_initialized_later_is_used_and_calls_after_its_destruction_raise():
     ranks.run(2, check_later_group, group=False, new=True)
 
 
 @pytest.mark.parametrize("name", ["WORLD_SIZE", "SLURM_NTASKS", "OMPI_COMM_WORLD_SIZE", "PMI_SIZE"])
-def test_one_of_several_ranks_needs_a_group(name, monkeypatch):
+def test_calls_without_a_group_raise_if_the_launcher_reports_several_ranks(name, monkeypatch):
     mean, model = pc.average(), torch.nn.Linear(1, 1)
     monkeypatch.setenv(name, "4")
     for call, *args in (

@@ -39,7 +39,7 @@ def find_free_port():
         return listener.getsockname()[1]
 
 
-def test_a_slow_link_is_not_silence_even_for_a_rank_behind_it(store, monkeypatch):
+def test_a_slow_transfer_does_not_time_out_even_for_a_rank_that_waits_indirectly(store, monkeypatch):
     monkeypatch.setenv(VARIABLE, "2")
     port, timeout = find_free_port(), 3.0
     with Relay(("127.0.0.1", port)) as relay:
@@ -56,7 +56,7 @@ def test_a_slow_link_is_not_silence_even_for_a_rank_behind_it(store, monkeypatch
         assert [call.result()[0].unique().tolist() for call in calls] == [[6.0]] * 3
 
 
-def test_a_rank_that_never_calls_times_out(store):
+def test_peers_time_out_if_a_rank_never_makes_the_call(store):
     groups = [make_peers(store, me, timeout=2.0) for me in "abc"]
     assert [call.result()[0].item() for call in [start_mean(group) for group in groups]] == [6.0] * 3
     errors = [call.exception() for call in [start_mean(group) for group in groups[:2]]]
@@ -74,7 +74,7 @@ def test_an_unreachable_member_is_named_with_its_address_and_port(store):
                 call.result()
 
 
-def test_strangers_do_not_keep_a_member_out(store):
+def test_unauthenticated_connections_do_not_block_a_valid_peer(store):
     port = find_free_port()
     first = start_mean(make_peers(store, "a", "ab", port=port, token="sesame"))
     store.wait(["test/ptcollect///2/1/contacts"])
@@ -103,7 +103,7 @@ def test_idle_connections_are_probed_four_times_per_timeout(store):
         ("[2001:db8::5]:41000", ("2001:db8::5", 41000)),
     ],
 )
-def test_advertised_addresses(text, parts):
+def test_advertised_addresses_are_split_into_host_and_port(text, parts):
     assert split_address(text, "advertise") == parts
 
 

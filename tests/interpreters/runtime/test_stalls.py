@@ -22,7 +22,10 @@ STORE_PATIENCE = timedelta(seconds=120)
 
 @contextmanager
 def release_on_log(rank, seconds, expected):
-    """Log waits of `seconds`. The first warning with `expected` in it releases the ranks in `hold_back`."""
+    """Make stalls of `seconds` log a warning, and yield the list of logged messages.
+
+    Rank 0's first warning that contains `expected` releases the ranks that wait in `hold_back`.
+    """
     messages, store = [], dist.group.WORLD.get_group_store()
 
     class Handler(logging.Handler):
@@ -43,7 +46,7 @@ def release_on_log(rank, seconds, expected):
 
 
 def hold_back(key="logged"):
-    """Wait without blocking the store, through which this rank's status is published."""
+    """Block until `key` is set. This polls, so that this rank can still publish its status through the store."""
     end = time.monotonic() + STORE_PATIENCE.total_seconds()
     while not dist.group.WORLD.get_group_store().check([key]):
         assert time.monotonic() < end
@@ -120,7 +123,7 @@ def test_the_store_is_not_used_while_calls_advance(monkeypatch):
     assert len(questions) == 1
 
 
-def test_stale_and_finished_ranks_are_told_apart():
+def test_the_stall_message_lists_lagging_ranks_but_not_finished_ones():
     others = {
         "rank 1": Status(7, "communicating", 40),
         "rank 2": Status(7, "between calls", 41),

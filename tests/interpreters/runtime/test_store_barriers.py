@@ -1,4 +1,4 @@
-"""A barrier opens only while all ranks are at it, and no rank leaves one that has opened."""
+"""Tests store-based barriers: one completes only while all ranks wait at it, and no rank can withdraw after that."""
 
 from concurrent.futures import ThreadPoolExecutor
 
@@ -13,7 +13,7 @@ def build_ranks(n):
     return [StoreBarriers(store, Axis(rank, n)) for rank in range(n)]
 
 
-def test_a_rank_that_has_left_does_not_count():
+def test_a_rank_that_has_withdrawn_does_not_count_toward_the_barrier():
     first, second, third = build_ranks(3)
     assert not first.arrive()
     assert second.has_waiters()
@@ -25,7 +25,7 @@ def test_a_rank_that_has_left_does_not_count():
     assert [each.arrivals for each in (first, second, third)] == [1, 1, 1]
 
 
-def test_ranks_that_leave_at_once_all_succeed():
+def test_concurrent_withdrawals_from_a_barrier_all_succeed():
     *waiters, late = build_ranks(9)
     with ThreadPoolExecutor(8) as pool:
         for _ in range(50):
@@ -34,7 +34,7 @@ def test_ranks_that_leave_at_once_all_succeed():
             assert not late.has_waiters()
 
 
-def test_either_the_barrier_opens_or_the_rank_leaves():
+def test_a_withdrawal_and_the_last_arrival_cannot_both_succeed():
     with ThreadPoolExecutor(2) as pool:
         for _ in range(200):
             first, second = build_ranks(2)
@@ -50,7 +50,7 @@ def test_the_store_does_not_grow_with_the_rounds():
     assert store.num_keys() == 1024
 
 
-def test_the_largest_value_wins():
+def test_concurrent_raise_value_calls_store_the_maximum():
     store = dist.HashStore()
     with ThreadPoolExecutor(4) as pool:
         list(pool.map(lambda value: raise_value(store, "key", value), [3, 40, 7, 0, 12]))

@@ -1,4 +1,4 @@
-"""The contract of `Transport`, as one table over all transports."""
+"""Runs the same checks of the `Transport` interface against every transport."""
 
 import os
 import threading
@@ -39,7 +39,10 @@ def connect(name, rank, n):
 
 
 def prepare_connection(name, rank, n):
-    """Connect to the store, which is no resource of the transport, and return the function that does the rest."""
+    """Connect to the store, and return a function that opens the transport.
+
+    The steps are separate so that the store's connection is not counted among the transport's resources.
+    """
     os.environ["PTCOLLECT_SHARED_MEMORY"] = str(int(name == "shared memory"))
     everyone, key = [f"member{each}" for each in range(n)], [time.monotonic_ns()]
     dist.broadcast_object_list(key)
@@ -164,7 +167,7 @@ def run_checks(rank, n, name, checks):
 
 @pytest.mark.parametrize("check", ANY_TRANSPORT + ON_THE_HOST, ids=lambda check: check.__name__)
 @pytest.mark.parametrize("name", HOST_TRANSPORTS)
-def test_a_host_transport_keeps_the_contract(name, check):
+def test_each_cpu_transport_satisfies_the_transport_contract(name, check):
     ranks.run(3, run_checks, {"name": name, "checks": [check]})
 
 
@@ -183,7 +186,7 @@ def check_resources(rank, n, name):
 
 @needs_proc
 @pytest.mark.parametrize("name", HOST_TRANSPORTS)
-def test_resources_are_in_proportion_and_end_with_the_transport(name):
+def test_threads_and_descriptors_are_bounded_and_released_on_close(name):
     ranks.run(3, check_resources, {"name": name}, new=True)  # an earlier transport would share its threads
 
 
@@ -197,11 +200,13 @@ def check_reset(rank, n, name):
             assert torch.equal(buffers[peer], draw_message(peer, rank, 5000))
 
     exchange_on_every_connection()
-    own, everyones = resources.list_connections(), [None] * n
-    dist.all_gather_object(everyones, list(own.values()))
+    own, connections_by_rank = resources.list_connections(), [None] * n
+    dist.all_gather_object(connections_by_rank, list(own.values()))
     if rank == 0:  # Unix sockets sort first: shared memory sends nothing over TCP
         shared = [
-            key for key, (family, here, there) in own.items() if here != there and (family, there, here) in everyones[1]
+            key
+            for key, (family, local, remote) in own.items()
+            if local != remote and (family, remote, local) in connections_by_rank[1]
         ]
         break_connection(min(shared, key=own.get))
     dist.barrier()
@@ -234,7 +239,7 @@ def test_a_first_all_reduce_fails_when_one_peer_has_closed(rank, n):
 
 
 @pytest.mark.skipif(DEVICE == "cpu", reason="needs a device")
-def test_a_stream_ordered_transport_keeps_the_contract():
+def test_the_nccl_transport_satisfies_the_transport_contract():
     run_on_device(3, run_checks, name="nccl", checks=ANY_TRANSPORT)
 
 

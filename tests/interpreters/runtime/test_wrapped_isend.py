@@ -1,4 +1,4 @@
-"""A profiler may wrap torch's point-to-point functions."""
+"""Tests that exchanges work when `dist.isend` and `dist.irecv` are wrapped, for example by a profiler."""
 
 import os
 from unittest import mock

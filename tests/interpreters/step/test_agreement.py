@@ -1,4 +1,4 @@
-"""What ranks bring to a call must agree; where it does not, all of them say the same."""
+"""Tests the consistency check: if the ranks' inputs or options differ, all ranks raise the same error."""
 
 from __future__ import annotations
 
@@ -14,28 +14,28 @@ from tests.support.ranks import on_ranks
 
 
 @on_ranks(2, 3, 4)
-def test_agreement_happens_as_often_as_asked(rank: int, n: int):
+def test_the_check_option_sets_how_often_the_consistency_check_runs(rank: int, n: int):
     tree = {"w": torch.full((4,), float(rank))}
     pipeline = pc.chain(pc.ring_reduce(), pc.scale(3.0))
     want = pc.simulate(pipeline, [{"w": torch.full((4,), float(r))} for r in range(n)]).trees[rank]
 
     group = new_group()
 
-    def agreed(**options: Any) -> bool:
+    def runs_check(**options: Any) -> bool:
         with pc.traffic() as sent:
             equal(pipeline(tree, group=group, **options), want, f"{options}")
         return sent.agreement_bytes > 0
 
-    assert [agreed(check="first") for _ in range(3)] == [True, False, False], 'check="first"'
-    assert [agreed(check="off") for _ in range(2)] == [False, False], 'check="off"'
-    assert [agreed() for _ in range(2)] == [True, True], "by default"
+    assert [runs_check(check="first") for _ in range(3)] == [True, False, False], 'check="first"'
+    assert [runs_check(check="off") for _ in range(2)] == [False, False], 'check="off"'
+    assert [runs_check() for _ in range(2)] == [True, True], "by default"
 
 
 @on_ranks(2, 3)
-def test_mismatches_are_told_to_all_ranks_and_harm_nothing(rank: int, n: int):
+def test_mismatches_raise_on_all_ranks_and_the_group_stays_usable(rank: int, n: int):
     group, last = new_group(), n - 1
-    odd = rank == last
-    told = ("rank 0", f"rank {last}")
+    is_outlier = rank == last
+    rank_names = ("rank 0", f"rank {last}")
 
     def tree(w: Tensor, **more: Tensor) -> dict[str, Any]:
         return {"a": torch.ones(2), "b": {"w": w}, **more}
@@ -47,37 +47,37 @@ def test_mismatches_are_told_to_all_ranks_and_harm_nothing(rank: int, n: int):
             (torch.ones(2, 3), torch.ones(3, 2), ("(2, 3)", "(3, 2)")),
             (torch.ones(3), torch.ones(3).double(), ("float32", "float64")),
         ):
-            with pytest.raises(pc.TreeMismatchError, match=all_of("'b.w'", *told, *shown)):
-                pipeline(tree(other if odd else one), group=group)
+            with pytest.raises(pc.TreeMismatchError, match=all_of("'b.w'", *rank_names, *shown)):
+                pipeline(tree(other if is_outlier else one), group=group)
         trace_work(n, group)
-    for _ in range(2):  # what did not fit has not been checked
-        with pytest.raises(pc.TreeMismatchError, match=all_of("'a'", *told, "(100,)", "(200,)")):
-            pc.ring_reduce()({"a": torch.ones(200 if odd else 100)}, check="first", group=group)
-    with pytest.raises(pc.TreeMismatchError, match=all_of("'extra'", *told, "no such leaf", "(7,)")):
-        RING(tree(torch.ones(1), **({"extra": torch.ones(7)} if odd else {})), group=group)
-    with pytest.raises(pc.TreeMismatchError, match=all_of("different pipelines", *told, repr(RING), repr(SYNC))):
-        (SYNC if odd else RING)(tree(torch.ones(1)), group=group)
+    for _ in range(2):  # a failed check does not count as the first check
+        with pytest.raises(pc.TreeMismatchError, match=all_of("'a'", *rank_names, "(100,)", "(200,)")):
+            pc.ring_reduce()({"a": torch.ones(200 if is_outlier else 100)}, check="first", group=group)
+    with pytest.raises(pc.TreeMismatchError, match=all_of("'extra'", *rank_names, "no such leaf", "(7,)")):
+        RING(tree(torch.ones(1), **({"extra": torch.ones(7)} if is_outlier else {})), group=group)
+    with pytest.raises(pc.TreeMismatchError, match=all_of("different pipelines", *rank_names, repr(RING), repr(SYNC))):
+        (SYNC if is_outlier else RING)(tree(torch.ones(1)), group=group)
     with pytest.raises(
-        pc.TreeMismatchError, match=all_of("different pipelines", *told, "ring_reduce()", 'ring_reduce(op="sum")')
+        pc.TreeMismatchError, match=all_of("different pipelines", *rank_names, "ring_reduce()", 'ring_reduce(op="sum")')
     ):
-        pc.ring_reduce(op="sum" if odd else "mean")(tree(torch.ones(1)), group=group)
-    with pytest.raises(pc.TreeMismatchError, match=all_of("missing", *told, "zeros", "error")):
-        RING(tree(torch.ones(1)), missing="zeros" if odd else "error", group=group)
-    with pytest.raises(pc.TreeMismatchError, match=all_of("weight", *told)):
-        RING(tree(torch.ones(1)), weight=1.0 if odd else None, group=group)
-    with pytest.raises(pc.TreeMismatchError, match=all_of("check", *told, "first", "every_step")):
-        RING(tree(torch.ones(1)), check="first" if odd else "every_step", group=group)
-    assert RING(tree(torch.ones(1)), donate=odd, group=group)["a"].tolist() == [1.0, 1.0], "donate may differ"
-    swapped = {"b": torch.ones(1), "a": torch.ones(2)} if odd else {"a": torch.ones(2), "b": torch.ones(1)}
+        pc.ring_reduce(op="sum" if is_outlier else "mean")(tree(torch.ones(1)), group=group)
+    with pytest.raises(pc.TreeMismatchError, match=all_of("missing", *rank_names, "zeros", "error")):
+        RING(tree(torch.ones(1)), missing="zeros" if is_outlier else "error", group=group)
+    with pytest.raises(pc.TreeMismatchError, match=all_of("weight", *rank_names)):
+        RING(tree(torch.ones(1)), weight=1.0 if is_outlier else None, group=group)
+    with pytest.raises(pc.TreeMismatchError, match=all_of("check", *rank_names, "first", "every_step")):
+        RING(tree(torch.ones(1)), check="first" if is_outlier else "every_step", group=group)
+    assert RING(tree(torch.ones(1)), donate=is_outlier, group=group)["a"].tolist() == [1.0, 1.0], "donate may differ"
+    swapped = {"b": torch.ones(1), "a": torch.ones(2)} if is_outlier else {"a": torch.ones(2), "b": torch.ones(1)}
     assert RING(swapped, group=group)["a"].tolist() == [1.0, 1.0], "keys in another order"
-    pending = RING.start(tree(torch.ones(5 if odd else 3)), group=group)
-    with pytest.raises(pc.TreeMismatchError, match=all_of("'b.w'", *told, "(5,)", "(3,)")):
+    pending = RING.start(tree(torch.ones(5 if is_outlier else 3)), group=group)
+    with pytest.raises(pc.TreeMismatchError, match=all_of("'b.w'", *rank_names, "(5,)", "(3,)")):
         pending.wait()
     trace_work(n, group)
 
 
 @on_ranks(2, 3, 4)
-def test_small_messages_equal_the_simulators(rank: int, n: int):
+def test_auto_reduce_on_small_tensors_matches_the_simulator_and_detects_mismatches(rank: int, n: int):
     group, last, auto = new_group(), n - 1, pc.auto_reduce()
 
     def tree(numel: int, by: int = rank) -> dict[str, Tensor]:
@@ -105,14 +105,14 @@ def test_small_messages_equal_the_simulators(rank: int, n: int):
 
 
 @on_ranks(2, 3, 4)
-def test_a_mismatch_at_step_3_is_an_error_at_step_3(rank: int, n: int):
-    # It corrupted the next collective: pytorch#174844.
+def test_a_mismatch_in_a_later_step_raises_in_that_step(rank: int, n: int):
+    # In torch, such a mismatch corrupted the next collective: pytorch#174844.
     group = new_group()
     pipeline = pc.chain(pc.error_feedback(), pc.compress("bf16"), pc.ring_reduce())
     state = pipeline.init({"w": torch.ones(3)})
     for _ in range(3):
         tree, state = pipeline.update({"w": torch.ones(3)}, state, group=group)
-    # Rank 0 sees by its state that the leaf is another one, and all hear of it.
+    # Rank 0 detects that the leaf does not match its state, and the error propagates to all ranks.
     with pytest.raises(pc.PeerLostError if rank else pc.PipelineError, match=all_of("'w'", "(3,)", "(4,)")):
         pipeline.update({"w": torch.ones(4 if rank == 0 else 3)}, state, group=group)
     tree, state = pipeline.update({"w": torch.ones(3)}, state, group=group)
@@ -124,7 +124,7 @@ def test_a_mismatch_at_step_3_is_an_error_at_step_3(rank: int, n: int):
 
 
 @on_ranks(2, 3, 4)
-def test_a_dtype_without_a_mean_is_an_error_before_traffic(rank: int, n: int):
+def test_averaging_a_bool_tensor_raises_before_any_payload_is_sent(rank: int, n: int):
     group, complaints = new_group(), list[str]()
     for pipeline in (RING, SYNC, pc.all_reduce(), pc.gather_avg()):  # broadcast takes no mean
         with complaining(complaints):
@@ -136,7 +136,7 @@ def test_a_dtype_without_a_mean_is_an_error_before_traffic(rank: int, n: int):
 
 
 @on_ranks(2, 3, 4)
-def test_native_mismatches_are_told_to_all_ranks(rank: int, n: int):
+def test_shape_mismatches_in_native_all_reduce_raise_on_all_ranks(rank: int, n: int):
     # gloo's own all_reduce aborts the process where sizes differ.
     group = new_group()
     for pipeline in (pc.all_reduce(), pc.chain(pc.bucketize(), pc.compress("bf16"), pc.all_reduce())):

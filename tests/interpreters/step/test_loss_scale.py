@@ -69,7 +69,7 @@ def compare_with_unscaled_loss(pipeline, n, dtype=torch.float32, **cluster):
 @pytest.mark.filterwarnings("ignore:skip_nonfinite")  # in the run without a loss scale
 @pytest.mark.parametrize("cluster", CLUSTERS)
 @pytest.mark.parametrize("text", WITHOUT_FP16)
-def test_results_and_state_are_those_of_the_unscaled_loss(text, cluster):
+def test_results_and_state_match_a_run_without_loss_scaling(text, cluster):
     n, options = CLUSTERS[cluster]
     compare_with_unscaled_loss(pc.parse(text), n, **options)
 
@@ -86,7 +86,7 @@ def test_residuals_of_other_dtypes_are_unscaled(dtype):
 
 @pytest.mark.parametrize("cluster", CLUSTERS)
 @pytest.mark.parametrize("text", WITH_FP16)
-def test_fp16_payloads_do_not_depend_on_whether_gradients_are_divided(text, cluster):
+def test_fp16_results_are_the_same_whether_or_not_gradients_are_unscaled_first(text, cluster):
     (n, options), pipeline, states = CLUSTERS[cluster], pc.parse(text), None
     divided = pc.chain(pc.stateless(lambda tree: tree), pipeline)
     for step, scale in enumerate(SCALES):
@@ -106,7 +106,7 @@ def test_a_scale_below_one_cannot_put_infinity_into_the_state():
 
 @pytest.mark.parametrize("donate", [False, True])
 @pytest.mark.parametrize("name", ["mixed", "strided", "expanded", "complex", "narrow", "empties"])
-def test_dividing_preserves_values_dtypes_and_strides(name, donate):
+def test_unscaling_preserves_values_dtypes_and_strides(name, donate):
     tree, expected = make(name, 0), make(name, 0)
     result = pc.scale(1.0)(tree, loss_scale=4.0, donate=donate)
     assert donate or oracle.same_bits(tree, expected)
@@ -184,7 +184,7 @@ def test_a_result_that_a_custom_stage_keeps_stays_unscaled():
         ("chain(average(), clip_by_global_norm(1.0))", 1),
     ],
 )
-def test_a_function_is_called_only_if_the_pipeline_needs_its_value(text, reads, dtype):
+def test_a_loss_scale_callable_is_called_only_if_the_pipeline_needs_its_value(text, reads, dtype):
     pipeline, trees, get_scale = pc.parse(text), make_gradients(2, 0, dtype), mock.Mock(return_value=48.0)
     run, expected = (pc.simulate(pipeline, trees, loss_scale=scale) for scale in (get_scale, 48.0))
     assert get_scale.call_count == reads * len(trees)
@@ -192,7 +192,7 @@ def test_a_function_is_called_only_if_the_pipeline_needs_its_value(text, reads, 
 
 
 @pytest.mark.parametrize("enabled", [True, False])
-def test_a_grad_scaler_stands_for_its_current_scale(enabled):
+def test_a_grad_scaler_passed_as_loss_scale_supplies_its_current_scale(enabled):
     scaler = torch.amp.GradScaler("cpu", init_scale=8.0, growth_interval=1, enabled=enabled)
     model = torch.nn.Linear(1, 1, bias=False)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.0)
@@ -205,7 +205,7 @@ def test_a_grad_scaler_stands_for_its_current_scale(enabled):
         scaler.update()
 
 
-def test_a_graph_does_not_freeze_a_grad_scaler():
+def test_a_grad_scaler_in_a_fullgraph_compile_raises():
     clip, scaler = pc.clip_by_value(2.0), torch.amp.GradScaler("cpu", init_scale=8.0)
     call = torch.compile(lambda x: clip(x, loss_scale=scaler), backend="eager", fullgraph=True)
     with pytest.raises(pc.PipelineError, match="a graph cannot read a GradScaler"):
@@ -214,11 +214,11 @@ def test_a_graph_does_not_freeze_a_grad_scaler():
 
 @pytest.mark.parametrize("function", [pc.simulate, pc.sync_fsdp, pc.as_ddp_hook])
 def test_the_type_hint_can_be_evaluated(function):
-    """LightningCLI and other parsers do that."""
+    """LightningCLI and other argument parsers evaluate the type hint of `loss_scale` at run time."""
     assert torch.amp.GradScaler in typing.get_args(typing.get_type_hints(function)["loss_scale"])
 
 
-def test_attach_never_calls_a_function_whose_scale_is_not_needed():
+def test_attach_never_calls_a_loss_scale_callable_that_is_not_needed():
     model, read_scale = torch.nn.Linear(1, 1, bias=False), mock.Mock(return_value=4.0)
     handle = pc.attach("dense", model, loss_scale=read_scale)
     (4 * model(torch.tensor([3.0]))).backward()

@@ -1,4 +1,4 @@
-"""`metrics`: what a logger is told, whatever way gradients are synchronised."""
+"""Tests the values that `pc.metrics` reports under a custom loop, the DDP hook and `overlap`."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ def norm(leaves: list[Tensor]) -> float:
 
 
 @on_ranks(2, way=(Loop, Hook, Overlap), scaled=(False, True))
-def test_every_way_tells_the_same(rank: int, n: int, way: type[Hook], scaled: bool):
+def test_metrics_are_correct_under_every_gradient_adapter(rank: int, n: int, way: type[Hook], scaled: bool):
     torch.manual_seed(0)
     scale = 1024.0 if scaled else 1.0
     model = nn.Linear(6, 300)
-    synchronised = way(SYNC)
-    net = synchronised.begin(model, limit=1e-3, scale=(lambda: scale) if scaled else None)
+    adapter = way(SYNC)
+    net = adapter.begin(model, limit=1e-3, scale=(lambda: scale) if scaled else None)
     pc.metrics()
     for step in range(5):
         x = torch.randn(4, 6, generator=torch.Generator().manual_seed(2 * step + rank))
@@ -33,24 +33,24 @@ def test_every_way_tells_the_same(rank: int, n: int, way: type[Hook], scaled: bo
         model.zero_grad()
         with pc.traffic() as sent:
             (net(x).square().mean() * scale).backward()
-            synchronised.finish()
-        told = pc.metrics(synchronised.state())
-        assert told["bytes"] == sent.bytes > 0
-        assert told["skipped"] == (step == 3)
-        assert told["seconds_waited"] > 0
-        residual = synchronised.state()["error_feedback"]["residual"]
-        assert told["owed_norm"] == pytest.approx(norm(list(residual.values())))
-        assert told["owed_norm"] > 0
-        assert set(told) == {"bytes", "seconds_waited", "skipped", "owed_norm", "grad_norm"}
+            adapter.finish()
+        metrics = pc.metrics(adapter.state())
+        assert metrics["bytes"] == sent.bytes > 0
+        assert metrics["skipped"] == (step == 3)
+        assert metrics["seconds_waited"] > 0
+        residual = adapter.state()["error_feedback"]["residual"]
+        assert metrics["owed_norm"] == pytest.approx(norm(list(residual.values())))
+        assert metrics["owed_norm"] > 0
+        assert set(metrics) == {"bytes", "seconds_waited", "skipped", "owed_norm", "grad_norm"}
         if step == 3:
-            assert told["grad_norm"] != told["grad_norm"], "NaN"
+            assert metrics["grad_norm"] != metrics["grad_norm"], "NaN"
             continue
         mean = local_gradients(model, x)
         for grad in mean:
             dist.all_reduce(grad)
-        assert told["grad_norm"] == pytest.approx(norm(mean) / n, rel=0.02)  # int8
-    nothing = pc.metrics()
-    assert {name: nothing[name] for name in ("bytes", "seconds_waited", "skipped", "owed_norm")} == dict.fromkeys(
+        assert metrics["grad_norm"] == pytest.approx(norm(mean) / n, rel=0.02)  # int8
+    cleared = pc.metrics()
+    assert {name: cleared[name] for name in ("bytes", "seconds_waited", "skipped", "owed_norm")} == dict.fromkeys(
         ("bytes", "seconds_waited", "skipped", "owed_norm"), 0.0
     )
 
@@ -59,7 +59,7 @@ def local_gradients(model: nn.Module, x: Tensor) -> list[Tensor]:
     return list(torch.autograd.grad(model(x).square().mean(), list(model.parameters())))
 
 
-def test_a_handle_is_no_state():
+def test_metrics_rejects_an_argument_that_is_not_a_pipeline_state():
     with pytest.raises(TypeError, match=r"expected a pipeline's state, such as hook.state, got object"):
         pc.metrics(object())  # type: ignore[arg-type]
 

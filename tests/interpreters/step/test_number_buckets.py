@@ -1,4 +1,4 @@
-"""Python numbers share their messages. The oracle is one call for each number."""
+"""Tests that the Python scalars of a tree are sent in one bucket, with the results of one call per scalar."""
 
 import math
 import random
@@ -21,7 +21,7 @@ def make_numbers(rank):
 
 @pytest.mark.parametrize("nodes", [[0, 0], [0] * 5, [0, 0, 0, 1, 1, 1, 1], [0, 1, 2, 3, 4, 5, 5]], ids=str)
 @pytest.mark.parametrize("reducer", FIXED_ORDER + VARYING_ORDER, ids=repr)
-def test_results_are_those_of_separate_calls(reducer, nodes):
+def test_bucketed_scalars_give_the_same_results_as_separate_calls(reducer, nodes):
     trees = [make_numbers(rank) for rank in range(len(nodes))]
     together = pc.simulate(reducer, trees, nodes=nodes)
     separate = [pc.simulate(reducer, column, nodes=nodes) for column in zip(*trees, strict=True)]
@@ -31,14 +31,14 @@ def test_results_are_those_of_separate_calls(reducer, nodes):
     assert max(together.rounds) == max(separate[0].rounds)
 
 
-def test_a_reducer_that_sees_whole_buckets_still_gets_each_number_alone():
+def test_a_non_elementwise_reducer_gets_each_scalar_separately():
     trees = [[1.0, 100.0], [2.0, 1.0], [90.0, 2.0]]
     expected = [pc.simulate(pc.capped_avg(), column).trees[0] for column in zip(*trees, strict=True)]
     assert pc.simulate(pc.capped_avg(), trees).trees[0] == expected
 
 
 @on_ranks(3)
-def test_numbers_beside_tensors_have_the_traffic_of_simulate(rank, n):
+def test_traffic_for_scalars_mixed_with_tensors_matches_simulate(rank, n):
     trees = [[torch.full((3,), 3.0 * each), *(3 * each * index for index in range(10))] for each in range(n)]
     for reducer, factor in ((pc.average(), 3), (pc.ring_reduce("sum"), 9)):
         with pc.traffic() as sent:

@@ -28,7 +28,7 @@ def test_results_can_be_changed_in_place(rank, n, name):
 
 
 @on_ranks(1, 3)
-def test_a_rank_puts_its_own_features_into_the_gathered_rows(rank, n):
+def test_assigning_local_features_into_gathered_rows_keeps_their_gradient(rank, n):
     features = torch.tensor([1.0 + rank, 2.0], requires_grad=True)
     rows = pc.all_gather(features.detach())
     rows[rank] = features
@@ -37,14 +37,14 @@ def test_a_rank_puts_its_own_features_into_the_gathered_rows(rank, n):
 
 
 @on_ranks(2, name=["buckets", "bf16", "started", "traced"])
-def test_only_a_scalar_is_copied_out_of_its_bucket(rank, n, name):
+def test_scalar_results_are_copies_and_other_results_are_views_of_the_bucket(rank, n, name):
     *grads, loss = CALLS[name]([torch.ones(500), torch.ones(500), torch.tensor(3.0**rank)])
     assert (loss.item(), loss.untyped_storage().nbytes()) == (2, 4)
     assert len({grad.untyped_storage().data_ptr() for grad in grads}) == 1
 
 
 @on_ranks(2)
-def test_donated_views_and_scalars_stay_where_they_are(rank, n):
+def test_donated_views_and_scalars_are_reduced_in_place(rank, n):
     flat = torch.full((5,), 3.0**rank)
     for result in BUCKETS([flat[0], flat[1:]], donate=True):
         result.add_(1)

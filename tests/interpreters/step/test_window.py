@@ -1,4 +1,4 @@
-"""The window: how many buckets are in flight, and that all ranks have the same."""
+"""Tests the window that limits the bytes in flight, and that all ranks choose the same window."""
 
 from unittest import mock
 
@@ -17,7 +17,7 @@ running = []
 
 @pc.reducer
 async def count_running(x, comm):
-    """Swap with the neighbours, and record on rank 0 how many leaves do so at a time."""
+    """Exchange `x` with the ring neighbors, and record on rank 0 how many leaves are in flight at once."""
     if comm.rank == 0:
         running.append(running[-1] + 1)
     right, left = (comm.rank + 1) % comm.size, (comm.rank - 1) % comm.size
@@ -46,19 +46,19 @@ def test_the_window_bounds_the_bytes_in_flight(link, n, leaf_bytes, expected):
 
 
 @pytest.mark.parametrize("every_rank", [True, False])
-def test_small_leaves_share_their_round_trips(every_rank):
+def test_small_tensors_are_sent_concurrently_so_their_latencies_overlap(every_rank):
     shapes = {f"w{i}": (64,) for i in range(200)}
     cost = pc.plan(pc.ring_reduce(), shapes, world=4, link=FAR, check="off", every_rank=every_rank)
     assert cost.seconds == pytest.approx(6 * 0.1, rel=0.01)
 
 
-def test_a_diloco_round_between_sites_takes_little_more_than_its_bytes():
+def test_a_diloco_outer_step_on_a_high_latency_link_is_bandwidth_bound():
     cost = pc.plan(pc.recipes.diloco(1), "350M", world=8, link=FAR, every_rank=False)
     bytes_seconds = 2 * 7 / 8 * 350e6 / 125e6
     assert bytes_seconds < cost.seconds < 1.4 * bytes_seconds
 
 
-def test_the_window_changes_no_bits():
+def test_the_window_size_does_not_change_the_results():
     pipeline = pc.chain(pc.bucketize("1KiB"), pc.compress("int8"), pc.ring_reduce())
     generator = torch.Generator().manual_seed(0)
     trees = [[torch.randn(256, generator=generator) for _ in range(80)] for _ in range(3)]
@@ -72,7 +72,7 @@ async def read_window(x, comm):
 
 
 @on_ranks(4, axis=("node", "local"))
-def test_one_long_link_gives_a_whole_mesh_the_same_window_in_its_first_call(rank, n, axis):
+def test_one_high_latency_link_sets_the_window_of_the_whole_mesh_in_the_first_call(rank, n, axis):
     mesh, connect_host = init_device_mesh("cpu", (2, 2), mesh_dim_names=("node", "local")), choice.connect_host
 
     def connect(members, *arguments):
