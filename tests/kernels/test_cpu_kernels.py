@@ -1,4 +1,4 @@
-"""The C kernels give the bytes of the eager code, and never touch memory that they were not given."""
+"""Tests that the C kernels match the eager PyTorch code bitwise, and never access memory out of bounds."""
 
 import contextlib
 
@@ -71,20 +71,20 @@ def test_the_kernels_are_loaded_and_can_be_turned_off():
 @pytest.mark.parametrize("name", CODECS)
 @seeded(40)
 @given(data=st.data())
-def test_a_hop_gives_the_eager_bytes(name, data):
+def test_the_fused_codec_kernel_matches_eager_bitwise(name, data):
     assert_matches_eager(data.draw(cases(CODECS[name])), try_hop)
 
 
 @pytest.mark.skipif(torch.backends.cpu.get_cpu_capability() == "DEFAULT", reason="torch rounds subnormals twice here")
 @seeded(100)
 @given(cases(st.just(GatheringCast(torch.float32))))
-def test_a_dense_hop_gives_the_eager_bytes(case):
+def test_the_fused_float32_kernel_matches_eager_bitwise(case):
     assert_matches_eager(case, try_hop)
 
 
 @seeded(150)
 @given(cases(st.one_of(*CODECS.values(), TOPK)), st.sampled_from([1.0, -0.5, 1 / 3]))
-def test_accumulate_gives_the_eager_bytes(case, alpha):
+def test_accumulate_matches_eager_bitwise(case, alpha):
     packet = case.codec.encode(draw_values(case.kind, case.numel, case.seed), KEY)
     fused, eager = (draw_values(case.kind, case.numel, case.seed + 1) for _ in range(2))
     case.codec.accumulate(packet, fused, case.keep, alpha)
@@ -95,7 +95,7 @@ def test_accumulate_gives_the_eager_bytes(case, alpha):
 
 @seeded(150)
 @given(TOPK, st.integers(1, 13000), st.sampled_from(KINDS), st.integers(0, 1000))
-def test_chunked_topk_gives_the_eager_bytes(codec, numel, kind, seed):
+def test_chunked_topk_matches_eager_bitwise(codec, numel, kind, seed):
     x = draw_values(kind, numel + 1, seed)[1:]
     part = codec.parts(numel)[0]
     assert try_select(x[: part.rows * part.width], part) is not None
@@ -121,7 +121,7 @@ def test_casts_round_like_torch_around_every_16_bit_float(codec):
 
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("codec", [codecs.int2(), codecs.fp4(), codecs.fp4("e3m0")], ids=repr)
-def test_default_blocks_with_bfloat16_scales_give_the_eager_bytes(codec, kind):
+def test_default_blocks_with_bfloat16_scales_match_eager_bitwise(codec, kind):
     assert_matches_eager(Case(codec, 5001, kind, cuts=(700,)), try_hop)
 
 
@@ -151,12 +151,12 @@ def test_int2_sums_in_the_eager_order():
     [codecs.int8(), codecs.int4(37), codecs.sign(), codecs.int2(), codecs.fp4(block=37), codecs.fp16()],
     ids=repr,
 )
-def test_threads_and_several_groups_give_the_same_bytes(codec):
+def test_multithreaded_kernels_on_large_inputs_match_eager_bitwise(codec):
     assert_matches_eager(Case(codec, 3 * 2**19 + 1235, cuts=(5, 2**19, 2**20 + 3)), try_hop)
 
 
 @pytest.mark.usefixtures("_three_threads")
-def test_threads_select_the_same_elements():
+def test_multithreaded_topk_selects_the_same_elements_as_eager():
     codec, x = codecs.topk(1 / 64, chunk=4096), draw_values("normal", 3 * 2**19 + 77, 0)
     with kernels_off():
         eager = codec.decode(codec.encode(x, KEY), len(x), x.dtype)
@@ -180,7 +180,7 @@ def test_a_packet_of_the_wrong_size_is_an_error(codec, excess, mode):
 
 @either_way
 @pytest.mark.parametrize("name", ["carried", "residual", "out"])
-def test_a_short_row_is_an_error(name, mode):
+def test_an_operand_with_too_few_elements_raises(name, mode):
     with mode(), pytest.raises(ValueError, match=rf"Hop\({name}=...\): expected 9 elements, got 8"):
         codecs.int8().hop(Hop(Row.over(torch.ones(9)), **{name: Row.over(torch.ones(8))}), KEY)
 
@@ -220,7 +220,7 @@ def test_a_damaged_topk_packet_decodes_or_fails_as_in_eager(codec, numel, positi
     ],
     ids=["strided", "expanded", "float16", "meta", "mixed", "negated"],
 )
-def test_other_memory_is_never_passed_to_a_kernel(tensors):
+def test_unsupported_layouts_dtypes_and_devices_are_never_passed_to_a_kernel(tensors):
     codec, odd, plain = codecs.int8(), Row(Segments(tensors), 0, 4), Row.over(torch.ones(4))
     assert try_hop(codec, Hop(odd)) is None
     assert try_hop(codec, Hop(plain, out=odd)) is None
