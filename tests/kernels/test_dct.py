@@ -1,4 +1,4 @@
-"""The kernel for the cosine transform of tiles gives the bits of the eager code."""
+"""Test that the kernel for the cosine transform of tiles is bitwise identical to the eager code."""
 
 import pytest
 import torch
@@ -26,7 +26,7 @@ def transform_eagerly(tiles, inverse):
 
 @seeded(100)
 @given(SHAPES, st.sampled_from(KINDS), st.booleans())
-def test_tiles_have_the_eager_bits(shape, kind, inverse):
+def test_fused_dct_matches_eager_bitwise(shape, kind, inverse):
     tiles = draw_values(kind, torch.Size(shape).numel(), sum(shape)).view(shape)
     before = tiles.clone()
     fused = try_dct(tiles, _round_cosines, inverse=inverse)
@@ -35,13 +35,13 @@ def test_tiles_have_the_eager_bits(shape, kind, inverse):
 
 @pytest.mark.parametrize("inverse", [False, True])
 @pytest.mark.parametrize("shape", [(11, 13, 64, 64), (61, 59, 3, 50)])
-def test_threads_do_not_change_the_bits(shape, inverse, monkeypatch):
+def test_multithreaded_dct_matches_eager_bitwise(shape, inverse, monkeypatch):
     monkeypatch.setattr(torch, "get_num_threads", lambda: 3)
     tiles = draw_values("normal", torch.Size(shape).numel(), 0).view(shape)
     assert_same_bits([try_dct(tiles, _round_cosines, inverse=inverse).flatten()], [transform_eagerly(tiles, inverse)])
 
 
-def test_a_basis_without_symmetry_is_not_folded():
+def test_kernel_matches_the_matrix_product_for_an_asymmetric_basis():
     matrix = draw_values("normal", 32 * 32, 0).view(32, 32).double()
     tiles = draw_values("normal", 32 * 32, 1).view(1, 1, 32, 32)
     fused = try_dct(tiles, lambda _: round_matrix(matrix), inverse=True)
@@ -49,5 +49,5 @@ def test_a_basis_without_symmetry_is_not_folded():
 
 
 @pytest.mark.parametrize("kind", [{"dtype": torch.float64}, {"device": "meta"}])
-def test_other_tensors_are_left_to_the_eager_code(kind):
+def test_float64_and_meta_tensors_fall_back_to_eager(kind):
     assert try_dct(torch.ones(1, 1, 4, 4, **kind), _round_cosines, inverse=False) is None

@@ -1,4 +1,4 @@
-"""The kernels for error feedback around gossip give the bits of the eager code."""
+"""Test that the kernels for error feedback around gossip are bitwise identical to the eager code."""
 
 import pytest
 import torch
@@ -16,7 +16,7 @@ def _enable_kernels(monkeypatch):
 
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
-def test_a_step_has_the_eager_bits(kind, dtype, monkeypatch):
+def test_fused_estimate_update_matches_eager_bitwise(kind, dtype, monkeypatch):
     monkeypatch.setattr(torch, "get_num_threads", lambda: 3)
     x, estimate, *wide = (draw_values(kind, 600_001, seed) for seed in range(5))
     x, wide = x.to(dtype), [each.double() / 3 for each in wide]
@@ -27,7 +27,7 @@ def test_a_step_has_the_eager_bits(kind, dtype, monkeypatch):
     assert_same_bits([result.to(dtype), *state], [eager_result.to(dtype), *eager_state])
 
 
-def test_other_operands_are_left_to_the_eager_code():
+def test_mismatched_or_float64_operands_fall_back_to_eager():
     x = torch.ones(20_000)
     assert try_subtract(x, x[1:]) is None
     assert try_subtract(x, x.double()) is None
@@ -35,7 +35,7 @@ def test_other_operands_are_left_to_the_eager_code():
 
 
 @pytest.mark.parametrize("recipe", [pc.recipes.choco, pc.recipes.demo])
-def test_a_recipe_has_the_eager_results_and_state(recipe):
+def test_recipe_results_and_state_match_eager_bitwise(recipe):
     def draw_tree(seed):
         x = draw_values("normal", 192 * 256, seed).view(192, 256)
         strided = x.view(16, 12, 16, 16).contiguous(memory_format=torch.channels_last)

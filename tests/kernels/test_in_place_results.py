@@ -1,4 +1,4 @@
-"""Results are written where they belong: in channels_last, in bfloat16, and over gradients after the call has ended."""
+"""Test writing results in place: in channels_last, in bfloat16, and into gradients after the call has ended."""
 
 import contextlib
 import copy
@@ -34,7 +34,7 @@ def draw_tensors(shapes, seed, dtype=torch.float32, kind="normal"):
 
 @seeded(100)
 @given(st.lists(SHAPES, min_size=1, max_size=3), st.sampled_from([torch.float32, torch.bfloat16]), st.data())
-def test_a_hop_in_channels_last_equals_one_in_row_major_order(shapes, dtype, data):
+def test_codec_result_in_channels_last_equals_row_major_result(shapes, dtype, data):
     plain = draw_tensors(shapes, 0, dtype)
     start = data.draw(st.integers(0, sum(map(torch.numel, plain)) - 1))
     codec, outcomes = data.draw(st.sampled_from([pc.codecs.int8(), pc.codecs.int4(1000), pc.codecs.fp16()])), []
@@ -49,13 +49,13 @@ def test_a_hop_in_channels_last_equals_one_in_row_major_order(shapes, dtype, dat
 
 
 @pytest.mark.parametrize("place", ["new", "over x"])
-def test_a_hop_that_writes_past_the_caches_gives_the_eager_bytes(place):
+def test_large_encode_with_cache_bypassing_stores_matches_eager_bitwise(place):
     case = Case(pc.codecs.int8(), (1 << 19) + 77, cuts=(1001, 300_002), offset=3, residual=place, out=place)
     assert_matches_eager(case, try_hop)
 
 
 @by_pairs(reducer=REDUCERS, codec=[None, "int8", "topk"], dtype=[torch.float32, torch.bfloat16])
-def test_strides_change_no_bit_and_are_kept(reducer, codec, dtype):
+def test_channels_last_inputs_give_identical_results_and_keep_their_strides(reducer, codec, dtype):
     pipeline = pc.chain(pc.bucketize(), *([pc.error_feedback(), pc.compress(codec)] if codec else []), reducer)
     plain = [draw_tensors([(200, 150, 3, 3), (7,), (4, 5, 2, 2, 3)], 10 * rank, dtype) for rank in range(3)]
     strided = [list(map(to_channels_last, tree)) for tree in plain]
@@ -90,7 +90,7 @@ def build_model(kind):
 @on_ranks(
     2, 3, entry=("attach", "unused", "sync_grads"), kind=in_turn(["channels_last", "bfloat16"]), name=("dense", "int8")
 )
-def test_results_go_straight_into_the_gradients(rank, n, entry, kind, name):
+def test_results_are_written_into_the_gradients_without_a_bucket_copy(rank, n, entry, kind, name):
     pipeline, model, reference = pc.parse(name), build_model(kind), build_model(kind)
     wrapped = nn.parallel.DistributedDataParallel(model, find_unused_parameters=True) if entry == "unused" else model
     handle = None if entry == "sync_grads" else pc.attach(pipeline, wrapped)
@@ -119,7 +119,7 @@ def test_results_go_straight_into_the_gradients(rank, n, entry, kind, name):
 
 
 @on_ranks(2)
-def test_a_skipped_step_writes_no_pending_result(rank, n):
+def test_nan_on_one_rank_leaves_all_gradients_nan_despite_deferred_writes(rank, n):
     params = {name: nn.Parameter(torch.zeros(600)) for name in "ab"}
     for name, param in params.items():
         param.grad = torch.full((600,), torch.nan if (name, rank) == ("a", 1) else 1.0)
@@ -129,7 +129,7 @@ def test_a_skipped_step_writes_no_pending_result(rank, n):
 
 
 @on_ranks(2)
-def test_a_call_that_is_repeated_writes_only_its_second_result(rank, n):
+def test_gradients_are_correct_when_the_used_parameters_change_between_steps(rank, n):
     model = nn.ParameterDict({name: torch.zeros(600) for name in "abc"})
     pc.attach(pc.chain(pc.compress("bf16"), pc.ring_reduce()), model)
     for used in ("abc", "ab", "abc"):  # each step starts with the leaves of the step before
@@ -140,7 +140,7 @@ def test_a_call_that_is_repeated_writes_only_its_second_result(rank, n):
 
 
 @on_ranks(2, name=("dense", "int8"))
-def test_pure_results_reuse_memory_once_they_are_freed(rank, n, name):
+def test_out_of_place_results_are_pooled_and_not_reused_while_alive(rank, n, name):
     pipeline, x = pc.parse(name), torch.full((9_000_000,), float(rank))  # beyond what malloc would reuse
     state = pipeline.init(x)
     first, _ = pipeline.update(x, state)
@@ -150,7 +150,7 @@ def test_pure_results_reuse_memory_once_they_are_freed(rank, n, name):
 
 
 @pytest.mark.parametrize("name", ["diloco", "streaming_diloco", "noloco", "sparse_loco", "choco", "demo"])
-def test_recipes_give_the_eager_bits_in_channels_last(name):
+def test_recipes_match_eager_bitwise_in_channels_last(name):
     pipeline, outcomes = (
         getattr(pc.recipes, name)(*{"choco": (), "demo": (), "streaming_diloco": (6,)}.get(name, (1,))),
         [],
@@ -181,14 +181,14 @@ class Viewing(pc.Codec):
 
 
 @pytest.mark.parametrize("reducer", REDUCERS, ids=repr)
-def test_a_custom_packet_may_be_a_view_of_the_leaf(reducer):
+def test_custom_codec_may_return_a_view_of_its_input(reducer):
     run = pc.simulate(pc.chain(pc.compress(Viewing()), reducer), [torch.full((6,), value) for value in (1.0, 2.0, 6.0)])
     assert [tree.tolist() for tree in run.trees] == [[3.0] * 6] * 3
 
 
 @pytest.mark.parametrize("op", ["mean", "sum"])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
-def test_shards_that_are_compressed_only_between_nodes_give_the_eager_bits(dtype, op):
+def test_shard_with_inter_node_compression_matches_eager_bitwise(dtype, op):
     stages = (
         pc.error_feedback(),
         pc.bucketize(),

@@ -1,4 +1,4 @@
-"""The kernel for top-k of a whole tensor selects what a stable sort does."""
+"""Test that the kernel for top-k of a whole tensor selects the same elements as a stable sort."""
 
 import pytest
 import torch
@@ -22,12 +22,12 @@ def assert_matches_sort(x, k):
 
 @seeded(200)
 @given(st.sampled_from(KINDS), st.integers(1, 100) | st.integers(8000, 60000), st.floats(0, 1), st.sampled_from(DTYPES))
-def test_the_largest_are_those_of_a_stable_sort(kind, numel, ratio, dtype):
+def test_topk_indices_match_a_stable_sort(kind, numel, ratio, dtype):
     assert_matches_sort(draw_values(kind, numel, numel).to(dtype), max(1, int(ratio * numel)))
 
 
 @pytest.mark.parametrize("dtype", DTYPES)
-def test_a_misleading_sample_changes_nothing(dtype):
+def test_topk_is_exact_when_the_sampled_elements_are_unrepresentative(dtype):
     x = draw_values("normal", 3 * 8192, 0).to(dtype)
     x[::3] *= 1e6  # exactly the sampled elements
     for k in (10, 3000, 20000):
@@ -35,11 +35,11 @@ def test_a_misleading_sample_changes_nothing(dtype):
 
 
 @pytest.mark.parametrize("dtype", DTYPES)
-def test_all_nans_tie_above_infinity(dtype):
+def test_topk_ranks_all_nans_equally_and_above_infinity(dtype):
     x = torch.tensor([0x7F800000, 0x7FC00000, 0, 0x7FC00002, -1], dtype=torch.int32).view(torch.float32).to(dtype)
     assert try_largest(x, 2).tolist() == [1, 3]
 
 
-def test_other_tensors_are_left_to_the_eager_code():
+def test_strided_and_bfloat16_tensors_fall_back_to_eager():
     assert try_largest(torch.ones(8)[::2], 2) is None
     assert try_largest(torch.ones(8, dtype=torch.bfloat16), 2) is None

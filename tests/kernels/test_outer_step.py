@@ -1,4 +1,4 @@
-"""DiLoCo's fused outer step gives the bits of the eager code, and overwrites only the call's own buffers."""
+"""Test that DiLoCo's fused outer step matches the eager code bitwise, and overwrites only the call's own buffers."""
 
 import copy
 
@@ -25,7 +25,7 @@ def _enable_kernels(monkeypatch):
 
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("outer", OUTERS, ids=repr)
-def test_the_kernel_gives_the_eager_bits(outer, kind):
+def test_fused_outer_step_matches_eager_bitwise(outer, kind):
     donated = (OUTERS.index(outer) + KINDS.index(kind)) % 2 == 1
     gradient, param, momentum = (draw_values(kind, 2**19 + 37, seed) for seed in range(3))
     updates, state = outer.update({"w": gradient}, {"momentum": {"w": momentum}}, {"w": param})
@@ -46,7 +46,7 @@ def test_the_kernel_gives_the_eager_bits(outer, kind):
     [torch.ones(8)[::2], torch.ones(1), torch.ones(4).double(), torch.ones(4, device="meta")],
     ids=["strided", "short", "float64", "meta"],
 )
-def test_other_memory_is_never_passed_to_the_kernel(odd, position):
+def test_unsupported_operands_fall_back_to_eager(odd, position):
     operands = [odd if index == position else torch.ones(4) for index in range(3)]
     assert try_outer_step(*operands, 0.7, 0.9, nesterov=True, donated=False) is None
 
@@ -81,7 +81,7 @@ def list_addresses(tree):
     ],
     ids=repr,
 )
-def test_rounds_are_pure_and_do_not_depend_on_kernels(pipeline):
+def test_outer_steps_do_not_mutate_inputs_and_match_eager_bitwise(pipeline):
     states = [pipeline.init(draw_tree(0))] * 2
     for step in range(3):
         trees = [draw_tree(1 + 2 * step + rank) for rank in range(2)]
@@ -98,7 +98,7 @@ def test_rounds_are_pure_and_do_not_depend_on_kernels(pipeline):
 
 
 @on_ranks(2)
-def test_derivatives_pass_through_a_round_on_large_leaves(rank, n):
+def test_outer_step_on_large_tensors_is_differentiable(rank, n):
     pipeline, x = pc.chain(pc.diloco(1, outer=pc.nesterov(0.5, momentum=0.5)), pc.ring_reduce()), torch.ones(2**16)
     state, expected = pipeline.init(x), torch.full_like(x, 0.5 * (1 + 0.5))
     pipeline.update(x.requires_grad_(), state, differentiable=True)[0].sum().backward()

@@ -1,4 +1,4 @@
-"""Whole pipelines give the same bits with kernels and without, so ranks need not agree on having them."""
+"""Test that pipelines give bitwise identical results with and without fused kernels, so that ranks may mix both."""
 
 import contextlib
 import itertools
@@ -38,7 +38,7 @@ def test_results_and_residuals_do_not_depend_on_kernels(codec, reducer, dtype):
 
 
 @on_ranks(2, 3, reducer=(REDUCERS[0], *REDUCERS[2:]), donate=(False, True))
-def test_a_large_dense_bucket_with_kernels_on_one_rank_only(rank, n, reducer, donate):
+def test_large_dense_bucket_is_averaged_correctly_with_kernels_on_one_rank_only(rank, n, reducer, donate):
     pipeline, trees = pc.chain(pc.bucketize(), reducer), [draw_tree(each, (5, 200_001, 100_000)) for each in range(n)]
     mean = {path: (sum(tree[path].double() for tree in trees) / n).float() for path in trees[0]}
     simulated = pc.simulate(pipeline, trees).trees[rank]
@@ -48,7 +48,7 @@ def test_a_large_dense_bucket_with_kernels_on_one_rank_only(rank, n, reducer, do
     assert oracle.same_bits(got, simulated)
 
 
-def test_large_dense_leaves_get_their_own_messages():
+def test_large_uncompressed_leaves_are_sent_in_separate_messages():
     leaves = {name: torch.zeros(size) for name, size in {"a": 5, "b": 2**21, "c": 7}.items()}
     dense, halves = (pc.chain(pc.bucketize("25MiB"), *codec, pc.ring_reduce()) for codec in ([], [pc.compress("bf16")]))
     assert [pc.simulate(each, [leaves] * 2).messages for each in (dense, halves)] == [[4, 4], [2, 2]]

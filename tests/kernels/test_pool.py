@@ -1,4 +1,4 @@
-"""Pooled memory is reused, but never while anything refers to it."""
+"""Test that the memory pool reuses blocks, but never while they are still referenced."""
 
 import io
 
@@ -24,7 +24,7 @@ def test_a_block_is_reused_only_after_its_last_reference(refer):
     assert pool.allocate(NUMEL, torch.float32, CPU).eq(7).all()
 
 
-def test_a_saved_buffer_has_its_own_size():
+def test_saving_a_pooled_tensor_does_not_save_the_whole_block():
     torch.save(pool.allocate(NUMEL, torch.float32, CPU), file := io.BytesIO())
     assert torch.load(io.BytesIO(file.getvalue())).untyped_storage().nbytes() == 4 * NUMEL
 
@@ -40,7 +40,7 @@ def allocate_results(sizes=(2, 3, 4)):
     return [pool.allocate(size << 20, torch.uint8, CPU) for size in sizes]
 
 
-def test_a_call_larger_than_the_limit_reuses_all_its_blocks(monkeypatch):
+def test_allocations_above_the_idle_limit_are_reused_in_every_call(monkeypatch):
     monkeypatch.setattr(pool, "MAX_IDLE_BYTES", 4 << 20)
     monkeypatch.setattr(pool, "PATIENCE", 5)
     for call in range(10):
@@ -57,7 +57,7 @@ def test_blocks_that_are_no_longer_needed_are_released(monkeypatch, later_sizes)
     assert pool._pool.count_idle_bytes() == (4 + size) << 20
 
 
-def test_blocks_that_are_freed_after_a_release_are_not_kept():
+def test_blocks_freed_after_releasing_the_pool_are_not_reused():
     buffer = pool.allocate(NUMEL, torch.float32, CPU).fill_(7)
     pool.release_idle_blocks()
     del buffer
