@@ -1,4 +1,4 @@
-"""Cached simulations of the table of pipelines, shared by the tests of the laws."""
+"""Pipelines, parametrizations and simulation helpers shared by the invariant tests."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.support.tables import Row
 
 @dataclass(frozen=True, repr=False)
 class counting(pc.Transform):
-    """Keeps nothing but a step count."""
+    """A transform whose only state is a count of its calls."""
 
     stateful = True
 
@@ -44,7 +44,7 @@ every_mean = pytest.mark.parametrize(
 
 
 def reduced(pipeline: pc.Pipeline, inputs: list[Tensor], **options: Any) -> Tensor:
-    """The result of a consensus pipeline, the same on every rank."""
+    """Simulate `pipeline`, assert that all ranks get bitwise identical results, and return that result."""
     results = pc.simulate(pipeline, inputs, **options).trees
     assert all(oracle.same_bits(each, results[0]) for each in results)
     return results[0]

@@ -1,4 +1,4 @@
-"""Missing gradients, weights and mesh axes, over the table of pipelines."""
+"""Test the call options for missing gradients, rank weights and mesh axes with each reducer."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ from tests.support.tables import make
 
 
 @every_reducer
-def test_missing_on_every_rank_stays_missing(pipeline):
+def test_leaf_that_is_none_on_every_rank_stays_none(pipeline):
     results = pc.simulate(pipeline, [{"w": torch.ones(1), "unused": None}] * 3).trees
     assert all(each["unused"] is None for each in results)
 
 
 @every_reducer
-def test_missing_on_some_ranks_is_an_error(pipeline):
+def test_leaf_that_is_none_on_some_ranks_raises(pipeline):
     inputs = [
         {"w": torch.ones(1), "x": torch.ones(3)},
         {"w": torch.ones(1), "x": None},
@@ -41,8 +41,8 @@ def test_missing_on_some_ranks_is_an_error(pipeline):
 
 
 @every_mean
-def test_missing_as_zeros(mean):
-    # Used on one rank only: zeros counted; used on none: left as it was. pytorch#28294.
+def test_missing_zeros_option_counts_none_leaves_as_zeros(mean):
+    # A leaf that only some ranks use counts as zeros on the others; an unused leaf stays None (pytorch#28294).
     three = torch.tensor([3.0, 6.0, 9.0])
     inputs = [
         {"a": None, "b": three, "c": None, "d": three},
@@ -54,7 +54,7 @@ def test_missing_as_zeros(mean):
         assert {name: result[name].tolist() for name in "bcd"} == {"b": [1, 2, 3], "c": [2, 4, 6], "d": [3, 6, 9]}
 
 
-def test_missing_zeros_still_compares_shapes():
+def test_shape_mismatch_raises_even_with_the_missing_zeros_option():
     inputs = [{"x": None, "y": torch.ones(2)}, {"x": torch.ones(2), "y": torch.ones(3)}]
     with pytest.raises(pc.TreeMismatchError, match=all_of("'y'", "(2,)", "(3,)")):
         pc.simulate(pc.ring_reduce(), inputs, missing="zeros")
@@ -64,7 +64,7 @@ def test_missing_zeros_still_compares_shapes():
 
 
 @every_mean
-def test_weights_are_numbers_of_samples(mean):
+def test_rank_weights_give_the_weighted_mean(mean):
     assert reduced(mean, [torch.tensor([1.0]), torch.tensor([5.0])], weights=[1, 3]).tolist() == [4.0]
     inputs = [torch.tensor([3.0]), torch.tensor([7.0]), torch.tensor([100.0])]
     assert reduced(mean, inputs, weights=[2, 2, 0]).tolist() == [5.0]
@@ -76,7 +76,7 @@ def test_weights_are_numbers_of_samples(mean):
 
 @every_mean
 @pytest.mark.parametrize("tree", ["strided", "expanded"])
-def test_weights_on_leaves_of_any_stride(mean, tree):
+def test_weighted_mean_is_correct_for_strided_and_expanded_leaves(mean, tree):
     inputs = [make(tree, rank) for rank in range(2)]
     got = pc.simulate(mean, inputs, weights=[1, 3]).trees[0]
     for one, other, leaf in zip(leaves(inputs[0]), leaves(inputs[1]), leaves(got), strict=True):
@@ -85,7 +85,7 @@ def test_weights_on_leaves_of_any_stride(mean, tree):
         assert ((leaf.double() - right).abs() <= bound).all()
 
 
-def test_weights_under_a_codec_and_around_maps():
+def test_weighted_mean_is_correct_with_compression_and_clipping():
     inputs = [torch.tensor([1.0]), torch.tensor([5.0])]
     sync = pc.chain(pc.bucketize(), pc.compress("bf16"), pc.ring_reduce())
     assert reduced(sync, inputs, weights=[1, 3]).tolist() == [4.0]
@@ -96,14 +96,14 @@ def test_weights_under_a_codec_and_around_maps():
     assert reduced(after, inputs, weights=[1, 3]).tolist() == [2.0]
 
 
-def test_weights_that_differ_leave_inputs_alone():
+def test_unequal_weights_do_not_modify_the_inputs():
     inputs = [{"w": torch.ones(3)}, {"w": torch.ones(3)}]
     pc.simulate(pc.ring_reduce(), inputs, weights=[1, 3])
     assert inputs[0]["w"].tolist() == inputs[1]["w"].tolist() == [1.0] * 3
 
 
-def test_weights_are_refused_where_not_every_rank_gets_a_mean():
-    # What the root has is copied, not averaged: scaling it by the root's weight would be silent garbage.
+def test_weights_raise_for_broadcast_and_gather():
+    # The root's tensor is copied, not averaged, so scaling it by the root's weight would silently corrupt it.
     for pipeline in (pc.broadcast(), pc.gather_avg(), pc.chain(pc.bucketize(), pc.broadcast(root=1))):
         with pytest.raises(
             ValueError, match=all_of("weight", "broadcast" if "broadcast" in repr(pipeline) else "gather")
@@ -112,14 +112,14 @@ def test_weights_are_refused_where_not_every_rank_gets_a_mean():
 
 
 @every_mean
-def test_a_weighted_mean_that_fits_never_overflows_on_the_way(mean):
+def test_representable_weighted_mean_has_no_intermediate_overflow(mean):
     inputs = [torch.full((2,), 40000.0, dtype=torch.float16)] * 2
     assert reduced(mean, inputs, weights=[1, 9]).tolist() == pytest.approx(
         [40000.0] * 2, rel=4 * oracle.eps(torch.float16)
     )
 
 
-def test_weights_that_give_no_mean():
+def test_invalid_weights_and_weighted_sums_raise():
     inputs = [torch.ones(1)] * 2
     for pipeline in (*MEANS, RING):
         with pytest.raises(ValueError, match=all_of("weight", "zero")):
@@ -139,7 +139,7 @@ FACTORIES = (pc.ring_reduce, pc.all_to_all_avg, pc.all_gather_avg, pc.all_reduce
 
 @pytest.mark.parametrize("wrap", [pc.chain(), pc.bucketize(8), pc.chain(pc.bucketize(), pc.compress("bf16"))], ids=repr)
 @pytest.mark.parametrize("factory", FACTORIES, ids=lambda factory: factory.__name__)
-def test_each_axis_of_a_mesh(factory, wrap):
+def test_reducing_along_a_mesh_axis_equals_reducing_each_group_separately(factory, wrap):
     inputs = [{"w": torch.tensor([1.0, 3.0, 5.0]) * 10**rank, "b": torch.tensor(float(rank))} for rank in range(6)]
     rows, columns = ((0, 1, 2), (3, 4, 5)), ((0, 3), (1, 4), (2, 5))
     for axis, groups in (("local", rows), ("node", columns)):
@@ -150,7 +150,7 @@ def test_each_axis_of_a_mesh(factory, wrap):
             assert all(oracle.same_bits(results[rank], alone[i]) for i, rank in enumerate(group))
 
 
-def test_axes_one_after_the_other():
+def test_reducing_both_mesh_axes_in_sequence_gives_the_global_mean():
     inputs = [torch.tensor([float(10**rank)]) for rank in range(4)]
     axes = {"node": 2, "local": 2}
     for one, other in (("node", "local"), ("local", "node")):
@@ -158,7 +158,7 @@ def test_axes_one_after_the_other():
         assert reduced(both, inputs, axes=axes).tolist() == [1111 / 4]
 
 
-def test_a_root_is_a_rank_of_its_axis():
+def test_root_is_an_index_along_the_mesh_axis():
     inputs = [torch.tensor([float(rank)]) for rank in range(6)]
     axes = {"node": 3, "local": 2}
     spread = pc.simulate(pc.broadcast(root=2, axis="node"), inputs, axes=axes).trees
@@ -167,7 +167,7 @@ def test_a_root_is_a_rank_of_its_axis():
     assert [leaf.item() for leaf in gathered] == [0, 0.5, 2, 2.5, 4, 4.5]
 
 
-def test_a_mesh_wants_an_axis():
+def test_missing_or_unknown_mesh_axis_raises():
     inputs = [torch.ones(2)] * 4
     axes = {"node": 2, "local": 2}
     for factory in (*FACTORIES, pc.gather_avg, pc.broadcast):
@@ -181,13 +181,13 @@ def test_a_mesh_wants_an_axis():
         pc.simulate(pc.ring_reduce(axis="node"), inputs[:3], axes=axes)
 
 
-def test_weights_count_over_the_whole_mesh():
+def test_weights_are_normalized_over_the_whole_mesh():
     inputs = [torch.tensor([1.0]), torch.tensor([1.0]), torch.tensor([5.0]), torch.tensor([5.0])]
     both = pc.chain(pc.ring_reduce(axis="node"), pc.ring_reduce(axis="local"))
     assert reduced(both, inputs, axes={"node": 2, "local": 2}, weights=[1, 1, 3, 3]).tolist() == [4.0]
 
 
-def test_weights_count_among_those_who_share_a_leaf():
+def test_weights_are_normalized_among_the_ranks_that_reduce_a_leaf_together():
     inputs = [{"w": torch.tensor([10.0**rank]), "own": torch.tensor([1.0 + rank])} for rank in range(4)]
     axes, weights = {"node": 2, "local": 2}, [1, 3, 2, 2]
     only_w = pc.partition({"w": pc.ring_reduce(axis="local"), "*": pc.chain()})
@@ -197,15 +197,15 @@ def test_weights_count_among_those_who_share_a_leaf():
 
 
 @pytest.mark.parametrize("reducer", [pc.senders_avg(), pc.capped_avg(), pc.median_avg()], ids=repr)
-def test_weights_are_refused_where_a_multiple_is_not_worth_more(reducer):
+def test_weights_raise_for_nonlinear_reducers(reducer):
     with pytest.raises(ValueError, match=all_of("weight", repr(reducer), "leave the weight out")):
         pc.simulate(reducer, [torch.ones(2)] * 3, weights=[1, 2, 3])
 
 
-def test_a_mismatch_on_a_mesh_is_told_to_all():
+def test_shape_mismatch_on_a_mesh_names_the_differing_ranks():
     inputs = [{"w": torch.ones(3)}] * 3 + [{"w": torch.ones(4)}]
     both = pc.chain(pc.ring_reduce(axis="node"), pc.ring_reduce(axis="local"))
-    # Whom rank 3 differs from is the first rank that it exchanges leaves with.
+    # The error compares rank 3 with the first rank that it exchanges leaves with.
     for pipeline, first in ((both, 0), (pc.ring_reduce(axis="node"), 1), (pc.ring_reduce(axis="local"), 2)):
         with pytest.raises(pc.TreeMismatchError, match=all_of("'w'", f"rank {first}", "rank 3", "(3,)", "(4,)")):
             pc.simulate(pipeline, inputs, axes={"node": 2, "local": 2})

@@ -1,4 +1,4 @@
-"""`check_pipeline` passes every built-in pipeline, and names the law that a faulty stage breaks."""
+"""Test that `check_pipeline` accepts every built-in pipeline, and names the invariant that a faulty stage breaks."""
 
 import itertools
 from dataclasses import dataclass
@@ -19,19 +19,19 @@ RING = pc.ring_reduce()
 
 
 @pytest.mark.parametrize("row", [*PIPELINES[::3], *STATEFUL], ids=lambda row: row.id)
-def test_the_table_keeps_the_laws(row):
+def test_built_in_pipelines_pass_check_pipeline(row):
     steps = None if row.pipeline.stateful else 1
     check_pipeline(row.pipeline, ranks=max(2, row.ranks), axes=row.mesh and row.mesh(4), steps=steps)
 
 
 @pytest.mark.parametrize("sync", [*OVER_STEPS, shift_right()])
-def test_recipes_keep_the_laws(sync):
+def test_recipes_pass_check_pipeline(sync):
     check_pipeline(sync, axes=find_mesh(sync))
 
 
 @dataclass(frozen=True, repr=False)
 class eager(pc.Transform):
-    """The last round's mean, with this rank's share replaced by its new one."""
+    """A transform that returns the previous call's mean, with this rank's contribution replaced by its new input."""
 
     stateful = True
 
@@ -65,7 +65,7 @@ def test_a_transform_that_makes_ranks_differ_resumes_exactly(rank, n, stage):
     torch.testing.assert_close(x, expected[rank])
 
 
-def test_a_declaration_reaches_the_pipeline_and_the_hooks():
+def test_transform_declaring_no_consensus_passes_the_check_but_is_rejected_as_ddp_hook():
     check_pipeline(sync := pc.chain(pc.diloco(2), declared(), RING))
     assert not sync.consensus
     with pytest.raises(pc.PipelineError, match="consensus"):
@@ -86,7 +86,7 @@ class remembers(pc.Transform):
 
 
 class keeps_input(pc.Pipeline):
-    """A transform's state would be copied, but a pipeline manages its own."""
+    """A faulty pipeline whose state aliases its input. A transform would not do, because its state is copied."""
 
     keepers = property(lambda self: (self,))
 
@@ -137,7 +137,7 @@ def draw_from_global_seed(x, tree, comm):
 
 
 async def rotate(x, comm):
-    """Passes `x` one rank to the right, and then `comm.step + 2` ranks."""
+    """Shift `x` around the ring of ranks by one position, and then by a distance that depends on the step."""
     for distance in (1, comm.step % (comm.size - 2) + 2):
         target, source = (comm.rank + distance) % comm.size, (comm.rank - distance) % comm.size
         x = comm.decode((await comm.exchange(send={target: comm.encode(x)}, recv={source: len(x)}))[source])
@@ -152,7 +152,7 @@ async def take_mean(x, comm):
     return await pc.all_gather_avg.function(x, comm)
 
 
-def test_true_declarations_pass():
+def test_stages_with_correctly_declared_properties_pass():
     check_pipeline(declare(lambda x, tree, comm: x.abs(), leafwise=True, elementwise=True))
     check_pipeline(declare(lambda x, tree, comm: 1 / x.norm().clamp(min=1), leafwise=True, robust=True))
     check_pipeline(declare(lambda x, tree, comm: comm.step, uses_step=True))
@@ -161,7 +161,7 @@ def test_true_declarations_pass():
     check_pipeline(pc.reducer(averages="unweighted")(take_soft_maximum)())
 
 
-def test_stages_that_need_their_mesh_or_their_codec_pass():
+def test_stages_that_require_a_mesh_or_a_codec_pass():
     on_mesh = pc.chain(before(lambda x, tree, comm: comm.axes["a"].size), pc.ring_reduce(axis="b"))
     check_pipeline(on_mesh, axes={"a": 2, "b": 2})
 
@@ -173,7 +173,7 @@ def test_stages_that_need_their_mesh_or_their_codec_pass():
     check_pipeline(pc.chain(pc.compress("topk"), before(lambda x, tree, comm: comm.codec.ratio), RING))
 
 
-def test_a_number_in_the_state_may_differ_by_rounding():
+def test_a_python_float_in_the_state_may_differ_by_rounding():
     class remembers_norm(before):
         stateful = True
 
@@ -221,14 +221,14 @@ FAULTS = {
 
 @pytest.mark.filterwarnings("ignore:.*reads context.step")
 @pytest.mark.parametrize("law", FAULTS)
-def test_a_fault_is_named(law):
+def test_faulty_stage_raises_an_error_that_names_the_violated_invariant(law):
     with pytest.raises(AssertionError, match=f"breaks the law of {law}"):
         check_pipeline(FAULTS[law])
 
 
 @pytest.mark.parametrize("nodes", [2, [0, 0, 0, 1, 1]])
 @pytest.mark.parametrize("text", ["dense", "int8", "sqrt8", "sqrt4", "low_rank", "recipes.diloco(2)"])
-def test_short_names_keep_the_laws_in_two_levels(text, nodes):
+def test_preset_pipelines_pass_check_pipeline_on_several_nodes(text, nodes):
     check_pipeline(text, nodes=nodes)
 
 

@@ -1,4 +1,4 @@
-"""Compression on real ranks over gloo equals the simulator bit for bit: trees, states, bytes on the wire."""
+"""Test that compression over gloo matches the simulator bitwise, in results, states and bytes sent."""
 
 from __future__ import annotations
 
@@ -56,13 +56,13 @@ PIPELINES: tuple[pc.Pipeline, ...] = (
 )
 
 
-def steps(pipeline: pc.Pipeline) -> int:
-    """Three where something changes with the step, and else two, so that the first one's state is used."""
+def count_steps(pipeline: pc.Pipeline) -> int:
+    """Return the number of steps to run: 3 if the pipeline depends on the step, else 2, so that state is reused."""
     return 3 if pipeline.uses_step or "skip_nonfinite" in pipeline.state_names else 2
 
 
-def one_spoilt(pipeline: pc.Pipeline, rank: int, n: int, step: int) -> dict[str, Tensor]:
-    """The last rank's gradients have a NaN in step 1, where the pipeline is made for that."""
+def make_gradients(pipeline: pc.Pipeline, rank: int, n: int, step: int) -> dict[str, Tensor]:
+    """Return a rank's gradients. If the pipeline has `skip_nonfinite`, the last rank gets a NaN in step 1."""
     tree = gradients(rank, step)
     if step == 1 and rank == n - 1 and "skip_nonfinite" in pipeline.state_names:
         tree["matrix"][1, 1] = float("nan")
@@ -70,12 +70,12 @@ def one_spoilt(pipeline: pc.Pipeline, rank: int, n: int, step: int) -> dict[str,
 
 
 @on_ranks(2, 3, 2, 2, 4, 2, 2, row=range(len(PIPELINES)))
-def test_gloo_is_the_simulator(rank: int, n: int, row: int):
+def test_gloo_matches_the_simulator_bitwise(rank: int, n: int, row: int):
     pipeline = PIPELINES[row]
     scale = 1.0 if "skip_nonfinite" in pipeline.state_names else None  # its NaN is expected
     state, states = pipeline.init(gradients(rank, 0)) if pipeline.stateful else None, None
-    for step in range(steps(pipeline)):
-        trees = [one_spoilt(pipeline, each, n, step) for each in range(n)]
+    for step in range(count_steps(pipeline)):
+        trees = [make_gradients(pipeline, each, n, step) for each in range(n)]
         with pc.traffic() as sent:
             tree, state = pipeline.update(trees[rank], state, loss_scale=scale)
         run = at_rank_0(lambda trees=trees, states=states: pc.simulate(pipeline, trees, states, loss_scale=scale))
@@ -89,25 +89,25 @@ SKIPPING = [pipeline for pipeline in PIPELINES if "skip_nonfinite" in pipeline.s
 
 
 @on_ranks(2, 3, 4, pipeline=SKIPPING)
-def test_one_rank_with_nan_makes_all_skip(rank: int, n: int, pipeline: pc.Pipeline):
-    _, before = pipeline.update(one_spoilt(pipeline, rank, n, 0), pipeline.init(gradients(rank, 0)))
+def test_nan_on_one_rank_skips_the_step_on_all_ranks(rank: int, n: int, pipeline: pc.Pipeline):
+    _, before = pipeline.update(make_gradients(pipeline, rank, n, 0), pipeline.init(gradients(rank, 0)))
     with pc.traffic() as sent, pytest.warns(RuntimeWarning, match="zeros=True"):
-        skipped, state = pipeline.update(one_spoilt(pipeline, rank, n, 1), before)
+        skipped, state = pipeline.update(make_gradients(pipeline, rank, n, 1), before)
     assert all(leaf.isnan().all() for leaf in skipped.values() if leaf.dtype.is_floating_point)
-    assert sent.messages > 0  # they hear of it by what they send anyway
+    assert sent.messages > 0  # the NaN propagates in the regular messages
     assert state["skip_nonfinite"] == {"skipped": 1, "in_a_row": 1}
     for key in before.keys() - {"step", "skip_nonfinite"}:
         assert same_data(before[key], state[key]), key
-    tree, state = pipeline.update(one_spoilt(pipeline, rank, n, 2), state)
+    tree, state = pipeline.update(make_gradients(pipeline, rank, n, 2), state)
     assert state["skip_nonfinite"] == {"skipped": 1, "in_a_row": 0}
     assert all(torch.isfinite(leaf).all() for leaf in tree.values())
 
 
-def test_two_pipelines_skip():
+def test_exactly_two_tested_pipelines_use_skip_nonfinite():
     assert len(SKIPPING) == 2
 
 
-def test_the_table_has_every_leaf_kind():
+def test_sample_gradients_cover_several_shapes_strides_and_dtypes():
     leaves = gradients(0, 0).values()
     assert {leaf.dim() for leaf in leaves} == {0, 1, 2, 3}
     assert any(leaf.numel() == 0 for leaf in leaves)

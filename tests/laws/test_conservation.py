@@ -1,4 +1,4 @@
-"""Law 6: nothing is lost. What arrived n times, and what is left in residuals, is what was put in."""
+"""Test conservation under error feedback (law 6): n times the results plus the residuals equal the summed inputs."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ PACKINGS = {
 
 
 def with_feedback(packing: str, codec: pc.Codec, reducer: pc.Pipeline) -> tuple[pc.Pipeline, int]:
-    """The pipeline, and the rank of low_rank in it."""
+    """Return a pipeline with error feedback, and the approximation rank to assume in its rounding error bound."""
     stages, rank = PACKINGS[packing]
     return pc.chain(pc.error_feedback(), *stages(codec), reducer), rank
 
@@ -41,7 +41,7 @@ every_reducer = pytest.mark.parametrize("reducer", REDUCERS, ids=repr)
 
 
 @every_codec
-def test_nothing_is_lost_at_any_world_size(codec):
+def test_error_feedback_conserves_gradients_at_any_world_size(codec):
     turn = CODECS.index(codec)
     reducer = REDUCERS[turn % len(REDUCERS)]
     n, packing = (2, 3, 4, 5, 3)[turn % 5], list(PACKINGS)[(turn + 2) % len(PACKINGS)]
@@ -52,7 +52,7 @@ def test_nothing_is_lost_at_any_world_size(codec):
 
 
 @pytest.mark.parametrize(("n", "reducer"), [(1, REDUCERS[0]), *zip((5, 3, 2, 3), REDUCERS, strict=True)], ids=repr)
-def test_low_rank_alone_loses_nothing(n, reducer):
+def test_low_rank_without_a_codec_conserves_gradients(n, reducer):
     pipeline = pc.chain(pc.error_feedback(), pc.low_rank(2), reducer)
     states, books = run(pipeline, n, 4, Books(n, 2))
     books.check(states, gradients(0, 0))
@@ -68,7 +68,7 @@ MEMORIES = {
 
 
 @pytest.mark.parametrize("codec", CODECS[::2], ids=repr)
-def test_other_memories_keep_books_that_fade(codec):
+def test_error_feedback_loses_only_what_decay_mix_and_keep_specify(codec):
     turn = CODECS.index(codec)
     decay, mix, keep = memory = list(MEMORIES.values())[turn % len(MEMORIES)]
     stages, rank = list(PACKINGS.values())[turn // 2 % len(PACKINGS)]
@@ -77,20 +77,20 @@ def test_other_memories_keep_books_that_fade(codec):
     books.check(states, gradients(0, 0))
 
 
-def test_the_bound_would_catch_a_lost_residual():
+def test_conservation_tolerance_is_tight_enough_to_detect_a_lost_residual():
     # The bound is of no use unless it is far below what one step of one rank drops.
-    for codec in CODECS[:5]:  # those that lose least
+    for codec in CODECS[:5]:  # the most accurate codecs
         pipeline, rank = with_feedback("plain", codec, pc.ring_reduce())
         states, books = run(pipeline, 3, 2, Books(3, rank))
         gaps = books.gap(states[:2])
         assert max(float(gap.abs().max() / books.bound(gap)) for gap in gaps.values() if gap.numel()) > 40, codec
 
 
-# Where it can be exact: integers, codecs that send the values they keep as they are, ranks a power of two -------------
+# Exact cases: integer values, codecs that do not rescale them, and world sizes that are powers of two -----------------
 
 
-def integers(rank: int, step: int) -> dict[str, Tensor]:
-    """Whole numbers, too large for bf16 and fp16 to hold: every sum of them is exact in float32."""
+def draw_integers(rank: int, step: int) -> dict[str, Tensor]:
+    """Return integer-valued gradients that bf16 and fp16 must round, but whose sums are exact in float32."""
     generator = torch.Generator().manual_seed(1000 * rank + step)
     return {
         "w": torch.randint(-6000, 6000, (23,), generator=generator).float(),
@@ -103,20 +103,20 @@ EXACT = (C.topk(0.2), C.randk(0.2), C.bf16(), C.fp16())
 
 @every_reducer
 @pytest.mark.parametrize("codec", EXACT, ids=repr)
-def test_integers_are_never_off(codec, reducer):
+def test_integer_valued_gradients_are_conserved_exactly(codec, reducer):
     n, packing = ((2, "plain"), (4, "buckets"), (8, "plain"))[(EXACT.index(codec) + REDUCERS.index(reducer)) % 3]
     pipeline, _ = with_feedback(packing, codec, reducer)
-    states, books = run(pipeline, n, 3, make=integers)
+    states, books = run(pipeline, n, 3, make=draw_integers)
     for path, gap in books.gap(states).items():
         assert not gap.any(), f"{path}: {gap}"
     assert any(leaf.any() for state in states for _, leaf in residuals(state))
 
 
 @pytest.mark.parametrize(("n", "reducer"), [(1, REDUCERS[0]), *zip((8, 3, 2, 3), REDUCERS, strict=True)], ids=repr)
-def test_what_fp16_cannot_hold_is_owed(n, reducer):
-    # 65504 travels, and the rest of these whole numbers after it.
+def test_excess_over_the_fp16_range_enters_the_residual(n, reducer):
+    # At most 65504 is sent in one step, and the remainder of these integers follows in later steps.
     def large(rank: int, step: int) -> dict[str, Tensor]:
-        return {path: 50 * leaf if step < 2 else 0 * leaf for path, leaf in integers(rank, step).items()}
+        return {path: 50 * leaf if step < 2 else 0 * leaf for path, leaf in draw_integers(rank, step).items()}
 
     pipeline = pc.chain(pc.error_feedback(), pc.compress("fp16"), reducer)
     states, books = run(pipeline, n, 2, make=large)
@@ -128,7 +128,7 @@ def test_what_fp16_cannot_hold_is_owed(n, reducer):
 
 
 @pytest.mark.parametrize("codec", [codec for codec in CODECS if codec != C.fp16()], ids=repr)
-def test_law_13_residuals_stay_in_true_units_while_the_loss_scale_changes(codec):
+def test_law_13_residuals_stay_unscaled_while_the_loss_scale_changes(codec):
     packing, reducer = (("buckets", pc.ring_reduce()), ("low_rank", pc.all_to_all_avg()))[CODECS.index(codec) % 2]
     pipeline = pc.chain(pc.clip_by_global_norm(1.0), with_feedback(packing, codec, reducer)[0])
     true = scaled = None
@@ -158,7 +158,7 @@ LEVELS = {
 
 
 @every_codec
-def test_nothing_is_lost_between_parts_of_a_mesh(codec):
+def test_sharded_reduction_on_a_mesh_conserves_gradients(codec):
     turn = CODECS.index(codec)
     stages, rank = list(LEVELS.values())[turn % len(LEVELS)]
     reducer = ON_NODES[turn % len(ON_NODES)]
@@ -171,7 +171,7 @@ def test_nothing_is_lost_between_parts_of_a_mesh(codec):
         assert any(leaf.any() for state in states for _, leaf in residuals(state)), "nothing was lost"
 
 
-def test_nothing_is_lost_on_three_levels():
+def test_three_level_hierarchical_reduction_conserves_gradients():
     inside = (
         pc.shard("local"),
         pc.compress("bf16"),
@@ -188,17 +188,17 @@ def test_nothing_is_lost_on_three_levels():
 @pytest.mark.parametrize(
     ("codec", "reducer"), list(zip([C.topk(0.2), C.bf16(), C.fp16()], ON_NODES, strict=True)), ids=repr
 )
-def test_integers_are_never_off_on_a_mesh(level, codec, reducer):
+def test_integer_valued_gradients_are_conserved_exactly_on_a_mesh(level, codec, reducer):
     stages, _ = LEVELS[level]
     for nodes, ranks in ((2, 2), (2, 4)) if level == "both levels" else ((4, 2),):
         pipeline = pc.chain(pc.error_feedback(), *stages(codec), reducer)
-        states, books = run(pipeline, nodes * ranks, 4, make=integers, axes={"node": nodes, "local": ranks})
+        states, books = run(pipeline, nodes * ranks, 4, make=draw_integers, axes={"node": nodes, "local": ranks})
         for path, gap in books.gap(states).items():
             assert not gap.any(), f"{path}: {gap}"
 
 
 @pytest.mark.parametrize("level", ["between nodes", "both levels"])
-def test_sums_on_a_mesh_keep_the_books_too(level):
+def test_sum_reduction_on_a_mesh_conserves_gradients(level):
     stages, _ = LEVELS[level]
     pipeline = pc.chain(pc.error_feedback(), *stages(C.int4()), pc.ring_reduce(op="sum", axis="node"))
     n, axes = 6, {"node": 3, "local": 2}
@@ -222,8 +222,8 @@ def test_sums_on_a_mesh_keep_the_books_too(level):
     ],
     ids=["one dim", "two dims"],
 )
-def test_sums_over_some_dims_of_a_mesh_keep_the_books_of_each_group(stages, groups):
-    # What a bf16 result cannot hold is booked once in each group, not once on the mesh.
+def test_sum_over_some_mesh_dims_conserves_gradients_in_each_group(stages, groups):
+    # The rounding error of a bf16 result enters the residuals once per group, not once for the whole mesh.
     pipeline = pc.chain(pc.error_feedback(), *stages)
     trees = [gradients(rank, 0) for rank in range(8)]
     states = [pipeline.init(tree) for tree in trees]
@@ -240,8 +240,8 @@ def test_sums_over_some_dims_of_a_mesh_keep_the_books_of_each_group(stages, grou
 
 @pytest.mark.parametrize("packing", ["plain", "low_rank"])
 @pytest.mark.parametrize("n", [2, 3])
-def test_sums_keep_the_books_too(n, packing):
-    # Here the result itself, and not n times it, is what arrived; bf16 leaves included.
+def test_sum_reduction_conserves_gradients(n, packing):
+    # For a sum, the result itself is conserved, not n times the result. This includes bf16 leaves.
     stages, rank = PACKINGS[packing]
     pipeline = pc.chain(pc.error_feedback(), *stages(C.int4()), pc.ring_reduce(op="sum"))
     states, books = [pipeline.init(gradients(r, 0)) for r in range(n)], Books(n, rank)
@@ -253,7 +253,7 @@ def test_sums_keep_the_books_too(n, packing):
     books.check(states, gradients(0, 0))
 
 
-# More than one reducer, or one that is no mean, in the scope ---------------------------------------------------------
+# Error feedback around several reducers, or around a reducer that does not average -----------------------------------
 
 
 @pytest.mark.parametrize(
@@ -266,7 +266,7 @@ def test_sums_keep_the_books_too(n, packing):
         lambda: pc.chain(pc.compress("int8"), pc.gather_avg()),
     ],
 )
-def test_a_scope_that_cannot_keep_the_books_is_refused(inner):
+def test_error_feedback_around_unusual_reducers_raises_or_conserves_gradients(inner):
     try:
         pipeline = pc.error_feedback()(inner())
     except pc.PipelineError as error:
@@ -302,7 +302,7 @@ PIECES = {
 
 
 @pytest.mark.parametrize("n", [2, 3])
-def test_partition_keeps_the_books(n):
+def test_partition_conserves_gradients(n):
     states, books = run(pc.partition(RULES), n, 6, Books(n, 2))
     books.check(states, gradients(0, 0))
     around = {
@@ -314,13 +314,13 @@ def test_partition_keeps_the_books(n):
 
 
 @pytest.mark.parametrize("n", [2, 3])
-def test_piecewise_keeps_the_books_across_its_switches(n):
+def test_piecewise_conserves_gradients_when_it_switches_pipelines(n):
     pipeline = pc.piecewise(PIECES)
     states, books = None, Books(n, 2)
     for step in range(10):
         states, books = run(pipeline, n, 1, books, states, first=step)
         books.check(states, gradients(0, 0))
-        # What was owed by earlier pieces has moved on: only the piece that runs holds any.
+        # The residuals of earlier pieces were transferred, so only the active piece has nonzero residuals.
         now = max(i for i, first in enumerate(PIECES) if first <= step)
         for state in states:
             for i in range(len(PIECES)):
@@ -328,14 +328,14 @@ def test_piecewise_keeps_the_books_across_its_switches(n):
                 assert i == now or not any(leaf.any() for leaf in held.values()), (step, i)
 
 
-def test_error_feedback_around_piecewise_keeps_the_books():
+def test_error_feedback_around_piecewise_conserves_gradients():
     pieces = {0: pc.ring_reduce(), 2: pc.chain(pc.compress("sign"), pc.ring_reduce()), 5: pc.all_to_all_avg()}
     states, books = run(pc.error_feedback()(pc.piecewise(pieces)), 3, 7)
     books.check(states, gradients(0, 0))
     assert not any(leaf.any() for state in states for path, leaf in residuals(state) if path != "half")
 
 
-def test_residuals_move_by_path_whatever_stage_keeps_them():
+def test_piecewise_transfers_residuals_between_stages_by_parameter_path():
     # From several error feedbacks to one, and back: each path has one residual at a time, in the piece that runs.
     one = feedback(pc.compress("int4"), pc.ring_reduce())
     many = pc.partition({"m*": one, "*": one})
@@ -343,12 +343,12 @@ def test_residuals_move_by_path_whatever_stage_keeps_them():
         states, books = run(pc.piecewise(pieces), 2, 2)
         books.check(states, gradients(0, 0))
         for state in states:
-            owed = [path for path, leaf in residuals(state) if leaf.any()]
-            assert len(owed) == len(set(owed)), f"{pieces}: {sorted(owed)}"
+            nonzero_paths = [path for path, leaf in residuals(state) if leaf.any()]
+            assert len(nonzero_paths) == len(set(nonzero_paths)), f"{pieces}: {sorted(nonzero_paths)}"
 
 
-def wide(rank: int, step: int) -> dict[str, Tensor]:
-    """Leaves that hold a mean as it is: what a dense piece rounds away, nobody owes."""
+def draw_wide_gradients(rank: int, step: int) -> dict[str, Tensor]:
+    """Return gradients without the bf16 and integer leaves, whose rounding an uncompressed piece would not record."""
     return {path: leaf for path, leaf in gradients(rank, step).items() if path not in ("half", "steps")}
 
 
@@ -368,21 +368,21 @@ ONE_LEVEL = (pc.error_feedback(), pc.shard("local"), pc.compress("int8"), pc.rin
     [(TWO_LEVELS, ONE_LEVEL, TWO_LEVELS), (ONE_LEVEL, TWO_LEVELS, TWO_LEVELS), (SUM_THEN_MEAN, ONE_LEVEL)],
     ids=["two, one, two", "one, two, two", "sum, one"],
 )
-def test_two_error_feedbacks_in_a_piece_owe_each_gradient_once(pieces):
+def test_piecewise_with_two_error_feedback_stages_conserves_gradients(pieces):
     pipeline = pc.piecewise({2 * i: pc.chain(*stages) for i, stages in enumerate(pieces)})
-    states, books = run(pipeline, 4, 2 * len(pieces), make=wide, axes={"node": 2, "local": 2})
+    states, books = run(pipeline, 4, 2 * len(pieces), make=draw_wide_gradients, axes={"node": 2, "local": 2})
     books.check(states, gradients(0, 0))
 
 
-def test_residuals_wait_while_a_piece_keeps_none():
+def test_residuals_survive_a_piecewise_phase_without_error_feedback():
     pieces = {0: feedback(pc.compress("sign"), pc.ring_reduce()), 2: pc.ring_reduce()}
     pieces[4] = feedback(pc.compress("int8"), pc.ring_reduce())
-    states, books = run(pc.piecewise(pieces), 3, 6, make=wide)
+    states, books = run(pc.piecewise(pieces), 3, 6, make=draw_wide_gradients)
     books.check(states, gradients(0, 0))
     assert not any(leaf.any() for leaf in states[0]["error_feedback"]["residual"].values()), "left behind"
 
 
-def spoilt(rank: int, step: int, bad: float) -> dict[str, Tensor]:
+def draw_nonfinite_gradients(rank: int, step: int, bad: float) -> dict[str, Tensor]:
     tree = gradients(rank, step)
     tree["matrix"][3, 3] = bad
     return tree
@@ -394,32 +394,32 @@ def spoilt(rank: int, step: int, bad: float) -> dict[str, Tensor]:
     [feedback(pc.low_rank(2), pc.bucketize(), pc.compress("int8"), pc.ring_reduce()), pc.partition(RULES)],
     ids=["chain", "partition"],
 )
-def test_a_skipped_step_changes_nothing(inner, bad):
+def test_skipped_step_leaves_the_compression_state_unchanged(inner, bad):
     n = 3
     pipeline = pc.chain(pc.skip_nonfinite(), inner)
     states, books = run(pipeline, n, 2, Books(n, 2))
-    for who in range(n):
-        trees = [spoilt(r, 2, bad) if r == who else gradients(r, 2) for r in range(n)]
+    for bad_rank in range(n):
+        trees = [draw_nonfinite_gradients(r, 2, bad) if r == bad_rank else gradients(r, 2) for r in range(n)]
         with pytest.warns(RuntimeWarning, match="zeros=True"):
             ran = pc.simulate(pipeline, trees, states)
         for before, after, tree in zip(states, ran.states, ran.trees, strict=True):
             assert all(leaf.isnan().all() for leaf in tree.values() if leaf.dtype.is_floating_point)
             assert after["step"] == before["step"] + 1
-            assert after["skip_nonfinite"] == {"skipped": who + 1, "in_a_row": who + 1}
-            own = before.keys() - {"step", "skip_nonfinite"}
-            assert same_data({key: after[key] for key in own}, {key: before[key] for key in own})
+            assert after["skip_nonfinite"] == {"skipped": bad_rank + 1, "in_a_row": bad_rank + 1}
+            stage_keys = before.keys() - {"step", "skip_nonfinite"}
+            assert same_data({key: after[key] for key in stage_keys}, {key: before[key] for key in stage_keys})
         states = ran.states
     states, books = run(pipeline, n, 2, books, states, first=3)
     books.check(states, gradients(0, 0))
     assert states[0]["skip_nonfinite"] == {"skipped": 3, "in_a_row": 0}
 
 
-def test_a_piece_whose_first_step_is_skipped_still_takes_over_the_residuals():
+def test_piecewise_transfers_residuals_even_if_the_switching_step_is_skipped():
     pieces = {0: feedback(pc.compress("int4"), pc.ring_reduce()), 2: feedback(pc.compress("int8"), pc.ring_reduce())}
     pipeline = pc.chain(pc.skip_nonfinite(), pc.piecewise(pieces))
     states, books = run(pipeline, 2, 2)
     with pytest.warns(RuntimeWarning, match="zeros=True"):
-        states = pc.simulate(pipeline, [spoilt(r, 2, float("nan")) for r in range(2)], states).states
+        states = pc.simulate(pipeline, [draw_nonfinite_gradients(r, 2, float("nan")) for r in range(2)], states).states
     states, books = run(pipeline, 2, 1, books, states, first=3)
     books.check(states, gradients(0, 0))
     assert not any(leaf.any() for leaf in states[0]["error_feedback"]["residual"].values()), "left behind"

@@ -1,4 +1,4 @@
-"""What a call costs, counted and never timed: rounds, messages, bytes, requests, allocations, copies, function calls.
+"""Test the cost of a call by counting, not timing: rounds, messages, bytes, allocations, copies and function calls.
 
 Expected numbers are closed formulas of the tree and the number of ranks, written down here; none comes from the code.
 Upper bounds of memory are sums of what must be allocated, with the reason beside each term.
@@ -24,11 +24,11 @@ ROWS, COLUMNS = 512, 512
 NUMBERS = ROWS * COLUMNS
 BYTES = 4 * NUMBERS
 SMALL = 16 * 1024
-"""Bytes for what does not grow with the tree: records of the agreement, scalars, one per block."""
+"""Allowance in bytes for small allocations: consistency check metadata, scalars, and one value per block."""
 
 
 def tree(leaves: int) -> dict[str, Tensor]:
-    """1 MiB of float32 in so many matrices of 512 columns, in which no two numbers are equal."""
+    """Return 1 MiB of random float32 values, split into `leaves` matrices of 512 columns."""
     numbers = torch.randn(NUMBERS, generator=torch.Generator().manual_seed(0)).view(leaves, -1, COLUMNS)
     return {f"layer{i}": numbers[i].clone() for i in range(leaves)}
 
@@ -38,40 +38,40 @@ def tree(leaves: int) -> dict[str, Tensor]:
 
 @dataclass(frozen=True)
 class Traffic:
-    """What one rank sends in one call."""
+    """The rounds, messages and bytes that one rank sends in one call."""
 
     rounds: int
     messages: int
     bytes: int
     collectives: int = 0
-    """Of the messages and bytes, all are inside so many native collectives."""
+    """The number of native collectives. If it is not zero, they account for all messages and bytes."""
 
 
 def ring(n: int, wire: Callable[[int], int], buckets: int = 1) -> Traffic:
-    """2(n-1) rounds of one message, each a packet of one of n chunks."""
+    """Return the traffic of a ring: 2(n-1) rounds of one message, which holds one of n encoded chunks."""
     rounds = 2 * (n - 1) * buckets
     return Traffic(rounds, rounds, rounds * wire(NUMBERS // buckets // n))
 
 
 def direct(n: int, wire: Callable[[int], int], buckets: int = 1) -> Traffic:
-    """Two rounds of a message to each other rank, each a packet of one of n chunks."""
+    """Return the traffic of `all_to_all_avg`: two rounds that send each peer one of n encoded chunks."""
     messages = 2 * (n - 1) * buckets
     return Traffic(2 * buckets, messages, messages * wire(NUMBERS // buckets // n))
 
 
 def gather(n: int, wire: Callable[[int], int], buckets: int = 1) -> Traffic:
-    """One round of a message to each other rank, each a packet of all."""
+    """Return the traffic of `all_gather_avg`: one round that sends each peer the whole encoded bucket."""
     return Traffic(buckets, (n - 1) * buckets, (n - 1) * buckets * wire(NUMBERS // buckets))
 
 
 def native(n: int, buckets: int = 1) -> Traffic:
-    """Counted as a ring in one round."""
+    """Return the traffic of the native all-reduce, which is counted as a ring's messages in a single round."""
     whole = ring(n, float32, buckets)
     return Traffic(buckets, whole.messages, whole.bytes, collectives=buckets)
 
 
-def powers(n: int, rank: int, leaves: int) -> Traffic:
-    """Two rings in one bucket each: of P, rows x rank, and of Q, columns x rank for each leaf."""
+def count_low_rank_traffic(n: int, rank: int, leaves: int) -> Traffic:
+    """Return the traffic of `low_rank`: one ring for P (rows x rank) and one for Q (columns x rank per leaf)."""
     p, q = ROWS * rank // n, leaves * COLUMNS * rank // n
     return Traffic(4 * (n - 1), 4 * (n - 1), 2 * (n - 1) * 4 * (p + q))
 
@@ -85,17 +85,17 @@ def bf16(numel: int) -> int:
 
 
 def int8(numel: int) -> int:
-    """A code each, and a float32 scale for 256."""
+    """Return the encoded size in bytes: one byte per element, and a float32 scale per 256 elements."""
     return numel + 4 * math.ceil(numel / 256)
 
 
 def sign(numel: int) -> int:
-    """A bit each, and a float32 scale for 65536."""
+    """Return the encoded size in bytes: one bit per element, and a float32 scale per 65536 elements."""
     return math.ceil(numel / 8) + 4 * math.ceil(numel / 2**16)
 
 
 def one_percent(numel: int) -> int:
-    """A float32 value and an index of 4 bytes for 1 % of the numbers (2 bytes, up to 65536 of them)."""
+    """Return the bytes of top-1%: a float32 and a 4-byte index per entry (2 bytes if `numel` is at most 65536)."""
     return round(0.01 * numel) * (4 + (4 if numel > 2**16 else 2))
 
 
@@ -118,44 +118,44 @@ TRAFFIC = {
     "low rank": (
         pc.chain(FEEDBACK, pc.low_rank(4), pc.bucketize(), pc.ring_reduce()),
         4,
-        lambda n: powers(n, 4, 4),
+        lambda n: count_low_rank_traffic(n, 4, 4),
     ),
 }
 
 
-def records(n: int) -> int:
-    """Agreement: a record of 64 bytes in each of ceil(log2 n) rounds."""
+def count_check_rounds(n: int) -> int:
+    """Return the number of rounds of the consistency check, ceil(log2 n). Each sends 64 bytes."""
     return math.ceil(math.log2(n))
 
 
 @pytest.mark.parametrize("n", [2, 4, 8])
 @pytest.mark.parametrize("name", TRAFFIC)
-def test_a_call_sends_what_the_formula_says(name: str, n: int):
+def test_simulated_traffic_matches_the_closed_form(name: str, n: int):
     pipeline, leaves, formula = TRAFFIC[name]
     expected = formula(n)
     run = pc.simulate(pipeline, [tree(leaves) for _ in range(n)])
     got = list(zip(run.rounds, run.messages, run.bytes, run.agreement_bytes, strict=True))
-    assert got == [(expected.rounds, expected.messages, expected.bytes, 64 * records(n))] * n
+    assert got == [(expected.rounds, expected.messages, expected.bytes, 64 * count_check_rounds(n))] * n
 
 
 @pytest.mark.parametrize("name", TRAFFIC)
-def test_the_engine_posts_no_more_requests_than_that(name: str):
+def test_engine_posts_exactly_the_expected_sends_receives_and_collectives(name: str):
     pipeline, leaves, formula = TRAFFIC[name]
     expected = formula(N)
-    posted = costs(pipeline, leaves).posted
+    posted = measure_costs(pipeline, leaves).posted
     own = 0 if expected.collectives else expected.messages
-    assert len(posted.sends) == own + records(N)
-    assert len(posted.receives) == own + records(N)
+    assert len(posted.sends) == own + count_check_rounds(N)
+    assert len(posted.receives) == own + count_check_rounds(N)
     assert len(posted.collectives) == expected.collectives
-    assert sum(posted.sends) == (0 if expected.collectives else expected.bytes) + 64 * records(N)
+    assert sum(posted.sends) == (0 if expected.collectives else expected.bytes) + 64 * count_check_rounds(N)
 
 
 @pytest.mark.parametrize(("check", "steps"), [("every_step", 3), ("first", 1), ("off", 0)])
-def test_ranks_agree_as_often_as_asked_for(check: str, steps: int):
+def test_check_option_sets_how_often_the_consistency_check_runs(check: str, steps: int):
     with echo_group(N) as posted:
         for _ in range(3):
             pc.ring_reduce()(tree(1), check=check)
-    assert posted.sends.count(64) == steps * records(N)
+    assert posted.sends.count(64) == steps * count_check_rounds(N)
 
 
 # Memory -------------------------------------------------------------------------------------------------------------
@@ -163,14 +163,14 @@ def test_ranks_agree_as_often_as_asked_for(check: str, steps: int):
 
 @dataclass(frozen=True)
 class Costs:
-    """Of the third call of a pipeline."""
+    """The memory use and the posted requests of a pipeline's third call."""
 
     memory: Memory
     posted: Posted
 
 
-def costs(pipeline: pc.Pipeline, leaves: int, **options: bool) -> Costs:
-    """Count one call when plans are made and groups are there."""
+def measure_costs(pipeline: pc.Pipeline, leaves: int, **options: bool) -> Costs:
+    """Measure the costs of one call, after two warm-up calls have planned the buckets and created the groups."""
     with echo_group(N) as posted:
         state = pipeline.init(tree(leaves))
         for _ in range(2):
@@ -215,8 +215,9 @@ MEMORY = {
         1 + 0.5 + (N - 1) * P + (N - 1) * P,
         1 + 0.5 + (N - 1) * P + 1,
     ),
-    # Corrected input, bucket, books, residuals; for n encodings a copy to see what is lost, scratch, and what is
-    # decoded for that, like at n-1 hops; packets. Copied: bucket, residuals, losses, what is decoded, codes, results.
+    # Allocated: corrected input, bucket, recorded errors, residuals; for each of n encodings a copy, scratch and
+    # decoded values to compute the error; decoded values at n-1 hops; packets. Copied: bucket, residuals, errors,
+    # decoded values, codes, results.
     "int8": (
         pc.chain(FEEDBACK, pc.bucketize(), pc.compress("int8"), pc.ring_reduce()),
         4,
@@ -224,7 +225,7 @@ MEMORY = {
         1.1 * (4 + 3 + (N - 1) * P + PACKETS_8),
         1.1 * (2 + 1 + 1 + (N - 1) * P + 0.25 + 1 + 1),
     ),
-    # Corrected input, magnitudes, marks of a byte, books, a copy for the loss, the sum; the rest is sparse.
+    # Corrected input, magnitudes, a byte mask, recorded errors, a copy for the error, the sum; the rest is sparse.
     "topk": (
         pc.chain(FEEDBACK, pc.compress("topk"), pc.all_gather_avg()),
         1,
@@ -238,15 +239,15 @@ MEMORY = {
         1,
         False,
         5 + 0.25,
-        1 + 0.25,  # the product that all ranks must have alike is added up in float64, a block in cache at a time
+        1 + 0.25,  # the product must be equal on all ranks, so it is summed in float64, in cache-sized blocks
     ),
 }
 
 
 @pytest.mark.parametrize("name", MEMORY)
-def test_a_call_allocates_and_copies_no_more_than_it_must(name: str):
+def test_allocated_and_copied_bytes_stay_within_budget(name: str):
     pipeline, leaves, donate, allocated, copied = MEMORY[name]
-    seen = costs(pipeline, leaves, donate=donate).memory
+    seen = measure_costs(pipeline, leaves, donate=donate).memory
     most = seen.by_operation.most_common(8)
     assert seen.allocated <= allocated * BYTES + SMALL, f"{seen.allocated / BYTES:.3f} trees allocated: {most}"
     assert seen.copied <= copied * BYTES + SMALL, f"{seen.copied / BYTES:.3f} trees copied"
@@ -255,8 +256,8 @@ def test_a_call_allocates_and_copies_no_more_than_it_must(name: str):
 # Python -------------------------------------------------------------------------------------------------------------
 
 
-def counted(pipeline: pc.Pipeline, leaves: int, numel: int, made_in: str = "", **options: bool) -> tuple[int, int]:
-    """Function calls, and torch operations, of a warm call on rank 0 of 4."""
+def count_calls(pipeline: pc.Pipeline, leaves: int, numel: int, made_in: str = "", **options: bool) -> tuple[int, int]:
+    """Return the numbers of function calls and torch operations in a warmed-up call on rank 0 of 4."""
     numbers = torch.randn(numel, generator=torch.Generator().manual_seed(0))
     inputs = {f"layer{i}": numbers.clone() for i in range(leaves)}
     clear_caches()
@@ -272,36 +273,36 @@ def counted(pipeline: pc.Pipeline, leaves: int, numel: int, made_in: str = "", *
 
 PYTHON = {
     # name: pipeline, donate, functions and torch operations per leaf (of one bucket), functions of a call with one leaf
-    # Each leaf is asked for its size and whether it is dense. It is seen flat, cut out of the result, and shaped.
+    # Each leaf's size and density are read. It is then flattened, sliced out of the result, and reshaped.
     "ring": (BUCKETS, False, 3, 3, 1340),
     "direct": (DIRECT_BUCKETS, False, 3, 3, 1057 + 16),  # one P2POp for each message
-    # Also where it lies, so that no two that share memory are written over.
+    # Its address is read too, so that leaves that share memory are not overwritten.
     "ring, donated": (BUCKETS, True, 10, 3, 1350),
-    # The residual is seen flat too, and takes the shape of the leaf.
+    # The residual is flattened too, and takes the shape of the leaf.
     "int8": (TRAFFIC["int8"][0], False, 5, 5, 2210),
     "topk": (pc.chain(FEEDBACK, pc.bucketize(), pc.compress("topk"), pc.all_gather_avg()), False, 5, 5, 1430),
 }
 
 
 @pytest.mark.parametrize("name", PYTHON)
-def test_python_works_per_leaf_and_never_per_element(name: str):
+def test_python_overhead_grows_with_leaves_and_not_with_elements(name: str):
     pipeline, donate, functions, operations, whole = PYTHON[name]
     # Only the package's own calls: those inside torch depend on what the process has imported and compiled before.
-    assert counted(pipeline, 1, 64, pc.__path__[0], donate=donate)[0] <= whole
-    few, many = (counted(pipeline, leaves, 64, donate=donate) for leaves in (50, 150))
+    assert count_calls(pipeline, 1, 64, pc.__path__[0], donate=donate)[0] <= whole
+    few, many = (count_calls(pipeline, leaves, 64, donate=donate) for leaves in (50, 150))
     assert (many[0] - few[0]) / 100 <= functions
     assert (many[1] - few[1]) / 100 <= operations
-    # 16 times the numbers, all within one block of what stays in cache: not a call more, but for how ties are searched.
-    assert counted(pipeline, 50, 1024, donate=donate)[0] <= 1.02 * few[0] + 20
+    # 16 times as many elements still fit one cache-sized block, so only the search for ties may add calls.
+    assert count_calls(pipeline, 50, 1024, donate=donate)[0] <= 1.02 * few[0] + 20
 
 
-def test_the_count_of_calls_does_not_depend_on_earlier_pipelines():
+def test_function_call_count_does_not_depend_on_earlier_pipelines():
     first, second = (pc.chain(pc.bucketize(12345), pc.all_to_all_avg()) for _ in range(2))
-    assert counted(first, 1, 64, pc.__path__[0]) == counted(second, 1, 64, pc.__path__[0])
+    assert count_calls(first, 1, 64, pc.__path__[0]) == count_calls(second, 1, 64, pc.__path__[0])
 
 
-def test_frozen_layers_cost_a_step_little():
-    # As under LoRA: hundreds of them, and a few numbers that travel.
+def test_frozen_layers_add_little_python_overhead():
+    # As under LoRA, hundreds of layers are frozen and only a few elements are synchronized.
     model = torch.nn.Sequential(*(torch.nn.Linear(1, 1) for _ in range(500))).requires_grad_(False)
     model[0].requires_grad_()
     once = calls(lambda: list(model.named_parameters()))

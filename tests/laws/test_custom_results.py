@@ -1,4 +1,4 @@
-"""Law 12: without a loss scale, the result of custom code stands unless NaN would enter a state."""
+"""Test that without a loss scale, a custom stage's result is kept unless NaN would enter the state (law 12)."""
 
 import math
 
@@ -77,12 +77,12 @@ def test_nan_that_would_enter_a_state_skips_the_step_on_all_ranks(pipeline):
     torch.testing.assert_close(list_tensors(second.states), list_tensors(first.states), rtol=0, atol=0)
 
 
-def test_skip_nonfinite_sees_what_a_later_stage_hides():
+def test_skip_nonfinite_detects_inf_that_a_later_stage_would_hide():
     run = pc.simulate(pc.chain(pc.skip_nonfinite(zeros=True), vote()), [draw(rank, 0, math.inf) for rank in range(3)])
     assert not any(leaf.any() for leaf in list_tensors(run.trees))
 
 
-def test_a_custom_reducer_sends_only_its_own_messages():
+def test_a_custom_reducer_adds_no_extra_communication_round():
     assert pc.simulate(vote(), [torch.ones(3)] * 2, backend="nccl").rounds == [1, 1]
 
 
@@ -95,11 +95,11 @@ def check_scaler_on_one_rank(rank, n):
     assert vote()(x).item() == 1
 
 
-def test_all_ranks_restore_nan_while_any_has_a_scaler():
+def test_hidden_overflow_becomes_nan_on_all_ranks_while_any_rank_has_a_grad_scaler():
     ranks.run(2, check_scaler_on_one_rank, new=True)
 
 
 @on_ranks(5, loss_scale=(None, 2.0))
-def test_ranks_may_make_unequal_numbers_of_requests(rank, n, loss_scale):
+def test_custom_reducer_works_if_ranks_make_unequal_numbers_of_exchanges(rank, n, loss_scale):
     tree = [torch.full((3 + index,), float(rank)) for index in range(12)]
     assert torch.cat(through_server()(tree, loss_scale=loss_scale)).unique().tolist() == [2]

@@ -1,4 +1,4 @@
-"""Laws 1, 7 and 12 hold whatever a custom stage does with its input."""
+"""Test that purity, equal results across adapters and NaN propagation (laws 1, 7, 12) hold with custom stages."""
 
 import copy
 import math
@@ -38,7 +38,7 @@ def list_tensors(state):
     bad=[math.nan, math.inf],
     options=[SCALED, SCALED | {"backend": "nccl"}, {"nodes": 2, "loss_scale": 8.0}],
 )
-def test_a_nonfinite_input_reaches_all_ranks_and_leaves_the_state(name, bad, options):
+def test_a_nonfinite_input_reaches_all_ranks_and_leaves_the_state_unchanged(name, bad, options):
     pipeline = HIDING[name]
     first = pc.simulate(pipeline, [draw(rank, 0) for rank in range(4)], **options)
     assert all(leaf.isfinite().all() for leaf in first.trees[0].values())
@@ -50,7 +50,7 @@ def test_a_nonfinite_input_reaches_all_ranks_and_leaves_the_state(name, bad, opt
 
 
 @pytest.mark.parametrize("name", HIDING)
-def test_virtual_ranks_see_it_too(name):
+def test_nan_propagates_through_custom_stages_under_vmap(name):
     pipeline = HIDING[name]
     trees = [draw(rank, 0, math.nan) for rank in range(3)]
     stacked = optree.tree_map(lambda *leaves: torch.stack(leaves), *trees)
@@ -60,7 +60,7 @@ def test_virtual_ranks_see_it_too(name):
     assert result["weight"].isnan().flatten(1).any(1).all()
 
 
-def test_the_marks_are_no_payload_on_the_host_and_one_all_reduce_in_a_stream():
+def test_nan_flags_add_no_payload_round_on_gloo_and_one_all_reduce_on_nccl():
     trees = [draw(rank, 0) for rank in range(2)]
     plain, custom = pc.chain(pc.bucketize(), pc.average()), HIDING["lion"]
     assert pc.simulate(custom, trees, **SCALED).rounds == pc.simulate(plain, trees).rounds
@@ -69,13 +69,13 @@ def test_the_marks_are_no_payload_on_the_host_and_one_all_reduce_in_a_stream():
 
 
 @pytest.mark.parametrize("options", [{}, SCALED])
-def test_a_rank_without_weight_does_not_count(options):
+def test_nan_from_a_zero_weight_rank_is_ignored(options):
     run = pc.simulate(HIDING["lion"], [draw(rank, 0, math.nan) for rank in range(2)], weights=[1, 0], **options)
     torch.testing.assert_close(run.trees[1], take_signs(draw(0, 0)))
 
 
 @pytest.mark.parametrize("pipeline", [robust_vote(), pc.chain(pc.linear(torch.neg, torch.neg), pc.median_avg())])
-def test_a_robust_reducer_may_drop_it(pipeline):
+def test_a_robust_reducer_may_drop_nan(pipeline):
     run = pc.simulate(pipeline, [draw(rank, 0, math.nan) for rank in range(3)], **SCALED)
     assert run.trees[0]["weight"].isfinite().all()
 
@@ -90,12 +90,12 @@ def test_a_robust_reducer_may_drop_it(pipeline):
     ],
     ids=repr,
 )
-def test_a_robust_stage_exempts_only_its_own_leaves_and_steps(pipeline):
+def test_a_robust_stage_may_drop_nan_only_in_the_leaves_and_steps_it_handles(pipeline):
     run = pc.simulate(pipeline, [draw(rank, 0, math.nan) for rank in range(3)], **SCALED)
     assert run.trees[0]["weight"].isnan().all()
 
 
-def test_a_later_stage_does_not_restore_what_a_robust_one_has_dropped():
+def test_nan_dropped_by_a_robust_reducer_is_not_restored_by_a_later_stage():
     run = pc.simulate(pc.chain(pc.median_avg(), vote()), [draw(rank, 0, math.nan) for rank in range(3)], **SCALED)
     assert run.trees[0]["weight"].isfinite().all()
 
@@ -111,7 +111,7 @@ def test_the_first_state_shares_no_memory_with_the_parameters():
     assert state["anchored"]["old"]["w"].tolist() == [1.0, 1.0]
 
 
-def test_a_mask_of_infinities_passes_unchanged():
+def test_attention_mask_with_infinities_passes_unchanged():
     @pc.reducer
     async def mean(x, comm):
         return await comm.all_reduce(x) / comm.size
@@ -121,14 +121,14 @@ def test_a_mask_of_infinities_passes_unchanged():
     torch.testing.assert_close(pc.simulate(pipeline, [mask] * 2, **SCALED).trees[0], mask)
 
 
-def test_an_overflow_along_one_mesh_dim_stays_there():
+def test_nan_propagates_only_along_the_reduced_mesh_dim():
     trees = [draw(rank, 0, math.nan) for rank in range(4)]
     run = pc.simulate(vote(axis="local"), trees, axes={"node": 2, "local": 2}, **SCALED)
     assert [bool(tree["weight"].isnan().any()) for tree in run.trees] == [True, True, False, False]
 
 
 @pytest.mark.parametrize("pipeline", [HIDING["delay"], pc.chain(pc.average(), delayed())], ids=repr)
-def test_the_state_shares_no_memory_with_a_tree(pipeline):
+def test_the_state_shares_no_memory_with_inputs_or_results(pipeline):
     states = None
     for step in range(2):
         trees = [draw(rank, step) for rank in range(2)]
@@ -141,7 +141,7 @@ def test_the_state_shares_no_memory_with_a_tree(pipeline):
 
 
 class Net(nn.Module):
-    """Its gradients are its inputs."""
+    """A model whose parameter gradients equal the tensors passed to `forward`."""
 
     def __init__(self):
         super().__init__()
@@ -153,7 +153,7 @@ class Net(nn.Module):
 
 
 def run_adapter(adapter, pipeline, bad_step):
-    """Yield the gradients of four steps."""
+    """Run four backward passes under `adapter`, with Inf at `bad_step`, and yield the synchronized gradients."""
     model, rank = Net(), dist.get_rank()
     net, state = model, None
     scaler = torch.amp.GradScaler("cpu", 1.0, enabled=not pipeline.stateful)  # the pipeline is not told of it
@@ -186,17 +186,17 @@ def assert_equals_update(adapter, pipeline):
 
 
 @on_ranks(2, adapter=("hook", "ddp", "plain", "sync_grads", "hsdp"), name=HIDING)
-def test_adapters_give_what_update_gives(rank, n, adapter, name):
+def test_adapters_match_the_simulator_with_custom_stages(rank, n, adapter, name):
     assert_equals_update(adapter, HIDING[name])
 
 
 @on_ranks(2)
-def test_an_elementwise_transform_runs_between_shards(rank, n):
+def test_an_elementwise_transform_under_fsdp_matches_the_simulator(rank, n):
     assert_equals_update("fsdp", HIDING["lion"])
 
 
 @on_ranks(1)
-def test_it_is_not_skipped_where_there_is_one_shard(rank, n):
+def test_attaching_a_custom_transform_to_fsdp_with_one_shard_raises(rank, n):
     model = fully_shard(Net(), mesh=init_device_mesh("cpu", (1,)))
     with pytest.raises(pc.PipelineError, match="has one shard, so FSDP calls no collective"):
         pc.attach(HIDING["lion"], model)

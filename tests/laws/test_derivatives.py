@@ -1,4 +1,4 @@
-"""Law 16: a derivative equals that of the float64 oracle on all ranks stacked, or is refused by name."""
+"""Test that derivatives match a float64 reference over all ranks, or raise an error that names the stage (law 16)."""
 
 import pytest
 import torch
@@ -16,12 +16,12 @@ NO_DERIVATIVE = {"senders_avg", "median_avg", "trimmed_mean", "capped_avg", "low
 
 
 def draw(n):
-    """Inputs, tangents and cotangents of `n` ranks."""
+    """Return random inputs, tangents and cotangents for `n` ranks."""
     return torch.randn(3, n, 3, dtype=torch.float64, generator=torch.Generator().manual_seed(n))
 
 
 def oracle_jacobian(row, x):
-    """By central differences; the oracle's values are those without codecs."""
+    """Return the Jacobian of the float64 reference, which ignores codecs, by central differences."""
 
     def evaluate(inputs):
         return torch.stack([rank[0].value for rank in oracle.expected(row.steps, list(inputs))]).flatten()
@@ -39,7 +39,7 @@ def find_refused(row):
 
 
 @pytest.mark.parametrize("row", ROWS, ids=lambda row: row.id)
-def test_law_16_on_virtual_ranks(row):
+def test_law_16_jacobians_under_vmap_match_the_reference_or_raise(row):
     n = max(4, row.ranks)
     x, function = draw(n)[0], pc.vmap(first_step(row), axes=row.mesh and row.mesh(n))
     expected = None if find_refused(row) else oracle_jacobian(row, x)
@@ -52,7 +52,7 @@ def test_law_16_on_virtual_ranks(row):
 
 
 @on_ranks(4)
-def test_law_16_on_real_ranks(rank, n):
+def test_law_16_gradients_on_real_ranks_match_the_reference_or_raise(rank, n):
     x, _, cotangent = draw(n)
     for index, row in enumerate(row for row in ROWS[::2] if row.ranks <= n):
         own = x[rank].clone().requires_grad_()

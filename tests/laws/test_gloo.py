@@ -1,4 +1,4 @@
-"""Real ranks give, send and keep what the simulator says: the whole table, over gloo and shared memory."""
+"""Test that real ranks match the simulator in results, traffic and state, over gloo and shared memory."""
 
 from __future__ import annotations
 
@@ -34,22 +34,23 @@ def strides(tree: Any) -> list[Any]:
 
 
 @functools.cache
-def simulated(row: int, tree: str, n: int) -> pc.Simulation:
-    return at_rank_0(lambda: ROWS[row].simulate([make(tree, rank) for rank in range(n)], begin(row, tree, n)))
+def simulate_row(row: int, tree: str, n: int) -> pc.Simulation:
+    return at_rank_0(lambda: ROWS[row].simulate([make(tree, rank) for rank in range(n)], init_states(row, tree, n)))
 
 
-def begin(row: int, tree: str, n: int) -> list[Any]:
+def init_states(row: int, tree: str, n: int) -> list[Any]:
     return ROWS[row].begin([make(tree, rank) for rank in range(n)])
 
 
 ALL_TREES = {"chain(bucketize(64), ring_reduce())", "all_reduce()"}
-"""Pipelines that meet every tree here. Real ranks take trees apart with the same code as the simulator."""
+"""Pipelines that are tested on every pytree. Real ranks flatten pytrees with the same code as the simulator."""
 
 
-def table(n: int, *trees: str) -> Iterator[tuple[int, str]]:
-    """Rows that run on `n` ranks: each on 2, 3 or 4, and on a mesh where there are enough for two nodes of two.
+def select_cases(n: int, *trees: str) -> Iterator[tuple[int, str]]:
+    """Yield the pipeline index and the pytree name of each case to run on `n` ranks.
 
-    The rows take `trees` in turn, or by default those with many kinds of leaves.
+    Each pipeline runs on 2, 3 or 4 ranks; mesh pipelines need two nodes of two. The pipelines cycle through `trees`, or
+    by default through the pytrees with many kinds of leaves.
     """
     for row, each in enumerate(ROWS):
         if n == (4 if each.mesh else max(2 + row % 3, each.ranks)):
@@ -60,14 +61,14 @@ def table(n: int, *trees: str) -> Iterator[tuple[int, str]]:
                 yield row, turns[row // 3 % len(turns)]
 
 
-def test_pipelines_meet_every_tree():
+def test_pipelines_selected_to_run_on_all_pytrees_exist():
     assert {row.id for row in ROWS} >= ALL_TREES
 
 
-def agrees(got: Any, row: int, tree: str, rank: int, n: int) -> None:
-    """Bit-equal to the simulator; where the backend's own sum is in it, right to rounding."""
+def assert_matches_simulator(got: Any, row: int, tree: str, rank: int, n: int) -> None:
+    """Assert that `got` matches the simulator bitwise, or the reference up to rounding if the backend does the sum."""
     where = f"{ROWS[row].id} on tree {tree!r}"
-    want = simulated(row, tree, n).trees[rank]
+    want = simulate_row(row, tree, n).trees[rank]
     if "all_reduce" in ROWS[row].id:
         right = oracle.expected(ROWS[row].steps, [make(tree, each) for each in range(n)])[rank]
         assert oracle.structure(got) == oracle.structure(want), f"{where}: another structure"
@@ -82,24 +83,26 @@ def agrees(got: Any, row: int, tree: str, rank: int, n: int) -> None:
 
 
 @on_ranks(2, 3, 4)
-def test_the_table_equals_the_simulator(rank: int, n: int):
+def test_every_pipeline_matches_the_simulator_on_real_ranks(rank: int, n: int):
     threads, rng = torch.get_num_threads(), torch.get_rng_state()
     complaints: list[str] = []
-    for row, tree in table(n):
-        mine = make(tree, rank)
-        before = [None if leaf is None else oracle.bits(leaf) for leaf in oracle.leaves(mine)]
+    for row, tree in select_cases(n):
+        local_tree = make(tree, rank)
+        before = [None if leaf is None else oracle.bits(leaf) for leaf in oracle.leaves(local_tree)]
         with pc.traffic() as sent:
-            got, state = ROWS[row].pipeline.update(mine, begin(row, tree, n)[rank], group=ROWS[row].group(n))
+            got, state = ROWS[row].pipeline.update(
+                local_tree, init_states(row, tree, n)[rank], group=ROWS[row].group(n)
+            )
         with complaining(complaints):
-            agrees(got, row, tree, rank, n)
-            assert same_data(state, simulated(row, tree, n).states[rank]), f"{ROWS[row].id}: another state"
+            assert_matches_simulator(got, row, tree, rank, n)
+            assert same_data(state, simulate_row(row, tree, n).states[rank]), f"{ROWS[row].id}: another state"
         where = f"{ROWS[row].id} on tree {tree!r}"
         for count in ("bytes", "messages", "rounds", "agreement_bytes"):
-            want = getattr(simulated(row, tree, n), count)[rank]
+            want = getattr(simulate_row(row, tree, n), count)[rank]
             with complaining(complaints):
                 assert getattr(sent, count) == want, f"{where}: {getattr(sent, count)} {count}, simulated {want}"
-        after = [None if leaf is None else oracle.bits(leaf) for leaf in oracle.leaves(mine)]
-        owners = {leaf.untyped_storage().data_ptr() for leaf in oracle.leaves(mine) if leaf is not None}
+        after = [None if leaf is None else oracle.bits(leaf) for leaf in oracle.leaves(local_tree)]
+        owners = {leaf.untyped_storage().data_ptr() for leaf in oracle.leaves(local_tree) if leaf is not None}
         with complaining(complaints):
             assert before == after, f"{where}: the input changed"
             for leaf in oracle.leaves(got):
@@ -112,25 +115,27 @@ def test_the_table_equals_the_simulator(rank: int, n: int):
 
 
 @on_ranks(2, 3, 4)
-def test_donated_trees_give_the_same(rank: int, n: int):
+def test_results_with_donated_inputs_match_the_simulator(rank: int, n: int):
     complaints: list[str] = []
-    for row, tree in table(n, "mixed", "expanded"):
-        state, group = begin(row, tree, n)[rank], ROWS[row].group(n)
+    for row, tree in select_cases(n, "mixed", "expanded"):
+        state, group = init_states(row, tree, n)[rank], ROWS[row].group(n)
         got, _ = ROWS[row].pipeline.update(make(tree, rank), state, donate=True, group=group)
         with complaining(complaints):
-            agrees(got, row, tree, rank, n)
+            assert_matches_simulator(got, row, tree, rank, n)
     assert not complaints, f"{len(complaints)} complaints, the first ones:\n" + "\n".join(complaints[:5])
 
 
 @on_ranks(2, 3, 4)
-def test_several_in_flight_give_the_same(rank: int, n: int):
-    work = list(table(n, "mixed", "complex", "numel_7"))[::2]
+def test_concurrent_async_calls_match_the_simulator(rank: int, n: int):
+    work = list(select_cases(n, "mixed", "complex", "numel_7"))[::2]
     for backwards in (False, True):
         for first in range(6 * backwards, len(work), 12):
             batch = work[first : first + 6]
             with pc.traffic() as sent:
                 pending = [
-                    ROWS[row].pipeline.start(make(tree, rank), begin(row, tree, n)[rank], group=ROWS[row].group(n))
+                    ROWS[row].pipeline.start(
+                        make(tree, rank), init_states(row, tree, n)[rank], group=ROWS[row].group(n)
+                    )
                     for row, tree in batch
                 ]
                 trace_work(n)  # a plain call takes its turn after those started
@@ -138,10 +143,10 @@ def test_several_in_flight_give_the_same(rank: int, n: int):
                 for each, (row, tree) in reversed(order) if backwards else order:
                     got, state = each.wait()
                     assert each.done(), "done() after wait()"
-                    assert same_data(state, simulated(row, tree, n).states[rank]), f"{ROWS[row].id}: another state"
-                    agrees(got, row, tree, rank, n)
+                    assert same_data(state, simulate_row(row, tree, n).states[rank]), f"{ROWS[row].id}: another state"
+                    assert_matches_simulator(got, row, tree, rank, n)
             own = pc.simulate(RING, [{"w": torch.ones(3)}] * n).bytes[rank]
-            want = own + sum(simulated(row, tree, n).bytes[rank] for row, tree in batch)
+            want = own + sum(simulate_row(row, tree, n).bytes[rank] for row, tree in batch)
             assert sent.bytes == want, f"{sent.bytes} bytes, simulated {want}"
 
 
@@ -193,17 +198,17 @@ def test_results_do_not_depend_on_timing(rank: int, n: int):
 
 
 @on_ranks(2, 3)
-def test_the_users_group_can_be_used_beside_it(rank: int, n: int):
+def test_user_all_reduce_works_while_an_async_call_is_in_flight(rank: int, n: int):
     for _ in range(5):
         pending = SYNC.start(make("mixed", rank))
-        mine = torch.tensor([float(rank)])
-        dist.all_reduce(mine)
-        assert mine.item() == n * (n - 1) / 2, f"the user's all_reduce gave {mine}"
+        total = torch.tensor([float(rank)])
+        dist.all_reduce(total)
+        assert total.item() == n * (n - 1) / 2, f"the user's all_reduce gave {total}"
         equal(pending.wait()[0], pc.simulate(SYNC, [make("mixed", r) for r in range(n)]).trees[rank], "beside it")
 
 
 @on_ranks(2, 3)
-def test_weights_and_missing_leaves_equal_the_simulators(rank: int, n: int):
+def test_weights_and_missing_leaves_match_the_simulator(rank: int, n: int):
     trees = [make("mixed", r) for r in range(n)]
     for tree in trees:
         del tree["steps"]  # integers have no weighted mean
@@ -221,41 +226,41 @@ def test_weights_and_missing_leaves_equal_the_simulators(rank: int, n: int):
 
 
 @on_ranks(2, 3, 4)
-def test_batches_pair_up(rank: int, n: int):
+def test_sends_and_receives_match_between_peers_in_a_deterministic_order(rank: int, n: int):
     # Batch order differed between ranks: pytorch#161324.
     from ptcollect.interpreters.runtime import transfers
 
-    os.environ["PTCOLLECT_SHARED_MEMORY"] = "0"  # it watches gloo
+    os.environ["PTCOLLECT_SHARED_MEMORY"] = "0"  # this test intercepts gloo's calls
     batches: list[list[tuple[str, int, int, int]]] = []
     gloo, post = dist.ProcessGroupGloo, transfers.Transfer.post
     send, receive = gloo.send, gloo.recv
-    posting = threading.local()  # what other threads do, who close connections of an earlier test, is no batch
+    posting = threading.local()  # ignore other threads, which may be closing an earlier test's connections
 
-    def recorded(transfer: Any) -> None:
+    def record_batch(transfer: Any) -> None:
         posting.batch = []
         batches.append(posting.batch)
         post(transfer)
         del posting.batch
 
-    def sent(self: Any, tensors: list[Tensor], peer: int, tag: int) -> Any:
+    def record_send(self: Any, tensors: list[Tensor], peer: int, tag: int) -> Any:
         if hasattr(posting, "batch"):
             posting.batch.append(("send", peer, tag, tensors[0].nbytes))
         return send(self, tensors, peer, tag)
 
-    def received(self: Any, tensors: list[Tensor], peer: int, tag: int) -> Any:
+    def record_receive(self: Any, tensors: list[Tensor], peer: int, tag: int) -> Any:
         if hasattr(posting, "batch"):
             posting.batch.append(("recv", peer, tag, tensors[0].nbytes))
         return receive(self, tensors, peer, tag)
 
     pc.ring_reduce()(torch.zeros(1))  # connecting sends messages too
-    transfers.Transfer.post, gloo.send, gloo.recv = recorded, sent, received
+    transfers.Transfer.post, gloo.send, gloo.recv = record_batch, record_send, record_receive
     try:
         records = []
         for _ in range(2):
-            for row, tree in table(n, "mixed", "numel_1"):
-                if not ROWS[row].mesh:  # there peers have other numbers
+            for row, tree in select_cases(n, "mixed", "numel_1"):
+                if not ROWS[row].mesh:  # on a mesh, peers are numbered differently
                     time.sleep(0.002 * random.Random(rank).random())
-                    ROWS[row].pipeline.update(make(tree, rank), begin(row, tree, n)[rank])
+                    ROWS[row].pipeline.update(make(tree, rank), init_states(row, tree, n)[rank])
             records.append(batches)
             batches = []
     finally:
@@ -268,13 +273,15 @@ def test_batches_pair_up(rank: int, n: int):
             assert len(peers) == len(set(peers)), f"two {kind}s with one peer in one batch: {batch}"
         assert all(size > 0 for *_, size in batch), f"an empty transfer in {batch}"
         assert all(peer != rank for _, peer, _, _ in batch), f"a transfer to itself in {batch}"
-    everyone: list[Any] = [None] * n
-    dist.all_gather_object(everyone, [operation for batch in records[0] for operation in batch])
+    operations: list[Any] = [None] * n
+    dist.all_gather_object(operations, [operation for batch in records[0] for operation in batch])
     for peer in range(n):
-        tags = {tag for operation in everyone[peer] for tag in operation[2:3]}
-        for tag in tags | {operation[2] for operation in everyone[rank]}:
-            mine = [size for kind, to, t, size in everyone[rank] if (kind, to, t) == ("send", peer, tag)]
-            theirs = [size for kind, source, t, size in everyone[peer] if (kind, source, t) == ("recv", rank, tag)]
-            assert mine == theirs, (
-                f"rank {rank} sends {mine[:9]} to rank {peer} on tag {tag}, which expects {theirs[:9]}"
+        tags = {tag for operation in operations[peer] for tag in operation[2:3]}
+        for tag in tags | {operation[2] for operation in operations[rank]}:
+            send_sizes = [size for kind, to, t, size in operations[rank] if (kind, to, t) == ("send", peer, tag)]
+            receive_sizes = [
+                size for kind, source, t, size in operations[peer] if (kind, source, t) == ("recv", rank, tag)
+            ]
+            assert send_sizes == receive_sizes, (
+                f"rank {rank} sends {send_sizes[:9]} to rank {peer} on tag {tag}, which expects {receive_sizes[:9]}"
             )

@@ -1,7 +1,7 @@
-"""The laws of docs/design.md in the simulator, each over the whole table of pipelines.
+"""Test the invariants ("laws") of docs/design.md in the simulator, for every pipeline of the shared test table.
 
-Every pipeline runs on every kind of leaf; containers and world sizes take turns. What a law needs to know of a run is
-kept in a `Run`. `test_gloo.py` compares real processes with the same table.
+Every pipeline runs on every kind of leaf, and cycles through containers and world sizes. A `Run` holds the data that
+the tests inspect. `test_gloo.py` runs the same table on real processes.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ every_pipeline = pytest.mark.parametrize("row", PIPELINES + STATEFUL, ids=lambda
 
 @dataclass(frozen=True)
 class Run:
-    """One run of a pipeline on one tree."""
+    """The inputs, results and side effects of one simulated pipeline call."""
 
     tree: str
     n: int
@@ -67,8 +67,13 @@ def run(row: Row, tree: str, n: int, step: int = 0) -> Run:
             side_effects.append(f"the input of rank {rank} changed")
         if storages(states[rank]) != states_before[rank]:
             side_effects.append(f"the state of rank {rank} changed")
-    kept = [*inputs, *states, *result.states]
-    owners = {leaf.untyped_storage().data_ptr() for each in kept for leaf in leaves(each) if isinstance(leaf, Tensor)}
+    inputs_and_states = [*inputs, *states, *result.states]
+    owners = {
+        leaf.untyped_storage().data_ptr()
+        for each in inputs_and_states
+        for leaf in leaves(each)
+        if isinstance(leaf, Tensor)
+    }
     for rank, each in enumerate(result.trees):
         side_effects.extend(
             f"leaf {i} of rank {rank}'s result shares storage with an input or a state"
@@ -79,7 +84,7 @@ def run(row: Row, tree: str, n: int, step: int = 0) -> Run:
 
 
 def runs(row: Row) -> Iterator[Run]:
-    """Every kind of leaf and a quarter of the containers, with world sizes that differ from row to row."""
+    """Yield runs of `row` on every kind of leaf and a quarter of the containers, at world sizes that vary by row."""
     index = [*PIPELINES, *STATEFUL].index(row)
     for i, tree in enumerate([*LEAF_TREES, *CONTAINER_TREES[index % 4 :: 4]], index):
         n = max(WORLD_SIZES[i % len(WORLD_SIZES)], row.ranks)
@@ -89,13 +94,13 @@ def runs(row: Row) -> Iterator[Run]:
 
 
 def storages(tree: Any) -> list[bytes]:
-    """All memory behind the leaves, gaps between strided elements included."""
+    """Return the bytes of each leaf's whole storage, including the gaps between strided elements."""
     found = (leaf.untyped_storage() for leaf in leaves(tree) if isinstance(leaf, Tensor))
     return [torch.tensor([], dtype=torch.uint8).set_(storage).numpy().tobytes() for storage in found]
 
 
 def process_state() -> dict[str, Any]:
-    """What a library may not touch."""
+    """Return the global state that a call must not change, such as RNG states and the default dtype."""
     return {
         "torch's RNG state": torch.get_rng_state().numpy().tobytes(),
         "numpy's RNG state": np.random.get_state()[1].tobytes(),  # noqa: NPY002  (the global one is the point)
@@ -108,7 +113,7 @@ def process_state() -> dict[str, Any]:
 
 
 def pairs(one: Run) -> Iterator[tuple[str, Tensor | None, Tensor | None]]:
-    """Each leaf of every rank before and after."""
+    """Yield a label, the input leaf and the result leaf, for each leaf of every rank."""
     for rank in range(one.n):
         for i, (old, new) in enumerate(zip(leaves(one.inputs[rank]), leaves(one.result.trees[rank]), strict=True)):
             yield f"{one}: leaf {i} of rank {rank}", old, new
@@ -118,7 +123,7 @@ def pairs(one: Run) -> Iterator[tuple[str, Tensor | None, Tensor | None]]:
 
 
 @every_pipeline
-def test_law_1_pure(row: Row):
+def test_law_1_a_call_has_no_side_effects(row: Row):
     none_of([f"{one}: {effect}" for one in runs(row) for effect in one.side_effects])
 
 
@@ -132,7 +137,7 @@ def test_law_1_the_default_device_does_not_matter(row: Row):
 
 
 @every_pipeline
-def test_law_2_structure_shape_dtype_device_strides(row: Row):
+def test_law_2_structure_shape_dtype_device_and_strides_are_preserved(row: Row):
     complaints = []
     for one in runs(row):
         for rank in range(one.n):
@@ -159,14 +164,14 @@ def difference(old: Tensor | None, new: Tensor | None) -> str | None:
 
 
 def no_longer_repeats(old: Tensor, new: Tensor) -> bool:
-    """An expanded leaf stays so where its elements agree after every stage; a ring sums them in different orders."""
+    """Return whether an expanded leaf became dense, as it may when a ring sums its elements in different orders."""
     return 0 in old.stride() and new.is_contiguous()
 
 
 @pytest.mark.parametrize(
     "mean", [pc.all_to_all_avg(), pc.all_gather_avg(), pc.chain(pc.bucketize(8), pc.all_to_all_avg())]
 )
-def test_an_expanded_leaf_stays_expanded_where_elements_are_summed_alike(mean):
+def test_an_expanded_leaf_stays_expanded_if_all_elements_are_summed_in_the_same_order(mean):
     inputs = [torch.tensor([[1.5], [2.5 * rank]]).expand(2, 3) for rank in range(3)]
     for result in pc.simulate(mean, inputs).trees:
         assert result.stride() == (1, 0)
@@ -184,7 +189,7 @@ def test_strides_survive_a_function_that_does_not_keep_them():
 # 3. Agreement -------------------------------------------------------------------------------------------------------
 
 
-def test_the_table_knows_who_agrees():
+def test_consensus_is_true_only_for_pipelines_with_equal_results_on_all_ranks():
     agree = {row.id: row.pipeline.consensus for row in PIPELINES}
     assert agree["ring_reduce()"]
     assert agree["chain(gather_avg(), broadcast())"]
@@ -193,7 +198,7 @@ def test_the_table_knows_who_agrees():
 
 
 AGREEING = [row for row in PIPELINES + STATEFUL if row.pipeline.consensus and row.pipeline.works_on != "parameters"]
-"""Parameters are each rank's own between the rounds."""
+"""Pipelines on parameters are excluded, because parameters differ by rank between outer steps."""
 
 
 @pytest.mark.parametrize("row", AGREEING, ids=lambda row: row.id)
@@ -212,11 +217,11 @@ def test_law_3_bit_identical_on_every_rank(row: Row):
 
 
 @every_pipeline
-def test_law_4_within_the_bound_of_the_oracle(row: Row):
+def test_law_4_results_match_the_float64_reference_within_tolerance(row: Row):
     complaints = []
     for one in runs(row):
         if one.step:
-            continue  # what was owed is in it, or it is another piece's
+            continue  # later steps include a residual, or run another piece of piecewise
         right = oracle.expected(row.steps, one.inputs)
         for rank in range(one.n):
             for i, (got, leaf) in enumerate(zip(leaves(one.result.trees[rank]), right[rank], strict=True)):
@@ -226,7 +231,7 @@ def test_law_4_within_the_bound_of_the_oracle(row: Row):
 
 
 @every_mean
-def test_powers_of_ten_on_four_ranks(mean):
+def test_mean_of_distinct_powers_of_ten_on_four_ranks_is_exact(mean):
     # All-ones data hid a wrong ring, pytorch#31572.
     inputs = [torch.full((5,), 10.0**rank) for rank in range(4)]
     assert reduced(mean, inputs).tolist() == [1111 / 4] * 5
@@ -247,7 +252,7 @@ def test_powers_of_ten_on_four_ranks(mean):
     ],
     ids=str,
 )
-def test_a_mean_that_fits_never_overflows_on_the_way(mean, n, value, dtype):
+def test_representable_mean_has_no_intermediate_overflow(mean, n, value, dtype):
     inputs = [torch.full((n + 1,), value, dtype=dtype)] * n
     got, right = reduced(mean, inputs), oracle.expected([oracle.mean()], inputs)[0][0]
     assert oracle.complaint(got, right) is None
@@ -258,14 +263,14 @@ def test_a_mean_that_fits_never_overflows_on_the_way(mean, n, value, dtype):
 @pytest.mark.parametrize("codec", [None, "fp16"])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float16])
 @pytest.mark.parametrize("reducer", [pc.ring_reduce(op="sum"), pc.all_reduce(op="sum")], ids=repr)
-def test_a_sum_that_fits_never_overflows_on_the_way(reducer, dtype, codec):
+def test_representable_sum_has_no_intermediate_overflow(reducer, dtype, codec):
     largest = torch.finfo(torch.float16 if codec else dtype).max
     inputs = [torch.full((5,), sign * largest, dtype=dtype) for sign in (1, 1, -1, -1)]
     assert reduced(reducer if codec is None else pc.chain(pc.compress(codec), reducer), inputs).tolist() == [0.0] * 5
 
 
 @every_mean
-def test_small_numbers_survive_beside_large_ones(mean):
+def test_fp16_mean_neither_underflows_small_values_nor_overflows_large_ones(mean):
     # Dividing before the sum underflows, dividing after it overflows: pytorch#57410, #78774.
     inputs = [torch.tensor([4e4, 1e-7], dtype=torch.float16)] * 8
     got = reduced(mean, inputs)
@@ -302,7 +307,7 @@ def test_integer_means_are_exact_and_round_halves_to_even(mean, numbers, dtype, 
 
 
 @every_mean
-def test_numbers_that_are_not_finite_come_through(mean):
+def test_nan_and_inf_propagate_to_the_mean(mean):
     inputs = [torch.tensor([1.0, 1.0, 1.0, 1.0]), torch.tensor([float("nan"), float("inf"), float("-inf"), 3.0])] * 2
     got = reduced(mean, inputs)
     assert got[0].isnan()
@@ -311,33 +316,33 @@ def test_numbers_that_are_not_finite_come_through(mean):
 
 @every_mean
 @pytest.mark.parametrize(("numel", "n"), [(7, 2), (8, 3), (1, 5), (1, 8), (9, 8), (1000, 3), (10007, 4)])
-def test_sizes_that_do_not_divide(mean, numel, n):
+def test_mean_is_correct_if_numel_is_not_divisible_by_the_world_size(mean, numel, n):
     # DeepSpeed PR 5056, #4386.
     inputs = [torch.linspace(rank, rank + 1, numel) for rank in range(n)]
     assert oracle.complaint(reduced(mean, inputs), oracle.expected([oracle.mean()], inputs)[0][0]) is None
 
 
 @pytest.mark.parametrize("dtype", [torch.bool, torch.uint64])
-def test_a_dtype_that_has_no_mean_is_named_before_any_traffic(dtype):
+def test_dtype_that_cannot_be_averaged_raises_and_names_the_leaf(dtype):
     inputs = [{"fine": torch.ones(2), "flags": torch.zeros(2, dtype=dtype)}] * 2
     for pipeline in (*MEANS, pc.chain(pc.bucketize(), pc.ring_reduce()), pc.gather_avg()):
         with pytest.raises(pc.PipelineError, match=all_of("'flags'", str(dtype))):
             pc.simulate(pipeline, inputs)
 
 
-def test_ranks_other_than_the_root_get_their_own_tree_back():
+def test_gather_avg_returns_the_input_unchanged_on_non_root_ranks():
     inputs = [make("mixed", rank) for rank in range(4)]
     for pipeline in (pc.gather_avg(root=2), pc.chain(pc.bucketize(64), pc.compress("bf16"), pc.gather_avg(root=2))):
         results = pc.simulate(pipeline, inputs).trees
         assert [oracle.same_bits(a, b) for a, b in zip(inputs, results, strict=True)] == [True, True, False, True]
 
 
-# 5. Packaging does not matter ---------------------------------------------------------------------------------------
+# 5. Independence of bucketing ---------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(("codec", "n"), [(None, 5), ("bf16", 3), ("fp16", 2)])
 @pytest.mark.parametrize("reducer", [pc.all_to_all_avg(), pc.all_gather_avg()], ids=repr)
-def test_law_5_bits_do_not_depend_on_buckets(reducer, codec, n):
+def test_law_5_results_are_bitwise_independent_of_bucketing(reducer, codec, n):
     inside = reducer if codec is None else pc.chain(pc.compress(codec), reducer)
     orders = itertools.cycle(("reverse", "forward"))
     buckets = [pc.bucketize(cap, order=order) for cap, order in zip((1, 10, 64, 500, "25MiB"), orders, strict=False)]
@@ -355,12 +360,12 @@ def test_law_5_bits_do_not_depend_on_buckets(reducer, codec, n):
     none_of(complaints)
 
 
-# 8. Honest bytes ----------------------------------------------------------------------------------------------------
+# 8. Exact counts ----------------------------------------------------------------------------------------------------
 
 
 @WIRES
 @SIZES
-def test_law_8_bytes_of_whole_tensors(codec, dtype, width, numel, n):
+def test_law_8_gather_and_broadcast_report_exact_byte_counts(codec, dtype, width, numel, n):
     size = numel * width
     gathered = simulated(pc.all_gather_avg(), codec, numel, n, dtype)
     assert (gathered.bytes, gathered.messages, gathered.rounds) == ([(n - 1) * size] * n, [n - 1] * n, [1] * n)
@@ -382,7 +387,7 @@ def test_law_8_native_all_reduce_is_counted_as_a_ring(numel, n):
 
 
 @every_pipeline
-def test_law_8_maps_and_single_ranks_send_nothing(row: Row):
+def test_law_8_local_stages_and_world_size_one_send_nothing(row: Row):
     for one in runs(row):
         sent = one.result
         if one.n == 1 or not row.pipeline.communicates or row.pipeline.quiet(one.step):
@@ -405,17 +410,17 @@ def test_law_8_maps_and_single_ranks_send_nothing(row: Row):
     ids=repr,
 )
 @pytest.mark.parametrize("tree", TREES)
-def test_one_rank_gets_its_own_tree_back(pipeline, tree):
+def test_world_size_one_returns_the_input_unchanged(pipeline, tree):
     # A rank that sends to itself crashes in pytorch#106164; compression that cannot help, horovod#578.
     inputs = [make(tree, 0)]
     assert oracle.same_bits(pc.simulate(pipeline, inputs).trees[0], inputs[0])
 
 
-# 10. Same again -----------------------------------------------------------------------------------------------------
+# 10. Determinism ----------------------------------------------------------------------------------------------------
 
 
 @every_pipeline
-def test_law_10_twice_the_same_bits(row: Row):
+def test_law_10_repeated_runs_are_bitwise_identical(row: Row):
     complaints = []
     for one in runs(row):
         if one.n != 3:

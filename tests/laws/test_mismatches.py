@@ -1,4 +1,4 @@
-"""Law 11: ranks whose inputs do not match all get a named error."""
+"""Test that mismatched inputs raise a descriptive error on all ranks instead of hanging (law 11)."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ from tests.support.checks import all_of
     ],
     ids=str,
 )
-def test_law_11_shapes_and_dtypes(pipeline, n, one, other, shown):
+def test_law_11_mismatched_shapes_or_dtypes_raise(pipeline, n, one, other, shown):
     inputs = [{"a": torch.ones(1), "b": {"w": one}} for _ in range(n - 1)] + [{"a": torch.ones(1), "b": {"w": other}}]
     message = all_of("'b.w'", "rank 0", f"rank {n - 1}", *shown, "every rank must pass the same")
     with pytest.raises(pc.TreeMismatchError, match=message):
@@ -46,8 +46,8 @@ OTHER_PEERS = pc.gossip_avg(
 
 
 @pytest.mark.parametrize("sizes", range(2))
-def test_law_11_leaves_of_all_sizes_in_flight(sizes):
-    # A rank that asks less often than its peers gets ahead of them, and in the end all wait for each other in a circle.
+def test_law_11_concurrent_leaves_of_mixed_sizes_do_not_deadlock(sizes):
+    # A rank that makes fewer requests than its peers gets ahead of them, which ends in a deadlock.
     chance = random.Random(sizes)
     auto = pc.auto_reduce(doubling=400, direct=2000)
     for n in (2, 3, 5, 6, 9, 13)[sizes::2]:
@@ -60,7 +60,7 @@ def test_law_11_leaves_of_all_sizes_in_flight(sizes):
 
 
 @every_reducer
-def test_law_11_structures(pipeline):
+def test_law_11_mismatched_pytree_structures_raise(pipeline):
     # Only some ranks raise, or it hangs: pytorch#76449.
     with pytest.raises(pc.TreeMismatchError, match=all_of("'extra'", "rank 0", "rank 1", "(2,)", "no such leaf")):
         pc.simulate(pipeline, [{"w": torch.ones(1)}, {"w": torch.ones(1), "extra": torch.ones(2)}])
@@ -73,7 +73,7 @@ def test_law_11_structures(pipeline):
 
 
 @every_reducer
-def test_the_order_of_insertion_does_not_matter(pipeline):
+def test_dict_insertion_order_may_differ_between_ranks(pipeline):
     one, other = (
         {"a": torch.tensor([1.0]), "b": torch.tensor([2.0])},
         {"b": torch.tensor([4.0]), "a": torch.tensor([3.0])},
@@ -90,7 +90,7 @@ def test_the_order_of_insertion_does_not_matter(pipeline):
             assert list(result) == list(inputs[rank]), "a result keeps its own rank's order"
 
 
-def test_law_11_steps():
+def test_law_11_mismatched_step_counts_raise():
     pipeline = pc.chain(counting(), pc.ring_reduce())
     tree = {"w": torch.ones(2)}
     once = pc.simulate(pipeline, [tree] * 2).states
@@ -99,7 +99,7 @@ def test_law_11_steps():
         pc.simulate(pipeline, [tree] * 2, [once[0], twice[1]])
 
 
-def test_law_11_a_rank_that_raises_is_heard_everywhere():
+def test_law_11_an_exception_on_any_rank_propagates_to_the_caller():
     def refuses_negative(tree: Any) -> Any:
         if tree["w"].min() < 0:
             raise ZeroDivisionError("negative gradient")
@@ -112,13 +112,13 @@ def test_law_11_a_rank_that_raises_is_heard_everywhere():
             pc.simulate(pipeline, inputs)
 
 
-def test_law_11_a_leaf_that_is_no_tensor_is_named():
+def test_law_11_string_or_sparse_leaf_raises_with_its_path():
     with pytest.raises(TypeError, match=all_of("'w'", "str", "all_gather_object")):
         pc.simulate(pc.ring_reduce(), [{"w": torch.ones(1)}, {"w": "1.0"}])
     with pytest.raises(TypeError, match=all_of("'w'", "sparse", "to_dense")):
         pc.simulate(pc.ring_reduce(), [{"w": torch.ones(2).to_sparse()}] * 2)
 
 
-def test_two_leaves_with_one_path_are_refused():
+def test_two_leaves_with_the_same_path_raise():
     with pytest.raises(ValueError, match=all_of("same path", "'a.b'")):
         pc.simulate(pc.ring_reduce(), [{"a.b": torch.ones(1), "a": {"b": torch.ones(1)}}] * 2)

@@ -1,4 +1,4 @@
-"""Laws 12 and 13: non-finite gradients and loss scaling."""
+"""Test the propagation of non-finite gradients (law 12) and invariance under loss scaling (law 13)."""
 
 from __future__ import annotations
 
@@ -24,29 +24,29 @@ from tests.support.checks import all_of
 from tests.support.oracle import leaves
 from tests.support.tables import PIPELINES, STATEFUL, Row, make
 
-# 12. Non-finite is heard by all and remembered by none --------------------------------------------------------------
+# 12. NaN and Inf propagate and leave the state unchanged ------------------------------------------------------------
 
 BAD = (math.nan, math.inf, -math.inf)
 every_bad = pytest.mark.parametrize("bad", BAD)
 
 
-def spoilt(tree: Any, number: int, bad: float) -> Any:
-    """`tree` with one number of its leaf `number` replaced."""
+def corrupt_leaf(tree: Any, number: int, bad: float) -> Any:
+    """Return a copy of `tree` in which the last element of the leaf at index `number` is set to `bad`."""
     found = [None if leaf is None else leaf.clone() for leaf in leaves(tree)]
     found[number].view(-1)[-1] = bad
     return optree.tree_unflatten(oracle.structure(tree), found)
 
 
 @pytest.mark.parametrize("row", [row for row in PIPELINES if "gossip" not in row.id], ids=lambda row: row.id)
-def test_law_12_non_finite_is_heard_by_all(row: Row):
+def test_law_12_nan_and_inf_propagate_to_all_receiving_ranks(row: Row):
     for turn, (n, culprit, bad) in enumerate(zip((2, 3, 4), (0, 2, 1), BAD, strict=True)):
         inputs = [make("mixed", rank) for rank in range(max(n, row.ranks))]
         several = [i for i, leaf in enumerate(leaves(inputs[0])) if leaf is not None and leaf.numel() > 1]
         floating = [i for i in several if leaves(inputs[0])[i].is_floating_point()]
         for number in floating[turn::3]:
-            trees = [spoilt(tree, number, bad) if r == culprit else tree for r, tree in enumerate(inputs)]
-            # The oracle gives NaN to whoever a number is sent to, be it the mean of all or a copy of one.
-            nan = [spoilt(tree, number, math.nan) if r == culprit else tree for r, tree in enumerate(inputs)]
+            trees = [corrupt_leaf(tree, number, bad) if r == culprit else tree for r, tree in enumerate(inputs)]
+            # The reference gives NaN to every rank that receives the element, in a mean or as a copy.
+            nan = [corrupt_leaf(tree, number, math.nan) if r == culprit else tree for r, tree in enumerate(inputs)]
             right, run = oracle.expected(row.steps, nan), row.simulate(trees)
             for rank, result in enumerate(run.trees):
                 if right[rank][number].value.isnan().any():
@@ -54,7 +54,7 @@ def test_law_12_non_finite_is_heard_by_all(row: Row):
 
 
 @pytest.mark.parametrize(("pipeline", "n"), list(zip(KEEPS_STATE, itertools.cycle((2, 3)))), ids=str)  # either in turn
-def test_law_12_no_state_remembers_it(pipeline: pc.Pipeline, n: int):
+def test_law_12_nan_and_inf_leave_the_state_unchanged(pipeline: pc.Pipeline, n: int):
     # pytorch#136009, fairscale#179: a scaler finds its scale by overflowing, and a NaN in a residual is there for good.
     def trees(step: int) -> list[Any]:
         numbers = [torch.Generator().manual_seed(10 * step + rank) for rank in range(n)]
@@ -70,27 +70,29 @@ def test_law_12_no_state_remembers_it(pipeline: pc.Pipeline, n: int):
         run = pc.simulate(pipeline, given, states)
         for rank, tree in enumerate(run.trees):
             assert all(bool(leaf.isnan().all()) for leaf in tree.values()), f"{path} of rank {culprit} to {rank}"
-        kept = [{**state, "step": before["step"]} for state, before in zip(run.states, states, strict=True)]
-        assert codec_table.same_data(kept, states), f"{path} of rank {culprit}"
+        states_after = [{**state, "step": before["step"]} for state, before in zip(run.states, states, strict=True)]
+        assert codec_table.same_data(states_after, states), f"{path} of rank {culprit}"
         assert [state["step"] for state in run.states] == [step] * n
         states = run.states
 
 
-def test_law_12_who_asks_whom():
-    # What all ranks get has it on all of them alike: a message only where ranks may not hear of it.
+def test_law_12_nan_flag_is_sent_only_if_the_result_does_not_reach_all_ranks():
+    # A result that all ranks share carries the NaN itself. A flag is sent only if some rank could miss the NaN.
     tree = {"w": torch.ones(8)}
 
-    def asked(pipeline: pc.Pipeline, plain: pc.Pipeline, **options: Any) -> int:
+    def count_extra_bytes(pipeline: pc.Pipeline, plain: pc.Pipeline, **options: Any) -> int:
         records = [pc.simulate(each, [tree] * 4, **options).agreement_bytes[0] for each in (pipeline, plain)]
         return records[0] - records[1]
 
     feedback, mesh = (EF, pc.compress("int8")), {"node": 2, "local": 2}
-    assert asked(pc.chain(*feedback, pc.ring_reduce()), pc.ring_reduce()) == 0
-    assert asked(pc.chain(*feedback, pc.gossip_avg("ring")), pc.gossip_avg("ring")) == 2 * 8
+    assert count_extra_bytes(pc.chain(*feedback, pc.ring_reduce()), pc.ring_reduce()) == 0
+    assert count_extra_bytes(pc.chain(*feedback, pc.gossip_avg("ring")), pc.gossip_avg("ring")) == 2 * 8
     one = pc.ring_reduce(axis="node")
-    assert asked(pc.chain(*feedback, one), one, axes=mesh) == 8
+    assert count_extra_bytes(pc.chain(*feedback, one), one, axes=mesh) == 8
     assert (
-        asked(pc.chain(EF, pc.shard("local"), pc.compress("int8"), one), pc.chain(pc.shard("local"), one), axes=mesh)
+        count_extra_bytes(
+            pc.chain(EF, pc.shard("local"), pc.compress("int8"), one), pc.chain(pc.shard("local"), one), axes=mesh
+        )
         == 0
     )
 
@@ -99,7 +101,7 @@ def test_law_12_who_asks_whom():
 
 
 def times(tree: Any, scale: float) -> Any:
-    """The tree of a loss times `scale`."""
+    """Return `tree` with its floating-point and complex leaves multiplied by `scale`, as a loss scale would do."""
     return optree.tree_map(
         lambda leaf: leaf and None if leaf is None else leaf * scale if has_fractions(leaf) else leaf,
         tree,
@@ -115,8 +117,8 @@ def has_fractions(leaf: Tensor) -> bool:
 @pytest.mark.parametrize(
     "row", [row for row in PIPELINES + STATEFUL if row.pipeline.works_on != "parameters"], ids=lambda row: row.id
 )
-def test_law_13_scale_does_not_matter(row: Row):
-    # Powers of two change no bits; but in fp16 small numbers have fewer of them, so that scaled ones travel better.
+def test_law_13_unscaled_results_do_not_depend_on_the_loss_scale(row: Row):
+    # Scaling by a power of two is exact, except in fp16, where small values are sent more precisely when scaled.
     for tree, n, scale in (("mixed", max(3, row.ranks), 2.0**16), ("complex", max(2, row.ranks), 2.0**-3)):
         inputs = [make(tree, rank) for rank in range(n)]
         axes = row.mesh and row.mesh(n)
@@ -137,8 +139,8 @@ def test_law_13_scale_does_not_matter(row: Row):
         )
 
 
-def test_law_13_small_gradients_travel_scaled():
-    # What loss scaling is for: 1e-8 is nothing in fp16, times 65536 it is a number like others.
+def test_law_13_small_gradients_are_sent_scaled_to_avoid_fp16_underflow():
+    # This is the purpose of loss scaling: 1e-8 underflows in fp16, but 65536 times that value is a normal number.
     tiny = torch.full((3,), 1e-8)
     for codec, dtype in (
         ("fp16", torch.float32),
@@ -151,7 +153,7 @@ def test_law_13_small_gradients_travel_scaled():
             assert got.double().div(65536).tolist() == pytest.approx([1e-8] * 3, rel=2**-8)
 
 
-def test_law_13_ranks_with_other_scales_are_told():
+def test_law_13_mismatched_or_invalid_loss_scales_raise():
     scales = iter([65536.0, 65536.0, 32768.0])
     with pytest.raises(
         pc.TreeMismatchError, match=all_of("loss scales", "rank 0 has 65536", "rank 2 has 32768", "GradScaler")

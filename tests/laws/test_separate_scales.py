@@ -1,4 +1,4 @@
-"""No two leaves share a quantizer's scale, so making some leaves larger changes no bit of the others."""
+"""Test that no two leaves share a quantization scale: enlarging some leaves must not change the other results."""
 
 import os
 from unittest import mock
@@ -51,7 +51,7 @@ def assert_independent(run):
 
 @pytest.mark.parametrize("cluster", CLUSTERS)
 @pytest.mark.parametrize("pipeline", [*ON_GRADIENTS, *ON_WEIGHTS])
-def test_short_names_and_recipes(pipeline, cluster):
+def test_presets_and_recipes_quantize_leaves_independently(pipeline, cluster):
     size, options = CLUSTERS[cluster]
     assert_independent(lambda factor: simulate_steps(pipeline, size, factor, **options))
 
@@ -65,39 +65,39 @@ def test_short_names_and_recipes(pipeline, cluster):
         'chain(bucketize(), compress(int8(24)), shard("local"), compress("rotated"), average(axis="node"))',
     ],
 )
-def test_two_levels_of_a_mesh(pipeline):
+def test_hierarchical_pipelines_quantize_leaves_independently(pipeline):
     assert_independent(lambda factor: simulate_steps(pipeline, 6, factor, axes={"node": 3, "local": 2}))
 
 
 @pytest.mark.parametrize("dtype", [torch.float64, torch.bfloat16, torch.complex64])
 @pytest.mark.parametrize("reducer", ["ring_reduce", "all_gather_avg", "auto_reduce", "median_avg", "gossip_avg"])
-def test_other_reducers_and_dtypes(reducer, dtype):
+def test_leaves_are_quantized_independently_across_reducers_and_dtypes(reducer, dtype):
     pipeline = f'chain(bucketize(), compress("int2"), {reducer}())'
     assert_independent(lambda factor: simulate_steps(pipeline, 3, factor, dtype))
 
 
 @pytest.mark.parametrize("codec", ["sign", "ternary", "int2"])
-def test_padding_does_not_shrink_a_mean_scale(codec):
+def test_padding_does_not_shrink_a_scale_computed_from_the_mean_magnitude(codec):
     signs = {name: leaf.sign() for name, leaf in draw(0, 0, 1.0).items()}  # these codecs send equal magnitudes exactly
     run = pc.simulate(pc.chain(pc.bucketize(), pc.compress(codec), pc.average()), [signs] * 3)
     torch.testing.assert_close(run.trees[0], signs)
 
 
 @pytest.mark.parametrize("codec", QUANTIZERS)
-def test_many_tiny_leaves_get_short_blocks(codec):
+def test_tiny_leaves_are_not_padded_to_full_quantization_blocks(codec):
     trees = [{f"w{index}": torch.ones(16) for index in range(100)}] * 2
     assert pc.simulate(codec, trees).bytes[0] <= 100 * (16 + 4)
 
 
 @pytest.mark.parametrize("reducer", ["average", "all_gather_avg"])
 @pytest.mark.parametrize("values", ["int2", "sign", "int8"])
-def test_chunks_of_top_k_stay_within_a_leaf_of_one_bucket(values, reducer):
+def test_topk_chunks_do_not_span_leaves_within_a_bucket(values, reducer):
     pipeline = f'chain(bucketize(), compress(topk(1/16, chunk=1024, values="{values}")), {reducer}())'
     assert_independent(lambda factor: simulate_steps(pipeline, 3, factor))
     assert pc.simulate(pipeline, [draw(0, 0, 1.0)] * 3).rounds[0] <= 2
 
 
-def test_a_custom_reducer_gets_the_bucket_as_it_is():
+def test_a_custom_reducer_gets_an_unpadded_bucket():
     @pc.reducer
     async def count_elements(x, comm):
         return torch.full_like(x, x.numel())
@@ -107,7 +107,7 @@ def test_a_custom_reducer_gets_the_bucket_as_it_is():
 
 
 class Net(nn.Module):
-    """Its gradients are its inputs, and it records the weights that forward sees."""
+    """A model whose parameter gradients equal its inputs, and which records the weights used in `forward`."""
 
     def __init__(self, weights):
         super().__init__()
@@ -142,7 +142,7 @@ BETWEEN_SHARDS = (
 
 
 @on_ranks(2, 4, pipeline=BETWEEN_SHARDS, nodes=in_turn([(0, 0, 0, 0), (0, 0, 1, 1)]))
-def test_gradients_between_shards(rank, n, pipeline, nodes):
+def test_fsdp_gradients_are_quantized_independently_per_parameter(rank, n, pipeline, nodes):
     group = connect_nodes(nodes)
 
     def run(factor):
@@ -155,7 +155,7 @@ def test_gradients_between_shards(rank, n, pipeline, nodes):
 
 
 @on_ranks(2, 3, codec=("int8", "rotated"))
-def test_gathered_weights(rank, n, codec):
+def test_fsdp_all_gathered_weights_are_quantized_independently_per_parameter(rank, n, codec):
     def run(factor):
         return train_sharded("dense", dist.group.WORLD, factor, weights=codec).seen
 
@@ -164,7 +164,7 @@ def test_gathered_weights(rank, n, codec):
 
 
 @on_ranks(4, pipeline=("recipes.diloco(1)", "recipes.muloco(1)"))
-def test_twins(rank, n, pipeline):
+def test_diloco_between_nodes_with_ddp_quantizes_parameters_independently(rank, n, pipeline):
     def run(factor):
         model = nn.parallel.DistributedDataParallel(Net(draw(0, 9, factor)))
         optimizer = torch.optim.SGD(model.parameters(), 1.0)

@@ -1,4 +1,4 @@
-"""Every public stage and codec has a row in the tables that the laws are tested over."""
+"""Check that every public stage and codec appears in the tables that parametrize the invariant tests."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.support.tables import PIPELINES, STATEFUL
 
 
 def stages(module: types.ModuleType, kinds: tuple[type, ...]) -> list[str]:
-    """Public names of `module` that make one of `kinds` (or are one)."""
+    """Return the public names of `module` that are subclasses of `kinds`, or factories that return such a type."""
     found = []
     for name in module.__all__:
         value = getattr(module, name)
@@ -31,7 +31,7 @@ def stages(module: types.ModuleType, kinds: tuple[type, ...]) -> list[str]:
     return found
 
 
-def test_every_public_stage_is_in_the_table():
+def test_every_public_stage_is_covered_by_the_invariant_tests():
     table = "\n".join(row.id for row in PIPELINES + STATEFUL)
     names = stages(pc, (pc.Pipeline, pc.Transform))
     assert {"ring_reduce", "broadcast", "bucketize", "compress", "chain", "stateless", "scale"} <= set(names)
@@ -39,7 +39,7 @@ def test_every_public_stage_is_in_the_table():
     assert not missing, f"add rows with {missing} to tables.PIPELINES or tables.STATEFUL"
 
 
-def test_every_public_codec_is_in_the_table():
+def test_every_public_codec_is_covered_by_the_invariant_tests():
     table = "\n".join(row.id for row in PIPELINES)
     names = [name for name in stages(pc.codecs, (pc.Codec,)) if name not in ("by_name", "BlockCodec")]
     assert {"bf16", "fp16"} <= set(names)

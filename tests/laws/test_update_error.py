@@ -1,4 +1,4 @@
-"""`measure_update_error` against a float64 loop, and its errors."""
+"""Test `measure_update_error` against a float64 reference loop, and test its argument validation."""
 
 import copy
 import functools
@@ -125,7 +125,7 @@ def test_none_on_all_ranks_skips_the_step():
     assert measure_update_error("int8", steps, AdamW, warmup=1) == pytest.approx(expected, rel=1e-3)
 
 
-def test_leaves_whose_exact_update_is_zero():
+def test_relative_error_is_zero_or_inf_if_the_exact_update_is_zero():
     values = (257.0, -256.0, -1.0, 0.0)  # bfloat16 rounds the first
     step = [{"zero": torch.zeros(3), "empty": torch.zeros(0), "cancels": torch.tensor(value)} for value in values]
     errors = measure_update_error('chain(compress("bf16"), all_gather_avg())', [step], AdamW, warmup=0)
@@ -151,7 +151,7 @@ MISTAKES = {
 
 
 @pytest.mark.parametrize("message", MISTAKES)
-def test_a_mistake_raises(message):
+def test_invalid_arguments_raise(message):
     error, make_changes = MISTAKES[message]
     arguments = {"pipeline": "sqrt8", "steps": draw_steps(), "optimizer": AdamW, "warmup": 0}
     with pytest.raises(error, match=message):
