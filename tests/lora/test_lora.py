@@ -1,4 +1,4 @@
-"""The manual's LoRA program with the real PEFT and bitsandbytes, against stock FSDP2. `make test-lora` runs this."""
+"""Compare the docs' LoRA example with stock FSDP2, using real PEFT and bitsandbytes. Run it with `make test-lora`."""
 
 import re
 import warnings
@@ -27,7 +27,7 @@ def load_base(folder, storage):
 
 
 def train(program, base, rank):
-    """Return the logits of the second step."""
+    """Execute `program` on the model `base`, train for two steps, and return the logits of the second step."""
     names = {"torch": torch, "pc": pc, "base": base}
     exec(program, names)
     tokens = torch.randint(64, (2, 16), generator=torch.Generator().manual_seed(rank))
@@ -62,7 +62,7 @@ def results(tmp_path_factory):
 
 
 @pytest.mark.parametrize("name", STORAGES)
-def test_the_logits_stay_close_and_only_packed_layers_are_reported(results, name):
+def test_logits_stay_close_to_stock_fsdp_and_only_prequantized_layers_warn(results, name):
     for error, messages in (each[name] for each in results):
         assert 0 < error < 0.05
         assert len(messages) == (name != "lora")
