@@ -1,4 +1,4 @@
-"""Each test provokes an error of a direct call, and then follows its advice."""
+"""Test that the fixes suggested by the error messages of direct pipeline calls work."""
 
 from collections import Counter
 
@@ -13,7 +13,7 @@ SUM = pc.all_reduce("sum")
 
 
 @on_ranks(2)
-def test_strings(rank, n):
+def test_error_for_strings_suggests_all_gather_object(rank, n):
     text, gathered = f"caption {rank}", [None] * n
     for tree in (text, {"captions": [text]}):
         with pytest.raises(TypeError, match=r"gather it with torch\.distributed\.all_gather_object"):
@@ -23,7 +23,7 @@ def test_strings(rank, n):
 
 
 @on_ranks(2)
-def test_a_counter(rank, n):
+def test_error_for_a_counter_suggests_converting_to_dict(rank, n):
     counts = Counter(["aab", "babbb"][rank])
     with pytest.raises(TypeError, match=r"Counter; pass dict\(x\) if all ranks have the same keys"):
         SUM(counts)
@@ -31,7 +31,7 @@ def test_a_counter(rank, n):
 
 
 @on_ranks(2)
-def test_a_sum_of_bools(rank, n):
+def test_error_for_a_sum_of_bools_suggests_working_alternatives(rank, n):
     leaf = torch.tensor([True, rank == 1, False])
     with pytest.raises(pc.PipelineError, match=r'hold a sum.*leaf.long\(\).*leaf.float\(\).*all_reduce\("max"\)'):
         SUM(leaf)
@@ -41,7 +41,7 @@ def test_a_sum_of_bools(rank, n):
 
 
 @pytest.mark.parametrize("extreme", [max, min])
-def test_shard_around_an_extreme(extreme):
+def test_error_for_shard_around_max_or_min_suggests_a_working_pipeline(extreme):
     values, op = [3, 9, 1, 4], extreme.__name__
     with pytest.raises(pc.PipelineError, match=r"leave shard\(\) out"):
         pc.chain(pc.shard(), pc.all_reduce(op))

@@ -1,4 +1,4 @@
-"""Text never turns a boolean option on by accident, and text in place of a number is an error."""
+"""Test that a string such as "false" never enables a boolean option, and that a string for a number raises."""
 
 from __future__ import annotations
 
@@ -143,7 +143,10 @@ def check_option(name, option):
 
 
 def check_all_options():
-    """This imports the frameworks, so it runs in tests/integrations/check_library.py."""
+    """Check how every boolean option handles strings.
+
+    This imports the frameworks, so it runs in tests/integrations/check_library.py.
+    """
     options = set(find_boolean_options())
     assert options > EXEMPT | {("codecs.int8", "stochastic"), ("RunOptions", "donate")}
     options.add(("integrations.transformers.SyncCallback", "offload"))  # among its **options
@@ -154,23 +157,23 @@ def check_all_options():
 
 
 @pytest.mark.parametrize("text", ["False", "NO", " off ", "0", "n"])
-def test_text_for_off_warns_at_the_callers_line(text):
+def test_string_meaning_false_warns_at_the_callers_line(text):
     with pytest.warns(UserWarning, match="write False") as caught:
         assert pc.parse(f"int8(stochastic={text!r})") == pc.codecs.int8()
     assert [warning.filename for warning in caught] == [__file__]
 
 
 @pytest.mark.parametrize("value", [0, 1, None, np.True_, np.False_, "", "True", "on", "1"], ids=repr)
-def test_values_that_worked_keep_their_meaning(value):
+def test_unambiguous_non_bool_values_follow_python_truthiness(value):
     assert bool(pc.codecs.int8(stochastic=value).draws) == bool(value)
 
 
-def test_text_may_spell_booleans_as_yaml_does():
+def test_parse_accepts_lowercase_true_and_false():
     assert pc.parse("recipes.sparse_loco(tiled=true, over_senders=false)") == pc.recipes.sparse_loco(tiled=True)
 
 
 @pytest.mark.parametrize("adapter", [pc.sync_grads, pc.sync_params])
-def test_adapters_do_not_take_text_for_a_request_for_derivatives(adapter):
+def test_adapters_reject_a_string_for_differentiable(adapter):
     model = make_model()
     model(torch.randn(3, 2)).sum().backward()
     with pytest.raises(TypeError, match="differentiable: expected True or False"):

@@ -1,4 +1,4 @@
-"""`torch.compile` around pipelines: one graph break, nothing compiled again, the same bits; and names in profiles."""
+"""Test pipelines under `torch.compile` (one graph break, no recompilation, identical results) and the profiler."""
 
 from __future__ import annotations
 
@@ -26,12 +26,12 @@ def batch(step: int, rank: int) -> Tensor:
     return torch.randn(3, 4, generator=torch.Generator().manual_seed(10 * step + rank + 1))
 
 
-def same(got: Any, wanted: Any) -> None:
+def assert_same(got: Any, wanted: Any) -> None:
     assert oracle.same_bits(got, wanted), f"got {got}, expected {wanted}"
 
 
 @on_ranks(2)
-def test_a_compiled_step_has_one_break(rank: int, n: int):
+def test_a_compiled_step_has_one_graph_break(rank: int, n: int):
     from torch._dynamo.testing import CompileCounter
 
     model = network()
@@ -50,25 +50,25 @@ def test_a_compiled_step_has_one_break(rank: int, n: int):
     first = {name: p.detach() for name, p in model.named_parameters()}
     counter = CompileCounter()
     compiled = torch.compile(plain, backend=counter)
-    mine = eager = first
+    actual = eager = first
     for step in range(4):
-        mine, eager = compiled(mine, batch(step, rank)), plain(eager, batch(step, rank))
+        actual, eager = compiled(actual, batch(step, rank)), plain(eager, batch(step, rank))
         assert counter.frame_count == 2, f"{counter.frame_count} graphs after step {step}"  # before and after the break
-    same(mine, eager)
+    assert_same(actual, eager)
 
     counter = CompileCounter()
     compiled = torch.compile(stateful, backend=counter)
-    (mine, state), (eager, wanted) = [(first, RESIDUALS.init(first))] * 2
+    (actual, state), (eager, wanted) = [(first, RESIDUALS.init(first))] * 2
     for step in range(4):
-        mine, state = compiled(mine, batch(step, rank), state)
+        actual, state = compiled(actual, batch(step, rank), state)
         eager, wanted = stateful(eager, batch(step, rank), wanted)
         assert counter.frame_count == 2, f"{counter.frame_count} graphs after step {step}"
-    same(mine, eager)
-    same(state["error_feedback"]["residual"], wanted["error_feedback"]["residual"])
+    assert_same(actual, eager)
+    assert_same(state["error_feedback"]["residual"], wanted["error_feedback"]["residual"])
 
 
 @on_ranks(2)
-def test_a_profile_names_stages_and_rounds(rank: int, n: int):
+def test_profiler_events_name_the_stages_and_communication_rounds(rank: int, n: int):
     one_bucket = pc.chain(pc.error_feedback(), pc.bucketize(), pc.compress("int8"), pc.ring_reduce())
     pipeline = pc.chain(pc.scale(2.0), one_bucket, pc.clip_by_global_norm(1.0))
     tree = {"a": batch(0, rank), "b": batch(1, rank)[0]}
@@ -92,7 +92,7 @@ def test_a_profile_names_stages_and_rounds(rank: int, n: int):
 
 
 @on_ranks(2)
-def test_a_compiled_derivative_passes_through_the_break(rank: int, n: int):
+def test_compiled_gradient_is_correct_across_the_graph_break(rank: int, n: int):
     mean = pc.ring_reduce()
     gradient = torch.compile(grad(lambda x: mean(x * x).sum()), backend="aot_eager")
-    same(gradient(torch.full((3,), rank + 1.0)), torch.full((3,), 2.0 * (rank + 1)))
+    assert_same(gradient(torch.full((3,), rank + 1.0)), torch.full((3,), 2.0 * (rank + 1)))

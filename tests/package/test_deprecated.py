@@ -1,4 +1,4 @@
-"""Programs written for earlier releases run, and are told what to write instead."""
+"""Test that deprecated APIs still work, and that their warnings name the replacement."""
 
 import copy
 import importlib
@@ -34,7 +34,7 @@ def test_a_seed_selects_the_random_stream(name):
     assert packets[0] != packets[1] == packets[2] != packets[3]
 
 
-def test_codec_members():
+def test_deprecated_codec_methods_work_and_warn():
     with deprecated("seed=seed"):
         seeds = {KEY.generator(7, CPU).initial_seed(), KEY.generator(7, device=CPU).initial_seed()}
     assert seeds == {KEY.generator(CPU, seed=7).initial_seed()} != {KEY.generator(CPU).initial_seed()}
@@ -44,7 +44,7 @@ def test_codec_members():
     assert residual == x - 1
 
 
-def test_reducer_members():
+def test_deprecated_comm_methods_work_and_warn():
     @pc.reducer(native=True)
     async def old(x, comm):
         await comm.exchange(send={}, recv={}, paired=True)
@@ -71,7 +71,7 @@ def test_a_transform_reads_its_comm_without_a_warning(rank, n):
     assert result.tolist() == [rank, n, sum(range(n))]
 
 
-def test_the_comm_of_a_transform_spans_a_mesh():
+def test_legacy_comm_argument_of_a_transform_covers_the_whole_mesh():
     sync = pc.chain(reads_comm(), pc.ring_reduce(axis="b"))
     assert pc.simulate(sync, [torch.ones(3)] * 6, axes={"a": 3, "b": 2}).trees[4].tolist() == [4, 6, 15]
 
@@ -84,7 +84,7 @@ class star(pc.topologies.Topology):
         return Part(1 - sum(turn.weight for turn in turns), turns)
 
 
-def test_topologies():
+def test_deprecated_topology_api_works_and_warns():
     with deprecated("define neighbours"):
         assert torch.cat(pc.simulate(pc.gossip_avg(star()), RANKS).trees).tolist() == [1.5, 0.75, 1.5, 2.25]
     with deprecated("weights="):
@@ -94,7 +94,7 @@ def test_topologies():
 
 
 @pytest.mark.parametrize(("ranks", "expected"), [(2, [2, 4]), (4, [0, 1, 2, 3]), (5, [0, 1, 2, 3, 0])])
-def test_reshard_without_a_pipeline_keeps_the_sum(ranks, expected):
+def test_reshard_without_a_pipeline_preserves_the_residual_sum(ranks, expected):
     states = [{"step": 2, "error_feedback": {"residual": {"w": x}}} for x in RANKS]
     with deprecated(r"reshard\(pipeline, states, ranks\)"):
         states = pc.reshard(states, ranks=ranks)
@@ -108,7 +108,7 @@ def test_reshard_without_a_pipeline_restarts_push_sum():
     assert torch.cat(pc.simulate(sync, RANKS[:2], states).trees).tolist() == [0.5, 0.5]
 
 
-def test_from_rank_local_refuses_another_rank():
+def test_from_rank_local_rejects_the_state_of_another_rank():
     with deprecated("read_checkpoint"), pytest.raises(ValueError, match="rank1/"):
         pc.from_rank_local({"error_feedback": {"residual": {"rank3/w": torch.zeros(1)}}}, rank=1)
 
@@ -133,7 +133,7 @@ def test_the_fsdp_hook_averages_replicas(rank, n):
             pc.as_fsdp_hook(pc.chain(stage, pc.ring_reduce()), mesh["replicate"])
 
 
-def test_skip_nonfinite_warns_only_of_nan_that_no_scaler_sees():
+def test_skip_nonfinite_warns_only_if_it_returns_nan_without_a_loss_scale():
     trees, sync = [torch.tensor([torch.inf]), torch.ones(1)], pc.chain(pc.skip_nonfinite(), pc.ring_reduce())
     with pytest.warns(RuntimeWarning, match="zeros=True"):
         pc.simulate(sync, trees)
@@ -142,7 +142,7 @@ def test_skip_nonfinite_warns_only_of_nan_that_no_scaler_sees():
 
 
 @pytest.mark.parametrize("inner", ["ring_reduce()", "int8", 'partition({"*": ring_reduce()})'])
-def test_the_context_can_be_passed_as_comm(inner):
+def test_deprecated_comm_keyword_works_and_warns(inner):
     class by_keyword(pc.Transform):
         async def update(self, inner, tree, state, comm):
             assert inner.sent(frozenset(tree), comm=comm) == inner.sent(frozenset(tree), comm)
@@ -167,7 +167,7 @@ def test_the_context_can_be_passed_as_comm(inner):
         assert pc.simulate(delivers()(pc.ring_reduce()), RANKS).trees[0] == 1.5
 
 
-def test_the_flags_of_fast_paths_can_be_read_and_declared():
+def test_legacy_fast_path_flags_can_be_read_and_overridden():
     class flat(pc.Transform):
         reads_paths = False
 
@@ -186,13 +186,13 @@ def test_the_flags_of_fast_paths_can_be_read_and_declared():
         ("parameters.diloco", "diloco"),
     ],
 )
-def test_earlier_module_names_serve_imports_and_pickles(path, name):
+def test_old_module_paths_still_import_and_unpickle(path, name):
     assert getattr(importlib.import_module(f"ptcollect.{path}"), name) is getattr(pc, name)
     assert operator.attrgetter(f"{path}.{name}")(pc) is getattr(pc, name)
     assert pickle.loads(f"cptcollect.{path}\n{name}\n.".encode()) is getattr(pc, name)
 
 
-def test_the_peak_of_a_plan_that_0_3_has_pickled():
+def test_peak_memory_estimate_accepts_arguments_pickled_by_release_0_3():
     plan = pc.plan("int8", {"w": (64, 64)}, world=4, link=pc.Link("1gbit"))
     function, (*arguments, _) = plan._estimate_peak.func, plan._estimate_peak.args
     assert function(*arguments, {None: 4}) == plan.peak_bytes > 0

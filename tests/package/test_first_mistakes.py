@@ -1,4 +1,4 @@
-"""Common first mistakes get their cause and a fix that runs, and text is accepted in place of a pipeline."""
+"""Test that errors for common beginner mistakes give a cause and a working fix, and that pipelines may be strings."""
 
 import gc
 import inspect
@@ -77,7 +77,7 @@ def assert_runs(pipeline):
         ),
     ],
 )
-def test_the_suggested_pipeline_runs(mistake, fix):
+def test_pipeline_suggested_by_the_error_message_runs(mistake, fix):
     with pytest.raises(pc.PipelineError, match=re.escape(fix)) as caught:
         evaluate(mistake)
     assert "for a reducer" not in str(caught.value)
@@ -115,7 +115,7 @@ def test_the_suggested_pipeline_runs(mistake, fix):
         ("simulate(pipeline, grads)", TypeError, "simulate(pipeline, [grads, grads])"),
     ],
 )
-def test_the_suggested_code_runs(mistake, error, fix):
+def test_code_suggested_by_the_error_message_runs(mistake, error, fix):
     with pytest.raises(error, match=re.escape(fix)):
         evaluate(mistake)
     result = evaluate(fix)
@@ -123,23 +123,23 @@ def test_the_suggested_code_runs(mistake, error, fix):
         result.remove()
 
 
-def test_a_quoted_call_within_text_is_told_to_remove_the_quotes():
+def test_error_for_a_quoted_call_in_a_pipeline_string_suggests_removing_the_quotes():
     with pytest.raises(ValueError, match="within pipeline text, remove the quotes"):
         pc.parse('chain(compress("int8()"), average())')
     assert_runs(pc.parse("chain(compress(int8()), average())"))
 
 
-def test_an_unfinished_call_is_told_the_known_names():
+def test_error_for_a_malformed_topology_lists_the_known_names():
     with pytest.raises(ValueError, match=r"unknown topology 'ring\('; known by name: .*'ring'"):
         pc.gossip_avg("ring(")
 
 
-def test_update_says_that_it_takes_no_parameters():
+def test_update_rejects_an_optax_style_params_argument():
     with pytest.raises(TypeError, match=r"update\(tree, state\): too many .* unlike Optax"):
         INT8.update(GRADS, INT8.init(GRADS), GRADS)
 
 
-def test_the_handle_says_that_it_is_not_the_model():
+def test_using_the_handle_as_the_model_raises_a_helpful_error():
     handle = pc.attach("dense", nn.Linear(2, 2))
     with pytest.raises(TypeError, match="returns a handle, not the model"):
         handle(torch.ones(2))
@@ -150,12 +150,12 @@ def test_the_handle_says_that_it_is_not_the_model():
     handle.remove()
 
 
-def test_weights_name_push_sum():
+def test_error_for_rank_weights_with_push_sum_names_the_stage():
     with pytest.raises(ValueError, match=r"weight=1: push_sum\("):
         pc.simulate(pc.push_sum(), [GRADS, GRADS], weights=[1, 2])
 
 
-def test_an_unregistered_dataclass_is_named():
+def test_error_for_an_unregistered_dataclass_suggests_registering_it():
     @dataclass
     class Grads:
         w: torch.Tensor
@@ -179,7 +179,7 @@ def test_a_transform_without_options_needs_no_dataclass():
     assert pc.simulate(pipeline, [torch.ones(1)] * 2).trees[0].item() == 0.5
 
 
-def test_an_update_without_async_is_named():
+def test_error_for_a_non_async_update_suggests_async_def():
     class Plain(pc.Transform):
         def update(self, inner, tree, state, context):
             return tree, state
@@ -201,7 +201,7 @@ class WithoutAwait(pc.Transform):
 
 @pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
 @pytest.mark.parametrize("kind", [WithoutAsync, WithoutAwait])
-def test_a_missing_await_is_named(kind):
+def test_error_for_a_missing_await_suggests_adding_it(kind):
     with pytest.raises(pc.PipelineError, match=rf"{kind.__name__}\(\)\.update .* `await inner\.apply`"):
         pc.simulate(pc.chain(kind(), pc.average()), [GRADS, GRADS])
     gc.collect()  # the coroutine warns when it is freed
@@ -217,14 +217,14 @@ def test_a_missing_await_is_named(kind):
         ("bucketize()", False),
     ],
 )
-def test_a_lossy_stage_without_a_reducer_is_told_of_error_feedback(code, is_told):
+def test_error_for_a_lossy_stage_without_a_reducer_suggests_error_feedback(code, is_told):
     with pytest.raises(pc.PipelineError, match="add a reducer") as caught:
         pc.simulate(evaluate(code), [GRADS, GRADS])
     assert ("needs error_feedback() as the first stage" in str(caught.value)) == is_told
 
 
 @pytest.mark.parametrize("option", [2, ("warmup", "decay")])
-def test_a_transform_with_an_option_named_stages_is_told_to_add_a_reducer(option):
+def test_missing_reducer_error_works_for_a_transform_with_an_option_named_stages(option):
     @dataclass(frozen=True, repr=False)
     class Staged(pc.Transform):
         stages: object
@@ -234,7 +234,7 @@ def test_a_transform_with_an_option_named_stages_is_told_to_add_a_reducer(option
 
 
 @pytest.mark.parametrize("file", ["link.json", "LINK.JSON", Path("link.json")])
-def test_a_file_instead_of_a_link_is_told_of_load(file):
+def test_error_for_a_path_passed_as_link_suggests_link_load(file):
     with pytest.raises(TypeError, match=rf"write link=Link\.load\('{file}'\)"):
         pc.plan(INT8, GRADS, world=2, link=file)
 
@@ -243,7 +243,7 @@ def test_a_recipe_takes_its_reducer_as_text():
     assert pc.recipes.diloco(reducer="ring_reduce()") == pc.recipes.diloco(reducer=pc.ring_reduce())
 
 
-def test_a_transform_with_options_asks_for_a_dataclass():
+def test_a_transform_with_options_raises_unless_it_is_a_dataclass():
     class WithField(Half):
         factor: float = 0.5
 
@@ -269,18 +269,18 @@ def test_a_transform_with_options_asks_for_a_dataclass():
         "testing.check_pipeline({}, steps=1)",
     ],
 )
-def test_text_means_its_pipeline(call):
+def test_pipeline_string_behaves_like_the_parsed_pipeline(call):
     assert evaluate(call.format('"int8"')) == evaluate(call.format("pipeline"))
 
 
-def test_every_public_function_declares_that_it_takes_text():
+def test_public_pipeline_parameters_are_annotated_to_accept_str():
     functions = filter(inspect.isfunction, [getattr(pc, name) for name in pc.__all__])
     annotations = [str(inspect.get_annotations(each).get("pipeline", "str")) for each in functions]
     assert all("str" in annotation for annotation in annotations)
 
 
 @on_ranks(2)
-def test_adapters_take_text(rank: int, n: int):
+def test_adapters_accept_pipeline_strings(rank: int, n: int):
     model = nn.Linear(1, 2, bias=False)
     nn.init.constant_(model.weight, rank)
     pc.sync_params("dense", model)
@@ -301,7 +301,7 @@ def test_adapters_take_text(rank: int, n: int):
     handle.remove()
 
 
-def test_text_is_parsed_once(monkeypatch):
+def test_a_pipeline_string_is_parsed_only_once(monkeypatch):
     model = nn.Linear(1, 1, bias=False)
     model(torch.ones(1)).backward()
     pc.sync_grads("scale(3.0)", model)
@@ -322,7 +322,7 @@ def test_text_is_parsed_once(monkeypatch):
         "partition(transforms, param_labels=labels)",
     ],
 )
-def test_a_predicate_or_labels_in_partition_get_rules_that_run(mistake):
+def test_error_for_predicates_or_labels_in_partition_suggests_working_rules(mistake):
     model = nn.Linear(2, 2)
     names = {"partition": pc.partition, "nn": nn, "model": model}
     names |= {"transforms": {"exact": "dense", "lossy": "sqrt8"}, "labels": {"weight": "lossy", "bias": "exact"}}
@@ -338,7 +338,7 @@ def run_advice(message, names):
     exec(textwrap.dedent(str(message).split("\n", 1)[1]), names)
 
 
-def test_a_with_statement_gets_lines_that_run_on_the_same_model():
+def test_error_for_attach_as_a_context_manager_suggests_working_code():
     model = nn.Linear(2, 2)
     optimizer = torch.optim.SGD(model.parameters())
     with pytest.raises(TypeError, match="not a context manager") as caught, pc.attach("int8", model, optimizer):
@@ -346,7 +346,7 @@ def test_a_with_statement_gets_lines_that_run_on_the_same_model():
     run_advice(caught.value, {"pc": pc, "pipeline": INT8, "model": model, "optimizer": optimizer})
 
 
-def test_a_function_that_returns_the_scaler_is_told_to_pass_it():
+def test_error_for_a_callable_returning_the_scaler_suggests_passing_the_scaler():
     scaler = torch.amp.GradScaler("cpu")
     with pytest.raises(ValueError, match=r"got a GradScaler; pass the scaler itself: loss_scale=scaler$"):
         pc.simulate(INT8, [GRADS] * 2, loss_scale=lambda: scaler)
@@ -354,7 +354,7 @@ def test_a_function_that_returns_the_scaler_is_told_to_pass_it():
 
 
 @on_ranks(2, text=("dense", "recipes.local_sgd(1)"))
-def test_attach_before_ddp_is_told_to_wrap_first(rank, n, text):
+def test_attach_before_ddp_warns_to_wrap_the_model_first(rank, n, text):
     def take_step(model):
         model(torch.tensor([float(rank)])).backward()
         optimizer.step()
@@ -377,7 +377,7 @@ def test_attach_before_ddp_is_told_to_wrap_first(rank, n, text):
     names["handle"].remove()
 
 
-def test_the_typed_text_is_no_part_of_the_value():
+def test_source_string_does_not_affect_pipeline_equality_repr_or_pickle():
     typed = pc.attach("int8", nn.Linear(2, 2)).pipeline
     written = pc.parse(repr(typed))
     assert (typed.as_typed, written.as_typed) == ('"int8"', repr(written))
@@ -401,7 +401,7 @@ def test_the_typed_text_is_no_part_of_the_value():
         ('simulate("int8", [grads], [{"step": 0}])', '"int8"'),
     ],
 )
-def test_an_error_shows_the_text_that_was_typed(mistake, text):
+def test_errors_quote_the_original_pipeline_string(mistake, text):
     with pytest.raises((pc.PipelineError, TypeError), match=re.escape(text)) as caught:
         evaluate(mistake)
     assert "bucketize" not in str(caught.value)

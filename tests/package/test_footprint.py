@@ -1,4 +1,7 @@
-"""torch is left as it was found. The checks run in a new interpreter, because other tests leave handles behind."""
+"""Test that ptcollect leaves no patches or hooks in torch.
+
+The checks run in a new interpreter, because other tests leave handles behind.
+"""
 
 import functools
 import gc
@@ -92,7 +95,7 @@ def check_later_wrapper(pc):
     assert torch.amp.GradScaler.step is outer
 
 
-def test_nothing_is_installed_by_the_import_or_left_by_the_last_handle_and_group():
+def test_torch_is_unpatched_after_import_and_after_all_handles_and_groups_are_removed():
     require_fork()
     result = subprocess.run([sys.executable, "-m", __name__], capture_output=True, text=True, check=False)
     assert (result.returncode, result.stdout) == (0, "done\n"), result.stderr

@@ -1,4 +1,4 @@
-"""What `help` shows, and that the examples of custom stages in it keep the laws."""
+"""Test the output of `help`, and that the custom stages in docstring examples pass `check_pipeline`."""
 
 import doctest
 import inspect
@@ -20,7 +20,7 @@ def show_help(value):
 
 
 @pytest.mark.parametrize("option", pc.RunOptions.__annotations__)
-def test_every_option_of_a_call_is_explained(option):
+def test_help_documents_every_run_option(option):
     assert re.search(rf"^ \|  +{option}: \w+ \S+", show_help(pc.RunOptions), flags=re.MULTILINE)
 
 
@@ -42,12 +42,12 @@ def test_a_reducer_shows_its_signature_and_docstring(name):
         ("transform", "sync"),
     ],
 )
-def test_the_example_of_an_extension_point_keeps_the_laws(name, code):
+def test_docstring_examples_of_custom_stages_pass_check_pipeline(name, code):
     names = {"__name__": __name__}
     for example in doctest.DocTestParser().get_examples(inspect.getdoc(getattr(pc, name))):
         exec(example.source, names)
     pc.testing.check_pipeline(eval(code, names))
 
 
-def test_type_checkers_know_all_short_names():
+def test_short_name_literal_type_lists_every_preset():
     assert set(typing.get_args(parsing.ShortName)) == set(parsing.ALL_SHORT_NAMES)

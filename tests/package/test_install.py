@@ -1,4 +1,4 @@
-"""How the Makefile creates and updates its environments, with a mock of Python and pip."""
+"""Test how the Makefile creates and updates its virtual environments, with a mock of Python and pip."""
 
 import os
 import shutil
@@ -40,7 +40,7 @@ def _checkout(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def install(stamp: Path, python: str, failing: str = "") -> str:
-    """Make `stamp`, check the exit code, and return the output."""
+    """Run `make` for the target `stamp`, check the exit code, and return the output."""
     command = ["make", "--always-make", f"PYTHON={Path(python).resolve()}", str(stamp)]
     environment = {"PATH": os.environ["PATH"], "FAILING": failing}  # without the variables of an enclosing make
     result = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
@@ -58,7 +58,7 @@ def test_a_first_install_states_its_size_and_shows_the_output_of_pip(stamp: Path
 
 
 @pytest.mark.parametrize("failing", ["venv", "pip"])
-def test_a_failed_first_install_is_replaced(stamp: Path, failing: str) -> None:
+def test_environment_from_a_failed_first_install_is_recreated(stamp: Path, failing: str) -> None:
     install(stamp, "first", failing)
     assert not stamp.exists()
     install(stamp, "second")

@@ -1,4 +1,4 @@
-"""A call as one operator under ``fullgraph=True`` and `make_fx`: the bits and the state of an eager call."""
+"""Test that a call traced as one operator, by ``fullgraph=True`` or `make_fx`, matches eager results and state."""
 
 # ruff: noqa: PLW0108  (the tracers need a function around each call)
 
@@ -93,7 +93,7 @@ def make_step(pipeline: pc.Pipeline) -> Callable[..., Any]:
 
 
 @on_ranks(2, 1, 2, name=tuple(PIPELINES))
-def test_a_step_equals_eager_and_stops_compiling(rank: int, n: int, name: str):
+def test_compiled_step_matches_eager_without_recompiling_after_warmup(rank: int, n: int, name: str):
     step, params = make_step(PIPELINES[name]), {"w": torch.ones(3, 4), "b": torch.ones(4)}
     whole, state = compile_whole(step), PIPELINES[name].init(params)
     for index in range(7):
@@ -105,7 +105,7 @@ def test_a_step_equals_eager_and_stops_compiling(rank: int, n: int, name: str):
 
 
 @on_ranks(2)
-def test_calls_keep_their_order_whichever_results_are_used(rank: int, n: int):
+def test_traced_collectives_keep_their_order_even_if_results_are_unused(rank: int, n: int):
     def call_in_loop(x: Tensor) -> Any:
         return [MEAN(each) for each in (x + 1, x, x if rank else 3 * x, x * x)][rank::2]
 
@@ -129,7 +129,7 @@ def test_a_call_on_a_constant_is_not_folded(rank: int, n: int):
 
 
 @on_ranks(2)
-def test_containers_dtypes_strides_and_dynamic_shapes(rank: int, n: int):
+def test_compiled_call_supports_containers_dtypes_strides_and_dynamic_shapes(rank: int, n: int):
     pipeline = pc.chain(pc.momentum(0.5), pc.bucketize(), MEAN)
 
     def make_tree(rows: int) -> Any:
@@ -147,7 +147,7 @@ def test_containers_dtypes_strides_and_dynamic_shapes(rank: int, n: int):
 
 
 @on_ranks(2)
-def test_changing_weights_and_loss_scales(rank: int, n: int):
+def test_changing_weights_and_loss_scales_does_not_keep_recompiling(rank: int, n: int):
     def call(x: Tensor, weight: Any, scale: float) -> Any:
         return FEEDBACK.update(x, state, weight=weight, loss_scale=lambda: scale)
 
@@ -163,7 +163,7 @@ def test_changing_weights_and_loss_scales(rank: int, n: int):
 
 
 @on_ranks(2)
-def test_another_pipeline_or_group_is_noticed(rank: int, n: int):
+def test_compiled_call_matches_eager_after_the_pipeline_or_group_changes(rank: int, n: int):
     def call(pipeline: pc.Pipeline, x: Tensor, group: Any) -> Any:
         return pipeline(x, group=group)
 
@@ -188,7 +188,7 @@ def test_backward_treats_the_result_as_a_constant(rank: int, n: int):
 
 
 @on_ranks(1)
-def test_what_cannot_be_compiled_is_named(rank: int, n: int):
+def test_unsupported_calls_under_fullgraph_raise_descriptive_errors(rank: int, n: int):
     x, leaf = draw(4), draw(4).requires_grad_()
     checkpoint, other_state = pc.consolidate(FEEDBACK, FEEDBACK.init(x)), FEEDBACK.init({"old": x})
     delayed = pc.chain(pc.streaming_diloco(4, fragments=1, delay=1), MEAN)
@@ -243,7 +243,7 @@ def test_make_fx_replays_a_step(rank: int, n: int, mode: str):
 
 
 @on_ranks(2)
-def test_make_fx_varies_a_loss_scale_and_refuses_what_it_would_freeze(rank: int, n: int):
+def test_make_fx_supports_a_tensor_loss_scale_and_rejects_untraceable_calls(rank: int, n: int):
     x, clipped = draw(4), pc.chain(MEAN, pc.clip_by_value(0.1))
     graph = make_fx(lambda x, scale: clipped(x, loss_scale=scale, weight=rank + 0.1))(x, torch.tensor(1.0))
     assert_same(graph(x, torch.tensor(4.0)), clipped(x, loss_scale=4.0, weight=rank + 0.1))
@@ -263,7 +263,7 @@ def test_make_fx_varies_a_loss_scale_and_refuses_what_it_would_freeze(rank: int,
 
 
 @on_ranks(2)
-def test_a_graph_of_make_fx_owns_its_pipeline_and_the_table_owns_nothing(rank: int, n: int):
+def test_make_fx_graph_keeps_its_pipeline_alive_but_the_call_registry_does_not(rank: int, n: int):
     x, before = draw(4), set(compiled._calls)
     graph = make_fx(lambda x: pc.ring_reduce("sum")(x), tracing_mode="fake")(x)
     gc.collect()
@@ -280,7 +280,7 @@ def test_a_graph_of_make_fx_owns_its_pipeline_and_the_table_owns_nothing(rank: i
     assert len(set(compiled._calls) - before) == 1
 
 
-def test_a_missing_private_name_spares_graph_breaks(monkeypatch: pytest.MonkeyPatch):
+def test_compile_with_graph_breaks_works_if_a_private_torch_api_is_missing(monkeypatch: pytest.MonkeyPatch):
     double, x = pc.scale(2.0), torch.ones(2)
     monkeypatch.setattr(graphs, "_part", lambda _, instead: torch_internals._part("gone", instead))
     with pytest.raises(pc.PipelineError, match=r"has no torch\.gone.*without fullgraph=True"):

@@ -1,4 +1,4 @@
-"""`parse` inverts `repr`, and calls nothing but factories."""
+"""Test that `parse` inverts `repr`, and that it calls only the library's factory functions."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.support.tables import PIPELINES
 seeded = settings(derandomize=True, database=None, deadline=None, max_examples=150)
 
 
-def test_every_built_in_value_is_rebuilt_from_its_repr():
+def test_every_built_in_stage_is_parsed_back_from_its_repr():
     pipelines = [row.pipeline for row in PIPELINES if "stateless(" not in row.id and "linear(" not in row.id]
     pipelines += [getattr(pc.recipes, name)() for name in pc.recipes.__all__]
     values = [*pipelines, *(stage for pipeline in pipelines for stage in pipeline.all_stages())]
@@ -51,7 +51,7 @@ def test_every_public_factory_can_be_parsed():
         ),
     ],
 )
-def test_text_as_people_write_it(text, value):
+def test_parse_accepts_arithmetic_prefixes_comments_and_whitespace(text, value):
     assert pc.parse(text) == value
 
 
@@ -76,7 +76,7 @@ REJECTED = {
 
 
 @pytest.mark.parametrize("text", REJECTED, ids=lambda text: text[:20])
-def test_other_text_is_rejected_with_the_reason(text):
+def test_invalid_text_is_rejected_with_the_reason(text):
     with pytest.raises(ValueError, match=REJECTED[text]):
         pc.parse(text)
 
@@ -93,7 +93,7 @@ LITERALS = st.sampled_from(["0", "2", "-1", "1/3", "inf", "None", '"int8"', '"ri
 @given(write_calls(st.recursive(LITERALS, write_calls, max_leaves=3)))
 @example("topologies.by_name(0)")
 @example("codecs.by_name(codecs.int8())")
-def test_any_call_gives_a_value_that_round_trips_or_a_value_error(text):
+def test_random_factory_call_round_trips_or_raises_value_error(text):
     try:
         value = pc.parse(text)
     except ValueError:
@@ -122,14 +122,14 @@ def target(name, *arguments):
         (target("gossip_avg", target("topologies.ring")), pc.gossip_avg("ring")),
     ],
 )
-def test_hydra_names_the_setting_with_which_it_builds_stages(config, value):
+def test_hydra_instantiation_requires_convert_all_and_the_error_says_so(config, value):
     with pytest.raises(InstantiationException, match="_convert_: all"):
         instantiate(config)
     assert instantiate(config | {"_convert_": "all"}) == value
     assert instantiate({"_target_": "ptcollect.parse", "text": repr(value)}) == value
 
 
-def test_every_class_variable_names_its_type():
+def test_every_classvar_annotation_has_a_type_argument():
     """Hydra calls ``get_type_hints``, which rejects a bare ``ClassVar`` on Python 3.10."""
     sources = Path(pc.__file__).parent.rglob("*.py")
     assert not [path.name for path in sources if re.search(r": ClassVar(?!\[)", path.read_text(encoding="utf-8"))]

@@ -1,4 +1,4 @@
-"""New pickles name public paths only."""
+"""Test that newly written pickles refer only to public import paths."""
 
 import io
 import pickle
@@ -35,5 +35,5 @@ def test_a_pickle_names_public_paths_only(value):
     assert {path.partition(":")[2].split(".")[0] for path in paths} <= set(pc.__all__)
 
 
-def test_the_deleted_check_in_hooks_of_release_0_5_loads():
+def test_removed_class_in_hooks_pickled_by_release_0_5_loads_as_none():
     assert pickle.loads(b"cptcollect.adapters.watch.empty_passes\nEmptyPassCheck\n(tR.") is None

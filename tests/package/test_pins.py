@@ -1,4 +1,4 @@
-"""The pins admit every supported Python, according to the metadata of the installed releases.
+"""Test that the pinned dependencies allow every supported Python version, according to their installed metadata.
 
 That metadata does not list a release's wheels. The GitHub workflow installs them on the oldest and the newest Python.
 """
@@ -24,7 +24,7 @@ def read_pins(python: str) -> list[Requirement]:
 
 
 @pytest.mark.parametrize("python", PYTHONS)
-def test_the_pins_admit_each_python(python: str) -> None:
+def test_pinned_dependencies_support_each_python_version(python: str) -> None:
     conflicts = []
     for pin in read_pins(python):
         for metadata in (distribution.metadata for distribution in distributions(name=pin.name)):

@@ -1,4 +1,4 @@
-"""No public name, member or argument breaks. Additions pass; record them before a release with
+"""Test the public API for breaking changes against a snapshot. Additions pass; record them before a release with
 
 python -m tests.package.test_public_api
 """
@@ -23,7 +23,7 @@ MEMBERS = {
     "comm.context.Context": "rank size codec step axes axis all_reduce fork replace",
     "adapters.handle.Handle": "state state_dict load_state_dict",
 }
-"""Of classes that have internal members too; of the others, all without an underscore are public."""
+"""The public members of classes that also have internal ones. Elsewhere, all without an underscore are public."""
 CONSTRUCTED = ("Link", "Packet", "Peers", "Key", "Neighbours", "Part", "Turn")
 
 
@@ -97,19 +97,19 @@ def test_the_version_is_the_latest_release_in_the_changelog():
     assert f'\nversion = "{pc.__version__}"' in (root / "pyproject.toml").read_text()
 
 
-def test_nothing_public_breaks():
+def test_public_api_is_compatible_with_the_snapshot():
     assert not find_breaks(), "keep the old spelling in ptcollect/foundation/deprecated.py"
 
 
 @pytest.mark.parametrize("now", ["a, b=1, d=0, *, c=2", "a=0, b=1, c=2", "a, b=1, *, d=0, c=2, **options"])
-def test_additions_pass(now):
+def test_added_optional_parameters_count_as_compatible(now):
     assert is_compatible("a, b=1, *, c=2", now)
 
 
 @pytest.mark.parametrize(
     "now", ["a, b=1", "x, b=1, *, c=2", "a, *, b=1, c=2", "a, b, *, c=2", "a, b=3, *, c=2", "a, b=1, *, c=2, d", None]
 )
-def test_breaks_fail(now):
+def test_breaking_signature_changes_are_detected(now):
     assert not is_compatible("a, b=1, *, c=2", now)
 
 

@@ -1,4 +1,4 @@
-"""Every codec names a pipeline, and the advice in errors of `parse` can be followed."""
+"""Test that each codec name is a shorthand for a pipeline, and that the fixes suggested by `parse` errors work."""
 
 from __future__ import annotations
 
@@ -33,19 +33,19 @@ CALLS = [
         ("ternary(stochastic=True)", "bucketize(CAP), compress(ternary(stochastic=True)), average()"),
     ],
 )
-def test_a_codec_stands_for_these_stages(text, stages):
+def test_codec_name_expands_to_the_expected_stages(text, stages):
     assert parse_pipeline(text) == pc.parse(f"chain({stages})".replace("CAP", 'device_cap="128MiB"'))
 
 
 @pytest.mark.parametrize("name", pc.Codec.known)
-def test_a_codec_means_the_same_pipeline_everywhere(name):
+def test_codec_name_gives_the_same_pipeline_in_attach_parse_and_the_cli(name):
     for text in (name, f"{name}()", f"pc.codecs.{name}()"):
         assert read_pipeline("attach", text) == arguments.read_pipeline(text) == pc.parse(name)
     assert pc.parse(f"{name}()") == pc.codecs.by_name(name)
 
 
 @pytest.mark.parametrize("text", [*pc.Codec.known, *CALLS])
-def test_results_average_to_the_mean_of_the_ranks(text):
+def test_results_averaged_over_steps_approach_the_exact_mean(text):
     generator = torch.Generator().manual_seed(0)
     grads = [torch.randn(64 if "unbiased" in text else 16, generator=generator) + 2 * rank for rank in range(2)]
     mean = torch.stack(grads).double().mean(0)
@@ -81,7 +81,7 @@ def read_error(read, text):
 
 
 @pytest.mark.parametrize("path", [prefix + name for prefix, known in FACTORIES.items() for name in known])
-def test_advice_parses_or_names_the_missing_arguments(path):
+def test_call_suggested_by_a_parse_error_is_valid_or_names_its_required_arguments(path):
     message = read_error(pc.parse, f"pc.{path}") + "\n" + read_error(pc.parse, f"{path.upper()}()")
     calls = re.findall(r"(?:call it:|did you mean|in quotes:) (.+?\))(?:\?|$)", message, re.MULTILINE)
     assert len(calls) == 3
@@ -94,12 +94,12 @@ def test_advice_parses_or_names_the_missing_arguments(path):
 
 
 @pytest.mark.parametrize("text", ['"int8"', "'recipes.diloco(10)'"])
-def test_a_text_pasted_with_its_quotes_is_told_to_drop_them(text):
+def test_error_for_extra_quotes_suggests_removing_them(text):
     assert read_error(parse_pipeline, text).endswith("in quotes of its own; remove them")
 
 
 @pytest.mark.parametrize("text", ["ring", "error_feedback", "sgd", "int9"])
-def test_a_name_that_is_no_pipeline_gets_the_names_that_are(text):
+def test_error_for_an_unknown_pipeline_name_lists_the_valid_names(text):
     message = read_error(parse_pipeline, text)
     assert "call it" not in message
     names = re.search(r"short names of pipelines are ([\w, ]+)", message)[1].split(", ")

@@ -1,4 +1,4 @@
-"""Sizes, counts, rates and times are read as typed; ambiguous ones are rejected with both readings."""
+"""Test the parsing of sizes, counts, rates and times. Ambiguous text raises an error with both interpretations."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ SPELLINGS = [
 
 
 @pytest.mark.parametrize(("parse", "value", "texts"), SPELLINGS)
-def test_spellings(parse, value, texts):
+def test_equivalent_spellings_parse_to_the_same_value(parse, value, texts):
     assert {text: parse(text, "x") for text in texts.split("|")} == dict.fromkeys(texts.split("|"), value)
 
 
@@ -51,7 +51,7 @@ def test_spellings(parse, value, texts):
         (size_in_bytes, "25M", [25e6, 25 * 2**20]),
     ],
 )
-def test_ambiguous_text_gets_both_readings_in_a_form_that_parses(parse, text, readings):
+def test_error_for_ambiguous_text_suggests_both_unambiguous_forms(parse, text, readings):
     with pytest.raises(ValueError, match="ambiguous") as caught:
         parse(text, "x")
     assert [parse(each, "x") for each in re.findall('"(.*?)"', str(caught.value).split("write")[1])] == readings
@@ -60,14 +60,14 @@ def test_ambiguous_text_gets_both_readings_in_a_form_that_parses(parse, text, re
 @pytest.mark.parametrize(
     ("parse", "value"), [(parse_count, "124000000B"), (parse_count, 10**14), (size_in_bytes, "1e99")]
 )
-def test_limits_are_stated(parse, value):
+def test_error_for_a_too_large_value_states_the_limit(parse, value):
     with pytest.raises(ValueError, match="at most"):
         parse(value, "x")
 
 
 @seeded
 @given(st.floats(1e-9, 1e7), st.integers(1, 10**13))
-def test_what_the_commands_print_is_read_back(seconds, count):
+def test_quantities_printed_by_the_cli_can_be_parsed_back(seconds, count):
     assert parse_seconds(duration(seconds), "x") == pytest.approx(seconds, rel=0.006)
     assert size_in_bytes(decimal(count), "x") == pytest.approx(count, rel=0.05)
     assert parse_count(f"{count:_}", "x") == count
@@ -79,7 +79,7 @@ PIECES = [*"019.,_' -eEkMGibBsm/\u212a\u0131\u0663", "000", "bit", "Bytes", "/s"
 
 @seeded
 @given(st.lists(st.sampled_from(PIECES), max_size=6))
-def test_any_text_gives_a_finite_number_or_names_the_option(pieces):
+def test_arbitrary_text_parses_to_a_finite_number_or_raises_naming_the_option(pieces):
     for parse in (parse_count, parse_rate, parse_seconds, size_in_bytes):
         try:
             outcome = parse("1" + "".join(pieces), "--option")
@@ -90,7 +90,7 @@ def test_any_text_gives_a_finite_number_or_names_the_option(pieces):
 
 @pytest.fixture
 def caught():
-    """The warnings of a process that has given none yet."""
+    """Reset the warn-once cache, and yield the list of warnings issued during the test."""
     sizes._warn_of_bytes.cache_clear()
     with warnings.catch_warnings(record=True) as found:
         warnings.simplefilter("always")
@@ -116,7 +116,7 @@ def test_a_small_plain_number_means_bytes_and_warns_once(caught, option, size):
     assert [len(bucket) for bucket in buckets.values()] == [6, 6]
 
 
-def test_other_sizes_do_not_warn(caught):
+def test_large_sizes_and_sizes_with_units_do_not_warn(caught):
     for size in ("25B", "25 bytes", "0.5KiB", "25MiB", 1024, "4096", 25e6):
         pc.bucketize(size)
     pc.auto_reduce(0, direct="0")
@@ -124,7 +124,7 @@ def test_other_sizes_do_not_warn(caught):
     assert canonical(pc.bucketize(25e6)) == canonical(pc.bucketize(25_000_000))
 
 
-def test_rebuilding_a_small_size_does_not_warn(caught):
+def test_reparsing_or_unpickling_a_small_size_does_not_warn_again(caught):
     pipeline = pc.chain(pc.bucketize(25, order="forward", chunk=2), pc.auto_reduce(8, direct="16"))
     assert repr(pipeline) == 'chain(bucketize(25, order="forward", chunk=2), auto_reduce(doubling=8, direct="16"))'
     caught.clear()

@@ -1,4 +1,4 @@
-"""What type checkers, and with them editors, know of reducers and of a user's program."""
+"""Test that mypy infers the right types for reducers and user code, and reports invalid calls."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ def use_bare(pending: pc.Pending, run: pc.Simulation) -> None:
 """
 
 
-def test_a_program_keeps_its_types_and_wrong_calls_are_found(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+def test_mypy_accepts_a_valid_program_and_reports_invalid_calls(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.chdir(ROOT)  # where mypy's settings and its cache are
     monkeypatch.setenv("MYPYPATH", str(ROOT))
     right = (

@@ -1,4 +1,4 @@
-"""Options of stages are compared between ranks by what they mean."""
+"""Test the canonical form in which ranks compare the options of their stages by value."""
 
 from __future__ import annotations
 
@@ -66,14 +66,14 @@ PAIRS: dict[str, tuple[Any, Any]] = {
 
 
 @pytest.mark.parametrize("kind", PAIRS)
-def test_options_are_equal_only_where_they_mean_the_same(kind: str):
+def test_canonical_form_is_equal_for_copies_and_differs_for_other_values(kind: str):
     one, other = PAIRS[kind]
     assert canonical(one) == canonical(copy.deepcopy(one)) == canonical(pickle.loads(pickle.dumps(one)))
     assert canonical(one) != canonical(other)
 
 
-def test_sets_are_equal_in_whatever_order_they_are_kept():
-    one, other = frozenset([0, 8]), frozenset([8, 0])  # as text is, with another hash in every process
+def test_canonical_form_of_a_set_ignores_iteration_order():
+    one, other = frozenset([0, 8]), frozenset([8, 0])  # they iterate differently, like strings in two processes
     assert list(one) != list(other)
     assert canonical(one) == canonical(other)
 
@@ -87,7 +87,7 @@ class guarded(pc.Transform):
 
 
 @pytest.mark.parametrize("option", [threading.Lock(), (number for number in ()), {"a": [threading.Lock()]}])
-def test_options_that_ranks_cannot_compare_are_refused(option: Any):
+def test_options_that_cannot_be_compared_across_ranks_raise(option: Any):
     pipeline = pc.chain(guarded(option), pc.ring_reduce())
     with pytest.raises(pc.PipelineError, match=r"ranks cannot compare a .*(lock|generator).*use a number, text"):
         pc.simulate(pipeline, [torch.ones(2), torch.zeros(2)])

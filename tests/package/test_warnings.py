@@ -1,4 +1,4 @@
-"""A warning keeps nothing alive."""
+"""Test that issuing a warning does not keep the caller's tensors alive."""
 
 import gc
 import weakref
