@@ -1,7 +1,7 @@
-"""Each authors' setting in docs/recipes.md follows the published update rule, written here in float64.
+"""Test the original authors' settings in docs/recipes.md against float64 versions of the published update rules.
 
-The rules hold for any compressor, and our quantizers are not the authors'. So the tests replace them, by top-k where
-there must be a residual, and encode only once.
+The rules hold for any compressor, and ptcollect's quantizers differ from the authors'. The tests therefore replace the
+quantizers (by top-k where a residual is needed), and encode only once.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ SETTINGS = dict(re.findall(r"^\| `(\w+)` \| `([^`]+)`", TABLE, re.MULTILINE))
 
 
 def build_recipe(name: str, arguments: str, replacements: dict[str, str]) -> pc.Pipeline:
-    """Return the recipe with the page's setting, after `replacements` in its code."""
+    """Build the recipe with its setting from docs/recipes.md, and apply the text `replacements` to its repr."""
     code = repr(pc.parse(f"recipes.{name}({arguments}{SETTINGS[name]})"))
     for old, new in replacements.items():
         assert old in code
@@ -33,7 +33,10 @@ def build_recipe(name: str, arguments: str, replacements: dict[str, str]) -> pc.
 
 
 def draw_inputs(shape: tuple[int, ...], seed: int = 0) -> Tensor:
-    """Return values by step and rank. A chunked top-k compares rounded magnitudes, so its seed must avoid near ties."""
+    """Return random inputs of shape ``(STEPS, RANKS, *shape)``.
+
+    A chunked top-k compares rounded magnitudes, so its tests need a seed that avoids near ties.
+    """
     generator = torch.Generator().manual_seed(seed)
     return torch.randn(STEPS, RANKS, *shape, generator=generator, dtype=torch.float64)
 
@@ -66,7 +69,7 @@ def average_over_senders(sent: Tensor) -> Tensor:
 
 
 def run_nesterov(gradients: list[Tensor], lr: float, momentum: float) -> list[Tensor]:
-    """Return the parameters after every step from zero."""
+    """Run SGD with Nesterov momentum from zero parameters, and return the parameters after every step."""
     buffer = parameters = torch.zeros_like(gradients[0])
     results = []
     for gradient in gradients:
@@ -80,16 +83,16 @@ def assert_equal_steps(results: Tensor, expected: list[Tensor]) -> None:
     torch.testing.assert_close(results, torch.stack(expected), rtol=0, atol=2e-5)
 
 
-def test_every_setting_on_the_page_has_a_test():
+def test_every_documented_recipe_setting_has_a_test():
     assert set(SETTINGS) == {"demo", "diloco", "loco", "muloco", "sparse_loco"}
 
 
-def test_diloco():
+def test_diloco_matches_the_published_update_rule():
     pipeline, deltas = build_recipe("diloco", "1, ", {'compress("int8"), ': ""}), draw_inputs(MATRIX)
     assert_equal_steps(compute_results(pipeline, deltas), run_nesterov(list(deltas.mean(1)), 0.7, 0.9))
 
 
-def test_muloco():
+def test_muloco_matches_the_published_update_rule():
     pipeline = build_recipe("muloco", "1, ", {'"int2"': "topk(0.25)", "average()": "all_gather_avg()"})
     deltas, error, means = draw_inputs((256,)), 0.0, []
     for delta in deltas:
@@ -100,7 +103,7 @@ def test_muloco():
     assert_equal_steps(compute_results(pipeline, deltas), run_nesterov(means, 0.8, 0.9))
 
 
-def test_sparse_loco():
+def test_sparse_loco_matches_the_published_update_rule():
     pipeline = build_recipe("sparse_loco", "1, lr=0.8, ", {', values="int2"': ""})
     deltas, error, parameters, expected = draw_inputs(MATRIX), 0.0, 0.0, []
     for delta in deltas:
@@ -112,7 +115,7 @@ def test_sparse_loco():
     assert_equal_steps(compute_results(pipeline, deltas), expected)
 
 
-def test_loco():
+def test_loco_matches_the_published_update_rule():
     replacements = {', store="int8"': "", '"int4"': "topk(0.25)", "average()": "all_gather_avg()"}
     gradients, error, expected = draw_inputs((256,)), 0.0, []
     for gradient in gradients:
@@ -128,7 +131,7 @@ def transform_tiles(x: Tensor, basis: Tensor, *, is_matrix: bool) -> Tensor:
 
 
 @pytest.mark.filterwarnings("ignore:partition. the rule")  # each leaf runs alone
-def test_demo():
+def test_demo_matches_the_published_update_rule():
     index = torch.arange(SIDE, dtype=torch.float64)
     dct = torch.cos(math.pi / SIDE * index[:, None] * (index + 0.5))
     dct /= dct.norm(dim=1, keepdim=True)

@@ -1,4 +1,4 @@
-"""Every recipe prints as the code that builds it, sends what its parts amount to, and trains as it is."""
+"""Test that every recipe has an evaluable repr, sends the expected bytes, and trains with its default options."""
 
 from __future__ import annotations
 
@@ -15,21 +15,21 @@ NAMES = {name: getattr(module, name) for module in (pc, pc.codecs) for name in m
 
 
 class Expected(NamedTuple):
-    """Bytes that a rank sends in a round for one leaf of 64 x 64, and how many steps there are from round to round."""
+    """A recipe's expected bytes per rank and synchronization for a 64 x 64 leaf, and its interval in steps."""
 
     sent: int
     every: int = 1
     mesh: dict[str, int] | None = None
     rate: float = 0.1
-    """Of gradient descent, over the steps of a round."""
+    """The learning rate of gradient descent, summed over the steps between two synchronizations."""
     delay: int = 0
-    """Steps between sending and using a mean; what was sent is counted where it is used."""
+    """The steps between sending and applying a mean. The bytes are counted in the step that applies it."""
 
 
-# Of 4096 numbers a ring sends 6 quarters, a direct exchange 3 quarters twice, an all-gather 3 packets. Scales take 4
-# bytes for 256 numbers (int8) or 64 (int4), and 2 for 128 (fp4, int2).
+# Of 4096 elements, a ring sends 6 quarters, an all-to-all 3 quarters twice, and an all-gather 3 whole payloads. Scales
+# take 4 bytes per 256 elements (int8) or 64 (int4), and 2 bytes per 128 (fp4, int2).
 RECIPES = {
-    "choco": Expected(2 * 410 * (4 + 2)),  # a tenth of the numbers, with their places, to two neighbours
+    "choco": Expected(2 * 410 * (4 + 2)),  # a tenth of the elements, with their indices, to two neighbors
     # 32 places in 6 low and 64 high bits more, their signs, and a scale, to three ranks.
     "demo": Expected(3 * (32 * 7 // 8 + (32 + 32) // 8 + 32 // 8 + 2), rate=0.1),
     "dion": Expected(2 * 6 * 64 * 32 // 4 * 4, rate=1.0),
@@ -49,14 +49,14 @@ every_recipe = pytest.mark.parametrize("name", pc.recipes.__all__)
 
 
 @every_recipe
-def test_it_prints_as_the_code_that_builds_it(name: str):
+def test_recipe_repr_evaluates_to_an_equal_pipeline(name: str):
     pipeline = getattr(pc.recipes, name)()
     assert eval(repr(pipeline), dict(NAMES)) == pipeline
 
 
 @every_recipe
-def test_it_trains_and_sends_what_it_says(name: str):
-    """Each rank finds a matrix from examples of its own; what the ranks have in common is judged after a round."""
+def test_recipe_reduces_the_loss_and_sends_the_expected_bytes(name: str):
+    """Each rank fits a linear regression on its own data; the loss is measured at the mean of the ranks' weights."""
     pipeline, expected = getattr(pc.recipes, name)(), RECIPES[name]
     random = torch.Generator().manual_seed(0)
     wanted = torch.randn(SIDE, SIDE, generator=random)
@@ -83,7 +83,7 @@ def test_it_trains_and_sends_what_it_says(name: str):
     assert after < 0.9 * before
 
 
-def test_demo_has_the_same_bits_as_without_buckets_in_fewer_messages():
+def test_bucketed_demo_gives_identical_results_with_fewer_messages():
     shapes = [(64, 64), (64,), (128, 64), (16, 16), (70, 70), (768,)] * 3
     bucketed = pc.recipes.demo()
     plain = pc.chain(pc.bucketize(1), bucketed)  # every leaf alone
@@ -95,7 +95,7 @@ def test_demo_has_the_same_bits_as_without_buckets_in_fewer_messages():
     assert (got.messages[0], expected.messages[0]) == (2 * 7, 2 * 18)  # leaves of 70 x 70 stay alone
 
 
-def test_demo_can_update_all_of_a_vector():
+def test_demo_vectors_option_updates_every_chunk_of_a_1d_parameter():
     trees = [{"norm": torch.randn(768, generator=torch.Generator().manual_seed(0))}] * 2
     default, authors = (pc.simulate(pc.recipes.demo(vectors=each), trees).trees[0]["norm"] for each in ((), "norm"))
     assert default.count_nonzero() <= 6 * 64
@@ -103,21 +103,21 @@ def test_demo_can_update_all_of_a_vector():
 
 
 @pytest.mark.parametrize(("options", "share"), [({}, 1 / 4), ({"over_senders": True, "tiled": True}, 1)])
-def test_sparse_loco_can_average_over_senders(options, share):
+def test_sparse_loco_can_average_only_over_ranks_that_sent_an_element(options, share):
     pipeline, start = pc.recipes.sparse_loco(1, **options), torch.zeros(64, 64)
     trees = [start.index_fill(0, torch.tensor(rank), 1.0) for rank in range(4)]  # each moves a row of its own
     result = pc.simulate(pipeline, trees, [pipeline.init(start)] * 4).trees[0]
     torch.testing.assert_close(result, share * sum(trees), rtol=0.01, atol=0)
 
 
-def test_demo_sends_values_in_buckets_and_four_times_the_bytes():
+def test_demo_without_sign_compression_sends_4x_the_bytes_in_one_message():
     trees = [[torch.ones(64, 64)] * 3] * 2
     signs, values = (pc.simulate(pc.recipes.demo(signs=each), trees) for each in (True, False))
     assert values.messages == signs.messages == [1, 1]
     assert round(values.bytes[0] / signs.bytes[0]) == 4
 
 
-def test_the_authors_settings_reach_their_stages():
+def test_recipe_arguments_are_passed_to_their_stages():
     assert "nesterov(0.64)), error_feedback(0.9)" in repr(pc.recipes.muloco(lr=0.64, momentum=0.9, decay=0.9))
     assert "mix=0.2" in repr(pc.recipes.loco(0.2))
     assert list(pc.recipes.diloco(reducer=pc.all_to_all_avg()).reducers()) == [pc.all_to_all_avg()]
