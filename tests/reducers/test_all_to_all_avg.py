@@ -1,4 +1,4 @@
-"""`all_to_all_avg`. What holds for every mean is tested in tests/laws."""
+"""Test the traffic of `all_to_all_avg`. Properties common to all averaging reducers are tested in tests/laws."""
 
 import ptcollect as pc
 from tests.laws.runs import SIZES, WIRES, simulated
@@ -6,7 +6,7 @@ from tests.laws.runs import SIZES, WIRES, simulated
 
 @WIRES
 @SIZES
-def test_law_8_all_to_all_bytes(codec, dtype, width, numel, n):
+def test_law_8_all_to_all_byte_counts_match_the_formula(codec, dtype, width, numel, n):
     sent = simulated(pc.all_to_all_avg(), codec, numel, n, dtype)
     assert sum(sent.bytes) == 2 * (n - 1) * numel * width
     assert sent.rounds == [2] * n

@@ -1,4 +1,4 @@
-"""`auto_reduce`: which algorithm a size gets, what that costs, and where the order of summation shows."""
+"""Test `auto_reduce`: its choice of algorithm by tensor size, its traffic, and its order of summation."""
 
 from __future__ import annotations
 
@@ -26,8 +26,8 @@ def test_a_small_tensor_takes_the_fewest_rounds(n):
 
 
 @pytest.mark.parametrize("n", range(2, 18))
-def test_pairs_are_added_as_a_tree(n):
-    """The oracle: ranks from m on are added to those below, then neighbours, then pairs of neighbours and so on."""
+def test_recursive_doubling_sums_in_binary_tree_order(n):
+    """The reference folds the ranks beyond the largest power of two into the first ranks, and then sums pairwise."""
     values = [tree.double() for tree in trees(n, 5)]
     m = 2 ** int(math.log2(n))
     sums = [v + values[m + i] if i < n - m else v for i, v in enumerate(values[:m])]
@@ -42,14 +42,14 @@ def test_pairs_are_added_as_a_tree(n):
     ("numel", "same_as"),
     [(2**16 + 1, pc.all_to_all_avg()), (2**18, pc.all_to_all_avg()), (2**18 + 1, pc.ring_reduce())],
 )
-def test_larger_ones_are_those_reducers_bit_for_bit(n, numel, same_as):
+def test_larger_tensors_match_all_to_all_or_ring_bitwise(n, numel, same_as):
     inputs = trees(n, numel)
     found, expected = pc.simulate(pc.auto_reduce(), inputs), pc.simulate(same_as, inputs)
     assert all(map(torch.equal, found.trees, expected.trees))
     assert (found.bytes, found.messages, found.rounds) == (expected.bytes, expected.messages, expected.rounds)
 
 
-def test_bytes_count_after_compression():
+def test_algorithm_is_chosen_by_the_compressed_size():
     inputs = trees(4, 2**17)  # 512 KiB of float32, 256 KiB of bf16
     assert pc.simulate(pc.auto_reduce(), inputs).messages == [6] * 4
     assert pc.simulate(pc.chain(pc.compress("bf16"), pc.auto_reduce()), inputs).messages == [2] * 4
@@ -57,7 +57,7 @@ def test_bytes_count_after_compression():
 
 
 @pytest.mark.parametrize("codec", ["int8", pc.codecs.topk(0.5), pc.codecs.randk(0.5)], ids=repr)
-def test_packets_that_may_differ_between_ranks_go_directly(codec):
+def test_int8_and_sparse_codecs_use_all_to_all_even_for_small_tensors(codec):
     inputs = trees(4, 40)
     packed = pc.chain(pc.compress(codec), pc.auto_reduce())
     direct = pc.chain(pc.compress(codec), pc.all_to_all_avg())
@@ -66,14 +66,14 @@ def test_packets_that_may_differ_between_ranks_go_directly(codec):
 
 
 @pytest.mark.parametrize("n", [2, 3, 5, 6, 8])
-def test_40000_stays_40000(n):
+def test_mean_of_large_fp16_values_does_not_overflow(n):
     full = [torch.full((3,), 40000.0, dtype=torch.float16)] * n
     assert all(torch.equal(tree, full[0]) for tree in pc.simulate(pc.auto_reduce(), full).trees)
 
 
 @pytest.mark.parametrize("codec", [None, "fp16"])
 @pytest.mark.parametrize("n", [3, 5, 6, 7, 9, 12])
-def test_subnormal_numbers_end_in_the_same_bits_everywhere(n, codec):
+def test_subnormal_means_are_bitwise_identical_on_all_ranks(n, codec):
     least = 2.0**-149 if codec is None else 2.0**-24
     inputs = [tree.mul(8).round().mul(least) for tree in trees(n, 500)]
     found = pc.simulate(pc.auto_reduce() if codec is None else pc.chain(pc.compress(codec), pc.auto_reduce()), inputs)
@@ -83,19 +83,19 @@ def test_subnormal_numbers_end_in_the_same_bits_everywhere(n, codec):
 
 
 @pytest.mark.parametrize("n", [3, 6, 8])
-def test_integers_are_exact(n):
+def test_integer_means_are_exact(n):
     inputs = [torch.tensor([2**40 + rank, rank]) for rank in range(n)]
     mean = torch.tensor([oracle_mean([2**40 + rank for rank in range(n)]), oracle_mean(list(range(n)))])
     assert all(torch.equal(tree, mean) for tree in pc.simulate(pc.auto_reduce(), inputs).trees)
 
 
 def oracle_mean(values: list[int]) -> int:
-    """Rounded to the nearest, halves to the even one."""
+    """Return the mean of `values`, rounded to the nearest integer with ties to even."""
     return round(Fraction(sum(values), len(values)))
 
 
 @pytest.mark.parametrize("option", ["doubling", "direct"])
-def test_a_size_that_is_none(option):
+def test_invalid_size_threshold_raises(option):
     with pytest.raises(
         ValueError, match=rf"auto_reduce\({option}=\.\.\.\): expected bytes as an int or a size.*'lots'"
     ):

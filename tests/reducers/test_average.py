@@ -1,4 +1,4 @@
-"""`average` keeps the laws in every layout of nodes and on both backends, and sends little between nodes."""
+"""Test the correctness and the inter-node traffic of `average`, for several node layouts on gloo and NCCL."""
 
 import pytest
 import torch
@@ -27,7 +27,7 @@ def measure_error(result, inputs):
 
 @every_setting
 @pytest.mark.parametrize("codec", [None, torch.bfloat16, torch.float16], ids=str)
-def test_it_matches_the_float64_mean(setting, codec):
+def test_average_matches_the_float64_mean(setting, codec):
     n = len(setting["nodes"])
     compress = pc.chain() if codec is None else pc.compress("bf16" if codec == torch.bfloat16 else "fp16")
     pipeline = pc.chain(pc.bucketize(64), compress, pc.average())
@@ -43,7 +43,7 @@ def test_it_matches_the_float64_mean(setting, codec):
 
 
 @pytest.mark.parametrize("codec", CODECS, ids=repr)
-def test_error_feedback_loses_nothing(codec):
+def test_error_feedback_conserves_gradients(codec):
     for turn in range(CODECS.index(codec), len(SETTINGS) + len(CODECS), 9):
         setting = SETTINGS[turn % len(SETTINGS)]
         n, thin = len(setting["nodes"]), 2 * (turn % 4 == 0)
@@ -55,14 +55,14 @@ def test_error_feedback_loses_nothing(codec):
 
 @pytest.mark.parametrize("codec", [each for each in CODECS if not each.draws], ids=repr)
 @pytest.mark.parametrize("numel", [5, 3001, 70_001])
-def test_on_one_node_both_backends_give_the_same_bits(codec, numel):
+def test_gloo_and_nccl_are_bitwise_identical_on_one_node(codec, numel):
     pipeline, inputs = pc.chain(pc.error_feedback(), pc.compress(codec), pc.average()), draw((numel,), 3)
     host, device = (pc.simulate(pipeline, inputs, backend=backend) for backend in ("gloo", "nccl"))
     assert same_data([host.trees, host.states, host.bytes], [device.trees, device.states, device.bytes])
 
 
 @pytest.mark.parametrize(("text", "reducer"), [("bf16", "ring"), ("int8", "ring"), ("topk", "all_to_all")])
-def test_two_ranks_on_the_host_take_the_algorithm_that_is_tuned_for_them(text, reducer):
+def test_two_cpu_ranks_use_a_ring_for_quantizers_and_all_to_all_for_topk(text, reducer):
     named = pc.ring_reduce() if reducer == "ring" else pc.all_to_all_avg()
     inputs = draw((5000,), 2)
     ours, theirs = (pc.simulate(pc.chain(pc.compress(text), each), inputs) for each in (pc.average(), named))
@@ -77,7 +77,7 @@ def test_the_error_of_int8_does_not_grow_with_the_ranks(setting):
 
 @pytest.mark.parametrize("backend", ["gloo", "nccl"])
 def test_the_sum_within_a_node_is_not_compressed(backend):
-    """No input is a bfloat16 number, but the mean of each node is."""
+    """The result is exact because each node's mean is representable in bfloat16, although no input is."""
     inputs = [torch.full((8,), value) for value in (1025.0, -1023.0, 2053.0, -2043.0)]
     pipeline = pc.chain(pc.error_feedback(), pc.compress("bf16"), pc.average())
     assert pc.simulate(pipeline, inputs, nodes=2, backend=backend).trees[0].unique().item() == (1 + 5) / 2
@@ -85,7 +85,7 @@ def test_the_sum_within_a_node_is_not_compressed(backend):
 
 @pytest.mark.parametrize("nodes", [(0,) * 4 + (1,) * 4 + (2,) * 4, (0, 1, 2) * 4, (0,) * 5 + (1,) * 4 + (2,) * 3])
 @pytest.mark.parametrize("text", ["int8", "int4", "sign", "fp4", "rotated", "topk"])
-def test_a_node_sends_one_encoded_gradient_each_way(nodes, text):
+def test_inter_node_bytes_match_one_compressed_all_reduce_per_node(nodes, text):
     numel, link = 3_000_000, pc.Link("1gbit")
     cost = pc.plan(pc.parse(text), {"w": (numel,)}, world=12, link=link, nodes=nodes, backend="nccl", every_rank=True)
     leaving = [each.size for each in cost.timeline.messages if nodes[each.source] == 0 != nodes[each.destination]]
@@ -93,7 +93,7 @@ def test_a_node_sends_one_encoded_gradient_each_way(nodes, text):
     assert cost.rounds == [4 if len({nodes.count(each) for each in nodes}) == 1 else 6] * 12
 
 
-def test_a_small_node_does_not_multiply_the_bytes_of_the_others():
+def test_a_small_node_does_not_inflate_the_traffic_of_larger_nodes():
     numel, nodes = 3_000_000, [0] * 8 + [1]
     cost = pc.plan(pc.parse("int8"), {"w": (numel,)}, world=9, link=pc.Link("1gbit"), nodes=nodes, every_rank=True)
     assert max(cost.bytes) < 2.5 * 4 * numel  # an all-reduce within the node, and the packets
@@ -113,7 +113,7 @@ def test_16_bit_weights_are_rounded_once(backend, nodes, dtype):
 
 @every_setting
 @pytest.mark.parametrize("text", ["dense", "fp16", "int8", "sign", "topk"])
-def test_infinity_on_one_rank_reaches_all_and_leaves_the_state(setting, text):
+def test_inf_on_one_rank_reaches_all_ranks_and_leaves_the_residuals_unchanged(setting, text):
     pipeline, inputs = pc.parse(text), draw((700,), len(setting["nodes"]))
     before = pc.simulate(pipeline, inputs, **setting).states
     inputs[2 % len(inputs)][-1] = torch.inf
@@ -127,7 +127,7 @@ def test_infinity_on_one_rank_reaches_all_and_leaves_the_state(setting, text):
 @pytest.mark.parametrize(
     ("text", "dtype"), [("dense", torch.float32), ("dense", torch.float16), ("fp16", torch.float32)]
 )
-def test_a_mean_that_fits_does_not_overflow(setting, text, dtype):
+def test_a_representable_mean_does_not_overflow(setting, text, dtype):
     largest = torch.finfo(torch.float16 if text == "fp16" else dtype).max
     inputs = [torch.tensor([largest, -largest], dtype=dtype)] * len(setting["nodes"])
     torch.testing.assert_close(pc.simulate(pc.parse(text), inputs, **setting).trees[0], inputs[0], rtol=2e-3, atol=0)
@@ -135,7 +135,7 @@ def test_a_mean_that_fits_does_not_overflow(setting, text, dtype):
 
 @pytest.mark.parametrize("n", [2, 3, 6, 24])
 @pytest.mark.parametrize("scale", [None, 2.0**16])
-def test_small_values_survive_wherever_they_survive_the_fp16_hook_of_torch(n, scale):
+def test_fp16_underflows_no_more_than_the_fp16_hook_of_torch(n, scale):
     x = torch.logspace(-9, -3, 2000)
     by_torch = x.half().div_(n) != 0
     result = pc.simulate(pc.parse("fp16"), [x] * n, loss_scale=scale, backend="nccl").trees[0]
@@ -156,7 +156,7 @@ def test_bfloat16_weights_are_summed_in_float32():
 
 @pytest.mark.parametrize("nodes", [(0, 0, 1, 1), (0, 0, 0, 1, 1)])
 @pytest.mark.parametrize("text", ["dense", "int8", "int4"])
-def test_pieces_of_a_channels_last_leaf_change_no_result(nodes, text, monkeypatch):
+def test_splitting_a_channels_last_leaf_into_several_messages_keeps_the_result(nodes, text, monkeypatch):
     inputs = [each.contiguous(memory_format=torch.channels_last) for each in draw((151, 100, 9, 9), len(nodes))]
     pipeline = pc.parse(text)
     whole = pc.simulate(pipeline, inputs, nodes=nodes)
@@ -167,7 +167,7 @@ def test_pieces_of_a_channels_last_leaf_change_no_result(nodes, text, monkeypatc
     assert measure_error(cut.trees[0], inputs) < {"dense": 1e-6, "int8": 0.012, "int4": 0.17}[text]
 
 
-def test_the_device_cap_applies_on_nccl_only():
+def test_bucketize_device_cap_applies_on_nccl_only():
     tree = dict.fromkeys("abcdef", (2**20,))
     pipeline = pc.chain(pc.bucketize("8MiB", device_cap="12MiB"), pc.all_reduce())
     options = {"world": 4, "link": pc.Link("1gbit")}
@@ -175,8 +175,8 @@ def test_the_device_cap_applies_on_nccl_only():
 
 
 @pytest.mark.parametrize("text", ["int8", "topk", "low_rank"])
-def test_a_state_of_the_ring_loads_and_its_residuals_are_sent(text):
-    """The ring leaves a residual in every element on every rank, and two levels do not."""
+def test_residuals_from_ring_reduce_are_conserved_after_switching_to_average(text):
+    """A ring leaves residuals in all elements on each rank, although hierarchical averaging encodes only a shard."""
     lossy = pc.low_rank(4) if text == "low_rank" else pc.compress(text)
     ring = pc.chain(pc.error_feedback(), lossy, pc.bucketize(), pc.ring_reduce())
     states, books = run(ring, 4, 2, Books(4, 4 * (text == "low_rank")))
@@ -204,7 +204,7 @@ def test_real_ranks_in_several_nodes_equal_the_simulator(rank, n, text, nodes):
 
 
 @on_ranks(4, dtype=(torch.float32, torch.bfloat16), wrapped=(True, False), nodes=REAL_LAYOUTS)
-def test_during_backward_in_several_nodes_it_equals_the_simulator(rank, n, dtype, wrapped, nodes):
+def test_attached_model_on_several_nodes_matches_the_simulator(rank, n, dtype, wrapped, nodes):
     """From the second step on, DDP's hook updates the residuals in place."""
     pipeline = pc.chain(pc.error_feedback(), pc.bucketize("20KiB"), pc.compress("int8"), pc.average())
     torch.manual_seed(0)
@@ -227,8 +227,8 @@ def test_during_backward_in_several_nodes_it_equals_the_simulator(rank, n, dtype
 
 
 @pytest.mark.parametrize("backend", ["gloo", "nccl"])
-def test_parallel_groups_round_alike_where_a_node_cuts_through_them(backend):
-    """The groups along "data" see the nodes (0, 0, 1) and (0, 1, 1), and have equal gradients, as replicas have."""
+def test_parallel_groups_with_different_node_layouts_give_identical_results(backend):
+    """The two "data" groups lie on nodes (0, 0, 1) and (0, 1, 1), and get equal gradients, as replicas do."""
     inputs = [each for each in draw((3000,), 3) for _ in range(2)]
     pipeline = pc.chain(pc.compress("int8"), pc.average(axis="data"))
     run = pc.simulate(pipeline, inputs, axes={"data": 3, "tensor": 2}, nodes=3, backend=backend)

@@ -1,4 +1,4 @@
-"""Collectives and nodes, as a custom reducer sees them."""
+"""Test the collectives and the node layout that `Comm` offers to custom reducers."""
 
 import pytest
 import torch
@@ -17,7 +17,7 @@ def make_input(rank, dtype=torch.float32):
 
 @pc.reducer(consensus=False, averages=False)
 async def collect(x, comm, kind="all_gather", level="all"):
-    """The result of a collective, cut or repeated to the length of `x`."""
+    """Run the collective `kind`, and return its result truncated or repeated to the length of `x`."""
     among = {"all": None, "within": comm.within_node, "between": comm.between_nodes, "reversed": (3, 2, 1, 0)}[level]
     result = await getattr(comm, kind)(x[:3] if kind == "all_gather" else x, among=among)
     return result.repeat(len(x))[: len(x)]
@@ -56,7 +56,7 @@ def check_collectives(rank, group, device="cpu"):
 
 
 @pytest.mark.parametrize(("kind", "level", "dtype"), CASES, ids=str)
-def test_simulated_collectives_and_their_plan(kind, level, dtype):
+def test_simulated_collectives_are_correct_and_send_the_planned_bytes(kind, level, dtype):
     pipeline, inputs = collect(kind, level=level), [make_input(rank, dtype) for rank in range(4)]
     run = pc.simulate(pipeline, inputs, nodes=LABELS)
     assert all(torch.equal(run.trees[rank], expect(kind, level, rank, dtype)) for rank in range(4))
@@ -67,7 +67,7 @@ def test_simulated_collectives_and_their_plan(kind, level, dtype):
 
 @pytest.mark.usefixtures("_both_transports")
 @on_ranks(4)
-def test_collectives_on_real_ranks(rank, n):
+def test_collectives_are_correct_on_real_ranks(rank, n):
     check_collectives(rank, connect_nodes(LABELS))
 
 
@@ -85,7 +85,7 @@ def test_collectives_on_real_ranks(rank, n):
         (lambda x, comm: comm.all_gather(x[: 1 + comm.rank]), r"both sides must compute the same size"),
     ],
 )
-def test_a_wrong_request_is_explained(request_of, message):
+def test_invalid_collective_arguments_raise_a_descriptive_error(request_of, message):
     @pc.reducer
     async def wrong(x, comm):
         await request_of(x, comm)
@@ -123,18 +123,18 @@ LAUNCHERS = {
 
 
 @on_ranks(4, launcher=list(LAUNCHERS))
-def test_ranks_agree_on_their_nodes(rank, n, launcher):
+def test_node_layout_is_detected_from_launcher_variables_and_hostnames(rank, n, launcher):
     read_variables, hosts, expected = LAUNCHERS[launcher]
     group = connect_as(read_variables(rank), hosts[rank])
     assert number_nodes()(torch.zeros(n), group=group, check="off").tolist() == expected
 
 
-def test_a_dim_of_a_mesh_has_the_nodes_of_its_own_ranks():
+def test_node_layout_along_a_mesh_dim_covers_only_the_ranks_of_that_dim():
     run = pc.simulate(number_nodes(axis="b"), [torch.zeros(3)] * 6, axes={"a": 2, "b": 3}, nodes=2)
     assert [tree.tolist() for tree in run.trees[::3]] == [[0, 0, 1], [0, 1, 1]]
 
 
-def test_a_two_level_link_describes_the_nodes():
+def test_simulate_infers_the_node_layout_from_a_two_level_link():
     link = pc.two_level(pc.Link("10gbit"), pc.Link("1gbit"), ranks_per_node=2)
     assert pc.simulate(number_nodes(), [torch.zeros(4)] * 4, link=link).trees[0].tolist() == [0, 0, 1, 1]
 
@@ -148,6 +148,6 @@ def test_a_two_level_link_describes_the_nodes():
         ({"backend": "cuda"}, r"expected \"gloo\" or \"nccl\", got 'cuda'"),
     ],
 )
-def test_a_wrong_description_is_explained(options, message):
+def test_invalid_nodes_or_backend_raises_a_descriptive_error(options, message):
     with pytest.raises(ValueError, match=message):
         pc.simulate(pc.average(), [torch.ones(1)] * 3, **options)

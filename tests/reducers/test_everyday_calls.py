@@ -1,4 +1,4 @@
-"""Python numbers as leaves, the maximum and the minimum, and `all_gather`. The oracles are Python's own arithmetic."""
+"""Test Python scalars as leaves, max and min reductions, and `all_gather`, against plain Python arithmetic."""
 
 import math
 import os
@@ -61,13 +61,13 @@ def test_numpy_scalars_count_as_python_numbers(rank, n):
         lambda: pc.all_to_all_avg(7),
     ],
 )
-def test_numbers_in_the_place_of_options_get_the_advice_that_tensors_get(call):
+def test_passing_scalar_data_to_a_reducer_factory_raises_a_usage_hint(call):
     with pytest.raises(pc.PipelineError, match="options come first, the tree afterwards"):
         call()
 
 
 @on_ranks(2)
-def test_each_number_follows_its_own_rule(rank, n):
+def test_partition_applies_a_different_reducer_to_each_python_scalar(rank, n):
     pipeline = pc.partition({"tokens": SUM, "stop": MAX, "w": "int8", "*": pc.average()})
     tree = make_metrics(rank) | {"correct": rank, "w": torch.full((3,), 2.0 * rank)}
     result, _ = pipeline.update(tree, pipeline.init(tree))
@@ -76,12 +76,12 @@ def test_each_number_follows_its_own_rule(rank, n):
 
 
 @on_ranks(2)
-def test_a_mean_takes_weights_and_an_int_beside_a_float(rank, n):
+def test_weighted_mean_accepts_an_int_on_one_rank_and_a_float_on_another(rank, n):
     assert pc.average()([0, 2.0][rank], weight=[1, 3][rank]) == 1.5
 
 
 @on_ranks(2)
-def test_ranks_that_disagree_get_a_clear_error(rank, n):
+def test_mismatched_types_ops_or_shapes_across_ranks_raise(rank, n):
     with pytest.raises(pc.TreeMismatchError, match=r"'n': rank 0 has a Python int, rank 1 has a Python float"):
         SUM({"n": [0, 0.5][rank]})
     with pytest.raises(pc.TreeMismatchError, match=r"a Python int, rank 1 has \(\) int64"):
@@ -98,7 +98,7 @@ def test_ranks_that_disagree_get_a_clear_error(rank, n):
 
 
 @on_ranks(2)
-def test_one_graph_refuses_numbers(rank, n):
+def test_fullgraph_compile_rejects_python_scalars(rank, n):
     compiled = torch.compile(lambda x: SUM({"x": x, "n": 3}), backend="eager", fullgraph=True)
     with pytest.raises(pc.PipelineError, match="cannot return a Python number"):
         compiled(torch.ones(1))
@@ -106,7 +106,7 @@ def test_one_graph_refuses_numbers(rank, n):
 
 @pytest.mark.parametrize("n", [2, 3, 5, 8])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.int32])
-def test_extremes_are_exact(n, dtype):
+def test_max_and_min_reductions_are_exact(n, dtype):
     leaves = torch.stack([make_leaf(rank, dtype) for rank in range(n)])
     for reducer, expected in ((MAX, leaves.amax(0)), (MIN, leaves.amin(0))):
         pipeline = pc.chain(pc.bucketize(), reducer)
@@ -114,13 +114,13 @@ def test_extremes_are_exact(n, dtype):
             torch.testing.assert_close(result, expected, rtol=0, atol=0)
 
 
-def test_a_maximum_keeps_nan_and_has_the_same_bits_on_all_ranks():
+def test_max_propagates_nan_and_is_bitwise_identical_on_all_ranks():
     rows = torch.tensor([[math.nan, -math.inf, 0.0], [1, -math.inf, -0.0], [2, -math.inf, -0.0]])
     assert {repr(result.tolist()) for result in pc.simulate(MAX, list(rows)).trees} == {"[nan, -inf, 0.0]"}
     assert pc.simulate(pc.chain(pc.compress("bf16"), MAX), [1.001, 0.0, 0.5]).trees == [1.0] * 3
 
 
-def test_torchs_ops_are_the_named_ones():
+def test_torch_reduce_ops_are_equivalent_to_their_string_names():
     ops = {"mean": dist.ReduceOp.AVG, "sum": dist.ReduceOp.SUM, "max": dist.ReduceOp.MAX, "min": dist.ReduceOp.MIN}
     for name, op in ops.items():
         pipeline = pc.all_reduce(op)
@@ -132,7 +132,7 @@ def test_torchs_ops_are_the_named_ones():
         pc.ring_reduce(dist.ReduceOp.MAX)
 
 
-def test_a_maximum_is_not_taken_for_a_sum():
+def test_max_rejects_differentiation_sharding_and_complex_inputs():
     with pytest.raises(pc.PipelineError, match="has no derivative"):
         torch.func.grad(lambda x: pc.vmap(MAX)(x).sum())(torch.arange(2.0))
     with pytest.raises(pc.PipelineError, match="gives no mean or sum"):
@@ -165,24 +165,24 @@ def test_all_gather_stacks_every_leaf(rank, n):
         assert_same_numbers({key: gathered[key][each].item() for key in make_metrics(0)}, make_metrics(each))
 
 
-def test_all_gather_is_not_a_stage():
+def test_passing_all_gather_to_chain_raises():
     with pytest.raises(pc.PipelineError, match="call it on a tree, or use all_gather_avg"):
         pc.chain(pc.bucketize(), pc.all_gather)
 
 
-def test_the_gradient_of_all_gather_follows_its_axis():
+def test_all_gather_gradient_sums_over_the_gathered_mesh_axis():
     gradient = torch.func.grad(lambda x: pc.all_gather(x, axis="b").square().sum())
     assert pc.vmap(gradient, axes={"a": 2, "b": 2})(torch.arange(4.0)).tolist() == [0, 4, 8, 12]
 
 
-def test_all_gather_follows_an_axis_of_virtual_ranks():
+def test_all_gather_under_vmap_gathers_along_the_named_axis():
     gather = pc.vmap(lambda tree: pc.all_gather(tree, axis="node"), axes={"node": 3, "local": 2})
     on_rank_3 = [leaf[3] for leaf in gather(stack_trees(range(6)))]
     torch.testing.assert_close(on_rank_3, stack_trees([1, 3, 5]), rtol=0, atol=0, equal_nan=True)
 
 
 @on_ranks(4)
-def test_all_gather_follows_an_axis_of_a_mesh(rank, n):
+def test_all_gather_on_a_mesh_gathers_along_the_named_axis(rank, n):
     mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("node", "local"))
     assert pc.all_gather(rank, group=mesh, axis="node").tolist() == [rank % 2, rank % 2 + 2]
     with pytest.raises(pc.PipelineError, match="is a DTensor"):
@@ -190,7 +190,7 @@ def test_all_gather_follows_an_axis_of_a_mesh(rank, n):
 
 
 @on_ranks(3)
-def test_gathered_negatives_have_the_gradient_of_one_process(rank, n):
+def test_contrastive_loss_gradient_through_all_gather_matches_a_single_process(rank, n):
     def compute_loss(own, gathered):
         return (own @ gathered.flatten(0, 1).t() / 500).logsumexp(1).sum()
 

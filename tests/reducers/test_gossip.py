@@ -1,4 +1,4 @@
-"""Gossip and push-sum against loops over ranks in float64: what they send and what they keep.
+"""Test the results, traffic and state of gossip and push-sum against float64 reference loops.
 
 On real ranks every topology runs in test_gloo_parameters.py.
 """
@@ -36,15 +36,15 @@ def total(trees: Sequence[Any], path: str) -> Tensor:
 
 
 def run(pipeline: pc.Pipeline, trees: Sequence[Any], count: int, states: Any = None) -> pc.Simulation:
-    """So many steps, each on the trees of the one before."""
+    """Simulate `count` steps, feeding each step's results and states into the next, and return the last step."""
     for _ in range(count):
         result = pc.simulate(pipeline, trees, states, check="off")
         trees, states = result.trees, result.states
     return result
 
 
-def apart(trees: Sequence[Any], path: str = "w") -> float:
-    """Distance of all ranks from their mean."""
+def measure_spread(trees: Sequence[Any], path: str = "w") -> float:
+    """Return the L2 distance of the ranks' tensors at `path` from their mean."""
     values = torch.stack([each[path].double() for each in trees])
     return float(torch.linalg.vector_norm(values - values.mean(0)))
 
@@ -75,7 +75,7 @@ def test_a_step_multiplies_by_the_mixing_matrix_of_that_step(name: str, wrap: An
             assert result.bytes == [peers[rank] * 8 * (35 + 6 + 1 + 12) for rank in range(n)], "each peer once"
 
 
-def test_what_varies_keeps_a_step_count_and_what_does_not_is_a_function():
+def test_gossip_is_stateful_only_for_time_varying_topologies():
     varies = {name: pc.gossip_avg(name).stateful for name in NAMES}
     assert {name for name, does in varies.items() if does} == {
         "one_peer_exponential",
@@ -99,10 +99,10 @@ def test_one_peer_exponential_ends_with_the_exact_mean_of_dyadic_numbers(n: int)
 
 def test_one_peer_exponential_is_not_exact_on_six_ranks():
     trees = [{"w": torch.tensor([float(rank)], dtype=torch.float64)} for rank in range(6)]
-    assert apart(run(pc.gossip_avg(), trees, 6).trees) > 1e-3
+    assert measure_spread(run(pc.gossip_avg(), trees, 6).trees) > 1e-3
 
 
-def test_base_k_ends_with_the_mean_for_any_number_of_ranks():
+def test_base_k_reaches_the_exact_mean_after_one_period_at_any_world_size():
     for n in (3, 5, 6, 7, 11, 12):
         for k in (1, 2):
             topology = pc.topologies.base_k(k)
@@ -113,7 +113,7 @@ def test_base_k_ends_with_the_mean_for_any_number_of_ranks():
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_any_connected_graph(seed: int):
+def test_gossip_and_push_sum_match_the_reference_on_random_connected_graphs(seed: int):
     n = 3 + seed
     both = nx.connected_watts_strogatz_graph(n, min(4, n - 1), 0.5, seed=seed)
     trees = [tree(rank, dtype=torch.float64) for rank in range(n)]
@@ -136,14 +136,14 @@ def test_any_connected_graph(seed: int):
         assert float(result.states[i]["push_sum"]["weight"]) == pytest.approx(weight, abs=1e-15)
 
 
-def test_weights_in_float32_do_not_move_the_mean():
+def test_float32_mixing_weights_preserve_the_mean():
     thirds = torch.full((3, 3), 1 / 3)
     trees = [{"w": torch.full((2,), 1e3 * (rank + 1), dtype=torch.float64)} for rank in range(3)]
     result = run(pc.gossip_avg(thirds), trees, 200)
     torch.testing.assert_close(total(result.trees, "w"), total(trees, "w"), rtol=0, atol=1e-9)
 
 
-def test_step_size_damps():
+def test_step_size_interpolates_between_the_input_and_the_gossip_result():
     trees = [tree(rank, dtype=torch.float64) for rank in range(4)]
     whole = pc.simulate(pc.gossip_avg("ring"), trees).trees
     part = pc.simulate(pc.gossip_avg("ring", step_size=0.3), trees).trees
@@ -159,14 +159,14 @@ def test_integers_are_mixed_and_rounded_to_even():
     ]
 
 
-def test_narrow_numbers_cannot_overflow_on_the_way():
+def test_fp16_gossip_has_no_intermediate_overflow():
     trees = [{"w": torch.full((3,), 40000.0, dtype=torch.float16)} for _ in range(5)]
     for name in NAMES:
         assert all(each["w"].tolist() == [40000.0] * 3 for each in pc.simulate(pc.gossip_avg(name), trees).trees), name
 
 
 @pytest.mark.parametrize("axis", ["node", "local"])
-def test_gossip_along_one_dim_of_a_mesh(axis: str):
+def test_gossip_along_a_mesh_dim_mixes_only_neighbors_in_that_dim(axis: str):
     trees = [tree(rank, dtype=torch.float64) for rank in range(12)]
     result = pc.simulate(pc.gossip_avg("ring", axis=axis), trees, axes={"node": 3, "local": 4})
     for rank, got in enumerate(result.trees):
@@ -175,7 +175,7 @@ def test_gossip_along_one_dim_of_a_mesh(axis: str):
         torch.testing.assert_close(got["w"], sum(trees[r]["w"] for r in others) / 3, rtol=0, atol=1e-15)
 
 
-def test_gossip_between_nodes_on_shards_within_them():
+def test_sharded_gossip_averages_within_nodes_and_gossips_between_them():
     trees = [tree(rank, dtype=torch.float64) for rank in range(8)]
     pipeline = pc.chain(pc.bucketize(), pc.shard("local"), pc.gossip_avg("ring", axis="node"))
     result = pc.simulate(pipeline, trees, axes={"node": 4, "local": 2})
@@ -185,11 +185,11 @@ def test_gossip_between_nodes_on_shards_within_them():
         torch.testing.assert_close(got["w"], right, rtol=0, atol=2e-15)
 
 
-# What encoding drops ------------------------------------------------------------------------------------------------
+# Compressed gossip --------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("codec", CODECS, ids=repr)
-def test_the_sum_over_ranks_is_kept_whatever_a_codec_drops(codec: pc.Codec):
+def test_the_sum_over_ranks_is_preserved_with_any_codec(codec: pc.Codec):
     trees, names, turn = [tree(rank) for rank in range(5)], list(NAMES), CODECS.index(codec)
     for pipeline in (
         pc.chain(pc.compress(codec), pc.gossip_avg(names[turn % len(names)])),
@@ -204,7 +204,7 @@ def test_the_sum_over_ranks_is_kept_whatever_a_codec_drops(codec: pc.Codec):
 
 
 def choco(trees: Sequence[Tensor], weights: Tensor, gamma: float, kept: int, count: int) -> list[list[Tensor]]:
-    """Algorithm 1 of Koloskova et al. 2019 as written, on all ranks at once in float64; the iterates."""
+    """Return the iterates of CHOCO-Gossip (Algorithm 1 of Koloskova et al. 2019), for all ranks in float64."""
     x = [each.double().clone() for each in trees]
     estimates = [torch.zeros_like(each) for each in x]
     iterates = []
@@ -222,7 +222,7 @@ def choco(trees: Sequence[Tensor], weights: Tensor, gamma: float, kept: int, cou
 
 
 @pytest.mark.parametrize("buckets", [pc.chain(), pc.bucketize()], ids=["leaf", "bucket"])
-def test_error_feedback_around_gossip_is_choco(buckets: Any):
+def test_error_feedback_around_gossip_matches_the_choco_algorithm(buckets: Any):
     trees = [{"w": torch.linspace(-1, 2, 50, dtype=torch.float64) ** 3 * (rank + 1) + rank} for rank in range(5)]
     pipeline = pc.chain(pc.error_feedback(), buckets, pc.compress(C.topk(0.2)), pc.gossip_avg("ring", step_size=0.4))
     weights = torch.zeros(5, 5, dtype=torch.float64)
@@ -238,7 +238,7 @@ def test_error_feedback_around_gossip_is_choco(buckets: Any):
 
 
 @pytest.mark.parametrize(("codec", "step_size", "steps"), [(C.topk(0.1), 0.2, 100), (C.int8(), 0.5, 40)], ids=repr)
-def test_differences_come_to_the_mean_at_a_linear_rate_where_plain_compression_stalls(codec, step_size, steps):
+def test_error_feedback_converges_linearly_where_plain_compressed_gossip_stalls(codec, step_size, steps):
     trees = [{"w": tree(rank, dtype=torch.float64)["w"]} for rank in range(5)]
     gossip = pc.gossip_avg("ring", step_size=step_size)
     stalled = run(pc.chain(pc.compress(codec), gossip), trees, 60).trees
@@ -248,9 +248,9 @@ def test_differences_come_to_the_mean_at_a_linear_rate_where_plain_compression_s
     for _ in range(3):
         result = run(pipeline, values, steps, states)
         values, states = result.trees, result.states
-        distances.append(apart(values))
-    start = apart(trees)
-    assert apart(later) > 0.9 * apart(stalled)
+        distances.append(measure_spread(values))
+    start = measure_spread(trees)
+    assert measure_spread(later) > 0.9 * measure_spread(stalled)
     assert distances[0] < 0.3 * start
     assert distances[1] < 0.4 * distances[0]
     assert distances[2] < max(0.4 * distances[1], 1e-6 * start)
@@ -265,7 +265,7 @@ def test_error_feedback_keeps_the_mean_over_many_steps():
     torch.testing.assert_close(total(result.trees, "w"), total(trees, "w"), rtol=0, atol=3 * 40 * 2**-24 * 300**0.5)
 
 
-def test_error_feedback_on_changing_trees_of_every_dtype_keeps_the_sum():
+def test_error_feedback_preserves_the_sum_for_changing_mixed_dtype_inputs():
     pipeline = pc.chain(pc.error_feedback(), pc.bucketize(60), pc.compress("int4"), pc.gossip_avg("exponential"))
     states = None
     for step in range(3):
@@ -297,7 +297,7 @@ def test_error_feedback_on_changing_trees_of_every_dtype_keeps_the_sum():
         ((pc.compress("int8"), pc.push_sum(TRIANGLE)), "takes no mean of all ranks"),
     ],
 )
-def test_error_feedback_refuses_what_estimates_cannot_follow(stages, message):
+def test_error_feedback_rejects_unsupported_gossip_pipelines(stages, message):
     with pytest.raises(pc.PipelineError, match=re.escape(message)):
         pc.error_feedback()(pc.chain(*stages))
 
@@ -305,7 +305,7 @@ def test_error_feedback_refuses_what_estimates_cannot_follow(stages, message):
 # Push-sum -----------------------------------------------------------------------------------------------------------
 
 
-def test_push_sum_on_three_ranks():
+def test_push_sum_on_three_ranks_matches_known_values():
     trees = [{"x": torch.tensor([value], dtype=torch.float64)} for value in (0.0, 3.0, 6.0)]
     right = {
         1: (3.6, 1.8, 3.375),
@@ -324,8 +324,8 @@ def test_push_sum_on_three_ranks():
     assert result.bytes == [32, 16, 16], "the numerator and the weight, to two peers or to one"
 
 
-def test_push_sum_of_a_leaf_that_sits_out_a_step():
-    # The weight goes on without it, and nobody has changed it: it still comes to the mean.
+def test_push_sum_converges_for_a_leaf_that_is_absent_in_one_step():
+    # The push-sum weight advances while the leaf is absent and unchanged. The leaf must still converge to the mean.
     trees = [{"a": torch.zeros(1), "b": torch.tensor([3.0 * rank], dtype=torch.float64)} for rank in range(3)]
     first = pc.simulate(pc.push_sum(TRIANGLE), trees)
     away = pc.simulate(pc.push_sum(TRIANGLE), [{"a": each["a"]} for each in first.trees], first.states)
@@ -337,7 +337,7 @@ def test_push_sum_of_a_leaf_that_sits_out_a_step():
     assert [each["b"].item() for each in result.trees] == pytest.approx([3, 3, 3], abs=1e-12)
 
 
-def test_push_sum_over_shares_that_are_not_equal():
+def test_push_sum_converges_with_unequal_edge_weights():
     shares = torch.tensor([[0.2, 0.0, 0.6], [0.5, 0.1, 0.0], [0.3, 0.9, 0.4]])  # columns sum to 1, rows do not
     edges = nx.from_numpy_array(shares.T.numpy(), create_using=nx.DiGraph)
     trees = [{"x": torch.tensor([value], dtype=torch.float64)} for value in (0.0, 3.0, 6.0)]
@@ -351,7 +351,7 @@ def test_push_sum_over_shares_that_are_not_equal():
             pc.gossip_avg(given)
 
 
-def test_steps_between_are_those_of_stochastic_gradient_push():
+def test_sgd_with_push_sum_matches_stochastic_gradient_push():
     # Algorithm 1 of Assran et al. 2019, a loop over ranks: gradients are taken at z and applied to x as they are.
     rate, targets, steps = 0.3, [1.0, -2.0, 7.0], 150
     shares = [[1 / 3, 0, 1 / 2], [1 / 3, 1 / 2, 0], [1 / 3, 1 / 2, 1 / 2]]
@@ -371,7 +371,7 @@ def test_steps_between_are_those_of_stochastic_gradient_push():
 
 
 @pytest.mark.parametrize("topology", [TRIANGLE, "one_peer_exponential", "ring", "random_matching"], ids=str)
-def test_push_sum_in_buckets_has_the_same_bits(topology: Any):
+def test_push_sum_is_bitwise_independent_of_bucketing(topology: Any):
     trees = [mixed_tree(rank) for rank in range(3)]
     alone = run(pc.push_sum(topology), trees, 4)
     for cap in (1, 60, "1MiB"):
@@ -381,12 +381,12 @@ def test_push_sum_in_buckets_has_the_same_bits(topology: Any):
 
 
 @pytest.mark.parametrize("codec", [C.int8(), C.topk(0.2), C.sign()], ids=repr)
-def test_compressed_push_sum_keeps_both_sums(codec: pc.Codec):
+def test_compressed_push_sum_preserves_the_numerator_and_weight_sums(codec: pc.Codec):
     trees = [tree(rank) for rank in range(3)]
     result = run(pc.chain(pc.bucketize(100), pc.compress(codec), pc.push_sum(TRIANGLE)), trees, 5)
     for path in trees[0]:
-        kept = [state["push_sum"]["numerator"] for state in result.states]
-        torch.testing.assert_close(total(kept, path), total(trees, path), rtol=0, atol=2e-5)
+        numerators = [state["push_sum"]["numerator"] for state in result.states]
+        torch.testing.assert_close(total(numerators, path), total(trees, path), rtol=0, atol=2e-5)
     assert sum(float(state["push_sum"]["weight"]) for state in result.states) == pytest.approx(3, abs=1e-14)
 
 
@@ -397,7 +397,7 @@ def test_push_sum_over_a_balanced_topology_is_gossip():
         torch.testing.assert_close(a["w"], b["w"], rtol=0, atol=1e-14)
 
 
-def test_push_sum_leaves_its_inputs_and_states_alone():
+def test_push_sum_does_not_mutate_its_inputs_or_states():
     trees = [mixed_tree(rank) for rank in range(3)]
     first = pc.simulate(pc.push_sum(TRIANGLE), trees)
     assert all(oracle.same_bits(a, mixed_tree(rank)) for rank, a in enumerate(trees))
@@ -409,7 +409,7 @@ def test_push_sum_leaves_its_inputs_and_states_alone():
     )
 
 
-# What is refused ----------------------------------------------------------------------------------------------------
+# Invalid usage ------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -438,7 +438,7 @@ def test_push_sum_leaves_its_inputs_and_states_alone():
             ValueError,
             "does not give every rank the mean",
         ),
-        # Neighbours that bring less than the mean weight would pull parameters towards zero.
+        # Neighbors whose weights are below the mean would pull the parameters toward zero.
         (
             lambda: pc.simulate(pc.gossip_avg("ring"), [torch.ones(1)] * 4, weights=[1, 3, 1, 3]),
             ValueError,
@@ -446,12 +446,12 @@ def test_push_sum_leaves_its_inputs_and_states_alone():
         ),
     ],
 )
-def test_what_cannot_work(call, error, message):
+def test_invalid_gossip_configurations_raise(call, error, message):
     with pytest.raises(error, match=re.escape(message)):
         call()
 
 
-def test_neither_reaches_consensus():
+def test_gossip_and_push_sum_declare_no_consensus():
     for pipeline in (pc.gossip_avg("complete"), pc.push_sum(), pc.chain(pc.bucketize(), pc.gossip_avg("ring"))):
         assert pipeline.communicates
         assert not pipeline.consensus
@@ -468,7 +468,7 @@ STATEFUL = {
 
 
 @pytest.mark.parametrize("name", STATEFUL)
-def test_save_load_and_go_on_is_the_uninterrupted_run(name: str):
+def test_resuming_from_a_checkpoint_matches_an_uninterrupted_run(name: str):
     pipeline = STATEFUL[name]
     trees = [tree(rank) for rank in range(3)]
     first = run(pipeline, trees, 2)
@@ -485,7 +485,7 @@ def test_save_load_and_go_on_is_the_uninterrupted_run(name: str):
 
 @pytest.mark.parametrize("ranks", [2, 5])
 @pytest.mark.parametrize("name", ["choco", "push"])
-def test_another_number_of_ranks_begins_again_with_the_trees_it_is_given(name: str, ranks: int):
+def test_resharding_to_another_world_size_resets_the_gossip_state(name: str, ranks: int):
     pipeline = {"choco": STATEFUL["choco"], "push": pc.push_sum("ring")}[name]
     before = run(STATEFUL[name], [tree(rank) for rank in range(3)], 3).states
     trees = [tree(rank, seed="new") for rank in range(ranks)]
@@ -505,7 +505,7 @@ def dense() -> tuple[gossip_digits.Digits, float]:
 
 
 @pytest.mark.parametrize("name", ["ring", "one_peer_exponential"])
-def test_digits_over_8_ranks_are_as_accurate_as_dense(name: str, dense: Any):
+def test_gossip_training_on_digits_is_about_as_accurate_as_all_reduce(name: str, dense: Any):
     digits, accuracy = dense
     training = gossip_digits.train(name, digits, STEPS)
     assert accuracy > 0.93
@@ -514,7 +514,7 @@ def test_digits_over_8_ranks_are_as_accurate_as_dense(name: str, dense: Any):
     assert training.distances[-1] > 1e-3, "ranks do differ"
 
 
-def test_the_example_prints_and_draws(tmp_path: Any):
+def test_gossip_example_reports_its_traffic_and_saves_a_plot(tmp_path: Any):
     picture = tmp_path / "gossip.png"
     output = example("gossip_digits.py", "--steps", "15", "--output", picture, n=1)
     assert "Digits, 15 steps of decentralised SGD on 8 simulated ranks" in output

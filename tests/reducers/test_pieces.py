@@ -1,4 +1,4 @@
-"""A long leaf is sent in pieces, with the results, residuals and bytes of the whole leaf."""
+"""Test that splitting a large leaf into several messages changes neither results, residuals nor total bytes."""
 
 from unittest import mock
 
@@ -43,7 +43,7 @@ def assert_same_state(got, expected):
     + [(pc.all_gather_avg(), codec) for codec in ("fp8", "bf16", pc.codecs.int4(100))],
     ids=str,
 )
-def test_pieces_change_only_the_number_of_messages(reducer, codec, trees):
+def test_splitting_a_large_leaf_changes_only_the_number_of_messages(reducer, codec, trees):
     pipeline = build_pipeline(reducer, codec)
     cut, whole = (simulate_twice(pipeline, trees, piece) for piece in (SHORT, NUMEL))
     assert oracle.same_bits(cut.trees, whole.trees)
@@ -53,14 +53,14 @@ def test_pieces_change_only_the_number_of_messages(reducer, codec, trees):
 
 
 @pytest.mark.parametrize("codec", ["topk", pc.codecs.int8(stochastic=True)], ids=str)
-def test_a_codec_that_needs_the_whole_leaf_gets_it(codec):
+def test_leaf_is_not_split_for_a_codec_that_needs_the_whole_tensor(codec):
     pipeline, trees = build_pipeline(pc.all_gather_avg(), codec), [draw_values("normal", NUMEL, r) for r in range(2)]
     assert simulate_twice(pipeline, trees, SHORT).messages == [1, 1]
 
 
 @pytest.mark.usefixtures("_both_transports")
 @on_ranks(3)
-def test_long_leaves_that_backward_delivers_in_another_order_on_each_rank(rank, n):
+def test_split_leaves_are_reduced_correctly_if_backward_order_differs_by_rank(rank, n):
     model = torch.nn.ParameterDict({name: torch.zeros(NUMEL) for name in "abc"})
     values = draw_values("normal", NUMEL + 3 * n, 0)
     inputs = [{name: values[3 * each + i :][:NUMEL] for i, name in enumerate("abc")} for each in range(n)]
@@ -72,7 +72,7 @@ def test_long_leaves_that_backward_delivers_in_another_order_on_each_rank(rank, 
 
 
 @pytest.mark.parametrize("reducer", [pc.ring_reduce(), pc.all_gather_avg(), pc.gossip_avg("ring")], ids=repr)
-def test_both_planners_count_the_pieces(reducer):
+def test_plan_counts_split_messages_with_and_without_every_rank(reducer):
     pipeline, numel = pc.chain(pc.compress("int8"), reducer), 4 * 3 * pieces.PIECE
     short = pc.plan(pipeline, {"w": (1024,)}, world=4, link=pc.Link(1e8, latency=0.01))
     every, one = (

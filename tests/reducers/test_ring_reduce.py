@@ -1,4 +1,4 @@
-"""`ring_reduce`. What holds for every mean is tested in tests/laws."""
+"""Test the traffic of `ring_reduce`. Properties common to all averaging reducers are tested in tests/laws."""
 
 import ptcollect as pc
 from tests.laws.runs import SIZES, WIRES, simulated
@@ -6,10 +6,10 @@ from tests.laws.runs import SIZES, WIRES, simulated
 
 @WIRES
 @SIZES
-def test_law_8_ring_bytes(codec, dtype, width, numel, n):
+def test_law_8_ring_byte_counts_match_the_formula(codec, dtype, width, numel, n):
     sent = simulated(pc.ring_reduce(), codec, numel, n, dtype)
     # Complex numbers are pairs, which a chunk may cut.
-    parts = max(n, numel * 2 if dtype.is_complex else numel)  # zeros fill up, for no chunk may be empty
+    parts = max(n, numel * 2 if dtype.is_complex else numel)  # padded with zeros, because no chunk may be empty
     width = width // 2 if dtype.is_complex else width
     smallest, largest = parts // n, -(-parts // n)
     assert sum(sent.bytes) == 2 * (n - 1) * parts * width

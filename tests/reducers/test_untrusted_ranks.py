@@ -1,4 +1,4 @@
-"""Ranks that cannot be trusted: what 2 of 8 ranks do to a training, by reducer, and what is refused."""
+"""Test the robust reducers: training accuracy with 2 Byzantine ranks out of 8, and invalid configurations."""
 
 from __future__ import annotations
 
@@ -16,13 +16,16 @@ ONE_POINT = 0.01
 
 
 def accuracy(reducer: pc.Pipeline, harm: float = 1.0) -> float:
-    """After 100 steps on digits, dealt out anew for each; the ranks `WRONG` send `harm` times their gradient."""
+    """Return the test accuracy after 100 steps in which the ranks in `WRONG` multiply their gradients by `harm`.
+
+    The digits dataset is reshuffled among the ranks at every step.
+    """
     digits, params = Digits.load(), initial_params()
     images, labels = digits.train
     random = torch.Generator().manual_seed(0)
     for _ in range(100):
-        hands = torch.randperm(len(images), generator=random).chunk(RANKS)
-        trees = [gradient(params, images[hand], labels[hand]) for hand in hands]
+        batches = torch.randperm(len(images), generator=random).chunk(RANKS)
+        trees = [gradient(params, images[batch], labels[batch]) for batch in batches]
         for rank in WRONG:
             trees[rank] = {name: harm * leaf for name, leaf in trees[rank].items()}
         mean = pc.simulate(pc.chain(pc.bucketize(), reducer), trees, check="off").trees[0]
@@ -40,11 +43,13 @@ def sound() -> float:
     ("reducer", "harm"),
     [(pc.median_avg(), -4.0), (pc.trimmed_mean(2), math.nan), (pc.capped_avg(), -4.0)],
 )
-def test_two_of_eight_ranks_cost_a_point_at_most(reducer: pc.Pipeline, harm: float, sound: float):
+def test_robust_reducers_lose_at_most_one_accuracy_point_to_two_byzantine_ranks(
+    reducer: pc.Pipeline, harm: float, sound: float
+):
     assert accuracy(reducer, harm) >= sound - ONE_POINT
 
 
-def test_a_mean_collapses(sound: float):
+def test_plain_averaging_fails_to_train_with_byzantine_ranks(sound: float):
     assert sound > 0.95
     assert accuracy(pc.all_gather_avg(), -4.0) < 0.2
 
@@ -66,15 +71,15 @@ def ranks(*values: float) -> list[Tensor]:
         (lambda: pc.chain(pc.error_feedback(), pc.compress("int8"), pc.median_avg()), "takes no mean of all ranks"),
     ],
 )
-def test_what_cannot_work_is_refused(run, says):
+def test_invalid_robust_reducer_configurations_raise(run, says):
     with pytest.raises((ValueError, pc.PipelineError), match=says):
         run()
 
 
-def test_a_cap_takes_sparse_packets_and_feeds_back_what_a_codec_dropped():
-    """Ranks of one length: nothing is capped, so n times the results and what is owed are all that was put in."""
+def test_capped_avg_with_topk_and_error_feedback_conserves_gradients():
+    """The ranks' norms are similar, so none is capped: n times the result plus the residuals equals the input sum."""
     sync = pc.chain(pc.error_feedback(), pc.compress(pc.codecs.topk(0.25)), pc.capped_avg(times=100.0))
     given = [torch.arange(8.0) + rank for rank in range(3)]
     run = pc.simulate(sync, given)
-    owed = sum(state["error_feedback"]["residual"]["<tensor>"] for state in run.states)
-    assert torch.allclose(3 * run.trees[0] + owed, sum(given))
+    residual_sum = sum(state["error_feedback"]["residual"]["<tensor>"] for state in run.states)
+    assert torch.allclose(3 * run.trees[0] + residual_sum, sum(given))
