@@ -1,6 +1,6 @@
-"""Eight published methods as custom stages, from public names only, and the same as float64 loops.
+"""Eight published methods, each as a custom stage that uses only the public API and as a float64 reference.
 
-A loop gets the gradients of all ranks as ``[ranks, elements]``, a dict that lasts, and the step.
+Each ``loop_*`` reference takes all ranks' gradients as ``[ranks, elements]``, a persistent state dict, and the step.
 """
 
 from dataclasses import dataclass

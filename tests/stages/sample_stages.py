@@ -18,7 +18,7 @@ GRADS = {"w": torch.ones(2)}
 
 
 def lines_of(function: Callable[..., Any]) -> str:
-    """A pattern for `match=`: the file and one of the function's lines."""
+    """Return a regex for `match=` that matches ``file:line`` for any source line of `function`."""
     lines, first = inspect.getsourcelines(function)
     numbers = "|".join(str(first + i) for i in range(len(lines)))
     return rf"{re.escape(inspect.getsourcefile(function))}:({numbers})\b"
@@ -42,7 +42,7 @@ class momentum(pc.Transform):
 
 @dataclass(frozen=True, repr=False)
 class quarters(pc.Codec):
-    """One byte per number: multiples of a step from -128 to 127 of them."""
+    """A codec that rounds each element to a multiple of `step`, and sends the multiplier as an int8."""
 
     step: float = 0.25
 

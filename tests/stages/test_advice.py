@@ -1,4 +1,4 @@
-"""Mistakes in custom stages are reported, and following the advice works."""
+"""Test that mistakes in custom stages are reported, and that the fixes suggested in the messages work."""
 
 import pytest
 import torch
@@ -31,20 +31,20 @@ class periodic(passes):
 
 
 @pytest.mark.parametrize("members", [{"round_schedule": pc.Schedule(3)}, {"quiet": lambda _, step: step % 3 < 2}])
-def test_local_steps_are_counted_without_uses_step(members):
+def test_stage_with_local_steps_counts_steps_without_declaring_uses_step(members):
     runs = run_steps(pc.chain(type("third", (periodic,), members)(), MEAN), 3)
     assert_close([run.trees[1] for run in runs], [GRADS[1], GRADS[1], GRADS.mean(0)])
 
 
 @on_ranks(2)
-def test_a_round_of_one_step_stays_a_plain_call(rank, n):
+def test_schedule_with_period_one_needs_no_state(rank, n):
     class always(periodic):
         round_schedule = pc.Schedule(1)
 
     assert_close(pc.chain(always(), MEAN)(GRADS[rank]), GRADS.mean(0))
 
 
-def test_a_step_that_stays_zero_warns_once():
+def test_reading_the_step_without_declaring_uses_step_warns_once():
     class shifted(passes):
         async def update(self, inner, tree, state, context):
             return await super().update(inner, {path: g + context.step for path, g in tree.items()}, state, context)
@@ -67,7 +67,7 @@ class annealed(passes):
         return await super().update(inner, tree, state, context.replace(codec=halve(context.step)))
 
 
-def test_every_order_of_a_stage_that_chooses_codecs_leads_to_a_schedule():
+def test_codec_switching_stage_with_error_feedback_suggests_a_compress_schedule():
     feedback, gather, advice = pc.error_feedback(), pc.all_gather_avg(), r"compress\(lambda step: codec\)"
     for stages in ((feedback, annealed()), (annealed(), feedback)):
         with pytest.raises(pc.PipelineError, match=advice):
@@ -81,12 +81,12 @@ def test_every_order_of_a_stage_that_chooses_codecs_leads_to_a_schedule():
 
 
 @pytest.mark.parametrize("front", [(annealed(),), (passes(), pc.compress("bf16"))], ids=repr)
-def test_a_codec_for_each_level_gives_no_warning(front):
+def test_different_codecs_within_and_between_nodes_do_not_warn(front):
     pc.simulate(pc.chain(*front, pc.shard(), pc.compress("int8"), MEAN), [*GRADS, *GRADS], nodes=2)
 
 
 @pytest.mark.parametrize("collective", ["all_gather", "all_to_all", "reduce_scatter"])
-def test_same_peers_excludes_collectives(collective):
+def test_reducer_declaring_same_peers_fails_the_check_if_it_uses_collectives(collective):
     async def unchanged(x, comm):
         await getattr(comm, collective)(x.repeat(comm.size))
         return x
@@ -97,7 +97,7 @@ def test_same_peers_excludes_collectives(collective):
 
 
 @on_ranks(2)
-def test_an_optimizer_is_applied_to_the_result(rank, n):
+def test_error_for_an_optimizer_in_a_chain_suggests_applying_it_to_the_result(rank, n):
     optimizer = torchopt.adam(0.1)
     with pytest.raises(pc.PipelineError, match="an optimizer is not a stage") as caught:
         pc.chain(MEAN, optimizer)
@@ -106,7 +106,7 @@ def test_an_optimizer_is_applied_to_the_result(rank, n):
     assert_close(names["updates"][0], -0.1 * GRADS.mean(0).sign())
 
 
-def test_a_stage_that_takes_no_schedule_names_piecewise():
+def test_error_for_an_unsupported_schedule_argument_suggests_piecewise():
     for stage in (pc.clip_by_value, pc.low_rank, pc.local_sgd, pc.trimmed_mean, lambda f: pc.error_feedback(mix=f)):
         with pytest.raises((pc.PipelineError, ValueError), match="write piecewise"):
             stage(lambda step: 1)
@@ -115,7 +115,7 @@ def test_a_stage_that_takes_no_schedule_names_piecewise():
 
 
 @on_ranks(2)
-def test_attach_names_works_on(rank, n):
+def test_attach_error_for_a_non_consensus_stage_suggests_works_on_parameters(rank, n):
     async def blend(tree, reduce):
         return {path: mean.lerp(tree[path], 0.5) for path, mean in (await reduce(tree)).items()}
 
@@ -132,7 +132,7 @@ def test_attach_names_works_on(rank, n):
 
 
 @pytest.mark.parametrize("inner", [pc.parse("int8"), pc.chain(pc.momentum(0.0), MEAN)], ids=repr)
-def test_other_shapes_need_their_own_state_or_none(inner):
+def test_reshaping_transform_around_a_stateful_pipeline_must_define_init(inner):
     def transpose(tree):
         return {path: x.T for path, x in tree.items()}
 
@@ -151,7 +151,7 @@ def test_other_shapes_need_their_own_state_or_none(inner):
         assert_close(run_steps(pipeline, 2)[1].trees[0], GRADS.mean(0), rtol=0, atol=0.05)
 
 
-def test_an_init_that_returns_nothing_is_named():
+def test_init_returning_none_raises_with_its_source_location():
     class forgetful(passes):
         stateful = True
 

@@ -1,4 +1,4 @@
-"""A stage with state follows the reducer, as in ``optax.chain``."""
+"""Test stateful stages that are placed after the reducer, as in ``optax.chain``."""
 
 import pickle
 
@@ -24,7 +24,7 @@ def average(trees):
     return torch.stack([tree["w"] for tree in trees]).double().mean(0)
 
 
-def test_stages_run_in_order_on_the_mean():
+def test_stages_after_the_reducer_apply_in_order_to_the_mean():
     pipeline = pc.chain(MOMENTUM, pc.scale(lambda step: 1.0 + step), pc.clip_by_value(0.5), pc.momentum(0.25))
     states, first, second = None, 0, 0
     for step in range(4):
@@ -44,16 +44,16 @@ def test_ranks_stay_equal_at_another_world_size(size):
 
 
 @pytest.mark.parametrize("stage", [pc.momentum(), pc.skip_nonfinite(), lion()], ids=repr)
-def test_it_obeys_the_laws(stage):
+def test_stage_after_the_reducer_passes_check_pipeline(stage):
     check_pipeline(pc.chain(pc.error_feedback(), pc.compress("int8"), pc.average(), stage))
 
 
-def test_it_is_a_value():
+def test_pipeline_with_a_trailing_stage_round_trips_through_repr_and_pickle():
     assert repr(MOMENTUM) == "chain(bucketize(), average(), momentum(0.5))"
     assert pc.parse(repr(MOMENTUM)) == pickle.loads(pickle.dumps(MOMENTUM)) == MOMENTUM
 
 
-def test_a_stage_that_splits_the_ranks_ends_the_consensus():
+def test_trailing_non_consensus_stage_makes_the_pipeline_non_consensus():
     class personal(lion):
         consensus = False
 
@@ -64,25 +64,25 @@ def test_a_stage_that_splits_the_ranks_ends_the_consensus():
 @pytest.mark.parametrize(
     "stage", [pc.compress("bf16"), pc.error_feedback(), pc.low_rank(), pc.diloco(2), pc.local_sgd(2)], ids=repr
 )
-def test_a_stage_that_is_about_sending_still_needs_a_reducer(stage):
+def test_communication_stage_after_the_last_reducer_raises(stage):
     with pytest.raises(pc.PipelineError, match="no reducer after it"):
         pc.chain(pc.average(), stage)
 
 
 @pytest.mark.parametrize("stage", [pc.momentum(), lion()], ids=repr)
 @pytest.mark.parametrize("before", [pc.recipes.diloco(2), pc.recipes.local_sgd(2), pc.gossip_avg()], ids=repr)
-def test_it_does_not_get_the_weights_by_mistake(before, stage):
+def test_trailing_gradient_stage_after_parameter_averaging_raises(before, stage):
     with pytest.raises(pc.PipelineError, match="no reducer after it"):
         pc.chain(before, stage)
 
 
-def test_a_trailing_error_feedback_is_moved_and_given_a_codec():
+def test_error_for_trailing_error_feedback_suggests_the_right_order_and_a_codec():
     with pytest.raises(pc.PipelineError, match=r'write chain\(error_feedback\(\), compress\("int8"\), average\(\)\)$'):
         pc.chain(pc.average(), pc.error_feedback())
 
 
 @on_ranks(2, text=("dense", "int8"))
-def test_a_schedule_follows_the_reducer_between_shards(rank, n, text):
+def test_scale_schedule_after_the_reducer_works_under_fsdp(rank, n, text):
     model = nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 2))
     fully_shard(model[0], mesh=init_device_mesh("cpu", (n,)))  # FSDP does not manage the second layer
     pc.attach(pc.chain(pc.parse(text), pc.scale(lambda step: step + 1.0)), model)
@@ -93,13 +93,13 @@ def test_a_schedule_follows_the_reducer_between_shards(rank, n, text):
             torch.testing.assert_close(grad, torch.full((2,), 2.0 * (step + 1)))
 
 
-def test_it_needs_a_reducer_before_it():
+def test_trailing_momentum_without_any_reducer_raises():
     with pytest.raises(pc.PipelineError, match="no reducer after it"):
         pc.chain(pc.scale(2.0), pc.momentum())
 
 
 @on_ranks(2)
-def test_it_is_refused_between_shards(rank, n):
+def test_stateful_stage_after_the_reducer_raises_under_fsdp(rank, n):
     model = fully_shard(nn.Linear(2, 2), mesh=init_device_mesh("cpu", (n,)))
     with pytest.raises(pc.PipelineError, match=r"lion\(\) cannot run between shards: a stage after the reducer"):
         pc.attach(pc.chain(pc.average(), lion()), model)

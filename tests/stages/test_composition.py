@@ -1,4 +1,4 @@
-"""Stages as values, chains of them, and their state."""
+"""Test the value semantics of stages (repr, equality, pickling), their composition with `chain`, and their state."""
 
 from __future__ import annotations
 
@@ -40,19 +40,19 @@ every_value = pytest.mark.parametrize("value", VALUES, ids=repr)
 
 
 @every_value
-def test_repr_is_the_code_that_builds_it(value):
+def test_stage_repr_evaluates_to_an_equal_stage(value):
     again = eval(repr(value), dict(SOURCES))
     assert again == value
     assert repr(again) == repr(value)
 
 
 @pytest.mark.parametrize("row", STATEFUL, ids=lambda row: row.id)
-def test_so_is_that_of_stages_with_state(row):
+def test_stateful_pipeline_repr_evaluates_to_an_equal_pipeline(row):
     assert eval(repr(row.pipeline), {name: getattr(pc, name) for name in pc.__all__}) == row.pipeline
 
 
 @every_value
-def test_values_compare_hash_pickle_and_copy(value):
+def test_stages_support_equality_hashing_pickling_and_copying(value):
     again = eval(repr(value), dict(SOURCES))
     for other in (again, copy.copy(value), copy.deepcopy(value), pickle.loads(pickle.dumps(value))):
         assert other == value
@@ -61,7 +61,7 @@ def test_values_compare_hash_pickle_and_copy(value):
         assert repr(other) == repr(value)
 
 
-def test_values_that_differ_are_not_equal():
+def test_different_stages_compare_unequal():
     for i, one in enumerate(VALUES):
         for other in VALUES[i + 1 :]:
             assert (one == other) == (repr(one) == repr(other)), (one, other)
@@ -69,7 +69,7 @@ def test_values_that_differ_are_not_equal():
 
 
 @every_value
-def test_values_are_frozen(value):
+def test_stages_are_immutable(value):
     field = next(iter(dataclasses.fields(value)), None)
     if field is not None:
         with pytest.raises(dataclasses.FrozenInstanceError, match=f"cannot assign to field '{field.name}'"):
@@ -87,7 +87,7 @@ def test_a_pickled_pipeline_runs():
 # Chains -------------------------------------------------------------------------------------------------------------
 
 
-def test_chain_flattens():
+def test_nested_chains_are_flattened():
     bucketize, compress, scale = pc.bucketize(64), pc.compress("bf16"), pc.scale(2.0)
     flat = pc.chain(bucketize, compress, RING, scale)
     assert flat == pc.chain(pc.chain(bucketize, compress), pc.chain(RING, scale))
@@ -97,14 +97,14 @@ def test_chain_flattens():
     assert repr(flat) == 'chain(bucketize(64), compress("bf16"), ring_reduce(), scale(2.0))'
 
 
-def test_chain_of_one_is_that_one():
+def test_chain_of_a_single_stage_returns_that_stage():
     assert pc.chain(RING) is RING
     assert pc.chain(pc.chain(), RING) is RING
     bucketize = pc.bucketize()
     assert pc.chain(bucketize) is bucketize
 
 
-def test_chain_of_none_is_the_identity():
+def test_empty_chain_is_the_identity():
     assert repr(pc.chain()) == "chain()"
     assert not pc.chain().communicates
     results = pc.simulate(pc.chain(), [GRADS, {"w": torch.zeros(2)}]).trees
@@ -122,7 +122,7 @@ def test_chain_of_transforms_is_a_transform():
     assert by_chain.bytes == by_call.bytes
 
 
-def test_applied_to_a_chain_a_transform_wraps_all_of_it():
+def test_transform_called_on_a_chain_wraps_the_whole_chain():
     first, second = pc.ring_reduce(), pc.broadcast()
     wraps_both = pc.compress("bf16")(pc.chain(first, second))
     assert repr(wraps_both) == 'compress("bf16")(chain(ring_reduce(), broadcast()))'
@@ -138,7 +138,7 @@ NOTES: list[str] = []
 
 @dataclass(frozen=True, repr=False)
 class noting(pc.Transform):
-    """Writes down when it goes in and out."""
+    """A transform that appends to `NOTES` before and after it runs the inner pipeline."""
 
     what: str
 
@@ -157,7 +157,7 @@ def note(what: str) -> pc.Pipeline:
     return pc.stateless(map_)
 
 
-def test_a_transform_wraps_up_to_the_next_reducer_and_is_undone_after_it():
+def test_a_transform_in_a_chain_wraps_the_stages_up_to_the_next_reducer():
     def run(pipeline: pc.Pipeline) -> str:
         NOTES.clear()
         pc.simulate(pipeline, [torch.ones(1)])
@@ -172,7 +172,7 @@ def test_a_transform_wraps_up_to_the_next_reducer_and_is_undone_after_it():
     assert run(pc.chain(a, b(pc.chain(x, RING, y)), z)) == "a in, b in, x, y, b out, a out, z"
 
 
-def test_what_is_known_before_anything_runs():
+def test_pipeline_properties_are_derived_from_its_stages():
     assert (RING.communicates, RING.consensus, RING.stateful) == (True, True, False)
     assert (pc.scale(2.0).communicates, pc.scale(2.0).consensus) == (False, False)
     assert not pc.chain(RING, pc.gather_avg()).consensus
@@ -183,7 +183,7 @@ def test_what_is_known_before_anything_runs():
 # State --------------------------------------------------------------------------------------------------------------
 
 
-def test_state_is_plain_data_by_stage_and_path():
+def test_state_is_a_dict_keyed_by_stage_and_parameter_path():
     pipeline = pc.chain(momentum(0.5), RING, momentum(0.25), pc.all_gather_avg())
     state = pipeline.init({"fc": {"weight": torch.ones(2)}})
     assert state["step"] == 0
@@ -192,22 +192,22 @@ def test_state_is_plain_data_by_stage_and_path():
     assert RING.init(GRADS) == {}
 
 
-def test_a_mask_stays_one_when_it_is_scaled():
+def test_scale_leaves_a_bool_tensor_unchanged():
     mask = torch.tensor([True, False])
     for factor in (1.0, 2.0, -1.0):
         assert oracle.same_bits({"mask": mask}, pc.scale(factor)({"mask": mask}))
 
 
-def test_states_are_left_unchanged_and_count_steps():
+def test_update_increments_the_step_without_mutating_the_input_state():
     pipeline = pc.chain(momentum(0.5), RING)
     states = [pipeline.init(GRADS) for _ in range(2)]
-    kept = copy.deepcopy(states)
+    originals = copy.deepcopy(states)
     run = pc.simulate(pipeline, [GRADS] * 2, states)
     assert [state["step"] for state in run.states] == [1, 1]
-    assert all(oracle.same_bits(a["momentum"], b["momentum"]) for a, b in zip(states, kept, strict=True))
+    assert all(oracle.same_bits(a["momentum"], b["momentum"]) for a, b in zip(states, originals, strict=True))
 
 
-def test_a_stage_of_ones_own_keeps_scaled_float16_gradients_as_it_sees_them():
+def test_custom_stage_state_does_not_underflow_with_loss_scaled_fp16_gradients():
     m, states = 0.0, None
     for step in range(3):
         small = [2.0**-30 * (1 + step + 2 * rank) for rank in range(2)]  # zero in float16, but for the scale
@@ -217,7 +217,7 @@ def test_a_stage_of_ones_own_keeps_scaled_float16_gradients_as_it_sees_them():
         assert run.trees[0]["w"].item() == m * 2.0**24
 
 
-def test_law_9_saved_and_loaded_it_goes_on_bit_for_bit():
+def test_law_9_resuming_from_saved_state_is_bitwise_exact():
     pipeline = pc.chain(momentum(0.5), pc.bucketize(64), pc.compress("bf16"), RING, momentum(0.25), pc.all_to_all_avg())
     inputs = [[make("one_leaf", 10 * step + rank) for rank in range(3)] for step in range(4)]
     whole = broken = None

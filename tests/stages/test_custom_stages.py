@@ -1,4 +1,4 @@
-"""Custom reducers, transforms and codecs."""
+"""Test custom reducers and transforms, and the errors for incorrect implementations."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ async def neighbour_avg(x: Tensor, comm: pc.Comm, *, hops: int = 1) -> Tensor:
     return (x + comm.decode(received[left])) / 2
 
 
-def test_a_users_reducer_is_a_pipeline_like_any_other():
+def test_custom_reducer_composes_like_a_built_in_pipeline():
     reducer = pc.reducer(consensus=False)(neighbour_avg)
     assert repr(reducer()) == "neighbour_avg()"
     assert repr(reducer(2, axis="node")) == 'neighbour_avg(hops=2, axis="node")'
@@ -38,7 +38,7 @@ def test_a_users_reducer_is_a_pipeline_like_any_other():
     assert pc.simulate(reducer(), inputs[:1]).trees[0].tolist() == [0.0] * 3
 
 
-def test_what_reducer_refuses():
+def test_reducer_decorator_rejects_invalid_signatures():
     def plain(x, comm):
         return x
 
@@ -119,7 +119,7 @@ async def sends_to_nobody(x, comm):
 
 
 class _Loop(asyncio.AbstractEventLoop):
-    """Enough of a loop to make a Future."""
+    """A minimal event loop stub that allows creating an `asyncio.Future`."""
 
     def get_debug(self):
         return False
@@ -146,7 +146,7 @@ LOOP = _Loop()
     ],
     ids=lambda value: value.__name__ if callable(value) else "",
 )
-def test_a_reducer_that_breaks_the_rules_is_shown_with_file_and_line(function, parts, around):
+def test_invalid_reducer_raises_with_its_file_and_line(function, parts, around):
     pipeline = pc.chain(around, pc.reducer(function)())
     with pytest.raises(pc.PipelineError, match=all_of(*parts) + rf"[\s\S]*{lines_of(function)}"):
         pc.simulate(pipeline, [{"a": torch.ones(3)}] * 2)
@@ -184,7 +184,7 @@ async def sends_too_little(x, comm):
     return x
 
 
-def test_sizes_that_do_not_fit_are_an_error_in_the_simulator():
+def test_mismatched_send_and_receive_sizes_raise_in_the_simulator():
     with pytest.raises(
         pc.PipelineError, match=all_of("8 bytes", "12 bytes", "'a'") + rf"[\s\S]*{lines_of(sends_too_little)}"
     ):
@@ -200,7 +200,7 @@ async def asks_for_forks(x, comm):
     return torch.cat(await comm.fork([one(part) for part in x.split(2)]))
 
 
-def test_a_reducer_may_fork():
+def test_a_reducer_may_fork_concurrent_exchanges():
     inputs = [torch.arange(7.0) + 10 * rank for rank in range(3)]
     results = pc.simulate(pc.reducer(asks_for_forks)(), inputs).trees
     assert all(torch.equal(results[rank], inputs[rank - 1]) for rank in range(3))
@@ -225,7 +225,7 @@ def test_a_users_transform_keeps_state_and_composes():
 
 @dataclass(frozen=True, repr=False)
 class broken(pc.Transform):
-    """Breaks one rule, by number."""
+    """A transform whose `update` returns an invalid result or state; `rule` selects the kind of mistake."""
 
     rule: int
 
@@ -254,7 +254,7 @@ class broken(pc.Transform):
         (7, ["mine", "stateful = True"]),
     ],
 )
-def test_a_transform_that_breaks_the_rules_is_shown_with_file_and_line(rule, parts):
+def test_invalid_transform_result_raises_with_file_and_line(rule, parts):
     pattern = all_of(f"broken({rule})", *parts) + rf"[\s\S]*{lines_of(broken.update)}"
     with pytest.raises(pc.PipelineError, match=pattern):
         pc.simulate(pc.chain(broken(rule), RING), [GRADS] * 2)
@@ -268,7 +268,7 @@ class forgets_stateful(momentum):
 
 
 @pytest.mark.parametrize("inner", [RING, FEEDBACK], ids=["stateless", "stateful"])
-def test_a_transform_that_forgets_to_declare_its_state(inner):
+def test_transform_with_undeclared_state_raises(inner):
     with pytest.raises(pc.PipelineError, match=all_of("forgets_stateful", "'m'", "stateful = True")):
         pc.simulate(pc.chain(forgets_stateful(), inner), [GRADS] * 2)
 
@@ -278,7 +278,7 @@ class reads_missing_leaf(pc.Transform):
         return {"absent": tree["absent"]}, state
 
 
-def test_another_key_error_of_a_transform_is_unchanged():
+def test_unrelated_key_error_in_a_transform_propagates_unchanged():
     with pytest.raises(KeyError, match="absent"):
         pc.simulate(pc.chain(reads_missing_leaf(), RING), [GRADS] * 2)
 
@@ -288,7 +288,7 @@ class calls_inner_init(momentum):
         return {**super().init(inner, params), "inner": inner.init(params)}
 
 
-def test_a_transform_that_calls_init_instead_of_begin():
+def test_calling_init_instead_of_begin_on_a_stateful_inner_pipeline_raises():
     pattern = all_of("calls_inner_init", "inner.begin(params)") + rf"[\s\S]*{lines_of(calls_inner_init.init)}"
     with pytest.raises(pc.PipelineError, match=pattern):
         pc.chain(calls_inner_init(), FEEDBACK).init(GRADS)
@@ -305,7 +305,7 @@ class forgets_inner(pc.Transform):
 
 @pytest.mark.filterwarnings("ignore:coroutine .* was never awaited:RuntimeWarning")
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
-def test_a_transform_that_forgets_await():
+def test_transform_with_a_missing_await_raises():
     with pytest.raises(
         pc.PipelineError, match=all_of("forgets_inner()", "coroutine") + rf"[\s\S]*{lines_of(forgets_inner.update)}"
     ):

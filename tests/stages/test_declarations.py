@@ -1,4 +1,4 @@
-"""A custom stage has the properties that it declares, whatever its fields are called."""
+"""Test that a custom stage's behavior follows its declared properties, and not the names of its fields."""
 
 from dataclasses import dataclass, make_dataclass
 
@@ -37,7 +37,7 @@ class only_quiet(averages_sometimes):
 
 @pytest.mark.parametrize("value", [100, None])
 @pytest.mark.parametrize("name", ["every", "delay", "fragments", "axis", "store", "buffers", "schedule"])
-def test_a_field_changes_no_schedule(name, value):
+def test_field_names_of_a_custom_stage_do_not_affect_the_sync_schedule(name, value):
     stage = make_dataclass("log_norms", [(name, object)], bases=(passes,), frozen=True, repr=False)(value)
     pipeline = pc.chain(pc.diloco(2), stage, pc.ring_reduce())
     assert pipeline.period == 2
@@ -45,7 +45,7 @@ def test_a_field_changes_no_schedule(name, value):
 
 
 @on_ranks(2, kind=(scheduled, only_quiet))
-def test_custom_local_steps_are_those_of_local_sgd(rank, n, kind):
+def test_custom_periodic_averaging_stage_matches_local_sgd(rank, n, kind):
     weights = []
     for stage in (kind(3), pc.local_sgd(3)):
         torch.manual_seed(0)
@@ -62,14 +62,14 @@ def test_custom_local_steps_are_those_of_local_sgd(rank, n, kind):
     assert torch.equal(*weights)
 
 
-def test_the_steps_of_a_schedule():
+def test_schedule_reports_fragments_local_steps_and_round_counts():
     schedule = pc.Schedule(6, fragments=2, delay=1)
     assert [schedule.find_sent_fragment(step) for step in range(7)] == [None, None, 1, None, None, 0, None]
     assert [step for step in range(10) if not schedule.is_quiet(step)] == [3, 6, 9]
     assert [pc.Schedule(3, dense=2).count_rounds(step) for step in range(7)] == [0, 1, 2, 2, 2, 3, 3]
 
 
-def test_vmap_computes_the_formula_of_a_custom_reducer_and_differentiates_by_its_transpose():
+def test_vmap_uses_the_declared_formula_and_transpose_of_a_custom_reducer():
     def roll(rows, options):
         return rows.roll(options["by"], 0)
 
@@ -85,7 +85,7 @@ def test_vmap_computes_the_formula_of_a_custom_reducer_and_differentiates_by_its
 
 @pytest.mark.parametrize(("name", "limit"), [("dense", None), ("sparse", 2), ("topk", None)])
 def test_a_sparse_codec_is_not_applied_to_partial_sums(name, limit):
-    """A ring encodes the sum of one packet and one raw tensor; the direct algorithm encodes both tensors first."""
+    """`average` must choose all-to-all for a sparse codec, because a ring would re-encode partial sums."""
     members = {
         "wire_bytes": lambda self, numel: 4 * numel,
         "encode": lambda self, x, key: x.round().view(torch.uint8),
@@ -102,7 +102,7 @@ def test_a_sparse_codec_is_not_applied_to_partial_sums(name, limit):
 
 
 @pytest.mark.parametrize("name", ["role", "deferred", "nonfinite", "meter", "like", "probe", "twins", "on_weights"])
-def test_a_public_call_refuses_the_options_of_adapters(name):
+def test_public_calls_reject_internal_adapter_options(name):
     scale, model = pc.scale(2.0), torch.nn.Linear(1, 1)
     calls = [(scale, torch.ones(1)), (scale.start, torch.ones(1)), (scale.update, torch.ones(1), None)]
     for call, *args in [*calls, (pc.sync_grads, scale, model), (pc.sync_params, scale, model)]:
@@ -111,7 +111,7 @@ def test_a_public_call_refuses_the_options_of_adapters(name):
 
 
 @pytest.mark.parametrize(("warm_up", "is_dense"), [(1, False), (10, False), (6, True)])
-def test_a_warm_up_does_not_change_the_length_of_a_round(warm_up, is_dense):
+def test_a_warm_up_does_not_change_the_inferred_sync_period(warm_up, is_dense):
     class warms_up(averages_sometimes):
         def quiet(self, step):
             if is_dense:
@@ -121,7 +121,7 @@ def test_a_warm_up_does_not_change_the_length_of_a_round(warm_up, is_dense):
     assert pc.chain(warms_up(4), pc.ring_reduce()).period == 4
 
 
-def test_local_steps_from_a_finite_list_have_their_period():
+def test_sync_period_is_inferred_from_a_finite_list_of_local_steps():
     class listed(averages_sometimes):
         def quiet(self, step):
             return [True, True, False, True, True, False][step]
@@ -129,7 +129,7 @@ def test_local_steps_from_a_finite_list_have_their_period():
     assert pc.chain(listed(0), pc.ring_reduce()).period == 3
 
 
-def test_wrong_declarations_are_named():
+def test_invalid_schedule_or_formula_declarations_raise():
     class by_number(passes):
         round_schedule = 4
 

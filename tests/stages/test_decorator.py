@@ -1,4 +1,4 @@
-"""`@pc.transform`: results against plain loops, the stage as a value, and its errors."""
+"""Test the `@pc.transform` decorator: results against reference loops, repr and pickling, and error messages."""
 
 import copy
 import pickle
@@ -88,7 +88,7 @@ def test_simulate_and_vmap_match_a_plain_loop(pipeline):
 
 
 class Twice(nn.Module):
-    """Both parameters have the input as their gradient."""
+    """A model with two parameters, each of which has the input as its gradient."""
 
     def __init__(self):
         super().__init__()
@@ -129,13 +129,13 @@ def test_all_reduces_match_when_backward_has_another_order_on_each_rank(rank, n)
 
 
 @on_ranks(3)
-def test_without_state_and_step_it_is_a_plain_call(rank, n):
+def test_stateless_transform_can_be_called_without_init(rank, n):
     for pipeline in (pc.chain(clamp(0.5), MEAN), pc.chain(normalize(), MEAN)):
         assert_close(pipeline(GRADS[0, rank]), EXPECTED[pipeline][0])
 
 
 @on_ranks(3)
-def test_an_elementwise_stage_runs_between_shards(rank, n):
+def test_an_elementwise_transform_works_under_fsdp(rank, n):
     model = fully_shard(Twice(), mesh=init_device_mesh("cpu", (n,)))
     handle = pc.attach(pc.chain(clamp(0.5), MEAN), model)
     model(GRADS[0, rank]).backward()
@@ -144,7 +144,7 @@ def test_an_elementwise_stage_runs_between_shards(rank, n):
 
 
 @on_ranks(3)
-def test_local_steps_on_the_weights(rank, n):
+def test_transform_with_a_round_schedule_averages_weights_periodically(rank, n):
     @pc.transform(consensus=True, works_on="parameters", round_schedule=pc.Schedule)
     async def periodic(tree, reduce, *, every):
         return await reduce(tree)
@@ -162,7 +162,7 @@ def test_local_steps_on_the_weights(rank, n):
     handle.remove()
 
 
-def test_an_absent_leaf_keeps_its_state_and_a_new_one_gets_its_own():
+def test_an_absent_leaf_keeps_its_state_and_a_new_leaf_gets_initial_state():
     pipeline = pc.partition({"w*": pc.chain(running_mean(), MEAN), "*": MEAN})
     pipeline.init({"w": GRADS[0, 0], "b": GRADS[0, 0]})  # shows that both rules match
     states = None
@@ -180,7 +180,7 @@ def test_the_mean_state_is_preserved_at_another_world_size(size):
     assert_close(sum(state["lion"]["state"]["w"] for state in states) / size, GRADS[0].mean(0) / 4)
 
 
-def test_a_result_survives_being_reduced_again():
+def test_reducing_a_result_again_does_not_overwrite_it():
     @pc.transform
     async def twice(tree, reduce):
         first = await reduce(tree)
@@ -190,27 +190,27 @@ def test_a_result_survives_being_reduced_again():
     assert_close(pc.simulate(pc.chain(twice(), pc.ring_reduce("sum")), list(GRADS[0])).trees[0], GRADS[0].sum(0))
 
 
-def test_it_sees_unscaled_gradients_and_cannot_hide_an_overflow():
+def test_transform_sees_unscaled_gradients_and_cannot_hide_an_overflow():
     trees = [{"w": 8 * g, "overflow": torch.tensor(1.0) / rank} for rank, g in enumerate(GRADS[0])]
     result = pc.simulate(pc.chain(clamp(), MEAN), trees, loss_scale=8.0).trees[1]
     assert_close(result["w"], 8 * GRADS[0].clamp(-1, 1).mean(0))
     assert result["overflow"].isnan()
 
 
-def test_it_prints_compares_and_hashes():
+def test_decorated_transform_supports_repr_equality_and_hashing():
     assert repr(pc.chain(clamp(), lion(b2=0.5, b1=0.25))) == "chain(clamp(), lion(0.25, b2=0.5))"
     assert len({clamp(), clamp(limit=1.0), clamp(2.0), ramp(), normalize()}) == 4
 
 
 @on_ranks(2)
-def test_ranks_compare_functions_and_options(rank, n):
+def test_different_transforms_or_options_across_ranks_raise(rank, n):
     for stages in ((clamp(1.0), clamp(2.0)), (clamp(), normalize())):
         with pytest.raises(pc.TreeMismatchError, match="clamp"):
             pc.chain(stages[rank], MEAN)(torch.ones(2))
 
 
 @pytest.mark.parametrize("protocol", [2, 5])
-def test_pickle_saves_it_by_name(protocol):
+def test_decorated_stages_round_trip_through_pickle(protocol):
     pipeline = pc.chain(running_mean(), clamp(2.0), summed(), lion())
     assert pickle.loads(pickle.dumps(pipeline, protocol)) == copy.deepcopy(pipeline) == pipeline
 
@@ -285,7 +285,7 @@ ZEROS = {"init": torch.zeros_like}
         ("state", "return tree, {'w': tree['w'].double()}", ZEROS, "float64 as the state"),
     ],
 )
-def test_a_mistake_is_reported_with_the_function(inputs, body, declarations, message):
+def test_invalid_transform_raises_with_its_source_location(inputs, body, declarations, message):
     with pytest.raises(pc.PipelineError, match=rf"\(mine.py:1\).*{message}"):
         pc.simulate(pc.chain(define(f"tree, reduce, {inputs}", body, **declarations)(), MEAN), make_trees(0))
 
@@ -301,7 +301,7 @@ def test_a_mistake_is_reported_with_the_function(inputs, body, declarations, mes
         (lambda: clamp(limt=2), TypeError, r"clamp\(limit=1.0\).*limt"),
     ],
 )
-def test_a_wrong_call_is_rejected(build, kind, message):
+def test_misuse_of_the_decorator_or_its_factory_raises(build, kind, message):
     with pytest.raises(kind, match=message):
         build()
 
@@ -312,14 +312,14 @@ async def variance(tree, reduce):
     return await reduce({path: (g - mean[path]).square() for path, g in tree.items()})
 
 
-def test_a_second_reduce_is_right_or_raises_where_a_residual_would_mix_both():
+def test_calling_reduce_twice_works_but_raises_with_error_feedback():
     assert_close(pc.simulate(pc.chain(variance(), MEAN), list(GRADS[0])).trees[0], GRADS[0].var(0, correction=0))
     with pytest.raises(pc.PipelineError, match=r"to reduce twice.*error_feedback.*context\.all_reduce"):
         pc.simulate(pc.chain(variance(), pc.parse("int8")), list(GRADS[0]))
 
 
 @on_ranks(2)
-def test_between_shards_no_result_can_reach_a_later_reduce(rank, n):
+def test_stateful_transform_or_second_reduce_call_raises_under_fsdp(rank, n):
     model = fully_shard(nn.Linear(4, 4), mesh=init_device_mesh("cpu", (n,)))
     stateful = pc.transform(init=torch.zeros_like, elementwise=True)(lion.function)
     with pytest.raises(pc.PipelineError, match="a state that uses it would be wrong"):
@@ -329,6 +329,6 @@ def test_between_shards_no_result_can_reach_a_later_reduce(rank, n):
         model(torch.ones(2, 4)).sum().backward()
 
 
-def test_local_steps_must_say_what_they_work_on():
+def test_round_schedule_without_works_on_raises():
     with pytest.raises(ValueError, match='works_on="parameters"'):
         pc.transform(consensus=True, round_schedule=pc.Schedule(8))

@@ -1,4 +1,4 @@
-"""A custom reducer can decode packets that are slices of gathered bytes, at any offset and with any codec."""
+"""Test that a custom reducer can decode slices of an all-gathered byte buffer, at any offset and with any codec."""
 
 from dataclasses import dataclass
 
@@ -23,7 +23,7 @@ async def gathered_avg(x, comm, *, accumulates=False):
 
 @dataclass(frozen=True, repr=False)
 class wide_scale(pc.Codec):
-    """A float64 scale, and a byte per element."""
+    """A codec that sends one float64 scale followed by one byte per element."""
 
     def wire_bytes(self, numel):
         return 8 + numel
@@ -37,7 +37,7 @@ class wide_scale(pc.Codec):
 
 
 @pytest.mark.parametrize("codec", [*CODECS, wide_scale()], ids=repr)
-def test_gathered_packets_decode_like_received_ones(codec):
+def test_decoding_all_gathered_payloads_matches_all_gather_avg(codec):
     generator = torch.Generator().manual_seed(0)
     trees = [{f"w{size}": torch.randn(size, generator=generator) for size in (1, 10, 12, 301)} for _ in range(3)]
     expected = pc.simulate(pc.compress(codec)(pc.all_gather_avg()), trees).trees

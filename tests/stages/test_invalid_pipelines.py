@@ -12,11 +12,11 @@ from tests.stages.sample_stages import GRADS, RING, SOURCES, lines_of, momentum,
 from tests.support.checks import all_of
 from tests.support.tables import unchanged
 
-# What is refused when it is built -----------------------------------------------------------------------------------
+# Errors when a pipeline is built ------------------------------------------------------------------------------------
 
 
-def corrected(error: BaseException) -> str:
-    """The corrected order that the message ends with."""
+def extract_suggestion(error: BaseException) -> str:
+    """Return the corrected ``chain(...)`` expression that the error message suggests."""
     found = re.search(r"(?:write|keep one:) (chain\(.*\))", str(error))
     assert found, f"no corrected order in {error}"
     return found[1].split(" or chain")[0]
@@ -38,7 +38,7 @@ REFUSED = [
         ['compress("bf16")', 'compress("fp16")'],
     ),
     (lambda: pc.compress("bf16")(pc.compress("bf16")(RING)), ['compress("bf16")', "only the inner one"]),
-    # Packets that are no numbers, summed natively.
+    # Encoded payloads that the native all-reduce cannot sum.
     (lambda: pc.chain(pc.compress(quarters()), pc.all_reduce()), ["compress(quarters())", "all_reduce()"]),
     (
         lambda: pc.chain(pc.compress(quarters()), pc.bucketize(), pc.all_reduce(op="sum")),
@@ -50,10 +50,10 @@ REFUSED = [
 
 
 @pytest.mark.parametrize(("build", "parts"), REFUSED, ids=[", ".join(parts) for _, parts in REFUSED])
-def test_what_cannot_work_fails_when_it_is_built_with_the_corrected_order(build, parts):
+def test_invalid_chain_raises_at_construction_and_suggests_a_valid_chain(build, parts):
     with pytest.raises(pc.PipelineError, match=all_of(*parts)) as caught:
         build()
-    advice = corrected(caught.value)
+    advice = extract_suggestion(caught.value)
     assert isinstance(eval(advice, dict(SOURCES)), pc.Pipeline), f"the advice does not work: {advice}"
 
 
@@ -84,7 +84,7 @@ def test_what_cannot_work_fails_when_it_is_built_with_the_corrected_order(build,
         (lambda: pc.bucketize()(pc.compress("bf16")), ["bucketize()", "wraps a pipeline", 'compress("bf16")']),
     ],
 )
-def test_trees_functions_and_factories_where_options_or_stages_go(build, parts):
+def test_passing_a_pytree_function_or_factory_as_option_or_stage_raises(build, parts):
     with pytest.raises(pc.PipelineError, match=all_of(*parts)):
         build()
 
@@ -118,12 +118,12 @@ def test_trees_functions_and_factories_where_options_or_stages_go(build, parts):
         (lambda: pc.stateless(RING), TypeError, ["stateless(function)"]),
     ],
 )
-def test_options_that_cannot_be(build, kind, parts):
+def test_invalid_stage_options_raise(build, kind, parts):
     with pytest.raises(kind, match=all_of(*parts)):
         build()
 
 
-# What is refused when it is called ----------------------------------------------------------------------------------
+# Errors when a pipeline is called -----------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -162,17 +162,17 @@ def test_options_that_cannot_be(build, kind, parts):
         (lambda: pc.simulate(pc.gather_avg(root=7), [GRADS] * 5), ValueError, ["root=7", "0 to 4"]),
     ],
 )
-def test_calls_that_cannot_be(call, kind, parts):
+def test_invalid_call_arguments_raise(call, kind, parts):
     with pytest.raises(kind, match=all_of(*parts)):
         call()
 
 
-def test_simulated_options_are_checked_before_anything_is_started():
+def test_simulate_validates_options_before_starting_any_rank():
     with pytest.raises(ValueError, match="weight"):
         pc.simulate(RING, [GRADS] * 2, weights=[1.0, -1.0])  # a coroutine that was never run would warn
 
 
-def test_a_map_that_changes_the_tree_is_named_with_its_line():
+def test_stateless_function_that_changes_the_tree_layout_raises_with_its_line():
     def cut(tree):
         return {"w": tree["w"][:1]}
 

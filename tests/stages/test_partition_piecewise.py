@@ -1,4 +1,4 @@
-"""`partition`: a pipeline per parameter; `piecewise`: a pipeline per step."""
+"""Test `partition`, which selects a pipeline per parameter, and `piecewise`, which selects one per step."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ RULES = {
 }
 
 
-def test_each_leaf_is_treated_by_its_first_rule_alone():
+def test_each_leaf_uses_only_the_first_matching_rule():
     # The same as running every rule's pipeline on its own part.
     trees = [tree(rank) for rank in range(3)]
     together = pc.simulate(pc.partition(RULES), trees)
@@ -71,7 +71,7 @@ def test_each_leaf_is_treated_by_its_first_rule_alone():
     assert set(state["error_feedback_1"]["residual"]) == {"layers.0.weight", "layers.1.weight"}
 
 
-def test_order_of_rules_decides():
+def test_earlier_partition_rule_takes_precedence():
     trees = [{"w": torch.tensor([1.0, 0.001])}, {"w": torch.tensor([1.0, 0.001])}]
     dense, sparse = RING, pc.chain(pc.compress(C.topk(0.5)), pc.all_gather_avg())
     assert pc.simulate(pc.partition({"w": dense, "*": sparse}), trees).trees[0]["w"][1] > 0
@@ -90,7 +90,7 @@ def test_patterns_are_shell_patterns_over_dotted_paths():
 
 
 @pytest.mark.filterwarnings("ignore:partition. the rule .* is never used")
-def test_unmatched_leaves_are_all_listed():
+def test_error_lists_the_leaves_that_match_no_rule():
     rules = pc.partition({"*.weight": RING, "norm.*": RING})
     for run in (lambda: pc.simulate(rules, [tree(0)] * 2), lambda: pc.partition({"x": INT8}).init(tree(0))):
         with pytest.raises(
@@ -99,7 +99,7 @@ def test_unmatched_leaves_are_all_listed():
             run()
 
 
-def test_a_rule_that_no_leaf_matches_does_no_harm():
+def test_unused_rule_warns_and_does_not_change_the_result():
     trees = [flat(rank) for rank in range(3)]
     for unused in (INT8, LOW, RING, pc.chain(pc.bucketize(), RING), pc.clip_by_global_norm(1.0)):
         with pytest.warns(UserWarning, match="never used"):
@@ -107,7 +107,7 @@ def test_a_rule_that_no_leaf_matches_does_no_harm():
         assert oracle.same_bits(run.trees[0], pc.simulate(RING, trees).trees[0])
 
 
-def test_missing_leaves_in_a_partition():
+def test_partition_passes_none_leaves_through():
     trees = [{**flat(rank), "a": None} for rank in range(2)]
     run = pc.simulate(
         pc.partition({"a": INT8, "*": RING}), trees, [pc.partition({"a": INT8, "*": RING}).init(flat(0))] * 2
@@ -116,7 +116,7 @@ def test_missing_leaves_in_a_partition():
     assert oracle.same_bits(run.trees[0], pc.simulate(RING, trees).trees[0])
 
 
-def test_transforms_around_a_partition():
+def test_error_feedback_around_a_partition_covers_and_validates_all_rules():
     inner = pc.partition({"a": pc.chain(pc.compress("int8"), RING), "*": pc.chain(pc.low_rank(1), RING)})
     sync = pc.error_feedback()(inner)
     state = sync.init(flat(0))
@@ -136,12 +136,12 @@ def test_transforms_around_a_partition():
         ({"a": torch.ones(1)}, ("tree",)),
     ],
 )
-def test_bad_rules(rules, parts):
+def test_invalid_partition_rules_raise(rules, parts):
     with pytest.raises(pc.PipelineError, match=all_of(*parts)):
         pc.partition(rules)
 
 
-def test_a_partition_agrees_only_if_all_its_rules_do():
+def test_partition_has_consensus_only_if_all_its_rules_do():
     assert pc.partition({"a": RING, "*": pc.all_gather_avg()}).consensus
     assert not pc.partition({"a": pc.gather_avg(), "*": RING}).consensus
 
@@ -149,7 +149,7 @@ def test_a_partition_agrees_only_if_all_its_rules_do():
 # piecewise ----------------------------------------------------------------------------------------------------------
 
 
-def test_pieces_begin_at_their_steps():
+def test_piecewise_switches_pipelines_at_the_given_steps():
     pieces = {
         0: RING,
         2: pc.chain(pc.compress("bf16"), RING),
@@ -169,13 +169,13 @@ def test_pieces_begin_at_their_steps():
     assert states[0] == {"step": 5, "piecewise": {"piece": 2}}
 
 
-def test_order_in_which_pieces_are_written_does_not_matter():
+def test_piecewise_ignores_the_order_of_its_dict_keys():
     one, other = pc.piecewise({0: RING, 5: INT8, 20: SIGN}), pc.piecewise({20: SIGN, 0: RING, 5: INT8})
     assert one == other
     assert repr(one) == repr(other)
 
 
-def test_a_piece_by_itself_is_what_runs():
+def test_active_piecewise_phase_matches_its_standalone_pipeline():
     # From its own first step on, a piece does what its pipeline would do with the same state.
     trees = [flat(rank) for rank in range(3)]
     sync, states = pc.piecewise({0: RING, 3: INT8}), None
@@ -190,7 +190,7 @@ def test_a_piece_by_itself_is_what_runs():
         states, alone = run.states, expected.states
 
 
-def test_state_of_a_piece_that_has_not_begun_is_as_init_made_it():
+def test_future_piecewise_phase_keeps_its_initial_state():
     sync = pc.piecewise({0: SIGN, 4: LOW})
     first = sync.init(flat(0))
     run = pc.simulate(sync, [flat(rank) for rank in range(2)])
@@ -198,21 +198,21 @@ def test_state_of_a_piece_that_has_not_begun_is_as_init_made_it():
         assert same_data(run.states[0][key], first[key])
 
 
-def test_residuals_move_over_and_count_once():
+def test_residuals_transfer_to_the_next_phase_and_are_applied_once():
     trees = [flat(rank) for rank in range(2)]
     sync = pc.piecewise({0: SIGN, 1: pc.chain(pc.error_feedback(), pc.compress(C.topk(1.0)), pc.all_gather_avg())})
     states = pc.simulate(sync, trees).states
-    owed = [state["error_feedback"]["residual"] for state in states]
+    residuals = [state["error_feedback"]["residual"] for state in states]
     run = pc.simulate(sync, trees, states)
-    # topk(1.0) sends everything: the second mean is that of gradients and what was owed.
+    # topk(1.0) sends everything, so the second result is the mean of the gradients plus the residuals.
     for path in trees[0]:
-        want = sum(trees[r][path].double() + owed[r][path].double() for r in range(2)) / 2
+        want = sum(trees[r][path].double() + residuals[r][path].double() for r in range(2)) / 2
         assert torch.allclose(run.trees[0][path].double(), want, atol=1e-6)
         assert not run.states[0]["error_feedback"]["residual"][path].any()
         assert not run.states[0]["error_feedback_1"]["residual"][path].any()
 
 
-def test_residuals_of_other_paths_stay_where_they_are():
+def test_residuals_unused_by_the_next_phase_are_not_transferred():
     only_b = pc.partition({"b": INT8, "*": RING})
     sync = pc.piecewise({0: SIGN, 1: only_b})
     trees = [flat(rank) for rank in range(2)]
@@ -224,7 +224,7 @@ def test_residuals_of_other_paths_stay_where_they_are():
         assert not now["b"].any()
 
 
-def test_falling_ratios_as_a_row_of_pieces():
+def test_piecewise_can_schedule_decreasing_topk_ratios():
     # Deep gradient compression, section 3.3: 25 %, 6.25 %, 1.5625 %, 0.4 %, 0.1 %.
     ratios = (0.25, 0.0625, 0.015625, 0.004, 0.001)
     sync = pc.piecewise(
@@ -242,7 +242,7 @@ def test_falling_ratios_as_a_row_of_pieces():
     assert sent == [k * 6 for k in (250, 63, 16, 4, 1)]
 
 
-def test_inputs_and_states_are_left_alone():
+def test_piecewise_does_not_mutate_inputs_or_states():
     sync, trees = pc.piecewise({0: SIGN, 1: INT8}), [flat(rank) for rank in range(2)]
     states = pc.simulate(sync, trees).states
     before = copy.deepcopy((trees, states))
@@ -250,18 +250,18 @@ def test_inputs_and_states_are_left_alone():
     assert same_data(before, (trees, states))
 
 
-def test_a_piece_is_as_quiet_as_by_itself():
+def test_local_steps_inside_piecewise_send_nothing():
     trees = [{"w": torch.tensor([float(rank)])} for rank in range(2)]
-    sync, told = pc.piecewise({0: pc.ring_reduce(), 2: pc.local_sgd(3)(pc.ring_reduce())}), []
+    sync, communicated = pc.piecewise({0: pc.ring_reduce(), 2: pc.local_sgd(3)(pc.ring_reduce())}), []
     states = None
     for _ in range(6):
         run = pc.simulate(sync, trees, states)
         states = run.states
-        told.append(run.agreement_bytes[0] > 0)
-    assert told == [True, True, True, False, False, True], "a round ends at steps 2 and 5"
+        communicated.append(run.agreement_bytes[0] > 0)
+    assert communicated == [True, True, True, False, False, True], "a round ends at steps 2 and 5"
 
 
-def test_a_stateless_row_still_counts_steps():
+def test_piecewise_of_stateless_pipelines_still_counts_steps():
     sync = pc.piecewise({0: RING, 2: pc.all_to_all_avg()})
     assert sync.init(flat(0)) == {"step": 0, "piecewise": {"piece": 0}}
     with pytest.raises(pc.PipelineError, match=all_of("keeps state", "piecewise", "init(params)")):
@@ -281,7 +281,7 @@ def test_a_stateless_row_still_counts_steps():
         ({0: RING, "7": RING}, ("whole number from 0 on", "'7'")),
     ],
 )
-def test_bad_pieces(pieces, parts):
+def test_invalid_piecewise_arguments_raise(pieces, parts):
     with pytest.raises(pc.PipelineError, match=all_of(*parts)):
         pc.piecewise(pieces)
 
@@ -296,7 +296,7 @@ def test_bad_pieces(pieces, parts):
     ],
     ids=["partition", "piecewise", "nested", "quotes"],
 )
-def test_they_are_values(sync):
+def test_partition_and_piecewise_round_trip_through_repr_pickle_and_copy(sync):
     names = {**vars(C), **{name: getattr(pc, name) for name in pc.__all__}}
     for other in (eval(repr(sync), names), pickle.loads(pickle.dumps(sync)), copy.deepcopy(sync)):
         assert other == sync

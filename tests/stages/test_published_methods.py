@@ -1,4 +1,4 @@
-"""Published methods as custom stages equal their float64 loops on every runner."""
+"""Test published methods, written as custom stages, against float64 references in `simulate`, `vmap` and `attach`."""
 
 import pytest
 import torch
@@ -22,7 +22,7 @@ def assert_close(got, expected):
 
 
 @pytest.mark.parametrize("name", METHODS)
-def test_simulated_and_virtual_ranks(name):
+def test_method_matches_its_reference_under_simulate_and_vmap(name):
     sync, states = METHODS[name][0], None
     state = pc.vmap(sync.init)(GRADIENTS[0])
     for g, expected in zip(GRADIENTS, run_loop(name), strict=True):
@@ -33,7 +33,7 @@ def test_simulated_and_virtual_ranks(name):
 
 
 @on_ranks(RANKS, name=[name for name in METHODS if name != "gradient tracking"])  # attach needs consensus
-def test_attached_and_resumed_at_every_step(rank, n, name):
+def test_attached_method_matches_its_reference_when_resumed_at_every_step(rank, n, name):
     saved = None
     for g, expected in zip(GRADIENTS, run_loop(name), strict=True):
         model = torch.nn.Linear(48, 1, bias=False, dtype=torch.float64)

@@ -1,4 +1,4 @@
-"""A `partition` rule that matches nothing warns once; no part of a tree or model causes a false alarm.
+"""Test that a `partition` rule that matches nothing warns once, and that partial models cause no false warning.
 
 Warnings are errors in this suite, so a test without `pytest.warns` checks that there is none.
 """
@@ -105,7 +105,7 @@ WAYS = {
 
 @pytest.mark.parametrize("way", WAYS)
 @on_ranks(1, 2)
-def test_each_way_warns_once_and_not_about_a_frozen_layer(rank, n, way):
+def test_each_entry_point_warns_once_about_an_unused_rule_but_not_for_frozen_layers(rank, n, way):
     with pytest.warns(UserWarning, match=UNUSED) as caught:
         WAYS[way](build_pipeline("1.bais"), build_model())
     assert [each.filename for each in caught] == [__file__]
@@ -126,7 +126,7 @@ def test_each_way_warns_once_and_not_about_a_frozen_layer(rank, n, way):
         lambda sync: pc.simulate(pc.chain(pc.skip_nonfinite(), pc.piecewise({0: MEAN, 9: sync})), [make_grads()] * 2),
     ],
 )
-def test_it_warns_once_without_a_process_group(run):
+def test_unused_rule_warns_once_without_a_process_group(run):
     sync = build_pipeline("1.bais", default=MEAN)
     with pytest.warns(UserWarning, match=UNUSED) as caught:
         run(sync)
@@ -142,7 +142,7 @@ def test_the_suggested_pattern_matches(pattern, fix):
     build_pipeline(fix).init(build_model())
 
 
-def test_a_rule_behind_the_default_is_told_to_move():
+def test_warning_for_a_rule_after_the_catch_all_suggests_moving_it():
     with pytest.warns(UserWarning, match=r"'\*bias' is never used, because earlier rules .* '0\.bias'; move it"):
         pc.partition({"*": INT8, "*bias": MEAN}).init(build_model())
 
@@ -160,7 +160,7 @@ class prefixed(pc.Transform):
         return {path: out[f"new.{path}"] for path in tree}, {"inner": rest}
 
 
-def test_trees_that_give_no_reason_to_warn():
+def test_none_rank_local_and_renamed_leaves_do_not_warn():
     grads = make_grads()
     pc.simulate(build_pipeline("0.bias"), [grads | {"0.bias": None}] * 2)
     pc.simulate(build_pipeline("expert", pc.scale(0.5)), [grads, grads | {"expert": torch.ones(1)}])
@@ -170,7 +170,7 @@ def test_trees_that_give_no_reason_to_warn():
 
 
 @on_ranks(2)
-def test_a_rank_may_have_no_experts(rank, n):
+def test_expert_rule_does_not_warn_on_a_rank_without_experts(rank, n):
     model = nn.ModuleDict({"trunk": build_model(), "moe": nn.ModuleDict({"experts": build_model()} if rank else {})})
     pc.sync_grads(build_pipeline("moe.experts.*", pc.scale(0.5)), model, None)
     build_pipeline("moe.experts.*", pc.scale(0.5), MEAN)(make_grads(model))
@@ -181,7 +181,7 @@ def test_a_rank_may_have_no_experts(rank, n):
 
 
 @on_ranks(4)
-def test_a_pipeline_stage_has_only_some_layers(rank, n):
+def test_rule_for_layers_of_another_pipeline_parallel_stage_does_not_warn(rank, n):
     mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("pp", "dp"))
     group, along = mesh["dp"].get_group(), pc.average(axis="dp")
 
@@ -199,7 +199,7 @@ def test_a_pipeline_stage_has_only_some_layers(rank, n):
         run_attached(build_pipeline("1.bais"), shard(build_model(), mesh))
 
 
-def test_the_check_leaves_the_value_alone_and_costs_later_steps_nothing():
+def test_unused_rule_check_runs_once_and_keeps_the_pipeline_hash_and_pickle():
     sync, grads = build_pipeline("0.*", default=MEAN), make_grads()
     before = pickle.dumps(sync), hash(sync)
     with echo_group(2):
