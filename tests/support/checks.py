@@ -1,4 +1,4 @@
-"""What checks on real ranks say when something is wrong, and the groups they use."""
+"""Assertion helpers and process groups for tests on real ranks."""
 
 from __future__ import annotations
 
@@ -20,17 +20,20 @@ RING = pc.ring_reduce()
 
 
 SHORT = timedelta(seconds=3)
-"""The timeout of a group in which a rank waits in vain on purpose."""
+"""The process group timeout for tests in which a rank is meant to time out."""
 
 
 def all_of(*parts: str) -> str:
-    """A pattern for `match=`: every part is somewhere in the message."""
+    """Return a regex for `match=` that requires all `parts` to occur in the message, in any order."""
     return "".join(rf"(?=[\s\S]*{re.escape(part)})" for part in parts)
 
 
 @contextlib.contextmanager
 def complaining(complaints: list[str]) -> Iterator[None]:
-    """Write down what the block complains of, and go on: a rank that stops in a table leaves the others waiting."""
+    """Append an `AssertionError` from the block to `complaints` instead of raising it.
+
+    A rank that stopped partway through a list of cases would leave its peers waiting.
+    """
     try:
         yield
     except AssertionError as error:
@@ -38,12 +41,12 @@ def complaining(complaints: list[str]) -> Iterator[None]:
 
 
 def new_group(timeout: timedelta = GROUP_TIMEOUT) -> dist.ProcessGroup:
-    """Another group of all ranks."""
+    """Create a new process group that contains all ranks."""
     return dist.new_group(timeout=timeout)
 
 
 def trace_work(n: int, group: Any = None, rank: int | None = None) -> None:
-    """A call on the group gives the right mean."""
+    """Assert that the group is usable, by checking that a ring all-reduce on it returns the correct mean."""
     rank = dist.get_rank(group) if rank is None else rank
     got = RING({"w": torch.full((3,), 10.0**rank)}, group=group)["w"]
     right = sum(10.0**r for r in range(n)) / n

@@ -1,4 +1,4 @@
-"""What the tests of compression run over: every codec, the reducers that report what they lost, a tree, and the books.
+"""Shared inputs of the compression tests: codecs, reducers, sample gradients, and a gradient conservation check.
 
 A new codec gets a row in `SIZES`; `test_codecs.py` fails while one is missing.
 """
@@ -18,7 +18,7 @@ from tests.support import oracle
 
 C = pc.codecs
 
-# What is promised per element, counted by hand: values, positions, a float32 scale per block, 8 bytes of seed.
+# Expected encoded bytes, derived from the formats: values, indices, a float32 scale per block, 8 bytes of seed.
 SIZES: dict[pc.Codec, tuple[int, int, int, int]] = {  # for 1, 9, 1000 and 65537 elements
     C.bf16(): (2, 18, 2000, 131074),
     C.fp16(): (2, 18, 2000, 131074),
@@ -35,7 +35,7 @@ SIZES: dict[pc.Codec, tuple[int, int, int, int]] = {  # for 1, 9, 1000 and 65537
     C.topk(0.2): (1 + 4, 2 + 8, 200 * 6, 13107 * 8),
     C.topk(0.2, values="int8"): (1 + 5, 2 + 6, 400 + 204, 13107 * 4 + 13107 + 4 * 52),
     C.randk(0.3): (8 + 4, 8 + 12, 8 + 1200, 8 + 4 * 19661),
-    # Two places of 8: a byte for two low bits each, and one for the high ones.
+    # Two indices per chunk of 8: one byte for their two low bits each, and one byte for the high bits.
     C.topk(0.25, chunk=8): (1 + 4, 2 + 1 + 3 * 4, 125 * 2 + 250 * 4, 8192 * 2 + 1 + 16385 * 4),
     C.topk(0.25, chunk=8, values="int2"): (1 + 2 + 1, 3 + 4 + 1, 250 + 250 + 63, 16385 + 8193 * 2 + 4097),
     C.int2(): (1 + 2, 3 + 2, 250 + 16, 16385 + 2 * 513),
@@ -60,7 +60,7 @@ def round_trip(codec: pc.Codec, x: Tensor, key: C.Key = KEY) -> Tensor:
 
 
 def gradients(rank: int, step: int) -> dict[str, Tensor]:
-    """One rank's gradients at one step; low_rank(2) makes thin matrices of three of them."""
+    """Return seeded random gradients for one rank and step. `low_rank(2)` factorizes three of the leaves."""
     generator = torch.Generator().manual_seed(zlib.crc32(f"{rank}/{step}".encode()))
 
     def new(*shape: int, dtype: torch.dtype = torch.float32) -> Tensor:
@@ -79,7 +79,7 @@ def gradients(rank: int, step: int) -> dict[str, Tensor]:
 
 
 def residuals(state: Mapping[str, Any]) -> list[tuple[str, Tensor]]:
-    """Every residual in a state, with its parameter's path."""
+    """Return a ``(parameter path, residual)`` pair for every error-feedback residual in `state`."""
     found: list[tuple[str, Tensor]] = []
     for key, value in state.items():
         if key == "residual":
@@ -90,7 +90,7 @@ def residuals(state: Mapping[str, Any]) -> list[tuple[str, Tensor]]:
 
 
 def same_data(one: object, other: object) -> bool:
-    """Whether two states, or trees in lists and dicts, are equal bit for bit."""
+    """Return whether two states, or nested lists and dicts of tensors, are bitwise identical."""
     if isinstance(one, (list, tuple)) and isinstance(other, (list, tuple)):
         return len(one) == len(other) and all(map(same_data, one, other))
     if isinstance(one, dict) and isinstance(other, dict):
@@ -102,20 +102,21 @@ def same_data(one: object, other: object) -> bool:
 
 @dataclass
 class Books:
-    """Adds up, in float64, what went in, what came out n times, and how large the numbers were on the way.
+    """Accumulates gradients and results in float64, to check that error feedback conserves the gradients.
 
-    The law: n * sum of results + sum of residuals = sum of gradients. Its bound: let S be the sum over ranks of the
-    largest |gradient| + |residual| of the step. What is rounded on the way, in units of sums of inputs, is a partial
-    sum, a decoded one, or the difference of the two, so at most 2 S. An element meets at most n encodings before the
-    result's, and each costs a subtraction, a booking, and up to two additions of what was decoded: 8n roundings of half
-    an eps of S; adding the residuals costs 1; division, subtraction, booking and decoding of the result cost 8; what a
-    narrow leaf cannot hold 2. That makes (8n + 11) eps/2 S per step, and steps add.
+    The invariant is: n * sum of results + sum of residuals = sum of gradients. For its tolerance, let S be the sum over
+    ranks of the step's largest |gradient| + |residual|. In units of summed inputs, every rounded intermediate is a
+    partial sum, a decoded partial sum, or their difference, and so is at most 2 S. An element is encoded at most n
+    times before the result is. Each encoding costs a subtraction, a residual update, and up to two additions of decoded
+    values, which gives 8n roundings of S * eps/2. Adding the residuals costs 1 rounding; the result's division,
+    subtraction, residual update and decoding cost 8; the cast to a low-precision leaf costs 2. The total is (8n + 11)
+    eps/2 S per step, summed over the steps.
 
-    Under low_rank the numbers on the way are those of Q, at most sqrt(rows) times as large, and each of the products
-    P Q^T is summed over `rank` columns with rank + 1 roundings.
+    Under `low_rank` the intermediates are entries of Q, which are at most sqrt(rows) times as large, and each product P
+    Q^T is summed over `rank` columns with rank + 1 roundings.
 
-    With other numbers than 1, 1 and 0 for decay b, mix m and keep k of error_feedback, sums fade by a = 1 - m (1 - b)
-    from step to step, and the law is (m - k) n * results + residuals = m * gradients. That costs 6 roundings more.
+    If decay b, mix m and keep k of `error_feedback` are not 1, 1 and 0, the sums decay by a = 1 - m (1 - b) per step,
+    and the invariant is (m - k) n * results + residuals = m * gradients. That costs 6 more roundings.
     """
 
     n: int
@@ -126,7 +127,7 @@ class Books:
     sizes: float = 0.0
 
     def step(self, trees: Sequence[Mapping[str, Tensor]], states: Sequence[Any], results: Sequence[Any]) -> None:
-        """Book one step: gradients and states before it, results after it."""
+        """Record one step, given each rank's input gradients, its state before the step, and its result."""
         decay, mix, keep = self.memory
         fading = 1 - mix * (1 - decay)
         for path, leaf in results[0].items():
@@ -144,7 +145,7 @@ class Books:
         return (8 * self.n + 11 + 6 * (self.memory != (1, 1, 0))) * oracle.eps(dtype) / 2 * self.sizes * growth
 
     def gap(self, states: Sequence[Any]) -> dict[str, Tensor]:
-        """By path, how far the books are from balancing."""
+        """Return the conservation error by parameter path: accumulated results plus residuals minus gradients."""
         gaps = {path: self.arrived[path] - self.given[path] for path in self.given}
         for state in states:
             for path, leaf in residuals(state):
@@ -168,7 +169,10 @@ def run(
     make: Any = gradients,
     **setting: Any,
 ) -> tuple[list[Any], Books]:
-    """Steps `first` to `first + steps` on `n` virtual ranks; all ranks must agree bit for bit, integers be exact."""
+    """Simulate `steps` steps from step `first` on `n` ranks, and return the states and the accumulated totals.
+
+    Assert that all ranks get bitwise identical results, and that integer means are exact.
+    """
     books = Books(n) if books is None else books
     states = [pipeline.init(make(rank, 0)) for rank in range(n)] if states is None else states
     for step in range(first, first + steps):

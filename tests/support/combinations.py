@@ -1,4 +1,4 @@
-"""Tables of options, covered by pairs: each value of an option meets each value of every other in some case."""
+"""Pairwise test parametrization: every pair of values of two different options occurs in at least one case."""
 
 import itertools
 
@@ -6,7 +6,7 @@ import pytest
 
 
 class in_turn(tuple):
-    """Values of an option that take turns over the combinations of the other options, and do not multiply them."""
+    """Marks an option whose values are cycled through the test cases, instead of multiplying their number."""
 
     __slots__ = ()
 
@@ -40,6 +40,6 @@ def combine_options(options):
 
 
 def by_pairs(**options):
-    """Parametrize a test in one process as `on_ranks` does one on ranks."""
+    """Parametrize a single-process test with pairwise combinations of `options`, as `on_ranks` does."""
     cases = [[value for _, value in each] for each in combine_options(options)]
     return pytest.mark.parametrize(tuple(options), cases, ids=lambda value: getattr(value, "__name__", str(value)))

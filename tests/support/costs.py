@@ -1,7 +1,7 @@
-"""Counts what a call costs, with no clock: bytes allocated, bytes copied, function calls.
+"""Helpers that count the cost of a call without timing it: bytes allocated, bytes copied and function calls.
 
-The calls run on rank 0 of a group whose peers are an echo (`echo_transport`): everything of the library
-runs, no socket is there, and nothing depends on timing.
+The calls run on rank 0 of a fake group that echoes its messages (`echo_transport`). All library code runs, but without
+sockets, so no count depends on timing.
 """
 
 from __future__ import annotations
@@ -40,16 +40,16 @@ COPIES = (
 
 @dataclass
 class Memory:
-    """What torch operations did while it was watched."""
+    """Allocation and copy counters for the torch operations inside a `memory()` block."""
 
     allocated: int = 0
     """Bytes of all new storages, also of those that were freed at once."""
     copied: int = 0
-    """Bytes written by operations that only move numbers, conversions included."""
+    """Bytes written by copy operations, including dtype conversions."""
     operations: int = 0
     """Torch operations of all kinds."""
     by_operation: Counter[str] = field(default_factory=Counter)
-    """Allocated, by operation: for a failing test to tell."""
+    """Allocated bytes by operation name, for failure messages."""
 
 
 class _Watch(TorchDispatchMode):
@@ -81,14 +81,14 @@ def _storage(tensor: Tensor) -> int:
 
 @contextmanager
 def memory() -> Iterator[Memory]:
-    """Watch what operations of this thread allocate and copy."""
+    """Count the bytes that this thread's torch operations allocate and copy inside the block."""
     seen = Memory()
     with _Watch(seen):
         yield seen
 
 
 def clear_caches() -> None:
-    """Empty the package's bounded caches. A key that is equal but not identical costs a call of `__eq__`."""
+    """Clear the package's LRU caches, whose stale equal keys would add `__eq__` calls to the call counts."""
     modules = [module for name, module in sys.modules.items() if name.startswith("ptcollect.")]
     for value in [value for module in modules for value in vars(module).values()]:
         if isinstance(value, _CACHE) and value.cache_parameters()["maxsize"] is not None:

@@ -1,4 +1,4 @@
-"""Stages as researchers write them. They hide NaN, or keep what they are given."""
+"""Sample custom stages in the style of research code, which mask NaN or keep references to their inputs."""
 
 from dataclasses import dataclass
 
@@ -26,7 +26,7 @@ class lion(pc.Transform):
 
 
 class integer_votes(pc.Transform):
-    """Send one integer leaf, which cannot be NaN."""
+    """A transform that sends the signs of all leaves as one integer tensor, which cannot carry NaN."""
 
     consensus = True
 
@@ -60,7 +60,7 @@ class sign_bytes(pc.Codec):
 
 
 class delayed(pc.Transform):
-    """Pass on the tree of the previous step. It keeps its input, and returns its state."""
+    """A transform that reduces the previous step's input. It stores and passes on tensors without copying them."""
 
     stateful = consensus = leafwise = True
 

@@ -1,6 +1,6 @@
-"""One model in DDP with the hook, in plain DDP, and in a loop with `sync_grads`: what tests of either compare.
+"""Helpers that train one model three ways: in DDP with the comm hook, in plain DDP, and with `sync_grads`.
 
-The hook must equal the loop bit for bit, and all must equal what `oracle` computes in float64.
+The hook must match the `sync_grads` loop bitwise, and all three must match the float64 reference in `oracle`.
 """
 
 from __future__ import annotations
@@ -25,13 +25,13 @@ from tests.support.tables import Row
 
 
 def batch(step: int, rank: int, *shape: int, dtype: torch.dtype = torch.float32) -> Tensor:
-    """Numbers that differ between steps and ranks, of different size on each rank."""
+    """Return a random batch that is seeded by step and rank, and scaled by ``rank + 1``."""
     generator = torch.Generator().manual_seed(1000 * step + rank)
     return torch.randn(shape, generator=generator, dtype=torch.float64).to(dtype) * (rank + 1)
 
 
 class Crossed(nn.Module):
-    """Used in another order than registered, with a 0-d parameter; 380 bytes of gradients."""
+    """A model whose layers run out of registration order. It has a 0-d parameter, and 380 bytes of gradients."""
 
     width = 4
 
@@ -48,7 +48,7 @@ class Crossed(nn.Module):
 
 
 class Branches(nn.Module):
-    """Uses only the branches that it is told to, in order."""
+    """A model whose `forward` applies only the layers listed in `used`, in that order."""
 
     width = 4
 
@@ -63,7 +63,7 @@ class Branches(nn.Module):
 
 
 def seeded(model: type[nn.Module], *args: Any) -> nn.Module:
-    """The same model on every rank."""
+    """Construct `model` with a fixed seed, so that its weights are equal on every rank."""
     torch.manual_seed(0)
     return model(*args)
 
@@ -72,7 +72,7 @@ CAP = 100 / 2**20
 """A bucket_cap_mb: three buckets or more in each model."""
 
 
-# Pipelines and what they mean ---------------------------------------------------------------------------------------
+# Pipelines and their reference computations -------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, repr=False)
@@ -96,9 +96,9 @@ def twice(n: int) -> int:
 
 
 MEAN = (oracle.mean(),)
-# The ring's bits depend on what is in a bucket together, so they show a tree that was not whole.
+# The ring's rounding depends on which leaves share a bucket, so it reveals a call on an incomplete tree.
 RING = Row(pc.chain(pc.bucketize(256), pc.ring_reduce()), MEAN)
-# Bits that do not depend on buckets, DDP's included.
+# This result is bitwise independent of bucketing, including DDP's.
 LEAFWISE = Row(
     pc.chain(pc.scale(2.0), pc.bucketize(256), pc.compress("bf16"), pc.all_to_all_avg(), pc.scale(0.5)),
     (oracle.scaled(2.0), oracle.mean(torch.bfloat16, twice), oracle.scaled(0.5)),
@@ -142,31 +142,31 @@ Run = Callable[[nn.Module], Any]
 
 
 def gradients(params: nn.Module | Mapping[str, Tensor]) -> Grads:
-    """Copies of the gradients by name."""
+    """Return copies of the gradients, keyed by parameter name."""
     named = dict(params.named_parameters()) if isinstance(params, nn.Module) else params
     return {name: None if p.grad is None else p.grad.detach().clone() for name, p in named.items()}
 
 
 def same(got: Mapping[str, Any], wanted: Mapping[str, Any], what: str) -> None:
-    """Bit for bit, leaf by leaf."""
+    """Assert that two dicts have the same keys and bitwise identical tensors."""
     assert got.keys() == wanted.keys(), f"{what}: {list(got)}, expected {list(wanted)}"
     for name, leaf in got.items():
         assert oracle.same_bits(leaf, wanted[name]), f"{what}, {name!r}: got {leaf}, expected {wanted[name]}"
 
 
 def right(got: Grads, row: Row, raw: Grads, what: str, group: dist.ProcessGroup | None = None, slack: int = 1) -> None:
-    """Within the oracle's bound, times `slack`, of what `row` makes of all ranks' raw gradients.
+    """Assert that `got` matches the float64 reference for `row`, within `slack` times its error bound.
 
-    One that some ranks lack is zeros there.
+    The reference uses the `raw` gradients of all ranks. A gradient that is missing on some ranks counts as zeros.
     """
     assert_within(got, compute_expected(row, raw, group), what, slack)
 
 
 def compute_expected(row: Row, raw: Grads, group: dist.ProcessGroup | None) -> dict[str, Any]:
-    """Return the oracle's values and bounds for this rank, by name."""
-    everyone = gather_objects(raw, group)
-    filled = {name: next((torch.zeros_like(g[name]) for g in everyone if g[name] is not None), None) for name in raw}
-    trees = [{name: filled[name] if leaf is None else leaf for name, leaf in tree.items()} for tree in everyone]
+    """Return this rank's float64 reference values and error bounds, keyed by parameter name."""
+    all_grads = gather_objects(raw, group)
+    filled = {name: next((torch.zeros_like(g[name]) for g in all_grads if g[name] is not None), None) for name in raw}
+    trees = [{name: filled[name] if leaf is None else leaf for name, leaf in tree.items()} for tree in all_grads]
     expected = oracle.expected(row.steps, trees)[dist.get_rank(group)]
     return dict(zip(sorted(raw), expected, strict=True))  # optree sorts keys
 
@@ -180,7 +180,7 @@ def assert_within(got: Grads, expected: Mapping[str, Any], what: str, slack: int
 
 
 class Trio:
-    """One model in DDP with the hook, in plain DDP, and in a loop with `sync_grads`."""
+    """Three copies of a model for comparison: in DDP with the comm hook, in plain DDP, and with `sync_grads`."""
 
     def __init__(
         self,
@@ -202,18 +202,18 @@ class Trio:
         module = {"ddp": self.ddp, "module": model, "nothing": None}[given]
         self.hook = pc.as_ddp_hook(row.pipeline, module, group=None if given == "ddp" else group)
         self.calls: list[tuple[int, bool, int]] = []
-        self.ddp.register_comm_hook(None, self.watching() if watch else self.hook)
+        self.ddp.register_comm_hook(None, self.make_recording_hook() if watch else self.hook)
         self.state: Any = None
         self.steps = 0
 
-    def watching(self) -> Callable[..., Any]:
-        """The hook, noting its calls: index, is_last and number of parameters of the bucket."""
+    def make_recording_hook(self) -> Callable[..., Any]:
+        """Return a wrapper of the hook that records each bucket's index, `is_last` and number of parameters."""
 
         def noting(state: object, bucket: dist.GradBucket) -> torch.futures.Future[Tensor]:
             self.calls.append((bucket.index(), bucket.is_last(), len(bucket.parameters())))
             return self.hook(state, bucket)
 
-        # DDP refuses annotations that are text.
+        # DDP rejects string annotations.
         noting.__annotations__ = {"bucket": dist.GradBucket, "return": torch.futures.Future[Tensor]}
         return noting
 
@@ -223,11 +223,11 @@ class Trio:
 
     @property
     def params(self) -> dict[str, Tensor]:
-        """Those of the loop that are synchronised."""
+        """The synchronized parameters of the model copy that uses `sync_grads`."""
         return {name: p for name, p in self.loop.named_parameters() if name not in self.ignored}
 
     def step(self, run: Run, *, to_none: bool = True, zero: bool = True) -> None:
-        """`run` makes gradients in the model that it is given."""
+        """Compute gradients by calling `run` on each model copy, compare them, and take an SGD step."""
         for model in self.models:
             if zero:
                 model.zero_grad(set_to_none=to_none)
@@ -236,7 +236,7 @@ class Trio:
         self.descend()
 
     def compare(self) -> None:
-        """Synchronise the loop's gradients, and compare the hook's with them, with the oracle and with plain DDP."""
+        """Run `sync_grads`, and check the hook's gradients against it, the float64 reference and plain DDP."""
         what = f"step {self.steps}"
         raw = gradients(self.params)
         self.state = pc.sync_grads(self.row.pipeline, self.params, self.state, group=self.group)
@@ -251,7 +251,7 @@ class Trio:
         self.steps += 1
 
     def descend(self) -> None:
-        """A step of SGD in the model with the hook and in the loop; plain DDP gets the same parameters."""
+        """Take an SGD step in the hooked and the `sync_grads` models, and copy the new weights to plain DDP."""
         with torch.no_grad():
             for model in (self.ddp.module, self.loop):
                 for p in model.parameters():
@@ -263,7 +263,7 @@ class Trio:
 
 
 def squares(x: Tensor, *args: Any) -> Run:
-    """Backward of the sum of squares of the model's output for `x`."""
+    """Return a function that runs a model on `x`, and backpropagates the sum of its squared outputs."""
     return lambda model: model(x, *args).pow(2).sum().backward()
 
 
@@ -284,15 +284,15 @@ if "lazy_bucket_allocation" in inspect.signature(DistributedDataParallel).parame
     MODES["lazy buckets"] = {"lazy_bucket_allocation": True}
 
 
-# What goes wrong on purpose -------------------------------------------------------------------------------------------
+# Fault injection ------------------------------------------------------------------------------------------------------
 
 
 class Boom(Exception):  # noqa: N818
-    """What the checks raise."""
+    """The exception that tests raise to inject a failure."""
 
 
 FUSE: dict[str, int] = {}
-"""``{"left": k}``: the k-th next `fused` raises."""
+"""Set ``{"left": k}`` to make the k-th following call of `fused` raise."""
 
 
 def fused(value: Any) -> Any:
@@ -306,7 +306,7 @@ def fused(value: Any) -> Any:
 
 @dataclass(frozen=True, repr=False)
 class averaging(pc.Pipeline):
-    """Meant for parameters."""
+    """A stub pipeline that declares that it works on parameters instead of gradients."""
 
     works_on = "parameters"
     consensus = True

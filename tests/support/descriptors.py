@@ -14,7 +14,7 @@ def list_threads():
 
 
 def list_descriptors():
-    """Return the number and the target of each, because numbers are reused."""
+    """Return the number and target of each open file descriptor. The target is needed because numbers are reused."""
     descriptors = set()
     for path in list(Path("/proc/self/fd").iterdir()):
         with suppress(OSError):  # that of the listing itself
@@ -23,7 +23,7 @@ def list_descriptors():
 
 
 class Resources:
-    """What this process has acquired since the object was created."""
+    """Tracks the threads and file descriptors that this process has opened since the object was created."""
 
     def __init__(self):
         gc.collect()
@@ -38,7 +38,10 @@ class Resources:
         return list_descriptors() - self._descriptors
 
     def assert_at_most(self, threads, descriptors):
-        """Wait for the counts to fall, because the kernel lists a thread a little longer than Python does."""
+        """Assert that at most this many new threads and descriptors remain, waiting up to 20 seconds.
+
+        The wait is needed because the kernel lists a thread a little longer than Python does.
+        """
         deadline = time.monotonic() + 20
         while (len(self.threads) > threads or len(self.descriptors) > descriptors) and time.monotonic() < deadline:
             gc.collect()

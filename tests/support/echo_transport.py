@@ -1,7 +1,7 @@
-"""One process that believes to be rank 0 of n: every message it sends comes back as what its peers send.
+"""A fake process group in which one process acts as rank 0 of n, and receives its own messages back.
 
-Peers seem to bring the same tree, so agreement holds and every exchange ends at once. What is left of a call is what
-the library itself does, and one copy of what travels.
+The peers appear to pass the same pytree, so the consistency check passes and every exchange completes at once. A call
+then costs only the library's own work, plus one copy of the sent data.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from ptcollect.interpreters.runtime.transports import choice
 
 @dataclass
 class Posted:
-    """What the library has handed to the transport."""
+    """The sizes in bytes of the sends, receives and collectives that the library has posted."""
 
     sends: list[int] = field(default_factory=list)
     """Bytes of each message."""
@@ -35,14 +35,14 @@ class Posted:
 
 
 class _Done:
-    """A Work that has ended."""
+    """A stub for a `dist.Work` that has already completed."""
 
     def wait(self, timeout: timedelta | None = None) -> bool:
         return True
 
 
 class _Echo:
-    """In the place of `dist.ProcessGroupGloo`, as far as the engine uses it."""
+    """A stub for the `dist.ProcessGroupGloo` methods that the engine uses. It copies sends into pending receives."""
 
     def __init__(self, posted: Posted) -> None:
         self.posted = posted
@@ -71,7 +71,7 @@ class _Echo:
 
 @contextmanager
 def echo_group(n: int) -> Iterator[Posted]:
-    """A default process group of `n` ranks with no peers behind it; yields what the library posts."""
+    """Initialize a fake default process group of `n` ranks, and yield the record of the posted operations."""
     if not hasattr(dist, "HashStore"):
         pytest.skip("needs torch's HashStore")
     posted = Posted()

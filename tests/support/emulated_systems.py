@@ -1,4 +1,4 @@
-"""What Python, torch and gloo lack or do differently on macOS and Windows. `install` cannot be undone."""
+"""Emulates the missing or different Python, torch and gloo features of macOS and Windows. `install` is permanent."""
 
 import mmap
 import os
@@ -34,7 +34,7 @@ _NOT_ON_WINDOWS = {
 
 
 class LibuvWork:
-    """gloo's libuv transport closes nothing when a wait times out, and does not end a wait when the peer closes."""
+    """Emulates a `Work` of gloo's libuv transport: a timeout closes nothing, and a closed peer does not end a wait."""
 
     def __init__(self, work):
         self._outcome = ThreadPoolExecutor(1).submit(work.wait)
@@ -53,7 +53,7 @@ def _open_store_without_libuv(kind, *args, use_libuv=True, **options):
 
 
 def _connect_over_loopback():
-    """Python's ``socketpair`` on Windows."""
+    """Return two sockets connected over loopback, as Python's ``socketpair`` does on Windows."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
         client = socket.create_connection(listener.getsockname())
         return listener.accept()[0], client

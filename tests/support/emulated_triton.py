@@ -1,4 +1,4 @@
-"""Stands in for the Triton hop on the emulated device, where the interpreter would be too slow.
+"""Replaces the Triton codec kernels on the emulated device, where Triton's interpreter would be too slow.
 
 The real launch code runs and is counted. The C kernel computes the values, on the same addresses, and each operand
 counts as read or written once.

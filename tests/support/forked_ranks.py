@@ -1,7 +1,7 @@
-"""Runs code that may hang, crash or ruin its process group: each case on its own ranks, forked from one warm process.
+"""Runs code that may hang, crash or break its process group, on newly forked ranks for each case.
 
-`ranks.py` is for code that is right. As a script, this is the warm process: ``forked_ranks.py FOLDER`` reads
-FOLDER/cases.json and writes FOLDER/outcomes.json.
+Use `ranks.py` for code that is expected to work. As a script, this is the parent process that imports torch and forks
+the ranks: ``forked_ranks.py FOLDER`` reads FOLDER/cases.json and writes FOLDER/outcomes.json.
 """
 
 from __future__ import annotations
@@ -31,15 +31,15 @@ from tests.support.platforms import LOOPBACK, require_fork
 PACKAGE = Path(pc.__file__).parents[1]
 GROUP_TIMEOUT = timedelta(seconds=2)
 SILENCE = 4.0
-"""Seconds without a word from any rank after which those that have not ended count as waiting forever."""
+"""Seconds without a message from any rank, after which the unfinished ranks count as hung."""
 
 MESSAGE = 4096
-"""Bytes of each message from a rank, all of them in one piece."""
+"""The fixed size in bytes of a message from a rank, which is written atomically."""
 
 
 @dataclass(frozen=True)
 class Case:
-    """Code for every rank, and what to look at afterwards."""
+    """A code snippet to run on every rank, with the world size and the number of backward passes to run after it."""
 
     code: str
     ranks: int = 2
@@ -48,7 +48,7 @@ class Case:
 
 
 Outcome = dict[str, list[str]]
-"""``"step 1"`` (``""`` outside steps) -> what came of it on each rank: its gradients, an error, or how it ended."""
+"""Maps ``"step 1"`` (``""`` outside steps) to each rank's outcome: its gradients, an error, or its exit status."""
 
 
 def run(cases: Mapping[str, Case], *, bound: float) -> dict[str, Outcome]:
@@ -74,7 +74,7 @@ def run(cases: Mapping[str, Case], *, bound: float) -> dict[str, Outcome]:
         return outcomes
 
 
-# The warm process ---------------------------------------------------------------------------------------------------
+# The parent process -------------------------------------------------------------------------------------------------
 
 
 def main(folder: Path) -> None:
@@ -90,7 +90,7 @@ def main(folder: Path) -> None:
 
 
 def on_ranks(case: Case, store: Path) -> Outcome:
-    """Fork the ranks, listen until each has ended or all are silent, and kill them."""
+    """Fork the ranks, collect their reports until all have finished or stopped responding, and then kill them."""
     outcome: Outcome = {}
     processes, at, pending = {}, [""] * case.ranks, set(range(case.ranks))
 
@@ -102,15 +102,15 @@ def on_ranks(case: Case, store: Path) -> Outcome:
             reading, writing = os.pipe()
             processes[rank] = os.fork()
             if not processes[rank]:
-                one_rank(case, rank, store, writing)
+                run_rank(case, rank, store, writing)
             os.close(writing)
             selector.register(reading, selectors.EVENT_READ, rank)
-        heard = time.monotonic()
-        while pending and time.monotonic() - heard < SILENCE:
+        last_message_time = time.monotonic()
+        while pending and time.monotonic() - last_message_time < SILENCE:
             for key, _ in selector.select(timeout=0.1):
-                heard, rank = time.monotonic(), key.data
+                last_message_time, rank = time.monotonic(), key.data
                 message = os.read(key.fd, MESSAGE)
-                kind, text = json.loads(message) if message else ("died", how_it_ended(processes.pop(rank)))
+                kind, text = json.loads(message) if message else ("died", describe_exit(processes.pop(rank)))
                 if kind == "at":
                     at[rank] = text
                 elif kind != "end":
@@ -129,7 +129,7 @@ def on_ranks(case: Case, store: Path) -> Outcome:
     return outcome
 
 
-def how_it_ended(process: int) -> str:
+def describe_exit(process: int) -> str:
     code = os.waitstatus_to_exitcode(os.waitpid(process, 0)[1])
     return f"killed by {signal.Signals(-code).name}" if code < 0 else f"exited with {code}"
 
@@ -137,13 +137,13 @@ def how_it_ended(process: int) -> str:
 # One rank -----------------------------------------------------------------------------------------------------------
 
 
-def one_rank(case: Case, rank: int, store: Path, writing: int) -> None:
-    """Run the case, tell what came of it, and keep still: a rank that exits would be seen by the others."""
+def run_rank(case: Case, rank: int, store: Path, writing: int) -> None:
+    """Run the case on one rank, report the outcome, and then sleep, because exiting would affect the other ranks."""
 
     def tell(kind: str, text: str = "") -> None:
         os.write(writing, json.dumps([kind, text[:1000]]).ljust(MESSAGE).encode())
 
-    signal.alarm(60)  # whatever happens to the process above
+    signal.alarm(60)  # exit even if the parent process dies
     try:
         torch.set_num_threads(1)
         files = dist.FileStore(str(store), case.ranks)
@@ -153,7 +153,7 @@ def one_rank(case: Case, rank: int, store: Path, writing: int) -> None:
         if attempt(tell, lambda: exec(case.code, namespace)):
             for step in range(1, case.steps + 1):
                 tell("at", f"step {step}")
-                attempt(tell, lambda: show(tell, stepped(namespace["ddp"], rank)))
+                attempt(tell, lambda: show(tell, compute_gradients(namespace["ddp"], rank)))
             if not case.steps:
                 show(tell, namespace.get("averaged", namespace.get("gradients", [])))
         tell("end")
@@ -163,7 +163,7 @@ def one_rank(case: Case, rank: int, store: Path, writing: int) -> None:
 
 
 def attempt(tell: Callable[[str, str], None], function: Callable[[], None]) -> bool:
-    """Whether it went well; tells the error otherwise."""
+    """Call `function` and return whether it succeeded. Report an exception through `tell`."""
     try:
         function()
     except Exception as error:
@@ -172,14 +172,14 @@ def attempt(tell: Callable[[str, str], None], function: Callable[[], None]) -> b
     return True
 
 
-def stepped(ddp: torch.nn.Module, rank: int) -> list[torch.Tensor]:
+def compute_gradients(ddp: torch.nn.Module, rank: int) -> list[torch.Tensor]:
     ddp.zero_grad()
     ddp(10.0**rank).backward()
     return [parameter.grad for parameter in ddp.parameters() if parameter.grad is not None]
 
 
 def show(tell: Callable[[str, str], None], tensors: list[torch.Tensor]) -> None:
-    """One number per tensor; several, with bars between them, where its numbers differ."""
+    """Report the distinct values of each tensor through `tell`, joined by ``|`` within a tensor."""
     tell("gradients", " ".join("|".join(f"{number:g}" for number in t.unique().tolist()) for t in tensors))
 
 

@@ -1,4 +1,4 @@
-"""Forward-mode AD in a suite where warnings are errors."""
+"""Initializes forward-mode AD without its deprecation warning, which this test suite would treat as an error."""
 
 import warnings
 
@@ -6,7 +6,7 @@ import torch
 
 
 def load_forward_ad():
-    """torch 2.13 calls its own deprecated `torch.jit.script` when it makes the first dual tensor."""
+    """Initialize forward-mode AD, ignoring the `torch.jit.script` warning that torch 2.13 gives on first use."""
     with warnings.catch_warnings():
         warnings.filterwarnings("ignore", "`torch.jit.script`")
         torch.func.jvp(torch.sin, (torch.ones(1),), (torch.ones(1),))

@@ -1,4 +1,4 @@
-"""Shortens the time that a rank at a round needs to find proof that a peer cannot come."""
+"""Speeds up, for tests, the deadlock detection of a rank that waits for its peers at an outer step."""
 
 from contextlib import ExitStack
 from unittest import mock
@@ -7,7 +7,10 @@ from ptcollect.interpreters.runtime import gate, notices, watchdog
 
 
 def hasten_notices():
-    """Return a context for that. It switches off the notice of unrecorded waits, which depends on timing."""
+    """Return a context manager that shortens the polling intervals of the deadlock detection.
+
+    It also disables the detection of waits that torch does not record, which depends on timing.
+    """
     stack = ExitStack()
     stack.enter_context(mock.patch.object(watchdog, "_WATCH_SECONDS", 0.03))
     stack.enter_context(mock.patch.object(gate, "_LOOK_SECONDS", 0.03))

@@ -1,4 +1,4 @@
-"""Sends test values between ranks. torch pickles each tensor through `torch.save`, which is many times slower."""
+"""Helpers that gather and broadcast test values between ranks, much faster than pickling through `torch.save`."""
 
 import io
 import pickle

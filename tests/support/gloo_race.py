@@ -23,7 +23,7 @@ def gather_without_coalescing(shard: torch.Tensor, size: int, group: str | dist.
 
 @functools.cache  # the registration ends with the library
 def replace_functional_all_gather() -> torch.library.Library:
-    """Use the plain all-gather for CPU tensors."""
+    """Register a non-coalesced CPU kernel for the functional all-gather, which avoids gloo's data race."""
     library = torch.library.Library("_c10d_functional", "IMPL")
     library.impl("all_gather_into_tensor", gather_without_coalescing, "CPU")
     return library

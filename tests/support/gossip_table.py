@@ -1,4 +1,4 @@
-"""What the tests of gossip and of parameter averaging run over."""
+"""Shared inputs and pipelines for the tests of gossip and parameter averaging."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ NAMES = tuple(pc.topologies.Topology.known)
 
 
 def tree(rank: int, *, dtype: torch.dtype = torch.float32, seed: str = "") -> dict[str, Any]:
-    """One rank's, in several shapes; other ranks get other numbers."""
+    """Return a dict of random tensors of several shapes, seeded by `rank` and `seed`."""
     generator = torch.Generator().manual_seed(zlib.crc32(f"{seed}/{rank}".encode()))
 
     def new(*shape: int) -> Tensor:
@@ -42,7 +42,7 @@ def same_states(one: Sequence[Any], other: Sequence[Any]) -> bool:
 
 
 def pipelines(n: int) -> dict[str, pc.Pipeline]:
-    """Every topology that `n` ranks can have, and the stages around."""
+    """Return gossip and push-sum pipelines by name, which cover every topology on `n` ranks and several codecs."""
     even = torch.full((n, n), 0.5 / (n - 1)).fill_diagonal_(0.5)
     around = [(rank, (rank + 1) % n) for rank in range(n)]
     found = {name: pc.chain(pc.bucketize(100), pc.gossip_avg(name)) for name in NAMES}

@@ -1,4 +1,4 @@
-"""Random hops for comparing fused kernels with the eager code."""
+"""Random inputs for `Codec.hop` (decode, accumulate, encode), to compare fused kernels with the eager code."""
 
 import itertools
 import os
@@ -69,7 +69,7 @@ class Case:
     grain: int = 1  # tensors begin at multiples of it, in memory and in their row
 
     def build(self):
-        """Return the hop, and the buffers that hold its rows between guard elements."""
+        """Return the `Hop` operands of this case, and their backing buffers, which have guard values at both ends."""
         buffers, grain = [], self.grain
 
         def scatter(seed, dtype=torch.float32):
@@ -118,7 +118,7 @@ def cases(codecs, max_numel=5000):
 
 
 def assert_same_bits(got, expected):
-    """All NaNs count as equal outside of packets."""
+    """Assert that two sequences of tensors are bitwise identical. All floating-point NaNs count as equal."""
     for a, b in zip(got, expected, strict=True):
         a, b = (x.masked_fill(x.isnan(), torch.nan) if x.is_floating_point() else x for x in (a, b))
         torch.testing.assert_close(a.view(torch.uint8), b.view(torch.uint8), rtol=0, atol=0)

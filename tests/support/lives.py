@@ -1,4 +1,4 @@
-"""Process groups that follow each other in one store and under one prefix, as they do under torchrun."""
+"""Helper that re-creates the default process group in the same store and prefix, as a torchrun restart does."""
 
 import torch.distributed as dist
 
@@ -6,12 +6,12 @@ from tests.support.ranks import GROUP_TIMEOUT
 
 
 class Lives:
-    """Replaces the default group of a test's ranks."""
+    """Destroys the default process group of a test's ranks, and re-creates it in the same store on each `begin`."""
 
     def __init__(self):
         self.rank, self.n = dist.get_rank(), dist.get_world_size()
         self.store, self._meetings = dist.PrefixStore("lives", dist.group.WORLD.get_group_store()), 0
-        self.meet()  # a rank that leaves at once takes the group from under those that still connect
+        self.meet()  # destroying the group early would break the ranks that are still connecting
         dist.destroy_process_group()
 
     def meet(self):
@@ -20,7 +20,7 @@ class Lives:
         self.store.wait([f"met/{self._meetings}/{rank}" for rank in range(self.n)])
 
     def begin(self, timeout=GROUP_TIMEOUT):
-        """Initialize the default group. Of the earlier entries only gloo's own are deleted, on which it would fail."""
+        """Initialize the default group, and delete only gloo's store key, which would break the next initialization."""
         self.meet()
         dist.init_process_group("gloo", store=self.store, rank=self.rank, world_size=self.n, timeout=timeout)
         self.meet()

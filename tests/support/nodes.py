@@ -1,4 +1,4 @@
-"""Real ranks on one machine that take themselves for several nodes."""
+"""Helpers that make real ranks on one machine appear to run on several nodes."""
 
 import os
 import socket
@@ -25,7 +25,7 @@ def launch_as(variables, host="one machine"):
 
 
 def connect_as(variables, host="one machine"):
-    """Return a new group of all ranks, which has connected while this rank's launcher had set only `variables`."""
+    """Return a new group of all ranks, whose node layout was detected from the mocked `variables` and `host`."""
     group = dist.new_group()
     with launch_as(variables, host):
         pc.ring_reduce()(torch.ones(1), group=group)

@@ -1,7 +1,7 @@
-"""What a right answer is, computed without the library: a list of ranks, float64, exact integers, and an error bound.
+"""Reference results with error bounds, computed without the library in float64 and exact integers.
 
-A `World` is a list over ranks of lists of `Leaf`, the leaves in optree's order. Each step of a pipeline has a function
-here from World to World, so a row of the table of pipelines says what it means as a list of such functions.
+A `World` holds a list of `Leaf` for each rank, in optree's order. Each pipeline stage has a function here from `World`
+to `World`, and a row in the table of pipelines lists such functions to define its expected result.
 """
 
 from __future__ import annotations
@@ -19,13 +19,13 @@ from torch import Tensor
 
 @dataclass(frozen=True)
 class Leaf:
-    """A leaf's right value and how far from it an answer may be, element by element."""
+    """The expected value of a tensor, with an elementwise error bound."""
 
     value: Tensor
     """float64, the parts of complex numbers side by side; int64 for integers."""
     bound: Tensor
     dtype: torch.dtype
-    """The numbers' own dtype: float32 for complex64."""
+    """The dtype of the real components, such as float32 for complex64."""
 
     @property
     def floating(self) -> bool:
@@ -37,17 +37,17 @@ Step = Callable[[World], World]
 
 
 def leaves(tree: Any) -> list[Tensor | None]:
-    """The leaves of `tree` in optree's order, ``None`` among them."""
+    """Return the leaves of `tree` in optree's order, including ``None`` leaves."""
     return optree.tree_leaves(tree, none_is_leaf=True, namespace="ptcollect")
 
 
 def structure(tree: Any) -> optree.PyTreeSpec:
-    """What `tree` is without its leaves."""
+    """Return the pytree structure of `tree`, treating ``None`` as a leaf."""
     return optree.tree_structure(tree, none_is_leaf=True, namespace="ptcollect")
 
 
 def numbers(leaf: Tensor) -> Tensor:
-    """The leaf's numbers in float64 (int64 for integers), complex ones as pairs."""
+    """Convert `leaf` to float64 (int64 for integers), with complex elements as real pairs."""
     leaf = leaf.detach().cpu().resolve_conj().resolve_neg()
     if leaf.is_complex():
         leaf = torch.view_as_real(leaf.contiguous())
@@ -59,7 +59,7 @@ def number_dtype(dtype: torch.dtype) -> torch.dtype:
 
 
 def world(trees: Sequence[Any]) -> World:
-    """The ranks' trees as they are, known exactly."""
+    """Convert each rank's pytree to a list of reference leaves with zero error bounds."""
     return [[None if leaf is None else _exact(leaf) for leaf in leaves(tree)] for tree in trees]
 
 
@@ -82,7 +82,7 @@ def subnormal(dtype: torch.dtype) -> float:
 
 
 def mean(codec: torch.dtype | None = None, encodings: Callable[[int], int] = lambda n: 0) -> Step:
-    """Every rank gets the mean.
+    """Return a reference step that gives every rank the mean over ranks.
 
     Lossless: within n * eps of the leaf's dtype relative to the largest input, plus n subnormals. With a codec each
     of the `encodings(n)` roundings that an element goes through adds half an eps of the codec's dtype and half a
@@ -92,7 +92,7 @@ def mean(codec: torch.dtype | None = None, encodings: Callable[[int], int] = lam
 
 
 def total(codec: torch.dtype | None = None, encodings: Callable[[int], int] = lambda n: 0) -> Step:
-    """Every rank gets the sum; n times the mean and n times its bound."""
+    """Return a reference step that gives every rank the sum, with n times the error bound of the mean."""
 
     def summed(column: list[Leaf]) -> Leaf:
         n = len(column)
@@ -105,7 +105,7 @@ def total(codec: torch.dtype | None = None, encodings: Callable[[int], int] = la
 
 
 def mean_at(root: int, codec: torch.dtype | None = None, encodings: Callable[[int], int] = lambda n: 0) -> Step:
-    """The root gets the mean, the others keep what they have."""
+    """Return a reference step that gives rank `root` the mean, and leaves the other ranks unchanged."""
 
     def step(ranks: World) -> World:
         where = root % len(ranks)
@@ -115,7 +115,10 @@ def mean_at(root: int, codec: torch.dtype | None = None, encodings: Callable[[in
 
 
 def trimmed(drop: Callable[[int], int], codec: torch.dtype | None = None) -> Step:
-    """Every rank gets, number by number, the mean without the `drop(n)` largest and smallest; NaN is infinite."""
+    """Return a reference step for the elementwise trimmed mean over ranks.
+
+    It drops the `drop(n)` largest and the `drop(n)` smallest values. NaN counts as infinity.
+    """
 
     def middle(column: list[Leaf]) -> Leaf:
         outer = drop(len(column))
@@ -123,7 +126,7 @@ def trimmed(drop: Callable[[int], int], codec: torch.dtype | None = None) -> Ste
         values = torch.stack([leaf.value for leaf in given if len(column) > 1] or [column[0].value])
         if column[0].floating:
             values = torch.where(values.isnan(), torch.inf, values)
-        # A number moves no further in the order than the farthest of them is off.
+        # The error of an order statistic is at most the largest error of the inputs.
         bound = torch.stack([leaf.bound for leaf in given]).amax(0) if len(column) > 1 else column[0].bound
         rows = values.sort(0).values[outer : len(column) - outer]
         return _mean([Leaf(row, bound, column[0].dtype) for row in rows], None, 0)
@@ -132,9 +135,9 @@ def trimmed(drop: Callable[[int], int], codec: torch.dtype | None = None) -> Ste
 
 
 def capped(ranks: World) -> World:
-    """Every rank gets the mean of leaves that are no longer than the median of their norms, and zero where not finite.
+    """Return the reference for `capped_avg`: the mean after clipping each rank's leaf to the median norm.
 
-    Integers get their mean as they are.
+    Non-finite leaves count as zero. Integers are averaged without clipping.
     """
 
     def short(leaf: Leaf, norm: float, cap: float) -> Leaf:
@@ -155,7 +158,7 @@ def capped(ranks: World) -> World:
 
 
 def copy_of(root: int, codec: torch.dtype | None = None) -> Step:
-    """Every rank gets the root's, after one encoding."""
+    """Return a reference step that broadcasts the leaves of rank `root`, allowing for one rounding to `codec`."""
 
     def copied(column: list[Leaf]) -> Leaf:
         leaf = column[root]
@@ -165,9 +168,9 @@ def copy_of(root: int, codec: torch.dtype | None = None) -> Step:
 
 
 def gossip(weights: Callable[[int], list[list[Fraction]]], codec: torch.dtype | None = None) -> Step:
-    """Every rank gets its own weighted mean, with exact weights that sum to 1 in every row.
+    """Return a reference step that mixes the ranks' leaves with the exact row-stochastic matrix ``weights(n)``.
 
-    With a codec own and received numbers are each rounded once.
+    With a codec, the local and the received elements are each rounded once.
     """
 
     def mixed(column: list[Leaf], row: list[Fraction]) -> Leaf:
@@ -224,14 +227,14 @@ def _encoded(leaf: Leaf, codec: torch.dtype | None, encodings: int, largest: Ten
 
 
 def _integer_mean(values: Tensor) -> Tensor:
-    """The exact mean of integers, rounded to the nearest, halves to the even one."""
+    """Return the exact mean of integers along dim 0, rounded to the nearest with ties to even."""
     n = len(values)
     sums = [sum(column) for column in zip(*values.reshape(n, -1).tolist(), strict=True)]
     rounded = [round(Fraction(number, n)) for number in sums]  # Fraction rounds halves to even
     return torch.tensor(rounded, dtype=torch.int64).reshape(values.shape[1:])
 
 
-# Steps on each rank by itself ---------------------------------------------------------------------------------------
+# Rank-local steps ---------------------------------------------------------------------------------------------------
 
 
 def scaled(factor: float) -> Step:
@@ -245,7 +248,7 @@ def scaled(factor: float) -> Step:
 
 
 def clamped(limit: float) -> Step:
-    """To [-limit, limit], a number that every dtype of the table has."""
+    """Return a reference step that clamps to [-limit, limit]. `limit` must be representable in every tested dtype."""
 
     def one(leaf: Leaf) -> Leaf:
         return Leaf(leaf.value.clamp(-int(limit), int(limit)), leaf.bound, leaf.dtype)
@@ -254,7 +257,7 @@ def clamped(limit: float) -> Step:
 
 
 def clipped(max_norm: float) -> Step:
-    """The whole tree of each rank to Euclidean norm `max_norm` at most; integers pass."""
+    """Return a reference step that clips each rank's global L2 norm to `max_norm`, and leaves integers unchanged."""
 
     def tree(rank: list[Leaf | None]) -> list[Leaf | None]:
         floating = [leaf for leaf in rank if leaf and leaf.floating]
@@ -272,20 +275,20 @@ def clipped(max_norm: float) -> Step:
 
 
 def floating(step: Step) -> Step:
-    """The same for leaves with fractions; integers stay as they are, as in all that works on parameters."""
+    """Restrict `step` to floating-point leaves. Integers stay unchanged, as in all parameter pipelines."""
 
     def run(ranks: World) -> World:
         stepped = step(ranks)
         return [
-            [new if old is None or old.floating else old for old, new in zip(mine, out, strict=True)]
-            for mine, out in zip(ranks, stepped, strict=True)
+            [new if old is None or old.floating else old for old, new in zip(inputs, out, strict=True)]
+            for inputs, out in zip(ranks, stepped, strict=True)
         ]
 
     return run
 
 
 def same(ranks: World) -> World:
-    """The identity."""
+    """Return `ranks` unchanged; this is the reference step for the identity."""
     return ranks
 
 
@@ -301,7 +304,7 @@ def _one_rounding(value: Tensor, leaf: Leaf) -> Tensor:
 
 
 def expected(steps: Sequence[Step], trees: Sequence[Any]) -> World:
-    """What the ranks end with."""
+    """Apply the reference `steps` to the ranks' pytrees, and return each rank's expected leaves with error bounds."""
     ranks = world(trees)
     for step in steps:
         ranks = step(ranks)
@@ -309,7 +312,7 @@ def expected(steps: Sequence[Step], trees: Sequence[Any]) -> World:
 
 
 def complaint(got: Tensor, leaf: Leaf) -> str | None:
-    """Why `got` is not a right answer, or None if it is one."""
+    """Describe how `got` deviates from the reference `leaf`, or return None if it is within the error bound."""
     value = numbers(got)
     if value.shape != leaf.value.shape:
         return f"shape {tuple(value.shape)}, expected {tuple(leaf.value.shape)}"
@@ -325,7 +328,7 @@ def complaint(got: Tensor, leaf: Leaf) -> str | None:
 
 
 def strides(leaf: Tensor) -> list[int]:
-    """Those that mean something."""
+    """Return the strides of the dims whose size is greater than 1."""
     return [stride for stride, size in zip(leaf.stride(), leaf.shape, strict=True) if size > 1]
 
 
@@ -345,7 +348,7 @@ def same_bits(one: Any, other: Any) -> bool:
 
 
 def same_state(got: Any, wanted: Any, what: str) -> None:
-    """Bit for bit, through all of its dicts."""
+    """Assert that two nested state dicts have the same keys in the same order, and bitwise identical values."""
     if isinstance(wanted, dict):
         assert list(got) == list(wanted), f"{what}: {list(got)}, expected {list(wanted)}"
         for key, value in wanted.items():

@@ -18,7 +18,7 @@ class Block(NamedTuple):
 
 
 def read_blocks(page: Path, *languages: str) -> list[Block]:
-    """The blocks of `page` in these languages, in order."""
+    """Return the fenced code blocks of `page` that are in one of `languages`, in order."""
     text = page.read_text(encoding="utf-8")
     return [
         Block(match[1], textwrap.dedent(match[2]), text.count("\n", 0, match.start(2)))

@@ -1,13 +1,12 @@
-"""Plants small faults in the package, one at a time, and names those that no test notices.
+"""Mutation testing: injects small faults into the package, one at a time, and reports those that no test detects.
 
-`python tests/support/planted_faults.py --count 100 --seed 0`
-flips operators, changes constants and drops statements at random
-places of a copy. Each fault meets the doctests of its file, the tests of its folder, and those of `make test`. What is
-left over is a gap in these tests, or a line that makes no difference. Before tests judge, they must pass on the copy as
-it is.
+`python tests/support/planted_faults.py --count 100 --seed 0` flips operators, changes constants and drops statements at
+random places in a copy. Each fault is run against the doctests of its file, the tests of its folder, and `make test`.
+An undetected fault shows a gap in these tests, or a line without effect. The tests must first pass on the unmodified
+copy.
 
-`--only codecs stages --tests laws` plants in some folders, and asks some tests alone: what are they worth?
-`--tests=--quick` asks only those of `make test`.
+`--only codecs stages --tests laws` mutates only some folders and runs only some tests, to measure how effective those
+tests are. `--tests=--quick` runs only the tests of `make test`.
 """
 
 from __future__ import annotations
@@ -43,9 +42,9 @@ SWAPS: dict[type[ast.AST], str] = {
 
 
 def faults(source: str) -> Iterator[tuple[ast.AST, str]]:
-    """Nodes of the source, each with the text that makes it wrong."""
+    """Yield each AST node of `source` that can be mutated, with replacement code that introduces a fault."""
     tree = ast.parse(source)
-    skipped = {id(part) for node in ast.walk(tree) if _only_read(node) for part in ast.walk(node)}
+    skipped = {id(part) for node in ast.walk(tree) if _is_exempt(node) for part in ast.walk(node)}
     for node in ast.walk(tree):
         if id(node) in skipped:
             continue
@@ -61,14 +60,14 @@ def faults(source: str) -> Iterator[tuple[ast.AST, str]]:
             yield node, "pass"
 
 
-def _only_read(node: ast.AST) -> bool:
-    """Docstrings, annotations and messages: no number in them changes what the program does."""
+def _is_exempt(node: ast.AST) -> bool:
+    """Return whether `node` is exempt from mutation, as docstrings, annotations, imports and messages are."""
     text = isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant)
     return text or isinstance(node, (ast.Raise, ast.JoinedStr, ast.arg, ast.Import, ast.ImportFrom))
 
 
-def replaced(source: str, node: ast.AST, text: str) -> str:
-    """The source with `text` where `node` was."""
+def replace_node(source: str, node: ast.AST, text: str) -> str:
+    """Return `source` with the code of `node` replaced by `text`."""
     lines = source.encode().splitlines(keepends=True)  # ast counts columns in bytes
     first, last = node.lineno - 1, node.end_lineno - 1  # type: ignore[attr-defined]
     before, after = lines[first][: node.col_offset], lines[last][node.end_col_offset :]  # type: ignore[attr-defined]
@@ -76,7 +75,7 @@ def replaced(source: str, node: ast.AST, text: str) -> str:
 
 
 def fails(copy: Path, names: str) -> bool:
-    """Whether one of the tests, or a doctest of a file of the package, fails or never ends."""
+    """Run the tests or doctests `names` in the checkout `copy`, and return whether any fails or times out."""
     files = [name if name.startswith(("ptcollect/", "--")) else f"tests/{name}" for name in names.split()]
     command = [sys.executable, "-m", "pytest", "-x", "-q", "-p", "no:cacheprovider", *files]
     environment = os.environ | {"PYTHONPATH": str(copy), "PYTHONDONTWRITEBYTECODE": "1"}
@@ -118,7 +117,7 @@ def main() -> None:
                 if fails(copy, names):
                     sys.exit(f"these tests fail without any fault: {names}")
                 sound.add(names)
-            target.write_text(replaced(files[path], node, text))
+            target.write_text(replace_node(files[path], node, text))
             verdict = next((which for which, names in tests.items() if names and fails(copy, names)), "MISSED")
             missed += verdict == "MISSED"
             before = ast.get_source_segment(files[path], node)

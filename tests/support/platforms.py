@@ -1,4 +1,4 @@
-"""What differs between Linux, macOS and Windows, and markers for tests that cannot run everywhere."""
+"""Platform constants for Linux, macOS and Windows, and skip markers for tests that cannot run everywhere."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def require_fork() -> None:
 
 
 def require_torchft() -> ModuleType:
-    """Return ``torchft.coordination``, or skip the running test where the test extra leaves torchft out."""
+    """Return ``torchft.coordination``, or skip the running test if torchft is not installed."""
     reason = "needs torchft, which has no release for Python 3.14 or newer" if sys.version_info >= (3, 14) else None
     return pytest.importorskip("torchft.coordination", reason=reason)
 

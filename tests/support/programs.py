@@ -58,7 +58,7 @@ class Program:
 
 @st.composite
 def programs(draw, ranks):
-    """Programs that plain DDP accepts."""
+    """Draw a random training program that is valid under plain DDP."""
 
     def pick(*values):
         return draw(st.sampled_from(values))
@@ -141,7 +141,7 @@ class Model(nn.Module):
 
 
 class Run:
-    """A model under an adapter, or under "plain DDP"."""
+    """A model whose gradients are synchronized by the named ptcollect adapter, or by plain DDP."""
 
     def __init__(self, program, adapter, saved=None):
         self.adapter, self.check, self.pipeline = adapter, program.check, pc.parse(program.pipeline)

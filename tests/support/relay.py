@@ -1,4 +1,4 @@
-"""A forwarded port on loopback, which can count, hold back and cut what the server sends."""
+"""A TCP proxy on loopback that can count, stall and cut off a server's responses."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What this process holds of the operating system, read from Linux's /proc."""
+"""Counters of this process's file descriptors, threads and mapped memory, read from Linux's /proc."""
 
 import os
 import time
@@ -30,7 +30,10 @@ def count_mapped_bytes():
 
 
 def wait_until(condition, seconds=20.0):
-    """Return whether `condition` comes true. A thread stays listed for a moment after it has been joined."""
+    """Poll `condition` for up to `seconds`, and return whether it became true.
+
+    Polling is needed because /proc still lists a thread for a moment after it has been joined.
+    """
     deadline = time.monotonic() + seconds
     while not condition() and time.monotonic() < deadline:
         time.sleep(0.01)

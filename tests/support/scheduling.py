@@ -1,4 +1,4 @@
-"""Run the files that mostly wait for timeouts on one worker, beside files whose ranks can use every core.
+"""Scheduling for pytest-xdist: one worker runs the timeout-heavy test files while others run the CPU-heavy ones.
 
 In alphabetical order, these files are neighbours, so all workers would wait at the same time.
 """
@@ -23,12 +23,12 @@ FORKING = (
 
 
 def find_priority(item):
-    """Return a sort key that puts the forking files first, and then the waiting and the parallel ones."""
+    """Return a test's sort key, which orders the files in `FORKING` first, then `WAITING`, then `PARALLEL`."""
     return [not item.nodeid.startswith(files) for files in (FORKING, WAITING, PARALLEL)]
 
 
 class Scheduler(LoadFileScheduling):
-    """`--dist loadfile`, with the waiting files as one unit of work."""
+    """An xdist scheduler like `--dist loadfile`, which runs all timeout-heavy files (`WAITING`) on one worker."""
 
     def _split_scope(self, nodeid):
         return "waiting" if nodeid.startswith(WAITING) else super()._split_scope(nodeid)

@@ -37,7 +37,7 @@ def start(*arguments: str | Path, **environment: str) -> subprocess.Popen[str]:
 
 
 def output_of(process: subprocess.Popen[str], seconds: float = 100) -> str:
-    """What it prints until it and all ranks have ended; kills them after so many seconds."""
+    """Wait for `process` and its ranks, and return their output. After `seconds`, kill them and fail the test."""
     try:
         output, _ = process.communicate(timeout=seconds)
     except subprocess.TimeoutExpired:
@@ -51,7 +51,7 @@ def output_of(process: subprocess.Popen[str], seconds: float = 100) -> str:
 
 
 def run(*arguments: str | Path, **environment: str) -> str:
-    """What ``python *arguments`` prints; fails if it does not succeed."""
+    """Run ``python *arguments``, assert that it succeeds, and return its output."""
     process = start(*arguments, **environment)
     output = output_of(process)
     assert process.returncode == 0, output
@@ -59,12 +59,12 @@ def run(*arguments: str | Path, **environment: str) -> str:
 
 
 def example(name: str, *options: str | Path, n: int = 2) -> str:
-    """What an example prints on `n` ranks."""
+    """Run the example script `name` on `n` ranks, and return its output."""
     return "".join(run_on_ranks(n, script, {"path": EXAMPLES / name, "options": options}, group=False, new=True))
 
 
 def script(rank: int, n: int, path: Path, options: Sequence[str | Path]) -> str:
-    """Run a file as Python does with its name."""
+    """Run the script at `path` as ``__main__`` with the arguments `options`, and return its stdout."""
     os.environ["COLUMNS"] = "100"
     sys.argv = [str(path), *map(str, options)]
     with contextlib.redirect_stdout(io.StringIO()) as printed:

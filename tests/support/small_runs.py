@@ -1,4 +1,4 @@
-"""A small attached training run with other data on every rank, for tests of checkpoints."""
+"""A small training run under `attach` with different data on each rank, for checkpoint tests."""
 
 import copy
 
@@ -28,7 +28,7 @@ class Run:
         self.data_seed = dist.get_rank() if data_seed is None else data_seed
 
     def train(self, start, stop):
-        """Return the weights after these steps."""
+        """Train from step `start` up to `stop`, and return the flattened weights."""
         for step in range(start, stop):
             batch = torch.randn(4, 16, generator=torch.Generator().manual_seed(100 * step + self.data_seed))
             self.optimizer.zero_grad()
@@ -47,7 +47,7 @@ class Run:
         }
 
     def copy_training_state(self):
-        """Return what the checkpoint of a gradient pipeline leaves to the user."""
+        """Return copies of the model and optimizer state dicts, which a gradient pipeline's checkpoint omits."""
         return copy.deepcopy((self.model.state_dict(), self.optimizer.state_dict()))
 
     def load_training_state(self, saved):

@@ -1,6 +1,6 @@
-"""The two tables that every law is tested over: pipelines, with what they mean, and trees.
+"""The tables that parametrize the invariant tests: pipelines with their reference computations, and input pytrees.
 
-A new reducer, map, transform or codec joins `PIPELINES`; `test_laws.py` fails while one is missing.
+Add every new reducer, map, transform or codec to `PIPELINES`; `tests/laws/test_table.py` fails if one is missing.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ WORLD_SIZES = (1, 2, 3, 4, 5, 8, 2, 3, 2, 4, 3)  # in turn; a run costs about th
 
 @dataclass(frozen=True)
 class Row:
-    """A pipeline and what it means."""
+    """A pipeline under test, with the reference steps that compute its expected result."""
 
     pipeline: pc.Pipeline
     steps: tuple[oracle.Step, ...]
@@ -47,21 +47,21 @@ class Row:
         return pc.simulate(self.pipeline, trees, states, axes=self.mesh and self.mesh(len(trees)))
 
     def begin(self, trees: Any) -> list[Any]:
-        """The ranks' first states; parameters begin alike."""
+        """Return each rank's initial state. Parameter pipelines initialize all ranks from rank 0's tree."""
         alike = self.pipeline.works_on == "parameters"
         return [self.pipeline.init(trees[0] if alike else tree) for tree in trees]
 
     def group(self, n: int) -> Any:
-        """What `n` real ranks pass as ``group=``."""
+        """Return the ``group=`` argument for `n` real ranks: a device mesh if the pipeline needs one, else None."""
         return self.mesh and device_mesh(tuple(self.mesh(n).items()))
 
 
 _meshes: dict[Any, Any] = {}
-"""Those of the present world, by their dims."""
+"""The cached meshes of the current default process group, keyed by their dims."""
 
 
 def device_mesh(dims: tuple[tuple[str, int], ...]) -> Any:
-    """The mesh of these dims, made once in each world."""
+    """Return a CPU device mesh with these dims, cached for the current default process group."""
     if _meshes.get("world") is not dist.group.WORLD:
         _meshes.clear()
         _meshes["world"] = dist.group.WORLD
@@ -72,19 +72,19 @@ def device_mesh(dims: tuple[tuple[str, int], ...]) -> Any:
 
 
 def wide(n: int) -> dict[str, int]:
-    """Two nodes where there are ranks for them."""
+    """Return mesh dims for `n` ranks, with two nodes if `n` is even and above 2, and otherwise one node."""
     nodes = 2 if n > 2 and n % 2 == 0 else 1
     return {"node": nodes, "local": n // nodes}
 
 
 def tall(n: int) -> dict[str, int]:
-    """Two ranks in a node where that leaves several nodes, and else one."""
+    """Return mesh dims for `n` ranks, with two ranks per node if `n` is even and above 2, and otherwise one."""
     local = 2 if n > 2 and n % 2 == 0 else 1
     return {"node": n // local, "local": local}
 
 
 def deep(n: int) -> dict[str, int]:
-    """Three dims; 8 ranks are 2 x 2 x 2."""
+    """Return three mesh dims (rack, node, local) for `n` ranks; 8 ranks give 2 x 2 x 2."""
     racks = 2 if n == 8 else 1
     return {"rack": racks, **tall(n // racks)}
 
@@ -105,12 +105,15 @@ BF16, FP16 = torch.bfloat16, torch.float16
 
 
 def hops(n: int) -> int:
-    """How often an element is rounded: in a ring at each hop, and as the result; natively before and at each sum."""
+    """Return the number of roundings per element in a ring or a native all-reduce over `n` ranks.
+
+    A ring rounds at each hop and for the result; a native all-reduce rounds the input and each sum.
+    """
     return n
 
 
 def twice(n: int) -> int:
-    """Once on the way to its owner, once as the result."""
+    """Return the roundings per element in an all-to-all: one when it is sent to its owner, and one for the result."""
     return 2
 
 
@@ -119,33 +122,36 @@ def once(n: int) -> int:
 
 
 def doublings(n: int) -> int:
-    """Once for every bit of the world size, and twice more where it is no power of two."""
+    """Bound the roundings per element in recursive doubling: one per level, plus two if `n` is not a power of two."""
     return n.bit_length() + 1
 
 
 def outer_half(n: int) -> int:
-    """How many ranks are above, and below, the middle one or two."""
+    """Return how many of `n` sorted values to drop from each end to obtain the median."""
     return (n - 1) // 2
 
 
 def levels(n: int) -> int:
-    """Once within the node, at each hop and as the result between nodes, and once as the result within the node."""
+    """Bound the number of roundings per element in a hierarchical reduction over `n` ranks.
+
+    An element is rounded within its node, at each hop and for the result between nodes, and again within the node.
+    """
     return n + 2
 
 
-def to_both_sides(n: int) -> list[list[Fraction]]:
-    """Equal weights for a rank and its neighbours in a ring."""
+def make_ring_weights(n: int) -> list[list[Fraction]]:
+    """Return the mixing matrix of a ring, with equal weights for each rank and its two neighbors."""
     return _equal(n, (0, 1, -1))
 
 
-def doubling(n: int) -> list[list[Fraction]]:
-    """Equal weights for a rank and those 1, 2 and 4 places before it; of 8 ranks and fewer that is all."""
+def make_exponential_weights(n: int) -> list[list[Fraction]]:
+    """Return the exponential graph's mixing matrix for n <= 8: equal weights for ranks r, r-1, r-2 and r-4."""
     return _equal(n, [0, *(-d for d in (1, 2, 4) if d < n)])
 
 
 def _equal(n: int, places: Sequence[int]) -> list[list[Fraction]]:
     sources = [{(rank + place) % n for place in places} for rank in range(n)]
-    return [[Fraction(j in mine, len(mine)) for j in range(n)] for mine in sources]
+    return [[Fraction(j in peers, len(peers)) for j in range(n)] for peers in sources]
 
 
 PIPELINES = (
@@ -156,14 +162,14 @@ PIPELINES = (
     Row(pc.all_gather_avg(), (oracle.mean(),)),
     Row(pc.auto_reduce(), (oracle.mean(),)),
     Row(pc.average(), (oracle.mean(),)),
-    Row(pc.senders_avg(), (oracle.mean(),)),  # where nobody brings a zero
+    Row(pc.senders_avg(), (oracle.mean(),)),  # equals the mean if no input element is zero
     Row(pc.all_reduce(), (oracle.mean(),)),
     Row(pc.all_reduce(op="sum"), (oracle.total(),)),
     Row(pc.gather_avg(), (oracle.mean_at(0),)),
     Row(pc.gather_avg(root=1), (oracle.mean_at(1),), ranks=2),
     Row(pc.broadcast(), (oracle.copy_of(0),)),
     Row(pc.broadcast(root=2), (oracle.copy_of(2),), ranks=3),
-    Row(pc.gossip_avg("ring"), (oracle.gossip(to_both_sides),)),
+    Row(pc.gossip_avg("ring"), (oracle.gossip(make_ring_weights),)),
     Row(pc.median_avg(), (oracle.trimmed(outer_half),)),
     Row(pc.trimmed_mean(), (oracle.trimmed(lambda n: min(1, n - 1)),), ranks=3),
     Row(
@@ -196,9 +202,9 @@ PIPELINES = (
     Row(pc.chain(pc.compress("bf16"), pc.bucketize(64), pc.all_to_all_avg()), (oracle.mean(BF16, twice),)),
     Row(
         pc.chain(pc.bucketize(64), pc.compress("bf16"), pc.gossip_avg("exponential")),
-        (oracle.gossip(doubling, BF16),),
+        (oracle.gossip(make_exponential_weights, BF16),),
     ),
-    # Other coordinates.
+    # Changes of basis.
     Row(pc.chain(pc.tiles(2), pc.compress("bf16"), pc.all_gather_avg()), (oracle.mean(BF16, once),)),
     Row(pc.chain(pc.bucketize(64), pc.linear(halved, doubled), pc.all_to_all_avg()), (oracle.mean(),)),
     # A mesh: part of each leaf on each rank of one dim.
@@ -267,11 +273,11 @@ PIPELINES = (
 
 FEEDBACK = pc.error_feedback()
 STATEFUL = (
-    # What their first step gives from a new state; sums over several steps are in test_conservation.py.
+    # The references cover the first step from a new state; test_conservation.py checks sums over several steps.
     Row(pc.chain(FEEDBACK, pc.compress("bf16"), pc.ring_reduce()), (oracle.mean(BF16, hops),)),
     Row(pc.chain(FEEDBACK, pc.bucketize(64), pc.compress("fp16"), pc.all_to_all_avg()), (oracle.mean(FP16, twice),)),
     Row(pc.chain(FEEDBACK, pc.bucketize(64), pc.compress("bf16"), pc.average()), (oracle.mean(BF16, twice),)),
-    Row(pc.chain(FEEDBACK, pc.compress("bf16"), pc.gossip_avg("ring")), (oracle.gossip(to_both_sides, BF16),)),
+    Row(pc.chain(FEEDBACK, pc.compress("bf16"), pc.gossip_avg("ring")), (oracle.gossip(make_ring_weights, BF16),)),
     Row(
         pc.chain(FEEDBACK, pc.bucketize(), pc.shard("local"), pc.compress("bf16"), pc.ring_reduce(axis="node")),
         (oracle.mean(BF16, levels),),
@@ -291,7 +297,7 @@ STATEFUL = (
     Row(pc.chain(pc.post_local_sgd(1, every=2), pc.ring_reduce()), (oracle.floating(oracle.mean()),)),
     Row(pc.chain(pc.diloco(2), pc.ring_reduce()), (oracle.same,)),
     Row(pc.chain(pc.streaming_diloco(4), pc.ring_reduce()), (oracle.same,)),
-    Row(pc.push_sum("ring"), (oracle.floating(oracle.gossip(to_both_sides)),)),
+    Row(pc.push_sum("ring"), (oracle.floating(oracle.gossip(make_ring_weights)),)),
 )
 
 
@@ -299,7 +305,7 @@ STATEFUL = (
 
 
 class Numbers:
-    """Makes the leaves of one rank's tree; the same seed makes the same leaves, other ranks get other ones."""
+    """A generator of reproducible random tensors, seeded by the name of a pytree and a rank."""
 
     def __init__(self, tree: str, rank: int) -> None:
         self.rank = rank
@@ -312,7 +318,7 @@ class Numbers:
         return torch.randn(shape, generator=self._generator, dtype=torch.complex128).to(dtype)
 
     def integer(self, *shape: int, dtype: torch.dtype) -> Tensor:
-        """Small enough for sums over 8 ranks, and three times those, to fit int8."""
+        """Return small random integers, so that sums over 8 ranks still fit int8 when scaled by 3."""
         low, high = (0, 10) if dtype == torch.uint8 else (-5, 6)
         return torch.randint(low, high, shape, generator=self._generator).to(dtype)
 
@@ -420,10 +426,10 @@ TREES: dict[str, Make] = {
 
 @functools.cache
 def trees(name: str, n: int) -> tuple[Any, ...]:
-    """The trees of `n` ranks; to be left unchanged."""
+    """Return the test pytree `name` for each of `n` ranks. The result is cached, so do not modify it."""
     return tuple(make(name, rank) for rank in range(n))
 
 
 def make(name: str, rank: int) -> Any:
-    """One rank's tree, in storage of its own."""
+    """Return a newly allocated test pytree `name` for `rank`."""
     return TREES[name](Numbers(name, rank))

@@ -1,4 +1,4 @@
-"""What `ranks.py` makes of ranks that fail, hang, print and end."""
+"""Test how the harness in `ranks.py` reports ranks that raise, hang, print or exit."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.support.ranks import on_ranks, run
 
 
 @on_ranks(2, 3, 4)
-def test_ranks_have_a_group(rank: int, n: int):
+def test_ranks_share_a_working_process_group(rank: int, n: int):
     total = torch.tensor([10.0**rank])
     dist.all_reduce(total)
     assert total.item() == sum(10.0**r for r in range(n))
@@ -31,7 +31,7 @@ def ten_times(rank: int, n: int, more: int = 0) -> torch.Tensor:
     return torch.tensor(10 * rank + more)
 
 
-def test_results_come_back():
+def test_run_returns_the_result_of_each_rank():
     assert [x.item() for x in run(3, ten_times, {"more": 1})] == [1, 11, 21]
 
 
@@ -60,7 +60,7 @@ def rank_1(rank: int, n: int, does: str) -> None:
     ],
     ids=["raises", "prints", "waits", "ends"],
 )
-def test_what_goes_wrong_is_told_and_the_next_ranks_are_well(does: str, told: str, monkeypatch: pytest.MonkeyPatch):
+def test_rank_failure_is_reported_and_the_next_run_succeeds(does: str, told: str, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(ranks, "ASLEEP", 3.0)
     with pytest.raises(pytest.fail.Exception, match=told):
         run(2, rank_1, {"does": does})
@@ -68,13 +68,13 @@ def test_what_goes_wrong_is_told_and_the_next_ranks_are_well(does: str, told: st
 
 
 @on_ranks(2, ends={1: 5})
-def test_a_rank_that_is_expected_to_end(rank: int, n: int):
+def test_expected_rank_exit_does_not_fail_the_test(rank: int, n: int):
     if rank == 1:
         os._exit(5)
 
 
 def crash_native_thread(rank: int, n: int, function: str) -> None:
-    """Call a function of libc with a null pointer, on a thread that Python does not know."""
+    """Crash by calling a libc function with a null pointer on a native, non-Python thread."""
     import resource  # Windows has none
 
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))

@@ -1,4 +1,4 @@
-"""The choice of cases: the tests of ``--quick``, and options by pairs."""
+"""Test the selection of test cases: the ``--quick`` subset, and pairwise combinations of options."""
 
 import itertools
 import math
@@ -20,19 +20,19 @@ def test_every_entry_of_the_quick_tests_exists():
         assert not function or f"\ndef {function}(" in path.read_text(encoding="utf-8"), entry
 
 
-def test_the_quick_tests_have_every_law():
+def test_quick_tests_cover_every_documented_invariant():
     section = (DOCS / "design.md").read_text(encoding="utf-8").partition("## Laws")[2]
     assert list(quick.LAWS) == [int(number) for number in re.findall(r"^(\d+)\. \*\*", section, re.MULTILINE)]
 
 
-def test_the_quick_tests_open_the_runs_of_every_format():
+def test_quick_tests_load_saved_runs_of_every_checkpoint_format():
     runs = write_runs.list_saved_runs("attach", "rounds", "pickle")
     sample = quick.sample_evenly(runs, quick.count_cases("foundation/state/test_run_formats.py::test_runs_continue"))
     assert {run.partition("/")[0] for run in sample} == {run.partition("/")[0] for run in runs}
 
 
 @pytest.mark.parametrize("sizes", [(2, 2, 2), (3, 2, 2, 2), (2, 7, 6, 2)], ids=str)
-def test_half_the_product_has_all_pairs(sizes):
+def test_pairwise_cover_has_all_pairs_in_at_most_half_the_combinations(sizes):
     rows = cover_pairs(sizes)
     assert len(rows) <= math.prod(sizes) / 2
     for a, b in itertools.combinations(range(len(sizes)), 2):

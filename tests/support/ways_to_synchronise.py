@@ -18,7 +18,7 @@ import ptcollect as pc
 
 
 class Plain:
-    """DDP as it is."""
+    """The baseline that synchronizes gradients with plain DDP, and defines the interface for the other methods."""
 
     def __init__(self, sync: pc.Pipeline) -> None:
         self.sync = sync
@@ -35,15 +35,15 @@ class Plain:
         own: Sequence[str] = (),
         **ddp: Any,
     ) -> nn.Module:
-        """What is called in place of `model`.
+        """Set up gradient synchronization for `model`, and return the module to call in its place.
 
         Args:
-            model: whose gradients are to be synchronised.
-            scale: by how much the loss is scaled.
-            limit: of the norm of the mean gradient.
+            model: the model whose gradients are synchronized.
+            scale: a function that returns the loss scale.
+            limit: the maximum norm of the mean gradient.
             group: the ranks that train.
-            state: what `saved` gave.
-            own: parameters that every rank has for itself.
+            state: a state that `saved` returned.
+            own: the names of rank-local parameters, which are not synchronized.
             **ddp: options that DDP needs for this loop.
         """
         self.model, self.scale, self.limit, self.group = model, scale, limit, group
@@ -57,25 +57,25 @@ class Plain:
         self.net = DistributedDataParallel(model, process_group=self.group, **ddp)
         return self.net
 
-    def scaled(self) -> float:
-        """By how much the loss of this step is."""
+    def read_loss_scale(self) -> float:
+        """Return the current loss scale, or 1.0 without one."""
         return 1.0 if self.scale is None else self.scale()
 
     def no_sync(self) -> Any:
-        """Around all backward passes of a step but the last."""
+        """Return the context manager that disables synchronization, for all backward passes of a step but the last."""
         return self.net.no_sync()
 
     def finish(self) -> None:
-        """Between the last backward pass and the optimizer."""
+        """Finalize the gradients between the last backward pass and the optimizer step, clipping them if requested."""
         if self.limit is not None:
-            nn.utils.clip_grad_norm_(self.model.parameters(), self.limit * self.scaled())
+            nn.utils.clip_grad_norm_(self.model.parameters(), self.limit * self.read_loss_scale())
 
     def saved(self) -> Any:
-        """For a checkpoint."""
+        """Return the synchronization state to store in a checkpoint; plain DDP has none."""
 
 
 class Hook(Plain):
-    """`as_ddp_hook`."""
+    """Synchronizes gradients with a DDP comm hook from `as_ddp_hook`."""
 
     def around(self, model: nn.Module, state: Any, ddp: dict[str, Any]) -> nn.Module:
         net = super().around(model, state, ddp)
@@ -90,12 +90,12 @@ class Hook(Plain):
         return self.handle.state_dict()
 
     def state(self) -> Any:
-        """As it is on this rank."""
+        """Return this rank's current pipeline state."""
         return self.handle.state
 
 
 class Overlap(Hook):
-    """`overlap`."""
+    """Synchronizes gradients during backward with `pc.overlap`, without DDP."""
 
     def around(self, model: nn.Module, state: Any, ddp: dict[str, Any]) -> nn.Module:
         shared = {name: p for name, p in model.named_parameters() if name not in self.own} if self.own else model
@@ -110,7 +110,7 @@ class Overlap(Hook):
 
 
 class Loop(Hook):
-    """`sync_grads`, and books of the mean gradient: what has not come out must be owed, and nothing else."""
+    """Synchronizes with `sync_grads`, and checks that the residuals equal the accumulated compression error."""
 
     due: Tensor | float = 0.0
     kept: Any = None
@@ -128,17 +128,17 @@ class Loop(Hook):
         params = {name.replace("_orig_mod.", ""): p for name, p in self.model.named_parameters()}
         given = flat(params, {name: p.grad for name, p in params.items()})
         self.kept = pc.sync_grads(self.pipeline, self.model, self.kept, group=self.group, loss_scale=self.scale)
-        came = flat(params, {name: p.grad for name, p in params.items()})
-        if self.limit is not None or not came.isfinite().all():
+        synced = flat(params, {name: p.grad for name, p in params.items()})
+        if self.limit is not None or not synced.isfinite().all():
             return
-        owed = flat(params, self.kept["error_feedback"]["residual"] if self.kept else {})
-        means = torch.stack([(given - came) / self.scaled(), owed])
+        residual = flat(params, self.kept["error_feedback"]["residual"] if self.kept else {})
+        means = torch.stack([(given - synced) / self.read_loss_scale(), residual])
         dist.all_reduce(means, group=self.group)
-        kept_back, owed = means / dist.get_world_size(self.group)
-        self.due += kept_back
-        if dist.get_rank() == 0:  # others may have come later
-            off = (self.due - owed).abs().max()
-            assert off <= 1e-6, f"off by {off}: due are {self.due}, and owed {owed}"
+        step_error, residual = means / dist.get_world_size(self.group)
+        self.due += step_error
+        if dist.get_rank() == 0:  # other ranks may have joined later
+            off = (self.due - residual).abs().max()
+            assert off <= 1e-6, f"off by {off}: due are {self.due}, and owed {residual}"
 
     def saved(self) -> Any:
         return pc.consolidate(self.pipeline, self.kept, self.group)
@@ -148,7 +148,7 @@ class Loop(Hook):
 
 
 def flat(params: dict[str, Tensor], leaves: dict[str, Tensor | None]) -> Tensor:
-    """In one vector; zeros where there is no leaf."""
+    """Concatenate `leaves` into one float64 vector in the order of `params`, with zeros for missing leaves."""
     filled = [
         torch.zeros_like(p) if leaves.get(name) is None else leaves[name].to(p.device) for name, p in params.items()
     ]
@@ -156,7 +156,7 @@ def flat(params: dict[str, Tensor], leaves: dict[str, Tensor | None]) -> Tensor:
 
 
 class FSDP(Hook):
-    """`sync_fsdp`: two replicas, each cut up over half of the ranks."""
+    """Synchronizes two FSDP2 replicas with `sync_fsdp`; each replica is sharded over half of the ranks."""
 
     def around(self, model: nn.Module, state: Any, ddp: dict[str, Any]) -> nn.Module:
         self.cut(model)
@@ -164,7 +164,7 @@ class FSDP(Hook):
         return model
 
     def cut(self, model: nn.Module) -> None:
-        """Shard every layer, and see to it that replicas are this library's business."""
+        """Apply `fully_shard` along the shard dim only, leaving the averaging between replicas to ptcollect."""
         device = next(model.parameters()).device.type
         mesh = init_device_mesh(device, (2, dist.get_world_size() // 2), mesh_dim_names=("replicate", "shard"))
         for part in (*model.children(), model):
@@ -176,7 +176,7 @@ class FSDP(Hook):
 
 
 class FSDPLoop(FSDP):
-    """`sync_grads` on a model of FSDP2."""
+    """Synchronizes the gradients of an FSDP2 model with `sync_grads`."""
 
     def around(self, model: nn.Module, state: Any, ddp: dict[str, Any]) -> nn.Module:
         self.cut(model)

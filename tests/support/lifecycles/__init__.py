@@ -1,4 +1,4 @@
-"""Random lives of a training run under `attach`, compared after every event with a reference that uses only torch.
+"""Randomized sequences of training events under `attach`, checked after each event against a torch-only reference.
 
 - `program`: what a run consists of. `strategies` draws programs.
 - `replica`: one rank's model and optimizers, and the events that need no other rank.

@@ -1,4 +1,4 @@
-"""Runs plans on real ranks, and compares what each rank observes with the predictions."""
+"""Runs planned training events on real ranks, and compares each rank's outcome with the reference's prediction."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ _SUBJECTS = {
 
 @dataclass
 class Observation:
-    """What one event did on one rank."""
+    """The weights, warnings and error that one rank observed after one training event."""
 
     replica: int
     weights: dict[str, np.ndarray]
@@ -77,7 +77,7 @@ def observe_runs(rank: int, n: int, runs: list[tuple[Setup, list[Event], bool]])
 
 
 def _observe_run(groups: Groups, setup: Setup, events: list[Event], ends_in_error: bool) -> list[Observation | None]:
-    """Return an observation per event; None while this rank has no replica."""
+    """Apply `events`, and return one observation per event, or None for events at which this rank has no replica."""
     subject, observations = _SUBJECTS.get(setup.wrapper, Subject)(setup, groups), []
     has_skips = any(event.name == "skip_step" for event in events)
     for number, event in enumerate(events, 1):
@@ -93,8 +93,10 @@ def _observe_run(groups: Groups, setup: Setup, events: list[Event], ends_in_erro
                     raise AssertionError(f"event {number} of {Program(setup, events[:number])}") from raised
                 kind = pc.TreeMismatchError if isinstance(raised, pc.TreeMismatchError) else type(raised)
                 error = kind.__name__, str(raised)
-        said = [(each.category, str(each.message)) for each in caught]
-        observations.append(subject.replica and Observation(subject.rank, subject.replica.read_weights(), said, error))
+        messages = [(each.category, str(each.message)) for each in caught]
+        observations.append(
+            subject.replica and Observation(subject.rank, subject.replica.read_weights(), messages, error)
+        )
     if ends_in_error:
         dist.barrier()  # a rank that still waits for its peer must not be released by the next program
     subject.close()
@@ -141,7 +143,10 @@ def _compare_weights(prediction: Prediction, observation: Observation) -> str:
 
 
 def _compare_copies(prediction: Prediction, observation: Observation, others: list[Observation]) -> str:
-    """A lossy codec has no reference. Ranks of one replica must be bitwise equal, and replicas after a round."""
+    """Describe a difference between weight copies that must be bitwise equal, or return an empty string.
+
+    A lossy codec has no reference. Ranks of one replica must always be equal, and all replicas after an outer step.
+    """
     first, second = prediction.weights
     are_replicas_equal = all(np.array_equal(first[name], second[name]) for name in first)
     for other in others:

@@ -1,4 +1,4 @@
-"""Subjects on four ranks: two replicas of a model that is split between two ranks."""
+"""Training runs under test on a 2 x 2 mesh: two replicas of a model that is split between two ranks."""
 
 from __future__ import annotations
 
@@ -75,7 +75,7 @@ class SlicedSubject(HybridSubject):
         return self.group
 
     def _write_checkpoint(self) -> bytes:
-        """Also check that the first rank of a node has the whole state."""
+        """Return the serialized checkpoint, after checking that the first rank of a node has the whole state."""
         file = super()._write_checkpoint()
         assert self.handle.list_sliced_parameters()
         whole = self.handle.read_whole_state()
@@ -85,7 +85,7 @@ class SlicedSubject(HybridSubject):
 
 
 class GPipeSubject(MeshSubject):
-    """One FSDP2 module per stage. The schedule reduces its gradients outside of backward."""
+    """A GPipe run with one FSDP2 module per stage, whose schedule reduces the gradients outside of backward."""
 
     def build_pipeline(self) -> pc.Pipeline:
         # Only a pipeline with state needs to know where a step ends; this one loses nothing.
@@ -125,7 +125,7 @@ class GPipeSubject(MeshSubject):
 
 
 class HybridGPipeSubject(GPipeSubject):
-    """Each stage's mesh has a replicate dim."""
+    """A GPipe run in which each stage uses HSDP, on a mesh with a replicate dim."""
 
     def select_mesh(self) -> DeviceMesh:
         return self.groups.stages["data", "shard"]

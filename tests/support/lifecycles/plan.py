@@ -1,4 +1,4 @@
-"""Selects the events of a program that have a defined outcome where they occur, and predicts that outcome."""
+"""Filters a random sequence of training events down to those with defined behavior, and predicts their outcomes."""
 
 from __future__ import annotations
 
@@ -150,12 +150,18 @@ def _can_skip(reference: Reference) -> bool:
 
 
 def _can_finish(reference: Reference) -> bool:
-    """Under a gradient pipeline, replicas drift apart if their optimizer states differ; `finish` is not for that."""
+    """Return whether `finish` is valid now: it needs a handle and, under a gradient pipeline, equal replicas.
+
+    Such replicas drift apart if their optimizer states differ, and `finish` is not meant to repair that.
+    """
     return reference.has_handle and (reference.has_rounds or _are_equal(reference.list_shared(frozen=True).values()))
 
 
 def _can_remove(reference: Reference) -> bool:
-    """Optimizer state that is still equal on all ranks may or may not get a warning."""
+    """Return whether removing the handle now has a predictable outcome.
+
+    After local steps, optimizer state that is still equal on all ranks may or may not cause a warning.
+    """
     states = reference.list_optimizer_states()
     return _can_finish(reference) and not (reference.has_rounds and states and _are_equal(states))
 

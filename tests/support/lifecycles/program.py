@@ -1,4 +1,4 @@
-"""A program: the setup of a training run and the events in its life."""
+"""Data types of a lifecycle test program: the setup of a training run and its sequence of events."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ OUTER_LR, OUTER_MOMENTUM = 0.7, 0.9
 
 @dataclass(frozen=True, repr=False)
 class Setup:
-    """Everything that a training script needs to build its objects."""
+    """The configuration of a training run: synchronization method, model wrapper, optimizer and related options."""
 
     method: str
     wrapper: str = "plain"
@@ -61,7 +61,7 @@ class Setup:
 
     @property
     def ignored(self) -> list[str]:
-        """DDP's ignore list."""
+        """The names of the parameters that DDP is told to ignore."""
         return ["head.bias"] if self.wrapper == "ddp_ignore" else []
 
     @property
@@ -75,7 +75,10 @@ _SETUP_FIELDS = {field.name for field in fields(Setup)}
 
 
 class Event:
-    """Options that are fields of `Setup` change the setup. The others go to the methods called `name`."""
+    """One event in a training run, such as a step, a save or a restart.
+
+    Options that are fields of `Setup` change the setup. The rest are passed to the methods called `name`.
+    """
 
     def __init__(self, name: str, **options: Any) -> None:
         self.name, self.options = name, options
@@ -94,7 +97,7 @@ STEP = Event("step")
 
 @dataclass(frozen=True)
 class Program:
-    """Its ``repr`` is code that can be added to the examples in the test."""
+    """A training setup and its events. The ``repr`` is code that can be pasted into the test's examples."""
 
     setup: Setup
     events: list[Event]

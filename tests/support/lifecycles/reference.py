@@ -1,4 +1,4 @@
-"""What `attach` must compute: all replicas in one process, without a process group and without ptcollect."""
+"""A reference implementation of `attach` that runs all replicas in one process, without a group or ptcollect."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ ROUNDS_SKIPPED = "every round meets NaN or Inf"
 
 @dataclass
 class Rounds:
-    """The state of a pipeline."""
+    """The reference's pipeline state: step counts, global weights and momenta."""
 
     counts: list[int]
     """The steps that each replica has counted."""
@@ -81,7 +81,7 @@ class Reference:
         self._history = [] if event.name in ("restart", "reattach") else [*self._history, event.name]
 
     def predict_last_warnings(self, event: Event) -> list[str]:
-        """Return the warnings of an event that then raises."""
+        """Return the warnings that a failing `event` is expected to issue before it raises."""
         self.warnings = []
         if event.name == "restart":
             self._give_warning(WEIGHTS_LOADED)
@@ -103,7 +103,10 @@ class Reference:
 
     @property
     def refuses_edits(self) -> bool:
-        """Whether a change of the weights now is documented to end the rollback of gradients, or to raise an error."""
+        """Whether editing the weights now is unsupported.
+
+        It is documented to raise an error, or to disable the state rollback after discarded gradients.
+        """
         if self.has_rounds:
             return 0 < len(self.rounds.started) < len(self.replicas)
         return self.is_attached and self.setup.has_state and self._has_discarded
@@ -115,7 +118,7 @@ class Reference:
         return {name: [own[name] for own in params] for name in names if name not in self.setup.ignored}
 
     def list_due_parameters(self, steps: int) -> list[str]:
-        """Return the parameters that have a round after `steps` steps."""
+        """Return the names of the parameters that are due for synchronization after `steps` steps."""
         names, every = list(self.list_shared()), self.setup.every
         if self.setup.method != "streaming_diloco":
             return names if steps % every == 0 else []
@@ -169,7 +172,10 @@ class Reference:
             _assign_value(shared[name], weight)
 
     def _count_steps(self, ranks: list[int]) -> None:
-        """A round runs when all replicas reach it in one step. Until then, the steps of the others do not count."""
+        """Count a step on `ranks`, and run the outer step if all replicas reach it together.
+
+        Until then, the steps of replicas that are already due for the outer step are not counted.
+        """
         counts = self.rounds.counts
         due = [rank for rank in ranks if self.has_rounds and self.list_due_parameters(counts[rank] + 1)]
         self.has_run_round = len(due) == len(counts)

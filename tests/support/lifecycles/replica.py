@@ -1,4 +1,4 @@
-"""One rank's model and optimizers, and the events that need no other rank. The reference and the subject share them."""
+"""One rank's model, optimizers and rank-local training events, shared by the reference and the run under test."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def shard_tensor(tensor: Tensor, like: Tensor) -> Tensor:
 
 
 class Replica:
-    """`wrap` shards or wraps the model, and returns the module to call."""
+    """One rank's model and optimizers. `wrap` shards or wraps the model, and returns the module to call."""
 
     def __init__(self, setup: Setup, rank: int, seed: int, wrap: Callable[[Model], nn.Module] = lambda x: x) -> None:
         self.setup, self.rank, self.seed = setup, rank, seed
@@ -127,7 +127,7 @@ class Replica:
         self.load_optimizers(state["optimizers"])
 
     def _draw_weights(self) -> dict[str, Tensor]:
-        """Return a state dict of other weights; only those on the ignore list differ between ranks."""
+        """Return a state dict of new random weights. Only parameters that DDP ignores differ between ranks."""
         state = dict(self.model.named_buffers())
         for name, param in self.model.named_parameters():
             # Seeded by name, because a pipeline stage has only some of the parameters.

@@ -17,7 +17,7 @@ from tests.support.lifecycles.program import Program
 
 
 class Summary:
-    """Counts what the programs that passed have covered."""
+    """Counts the events, expected warnings and expected errors that the passing test programs have covered."""
 
     def __init__(self) -> None:
         self.programs = 0
@@ -66,7 +66,10 @@ def check_random_programs(strategy: SearchStrategy[Program], count: int, seed: s
 
 
 def _check_alone(failures: dict[str, str], program: Program) -> None:
-    """`failures` remembers the outcomes, because many of the attempts to shrink lead to the same plan."""
+    """Run one program, and fail the test if it differs from the reference.
+
+    `failures` caches the outcomes, because many attempts to shrink lead to the same plan.
+    """
     plan = make_plan(program)
     key = repr(Program(plan.setup, plan.events))
     if key not in failures:

@@ -1,4 +1,4 @@
-"""Hypothesis strategies for programs.
+"""Hypothesis strategies that generate lifecycle test programs: a training setup and a sequence of events.
 
 A program is decoded from one string of bytes, a byte per choice, and a zero is the simplest choice. With a separate
 draw per choice, Hypothesis spends two thirds of its examples on small mutations of the previous one.
@@ -88,7 +88,7 @@ _RESIDUAL_EVENTS: list[Kind] = [
     (1, "swap_weights", {"by": ("load_state_dict", "copy_")}),
     (1, "prune", {"pruned": ("before_attach", "after_attach")}),
 ]
-# Skips in a row and skips that meet a round are rare among the other events.
+# Consecutive skipped steps, and skips that coincide with an outer step, are rare in the other event lists.
 _SKIP_EVENTS: list[Kind] = [
     *_MESH_EVENTS,
     (20, "skip_step", {"rank": (0, 1), "is_explicit": (False, False, True)}),

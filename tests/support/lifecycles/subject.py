@@ -26,7 +26,7 @@ from tests.support.lifecycles.replica import Model, Replica, shard_tensor
 
 
 class Groups:
-    """Process groups and meshes, which take longer to create than a program takes to run."""
+    """Process groups and meshes that test programs share, because creating them takes longer than running a program."""
 
     def __init__(self) -> None:
         self.pair = dist.new_group([0, 1]) if dist.get_world_size() == 3 else None
@@ -39,12 +39,12 @@ class Groups:
 
     @cached_property
     def grid(self) -> DeviceMesh:
-        """Two replicas of a model in two parts."""
+        """The 2 x 2 device mesh of two data-parallel replicas, each split between two ranks."""
         return self._make_mesh(data=2, model=2)
 
     @cached_property
     def stages(self) -> DeviceMesh:
-        """The ranks of `grid`, with a shard dim for HSDP."""
+        """A mesh over the same ranks as `grid`, with an extra shard dim of size 1 for HSDP."""
         return self._make_mesh(data=2, shard=1, model=2)
 
     @staticmethod
@@ -53,7 +53,10 @@ class Groups:
 
 
 class Subject:
-    """A rank beyond the number of replicas has no replica, and waits for a restart that includes it."""
+    """The training run under test on one rank, which applies events through the real `attach`.
+
+    A rank beyond the number of replicas has no replica, and waits for a restart that includes it.
+    """
 
     def __init__(self, setup: Setup, groups: Groups) -> None:
         self.setup, self.groups = setup, groups
@@ -155,7 +158,10 @@ class Subject:
         return file.getvalue()
 
     def _share_checkpoint(self, group: dist.ProcessGroup | None) -> bytes:
-        """Return the first rank's file. A gradient pipeline does not restore replicas, so each rank keeps its own."""
+        """Return the first rank's serialized checkpoint, or this rank's checkpoint under a gradient pipeline.
+
+        A gradient pipeline does not restore the replicas, so each rank needs its own file.
+        """
         files = [self._write_checkpoint() if self.replica else None]
         if self.setup.method != "gradients":
             dist.broadcast_object_list(files, group=group, group_src=0)
@@ -202,7 +208,7 @@ class Subject:
         self.replica.step_optimizers()
 
     def skip_step(self, rank: int, is_explicit: bool = False) -> None:
-        """The gradient of `rank` is NaN. Whoever gets NaN clears it, and steps without it if `is_explicit`."""
+        """Run a step with a NaN gradient on `rank`. Ranks that get NaN clear it, and step only if `is_explicit`."""
         self.replica.compute_gradients(1, math.nan if self.rank == rank else 1.0)
         has_nan = self.rank == rank or self.setup.method == "gradients"
         if has_nan:
