@@ -1,4 +1,4 @@
-"""Topologies against graphs from networkx, published numbers, and products of matrices; their schedules for every n."""
+"""Test the gossip topologies against networkx graphs, published values and matrix products, at many world sizes."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ import ptcollect as pc
 from tests.support.gossip_table import NAMES
 
 ONE_WAY = {"exponential", "one_peer_exponential"}
-"""Directed: a rank may send to one and hear from another."""
+"""Directed topologies, in which a rank may send to one peer and receive from another."""
 GIVEN = pc.topologies.graph, pc.topologies.digraph, pc.topologies.matrix
 every_name = pytest.mark.parametrize("name", NAMES)
 
@@ -40,7 +40,7 @@ def product(topology: str | pc.topologies.Topology, n: int, count: int) -> Tenso
 
 
 @every_name
-def test_what_is_sent_is_received_and_weights_are_doubly_stochastic_for_every_n(name: str):
+def test_sends_match_receives_and_weights_are_doubly_stochastic(name: str):
     topology = pc.topologies.by_name(name)
     for n in range(1, 34):
         for step in steps(topology, n):
@@ -58,7 +58,7 @@ def test_what_is_sent_is_received_and_weights_are_doubly_stochastic_for_every_n(
 
 
 @every_name
-def test_a_step_repeats_after_the_period(name: str):
+def test_mixing_matrix_repeats_after_the_period(name: str):
     topology = pc.topologies.by_name(name)
     for n in (2, 5, 8, 12):
         period = topology.period(n)
@@ -80,7 +80,7 @@ def test_a_step_repeats_after_the_period(name: str):
     ],
 )
 @pytest.mark.parametrize("n", [7, 12, 16])
-def test_a_graph_is_the_one_of_that_name(name, known, n):
+def test_named_topology_is_isomorphic_to_the_networkx_graph(name, known, n):
     n = 8 if name == "hypercube" and n != 16 else n  # networkx has powers of two only
     graph = known(n)
     graph.remove_edges_from(list(nx.selfloop_edges(graph)))
@@ -98,7 +98,7 @@ def test_a_hypercube_that_is_not_full_stays_connected():
         assert pc.spectral_gap("hypercube", n) > 0.04
 
 
-def test_bipartite_meets_the_other_side_only():
+def test_bipartite_connects_only_even_with_odd_ranks():
     for n in range(2, 20):
         met = set()
         for step in range(12):
@@ -109,7 +109,7 @@ def test_bipartite_meets_the_other_side_only():
         assert nx.is_connected(nx.Graph(met))
 
 
-def test_random_matchings_are_perfect_fair_and_their_own():
+def test_random_matchings_are_maximal_uniform_and_leave_the_global_rng_unchanged():
     before = random.getstate(), torch.get_rng_state().clone()
     seen = {}
     for step in range(300):
@@ -129,7 +129,7 @@ def test_random_matchings_are_perfect_fair_and_their_own():
 
 
 @every_name
-def test_one_ranks_peers_among_4096_need_no_matrix(name: str):
+def test_neighbor_lookup_among_4096_ranks_does_not_build_the_full_matrix(name: str):
     tracemalloc.start()
     neighbours = pc.topologies.by_name(name).neighbours(4096, 3, rank=1234)
     _, peak = tracemalloc.get_traced_memory()
@@ -158,12 +158,12 @@ def test_one_ranks_peers_among_4096_need_no_matrix(name: str):
         ("base_k", 7, 1.0),
     ],
 )
-def test_spectral_gaps(name, n, gap):
+def test_spectral_gaps_match_known_values(name, n, gap):
     assert round(pc.spectral_gap(name, n), 6) == gap
 
 
 @pytest.mark.parametrize("n", [4, 5, 6])
-def test_the_gap_of_random_matchings_is_that_of_their_mean(n):
+def test_spectral_gap_of_random_matching_follows_from_the_expected_matrix(n):
     # The mean over all maximal matchings, listed: W is a projection, so W^T W = W.
     total, count = torch.zeros(n, n, dtype=torch.float64), 0
     for order in itertools.permutations(range(n)):
@@ -185,7 +185,7 @@ def test_one_peer_exponential_is_exact_for_powers_of_two_only():
 
 
 @pytest.mark.parametrize("k", [1, 2, 3, 4, 7])
-def test_base_k_is_exact_for_every_n_in_as_many_steps_as_its_paper_states(k):
+def test_base_k_averages_exactly_within_the_published_number_of_steps(k):
     topology = pc.topologies.base_k(k)
     for n in range(2, 33):
         length = topology.period(n)
@@ -207,12 +207,12 @@ def test_base_k_is_exact_for_every_n_in_as_many_steps_as_its_paper_states(k):
         (4, {25: 2}),
     ],
 )
-def test_base_k_lengths_by_hand(k, lengths):
+def test_base_k_periods_match_known_values(k, lengths):
     assert {n: pc.topologies.base_k(k).period(n) for n in lengths} == lengths
 
 
 @every_name
-def test_steps_to_consensus_by_multiplying_on(name: str):
+def test_rounds_to_consensus_matches_repeated_matrix_multiplication(name: str):
     for n in (1, 2, 6, 9):
         for tol in (0.5, 1e-2, 1e-6):
             left, count = torch.eye(n, dtype=torch.float64), 0
@@ -221,7 +221,7 @@ def test_steps_to_consensus_by_multiplying_on(name: str):
             assert pc.rounds_to_consensus(name, n, tol) == count, (n, tol)
 
 
-def test_steps_to_consensus_refuses_what_never_comes():
+def test_rounds_to_consensus_raises_if_the_tolerance_is_unreachable():
     apart = pc.topologies.matrix([[0, 1], [1, 0]])
     assert pc.spectral_gap(apart, 2) == 0
     with pytest.raises(ValueError, match=r"does not come to 0\.1"):
@@ -238,7 +238,7 @@ THIRD = [[1 / 2, 1 / 2, 0], [1 / 2, 1 / 4, 1 / 4], [0, 1 / 4, 3 / 4]]
 @pytest.mark.parametrize(
     "given", [THIRD, tuple(map(tuple, THIRD)), torch.tensor(THIRD)], ids=["lists", "tuples", "tensor"]
 )
-def test_any_mixing_matrix(given):
+def test_mixing_matrix_may_be_given_as_lists_tuples_or_a_tensor(given):
     assert torch.equal(pc.mixing_matrix(given, 3), torch.tensor(THIRD, dtype=torch.float64))
     topology = pc.topologies.read(given)
     assert hash(topology) == hash(pc.topologies.matrix(THIRD))
@@ -257,14 +257,14 @@ def test_any_mixing_matrix(given):
         ([[1.0, 0.0], [0.5, 0.5]], "rank 1 is never heard of by rank 0"),
     ],
 )
-def test_wrong_matrices_are_refused_with_the_row_named(rows, message):
+def test_invalid_mixing_matrix_raises_and_names_the_row_or_rank(rows, message):
     with pytest.raises(ValueError, match=re.escape(message)):
         pc.topologies.matrix(rows)
     with pytest.raises(ValueError, match=re.escape(message)):
         pc.gossip_avg(rows)
 
 
-def test_networkx_graphs():
+def test_networkx_graphs_convert_to_the_expected_mixing_matrices():
     star = nx.star_graph(4)
     expected = torch.tensor(
         [[1 / 5] * 5, *([1 / 5, *(4 / 5 * (i == j) for j in range(4))] for i in range(4))], dtype=torch.float64
@@ -290,12 +290,12 @@ def test_networkx_graphs():
         (lambda: [*nx.path_graph(3).edges, (2, 2)], "row 0 has 2 weights, expected 3"),
     ],
 )
-def test_wrong_graphs_are_refused_with_the_node_named(make, message):
+def test_invalid_graph_raises_and_names_the_node(make, message):
     with pytest.raises(ValueError, match=re.escape(message)):
         pc.mixing_matrix(make(), 3)
 
 
-def test_a_node_without_an_edge_is_named():
+def test_isolated_graph_node_raises():
     graph = nx.Graph([(0, 1)])
     graph.add_node(2)
     with pytest.raises(ValueError, match="node 2 has no edge"):
@@ -318,7 +318,7 @@ def test_a_node_without_an_edge_is_named():
     ],
     ids=repr,
 )
-def test_topologies_are_values_that_print_as_code(topology, text):
+def test_topologies_round_trip_through_repr_and_pickle(topology, text):
     assert repr(topology) == text
     assert eval(text, vars(pc.topologies)) == topology
     topology.neighbours(len(topology.rows) if isinstance(topology, GIVEN) else 6, 0, 0)
@@ -348,7 +348,7 @@ def test_stages_print_topologies_as_they_are_written():
         (lambda: pc.topologies.graph([(0, -1)]), ValueError, "got (0, -1)"),
     ],
 )
-def test_what_is_no_topology(call, error, message):
+def test_invalid_topology_arguments_raise(call, error, message):
     with pytest.raises(error, match=re.escape(message)):
         call()
 
@@ -356,7 +356,7 @@ def test_what_is_no_topology(call, error, message):
 # Pictures -----------------------------------------------------------------------------------------------------------
 
 
-def test_pictures_show_steps_and_weights(tmp_path):
+def test_draw_topology_shows_steps_and_weights(tmp_path):
     picture = imread(pc.draw_topology("ring", 5, tmp_path / "ring.png"))
     assert picture.shape[0] > 600
     svg = pc.draw_topology("base_k", 6, tmp_path / "base_k.svg").read_text()
