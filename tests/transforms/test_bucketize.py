@@ -1,4 +1,4 @@
-"""`bucketize`: which leaves share a bucket, and what other stages see of it."""
+"""Test `bucketize`: which leaves share a bucket, and that other stages still see individual leaves."""
 
 from typing import Any
 
@@ -42,12 +42,12 @@ def test_every_leaf_is_in_exactly_one_bucket(sizes, cap, expected):
 
 
 @pytest.mark.parametrize(("order", "expected"), [("forward", [0, 1]), ("reverse", [1, 0])])
-def test_the_order_decides_which_leaf_is_first(order, expected):
+def test_order_option_sets_the_leaf_order_within_a_bucket(order, expected):
     buckets, _ = pc.bucketize(order=order).pack({"a": torch.zeros(1), "b": torch.ones(1)})
     assert buckets["bucket0"].tolist() == expected
 
 
-def test_a_long_module_begins_and_ends_with_a_small_device_bucket():
+def test_first_and_last_device_buckets_of_a_deep_model_are_small():
     buckets, streamed = pc.bucketize("16KiB", device_cap="16KiB"), frozenset({(None, "cpu")})
     tree = {f"layers.{index}": torch.zeros(256) for index in range(40)}
     plan = buckets.plan(tree, None, streamed)
@@ -72,7 +72,7 @@ def test_law_8_buckets_send_the_same_bytes_in_fewer_messages():
         assert bucketed.rounds == [6 * buckets] * 4
 
 
-def test_what_follows_a_bucketized_reducer_sees_the_whole_tree():
+def test_stage_after_a_bucketized_reducer_sees_the_whole_tree():
     seen = []
 
     def look(tree: Any) -> Any:
@@ -99,7 +99,7 @@ def test_what_follows_a_bucketized_reducer_sees_the_whole_tree():
     ],
     ids=repr,
 )
-def test_stages_inside_bucketize_see_leaves_and_only_messages_are_fewer(stages):
+def test_bucketize_around_other_stages_keeps_results_and_sends_fewer_messages(stages):
     torch.manual_seed(1)
     inputs = [
         {f"{i}": torch.randn(5 + i, 3, generator=torch.manual_seed(10 * rank + i)) for i in range(8)}

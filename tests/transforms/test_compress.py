@@ -1,4 +1,4 @@
-"""`compress`: what a reducer sends under a codec. The codecs themselves are tested in tests/codecs."""
+"""Test the messages that a reducer sends under `compress`. The codecs themselves are tested in tests/codecs."""
 
 from dataclasses import dataclass
 
@@ -16,7 +16,7 @@ def test_law_8_one_element_of_bf16_is_two_bytes():
     assert simulated(pc.all_gather_avg(), "bf16", 1, 2, torch.float32).bytes == [2, 2]
 
 
-def test_a_users_codec_travels_packed():
+def test_custom_codec_payloads_are_sent_in_encoded_form():
     inputs = [torch.tensor([1.0, 2.1, -3.0]), torch.tensor([2.0, 2.1, 1.0])]
     run = pc.simulate(pc.chain(pc.compress(quarters()), pc.all_to_all_avg()), inputs)
     assert run.trees[0].tolist() == run.trees[1].tolist() == [1.5, 2.0, -1.0]
@@ -38,7 +38,7 @@ class not_bytes(quarters):
         return x
 
 
-def test_a_codec_that_breaks_its_promise_is_named():
+def test_codec_output_of_the_wrong_size_or_dtype_raises():
     for codec, parts in ((too_long(), ["too_long()", "'a'", "promises"]), (not_bytes(), ["not_bytes()", "float32"])):
         with pytest.raises(pc.PipelineError, match=all_of(*parts)):
             pc.simulate(pc.chain(pc.compress(codec), pc.all_gather_avg()), [{"a": torch.ones(3)}] * 2)

@@ -1,4 +1,4 @@
-"""`compress(schedule)`: each step equals that of its fixed codec, or an error names `piecewise`."""
+"""Test `compress(schedule)`: each step matches its fixed codec, and unsupported uses suggest `piecewise`."""
 
 import pickle
 
@@ -45,7 +45,7 @@ def stack(trees):
     ],
     ids=repr,
 )
-def test_each_step_equals_that_of_its_codec(front, reducer, options):
+def test_each_scheduled_step_matches_the_corresponding_fixed_codec(front, reducer, options):
     pipeline, states = pc.chain(*front, SCHEDULED, reducer), None
     for step, codec in enumerate(CODECS):
         fixed = pc.chain(*front, pc.compress(codec), reducer)
@@ -56,7 +56,7 @@ def test_each_step_equals_that_of_its_codec(front, reducer, options):
         assert run.bytes == expected.bytes
 
 
-def test_the_residual_is_conserved_across_changes():
+def test_the_residual_is_conserved_across_codec_changes():
     pipeline, states, missing = pc.chain(FEEDBACK, BUCKETS, SCHEDULED, MEAN), None, 0
     for step in range(len(CODECS)):
         run = pc.simulate(pipeline, draw(step), states)
@@ -73,7 +73,7 @@ def test_vmap_and_plan_follow_the_schedule(step):
     assert pc.plan(pipeline, draw(0)[0], world=4, link=pc.Link("1gbit"), step=step).bytes == run.bytes
 
 
-def test_inside_diloco_it_counts_rounds_and_keeps_the_state_whole():
+def test_schedule_inside_diloco_counts_outer_steps_and_disables_state_sharding():
     pipeline = pc.chain(pc.diloco(2), SCHEDULED, MEAN)
     states = [pipeline.init(draw(0)[0]) | {"step": 3}] * 4
     fixed = pc.chain(pc.diloco(2), pc.compress(CODECS[1]), MEAN)
@@ -102,7 +102,7 @@ def test_ddp_and_hsdp_follow_the_schedule(rank, n):
 
 
 @on_ranks(2)
-def test_between_shards_the_error_names_piecewise(rank, n):
+def test_codec_schedule_under_fsdp_raises_and_suggests_piecewise(rank, n):
     model = fully_shard(nn.Linear(1, 2), mesh=init_device_mesh("cpu", (n,)))
     with pytest.raises(pc.PipelineError, match="piecewise") as caught:
         pc.attach(pc.chain(SCHEDULED, MEAN), model)
@@ -112,7 +112,7 @@ def test_between_shards_the_error_names_piecewise(rank, n):
     handle.remove()
 
 
-def test_it_is_a_value():
+def test_scheduled_compress_supports_repr_equality_and_pickle():
     assert repr(SCHEDULED) == "compress(schedule)"
     assert pickle.loads(pickle.dumps(SCHEDULED)) == SCHEDULED != pc.compress(draw)
 
@@ -128,6 +128,6 @@ def test_it_is_a_value():
         (lambda: pc.compress(type("mine", (pc.Codec,), {"__module__": __name__})), r"call it: mine\(\)"),
     ],
 )
-def test_mistakes_are_rejected(build, message):
+def test_invalid_codec_schedules_raise(build, message):
     with pytest.raises(pc.PipelineError, match=message):
         pc.simulate(build(), draw(0))

@@ -1,4 +1,4 @@
-"""`deliver` reports what arrived, with any reducer, codec and buckets."""
+"""Test that `deliver` returns each rank's contribution after compression, with any reducer, codec and buckets."""
 
 from dataclasses import dataclass
 from typing import ClassVar
@@ -37,7 +37,7 @@ def split_rows(batch):
 
 
 def run_both_ways(sync, batch, axes=None):
-    """Return the results and the delivered parts of all ranks, from `simulate` and from `vmap`."""
+    """Yield all ranks' results and compressed contributions, first from `simulate` and then from `vmap`."""
     run = pc.simulate(sync, split_rows(batch), axes=axes)
     sent = [state["keep_delivered"]["sent"] for state in run.states]
     yield [{path: torch.stack([tree[path] for tree in trees]) for path in batch} for trees in (run.trees, sent)]
@@ -58,7 +58,7 @@ INNER = [
 
 
 @pytest.mark.parametrize("inner", INNER, ids=repr)
-def test_the_result_is_the_mean_of_the_delivered_parts(inner):
+def test_result_is_the_mean_of_the_compressed_contributions(inner):
     batch, axes = draw_batch(), {"node": 2, "local": 2} if "shard" in repr(inner) else None
     plain = pc.simulate(inner, split_rows(batch), axes=axes).trees[0]
     for result, sent in run_both_ways(keep_delivered()(inner), batch, axes):
@@ -69,32 +69,32 @@ def test_the_result_is_the_mean_of_the_delivered_parts(inner):
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 @pytest.mark.parametrize("reducer", [pc.all_gather_avg(), pc.gossip_avg("ring"), pc.median_avg(), pc.capped_avg()])
-def test_one_encoding_delivers_what_it_decodes_to(reducer, dtype):
+def test_deliver_returns_the_decoded_input_if_the_reducer_encodes_once(reducer, dtype):
     batch = {"weight": draw_batch(dtype)["weight"].flatten(1)}
     x = batch["weight"]
     for _, sent in run_both_ways(pc.chain(TOPK, keep_delivered(), reducer), batch):  # the codec is outside
-        kept = sent["weight"] != 0
-        assert kept.sum(1).tolist() == [48] * RANKS
-        assert torch.equal(sent["weight"], x * kept)
-        assert (x.abs().masked_fill(~kept, torch.inf).amin(1) >= (x * ~kept).abs().amax(1)).all()
+        mask = sent["weight"] != 0
+        assert mask.sum(1).tolist() == [48] * RANKS
+        assert torch.equal(sent["weight"], x * mask)
+        assert (x.abs().masked_fill(~mask, torch.inf).amin(1) >= (x * ~mask).abs().amax(1)).all()
 
 
 @pytest.mark.parametrize("reducer", [pc.ring_reduce(), pc.all_reduce(), pc.broadcast()])
-def test_without_a_codec_everything_is_delivered(reducer):
+def test_deliver_returns_the_input_unchanged_without_a_codec(reducer):
     batch = draw_batch() | {"count": torch.arange(RANKS)}
     for _, sent in run_both_ways(pc.chain(keep_delivered(), reducer), batch):
         torch.testing.assert_close(sent, batch, rtol=0, atol=0)
 
 
 @on_ranks(RANKS)
-def test_real_ranks_have_the_bits_of_the_simulation(rank, n):
+def test_deliver_on_real_ranks_matches_the_simulator_bitwise(rank, n):
     sync, trees = pc.chain(keep_delivered(), BUCKETS, pc.compress("int8"), pc.ring_reduce()), split_rows(draw_batch())
     _, state = sync.update(trees[rank], sync.init(trees[rank]), donate=False)
     expected = pc.simulate(sync, trees).states[rank]
     torch.testing.assert_close(state["keep_delivered"], expected["keep_delivered"], rtol=0, atol=0)
 
 
-def test_the_delivered_part_has_the_derivative_of_its_input():
+def test_deliver_has_a_straight_through_gradient():
     sync, x = pc.chain(keep_delivered(), INT4, pc.ring_reduce()), draw_batch()["bias"]
 
     def compute_loss(x):
@@ -113,6 +113,6 @@ def test_the_delivered_part_has_the_derivative_of_its_input():
         (pc.chain(INT4, pc.ring_reduce(), pc.ring_reduce()), "two reducers in a row"),
     ],
 )
-def test_what_cannot_be_reported_is_refused(inner, message):
+def test_deliver_rejects_unsupported_inner_pipelines(inner, message):
     with pytest.raises(pc.PipelineError, match=message):
         pc.simulate(keep_delivered()(inner), split_rows(draw_batch()))

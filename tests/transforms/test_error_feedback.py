@@ -1,4 +1,4 @@
-"""`error_feedback`: what it is for, what it refuses, and what its state is."""
+"""Test `error_feedback`: convergence, residual arithmetic, state layout and invalid compositions."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ C = pc.codecs
 FEEDBACK = pc.error_feedback()
 
 
-# What it is for -----------------------------------------------------------------------------------------------------
+# Convergence --------------------------------------------------------------------------------------------------------
 
 
 def value(x: torch.Tensor) -> float:
-    """Karimireddy et al. 2019, counterexample 2: no multiple of the sign of its gradient ever changes x1 + x2."""
+    """Return the loss of Karimireddy et al. 2019, counterexample 2, on which signSGD never changes x1 + x2."""
     return 0.5 * abs(float(x[0] + x[1])) + abs(float(x[0] - x[1]))
 
 
@@ -33,7 +33,7 @@ def subgradient(x: torch.Tensor) -> torch.Tensor:
 
 
 def descent(sync: pc.Pipeline, steps: int = 220) -> list[float]:
-    """Values along the way from (1, 1.5), on two ranks with the same gradient, with falling steps."""
+    """Run subgradient descent from (1, 1.5) on two equal ranks with a decaying step size, and return the losses."""
     x, states, values = torch.tensor([1.0, 1.5], dtype=torch.float64), None, []
     for step in range(steps):
         run = pc.simulate(sync, [subgradient(x)] * 2, states)
@@ -43,15 +43,15 @@ def descent(sync: pc.Pipeline, steps: int = 220) -> list[float]:
     return values
 
 
-def test_signs_stall_where_signs_with_error_feedback_arrive():
-    # Only where both numbers travel in one block do they lose their proportion.
+def test_sign_compression_converges_only_with_error_feedback():
+    # The two elements lose their ratio only if they are sent in the same block.
     plain = descent(pc.chain(pc.compress("sign"), pc.all_gather_avg()))
     assert min(plain) >= 1.25 - 1e-5  # scales are float32
     assert plain[-1] == pytest.approx(1.25, abs=1e-2)
     assert descent(pc.chain(FEEDBACK, pc.compress("sign"), pc.ring_reduce()))[-1] < 1e-2
 
 
-def test_small_gradients_get_through_in_the_end():
+def test_gradients_below_the_quantization_step_are_eventually_applied():
     # Beside 1.0 an int4 step is 1/7: 0.05 never arrives without error feedback, and on average arrives whole with it.
     grads = [torch.tensor([1.0, 0.05])] * 2
     plain = pc.chain(pc.compress("int4"), pc.all_gather_avg())
@@ -63,11 +63,11 @@ def test_small_gradients_get_through_in_the_end():
     assert total == pytest.approx(5.0, abs=2 / 7)
 
 
-# Its arithmetic, by hand --------------------------------------------------------------------------------------------
+# Residual arithmetic on worked examples -----------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("spike", [1e4, 1e30])
-def test_a_gradient_that_blew_up_costs_one_step_where_it_is_clipped_first(spike):
+def test_clipping_before_error_feedback_limits_a_gradient_spike_to_one_step(spike):
     random = torch.Generator().manual_seed(0)
     sync = pc.chain(pc.clip_by_global_norm(1.0), FEEDBACK, pc.compress("int8"), pc.ring_reduce())
     states = None
@@ -85,25 +85,25 @@ def test_the_residual_is_added_to_the_next_gradient():
     sync = pc.chain(FEEDBACK, pc.compress(C.topk(0.5)), pc.all_gather_avg())
     first = pc.simulate(sync, [torch.tensor([3.0, 2.0]), torch.tensor([1.0, -4.0])])
     assert first.trees[0].tolist() == [1.5, -2.0]
-    owed = [state["error_feedback"]["residual"]["<tensor>"].tolist() for state in first.states]
-    assert owed == [[0.0, 2.0], [1.0, 0.0]]
+    residuals = [state["error_feedback"]["residual"]["<tensor>"].tolist() for state in first.states]
+    assert residuals == [[0.0, 2.0], [1.0, 0.0]]
     second = pc.simulate(sync, [torch.tensor([3.0, 2.0]), torch.tensor([1.0, 1.0])], first.states)
     assert second.trees[0].tolist() == [1.0, 2.0]  # [0, 4] of rank 0, [2, 0] of rank 1
-    owed = [state["error_feedback"]["residual"]["<tensor>"].tolist() for state in second.states]
-    assert owed == [[3.0, 0.0], [0.0, 1.0]]
+    residuals = [state["error_feedback"]["residual"]["<tensor>"].tolist() for state in second.states]
+    assert residuals == [[3.0, 0.0], [0.0, 1.0]]
 
 
-def test_what_the_result_loses_is_booked_by_its_owner_times_the_ranks():
+def test_chunk_owner_records_the_result_rounding_error_times_the_world_size():
     # Rank 0 owns element 0, rank 1 element 1; bf16 keeps 8 bits, and the means need 9.
     sync = pc.chain(FEEDBACK, pc.compress("bf16"), pc.all_to_all_avg())
     run = pc.simulate(sync, [torch.tensor([256.0, 3.0]), torch.tensor([258.0, 512.0])])
     assert run.trees[0].tolist() == [256.0, 258.0]  # 257 and 257.5; 257 lies in the middle, 256 is even
-    owed = [state["error_feedback"]["residual"]["<tensor>"].tolist() for state in run.states]
-    assert owed == [[2.0, 0.0], [0.0, -1.0]]
+    residuals = [state["error_feedback"]["residual"]["<tensor>"].tolist() for state in run.states]
+    assert residuals == [[2.0, 0.0], [0.0, -1.0]]
 
 
-def test_narrow_leaves_keep_what_their_dtype_cannot_hold():
-    # 1/3 of 1.0 and two zeros: bf16 has no 1/3, every rank books its share of the difference.
+def test_bf16_result_rounding_error_is_kept_in_a_float32_residual():
+    # The mean is 1/3, which bf16 cannot represent; every rank adds its share of the error to its residual.
     grads = [{"w": torch.tensor([each], dtype=torch.bfloat16)} for each in (1.0, 0.0, 0.0)]
     sync = pc.chain(FEEDBACK, pc.compress(C.topk(1.0)), pc.all_gather_avg())
     states, total = None, 0.0
@@ -112,9 +112,9 @@ def test_narrow_leaves_keep_what_their_dtype_cannot_hold():
         states = run.states
         assert run.trees[0]["w"].dtype == torch.bfloat16
         total += 3 * float(run.trees[0]["w"])
-        owed = [state["error_feedback"]["residual"]["w"] for state in states]
-        assert all(leaf.dtype == torch.float32 for leaf in owed)
-        assert total + sum(map(float, owed)) == pytest.approx(step, abs=1e-5)
+        residuals = [state["error_feedback"]["residual"]["w"] for state in states]
+        assert all(leaf.dtype == torch.float32 for leaf in residuals)
+        assert total + sum(map(float, residuals)) == pytest.approx(step, abs=1e-5)
         assert total == pytest.approx(step, abs=3 / 256)
 
 
@@ -133,7 +133,7 @@ def test_narrow_leaves_keep_what_their_dtype_cannot_hold():
     ],
     ids=lambda value: f"{value.dtype}{tuple(value.shape)}" if isinstance(value, torch.Tensor) else "",
 )
-def test_what_the_state_holds(leaf, kept):
+def test_residual_has_the_leaf_shape_and_at_least_float32_precision(leaf, kept):
     sync = pc.chain(FEEDBACK, pc.compress("int8"), pc.ring_reduce())
     state = sync.init({"w": leaf, "v": torch.ones(1)})
     for each in (state, *pc.simulate(sync, [{"w": leaf, "v": torch.ones(1)}] * 2, [state] * 2).states):
@@ -146,17 +146,17 @@ def test_what_the_state_holds(leaf, kept):
 
 
 @pytest.mark.parametrize("stages", [(), (pc.bucketize(),), (pc.bucketize(4),)], ids=repr)
-def test_residuals_have_storage_of_their_own(stages):
+def test_residuals_share_no_storage_with_buckets_inputs_or_results(stages):
     # A checkpoint of one residual must not hold a whole bucket, nor must two share memory with it or with the result.
     grads = [{"a": torch.randn(40, 3), "b": torch.randn(7), "c": torch.randn(3, 40).t()} for _ in range(2)]
     run = pc.simulate(pc.chain(FEEDBACK, *stages, pc.compress("int8"), pc.ring_reduce()), grads)
     for tree, result, state in zip(grads, run.trees, run.states, strict=True):
         residual = state["error_feedback"]["residual"]
         assert all(leaf.untyped_storage().nbytes() == leaf.nbytes for leaf in residual.values())
-        kept = {leaf.untyped_storage().data_ptr() for leaf in residual.values()}
-        others = {leaf.untyped_storage().data_ptr() for leaf in (*result.values(), *tree.values())}
-        assert len(kept) == 3
-        assert not kept & others
+        residual_addresses = {leaf.untyped_storage().data_ptr() for leaf in residual.values()}
+        other_addresses = {leaf.untyped_storage().data_ptr() for leaf in (*result.values(), *tree.values())}
+        assert len(residual_addresses) == 3
+        assert not residual_addresses & other_addresses
 
 
 def test_a_missing_leaf_keeps_its_residual():
@@ -169,24 +169,24 @@ def test_a_missing_leaf_keeps_its_residual():
         was, now = (state["error_feedback"]["residual"]["a"] for state in (old, new))
         assert was.any()
         assert torch.equal(was, now)
-    # Missing on one rank only, as zeros: there the residual alone travels.
+    # If the leaf is missing on one rank only and counts as zeros, that rank sends just its residual.
     some = pc.simulate(sync, [full[0], {"a": None, "b": full[1]["b"]}], before, missing="zeros")
-    owed = [state["error_feedback"]["residual"]["a"].double() for state in (*before, *some.states)]
-    put_in = owed[0] + owed[1] + full[0]["a"].double()
-    assert torch.allclose(2 * some.trees[0]["a"].double() + owed[2] + owed[3], put_in, atol=1e-6)
+    residuals = [state["error_feedback"]["residual"]["a"].double() for state in (*before, *some.states)]
+    input_sum = residuals[0] + residuals[1] + full[0]["a"].double()
+    assert torch.allclose(2 * some.trees[0]["a"].double() + residuals[2] + residuals[3], input_sum, atol=1e-6)
 
 
-def test_weights_scale_what_goes_in():
+def test_error_feedback_conserves_rank_weighted_gradients():
     sync = pc.chain(FEEDBACK, pc.compress("int4"), pc.ring_reduce())
     grads = [torch.tensor([1.0, 0.3]), torch.tensor([0.2, -1.0]), torch.tensor([0.5, 0.45])]
     weights = [1.0, 3.0, 4.0]
     run = pc.simulate(sync, grads, weights=weights)
-    put_in = sum(3 * w / 8 * g.double() for w, g in zip(weights, grads, strict=True))
-    owed = sum(state["error_feedback"]["residual"]["<tensor>"].double() for state in run.states)
-    assert torch.allclose(3 * run.trees[0].double() + owed, put_in, atol=1e-6)
+    input_sum = sum(3 * w / 8 * g.double() for w, g in zip(weights, grads, strict=True))
+    residual_sum = sum(state["error_feedback"]["residual"]["<tensor>"].double() for state in run.states)
+    assert torch.allclose(3 * run.trees[0].double() + residual_sum, input_sum, atol=1e-6)
 
 
-def test_one_rank_owes_nothing():
+def test_residual_is_zero_at_world_size_one():
     sync = pc.chain(FEEDBACK, pc.compress("sign"), pc.ring_reduce())
     run = pc.simulate(sync, [{"w": torch.tensor([1.0, 2.0])}])
     assert run.trees[0]["w"].tolist() == [1.0, 2.0]
@@ -194,7 +194,7 @@ def test_one_rank_owes_nothing():
     assert not run.states[0]["error_feedback"]["residual"]["w"].any()
 
 
-def test_inputs_and_states_are_left_alone():
+def test_error_feedback_does_not_mutate_inputs_or_states():
     sync = pc.chain(FEEDBACK, pc.bucketize(), pc.compress("int4"), pc.ring_reduce())
     trees = [{"w": torch.randn(7, generator=torch.Generator().manual_seed(r))} for r in range(2)]
     states = pc.simulate(sync, trees).states
@@ -205,14 +205,14 @@ def test_inputs_and_states_are_left_alone():
     assert after[0]["step"] == 2
 
 
-# What it refuses ----------------------------------------------------------------------------------------------------
+# Invalid usage ------------------------------------------------------------------------------------------------------
 
 INT8 = pc.compress("int8")
 
 
 @dataclass(frozen=True, repr=False)
 class doubled(pc.Transform):
-    """Somebody's transform: what is lost inside it is in units twice as large as its input."""
+    """A custom transform that doubles the inner pipeline's input, so inner compression errors have the wrong scale."""
 
     async def update(self, inner, tree, state, comm):
         out, after = await inner.apply({path: 2 * leaf for path, leaf in tree.items()}, state["inner"], comm)
@@ -261,12 +261,12 @@ class doubled(pc.Transform):
         (lambda: pc.chain(pc.error_feedback, INT8, pc.ring_reduce()), ("error_feedback",)),
     ],
 )
-def test_what_cannot_work_is_refused_when_it_is_built(build, parts):
+def test_invalid_error_feedback_compositions_raise_at_construction(build, parts):
     with pytest.raises(pc.PipelineError, match="".join(f"(?=.*{re.escape(part)})" for part in parts)):
         build()
 
 
-def test_a_state_for_other_parameters_is_refused():
+def test_mismatched_or_missing_state_raises():
     sync = pc.chain(FEEDBACK, INT8, pc.ring_reduce())
     state = sync.init({"w": torch.zeros(3)})
     with pytest.raises(pc.PipelineError, match=r"\(3,\) .* as error_feedback.residual of leaf 'w', which needs \(4,\)"):
@@ -275,21 +275,21 @@ def test_a_state_for_other_parameters_is_refused():
         sync({"w": torch.ones(3)})
 
 
-def test_a_mesh_is_fed_back_along_one_axis():
+def test_error_feedback_conserves_gradients_along_one_mesh_axis():
     sync = pc.chain(FEEDBACK, INT8, pc.ring_reduce(axis="node"))
     trees = [torch.tensor([1.0, 0.3 * rank]) for rank in range(4)]
     run = pc.simulate(sync, trees, axes={"node": 2, "local": 2})
     for rank in range(2):
         peers = (rank, rank + 2)
-        owed = sum(run.states[peer]["error_feedback"]["residual"]["<tensor>"].double() for peer in peers)
-        put_in = sum(trees[peer].double() for peer in peers)
-        assert torch.allclose(2 * run.trees[rank].double() + owed, put_in, atol=1e-6)
+        residual_sum = sum(run.states[peer]["error_feedback"]["residual"]["<tensor>"].double() for peer in peers)
+        input_sum = sum(trees[peer].double() for peer in peers)
+        assert torch.allclose(2 * run.trees[rank].double() + residual_sum, input_sum, atol=1e-6)
 
 
-# A value ------------------------------------------------------------------------------------------------------------
+# Value semantics ----------------------------------------------------------------------------------------------------
 
 
-def test_it_is_a_value():
+def test_pipeline_round_trips_through_repr_pickle_and_copy():
     sync = pc.chain(pc.error_feedback(), pc.bucketize("1MiB"), pc.compress("int8"), pc.ring_reduce())
     assert repr(sync) == 'chain(error_feedback(), bucketize("1MiB"), compress("int8"), ring_reduce())'
     names = {name: getattr(pc, name) for name in pc.__all__}
@@ -301,7 +301,7 @@ def test_it_is_a_value():
     assert sync.consensus
 
 
-def test_a_rank_with_nan_poisons_openly():
+def test_nan_on_one_rank_propagates_to_the_result():
     # Without skip_nonfinite NaN must come out, and not hide in a residual.
     for codec in ("bf16", "int8", "int4", "fp8", "sign", "ternary", "topk"):
         sync = pc.chain(FEEDBACK, pc.compress(codec), pc.all_gather_avg())
@@ -318,7 +318,7 @@ async def partly_encoded(x, comm):
     return x
 
 
-def test_what_is_encoded_twice_is_booked_twice_and_the_rest_is_zero():
+def test_residual_accumulates_the_error_of_each_encoding_of_an_element():
     x = torch.arange(15.0).add(0.3).to(torch.bfloat16).float() + 2.0**-10
     lost = 2.0**-10  # bf16 keeps none of it
     times = torch.tensor([1, 0, 1, 1, 2, 1, 0, 0, 0, 1, 1, 1, 0, 0, 0])
@@ -329,13 +329,13 @@ def test_what_is_encoded_twice_is_booked_twice_and_the_rest_is_zero():
     assert not alone.states[0]["error_feedback"]["residual"]["<tensor>"].any()
 
 
-def test_a_donated_gradient_takes_its_residual_in_place():
+def test_residual_is_added_in_place_to_a_donated_gradient():
     pipeline = pc.chain(FEEDBACK, pc.compress("bf16"), pc.auto_reduce())
     grad = {"a": torch.arange(35.0).view(5, 7), "half": torch.ones(3).bfloat16()}  # sums that bf16 holds
     state = {"step": 1, "error_feedback": {"residual": {"a": torch.full((5, 7), 0.25), "half": torch.full((3,), 0.25)}}}
     for donate in (False, True):
         tree = {path: leaf.clone() for path, leaf in grad.items()}
-        with echo_group(2):  # whose other rank brings the same
+        with echo_group(2):  # the fake peer sends the same values
             result, _ = pipeline.update(tree, state, donate=donate)
         assert torch.equal(result["a"], grad["a"] + 0.25)
         assert torch.equal(result["half"], torch.full((3,), 1.25).bfloat16())
@@ -355,6 +355,6 @@ def test_a_donated_gradient_takes_its_residual_in_place():
         (lambda: pc.chain(pc.error_feedback(0.9), INT8, pc.gossip_avg("ring")), "gossip has no residuals"),
     ],
 )
-def test_numbers_out_of_range_are_named(build, says):
+def test_out_of_range_options_raise(build, says):
     with pytest.raises((ValueError, pc.PipelineError), match=re.escape(says)):
         build()

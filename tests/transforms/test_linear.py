@@ -1,4 +1,4 @@
-"""`linear`, `tiles` and `senders_avg`: other coordinates for codecs, and DeMo, against its published algorithm."""
+"""Test the basis changes `linear` and `tiles`, the reducer `senders_avg`, and DeMo against its published algorithm."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def real(*shape: int, seed: int) -> Tensor:
 
 
 def cosine(size: int) -> Tensor:
-    """The orthonormal cosine transform of type II by its formula, number by number."""
+    """Return the orthonormal DCT-II matrix, computed elementwise from its definition."""
     rows = [[math.cos(math.pi / size * (i + 0.5) * k) for i in range(size)] for k in range(size)]
     return (
         torch.tensor(rows, dtype=torch.float64)
@@ -26,7 +26,7 @@ def cosine(size: int) -> Tensor:
 
 
 def published_demo(grads: list[list[Tensor]], side: int, k: int, decay: float) -> tuple[Tensor, list[Tensor]]:
-    """The last mean before its sign is taken, and the momenta, by algorithm 1 of the paper in float64, tile by tile."""
+    """Run Algorithm 1 of the DeMo paper in float64, and return the last mean (before its sign) and the momenta."""
     rows, columns = grads[0][0].shape
     high, wide = (max(d for d in range(1, side + 1) if size % d == 0) for size in (rows, columns))
     down, along = cosine(high), cosine(wide)
@@ -53,7 +53,7 @@ def published_demo(grads: list[list[Tensor]], side: int, k: int, decay: float) -
     return mean, momenta
 
 
-def test_demo_is_the_published_algorithm():
+def test_demo_matches_the_published_algorithm():
     codec = pc.codecs.topk(32 / 4096, chunk=4096, values=None)
     sync = pc.chain(pc.error_feedback(0.999), pc.tiles(64, basis="dct"), pc.compress(codec), pc.senders_avg())
     grads = [[real(128, 192, seed=10 * step + rank) for rank in range(4)] for step in range(4)]
@@ -71,7 +71,7 @@ def test_demo_is_the_published_algorithm():
 
 @pytest.mark.parametrize("shape", [(6, 10), (4, 3, 2), (7,), (), (0, 3), (5, 5), (1, 4)])
 @pytest.mark.parametrize("basis", [None, "dct"])
-def test_tiles_come_back_in_their_places(shape, basis):
+def test_tiling_without_compression_gives_the_plain_mean(shape, basis):
     trees = [real(*shape, seed=rank) for rank in range(3)]
     mean = sum(tree.double() for tree in trees) / 3
     for side in (1, 3, 64):
@@ -80,7 +80,7 @@ def test_tiles_come_back_in_their_places(shape, basis):
 
 
 @pytest.mark.parametrize(("moved", "shape"), [(pc.tiles(2), (4, 6)), (pc.linear(torch.t, torch.t), (6, 4))])
-def test_a_step_of_its_own_size_owes_nothing_for_its_rounding(moved, shape):
+def test_rounding_of_an_orthonormal_update_does_not_enter_the_residual(moved, shape):
     # Four columns hold all of a matrix with four rows, so nothing is lost; bfloat16 rounds the result by 2**-9.
     sync = pc.chain(pc.error_feedback(), moved, pc.low_rank(4, update="orthonormal"), pc.ring_reduce())
     run = pc.simulate(sync, [real(*shape, seed=rank).bfloat16() for rank in range(3)])
@@ -88,7 +88,7 @@ def test_a_step_of_its_own_size_owes_nothing_for_its_rounding(moved, shape):
         assert state["error_feedback"]["residual"]["<tensor>"].abs().max() < 2**-14
 
 
-def test_the_mean_is_over_those_who_sent():
+def test_senders_avg_averages_only_over_ranks_with_nonzero_values():
     trees = [
         torch.tensor([3.0, 0.0, 0.0, 1.0]),
         torch.tensor([5.0, -2.0, 0.0, 2.0]),
@@ -101,7 +101,7 @@ def test_the_mean_is_over_those_who_sent():
     assert large.trees[0].item() == pytest.approx(3e38)
 
 
-def test_what_cannot_work_is_named():
+def test_invalid_linear_and_tiles_arguments_raise():
     with pytest.raises(pc.PipelineError, match=re.escape("back gave (3, 2) for a leaf of (2, 3)")):
         pc.simulate(pc.chain(pc.linear(torch.t, torch.clone), pc.all_gather_avg()), [torch.ones(2, 3)] * 2)
     with pytest.raises(TypeError, match=re.escape("linear(back): expected a function of one tensor, got 3")):

@@ -1,4 +1,4 @@
-"""`low_rank`: PowerSGD, its published numbers, and matrices that are zero, thin, huge, tiny or lack rank."""
+"""Test `low_rank` against published PowerSGD and Dion results, and on degenerate or extremely scaled matrices."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def real(*shape: int, seed: int = 0, dtype: torch.dtype = torch.float32) -> Tens
 
 
 def steps(sync: pc.Pipeline, trees: list[dict[str, Tensor]], count: int) -> pc.Simulation:
-    """The last of so many steps with the same gradients."""
+    """Simulate `count` steps with the same gradients, and return the last step."""
     run = pc.simulate(sync, trees)
     for _ in range(count - 1):
         run = pc.simulate(sync, trees, run.states)
@@ -34,7 +34,7 @@ def steps(sync: pc.Pipeline, trees: list[dict[str, Tensor]], count: int) -> pc.S
 
 
 def published_dion(grads: list[Tensor], basis: Tensor, mu: float) -> tuple[Tensor, Tensor]:
-    """The last update and the momentum after it, by algorithm 1 of the paper in float64."""
+    """Run Algorithm 1 of the Dion paper in float64, and return the last update and the final momentum."""
     momentum, q = torch.zeros_like(grads[0]), basis
     for grad in grads:
         buffer = momentum + grad
@@ -47,7 +47,7 @@ def published_dion(grads: list[Tensor], basis: Tensor, mu: float) -> tuple[Tenso
 
 
 @pytest.mark.parametrize("n", [1, 3])
-def test_with_feedback_that_keeps_it_is_dion(n):
+def test_orthonormal_update_with_error_feedback_matches_dion(n):
     sync = pc.chain(pc.error_feedback(keep=0.95), pc.low_rank(8, update="orthonormal"), pc.ring_reduce())
     shapes = {"wide": (40, 96), "tall": (96, 40), "small": (9, 9)}
     trees = [[{k: real(*s, seed=100 * r + t) for k, s in shapes.items()} for r in range(n)] for t in range(8)]
@@ -59,8 +59,8 @@ def test_with_feedback_that_keeps_it_is_dion(n):
         means = [sum(tree[path].double() for tree in given) / n for given in trees]
         basis = sync.init(trees[0][0])["low_rank"]["basis"][path].double()
         update, momentum = published_dion(means, basis, 0.95)
-        kept = sum(state["error_feedback"]["residual"][path].double() for state in states) / n
-        torch.testing.assert_close(kept, momentum, rtol=0, atol=5e-6)
+        mean_residual = sum(state["error_feedback"]["residual"][path].double() for state in states) / n
+        torch.testing.assert_close(mean_residual, momentum, rtol=0, atol=5e-6)
         torch.testing.assert_close(run.trees[0][path].double(), update, rtol=0, atol=5e-6)
 
 
@@ -68,7 +68,7 @@ def test_with_feedback_that_keeps_it_is_dion(n):
 
 
 def resnet18_for_cifar10() -> dict[str, tuple[int, ...]]:
-    """Shapes of its parameters: a 3x3 stem, four stages of two blocks, a 1x1 shortcut where the width changes."""
+    """Return ResNet-18's parameter shapes: a 3x3 stem, four stages of two blocks, and 1x1 shortcuts between widths."""
     shapes: dict[str, tuple[int, ...]] = {}
 
     def conv(name: str, out: int, into: int, size: int) -> None:
@@ -88,7 +88,7 @@ def resnet18_for_cifar10() -> dict[str, tuple[int, ...]]:
     return shapes
 
 
-def test_the_list_of_shapes_is_the_papers():
+def test_resnet18_parameter_counts_match_the_powersgd_paper():
     shapes = resnet18_for_cifar10().values()
     assert sum(math.prod(shape) for shape in shapes if len(shape) > 1) == 11_164_352
     assert sum(math.prod(shape) for shape in shapes if len(shape) == 1) == 9_610
@@ -108,11 +108,11 @@ def test_powersgd_compresses_resnet18_as_published(rank, times, mebibytes):
         assert not any(leaf.any() for leaf in tree.values())
 
 
-def test_a_dense_ring_sends_what_it_should():
+def test_uncompressed_ring_on_two_ranks_sends_four_bytes_per_element():
     assert pc.simulate(RING, [{"w": torch.zeros(100, 100)}] * 2).bytes == [40_000] * 2
 
 
-# What is sent thin, what dense --------------------------------------------------------------------------------------
+# Which leaves are factorized ----------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -135,7 +135,7 @@ def test_a_dense_ring_sends_what_it_should():
     ],
 )
 @pytest.mark.parametrize("feedback", [False, True])
-def test_what_travels(shape, rank, numbers, feedback):
+def test_leaf_is_factorized_only_if_that_sends_fewer_bytes(shape, rank, numbers, feedback):
     sync = pc.chain(*([pc.error_feedback()] if feedback else []), pc.low_rank(rank), pc.all_gather_avg())
     trees = [{"w": real(*shape, seed=seed)} for seed in range(2)]
     run = pc.simulate(sync, trees)
@@ -145,7 +145,7 @@ def test_what_travels(shape, rank, numbers, feedback):
         assert torch.equal(run.trees[0]["w"], (trees[0]["w"] + trees[1]["w"]) / 2)
 
 
-def test_all_ps_travel_together_and_all_qs():
+def test_all_p_factors_share_one_bucket_and_all_q_factors_another():
     trees = [{f"w{i}": real(20, 10, seed=9 * r + i) for i in range(5)} | {"b": real(3, seed=r)} for r in range(2)]
     run = pc.simulate(pc.chain(pc.low_rank(2), pc.bucketize(), RING), trees)
     once = pc.simulate(RING, [torch.zeros(4)] * 2)
@@ -154,21 +154,21 @@ def test_all_ps_travel_together_and_all_qs():
     assert sum(run.bytes) == 2 * 4 * (5 * 2 * (20 + 10) + 3)
 
 
-def test_narrow_matrices_travel_in_float32_only_if_they_must():
-    # Codecs apply to P and Q as to anything.
+def test_16_bit_codecs_apply_to_the_low_rank_factors():
+    # Codecs apply to P and Q as to any other tensor.
     trees = [{"w": real(20, 10, seed=r)} for r in range(2)]
     for codec, each in (("bf16", 2), ("fp16", 2)):
         run = pc.simulate(pc.chain(pc.low_rank(2), pc.compress(codec), RING), trees)
         assert run.bytes == [each * 2 * 30] * 2
 
 
-# What comes out -----------------------------------------------------------------------------------------------------
+# Results ------------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("rank", [1, 2, 3])
 @pytest.mark.parametrize("n", [1, 2, 3, 4])
-def test_a_mean_of_that_rank_is_exact_after_two_steps(n, rank):
-    # One power iteration from a random start already spans the columns; a second step forgets how the start lay.
+def test_low_rank_mean_is_recovered_exactly(n, rank):
+    # One power iteration from a random basis spans the columns; a second removes the dependence on that basis.
     left, right = real(12, rank, seed=1), real(rank, 15, seed=2)
     trees = [{"w": left @ (right * (1 + r))} for r in range(n)]
     mean = sum(tree["w"].double() for tree in trees) / n
@@ -177,7 +177,7 @@ def test_a_mean_of_that_rank_is_exact_after_two_steps(n, rank):
         assert off < 1e-5
 
 
-def test_the_error_is_at_least_that_of_the_best_approximation_and_falls_to_it():
+def test_error_converges_to_that_of_the_best_low_rank_approximation():
     singular = torch.tensor([10.0, 8.0, 6.0, 2.0, 1.0, 0.5, 0.2, 0.1], dtype=torch.float64)
     left, right = (torch.linalg.qr(real(size, 8, seed=size, dtype=torch.float64)).Q for size in (20, 30))
     mean = (left * singular) @ right.T
@@ -195,7 +195,7 @@ def test_the_error_is_at_least_that_of_the_best_approximation_and_falls_to_it():
     assert errors[0] > errors[1] > errors[3] > errors[-1] * (1 - 1e-9)  # the warm start gains with each step
 
 
-def test_it_is_a_projection_of_the_mean():
+def test_result_is_an_orthogonal_projection_of_the_mean():
     # y = P P^T M for an orthonormal P: never larger than M, and orthogonal to what is left.
     trees = [{"w": real(9, 11, seed=r)} for r in range(3)]
     mean = sum(tree["w"].double() for tree in trees) / 3
@@ -205,7 +205,7 @@ def test_it_is_a_projection_of_the_mean():
     assert y.norm() < mean.norm()
 
 
-def test_strides_and_dtypes_come_out_as_they_went_in():
+def test_strides_and_dtypes_are_preserved():
     trees = [
         {
             "t": real(11, 9, seed=r).T,
@@ -228,7 +228,7 @@ def test_strides_and_dtypes_come_out_as_they_went_in():
     assert torch.allclose(run.trees[0]["z"], (trees[0]["z"] + trees[1]["z"]) / 2)
 
 
-def test_one_rank_is_the_identity():
+def test_low_rank_is_the_identity_at_world_size_one():
     # horovod#578: compression that cannot help. Nothing would be sent, so nothing need be lost.
     grads = {"w": real(8, 8)}
     run = pc.simulate(pc.chain(pc.low_rank(1), RING), [grads])
@@ -236,7 +236,7 @@ def test_one_rank_is_the_identity():
     assert torch.equal(run.trees[0]["w"], grads["w"])
 
 
-# Matrices that break QR and powers ----------------------------------------------------------------------------------
+# Degenerate matrices for QR and power iteration ---------------------------------------------------------------------
 
 CODECS = (None, "bf16", "int8", "int4", "fp8", "sign", "ternary", "topk")
 
@@ -255,13 +255,13 @@ PARTS = (("error_feedback", "residual"), ("low_rank", "basis"))
 
 
 @pytest.mark.parametrize("codec", CODECS)
-def test_zeros_stay_zeros(codec):
+def test_zero_gradients_give_zero_results_and_finite_state(codec):
     trees = [{"w": torch.zeros(9, 12), "v": torch.zeros(3), "half": torch.zeros(9, 9, dtype=torch.bfloat16)}] * 2
     run = steps(pipeline(codec), trees, 3)
     assert finite(run)
     assert not any(leaf.any() for leaf in run.trees[0].values())
     assert not any(leaf.any() for leaf in run.states[0]["error_feedback"]["residual"].values())
-    # And what comes after zeros gets through.
+    # Nonzero gradients after the zeros must give a nonzero result.
     later = pc.simulate(pipeline(codec), [{**trees[0], "w": torch.ones(9, 12)}] * 2, run.states)
     assert finite(later)
     assert later.trees[0]["w"].any()
@@ -284,14 +284,14 @@ def test_huge_and_tiny_numbers_stay_finite(size, codec):
 
 
 @pytest.mark.parametrize("size", [1e-30, 1.0, 1e30, 3e37])
-def test_numbers_of_any_size_are_approximated_alike(size):
+def test_approximation_is_scale_invariant(size):
     matrix = (real(6, 1) @ real(1, 8, seed=1)).clamp(-1, 1)
     run = pc.simulate(pc.chain(pc.low_rank(2), RING), [{"w": matrix * size}] * 2)
     plain = pc.simulate(pc.chain(pc.low_rank(2), RING), [{"w": matrix}] * 2)
     assert torch.allclose(run.trees[0]["w"].double() / size, plain.trees[0]["w"].double(), atol=1e-5)
 
 
-def test_the_largest_numbers_stay_finite_once():
+def test_values_near_the_float32_maximum_stay_finite_for_one_step():
     # One step; error feedback may then add two of them up, which no float32 can hold.
     most = torch.finfo(torch.float32).max
     run = pc.simulate(pc.chain(pc.low_rank(1), RING), [{"w": torch.full((6, 6), most * 0.9)}] * 2)
@@ -300,7 +300,7 @@ def test_the_largest_numbers_stay_finite_once():
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float16, torch.float64])
 @pytest.mark.parametrize(("shape", "rank"), [((3, 5), 4), ((3, 5), 1), ((40, 7), 5), ((7, 40), 5), ((2, 90), 8)])
-def test_narrow_dtypes_and_more_columns_than_rows(shape, rank, dtype):
+def test_results_are_finite_for_low_precision_dtypes_and_rank_above_the_row_count(shape, rank, dtype):
     # pytorch PR 72043: QR lacks bf16, and rank may exceed rows.
     trees = [{"w": real(*shape, seed=r, dtype=dtype)} for r in range(2)]
     run = steps(pc.chain(pc.error_feedback(), pc.low_rank(rank), RING), trees, 3)
@@ -309,7 +309,7 @@ def test_narrow_dtypes_and_more_columns_than_rows(shape, rank, dtype):
 
 
 @pytest.mark.parametrize("codec", CODECS)
-def test_matrices_that_lack_rank(codec):
+def test_rank_deficient_matrices_give_finite_results_and_an_orthonormal_basis(codec):
     one = torch.zeros(9, 12)
     one[4] = 1.0
     for matrix in (torch.ones(9, 12), one, one.T.reshape(9, 12), real(9, 1) @ real(1, 12)):
@@ -341,15 +341,15 @@ def test_the_basis_is_the_same_on_all_ranks_and_in_every_process():
 
 @pc.reducer
 async def then_threads(x, comm):
-    """The mean, after which rank r goes on with r + 1 threads."""
+    """Return the mean, and then set torch's thread count to ``rank + 1``."""
     mean = await pc.all_to_all_avg.function(x, comm)
     torch.set_num_threads(comm.rank + 1)
     return mean
 
 
 @pytest.mark.parametrize(("shape", "rank"), [((20000, 64), 4), ((33, 65), 4), ((300, 5000), 32)], ids=str)
-def test_ranks_with_other_numbers_of_threads_stay_replicas(shape, rank):
-    # LAPACK's QR and MKL's products have other last bits then; what differs once is never the same again.
+def test_ranks_with_different_thread_counts_stay_bitwise_identical(shape, rank):
+    # LAPACK's QR and MKL's products round differently by thread count, and replicas that diverge once stay different.
     sync = pc.chain(pc.error_feedback(), pc.low_rank(rank), then_threads())
     states = None
     for step in range(2):
@@ -381,7 +381,7 @@ def test_a_missing_matrix_keeps_its_basis():
     assert not torch.equal(bases[0]["b"], bases[1]["b"])
 
 
-def test_inputs_and_states_are_left_alone():
+def test_low_rank_does_not_mutate_inputs_or_states():
     sync = pipeline("int8")
     trees = [{"w": real(9, 9, seed=r), "v": real(3, seed=r)} for r in range(2)]
     states = pc.simulate(sync, trees).states
@@ -390,7 +390,7 @@ def test_inputs_and_states_are_left_alone():
     assert same_data(before, (trees, states))
 
 
-# What it refuses ----------------------------------------------------------------------------------------------------
+# Invalid usage ------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -408,25 +408,25 @@ def test_inputs_and_states_are_left_alone():
         (lambda: pc.low_rank({"w": torch.ones(1)}), ("tree", "low_rank")),
     ],
 )
-def test_what_cannot_work_is_refused_when_it_is_built(build, parts):
+def test_invalid_low_rank_compositions_raise_at_construction(build, parts):
     with pytest.raises(pc.PipelineError, match="".join(f"(?=.*{re.escape(part)})" for part in parts)):
         build()
 
 
 @pytest.mark.parametrize("rank", [0, -1, 1.5, True, "2"])
-def test_bad_ranks(rank):
+def test_invalid_approximation_rank_raises(rank):
     with pytest.raises(ValueError, match=re.escape(f"low_rank(rank): expected a whole number from 1 on, got {rank!r}")):
         pc.low_rank(rank)
 
 
-def test_a_state_for_other_parameters_is_refused():
+def test_state_with_a_mismatched_shape_raises():
     sync = pc.chain(pc.low_rank(2), RING)
     state = sync.init({"w": torch.zeros(9, 9)})
     with pytest.raises(pc.PipelineError, match=r"\(9, 2\) .* as low_rank.basis of leaf 'w', which needs \(10, 2\)"):
         pc.simulate(sync, [{"w": torch.ones(9, 10)}] * 2, [state] * 2)
 
 
-def test_it_is_a_value():
+def test_pipeline_round_trips_through_repr_pickle_and_copy():
     sync = pc.chain(pc.error_feedback(), pc.low_rank(), pc.bucketize(), pc.compress("int8"), RING)
     assert repr(sync) == 'chain(error_feedback(), low_rank(), bucketize(), compress("int8"), ring_reduce())'
     names = {name: getattr(pc, name) for name in pc.__all__}
@@ -437,7 +437,7 @@ def test_it_is_a_value():
     assert pc.low_rank(3) != pc.low_rank()
 
 
-def test_dion_owes_nothing_for_the_rounding_of_its_update():
+def test_rounding_of_the_dion_update_does_not_enter_the_residual():
     # The update has length 1 whatever the gradient: its rounding would drown small gradients.
     grad = {"w": (torch.randn(32, 32, generator=torch.Generator().manual_seed(0)) * 1e-8).bfloat16()}
     narrow, wide = (
@@ -447,7 +447,7 @@ def test_dion_owes_nothing_for_the_rounding_of_its_update():
     assert torch.equal(narrow, wide)
 
 
-def test_rounding_errors_are_no_direction():
+def test_orthonormal_update_does_not_amplify_rounding_noise():
     column, row = (torch.randn(16, generator=torch.Generator().manual_seed(seed)) for seed in range(2))
     sync = pc.chain(pc.error_feedback(keep=0.95), pc.low_rank(4, update="orthonormal"), pc.ring_reduce())
     got = pc.simulate(sync, [{"w": torch.outer(column, row)}] * 2).trees[0]["w"]

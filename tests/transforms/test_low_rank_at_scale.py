@@ -1,4 +1,4 @@
-"""`low_rank` on stacked experts, on shards and under autocast."""
+"""Test `low_rank` on stacked expert weights, on sharded DTensors and under autocast."""
 
 import pytest
 import torch
@@ -30,7 +30,7 @@ def test_each_expert_of_a_stack_takes_its_own_power_iteration():
 
 
 @pytest.mark.parametrize(("experts", "old_basis"), [(3, {"w": torch.ones(64 * 64, 2)}), (1, {})])
-def test_an_old_state_of_a_stack_keeps_its_residual(experts, old_basis):
+def test_legacy_state_of_stacked_experts_loads_and_keeps_its_residual(experts, old_basis):
     trees = [{"w": draw(rank, experts, 64, 64)} for rank in range(2)]
     new = [{**POWER_SGD.init(tree), "error_feedback": {"residual": {"w": tree["w"].flip(1)}}} for tree in trees]
     old = [{**state, "low_rank": {**state["low_rank"], "basis": old_basis}} for state in new]
@@ -38,7 +38,7 @@ def test_an_old_state_of_a_stack_keeps_its_residual(experts, old_basis):
 
 
 @on_ranks(2)
-def test_orthonormal_updates_refuse_sharded_matrices_but_take_sharded_experts(rank, n):
+def test_orthonormal_updates_reject_sharded_matrices_but_accept_sharded_experts(rank, n):
     mesh, alone, dion = init_device_mesh("cpu", (n,)), dist.new_subgroups(1)[0], pc.recipes.dion(4)
     matrix, experts = ({"w": distribute_tensor(x, mesh, [Shard(0)])} for x in (draw(0, 8, 8), draw(0, 4, 64, 64)))
     with pytest.raises(pc.PipelineError, match=r"leaf 'w' is sharded.*use low_rank\(4\)"):

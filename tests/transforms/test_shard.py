@@ -1,4 +1,4 @@
-"""What `shard` does beyond the laws of the table: which level sends what, integers, errors, codecs by level."""
+"""Test hierarchical reduction with `shard`: traffic and codecs per level, integers and errors. See also tests/laws."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ INSIDE = (pc.ring_reduce, pc.all_to_all_avg, pc.all_gather_avg, pc.all_reduce)
 every_reducer = pytest.mark.parametrize("reducer", INSIDE, ids=lambda factory: factory.__name__)
 
 
-def reduced(pipeline: pc.Pipeline, inputs: list[Any], axes: dict[str, int] = MESH, **options: Any) -> Any:
-    """The result, the same bits on every rank of the mesh."""
+def simulate_on_mesh(pipeline: pc.Pipeline, inputs: list[Any], axes: dict[str, int] = MESH, **options: Any) -> Any:
+    """Simulate `pipeline` on a mesh, assert that all ranks get bitwise identical results, and return that result."""
     results = pc.simulate(pipeline, inputs, axes=axes, **options).trees
     assert all(oracle.same_bits(each, results[0]) for each in results)
     return results[0]
@@ -32,22 +32,25 @@ def reduced(pipeline: pc.Pipeline, inputs: list[Any], axes: dict[str, int] = MES
 
 
 @every_reducer
-def test_powers_of_ten_on_a_mesh(reducer):
+def test_sharded_mean_of_distinct_powers_of_ten_is_exact(reducer):
     inputs = [torch.full((5,), 10.0**rank) for rank in range(6)]
     for axis, other in (("local", "node"), ("node", "local")):
-        assert reduced(pc.chain(pc.shard(axis), reducer(axis=other)), inputs).tolist() == [111111 / 6] * 5
+        assert simulate_on_mesh(pc.chain(pc.shard(axis), reducer(axis=other)), inputs).tolist() == [111111 / 6] * 5
 
 
-def test_sums():
+def test_sharded_sums_are_exact():
     inputs = [torch.full((5,), 10.0**rank) for rank in range(6)]
     for reducer in (pc.ring_reduce, pc.all_reduce):
-        assert reduced(pc.chain(pc.shard("local"), reducer(op="sum", axis="node")), inputs).tolist() == [111111] * 5
+        assert (
+            simulate_on_mesh(pc.chain(pc.shard("local"), reducer(op="sum", axis="node")), inputs).tolist()
+            == [111111] * 5
+        )
     whole = [torch.tensor([2**62 // 6 + rank, -rank]) for rank in range(6)]
-    got = reduced(pc.chain(pc.shard("local"), pc.ring_reduce(op="sum", axis="node")), whole)
+    got = simulate_on_mesh(pc.chain(pc.shard("local"), pc.ring_reduce(op="sum", axis="node")), whole)
     assert got.tolist() == [6 * (2**62 // 6) + 15, -15]
 
 
-def test_dims_that_nobody_names_are_not_mixed():
+def test_unmentioned_mesh_dims_are_not_reduced():
     inputs = [torch.full((3,), 10.0**rank) for rank in range(8)]
     sync = pc.chain(pc.shard("local"), pc.ring_reduce(axis="node"))
     results = pc.simulate(sync, inputs, axes={"pod": 2, "node": 2, "local": 2}).trees
@@ -61,10 +64,10 @@ def test_dims_that_nobody_names_are_not_mixed():
     [(40000.0, torch.float16), (65504.0, torch.float16), (3e38, torch.float32), (-1.7e308, torch.float64)],
     ids=str,
 )
-def test_a_mean_that_fits_never_overflows_on_the_way(reducer, axes, value, dtype):
+def test_representable_mean_has_no_intermediate_overflow(reducer, axes, value, dtype):
     inputs = [torch.full((7,), value, dtype=dtype)] * (axes["node"] * axes["local"])
     for sync in (pc.chain(pc.shard("local"), reducer(axis="node")), pc.chain(pc.shard("node"), reducer(axis="local"))):
-        got = reduced(sync, inputs, axes)
+        got = simulate_on_mesh(sync, inputs, axes)
         assert oracle.complaint(got, oracle.expected([oracle.mean()], inputs)[0][0]) is None
         if len(inputs) == 4:
             assert torch.equal(got, inputs[0])
@@ -94,19 +97,19 @@ def test_integer_means_are_rounded_once(reducer, numbers, dtype):
     for wrap in (pc.chain(), pc.bucketize(16), pc.compress("bf16")):
         if not (wrap == pc.compress("bf16") and reducer is pc.all_reduce):
             sync = pc.chain(wrap, pc.shard("local"), reducer(axis="node"))
-            assert reduced(sync, inputs, {"node": 2, "local": 2}).tolist() == right
+            assert simulate_on_mesh(sync, inputs, {"node": 2, "local": 2}).tolist() == right
 
 
-def test_integer_means_on_three_levels():
+def test_integer_means_on_three_mesh_levels_are_exact():
     generator = torch.Generator().manual_seed(0)
     inputs = [torch.randint(-(2**31), 2**31, (40,), generator=generator).to(torch.int32) for _ in range(18)]
     sync = pc.chain(pc.shard("local"), pc.shard("node"), pc.ring_reduce(axis="rack"))
-    got = reduced(sync, inputs, {"rack": 3, "node": 3, "local": 2})
+    got = simulate_on_mesh(sync, inputs, {"rack": 3, "node": 3, "local": 2})
     right = [round(Fraction(sum(column), 18)) for column in zip(*(each.tolist() for each in inputs), strict=True)]
     assert got.tolist() == right
 
 
-# What travels -------------------------------------------------------------------------------------------------------
+# Wire format and traffic --------------------------------------------------------------------------------------------
 
 
 SEEN: list[Any] = []
@@ -130,7 +133,7 @@ async def looking(x, comm):
     ],
     ids=str,
 )
-def test_parts_are_held_wide_and_travel_in_the_leafs_own_dtype(dtype, held, width):
+def test_shards_accumulate_in_a_wide_dtype_and_floats_are_sent_in_the_leaf_dtype(dtype, held, width):
     for wrap in (pc.chain(), pc.bucketize(), pc.shard("local")):
         SEEN.clear()
         sync = pc.chain(wrap, pc.shard("rank"), looking(axis="node"))
@@ -140,13 +143,13 @@ def test_parts_are_held_wide_and_travel_in_the_leafs_own_dtype(dtype, held, widt
         assert [(held, numbers, numbers * width)] * 12 == SEEN
 
 
-def test_narrow_leaves_are_rounded_once_where_nothing_travels_between():
+def test_bf16_leaves_are_rounded_once_on_a_single_node():
     # Sums of bf16 numbers that bf16 does not hold: rounding them on the way would show.
     inputs = [torch.tensor([1.0, 1.0, 256.0], dtype=torch.bfloat16), torch.tensor([2.0**-9, 2.0**-7, 1.0]).bfloat16()]
     inputs.append(torch.tensor([2.0**-9, 2.0**-7, 1.0]).bfloat16())
     sync = pc.chain(pc.shard("local"), pc.ring_reduce(axis="node"))
     right = (sum(each.double() for each in inputs) / 3).bfloat16()
-    assert reduced(sync, inputs, {"node": 1, "local": 3}).tolist() == right.tolist()
+    assert simulate_on_mesh(sync, inputs, {"node": 1, "local": 3}).tolist() == right.tolist()
 
 
 PLACES = {
@@ -160,7 +163,7 @@ PLACES = {
 
 @pytest.mark.parametrize("axes", [{"node": 2, "local": 2}, {"node": 2, "local": 4}, {"node": 4, "local": 2}], ids=str)
 @pytest.mark.parametrize("place", PLACES)
-def test_bytes_by_level(place, axes):
+def test_bytes_within_and_between_nodes_match_the_formula(place, axes):
     numel, (nodes, ranks) = 64, axes.values()
     build, within, between = PLACES[place]
     trees = [torch.ones(numel)] * (nodes * ranks)
@@ -176,7 +179,7 @@ def test_bytes_by_level(place, axes):
 
 
 @pytest.mark.parametrize("numel", [1, 2, 3])
-def test_small_leaves_are_filled_up(numel):
+def test_leaves_smaller_than_the_shard_count_are_padded(numel):
     inputs = [torch.arange(1.0, numel + 1) * 2**rank for rank in range(8)]
     axes = {"node": 2, "local": 4}
     sent = pc.simulate(pc.chain(pc.shard("local"), pc.all_gather_avg(axis="node")), inputs, axes=axes)
@@ -184,8 +187,8 @@ def test_small_leaves_are_filled_up(numel):
     assert sent.bytes == [4 * (3 + 1 + 3)] * 8
 
 
-def test_ranks_ask_alike_whatever_sizes_leaves_have():
-    # Where a rank with an empty part asked for less, 2 x 4 ranks waited for each other, several leaves in flight.
+def test_all_ranks_run_equally_many_rounds_for_any_leaf_sizes():
+    # If a rank with an empty shard made fewer requests, 2 x 4 ranks would deadlock with several leaves in flight.
     sizes = (1, 9, 2, 0, 31, 1, 1, 6, 3, 8, 2, 1, 7)
     inputs = [{str(i): torch.full((size,), 10.0**rank) for i, size in enumerate(sizes)} for rank in range(8)]
     for reducer in (pc.ring_reduce, pc.all_to_all_avg, pc.all_reduce):
@@ -201,17 +204,17 @@ def test_ranks_ask_alike_whatever_sizes_leaves_have():
 @pytest.mark.parametrize(
     ("reducer", "codec"), [(pc.all_to_all_avg, None), (pc.all_to_all_avg, "fp16"), (pc.all_gather_avg, "bf16")]
 )
-def test_law_5_bits_do_not_depend_on_buckets(reducer, codec):
+def test_law_5_results_are_bitwise_independent_of_bucketing(reducer, codec):
     inside = pc.chain(pc.compress(codec) if codec else pc.chain(), pc.shard("local"), reducer(axis="node"))
     for tree in ("mixed", "complex"):
         inputs = [make(tree, rank) for rank in range(6)]
-        alone = reduced(inside, inputs)
+        alone = simulate_on_mesh(inside, inputs)
         for cap, order in ((1, "reverse"), (64, "forward"), ("25MiB", "reverse")):
-            assert oracle.same_bits(alone, reduced(pc.chain(pc.bucketize(cap, order=order), inside), inputs))
+            assert oracle.same_bits(alone, simulate_on_mesh(pc.chain(pc.bucketize(cap, order=order), inside), inputs))
 
 
 @pytest.mark.parametrize("codec", [C.int8(stochastic=True), C.randk(0.3), C.topk(0.3), C.sign(), C.ternary()], ids=repr)
-def test_all_ranks_decode_the_same(codec):
+def test_lossy_codecs_give_identical_results_on_all_ranks(codec):
     for place in (
         pc.chain(pc.shard("local"), pc.compress(codec)),
         pc.chain(pc.compress(codec), pc.shard("local")),
@@ -219,14 +222,14 @@ def test_all_ranks_decode_the_same(codec):
     ):
         sync = pc.chain(place, pc.ring_reduce(axis="node"))
         assert sync.consensus
-        reduced(sync, [{"w": make("bare", rank), "b": make("numel_7", rank)} for rank in range(6)])
+        simulate_on_mesh(sync, [{"w": make("bare", rank), "b": make("numel_7", rank)} for rank in range(6)])
 
 
-def test_random_codecs_draw_apart_on_every_rank():
-    kept = []
+def test_each_independent_encoding_gets_a_distinct_random_key():
+    keys = []
 
-    def noting(x: Tensor, key: C.Key) -> Tensor:
-        kept.append((key.path, key.rank, key.hop))
+    def record_key(x: Tensor, key: C.Key) -> Tensor:
+        keys.append((key.path, key.rank, key.hop))
         return x.to(torch.float32).view(torch.uint8)
 
     class spy(pc.Codec):
@@ -234,7 +237,7 @@ def test_random_codecs_draw_apart_on_every_rank():
             return 4 * numel
 
         def encode(self, x, key):
-            return noting(x, key)
+            return record_key(x, key)
 
         def decode(self, packet, numel, dtype):
             return packet.view(torch.float32).to(dtype)
@@ -244,8 +247,8 @@ def test_random_codecs_draw_apart_on_every_rank():
         pc.chain(pc.compress(spy()), pc.shard("local"), pc.ring_reduce(axis="node")), [torch.ones(8)] * 4, axes=axes
     )
     # 2 packets in the first round, 2 in the ring, on each rank; the last packet is the same on both nodes.
-    assert len(kept) == 4 * 5
-    assert len(set(kept)) == 4 * 4 + 2
+    assert len(keys) == 4 * 5
+    assert len(set(keys)) == 4 * 4 + 2
 
 
 # Sizes of one, weights ----------------------------------------------------------------------------------------------
@@ -253,7 +256,7 @@ def test_random_codecs_draw_apart_on_every_rank():
 
 @pytest.mark.parametrize("wrap", [pc.chain(), pc.bucketize(64), pc.compress("bf16")], ids=repr)
 @every_reducer
-def test_a_dim_of_one_is_not_there(reducer, wrap):
+def test_mesh_dim_of_size_one_has_no_effect(reducer, wrap):
     inputs = [make("mixed", rank) for rank in range(3)]
     one_per_node = pc.simulate(
         pc.chain(wrap, pc.shard("local"), reducer(axis="node")), inputs, axes={"node": 3, "local": 1}
@@ -264,7 +267,7 @@ def test_a_dim_of_one_is_not_there(reducer, wrap):
     one_node = pc.simulate(
         pc.chain(wrap, pc.shard("local"), reducer(axis="node")), inputs, axes={"node": 1, "local": 3}
     )
-    # Two exchanges along the dim that is there: what all_to_all_avg does, but for small leaves.
+    # Two exchanges run along the remaining dim, as in all_to_all_avg except for small leaves.
     direct = pc.simulate(pc.chain(wrap, pc.all_to_all_avg()), inputs)
     assert all(oracle.same_bits(a, b) for a, b in zip(one_node.trees, direct.trees, strict=True))
     single = pc.simulate(
@@ -274,16 +277,16 @@ def test_a_dim_of_one_is_not_there(reducer, wrap):
     assert single.bytes == [0]
 
 
-def test_weights_count_over_the_whole_mesh():
+def test_weights_are_normalized_over_the_whole_mesh():
     inputs = [torch.tensor([1.0, 2.0]), torch.tensor([1.0, 2.0]), torch.tensor([5.0, 6.0]), torch.tensor([5.0, 6.0])]
     sync = pc.chain(pc.bucketize(), pc.shard("local"), pc.ring_reduce(axis="node"))
-    assert reduced(sync, inputs, {"node": 2, "local": 2}, weights=[1, 1, 3, 3]).tolist() == [4.0, 5.0]
+    assert simulate_on_mesh(sync, inputs, {"node": 2, "local": 2}, weights=[1, 1, 3, 3]).tolist() == [4.0, 5.0]
     sums = pc.chain(pc.shard("local"), pc.ring_reduce(op="sum", axis="node"))
     with pytest.raises(ValueError, match=all_of("weight", 'op="sum"', 'op="mean"')):
         pc.simulate(sums, inputs, axes={"node": 2, "local": 2}, weights=[1, 1, 1, 1])
 
 
-# What is refused ----------------------------------------------------------------------------------------------------
+# Invalid usage ------------------------------------------------------------------------------------------------------
 
 SHARD, NODE = pc.shard("local"), pc.ring_reduce(axis="node")
 
@@ -314,7 +317,7 @@ SHARD, NODE = pc.shard("local"), pc.ring_reduce(axis="node")
             lambda: pc.chain(SHARD, pc.error_feedback(), pc.compress("int8"), NODE),
             ["error_feedback()", 'shard("local")', "flat parts"],
         ),
-        # Codecs: two with nothing sent between, and packets that are no numbers, summed natively.
+        # Two codecs with no communication between them.
         (lambda: pc.chain(pc.compress("bf16"), pc.compress("int8"), SHARD, NODE), ["only the inner one would count"]),
         (
             lambda: pc.chain(SHARD, pc.compress("bf16"), pc.compress("int8"), NODE),
@@ -322,7 +325,7 @@ SHARD, NODE = pc.shard("local"), pc.ring_reduce(axis="node")
         ),
     ],
 )
-def test_what_cannot_work_fails_when_it_is_built_with_the_corrected_order(build, parts):
+def test_invalid_chain_raises_at_construction_and_suggests_a_valid_chain(build, parts):
     if parts is None:
         assert build() == SHARD
         return
@@ -334,7 +337,7 @@ def test_what_cannot_work_fails_when_it_is_built_with_the_corrected_order(build,
     assert isinstance(eval(advice[1], names), pc.Pipeline), f"the advice does not work: {advice[1]}"
 
 
-def test_packets_that_are_no_numbers_into_a_native_sum():
+def test_int8_payloads_into_a_native_all_reduce_raise():
     native = pc.all_reduce(axis="node")
     for refused in ((pc.compress("int8"), SHARD), (SHARD, pc.compress("int8"))):
         with pytest.raises(pc.PipelineError, match=all_of('compress("int8")', "native all-reduce")):
@@ -344,32 +347,32 @@ def test_packets_that_are_no_numbers_into_a_native_sum():
         pc.chain(pc.error_feedback(), pc.compress("int8"), SHARD, pc.compress("bf16"), native)
 
 
-def test_pipelines_of_pipelines_are_refused_inside():
+def test_partition_or_piecewise_inside_shard_raises():
     for inner in (pc.partition({"*": NODE}), pc.piecewise({0: NODE})):
         with pytest.raises(pc.PipelineError, match=all_of("flat parts", 'give each pipeline in it a shard("local")')):
             SHARD(inner)
     inputs = [{"w": torch.full((3,), 10.0**rank), "b": torch.full((2,), 10.0**rank)} for rank in range(6)]
     sync = pc.partition({"w": pc.chain(SHARD, NODE), "*": pc.chain(pc.shard("node"), pc.ring_reduce(axis="local"))})
-    assert {path: leaf.tolist() for path, leaf in reduced(sync, inputs).items()} == {
+    assert {path: leaf.tolist() for path, leaf in simulate_on_mesh(sync, inputs).items()} == {
         "w": [111111 / 6] * 3,
         "b": [111111 / 6] * 2,
     }
 
 
 @pytest.mark.parametrize("axis", [0, ("node", "local"), True])
-def test_an_axis_is_a_name(axis):
+def test_non_string_axis_raises(axis):
     with pytest.raises(TypeError, match=all_of("shard(axis)", "name of a mesh dim", repr(axis))):
         pc.shard(axis)
 
 
-def test_a_tree_or_a_factory_where_the_axis_goes():
+def test_pytree_as_axis_or_uncalled_shard_factory_raises():
     with pytest.raises(pc.PipelineError, match=all_of("shard", "a tree")):
         pc.shard({"w": torch.ones(2)})
     with pytest.raises(pc.PipelineError, match=all_of("shard itself", "call it")):
         pc.chain(pc.shard, NODE)
 
 
-def test_dims_that_are_not_there():
+def test_missing_mesh_dims_raise():
     inputs = [torch.ones(2)] * 4
     sync = pc.chain(SHARD, NODE)
     with pytest.raises(pc.PipelineError, match=all_of('shard("local")', "one dim;", "init_device_mesh")):
@@ -382,13 +385,13 @@ def test_dims_that_are_not_there():
         pc.simulate(sync, inputs, axes={"host": 2, "local": 2})
 
 
-def test_a_dtype_that_has_no_mean_is_named_before_any_traffic():
+def test_dtype_that_cannot_be_averaged_raises_and_names_the_leaf():
     inputs = [{"fine": torch.ones(2), "flags": torch.zeros(2, dtype=torch.bool)}] * 4
     with pytest.raises(pc.PipelineError, match=all_of("'flags'", "torch.bool")):
         pc.simulate(pc.chain(SHARD, NODE), inputs, axes={"node": 2, "local": 2})
 
 
-def test_what_is_known_before_anything_runs():
+def test_sharded_pipeline_derives_its_repr_and_properties_from_its_stages():
     sync = pc.chain(pc.bucketize(), SHARD, pc.compress("int8"), NODE)
     assert repr(sync) == 'chain(bucketize(), shard("local"), compress("int8"), ring_reduce(axis="node"))'
     assert (sync.communicates, sync.consensus, sync.stateful) == (True, True, False)

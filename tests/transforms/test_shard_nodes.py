@@ -1,4 +1,4 @@
-"""``shard()`` finds the nodes, and keeps the laws in every layout and in every interpreter."""
+"""Test ``shard()`` without an axis, which detects the nodes, across node layouts in `simulate`, `plan` and `vmap`."""
 
 import pickle
 from dataclasses import dataclass
@@ -50,7 +50,7 @@ def list_outcome(simulation):
 
 @every_setting
 @pytest.mark.parametrize("reducer", REDUCERS, ids=lambda each: each.__name__)
-def test_it_matches_the_float64_mean(setting, reducer):
+def test_shard_matches_the_float64_mean(setting, reducer):
     pipeline = pc.chain(pc.bucketize(64), pc.shard(), reducer())
     for name in ("mixed", "strided", "complex", "integers", "narrow", "numel_1"):
         trees = tables.trees(name, len(setting["nodes"]))
@@ -86,14 +86,14 @@ def test_both_backends_equal_the_same_chain_on_a_mesh(reducer, dtype):
 @every_backend
 @pytest.mark.parametrize("nodes", [(0,), (0, 1), (0, 0, 0), (0, 1, 2)], ids=str)
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
-def test_with_one_level_it_changes_nothing(backend, nodes, dtype):
+def test_shard_has_no_effect_with_one_node_or_one_rank_per_node(backend, nodes, dtype):
     for first in (pc.chain(), pc.error_feedback()):
         trees = draw(len(nodes), dtype)
         ours, flat = (pc.simulate(pc.chain(first, each), trees, nodes=nodes, backend=backend) for each in (CHAIN, FLAT))
         assert same_data(list_outcome(ours), list_outcome(flat))
 
 
-def test_unequal_nodes_run_flat_with_one_warning():
+def test_unequal_node_sizes_fall_back_to_a_flat_reduction_with_one_warning():
     trees, nodes = draw(5), (0, 0, 0, 1, 1)
     with pytest.warns(RuntimeWarning, match=r"shard\(\) expected nodes of equal size, got 2 to 3.*average") as caught:
         found = pc.simulate(CHAIN, trees, nodes=nodes)
@@ -102,7 +102,7 @@ def test_unequal_nodes_run_flat_with_one_warning():
     pc.simulate(pc.chain(pc.shard(), pc.average()), trees, nodes=nodes)  # it has its own levels, so nothing warns
 
 
-def test_average_is_not_advised_where_nodes_cut_through_a_mesh_dim():
+def test_warning_does_not_suggest_average_if_nodes_split_a_mesh_dim_unevenly():
     with pytest.warns(RuntimeWarning, match="1 to 2 ranks of the reducer's group or mesh dim.*on each node$"):
         pc.simulate(pc.chain(pc.shard(), pc.average(axis="data")), draw(6), axes={"data": 3, "tensor": 2}, nodes=3)
 
@@ -116,7 +116,7 @@ def test_only_the_shard_between_nodes_is_compressed():
 
 
 @pytest.mark.parametrize("codec", CODECS, ids=repr)
-def test_error_feedback_loses_nothing(codec):
+def test_error_feedback_conserves_gradients(codec):
     turn = CODECS.index(codec)
     setting = SETTINGS[turn % len(SETTINGS)]
     pipeline = pc.chain(pc.error_feedback(), pc.bucketize(200), pc.shard(), pc.compress(codec), pc.all_to_all_avg())
@@ -152,11 +152,11 @@ def test_residuals_are_conserved_when_the_nodes_change(backend, dtype, op):
     ],
     ids=repr,
 )
-def test_it_passes_the_checks_for_custom_stages(pipeline, nodes):
+def test_sharded_pipelines_pass_check_pipeline(pipeline, nodes):
     pc.testing.check_pipeline(pipeline, nodes=nodes)
 
 
-def test_on_a_mesh_it_divides_the_dim_of_its_reducer():
+def test_shard_on_a_mesh_splits_the_reducer_axis_by_node():
     pipeline = pc.chain(pc.shard(), pc.ring_reduce(axis="data"))
     inputs = torch.arange(64.0).view(4, 2, 8) ** 2
     found = pc.simulate(pipeline, list(inputs.flatten(0, 1)), axes={"data": 4, "tensor": 2}, nodes=4)
@@ -175,14 +175,14 @@ def test_plan_from_one_rank_agrees_with_the_simulator(backend, reducer):
     assert planned.seconds == pytest.approx(max(simulated.seconds), rel=0.25)
 
 
-def test_virtual_ranks_are_one_node_and_have_the_derivative_of_a_mean():
+def test_shard_under_vmap_acts_as_one_node_and_has_the_derivative_of_a_mean():
     x, weights = torch.randn(2, 4, 600, generator=torch.Generator().manual_seed(0))
     result = pc.vmap(CHAIN)(x.requires_grad_())
     assert torch.equal(result, torch.stack(pc.simulate(FLAT, list(x.detach())).trees))
     torch.testing.assert_close(torch.autograd.grad(result, x, weights)[0], weights.mean(0).expand_as(x))
 
 
-def test_it_prints_parses_and_pickles():
+def test_sharded_pipeline_round_trips_through_repr_and_pickle():
     assert repr(CHAIN) == 'chain(bucketize(), shard(), compress("sqrt8"), all_to_all_avg())'
     assert pc.parse(repr(CHAIN)) == pickle.loads(pickle.dumps(CHAIN)) == CHAIN
 
@@ -199,6 +199,6 @@ def test_it_prints_parses_and_pickles():
     ],
     ids=repr,
 )
-def test_a_wrong_order_raises_with_the_fix(inner, advice):
+def test_invalid_stage_after_shard_raises_with_a_suggested_fix(inner, advice):
     with pytest.raises(pc.PipelineError, match=advice):
         pc.chain(pc.shard(), inner)

@@ -1,4 +1,4 @@
-"""Gossip and parameter averaging on real ranks equal the simulator; quiet steps wait for nobody."""
+"""Test that gossip and parameter averaging on real ranks match the simulator, and that local steps never block."""
 
 from __future__ import annotations
 
@@ -31,8 +31,8 @@ PIPELINES = {
 }
 
 
-def trained(params: dict[str, Tensor], rank: int, step: int) -> dict[str, Tensor]:
-    """Ranks drift apart between syncs."""
+def take_local_step(params: dict[str, Tensor], rank: int, step: int) -> dict[str, Tensor]:
+    """Return `params` plus a random update that differs by rank, so that ranks drift apart between syncs."""
     return {path: p + 0.1 * g for (path, p), g in zip(params.items(), tree(rank, seed=str(step)).values(), strict=True)}
 
 
@@ -41,11 +41,11 @@ def test_averaging_equals_the_simulator(rank: int, n: int):
     complaints: list[str] = []
     for name, pipeline in list(PIPELINES.items())[n - 2 :: 3]:  # each on one number of ranks
         state, states = pipeline.init(tree(0)), [pipeline.init(tree(0)) for _ in range(n)]
-        mine, trees = tree(0), [tree(0) for _ in range(n)]
+        params, trees = tree(0), [tree(0) for _ in range(n)]
         for step in range(7):
             with pc.traffic() as traffic:
-                mine, state = pipeline.update(trained(mine, rank, step), state)
-            moved = [trained(each, r, step) for r, each in enumerate(trees)]
+                params, state = pipeline.update(take_local_step(params, rank, step), state)
+            moved = [take_local_step(each, r, step) for r, each in enumerate(trees)]
             right = at_rank_0(
                 lambda pipeline=pipeline, moved=moved, states=states: pc.simulate(pipeline, moved, states)
             )
@@ -53,7 +53,7 @@ def test_averaging_equals_the_simulator(rank: int, n: int):
             sent = traffic.bytes, traffic.messages, traffic.rounds, traffic.agreement_bytes
             expected = (right.bytes, right.messages, right.rounds, right.agreement_bytes)
             for what, equal in (
-                ("the tree", oracle.same_bits(mine, trees[rank])),
+                ("the tree", oracle.same_bits(params, trees[rank])),
                 ("the state", same_states([state], [states[rank]])),
                 ("the traffic", pipeline.prefetches or sent == tuple(counts[rank] for counts in expected)),
                 ("silence", pipeline.prefetches or not pipeline.quiet(step) or not any(sent)),
@@ -75,82 +75,82 @@ STREAMING = {
 
 
 @on_ranks(2, 3, name=STREAMING)
-def test_fragments_travel_while_ranks_train(rank: int, n: int, name: str):
-    # The state knows what is on its way: a run that is cut goes on with the same bits.
+def test_streaming_diloco_matches_the_simulator_and_resumes_with_fragments_in_flight(rank: int, n: int, name: str):
+    # The state records the fragments in flight, so an interrupted run resumes bitwise exactly.
     pipeline = STREAMING[name]
     trees, states = [tree(0) for _ in range(n)], [pipeline.init(tree(0)) for _ in range(n)]
     expected = [0, 0, 0]
     for step in range(13):
-        right = pc.simulate(pipeline, [trained(each, r, step) for r, each in enumerate(trees)], states)
+        right = pc.simulate(pipeline, [take_local_step(each, r, step) for r, each in enumerate(trees)], states)
         trees, states = right.trees, right.states
         sent = right.bytes[rank], right.messages[rank], right.rounds[rank]
         expected = [a + b for a, b in zip(expected, sent, strict=True)]
     for way, cut in (("whole", None), ("copied", 5), ("saved", 5), ("saved", 6)):
-        mine, state, group = tree(0), pipeline.init(tree(0)), dist.new_group()
+        params, state, group = tree(0), pipeline.init(tree(0)), dist.new_group()
         with pc.traffic() as traffic:
             for step in range(13):
-                if step == cut and way == "copied":  # what is on its way is still known
+                if step == cut and way == "copied":  # the copy still refers to the fragments in flight
                     state = copy.deepcopy(state)
                 elif step == cut:
                     saved = io.BytesIO()
                     torch.save(state, saved)
                     saved.seek(0)
                     state, group = torch.load(saved, weights_only=True), dist.new_group()
-                mine, state = pipeline.update(trained(mine, rank, step), state, group=group)
-        assert oracle.same_bits(mine, trees[rank]), f"{way} at {cut}"
+                params, state = pipeline.update(take_local_step(params, rank, step), state, group=group)
+        assert oracle.same_bits(params, trees[rank]), f"{way} at {cut}"
         assert same_states([state], [states[rank]]), f"{way} at {cut}"
         if way != "saved" and name == "one on its way":  # and none after the last step
             assert [traffic.bytes, traffic.messages, traffic.rounds] == expected
 
 
 @on_ranks(3, ends={2: KILLED})
-def test_a_rank_that_dies_with_a_fragment_on_its_way(rank: int, n: int):
-    # The others send theirs at step 1 and need it at step 3.
+def test_peer_death_with_a_fragment_in_flight_raises_and_keeps_the_state(rank: int, n: int):
+    # The surviving ranks send their fragment at step 1, and need the result at step 3.
     pipeline = pc.chain(pc.streaming_diloco(4, fragments=2, delay=2), pc.all_to_all_avg())
-    mine, state = tree(0), pipeline.init(tree(0))
-    pc.all_to_all_avg()(mine)  # connects them: who has never been there may yet come
+    params, state = tree(0), pipeline.init(tree(0))
+    pc.all_to_all_avg()(params)  # connect first, because a rank that never connected might only be late
     if rank == 2:
         os.kill(os.getpid(), signal.SIGKILL)
     for step in range(3):
-        mine, state = pipeline.update(trained(mine, rank, step), state)
-    before = copy.deepcopy([mine, state])
+        params, state = pipeline.update(take_local_step(params, rank, step), state)
+    before = copy.deepcopy([params, state])
     with pytest.raises(pc.PeerLostError, match="rank"):
-        pipeline.update(mine, state)
-    assert same_states([mine, state], before)
+        pipeline.update(params, state)
+    assert same_states([params, state], before)
 
 
 @on_ranks(2, 3, name=STREAMING)
-def test_a_rank_that_alone_goes_back_to_an_older_state(rank: int, n: int, name: str):
+def test_rolling_back_the_state_on_only_one_rank_raises(rank: int, n: int, name: str):
     pipeline, saved = STREAMING[name], None
-    mine, state = tree(0), pipeline.init(tree(0))
+    params, state = tree(0), pipeline.init(tree(0))
     for step in range(9):
         saved = state if step == 6 else saved
-        mine, state = pipeline.update(trained(mine, rank, step), state)
+        params, state = pipeline.update(take_local_step(params, rank, step), state)
     state = saved if rank == 1 else state
     with pytest.raises(pc.TreeMismatchError, match="rank 1"):  # noqa: PT012  (at the next round)
         for step in range(9, 20):
-            mine, state = pipeline.update(trained(mine, rank, step), state)
+            params, state = pipeline.update(take_local_step(params, rank, step), state)
 
 
 @on_ranks(2)
-def test_a_fragment_that_is_not_finite_is_heard_by_all(rank: int, n: int):
+def test_nan_in_a_fragment_propagates_to_all_ranks_and_keeps_the_state(rank: int, n: int):
     pipeline = STREAMING["one on its way"]
     trees, states, state = [tree(0)] * n, [pipeline.init(tree(0))] * n, pipeline.init(tree(0))
     for step in range(5):  # sent at step 1, used at step 2
-        given = [trained(each, r, step) for r, each in enumerate(trees)]
+        given = [take_local_step(each, r, step) for r, each in enumerate(trees)]
         if step == 1:
             given[1] = {path: leaf * torch.nan for path, leaf in given[1].items()}
         run, before = pc.simulate(pipeline, given, states), state
-        mine, state = pipeline.update(given[rank], state)
+        params, state = pipeline.update(given[rank], state)
         states = run.states
         assert same_states([state], [states[rank]]), step
         if step == 2:
-            assert all(bool(leaf.isnan().all()) for leaf in mine.values())
+            assert all(bool(leaf.isnan().all()) for leaf in params.values())
             assert same_states([{**state, "step": before["step"]}], [before])
 
 
 @on_ranks(2)
-def test_a_layer_is_unfrozen_while_a_fragment_travels_and_another_is_empty(rank: int, n: int):
+def test_unfreezing_a_layer_with_a_fragment_in_flight_matches_the_simulator(rank: int, n: int):
     sync = pc.chain(
         pc.streaming_diloco(2, fragments=2, delay=1), pc.error_feedback(), pc.compress("int8"), pc.ring_reduce()
     )
@@ -162,21 +162,21 @@ def test_a_layer_is_unfrozen_while_a_fragment_travels_and_another_is_empty(rank:
             states, state = [sync.init(trees[0], each) for each in states], sync.init(trees[0], state)
         moved = [{path: leaf + 0.3**step * (r + 1) for path, leaf in tree.items()} for r, tree in enumerate(trees)]
         run = pc.simulate(sync, moved, states)
-        mine, state = sync.update(moved[rank], state)
+        params, state = sync.update(moved[rank], state)
         trees, states = run.trees, run.states
-        assert oracle.same_bits(mine, trees[rank]), step
+        assert oracle.same_bits(params, trees[rank]), step
         assert same_states([state], [states[rank]]), step
 
 
 @on_ranks(3)
-def test_quiet_steps_wait_for_nobody_and_ranks_out_of_step_are_told(rank: int, n: int):
+def test_local_steps_do_not_block_and_mismatched_step_counts_raise(rank: int, n: int):
     pipeline = pc.chain(pc.diloco(3), pc.ring_reduce())
     model: Any = torch.nn.Linear(2, 1)
     with torch.no_grad():
         for p in model.parameters():
             p.fill_(1.0)
     state = pc.sync_params(pipeline, model, pc.sync_params(pipeline, model, None))
-    if rank == 0:  # one step further than the others, which nobody hears of until something is sent
+    if rank == 0:  # rank 0 makes its third call before the loop, and the other ranks make theirs inside it
         state = pc.sync_params(pipeline, model, state)
     for _ in range(1 if rank == 0 else 2):
         failure = None
@@ -184,7 +184,7 @@ def test_quiet_steps_wait_for_nobody_and_ranks_out_of_step_are_told(rank: int, n
             state = pc.sync_params(pipeline, model, state)
         except pc.TreeMismatchError as error:
             failure = error
-    # Rank 0 has come to step 2, the others to step 2 as well, one call later: they meet there and agree.
+    # All ranks have now made the same number of calls, so they synchronize at step 2 without an error.
     assert failure is None, failure
     assert state["step"] == 3
     ahead = {**state, "step": 5 if rank == 0 else 8}  # both are steps at which something is sent
@@ -197,15 +197,15 @@ def test_every_topology_equals_the_simulator(rank: int, n: int):
     complaints: list[str] = []  # a rank that stops leaves the others waiting
     for name, pipeline in list(pipelines(n).items())[n - 2 :: 3]:  # each on one number of ranks
         trees = [{path: mixed_tree(each)[path] for path in ("w", "half", "count")} for each in range(n)]
-        mine, state, states = trees[rank], pipeline.init(trees[rank]), None
+        params, state, states = trees[rank], pipeline.init(trees[rank]), None
         for step in range(3):
             with pc.traffic() as traffic:
-                mine, state = pipeline.update(mine, state)
+                params, state = pipeline.update(params, state)
             right = pc.simulate(pipeline, trees, states, check="off")
             trees, states = right.trees, right.states
             sent = traffic.bytes, traffic.messages, traffic.rounds
             for what, equal in (
-                ("the tree", oracle.same_bits(mine, trees[rank])),
+                ("the tree", oracle.same_bits(params, trees[rank])),
                 ("the state", same_states([state], [states[rank]])),
                 ("the traffic", sent == (right.bytes[rank], right.messages[rank], right.rounds[rank])),
             ):
@@ -226,7 +226,7 @@ def test_parameters_are_gossiped_in_place(rank: int, n: int):
 
 
 @on_ranks(2)
-def test_experts_of_ones_own_begin_as_they_are(rank: int, n: int):
+def test_rank_local_experts_may_start_diloco_with_different_weights(rank: int, n: int):
     module = torch.nn.ModuleDict({"experts": torch.nn.Linear(2, 1), "router": torch.nn.Linear(2, 2)})
     with torch.no_grad():
         for name, p in module.named_parameters():

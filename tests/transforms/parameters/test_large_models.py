@@ -1,4 +1,4 @@
-"""Rounds on large models: offloaded state, local steps that only count, and the outer step leaf by leaf."""
+"""Test DiLoCo's optimizations for large models: state offloading, cheap local steps and the per-leaf outer step."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def assert_same_bits(got, expected):
 
 @pytest.mark.parametrize("outer", [pc.sgd(0.7), pc.sgd(0.7, momentum=0.5), pc.nesterov()], ids=repr)
 @pytest.mark.parametrize("reducer", [pc.ring_reduce(), pc.gossip_avg("ring")], ids=repr)
-def test_the_leafwise_outer_step_has_the_bits_of_the_whole_tree(outer, reducer):
+def test_per_leaf_outer_step_matches_the_whole_tree_step_bitwise(outer, reducer):
     results = []
     for optimizer in (outer, (outer.init, outer.update)):
         pipeline, random = pc.chain(pc.diloco(1, outer=optimizer), reducer), torch.Generator().manual_seed(0)
@@ -47,7 +47,7 @@ def test_the_leafwise_outer_step_has_the_bits_of_the_whole_tree(outer, reducer):
         (pc.partition({"a": pc.recipes.local_sgd(2), "*": pc.recipes.diloco(3)}), [0, 4, 6]),
     ],
 )
-def test_skipping_idle_steps_changes_nothing(rank, n, pipeline, idle):
+def test_fast_path_for_local_steps_matches_full_updates(rank, n, pipeline, idle):
     assert [step for step in range(7) if pipeline.is_idle(step)] == idle
     params, expected = ({"a": torch.ones(3), "b": torch.ones(3)} for _ in range(2))
     state = expected_state = pipeline.init(params)
@@ -61,7 +61,7 @@ def test_skipping_idle_steps_changes_nothing(rank, n, pipeline, idle):
 
 
 @on_ranks(1)
-def test_an_unfrozen_layer_is_reported_at_once(rank, n):
+def test_unfreezing_a_parameter_without_state_raises_at_the_next_step(rank, n):
     model, pipeline = torch.nn.Linear(2, 1), pc.recipes.diloco(100)
     model.bias.requires_grad_(False)
     state = pc.sync_params(pipeline, model, pipeline.init(model))
@@ -88,7 +88,10 @@ def train_shards(rank, pipeline, mesh, device, **options):
 
 
 def offload_from_the_lazy_device(rank, n):
-    """It is the only device besides the CPU that holds values on every machine, and starts once per process."""
+    """Check that ``offload=True`` keeps the state on the CPU for parameters on torch's lazy device.
+
+    That is the only non-CPU device that holds values on every machine. It can be initialized once per process.
+    """
     from torch._lazy import ts_backend
 
     ts_backend.init()
@@ -119,5 +122,5 @@ def offload_from_the_lazy_device(rank, n):
     assert model[0].cpu().tolist() == [1 - 2 * 1.5] * 2
 
 
-def test_offloading_keeps_the_state_on_the_cpu_with_the_same_bits():
+def test_offloading_keeps_the_state_on_the_cpu_with_identical_results():
     run(4, offload_from_the_lazy_device)

@@ -1,4 +1,4 @@
-"""Parameters averaged every few steps, and DiLoCo: against loops over ranks in float64, and by what is sent when."""
+"""Test local SGD and DiLoCo against float64 reference loops, and check at which steps they communicate."""
 
 from __future__ import annotations
 
@@ -28,30 +28,33 @@ def start(rank: int = 0) -> dict[str, Tensor]:
 
 
 def gradient(params: dict[str, Tensor], rank: int, step: int) -> dict[str, Tensor]:
-    """Of a quadratic that is another one on every rank and at every step."""
+    """Return the gradient of a quadratic loss that differs by rank and step."""
     new = torch.Generator().manual_seed(100 * step + rank)
     return {name: (p - torch.randn(p.shape, generator=new)) * (1 + rank) for name, p in params.items()}
 
 
-def stepped(params: dict[str, Tensor], rank: int, step: int) -> dict[str, Tensor]:
+def take_sgd_step(params: dict[str, Tensor], rank: int, step: int) -> dict[str, Tensor]:
     return {
         name: p - LR * g for (name, p), g in zip(params.items(), gradient(params, rank, step).values(), strict=True)
     }
 
 
 def train(pipeline: pc.Pipeline, steps: int, ranks: int = RANKS, began: Any = None) -> tuple[Trees, Any, list[int]]:
-    """Plain SGD inside; the parameters of all ranks, their states, and what each step sent."""
+    """Simulate training with SGD, and return all ranks' parameters and states, and rank 0's bytes sent per step."""
     trees, states, first = began or ([start() for _ in range(ranks)], [pipeline.init(start())] * ranks, 0)
     sent = []
     for step in range(first, first + steps):
-        run = pc.simulate(pipeline, [stepped(tree, r, step) for r, tree in enumerate(trees)], states)
+        run = pc.simulate(pipeline, [take_sgd_step(tree, r, step) for r, tree in enumerate(trees)], states)
         trees, states = run.trees, run.states
         sent.append(run.bytes[0])
     return trees, states, sent
 
 
 def loop(steps: int, at: Callable[[int], bool], outer: Callable[[Any, Any], Any], ranks: int = RANKS) -> Trees:
-    """The oracle: ranks as a list, in float64; `outer` makes the new anchor of the old one and the mean."""
+    """Run the float64 reference of local SGD, and return each rank's parameters.
+
+    At steps where `at` is true, `outer` computes the new global parameters from the old ones and the ranks' mean.
+    """
     anchor = {name: p.double() for name, p in start().items()}
     trees = [dict(anchor) for _ in range(ranks)]
     for step in range(steps):
@@ -71,13 +74,13 @@ def oracle_gradient(params: dict[str, Tensor], rank: int, step: int) -> list[Ten
     return [(p - torch.randn(p.shape, generator=new).double()) * (1 + rank) for p in params.values()]
 
 
-def close(found: Trees, expected: Trees) -> None:
-    for mine, other in zip(found, expected, strict=True):
+def assert_trees_close(found: Trees, expected: Trees) -> None:
+    for actual, other in zip(found, expected, strict=True):
         for name in other:
-            torch.testing.assert_close(mine[name].double(), other[name].double(), rtol=0, atol=2e-5)
+            torch.testing.assert_close(actual[name].double(), other[name].double(), rtol=0, atol=2e-5)
 
 
-def averaged(_: Any, mean: Any) -> Any:
+def take_mean(_: Any, mean: Any) -> Any:
     return mean
 
 
@@ -85,30 +88,30 @@ def every(h: int) -> Callable[[int], bool]:
     return lambda step: (step + 1) % h == 0
 
 
-# What it computes ---------------------------------------------------------------------------------------------------
+# Results ------------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("pipeline", [pc.local_sgd(1), pc.diloco(1, outer=pc.sgd(1.0))], ids=repr)
-def test_every_step_is_synchronous_averaging_of_gradients(pipeline):
+def test_syncing_every_step_equals_gradient_averaging(pipeline):
     trees, _, _ = train(pc.chain(pipeline, pc.bucketize(), pc.ring_reduce()), 6)
     expected = {name: p.double() for name, p in start().items()}
     for step in range(6):  # DDP: one set of parameters, the mean of all gradients
         means = [sum(g) / RANKS for g in zip(*(oracle_gradient(expected, r, step) for r in range(RANKS)), strict=True)]
         expected = {name: p - LR * g for (name, p), g in zip(expected.items(), means, strict=True)}
-    close(trees, [expected] * RANKS)
+    assert_trees_close(trees, [expected] * RANKS)
 
 
 @pytest.mark.parametrize("transform", [pc.local_sgd(3), pc.diloco(3, outer=pc.sgd(1.0))], ids=repr)
 @pytest.mark.parametrize("reducer", [pc.ring_reduce(), pc.all_to_all_avg(), pc.auto_reduce()], ids=repr)
-def test_outer_rate_one_is_averaging_of_parameters(transform, reducer):
+def test_outer_learning_rate_one_equals_parameter_averaging(transform, reducer):
     trees, states, sent = train(pc.chain(transform, reducer), 7)
-    close(trees, loop(7, every(3), averaged))
+    assert_trees_close(trees, loop(7, every(3), take_mean))
     assert [bool(each) for each in sent] == [False, False, True, False, False, True, False]
     assert states[0]["step"] == 7
 
 
-def test_with_gossip_it_is_noloco():
-    """Its pairs exchange anchors and what they moved by, two tensors; here the parameters travel, one."""
+def test_diloco_with_gossip_matches_noloco():
+    """NoLoCo's pairs exchange both outer weights and pseudo-gradients; this pipeline sends only the parameters."""
     outer = pc.sgd(0.7, momentum=0.5)
     trees, _, sent = train(pc.chain(pc.diloco(3, outer=outer), pc.gossip_avg("random_matching")), 18)
     anchors = [{name: p.double() for name, p in start().items()} for _ in range(RANKS)]
@@ -133,14 +136,14 @@ def test_with_gossip_it_is_noloco():
             {name: a + m[name] for name, a in anchor.items()} for anchor, m in zip(anchors, momenta, strict=True)
         ]
         local = [dict(anchor) for anchor in anchors]
-    for mine, other in zip(trees, local, strict=True):
+    for actual, other in zip(trees, local, strict=True):
         for name, p in other.items():
-            torch.testing.assert_close(mine[name].double(), p, rtol=5e-7, atol=5e-7)
+            torch.testing.assert_close(actual[name].double(), p, rtol=5e-7, atol=5e-7)
     numbers = sum(p.numel() for p in start().values())
     assert sent == [0, 0, 4 * numbers] * 6, "one tensor to one rank"
 
 
-def test_nesterov_on_a_constant_pseudo_gradient():
+def test_nesterov_on_a_constant_pseudo_gradient_matches_known_values():
     pipeline = pc.chain(pc.diloco(1, outer=pc.nesterov(lr=0.7, momentum=0.9)), pc.ring_reduce())
     trees, states, found = [torch.zeros(1)] * 2, [pipeline.init(torch.zeros(1))] * 2, []
     for _ in range(4):
@@ -151,7 +154,7 @@ def test_nesterov_on_a_constant_pseudo_gradient():
 
 
 @pytest.mark.parametrize("outer", [pc.nesterov(0.7), torchopt.sgd(lr=0.7, momentum=0.9, nesterov=True)], ids=type)
-def test_diloco_is_nesterov_on_what_ranks_moved_by(outer):
+def test_diloco_applies_nesterov_to_the_mean_pseudo_gradient(outer):
     trees, states, _ = train(pc.chain(pc.diloco(2, outer=outer), pc.bucketize(), pc.ring_reduce()), 8)
     momentum = {name: torch.zeros(p.shape, dtype=torch.float64) for name, p in start().items()}
 
@@ -163,14 +166,14 @@ def test_diloco_is_nesterov_on_what_ranks_moved_by(outer):
             new[name] = p - 0.7 * (delta + 0.9 * momentum[name])
         return new
 
-    close(trees, loop(8, every(2), step))
-    close([states[0]["diloco"]["anchor"]], trees[:1])
+    assert_trees_close(trees, loop(8, every(2), step))
+    assert_trees_close([states[0]["diloco"]["anchor"]], trees[:1])
 
 
 @pytest.mark.parametrize(
     "outer", [torchopt.adam(lr=0.1), (lambda p: {}, lambda g, s, params: (g, s))], ids=["adam", "pair"]
 )
-def test_any_pair_of_functions_is_an_outer_optimiser(outer):
+def test_any_init_and_update_pair_works_as_outer_optimizer(outer):
     pipeline = pc.chain(pc.diloco(2, outer=outer), pc.ring_reduce())
     trees, states, _ = train(pipeline, 4)
     assert all(torch.equal(trees[0][name], tree[name]) for tree in trees for name in tree)
@@ -178,24 +181,24 @@ def test_any_pair_of_functions_is_an_outer_optimiser(outer):
     torch.save(states[0], saved)
     saved.seek(0)
     again = torch.load(saved, weights_only=True)
-    close(train(pipeline, 2, began=(trees, [again] * RANKS, 4))[0], train(pipeline, 6)[0])
+    assert_trees_close(train(pipeline, 2, began=(trees, [again] * RANKS, 4))[0], train(pipeline, 6)[0])
 
 
 @pytest.mark.parametrize(
     "outer", [3, object(), (1, 2), torchopt.sgd], ids=["a number", "an object", "a tuple", "a function"]
 )
-def test_what_is_no_optimiser(outer):
+def test_invalid_outer_optimizer_raises(outer):
     with pytest.raises(pc.PipelineError, match="outer: expected an optimizer with init"):
         pc.diloco(2, outer=outer)
 
 
-def test_post_local_sgd_begins_as_ddp():
+def test_post_local_sgd_syncs_every_step_during_warm_up():
     trees, _, sent = train(pc.chain(pc.post_local_sgd(3, every=2), pc.ring_reduce()), 8)
-    close(trees, loop(8, lambda step: step < 3 or (step - 2) % 2 == 0, averaged))
+    assert_trees_close(trees, loop(8, lambda step: step < 3 or (step - 2) % 2 == 0, take_mean))
     assert [bool(each) for each in sent] == [True, True, True, False, True, False, True, False]
 
 
-def test_streaming_sends_a_fragment_at_a_time_and_uses_it_later():
+def test_streaming_diloco_syncs_one_fragment_at_a_time_and_applies_it_after_the_delay():
     h, parts, delay, alpha = 4, 2, 1, 0.25
     transform = pc.streaming_diloco(h, fragments=parts, delay=delay, alpha=alpha, outer=pc.nesterov(0.7))
     trees, _, sent = train(pc.chain(transform, pc.ring_reduce()), 10)
@@ -220,11 +223,11 @@ def test_streaming_sends_a_fragment_at_a_time_and_uses_it_later():
         for name in waiting.get(step, ([], {}))[0]:
             for tree in local:
                 tree[name] = alpha * tree[name] + (1 - alpha) * waiting[step][1][name]
-    close(trees, local)
+    assert_trees_close(trees, local)
     assert [bool(each) for each in sent] == expected_sends
 
 
-def test_streaming_sends_half_the_model_at_most_where_weights_and_biases_alternate():
+def test_streaming_fragments_are_balanced_when_weights_and_biases_alternate():
     model = torch.nn.Sequential(*[torch.nn.Linear(16, 16) for _ in range(4)])
     sync = pc.chain(pc.streaming_diloco(2, fragments=2), pc.all_gather_avg())
     states, trees = [sync.init(model)] * 2, [{name: p.detach() for name, p in model.named_parameters()}] * 2
@@ -236,7 +239,7 @@ def test_streaming_sends_half_the_model_at_most_where_weights_and_biases_alterna
     assert sent == [4 * 2 * (16 * 16 + 16)] * 2
 
 
-# What it keeps, sends and refuses -----------------------------------------------------------------------------------
+# State, traffic and errors ------------------------------------------------------------------------------------------
 
 
 STACKS = [
@@ -249,7 +252,7 @@ STACKS = [
 
 
 @pytest.mark.parametrize("pipeline", STACKS, ids=repr)
-def test_a_run_cut_anywhere_goes_on_bit_for_bit(pipeline):
+def test_resuming_between_outer_steps_is_bitwise_exact(pipeline):
     whole, states, _ = train(pipeline, 9)
     trees, halfway, _ = train(pipeline, 5)
     saved = io.BytesIO()
@@ -262,13 +265,13 @@ def test_a_run_cut_anywhere_goes_on_bit_for_bit(pipeline):
 
 
 @pytest.mark.parametrize("codec", ["int8", "sign", pc.codecs.topk(0.3)], ids=repr)
-def test_what_a_codec_drops_from_pseudo_gradients_comes_later(codec):
-    """Law 6 at outer rate 1: n times what the anchor moved by, and all residuals, are all pseudo-gradients together."""
+def test_error_feedback_conserves_compressed_pseudo_gradients(codec):
+    """At outer lr 1, n times the global weights' change plus the residuals is the sum of pseudo-gradients (law 6)."""
     pipeline = pc.chain(pc.diloco(2, outer=pc.sgd(1.0)), pc.error_feedback(), pc.compress(codec), pc.all_to_all_avg())
     total = {name: torch.zeros(p.shape, dtype=torch.float64) for name, p in start().items()}
     trees, states = [start() for _ in range(RANKS)], [pipeline.init(start())] * RANKS
     for step in range(8):
-        moved = [stepped(tree, r, step) for r, tree in enumerate(trees)]
+        moved = [take_sgd_step(tree, r, step) for r, tree in enumerate(trees)]
         if step % 2:
             for tree in moved:
                 for name, anchor in states[0]["diloco"]["anchor"].items():
@@ -281,14 +284,14 @@ def test_what_a_codec_drops_from_pseudo_gradients_comes_later(codec):
         torch.testing.assert_close(moved_by + residuals, expected, rtol=0, atol=1e-4)
 
 
-def test_with_gossip_inside_each_rank_has_its_own_anchor():
+def test_diloco_with_gossip_keeps_separate_outer_weights_per_rank():
     _, states, _ = train(STACKS[3], 4)
     anchors = [state["diloco"]["own_anchor"]["b"] for state in states]
     assert len({tuple(anchor.tolist()) for anchor in anchors}) > 1
     assert torch.equal(pc.reshard(STACKS[3], states, 6)[5]["diloco"]["own_anchor"]["b"], anchors[0])
 
 
-def test_ranks_that_begin_differently_are_an_error_in_the_first_round():
+def test_different_initial_weights_raise_at_the_first_outer_step():
     pipeline = pc.chain(pc.diloco(2), pc.ring_reduce())
     inits = [start(), start(), {**start(), "b": start()["b"] + 1}]
     states = [pipeline.init(each) for each in inits]
@@ -299,7 +302,7 @@ def test_ranks_that_begin_differently_are_an_error_in_the_first_round():
         pc.simulate(pipeline, once.trees, once.states)
 
 
-def test_after_a_warm_up_a_round_begins_where_that_ended():
+def test_diloco_after_a_warm_up_starts_from_the_final_warm_up_weights():
     sync = pc.piecewise({0: pc.ring_reduce(), 2: pc.chain(pc.diloco(1), pc.ring_reduce())})
     states = [sync.init(torch.zeros(1))] * 2
     for x in (10.0, 10.0, 11.0):
@@ -308,7 +311,7 @@ def test_after_a_warm_up_a_round_begins_where_that_ended():
     assert run.trees[0].item() == pytest.approx(10 + 0.7 * 1.9), "it began with the parameters of the first step"
 
 
-def test_after_a_warm_up_with_weights_and_a_leaf_that_is_away():
+def test_warm_up_before_diloco_supports_rank_weights_and_rejects_a_missing_leaf():
     inside = pc.chain(pc.error_feedback(), pc.compress("int8"), pc.ring_reduce())
     sync = pc.piecewise({0: pc.ring_reduce(), 2: pc.chain(pc.diloco(1), inside)})
     tree = {"a": torch.ones(1), "b": torch.ones(1)}
@@ -328,21 +331,21 @@ def test_after_a_warm_up_with_weights_and_a_leaf_that_is_away():
         (pc.gossip_avg(), 8),
     ],
 )
-def test_a_round_does_not_begin_where_ranks_differ(before: pc.Pipeline, step: int):
+def test_switching_to_diloco_while_ranks_have_different_weights_raises(before: pc.Pipeline, step: int):
     later = pc.chain(pc.diloco(4), pc.ring_reduce())
     with pytest.raises(pc.PipelineError, match=f"step {step} ranks have different.*{step - 1}: ring_reduce"):
         pc.piecewise({0: before, step: later})
     assert pc.piecewise({0: before, step - 1: pc.ring_reduce(), step: later})
 
 
-def test_on_a_mesh_the_rank_that_differs_is_named():
+def test_replica_mismatch_error_on_a_mesh_names_the_differing_rank():
     pipeline = pc.diloco(1)(pc.chain(pc.ring_reduce(axis="local"), pc.ring_reduce(axis="node")))
     inits = [start(), {**start(), "b": start()["b"] + 1}, start(), start(), start(), start()]
     with pytest.raises(pc.TreeMismatchError, match="'b' has other values on rank 1 than on rank 0 \\(1 of 6 ranks"):
         pc.simulate(pipeline, inits, [pipeline.init(each) for each in inits], axes={"node": 2, "local": 3})
 
 
-def test_integers_stay_and_inputs_are_left_alone():
+def test_diloco_leaves_integer_leaves_and_the_input_state_unchanged():
     tree = {"w": torch.ones(2), "batches": torch.tensor(3)}
     pipeline = pc.chain(pc.diloco(1, outer=pc.sgd()), pc.ring_reduce())
     state = pipeline.init(tree)
@@ -367,7 +370,7 @@ def test_integers_stay_and_inputs_are_left_alone():
     ],
 )
 @pytest.mark.parametrize("transform", [pc.diloco(2), pc.local_sgd(2), pc.streaming_diloco(2)], ids=repr)
-def test_who_refuses_them(transform, call, says):
+def test_gradient_only_apis_reject_parameter_pipelines(transform, call, says):
     with pytest.raises((pc.PipelineError, ValueError), match=says):
         call(pc.chain(transform, pc.compress("bf16"), pc.ring_reduce()))
 
@@ -385,12 +388,12 @@ def test_who_refuses_them(transform, call, says):
         (lambda: pc.nesterov(1, momentum=1), "below 1, got 1"),
     ],
 )
-def test_bad_options(make, says):
+def test_invalid_local_sgd_and_diloco_options_raise(make, says):
     with pytest.raises(ValueError, match=says):
         make()
 
 
-def test_another_tree_than_the_states():
+def test_parameter_shape_that_differs_from_the_state_raises():
     pipeline = pc.chain(pc.diloco(1), pc.ring_reduce())
     with pytest.raises(pc.PipelineError, match=r"\(3,\) .* as diloco.anchor of leaf 'b', which needs \(4,\)"):
         pc.simulate(pipeline, [{"b": torch.ones(4)}] * 2, [pipeline.init({"b": torch.ones(3)})] * 2)
@@ -406,7 +409,7 @@ def dense() -> tuple[diloco_digits.Digits, float]:
 
 
 @pytest.mark.parametrize("name", ["local SGD", "DiLoCo, int8", "streaming DiLoCo"])
-def test_digits_over_8_ranks_are_as_accurate_as_averaging_at_every_step(name, dense):
+def test_local_steps_on_digits_are_about_as_accurate_as_averaging_every_step(name, dense):
     digits, accuracy = dense
     training = diloco_digits.train(name, digits, 120)
     assert accuracy > 0.93
@@ -418,14 +421,14 @@ def test_digits_over_8_ranks_are_as_accurate_as_averaging_at_every_step(name, de
     assert training.sent == pytest.approx(sent * 2 * 7 / 8, rel=0.03), "6 rounds of a ring over 8 ranks"
 
 
-def test_the_example_prints():
+def test_diloco_example_prints_its_results():
     output = example("diloco_digits.py", "--steps", "20", n=1)
     assert "Digits, 20 steps on 8 simulated ranks, rounds of 20 steps" in output
     assert re.search(r"DiLoCo, int8 .* [\d,]+ B", output)
 
 
-def test_an_infinite_buffer_is_no_overflow():
-    """Attention masks hold -inf; a round with one in it must still move the parameters."""
+def test_an_infinite_buffer_is_not_treated_as_overflow():
+    """Attention masks hold -inf, and an outer step that includes such a buffer must still update the parameters."""
     sync = with_buffers(pc.chain(pc.diloco(1, outer=pc.sgd(1.0)), pc.ring_reduce()), ["mask", "mean"])
     start = {"w": torch.zeros(2), "mask": torch.tensor([0.0, -torch.inf]), "mean": torch.zeros(1)}
     trees = [{**start, "w": torch.full((2,), 3.0 * rank), "mean": torch.tensor([float(rank)])} for rank in range(2)]
@@ -449,7 +452,7 @@ def test_a_running_variance_stays_positive_where_ranks_gossip():
 
 
 @pytest.mark.parametrize("reducer", [pc.trimmed_mean(1), pc.median_avg(), pc.capped_avg(), pc.senders_avg()], ids=repr)
-def test_buffers_of_ranks_that_are_not_trusted(reducer: pc.Pipeline):
+def test_buffers_ignore_an_outlier_rank_under_robust_reducers(reducer: pc.Pipeline):
     sync = with_buffers(pc.chain(pc.diloco(1), reducer), ["var", "mask"])
     start = {"w": torch.ones(1), "var": torch.ones(1), "mask": torch.tensor([0.0, -torch.inf])}
     trees = [{**start, "var": torch.tensor([each])} for each in (0.01, 0.02, 0.03, 1e9)]
@@ -459,8 +462,8 @@ def test_buffers_of_ranks_that_are_not_trusted(reducer: pc.Pipeline):
 
 
 @pytest.mark.parametrize("rounds", [pc.diloco(1), pc.streaming_diloco(2, fragments=2)], ids=repr)
-def test_torchopt_where_leaves_come_and_go(rounds: pc.Transform):
-    # Its states know leaves by their position. Every leaf is stepped as if it were alone.
+def test_torchopt_outer_optimizer_handles_freezing_and_unfreezing_parameters(rounds: pc.Transform):
+    # torchopt's states identify leaves by position. Every leaf must be updated as if it were alone.
     params = {"a": torch.zeros(3), "b": torch.zeros(2), "c": torch.zeros(5)}
     outer = torchopt.sgd(lr=0.7, momentum=0.9)
     sync = pc.chain(dataclasses.replace(rounds, outer=outer), pc.ring_reduce())
@@ -468,11 +471,11 @@ def test_torchopt_where_leaves_come_and_go(rounds: pc.Transform):
     got = wanted = params
     states = [[each.init(params)] * 2 for each in (sync, alone)]
     for step in range(10):
-        here = params.keys() - ({"a"} if step in (2, 3, 6, 7) else set())  # frozen, and then not
+        active_paths = params.keys() - ({"a"} if step in (2, 3, 6, 7) else set())  # frozen, and then not
         moved = {path: -float(1 + 10 * i) for i, path in enumerate(params)}
         for i, each in enumerate((sync, alone)):
             before = (got, wanted)[i]
-            trees = [{path: before[path] + moved[path] for path in sorted(here)}] * 2
+            trees = [{path: before[path] + moved[path] for path in sorted(active_paths)}] * 2
             run = pc.simulate(each, trees, states[i])
             states[i] = run.states
             got, wanted = ({**before, **run.trees[0]}, wanted) if i == 0 else (got, {**before, **run.trees[0]})
@@ -481,7 +484,7 @@ def test_torchopt_where_leaves_come_and_go(rounds: pc.Transform):
 
 
 @pytest.mark.filterwarnings("ignore:partition. the rule .* is never used")
-def test_who_joins_does_not_set_back_what_an_outer_optimiser_counts():
+def test_a_newly_active_leaf_does_not_reset_the_outer_optimizer_step_count():
     counts: list[int] = []
 
     def update(gradients: Any, state: Any, params: Any) -> Any:
@@ -491,8 +494,8 @@ def test_who_joins_does_not_set_back_what_an_outer_optimiser_counts():
     sync = pc.chain(pc.diloco(1, outer=(lambda params: {"count": 0}, update)), pc.ring_reduce())
     tree = {"a": torch.zeros(1), "b": torch.zeros(1)}
     states = [sync.init(tree)]
-    for here in ("b", "b", "ab"):
-        states = pc.simulate(sync, [{path: tree[path] for path in here}], states).states
+    for active_paths in ("b", "b", "ab"):
+        states = pc.simulate(sync, [{path: tree[path] for path in active_paths}], states).states
     assert counts == [0, 1, 2]
     pc.simulate(pc.partition({"experts.*": sync, "*": pc.ring_reduce()}), [tree])  # a model without experts
 
@@ -506,8 +509,8 @@ AROUND = {
 
 
 @pytest.mark.parametrize("around", AROUND)
-def test_weights_count_for_what_ranks_moved_by_whatever_is_around(around: str):
-    # Weighted as a whole, parameters travelled as int8 in place of what had changed of them.
+def test_rank_weights_apply_to_pseudo_gradients_inside_any_wrapper(around: str):
+    # If the parameters themselves were weighted, int8 would quantize them instead of their small changes.
     generator = torch.Generator().manual_seed(0)
     start = torch.randn(4096, generator=generator)
     moved = [torch.randn(4096, generator=generator) * 1e-3 for _ in range(2)]
@@ -521,7 +524,7 @@ def test_weights_count_for_what_ranks_moved_by_whatever_is_around(around: str):
 @pytest.mark.parametrize(
     "rounds", [pc.diloco(1, outer=pc.sgd(1.0)), pc.streaming_diloco(1, fragments=1, outer=pc.sgd(1.0))]
 )
-def test_ranks_begin_alike_only_where_they_share(rounds):
+def test_initial_weights_must_match_only_along_the_reduced_mesh_dim(rounds):
     # Along "shard" each rank has another part of the model.
     sync, starts = (
         pc.chain(rounds, pc.ring_reduce(axis="replicate")),
@@ -534,9 +537,9 @@ def test_ranks_begin_alike_only_where_they_share(rounds):
         pc.simulate(sync, moved, [sync.init(start) for start in starts], axes={"shard": 2, "replicate": 2})
 
 
-def test_pieces_inside_are_chosen_by_round_from_the_first_step_on():
+def test_piecewise_inside_diloco_works_before_the_first_outer_step():
     rounds = pc.chain(pc.diloco(3), pc.piecewise({0: pc.ring_reduce(), 1: pc.all_to_all_avg()}))
-    sync = pc.partition({"a": rounds, "*": pc.ring_reduce()})  # so that something is sent on quiet steps
+    sync = pc.partition({"a": rounds, "*": pc.ring_reduce()})  # so that local steps communicate too
     trees = [{"a": torch.tensor([each]), "b": torch.tensor([each])} for each in (1.0, 3.0)]
     states = [sync.init({"a": torch.zeros(1), "b": torch.zeros(1)})] * 2
     for _ in range(3):
