@@ -1,4 +1,4 @@
-"""Runs launches through Triton's JIT up to the binary, for a GPU that need not be there."""
+"""Helpers that compile Triton kernel launches for a target GPU without that GPU, and inspect the binaries."""
 
 import contextlib
 import re

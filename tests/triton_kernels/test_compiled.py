@@ -1,4 +1,4 @@
-"""What the Triton kernels compile to for A100, H100, RTX 4090, RTX 5090 and MI300. Needs no GPU."""
+"""Test the compiled code of the Triton kernels for A100, H100, RTX 4090, RTX 5090 and MI300. No GPU is needed."""
 
 import re
 from functools import partial
@@ -35,7 +35,7 @@ def compile_hop(case, target):
 
 
 def compile_ring(name, leaves):
-    """Return each variant that a ring of 8 ranks launches, with its binaries."""
+    """Return the kernel variants that a ring all-reduce on 8 ranks launches, each with its compiled binaries."""
     variants, run_on_cpu = {}, cpu.run_hop
 
     def run_hop(form, hop, packet):
@@ -94,7 +94,7 @@ def test_a_ring_of_ragged_chunks_runs_four_kernels():
         assert not count_accesses(binaries[0], "st")[16]
 
 
-def test_only_a_divisor_other_than_one_divides():
+def test_kernel_has_division_instructions_only_if_the_divisor_is_not_one():
     cases = [Case(codecs.fp16(), 8, dtype=torch.bfloat16, divisor=divisor, grain=4) for divisor in (1.0, 0.75)]
     plain, dividing = (compile_hop(case, "sm_80")[0] for case in cases)
     assert (count_divisions(plain), count_divisions(dividing)) == (0, PER_THREAD)
@@ -125,7 +125,7 @@ def test_no_block_size_spills_registers(power):
 
 
 @pytest.mark.parametrize("codec", [codecs.int8(gpu.MAX_BLOCK), codecs.sqrt8(gpu.MAX_BLOCK), codecs.int4(100)], ids=repr)
-def test_other_blocks_are_vectorized_without_spills(codec):
+def test_non_default_block_sizes_are_vectorized_without_spills(codec):
     binary = compile_hop(Case(codec, 8, residual="added", grain=4), "sm_90")[0]
     assert min(count_accesses(binary, "ld") + count_accesses(binary, "st")) == 4
     assert count_accesses(binary, "st")[16] > 0
@@ -147,7 +147,7 @@ def test_amd_kernels_are_vectorized_without_spills(codec):
 @pytest.mark.parametrize(
     "codec", [codecs.int8(), codecs.sqrt8(), codecs.int4(), codecs.bf16(), codecs.int8(gpu.MAX_BLOCK)], ids=repr
 )
-def test_the_sum_of_any_number_of_packets_is_one_vectorized_kernel(codec):
+def test_summing_any_number_of_payloads_uses_one_vectorized_kernel(codec):
     form = codec.fused_format
     with compile_launches("sm_90") as binaries:
         for count, width in ((1, 8192), (16, 8192), (63, 3 * 8192)):
@@ -162,7 +162,7 @@ def test_the_sum_of_any_number_of_packets_is_one_vectorized_kernel(codec):
 
 
 @pytest.mark.parametrize("name", ["int8", "sqrt8", "int4"])
-def test_the_packets_of_any_number_of_rows_are_decoded_by_one_vectorized_kernel(name):
+def test_decoding_any_number_of_stacked_payloads_uses_one_vectorized_kernel(name):
     codec, _ = fit_codec(codecs.by_name(name), 70_000)
     form = codec.fused_format
     with compile_launches("sm_90") as binaries:

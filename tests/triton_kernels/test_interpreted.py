@@ -1,4 +1,4 @@
-"""The Triton kernels give the bytes of the eager code. `make test-triton` runs this under TRITON_INTERPRET=1."""
+"""Test that the Triton kernels match the eager code bitwise. `make test-triton` runs this with TRITON_INTERPRET=1."""
 
 from dataclasses import replace
 from functools import partial
@@ -47,7 +47,7 @@ def run_triton(codec, hop):
 @pytest.mark.parametrize("aligned", [False, True])
 @seeded(25)
 @given(data=st.data())
-def test_a_hop_gives_the_eager_bytes(name, aligned, data):
+def test_fused_codec_kernel_matches_eager_bitwise(name, aligned, data):
     case = data.draw(cases(CODECS[name], 3000))
     if aligned:
         case = replace(case, numel=case.numel + -case.numel % 8, offset=4 * case.offset, grain=4)
@@ -68,13 +68,13 @@ def test_a_hop_gives_the_eager_bytes(name, aligned, data):
     ],
     ids=str,
 )
-def test_only_aligned_hops_are_vectorized(change, vectorized):
+def test_kernel_is_vectorized_only_for_aligned_operands(change, vectorized):
     case = replace(Case(codecs.int4(), 1200, cuts=(300, 1100), offset=4, grain=4), **change)
     assert gpu.Variant.of(case.codec.fused_format, case.build()[0], encodes=True).vectorized == vectorized
     assert_matches_eager(case, run_triton)
 
 
-def test_a_misaligned_leaf_or_packet_prevents_vectors_only_where_it_is_used():
+def test_misaligned_tensor_disables_vectorization_only_for_slices_that_use_it():
     def is_vectorized(row, packet=None):
         return gpu.Variant.of(codecs.bf16().fused_format, Hop(row, received=packet), encodes=True).vectorized
 
@@ -84,14 +84,14 @@ def test_a_misaligned_leaf_or_packet_prevents_vectors_only_where_it_is_used():
 
 
 @pytest.mark.parametrize(("block", "rest", "grain"), [(37, 1235, 1), (36, 1240, 4)])
-def test_nibbles_of_several_groups(block, rest, grain, monkeypatch):
+def test_int4_packing_across_several_groups_matches_eager(block, rest, grain, monkeypatch):
     monkeypatch.setattr(gpu, "TILE", 2**17)  # the interpreter is slow per tile
     assert_matches_eager(Case(codecs.int4(block), 2**19 + rest, cuts=(5, 2**19), grain=grain), run_triton)
 
 
 @pytest.mark.parametrize("name", CODECS)
 @pytest.mark.parametrize(("encodes", "keep", "grain"), [(True, 0.5, 4), (False, 0.5, 1), (False, 0.0, 4)])
-def test_the_check_at_first_use_passes(name, encodes, keep, grain):
+def test_kernel_self_check_at_first_use_passes(name, encodes, keep, grain):
     codec = codecs.by_name(name)
     hop, _ = Case(codec, 8, keep=keep, carried=encodes, residual="added" if encodes else None, grain=grain).build()
     variant = gpu.Variant.of(codec.fused_format, hop, encodes=encodes)
@@ -100,7 +100,7 @@ def test_the_check_at_first_use_passes(name, encodes, keep, grain):
 
 @pytest.mark.parametrize("codec", [*QUANTIZERS, codecs.bf16(), codecs.fp16()], ids=repr)
 @pytest.mark.parametrize("least", [3, 1500, 9001])
-def test_the_sum_of_packets_is_that_of_their_decodings_in_order(codec, least):
+def test_fused_payload_sum_equals_decoding_and_adding_in_order(codec, least):
     codec, width = fit_codec(codec, least + -least % 8)
     packets = [codec.encode(row, KEY) for row in torch.randn(5, width)]
     total = torch.empty(width)
@@ -111,7 +111,7 @@ def test_the_sum_of_packets_is_that_of_their_decodings_in_order(codec, least):
 
 @pytest.mark.parametrize("codec", QUANTIZERS, ids=repr)
 @pytest.mark.parametrize(("dtype", "cut", "gap"), [(torch.float32, 1000, 12), (torch.bfloat16, 7, 0)])
-def test_the_packets_of_rows_are_written_and_read_where_they_lie(codec, dtype, cut, gap):
+def test_stacked_payloads_are_encoded_summed_and_decoded_in_place(codec, dtype, cut, gap):
     codec, width = fit_codec(codec, 1250)  # each row ends within a tile
     form, rows = codec.fused_format, torch.randn(3, width).to(dtype)
     packets = [codec.encode(row.float(), KEY) for row in rows]
@@ -135,7 +135,7 @@ def test_the_packets_of_rows_are_written_and_read_where_they_lie(codec, dtype, c
 
 
 @pytest.mark.parametrize("name", CODECS)
-def test_the_kernels_of_fitted_codecs_pass_their_checks(name):
+def test_kernels_of_codecs_fitted_to_a_chunk_size_pass_their_self_checks(name):
     codec, width = fit_codec(codecs.by_name(name), 70_000)
     reference, device = partial(run_eagerly, codec), torch.device("cpu")
     assert passes_sum_check(codec.fused_format, device, reference)
@@ -146,7 +146,7 @@ def test_the_kernels_of_fitted_codecs_pass_their_checks(name):
 
 
 @pytest.mark.parametrize(("make", "tests"), [(codecs.sqrt8, test_sqrt8), (codecs.sqrt4, test_sqrt4)])
-def test_roots_give_the_eager_codes_at_every_boundary(make, tests):
+def test_sqrt_codecs_match_eager_at_every_quantization_boundary(make, tests):
     x = tests.list_boundaries()
     codec = make(len(x))
     assert torch.equal(run_triton(codec, Hop(Row.over(x))), run_eagerly(codec, Hop(Row.over(x)), encodes=True))
