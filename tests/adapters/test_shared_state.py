@@ -13,7 +13,7 @@ import pytest
 import torch
 
 from ptcollect.adapters.parameters import mirror, shared_state
-from ptcollect.interpreters.runtime.transports.memory_file import offer_file, open_offered_file
+from ptcollect.interpreters.runtime.transports.memory_file import OfferedFile, map_offered_file
 from tests.adapters import replicas
 from tests.adapters.sliced import WIDTH, Reference, Run, pretend_large
 from tests.foundation.state.test_slices import assert_state_is_whole
@@ -24,9 +24,9 @@ pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="memory files ne
 
 
 def list_mapped_files():
-    """Return the address range of each memory file with a state that this process maps."""
+    """Return the address range of each memory file with a state that this process maps copy-on-write."""
     rows = [line.split() for line in Path("/proc/self/maps").read_text().splitlines() if "memfd:ptcollect-" in line]
-    return {row[5]: range(*(int(bound, 16) for bound in row[0].split("-"))) for row in rows}
+    return {row[5]: range(*(int(bound, 16) for bound in row[0].split("-"))) for row in rows if "p" in row[1]}
 
 
 def locate_entries(run):
@@ -37,16 +37,16 @@ def locate_entries(run):
 
 @on_ranks(4, 6)
 @pretend_large
-def test_a_node_has_one_whole_copy_from_attach_onward(rank, n):
+def test_a_node_has_one_whole_copy_and_reuses_its_memory(rank, n):
     gc.collect()
     size, earlier = n // 2, list_mapped_files().keys()
     with mock.patch.dict(os.environ, PTCOLLECT_SHARED_MEMORY="1"):
         run, reference = Run(size=size), Reference(2, size)
+        (file,) = set(locate_entries(run))
+        assert [each == file for each in gather_objects(file)] == [r // size == rank // size for r in range(n)]
         for steps in ([], [0], [1], [2, 3]):
             assert_state_is_whole(run.train(steps), reference.train(steps))
-            files = locate_entries(run)
-            assert set(files) == list_mapped_files().keys() - earlier
-            assert [each == files for each in gather_objects(files)] == [r // size == rank // size for r in range(n)]
+            assert set(locate_entries(run)) == list_mapped_files().keys() - earlier == {file}
     run.end()
 
 
@@ -64,6 +64,17 @@ def test_an_edit_or_a_later_round_does_not_change_the_state_that_another_rank_ha
 
 @on_ranks(4)
 @pretend_large
+def test_a_state_that_only_one_rank_keeps_survives_later_rounds(rank, n):
+    run, reference = Run().train(range(2)), Reference(2, 2).train(range(2))
+    kept = [run.handle.state["diloco"]["anchor"]["2.weight"].view(-1)] if rank == 1 else []
+    assert_state_is_whole(run.train(range(2, 6)), Reference(2, 2).train(range(6)))
+    run.end()
+    if kept:
+        replicas.assert_close(kept, [reference.anchors[2]])
+
+
+@on_ranks(4)
+@pretend_large
 def test_the_whole_state_follows_weights_that_change_between_attach_and_the_first_step(rank, n):
     run, model = Run(), replicas.build_model(width=WIDTH)
     for each in (run.module, model):
@@ -73,14 +84,14 @@ def test_the_whole_state_follows_weights_that_change_between_attach_and_the_firs
     run.end()
 
 
-@on_ranks(4, obstacle=("turned off", "open_offered_file", "_write_slices"))
+@on_ranks(4, obstacle=("turned off", "map_offered_file"), failing=(0, 1))
 @pretend_large
-def test_a_node_falls_back_to_private_copies_if_one_rank_cannot_share(rank, n, obstacle):
-    failure = mock.patch.object(shared_state, obstacle, side_effect=OSError(errno.ENOSPC, "no space"))
+def test_a_node_falls_back_to_private_copies_if_one_rank_cannot_share(rank, n, obstacle, failing):
+    failure = mock.patch.object(shared_state, obstacle, side_effect=OSError(errno.EACCES, "not permitted"))
     if obstacle == "turned off":
         failure = mock.patch.dict(os.environ, PTCOLLECT_SHARED_MEMORY="0")
     run = Run().train(range(2))
-    with mock.patch.dict(os.environ, PTCOLLECT_SHARED_MEMORY="1"), failure if rank == 1 else nullcontext():
+    with mock.patch.dict(os.environ, PTCOLLECT_SHARED_MEMORY="1"), failure if rank == failing else nullcontext():
         assert_state_is_whole(run.train([2, 3]), Reference(2, 2).train(range(4)))
     assert {file is None for file in locate_entries(run)} == {rank < 2}
     run.end()
@@ -88,5 +99,6 @@ def test_a_node_falls_back_to_private_copies_if_one_rank_cannot_share(rank, n, o
 
 def test_an_unrelated_file_with_the_same_process_id_and_descriptor_is_not_opened(monkeypatch):
     monkeypatch.delenv("PTCOLLECT_SHARED_MEMORY", raising=False)
-    with offer_file() as address, offer_file() as other, pytest.raises(OSError, match="is not the memory file"):
-        open_offered_file(b" ".join([*other.split()[:2], address.split()[2]]))
+    file, other = OfferedFile(1), OfferedFile(1)
+    with pytest.raises(OSError, match="is not the memory file"):
+        map_offered_file(b" ".join([*other.address.split()[:2], file.address.split()[2]]), 1, as_snapshot=False)

@@ -1,24 +1,23 @@
 """Join the slices of a state in shared memory, so that the ranks of a node need only one whole copy.
 
-Each rank writes its slices into memory files that all of them map copy-on-write, so an edit stays private. The entries
-are spread over one file per rank, because Linux lets only one process at a time write to a file.
+Each rank writes its slices into one memory file, and reads the file copy-on-write, so that its edits stay private.
+New pages cost several times as much as the copy, so the file is reused unless a tensor still refers to it.
 """
 
 from __future__ import annotations
 
-import ctypes
 import math
 import mmap
 from collections.abc import Mapping
-from contextlib import ExitStack, suppress
-from typing import BinaryIO
+from contextlib import suppress
+from itertools import accumulate
 
 import torch
 from torch import Tensor
 
 from ptcollect.foundation.leaves.pinned import copy_to_host
 from ptcollect.foundation.state.slices import Keys, Slice
-from ptcollect.interpreters.runtime.transports.memory_file import offer_file, open_offered_file
+from ptcollect.interpreters.runtime.transports.memory_file import OfferedFile, map_offered_file
 from ptcollect.stages.comm.context import Context
 from ptcollect.stages.comm.control import any_rank, for_control, gather_bytes
 
@@ -26,41 +25,55 @@ _ALIGNMENT = 64
 _NO_FILE = b"none"
 
 
-async def join_in_shared_memory(
-    entries: Mapping[Keys, Tensor], slices: Mapping[str, Slice], twins: Context
-) -> dict[Keys, Tensor]:
-    """Return the whole `entries`, given this rank's `slices`. If any rank cannot share memory, all return ``{}``."""
-    (axis,) = twins.axes
-    comm = for_control(twins, axis, "memory files")
-    with ExitStack() as files:
-        address = _NO_FILE
-        with suppress(OSError):
-            address = files.enter_context(offer_file())
-        addresses = await gather_bytes(address, comm)
-        joined: dict[Keys, Tensor] = {}
-        has_failed = _NO_FILE in addresses
-        try:
-            for index in () if has_failed else (*range(comm.rank, comm.size), *range(comm.rank)):
-                assigned = {keys: entries[keys] for keys in sorted(entries)[index :: comm.size]}
-                with open_offered_file(addresses[index]) as file:
-                    joined |= _write_slices(file, assigned, slices)
-        except OSError:
-            has_failed = True
-        # This vote also waits until all slices are written.
-        return {} if await any_rank(has_failed, twins) else joined
+class SharedState:
+    """This rank's access to the memory file of its node, which the node's first rank creates."""
+
+    def __init__(self) -> None:
+        self._file: OfferedFile | None = None
+        self._writable: dict[tuple[bytes, int], mmap.mmap] = {}
+        """The current mapping, by the file's address and the mapped size."""
+
+    async def join_slices(
+        self, entries: Mapping[Keys, Tensor], slices: Mapping[str, Slice], twins: Context
+    ) -> dict[Keys, Tensor]:
+        """Return the whole `entries`, given this rank's `slices`. If a rank cannot share memory, all return ``{}``."""
+        (axis,) = twins.axes
+        comm, address, joined = for_control(twins, axis, "memory file"), _NO_FILE, {}
+        await any_rank(False, twins)  # waits until all have released the previous result
+        if comm.rank == 0:
+            with suppress(OSError):
+                if self._file is None or self._file.has_snapshots():
+                    self._file = OfferedFile(comm.size)
+                address = self._file.address
+        address, *_ = await gather_bytes(address, comm)
+        if address != _NO_FILE:
+            with suppress(OSError):
+                joined = self._write_slices(address, dict(sorted(entries.items())), slices)
+        if await any_rank(not joined, twins):  # also waits until all slices are written
+            self._file, self._writable = None, {}
+            return {}
+        return joined
+
+    def _write_slices(
+        self, address: bytes, entries: Mapping[Keys, Tensor], slices: Mapping[str, Slice]
+    ) -> dict[Keys, Tensor]:
+        """Write this rank's slices of `entries` to the file, and return copy-on-write views of the whole entries."""
+        sizes = [math.prod(slices[keys[-1]].shape) * entry.itemsize for keys, entry in entries.items()]
+        *offsets, total = accumulate((size + -size % _ALIGNMENT for size in sizes), initial=0)
+        if (address, total) not in self._writable:
+            self._writable = {(address, total): map_offered_file(address, total, as_snapshot=False)}
+        snapshot = map_offered_file(address, total, as_snapshot=True)
+        views, targets = {}, []
+        for (keys, entry), offset in zip(entries.items(), offsets, strict=True):
+            shape, start, stop = slices[keys[-1]]
+            views[keys] = _view_memory(snapshot, offset, math.prod(shape), entry.dtype).view(shape)
+            targets.append(_view_memory(self._writable[address, total], offset, stop, entry.dtype)[start:])
+        copy_to_host(list(entries.values()), out=targets)
+        return views
 
 
-def _write_slices(file: BinaryIO, entries: Mapping[Keys, Tensor], slices: Mapping[str, Slice]) -> dict[Keys, Tensor]:
-    """Write this rank's slices of `entries` to `file`, and return views of the whole entries in it."""
-    sizes = {keys: math.prod(slices[keys[-1]].shape) * x.itemsize for keys, x in entries.items()}
-    memory = mmap.mmap(file.fileno(), sum(sizes.values()) + _ALIGNMENT * (len(sizes) + 1), access=mmap.ACCESS_COPY)
-    views, offset = {}, 0
-    for keys, size in sizes.items():
-        x, place = entries[keys].contiguous(), slices[keys[-1]]
-        x = x if x.is_cpu else copy_to_host([x])[0]
-        file.seek(offset + place.start * x.itemsize)
-        file.write((ctypes.c_char * x.nbytes).from_address(x.data_ptr()))  # NumPy may not be installed
-        flat = torch.frombuffer(memory, dtype=x.dtype, count=size // x.itemsize, offset=offset) if size else x
-        views[keys] = flat.view(place.shape)
-        offset += size + -size % _ALIGNMENT
-    return views
+def _view_memory(memory: mmap.mmap, offset: int, numel: int, dtype: torch.dtype) -> Tensor:
+    """Return a tensor whose storage is only that part of `memory`, because ``torch.save`` writes whole storages."""
+    if not numel:
+        return torch.empty(0, dtype=dtype, device="cpu")
+    return torch.frombuffer(memory, dtype=dtype, count=numel, offset=offset)

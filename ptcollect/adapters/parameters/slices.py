@@ -19,7 +19,7 @@ from ptcollect.adapters.model.layout import ModelLayout
 from ptcollect.adapters.model.replicas import BeforeWrite, write_tensors
 from ptcollect.adapters.nodes import list_ddps_of_twins
 from ptcollect.adapters.parameters.mirror import Mirror
-from ptcollect.adapters.parameters.shared_state import join_in_shared_memory
+from ptcollect.adapters.parameters.shared_state import SharedState
 from ptcollect.adapters.transfer import send_for_checkpoint
 from ptcollect.adapters.watch.step_state import is_large
 from ptcollect.codecs.cast import Cast
@@ -109,6 +109,7 @@ class Slices:
         self.shard = name_slices(self._twin, self._twins)
         self.is_first = self._twin == 0
         self.mirror = Mirror(pipeline)
+        self._shared = SharedState()
 
     @property
     def are_twins_equal(self) -> bool:
@@ -197,7 +198,7 @@ class Slices:
             joined.update(zip(new, copy_to_host(list(new.values())), strict=True))
 
         async def gather(given: dict[Keys, Any], twins: Context) -> None:
-            joined.update(await join_in_shared_memory(list_entries(state, slices), slices, twins))
+            joined.update(await self._shared.join_slices(list_entries(state, slices), slices, twins))
             if not joined:  # each twin keeps a copy of its own
                 await self._gather(given, twins, keep)
 

@@ -26,14 +26,16 @@ class _Piece(NamedTuple):
     on_device: Tensor
 
 
-def copy_to_host(tensors: Sequence[Tensor]) -> list[Tensor]:
-    """Return copies of `tensors` in ordinary host memory, with the same strides. Blocks until they are complete."""
-    copies: list[Tensor] = []
+def copy_to_host(tensors: Sequence[Tensor], out: Sequence[Tensor] = ()) -> list[Tensor]:
+    """Copy `tensors` to `out` or to new pageable host memory, with the same strides, and wait for the copies."""
+    copies = list(out)
     pieces: list[_Piece] = []
-    for tensor in tensors:
+    for index, tensor in enumerate(tensors):
         if _can_stage(tensor):
-            copies.append(torch.empty_like(tensor, device="cpu"))
-            pieces += _cut_pieces(copies[-1], tensor)
+            copies += [] if out else [torch.empty_like(tensor, device="cpu")]
+            pieces += _cut_pieces(copies[index], tensor)
+        elif out:
+            out[index].copy_(tensor)
         else:
             copies.append(tensor.to("cpu", copy=True))
     in_flight: deque[tuple[Any, list[_Piece], list[Tensor]]] = deque()

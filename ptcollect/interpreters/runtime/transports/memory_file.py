@@ -12,10 +12,10 @@ import mmap
 import os
 import secrets
 import sys
-from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, suppress
+import weakref
+from contextlib import ExitStack, suppress
 from pathlib import Path
-from typing import Any, BinaryIO
+from typing import Any
 
 REGION_BYTES = 1 << 36
 FIRST_SEGMENT_BYTES = 1 << 20
@@ -43,25 +43,45 @@ def create_file(ranks: int, label: str = "ptcollect") -> int:
     return file
 
 
-@contextmanager
-def offer_file() -> Iterator[bytes]:
-    """Create a memory file, and yield the address by which this user's processes can open it within the block."""
+class OfferedFile:
+    """A memory file that this user's processes can map by its `address`, for as long as this object lives."""
+
+    def __init__(self, ranks: int) -> None:
+        check_sharing_allowed()
+        label = f"ptcollect-{secrets.token_hex(16)}"
+        self._file = create_file(ranks, label)
+        weakref.finalize(self, os.close, self._file)
+        self.address = f"{os.getpid()} {self._file} {label}".encode()
+
+    def has_snapshots(self) -> bool:
+        """Return whether any process, including a forked one, still maps this file as a snapshot."""
+        import fcntl  # not on Windows
+
+        try:
+            fcntl.flock(self._file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            return True
+        fcntl.flock(self._file, fcntl.LOCK_UN)
+        return False
+
+
+def map_offered_file(address: bytes, size: int, *, as_snapshot: bool) -> mmap.mmap:
+    """Map the start of an `OfferedFile`. A snapshot is copy-on-write, and holds a shared lock while it is mapped.
+
+    Raises:
+        OSError: sharing is turned off, or the file is on another host or in another container.
+    """
     check_sharing_allowed()
-    label = f"ptcollect-{secrets.token_hex(16)}"
-    file = create_file(1, label)
-    try:
-        yield f"{os.getpid()} {file} {label}".encode()
-    finally:
-        os.close(file)
+    import fcntl  # not on Windows
 
-
-def open_offered_file(address: bytes) -> BinaryIO:
-    """Open the file of `offer_file`, or raise an OSError if it is on another host or in another container."""
-    process, file, label = address.decode().split()
-    path = Path(f"/proc/{process}/fd/{file}")
+    process, descriptor, label = address.decode().split()
+    path = Path(f"/proc/{process}/fd/{descriptor}")
     if not str(path.readlink()).startswith(f"/memfd:{label} "):
         raise OSError(f"{path} is not the memory file {label}")
-    return path.open("r+b")
+    with path.open("r+b") as file:
+        if as_snapshot:
+            fcntl.flock(file, fcntl.LOCK_SH)
+        return mmap.mmap(file.fileno(), max(size, 1), access=mmap.ACCESS_COPY if as_snapshot else mmap.ACCESS_WRITE)
 
 
 def find_segment(offset: int) -> range:
