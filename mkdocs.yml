@@ -5,6 +5,7 @@ nav:
   - Start:
       - Overview: index.md
       - Quickstart: quickstart.md
+      - Concepts: concepts.md
       - Which pipeline?: choosing.md
   - Guides:
       - Training: training.md

@@ -58,7 +58,7 @@ def test_the_page_runs(page: Path, namespace: dict[str, object], capsys: pytest.
 
 RUN_ELSEWHERE = {
     "README.md": ("docs/test_front_pages.py", 3),
-    "quickstart.md": ("docs/test_quickstart.py", 4),
+    "quickstart.md": ("docs/test_quickstart.py", 2),
     "frameworks.md": ("integrations/check_page.py", 3),
     "elastic.md": ("elastic/test_guide.py", 4),
     "meshes.md": ("lora/test_lora.py", 1),

@@ -56,9 +56,8 @@ class PartlyUsed(nn.Linear):
 
 
 def run_program(name: str, model: PartlyUsed) -> None:
-    """Train `model` for `STEPS` steps in the existing group, with the DDP option that the page names."""
-    page = readme.README if name.startswith("README") else quickstart.PAGE
-    (option,) = re.findall(r"DDP needs `(.*?)`", page.read_text("utf-8"))
+    """Train `model` for `STEPS` steps in the existing group, with the DDP option that the README names."""
+    (option,) = re.findall(r"DDP needs `(.*?)`", readme.TEXT)
     program = PROGRAMS[name].replace("Parallel(model)", f"Parallel(model, {option})")
     program = re.sub(r"model = .*Linear.*", "model = given_model", program)
     program = re.sub(r"for step in .*", f"for step in range({STEPS}):", program)

@@ -1,4 +1,4 @@
-"""The quickstart's train.py prints what the page shows, also after each edit that the page describes."""
+"""The quickstart's train.py prints what the page shows, also after each edit that the docs describe."""
 
 import re
 import shlex
@@ -6,15 +6,16 @@ import shlex
 import pytest
 
 from tests.docs.edits import add_before_loop, replace_call
+from tests.docs.test_front_pages import HOOK, STAGE
 from tests.support import ranks
 from tests.support.pages import DOCS, read_blocks
 from tests.support.platforms import LOOPBACK
 from tests.support.scripts import run, script
 
 PAGE = DOCS / "quickstart.md"
-TRAIN, HOOK, STAGE, ATTACH = (block.text for block in read_blocks(PAGE, "py"))
+TRAIN, ATTACH = (block.text for block in read_blocks(PAGE, "py"))
 COMMANDS, OUTPUT = (block.text for block in read_blocks(PAGE, "sh", "output"))
-INIT, UPDATE = re.findall(r"`([^`]*state = pipeline[^`]*)`", PAGE.read_text(encoding="utf-8"))
+INIT, UPDATE = re.findall(r"`([^`]*state = pipeline[^`]*)`", (DOCS / "concepts.md").read_text(encoding="utf-8"))
 WITH_FEEDBACK = TRAIN.replace("pc.chain(", "pc.chain(pc.error_feedback(),")
 EDITED = {
     "state": add_before_loop(WITH_FEEDBACK.replace('grads = pipeline(grads, missing="zeros")', UPDATE), INIT + "\n"),
