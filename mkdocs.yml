@@ -29,7 +29,7 @@ nav:
       - Short names: names.md
       - Benchmarks: benchmarks.md
       - Limits: limits.md
-      - Commands: commands.md
+      - Commands and variables: commands.md
       - Migration: migration.md
       - Gallery: gallery.md
       - API:
