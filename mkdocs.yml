@@ -79,9 +79,13 @@ exclude_docs: |
   *.py
   ruff.toml
 extra_css: [site.css]
+extra:
+  homepage: index.html  # the logo's link; from disk, the default opens a directory listing
+  polyfills: [iframe-worker.js]
 
 plugins:
   - search
+  - offline  # links and search also work from file://
   - mkdocstrings:
       handlers:
         python:

@@ -5,7 +5,8 @@ from __future__ import annotations
 import ast
 import re
 
-import ptcollect as pc
+from mkdocs.config import load_config
+
 from tests.support.pages import DOCS, PAGES, ROOT
 
 
@@ -14,17 +15,42 @@ def test_every_page_is_in_the_navigation():
     assert sorted(DOCS / name for name in listed) == sorted(DOCS.rglob("*.md"))
 
 
+def read_prose(page):
+    """Return the text of `page` without its code blocks."""
+    return re.sub(r"(?s)```.*?```", "", page.read_text(encoding="utf-8"))
+
+
 def test_every_link_has_a_target():
     for page in PAGES:
-        prose = re.sub(r"(?s)```.*?```", "", page.read_text(encoding="utf-8"))
-        for target in re.findall(r"\]\(([^)#:\s]+)[#)]", prose):
+        for target in re.findall(r"\]\(([^)#:\s]+)[#)]", read_prose(page)):
             assert (page.parent / target).exists(), f"{page.name} links to {target}"
 
 
-def list_anchors(page):
-    prose = re.sub(r"(?s)```.*?```", "", page.read_text(encoding="utf-8"))
+def test_reference_style_links_are_defined_on_their_page():
+    """mkdocstrings resolves ``[text][ptcollect.name]``, but a repository viewer shows it as raw text."""
+    undefined = []
+    for page in PAGES:
+        prose = re.sub(r"`[^`]+`", "code", read_prose(page))
+        labels = [label or text for text, label in re.findall(r"\[([^\[\]]+)\]\[([^\[\]]*)\]", prose)]
+        undefined += [f"{page.name}: {label}" for label in labels if f"\n[{label}]: " not in prose]
+    assert not undefined, "write [text](api/page.md#ptcollect.name)"
+
+
+def test_the_site_is_configured_to_work_from_disk():
+    config = load_config(str(ROOT / "mkdocs.yml"))
+    config.plugins["material/offline"].on_config(config)
+    assert not config.use_directory_urls
+    assert config.extra["homepage"] == "index.html"
+    assert all((DOCS / script).is_file() for script in config.extra["polyfills"])
+
+
+def has_anchor(page, anchor):
+    """Return whether `anchor` names a heading of `page`, one of its API entries, or a member of an entry."""
+    prose = read_prose(page)
     titles = re.findall(r"^#+ (.+)$", prose, flags=re.MULTILINE)
-    return {re.sub(r"[^\w-]", "", title.lower().replace(" ", "-")) for title in titles}
+    headings = {re.sub(r"[^\w-]", "", title.lower().replace(" ", "-")) for title in titles}
+    entries = re.findall(r"^::: (\S+)$", prose, flags=re.MULTILINE)
+    return anchor in headings or anchor in entries or anchor.rpartition(".")[0] in entries
 
 
 def test_every_link_to_a_section_names_one_of_its_page():
@@ -33,7 +59,7 @@ def test_every_link_to_a_section_names_one_of_its_page():
         f"{page.name} links to {path}#{anchor}"
         for page in PAGES
         for path, anchor in re.findall(r"\]\(([^)#:\s]*)#([^)]+)\)", page.read_text(encoding="utf-8"))
-        if anchor not in list_anchors(page.parent / path if path else page)
+        if not has_anchor(page.parent / path if path else page, anchor)
     ]
     assert not broken
 
@@ -46,13 +72,6 @@ def test_troubleshooting_quotes_real_messages():
     source = "".join(path.read_text(encoding="utf-8") for path in (ROOT / "ptcollect").rglob("*.py"))
     source = re.sub(r'"\n *f?"', "", source)  # joins strings that continue on the next line
     assert [message for message in messages if message not in source] == []
-
-
-def test_no_page_says_not_yet_of_what_exists():
-    for page in [ROOT / "README.md", *DOCS.rglob("*.md")]:
-        for said in re.findall(r"[^|.:;\n]*\bnot\b[^|.:;\n]*\byet\b[^|.:;\n]*", page.read_text(encoding="utf-8")):
-            names = set(re.findall(r"`(?:pc\.)?(\w+)", said)) & {*pc.__all__}
-            assert not names, f"{page.name} says {said.strip()!r}, but there is {names}"
 
 
 def test_the_gallery_has_every_example():

@@ -4,7 +4,7 @@ import re
 
 import ptcollect as pc
 from ptcollect.parsing import SHORT_NAMES
-from tests.support.pages import DOCS
+from tests.support.pages import DOCS, ROOT
 
 
 def test_short_names_stand_for_the_listed_stages():
@@ -20,6 +20,12 @@ def test_steps_to_consensus():
     assert rows
     for name, *steps in rows:
         assert [str(pc.rounds_to_consensus(name, n, 1e-9)) for n in (8, 6)] == steps, name
+
+
+def test_the_listed_environment_variables_are_those_of_the_package():
+    source = "".join(path.read_text(encoding="utf-8") for path in (ROOT / "ptcollect").rglob("*.py"))
+    listed = re.findall(r"^\| `(PTCOLLECT_\w+)`", (DOCS / "commands.md").read_text(encoding="utf-8"), re.MULTILINE)
+    assert set(listed) == set(re.findall(r'"(PTCOLLECT_\w+)"', source))
 
 
 def test_every_recipe_is_in_the_guide():
