@@ -21,13 +21,13 @@ LEAF_SIZES = (128 * 16, 192 * 256, 256, 256 * 256, 256, 256 * 128, 128)  # of th
 
 
 @pytest.mark.parametrize("page", PAGES_WITH_TABLES, ids=lambda page: page.name)
-def test_the_tables_are_made_from_the_results(page):
+def test_generated_tables_match_the_committed_results(page):
     text = page.read_text(encoding="utf-8")
     assert text == fill_tables(text), "run python -m benchmarks page"
 
 
 def read_sections(page: Path) -> dict[str, str]:
-    """The text of each section, by its anchor."""
+    """Return the text of each section, by its anchor."""
     sections = [section.partition("\n") for section in re.split(r"\n##+ ", page.read_text(encoding="utf-8"))[1:]]
     return {re.sub(r"[^\w-]", "", title.lower().replace(" ", "-")): text for title, _, text in sections}
 
@@ -40,16 +40,16 @@ def test_every_section_of_the_results_names_a_command_and_a_commit():
         assert re.search(r"`[0-9a-f]{7,10}`", text), anchor
 
 
-def test_every_recipe_is_in_the_table():
+def test_every_recipe_has_benchmark_results():
     assert {row["call"].partition("(")[0] for row in ROWS} == {*pc.recipes.__all__, "chain", "parse"}
 
 
-def long(call: str) -> list[dict[str, Any]]:
+def select_long_runs(call: str) -> list[dict[str, Any]]:
     return [row for row in ROWS if row["call"] == call and row["steps"] == 3000]
 
 
-def test_sparse_loco_is_near_diloco_and_sends_whole_chunks_of_each_leaf():
-    sparse, dense = long("sparse_loco(10)"), long("diloco(10)")
+def test_sparse_loco_results_have_a_loss_near_diloco_and_the_expected_bytes():
+    sparse, dense = select_long_runs("sparse_loco(10)"), select_long_runs("diloco(10)")
     assert len(sparse) == len(dense) == 3
     assert mean(row["loss"] for row in sparse) <= 1.05 * mean(row["loss"] for row in dense)
     # No chunk spans two leaves, and chunks are halved to 2,048 elements here to limit the padding.

@@ -1,4 +1,4 @@
-"""The texts of docs/choosing.md are the pipelines that were measured, and are described correctly."""
+"""The pipelines that docs/choosing.md recommends were benchmarked, and are described correctly."""
 
 import re
 
@@ -22,30 +22,30 @@ def read_recommended(start, end):
     return {pc.parse(text) for text in texts}
 
 
-def test_the_rows_for_any_training_are_those_that_plan_lists_and_takes_to_cost_no_steps():
+def test_plan_lists_the_general_recommendations_and_predicts_no_extra_steps():
     for pipeline in read_recommended("**Any training**", "**At a small cost"):
         assert pipeline in map(pc.parse, DEFAULT)
         assert steps_to_loss(pipeline, every=1, ranks=4) == 1
 
 
-def test_the_cost_in_steps_was_measured():
+def test_recommended_pipelines_that_need_extra_steps_were_benchmarked():
     assert read_recommended("**At a small cost", "**From scratch**") <= set(map(pc.parse, further_steps.PIPELINES))
 
 
-def test_the_rows_for_training_from_scratch_were_measured():
+def test_pipelines_recommended_for_training_from_scratch_were_benchmarked():
     measured = {eval(call, vars(pc) | vars(pc.recipes)) for call in FROM_SCRATCH}
     measured |= {pc.parse(contender.pipeline) for contender in race.CONTENDERS.values() if contender.pipeline}
     assert read_recommended("**From scratch**", "**Fine-tuning**") <= measured
 
 
-def test_the_rows_for_fine_tuning_were_measured():
+def test_pipelines_recommended_for_fine_tuning_were_benchmarked():
     texts = [finetune.PIPELINES.get(hook) for hook in finetune.COMPARED]
     recommended = read_recommended("**Fine-tuning**", "The evidence comes")
     assert recommended <= {pc.parse(text) for text in texts if text}
 
 
 def read_gpu_advice():
-    """The advice by the title of its setting in `predicted_steps`."""
+    """Return the recommendations of the page's GPU table, keyed by the setting's title in `predicted_steps`."""
     header, _, *rows = re.search(r"^\| GPUs .*?\n\n", PAGE, re.MULTILINE | re.DOTALL)[0].strip().splitlines()
     jobs, advice = [cell.strip() for cell in header.split("|")[3:-1]], {}
     for row in rows:
@@ -55,7 +55,7 @@ def read_gpu_advice():
 
 
 @pytest.mark.parametrize(("title", "advice"), read_gpu_advice().items())
-def test_the_advice_for_gpus_is_that_of_plan(title, advice):
+def test_gpu_recommendations_match_the_plan_command(title, advice):
     (setting,) = (setting for setting in SETTINGS if setting.title == title)
     (row,) = (row for row in read_results("predicted_steps")["steps"]["rows"] if row["title"] == title)
     expected = advice.replace("keep the stock setting", "stock bf16")
@@ -63,7 +63,7 @@ def test_the_advice_for_gpus_is_that_of_plan(title, advice):
 
 
 @pytest.mark.parametrize("text", ["recipes.diloco(H)", "rounds", "diloco"])
-def test_similar_names_are_described_correctly(text):
+def test_diloco_short_names_parse_to_the_documented_settings(text):
     page = (DOCS / "names.md").read_text(encoding="utf-8")
     row = re.search(rf"^\| `{re.escape(text)}` \| \D*(\d+) \| ([\d.]+) \| (.+) \|$", page, re.MULTILINE)
     stages = [pc.diloco(int(row[1]), outer=pc.nesterov(momentum=float(row[2])))]

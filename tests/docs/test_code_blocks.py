@@ -17,14 +17,17 @@ from tests.support.pages import PAGES, ROOT, read_blocks
 from tests.support.platforms import LOOPBACK
 
 
-def pages_with(*languages: str) -> pytest.MarkDecorator:
+def parametrize_pages(*languages: str) -> pytest.MarkDecorator:
     pages = [page for page in PAGES if read_blocks(page, *languages)]
     return pytest.mark.parametrize("page", pages, ids=lambda page: page.relative_to(ROOT).as_posix())
 
 
 @pytest.fixture
 def namespace(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[dict[str, object]]:
-    """That of a module which exists, since dataclasses and pickle look theirs up; a page's leftovers are removed."""
+    """Yield the globals for a page's code, and destroy its process group afterwards.
+
+    The globals belong to a registered module, because dataclasses and pickle look up a class's module.
+    """
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", LOOPBACK)
     monkeypatch.chdir(tmp_path)
     module = types.ModuleType("page")
@@ -44,9 +47,11 @@ def single_rank(page: Path, monkeypatch: pytest.MonkeyPatch) -> None:
             monkeypatch.setenv(name, str(value))
 
 
-@pages_with("python")
+@parametrize_pages("python")
 @pytest.mark.usefixtures("single_rank")
-def test_the_page_runs(page: Path, namespace: dict[str, object], capsys: pytest.CaptureFixture[str]):
+def test_python_blocks_run_and_print_the_documented_output(
+    page: Path, namespace: dict[str, object], capsys: pytest.CaptureFixture[str]
+):
     printed = None
     for block in read_blocks(page, "python", "py", "sh", "bash", "output"):
         if block.language == "python":
@@ -66,21 +71,21 @@ RUN_ELSEWHERE = {
 """The test that runs a page's `py` blocks, and how many it runs."""
 
 
-@pages_with("py")
-def test_every_block_for_several_processes_has_a_test(page: Path):
+@parametrize_pages("py")
+def test_every_multiprocess_code_block_has_a_test(page: Path):
     test, count = RUN_ELSEWHERE[page.name]
     assert len(read_blocks(page, "py")) == count, f"run the new block in tests/{test}"
     assert f'/ "{page.name}"' in (ROOT / "tests" / test).read_text(encoding="utf-8")
 
 
-def test_no_block_escapes_under_another_language():
+def test_every_code_block_has_a_known_language():
     for page in PAGES:
         known = read_blocks(page, "python", "py", "output", "sh", "bash", "text")
         assert 2 * len(known) == len(re.findall(r"^ *```", page.read_text(encoding="utf-8"), re.MULTILINE)), page.name
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.relative_to(ROOT).as_posix())
-def test_commands_and_files_exist(page: Path):
+def test_commands_and_files_named_in_the_docs_exist(page: Path):
     text = page.read_text(encoding="utf-8")
     shell = "".join(block.text for block in read_blocks(page, "sh", "bash"))
     for target in re.findall(r"^make ([a-z-]+)", shell, re.MULTILINE) + re.findall(r"`make ([a-z-]+)", text):

@@ -44,7 +44,7 @@ def take_first_step(program):
 
 
 @on_ranks(2, edit=EDITED)
-def test_the_example_steps_with_the_mean_of_different_gradients(rank: int, n: int, edit: str):
+def test_the_readme_example_averages_gradients_across_ranks(rank: int, n: int, edit: str):
     local, _ = take_first_step(replace_call(TRAIN, ""))
     mean = torch.stack(gather_objects(local)).mean(0)
     assert (local - mean).abs().max() > 1
@@ -71,7 +71,7 @@ def test_the_long_description_has_no_relative_links(tmp_path, monkeypatch):
 
 
 @on_ranks(2)
-def test_the_calls_in_the_picture_run(rank: int, n: int):
+def test_the_code_in_the_overview_diagram_runs(rank: int, n: int):
     texts = re.findall(r">([^<]+)</text>", (DOCS / "images" / "idea.svg").read_text(encoding="utf-8"))
     (chain,) = (text for text in texts if text.startswith("chain("))
     assert f"pipeline = {chain}\n" in TRAIN.replace("pc.", "")

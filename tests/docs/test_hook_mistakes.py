@@ -1,4 +1,4 @@
-"""The mistakes in custom hooks of hook_mistakes.md, and their replacements, run on real ranks."""
+"""Run the faulty DDP hooks and collectives of hook_mistakes.md, and their corrected versions, on real ranks."""
 
 from __future__ import annotations
 
@@ -14,49 +14,51 @@ from tests.support.forked_ranks import GROUP_TIMEOUT, Case, Outcome, run
 from tests.support.platforms import needs_linux
 
 PAGE = Path(__file__).with_name("hook_mistakes.md")
-HOOKS = (1, 2, 3, 4, 5)  # the sections whose right code registers a hook; that of the others averages `gradients`
+HOOKS = (1, 2, 3, 4, 5)  # sections whose corrected code registers a hook; the other sections average `gradients`
 
 
 @dataclass(frozen=True)
 class Section:
-    """One heading of the page and what it fences."""
+    """The title and code blocks of one section of hook_mistakes.md."""
 
     title: str
     wrong: list[str]
-    """Blocks marked py."""
+    """The faulty snippets (blocks marked py)."""
     outcomes: list[str]
-    """Blocks marked text."""
+    """The documented outputs of the faulty snippets (blocks marked text)."""
     right: list[str]
-    """Blocks marked python."""
+    """The corrected snippets (blocks marked python)."""
 
 
 @functools.cache
 def sections() -> list[Section]:
     parts = re.split(r"^## (.*)\n", PAGE.read_text(encoding="utf-8"), flags=re.MULTILINE)[1:]
-    return [Section(title, *(fenced(kind, body) for kind in ("py", "text", "python"))) for title, body in pairs(parts)]
+    return [
+        Section(title, *(find_blocks(kind, body) for kind in ("py", "text", "python"))) for title, body in pairs(parts)
+    ]
 
 
 def pairs(parts: list[str]) -> list[tuple[str, str]]:
     return list(zip(parts[::2], parts[1::2], strict=True))
 
 
-def fenced(kind: str, body: str) -> list[str]:
+def find_blocks(kind: str, body: str) -> list[str]:
     return re.findall(rf"^```{kind}\n(.*?)^```$", body, flags=re.MULTILINE | re.DOTALL)
 
 
-def pitfall(number: int) -> Section:
+def get_section(number: int) -> Section:
     section = sections()[number]
     assert section.title.startswith(f"{number}. ")
     return section
 
 
-def setup() -> str:
-    """What the page starts with."""
+def read_setup() -> str:
+    """Return the setup code from the page's first section."""
     return "\n".join(sections()[0].right)
 
 
 def cases() -> dict[str, Case]:
-    wrong = {n: pitfall(n).wrong for n in range(1, 10)}
+    wrong = {n: get_section(n).wrong for n in range(1, 10)}
     counting = wrong[5][0]
     assert counting.count("find_unused_parameters=True") == 1
     codes = {
@@ -84,10 +86,10 @@ def cases() -> dict[str, Case]:
         "9, a receive outstanding": Case(BARRIER_FIRST),
     }
     for n in range(1, 10):
-        right = "\n".join(pitfall(n).right)
+        right = "\n".join(get_section(n).right)
         codes[f"{n}, right"] = Case(right, steps=3 if n in HOOKS else 0)
-    codes["8, right on three ranks"] = Case(pitfall(8).right[0], ranks=3)
-    return {name: Case(setup() + "\n" + case.code, case.ranks, case.steps) for name, case in codes.items()}
+    codes["8, right on three ranks"] = Case(get_section(8).right[0], ranks=3)
+    return {name: Case(read_setup() + "\n" + case.code, case.ranks, case.steps) for name, case in codes.items()}
 
 
 BARRIER_FIRST = """
@@ -109,18 +111,20 @@ def outcomes() -> dict[str, Outcome]:
     return run(cases(), bound=100)
 
 
-def lines(outcome: Outcome) -> list[str]:
-    """An outcome as the page writes it."""
-    said = []
+def format_outcome(outcome: Outcome) -> list[str]:
+    """Format the ranks' results as lines in the style of the page's output blocks."""
+    output = []
     for label, ranks in outcome.items():
         same = len(set(ranks)) == 1
-        for who, what in [("every rank", ranks[0])] if same else [(f"rank {r}", what) for r, what in enumerate(ranks)]:
-            said.append(f"{label}, {who}: {what}" if label else f"{who}: {what}")
-    return said
+        for source, result in (
+            [("every rank", ranks[0])] if same else [(f"rank {r}", result) for r, result in enumerate(ranks)]
+        ):
+            output.append(f"{label}, {source}: {result}" if label else f"{source}: {result}")
+    return output
 
 
 def matches(shown: str, got: str) -> bool:
-    """Whether `got` is what the page shows, where ``...`` stands for any text."""
+    """Return whether the output `got` matches the documented output `shown`, where ``...`` stands for any text."""
     return re.fullmatch(re.escape(shown).replace(r"\.\.\.", ".*"), got, flags=re.DOTALL) is not None
 
 
@@ -139,52 +143,52 @@ def matches(shown: str, got: str) -> bool:
         ("8", 8, 0),
     ],
 )
-def test_a_wrong_snippet_does_what_the_page_shows(name: str, number: int, block: int):
-    shown, got = pitfall(number).outcomes[block], "\n".join(lines(outcomes()[name]))
+def test_a_faulty_snippet_gives_the_documented_output(name: str, number: int, block: int):
+    shown, got = get_section(number).outcomes[block], "\n".join(format_outcome(outcomes()[name]))
     assert matches(shown.rstrip("\n"), got), f"the page shows\n{shown}\nand this happened\n{got}"
 
 
 @pytest.mark.parametrize(("name", "number", "block"), [("8, three ranks", 8, 1), ("9", 9, 0)])
-def test_a_snippet_that_waits_ends_with_the_timeout(name: str, number: int, block: int):
+def test_a_deadlocking_snippet_raises_at_the_timeout(name: str, number: int, block: int):
     (ranks,) = outcomes()[name].values()
-    assert all(what.startswith("RuntimeError: ") for what in ranks), ranks
+    assert all(result.startswith("RuntimeError: ") for result in ranks), ranks
     # The first rank whose wait ends closes its connections, so the others may see that instead.
-    assert any(matches(pitfall(number).outcomes[block].strip(), what) for what in ranks), ranks
+    assert any(matches(get_section(number).outcomes[block].strip(), result) for result in ranks), ranks
 
 
 @pytest.mark.parametrize("number", range(1, 10))
-def test_the_right_code_averages(number: int):
+def test_a_corrected_snippet_returns_the_mean(number: int):
     outcome = outcomes()[f"{number}, right"]
     assert len(outcome) == (3 if number in HOOKS else 1)
     for ranks in outcome.values():
         assert ranks == ["5.5 5.5 5.5 5.5"] * 2
 
 
-def test_all_to_all_avg_is_right_on_three_ranks_too():
-    assert lines(outcomes()["8, right on three ranks"]) == ["every rank: 37 37 37 37"]
+def test_all_to_all_avg_returns_the_mean_on_three_ranks():
+    assert format_outcome(outcomes()["8, right on three ranks"]) == ["every rank: 37 37 37 37"]
 
 
-def test_the_ring_leaves_one_of_the_inputs():
+def test_the_faulty_ring_returns_an_input_instead_of_the_mean():
     (ranks,) = outcomes()["7"].values()
-    for what in ranks:
-        numbers = re.split(r"[ |]", what)
+    for result in ranks:
+        numbers = re.split(r"[ |]", result)
         assert len(numbers) >= 4
         assert set(numbers) <= {"1", "10"}, "which one is a race, but it is never 5.5"
 
 
-def test_what_the_page_says_in_passing():
+def test_variants_of_the_faulty_snippets_fail_as_documented():
     annotated, by_keyword, reset, one_gradient = (
-        lines(outcomes()[name]) for name in ("2, annotated", "3, by keyword", "5, reset", "6, one gradient")
+        format_outcome(outcomes()[name]) for name in ("2, annotated", "3, by keyword", "5, reset", "6, one gradient")
     )
     assert len(annotated) == 1
     assert "ValueError: Communication hook: return annotation should be torch.futures.Future" in annotated[0]
     assert matches("every rank: TypeError: ... missing 1 required positional argument: 'state'", by_keyword[0])
     assert reset == ["step 1, every rank: still waiting"]
     assert one_gradient == ["every rank: IndexError: list index out of range"]
-    assert lines(outcomes()["9, a receive outstanding"])[0] == "rank 0: 0 1"
+    assert format_outcome(outcomes()["9, a receive outstanding"])[0] == "rank 0: 0 1"
 
 
-def test_what_the_page_says_of_torch():
+def test_the_documented_torch_hook_exists_and_timeouts_match():
     from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
     from torch.distributed.constants import default_pg_timeout
 
@@ -194,12 +198,12 @@ def test_what_the_page_says_of_torch():
 
 
 def snippets() -> list[Section]:
-    """The sections that have a number, each about one snippet."""
+    """Return the numbered sections, each of which describes one mistake."""
     return [section for section in sections() if section.title[0].isdigit()]
 
 
-def test_every_block_of_the_page_is_looked_at():
-    """A block that no test runs would be one that can drift."""
+def test_every_code_block_of_the_page_has_a_test():
+    """Fail if the page gains a code block that these tests do not run."""
     assert len(snippets()) == 9
     for number, section in enumerate(snippets(), start=1):
         counts = (len(section.wrong), len(section.outcomes))

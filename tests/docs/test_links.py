@@ -53,8 +53,8 @@ def has_anchor(page, anchor):
     return anchor in headings or anchor in entries or anchor.rpartition(".")[0] in entries
 
 
-def test_every_link_to_a_section_names_one_of_its_page():
-    """mkdocs checks this only for the pages of the site, which the README, the changelog and the results are not."""
+def test_every_linked_anchor_exists():
+    """Check anchors on all pages, including the README, changelog and results, which mkdocs does not build."""
     broken = [
         f"{page.name} links to {path}#{anchor}"
         for page in PAGES
@@ -82,7 +82,7 @@ def test_the_gallery_has_every_example():
     assert not {name for name in programs if f"examples/{name}" not in page}
 
 
-def test_each_reducer_shows_who_sends_what_to_whom():
+def test_every_reducer_has_a_message_diagram():
     page = (DOCS / "api" / "reducers.md").read_text(encoding="utf-8")
     for name in re.findall(r"^::: ptcollect\.(\w+)$", page, flags=re.MULTILINE):
         assert f"](../images/reducers/{name}.svg)" in page, f"add {name} to docs/pictures.py, and its picture here"
@@ -99,10 +99,10 @@ def test_pictures_exist_and_are_shown():
 
 
 WIDTH = 84
-"""Of code that the pages show without cutting it or scrolling; docs/ruff.toml and pyproject.toml have it too."""
+"""The longest code line that the site shows without scrolling; also set in docs/ruff.toml and pyproject.toml."""
 
 
-def test_code_on_a_page_is_never_cut():
+def test_code_lines_fit_the_page_width():
     shown = {}
     for page in DOCS.rglob("*.md"):
         shown[page] = re.findall(

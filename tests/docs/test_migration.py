@@ -1,6 +1,6 @@
-"""docs/migration.md: every pipeline gives what its row says, and torch's own hooks give the same where it says so.
+"""Check the pipelines of docs/migration.md against reference results and torch's own DDP hooks.
 
-Pipelines are read from the page. What they must give is written here once more, in numbers and by a loop over ranks.
+The pipelines are read from the page. Their expected values and byte counts are computed independently here.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ PAGE = DOCS / "migration.md"
 
 @functools.cache
 def page() -> dict[str, Any]:
-    """What the page's blocks define."""
+    """Run the page's Python blocks, and return their namespace."""
     namespace: dict[str, Any] = {}
     for block in read_blocks(PAGE, "python"):
         exec(block.text, namespace)
@@ -43,13 +43,13 @@ def zero_nans(tree):
 
 @functools.cache
 def pipelines() -> dict[str, pc.Pipeline]:
-    """The pipeline of each row in the tables with a column of stages, by the row's first cell."""
+    """Return the pipeline of each table row that lists stages, keyed by the row's first cell."""
     rows = re.findall(r"^\| `([^`]+)` \| `([^`]+)` \|.*\|$", PAGE.read_text(encoding="utf-8"), flags=re.MULTILINE)
     namespace = vars(pc) | {"dense": page()["dense"], "f": zero_nans, "schedule": lambda step: 0.5}
     return {name: eval(f"chain({stages})", namespace) for name, stages in rows}
 
 
-# In one process: four ranks, 1536 + 48 numbers ------------------------------------------------------------------------
+# In one process: four ranks, 1536 + 48 elements -----------------------------------------------------------------------
 
 Tree = dict[str, Tensor]
 N = 4
@@ -71,38 +71,38 @@ def minimum(trees: list[Tree]) -> Tree:
     return {name: torch.stack([tree[name].double() for tree in trees]).amin(0) for name in trees[0]}
 
 
-def clipped(trees: list[Tree]) -> Tree:
+def clip_mean(trees: list[Tree]) -> Tree:
     tree = mean(trees)
     norm = torch.cat([leaf.flatten() for leaf in tree.values()]).norm().item()
     assert norm > 1
     return {name: leaf / norm for name, leaf in tree.items()}
 
 
-def clamped(trees: list[Tree]) -> Tree:
+def clamp_mean(trees: list[Tree]) -> Tree:
     return {name: leaf.clamp(-0.1, 0.1) for name, leaf in mean(trees).items()}
 
 
-def half(trees: list[Tree]) -> Tree:
+def halve_mean(trees: list[Tree]) -> Tree:
     return {name: leaf / 2 for name, leaf in mean(trees).items()}
 
 
 @dataclass(frozen=True)
 class Meaning:
-    """What a row must give."""
+    """The expected result, traffic and error bounds of one pipeline in the migration tables."""
 
     value: Callable[[list[Tree]], Tree] = mean
     bytes: int = 9504
-    """Sent per rank; dense: 2 * 3 chunks of 396 numbers of 4 bytes."""
+    """Bytes sent per rank. Uncompressed, that is 2 * 3 chunks of 396 elements of 4 bytes."""
     off: float = 1e-6
-    """Largest error, in units of the largest number put in."""
+    """The error bound, relative to the largest input magnitude."""
     rounding: float = 0.0
-    """And beyond that, element by element, in units of the mean magnitude over ranks."""
+    """An additional elementwise error bound, relative to the mean magnitude over ranks."""
     later: tuple[int, int] | None = None
-    """A step in the second piece, and the bytes there."""
+    """For a `piecewise` pipeline, the step at which compression starts and the bytes per step from then on."""
 
 
 FP16, BF16 = 5 * 2.0**-11, 5 * 2.0**-8  # rounded once at the ranks, at each of 3 sums, and as the result
-INT8 = 2.01 / 254  # once for its owner and once as the result, each to half a step of the block's largest
+INT8 = 2.01 / 254  # the input and the result are each rounded by up to half a quantization step
 INT4 = 2.01 / 14
 INT8_BYTES = 6 * 13 * (32 + 4)  # the leaves take 48 + 2 blocks of 32, so a rank gets 13, each with a scale
 
@@ -112,7 +112,7 @@ MEANINGS: dict[str, Meaning] = {
     "bf16_compress_hook": Meaning(bytes=4752, rounding=BF16),
     "quantization_pertensor_hook": Meaning(bytes=INT8_BYTES, off=INT8),
     "quantization_perchannel_hook": Meaning(bytes=INT8_BYTES, off=INT8),
-    # P with the vector, then Q: 48 * 4 + 48 and 32 * 4 numbers.
+    # P with the vector, then Q: 48 * 4 + 48 and 32 * 4 elements.
     "powerSGD_hook": Meaning(later=(2, 2 * 3 * (60 + 32) * 4)),
     "fp16_compress_wrapper(powerSGD_hook)": Meaning(later=(2, 2 * 3 * (60 + 32) * 2)),
     "op=Average": Meaning(),
@@ -120,11 +120,11 @@ MEANINGS: dict[str, Meaning] = {
     "compression=Compression.fp16": Meaning(bytes=4752, rounding=FP16),
     "gradient_predivide_factor=2": Meaning(),
     "HOROVOD_FUSION_THRESHOLD": Meaning(),
-    "synchronize(), clip_grad_norm_": Meaning(clipped),
+    "synchronize(), clip_grad_norm_": Meaning(clip_mean),
     "communication_data_type: bf16": Meaning(bytes=4752, rounding=BF16),
     "communication_data_type: fp32": Meaning(),
     "reduce_bucket_size: 5e8": Meaning(),
-    "gradient_clipping: 1.0": Meaning(clipped),
+    "gradient_clipping: 1.0": Meaning(clip_mean),
     # Chunks of 396, padded to 7 blocks of 64: 224 bytes and 7 scales.
     "zero_quantized_gradients": Meaning(bytes=6 * (224 + 28), off=INT4),
     "OneBitAdam": Meaning(later=(400, 6 * (64 + 4))),  # the leaves take 3 + 1 blocks of 512 signs
@@ -137,11 +137,11 @@ MEANINGS: dict[str, Meaning] = {
     "lax.psum": Meaning(total, off=4e-6),
     "lax.pmax": Meaning(maximum, bytes=2 * 1584 * 4, off=0),  # the whole tree, in each of log2(4) rounds
     "lax.pmin": Meaning(minimum, bytes=2 * 1584 * 4, off=0),
-    "optax.clip_by_global_norm(1.0)": Meaning(clipped),
-    "optax.clip(0.1)": Meaning(clamped),
-    "optax.scale(0.5)": Meaning(half),
-    "optax.scale_by_schedule(schedule)": Meaning(half),
-    "optax.ema(0.5, debias=False)": Meaning(half),
+    "optax.clip_by_global_norm(1.0)": Meaning(clip_mean),
+    "optax.clip(0.1)": Meaning(clamp_mean),
+    "optax.scale(0.5)": Meaning(halve_mean),
+    "optax.scale_by_schedule(schedule)": Meaning(halve_mean),
+    "optax.ema(0.5, debias=False)": Meaning(halve_mean),
     "optax.stateless(f)": Meaning(),
     "optax.apply_if_finite(..., 5)": Meaning(),
     # The vector dense, the matrix in half the bytes.
@@ -149,7 +149,7 @@ MEANINGS: dict[str, Meaning] = {
 }
 
 
-def test_every_row_has_a_meaning_here():
+def test_every_documented_pipeline_has_an_expected_result():
     assert set(pipelines()) == set(MEANINGS)
 
 
@@ -158,7 +158,7 @@ def gradients(step: int = 0) -> list[Tree]:
 
 
 @pytest.mark.parametrize("name", MEANINGS)
-def test_a_row_gives_what_it_says(name: str):
+def test_a_documented_pipeline_gives_the_expected_values_and_bytes(name: str):
     pipeline, meaning = pipelines()[name], MEANINGS[name]
     trees = gradients()
     run = pc.simulate(pipeline, trees)
@@ -177,28 +177,28 @@ LATER = [key for key, meaning in MEANINGS.items() if meaning.later]
 
 
 @pytest.mark.parametrize("name", LATER)
-def test_the_second_piece_gives_what_it_says(name: str):
-    """From its first step on: the bytes, and nothing lost over steps."""
+def test_piecewise_pipelines_compress_with_error_feedback_after_warmup(name: str):
+    """After the warm-up, each step sends the expected bytes, and the residuals hold the whole compression error."""
     pipeline, meaning = pipelines()[name], MEANINGS[name]
-    begins, size = meaning.later or (0, 0)
-    before = pc.simulate(pipeline, gradients(), [{**pipeline.init(gradients()[0]), "step": begins - 1}] * N)
+    first_step, size = meaning.later or (0, 0)
+    before = pc.simulate(pipeline, gradients(), [{**pipeline.init(gradients()[0]), "step": first_step - 1}] * N)
     assert before.bytes == [meaning.bytes] * N
     states: Any = before.states
-    owed = {path: torch.zeros(leaf.shape).double() for path, leaf in gradients()[0].items()}
+    unsent = {path: torch.zeros(leaf.shape).double() for path, leaf in gradients()[0].items()}
     for step in range(1, 4):
         trees = gradients(step)
         run = pc.simulate(pipeline, trees, states)
         states = run.states
         assert run.bytes == [size] * N
-        for path, put_in in total(trees).items():
-            owed[path] += put_in - N * run.trees[0][path].double()
-    for path, expected in owed.items():
-        kept = sum(state["error_feedback"]["residual"][path].double() for state in states)
-        assert float((kept - expected).abs().max()) <= 1e-4
+        for path, input_sum in total(trees).items():
+            unsent[path] += input_sum - N * run.trees[0][path].double()
+    for path, expected in unsent.items():
+        residual = sum(state["error_feedback"]["residual"][path].double() for state in states)
+        assert float((residual - expected).abs().max()) <= 1e-4
         assert path == "fc.bias" or float(expected.abs().max()) > 0.01, "it loses nothing here"
 
 
-def test_unless_it_is_finite_nothing_is_applied():
+def test_nonfinite_gradients_give_zeros_until_patience_is_exceeded():
     pipeline = pipelines()["optax.apply_if_finite(..., 5)"]
     bad = gradients()
     bad[2]["fc.bias"][3] = torch.inf
@@ -215,7 +215,7 @@ def test_unless_it_is_finite_nothing_is_applied():
 
 
 class Net(nn.Module):
-    """A matrix and a vector whose gradients are what is passed."""
+    """A model with a matrix and a vector parameter, whose gradients equal the inputs of `forward`."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -226,8 +226,8 @@ class Net(nn.Module):
         return (self.matrix * matrix).sum() + (self.vector * vector).sum()
 
 
-def both(torchs: Callable[..., Any], state: object, pipeline: pc.Pipeline) -> tuple[Any, Any]:
-    """DDP with torch's hook, and with `pipeline`."""
+def build_ddp_pair(torchs: Callable[..., Any], state: object, pipeline: pc.Pipeline) -> tuple[Any, Any]:
+    """Return two DDP models: one with torch's hook, and one with `pipeline` as its hook."""
     theirs, ours = DistributedDataParallel(Net()), DistributedDataParallel(Net())
     theirs.register_comm_hook(state, torchs)
     ours.register_comm_hook(None, pc.as_ddp_hook(pipeline, ours))
@@ -242,12 +242,12 @@ SAME_BITS = {
 
 
 @on_ranks(2, which=SAME_BITS)
-def test_hooks_with_the_same_bits(rank: int, n: int, which: str):
+def test_allreduce_and_fp16_pipelines_match_torch_hooks_bitwise(rank: int, n: int, which: str):
     hook, name = SAME_BITS[which]
     pipeline = pipelines()[name]
-    if name == "fp16_compress_hook":  # its row promises the same bits with this reducer
+    if name == "fp16_compress_hook":  # its row promises bitwise identical results with this reducer
         pipeline = pc.parse(repr(pipeline).replace("average()", "all_reduce()"))
-    theirs, ours = both(hook, None, pipeline)
+    theirs, ours = build_ddp_pair(hook, None, pipeline)
     for step in range(3):
         for ddp in (theirs, ours):
             ddp.zero_grad()
@@ -259,19 +259,19 @@ def test_hooks_with_the_same_bits(rank: int, n: int, which: str):
 
 
 @on_ranks(2)
-def test_power_sgd(rank: int, n: int):
-    """On gradients of rank two each, so that four columns hold their mean whatever the random start."""
+def test_power_sgd_matches_the_torch_hook(rank: int, n: int):
+    """Each local gradient has matrix rank 2, so rank-4 factors represent the mean exactly from any random start."""
     state = powerSGD_hook.PowerSGDState(None, matrix_approximation_rank=4, start_powerSGD_iter=2)
-    theirs, ours = both(powerSGD_hook.powerSGD_hook, state, pipelines()["powerSGD_hook"])
+    theirs, ours = build_ddp_pair(powerSGD_hook.powerSGD_hook, state, pipelines()["powerSGD_hook"])
 
-    def thin(step: int, each: int) -> Tensor:
+    def make_low_rank_gradient(step: int, each: int) -> Tensor:
         return batch(step, each, 24, 2) @ batch(20 + step, each, 2, 16)
 
     for step in range(4):  # rounding grows with each power iteration, in both alike
         for ddp in (theirs, ours):
             ddp.zero_grad()
-            ddp(thin(step, rank), batch(50 + step, rank, 33)).backward()
-        exact = (thin(step, 0) + thin(step, 1)) / 2
+            ddp(make_low_rank_gradient(step, rank), batch(50 + step, rank, 33)).backward()
+        exact = (make_low_rank_gradient(step, 0) + make_low_rank_gradient(step, 1)) / 2
         for ddp in (theirs, ours):
             assert float((ddp.module.matrix.grad - exact).abs().max()) <= 1e-3
         if step < 2:
@@ -281,8 +281,8 @@ def test_power_sgd(rank: int, n: int):
 
 
 @on_ranks(2, steps=(2, 3, 5, 6))
-def test_post_local_sgd(rank: int, n: int, steps: int):
-    """Right before and after either of two averages."""
+def test_the_post_local_sgd_loop_matches_the_torch_hook(rank: int, n: int, steps: int):
+    """Compare the parameters just before and just after each of the first two averaging steps."""
     theirs, ours = DistributedDataParallel(Net()), Net()
     theirs.register_comm_hook(
         PostLocalSGDState(None, None, start_localSGD_iter=2, post_local_gradient_allreduce=False), post_localSGD_hook
@@ -307,7 +307,7 @@ def test_post_local_sgd(rank: int, n: int, steps: int):
 
 
 @on_ranks(2)
-def test_what_torch_refuses_on_cpu(rank: int, n: int):
+def test_torch_bf16_and_quantization_hooks_raise_on_cpu_as_documented(rank: int, n: int):
     if torch.version.cuda is None and torch.version.hip is None:
         with pytest.raises(TypeError, match="BF16 all reduce communication hook required"):
             DistributedDataParallel(Net()).register_comm_hook(None, default_hooks.bf16_compress_hook)

@@ -125,7 +125,7 @@ def run_guide(rank: int, n: int, page: Path, folder: Path) -> list[float]:
 
 
 @pytest.mark.parametrize("page", GUIDES, ids=lambda page: page.name)
-def test_a_guide_trains_one_model_on_all_ranks(page: Path, tmp_path: Path) -> None:
+def test_the_code_of_a_guide_leaves_equal_parameters_on_all_ranks(page: Path, tmp_path: Path) -> None:
     replicas = ranks.run(4, run_guide, {"page": page, "folder": tmp_path}, group=False, new=True)
     ranks.discard(4)
     assert replicas == [replicas[0]] * 4

@@ -39,7 +39,7 @@ def test_names_link_to_entries_and_members_but_not_to_arguments(package):
     assert EXTENSION["find_target"]("scale", package["Comm.encode"]) is None
 
 
-def test_the_handle_shows_all_methods_but_those_for_integrations():
+def test_the_reference_lists_all_user_facing_attachment_methods():
     page = (DOCS / "api" / "training.md").read_text(encoding="utf-8")
     shown = re.search(r"::: ptcollect\.Attachment\n.*\n +members: \[(.*)\]", page)[1].split(", ")
     public = {name: member for name, member in vars(pc.Attachment).items() if not name.startswith(("_", "join_"))}

@@ -13,7 +13,7 @@ def test_short_names_stand_for_the_listed_stages():
     assert listed == {name: pc.parse(name) for name in (*SHORT_NAMES, "topk", "randk")}
 
 
-def test_steps_to_consensus():
+def test_documented_gossip_steps_to_consensus_match_the_computed_values():
     rows = re.findall(
         r'^\| `"(\w+)"` \|.*\| (\d+) \| (\d+) \|$', (DOCS / "gossip.md").read_text(encoding="utf-8"), re.MULTILINE
     )

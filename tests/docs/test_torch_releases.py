@@ -38,7 +38,7 @@ def test_ci_installs_the_tested_releases():
         ("2.17.0", "warning", "(not tested)"),
     ],
 )
-def test_doctor_tells_how_far_a_release_has_run(version, verdict, words):
+def test_doctor_reports_whether_a_torch_release_is_tested(version, verdict, words):
     (finding,) = agreement.versions([facts(0, torch=version)])
     assert f"'{verdict}'" in repr(finding)
     assert words in repr(finding)

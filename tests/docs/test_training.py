@@ -1,4 +1,4 @@
-"""docs/training.md: its loops, run on two ranks with different data, train as one process on all of it."""
+"""The loops of docs/training.md, run on two ranks, match single-process training on the combined data."""
 
 from __future__ import annotations
 
@@ -23,14 +23,14 @@ from tests.support.ranks import on_ranks
 
 ROOT = Path(__file__).parents[2]
 PAGE = ROOT / "docs" / "training.md"
-SIZES = ("(5, 2, 9)", "(4,)")  # of the page's micro-batches, and on rank 1
+SIZES = ("(5, 2, 9)", "(4,)")  # micro-batch sizes on rank 0 (as on the page) and on rank 1
 
 Batch = tuple[Tensor, Tensor]
 
 
 @functools.cache
 def blocks(kind: str = "python") -> dict[str, list[str]]:
-    """By heading; without the line that creates the group."""
+    """Return the page's code blocks by heading, without the line that creates the process group."""
     parts = re.split(r"^##? (.*)\n\n", PAGE.read_text(encoding="utf-8"), flags=re.MULTILINE)[1:]
     found = {}
     for title, body in zip(parts[::2], parts[1::2], strict=True):
@@ -45,40 +45,40 @@ def run(title: str, namespace: dict[str, Any]) -> None:
     exec(compile(code.replace(SIZES[0], SIZES[dist.get_rank()]), str(PAGE), "exec"), namespace)
 
 
-def started(rank: int, *, attached: bool = False) -> tuple[dict[str, Any], nn.Module, torch.optim.Optimizer]:
-    """The page's names, this rank's data ahead, and an equal model in float64 to train alone."""
+def run_setup(rank: int, *, attached: bool = False) -> tuple[dict[str, Any], nn.Module, torch.optim.Optimizer]:
+    """Run the page's setup, seed by rank, and return the namespace, a float64 reference model and its optimizer."""
     namespace: dict[str, Any] = {}
     run("Training", namespace)
     if not attached:
         namespace["handle"].remove()
     torch.manual_seed(1 + rank)
-    alone = copy.deepcopy(namespace["model"]).double()
-    return namespace, alone, torch.optim.SGD(alone.parameters(), lr=0.1)
+    reference = copy.deepcopy(namespace["model"]).double()
+    return namespace, reference, torch.optim.SGD(reference.parameters(), lr=0.1)
 
 
-def step_alone(model: nn.Module, optimizer: torch.optim.Optimizer, batches: Sequence[Batch]) -> None:
+def step_reference(model: nn.Module, optimizer: torch.optim.Optimizer, batches: Sequence[Batch]) -> None:
     inputs, targets = (torch.cat(parts) for parts in zip(*batches, strict=True))
     optimizer.zero_grad()
     F.cross_entropy(model(inputs.double()), targets).backward()
     optimizer.step()
 
 
-def equal(model: nn.Module, alone: nn.Module) -> None:
+def assert_parameters_close(model: nn.Module, alone: nn.Module) -> None:
     for p, q in zip(model.parameters(), alone.parameters(), strict=True):
         torch.testing.assert_close(p.double(), q, rtol=0, atol=1e-6)
 
 
 @on_ranks(2)
-def test_gradient_accumulation(rank: int, n: int):
-    page, alone, optimizer = started(rank, attached=True)
+def test_gradient_accumulation_matches_one_process_and_sends_once(rank: int, n: int):
+    page, reference, optimizer = run_setup(rank, attached=True)
     run("Gradient accumulation", page)
-    step_alone(alone, optimizer, [batch for batches in gather_objects(page["batches"]) for batch in batches])
-    equal(page["model"], alone)
+    step_reference(reference, optimizer, [batch for batches in gather_objects(page["batches"]) for batch in batches])
+    assert_parameters_close(page["model"], reference)
     assert page["handle"].metrics()["bytes"] == 4 * (8 * 4 + 4), "only the last pass sends"
 
 
 @on_ranks(2)
-def test_metrics(rank: int, n: int):
+def test_the_metrics_example_reduces_and_gathers_across_ranks(rank: int, n: int):
     page = {"pc": pc, "loss": torch.tensor(1.0 + 2 * rank), "inputs": torch.ones(2 + rank)}
     run("Metrics", page)
     assert repr([page["logs"], page["samples"], page["worst_loss"]]) == "[{'loss': 2.0, 'batch_size': 2.5}, 5, 3.0]"
@@ -86,34 +86,34 @@ def test_metrics(rank: int, n: int):
 
 
 @on_ranks(2)
-def test_micro_batches_and_weights(rank: int, n: int):
-    page, alone, optimizer = started(rank)
-    with pc.traffic() as travelled:
+def test_token_weighting_of_uneven_batches_matches_one_process(rank: int, n: int):
+    page, reference, optimizer = run_setup(rank)
+    with pc.traffic() as traffic:
         run("Weighting by tokens", page)
-    mine = gather_objects(page["micro_batches"])
-    assert [len(batches) for batches in mine] == [3, 1]
+    batches_by_rank = gather_objects(page["micro_batches"])
+    assert [len(batches) for batches in batches_by_rank] == [3, 1]
     for _ in ("scaled loss", "weight"):
-        step_alone(alone, optimizer, [batch for batches in mine for batch in batches])
-    equal(page["model"], alone)
+        step_reference(reference, optimizer, [batch for batches in batches_by_rank for batch in batches])
+    assert_parameters_close(page["model"], reference)
     token_count_bytes = pc.simulate(pc.all_reduce(op="sum"), [1] * n).bytes[rank]
-    assert travelled.bytes - token_count_bytes == 2 * 4 * (8 * 4 + 4), "one call in each step"
+    assert traffic.bytes - token_count_bytes == 2 * 4 * (8 * 4 + 4), "one call in each step"
 
 
 @on_ranks(2)
-def test_ranks_that_run_out_of_data(rank: int, n: int):
-    page, alone, optimizer = started(rank)
+def test_training_matches_one_process_when_a_rank_runs_out_of_data(rank: int, n: int):
+    page, reference, optimizer = run_setup(rank)
     run("Weighting by tokens", page)
-    alone.load_state_dict(page["model"].state_dict())
+    reference.load_state_dict(page["model"].state_dict())
     run("Ranks that run out of data", page)
-    mine = gather_objects(page["micro_batches"])
+    batches_by_rank = gather_objects(page["micro_batches"])
     for step in range(3):
-        step_alone(alone, optimizer, [batches[step] for batches in mine if step < len(batches)])
-    equal(page["model"], alone)
+        step_reference(reference, optimizer, [batches[step] for batches in batches_by_rank if step < len(batches)])
+    assert_parameters_close(page["model"], reference)
 
 
 @on_ranks(2)
-def test_while_gradients_travel_and_parameters(rank: int, n: int):
-    page, _, _ = started(rank)
+def test_the_overlap_and_sync_params_examples_synchronize_the_ranks(rank: int, n: int):
+    page, _, _ = run_setup(rank)
     run("Weighting by tokens", page)
     for p in page["model"].parameters():
         p.grad = torch.full_like(p, 1.0 + 2 * rank)
@@ -129,8 +129,8 @@ def test_while_gradients_travel_and_parameters(rank: int, n: int):
 
 
 @on_ranks(2)
-def test_sigterm_on_one_rank_saves_all_after_that_step(rank: int, n: int):
-    page, alone, optimizer = started(rank)
+def test_sigterm_on_one_rank_checkpoints_all_ranks_after_the_current_step(rank: int, n: int):
+    page, reference, optimizer = run_setup(rank)
     batches = [(torch.randn(4, 8), torch.randint(4, (4,))) for _ in range(3)]
 
     def load_batches():
@@ -147,12 +147,12 @@ def test_sigterm_on_one_rank_saves_all_after_that_step(rank: int, n: int):
     for name, state in checkpoint.items():
         page[name].load_state_dict(state)
     for batch in batches[:2]:
-        step_alone(alone, optimizer, [batch])
-    equal(page["model"], alone)
+        step_reference(reference, optimizer, [batch])
+    assert_parameters_close(page["model"], reference)
     page["sync"].finish()
 
 
-def test_what_a_rank_kept_back_is_sent_after_it_ran_out():
+def test_the_residual_of_a_zero_weight_rank_is_still_sent():
     pipeline = pc.chain(pc.error_feedback(), pc.compress(pc.codecs.topk(0.5)), pc.all_gather_avg())
     first = pc.simulate(pipeline, [torch.tensor([3.0, 1.0]), torch.tensor([0.0, 0.0])], weights=[1, 1])
     second = pc.simulate(
