@@ -108,10 +108,10 @@ def place(name: str, rate: float, seed: int) -> Path:
 
 def target_of(seed: int) -> float:
     """Return the target loss: the lowest that DDP reaches in `TARGET_STEPS`, at its best learning rate."""
-    return min(loss for curve in kept("DDP", seed).values() for _, loss in curve)
+    return min(loss for curve in load_saved_curves("DDP", seed).values() for _, loss in curve)
 
 
-def kept(name: str, seed: int) -> dict[float, list[tuple[int, float]]]:
+def load_saved_curves(name: str, seed: int) -> dict[float, list[tuple[int, float]]]:
     """Load the saved loss curves of the method `name` for `seed`, keyed by learning rate."""
     places = {rate: place(name, rate, seed) for rate in CONTENDERS[name].rates}
     return {rate: json.loads(file.read_text())["curve"] for rate, file in places.items() if file.exists()}
@@ -119,7 +119,7 @@ def kept(name: str, seed: int) -> dict[float, list[tuple[int, float]]]:
 
 def rates(name: str, seed: int) -> tuple[float, ...]:
     """Return the learning rates to try: all for seed 0, and otherwise the one that reached the target soonest."""
-    found = kept(name, 0)
+    found = load_saved_curves(name, 0)
     if seed == 0 or not found:
         return CONTENDERS[name].rates
     return (min(found, key=lambda rate: (len(found[rate]), found[rate][-1][1])),)

@@ -25,7 +25,7 @@ from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import PowerSGDSt
 
 import ptcollect as pc
 from benchmarks.convergence.contenders import CONTENDERS
-from benchmarks.convergence.loss_curves import CURVES, kept, target_of
+from benchmarks.convergence.loss_curves import CURVES, load_saved_curves, target_of
 from benchmarks.convergence.transformer_task import start_parameters
 from benchmarks.harness.distant import LINKS, network
 
@@ -33,7 +33,7 @@ RESULTS = CURVES / "seconds_a_step.json"
 COMPUTE = 0.05
 """Simulated compute time per step, in seconds; the forward pass takes a third of it."""
 MEASURED_LINKS = ("home", "office", "loopback")
-SEEDS = [seed for seed in range(3) if kept("DDP", seed)]
+SEEDS = [seed for seed in range(3) if load_saved_curves("DDP", seed)]
 TURNS = 3
 """The number of interleaved timing repetitions per contender; the median is used."""
 TIMED = ("DDP float32", "DDP float16", "DDP PowerSGD 4", *(name for name in CONTENDERS if not name.startswith("DDP")))
@@ -127,7 +127,7 @@ def list_steps_to_target(name: str) -> list[float]:
     steps_by_seed = []
     for seed in SEEDS:
         target, best = target_of(seed), math.inf
-        for curve in kept(name, seed).values():
+        for curve in load_saved_curves(name, seed).values():
             for (before, high), (after, low) in itertools.pairwise(curve):
                 if low <= target:
                     best = min(best, before + (after - before) * (high - target) / (high - low))

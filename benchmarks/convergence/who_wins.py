@@ -30,10 +30,10 @@ from benchmarks.convergence.time_to_loss import RESULTS as OF_FOUR
 from benchmarks.harness.distant import LINKS, Distant, network
 from benchmarks.sync.plan_accuracy import measure_codecs, measure_link
 from ptcollect.commands.arguments import read_pipeline
-from ptcollect.commands.candidates import Candidate, compare, one_rank_alone, soonest
+from ptcollect.commands.candidates import Candidate, compare, one_rank_alone, recommend_candidate
 from ptcollect.foundation.plotting import figure
 from ptcollect.foundation.sizes import parse_count
-from ptcollect.interpreters.planning.shapes import of_size
+from ptcollect.interpreters.planning.shapes import build_transformer_shapes
 
 RESULTS = RESULTS_DIR / "who_wins.json"
 CONTENDERS = {
@@ -148,7 +148,7 @@ def evaluate_recommendation(
         for row in rows
         if (timed := CONTENDERS[row.name][0]) in seconds and row.steps is not None
     }
-    recommended, best = soonest(rows, cell.compute).name, min(totals, key=totals.__getitem__)
+    recommended, best = recommend_candidate(rows, cell.compute).name, min(totals, key=totals.__getitem__)
     return recommended, best, totals[recommended] / totals[best]
 
 
@@ -200,7 +200,7 @@ def main() -> None:
             return on_rank(Path(out))
         model, compute, *names = arguments
         torch.manual_seed(0)
-        start = [torch.randn(tuple(shape)) for shape in of_size(model).values()]
+        start = [torch.randn(tuple(shape)) for shape in build_transformer_shapes(model).values()]
         return rank_main(float(compute), names, Path(out), start)
     if options.measure:
         networks = dict.fromkeys(
@@ -212,7 +212,9 @@ def main() -> None:
     places = list(product(MODELS, RANKS, PLACES))
     with ProcessPoolExecutor() as pool:
         rows = dict(zip(places, pool.map(plan_contenders, *zip(*places, strict=True)), strict=True))
-    winners = {Cell(*place, compute): soonest(rows[place], compute).name for place in places for compute in COMPUTE}
+    winners = {
+        Cell(*place, compute): recommend_candidate(rows[place], compute).name for place in places for compute in COMPUTE
+    }
     right, machines = {}, json.loads(RESULTS.read_text())["machines"]
     for cell, seconds in read_measurements().items():
         machine = machines[f"{cell.link} {cell.ranks}"]

@@ -39,7 +39,7 @@ from torch.nn.functional import cross_entropy
 import ptcollect as pc
 from benchmarks import RESULTS_DIR
 from benchmarks.harness.figures import machine
-from benchmarks.harness.processes import forked, free_port, kill, victims
+from benchmarks.harness.processes import fork_worker_process, free_port, kill, victims
 
 PACE, SLOW, RESTART = 0.1, 5, 3.0  # seconds per step; slowdown of one worker; seconds until a replacement starts
 AWAY = 20.0  # seconds of an outage
@@ -186,7 +186,9 @@ def chaos_with_rounds(
     end = begin + seconds
 
     def start(who: int, *, new: bool, wait: float = 0.0, mishap: str = "") -> int:
-        return forked(lambda: train_with_rounds(who, n, address, every, end, log, new=new, mishap=mishap), wait)
+        return fork_worker_process(
+            lambda: train_with_rounds(who, n, address, every, end, log, new=new, mishap=mishap), wait
+        )
 
     processes = [start(who, new=True) for who in range(n)]
     killed = []
@@ -273,7 +275,10 @@ def run_synchronous_chaos(n: int, seconds: float, kill_every: float, folder: Pat
 
     def start_all(wait: float) -> list[int]:
         port = free_port()
-        return [forked(lambda who=who: train_synchronously(who, n, port, end, checkpoint), wait) for who in range(n)]
+        return [
+            fork_worker_process(lambda who=who: train_synchronously(who, n, port, end, checkpoint), wait)
+            for who in range(n)
+        ]
 
     processes = start_all(0.0)
     for _ in victims(n, begin, end, kill_every):
@@ -342,7 +347,7 @@ def main() -> None:
             report = chaos_with_rounds(options.processes, options.seconds, 0.0, Path(reference_folder))
             undisturbed.write_text(json.dumps(report["loss"]))
 
-        reference_pid = forked(run_without_failures, 0.0)
+        reference_pid = fork_worker_process(run_without_failures, 0.0)
         report = chaos_with_rounds(*shape, outages=options.outages)
         os.waitpid(reference_pid, 0)
         report["loss over that of the undisturbed run"] = report["loss"] / json.loads(undisturbed.read_text())

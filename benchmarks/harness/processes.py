@@ -24,7 +24,7 @@ def victims(n: int, begin: float, end: float, every: float) -> Any:
         kill_time += every
 
 
-def forked(function: Callable[[], None], wait: float) -> int:
+def fork_worker_process(function: Callable[[], None], wait: float) -> int:
     """Fork a process that runs `function` after `wait` seconds, and return its PID."""
     process = os.fork()
     if not process:

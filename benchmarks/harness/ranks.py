@@ -100,7 +100,7 @@ def nbytes(tree: Tree) -> int:
     return sum(leaf.nbytes for leaf in leaves(tree))
 
 
-def copied(tree: Tree) -> Tree:
+def clone_gradient_tree(tree: Tree) -> Tree:
     """Return a deep copy of `tree`, for methods that overwrite their input."""
     result: Tree = rebuild(tree, (leaf.clone() for leaf in leaves(tree)))
     return result

@@ -32,7 +32,7 @@ SITE_TITLES = {
 
 
 def add_source(table: str, title: str) -> str:
-    """Return `table` above the command and the commits of the source called `title`."""
+    """Append to `table` the command and the commits with which the benchmark called `title` was run."""
     ((command, commits),) = (row[1:] for row in list_source_rows(IN_RESULTS) if row[0] == title)
     return f"{table}\n\n`python -m benchmarks {command.strip('`')}`, commit {commits}."
 

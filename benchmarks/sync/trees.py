@@ -14,8 +14,8 @@ from benchmarks.harness.ranks import (
     Contender,
     Measured,
     Tree,
+    clone_gradient_tree,
     compare,
-    copied,
     flat_all_reduce,
     flatten,
     gradients,
@@ -72,7 +72,9 @@ def _measure_size(size: int, settings: Settings) -> list[Measured]:
             contenders.append(Contender(f"{key} unchecked", f'{pipeline!r}, check="first"', unchecked))
         if not shaped:  # behind a link it makes no difference
             donated = partial(pipeline, donate=True)
-            contenders.append(Contender(f"{key} donated", f"{pipeline!r}, donate=True", donated, prepare=copied))
+            contenders.append(
+                Contender(f"{key} donated", f"{pipeline!r}, donate=True", donated, prepare=clone_gradient_tree)
+            )
     if size <= 256 * KIB:
         gather = pc.all_gather_avg()
         contenders.append(Contender("all_gather", repr(gather), gather))

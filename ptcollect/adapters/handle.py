@@ -23,7 +23,7 @@ from ptcollect.foundation.state.spans import drop_values, expand_spans, has_span
 from ptcollect.foundation.torch_internals import graph_task
 from ptcollect.interpreters.functional.dispatch import run_for_adapter
 from ptcollect.interpreters.step.metrics import Meter
-from ptcollect.interpreters.step.resume import resumed
+from ptcollect.interpreters.step.resume import resolve_rank_state
 from ptcollect.stages.pipeline import Pipeline
 from ptcollect.transforms.error_feedback import list_span_keepers
 
@@ -99,7 +99,9 @@ class Handle:
         self._load(state, warns=True)
 
     def _load(self, state: State, *, warns: bool) -> None:
-        state = resumed(self.pipeline, state, *find_position(self._options["group"]), self.shard, warns=warns)
+        state = resolve_rank_state(
+            self.pipeline, state, *find_position(self._options["group"]), self.shard, warns=warns
+        )
         self.state = self._init_state(state) if self._like else state
 
     def _init_state(self, state: State | None = None) -> State:

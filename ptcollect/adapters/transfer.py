@@ -23,7 +23,7 @@ from ptcollect.interpreters.step.control import Control
 from ptcollect.reducers.broadcast import broadcast
 from ptcollect.stages.chain import chain
 from ptcollect.stages.comm.context import Context
-from ptcollect.stages.comm.control import any_rank, for_control
+from ptcollect.stages.comm.control import any_rank, make_control_comm
 from ptcollect.stages.comm.requests import Packet
 
 _ABANDONED_CALLS = 3  # calls that an interrupt can leave on a rank: a step, its vote, and their failure report
@@ -74,7 +74,7 @@ async def _collect_entries(own: State, slot: int, context: Context) -> State:
     """Gather the checkpoint entries of all ranks on the first rank, keyed by slot, one mesh dim at a time."""
     entries = {str(slot): own}
     for axis in context.axes:
-        comm = for_control(context, axis, "state_dict")
+        comm = make_control_comm(context, axis, "state_dict")
         if comm.rank:
             payload = serialize(entries)
             await comm.exchange(send={0: _encode_size(payload)}, recv={})

@@ -39,10 +39,10 @@ def add_residual(numbers: Tensor, x: Tensor, into: Tensor, keep: float, alpha: f
     step = get_step(x)
     scratch = x.new_empty(min(x.numel(), step))
     for part, original, target in zip(parts(numbers, step), parts(x, step), parts(into, step), strict=True):
-        book_block(scratch[: len(part)].copy_(part), original, target, keep, alpha)
+        record_block_residual(scratch[: len(part)].copy_(part), original, target, keep, alpha)
 
 
-def book_block(decoded: Tensor, x: Tensor, into: Tensor, keep: float, alpha: float) -> None:
+def record_block_residual(decoded: Tensor, x: Tensor, into: Tensor, keep: float, alpha: float) -> None:
     """``into = keep * into + alpha * (x - decoded)``, with `keep` 0 or 1; overwrites `decoded`."""
     record_residual(torch.sub(x, decoded, out=into if keep == 0 else decoded), into, keep, alpha)
 

@@ -11,7 +11,7 @@ from typing import ClassVar
 import torch
 from torch import Tensor
 
-from ptcollect.codecs.arithmetic import STEP, book_block, get_step, parts
+from ptcollect.codecs.arithmetic import STEP, get_step, parts, record_block_residual
 from ptcollect.codecs.bits import pack, packed_bytes, unpack
 from ptcollect.codecs.codec import Key, Placing
 from ptcollect.foundation.value import whole_number
@@ -147,7 +147,7 @@ class BlockCodec(Placing):
         places = self._split(into)
         decoded = self._decode_spans(_make_scratch_views(places), packet, into, 1.0)
         for place, numbers, values in zip(places, self._split(x), decoded, strict=True):
-            book_block(values, numbers, place, keep, alpha)
+            record_block_residual(values, numbers, place, keep, alpha)
 
     def _decode_spans(self, buffers: Sequence[Tensor], packet: Tensor, like: Tensor, alpha: float) -> Iterator[Tensor]:
         """Decode `packet` span by span into `buffers`, scaled by `alpha`, and yield each buffer once it is filled.

@@ -50,7 +50,9 @@ class Cast(Codec):
 
     def cast(self, x: Tensor) -> Tensor:
         """Cast `x` to `dtype`. Finite values saturate in 8-bit dtypes, which torch itself does only from 2.12 on."""
-        return saturated(x, self.dtype) if self.dtype.itemsize == 1 and x.is_floating_point() else x.to(self.dtype)
+        return (
+            cast_saturating(x, self.dtype) if self.dtype.itemsize == 1 and x.is_floating_point() else x.to(self.dtype)
+        )
 
     def decode(self, packet: Tensor, numel: int, dtype: torch.dtype) -> Tensor:
         check_packet(packet, self.wire_bytes(numel), numel)
@@ -89,7 +91,7 @@ class Saturating(Cast):
 
     def cast(self, x: Tensor) -> Tensor:
         if x.is_cpu or x.dtype != torch.float32 or self.dtype not in _KINDS or not x.numel():
-            return saturated(x, self.dtype)
+            return cast_saturating(x, self.dtype)
         # Two passes and no host read. The bounds become infinite if an element is not finite, so it stays that way.
         largest = torch.linalg.vector_norm(x, torch.inf).nan_to_num_(torch.inf, torch.inf)
         limits = _make_limits(self.dtype, x.device)
@@ -107,7 +109,7 @@ def _make_limits(dtype: torch.dtype, device: torch.device) -> Tensor:
     return torch.tensor([[[-most], [most]], [[-slope], [slope]]], dtype=torch.float32, device="cpu").to(device)
 
 
-def saturated(x: Tensor, dtype: torch.dtype) -> Tensor:
+def cast_saturating(x: Tensor, dtype: torch.dtype) -> Tensor:
     """Cast `x` to a narrower `dtype`, clamping finite values to its range; NaN and Inf stay non-finite."""
     if x.dtype == dtype:
         return x

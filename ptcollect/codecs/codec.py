@@ -243,7 +243,7 @@ class Placing(Codec):
         return out
 
 
-def totals(rows: Tensor) -> Tensor:
+def sum_rows_in_order(rows: Tensor) -> Tensor:
     """Return the sum of each row. Unlike with ``sum()``, the summation order does not depend on the thread count."""
     while rows.shape[1] > 256:
         short = -rows.shape[1] % 256

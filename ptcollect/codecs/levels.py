@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from ptcollect.codecs.blocks import BlockCodec
-from ptcollect.codecs.codec import Codec, totals
+from ptcollect.codecs.codec import Codec, sum_rows_in_order
 from ptcollect.codecs.sign import fold_rows
 from ptcollect.foundation.leaves.dtypes import make_divisor
 from ptcollect.kernels.hop import Format, Kind
@@ -102,13 +102,13 @@ class Int2(BlockCodec):
     def quantised(self, rows: Tensor) -> tuple[Tensor, Tensor]:
         size = rows.abs()
         folds = rows.is_cpu and self.fused_format is not None  # the kernel's order; that of sum() depends on the CPU
-        sums = fold_rows(size.clone()) if folds else totals(size)
+        sums = fold_rows(size.clone()) if folds else sum_rows_in_order(size)
         mean = (sums / make_divisor(rows.shape[1], rows)).unsqueeze(1)
         large = torch.gt(size, self.threshold * mean, out=torch.empty_like(size))
         # By least squares, with levels 1 and r: sum(size * level) / sum(level**2).
         count = large.sum(1) if rows.shape[1] <= 2**24 else large.count_nonzero(1).to(rows.dtype)  # exact in any order
         squares = count * (self.ratio**2 - 1) + rows.shape[1]
-        scale = ((fold_rows if folds else totals)(size.mul_(large)) * (self.ratio - 1) + sums) / squares
+        scale = ((fold_rows if folds else sum_rows_in_order)(size.mul_(large)) * (self.ratio - 1) + sums) / squares
         return scale, large.add_(0.5).copysign_(rows).sub_(0.5)  # 0 and 1 are the levels, -1 and -2 those below zero
 
     def numbers(self, codes: Tensor) -> Tensor:

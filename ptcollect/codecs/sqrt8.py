@@ -57,7 +57,7 @@ class _Sqrt8(_Scaled):
     block: int = 256
 
     def quantised(self, rows: Tensor) -> tuple[Tensor, Tensor]:
-        scale, squares = self.divided(rows)
+        scale, squares = self.normalize_blocks(rows)
         # The root of an integer up to 127**2 is at least 0.0009 from any tie. So rounding first gives the same codes
         # on every device, although torch's square root is not correctly rounded on all of them.
         roots = squares.abs_().round_().sqrt_()

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from ptcollect.codecs.codec import BLOCK, Codec, totals
+from ptcollect.codecs.codec import BLOCK, Codec, sum_rows_in_order
 from ptcollect.codecs.uniform import Integer
 from ptcollect.foundation import deprecated
 from ptcollect.foundation.leaves.dtypes import make_divisor
@@ -60,8 +60,8 @@ class _Ternary(Integer):
 
     def quantised(self, rows: Tensor) -> tuple[Tensor, Tensor]:
         size = rows.abs()
-        mean = totals(size) / make_divisor(rows.shape[1], rows)
+        mean = sum_rows_in_order(size) / make_divisor(rows.shape[1], rows)
         # Comparisons into a float tensor are vectorised; into a bool tensor they are not.
         keep = torch.gt(size, 0.7 * mean.unsqueeze(1), out=torch.empty_like(size))
-        scale = totals(size.mul_(keep)) / totals(keep).clamp(min=1)
+        scale = sum_rows_in_order(size.mul_(keep)) / sum_rows_in_order(keep).clamp(min=1)
         return torch.where(mean.isfinite(), scale, torch.nan), keep.copysign_(rows)

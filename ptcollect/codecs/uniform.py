@@ -117,7 +117,7 @@ class _Scaled(BlockCodec):
     scale_dtype = torch.float32
     _sums_blocks = False
 
-    def divided(self, rows: Tensor) -> tuple[Tensor, Tensor]:
+    def normalize_blocks(self, rows: Tensor) -> tuple[Tensor, Tensor]:
         """Return each block's scale, and its elements divided by that scale, which range from -levels to levels."""
         scale, divisor = self.find_scales(rows)
         return scale, rows / divisor
@@ -163,7 +163,7 @@ class Integer(_Scaled):
         return key.generator(device, seed=self.seed or None)
 
     def drawn(self, rows: Tensor, generator: torch.Generator) -> tuple[Tensor, Tensor]:
-        scale, numbers = self.divided(rows)
+        scale, numbers = self.normalize_blocks(rows)
         numbers.add_(random_fractions(numbers, generator)).floor_()
         return scale, numbers.clamp_(-self.levels, self.levels)  # the division may round the largest value up
 
@@ -196,7 +196,7 @@ class _Fp8(_Scaled):
     block: int = 256
 
     def quantised(self, rows: Tensor) -> tuple[Tensor, Tensor]:
-        scale, numbers = self.divided(rows)
+        scale, numbers = self.normalize_blocks(rows)
         return scale, numbers.to(torch.float8_e4m3fn).view(torch.int8)
 
     def numbers(self, codes: Tensor) -> Tensor:

@@ -36,7 +36,7 @@ def show(measured: Candidate, params: int | None = None) -> None:
         f"torch {measured['torch']}, ptcollect {measured['ptcollect']}, medians of {measured['repeats']}\n"
         + escape(f"{measured['device']} over {measured['backend']}; codecs use {measured['kernels']}\n")
     )
-    console.print(_link(measured))
+    console.print(_tabulate_link(measured))
     if measured["collectives"]:
         console.print(_tabulate_collectives(measured["collectives"]))
     if measured["codecs"]:
@@ -64,7 +64,7 @@ def _table(title: str, *headings: str) -> Table:
     return table
 
 
-def _link(measured: Candidate) -> Table:
+def _tabulate_link(measured: Candidate) -> Table:
     rates = {"bandwidth": measured["bandwidth"]}
     if measured.get("one_connection"):
         rates = {"one connection": measured["one_connection"], measured["transport"]: measured["bandwidth"]}

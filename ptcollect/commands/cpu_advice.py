@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from ptcollect.commands.candidates import Candidate, format_attach, soonest
+from ptcollect.commands.candidates import Candidate, format_attach, recommend_candidate
 from ptcollect.commands.gpu_advice import suggest_sqrt4
 
 
@@ -12,7 +12,7 @@ def advise_on_loss(rows: list[Candidate], computing: float | None, texts: Mappin
     """Return the setting that reaches the target loss first."""
     if computing is None:
         return "for advice, add the compute time of a step, as in --compute 1s"
-    best = soonest(rows, computing)
+    best = recommend_candidate(rows, computing)
     # Without a measurement, a pipeline may need as few steps as DDP.
     limit = best.time_to_loss(computing) / 1.1 - computing
     unknown = [row for row in rows if row.steps is None and row.seconds < limit]

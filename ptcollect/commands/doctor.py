@@ -67,7 +67,7 @@ def doctor(
             raise typer.Exit(1) from None
     faulthandler.cancel_dump_traceback_later()
     if examination is None:
-        raise typer.Exit(meeting.dismissed(STEPS * timeout) if meeting else 1)
+        raise typer.Exit(meeting.wait_for_exit_code(STEPS * timeout) if meeting else 1)
     _show(examination)
     if json_file:
         json_file.write_text(json.dumps({"ok": not examination.code, **asdict(examination)}, indent=1))

@@ -14,7 +14,7 @@ from ptcollect.interpreters.planning import gpu_step
 from ptcollect.interpreters.planning.fsdp_load import ShardedModel
 from ptcollect.interpreters.planning.gpu_load import Load
 from ptcollect.interpreters.planning.memory import count_bytes
-from ptcollect.interpreters.planning.shapes import without_values
+from ptcollect.interpreters.planning.shapes import build_meta_tree
 from ptcollect.interpreters.planning.speed import Speeds
 from ptcollect.stages.pipeline import Pipeline
 from ptcollect.transforms.compress import list_codecs
@@ -46,7 +46,7 @@ class FSDPJob:
         stages.update(self._predict_times(gather, self.step.backward_seconds, passes=micro_batches - 1))
         stages.update(self._predict_times(last, self.step.backward_seconds, passes=1))
 
-        state_bytes = count_bytes(pipeline.init(without_values(self.model.trained_params))) // self.model.parts
+        state_bytes = count_bytes(pipeline.init(build_meta_tree(self.model.trained_params))) // self.model.parts
         float32_copies = (codec is not None) + has_residual
         buffer_bytes = 4 * float32_copies * self.model.largest_unit * self.model.trained_params // self.model.params
         if weights is not None:

@@ -28,7 +28,7 @@ from ptcollect.interpreters.planning.link import Link, TwoLevel
 from ptcollect.interpreters.planning.memory import count_bytes
 from ptcollect.interpreters.planning.one_rank import NotAlikeError
 from ptcollect.interpreters.planning.plan import read_world
-from ptcollect.interpreters.planning.shapes import of_size
+from ptcollect.interpreters.planning.shapes import build_transformer_shapes
 from ptcollect.interpreters.planning.speed import Speeds
 from ptcollect.interpreters.step.in_place import can_defer_results
 from ptcollect.stages.inputs import runs_on_weights
@@ -239,7 +239,7 @@ def _make_shard(params: int, shards: int, dtype: torch.dtype) -> dict[str, Tenso
     """Return one rank's rows of each parameter of a transformer, as meta tensors."""
     return {
         path: torch.empty(-(-rows // shards), *others, dtype=dtype, device="meta")
-        for path, (rows, *others) in of_size(params).items()
+        for path, (rows, *others) in build_transformer_shapes(params).items()
     }
 
 

@@ -32,7 +32,7 @@ OWED_IN_ROUNDS = {**OWED, 'topk(0.0625, chunk=4096, values="int2")': 1.19}
 """The same factors with error feedback and local steps. That of topk was measured with an interval of 10 steps."""
 
 
-def alone(ranks: int) -> float:
+def estimate_single_rank_steps(ranks: int) -> float:
     """Return the steps that a single rank needs to reach the target loss, relative to DDP on `ranks` ranks."""
     return float(ranks**ALONE)
 
@@ -55,7 +55,7 @@ def steps_to_loss(pipeline: Pipeline, every: int, ranks: int) -> float | None:
     if pipeline.in_fragments or not pipeline.consensus or not factors.keys() >= {*lost}:
         return None
     codec_factor = math.prod(factors[each] for each in lost)
-    points = [*ROUNDS.items(), (RARE, max(alone(ranks), *ROUNDS.values()))]
+    points = [*ROUNDS.items(), (RARE, max(estimate_single_rank_steps(ranks), *ROUNDS.values()))]
     for (low, low_steps), (high, high_steps) in itertools.pairwise(points):
         if every <= high:
             return codec_factor * (low_steps + (high_steps - low_steps) * math.log(every / low) / math.log(high / low))

@@ -27,10 +27,10 @@ def restore_residuals(shared: State, own: State, keepers: Keepers) -> State:
     return shared | {key: own[key] | shared[key] for key in keepers}
 
 
-def placed(state: Any, like: Any) -> Any:
+def match_state_devices(state: Any, like: Any) -> Any:
     """Return the loaded `state` with each tensor moved to the device of the matching tensor in `like`."""
     if isinstance(state, dict) and isinstance(like, dict):
-        return {key: placed(each, like.get(key)) for key, each in state.items()}
+        return {key: match_state_devices(each, like.get(key)) for key, each in state.items()}
     return state.to(like.device) if isinstance(state, Tensor) and isinstance(like, Tensor) else state
 
 

@@ -16,7 +16,7 @@ from torch import Tensor
 from ptcollect.elastic import handover
 from ptcollect.elastic.crew import Download
 from ptcollect.elastic.identity import UNKNOWN_ID, Identity, find_difference
-from ptcollect.elastic.island import Island, done, of_nothing
+from ptcollect.elastic.island import Island, done, make_empty_round_state
 from ptcollect.elastic.outliers import (
     Report,
     exchange_reports,
@@ -31,7 +31,7 @@ from ptcollect.foundation.leaves.finite import all_finite
 from ptcollect.foundation.leaves.tree import Leaves
 from ptcollect.foundation.options import Peers
 from ptcollect.foundation.pending import Pending
-from ptcollect.foundation.state.checkpoint import quiet
+from ptcollect.foundation.state.checkpoint import zero_additive_entries
 from ptcollect.foundation.state.formats import drop_owner
 from ptcollect.foundation.state.layout import State
 from ptcollect.foundation.value import fingerprint
@@ -69,7 +69,7 @@ class Rounds:
         log: Callable[[dict[str, Any]], None],
     ) -> None:
         self._island, self._every, self._limit, self._offload, self._callback = island, every, limit, offload, log
-        params, buffers = island.brings()
+        params, buffers = island.list_contributed_tensors()
         self._pipeline = with_buffers(pipeline, buffers)
         self._identity = Identity(
             name=run,
@@ -78,7 +78,9 @@ class Rounds:
             parts=island.parts,
         )
         self._buffers: Mapping[str, Tensor] = self._snapshot(buffers)
-        self._state: State = pipeline.init(move_to_cpu(params) if offload else params) if params else of_nothing(0)
+        self._state: State = (
+            pipeline.init(move_to_cpu(params) if offload else params) if params else make_empty_round_state(0)
+        )
         self._member = secrets.randbits(48)
         self._contributors: dict[str, int] = {}  # member -> its last round
         self._weight, self._steps = 0.0, 0  # of the local work that is in no round yet
@@ -123,10 +125,12 @@ class Rounds:
         self._identity = replace(self._identity, id=run["id"], name=name, place=saved.pop("made at", ""), trained=True)
         self._contributors, averaged = run["contributors"], saved.pop("buffers", {})
         self._buffers = {name: averaged.get(name, buffer) for name, buffer in self._buffers.items()}
-        params, buffers = self._island.brings()
+        params, buffers = self._island.list_contributed_tensors()
         if params:
             handover.check_saved_shapes(self._pipeline.checked_state(saved)["diloco"]["anchor"], params)
-        self._state = handover.placed(saved, self._state) if params else of_nothing(saved["step"])
+        self._state = (
+            handover.match_state_devices(saved, self._state) if params else make_empty_round_state(saved["step"])
+        )
         start = {**self._buffers, **self._anchor}
         if work is not None:
             self._member, checksums = work["member"], work["checksums"]
@@ -231,7 +235,7 @@ class Rounds:
         if awaited is not None and awaited is self._question and time.monotonic() >= self._answer_due:
             self._answer_due = time.monotonic() + _ANSWER_SECONDS
             self._warn("no quorum has formed", _NO_QUORUM)
-        if self._island.agrees(time.monotonic() >= self._next if awaited is None else awaited.done()):
+        if self._island.poll_all_ready(time.monotonic() >= self._next if awaited is None else awaited.done()):
             self._under_way = None  # also if the program ends with an error
             self._under_way = self._program.send(None if awaited is None else self._island.outcome(awaited))
 
@@ -251,7 +255,7 @@ class Rounds:
                 self._hindrance = repr(error)
                 self._log_failure({"event": "nobody tells who is there", "error": str(error)})
             else:
-                peers, newest, source = self._island.told(gathering)
+                peers, newest, source = self._island.share_gathering(gathering)
                 if peers is not None:
                     yield from self._round(peers)
                 elif newest >= 0:  # the members run the next round now, and this process joins the one after it
@@ -266,7 +270,7 @@ class Rounds:
     def _round(self, peers: Peers) -> Program:
         """Run one round, which averages the current parameters with `peers`."""
         began, self._me = time.monotonic(), peers.me
-        params, buffers = self._island.brings()
+        params, buffers = self._island.list_contributed_tensors()
         bad_name = next((name for name, p in params.items() if not all_finite(local(p))), None)
         if self._island.sum(bad_name is not None):
             raise NonFiniteError(
@@ -279,7 +283,7 @@ class Rounds:
         weight, norm = self._island.sum(own), math.sqrt(self._island.sum(sum_squared_update(sent, self._anchor)))
         report = Report(*self._island.share([self._member, time.time(), self._limit, norm, steps, *self._baseline]))
         event = {"round": self._state["step"] + 1, "peers": len(peers.names), "weight": weight}
-        call: Future[Any] = done(([], {}, of_nothing(event["round"])))
+        call: Future[Any] = done(([], {}, make_empty_round_state(event["round"])))
         if sent:
             group = replace(peers, store=f"{peers.store}/{self._island.rank}")  # the ranks that hold this shard
             call = in_thread(lambda: self._average(sent, weight, report, group), "ptcollect round")
@@ -329,7 +333,7 @@ class Rounds:
         pipeline = limit_trimming(self._pipeline, len(reports))
         weighted = all(reducer.result == "mean" for reducer in pipeline.reducers())
         pending = pipeline.start(sent, self._state, group=group, weight=weight if weighted else None)
-        return reports, *self._confirmed(pending, group)
+        return reports, *self._confirm_result(pending, group)
 
     def _record_round(self, reports: list[Report], place: str) -> None:
         self._identity = self._identity.advance(place, reports[0].time, moved=any(each.norm for each in reports))
@@ -350,7 +354,7 @@ class Rounds:
         has_new_nan = any(bool((buffer.isnan() & ~last[name].isnan()).any()) for name, buffer in buffers.items())
         return last if has_new_nan else buffers
 
-    def _confirmed(self, pending: Pending, group: Peers) -> tuple[Any, State]:
+    def _confirm_result(self, pending: Pending, group: Peers) -> tuple[Any, State]:
         """Wait for a round's result, check that it is finite and equal on all members, and return it."""
         new, state = pending.wait()
         self._in_doubt = True  # from here on, some members may commit this round while others fail
@@ -365,7 +369,7 @@ class Rounds:
         self._progress_due = began + _PROGRESS_SECONDS
         payload = yield self._island.fetch(source, rounds)
         try:
-            newest = self._island.fetched(payload)
+            newest = self._island.finish_fetch(payload)
         except OSError as error:  # the source has left too
             self._hindrance = repr(error)
             self._log_failure({"event": "no state", "error": str(error)})
@@ -377,9 +381,11 @@ class Rounds:
         # Local work and residuals are kept, unless a round that this process did not commit has included them.
         counted = newest["contributors"].get(str(self._member), -1) > self._state["step"]
         lost = self._island.sum(counted or self._in_doubt or self._state["step"] < 0) > 0
-        state, keepers = handover.placed(newest["state"], self._state), self._pipeline.by_state_key
+        state, keepers = handover.match_state_devices(newest["state"], self._state), self._pipeline.by_state_key
         if before:
-            state = handover.restore_residuals(state, quiet(self._state, keepers) if lost else self._state, keepers)
+            state = handover.restore_residuals(
+                state, zero_additive_entries(self._state, keepers) if lost else self._state, keepers
+            )
         self._state, self._identity = state, running
         self._buffers, self._contributors = newest["buffers"], newest["contributors"]
         self._island.move({**self._anchor, **self._buffers}, None if lost else before)

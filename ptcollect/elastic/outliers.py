@@ -20,7 +20,7 @@ from ptcollect.interpreters.step.control import Control
 from ptcollect.reducers.factory import Reducer
 from ptcollect.reducers.trimmed_mean import median_avg, trimmed_mean
 from ptcollect.stages.comm.context import Context
-from ptcollect.stages.comm.control import for_control, gather_numbers
+from ptcollect.stages.comm.control import gather_numbers, make_control_comm
 from ptcollect.stages.pipeline import Pipeline
 
 _TYPICAL = 2.0  # an update of up to so many times its peers' becomes the member's baseline
@@ -83,7 +83,7 @@ def exchange_reports(own: Report, peers: Peers) -> list[Report]:
     """Return the reports of all `peers`, in rank order."""
 
     async def gather(context: Context) -> list[tuple[float, ...]]:
-        return await gather_numbers(own, for_control(context, None, "exchange_reports"))
+        return await gather_numbers(own, make_control_comm(context, None, "exchange_reports"))
 
     reply = send_control(Control("exchange_reports()", exchange=gather), {"group": peers})
     return [Report(*row) for row in reply.result]

@@ -146,7 +146,7 @@ def renew(address: str, name: str, timeout: float) -> None:
         connection.getresponse().close()
 
 
-def fetched(
+def download_payload(
     address: str, rounds: int, part: int, timeout: float, report: Callable[[int, int], None] = lambda *_: None
 ) -> dict[str, Any]:
     """Download the payload at `address` once it has `rounds` rounds; `report` gets the bytes received and the total.
@@ -167,7 +167,7 @@ def fetched(
                 raise OSError(f"HTTP status {response.status} ({response.reason})")
     except (OSError, HTTPException, RuntimeError, EOFError, UnpicklingError, ValueError) as error:
         raise OSError(f"cannot download the state from {urlsplit(address).netloc}: {error}") from None
-    return fetched(response.headers["Location"], rounds, 0, timeout, report)
+    return download_payload(response.headers["Location"], rounds, 0, timeout, report)
 
 
 def _await_payload(

@@ -15,7 +15,7 @@ from torch import Tensor
 
 from ptcollect.errors import PipelineError, warn_caller
 from ptcollect.foundation.options import Group, Options
-from ptcollect.foundation.state.checkpoint import added
+from ptcollect.foundation.state.checkpoint import sum_entries
 from ptcollect.foundation.state.formats import drop_owner, read_step
 from ptcollect.foundation.state.layout import State
 from ptcollect.foundation.torch_internals import at_end_of_backward, graph_task
@@ -265,9 +265,9 @@ def _merge_by_name(states: Sequence[State], first: State, growth: float) -> Stat
         elif key == "residual" and any(leaf.dtype == torch.uint8 for leaf in value.values()):
             raise ValueError("reshard: residuals stored as int8 need reshard(pipeline, states, ranks)")
         elif key in ("residual", "sending") and entries:
-            merged[key] = added(entries, growth if key == "sending" else 1.0)
+            merged[key] = sum_entries(entries, growth if key == "sending" else 1.0)
         elif key in ("residual", "sending", *_RESTARTED):
-            merged[key] = added([value], 0.0)
+            merged[key] = sum_entries([value], 0.0)
         else:
             merged[key] = _merge_by_name(entries, value, growth)
     return merged

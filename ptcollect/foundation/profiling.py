@@ -44,7 +44,7 @@ _watching = _Watching()
 
 
 @contextmanager
-def traced(by: Tracer | None) -> Iterator[None]:
+def use_tracer(by: Tracer | None) -> Iterator[None]:
     """Make `by` this thread's `Tracer` for the duration of the block."""
     before, _watching.by = tracer(), by
     try:

@@ -18,7 +18,7 @@ from torch import Tensor
 from torch.distributed import distributed_c10d as c10d  # P2POp rejects a dist.isend that a profiler has wrapped
 
 from ptcollect.measure.devices import CPU, read_clock, wait_for_ranks
-from ptcollect.measure.tournament import opponents
+from ptcollect.measure.tournament import schedule_round_robin
 
 SMALL = 8  # bytes
 BURST = 64  # messages
@@ -78,7 +78,7 @@ def measure_link(
 def list_peers(rank: int, n: int) -> list[int | None]:
     """Return the peer that `rank` is paired with in each measurement round, or None for a round in which it is idle."""
     if n > ALL_AT_A_TIME:
-        return list(opponents(rank, n))
+        return list(schedule_round_robin(rank, n))
     return [sum(pair) - rank if rank in pair else None for pair in itertools.combinations(range(n), 2)]
 
 

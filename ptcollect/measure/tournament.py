@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 
-def opponents(rank: int, n: int) -> Iterator[int | None]:
+def schedule_round_robin(rank: int, n: int) -> Iterator[int | None]:
     """Yield the peer of `rank` in each round of a round-robin schedule of `n` ranks, or None if it is idle.
 
-    >>> [list(opponents(rank, 3)) for rank in range(3)]
+    >>> [list(schedule_round_robin(rank, 3)) for rank in range(3)]
     [[None, 1, 2], [2, 0, None], [1, None, 0]]
     """
     seats = n + n % 2

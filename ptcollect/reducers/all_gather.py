@@ -43,7 +43,7 @@ async def all_gather_avg(chunks: list[Chunk], comm: Comm) -> None:
     x.store_computed(lambda out: mean_in_rank_order(packets, comm, out), packets[comm.rank])
 
 
-async def gathered(x: Tensor, comm: Comm) -> dict[int, Packet]:
+async def encode_and_gather(x: Tensor, comm: Comm) -> dict[int, Packet]:
     """Encode `x` and all-gather it. Return the packets of all ranks, including this one, keyed by rank."""
     return await _gather_packets(comm.encode(x), comm)
 

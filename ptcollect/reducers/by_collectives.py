@@ -13,7 +13,7 @@ from torch import Tensor
 from ptcollect.codecs.cast import Cast, bf16
 from ptcollect.codecs.stacks import fit_aligned, get_aligned_unit, sum_packets
 from ptcollect.foundation.leaves.dtypes import has_little_range, make_divisor
-from ptcollect.foundation.torch_internals import copy_each, cut, divide_each, joined, scale_each
+from ptcollect.foundation.torch_internals import copy_each, cut, divide_each, flatten_tensors, scale_each
 from ptcollect.kernels.dispatch import try_write_sum
 from ptcollect.kernels.hop import Hop
 from ptcollect.kernels.pool import allocate
@@ -56,7 +56,7 @@ async def _average_in_place(leaves: list[Tensor], comm: Comm) -> None:
     """Average contiguous `leaves` by one launch, scaled as in `sum_natively`. Only small ones are copied."""
     small = [leaf for leaf in leaves if leaf.nbytes < MIN_IN_PLACE_BYTES]
     tensors = [leaf for leaf in leaves if leaf.nbytes >= MIN_IN_PLACE_BYTES]
-    tensors += [joined(small)] if len(small) > 1 else small
+    tensors += [flatten_tensors(small)] if len(small) > 1 else small
     divisor = comm.size if leaves[0].dtype != comm.dtype else 1 / partial_scale(comm.dtype, comm.size)
     scale_each(tensors, 1 / divisor)
     await request_all_reduce(comm.about, [], comm.rank, *tensors)

@@ -12,7 +12,7 @@ from torch import Tensor
 from ptcollect.codecs.arithmetic import STEP
 from ptcollect.codecs.sign import fold_rows
 from ptcollect.foundation.value import positive
-from ptcollect.reducers.all_gather import gathered
+from ptcollect.reducers.all_gather import encode_and_gather
 from ptcollect.reducers.all_to_all import mean_in_rank_order
 from ptcollect.reducers.averaging import finish_mean, partial_scale
 from ptcollect.reducers.reducer import reducer
@@ -54,7 +54,7 @@ async def capped_avg(x: Tensor, comm: Comm, times: float = 1.0) -> Tensor:
     ... ).trees[0]
     tensor([1.])
     """
-    packets = await gathered(x, comm)
+    packets = await encode_and_gather(x, comm)
     if not x.is_floating_point():
         return mean_in_rank_order(packets, comm)
     rows = [comm.decode(packets[rank]) for rank in range(comm.size)]

@@ -112,7 +112,7 @@ class ReducerFactory(StageFactory, Generic[P]):
             refuse_config(self.__name__, value)
             if takes_text and isinstance(value, (Real, dict, list, tuple)):  # as in jax.lax.pmean(loss, "i")
                 raise explain_misplaced_tree(self.__name__, first_option)
-            if not self.convert:  # a matrix is a tensor, and no tree
+            if not self.convert:  # an option with a converter may be a tensor, such as a mixing matrix
                 refuse_tree(self.__name__, first_option, value)
         bound = self._convert_options(self._bind(args, options).arguments)
         for name, value in bound.items():
@@ -211,7 +211,7 @@ class Reducer(Pipeline):
 
     @property
     def axis(self) -> str | None:  # type: ignore[override]
-        """The mesh dim it works along."""
+        """The mesh dim along which this reducer communicates."""
         axis: str | None = dict(self.options)["axis"]
         return axis
 
@@ -225,7 +225,7 @@ class Reducer(Pipeline):
         return _ALONE_BYTES_PER_RANK * context.axes[context.axis(self.axis, self.name)].size
 
     def _choose_padding(self, context: Context) -> Callable[[list[int], int | None], Padding | None] | None:
-        """Return what pads a bucket. A custom reducer that looks at whole buckets gets them as they are."""
+        """Return the function that plans a bucket's padding; None for a custom reducer that reads whole buckets."""
         factory, codec = self.factory, context.wire.codec
         if self.runs_user_code and not factory.pointwise:
             return None
@@ -259,11 +259,11 @@ class Reducer(Pipeline):
         may_slice = on_chunks is not None or self.factory.pointwise
         if twins is not None and may_slice and twins.paths.issuperset(bucket.leaves):
             reduce = partial(self._reduce_pieces, options=options)
-            return bucket.unpacked(await reduce_slice(bucket.packed(), bucket.comm, twins, reduce))
+            return bucket.unpack_leaves(await reduce_slice(bucket.pack_leaves(), bucket.comm, twins, reduce))
         if on_chunks is not None:
             access = Access.ANY if on_chunks.find_access is None else on_chunks.find_access(bucket.comm)
             return await bucket.reduce_chunk(partial(self._reduce_chunk, on_chunks, options=options), access)
-        return bucket.unpacked(await self._reduce_pieces(bucket.packed(), bucket.comm, options))
+        return bucket.unpack_leaves(await self._reduce_pieces(bucket.pack_leaves(), bucket.comm, options))
 
     async def _reduce_pieces(self, x: Tensor, comm: Comm, options: Mapping[str, Any]) -> Tensor:
         windows = cut_windows(x.numel(), comm) if self.factory.pointwise else []

@@ -11,7 +11,7 @@ from torch import Tensor
 from ptcollect.codecs.arithmetic import add_at
 from ptcollect.codecs.chunks import ChunkedTopK
 from ptcollect.kernels.pool import allocate
-from ptcollect.reducers.all_gather import gathered
+from ptcollect.reducers.all_gather import encode_and_gather
 from ptcollect.reducers.all_to_all import mean_in_rank_order
 from ptcollect.reducers.averaging import partial_scale
 from ptcollect.reducers.formulas import Formula, average_rows, encode_once
@@ -52,7 +52,7 @@ async def senders_avg(x: Tensor, comm: Comm) -> Tensor:
     ... ).trees[0]
     tensor([4., 6., 0.])
     """
-    packets = await gathered(x, comm)
+    packets = await encode_and_gather(x, comm)
     if not x.is_floating_point():
         return mean_in_rank_order(packets, comm)
     scale = partial_scale(comm.dtype, comm.size)

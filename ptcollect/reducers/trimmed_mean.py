@@ -11,7 +11,7 @@ from torch import Tensor
 from ptcollect.codecs.codec import BLOCK
 from ptcollect.foundation.profiling import trace_work
 from ptcollect.foundation.value import whole_number
-from ptcollect.reducers.all_gather import gathered
+from ptcollect.reducers.all_gather import encode_and_gather
 from ptcollect.reducers.averaging import finish_mean, partial_scale
 from ptcollect.reducers.formulas import Formula, average_rows, encode_once
 from ptcollect.reducers.reducer import reducer
@@ -65,7 +65,7 @@ async def trimmed_mean(x: Tensor, comm: Comm, f: int = 1) -> Tensor:
     ... ).trees[0]
     tensor([1.5000])
     """
-    return compute_trimmed_mean(await gathered(x, comm), comm, f)
+    return compute_trimmed_mean(await encode_and_gather(x, comm), comm, f)
 
 
 @reducer(same_peers=True, averages=False, pointwise=True, formula=_FORMULA)
@@ -92,7 +92,7 @@ async def median_avg(x: Tensor, comm: Comm) -> Tensor:
     ... ).trees[0]
     tensor([1.])
     """
-    return compute_trimmed_mean(await gathered(x, comm), comm, (comm.size - 1) // 2)
+    return compute_trimmed_mean(await encode_and_gather(x, comm), comm, (comm.size - 1) // 2)
 
 
 def compute_trimmed_mean(packets: Mapping[int, Packet], comm: Comm, drop: int) -> Tensor:

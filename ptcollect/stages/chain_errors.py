@@ -66,7 +66,7 @@ def _find_first_lossy(stages: Sequence[Pipeline | Transform]) -> int | None:
     return first
 
 
-def moved_out(stage: Stage, outer: Transform, inner: Pipeline) -> str:
+def suggest_moving_out(stage: Stage, outer: Transform, inner: Pipeline) -> str:
     """Return the code of a chain in which `stage` is moved out of ``outer(inner)``, for error messages.
 
     The stage goes before `outer`, or to the end if it follows a reducer.

@@ -9,7 +9,7 @@ from functools import partial
 import torch
 from torch import Tensor
 
-from ptcollect.foundation.leaves.dtypes import fractional, restrided, wide_dtype
+from ptcollect.foundation.leaves.dtypes import match_strides, select_floating, wide_dtype
 from ptcollect.foundation.leaves.finite import all_finite
 from ptcollect.foundation.leaves.traced import inspect_values, split_tensors
 from ptcollect.foundation.leaves.tree import Leaves
@@ -26,7 +26,7 @@ def mark_leaves(tree: Leaves, *, skips_finite: bool = True) -> Leaves:
     is_finite = partial(inspect_values, all_finite) if in_transform() else all_finite
     leaves = {
         path: leaf.detach() if leaf.itemsize > 1 else leaf.detach().float()  # float8 has no reductions
-        for path, leaf in fractional(tree).items()
+        for path, leaf in select_floating(tree).items()
         if not (skips_finite and leaf.is_cpu and is_finite(leaf)) and leaf.numel() and not leaf.is_meta
     }
     if in_transform() or not leaves:
@@ -64,4 +64,4 @@ def restore_nan(tree: Leaves, marks: Mapping[str, Tensor]) -> Leaves:
 
 def _multiply(leaf: Tensor, factor: Tensor) -> Tensor:
     values = leaf if leaf.itemsize > 1 else leaf.to(wide_dtype(leaf.dtype))
-    return restrided((values * factor).to(leaf.dtype), leaf)
+    return match_strides((values * factor).to(leaf.dtype), leaf)

@@ -15,7 +15,7 @@ from ptcollect.foundation.leaves.tree import Leaves, Parts
 from ptcollect.foundation.options import refuse_unknown_options
 from ptcollect.foundation.pending import Pending
 from ptcollect.foundation.state.checkpoint import extend_checkpoint
-from ptcollect.foundation.state.fit import Form, Kind, fitted
+from ptcollect.foundation.state.fit import Form, Kind, fit_stage_states
 from ptcollect.foundation.state.formats import (
     check_keys,
     is_checkpoint,
@@ -24,13 +24,13 @@ from ptcollect.foundation.state.formats import (
     open_checkpoint,
     read_common,
 )
-from ptcollect.foundation.state.layout import StageStates, State, named, numbered, unnamed
+from ptcollect.foundation.state.layout import StageStates, State, key_stage_states, make_state_keys, order_stage_states
 from ptcollect.foundation.torch_internals.func import suspend_transforms
 from ptcollect.foundation.value import call_cached
 from ptcollect.stages.comm.context import Context
 from ptcollect.stages.schedule import Schedule, measure_period
 from ptcollect.stages.stage import Stage
-from ptcollect.stages.stage_internals import Sent, joined
+from ptcollect.stages.stage_internals import Sent, merge_sent_paths
 
 Tree = TypeVar("Tree")
 P = TypeVar("P", bound="PipelineInternals[Any]")
@@ -165,7 +165,7 @@ class PipelineInternals(Stage, Generic[P]):
     @functools.cached_property
     def by_state_key(self) -> Mapping[str, Stage]:
         """The stateful stages by their keys in the state."""
-        return dict(zip(numbered(self.state_names), self.keepers, strict=True))
+        return dict(zip(make_state_keys(self.state_names), self.keepers, strict=True))
 
     @functools.cached_property
     def uses_step(self) -> bool:  # type: ignore[override]
@@ -250,7 +250,7 @@ class PipelineInternals(Stage, Generic[P]):
         """Return the subset of `paths` that this step sends, per mesh dim. Unsent leaves may differ between ranks."""
         if self.sends:
             return dict.fromkeys(context.axes, paths)
-        return joined(child.sent(paths, context) for child in self.children())
+        return merge_sent_paths(child.sent(paths, context) for child in self.children())
 
     # The state of the pipeline.
 
@@ -270,23 +270,25 @@ class PipelineInternals(Stage, Generic[P]):
             PipelineError: `kept` does not fit, or cannot be initialized from these leaves.
         """
         like = tuple(leaves), tuple([(leaf.shape, leaf.dtype, leaf.device) for leaf in leaves.values()])
-        return fitted(kept, call_cached(_describe_initial_state, self, *like), leaves, self.begin, start=start)
+        return fit_stage_states(
+            kept, call_cached(_describe_initial_state, self, *like), leaves, self.begin, start=start
+        )
 
     def _init_leaves(self, leaves: Leaves, state: State | None, shard: str) -> State:
         if state is None:
-            return make_state(0, named(self.state_names, self.begin(leaves)), shard)
+            return make_state(0, key_stage_states(self.state_names, self.begin(leaves)), shard)
         if shard in list_shards(state):
             return {**state, shard: self._init_leaves(leaves, state[shard], shard)}
         if is_checkpoint(state):
             state = open_checkpoint(state, shard)
             self.checked_state(read_common(state))
-            return extend_checkpoint(state, named(self.state_names, self.begin(leaves)))
-        stage_states = unnamed(self.state_names, self.checked_state(state))
-        return {**state, **named(self.state_names, self.follow(stage_states, leaves, start=True))}
+            return extend_checkpoint(state, key_stage_states(self.state_names, self.begin(leaves)))
+        stage_states = order_stage_states(self.state_names, self.checked_state(state))
+        return {**state, **key_stage_states(self.state_names, self.follow(stage_states, leaves, start=True))}
 
     def checked_state(self, state: State | None) -> State:
         """Validate the keys of `state` and return it; for a stateless pipeline, None becomes ``{}``."""
-        expected = (["step"] if self.stateful else []) + numbered(self.state_names)
+        expected = (["step"] if self.stateful else []) + make_state_keys(self.state_names)
         if state is None and self.stateful:
             raise PipelineError(self._explain_missing_state("given no state"))
         check_keys(state or {}, expected, self.as_typed)

@@ -96,7 +96,7 @@ Sent: TypeAlias = "dict[str | None, frozenset[str]]"
 """Mesh dim -> paths of the leaves that are sent along it."""
 
 
-def joined(several: Iterable[Sent]) -> Sent:
+def merge_sent_paths(several: Iterable[Sent]) -> Sent:
     """Merge several mappings from mesh dim to sent paths, taking the union of the paths for each dim."""
     out: Sent = {}
     for each in several:
@@ -105,7 +105,9 @@ def joined(several: Iterable[Sent]) -> Sent:
     return out
 
 
-def by_axes(sent: Sent, paths: Iterable[str], axes: Iterable[str | None]) -> dict[tuple[str | None, ...], list[str]]:
+def group_paths_by_axes(
+    sent: Sent, paths: Iterable[str], axes: Iterable[str | None]
+) -> dict[tuple[str | None, ...], list[str]]:
     """Group `paths` by the `axes` that they are sent along, with the groups in the same order on every rank."""
     paths, axes = list(paths), tuple(axes)
     if paths and all(sent.get(axis, frozenset()).issuperset(paths) for axis in axes):

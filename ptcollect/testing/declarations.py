@@ -16,7 +16,7 @@ import torch
 from torch import Tensor
 
 from ptcollect.codecs.cast import Cast
-from ptcollect.foundation.leaves.dtypes import fractional
+from ptcollect.foundation.leaves.dtypes import select_floating
 from ptcollect.foundation.leaves.tree import Leaves, flatten
 from ptcollect.foundation.state.layout import StageStates
 from ptcollect.interpreters.planning.simulate import simulate
@@ -68,7 +68,7 @@ def _check_uses_step(trial: Trial) -> None:
 
 
 def _draw_leaves(trial: Trial) -> list[Leaves]:
-    return [fractional(flatten(trial.draw_tree())[0]) for _ in range(trial.ranks)]
+    return [select_floating(flatten(trial.draw_tree())[0]) for _ in range(trial.ranks)]
 
 
 def _run_two_steps(trial: Trial, pipeline: Pipeline, trees: Sequence[Leaves]) -> list[Leaves]:

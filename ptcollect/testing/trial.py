@@ -16,7 +16,7 @@ import torch
 from torch import Tensor
 
 from ptcollect.errors import PipelineError
-from ptcollect.foundation.leaves.dtypes import fractional, has_fractions, wide_dtype
+from ptcollect.foundation.leaves.dtypes import has_fractions, select_floating, wide_dtype
 from ptcollect.foundation.leaves.finite import all_finite
 from ptcollect.foundation.leaves.traced import map_tensors, split_tensors
 from ptcollect.foundation.leaves.tree import NAMESPACE, flatten
@@ -95,7 +95,7 @@ class Trial:
         averages_all = not pipeline.in_fragments and not any(each.quiet(step) for each in senders)
         for rank in range(1, self.ranks):
             if pipeline.consensus and averages_all:
-                one, other = (fractional(flatten(run.trees[index])[0]) for index in (0, rank))
+                one, other = (select_floating(flatten(run.trees[index])[0]) for index in (0, rank))
                 complaint = f"ranks 0 and {rank} differ in step {step}; if that is meant, declare consensus=False"
                 self.require_equal(one, other, "agreement", complaint)
             shared = [common_part(run.states[index], keepers) for index in (0, rank)]
@@ -139,7 +139,7 @@ class Trial:
         if self.pipeline.quiet(step) or self.pipeline.in_fragments or may_drop:
             return  # a robust mean is meant to drop it, and a fragment may not be sent now
         poisoned = copy.deepcopy(trees[0])
-        for leaf in fractional(flatten(poisoned)[0]).values():
+        for leaf in select_floating(flatten(poisoned)[0]).values():
             leaf.view(-1)[-1:] = torch.nan
         run = self.simulate([poisoned, *trees[1:]], states)
         receivers = run.trees if self.pipeline.consensus and self.axes is None else run.trees[:1]

@@ -10,7 +10,7 @@ from torch import Tensor
 
 from ptcollect.foundation.plotting import figure
 from ptcollect.topologies import TopologyLike
-from ptcollect.topologies.mixing import checked, mixing_matrix
+from ptcollect.topologies.mixing import mixing_matrix, read_topology_for_size
 
 MOST_STEPS = 6
 """The maximum number of steps to draw if no step is given."""
@@ -44,7 +44,7 @@ def draw_topology(topology: TopologyLike, n: int, output: str | Path, *, step: i
     ...     pc.draw_topology("ring", 6, f"{folder}/ring.svg").name
     'ring.svg'
     """
-    chosen = checked("draw_topology", topology, n)
+    chosen = read_topology_for_size("draw_topology", topology, n)
     period = chosen.period(n)
     steps = [step] if step is not None else list(range(min(period or MOST_STEPS, MOST_STEPS)))
     picture = figure(3.4 * len(steps) + 0.6, 6.6)

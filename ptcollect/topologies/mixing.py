@@ -36,7 +36,7 @@ def mixing_matrix(topology: TopologyLike, n: int, step: int = 0) -> Tensor:
             [0.5000, 0.0000, 0.5000, 0.0000],
             [0.0000, 0.5000, 0.0000, 0.5000]], dtype=torch.float64)
     """
-    chosen = checked("mixing_matrix", topology, n)
+    chosen = read_topology_for_size("mixing_matrix", topology, n)
     whole_number("mixing_matrix(step)", step, least=0)
     rows = [chosen.neighbours(n, step, rank).weights for rank in range(n)]
     return torch.tensor(
@@ -75,7 +75,7 @@ def spectral_gap(topology: TopologyLike, n: int) -> float:
     ... ]
     [0.050747, 0.4, 0.4, 1.0]
     """
-    chosen = checked("spectral_gap", topology, n)
+    chosen = read_topology_for_size("spectral_gap", topology, n)
     if n == 1:
         return 1.0
     if chosen.period(n) is None:
@@ -115,7 +115,7 @@ def rounds_to_consensus(topology: TopologyLike, n: int, tol: float) -> int:
     ... )
     (133, 4)
     """
-    chosen = checked("rounds_to_consensus", topology, n)
+    chosen = read_topology_for_size("rounds_to_consensus", topology, n)
     number("rounds_to_consensus(tol)", tol, lambda given: 0 < given < 1, "a number between 0 and 1")
     if n == 1:
         return 0
@@ -152,7 +152,7 @@ def _period(topology: Topology, n: int) -> Tensor:
     return product
 
 
-def checked(function: str, topology: TopologyLike, n: int) -> Topology:
+def read_topology_for_size(function: str, topology: TopologyLike, n: int) -> Topology:
     """Convert `topology` to a `Topology` and validate it for `n` ranks; `function` names the caller in errors."""
     whole_number(f"{function}(n)", n)
     chosen = read(topology)

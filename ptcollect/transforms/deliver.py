@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from ptcollect.errors import PipelineError
 from ptcollect.foundation import deprecated
-from ptcollect.foundation.leaves.dtypes import fractional, fresh_copy, wide_zeros
+from ptcollect.foundation.leaves.dtypes import fresh_copy, select_floating, wide_zeros
 from ptcollect.foundation.leaves.tree import Leaves
 from ptcollect.foundation.state.layout import StageStates
 from ptcollect.stages.comm.context import Context
@@ -61,7 +61,7 @@ async def deliver(
     is_lossy = context.codec is not None or any(stage.loses for stage in inner.all_stages())
     if is_lossy and (native := next((each for each in inner.reducers() if each.native), None)):
         raise PipelineError(f"deliver: {native!r} cannot report what a codec loses; use ring_reduce()")
-    zeros = wide_zeros(fractional(tree))
+    zeros = wide_zeros(select_floating(tree))
     stage_states = ({"residual": zeros}, *state)
     result, (own, *rest) = await context.replace(reuse=None).apply(_Reporting()(inner), dict(tree), stage_states)
     delivered = {

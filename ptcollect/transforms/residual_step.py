@@ -7,8 +7,8 @@ from collections.abc import Callable, Collection
 import torch
 from torch import Tensor
 
-from ptcollect.codecs.cast import saturated
-from ptcollect.foundation.leaves.dtypes import fresh_copy, restrided, wide_dtype
+from ptcollect.codecs.cast import cast_saturating
+from ptcollect.foundation.leaves.dtypes import fresh_copy, match_strides, wide_dtype
 from ptcollect.foundation.leaves.tree import Donated, Leaves
 from ptcollect.foundation.state.layout import StageStates
 from ptcollect.stages.comm.buckets import HALVES
@@ -91,7 +91,7 @@ def _rounds_in_buckets(inner: Pipeline, context: Context) -> bool:
 
 def _round_result(value: Tensor, like: Tensor) -> Tensor:
     """Return `value` in the dtype and strides of `like`. It saturates, since a residual may push it out of range."""
-    return restrided(value.to(like.dtype) if like.is_complex() else saturated(value, like.dtype), like)
+    return match_strides(value.to(like.dtype) if like.is_complex() else cast_saturating(value, like.dtype), like)
 
 
 def _widen_leaves(tree: Leaves, narrow: Collection[str]) -> Donated:

@@ -8,7 +8,7 @@ from collections.abc import Callable
 import torch
 from torch import Tensor
 
-from ptcollect.codecs.cast import saturated
+from ptcollect.codecs.cast import cast_saturating
 from ptcollect.codecs.codec import Key
 from ptcollect.codecs.uniform import int8
 from ptcollect.foundation.leaves.dtypes import wide_dtype
@@ -21,7 +21,7 @@ SMALL = 4096  # elements; compressing a smaller residual costs time and saves al
 _INT8 = int8()
 
 
-def empty(leaf: Tensor, store: str | None) -> Tensor:
+def make_zero_residual(leaf: Tensor, store: str | None) -> Tensor:
     """Return a zero residual for `leaf` in the storage format `store`."""
     if _is_stored_uncompressed(leaf, store):
         return torch.zeros(leaf.shape, dtype=wide_dtype(leaf.dtype), device=leaf.device)
@@ -30,18 +30,22 @@ def empty(leaf: Tensor, store: str | None) -> Tensor:
     return torch.zeros(_INT8.wire_bytes(leaf.numel()), dtype=torch.uint8, device=leaf.device)
 
 
-def packed(residual: Tensor, store: str | None) -> Tensor:
+def pack_residual(residual: Tensor, store: str | None) -> Tensor:
     """Convert `residual` to the storage format `store`."""
     if _is_stored_uncompressed(residual, store):
         return residual
     if store == "bf16":
         trace_work("copy", residual.numel())
-        return saturated(residual, torch.bfloat16)
+        return cast_saturating(residual, torch.bfloat16)
     trace_work("encode int8()", residual.numel())
-    return empty(residual, store) if residual.is_meta else _INT8.encode(residual.reshape(-1), Key(0, "residual", 0, 0))
+    return (
+        make_zero_residual(residual, store)
+        if residual.is_meta
+        else _INT8.encode(residual.reshape(-1), Key(0, "residual", 0, 0))
+    )
 
 
-def unpacked(waiting: Tensor, leaf: Tensor | None = None) -> Tensor:
+def unpack_residual(waiting: Tensor, leaf: Tensor | None = None) -> Tensor:
     """Decode a stored residual to the shape of `leaf`, in at least float32.
 
     Without `leaf`, a packet is decoded to a flat float32 tensor.

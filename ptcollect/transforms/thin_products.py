@@ -7,7 +7,7 @@ from torch import Tensor
 
 from ptcollect.foundation.leaves.finite import all_finite
 from ptcollect.foundation.leaves.tree import Leaves
-from ptcollect.foundation.torch_internals import cut, joined
+from ptcollect.foundation.torch_internals import cut, flatten_tensors
 from ptcollect.kernels.pool import allocate
 from ptcollect.transforms.orthonormal import group_paths
 
@@ -20,7 +20,7 @@ def project(matrices: Leaves, bases: Leaves, *, transposed: bool = False) -> Lea
 
     def multiply(paths: list[str], factor: float) -> tuple[Tensor, list[Tensor]]:
         products = [_multiply(matrices[path], bases[path], factor, transposed=transposed) for path in paths]
-        return joined(products), products
+        return flatten_tensors(products), products
 
     out: Leaves = {}
     for paths in group_paths(matrices):

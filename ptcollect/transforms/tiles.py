@@ -86,13 +86,13 @@ class Tiles(Linear):
             return leaf
         rows, height, columns, width = self._sizes(leaf)
         cut = leaf.reshape(rows, height, columns, width).transpose(1, 2)
-        return self._turned(cut, back=False).reshape(leaf.shape)
+        return self._change_basis(cut, back=False).reshape(leaf.shape)
 
     def back(self, mapped: Tensor, like: Tensor) -> Tensor:
         if not like.numel():
             return mapped
         rows, height, columns, width = self._sizes(like)
-        cut = self._turned(mapped.reshape(rows, columns, height, width), back=True)
+        cut = self._change_basis(mapped.reshape(rows, columns, height, width), back=True)
         return cut.transpose(1, 2).reshape(like.shape)
 
     def _sizes(self, leaf: Tensor) -> tuple[int, int, int, int]:
@@ -102,7 +102,7 @@ class Tiles(Linear):
         height, width = _find_divisor(rows, self.side), _find_divisor(columns, self.side)
         return rows // height, height, columns // width, width
 
-    def _turned(self, cut: Tensor, *, back: bool) -> Tensor:
+    def _change_basis(self, cut: Tensor, *, back: bool) -> Tensor:
         """Apply the 2-D DCT to each tile, or its inverse if `back`; without a basis, return the tiles unchanged."""
         if not self.basis:
             return cut

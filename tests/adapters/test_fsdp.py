@@ -107,11 +107,11 @@ def compute_reference(dtype: torch.dtype, *steps: int) -> Net:
     return model
 
 
-def same(got: Any, wanted: Any) -> None:
+def assert_identical(got: Any, wanted: Any) -> None:
     if isinstance(wanted, dict):
         assert got.keys() == wanted.keys()
         for key, value in wanted.items():
-            same(got[key], value)
+            assert_identical(got[key], value)
     elif isinstance(wanted, Tensor):
         assert oracle.same_bits(got, wanted), f"got {got}, expected {wanted}"
     else:
@@ -132,7 +132,7 @@ def test_averaged_gradients_match_a_single_process(rank: int, n: int, dtype: tor
     assert_gradients_close(model, compute_reference(dtype, 0), 2.0**-7 if options else 4 * torch.finfo(dtype).eps)
     local_grads = locals_of(p.grad for p in model.parameters())
     for other in gather_objects(local_grads, mesh["replicate"].get_group()):
-        same(dict(enumerate(other)), dict(enumerate(local_grads)))
+        assert_identical(dict(enumerate(other)), dict(enumerate(local_grads)))
 
 
 @on_ranks(4, sync=range(len(PIPELINES)))
@@ -153,11 +153,11 @@ def test_gradients_and_state_match_the_simulation_bitwise(rank: int, n: int, syn
         for name, p in twin.named_parameters():
             got = dict(model.named_parameters())[name].grad
             if name in names:
-                same(got.to_local(), run.trees[replica][name])
+                assert_identical(got.to_local(), run.trees[replica][name])
                 p.grad = got.clone()
             else:
                 assert got is None
-        same(handle.state, {"shard": handle.state["shard"], **states[replica]})
+        assert_identical(handle.state, {"shard": handle.state["shard"], **states[replica]})
         step(model)
         step(twin)
 
@@ -216,14 +216,14 @@ def test_checkpoint_resumes_bitwise_and_loads_on_fewer_replicas(rank: int, n: in
     saved = {"model": other.state_dict(), "sync": resumed}
     dcp.load(saved, checkpoint_id=folder)
     other.load_state_dict(saved["model"])
-    same(resumed.state["error_feedback"]["residual"], residuals)
+    assert_identical(resumed.state["error_feedback"]["residual"], residuals)
     assert resumed.state["step"] == 2
     assert any(leaf.any() for leaf in residuals.values())
     for number in (2, 3):
         loss_of(other, batch(number, rank)).backward()
         step(other)
-    same(dict(enumerate(locals_of(other.parameters()))), dict(enumerate(locals_of(model.parameters()))))
-    same(resumed.state, handle.state)
+    assert_identical(dict(enumerate(locals_of(other.parameters()))), dict(enumerate(locals_of(model.parameters()))))
+    assert_identical(resumed.state, handle.state)
     resumed.load_state_dict(handle.state)  # a per-rank state also loads
 
     fewer = DeviceMesh("cpu", [[0, 1]], mesh_dim_names=("replicate", "shard"))  # one replica is left
@@ -337,11 +337,11 @@ def test_stage_error_propagates_to_peer_replicas_and_the_next_step_works(rank: i
         loss_of(model, batch(1, rank)).backward()
     if not late:
         loss_of(good, batch(1, rank)).backward()
-        same(
+        assert_identical(
             dict(enumerate(locals_of(p.grad for p in model.parameters()))),
             dict(enumerate(locals_of(p.grad for p in good.parameters()))),
         )
-        same(handles[0].state, handles[1].state)
+        assert_identical(handles[0].state, handles[1].state)
 
 
 @on_ranks(4)
@@ -415,7 +415,7 @@ def test_gradient_missing_on_one_replica_counts_as_zero(rank: int, n: int):
         assert (p.grad is None) == (name not in wanted)
         if p.grad is not None:
             halves = gather_objects(wanted[name], mesh["replicate"].get_group())
-            same(p.grad.full_tensor(), halves[0])
+            assert_identical(p.grad.full_tensor(), halves[0])
 
 
 @on_ranks(4)
@@ -445,9 +445,9 @@ def test_diloco_on_a_sharded_model_matches_the_reference_and_resumes(rank: int, 
     dcp.save({"sync": pc.consolidate(sync, state, replicas)}, checkpoint_id=folder)
     saved = {"sync": pc.consolidate(sync, sync.init(build_sharded_net(mesh)), replicas)}
     dcp.load(saved, checkpoint_id=folder)
-    same(pc.consolidate(sync, saved["sync"], replicas), saved["sync"])  # saved again before the next step
+    assert_identical(pc.consolidate(sync, saved["sync"], replicas), saved["sync"])  # saved again before the next step
     again = pc.sync_params(sync, model, saved["sync"], group=replicas)
-    same(again, pc.sync_params(sync, model, state, group=replicas))
+    assert_identical(again, pc.sync_params(sync, model, state, group=replicas))
     others = gather_objects(saved["sync"])[1 - rank % 2]
     with pytest.raises(
         pc.PipelineError, match=rf"expected the state of shard {rank % 2} of 2 \(shard\), got that of shard"
@@ -496,7 +496,7 @@ def test_examples_in_the_mesh_docs_match_single_process_training(rank: int, n: i
     assert measure_error() < 2e-3, measure_error()
     before = page["handle"].state
     run("Checkpoints")
-    same(page["handle"].state, before)
+    assert_identical(page["handle"].state, before)
     run("DiLoCo between sharded replicas")
     assert measure_error() < 2e-3, measure_error()  # equal replicas do not change
 

@@ -20,7 +20,7 @@ import ptcollect as pc
 from ptcollect.kernels.dispatch import has_kernels
 from ptcollect.reducers import replicas
 from tests.adapters.replicas import assert_close, assert_equal_on_ranks
-from tests.adapters.test_fsdp import same
+from tests.adapters.test_fsdp import assert_identical
 from tests.adapters.test_fsdp_steps import build_mesh
 from tests.support.platforms import needs_torch
 from tests.support.ranks import in_turn, on_ranks
@@ -85,8 +85,8 @@ class Pair:
 
     def compare(self):
         self.state = pc.sync_grads(self.pipeline, self.twin, self.state, **self.options)
-        same(read_gradients(self.model), read_gradients(self.twin))
-        same(self.handle.state.get("error_feedback"), self.state.get("error_feedback"))
+        assert_identical(read_gradients(self.model), read_gradients(self.twin))
+        assert_identical(self.handle.state.get("error_feedback"), self.state.get("error_feedback"))
 
     def clear(self):
         self.model.zero_grad()
@@ -198,7 +198,7 @@ def test_a_gradient_that_a_hook_changes_after_its_reduction_is_sent_again(rank, 
 
 
 @on_ranks(4)
-def test_accumulation(rank, n):
+def test_gradient_accumulation_sends_once_and_keeps_the_overlap(rank, n):
     pair = Pair()
     once = pair.take_step()
     with pair.handle.no_sync():
@@ -225,7 +225,7 @@ def test_accumulation(rank, n):
 
 
 @on_ranks(4)
-def test_unused_and_frozen_parameters(rank, n):
+def test_unused_and_frozen_parameters_match_sync_grads(rank, n):
     pair = Pair()
     for skipping in ((0, 1), (0, 1), (0, 1), (1,), (), (0,)):
         pair.take_step(skips=1 if pair.replica in skipping else None)
@@ -240,7 +240,7 @@ def test_unused_and_frozen_parameters(rank, n):
 
 
 @on_ranks(4)
-def test_parameters_that_fsdp_does_not_manage(rank, n):
+def test_parameters_that_fsdp_does_not_manage_are_averaged(rank, n):
     model = build(build_mesh(2, 2), has_plain_head=True)
     handle = pc.attach(INT8, model)
     for step in range(2):  # the first shows that the head is last
@@ -263,7 +263,7 @@ def test_sample_weights_keep_the_overlap(rank, n):
 
 
 @on_ranks(4, scale=(1024.0, 1000.0))
-def test_a_loss_scale_and_an_overflow(rank, n, scale):
+def test_an_overflow_under_a_loss_scale_skips_the_step(rank, n, scale):
     pair = Pair(loss_scale=scale)
     pair.take_step(factor=scale, is_early=scale == 1024)
     for count, repeats in enumerate((None, 1), 1):
@@ -293,10 +293,10 @@ def test_training_continues_after_an_exception_in_backward(rank, n, failing):
 
     with pytest.raises(BackwardError if fails else pc.PeerLostError, match="backward"):
         pair.model(make_input(0, rank), probe=fail).backward()
-    same(pair.handle.state, before)
+    assert_identical(pair.handle.state, before)
     if not fails:
         pair.twin(make_input(0, rank)).backward()
-        same(read_gradients(pair.model), read_gradients(pair.twin))
+        assert_identical(read_gradients(pair.model), read_gradients(pair.twin))
     pair.model.reset_iter_state()
     pair.clear()
     pair.handle.state_dict()  # it does not wait for the broken pass
@@ -304,7 +304,7 @@ def test_training_continues_after_an_exception_in_backward(rank, n, failing):
 
 
 @on_ranks(4)
-def test_discarded_gradients_and_checkpoints(rank, n):
+def test_overlap_continues_after_discarded_gradients_and_a_loaded_checkpoint(rank, n):
     pair = Pair()
     pair.take_step()
     pair.run_backward(probe=wait_for_bytes(pair.handle))
@@ -317,7 +317,7 @@ def test_discarded_gradients_and_checkpoints(rank, n):
 
 
 @on_ranks(4)
-def test_other_calls_on_the_group_during_backward(rank, n):
+def test_other_calls_on_the_group_work_during_backward(rank, n):
     pair, means = Pair(), []
     group = pair.mesh.get_group("replicate")
 
@@ -331,7 +331,7 @@ def test_other_calls_on_the_group_during_backward(rank, n):
 
 
 @on_ranks(4, swaps=(False, True))
-def test_two_models_in_one_backward_pass(rank, n, swaps):
+def test_two_models_in_one_backward_pass_match_sync_grads(rank, n, swaps):
     """With `swaps`, backward reaches them in another order on each replica."""
     mesh = build_mesh(2, 2)
     pairs = [Pair(mesh=mesh), Pair(mesh=mesh)]
@@ -364,7 +364,7 @@ def test_pipelines_that_would_hold_a_second_gradient_run_after_backward(rank, n)
 
 
 @on_ranks(4)
-def test_pipeline_stages(rank, n):
+def test_pipeline_parallel_stages_get_the_mean_gradient(rank, n):
     mesh = init_device_mesh("cpu", (2, 2, 1), mesh_dim_names=("pp", "replicate", "shard"))
     index, layers = mesh.get_local_rank("pp"), Net().layers
     module = fully_shard(layers[index], mesh=mesh["replicate", "shard"])
@@ -381,7 +381,7 @@ def test_pipeline_stages(rank, n):
 
 
 @on_ranks(4)
-def test_drift_is_reported(rank, n):
+def test_replicas_whose_weights_drift_apart_warn(rank, n):
     pair = Pair()
     pair.take_step()
     pair.model.layers[0].bias.detach().add_(pair.replica)

@@ -70,7 +70,7 @@ def test_the_state_that_the_loop_loads_identifies_the_optimizer(rank, n, kind):
 
 
 @on_ranks(2, kind=("momentum", "initialized"))
-def test_an_optimizer_that_may_be_either_gets_a_warning(rank, n, kind):
+def test_loading_warns_if_two_saved_optimizers_fit_the_resumed_one(rank, n, kind):
     saved, build = save_between_phases(PHASES[kind]), PHASES[kind][0]
     model, optimizer, handle = start(build)
     with pytest.warns(RuntimeWarning, match="gets the state of the previous one"):
@@ -97,7 +97,7 @@ def test_a_fresh_optimizer_that_resembles_a_spare_one_gets_a_warning(rank, n, ki
 
 
 @on_ranks(2, option=("lr", "weight_decay"))
-def test_a_successor_with_inherited_moments_keeps_its_options(rank, n, option):
+def test_a_replacement_optimizer_with_copied_moments_resumes_with_its_own_options(rank, n, option):
     build = PHASES["momentum"][0]
     model, first, handle = start(build)
     train(model, first, range(2))

@@ -34,7 +34,7 @@ from ptcollect.commands.plan import plan
 from ptcollect.foundation.sizes import size_in_bytes
 from ptcollect.measure.link import MeasuredLink
 from ptcollect.measure.pipelines import measure_pipelines
-from ptcollect.measure.tournament import opponents
+from ptcollect.measure.tournament import schedule_round_robin
 from tests.commands.test_input import invoke
 from tests.support.platforms import LOOPBACK
 from tests.support.ranks import on_ranks
@@ -311,7 +311,7 @@ def test_consecutive_ranks_are_formatted_as_ranges():
 
 @pytest.mark.parametrize("n", range(1, 10))
 def test_round_robin_schedule_pairs_every_two_ranks_once(n: int):
-    rounds = list(zip(*(opponents(rank, n) for rank in range(n)), strict=True))
+    rounds = list(zip(*(schedule_round_robin(rank, n) for rank in range(n)), strict=True))
     for peers in rounds:
         assert all(peer is None or peers[peer] == rank for rank, peer in enumerate(peers))
     pairs = sorted((rank, peer) for peers in rounds for rank, peer in enumerate(peers) if peer is not None)
@@ -391,7 +391,7 @@ def go_through_launches(rank: int, n: int) -> dict[str, Any]:
                 patch.setattr(network, "_try_pair", fail_between(launch["apart"], network._try_pair))
             meeting, examination = examine(place, local_facts, TIMEOUT)
         if examination is None:
-            assert meeting.dismissed(10 * TIMEOUT) in (0, 1)
+            assert meeting.wait_for_exit_code(10 * TIMEOUT) in (0, 1)
             continue
         meeting.dismiss(examination.code)
         findings = [dataclasses.asdict(finding) for finding in examination.findings]

@@ -13,7 +13,7 @@ import torch.distributed as dist
 
 import ptcollect as pc
 from ptcollect.elastic.crew import Gathering, newest
-from ptcollect.elastic.state_server import StateServer, fetched
+from ptcollect.elastic.state_server import StateServer, download_payload
 from ptcollect.interpreters.runtime.threads import in_thread
 
 
@@ -51,7 +51,7 @@ class Scripted:
         return self.server.address
 
     def fetch(self, source: str, rounds: int, part: int) -> Future[dict[str, Any]]:
-        return in_thread(lambda: fetched(source, rounds, part, 30.0), "fetch")
+        return in_thread(lambda: download_payload(source, rounds, part, 30.0), "fetch")
 
     def close(self) -> None:
         self.server.close()

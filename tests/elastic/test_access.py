@@ -13,7 +13,7 @@ import torch
 import torch.distributed as dist
 
 import ptcollect as pc
-from ptcollect.elastic.state_server import build_address, fetched
+from ptcollect.elastic.state_server import build_address, download_payload
 from ptcollect.interpreters.runtime import addresses
 from ptcollect.interpreters.runtime.engine import leave
 from ptcollect.interpreters.runtime.threads import in_thread
@@ -71,7 +71,7 @@ def test_a_process_without_the_token_can_neither_join_nor_download_the_state(clu
         with pytest.raises(pc.PipelineError, match=r"'outsider:.*lacks the token"):
             cluster.add(make_layer(), crew={"name": "outsider", "token": token}, new=True)
         with pytest.raises(OSError, match="404"):
-            fetched(build_address(server.origin, server.nonce, token or ""), 1, 0, 60.0)
+            download_payload(build_address(server.origin, server.nonce, token or ""), 1, 0, 60.0)
     with build_opener(ProxyHandler({})).open(f"{cluster.address}/status") as answer:
         page = answer.read().decode()
     assert server.origin.rpartition(":")[2] in page

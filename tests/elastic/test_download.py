@@ -9,7 +9,7 @@ from contextlib import closing
 import pytest
 import torch
 
-from ptcollect.elastic.state_server import StateServer, fetched
+from ptcollect.elastic.state_server import StateServer, download_payload
 from ptcollect.interpreters.runtime.threads import in_thread
 from tests.support.relay import relay_server
 
@@ -59,7 +59,7 @@ def test_every_kind_of_tensor_is_downloaded_bitwise_intact(server, link, monkeyp
         "conjugate": torch.randn(3, dtype=torch.complex64).conj(),
     }
     server.payload, reports = make_payload(1, **tensors), []
-    state = fetched(address, 1, 0, 60.0, lambda *progress: reports.append(progress))["state"]
+    state = download_payload(address, 1, 0, 60.0, lambda *progress: reports.append(progress))["state"]
     assert list(state) == ["step", *tensors]
     torch.testing.assert_close(state, server.payload["state"], rtol=0, atol=0, check_stride=True)
     assert state["minus zero"].signbit().all()
@@ -73,10 +73,10 @@ def test_every_kind_of_tensor_is_downloaded_bitwise_intact(server, link, monkeyp
 def test_a_running_download_keeps_its_snapshot_when_the_served_state_changes(server, link):
     relay, address = link
     relay.limit = 50_000
-    download = in_thread(lambda: fetched(address, 1, 0, 60.0), "fetch")
+    download = in_thread(lambda: download_payload(address, 1, 0, 60.0), "fetch")
     wait_until(lambda: relay.forwarded >= relay.limit and len(relay.streams) == 4)
     server.payload = make_payload(2)
-    assert fetched(server.address, 1, 0, 60.0)["state"]["w"].eq(2).all()
+    assert download_payload(server.address, 1, 0, 60.0)["state"]["w"].eq(2).all()
     relay.limit = 2**30
     assert download.result()["state"]["w"].eq(1).all()
 
@@ -84,7 +84,9 @@ def test_a_running_download_keeps_its_snapshot_when_the_served_state_changes(ser
 def test_the_download_times_out_only_when_no_data_arrives(link):
     (relay, address), reports = link, [(0, 0)]
     relay.limit = 50_000
-    download = in_thread(lambda: fetched(address, 1, 0, 1.5, lambda *progress: reports.append(progress)), "fetch")
+    download = in_thread(
+        lambda: download_payload(address, 1, 0, 1.5, lambda *progress: reports.append(progress)), "fetch"
+    )
     for _ in range(8):
         time.sleep(0.25)
         relay.limit += 200_000
@@ -97,7 +99,7 @@ def test_the_download_times_out_only_when_no_data_arrives(link):
 def test_the_download_raises_if_the_server_dies_mid_response(link, limit):
     relay, address = link
     relay.limit = limit
-    download = in_thread(lambda: fetched(address, 1, 0, 60.0), "fetch")
+    download = in_thread(lambda: download_payload(address, 1, 0, 60.0), "fetch")
     wait_until(lambda: relay.streams and relay.forwarded >= limit)
     relay.close()
     with pytest.raises(OSError, match=rf"cannot download the state from 127.0.0.1:{relay.port}"):
@@ -113,7 +115,7 @@ def test_a_joining_worker_waits_for_a_slow_round_but_not_for_its_retries(server,
         polls = []
         server.watch_round(call := Future())
         download = in_thread(
-            lambda polls=polls: fetched(server.address, 2, 0, 60.0, lambda *_: polls.append(1)), "fetch"
+            lambda polls=polls: download_payload(server.address, 2, 0, 60.0, lambda *_: polls.append(1)), "fetch"
         )
         wait_until(lambda polls=polls, download=download: len(polls) > 20 or download.done())
         assert not download.done()

@@ -15,7 +15,7 @@ import torch
 import ptcollect as pc
 from ptcollect.elastic import leases, state_server
 from ptcollect.elastic.island import Island
-from ptcollect.elastic.state_server import fetched
+from ptcollect.elastic.state_server import download_payload
 from ptcollect.interpreters.runtime.threads import in_thread
 from tests.elastic.cluster import MEAN, list_events, make_layer
 from tests.elastic.test_rounds import Alone
@@ -54,7 +54,7 @@ def test_a_download_lease_is_renewed_while_other_shards_are_downloading(cluster,
         island.parts = 2
         download = island.fetch(server.address, 1)
         cluster.step_until(lambda: len(renewals) > 20)
-        island.fetched(download)
+        island.finish_fetch(download)
         assert not download.awaits_shards
 
 
@@ -87,7 +87,7 @@ def test_a_joining_worker_downloads_neither_residuals_nor_all_zero_tensors(clust
     for _ in range(2):
         relay, address = relay_server(member.crew._server.address)
         with relay:
-            state = fetched(address, 1, 0, 60.0)["state"]
+            state = download_payload(address, 1, 0, 60.0)["state"]
         sizes.append(relay.forwarded)
         torch.testing.assert_close(state["diloco"], member.rounds.state["diloco"], rtol=0, atol=0, check_stride=True)
         cluster.train_round(torch.linspace(0, 1, 2**14))

@@ -45,11 +45,11 @@ def fail_in_second_round(rank: int, n: int, dies: bool) -> dict[str, Any]:
     """Train while worker c either dies before it confirms the second round, or misses the peers' confirmation."""
 
     def fail_confirmation(pending: Any, group: pc.Peers) -> None:
-        del rounds._confirmed  # only once
+        del rounds._confirm_result  # only once
         if dies:
             pending.wait()
             os._exit(3)
-        rounds._confirmed(pending, group)
+        rounds._confirm_result(pending, group)
         raise pc.PeerLostError("planted")
 
     def record_event(event: dict[str, Any]) -> None:
@@ -64,7 +64,7 @@ def fail_in_second_round(rank: int, n: int, dies: bool) -> dict[str, Any]:
     sync = pc.chain(pc.diloco(1), pc.all_to_all_avg())
     rounds = pc.rounds(sync, model, crew, every=0.0, new=True, patience=60.0, log=record_event)
     if rank == 2:
-        rounds._confirmed = fail_confirmation
+        rounds._confirm_result = fail_confirmation
     while len(events) < 4:
         with torch.no_grad():
             model.weight += 1.0 + rank

@@ -45,7 +45,7 @@ asyncio.run(serve())
 """
 
 
-def started(program: str, *ports: int) -> subprocess.Popen[bytes]:
+def start_listening_process(program: str, *ports: int) -> subprocess.Popen[bytes]:
     """Start `program` in a subprocess, and return the process once it listens on the last of `ports`."""
     command = [sys.executable, "-c", program.format(*ports)]
     process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
@@ -85,7 +85,7 @@ def train_through_outage(rank: int, n: int, outage: str) -> dict[str, Any]:
     store = dist.PrefixStore(outage, store)
     if rank == 0:
         ports = free_ports()
-        lighthouse, relay = started(LIGHTHOUSE, ports[0]), started(RELAY, *ports)
+        lighthouse, relay = start_listening_process(LIGHTHOUSE, ports[0]), start_listening_process(RELAY, *ports)
         store.set("ports", f"{ports[0]} {ports[1]}")
     port = store.get("ports").decode().split()[rank == 2]  # the last one reaches it through the relay
     if rank == 2:
@@ -127,7 +127,7 @@ def train_through_outage(rank: int, n: int, outage: str) -> dict[str, Any]:
         if rank == 0 and begun and not over and should_end_outage(outage, events, begun):
             over = True
             if outage == "the lighthouse dies":
-                lighthouse = started(LIGHTHOUSE, ports[0])
+                lighthouse = start_listening_process(LIGHTHOUSE, ports[0])
             relay.send_signal(signal.SIGCONT)
             os.kill(int(store.get("frozen")), signal.SIGCONT)
             store.set("over", "")

@@ -19,9 +19,9 @@ import torch.distributed as dist
 
 import ptcollect as pc
 from ptcollect.elastic.crew import Gathering
-from ptcollect.elastic.handover import placed
+from ptcollect.elastic.handover import match_state_devices
 from ptcollect.elastic.identity import Identity
-from ptcollect.elastic.state_server import fetched
+from ptcollect.elastic.state_server import download_payload
 from ptcollect.interpreters.runtime.threads import in_thread
 from tests.elastic.scripted_crew import Scripted
 from tests.support.ranks import run
@@ -107,7 +107,7 @@ def test_workers_that_start_a_run_with_different_weights_raise():
 
 def test_a_loaded_state_moves_to_the_models_device():
     saved = {"step": 3, "diloco": {"anchor": {"w": torch.ones(2)}}}
-    state = placed(saved, {"step": 0, "diloco": {"anchor": {"w": torch.ones(2, device="meta")}}})
+    state = match_state_devices(saved, {"step": 0, "diloco": {"anchor": {"w": torch.ones(2, device="meta")}}})
     assert state["diloco"]["anchor"]["w"].is_meta
     assert state["step"] == 3
 
@@ -187,7 +187,7 @@ def test_a_worker_with_another_pipeline_or_model_cannot_join(changed, message):
     sync = pc.chain(pc.diloco(1), pc.all_to_all_avg())
     rounds = pc.rounds(sync, torch.nn.Linear(1, 1), Others(changed), every=0.0, new=True, patience=10.0)
     with pytest.raises(pc.PipelineError, match=message):
-        until(rounds, [], 1)
+        step_until_event_count(rounds, [], 1)
 
 
 class Alone:
@@ -228,7 +228,7 @@ class Useless(Alone):
         return answer
 
     def fetch(self, source: str, rounds: int, part: int) -> Future[dict[str, Any]]:
-        return in_thread(lambda: fetched(source, rounds, part, 1.0), "fetch")
+        return in_thread(lambda: download_payload(source, rounds, part, 1.0), "fetch")
 
 
 @pytest.mark.parametrize(
@@ -284,7 +284,7 @@ class Flaky(Alone):
 def test_repeated_failures_give_one_warning(caplog, script, cause):
     sync, events = pc.chain(pc.diloco(1), pc.all_to_all_avg()), []
     rounds = pc.rounds(sync, torch.nn.Linear(1, 1), Flaky(script), every=0.0, new=True, log=events.append)
-    until(rounds, events, len(script) + 1)
+    step_until_event_count(rounds, events, len(script) + 1)
     rounds.close()
     warnings = [record.getMessage() for record in caplog.records if record.levelname == "WARNING"]
     assert len(warnings) == bool(cause)
@@ -296,7 +296,7 @@ def test_an_overdue_quorum_gives_a_warning(caplog, monkeypatch):
     rounds = pc.rounds(pc.chain(pc.diloco(1), pc.all_to_all_avg()), torch.nn.Linear(1, 1), crew, every=0.0, new=True)
     monkeypatch.setattr(crew, "ask", lambda *_: Future())
     monkeypatch.setattr("ptcollect.elastic.member._ANSWER_SECONDS", 0.0)
-    until(rounds, caplog.records, 1)
+    step_until_event_count(rounds, caplog.records, 1)
     rounds.close()
     assert re.search(r"no quorum has formed, .* since its last good round; .*min_replicas", caplog.text)
 
@@ -307,7 +307,7 @@ def test_time_in_a_failed_download_does_not_count_toward_the_join_timeout():
     assert rounds.state["step"] == 1
 
 
-def until(rounds: Any, told: list[dict[str, Any]], count: int) -> None:
+def step_until_event_count(rounds: Any, told: list[dict[str, Any]], count: int) -> None:
     """Call `rounds.step()` until the list `told` holds `count` events, for at most 60 seconds."""
     end = time.monotonic() + 60
     while len(told) < count and time.monotonic() < end:
@@ -321,7 +321,7 @@ def test_a_worker_with_nan_parameters_raises_and_leaves_the_global_state_finite(
     with torch.no_grad():
         model.bias.fill_(math.nan)
     with pytest.raises(pc.NonFiniteError, match=r"'bias' is not finite after 1 rounds.*without new=True"):
-        until(rounds, [], 1)
+        step_until_event_count(rounds, [], 1)
     rounds.step()  # a no-op after the error
     assert all(torch.isfinite(each).all() for each in rounds.state["diloco"]["anchor"].values())
     assert crew.closed, "the others would wait for it"
@@ -334,7 +334,7 @@ def test_non_finite_batch_norm_statistics_are_rolled_back():
         pc.chain(pc.diloco(1), pc.all_to_all_avg()), model, Alone(), every=0.0, new=True, log=events.append
     )
     model(torch.tensor([[1.0, 2.0], [3.0, math.inf]]))  # one of the means is infinite now, and its variance NaN
-    until(rounds, events, 3)
+    step_until_event_count(rounds, events, 3)
     for buffers in (dict(model.named_buffers()), rounds.state["buffers"]):
         assert buffers["running_mean"].tolist() == [0.0, 0.0]
         assert buffers["running_var"].tolist() == [1.0, 1.0]
@@ -347,7 +347,7 @@ def test_a_buffer_that_starts_as_nan_does_not_trigger_a_rollback():
     sync = pc.chain(pc.diloco(1), pc.all_to_all_avg())
     rounds = pc.rounds(sync, model, Alone(), every=0.0, new=True, log=events.append)
     model(torch.tensor([[1.0, 2.0], [3.0, 8.0]]))
-    until(rounds, events, 3)
+    step_until_event_count(rounds, events, 3)
     assert model.running_mean.tolist() == [pytest.approx(0.2), pytest.approx(0.5)]
 
 
@@ -357,7 +357,7 @@ def test_layers_may_be_frozen_and_unfrozen():
     rounds = pc.rounds(sync, model, Alone(), every=0.0, new=True, log=events.append)
     for is_trainable in (False, True):
         model.bias.requires_grad_(is_trainable)
-        until(rounds, events, len(events) + 2)
+        step_until_event_count(rounds, events, len(events) + 2)
     assert [event["event"] for event in events] == ["round"] * 5
 
 
@@ -367,7 +367,7 @@ def test_unfreezing_a_parameter_that_was_frozen_at_the_start_raises():
     rounds = pc.rounds(pc.chain(pc.diloco(1), pc.all_to_all_avg()), model, Alone(), every=0.0, new=True)
     model.bias.requires_grad_(True)
     with pytest.raises(pc.PipelineError, match=r"'bias' was frozen when rounds began.* unfreeze it before pc.rounds"):
-        until(rounds, [], 1)
+        step_until_event_count(rounds, [], 1)
 
 
 def test_step_starts_no_round_after_close():
@@ -413,7 +413,7 @@ def test_a_round_with_an_infinite_result_is_discarded():
     rounds = pc.rounds(sync, model, Alone(), every=0.0, new=True, log=events.append)
     with torch.no_grad():
         model.weight.fill_(1e20)
-    until(rounds, events, 3)
+    step_until_event_count(rounds, events, 3)
     assert [event["event"] for event in events] == ["round", "failed", "failed"]
     assert model.weight.tolist() == [[pytest.approx(1e20)] * 2]
 
@@ -424,7 +424,7 @@ def test_a_checkpoint_restores_the_models_buffers():
     rounds = pc.rounds(sync, model, Alone(), every=0.0, new=True, log=events.append)
     model(torch.tensor([[1.0, 2.0], [3.0, 8.0]]))
     mean = model.running_mean.clone()
-    until(rounds, events, 3)
+    step_until_event_count(rounds, events, 3)
     file = io.BytesIO()
     torch.save({"sync": rounds.state}, file)
     file.seek(0)

@@ -17,7 +17,7 @@ from digits_report import STYLES
 from matplotlib.colors import to_rgb
 from matplotlib.image import imread
 
-from tests.elastic.test_lighthouse import LIGHTHOUSE, free_ports, started
+from tests.elastic.test_lighthouse import LIGHTHOUSE, free_ports, start_listening_process
 from tests.examples.standalone import run_copy
 from tests.support.platforms import require_torchft
 from tests.support.ranks import on_ranks
@@ -97,7 +97,7 @@ def test_sparse_loco_example_learns_with_a_thousandth_of_the_dense_bytes():
 def test_elastic_diloco_example_continues_after_a_worker_is_killed():
     require_torchft()
     port = free_ports()[0]
-    lighthouse = started(LIGHTHOUSE, port)
+    lighthouse = start_listening_process(LIGHTHOUSE, port)
     options = (EXAMPLES / "elastic_diloco.py", "--lighthouse", f"http://127.0.0.1:{port}", "--every", "1")
     with lighthouse, start(*options, "--new") as first, start(*options) as second:
         try:

@@ -23,7 +23,7 @@ EMULATED_CASES = [(row, [sync]) for row, sync in zip(SELECTION, [*setups.SYNCS] 
 def check_setup(rank, n, row, syncs):
     setups.DEVICE = DEVICE
     for sync in syncs:
-        setups.test_every_way_trains_as_plain_ddp(rank, n, row, sync)
+        setups.test_all_sync_methods_agree_bitwise_and_stay_close_to_plain_ddp(rank, n, row, sync)
 
 
 @pytest.mark.parametrize(

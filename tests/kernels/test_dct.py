@@ -21,7 +21,7 @@ def _enable_kernels(monkeypatch):
 
 def transform_eagerly(tiles, inverse):
     with kernels_off():
-        return Tiles(basis="dct")._turned(tiles, back=inverse).flatten()
+        return Tiles(basis="dct")._change_basis(tiles, back=inverse).flatten()
 
 
 @seeded(100)

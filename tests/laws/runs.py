@@ -28,7 +28,7 @@ class counting(pc.Transform):
         return out, {"calls": state["calls"] + 1, "inner": inner_state}
 
 
-def none_of(complaints: list[str]) -> None:
+def assert_no_complaints(complaints: list[str]) -> None:
     assert not complaints, f"{len(complaints)} complaints, the first ones:\n" + "\n".join(complaints[:5])
 
 
@@ -43,7 +43,7 @@ every_mean = pytest.mark.parametrize(
 )
 
 
-def reduced(pipeline: pc.Pipeline, inputs: list[Tensor], **options: Any) -> Tensor:
+def simulate_consensus(pipeline: pc.Pipeline, inputs: list[Tensor], **options: Any) -> Tensor:
     """Simulate `pipeline`, assert that all ranks get bitwise identical results, and return that result."""
     results = pc.simulate(pipeline, inputs, **options).trees
     assert all(oracle.same_bits(each, results[0]) for each in results)
@@ -96,6 +96,6 @@ WIRES = pytest.mark.parametrize(
 )
 
 
-def simulated(reducer: pc.Pipeline, codec: str | None, numel: int, n: int, dtype: torch.dtype) -> pc.Simulation:
+def simulate_on_ones(reducer: pc.Pipeline, codec: str | None, numel: int, n: int, dtype: torch.dtype) -> pc.Simulation:
     pipeline = reducer if codec is None else pc.chain(pc.compress(codec), reducer)
     return pc.simulate(pipeline, [torch.ones(numel, dtype=dtype)] * n)

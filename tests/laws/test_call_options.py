@@ -11,7 +11,7 @@ from tests.laws.runs import (
     RING,
     every_mean,
     every_reducer,
-    reduced,
+    simulate_consensus,
 )
 from tests.support import oracle
 from tests.support.checks import all_of
@@ -65,13 +65,13 @@ def test_shape_mismatch_raises_even_with_the_missing_zeros_option():
 
 @every_mean
 def test_rank_weights_give_the_weighted_mean(mean):
-    assert reduced(mean, [torch.tensor([1.0]), torch.tensor([5.0])], weights=[1, 3]).tolist() == [4.0]
+    assert simulate_consensus(mean, [torch.tensor([1.0]), torch.tensor([5.0])], weights=[1, 3]).tolist() == [4.0]
     inputs = [torch.tensor([3.0]), torch.tensor([7.0]), torch.tensor([100.0])]
-    assert reduced(mean, inputs, weights=[2, 2, 0]).tolist() == [5.0]
-    assert reduced(mean, inputs[:2], weights=[0.25, 0.75]).tolist() == [6.0]
-    assert reduced(mean, inputs[:1], weights=[7]).tolist() == [3.0]
+    assert simulate_consensus(mean, inputs, weights=[2, 2, 0]).tolist() == [5.0]
+    assert simulate_consensus(mean, inputs[:2], weights=[0.25, 0.75]).tolist() == [6.0]
+    assert simulate_consensus(mean, inputs[:1], weights=[7]).tolist() == [3.0]
     counted = [torch.tensor([True, False]).sum(), torch.ones(3).sum()]
-    assert reduced(mean, [torch.tensor([1.0]), torch.tensor([5.0])], weights=counted).tolist() == [4.0]
+    assert simulate_consensus(mean, [torch.tensor([1.0]), torch.tensor([5.0])], weights=counted).tolist() == [4.0]
 
 
 @every_mean
@@ -88,12 +88,12 @@ def test_weighted_mean_is_correct_for_strided_and_expanded_leaves(mean, tree):
 def test_weighted_mean_is_correct_with_compression_and_clipping():
     inputs = [torch.tensor([1.0]), torch.tensor([5.0])]
     sync = pc.chain(pc.bucketize(), pc.compress("bf16"), pc.ring_reduce())
-    assert reduced(sync, inputs, weights=[1, 3]).tolist() == [4.0]
+    assert simulate_consensus(sync, inputs, weights=[1, 3]).tolist() == [4.0]
     # Leading maps run on the gradient as it is, trailing ones on the weighted mean.
     before = pc.chain(pc.clip_by_value(2.0), pc.all_to_all_avg())
-    assert reduced(before, inputs, weights=[1, 3]).tolist() == [(1 + 3 * 2) / 4]
+    assert simulate_consensus(before, inputs, weights=[1, 3]).tolist() == [(1 + 3 * 2) / 4]
     after = pc.chain(pc.all_to_all_avg(), pc.clip_by_value(2.0))
-    assert reduced(after, inputs, weights=[1, 3]).tolist() == [2.0]
+    assert simulate_consensus(after, inputs, weights=[1, 3]).tolist() == [2.0]
 
 
 def test_unequal_weights_do_not_modify_the_inputs():
@@ -114,7 +114,7 @@ def test_weights_raise_for_broadcast_and_gather():
 @every_mean
 def test_representable_weighted_mean_has_no_intermediate_overflow(mean):
     inputs = [torch.full((2,), 40000.0, dtype=torch.float16)] * 2
-    assert reduced(mean, inputs, weights=[1, 9]).tolist() == pytest.approx(
+    assert simulate_consensus(mean, inputs, weights=[1, 9]).tolist() == pytest.approx(
         [40000.0] * 2, rel=4 * oracle.eps(torch.float16)
     )
 
@@ -155,7 +155,7 @@ def test_reducing_both_mesh_axes_in_sequence_gives_the_global_mean():
     axes = {"node": 2, "local": 2}
     for one, other in (("node", "local"), ("local", "node")):
         both = pc.chain(pc.bucketize(), pc.ring_reduce(axis=one), pc.all_to_all_avg(axis=other))
-        assert reduced(both, inputs, axes=axes).tolist() == [1111 / 4]
+        assert simulate_consensus(both, inputs, axes=axes).tolist() == [1111 / 4]
 
 
 def test_root_is_an_index_along_the_mesh_axis():
@@ -184,7 +184,7 @@ def test_missing_or_unknown_mesh_axis_raises():
 def test_weights_are_normalized_over_the_whole_mesh():
     inputs = [torch.tensor([1.0]), torch.tensor([1.0]), torch.tensor([5.0]), torch.tensor([5.0])]
     both = pc.chain(pc.ring_reduce(axis="node"), pc.ring_reduce(axis="local"))
-    assert reduced(both, inputs, axes={"node": 2, "local": 2}, weights=[1, 1, 3, 3]).tolist() == [4.0]
+    assert simulate_consensus(both, inputs, axes={"node": 2, "local": 2}, weights=[1, 1, 3, 3]).tolist() == [4.0]
 
 
 def test_weights_are_normalized_among_the_ranks_that_reduce_a_leaf_together():

@@ -18,7 +18,7 @@ from torch import Tensor
 
 import ptcollect as pc
 from tests.support import oracle
-from tests.support.checks import RING, SYNC, all_of, complaining, equal, trace_work
+from tests.support.checks import RING, SYNC, all_of, assert_group_averages, collect_assertion_errors, equal
 from tests.support.codec_table import same_data
 from tests.support.gathering import at_rank_0
 from tests.support.ranks import on_ranks
@@ -93,17 +93,17 @@ def test_every_pipeline_matches_the_simulator_on_real_ranks(rank: int, n: int):
             got, state = ROWS[row].pipeline.update(
                 local_tree, init_states(row, tree, n)[rank], group=ROWS[row].group(n)
             )
-        with complaining(complaints):
+        with collect_assertion_errors(complaints):
             assert_matches_simulator(got, row, tree, rank, n)
             assert same_data(state, simulate_row(row, tree, n).states[rank]), f"{ROWS[row].id}: another state"
         where = f"{ROWS[row].id} on tree {tree!r}"
         for count in ("bytes", "messages", "rounds", "agreement_bytes"):
             want = getattr(simulate_row(row, tree, n), count)[rank]
-            with complaining(complaints):
+            with collect_assertion_errors(complaints):
                 assert getattr(sent, count) == want, f"{where}: {getattr(sent, count)} {count}, simulated {want}"
         after = [None if leaf is None else oracle.bits(leaf) for leaf in oracle.leaves(local_tree)]
         owners = {leaf.untyped_storage().data_ptr() for leaf in oracle.leaves(local_tree) if leaf is not None}
-        with complaining(complaints):
+        with collect_assertion_errors(complaints):
             assert before == after, f"{where}: the input changed"
             for leaf in oracle.leaves(got):
                 own = leaf is None or not leaf.numel() or leaf.untyped_storage().data_ptr() not in owners
@@ -120,7 +120,7 @@ def test_results_with_donated_inputs_match_the_simulator(rank: int, n: int):
     for row, tree in select_cases(n, "mixed", "expanded"):
         state, group = init_states(row, tree, n)[rank], ROWS[row].group(n)
         got, _ = ROWS[row].pipeline.update(make(tree, rank), state, donate=True, group=group)
-        with complaining(complaints):
+        with collect_assertion_errors(complaints):
             assert_matches_simulator(got, row, tree, rank, n)
     assert not complaints, f"{len(complaints)} complaints, the first ones:\n" + "\n".join(complaints[:5])
 
@@ -138,7 +138,7 @@ def test_concurrent_async_calls_match_the_simulator(rank: int, n: int):
                     )
                     for row, tree in batch
                 ]
-                trace_work(n)  # a plain call takes its turn after those started
+                assert_group_averages(n)  # a plain call takes its turn after those started
                 order = list(zip(pending, batch, strict=True))
                 for each, (row, tree) in reversed(order) if backwards else order:
                     got, state = each.wait()
@@ -222,7 +222,7 @@ def test_weights_and_missing_leaves_match_the_simulator(rank: int, n: int):
         SYNC(trees[rank])
     with pytest.raises(ValueError, match=all_of("weight", "zero")):
         SYNC({"w": torch.ones(1)}, weight=0.0)
-    trace_work(n)
+    assert_group_averages(n)
 
 
 @on_ranks(2, 3, 4)

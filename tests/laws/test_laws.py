@@ -24,10 +24,10 @@ from tests.laws.runs import (
     MEANS,
     SIZES,
     WIRES,
+    assert_no_complaints,
     every_mean,
-    none_of,
-    reduced,
-    simulated,
+    simulate_consensus,
+    simulate_on_ones,
 )
 from tests.support import oracle
 from tests.support.checks import all_of
@@ -124,7 +124,7 @@ def pairs(one: Run) -> Iterator[tuple[str, Tensor | None, Tensor | None]]:
 
 @every_pipeline
 def test_law_1_a_call_has_no_side_effects(row: Row):
-    none_of([f"{one}: {effect}" for one in runs(row) for effect in one.side_effects])
+    assert_no_complaints([f"{one}: {effect}" for one in runs(row) for effect in one.side_effects])
 
 
 @pytest.mark.parametrize("row", [*PIPELINES, *STATEFUL, *CODED], ids=lambda row: row.id)
@@ -146,7 +146,7 @@ def test_law_2_structure_shape_dtype_device_and_strides_are_preserved(row: Row):
             if type(one.result.trees[rank]) is not type(one.inputs[rank]) and not isinstance(one.inputs[rank], Tensor):
                 complaints.append(f"{one}: a {type(one.result.trees[rank]).__name__} on rank {rank}")
         complaints.extend(f"{where}: {odd}" for where, old, new in pairs(one) if (odd := difference(old, new)))
-    none_of(complaints)
+    assert_no_complaints(complaints)
 
 
 def difference(old: Tensor | None, new: Tensor | None) -> str | None:
@@ -203,7 +203,7 @@ AGREEING = [row for row in PIPELINES + STATEFUL if row.pipeline.consensus and ro
 
 @pytest.mark.parametrize("row", AGREEING, ids=lambda row: row.id)
 def test_law_3_bit_identical_on_every_rank(row: Row):
-    none_of(
+    assert_no_complaints(
         [
             f"{one}: rank {rank} differs from rank 0"
             for one in runs(row)
@@ -227,14 +227,14 @@ def test_law_4_results_match_the_float64_reference_within_tolerance(row: Row):
             for i, (got, leaf) in enumerate(zip(leaves(one.result.trees[rank]), right[rank], strict=True)):
                 if leaf is not None and got is not None and (wrong := oracle.complaint(got, leaf)):
                     complaints.append(f"{one}: leaf {i} of rank {rank}: {wrong}")
-    none_of(complaints)
+    assert_no_complaints(complaints)
 
 
 @every_mean
 def test_mean_of_distinct_powers_of_ten_on_four_ranks_is_exact(mean):
     # All-ones data hid a wrong ring, pytorch#31572.
     inputs = [torch.full((5,), 10.0**rank) for rank in range(4)]
-    assert reduced(mean, inputs).tolist() == [1111 / 4] * 5
+    assert simulate_consensus(mean, inputs).tolist() == [1111 / 4] * 5
 
 
 @every_mean
@@ -254,7 +254,7 @@ def test_mean_of_distinct_powers_of_ten_on_four_ranks_is_exact(mean):
 )
 def test_representable_mean_has_no_intermediate_overflow(mean, n, value, dtype):
     inputs = [torch.full((n + 1,), value, dtype=dtype)] * n
-    got, right = reduced(mean, inputs), oracle.expected([oracle.mean()], inputs)[0][0]
+    got, right = simulate_consensus(mean, inputs), oracle.expected([oracle.mean()], inputs)[0][0]
     assert oracle.complaint(got, right) is None
     if n == 2:
         assert torch.equal(got.double(), inputs[0].double()), "a sum of two halves is exact"
@@ -266,14 +266,17 @@ def test_representable_mean_has_no_intermediate_overflow(mean, n, value, dtype):
 def test_representable_sum_has_no_intermediate_overflow(reducer, dtype, codec):
     largest = torch.finfo(torch.float16 if codec else dtype).max
     inputs = [torch.full((5,), sign * largest, dtype=dtype) for sign in (1, 1, -1, -1)]
-    assert reduced(reducer if codec is None else pc.chain(pc.compress(codec), reducer), inputs).tolist() == [0.0] * 5
+    assert (
+        simulate_consensus(reducer if codec is None else pc.chain(pc.compress(codec), reducer), inputs).tolist()
+        == [0.0] * 5
+    )
 
 
 @every_mean
 def test_fp16_mean_neither_underflows_small_values_nor_overflows_large_ones(mean):
     # Dividing before the sum underflows, dividing after it overflows: pytorch#57410, #78774.
     inputs = [torch.tensor([4e4, 1e-7], dtype=torch.float16)] * 8
-    got = reduced(mean, inputs)
+    got = simulate_consensus(mean, inputs)
     assert oracle.complaint(got, oracle.expected([oracle.mean()], inputs)[0][0]) is None
     assert got[1] > 0
 
@@ -303,13 +306,16 @@ def test_fp16_mean_neither_underflows_small_values_nor_overflows_large_ones(mean
 )
 def test_integer_means_are_exact_and_round_halves_to_even(mean, numbers, dtype, right):
     # int8 sums wrap in nccl#422, horovod#3661.
-    assert reduced(mean, [torch.tensor([number] * 3, dtype=dtype) for number in numbers]).tolist() == [right] * 3
+    assert (
+        simulate_consensus(mean, [torch.tensor([number] * 3, dtype=dtype) for number in numbers]).tolist()
+        == [right] * 3
+    )
 
 
 @every_mean
 def test_nan_and_inf_propagate_to_the_mean(mean):
     inputs = [torch.tensor([1.0, 1.0, 1.0, 1.0]), torch.tensor([float("nan"), float("inf"), float("-inf"), 3.0])] * 2
-    got = reduced(mean, inputs)
+    got = simulate_consensus(mean, inputs)
     assert got[0].isnan()
     assert got[1:].tolist() == [float("inf"), float("-inf"), 2.0]
 
@@ -319,7 +325,7 @@ def test_nan_and_inf_propagate_to_the_mean(mean):
 def test_mean_is_correct_if_numel_is_not_divisible_by_the_world_size(mean, numel, n):
     # DeepSpeed PR 5056, #4386.
     inputs = [torch.linspace(rank, rank + 1, numel) for rank in range(n)]
-    assert oracle.complaint(reduced(mean, inputs), oracle.expected([oracle.mean()], inputs)[0][0]) is None
+    assert oracle.complaint(simulate_consensus(mean, inputs), oracle.expected([oracle.mean()], inputs)[0][0]) is None
 
 
 @pytest.mark.parametrize("dtype", [torch.bool, torch.uint64])
@@ -357,7 +363,7 @@ def test_law_5_results_are_bitwise_independent_of_bucketing(reducer, codec, n):
             for pipeline in around
             if not oracle.same_bits(alone, pc.simulate(pipeline, inputs).trees[0])
         )
-    none_of(complaints)
+    assert_no_complaints(complaints)
 
 
 # 8. Exact counts ----------------------------------------------------------------------------------------------------
@@ -367,12 +373,12 @@ def test_law_5_results_are_bitwise_independent_of_bucketing(reducer, codec, n):
 @SIZES
 def test_law_8_gather_and_broadcast_report_exact_byte_counts(codec, dtype, width, numel, n):
     size = numel * width
-    gathered = simulated(pc.all_gather_avg(), codec, numel, n, dtype)
+    gathered = simulate_on_ones(pc.all_gather_avg(), codec, numel, n, dtype)
     assert (gathered.bytes, gathered.messages, gathered.rounds) == ([(n - 1) * size] * n, [n - 1] * n, [1] * n)
-    at_root = simulated(pc.gather_avg(root=1), codec, numel, n, dtype)
+    at_root = simulate_on_ones(pc.gather_avg(root=1), codec, numel, n, dtype)
     assert at_root.bytes == [0 if rank == 1 else size for rank in range(n)]
     assert at_root.messages == [0 if rank == 1 else 1 for rank in range(n)]
-    spread = simulated(pc.broadcast(root=1), codec, numel, n, dtype)
+    spread = simulate_on_ones(pc.broadcast(root=1), codec, numel, n, dtype)
     assert sum(spread.bytes) == (n - 1) * size
     assert sum(spread.messages) == n - 1
     assert spread.rounds == [(n - 1).bit_length()] * n
@@ -380,9 +386,9 @@ def test_law_8_gather_and_broadcast_report_exact_byte_counts(codec, dtype, width
 
 @SIZES
 def test_law_8_native_all_reduce_is_counted_as_a_ring(numel, n):
-    sent = simulated(pc.all_reduce(), None, numel, n, torch.float32)
+    sent = simulate_on_ones(pc.all_reduce(), None, numel, n, torch.float32)
     assert sum(sent.bytes) == 2 * (n - 1) * numel * 4
-    half = simulated(pc.all_reduce(), "bf16", numel, n, torch.float32)
+    half = simulate_on_ones(pc.all_reduce(), "bf16", numel, n, torch.float32)
     assert [2 * each for each in half.bytes] == sent.bytes
 
 
@@ -434,4 +440,4 @@ def test_law_10_repeated_runs_are_bitwise_identical(row: Row):
             for count in ("bytes", "messages", "rounds", "agreement_bytes")
             if getattr(one.result, count) != getattr(again, count)
         )
-    none_of(complaints)
+    assert_no_complaints(complaints)

@@ -16,8 +16,8 @@ from tests.laws.runs import (
     EF,
     KEEPS_STATE,
     MEANS,
-    none_of,
-    reduced,
+    assert_no_complaints,
+    simulate_consensus,
 )
 from tests.support import codec_table, oracle
 from tests.support.checks import all_of
@@ -130,7 +130,7 @@ def test_law_13_unscaled_results_do_not_depend_on_the_loss_scale(row: Row):
             assert all(map(oracle.same_bits, back, true.trees)), f"tree {tree!r} on {n} ranks"
             continue
         right = oracle.expected(row.steps, inputs)
-        none_of(
+        assert_no_complaints(
             [
                 f"{tree} on {n} ranks: leaf {i}: {wrong}"
                 for i, (got, leaf) in enumerate(zip(leaves(back[0]), right[0], strict=True))
@@ -149,7 +149,7 @@ def test_law_13_small_gradients_are_sent_scaled_to_avoid_fp16_underflow():
     ):
         wire = () if codec is None else (pc.compress(codec),)
         for reducer in MEANS if codec != pc.codecs.topk(1.0, values="fp16") else MEANS[:3]:
-            got = reduced(pc.chain(*wire, reducer), [(tiny * 65536).to(dtype)] * 2, loss_scale=65536.0)
+            got = simulate_consensus(pc.chain(*wire, reducer), [(tiny * 65536).to(dtype)] * 2, loss_scale=65536.0)
             assert got.double().div(65536).tolist() == pytest.approx([1e-8] * 3, rel=2**-8)
 
 

@@ -1,4 +1,4 @@
-"""Every import points down: a module knows its own folder and the layers below, and there are no circles."""
+"""A module imports only from its own layer and from lower ones, and there are no import cycles."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ MODULES = {
 
 
 def imports(module: str) -> set[str]:
-    """What `module` imports from here, wherever in its text: a function or `if TYPE_CHECKING` hides nothing."""
+    """Return the package's modules that `module` imports, also inside functions and under `TYPE_CHECKING`."""
     nodes = list(ast.walk(ast.parse(MODULES[module].read_text())))
     named = {f"{node.module}.{name.name}" for node in nodes if isinstance(node, ast.ImportFrom) for name in node.names}
     named |= {name.name for node in nodes if isinstance(node, ast.Import) for name in node.names}
@@ -46,7 +46,7 @@ def test_every_import_points_to_a_lower_layer():
     assert not sorted((module, name) for module, name in arrows if layer(name) > layer(module))
 
 
-def test_there_are_no_circles():
+def test_there_are_no_import_cycles():
     TopologicalSorter({module: imports(module) for module in MODULES}).prepare()  # raises CycleError, with the circle
 
 
@@ -57,14 +57,14 @@ def test_the_design_page_lists_the_same_layers():
     assert tuple(row.replace("/", ".") for row in rows if row) == LAYERS
 
 
-def test_a_class_name_has_one_meaning():
+def test_public_class_names_are_unique_in_the_package():
     trees = [ast.parse(path.read_text()) for path in MODULES.values() if path.stem != "deprecated"]
     names = Counter(node.name for tree in trees for node in tree.body if isinstance(node, ast.ClassDef))
     repeated = {name for name, count in names.items() if count > 1 and not name.startswith("_")}
     assert repeated == {"SyncCallback"}  # one for each framework
 
 
-def test_comm_is_never_a_context():
+def test_parameters_named_comm_are_annotated_as_comm():
     nodes = [node for path in MODULES.values() for node in ast.walk(ast.parse(path.read_text()))]
     arguments = [node for node in nodes if isinstance(node, ast.arg) and node.arg == "comm" and node.annotation]
     assert {ast.unparse(argument.annotation) for argument in arguments} <= {"Comm", "Any"}

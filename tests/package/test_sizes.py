@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from rich.filesize import decimal
 
 import ptcollect as pc
-from ptcollect.commands.bench import _trees
+from ptcollect.commands.bench import _read_trees
 from ptcollect.commands.plan import duration
 from ptcollect.foundation import sizes
 from ptcollect.foundation.sizes import parse_count, parse_rate, parse_seconds, size_in_bytes
@@ -101,7 +101,7 @@ SIZE_OPTIONS = {
     "bucketize(cap)": pc.bucketize,
     "auto_reduce(doubling=...)": pc.auto_reduce,
     "auto_reduce(direct=...)": lambda size: pc.auto_reduce(direct=size),
-    "--sizes": lambda size: _trees(str(size), "", None),
+    "--sizes": lambda size: _read_trees(str(size), "", None),
 }
 
 

@@ -29,7 +29,7 @@ def all_of(*parts: str) -> str:
 
 
 @contextlib.contextmanager
-def complaining(complaints: list[str]) -> Iterator[None]:
+def collect_assertion_errors(complaints: list[str]) -> Iterator[None]:
     """Append an `AssertionError` from the block to `complaints` instead of raising it.
 
     A rank that stopped partway through a list of cases would leave its peers waiting.
@@ -45,7 +45,7 @@ def new_group(timeout: timedelta = GROUP_TIMEOUT) -> dist.ProcessGroup:
     return dist.new_group(timeout=timeout)
 
 
-def trace_work(n: int, group: Any = None, rank: int | None = None) -> None:
+def assert_group_averages(n: int, group: Any = None, rank: int | None = None) -> None:
     """Assert that the group is usable, by checking that a ring all-reduce on it returns the correct mean."""
     rank = dist.get_rank(group) if rank is None else rank
     got = RING({"w": torch.full((3,), 10.0**rank)}, group=group)["w"]

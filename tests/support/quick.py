@@ -1,4 +1,4 @@
-"""What ``pytest --quick``, and so `make test`, runs beside the package's doctests.
+"""The tests that ``pytest --quick``, and so `make test`, runs beside the package's doctests.
 
 Each entry is a folder, a file or a function under tests/, and says how many cases of each function run. The longest
 entry that matches a test counts. The files were chosen for the lines of the package that they cover per second.
@@ -9,29 +9,29 @@ from collections import defaultdict
 ALL = 10**6
 
 LAWS = {
-    1: "laws/test_laws.py::test_law_1_pure",
-    2: "laws/test_laws.py::test_law_2_structure_shape_dtype_device_strides",
+    1: "laws/test_laws.py::test_law_1_a_call_has_no_side_effects",
+    2: "laws/test_laws.py::test_law_2_structure_shape_dtype_device_and_strides_are_preserved",
     3: "laws/test_laws.py::test_law_3_bit_identical_on_every_rank",
-    4: "laws/test_laws.py::test_law_4_within_the_bound_of_the_oracle",
-    5: "laws/test_laws.py::test_law_5_bits_do_not_depend_on_buckets",
-    6: "laws/test_conservation.py::test_nothing_is_lost_at_any_world_size",
-    7: "laws/test_compression_gloo.py::test_gloo_is_the_simulator",
-    8: "reducers/test_ring_reduce.py::test_law_8_ring_bytes",
-    9: "foundation/state/test_checkpoint.py::test_saved_and_loaded_the_next_step_is_the_same",
-    10: "laws/test_laws.py::test_law_10_twice_the_same_bits",
-    11: "laws/test_mismatches.py::test_law_11_a_rank_that_raises_is_heard_everywhere",
-    12: "laws/test_overflow_and_scale.py::test_law_12_no_state_remembers_it",
-    13: "laws/test_overflow_and_scale.py::test_law_13_scale_does_not_matter",
-    14: "foundation/state/test_state_follows.py::test_what_a_leaf_is_owed_waits_for_it",
-    15: "foundation/state/test_state_follows.py::test_a_damaged_state_is_a_named_error",
-    16: "laws/test_derivatives.py::test_law_16_on_virtual_ranks",
-    17: "adapters/test_guard.py::test_gradients_that_bypass_the_hooks",
+    4: "laws/test_laws.py::test_law_4_results_match_the_float64_reference_within_tolerance",
+    5: "laws/test_laws.py::test_law_5_results_are_bitwise_independent_of_bucketing",
+    6: "laws/test_conservation.py::test_error_feedback_conserves_gradients_at_any_world_size",
+    7: "laws/test_compression_gloo.py::test_gloo_matches_the_simulator_bitwise",
+    8: "reducers/test_ring_reduce.py::test_law_8_ring_byte_counts_match_the_formula",
+    9: "foundation/state/test_checkpoint.py::test_a_saved_and_loaded_state_gives_the_same_next_step",
+    10: "laws/test_laws.py::test_law_10_repeated_runs_are_bitwise_identical",
+    11: "laws/test_mismatches.py::test_law_11_an_exception_on_any_rank_propagates_to_the_caller",
+    12: "laws/test_overflow_and_scale.py::test_law_12_nan_and_inf_leave_the_state_unchanged",
+    13: "laws/test_overflow_and_scale.py::test_law_13_unscaled_results_do_not_depend_on_the_loss_scale",
+    14: "foundation/state/test_state_follows.py::test_a_residual_is_kept_while_its_parameter_has_no_gradient",
+    15: "foundation/state/test_state_follows.py::test_a_corrupted_state_raises_an_error_that_names_the_entry",
+    16: "laws/test_derivatives.py::test_law_16_jacobians_under_vmap_match_the_reference_or_raise",
+    17: "adapters/test_guard.py::test_gradients_that_bypass_the_hooks_warn",
 }
 
 FORMATS = {
     "foundation/state/test_formats.py": 12,
     "foundation/state/test_run_formats.py": 12,
-    "foundation/state/test_sharded_formats.py::test_residuals_arrive_whole": 3,
+    "foundation/state/test_sharded_formats.py::test_saved_fsdp_and_hsdp_residuals_are_fully_applied_after_loading": 3,
     "foundation/state/test_slices.py::test_the_slices_of_every_format_load": ALL,
 }
 
@@ -56,7 +56,7 @@ ADAPTERS = {
     "adapters/test_new_parameters.py": 1,
     "adapters/test_partial_residuals.py": 1,
     "adapters/test_pickled_handle.py": 1,
-    "adapters/test_sample_weights.py::test_in_each_adapter": 7,
+    "adapters/test_sample_weights.py::test_every_adapter_weights_gradients_by_sample_count": 7,
     "adapters/test_setups.py": 1,
     "adapters/test_slices.py::test_slices_change_no_result_without_a_codec": 1,
     "adapters/test_sync_grads.py": 1,
@@ -95,7 +95,7 @@ OTHERS = {
     "interpreters/step": 2,
     "kernels": 1,
     "laws": 1,
-    "laws/test_laws.py::test_a_mean_that_fits_never_overflows_on_the_way": ALL,
+    "laws/test_laws.py::test_representable_mean_has_no_intermediate_overflow": ALL,
     "package": ALL,
     "package/test_compile.py": 0,
     "package/test_footprint.py": 0,
@@ -117,7 +117,7 @@ CASES = dict.fromkeys(LAWS.values(), 12) | FORMATS | ADAPTERS | OTHERS
 
 
 def count_cases(name):
-    """Return how many cases run of the function, or of each function in the file, `name` under tests/."""
+    """Return how many parametrized cases of each test run, given a test's or a file's `name` under tests/."""
     entries = [entry for entry in CASES if name == entry or name.startswith((f"{entry}/", f"{entry}::"))]
     return CASES[max(entries, key=len)] if entries else 0
 

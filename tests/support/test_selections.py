@@ -27,7 +27,12 @@ def test_quick_tests_cover_every_documented_invariant():
 
 def test_quick_tests_load_saved_runs_of_every_checkpoint_format():
     runs = write_runs.list_saved_runs("attach", "rounds", "pickle")
-    sample = quick.sample_evenly(runs, quick.count_cases("foundation/state/test_run_formats.py::test_runs_continue"))
+    sample = quick.sample_evenly(
+        runs,
+        quick.count_cases(
+            "foundation/state/test_run_formats.py::test_saved_runs_of_every_format_resume_with_the_recorded_weights"
+        ),
+    )
     assert {run.partition("/")[0] for run in sample} == {run.partition("/")[0] for run in runs}
 
 

@@ -6,14 +6,14 @@ import pytest
 import torch
 
 import ptcollect as pc
-from tests.laws.runs import simulated
+from tests.laws.runs import simulate_on_ones
 from tests.stages.sample_stages import quarters
 from tests.support.checks import all_of
 
 
 def test_law_8_one_element_of_bf16_is_two_bytes():
     # numpy doubled it in hivemind PR 524.
-    assert simulated(pc.all_gather_avg(), "bf16", 1, 2, torch.float32).bytes == [2, 2]
+    assert simulate_on_ones(pc.all_gather_avg(), "bf16", 1, 2, torch.float32).bytes == [2, 2]
 
 
 def test_custom_codec_payloads_are_sent_in_encoded_form():

@@ -15,7 +15,7 @@ from ptcollect.adapters.handle import GradientHandle
 from ptcollect.adapters.join import choose_join_weight
 from ptcollect.errors import PipelineError
 from ptcollect.foundation.leaves.gradients import run_deferred
-from ptcollect.foundation.state.checkpoint import merged, quiet
+from ptcollect.foundation.state.checkpoint import restore_additive_entries, zero_additive_entries
 from ptcollect.foundation.state.layout import State
 from ptcollect.foundation.torch_internals import graph_task, in_autograd_node
 from ptcollect.foundation.torch_internals.models import ddp_divides_by_active_ranks, ddp_is_joining
@@ -119,7 +119,7 @@ class BackwardPass:
             divides_by_active = any(map(ddp_divides_by_active_ranks, ddps))
             options["weight"] = choose_join_weight(hook.pipeline, options, self._joined, divides_by_active)
         if self._joined:
-            return quiet(hook.state, hook.pipeline.by_state_key), options
+            return zero_additive_entries(hook.state, hook.pipeline.by_state_key), options
         # The last pass has shown whether giving up the earlier state saves any memory.
         is_in_place, binding.reuse.was_offered = binding.reuse.was_offered, False
         if hook.step_state.begin_pass(is_in_place=is_in_place, is_joining=is_joining):
@@ -139,7 +139,7 @@ class BackwardPass:
 
     def _store(self, state: State) -> None:
         if self._joined:
-            self.hook.state = merged(self.hook.state, state, self.hook.pipeline.by_state_key)
+            self.hook.state = restore_additive_entries(self.hook.state, state, self.hook.pipeline.by_state_key)
         else:
             self.hook.step_state.current, self._is_untracked = state, True
         self.hook.steps += 1

@@ -21,7 +21,7 @@ from ptcollect.codecs.cast import Cast
 from ptcollect.errors import PipelineError
 from ptcollect.foundation.leaves.dtypes import has_fractions
 from ptcollect.foundation.leaves.gradients import on_gradient
-from ptcollect.foundation.leaves.modules import parameters_of, trained
+from ptcollect.foundation.leaves.modules import drop_frozen, parameters_of
 from ptcollect.foundation.leaves.sparse import predict_sparse
 from ptcollect.foundation.leaves.tree import Leaves, sorted_paths
 from ptcollect.foundation.torch_internals import exists, graph_task
@@ -156,7 +156,7 @@ def bind_caller(ddp: Any, drift: DriftCheck) -> Binding:
     module, certain = find_replicated_module(ddp) or ddp, uses_all_parameters(ddp)
     ids = set(map(id, ddp_parameters(ddp)))
     params = {name: param for name, param in parameters_of(module).items() if id(param) in ids}
-    expected = trained(params)
+    expected = drop_frozen(params)
     plain = {name: p for name, p in params.items() if type(p) is nn.Parameter and has_fractions(p)}
     params = expected if certain else expected | plain
     usage = Usage(frozenset(expected), predict_sparse(module, expected))

@@ -6,7 +6,7 @@ import torch
 from torch import Tensor
 from torch.distributed import GradBucket  # type: ignore[attr-defined]  # public, but not in its __all__
 
-from ptcollect.adapters.model.arguments import named
+from ptcollect.adapters.model.arguments import name_parameters
 from ptcollect.adapters.model.wrappers import find_ddps
 from ptcollect.foundation.leaves.modules import without_wrappers
 from ptcollect.foundation.torch_internals import cut
@@ -15,7 +15,7 @@ from ptcollect.foundation.torch_internals.models import ddp_bucketed_parameters,
 
 def find_managed(module: torch.nn.Module) -> dict[str, Tensor]:
     """Return the parameters whose gradients DDP delivers, whatever was frozen or unfrozen since it was built."""
-    params = named(module)
+    params = name_parameters(module)
     for ddp in find_ddps(params.values()):
         if module in (ddp, ddp.module) or ddp in find_replicate_ddps(module):
             managed = {id(param) for param in ddp_bucketed_parameters(ddp)}

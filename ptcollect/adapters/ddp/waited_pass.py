@@ -20,7 +20,7 @@ from torch.futures import Future
 from ptcollect.adapters.ddp.backward_pass import BackwardPass
 from ptcollect.errors import PipelineError, TreeMismatchError
 from ptcollect.foundation.leaves.gradients import run_deferred
-from ptcollect.foundation.state.layout import State, merged
+from ptcollect.foundation.state.layout import State, merge_partition_states
 from ptcollect.interpreters.runtime.engine import list_passes, start_in_backward
 from ptcollect.interpreters.runtime.process_groups import members_of
 from ptcollect.interpreters.runtime.streams import StreamFuture
@@ -153,7 +153,11 @@ class WaitedPass(BackwardPass):
 
     def _end_parts(self) -> None:
         paths, usages, states = zip(*self._parts or (), strict=True)
-        state = states[-1] if self._is_void else states[-1] | merged(self._state, list(zip(paths, states, strict=True)))
+        state = (
+            states[-1]
+            if self._is_void
+            else states[-1] | merge_partition_states(self._state, list(zip(paths, states, strict=True)))
+        )
         used, sparse, _ = (frozenset[str]().union(*each) for each in zip(*usages, strict=True))
         if not self._is_void:
             self.arrivals.usage = Usage(used, sparse)

@@ -20,7 +20,7 @@ from ptcollect.adapters.fsdp.residuals import (
 )
 from ptcollect.adapters.fsdp.stages import find_holders
 from ptcollect.adapters.fsdp.unmanaged import DENSE, find_widest_unit
-from ptcollect.adapters.model.arguments import named
+from ptcollect.adapters.model.arguments import name_parameters
 from ptcollect.adapters.model.replicas import align_replicas
 from ptcollect.foundation.leaves.dtensors import local
 from ptcollect.foundation.state.formats import drop_owner, list_shards, make_state, read_shard
@@ -29,7 +29,7 @@ from ptcollect.foundation.state.partial import name_partial
 from ptcollect.foundation.state.slots import Slot
 from ptcollect.foundation.torch_internals.fsdp import FSDPUnit, ShardedParameter
 from ptcollect.interpreters.runtime.control import find_flags
-from ptcollect.interpreters.step.resume import resumed
+from ptcollect.interpreters.step.resume import resolve_rank_state
 
 
 class HybridSync(FSDPSync):
@@ -51,7 +51,10 @@ class HybridSync(FSDPSync):
             super().load_state_dict(state)
             return
         warn_of_stages(state, self._layout)
-        saved, state = state, resumed(self.pipeline, drop_owner(state), dist.get_rank(), dist.get_world_size())
+        saved, state = (
+            state,
+            resolve_rank_state(self.pipeline, drop_owner(state), dist.get_rank(), dist.get_world_size()),
+        )
         keepers, keys, shards = self._find_keepers(), self._name_residuals(), find_widest_unit(self._layout).shard_group
         if find_flags("load_state_dict", {"converts": is_foreign(state, keepers, keys)}, shards):
             state |= {key: self._convert(state[key], stage) for key, stage in keepers.items()}
@@ -68,7 +71,7 @@ class HybridSync(FSDPSync):
         return {key: stage for key, stage in self.pipeline.by_state_key.items() if "residual" in stage.merges}
 
     def _list_parameters(self) -> dict[FSDPUnit, dict[str, ShardedParameter]]:
-        names = {id(param): name for name, param in named(self.model).items()}
+        names = {id(param): name for name, param in name_parameters(self.model).items()}
         units = self._layout.units.values()
         return {unit: {names[id(param.shard)]: param for param in unit.parameters()} for unit in units}
 

@@ -1,4 +1,4 @@
-"""Which units the replicas average after a backward pass through a part of the model.
+"""Select the FSDP units that HSDP's replicas average after a backward pass through a part of the model.
 
 A pass is *partial* if it bypasses the root, as a chunked loss does for the head, or if only some units accumulate.
 Any pass may be the last of its step, so it leaves out only the units that accumulate or have no new gradients.
@@ -19,7 +19,7 @@ from ptcollect.interpreters.step.control import Control
 
 
 class PartialPasses:
-    """The units of `layout` whose gradients have not been averaged, and whether the running pass is at its root."""
+    """Tracks which units have unaveraged gradients, and whether the running backward pass has reached the root."""
 
     def __init__(self, layout: ModelLayout, undo: ExitStack) -> None:
         self._units = layout.units
@@ -34,7 +34,7 @@ class PartialPasses:
         return bypasses_root or any(unit.defers_all_reduce for unit in self._units.values())
 
     def select_due(self, params: Leaves, group: Group | None) -> Leaves:
-        """Return those of `params` that any replica has to average now.
+        """Return the parameters of the units whose gradients any replica has to average now.
 
         Raises:
             OutOfTurnError: on all replicas, if the pass is not partial on some of them.

@@ -10,7 +10,7 @@ from ptcollect.adapters.model.layout import Claim, ModelLayout
 from ptcollect.adapters.model.ranks import ranks_of
 from ptcollect.adapters.model.replicas import align_replicas
 from ptcollect.adapters.plain.sync_grads import reduce_gradients
-from ptcollect.foundation.leaves.modules import trained
+from ptcollect.foundation.leaves.modules import drop_frozen
 from ptcollect.foundation.leaves.tree import Leaves
 from ptcollect.foundation.torch_internals.fsdp import FSDPUnit
 from ptcollect.reducers.average import average
@@ -32,12 +32,12 @@ class Unmanaged:
         self.parameters: Leaves = layout.unmanaged
         self.groups: list[Any] = find_widest_unit(layout).list_groups()
         self._claim = claim
-        for group in self.groups if trained(self.parameters) else ():
-            align_replicas(DENSE, trained(self.parameters), group, replicas)
+        for group in self.groups if drop_frozen(self.parameters) else ():
+            align_replicas(DENSE, drop_frozen(self.parameters), group, replicas)
 
     def select(self) -> Leaves:
         """Return the trainable unmanaged parameters, except any that another attachment averages over the shards."""
-        params, ranks = trained(self.parameters), ranks_of(self.groups[0])
+        params, ranks = drop_frozen(self.parameters), ranks_of(self.groups[0])
         others = [each for each in ModelLayout(params).claims if each is not self._claim and each.level != "weights"]
         covered = {id(param) for each in others if ranks <= each.ranks for param in each.parameters.values()}
         return {name: param for name, param in params.items() if id(param) not in covered}

@@ -44,7 +44,7 @@ def check_options_in_place(caller: str, options: RunOptions) -> None:
         raise PipelineError(f"{caller} works in place; for derivatives or pc.vmap, use pipeline.update(tree, state)")
 
 
-def named(module_or_params: Parameters) -> dict[str, Tensor]:
+def name_parameters(module_or_params: Parameters) -> dict[str, Tensor]:
     """Return a dict from name to parameter, for a module or any other form that `Parameters` allows.
 
     Raises:

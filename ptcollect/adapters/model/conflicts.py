@@ -20,7 +20,7 @@ from ptcollect.foundation.leaves.tree import Leaves
 from ptcollect.foundation.options import Group
 from ptcollect.foundation.torch_internals.optimizers import is_zero
 from ptcollect.interpreters.runtime.process_groups import members_of
-from ptcollect.interpreters.step.shards import refuse_to_mix
+from ptcollect.interpreters.step.shards import check_shards_not_averaged
 from ptcollect.stages.pipeline import Pipeline
 
 _USE_THE_HOOK = "give it the pipeline instead,\n    ddp.register_comm_hook(None, pc.as_ddp_hook(pipeline, ddp))\n"
@@ -102,7 +102,7 @@ def refuse_dtensor_shards(pipeline: Pipeline, tensors: Leaves, group: Group | No
     """Raise a PipelineError if `pipeline` would combine different shards of a DTensor. Each call checks this too."""
     if dtensors := {name: each for name, each in tensors.items() if is_dtensor(each)}:
         ranks = {dim.axis: dim.global_ranks for dim in members_of(group)}
-        refuse_to_mix(pipeline, dtensors, find_routes(pipeline, tensors, group), ranks)
+        check_shards_not_averaged(pipeline, dtensors, find_routes(pipeline, tensors, group), ranks)
 
 
 def refuse_fsdp1_shards(caller: str, pipeline: Pipeline, layout: ModelLayout, group: Group | None) -> None:

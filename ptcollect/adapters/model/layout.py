@@ -13,7 +13,7 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.nn.parameter import is_lazy
 
-from ptcollect.adapters.model.arguments import Parameters, named
+from ptcollect.adapters.model.arguments import Parameters, name_parameters
 from ptcollect.adapters.model.fsdp_modules import find_added, find_units, fsdp_modules
 from ptcollect.adapters.model.ranks import find_ranks_along, ranks_of
 from ptcollect.adapters.model.wrappers import find_ddps, find_fsdp1, register_wrapper
@@ -176,7 +176,7 @@ def describe_model(source: Parameters) -> ModelLayout:
     """
     register_wrapper(source)
     register_wrapper(ddp_of(source))
-    return ModelLayout(named(source), source if isinstance(source, nn.Module) else None)
+    return ModelLayout(name_parameters(source), source if isinstance(source, nn.Module) else None)
 
 
 def find_routes(pipeline: Pipeline, tensors: Mapping[str, Tensor], group: Group | None) -> Sent:

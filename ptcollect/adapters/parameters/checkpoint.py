@@ -12,7 +12,7 @@ from torch import Tensor
 from ptcollect.adapters.transfer import broadcast_entries
 from ptcollect.adapters.watch.optimizer_steps import list_parameters
 from ptcollect.errors import PipelineError, warn_caller
-from ptcollect.foundation.leaves.dtensors import is_dtensor, local, whole
+from ptcollect.foundation.leaves.dtensors import is_dtensor, local, wrap_like_dtensor
 from ptcollect.foundation.leaves.tree import Leaves
 from ptcollect.foundation.options import Group
 from ptcollect.foundation.state.layout import State
@@ -176,7 +176,7 @@ def _copy_tensor(x: Any) -> Any:
 def _rebuild(mark: State, like: Any) -> Tensor:
     shard = _copy_tensor(mark["dtensor"]).to(like.device)
     if not mark["layout"]:
-        return whole(shard, like)
+        return wrap_like_dtensor(shard, like)
     placements, shape, stride = mark["layout"]
     rebuilt: Tensor = like.from_local(shard, like.device_mesh, placements, shape=torch.Size(shape), stride=stride)
     return rebuilt

@@ -1,4 +1,4 @@
-"""`Mirror`: a host copy of a state that twins hold in slices, so that a rank can read all of it alone."""
+"""`Mirror`: a host copy of a state that is sliced across a node, so that reading it needs no communication."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _COMPARED_ELEMENTS = 1 << 20  # at a time
 
 
 class Mirror:
-    """The whole state of `pipeline`. Its tensors are replaced and never overwritten, because checkpoints share them."""
+    """The whole state of `pipeline`. A live tensor of it is never overwritten, because checkpoints share them."""
 
     def __init__(self, pipeline: Pipeline) -> None:
         self._pipeline = pipeline
@@ -26,7 +26,7 @@ class Mirror:
         """Whether ``handle.state`` has returned it since the last round, so that the caller may have edited it."""
 
     def store_state(self, whole: State) -> None:
-        """Keep the stages of `whole`."""
+        """Store the per-stage entries of the unsliced state `whole`."""
         self.stages = {key: whole[key] for key in self._pipeline.by_state_key if key in whole}
 
     def join_state(self, state: State) -> State:
@@ -34,7 +34,10 @@ class Mirror:
         return {key: value for key, value in state.items() if key != "shard"} | self.stages if self.stages else state
 
     def follow_init(self, before: State, after: State, whole: State, params: Leaves) -> None:
-        """Mirror `after`, which ``init`` has made of `before` for the sliced `params`. `whole` is `before`, joined."""
+        """Update the copy after ``init`` has turned the sliced state `before` into `after`.
+
+        `whole` is the unsliced form of `before`, and `params` are the parameters whose state is sliced.
+        """
         old, known = list_entries(before, params), list_entries(whole, params)
         new = {keys[-1]: params[keys[-1]] for keys in list_entries(after, params) if keys not in old}
         # The twins share the entries that were joined in `attach`, whereas each would hold its own copy of new ones.

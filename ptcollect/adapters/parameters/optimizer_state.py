@@ -1,4 +1,4 @@
-"""The entries of optimizer state that rounds touch: copies of the weights, and those that the user names.
+"""The optimizer state that parameter averaging updates: copies of the weights, and entries that the user names.
 
 An optimizer that computes the weights from a copy would undo every round, so the copy moves by as much as its
 parameter. All other state is opaque.
@@ -63,7 +63,7 @@ class OptimizerState:
         return bool(is_close and (weights != weights[:1]).any())
 
     def move_copies(self, name: str, old: Tensor, new: Tensor) -> None:
-        """Move the copies of parameter `name`, whose local tensor is about to change from `old` to `new`."""
+        """Add ``new - old`` to the optimizer's copies of parameter `name`, whose local tensor is about to change."""
         for copies in self._copies:
             if name in copies and (copy := local(copies[name])).shape == old.shape:
                 before, after = (each.to(copy.device, wide_dtype(copy.dtype)) for each in (old, new))

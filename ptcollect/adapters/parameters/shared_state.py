@@ -19,7 +19,7 @@ from ptcollect.foundation.leaves.pinned import copy_to_host
 from ptcollect.foundation.state.slices import Keys, Slice
 from ptcollect.interpreters.runtime.transports.memory_file import OfferedFile, map_offered_file
 from ptcollect.stages.comm.context import Context
-from ptcollect.stages.comm.control import any_rank, for_control, gather_bytes
+from ptcollect.stages.comm.control import any_rank, gather_bytes, make_control_comm
 
 _ALIGNMENT = 64
 _NO_FILE = b"none"
@@ -38,7 +38,7 @@ class SharedState:
     ) -> dict[Keys, Tensor]:
         """Return the whole `entries`, given this rank's `slices`. If a rank cannot share memory, all return ``{}``."""
         (axis,) = twins.axes
-        comm, address, joined = for_control(twins, axis, "memory file"), _NO_FILE, {}
+        comm, address, joined = make_control_comm(twins, axis, "memory file"), _NO_FILE, {}
         await any_rank(False, twins)  # waits until all have released the previous result
         if comm.rank == 0:
             with suppress(OSError):

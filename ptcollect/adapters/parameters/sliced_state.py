@@ -1,4 +1,4 @@
-"""Saving and loading a state that twins hold in slices; `foundation/state/slices.py` has the format."""
+"""Saving and loading a state that the ranks of a node hold in slices; `foundation/state/slices.py` has the format."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from ptcollect.adapters.parameters.slices import Slices, cut_slice
 from ptcollect.errors import warn_caller
 from ptcollect.foundation.leaves.tree import Leaves
 from ptcollect.foundation.state.formats import list_shards, read_shard
-from ptcollect.foundation.state.layout import State, named, nest_entries, unnamed
+from ptcollect.foundation.state.layout import State, key_stage_states, nest_entries, order_stage_states
 from ptcollect.foundation.state.migrations import migrate_stages
 from ptcollect.foundation.state.slices import (
     Assembled,
@@ -24,7 +24,7 @@ from ptcollect.foundation.state.slices import (
 )
 from ptcollect.interpreters.runtime.control import find_flags
 from ptcollect.interpreters.runtime.process_groups import axes_of
-from ptcollect.interpreters.step.resume import resumed
+from ptcollect.interpreters.step.resume import resolve_rank_state
 from ptcollect.reducers.broadcast import broadcast
 from ptcollect.stages.chain import chain
 from ptcollect.transforms.bucketize import bucketize
@@ -33,7 +33,7 @@ _CALLER = "handle.load_state_dict()"
 
 
 def save_slices(handle: Handle, slices: Slices, params: Leaves, *, gather: bool, is_template: bool) -> State:
-    """Return the checkpoint of `handle`: whole with `gather` or on the first twin, and otherwise with its slices."""
+    """Return the checkpoint of `handle`: whole with `gather` or on a node's first rank, and otherwise sliced."""
     slot, state, options = handle.find_slot(""), handle.state, handle.run_options
     if gather is True:
         state = slices.join(state, params, options, to_host=True)
@@ -64,22 +64,24 @@ def load_slices(
     """
     pipeline, slot, saved = handle.pipeline, handle.find_slot(""), assembled.checkpoint
     if list_shards(saved) or read_shard(saved):  # `handle.state`, or what `consolidate` has made of it
-        return resumed(pipeline, saved, slot.rank, slot.ranks, slices.shard, warns=warns), {}
-    state = resumed(pipeline, saved, slot.rank, slot.ranks, warns=warns)
-    stages = migrate_stages(unnamed(pipeline.state_names, state), pipeline.by_state_key, pipeline.begin({}), params)
+        return resolve_rank_state(pipeline, saved, slot.rank, slot.ranks, slices.shard, warns=warns), {}
+    state = resolve_rank_state(pipeline, saved, slot.rank, slot.ranks, warns=warns)
+    stages = migrate_stages(
+        order_stage_states(pipeline.state_names, state), pipeline.by_state_key, pipeline.begin({}), params
+    )
     places = {name: place for name, place in slices.locate(params).items() if name not in assembled.paths}
 
     def cut(keys: Keys, entry: Tensor) -> Tensor:
         check_shape(keys[-1], entry.shape, places[keys[-1]].shape)
         return cut_slice(entry, places[keys[-1]]).clone()  # a view would keep the whole entry alive
 
-    state = state | named(pipeline.state_names, stages)
+    state = state | key_stage_states(pipeline.state_names, stages)
     entries = list_entries(state, places)
     return map_entries(state, places, cut), nest_entries({keys: x.to("cpu", copy=True) for keys, x in entries.items()})
 
 
 def restart_gaps(handle: Handle, slices: Slices | None, params: Leaves, assembled: Assembled, *, is_used: bool) -> bool:
-    """Restart the anchor from the weights where the checkpoint had no slice. Return whether any rank had to.
+    """Reset DiLoCo's global parameters to the weights where no slice was saved. Return whether any rank had to.
 
     All ranks must call this. Before training the state follows the weights, so what was loaded `is_used` only later.
     """

@@ -1,7 +1,8 @@
-"""`Slices`: each twin runs DiLoCo on one flat slice of every parameter, and the twins gather the new values.
+"""Divide DiLoCo's work and state among *twins*: the ranks of one node, whose weights DDP keeps equal.
 
-The anchor, the momentum and any residual are then slices too, as they are shards under FSDP2, and no stage needs to
-know. Slices have no padding, so those of the last twins may be shorter or empty.
+Each twin runs DiLoCo on one flat slice of every parameter, and the twins then gather the new values. The global
+parameters, the momentum and any residual are slices too, as they are shards under FSDP2, so no stage has to handle
+slices. Slices have no padding, so those of the last twins may be shorter or empty.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from ptcollect.adapters.watch.step_state import is_large
 from ptcollect.codecs.cast import Cast
 from ptcollect.codecs.stacks import get_block_size
 from ptcollect.foundation.leaves.dtensors import shard_of
-from ptcollect.foundation.leaves.dtypes import fractional
+from ptcollect.foundation.leaves.dtypes import select_floating
 from ptcollect.foundation.leaves.pinned import copy_to_host
 from ptcollect.foundation.leaves.tree import Leaves
 from ptcollect.foundation.options import TwinGroup
@@ -45,7 +46,7 @@ from ptcollect.interpreters.functional.dispatch import run_for_adapter
 from ptcollect.interpreters.runtime.engine import send_control
 from ptcollect.interpreters.runtime.process_groups import axes_of
 from ptcollect.interpreters.step.control import Control
-from ptcollect.interpreters.step.metrics import called
+from ptcollect.interpreters.step.metrics import record_call_metrics
 from ptcollect.kernels.pool import allocate
 from ptcollect.reducers.factory import Reducer
 from ptcollect.stages.comm.comm import Comm
@@ -86,7 +87,7 @@ def _ignores_shapes(stage: Stage) -> bool:
 
 
 def choose_slices(pipeline: Pipeline, layout: ModelLayout, ranks: frozenset[int]) -> Slices | None:
-    """Return how twins share the state of `pipeline` on `ranks`, or None if each keeps all of it."""
+    """Return how the ranks of a node divide the state of `pipeline`, or None if each keeps all of it."""
     most_ranks = MAX_OWNERS if len(pipeline.keepers) > 1 else MAX_RANKS  # that a checkpoint has slots for
     if not can_slice(pipeline) or len(ranks) > most_ranks or shard_of(layout.parameters.values()):
         return None
@@ -99,7 +100,7 @@ def choose_slices(pipeline: Pipeline, layout: ModelLayout, ranks: frozenset[int]
 
 
 class Slices:
-    """This rank's slices of `params`, which `ddp` keeps equal on the twins. Other parameters stay whole."""
+    """This rank's slices of `params`, which `ddp` keeps equal within the node. Other parameters stay whole."""
 
     def __init__(self, pipeline: Pipeline, ddp: Any, params: list[Tensor]) -> None:
         self._pipeline, self._ddp, self._group = pipeline, ddp, ddp.process_group
@@ -173,8 +174,8 @@ class Slices:
         if send_control(control, self._list_options(options, slices) | {"role": "vote"}).result:
             write(values)
             return after
-        called({}, options["meter"], skipped=True)
-        write({name: x.new_full((), math.nan).expand_as(x) for name, x in fractional(targets).items()})
+        record_call_metrics({}, options["meter"], skipped=True)
+        write({name: x.new_full((), math.nan).expand_as(x) for name, x in select_floating(targets).items()})
         return after | {key: state[key] for key in self._pipeline.by_state_key}
 
     def join(self, state: State, params: Leaves, options: dict[str, Any], *, to_host: bool) -> State:
@@ -214,12 +215,12 @@ class Slices:
         entries = list_entries(state, slices)
         given = {keys: (entries[keys], slices[keys[-1]].shape) for keys in sorted(entries)}
         values = {keys[-1]: value for keys, (value, _) in given.items()}
-        kept = {name: slices[name] for name in sorted(values)}
-        control = self._make_control(caller, state["step"], values, kept, partial(gather, given), options)
-        return control, self._list_options(options, kept)
+        used_slices = {name: slices[name] for name in sorted(values)}
+        control = self._make_control(caller, state["step"], values, used_slices, partial(gather, given), options)
+        return control, self._list_options(options, used_slices)
 
     def ask_twins(self, caller: str, flag: bool, options: dict[str, Any]) -> bool:
-        """Return whether any twin has set `flag`. All ranks must call this."""
+        """Return whether any rank of this node has set `flag`. All ranks must call this."""
         control = self._make_control(caller, 0, {}, {}, partial(any_rank, flag), options)
         return bool(send_control(control, self._list_options(options, {})).result)
 
@@ -236,7 +237,7 @@ class Slices:
         exchange: Callable[[Context], Awaitable[Any]],
         options: dict[str, Any],
     ) -> Control:
-        """Return a message in which the twins compare the shapes of `slices`, and then run `exchange` among them."""
+        """Return a control message that compares the shapes of `slices`, and then runs `exchange` within the node."""
 
         async def among_twins(context: Context) -> Any:
             assert context.twins is not None  # noqa: S101  (an option of the call)
@@ -255,7 +256,7 @@ class Slices:
         twins: Context,
         take: Callable[[dict[Key, Tensor]], None],
     ) -> None:
-        """Pass the whole tensors to `take`, a bucket at a time, given this rank's slices and the whole shapes."""
+        """All-gather the slices in `given`, which also has the full shapes, and pass each bucket of them to `take`."""
         (axis,) = twins.axes
         for keys in list(self._list_buckets(given)):
             values, shapes = zip(*map(given.pop, keys), strict=True)
@@ -271,10 +272,10 @@ class Slices:
             del values, own, rows, flats  # before the next bucket is allocated
 
     def _list_buckets(self, given: Mapping[Key, tuple[Tensor, tuple[int, ...]]]) -> Iterator[list[Key]]:
-        alike: dict[tuple[torch.dtype, torch.device], list[Key]] = {}
+        keys_by_type: dict[tuple[torch.dtype, torch.device], list[Key]] = {}
         for key, (value, _) in given.items():
-            alike.setdefault((value.dtype, value.device), []).append(key)
-        for (dtype, _), keys in alike.items():
+            keys_by_type.setdefault((value.dtype, value.device), []).append(key)
+        for (dtype, _), keys in keys_by_type.items():
             bucket, used = list[Key](), 0
             for key in keys:
                 size = self._twins * self._find_width(math.prod(given[key][1])) * dtype.itemsize
@@ -293,7 +294,7 @@ def cut_slice(x: Tensor, place: Slice) -> Tensor:
 
 
 def _pack_slices(values: tuple[Tensor, ...], widths: list[int]) -> Tensor:
-    """Return one flat tensor with each of `values` at the start of a part of its width."""
+    """Concatenate `values`, each padded to its entry of `widths`."""
     if len(values) == 1 and len(values[0]) == widths[0]:
         return values[0]
     padding = values[0].new_empty(max(width - len(x) for x, width in zip(values, widths, strict=True)))
@@ -302,7 +303,7 @@ def _pack_slices(values: tuple[Tensor, ...], widths: list[int]) -> Tensor:
 
 
 def _split_rows(rows: Tensor, widths: list[int], twins: int) -> list[Tensor]:
-    """Return a flat tensor for each part, given what `_pack_slices` has made on all `twins`."""
+    """Regroup the all-gathered results of `_pack_slices` into one flat tensor for each parameter."""
     if len(widths) == 1:
         return [rows]
     flats = list(allocate(len(rows), rows.dtype, rows.device).split_with_sizes([twins * width for width in widths]))

@@ -50,7 +50,11 @@ def save_successors(saved: Sequence[State], is_known: Callable[[Any], bool], par
 def select_entries(
     saved: Sequence[State], optimizers: Sequence[Any], loaded: Collection[Any], params: Leaves
 ) -> list[State]:
-    """Return `saved` without the successors that `optimizers` are not known to be. The loop has `loaded` some."""
+    """Return the saved optimizer states that `optimizers` may resume from.
+
+    The state of an optimizer that had not stepped is kept only if it matches one of `loaded`, the optimizers into
+    which the training loop has loaded a state dict itself.
+    """
     dropped = set[int]()
     for optimizer in optimizers:
         fitting = [entry for entry in saved if can_take_state(optimizer, entry, params)]
@@ -101,7 +105,7 @@ def _may_be_nonzero(moment: Tensor) -> bool:
 
 
 def _inherits_state(entry: State, saved: Sequence[State]) -> bool:
-    """Return whether `entry` has a moment of one of `saved`, unlike an optimizer that was used before `attach`."""
+    """Return whether `entry` has copied its moments from one of the optimizer states in `saved`."""
     pairs = [pair for other in saved for pair in zip(_list_moments(entry), _list_moments(other), strict=False)]
     return any(type(a) is type(b) is Tensor and a.any() and torch.equal(a, b.to(a)) for a, b in pairs)
 

@@ -8,7 +8,7 @@ import torch
 from typing_extensions import Unpack
 
 from ptcollect.adapters.handle import NO_STATE, require_state
-from ptcollect.adapters.model.arguments import Parameters, check_options_in_place, named
+from ptcollect.adapters.model.arguments import Parameters, check_options_in_place, name_parameters
 from ptcollect.adapters.model.conflicts import check_conflicts
 from ptcollect.adapters.model.layout import describe_model
 from ptcollect.adapters.model.replicas import BeforeWrite, compare_replicas, write_tensors
@@ -17,12 +17,12 @@ from ptcollect.adapters.watch.dropped_state import note_step
 from ptcollect.errors import PipelineError, TreeMismatchError
 from ptcollect.foundation.compiling import eager
 from ptcollect.foundation.leaves.buffers import BufferChoice, select_buffers
-from ptcollect.foundation.leaves.modules import trained
+from ptcollect.foundation.leaves.modules import drop_frozen
 from ptcollect.foundation.leaves.tree import Leaves
 from ptcollect.foundation.options import Group, RunOptions
 from ptcollect.foundation.state.fit import has_start
 from ptcollect.foundation.state.formats import read_step
-from ptcollect.foundation.state.layout import State, unnamed
+from ptcollect.foundation.state.layout import State, order_stage_states
 from ptcollect.foundation.state.slices import refuse_slices
 from ptcollect.foundation.value import read_boolean
 from ptcollect.interpreters.functional.dispatch import run_for_adapter
@@ -91,7 +91,7 @@ def sync_params(
     refuse_slices(state)
     step, group, source = read_step(state), options.get("group"), module_or_params
     if not isinstance(source, torch.nn.Module):
-        source = named(source)  # it may be an iterator
+        source = name_parameters(source)  # it may be an iterator
     if (next_state := skip_idle_step(pipeline, state)) is not None and _covers_parameters(pipeline, next_state, source):
         note_step("sync_params", pipeline, source, step, next_state)
         return next_state
@@ -103,7 +103,7 @@ def sync_params(
     elif buffers:
         raise TypeError(f"sync_params(buffers={buffers!r}): expected a module, got {type(module_or_params).__name__}")
     # A copy to evaluate may be frozen as a whole.
-    params = layout.parameters if pipeline.copies else trained(layout.parameters) or layout.plain_parameters
+    params = layout.parameters if pipeline.copies else drop_frozen(layout.parameters) or layout.plain_parameters
     if rank_local := layout.find_rank_local(pipeline, group):
         params = {name: param for name, param in params.items() if name not in rank_local}
     if not step or not pipeline.quiet(step):
@@ -151,7 +151,7 @@ def _select_read_paths(pipeline: Pipeline, paths: frozenset[str], state: State |
     step, keys = read_step(state), pipeline.by_state_key
     if state is None or step is None or not all(isinstance(state.get(key), dict) for key in keys):
         return paths
-    return pipeline.select_read_paths(paths, unnamed(pipeline.state_names, state), step)
+    return pipeline.select_read_paths(paths, order_stage_states(pipeline.state_names, state), step)
 
 
 def _compare_start(pipeline: Pipeline, params: Leaves, group: Group | None) -> None:

@@ -36,7 +36,7 @@ from ptcollect.foundation.leaves.gradients import (
 )
 from ptcollect.foundation.leaves.sparse import predict_sparse
 from ptcollect.foundation.leaves.tree import Leaves, flatten
-from ptcollect.foundation.state.checkpoint import merged, quiet
+from ptcollect.foundation.state.checkpoint import restore_additive_entries, zero_additive_entries
 from ptcollect.foundation.state.layout import State
 from ptcollect.foundation.torch_internals import when_backward_is_over
 from ptcollect.foundation.torch_internals.models import collect_parameter_ids
@@ -208,7 +208,7 @@ class Overlap(GradientHandle, Joinable):
     def _start(self, arrivals: Arrivals, *, joined: bool = False) -> Future[Any]:
         state, options = self.step_state.current, {**self._options, "role": "early", "deferred": arrivals.deferred}
         if joined:
-            state = quiet(state, self.pipeline.by_state_key)
+            state = zero_additive_entries(state, self.pipeline.by_state_key)
         if self._in_join:
             options["weight"] = choose_join_weight(self.pipeline, options, joined, self._divides_by_active)
         elif self._lacks_samples:
@@ -306,7 +306,7 @@ class Overlap(GradientHandle, Joinable):
         """Contribute zeros to a step of the other ranks, after this rank has joined. Its residual is not sent."""
         step = BackwardStep({}, Arrivals(self._like, self._expected, certain=False), self._forecast)
         _, state = self._finish(step, lambda arrivals: self._start(arrivals, joined=True))
-        self.state = merged(self.state, state, self.pipeline.by_state_key)
+        self.state = restore_additive_entries(self.state, state, self.pipeline.by_state_key)
 
     def _leave_join(self, is_last_joiner: bool) -> None:
         """Give all ranks the model of a rank that took every step."""

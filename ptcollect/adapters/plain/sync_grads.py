@@ -26,7 +26,7 @@ from ptcollect.foundation.options import Group, RunOptions
 from ptcollect.foundation.state.formats import read_step
 from ptcollect.foundation.state.layout import State
 from ptcollect.interpreters.functional.dispatch import run_for_adapter
-from ptcollect.interpreters.runtime.engine import compared_in
+from ptcollect.interpreters.runtime.engine import get_compared_parameters
 from ptcollect.stages.pipeline import Pipeline
 
 _drift_checks: Any = WeakIdKeyDictionary()  # of each group, since its last new parameter
@@ -103,7 +103,7 @@ def reduce_gradients(pipeline: Pipeline, params: Leaves, state: State, options: 
 
 def _compare_new_parameters(pipeline: Pipeline, layout: ModelLayout, group: Group | None) -> DriftCheck | None:
     """Check that parameters not seen before are equal across ranks, and return the group's `DriftCheck`, if any."""
-    known = compared_in(group)
+    known = get_compared_parameters(group)
     # Other tensors may be new at every step.
     new = {name: p for name, p in layout.plain_parameters.items() if isinstance(p, nn.Parameter) and id(p) not in known}
     if not all(reducer.consensus for reducer in pipeline.reducers()):

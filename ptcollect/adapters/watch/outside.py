@@ -16,7 +16,7 @@ from ptcollect.foundation.compiling import eager
 from ptcollect.foundation.leaves.gradients import on_gradient
 from ptcollect.foundation.options import Group
 from ptcollect.foundation.torch_internals.models import collect_parameter_ids
-from ptcollect.interpreters.runtime.engine import compared_in
+from ptcollect.interpreters.runtime.engine import get_compared_parameters
 
 
 class OutsideParameters(StepListener):
@@ -59,7 +59,7 @@ class OutsideParameters(StepListener):
         for param in self._trained:
             self._hooks[id(param)].remove()  # FSDP2 offloads a gradient synchronously if its parameter has a hook
         trained = {id(param) for param in self._trained} - collect_parameter_ids(self._model)
-        trained.difference_update(compared_in(self._group))  # by sync_grads
+        trained.difference_update(get_compared_parameters(self._group))  # by sync_grads
         for i, group in enumerate(optimizer.param_groups):
             for j, param in enumerate(group["params"]):
                 if id(param) in trained and not _is_synchronized(param):

@@ -29,7 +29,7 @@ from ptcollect.errors import warn_caller
 from ptcollect.foundation.compiling import eager
 from ptcollect.foundation.leaves.dtensors import is_dtensor
 from ptcollect.foundation.leaves.tree import Leaves
-from ptcollect.foundation.state.checkpoint import quiet
+from ptcollect.foundation.state.checkpoint import zero_additive_entries
 from ptcollect.foundation.state.formats import extend_header, find_in_header
 from ptcollect.foundation.state.layout import State, merge_of, rename_leaves, restore_leaves
 from ptcollect.foundation.torch_internals import graph_task
@@ -319,7 +319,7 @@ class StepState(StepListener):
         state, keepers, has_skipped = self.current, self._pipeline.by_state_key, self._has_skipped
         if not names or (self._is_lost and has_skipped):
             return state
-        earlier = quiet(state, keepers) | self._earlier if self._is_lost else self._earlier
+        earlier = zero_additive_entries(state, keepers) | self._earlier if self._is_lost else self._earlier
         if self._is_joining:  # state that is equal on all ranks must stay equal
             per_rank = {
                 key: [entry for entry in state[key] if merge_of(keepers[key], entry) == "sum"] for key in keepers

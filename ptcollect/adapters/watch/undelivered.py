@@ -7,7 +7,7 @@ from typing import Any
 
 from ptcollect.adapters.model.layout import ModelLayout
 from ptcollect.errors import warn_caller
-from ptcollect.foundation.leaves.modules import parameters_of, trained
+from ptcollect.foundation.leaves.modules import drop_frozen, parameters_of
 from ptcollect.foundation.torch_internals.models import is_replicate_ddp
 
 _SURVEY_EVERY = 64  # passes, after the powers of two up to it
@@ -24,7 +24,7 @@ class UndeliveredCheck:
         self._passes += 1
         if self._has_warned or (self._passes % _SURVEY_EVERY and _SURVEY_EVERY % self._passes) or is_replicate_ddp(ddp):
             return
-        params = trained(parameters_of(ddp))
+        params = drop_frozen(parameters_of(ddp))
         names = {name for name, param in params.items() if param.grad is not None}.difference(delivered)
         names.difference_update(ddp.parameters_to_ignore)
         layout = ModelLayout(params, ddp)

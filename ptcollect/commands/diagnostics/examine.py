@@ -66,12 +66,12 @@ def examine(launch: Launch, facts: Facts, timeout: float) -> tuple[Meeting, Exam
 
 def _check_network(meeting: Meeting, facts: Facts) -> RankReport:
     report = RankReport()
-    meeting.at("pairs")
+    meeting.record_current_step("pairs")
     if "gloo" in facts.backend:  # otherwise the private group finds its own address, which ring_reduce checks
         check_pairs(meeting, report)
     is_healthy = not report.broken_pairs and not report.findings
     # A rank that has already found a problem enters the barrier, but does not wait in it.
-    all_arrived = meeting.together("after pairs", meeting.timeout if is_healthy else POLL_SECONDS)
+    all_arrived = meeting.wait_at_barrier("after pairs", meeting.timeout if is_healthy else POLL_SECONDS)
     if all_arrived and not meeting.store.add("broken", 0):
         check_group(meeting, report, facts.device, facts.backend)
     if dist.is_initialized():

@@ -84,13 +84,13 @@ class Meeting:
             raise LaunchError("ranks", what, fix)
         return bool(self.store.get("decision") == b"go")
 
-    def together(self, name: str, within: float) -> bool:
+    def wait_at_barrier(self, name: str, within: float) -> bool:
         """Wait at the barrier `name`, and return whether all ranks reached it in `within` seconds."""
         if self.store.add(f"together/{name}", 1) == self.launch.world_size:
             self.store.set(f"together/{name}/all", "")
         return self._wait_for_key(f"together/{name}/all", within)
 
-    def at(self, step: str) -> None:
+    def record_current_step(self, step: str) -> None:
         """Record in the store which step this rank is starting, so that a hang can be located."""
         self.store.set(f"at/{self.launch.rank}", step)
 
@@ -123,7 +123,7 @@ class Meeting:
         while self.store.add("left", 0) < others and time.monotonic() < deadline:
             time.sleep(POLL_SECONDS)
 
-    def dismissed(self, within: float) -> int:
+    def wait_for_exit_code(self, within: float) -> int:
         """Return the exit code that rank 0 publishes, or 1 if it does not arrive in `within` seconds."""
         if not self._wait_for_key("code", within):
             return 1
@@ -131,7 +131,7 @@ class Meeting:
         self.store.add("left", 1)
         return code
 
-    def below(self, name: str) -> PrefixStore:
+    def make_prefix_store(self, name: str) -> PrefixStore:
         """Return a view of the store with the key prefix `name`, for creating a process group."""
         return PrefixStore(name, self.store)
 

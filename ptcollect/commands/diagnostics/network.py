@@ -18,7 +18,7 @@ from ptcollect.commands.diagnostics.meeting import Meeting, RankReport
 from ptcollect.interpreters.runtime.engine import describe_transport
 from ptcollect.interpreters.runtime.transports.transport import first_line
 from ptcollect.measure.devices import get_device_id
-from ptcollect.measure.tournament import opponents
+from ptcollect.measure.tournament import schedule_round_robin
 
 SMALL, LARGE = 8, 1 << 20  # bytes
 
@@ -39,8 +39,8 @@ def check_pairs(meeting: Meeting, report: RankReport) -> None:
     rank, n = meeting.launch.rank, meeting.launch.world_size
     patience = max(2.0, meeting.timeout / 3)
     deadline = time.monotonic() + meeting.timeout
-    for number, peer in enumerate(opponents(rank, n)):
-        if not meeting.together(f"round {number}", 2 * patience):
+    for number, peer in enumerate(schedule_round_robin(rank, n)):
+        if not meeting.wait_at_barrier(f"round {number}", 2 * patience):
             what = f"rank {rank} waited in vain for all ranks to come to round {number} of the pairs"
             fix = "a rank died or hangs: see who did not report back"
             report.findings.append(Finding("pairs", "failed", what, fix))
@@ -68,7 +68,9 @@ def _try_pair(meeting: Meeting, peer: int, pair: str, patience: float) -> dict[s
     deadline = time.monotonic() + patience
     pair_rank = int(rank > peer)
     try:
-        gloo: Any = dist.ProcessGroupGloo(meeting.below(f"pair/{pair}"), pair_rank, 2, timedelta(seconds=patience))
+        gloo: Any = dist.ProcessGroupGloo(
+            meeting.make_prefix_store(f"pair/{pair}"), pair_rank, 2, timedelta(seconds=patience)
+        )
     except RuntimeError as error:
         raise PairError(f"no connection: {first_line(error)}") from None
     low, high = sorted((rank, peer))
@@ -102,7 +104,7 @@ def check_group(meeting: Meeting, report: RankReport, device: str, backend: str)
     def create() -> None:
         dist.init_process_group(
             backend,
-            store=meeting.below("group"),
+            store=meeting.make_prefix_store("group"),
             rank=rank,
             world_size=n,
             timeout=timedelta(seconds=meeting.timeout),
@@ -127,7 +129,7 @@ def check_group(meeting: Meeting, report: RankReport, device: str, backend: str)
         ("second ring_reduce", ring_reduce),
     ]
     for name, step in steps:
-        meeting.at(name)
+        meeting.record_current_step(name)
         start = time.monotonic()
         try:
             step()

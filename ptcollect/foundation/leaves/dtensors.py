@@ -11,7 +11,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from ptcollect.foundation.torch_internals import whole_of
+from ptcollect.foundation.torch_internals import build_dtensor_like
 
 
 def is_dtensor(leaf: object) -> bool:
@@ -38,13 +38,13 @@ def local(leaf: Any) -> Tensor:
     return held.wait() if type(held).__name__ == "AsyncCollectiveTensor" else held  # type: ignore[no-any-return]
 
 
-def whole(held: Tensor, like: Any) -> Tensor:
+def wrap_like_dtensor(held: Tensor, like: Any) -> Tensor:
     """Wrap the local shard `held` as a DTensor with the layout of `like`. Return `held` if `like` is a plain tensor."""
     if not is_dtensor(like):
         return held
     if held is local(like):
         return like  # type: ignore[no-any-return]
-    return whole_of(held, like)
+    return build_dtensor_like(held, like)
 
 
 def shards(leaf: Any) -> Mapping[str, frozenset[int]]:

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from ptcollect.errors import PipelineError
-from ptcollect.foundation.torch_internals import copy_each, cut, joined
+from ptcollect.foundation.torch_internals import copy_each, cut, flatten_tensors
 from ptcollect.foundation.torch_internals.func import in_transform
 
 _ACCUMULATION = {
@@ -42,7 +42,7 @@ def has_fractions(leaf: Tensor) -> bool:
     return leaf.is_floating_point() or leaf.is_complex()
 
 
-def fractional(tree: Mapping[str, Tensor]) -> dict[str, Tensor]:
+def select_floating(tree: Mapping[str, Tensor]) -> dict[str, Tensor]:
     """Return the floating-point and complex leaves. The others are counters, which stages do not scale."""
     # The test is inlined, because a call per leaf and step would make up a fifth of the total.
     return {path: leaf for path, leaf in tree.items() if leaf.is_floating_point() or leaf.is_complex()}
@@ -99,7 +99,7 @@ def flat_values(leaves: list[Tensor]) -> Tensor:
     """Concatenate `leaves` of one dtype into a 1-D real tensor. For a single leaf, the result may be a view."""
     if leaves[0].is_complex():
         return torch.cat([torch.view_as_real(leaf.resolve_conj()).reshape(-1) for leaf in leaves])
-    return joined(leaves)
+    return flatten_tensors(leaves)
 
 
 def split_flat(flat: Tensor, like: list[Tensor]) -> list[Tensor]:
@@ -111,7 +111,7 @@ def split_flat(flat: Tensor, like: list[Tensor]) -> list[Tensor]:
     return [v if leaf.is_contiguous() else with_strides(v, leaf) for v, leaf in zip(views, like, strict=True)]
 
 
-def shaped(rows: Sequence[Tensor], like: list[Tensor]) -> list[Tensor]:
+def view_rows_like(rows: Sequence[Tensor], like: list[Tensor]) -> list[Tensor]:
     """Return views of the 1-D real tensors `rows` in the shapes of `like`, as complex tensors if `like` is complex."""
     if like[0].is_complex():
         return [torch.view_as_complex(row.view(*leaf.shape, 2)) for row, leaf in zip(rows, like, strict=True)]
@@ -127,10 +127,10 @@ def from_flat(flat: Tensor, like: Tensor) -> Tensor:
     """Convert the row-major real tensor `flat` to `like`'s shape, dtype and strides, without a copy if possible."""
     if flat.dtype == like.dtype and like.is_contiguous():
         return flat.view(like.shape)
-    return restrided(shaped([flat.to(like.dtype.to_real())], [like])[0], like)
+    return match_strides(view_rows_like([flat.to(like.dtype.to_real())], [like])[0], like)
 
 
-def restrided(value: Tensor, like: Tensor) -> Tensor:
+def match_strides(value: Tensor, like: Tensor) -> Tensor:
     """Return `value` with the strides of `like`, copying it only if the strides differ."""
     return value if value.stride() == like.stride() else with_strides(value, like)
 

@@ -8,7 +8,7 @@ import torch
 from torch import Tensor
 from torch.utils.hooks import RemovableHandle
 
-from ptcollect.foundation.leaves.dtensors import local, whole
+from ptcollect.foundation.leaves.dtensors import local, wrap_like_dtensor
 from ptcollect.foundation.leaves.dtypes import overwrite
 from ptcollect.foundation.torch_internals import get_sparse_parts, reconnect_gradient_hooks
 
@@ -72,10 +72,10 @@ def write_gradients(params: Mapping[str, Tensor], grads: Mapping[str, Tensor | N
         if new is None or new is old:
             continue
         if old is None or old.is_sparse or new.is_sparse:
-            param.grad = whole(local(new), param)
+            param.grad = wrap_like_dtensor(local(new), param)
         elif not (type(old) is type(new) is Tensor and old.is_cpu and new.is_set_to(old)):
             updates.append((param, old, local(new)))
     written = overwrite([local(old) for _, old, _ in updates], [new for _, _, new in updates])
     for (param, old, _), data in zip(updates, written, strict=True):
         if data is not old:
-            param.grad = whole(data, old)
+            param.grad = wrap_like_dtensor(data, old)

@@ -53,7 +53,7 @@ def find_rescaled(module: torch.nn.Module | None) -> set[int]:
     return {id(x.weight) for x in layers if isinstance(x, (torch.nn.Embedding, torch.nn.EmbeddingBag)) and x.max_norm}
 
 
-def trained(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
+def drop_frozen(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
     """Return `tensors` without the frozen parameters."""
     return {
         name: each for name, each in tensors.items() if each.requires_grad or not isinstance(each, torch.nn.Parameter)

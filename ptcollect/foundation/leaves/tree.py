@@ -22,7 +22,7 @@ import optree
 import torch
 from torch import Tensor
 
-from ptcollect.foundation.leaves.dtensors import is_dtensor, local, whole
+from ptcollect.foundation.leaves.dtensors import is_dtensor, local, wrap_like_dtensor
 from ptcollect.foundation.leaves.modules import without_wrappers
 from ptcollect.foundation.torch_internals.models import pytree_node
 
@@ -57,7 +57,7 @@ class Structure:
 
     def unflatten(self, leaves: Mapping[str, Tensor]) -> Any:
         """Rebuild the tree from `leaves`; a path that `leaves` lacks becomes ``None``."""
-        wholes = {path: whole(leaves[path], like) for path, like in self.dtensors.items() if path in leaves}
+        wholes = {path: wrap_like_dtensor(leaves[path], like) for path, like in self.dtensors.items() if path in leaves}
         return optree.tree_unflatten(self.spec, map({**leaves, **wholes}.get, self.written))
 
 

@@ -12,7 +12,7 @@ import optree
 from torch import Tensor
 
 from ptcollect.errors import PipelineError, warn_caller
-from ptcollect.foundation.state.fit import joined
+from ptcollect.foundation.state.fit import fill_missing_entries
 from ptcollect.foundation.state.formats import FORMAT, read_common, read_header, read_shard
 from ptcollect.foundation.state.layout import Keeper, Keepers, Merge, State, merge_of
 from ptcollect.foundation.state.partial import read_path
@@ -20,7 +20,7 @@ from ptcollect.foundation.state.slots import SLOTS, Slot, list_filled, move_to_b
 from ptcollect.foundation.state.spans import name_spans, read_spans
 
 
-def has_own(state: State, keepers: Keepers) -> bool:
+def has_per_rank_entries(state: State, keepers: Keepers) -> bool:
     """Return whether any entry of `state` may differ between ranks."""
     return any(
         merge_of(stage, entry) != "same" and (not isinstance(value, dict) or bool(value))
@@ -94,7 +94,7 @@ def unpack_checkpoint(
     present = [slot[0] for index in range(before) if (slot := saved.get(name_slot(index)))]
     own = []
     # If the pipeline keeps nothing per rank, nothing was gathered, and the file of any rank serves all.
-    if saved["step"] and (not present or any(has_own(entries, keepers) for entries in present)):
+    if saved["step"] and (not present or any(has_per_rank_entries(entries, keepers) for entries in present)):
         slots = range(rank, before, ranks)
         # State that depends on all ranks, such as gossip's estimates, cannot continue on the first rank alone.
         if is_from_first_rank(saved, slots) and not _has_entries(present[0], keepers, "new"):
@@ -103,8 +103,8 @@ def unpack_checkpoint(
                 warn_of_first_rank(saved)
         own = [read_slot(saved, slot) for slot in slots]
         if not own and (other := saved.get(name_slot(rank % before)) or saved.get(name_slot(0))):
-            own = [quiet(other[0], keepers)]  # a new rank has no residual, and copies the rest
-    return of_rank(own, common, keepers, first, before, ranks, op=op)
+            own = [zero_additive_entries(other[0], keepers)]  # a new rank has no residual, and copies the rest
+    return build_rank_state(own, common, keepers, first, before, ranks, op=op)
 
 
 def is_from_first_rank(saved: State, slots: range) -> bool:
@@ -158,7 +158,7 @@ def extend_checkpoint(saved: State, first: State) -> State:
 
     def extend(part: State) -> State:
         return {
-            key: joined({entry: _drop_known(first[key].get(entry), own[entry]) for entry in own}, own)
+            key: fill_missing_entries({entry: _drop_known(first[key].get(entry), own[entry]) for entry in own}, own)
             for key, own in part.items()
         }
 
@@ -179,7 +179,7 @@ def _drop_known(first: Any, saved: Any) -> Any:
     return {path: entry for path, entry in first.items() if path not in partial}
 
 
-def of_rank(
+def build_rank_state(
     own: Sequence[State], common: State, keepers: Keepers, first: State, before: int, ranks: int, *, op: str
 ) -> State:
     """Build one rank's state at world size `ranks` from the per-rank entries `own`, saved at world size `before`."""
@@ -191,14 +191,14 @@ def of_rank(
             entries = [stage.closed(_merge_rank_entries([stage.opened(each) for each in entries], stage, factor))]
         own_entries: Any = optree.tree_map(_clone_if_tensor, entries[0]) if entries else {}
         state[key] = {**first[key], **common[key], **own_entries}
-    return {"step": state.pop("step"), "ranks": ranks, **state} if has_own(state, keepers) else state
+    return {"step": state.pop("step"), "ranks": ranks, **state} if has_per_rank_entries(state, keepers) else state
 
 
 def _merge_rank_entries(entries: Sequence[State], stage: Keeper, factor: float) -> State:
     """Merge the per-rank entries that several ranks saved for `stage`, after a change of the world size."""
     merges = {key: merge_of(stage, key) for each in entries for key in each}
     found = {key: [each[key] for each in entries if key in each] for key, merge in merges.items() if merge != "new"}
-    merged = {key: added(each, factor) if merges[key] == "sum" else each[0] for key, each in found.items()}
+    merged = {key: sum_entries(each, factor) if merges[key] == "sum" else each[0] for key, each in found.items()}
     if isinstance(merged.get("residual"), dict):  # some ranks may have had ranges of a leaf, and others all of it
         merged["residual"] = name_spans(read_spans(merged["residual"]))
     return merged
@@ -221,15 +221,15 @@ def _part(state: State, keepers: Keepers, *, own: bool) -> State:
     }
 
 
-def quiet(state: State, keepers: Keepers) -> State:
+def zero_additive_entries(state: State, keepers: Keepers) -> State:
     """Return `state` with its additive entries, such as residuals, zeroed, for a rank that contributes nothing."""
-    return _map_additive_entries(state, keepers, lambda key, entry, value: added([value], 0.0))
+    return _map_additive_entries(state, keepers, lambda key, entry, value: sum_entries([value], 0.0))
 
 
-def merged(before: State, after: State, keepers: Keepers) -> State:
+def restore_additive_entries(before: State, after: State, keepers: Keepers) -> State:
     """Return `after` plus the additive entries of `before`, such as residuals, which were zeroed to compute `after`."""
     opened = {key: stage.opened(before[key]) for key, stage in keepers.items()}
-    return _map_additive_entries(after, keepers, lambda key, entry, value: added([opened[key][entry], value]))
+    return _map_additive_entries(after, keepers, lambda key, entry, value: sum_entries([opened[key][entry], value]))
 
 
 def _map_additive_entries(state: State, keepers: Keepers, change: Callable[[str, str, Any], Any]) -> State:
@@ -242,11 +242,11 @@ def _map_additive_entries(state: State, keepers: Keepers, change: Callable[[str,
     return out
 
 
-def added(entries: Sequence[Any], factor: float = 1.0) -> Any:
+def sum_entries(entries: Sequence[Any], factor: float = 1.0) -> Any:
     """Return the elementwise sum of `entries` times `factor`. A path that an entry lacks counts as zero."""
     if isinstance(entries[0], dict):
         keys = dict.fromkeys(key for entry in entries for key in entry)
-        return {key: added([entry[key] for entry in entries if key in entry], factor) for key in keys}
+        return {key: sum_entries([entry[key] for entry in entries if key in entry], factor) for key in keys}
     if isinstance(entries[0], Tensor):  # format 1 kept the first rank's on its device, and the others' on the CPU
         entries = [entry.to(entries[0].device) for entry in entries]
     total = sum(entries[1:], entries[0]) * factor

@@ -88,7 +88,7 @@ class Form:
         return ".".join((list(self.keepers)[stage], *keys))
 
 
-def fitted(
+def fit_stage_states(
     kept: StageStates, form: Form, leaves: Leaves, begin: Callable[[Leaves], StageStates], *, start: bool
 ) -> StageStates:
     """Return the stage states `kept` migrated, extended to new leaves, and moved to the devices of `leaves`.
@@ -144,7 +144,9 @@ def fitted(
                 _refuse_part(kept, form, path, where)
         new.update(missing)
     kept = _move_to_leaf_devices(kept, leaves)
-    return joined(begin({path: leaf for path, leaf in leaves.items() if path in new}), kept) if new else kept
+    return (
+        fill_missing_entries(begin({path: leaf for path, leaf in leaves.items() if path in new}), kept) if new else kept
+    )
 
 
 def _refuse_part(states: StageStates, form: Form, path: str, where: str) -> None:
@@ -182,7 +184,7 @@ def _describe_kind(kind: Any) -> str:
     return f"{tuple(kind[0])} {kind[1]}" if isinstance(kind, tuple) else f"a number ({kind.__name__})"
 
 
-def remembered(before: StageStates, after: StageStates, leaves: Mapping[str, Any]) -> StageStates:
+def carry_over_absent_leaves(before: StageStates, after: StageStates, leaves: Mapping[str, Any]) -> StageStates:
     """Return the stage states `after`, with the entries of `before` for leaves that were absent from this call."""
     return tuple(
         [
@@ -224,14 +226,14 @@ def _get_nested(state: Any, keys: Keys) -> Any:
     return state
 
 
-def joined(first: Any, kept: Any) -> Any:
+def fill_missing_entries(first: Any, kept: Any) -> Any:
     """Merge two nested states recursively, preferring `kept` over `first` where both have a key."""
     if isinstance(kept, tuple):
-        return tuple([joined(*each) for each in zip(first, kept, strict=True)])
+        return tuple([fill_missing_entries(*each) for each in zip(first, kept, strict=True)])
     if not isinstance(kept, dict) or not isinstance(first, dict):
         return kept
     return {
-        **{key: joined(value, kept.get(key, value)) for key, value in first.items()},
+        **{key: fill_missing_entries(value, kept.get(key, value)) for key, value in first.items()},
         **{key: value for key, value in kept.items() if key not in first},
     }
 

@@ -61,10 +61,10 @@ def merge_of(stage: Keeper, entry: str) -> Merge:
     return stage.merges.get(entry, "copy")
 
 
-def numbered(names: Sequence[str]) -> list[str]:
+def make_state_keys(names: Sequence[str]) -> list[str]:
     """Return a unique state key for each of the stage `names`, by adding a numeric suffix to repeated names.
 
-    >>> numbered(["momentum", "error_feedback", "momentum"])
+    >>> make_state_keys(["momentum", "error_feedback", "momentum"])
     ['momentum', 'error_feedback', 'momentum_1']
     """
     seen: Counter[str] = Counter()
@@ -75,14 +75,14 @@ def numbered(names: Sequence[str]) -> list[str]:
     return keys
 
 
-def named(names: Sequence[str], kept: StageStates) -> State:
+def key_stage_states(names: Sequence[str], kept: StageStates) -> State:
     """Convert the tuple of stage states `kept` to a dict with keys derived from the stage `names`."""
-    return dict(zip(numbered(names), kept, strict=True))
+    return dict(zip(make_state_keys(names), kept, strict=True))
 
 
-def unnamed(names: Sequence[str], state: State) -> StageStates:
+def order_stage_states(names: Sequence[str], state: State) -> StageStates:
     """Return the stages' entries of `state` as a tuple, in the order of the stage `names`."""
-    return tuple([state[key] for key in numbered(names)])
+    return tuple([state[key] for key in make_state_keys(names)])
 
 
 def nest_entries(flat: Mapping[tuple[str, ...], Any]) -> State:
@@ -130,10 +130,10 @@ def restore_leaves(state: State, earlier: State, paths: Collection[str]) -> Stat
     return restored
 
 
-def updated(kept: Any, after: Any, paths: Collection[str]) -> Any:
+def update_leaf_entries(kept: Any, after: Any, paths: Collection[str]) -> Any:
     """Return the state `kept` with the entries for `paths` taken from `after`, which may lack newer leaves.
 
-    >>> updated(
+    >>> update_leaf_entries(
     ...     {"residual": {"w": 1, "b": 2, "new": 0}},
     ...     {"residual": {"w": 3, "b": 4}},
     ...     ["b"],
@@ -141,22 +141,25 @@ def updated(kept: Any, after: Any, paths: Collection[str]) -> Any:
     {'residual': {'w': 1, 'b': 4, 'new': 0}}
     """
     if isinstance(kept, tuple):
-        return tuple([updated(*each, paths) for each in zip(kept, after, strict=True)])
+        return tuple([update_leaf_entries(*each, paths) for each in zip(kept, after, strict=True)])
     if not isinstance(kept, dict):
         return kept
     return {
-        key: after[key] if key in paths else updated(value, after.get(key, value), paths) for key, value in kept.items()
+        key: after[key] if key in paths else update_leaf_entries(value, after.get(key, value), paths)
+        for key, value in kept.items()
     }
 
 
-def merged(kept: Any, after: Sequence[tuple[Collection[str], Any]]) -> Any:
+def merge_partition_states(kept: Any, after: Sequence[tuple[Collection[str], Any]]) -> Any:
     """Merge the updates of the state `kept` from separate groups of leaves; `after` has each group's paths and state.
 
     A leaf's entries come from its group. Every other entry comes from the first group that changed it.
 
     >>> w = {"residual": {"w": 1, "b": 9}, "piece": 1}
     >>> b = {"residual": {"w": 9, "b": 2}, "piece": 1}
-    >>> merged({"residual": {"w": 0, "b": 0}, "piece": 0}, [(["w"], w), (["b"], b)])
+    >>> merge_partition_states(
+    ...     {"residual": {"w": 0, "b": 0}, "piece": 0}, [(["w"], w), (["b"], b)]
+    ... )
     {'residual': {'w': 1, 'b': 2}, 'piece': 1}
     """
     changed = [(paths, new) for paths, new in after if new is not kept]
@@ -168,8 +171,10 @@ def merged(kept: Any, after: Sequence[tuple[Collection[str], Any]]) -> Any:
             else:
                 having = [(paths, new[key]) for paths, new in changed if key in new]
                 own = [] if isinstance(value, dict) else [part for part in having if key in part[0]]
-                out[key] = merged(value, own or having)
+                out[key] = merge_partition_states(value, own or having)
         return out
     if isinstance(kept, tuple) and changed:
-        return tuple([merged(value, [(paths, new[i]) for paths, new in changed]) for i, value in enumerate(kept)])
+        return tuple(
+            [merge_partition_states(value, [(paths, new[i]) for paths, new in changed]) for i, value in enumerate(kept)]
+        )
     return changed[0][1] if changed else kept

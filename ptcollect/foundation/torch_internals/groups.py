@@ -21,7 +21,7 @@ from ptcollect.foundation.torch_internals import _part
 _PROBE_TAG = 2**31 - 1009
 
 
-def unregistered(group: dist.ProcessGroup) -> Any:
+def find_unregistered_group(group: dist.ProcessGroup) -> Any:
     """Return `group`, or the group that it wraps, if that is not registered with torch.distributed; otherwise None.
 
     torchft wraps such a group, and replaces it after each membership change.
@@ -35,7 +35,7 @@ def unregistered(group: dist.ProcessGroup) -> Any:
 
 def backends(group: dist.ProcessGroup) -> dict[str, str]:
     """Return the name of the backend of `group` for each device type, such as ``{"cpu": "gloo"}``."""
-    if unregistered(group) is not None:
+    if find_unregistered_group(group) is not None:
         return {device.type: get_device_backend(group, device).name() for device in group._device_types}
     # Not `get_backend`: it says "undefined" for a group that was made without naming one, as torchrun's users do.
     return dict(entry.split(":", 1) for entry in dist.get_backend_config(group).split(","))
@@ -111,7 +111,7 @@ _BACKENDS = {
 }
 
 
-def connects(name: str) -> bool:
+def is_supported_backend(name: str) -> bool:
     """Whether a private group can use the backend `name`."""
     return name in _BACKENDS
 

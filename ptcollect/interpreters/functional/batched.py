@@ -13,7 +13,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from ptcollect.codecs.cast import saturated
+from ptcollect.codecs.cast import cast_saturating
 from ptcollect.foundation.leaves.dtypes import has_fractions, wide_dtype
 from ptcollect.foundation.leaves.tree import Leaves
 from ptcollect.foundation.state.layout import StageStates, State
@@ -28,7 +28,7 @@ from ptcollect.stages.transform import Setting
 from ptcollect.transforms.error_feedback import ErrorFeedback
 from ptcollect.transforms.low_rank import LowRank
 from ptcollect.transforms.orthonormal import orthonormal, round_factors, unit_columns, write_outer
-from ptcollect.transforms.stored_residuals import Waiting, unpacked
+from ptcollect.transforms.stored_residuals import Waiting, unpack_residual
 from ptcollect.transforms.thin_products import project, subtract_outer
 from ptcollect.transforms.tiles import Tiles
 
@@ -91,7 +91,7 @@ class _BatchedReducer(Reducer):
             else:
                 result = formula.encoded(rows, inside, options)
             if residuals is not None and residuals.records_rounding and like.dtype in HALVES:
-                wide, result = result, saturated(result, like.dtype)
+                wide, result = result, cast_saturating(result, like.dtype)
                 rows += wide - result
             for path, part in zip(spec.paths, split(result), strict=True):
                 results[path] = _spread(part.to(like.dtype), n, part.shape[-1:]).view_as(tree[path])
@@ -113,7 +113,7 @@ class _StoringFeedback(ErrorFeedback):
     name = ErrorFeedback.name
 
     def _decay_residuals(self, residuals: Leaves, grads: Leaves) -> Leaves:
-        return Waiting(residuals, lambda path, stored: _map_ranks(unpacked, stored, grads[path]) * self.decay)
+        return Waiting(residuals, lambda path, stored: _map_ranks(unpack_residual, stored, grads[path]) * self.decay)
 
     def _compute_residual(self, g: Tensor, stored: Tensor, error: Tensor) -> Tensor:
         return _map_ranks(super()._compute_residual, g, stored, error)
@@ -146,7 +146,7 @@ class _BatchedLowRank(LowRank):
     async def update(self, inner: Pipeline, tree: Leaves, state: State, context: Context) -> tuple[Leaves, State]:
         residuals, lost_p, lost_q, n = context.residuals, Residuals(), Residuals(), context.size
         sums = tree if residuals is None else residuals.added(tree)
-        sizes = {path: size[:-1] for path, leaf in sums.items() if (size := self._thin(leaf[0]))}
+        sizes = {path: size[:-1] for path, leaf in sums.items() if (size := self._find_factor_sizes(leaf[0]))}
         matrices = {path: sums[path].to(wide_dtype(sums[path].dtype)).view(n, *size) for path, size in sizes.items()}
         is_encoded = context.codec is not None or bool(context.wire.dtypes) or any(s.loses for s in inner.all_stages())
 

@@ -18,7 +18,7 @@ from ptcollect.foundation.leaves.dtypes import has_fractions
 from ptcollect.foundation.leaves.traced import Rebuild, map_tensors, split_tensors
 from ptcollect.foundation.leaves.tree import Leaves
 from ptcollect.foundation.state.formats import make_state
-from ptcollect.foundation.state.layout import StageStates, named, unnamed
+from ptcollect.foundation.state.layout import StageStates, key_stage_states, order_stage_states
 from ptcollect.interpreters.functional.batched import batch_ranks, split_batch
 from ptcollect.interpreters.functional.stacked import compare_stacked, is_elementwise, reduce_stacked, simplify
 from ptcollect.interpreters.functional.transposes import linearize
@@ -139,7 +139,7 @@ class TracedCall:
         trees, states = zip(*(self._unflatten(section, row) for row in split_batch(tensors)), strict=True)
         axes: Any = {name: axis.size for name, axis in self.context.axes.items()}
         run = simulate(section, trees, states, axes=axes, check="off")  # one program: the ranks cannot differ
-        _refuse_different_numbers(pipeline, [unnamed(section.state_names, state) for state in run.states])
+        _refuse_different_numbers(pipeline, [order_stage_states(section.state_names, state) for state in run.states])
         rows = [self._flatten(section, *result) for result in zip(run.trees, run.states, strict=True)]
         return [torch.stack(column) for column in zip(*rows, strict=True)]
 
@@ -149,16 +149,18 @@ class TracedCall:
             pipeline.apply(leaves, state, self.context).send(None)
         except StopIteration as end:
             leaves, state = end.value
-            return self._flatten(pipeline, leaves, named(pipeline.state_names, state))
+            return self._flatten(pipeline, leaves, key_stage_states(pipeline.state_names, state))
         raise AssertionError("a batched pipeline posts no request")
 
     def _unflatten(self, section: Pipeline, tensors: Sequence[Tensor]) -> tuple[Leaves, dict[str, Any]]:
         stage_states = self.layout.before(tensor.contiguous() for tensor in tensors[len(self.paths) :])
         step = self.call_number if self.derivatives else self.context.step
-        return dict(zip(self.paths, tensors, strict=False)), make_state(step, named(section.state_names, stage_states))
+        return dict(zip(self.paths, tensors, strict=False)), make_state(
+            step, key_stage_states(section.state_names, stage_states)
+        )
 
     def _flatten(self, section: Pipeline, tree: Leaves, state: dict[str, Any]) -> list[Tensor]:
-        state_tensors, self.layout.after = split_tensors(unnamed(section.state_names, state))
+        state_tensors, self.layout.after = split_tensors(order_stage_states(section.state_names, state))
         return [*(tree[path] for path in self.paths), *state_tensors]
 
 

@@ -22,7 +22,7 @@ from ptcollect.errors import PipelineError
 from ptcollect.foundation.leaves.dtensors import is_dtensor
 from ptcollect.foundation.leaves.tree import NAMESPACE
 from ptcollect.foundation.options import Options
-from ptcollect.foundation.state.checkpoint import has_own
+from ptcollect.foundation.state.checkpoint import has_per_rank_entries
 from ptcollect.foundation.state.formats import drop_owner, is_consolidated, make_state
 from ptcollect.foundation.state.layout import State
 from ptcollect.foundation.torch_internals import graphs
@@ -142,7 +142,7 @@ def _register(
     key, owner = f"{next(_serials)}: {pipeline!r}", None
     _calls[key] = [weakref.ref(each, lambda _: _calls.pop(key, None)) for each in objects], layout
     with suppress(PipelineError):  # the engine raises it again, and tells the other ranks
-        if has_own(pipeline.checked_state(state), pipeline.by_state_key):
+        if has_per_rank_entries(pipeline.checked_state(state), pipeline.by_state_key):
             owner = position(axes_of(group) if pipeline.needs_group or options.get("weight") is not None else {})
     return key, owner, obstacle
 

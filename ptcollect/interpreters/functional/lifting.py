@@ -17,7 +17,7 @@ import torch
 from torch import Tensor
 
 from ptcollect.errors import PipelineError
-from ptcollect.foundation.leaves.dtypes import fractional, has_fractions, has_little_range, wide_dtype
+from ptcollect.foundation.leaves.dtypes import has_fractions, has_little_range, select_floating, wide_dtype
 from ptcollect.foundation.leaves.traced import inspect_values, map_tensors, may_have_derivative, split_tensors
 from ptcollect.foundation.leaves.tree import Leaves
 from ptcollect.foundation.state.layout import StageStates
@@ -31,11 +31,11 @@ from ptcollect.reducers.push_sum import PushSum
 from ptcollect.reducers.replicas import SameEverywhere
 from ptcollect.stages.comm.context import Context
 from ptcollect.stages.global_norm import ClipByGlobalNorm
-from ptcollect.stages.maps import scaled
+from ptcollect.stages.maps import scale_leaf
 from ptcollect.stages.piecewise import Piecewise
 from ptcollect.stages.pipeline import Pipeline
 from ptcollect.stages.stage import Stage
-from ptcollect.stages.stage_internals import by_axes
+from ptcollect.stages.stage_internals import group_paths_by_axes
 from ptcollect.stages.transform import Wrapped
 from ptcollect.transforms.error_feedback import ErrorFeedback
 from ptcollect.transforms.tiles import Tiles, _cosines
@@ -141,7 +141,7 @@ class _TracedPushSum(PushSum):
 class _TracedTiles(Tiles):
     name = Tiles.name
 
-    def _turned(self, cut: Tensor, *, back: bool) -> Tensor:
+    def _change_basis(self, cut: Tensor, *, back: bool) -> Tensor:
         for _ in range(2) if self.basis else ():
             size, device = cut.shape[-1], cut.device
             with suspend_transforms():  # the matrix is cached
@@ -154,7 +154,7 @@ class _TracedClip(ClipByGlobalNorm):
     name = ClipByGlobalNorm.name
 
     async def apply(self, tree: Leaves, state: StageStates, context: Context) -> tuple[Leaves, StageStates]:
-        context, floating = cast("TracedContext", context), fractional(tree)
+        context, floating = cast("TracedContext", context), select_floating(tree)
         common = self._common(tree, context)
         device = next((leaf.device for leaf in floating.values()), torch.device("cpu"))
         # Squared norms by the axes along which their leaves are parts: bit i stands for the i-th axis.
@@ -167,13 +167,13 @@ class _TracedClip(ClipByGlobalNorm):
         for axis in common:
             total = context.reduce_exactly(broadcast(axis=axis), total[::2]) + context.sum_over([axis], total[1::2])
         factor = self.max_norm / total[0].clamp(min=self.max_norm**2).sqrt()  # its derivative at 0 is finite
-        return tree | {path: scaled(leaf, factor.to(leaf.device), path) for path, leaf in floating.items()}, state
+        return tree | {path: scale_leaf(leaf, factor.to(leaf.device), path) for path, leaf in floating.items()}, state
 
 
 class _TracedWeighted(Weighted):
     async def apply(self, tree: Leaves, state: StageStates, context: Context) -> tuple[Leaves, StageStates]:
         inputs = dict(tree)
-        for axes, paths in by_axes(self.along, tree, context.axes).items():
+        for axes, paths in group_paths_by_axes(self.along, tree, context.axes).items():
             if axes:
                 share = self._compute_share(axes, cast("TracedContext", context))
                 inputs |= {path: self._weigh(tree[path], share, path) for path in paths}
@@ -196,5 +196,5 @@ class _TracedWeighted(Weighted):
                 )
             return leaf * share.to(leaf.dtype)
         wide = leaf.to(wide_dtype(leaf.dtype))
-        weighted = scaled(torch.where((share == 0) & ~wide.isfinite(), 0, wide), share, path)  # no samples give NaN
+        weighted = scale_leaf(torch.where((share == 0) & ~wide.isfinite(), 0, wide), share, path)  # no samples give NaN
         return weighted if has_little_range(leaf.dtype) else weighted.to(leaf.dtype)  # float16 could overflow

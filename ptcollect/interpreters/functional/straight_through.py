@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import TypeAlias, cast
 
 from ptcollect.errors import PipelineError
-from ptcollect.foundation.leaves.dtypes import fractional, wide_dtype
+from ptcollect.foundation.leaves.dtypes import select_floating, wide_dtype
 from ptcollect.foundation.leaves.tree import Leaves
 from ptcollect.foundation.state.layout import StageStates
 from ptcollect.stages.comm.context import Context
@@ -23,7 +23,7 @@ async def attach_feedback_derivative(pipeline: Wrapped, inputs: Step, values: St
     """Attach straight-through derivatives to `values`, the detached results of error feedback on `inputs`."""
     (tree, (own, *inner_states)), (results, (own_after, *inner_after)) = inputs, values
     feedback, dry = cast("ErrorFeedback", pipeline.transform), context.replace(is_dry=True, nonfinite=None)
-    leaves = {path: leaf.to(wide_dtype(leaf.dtype)) for path, leaf in fractional(tree).items()}
+    leaves = {path: leaf.to(wide_dtype(leaf.dtype)) for path, leaf in select_floating(tree).items()}
     if "estimate" in own:  # around gossip
         sent = {path: leaf - own["estimate"][path] for path, leaf in leaves.items()}
         mixed, _ = await dry.apply(pipeline.inner, sent, tuple(inner_states))
@@ -31,7 +31,7 @@ async def attach_feedback_derivative(pipeline: Wrapped, inputs: Step, values: St
         outputs = {path: leaves[path] + pulls[path] for path in leaves}
         entries = {"estimate": leaves, "pull": pulls}
     else:
-        residuals = fractional({path: own["residual"][path] for path in leaves})  # int8 packets are constants
+        residuals = select_floating({path: own["residual"][path] for path in leaves})  # int8 packets are constants
         if feedback.keep and len(residuals) < len(leaves):
             raise PipelineError(f'{feedback!r} has no derivative: its momentum is stored as int8; use store="bf16"')
         sent = leaves | {path: leaves[path] + feedback.decay * e for path, e in residuals.items()}

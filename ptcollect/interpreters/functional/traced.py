@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 
 from ptcollect.errors import PipelineError
-from ptcollect.foundation.leaves.dtypes import fractional, fresh_copy
+from ptcollect.foundation.leaves.dtypes import fresh_copy, select_floating
 from ptcollect.foundation.leaves.traced import (
     find_storage,
     inspect_values,
@@ -37,7 +37,7 @@ from ptcollect.interpreters.runtime.process_groups import axes_of, members_of
 from ptcollect.interpreters.step.agreement import Endpoint
 from ptcollect.interpreters.step.call import CallSteps, Inputs
 from ptcollect.interpreters.step.schedule import Task, drive
-from ptcollect.interpreters.step.void_steps import void, warn_of_nan
+from ptcollect.interpreters.step.void_steps import build_skipped_step, warn_of_nan
 from ptcollect.stages.comm.context import Axis, Context
 from ptcollect.stages.comm.requests import Request
 from ptcollect.stages.pipeline import Pipeline
@@ -146,7 +146,7 @@ class _TracedSteps(CallSteps):
             agreed = self._shake_hands(tree, inputs.context.step, [])
             inputs.leaves = {path: own.get(path, leaf) for path, leaf in agreed.items() if leaf is not None}
             if torch.is_grad_enabled() and not in_transform():  # the peers will wait for this rank in backward
-                for path in (self.variables - own_variables) & fractional(inputs.leaves).keys():
+                for path in (self.variables - own_variables) & select_floating(inputs.leaves).keys():
                     inputs.leaves[path] = inputs.leaves[path].detach().requires_grad_()
             if len(inputs.leaves) > len(own) and inputs.stage_states:
                 inputs.stage_states = self.pipeline.follow(inputs.stage_states, inputs.leaves)
@@ -160,16 +160,16 @@ class _TracedSteps(CallSteps):
         context, found = cast("TracedContext", inputs.context), cast("TracedNonFinite | None", inputs.context.nonfinite)
         if found is None:
             return outputs, stage_states
-        for path in fractional(outputs).keys() - frozenset[str]().union(*inputs.sent.values()):
+        for path in select_floating(outputs).keys() - frozenset[str]().union(*inputs.sent.values()):
             found.look([path], outputs[path])
-        floating = fractional(outputs).keys()
+        floating = select_floating(outputs).keys()
         propagated_axes = {axis for axis, paths in inputs.sent.items() if self.pipeline.consensus and floating <= paths}
         # An empty sum of the outputs has their batch dims, whether or not this rank has found anything.
         flag = sum((x.detach().flatten()[:0].bool().sum().cpu() for x in outputs.values()), found.flag.long())
         skipped = context.sum_over([axis for axis in context.axes if axis not in propagated_axes], flag) > 0
         if not inspect_values(torch.any, skipped):
             return outputs, stage_states
-        filled, unchanged = void(self.pipeline, outputs, inputs.stage_states, context)
+        filled, unchanged = build_skipped_step(self.pipeline, outputs, inputs.stage_states, context)
         if self.options.loss_scale is None:
             warn_of_nan(self.pipeline)
         if inspect_values(torch.all, skipped):

@@ -16,7 +16,7 @@ import torch
 from torch import Tensor
 
 from ptcollect.foundation.options import Options
-from ptcollect.foundation.profiling import Tracer, traced
+from ptcollect.foundation.profiling import Tracer, use_tracer
 from ptcollect.foundation.state.layout import State
 from ptcollect.foundation.value import canonical
 from ptcollect.interpreters.planning.cluster import Cluster
@@ -100,7 +100,7 @@ class OneRank(Tracer):
         endpoint = self.cluster.make_endpoint(self.rank, "the planned rank", tree)
         endpoint.assume_round_trip(self.link._find_longest_latency(self.cluster.size))
         reply: Any = None
-        with traced(self):
+        with use_tracer(self):
             for reply in drive(call(pipeline, tree, state, endpoint, Options(check=check)), self._post):
                 self._wait(reply.stage, reply.at)
         if reply is not None:

@@ -19,7 +19,7 @@ from ptcollect.interpreters.planning.cluster import Backend, Cluster
 from ptcollect.interpreters.planning.link import Link, refuse_rate
 from ptcollect.interpreters.planning.memory import count_bytes, estimate_peak
 from ptcollect.interpreters.planning.one_rank import NotAlikeError, OneRank
-from ptcollect.interpreters.planning.shapes import ShapeCache, without_values
+from ptcollect.interpreters.planning.shapes import ShapeCache, build_meta_tree
 from ptcollect.interpreters.planning.simulate import simulate
 from ptcollect.interpreters.planning.speed import CodecSpeed, Speeds
 from ptcollect.interpreters.planning.timeline import Timeline
@@ -165,7 +165,7 @@ def plan(
     if not isinstance(link, Link):
         raise TypeError(f'plan(link=...): expected a Link, got {link!r}; write, for example, link=Link("1gbit")')
     link.check(ranks)
-    tree, cluster = without_values(params), Cluster("plan", pipeline, shape, nodes, backend, link)
+    tree, cluster = build_meta_tree(params), Cluster("plan", pipeline, shape, nodes, backend, link)
     initial, steps = pipeline.init(tree), _choose_steps(pipeline, step)
     sending = [each for each in steps if not pipeline.quiet(each)] or [steps[0]]
     states = [skip_to_step(pipeline, initial, each) for each in sending]

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
-from ptcollect.foundation.leaves.modules import parameters_of, trained
+from ptcollect.foundation.leaves.modules import drop_frozen, parameters_of
 from ptcollect.foundation.leaves.tree import NAMESPACE
 from ptcollect.foundation.sizes import parse_count
 
@@ -48,7 +48,7 @@ def _describe_operand(operand: Any) -> Any:
     return type(operand) if isinstance(operand, (int, float)) else None
 
 
-def without_values(params: Any) -> Any:
+def build_meta_tree(params: Any) -> Any:
     """Convert `params` to a tree of meta tensors. It is a tree of tensors or shapes, a module, or a parameter count.
 
     Raises:
@@ -56,9 +56,9 @@ def without_values(params: Any) -> Any:
         TypeError: a leaf is neither a tensor nor a shape.
     """
     if isinstance(params, torch.nn.Module):
-        params = trained(parameters_of(params))
+        params = drop_frozen(parameters_of(params))
     if isinstance(params, (int, str)) and not isinstance(params, bool):
-        params = of_size(params)
+        params = build_transformer_shapes(params)
     return optree.tree_map(_leaf, params, is_leaf=_is_shape, none_is_leaf=True, namespace=NAMESPACE)
 
 
@@ -78,7 +78,7 @@ def _leaf(leaf: Any) -> Tensor | None:
     raise TypeError(f"params: expected tensors or shapes such as (768, 768), got {type(leaf).__name__}: {leaf!r}")
 
 
-def of_size(params: int | str) -> Shapes:
+def build_transformer_shapes(params: int | str) -> Shapes:
     """Return the parameter shapes, by path, of a decoder-only transformer with exactly `params` parameters.
 
     Width and depth grow together as in the GPT-2 and GPT-3 families; what the blocks and the embedding do not use up

@@ -16,7 +16,7 @@ from ptcollect.errors import PeerLostError, PipelineError
 from ptcollect.foundation.compiling import eager
 from ptcollect.foundation.leaves.traced import has_tangent, strip_derivatives
 from ptcollect.foundation.options import LossScale, Options
-from ptcollect.foundation.profiling import Tracer, traced
+from ptcollect.foundation.profiling import Tracer, use_tracer
 from ptcollect.foundation.state.layout import State
 from ptcollect.foundation.torch_internals.func import in_transform, suspend_transforms
 from ptcollect.interpreters.planning.clock import Clock, Label, Wait
@@ -229,7 +229,7 @@ class _Rank:
     def step(self) -> None:
         """Run this rank up to its next wait for a request."""
         try:
-            with traced(self.tracer):
+            with use_tracer(self.tracer):
                 self.handle = next(self.steps)  # type: ignore[assignment]
         except StopIteration as end:
             self.ended, self.result = True, end.value

@@ -22,7 +22,7 @@ from ptcollect.errors import PipelineError
 from ptcollect.foundation.state.layout import State
 from ptcollect.interpreters.runtime.streams import StreamFuture
 from ptcollect.interpreters.runtime.threads import Worker
-from ptcollect.interpreters.step.arrivals import Arrivals, refuse_to_wait
+from ptcollect.interpreters.step.arrivals import Arrivals, check_no_open_pass
 
 Steps: TypeAlias = Generator[None, None, tuple[Any, State]]
 """A call. An inline one yields when it needs gradients that backward has not delivered; others never yield."""
@@ -56,7 +56,7 @@ class CallQueue:
 
     def run(self, steps: Steps) -> Any:
         """Run a blocking call on this thread, after all earlier calls."""
-        refuse_to_wait(self.passes)
+        check_no_open_pass(self.passes)
         if self.runner == threading.get_ident():
             raise PipelineError(
                 "a pipeline was called inside a stage of another on the same group, where it would wait for itself; "

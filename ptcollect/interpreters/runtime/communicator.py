@@ -21,7 +21,7 @@ from ptcollect.interpreters.runtime.group_set import EarlierFailureError, GroupS
 from ptcollect.interpreters.runtime.prefetch import Begun, Prefetched
 from ptcollect.interpreters.runtime.process_groups import Members
 from ptcollect.interpreters.runtime.streams import SideStreams, StreamFuture, find_leaves
-from ptcollect.interpreters.step.arrivals import Arrivals, refuse_to_wait
+from ptcollect.interpreters.step.arrivals import Arrivals, check_no_open_pass
 from ptcollect.interpreters.step.call import call
 from ptcollect.interpreters.step.control import Control, run_control
 from ptcollect.interpreters.step.schedule import Order, drive
@@ -107,10 +107,10 @@ class Communicator:
         self.queue.submit(Job(steps, future, inline, tree, state, arrivals))
         return future
 
-    def run_beside(self, pipeline: Pipeline, tree: Any, state: State | None, options: Options) -> tuple[Any, State]:
+    def run_prefetched(self, pipeline: Pipeline, tree: Any, state: State | None, options: Options) -> tuple[Any, State]:
         """Run a pipeline whose communication is all prefetched, without queueing it behind the calls in flight."""
         self._status.refuse_if_ended()
-        refuse_to_wait(self.queue.passes)
+        check_no_open_pass(self.queue.passes)
         inside = dataclasses.replace(options, donate=False)  # what is sent is state
         prefetcher = Prefetched(partial(self.start, options=inside, background=True), self.begun, options.meter)
         endpoint = dataclasses.replace(self.endpoint, prefetcher=prefetcher)

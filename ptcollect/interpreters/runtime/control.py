@@ -16,7 +16,7 @@ from ptcollect.interpreters.runtime.notices import Progress
 from ptcollect.interpreters.runtime.process_groups import BareGloo, members_of
 from ptcollect.interpreters.step.control import Control
 from ptcollect.stages.comm.context import Axis, Context
-from ptcollect.stages.comm.control import for_control, gather_numbers
+from ptcollect.stages.comm.control import gather_numbers, make_control_comm
 from ptcollect.stages.comm.nodes import Nodes
 
 
@@ -48,7 +48,7 @@ def gather_nodes(caller: str, group: ProcessGroup | None) -> Nodes:
     (members,) = members_of(group)
 
     async def gather(context: Context) -> Nodes:
-        return await agree_on_nodes(for_control(context, None, caller), members.global_ranks)
+        return await agree_on_nodes(make_control_comm(context, None, caller), members.global_ranks)
 
     nodes: Nodes = send_control(Control(caller, exchange=gather), {"group": group}).result
     return nodes
@@ -60,7 +60,7 @@ def gather_counts(caller: str, counts: Sequence[int], group: Group | None) -> li
     async def gather(context: Context) -> list[float]:
         numbers: list[float] = list(counts)
         for axis in context.axes:
-            rows = await gather_numbers(numbers, for_control(context, axis, caller))
+            rows = await gather_numbers(numbers, make_control_comm(context, axis, caller))
             numbers = [number for row in rows for number in row]
         return numbers
 

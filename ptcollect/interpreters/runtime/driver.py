@@ -78,7 +78,7 @@ class Driver:
             job = self._waiter.submit(posted.wait)
             job.add_done_callback(arrivals.wake)
             self._waiting = (posted, job)
-        return arrivals.wait_beside(self._waiting[1]) and self.wait(posted)
+        return arrivals.wait_for_job_or_arrival(self._waiting[1]) and self.wait(posted)
 
     def forget_transfers(self) -> None:
         """Release the transfers in flight. A Work keeps its group alive, and tracebacks keep frames with Works."""

@@ -31,7 +31,7 @@ from ptcollect.interpreters.runtime.missing_scaler import warn_of_missing_scaler
 from ptcollect.interpreters.runtime.notices import Progress
 from ptcollect.interpreters.runtime.process_groups import ALONE, Members, members_of
 from ptcollect.interpreters.runtime.streams import StreamFuture
-from ptcollect.interpreters.step.arrivals import Arrivals, refuse_to_wait
+from ptcollect.interpreters.step.arrivals import Arrivals, check_no_open_pass
 from ptcollect.interpreters.step.control import Control, Reply
 from ptcollect.interpreters.step.loss_scale import read_options
 from ptcollect.kernels.pool import release_idle_blocks
@@ -58,7 +58,7 @@ def run(pipeline: Pipeline, tree: Any, state: State | None, options: Mapping[str
     warn_of_missing_scaler(pipeline, tree, call_options)
     communicator = _communicator(pipeline, call_options)
     if pipeline.prefetches and call_options.weight is None and len(communicator.dims) == 1:
-        return communicator.run_beside(pipeline, tree, state, call_options)
+        return communicator.run_prefetched(pipeline, tree, state, call_options)
     result: tuple[Any, State] = communicator.run(pipeline, tree, state, call_options)
     return result
 
@@ -68,7 +68,7 @@ def start(pipeline: Pipeline, tree: Any, state: State | None, options: Mapping[s
     call_options = read_options(pipeline, options)
     warn_of_missing_scaler(pipeline, tree, call_options)
     communicator = _communicator(pipeline, call_options)
-    check = partial(refuse_to_wait, list(communicator.queue.passes))  # covers the calls queued before this one
+    check = partial(check_no_open_pass, list(communicator.queue.passes))  # covers the calls queued before this one
     return Pending(communicator.start(pipeline, tree, state, call_options), check)
 
 
@@ -118,7 +118,7 @@ class _Communicators:
 _here = _Communicators()
 
 
-def compared_in(group: Group | None) -> WeakValueDictionary[int, Tensor]:
+def get_compared_parameters(group: Group | None) -> WeakValueDictionary[int, Tensor]:
     """Return the parameters that have already been compared across the ranks of `group`, by id."""
     return _communicator_of(group).compared
 

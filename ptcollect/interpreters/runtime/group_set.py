@@ -27,7 +27,7 @@ from ptcollect.interpreters.step.host_cost import HostCostWarning
 from ptcollect.interpreters.step.schedule import Task, drive
 from ptcollect.interpreters.step.traffic import count
 from ptcollect.stages.comm.context import Axis, Context
-from ptcollect.stages.comm.control import any_rank, for_control
+from ptcollect.stages.comm.control import any_rank, make_control_comm
 from ptcollect.stages.comm.nodes import Nodes
 from ptcollect.stages.comm.requests import Arrival, Exchange, Request
 from ptcollect.stages.comm.twins import Twins
@@ -149,7 +149,7 @@ class GroupSet:
         This is part of connecting, so that it is independent of the pipeline and is not counted as traffic.
         """
         members = group.members
-        comm = for_control(Context(self.endpoint.axes), members.axis, "agreement")
+        comm = make_control_comm(Context(self.endpoint.axes), members.axis, "agreement")
 
         async def learn() -> None:
             group.nodes = await agree_on_nodes(comm, members.global_ranks)

@@ -42,10 +42,10 @@ class Notes:
     def read(self, patience: float) -> Note | None:
         """Return the failure note, or None if there is none or the store does not answer within `patience` seconds."""
         with suppress(RuntimeError, Silence):
-            return self.surely_read(patience)
+            return self.read_or_raise(patience)
         return None
 
-    def surely_read(self, patience: float) -> Note | None:
+    def read_or_raise(self, patience: float) -> Note | None:
         """Return the failure note, or None if there is none. Unlike `read`, this propagates store errors.
 
         Raises:
@@ -59,7 +59,7 @@ class Notes:
         """Poll up to `seconds` for a failure note, and return it or None. An unresponsive store can take longer."""
         end = time.monotonic() + seconds
         with suppress(RuntimeError, Silence):  # a store that is gone stays so, and torch prints 20 lines each time
-            while (note := self.surely_read(self._patience)) is None and time.monotonic() < end:
+            while (note := self.read_or_raise(self._patience)) is None and time.monotonic() < end:
                 time.sleep(_POLL_SECONDS)
             return note
         return None

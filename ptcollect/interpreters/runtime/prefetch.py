@@ -15,7 +15,13 @@ import torch
 
 from ptcollect.foundation.leaves.tree import Leaves
 from ptcollect.foundation.profiling import span
-from ptcollect.foundation.state.layout import StageStates, State, named, unnamed, updated
+from ptcollect.foundation.state.layout import (
+    StageStates,
+    State,
+    key_stage_states,
+    order_stage_states,
+    update_leaf_entries,
+)
 from ptcollect.stages.pipeline import Pipeline
 
 Submit: TypeAlias = "Callable[[Pipeline, Leaves, State], Future[tuple[Leaves, State]]]"
@@ -64,12 +70,12 @@ class Prefetched:
         self.calls.remove(call)
         with span("wait for {!r}", pipeline):
             out, new_state = call.outcome.result()
-        return out, updated(state, unnamed(pipeline.state_names, new_state), tree)
+        return out, update_leaf_entries(state, order_stage_states(pipeline.state_names, new_state), tree)
 
     def _find_or_start(self, pipeline: Pipeline, tree: Leaves, state: StageStates, step: int) -> Begun:
         found = next((call for call in self.calls if call.matches_call(pipeline, tree)), None)
         if found is None:
-            named_state = {"step": step, **named(pipeline.state_names, state)} if pipeline.stateful else {}
+            named_state = {"step": step, **key_stage_states(pipeline.state_names, state)} if pipeline.stateful else {}
             found = Begun(pipeline, tree, self.submit(pipeline, tree, named_state), self.meter)
             self.calls.append(found)
         return found

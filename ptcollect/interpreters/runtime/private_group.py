@@ -85,7 +85,7 @@ class PrivateGroup:
                 self.store: Store = ask_store(enter_next, patience)
                 self.notes = Notes(self.store, patience)
                 asked = monotonic()
-                if self.notes.surely_read(patience) is None:
+                if self.notes.read_or_raise(patience) is None:
                     # Looking for notes takes the store's connection, which a distant rank needs for connecting.
                     self._look = min(max(_LOOK, 20 * (monotonic() - asked)), _LONGEST_LOOK)
                     return

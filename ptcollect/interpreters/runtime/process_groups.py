@@ -85,7 +85,7 @@ class Members:
     def backend(self, device: torch.device) -> str:
         """Return the backend for tensors on `device`. The fallback is gloo, through host memory."""
         name = self.backends.get(device.type, "gloo")
-        return name if device.type != "cpu" and groups.connects(name) else "gloo"
+        return name if device.type != "cpu" and groups.is_supported_backend(name) else "gloo"
 
     def find_lost_neighbor(self) -> int | None:
         """Return an adjacent rank whose connection in the user's group has closed. Only gloo can tell.
@@ -146,7 +146,7 @@ class Unregistered(Members):
 
     @property
     def exist(self) -> bool:
-        return groups.unregistered(self.given) is self.group
+        return groups.find_unregistered_group(self.given) is self.group
 
 
 class BareGloo(Members):
@@ -197,7 +197,7 @@ def members_of(group: Group | None) -> list[Members]:
         return [Invited(None, group, group.names.index(group.me), tuple(range(-len(group.names), 0)))]
     if isinstance(group, dist.ProcessGroupGloo):
         return [BareGloo(None, group, group.rank(), tuple(range(-group.size(), 0)))]
-    if group is not None and (inner_group := groups.unregistered(group)) is not None:
+    if group is not None and (inner_group := groups.find_unregistered_group(group)) is not None:
         return [Unregistered(None, inner_group, inner_group.rank(), tuple(range(inner_group.size())), group)]
     if not dist.is_initialized():
         _require_single_process(group)

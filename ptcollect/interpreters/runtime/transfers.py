@@ -15,7 +15,7 @@ from ptcollect.interpreters.runtime.notes import Note
 from ptcollect.interpreters.runtime.private_group import PrivateGroup
 from ptcollect.interpreters.runtime.transports.backend import is_network_error
 from ptcollect.interpreters.runtime.transports.transport import Operation, Transport, first_line
-from ptcollect.interpreters.step.metrics import Meter, waited
+from ptcollect.interpreters.step.metrics import Meter, record_wait_time
 from ptcollect.interpreters.step.schedule import Task
 from ptcollect.kernels.pool import allocate
 from ptcollect.stages.comm.collectives import Collective
@@ -99,7 +99,7 @@ class Transfer:
         """Block until all operations have finished or one has failed. A failure is raised later, by `result`."""
         began = monotonic()
         trouble = self._wait_each()
-        waited(monotonic() - began, self.meter)
+        record_wait_time(monotonic() - began, self.meter)
         if trouble is not None:
             self.failure = self._build_error(trouble)
             self.forget()

@@ -34,7 +34,7 @@ from ptcollect.interpreters.step.devices import LeafDevices, may_use_buckets
 from ptcollect.interpreters.step.launch_order import LaunchOrders
 from ptcollect.interpreters.step.mismatches import Description, choose_devices, describe_leaf, find_holders, settle
 from ptcollect.stages.comm.context import Axis, Context, Prefetcher
-from ptcollect.stages.comm.control import allreduce_record, for_control, gather_bytes
+from ptcollect.stages.comm.control import allreduce_record, gather_bytes, make_control_comm
 from ptcollect.stages.comm.nodes import Nodes
 from ptcollect.stages.comm.twins import Twins
 from ptcollect.stages.pipeline import Pipeline
@@ -265,7 +265,7 @@ async def _describe_all(description: Description, context: Context) -> list[Desc
     described = [description]
     for axis in context.axes:
         known = json.dumps([asdict(each) for each in described]).encode()
-        lists = await gather_bytes(known, for_control(context, axis, "agreement"))
+        lists = await gather_bytes(known, make_control_comm(context, axis, "agreement"))
         described = [
             Description(**{**each, "leaves": [tuple(leaf) for leaf in each["leaves"]]})
             for text in lists

@@ -179,7 +179,7 @@ class Arrivals:
         """Return the paths to pass to `wait` in order to block until the backward pass can deliver nothing more."""
         return [*reversed(self.like), *([] if self.doubts is None else [_END])]
 
-    def wait_beside(self, job: Future[Any]) -> bool:
+    def wait_for_job_or_arrival(self, job: Future[Any]) -> bool:
         """Block until `job` is done (True) or something has arrived since the last call (False)."""
         with self._changed:
             self._changed.wait_for(lambda: job.done() or self._news > self._seen, _LOOK_AGAIN)
@@ -189,7 +189,7 @@ class Arrivals:
             return False
 
     def wake(self, _: object = None) -> None:
-        """Wake the thread that is blocked in `wait_beside`, so that it rechecks its condition."""
+        """Wake the thread that is blocked in `wait_for_job_or_arrival`, so that it rechecks its condition."""
         with self._changed:
             self._changed.notify_all()
 
@@ -233,7 +233,7 @@ def is_any_open(passes: Sequence[Arrivals]) -> bool:
     return any(arrivals.open and not arrivals.broke_off for arrivals in list(passes))
 
 
-def refuse_to_wait(passes: Sequence[Arrivals]) -> None:
+def check_no_open_pass(passes: Sequence[Arrivals]) -> None:
     """Raise a PipelineError if one of `passes` still expects gradients, since a call queued after it would deadlock."""
     if passes and is_any_open(passes):
         raise PipelineError(

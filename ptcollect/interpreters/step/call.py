@@ -18,10 +18,10 @@ from ptcollect.foundation.leaves.dtypes import fresh_copy
 from ptcollect.foundation.leaves.traced import warn_of_history
 from ptcollect.foundation.leaves.tree import Donated, Leaves, Structure, flatten, refuse_empty
 from ptcollect.foundation.options import Options
-from ptcollect.foundation.state.checkpoint import has_own
-from ptcollect.foundation.state.fit import remembered
+from ptcollect.foundation.state.checkpoint import has_per_rank_entries
+from ptcollect.foundation.state.fit import carry_over_absent_leaves
 from ptcollect.foundation.state.formats import make_state, read_shard, read_step
-from ptcollect.foundation.state.layout import StageStates, State, named, unnamed
+from ptcollect.foundation.state.layout import StageStates, State, key_stage_states, order_stage_states
 from ptcollect.foundation.value import fingerprint
 from ptcollect.interpreters.step.agreement import Endpoint, Proposal, agree, agree_with_twins, canonical_once
 from ptcollect.interpreters.step.arrivals import Arrivals
@@ -29,15 +29,15 @@ from ptcollect.interpreters.step.custom_stages import watch_inputs
 from ptcollect.interpreters.step.during_backward import DuringBackward
 from ptcollect.interpreters.step.in_place import can_defer_results
 from ptcollect.interpreters.step.loss_scale import apply_loss_scale, check_loss_scale
-from ptcollect.interpreters.step.metrics import called
+from ptcollect.interpreters.step.metrics import record_call_metrics
 from ptcollect.interpreters.step.number_buckets import bucket_numbers
 from ptcollect.interpreters.step.results import separate_results
-from ptcollect.interpreters.step.resume import resumed
-from ptcollect.interpreters.step.shards import in_common, refuse_to_mix
+from ptcollect.interpreters.step.resume import resolve_rank_state
+from ptcollect.interpreters.step.shards import check_shards_not_averaged, find_unsharded_leaves
 from ptcollect.interpreters.step.sparse import WithSparse
 from ptcollect.interpreters.step.usage import fill_missing
-from ptcollect.interpreters.step.void_steps import is_void, void, warn_of_nan
-from ptcollect.interpreters.step.weights import check_weighted, weighted
+from ptcollect.interpreters.step.void_steps import build_skipped_step, should_skip_step, warn_of_nan
+from ptcollect.interpreters.step.weights import apply_sample_weight, check_weighted
 from ptcollect.stages.comm.context import Context, position
 from ptcollect.stages.comm.nonfinite import NonFinite
 from ptcollect.stages.comm.window import choose_window
@@ -116,7 +116,9 @@ class CallSteps:
         if self.options.differentiable is None and not self.options.like:  # sync_grads keeps the graph of .grad
             warn_of_history({**leaves, **structure.dtensors} if structure.dtensors else leaves)
         dtensors = _find_dtensors(leaves, structure, self.options)
-        state = resumed(pipeline, state, *position(endpoint.axes), shard_of(dtensors.values()) if dtensors else "")
+        state = resolve_rank_state(
+            pipeline, state, *position(endpoint.axes), shard_of(dtensors.values()) if dtensors else ""
+        )
         check_weighted(pipeline, self.options.weight)
         check_loss_scale(pipeline, self.options.loss_scale)
 
@@ -129,8 +131,8 @@ class CallSteps:
         if pipeline.state_names and not self.is_local_step:
             context.nonfinite = self.options.nonfinite or NonFinite()
         if dtensors:
-            refuse_to_mix(pipeline, dtensors, sent, endpoint.ranks)
-            context.common = in_common(dtensors, paths, endpoint.ranks)
+            check_shards_not_averaged(pipeline, dtensors, sent, endpoint.ranks)
+            context.common = find_unsharded_leaves(dtensors, paths, endpoint.ranks)
             context.wire = Wire(sharding=list_shard_dims(dtensors))
         if self.on_weights or self.options.unit:
             context.wire = replace(context.wire, on_weights=self.on_weights, unit=self.options.unit)
@@ -138,7 +140,7 @@ class CallSteps:
             context.wire = bucket_numbers(pipeline, structure.numbers, context.wire)
         stage_states: StageStates = ()
         if pipeline.stateful:
-            stage_states = pipeline.follow(unnamed(pipeline.state_names, state), self._expect_leaves(leaves))
+            stage_states = pipeline.follow(order_stage_states(pipeline.state_names, state), self._expect_leaves(leaves))
         return Inputs(leaves, structure, stage_states, read_shard(state), sent, context)
 
     async def report(self, error: Exception) -> None:
@@ -181,7 +183,7 @@ class CallSteps:
                 paths = frozenset(self._expect_leaves(leaves))
                 pipeline = watch_inputs(pipeline, paths, context, options.weight, is_traced=self.is_traced)
         if options.weight is not None and not self.is_local_step:
-            pipeline = weighted(pipeline, options.weight, inputs.sent)
+            pipeline = apply_sample_weight(pipeline, options.weight, inputs.sent)
         if options.loss_scale is not None:
             like = self._expect_leaves(leaves)
             pipeline, context = apply_loss_scale(pipeline, context, options.loss_scale, like, is_traced=self.is_traced)
@@ -197,15 +199,15 @@ class CallSteps:
         """Skip the step on all ranks if NaN or infinity would enter the state on any."""
         context = inputs.context
         decides = context.nonfinite is not None and self.options.nonfinite is None
-        skipped = decides and await is_void(self.pipeline, outputs, inputs.sent, context)
+        skipped = decides and await should_skip_step(self.pipeline, outputs, inputs.sent, context)
         if skipped:
             context.discard_deferred()
             weights = inputs.leaves if self.on_weights else None
-            outputs, stage_states = void(self.pipeline, outputs, inputs.stage_states, context, weights)
+            outputs, stage_states = build_skipped_step(self.pipeline, outputs, inputs.stage_states, context, weights)
             if self.options.loss_scale is None:
                 warn_of_nan(self.pipeline)
         if self.endpoint.ranks:  # simulated ranks have no metrics
-            called(context.measured, self.options.meter, skipped=skipped)
+            record_call_metrics(context.measured, self.options.meter, skipped=skipped)
         return outputs, stage_states
 
     def rebuild(self, inputs: Inputs, outputs: Leaves, stage_states: StageStates) -> tuple[Any, State]:
@@ -222,8 +224,10 @@ class CallSteps:
         if not pipeline.stateful:
             return tree, {}
         present = inputs.leaves if self.arrivals is None else dict.fromkeys(self.arrivals.usage.paths)
-        stages = named(pipeline.state_names, remembered(inputs.stage_states, stage_states, present))
-        owner = position(self.endpoint.axes) if has_own(stages, pipeline.by_state_key) else None
+        stages = key_stage_states(
+            pipeline.state_names, carry_over_absent_leaves(inputs.stage_states, stage_states, present)
+        )
+        owner = position(self.endpoint.axes) if has_per_rank_entries(stages, pipeline.by_state_key) else None
         return tree, make_state(inputs.context.step + 1, stages, inputs.shard, owner)
 
     def _has_scaler(self) -> bool:

@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 
 from ptcollect.errors import warn_caller
-from ptcollect.foundation.leaves.dtypes import fractional
+from ptcollect.foundation.leaves.dtypes import select_floating
 from ptcollect.foundation.leaves.tree import Leaves
 from ptcollect.foundation.state.layout import StageStates
 from ptcollect.stages.chain import Chain
@@ -105,7 +105,7 @@ class Marks:
 
     async def share(self, tree: Leaves, context: Context) -> Leaves:
         """Return the combined NaN and Inf marks of all ranks. Only the dtypes and devices of `tree` are read."""
-        marks, watched = dict(self.own), self.paths.intersection(fractional(tree))
+        marks, watched = dict(self.own), self.paths.intersection(select_floating(tree))
         for axis, sent in self.sender.sent(frozenset(tree), context).items():
             paths = sorted(sent & watched)
             if not paths or context.axes[axis].size == 1:

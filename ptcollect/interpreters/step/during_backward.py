@@ -7,7 +7,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 from ptcollect.foundation.leaves.tree import Donated, Leaves, Parts, sorted_paths
-from ptcollect.foundation.state.layout import StageStates, merged
+from ptcollect.foundation.state.layout import StageStates, merge_partition_states
 from ptcollect.interpreters.step.arrivals import Arrivals
 from ptcollect.interpreters.step.in_place import Committing, can_commit_after
 from ptcollect.interpreters.step.launch_order import LaunchOrder, LaunchOrders
@@ -117,7 +117,7 @@ class _AsTheyCome(Pipeline):
         await self.order.update(self.arrivals.delivered_at, self.routes, context)
         out = {path: leaf for leaves, _ in done for path, leaf in leaves.items()}
         part_states = [(paths, new) for paths, (_, new) in zip([*self.by, sparse], done, strict=False)]
-        return {path: out[path] for path in tree}, merged(state, part_states)
+        return {path: out[path] for path in tree}, merge_partition_states(state, part_states)
 
 
 class _WrongGuessError(Exception):

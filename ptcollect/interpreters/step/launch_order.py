@@ -14,7 +14,7 @@ from collections.abc import Mapping
 from ptcollect.foundation.leaves.tree import Parts, sorted_paths
 from ptcollect.stages.comm.context import Context
 from ptcollect.stages.comm.control import allreduce_record
-from ptcollect.stages.stage_internals import Sent, by_axes
+from ptcollect.stages.stage_internals import Sent, group_paths_by_axes
 
 _NEVER = 2**31 - 1
 
@@ -41,7 +41,7 @@ class LaunchOrder:
         if self._calls.bit_count() > 1:
             return
         latest: dict[str, int] = {}
-        for axes, paths in by_axes(sent, sorted(self._positions), context.axes).items():
+        for axes, paths in group_paths_by_axes(sent, sorted(self._positions), context.axes).items():
             own = array("i", [delivered_at.get(path, _NEVER) for path in paths])
             record = await allreduce_record(own.tobytes(), _take_maximum, context.along(axes), "launch order")
             latest.update(zip(paths, array("i", record), strict=True))

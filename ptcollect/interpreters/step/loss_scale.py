@@ -15,12 +15,12 @@ import torch
 from torch import Tensor
 
 from ptcollect.foundation.leaves.dtypes import (
-    fractional,
     has_distinct_elements,
     has_fractions,
     has_little_range,
     make_divisor,
-    restrided,
+    match_strides,
+    select_floating,
     wide_dtype,
 )
 from ptcollect.foundation.leaves.tree import Donated, Leaves
@@ -110,11 +110,11 @@ class Unscale(Pipeline):
         remaining = dict(tree)
         for paths in () if self.is_traced else _group_paths(tree):
             leaves = [remaining.pop(path) for path in paths]
-            out.update(zip(paths, map(restrided, self._divide_group(leaves, is_donated), leaves), strict=True))
+            out.update(zip(paths, map(match_strides, self._divide_group(leaves, is_donated), leaves), strict=True))
         for path, leaf in remaining.items():
             if has_fractions(leaf):
                 wide = leaf.to(wide_dtype(leaf.dtype)) if has_little_range(leaf.dtype) else leaf
-                out[path] = restrided(wide / make_divisor(self.scale, wide), leaf)
+                out[path] = match_strides(wide / make_divisor(self.scale, wide), leaf)
             elif not is_donated:
                 out[path] = leaf.clone()
         return out, state
@@ -139,7 +139,7 @@ class Rescale(Pipeline):
     """Whether the leaves may be overwritten even if they are not `Donated`."""
 
     async def apply(self, tree: Leaves, state: StageStates, context: Context) -> tuple[Leaves, StageStates]:
-        out, remaining = dict(tree), fractional(tree)
+        out, remaining = dict(tree), select_floating(tree)
         for paths in () if self.is_traced else _group_paths(tree, self.dtypes):
             leaves = [remaining.pop(path) for path in paths]
             products = leaves if self.in_place or isinstance(tree, Donated) else _copy_group(leaves, leaves[0].dtype)
@@ -148,7 +148,7 @@ class Rescale(Pipeline):
                 products = _copy_group(products, dtype)
             out.update(zip(paths, products, strict=True))
         for path, leaf in remaining.items():
-            out[path] = restrided((leaf * self.scale).to(self.dtypes[path]), leaf)
+            out[path] = match_strides((leaf * self.scale).to(self.dtypes[path]), leaf)
         return out, state
 
 

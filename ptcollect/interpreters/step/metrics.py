@@ -14,11 +14,11 @@ from torch import Tensor
 from ptcollect.foundation.compiling import eager
 from ptcollect.foundation.state.layout import State
 from ptcollect.foundation.state.spans import list_tensors
-from ptcollect.interpreters.step.traffic import Traffic, count_for_good
-from ptcollect.transforms.stored_residuals import unpacked
+from ptcollect.interpreters.step.traffic import Traffic, register_traffic_counter
+from ptcollect.transforms.stored_residuals import unpack_residual
 
 _lock = threading.Lock()
-_sent: Traffic = count_for_good()
+_sent: Traffic = register_traffic_counter()
 _totals = {"seconds_waited": 0.0, "skipped": 0.0}
 _before = {"bytes": 0.0, **_totals}
 _latest: dict[str, Tensor] = {}
@@ -85,7 +85,7 @@ class Meter:
         }
 
 
-def waited(seconds: float, meter: Meter | None = None) -> None:
+def record_wait_time(seconds: float, meter: Meter | None = None) -> None:
     """Add `seconds` to the time spent waiting for messages, in the process's totals and in `meter`."""
     with _lock:
         _totals["seconds_waited"] += seconds
@@ -93,7 +93,7 @@ def waited(seconds: float, meter: Meter | None = None) -> None:
             meter.seconds_waited += seconds
 
 
-def called(measured: Mapping[str, Tensor], meter: Meter | None = None, *, skipped: bool) -> None:
+def record_call_metrics(measured: Mapping[str, Tensor], meter: Meter | None = None, *, skipped: bool) -> None:
     """Record a finished call's `measured` values and whether it was `skipped`, for the process and in `meter`."""
     with _lock:
         _totals["skipped"] += skipped
@@ -110,6 +110,6 @@ def _residual_norm(state: State) -> float:
 def _iterate_residuals(state: Mapping[str, Any]) -> Iterator[Tensor]:
     for name, value in state.items():
         if name == "residual":
-            yield from (unpacked(tensor) for residual in value.values() for tensor in list_tensors(residual))
+            yield from (unpack_residual(tensor) for residual in value.values() for tensor in list_tensors(residual))
         elif isinstance(value, dict):
             yield from _iterate_residuals(value)

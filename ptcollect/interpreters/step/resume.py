@@ -6,9 +6,15 @@ import copy
 from collections.abc import Sequence
 
 from ptcollect.foundation import deprecated
-from ptcollect.foundation.state.checkpoint import common_part, of_rank, own_part, quiet, unpack_checkpoint
+from ptcollect.foundation.state.checkpoint import (
+    build_rank_state,
+    common_part,
+    own_part,
+    unpack_checkpoint,
+    zero_additive_entries,
+)
 from ptcollect.foundation.state.formats import claim_state, is_checkpoint, open_checkpoint, read_common, read_world_size
-from ptcollect.foundation.state.layout import State, named, unnamed
+from ptcollect.foundation.state.layout import State, key_stage_states, order_stage_states
 from ptcollect.foundation.state.migrations import migrate_stages
 from ptcollect.foundation.value import whole_number
 from ptcollect.stages.arguments import read_pipeline
@@ -18,7 +24,7 @@ from ptcollect.stages.stage import Stage
 _MAX_RANKS = 1 << 20
 
 
-def resumed(
+def resolve_rank_state(
     pipeline: Pipeline, state: State | None, rank: int, ranks: int, shard: str = "", *, warns: bool = True
 ) -> State:
     """Validate `state`, and return it as the per-rank state of `pipeline` for `rank` in a world of size `ranks`.
@@ -66,8 +72,10 @@ def find_keepers(pipeline: Pipeline) -> dict[str, Stage]:
 
 def migrate_state(pipeline: Pipeline, state: State) -> State:
     """Convert a per-rank state to the current layout, as far as that is possible without the leaves."""
-    saved = unnamed(pipeline.state_names, pipeline.checked_state(state))
-    return state | named(pipeline.state_names, migrate_stages(saved, pipeline.by_state_key, pipeline.begin({}), ()))
+    saved = order_stage_states(pipeline.state_names, pipeline.checked_state(state))
+    return state | key_stage_states(
+        pipeline.state_names, migrate_stages(saved, pipeline.by_state_key, pipeline.begin({}), ())
+    )
 
 
 @deprecated.accept_no_pipeline
@@ -121,18 +129,21 @@ def reshard(pipeline: Pipeline | str, states: Sequence[State], ranks: int) -> li
         return [{} for _ in range(ranks)]
     states = [migrate_state(pipeline, state) for state in states]
     keepers, first = find_keepers(pipeline), _init_empty_state(pipeline)
-    own, new = [own_part(state, keepers) for state in states], own_part(quiet(states[0], keepers), keepers)
+    own, new = (
+        [own_part(state, keepers) for state in states],
+        own_part(zero_additive_entries(states[0], keepers), keepers),
+    )
     common = {"step": states[0]["step"], **common_part(states[0], keepers)}
     before = read_world_size(states[0], len(states))
     return [
-        of_rank(own[q::ranks] or [new], common, keepers, first, before, ranks, op=_find_reduce_op(pipeline))
+        build_rank_state(own[q::ranks] or [new], common, keepers, first, before, ranks, op=_find_reduce_op(pipeline))
         for q in range(ranks)
     ]
 
 
 def _init_empty_state(pipeline: Pipeline) -> State:
     """Return the initial stage states of `pipeline` for a tree without parameters."""
-    return named(pipeline.state_names, pipeline.begin({}))
+    return key_stage_states(pipeline.state_names, pipeline.begin({}))
 
 
 def _find_reduce_op(pipeline: Pipeline) -> str:

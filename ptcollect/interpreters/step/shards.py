@@ -14,7 +14,9 @@ from ptcollect.stages.pipeline import Pipeline
 from ptcollect.stages.stage_internals import Sent
 
 
-def in_common(dtensors: Mapping[str, Any], paths: frozenset[str], group: Mapping[str | None, Sequence[int]]) -> Sent:
+def find_unsharded_leaves(
+    dtensors: Mapping[str, Any], paths: frozenset[str], group: Mapping[str | None, Sequence[int]]
+) -> Sent:
     """Return, for each axis along which some DTensor is sharded, the leaves that are not sharded along it.
 
     A sharded mesh dim whose ranks match no axis of `group` is keyed by its name in parentheses.
@@ -27,7 +29,7 @@ def in_common(dtensors: Mapping[str, Any], paths: frozenset[str], group: Mapping
     return {axis: paths - cut for axis, cut in parts.items()}
 
 
-def refuse_to_mix(
+def check_shards_not_averaged(
     pipeline: Pipeline, dtensors: Mapping[str, Any], sent: Sent, group: Mapping[str | None, Sequence[int]]
 ) -> None:
     """Raise if `pipeline` would average different parts of a DTensor.

@@ -18,7 +18,7 @@ from ptcollect.foundation.leaves.tree import Leaves
 from ptcollect.foundation.state.layout import StageStates
 from ptcollect.stages.comm.comm import Comm
 from ptcollect.stages.comm.context import Context
-from ptcollect.stages.comm.control import for_control, gather_numbers
+from ptcollect.stages.comm.control import gather_numbers, make_control_comm
 from ptcollect.stages.pipeline import Pipeline
 
 
@@ -42,7 +42,7 @@ class WithSparse(Pipeline):
             rows[path] = own_rows
             for axis, place in context.axes.items():
                 if place.size > 1 and path in sent.get(axis, ()):
-                    rows[path] = await _unite_rows(rows[path], for_control(context, axis, "sparse rows"))
+                    rows[path] = await _unite_rows(rows[path], make_control_comm(context, axis, "sparse rows"))
             compact[path] = values.new_zeros((len(rows[path]), *values.shape[1:]))
             compact[path][torch.searchsorted(rows[path], own_rows)] = values
         out, state = await _insert_bypasses(self.inner, frozenset(paths)).apply(compact, state, context)

@@ -9,7 +9,7 @@ from torch import Tensor
 
 from ptcollect.foundation.leaves.tree import sorted_paths
 from ptcollect.foundation.state.layout import State
-from ptcollect.transforms.stored_residuals import unpacked
+from ptcollect.transforms.stored_residuals import unpack_residual
 
 
 def state_summary(state: State) -> str:
@@ -50,7 +50,7 @@ def _format_tensor_rows(name: str, leaves: dict[str, Tensor], *, norms: bool) ->
     if not norms:
         yield name, held
         return
-    numbers = {path: unpacked(leaf) for path, leaf in leaves.items()}
+    numbers = {path: unpack_residual(leaf) for path, leaf in leaves.items()}
     size = {path: float(torch.linalg.vector_norm(leaf)) for path, leaf in numbers.items()}
     yield name, f"norm {sum(norm**2 for norm in size.values()) ** 0.5:.3g} in {held}"
     for path in sorted(sorted_paths(leaves), key=lambda path: -size[path]):

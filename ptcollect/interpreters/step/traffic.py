@@ -78,7 +78,7 @@ def traffic() -> Iterator[Traffic]:
     >>> t.bytes
     0
     """
-    counter = count_for_good()
+    counter = register_traffic_counter()
     try:
         yield counter
     finally:
@@ -86,7 +86,7 @@ def traffic() -> Iterator[Traffic]:
             _active[:] = [other for other in _active if other is not counter]
 
 
-def count_for_good() -> Traffic:
+def register_traffic_counter() -> Traffic:
     """Register and return a counter of all traffic that this process sends from now on."""
     counter = Traffic()
     with _lock:

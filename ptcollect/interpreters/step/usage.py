@@ -13,7 +13,7 @@ from ptcollect.foundation.leaves.sparse import sparse_zeros
 from ptcollect.foundation.leaves.tree import Leaves
 from ptcollect.stages.comm.context import Context
 from ptcollect.stages.comm.control import any_of
-from ptcollect.stages.stage_internals import Sent, by_axes
+from ptcollect.stages.stage_internals import Sent, group_paths_by_axes
 
 CHANGED, INTERRUPTED = DOUBTS = "changed", "interrupted"
 """Reasons to discard a speculative result: a leaf changed after its delivery, or another call interrupted the pass."""
@@ -49,7 +49,7 @@ async def exchange_usage(
     own_flags = {("s" if leaf.is_sparse else "d") + path for path, leaf in leaves.items()}.union(doubts or ())
     extra = () if doubts is None else DOUBTS
     flags: set[str] = set()
-    for axes, shared in by_axes(sent, paths, context.axes).items():
+    for axes, shared in group_paths_by_axes(sent, paths, context.axes).items():
         names = [layout + path for layout in "ds" for path in shared]
         flags |= await any_of([*names, *extra], own_flags, context.along(axes))
     used = frozenset(flag[1:] for flag in flags.difference(extra))

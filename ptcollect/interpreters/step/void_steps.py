@@ -7,7 +7,7 @@ import math
 import torch
 
 from ptcollect.errors import NonFiniteError, warn_caller
-from ptcollect.foundation.leaves.dtypes import fractional, restrided, with_strides
+from ptcollect.foundation.leaves.dtypes import match_strides, select_floating, with_strides
 from ptcollect.foundation.leaves.sparse import build_sparse
 from ptcollect.foundation.leaves.tree import Donated, Leaves
 from ptcollect.foundation.state.layout import StageStates
@@ -17,14 +17,14 @@ from ptcollect.stages.pipeline import Pipeline
 from ptcollect.stages.stage_internals import Sent
 
 
-async def is_void(pipeline: Pipeline, out: Leaves, sent: Sent, context: Context) -> bool:
+async def should_skip_step(pipeline: Pipeline, out: Leaves, sent: Sent, context: Context) -> bool:
     """Return whether any rank had NaN or Inf in this step. All ranks get the same answer.
 
     A reduced result that is identical on all ranks already carries this information. The ranks exchange a flag only if
     some leaves are rank-local, or if the results may differ between ranks.
     """
     assert context.nonfinite is not None  # noqa: S101  (set by the caller)
-    floating = fractional(out).keys() - {*pipeline.buffer_paths}  # a mask may well be infinite
+    floating = select_floating(out).keys() - {*pipeline.buffer_paths}  # a mask may well be infinite
     for path in floating - frozenset[str]().union(*sent.values()):
         context.nonfinite.look([path], out[path].values() if out[path].is_sparse else out[path])
     is_in_payload = pipeline.consensus and context.unguarded is None
@@ -45,7 +45,7 @@ def warn_of_nan(pipeline: Pipeline) -> None:
         )
 
 
-def void(
+def build_skipped_step(
     pipeline: Pipeline, out: Leaves, before: StageStates, context: Context, weights: Leaves | None = None
 ) -> tuple[Leaves, StageStates]:
     """Return the result and the state of a step that is skipped because of NaN or Inf.
@@ -57,7 +57,7 @@ def void(
     after = tuple(stage.record_skipped_step(own, found) for stage, own in zip(pipeline.keepers, before, strict=True))
     if weights is not None and not math.isnan(fill):
         return _return_to_global_weights(pipeline, weights, before, context), after
-    return Donated(out | {path: _full_like(leaf, fill) for path, leaf in fractional(out).items()}), after
+    return Donated(out | {path: _full_like(leaf, fill) for path, leaf in select_floating(out).items()}), after
 
 
 def choose_fill(pipeline: Pipeline) -> float:
@@ -69,7 +69,7 @@ def choose_fill(pipeline: Pipeline) -> float:
 def _return_to_global_weights(pipeline: Pipeline, weights: Leaves, before: StageStates, context: Context) -> Leaves:
     """Return `weights` reset to the global weights, for a skipped round. Buffers and rank-local leaves are kept."""
     start = pipeline.find_global_weights(before, context.step)
-    trained = frozenset(fractional(weights)).difference(pipeline.buffer_paths)
+    trained = frozenset(select_floating(weights)).difference(pipeline.buffer_paths)
     if lost := frozenset[str]().union(*pipeline.sent(trained, context).values()) - start.keys():
         raise NonFiniteError(
             f"{pipeline.as_typed}: some rank has NaN or Inf in its weights, and no stage keeps global weights of "
@@ -77,7 +77,7 @@ def _return_to_global_weights(pipeline: Pipeline, weights: Leaves, before: Stage
             "after diloco(every, outer=sgd(1.0)); a round with delay= cannot be skipped"
         )
     return {
-        path: restrided(start[path].to(leaf.dtype, copy=True), leaf) if path in start else leaf
+        path: match_strides(start[path].to(leaf.dtype, copy=True), leaf) if path in start else leaf
         for path, leaf in weights.items()
     }
 

@@ -10,18 +10,18 @@ from dataclasses import dataclass, field
 import torch
 from torch import Tensor
 
-from ptcollect.foundation.leaves.dtypes import fractional
+from ptcollect.foundation.leaves.dtypes import select_floating
 from ptcollect.foundation.leaves.tree import Donated, Leaves
 from ptcollect.foundation.state.layout import StageStates
 from ptcollect.foundation.torch_internals import scale_each
 from ptcollect.foundation.value import number
 from ptcollect.stages.chain import Chain
 from ptcollect.stages.comm.context import Context
-from ptcollect.stages.comm.control import for_control, gather_numbers
+from ptcollect.stages.comm.control import gather_numbers, make_control_comm
 from ptcollect.stages.hints import EngineHints
-from ptcollect.stages.maps import scaled
+from ptcollect.stages.maps import scale_leaf
 from ptcollect.stages.pipeline import Pipeline
-from ptcollect.stages.stage_internals import Sent, by_axes
+from ptcollect.stages.stage_internals import Sent, group_paths_by_axes
 
 ALL_ZERO = "weight: the weights of all ranks are zero, so there is no mean; skip the call when no rank has samples"
 _Dims = tuple[str | None, ...]
@@ -59,13 +59,13 @@ class Weighted(Pipeline):
         """Exchange the weights; return a pipeline that applies them, and the dims whose weights are all zero."""
         shares: dict[str, tuple[float, float]] = {}
         empty_dims = []
-        for dims, shared in by_axes(self.along, paths, context.axes).items():
-            if (share := await self._compute_share(dims, context)) is None:
+        for dims, shared in group_paths_by_axes(self.along, paths, context.axes).items():
+            if (share := await self._exchange_weights(dims, context)) is None:
                 empty_dims.append(dims)
             shares |= dict.fromkeys(shared, share or (0.0, 1.0))
         return _WithShares(self.inner, shares), empty_dims
 
-    async def _compute_share(self, dims: _Dims, context: Context) -> tuple[float, float] | None:
+    async def _exchange_weights(self, dims: _Dims, context: Context) -> tuple[float, float] | None:
         """Gather the weights along `dims`; return this rank's scale factor and a power-of-two bound on all factors.
 
         Returns None if the mean is undefined because all weights are zero.
@@ -74,7 +74,7 @@ class Weighted(Pipeline):
             return 1.0, 1.0
         weights = [self.weight]
         for axis in dims:
-            rows = await gather_numbers(weights, for_control(context, axis, "weights"))
+            rows = await gather_numbers(weights, make_control_comm(context, axis, "weights"))
             weights = [weight for row in rows for weight in row]
         total = math.fsum(weights)
         if total == 0:
@@ -96,7 +96,7 @@ class _WithShares(Pipeline):
         # Divide by a power of two that makes every rank's factor at most 1, and undo that after the mean: 40000 in
         # float16 times 1.8 would overflow. Stateful pipelines skip this, because state needs the same scale at every
         # step.
-        shifts = {path: self.shares[path][1] for path in (() if self.inner.stateful else fractional(tree))}
+        shifts = {path: self.shares[path][1] for path in (() if self.inner.stateful else select_floating(tree))}
         factors = {path: self.shares[path][0] / shifts.get(path, 1.0) for path in tree}
         out, new_state = await self.inner.apply(Donated(_scale_leaves(tree, factors)), state, context)
         return _scale_leaves(out, {path: shift for path, shift in shifts.items() if shift != 1}), new_state
@@ -112,14 +112,14 @@ def _scale_leaves(tree: Leaves, factors: Mapping[str, float]) -> Leaves:
         elif isinstance(tree, Donated) and leaf.dtype == torch.float32 and leaf.is_contiguous() and not leaf.is_neg():
             in_place[factor].append(leaf)
         else:
-            out[path] = scaled(leaf, factor, path)
+            out[path] = scale_leaf(leaf, factor, path)
     for factor, leaves in in_place.items():
         if factor != 1:
             scale_each(leaves, factor)
     return out
 
 
-def weighted(pipeline: Pipeline, weight: float, along: Sent) -> Pipeline:
+def apply_sample_weight(pipeline: Pipeline, weight: float, along: Sent) -> Pipeline:
     """Return `pipeline` with the sample `weight` applied at its first communicating stage.
 
     Earlier maps see unweighted leaves. `along` lists the leaves that are sent along each axis. If that stage works on
@@ -136,7 +136,10 @@ def _weight_stage(stage: Pipeline, weight: float, along: Sent) -> Pipeline:
     if stage.works_on != "parameters" or not stage.children():
         return Weighted(stage, weight, along)
     moves = stage.wrapper is not None and stage.wrapper.works_on == "parameters"
-    inside = [Weighted(each, weight, along) if moves else weighted(each, weight, along) for each in stage.children()]
+    inside = [
+        Weighted(each, weight, along) if moves else apply_sample_weight(each, weight, along)
+        for each in stage.children()
+    ]
     return stage.with_children(inside)
 
 

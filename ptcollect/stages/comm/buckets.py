@@ -75,9 +75,9 @@ class Bucket:
         may_fuse = parks_residual or self.comm.codec.fused_format is not None or sum(self.sizes) >= _MIN_GATHERED
         has_cpu_kernels = may_fuse and leaves[0].is_cpu and has_kernels(self.comm.device)
         if not may_fuse or not self._prepare_fusion(leaves, has_cpu_kernels=has_cpu_kernels):
-            x = self.packed()
+            x = self.pack_leaves()
             await reduce(Chunk.over(x, self.comm))
-            return self.unpacked(x)
+            return self.unpack_leaves(x)
 
         chunk = self._build_chunk(leaves, has_cpu_kernels=has_cpu_kernels)
         results = leaves
@@ -135,7 +135,7 @@ class Bucket:
             flat = flat_values(leaves) if len(leaves) > 1 else flat_values(leaves).clone()
         row = Row.over(*(leaves if flat is None else flat.split_with_sizes(self.sizes)))
         await reduce(Chunk(self.comm.replace(_in_place=True), row, row))
-        return self.leaves if flat is None else self.unpacked(flat)
+        return self.leaves if flat is None else self.unpack_leaves(flat)
 
     def _prepare_fusion(self, leaves: list[Tensor], *, has_cpu_kernels: bool) -> bool:
         """Return whether the codec can read the leaves directly, without first packing them into a flat buffer.
@@ -186,7 +186,7 @@ class Bucket:
         chunk.deferred = self.context.deferred if can_defer else None
         return chunk
 
-    def packed(self) -> Tensor:
+    def pack_leaves(self) -> Tensor:
         """Return the leaves plus their residuals as one writable flat tensor in the accumulation dtype."""
         leaves, dtype, scale = self.tensors, self.comm.dtype, self.comm._leaf_scale
         residuals = [] if self.context.residuals is None else self._take_residuals(self.context.residuals)
@@ -209,7 +209,7 @@ class Bucket:
                 trace_work("copy", x.numel())
             return x
 
-    def unpacked(self, x: Tensor) -> Leaves:
+    def unpack_leaves(self, x: Tensor) -> Leaves:
         """Split the flat result `x` into leaves, as views or by overwriting donated leaves, and store the residuals."""
         like, sizes = self.tensors, self.sizes
         x = x[: sum(sizes)]

@@ -20,7 +20,17 @@ from ptcollect.kernels.hop import Hop
 from ptcollect.kernels.row import Row
 from ptcollect.stages.comm.collectives import Collective, Kind, find_position
 from ptcollect.stages.comm.nodes import Nodes, make_one_node
-from ptcollect.stages.comm.requests import About, AllReduce, Exchange, Fork, Packet, Request, T, caller, shown
+from ptcollect.stages.comm.requests import (
+    About,
+    AllReduce,
+    Exchange,
+    Fork,
+    Packet,
+    Request,
+    T,
+    caller,
+    format_location,
+)
 from ptcollect.stages.comm.residual import Residual
 from ptcollect.stages.comm.span_residual import SpanResidual
 from ptcollect.stages.comm.subgroups import SubgroupExchange, request_all_reduce
@@ -213,7 +223,7 @@ class Comm:
                 existing = f"rank {peer}, which does not exist: ranks are 0 to {self.size - 1}"
                 raise PipelineError(
                     f"{self.about.stage}: rank {self.rank} was told to exchange with "
-                    f"{'itself' if peer == self.rank else existing} ({shown(caller())})"
+                    f"{'itself' if peer == self.rank else existing} ({format_location(caller())})"
                 )
         borrows = self.allocate_packet is not None
         request = SubgroupExchange if self.about.subgroup else Exchange
@@ -252,18 +262,18 @@ class Comm:
         if position is None:
             raise PipelineError(
                 f"{self.about.stage}: {kind}(among=...) expected distinct ranks from 0 to {self.size - 1} that include "
-                f"this one, rank {self.rank}; got {ranks} ({shown(caller())})"
+                f"this one, rank {self.rank}; got {ranks} ({format_location(caller())})"
             )
         if not isinstance(x, Tensor) or x.ndim != 1:
             got = f"shape {tuple(x.shape)}; flatten it" if isinstance(x, Tensor) else f"a {type(x).__name__}"
             fix = "; pass its .data" if isinstance(x, Packet) else ""
             raise PipelineError(
-                f"{self.about.stage}: {kind} expected a flat tensor, got {got}{fix} ({shown(caller())})"
+                f"{self.about.stage}: {kind} expected a flat tensor, got {got}{fix} ({format_location(caller())})"
             )
         if kind != "all_gather" and x.numel() % len(ranks):
             raise PipelineError(
                 f"{self.about.stage}: {kind} of leaf {self.about.leaf!r} expected equal parts for {len(ranks)} ranks, "
-                f"got {x.numel()} elements; pad them to a multiple ({shown(caller())})"
+                f"got {x.numel()} elements; pad them to a multiple ({format_location(caller())})"
             )
         dense = x if x.stride() == (1,) else x.clone(memory_format=torch.contiguous_format)
         if self.about.subgroup:
@@ -291,17 +301,18 @@ class Comm:
 
     def _works(self, operation: str, numel: int) -> None:
         if tracer() is not None:
-            trace_work(f"{operation} {named(self.codec)}", numel)
+            trace_work(f"{operation} {format_codec_name(self.codec)}", numel)
 
     def _place(self, tensor: Tensor) -> Tensor:
         if not self.plain or tensor.dtype != self.dtype or not tensor.is_contiguous():
             raise PipelineError(
                 f"{self.about.stage}: recv of a tensor needs plain packets and a contiguous tensor of {self.dtype}, "
-                f"got {tensor.dtype} and {self.codec!r}; receive a number of elements and decode ({shown(caller())})"
+                f"got {tensor.dtype} and {self.codec!r}; receive a number of elements and decode "
+                f"({format_location(caller())})"
             )
         return tensor.view(torch.uint8)
 
 
-def named(codec: Codec) -> str:
+def format_codec_name(codec: Codec) -> str:
     """Return the name of `codec` in a plan: its ``repr``, or the name of the dtype for a plain cast."""
     return str(codec.dtype).removeprefix("torch.") if type(codec) is Cast else repr(codec)

@@ -50,7 +50,7 @@ async def allreduce_record(
     The function must be idempotent, because a rank's record may be included more than once.
     """
     for axis, place in context.axes.items():
-        comm, distance = for_control(context, axis, stage), 1
+        comm, distance = make_control_comm(context, axis, stage), 1
         while distance < place.size:
             target, source = (place.rank + distance) % place.size, (place.rank - distance) % place.size
             received = await _exchange({target: record}, {source: len(record)}, comm)
@@ -67,7 +67,7 @@ async def _exchange(send: Mapping[int, bytes], recv: Mapping[int, int], comm: Co
     return {peer: bytes(packet.data.tolist()) for peer, packet in received.items()}  # numpy may not be installed
 
 
-def for_control(context: Context, axis: str | None, stage: str) -> Comm:
+def make_control_comm(context: Context, axis: str | None, stage: str) -> Comm:
     """Create a `Comm` for control messages along `axis`, which use the CPU and are counted apart from payloads."""
     axis = context.axis(axis, stage)
     rank, size = context.axes[axis]

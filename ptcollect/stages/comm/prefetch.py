@@ -9,7 +9,7 @@ from ptcollect.foundation.state.layout import StageStates
 from ptcollect.stages.comm.context import Context
 
 
-async def performed(
+async def run_or_collect(
     pipeline: Any, tree: Leaves, state: StageStates, step: int, context: Context
 ) -> tuple[Leaves, StageStates]:
     """Return the result of `pipeline` on `tree`: from the prefetcher if there is one, or else by running it now."""

@@ -65,7 +65,7 @@ class Request(Generic[T]):
     @property
     def origin(self) -> str:
         """The source location that created this request, as ``file:line in function``."""
-        return shown(self.made_at)
+        return format_location(self.made_at)
 
     def __await__(self) -> Generator[Request[T], T, T]:
         if self in self.outstanding:
@@ -149,7 +149,7 @@ class Arrival(Request[None]):
     paths: Sequence[str]
 
 
-def shown(place: tuple[str, int, str]) -> str:
+def format_location(place: tuple[str, int, str]) -> str:
     """Format a source location as ``file:line in function``, for error messages."""
     file, line, function = place
     return f"{file}:{line} in {function}"

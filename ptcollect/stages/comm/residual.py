@@ -10,7 +10,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from ptcollect.foundation.leaves.dtypes import restrided, wide_dtype
+from ptcollect.foundation.leaves.dtypes import match_strides, wide_dtype
 from ptcollect.foundation.leaves.traced import may_have_derivative
 from ptcollect.foundation.leaves.tree import Leaves
 from ptcollect.foundation.state.spans import Spans, expand_residual
@@ -58,7 +58,7 @@ class Residuals:
 
     def added(self, tree: Leaves) -> Leaves:
         """Return `tree` plus the previous residuals, consuming them; for stages that need the sum before packing."""
-        return {p: restrided(self._add(p, leaf), leaf) if p in self.owed else leaf for p, leaf in tree.items()}
+        return {p: match_strides(self._add(p, leaf), leaf) if p in self.owed else leaf for p, leaf in tree.items()}
 
     def _add(self, path: str, leaf: Tensor) -> Tensor:
         residual = expand_residual(self.owed.pop(path))

@@ -13,7 +13,7 @@ from ptcollect.reducers.push_sum import PushSum
 from ptcollect.reducers.trimmed_mean import median_avg
 from ptcollect.stages.chain import chain
 from ptcollect.stages.comm.context import Context
-from ptcollect.stages.comm.prefetch import performed
+from ptcollect.stages.comm.prefetch import run_or_collect
 from ptcollect.stages.pipeline import Pipeline
 from ptcollect.transforms.bucketize import DEVICE_CAP, bucketize
 
@@ -55,7 +55,7 @@ class WithBuffers(Pipeline):
                 # A mask may contain Inf, which is not an overflow and must not cause the round to be skipped.
                 unchecked_context, rounds = context.replace(nonfinite=None), context.step // self.inner.period
                 if part:  # from a fresh state, push-sum gives a convex combination of the neighbors' values
-                    buffers |= (await performed(mean, part, mean.begin(part), rounds, unchecked_context))[0]
+                    buffers |= (await run_or_collect(mean, part, mean.begin(part), rounds, unchecked_context))[0]
         return {path: buffers[path] if path in buffers else out[path] for path in tree}, new_state
 
     def _drop_buffers(self, tree: Leaves) -> Leaves:

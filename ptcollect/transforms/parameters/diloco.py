@@ -9,13 +9,13 @@ from typing import Any, ClassVar, NamedTuple
 
 from torch import Tensor
 
-from ptcollect.foundation.leaves.dtypes import fractional, restrided, wide_dtype
+from ptcollect.foundation.leaves.dtypes import match_strides, select_floating, wide_dtype
 from ptcollect.foundation.leaves.tree import Donated, Leaves
 from ptcollect.foundation.state.layout import Merge, StageStates, State
 from ptcollect.foundation.value import whole_number
 from ptcollect.reducers.replicas import SameEverywhere
 from ptcollect.stages.comm.context import Context
-from ptcollect.stages.comm.prefetch import performed
+from ptcollect.stages.comm.prefetch import run_or_collect
 from ptcollect.stages.pipeline import Pipeline
 from ptcollect.stages.schedule import Schedule
 from ptcollect.stages.stage_internals import Input, Sent
@@ -108,14 +108,14 @@ class OuterRounds(Transform):
 
     def init(self, inner: Pipeline, params: Leaves) -> State:
         keys = choose_keys(inner)
-        anchor = {path: copy_as(leaf, wide_dtype(leaf.dtype)) for path, leaf in fractional(params).items()}
+        anchor = {path: copy_as(leaf, wide_dtype(leaf.dtype)) for path, leaf in select_floating(params).items()}
         return {keys.anchor: anchor, keys.outer: begin_outer(self.outer, anchor), "inner": inner.begin(anchor)}
 
     async def update(self, inner: Pipeline, tree: Leaves, state: State, context: Context) -> tuple[Leaves, State]:
         if self.quiet(context.step):
             return dict(tree), dict(state)
         # 1. Measure how far this rank has moved from the anchor.
-        messages = compute_messages(inner, state, fractional(tree))
+        messages = compute_messages(inner, state, select_floating(tree))
         return await self.finish_round(inner, messages, tree, state, context, is_first=context.step < self.every)
 
     async def finish_round(
@@ -128,7 +128,7 @@ class OuterRounds(Transform):
         mean, inner_state, reusable = await self._average(inner, messages, state, context)
         if is_first:  # mean pseudo-gradients would never reveal that the ranks began with different parameters
             replicas = inner.sent(frozenset(state[keys.anchor]), context.replace(step=0))
-            await performed(SameEverywhere(replicas), state[keys.anchor], (), 0, context)
+            await run_or_collect(SameEverywhere(replicas), state[keys.anchor], (), 0, context)
 
         # 3. Take the outer step on the anchor, with that mean as the gradient.
         anchor = {path: state[keys.anchor][path] for path in mean}
@@ -141,7 +141,7 @@ class OuterRounds(Transform):
         params = dict(tree)
         for path in filter(anchor.__contains__, tree):
             if path in copies:  # the outer step has written it into the buffer of its mean
-                params[path] = restrided(copies[path], tree[path])
+                params[path] = match_strides(copies[path], tree[path])
             else:
                 params[path] = self.merge(tree[path], anchor[path])
         return params, state | {keys.anchor: state[keys.anchor] | anchor, keys.outer: outer_state, "inner": inner_state}
@@ -153,7 +153,7 @@ class OuterRounds(Transform):
         sent_at = context.step - self.delay
         exchange = InnerCall(self, inner, sent_at, context.wire.sharding)
         given = messages if self.delay else Donated(messages)  # a delayed message is part of the state
-        mean, inner_state = await performed(exchange, given, state["inner"], sent_at // self.every, context)
+        mean, inner_state = await run_or_collect(exchange, given, state["inner"], sent_at // self.every, context)
         if self.delay:
             return dict(mean), inner_state, set()
         reusable = {path for path in mean if mean[path] is messages.get(path)} if isinstance(mean, Donated) else set()
@@ -163,7 +163,7 @@ class OuterRounds(Transform):
     def merge(self, own: Tensor, anchor: Tensor) -> Tensor:
         """Blend the local parameter `own` with the global `anchor` by `alpha`, into a new tensor like `own`."""
         value = self.alpha * own.to(anchor.dtype) + (1 - self.alpha) * anchor if self.alpha else anchor
-        return restrided(copy_as(value, own.dtype), own)
+        return match_strides(copy_as(value, own.dtype), own)
 
     def sent(self, inner: Pipeline, paths: frozenset[str], context: Context) -> Sent:
         paths_by_axis = inner.sent(paths, context.replace(step=max(context.step - self.delay, 0) // self.every))

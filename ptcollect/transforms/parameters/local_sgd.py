@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from functools import cached_property
 
-from ptcollect.foundation.leaves.dtypes import fractional
+from ptcollect.foundation.leaves.dtypes import select_floating
 from ptcollect.foundation.leaves.tree import Leaves
 from ptcollect.foundation.state.layout import State
 from ptcollect.foundation.value import whole_number
@@ -108,5 +108,5 @@ class LocalSgd(Transform):
     async def update(self, inner: Pipeline, tree: Leaves, state: State, context: Context) -> tuple[Leaves, State]:
         if self.quiet(context.step):
             return tree, state
-        averaged, inner_state = await inner.apply(fractional(tree), state["inner"], self._in_rounds(context))
+        averaged, inner_state = await inner.apply(select_floating(tree), state["inner"], self._in_rounds(context))
         return {path: averaged.get(path, leaf) for path, leaf in tree.items()}, {"inner": inner_state}

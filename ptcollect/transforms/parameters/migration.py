@@ -11,7 +11,7 @@ from typing import Any
 import torch
 
 from ptcollect.foundation.leaves.tree import Leaves, sorted_paths
-from ptcollect.foundation.state.fit import joined
+from ptcollect.foundation.state.fit import fill_missing_entries
 from ptcollect.foundation.state.layout import State
 from ptcollect.transforms.parameters.outer import migrate_outer
 
@@ -36,7 +36,7 @@ def migrate_diloco(saved: State, outer: Any, fragments: int) -> State:
     for fragment in range(min(fragments, len(paths))):
         params = {path: anchor[path] for path in paths[fragment::fragments]}
         migrated = migrate_outer(outer, optimizer.get(str(fragment), {}), params)
-        state[f"{prefix}outer"] = joined(state[f"{prefix}outer"], migrated)
+        state[f"{prefix}outer"] = fill_missing_entries(state[f"{prefix}outer"], migrated)
     if fragments > 1:
         state["fragment"] = {path: index % fragments for index, path in enumerate(paths)}
     if state.pop(f"{prefix}arrived", None) is not None:  # it always equalled the anchor

@@ -17,7 +17,7 @@ from torch import Tensor
 
 from ptcollect.errors import PipelineError
 from ptcollect.foundation.leaves.tree import Leaves
-from ptcollect.foundation.state.fit import joined
+from ptcollect.foundation.state.fit import fill_missing_entries
 from ptcollect.foundation.state.layout import State, nest_entries
 from ptcollect.foundation.value import Value, below_one, positive
 from ptcollect.kernels.outer_step import try_outer_step
@@ -169,7 +169,7 @@ def step_outer(
     )
     updates, new_state = update(gradients, old_state, params=dict(params), **options)
     stepped = {path: leaf + updates[path].to(leaf.dtype) for path, leaf in params.items()}
-    return stepped, joined(state, _by_leaf(_convert_to_dicts(new_state), params)), {}
+    return stepped, fill_missing_entries(state, _by_leaf(_convert_to_dicts(new_state), params)), {}
 
 
 def _step_leafwise(

@@ -8,7 +8,7 @@ from typing import Any
 import torch
 
 from ptcollect.errors import PipelineError
-from ptcollect.foundation.leaves.dtypes import fractional
+from ptcollect.foundation.leaves.dtypes import select_floating
 from ptcollect.foundation.leaves.tree import Leaves, sorted_paths
 from ptcollect.foundation.state.layout import State
 from ptcollect.foundation.value import below_one
@@ -107,7 +107,7 @@ class StreamingDiLoCo(OuterRounds):
         sent_at, messages = context.step - self.delay, {}
         leaving = self.round_schedule.find_sent_fragment(context.step)
         if leaving is not None:
-            messages = compute_messages(inner, state, self._select_fragment(fractional(tree), state, leaving))
+            messages = compute_messages(inner, state, self._select_fragment(select_floating(tree), state, leaving))
         if self.delay:  # messages in flight are state, so that a checkpoint can send them again
             sending = choose_keys(inner).sending
             state = state | {sending: state[sending] | messages}

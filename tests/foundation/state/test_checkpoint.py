@@ -19,7 +19,7 @@ import torch.distributed.checkpoint as dcp
 import ptcollect as pc
 from ptcollect.foundation.state.checkpoint import own_part, pack_checkpoint
 from ptcollect.foundation.state.slots import Slot
-from ptcollect.interpreters.step.resume import resumed as resumed_state
+from ptcollect.interpreters.step.resume import resolve_rank_state as resumed_state
 from tests.support.codec_table import CODECS, feedback, gradients, residuals, run, same_data
 from tests.support.ranks import on_ranks
 from tests.support.ranks import run as run_on_ranks

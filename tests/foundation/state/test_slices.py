@@ -97,7 +97,7 @@ def test_resuming_is_bitwise_exact(rank, n, way):
 
 @on_ranks(4)
 @pretend_large
-def test_a_running_handle_is_a_template(rank, n):
+def test_the_state_dict_of_a_running_handle_works_as_a_dcp_template(rank, n):
     with share_folder() as folder:
         run = Run(FEEDBACK).train(range(3))
         save("folder", run.handle, folder)
@@ -120,7 +120,7 @@ def read_mean_residual(run):
 
 @on_ranks(6, way=("one file", "folder", "parts"))
 @pretend_large
-def test_the_state_loads_on_other_nodes(rank, n, way):
+def test_the_state_loads_with_another_number_of_ranks_per_node(rank, n, way):
     warnings.filterwarnings("ignore", ".* found only one node")  # that of 6 ranks
     changes = {3: (2, None)} | ({2: (3, 6)} if way == "folder" else {})  # of the ranks per node
     for before, sizes in changes.items():
@@ -138,7 +138,7 @@ def test_the_state_loads_on_other_nodes(rank, n, way):
 
 
 @on_ranks(4, case=(("one file", False), ("folder", False), ("folder", True), ("parts", True)))
-def test_a_whole_state_is_cut(rank, n, case):
+def test_an_unsliced_checkpoint_resumes_exactly_in_a_sliced_run(rank, n, case):
     way, has_zero = case
     options = {"build_optimizer": build_zero} if has_zero else {}
     with share_folder() as folder:
@@ -164,7 +164,7 @@ def assert_state_is_whole(run, reference):
 
 @on_ranks(4)
 @pretend_large
-def test_every_twin_has_the_whole_state_at_any_time(rank, n):
+def test_every_rank_can_read_the_whole_state_at_any_time(rank, n):
     run, reference = Run(), Reference(2, 2)
     handle = run.handle
     for steps in ([], [0], [1], [2, 3]):
@@ -181,7 +181,7 @@ def test_every_twin_has_the_whole_state_at_any_time(rank, n):
 
 @on_ranks(4)
 @pretend_large
-def test_the_first_rank_saves_alone(rank, n):
+def test_a_checkpoint_that_only_rank_0_saved_resumes(rank, n):
     for stop in (0, 1, 3):
         run, reference = Run().train(range(stop)), Reference(2, 2).train(range(stop))
         saved = gather_objects(None if rank else through_file(run.handle.state_dict(gather=False)))[0]
@@ -230,7 +230,7 @@ def test_slices_that_were_not_saved_restart_with_one_warning(rank, n, case):
 
 @on_ranks(4)
 @pretend_large
-def test_slices_load_only_on_their_own_twin(rank, n):
+def test_slices_load_only_on_the_local_rank_that_saved_them(rank, n):
     run = Run().train(range(4))
     state, pipeline, group = run.handle._handle.state, run.handle.pipeline, run.handle._arguments.group
     expected = read_whole_state(run)

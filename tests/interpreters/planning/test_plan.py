@@ -289,7 +289,7 @@ def test_plan_accepts_modules_shapes_tensors_and_parameter_counts():
     for params in forms:
         assert sum(pc.plan(RING, params, world=2, link=MILLI).bytes) == 2 * 20 * 4
     for text in ("1K", "999999", "1M", "7.5M", "124M", "1B", "70B"):
-        sizes = shapes.of_size(text).values()
+        sizes = shapes.build_transformer_shapes(text).values()
         assert sum(math.prod(size) for size in sizes) == parse_count(text, "params")
     with pytest.raises(ValueError, match='such as 124_000_000, "124M" or "1B", got \'12 many\''):
         pc.plan(RING, "12 many", world=2, link=MILLI)

@@ -17,7 +17,7 @@ from ptcollect.interpreters.runtime.transports import choice
 from ptcollect.interpreters.runtime.transports.gloo import GlooTransport
 from tests.gpu.devices import DEVICE, emulated_only, run_on_device
 from tests.support import ranks
-from tests.support.checks import RING, new_group, trace_work
+from tests.support.checks import RING, assert_group_averages, new_group
 from tests.support.platforms import needs_shared_memory
 from tests.support.ranks import on_ranks
 from tests.support.resources import count_descriptors, count_shared_bytes, wait_until
@@ -57,7 +57,7 @@ def test_a_group_of_sixteen_costs_about_as_many_descriptors_as_torchs():
 @on_ranks(2, 3)
 def test_gloo_is_connected_for_the_first_native_all_reduce(rank, n):
     with mock.patch.object(groups, "connect_gloo", wraps=groups.connect_gloo) as connect:
-        trace_work(n)
+        assert_group_averages(n)
         assert connect.call_count == 0
         for _ in range(2):
             totals = pc.all_reduce("sum")([torch.full((i,), float(i)) for i in range(1, 6)])
@@ -88,7 +88,7 @@ def test_memory_is_shared_only_if_tensors_pass_through_the_host(rank, n, case):
     backends, devices, expected = case
     with mock.patch.object(groups, "backends", return_value=backends):
         engine.connect(None, map(torch.device, devices[rank]))
-    trace_work(n)
+    assert_group_averages(n)
     assert engine.describe_transport(None) == expected
 
 
@@ -120,10 +120,10 @@ def use_network(connections, store_round_trip=0.0):
 def test_all_ranks_use_gloo_if_one_cannot_set_up_sockets(rank, n, step, error):
     failure = mock.Mock(side_effect=error) if rank == 1 else getattr(choice, step)
     with use_network("1"):
-        trace_work(n, reference := new_group())
+        assert_group_averages(n, reference := new_group())
     start = count_descriptors()
     with use_network("2"), mock.patch.object(choice, step, failure), mock.patch.object(choice, "logger"):
-        trace_work(n)
+        assert_group_averages(n)
     assert engine.describe_transport(None).startswith("gloo (")
     assert f"no sockets: rank 1: {str(error) or 'MemoryError'}" in engine.describe_transport(None)
     dist.barrier()
@@ -139,7 +139,7 @@ def read_round_trip():
 @on_ranks(2)
 def test_a_slow_store_is_not_mistaken_for_a_high_latency_link(rank, n):
     with use_network("1", store_round_trip=3600.0):
-        trace_work(n)
+        assert_group_averages(n)
     assert read_round_trip() < 3600
 
 

@@ -17,7 +17,7 @@ from torch import Tensor
 import ptcollect as pc
 from ptcollect.interpreters.runtime import transfers
 from ptcollect.interpreters.runtime.notes import Notes
-from tests.support.checks import RING, SHORT, all_of, equal, new_group, trace_work
+from tests.support.checks import RING, SHORT, all_of, assert_group_averages, equal, new_group
 from tests.support.platforms import KILLED
 from tests.support.ranks import on_ranks
 
@@ -34,7 +34,7 @@ def test_an_invalid_leaf_on_one_rank_raises_on_all_ranks(rank: int, n: int):
         else:
             with pytest.raises(pc.PeerLostError, match=all_of("rank 1", "'w'", word)):
                 RING({"w": torch.ones(2)}, group=group)
-        trace_work(n, group)
+        assert_group_averages(n, group)
 
 
 @on_ranks(2, 3)
@@ -47,7 +47,7 @@ def test_the_group_stays_usable_after_all_ranks_raise_the_same_error(rank: int, 
         with pytest.raises(ValueError, match=all_of("root=9", "0 to")):
             pc.broadcast(root=9)({"w": torch.ones(2)}, group=group)
         if turn % 3 == 0:
-            trace_work(n, group)
+            assert_group_averages(n, group)
 
 
 @on_ranks(2, 3)
@@ -78,7 +78,7 @@ def test_an_exception_on_one_rank_fails_the_call_on_all_ranks(rank: int, n: int)
             else:
                 with pytest.raises(pc.PeerLostError, match=all_of(f"rank {culprit}", "ZeroDivisionError", "cannot")):
                     call(pipeline, tree)
-            trace_work(n, group)
+            assert_group_averages(n, group)
 
 
 @pc.reducer
@@ -103,7 +103,7 @@ def test_an_exception_between_a_reducers_exchanges_propagates_to_all_ranks(rank:
         else:
             with pytest.raises(pc.PeerLostError, match=all_of(f"rank {culprit}", "KeyError")):
                 stumbles(culprit)(tree, group=group)
-        trace_work(n, group)
+        assert_group_averages(n, group)
 
 
 @on_ranks(2, 3)
@@ -145,11 +145,11 @@ def test_a_failure_after_peers_have_returned_is_raised_in_the_next_call(rank: in
         raised_by_rank: list[Any] = [None] * n
         dist.all_gather_object(raised_by_rank, has_raised)
         if all(raised_by_rank):
-            trace_work(n, group)
+            assert_group_averages(n, group)
         else:
             with pytest.raises(pc.PeerLostError, match="the previous call failed on rank"):
                 RING([torch.ones(1)], group=group)
-        trace_work(n, group)
+        assert_group_averages(n, group)
 
 
 @on_ranks(2, 3)
@@ -159,7 +159,7 @@ def test_a_first_call_made_by_only_one_rank_times_out_and_the_group_recovers(ran
         with pytest.raises(pc.PeerLostError, match=all_of("rank 0", "did every rank make this call?")):
             RING([torch.ones(1)], group=group)
     dist.barrier()
-    trace_work(n, group)
+    assert_group_averages(n, group)
 
 
 @pytest.mark.usefixtures("_both_transports")
@@ -172,7 +172,7 @@ def test_the_timeout_error_names_the_unresponsive_peer(rank: int, n: int):
         time.sleep(0.4)
         write(*arguments)
 
-    trace_work(n, group)
+    assert_group_averages(n, group)
     with mock.patch.object(Notes, "leave", late), mock.patch.object(transfers, "_HEARSAY", 60.0):
         if rank == sleeper:
             dist.barrier()
@@ -182,7 +182,7 @@ def test_the_timeout_error_names_the_unresponsive_peer(rank: int, n: int):
             with pytest.raises(pc.PeerLostError, match=all_of(f"rank {sleeper}", "round ")):
                 RING({"w": torch.ones(4)}, group=group)
             dist.barrier()
-    trace_work(n, new_group())
+    assert_group_averages(n, new_group())
 
 
 @pytest.mark.usefixtures("_both_transports")
@@ -194,7 +194,7 @@ def test_the_error_for_a_peer_that_hangs_mid_call_names_the_rank_round_and_leaf(
         return tree
 
     group = new_group(SHORT)
-    trace_work(n, group)
+    assert_group_averages(n, group)
     # Sleep between two reducers: before the first, the consistency check is pending and there is no leaf to name.
     pipeline = pc.chain(pc.ring_reduce(), pc.stateless(sleeps), pc.all_to_all_avg())
     if rank == n - 1:
@@ -204,14 +204,14 @@ def test_the_error_for_a_peer_that_hangs_mid_call_names_the_rank_round_and_leaf(
         with pytest.raises(pc.PeerLostError, match=all_of(f"rank {n - 1}", "round ", "'b.w'", "all_to_all_avg")):
             pipeline({"b": {"w": torch.ones(8)}}, group=group)
         dist.barrier()
-    trace_work(n, group)  # on a new private group
+    assert_group_averages(n, group)  # on a new private group
 
 
 @pytest.mark.usefixtures("_both_transports")
 @on_ranks(3, ends={1: 0})
 def test_peers_raise_if_a_rank_dies_before_the_call(rank: int, n: int):
     used, unused = new_group(), new_group(SHORT)
-    trace_work(n, used)
+    assert_group_averages(n, used)
     if rank == 1:
         os._exit(0)
     with pytest.raises(pc.PeerLostError, match="rank"):
@@ -229,7 +229,7 @@ def test_peers_raise_if_a_rank_is_killed_during_the_call(rank: int, n: int):
         return tree
 
     group = new_group()
-    trace_work(n, group)
+    assert_group_averages(n, group)
     with pytest.raises(pc.PeerLostError, match="rank"):
         pc.chain(pc.stateless(killed), pc.ring_reduce())({"w": torch.ones(4)}, group=group)
 

@@ -13,7 +13,7 @@ from torch.distributed.device_mesh import init_device_mesh
 
 import ptcollect as pc
 from ptcollect.interpreters.runtime.engine import describe_transport
-from tests.support.checks import RING, SYNC, all_of, equal, trace_work
+from tests.support.checks import RING, SYNC, all_of, assert_group_averages, equal
 from tests.support.gathering import at_rank_0
 from tests.support.lives import Lives
 from tests.support.ranks import on_ranks
@@ -34,7 +34,7 @@ def test_subgroups_are_called_by_their_members_only(rank: int, n: int):
     else:
         with pytest.raises(ValueError, match=all_of("not in the group", "members only")):
             RING(torch.ones(1), group=group)
-    trace_work(n)
+    assert_group_averages(n)
 
 
 @on_ranks(3, 4)
@@ -44,8 +44,8 @@ def test_subgroups_work_whatever_groups_were_used_before(rank: int, n: int):
     for turn in (pairs, pairs[::-1]):
         for pair in turn:
             if rank in pair:
-                trace_work(2, groups[pairs.index(pair)], pair.index(rank))
-    trace_work(n)
+                assert_group_averages(2, groups[pairs.index(pair)], pair.index(rank))
+    assert_group_averages(n)
 
 
 @on_ranks(2, 3, 4)
@@ -119,7 +119,7 @@ def test_hierarchical_compression_on_a_mesh_matches_the_simulator(rank: int, n: 
         pc.chain(pc.shard("lokal"), pc.ring_reduce(axis="node"))(torch.ones(2), group=mesh)
     with pytest.raises(pc.PipelineError, match=all_of('shard("local")', "one dim", "init_device_mesh")):
         pc.chain(pc.shard("local"), pc.ring_reduce(axis="node"))(torch.ones(2))
-    trace_work(n)
+    assert_group_averages(n)
 
 
 @on_ranks(4)
@@ -154,7 +154,7 @@ def test_a_group_can_be_destroyed_and_made_again(rank: int, n: int):
             RING([torch.ones(1)])
         lives.begin()
         time.sleep(0.1 * (rank == turn))  # the other ranks first see this rank's stale store entries
-        trace_work(n)
+        assert_group_averages(n)
         equal(SYNC.start([torch.ones(4)]).wait()[0], [torch.full((4,), 2.0)], "again")
         transports.add(describe_transport(None))
         dist.destroy_process_group()

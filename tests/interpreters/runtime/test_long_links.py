@@ -148,7 +148,8 @@ def test_bench_measures_both_directions_of_every_striped_link(rank, n):
     single, latency = [[1.5e6] * n] * n, [[0.08] * n] * n
     measured = {"bandwidth": rates, "one_connection": single, "latency": latency, "message_overhead": 0}
     columns = {
-        column.header: list(column.cells) for column in bench_tables._link({**measured, "transport": name}).columns
+        column.header: list(column.cells)
+        for column in bench_tables._tabulate_link({**measured, "transport": name}).columns
     }
     assert columns["one connection"][0] == "1.5 MB/s"
     assert float(columns["sockets (up to 2 per peer)"][0].split()[0]) == pytest.approx(rates[0][1] / 1e6, abs=0.5)

@@ -20,7 +20,7 @@ import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
 import ptcollect as pc
-from tests.support.checks import RING, equal, new_group, trace_work
+from tests.support.checks import RING, assert_group_averages, equal, new_group
 from tests.support.ranks import on_ranks, run
 
 
@@ -31,7 +31,7 @@ def exit_code(child: int) -> int:
 @on_ranks(2)
 def test_ranks_may_be_forked_from_processes_that_made_calls(rank: int, n: int):
     # accelerate's notebook_launcher forks like this.
-    trace_work(n)
+    assert_group_averages(n)
     pc.scale(2.0).start(torch.ones(2)).wait()
     dist.destroy_process_group()
     child = os.fork()
@@ -39,7 +39,7 @@ def test_ranks_may_be_forked_from_processes_that_made_calls(rank: int, n: int):
         try:
             store = dist.TCPStore("127.0.0.1", int(os.environ["MASTER_PORT"]), is_master=False, wait_for_workers=False)
             dist.init_process_group("gloo", store=dist.PrefixStore("children", store), rank=rank, world_size=n)
-            trace_work(n)
+            assert_group_averages(n)
             pc.scale(2.0).start(torch.ones(2)).wait()
             os._exit(0)
         except BaseException:
@@ -51,13 +51,13 @@ def test_ranks_may_be_forked_from_processes_that_made_calls(rank: int, n: int):
 
 @on_ranks(2)
 def test_the_exit_of_a_forked_child_keeps_the_parents_connections_working(rank: int, n: int):
-    trace_work(n)
+    assert_group_averages(n)
     child = os.fork()
     if not child:
         atexit._run_exitfuncs()
         os._exit(0)
     assert exit_code(child) == 0, "the child failed"
-    trace_work(n)
+    assert_group_averages(n)
 
 
 @on_ranks(2)
@@ -79,7 +79,7 @@ def test_garbage_collection_in_a_forked_child_does_not_hang_on_a_destroyed_group
 
 @on_ranks(2, ends={0: 0, 1: 0}, how=("calls", "fragments", "backward"))
 def test_a_process_exits_cleanly_with_calls_in_flight(rank: int, n: int, how: str):
-    trace_work(n)
+    assert_group_averages(n)
     if how == "calls":
         for _ in range(2):
             pc.chain(pc.bucketize("1MiB"), RING).start([torch.ones(500_000) for _ in range(40)])
@@ -121,7 +121,7 @@ def test_a_failures_cause_reaches_peers_while_the_store_connection_is_busy(rank:
             group.get_group_store().wait(["nobody sets it"], timedelta(seconds=3))
 
     group = new_group()
-    trace_work(n, group)
+    assert_group_averages(n, group)
     occupant = threading.Thread(target=occupy)
     occupant.start()
     time.sleep(0.2)

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 import ptcollect as pc
-from tests.support.checks import RING, SYNC, all_of, complaining, equal, new_group, trace_work
+from tests.support.checks import RING, SYNC, all_of, assert_group_averages, collect_assertion_errors, equal, new_group
 from tests.support.ranks import on_ranks
 
 
@@ -49,7 +49,7 @@ def test_mismatches_raise_on_all_ranks_and_the_group_stays_usable(rank: int, n: 
         ):
             with pytest.raises(pc.TreeMismatchError, match=all_of("'b.w'", *rank_names, *shown)):
                 pipeline(tree(other if is_outlier else one), group=group)
-        trace_work(n, group)
+        assert_group_averages(n, group)
     for _ in range(2):  # a failed check does not count as the first check
         with pytest.raises(pc.TreeMismatchError, match=all_of("'a'", *rank_names, "(100,)", "(200,)")):
             pc.ring_reduce()({"a": torch.ones(200 if is_outlier else 100)}, check="first", group=group)
@@ -73,7 +73,7 @@ def test_mismatches_raise_on_all_ranks_and_the_group_stays_usable(rank: int, n: 
     pending = RING.start(tree(torch.ones(5 if is_outlier else 3)), group=group)
     with pytest.raises(pc.TreeMismatchError, match=all_of("'b.w'", *rank_names, "(5,)", "(3,)")):
         pending.wait()
-    trace_work(n, group)
+    assert_group_averages(n, group)
 
 
 @on_ranks(2, 3, 4)
@@ -101,7 +101,7 @@ def test_auto_reduce_on_small_tensors_matches_the_simulator_and_detects_mismatch
     for size in (4, 2**20):
         with pytest.raises(pc.TreeMismatchError, match=all_of("'a'", "rank 0", f"rank {last}", "(3,)", f"({size},)")):
             auto(tree(size if rank == last else 3), group=group)
-        trace_work(n, group)
+        assert_group_averages(n, group)
 
 
 @on_ranks(2, 3, 4)
@@ -120,19 +120,19 @@ def test_a_mismatch_in_a_later_step_raises_in_that_step(rank: int, n: int):
     assert bool(tree["w"].isfinite().all()), f"{tree}"
     with pytest.raises(pc.TreeMismatchError, match=all_of("different steps", "rank 0 has 4", "rank 1 has 5")):
         pipeline.update({"w": torch.ones(3)}, {**state, "step": 4 if rank != 1 else 5}, group=group)
-    trace_work(n, group)
+    assert_group_averages(n, group)
 
 
 @on_ranks(2, 3, 4)
 def test_averaging_a_bool_tensor_raises_before_any_payload_is_sent(rank: int, n: int):
     group, complaints = new_group(), list[str]()
     for pipeline in (RING, SYNC, pc.all_reduce(), pc.gather_avg()):  # broadcast takes no mean
-        with complaining(complaints):
+        with collect_assertion_errors(complaints):
             with pc.traffic() as sent, pytest.raises(pc.PipelineError, match=all_of("'flags'", "torch.bool")):
                 pipeline({"flags": torch.ones(2).bool(), "w": torch.ones(20)}, group=group)
             assert sent.bytes == 0, f"{pipeline!r} sent {sent.bytes} bytes"
     assert not complaints, "\n".join(complaints)
-    trace_work(n, group)
+    assert_group_averages(n, group)
 
 
 @on_ranks(2, 3, 4)
@@ -145,4 +145,4 @@ def test_shape_mismatches_in_native_all_reduce_raise_on_all_ranks(rank: int, n: 
                 pc.TreeMismatchError, match=all_of("'w'", "rank 0", f"rank {n - 1}", f"({one},)", f"({other},)")
             ):
                 pipeline({"w": torch.ones(other if rank == n - 1 else one)}, group=group)
-            trace_work(n, group)
+            assert_group_averages(n, group)

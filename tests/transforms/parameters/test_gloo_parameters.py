@@ -169,7 +169,7 @@ def test_unfreezing_a_layer_with_a_fragment_in_flight_matches_the_simulator(rank
 
 
 @on_ranks(3)
-def test_local_steps_do_not_block_and_mismatched_step_counts_raise(rank: int, n: int):
+def test_ranks_with_mismatched_step_counts_raise(rank: int, n: int):
     pipeline = pc.chain(pc.diloco(3), pc.ring_reduce())
     model: Any = torch.nn.Linear(2, 1)
     with torch.no_grad():

@@ -10,8 +10,8 @@ from torch.distributed.tensor import DTensor, Shard
 
 import ptcollect as pc
 from ptcollect.foundation.leaves.dtensors import local
-from ptcollect.foundation.torch_internals import whole_of
-from tests.elastic.test_rounds import Alone, until
+from ptcollect.foundation.torch_internals import build_dtensor_like
+from tests.elastic.test_rounds import Alone, step_until_event_count
 from tests.support.ranks import on_ranks, run
 
 STREAMING = pc.recipes.streaming_diloco(6, fragments=2, delay=1)
@@ -76,7 +76,7 @@ def list_devices(state):
 
 def train_shards(rank, pipeline, mesh, device, **options):
     like = DTensor.from_local(torch.ones(4), mesh["shard"], [Shard(0)])
-    params = {"plain": torch.ones(4).to(device), "sharded": whole_of(torch.ones(4).to(device), like)}
+    params = {"plain": torch.ones(4).to(device), "sharded": build_dtensor_like(torch.ones(4).to(device), like)}
     state = None
     for _ in range(8):
         state = pc.sync_params(pipeline, params, state, group=mesh["replica"], **options)
@@ -104,7 +104,7 @@ def offload_from_the_lazy_device(rank, n):
     options = {"island": torch.distributed.new_subgroups(1)[0], "log": events.append, "every": 0, "new": True}
     rounds = pc.rounds(pc.recipes.diloco(1), model, Alone(), offload=True, **options)
     model[0].detach().add_(1.0)
-    until(rounds, events, 2)
+    step_until_event_count(rounds, events, 2)
     rounds.close()
     assert list_devices(rounds.state["diloco"]) == {"cpu"}
     assert model[0].cpu().tolist() == pytest.approx([1 + 0.7 * 1.5] * 2)
