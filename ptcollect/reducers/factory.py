@@ -102,7 +102,7 @@ class ReducerFactory(StageFactory, Generic[P]):
     @overload  # a ParamSpec cannot add the keyword `axis`
     def __call__(self, *args: Any, axis: str | None, **options: Any) -> Pipeline: ...
     def __call__(self, *args: Any, **options: Any) -> Pipeline:
-        """Return a Pipeline with these options."""
+        # A docstring here would replace that of the reducer in an editor's signature help.
         if "op" in self.defaults and not self.is_custom:
             args = tuple(map(_name_op, args))
             options = {name: _name_op(value) for name, value in options.items()}

@@ -181,7 +181,7 @@ class TransformFactory(StageFactory, Generic[P]):
     @overload  # a ParamSpec cannot make the first option positional
     def __call__(self, first: Any, /, **options: Any) -> Transform: ...
     def __call__(self, /, *args: Any, **options: Any) -> Transform:
-        """Return a Transform with these options."""
+        # A docstring here would replace that of the function in an editor's signature help.
         if is_tree((args, options)):
             raise PipelineError(
                 f"{self.__name__}(...) takes options, which cannot be tensors; the tree comes afterwards: "
