@@ -14,9 +14,10 @@ _thread = threading.local()
 
 
 class Turn:
-    """A fixed position in the order of the callbacks that run after backward.
+    """Schedules a callback to run after backward, in the same order on all ranks.
 
-    Turns run in order of creation, even if backward reaches them in another order.
+    The callbacks of several `Turn` objects run in the order in which those objects were created, even if backward
+    queues them in another order.
     """
 
     def __init__(self) -> None:

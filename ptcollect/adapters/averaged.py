@@ -31,9 +31,9 @@ class LocalValues:
             self.pairs[key] = tensor, tensor.to("cpu", copy=True)
 
     def keep_side_effects(self) -> None:
-        """Back up the training modes and the tensors that the model may update from the averaged weights.
+        """Back up the train/eval modes, and the tensors that may change while the averaged model is evaluated.
 
-        These are its buffers, and the parameters that ``eval()`` may merge, as in LoRA layers.
+        These tensors are the buffers, and the parameters that ``eval()`` may merge, as in LoRA layers.
         """
         self._modes = _read_modes(self._model)
         self._keep_all([*select_replicated_buffers(self._model).values(), *_list_switching_parameters(self._model)])
@@ -90,7 +90,7 @@ def _list_switching_parameters(model: nn.Module) -> list[Tensor]:
 def _list_buffer_owner_parameters(model: nn.Module) -> list[Tensor]:
     """Return the parameters of modules with buffers, such as BatchNorm.
 
-    Loading those buffers from a checkpoint changes these parameters too.
+    Loading a checkpoint into such a module changes its parameters along with its buffers, which reveals the load.
     """
     buffers = set(map(id, select_replicated_buffers(model).values()))
     owners = [each for each in model.modules() if not buffers.isdisjoint(map(id, each.buffers(recurse=False)))]

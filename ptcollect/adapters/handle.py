@@ -64,7 +64,7 @@ class Handle:
         return shard_of(self._like.values())
 
     def find_slot(self, shard: str) -> Slot:
-        """Return the slot that identifies this rank in a checkpoint of the model shard `shard`."""
+        """Return this rank's position in a checkpoint, given the name of the model `shard` that it holds."""
         return find_slot(self._options["group"], shard, self.twins)
 
     def metrics(self) -> dict[str, float]:
@@ -109,9 +109,10 @@ class Handle:
 
 
 class GradientHandle(Handle):
-    """A handle that runs its pipeline in each backward pass; see `StepState`.
+    """Base class of handles that run their pipeline on the gradients of each backward pass; see `StepState`.
 
-    With `keeps_spans`, it holds only the `Spans` of its residuals that this rank encodes.
+    If `keeps_spans` is set, this rank stores only the ranges of each error-feedback residual that it compresses itself;
+    see `Spans`.
     """
 
     _span_keepers: Sequence[str] = ()

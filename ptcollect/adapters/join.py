@@ -23,7 +23,11 @@ def choose_join_weight(
 
 @dataclass
 class CallbackJoinHook(JoinHook):
-    """Calls `shadow` for each step that other ranks still take, and `finish` when all have joined."""
+    """A `JoinHook` made of two callbacks.
+
+    After this rank runs out of inputs, `shadow` is called for each step that the other ranks still take. `finish` is
+    called when all ranks have joined.
+    """
 
     shadow: Callable[[], None]
     finish: Callable[[bool], None]

@@ -63,9 +63,9 @@ def join_subgroup(partition: list[list[int]], options: Any = None) -> dist.Proce
 
 
 def list_ddps_of_twins(layout: ModelLayout, ranks: frozenset[int]) -> list[Any]:
-    """Return the DDP modules without a communication hook that average within this rank's node.
+    """Return the DDP modules that average only within this rank's node and have no communication hook.
 
-    `ranks` has one rank of each node, so such a module spans one rank of each group that is parallel to `ranks`.
+    The nodes are inferred from `ranks`, which has one rank of each node.
     """
     if len(ranks) < 2 or not layout.ddps:
         return []
@@ -75,9 +75,9 @@ def list_ddps_of_twins(layout: ModelLayout, ranks: frozenset[int]) -> list[Any]:
 
 
 def find_twins(layout: ModelLayout, ranks: frozenset[int], params: Leaves) -> TwinGroup | None:
-    """Return this rank's twins: the ranks of its node on which DDP keeps all `params` equal; None if it has none.
+    """Return the group of ranks in this node on which DDP keeps all `params` identical, or None if there is none.
 
-    `ranks` has one rank of each node, and each twin is in a group parallel to it.
+    The nodes are inferred from `ranks`, which has one rank of each node.
     """
     for ddp in list_ddps_of_twins(layout, ranks):
         if set(map(id, ddp_bucketed_parameters(ddp))).issuperset(map(id, params.values())):

@@ -43,12 +43,18 @@ def add_residual(numbers: Tensor, x: Tensor, into: Tensor, keep: float, alpha: f
 
 
 def record_block_residual(decoded: Tensor, x: Tensor, into: Tensor, keep: float, alpha: float) -> None:
-    """``into = keep * into + alpha * (x - decoded)``, with `keep` 0 or 1; overwrites `decoded`."""
+    """Accumulate the compression error of `x`: ``into = keep * into + alpha * (x - decoded)``.
+
+    `keep` must be 0 or 1. `decoded` may be overwritten.
+    """
     record_residual(torch.sub(x, decoded, out=into if keep == 0 else decoded), into, keep, alpha)
 
 
 def record_residual(lost: Tensor, into: Tensor, keep: float, alpha: float) -> None:
-    """``into = keep * into + alpha * lost``, with `keep` 0 or 1; overwrites `lost`."""
+    """Accumulate the compression error `lost`: ``into = keep * into + alpha * lost``.
+
+    `keep` must be 0 or 1; with 0, `lost` must be `into` itself. `lost` may be overwritten.
+    """
     if alpha != 1:
         lost.mul_(alpha)  # not add_(alpha=), which rounds once or twice depending on the CPU
     if keep != 0:  # otherwise `lost` is `into`
@@ -56,7 +62,10 @@ def record_residual(lost: Tensor, into: Tensor, keep: float, alpha: float) -> No
 
 
 def add_at(positions: Tensor, values: Tensor, into: Tensor, keep: float, alpha: float) -> None:
-    """Compute ``into *= keep``, then ``into[positions] += alpha * values``; all NaN if a value is not finite."""
+    """Compute ``into *= keep``, then ``into[positions] += alpha * values``.
+
+    If any of `values` is NaN or Inf, all of `into` becomes NaN.
+    """
     if not into.is_cpu:  # the same without reading a value on the host
         factor = torch.where(values.isfinite().all(), values.new_full((), keep), torch.nan)
         (into.mul_ if keep else into.copy_)(factor).index_add_(0, positions, values, alpha=alpha)

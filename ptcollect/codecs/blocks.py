@@ -81,7 +81,10 @@ class BlockCodec(Placing):
         return codes
 
     def rounded(self, scale: Tensor) -> Tensor:
-        """Round scales to their wire dtype, for codes that depend on them; finite ones are capped against overflow."""
+        """Round the block scales to the dtype in which they are sent, so that codes can be computed from those values.
+
+        Finite scales are capped so that decoding cannot overflow.
+        """
         info = torch.finfo(self.scale_dtype)
         most = scale.clamp(max=info.max / self.levels * (1 - info.eps)).add_(scale, alpha=0)  # 0 times infinity is NaN
         return most.to(self.scale_dtype).to(scale.dtype)
@@ -150,9 +153,9 @@ class BlockCodec(Placing):
             record_block_residual(values, numbers, place, keep, alpha)
 
     def _decode_spans(self, buffers: Sequence[Tensor], packet: Tensor, like: Tensor, alpha: float) -> Iterator[Tensor]:
-        """Decode `packet` span by span into `buffers`, scaled by `alpha`, and yield each buffer once it is filled.
+        """Decode consecutive ranges of `packet` into `buffers`, times `alpha`, and yield each buffer once it is full.
 
-        `like` gives the number of elements and the dtype.
+        `like` has the size and the dtype of the whole decoded tensor.
         """
         scales, places = self._parts(packet, like)
         # Multiply in float64 and then round, to match a tensor times the Python float ``alpha * scale``.
@@ -174,18 +177,27 @@ class BlockCodec(Placing):
 
     @functools.cached_property
     def _group(self) -> int:
-        """The number of codes that are bit-packed together; it spans whole blocks and whole bytes at any code width."""
+        """The number of quantized values that are bit-packed together.
+
+        These values fill whole quantization blocks, and whole bytes at any bit width.
+        """
         return max(1, STEP // self.block // 8) * 8 * self.block
 
     def _regroup(self, block: int, group: int) -> BlockCodec:
-        """Return this codec with another block size, and with narrow codes packed in groups of `group`."""
+        """Return a copy of this codec with block size `block`, which bit-packs `group` values at a time.
+
+        `group` has no effect on 8-bit codecs.
+        """
         codec = replace(self, block=block)  # type: ignore[call-arg]  # all block codecs have it
         if self.bits < 8:
             vars(codec)["_group"] = group
         return codec
 
     def _rows(self, group: Tensor) -> list[Tensor]:
-        """Return `group` as matrices: one with a full block per row, and one row for a shorter last block, if any."""
+        """View the flat tensor `group` as matrices with one quantization block per row.
+
+        The full blocks form one matrix. A shorter last block, if any, forms another.
+        """
         rest = len(group) % self.block
         if not rest:
             return [group.view(-1, self.block)]
@@ -193,7 +205,10 @@ class BlockCodec(Placing):
         return [whole.view(-1, self.block), last] if len(whole) else [last]
 
     def _measure_span(self, x: Tensor) -> int:
-        """Return how many elements to process at a time: the groups that fit a CPU's cache, or all on a device."""
+        """Return how many elements of `x` to process at a time: a cache-sized amount on a CPU, and all on a GPU.
+
+        Below 8 bits, the count is rounded to a multiple of the number of values that are bit-packed together.
+        """
         if self.bits == 8:
             return get_step(x, self._group)
         return max(1, min(get_step(x), x.numel()) // self._group) * self._group
@@ -202,7 +217,10 @@ class BlockCodec(Placing):
         return parts(x, self._measure_span(x))
 
     def _parts(self, packet: Tensor, like: Tensor) -> tuple[Tensor, Sequence[Tensor]]:
-        """Split the encoded `packet` of a tensor like `like` into its scales and the packed codes of each span."""
+        """Split `packet` into its block scales and its packed codes, which are cut into chunks to decode one by one.
+
+        `like` has the size and the device of the decoded tensor.
+        """
         check_packet(packet, self.wire_bytes(like.numel()), like.numel())
         head, span = self._head_bytes(like.numel()), packed_bytes(self._measure_span(like), self.bits)
         return packet[:head].view(self.scale_dtype), parts(packet[head:], span)
@@ -215,7 +233,10 @@ class BlockCodec(Placing):
 
 
 def _make_scratch_views(places: Sequence[Tensor]) -> Sequence[Tensor]:
-    """Return views of one scratch buffer, each as long as one of `places`, whose first must be the longest."""
+    """Allocate one scratch buffer, and return a view of it with the length of each tensor in `places`.
+
+    The first tensor must be the longest.
+    """
     if not places:
         return ()
     scratch = torch.empty_like(places[0])

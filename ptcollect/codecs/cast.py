@@ -18,7 +18,10 @@ from ptcollect.kernels.hop import Format, Kind, check_packet
 
 @dataclass(frozen=True, repr=False)
 class Cast(Codec):
-    """A codec that casts to `dtype`, rounding to nearest even; it is free if that is the accumulation dtype."""
+    """A codec that casts to `dtype`, rounding to nearest even.
+
+    It costs nothing if the values are already being summed in `dtype`.
+    """
 
     dtype: torch.dtype
     scale: float = 1.0
@@ -30,7 +33,10 @@ class Cast(Codec):
         return self.dtype
 
     def scaled(self, scale: float) -> Cast:
-        """Return this codec with values sent multiplied by `scale`, if small values would underflow in its dtype."""
+        """Return a codec that multiplies values by the loss scale `scale` before casting, to avoid underflow.
+
+        If `dtype` has enough range without that, return this codec unchanged.
+        """
         return replace(self, scale=scale) if scale != 1 and has_little_range(self.dtype) else self
 
     def wire_bytes(self, numel: int) -> int:
@@ -76,7 +82,10 @@ _KINDS = {torch.bfloat16: Kind.BF16, torch.float16: Kind.FP16}
 
 
 class GatheringCast(Cast):
-    """A float32 codec that always copies into a new packet, so that a kernel can read a bucket's leaves in place."""
+    """A float32 codec whose output is always a new buffer instead of a view of its input.
+
+    A fused kernel can thus copy a bucket's tensors straight into that buffer, without concatenating them first.
+    """
 
     @functools.cached_property
     def fused_format(self) -> Format | None:
@@ -101,9 +110,10 @@ class Saturating(Cast):
 
 @functools.cache
 def _make_limits(dtype: torch.dtype, device: torch.device) -> Tensor:
-    """Return the clamp bounds of `dtype`, and slopes by which the input's largest magnitude widens them.
+    """Return the constants for a clamp to the range of `dtype` that preserves Inf: two bounds and two tiny slopes.
 
-    The slopes are so small that no finite float32 moves a bound by a rounding step, while Inf makes it infinite.
+    Each bound is widened by its slope times the input's largest magnitude. That has no effect for any finite float32,
+    but makes the bound infinite if the input has Inf.
     """
     most, slope = torch.finfo(dtype).max, 2.0**-126
     return torch.tensor([[[-most], [most]], [[-slope], [slope]]], dtype=torch.float32, device="cpu").to(device)

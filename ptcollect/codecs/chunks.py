@@ -26,7 +26,7 @@ except ImportError:  # numpy is optional, as it is for torch; the fallback is sl
 
 
 class Part(NamedTuple):
-    """The layout of a run of equally wide top-k chunks, and of their encoded indices."""
+    """Describes consecutive, equally sized chunks of a tensor under chunked top-k, and how their indices are coded."""
 
     start: int
     """The index of the first element."""
@@ -122,7 +122,7 @@ class ChunkedTopK(Placing):
             add_at(indices, values, into, keep, alpha)
 
     def decode_sparse(self, packet: Tensor, numel: int, dtype: torch.dtype) -> tuple[Tensor, Tensor]:
-        """Return the indices and the values in `packet`. Where an index repeats, its further values are zero."""
+        """Decode `packet` into indices and values. An index may repeat; only its first value can be nonzero."""
         check_packet(packet, self.wire_bytes(numel), numel)
         parts = self.parts(numel)
         if not parts:
@@ -208,7 +208,10 @@ def _sort_rows(rows: Tensor) -> Tensor:
 
 
 def _replace_zero_indices(indices: Tensor, values: Tensor) -> Tensor:
-    """Replace each index whose value is zero by a repeat of the previous one, so zeros get no quantization noise."""
+    """Return the top-k `indices`, with each index of a zero value replaced by a duplicate of a neighboring index.
+
+    The decoder ignores duplicates, so zeros stay exactly zero instead of picking up quantization noise.
+    """
     nonzero = torch.where(values != 0, indices, -1)
     first = torch.where(values != 0, indices, torch.iinfo(torch.int64).max).amin(1, keepdim=True)
     return torch.maximum(nonzero.cummax(1).values, torch.where(first > indices.amax(1, keepdim=True), 0, first))

@@ -25,12 +25,15 @@ BLOCK = 1 << 16  # elements in a block of the wire formats
 
 
 class KeyGenerator(torch.Generator):
-    """The random generator of a `Key`. Its type signals to `vmap` that all virtual ranks draw the same values."""
+    """The `torch.Generator` that `Key.generator` returns.
+
+    `vmap` recognizes this subclass, and gives all the ranks that it simulates the same random values.
+    """
 
 
 @dataclass(frozen=True)
 class Key:
-    """Identifies one encoding; a stochastic codec must derive all its randomness from it.
+    """The random key for one call of `Codec.encode`; a stochastic codec must derive all its randomness from it.
 
     A transform can use one too: ``Key(step, "name", 0, 0)`` gives all ranks the same random stream, and
     ``context.rank`` as the third field gives each rank a different one. Under `transform`, take ``step`` as a
@@ -121,7 +124,10 @@ class Codec(Named):
         return self
 
     def limit_chunk(self, numel: int) -> Codec:
-        """Return the codec for a bucket of leaves of `numel` elements each, which must not share a top-k chunk."""
+        """Return this codec adapted to a bucket of tensors that have `numel` elements each.
+
+        A chunked top-k codec overrides this so that no chunk spans two tensors. By default the codec is unchanged.
+        """
         return self
 
     def wire_bytes(self, numel: int) -> int:
@@ -193,7 +199,10 @@ class Codec(Named):
         return packet
 
     def _run_reference(self, hop: Hop, encodes: bool) -> Tensor | None:
-        """Compute the reference result that a fused kernel is checked against: the whole `hop`, or only its sum."""
+        """Compute the reference result that a fused kernel is checked against.
+
+        This sums the operands in `hop`, and also encodes the sum if `encodes` is set or `hop` has no output buffer.
+        """
         if encodes or hop.out is None:
             return self.hop(hop, Key(0, "", 0, 0))
         hop.out.write(_sum_operands(self, hop))
@@ -201,7 +210,10 @@ class Codec(Named):
 
 
 def _sum_operands(codec: Codec, hop: Hop) -> Tensor:
-    """Return the tensor to encode: the local chunk plus any carried residual and received packet, over the divisor."""
+    """Return the tensor to encode: ``(local values + residual + decoded received packet) / divisor``.
+
+    `hop` holds these operands and their scale factors. The residual and the packet are optional.
+    """
     value, carried = hop.x.view(hop.dtype), hop.carried
     if value is None:
         value = hop.x.read().to(hop.dtype)
@@ -220,7 +232,10 @@ def _sum_operands(codec: Codec, hop: Hop) -> Tensor:
 def accumulate_row(
     codec: Codec, packet: Tensor, into: Row, dtype: torch.dtype, keep: float = 0.0, alpha: float = 1.0
 ) -> None:
-    """Run `Codec.accumulate` on a row, computing in `dtype`."""
+    """Compute ``into = keep * into + alpha * decode(packet)`` in `dtype`.
+
+    Unlike for `Codec.accumulate`, `into` is a `Row`: a vector that may be stored in several tensors.
+    """
     form = codec.fused_format
     if try_accumulate(codec, packet, into, dtype, keep, alpha):
         return

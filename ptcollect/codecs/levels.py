@@ -1,4 +1,4 @@
-"""A few levels per element, with one bfloat16 scale per block: int2 and fp4."""
+"""The low-bit quantization codecs `int2` and `fp4`, which send one bfloat16 scale per block."""
 
 from __future__ import annotations
 

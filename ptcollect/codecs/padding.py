@@ -73,7 +73,7 @@ class Padding:
         return [parts[index] for index in self.indices]
 
     def interleave(self, leaves: Sequence[Tensor], rows: int) -> list[Tensor]:
-        """Return `leaves` interleaved with their padding, as matrices of zeros with `rows` rows."""
+        """Return the tensors `leaves` in a list, each followed by its padding, if any: zeros with `rows` rows."""
         if not any(self.zeros):
             return list(leaves)
         flat = leaves[0].new_zeros(rows * sum(self.zeros))
@@ -84,14 +84,20 @@ class Padding:
         return parts
 
     def fill_gaps(self, message: Tensor) -> Tensor:
-        """If `repeats` is set, fill each gap of `message` in place with its leaf's last elements; return `message`."""
+        """Fill the padding after each tensor in `message` with that tensor's last elements, and return `message`.
+
+        This works in place, and does nothing unless `repeats` is set.
+        """
         if self.repeats and any(self.gaps):
             sources, places = _index_gaps(self, self.starts, message.device)
             message.index_copy_(-1, places, message.index_select(-1, sources))
         return message
 
     def gather_gaps(self, values: Tensor) -> Tensor:
-        """Return the elements that fill all gaps, given the concatenated real `values` of the leaves that have one."""
+        """Return the values of all padding elements, which repeat the last elements of the tensor that they follow.
+
+        `values` is the real-valued concatenation of the tensors that need padding.
+        """
         sizes = [size if gap else 0 for size, gap in zip(self.sizes, self.gaps, strict=True)]
         starts = tuple(itertools.accumulate(sizes[:-1], initial=0))
         return values.index_select(0, _index_gaps(self, starts, values.device)[0])
@@ -119,7 +125,9 @@ def _build_indices(
 def plan_padding(
     codecs: Sequence[Codec | None], sizes: Sequence[int], chunk: int | None = None, *, parts: int = 1
 ) -> Padding | None:
-    """Return the padding with the fewest bytes, or None if no two leaves can share a scale as they are.
+    """Choose the padding that keeps concatenated tensors from sharing a quantization scale, with the fewest bytes.
+
+    Return None if no padding is needed.
 
     Args:
         codecs: the codecs that will encode the message or parts of it; the last one is for the slowest link.
@@ -149,14 +157,18 @@ def _plan_padding(codecs: tuple[Codec, ...], sizes: tuple[int, ...], parts: int)
 
 
 def _can_halve(codec: Codec, unit: int) -> bool:
-    """Return whether the codes of half a `unit` would still fill whole bytes."""
+    """Return whether the padding alignment `unit` can be halved, and its quantized values still fill whole bytes."""
     confined = _confine_codec(codec, unit)
     count = confined.kept if isinstance(confined, ChunkedTopK) else unit
     return unit % (2 * _MIN_CODES) == 0 and count % (2 * _MIN_CODES) == 0
 
 
 def fit_row(codec: Codec, sizes: Sequence[int]) -> tuple[Codec, Padding]:
-    """Return the variant of `codec` for rows with leaves of these `sizes`, as `fit_codec` does, and their padding."""
+    """Adapt `codec` to a matrix in which each row concatenates tensors of the given `sizes`.
+
+    Return the adapted codec and the padding of a row, which keeps tensors from sharing a quantization block. See also
+    `fit_codec`.
+    """
     if (padding := plan_padding([codec], sizes)) is None:
         padding = Padding(1, tuple(sizes), (0,) * len(sizes), 0, repeats=False)
     else:

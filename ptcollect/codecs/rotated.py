@@ -121,7 +121,10 @@ _ROOM = 1 << 16  # elements processed at a time, so that both scratch buffers st
 
 
 def _hadamard(columns: Tensor, other: Tensor) -> Tensor:
-    """Return the unnormalized Hadamard transform of `columns`, in log2(size) passes between it and `other`."""
+    """Return the unnormalized Hadamard transform of `columns`.
+
+    Its log2(size) passes alternate between `columns` and the scratch buffer `other`, so both may be overwritten.
+    """
     size, count, width = len(columns), columns.shape[1:].numel(), 1
     while width < size:
         first, second = columns.view(-1, 2, width * count).unbind(1)

@@ -1,4 +1,4 @@
-"""``decode(encode(row))`` for all rows of a matrix at once, as virtual ranks need it."""
+"""Batched ``decode(encode(row))`` for all rows of a matrix, used when `vmap` simulates many ranks in one process."""
 
 from __future__ import annotations
 

@@ -107,7 +107,7 @@ class BackwardPass:
             job.add_done_callback(self._end)
 
     def _end_queued_call(self, job: StreamFuture) -> None:
-        """Handle a pipeline call that is fully enqueued on the device, by postponing its end until after backward."""
+        """Postpone writing the results of `job`, a pipeline call enqueued on the device, until backward ends."""
         self._postponed = job  # the rest of backward would wait for this bucket's transfers
 
     def _prepare_call(self) -> tuple[State, dict[str, Any]]:
@@ -158,7 +158,10 @@ class BackwardPass:
             future.set_result(buffer)
 
     def track_gradients(self) -> None:
-        """Report this pass's gradients to `StepState` and `UndeliveredCheck`, once DDP has written ``.grad``."""
+        """Start tracking the gradients of this backward pass, once DDP has written ``.grad``.
+
+        `StepState` detects whether they are later discarded, and `UndeliveredCheck` whether DDP has left any out.
+        """
         if self._is_untracked:
             self._is_untracked = False
             paths, names = self.arrivals.usage.paths, self.binding.names or {}

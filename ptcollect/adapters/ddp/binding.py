@@ -82,7 +82,10 @@ class Binding:
             hook.remove()
 
     def fit_pipeline(self, pipeline: Pipeline) -> Pipeline:
-        """Return `pipeline`, wrapped in `bucketize` where a DDP bucket's unnamed gradients can be sent together."""
+        """Return `pipeline`, wrapped in `bucketize` if needed to send all gradients of a DDP bucket in one message.
+
+        This applies only if the hook runs without parameter names.
+        """
         if self.names is not None or self.is_flat or reads_paths(pipeline):
             return pipeline
         if self._bucketed is None:
@@ -125,7 +128,10 @@ class Binding:
         return Arrivals(like, expected, certain=self.certain)
 
     def make_probe(self, pipeline: Pipeline, bucket: GradBucket, *, is_checked: bool) -> ReplicaProbe | None:
-        """Count the backward pass that begins with `bucket`, and return a probe for replica drift if one is due."""
+        """Count a new backward pass, and return samples of the weights if it is time to compare them across ranks.
+
+        `bucket` is the first bucket of the pass.
+        """
         if self.names is None and bucket.index():
             return None
         self.drift.count_step()
@@ -148,10 +154,10 @@ class Binding:
 
 
 def bind_caller(ddp: Any, drift: DriftCheck) -> Binding:
-    """Return a binding for `ddp`, which is calling its hook.
+    """Return a `Binding` with the parameter names of `ddp`, the DDP module that is calling the hook.
 
-    Its reducer cannot be asked now which parameters were frozen when it was built. If it allows unused parameters, a
-    frozen one may be in a bucket, so the binding has those too, as unused.
+    During that call, DDP cannot be asked which parameters were frozen when it built its buckets. If `ddp` allows unused
+    parameters, a bucket may contain a frozen one, so frozen parameters are included and marked as unused.
     """
     module, certain = find_replicated_module(ddp) or ddp, uses_all_parameters(ddp)
     ids = set(map(id, ddp_parameters(ddp)))

@@ -1,4 +1,4 @@
-"""Replacing, confining or switching off the all-reduce of DDP modules, in ways that can be undone."""
+"""Reversible changes to DDP's all-reduce: replacing it, restricting it to each node, or switching it off."""
 
 from __future__ import annotations
 
@@ -87,9 +87,9 @@ def disable_all_reduces(
 
 
 def confine_all_reduces(layout: ModelLayout, ranks: frozenset[int], undo: ExitStack) -> None:
-    """Keep a DDP over the whole world from averaging between `ranks`, which hold one rank of each node.
+    """Make the DDP modules that span the whole world average only within each node.
 
-    It then averages only within the nodes. All ranks must call this.
+    `ranks` has one rank of each node; the pipeline synchronizes these instead of DDP. All ranks must call this.
     """
     for ddp in layout.ddps:
         is_wider = 1 < len(ranks) < len(ranks_of(ddp.process_group)) == dist.get_world_size()
@@ -101,7 +101,10 @@ def confine_all_reduces(layout: ModelLayout, ranks: frozenset[int], undo: ExitSt
 
 
 def count_twins(layout: ModelLayout, ranks: frozenset[int]) -> int:
-    """Return the size of the largest DDP group that shares exactly one rank with `ranks`, or 1 if there is none."""
+    """Return how many ranks DDP keeps identical to one member of `ranks`, such as the ranks of its node.
+
+    This is the size of the largest DDP group that shares exactly one rank with `ranks`, or 1 if there is none.
+    """
     across = [members for ddp in layout.ddps if len((members := ranks_of(ddp.process_group)) & ranks) == 1]
     return max(map(len, across), default=1)
 

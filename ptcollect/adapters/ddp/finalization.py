@@ -58,7 +58,10 @@ class _Finalization:
         del _open[self._key]
 
     def check_bypassed(self) -> None:
-        """Report the errors of an earlier backward pass that DDP has finalized without this wrapper."""
+        """Warn if the last ``finalize_backward()`` call bypassed this wrapper.
+
+        If the pipeline failed in that backward pass, raise its error instead.
+        """
         if self._is_backward_over:
             self._close()
             for each in self.passes:

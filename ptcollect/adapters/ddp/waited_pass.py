@@ -30,9 +30,9 @@ from ptcollect.interpreters.step.void_steps import choose_fill
 
 
 class WaitedBucket(BackwardPass):
-    """A `BackwardPass` for a single bucket under a wrapped hook, for a pipeline that needs no parameter names.
+    """Runs the pipeline on a single DDP bucket, when other code wraps the hook and may block on its future.
 
-    The wrapper may wait for the bucket's future in any way.
+    This is used for pipelines that need no parameter names. It supports any way of waiting for the future.
     """
 
     def _end_queued_call(self, job: StreamFuture) -> None:

@@ -1,4 +1,7 @@
-"""`attach` on FSDP2: the two forms of `sync_fsdp`, extended to the parameters that FSDP does not manage."""
+"""`attach` on FSDP2 models: runs a pipeline between shards or between replicas, as `sync_fsdp` does.
+
+Unlike `sync_fsdp`, it also synchronizes the parameters that FSDP does not manage.
+"""
 
 from __future__ import annotations
 
@@ -23,11 +26,11 @@ from ptcollect.stages.pipeline import Pipeline
 
 
 def stays_between_shards(pipeline: Pipeline) -> bool:
-    """Return whether `pipeline` by default runs only between shards, and leaves HSDP's all-reduce in place.
+    """Return whether `pipeline` by default replaces HSDP's reduce-scatter instead of its all-reduce.
 
-    Passing the replicas as the group overrides this. Between replicas, the plain mean would send the same bytes as
-    HSDP, but later and with different rounding. A pipeline that names mesh dims reduces hierarchically among the
-    shards.
+    This holds for a plain mean, which would send as many bytes as HSDP's all-reduce, but later and with different
+    rounding. It also holds for a pipeline that names mesh dims, which reduces hierarchically among the shards. Passing
+    the replicas as the group overrides the default.
     """
     return is_plain_mean(pipeline) or any(stage.sends and stage.axis for stage in pipeline.all_stages())
 

@@ -1,4 +1,7 @@
-"""Confining or switching off FSDP2's all-reduce between replicas, which HSDP and ``replicate_with_fsdp`` have."""
+"""Switching off FSDP2's all-reduce between replicas, or restricting it to a subgroup.
+
+FSDP2 runs that all-reduce under HSDP and ``replicate_with_fsdp``.
+"""
 
 from __future__ import annotations
 
@@ -37,10 +40,9 @@ def exclude_from_all_reduces(layout: ModelLayout, ranks: frozenset[int], undo: E
 
 
 def _join_complement(ranks: frozenset[int], replicas: frozenset[int]) -> Any:
-    """Create and return the subgroup of `replicas` within which FSDP still averages.
+    """Create and return the subgroup of `replicas` that FSDP still averages once a pipeline synchronizes `ranks`.
 
-    The replicas are partitioned into groups parallel to `ranks`. The subgroup takes from each of them the member at
-    this rank's position.
+    If the replicas are arranged in a grid in which `ranks` is one row, the subgroup is this rank's column.
     """
     lines = find_twin_groups(ranks)
     grids = [[line for line in lines if {*line} <= {*members}] for members in find_twin_groups(replicas)]

@@ -48,10 +48,11 @@ def can_send_by_unit(pipeline: Pipeline) -> bool:
 
 
 def should_send_early(pipeline: Pipeline, unit: FSDPUnit) -> bool:
-    """Return whether this rank should send `unit` during backward, given a pipeline that passes `can_send_by_unit`.
+    """Return whether this rank should send the gradients of an FSDP `unit` during backward instead of after it.
 
-    Results that cannot stay encoded take the memory of a second gradient. On a GPU that cost is accepted, because a
-    call after backward is slower than FSDP's own all-reduce.
+    `pipeline` must pass `can_send_by_unit`. The results are held until backward ends, which doubles the gradient memory
+    unless they stay compressed. On a GPU that cost is accepted, because sending after backward is slower than FSDP's
+    own all-reduce.
     """
     if unit.offloads:
         return False
@@ -63,7 +64,10 @@ def should_send_early(pipeline: Pipeline, unit: FSDPUnit) -> bool:
 
 
 def takes_loss_scale(pipeline: Pipeline, scale: Any) -> bool:
-    """Return whether the results of `pipeline` can stay encoded until backward ends, given `Options.loss_scale`."""
+    """Return whether `pipeline` can overlap with backward under the loss scale `scale`.
+
+    That requires its results to stay compressed until backward ends. `scale` is the value of `Options.loss_scale`.
+    """
     return scale is None or callable(scale) or can_stay_scaled(pipeline, scale, {torch.float32})
 
 
@@ -109,7 +113,10 @@ class EarlyCall:
         self._job = start_in_backward(pipeline, arrivals, state, options)
 
     def prepare_write(self, unit: FSDPUnit) -> None:
-        """Note that FSDP is about to add to the gradients of `unit`, in the current stream."""
+        """Prepare for FSDP to accumulate into the gradients of `unit` in the current stream.
+
+        If the pipeline already has these gradients, mark its results as stale and wait until it has read them.
+        """
         if unit in self._units:
             self._doubts.add(CHANGED)
             self._arrivals.wait_for_readers()
@@ -126,7 +133,10 @@ class EarlyCall:
                 self._deliver(grads)
 
     def finish(self, params: Leaves) -> State | None:
-        """Write the results over the gradients of `params` and return the next state, or None to repeat the call."""
+        """Wait for the pipeline, write its results to the gradients of `params`, and return the next state.
+
+        Return None if the speculative results are invalid; the caller must then run the pipeline again.
+        """
         arrivals, job, self._job = self._arrivals, self._job, None
         assert job is not None  # noqa: S101
         if self._has_changed(params):

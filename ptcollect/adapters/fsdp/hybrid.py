@@ -1,7 +1,8 @@
-"""Checkpoints of error feedback between HSDP's replicas, in the same format as those between FSDP's shards.
+"""Saving and loading error-feedback residuals under HSDP, in the same checkpoint format as under plain FSDP.
 
 ``attach(pipeline, model)`` may load a checkpoint on another mesh, and `torch.distributed.checkpoint` loads only the
-keys that were saved. So slots are numbered by global rank, and the residual of a shard is saved as a partial one.
+keys that were saved. So per-rank entries are numbered by global rank, and the key of each residual records which shard
+of the parameter it covers.
 """
 
 from __future__ import annotations
@@ -33,7 +34,11 @@ from ptcollect.interpreters.step.resume import resolve_rank_state
 
 
 class HybridSync(FSDPSync):
-    """`FSDPSync` between all replicas of an HSDP mesh, for a pipeline that `keeps_only_residuals`."""
+    """An `FSDPSync` between all replicas of an HSDP mesh, whose checkpoints also load on other meshes.
+
+    It is used for pipelines that keep only elementwise state, such as error-feedback residuals; see
+    `keeps_only_residuals`.
+    """
 
     def find_slot(self, shard: str) -> Slot:
         return find_slot(None, "")
@@ -84,7 +89,10 @@ class HybridSync(FSDPSync):
         return keys
 
     def _convert(self, stage_state: State, stage: Keeper) -> State:
-        """Return a stage's state with its residuals, of any layout, averaged over the shard group and resharded."""
+        """Return a stage's loaded state with its error-feedback residuals resharded for this rank.
+
+        The saved residuals may have any layout. They are first averaged over the shard group.
+        """
         shards = {}
         for unit, params in self._list_parameters().items():
             stage_state, means = take_means(stage_state, stage, params, unit)

@@ -1,7 +1,8 @@
-"""Select the FSDP units that HSDP's replicas average after a backward pass through a part of the model.
+"""Choosing which FSDP units to average between HSDP replicas when backward covers only part of the model.
 
-A pass is *partial* if it bypasses the root, as a chunked loss does for the head, or if only some units accumulate.
-Any pass may be the last of its step, so it leaves out only the units that accumulate or have no new gradients.
+A backward pass is *partial* if it bypasses the root module, as when a chunked loss calls the output layer directly, or
+if only some units accumulate gradients. An optimizer step may follow any pass, so all units are averaged except those
+that are accumulating or have no new gradients.
 """
 
 from __future__ import annotations
@@ -29,12 +30,17 @@ class PartialPasses:
             undo.callback(on_root_backward(module, layout.module, self._note_root))
 
     def is_partial(self, reduced: Collection[FSDPUnit]) -> bool:
-        """Return whether the running pass, in which FSDP has `reduced` these units, is partial on this rank."""
+        """Return whether this rank's backward pass has bypassed the root module, or some unit defers its all-reduce.
+
+        `reduced` holds the FSDP units whose gradients have been reduced in this pass.
+        """
         bypasses_root = bool(reduced) and not self._is_in_root
         return bypasses_root or any(unit.defers_all_reduce for unit in self._units.values())
 
     def select_due(self, params: Leaves, group: Group | None) -> Leaves:
-        """Return the parameters of the units whose gradients any replica has to average now.
+        """Return the parameters to average after a backward pass through only part of the model.
+
+        An FSDP unit is included if, on any replica, it has unaveraged gradients and is not accumulating.
 
         Raises:
             OutOfTurnError: on all replicas, if the pass is not partial on some of them.
@@ -47,10 +53,11 @@ class PartialPasses:
         return {name: param for name, param in params.items() if id(param) not in others}
 
     def end_pass(self, reduced: Collection[FSDPUnit]) -> None:
-        """Prepare for the next pass, after one in which FSDP has `reduced` these units.
+        """Reset the tracking for the next backward pass. `reduced` holds the units that FSDP reduced in this one.
 
-        FSDP never reports a root in whose output it finds no tensor. There, the pass that follows one through all
-        units averages the whole model, which is valid for a partial pass too.
+        FSDP never signals that backward has reached the root module if it finds no tensor in the root's output. For
+        such a model, if this pass covered all units, the next is assumed to do so too. It then averages the whole
+        model, which is correct even if the assumption is wrong.
         """
         others = (unit for unit in self._units.values() if unit not in reduced)
         trained = (shard.requires_grad for unit in others for shard in unit.list_shards())

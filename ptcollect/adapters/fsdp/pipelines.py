@@ -82,16 +82,20 @@ def is_plain_mean(pipeline: Pipeline) -> bool:
 
 
 def can_leave_to_fsdp(pipeline: Pipeline, unit: FSDPUnit) -> bool:
-    """Return whether FSDP's own reduce-scatter can replace `pipeline`; not on gloo, where the engine is faster."""
+    """Return whether `pipeline` is a plain mean that is best left to FSDP's own reduce-scatter.
+
+    This is False on gloo, where ptcollect's implementation is faster.
+    """
     (members,) = members_of(unit.shard_group)
     is_one_mean = is_plain_mean(pipeline) and not pipeline.stateful and not any(map(_adds_level, pipeline.walk()))
     return is_one_mean and members.backend(unit.device) != "gloo"
 
 
 def split_after_reducers(pipeline: Pipeline) -> tuple[Pipeline, Pipeline]:
-    """Split `pipeline` into a head, which has the reducers and all state, and a tail of the local maps after them.
+    """Split `pipeline` in two: the stages up to and including the reducers, and the local transforms after them.
 
-    The reduce-scatter is not FSDP's whole reduction: a division and an all-reduce between replicas may follow.
+    The first part has all the state. The second must run later, because FSDP may follow its reduce-scatter with a
+    division and an all-reduce between replicas.
     """
     if pipeline.sends:
         return pipeline, Chain(())
@@ -104,7 +108,7 @@ def split_after_reducers(pipeline: Pipeline) -> tuple[Pipeline, Pipeline]:
 
 
 def keep_maps(pipeline: Pipeline) -> Pipeline:
-    """Return `pipeline` with only its local maps, which is equivalent to it on a single rank."""
+    """Return a pipeline with only the local transforms of `pipeline`, for use on a single rank."""
     if pipeline.sends:
         return Chain(())
     children = [keep_maps(child) for child in pipeline.children()]
@@ -114,9 +118,9 @@ def keep_maps(pipeline: Pipeline) -> Pipeline:
 
 
 def keeps_only_residuals(pipeline: Pipeline) -> bool:
-    """Return whether `pipeline` is stateful and elementwise, and all stages that keep state are built in.
+    """Return whether `pipeline` is stateful and keeps only built-in state such as error-feedback residuals.
 
-    Such state, for example error-feedback residuals, can also be kept between shards.
+    All its stages must be elementwise. Such state is also supported when the pipeline runs as FSDP's reduce-scatter.
     """
     is_elementwise = all(stage.elementwise for stage in pipeline.all_stages())
     return pipeline.stateful and is_elementwise and all(stage.is_builtin for stage in pipeline.keepers)
@@ -125,9 +129,10 @@ def keeps_only_residuals(pipeline: Pipeline) -> bool:
 def rewrite_for_shards(
     pipeline: Pipeline, unit: FSDPUnit, grid: Grid | None, reducer: Pipeline = _AMONG_ALL
 ) -> Pipeline:
-    """Return `pipeline` with a reduce-scatter in place of each reducer. Its state keeps its keys.
+    """Return `pipeline` with each reducer replaced by a reduce-scatter. The keys of its state do not change.
 
-    With a `grid`, stages that keep a residual get the means of the nodes, so the residual is smaller too.
+    If the node layout `grid` is given, gradients are first reduce-scattered within each node, so that each rank keeps a
+    smaller error-feedback residual.
     """
     if pipeline.sends:
         return reducer
@@ -161,7 +166,10 @@ def _adds_level(pipeline: Pipeline) -> bool:
 
 
 def _find_node_size(unit: FSDPUnit, axis: str | None) -> int:
-    """Count the consecutive shards on a node, from the mesh dim `axis` if there is one. All shards must call this."""
+    """Return how many consecutive ranks of the unit's shard group share a node.
+
+    If the mesh has a dim named `axis`, that dim defines the nodes. All ranks of the shard group must call this.
+    """
     mesh, ranks = root_mesh(unit.mesh), ranks_of(unit.shard_group)
     if axis in (mesh.mesh_dim_names or ()):
         return math.gcd(len(ranks_of(mesh.get_group(axis)) & ranks), len(ranks))

@@ -45,9 +45,9 @@ def find_grid(group: Any) -> Grid | None:
 class ShardResiduals:
     """Manages the error-feedback residuals of a pipeline that runs as FSDP2's reduce-scatter.
 
-    For the shard groups in `grids`, a rank keeps only a part of each residual; for the others it keeps them unsharded.
-
-    A step sees them by parameter name. In a stored state, partial ones have the keys of `name_partial`.
+    If a shard group has a node layout in `grids`, each of its ranks keeps only a part of each residual. Otherwise each
+    rank keeps full-size residuals. During a step, residuals are keyed by parameter name. In a stored state, the key of
+    a partial residual also names the shards that it covers; see `name_partial`.
     """
 
     def __init__(
@@ -79,7 +79,10 @@ class ShardResiduals:
         return templates
 
     def to_stored(self, state: State) -> State:
-        """Return `state` in its stored form, in which each partial residual's key records the shards that it covers."""
+        """Return `state` with its residuals renamed for storage.
+
+        If a residual covers only some shards of its parameter, its new key lists those shards.
+        """
         return rename_residuals(state, self._keepers, self._keys)
 
     def from_stored(self, state: State) -> State:
@@ -87,7 +90,7 @@ class ShardResiduals:
         return rename_residuals(state, self._keepers, {key: name for name, key in self._keys.items()})
 
     def convert(self, state: State) -> State:
-        """Return a loaded per-rank state with its residuals converted to this rank's layout of partial residuals.
+        """Return the loaded `state` with its error-feedback residuals resharded to the parts that this rank keeps.
 
         All ranks must call this: a conversion averages the residuals over the shards, which preserves their total.
         """
@@ -134,7 +137,7 @@ class ShardResiduals:
 def warn_of_stages(state: State, layout: ModelLayout) -> None:
     """Warn if `state` was saved at another world size and the model spans only some of the ranks.
 
-    Under pipeline parallelism, this rank would then read the checkpoint slots of ranks that hold other layers.
+    Under pipeline parallelism, this rank would then load state that was saved by ranks with other layers.
     """
     world, saved = dist.get_world_size(), read_world_size(state, dist.get_world_size())
     if saved != world and state["step"] and count_holders(layout) < world:
@@ -152,7 +155,7 @@ def count_holders(layout: ModelLayout) -> int:
 
 
 def rename_residuals(state: State, stages: Collection[str], keys: Mapping[str, str]) -> State:
-    """Return a rank state in which the residuals of `stages` have new `keys`."""
+    """Return `state` with the error-feedback residuals of `stages` renamed; `keys` maps old names to new ones."""
     if not keys:
         return state
     state = dict(state)
@@ -163,14 +166,19 @@ def rename_residuals(state: State, stages: Collection[str], keys: Mapping[str, s
 
 
 def is_foreign(state: State, stages: Collection[str], keys: Mapping[str, str]) -> bool:
-    """Return whether a per-rank state has another layout: some residual's key differs from its entry in `keys`."""
+    """Return whether the residuals in `state` were saved with a different sharding than this rank uses.
+
+    A residual's key encodes its sharding, and `keys` has the expected key for each parameter.
+    """
     return any(keys.get(read_path(key), key) != key for stage in stages for key in state[stage]["residual"])
 
 
 def take_means(
     own: State, stage: Keeper, params: Mapping[str, ShardedParameter], unit: FSDPUnit
 ) -> tuple[State, Leaves]:
-    """Return a stage's state without the residuals of `params`, and their flat, unsharded means over the shards.
+    """Extract the residuals of `params` from the stage state `own`, and average them over the shard group.
+
+    Return the remaining state, and the averaged residuals as flat, unsharded tensors.
 
     Raises:
         PipelineError: a residual does not have the shape of its parameter.
@@ -187,7 +195,10 @@ def take_means(
 
 
 def average_over_shards(residuals: Leaves, names: Collection[str], unit: FSDPUnit) -> Leaves:
-    """Average the residuals in `names` over the unit's shard group; return them flattened, omitting any no rank has."""
+    """Average the residuals in `names` over the unit's shard group, and return them flattened.
+
+    A residual that is missing on all ranks is left out.
+    """
     tree = {name: residuals[name].reshape(-1).to(unit.device) if name in residuals else None for name in names}
     means = DENSE(tree, group=unit.shard_group, missing="zeros") if tree else {}
     return {name: mean for name, mean in means.items() if mean is not None}

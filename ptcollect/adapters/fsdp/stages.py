@@ -20,7 +20,7 @@ _PATIENCE = timedelta(seconds=30)
 
 
 def announce_stage(layout: ModelLayout, *, gathers_state: bool) -> None:
-    """Record in the store whether this rank takes part in ``state_dict()``, for any other pipeline-parallel stages."""
+    """Tell the other pipeline-parallel stages, through the store, whether this rank joins checkpoint gathers."""
     model_mesh, root = _find_meshes(layout)
     if model_mesh.size() < root.size():
         with suppress(RuntimeError):  # the fake backend has no working store

@@ -26,7 +26,7 @@ def find_widest_unit(layout: ModelLayout) -> FSDPUnit:
 
 
 class Unmanaged:
-    """The parameters of `layout` that no wrapper manages, and FSDP's groups, over which they are to be averaged."""
+    """The parameters of an FSDP2 model that neither FSDP nor DDP manages, and the groups to average them over."""
 
     def __init__(self, layout: ModelLayout, claim: Claim, replicas: str) -> None:
         self.parameters: Leaves = layout.unmanaged
@@ -36,7 +36,7 @@ class Unmanaged:
             align_replicas(DENSE, drop_frozen(self.parameters), group, replicas)
 
     def select(self) -> Leaves:
-        """Return the trainable unmanaged parameters, except any that another attachment averages over the shards."""
+        """Return the trainable parameters outside FSDP, except those that another attached pipeline averages."""
         params, ranks = drop_frozen(self.parameters), ranks_of(self.groups[0])
         others = [each for each in ModelLayout(params).claims if each is not self._claim and each.level != "weights"]
         covered = {id(param) for each in others if ranks <= each.ranks for param in each.parameters.values()}

@@ -38,7 +38,10 @@ def read_gradient_pipeline(adapter: str, given: Any, second: Any, *, takes: str 
 
 
 def check_options_in_place(caller: str, options: RunOptions) -> None:
-    """Raise if `caller`, which works in place, gets an unknown option, is asked for derivatives or is under `vmap`."""
+    """Validate the `options` of the in-place function named `caller`.
+
+    Raise for an unknown option, for ``differentiable=True``, and under `vmap`.
+    """
     refuse_unknown_options(options)
     if options.get("differentiable") is True or active_ranks.get():
         raise PipelineError(f"{caller} works in place; for derivatives or pc.vmap, use pipeline.update(tree, state)")

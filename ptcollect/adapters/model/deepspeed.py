@@ -70,7 +70,10 @@ def _explain_bypass(engine: Any, caller: str) -> str:
 
 
 def _reduces_in_parts(engine: Any) -> bool:
-    """Return whether ZeRO-2 frees gradients during backward, so that `overlap`'s results leak into the next step."""
+    """Return whether `engine` uses ZeRO-2 with more gradients than fit into one of its reduce buckets.
+
+    It then frees gradients during backward, so the results that `overlap` writes would leak into the next step.
+    """
     if engine.zero_optimization_stage() != 2:
         return False
     numel = sum(param.numel() for param in engine.module.parameters() if param.requires_grad)

@@ -38,7 +38,10 @@ from ptcollect.stages.stage_internals import Sent
 
 @dataclass(frozen=True, eq=False)
 class Wrapper:
-    """Describes a DDP or FSDP wrapper that manages some parameters. DTensors also record their own shards."""
+    """Describes a DDP or FSDP wrapper: its parameters, and the ranks over which it averages or shards them.
+
+    The sharding of a DTensor parameter is also recorded in the DTensor itself.
+    """
 
     kind: Literal["DDP", "FSDP", "FullyShardedDataParallel"]
     module: Any
@@ -140,7 +143,10 @@ class ModelLayout:
 
     @cached_property
     def possibly_added(self) -> Leaves:
-        """The parameters in `ignored` that may instead have been added after wrapping; torch does not record which."""
+        """The parameters that seem to be excluded from DDP or FSDP2, but may just have been added after wrapping.
+
+        They are a subset of `ignored`. torch does not record enough to tell the two cases apart.
+        """
         if self.module is None or not self.ignored:
             return {}
         declared = find_ignored(self.module) | set(map(id, list_replicate_excluded(self.module, only_certain=True)))
@@ -154,10 +160,10 @@ class ModelLayout:
         return {name: p for name, p in self.plain_parameters.items() if id(p) not in ids and name not in self.ignored}
 
     def find_rank_local(self, pipeline: Pipeline, group: Group | None) -> frozenset[str]:
-        """Return the names of the parameters that DDP or FSDP2 ignores and that `pipeline` must leave on their rank.
+        """Return the names of the rank-local parameters, which `pipeline` must not synchronize.
 
-        These are the ones that `pipeline` would combine over all ranks of the wrapper that ignores them. If it sends
-        them to other ranks instead, as with experts between nodes, that is assumed to be intended.
+        A parameter is rank-local if DDP or FSDP2 ignores it, and `pipeline` would combine it over all ranks of that
+        same wrapper. Combining it over other ranks, as for experts replicated across nodes, is assumed to be intended.
         """
         if not self.ignored or not pipeline.communicates:
             return frozenset()

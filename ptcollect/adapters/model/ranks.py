@@ -35,7 +35,10 @@ def list_groups(group: Group | None) -> list[Any]:
 
 
 def find_twin_groups(ranks: Collection[int]) -> list[list[int]]:
-    """Partition the world into shifted copies of `ranks`, like the slices of a mesh; return [] if that fails."""
+    """Partition all ranks into groups with the same spacing as `ranks`; return [] if that is impossible.
+
+    For example, ``[0, 2]`` in a world of 4 gives ``[[0, 2], [1, 3]]``, like the slices of a mesh.
+    """
     world, offsets = dist.get_world_size(), [rank - min(ranks) for rank in sorted(ranks)]
     groups, covered = [], set[int]()
     for first in range(world):
@@ -46,7 +49,7 @@ def find_twin_groups(ranks: Collection[int]) -> list[list[int]]:
 
 
 def drop_shard_dims(group: Group | None, shard: str) -> Group | None:
-    """Return the submesh of `group` without the dims that shard the model, so that all its ranks hold `shard`."""
+    """Return the submesh of `group` whose ranks all hold the model shard `shard`, by dropping the sharding dims."""
     dims = (group.mesh_dim_names or ()) if isinstance(group, DeviceMesh) else ()
     replica_dims = tuple(dim for dim in dims if dim not in count_shards(shard))
     return group[replica_dims] if isinstance(group, DeviceMesh) and 0 < len(replica_dims) < len(dims) else group
@@ -58,7 +61,10 @@ def find_peers(pipeline: Pipeline, group: Group | None) -> frozenset[int]:
 
 
 def find_ranks_along(axes: Collection[str | None], group: Group | None) -> frozenset[int]:
-    """Return the global ranks that the mesh dims `axes` span, as far as torch.distributed knows them."""
+    """Return the global ranks of this rank's submesh of `group` along the dims `axes`.
+
+    Dims that are not torch.distributed process groups are ignored.
+    """
     dims = members_of(group) if axes and dist.is_initialized() else []
     used = [dim for dim in dims if type(dim) is Members and (None in axes or dim.axis in axes)]
     if isinstance(group, DeviceMesh) and len(used) > 1:

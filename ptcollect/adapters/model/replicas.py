@@ -89,7 +89,10 @@ def average_replicas(
 def broadcast_within_replica(
     layout: ModelLayout, ranks: frozenset[int], buffers: Leaves, before_write: BeforeWrite | None
 ) -> None:
-    """Broadcast `buffers` from the first rank within each replica, as DDP does. `ranks` has one rank per replica."""
+    """Broadcast `buffers` within each set of ranks that DDP or FSDP2 trains as one model replica.
+
+    As in DDP, the first rank is the source. `ranks` has one rank of each replica.
+    """
     for group in find_groups_within_replica(layout, ranks) if buffers else ():
         combine_tensors(chain(bucketize(), broadcast()), buffers, {"group": group}, before_write)
 
@@ -109,7 +112,7 @@ def combine_tensors(
     before_write: BeforeWrite | None = None,
     step: int = 0,
 ) -> None:
-    """Run `pipeline` on `tensors` in place, from a fresh state. None counts as zeros."""
+    """Run `pipeline` on `tensors` in place, from a fresh state. An entry that is None contributes zeros."""
     # Never empty: ranks that hold other shards may have something to send, and all ranks of a mesh make the call.
     tree: dict[str, Any] = {name: None if each is None else each.detach() for name, each in tensors.items()}
     tree = tree or {"nothing": torch.empty(0, device="cpu")}

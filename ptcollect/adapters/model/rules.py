@@ -1,4 +1,7 @@
-"""Checks the rules of a `partition` against the whole model, before an adapter passes on any part of it."""
+"""Checks that each rule of a `partition` matches some tensor of the model.
+
+The check uses the whole model, because an adapter may later run the pipeline on only a part of it.
+"""
 
 from __future__ import annotations
 

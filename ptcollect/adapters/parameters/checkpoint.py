@@ -25,7 +25,10 @@ from ptcollect.stages.chain import chain
 
 
 def save_optimizer(optimizer: Any, params: Leaves) -> State:
-    """Return the state dict of `optimizer`, in whatever layout it has, and what identifies the optimizer."""
+    """Return a checkpoint entry with the state dict of `optimizer`, and metadata to recognize it on loading.
+
+    The state dict may have any layout.
+    """
     local_optimizer = get_local_optimizer(optimizer)
     local_params = list_parameters(local_optimizer)
     state_dict = optree.tree_map(lambda x: _mark(x, local_params) if is_dtensor(x) else x, local_optimizer.state_dict())
@@ -79,7 +82,10 @@ def match_optimizers(saved: Sequence[State], optimizers: Sequence[Any], params: 
 
 
 def load_late(optimizer: Any, saved: State) -> None:
-    """Load `saved` just before a step, keeping hyperparameters that the loop may have set since the checkpoint."""
+    """Load the `saved` state into `optimizer`, but keep its current hyperparameters.
+
+    This runs just before a step, when the training loop may already have set a new learning rate, for example.
+    """
     groups = [{key: value for key, value in group.items() if key != "params"} for group in optimizer.param_groups]
     load_optimizer(optimizer, saved)
     for group, options in zip(optimizer.param_groups, groups, strict=True):
@@ -127,7 +133,10 @@ def fold_weights(replicas: Sequence[State], name: str) -> Tensor:
 
 
 def compute_share(replicas: Replicas, group: Group | None) -> float:
-    """Return how many saved replicas this rank has read, relative to the mean over `group`. All ranks must call it."""
+    """Return this rank's weight in the average of a checkpoint's model replicas. All ranks must call this.
+
+    The weight is the number of replicas that this rank has loaded, divided by the mean of that number over `group`.
+    """
     count = torch.tensor(len(replicas.entries), dtype=torch.float64, device="cpu")
     mean = chain(*(average(axis=axis) for axis in axes_of(group)))
     return float(count / mean(count, group=group))

@@ -14,8 +14,8 @@ from ptcollect.foundation.leaves.tree import Leaves
 def find_copies(owner: Any, params: Leaves, selected: Leaves) -> Iterator[Leaves]:
     """For each copy of the model in `owner`, such as an EMA, yield its tensors that match `selected`, by name.
 
-    A copy is `owner` if that is a module. Otherwise it is an attribute: a dict by name, or a list in the order of
-    `params` or of the trained ones.
+    If `owner` is a module, it is itself the copy. Otherwise its attributes are searched for dicts keyed by parameter
+    name, and for lists in the order of `params` or of the trainable `params`.
     """
     for value in [owner] if isinstance(owner, nn.Module) else list(getattr(owner, "__dict__", {}).values()):
         if value is owner:

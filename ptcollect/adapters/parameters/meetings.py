@@ -64,7 +64,7 @@ class Meetings:
         self.announce_end = lambda: None
 
     def restart(self) -> None:
-        """Forget the rounds that were due or in flight."""
+        """Clear the record of postponed and in-flight synchronization rounds."""
         self._rounds_by_step, self.postponed, self._is_due = {}, 0, False
 
     def has_event(self, step: int) -> bool:
@@ -72,7 +72,7 @@ class Meetings:
         return not self._pipeline.quiet(step) or sends_in_background(self._pipeline, step)
 
     def wait_for_step(self, step: int, *, needs_all: bool) -> bool:
-        """Wait for the ranks that `step` needs, or for all with `needs_all`.
+        """Wait for the peers that this rank communicates with at `step`, or for all ranks if `needs_all` is set.
 
         Return False if the step is postponed until this rank's next optimizer step.
         """
@@ -133,7 +133,10 @@ class Meetings:
                 self._rounds_by_step[step] = gate.commit_to_round()
 
     def find_last_step(self, *, includes_due: bool) -> int:
-        """Wait for all ranks and return their largest step count; with `includes_due`, a postponed round adds one."""
+        """Wait for all ranks, and return the largest of their step counts.
+
+        If `includes_due` is set, a postponed synchronization round counts as one more step.
+        """
         steps = self._weights.steps
         if includes_due:
             steps, self.postponed, self._is_due = steps + self._is_due, 0, False

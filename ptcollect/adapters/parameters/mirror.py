@@ -16,7 +16,10 @@ _COMPARED_ELEMENTS = 1 << 20  # at a time
 
 
 class Mirror:
-    """The whole state of `pipeline`. A live tensor of it is never overwritten, because checkpoints share them."""
+    """A full copy, in host memory, of a pipeline state that is sharded across the ranks of a node.
+
+    Its tensors are never overwritten while they are referenced, because checkpoints share their storage.
+    """
 
     def __init__(self, pipeline: Pipeline) -> None:
         self._pipeline = pipeline
@@ -26,17 +29,18 @@ class Mirror:
         """Whether ``handle.state`` has returned it since the last round, so that the caller may have edited it."""
 
     def store_state(self, whole: State) -> None:
-        """Store the per-stage entries of the unsliced state `whole`."""
+        """Replace the host copy with the entries of `whole`, a full (unsharded) pipeline state."""
         self.stages = {key: whole[key] for key in self._pipeline.by_state_key if key in whole}
 
     def join_state(self, state: State) -> State:
-        """Return the sliced `state` with whole entries, if this rank has them."""
+        """Return `state` with this rank's slices replaced by the full tensors of the host copy, if there is one."""
         return {key: value for key, value in state.items() if key != "shard"} | self.stages if self.stages else state
 
     def follow_init(self, before: State, after: State, whole: State, params: Leaves) -> None:
-        """Update the copy after ``init`` has turned the sliced state `before` into `after`.
+        """Update the full host copy of the state after ``pipeline.init`` has added entries for new parameters.
 
-        `whole` is the unsliced form of `before`, and `params` are the parameters whose state is sliced.
+        `before` and `after` are this rank's slices of the state before and after ``init``. `whole` is the full form of
+        `before`, and `params` are the parameters whose state is sliced.
         """
         old, known = list_entries(before, params), list_entries(whole, params)
         new = {keys[-1]: params[keys[-1]] for keys in list_entries(after, params) if keys not in old}
@@ -51,7 +55,7 @@ class Mirror:
         return list_entries(init_state(self._pipeline, move_to_cpu(params)), params)
 
     def _holds_initial_state(self, name: str, param: Tensor) -> bool:
-        """Return whether the entries of `name` equal those that ``init`` would create for `param` now."""
+        """Return whether the host copy of the state of parameter `name` equals a fresh state for `param`."""
         entries = list_entries(self.stages, [name])
         if not entries or not all(entry.is_cpu and entry.shape == param.shape for entry in entries.values()):
             return False

@@ -1,7 +1,8 @@
-"""The optimizer state that parameter averaging updates: copies of the weights, and entries that the user names.
+"""Access to the optimizer state that must be updated when the parameters are averaged.
 
-An optimizer that computes the weights from a copy would undo every round, so the copy moves by as much as its
-parameter. All other state is opaque.
+This covers the entries listed in ``attach(optimizer_state=...)``, and copies of the weights, such as master weights. An
+optimizer that computes the weights from a copy would undo every average, so the copy is shifted by as much as its
+parameter. All other state is left alone.
 """
 
 from __future__ import annotations
@@ -26,7 +27,10 @@ _COMPARED = 8  # parameters, to recognize master weights
 
 
 class OptimizerState:
-    """The per-parameter state of `optimizers`, by key and parameter name; the user has `named` some keys."""
+    """The per-parameter state tensors of `optimizers`, indexed by state key and parameter name.
+
+    `named` holds the keys that the user has passed as ``optimizer_state``.
+    """
 
     def __init__(self, optimizers: Iterable[Any], params: Leaves, named: Collection[str]) -> None:
         self._params = params
@@ -43,9 +47,9 @@ class OptimizerState:
         self._copies = [self.entries[key] for key in masters | self.iterates]
 
     def _holds_masters(self, key: str, is_named: bool) -> bool:
-        """Return whether the entries under `key` are the weights, usually in a wider dtype.
+        """Return whether the optimizer state under `key` holds master weights, usually in a wider dtype.
 
-        Equal values alone do not show that: ASGD's running average equals the weights at first.
+        Comparing values is not enough, because ASGD's running average also equals the weights at first.
         """
         pairs = [(entry, self._params[name]) for name, entry in self.entries[key].items()]
         are_floats = all(x.is_floating_point() and param.is_floating_point() for x, param in pairs)

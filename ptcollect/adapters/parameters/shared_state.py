@@ -36,7 +36,11 @@ class SharedState:
     async def join_slices(
         self, entries: Mapping[Keys, Tensor], slices: Mapping[str, Slice], twins: Context
     ) -> dict[Keys, Tensor]:
-        """Return the whole `entries`, given this rank's `slices`. If a rank cannot share memory, all return ``{}``."""
+        """Assemble full state tensors in shared memory from the slices that the ranks of this node hold.
+
+        `entries` has this rank's values, and `slices` their positions. Return the full tensors, or ``{}`` on all ranks
+        if any of them cannot share memory.
+        """
         (axis,) = twins.axes
         comm, address, joined = make_control_comm(twins, axis, "memory file"), _NO_FILE, {}
         await any_rank(False, twins)  # waits until all have released the previous result

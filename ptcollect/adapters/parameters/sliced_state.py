@@ -33,7 +33,10 @@ _CALLER = "handle.load_state_dict()"
 
 
 def save_slices(handle: Handle, slices: Slices, params: Leaves, *, gather: bool, is_template: bool) -> State:
-    """Return the checkpoint of `handle`: whole with `gather` or on a node's first rank, and otherwise sliced."""
+    """Return a checkpoint of the state of `handle`, which is sharded across the ranks of a node.
+
+    It holds the full state if `gather` is set or this is the node's first rank, and otherwise only this rank's slices.
+    """
     slot, state, options = handle.find_slot(""), handle.state, handle.run_options
     if gather is True:
         state = slices.join(state, params, options, to_host=True)
@@ -57,7 +60,9 @@ def save_slices(handle: Handle, slices: Slices, params: Leaves, *, gather: bool,
 def load_slices(
     handle: Handle, slices: Slices, params: Leaves, assembled: Assembled, *, warns: bool
 ) -> tuple[State, State]:
-    """Return this rank's state, cut to its slices, and a host copy of the entries that were cut.
+    """Load a checkpoint for a pipeline state that is sharded across the ranks of a node.
+
+    Return this rank's slices of the state, and a host copy of the full tensors that they were cut from.
 
     Raises:
         PipelineError: it is the state of another pipeline, model or twin.
@@ -81,9 +86,10 @@ def load_slices(
 
 
 def restart_gaps(handle: Handle, slices: Slices | None, params: Leaves, assembled: Assembled, *, is_used: bool) -> bool:
-    """Reset DiLoCo's global parameters to the weights where no slice was saved. Return whether any rank had to.
+    """Fill the slices of DiLoCo's global parameters that a checkpoint lacks with the model's current weights.
 
-    All ranks must call this. Before training the state follows the weights, so what was loaded `is_used` only later.
+    Return whether any rank lacked a slice. All ranks must call this. Pass ``is_used=False`` if training has not
+    started: the state will then be rebuilt from the weights anyway, so missing slices are not reported.
     """
     options, key = handle.run_options, next(iter(handle.pipeline.by_state_key))
     anchor = handle.pipeline.by_state_key[key].get_global_weights(handle.state[key]) or {}

@@ -71,7 +71,10 @@ _BUCKET_BYTES = 32 << 20  # of whole parameters that are gathered together
 
 
 def can_slice(pipeline: Pipeline) -> bool:
-    """Return whether `pipeline` is one DiLoCo around stages that are known to treat all elements alike."""
+    """Return whether the state of `pipeline` can be sharded across the ranks of a node.
+
+    The pipeline must be a single DiLoCo whose inner stages are known not to depend on tensor shapes.
+    """
     first, *inside = pipeline.all_stages()
     is_diloco = len(pipeline.sequence()) == 1 and type(first) is DiLoCo and type(first.outer) in (Sgd, Nesterov)
     return is_diloco and pipeline.consensus and all(map(_ignores_shapes, inside))
@@ -135,7 +138,7 @@ class Slices:
         return slices
 
     def cut(self, params: Leaves) -> Leaves:
-        """Return this rank's part of `params`, detached."""
+        """Return this rank's flat slice of each of `params`, detached. Parameters that are not sliced stay whole."""
         slices = self.locate(params)
         return {
             name: cut_slice(x.detach(), slices[name]) if name in slices else x.detach() for name, x in params.items()
@@ -179,7 +182,10 @@ class Slices:
         return after | {key: state[key] for key in self._pipeline.by_state_key}
 
     def join(self, state: State, params: Leaves, options: dict[str, Any], *, to_host: bool) -> State:
-        """Return `state` with whole entries, on the host or where its slices are. All ranks must call this."""
+        """All-gather the slices of `state` within the node, and return the full state. All ranks must call this.
+
+        The gathered tensors are on the CPU if `to_host` is set, and otherwise on the device of the slices.
+        """
         joined: dict[Keys, Tensor] = {}
 
         def keep(new: Mapping[Keys, Tensor]) -> None:
@@ -191,7 +197,10 @@ class Slices:
         return {key: value for key, value in whole.items() if key != "shard"}
 
     def refresh_mirror(self, state: State, params: Leaves, options: dict[str, Any]) -> None:
-        """Join `state` in the host memory of the node. All ranks must call this; nodes may be at different steps."""
+        """Gather the slices of `state` into a new full copy in the node's host memory.
+
+        All ranks must call this, but different nodes may be at different steps.
+        """
         self.mirror = Mirror(self._pipeline)  # frees the old copy first
         slices, joined = self.locate(params), dict[Keys, Tensor]()
 
@@ -210,7 +219,10 @@ class Slices:
     def _prepare_join(
         self, caller: str, state: State, params: Leaves, options: dict[str, Any], gather: Callable[..., Awaitable[None]]
     ) -> tuple[Control, dict[str, Any]]:
-        """Return the message that runs `gather` on the sliced entries of `state`, and the options of that message."""
+        """Build a control message that collects the slices of `state` within the node by calling `gather`.
+
+        Return the message, and the options to send it with.
+        """
         slices = self.locate(params)
         entries = list_entries(state, slices)
         given = {keys: (entries[keys], slices[keys[-1]].shape) for keys in sorted(entries)}
@@ -237,7 +249,10 @@ class Slices:
         exchange: Callable[[Context], Awaitable[Any]],
         options: dict[str, Any],
     ) -> Control:
-        """Return a control message that compares the shapes of `slices`, and then runs `exchange` within the node."""
+        """Build a message that checks that all ranks agree on the parameter shapes, and then calls `exchange`.
+
+        `exchange` communicates only among the ranks of this node.
+        """
 
         async def among_twins(context: Context) -> Any:
             assert context.twins is not None  # noqa: S101  (an option of the call)
@@ -256,7 +271,10 @@ class Slices:
         twins: Context,
         take: Callable[[dict[Key, Tensor]], None],
     ) -> None:
-        """All-gather the slices in `given`, which also has the full shapes, and pass each bucket of them to `take`."""
+        """All-gather tensor slices within the node, in buckets, and call `take` with each bucket's full tensors.
+
+        `given` maps each key to this rank's slice and the shape of the full tensor.
+        """
         (axis,) = twins.axes
         for keys in list(self._list_buckets(given)):
             values, shapes = zip(*map(given.pop, keys), strict=True)

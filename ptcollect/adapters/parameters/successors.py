@@ -1,7 +1,8 @@
-"""Optimizers that were built for the model's parameters, and had not stepped when a checkpoint was saved.
+"""Checkpoint support for optimizers that exist but have not stepped yet, such as one for a later training phase.
 
-Such a successor may replace the optimizer in use at the next step, or much later. The checkpoint holds both, and the
-state that the loop itself loads into the resumed optimizer tells which of them that is.
+Such a *successor* may replace the current optimizer at the next step, or much later, so a checkpoint holds the states
+of both. On resuming, the right one is identified by the state dict that the training loop has loaded into its
+optimizer.
 """
 
 from __future__ import annotations
@@ -33,7 +34,10 @@ class _Summary(NamedTuple):
 
 
 def save_successors(saved: Sequence[State], is_known: Callable[[Any], bool], params: Leaves) -> list[State]:
-    """Return the entries of the unused optimizers that could be mistaken for one of `saved` on loading."""
+    """Return checkpoint entries for the optimizers that exist but have not stepped yet.
+
+    Only optimizers that could be confused on loading with one of the `saved` optimizers are included.
+    """
 
     def search() -> list[State]:
         unused = [each for each in find_instances(Optimizer) if "state" in vars(each) and not is_known(each)]

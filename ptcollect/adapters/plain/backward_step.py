@@ -1,7 +1,7 @@
-"""One step of `overlap`: its backward passes, and the pipeline call that starts during the last of them.
+"""Tracks the backward passes of one training step under `overlap`, and starts the pipeline during the last pass.
 
-Autograd does not report which pass is the last, or when a gradient is final. A step assumes that it repeats the
-previous one and records whether that held. The call only reads gradients, so its result can be discarded if it did not.
+Autograd does not report which pass is the last, or when a gradient is final. Both are predicted from the previous step,
+and a wrong prediction is recorded. The pipeline only reads the gradients, so its result can then be discarded.
 """
 
 from __future__ import annotations
@@ -32,7 +32,10 @@ class Forecast:
 
 
 class BackwardStep:
-    """Delivers the gradients of `params` to `arrivals` as soon as `forecast` says that they are final."""
+    """Tracks one step's backward passes, and hands each gradient to the pipeline once it is expected to be final.
+
+    `forecast` predicts that moment from the previous step. The pipeline reads the gradients from `arrivals`.
+    """
 
     def __init__(self, params: Mapping[str, Tensor], arrivals: Arrivals, forecast: Forecast) -> None:
         self.params = params

@@ -99,7 +99,7 @@ class Overlap(GradientHandle, Joinable):
         self._hooks = [on_gradient(param, _make_hook(name, weakref.ref(self))) for name, param in self._params.items()]
 
     def __getstate__(self) -> dict[str, Any]:
-        """Copy and pickle as a removed handle: the copy of a model has no hooks."""
+        """Make copies and pickles of this handle inactive, as after `remove`, because a copied model has no hooks."""
         return {"pipeline": self.pipeline, "_removed": True, "_hooks": [], "_step": None}
 
     @eager
@@ -250,7 +250,8 @@ class Overlap(GradientHandle, Joinable):
     def _vote(self, **flags: bool) -> set[str]:
         """Exchange `flags` between the ranks, and return the names that any rank has set.
 
-        The result also has ``age<n>`` flags: each rank's number of calls (modulo 16) since it started this step's call.
+        Each rank also sets a flag ``age<n>``, where n counts its communication calls (modulo 16) since it started this
+        step's pipeline.
         """
         options = {"group": self._options["group"], "role": "vote"}
         while True:

@@ -37,7 +37,10 @@ class _Record:
 
 
 class StepCounter:
-    """Turns steps of optimizers into steps of a pipeline whose rounds have `period` steps."""
+    """Decides which optimizer steps advance a parameter pipeline, when a model may have several optimizers.
+
+    `period` is the number of steps between the pipeline's synchronization rounds.
+    """
 
     def __init__(self, optimizers: Sequence[Any], period: int) -> None:
         self._records = {optimizer: _Record() for optimizer in optimizers}
@@ -120,7 +123,7 @@ class StepCounter:
                 self._awaited.add(optimizer)
 
     def flush(self) -> int:
-        """Stop waiting for other optimizers, and return how many steps the pipeline takes now."""
+        """Return the number of pending pipeline steps and reset it, without waiting for more optimizers to step."""
         due, self._due = self._due, 0
         self._awaited.clear()
         if due:

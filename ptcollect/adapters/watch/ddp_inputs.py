@@ -19,7 +19,10 @@ _states: weakref.WeakKeyDictionary[nn.Module, weakref.ref[StepState]] = weakref.
 
 
 def watch_inputs(module: nn.Module, state: StepState) -> Callable[[], None]:
-    """Make `state` expect discarded gradients once an input of `module` requires grad; return an undo function."""
+    """Register a forward pre-hook that detects inputs of `module` that require grad; return an undo function.
+
+    Such an input tells `state` to expect backward passes whose parameter gradients are discarded.
+    """
     _states[module] = weakref.ref(state)
     return module.register_forward_pre_hook(_inspect_inputs, with_kwargs=True).remove
 

@@ -29,7 +29,10 @@ class ClearingCheck:
         self._versions = {name: tensor_version(grad) for name, grad in grads.items() if grad is not None}
 
     def find_cleared(self, params: Leaves, groups: Iterable[Collection[str]]) -> set[str]:
-        """Return the names of the `params` whose gradient is None, or whose whole group in `groups` was zeroed."""
+        """Return the names of the `params` whose gradients have been set to None or zeroed.
+
+        `groups` holds sets of parameter names. A zero gradient counts only if all gradients of its set were zeroed.
+        """
         names = {name for name, param in params.items() if param.grad is None}
         for group in groups:
             is_untouched = any(self._is_untouched(name, params[name].grad) for name in group)

@@ -1,8 +1,8 @@
-"""The guard of an attachment: it warns when weights keep changing and nothing synchronizes them.
+"""`Guard`: warns when the weights of an attached model keep changing without being synchronized.
 
-It watches effects, through two signals of its own: the steps of all optimizers, and the gradients of a few parameters.
-An adapter relies on at most one of them, so a library that bypasses the adapter's hooks still trips the other. While
-the adapter's step count advances, the guard only compares two integers. It never communicates.
+The guard observes both the steps of all optimizers and the gradients of a few parameters. An adapter relies on at most
+one of these signals, so if a library bypasses the adapter's hooks, the guard still sees the other. While the adapter's
+step count advances, the guard only compares two integers. It never communicates.
 """
 
 from __future__ import annotations

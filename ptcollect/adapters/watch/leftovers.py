@@ -33,7 +33,7 @@ def watch_leftover_state(
 
 
 def has_leftover_state(optimizer: Any) -> bool:
-    """Return whether `optimizer` has the state of local steps under an earlier attachment."""
+    """Return whether `optimizer` still has rank-specific state from local steps under a pipeline since removed."""
     return optimizer in _listeners and _listeners[optimizer].is_in(optimizer)
 
 

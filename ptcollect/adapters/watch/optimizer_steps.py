@@ -83,7 +83,7 @@ class StepListener:
         """Handle the start of a step."""
 
     def watches_closure(self, optimizer: Any) -> bool:
-        """Return whether `after_closure` is needed, for which `optimizer` gets a proxy of its closure."""
+        """Return whether this listener needs `after_closure` calls; if so, the closure of ``step()`` is wrapped."""
         return False
 
     def after_closure(self, optimizer: Any) -> None:
@@ -185,7 +185,10 @@ def _list_listeners() -> list[StepListener]:
 
 
 def _find_listeners(optimizer: Any, *, in_hook: bool) -> list[StepListener]:
-    """Return the listeners of `optimizer`, except those that also follow an optimizer whose step encloses this one."""
+    """Return the listeners to notify of a step of `optimizer`.
+
+    If the step is nested in another optimizer's step, the listeners of that outer optimizer are left out.
+    """
     listeners = [listener for listener in _list_listeners() if listener.follows(optimizer)]
     running = list_running_steps() if listeners else None
     if running is None:

@@ -1,4 +1,7 @@
-"""`RoundGuard`: warns about training loops that defeat a parameter pipeline's rounds or its local steps."""
+"""`RoundGuard`: warns about training loops that interfere with a parameter pipeline such as DiLoCo.
+
+For example, a loop may undo the averaging of the weights, or communicate during steps that should be local.
+"""
 
 from __future__ import annotations
 
@@ -115,7 +118,7 @@ class RoundGuard(Guard):
         self._upcoming, self._round, self._loads = None, None, {}
 
     def note_average(self) -> None:
-        """Drop the weight samples that are invalid after an average outside a round, or after it is reverted."""
+        """Discard stale weight samples after an unscheduled average of the weights is applied or reverted."""
         self._upcoming, self._round = None, None
         if "after" not in self._loads or self._loads["after"].read().equal(self._loads["before"].read()):
             self._loads = {}  # there was no load, or a swap that has been undone
@@ -218,7 +221,10 @@ class RoundGuard(Guard):
     # Loading of weights.
 
     def settle_loads(self, keeps_global_weights: Callable[[], bool]) -> None:
-        """Warn about weights loaded since the last step, then drop their samples, as a step is about to change them."""
+        """Warn if weights were loaded into the model since the last optimizer step, and clear the record of loads.
+
+        The coming step changes the weights, which makes that record stale.
+        """
         self.report_loads(keeps_global_weights)
         self._loads = {}
 

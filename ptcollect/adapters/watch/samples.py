@@ -17,7 +17,7 @@ _WITNESSES = 8
 
 
 def choose_witnesses(params: Iterable[Tensor], count: int) -> list[Tensor]:
-    """Return up to `count` of the trained `params`, spread evenly from the last one."""
+    """Choose up to `count` trainable `params` to monitor, evenly spaced and starting from the last parameter."""
     plain = [p for p in params if p.requires_grad and (type(p) in (Tensor, torch.nn.Parameter) or is_dtensor(p))]
     usable = [p for p in plain if p.is_leaf and p.is_floating_point() and not p.is_meta and local(p).numel()]
     return usable[:: -max(-(-len(usable) // count), 1)]

@@ -1,15 +1,16 @@
 """`StepState`: holds a gradient pipeline's state, and rolls it back when gradients are discarded without a step.
 
-A backward pass advances the state at once, because the next pass may add to its gradients. Those gradients are
-*pending* until an optimizer steps on them, and the state before them is kept that long. If the next pass finds them
-cleared and their weights unchanged, their entries of the state are rolled back. Nothing is sent: all ranks see the same
-loop. Only parameters of a known optimizer are rolled back: one that `attach` was given, or that has stepped.
+A backward pass advances the state at once, because the next pass may add to its gradients. The gradients are *pending*
+until an optimizer steps on them, and the previous state is kept until then. If the next pass finds a pending gradient
+cleared and its parameter unchanged, that parameter's state is rolled back. This needs no communication, because all
+ranks run the same loop. It applies only to the parameters of optimizers that were passed to `attach` or have stepped.
 
-Rollbacks are verified. If the weights change outside a step on the pending gradients, or a step uses other values than
-those of the last pass, the loop may be using copies of the gradients. Rollback is then disabled permanently.
+The loop may be using copies of the gradients if the weights change outside a step on the pending gradients, or if a
+step uses other gradients than those of the last pass. Rollback is then disabled permanently.
 
-A step holds the old and the new residuals anyway, so keeping the old ones is free, except in a second pass and where
-residuals are updated in place. There, a large model gives them up after its first step, until a pass is discarded.
+A step holds the old and the new residuals anyway, so keeping the old ones takes extra memory only in a second backward
+pass, or if residuals are updated in place. In those cases, a large model stops keeping them after its first step, and
+starts again once a pass has been discarded.
 """
 
 from __future__ import annotations
@@ -104,7 +105,10 @@ class StepState(StepListener):
         return checkpoint if self._rolls_back else extend_header(checkpoint, {_ROLLS_BACK: False})
 
     def read_mark(self, checkpoint: State | None) -> None:
-        """Disable rollback if `mark_checkpoint` marked the loaded `checkpoint`. The next discard warns again."""
+        """Disable the rollback of discarded gradients if it was disabled in the run that saved `checkpoint`.
+
+        `mark_checkpoint` records that. The warning about it is repeated when gradients are next discarded.
+        """
         if checkpoint and find_in_header(checkpoint, _ROLLS_BACK) is False:
             self._stop_rolling_back(_OTHER_UPDATE, warns=False)
 
@@ -148,7 +152,10 @@ class StepState(StepListener):
 
     @eager
     def check_gradients(self) -> None:
-        """Roll back the pending gradients that have been cleared; call it before a pass adds to them."""
+        """Roll back the pipeline state for gradients that were cleared without an optimizer step.
+
+        Call this before a backward pass accumulates new gradients.
+        """
         if not self._pending or (task := graph_task()) == self._checked_task != -1:
             return
         self._checked_task = task
@@ -195,7 +202,11 @@ class StepState(StepListener):
         return keeps_current and not self._is_lost
 
     def end_pass(self, list_params: Callable[[], Leaves]) -> None:
-        """Track the gradients of `list_params`, after they have been written and `current` has been set."""
+        """Start watching whether the gradients of a finished backward pass are used or discarded.
+
+        `list_params` returns their parameters. Call this after writing the gradients and storing the new pipeline state
+        in `current`.
+        """
         if not self._is_active:
             return
         params, self._has_judged_pass = list_params(), False
@@ -295,9 +306,9 @@ class StepState(StepListener):
             self._stop_rolling_back(_OTHER_VALUES)
 
     def _stop_rolling_back(self, reason: str, *, warns: bool = True) -> None:
-        """Disable rollback, so that every backward pass stays in the state.
+        """Disable rollback, so that every backward pass updates the pipeline state even if its gradients are unused.
 
-        Until the warning has been issued, the loop is still watched for discarded gradients.
+        If `warns` is False, the training loop is still watched, and the warning is issued when it discards gradients.
         """
         self.reset(self.current)
         self._rolls_back = False
@@ -315,7 +326,10 @@ class StepState(StepListener):
             warn_caller(f"{self._pipeline.as_typed}: {message}", RuntimeWarning)
 
     def _roll_back(self, names: Collection[str]) -> State:
-        """Return the current state with the entries of the parameters `names` as before their pending gradients."""
+        """Return the pipeline state with the entries of the parameters `names` rolled back.
+
+        They get the values that they had before the backward passes whose gradients no optimizer step has used.
+        """
         state, keepers, has_skipped = self.current, self._pipeline.by_state_key, self._has_skipped
         if not names or (self._is_lost and has_skipped):
             return state

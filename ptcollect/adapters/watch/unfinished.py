@@ -41,7 +41,7 @@ class LocalSteps:
                 call_after_destruction(_end_runs_without_group)
 
     def note_step(self, steps: int, postponed: int = 0) -> None:
-        """Record that the pipeline has taken `steps` steps, and that `postponed` more wait for a round."""
+        """Record the pipeline's step count, and the number of further steps taken while a round is postponed."""
         self._steps, self._postponed = steps, postponed
 
     def note_average(self) -> None:
@@ -53,7 +53,10 @@ class LocalSteps:
         self._reported_at = self._steps
 
     def restart(self, steps: int) -> None:
-        """Reset the counters to a checkpoint at `steps` steps. The run that saved it has warned about those steps."""
+        """Reset the counters after loading a checkpoint that was saved at step `steps`.
+
+        Unaveraged steps from before the checkpoint give no warning, because the run that saved it has reported them.
+        """
         self._steps, self._averaged_at, self._reported_at, self._postponed = steps, 0, steps, 0
 
     def count_unaveraged(self) -> int:
