@@ -24,9 +24,10 @@ _LIBRARIES = frozenset(
 
 
 def warn_caller(message: str, category: type[Warning] = UserWarning) -> None:
-    """Issue a warning at the user's line: the nearest one outside ptcollect, torch and the training frameworks.
+    """Issue a warning that is attributed to the user's code.
 
-    On a thread without such a line, such as autograd's for a device, it is the line where the main thread waits.
+    The location is the nearest stack frame outside ptcollect, torch and the training frameworks. If this thread has no
+    such frame, as on an autograd worker thread, the main thread's stack is used.
     """
     # This function's own frame in a local would be a cycle, which keeps the tensors of all callers alive.
     caller, main = sys._getframe(1), threading.main_thread().ident or 0
@@ -80,7 +81,10 @@ class CallMismatchError(TreeMismatchError):
 
 
 class OutOfTurnError(TreeMismatchError):
-    """Calls of `overlap` handles did not match, perhaps only because backward reached them in different orders."""
+    """The ranks issued mismatched pipeline calls during an overlapped backward pass (see `overlap`).
+
+    The cause may simply be that backward triggered the same calls in a different order on each rank.
+    """
 
 
 class PeerLostError(PtcollectError, RuntimeError):

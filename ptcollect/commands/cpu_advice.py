@@ -9,7 +9,7 @@ from ptcollect.commands.gpu_advice import suggest_sqrt4
 
 
 def advise_on_loss(rows: list[Candidate], computing: float | None, texts: Mapping[str, str]) -> str:
-    """Return the setting that reaches the target loss first."""
+    """Return advice on which candidate pipeline is predicted to reach the target loss soonest."""
     if computing is None:
         return "for advice, add the compute time of a step, as in --compute 1s"
     best = recommend_candidate(rows, computing)

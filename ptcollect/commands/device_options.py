@@ -1,4 +1,4 @@
-"""The options by which `doctor` and `bench` use the training job's device and backend."""
+"""The command-line options that select the device and backend for ``doctor`` and ``bench``."""
 
 from __future__ import annotations
 

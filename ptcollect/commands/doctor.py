@@ -35,13 +35,13 @@ def doctor(
     device_name: DeviceOption = "",
     backend: BackendOption = "",
 ) -> None:
-    """Check a launch before training: run it with the launcher and the environment that training will have.
+    """Check a distributed setup before training. Run it with the training job's launcher and environment.
 
     torchrun --nproc-per-node 4 -m ptcollect doctor
 
-    Looks at the environment, who came, versions, backends, interfaces and threads on all ranks; sends between every two
-    ranks; times the first collectives; and makes a call of ptcollect. Rank 0 prints one table. The exit code is 1 if
-    any check failed. Alone, without a launcher, it checks what one process can.
+    Checks that all ranks are present, and checks their environment, versions, backends, interfaces and threads. Then
+    sends data between every pair of ranks, times the first collectives, and runs a ptcollect pipeline. Rank 0 prints
+    one table. The exit code is 1 if any check failed. Without a launcher, only the single-process checks run.
     """
     device, backend = read_device(device_name, backend)
     first = os.environ.get("RANK", "0") == "0"

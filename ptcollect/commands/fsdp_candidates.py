@@ -1,4 +1,4 @@
-"""The rows of ``plan --backend nccl --wrapper fsdp``: each pipeline as FSDP2's reduce-scatter."""
+"""Predicts each pipeline's cost when it replaces FSDP2's reduce-scatter, for ``plan --backend nccl --wrapper fsdp``."""
 
 from __future__ import annotations
 
@@ -22,7 +22,10 @@ from ptcollect.transforms.compress import list_codecs
 
 @dataclass(frozen=True)
 class FSDPJob:
-    """The cost model of an FSDP2 step: weights are gathered in every pass, and gradients reduced in the last one."""
+    """The cost model of an FSDP2 training step.
+
+    Weights are all-gathered in every forward and backward pass. Gradients are reduced only for the last micro-batch.
+    """
 
     model: ShardedModel
     step: gpu_step.StepCompute

@@ -1,4 +1,4 @@
-"""What ``plan --backend nccl`` prints below its table: whether to keep the stock setting, and what it assumed."""
+"""The recommendation and the list of assumptions that ``plan --backend nccl`` prints below its table."""
 
 from __future__ import annotations
 
@@ -25,9 +25,9 @@ _STOCK_POLICY = """
 def choose_winner(rows: Sequence[Candidate], compute: float) -> Candidate:
     """Return the recommended gradient pipeline, or the stock PyTorch baseline. `rows` must be sorted by time.
 
-    Pipelines that are taken to converge as DDP does come first. One whose convergence is unknown must also be clearly
-    faster than all of those, and "sqrt4" is the first of these. Where compressed weights bring the gain, as under
-    LoRA, the gradients stay exact.
+    Pipelines that are assumed to converge like DDP are preferred. A pipeline with unknown convergence is chosen only if
+    it is clearly faster than all of them; if several qualify, "sqrt4" is preferred. If the speedup comes from
+    compressing the weight all-gathers, as under LoRA, uncompressed gradients are recommended.
     """
     stock = next(row for row in rows if row.name == STOCK)
     on_gradients = [row for row in rows if not runs_on_weights(row.pipeline)]
@@ -82,7 +82,10 @@ def advise_on_gpus(
 
 
 def suggest_sqrt4(rows: Sequence[Candidate], compute: float, instead_of: str = "sqrt8") -> list[str]:
-    """Return a line of advice if "sqrt4" is clearly faster than the row `instead_of`, and otherwise no line."""
+    """Suggest the 4-bit codec "sqrt4" if it is clearly faster than the candidate named `instead_of`.
+
+    Returns a list with one line of advice, or an empty list.
+    """
     by_name = {row.name: row for row in rows}
     sqrt4, other = by_name.get("sqrt4"), by_name.get(instead_of)
     if sqrt4 is None or other is None or not _is_clearly_faster(sqrt4, other, compute):

@@ -1,4 +1,7 @@
-"""The rows of ``plan --backend nccl``: each pipeline as `attach` runs it, beside the best stock setting."""
+"""Predicts the GPU step time of each pipeline and of the best stock PyTorch setup, for ``plan --backend nccl``.
+
+Pipelines are modeled the way `attach` runs them.
+"""
 
 from __future__ import annotations
 
@@ -57,14 +60,14 @@ def compare_on_gpus(
     micro_batches: int = 1,
     frozen_params: int = 0,
 ) -> list[Candidate]:
-    """Predict the cost of the `STOCK` baseline and of each pipeline on GPUs, and return the rows, fastest first.
+    """Predict the GPU cost of stock PyTorch and of each pipeline, and return the candidates, fastest first.
 
-    A row's seconds are the time that is not overlapped with `compute`.
+    A candidate's `seconds` count only the time that does not overlap with computation. `compute` is the computation
+    time of all `micro_batches` together. `params` does not include `frozen_params`.
 
-    Under DDP, gradients have `param_dtype`. FSDP2 reduces in bfloat16: ``"hsdp"`` shards within each node, and
-    ``"fsdp"`` over all ranks, with the codec `weights` for the all-gathers of every row but the stock one. Pipelines on
-    weights run between the nodes, as with ``group="nodes"``. `compute` covers all `micro_batches`, and
-    `frozen_params` are in addition to `params`.
+    Under DDP, gradients have `param_dtype`; FSDP2 reduces them in bfloat16. The wrapper ``"hsdp"`` shards within each
+    node. ``"fsdp"`` shards over all ranks and compresses the all-gathers with the codec `weights`, except in the stock
+    baseline. Pipelines that average parameters run between the nodes, as with ``group="nodes"``.
 
     Raises:
         ValueError: the ranks or a pipeline do not fit the link, the nodes or the wrapper.
@@ -107,7 +110,10 @@ class _Group:
     """How many such groups divide the model among themselves."""
 
     def select_one_per_node(self) -> _Group:
-        """Return the group of one rank from each node, with its share of the uplink."""
+        """Return the inter-node group, which has one rank from each node.
+
+        If the ranks of a node share an uplink, the group gets one rank's share of the bandwidth.
+        """
         node_size, uplink = self.link.node_size, self.link.between
         sharers = node_size if self.link.shared_uplink else 1
         share = Link(uplink.bandwidth / sharers, uplink.latency, uplink.message_overhead * sharers)
@@ -124,7 +130,10 @@ class _Job:
     speeds: Speeds
 
     def predict_stock(self) -> Candidate:
-        """Predict the stock baseline: a bfloat16 all-reduce with no consistency check, and a cast only for float32."""
+        """Predict the cost of the stock PyTorch baseline, a bfloat16 all-reduce.
+
+        The baseline has no consistency check. The cost of casting is included only for float32 gradients under DDP.
+        """
         casts = not self.is_hsdp and self.param_dtype != torch.bfloat16
         row = self.predict_line(STOCK, read_pipeline("bf16" if casts else "dense"), check="off")
         stages = {"transfer": row.stages["transfer"], "device": row.stages["device"] if casts else 0.0}
@@ -161,7 +170,7 @@ class _Job:
     def _predict_calls(
         self, name: str, pipeline: Pipeline, tree: dict[str, Tensor], group: _Group, check: str
     ) -> Candidate:
-        """Return the mean cost of a step over the pipeline's cycle."""
+        """Predict the cost per step of `pipeline`, averaged over one period of its communication schedule."""
         mesh = candidates.choose_mesh(name, pipeline, group.size, group.ranks_per_node)
         cluster = Cluster("plan", pipeline, read_world(mesh), None, "nccl", group.link)
         cycle, state = candidates.cycle_of(pipeline, mesh), pipeline.init(tree)
@@ -196,7 +205,10 @@ class _Job:
         )
 
     def _count_waiting_bytes(self, pipeline: Pipeline, numel: int) -> int:
-        """Return the bytes of results that are held until HSDP's backward ends, minus the stock setting's buffers."""
+        """Return the extra memory, in bytes, for holding the pipeline's results until HSDP's backward pass ends.
+
+        The buffers that stock HSDP would need anyway are subtracted.
+        """
         is_float32 = self.param_dtype == torch.float32
         if not can_defer_results(pipeline):  # the input and the result of a later stage
             waiting = 2 * numel * self.param_dtype.itemsize
@@ -236,7 +248,7 @@ def _make_uniform(link: Link, world: int, node_size: int) -> TwoLevel:
 
 
 def _make_shard(params: int, shards: int, dtype: torch.dtype) -> dict[str, Tensor]:
-    """Return one rank's rows of each parameter of a transformer, as meta tensors."""
+    """Return one rank's dim-0 shard of each parameter of a transformer, as meta tensors."""
     return {
         path: torch.empty(-(-rows // shards), *others, dtype=dtype, device="meta")
         for path, (rows, *others) in build_transformer_shapes(params).items()

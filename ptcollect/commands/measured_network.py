@@ -14,7 +14,7 @@ _SLOW_SHARE = 0.8  # of the all-reduce's rate
 
 @dataclass(frozen=True)
 class MeasuredNetwork:
-    """The measured links as options of ``plan``."""
+    """The bandwidths and latencies that ``bench`` measured, expressed as command-line options for ``plan``."""
 
     ranks_per_node: int
     options: dict[str, str]
@@ -49,7 +49,9 @@ def summarize_network(measured: dict[str, Any]) -> MeasuredNetwork:
 
 
 def read_measured_network(content: Any) -> MeasuredNetwork | None:
-    """Return the network in the `content` of a JSON file, or None unless ``bench`` measured collectives for it.
+    """Build a `MeasuredNetwork` from the parsed output of ``bench --json``.
+
+    Returns None if `content` is not such an output, or has no measurements of collectives.
 
     Raises:
         ValueError: the results are incomplete.

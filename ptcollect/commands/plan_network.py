@@ -1,4 +1,4 @@
-"""The network that the options of ``plan`` describe, with a note on each option that it does not use."""
+"""Builds a network model from the command-line options of ``plan``, and reports the options that are ignored."""
 
 from __future__ import annotations
 
@@ -103,7 +103,7 @@ class NetworkOptions:
         return JobNetwork(two_level(inside, between, self.ranks_per_node), self.ranks_per_node, notes)
 
     def _build_one_node(self, link: Link, world: int) -> JobNetwork:
-        """Return a node whose ranks are joined by the `link` of ``--bandwidth`` or ``--link``."""
+        """Return a single-node network in which `link`, from ``--bandwidth`` or ``--link``, connects the ranks."""
         has_inside_latency = "--inside-latency" in self.given
         if has_inside_latency or not self._select("--latency", "--link"):
             link = replace(link, latency=self._read_inside().latency)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 
 def format_number(number: float) -> str:
-    """Format `number` with three digits, or with all of its whole digits."""
+    """Format `number` with three significant digits, or as a rounded integer if it is 100 or more."""
     return f"{number:.3g}" if number < 100 else f"{number:.0f}"
 
 

@@ -13,7 +13,10 @@ from ptcollect.interpreters.runtime.signatures import sign, verify
 
 @dataclass(frozen=True)
 class Announcement:
-    """One process's request for a round. The first fields are the arguments of `Crew.ask`."""
+    """The message that a process sends through the lighthouse to request a place in the next averaging round.
+
+    The first four fields are the arguments of `Crew.ask`.
+    """
 
     rounds: int
     made_at: str
@@ -40,13 +43,20 @@ class Announcement:
         return Identity.decode(self.made_at)
 
     def encode(self, token: str) -> dict[str, Any]:
-        """Return the `data` of a quorum request, which the lighthouse's status page does not show."""
+        """Serialize this announcement and sign it with `token`, for the ``data`` field of a torchft quorum request.
+
+        The lighthouse's status page does not show that field.
+        """
         text = json.dumps(asdict(self))
         return {"text": text, "signature": sign(token, text), "protected": bool(token and self.identity.since)}
 
 
 def read_announcements(participants: Iterable[Any], token: str) -> tuple[list[Announcement], dict[str, bool]]:
-    """Return the announcements signed with `token`, and for each other process whether it runs under another token."""
+    """Decode and verify the announcements of a quorum's `participants`.
+
+    Returns the announcements that are validly signed with `token`, and a dict of the rejected processes. The dict tells
+    for each process whether it is a member of an active, token-protected run.
+    """
     accepted, others = [], {}
     for participant in sorted(participants, key=lambda each: str(each.replica_id)):
         data = participant.data if isinstance(participant.data, dict) else {}

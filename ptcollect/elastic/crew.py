@@ -22,7 +22,7 @@ class Gathering(NamedTuple):
 
 
 class Download(Future[dict[str, Any]]):
-    """A result of `Crew.fetch` whose progress `rounds` logs."""
+    """A future for a state download (`Crew.fetch`) that also exposes its progress, for logging."""
 
     progress = (0, 0)
     """Bytes received, and total bytes."""
@@ -43,14 +43,16 @@ def newest(states: Collection[tuple[int, str]]) -> tuple[int, str]:
 
 @runtime_checkable
 class Crew(Protocol):
-    """A membership service: tracks the live members, and transfers the newest state to those that lack it.
+    """A membership service, which tracks the live workers and transfers the newest state to workers that lack it.
 
-    `lighthouse` returns one; a custom service implements these four methods. Only an island's first rank calls `ask`.
-    Ranks that hold different shards of the model each serve and fetch their shard.
+    `lighthouse` returns one; a custom service implements these four methods. Only the first rank of each replica group
+    calls `ask`. If the model is sharded, each rank serves and fetches its own shard.
     """
 
     def ask(self, rounds: int, made_at: str, failures: int, delay: float) -> Future[Gathering]:
-        """Request the members of the next round: those with the newest state. All that are listed must take part.
+        """Ask the membership service which processes take part in the next averaging round.
+
+        The answer lists the processes that have the newest state. Every listed process must take part.
 
         Args:
             rounds: the number of rounds in this process's state; -1 if it has no state.
@@ -68,9 +70,10 @@ class Crew(Protocol):
         """
 
     def fetch(self, source: str, rounds: int, part: int) -> Future[dict[str, Any]]:
-        """Download the payload at `source` once its state has `rounds` rounds; fails if that process has exited.
+        """Download the state that another process serves at `source`, once that state has completed `rounds` rounds.
 
-        If `part` is 1 or more, download from ``payload["others"][part - 1]`` instead, if that entry exists.
+        The download fails if that process has exited. `part` selects the model shard: if it is 1 or more, download from
+        the address ``payload["others"][part - 1]`` instead, if that entry exists.
         """
 
     def close(self) -> None:

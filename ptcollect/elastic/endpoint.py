@@ -12,7 +12,7 @@ _WILDCARDS = ("0.0.0.0", "::")
 
 
 class ListenAddress(NamedTuple):
-    """The addresses of one process."""
+    """The network address on which a process listens, and the addresses at which it can be reached."""
 
     host: str
     """The address to listen on; may be a wildcard."""

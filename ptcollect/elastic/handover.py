@@ -15,7 +15,10 @@ from ptcollect.foundation.state.layout import Keepers, State, merge_of
 
 
 def drop_residuals(state: State, keepers: Keepers) -> State:
-    """Return `state` without its residuals, the entries that sum over members. A joiner keeps its local residuals."""
+    """Return `state` without its error-feedback residuals, for sending to a joining process.
+
+    Residuals are the entries that are summed over all members, so the joining process keeps its own.
+    """
     return state | {
         key: {entry: value for entry, value in state[key].items() if merge_of(stage, entry) != "sum"}
         for key, stage in keepers.items()

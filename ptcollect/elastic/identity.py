@@ -45,11 +45,17 @@ class Identity:
 
     @staticmethod
     def decode(text: str) -> Identity:
-        """Parse the result of `encode`. Any other text gives an identity with only `place` set."""
+        """Parse an identity from the JSON that `encode` returns.
+
+        Text that is not a JSON object is stored in the `place` field, and the other fields keep their defaults.
+        """
         return Identity(**json.loads(text)) if text.startswith("{") else Identity(place=text)
 
     def advance(self, place: str, time: float, *, moved: bool) -> Identity:
-        """Return the identity after a round; all its members pass the same arguments."""
+        """Return this identity updated for a completed averaging round.
+
+        All members of the round must pass the same arguments. `moved` says whether the round changed the parameters.
+        """
         run_id = self.id or fingerprint(f"{place} {time!r}").hex()[:12]
         return replace(self, id=run_id, place=place, since=self.since or time, trained=self.trained or moved)
 
@@ -83,7 +89,11 @@ def select_run(states: Collection[tuple[int, str]]) -> list[tuple[int, str]]:
             runs[each.parts, each.name, each.id, each.pipeline, each.model].append((rounds, text))
 
     def rank_run(members: list[tuple[int, str]]) -> tuple[object, ...]:
-        """Return a run's priority: running over starting, then trained over untrained, then older, then larger."""
+        """Return the sort key that decides which of several training runs continues.
+
+        Active runs rank above runs that are starting, and then trained runs above untrained ones. Ties go to the older
+        run, and then to the run with more members.
+        """
         running = [identities[text].since for _, text in members if identities[text].since]
         trained = any(identities[text].trained for _, text in members)
         return bool(running), trained, -min(running, default=0.0), len(members), max(members)[0]

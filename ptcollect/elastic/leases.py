@@ -1,4 +1,7 @@
-"""Leases: members postpone a round while a joiner downloads the state that the round would outdate."""
+"""Leases that postpone the next averaging round while a joining process downloads the current state.
+
+Without the delay, the state would be out of date when the download finishes.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +21,10 @@ class _Lease:
 
 
 class Leases:
-    """Tracks the joiners that download one member's state. Together they postpone a round by up to `limit` seconds."""
+    """Tracks the joining processes that are downloading this member's state.
+
+    Their downloads can postpone the next averaging round by at most `limit` seconds in total.
+    """
 
     def __init__(self, limit: float) -> None:
         self._limit = limit
@@ -26,7 +32,10 @@ class Leases:
         self._leases: dict[str, _Lease] = {}
 
     def grant(self, name: str, rounds: int, delay: float) -> None:
-        """Reserve the state after `rounds` rounds for a joiner that starts its download within `delay` seconds."""
+        """Grant the joining process `name` a lease, so that the next round waits for its state download.
+
+        The lease is for the state after `rounds` rounds. It allows `delay` extra seconds for the download to start.
+        """
         self._leases[name] = _Lease(rounds, time.monotonic() + LEASE_SECONDS + delay)
 
     def renew(self, name: str) -> None:
@@ -39,7 +48,10 @@ class Leases:
         self._leases = {name: lease for name, lease in self._leases.items() if name not in names}
 
     def list_awaited(self, rounds: int) -> list[str]:
-        """Return the joiners to wait for before the state with `rounds` rounds changes."""
+        """Return the joining processes whose state downloads the next round must wait for.
+
+        `rounds` is the number of rounds that the current state has completed.
+        """
         now = time.monotonic()
         if rounds != self._rounds:
             self._rounds, self._deadline = rounds, now + self._limit

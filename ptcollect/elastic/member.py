@@ -154,7 +154,10 @@ class Rounds:
         self._callback(event)
 
     def _log_failure(self, event: dict[str, Any]) -> None:
-        """Log an attempt that led to no round. From the second in a row, also warn, at most once a minute."""
+        """Log a failed attempt to take part in an averaging round.
+
+        After two or more consecutive failures, also issue a warning, at most once a minute.
+        """
         self._failed_attempts, now = self._failed_attempts + 1, time.monotonic()
         if self._failed_attempts > 1 and now >= self._warning_due:
             self._warning_due = now + _WARNING_SECONDS
@@ -227,7 +230,10 @@ class Rounds:
             time.sleep(0.02)
 
     def _advance(self) -> None:
-        """Resume the main loop if the future or time that it waits for is ready on all ranks of the island."""
+        """Resume the generator that runs the rounds, if its awaited future is done or the next round is due.
+
+        The condition must hold on all ranks of the replica group.
+        """
         awaited = self._under_way
         if isinstance(awaited, Download) and awaited.progress[1] and time.monotonic() >= self._progress_due:
             self._progress_due = time.monotonic() + _PROGRESS_SECONDS
@@ -348,7 +354,8 @@ class Rounds:
     def _restore_nan_buffers(self, buffers: Leaves) -> Leaves:
         """Return `buffers`, or the buffers of the last round if a bad batch has introduced NaN.
 
-        All buffers are replaced, because such a batch leaves Inf in others. Inf alone is no error: masks contain it.
+        All buffers are replaced together, because a batch that causes NaN in one buffer can leave Inf in another. Inf
+        without NaN is accepted, because masks legitimately contain Inf.
         """
         last = {name: self._buffers[name].to(buffer) for name, buffer in buffers.items()}
         has_new_nan = any(bool((buffer.isnan() & ~last[name].isnan()).any()) for name, buffer in buffers.items())

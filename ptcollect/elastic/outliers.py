@@ -43,23 +43,28 @@ class Report(NamedTuple):
     baseline_steps: float = 0.0
 
     def compare(self, norm: float, steps: float) -> float:
-        """Return this update's norm relative to `norm`, divided by the ratio of local steps if this one has more."""
+        """Return the ratio of this update's norm to the `norm` of a reference update of `steps` local steps.
+
+        If this update covers more local steps, the ratio is scaled down in proportion.
+        """
         return self.norm / norm / max(1.0, self.steps / max(steps, 1.0)) if norm else math.inf
 
 
 def is_outlier(reports: Sequence[Report], index: int) -> bool:
-    """Return whether a member's update exceeds its limit against both its peers and its own baseline.
+    """Return whether the parameter update of member `index` is abnormally large.
 
-    The baseline protects a healthy member from peers that barely move, as during a learning rate warmup.
+    Its norm must exceed both the peers' norms and the member's own last typical norm by the outlier factor. The second
+    condition protects a healthy member when its peers' updates are tiny, as during a learning rate warmup.
     """
     own = reports[index]
     return min(_compare_to_peers(reports, index), own.compare(own.baseline_norm, own.baseline_steps)) > own.limit
 
 
 def is_typical(reports: Sequence[Report], index: int) -> bool:
-    """Return whether an update's norm is close enough to its peers' to become the member's outlier baseline.
+    """Return whether the update norm of member `index` is nonzero and not much larger than its peers' norms.
 
-    The baseline must not follow a gradual divergence.
+    Only such a norm becomes the member's baseline for outlier detection. Otherwise the baseline would grow along with a
+    slowly diverging member.
     """
     return reports[index].norm > 0 and _compare_to_peers(reports, index) <= _TYPICAL
 

@@ -1,7 +1,7 @@
-"""Admits a newcomer only if it and the other processes can connect to each other.
+"""Checks that a joining process and the other processes can connect to each other, before admitting it.
 
-When a quorum has a newcomer, both ends of each new link probe the other's ports and announce the result in their next
-request. Processes that hold the state of a running run are never refused, and do not probe each other.
+The new process and each peer probe each other's ports, and report the results in their next quorum request. Established
+members of an active run are never rejected, and do not probe each other.
 """
 
 from __future__ import annotations
@@ -33,9 +33,10 @@ class Prober:
         """See `Announcement.probes`."""
 
     def probe_links(self, present: Sequence[Announcement]) -> bool:
-        """Probe this process's unchecked links, and return whether any process in `present` had one.
+        """Test this process's untested connections to the processes in `present`.
 
-        A failure counts the second time, with a quorum in between. A process that died is in no quorum after that.
+        Returns whether any process has yet to announce a test result. A failure is recorded only if it repeats after
+        the next quorum. By then a dead peer has left the quorum, so it is not mistaken for an unreachable one.
         """
         newcomers = {each.name for each in present if not each.identity.since}
         links = [(a, b) for a in present for b in present if a is not b and newcomers & {a.name, b.name}]
@@ -60,7 +61,11 @@ def find_refusals(present: Sequence[Announcement]) -> dict[str, str]:
     broken = [(a.name, b, problem) for a in present for b, problem in a.probes.items() if problem and b in names]
 
     def rank_blame(each: Announcement) -> tuple[bool, bool, int, int]:
-        """Return the sort key for admission: members, state holders, fewer broken links, fewer broken inbound links."""
+        """Return the sort key for the order in which processes are admitted.
+
+        Existing members come first, followed by processes that have a state. Ties go to the process with fewer failed
+        connections, and then to the one with fewer failed inbound connections.
+        """
         inbound = [target == each.name for source, target, _ in broken if each.name in (source, target)]
         return not each.identity.since, each.rounds < 0, len(inbound), sum(inbound)
 

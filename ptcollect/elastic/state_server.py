@@ -1,4 +1,7 @@
-"""Serves a member's state to joiners over HTTP. It is loaded with ``weights_only=True``."""
+"""Serves a member's training state to joining processes over HTTP.
+
+The receiver loads the state with ``weights_only=True``.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +40,10 @@ def build_address(origin: str, nonce: str, token: str) -> str:
 
 
 def build_probe_path(nonce: str) -> str:
-    """Return a path that only the server with this nonce answers, and that grants nothing."""
+    """Return the URL path with which peers test that a state server is reachable.
+
+    Only the server with this `nonce` answers the path. It gives no access to the state.
+    """
     return f"/{sign('', 'probe', nonce)}"
 
 
@@ -92,7 +98,11 @@ class _Handler(BaseHTTPRequestHandler):
             super().handle()
 
     def do_GET(self) -> None:
-        """Answer ``[description/]rounds/part``, ``bytes/snapshot/start/stop`` and ``renew/name`` below the secret."""
+        """Handle a request for the state's structure, a range of its bytes, or the renewal of a download lease.
+
+        The paths are ``[description/]rounds/part``, ``bytes/snapshot/start/stop`` and ``renew/name``, each prefixed
+        with the server's secret path.
+        """
         secret = urlsplit(self.serves.address).path
         path = self.path[len(secret) :] if compare_digest(self.path[: len(secret)].encode(), secret.encode()) else ""
         if self.path == build_probe_path(self.serves.nonce):
@@ -149,7 +159,9 @@ def renew(address: str, name: str, timeout: float) -> None:
 def download_payload(
     address: str, rounds: int, part: int, timeout: float, report: Callable[[int, int], None] = lambda *_: None
 ) -> dict[str, Any]:
-    """Download the payload at `address` once it has `rounds` rounds; `report` gets the bytes received and the total.
+    """Download the training state served at `address`, waiting until it has completed `rounds` rounds.
+
+    `report` is called with the bytes received so far and the total bytes.
 
     Raises:
         OSError: the server has exited, is silent for `timeout` seconds, or has no such payload for ten times as long.

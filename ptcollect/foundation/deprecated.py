@@ -33,7 +33,7 @@ def warn(old: str, advice: str) -> None:
 
 
 def read_seed(codec: str, seed: int | None) -> int:
-    """Return the ``seed=`` of a random codec; 0 is the default stream."""
+    """Return the deprecated `seed` argument of a random codec with a warning, or the default 0 if it is None."""
     if seed is None:
         return 0
     warn(f"{codec}(seed=...)", f"call {codec} without it: each step, leaf and rank has its own random stream")
@@ -54,7 +54,10 @@ def accept_seed_first(generator: F) -> F:
 
 
 def declare_sparse_by_name(codec: Any) -> None:
-    """Treat a custom codec class called ``topk`` or ``randk`` as sparse, as before `Codec.max_encodings`."""
+    """Mark a custom codec class named ``topk`` or ``randk`` as sparse, by setting its `Codec.max_encodings`.
+
+    This supports custom codecs that were written before that attribute existed.
+    """
     if codec.name in ("topk", "randk") and "max_encodings" not in vars(codec) and codec.max_encodings is None:
         codec.max_encodings = 2
 
@@ -130,7 +133,10 @@ for _name in _FLAGS:
 
 
 class Turn(NamedTuple):
-    """Deprecated, see `Neighbours`: a receiver, a sender, and the weight of the sender's tensor."""
+    """Deprecated: use `Neighbours`. One exchange in a gossip step.
+
+    It holds the rank to send to, the rank to receive from, and the mixing weight of the received tensor.
+    """
 
     to: int | None
     source: int | None
@@ -153,7 +159,7 @@ def part(self: Any, n: int, step: int, rank: int) -> Part:
 
 
 def read_part(topology: Any, n: int, step: int, rank: int) -> tuple[dict[int, float], tuple[int, ...]]:
-    """Return the weights and receivers of a custom topology that defines `part`."""
+    """Call a custom topology's deprecated `part` method, and return the mixing weights and the ranks to send to."""
     warn(f"{type(topology).__qualname__}.part", "define neighbours(n, step, rank) instead")
     own, turns = topology.part(n, step, rank)
     weights = {rank: own}
@@ -226,7 +232,7 @@ def _map_per_rank(state: State, change: Callable[[State], State]) -> State:
 
 
 def _is_derived(key: str, stage: State) -> bool:
-    """Return whether `key` is a state entry that format 0 checkpoints lack and that the migrations restore."""
+    """Return whether the state entry `key` is missing from old (format 0) checkpoints and is rebuilt on loading."""
     return (key == "divisor" and "numerator" in stage) or (key == "gossip" and "estimate" in stage)
 
 

@@ -1,4 +1,4 @@
-"""Finding objects that the user has created and not passed in."""
+"""Searches the Python heap for objects that the user did not pass to ptcollect, such as a GradScaler."""
 
 from __future__ import annotations
 

@@ -133,7 +133,10 @@ class RunOptions(TypedDict, total=False):
 
 @dataclass(frozen=True)
 class Options:
-    """The validated options of a call: the `RunOptions`, followed from `like` on by internal options for adapters."""
+    """The validated options of a pipeline call.
+
+    The first fields are the public `RunOptions`. The field `like` and all later ones are internal, for adapters.
+    """
 
     group: Group | None = None
     weight: float | None = None

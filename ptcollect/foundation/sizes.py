@@ -71,7 +71,10 @@ def size_in_bytes(size: object, what: str, *, zero: bool = False) -> int:
 
 
 def read_size(size: float | str, what: str, *, zero: bool = False) -> int:
-    """Return the bytes of a size that a user gave, as `size_in_bytes` does; warn once if megabytes were meant."""
+    """Parse a user-supplied size into bytes with `size_in_bytes`.
+
+    Warns once about a small number without a unit, which was probably meant as megabytes.
+    """
     number = size_in_bytes(size, what, zero=zero)
     if resembles_megabytes(size):
         _warn_of_bytes(what, str(size).strip().removesuffix(".0"), number)
@@ -79,7 +82,10 @@ def read_size(size: float | str, what: str, *, zero: bool = False) -> int:
 
 
 def resembles_megabytes(size: float | str) -> bool:
-    """Whether the valid `size` is below 1 KiB and has no unit, as the values of DDP's ``bucket_cap_mb``."""
+    """Return whether `size` was probably meant as megabytes, like DDP's ``bucket_cap_mb``.
+
+    That is assumed for a positive number below 1024 without a unit. `size` must be a valid size.
+    """
     return not str(size).strip()[-1].isalpha() and 0 < size_in_bytes(size, "size", zero=True) < 1024
 
 

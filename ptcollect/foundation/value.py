@@ -78,7 +78,9 @@ class Named(Value):
 
     @classmethod
     def called(cls, name: Any, *, others: str) -> Any:
-        """Return the value registered as `name`, with default options. `others` is the error's hint on unnamed values.
+        """Create an instance of the class registered as `name`, such as ``"int8"``, with default options.
+
+        `others` is text for the error message, which describes the choices that have no registered name.
 
         Raises:
             ValueError: there is none of that name; the message lists those that exist.
@@ -207,9 +209,9 @@ def is_tree(value: Any) -> bool:
 
 
 def refuse_tree(stage: str, option: str, value: Any, example: str = "") -> None:
-    """Raise a PipelineError if the option of a stage is a tree or a function.
+    """Raise a PipelineError if tensors or a function were mistakenly passed as an option of `stage`.
 
-    `example` is the code of a pipeline with this stage; by default the stage without options.
+    `example` is the correct usage that the message shows. It defaults to the stage without options.
     """
     if is_tree(value):
         raise explain_misplaced_tree(stage, option, example)
@@ -225,7 +227,10 @@ def explain_misplaced_tree(stage: str, option: str, example: str = "") -> Pipeli
 
 
 def refuse_function(stage: str, option: str, value: Any, advice: str = "") -> None:
-    """Raise a PipelineError if `value` is a function, a factory that was not called, or a stage as configuration."""
+    """Raise a PipelineError if a function was mistakenly passed as an option of `stage`.
+
+    This also rejects a ptcollect factory that was not called, and a stage that Hydra converted into a config object.
+    """
     refuse_factory(stage, value)
     refuse_config(stage, value)
     if callable(value) and not isinstance(value, Value):
@@ -246,7 +251,10 @@ def _suggest_piecewise(value: Any) -> str:
 
 
 def explain_arguments(fix: str) -> Callable[[Callable[P, T]], Callable[P, T]]:
-    """Return a decorator that adds the parameters and `fix` to Python's error for arguments that do not match."""
+    """Return a decorator that improves the TypeError for a call with missing or unexpected arguments.
+
+    The new message lists the function's parameters, and ends with the advice `fix`.
+    """
 
     def decorate(function: Callable[P, T]) -> Callable[P, T]:
         signature = inspect.signature(function)

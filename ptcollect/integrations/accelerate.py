@@ -70,7 +70,10 @@ def attach(
 
 
 def _list_registered(accelerator: Any) -> dict[str, Any]:
-    """Return what ``register_for_checkpointing`` was given, apart from handles, which save themselves."""
+    """Return the objects that were registered with ``accelerator.register_for_checkpointing``.
+
+    Handles returned by `attach` are left out, because their state is saved separately.
+    """
     registered = enumerate(accelerator._custom_objects)
     return {f"custom{index}": each for index, each in registered if not isinstance(each, Attachment)}
 
@@ -102,7 +105,10 @@ def _wrap_as_prepared(accelerator: Any, model: torch.nn.Module, given: torch.nn.
 
 
 class _Hooks:
-    """Connects a handle to the methods of an Accelerator, until the handle is removed."""
+    """Hooks an `attach` handle into an Accelerator's saving, loading, logging and ``end_training``.
+
+    Removing the handle also removes the hooks.
+    """
 
     def __init__(self, handle: Attachment, accelerator: Any, name: str) -> None:
         self._handle, self._name, self._checkpoint = handle, name, ""

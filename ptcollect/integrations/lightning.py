@@ -35,7 +35,10 @@ _IN_FOLDER = "in_folder"
 
 
 def _import_bases() -> list[type]:
-    """Return the Callback class of each distribution that is installed; a Trainer accepts only its own."""
+    """Return the ``Callback`` base classes of ``lightning`` and ``pytorch_lightning``, whichever are installed.
+
+    A Trainer accepts only callbacks that derive from the class in its own package.
+    """
     bases = []
     for package in ("lightning.pytorch", "pytorch_lightning"):
         with suppress(ImportError):

@@ -109,7 +109,10 @@ def _list_parts(files: Any, root: str) -> list[tuple[int, int, int]]:
 
 
 def _choose_parts(found: list[tuple[int, int, int]], slot: Slot) -> list[tuple[int, int, int]]:
-    """Return the state files of the saved ranks that this rank replaces, or rank 0's file if there are none."""
+    """Select the per-rank state files that this rank loads, possibly after a change of world size.
+
+    These are the files of the saved ranks whose state this rank takes over. Rank 0's file is the fallback.
+    """
     for group in (slot.group,) if slot.is_distinct else (slot.group, 0):
         parts = [key for key in found if key[0] == group]
         own = [key for key in parts if key[1] % slot.ranks == slot.rank or key[1] == slot.rank % key[2]]
@@ -119,7 +122,10 @@ def _choose_parts(found: list[tuple[int, int, int]], slot: Slot) -> list[tuple[i
 
 
 def _list_needed_twins(handle: Attachment, part: State) -> range:
-    """Return the node-local ranks whose saved state slices this rank must read; none if the slicing is unchanged."""
+    """Return the node-local ranks whose files this rank must read to reassemble state that was split among them.
+
+    The result is empty if the state is still split the same way as when it was saved.
+    """
     twins = count_saved_twins(part.get("pipeline", {}))
     if twins != handle.slot.groups:
         return range(twins)
@@ -184,7 +190,10 @@ def _check_reports(handle: Attachment, reports: list[_Report], folder: str | Pat
 
 
 def _are_replicas_whole(reports: list[_Report]) -> bool:
-    """Return whether each replica's files all have the same step. Skipped steps affect all its files equally."""
+    """Return whether, for each model replica, all of its state files were saved at the same step.
+
+    A skipped step can make replicas differ from each other, but not the files of one replica.
+    """
     steps = {(path.rpartition("-rank")[2], step) for report in reports for path, step in report.steps.items()}
     return len(dict(steps)) == len(steps) and all(step is not None for _, step in steps)
 

@@ -42,9 +42,10 @@ def find_checkpoint(output_dir: str | os.PathLike[str]) -> str | None:
 def save_checkpoint(
     handle: Attachment, trainer: Any, folder: Path, save: Callable[[], None], *, is_joint: bool
 ) -> None:
-    """Write this rank's part into `folder`, and then call `save`, the Trainer's method.
+    """Write this rank's ptcollect state into `folder`, and then call `save`, the Trainer's checkpoint method.
 
-    If all ranks are known to save (`is_joint`), none uploads the folder or deletes an older one before all have ended.
+    `is_joint` means that all ranks are known to be saving. In that case no rank uploads the folder or deletes an older
+    checkpoint until all ranks have finished writing.
     """
     # The Trainer uploads nothing that begins with an underscore.
     marker = folder.with_name(f"_{folder.name}.incomplete-{trainer.args.process_index}")

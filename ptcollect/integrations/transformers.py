@@ -171,7 +171,10 @@ def _warn_of_changed_weights(
 
 @functools.cache
 def _resume_from_complete_checkpoints() -> None:
-    """Make ``resume_from_checkpoint=True`` use `find_checkpoint`. The Trainer chooses before it notifies callbacks."""
+    """Patch transformers so that ``resume_from_checkpoint=True`` skips incomplete checkpoints; see `find_checkpoint`.
+
+    A callback cannot do this, because the Trainer selects the checkpoint before it notifies callbacks.
+    """
     get_last_checkpoint = transformers.trainer.get_last_checkpoint
 
     @functools.wraps(get_last_checkpoint)

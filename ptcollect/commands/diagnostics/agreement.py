@@ -59,7 +59,10 @@ def world(facts: Sequence[Facts]) -> list[Finding]:
 
 
 def check_nodes(facts: Sequence[Facts]) -> list[Finding]:
-    """Report which ranks share a node, as `average` and ``group="nodes"`` will see it."""
+    """Report which ranks are on the same node.
+
+    `average` and ``group="nodes"`` use the same grouping.
+    """
     placements = {each.rank: Placement(*each.placement) for each in facts}
     numbers = list(placements)
     nodes = [ranks(numbers[index] for index in node) for node in group_by_node(placements).ranks]

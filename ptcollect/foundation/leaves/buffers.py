@@ -16,7 +16,7 @@ BufferChoice: TypeAlias = "bool | str | Sequence[str] | None"
 
 
 def select_buffers(module: nn.Module, choice: BufferChoice = None, *, copies: bool = False) -> dict[str, Tensor]:
-    """Return the buffers of `module` to average, or with `copies` to broadcast.
+    """Return the buffers of `module` that the ranks should average, or should broadcast if `copies` is true.
 
     Only floating-point buffers are averaged. The default leaves out those on DDP's ignore list. For averages it also
     leaves out non-persistent buffers, which are caches, and the unit vectors of spectral norm, whose mean is not a unit
@@ -45,7 +45,7 @@ def select_buffers(module: nn.Module, choice: BufferChoice = None, *, copies: bo
 
 
 def select_replicated_buffers(module: nn.Module | None) -> dict[str, Tensor]:
-    """Return the buffers that equal replicas have in common: the persistent ones that DDP would not ignore."""
+    """Return the buffers that should be equal on all replicas: persistent buffers not on DDP's ignore list."""
     if module is None:
         return {}
     caches = {id(getattr(part, name, None)) for part in module.modules() for name in non_persistent_buffers(part)}

@@ -154,7 +154,10 @@ def fresh_copy(leaf: Tensor) -> Tensor:
 
 
 def with_strides(value: Tensor, like: Tensor) -> Tensor:
-    """Copy `value` to new storage with `like`'s strides. Return `value` itself if different values would overlap."""
+    """Copy `value` to new storage with the strides of `like`.
+
+    If those strides would put different values at the same memory location, `value` is returned unchanged.
+    """
     if in_transform():  # a new tensor could not hold a batch
         return value.clone()
     if value.numel() <= 1 or not _may_repeat(like):
@@ -179,7 +182,10 @@ def _may_repeat(like: Tensor) -> bool:
 
 
 def has_distinct_elements(like: Tensor) -> bool:
-    """Return whether the strides of `like` guarantee that no two elements share memory, as sliding windows do."""
+    """Return whether the strides of `like` guarantee that no two elements share memory.
+
+    This is false for overlapping sliding windows, for example.
+    """
     extent = 1
     for stride, size in sorted(zip(like.stride(), like.shape, strict=True)):
         if size > 1:

@@ -1,4 +1,4 @@
-"""Events in the current stream of a device."""
+"""Stream synchronization for any accelerator: recording events, and marking tensors as in use by a stream."""
 
 from __future__ import annotations
 

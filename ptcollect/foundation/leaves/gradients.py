@@ -56,7 +56,10 @@ def _read_values(grad: Tensor) -> Tensor:
 
 @torch.no_grad()
 def run_deferred(writes: list[Callable[[], None]]) -> None:
-    """Run and remove the deferred result `writes` of a call, freeing each one's encoded payload immediately."""
+    """Run the deferred callbacks that write a pipeline call's results, and empty the list `writes`.
+
+    Each callback is dropped as soon as it has run, which frees the compressed data that it holds.
+    """
     writes.reverse()
     while writes:
         writes.pop()()

@@ -96,7 +96,7 @@ def _cut_pieces(on_host: Tensor, on_device: Tensor) -> list[_Piece]:
 
 
 def _list_batches(pieces: Sequence[_Piece]) -> Iterator[list[_Piece]]:
-    """Yield runs of pieces that are on one device and fit into a buffer together."""
+    """Group consecutive tensor chunks into batches that are on one device and fit into one pinned buffer."""
     batch: list[_Piece] = []
     used = 0
     for piece in pieces:

@@ -12,7 +12,10 @@ from ptcollect.foundation.leaves.tree import NAMESPACE
 
 
 def restore_batch_sizes(gathered: Any, tree: Any, *, tiled: bool) -> None:
-    """Give the TensorDicts in `gathered` the batch dims of ``torch.stack``, or ``torch.cat``, of those in `tree`."""
+    """Correct the ``batch_size`` of each TensorDict in `gathered`, the result of all-gathering `tree`.
+
+    The batch dims become those that ``torch.stack`` would produce, or ``torch.cat`` if `tiled` is true.
+    """
     if (tensordict := sys.modules.get("tensordict")) is None:
         return
     is_batch = tensordict.is_tensor_collection

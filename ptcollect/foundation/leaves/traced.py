@@ -101,7 +101,10 @@ def make_placeholder(like: Tensor) -> Tensor:
 
 
 def init_from_shapes(init: F) -> F:
-    """Decorate a shape-only `Transform.init` to run outside `torch.func`, whose vmap would batch its random draws."""
+    """Decorate a `Transform.init` so that it runs on placeholder tensors, outside any `torch.func` transform.
+
+    Otherwise vmap would batch the random numbers that `init` draws. `init` must not depend on the tensors' values.
+    """
 
     @functools.wraps(init)
     def run(self: Any, inner: Any, params: Leaves) -> Any:

@@ -203,7 +203,10 @@ _GATHER_OBJECTS = "gather it with torch.distributed.all_gather_object"
 
 
 def _read_number(leaf: object) -> Real | bool | None:
-    """Return `leaf` if it is a number. Unlike its other scalars, NumPy's bool is not registered as one."""
+    """Return `leaf` if it is a real number or a bool, and None otherwise.
+
+    NumPy's bool is converted separately, because it is not registered as a ``numbers.Real``.
+    """
     if isinstance(leaf, Real):
         return leaf
     is_numpy_bool = type(leaf).__module__ == "numpy" and type(leaf).__name__ in ("bool", "bool_")

@@ -30,7 +30,10 @@ def has_per_rank_entries(state: State, keepers: Keepers) -> bool:
 
 
 def pack_checkpoint(state: State, keepers: Keepers, slot: Slot, others: Mapping[int, State]) -> State:
-    """Return the checkpoint of one rank, on the CPU, with the per-rank entries of `others` (see `own_part`)."""
+    """Convert this rank's pipeline `state` into a checkpoint on the CPU.
+
+    `others` maps other ranks to their rank-specific entries (see `own_part`), which are stored in the checkpoint too.
+    """
     step = state["step"]
     own: dict[int, State | None]
     if step:
@@ -46,9 +49,9 @@ def pack_checkpoint(state: State, keepers: Keepers, slot: Slot, others: Mapping[
 def pack_slots(
     step: int, slot: Slot, shard: str, common: State, own: Mapping[int, State | None], options: State
 ) -> State:
-    """Build a checkpoint from the `common` entries and the per-rank entries `own`.
+    """Build a checkpoint from the entries that all ranks share (`common`) and the entries of each rank (`own`).
 
-    It also gets an empty placeholder for each further per-rank key that the rank of `slot` loads.
+    Empty placeholders are added for the other ranks whose entries this rank may load after a change of world size.
     """
     header = {"format": FORMAT} | ({"options": options} if options else {})
     checkpoint = {"step": step, "ranks": slot.ranks, "common": (move_to_cpu(common), header)}
@@ -108,7 +111,10 @@ def unpack_checkpoint(
 
 
 def is_from_first_rank(saved: State, slots: range) -> bool:
-    """Return whether only rank 0 saved its per-rank entries, although `slots` requests those of other ranks."""
+    """Return whether the checkpoint holds only rank 0's entries although those of other ranks are needed.
+
+    `slots` lists the ranks whose entries are needed.
+    """
     return any(slots) and list_filled(saved) == [0]
 
 
@@ -154,7 +160,10 @@ def read_slot(saved: State, slot: int) -> State:
 
 
 def extend_checkpoint(saved: State, first: State) -> State:
-    """Return `saved` with entries from the initial state `first` for the leaves that it lacks, for every rank."""
+    """Return the checkpoint `saved` with initial state added for the parameters that it does not cover.
+
+    The new entries are taken from the initial state `first`, and are added for every saved rank.
+    """
 
     def extend(part: State) -> State:
         return {
@@ -169,9 +178,9 @@ def extend_checkpoint(saved: State, first: State) -> State:
 
 
 def _drop_known(first: Any, saved: Any) -> Any:
-    """Return the initial entries `first` without the leaves for which `saved` has a partial residual.
+    """Return the initial entries `first`, omitting each tensor whose residual `saved` stores only in parts.
 
-    Otherwise those leaves would seem to need no migration.
+    An initial entry would make that tensor's state look complete, so the saved parts would never be converted.
     """
     if not isinstance(first, dict) or not isinstance(saved, dict):
         return first

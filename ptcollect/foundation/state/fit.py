@@ -27,7 +27,10 @@ Keys: TypeAlias = "tuple[str, ...]"
 
 
 def has_start(state: State, keepers: Keepers) -> bool:
-    """Return whether a stage's state derives from the parameters before a step, so it cannot be initialized later."""
+    """Return whether any stage's state must be initialized from the parameters before the optimizer step.
+
+    Such state cannot be created lazily, because the step has changed the parameters by then.
+    """
     return any(
         stage.works_on == "parameters" and any(isinstance(entry, dict) for entry in state[key].values())
         for key, stage in keepers.items()
@@ -150,7 +153,7 @@ def fit_stage_states(
 
 
 def _refuse_part(states: StageStates, form: Form, path: str, where: str) -> None:
-    """Raise if the leaf `path`, which lacks the state entry `where`, has other state entries."""
+    """Raise if the state of the tensor `path` is incomplete: the entry `where` is missing, but others exist."""
     for (stage, keys), kinds in form.by_path.items():
         if path in kinds and path in (_get_nested(states[stage], keys) or ()):
             raise _misfit(f"has a {form.where(stage, keys)} for leaf {path!r} and no {where}")

@@ -23,7 +23,10 @@ _RANK_PREFIX = re.compile(r"rank(\d+)/(.+)")
 
 
 class Folder:
-    """The state that was saved under `key`, for one shard of the model. Reading does not communicate."""
+    """Reads the pipeline state saved under `key` in a `torch.distributed.checkpoint` folder.
+
+    An instance reads the state of one model shard, without communicating with other ranks.
+    """
 
     def __init__(self, path: str | os.PathLike[str], key: str, shard: str) -> None:
         from torch.distributed.checkpoint.filesystem import FileSystemReader  # slow to import
@@ -66,7 +69,10 @@ class Folder:
         return nest_entries(self._read(keys for slot in slots if (keys := (name_slot(slot),)) in self._names))
 
     def read_rank_states(self, rank: int, ranks: int) -> tuple[dict[int, State], int]:
-        """Return the saved rank states that `rank` of `ranks` needs, by slot, and how many ranks saved."""
+        """Read the saved per-rank states that `rank` needs in order to resume at world size `ranks`.
+
+        Returns the states, keyed by saved rank, and the world size at which they were saved.
+        """
         entries = {keys: _split_owner(keys) for keys in self._names}
         owners: list[int | None] = [*sorted({owner for owner, _ in entries.values() if owner is not None})]
         owners = owners or [None] * ranks
@@ -91,7 +97,10 @@ class Folder:
 
 
 def restore_empty_entries(state: State, initial: State) -> State:
-    """Return a rank state with the stages' empty dicts, which `torch.distributed.checkpoint` does not save."""
+    """Return the loaded `state` with the empty dicts of the `initial` state added back.
+
+    `torch.distributed.checkpoint` does not save empty dicts.
+    """
     stages = {key: entries for key, entries in initial.items() if isinstance(entries, dict)}
     return state | {
         key: {name: {} for name, entry in entries.items() if isinstance(entry, dict) and not entry} | state.get(key, {})

@@ -148,7 +148,10 @@ def select_shard(state: State, shard: str) -> State:
 
 
 def open_checkpoint(state: State, shard: str) -> State:
-    """Return the part of a state in any form that belongs to `shard` and to this rank's group."""
+    """Extract the part of `state` that belongs to the model shard `shard` and to this rank's process group.
+
+    `state` may be a single rank's state, a checkpoint or a sharded checkpoint.
+    """
     state = select_shard(state, shard)
     if not is_checkpoint(state):
         return state
@@ -157,7 +160,7 @@ def open_checkpoint(state: State, shard: str) -> State:
 
 
 def claim_state(state: State, rank: int, ranks: int, shard: str) -> State:
-    """Return a rank state marked as that of `rank` and `shard`.
+    """Check that `state` may be used by `rank`, and return it labeled with that rank and its model `shard`.
 
     Raises:
         PipelineError: it belongs to another rank or world size.

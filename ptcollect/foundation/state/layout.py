@@ -112,7 +112,9 @@ def rename_leaves(state: State, names: Mapping[str, str | None]) -> State:
 
 
 def restore_leaves(state: State, earlier: State, paths: Collection[str]) -> State:
-    """Return a rank state with the entries of the leaves `paths` from `earlier`, where that has them.
+    """Return `state` with the entries for the tensors `paths` rolled back to their values in `earlier`.
+
+    Entries that `earlier` lacks are unchanged.
 
     >>> earlier = {"a": {"residual": {"w": 0, "b": 0}}}
     >>> restore_leaves({"a": {"residual": {"w": 1, "b": 2}}}, earlier, ["b"])
@@ -131,7 +133,9 @@ def restore_leaves(state: State, earlier: State, paths: Collection[str]) -> Stat
 
 
 def update_leaf_entries(kept: Any, after: Any, paths: Collection[str]) -> Any:
-    """Return the state `kept` with the entries for `paths` taken from `after`, which may lack newer leaves.
+    """Return the state `kept` with the entries for the tensors `paths` replaced by their values in `after`.
+
+    `after` need not have entries for tensors that were added to `kept` later.
 
     >>> update_leaf_entries(
     ...     {"residual": {"w": 1, "b": 2, "new": 0}},
@@ -151,9 +155,10 @@ def update_leaf_entries(kept: Any, after: Any, paths: Collection[str]) -> Any:
 
 
 def merge_partition_states(kept: Any, after: Sequence[tuple[Collection[str], Any]]) -> Any:
-    """Merge the updates of the state `kept` from separate groups of leaves; `after` has each group's paths and state.
+    """Merge the states that result from running a pipeline separately on several groups of tensors.
 
-    A leaf's entries come from its group. Every other entry comes from the first group that changed it.
+    `kept` is the state before those calls, and `after` has one ``(paths, new state)`` pair per group. A tensor's
+    entries come from the group that contains the tensor. Any other entry comes from the first group that changed it.
 
     >>> w = {"residual": {"w": 1, "b": 9}, "piece": 1}
     >>> b = {"residual": {"w": 9, "b": 2}, "piece": 1}

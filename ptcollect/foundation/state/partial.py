@@ -1,8 +1,8 @@
-"""Partial error-feedback residuals, which cover only some FSDP2 shards of a leaf (checkpoint format 4).
+"""Error-feedback residuals that cover only some FSDP2 shards of a parameter (checkpoint format 4).
 
-Its key says where such a residual belongs, and by what to multiply it, because it stands for several ranks:
-``"fc.weight [shards 3:64:8 of 64, shape 4096x1024, times 8.0]"``. So checkpoints and `reshard` add up only residuals of
-the same shards, and any reader can convert them to the whole leaf.
+Such a residual has a key like ``"fc.weight [shards 3:64:8 of 64, shape 4096x1024, times 8.0]"``. The key names the
+shards and a scale factor, which is needed because one residual represents several ranks. Checkpoints and `reshard`
+therefore add up only residuals of the same shards, and the key is enough to expand a residual to the full shape.
 """
 
 from __future__ import annotations
@@ -33,7 +33,10 @@ def read_path(key: str) -> str:
 
 
 def complete_residuals(own: State, stage: Keeper, paths: Collection[str]) -> State:
-    """Return a stage's state with a residual of the whole leaf in place of the partial ones of `paths`."""
+    """Return the stage state `own` with the residuals of the tensors `paths` expanded to their full shapes.
+
+    This converts residuals that were saved for only some shards or element ranges.
+    """
     residuals = own.get("residual")
     if not isinstance(residuals, dict):
         return own

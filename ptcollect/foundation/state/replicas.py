@@ -29,7 +29,7 @@ _KEY = "replica"
 
 
 class Replicas(NamedTuple):
-    """The part of a checkpoint that one rank loads."""
+    """The saved replica states (weights and optimizer state) that one rank loads from a checkpoint."""
 
     step: int
     ranks: int
@@ -67,9 +67,10 @@ def read_replicas(checkpoint: State, slot: Slot, shard: str, *, warns: bool = Tr
 
 
 def list_steps(checkpoint: State, slot: Slot, shard: str) -> list[int]:
-    """Return all step counts in a handle's `checkpoint`, starting with this rank's. A skipped step makes them differ.
+    """Return all step counts that are recorded in `checkpoint`, starting with this rank's.
 
-    torch.distributed.checkpoint takes each entry that the ranks share from any one of them.
+    The counts differ if some ranks skipped a step. A count stored in a shared entry may come from any rank, because
+    torch.distributed.checkpoint keeps only one rank's copy.
     """
     parts = [open_checkpoint(checkpoint[key], shard) for key in ("replicas", "pipeline") if checkpoint.get(key)]
     slots: list[Any] = [parts[0].get(name_slot(rank)) or () for rank in (slot.rank, *range(parts[0]["ranks"]))]
@@ -77,7 +78,7 @@ def list_steps(checkpoint: State, slot: Slot, shard: str) -> list[int]:
 
 
 def replace_steps(checkpoint: Any, step: int) -> Any:
-    """Return a handle's `checkpoint`, or a part of it, with `step` wherever it records its step."""
+    """Return `checkpoint`, or a nested part of one, with every recorded step count set to `step`."""
     if isinstance(checkpoint, dict):
         return {key: step if key == "step" else replace_steps(value, step) for key, value in checkpoint.items()}
     if isinstance(checkpoint, (tuple, list)) and checkpoint[1:] and "step" in checkpoint[1]:  # a slot's header
@@ -86,10 +87,10 @@ def replace_steps(checkpoint: Any, step: int) -> Any:
 
 
 def mark_dtensor(shard: Tensor, index: int, layout: tuple[Any, ...] = ()) -> State:
-    """Return the stand-in for a DTensor in optimizer state, since a mesh cannot be sent to another rank.
+    """Return a plain dict that represents a DTensor of the optimizer state, given its local `shard`.
 
-    It is on the mesh of the optimizer's parameter `index`. `layout` holds its placements, shape and strides, unless
-    they are the parameter's.
+    A DeviceMesh cannot be sent to another rank, so the dict stores the `index` of an optimizer parameter on the same
+    mesh. `layout` holds the DTensor's placements, shape and strides, and is empty if they equal the parameter's.
     """
     return {"dtensor": shard, "like": index, "layout": layout}
 

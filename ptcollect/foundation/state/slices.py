@@ -1,12 +1,14 @@
-"""Checkpoints of a state that is sliced across a node's identical replicas, called twins (format 5).
+"""Checkpoints of pipeline state that is split among the ranks of a node (format 5).
 
-See `adapters/parameters/slices.py`.
+These ranks hold identical replicas and are called twins; see `adapters/parameters/slices.py`. Each twin keeps a slice
+of a state tensor: a range of its elements in row-major order. Slices may overlap, and the first twin's slice is usually
+the whole tensor.
 
-A slice is a range of a leaf's elements in row-major order. The checkpoint is an ordinary one with an empty tensor in
-place of each slice, and with the shapes of those leaves in its header. The slices are in the upper half of the slots,
-because a template cannot have new keys (see `slots.py`). Each twin has a band there: first the slices of the common
-entries, then those of each rank's own. Bands do not depend on the number of twins, so a template can ask for all.
-Slices may overlap: that of the first twin is usually the whole leaf.
+The checkpoint has the ordinary layout, with an empty tensor in place of each slice and the full shapes in its header. A
+load template cannot have new keys, so the slices are stored in the upper half of the existing per-rank keys, or slots
+(see `slots.py`). Each twin has a fixed range of slots, its band. A band holds the slices of the shared entries,
+followed by the slices of each rank's entries. Bands do not depend on the number of twins, so a load template can
+request all of them.
 """
 
 from __future__ import annotations
@@ -67,7 +69,10 @@ def list_entries(state: State, paths: Collection[str]) -> dict[Keys, Tensor]:
 
 
 def name_slices(twin: int, twins: int) -> str:
-    """Return the ``"shard"`` label for the state slices of node-local rank `twin`, so that no other rank loads them."""
+    """Return the shard name for one rank's slice of a state that is split among the ranks of a node.
+
+    `twin` is the rank's index among those `twins` ranks. The name prevents any other rank from loading the slice.
+    """
     return f"shard {twin} of {twins} (twins)"
 
 
@@ -87,7 +92,10 @@ def count_saved_twins(checkpoint: State) -> int:
 
 
 def list_slice_slots(twins: Iterable[int], rank: int, ranks: int) -> list[int]:
-    """Return the checkpoint slots from which `rank` of `ranks` loads the slices of the node-local ranks `twins`."""
+    """Return the indices of the checkpoint entries that hold the state slices which `rank` must load.
+
+    `ranks` is the current world size. Only slices saved by the node-local ranks `twins` are included.
+    """
     return [_find_slot(twin, owner) for twin in twins for owner in (None, *range(rank, MAX_OWNERS, ranks))]
 
 
@@ -96,9 +104,10 @@ def _find_slot(twin: int, owner: int | None) -> int:
 
 
 def request_slices(checkpoint: State, slot: Slot) -> State:
-    """Return `checkpoint` as a load template, with empty slots for the slices of any number of ranks per node.
+    """Return `checkpoint` with empty placeholders that make `torch.distributed.checkpoint` load the state slices.
 
-    No rank may save slices beside it: `torch.distributed.checkpoint` could keep the empty slots in their place.
+    The placeholders cover any number of ranks per node. Do not save the result while another rank saves real slices,
+    because the placeholders could be stored instead of those slices.
     """
     slots = list_slice_slots(range(MAX_TWINS), slot.rank, slot.ranks)
     if slot.is_distinct:  # earlier formats had a band for each twin under ZeRO
@@ -108,7 +117,10 @@ def request_slices(checkpoint: State, slot: Slot) -> State:
 
 
 def keep_own_band(checkpoint: State, slot: Slot) -> State:
-    """Return `checkpoint` without the slots of other rank groups, which `request_slices` may have caused to load."""
+    """Return a loaded `checkpoint` without the entries that belong to other process groups.
+
+    A load template from `request_slices` can load such entries as a side effect.
+    """
     if not is_checkpoint(checkpoint) or count_bands(checkpoint) != slot.groups:
         return checkpoint
     band = find_band(slot.group, slot.groups)
@@ -118,9 +130,10 @@ def keep_own_band(checkpoint: State, slot: Slot) -> State:
 
 
 def move_slices_to_band(checkpoint: State, slices: Mapping[str, Slice], slot: Slot, *, is_template: bool) -> State:
-    """Return `checkpoint` with its `slices` moved to the slots reserved for the node-local rank ``slot.group``.
+    """Return `checkpoint` with this rank's state `slices` moved to the keys reserved for its node-local rank.
 
-    That rank can save the result without gathering. A load template holds no slices, and requests all of them.
+    Each rank can then save its slices without gathering. ``slot.group`` is the node-local rank. If `is_template` is
+    true, the result is meant for loading, and has empty placeholders for all slices instead of data.
     """
     upper = set(map(name_slot, range(MAX_RANKS, SLOTS)))
     result = {key: value for key, value in checkpoint.items() if key not in upper}
@@ -139,7 +152,9 @@ def move_slices_to_band(checkpoint: State, slices: Mapping[str, Slice], slot: Sl
 
 
 def assemble_slices(checkpoint: State, wanted: Mapping[str, Slice], rank: int, ranks: int) -> Assembled:
-    """Reassemble a sliced checkpoint for `rank` of `ranks`. Leaves in `wanted` get that slice; others are whole.
+    """Reassemble the state tensors that a checkpoint stores in slices, for `rank` at world size `ranks`.
+
+    For a tensor listed in `wanted`, only the requested slice is built. All other tensors are built in full.
 
     Raises:
         PipelineError: a leaf was saved with another shape.
@@ -179,7 +194,9 @@ def assemble_slices(checkpoint: State, wanted: Mapping[str, Slice], rank: int, r
 
 
 def join_twin_checkpoints(parts: Sequence[State], shapes: Mapping[str, Sequence[int]]) -> State:
-    """Return an ordinary checkpoint, given one of each twin's slices, as `consolidate` made them in release 0.5.
+    """Merge the checkpoints of a node's ranks, which each hold a slice of the state, into one ordinary checkpoint.
+
+    `consolidate` produced such separate checkpoints in release 0.5.
 
     Raises:
         PipelineError: the parts of a leaf are neither slices of its shape nor equal.

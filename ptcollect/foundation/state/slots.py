@@ -1,11 +1,12 @@
-"""The per-rank entries (slots) of a checkpoint, and how they are divided among several groups of ranks.
+"""The per-rank keys (slots) of a checkpoint, and how they are divided among several process groups.
 
-`torch.distributed.checkpoint` keeps one value per key, loads only the keys that it is asked for, and fails on one that
-was not saved. So empty slots pad every checkpoint to `SLOTS`, and any world size up to that can ask for all of them.
+`torch.distributed.checkpoint` keeps one value per key, loads only the keys in the template passed to it, and fails on a
+key that was not saved. Every checkpoint is therefore padded with empty slots up to `SLOTS`, so that a job of any world
+size up to `SLOTS` can request all slots.
 
-For the same reason, groups with different states, such as pipeline stages, cannot get keys of their own: a template
-with those would not load older folders. Each group takes a *band* of the upper half of the slots instead, with its
-common entries first. The lower half stays empty, and receives the contents of a checkpoint that has no bands.
+Groups with different states, such as pipeline-parallel stages, cannot get new keys either, because older checkpoints
+would then fail to load. Instead, each group uses a range (a *band*) in the upper half of the slots, starting with the
+entries that its ranks share. The lower half is saved empty, and is filled only by loading a checkpoint without bands.
 """
 
 from __future__ import annotations
@@ -52,7 +53,10 @@ def find_band(group: int, groups: int) -> range:
 
 
 def move_to_band(checkpoint: State, slot: Slot) -> State:
-    """Move the entries of `checkpoint` to its group's reserved slots, if groups have distinct states and it fits."""
+    """Return `checkpoint` with its entries moved to the range of keys reserved for this rank's process group.
+
+    The checkpoint is unchanged if the groups need no separate keys, or if the group has too many ranks for its range.
+    """
     band = find_band(slot.group, slot.groups)
     if not slot.is_distinct or slot.ranks >= len(band):
         return checkpoint

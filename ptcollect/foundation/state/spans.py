@@ -1,8 +1,8 @@
-"""Residuals that are zero outside a few ranges of their elements (format 5).
+"""Compact storage of error-feedback residuals that are zero outside a few element ranges (checkpoint format 5).
 
-In a two-level reduction, a rank encodes only its part of each bucket, so a handle keeps only those elements. Its live
-state holds them as `Spans`, which users never see. A checkpoint has a key for each range, such as
-``"fc.weight [elements 1024:2048 of shape 4096x1024]"``, so any reader can convert them to the whole leaf.
+In a two-level reduction, a rank compresses only its share of each bucket, so only those elements have a residual. In
+memory they are stored as `Spans`, which users never see. A checkpoint has one key per range, such as
+``"fc.weight [elements 1024:2048 of shape 4096x1024]"``, which is enough to rebuild the full tensor.
 """
 
 from __future__ import annotations
@@ -69,12 +69,15 @@ def expand_spans(residuals: State) -> State:
 
 
 def drop_values(residuals: State) -> State:
-    """Return zeros that take no memory in place of `residuals`."""
+    """Return all-zero residuals with the shapes of `residuals`, as empty `Spans` that allocate no memory."""
     return {path: Spans(each.shape, each.dtype, each.device) for path, each in residuals.items()}
 
 
 def name_spans(residuals: State) -> State:
-    """Return `residuals` in checkpoint form, with one key per stored range. A `Spans` with none gets an empty range."""
+    """Convert `residuals` to checkpoint form, in which each stored element range has its own key.
+
+    A residual without any stored range is saved as one empty range.
+    """
     stored = {}
     for path, residual in residuals.items():
         if not isinstance(residual, Spans):
@@ -87,9 +90,10 @@ def name_spans(residuals: State) -> State:
 
 
 def read_spans(stored: State, paths: Collection[str] | None = None) -> State:
-    """Rebuild `Spans` from the per-range checkpoint keys of `name_spans`, for `paths` or for all leaves.
+    """Rebuild residuals from a checkpoint that has one key per element range; the inverse of `name_spans`.
 
-    A rank that replaces several may get overlapping ranges of a leaf, or its whole residual too. Those are added up.
+    If `paths` is given, only those tensors are converted. After the world size shrinks, a rank may load overlapping
+    ranges of a residual, or both ranges and a full tensor. The overlapping values are summed.
     """
     residuals: dict[str, Any] = {}
     matches: dict[str, list[re.Match[str]]] = {}

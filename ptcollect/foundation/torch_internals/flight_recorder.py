@@ -30,7 +30,7 @@ class Entry(NamedTuple):
 
 
 def count_operations() -> dict[str, int]:
-    """Return an upper bound of the collectives that this rank has entered, by the name of each of its groups."""
+    """Return an upper bound on the number of collectives that this rank has issued, by process group name."""
     counts: dict[str, int] = {}
     for group, name in list(dist.distributed_c10d._world.pg_names.items()):
         with suppress(AttributeError, RuntimeError):  # not every backend counts
@@ -74,9 +74,10 @@ def list_pending(threads: Collection[int], since: int, *, includes_host: bool = 
 
 
 def find_last_entered() -> dict[str, int]:
-    """Return the number of each group's last collective, or an upper bound if the recorder has dropped it.
+    """Return the sequence number of this rank's latest collective on each process group.
 
-    This reads the whole recorder, which can take 0.1 s.
+    If the flight recorder has dropped that entry, the number is an upper bound. This function reads the whole recorder,
+    which can take 0.1 s.
     """
     # The newest entry counts, because older ones may belong to a destroyed group of the same name.
     newest = [dict(map(_read_entry, _list_records(name, only_active=False))) for name in _RECORDERS]

@@ -16,7 +16,10 @@ _INSTEAD = "call the pipeline outside the graph, as torch.compile does without f
 
 
 def run_at_trace_time(function: F) -> F:
-    """Do what `torch.compiler.assume_constant_result` does. The result stays in the globals of the compiled code."""
+    """Mark `function` so that `torch.compile` runs it while tracing and treats its result as a constant.
+
+    This is equivalent to `torch.compiler.assume_constant_result`. The compiled code's globals keep the result alive.
+    """
     function._dynamo_marked_constant = True  # type: ignore[attr-defined]
     return function
 
@@ -32,7 +35,10 @@ def needs_one_graph() -> bool:
 
 
 def define_ordered_operator(name: str, schema: str, real: Callable[..., Any], fake: Callable[..., Any]) -> object:
-    """Define ``torch.ops.ptcollect.<name>``, which no compiler drops, merges or reorders, while the result lives."""
+    """Define the custom operator ``torch.ops.ptcollect.<name>``, which compilers may not drop, merge or reorder.
+
+    The operator stays registered as long as the returned library object is alive.
+    """
     register_effect = _part("library.Library._register_effectful_op", _INSTEAD)
     ordered = _part("_library.effects.EffectType.ORDERED", _INSTEAD)
     # Without the first tag, a tracer runs an operator whose inputs are constants, and keeps only its result.
@@ -51,6 +57,9 @@ def unwrap_group(group: Any) -> Any:
 
 
 def keep_with_graph(value: object) -> None:
-    """Keep `value` alive as long as the graph that `make_fx` is recording, through its latest effectful node."""
+    """Keep `value` alive for the lifetime of the graph that `make_fx` is recording.
+
+    The reference is stored in the metadata of the graph's last node with side effects.
+    """
     graph = _part("fx.experimental.proxy_tensor.get_proxy_mode", _INSTEAD)().tracer.graph
     next(node for node in reversed(graph.nodes) if node.is_impure()).meta["ptcollect"] = value

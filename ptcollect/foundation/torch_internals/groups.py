@@ -47,7 +47,10 @@ def get_device_backend(group: dist.ProcessGroup, device: torch.device | str) -> 
 
 
 def get_options(group: Any, device_type: str) -> Any:
-    """Return the live options of a bare backend, or of the one that `group` has for a device; None if it has none."""
+    """Return the options object (not a copy) of the backend that `group` uses for `device_type`, or None.
+
+    `group` may also be a backend itself.
+    """
     return getattr(_get_backend(group, device_type), "options", None)
 
 
@@ -69,7 +72,10 @@ def is_peer_closed(group: dist.ProcessGroup, peer: int) -> bool:
 
 
 def reconnect_store(store: Any) -> Any:
-    """Return `store` on a new connection. A thread that waits for a key, as in ``new_group``, blocks the shared one."""
+    """Return a clone of a TCP-based `store` with its own connection. Other stores are returned unchanged.
+
+    A shared connection is blocked while any thread waits for a key, as ``new_group`` does.
+    """
     base = store
     while type(base).__name__ == "PrefixStore":
         base = base.underlying_store
@@ -219,9 +225,8 @@ def connect_device(
 ) -> Any:
     """Create an unregistered NCCL or XCCL backend, with the backend class and the options of the user's `group`.
 
-    `subset` has the global ranks that take part, unless they are those of `group`.
-
-    Its ``split_from`` is left out, because all ranks of the world would have to take part in a split.
+    `subset` lists the global ranks that take part; None means all ranks of `group`. The option ``split_from`` is not
+    copied, because splitting a communicator would need all ranks of the world.
     """
     kind = type(_get_backend(group, device.type))  # what "nccl" stands for depends on the release and the environment
     inherited = get_options(group, device.type)
@@ -265,14 +270,14 @@ _COLLECTIVES = {
 
 
 def start_collective(backend: Any, kind: str, out: torch.Tensor, given: torch.Tensor) -> Any:
-    """Start a collective with equal parts on `backend`, which is not gloo, and return its Work."""
+    """Start the collective `kind` with equal-sized chunks per rank on a non-gloo `backend`, and return its Work."""
     newer, older = _COLLECTIVES[kind]
     start = getattr(backend, newer, None) or getattr(backend, older)
     return start(out, given, [], []) if kind == "all_to_all" else start(out, given)
 
 
 def start_all_reduces(backend: Any, tensors: list[torch.Tensor], timeout: timedelta) -> Any:
-    """Start summing each of `tensors` in place as one group of NCCL, and return its Work."""
+    """Start a coalesced, in-place NCCL all-reduce that sums each of `tensors`, and return its Work."""
     options = torch._C._distributed_c10d.AllreduceCoalescedOptions()
     options.timeout = timeout
     return backend.allreduce_coalesced(tensors, options)
@@ -280,7 +285,10 @@ def start_all_reduces(backend: Any, tensors: list[torch.Tensor], timeout: timede
 
 @contextmanager
 def group_calls(backend: Any) -> Iterator[None]:
-    """Make the block's calls to NCCL one group, if `backend` can, as torch does to abort several communicators."""
+    """Wrap the ``with`` block in ``ncclGroupStart`` and ``ncclGroupEnd``, if `backend` supports that.
+
+    torch does the same when it aborts several communicators.
+    """
     can_group = hasattr(backend, "_group_start")
     if can_group:
         backend._group_start()

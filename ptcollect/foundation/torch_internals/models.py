@@ -28,7 +28,10 @@ def non_persistent_buffers(module: torch.nn.Module) -> Collection[str]:
 
 
 def spectral_norm_buffers(module: torch.nn.Module) -> Collection[str]:
-    """Return the names of the singular vectors that either ``spectral_norm`` of torch keeps in `module` itself."""
+    """Return the names of the singular-vector buffers that spectral norm keeps directly in `module`.
+
+    Both the hook-based and the parametrization-based ``spectral_norm`` are supported.
+    """
     if type(module).__name__ == "_SpectralNorm":
         return ("_u", "_v")
     names = dict(module._parameters.items())  # those of a scripted module cannot be iterated
@@ -93,7 +96,10 @@ def ddp_is_joining(ddp: Any) -> bool:
 
 
 def ddp_finalizes_manually(ddp: Any) -> bool:
-    """Whether `ddp` waits for its buckets and writes ``.grad`` only in ``finalize_backward``, where torch has that."""
+    """Whether `ddp` defers waiting for its buckets and writing ``.grad`` until ``finalize_backward`` is called.
+
+    Always False in torch versions without manual finalization.
+    """
     return getattr(ddp, "require_manual_backward_finalization", False)
 
 
@@ -129,9 +135,10 @@ def disconnect_ddp_reducer(ddp: Any) -> None:
 
 
 def rebuild_ddp_reducer(ddp: Any, without: Any = None) -> None:
-    """Give `ddp` a new reducer, as at its construction, with all communication hooks but `without`.
+    """Replace the reducer of `ddp` with a new one, and re-register all communication hooks except `without`.
 
-    A reducer never releases its hook, and under ``static_graph`` it counts even the passes that it does not reduce.
+    A new reducer is the only way to remove a hook. It also resets the count of passes under ``static_graph``, which
+    includes passes whose gradients were not reduced.
     """
     if not hasattr(ddp, "reducer"):  # all parameters have a delayed all-reduce
         return
@@ -228,7 +235,10 @@ def _refuse_changes(module: torch.nn.Module) -> None:
 
 
 def find_replicate_ddps(model: torch.nn.Module) -> list[Any]:
-    """Return the DDP modules that ``replicate()`` has built for `model` and its submodules, which do not hold them."""
+    """Return the DDP modules that ``replicate()`` has built for `model` and its submodules.
+
+    These DDP modules are not part of the model's module tree.
+    """
     return [state._ddp for _, state in _find_replicate_states(model) if hasattr(state, "_ddp")]
 
 
@@ -238,7 +248,10 @@ def is_replicate_ddp(ddp: Any) -> bool:
 
 
 def find_replicated_module(ddp: Any) -> torch.nn.Module | None:
-    """Return the module for which ``replicate()`` built `ddp`, or None. With no back-reference, it scans the heap."""
+    """Return the module for which ``replicate()`` built `ddp`, or None.
+
+    This scans the heap, because `ddp` has no reference to that module.
+    """
     api = sys.modules.get("torch.distributed._composable.replicate")
     if api is None or not is_replicate_ddp(ddp):
         return None
@@ -249,8 +262,8 @@ def find_replicated_module(ddp: Any) -> torch.nn.Module | None:
 def list_replicate_excluded(model: torch.nn.Module, *, only_certain: bool = False) -> list[Tensor]:
     """Return the parameters that ``replicate()`` leaves out of its DDP, such as those of ``ignored_modules``.
 
-    It forgets its arguments in the first forward pass. A layer that is added between that and the first call of this
-    function is listed too, unless `only_certain`.
+    ``replicate()`` discards its arguments in the first forward pass. If this function is first called after that pass,
+    layers added in between look excluded too. Set `only_certain` to omit such uncertain results.
     """
     built = [(module, state) for module, state in _find_replicate_states(model) if hasattr(state, "_ddp")]
     for module, state in built:
@@ -262,7 +275,10 @@ def list_replicate_excluded(model: torch.nn.Module, *, only_certain: bool = Fals
 
 
 def pause_replicate_ddps(model: torch.nn.Module) -> ExitStack:
-    """Do what ``set_requires_gradient_sync(False)`` does, until the result is closed."""
+    """Disable gradient synchronization in the ``replicate()`` modules of `model` until the returned stack is closed.
+
+    The effect is that of ``set_requires_gradient_sync(False)``.
+    """
     undo = ExitStack()
     for _, state in _find_replicate_states(model):
         undo.callback(setattr, state, "_no_sync", state._no_sync)

@@ -39,7 +39,11 @@ def is_zero(optimizer: Any) -> bool:
 
 
 def get_local_optimizer(optimizer: Any) -> Any:
-    """Return the optimizer with this rank's state, and ZeRO's current hyperparameters. ZeRO's own state is empty."""
+    """Return the inner optimizer of a ZeroRedundancyOptimizer, or any other `optimizer` unchanged.
+
+    The inner optimizer holds this rank's state; the wrapper's state is empty. The wrapper's current hyperparameters are
+    first copied to the inner optimizer.
+    """
     if not is_zero(optimizer):
         return optimizer
     optimizer._sync_param_groups(optimizer.param_groups, optimizer.optim.param_groups)

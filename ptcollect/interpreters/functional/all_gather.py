@@ -166,7 +166,10 @@ class StackRanks(Pipeline):
 
 @dataclass(frozen=True, repr=False)
 class _GatherLengths(StackRanks):
-    """All-gathers the leaves' `lengths` on the CPU. Its input tensors are empty, and serve the consistency check."""
+    """All-gathers the dim-0 length of each tensor on the CPU, for ``all_gather(tiled=True)``.
+
+    The input tensors are empty. They are only used to check that all ranks passed matching trees.
+    """
 
     name = "tiled_all_gather"
 

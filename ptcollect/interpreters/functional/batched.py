@@ -34,7 +34,10 @@ from ptcollect.transforms.tiles import Tiles
 
 
 def batch_ranks(pipeline: Pipeline, leaves: Leaves, context: Context) -> Pipeline | None:
-    """Return the equivalent of `pipeline` for all ranks at once, or None if it has to be simulated."""
+    """Rewrite `pipeline` to process all virtual ranks at once, on tensors whose first dim is the rank.
+
+    Returns None if a stage has no batched form. The pipeline must then be simulated rank by rank.
+    """
     if isinstance(pipeline, Reducer):
         return _BatchedReducer(pipeline.factory, pipeline.options) if _has_formula(pipeline, leaves, context) else None
     stage, children = pipeline.wrapper or pipeline, pipeline.children()

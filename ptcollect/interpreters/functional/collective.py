@@ -1,6 +1,6 @@
 """Wraps a communicating stage as a single `torch.autograd.Function`.
 
-Its rules for backward, jvp and vmap are such operations again, which gives derivatives of any order.
+The backward, jvp and vmap rules call the same autograd function, so derivatives of any order are supported.
 """
 
 from __future__ import annotations
@@ -69,7 +69,10 @@ class StateLayout:
 
 @dataclass(frozen=True)
 class TracedCall:
-    """The non-tensor arguments of a traced collective. Its tensors are the leaves `paths`, then the state's tensors."""
+    """The non-tensor arguments of the autograd function that runs a collective.
+
+    The tensors are passed separately: first the inputs named by `paths`, and then the tensors of the stage's state.
+    """
 
     stage: Pipeline
     paths: tuple[str, ...]
@@ -175,7 +178,11 @@ def _refuse_different_numbers(pipeline: Pipeline, states: Sequence[StageStates])
 
 
 def run_collective(operation: TracedCall, rank: Tensor | None, tensors: Sequence[Tensor]) -> tuple[Tensor, ...]:
-    """Run `operation` as an autograd function. `rank` is batched only by the vmap over virtual ranks."""
+    """Run the collective `operation` on `tensors` as an autograd function.
+
+    `rank` holds the virtual rank index, if any. Only the vmap over virtual ranks batches `rank`, which distinguishes
+    that vmap from any other.
+    """
     return tuple(_Collective.apply(operation, rank, *tensors))  # type: ignore[no-untyped-call]  # torch's is untyped
 
 

@@ -127,7 +127,11 @@ def _find_frozen_value(state: State, options: Mapping[str, Any], *, has_counters
 def _register(
     pipeline: Pipeline, group: Any, layout: Layout, obstacle: str, *guarded_ids: int
 ) -> tuple[str, tuple[int, int] | None, str]:
-    """Register a traced call. Return its key, its state's rank and world size, and any reason it cannot be traced."""
+    """Store a traced call's pipeline, group and argument layout in the table that the custom operator reads.
+
+    Returns the table key, the ``(rank, world size)`` that owns the state (None if all ranks share it), and the reason
+    why the call cannot be traced ("" if it can).
+    """
     _define_operator()
     group = Options.read({"group": graphs.unwrap_group(group)}).group
     objects = [pipeline] if group is None else [pipeline, group]
@@ -148,7 +152,10 @@ def _register(
 
 
 def _pack(leaves: list[Any]) -> tuple[list[Tensor], list[Any]]:
-    """Return the tensors and the integers in `leaves`. A float becomes a tensor, or each value would recompile."""
+    """Split `leaves` into the tensor arguments and the integer arguments of the custom operator.
+
+    Floats are passed as tensors, because otherwise each new value would trigger a recompilation.
+    """
     tensors = [
         leaf.detach() if isinstance(leaf, Tensor) else torch.ones((), dtype=torch.float64, device="cpu") * leaf
         for leaf in leaves
@@ -164,7 +171,10 @@ def _unpack(tensors: list[Tensor], integers: list[int]) -> Callable[[str], Any]:
 
 
 def _run_call(key: str, tensors: list[Tensor], integers: list[int], obstacle: str) -> list[Tensor]:
-    """Run the engine. Return the integers in one tensor, then a result for each of `tensors`."""
+    """Implement the custom operator: eagerly run the pipeline call that is registered under `key`.
+
+    Returns one tensor with all integer outputs, followed by one output for each of `tensors`.
+    """
     if key not in _calls:
         gone = f"the pipeline or group of call {key} no longer exists; build both outside the function and keep them"
         raise PipelineError(obstacle or gone)

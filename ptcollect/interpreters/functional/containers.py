@@ -18,7 +18,7 @@ from ptcollect.foundation.leaves.tree import NAMESPACE, adopt_containers
 
 @dataclasses.dataclass
 class _Opened:
-    """An object as a pytree of its attributes."""
+    """A pytree node that wraps an object and exposes the object's attributes as children."""
 
     original: Any
     attributes: dict[str, Any]
@@ -29,7 +29,10 @@ def _split(node: Any) -> tuple[Iterable[Any], Any, Iterable[str]]:
 
 
 def _rebuild(metadata: Any, children: Iterable[Any]) -> Any:
-    """Return a copy of the object with other attributes. Its ``__init__`` may expect a whole batch, and is not run."""
+    """Unflatten a wrapped object: return a shallow copy of the original with its attributes set to `children`.
+
+    ``__init__`` is not called, because it may expect a whole batch rather than the single item that vmap exposes.
+    """
     original, names = metadata
     rebuilt = copy.copy(original)
     for name, child in zip(names, children, strict=True):

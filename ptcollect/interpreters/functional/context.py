@@ -25,7 +25,7 @@ from ptcollect.stages.pipeline import Pipeline
 
 
 class TracedNonFinite(NonFinite):
-    """Notes NaN and infinity for each item of a batch."""
+    """Records whether NaN or Inf occurred in a traced call, with a separate flag for each item of a vmap batch."""
 
     def __init__(self) -> None:
         super().__init__()

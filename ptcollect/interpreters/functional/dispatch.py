@@ -26,7 +26,7 @@ record = compiled.record
 def run(
     pipeline: Pipeline, tree: Any, state: State | None, options: Mapping[str, Any], *, is_direct: bool = True
 ) -> tuple[Any, State]:
-    """Perform one call and wait for it."""
+    """Run `pipeline` on `tree` synchronously, and return the result and the new state."""
     if not ("differentiable" in options or may_be_traced()):
         return engine.run(pipeline, tree, state, {**options, "is_direct": is_direct})
     if not _needs_tracing(tree, state, options):

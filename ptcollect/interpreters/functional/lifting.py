@@ -1,7 +1,7 @@
-"""Rewrite a pipeline so that autograd and `torch.func` can trace it.
+"""Rewrites a pipeline so that autograd and `torch.func` can trace it.
 
-Most stages are torch code already. Those that send become `Opaque`, and the few that read values or work on raw
-memory are replaced by an equivalent here.
+Most stages are already traceable torch code. Communicating stages are wrapped in an autograd function (`Opaque`). The
+few stages that read tensor values or work on raw memory are replaced with traceable equivalents.
 """
 
 from __future__ import annotations
@@ -67,7 +67,10 @@ def lift(pipeline: Pipeline) -> Pipeline:
 
 
 def _lower(pipeline: Pipeline) -> Pipeline:
-    """Undo `lift`. A custom transform may build a pipeline around its `inner`, which is lifted already."""
+    """Convert the traceable stages that `lift` put into `pipeline` back to ordinary stages.
+
+    This is needed because a custom transform may build a new pipeline around an `inner` that is already traceable.
+    """
     if isinstance(pipeline, Opaque):
         return _lower(pipeline.inner)
     if isinstance(pipeline, _TracedClip):
@@ -104,7 +107,10 @@ class Opaque(Pipeline):
 
 
 class _TracedUserCode(Opaque):
-    """Traces a custom stage if possible. If it reads values or needs an int rank, it runs rank by rank under `vmap`."""
+    """Wraps a user-defined stage, and traces it as ordinary torch code if possible.
+
+    Under `vmap`, a stage that reads tensor values or needs its rank as an int falls back to running once per rank.
+    """
 
     async def apply(self, tree: Leaves, state: StageStates, context: Context) -> tuple[Leaves, StageStates]:
         rank = cast("TracedContext", context).virtual_rank

@@ -54,9 +54,10 @@ def copy_to_ranks(x: Tensor, rank: Tensor) -> Tensor:
 
 
 class _RankNumber(PlainSubclass):
-    """A Python number that differs by rank, as a batched tensor.
+    """A batched tensor that represents a Python number with a different value on each virtual rank.
 
-    With other numbers it follows Python's arithmetic, because tensors silently differ: for them ``2 ** -1`` is 0.
+    Arithmetic with other numbers follows Python's rules, because tensor arithmetic can silently give other results. For
+    example, ``2 ** -1`` is 0 for integer tensors.
     """
 
     by_rank: list[Any]
@@ -94,9 +95,10 @@ for _name in ("eq", "ne", "lt", "le", "gt", "ge", "neg", "abs"):
 
 
 class SharedDraws(TorchFunctionMode):
-    """Gives all virtual ranks the same draws from the generator of a `Key`; `torch.vmap` would give each its own.
+    """A torch function mode in which all virtual ranks get the same random numbers from a `Key.generator`.
 
-    Whether real ranks would agree on another generator is unknown. With `refuses_others`, a draw from one raises.
+    By itself, `torch.vmap` would draw different numbers for each rank. If `refuses_others` is true, drawing from any
+    other generator raises an error, because it is unknown whether real ranks would get the same numbers from it.
     """
 
     def __init__(self, *, refuses_others: bool = False) -> None:
