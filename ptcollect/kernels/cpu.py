@@ -1,4 +1,4 @@
-"""The bindings of hop.c and topk.c."""
+"""Python bindings of the fused CPU kernels for quantization (hop.c) and top-k selection (topk.c)."""
 
 from __future__ import annotations
 
@@ -36,7 +36,10 @@ class _TopK(Structure):
 
 
 def run_hop(form: Format, hop: Hop, packet: Tensor | None) -> None:
-    """Run the fused C kernel that decodes, accumulates and encodes `hop`. `dispatch` must have checked the operands."""
+    """Run the fused decode-accumulate-encode C kernel on the operands in `hop`, writing the encoding to `packet`.
+
+    `dispatch` must have validated the operands.
+    """
     numel = hop.x.numel
     inputs = (hop.x, hop.carried) if hop.received is None or hop.keep else (None, None)
     rows = map(_describe_row, (*inputs, hop.residual, hop.out))
@@ -57,7 +60,7 @@ def _describe_row(row: Row | None) -> tuple[int | None, ...]:
 
 
 class Chunks(Protocol):
-    """Top-k chunks of one width; see `codecs.chunks.Part`."""
+    """The layout of equal-sized chunks of a tensor, in each of which top-k is selected; see `codecs.chunks.Part`."""
 
     @property
     def rows(self) -> int: ...
@@ -82,7 +85,7 @@ def try_select(x: Tensor, chunks: Chunks) -> tuple[Tensor, Tensor] | None:
 
 
 def try_decode_indices(head: Tensor, chunks: Chunks) -> Tensor | None:
-    """Return the indices within each chunk, or None without a kernel or if `head` is corrupt."""
+    """Decode the top-k indices of each chunk from the bytes `head`; None if no kernel applies or `head` is corrupt."""
     if not _accepts(head, torch.uint8, chunks.rows * sum(chunks.sizes), chunks):
         return None
     indices = head.new_empty((chunks.rows, chunks.kept), dtype=torch.int64)

@@ -1,4 +1,4 @@
-"""The binding of dct.c."""
+"""Python binding of the CPU kernel for the discrete cosine transform (dct.c)."""
 
 from __future__ import annotations
 
@@ -26,9 +26,11 @@ class _Dct(Structure):
 
 
 def try_dct(tiles: Tensor, get_basis: Callable[[int], tuple[Tensor, float]], *, inverse: bool) -> Tensor | None:
-    """Return the cosine transform of `tiles` (rows x columns x height x width), or None without a kernel.
+    """Return the 2D discrete cosine transform of each tile, or None if the CPU kernel does not apply.
 
-    `get_basis` gives the result of `round_matrix` for a side. The inverse is laid out as the matrix of the tiles.
+    `tiles` has the shape (rows, columns, height, width). ``get_basis(n)`` returns the basis for length n, as
+    `round_matrix` produces it. With `inverse`, the result is a view of one contiguous matrix in which the tiles lie
+    side by side.
     """
     rows, columns, height, width = tiles.shape
     fits = tiles.is_cpu and tiles.dtype == torch.float32 and 1 < max(height, width) <= _MAX_SIDE

@@ -1,4 +1,4 @@
-"""The bindings of estimates.c."""
+"""Python bindings of the fused CPU kernels that update gossip's error-feedback state (estimates.c)."""
 
 from __future__ import annotations
 

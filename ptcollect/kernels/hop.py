@@ -15,7 +15,9 @@ from ptcollect.kernels.row import Row
 
 @dataclass(slots=True)
 class Hop:
-    r"""The operands of `Codec.hop`. All rows have the same length.
+    r"""The operands of `Codec.hop`, which decodes a received packet, adds local data, and encodes the sum.
+
+    All `Row` operands are vectors of the same length.
 
     .. math::
         v = \frac{\text{keep} \, (x + s \, \text{carried}) + \alpha \, D(\text{received})}{\text{divisor}},
@@ -82,7 +84,7 @@ _LAYOUTS = {
 
 
 class Format(NamedTuple):
-    """A packet's layout: plain floats, or a scale for each block followed by the codes of each group."""
+    """The byte layout of an encoded packet: either plain floats, or per-block scales followed by quantized values."""
 
     kind: Kind
     group: int
@@ -111,7 +113,10 @@ class Format(NamedTuple):
         return self.count_head_bytes(numel) + -(-numel * self.bits // 8)
 
     def view_floats(self, packet: Tensor, numel: int) -> Tensor:
-        """Return the floats in a packet. They are all finite exactly if the decoded elements are."""
+        """Return a view of the floats in `packet`: its block scales, or its elements if it is not quantized.
+
+        These floats are all finite if and only if all decoded elements are finite.
+        """
         return (packet if self.kind >= Kind.BF16 else packet[: self.count_head_bytes(numel)]).view(self.dtype)
 
 
@@ -125,7 +130,7 @@ def check_packet(packet: Tensor, size: int, numel: int) -> None:
 
 
 def check_rows(hop: Hop) -> None:
-    """Raise a ValueError unless all rows of `hop` have the same length and lie within their tensors."""
+    """Raise a ValueError unless the vector operands in `hop` have equal lengths and are within bounds."""
     for name, row in (("x", hop.x), ("carried", hop.carried), ("residual", hop.residual), ("out", hop.out)):
         if row is not None and not (row.numel == hop.x.numel and 0 <= row.start <= row.segments.bounds[-1] - row.numel):
             raise ValueError(

@@ -1,4 +1,4 @@
-"""The binding of largest.c."""
+"""Python binding of the CPU kernel that finds a tensor's k largest magnitudes (largest.c)."""
 
 from __future__ import annotations
 

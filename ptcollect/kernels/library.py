@@ -52,7 +52,7 @@ def _load_library() -> ctypes.CDLL | str:
 
 
 def declare(kind: type, names: str) -> list[tuple[str, Any]]:
-    """Return the fields of a C struct that have the type `kind`; spaces separate their `names`."""
+    """Return ctypes ``_fields_`` entries of type `kind`, one for each of the space-separated `names`."""
     return [(name, kind) for name in names.split()]
 
 

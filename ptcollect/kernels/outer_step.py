@@ -1,4 +1,4 @@
-"""The binding of outer_step.c."""
+"""Python binding of the fused CPU kernel for the outer optimizer's SGD step with momentum (outer_step.c)."""
 
 from __future__ import annotations
 

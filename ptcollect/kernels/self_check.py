@@ -67,7 +67,10 @@ def _compare_sum(form: Format, device: torch.device, reference: Reference) -> bo
 
 
 def _compare(form: Format, variant: gpu.Variant, device: torch.device, reference: Reference) -> bool:
-    """Return whether the kernel matches the eager code on two stacked packets, which also checks their offsets."""
+    """Return whether the Triton kernel matches the eager code on sample data.
+
+    One launch processes two consecutive packets, so that the kernel's packet offsets are checked too.
+    """
     width = 4 * max(form.block, 512) + (2 * gpu.VECTOR if variant.vectorized else 3)
     samples, size = _draw_samples(2 * width), form.count_bytes(width)
     # The reference runs on the CPU: CUDA divides by a scalar through its reciprocal, which rounds differently.
@@ -89,13 +92,13 @@ def _compare(form: Format, variant: gpu.Variant, device: torch.device, reference
 
 
 def slice_hop(hop: Hop, window: slice) -> Hop:
-    """Return a copy of `hop` with every operand row sliced to `window`."""
+    """Return a copy of the kernel operands `hop`, with the slice `window` applied to each input and output vector."""
     carried, residual, out = (None if row is None else row[window] for row in (hop.carried, hop.residual, hop.out))
     return replace(hop, x=hop.x[window], carried=carried, residual=residual, out=out)
 
 
 def _draw_samples(numel: int) -> Tensor:
-    """Return rows with stretches of ordinary, subnormal, huge, zero, tied and non-finite values."""
+    """Return test vectors that contain runs of ordinary, subnormal, huge, zero, tied and non-finite values."""
     samples = torch.randn(5, numel, generator=torch.Generator("cpu").manual_seed(0), dtype=torch.float32, device="cpu")
     _, tiny, huge, zeros, ties, infinite, nan, *_ = samples.split_with_sizes([numel // 8] * 8 + [numel % 8], 1)
     tiny.mul_(1e-39)

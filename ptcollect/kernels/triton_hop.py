@@ -1,9 +1,10 @@
-"""The fused hop in Triton, for the formats in `gpu.KINDS`. It mirrors hop.c; only `gpu.py` imports it.
+"""The fused decode-accumulate-encode kernel in Triton, for the packet formats in `gpu.KINDS`.
 
-A program handles a tile of ROWS blocks, each padded to WIDTH. A row operand is a table (the number of tensors, their
-bounds, their addresses) and the position of the row's first element. Only a tile's own position has 64 bits.
+It mirrors hop.c, and only `gpu.py` imports it. Each Triton program handles a tile of ROWS quantization blocks, each
+padded to WIDTH. A vector operand (a `Row`) may span several tensors, so it is passed as a table (the number of tensors,
+their bounds, their addresses) and a start offset. Only a tile's start offset needs 64 bits.
 
-The grid's second axis runs over the packets of a stack, such as one for each peer. Each has `numel` elements, and they
+The grid's second axis runs over consecutive packets, such as one for each peer. Each has `numel` elements, and they
 begin `stride` bytes apart.
 
 The host has checked that all addresses and bounds are multiples of VECTOR elements. Rounding them down to such
@@ -48,7 +49,10 @@ def _narrow(x: tl.tensor, KIND: tl.constexpr, SATURATES: tl.constexpr) -> tl.ten
 
 @triton.jit
 def _quantize(value: tl.tensor, inside: tl.tensor, KIND: tl.constexpr) -> tuple[tl.tensor, tl.tensor]:
-    """Return the scale of each row of `value`, and its codes. `limit` is the largest scale that no code overflows."""
+    """Quantize each row of the 2D tile `value`, and return the per-row scales and the integer codes.
+
+    Scales are capped at `limit`, so that decoding cannot overflow.
+    """
     if KIND == INT8:
         levels, limit = 127.0, 0x7C010203
     elif KIND == SQRT8:
@@ -95,7 +99,7 @@ def _quantize_sqrt4(value: tl.tensor, inside: tl.tensor) -> tuple[tl.tensor, tl.
 
 @triton.jit
 def _decode(codes: tl.tensor, KIND: tl.constexpr) -> tl.tensor:
-    """Return the values of `codes` in units of their scale."""
+    """Convert the quantized `codes` to floats, without multiplying by their block's scale."""
     values = codes.to(tl.float32)
     if KIND == SQRT8:
         values *= tl.abs(values)
@@ -120,9 +124,9 @@ def _access(
     table: tl.tensor, start: tl.tensor, tile: tl.tuple, values: tl.tensor,
     BYTES: tl.constexpr, VECTOR: tl.constexpr, STORES: tl.constexpr,
 ) -> tl.tensor:  # fmt: skip
-    """Store one tile of `values` in the row that `table` describes, or load and return that tile if not `STORES`.
+    """Load one tile of a vector that spans several tensors, or with `STORES`, write `values` to that tile.
 
-    The row's tensors are accessed one at a time.
+    `table` holds the tensors' bounds and addresses. The tensors are accessed one at a time.
     """
     first, length, index, inside = tile
     first += start
@@ -170,7 +174,7 @@ def _load_nibbles(
 def _locate_pairs(
     codes: tl.tensor, tile: tl.tuple, BLOCK: tl.constexpr, VECTOR: tl.constexpr
 ) -> tuple[tl.tensor, tl.tensor]:
-    """Return the pointers to the bytes of a tile of sqrt4, each of which holds two adjacent codes, and their mask."""
+    """Return the byte pointers and the mask for one tile of sqrt4 codes. Each byte holds two adjacent codes."""
     first, length, index, _ = tile
     size: tl.constexpr = (VECTOR + 1) // 2  # bytes per access
     block, column = tl.arange(0, index.shape[0])[:, None], tl.arange(0, index.shape[1] // 2)[None, :]
@@ -184,7 +188,7 @@ def _load_values(
     codes: tl.tensor, tile: tl.tuple, numel: tl.tensor,
     KIND: tl.constexpr, BLOCK: tl.constexpr, GROUP: tl.constexpr, VECTOR: tl.constexpr,
 ) -> tl.tensor:  # fmt: skip
-    """Return the values of a tile in units of their scales. `codes` points to bytes."""
+    """Load and decode one tile from the byte pointer `codes`, without multiplying by the block scales."""
     first, _, index, inside = tile
     if KIND >= BF16:
         values = _widen(tl.load(_align_pointer(codes + 2 * first, tl.int16, VECTOR) + index, inside, 0), KIND)

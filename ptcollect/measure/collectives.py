@@ -37,9 +37,10 @@ class BusRates:
 
 
 def find_levels(device: torch.device = CPU) -> dict[str, Groups]:
-    """Return the groups that communicate ``"inside"`` the nodes and ``"between"`` them. All ranks call this.
+    """Return the rank groups for measuring intra-node (``"inside"``) and inter-node (``"between"``) bandwidth.
 
-    A level without traffic is left out. If the nodes differ in size, each rank counts as a node.
+    All ranks must call this. A key is omitted if its groups would have only one rank. If the nodes differ in size, each
+    rank counts as a node.
     """
     placements = [Placement(*fields) for fields in gather_json(read_placement(os.environ), device)]
     nodes = group_by_node(dict(enumerate(placements)))

@@ -27,7 +27,9 @@ _measurements = itertools.count()
 
 
 def measure_connections(track: Callable[[Sequence[Any], str], Iterable[Any]]) -> tuple[str, Matrix | None]:
-    """Measure the transport that CPU tensors of the default group get. All ranks call this, and all get the result.
+    """Measure the bandwidth of the transport that ptcollect selects for CPU tensors on the default process group.
+
+    All ranks must call this, and all get the result.
 
     Args:
         track: yields the items that it is given, and shows the progress.
@@ -53,7 +55,10 @@ def measure_connections(track: Callable[[Sequence[Any], str], Iterable[Any]]) ->
 
 
 def _send_messages(transport: Transport, peer: int) -> float:
-    """Send ever longer messages, each announced and acknowledged, and return the rate of the last."""
+    """Measure the bandwidth to `peer` by sending messages of increasing size; return the last one's bytes per second.
+
+    Each message is preceded by its size, and is acknowledged by the peer.
+    """
     size, rate = FIRST_LARGE, 0.0
     while size:
         round_trip = _time_send(transport, peer, torch.tensor([size], device=CPU).view(torch.uint8))

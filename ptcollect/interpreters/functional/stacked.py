@@ -67,14 +67,20 @@ def compare_stacked(stage: Pipeline, leaves: Mapping[str, Tensor], context: Cont
 
 @reducer(pointwise=True)
 async def average_once(x: Tensor, comm: Comm) -> Tensor:
-    """`all_gather_avg` for the simulator, with n decodings in place of n squared."""
+    """Compute the same mean as `all_gather_avg`, more cheaply, for the simulator.
+
+    Each rank decodes only its own tensor before an all-reduce, so n ranks need n decodings instead of n squared.
+    """
     decoded = comm.decode(comm.encode(x))
     scaled = decoded * partial_scale(x.dtype, comm.size) if x.is_floating_point() else decoded
     return finish_mean(await comm.all_reduce(scaled), comm.size)
 
 
 def simplify(pipeline: Pipeline, *, compressed: bool) -> Pipeline:
-    """Replace reducers with the cheaper `average_once` if the result is the same. Those that re-encode are kept."""
+    """Return `pipeline` with its reducers replaced by the cheaper `average_once` wherever the result is the same.
+
+    Reducers that compress partial sums again are kept.
+    """
     if isinstance(pipeline, Reducer):
         formula = pipeline.factory.formula
         is_mean = formula is not None and formula.plain is combine_rows and pipeline.result == "mean"

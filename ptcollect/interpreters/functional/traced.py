@@ -1,4 +1,7 @@
-"""Runs a pipeline call so that autograd and `torch.func` can trace it: `step.call` on the result of `lift`."""
+"""Runs a pipeline call so that autograd and `torch.func` can trace it.
+
+`lift` converts the pipeline to a traceable equivalent, which then goes through the usual phases of `step.call`.
+"""
 
 from __future__ import annotations
 
@@ -186,7 +189,10 @@ class _TracedSteps(CallSteps):
         return tree, state if self.virtual is None else drop_owner(state)
 
     def _find_variables(self, inputs: Inputs) -> set[str]:
-        """Return the paths of the leaves that may have a derivative on this rank; all, if the weight or state may."""
+        """Return the paths of the input leaves that may need a derivative on this rank.
+
+        If the sample weight or the state may need one, all paths are returned.
+        """
         if any(map(may_have_derivative, split_tensors((self.weight, inputs.stage_states))[0])):
             return set(inputs.structure.paths)
         return {path for path, leaf in inputs.leaves.items() if may_have_derivative(leaf)}

@@ -1,4 +1,7 @@
-"""The derivative of a communicating stage, as another pipeline: the same without codecs, or its transpose."""
+"""Builds the pipelines that compute the derivatives of a communicating stage.
+
+Forward mode uses the stage itself without compression, and reverse mode uses its transpose.
+"""
 
 from __future__ import annotations
 

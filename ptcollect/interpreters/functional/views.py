@@ -1,4 +1,7 @@
-"""Pickling that keeps views of one storage as views. Plain pickle writes the whole storage once for each."""
+"""Pickles tensors so that views of one storage still share it when loaded.
+
+Plain pickle would write a copy of the whole storage for each view.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`vmap`: a per-rank function on virtual ranks, which are a batch dimension."""
+"""`vmap`: runs a per-rank function in one process, simulating the ranks as a batch dimension."""
 
 from __future__ import annotations
 
@@ -127,7 +127,10 @@ def _has_ranks(tensor: Tensor, dim: int, ranks: int) -> bool:
 
 
 def _open_batch(value: Any, name: str, dim: int, ranks: int) -> Any:
-    """Return `value` as a pytree if it holds per-rank tensors. Warn if its tensors cannot be split by rank."""
+    """Convert a container argument, such as a dataclass, to a pytree so that its tensors can be split by rank.
+
+    Any other `value` is returned unchanged, with a warning if it is not callable and holds tensors.
+    """
     if callable(value):
         return value
     opened = open_object(value)

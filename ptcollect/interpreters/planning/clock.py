@@ -152,7 +152,10 @@ class Wait:
         self.then: Done | None = None
 
     def part(self, time: float) -> None:
-        """Record that one part completed at `time`, and call `then` if it was the last."""
+        """Record that one of the request's sends or receives completed at `time`.
+
+        After the last one, the request is complete and its callback `then` is called.
+        """
         self.parts -= 1
         if not self.parts:
             self.done_at = time

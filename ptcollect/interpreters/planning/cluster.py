@@ -21,7 +21,10 @@ Backend: TypeAlias = Literal["gloo", "nccl"]
 
 
 class Cluster:
-    """A simulated mesh of this `shape`, with `nodes` and `backend` as in `simulate`. Errors name the `caller`."""
+    """The mesh shape, node layout and backend of a simulated cluster.
+
+    `nodes` and `backend` are as in `simulate`. `caller` is the function name to show in error messages.
+    """
 
     def __init__(
         self,
@@ -42,7 +45,10 @@ class Cluster:
         self._nodes: dict[range, Nodes] = {}
 
     def make_endpoint(self, rank: int, name: str, tree: Any) -> Endpoint:
-        """Return the `Endpoint` with the mesh position of `rank`. With NCCL, all leaves of `tree` count as on a GPU."""
+        """Return the `Endpoint` of a simulated `rank`, which holds its position in the mesh.
+
+        When NCCL is simulated, all leaves of `tree` are treated as GPU tensors, whatever their actual device.
+        """
         groups = {axis: members(self.shape, rank, axis) for axis in self.shape}
         axes: dict[str | None, Axis] = {axis: Axis(group.index(rank), len(group)) for axis, group in groups.items()}
         endpoint = Endpoint(axes, name, find_nodes=lambda axis: self._find_nodes(groups[axis]))

@@ -34,11 +34,17 @@ class ShardedModel:
 
     @property
     def parts(self) -> int:
-        """The number of ranks that sum their gradients exactly, and then each encode one part of the sum."""
+        """The number of ranks that reduce-scatter their gradients uncompressed before each rank compresses its chunk.
+
+        This is the node size if there are several nodes, and otherwise 1.
+        """
         return self.link.node_size if self.link.node_size < self.ranks else 1
 
     def add_all_gather(self, load: Load, codec: Codec | None) -> None:
-        """Add an all-gather of every unit to `load`. Without a `codec`, it is FSDP2's own."""
+        """Add the cost of all-gathering every FSDP2 unit to `load`.
+
+        With no `codec`, parameters are sent in bfloat16.
+        """
         if codec is None:
             self._add_ring(load, 2 * self.params, self.ranks)
             return
@@ -48,7 +54,10 @@ class ShardedModel:
         load.host_seconds += self.units * _HOST_SECONDS
 
     def add_reduce_scatter(self, load: Load, codec: Codec | None, *, has_residual: bool) -> None:
-        """Add a reduce-scatter of every unit to `load`. Without a `codec`, it is FSDP2's own."""
+        """Add the cost of reduce-scattering every FSDP2 unit to `load`.
+
+        With no `codec`, gradients are sent in bfloat16.
+        """
         if codec is None:
             self._add_ring(load, 2 * self.trained_params, self.ranks)
             return
@@ -65,7 +74,10 @@ class ShardedModel:
         load.elements[f"decode {codec!r}"] += numel
 
     def _add_ring(self, load: Load, nbytes: int, ranks: int) -> None:
-        """Add a pass around a ring of consecutive `ranks`, which sends the same bytes over every link."""
+        """Add to `load` the cost of a ring all-gather or reduce-scatter of `nbytes` among `ranks` consecutive ranks.
+
+        Every link of the ring carries the same number of bytes.
+        """
         sent = self._count_traffic(load, nbytes, ranks)
         node_size = self.link.node_size
         if min(ranks, node_size) > 1:
@@ -78,7 +90,10 @@ class ShardedModel:
         self._occupy_port(load, "uplink" if self.ranks > self.link.node_size else "rank", sent, hops=1)
 
     def _count_traffic(self, load: Load, nbytes: int, ranks: int) -> int:
-        """Count and return the bytes that a rank sends of a buffer of `nbytes`, which has a chunk for each rank."""
+        """Add one rank's traffic for an all-gather or reduce-scatter of `nbytes` to `load`.
+
+        Returns the number of bytes that the rank sends.
+        """
         sent = nbytes * (ranks - 1) // ranks
         load.traffic.bytes += sent
         load.traffic.messages += self.units * (ranks - 1)

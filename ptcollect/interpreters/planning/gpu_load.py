@@ -31,7 +31,7 @@ _COLLECTIVE_HOST_SECONDS = 1e-3
 
 @dataclass
 class Load:
-    """The work of one rank in one call, without any waiting."""
+    """The network, GPU and host work that one pipeline call costs one rank, excluding time spent waiting."""
 
     starts_early: bool
     """Whether the call runs bucket by bucket during backward."""
@@ -52,7 +52,7 @@ class Load:
 
 
 def count_load(pipeline: Pipeline, tree: Any, state: State, cluster: Cluster, link: Link, check: str) -> Load:
-    """Return the load of rank 0.
+    """Simulate one call of `pipeline` on rank 0, and return its network, GPU and host work.
 
     Raises:
         NotAlikeError: the ranks behave differently.
@@ -99,7 +99,10 @@ class _CountingRank(OneRank):
         return super()._estimate_host_seconds(request)
 
     def _describe_all_reduce(self, request: AllReduce, comm: Comm) -> list[Round]:
-        """Model an NCCL all-reduce as rounds, with a tree's latency and, above two nodes, a ring's traffic."""
+        """Return the communication rounds that model an NCCL all-reduce.
+
+        The latency is that of a tree all-reduce. With more than two nodes, the traffic is that of a ring all-reduce.
+        """
         node_size, nodes = len(comm.within_node), len(comm.nodes)
         part, hops = request.tensor.nbytes / node_size, 2 * math.ceil(math.log2(nodes))
         within = Round((), tuple(range(1, node_size)), round(part), is_local=True)

@@ -1,7 +1,8 @@
-"""The model of a training step on GPUs: the time and memory that a `Load` adds.
+"""Predicts the time and memory that gradient synchronization, described by a `Load`, adds to a GPU training step.
 
-``python -m benchmarks predicted_steps`` compares it with a simulation of the streams of the real code, and
-``published_steps`` with steps of stock torch that others measured. No GPU has confirmed it for a pipeline.
+``python -m benchmarks predicted_steps`` compares the predictions with a simulation of the real code's streams, and
+``published_steps`` compares them with published step times of stock torch. The predictions for pipelines have not been
+validated on a GPU.
 """
 
 from __future__ import annotations
@@ -52,7 +53,10 @@ class StepCompute:
 
     @property
     def embedding_share(self) -> float:
-        """The share of the input embedding. Trained parameters are taken to be spread evenly over the model."""
+        """The estimated fraction of the model's parameters that are in the input embedding.
+
+        Trainable parameters are assumed to be spread evenly over the model.
+        """
         return estimate_embedding_share(self.params + self.frozen_params)
 
 
@@ -67,7 +71,7 @@ def estimate_layers(params: int) -> int:
 
 
 def estimate_embedding_share(params: int) -> float:
-    """Return the share of the input embedding in a transformer of this size."""
+    """Estimate the fraction of a transformer's `params` parameters that are in its input embedding."""
     return min(VOCABULARY * _estimate_width(params) / params, _MAX_EMBEDDING_SHARE)
 
 
@@ -85,7 +89,10 @@ def predict_waits(load: Load, pass_seconds: float, embedding_share: float) -> di
 
 
 def predict_device_seconds(load: Load, memory_bandwidth: float, speeds: Speeds) -> float:
-    """Return the GPU time of codecs and copies, which competes with the model. Measured `speeds` take precedence."""
+    """Predict the GPU time spent on encoding, decoding and copying, which competes with the model's computation.
+
+    Operations without a measured throughput in `speeds` are estimated from `memory_bandwidth`.
+    """
     return sum(
         speeds.seconds(what, numel) or _BYTES_PER_ELEMENT.get(what.split()[0], 0) * numel / memory_bandwidth
         for what, numel in load.elements.items()
@@ -93,10 +100,10 @@ def predict_device_seconds(load: Load, memory_bandwidth: float, speeds: Speeds) 
 
 
 def predict_memory(load: Load, state_bytes: int, node_size: int, *, can_reuse: bool) -> tuple[int, int]:
-    """Return the bytes that a rank stores of a state of `state_bytes`, and the extra bytes that a step allocates.
+    """Predict one rank's memory in bytes: its share of the pipeline state, and the extra allocation during a step.
 
-    A step builds the next state beside the current one, so that a non-finite step changes nothing. If the adapter
-    `can_reuse` the residuals, it holds the encoded results instead.
+    A step allocates a second copy of the state, so that it can keep the old one after NaN or Inf. If `can_reuse` is
+    set, residuals are updated in place, and the step holds the encoded results instead of that copy.
     """
     split_bytes = min(load.split_residual_bytes, state_bytes)  # buckets are padded
     kept_bytes = state_bytes - split_bytes + split_bytes // node_size

@@ -66,6 +66,10 @@ class _AllocationTracker(ShapeCache):
 
 
 def _find_storages(tree: Any) -> dict[int, UntypedStorage]:
-    """Return storages by the id of their Python object, which lives as long as they do; meta ones have no address."""
+    """Return the storages of the tensors in `tree`, keyed by ``id(storage)``.
+
+    Meta storages have no address to use as a key. The id is stable because the Python object lives as long as the
+    storage.
+    """
     storages = [leaf.untyped_storage() for leaf in optree.tree_leaves(tree) if isinstance(leaf, Tensor)]
     return {id(storage): storage for storage in storages}

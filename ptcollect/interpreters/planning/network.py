@@ -32,7 +32,7 @@ def members(shape: Mapping[Any, int], rank: int, axis: Any) -> range:
 
 
 class Network:
-    """Mailboxes between ranks, and the collectives under way."""
+    """The state of the simulated network: the queued messages between ranks, and the collectives in progress."""
 
     def __init__(self) -> None:
         self.mail: defaultdict[tuple[Any, ...], deque[Packet]] = defaultdict(deque)
@@ -45,7 +45,7 @@ class Network:
 
 
 class _Waiting:
-    """A request that rank `me` of a group has made."""
+    """The base class of a simulated rank's pending communication requests. `me` is the rank's index in `group`."""
 
     def __init__(self, network: Network, request: Request[Any], task: Task, group: range, me: int) -> None:
         self.network, self.request, self.group, self.me = network, request, group, me

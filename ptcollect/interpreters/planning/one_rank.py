@@ -39,7 +39,10 @@ class NotAlikeError(Exception):
 
 
 class Round(NamedTuple):
-    """One communication round: the local computation `works`, then a message of `size` bytes to each rank offset."""
+    """One round of a collective algorithm: local computation, followed by a message of `size` bytes to each peer.
+
+    `works` lists the local operations, and `offsets` gives the peers' ranks relative to the sender.
+    """
 
     works: tuple[tuple[str, int], ...]
     offsets: tuple[int, ...]
@@ -218,7 +221,10 @@ class OneRank(Tracer):
     def _arrival(
         self, axis: Any, offsets: Sequence[int], size: int, times: int = 1, *, is_local: bool = False
     ) -> float:
-        """Return the arrival time of an exchange's last message, which by symmetry is the same on this rank."""
+        """Simulate sending to the peers at `offsets`, and return the time at which the last message arrives.
+
+        By symmetry, this rank receives its own last message at the same time.
+        """
         done = self.time
         for offset in offsets:
             way = self._ways.get((axis, offset, is_local)) or self._way(axis, offset, is_local=is_local)
@@ -229,7 +235,10 @@ class OneRank(Tracer):
         return done
 
     def _way(self, axis: Any, offset: int, *, is_local: bool) -> _Way:
-        """Compute and cache the cost of every rank sending to the rank at `offset`, from the routes of one node."""
+        """Compute and cache the time cost of every rank r sending a message to rank ``r + offset``.
+
+        All nodes are alike, so only the senders of one node are examined.
+        """
         if not self.link.alike:
             raise NotAlikeError("the link differs from rank to rank")
         senders = [self.rank] if is_local else range(self.link.node_size)
@@ -249,7 +258,7 @@ class OneRank(Tracer):
 
 
 class _Way(NamedTuple):
-    """The port and the time costs of messages that every rank sends to the same rank offset."""
+    """The network port used, and the time taken, when every rank r sends a message to rank ``r + offset``."""
 
     port: str
     port_overhead: float
@@ -262,7 +271,10 @@ class _Way(NamedTuple):
 
 
 def _make_incoming_packets(request: Exchange) -> dict[int, Packet]:
-    """Return simulated incoming packets: this rank's own for a control message, and otherwise meta tensors."""
+    """Return placeholders for the packets that `request` would receive from its peers.
+
+    They hold meta tensors, except in a metadata exchange, where the rank gets back the packet that it sent.
+    """
     same = next(iter(request.send.values()), None) if request.control else None
     return {
         peer: same

@@ -215,7 +215,7 @@ def _add_plans(first: Plan, second: Plan) -> Plan:
 def _plan_all_ranks(
     pipeline: Pipeline, tree: Any, state: State, cluster: Cluster, link: Link, speed: Any, check: Any
 ) -> Plan:
-    """Simulate all ranks."""
+    """Build a `Plan` by simulating every rank on meta tensors."""
     n, axes = cluster.size, None if None in cluster.shape else cluster.shape
     where: dict[str, Any] = {"axes": axes, "link": link, "nodes": cluster.labels, "backend": cluster.backend}
     with ShapeCache():

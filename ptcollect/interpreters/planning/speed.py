@@ -57,7 +57,7 @@ def _validate_speeds(speed: Mapping[str, Any]) -> dict[str, tuple[float, float]]
 
 
 def _normalize_name(name: str) -> str:
-    """Return `name` as the codec prints itself, since speeds are looked up by that text."""
+    """Return the canonical spelling of a key in the throughput table. For a codec with arguments, that is its repr."""
     factory, called, _ = name.partition("(")
     if not called:
         if name not in ("copy", "multiply", "orthonormal") and not _is_dtype(name):

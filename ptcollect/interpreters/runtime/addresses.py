@@ -20,7 +20,10 @@ from ptcollect.interpreters.runtime.process_groups import Members, own_address
 
 
 def choose_address(members: Members, store: Store) -> dict[str, str]:
-    """Return the arguments of gloo's ``create_device``, or none for torch's choice. All members must call this."""
+    """Choose the address on which gloo listens, and return it as keyword arguments for gloo's ``create_device``.
+
+    An empty dict leaves the choice to torch. All ranks of the group must call this.
+    """
     if "gloo" in members.backends.values():
         return {"hostname": members.host} if members.host and not os.environ.get("GLOO_SOCKET_IFNAME") else {}
     address = find_route_to_store(members.store)

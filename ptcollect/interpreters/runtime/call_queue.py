@@ -78,7 +78,7 @@ class CallQueue:
         self.advance()
 
     def advance(self) -> None:
-        """Start or resume held calls, until one needs gradients that have not arrived."""
+        """Start or resume the queued pipeline calls in order, until one needs gradients that are not ready."""
         if not self._held:
             return
         with self._advancing:
@@ -121,7 +121,10 @@ class CallQueue:
             job.future.record_end(job.tree if job.arrivals is None else job.arrivals.delivered, job.state)
 
     def _resume(self, steps: Steps) -> Any:
-        """Return the result of the call, or None if it has yielded."""
+        """Resume the generator `steps` of a pipeline call.
+
+        Returns the call's result, or None if it pauses to await gradients.
+        """
         with self._running, torch.no_grad():
             self.runner = threading.get_ident()
             try:

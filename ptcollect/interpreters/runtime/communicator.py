@@ -1,4 +1,4 @@
-"""`Communicator`: performs the calls on one of the user's groups in order, over its `GroupSet`."""
+"""`Communicator`: runs the pipeline calls on one process group in order, over internal duplicates of that group."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ _LAST_SECONDS = 5.0
 
 
 class Communicator:
-    """Performs the calls on one group, in order."""
+    """Runs the pipeline calls on one process group or device mesh, in the order in which they were made."""
 
     def __init__(self, dims: list[Members]) -> None:
         self.queue = CallQueue()
@@ -48,9 +48,9 @@ class Communicator:
         self._has_connected = False
 
     def connect(self, devices: Collection[torch.device]) -> None:
-        """Connect the private groups for tensors on `devices`, unless this communicator has been used before.
+        """Eagerly connect the internal process groups for tensors on `devices`, if this communicator is still unused.
 
-        After a failure this does nothing, because only some ranks may need to reconnect.
+        It does not reconnect after a failed call, because only some ranks may need to reconnect then.
         """
         if not (self._status.number or self._has_connected or self.queue.passes):
             self._has_connected = True
@@ -69,7 +69,7 @@ class Communicator:
         return None, {}
 
     def run(self, pipeline: Pipeline | Control, tree: Any, state: State | None, options: Options) -> Any:
-        """Perform a call on this thread, after all earlier ones."""
+        """Run a blocking pipeline call on the current thread, after all earlier calls have finished."""
         self.entered += 1
         try:
             return self.queue.run(self._perform(pipeline, tree, state, options))
@@ -108,7 +108,10 @@ class Communicator:
         return future
 
     def run_prefetched(self, pipeline: Pipeline, tree: Any, state: State | None, options: Options) -> tuple[Any, State]:
-        """Run a pipeline whose communication is all prefetched, without queueing it behind the calls in flight."""
+        """Run a pipeline that communicates only in the background, such as one with delayed DiLoCo rounds.
+
+        The call runs at once, instead of being queued behind the calls in flight.
+        """
         self._status.refuse_if_ended()
         check_no_open_pass(self.queue.passes)
         inside = dataclasses.replace(options, donate=False)  # what is sent is state
@@ -151,11 +154,11 @@ class Communicator:
         inline: bool = False,
         through_host: bool = False,
     ) -> Steps:
-        """Run one call. If it fails without the peers' knowledge, notify them and drop the private groups.
+        """Run one pipeline call. If it fails unnoticed by the peers, notify them and close the connections.
 
-        Dropping closes the connections, which wakes every peer that waits for this rank. An error that all ranks raise
-        alike needs none of that. The loop repeats only if the connections were dropped for a failure in an earlier
-        call, which this rank had already left.
+        Closing the connections wakes every peer that waits for this rank. This is unnecessary for an error that all
+        ranks raise. The call is retried only if a peer closed the connections because of a failure in an earlier call,
+        which this rank had already finished.
         """
         groups, status = self.groups, self._status
         if self.dims:
@@ -206,10 +209,11 @@ class Communicator:
         return result
 
     def _keeps_peers(self, pipeline: Pipeline) -> bool:
-        """Return whether `Order.BY_TAG` is safe: each task sends only under its own tag, always to the same peers.
+        """Return whether ranks may safely run the tasks of `pipeline`, such as its buckets, in different orders.
 
-        That excludes native collectives, which are matched by order, and nested forks, whose tags depend on which fork
-        began first.
+        This mode, `Order.BY_TAG`, requires each task to send only under its own message tag, and always to the same
+        peers. That rules out native collectives, which are matched by launch order, and tasks that fork subtasks, whose
+        tags depend on which task forked first.
         """
         stages = list(pipeline.all_stages())
         if len(self.dims) != 1 or not all(stage.same_peers for stage in stages):
@@ -219,7 +223,7 @@ class Communicator:
         return not (follows_nodes and self.groups.find_nodes(members.axis).has_two_levels)
 
     def finish_calls(self) -> None:
-        """Give the calls on the communication thread a few seconds to end; `end` must follow."""
+        """Wait a few seconds for the calls on the communication thread to finish. Call `end` afterwards."""
         if not self.queue.passes:
             self.queue.worker.stop(_LAST_SECONDS)
 

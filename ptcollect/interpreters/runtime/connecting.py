@@ -15,9 +15,11 @@ T = TypeVar("T", bound=Transport)
 
 
 def await_transport(connect: Callable[[Callable[[], bool]], T], check: Callable[[], None], interval: float) -> T:
-    """Return the transport of `connect`, unless `check`, which is called every `interval` seconds, raises first.
+    """Run `connect` on a separate thread, and return the transport that it creates.
 
-    The argument of `connect` returns True once the attempt is abandoned. A transport that comes after that is closed.
+    While waiting, this calls `check` every `interval` seconds. If `check` raises, the attempt is abandoned, and a
+    transport that connects later is closed. `connect` receives a function that returns whether the attempt was
+    abandoned.
     """
     abandoned = threading.Event()
     connecting = in_thread(partial(connect, abandoned.is_set), "ptcollect connect")

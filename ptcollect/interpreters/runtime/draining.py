@@ -23,7 +23,7 @@ _TAG = 2**29  # unused by calls, so a peer that has begun another call cannot re
 
 
 def drain_transports(host: Transport, devices: Collection[StreamOrderedTransport], rank: int, size: int) -> None:
-    """Close `host`, and wait until the committed transfers on `devices` have finished and can be shut down safely."""
+    """Prepare a clean shutdown: close the CPU transport `host`, and wait for the GPU transfers of completed calls."""
     is_idle = all(transport.wait_for_committed(_LINGER_SECONDS) for transport in devices)
     idle_since = time.monotonic()
     are_all_idle = is_idle and _try_barrier(host, rank, size, idle_since + _LINGER_SECONDS)
@@ -41,7 +41,10 @@ def drain_transports(host: Transport, devices: Collection[StreamOrderedTransport
 
 
 def _try_barrier(host: Transport, rank: int, size: int, deadline: float) -> bool:
-    """Run a barrier, and return whether it completes before `deadline`. It uses the same peers as control messages."""
+    """Run a barrier over the CPU transport `host`, and return whether it completes before `deadline`.
+
+    It needs no new connections, because it uses the same pairs of ranks as the metadata exchanges do.
+    """
     timeout, byte, distance = host.timeout, torch.zeros(1, dtype=torch.uint8, device=CPU), 1
     try:
         while distance < size:

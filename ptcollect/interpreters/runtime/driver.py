@@ -16,7 +16,10 @@ from ptcollect.stages.comm.requests import Request
 
 
 class Driver:
-    """Holds the transfers in flight, and tells `stalls` which one the call is waiting for."""
+    """Runs the coroutine of a pipeline call, and waits for the transfers that it starts.
+
+    The transfer being waited for is reported to the stall watcher `stalls`.
+    """
 
     def __init__(self, stalls: StallWatcher) -> None:
         self._stalls = stalls
@@ -31,9 +34,9 @@ class Driver:
         order: Order,
         arrivals: Arrivals | None,
     ) -> Generator[None, None, Any]:
-        """Run `program`, posting and awaiting each of its requests.
+        """Run the coroutine `program`, starting each of its communication requests with `post` and waiting for it.
 
-        An inline call runs on the backward thread, so it yields whenever it needs gradients that are not ready.
+        When this generator runs on the backward thread, it yields instead of blocking on gradients that are not ready.
         """
         steps: Any = drive(program, post, order)
         waited: bool | None = None
@@ -81,7 +84,10 @@ class Driver:
         return arrivals.wait_for_job_or_arrival(self._waiting[1]) and self.wait(posted)
 
     def forget_transfers(self) -> None:
-        """Release the transfers in flight. A Work keeps its group alive, and tracebacks keep frames with Works."""
+        """Drop the ``Work`` handles of all transfers in flight, so that their process group can be freed.
+
+        Otherwise a traceback could keep the handles alive, and with them the group.
+        """
         for posted in list(self.in_flight):  # a copy, because the communication thread may still be running
             posted.forget()
         self.in_flight.clear()

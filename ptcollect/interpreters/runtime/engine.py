@@ -40,7 +40,9 @@ from ptcollect.stages.pipeline import Pipeline
 
 
 def connect(group: Group | None, devices: Iterable[torch.device] = ()) -> None:
-    """Connect the private groups of `group` now, unless it has been used. All its ranks must call this.
+    """Connect ptcollect's internal duplicates of `group` now, instead of at the first pipeline call.
+
+    All ranks of `group` must call this. It does nothing if ptcollect has already used the group.
 
     Args:
         group: the group, as in a pipeline call's ``group`` option.
@@ -84,20 +86,23 @@ def start_in_backward(
 
 
 def list_passes(group: Group | None) -> list[Arrivals]:
-    """Return the backward passes of the unfinished calls on `group`, which a new call would have to wait for."""
+    """Return the `Arrivals` of each backward pass whose gradients are still being synchronized on `group`.
+
+    A new call on the group would have to wait for these backward passes.
+    """
     return list(_communicator_of(group).queue.passes)
 
 
 @eager
 def send_control(control: Control, options: Mapping[str, Any]) -> Reply:
-    """Perform a control message and wait for it."""
+    """Exchange flags or other metadata with the group's ranks, as `control` specifies, and return the reply."""
     call_options = Options.read({**options, "missing": "zeros"})
     reply: Reply = _communicator_of(call_options.group).run(control, control.leaves, None, call_options)
     return reply
 
 
 def start_control(control: Control, group: Group | None) -> None:
-    """Start a control message whose reply is not needed."""
+    """Start exchanging the metadata in `control` with the ranks of `group`, without waiting for the reply."""
     _communicator_of(group).start(control, control.leaves, None, Options(group, missing="zeros"))
 
 
@@ -129,9 +134,9 @@ def follow_steps(group: Group | None, count_steps: Callable[[], int | None]) -> 
 
 
 def open_gate(group: Group | None, store: Store, place: Axis, read_progress: Callable[[], Progress | None]) -> Gate:
-    """Create a `Gate` in `store` that precedes the calls on `group`, with this rank at index `place.rank`.
+    """Create a `Gate`, the store-based barrier at which ranks wait before they synchronize on `group`.
 
-    The gate ends with the group.
+    `place` gives this rank's index and the number of participating ranks. The gate lasts as long as the group.
     """
     return Gate(store, place, _communicator_of(group), lambda: list(_here.of_groups.values()), read_progress)
 
@@ -142,7 +147,10 @@ def describe_transport(group: Group | None) -> str:
 
 
 def release_prefetched(meter: object) -> None:
-    """Discard the unused prefetched calls of the handle that owns `meter`. Calls in flight still run to completion."""
+    """Discard the unconsumed results of a handle's background calls. The handle is identified by its `meter`.
+
+    Calls in flight still run to completion.
+    """
     for communicator in list(_here.of_groups.values()):
         communicator.begun[:] = [call for call in communicator.begun if call.meter is not meter]
 

@@ -1,18 +1,19 @@
-"""`Gate`: a barrier in the store before each round of local SGD, which a rank can leave to avoid a deadlock.
+"""`Gate`: a store-based barrier before each local SGD synchronization, which a rank can leave to avoid a deadlock.
 
-A rank that has skipped an optimizer step reaches a round late. If its loop enters a collective first, it waits for the
-ranks at the round, and they wait for it. Its watcher thread then publishes the group and number of that collective in
-its `Notices`, from torch's flight recorder. A waiting rank that belongs to the group and has not entered the collective
-has proof of a deadlock, so it leaves the gate and continues. Leaving and opening exclude each other atomically.
+A rank that has skipped an optimizer step reaches the synchronization (the round) late. If its training loop enters a
+collective first, the late rank and the ranks at the barrier wait for each other. The late rank's watcher thread then
+reads that collective's group and sequence number from torch's flight recorder, and publishes them through `Notices`. A
+waiting rank that belongs to the group and has not entered the collective has proof of a deadlock, so it leaves the
+barrier and continues training. Leaving is atomic, and is impossible once the barrier has opened.
 
-A barrier opens when all ranks are at it at once, and a rank arrives only after the collectives of its loop have ended.
-So the program decides which ranks leave, and timing only decides how soon.
+A barrier opens when all ranks are waiting at it, and a rank arrives only after its loop's collectives have finished. So
+the program determines which ranks leave, and timing only affects how soon.
 
-Rounds have one sequence of barriers, and the calls that the user makes on all ranks, such as ``finish()``, have
-another. A rank at a round gives way to a rank at such a call.
+Rounds use one sequence of barriers, and collective user calls such as ``finish()`` use another. A rank that waits for a
+round leaves its barrier if a peer waits in such a user call.
 
-A delayed round announces its arrival when it sends, and waits only when it applies the result. If that step also
-exchanges buffers or optimizer state, the ranks wait at a barrier for it.
+In a delayed round, a rank registers its arrival when it sends, and waits only when it applies the result. If that step
+also exchanges buffers or optimizer state, the ranks wait at a barrier before that exchange.
 """
 
 from __future__ import annotations
@@ -42,11 +43,11 @@ _STORE_SECONDS = 5.0
 
 
 class _AbandonedError(Exception):
-    """A peer has failed, or has abandoned the gate."""
+    """Raised while waiting at the barrier if a peer has failed or has disabled the barrier."""
 
 
 class Gate:
-    """A barrier in the store that precedes the calls of `communicator`, and that a rank leaves if it would deadlock.
+    """A store-based barrier before each local SGD synchronization, which a rank leaves if waiting would deadlock.
 
     Args:
         store: holds the barrier's keys.
@@ -79,7 +80,7 @@ class Gate:
         self._communicator.watchdog.remove_watcher(self)
 
     def abandon(self) -> None:
-        """Disable the barrier permanently for all ranks. The calls that follow it report the failure."""
+        """Disable the barrier permanently on all ranks after a failure. Later pipeline calls report that failure."""
         if not self._is_abandoned:
             self._is_abandoned = True
             _set_flag(self._store, _ABANDONED)
@@ -96,22 +97,26 @@ class Gate:
     # Rounds.
 
     def meet_for_round(self) -> Obstacle | None:
-        """Wait at the next round's barrier. If a peer is blocked elsewhere, leave and return what blocks it."""
+        """Wait for all ranks at the barrier before the next local SGD synchronization.
+
+        If a peer is blocked in another operation, leave the barrier and return that operation as an `Obstacle`.
+        """
         return self._run(partial(self._meet, self._rounds))
 
     def commit_to_round(self) -> int:
-        """Irrevocably mark this rank's arrival at the next round's barrier, and return the round's number.
+        """Register this rank at the barrier of the next local SGD round, and return the round's number.
 
-        This waits for pending device collectives, but not for the peers to arrive.
+        The rank cannot withdraw afterwards. This waits for pending device collectives, but not for the peers to arrive.
         """
         number = self._rounds.arrivals
         self._run(self._commit)
         return number
 
     def wait_for_round(self, number: int) -> Obstacle | None:
-        """Wait until all ranks have committed to round `number`. If a peer is blocked elsewhere, return what blocks it.
+        """Wait until all ranks have called `commit_to_round` for local SGD round `number`.
 
-        This rank must have committed to the round already.
+        If a peer is blocked in another operation, stop waiting and return that operation as an `Obstacle`. This rank
+        must have called `commit_to_round` already.
         """
         return self._run(partial(self._wait_until, partial(self._rounds.is_open, number), self._rounds, number))
 
@@ -182,7 +187,11 @@ class Gate:
         return obstacle if obstacle is not None and barriers.leave() else None
 
     def _wait_until(self, is_done: Callable[[], bool], at: StoreBarriers | None, round_number: int) -> Obstacle | None:
-        """Poll until `is_done`. If `at` is given, return early with any obstacle that keeps a peer from it."""
+        """Poll until `is_done` returns True.
+
+        If a barrier `at` is given and a peer is blocked in another operation, return that operation early, as an
+        `Obstacle`.
+        """
         began, failures = monotonic(), 0
         next_look = began if self._has_left else began + _LOOK_SECONDS
         while not is_done():

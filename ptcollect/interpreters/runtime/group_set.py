@@ -1,4 +1,4 @@
-"""`GroupSet`: connects the private groups of a communicator, posts requests on them, and drops them on failure."""
+"""`GroupSet`: connects ptcollect's internal process groups, starts transfers on them, and closes them on failure."""
 
 from __future__ import annotations
 
@@ -36,9 +36,9 @@ _FOREVER = timedelta(days=1)
 
 
 class GroupSet:
-    """The lazily connected private groups of a communicator.
+    """The internal process groups over which a communicator sends. Each is connected at first use.
 
-    There is one for each dim of the user's group, and one for each set of twins (ranks of a node that DDP keeps equal).
+    There is one for each dim of the user's group or mesh, and one for each intra-node DDP group (the "twins").
     """
 
     def __init__(self, dims: list[Members], status: CallStatus, queue: CallQueue) -> None:
@@ -89,7 +89,7 @@ class GroupSet:
         return posted
 
     async def confirm_launches(self, groups: list[PrivateGroup], options: Options) -> None:
-        """Check through the host that every peer has launched its part, without waiting for the device.
+        """Check with a CPU message that every peer has launched its GPU collectives, without waiting for the GPU.
 
         NCCL does not report a failed peer, and kernels that are aborted leave garbage behind.
         """
@@ -162,7 +162,10 @@ class GroupSet:
         return self.connect(self.dims[axis]).nodes
 
     def connect_twins(self, twins: TwinGroup) -> Twins:
-        """Connect to this rank's twins (its DDP peers on the node) up front, so that a failure propagates at once."""
+        """Connect to `twins`, the ranks of this rank's intra-node DDP group.
+
+        This happens at the start of a call, so that a later failure reaches those ranks at once.
+        """
         members = next((each for each in self._twins.values() if each.group is twins.group), None)
         if members is None:
             members = join_twins(twins.group)
@@ -180,9 +183,10 @@ class GroupSet:
         return any(members.find_lost_neighbor() is not None for members in unconnected)
 
     def drop_twins(self, why: str) -> None:
-        """Notify this rank's twins (its DDP peers on the node) of a failure, and drop their private group.
+        """Report the failure `why` to the ranks of this rank's intra-node DDP group, and disconnect from them.
 
-        They are in other groups, so they miss even an error that all ranks of this rank's group raise.
+        Those ranks run the pipeline on other process groups, so they would miss even an error that this rank's whole
+        group raises.
         """
         twins = self.endpoint.twins
         if twins is not None and (group := self.private.pop(twins.axis, None)) is not None:
@@ -190,7 +194,10 @@ class GroupSet:
             group.drop()
 
     def _explain_loss(self, text: str, note: Note | None, request: Request[Any]) -> Exception:
-        """Return the error of a failed transfer, from a peer's `note` or else from the network's `text`."""
+        """Build the exception for a failed transfer.
+
+        The message combines the backend's error `text` with a peer's failure report `note`, if there is one.
+        """
         if note is None:
             reason = self.stalls.explain_failure(self.dims.get(request.about.axis) or next(iter(self.dims.values())))
             return PeerLostError(
@@ -211,7 +218,7 @@ class GroupSet:
         self.close()
 
     def close(self) -> None:
-        """Drop the private groups; the next call makes new ones."""
+        """Close the internal process groups. The next pipeline call creates new ones."""
         self.driver.forget_transfers()
         for private in list(self.private.values()):
             private.drop()
@@ -221,7 +228,10 @@ class GroupSet:
 
 
 class EarlierFailureError(Exception):
-    """The private group was dropped by a peer whose previous call failed while this rank's had already ended."""
+    """Signals that a peer closed the connections because its previous call failed.
+
+    This rank had already finished that call, so it retries its current call.
+    """
 
 
 def _name_rank(dims: list[Members]) -> str:

@@ -21,7 +21,10 @@ _stages: Any = WeakIdKeyDictionary()  # by pipeline, which may be unhashable
 
 
 def warn_of_missing_scaler(pipeline: Pipeline, tree: Any, options: Options) -> None:
-    """Warn once per GradScaler if a clipping or custom stage may be given gradients that it has scaled."""
+    """Warn if a GradScaler was not passed as ``loss_scale`` and a clipping or custom stage may see scaled gradients.
+
+    The warning is issued once per GradScaler.
+    """
     if options.loss_scale is not None or options.on_weights:
         return
     if (stage := _stages.get(pipeline)) is None:
@@ -42,7 +45,10 @@ def warn_of_missing_scaler(pipeline: Pipeline, tree: Any, options: Options) -> N
 
 
 def _describe_affected_stage(pipeline: Pipeline) -> str:
-    """Return the first clipping or custom stage, or "". A custom reducer is usually linear, so it does not count."""
+    """Return the repr of the first stage that loss scaling may affect, or "" if there is none.
+
+    These are clipping and custom stages. Custom reducers are ignored, because they are usually linear.
+    """
     for stage in () if pipeline.works_on == "parameters" else pipeline.all_stages():
         if not stage.sends and (stage.runs_user_code or stage.name in _CLIPPING):
             return repr(stage)
@@ -50,7 +56,10 @@ def _describe_affected_stage(pipeline: Pipeline) -> str:
 
 
 def _find_scalers() -> list[Any]:
-    """Return the unreported scalers that are in use; none between ``unscale_`` and ``update``."""
+    """Return the active GradScalers that have not been warned about yet.
+
+    The list is empty between a scaler's ``unscale_`` and ``update``, when the gradients are not scaled.
+    """
     scalers = list_grad_scalers()
     if any(map(has_unscaled, scalers)):
         return []

@@ -77,7 +77,7 @@ def describe_placement() -> str:
 
 
 def group_by_node(placements: Mapping[int, Placement]) -> Nodes:
-    """Return the nodes of a group, given the placement of each member by global rank, in the group's order.
+    """Group ranks by node. `placements` maps each member's global rank to its location, in group rank order.
 
     >>> group_by_node(
     ...     {rank: Placement(host=rank % 2, local_size=2) for rank in range(4)}
@@ -121,7 +121,7 @@ def _exceeds_local_size(members: Sequence[Placement]) -> bool:
 
 
 async def agree_on_nodes(comm: Comm, global_ranks: Sequence[int]) -> Nodes:
-    """Return the nodes of the ranks of `comm`, the same on all of them."""
+    """All-gather the ranks' locations, and return which ranks share a node. All ranks get the same result."""
     records = await gather_records(_RECORD.pack(*read_placement(os.environ)), comm)
     placements = (Placement(*_RECORD.unpack(record)) for record in records)
     return group_by_node(dict(zip(global_ranks, placements, strict=True)))

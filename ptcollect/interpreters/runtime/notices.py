@@ -89,9 +89,10 @@ class Notices:
             self._store.set(f"{barrier}/passes {progress.passes}", "")
 
     def find_obstacle(self, barrier: int, progress: Progress | None) -> Obstacle | None:
-        """Return an operation that blocks a peer before `barrier` until this rank also enters it, or None.
+        """Return an operation, such as a collective, in which a peer is waiting for this rank; None if there is none.
 
-        If `progress` is None, only a proven deadlock counts, and not a peer that merely makes no progress.
+        Such a peer cannot reach `barrier`, so waiting at the barrier would deadlock. If `progress` is None, only proven
+        deadlocks are reported, and a peer that merely makes no progress is ignored.
         """
         for communicator in self._list_communicators():
             if any(self._read(barrier, name) > communicator.entered for name in communicator.names):

@@ -1,7 +1,7 @@
-"""Prefetched calls, which run on the communication thread and whose results are consumed in later steps.
+"""Prefetched pipeline calls, which run in the background and whose results are consumed in later steps.
 
-They are a cache of a pure function, not state: a call that this process has not started, for example after a restart,
-starts when its result is requested.
+They are not part of the pipeline's state, because their results can be recomputed. If this process has not started a
+call, for example after a restart, the call starts when its result is requested.
 """
 
 from __future__ import annotations

@@ -65,7 +65,10 @@ class PrivateGroup:
         self._everyone = tuple(range(members.size))
 
     def connect(self, on_meeting: Callable[[Store], None], *, is_for_control: bool) -> None:
-        """Connect the `host` transport, and call `on_meeting` with the store of each connection attempt."""
+        """Connect the CPU transport.
+
+        `on_meeting` is called before each connection attempt, with that attempt's store.
+        """
         while True:
             self._enter_usable_generation()
             on_meeting(self.store)
@@ -172,7 +175,10 @@ class PrivateGroup:
             self.host.return_loans()
 
     def end_call(self) -> None:
-        """Raise if this call's device operations were aborted. Otherwise commit them, so that they can finish."""
+        """Finish a pipeline call: raise if its GPU collectives were aborted, and otherwise protect them from shutdown.
+
+        A normal shutdown then waits for these collectives instead of aborting them.
+        """
         self._raise_failure()
         self.launched = False
         for transport in list(self._devices.values()):
@@ -183,7 +189,10 @@ class PrivateGroup:
             raise PeerLostError(f"{self._failure.who} failed: {self._failure.why}")
 
     def abort_if_peer_failed(self) -> None:
-        """Release a call that is blocked on the device. NCCL needs every rank to abort by itself."""
+        """Abort this rank's device communicators if a peer has reported a failure, to unblock the current call.
+
+        NCCL requires each rank to abort its own communicator.
+        """
         if self.launched and (note := self.notes.read(_LOOK)) is not None:
             self._failure = note
             self._close_devices()

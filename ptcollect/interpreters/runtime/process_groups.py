@@ -223,7 +223,10 @@ _twin_counts: WeakKeyDictionary[Any, int] = WeakKeyDictionary()
 
 
 def join_twins(group: dist.ProcessGroup) -> Members:
-    """Return the members of `group` under a unique axis name, because several communicators may share its store."""
+    """Return the `Members` of the intra-node DDP `group`, under a new, unique axis name.
+
+    The name must be unique because several communicators may share the group's store.
+    """
     _twin_counts[group] = _twin_counts.get(group, 0) + 1
     return _members(f"twins {_twin_counts[group]}", group)
 

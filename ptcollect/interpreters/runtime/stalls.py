@@ -60,7 +60,10 @@ class AtGate(NamedTuple):
 
 
 class StallWatcher:
-    """Watches the calls on the groups `dims`; `look` must be called every second or so, from another thread."""
+    """Detects and logs long waits in the pipeline calls on the process groups `dims`.
+
+    Another thread must call `look` about once a second.
+    """
 
     def __init__(self, name: str, dims: Sequence[Members]) -> None:
         self._name = name
@@ -82,7 +85,10 @@ class StallWatcher:
         return any(members.size > 1 for members in self._dims)
 
     def use_store(self, members: Members, store: Store) -> None:
-        """Publish the statuses of `members` in their private group's `store`, which holds no stale entries."""
+        """Use `store` for the status reports of the ranks in `members`.
+
+        It is the store of ptcollect's internal process group, which holds no stale entries.
+        """
         if members in self._dims:
             self._stores[members], self._is_published = store, False
 
@@ -122,7 +128,10 @@ class StallWatcher:
         return ""
 
     def _find_quiet_seconds(self) -> float:
-        """Return how long a status must be unchanged to be published: well before a peer logs its wait or times out."""
+        """Return how many seconds this rank may make no progress before it publishes its status.
+
+        The delay is well below the time after which a waiting peer logs a stall or times out.
+        """
         return min([LOG_SECONDS / 2, *(members.timeout.total_seconds() / 4 for members in self._dims)])
 
     def _publish_status(self) -> None:
@@ -150,7 +159,10 @@ class StallWatcher:
 
 
 def describe_missing(mine: Status, others: Mapping[str, Status | None]) -> str:
-    """Describe the ranks in `others` that have not reached this rank's call, given by `mine`; "" if there are none."""
+    """Return a message that lists the peers that have not reached this rank's current call, or "" if all have.
+
+    `mine` is this rank's status, and `others` holds each peer's status by name.
+    """
     missing = {name: place for name, status in others.items() if (place := _locate_rank(mine, status)) is not None}
     if not missing:
         return ""

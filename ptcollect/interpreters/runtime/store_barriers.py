@@ -11,7 +11,10 @@ _KEPT = 1024  # barriers whose keys stay in the store; a delayed round waits for
 
 
 class StoreBarriers:
-    """Barrier k is a counter of arrivals, and opens when it reaches the number of ranks. No method blocks on a peer."""
+    """A numbered sequence of non-blocking barriers in a store.
+
+    Each barrier is a counter of arrivals, and opens when the count reaches the number of ranks.
+    """
 
     def __init__(self, store: Store, place: Axis) -> None:
         self._store, self._place = store, place
@@ -28,7 +31,7 @@ class StoreBarriers:
         return is_open
 
     def is_open(self, number: int) -> bool:
-        """Return whether all ranks have arrived at barrier `number`, as this one has."""
+        """Return whether all ranks have arrived at barrier `number`. This rank must have arrived already."""
         return int(self._store.get(str(number))) % _STAMP == self._place.size
 
     def has_waiters(self) -> bool:

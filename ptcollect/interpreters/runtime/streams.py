@@ -25,7 +25,7 @@ class SideStreams(dict[device, Any]):
     """One stream for each device, created at first use."""
 
     def select(self, devices: Iterable[device]) -> list[Any]:
-        """Return the streams of those `devices` that have streams."""
+        """Return the side stream of each of `devices`, skipping devices without streams, such as the CPU."""
         accelerators = [each for each in devices if each.type not in ("cpu", "meta")]
         return [self[each] for each in accelerators if hasattr(get_device_module(each), "Stream")]
 
@@ -34,7 +34,10 @@ class SideStreams(dict[device, Any]):
 
 
 class StreamFuture(Future[tuple[Any, State]]):
-    """The outcome of a call in side streams. It is done when all work is queued; `result` orders the streams."""
+    """The future of a pipeline call that runs in side streams.
+
+    It is done once all kernels are queued. `result` makes the caller's streams wait for the side streams.
+    """
 
     def __init__(self, streams: list[Any]) -> None:
         super().__init__()
@@ -69,9 +72,9 @@ class StreamFuture(Future[tuple[Any, State]]):
 
 
 def select_device(target: device) -> AbstractContextManager[object]:
-    """Make `target` the current device of this thread.
+    """Return a context manager that makes `target` the current device of this thread.
 
-    In a new thread that is device 0, and leaving a stream there would create a CUDA context on it.
+    A new thread defaults to device 0, so exiting a stream context would otherwise create a CUDA context on that device.
     """
     current = accelerator.current_accelerator()
     is_accelerator = current is not None and current.type == target.type
@@ -79,7 +82,10 @@ def select_device(target: device) -> AbstractContextManager[object]:
 
 
 def find_leaves(tree: Any) -> Collection[Tensor]:
-    """Return the tensors of `tree`, or none if it is invalid: the call itself reports that, to all ranks."""
+    """Return the tensors of `tree`.
+
+    An invalid tree gives an empty result instead of an error, because the pipeline call reports it to all ranks.
+    """
     with suppress(TypeError, ValueError):
         leaves, structure = flatten(tree, sparse=True, numbers=True)
         return [leaf for path, leaf in leaves.items() if path not in structure.numbers]

@@ -23,9 +23,9 @@ def in_thread(function: Callable[[], T], name: str) -> Future[T]:
 
 
 class _JoiningFuture(Future[T]):
-    """A future whose `result` also joins its thread, which could otherwise keep a destroyed process group alive.
+    """A future whose `result` also joins the thread that computed it.
 
-    The thread can linger for that long on a busy machine.
+    On a busy machine, the thread could otherwise linger and keep a destroyed process group alive.
     """
 
     thread: threading.Thread

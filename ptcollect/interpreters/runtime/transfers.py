@@ -171,7 +171,7 @@ class Transfer:
 
 
 class FromBackward:
-    """A wait for leaves from this rank's own backward pass."""
+    """A pending request for gradients that this rank's backward pass has yet to produce."""
 
     def __init__(self, request: Arrival, timeout: timedelta) -> None:
         self.request = request
@@ -189,6 +189,6 @@ class FromBackward:
             self.failure = error
 
     def result(self) -> None:
-        """Raise if the pass has failed."""
+        """Raise the error that occurred while waiting for the backward pass, if any."""
         if self.failure is not None:
             raise self.failure

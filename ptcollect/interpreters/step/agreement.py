@@ -100,7 +100,10 @@ class Proposal:
     """The leaves that are Python numbers. They are sent through the host, where a peer's tensor may not be."""
 
     def facts(self) -> dict[str, Any]:
-        """Return the values other than the leaves that must be equal on all ranks, keyed by their names in errors."""
+        """Return the settings of the call, such as the pipeline and the step, that must be equal on all ranks.
+
+        Each key is the setting's name in a mismatch error. The leaves are compared separately.
+        """
         twins, scale = self.endpoint.twins, self.options.loss_scale
         if scale is not None and callable(scale):
             scale = "not read"
@@ -116,9 +119,10 @@ class Proposal:
 
     @property
     def position(self) -> int | None:
-        """This rank's index among its twins (its DDP peers on the node), which selects the slice that it sends.
+        """This rank's index in its intra-node DDP group, which selects the slice of the data that it sends.
 
-        It must be equal only along `axes`; the twins may lie along other axes.
+        Only ranks that communicate along `axes` must have the same index, since the DDP group may lie along other mesh
+        dims.
         """
         twins = self.endpoint.twins
         return None if twins is None or isinstance(self.pipeline, str) else twins.rank
@@ -130,9 +134,9 @@ class Proposal:
 
     @property
     def streamed(self) -> tuple[str, ...]:
-        """The device types that their own backend sends; see `LeafDevices.streamed`.
+        """The device types whose tensors are sent directly by a backend such as NCCL; see `LeafDevices.streamed`.
 
-        It is empty for a control message, which always goes through the host.
+        It is empty for a metadata exchange, which always goes through the CPU.
         """
         if not self.endpoint.streamed or isinstance(self.pipeline, str):
             return ()
@@ -221,9 +225,10 @@ def _make_zeros(shape: list[int], kind: str, device: torch.device) -> Tensor:
 
 
 async def _compare_digests(proposal: Proposal, context: Context) -> bool:
-    """Return whether the ranks along every axis have the same digest. All ranks get the same answer.
+    """Return whether the ranks along every axis have the same hash of the call. All ranks get the same answer.
 
-    The records also compare the call's `ReplicaProbe`, and spread the longest round-trip time over the whole mesh.
+    The same messages compare the sampled weights of the call's `ReplicaProbe`, and give every rank the longest
+    round-trip time in the mesh.
     """
     probe, axes = proposal.options.probe, list(context.axes)
     flags, longest = _AGREES + (_NOT_COMPARED if probe is None else _EQUAL), _SECONDS.pack(0)

@@ -62,7 +62,10 @@ class Arrivals:
     # On the backward thread.
 
     def watch(self) -> bool:
-        """Watch the running autograd graph task, and return whether it is new; reentrant checkpoints make several."""
+        """Start monitoring the current autograd graph task for failure, and return whether it was not monitored before.
+
+        With reentrant activation checkpointing, one backward pass has several graph tasks.
+        """
         number = graph_task()
         new = number not in self._graph_tasks and number != -1
         if new:
@@ -70,9 +73,10 @@ class Arrivals:
         return new
 
     def deliver(self, leaves: Mapping[str, Tensor], unused: Iterable[str] = ()) -> None:
-        """Hand over the ready gradients `leaves` to the call. They must not be modified until the call has ended.
+        """Pass the finished gradients `leaves` from backward to the pipeline call that synchronizes them.
 
-        `unused` names those that this pass did not add to. Their values count only if another rank used them.
+        The gradients must not be modified until that call ends. `unused` names the parameters that this backward pass
+        did not use. Their gradients are included only if another rank used them.
         """
         # Backward may run in other streams than the one it began in, so `take` waits for these events.
         if devices := {leaf.device for leaf in leaves.values() if not leaf.is_cpu}:
@@ -107,7 +111,11 @@ class Arrivals:
         self.listener()
 
     def interrupt(self) -> None:
-        """End a speculative pass early and mark its result as invalid, so that a later call need not wait for it."""
+        """Stop waiting for gradients if the synchronization was started speculatively, and mark its result as invalid.
+
+        It is speculative if the delivered gradients are not final until `finish`. After the interruption, a later
+        pipeline call does not have to wait for this backward pass.
+        """
         if self.doubts is not None and self.open:
             self.doubts.add(INTERRUPTED)
             self.finish()
@@ -132,7 +140,7 @@ class Arrivals:
 
     @property
     def delivered(self) -> Leaves:
-        """The leaves that have arrived and that this rank used."""
+        """The gradients that backward has delivered so far, except those of parameters that this rank did not use."""
         with self._changed:
             return {path: leaf for path, leaf in self._here.items() if path not in self._unused}
 
@@ -144,7 +152,10 @@ class Arrivals:
     # On the thread that runs the call.
 
     def there(self, paths: Sequence[str]) -> bool:
-        """Return whether `wait` would return at once. If not, request a wake-up when the last missing leaf arrives."""
+        """Return whether the gradients `paths` are ready or backward has ended, so that `wait` would not block.
+
+        Otherwise, arrange for waiting threads to be woken when the last missing entry of `paths` is delivered.
+        """
         with self._changed:
             for path in () if self._over or self.failure is not None else reversed(paths):
                 if path not in self._here:
@@ -180,7 +191,7 @@ class Arrivals:
         return [*reversed(self.like), *([] if self.doubts is None else [_END])]
 
     def wait_for_job_or_arrival(self, job: Future[Any]) -> bool:
-        """Block until `job` is done (True) or something has arrived since the last call (False)."""
+        """Wait for the future `job` to finish or for new gradients to arrive, and return whether `job` has finished."""
         with self._changed:
             self._changed.wait_for(lambda: job.done() or self._news > self._seen, _LOOK_AGAIN)
             if job.done():
@@ -227,7 +238,10 @@ _LOOK_AGAIN = 0.2  # seconds
 
 
 def is_any_open(passes: Sequence[Arrivals]) -> bool:
-    """Interrupt the speculative backward `passes`, and return whether any other pass still expects gradients."""
+    """Return whether any of the backward `passes` may still deliver gradients.
+
+    Synchronizations that were started speculatively are interrupted first, so their passes do not count.
+    """
     for arrivals in list(passes):
         arrivals.interrupt()
     return any(arrivals.open and not arrivals.broke_off for arrivals in list(passes))

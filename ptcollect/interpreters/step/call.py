@@ -64,7 +64,7 @@ def call(
 
 @dataclass
 class Inputs:
-    """The checked arguments of a call."""
+    """The validated arguments of one pipeline call, with the tree flattened to leaves."""
 
     leaves: Leaves
     structure: Structure
@@ -242,7 +242,7 @@ class CallSteps:
         return bool(needed) and not self.is_local_step
 
     def _expect_leaves(self, leaves: Leaves) -> Leaves:
-        """Return every leaf that the call may process, since backward may deliver unexpected leaves."""
+        """Return `leaves`, or during backward, templates of all gradients that backward could possibly deliver."""
         return leaves if self.arrivals is None else self.arrivals.like
 
 
@@ -253,7 +253,10 @@ def _must_compare(pipeline: Pipeline, endpoint: Endpoint, options: Options) -> b
 
 
 def _find_dtensors(leaves: Leaves, structure: Structure, options: Options) -> Mapping[str, Tensor]:
-    """Return the DTensors of the call, with parameters in the place of gradients that only other ranks may have."""
+    """Return the DTensor leaves of the call, by path.
+
+    If this rank lacks a gradient that other ranks may have, the parameter is returned in its place.
+    """
     if len(leaves) >= len(options.like):
         return structure.dtensors
     found = {path: structure.dtensors.get(path, options.like.get(path)) for path in structure.paths}

@@ -1,8 +1,8 @@
-"""Propagates NaN and Inf to all ranks (law 12 in docs/design.md) if custom code decides what a pipeline sends.
+"""Propagates NaN and Inf to all ranks when custom stages could hide them; see law 12 in docs/design.md.
 
-The payload of such a pipeline may be signs or votes, which cannot carry NaN. Under a loss scale, the ranks therefore
-tell each other in one small message which inputs were not finite. On NCCL that is an all-reduce in the stream.
-Otherwise the result of custom code stands, unless a transform finds NaN in its new state (`Wrapped.apply`).
+A custom stage may send signs or votes, which cannot represent NaN. With loss scaling, the ranks therefore exchange one
+small message that says which inputs were not finite. On NCCL, that message is an all-reduce on the GPU. Without loss
+scaling, the custom stage's result is used as is, unless a transform finds NaN in its new state (`Wrapped.apply`).
 """
 
 from __future__ import annotations
@@ -65,7 +65,10 @@ def _warn_of_constant_step(pipeline: Pipeline) -> None:
 
 
 def _route_leaves(pipeline: Pipeline, paths: frozenset[str], step: int) -> tuple[frozenset[str], frozenset[str]]:
-    """Return the leaves whose NaN a stage may hide in `step`, and those whose NaN a stage is meant to drop."""
+    """Classify the leaves `paths` by how `pipeline` treats their NaN values in `step`.
+
+    Returns two sets: the leaves whose NaN a stage may lose by accident, and those whose NaN a stage discards by design.
+    """
     stage, children = pipeline.wrapper or pipeline, pipeline.children()
     if stage.drops_nonfinite or (pipeline.sends and pipeline.copies):
         return frozenset(), paths
@@ -85,7 +88,10 @@ def _route_leaves(pipeline: Pipeline, paths: frozenset[str], step: int) -> tuple
 
 @dataclass(eq=False)
 class Marks:
-    """Tracks which of the leaves `paths` hold NaN or Inf on entering `sender`, as scalar marks; see `mark_leaves`."""
+    """Records which of the leaves `paths` contain NaN or Inf before the communicating stage `sender` runs.
+
+    Each leaf's flag is a scalar tensor; see `mark_leaves`.
+    """
 
     sender: Pipeline
     paths: frozenset[str]
@@ -104,7 +110,10 @@ class Marks:
             self.own |= marks
 
     async def share(self, tree: Leaves, context: Context) -> Leaves:
-        """Return the combined NaN and Inf marks of all ranks. Only the dtypes and devices of `tree` are read."""
+        """Exchange the NaN and Inf flags between ranks, and return the combined flags by leaf path.
+
+        Only the dtypes and devices of `tree` are read.
+        """
         marks, watched = dict(self.own), self.paths.intersection(select_floating(tree))
         for axis, sent in self.sender.sent(frozenset(tree), context).items():
             paths = sorted(sent & watched)

@@ -31,13 +31,16 @@ class LeafDevices(NamedTuple):
         return [path for path, device in self.devices.items() if get_device_type(device) in self.streamed]
 
     def group_leaves(self) -> dict[str, str]:
-        """Return for each leaf the first one with the same dtype and device."""
+        """Map each leaf's path to the path of the first leaf that has the same dtype and device."""
         first: dict[Hashable, str] = {}
         return {path: first.setdefault((self.dtypes[path], device), path) for path, device in self.devices.items()}
 
 
 def compare_placements(placements: Mapping[str, LeafDevices], *, has_buckets: bool) -> None:
-    """Raise a TreeMismatchError unless the ranks, given by name, would send matching messages."""
+    """Raise a TreeMismatchError if the ranks' leaves are on devices that lead to different backends or buckets.
+
+    `placements` is keyed by the ranks' names.
+    """
     (first, expected), *others = placements.items()
     streamed, groups = set(expected.list_streamed()), expected.group_leaves()
     for rank, found in others:

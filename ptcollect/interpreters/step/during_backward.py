@@ -1,4 +1,4 @@
-"""A call that starts before backward has delivered all leaves."""
+"""Overlaps a pipeline call with the backward pass, by starting it before all gradients are ready."""
 
 from __future__ import annotations
 
@@ -23,10 +23,13 @@ from ptcollect.stages.stage_internals import Sent
 
 @dataclass(frozen=True, repr=False)
 class DuringBackward(Pipeline):
-    """Starts `inner` while backward is still producing gradients, and reruns it if the used leaves were mispredicted.
+    """Starts the pipeline `inner` while backward is still producing gradients.
 
-    Only the *head*, the stages up to the first that communicates, can work part by part. The rest needs its whole
-    result. Stages are pure, so a wrong guess costs traffic and changes nothing.
+    Only the stages up to and including the first communicating one run bucket by bucket. Later stages need the whole
+    result.
+
+    The set of used parameters is predicted, and `inner` is rerun if the prediction was wrong. Stages have no side
+    effects, so a rerun costs traffic but does not change the result.
     """
 
     inner: Pipeline
@@ -141,7 +144,7 @@ class _ConfirmGuess(Pipeline):
 
 
 async def _settle_usage(arrivals: Arrivals, sent: Sent, context: Context) -> Usage:
-    """Wait for backward to deliver all gradients, and return which leaves were used by any rank that shares them."""
+    """Wait for backward to finish, and return which parameters have a gradient on at least one rank that holds them."""
     await Arrival(About(), [], arrivals, arrivals.list_awaited())
     if not arrivals.certain:
         arrivals.usage = await exchange_usage(arrivals.like, arrivals.delivered, sent, context, arrivals.doubts)

@@ -18,7 +18,10 @@ MIN_BYTES = 4 << 20
 
 
 class FlatTrafficWarning:
-    """Warns once for each non-hierarchical reducer, which exchanges data between different local ranks of two nodes."""
+    """Warns, once per reducer, about unnecessary inter-node traffic from a non-hierarchical reduction.
+
+    Such a reduction is recognized by messages between ranks that differ in both node and local rank.
+    """
 
     def __init__(self) -> None:
         self.warned: set[str] = set()
@@ -26,7 +29,10 @@ class FlatTrafficWarning:
         self._bytes: Counter[tuple[str, Nodes]] = Counter()
 
     def count(self, request: Request[Any], rank: int, nodes: Nodes) -> None:
-        """Add the bytes of a device request by `rank` to the current call's total, if the request ignores the nodes."""
+        """Count the bytes of a GPU `request` toward the warning if the request is not hierarchical.
+
+        That is the case if one of its peers differs from `rank` in both node and local rank.
+        """
         if not nodes.has_two_levels or request.about.subgroup:
             return
         level_peers, key = _find_level_peers(nodes, rank), (request.about.stage, nodes)
@@ -36,7 +42,7 @@ class FlatTrafficWarning:
             self._bytes[key] += (len(request.ranks) - 1) * request.part * request.tensor.itemsize
 
     def end_call(self, pipeline: Pipeline) -> None:
-        """Warn if the finished call of `pipeline` sent too many bytes without regard to nodes, and reset the counts."""
+        """Warn if the finished call of `pipeline` had too much non-hierarchical traffic, and reset the byte counts."""
         counts, self._bytes = self._bytes, Counter()
         for (name, nodes), total in counts.items():
             if total <= pipeline.period * MIN_BYTES or name in self.warned or not _can_add_levels(pipeline, name):
@@ -61,9 +67,9 @@ def _find_level_peers(nodes: Nodes, rank: int) -> frozenset[int]:
 
 
 def _can_add_levels(pipeline: Pipeline, name: str) -> bool:
-    """Return whether to advise a hierarchical reduction for the reducer `name`.
+    """Return whether the warning should suggest a hierarchical version of the reducer `name`.
 
-    With a sparse codec or a robust reducer, that would change the method.
+    It should not for a sparse codec or a robust reducer, where reducing in two levels would be a different algorithm.
     """
     is_mean = any(each.name == name and each.elementwise and not each.robust for each in pipeline.reducers())
     is_sparse = any(codec.max_encodings is not None for codec in list_codecs(pipeline))

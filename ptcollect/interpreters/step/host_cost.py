@@ -48,9 +48,10 @@ class HostCostWarning:
             self._seconds[request.about.stage] += estimate_host_seconds(request, in_stream=True)
 
     def end_call(self, steps: int, warned: Container[str]) -> None:
-        """Warn if the finished call's host time exceeds `steps` typical GPU steps, the interval between two calls.
+        """Warn if launching a reducer's messages took more estimated CPU time than `steps` typical GPU training steps.
 
-        The reducers in `warned` are skipped, because they have already had another warning.
+        `steps` is the number of training steps between two pipeline calls. The reducers in `warned` are skipped,
+        because they have already had another warning.
         """
         seconds, self._seconds = self._seconds, defaultdict(float)
         for stage, total in seconds.items():

@@ -1,4 +1,7 @@
-"""Decides when a call may defer its in-place writes, and commits the residual updates; see `stages/comm/reuse.py`."""
+"""Updates error-feedback residuals in place, deferring the writes until the step is known to be finite.
+
+The module also decides which pipelines allow this; see `stages/comm/reuse.py`.
+"""
 
 from __future__ import annotations
 

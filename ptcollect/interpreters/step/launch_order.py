@@ -27,16 +27,20 @@ class LaunchOrder:
         self._calls = 0
 
     def sort_parts(self, parts: Parts) -> Parts:
-        """Return `parts` in the order in which they become complete, each with its last leaf at the end.
+        """Sort the buckets `parts`, and the leaves in each, by when their gradients are expected to be ready.
 
-        Leaves that are not sent come last, because other ranks may not have them.
+        A bucket is ready when its last leaf is. Leaves that are not sent come last, because other ranks may not have
+        them.
         """
         positions = self._positions
         parts = [tuple(sorted(paths, key=lambda path: positions.get(path, sys.maxsize))) for paths in parts]
         return sorted(parts, key=lambda paths: positions.get(paths[-1], sys.maxsize) if paths else sys.maxsize)
 
     async def update(self, delivered_at: Mapping[str, int], sent: Sent, context: Context) -> None:
-        """Update the launch order in calls 1, 2, 4, 8 ...: sort the leaves by their latest delivery on any rank."""
+        """Reorder the leaves by when backward produced their gradients, taking the latest position on any rank.
+
+        The order is updated only on the 1st, 2nd, 4th, 8th ... call.
+        """
         self._calls += 1
         if self._calls.bit_count() > 1:
             return

@@ -1,7 +1,8 @@
-"""Running a pipeline on the gradients of a scaled loss.
+"""Runs a pipeline on gradients that are multiplied by a loss scale, as with a GradScaler.
 
-If every stage commutes with a factor, the pipeline runs on the scaled gradients as they are, and its codecs keep the
-residuals unscaled; see `Wire.leaf_scale`. Any other pipeline runs between a division and a multiplication.
+If every stage commutes with scaling, the pipeline runs directly on the scaled gradients, and its codecs keep the
+residuals unscaled; see `Wire.leaf_scale`. Otherwise the gradients are unscaled before the pipeline and rescaled after
+it.
 """
 
 from __future__ import annotations
@@ -37,7 +38,10 @@ _ANY_SCALE = 2.0
 
 
 def read_options(pipeline: Pipeline, options: Mapping[str, Any]) -> Options:
-    """Return the checked options. Reading a GradScaler waits for the device, so it is left unread where possible."""
+    """Validate the options of a pipeline call, and return them as `Options`.
+
+    A GradScaler's scale is read only if `pipeline` needs its value, because reading it synchronizes with the device.
+    """
     return Options.read(options, reads_scale=options.get("loss_scale") is not None and _needs_scale(pipeline))
 
 
@@ -153,7 +157,10 @@ class Rescale(Pipeline):
 
 
 def _group_paths(tree: Leaves, dtypes: Mapping[str, torch.dtype] | None = None) -> list[list[str]]:
-    """Group the floating-point leaves that multi-tensor operations can write, by device, dtype and `dtypes`."""
+    """Group the paths of floating-point leaves by device, dtype and target dtype, for ``torch._foreach`` operations.
+
+    `dtypes` gives the target dtypes. Leaves that these operations cannot write, such as expanded views, are omitted.
+    """
     groups: dict[object, list[str]] = {}
     for path, leaf in tree.items():
         if leaf.is_floating_point() and not leaf.is_neg() and (leaf.is_contiguous() or has_distinct_elements(leaf)):

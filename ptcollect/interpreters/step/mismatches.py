@@ -1,4 +1,4 @@
-"""Compares the ranks' descriptions of a call whose digests differ, to fill in missing leaves or name the mismatch."""
+"""Handles a failed consistency check: finds missing leaves to fill with zeros, or reports the mismatch."""
 
 from __future__ import annotations
 
@@ -59,9 +59,10 @@ def describe_leaf(path: str, leaf: Tensor | None, *, is_number: bool) -> tuple[s
 
 
 def settle(described: Sequence[Description], mine: Description, name: str) -> dict[str, tuple[list[int], str]]:
-    """Resolve differing descriptions of a call: find the leaves to fill with zeros, or raise on every rank alike.
+    """Compare all ranks' descriptions of a call, and return the leaves that this rank must fill with zeros.
 
-    `name` is that of the pipeline, and selects the advice.
+    A mismatch that zeros cannot resolve raises on every rank. `name` is the pipeline's name, which selects the advice
+    in the error message.
 
     Returns:
         Path -> (shape, dtype) of leaves that this rank lacks, some other rank has, and ``missing="zeros"`` fills.

@@ -28,7 +28,7 @@ _ELEMENTWISE = (
 
 
 def bucket_numbers(pipeline: Pipeline, numbers: Collection[str], wire: Wire) -> Wire:
-    """Return `wire` set to pack the Python scalars `numbers` into one bucket per dtype.
+    """Return a copy of the send settings `wire` that packs the Python scalars `numbers` into one bucket per dtype.
 
     `wire` is unchanged unless `pipeline` is a built-in, elementwise reducer.
     """

@@ -1,4 +1,4 @@
-"""Turns the slices of buckets that reducers return into tensors that a caller can use like any other."""
+"""Converts reducer outputs, which are views of buckets, into ordinary tensors that are safe to modify and keep."""
 
 from __future__ import annotations
 

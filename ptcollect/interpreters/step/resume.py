@@ -52,10 +52,11 @@ def resolve_rank_state(
 
 
 def find_keepers(pipeline: Pipeline) -> dict[str, Stage]:
-    """Return the stateful stages by state key, each with the `merges` rules that a checkpoint may apply to its entries.
+    """Return the stateful stages of `pipeline` by state key, for checkpointing.
 
-    DiLoCo's global parameters are the same on all ranks only if the results of its inner pipeline are. If custom code
-    in that pipeline does not declare this, each rank saves its own copy.
+    A stage's `merges` says how a checkpoint may combine the ranks' state entries. One copy of the global parameters of
+    DiLoCo suffices only if its inner pipeline gives all ranks the same result. If custom code in that pipeline does not
+    declare this, the returned stage makes each rank save its own copy.
     """
     unproven = [
         each.wrapper
@@ -71,7 +72,7 @@ def find_keepers(pipeline: Pipeline) -> dict[str, Stage]:
 
 
 def migrate_state(pipeline: Pipeline, state: State) -> State:
-    """Convert a per-rank state to the current layout, as far as that is possible without the leaves."""
+    """Convert a saved per-rank state to the current format, skipping conversions that need the input tensors."""
     saved = order_stage_states(pipeline.state_names, pipeline.checked_state(state))
     return state | key_stage_states(
         pipeline.state_names, migrate_stages(saved, pipeline.by_state_key, pipeline.begin({}), ())

@@ -26,7 +26,7 @@ from ptcollect.stages.comm.window import MIN_SIZE, UNKNOWN_SIZE
 
 
 class Order(enum.Enum):
-    """Which posted request is waited for next."""
+    """The policy by which the scheduler chooses which pending request to wait for next."""
 
     OLDEST_FIRST = enum.auto()
     TRANSFERS_FIRST = enum.auto()
@@ -46,7 +46,7 @@ class Posted(Protocol):
 
 @dataclass(eq=False)
 class Task:
-    """One coroutine: the pipeline itself or a child of a fork."""
+    """A coroutine that the scheduler runs: the whole pipeline call, or a concurrent subtask such as one bucket."""
 
     coroutine: Coroutine[Any, Any, Any]
     tag: int
@@ -66,7 +66,7 @@ class Task:
 
 @dataclass(eq=False)
 class _Join:
-    """Tracks the child tasks of a running fork, and collects their results for the parent."""
+    """Tracks the concurrent subtasks that a task has started, and collects their results for that task."""
 
     parent: Task
     waiting: deque[Task]
@@ -200,7 +200,10 @@ class _Driver:
         self._admit(task.join)
 
     def _admit(self, join: _Join) -> None:
-        """Start the waiting children that fit the window. At least two run, so that sending overlaps with encoding."""
+        """Start as many queued subtasks of `join` as fit within the limit on bytes in flight.
+
+        Two may always run at once, so that sending overlaps with encoding.
+        """
         first, waiting = len(self.ready), join.waiting
         while waiting and (waiting[0].size <= join.room or len(join.running) < 2):
             child = waiting.popleft()

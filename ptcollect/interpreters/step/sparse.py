@@ -68,7 +68,7 @@ def _insert_bypasses(pipeline: Pipeline, paths: frozenset[str]) -> Pipeline:
 
 @dataclass(frozen=True, repr=False)
 class _Bypass(Pipeline):
-    """Applies `inner` without its compression to the leaves `paths`, and unchanged to the others."""
+    """Runs the pipeline `inner`, bypassing its compression for the sparse gradients `paths`."""
 
     inner: Pipeline
     paths: frozenset[str]

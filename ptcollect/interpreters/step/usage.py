@@ -20,7 +20,7 @@ CHANGED, INTERRUPTED = DOUBTS = "changed", "interrupted"
 
 
 class Usage(NamedTuple):
-    """The leaves that take part in a step."""
+    """Records which parameters have a gradient on at least one rank in this step, and which gradients are sparse."""
 
     paths: frozenset[str]
     sparse: frozenset[str] = frozenset()
@@ -29,7 +29,10 @@ class Usage(NamedTuple):
     """The entries of `DOUBTS` that any rank has reported; see `Arrivals.doubts`."""
 
     def conform(self, path: str, leaf: Tensor | None, template: Tensor) -> Tensor:
-        """Return `leaf` in the layout that the other ranks expect, or zeros in its place."""
+        """Return the gradient `leaf` in the layout, dense or sparse, that the ranks agreed on.
+
+        A missing gradient is replaced by zeros shaped like `template`.
+        """
         if path not in self.sparse:
             if leaf is None:
                 return torch.zeros_like(template)
@@ -42,9 +45,11 @@ class Usage(NamedTuple):
 async def exchange_usage(
     paths: Iterable[str], leaves: Leaves, sent: Sent, context: Context, doubts: Collection[str] | None = None
 ) -> Usage:
-    """Return which of `paths` have a dense or sparse gradient in `leaves` on any rank that shares them.
+    """Determine across ranks which of the parameters `paths` have a gradient on any rank, and which are sparse.
 
-    The exchange takes two bits per path. It also combines the ranks' `doubts`, their reasons to discard the result.
+    `leaves` holds this rank's gradients. The exchange takes two bits per path, among the ranks that share that
+    parameter. It also combines the ranks' `doubts`, which are flags that invalidate a speculatively started
+    synchronization.
     """
     own_flags = {("s" if leaf.is_sparse else "d") + path for path, leaf in leaves.items()}.union(doubts or ())
     extra = () if doubts is None else DOUBTS

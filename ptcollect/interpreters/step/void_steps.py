@@ -61,13 +61,16 @@ def build_skipped_step(
 
 
 def choose_fill(pipeline: Pipeline) -> float:
-    """Return the value of all gradients in a step that `pipeline` skips."""
+    """Return the value that fills the gradients when `pipeline` skips a step: NaN, unless a stage specifies another."""
     fills = (stage.engine_hints.skips_with for stage in pipeline.keepers)
     return next((fill for fill in fills if fill is not None and not math.isnan(fill)), math.nan)
 
 
 def _return_to_global_weights(pipeline: Pipeline, weights: Leaves, before: StageStates, context: Context) -> Leaves:
-    """Return `weights` reset to the global weights, for a skipped round. Buffers and rank-local leaves are kept."""
+    """Return `weights` rolled back to the last synchronized weights, for an outer step skipped due to NaN or Inf.
+
+    Buffers and rank-local leaves keep their values.
+    """
     start = pipeline.find_global_weights(before, context.step)
     trained = frozenset(select_floating(weights)).difference(pipeline.buffer_paths)
     if lost := frozenset[str]().union(*pipeline.sent(trained, context).values()) - start.keys():

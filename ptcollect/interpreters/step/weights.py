@@ -28,7 +28,10 @@ _Dims = tuple[str | None, ...]
 
 
 class RoundWeight(float):
-    """A rank's sample weight for a round of local steps under `attach`. If all are zero, the ranks count equally."""
+    """A rank's sample weight for the local steps between two synchronizations under `attach`.
+
+    If every rank's weight is zero, the ranks are weighted equally.
+    """
 
 
 @dataclass(frozen=True, repr=False)

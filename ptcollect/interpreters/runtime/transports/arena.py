@@ -58,7 +58,7 @@ class Arena(Pool):
         self._file: int | None = os.dup(file)
 
     def allocate_bytes(self, size: int) -> Tensor:
-        """Return `size` uninitialized bytes that can be lent without a copy."""
+        """Allocate `size` uninitialized bytes in shared memory, which peers can read without a copy."""
         with self._lock:
             if self._file is None:  # another thread has ended the call, which its next exchange reports
                 return torch.empty(size, dtype=torch.uint8, device=CPU)
@@ -97,13 +97,16 @@ class Arena(Pool):
         return [freed.popleft().label for _ in range(min(most, len(freed)))]
 
     def end_loan(self, number: int) -> None:
-        """Release a tensor that its borrower has freed."""
+        """Release the shared-memory tensor with the id `number`, which a peer has finished reading."""
         with self._lock:
             self._lent.pop(number, None)
             self.trim(pool.MAX_IDLE_BYTES)
 
     def close(self) -> None:
-        """Release the file and unmap what no tensor uses. Lent blocks keep their contents: a peer may be reading."""
+        """Close the shared-memory file, and unmap the memory that no tensor uses.
+
+        Blocks that were shared with peers keep their contents, because a peer may still be reading them.
+        """
         with self._lock:
             if self._file is None:
                 return

@@ -44,7 +44,7 @@ class Channel:
         return self._receiver.is_stopped
 
     def send(self, data: Tensor, tag: int, width: int) -> FramedMessage:
-        """Start sending `data` on up to `width` connections. The message ends when the kernel has all of it."""
+        """Start sending `data` on up to `width` connections. The send completes once the OS has accepted all bytes."""
         message = FramedMessage(data)
         self._sender.send(message, tag, width)
         return message
@@ -54,7 +54,7 @@ class Channel:
         return self._receiver.receive(size, buffer, tag)
 
     def send_notice(self) -> None:
-        """Tell the peer that this rank is receiving payload."""
+        """Send a heartbeat that tells the peer that this rank is still receiving data."""
         self._sender.send_notice()
 
     def stop_sending(self, error: Exception | None = None) -> None:

@@ -52,9 +52,10 @@ def connect_host(
     has_peer_failed: Callable[[], bool],
     is_for_control: bool = False,
 ) -> Transport:
-    """Return the transport for CPU tensors and control messages.
+    """Connect and return the group's transport for CPU tensors and metadata.
 
-    `is_for_control` says that this rank expects to send its tensors from their devices.
+    Set `is_for_control` if this rank expects to send only metadata on it, because a backend such as NCCL sends the
+    tensors.
     """
     if isinstance(members, BareGloo):
         return GlooTransport(
@@ -183,7 +184,10 @@ def _connect_named_peers(members: Invited, rendezvous: Rendezvous) -> SocketTran
 
 
 def _survey_ranks(rendezvous: Rendezvous) -> tuple[bool, bool]:
-    """Gather all ranks' latencies and settings; return whether a link may be distant, and whether to try sockets."""
+    """Gather every rank's latency to the store and its connection setting, to choose a transport.
+
+    Returns whether some link may have a high latency, and whether to try the socket transport instead of gloo.
+    """
     if len(rendezvous.names) > MAX_SOCKET_RANKS:
         rendezvous.wait_for_all("present")  # so that a rank killed while it waits leaves no address of gloo behind
         return False, False
@@ -229,7 +233,7 @@ def _connect_sockets(
 
 
 def _end_at_key(rendezvous: Rendezvous, key: str) -> Rendezvous:
-    """Return a rendezvous whose waits also end soon after `key` is set."""
+    """Return a copy of `rendezvous` that also stops waiting soon after `key` appears in the store."""
     next_check, is_set = time.monotonic() + _CHECK_SECONDS, False
 
     def has_ended() -> bool:
@@ -274,7 +278,10 @@ def has_device_transport(members: Members, device: torch.device) -> bool:
 def connect_device(
     members: Members, ranks: Sequence[int], store: Store, device: torch.device, has_ended: Callable[[], bool]
 ) -> StreamOrderedTransport:
-    """Return the transport among `ranks`, numbered in that order, for a device that `has_device_transport` accepts."""
+    """Connect and return a device transport, such as NCCL, among `ranks`.
+
+    Each rank is numbered by its position in `ranks`. `has_device_transport` must be true for `device`.
+    """
     rank, is_whole = ranks.index(members.rank), list(ranks) == list(range(members.size))
     subset = None if is_whole else [members.global_ranks[each] for each in ranks]
     # NCCL blocks the store's connection while it waits for rank 0, so enter it only once rank 0 is there.

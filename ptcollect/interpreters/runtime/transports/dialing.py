@@ -113,7 +113,7 @@ def connect_peers(
 
 
 class _Handshake:
-    """Dials and accepts on the calling thread, with non-blocking sockets."""
+    """Opens and authenticates the TCP connections to all peers, with non-blocking sockets on the calling thread."""
 
     _selector: selectors.BaseSelector
 
@@ -232,7 +232,10 @@ class _Handshake:
         return str(store.get(key).decode()) if store.check([key]) else ""
 
     def _publish_failure(self, problem: str) -> str:
-        """End the peers' waits, and return the group's first failure, of which `problem` may be a consequence."""
+        """Publish a connection failure in the store, so that the peers stop waiting, and return its description.
+
+        A failure that a peer has already published replaces `problem`, because it may be the root cause.
+        """
         problem = self._read_failure() or problem
         self._rendezvous.store.set(self._name_failure_key(), problem)
         self._rendezvous.publish("connected", problem)

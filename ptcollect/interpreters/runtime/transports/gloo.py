@@ -32,10 +32,10 @@ _GRACE = timedelta(seconds=1)  # for a collective to fail once its connections a
 
 
 def count_lanes(size: int) -> int:
-    """Return the number of connections between two ranks of a group of `size`.
+    """Return how many gloo connections to open between each pair of ranks in a group of `size`.
 
-    With 2, each direction has its own. On a shared one, gloo's I/O thread spins while a send holds the lock, and the
-    notice that a receive is ready queues behind payloads.
+    Small groups get one for each direction. If both directions share a connection, gloo's I/O thread spins while a send
+    holds the lock, and gloo's ready-to-receive messages queue behind tensor data.
     """
     return 2 if size <= _MAX_DUPLEX_RANKS else 1
 
@@ -211,7 +211,7 @@ class DeferredAllReduce:
 
 
 def _wait_for_end(work: Any) -> bool:
-    """Return whether a collective ends soon, with or without an error."""
+    """Wait briefly for the collective `work`, and return whether it has completed, successfully or not."""
     with suppress(RuntimeError):
         work.wait(_GRACE)
     return bool(work.is_completed())

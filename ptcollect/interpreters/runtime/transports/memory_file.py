@@ -85,7 +85,10 @@ def map_offered_file(address: bytes, size: int, *, as_snapshot: bool) -> mmap.mm
 
 
 def find_segment(offset: int) -> range:
-    """Return the offsets of the segment that contains `offset`. Within its region, it starts at its own size."""
+    """Return the byte range of the shared-memory file's segment that contains `offset`.
+
+    Segments double in size: each covers bytes ``2**k`` up to ``2**(k + 1)`` of one rank's region of the file.
+    """
     size = 1 << (offset % REGION_BYTES).bit_length() - 1
     start = offset - offset % size
     return range(start, start + size)

@@ -22,7 +22,10 @@ Job = Callable[[], None]
 
 
 class Handler(Protocol):
-    """The owner of some jobs and sockets. Its failure does not affect the other handlers of the thread."""
+    """The interface of a sender or receiver that registers sockets and callbacks with a `Poller` thread.
+
+    If a callback raises, only its own handler is stopped. The thread's other handlers keep running.
+    """
 
     def stop(self, error: Exception) -> None:
         """Stop watching all sockets, because a job has raised `error` or the deadline has passed."""
@@ -156,7 +159,10 @@ class Pollers:
                 self.receiving.stop()
 
     def wait_for_release(self, released: threading.Event, deadline: float) -> None:
-        """Wait until a job has set `released`, and for the end of the threads if they have no user left."""
+        """Wait for the event `released`, then join the I/O threads if nothing uses them any more.
+
+        Both waits end at `deadline`.
+        """
         threads = self.sending.thread, self.receiving.thread
         if self._process != os.getpid() or threading.current_thread() in threads:  # a forked child, or a finalizer
             return

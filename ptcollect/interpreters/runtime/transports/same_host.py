@@ -59,9 +59,10 @@ def _run_on_all_ranks(step: Callable[[], str], rendezvous: Rendezvous) -> None:
 
 
 class _Handshake:
-    """The steps of `connect_ranks`. None of them waits for a peer that has not finished the step before.
+    """The steps by which the ranks of one host connect their Unix sockets and share a memory file.
 
-    The last rank creates the memory file, and sends it with its greetings.
+    No step waits for a peer that has not finished the previous step. The last rank creates the memory file, and sends
+    its descriptor in the first message to each peer.
     """
 
     arena: Arena

@@ -42,7 +42,7 @@ class _Connection:
 
 
 class Sender:
-    """The sending half of a channel. `stop` runs on the thread of `poller`."""
+    """Sends messages to one peer over the TCP connections `streams`. `stop` must run on the thread of `poller`."""
 
     def __init__(self, streams: Sequence[socket.socket], poller: Poller) -> None:
         self._poller, self._error = poller, ""
@@ -67,7 +67,10 @@ class Sender:
             message.fail(CLOSED)
 
     def send_notice(self) -> None:
-        """Queue a notice that this rank is receiving payload, ahead of all pending messages."""
+        """Queue a heartbeat that tells the peer that this rank is still receiving data.
+
+        It is sent ahead of all pending messages.
+        """
         self._poller.submit(self, partial(self._enqueue, (0, 0, 0, None)))
 
     def stop(self, error: Exception) -> None:

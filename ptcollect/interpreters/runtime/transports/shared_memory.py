@@ -1,8 +1,9 @@
 """The transport that sends CPU tensors between the ranks of one host through shared memory.
 
-An exchange sends one notice to each of its peers on a Unix socket. The notice says where in the `Arena` the message
-lies, or carries a small one itself, and whether a receive has been started. It also returns the peer's loans; unlike a
-flag in memory, a notice cannot overtake the borrower's reads on any CPU. A closed socket shows that a peer is gone.
+In each exchange, a rank sends every peer involved one short notification (a "notice") on a Unix socket. The notice
+holds the tensor's location in shared memory, or the data itself if it is small, and says whether a receive has been
+started. It also lists the peer's blocks that this rank has finished reading. Unlike a flag in memory, a socket message
+cannot be reordered before those reads on any CPU. A closed socket shows that a peer is gone.
 """
 
 from __future__ import annotations
@@ -150,9 +151,10 @@ class SharedMemoryTransport(Transport):
             del returns[:]
 
     def return_loans(self) -> None:
-        """Notify peers now of the large borrowed blocks that this rank has freed, instead of at the next exchange.
+        """Tell peers which of their large shared-memory blocks this rank has finished reading, so they can reuse them.
 
-        Otherwise, releasing a forwarded packet would take one exchange for each hop.
+        If this waited for the next exchange, releasing a forwarded packet would take one exchange for each rank that it
+        passed.
         """
         for peer in self._arena.list_freed_lenders(_LARGE_BYTES):
             with suppress(OSError):  # the socket is full or closed; a later notice takes them
@@ -183,7 +185,10 @@ class SharedMemoryTransport(Transport):
             ctypes.memmove(buffer.data_ptr(), data.data_ptr(), size)
 
     def _poll(self, started: float, writing_to: int | None = None) -> None:
-        """Wait for a notice from any peer. All sockets are read, because a full one could deadlock a cycle of ranks."""
+        """Wait briefly for a notification on any peer's socket, and process those that arrive.
+
+        All sockets are read, because full socket buffers could deadlock ranks that are sending to each other.
+        """
         if monotonic() - started > self.timeout.total_seconds():
             raise TransportError(f"Timed out waiting {1000 * self.timeout.total_seconds():.0f}ms")
         with self._lock:
@@ -194,7 +199,7 @@ class SharedMemoryTransport(Transport):
             self._read_notice(peers[descriptor])
 
     def _read_notice(self, peer: int) -> bool:
-        """Move one notice to the inbox, and return whether more may be waiting."""
+        """Read and process one notification from the socket of `peer`, and return whether more may be waiting."""
         with self._lock:
             if peer not in self._open_peers:
                 return False

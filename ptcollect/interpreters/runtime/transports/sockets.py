@@ -37,10 +37,10 @@ _CLOSE_SECONDS = 5.0
 
 
 class _Activity:
-    """Tracks the last time at which any rank is known to have received payload, for the inactivity timeout.
+    """Tracks the last time at which any rank is known to have received data, for the inactivity timeout.
 
-    A rank that receives payload sends notices to all peers, because they may be waiting for it behind a slow link.
-    Notices cause no notices, so a rank that hangs still times out.
+    A rank that is receiving data sends heartbeats to all peers, which may be waiting for it to finish a slow transfer.
+    Receiving a heartbeat triggers no further heartbeats, so a hung rank still causes a timeout.
     """
 
     def __init__(self, timeout: timedelta) -> None:
@@ -128,7 +128,10 @@ class SocketTransport(Transport):
         return self.exchange(send, receive, {}, _RECEIPT_TAG)
 
     def all_reduce(self, tensor: Tensor) -> list[Operation]:
-        """Sum by a reduce-scatter, which starts now, and an all-gather."""
+        """Start summing `tensor` over all ranks, in place.
+
+        By default, a reduce-scatter starts now, and an all-gather follows when the caller waits.
+        """
         if self._connect_collectives is not None:
             self._collectives = self._collectives or self._connect_collectives(self.has_lost_peer)
             return self._collectives.all_reduce(tensor)
@@ -177,7 +180,10 @@ class SocketTransport(Transport):
             self._collectives.set_timeout(timeout)
 
     def flush(self) -> None:
-        """Wait until the peers have read all sent data. After `close`, any incoming bytes would discard the rest."""
+        """Wait until the peers have read all sent data.
+
+        Call this before `close`: a closed TCP socket discards its unsent data if more bytes arrive.
+        """
         for channel in self._channels.values():
             channel.stop_sending()
         self._wait_until_closed(self._activity.last + _FLUSH_SECONDS)
