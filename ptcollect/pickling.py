@@ -76,7 +76,10 @@ _RENAMED_FIELDS: dict[type, tuple[str, str]] = {
 
 
 def register() -> None:
-    """Tell pickle about the built-in values. The package calls this once its public names exist."""
+    """Register pickle support for the built-in stages, codecs and topologies.
+
+    The package calls this during import, after it has defined its public names.
+    """
     for kind in _list_subclasses(Value):
         if kind in (Chain, Prefix, Wrapped, Reducer) or (kind.name.islower() and _find_factory(kind.name)):
             copyreg.pickle(kind, _reduce)
@@ -90,7 +93,7 @@ def register() -> None:
 
 
 def _keep_old_paths() -> None:
-    """Make the modules in `_NESTED` available under their earlier names too, for pickles and for imports."""
+    """Alias the moved modules in `_NESTED` under their old import paths, so that old pickles and imports work."""
     for name, module in list(sys.modules.items()):
         match name.split("."):
             case ["ptcollect", folder, entry, *rest] if entry in _NESTED.get(folder, "").split():

@@ -55,7 +55,7 @@ LIMITS = {
 
 
 def bound_host_counts(method: str, cost: StepCost, baseline: StepCost) -> list[Bound]:
-    """Bound the launches, kernels and Python calls of GPT-2."""
+    """Return the NCCL launch, kernel and Python call counts of a GPT-2 training step, each paired with its limit."""
     limits = LIMITS[method]
     return [
         Bound("NCCL launches / the baseline's", cost.launches / baseline.launches, limits.launches),
@@ -65,12 +65,15 @@ def bound_host_counts(method: str, cost: StepCost, baseline: StepCost) -> list[B
 
 
 def bound_cpu_time(method: str, cost: StepCost, baseline: StepCost) -> list[Bound]:
-    """Bound the CPU time of GPT-2."""
+    """Return the CPU time of a GPT-2 training step relative to `baseline`, paired with its limit."""
     return [Bound("CPU time of the step / the baseline's", cost.total_ms / baseline.total_ms, LIMITS[method].cpu_time)]
 
 
 def bound_traffic(method: str, world: int, cost: StepCost) -> list[Bound]:
-    """Bound the bytes, control rounds and NCCL connections of any model."""
+    """Return a step's inter-node bytes, control message rounds and NCCL connections, each paired with its limit.
+
+    These limits apply to every model.
+    """
     limits = LIMITS[method]
     return [
         Bound("bytes that leave a node / float32 gradient", cost.uplink, limits.uplink),

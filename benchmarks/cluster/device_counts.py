@@ -50,7 +50,7 @@ class DeviceCounts:
 
     @property
     def late_share(self) -> float:
-        """The share of the uplink's bytes that are launched after the last layer's backward."""
+        """The fraction of inter-node bytes whose transfer starts only after the backward computation has ended."""
         return self.uplink_late / self.uplink
 
 
@@ -88,7 +88,10 @@ def count_step(journal: list[Entry], case: Case) -> DeviceCounts:
 
 
 def _count_memory(journal: list[Entry], start: int) -> tuple[int, int, int]:
-    """Return the bytes allocated at the entry `start`, their peak from there on, and the sum of the streams' peaks."""
+    """Measure device memory in the recorded trace `journal`, from index `start` onward.
+
+    Return the bytes allocated at `start`, the peak of all allocated bytes, and the sum of the per-stream peaks.
+    """
     blocks, pools, pool_peaks, totals = {}, Counter(), Counter(), []
     for index, (_, stream, kind, details) in enumerate(journal):
         if kind == "allocate":

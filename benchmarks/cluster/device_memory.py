@@ -1,6 +1,7 @@
-"""Print each named pipeline's peak device memory above stock torch, counted as in `device_cost`.
+"""Print how much peak device memory each named pipeline needs beyond plain PyTorch, counted as in `device_cost`.
 
-The unit is a rank's float32 gradient. For a pipeline with local steps, the step that is counted is a round.
+Memory is in multiples of a rank's float32 gradient size. A pipeline with local steps is measured at a step that
+communicates.
 """
 
 from __future__ import annotations

@@ -96,7 +96,10 @@ def time_contenders() -> dict[str, dict[str, float]]:
 
 
 def count_library_calls() -> dict[str, dict[str, int]]:
-    """Return the Python calls inside the library in one warm run of each contender, by folder."""
+    """Count the Python function calls inside ptcollect for each benchmarked configuration, grouped by subpackage.
+
+    The counts cover one run, after a warm-up.
+    """
     package, calls, calls_by_contender = f"{Path(pc.__file__).parent}{os.sep}", Counter(), {}
 
     def count_call(frame: FrameType, event: str, _: Any) -> None:

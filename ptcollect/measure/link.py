@@ -42,7 +42,10 @@ class MeasuredLink:
     """Seconds by which each further small message delays those behind it; the median over all pairs."""
 
     def limit(self, rank_bytes: list[int]) -> float:
-        """Return a lower bound on the seconds to send `rank_bytes`, if each rank uses the fastest of its links."""
+        """Return a lower bound on the time, in seconds, for every rank i to send ``rank_bytes[i]`` bytes.
+
+        The bound assumes that each rank uses its fastest link.
+        """
         rates = [max(rate for rate in row if rate is not None) for row in self.bandwidth]
         return max(sent / rate for sent, rate in zip(rank_bytes, rates, strict=True))
 
@@ -103,9 +106,10 @@ def _measure_pair(peer: int, repeats: int, device: torch.device) -> tuple[float,
 
 
 def _time_exchange(peer: int, device: torch.device) -> float:
-    """Return the seconds that a simultaneous send and receive of a small message take, as in a reducer's exchange.
+    """Time a simultaneous send and receive of a small message with `peer`, and return the seconds.
 
-    gloo sends only after it is notified that the receive is posted, so this is the round-trip time.
+    Reducers exchange messages in the same way. The result is the round-trip time, because gloo sends a message only
+    after it is notified that the receive is posted.
     """
     content = torch.ones(SMALL, dtype=torch.uint8, device=device)
     batch = [_receive(torch.empty_like(content), peer), _send(content, peer)]
@@ -115,7 +119,10 @@ def _time_exchange(peer: int, device: torch.device) -> float:
 
 
 def _run_sender(peer: int, repeats: int, device: torch.device) -> tuple[float, float]:
-    """Measure the bandwidth and per-message overhead to `peer`, by timing announced and acknowledged messages."""
+    """Send timed messages to `peer`, and return the link's bandwidth and per-message overhead.
+
+    The peer must run `_run_receiver`, which is told the message sizes in advance and acknowledges the messages.
+    """
     _time_messages(peer, SMALL, 1, device)  # the first one wakes both sides up
     singles = [_time_messages(peer, SMALL, 1, device) for _ in range(4 * repeats)]
     bursts = [_time_messages(peer, SMALL, BURST, device) for _ in range(4 * repeats)]

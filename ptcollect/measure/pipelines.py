@@ -186,7 +186,8 @@ def _failed_anywhere(contender: _Contender, device: torch.device) -> bool:
 def _gather_results(contenders: Sequence[_Contender], size: int, device: torch.device) -> list[PipelineTime]:
     """Gather all ranks' measurements, keeping the slowest rank's time in each repetition.
 
-    The reported failure is the first that is not a PeerLostError, which only reflects another rank's failure.
+    If several ranks failed, report the first error other than a PeerLostError, because a PeerLostError is only a
+    consequence of another rank's failure.
     """
     reports_by_rank = gather_json(
         [(each.samples, vars(each.traffic), each.off, each.failed) for each in contenders], device

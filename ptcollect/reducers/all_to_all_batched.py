@@ -1,4 +1,7 @@
-"""`all_to_all_avg` on a GPU: the same messages and results, with one kernel for the chunks of all peers."""
+"""A GPU fast path for `all_to_all_avg` that processes the chunks of all peers in one kernel launch.
+
+The messages and results are the same as with one launch per chunk.
+"""
 
 from __future__ import annotations
 
@@ -18,9 +21,10 @@ from ptcollect.stages.comm.requests import Packet
 
 
 def split_unless_batched(x: Chunk) -> list[Chunk]:
-    """Return the whole bucket if `average_batched` can take it, and otherwise a chunk for each rank.
+    """Split the bucket `x` into one chunk per rank, or keep it whole if the batched GPU path supports it.
 
-    The choice depends only on facts that all ranks share, because it changes how 4-bit codes are packed.
+    All ranks must choose alike, because the batched path, `average_batched`, packs 4-bit codes differently. The choice
+    therefore uses only values that are the same on all ranks.
     """
     comm = x.comm
     can_batch = comm._in_stream and comm.size > 2 and x.numel % comm.size == 0 and has_gpu_kernel(comm.codec)
@@ -30,7 +34,10 @@ def split_unless_batched(x: Chunk) -> list[Chunk]:
 
 
 async def average_batched(x: Chunk) -> None:
-    """Average a bucket that consists of one equal row for each rank."""
+    """Average the bucket `x` over the ranks by all-to-all and all-gather, with one kernel for all peers' chunks.
+
+    The bucket's size must be divisible by the number of ranks.
+    """
     comm, width = x.comm, x.numel // x.comm.size
     packets = await _exchange_rows(_encode_rows(x, width), width, comm)
 
@@ -45,7 +52,10 @@ async def average_batched(x: Chunk) -> None:
 
 
 def _encode_rows(x: Chunk, width: int) -> Sequence[Tensor]:
-    """Encode each rank's row of `x`, and return the packets, aligned so that NCCL copies them at full speed."""
+    """Encode `x` as one packet of `width` elements per rank, and return the packets.
+
+    The packets are aligned in memory, so that NCCL copies them at full speed.
+    """
     rows, size = x.comm.size, x.comm.codec.wire_bytes(width)
     return x.encode_rows(rows, x.comm._count_gap(width)).view(rows, -1)[:, :size].unbind()
 

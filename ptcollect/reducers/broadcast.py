@@ -23,7 +23,10 @@ def _sum_rows_at_root(rows: Tensor, options: Mapping[str, Any]) -> Tensor:
 
 @reducer(consensus=False, averages=False, formula=_sum_rows_at_root)
 async def sum_at_root(x: Tensor, comm: Comm, root: int = 0) -> Tensor:
-    """The transpose of `broadcast`: the sum on `root`, and zeros elsewhere."""
+    """Return the sum of all ranks' tensors on `root`, and zeros on the other ranks.
+
+    This is the transpose of `broadcast`, and serves as its backward pass.
+    """
     mean = await average_at_root(x, comm, root)
     return mean.mul_(comm.size) if comm.rank == root else mean.zero_()
 

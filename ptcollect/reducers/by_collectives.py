@@ -34,7 +34,7 @@ def is_lossless(comm: Comm) -> bool:
 
 
 def can_sum_natively(comm: Comm) -> bool:
-    """Return whether the backend may sum the packets of `comm`."""
+    """Return whether the backend's own all-reduce or reduce-scatter may be used with the codec of `comm`."""
     if is_lossless(comm):
         return True
     # The backend sums in the dtype on the wire. That rounding leaves no residual, and is too coarse for weights.
@@ -43,7 +43,7 @@ def can_sum_natively(comm: Comm) -> bool:
 
 
 async def reduce_natively(chunks: list[Chunk], comm: Comm) -> None:
-    """Average a bucket, whose codec is a cast, by one all-reduce."""
+    """Average a bucket with a single all-reduce of the backend. The codec must be a plain dtype cast."""
     (x,) = chunks
     if comm._in_place:
         await _average_in_place(list(x.source.segments.tensors), comm)
@@ -53,7 +53,11 @@ async def reduce_natively(chunks: list[Chunk], comm: Comm) -> None:
 
 
 async def _average_in_place(leaves: list[Tensor], comm: Comm) -> None:
-    """Average contiguous `leaves` by one launch, scaled as in `sum_natively`. Only small ones are copied."""
+    """Average the contiguous `leaves` over the ranks in place, with a single all-reduce launch.
+
+    Small leaves are packed into a temporary buffer, and large leaves are not copied. Values are scaled before the sum,
+    as in `sum_natively`.
+    """
     small = [leaf for leaf in leaves if leaf.nbytes < MIN_IN_PLACE_BYTES]
     tensors = [leaf for leaf in leaves if leaf.nbytes >= MIN_IN_PLACE_BYTES]
     tensors += [flatten_tensors(small)] if len(small) > 1 else small
@@ -94,16 +98,20 @@ async def sum_natively(x: Chunk, scatter_among: tuple[int, ...] | None = None) -
 
 
 def _count_rows(comm: Comm) -> tuple[int, int]:
-    """Return the number of parts in a bucket (one per sending rank of a node), and of rows in a part (one per node).
+    """Return ``(parts, rows)``, the layout into which `reduce_rows` splits a bucket.
 
-    Without a two-level topology, there is one part with a row for each rank.
+    In a hierarchical reduction, the bucket has one part for each local rank that sends between nodes, and each part has
+    one row per node. Otherwise there is a single part, with one row per rank.
     """
     nodes = comm._nodes
     return (nodes.smallest, len(nodes.ranks)) if nodes.has_two_levels else (1, comm.size)
 
 
 def pad_to_rows(x: Chunk) -> list[Chunk]:
-    """Return the bucket for `reduce_rows`: padded to equal rows, with a codec that encodes them all at once."""
+    """Pad the bucket `x` so that `reduce_rows` can divide it into equal slices (rows) among the ranks.
+
+    Return a list with the padded bucket, whose codec is adjusted to encode all slices at once.
+    """
     parts, rows = _count_rows(x.comm)
     codec, width = fit_aligned(x.comm.codec, -(-x.numel // (parts * rows)))
     nodes, unit = x.comm._nodes, parts * rows * get_aligned_unit(codec)
@@ -114,7 +122,11 @@ def pad_to_rows(x: Chunk) -> list[Chunk]:
 
 
 async def reduce_rows(chunks: list[Chunk], comm: Comm) -> None:
-    """Average a bucket of `pad_to_rows`. Each row has one owner, which sums its packets and encodes the mean."""
+    """Average a bucket over the ranks with an all-to-all and an all-gather of its encoded slices (rows).
+
+    The bucket must be padded by `pad_to_rows`. Each slice is sent to one rank, which sums the contributions and encodes
+    their mean. In a hierarchical reduction, the ranks of each node first sum the bucket uncompressed.
+    """
     (x,), (parts, rows), nodes = chunks, _count_rows(comm), comm._nodes
     width = x.numel // (parts * rows)
     if not nodes.has_two_levels:
@@ -165,7 +177,7 @@ async def _sum_in_node(x: Tensor, comm: Comm) -> Tensor:
 
 
 def _read_scaled(x: Chunk, numel: int, scale: float) -> Tensor:
-    """Return `scale` times the input with its carried residual, flat and padded to `numel` elements."""
+    """Return ``scale * (input + previous residual)`` for the chunk `x`, as a flat tensor padded to `numel` elements."""
     comm, start, stop = x.comm, x.source.start, x.source.start + x.numel
     x, plain = x.pad(numel), comm.replace(codec=Cast(comm.dtype), residual=None)
     if isinstance(comm.residual, SpanResidual):
@@ -183,7 +195,11 @@ def _read_scaled(x: Chunk, numel: int, scale: float) -> Tensor:
 
 
 def _try_read_scaled(x: Chunk, runs: list[tuple[int, Row]], scale: float) -> Tensor | None:
-    """Compute `_read_scaled` with one fused kernel for each range in `runs` and each gap; None if no kernel applies."""
+    """Compute ``scale * (input + previous residual)`` with fused kernels, or return None if no kernel applies.
+
+    `runs` lists the stored ranges of the residual with their offsets. Each range, and each gap between ranges, takes
+    one kernel launch.
+    """
     comm, flat = x.comm, allocate(x.numel, x.comm.dtype, x.comm.device)
     out, carried = Row.over(flat), dict(runs)
     cuts = sorted({0, x.numel, *carried, *(position + row.numel for position, row in runs)})
@@ -196,7 +212,7 @@ def _try_read_scaled(x: Chunk, runs: list[tuple[int, Row]], scale: float) -> Ten
 
 
 def _encode_mean(total: Tensor, comm: Comm, owners: tuple[int, ...], *, start: int, scale: float) -> Tensor:
-    """Return the packet of the mean of this rank's row.
+    """Turn `total`, the sum of the bucket slice (row) that this rank reduces, into a mean and return it encoded.
 
     Args:
         total: the result of `sum_rows`, which may be overwritten.
@@ -222,6 +238,9 @@ def _gather_rows(packet: Tensor, comm: Comm, owners: tuple[int, ...]) -> Collect
 
 
 def sum_rows(packets: Tensor, comm: Comm, rows: int, width: int) -> Tensor:
-    """Return the sum of the rows in `packets`, times their `partial_scale`."""
+    """Decode and sum `rows` concatenated packets of `width` elements each.
+
+    The sum is multiplied by `partial_scale`, a power of two that prevents overflow.
+    """
     comm._works("decode", rows * width)
     return sum_packets(comm.codec, packets, rows, width, comm.dtype, partial_scale(comm.dtype, rows))

@@ -45,7 +45,10 @@ _ALONE_BYTES_PER_RANK = 4 << 20
 
 
 class OptionCheck(Protocol):
-    """Raises for options that cannot work; called when a pipeline is built (`size` None) and when it runs."""
+    """A callback that validates a reducer's options, and raises if they are invalid.
+
+    It is called with ``size=None`` when the pipeline is built, and with the number of ranks when the pipeline runs.
+    """
 
     def __call__(self, options: Mapping[str, Any], size: int | None) -> None: ...
 
@@ -197,12 +200,18 @@ class Reducer(Pipeline):
 
     @property
     def is_linear(self) -> bool:
-        """Whether its factory declares a transpose that holds for its options."""
+        """Whether this reducer is linear in its inputs, and thus differentiable.
+
+        That requires a declared `transpose`, and excludes the built-in maximum and minimum.
+        """
         return self.factory.transpose is not None and not self._takes_extreme
 
     @property
     def has_formula(self) -> bool:
-        """Whether its factory declares a formula that holds for its options."""
+        """Whether `vmap` can compute this reducer's result directly, without simulating its messages.
+
+        That requires a declared `formula`, and excludes the built-in maximum and minimum.
+        """
         return self.factory.formula is not None and not self._takes_extreme
 
     @property
@@ -219,13 +228,19 @@ class Reducer(Pipeline):
         return context.wire.group_paths(tree, self._find_alone_size(context), context.streamed)
 
     def _find_alone_size(self, context: Context) -> int | None:
-        """Return the size from which copying a leaf into a bucket costs more than its own messages."""
+        """Return the size in bytes from which a leaf is sent by itself, or None if this reducer has no such limit.
+
+        For a leaf that large, the copy into a shared bucket costs more than separate messages do.
+        """
         if self.factory.on_chunks is None and not self.native:
             return None  # its result may depend on what shares a bucket
         return _ALONE_BYTES_PER_RANK * context.axes[context.axis(self.axis, self.name)].size
 
     def _choose_padding(self, context: Context) -> Callable[[list[int], int | None], Padding | None] | None:
-        """Return the function that plans a bucket's padding; None for a custom reducer that reads whole buckets."""
+        """Return the function that computes the padding between the leaves of a bucket.
+
+        Return None for a custom reducer that is not elementwise, because padding could change its result.
+        """
         factory, codec = self.factory, context.wire.codec
         if self.runs_user_code and not factory.pointwise:
             return None

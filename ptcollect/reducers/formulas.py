@@ -1,7 +1,7 @@
-"""Reducers as formulas over ``[ranks, elements]``, which `vmap` computes without simulating their messages.
+"""Compute reducers' results directly from all ranks' stacked inputs, so that `vmap` need not simulate messages.
 
-With a codec, a formula uses the chunks and the random keys of real ranks, and sums in their order, because a difference
-in the last bit can change the quantization level.
+The inputs have the shape ``[ranks, elements]``. With a codec, these formulas use the same chunks, random keys and
+summation order as real ranks, because a difference in the last bit can change the quantization level.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ def combine_rows(rows: Tensor, options: Mapping[str, Any]) -> Tensor:
 def send_rows(x: Tensor, comm: Comm, first_rank: int = 0, first_hop: int = 0) -> Tensor:
     """Return `x` after each row is encoded and decoded, as a receiver would see it.
 
-    `x` has the shape ``[ranks, elements]`` or ``[ranks, hops, elements]``.
+    `x` has the shape ``[ranks, elements]``, or ``[ranks, messages, elements]`` if each rank encodes several messages.
     """
     arrived = allocate(x.numel(), x.dtype, x.device).view(x.shape)
     rows, places, hops = x.flatten(0, -2), arrived.flatten(0, -2), x.shape[1:-1].numel()
@@ -92,7 +92,10 @@ def average_in_order(rows: Tensor) -> Tensor:
 
 
 def encode_once(plain: PlainFormula) -> EncodedFormula:
-    """Return a formula that encodes and decodes each rank's row once, and then applies `plain`."""
+    """Add compression to `plain`, a function that computes a reducer's result from the ranks' stacked inputs.
+
+    The returned function encodes and decodes each rank's input once, and then applies `plain`.
+    """
     return lambda rows, comm, options: plain(send_and_record(rows, comm), options)
 
 

@@ -1,4 +1,4 @@
-"""A step of gossip as a mixing matrix: its formula for `vmap`, and its transpose."""
+"""Express a gossip step as a mixing matrix, to compute its result under `vmap` and its transpose for autograd."""
 
 from __future__ import annotations
 

@@ -53,9 +53,10 @@ def write_shards(leaves: Sequence[Tensor], index: int, shards: Sequence[Tensor])
 
 
 async def sum_within_node(rows: Tensor, comm: Comm, grid: Grid, scale: float) -> Tensor:
-    """Reduce-scatter ``scale * rows`` within this node.
+    """Reduce-scatter ``scale * rows`` among the ranks of this node.
 
-    The result has one row per node: the row of the rank that has the same position in that node as this rank.
+    `rows` has one row for each rank of the whole group. Local rank j gets one summed row per node: the row that belongs
+    to local rank j of that node.
     """
     width = rows.shape[1]
     shape = grid.node_size, grid.nodes, width

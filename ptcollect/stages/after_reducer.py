@@ -18,7 +18,10 @@ from ptcollect.stages.transform import Transform, Wrapped
 
 
 def can_follow_reducer(transform: Transform, earlier: Sequence[Pipeline]) -> bool:
-    """Return whether `transform` may end a chain after the `earlier` pipelines; not if it controls communication."""
+    """Return whether `transform` may be placed after the last reducer of a chain that starts with `earlier`.
+
+    A transform that controls communication, such as `compress`, must come before a reducer.
+    """
     if not any(each.communicates for each in earlier):
         return False
     if transform.works_on != "parameters" and any(map(runs_on_weights, earlier)):
@@ -31,7 +34,10 @@ def can_follow_reducer(transform: Transform, earlier: Sequence[Pipeline]) -> boo
 
 @dataclass(frozen=True, repr=False)
 class AfterReducer(Wrapped):
-    """A transform placed after the last reducer of a chain, where its inner pipeline is the identity."""
+    """Runs a transform on the already reduced tree, after the last reducer of a chain.
+
+    The transform has no reducer to wrap, so its inner pipeline is the identity.
+    """
 
     restores_nan = True
 

@@ -56,7 +56,10 @@ def refuse_late_feedback(stages: Sequence[Pipeline | Transform], build: Build) -
 
 
 def _find_first_lossy(stages: Sequence[Pipeline | Transform]) -> int | None:
-    """Return the index of the first lossy transform around the last reducer that has one, or None."""
+    """Return the index in `stages` at which lossy compression begins, or None if no transform is lossy.
+
+    If several reducers have lossy transforms, only the last such reducer is considered.
+    """
     first = None
     for index, stage in reversed(list(enumerate(stages))):
         if isinstance(stage, Transform) and stage.loses:
@@ -69,7 +72,7 @@ def _find_first_lossy(stages: Sequence[Pipeline | Transform]) -> int | None:
 def suggest_moving_out(stage: Stage, outer: Transform, inner: Pipeline) -> str:
     """Return the code of a chain in which `stage` is moved out of ``outer(inner)``, for error messages.
 
-    The stage goes before `outer`, or to the end if it follows a reducer.
+    If `stage` follows a reducer, it moves to the end of the chain. Otherwise it moves before `outer`.
     """
     stages = list(inner.all_stages())
     at = next((i for i, each in enumerate(stages) if each is stage), 0)

@@ -53,10 +53,11 @@ class StageFactory:
         return f"<{self.decorator} {self.__module__}.{self.__qualname__}>"
 
     def _prepare_pickling(self) -> None:
-        """Make the two functions that stand for this factory in a pickle. Stored pickles depend on their names.
+        """Create the two helper functions through which this factory is pickled.
 
-        An object cannot tell which pickler asks for it. But pickle saves a function by name, and cloudpickle saves
-        one from a script or notebook by value, with its closure.
+        Pickling through functions suits both picklers, which an object cannot tell apart: pickle saves a function by
+        name, and cloudpickle saves a function from a script or notebook by value, with its closure. Do not rename the
+        helpers, because existing pickles refer to their names.
         """
         kind, token, attributes = type(self), uuid.uuid4().hex, vars(self)
         _factories[token] = self

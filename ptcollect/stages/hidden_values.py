@@ -1,4 +1,7 @@
-"""Restore NaN that custom code such as ``sign()`` made finite, without a device sync (docs/design.md, law 12)."""
+"""Keep overflows detectable when custom code, such as ``sign()``, turns NaN or Inf into finite values.
+
+Affected leaves are filled with NaN afterwards, without a device sync. See invariant (law) 12 in docs/design.md.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +38,11 @@ def mark_leaves(tree: Leaves, *, skips_finite: bool = True) -> Leaves:
 
 
 def keep_stored_marks(marks: Leaves, before: State, after: State) -> Leaves:
-    """Return the NaN/Inf `marks` of a stage's input if the stage wrote NaN or Inf to its state; else clear them."""
+    """Keep the NaN/Inf indicators of a stage's input only if the stage wrote NaN or Inf to its state.
+
+    `marks` has one scalar per input leaf, which is non-finite if the leaf is. `before` and `after` are the stage's old
+    and new states. If all new state tensors are finite, the result is empty or all zeros.
+    """
     unchanged = set(map(id, split_tensors(before)[0]))
     written = mark_leaves({str(id(x)): x for x in split_tensors(after)[0] if id(x) not in unchanged})
     if not written:

@@ -14,7 +14,10 @@ from ptcollect.stages.stage import Stage
 
 
 class Caller(NamedTuple):
-    """A custom transform that is running, the pipeline that it wraps, and the codec of the context that it got."""
+    """A record of a running custom transform, used to validate its calls to built-in stages.
+
+    It holds the transform, the pipeline that the transform wraps, and the codec that was active on entry.
+    """
 
     transform: Stage
     inner: Pipeline
@@ -22,7 +25,11 @@ class Caller(NamedTuple):
 
 
 def check_inner_call(stage: Stage, tree: Leaves, states: StageStates, context: Context) -> None:
-    """Raise if `tree` does not fit the state of the built-in `stage`, and warn if `stage` overrides a chosen codec."""
+    """Validate a call from a custom transform to the built-in `stage`.
+
+    Raise a PipelineError if the shapes in `tree` do not match the stage's state. Warn if the stage is a `compress` that
+    overrides a codec set by the custom transform.
+    """
     if stage.name == "compress":
         _check_codec(stage, context)
     elif stage.stateful and not stage.engine_hints.packs_state:

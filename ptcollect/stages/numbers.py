@@ -13,7 +13,9 @@ from ptcollect.foundation.torch_internals.func import list_batch_levels
 
 
 def convert_integers(pipeline: Any, numbers: Mapping[str, Any], ranks: int = 1) -> Leaves:
-    """Convert the Python ints and bools whose reduction is integral to int64 or bool tensors; others stay float64.
+    """Return int64 or bool tensors for the Python ints and bools in `numbers` that stay integers when reduced.
+
+    A sum or a maximum stays an integer, but a mean does not. Other numbers are omitted, and are sent as float64.
 
     Raises:
         ValueError: an int, or its sum over `ranks` ranks, may not fit in int64.

@@ -102,7 +102,10 @@ class PipelineInternals(Stage, Generic[P]):
         return tuple(each for each in self.walk() if each.sends)
 
     def list_senders(self) -> list[Stage]:
-        """Return the stages that send along their own `axis`."""
+        """Return the stages that communicate along the mesh dim that their `axis` attribute selects.
+
+        This excludes ``shard()`` without an axis, which uses the mesh dim of its inner reducer.
+        """
         return [stage for stage in self.all_stages() if stage.sends and not stage.engine_hints.finds_nodes]
 
     @functools.cached_property
@@ -112,7 +115,10 @@ class PipelineInternals(Stage, Generic[P]):
 
     @functools.cached_property  # read at every step
     def unchecked_partitions(self) -> list[P]:
-        """The nested partitions whose rules are not yet validated; `check_rules` empties this after a whole tree."""
+        """The nested `partition` stages that have not yet been checked for patterns that match no leaf.
+
+        `check_rules` clears this list once it has seen a complete tree.
+        """
         return [each for each in self.walk() if each.routes_by_path]
 
     @functools.cached_property
@@ -184,7 +190,7 @@ class PipelineInternals(Stage, Generic[P]):
 
     @functools.cached_property
     def may_store_nan(self) -> bool:
-        """Whether NaN may enter a state without showing in the result of a reducer."""
+        """Whether a stage could store NaN in its state even though the reduced result is finite."""
         is_exposed = (self.wrapper or self) in self.keepers[:1] and self.has_custom_code and not self.restores_nan
         return not self.prefetches and (is_exposed or any(child.may_store_nan for child in self.children()))
 
@@ -192,7 +198,7 @@ class PipelineInternals(Stage, Generic[P]):
     def needs_marks(self) -> bool:
         """Whether NaN must be flagged to other ranks separately, because the payload may not preserve it.
 
-        A delayed round makes that check in its own background call.
+        This is False for a pipeline that communicates in the background, because the background run does its own check.
         """
         stages = [each.wrapper or each for each in self.walk() if not each.restores_nan]
         return any(stage.may_hide_nonfinite for stage in stages) and not self.prefetches
@@ -204,7 +210,10 @@ class PipelineInternals(Stage, Generic[P]):
 
     @functools.cached_property
     def in_fragments(self) -> bool:  # type: ignore[override]
-        """Whether some leaves are averaged at one step and others at another, so that ranks never agree on all."""
+        """Whether different parts of the model are averaged at different steps, as in Streaming DiLoCo.
+
+        The ranks then never hold identical values for the whole model at once.
+        """
         return any(stage.in_fragments for stage in self.all_stages() if stage is not self)
 
     def quiet(self, step: int) -> bool:
@@ -214,7 +223,8 @@ class PipelineInternals(Stage, Generic[P]):
     def is_idle(self, step: int) -> bool:
         """Return whether `step` leaves both the tree and the state unchanged.
 
-        A `quiet` step may still change them, through a map or a delayed send.
+        This is stricter than `quiet`: a step that waits for no peer may still apply a local map, or start a background
+        send.
         """
         return False
 
@@ -226,14 +236,18 @@ class PipelineInternals(Stage, Generic[P]):
         return [tuple(itertools.islice(rest, len(child.state_names))) for child in self.children()]
 
     def find_global_weights(self, stage_states: StageStates, step: int) -> Leaves:
-        """Return the global weights from the start of the rounds in progress at `step`, if any stage stores them."""
+        """Return the global weights that stages such as `diloco` saved at their last synchronization before `step`.
+
+        The result is empty if no stage stores global weights.
+        """
         children = zip(self.children(), self.split_states(stage_states), strict=True)
         return {path: leaf for child, own in children for path, leaf in child.find_global_weights(own, step).items()}
 
     def select_read_paths(self, paths: frozenset[str], stage_states: StageStates, step: int) -> frozenset[str]:
         """Return the subset of `paths` whose values `step` may read, so that offloading can skip the other leaves.
 
-        A step that leaves any out must not write to its input, nor copy the leaves that it does not change.
+        A pipeline that returns fewer than all `paths` must not write to its input in that step, and must return
+        unchanged leaves without copying them.
         """
         return paths
 

@@ -14,10 +14,11 @@ _SEARCHED_STEPS = 100_000
 
 @dataclass(frozen=True)
 class Schedule:
-    """The rounds of a transform that takes local steps; declare it as `Transform.round_schedule`.
+    """Describes the steps at which a transform with local steps, such as local SGD, communicates.
 
-    The transform then gets `quiet`, and `attach` and `plan` know the length of a round. In a step that neither sends
-    nor applies anything, it must return its tree and state unchanged, because handles do not call it then.
+    Declare it as `Transform.round_schedule`. The transform's `quiet` method is derived from the schedule, and `attach`
+    and `plan` read the number of steps per round from it. In a step that neither sends nor applies an update, the
+    transform must return its tree and state unchanged, because `attach` and the other handles skip the call.
 
     Raises:
         ValueError: a number is out of range.
@@ -41,7 +42,7 @@ class Schedule:
         whole_number("Schedule(dense=...)", self.dense, least=0)
 
     def find_sent_fragment(self, step: int) -> int | None:
-        """Return the fragment that is sent at `step`, or None."""
+        """Return the index of the model fragment that is sent at `step`, or None if nothing is sent."""
         if step < self.dense:
             return 0
         for fragment in range(self.fragments):
@@ -51,7 +52,7 @@ class Schedule:
         return None
 
     def find_applied_fragment(self, step: int) -> int | None:
-        """Return the fragment whose mean is applied at `step`, or None."""
+        """Return the index of the model fragment whose averaged update is applied at `step`, or None."""
         return self.find_sent_fragment(step - self.delay) if step >= self.delay else None
 
     def is_quiet(self, step: int) -> bool:
@@ -79,9 +80,9 @@ def check_rounds(caller: str, every: int, fragments: int, delay: int) -> None:
 
 
 def measure_period(is_quiet: Callable[[int], bool]) -> int:
-    """Infer the number of steps between a stage's communication rounds from its `is_quiet` predicate.
+    """Infer a stage's communication interval, in steps; ``is_quiet(step)`` is True for steps that send nothing.
 
-    It uses the third round that has local steps, because a warm-up makes the first rounds longer or shorter.
+    The result is the third interval of more than one step, because a warm-up may change the length of the first ones.
     """
     rounds = itertools.filterfalse(is_quiet, range(_SEARCHED_STEPS))
     lengths = (step - previous for previous, step in itertools.pairwise(itertools.chain([-1], rounds)))

@@ -1,8 +1,8 @@
-"""The warning about a `partition` rule that matches nothing.
+"""Warn about `partition` rules whose pattern matches no leaf.
 
-A stage sees only a part of the tree during backward, under FSDP2 and in a fragment. The rules are therefore checked
-where a pipeline first meets a whole tree or model. Each `Partition` records the result, so later parts change nothing.
-Nothing is sent: a rank stays quiet about a rule whose leaves may be on other ranks.
+During backward, under FSDP2 and in Streaming DiLoCo, a stage sees only a part of the tree. The rules are therefore
+checked the first time that a pipeline receives a whole tree or model, and each `Partition` records that it has been
+checked. The check does not communicate, so a rank does not warn about a rule whose leaves may be on other ranks.
 """
 
 from __future__ import annotations
@@ -27,9 +27,10 @@ View: TypeAlias = Literal["all ranks", "one replica", "part"]
 
 
 def check_rules(pipeline: Any, trees: Iterable[Any], view: View, *, is_final: bool = True) -> None:
-    """Warn about the rules in `pipeline` that match no leaf of `trees`, which may be modules.
+    """Warn about `partition` patterns in `pipeline` that match no leaf of `trees`, which may be modules.
 
-    Unless `is_final`, the rules about which this `view` is not conclusive stay open for the next check.
+    `view` says how much of the model `trees` covers. If `is_final` is False, patterns that might match another part of
+    the model are checked again in the next call.
     """
     paths: list[str] = []
     with suppress(TypeError, ValueError):  # the call reports an invalid tree, and to all ranks
@@ -56,7 +57,10 @@ def check_rules(pipeline: Any, trees: Iterable[Any], view: View, *, is_final: bo
 
 
 def find_view(pipeline: Any, group: Any) -> View:
-    """Return how much of the model a rank in `group` sees; ranks outside it may hold other pipeline-parallel stages."""
+    """Return how much of the model this process sees: ``"all ranks"``, ``"one replica"`` or ``"part"``.
+
+    The result is ``"part"`` if some ranks are outside `group`, because they may hold other pipeline-parallel stages.
+    """
     if count_world() == 1 and group is None:
         return "all ranks"
     axes = _find_axes(pipeline)

@@ -81,7 +81,10 @@ def _run_two_steps(trial: Trial, pipeline: Pipeline, trees: Sequence[Leaves]) ->
 
 
 def _isolate(trial: Trial, part: Pipeline) -> Pipeline | None:
-    """Return a pipeline that runs only the stage of `part`, around an exact mean; None if it cannot run that way."""
+    """Return a minimal pipeline for testing the stage `part` in isolation, or None if the stage fails to run alone.
+
+    If `part` is a transform, an exact mean replaces its inner pipeline.
+    """
     mean = all_gather_avg(axis=next(iter(trial.axes or [None])))
     with suppress(Exception):  # the stage may require a specific codec, reducer or leaves
         alone = part if part.wrapper is None else compress(Cast(torch.float64))(part.wrapper(mean))

@@ -116,9 +116,9 @@ def _build_simple_graph(ranks: Ranks, k: int) -> list[Step]:
 
 
 def _split_by_digits(ranks: Ranks, base: int) -> list[list[Ranks]]:
-    """Split `ranks` by the digits of their count in `base`, largest first: digit d at place i gives d blocks.
+    """Split `ranks` into blocks whose sizes are powers of `base`, grouped by size with the largest first.
 
-    Each of these blocks has ``base**i`` ranks.
+    The block counts are the digits of ``len(ranks)`` in that base: 7 ranks in base 3 give two blocks of 3 and one of 1.
     """
     power = 1
     while power * base <= len(ranks):

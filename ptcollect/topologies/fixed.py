@@ -122,7 +122,10 @@ class exponential(Topology):
 
 
 def one_way(n: int, rank: int, distances: Collection[int]) -> Neighbours:
-    """Return equally weighted neighbors for a rank that sends `distances` ahead and receives from as far behind."""
+    """Return the equally weighted neighbors of `rank` in a directed graph of `n` ranks.
+
+    For each d in `distances`, the rank sends to ``(rank + d) % n`` and receives from ``(rank - d) % n``.
+    """
     weight = 1 / (1 + len(distances))
     senders = [rank, *((rank - distance) % n for distance in distances)]
     return Neighbours(dict.fromkeys(senders, weight), tuple([(rank + distance) % n for distance in distances]))

@@ -24,9 +24,10 @@ def plan_buckets(
     alone: int | None,
     streamed: Streamed,
 ) -> tuple[BucketSpec, ...]:
-    """Return the buckets in the order in which they fill up; `kinds` has each leaf's numel, dtype and device.
+    """Assign the leaves to buckets, and return the buckets in the order in which they fill up.
 
-    A leaf of `alone` bytes or more is sent by itself, which saves a copy. Under `device_cap`, a launch costs more.
+    `kinds` holds each leaf's numel, dtype and device. A leaf of at least `alone` bytes gets its own bucket, which saves
+    a copy. `alone` is ignored on devices that use `device_cap`, where an extra launch costs more than the copy.
     """
     host_limits = size_in_bytes(cap, "bucketize(cap)"), alone
     device_limits: dict[str, tuple[int, int | None]] = {}
@@ -67,9 +68,10 @@ def plan_buckets(
 
 
 def _assign_ends(sizes: dict[str, int], modules: dict[str, str], cap: int) -> dict[str, str]:
-    """Label the leaves within ``cap / 4`` bytes of either end of a large module as ``"first"`` or ``"last"``.
+    """Select the leaves for a small first and a small last bucket in each large module.
 
-    A small first bucket is sent early in backward, and a small last one leaves little to send after it.
+    Leaves within ``cap / 4`` bytes of either end of the module are mapped to ``"first"`` or ``"last"``. A small first
+    bucket is sent early in backward, and a small last bucket leaves little to send after backward ends.
     """
     members: defaultdict[str, list[str]] = defaultdict(list)
     for path in sizes:
@@ -87,10 +89,11 @@ def _assign_ends(sizes: dict[str, int], modules: dict[str, str], cap: int) -> di
 
 
 def _assign_modules(sizes: dict[str, int], min_bytes: int) -> dict[str, str]:
-    """Assign each leaf to its innermost module with more than `min_bytes` of unassigned leaves, or else to the root.
+    """Map each leaf to a module, so that a bucket holds only gradients that become ready together.
 
-    Backward finishes a module before it moves on, but names do not say which is next. A prefix before a number, as in
-    ``h0``, ``h1`` ..., counts as a module too.
+    A leaf goes to its innermost module with more than `min_bytes` of unassigned leaves, or else to the root. Backward
+    finishes one module at a time, but the order of modules cannot be inferred from their names. The common prefix of
+    numbered names, such as ``h`` in ``h0`` and ``h1``, also counts as a module.
     """
     members: defaultdict[str, list[str]] = defaultdict(list)
     for path in sizes:

@@ -15,7 +15,7 @@ _reported: weakref.WeakSet[Nodes] = weakref.WeakSet()  # the unequal nodes for w
 
 
 class Levels(NamedTuple):
-    """The contexts in which `shard` and its inner pipeline run."""
+    """The two contexts of a hierarchical reduction: within a node for `shard`, and between nodes for inner stages."""
 
     axis: str | None
     """The axis of `within` along which leaves are sharded."""
@@ -64,7 +64,10 @@ def _warn_of_unequal_nodes(nodes: Nodes, inner: Pipeline) -> None:
 
 
 def remove_node_levels(pipeline: Pipeline) -> Pipeline:
-    """Return `pipeline` without ``shard()``, and without a codec that applied only within nodes."""
+    """Return a non-hierarchical version of `pipeline`, with its ``shard()`` stages removed.
+
+    A `compress` stage that applied only to traffic within nodes is removed too.
+    """
     if not any(stage.engine_hints.finds_nodes for stage in pipeline.all_stages()):
         return pipeline
     wrapper, children = pipeline.wrapper, [remove_node_levels(child) for child in pipeline.children()]

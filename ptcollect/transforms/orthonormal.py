@@ -151,7 +151,10 @@ def product(x: Tensor, matrix: Tensor) -> Tensor:
 
 
 def round_matrix(matrix: Tensor) -> tuple[Tensor, float]:
-    """Round `matrix` for an exact `product`; also return the shift that rounds the other factor's rows (see `_cut`)."""
+    """Round `matrix` to few enough bits that `product` can multiply by it exactly in float64.
+
+    Also return the constant with which the rows of the other operand are rounded to as many bits; see `_cut`.
+    """
     bits = (_EXACT - _log2(len(matrix))) // 2
     return _cut(matrix, _power(matrix.reshape(1, -1)), bits), 1.5 * 2.0 ** (_EXACT - bits)
 

@@ -78,13 +78,16 @@ async def apply_with_residuals(
 
 
 def reaches_reducer(inner: Pipeline) -> bool:
-    """Return whether the leaves reach the buckets of the reducer of `inner`, or those of ``shard()``, unchanged."""
+    """Return whether `inner` passes its input tensors unchanged to its reducer or to ``shard()``.
+
+    That holds if the earlier stages, such as `bucketize` and `compress`, only configure how tensors are sent.
+    """
     *settings, last = inner.all_stages()
     return last.sends and all(isinstance(stage, Setting) or stage.engine_hints.finds_nodes for stage in settings)
 
 
 def _rounds_in_buckets(inner: Pipeline, context: Context) -> bool:
-    """Return whether the reducer can widen and round 16-bit leaves bucket by bucket."""
+    """Return whether the reducer can upcast 16-bit leaves to float32 and round the results back, bucket by bucket."""
     *_, last = inner.all_stages()
     return reaches_reducer(inner) and context.axes[context.axis(last.axis, last.name)].size > 1
 

@@ -1,6 +1,7 @@
-"""The reduce-scatter and the all-gather of `shard`.
+"""The reduce-scatter and the all-gather that the `shard` transform runs within a node.
 
-On a GPU, equal shards that are only cast to a dtype take one native collective each, with the same result.
+On a GPU, each is one native collective if the shards are equal in size and the codec is a plain dtype cast. The result
+is the same as with point-to-point messages.
 """
 
 from __future__ import annotations
@@ -32,7 +33,10 @@ async def scatter_shards(x: Chunk, scale: float) -> Tensor:
 
 
 async def gather_shards(x: Chunk, own: Tensor, scale: float) -> None:
-    """All-gather the shards into the result of `x`; `own` is this rank's shard, and `scale` is as in `Comm.encode`."""
+    """All-gather the ranks' reduced shards, and store them as the result of the bucket `x`.
+
+    `own` is this rank's shard. `scale` is the factor by which this rank's input enters that shard; see `Comm.encode`.
+    """
     comm = x.comm
     if not _can_use_collectives(x):
         chunks = split_among_ranks(x)

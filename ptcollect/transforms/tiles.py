@@ -134,7 +134,10 @@ def _round_cosines(size: int) -> tuple[Tensor, float]:
 
 
 def _add_default_buckets(inner: Pipeline, context: Context) -> Context:
-    """Return `context` with buckets, if none were chosen and `inner` treats each chunk on its own."""
+    """Return `context` with bucketing enabled, if none is configured and bucketing cannot change the result.
+
+    This applies when `inner` is chunked top-k signs followed by `senders_avg`, which treats each chunk independently.
+    """
     match list(inner.all_stages()):
         case [Compress(codec=ChunkedTopK(chunk=chunk, values="sign")), Reducer(factory=factory)]:
             if factory is senders_avg and context.wire.bucketize is None:

@@ -102,7 +102,10 @@ class Bucket:
         return self.leaves
 
     def _confine_residual(self, residuals: Residuals) -> None:
-        """Keep the new residual within the part of the bucket that this rank encodes, where the dtype allows it."""
+        """Restrict the error-feedback residual to the ranges of the bucket that this rank encodes, to save memory.
+
+        This applies only if the bucket's dtype allows it.
+        """
         comm, dtype = self.comm, self.tensors[0].dtype
         # This must not depend on `keeps_spans`, because `update` and a handle give bitwise identical results.
         comm._owner_rounds = dtype == torch.bfloat16 and bool(residuals.records_rounding) and residuals.kept_as is None
@@ -158,13 +161,19 @@ class Bucket:
         return self.donated or can_defer or has_kernels(comm.device)
 
     def _can_park_residual(self, leaves: list[Tensor]) -> bool:
-        """Return whether a sparse codec may store its new residual in the leaves' memory, to save a device buffer."""
+        """Return whether a top-k codec may overwrite the input `leaves` with the new error-feedback residual.
+
+        That saves allocating a separate buffer on the device.
+        """
         comm, residuals = self.comm, self.context.residuals
         can_reuse = residuals is not None and residuals.reuse is not None and comm.residual is None and self.donated
         return can_reuse and isinstance(comm.codec, _TopK) and leaves[0].dtype == comm.dtype
 
     def _build_chunk(self, leaves: list[Tensor], *, has_cpu_kernels: bool) -> Chunk:
-        """Return a chunk that overwrites `leaves`; choose its residual buffer and whether its writes are deferred."""
+        """Build the `Chunk` through which a reducer reads `leaves` and overwrites them with its result.
+
+        This also chooses where the new error-feedback residual is stored, and whether writing the result is deferred.
+        """
         comm, residuals, source = self.comm, self.context.residuals, Row.over(*leaves)
         old = [] if residuals is None else self._take_residuals(residuals)
         chunk = Chunk(comm, source, source, Row.over(*map(Tensor.contiguous, old)) if old else None, self.donated)
@@ -306,8 +315,9 @@ async def reduce_buckets(
 ) -> Leaves:
     """Split `tree` into buckets, run `reduce` on them concurrently along `axis`, and return the reduced tree.
 
-    Leaves that are not sent bypass `reduce`. `alone` is as for `Wire.buckets`. `scatters` means that a rank receives
-    only a share of each peer's bucket. `pad` returns the padding of a bucket, given its sizes and its chunk.
+    Leaves that are not sent bypass `reduce`. An uncompressed leaf of at least `alone` bytes gets its own bucket.
+    `scatters` means that a rank receives only a share of each peer's bucket. `pad` computes a bucket's padding from the
+    sizes of its leaves and the ``chunk`` option of `bucketize`.
 
     Raises:
         PipelineError: a leaf has a dtype that cannot be averaged. All leaves are checked before anything is sent.

@@ -29,7 +29,10 @@ P = ParamSpec("P")
 
 @dataclass(slots=True)
 class Chunk:
-    """A range of a reducer's input and output buffers. Each element is read by one `hop` and then written once."""
+    """A slice of a bucket, with the buffers from which a reducer reads its input and to which it writes its result.
+
+    Each input element is read once, when it is encoded, and the corresponding result is then written once.
+    """
 
     comm: Comm
     source: Row
@@ -62,9 +65,10 @@ class Chunk:
         return self._map_rows(lambda row: row[window])
 
     def pad(self, numel: int) -> Chunk:
-        """Return this chunk followed by zeros, up to `numel` elements.
+        """Return this chunk padded with zeros to `numel` elements.
 
-        A rank with an empty chunk would post fewer requests than its peers, and deadlock with several in flight.
+        Without padding, a rank's share of a bucket could be empty. That rank would post fewer requests than its peers,
+        which deadlocks when several buckets are in flight.
         """
         if numel <= self.numel:
             return self
@@ -90,9 +94,11 @@ class Chunk:
         scale: float = 1.0,
         final: bool = False,
     ) -> Packet:
-        """Encode ``(keep * input + alpha * received) / divisor``; if `final`, the packet is also the result.
+        """Add a `received` packet, if any, to this chunk's input, and return the encoded sum.
 
-        `scale` is the size of that value in units of this rank's input, as in `Comm.encode`.
+        The encoded value is ``(keep * input + alpha * received) / divisor``. If `final` is set, the packet is also
+        decoded into the chunk's result. `scale` is the factor by which this rank's input enters the value, as in
+        `Comm.encode`.
         """
         data = None if received is None else received.data
         hop = Hop(self.source, self.comm.dtype, self.carried, data, keep, alpha, divisor, donated=self.donated)
@@ -112,9 +118,10 @@ class Chunk:
     def encode_sum(
         self, total: Tensor, last: Packet, *, keep: float, alpha: float, divisor: float, scale: float
     ) -> Packet:
-        """Encode ``(keep * total + alpha * last) / divisor`` in one pass, and store its decoding as the result.
+        """Add the `last` packet to the partial sum `total`, and return the encoded result.
 
-        `total` and `last` may be overwritten.
+        The value ``(keep * total + alpha * last) / divisor`` is computed and encoded in one pass. The decoded packet is
+        stored as this chunk's result. `total` and `last` may be overwritten.
         """
         hop = Hop(Row.over(total), self.comm.dtype, None, last.data, keep, alpha, divisor, donated=True)
         return self._finish(hop, scale)
@@ -136,7 +143,10 @@ class Chunk:
 
     @property
     def inbox(self) -> int | Tensor:
-        """The ``recv`` value for `Comm.exchange`: the result buffer if uncompressed, or else the element count."""
+        """The entry to pass in ``Comm.exchange(recv=...)`` to receive this chunk's result.
+
+        For uncompressed data it is the result buffer, which is filled directly. Otherwise it is the number of elements.
+        """
         return self.result.read() if self.comm.plain else self.numel
 
     def store(self, packet: Packet) -> None:
@@ -153,7 +163,10 @@ class Chunk:
             self.store(packet)
 
     def store_rows(self, packets: Tensor, rows: int) -> None:
-        """Decode `rows` concatenated packets of equal size into the result; a device need not merge them first."""
+        """Decode `packets`, a concatenation of `rows` equal-sized packets, into this chunk's result.
+
+        Where a GPU kernel can decode them directly, they are not first merged into one packet.
+        """
         form, is_on_host = self.comm.codec.fused_format, packets.is_cpu or packets.is_meta
         if form is None or form.bits >= 16 or is_on_host or packets.numel() // rows % form.dtype.itemsize:
             self.store_result(self._join_rows(packets, rows))
@@ -166,9 +179,10 @@ class Chunk:
         return Packet(join_packets(self.comm.codec, packets, rows, self.numel // rows), self.numel)
 
     def store_computed(self, compute: Callable[[Tensor | None], Tensor], own: Packet) -> None:
-        """Store ``compute(out)`` as the result, where `out` is the result buffer if it is writable now, or else None.
+        """Call ``compute(out)`` and store the returned tensor as this chunk's result.
 
-        The buffer is not writable if this rank's packet `own` aliases it, as an uncompressed or custom one may.
+        `out` is the result buffer, or None if that buffer must not be written yet. One such case is that `own`, this
+        rank's encoded input, shares its memory, which can happen without compression or with a custom codec.
         """
         out = self.result.view(self.comm.dtype) if self.deferred is None and not self.comm.plain else None
         if out is not None and own.data.untyped_storage() is out.untyped_storage():
@@ -241,7 +255,7 @@ ChunkFunction = Callable[Concatenate[list[Chunk], Comm, P], Coroutine[Any, Any, 
 
 
 def keep_whole(x: Chunk) -> list[Chunk]:
-    """Return the bucket as a single chunk: the `Split` of a reducer that sends whole buckets."""
+    """Return ``[x]``. This is the split function for reducers that do not divide a bucket among the ranks."""
     return [x]
 
 
@@ -257,7 +271,10 @@ class Access(enum.Enum):
 
 @dataclass(frozen=True)
 class OnChunks(Generic[P]):
-    """A reducer function that works on the chunks of `split`, so that its buckets need not be concatenated."""
+    """A reduction function that works on chunks of a bucket, paired with the function that splits the bucket.
+
+    Chunks refer to the leaves' own memory, so the leaves need not be concatenated into a flat buffer.
+    """
 
     split: Split
     function: ChunkFunction[P]
@@ -280,14 +297,18 @@ class OnChunks(Generic[P]):
 def on_chunks(
     split: Split, find_access: Callable[[Comm], Access] | None = None
 ) -> Callable[[ChunkFunction[P]], OnChunks[P]]:
-    """Decorator below `@reducer` for a function that takes the chunks of `split`, and stores its result in them."""
+    """Return a decorator for a reducer function that takes a list of chunks instead of a flat tensor.
+
+    `split` divides each bucket into the chunks, and the function stores its results in them. Apply this decorator below
+    `@reducer`.
+    """
     return lambda function: OnChunks(split, function, find_access)
 
 
 def cut_chunks(chunks: list[Chunk]) -> list[list[Chunk]]:
-    """Split a bucket's chunks into pieces for pipelining.
+    """Subdivide a bucket's chunks into smaller reductions that can be pipelined.
 
-    Each piece has the same range of every chunk, so every element is still reduced by the same rank.
+    Item k of the result holds slice k of every chunk, so each element is still reduced by the same rank.
     """
     windows = cut_windows(chunks[-1].numel, chunks[0].comm)
     return [chunks] if len(windows) == 1 else [[chunk[window] for chunk in chunks] for window in windows]

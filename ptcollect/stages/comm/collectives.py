@@ -1,6 +1,7 @@
-"""Reduce-scatter, all-to-all and all-gather as requests.
+"""Awaitable requests for the reduce-scatter, all-to-all and all-gather collectives.
 
-A stream-ordered backend performs each as one native call. Every other interpreter performs the equivalent `Exchange`.
+A stream-ordered backend such as NCCL runs each as one native call. Other backends and the simulator run the equivalent
+point-to-point `Exchange`.
 """
 
 from __future__ import annotations
@@ -21,9 +22,10 @@ Kind: TypeAlias = Literal["reduce_scatter", "all_to_all", "all_gather"]
 
 @dataclass(eq=False)
 class Collective(Request[Tensor]):
-    """A collective among `ranks` on the flat, contiguous `tensor`.
+    """A request to reduce-scatter, all-to-all or all-gather the flat, contiguous `tensor` among `ranks`.
 
-    The interpreter either writes `out` and answers None, or answers with the packets of `as_exchange`.
+    A backend with native collectives writes the result to `out` and responds with None. Any other backend runs the
+    sends and receives of `as_exchange`, and responds with the received packets.
     """
 
     kind: Kind

@@ -136,7 +136,10 @@ class Comm:
         return self.hop(Hop(Row.over(x.contiguous()), x.dtype), at=at, scale=scale)
 
     def hop(self, hop: Hop, *, at: int = 0, scale: float = 1.0) -> Packet:
-        """Run `Codec.hop` and record its residual; `at` and `scale` are as for `encode`."""
+        """Run the fused add-and-encode operation that `hop` describes, and return the packet.
+
+        This calls `Codec.hop`, and records the compression error in the residual. `at` and `scale` are as for `encode`.
+        """
         codec, numel = self.codec, hop.x.numel
         size = codec.wire_bytes(numel) + hop._packets * hop._gap
         if tracer() is not None:
@@ -289,9 +292,9 @@ class Comm:
         return self._outstanding[0] if self._outstanding else None
 
     def _count_held_bytes(self, numel: int, *, scatters: bool, is_one_leaf: bool = True) -> int:
-        """Return the bytes that a reduction of `numel` elements counts toward the in-flight limit (the window).
+        """Return how many bytes a reduction of `numel` elements counts toward the limit on bytes in flight.
 
-        Unless the reducer `scatters`, every peer may send its whole tensor.
+        If `scatters` is False, the count allows for receiving a whole tensor from every peer.
         """
         size = numel * self.dtype.itemsize
         if not scatters:

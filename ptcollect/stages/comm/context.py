@@ -148,7 +148,10 @@ class Context:
         return copy
 
     def discard_deferred(self) -> None:
-        """Cancel the deferred writes of reducer results, because the call will return other values."""
+        """Cancel the pending writes of reducer results to the output tensors.
+
+        Use this when the pipeline will return other values instead of those results.
+        """
         if self.deferred is not None:
             self.deferred.clear()
 
@@ -157,7 +160,11 @@ class Context:
         return self.replace(axes={axis: self.axes[axis] for axis in axes})
 
     def apply(self, pipeline: Any, tree: Leaves, state: StageStates) -> Awaitable[tuple[Leaves, StageStates]]:
-        """Run a pipeline other than a stage's `inner`, so that autograd and `vmap` can trace it too."""
+        """Run `pipeline` on `tree` in this context; ``await`` gives the new tree and state.
+
+        Use this when a transform runs an additional pipeline besides the one that it wraps, so that autograd and `vmap`
+        can trace the additional pipeline too.
+        """
         result: Awaitable[tuple[Leaves, StageStates]] = pipeline.apply(tree, state, self)
         return result
 

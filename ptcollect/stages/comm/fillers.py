@@ -18,7 +18,10 @@ Item = TypeVar("Item")
 
 
 def count_parts(context: Context, axes: Iterable[str | None]) -> int:
-    """Return a common multiple of the numbers of parts into which reducers along `axes` may split a bucket."""
+    """Return the number of equal parts for which a bucket must be padded.
+
+    It is a common multiple of all the chunk counts that reducers along the mesh dims `axes` may use.
+    """
     parts = 1 if context.twins is None else context.twins.size
     for axis in axes:
         size = context.axes[axis].size

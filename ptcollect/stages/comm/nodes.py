@@ -26,11 +26,13 @@ class Grid(NamedTuple):
 
 
 class Nodes:
-    """The ranks of an axis, grouped by their `labels`. Nodes may differ in size, and their ranks may be interleaved.
+    """The ranks of one mesh dim, grouped by node; ``labels[r]`` identifies the node of rank r.
 
-    `has_siblings` means that the ranks are interleaved with those of other groups, as under tensor parallelism. With an
-    irregular layout, those groups would have different nodes, and would round their shared leaves differently. In that
-    case, only a `grid` is reduced in two levels.
+    Nodes may differ in size, and their ranks may be interleaved.
+
+    `has_siblings` means that the ranks are interleaved with those of other process groups, as under tensor parallelism.
+    Hierarchical reduction then requires a regular layout (`grid`). With an irregular layout, each group would split
+    into nodes differently, and the groups would round their shared leaves differently.
 
     >>> nodes = Nodes("aabba")
     >>> nodes.ranks, nodes.list_within(1), nodes.list_between(1), nodes.list_between(4)

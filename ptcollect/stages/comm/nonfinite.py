@@ -1,4 +1,7 @@
-"""Detect NaN and Inf in the results of reducers, where they reach all ranks without extra communication."""
+"""Detect NaN and Inf in the results of reducers.
+
+A reduction spreads such values to all ranks, so checking its result needs no extra communication.
+"""
 
 from __future__ import annotations
 
@@ -39,7 +42,10 @@ class NonFinite:
         self._unread += [((path,), mark) for path, mark in marks.items()]
 
     def found(self) -> list[str]:
-        """Return the paths in which this rank found NaN or Inf, possibly with other leaves of the same bucket."""
+        """Return the paths of the leaves in which this rank found NaN or Inf.
+
+        If a bucket was checked as a whole, all of its leaves are reported, even the finite ones.
+        """
         for device in dict.fromkeys(largest.device for _, largest in self._unread):  # one host read for each
             unread = [entry for entry in self._unread if entry[1].device == device]
             values = torch.stack([largest for _, largest in unread]).cpu().tolist()

@@ -1,8 +1,10 @@
-"""Cuts a long leaf into pieces, so that one is encoded or decoded while another is sent.
+"""Split a long leaf into pieces, so that encoding and decoding overlap with communication.
 
-Cuts lie between the codec's groups, so results, residuals and bytes are those of the whole leaf. They do not depend on
-the device, because ranks with and without one may share a group. Where all work is queued in a stream, every piece adds
-launches. There, pieces are large, and are cut only in two levels, so that both kinds of link work at the same time.
+Piece boundaries are aligned with the codec's blocks, so splitting changes neither the results, the residuals nor the
+bytes sent. The boundaries do not depend on the device, because CPU and GPU ranks may share a process group.
+
+On a stream-ordered backend such as NCCL, every piece adds launches. Such backends use large pieces, and only in
+hierarchical reductions, where pieces let intra-node and inter-node transfers overlap.
 """
 
 from __future__ import annotations
@@ -23,7 +25,10 @@ STREAM_PIECE = 1 << 25
 
 
 def cut_windows(numel: int, comm: Comm) -> list[slice]:
-    """Return slices that split `numel` elements into pieces. The last is open-ended, for slightly longer messages."""
+    """Return the slices that split a message of `numel` elements into pieces for pipelined sending.
+
+    The last slice has no upper bound, so the same slices also cover a slightly longer message.
+    """
     piece = STREAM_PIECE if comm._in_stream else PIECE
     if numel < 2 * piece or (comm._in_stream and not (comm._piece_unit > 1 and comm._nodes.has_two_levels)):
         return [slice(0, None)]

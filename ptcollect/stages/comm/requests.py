@@ -1,7 +1,7 @@
-"""The communication requests that reducers ``await``: plain values, and the only things that reach an interpreter.
+"""Request objects that describe the communication that a reducer awaits. This module sends nothing itself.
 
-`schedule.drive` hands each of them to `engine` or `simulate`, which performs it and resumes the coroutine with the
-answer. Nothing here sends anything.
+`schedule.drive` passes each request to an interpreter, `engine` or `simulate`, which performs the communication and
+resumes the coroutine with the result. Requests are plain values, and an interpreter sees nothing else.
 """
 
 from __future__ import annotations

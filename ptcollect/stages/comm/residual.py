@@ -22,7 +22,10 @@ from ptcollect.stages.comm.reuse import ResidualReuse
 
 @dataclass
 class Residuals:
-    """A tree's error-feedback residuals by path, in the shapes of the leaves and in units of this rank's input."""
+    """The previous and the new error-feedback residuals of a tree, keyed by leaf path.
+
+    Each residual has the shape of its leaf, and is scaled so that it can be added to this rank's input.
+    """
 
     owed: dict[str, Any] = field(default_factory=dict)
     """The unsent residuals from earlier steps; each is added to its leaf when the leaf is packed."""
@@ -77,9 +80,9 @@ def allocate_residuals(leaves: list[Tensor]) -> list[Tensor]:
 
 
 class Residual:
-    """Accumulates the compression error of a bucket, in units of this rank's input.
+    """A buffer that accumulates a bucket's compression error, scaled so that it can be added to this rank's input.
 
-    It is not zeroed first: most elements are written exactly once.
+    The buffer is not zeroed in advance, because most elements are written exactly once.
     """
 
     def __init__(self, row: Row) -> None:

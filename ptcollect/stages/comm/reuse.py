@@ -1,4 +1,4 @@
-"""Updates residuals in place, for an adapter that owns its state.
+"""In-place updates of error-feedback residuals, for training integrations that own their pipeline state.
 
 A step that fails or is not finite must leave the state unchanged, so old residuals cannot be overwritten while buckets
 are in flight. Instead, each new residual is written over its donated gradient, and the result stays encoded. When the
@@ -33,7 +33,7 @@ class ResidualReuse:
         self._lock = threading.Lock()
 
     def adopt(self, residuals: Iterable[Tensor]) -> None:
-        """Record residuals that a step has just allocated."""
+        """Take ownership of newly allocated `residuals`, so that later steps may overwrite them in place."""
         with self._lock:
             self._owned.update((id(residual), residual) for residual in residuals)
 
@@ -61,13 +61,13 @@ class ResidualReuse:
             self._owned.clear()
 
     def commit(self) -> None:
-        """Run the deferred writes in order."""
+        """Run the writes of residuals and results that were deferred to the end of the step, in order."""
         with self._lock:
             self._idle.clear()
             self._committer = threading.get_ident()
         run_deferred(self.deferred)
 
     def end_step(self) -> None:
-        """Record that the adapter has stored the outcome of the step."""
+        """Mark the step as finished and its new state as stored, which unblocks threads that wait to read the state."""
         self._overwriting = False
         self._idle.set()

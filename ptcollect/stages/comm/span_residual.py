@@ -16,7 +16,9 @@ from ptcollect.kernels.row import Row
 
 
 class SpanResidual:
-    """Like `Residual`, but it allocates only the ranges that encoders claim. It also holds the previous residuals.
+    """A bucket's error-feedback residual that allocates memory only for the ranges that this rank encodes.
+
+    It is used in place of `Residual`, and also holds the residuals of the previous step.
 
     Args:
         leaves: the leaves of the bucket.

@@ -1,7 +1,7 @@
-"""Requests among some of the ranks of an axis, for the stages inside ``shard()``.
+"""Communication requests among a subset of the ranks of a mesh dim, for the stages inside ``shard()``.
 
-Such a stage numbers the ranks of its subgroup from 0. Its requests hold their ranks along the whole axis, so the
-interpreters need no further group.
+These stages number the ranks of their subgroup from 0. The requests translate those numbers to ranks of the whole mesh
+dim, so the code that executes them needs no additional group.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from ptcollect.stages.comm.requests import About, AllReduce, Exchange, Packet, R
 
 
 class SubgroupExchange(Exchange):
-    """An `Exchange` whose arguments and answer are keyed by positions in ``about.subgroup``."""
+    """A batch of sends and receives whose peers are identified by their index in the subgroup ``about.subgroup``."""
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -35,7 +35,10 @@ class SubgroupExchange(Exchange):
 
 @dataclass(eq=False)
 class SubgroupAllReduce(AllReduce):
-    """An `AllReduce` as a reduce-scatter and an all-gather, because the host's transports sum only over all ranks."""
+    """An all-reduce within a subgroup of the ranks, implemented as a reduce-scatter and an all-gather.
+
+    The all-reduce of the CPU transports cannot be used, because it always sums over all ranks.
+    """
 
     position: int = field(kw_only=True)
     """The index of this rank in ``about.subgroup``."""
@@ -55,7 +58,11 @@ class SubgroupAllReduce(AllReduce):
 
 
 def request_all_reduce(about: About, outstanding: list[Request[Any]], rank: int, *tensors: Tensor) -> AllReduce:
-    """Return a request to sum `tensors` in place over the axis or subgroup of `about`; `rank` is the index in it."""
+    """Create a request to all-reduce (sum) `tensors` in place.
+
+    The sum covers ``about.subgroup`` if that is set, and otherwise the whole mesh dim. `rank` is this rank's index
+    among the participants.
+    """
     if about.subgroup:
         return SubgroupAllReduce(about, outstanding, tensors[0], tensors[1:], position=rank)
     return AllReduce(about, outstanding, tensors[0], tensors[1:])

@@ -1,7 +1,7 @@
-"""Twins: ranks that hold the same values and make the same call, each in a group of its own.
+"""Divide a reduction among *twins*: ranks that run the same pipeline on identical values, in separate groups.
 
-Under ``attach(group="nodes")`` they are the ranks of a node. Each reduces one slice of every bucket with its group, and
-the twins gather the results, so a node sends one model and not one for each of its ranks.
+Under ``attach(group="nodes")``, the ranks of a node are twins. Each twin reduces one slice of every bucket with its own
+group, and the twins then all-gather the slices. A node thus sends the model once, instead of once per rank.
 """
 
 from __future__ import annotations
@@ -20,7 +20,10 @@ from ptcollect.stages.comm.residual import Residual
 
 
 class Twins(NamedTuple):
-    """Describes this rank's twins: the ranks in other groups that hold the same values and share the traffic."""
+    """The ranks (twins) that hold the same tensors as this rank, but belong to other process groups.
+
+    To avoid sending duplicate data, each twin reduces only one slice of every bucket.
+    """
 
     axis: str
     """The axis name that requests use to reach the twins; it is not one of the call's mesh dims."""
@@ -33,9 +36,10 @@ class Twins(NamedTuple):
 async def reduce_slice(
     x: Tensor, comm: Comm, twins: Twins, reduce: Callable[[Tensor, Comm], Awaitable[Tensor]]
 ) -> Tensor:
-    """Reduce this rank's slice of `x`, then all-gather the results and residuals among its twins.
+    """Reduce `x` by dividing the work among `twins`, the ranks that hold an identical copy of `x`.
 
-    `reduce` must treat all elements alike.
+    Each twin runs `reduce` on one slice, and the twins then all-gather the results and residuals. `reduce` must
+    therefore treat all elements alike.
     """
     width = -(-x.numel() // twins.size)
     width += -width % get_block_size(comm.codec, width)

@@ -1,8 +1,8 @@
-"""The window: how many bytes of a call's buckets are in flight at a time.
+"""Choose the *window*: the limit on the total bytes of the buckets that are in flight at one time.
 
-It decides the order of requests, so it follows only from values that are the same on all ranks. A bucket counts with
-its uncompressed size, which bounds the working copy and the packets that it holds while it waits. A single leaf, or
-a piece of one, counts as a quarter of the window at most.
+The limit affects the order of communication, so it must depend only on values that are the same on all ranks. Each
+bucket is counted at its uncompressed size, which bounds the memory of its working copy and its packets. A single leaf,
+or a slice of a leaf, is counted as at most a quarter of the limit.
 """
 
 from __future__ import annotations
@@ -24,10 +24,10 @@ _RATE = 1.25e9  # bytes per second: 10 Gbit/s
 
 
 def choose_window(round_trip: float, ranks: int) -> int:
-    """Return the window in bytes for `ranks` ranks whose longest link has this round-trip time in seconds.
+    """Return the limit on bytes in flight for `ranks` ranks, given their longest `round_trip` time in seconds.
 
-    It is the bandwidth-delay product times the number of ranks, because a ring sends one rank's share of a bucket at a
-    time. Short round trips are not measured reliably, and all count alike.
+    The limit is the bandwidth-delay product times the number of ranks, because a ring sends only ``1 / ranks`` of a
+    bucket at a time. Short round-trip times cannot be measured reliably, so a constant replaces them.
     """
     seconds = round_trip if round_trip >= LONG_ROUND_TRIP else _SHORT_ROUND_TRIP
     return int(min(max(ranks * seconds * _RATE, MIN_WINDOW), MAX_WINDOW))

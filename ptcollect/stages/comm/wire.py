@@ -58,7 +58,10 @@ class Wire:
         return self.dtypes.get(path, leaf.dtype.to_real())
 
     def like(self, leaves: Leaves) -> Wire:
-        """Return a copy that pins the wire dtypes of `leaves`, so that upcast replacements are sent in those dtypes."""
+        """Return a copy of these settings that fixes the dtype in which each of `leaves` is sent.
+
+        If a stage later upcasts a leaf, the leaf is still sent in its original dtype.
+        """
         return replace(self, dtypes={**self.dtypes, **{path: self.dtype(path, leaf) for path, leaf in leaves.items()}})
 
     def buckets(self, tree: Leaves, alone: int | None, streamed: Streamed) -> Sequence[BucketSpec]:
@@ -78,7 +81,10 @@ class Wire:
         return [bucket for leaves in groups.values() for bucket in self.bucketize(leaves, alone, streamed)]
 
     def group_paths(self, tree: Leaves, alone: int | None, streamed: Streamed) -> Parts | None:
-        """Return the paths of each bucket and each empty leaf, or None without `bucketize`."""
+        """Return the leaf paths grouped by bucket, or None if `bucketize` is not in use.
+
+        Each empty leaf forms its own group.
+        """
         if self.bucketize is None:
             return None
         empty = [(path,) for path, leaf in tree.items() if not leaf.numel()]

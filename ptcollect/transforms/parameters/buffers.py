@@ -22,8 +22,8 @@ from ptcollect.transforms.bucketize import DEVICE_CAP, bucketize
 class WithBuffers(Pipeline):
     """Runs `inner` on the trained parameters, and averages the buffers uncompressed whenever `inner` communicates.
 
-    Outer momentum would drive a running variance below zero, and so may a codec. If the pipeline uses a robust reducer
-    against Byzantine ranks instead of a plain mean, buffers get the median.
+    Buffers bypass `inner`, because outer momentum or a codec could make a running variance negative. If `inner` uses a
+    Byzantine-robust reducer instead of a plain mean, the buffers are reduced by their median.
     """
 
     works_on = "parameters"
@@ -66,7 +66,10 @@ class WithBuffers(Pipeline):
 def choose_averages(
     pipeline: Pipeline, paths: frozenset[str], context: Context
 ) -> Iterator[tuple[Pipeline, frozenset[str]]]:
-    """Yield, per mesh dim that `pipeline` sends along, an uncompressed averaging pipeline and the paths it covers."""
+    """Yield the uncompressed pipelines that average module buffers, each with the buffer paths that it covers.
+
+    There is one for each mesh dim along which `pipeline` communicates.
+    """
     reducers = sorted(_find_reducers(pipeline), key=lambda each: each.consensus)  # consensus reducers take precedence
     reducer_by_axis = {context.axis(each.axis, each.name): each for each in reducers}
     for axis, sent in pipeline.sent(paths, context).items():

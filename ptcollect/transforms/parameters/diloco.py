@@ -149,7 +149,10 @@ class OuterRounds(Transform):
     async def _average(
         self, inner: Pipeline, messages: Leaves, state: State, context: Context
     ) -> tuple[Leaves, StageStates, set[str]]:
-        """Return the mean of `messages`, the state of `inner`, and the paths whose means may be overwritten."""
+        """Average `messages`, the tensors that this rank sends in an outer step, over the ranks with `inner`.
+
+        Return the means, the new state of `inner`, and the paths of the means that the caller may overwrite.
+        """
         sent_at = context.step - self.delay
         exchange = InnerCall(self, inner, sent_at, context.wire.sharding)
         given = messages if self.delay else Donated(messages)  # a delayed message is part of the state
@@ -205,7 +208,11 @@ class DiLoCo(OuterRounds):
 
 @dataclass(frozen=True, repr=False)
 class InnerCall(Pipeline):
-    """Runs DiLoCo's inner pipeline as a separate call whose consistency check also covers the outer stage and step."""
+    """Wraps DiLoCo's inner pipeline so that it can run on its own, for example in the background.
+
+    It also holds the DiLoCo stage and the step number, so that the check that all ranks run the same pipeline compares
+    these too.
+    """
 
     around: OuterRounds
     inner: Pipeline

@@ -27,13 +27,13 @@ def skip_idle_step(pipeline: Pipeline, state: State | None) -> State | None:
 
 
 def sends_in_background(pipeline: Pipeline, step: int) -> bool:
-    """Return whether `step` sends a fragment that a later step applies."""
+    """Return whether `pipeline` starts a background send at `step`, whose result is applied at a later step."""
     schedules = _list_schedules(pipeline) if pipeline.prefetches else ()
     return any(schedule.find_sent_fragment(step) is not None for schedule in schedules)
 
 
 def find_send_step(pipeline: Pipeline, step: int) -> int:
-    """Return the step at which the fragment that is applied at `step`, if any, was sent."""
+    """Return `step` minus the pipeline's delay: an update that is applied at `step` was sent at the returned step."""
     return step - _find_delay(pipeline)
 
 

@@ -1,7 +1,7 @@
-"""Migration of the DiLoCo states of format 0.
+"""Convert DiLoCo states from version 0 of the checkpoint format to the current layout.
 
-Format 0 assigned leaves to fragments in turn, kept one outer optimizer per fragment with its tensors numbered, and
-took the outer step when a fragment was sent, not when it was used.
+Version 0 assigned leaves to model fragments round-robin, and kept one outer optimizer state per fragment, with tensors
+keyed by index. It took the outer step when a fragment was sent, instead of when the fragment was applied.
 """
 
 from __future__ import annotations

@@ -136,7 +136,10 @@ def begin_outer(outer: Any, params: Leaves) -> State:
 
 
 def migrate_outer(outer: Any, saved: State, params: Leaves) -> State:
-    """Convert a format-0 state of `outer` to per-leaf entries; format 0 numbered the tensors of a non-dict state."""
+    """Convert the outer optimizer's `saved` state from checkpoint format 0 to entries keyed by leaf path.
+
+    If an optimizer's state was not a dict, format 0 stored its tensors by index.
+    """
     initial = _get_init_and_update(outer)[0](dict(params))
     if _is_data(initial):
         return _by_leaf(saved, params)
@@ -150,10 +153,11 @@ def migrate_outer(outer: Any, saved: State, params: Leaves) -> State:
 def step_outer(
     outer: Any, gradients: Leaves, state: State, params: Leaves, donated: Collection[str]
 ) -> tuple[Leaves, State, Leaves]:
-    """Take one step of `outer`; return the updated parameters, the new state, and copies of some of the parameters.
+    """Take one step of the outer optimizer, and return ``(updated parameters, new state, copies)``.
 
-    Only parameters with gradients are returned. Entries are removed from `gradients` once they are used. The copies are
-    gradients at `donated` paths that a kernel has overwritten; no other tensor is changed.
+    Only parameters with gradients are returned, and entries are removed from `gradients` as they are used. For the
+    paths in `donated`, a fused kernel may overwrite the gradient with a copy of the updated parameter; ``copies`` holds
+    these tensors. No other tensor is modified.
     """
     if not gradients:
         return {}, state, {}
@@ -230,7 +234,10 @@ def _select_leaf_states(state: State, like: State, paths: Sequence[str]) -> Stat
 
 
 def _steps(count: Any) -> float:
-    """Return a shared counter as a float, or 0 if it is not a scalar; a leaf that was added later has a lower count."""
+    """Return an optimizer's step counter as a float, or 0 if `count` is not a scalar.
+
+    This is the key for selecting the highest of the per-leaf counters, which differ if some leaves were added later.
+    """
     return float(count) if not isinstance(count, Tensor) or count.numel() == 1 else 0.0
 
 

@@ -136,7 +136,7 @@ class StreamingDiLoCo(OuterRounds):
         return {path: leaf for path, leaf in params.items() if numbers.get(path, 0) == fragment}
 
     def _prefetch(self, inner: Pipeline, state: State, steps: range, context: Context) -> None:
-        """Start sending the fragments of `steps` in the background, unless that has been done."""
+        """Start sending the model fragments scheduled for `steps` in the background, skipping any already started."""
         for step in steps:
             if context.prefetcher is not None and self.round_schedule.find_sent_fragment(step) is not None:
                 exchange = InnerCall(self, inner, step, context.wire.sharding)
@@ -144,7 +144,10 @@ class StreamingDiLoCo(OuterRounds):
                 context.prefetcher.begin(exchange, messages, state["inner"], step // self.every)
 
     def _merge_migrated(self, tree: Leaves, state: State, fragment: int) -> Leaves:
-        """Merge the parameters of `fragment` whose outer step was already taken in a migrated state; see `STEPPED`."""
+        """Blend the local parameters of `fragment` with the global ones, to finish a round from an old checkpoint.
+
+        Only leaves marked `STEPPED` are returned. Their outer step was taken before the checkpoint was saved.
+        """
         sent, numbers, anchor = state.get("sent", {}), state.get("fragment", {}), self.get_global_weights(state)
         paths = [path for path in tree if sent.get(path) == STEPPED and numbers.get(path, 0) == fragment]
         return {path: self.merge(tree[path], anchor[path]) for path in paths}
