@@ -1,4 +1,4 @@
-"""Runs a measurement in a forked process, because the null device and the stand-ins cannot be uninstalled."""
+"""Run a measurement in a forked process, because the mocks of the GPU, NCCL and gloo cannot be uninstalled."""
 
 from __future__ import annotations
 

@@ -1,10 +1,11 @@
-"""HSDP on two nodes of two gloo ranks behind a slow link: the share of the transfer that backward hides. Needs root.
+"""Measure how much of HSDP's communication overlaps backward, on two nodes behind a slow link. Needs root.
 
-Layers sleep, as a host does while its GPU computes, so that four ranks fit on two cores. On the CPU, stock FSDP2 blocks
-backward during each all-reduce, while on CUDA that has a stream of its own. So stock runs both ways; the overlapped one
-starts the same bf16 all-reduce asynchronously from FSDP's all-reduce hook.
+Each node has two gloo ranks. Layers sleep, as a host does while its GPU computes, so that four ranks fit on two cores.
+On the CPU, stock FSDP2 blocks backward during each all-reduce; on CUDA, the all-reduce runs in a separate stream. Stock
+FSDP2 is therefore measured both blocking and overlapped. The overlapped variant starts the same bf16 all-reduce
+asynchronously from FSDP's all-reduce hook.
 
-The exit code is 1 if int8 hides less than half of its transfer.
+The exit code is 1 if less than half of the int8 pipeline's transfer overlaps backward.
 """
 
 from __future__ import annotations
@@ -81,7 +82,7 @@ class Training:
         self._works.append(dist.all_reduce(gradient.clone(), group=self._replicas, async_op=True))
 
     def take_step(self) -> tuple[float, int]:
-        """Return the seconds of backward, and the bytes that leave the node."""
+        """Take a training step, and return the duration of backward in seconds and the bytes sent to other nodes."""
         self._optimizer.zero_grad()
         loss = self._model(torch.ones(4, requires_grad=True)).sum()
         sent_before = read_sent_bytes(os.environ["GLOO_SOCKET_IFNAME"])

@@ -43,7 +43,7 @@ class Entry(NamedTuple):
 
 
 def open_journal(library: Path) -> None:
-    """Make the recording device this process's accelerator, which cannot be undone."""
+    """Register the mock GPU in `library`, which traces its operations, as torch's accelerator. This is permanent."""
     global _device  # noqa: PLW0603  (a process has one accelerator)
     register_device(library)
     _device = ctypes.CDLL(str(library))
@@ -56,7 +56,7 @@ def add_entry(kind: str, *details: object) -> None:
 
 @contextmanager
 def pause_clock() -> Iterator[None]:
-    """Leave the CPU time of the body out of all later entries. Pauses may be nested."""
+    """Exclude the CPU time of the ``with`` block from the timestamps of later trace entries. Pauses may be nested."""
     excluded = ctypes.c_longlong.in_dll(_device, "shape_nanoseconds")
     clock = time.thread_time_ns() - excluded.value
     try:
@@ -74,5 +74,5 @@ def read_journal() -> list[Entry]:
 
 
 def find_last(journal: list[Entry], kind: str) -> int:
-    """Return the index of the last entry of this kind."""
+    """Return the index of the last entry of type `kind` in the device trace `journal`."""
     return max(index for index, entry in enumerate(journal) if entry.kind == kind)

@@ -26,9 +26,10 @@ def find_compiler() -> list[str] | None:
 
 
 def compile_device(folder: Path, *, records: bool = False) -> Path:
-    """Return the shared library for this source and this torch; compile it into `folder` if it is not there.
+    """Compile the mock GPU into a shared library in `folder`, and return the library's path.
 
-    With `records`, the device also keeps the journal of `recording_device.cpp`.
+    An existing build is reused if the C++ source and the torch version are unchanged. With `records`, the device also
+    writes a trace of its operations (see `recording_device.cpp`).
     """
     source = RECORDING_SOURCE if records else SOURCE
     contents = b"".join(path.read_bytes() for path in dict.fromkeys([SOURCE, source]))
@@ -47,7 +48,7 @@ def compile_device(folder: Path, *, records: bool = False) -> Path:
 
 
 def register_device(library: Path) -> dict[str, ctypes.c_longlong]:
-    """Make the device this process's accelerator, which cannot be undone. Return its counters by name."""
+    """Permanently register the mock GPU in `library` as torch's accelerator, and return its counters by name."""
     torch.utils.rename_privateuse1_backend(DEVICE)
     kernels = ctypes.CDLL(str(library))
     module = types.ModuleType(DEVICE)

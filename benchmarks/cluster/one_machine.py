@@ -1,6 +1,7 @@
-"""Predicted step times on one machine of PCIe GPUs, relative to the stock bf16 setting. Needs Linux and a C++ compiler.
+"""Predict step times on one machine of PCIe GPUs, relative to stock torch in bf16. Needs Linux and a C++ compiler.
 
-No GPU has run this. The method is that of `predicted_steps`, without the host's time, so the result is deterministic.
+No GPU has run this. Steps are simulated as in `predicted_steps`, but host CPU time is ignored, so the result is
+deterministic.
 """
 
 from __future__ import annotations

@@ -1,12 +1,12 @@
-"""Predicted step times on GPU clusters, beside the stock bf16 setting and `plan`. Needs Linux and a C++ compiler.
+"""Predict step times on GPU clusters for ptcollect's pipelines and stock torch in bf16. Needs Linux and a C++ compiler.
 
-No GPU has run this. The real `attach`, DDP and FSDP2 run on the recording device, and `timeline.py` turns its journal
-into times, from published hardware figures. `plan` gets the same figures, and the predicted compute time.
+No GPU has run this. The real `attach`, DDP and FSDP2 run on a mock GPU that traces their operations. `timeline.py`
+converts the trace into times, using published hardware figures. For comparison, the `plan` command gets the same
+figures and the predicted compute time. Host overhead is measured as CPU time on this machine, so run the benchmark
+while the machine is idle. All else is deterministic.
 
-The host's time is the CPU time of this machine, so run it while the machine is idle. All else is deterministic.
-
-The exit code is 1 if an 8-bit line takes more than 0.9 of the stock step for Llama 8B under HSDP on A100s, or for
-Llama 1B on 4090s.
+The exit code is 1 if an 8-bit pipeline takes more than 0.9 of the stock step time for Llama 8B under HSDP on A100s, or
+for Llama 1B on 4090s.
 """
 
 from __future__ import annotations
@@ -102,7 +102,11 @@ def plan_setting(setting: Setting, compute: float) -> dict[str, Any]:
 
 
 def find_winner(seconds: dict[str, float]) -> str:
-    """Return the fastest default pipeline if it beats stock bf16 by the margin of `plan`; otherwise `STOCK_BF16`."""
+    """Return the name of the method to recommend, given each method's step time.
+
+    The fastest pipeline in `ADVISED` wins if it beats stock torch in bf16 by more than `MARGIN`, the threshold that
+    `plan` uses. Otherwise the result is `STOCK_BF16`.
+    """
     fastest = min((line for line in seconds if line in ADVISED), key=seconds.__getitem__)
     return fastest if seconds[fastest] < (1 - MARGIN) * seconds[STOCK_BF16] else STOCK_BF16
 

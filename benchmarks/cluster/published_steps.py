@@ -1,8 +1,8 @@
-"""Compare `plan --backend nccl` with steps of stock torch that others measured on GPUs.
+"""Compare the predictions of `plan --backend nccl` with published step times of stock torch on GPUs.
 
-No source ran ptcollect, and `plan` has no constant that is fitted to them. Each source measured its link apart from its
-steps. `--compute` is the source's step on one GPU at the same global batch, divided by the number of GPUs.
-`--memory-bandwidth` is assumed: 80 % of the data sheet's.
+None of the publications used ptcollect, and no constant in `plan` is fitted to their results. Each publication measured
+link bandwidth separately from step times. `--compute` is the published step time on one GPU at the same global batch,
+divided by the number of GPUs. `--memory-bandwidth` is assumed to be 80 % of the data sheet's value.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from ptcollect.commands.plan import plan
 
 
 class Run(NamedTuple):
-    """One published setting, with its times in milliseconds."""
+    """A published GPU training run: its configuration, and its compute and step times in milliseconds."""
 
     title: str
     options: dict[str, Any]

@@ -1,4 +1,4 @@
-"""Let ``batch_isend_irecv`` run on stand-ins for NCCL that are written in Python, which no ProcessGroup can hold."""
+"""Make ``batch_isend_irecv`` work with mock NCCL backends, which are Python objects that a ProcessGroup cannot wrap."""
 
 from __future__ import annotations
 
@@ -10,7 +10,10 @@ from ptcollect.foundation.torch_internals import groups
 
 
 def coalesce_batches(kind: type[Any]) -> None:
-    """Permanently patch ``batch_isend_irecv`` to use one launch on backends of class `kind`, as on a ProcessGroup."""
+    """Permanently patch ``batch_isend_irecv`` to coalesce its operations on mock backends of class `kind`.
+
+    Each batch then takes one launch, as it does on a real ProcessGroup.
+    """
     start_each = dist.batch_isend_irecv
 
     def start_together(ops: list[dist.P2POp]) -> list[Any]:

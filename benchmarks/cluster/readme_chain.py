@@ -1,10 +1,12 @@
-"""Benchmark the README's chain with all-to-all and ring: predicted steps on GPU nodes, and measured calls on gloo.
+"""Benchmark the README's example pipeline with an all-to-all reducer and with a ring reducer.
 
-The steps are those of Llama 1B under the README's DDP hook, relative to torch's bf16 hook, with the host's time. They
-are predicted as in `predicted_steps`; no GPU has run this. The calls average GPT-2's gradients between two CPU ranks
-without shared memory, relative to flattening them for ``dist.all_reduce``. The contenders take turns.
+The first part predicts the step time of Llama 1B on GPU nodes under the README's DDP hook, relative to torch's bf16
+hook. It uses the method of `predicted_steps`, including host CPU time; no GPU has run this.
 
-Run it on an idle machine. The exit code is 1 if the README's chain misses a bound with either reducer.
+The second part measures the time to average GPT-2's gradients between two gloo ranks on CPUs, without shared memory.
+The baseline flattens the gradients and calls ``dist.all_reduce``. The methods are timed in alternation.
+
+Run it on an idle machine. The exit code is 1 if the pipeline misses a time limit with either reducer.
 """
 
 from __future__ import annotations
@@ -66,7 +68,7 @@ def average_flat(grads: dict[str, Tensor]) -> dict[str, Tensor]:
 
 
 def time_calls() -> Samples:
-    """Return the seconds of each warm call on the slower rank."""
+    """Time the averaging of GPT-2's gradients with each method, after a warm-up; return the slower rank's seconds."""
     os.environ["PTCOLLECT_SHARED_MEMORY"] = "0"
     torch.manual_seed(dist.get_rank())
     grads = {path: torch.randn(shape) for path, shape in MODELS["gpt2"]().items()}

@@ -71,7 +71,10 @@ class Case(NamedTuple):
 
 
 class Multiply(torch.autograd.Function):
-    """A layer that takes `cost` multiplications and additions per token, and twice as many in backward."""
+    """A mock layer that logs its compute cost in the device trace, and computes nothing.
+
+    Forward costs `cost` multiply-adds per token. Backward costs twice as many, unless the layer is frozen.
+    """
 
     @staticmethod
     def forward(context: Any, x: Tensor, weight: Tensor, cost: int) -> Tensor:

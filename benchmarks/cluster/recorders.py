@@ -27,7 +27,10 @@ _callback_stream: ContextVar[torch.Stream | None] = ContextVar("callback_stream"
 
 
 class Work:
-    """A mock work handle that records a collective, which runs in its communicator's stream, and waits on it."""
+    """A mock NCCL work handle that logs a collective's launch, and each `wait` call, in the device trace.
+
+    The collective is modeled as running in its communicator's stream.
+    """
 
     _numbers = itertools.count(1)
 
@@ -90,7 +93,7 @@ def install_recorders(node_size: int) -> None:
 
 
 def add_callback_stream(hook: Callable[..., Any]) -> Callable[..., Any]:
-    """Return a DDP hook whose futures continue in a side stream, as they do on CUDA."""
+    """Wrap the DDP communication hook `hook` so that its futures' callbacks run in a side stream, as on CUDA."""
     side_stream = torch.Stream(DEVICE)
 
     def run_hook(state, bucket):  # DDP rejects annotations that are strings
@@ -115,7 +118,7 @@ def _connect_device(
     group: dist.ProcessGroup,
     subset: Any = None,
 ) -> RecordingNccl:
-    """Create a mock NCCL communicator and set its global ranks, which it would otherwise guess."""
+    """Create a mock NCCL communicator with `connect`, and replace its guessed global ranks with the actual ones."""
     backend = connect(name, store, rank, size, timeout, target, group, subset)
     backend._ranks = subset or dist.get_process_group_ranks(group)
     return backend

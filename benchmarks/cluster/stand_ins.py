@@ -53,7 +53,9 @@ FINISHED = FinishedWork()
 
 
 def count_collective(pattern: str, ranks: list[int], nbytes: int) -> None:
-    """Count a launch, and the bytes that leave this node if each of its ranks takes part in such a collective.
+    """Add one collective to the counters of launches and of bytes sent to other nodes.
+
+    The byte count covers the whole node, assuming that each rank of the node runs an equivalent collective.
 
     Args:
         pattern: ``all_to_all``, ``all_reduce``, or ``one_pass`` around a ring: a reduce-scatter, an all-gather or a
@@ -73,7 +75,10 @@ def count_collective(pattern: str, ranks: list[int], nbytes: int) -> None:
 
 
 class Nccl:
-    """Stands in for ProcessGroupNCCL. Without `global_ranks_in_group`, a subgroup is taken to span the nodes."""
+    """A mock ProcessGroupNCCL that counts launches and bytes, and sends nothing.
+
+    If the options lack `global_ranks_in_group`, the group's ranks are assumed to be evenly spaced over the world.
+    """
 
     Options = types.SimpleNamespace
 
@@ -127,9 +132,10 @@ class Nccl:
 
 
 class Gloo:
-    """A mock ProcessGroupGloo that echoes each message this rank sends into its next receive buffer.
+    """A mock ProcessGroupGloo that copies each sent message into this rank's next pending receive buffer.
 
-    A device connects to all peers at once, or with ``lazy_init`` to each at its first message.
+    It also counts the sockets that gloo would open. A gloo device connects to all peers at creation or, with
+    ``lazy_init``, to each peer on first use.
     """
 
     _Options = types.SimpleNamespace
@@ -177,7 +183,10 @@ class TritonKernel:
 
 
 def run_user_collective(pattern: str, returns_tensors: bool, *args: Any) -> Any:
-    """Count a collective of the user's process group. The time spent here is recorded, to be subtracted."""
+    """Mock a collective on the user's process group: count its launch and bytes, and return a completed work handle.
+
+    The mock's own CPU time is recorded, so that the benchmark can subtract it from the step time.
+    """
     start = time.thread_time_ns()
     operands = [arg if isinstance(arg, list) else [arg] for arg in args[:2]]
     nbytes = max([x.nbytes for operand in operands for x in operand if isinstance(x, Tensor)])
@@ -191,7 +200,7 @@ def run_user_collective(pattern: str, returns_tensors: bool, *args: Any) -> Any:
 
 
 def install_triton() -> None:
-    """Make the library launch its Triton kernels on the null device."""
+    """Replace Triton with a mock, and enable ptcollect's Triton kernels on the mock GPU."""
     triton = mock.MagicMock(jit=TritonKernel, cdiv=lambda a, b: -(-a // b))
     triton.__spec__ = importlib.machinery.ModuleSpec("triton", None)
     sys.modules.update({"triton": triton, "triton.language": triton.language, "triton.runtime": triton.runtime})

@@ -78,7 +78,7 @@ def run_torchft_hook(stream, bucket):  # DDP rejects annotations that are string
 
 
 def synchronize_model(model: nn.Module, optimizer: torch.optim.Optimizer | None, method: str) -> nn.Module:
-    """Set up `method`, and return the module to call."""
+    """Apply the synchronization method named `method` to `model`, and return the model or its DDP wrapper."""
     if method in TORCH_METHODS:
         return wrap_in_ddp(model, TORCH_METHODS[method], bucket_view=False)
     if method == "diloco":  # every step ends a round
@@ -130,7 +130,7 @@ class Training:
         return self._read() - before
 
     def count_python_calls(self) -> int:
-        """Return the calls of Python functions in one step."""
+        """Take one training step, and return the number of Python function calls that it made."""
         calls = itertools.count()
         sys.setprofile(lambda frame, event, _: event == "call" and next(calls))
         try:

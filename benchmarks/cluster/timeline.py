@@ -61,12 +61,12 @@ class Task(NamedTuple):
 
 
 def predict_on_pcie(journal: list[Entry], ranks: int, rate: float, tokens: int = 2048) -> float:
-    """Return the seconds of a step on one machine of 4090s, whose collectives reach the bus bandwidth `rate`."""
+    """Predict the step time in seconds on one machine of RTX 4090s, with a collective bus bandwidth of `rate`."""
     return predict_step(journal, MACHINES["4090/25"]._replace(node_size=ranks, within=rate), tokens)
 
 
 def predict_step(journal: list[Entry], machine: Machine, tokens: float, *, counts_host: bool = False) -> float:
-    """Return the seconds of the last step in `journal`."""
+    """Predict how many seconds the last training step in the device trace `journal` takes on `machine`."""
     entries, graph = journal[find_last(journal, "step") :], _TaskGraph(machine, tokens)
     clock = entries[0].nanoseconds
     for entry in entries:
@@ -79,10 +79,10 @@ def predict_step(journal: list[Entry], machine: Machine, tokens: float, *, count
 
 
 def compute_ring_factor(pattern: str, ranks: int, local_ranks: int) -> float:
-    """Return the bytes that NCCL sends between nodes, relative to a collective among one rank per node.
+    """Return the factor by which NCCL's inter-node traffic exceeds that of the same collective with one rank per node.
 
-    A ring carries (ranks - 1) / ranks of the buffer over every link, including the one that leaves a node. An
-    all-reduce on two nodes uses the tree instead.
+    NCCL's ring algorithm sends (ranks - 1) / ranks of the buffer over every link, including the links between nodes. An
+    all-reduce on two nodes uses the tree algorithm instead, so its factor is 1.
     """
     nodes = ranks // local_ranks
     is_ring = pattern in ("all_gather", "reduce_scatter") or (pattern == "all_reduce" and nodes > 2)
@@ -90,9 +90,10 @@ def compute_ring_factor(pattern: str, ranks: int, local_ranks: int) -> float:
 
 
 def split_messages(pattern: str, nbytes: int, ranks: int, local_ranks: int, node_size: int) -> tuple[float, float]:
-    """Return the point-to-point bytes that one rank sends within its node, and those that leave its whole node.
+    """Split point-to-point traffic into (intra-node bytes per rank, inter-node bytes per node).
 
-    In an exchange, a rank sends equal parts of `nbytes` to the other `ranks`. In a ring, one message leaves each node.
+    With the pattern ``"ring"``, one message of `nbytes` leaves each node. Otherwise, each rank divides `nbytes` equally
+    among all other ranks.
     """
     if pattern == "ring":
         return nbytes, nbytes
@@ -156,7 +157,10 @@ class _TaskGraph:
 def _time_collective(
     pattern: str, nbytes: int, ranks: int, local_ranks: int, machine: Machine
 ) -> tuple[str, float, float]:
-    """Return a collective's bottleneck link, its transfer time before `compute_ring_factor`, and its latency."""
+    """Return a collective's bottleneck link, and its transfer time and latency in seconds.
+
+    The transfer time does not include the correction from `compute_ring_factor`.
+    """
     nodes, passes = ranks // local_ranks, 2 if pattern == "all_reduce" else 1
     within = passes * nbytes * (local_ranks - 1) / local_ranks
     between = machine.node_size // local_ranks * passes * nbytes * (nodes - 1) / nodes

@@ -94,7 +94,10 @@ def compare_records(records: list[Record], references: list[Record]) -> Differen
 
 
 def measure_gradient_error(records: list[Record], references: list[Record]) -> float:
-    """Return the relative error of the first step's gradients. AdamW would hide a layer's wrong scale in the losses."""
+    """Return the relative error of the first step's gradients, compared with the reference run.
+
+    Comparing losses would not reveal a wrongly scaled gradient, because AdamW normalizes the scale away.
+    """
     gradients, expected = (torch.cat([record["gradients"] for record in side]) for side in (records, references))
     return ((gradients - expected).norm() / expected.norm()).item()
 
@@ -144,9 +147,10 @@ def measure_layout(layout: str, pipelines: list[str]) -> dict[str, dict[str, Any
 
 
 def has_resumed(run: dict[str, Any]) -> bool:
-    """Return whether the run resumed from the checkpoint bitwise exactly, while its control run, if any, did not.
+    """Return whether the killed run resumed from its checkpoint and matched the uninterrupted run bitwise.
 
-    The step is checked too, because a run that started over would also end with the same weights.
+    If there is a control run, which resumes without ptcollect's state, the control must differ. The step of resumption
+    is checked too, because a run that started over would also end with the same weights.
     """
     is_sensitive = "control" not in run or not run["control"]["bitwise"]
     return run["resumed_from_step"] == SAVE_STEP and run["resumed"]["bitwise"] and is_sensitive

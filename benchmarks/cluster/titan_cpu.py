@@ -39,7 +39,7 @@ class CpuDevice:
 
 
 def sum_gradients(model: torch.nn.Module) -> None:
-    """Switch off FSDP's division as torchtitan does, but without PREMUL_SUM, which gloo lacks."""
+    """Make FSDP sum gradients instead of averaging them, as torchtitan does, but without PREMUL_SUM (not in gloo)."""
     for module in model.modules():
         if isinstance(module, FSDPModule):
             module.set_gradient_divide_factor(1.0)

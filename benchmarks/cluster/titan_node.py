@@ -1,8 +1,9 @@
-"""One node of `titan`: starts its ranks for each launch in turn, under `netlab`.
+"""Start the ranks of one emulated node for each training run of the torchtitan benchmark, under `netlab`.
 
     python -m benchmarks.cluster.titan_node FOLDER
 
-It stands in for torchrun. Importing torchtitan takes longer than a launch, so the ranks are forked after the import.
+This module replaces torchrun. Importing torchtitan takes longer than a training run, so the ranks are forked after the
+import.
 """
 
 from __future__ import annotations

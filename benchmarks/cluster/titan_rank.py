@@ -1,4 +1,4 @@
-"""One rank of `titan`: runs the script in docs/frameworks.md, and records its steps."""
+"""One rank of the torchtitan benchmark: runs the training script in docs/frameworks.md, and records the results."""
 
 from __future__ import annotations
 
@@ -59,7 +59,10 @@ def build_config(launch: Launch, root: Path, rank: int) -> Trainer.Config:
 
 
 def record_steps(record: Record, is_killed: bool) -> None:
-    """Make the trainer fill `record`. If `is_killed`, it sends itself SIGKILL after `KILL_STEP`."""
+    """Patch torchtitan's trainer to store its losses, bytes sent, first gradients and final weights in `record`.
+
+    If `is_killed`, the process sends itself SIGKILL after step `KILL_STEP`.
+    """
     train_step = Trainer.train_step
 
     def take_recorded_step(trainer: Trainer, data_iterator: Any) -> None:

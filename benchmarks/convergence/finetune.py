@@ -59,7 +59,7 @@ def load_sequences(model: str = MODEL) -> tuple[Tensor, Tensor]:
 
 
 def download_model() -> None:
-    """Fill the cache for the ranks, whose network namespaces have no route to the hub."""
+    """Download the model and tokenizer into the Hugging Face cache, because the ranks have no internet access."""
     load_model()
     load_sequences()
     os.environ.update(HF_HUB_OFFLINE="1", HF_HUB_DISABLE_PROGRESS_BARS="1")
@@ -74,7 +74,10 @@ def evaluate(model: nn.Module, held_out: Tensor) -> float:
 
 
 def set_up(model: nn.Module, hook: str) -> tuple[nn.Module, torch.optim.Optimizer]:
-    """Wrap `model` for a contender. All get ``gradient_as_bucket_view``, which saves a copy of the gradients."""
+    """Wrap `model` in DDP with the synchronization method named `hook`; return the DDP module and its optimizer.
+
+    Every method uses ``gradient_as_bucket_view``, which saves a copy of the gradients.
+    """
     optimizer = torch.optim.AdamW(model.parameters(), 1e-4, fused=True)
     ddp = wrap_in_ddp(model, hook if hook in RIVALS else "ddp")
     if hook not in RIVALS:

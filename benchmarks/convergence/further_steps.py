@@ -102,7 +102,7 @@ def find_crossing(curve: Iterable[tuple[int, float]], target: float) -> float:
 
 
 def measure_seed(optimizer: str, seed: int, sequences: Tensor) -> dict[str, Any]:
-    """Return the loss of `DENSE_STEPS` uncompressed steps, and the steps in which each pipeline reaches it."""
+    """Return the loss after `DENSE_STEPS` uncompressed steps, and how many steps each pipeline needs for that loss."""
     target = next(loss for step, loss in train("dense", optimizer, seed, sequences) if step == DENSE_STEPS)
     steps = {name: find_crossing(train(name, optimizer, seed, sequences), target) for name in PIPELINES}
     return {"optimizer": optimizer, "dense_loss": target, "steps": steps}

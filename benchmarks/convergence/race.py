@@ -40,7 +40,10 @@ TUNED_AS = {"torch's fp16 hook": DDP}  # the same updates, up to rounding
 
 
 def search_rate(compute_cost: Callable[[float], Any], start: float) -> list[tuple[Any, float]]:
-    """Try rates a factor of 2 apart until both neighbors of the best are worse; return (cost, rate), sorted."""
+    """Search for the learning rate with the lowest cost, and return all (cost, rate) trials, best first.
+
+    The search begins at `start`, and halves or doubles the rate until both neighbors of the best rate are worse.
+    """
     trials: dict[int, tuple[Any, float]] = {}
     best = 0
     while (index := next((i for i in (best, best - 1, best + 1) if i not in trials), None)) is not None:
@@ -60,7 +63,10 @@ def tune(name: str) -> dict[str, Any]:
     fewest = MAX_BATCHES
 
     def compute_cost(rate: float) -> tuple[float, float]:
-        """Return the batches needed to reach the target loss, and the last loss; stop at the best count so far."""
+        """Train at learning rate `rate`; return the number of batches to the target loss, and the last loss.
+
+        A run that needs more batches than the best run so far is stopped, and its count is infinite.
+        """
         nonlocal fewest
         result = run(name, rate, 0, fewest, "loopback")
         fewest = result["batches"]

@@ -41,7 +41,7 @@ class Contender(NamedTuple):
 
 
 class Transformer(nn.Module):
-    """The model of `transformer_task`, for one rank."""
+    """The byte-level language model of `transformer_task.py`, as an `nn.Module` that holds one rank's parameters."""
 
     def __init__(self, seed: int) -> None:
         super().__init__()

@@ -1,4 +1,4 @@
-"""The inner optimizers that the recipes need, configured for the model of `byte_model.py`."""
+"""The per-rank (inner) optimizers with which the `recipes` benchmark trains the model of `byte_model.py`."""
 
 from __future__ import annotations
 

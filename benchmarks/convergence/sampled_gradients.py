@@ -50,7 +50,10 @@ class Sample(TypedDict):
 
 
 def sample_gradients(name: str, seed: int) -> Sample:
-    """Run `BATCHES` backward passes of a model in `MODELS`, and keep the same random blocks of each."""
+    """Run `BATCHES` backward passes of the model `name`, and return samples of the gradients.
+
+    The samples are randomly chosen blocks of elements, at the same positions in every pass.
+    """
     load = load_image_model if name == "ResNet-18" else load_language_model
     model, losses = load(MODELS[name], torch.Generator().manual_seed(seed))
     chosen, weights = choose_blocks(model, torch.Generator().manual_seed(seed))
@@ -74,9 +77,10 @@ def sample_gradients(name: str, seed: int) -> Sample:
 def choose_blocks(
     model: nn.Module, generator: torch.Generator
 ) -> tuple[dict[str, list[tuple[Tensor, int]]], dict[str, float]]:
-    """Sample random blocks from each kind of parameter (see `Sample`).
+    """Choose random blocks of `BLOCK` elements from each kind of parameter, such as biases (see `Sample`).
 
-    Return the blocks as (parameter, offset) pairs, and the number of blocks that one sampled block represents, by kind.
+    Return two dicts keyed by kind: the chosen blocks as (parameter, offset) pairs, and the sampling weights. A sampling
+    weight is the total number of blocks divided by the number chosen.
     """
     places_by_kind = defaultdict(list)
     for path, param in model.named_parameters():
@@ -108,7 +112,10 @@ def load_language_model(name: str, generator: torch.Generator) -> tuple[nn.Modul
 
 
 def load_image_model(name: str, generator: torch.Generator) -> tuple[nn.Module, Iterator[Tensor]]:
-    """Return a classifier and its losses on random digits, enlarged to 64 x 64, as its first ten classes."""
+    """Return a pretrained image classifier, and an iterator over its losses on random batches of handwritten digits.
+
+    The images are enlarged to 64 x 64. The classifier's first ten classes serve as the digit labels.
+    """
     from sklearn.datasets import load_digits
     from transformers import AutoModelForImageClassification
 

@@ -99,7 +99,10 @@ def build_step(name: str, compute: float, start: Iterable[Tensor]) -> tuple[Call
 
 
 def rank_main(compute: float, names: Sequence[str], out: Path, start: Sequence[Tensor]) -> None:
-    """Time the contenders in turn; rank 0 writes each repetition's seconds per step in excess of `compute` to `out`."""
+    """Measure the per-step overhead of each synchronization method in `names`, timing the methods in alternation.
+
+    The overhead is the step time minus `compute`, in seconds. Rank 0 writes one value per repetition to `out`.
+    """
     torch.set_num_threads(1)
     dist.init_process_group("gloo")
     steppers = {name: build_step(name, compute, [p.clone() for p in start]) for name in names}

@@ -56,13 +56,13 @@ CENTERED = {f'`"{name}"`, gradients of zero mean': name for name in ("sqrt8", "s
 
 
 def draw_steps(grads: dict[str, Tensor], seed: int) -> list[list[dict[str, Tensor]]]:
-    """Return a tree for each step and rank, drawn with replacement from the rows of `grads`."""
+    """Return a dict of gradients for each step and rank, drawn with replacement from the batches stacked in `grads`."""
     batches = torch.randint(BATCHES, (STEPS, RANKS), generator=torch.Generator().manual_seed(seed))
     return [[{path: rows[batch].clone() for path, rows in grads.items()} for batch in step] for step in batches]
 
 
 def sum_squared_updates(steps: list[list[dict[str, Tensor]]], path: str) -> float:
-    """Return the squared norm of a leaf's exact AdamW updates after the warm-up."""
+    """Sum the squared norms of AdamW's updates to parameter `path`, without compression and excluding warm-up steps."""
     update = torch.zeros_like(steps[0][0][path])
     optimizer = ADAMW([update])
     squares = []
@@ -75,7 +75,7 @@ def sum_squared_updates(steps: list[list[dict[str, Tensor]]], path: str) -> floa
 
 
 def measure_adamw(pipelines: dict[str, str], sample: Sample, seed: int) -> dict[str, dict[str, float]]:
-    """Return the bits per element and the error of the whole model, for each pipeline."""
+    """Return each pipeline's bits sent per element, and the relative error it causes in the model's AdamW updates."""
     steps = draw_steps(sample["blocks"], seed)
     shares = {kind: weight * sum_squared_updates(steps, kind) for kind, weight in sample["weights"].items()}
     dense_bytes = pc.simulate("dense", steps[0], backend="nccl").bytes[0]
@@ -91,7 +91,10 @@ def measure_adamw(pipelines: dict[str, str], sample: Sample, seed: int) -> dict[
 
 
 def center_sample(sample: Sample) -> Sample:
-    """Return a zero-mean sample, like gradients near a minimum, from half of `sample`'s batches and their negatives."""
+    """Return gradient samples with zero mean, to imitate training near a minimum.
+
+    The result holds every second batch of `sample`, together with the negatives of those batches.
+    """
     # Subtracting the mean of so few batches would leave the mean of their rounding errors as a false signal.
     return sample | {"blocks": {kind: torch.cat([rows[::2], -rows[::2]]) for kind, rows in sample["blocks"].items()}}
 
@@ -107,7 +110,7 @@ class Float32Products(TorchFunctionMode):
 
 
 def measure_muon(sample: Sample, seed: int) -> dict[str, dict[str, float]]:
-    """Return the error of each whole matrix under each pipeline of `MUON`."""
+    """Return the error that each compression pipeline in `MUON` causes in Muon's update of each sampled matrix."""
     results = {path: {} for path in sample["matrices"]}
     for path, grads in sample["matrices"].items():
         steps = draw_steps({path: grads}, seed)

@@ -91,7 +91,10 @@ def build_nominal_link(link: str, ranks: int) -> pc.Link:
 
 
 def plan_contenders(model: str, ranks: int, link: str, found: Mapping[str, Any] | None = None) -> list[Candidate]:
-    """Return predictions for all methods, from the measured speeds in `found` or else from the nominal link."""
+    """Return the predictions of `plan` for all compared synchronization methods.
+
+    `found` holds measured link and codec speeds. If it is None, the link's nominal bandwidth and latency are used.
+    """
     chosen = [(name, read_pipeline(name)) for name in CONTENDERS if name != "one rank alone"]
     link_model, speed = (
         (pc.Link(**found["link"]), found["codec_speed"]) if found else (build_nominal_link(link, ranks), None)
@@ -115,7 +118,10 @@ def on_rank(out: Path) -> None:
 
 
 def measure(cell: Cell, machine: Mapping[str, Any]) -> dict[str, list[float]]:
-    """Measure the per-step overhead of each method whose predicted time to loss is within 3 times the best."""
+    """Measure the per-step overhead of the synchronization methods in the training configuration `cell`.
+
+    A method is skipped if its predicted time to the target loss is more than 3 times that of the best method.
+    """
     totals = {row.name: row.time_to_loss(cell.compute) for row in plan_contenders(*cell[:3], machine)}
     names = [CONTENDERS[name][0] for name, total in totals.items() if total <= 3 * min(totals.values())]
     return run_on_ranks(cell.link, cell.ranks, cell.model, f"{cell.compute:g}", *names)

@@ -118,7 +118,7 @@ time.sleep(10000)
 
 
 class Watched:
-    """A wrapper of the membership service that logs each state that the worker publishes to its peers."""
+    """Wraps the membership service of `pc.rounds` to log each training state that this worker offers for download."""
 
     def __init__(self, crew: Any, training: Training, note: Callable[..., None]) -> None:
         self.ask, self.fetch, self.close, self._crew = crew.ask, crew.fetch, crew.close, crew
@@ -234,7 +234,10 @@ def chaos_with_rounds(
 
 
 def list_join_delays(events: list[dict[str, Any]]) -> list[int]:
-    """Return, for each joining worker, the outer steps from the state it downloaded to its first participation."""
+    """Return how many outer steps each new worker took to join.
+
+    The count runs from the outer step whose state the worker downloaded to the first one in which it took part.
+    """
     delays, joined = [], dict[int, int]()
     for event in events:
         if event["event"] == "joined":

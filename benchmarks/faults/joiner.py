@@ -1,7 +1,8 @@
 """Time until a newly joined worker contributes: a 100 MB model at 100 Mbit/s, with an outer step every 5 seconds.
 
-One member is running. The clock starts when the joiner calls `rounds` and stops at the end of the first round that
-holds its work. The lighthouse has its default timeouts; a step is a sleep of 0.25 s and a fixed update. Needs root.
+One worker is already training. The clock starts when the new worker calls `pc.rounds`, and stops after the first outer
+step that includes the new worker's update. The lighthouse server has its default timeouts; a step is a sleep of 0.25 s
+and a fixed update. Needs root.
 """
 
 from __future__ import annotations

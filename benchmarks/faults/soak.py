@@ -191,7 +191,7 @@ def summarize_run(ranks: Sequence[dict[str, Any]]) -> dict[str, Any]:
 
 
 def downsample(levels: Sequence[Sequence[float]]) -> list[list[float]]:
-    """Return evenly spaced samples, rounded to one decimal; a long series is reduced to between 120 and 239."""
+    """Return evenly spaced rows of `levels`, rounded to one decimal. A long series is reduced to 120 to 239 rows."""
     step = max(1, len(levels) // 120)
     return [[round(value, 1) for value in row] for row in levels[::step]]
 

@@ -51,7 +51,11 @@ Process = subprocess.Popen[bytes]
 
 @dataclass(frozen=True)
 class Kill:
-    """A SIGKILL of `nodes`, `delay` seconds after the save of `step` has begun (`aims_at_save`) or ended."""
+    """A scheduled SIGKILL of all processes on `nodes`.
+
+    The signal is sent `delay` seconds after the checkpoint of `step` is complete. With `aims_at_save`, the delay counts
+    from the start of the save instead.
+    """
 
     step: int
     aims_at_save: bool
@@ -61,7 +65,7 @@ class Kill:
 
 @dataclass(frozen=True)
 class Run:
-    """One training run, which may take several launches. `inputs` holds the model and the text."""
+    """One training run under torchrun, including its restarts. The folder `inputs` holds the model and the text."""
 
     network: netlab.Network
     inputs: Path
@@ -169,7 +173,10 @@ def is_saving(output: Path) -> bool:
 
 
 def draw_kills(generator: random.Random) -> list[Kill]:
-    """Schedule one random kill per `STRIDE` steps, late enough that each launch first completes a checkpoint."""
+    """Return a random schedule of node kills, one per `STRIDE` training steps.
+
+    The kills are far enough apart that training completes a checkpoint after every restart.
+    """
     in_saves, kills = generator.sample(range(KILLS), KILLS_IN_SAVES), []
     for index in range(KILLS):
         step = (index + 1) * STRIDE - generator.choice((0, SAVE_STEPS))

@@ -19,7 +19,7 @@ from benchmarks import ROOT
 
 @dataclass(frozen=True)
 class Row:
-    """The samples of one method in one scenario.
+    """One row of benchmark results: the repeated measurements of one method in one scenario.
 
     Rows with the same scenario, link, world size and tree size were measured interleaved, in one run.
     """

@@ -103,7 +103,7 @@ def read_results(benchmark: str) -> Any:
 
 
 def save_result(benchmark: str, key: str, result: dict[str, Any], tcp: str = "reno") -> None:
-    """Add one scenario to a file in results/, with the machine and the commit."""
+    """Store `result` under `key` in the benchmark's JSON file in results/, with machine details and the git commit."""
     path = RESULTS_DIR / f"{benchmark}.json"
     results = json.loads(path.read_text()) if path.exists() else {}
     results[key] = {**result, "machine": machine(tcp), "kernels": describe_kernels()}

@@ -100,7 +100,10 @@ MODELS = {
 
 
 class Skeleton(nn.Module):
-    """Uses its parameters and submodules in order, so that gradients arrive in reverse order."""
+    """A stub module whose forward pass uses its parameters and submodules in order.
+
+    Backward therefore produces the gradients in reverse order.
+    """
 
     def forward(self, x: Tensor) -> Tensor:
         for param in self._parameters.values():

@@ -1,4 +1,4 @@
-"""Pytrees, contenders, result checks and timing, for scenarios that `netlab.py` runs on ranks."""
+"""Helpers that run on each benchmark rank: they build gradient pytrees, and check and time averaging methods."""
 
 from __future__ import annotations
 
@@ -20,7 +20,10 @@ LOSSLESS, BF16 = 1e-5, 2e-2  # how far a result may be from the baseline's, rela
 
 @dataclass(frozen=True)
 class Contender:
-    """An averaging method to benchmark; `prepare` is not timed, and without a tolerance the result is not checked."""
+    """A gradient averaging method to benchmark.
+
+    `prepare` builds the input of `run`, and only `run` is timed. If `tolerance` is None, the result is not checked.
+    """
 
     key: str
     title: str
@@ -166,7 +169,10 @@ def compare(
     least: int = 3,
     checked: bool = True,
 ) -> list[Measured]:
-    """Check all contenders against the flat all_reduce, which warms them up too, then time them in turn."""
+    """Time the averaging methods `contenders` on `tree` in alternation, and return their measurements.
+
+    If `checked`, each method's result is first compared with a plain all-reduce. That call also serves as a warm-up.
+    """
     n = dist.get_world_size()
     sent = [nbytes(tree) * 2 * (n - 1) / n] * len(contenders)
     if checked:

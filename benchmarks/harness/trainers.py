@@ -29,7 +29,7 @@ BATCH, MICRO_BATCHES = 2, 2
 
 @dataclass
 class Job:
-    """The settings of a training run, and the handle, logs and weights that the run fills in."""
+    """The settings of a training run, with fields for its outputs: the ptcollect handle, the logs and the weights."""
 
     pipeline: pc.Pipeline | None
     folder: Path

@@ -35,7 +35,10 @@ def slope(seconds: Sequence[float], memory: Sequence[float]) -> dict[str, float]
 
 
 def growth(ranks: Sequence[Sequence[float]]) -> dict[str, float]:
-    """Return the medians of the second tenth and the last tenth of the samples, for the rank with the most growth."""
+    """Return the early and late resource usage of the rank whose usage grew most.
+
+    The early value is the median of the samples from 10 % to 20 % of the run; the late value is that of the last 10 %.
+    """
     medians = []
     for values in ranks:
         tenth = max(1, len(values) // 10)

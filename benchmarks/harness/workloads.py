@@ -1,6 +1,7 @@
-"""Models of several shapes, and the ways to synchronize them, all with default settings.
+"""Benchmark models of several shapes, and the synchronization methods to time on them, all with default settings.
 
-A contender is named ``ENTRY [PIPELINE]``, such as ``"ddp int8"``; `build_contender` lists the entries.
+A method's name is an entry point followed by an optional pipeline, such as ``"ddp int8"``. `build_contender` lists the
+entry points.
 """
 
 from __future__ import annotations
@@ -64,9 +65,13 @@ def build_contender(
 ) -> Callable[[], object]:
     """Return a function that runs one training step or one synchronization call, as selected by `name`.
 
-    Steps: ``ddp``, ``unused`` (DDP with ``find_unused_parameters``) and ``bare`` (a plain module), under `pc.attach`
-    if a pipeline is named, and ``fp16_hook``. Calls: ``call``, ``donate`` and ``sync_grads``. Their baselines:
-    ``all_reduce`` of one flat buffer, ``by_hand`` (flatten, all-reduce, copy back), and a ``copy`` of the gradients.
+    `name` is one of the following words, optionally followed by a pipeline.
+
+    ``ddp``, ``unused`` (DDP with ``find_unused_parameters``) and ``bare`` (a plain module) run a training step, under
+    `pc.attach` if a pipeline is named. ``fp16_hook`` runs a step with torch's fp16 hook.
+
+    ``call``, ``donate`` and ``sync_grads`` only synchronize gradients. Their baselines are ``all_reduce`` (of one flat
+    buffer), ``by_hand`` (flatten, all-reduce, copy back) and ``copy`` (a local copy of the gradients).
     """
     entry, _, text = name.partition(" ")
     pipeline = pc.parse(PIPELINES.get(text, text)) if text else None

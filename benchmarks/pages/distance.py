@@ -18,7 +18,7 @@ SITE_CONTENDERS = {
 
 
 def format_calls(results: Mapping[str, Any]) -> str:
-    """Tabulate the sections `latency` and `loss`: median seconds, and their ratio to gloo's all-reduce."""
+    """Tabulate median synchronization times on high-latency and lossy links, with ratios to gloo's all-reduce."""
     rows = []
     if latency := results.get("latency"):
         seconds = {name: median(samples) for name, samples in latency["seconds"].items()}
@@ -50,7 +50,10 @@ def format_plan(results: Mapping[str, Any]) -> str:
 
 
 def format_sites(results: Mapping[str, Any]) -> str:
-    """Tabulate the two-site distilgpt2 runs, with each run's relative difference in weight update from the first."""
+    """Tabulate the times and losses of the runs that train distilgpt2 with DiLoCo between two sites.
+
+    The last column is the relative distance between a run's weight update and that of the first run.
+    """
     runs = {title: run for name, title in SITE_CONTENDERS.items() if (run := results.get(f"distilgpt2, {name}"))}
     rows = []
     for title, run in runs.items():

@@ -10,7 +10,7 @@ from benchmarks.harness.hooks import read_results
 
 
 def read_finalists(field: str) -> dict[str, list[float]]:
-    """Return `field` of each finalist's runs, by seed."""
+    """Return the result `field`, one value per seed, for each method in the final phase of the `race` benchmark."""
     results = read_results("race")
     runs = {name: [results[f"{name} / seed {seed}"] for seed in SEEDS] for name in select_finalists(results)}
     if missed := [name for name in runs if not all(run["reached"] for run in runs[name])]:
@@ -19,7 +19,10 @@ def read_finalists(field: str) -> dict[str, list[float]]:
 
 
 def list_final_rows() -> Iterator[list[str]]:
-    """Yield each finalist's name, mean batches, seconds, and speed relative to one rank."""
+    """Yield a table row for each method in the final phase of the `race` benchmark.
+
+    A row holds the name, the mean batches and seconds to the target loss, and the speedup over a single rank.
+    """
     batches, times = read_finalists("batches"), read_finalists("seconds")
     for name, seconds in times.items():
         spread = f"{mean(seconds):.0f} ({min(seconds):.0f} to {max(seconds):.0f})"

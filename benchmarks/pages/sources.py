@@ -45,7 +45,7 @@ TIMINGS = ON_MAIN_PAGE + IN_RESULTS
 
 
 def list_source_rows(sources: Iterable[Source]) -> Iterator[list[str]]:
-    """Yield the title, command and commits of each of `sources`."""
+    """Yield a table row for each benchmark in `sources`: its title, its command, and the commits at which it ran."""
     for title, command, keys in sources:
         results = read_results(command.split()[0])
         runs = [results] if keys is None else [run for key, run in results.items() if re.search(keys, key)]

@@ -1,4 +1,7 @@
-"""The tables of the README and docs/benchmarks.md, and others that `remeasure` renews; `tables.py` has the rest."""
+"""Build the summary tables of benchmark results for the README and docs/benchmarks.md.
+
+This module also builds the other tables that the `remeasure` command updates. The rest are in `tables.py`.
+"""
 
 from __future__ import annotations
 
@@ -143,7 +146,10 @@ def format_headlines() -> str:
 
 
 def format_sources() -> str:
-    """Return the sources of docs/benchmarks.md. A table in results/ has its source below it."""
+    """Return a table of the commands and commits that produced the results in docs/benchmarks.md.
+
+    The tables in results/ are not listed, because each is followed by its own command and commit.
+    """
     rows = list_source_rows(ON_MAIN_PAGE)
     return format_table(["Results", "`python -m benchmarks`", "Commit"], rows, text_columns=3)
 

@@ -70,7 +70,10 @@ def format_codecs() -> str:
 
 
 def find_ratio(workload: str, row: str) -> str:
-    """Return the formatted time ratio `row` that `fast_links` measured on 2 local ranks, or "" if there is none."""
+    """Look up the time ratio named `row` in the saved results of `fast_links`, for `workload` on 2 local ranks.
+
+    Return the ratio as text, or "" if it was not measured.
+    """
     results = read_results("fast_links")
     for scenario, races in targets.RACES.items():
         for race, seconds in zip(races, results[scenario]["races"], strict=True):

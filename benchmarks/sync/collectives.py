@@ -151,7 +151,10 @@ def _row(scenario: str, link: str, world: int, each: dict[str, Any]) -> Row:
 
 
 def _add_limits(rows: list[Row], measured: list[dict[str, Any]]) -> list[Row]:
-    """Return the rows with the shortest time that the link rate, or on loopback the memory bandwidth, allows."""
+    """Return copies of the result rows with `limit` set to a lower bound on the time, where one is known.
+
+    The bound follows from the bytes sent and the link rate or, on loopback, the memory bandwidth.
+    """
     sent = {(each["key"], each["size"]): each["sent_bytes"] for each in measured}
     out = []
     for row in rows:
@@ -194,7 +197,7 @@ def measure(names: Sequence[str], choice: Choice, tcp: str) -> Results:
 
 
 def show(results: Results) -> None:
-    """Print every row."""
+    """Print all benchmark results, grouped by scenario, and list the skipped scenarios."""
     for (scenario, link, world, size), rows in results.groups().items():
         description = f", {size} bytes" if size else ""
         print(f"\n{scenario}{f', {link}' if link else ''}{f', {world} ranks' if world > 1 else ''}{description}")

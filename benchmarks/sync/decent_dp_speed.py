@@ -144,7 +144,10 @@ def contenders(pair: Pair) -> dict[str, Make]:
 
 
 def measure_consensus_error(make: Make) -> float:
-    """Return the largest relative distance from the mean after `SETTLE` averaging steps, starting from rank + 1."""
+    """Return how far the ranks' weights are from their global mean after `SETTLE` gossip steps.
+
+    Each rank's weights start at ``rank + 1``. The result is the largest relative error on any rank.
+    """
     model = Weights([(40, 7), (7,)])
     training = make(model)
     training.step(-float(dist.get_rank() + 1))

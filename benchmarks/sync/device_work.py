@@ -1,7 +1,8 @@
 """Count the GPU work of a DDP step of GPT-2 small, on 2 ranks of the emulated device. Needs 12 GB of memory.
 
-A launch is one torch operator, so a lower bound for CUDA. Memory traffic is operands and results, ignoring caches, in
-sizes of the gradients. Every row includes DDP's own copies. No time is measured.
+Each torch operator counts as one kernel launch, which gives a lower bound for CUDA. Memory traffic is the size of all
+operands and results, ignoring caches, as a multiple of the gradients' size. Every result includes DDP's own copies. No
+time is measured.
 """
 
 from __future__ import annotations

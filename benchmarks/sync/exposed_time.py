@@ -1,8 +1,8 @@
 """Measure the communication time that streaming DiLoCo does not hide behind compute, with torch's profiler.
 
-As root, on Linux: `python -m benchmarks exposed_time --out benchmarks/results/exposed_time.png`. Four ranks behind
-20 Mbit/s train 2 million parameters; a step is a sleep, as if an accelerator computed. `streaming_diloco` sends a
-quarter of them every 5 steps, and uses what has arrived at once, or 5 steps later.
+As root, on Linux: `python -m benchmarks exposed_time --out benchmarks/results/exposed_time.png`. Four ranks behind 20
+Mbit/s train 2 million parameters; a step is a sleep, as if an accelerator computed. `streaming_diloco` sends a quarter
+of the parameters every 5 steps, and applies the result either immediately or 5 steps later.
 """
 
 from __future__ import annotations

@@ -1,8 +1,9 @@
 """Run the device tests and the DDP step benchmark on this machine's GPUs, and write gpu-report.md.
 
-The benchmark times the short names under `attach`, beside plain DDP, torch's hooks and pipelines that name the ring.
-With four or more ranks it runs again with them declared as two nodes, so that codecs take the two-level path. Those
-nodes share one machine's links: the times show what that path costs, not what it saves on a network.
+The benchmark compares preset pipelines such as "int8" under `attach` with plain DDP, torch's hooks and pipelines that
+use `ring_reduce`. With four or more ranks, it runs again with the ranks declared as two nodes, so that compressed
+gradients are reduced hierarchically. Both nodes are on one machine, so those times show the overhead of hierarchical
+reduction, not its savings on a network.
 """
 
 from __future__ import annotations

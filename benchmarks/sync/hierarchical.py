@@ -58,7 +58,10 @@ def flat_uplink_bytes(tree: Tree) -> int:
 
 
 def sharded_uplink_bytes(pipeline: pc.Pipeline, tree: Tree) -> int:
-    """Return the bytes that leave a node: the total that its ranks send, minus their total in a single-node run."""
+    """Return the bytes that a node sends to other nodes under `pipeline`.
+
+    This is the simulated traffic of the node's ranks, minus their traffic in a simulation of that node alone.
+    """
     whole = pc.simulate(pipeline, [tree] * (NODES * LOCAL), axes={"node": NODES, "local": LOCAL}).bytes
     alone = sum(pc.simulate(pipeline, [tree] * LOCAL, axes={"node": 1, "local": LOCAL}).bytes)
     return max(sum(whole[node * LOCAL : (node + 1) * LOCAL]) - alone for node in range(NODES))

@@ -56,7 +56,10 @@ def time_calls(calls: Mapping[str, Callable[[], object]], repetitions: int) -> d
 
 
 def measure_latency(repetitions: int, small: bool) -> dict[str, Any]:
-    """Time top-k of 400 MB and a ring on 60 small leaves, beside an all-reduce of 1 KiB."""
+    """Time three latency-bound operations.
+
+    They are top-k averaging of 400 MB, a ring reduction of 60 small tensors, and a 1 KiB all-reduce as the baseline.
+    """
     matrices = {f"w{i}": torch.randn(2048, 1024) for i in range(2 if small else 48)}
     reduce_leaves = partial(pc.ring_reduce(), {f"w{i}": torch.randn(64) for i in range(60)})
     first_call = time_call(reduce_leaves)

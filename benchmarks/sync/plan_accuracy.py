@@ -81,7 +81,7 @@ class Row:
 
 
 def on_rank(kind: str, rounds: int, out: Path) -> None:
-    """Measure link and codecs, then time the pipelines; rank 0 writes it all."""
+    """Measure link and codec speeds on this rank, then time the pipelines. Rank 0 writes the results to `out`."""
     torch.set_num_threads(1)
     dist.init_process_group("gloo", timeout=timedelta(seconds=60))
     rank, n = dist.get_rank(), dist.get_world_size()
@@ -267,7 +267,7 @@ def format_table(rows: Sequence[Row]) -> Table:
 
 
 def main() -> None:
-    """Measure, predict, time, and print one table."""
+    """Print a table of each pipeline's predicted and measured time at each link rate."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--rates", nargs="+", default=["1gbit", "200mbit", "50mbit"], help="links, as tc writes them")
     parser.add_argument(

@@ -57,7 +57,7 @@ def compare_experts() -> float:
 
 
 def compare_times(ours: Callable[[], object], baseline: Callable[[], object], repeats: int) -> dict[str, float]:
-    """Return the median CPU seconds of both, called in turn, and their ratio."""
+    """Time `ours` and `baseline` in alternation; return the median CPU seconds of each, and their ratio."""
     samples = {ours: [], baseline: []}
     for function in [ours, baseline] * repeats:
         began = time.process_time()

@@ -1,4 +1,4 @@
-"""`sync_fsdp` between shards against stock FSDP2, on 2 ranks: time and bytes of a pass, or held-out loss."""
+"""Compare FSDP2 compressed by `sync_fsdp` with stock FSDP2, on 2 ranks: time and bytes sent, or held-out loss."""
 
 from __future__ import annotations
 

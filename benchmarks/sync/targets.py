@@ -109,7 +109,10 @@ _WARMUP = 3
 
 
 def time_contenders(workload: str, names: list[str], repetitions: int) -> dict[str, list[float]]:
-    """Return the seconds of each contender on the slowest rank. ``"wire"`` is the time of int8's bytes at 1 Gbit/s."""
+    """Time each synchronization method in `names` on `workload`, and return the slowest rank's seconds.
+
+    The name ``"wire"`` is not measured: it gives the computed time to send the int8-encoded gradients at 1 Gbit/s.
+    """
     model, shape = build_workload(workload)
     torch.manual_seed(1 + dist.get_rank())
     get_grads = functools.cache(lambda: {path: torch.randn_like(param) for path, param in model.named_parameters()})
@@ -149,9 +152,10 @@ def report_race(race: Race, seconds: dict[str, list[float]]) -> bool:
 
 
 def measure_shares_sent() -> dict[str, list[float]]:
-    """Return the fraction of a step's bytes that is sent once 5 and 11 of 12 layers have their gradients.
+    """Measure how much of a step's traffic is sent while backward is still running.
 
-    `LEAST_SHARES` gives the targets. Each layer fills one bucket, and a sleep simulates its compute.
+    Return the fraction of bytes sent after backward has finished 5 of the 12 layers, and after 11. `LEAST_SHARES` gives
+    the targets. Each layer fills one bucket, and a sleep simulates its compute.
     """
     shares = {}
     for reducer in (pc.ring_reduce(), pc.all_reduce()):  # the second keeps program order, as all do on NCCL
@@ -165,7 +169,7 @@ def measure_shares_sent() -> dict[str, list[float]]:
 
 
 def _count_bytes_by_layer(model: nn.Sequential) -> list[int]:
-    """Take a step, and return the bytes sent before each layer's gradient, and in all."""
+    """Run forward and backward; return the cumulative bytes sent as backward reaches each layer, then the total."""
     sent = []
 
     def compute(_: torch.Tensor) -> None:

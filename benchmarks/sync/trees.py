@@ -106,7 +106,10 @@ def tuning(settings: Settings) -> list[Measured]:
 
 
 def override_window(pipeline: Callable[[Tree], Tree], window: int) -> Callable[[Tree], Tree]:
-    """Return `pipeline` with its limit on bytes in flight patched to `window`, which is deliberately not an option."""
+    """Wrap `pipeline` so that it runs with a limit of `window` bytes in flight.
+
+    The wrapper patches an internal function, because ptcollect deliberately has no option for this limit.
+    """
 
     def run(tree: Tree) -> Tree:
         before, call.choose_window = call.choose_window, lambda *_: window
