@@ -90,7 +90,7 @@ def assert_equal_on_ranks(tensors, group=None):
 
 
 def save_on_first_rank(*parts):
-    """Return on all ranks the state dicts that the first rank would write to a file."""
+    """Broadcast rank 0's state dicts of `parts` and return them, to imitate a checkpoint that only rank 0 writes."""
     saved = [copy.deepcopy([part.state_dict() for part in parts])]
     dist.broadcast_object_list(saved)
     return saved[0]
@@ -102,11 +102,11 @@ def load(saved, *parts):
 
 
 class Reference:
-    """Reference DiLoCo with outer SGD on `n` copies of `model`.
+    """A single-process reference implementation of DiLoCo on `n` copies of `model`, with SGD as the outer optimizer.
 
-    The optimizer state entries named in `moved` shift with the parameters in each outer step.
+    Each outer step also adds the parameters' change to the optimizer state entries named in `moved`.
 
-    With ``outer_lr=1`` it is local SGD. With ``every=1`` too, and plain SGD inside, it equals averaging the gradients.
+    ``outer_lr=1`` gives local SGD. Adding ``every=1``, with plain SGD as the inner optimizer, gives gradient averaging.
     """
 
     def __init__(self, n, every=1, outer_lr=1.0, *, model=None, build_optimizer=build_sgd, moved=(), averaged=()):

@@ -28,7 +28,10 @@ class MasterSGD(_Elementwise):
 
 
 class DisplacementSGD(_Elementwise):
-    """SGD that stores master weights as offsets from the initial weights, so they cannot be recognized by value."""
+    """SGD that stores master weights as offsets from the initial weights.
+
+    Comparing the optimizer state with the parameters therefore does not reveal the master weights.
+    """
 
     def __init__(self, model):
         super().__init__(model)
@@ -102,7 +105,7 @@ class Lookahead:
 
 
 class LookaheadWithoutHooks(Lookahead, Optimizer):
-    """Skips ``Optimizer.__init__``, so it accepts hooks and never runs them."""
+    """A Lookahead optimizer whose step hooks can be registered but never run, as it skips ``Optimizer.__init__``."""
 
     def __init__(self, model):
         Lookahead.__init__(self, model)
@@ -110,7 +113,7 @@ class LookaheadWithoutHooks(Lookahead, Optimizer):
 
 
 class Container(Optimizer):
-    """Holds one optimizer per layer, and has its own layout of the state dict."""
+    """An optimizer that wraps one SGD per layer, and uses a custom state dict format."""
 
     def __init__(self, model):
         super().__init__(model.parameters(), {})

@@ -28,7 +28,10 @@ def log():
 
 
 def train_reference(n, iterations, bad, rounds_after, take_step=take_guarded_step):
-    """Return replicas that run DiLoCo's rounds after the iterations `rounds_after`, and are averaged at the end."""
+    """Train and return a single-process DiLoCo reference with `n` replicas.
+
+    An outer step follows each iteration listed in `rounds_after`. The replicas are averaged at the end.
+    """
     reference = Reference(n, every=iterations + 1)
     for iteration in range(iterations):
         for rank, (model, optimizer) in enumerate(zip(reference.models, reference.optimizers, strict=True)):

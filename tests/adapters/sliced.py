@@ -1,4 +1,7 @@
-"""Test helpers for DiLoCo between nodes on a model treated as large, so that a node's ranks shard the state."""
+"""Helpers for testing DiLoCo with its state sharded (sliced) across the ranks of each node.
+
+ptcollect shards the state only for large models, so these tests make it treat a small model as large.
+"""
 
 import functools
 import os
@@ -45,7 +48,10 @@ def build_zero(model):
 
 
 class Run:
-    """A DDP run with `pipeline` attached between nodes of `size` ranks, or between all ranks without `size`."""
+    """A DDP training run in which `pipeline` synchronizes simulated nodes of `size` ranks each.
+
+    If `size` is None, the pipeline synchronizes the individual ranks.
+    """
 
     def __init__(self, pipeline=NESTEROV, size=2, model=None, build_optimizer=build_sgd, **options):
         self.module = build_model() if model is None else model
@@ -102,7 +108,7 @@ class Reference(replicas.Reference):
 
     @property
     def own(self):
-        """The model of this rank's node."""
+        """The reference replica that corresponds to this rank's node."""
         return self.models[dist.get_rank() // self.size]
 
 

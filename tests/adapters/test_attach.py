@@ -45,7 +45,7 @@ def test_sharded_replicas_resume_streaming_diloco(rank, n):
 
 
 @on_ranks(2, kind=("default", "static_graph", "inner module", "compiled"))
-def test_steps_are_local_under_ddp_until_the_handle_is_removed(rank, n, kind):
+def test_local_sgd_disables_ddp_gradient_averaging_until_the_handle_is_removed(rank, n, kind):
     module = Sum()
     module.register_buffer("count", torch.tensor(0))
     model = DistributedDataParallel(module, static_graph=kind == "static_graph")
@@ -77,7 +77,7 @@ def test_step_skipped_by_one_ranks_grad_scaler_counts_toward_the_sync_period(ran
 
 
 @on_ranks(2)
-def test_weights_are_loaded_and_unfrozen_after_attach(rank, n):
+def test_diloco_supports_loading_and_unfreezing_weights_after_attach(rank, n):
     model = Sum(2)
     model.terms[1].requires_grad_(False)
     optimizer = torch.optim.SGD(model.parameters(), 1.0)
@@ -123,7 +123,7 @@ def test_two_models_have_their_own_metrics(rank, n):
 
 
 @on_ranks(2)
-def test_ddp_averages_again_after_remove_and_takes_another_pipeline(rank, n):
+def test_removing_the_handle_restores_ddp_averaging_and_allows_attaching_again(rank, n):
     ddp = DistributedDataParallel(Sum(1))
     for factor in (3, 5):
         handle = pc.attach(pc.chain(MEAN, pc.scale(factor)), ddp)
@@ -136,7 +136,7 @@ def test_ddp_averages_again_after_remove_and_takes_another_pipeline(rank, n):
             handle.remove()
 
 
-def test_one_process_needs_no_group_and_no_reference_to_the_handle():
+def test_attach_works_without_a_process_group_and_after_the_caller_drops_the_handle():
     model = Sum(1)
     pc.attach("chain(ring_reduce(), scale(1/4))", model)
     gc.collect()

@@ -1,4 +1,4 @@
-"""Events between the steps of an attached model: new layers, evaluation, ``join()``, removal and unusual saves."""
+"""Tests of `attach` with mid-training events: new layers, evaluation, DDP's ``join()``, detaching and checkpoints."""
 
 import copy
 import gc
@@ -44,7 +44,7 @@ def add_layer(model, optimizer, seed):
 
 
 @on_ranks(2)
-def test_a_new_layer_is_saved_before_its_first_step(rank, n):
+def test_checkpoint_saved_right_after_adding_a_layer_resumes_exactly(rank, n):
     first, resumed = start(build_model()), start(build_model(1))
     train(*first[:2], range(4))
     add_layer(*first[:2], seed=10 + rank)
@@ -150,7 +150,10 @@ def interrupt(*_):
 
 @on_ranks(2, kind=("plain", "ddp", "diloco"))
 def test_state_dict_in_an_interrupt_handler_returns_the_last_completed_step(rank, n, kind):
-    """Rank 1 is interrupted between steps, when rank 0 has begun to communicate for the next one."""
+    """A checkpoint saved on KeyboardInterrupt holds the state of the last completed step.
+
+    Rank 1 is interrupted between two steps, while rank 0 has already begun to communicate for the next step.
+    """
     int8 = pc.chain(pc.error_feedback(), pc.bucketize(16), pc.compress("int8"), pc.ring_reduce())
     model = DistributedDataParallel(build_model(), bucket_cap_mb=1e-5) if kind == "ddp" else build_model()
     model, optimizer, handle = start(model, pc.chain(pc.diloco(3), int8) if kind == "diloco" else int8)

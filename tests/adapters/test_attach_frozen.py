@@ -1,4 +1,4 @@
-"""Parameter pipelines under `attach` while parameters are frozen and unfrozen."""
+"""Tests of freezing and unfreezing parameters while `attach` runs a parameter-averaging method such as DiLoCo."""
 
 import copy
 
@@ -63,7 +63,7 @@ def test_checkpoint_records_whether_a_frozen_parameter_was_averaged(rank, n, sav
 
 
 @on_ranks(2)
-def test_checkpoint_without_the_last_trained_entry_loads(rank, n):
+def test_checkpoint_loads_without_the_record_of_when_parameters_were_last_trained(rank, n):
     run, resumed = Run(rank, "diloco"), Run(rank, "diloco")
     run.train(1)
     saved = run.handle.state_dict(gather=False)

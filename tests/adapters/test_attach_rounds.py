@@ -1,4 +1,4 @@
-"""Tests of outer steps under `attach` with optimizers that keep weight copies, wrap an optimizer, or alternate."""
+"""Tests of DiLoCo's outer steps under `attach` with master weights, optimizer wrappers and multiple optimizers."""
 
 import copy
 import warnings
@@ -74,7 +74,7 @@ ITERATES = {
 
 
 @on_ranks(2, 3, kind=ITERATES)
-def test_optimizer_iterates_follow_outer_steps_and_are_averaged_by_finish(rank, n, kind):
+def test_weight_iterates_in_optimizer_state_are_updated_by_outer_steps_and_averaged_by_finish(rank, n, kind):
     (build_optimizer, key), model = ITERATES[kind], DistributedDataParallel(build_model())
     optimizer = build_optimizer(model)
     handle = pc.attach(build_diloco(3), model, optimizer)
@@ -148,7 +148,7 @@ def test_zero_redundancy_optimizer_within_nodes_resumes_exactly(rank, n):
 
 
 @on_ranks(2, idle_steps=(4, 5, 99))
-def test_outer_steps_continue_while_the_last_optimizer_is_idle(rank, n, idle_steps):
+def test_outer_steps_continue_while_only_the_first_of_two_optimizers_steps(rank, n, idle_steps):
     def build_optimizers(model):
         return [build_sgd(model[:4]), build_sgd(model[4])]
 
@@ -167,7 +167,7 @@ def test_outer_steps_continue_while_the_last_optimizer_is_idle(rank, n, idle_ste
 
 
 @on_ranks(2, n_critic=(2, 3))
-def test_step_count_of_a_gan_follows_its_last_optimizer(rank, n, n_critic):
+def test_diloco_counts_only_the_generator_steps_of_a_gan(rank, n, n_critic):
     model, take_step = build_gan(), partial(take_gan_step, n_critic=n_critic)
     optimizers = build_gan_optimizers(model)
     handle = pc.attach(build_diloco(4), model, optimizers)

@@ -162,7 +162,7 @@ def test_resume_matches_the_reference_when_attach_gets_only_one_of_two_optimizer
 
 
 @on_ranks(2)
-def test_step_count_returns_to_the_generator_optimizer_after_many_initial_critic_steps(rank, n):
+def test_diloco_counts_only_generator_steps_after_startup_with_five_critic_steps_per_iteration(rank, n):
     model = build_gan()
     optimizers = build_gan_optimizers(model)
     handle = pc.attach(build_diloco(4), model, optimizers)
@@ -189,7 +189,10 @@ def test_averaged_context_also_averages_the_schedule_free_iterate(rank, n):
 
 @on_ranks(2, steps=(3, 5), is_saved=(False, True))
 def test_optimizer_eval_inside_the_averaged_context_does_not_alter_training(rank, n, steps, is_saved):
-    """The Hugging Face Trainer calls ``optimizer.eval()`` inside ``averaged()``, and ``train()`` at the next step."""
+    """Calling a schedule-free optimizer's ``eval()`` inside ``handle.averaged()`` does not change later training.
+
+    The Hugging Face Trainer makes this call, and only calls ``optimizer.train()`` at the next step.
+    """
 
     def start():
         model = build_model()

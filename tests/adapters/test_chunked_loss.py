@@ -1,4 +1,7 @@
-"""Under HSDP, a backward pass through a part of the model sends only that part. The oracle is a float64 model."""
+"""Tests that under HSDP, a backward pass through some of the layers sends only those layers' gradients.
+
+The expected gradients come from a float64 model.
+"""
 
 from contextlib import nullcontext
 
@@ -87,7 +90,7 @@ def test_replicas_may_use_different_heads(rank, n):
 
 
 @on_ranks(2, uses_handle=(False, True))
-def test_a_last_pass_through_the_head_averages_all_accumulated_gradients(rank, n, uses_handle):
+def test_all_accumulated_gradients_are_averaged_when_the_last_backward_covers_only_the_head(rank, n, uses_handle):
     model, _, handle = attach_to_net("sqrt8")
     model.set_requires_all_reduce(uses_handle)
     with handle.no_sync() if uses_handle else nullcontext():

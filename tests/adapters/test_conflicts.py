@@ -1,4 +1,7 @@
-"""Tests of pipelines on models that DDP or FSDP also manages, of buffer selection, and of parameter containers."""
+"""Tests of conflicts between ptcollect and the synchronization that DDP or FSDP already performs.
+
+They also cover which buffers are averaged, and which containers of parameters are accepted.
+"""
 
 import dataclasses
 import gc
@@ -19,7 +22,7 @@ LOCAL = pc.chain(pc.local_sgd(1), MEAN)
 
 
 @on_ranks(2)
-def test_ddp_over_the_same_ranks_gets_a_warning(rank, n):
+def test_syncing_a_model_that_ddp_already_averages_warns(rank, n):
     ddp = DistributedDataParallel(Sum())
     ddp.module(2.0 * rank).backward()
     pc.sync_grads(MEAN, ddp)  # DDP has not run

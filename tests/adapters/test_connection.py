@@ -1,4 +1,7 @@
-"""Tests that adapters connect when they are created, and release resources when their process group is destroyed."""
+"""Tests of when adapters such as `attach` connect to the other ranks, and when they release their resources.
+
+An adapter must connect when it is created, and release its resources when the process group is destroyed.
+"""
 
 import gc
 import os
@@ -28,7 +31,7 @@ ADAPTERS = {
 
 
 @on_ranks(2, name=ADAPTERS)
-def test_an_adapter_is_connected_before_its_first_step(rank, n, name):
+def test_adapter_creates_its_process_group_before_the_first_step(rank, n, name):
     ADAPTERS[name](layouts.build(name.partition(",")[0]))
     assert [len(communicator.groups.private) for communicator in _here.of_groups.values()] == [1]
 
@@ -45,7 +48,11 @@ def test_rank_exit_before_the_first_step_raises_on_its_peers(rank, n):
 
 @on_ranks(2, pipeline=("dense", "int8", "recipes.diloco(2)"))
 def test_ddp_is_freed_without_garbage_collection_after_its_group_is_destroyed(rank, n, pipeline):
-    """A leaked DDP module would keep the store's port bound, so the next cross-validation fold could not start."""
+    """Reference counting alone frees an attached DDP module after ``destroy_process_group()``.
+
+    A leaked module would keep the store's port bound. A script that creates a process group for each cross-validation
+    fold could then not start its next fold.
+    """
 
     def run_fold():
         model = layouts.build("ddp")

@@ -1,6 +1,7 @@
 """Tests that error feedback is preserved in loops that copy gradients, clear them, and update from the copies.
 
-Clearing unused gradients normally rolls the pipeline state back, so each rollback is checked.
+When gradients are cleared before an optimizer step, ptcollect normally treats them as discarded, and rolls the
+residuals back. It must detect that these loops still use the gradients.
 """
 
 import copy
@@ -23,7 +24,7 @@ def take_copies(model):
 
 
 class MainGradSGD(torch.optim.Optimizer):
-    """Reads ``main_grad``, as Megatron's optimizers do."""
+    """SGD that reads gradients from ``param.main_grad``, as Megatron's optimizers do."""
 
     def step(self):
         for param in self.param_groups[0]["params"]:
@@ -136,7 +137,10 @@ def test_adding_back_cleared_gradients_warns_in_the_first_step_that_does_it(rank
 
 @on_ranks(2, layout=("plain", "ddp", "fsdp"))
 def test_weight_change_after_discarded_gradients_disables_state_rollback_and_warns_once(rank, n, layout):
-    """Sharpness-aware minimization (SAM) does this: it perturbs the weights along a gradient that it then clears."""
+    """If weights change without an optimizer step, clearing gradients no longer rolls the pipeline state back.
+
+    The loop is sharpness-aware minimization (SAM), which perturbs the weights along a gradient that it has cleared.
+    """
     model, optimizer, handle = start_run(layout)
     with layouts.record_warnings() as texts:
         for step in range(4):
@@ -170,7 +174,7 @@ def test_weight_clipping_after_an_overflow_keeps_state_rollback_enabled(rank, n,
 
 
 @on_ranks(2)
-def test_discarded_gradients_are_rolled_back_only_once_an_optimizer_is_detected(rank, n):
+def test_discarding_gradients_rolls_back_residuals_only_after_an_optimizer_is_detected(rank, n):
     model, optimizer, handle = start_run("ddp", gives_optimizer=False)
     twin = build_model()
     compute_loss(twin, 50, rank).backward()

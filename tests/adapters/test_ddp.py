@@ -539,7 +539,7 @@ def test_hook_skips_parameters_that_ddp_does_not_manage(rank: int, n: int, case:
 
 
 @on_ranks(4)
-def test_a_compiled_module_keeps_its_group(rank: int, n: int):
+def test_hook_uses_the_process_group_of_a_compiled_ddp_module(rank: int, n: int):
     half = [dist.new_group([0, 1]), dist.new_group([2, 3])][rank // 2]
     ddp = DistributedDataParallel(nn.Linear(2, 1, bias=False), process_group=half)
     hook = pc.as_ddp_hook(RING.pipeline, torch.compile(ddp, backend="eager"))  # type: ignore[arg-type]

@@ -41,7 +41,10 @@ def read_gradients(model):
 
 
 def compare_with_update(model, twin, pipeline, steps=3, state=None, factor=lambda step: 1.0, group=None):
-    """Assert that `model`'s gradients bitwise equal `pipeline.update` of `twin`'s gradients; return the state."""
+    """Assert that the DDP hook on `model` gives bitwise the same gradients as calling `pipeline.update` directly.
+
+    `twin` is an unsynchronized copy of the model that supplies the local gradients. Return the final pipeline state.
+    """
     for step in range(steps):
         for each in (model, twin):
             each.zero_grad()

@@ -47,7 +47,7 @@ class Trainer:
 
 
 @on_ranks(2, name=PIPELINES)
-def test_residuals_are_reused_until_the_state_is_read(rank, n, name):
+def test_residual_buffers_are_reused_without_overwriting_a_state_that_the_user_has_read(rank, n, name):
     trainer = Trainer(PIPELINES[name], rank)
     for read in (lambda: trainer.hook.state, trainer.hook.state_dict, lambda: copy.copy(trainer.hook).state):
         assert trainer.step() is trainer.step()

@@ -145,7 +145,11 @@ def test_error_feedback_accounts_for_every_accumulated_backward_pass(rank, n, la
 
 @on_ranks(2, layout=("plain", "ddp"), discards=(False, True))
 def test_zeros_from_a_sparse_codec_are_not_mistaken_for_cleared_gradients(rank, n, layout, discards):
-    """Top-k often gives one of two optimizers only zero gradients; the run must match that of a single optimizer."""
+    """Gradients that top-k compression sets to zero must not be treated as cleared by ``zero_grad()``.
+
+    With the parameters split between two optimizers, one optimizer often gets only zero gradients. The final weights
+    must still match those of a run with a single optimizer.
+    """
     sparse = pc.chain(pc.error_feedback(), pc.bucketize(), pc.compress(pc.codecs.topk(0.02)), pc.all_gather_avg())
     runs = []
     for count in (1, 2):
@@ -236,7 +240,7 @@ def update_in_closure(model, optimizer, step, rank):
     kind=("by hand", "beside an optimizer", "closure", "compiled", "one of two compiled", "compiled later"),
     layout=in_turn(["plain", "ddp"]),
 )
-def test_manual_closure_and_compiled_updates_keep_error_feedback(rank, n, kind, layout):
+def test_error_feedback_works_with_manual_updates_closures_and_compiled_optimizers(rank, n, kind, layout):
     expected, optimizer, _ = start_run(layout)
     train(expected, optimizer, range(5))
     model = layouts.build(layout)
@@ -321,7 +325,7 @@ def test_a_large_model_under_ddp_still_updates_its_residuals_in_place(rank, n):
 
 
 @on_ranks(2, layout=("plain", "ddp", "fsdp"))
-def test_large_model_discarding_in_every_step_is_exact_and_warns_about_memory(rank, n, layout):
+def test_discarding_a_large_models_gradients_keeps_results_exact_but_warns_about_memory(rank, n, layout):
     with pretend_large(), layouts.record_warnings() as texts:
         compare_with_clean_loop(rank, partial(start_run, layout), discard_passes)
     assert [("a second copy of the state" in text) for text in texts] == [True]
@@ -351,7 +355,10 @@ def test_large_model_resets_residuals_at_its_first_gradient_discard_and_rolls_ba
 
 @on_ranks(2, layout=("plain", "ddp"), clears_last=(False, True))
 def test_a_loop_that_combines_copies_of_cleared_gradients_keeps_its_error_feedback(rank, n, layout, clears_last):
-    """The loop mimics PCGrad. From the second step on, residuals must match one `sync_grads` call per task."""
+    """Error feedback works in a PCGrad-style loop, which copies, clears and then combines per-task gradients.
+
+    From the second step on, the residuals must equal those from calling `sync_grads` once per task.
+    """
     model, optimizer, handle = start_run(layout)
     twin = build_model()
 
@@ -477,7 +484,10 @@ def test_gan_that_clears_gradients_in_closures_matches_the_plain_loop(rank, n, k
 
 
 class ClearingSGD(torch.optim.Optimizer):
-    """Updates through ``.data``, which no version counter shows, and clears the gradients in its step."""
+    """SGD whose `step` also clears the gradients.
+
+    It updates the weights through ``.data``, so the parameters' version counters do not change.
+    """
 
     def step(self, closure):
         closure()

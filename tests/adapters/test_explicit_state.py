@@ -66,7 +66,7 @@ def test_retries_and_rollbacks_give_no_warning(rank, n, name):
 
 
 @on_ranks(2, name=CALLS)
-def test_one_state_per_task_gives_no_warning(rank, n, name):
+def test_alternating_between_many_pipeline_states_does_not_warn(rank, n, name):
     (sync, pipeline), model = CALLS[name], build_model()
     states = [None if sync is pc.sync_grads else pipeline.init(model) for _ in range(24)]
     for task in [*range(len(states))] * 2:

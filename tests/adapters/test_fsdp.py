@@ -292,7 +292,10 @@ ARMED: list[bool] = []
 
 @dataclass(frozen=True, repr=False)
 class raising(pc.Transform):
-    """Raises on one rank while `ARMED`, before or after the reducer."""
+    """A pipeline stage that raises `Boom` on `rank` while the flag `ARMED` is set.
+
+    It raises before the reduction or, if `late`, after the reduction.
+    """
 
     rank: int
     late: bool = False
@@ -420,7 +423,10 @@ def test_gradient_missing_on_one_replica_counts_as_zero(rank: int, n: int):
 
 @on_ranks(4)
 def test_diloco_on_a_sharded_model_matches_the_reference_and_resumes(rank: int, n: int, tmp_path: Path):
-    """The reference computes the outer step directly, in float64, from both replicas' full parameters."""
+    """DiLoCo on FSDP2 replicas takes the correct outer step, and its state can be restored from a checkpoint.
+
+    The expected outer step is computed directly, in float64, from both replicas' full parameters.
+    """
     mesh = build_replica_mesh()
     model = build_sharded_net(mesh)
     sync = pc.chain(pc.diloco(2, outer=pc.sgd(0.5)), pc.bucketize(), pc.ring_reduce())

@@ -1,4 +1,4 @@
-"""A pipeline between FSDP2's shards on several nodes: results, bytes, and the residuals that a rank keeps."""
+"""Tests of pipelines that replace FSDP2's reduce-scatter across nodes: gradients, bytes sent and stored residuals."""
 
 import copy
 import math
@@ -38,7 +38,7 @@ def start(pipeline, nodes, **options):
 
 
 @on_ranks(4, nodes=(ONE_NODE, CONSECUTIVE, CYCLIC, UNEQUAL))
-def test_gradients_match_float64(rank, n, nodes):
+def test_gradients_match_a_float64_reference_in_every_node_layout(rank, n, nodes):
     rows = compute_gradients(n)
     assert_close(run_backward(start("dense", nodes)[0]), [rows.mean(0)])
     assert_close(run_backward(start(CLIPPED, nodes)[0]), [clip(rows)])
@@ -122,7 +122,10 @@ def test_residuals_are_preserved_when_loaded_on_another_number_of_shards(after):
 
 @pytest.mark.parametrize("extends", [False, True])
 def test_direct_pipeline_call_applies_residuals_saved_for_a_subset_of_shards(extends):
-    """The state is that of rank 1 in a two-rank node: residuals for shards 1 and 3 of 4, where shard 3 is padding."""
+    """Error-feedback residuals saved for only some FSDP shards are added to the matching rows of the full gradient.
+
+    The saved state imitates rank 1 of a two-rank node. It covers shards 1 and 3 of 4, and shard 3 is only padding.
+    """
     key = "w [shards 1:4:2 of 4, shape 5x2, times 2.0]"
     state = {"step": 1, "error_feedback": {"residual": {key: torch.tensor([[1.0, 2, 3, 4], [9, 9, 9, 9]])}}}
     pipeline, tree = pc.chain(pc.error_feedback(), pc.compress("bf16"), pc.average()), {"w": torch.zeros(5, 2)}
@@ -144,7 +147,7 @@ def test_an_overflow_on_one_rank_skips_the_step_on_all(rank, n, nodes):
 
 
 @on_ranks(4, codec=("int8", "sqrt8", "fp8"))
-def test_weights_take_one_all_gather_and_are_equal_on_all_ranks(rank, n, codec):
+def test_compressed_weights_need_one_all_gather_per_fsdp_unit_and_give_equal_outputs_on_all_ranks(rank, n, codec):
     stock, (model, _) = shard(build_mesh(n), root=False), start("dense", CONSECUTIVE, weights=codec)
     inputs = torch.ones(2, stock[0].in_features)
     with torch.no_grad(), pc.traffic() as traffic:
@@ -164,7 +167,7 @@ def test_reducing_a_large_fsdp_unit_in_chunks_gives_the_same_result(rank, n, pip
 
 
 @on_ranks(6, pipeline=("sqrt8", "int8"), nodes=((0, 0, 0, 1, 1, 1), (0,) * 6))
-def test_bfloat16_gradients_are_rounded_only_once_more_than_float32_ones(rank, n, pipeline, nodes):
+def test_bfloat16_reduction_equals_the_float32_reduction_rounded_to_bfloat16(rank, n, pipeline, nodes):
     mesh, results = DeviceMesh.from_group(connect_nodes(nodes), "cpu"), []
     for reduce_dtype in (torch.bfloat16, torch.float32):
         model = shard(mesh, mp_policy=MixedPrecisionPolicy(torch.bfloat16, reduce_dtype))

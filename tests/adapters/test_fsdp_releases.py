@@ -49,7 +49,7 @@ def test_grad_dtype_that_differs_from_the_parameter_dtype_is_preserved(rank, n, 
 
 @pytest.mark.skipif(torch.__version__ >= "2.15", reason="later releases have finalize_backward")
 @on_ranks(2)
-def test_a_custom_schedule_may_finalize_each_unit(rank, n):
+def test_gradients_are_synchronized_when_each_fsdp_unit_is_finalized_manually(rank, n):
     model = shard(build_mesh(n, 1))
     pc.attach(pc.chain(MEAN, pc.scale(3.0)), model)
     model.set_is_last_backward(False)

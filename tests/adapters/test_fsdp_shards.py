@@ -1,4 +1,4 @@
-"""Tests of `sync_fsdp` between shards (without a `group` argument), against stock FSDP2."""
+"""Tests of `sync_fsdp` without a `group`, where it replaces FSDP2's reduce-scatter. Stock FSDP2 is the reference."""
 
 import copy
 from unittest import mock
@@ -148,7 +148,7 @@ def test_hierarchical_pipelines_match_stock_fsdp_with_two_messages_per_unit(rank
 
 
 @on_ranks(2, 4)
-def test_weights_are_rounded_in_the_all_gather_only(rank, n):
+def test_weight_compression_rounds_gathered_weights_but_not_the_stored_shards(rank, n):
     stock, model = build(), build(reshard_after_forward=2)
     pc.sync_fsdp(DENSE, model, weights="bf16")
     for param in stock.parameters():

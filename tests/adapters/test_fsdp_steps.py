@@ -1,4 +1,4 @@
-"""Tests of an FSDP2 step: step boundaries, the inputs of elementwise stages, and unsharded parameters."""
+"""Tests of pipelines under FSDP2: step counting, gradient clipping and scaling, and unsharded parameters."""
 
 import copy
 import math
@@ -133,7 +133,7 @@ def test_overflow_under_hsdp_skips_the_step_and_keeps_the_residuals(rank, n, gro
 
 
 @on_ranks(2)
-def test_a_frozen_model_gathers_rounded_weights(rank, n):
+def test_weight_compression_applies_to_a_fully_frozen_model(rank, n):
     model, exact = fully_shard(build_model().requires_grad_(False), mesh=build_mesh(n)), build_model()
     handle, x = pc.attach(INT8, model, weights="int8"), make_batch(exact, 0, rank)
     assert 0 < (model(x) - exact(x)).abs().max() < 0.02

@@ -175,9 +175,10 @@ def test_master_weights_outside_the_attached_model_warn(rank, n, copied):
 
 @on_ranks(2, key=("shadow", "displacement"))
 def test_unrecognized_weight_copy_in_the_optimizer_state_warns(rank, n, key):
-    """Listing the key in ``optimizer_state=`` fixes the run.
+    """`attach` warns if unrecognized master weights in the optimizer state undo DiLoCo's outer steps.
 
-    A listed weight copy follows the outer step. Any other listed entry is averaged, which suffices for local SGD.
+    Listing the state's key in ``optimizer_state=`` fixes the run. If the listed entry is a copy of the weights, outer
+    steps update it too. Any other listed entry is averaged, which suffices for local SGD.
     """
     build, outer_lr = (
         (partial(MasterSGD, key=key, dtype=torch.float32), OUTER_LR) if key == "shadow" else (DisplacementSGD, 1.0)
@@ -268,7 +269,10 @@ def test_replicas_that_drift_despite_equal_gradients_warn(rank, n):
 
 @on_ranks(2, problem=("undone", "not_local"))
 def test_misuse_that_begins_late_in_a_run_still_warns(rank, n, problem):
-    """The guard's checks run less often while they pass, but never stop."""
+    """Switching to an incompatible optimizer after 100 correct steps still triggers a warning.
+
+    The misuse checks of `attach` run less often as long as they find no problem, but they never stop.
+    """
     model, optimizer, _ = attach_new(build_diloco(8))
     train(model, optimizer, 100)
     if problem == "undone":

@@ -48,7 +48,10 @@ def take_accumulated_step(model, optimizer, step, rank, no_sync=contextlib.nullc
 
 
 def take_sam_step(model, optimizer, step, rank, no_sync=contextlib.nullcontext):
-    """Perturb and restore the weights in each micro-batch, by arithmetic that leaves rounding errors."""
+    """Take a step of sharpness-aware minimization (SAM) with gradient accumulation.
+
+    Each micro-batch adds a perturbation to the weights and subtracts it again, which leaves rounding errors.
+    """
     params, count = list(model.parameters()), 8
     model.zero_grad()
     for index in range(count):

@@ -1,4 +1,4 @@
-"""HSDP and ``replicate_with_fsdp`` as a trainer builds them: pipelines take the place of FSDP's all-reduce."""
+"""Tests that pipelines replace FSDP's all-reduce in models built with standard HSDP or ``replicate_with_fsdp``."""
 
 import os
 from contextlib import contextmanager
@@ -175,7 +175,10 @@ def test_second_pipeline_can_synchronize_between_hsdp_meshes(rank, n):
 
 @on_ranks(4)
 def test_ignored_dtensors_stay_local(rank, n):
-    """The ignored parameter stands for a mixture-of-experts weight that differs between the replicas."""
+    """The gradient of a DTensor in FSDP's ``ignored_params`` is not averaged.
+
+    Such a parameter may be a mixture-of-experts weight that differs between the replicas.
+    """
     mesh, model = build_mesh(2, 2), build_model()
     model.expert = torch.nn.Parameter(DTensor.from_local(torch.tensor([float(rank)]), mesh["replicate"], [Shard(0)]))
     pc.attach(CLIP_FIRST, fully_shard(model, mesh=mesh, ignored_params={model.expert}))

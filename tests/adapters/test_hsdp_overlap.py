@@ -1,4 +1,7 @@
-"""HSDP sends during backward. The oracle is FSDP between the shards alone, followed by `sync_grads`."""
+"""Tests that under HSDP, gradient communication between replicas overlaps backward.
+
+The reference model uses FSDP only within each replica, and averages the replicas with `sync_grads` after backward.
+"""
 
 import copy
 import math
@@ -33,7 +36,7 @@ BF16 = pc.chain(pc.bucketize("64B"), pc.compress("bf16"), pc.average())
 
 
 class Net(nn.Module):
-    """Three layers. `probe` runs in backward when only the first is left to reduce."""
+    """A three-layer MLP that calls the optional callback `probe` just before backward reaches the first layer."""
 
     def __init__(self):
         super().__init__()
@@ -68,7 +71,7 @@ def read_gradients(model):
 
 
 class Pair:
-    """An attached model, and a twin whose gradients `sync_grads` averages after backward."""
+    """Two copies of a model to compare: one synchronized by `attach`, the other by `sync_grads` after backward."""
 
     def __init__(self, pipeline=INT8, mesh=None, fsdp=None, **options):
         self.mesh, self.pipeline, self.steps = mesh or build_mesh(2, 2), pipeline, 0
@@ -93,7 +96,10 @@ class Pair:
         self.twin.zero_grad()
 
     def take_step(self, is_early=False, **options):
-        """Check a step bitwise, and return its bytes. With `is_early`, backward continues only once some are sent."""
+        """Take a step, assert that both models get bitwise equal gradients, and return the number of bytes sent.
+
+        With `is_early`, backward pauses before the first layer until sending has begun, which proves the overlap.
+        """
         before = count_bytes(self.handle)
         self.run_backward(probe=wait_for_bytes(self.handle) if is_early else None, **options)
         self.compare()
@@ -127,7 +133,7 @@ def compute_mean(n, step, weights=None, **options):
 
 
 @on_ranks(4, pipeline=(INT8, BF16), shape=((2, 2), (4, 1)))
-def test_units_are_sent_during_backward_from_the_first_step(rank, n, pipeline, shape):
+def test_gradient_communication_overlaps_backward_from_the_first_step(rank, n, pipeline, shape):
     policy = MixedPrecisionPolicy(torch.bfloat16, torch.bfloat16)
     for fsdp in ({}, {"mp_policy": policy}):
         pair = Pair(pipeline, build_mesh(*shape), fsdp)
@@ -135,7 +141,10 @@ def test_units_are_sent_during_backward_from_the_first_step(rank, n, pipeline, s
 
 
 class Body(Net):
-    """Leaves the last layer to its caller. `wrap` may hide the output from FSDP."""
+    """A model whose forward pass omits the last layer, which the caller applies separately.
+
+    The output is returned in a container of type `wrap`, in which FSDP may be unable to find the tensor.
+    """
 
     def forward(self, x, wrap, probe):
         x = self.layers[0](x).tanh()
@@ -144,7 +153,7 @@ class Body(Net):
 
 
 @on_ranks(4, wrap=(dict, SimpleNamespace))
-def test_a_head_outside_the_root_is_sent_during_backward(rank, n, wrap):
+def test_gradients_of_a_head_called_outside_the_root_forward_are_sent_during_backward(rank, n, wrap):
     model, mesh = Body(), build_mesh(2, 2)
     for module in (*model.layers, model):
         fully_shard(module, mesh=mesh)
@@ -159,7 +168,7 @@ def test_a_head_outside_the_root_is_sent_during_backward(rank, n, wrap):
 
 
 @on_ranks(4)
-def test_sync_fsdp_writes_the_mean_over_the_gradients_of_fsdp(rank, n):
+def test_sync_fsdp_averages_gradients_in_place(rank, n):
     mesh, addresses = build_mesh(2, 2), {}
     model = build(mesh["shard"])
     handle = pc.sync_fsdp(INT8, model, mesh["replicate"])
@@ -171,8 +180,11 @@ def test_sync_fsdp_writes_the_mean_over_the_gradients_of_fsdp(rank, n):
 
 
 @on_ranks(4, repeating=((0, 1), (1,)), layer=(0, 2))
-def test_a_second_reduction_on_any_replica_repeats_the_call_once(rank, n, repeating, layer):
-    """Layer 0 is reduced again after every gradient has been delivered."""
+def test_gradients_are_resent_only_in_the_first_step_in_which_fsdp_reduces_a_layer_twice(rank, n, repeating, layer):
+    """If FSDP reduces a layer twice on any replica, gradients are sent twice in that step, and once in later steps.
+
+    With ``layer=0``, the second reduction happens after the pipeline has already received all gradients.
+    """
     pair = Pair()
     once, repeats = pair.take_step(is_early=True), layer if pair.replica in repeating else None
     assert [pair.take_step(repeats=repeats) for _ in range(2)] == [2 * once, once]
@@ -332,7 +344,10 @@ def test_other_calls_on_the_group_work_during_backward(rank, n):
 
 @on_ranks(4, swaps=(False, True))
 def test_two_models_in_one_backward_pass_match_sync_grads(rank, n, swaps):
-    """With `swaps`, backward reaches them in another order on each replica."""
+    """Two attached models that share a backward pass get the same gradients as with `sync_grads`.
+
+    With `swaps`, the two replicas run the models in opposite orders.
+    """
     mesh = build_mesh(2, 2)
     pairs = [Pair(mesh=mesh), Pair(mesh=mesh)]
     for step in range(3):
@@ -346,7 +361,7 @@ def test_two_models_in_one_backward_pass_match_sync_grads(rank, n, swaps):
 
 
 @on_ranks(4)
-def test_pipelines_that_would_hold_a_second_gradient_run_after_backward(rank, n):
+def test_overlap_is_disabled_if_it_would_need_a_second_copy_of_the_gradients(rank, n):
     mesh = build_mesh(2, 2)
     clipped = 'chain(bucketize("64B"), compress("int8"), average(axis="replicate"), clip_by_global_norm(1e9))'
     for pipeline, group, fsdp in (
@@ -393,7 +408,7 @@ def test_replicas_whose_weights_drift_apart_warn(rank, n):
 
 
 @on_ranks(4, way=in_turn(["broadcast", "check", "trust", "sync_fsdp"]))
-def test_weights_are_hashed_at_most_once(rank, n, way):
+def test_replica_equality_check_hashes_each_weight_at_most_once(rank, n, way):
     mesh = build_mesh(2, 2)
     model = build(mesh)
     with mock.patch.object(replicas, "_digest", wraps=replicas._digest) as digest:
@@ -403,7 +418,7 @@ def test_weights_are_hashed_at_most_once(rank, n, way):
 
 
 @on_ranks(4)
-def test_weights_that_are_written_through_data_after_attach_are_compared_in_the_first_step(rank, n):
+def test_replicas_made_unequal_via_param_data_after_attach_raise_in_the_first_step(rank, n):
     model = build(build_mesh(2, 2))
     pc.attach(INT8, model)
     for param in model.parameters():
@@ -413,7 +428,7 @@ def test_weights_that_are_written_through_data_after_attach_are_compared_in_the_
 
 
 @on_ranks(4)
-def test_parameters_without_values_are_compared_in_the_first_step(rank, n):
+def test_meta_parameters_initialized_unequally_after_attach_raise_in_the_first_step(rank, n):
     model = fully_shard(Net().to("meta"), mesh=build_mesh(2, 2))
     pc.attach(INT8, model)
     for param in model.to_empty(device="cpu").parameters():

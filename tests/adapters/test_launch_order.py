@@ -119,7 +119,7 @@ def test_ranks_with_different_backward_orders_agree_on_one_launch_order(rank, n,
 
 
 @on_ranks(2)
-def test_the_order_is_negotiated_in_calls_1_2_4_and_8(rank, n):
+def test_ranks_negotiate_the_bucket_order_only_in_steps_1_2_4_and_8(rank, n):
     model, counts = nn.Linear(4, 4), []
     pc.attach(pc.ring_reduce(), model)
     with mock.patch.object(launch_order, "allreduce_record", wraps=launch_order.allreduce_record) as negotiate:
@@ -130,7 +130,7 @@ def test_the_order_is_negotiated_in_calls_1_2_4_and_8(rank, n):
 
 
 @on_ranks(2)
-def test_completed_transfer_resumes_the_reduction_while_backward_is_stalled(rank, n):
+def test_ring_reduction_makes_progress_without_polling_while_backward_is_stalled(rank, n):
     model = nn.Sequential(nn.Linear(64, 64, False), nn.Linear(64, 64, False))
     pc.attach(pc.ring_reduce(), model)
     model(torch.ones(64)).sum().backward()

@@ -1,4 +1,4 @@
-"""Over the life of a training run, `attach` gives each rank the weights of a reference that uses only torch.
+"""Tests that whole training runs under `attach` give each rank the same weights as a reference in plain torch.
 
 Every error or warning is a failure, except those that the reference predicts, which must occur. Replicas that
 differ in the reference too may get the warning of drift.

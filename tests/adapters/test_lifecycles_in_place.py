@@ -1,6 +1,7 @@
-"""Tests on random training runs that in-place residual updates, used for large models under DDP, change no weight.
+"""Tests that updating error-feedback residuals in place does not change the weights in random training runs.
 
-A lossy codec has no reference in plain torch, so the oracle is the same run as a small model that reuses no residual.
+ptcollect updates residuals in place for large models under DDP. Plain torch has no equivalent of a lossy codec, so the
+reference is the same run with the model treated as small and with in-place updates disabled.
 """
 
 from contextlib import nullcontext
@@ -22,7 +23,7 @@ from tests.support.lifecycles.strategies import RESIDUAL_PROGRAMS
 
 
 def observe_and_count(rank, n, runs, may_reuse):
-    """Return the observations of `runs`, and the number of steps that have written residuals in place."""
+    """Execute the training runs `runs`; return their results, and how many steps updated residuals in place."""
     has_written, run_deferred = [], reuse.run_deferred
 
     def record(writes):

@@ -107,7 +107,7 @@ EDITS = {
 
 
 @on_ranks(2, edit=EDITS)
-def test_gradient_edited_before_wait_is_used_and_resent_only_in_the_first_step(rank, n, edit):
+def test_editing_a_gradient_before_wait_takes_effect_and_costs_a_resend_only_in_the_first_step(rank, n, edit):
     model = Sum()
     handle = pc.overlap(FEEDBACK, model)
     for _ in range(3):

@@ -44,7 +44,11 @@ def finalize(root, *, is_async=False):
 
 @on_ranks(4, shape=((4,), (2, 2)), syncs=(False, True), is_async=(False, True), has_root=(True, False))
 def test_fsdp_step_ends_when_the_last_root_calls_finalize_backward(rank, n, shape, syncs, is_async, has_root):
-    """If `syncs` is set, backward already reduces every FSDP unit but the first, whose input needs no gradient."""
+    """Gradients are synchronized, and one step is counted, once every FSDP root has called ``finalize_backward()``.
+
+    With `syncs`, FSDP already reduces gradients during backward, except in the first layer, whose input needs no
+    gradient.
+    """
     model = shard(build_mesh(*shape), (0, 2, 4), root=has_root)
     roots = [model] if has_root else list(model[::2])
     handle = pc.attach(TRIPLED, model, weight=lambda: rank + 1)
@@ -98,7 +102,10 @@ def test_fsdp_root_that_only_runs_forward_needs_no_finalization(rank, n):
 
 @on_ranks(2, schedule=(ScheduleLoopedBFS, ScheduleInterleavedZeroBubble))
 def test_pipeline_parallel_step_ends_when_all_stages_are_finalized(rank, n, schedule):
-    """These schedules finalize the second stage while the first still has gradients to compute."""
+    """A pipeline-parallel step with two stages per rank counts as one synchronization step, with correct gradients.
+
+    The tested schedules finalize the second stage's backward while the first stage still has gradients to compute.
+    """
     mesh, alone = build_mesh(n, 1), [dist.new_group([each]) for each in range(n)][rank]
     parts = torch.nn.Sequential(shard(mesh, ()), shard(mesh, ()))
     handle = pc.attach(TRIPLED, parts)
@@ -132,7 +139,7 @@ def take_ddp_step(ddp, optimizer, step, rank):
 
 
 @on_ranks(2, every=(None, 2))
-def test_ddp_trains_with_a_pipeline_and_after_its_removal(rank, n, every):
+def test_manually_finalized_ddp_matches_the_reference_before_and_after_removing_the_pipeline(rank, n, every):
     ddp = build_ddp()
     optimizer = build_sgd(ddp)
     handle = pc.attach(build_diloco(every) if every else MEAN, ddp, optimizer)
@@ -169,7 +176,7 @@ def test_ddp_raises_the_error_of_a_pipeline_when_it_finalizes(rank, n, has_modul
 
 
 @on_ranks(2, fails=(False, True))
-def test_calling_a_cached_finalize_backward_method_is_reported_in_the_next_step(rank, n, fails):
+def test_calling_finalize_backward_through_a_saved_bound_method_warns_or_raises_in_the_next_step(rank, n, fails):
     ddp = build_ddp()
     ddp.register_comm_hook(None, pc.as_ddp_hook("bf16" if rank and fails else "dense"))
     finalize_backward = ddp.finalize_backward

@@ -35,7 +35,7 @@ def build_expert_tree(rank: int, count: int) -> dict[str, Tensor]:
     ids=repr,
 )
 @pytest.mark.parametrize("counts", [(2, 3), (1, 0, 4)], ids=str)
-def test_leaves_that_are_not_sent_need_not_match(sync: pc.Pipeline, counts: tuple[int, ...]):
+def test_unsynchronized_experts_may_differ_in_name_and_number_across_ranks(sync: pc.Pipeline, counts: tuple[int, ...]):
     # Experts by global number, or more of them on one rank than on another: fastmoe#148.
     trees = [build_expert_tree(rank, count) for rank, count in enumerate(counts)]
     run = pc.simulate(sync, trees)

@@ -78,7 +78,7 @@ def test_parameter_ignored_by_fsdp_warns_unless_declared_as_ignored(rank, n, is_
 
 
 @on_ranks(2)
-def test_an_expert_that_shares_an_activation_with_a_sharded_block_stays_local(rank, n):
+def test_fsdp_ignored_expert_is_not_broadcast_when_it_shares_an_activation_module_with_a_sharded_model(rank, n):
     activation, mesh = nn.GELU(), init_device_mesh("cpu", (n,))
     teacher, expert = (nn.Sequential(nn.Linear(4, 4), activation) for _ in range(2))
     fully_shard(teacher, mesh=mesh)

@@ -49,7 +49,10 @@ def average_gradients(ranks):
 
 
 def assert_runs_between_nodes(model, optimizer, handle, rank, n, node):
-    """Check two rounds of `LOCAL_SGD` and the step after ``remove()``; `node` holds the ranks of this rank's node."""
+    """Assert that gradients are averaged within each node, and weights between nodes, for two periods of local SGD.
+
+    After ``handle.remove()``, DDP must average over all ranks again. `node` lists the ranks on this rank's node.
+    """
     in_node, in_world, weight = average_gradients(node), average_gradients(range(n)), 0.0
     for step in range(1, 7):
         weight = -step * in_world if step % 3 == 0 else weight - in_node
@@ -60,7 +63,10 @@ def assert_runs_between_nodes(model, optimizer, handle, rank, n, node):
 
 @on_ranks(4, size=(1, 2, 4))
 def test_ddp_averages_within_nodes_and_local_sgd_between_them(rank, n, size):
-    """`size` is the number of ranks per node: 4 gives a single node, and 1 leaves DDP nothing to average."""
+    """DDP averages gradients within each node, while local SGD periodically averages weights between the nodes.
+
+    `size` is the number of ranks per node: 4 gives a single node, and 1 leaves DDP nothing to average.
+    """
     model, optimizer = make_model()
     with expect_nodes(n // size):
         handle = attach_on_node(LOCAL_SGD, model, optimizer, rank // size)
@@ -112,8 +118,11 @@ def test_a_gradient_pipeline_runs_between_nodes(rank, n, size):
 
 
 @on_ranks(4)
-def test_a_gradient_pipeline_compresses_the_mean_of_the_node(rank, n):
-    """Each node's mean is exact in bfloat16 and the ranks' gradients are not, so compressing too early would show."""
+def test_gradients_are_averaged_within_the_node_before_compression(rank, n):
+    """Compression applies to each node's mean gradient, not to the gradients of individual ranks.
+
+    Only the node means are exactly representable in bfloat16, so compressing before averaging would change the result.
+    """
     model, optimizer = make_model()
     attach_on_node(pc.chain(pc.compress("bf16"), pc.all_gather_avg()), model, optimizer, rank // 2)
     model(torch.full((WIDTH,), (1025.0, -1023.0, 2053.0, -2043.0)[rank])).backward()
@@ -131,7 +140,11 @@ def test_host_identity_overrides_launcher_variables_in_node_detection(rank, n, h
 
 @on_ranks(4)
 def test_gradient_pipeline_supports_round_robin_rank_placement(rank, n):
-    """Each node's mean is exact in bfloat16 and the ranks' gradients are not, so a wrong grouping would show."""
+    """Ranks are grouped by their actual node when consecutive ranks are on different nodes.
+
+    The node means are exactly representable in bfloat16, unlike the ranks' gradients, so a wrong grouping would change
+    the result.
+    """
     model, optimizer = make_model()
     attach_on_node(pc.chain(pc.compress("bf16"), pc.all_gather_avg()), model, optimizer, rank % 2)
     model(torch.full((WIDTH,), (1025.0, 2053.0, -1023.0, -2043.0)[rank])).backward()

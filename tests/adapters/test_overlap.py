@@ -555,7 +555,10 @@ def test_overlap_rejects_invalid_pipelines_models_and_options():
 
 @on_ranks(2)
 def test_gradient_view_that_accumulates_twice_is_sent_again(rank, n):
-    """Views share a version counter, so only the second accumulation shows that the gradient was not final."""
+    """A gradient that is a view of a flat buffer is sent again if backward accumulates into it a second time.
+
+    All views of the buffer share one version counter, so `overlap` must detect the second accumulation itself.
+    """
     torch.manual_seed(0)
     layer = nn.Linear(4, 4)
     twin, flat = copy.deepcopy(layer), torch.zeros(20)

@@ -1,4 +1,7 @@
-"""Tests that hierarchical averaging stores only the residuals that a rank encodes, with unchanged results."""
+"""Tests that in hierarchical averaging, each rank stores error-feedback residuals only for the data it compresses.
+
+The results must be the same as with full-size residuals.
+"""
 
 import io
 
@@ -100,7 +103,7 @@ def test_a_resumed_run_is_bitwise_equal(rank, n, wrapper, reads_state, dtype):
 
 
 @on_ranks(4, size=(1, 2, 3, 5))
-def test_a_checkpoint_of_whole_and_partial_residuals_keeps_their_mean_at_another_world_size(rank, n, size):
+def test_mean_residual_is_preserved_when_full_and_sharded_residuals_are_loaded_at_another_world_size(rank, n, size):
     pipeline = build_pipeline()
     trainer = Trainer(pipeline, "ddp", connect_nodes(LABELS[n]))
     delivered = trainer.deliver(draw(rank, 0))
@@ -117,7 +120,7 @@ def test_a_checkpoint_of_whole_and_partial_residuals_keeps_their_mean_at_another
 
 
 @on_ranks(4, wrapper=("ddp", "plain"))
-def test_an_edit_of_the_state_in_place_is_kept(rank, n, wrapper):
+def test_zeroing_residuals_in_the_handle_state_takes_effect_in_the_next_step(rank, n, wrapper):
     trainer = Trainer(build_pipeline(), wrapper, connect_nodes(LABELS[n]))
     zeros = optree.tree_map(torch.zeros_like, trainer.deliver(draw(rank, 0)))
     for residual in trainer.handle.state["error_feedback"]["residual"].values():

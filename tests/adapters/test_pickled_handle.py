@@ -22,7 +22,7 @@ def save_and_load(value):
 COPIES = (save_and_load, copy.deepcopy, lambda value: pickle.loads(pickle.dumps(value)))
 
 
-def test_a_handle_in_a_checkpoint_warns_and_its_state_dict_does_not():
+def test_pickling_a_handle_warns_but_pickling_its_state_dict_does_not():
     model = nn.Linear(2, 2)
     handle = pc.attach("int8", model)
     for checkpoint in (handle, {"sync": handle}, {"model": model, "sync": handle}):

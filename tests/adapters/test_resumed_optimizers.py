@@ -1,4 +1,4 @@
-"""Which saved state a resumed optimizer gets under a parameter pipeline."""
+"""Tests that each optimizer gets its own saved state when a parameter-averaging run with several optimizers resumes."""
 
 import copy
 from contextlib import nullcontext
@@ -55,7 +55,7 @@ def save_between_phases(builders):
 
 
 @on_ranks(2, kind=tuple(PHASES))
-def test_the_state_that_the_loop_loads_identifies_the_optimizer(rank, n, kind):
+def test_resumed_optimizer_is_matched_to_a_saved_optimizer_by_its_loaded_state_dict(rank, n, kind):
     saved = save_between_phases(PHASES[kind])
     for phase, build in enumerate(PHASES[kind]):
         reference = Reference(n, 2, build_optimizer=PHASES[kind][0]).train(range(2))
@@ -80,8 +80,12 @@ def test_loading_warns_if_two_saved_optimizers_fit_the_resumed_one(rank, n, kind
 
 
 @on_ranks(2, kind=("momentum", "stateless"))
-def test_a_fresh_optimizer_that_resembles_a_spare_one_gets_a_warning(rank, n, kind):
-    """accelerate's ``prepare`` loads an optimizer's own state dict into it, which looks like loading the spare's."""
+def test_loading_warns_if_a_new_optimizer_could_be_mistaken_for_a_saved_one_that_never_stepped(rank, n, kind):
+    """Loading warns if a new optimizer's empty state matches that of an unused optimizer in the checkpoint.
+
+    This happens with accelerate, whose ``prepare`` reloads a new optimizer's own state dict. That call looks the same
+    as restoring the unused optimizer.
+    """
     build = PHASES[kind][0]
     model, first, handle = start(build)
     spare = build(model)
@@ -117,7 +121,10 @@ def test_a_replacement_optimizer_with_copied_moments_resumes_with_its_own_option
 
 
 class Quantized(torch.Tensor):
-    """Like torchao's optimizer state: it has no ``clone``, and ``to(copy=True)`` shares its codes."""
+    """A tensor subclass that imitates torchao's quantized optimizer state.
+
+    It does not support ``clone``, and the result of ``to(copy=True)`` shares the original's underlying data.
+    """
 
     def __new__(cls, codes):
         self = torch.Tensor._make_wrapper_subclass(cls, codes.shape, dtype=torch.float32)

@@ -74,7 +74,10 @@ ROUNDS = {
 
 @on_ranks(2, 4, case=ROUNDS, resumes=(False, True))
 def test_parameter_average_is_weighted_by_the_samples_since_the_last_average(rank, n, case, resumes):
-    """With four ranks, each replica is a node of two ranks under DDP."""
+    """Parameter averaging weights each replica by the number of tokens that it processed since the last average.
+
+    There are two replicas. With four ranks, each replica is a node of two ranks under DDP.
+    """
     text, steps, averages = ROUNDS[case]
     layout, size = ("plain", 1) if n == 2 else ("nodes", 2)
 
@@ -126,7 +129,10 @@ def run_with_empty_steps(rank, layout, pipeline, counts, scale=1.0):
 
 
 def check_empty_steps(rank, layout, pipeline, scale):
-    """Assert that steps without samples do not change the final weights, so they neither send nor lose a residual."""
+    """Assert that inserting steps without samples does not change the final weights.
+
+    This shows that such steps neither apply nor drop the error-feedback residual.
+    """
     scale = 1.0 if layout.endswith("in_part") else scale  # a GradScaler cannot mix tensors and DTensors
     got = run_with_empty_steps(rank, layout, pipeline, [0, 1, 0, 0, 2, 3], scale)
     assert_close(got, run_with_empty_steps(rank, layout, pipeline, [1, 2, 3], scale), atol=0)
@@ -189,7 +195,7 @@ def test_outer_step_without_samples_weights_the_ranks_equally(rank, n, pipeline)
 
 
 @on_ranks(2)
-def test_a_direct_call_without_samples_raises(rank, n):
+def test_sync_grads_and_sync_params_raise_if_all_ranks_have_zero_weight(rank, n):
     model = build_model()
     compute_loss(model, 0, rank).backward()
     for call in (pc.sync_grads, pc.sync_params):

@@ -1,4 +1,7 @@
-"""``shard()`` on real ranks in several nodes: calls, derivatives, the hook, `attach`, FSDP2 and HSDP."""
+"""Tests of hierarchical averaging with the ``shard()`` stage, on ranks in several nodes.
+
+They cover direct pipeline calls, autograd, the DDP hook, `attach`, FSDP2 and HSDP.
+"""
 
 import copy
 

@@ -1,4 +1,4 @@
-"""The ranks of a node share one whole copy of DiLoCo's sliced state."""
+"""Tests that when a node's ranks shard DiLoCo's state, they can read the full state from one copy in shared memory."""
 
 import errno
 import gc
@@ -24,20 +24,20 @@ pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="memory files ne
 
 
 def list_mapped_files():
-    """Return the address range of each memory file with a state that this process maps copy-on-write."""
+    """Return the address ranges of ptcollect's shared-memory state files that this process maps copy-on-write."""
     rows = [line.split() for line in Path("/proc/self/maps").read_text().splitlines() if "memfd:ptcollect-" in line]
     return {row[5]: range(*(int(bound, 16) for bound in row[0].split("-"))) for row in rows if "p" in row[1]}
 
 
 def locate_entries(run):
-    """Return the memory file of each tensor of ``handle.state``; None for private memory."""
+    """Return the name of the shared-memory file that backs each DiLoCo state tensor, or None for an unshared tensor."""
     files, entries = list_mapped_files(), optree.tree_leaves(run.handle.state["diloco"])
     return [next((name for name in files if entry.data_ptr() in files[name]), None) for entry in entries]
 
 
 @on_ranks(4, 6)
 @pretend_large
-def test_a_node_has_one_whole_copy_and_reuses_its_memory(rank, n):
+def test_ranks_of_a_node_share_one_buffer_for_the_full_diloco_state_across_steps(rank, n):
     gc.collect()
     size, earlier = n // 2, list_mapped_files().keys()
     with mock.patch.dict(os.environ, PTCOLLECT_SHARED_MEMORY="1"):
@@ -52,7 +52,7 @@ def test_a_node_has_one_whole_copy_and_reuses_its_memory(rank, n):
 
 @on_ranks(4)
 @pretend_large
-def test_an_edit_or_a_later_round_does_not_change_the_state_that_another_rank_has_read(rank, n):
+def test_state_read_by_one_rank_is_unaffected_by_peer_edits_and_later_outer_steps(rank, n):
     run = Run().train(range(2))
     anchor = run.handle.state["diloco"]["anchor"]["2.weight"]
     expected = anchor.clone()
@@ -64,7 +64,7 @@ def test_an_edit_or_a_later_round_does_not_change_the_state_that_another_rank_ha
 
 @on_ranks(4)
 @pretend_large
-def test_a_state_that_only_one_rank_keeps_survives_later_rounds(rank, n):
+def test_state_tensor_referenced_by_only_one_rank_is_not_overwritten_by_later_outer_steps(rank, n):
     run, reference = Run().train(range(2)), Reference(2, 2).train(range(2))
     kept = [run.handle.state["diloco"]["anchor"]["2.weight"].view(-1)] if rank == 1 else []
     assert_state_is_whole(run.train(range(2, 6)), Reference(2, 2).train(range(6)))
@@ -75,7 +75,7 @@ def test_a_state_that_only_one_rank_keeps_survives_later_rounds(rank, n):
 
 @on_ranks(4)
 @pretend_large
-def test_the_whole_state_follows_weights_that_change_between_attach_and_the_first_step(rank, n):
+def test_shared_diloco_state_reflects_weight_edits_between_attach_and_the_first_step(rank, n):
     run, model = Run(), replicas.build_model(width=WIDTH)
     for each in (run.module, model):
         each[2].weight.data[-1, -1] = 0.5
@@ -86,7 +86,7 @@ def test_the_whole_state_follows_weights_that_change_between_attach_and_the_firs
 
 @on_ranks(4, obstacle=("turned off", "map_offered_file"), failing=(0, 1))
 @pretend_large
-def test_a_node_falls_back_to_private_copies_if_one_rank_cannot_share(rank, n, obstacle, failing):
+def test_node_falls_back_to_per_rank_state_copies_if_one_rank_cannot_use_shared_memory(rank, n, obstacle, failing):
     failure = mock.patch.object(shared_state, obstacle, side_effect=OSError(errno.EACCES, "not permitted"))
     if obstacle == "turned off":
         failure = mock.patch.dict(os.environ, PTCOLLECT_SHARED_MEMORY="0")
@@ -97,7 +97,7 @@ def test_a_node_falls_back_to_private_copies_if_one_rank_cannot_share(rank, n, o
     run.end()
 
 
-def test_an_unrelated_file_with_the_same_process_id_and_descriptor_is_not_opened(monkeypatch):
+def test_mapping_shared_memory_raises_if_the_pid_and_descriptor_refer_to_another_file(monkeypatch):
     monkeypatch.delenv("PTCOLLECT_SHARED_MEMORY", raising=False)
     file, other = OfferedFile(1), OfferedFile(1)
     with pytest.raises(OSError, match="is not the memory file"):

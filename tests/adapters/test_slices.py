@@ -67,7 +67,7 @@ class Odd(nn.Module):
 
 
 def build_tiny():
-    """Return a model so small that the first rank of each node holds all of its sliced state."""
+    """Return a model so small that sharding its DiLoCo state within a node puts all of the state on the first rank."""
     return replicas.build_model()
 
 
@@ -83,7 +83,7 @@ SETTINGS = {
 
 
 @on_ranks(4, setting=tuple(SETTINGS))
-def test_slices_change_no_result_without_a_codec(rank, n, setting):
+def test_sharded_and_unsharded_diloco_state_give_identical_weights_without_compression(rank, n, setting):
     build, options = SETTINGS[setting]
     results = []
     for threshold in (0, step_state.SMALL_MODEL):
@@ -99,7 +99,7 @@ def test_slices_change_no_result_without_a_codec(rank, n, setting):
 
 
 @on_ranks(4, text=("recipes.diloco(2)", "recipes.muloco(2)", FEEDBACK))
-def test_slicing_with_a_codec_keeps_the_byte_count_and_equal_replicas(rank, n, text):
+def test_compressed_diloco_sends_as_many_bytes_with_sharded_state_as_without_and_keeps_replicas_equal(rank, n, text):
     sent, updates = [], []
     for threshold in (0, step_state.SMALL_MODEL):
         with mock.patch.object(step_state, "SMALL_MODEL", threshold):
@@ -134,7 +134,7 @@ def test_state_of_non_elementwise_pipelines_is_not_sliced():
 
 @on_ranks(4)
 @pretend_large
-def test_nan_in_one_slice_reaches_the_whole_model_and_not_the_state(rank, n):
+def test_overflow_in_one_shard_makes_all_weights_nan_but_leaves_the_diloco_state_unchanged(rank, n):
     run = Run(FEEDBACK).train(range(3))
     before = {key: value for key, value in run.handle.state.items() if key not in ("step", "shard")}
 
@@ -187,7 +187,10 @@ def test_registering_a_ddp_comm_hook_disables_state_slicing(rank, n):
 
 @on_ranks(4)
 def test_state_of_a_parameter_that_ddp_does_not_average_is_not_sliced(rank, n):
-    """The parameter is unfrozen after DDP was built, so its value differs between the ranks of a node."""
+    """Each rank keeps the full DiLoCo state of a parameter that was unfrozen after DDP was built.
+
+    DDP does not average that parameter's gradient, so the parameter differs between the ranks of a node.
+    """
     results = []
     for threshold in (0, step_state.SMALL_MODEL):
         with mock.patch.object(step_state, "SMALL_MODEL", threshold):

@@ -1,4 +1,4 @@
-"""`sync_grads` on real ranks, against a float64 loop over ranks."""
+"""Multi-process tests of `sync_grads`, compared with a float64 reference implementation."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def test_gradients_become_means_in_place(rank: int, n: int, form: str, donate: b
 
 
 @on_ranks()
-def test_shared_test_pipelines_match_the_reference_and_the_simulator(rank: int, n: int):
+def test_sync_grads_matches_the_reference_and_the_simulator_for_a_range_of_pipelines(rank: int, n: int):
     for index, (row, donate) in enumerate(zip(PIPELINES[::2], itertools.cycle((False, True)), strict=False)):
         if n == max(2 + (index % 3 == 0), row.ranks):  # each on one number of ranks
             params = parameters(rank)
@@ -195,7 +195,7 @@ def test_buffers_are_averaged_over_the_same_ranks_as_parameters(sync: pc.Pipelin
 
 
 @pytest.mark.filterwarnings("ignore:partition. the rule .* is never used")
-def test_gossip_in_one_partition_does_not_apply_to_other_buffers():
+def test_buffers_get_the_global_mean_when_only_the_embeddings_use_gossip():
     sync = pc.local_sgd(1)(pc.partition({"emb.*": pc.gossip_avg("ring"), "*": pc.ring_reduce()}))
     run = pc.simulate(
         with_buffers(sync, ["mean"]), [{"w": torch.ones(1), "mean": torch.tensor([float(r)])} for r in range(4)]

@@ -1,4 +1,4 @@
-"""`sync_params` on real ranks, against a float64 loop over ranks."""
+"""Multi-process tests of `sync_params`, compared with a float64 reference implementation."""
 
 from __future__ import annotations
 
@@ -186,7 +186,7 @@ def test_module_graph_with_a_cycle_is_supported(rank: int, n: int):
 
 
 @on_ranks()
-def test_first_call_detects_ddp_averaging_missing_state_and_unequal_replicas(rank: int, n: int):
+def test_first_sync_raises_if_ddp_already_averaged_or_state_is_missing_or_replicas_differ(rank: int, n: int):
     torch.manual_seed(0)
     net = nn.Linear(4, 2)
     ddp = nn.parallel.DistributedDataParallel(net)
